@@ -138,20 +138,8 @@ fn is_value(value: &str) -> bool {
 /// Returns whether `ip` is in `cidr`, or `None` if `cidr` is invalid.
 fn in_cidr(cidr: &str, ip: IpAddr) -> Option<bool> {
     let (net, bits) = cidr.split_once('/')?;
-    let bits: u32 = bits.parse().ok()?;
-    match (net.parse().ok()?, ip) {
-        (IpAddr::V4(net), IpAddr::V4(ip)) if bits <= 32 => {
-            let shift = 32 - bits;
-            Some(u32::from(net).checked_shr(shift) == u32::from(ip).checked_shr(shift))
-        }
-        (IpAddr::V6(net), IpAddr::V6(ip)) if bits <= 128 => {
-            let shift = 128 - bits;
-            Some(u128::from(net).checked_shr(shift) == u128::from(ip).checked_shr(shift))
-        }
-        (IpAddr::V4(_), _) if bits <= 32 => Some(false),
-        (IpAddr::V6(_), _) if bits <= 128 => Some(false),
-        _ => None,
-    }
+    // `IpNet`'s own parser accepts leading zeros in an address, which Docker rejects.
+    Some(ipnet::IpNet::new(net.parse().ok()?, bits.parse().ok()?).ok()?.contains(&ip))
 }
 
 #[cfg(test)]

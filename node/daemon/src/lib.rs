@@ -2,6 +2,7 @@
 
 pub mod acme;
 pub mod api;
+mod clock;
 pub mod daemon;
 mod engine_http;
 mod error_chain;
@@ -13,6 +14,7 @@ pub mod network;
 mod plugins;
 mod predefined;
 mod rate;
+pub mod rfc3339;
 pub mod runtime;
 pub mod settings;
 pub mod store;

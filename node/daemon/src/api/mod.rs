@@ -17,7 +17,7 @@ mod failed_lookups;
 mod own;
 mod read;
 mod route;
-pub(crate) mod show;
+mod show;
 mod state;
 
 pub use read::service_spec;

@@ -23,9 +23,9 @@ use tokio_util::sync::CancellationToken;
 use tracing::{debug, error, info, warn};
 
 use super::ExitReason;
-use super::clock::Clocks;
 use super::local_status::LocalStatus;
 use super::switch::{Destination, LoopExit};
+use crate::clock::Clocks;
 use crate::images::Images;
 use crate::metrics::{Gauges, HostLoad, QueueLengths};
 use crate::runtime::{Report, Runtime};

@@ -14,7 +14,6 @@
 mod address;
 mod backend;
 mod blob_calls;
-pub(crate) mod clock;
 mod core_loop;
 mod core_thread;
 mod enrol;
@@ -52,6 +51,7 @@ pub(crate) use peer_rpc::encode_image_request;
 
 use crate::acme;
 use crate::api::listen::{ApiSocket, BindError};
+use crate::clock::Clocks;
 use crate::hosts;
 use crate::images::{CoreQueries, Images};
 use crate::metrics::{self, Gauges};
@@ -66,7 +66,6 @@ use crate::store::{OpenError, Store, WriteError};
 use crate::vault::Vault;
 use crate::volume_admin::{Anchor, SharedFreezer, VolumeAdmin};
 use crate::volumes;
-use clock::Clocks;
 use switch::LoopExit;
 
 /// The version that members publish and `shoal --version` prints.

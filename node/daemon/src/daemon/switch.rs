@@ -23,8 +23,8 @@ use node::io::command::{CommandError, CommandErrorKind};
 use serde::{Deserialize, Serialize};
 use tracing::{info, warn};
 
-use super::clock::Clocks;
 use super::{ExitReason, RunError, enrol, gossip_timing};
+use crate::clock::Clocks;
 use crate::settings::Settings;
 use crate::store::{Store, WriteError};
 

@@ -30,7 +30,6 @@ mod frames;
 mod memory_files;
 mod ownership;
 mod reports;
-mod wallclock;
 
 pub use admission::{MAX_WAITING_ACTIONS, max_concurrent_starts};
 pub use frames::LOG_QUEUE;

@@ -19,7 +19,7 @@ use super::messages::{Failure, FailureKind};
 use super::transfers::Incoming;
 use super::{VolumeAdmin, blocking, locked};
 use crate::api::backend::Backend;
-use crate::api::show::rfc3339;
+use crate::rfc3339;
 use crate::volumes::engine::VolumeDirs;
 use crate::volumes::{disk_space, pipe};
 

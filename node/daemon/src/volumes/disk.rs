@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
-use std::time::{SystemTime, UNIX_EPOCH};
 
 use copies::{ConflictCopyDir, Dirs, Target};
 use membership::time::Wall;
@@ -13,7 +12,8 @@ use tracing::{info, warn};
 
 use super::engine::VolumeDirs;
 use super::{JobContext, blocking, disk_space, failure, locked};
-use crate::api::show::rfc3339;
+use crate::clock::wall_now;
+use crate::rfc3339;
 
 /// The label of a volume that was created as a copy.
 const COPY_LABEL: &str = "shoal.copy";
@@ -194,8 +194,7 @@ impl JobContext {
         volume: &str,
     ) -> Result<(), Failure> {
         let volume_dirs = self.dirs(volume, None).await?;
-        let mut seconds =
-            SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
+        let mut seconds = wall_now().0 / 1_000;
         let conflict = loop {
             let time = rfc3339::from_wall(Wall(seconds * 1_000));
             let digits: String = time.chars().filter(char::is_ascii_digit).take(14).collect();

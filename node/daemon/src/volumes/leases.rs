@@ -18,7 +18,7 @@ use tracing::error;
 
 use super::engine::Engine;
 use super::{KEEPER, blocking};
-use crate::daemon::clock::Clocks;
+use crate::clock::Clocks;
 
 /// Retry delay after a failure. It is short because a lease is only useful if the keeper receives it promptly.
 const RETRY_DELAY: Duration = Duration::from_millis(200);

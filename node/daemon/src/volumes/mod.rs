@@ -33,7 +33,7 @@ use self::disk::Disks;
 use self::engine::Engine;
 use self::transfer::Stream;
 use crate::api::backend::Backend;
-use crate::daemon::clock::Clocks;
+use crate::clock::Clocks;
 use crate::rate::BandwidthLimiter;
 use crate::volume_admin::{Anchor, SharedFreezer};
 

@@ -4,27 +4,15 @@ use std::fmt;
 use std::net::IpAddr;
 use std::str::FromStr;
 
+use ipnet::IpNet;
+
 /// An IPv4 or IPv6 CIDR range.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct IpRange {
-    first: IpAddr,
-    /// Prefix length.
-    prefix: u32,
-}
-
-/// Returns the address as an integer, and its width in bits.
-fn bits(address: IpAddr) -> (u128, u32) {
-    match address {
-        IpAddr::V4(address) => (u128::from(address.to_bits()), 32),
-        IpAddr::V6(address) => (address.to_bits(), 128),
-    }
-}
+pub struct IpRange(IpNet);
 
 impl IpRange {
     pub fn contains(&self, address: IpAddr) -> bool {
-        let ((first, size), (other, other_size)) = (bits(self.first), bits(address.to_canonical()));
-        // An IPv6 prefix of 0 shifts by the full width, which overflows. It matches every address.
-        size == other_size && (first ^ other).checked_shr(size - self.prefix).unwrap_or(0) == 0
+        self.0.contains(&address.to_canonical())
     }
 }
 
@@ -32,20 +20,18 @@ impl FromStr for IpRange {
     type Err = ();
 
     fn from_str(text: &str) -> Result<Self, ()> {
-        let (address, prefix) = match text.split_once('/') {
-            Some((address, prefix)) => (address, Some(prefix.parse().map_err(|_| ())?)),
-            None => (text, None),
+        // `IpNet`'s own parser accepts leading zeros in an address, which other software reads as octal.
+        let Some((address, prefix)) = text.split_once('/') else {
+            return text.parse::<IpAddr>().map(|address| Self(address.into())).map_err(drop);
         };
-        let first: IpAddr = address.parse().map_err(|_| ())?;
-        let (_, size) = bits(first);
-        let prefix = prefix.unwrap_or(size);
-        if prefix > size { Err(()) } else { Ok(Self { first, prefix }) }
+        let (address, prefix) = (address.parse().map_err(drop)?, prefix.parse().map_err(drop)?);
+        IpNet::new(address, prefix).map(Self).map_err(drop)
     }
 }
 
 impl fmt::Display for IpRange {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}/{}", self.first, self.prefix)
+        self.0.fmt(f)
     }
 }
 
@@ -62,7 +48,9 @@ mod tests {
         assert!(has("10.0.0.1", "::ffff:10.0.0.1") && !has("10.0.0.1", "10.0.0.2"));
         assert!(has("0.0.0.0/0", "1.2.3.4") && !has("0.0.0.0/0", "::1"));
         assert!(has("::/0", "2001:db8::1") && has("2001:db8::/32", "2001:db8:1::1"));
-        for wrong in ["", "a", "10.0.0.0/33", "10.0.0.0/", "10.0.0/8", "::/129", "1.2.3.4/-1"] {
+        for wrong in
+            ["", "a", "10.0.0.0/33", "10.0.0.0/", "10.0.0/8", "::/129", "1.2.3.4/-1", "010.0.0.0/8"]
+        {
             assert!(wrong.parse::<IpRange>().is_err(), "{wrong}");
         }
     }

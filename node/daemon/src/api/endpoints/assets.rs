@@ -23,8 +23,8 @@ use crate::api::error::ApiError;
 use crate::api::read::field_names::canonicalize;
 use crate::api::read::filters::{Params, json_label};
 use crate::api::read::lookup;
-use crate::api::show::rfc3339;
 use crate::api::state::{Api, read_json};
+use crate::rfc3339;
 
 const FILTERS: &[&str] = &["id", "label", "name", "names"];
 

@@ -24,8 +24,8 @@ use crate::api::endpoints::passthrough::OriginalRequestUri;
 use crate::api::error::ApiError;
 use crate::api::event_log::{self, Event};
 use crate::api::read::filters::{Filters, Params};
-use crate::api::show::rfc3339;
 use crate::api::state::Api;
+use crate::rfc3339;
 
 /// Lines buffered for a slow client before the producers block (and then lose the oldest events).
 const QUEUE: usize = 64;

@@ -27,8 +27,8 @@ use crate::api::endpoints::tasks;
 use crate::api::error::ApiError;
 use crate::api::event_log;
 use crate::api::read::filters::Params;
-use crate::api::show::rfc3339;
 use crate::api::state::Api;
+use crate::rfc3339;
 
 /// Lines buffered for a slow client before the pumps block.
 const QUEUE: usize = 256;

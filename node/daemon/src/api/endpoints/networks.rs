@@ -27,10 +27,11 @@ use crate::api::read::field_names::canonicalize;
 use crate::api::read::filters::{Filters, Params, json_label};
 use crate::api::read::lookup::{self, Named};
 use crate::api::read::no_effect;
+use crate::api::show::network_json;
 use crate::api::show::swarm_json::updated_spec;
-use crate::api::show::{network_json, rfc3339};
 use crate::api::state::{Api, read_json};
 use crate::predefined;
+use crate::rfc3339;
 
 const FILTERS: &[&str] = &["dangling", "driver", "id", "label", "name", "scope", "type"];
 

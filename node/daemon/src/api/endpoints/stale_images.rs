@@ -8,8 +8,8 @@ use node::images::ImageDigest;
 use serde_json::Value;
 
 use crate::api::failed_lookups::FailedLookups;
-use crate::api::show::rfc3339;
 use crate::api::state::ApiState;
+use crate::rfc3339;
 
 pub(crate) fn image_of(spec: &Value) -> &str {
     spec["TaskTemplate"]["ContainerSpec"]["Image"].as_str().unwrap_or_default()

@@ -8,9 +8,9 @@ use axum::response::{IntoResponse, Response};
 use serde_json::{Value, json};
 
 use crate::api::backend::StatusInfo;
-use crate::api::show::rfc3339;
 use crate::api::show::swarm_json::{ClientKind, swarm_info};
 use crate::api::state::Api;
+use crate::rfc3339;
 
 pub(crate) async fn ping(State(api): State<Api>) -> Response {
     let facts = api.engine.info();

@@ -28,8 +28,8 @@ use serde_json::{Value, json};
 use crate::api::backend::StatusInfo;
 use crate::api::error::ApiError;
 use crate::api::event_log;
-use crate::api::show::rfc3339;
 use crate::api::state::Api;
+use crate::rfc3339;
 use crate::{metrics, plugins};
 
 pub(crate) async fn status(State(api): State<Api>) -> Json<Value> {

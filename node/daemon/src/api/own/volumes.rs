@@ -9,8 +9,8 @@ use serde_json::{Value, json};
 
 use crate::api::backend::{NOT_YET_RECORDED, ReplicatedVolume};
 use crate::api::error::ApiError;
-use crate::api::show::rfc3339;
 use crate::api::state::Api;
+use crate::rfc3339;
 use crate::volume_admin::size_text;
 use crate::volumes::ReplicationState as CopyState;
 

@@ -262,7 +262,7 @@ fn explain_service(
     let known = snapshot.services.get(&service)?;
     let name = &known.name;
     let count = known.count.as_ref().map(
-        |(text, since)| json!({ "text": text, "since": since.map(crate::api::show::rfc3339::from_wall) }),
+        |(text, since)| json!({ "text": text, "since": since.map(crate::rfc3339::from_wall) }),
     );
     let slots = snapshot.slots(service);
     let summaries: Vec<Value> = slots
@@ -273,7 +273,7 @@ fn explain_service(
         .collect();
     Some(json!({
         "service": { "id": service.to_string(), "name": name },
-        "taken": crate::api::show::rfc3339::from_wall(taken_at),
+        "taken": crate::rfc3339::from_wall(taken_at),
         "count": count,
         "of": slots.len(),
         "slots": summaries,

@@ -14,7 +14,7 @@ use node::what_if::{
 use serde_json::{Value, json};
 
 use crate::api::own::state_name;
-use crate::api::show::rfc3339;
+use crate::rfc3339;
 
 fn named(snapshot: &Names<'_>, node: NodeId) -> Value {
     json!({ "id": node.to_string(), "name": snapshot.name(node) })

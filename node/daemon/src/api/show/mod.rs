@@ -4,7 +4,6 @@ pub(super) mod defaults;
 pub(super) mod legacy_networks;
 pub(super) mod network_json;
 pub(super) mod node_json;
-pub(crate) mod rfc3339;
 pub(super) mod service_json;
 pub(super) mod swarm_json;
 pub(super) mod task_json;

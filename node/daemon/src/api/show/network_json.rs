@@ -5,7 +5,7 @@ use node::network::kernel::wireguard::OverlayTransport;
 use node::query::networks::NetworkInfo;
 use serde_json::{Map, Value, json};
 
-use crate::api::show::rfc3339;
+use crate::rfc3339;
 
 /// The option that reports the transport between hosts.
 const TRANSPORT_OPTION: &str = "shoal.network.way";

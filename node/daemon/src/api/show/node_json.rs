@@ -7,9 +7,9 @@ use membership::member::MemberState;
 use node::io::answers::{Availability, MemberInfo};
 use serde_json::{Value, json};
 
-use crate::api::show::rfc3339;
 use crate::generic;
 use crate::plugins;
+use crate::rfc3339;
 
 pub(crate) fn node(view: &MemberInfo) -> Value {
     let mut node = json!({

@@ -6,8 +6,9 @@ use node::slot::PortStatus;
 use serde_json::{Map, Value, json};
 
 use crate::api::show::defaults::insert_defaults;
+use crate::api::show::legacy_networks;
 use crate::api::show::network_json::virtual_addresses;
-use crate::api::show::{legacy_networks, rfc3339};
+use crate::rfc3339;
 
 /// The optional parts of a service response.
 #[derive(Clone, Copy, Debug, Default)]

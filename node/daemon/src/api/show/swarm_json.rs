@@ -10,7 +10,7 @@ use node::io::answers::MemberInfo;
 use serde_json::{Value, json};
 
 use crate::api::backend::{ClusterInfo, INGRESS_REMOVED};
-use crate::api::show::rfc3339;
+use crate::rfc3339;
 
 /// Number of finished tasks kept per slot; Swarm's default.
 pub(crate) const TASK_HISTORY: u64 = 5;

@@ -6,7 +6,7 @@ use node::slot::{PortStatus, Slot};
 use serde_json::{Map, Value, json};
 
 use crate::api::show::network_json::attachments;
-use crate::api::show::rfc3339;
+use crate::rfc3339;
 
 pub(crate) fn task(view: &TaskInfo, networks: &[NetworkInfo]) -> Value {
     let mut out = Map::new();

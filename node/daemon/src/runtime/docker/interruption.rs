@@ -16,7 +16,7 @@ use nix::sys::signal::Signal;
 use super::RuntimeState;
 use super::engine::{CallError, READ_TIMEOUT};
 use super::observe::engine_time;
-use crate::runtime::wallclock::wall_now;
+use crate::clock::wall_now;
 
 /// Signals that are not stops: reload signals, and `docker kill`, which counts as a failure.
 const NON_STOP_SIGNALS: [Signal; 4] =

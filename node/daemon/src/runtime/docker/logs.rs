@@ -12,8 +12,8 @@ use node::io::runtime::label;
 use super::engine::{CallError, READ_TIMEOUT};
 use super::{RuntimeState, observe};
 use crate::api::backend::{LogOptions, LogSource, LogStream, LogsUnavailable};
+use crate::rfc3339;
 use crate::runtime::frames::{self, FrameSender};
-use crate::runtime::wallclock::rfc3339;
 
 pub(super) fn logs(shared: Arc<RuntimeState>, task: TaskId, options: LogOptions) -> LogStream {
     frames::stream(move |frames| async move {
@@ -53,7 +53,10 @@ async fn read(
     let docker = shared.engine.client().map_err(unavailable)?;
     let mut lines = std::pin::pin!(docker.logs(&container, Some(query.build())));
     let mut lost = std::pin::pin!(shared.engine.lost());
-    let window = Window { since: options.since.map(rfc3339), until: options.until.map(rfc3339) };
+    let window = Window {
+        since: options.since.map(rfc3339::with_nanos),
+        until: options.until.map(rfc3339::with_nanos),
+    };
     loop {
         let output = tokio::select! {
             error = &mut lost => return Err(unavailable(error)),

@@ -316,7 +316,7 @@ pub(super) fn stop_grace(timeout: Option<i64>) -> Option<Millis> {
 
 /// Parses an engine timestamp. Returns `None` for year 1, which Docker reports for a container that never started.
 pub(super) fn engine_time(text: &str) -> Option<Wall> {
-    let nanos = crate::api::show::rfc3339::parse(text)?;
+    let nanos = crate::rfc3339::parse(text)?;
     u64::try_from(nanos / 1_000_000).ok().filter(|ms| *ms > 0).map(Wall)
 }
 

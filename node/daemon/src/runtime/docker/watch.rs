@@ -26,7 +26,7 @@ use tokio::time::MissedTickBehavior;
 
 use super::engine::{CallError, Liveness};
 use super::{RuntimeState, networks, observe};
-use crate::runtime::wallclock::wall_now;
+use crate::clock::wall_now;
 
 /// Interval between heartbeats.
 const HEARTBEAT: Duration = Duration::from_secs(2);

@@ -18,8 +18,9 @@ use super::RuntimeState;
 use super::rotate::rotated_path;
 use super::task::Task;
 use crate::api::backend::{LogOptions, LogSource, LogStream, LogsUnavailable, MAX_LOG_FRAME_BYTES};
+use crate::clock::wall_now;
+use crate::rfc3339;
 use crate::runtime::frames::{self, FrameSender};
-use crate::runtime::wallclock::{rfc3339, wall_now};
 
 pub(super) const STDOUT: &str = "stdout.log";
 pub(super) const STDERR: &str = "stderr.log";
@@ -201,7 +202,7 @@ impl LineReader {
                 return Ok(true);
             }
             self.position += read as u64;
-            self.stamp = rfc3339(written.unwrap_or_else(wall_now));
+            self.stamp = rfc3339::with_nanos(written.unwrap_or_else(wall_now));
             while let Some(end) = self.rest.iter().position(|byte| *byte == b'\n') {
                 let line = self.rest.split_to(end + 1).freeze();
                 if !frames.line(self.source, &self.stamp, &line).await {

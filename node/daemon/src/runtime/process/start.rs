@@ -14,10 +14,10 @@ use super::procfs::{Process, boot_id};
 use super::record::{self, Record};
 use super::task::{Task, exit_code};
 use super::{RuntimeState, health, output};
+use crate::clock::wall_now;
 use crate::runtime::MemoryFiles;
 use crate::runtime::ownership;
 use crate::runtime::spec::Template;
-use crate::runtime::wallclock::wall_now;
 
 /// Handles [`node::io::runtime::RuntimeAction::Start`].
 pub(super) async fn start(shared: &Arc<RuntimeState>, id: ActionId, start: &StartTask) {

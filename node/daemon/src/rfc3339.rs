@@ -1,62 +1,39 @@
 //! Formats and parses timestamps for Docker's API: RFC 3339 in UTC.
-//!
-//! The days-to-date arithmetic is Howard Hinnant's ("chrono-compatible low-level date algorithms").
 
 use membership::time::Wall;
+use time::{Date, Duration, Month, OffsetDateTime};
 
 const NANOS: i64 = 1_000_000_000;
 
-struct Civil {
-    year: i64,
-    month: i64,
-    day: i64,
-    second_of_day: i64,
-}
-
-fn civil(unix_seconds: i64) -> Civil {
-    let days = unix_seconds.div_euclid(86_400) + 719_468;
-    let era = days.div_euclid(146_097);
-    let day_of_era = days.rem_euclid(146_097);
-    let year_of_era =
-        (day_of_era - day_of_era / 1460 + day_of_era / 36_524 - day_of_era / 146_096) / 365;
-    let day_of_year = day_of_era - (365 * year_of_era + year_of_era / 4 - year_of_era / 100);
-    let shifted_month = (5 * day_of_year + 2) / 153;
-    let month = if shifted_month < 10 { shifted_month + 3 } else { shifted_month - 9 };
-    Civil {
-        year: year_of_era + era * 400 + i64::from(month <= 2),
-        month,
-        day: day_of_year - (153 * shifted_month + 2) / 5 + 1,
-        second_of_day: unix_seconds.rem_euclid(86_400),
-    }
-}
-
-fn days_from_civil(year: i64, month: i64, day: i64) -> i64 {
-    let year = if month <= 2 { year - 1 } else { year };
-    let era = year.div_euclid(400);
-    let year_of_era = year.rem_euclid(400);
-    let shifted_month = if month > 2 { month - 3 } else { month + 9 };
-    let day_of_year = (153 * shifted_month + 2) / 5 + day - 1;
-    let day_of_era = year_of_era * 365 + year_of_era / 4 - year_of_era / 100 + day_of_year;
-    era * 146_097 + day_of_era - 719_468
-}
-
-fn to_seconds(unix_seconds: i64) -> String {
-    let Civil { year, month, day, second_of_day } = civil(unix_seconds);
-    let (hour, minute, second) =
-        (second_of_day / 3600, second_of_day / 60 % 60, second_of_day % 60);
-    format!("{year:04}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}")
+/// `2026-01-31T12:00:00.123`. A peer may report any time, so this saturates at the year 9999, where RFC 3339 ends.
+fn without_zone(wall: Wall) -> String {
+    let since_epoch = Duration::milliseconds(i64::try_from(wall.0).unwrap_or(i64::MAX));
+    let at = OffsetDateTime::UNIX_EPOCH.saturating_add(since_epoch);
+    let (hour, minute, second, milli) = at.to_hms_milli();
+    format!("{}T{hour:02}:{minute:02}:{second:02}.{milli:03}", at.date())
 }
 
 /// `2026-01-31T12:00:00.123Z`
 pub(crate) fn from_wall(wall: Wall) -> String {
-    // Milliseconds fit in i64 until the year 292 million; a peer may still claim more.
-    let ms = i64::try_from(wall.0).unwrap_or(i64::MAX);
-    format!("{}.{:03}Z", to_seconds(ms / 1000), ms % 1000)
+    format!("{}Z", without_zone(wall))
+}
+
+/// Formats a time as Docker does in logs: always with nine fractional digits, so that the strings sort chronologically.
+pub(crate) fn with_nanos(wall: Wall) -> String {
+    format!("{}000000Z", without_zone(wall))
+}
+
+/// Parses an RFC 3339 time into seconds since the Unix epoch.
+pub fn unix_seconds(text: &str) -> Option<i64> {
+    parse_date(text).map(|(seconds, _)| seconds)
 }
 
 /// Parses a `since` or `until` value (Unix seconds with an optional fraction, or RFC 3339) into Unix nanoseconds.
 pub(crate) fn parse(text: &str) -> Option<i64> {
-    parse_unix(text).or_else(|| parse_date(text))
+    parse_unix(text).or_else(|| {
+        let (seconds, nanos) = parse_date(text)?;
+        seconds.checked_mul(NANOS)?.checked_add(nanos)
+    })
 }
 
 fn parse_fraction(digits: &str) -> Option<i64> {
@@ -80,15 +57,18 @@ fn number(text: &str, range: std::ops::Range<usize>) -> Option<i64> {
     if digits.bytes().all(|b| b.is_ascii_digit()) { digits.parse().ok() } else { None }
 }
 
-fn parse_date(text: &str) -> Option<i64> {
+/// Returns Unix seconds and nanoseconds. Clients may omit the zone, or the whole time of day.
+fn parse_date(text: &str) -> Option<(i64, i64)> {
     if !text.is_ascii() || text.get(4..5)? != "-" || text.get(7..8)? != "-" {
         return None;
     }
     let (year, month, day) = (number(text, 0..4)?, number(text, 5..7)?, number(text, 8..10)?);
-    if !(1..=12).contains(&month) || !(1..=31).contains(&day) {
+    if !(1..=31).contains(&day) {
         return None;
     }
-    let mut seconds = days_from_civil(year, month, day) * 86_400;
+    let month = Month::try_from(u8::try_from(month).ok()?).ok()?;
+    let first_day = Date::from_calendar_date(i32::try_from(year).ok()?, month, 1).ok()?;
+    let mut seconds = first_day.midnight().assume_utc().unix_timestamp() + (day - 1) * 86_400;
     let mut nanos = 0;
     if let Some(clock) = text.get(10..).filter(|rest| !rest.is_empty()) {
         if !clock.starts_with('T') || clock.get(3..4)? != ":" || clock.get(6..7)? != ":" {
@@ -108,7 +88,7 @@ fn parse_date(text: &str) -> Option<i64> {
         }
         seconds -= offset_seconds(rest)?;
     }
-    seconds.checked_mul(NANOS)?.checked_add(nanos)
+    Some((seconds, nanos))
 }
 
 fn offset_seconds(zone: &str) -> Option<i64> {
@@ -132,6 +112,7 @@ mod tests {
     fn formats_like_go() {
         assert_eq!(from_wall(Wall(0)), "1970-01-01T00:00:00.000Z");
         assert_eq!(from_wall(Wall(1_709_210_096_789)), "2024-02-29T12:34:56.789Z");
+        assert_eq!(from_wall(Wall(u64::MAX)), "9999-12-31T23:59:59.999Z");
     }
 
     #[test]
@@ -168,10 +149,24 @@ mod tests {
     }
 
     #[test]
+    fn timestamps_match_the_calendar() {
+        for (ms, text) in [
+            (0, "1970-01-01T00:00:00.000000000Z"),
+            (951_782_399_999, "2000-02-28T23:59:59.999000000Z"),
+            (951_782_400_000, "2000-02-29T00:00:00.000000000Z"),
+            (1_709_164_800_001, "2024-02-29T00:00:00.001000000Z"),
+            (1_735_689_599_000, "2024-12-31T23:59:59.000000000Z"),
+            (4_107_542_400_000, "2100-03-01T00:00:00.000000000Z"),
+        ] {
+            assert_eq!(with_nanos(Wall(ms)), text);
+        }
+    }
+
+    #[test]
     fn every_day_round_trips() {
-        for day in (-200_000..200_000).step_by(17) {
-            let c = civil(day * 86_400);
-            assert_eq!(days_from_civil(c.year, c.month, c.day), day);
+        for day in (0..200_000_u32).step_by(17) {
+            let text = from_wall(Wall(u64::from(day) * 86_400_000));
+            assert_eq!(unix_seconds(&text), Some(i64::from(day) * 86_400), "{text}");
         }
     }
 }

@@ -20,9 +20,8 @@ impl Clocks {
     }
 
     pub(crate) fn now(&self) -> Now {
-        let wall = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
         let at = since_boot().saturating_sub(self.origin);
-        Now { at: Instant(millis(at)), wall: Wall(millis(wall)) }
+        Now { at: Instant(millis(at)), wall: wall_now() }
     }
 
     /// The value of [`files::since_boot`] at `at`.
@@ -36,6 +35,10 @@ impl Clocks {
         let due = self.origin + Duration::from_millis(at.0);
         tokio::time::Instant::now() + due.saturating_sub(since_boot())
     }
+}
+
+pub(crate) fn wall_now() -> Wall {
+    Wall(millis(SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default()))
 }
 
 fn millis(span: Duration) -> u64 {
