@@ -3,7 +3,7 @@
 //! This module makes no decisions. On every call the hook gets two complete lists: the names of the hosts that should
 //! exist, and of those that may be deleted. It runs when the lists change, and also periodically, because a cloud does
 //! not always complete a request that it has accepted. The hook uses this node's API like an operator: `shoal token
-//! --ticket` admits a new host.
+//! --single-use` admits a new host.
 
 use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};

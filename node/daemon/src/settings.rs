@@ -146,8 +146,7 @@ pub struct Settings {
     /// `--acme`, `--acme-agree`, `--acme-mail` and `--acme-ca`: the ACME CA for routes that request certificates.
     /// Default: none.
     pub acme: Option<crate::acme::AcmeSettings>,
-    /// `--hosts-hook`, `--hosts`, `--hosts-like`, `--hosts-calm` and `--hosts-dry-run`: the provisioning hook and the
-    /// bounds on the number of hosts. Default: none.
+    /// `--hosts` and the `--hosts-*` flags: the provisioning hook and the bounds on the number of hosts. Default: none.
     pub hosts: Option<crate::hosts::ProvisioningSettings>,
     /// `--log`: `error`, `warn`, `info`, `debug`, `trace`, or directives such as `info,gossip=debug`.
     /// Default `info`.

@@ -173,11 +173,11 @@ impl Election<'_> {
                 Choice::Start { origin, create: true }
             } else if writer_has_nothing {
                 Choice::Wait(format!(
-                    "volume {volume} is missing on the host that wrote it, and no reachable host has a copy. Restore it with shoal volume import {volume}, or start empty with shoal volume take {volume}"
+                    "volume {volume} is missing on the host that wrote it, and no reachable host has a copy. Restore it with shoal volume import {volume}, or start empty with shoal volume force-promote {volume}"
                 ))
             } else if self.inspection.any(|volume| volume.has_local_data()) {
                 Choice::Wait(format!(
-                    "the copy of volume {volume} was changed on this host, and its writer is unreachable. To use it anyway, run shoal volume take {volume} on this host"
+                    "the copy of volume {volume} was changed on this host, and its writer is unreachable. To use it anyway, run shoal volume force-promote {volume} on this host"
                 ))
             } else {
                 Choice::Wait(format!(
@@ -193,7 +193,7 @@ impl Election<'_> {
                 start(Origin { base: Some(best.position), lost: Some(lost), ..Origin::default() })
             }
             None => Choice::Wait(format!(
-                "this host's copy of volume {volume} may be old: waiting up to five minutes for the host that wrote it. To use the copy now, run shoal volume take {volume} on this host"
+                "this host's copy of volume {volume} may be old: waiting up to five minutes for the host that wrote it. To use the copy now, run shoal volume force-promote {volume} on this host"
             )),
         }
     }
@@ -212,7 +212,7 @@ impl Election<'_> {
             old.iter().map(|it| (it.position, it.host)).collect();
         if sources.len() + versions.len() > 1 && self.promotion.takeover.is_none() {
             return Choice::Wait(format!(
-                "{} hosts have different data in volume {1}. Run shoal volume take {1} on the host with the right data; the others become conflict copies",
+                "{} hosts have different data in volume {1}. Run shoal volume force-promote {1} on the host with the right data; the others become conflict copies",
                 sources.len() + versions.len(),
                 self.volume
             ));

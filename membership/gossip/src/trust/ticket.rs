@@ -65,7 +65,7 @@ pub enum TicketError {
     #[error("{member} cannot be reached: {source}")]
     Unreachable { member: String, source: io::Error },
     #[error(
-        "{member} rejected the ticket: it was already used, is older than 15 minutes, was issued before {member} restarted, or was issued by another member. Run `shoal token --ticket` on {member} to get a new one"
+        "{member} rejected the ticket: it was already used, is older than 15 minutes, was issued before {member} restarted, or was issued by another member. Run `shoal token --single-use` on {member} to get a new one"
     )]
     Refused { member: String },
     #[error(

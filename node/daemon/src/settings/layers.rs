@@ -335,8 +335,11 @@ impl Layers {
 }
 
 fn flag_name(setting: &str) -> String {
-    let dashed = setting.replace('_', "-");
-    format!("--{}", if dashed == "labels" { "label" } else { &dashed })
+    match setting {
+        "labels" => "--label".to_owned(),
+        "hosts_calm" => "--hosts-scale-down-delay".to_owned(),
+        _ => format!("--{}", setting.replace('_', "-")),
+    }
 }
 
 /// A TOML value that may be written with or without quotes: `reserve_cpu = 0.5` and `reserve_cpu = "0.5"` are

@@ -350,3 +350,11 @@ fn a_token_that_other_users_can_read_draws_a_warning() {
         assert_eq!(text.contains("chmod 600"), is_exposed, "{text}");
     }
 }
+
+#[test]
+fn invalid_scale_down_delay_names_the_visible_flag() {
+    let flags = PartialSettings { hosts_calm: Some("5s".into()), ..flags() };
+    let pool = file("hosts_hook = '/etc/shoal/hosts'\nhosts = '3..12'");
+    let error = Settings::layered(flags, none, pool).unwrap_err().to_string();
+    assert!(error.contains("from the flag --hosts-scale-down-delay"), "{error}");
+}
