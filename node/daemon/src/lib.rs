@@ -4,7 +4,7 @@ pub mod acme;
 pub mod api;
 mod clock;
 pub mod daemon;
-mod engine_http;
+pub mod docker_client;
 mod error_chain;
 mod generic;
 pub mod hosts;

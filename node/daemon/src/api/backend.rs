@@ -30,6 +30,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use tokio::sync::{broadcast, mpsc};
 
+use crate::docker_client::DockerClient;
 use crate::images::{ImageHolder, RemoteImage};
 use crate::metrics::{HostLoad, LoopTimings, RequestStats, ServiceHour};
 use crate::vault::Vault;
@@ -226,8 +227,8 @@ pub trait Backend: Send + Sync + 'static {
         Vec::new()
     }
 
-    /// The local engine's socket, to which all non-Swarm requests are proxied; `None` with the process runtime.
-    fn engine(&self) -> Option<PathBuf>;
+    /// The local engine, to which all non-Swarm requests are proxied; `None` with the process runtime.
+    fn engine(&self) -> Option<DockerClient>;
 }
 
 /// A replicated volume. A state is `None` if its host does not respond.

@@ -1,4 +1,4 @@
-//! The API's client for the local engine: its socket, its API versions, and small queries.
+//! The API's view of the local engine: the API versions that it offers to clients, and small queries.
 //!
 //! Proxying is in `passthrough`. The engine's versions are refreshed in the background and read from memory, so that a
 //! hung engine does not block Swarm commands.
@@ -8,21 +8,19 @@ use std::sync::RwLock;
 use std::time::Duration;
 
 use axum::body::Body;
-use axum::http::{HeaderMap, Method, Request, StatusCode, header};
+use axum::http::{HeaderMap, Method, Request, StatusCode};
 use bytes::Bytes;
-use http_body_util::{BodyExt, Limited};
 use hyper::body::Incoming;
 use serde_json::Value;
 use tokio_util::sync::CancellationToken;
 
 use crate::api::read::version::ApiVersion;
-use crate::engine_http;
+use crate::docker_client::{DockerClient, common_version, http};
 
 /// Timeout for shoal's own small queries (`/_ping`, `/version`, `/info`).
 const QUERY_TIMEOUT: Duration = Duration::from_secs(3);
 /// Timeout for requests that make the engine do work.
 const WORK_TIMEOUT: Duration = Duration::from_secs(60);
-const MAX_RESPONSE_BYTES: usize = 4 * 1024 * 1024;
 /// Interval for re-reading the engine's versions, since it may have been upgraded.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(30);
 /// Retry interval while the engine does not respond.
@@ -67,17 +65,17 @@ pub(crate) enum EngineError {
 
 #[derive(Debug)]
 pub(crate) struct Engine {
-    socket: Option<PathBuf>,
+    client: Option<DockerClient>,
     info: RwLock<EngineApiInfo>,
 }
 
 impl Engine {
-    pub(crate) fn new(socket: Option<PathBuf>) -> Self {
-        Self { socket, info: RwLock::new(EngineApiInfo::default()) }
+    pub(crate) fn new(client: Option<DockerClient>) -> Self {
+        Self { client, info: RwLock::new(EngineApiInfo::default()) }
     }
 
     pub(crate) fn exists(&self) -> bool {
-        self.socket.is_some()
+        self.client.is_some()
     }
 
     pub(crate) fn info(&self) -> EngineApiInfo {
@@ -86,7 +84,7 @@ impl Engine {
 
     /// Re-reads the versions. The cached values are kept while the engine does not respond.
     pub(crate) async fn refresh(&self) {
-        if self.socket.is_none() {
+        if self.client.is_none() {
             return;
         }
         let fetched = self.fetch_info().await;
@@ -121,7 +119,7 @@ impl Engine {
 
     /// Refreshes the cached information until `stop` is cancelled.
     pub(crate) async fn refresh_periodically(&self, stop: CancellationToken) {
-        if self.socket.is_none() {
+        if self.client.is_none() {
             return;
         }
         let mut retry = RETRY_INTERVAL;
@@ -154,8 +152,8 @@ impl Engine {
 
     /// Inspects one object; `None` if the engine does not have it.
     pub(crate) async fn find(&self, path: &str) -> Result<Option<Value>, EngineError> {
-        let socket = self.socket.as_deref().ok_or(EngineError::None)?;
-        match engine_http::request_json(socket, Method::GET, path, None).await {
+        let client = self.client.as_ref().ok_or(EngineError::None)?;
+        match client.json(Method::GET, path, None).await {
             Ok((StatusCode::NOT_FOUND, _)) => Ok(None),
             Ok((status, found)) if status.is_success() => Ok(Some(found)),
             Ok((status, _)) => Err(self.unresponsive(format!("{path} returned {status}"))),
@@ -171,17 +169,11 @@ impl Engine {
     /// Sends a POST with a JSON body. The body of a successful response is ignored.
     pub(crate) async fn post_body(&self, path: &str, body: &Value) -> Result<(), EngineError> {
         let exchange = async {
-            let request = Request::builder()
-                .method(Method::POST)
-                .uri(self.versioned(path))
-                .header(header::HOST, "docker")
-                .header(header::CONTENT_TYPE, "application/json")
-                .body(Body::from(body.to_string()))
-                .map_err(|error| self.unresponsive(error.to_string()))?;
+            let request = http::request(Method::POST, &self.versioned(path), Some(body))
+                .map_err(|reason| self.unresponsive(reason))?;
             let response = self.send(request).await?;
             let status = response.status();
-            let reply = Limited::new(response.into_body(), MAX_RESPONSE_BYTES).collect().await;
-            let reply = reply.map(|reply| reply.to_bytes()).unwrap_or_default();
+            let reply = http::read_body(response.into_body()).await.unwrap_or_default();
             if status.is_success() {
                 return Ok(());
             }
@@ -214,7 +206,7 @@ impl Engine {
             return path.to_owned();
         }
         let (oldest, newest) = (info.min_version.minor, info.api_version.minor);
-        format!("/v1.{}{path}", engine_http::common_version(oldest.into(), newest.into()))
+        format!("/v1.{}{path}", common_version(oldest.into(), newest.into()))
     }
 
     async fn fetch(
@@ -224,40 +216,35 @@ impl Engine {
         timeout: Duration,
     ) -> Result<(HeaderMap, Bytes), EngineError> {
         let exchange = async {
-            let request = Request::builder()
-                .method(method)
-                .uri(path)
-                .header(header::HOST, "docker")
-                .body(Body::empty())
-                .map_err(|error| self.unresponsive(error.to_string()))?;
+            let request =
+                http::request(method, path, None).map_err(|reason| self.unresponsive(reason))?;
             let response = self.send(request).await?;
             if !response.status().is_success() {
                 return Err(self.unresponsive(format!("{path} returned {}", response.status())));
             }
             let (head, body) = response.into_parts();
-            let body = Limited::new(body, MAX_RESPONSE_BYTES)
-                .collect()
-                .await
-                .map_err(|error| self.unresponsive(error.to_string()))?;
-            Ok((head.headers, body.to_bytes()))
+            let body = http::read_body(body).await.map_err(|reason| self.unresponsive(reason))?;
+            Ok((head.headers, body))
         };
         tokio::time::timeout(timeout, exchange)
             .await
             .unwrap_or_else(|_| Err(self.unresponsive(format!("no response within {timeout:?}"))))
     }
 
-    /// Sends one request; see [`engine_http::send`].
+    /// Sends one request; see [`DockerClient::forward`].
     pub(crate) async fn send(
         &self,
         request: Request<Body>,
     ) -> Result<hyper::Response<Incoming>, EngineError> {
-        let socket = self.socket.as_deref().ok_or(EngineError::None)?;
-        engine_http::send(socket, request).await.map_err(|reason| self.unresponsive(reason))
+        let client = self.client.as_ref().ok_or(EngineError::None)?;
+        client.forward(request).await.map_err(|reason| self.unresponsive(reason))
     }
 
     fn unresponsive(&self, reason: String) -> EngineError {
-        match &self.socket {
-            Some(socket) => EngineError::Unresponsive { socket: socket.clone(), reason },
+        match &self.client {
+            Some(client) => {
+                EngineError::Unresponsive { socket: client.socket().to_owned(), reason }
+            }
             None => EngineError::None,
         }
     }

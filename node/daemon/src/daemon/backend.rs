@@ -2,7 +2,6 @@
 //! runtime or from the peer that runs the task.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
@@ -37,6 +36,7 @@ use crate::api::backend::{
     Backend, ClusterInfo, HostReport, INGRESS_REMOVED, LogOptions, LogStream, LogsUnavailable,
     NOT_YET_RECORDED, ReplicatedVolume, StatusInfo, TaskQuery,
 };
+use crate::docker_client::DockerClient;
 use crate::images::{ImageHolder, Images, RemoteImage};
 use crate::metrics::{Gauges, HostLoad, LoopTimings, RequestStats, ServiceHour};
 use crate::network::DriverStatus;
@@ -63,7 +63,7 @@ pub struct LocalNode {
     gossip: GossipHandle,
     local_status: Arc<Mutex<LocalStatus>>,
     token: Arc<str>,
-    engine: Option<PathBuf>,
+    engine: Option<DockerClient>,
     vault: Arc<Vault>,
     /// The network driver's latest report.
     networks: watch::Receiver<DriverStatus>,
@@ -96,7 +96,7 @@ impl LocalNode {
         gossip: GossipHandle,
         local_status: Arc<Mutex<LocalStatus>>,
         token: String,
-        engine: Option<PathBuf>,
+        engine: Option<DockerClient>,
         vault: Arc<Vault>,
         networks: watch::Receiver<DriverStatus>,
         joiner: ClusterJoiner,
@@ -512,7 +512,7 @@ impl Backend for LocalNode {
         Some(self.gossip.stats())
     }
 
-    fn engine(&self) -> Option<PathBuf> {
+    fn engine(&self) -> Option<DockerClient> {
         self.engine.clone()
     }
 }

@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 
 use super::local_status::LocalStatus;
 use crate::api::backend::HostReport;
-use crate::engine_http;
+use crate::docker_client::{DockerClient, http};
 use crate::network::DriverStatus;
 use crate::volume_admin::size_text;
 
@@ -37,7 +37,7 @@ impl Versioned for HostReport {
 #[derive(Clone, Debug)]
 pub(super) struct Reporter {
     pub(super) me: NodeId,
-    pub(super) engine: Option<PathBuf>,
+    pub(super) engine: Option<DockerClient>,
     pub(super) local_status: Arc<Mutex<LocalStatus>>,
     pub(super) networks: tokio::sync::watch::Receiver<DriverStatus>,
 }
@@ -69,15 +69,15 @@ impl Reporter {
     }
 
     async fn query_engine(&self, path: &str) -> Option<Value> {
-        let request = engine_http::request_json(self.engine.as_deref()?, Method::GET, path, None);
+        let request = self.engine.as_ref()?.json(Method::GET, path, None);
         Some(tokio::time::timeout(ENGINE_TIMEOUT, request).await.ok()?.ok()?.1)
     }
 
     /// The paused tasks, as `SERVICE.SLOT`.
     async fn paused_tasks(&self) -> Vec<String> {
         let mine = format!("{}={}", label::NODE, self.me);
-        let filters = json!({ "status": ["paused"], "label": [mine] }).to_string();
-        let query = serde_urlencoded::to_string([("filters", filters)]).unwrap_or_default();
+        let filters = json!({ "status": ["paused"], "label": [mine] });
+        let query = http::filters(&filters);
         let listed =
             self.query_engine(&format!("/containers/json?{query}")).await.unwrap_or_default();
         let name = |container: &Value| {

@@ -52,6 +52,7 @@ pub(crate) use peer_rpc::encode_image_request;
 use crate::acme;
 use crate::api::listen::{ApiSocket, BindError};
 use crate::clock::Clocks;
+use crate::docker_client::DockerClient;
 use crate::hosts;
 use crate::images::{CoreQueries, Images};
 use crate::metrics::{self, Gauges};
@@ -64,8 +65,8 @@ use crate::runtime::{HostError, HostInfo, Layout, MemoryFiles, Owner, Report, Ru
 use crate::settings::{Profile, RuntimeKind, Settings};
 use crate::store::{OpenError, Store, WriteError};
 use crate::vault::Vault;
-use crate::volume_admin::{Anchor, SharedFreezer, VolumeAdmin};
-use crate::volumes;
+use crate::volume_admin::VolumeAdmin;
+use crate::volumes::{self, Anchor, SharedFreezer};
 use switch::LoopExit;
 
 /// The version that members publish and `shoal --version` prints.
@@ -205,6 +206,7 @@ async fn run_until_restart(
     ready: impl FnOnce(&LocalNode),
 ) -> Result<LoopExit, RunError> {
     let dir = settings.data_dir.clone();
+    let docker = DockerClient::new(&settings.docker);
     let clocks = Clocks::start();
     let key = gossip::NodeKey::load_or_create(&dir)
         .map_err(|source| RunError::Key { dir: dir.clone(), source })?;
@@ -233,7 +235,7 @@ async fn run_until_restart(
     let acme_certificates = AcmeCertificates::new(certificates.subscribe(), Arc::clone(&vault));
     let http = HttpIngress::start(&settings.http, network.subscribe(), acme_certificates).await?;
     let owner = Owner { cluster, node: me };
-    let (runtime, runtime_reports) = start_runtime(settings, owner, Arc::clone(&vault))?;
+    let (runtime, runtime_reports) = start_runtime(settings, &docker, owner, Arc::clone(&vault))?;
     let host = host_info(settings, runtime.as_ref()).await;
 
     let wireguard = wireguard(settings, &key).await;
@@ -290,7 +292,7 @@ async fn run_until_restart(
     let (notices, _) = broadcast::channel(NOTICE_QUEUE);
     let local_status = Arc::new(Mutex::new(local_status::LocalStatus::new(settings, &profile)));
     let (network_reports, network_driver) =
-        drive_networks(settings, me, &gossip, wireguard, &network, stop);
+        drive_networks(settings, &docker, me, &gossip, wireguard, &network, stop);
     runtime.set_advertised_address(gossip.advertised().ip());
     // Dropping the set aborts its tasks.
     let mut background = JoinSet::new();
@@ -302,8 +304,9 @@ async fn run_until_restart(
         use_engine_resources,
     ));
     let calls = blob_calls::dispatch(&gossip, &mut background);
-    let images = share_images(settings, &gossip, calls.images, &requests, runtime.as_ref());
-    let engine = (settings.runtime == RuntimeKind::Docker).then(|| settings.docker.clone());
+    let images =
+        share_images(settings, &docker, &gossip, calls.images, &requests, runtime.as_ref());
+    let engine = (settings.runtime == RuntimeKind::Docker).then(|| docker.clone());
     let gauges = Gauges::new(engine.clone(), http.requests());
     let mut local = LocalNode::new(
         requests,
@@ -336,19 +339,20 @@ async fn run_until_restart(
             Arc::new(local.clone()),
         ));
     }
-    let anchor = Anchor::new(settings.docker.clone(), owner);
+    let anchor = Anchor::new(docker.clone(), owner);
     if settings.runtime == RuntimeKind::Docker {
         let freezer = SharedFreezer::new(&settings.data_dir);
         let (core, peers) = (local.clone(), gossip.clone());
         let admin = VolumeAdmin::new(core, peers, anchor.clone(), freezer.clone(), settings);
         local.volume_admin = Some(Arc::clone(&admin));
         background.spawn(admin.run(calls.administration));
-        let (core, engine) = (Arc::new(local.clone()), settings.docker.clone());
-        let (shared, volume_states) = ((anchor.clone(), freezer), gauges.volumes.clone());
+        let core = Arc::new(local.clone());
+        let volume_states = gauges.volumes.clone();
         let (gossip, rate) = (gossip.clone(), settings.volume_rate);
-        let host = volumes::JobContext::new(gossip, core, engine, shared, volume_states, rate);
+        let host =
+            volumes::JobContext::new(gossip, core, anchor.clone(), freezer, volume_states, rate);
         background.spawn(volumes::run(host, clocks, volumes.subscribe(), calls.replication));
-        let (engine, data) = (settings.docker.clone(), settings.data_dir.clone());
+        let (engine, data) = (docker.clone(), settings.data_dir.clone());
         background.spawn(volumes::enforce_leases(leases.subscribe(), clocks, engine, data));
     }
     let engine = Arc::clone(&runtime);
@@ -409,6 +413,7 @@ async fn run_until_restart(
 /// Starts exchanging images between this host's engine and other members.
 fn share_images(
     settings: &Settings,
+    docker: &DockerClient,
     gossip: &GossipHandle,
     calls: mpsc::Receiver<BlobCall>,
     requests: &mpsc::Sender<Request>,
@@ -434,7 +439,7 @@ fn share_images(
             Box::pin(async move { backend::read(&core, Node::image_catalog).await })
         }),
     };
-    match Images::start(settings, gossip.clone(), calls, cluster) {
+    match Images::start(settings, docker.clone(), gossip.clone(), calls, cluster) {
         Ok(images) => {
             runtime.share_images(Arc::clone(&images));
             Some(images)
@@ -487,6 +492,7 @@ async fn wireguard(
 /// Starts the network driver and the DNS server. Returns the driver's reports and its handle.
 fn drive_networks(
     settings: &Settings,
+    docker: &DockerClient,
     me: NodeId,
     gossip: &GossipHandle,
     wireguard: Result<WireguardIdentity, String>,
@@ -499,7 +505,7 @@ fn drive_networks(
         let host = DriverOptions {
             address: gossip.advertised().ip(),
             port: TUNNEL_PORT,
-            engine: settings.docker.clone(),
+            engine: docker.clone(),
             me,
             gossip: Some(gossip.clone()),
             wireguard,
@@ -515,6 +521,7 @@ fn drive_networks(
 
 fn start_runtime(
     settings: &Settings,
+    docker: &DockerClient,
     owner: Owner,
     vault: Arc<Vault>,
 ) -> Result<(Arc<dyn Runtime>, mpsc::Receiver<Report>), HostError> {
@@ -522,7 +529,7 @@ fn start_runtime(
         RuntimeKind::Docker => {
             let files = MemoryFiles::open(owner, Layout::Flat, vault);
             let (runtime, reports) =
-                DockerRuntime::start(&settings.docker, owner, settings.allow_privileged, files);
+                DockerRuntime::start(docker.clone(), owner, settings.allow_privileged, files);
             if settings.offer_api {
                 runtime.set_api_socket(settings.api.clone());
             }

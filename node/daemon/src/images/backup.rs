@@ -102,7 +102,7 @@ impl Images {
         // The classic image store identifies a pulled image by a different digest than its registry does.
         let own = holders.into_iter().find(|(_, info)| info.content == image);
         let Some((_, info)) = own else { return Err(SkipReason::InRegistry) };
-        if is_in_registry(&self.engine.socket, name).await {
+        if is_in_registry(&self.engine.client, name).await {
             return Err(SkipReason::InRegistry);
         }
         if self.ensure_cached(image).await.is_err() {

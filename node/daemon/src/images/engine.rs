@@ -1,7 +1,6 @@
 //! Image operations on the local Docker engine. Existing tags are never moved, and only tags that shoal added are
 //! removed.
 
-use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use bollard::errors::Error as BollardError;
@@ -12,8 +11,7 @@ use serde_json::{Value, json};
 use tokio::sync::OnceCell;
 
 use super::LOCAL_REGISTRY;
-use crate::engine_http;
-use crate::runtime::docker::pull;
+use crate::docker_client::{DockerClient, http};
 
 /// Timeout for a push or a pull.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(15 * 60);
@@ -22,7 +20,7 @@ const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Debug)]
 pub(super) struct ImageEngine {
-    pub(super) socket: PathBuf,
+    pub(super) client: DockerClient,
     /// The engine's operating system and architecture, in image platform notation.
     platform: OnceCell<(String, String)>,
 }
@@ -39,12 +37,12 @@ pub(crate) struct ImageInfo {
 }
 
 impl ImageEngine {
-    pub(super) fn new(socket: PathBuf) -> Self {
-        Self { socket, platform: OnceCell::new() }
+    pub(super) fn new(client: DockerClient) -> Self {
+        Self { client, platform: OnceCell::new() }
     }
 
     async fn request(&self, method: Method, path: &str) -> Result<(StatusCode, Value), String> {
-        engine_http::request_json(&self.socket, method, path, None).await
+        self.client.json(method, path, None).await
     }
 
     async fn request_ok(&self, method: Method, path: &str) -> Result<(), String> {
@@ -68,7 +66,7 @@ impl ImageEngine {
 
     /// Inspects the image tagged `name`, but only if it was pulled from that name's registry.
     pub(super) async fn inspect_pulled(&self, name: &str) -> Result<Option<ImageInfo>, String> {
-        match inspect(&self.socket, name).await? {
+        match inspect(&self.client, name).await? {
             Some(image) if was_pulled(&image, name) => self.inspect(name).await,
             _ => Ok(None),
         }
@@ -76,7 +74,7 @@ impl ImageEngine {
 
     /// Inspects an image by name or digest. Returns `None` if the engine does not have it.
     pub(super) async fn inspect(&self, name: &str) -> Result<Option<ImageInfo>, String> {
-        let Some(found) = inspect(&self.socket, name).await? else { return Ok(None) };
+        let Some(found) = inspect(&self.client, name).await? else { return Ok(None) };
         let Some(content) = found["Id"].as_str() else { return Ok(None) };
         let text = |key: &str| found[key].as_str().unwrap_or_default().to_owned();
         let names = found["RepoTags"].as_array().into_iter().flatten();
@@ -133,8 +131,7 @@ impl ImageEngine {
     }
 
     async fn list(&self, filters: &Value) -> Result<Value, String> {
-        let query = serde_urlencoded::to_string([("filters", filters.to_string())]);
-        let query = query.map_err(|error| error.to_string())?;
+        let query = http::filters(filters);
         Ok(self.request(Method::GET, &format!("/images/json?{query}")).await?.1)
     }
 
@@ -170,7 +167,7 @@ impl ImageEngine {
         tag: &str,
         auth: Option<&RegistryAuth>,
     ) -> Result<(), String> {
-        let pushing = pull::push(&self.socket, name, tag, auth);
+        let pushing = self.client.push(name, tag, auth);
         with_timeout(TRANSFER_TIMEOUT, pushing).await
     }
 
@@ -180,19 +177,19 @@ impl ImageEngine {
         tag: &str,
         auth: Option<&RegistryAuth>,
     ) -> Result<(), String> {
-        let pulling = pull::pull(&self.socket, name, tag, auth);
+        let pulling = self.client.pull(name, tag, auth);
         with_timeout(TRANSFER_TIMEOUT, pulling).await
     }
 }
 
 /// Returns the engine's raw inspect response for an image. With the containerd store it holds little more than the
 /// digest if the engine skipped fetching layers that it had already unpacked.
-pub(crate) async fn inspect(socket: &Path, name: &str) -> Result<Option<Value>, String> {
+pub(crate) async fn inspect(client: &DockerClient, name: &str) -> Result<Option<Value>, String> {
     if !is_valid_name(name) {
         return Ok(None);
     }
     let path = format!("/images/{name}/json");
-    let (status, found) = engine_http::request_json(socket, Method::GET, &path, None).await?;
+    let (status, found) = client.json(Method::GET, &path, None).await?;
     Ok(status.is_success().then_some(found))
 }
 
@@ -203,12 +200,9 @@ fn is_valid_name(name: &str) -> bool {
 }
 
 /// Returns whether the image's registry serves it without credentials.
-pub(crate) async fn is_in_registry(socket: &Path, name: &str) -> bool {
+pub(crate) async fn is_in_registry(client: &DockerClient, name: &str) -> bool {
     let path = format!("/distribution/{name}/json");
-    let lookup = tokio::time::timeout(
-        LOOKUP_TIMEOUT,
-        engine_http::request_json(socket, Method::GET, &path, None),
-    );
+    let lookup = tokio::time::timeout(LOOKUP_TIMEOUT, client.json(Method::GET, &path, None));
     is_valid_name(name) && matches!(lookup.await, Ok(Ok((status, _))) if status.is_success())
 }
 

@@ -47,6 +47,7 @@ use self::engine::{ImageEngine, ImageInfo};
 use self::loopback::{LoopbackRegistry, RegistryGuard};
 use self::pull_once::ActivePulls;
 use self::registry::RegistryState;
+use crate::docker_client::DockerClient;
 use crate::rate::BandwidthLimiter;
 use crate::settings::Settings;
 
@@ -125,6 +126,7 @@ impl Images {
     /// Fails if the layer cache cannot be created in the data directory.
     pub(crate) fn start(
         settings: &Settings,
+        docker: DockerClient,
         gossip: GossipHandle,
         calls: mpsc::Receiver<BlobCall>,
         cluster: CoreQueries,
@@ -134,7 +136,7 @@ impl Images {
             me: gossip.node(),
             gossip,
             cluster,
-            engine: ImageEngine::new(settings.docker.clone()),
+            engine: ImageEngine::new(docker),
             cache: Arc::new(LayerCache::empty(data.join(CACHE_DIR))?),
             archive: Archive::open(data.join(BACKUP_DIR)),
             loopback: Arc::new(LoopbackRegistry::new()),

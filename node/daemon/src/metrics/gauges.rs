@@ -2,7 +2,6 @@
 //! counts.
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use futures_util::StreamExt;
@@ -10,6 +9,7 @@ use membership::id::TaskId;
 use node::io::{MeasureRequest, Measured};
 use node::spec::scale::Metric;
 
+use crate::docker_client::DockerClient;
 use crate::volumes::SharedStatus;
 
 use super::usage::{self, CpuCounter};
@@ -18,8 +18,8 @@ use super::{LoopTimings, MAX_CONCURRENT_QUERIES, Requests, UsageHistory};
 /// This host's measurement sources.
 #[derive(Clone, Debug)]
 pub(crate) struct Gauges {
-    /// The engine's socket; `None` if tasks are plain processes.
-    pub(crate) engine: Option<PathBuf>,
+    /// `None` if tasks are plain processes.
+    pub(crate) engine: Option<DockerClient>,
     pub(crate) requests: Arc<Requests>,
     pub(crate) hour: Arc<UsageHistory>,
     pub(crate) timings: Arc<LoopTimings>,
@@ -31,7 +31,7 @@ pub(crate) struct Gauges {
 type Meters = BTreeMap<String, CpuCounter>;
 
 impl Gauges {
-    pub(crate) fn new(engine: Option<PathBuf>, requests: Arc<Requests>) -> Self {
+    pub(crate) fn new(engine: Option<DockerClient>, requests: Arc<Requests>) -> Self {
         Self {
             engine,
             requests,
@@ -100,7 +100,7 @@ impl Gauges {
 }
 
 async fn read_gauge(
-    engine: Option<PathBuf>,
+    engine: Option<DockerClient>,
     metric: Metric,
     task: TaskId,
     container: Option<String>,

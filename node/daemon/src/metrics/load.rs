@@ -2,7 +2,6 @@
 //! two samples.
 
 use std::collections::BTreeMap;
-use std::path::Path;
 
 use futures_util::StreamExt;
 use membership::time::{Millis, Wall};
@@ -13,6 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use super::usage::{self, TICKS_PER_SECOND, Usage};
 use super::{Gauges, HostSample, MAX_CONCURRENT_QUERIES};
+use crate::docker_client::DockerClient;
 
 /// Tasks that failed within this time are counted.
 const FAILURE_WINDOW: Millis = Millis::from_secs(600);
@@ -76,7 +76,7 @@ impl HostLoad {
             .map(|task| {
                 let engine = engine.clone();
                 async move {
-                    let used = of_task(engine.as_deref(), &task).await.unwrap_or_default();
+                    let used = of_task(engine.as_ref(), &task).await.unwrap_or_default();
                     TaskLoad {
                         service: task.service_name.clone(),
                         slot: task.slot().to_string(),
@@ -103,7 +103,7 @@ impl HostLoad {
     }
 }
 
-async fn of_task(engine: Option<&Path>, task: &TaskInfo) -> Option<Usage> {
+async fn of_task(engine: Option<&DockerClient>, task: &TaskInfo) -> Option<Usage> {
     match (engine, &task.status.container, task.status.pid) {
         (Some(engine), Some(container), _) => usage::of(engine, container).await,
         (None, _, Some(pid)) => usage::of_process(pid),

@@ -15,7 +15,6 @@ mod timings;
 mod usage;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::PathBuf;
 use std::time::Duration;
 
 use futures_util::StreamExt;
@@ -24,6 +23,7 @@ use membership::member::{EngineState, MemberState};
 use node::io::answers::{MemberInfo, ServiceInfo, TaskInfo};
 
 use crate::api::backend::{Backend, StatusInfo, TaskQuery};
+use crate::docker_client::DockerClient;
 pub(crate) use gauges::Gauges;
 pub(crate) use history::UsageHistory;
 pub use history::{HostSample, ServiceHour, ServiceMinute};
@@ -139,7 +139,7 @@ fn outstanding_replicas(service: &ServiceInfo) -> u64 {
 }
 
 /// Usage by container id. Empty if the engine does not respond in time.
-async fn container_usage(engine: PathBuf, containers: Vec<String>) -> BTreeMap<String, Usage> {
+async fn container_usage(engine: DockerClient, containers: Vec<String>) -> BTreeMap<String, Usage> {
     let queries = futures_util::stream::iter(containers)
         .map(move |container| {
             let engine = engine.clone();

@@ -2,21 +2,19 @@
 //!
 //! The engine already runs that command inside the container and keeps its output, so no port or file has to be shared.
 
-use std::path::Path;
-
 use hyper::Method;
 use serde_json::Value;
 
-use crate::engine_http;
+use crate::docker_client::DockerClient;
 
 const PREFIX: &str = "shoal.load=";
 /// Larger values are clamped to this, so that sums over all replicas cannot overflow.
 const MAX_LOAD: f64 = 1e7;
 
 /// The container's reported load, in thousandths.
-pub(super) async fn load_of(engine: &Path, container: &str) -> Option<u64> {
+pub(super) async fn load_of(engine: &DockerClient, container: &str) -> Option<u64> {
     let path = format!("/containers/{container}/json");
-    parse(&engine_http::request_json(engine, Method::GET, &path, None).await.ok()?.1)
+    parse(&engine.json(Method::GET, &path, None).await.ok()?.1)
 }
 
 fn parse(container: &Value) -> Option<u64> {

@@ -8,19 +8,14 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 
-use axum::body::Body;
-use http_body_util::{BodyExt, Limited};
-use hyper::Request;
-use hyper::header::HOST;
-use serde_json::Value;
+use hyper::Method;
 
-use crate::engine_http;
+use crate::docker_client::DockerClient;
 
 /// Cached cgroup paths, by container id.
 static CGROUP_CACHE: Mutex<BTreeMap<String, Cgroups>> = Mutex::new(BTreeMap::new());
 /// The cache is cleared when it reaches this size.
 const MAX_CACHED: usize = 4096;
-const MAX_RESPONSE_BYTES: usize = 1024 * 1024;
 
 const CGROUP_ROOT: &str = "/sys/fs/cgroup";
 
@@ -43,17 +38,17 @@ enum Cgroups {
 }
 
 /// A container's usage; `None` if it is gone.
-pub(super) async fn of(engine: &Path, container: &str) -> Option<Usage> {
+pub(super) async fn of(engine: &DockerClient, container: &str) -> Option<Usage> {
     with_cgroups(engine, container, read).await
 }
 
 /// Opens a container's CPU time counter, which is read every two seconds.
-pub(super) async fn meter_of(engine: &Path, container: &str) -> Option<CpuCounter> {
+pub(super) async fn meter_of(engine: &DockerClient, container: &str) -> Option<CpuCounter> {
     with_cgroups(engine, container, CpuCounter::open).await
 }
 
 async fn with_cgroups<T>(
-    engine: &Path,
+    engine: &DockerClient,
     container: &str,
     read: impl Fn(&Cgroups) -> Option<T>,
 ) -> Option<T> {
@@ -94,12 +89,9 @@ fn groups_of(pid: u32, container: &str) -> Option<Cgroups> {
     parse_cgroups(Path::new(CGROUP_ROOT), &groups, container)
 }
 
-async fn init_pid(engine: &Path, container: &str) -> Option<u32> {
-    let request = Request::get(format!("/containers/{container}/json")).header(HOST, "docker");
-    let response =
-        engine_http::send_versioned(engine, request.body(Body::empty()).ok()?).await.ok()?;
-    let body = Limited::new(response.into_body(), MAX_RESPONSE_BYTES).collect().await.ok()?;
-    let found: Value = serde_json::from_slice(&body.to_bytes()).ok()?;
+async fn init_pid(engine: &DockerClient, container: &str) -> Option<u32> {
+    let path = format!("/containers/{container}/json");
+    let (_, found) = engine.json(Method::GET, &path, None).await.ok()?;
     u32::try_from(found["State"]["Pid"].as_u64()?).ok().filter(|pid| *pid != 0)
 }
 

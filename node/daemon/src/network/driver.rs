@@ -4,7 +4,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -30,6 +29,7 @@ use super::reconcile::NetworkDriver;
 use super::tables::Tables;
 use super::wireguard::{WireguardControl, WireguardIdentity};
 use super::{NetworkError, firewall, preflight, proxied};
+use crate::docker_client::DockerClient;
 
 /// Interval between full reconciliations when no change is reported.
 const RECONCILE_INTERVAL: Duration = Duration::from_secs(5);
@@ -45,8 +45,7 @@ pub struct DriverOptions {
     pub address: IpAddr,
     /// The UDP port of the tunnels, the same on all hosts.
     pub port: u16,
-    /// The engine's Unix socket.
-    pub engine: PathBuf,
+    pub engine: DockerClient,
     pub me: NodeId,
     /// Transport for the packets of encrypted networks. If `None`, they never leave this host.
     pub gossip: Option<GossipHandle>,

@@ -5,16 +5,14 @@
 //! restarts.
 
 use std::collections::BTreeSet;
-use std::path::Path;
 use std::time::Duration;
 
-use axum::body::Body;
 use http_body_util::{BodyExt, Limited};
-use hyper::{Method, Request, StatusCode};
+use hyper::StatusCode;
 use serde_json::Value;
 
 use super::NetworkError;
-use crate::engine_http;
+use crate::docker_client::DockerClient;
 
 /// The engine's option that names a network's bridge.
 const BRIDGE_NAME: &str = "com.docker.network.bridge.name";
@@ -23,16 +21,10 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 const MAX_LIST: usize = 16 << 20;
 
 /// Returns the bridge names of the engine's networks that set one explicitly.
-pub(super) async fn bridges(socket: &Path) -> Result<BTreeSet<String>, NetworkError> {
-    let failed = |why: String| NetworkError::Engine { socket: socket.to_owned(), why };
-    let request = Request::builder()
-        .method(Method::GET)
-        .uri("/networks")
-        .header("host", "engine")
-        .body(Body::empty())
-        .map_err(|error| failed(error.to_string()))?;
+pub(super) async fn bridges(engine: &DockerClient) -> Result<BTreeSet<String>, NetworkError> {
+    let failed = |why: String| NetworkError::Engine { socket: engine.socket().to_owned(), why };
     let call = async {
-        let response = engine_http::send_versioned(socket, request).await?;
+        let response = engine.get("/networks").await?;
         if response.status() != StatusCode::OK {
             return Err(format!("it responded with {}", response.status()));
         }

@@ -1,7 +1,6 @@
 //! One reconciliation of the kernel's network state with the desired state.
 
 use std::collections::BTreeSet;
-use std::path::PathBuf;
 use std::sync::Arc;
 
 use gossip::GossipHandle;
@@ -19,6 +18,7 @@ use super::links::{Kernel, read_sysctls};
 use super::listening::SocketOwners;
 use super::tables::{LoadOutcome, Tables};
 use super::{NetworkError, engines, firewall, resolvers};
+use crate::docker_client::DockerClient;
 
 /// Maximum passes per reconciliation. A newly created device needs another pass to be configured.
 const MAX_PASSES: usize = 4;
@@ -26,7 +26,7 @@ const MAX_PASSES: usize = 4;
 /// Driver state between reconciliations. None of it needs to survive a restart.
 #[derive(Debug)]
 pub(super) struct NetworkDriver {
-    engine: PathBuf,
+    engine: DockerClient,
     host: Host,
     kernel: Kernel,
     gossip: Option<GossipHandle>,
@@ -53,7 +53,7 @@ pub(super) struct NetworkDriver {
 
 impl NetworkDriver {
     pub(super) fn new(
-        engine: PathBuf,
+        engine: DockerClient,
         host: Host,
         kernel: Kernel,
         gossip: Option<GossipHandle>,

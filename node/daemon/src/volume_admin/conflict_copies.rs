@@ -14,10 +14,10 @@ use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 use tracing::{debug, info};
 
-use super::engine::Volume;
 use super::housekeeping::RETRY_DELAY;
 use super::{VolumeAdmin, blocking};
 use crate::api::backend::Backend;
+use crate::volumes::engine::Volume;
 
 /// The file next to the data that holds the retained time in milliseconds.
 const RETAINED_FILE: &str = "shoal-retained";

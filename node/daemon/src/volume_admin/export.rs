@@ -15,13 +15,12 @@ use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot};
 use tracing::{info, warn};
 
-use super::engine::Volume;
 use super::messages::{Failure, FailureKind, Status};
 use super::transfers::{CHUNK_BYTES, Event};
 use super::{VolumeAdmin, blocking, locked, size_text};
 use crate::api::backend::Backend;
 use crate::volumes::disk_space;
-use crate::volumes::engine::{Engine as ReplicationEngine, VolumeDirs};
+use crate::volumes::engine::{Volume, VolumeDirs};
 
 /// Maximum number of snapshot attempts when the data is changed by a writer that was not frozen.
 const SNAPSHOT_ATTEMPTS: usize = 3;
@@ -200,7 +199,7 @@ impl Export {
 
     /// Returns the main PIDs of the containers that can write to the volume.
     fn users(&self) -> Result<Vec<u32>, String> {
-        let engine = ReplicationEngine::new(self.admin.engine.socket.clone());
+        let engine = self.admin.engine.clone();
         let name = self.volume.name.clone();
         self.wait_for(async move { engine.writer_pids(&name).await })
     }

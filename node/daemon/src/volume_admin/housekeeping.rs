@@ -5,10 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use axum::body::Body;
 use http_body_util::BodyExt;
-use hyper::Request;
-use hyper::header::HOST;
 use node::desired::volumes::SHARED;
 use node::io::answers::VolumeInfo;
 use node::query::volumes::VolumeCatalog;
@@ -18,8 +15,8 @@ use tokio::time::{Instant, sleep, timeout};
 use tracing::{debug, info};
 
 use super::VolumeAdmin;
-use super::engine::{self, Volume};
-use crate::engine_http;
+use crate::docker_client::http;
+use crate::volumes::engine::Volume;
 
 /// How often the catalog is read from the core. This does not involve the engine.
 const CATALOG_INTERVAL: Duration = Duration::from_secs(2);
@@ -109,12 +106,9 @@ impl VolumeAdmin {
     /// Requests a pass whenever a volume is created, removed or unmounted. An anchor that exits unmounts its volumes.
     pub(super) async fn watch_engine(&self) {
         let filters = json!({ "type": ["volume"], "event": ["create", "destroy", "unmount"] });
-        let path = format!("/events?{}", engine::filters(&filters));
+        let path = format!("/events?{}", http::filters(&filters));
         loop {
-            let Ok(request) = Request::get(&path).header(HOST, "docker").body(Body::empty()) else {
-                return std::future::pending().await;
-            };
-            if let Ok(response) = engine_http::send_versioned(&self.engine.socket, request).await {
+            if let Ok(response) = self.engine.client.get(&path).await {
                 // Events may have been missed while there was no stream.
                 self.wake();
                 let mut events = response.into_body();

@@ -2,18 +2,13 @@
 //!
 //! | module | job |
 //! | --- | --- |
-//! | `anchor` | protects volumes from `docker system prune` |
 //! | `housekeeping` | keeps the anchor current, and removes leftovers and stale shared volumes |
 //! | `conflict_copies` | measures, expires and deletes this host's conflict copies |
 //! | `export`, `restore` | back up, import and promote on this host |
 //! | `operations`, `transfers`, `messages` | run those on another host |
 
-mod anchor;
-mod anchor_image;
 mod conflict_copies;
-mod engine;
 mod export;
-mod freezer;
 mod housekeeping;
 mod messages;
 mod operations;
@@ -28,16 +23,15 @@ use membership::time::Millis;
 use node::query::volumes::VolumeCatalog;
 use tokio::sync::{Notify, mpsc, watch};
 
-pub(crate) use self::anchor::Anchor;
-use self::engine::Engine;
-pub(crate) use self::engine::check_name;
-pub(crate) use self::freezer::SharedFreezer;
 pub(crate) use self::messages::{Failure, FailureKind, Operation, TAG};
 pub(crate) use self::transfers::Incoming;
 use self::transfers::Transfers;
 use crate::api::backend::Backend;
 use crate::daemon::LocalNode;
 use crate::settings::Settings;
+use crate::volumes::engine::Engine;
+pub(crate) use crate::volumes::engine::check_name;
+use crate::volumes::{Anchor, SharedFreezer};
 
 /// Volume administration on one host.
 #[derive(Debug)]

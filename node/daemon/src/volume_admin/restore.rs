@@ -14,13 +14,12 @@ use serde_json::json;
 use tokio::time::{Instant, sleep};
 use tracing::{debug, info};
 
-use super::engine::{Volume, check_name};
 use super::messages::{Failure, FailureKind};
 use super::transfers::Incoming;
 use super::{VolumeAdmin, blocking, locked};
 use crate::api::backend::Backend;
 use crate::rfc3339;
-use crate::volumes::engine::VolumeDirs;
+use crate::volumes::engine::{Volume, VolumeDirs, check_name};
 use crate::volumes::{disk_space, pipe};
 
 /// The label of a staging volume. Its value is the node's id.

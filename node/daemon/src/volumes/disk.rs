@@ -8,6 +8,7 @@ use copies::{ConflictCopyDir, Dirs, Target};
 use membership::time::Wall;
 use node::io::volumes::{Labels, Position, VolumeMark};
 use node::replication::{Failure, Inspection, VolumeState};
+use serde_json::json;
 use tracing::{info, warn};
 
 use super::engine::VolumeDirs;
@@ -88,7 +89,7 @@ impl JobContext {
                 }
                 paths
             }
-            (None, Some(labels)) => self.engine.create(volume, &labels).await?,
+            (None, Some(labels)) => self.engine.create(volume, json!(labels)).await?,
             (None, None) => {
                 return Err(failure(format!("there is no volume {volume} on this host")));
             }
@@ -204,7 +205,7 @@ impl JobContext {
             }
             seconds += 1;
         };
-        let conflict_dirs = self.engine.create_labelled(&conflict, CONFLICT_LABEL).await?;
+        let conflict_dirs = self.engine.create(&conflict, json!({ CONFLICT_LABEL: "" })).await?;
         let kept = ConflictCopyDir::at(&conflict_dirs.data, &conflict_dirs.metadata);
         self.change(group, move || kept.take(&volume_dirs.data, &volume_dirs.meta_dir)).await?;
         warn!(volume, %conflict, "local data that is not part of the volume was moved to a conflict copy");

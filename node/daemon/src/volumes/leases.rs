@@ -19,6 +19,7 @@ use tracing::error;
 use super::engine::Engine;
 use super::{KEEPER, blocking};
 use crate::clock::Clocks;
+use crate::docker_client::DockerClient;
 
 /// Retry delay after a failure. It is short because a lease is only useful if the keeper receives it promptly.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
@@ -31,10 +32,10 @@ type Cgroups = BTreeMap<String, PathBuf>;
 pub(crate) async fn enforce_leases(
     mut leases: watch::Receiver<Arc<Leases>>,
     clocks: Clocks,
-    engine: PathBuf,
+    client: DockerClient,
     data_dir: PathBuf,
 ) {
-    let engine = Engine::new(engine);
+    let engine = Engine { client };
     let mut keeper = Some(keeper_for(&data_dir));
     let mut groups = Cgroups::new();
     let mut last_error = String::new();

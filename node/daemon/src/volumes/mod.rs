@@ -2,18 +2,20 @@
 //!
 //! It passes assignments, requests and job results to the [`Replicator`] and runs the resulting jobs: on the [`disk`],
 //! over the peer connections ([`transfer`]), and in the core. It makes no decisions. The `copies` crate compares and
-//! changes directories.
+//! changes directories. The [`anchor`] protects volumes from `docker system prune`.
 
+mod anchor;
+mod anchor_image;
 mod disk;
 pub(crate) mod disk_space;
 pub(crate) mod engine;
+mod freezer;
 mod leases;
 pub(crate) mod pipe;
 mod status;
 mod transfer;
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -35,8 +37,9 @@ use self::transfer::Stream;
 use crate::api::backend::Backend;
 use crate::clock::Clocks;
 use crate::rate::BandwidthLimiter;
-use crate::volume_admin::{Anchor, SharedFreezer};
 
+pub(crate) use self::anchor::Anchor;
+pub(crate) use self::freezer::SharedFreezer;
 pub(crate) use self::leases::enforce_leases;
 pub(crate) use self::status::SharedStatus;
 pub use self::status::{HostVolumes, ReplicationState};
@@ -71,12 +74,12 @@ impl JobContext {
     pub(crate) fn new(
         gossip: GossipHandle,
         core: Arc<dyn Backend>,
-        engine: PathBuf,
-        (anchor, freezer): (Anchor, SharedFreezer),
+        anchor: Anchor,
+        freezer: SharedFreezer,
         status: SharedStatus,
         bytes_per_second: Option<u64>,
     ) -> Self {
-        let (engine, rate) = (Engine::new(engine), BandwidthLimiter::new(bytes_per_second));
+        let (engine, rate) = (anchor.engine.clone(), BandwidthLimiter::new(bytes_per_second));
         Self { gossip, core, engine, anchor, freezer, disks: Disks::default(), status, rate }
     }
 

@@ -19,9 +19,8 @@ use tracing::debug;
 
 use super::disk::{disk_failure, has_files, stored};
 use super::disk_space::{self, SpaceCheckedReader};
-use super::{JobContext, blocking, failure, pipe};
+use super::{JobContext, SharedFreezer, blocking, failure, pipe};
 use crate::rate::BandwidthLimiter;
-use crate::volume_admin::SharedFreezer;
 
 const BROKEN: &str = "the connection broke";
 

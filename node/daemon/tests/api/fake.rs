@@ -18,6 +18,7 @@ use daemon::api::backend::{
     Backend, ClusterInfo, LogFrame, LogOptions, LogSource, LogStream, LogsUnavailable,
     ReplicatedVolume, StatusInfo, TaskQuery,
 };
+use daemon::docker_client::DockerClient;
 use daemon::images::RemoteImage;
 use daemon::vault::Vault;
 use futures_util::StreamExt;
@@ -545,7 +546,7 @@ impl Backend for FakeBackend {
         fake_objects::peer_images(name)
     }
 
-    fn engine(&self) -> Option<PathBuf> {
-        self.engine.clone()
+    fn engine(&self) -> Option<DockerClient> {
+        self.engine.as_ref().map(DockerClient::new)
     }
 }

@@ -5,6 +5,7 @@ use std::process::Command;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use daemon::docker_client::DockerClient;
 use daemon::runtime::docker::DockerRuntime;
 use daemon::runtime::{Layout, MemoryFiles, Owner, Report, Runtime};
 use daemon::vault::Vault;
@@ -38,7 +39,8 @@ impl Harness {
 
     pub(crate) fn at(socket: &Path, owner: Owner) -> Self {
         image();
-        let (runtime, reports) = DockerRuntime::start(socket, owner, false, memory(owner));
+        let (runtime, reports) =
+            DockerRuntime::start(DockerClient::new(socket), owner, false, memory(owner));
         Self { owner, runtime, reports, next_action: 0, buffered: Vec::new() }
     }
 

@@ -13,6 +13,7 @@ use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use daemon::docker_client::DockerClient;
 use daemon::network::{DriverOptions, DriverStatus, WireguardIdentity, clear, drive};
 use gossip::{Config, Gossip, GossipHandle, NetworkProfile, NodeKey, Token};
 use membership::id::{CellId, Incarnation, NodeId};
@@ -297,7 +298,7 @@ impl Host {
         let mut options = DriverOptions {
             address: self.address,
             port: TUNNEL_PORT,
-            engine: self.socket.clone(),
+            engine: DockerClient::new(&self.socket),
             me: self.member.as_ref().map_or(NodeId(1), |member| member.key.id()),
             gossip: None,
             wireguard: Err(String::new()),

@@ -22,7 +22,7 @@ use crate::api::engine::EngineError;
 use crate::api::error::ApiError;
 use crate::api::read::{task_names, version};
 use crate::api::state::{Api, MAX_BODY_BYTES, read_body, read_json};
-use crate::engine_http;
+use crate::docker_client::http::send_over;
 
 /// The first protocol version whose nodes accept sessions.
 const SINCE_PROTOCOL: u16 = 10;
@@ -159,7 +159,7 @@ async fn forward(api: &Api, host: &MemberInfo, request: Request) -> Result<Respo
     }
     let send = |request| async move {
         let session = api.backend.open_session(host.id).await.map_err(|error| error.to_string())?;
-        engine_http::send_over(session, request).await
+        send_over(session, request).await
     };
     let response = passthrough::relay(request, send).await;
     response.map_err(|error| failed(&format!("which cannot be reached: {error}")))

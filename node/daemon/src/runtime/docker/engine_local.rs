@@ -16,9 +16,9 @@ use node::io::runtime::{StartTask, label};
 use serde_json::Value;
 
 use super::RuntimeState;
-use super::engine::{CallError, READ_TIMEOUT, WRITE_TIMEOUT};
 use super::networks::{EngineNetworkError, inspect, remove};
 use super::observe::owner_filter;
+use crate::docker_client::{CallError, READ_TIMEOUT, WRITE_TIMEOUT};
 use crate::runtime::Owner;
 
 /// Label that marks an engine network as engine-local.

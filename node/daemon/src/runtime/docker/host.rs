@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 
 use membership::member::Resources;
 
-use super::engine::{Engine, READ_TIMEOUT};
+use super::engine::Engine;
+use crate::docker_client::READ_TIMEOUT;
 use crate::generic;
 use crate::plugins;
 use crate::runtime::{HostError, HostInfo};
@@ -14,7 +15,7 @@ pub(super) async fn host(engine: &Engine) -> Result<HostInfo, HostError> {
         .call("describe its host", READ_TIMEOUT, |docker| async move { docker.info().await })
         .await
         .map_err(|error| HostError::EngineUnavailable {
-            engine: engine.socket().display().to_string(),
+            engine: engine.client.socket().display().to_string(),
             reason: error.to_string(),
         })?;
     let positive = |n: Option<i64>| n.and_then(|n| u64::try_from(n).ok()).unwrap_or(0);

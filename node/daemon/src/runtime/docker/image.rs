@@ -16,8 +16,9 @@ use node::spec::registry_auth::RegistryAuth;
 use serde_json::Value;
 use tokio::sync::Semaphore;
 
-use super::engine::{CallError, Engine, READ_TIMEOUT};
-use super::{RuntimeState, pull};
+use super::RuntimeState;
+use super::engine::Engine;
+use crate::docker_client::{CallError, READ_TIMEOUT};
 use crate::images::{FetchError, FetchOrPull, local_tag};
 
 /// Timeout for a pull.
@@ -189,7 +190,7 @@ async fn local(engine: &Engine, image: &str) -> Result<Option<String>, ImageErro
 pub(super) async fn inspect(engine: &Engine, image: &str) -> Result<Option<Value>, ImageError> {
     let inspected = engine
         .call("inspect an image", READ_TIMEOUT, |_| async move {
-            let found = crate::images::inspect(engine.socket(), image).await;
+            let found = crate::images::inspect(&engine.client, image).await;
             found.map_err(|reason| BollardError::IOError { err: std::io::Error::other(reason) })
         })
         .await;
@@ -204,7 +205,7 @@ async fn download(
     let reference = Reference::parse(image);
     // Without a tag the engine would pull all tags. It accepts a digest in place of the tag.
     let tag = reference.digest.or(reference.tag).unwrap_or("latest");
-    let pull = |_| pull::pull(engine.socket(), reference.name, tag, auth);
+    let pull = |_| engine.client.pull(reference.name, tag, auth);
     engine.call("pull an image", PULL_TIMEOUT, pull).await
 }
 

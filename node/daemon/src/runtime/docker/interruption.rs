@@ -14,9 +14,9 @@ use membership::time::Wall;
 use nix::sys::signal::Signal;
 
 use super::RuntimeState;
-use super::engine::{CallError, READ_TIMEOUT};
 use super::observe::engine_time;
 use crate::clock::wall_now;
+use crate::docker_client::{CallError, READ_TIMEOUT};
 
 /// Signals that are not stops: reload signals, and `docker kill`, which counts as a failure.
 const NON_STOP_SIGNALS: [Signal; 4] =

@@ -9,9 +9,9 @@ use futures_util::StreamExt;
 use membership::id::TaskId;
 use node::io::runtime::label;
 
-use super::engine::{CallError, READ_TIMEOUT};
 use super::{RuntimeState, observe};
 use crate::api::backend::{LogOptions, LogSource, LogStream, LogsUnavailable};
+use crate::docker_client::{CallError, READ_TIMEOUT};
 use crate::rfc3339;
 use crate::runtime::frames::{self, FrameSender};
 
@@ -50,7 +50,7 @@ async fn read(
     if let Some(until) = options.until {
         query = query.until(seconds(until.0.saturating_add(999)));
     }
-    let docker = shared.engine.client().map_err(unavailable)?;
+    let docker = shared.engine.client.typed().map_err(unavailable)?;
     let mut lines = std::pin::pin!(docker.logs(&container, Some(query.build())));
     let mut lost = std::pin::pin!(shared.engine.lost());
     let window = Window {

@@ -8,7 +8,7 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
 use async_trait::async_trait;
@@ -24,6 +24,7 @@ use super::admission::{self, ActionLimiter};
 use super::reports::Reports;
 use super::{HostError, HostInfo, MemoryFiles, Owner, Report, Runtime};
 use crate::api::backend::{LogOptions, LogStream};
+use crate::docker_client::{CallError, DockerClient};
 use crate::images::Images;
 
 mod create;
@@ -36,7 +37,6 @@ mod interruption;
 mod logs;
 mod networks;
 mod observe;
-pub(crate) mod pull;
 mod refresh;
 mod secret_driver;
 mod standalone;
@@ -86,10 +86,10 @@ pub struct DockerRuntime {
 }
 
 impl DockerRuntime {
-    /// Starts watching the engine at `socket` for the containers of `owner`. The engine need not be running yet: the
+    /// Starts watching the engine for the containers of `owner`. The engine need not be running yet: the
     /// first report is `EngineBack` or `EngineLost`. Must be called inside a Tokio runtime.
     pub fn start(
-        socket: &Path,
+        client: DockerClient,
         owner: Owner,
         allow_privileged: bool,
         files: MemoryFiles,
@@ -98,7 +98,7 @@ impl DockerRuntime {
         let shared = Arc::new(RuntimeState {
             owner,
             allow_privileged,
-            engine: Engine::new(socket.to_owned()),
+            engine: Engine::new(client),
             reports,
             limiter: ActionLimiter::new(),
             order: ReportOrder::new(),
@@ -124,11 +124,6 @@ impl DockerRuntime {
     pub fn set_api_socket(&self, api: PathBuf) {
         // The path does not change while the process runs.
         let _ = self.shared.api_socket.set(api);
-    }
-
-    /// The engine's socket.
-    pub fn socket(&self) -> PathBuf {
-        self.shared.engine.socket().to_owned()
     }
 }
 
@@ -208,7 +203,7 @@ impl Runtime for DockerRuntime {
 }
 
 /// Builds the result of a stop whose engine call failed.
-fn stop_failed(container: &str, error: &engine::CallError) -> ActionResult {
+fn stop_failed(container: &str, error: &CallError) -> ActionResult {
     let message = format!("{container} may still be running: {error}");
     ActionResult::StopFailed { message }
 }

@@ -24,9 +24,9 @@ use node::io::network::engine::{EngineNetwork, ObservedNetwork, TaskNetwork};
 use node::io::runtime::{ActionResult, label};
 
 use super::RuntimeState;
-use super::engine::{CallError, READ_TIMEOUT, WRITE_TIMEOUT};
 use super::engine_local::ENGINE_LOCAL_LABEL;
 use super::observe::owner_filter;
+use crate::docker_client::{CallError, READ_TIMEOUT, WRITE_TIMEOUT};
 use crate::network::underlay_mtu;
 use crate::runtime::Owner;
 

@@ -21,8 +21,8 @@ use node::io::runtime::{
 };
 use node::slot::{PortStatus, Protocol};
 
-use super::engine::{CallError, READ_TIMEOUT};
 use super::{RuntimeState, health, interruption};
+use crate::docker_client::{CallError, READ_TIMEOUT};
 use crate::runtime::{Owner, ownership};
 
 /// Maximum number of concurrent inspections during a listing.

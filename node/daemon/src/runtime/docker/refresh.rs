@@ -7,8 +7,8 @@ use membership::id::TaskId;
 use node::io::runtime::{ActionResult, ContainerState};
 use node::spec::files::TaskFiles;
 
-use super::engine::WRITE_TIMEOUT;
 use super::{RuntimeState, observe};
+use crate::docker_client::WRITE_TIMEOUT;
 
 /// Handles [`node::io::runtime::RuntimeAction::Refresh`].
 pub(super) async fn refresh(

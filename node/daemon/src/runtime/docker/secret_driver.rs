@@ -16,7 +16,7 @@ use node::spec::files::{SECRET_LIMIT, SecretDriver, TaskFiles};
 use serde_json::{Value, json};
 use zeroize::Zeroizing;
 
-use crate::engine_http;
+use crate::docker_client::{DockerClient, http};
 
 /// The directory of plugin sockets, regardless of the engine's directory settings.
 const SOCKET_DIR: &str = "/run/docker/plugins";
@@ -88,7 +88,7 @@ fn without_nulls(mut object: Value) -> Value {
 }
 
 pub(super) async fn fetch_secret(
-    engine: &Path,
+    engine: &DockerClient,
     driver: &SecretDriver,
     request: &Value,
 ) -> Result<Zeroizing<Vec<u8>>, Error> {
@@ -96,7 +96,7 @@ pub(super) async fn fetch_secret(
         return Err(Error::Missing);
     }
     let path = format!("/plugins/{}/json", driver.plugin);
-    let found = engine_http::request_json(engine, Method::GET, &path, None).await;
+    let found = engine.json(Method::GET, &path, None).await;
     let socket = match found.map_err(Error::Engine)? {
         (StatusCode::OK, plugin) => socket_of(&plugin)?,
         (status, _) if status.is_client_error() => activate(&driver.plugin).await?,
@@ -139,7 +139,7 @@ async fn call(socket: &Path, path: &str, body: &Value) -> Result<Value, Error> {
             .header(CONTENT_LENGTH, body.len())
             .body(Body::from(body))
             .map_err(|error| error.to_string())?;
-        let (head, body) = engine_http::send(socket, request).await?.into_parts();
+        let (head, body) = http::send_to(socket, request).await?.into_parts();
         let body = Limited::new(body, MAX_RESPONSE_BYTES).collect().await;
         Ok((head.status, body.map_err(|error| error.to_string())?.to_bytes()))
     };

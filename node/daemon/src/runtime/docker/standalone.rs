@@ -15,8 +15,8 @@ use membership::id::NetworkId;
 use node::io::runtime::{RuntimeEvent, StandaloneContainer, label};
 use tokio::sync::Notify;
 
-use super::engine::{CallError, READ_TIMEOUT};
 use super::{RuntimeState, engine_local};
+use crate::docker_client::{CallError, READ_TIMEOUT};
 use crate::network::resolvers;
 
 /// Stacks attach many containers at once, so events are debounced for this long.

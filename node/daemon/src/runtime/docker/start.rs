@@ -15,11 +15,11 @@ use node::io::runtime::{
 use node::spec::registry_auth::RegistryAuth;
 use tokio::sync::OwnedSemaphorePermit;
 
-use super::engine::{CallError, WRITE_TIMEOUT};
 use super::image::ImageError;
 use super::networks::{self, EngineNetworkError};
 use super::started::CreateParams;
 use super::{RuntimeState, create, engine_local, observe, secret_driver};
+use crate::docker_client::{CallError, WRITE_TIMEOUT};
 use crate::runtime::FilesError;
 
 /// Interval between progress reports for an image fetch.
@@ -144,7 +144,7 @@ async fn fetch_driver_secrets(shared: &RuntimeState, task: &StartTask) -> Result
         }
         let request =
             secret_driver::build_request(&file.name, driver, &task.files, &task.template_json);
-        let result = secret_driver::fetch_secret(shared.engine.socket(), driver, &request).await;
+        let result = secret_driver::fetch_secret(&shared.engine.client, driver, &request).await;
         let bytes = result.map_err(|error| {
             let why = match error {
                 secret_driver::Error::Engine(_) => StartFailure::EngineUnavailable,
@@ -179,7 +179,7 @@ async fn run(
         .and_then(|body| create::check_hardware(&body, shared.allow_privileged).map(|()| body))
         .map_err(|bad| StartError::new(StartFailure::BadSpec, bad.to_string()))?;
     if let Some(api) = shared.api_socket.get() {
-        create::redirect_socket(&mut body, shared.engine.socket(), api);
+        create::redirect_socket(&mut body, shared.engine.client.socket(), api);
     }
     let mut params = CreateParams::of(&body, task);
     let _pin = shared.networks.pin(&task.networks);

@@ -9,9 +9,9 @@ use membership::id::TaskId;
 use membership::time::Millis;
 use node::io::runtime::{ActionResult, ContainerState, ObservedContainer};
 
-use super::engine::{CallError, READ_TIMEOUT, WRITE_TIMEOUT};
 use super::observe::STOPPING_SUFFIX;
 use super::{RuntimeState, observe, stop_failed};
+use crate::docker_client::{CallError, READ_TIMEOUT, WRITE_TIMEOUT};
 
 /// How long to wait for a concurrent removal of the same container.
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(60);

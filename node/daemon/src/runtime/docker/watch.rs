@@ -24,9 +24,10 @@ use membership::time::Wall;
 use node::io::runtime::{RuntimeEvent, label};
 use tokio::time::MissedTickBehavior;
 
-use super::engine::{CallError, Liveness};
+use super::engine::Liveness;
 use super::{RuntimeState, networks, observe};
 use crate::clock::wall_now;
+use crate::docker_client::CallError;
 
 /// Interval between heartbeats.
 const HEARTBEAT: Duration = Duration::from_secs(2);
@@ -77,8 +78,8 @@ pub(super) async fn run(shared: &RuntimeState) {
 }
 
 async fn probe(shared: &RuntimeState) -> Result<String, CallError> {
-    shared.engine.ping().await?;
-    shared.engine.version().await
+    shared.engine.client.ping().await?;
+    shared.engine.client.negotiate().await
 }
 
 async fn report_lost(shared: &RuntimeState, error: CallError) {
@@ -98,7 +99,7 @@ fn subscribe(shared: &RuntimeState, since: Wall) -> Result<Events, CallError> {
     let open_stream = |filters: HashMap<&str, Vec<String>>| {
         let since = format!("{}.{:03}000000", from / 1000, from % 1000);
         let options = EventsOptionsBuilder::default().since(&since).filters(&filters).build();
-        shared.engine.client().map(|client| client.events(Some(options)))
+        shared.engine.client.typed().map(|client| client.events(Some(options)))
     };
     let containers = open_stream(HashMap::from([
         ("type", vec!["container".to_owned()]),
@@ -148,7 +149,7 @@ async fn follow(shared: &RuntimeState, mut events: Events) -> Option<CallError> 
             },
             Some(container) = in_flight.next() => pending.done(&container),
             _ = heartbeat.tick(), if pings.is_empty() => {
-                pings.push(shared.engine.ping());
+                pings.push(shared.engine.client.ping());
                 for (container, task) in shared.cache.excused() {
                     pending.push(container, task);
                 }

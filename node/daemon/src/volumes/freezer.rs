@@ -7,8 +7,7 @@ use std::sync::{Arc, Mutex};
 
 use copies::Freezer;
 
-use super::locked;
-use crate::volumes::GUARD;
+use super::{GUARD, locked};
 
 /// The file in the data directory that lists the frozen control groups.
 const LIST: &str = "frozen";

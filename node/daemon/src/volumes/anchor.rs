@@ -5,7 +5,6 @@
 //! be changed, so a new anchor is started before the old one is removed.
 
 use std::collections::BTreeSet;
-use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -21,12 +20,12 @@ use tracing::{debug, warn};
 use super::anchor_image::{self, EXECUTABLE, REPOSITORY, TAG};
 use super::engine::{Container, Engine};
 use super::locked;
-use crate::engine_http;
+use crate::docker_client::DockerClient;
 use crate::runtime::Owner;
 
 /// The anchor's label, whose value is the node ID. The anchor lacks [`label::NODE`], so the runtime does not take it
 /// for a task.
-pub(super) const LABEL: &str = "shoal.anchor";
+const LABEL: &str = "shoal.anchor";
 /// Set by the engine on a volume that it had to create for an anchor's mount. Its value is the anchor's name.
 const CREATED_FOR: &str = "shoal.anchor.created";
 const IMPORT_TIMEOUT: Duration = Duration::from_secs(60);
@@ -34,7 +33,7 @@ const IMPORT_TIMEOUT: Duration = Duration::from_secs(60);
 /// A handle on this node's anchor container.
 #[derive(Clone, Debug)]
 pub(crate) struct Anchor {
-    pub(super) engine: Engine,
+    pub(crate) engine: Engine,
     owner: Owner,
     /// Serialises all changes.
     update_lock: Arc<tokio::sync::Mutex<()>>,
@@ -42,9 +41,9 @@ pub(crate) struct Anchor {
 }
 
 impl Anchor {
-    pub(crate) fn new(socket: PathBuf, owner: Owner) -> Self {
+    pub(crate) fn new(client: DockerClient, owner: Owner) -> Self {
         Self {
-            engine: Engine { socket },
+            engine: Engine { client },
             owner,
             update_lock: Arc::default(),
             warning: Arc::default(),
@@ -52,12 +51,12 @@ impl Anchor {
     }
 
     /// Returns the reason why volumes are not fully protected, if any.
-    pub(super) fn warning(&self) -> Option<String> {
+    pub(crate) fn warning(&self) -> Option<String> {
         locked(&self.warning).clone()
     }
 
     /// Makes the anchor mount exactly the volumes in `desired` that exist. With an empty set the anchor is removed.
-    pub(super) async fn protect(&self, desired: &BTreeSet<String>) -> Result<(), String> {
+    pub(crate) async fn protect(&self, desired: &BTreeSet<String>) -> Result<(), String> {
         let _guard = self.update_lock.lock().await;
         let result = self.replace(desired.clone()).await;
         let warning = result.as_ref().err().filter(|_| !desired.is_empty()).map(|error| {
@@ -216,7 +215,7 @@ impl Anchor {
                 .header(CONTENT_TYPE, "application/x-tar")
                 .body(Body::from(archive))
                 .map_err(|error| error.to_string())?;
-        let response = engine_http::send_versioned(&self.engine.socket, request).await?;
+        let response = self.engine.client.send(request).await?;
         let body = response.into_body().collect().await.map_err(|e| e.to_string())?.to_bytes();
         // An error response has a `message`. A failure after the response has begun is a line with an `error`.
         let lines = serde_json::Deserializer::from_slice(&body).into_iter::<Value>();

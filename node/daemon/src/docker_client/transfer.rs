@@ -4,7 +4,6 @@
 //! alphabet (RFC 4648 section 5) and silently ignore credentials that they cannot decode. Passwords whose encoding
 //! contains one of the two differing characters would fail.
 
-use std::path::Path;
 use std::time::Duration;
 
 use axum::body::Body;
@@ -18,39 +17,41 @@ use hyper::header::{CONTENT_LENGTH, HOST};
 use node::spec::registry_auth::RegistryAuth;
 use serde_json::Value;
 
-use crate::engine_http;
+use super::DockerClient;
 
 /// Idle timeout for a transfer. An unreachable registry often just never responds.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum size of a progress line or an error body.
 const MAX_LINE_BYTES: usize = 256 * 1024;
 
-/// Pulls `name` with `tag`, which may be a digest. Only the idle timeout applies.
-pub(crate) async fn pull(
-    socket: &Path,
-    name: &str,
-    tag: &str,
-    auth: Option<&RegistryAuth>,
-) -> Result<(), BollardError> {
-    let query = serde_urlencoded::to_string([("fromImage", name), ("tag", tag)])
-        .map_err(|error| failed(error.to_string()))?;
-    transfer(socket, &format!("/images/create?{query}"), auth).await
-}
+impl DockerClient {
+    /// Pulls `name` with `tag`, which may be a digest. Only the idle timeout applies.
+    pub(crate) async fn pull(
+        &self,
+        name: &str,
+        tag: &str,
+        auth: Option<&RegistryAuth>,
+    ) -> Result<(), BollardError> {
+        let query = serde_urlencoded::to_string([("fromImage", name), ("tag", tag)])
+            .map_err(|error| failed(error.to_string()))?;
+        transfer(self, &format!("/images/create?{query}"), auth).await
+    }
 
-/// Pushes `name` with `tag` to the registry in its name. Only the idle timeout applies.
-pub(crate) async fn push(
-    socket: &Path,
-    name: &str,
-    tag: &str,
-    auth: Option<&RegistryAuth>,
-) -> Result<(), BollardError> {
-    let query =
-        serde_urlencoded::to_string([("tag", tag)]).map_err(|error| failed(error.to_string()))?;
-    transfer(socket, &format!("/images/{name}/push?{query}"), auth).await
+    /// Pushes `name` with `tag` to the registry in its name. Only the idle timeout applies.
+    pub(crate) async fn push(
+        &self,
+        name: &str,
+        tag: &str,
+        auth: Option<&RegistryAuth>,
+    ) -> Result<(), BollardError> {
+        let query = serde_urlencoded::to_string([("tag", tag)])
+            .map_err(|error| failed(error.to_string()))?;
+        transfer(self, &format!("/images/{name}/push?{query}"), auth).await
+    }
 }
 
 async fn transfer(
-    socket: &Path,
+    client: &DockerClient,
     path: &str,
     auth: Option<&RegistryAuth>,
 ) -> Result<(), BollardError> {
@@ -59,7 +60,7 @@ async fn transfer(
         request = request.header("X-Registry-Auth", URL_SAFE.encode(auth.reveal()));
     }
     let request = request.body(Body::empty()).map_err(|error| failed(error.to_string()))?;
-    let response = tokio::time::timeout(IDLE_TIMEOUT, engine_http::send_versioned(socket, request))
+    let response = tokio::time::timeout(IDLE_TIMEOUT, client.send(request))
         .await
         .map_err(|_| idle_timeout_error())?
         .map_err(|reason| BollardError::IOError { err: std::io::Error::other(reason) })?;

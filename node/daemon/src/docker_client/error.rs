@@ -1,0 +1,46 @@
+//! The errors of typed engine calls, classified by what the caller can do about them.
+
+use std::time::Duration;
+
+use bollard::errors::Error as BollardError;
+
+use crate::error_chain::root_cause;
+
+/// Why an engine call failed.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum CallError {
+    #[error("the Docker engine is not responding: {0}")]
+    Unavailable(String),
+    #[error("the Docker engine did not {what} within {} s", deadline.as_secs())]
+    Timeout { what: &'static str, deadline: Duration },
+    /// The engine responded with an error.
+    #[error("{message}")]
+    Refused { status: u16, message: String },
+    #[error("cannot parse the Docker engine's response: {0}")]
+    BadResponse(String),
+}
+
+impl CallError {
+    pub(crate) fn is_missing(&self) -> bool {
+        matches!(self, Self::Refused { status: 404, .. })
+    }
+
+    pub(crate) fn is_conflict(&self) -> bool {
+        matches!(self, Self::Refused { status: 409, .. })
+    }
+
+    pub(crate) fn from_bollard(error: BollardError) -> Self {
+        match error {
+            BollardError::DockerResponseServerError { status_code, message } => {
+                Self::Refused { status: status_code, message: message.trim().to_owned() }
+            }
+            BollardError::DockerStreamError { error } => {
+                Self::Refused { status: 500, message: error.trim().to_owned() }
+            }
+            error @ (BollardError::JsonDataError { .. } | BollardError::JsonSerdeError { .. }) => {
+                Self::BadResponse(error.to_string())
+            }
+            other => Self::Unavailable(root_cause(&other)),
+        }
+    }
+}
