@@ -11,7 +11,6 @@ use std::process::Stdio;
 use std::sync::Arc;
 use std::time::Duration;
 
-use node::HostPool;
 use node::io::command::Command as CoreCommand;
 use node::io::hosts::{HostLists, ProvisionResult};
 use tokio::io::{AsyncBufReadExt, AsyncRead, BufReader};
@@ -20,7 +19,7 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 use tracing::{info, warn};
 
-use crate::api::backend::Backend;
+use crate::core_handle::CoreHandle;
 
 /// Timeout for one hook call.
 const HOOK_TIMEOUT: Duration = Duration::from_secs(600);
@@ -31,19 +30,12 @@ const INITIAL_BACKOFF: Duration = Duration::from_secs(10);
 /// Lines of hook output are truncated to this many characters.
 const MAX_LINE: usize = 500;
 
-/// The provisioning hook and the bounds on the number of hosts.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ProvisioningSettings {
-    pub hook: PathBuf,
-    pub pool: HostPool,
-}
-
 /// Runs the hook until the core stops. `api` is the socket through which the hook reaches this node.
 pub(crate) async fn run(
     hook: PathBuf,
     api: PathBuf,
     mut desired: watch::Receiver<Option<Arc<HostLists>>>,
-    core: Arc<dyn Backend>,
+    core: CoreHandle,
 ) {
     let mut backoff = INITIAL_BACKOFF;
     loop {

@@ -1,22 +1,30 @@
 //! The shoal daemon: the loop that drives the node core, and all of a node's IO.
+//!
+//! The modules are layered as listed in `.ci/layers.d/daemon`. [`daemon`] assembles them. Below [`api`], components
+//! reach the core only through `core_handle`, and the engine only through [`docker_client`].
 
 pub mod acme;
 pub mod api;
 mod clock;
+mod core_handle;
 pub mod daemon;
 pub mod docker_client;
 mod error_chain;
 mod generic;
 pub mod hosts;
 pub mod images;
+pub mod logs;
 pub mod metrics;
 pub mod network;
+mod owner;
+mod peer_request;
 mod plugins;
 mod predefined;
 mod rate;
 pub mod rfc3339;
 pub mod runtime;
 pub mod settings;
+mod status;
 pub mod store;
 pub mod vault;
 pub mod volume_admin;

@@ -1,18 +1,7 @@
 //! Advertises the engine's plugins to peers in a host label, which every release propagates. Management UIs use the
 //! list to offer drivers.
 
-use std::sync::Arc;
-use std::time::Duration;
-
-use node::io::runtime::RuntimeEvent;
 use serde_json::{Value, json};
-use tokio::sync::mpsc;
-
-use crate::daemon::Request;
-use crate::runtime::Runtime;
-
-/// Poll interval. Plugins can be installed while the engine runs.
-const POLL_INTERVAL: Duration = Duration::from_secs(30);
 
 /// The label. Its value has one word per plugin, such as `Log/json-file`.
 pub(crate) use placement::host::PLUGINS as LABEL;
@@ -41,32 +30,6 @@ pub(crate) fn to_json(label: Option<&String>) -> Vec<Value> {
     let words = label.into_iter().flat_map(|text| text.split(' '));
     let plugins = words.filter_map(|word| word.split_once('/'));
     plugins.map(|(kind, name)| json!({ "Type": kind, "Name": name })).collect()
-}
-
-/// Polls the engine and reports plugin changes to the core. With `with_resources` it also reports generic resources,
-/// which change when the engine restarts; the flag is off if the node's settings define them.
-pub(crate) async fn watch_engine(
-    runtime: Arc<dyn Runtime>,
-    core: mpsc::Sender<Request>,
-    with_resources: bool,
-) {
-    let mut known = None;
-    loop {
-        tokio::time::sleep(POLL_INTERVAL).await;
-        let Ok(mut host) = runtime.host().await else { continue };
-        let Some(plugins) = host.labels.remove(LABEL) else { return };
-        let resources = host.labels.remove(crate::generic::LABEL).unwrap_or_default();
-        let current = (plugins.clone(), resources.clone());
-        if known.replace(current.clone()) == Some(current) {
-            continue;
-        }
-        let resources = with_resources.then_some(RuntimeEvent::Resources(resources));
-        for event in resources.into_iter().chain([RuntimeEvent::Plugins(plugins)]) {
-            if core.send(Request::Runtime(event)).await.is_err() {
-                return;
-            }
-        }
-    }
 }
 
 #[cfg(test)]

@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::net::SocketAddr;
 use std::path::PathBuf;
+use std::time::Duration;
 
 use membership::member::Resources;
 use membership::time::Millis;
@@ -20,6 +21,8 @@ mod hosts;
 mod layers;
 mod parse;
 
+pub use acme::AcmeSettings;
+pub use hosts::ProvisioningSettings;
 use layers::Layers;
 pub use layers::{PartialSettings, SettingsFile, Source};
 
@@ -142,15 +145,30 @@ pub struct Settings {
     pub metrics: Option<SocketAddr>,
     /// `--http`, `--https`, `--http-idle` and `--certificates`: the listen addresses for services with HTTP routes, the
     /// idle connection timeout, and the certificate directory. Default: disabled.
-    pub http: crate::network::http::Settings,
+    pub http: HttpSettings,
     /// `--acme`, `--acme-agree`, `--acme-mail` and `--acme-ca`: the ACME CA for routes that request certificates.
     /// Default: none.
-    pub acme: Option<crate::acme::AcmeSettings>,
+    pub acme: Option<AcmeSettings>,
     /// `--hosts` and the `--hosts-*` flags: the provisioning hook and the bounds on the number of hosts. Default: none.
-    pub hosts: Option<crate::hosts::ProvisioningSettings>,
+    pub hosts: Option<ProvisioningSettings>,
     /// `--log`: `error`, `warn`, `info`, `debug`, `trace`, or directives such as `info,gossip=debug`.
     /// Default `info`.
     pub log: String,
+}
+
+/// Settings of the HTTP ingress.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct HttpSettings {
+    /// The HTTP listen address; `None` disables HTTP.
+    pub plain: Option<SocketAddr>,
+    /// The HTTPS listen address; `None` disables HTTPS.
+    pub secure: Option<SocketAddr>,
+    /// The certificate directory, with `NAME.crt` and `NAME.key` PEM files.
+    pub certificates: Option<PathBuf>,
+    /// Whether ACME is enabled, in which case HTTPS needs no certificate directory.
+    pub acme: bool,
+    /// Timeout for idle client connections. `None` selects the ingress's default.
+    pub idle: Option<Duration>,
 }
 
 /// An invalid or missing setting.
@@ -285,7 +303,7 @@ impl Settings {
             protect_volumes: protect_volumes?,
             conflict_expiry: conflict_expiry?,
             metrics: metrics?,
-            http: crate::network::http::Settings {
+            http: HttpSettings {
                 plain: plain?,
                 secure: secure?,
                 certificates: certificates?,

@@ -15,6 +15,11 @@ use zeroize::Zeroizing;
 /// secret's name.
 pub const ENTRY: &str = "the token for new hosts";
 
+/// Like [`ENTRY`], for the private key of the certificate for `name`.
+pub(crate) fn certificate_key_name(name: &str) -> String {
+    format!("the certificate's key for {name}")
+}
+
 /// The format version, stored as the first byte of an encrypted secret.
 const FORMAT_VERSION: u8 = 1;
 

@@ -31,9 +31,9 @@ use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivatePkcs8KeyDer};
 use zeroize::Zeroizing;
 
-use super::AcmeSettings;
 use super::leaf::validity;
 use crate::error_chain::with_causes;
+use crate::settings::AcmeSettings;
 use crate::vault::VaultError;
 
 /// RFC 8555, section 6.1, requires it on every request.

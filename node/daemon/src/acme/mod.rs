@@ -7,7 +7,6 @@
 mod authority;
 mod leaf;
 
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -18,8 +17,9 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 use tracing::{debug, info, warn};
 
-use crate::api::backend::Backend;
-use crate::vault::Vault;
+use crate::core_handle::CoreHandle;
+use crate::settings::AcmeSettings;
+use crate::vault::{Vault, certificate_key_name};
 use authority::{AcmeClient, AcmeError, OrderOutcome};
 
 /// Timeout for one action. A CA normally validates a name within seconds.
@@ -30,29 +30,12 @@ const REPEAT_AFTER: Duration = Duration::from_secs(60);
 /// Delay before polling again when a CA provides no renewal information.
 const RENEWAL_POLL_INTERVAL: Millis = Millis(86_400_000);
 
-/// Short names for Let's Encrypt's directory URLs.
-pub const KNOWN_DIRECTORIES: [(&str, &str); 2] = [
-    ("letsencrypt", "https://acme-v02.api.letsencrypt.org/directory"),
-    ("letsencrypt-staging", "https://acme-staging-v02.api.letsencrypt.org/directory"),
-];
-
-/// The CA from which certificates are ordered.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct AcmeSettings {
-    /// The CA's directory URL.
-    pub directory: String,
-    /// Contact address for the account.
-    pub mail: Option<String>,
-    /// PEM file with the roots that sign the CA's own TLS certificate; `None` uses the host's trust store.
-    pub ca: Option<PathBuf>,
-}
-
 /// Runs ACME actions until the core stops.
 pub(crate) async fn run(
     settings: AcmeSettings,
     mut desired: watch::Receiver<Arc<Certificates>>,
     vault: Arc<Vault>,
-    core: Arc<dyn Backend>,
+    core: CoreHandle,
 ) {
     let mut last: Option<AcmeAction> = None;
     loop {
@@ -132,14 +115,14 @@ async fn run_action(
         AcmeAction::Open { directory, account, name, .. } => {
             let account = vault.decrypt(&account_name(directory), account)?;
             let client = AcmeClient::connect(settings, &account).await?;
-            let encrypt = |key: &[u8]| vault.encrypt(&key_name(name), key);
+            let encrypt = |key: &[u8]| vault.encrypt(&certificate_key_name(name), key);
             let opened = client.open(name, current_id(directory, name), encrypt).await;
             let order = opened.map_err(|error| client.with_retry_after(error))?;
             Ok(AcmeEvent::Opened { name: name.clone(), order })
         }
         AcmeAction::Finish { directory, account, name, order } => {
             let account = vault.decrypt(&account_name(directory), account)?;
-            let key = vault.decrypt(&key_name(name), &order.key)?;
+            let key = vault.decrypt(&certificate_key_name(name), &order.key)?;
             let client = AcmeClient::connect(settings, &account).await?;
             let finished = client.finish(name, order, &key).await;
             let certificate = match finished.map_err(|error| client.with_retry_after(error))? {
@@ -173,9 +156,4 @@ async fn run_action(
 /// The name to which the encrypted account is bound. It contains a space, so it cannot collide with a secret's name.
 fn account_name(directory: &str) -> String {
     format!("the account at {directory}")
-}
-
-/// Like [`account_name`], for a certificate's private key.
-pub(crate) fn key_name(name: &str) -> String {
-    format!("the certificate's key for {name}")
 }

@@ -4,21 +4,17 @@
 //! waiting docker CLI polls fifteen times a second. Every wait for a peer, an engine or a disk needs its own deadline.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::PathBuf;
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use futures_util::stream::BoxStream;
 use gossip::{CallError, Session, Stats};
 use membership::id::{ClusterId, NodeId, ServiceId, TaskId};
-use membership::member::EngineState;
-use membership::time::{Millis, Wall};
+use membership::time::Wall;
 use node::io::Notice;
 use node::io::answers::{
     AssetInfo, Availability, ConflictInfo, MemberInfo, ServiceInfo, TaskInfo, VolumeInfo,
     WriterTermInfo,
 };
-use node::io::certificates::CertificateInfo;
 use node::io::command::{Command, CommandError, Maintenance, Reply};
 use node::io::hosts::HostsInfo;
 use node::query::networks::NetworkInfo;
@@ -26,13 +22,14 @@ use node::query::outages::Outage;
 use node::query::volumes::VolumeCatalog;
 use node::spec::files::AssetKind;
 use node::what_if::Snapshot;
-use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use tokio::sync::{broadcast, mpsc};
 
 use crate::docker_client::DockerClient;
 use crate::images::{ImageHolder, RemoteImage};
+pub use crate::logs::{LogFrame, LogOptions, LogSource, LogStream, LogsUnavailable};
 use crate::metrics::{HostLoad, LoopTimings, RequestStats, ServiceHour};
+pub use crate::status::{FailoverSuspension, HostReport, StatusInfo};
 use crate::vault::Vault;
 use crate::volume_admin::VolumeAdmin;
 use crate::volumes::ReplicationState as VolumeState;
@@ -266,88 +263,3 @@ pub struct ClusterInfo {
     /// This node has never had a peer, and nothing has been created or configured on it.
     pub pristine: bool,
 }
-
-/// This node's own status, for `shoal status` and the synthesized `/info`.
-#[derive(Clone, Debug, PartialEq)]
-pub struct StatusInfo {
-    pub name: String,
-    pub shoal_version: String,
-    pub started: Wall,
-    pub data_dir: PathBuf,
-    /// "local", "lan" or "wan".
-    pub profile: String,
-    /// "docker" or "process".
-    pub runtime: String,
-    pub engine: EngineState,
-    pub engine_version: String,
-    pub os: String,
-    pub arch: String,
-    pub cpus: u64,
-    pub memory_bytes: u64,
-    /// Set while this node suspends failover and failure reports.
-    pub failover_suspension: Option<FailoverSuspension>,
-    /// Warnings for the operator, newest last.
-    pub warnings: Vec<String>,
-    /// Certificates issued by a CA.
-    pub certificates: Vec<CertificateInfo>,
-}
-
-/// The problems that only a host itself can see. Part of the peer wire format.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct HostReport {
-    /// Frozen tasks as `SERVICE.SLOT`, each with the reason.
-    pub frozen: Vec<(String, String)>,
-    /// One message for each disk that is nearly full.
-    pub disks: Vec<String>,
-    /// That node's persistent warnings.
-    pub warnings: Vec<String>,
-}
-
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct FailoverSuspension {
-    pub reason: String,
-    pub at_most: Millis,
-    pub since: Wall,
-}
-
-/// Selects part of a task's log. Part of the peer wire format.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct LogOptions {
-    pub stdout: bool,
-    pub stderr: bool,
-    pub follow: bool,
-    /// Only lines written at this time or later.
-    pub since: Option<Wall>,
-    /// Only lines written up to this time.
-    pub until: Option<Wall>,
-    /// The number of trailing lines; `None` means all.
-    pub tail: Option<u64>,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum LogSource {
-    Stdout,
-    Stderr,
-    /// A service with a terminal has one stream of raw bytes, not of lines.
-    Console,
-}
-
-/// Maximum payload of one [`LogFrame`], in bytes. A longer line continues in the next frame.
-pub const MAX_LOG_FRAME_BYTES: usize = 64 * 1024;
-
-/// One log line including its line feed, or a chunk of raw bytes for a service with a terminal.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct LogFrame {
-    pub source: LogSource,
-    /// RFC 3339 with nine digits, by the clock of the node that ran it.
-    pub timestamp: String,
-    /// At most [`MAX_LOG_FRAME_BYTES`].
-    pub line: Vec<u8>,
-}
-
-pub type LogStream = BoxStream<'static, Result<LogFrame, LogsUnavailable>>;
-
-/// A task's log cannot be opened or read further. The message is meant for operators.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
-#[error("{0}")]
-pub struct LogsUnavailable(pub String);

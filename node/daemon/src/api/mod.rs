@@ -15,6 +15,7 @@ mod error;
 mod event_log;
 mod failed_lookups;
 mod own;
+pub(crate) mod prometheus;
 mod read;
 mod route;
 mod show;

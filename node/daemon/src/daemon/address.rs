@@ -13,7 +13,7 @@ use tokio::sync::mpsc;
 use tokio::time::sleep;
 use tracing::warn;
 
-use super::core_loop::Request;
+use super::core_loop::Restart;
 use crate::settings::{Settings, advertise};
 
 /// Poll interval for the host's addresses. A new address must be seen twice in a row, because network configuration
@@ -25,7 +25,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 pub(super) async fn watch_address(
     settings: Settings,
     first: IpAddr,
-    requests: mpsc::Sender<Request>,
+    restarts: mpsc::Sender<Restart>,
 ) {
     let advertised = settings.advertise.ip();
     let mut previous = None;
@@ -40,7 +40,7 @@ pub(super) async fn watch_address(
         {
             warn!(%advertised, %address, "this host's address changed: restarting the node with the new address; containers keep running");
             // Fails only if the loop has already stopped.
-            let _ = requests.send(Request::Address(address)).await;
+            let _ = restarts.send(Restart::Address(address)).await;
             return;
         }
         previous = now;

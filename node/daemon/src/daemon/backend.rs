@@ -28,7 +28,7 @@ use node::what_if::Snapshot;
 use tokio::sync::{broadcast, mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep};
 
-use super::core_loop::{ReplySender, Request, node_stopping};
+use super::core_loop::Restart;
 use super::host_report::Reporter;
 use super::local_status::LocalStatus;
 use super::switch::{ClusterJoiner, Destination};
@@ -36,6 +36,8 @@ use crate::api::backend::{
     Backend, ClusterInfo, HostReport, INGRESS_REMOVED, LogOptions, LogStream, LogsUnavailable,
     NOT_YET_RECORDED, ReplicatedVolume, StatusInfo, TaskQuery,
 };
+use crate::clock::wall_now;
+use crate::core_handle::{CoreHandle, node_stopping, send_command};
 use crate::docker_client::DockerClient;
 use crate::images::{ImageHolder, Images, RemoteImage};
 use crate::metrics::{Gauges, HostLoad, LoopTimings, RequestStats, ServiceHour};
@@ -43,11 +45,7 @@ use crate::network::DriverStatus;
 use crate::runtime::Runtime;
 use crate::vault::Vault;
 use crate::volume_admin::VolumeAdmin;
-use crate::volumes::{HostVolumes, ReplicationState as VolumeState};
-
-/// Timeout after which a command's outcome is reported as unknown. It exceeds the core's own timeouts, which give more
-/// specific errors; `leave` has the longest of those.
-const COMMAND_TIMEOUT: Duration = Duration::from_secs(180);
+use crate::volumes::{HostVolumes, ReplicationState as VolumeState, SharedStatus};
 
 /// How long a node that is about to join another cluster may take to become idle: to persist pending changes and stop
 /// its last tasks.
@@ -57,73 +55,25 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 /// A handle to this process's node. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct LocalNode {
-    requests: mpsc::Sender<Request>,
-    notices: broadcast::Sender<Notice>,
-    runtime: Arc<dyn Runtime>,
-    gossip: GossipHandle,
-    local_status: Arc<Mutex<LocalStatus>>,
-    token: Arc<str>,
-    engine: Option<DockerClient>,
-    vault: Arc<Vault>,
+    pub(super) core: CoreHandle,
+    pub(super) restarts: mpsc::Sender<Restart>,
+    pub(super) notices: broadcast::Sender<Notice>,
+    pub(super) runtime: Arc<dyn Runtime>,
+    pub(super) gossip: GossipHandle,
+    pub(super) local_status: Arc<Mutex<LocalStatus>>,
+    pub(super) token: Arc<str>,
+    pub(super) engine: Option<DockerClient>,
+    pub(super) vault: Arc<Vault>,
     /// The network driver's latest report.
-    networks: watch::Receiver<DriverStatus>,
-    joiner: Arc<ClusterJoiner>,
-    images: Option<Arc<Images>>,
-    gauges: Gauges,
+    pub(super) networks: watch::Receiver<DriverStatus>,
+    pub(super) joiner: Arc<ClusterJoiner>,
+    pub(super) images: Option<Arc<Images>>,
+    pub(super) gauges: Gauges,
+    pub(super) volume_status: SharedStatus,
     pub(super) volume_admin: Option<Arc<VolumeAdmin>>,
 }
 
-/// Runs a read in the core loop, between two inputs. `None` if the loop has stopped.
-pub(super) async fn read<T: Send + 'static>(
-    requests: &mpsc::Sender<Request>,
-    read: impl FnOnce(&Node) -> T + Send + 'static,
-) -> Option<T> {
-    let (reply, response) = oneshot::channel();
-    let read = Box::new(move |node: &Node| {
-        // Fails only if the caller is gone.
-        let _ = reply.send(read(node));
-    });
-    requests.send(Request::Read(read)).await.ok()?;
-    response.await.ok()
-}
-
 impl LocalNode {
-    #[expect(clippy::too_many_arguments, reason = "one argument per component of the node")]
-    pub(crate) fn new(
-        requests: mpsc::Sender<Request>,
-        notices: broadcast::Sender<Notice>,
-        runtime: Arc<dyn Runtime>,
-        gossip: GossipHandle,
-        local_status: Arc<Mutex<LocalStatus>>,
-        token: String,
-        engine: Option<DockerClient>,
-        vault: Arc<Vault>,
-        networks: watch::Receiver<DriverStatus>,
-        joiner: ClusterJoiner,
-        images: Option<Arc<Images>>,
-        gauges: Gauges,
-    ) -> Self {
-        Self {
-            requests,
-            notices,
-            runtime,
-            gossip,
-            local_status,
-            token: token.into(),
-            engine,
-            vault,
-            networks,
-            joiner: Arc::new(joiner),
-            images,
-            gauges,
-            volume_admin: None,
-        }
-    }
-
-    pub(crate) fn wall(&self) -> Wall {
-        self.joiner.clocks.now().wall
-    }
-
     pub(super) fn reporter(&self) -> Reporter {
         Reporter {
             me: self.gossip.node(),
@@ -135,7 +85,7 @@ impl LocalNode {
 
     /// This host's resource usage.
     pub(super) async fn own_load(&self, hour: bool) -> HostLoad {
-        let (gauges, now) = (self.gauges.clone(), self.joiner.clocks.now().wall);
+        let (gauges, now) = (self.gauges.clone(), wall_now());
         let tasks = self.tasks(TaskQuery::Node(self.gossip.node())).await;
         HostLoad::read(gauges, tasks, now, hour).await
     }
@@ -145,7 +95,7 @@ impl LocalNode {
         &self,
         read: impl FnOnce(&Node) -> T + Send + 'static,
     ) -> Option<T> {
-        self::read(&self.requests, read).await
+        self.core.read(read).await
     }
 
     /// Checks that the node may switch clusters, and switches if a destination is given. Retries while the node is
@@ -157,7 +107,7 @@ impl LocalNode {
                 None => self.read(Node::check_can_switch_cluster).await,
                 Some(destination) => {
                     let (reply, response) = oneshot::channel();
-                    let sent = self.requests.send(Request::Move(destination, reply)).await;
+                    let sent = self.restarts.send(Restart::Move(destination, reply)).await;
                     sent.map_err(|_| node_stopping())?;
                     response.await.ok()
                 }
@@ -170,31 +120,12 @@ impl LocalNode {
             }
         }
     }
-
-    /// Sends a command to the core loop and waits for the reply.
-    async fn send_command(
-        &self,
-        request: impl FnOnce(ReplySender) -> Request,
-    ) -> Result<Reply, CommandError> {
-        let (reply, response) = oneshot::channel();
-        self.requests.send(request(reply)).await.map_err(|_| node_stopping())?;
-        match tokio::time::timeout(COMMAND_TIMEOUT, response).await {
-            Ok(Ok(result)) => result,
-            Ok(Err(_)) => Err(node_stopping()),
-            Err(_) => Err(CommandError::new(
-                CommandErrorKind::NotStored,
-                format!(
-                    "no response within {COMMAND_TIMEOUT:?}: the change may or may not have been made; check before you retry"
-                ),
-            )),
-        }
-    }
 }
 
 #[async_trait]
 impl Backend for LocalNode {
     async fn command(&self, command: Command) -> Result<Reply, CommandError> {
-        self.send_command(|reply| Request::Command(command, reply)).await
+        self.core.command(command).await
     }
 
     async fn leave(&self) -> Result<(), CommandError> {
@@ -202,7 +133,7 @@ impl Backend for LocalNode {
         if self.joiner.is_bound() {
             return self.command(Command::Leave).await.map(drop);
         }
-        self.send_command(Request::LeaveAndStay).await.map(drop)
+        send_command(&self.restarts, Restart::LeaveAndStay).await.map(drop)
     }
 
     async fn join(
@@ -223,7 +154,7 @@ impl Backend for LocalNode {
     }
 
     async fn services(&self) -> Vec<ServiceInfo> {
-        self.read(Node::services).await.unwrap_or_default()
+        self.core.services().await
     }
 
     async fn tasks(&self, query: TaskQuery) -> Vec<TaskInfo> {
@@ -244,7 +175,7 @@ impl Backend for LocalNode {
     }
 
     async fn members(&self) -> Vec<MemberInfo> {
-        self.read(Node::members).await.unwrap_or_default()
+        self.core.members().await
     }
 
     async fn assets(&self, kind: AssetKind) -> Vec<AssetInfo> {
@@ -315,7 +246,7 @@ impl Backend for LocalNode {
         let me = self.gossip.node();
         let mine = self.read(move |node| node.members().into_iter().find(|m| m.id == me)).await;
         let mine = mine.flatten();
-        let wall = self.joiner.clocks.now().wall;
+        let wall = wall_now();
         let certificates = self.read(move |node| node.certificates(wall)).await;
         let closed = self.read(|node| node.closed_routes()).await.unwrap_or_default();
         let remarks = self.read(|node| node.network_remarks()).await.unwrap_or_default();
@@ -356,7 +287,7 @@ impl Backend for LocalNode {
     }
 
     async fn outages(&self) -> Vec<Outage> {
-        let wall = self.wall();
+        let wall = wall_now();
         self.read(move |node| node.outages(wall)).await.unwrap_or_default()
     }
 
@@ -437,7 +368,7 @@ impl Backend for LocalNode {
     }
 
     async fn volume_catalog(&self) -> VolumeCatalog {
-        self.read(Node::volume_catalog).await.unwrap_or_default()
+        self.core.volume_catalog().await
     }
 
     fn volume_admin(&self) -> Option<Arc<VolumeAdmin>> {
@@ -452,7 +383,7 @@ impl Backend for LocalNode {
         let hosts: BTreeSet<NodeId> = standbys.chain(writers.values().map(|it| it.id)).collect();
         let queries = hosts.into_iter().map(async |host| {
             if host == me {
-                return (host, Some(self.gauges.volumes.all()));
+                return (host, Some(self.volume_status.all()));
             }
             (host, super::peer_rpc::volumes(&self.gossip, host).await)
         });

@@ -4,7 +4,8 @@ use gossip::{BlobCall, GossipHandle};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
-use crate::{volume_admin, volumes};
+use crate::volume_admin;
+use crate::volumes;
 
 /// Queue capacity per call type. Further calls wait at the caller.
 const QUEUE: usize = 64;

@@ -11,10 +11,9 @@ use membership::id::Incarnation;
 use membership::time::Wall;
 use node::Node;
 use node::io::certificates::Certificates;
-use node::io::command::{Command, CommandError, CommandErrorKind, Reply};
+use node::io::command::{Command, CommandError, Reply};
 use node::io::hosts::{CapacityReport, HostLists};
-use node::io::network::config::DesiredNetworkConfig as NetworkPicture;
-use node::io::runtime::RuntimeEvent;
+use node::io::network::config::DesiredNetworkConfig;
 use node::io::volumes::{Leases, VolumeAssignments};
 use node::io::{CommandId, Effect, Input, Measured, Notice, PersistId};
 use tokio::runtime::Handle;
@@ -26,43 +25,26 @@ use super::ExitReason;
 use super::local_status::LocalStatus;
 use super::switch::{Destination, LoopExit};
 use crate::clock::Clocks;
+use crate::core_handle::{ReplySender, Request};
 use crate::images::Images;
 use crate::metrics::{Gauges, HostLoad, QueueLengths};
 use crate::runtime::{Report, Runtime};
 use crate::store::Store;
 use crate::vault::{ENTRY, Vault};
+use crate::volumes::SharedStatus;
 
 /// Retry interval after a new incarnation could not be stored.
 const INCARNATION_RETRY_INTERVAL: Duration = Duration::from_secs(3);
 
-/// The channel for a command's reply.
-pub(crate) type ReplySender = oneshot::Sender<Result<Reply, CommandError>>;
-
-/// A request to the core loop.
-pub(crate) enum Request {
-    Command(Command, ReplySender),
+/// A request that restarts the node in this process.
+#[derive(Debug)]
+pub(super) enum Restart {
     /// Like `Command::Leave`, but the process continues as a new single-node cluster.
     LeaveAndStay(ReplySender),
-    Read(Box<dyn FnOnce(&Node) + Send>),
-    /// A runtime event from outside the runtime's own report channel.
-    Runtime(RuntimeEvent),
-    /// Stops the loop and restarts in another cluster, if the node is allowed to.
+    /// Restarts in another cluster, if the node is allowed to.
     Move(Destination, oneshot::Sender<Result<(), CommandError>>),
-    /// Stops the loop and restarts with a new host address.
+    /// Restarts with a new host address.
     Address(IpAddr),
-}
-
-impl std::fmt::Debug for Request {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self {
-            Self::Command(command, _) => f.debug_tuple("Command").field(command).finish(),
-            Self::LeaveAndStay(_) => f.write_str("LeaveAndStay"),
-            Self::Read(_) => f.write_str("Read"),
-            Self::Runtime(event) => f.debug_tuple("Runtime").field(event).finish(),
-            Self::Move(destination, _) => f.debug_tuple("Move").field(destination).finish(),
-            Self::Address(address) => f.debug_tuple("Address").field(address).finish(),
-        }
-    }
 }
 
 /// The result of a disk write or another background operation.
@@ -71,6 +53,21 @@ enum Completion {
     Incarnation(Incarnation),
     Measured(Measured),
     Capacity(CapacityReport),
+}
+
+/// The core's latest instructions for the drivers, each of which subscribes to its own part.
+#[derive(Default)]
+pub(crate) struct DesiredState {
+    /// The desired network config, from which this host's links, rules and DNS names are derived.
+    pub(crate) network: watch::Sender<Arc<DesiredNetworkConfig>>,
+    /// The certificates for serving HTTPS, and the pending ACME action.
+    pub(crate) certificates: watch::Sender<Arc<Certificates>>,
+    /// The desired hosts, if this node is the provisioner.
+    pub(crate) hosts: watch::Sender<Option<Arc<HostLists>>>,
+    /// This node's assignments for replicated volumes.
+    pub(crate) volumes: watch::Sender<Arc<VolumeAssignments>>,
+    /// This node's write leases for those volumes.
+    pub(crate) leases: watch::Sender<Arc<Leases>>,
 }
 
 pub(crate) struct CoreLoop {
@@ -83,18 +80,11 @@ pub(crate) struct CoreLoop {
     pub(crate) from_gossip: mpsc::Receiver<GossipEvent>,
     pub(crate) runtime_reports: mpsc::Receiver<Report>,
     pub(crate) requests: mpsc::Receiver<Request>,
+    pub(super) restarts: mpsc::Receiver<Restart>,
     pub(crate) notices: broadcast::Sender<Notice>,
     pub(crate) local_status: Arc<Mutex<LocalStatus>>,
-    /// The desired network config, from which this host's links, rules and DNS names are derived.
-    pub(crate) network: watch::Sender<Arc<NetworkPicture>>,
-    /// The certificates for serving HTTPS, and the pending ACME action.
-    pub(crate) certificates: watch::Sender<Arc<Certificates>>,
-    /// The desired hosts, if this node is the provisioner.
-    pub(crate) hosts: watch::Sender<Option<Arc<HostLists>>>,
-    /// This node's assignments for replicated volumes.
-    pub(crate) volumes: watch::Sender<Arc<VolumeAssignments>>,
-    /// This node's write leases for those volumes.
-    pub(crate) leases: watch::Sender<Arc<Leases>>,
+    pub(crate) desired: DesiredState,
+    pub(crate) volume_status: SharedStatus,
     pub(crate) gauges: Gauges,
     pub(super) reporter: super::host_report::Reporter,
     pub(crate) vault: Arc<Vault>,
@@ -160,6 +150,7 @@ impl CoreLoop {
                 Some(completion) = completions.recv() => self.on_completion(completion, &mut state),
                 Ok(()) = store_failed.changed() => self.check_store(&mut state),
                 Some(request) = self.requests.recv() => self.on_request(request, &mut state),
+                Some(restart) = self.restarts.recv() => self.on_restart(restart, &mut state),
             }
         }
     }
@@ -209,7 +200,7 @@ impl CoreLoop {
                     load,
                     report,
                     hour,
-                    &self.gauges.volumes,
+                    &self.volume_status,
                     from,
                     &request,
                     answer,
@@ -283,8 +274,19 @@ impl CoreLoop {
         match request {
             Request::Read(read) => read(&self.node),
             Request::Runtime(event) => self.feed(Input::Runtime(event), state),
-            Request::Address(address) => state.exit = Some(LoopExit::Address(address)),
-            Request::Move(destination, reply) => {
+            Request::Command(command, reply) => {
+                if command == Command::Leave {
+                    state.when_left = LoopExit::Exit(ExitReason::Left);
+                }
+                self.command(command, reply, state);
+            }
+        }
+    }
+
+    fn on_restart(&mut self, restart: Restart, state: &mut LoopState) {
+        match restart {
+            Restart::Address(address) => state.exit = Some(LoopExit::Address(address)),
+            Restart::Move(destination, reply) => {
                 let allowed = self.node.check_can_switch_cluster();
                 if allowed.is_ok() {
                     state.exit = Some(LoopExit::Switch(destination));
@@ -292,13 +294,7 @@ impl CoreLoop {
                 // The switch proceeds even if the caller is gone.
                 let _ = reply.send(allowed);
             }
-            Request::Command(command, reply) => {
-                if command == Command::Leave {
-                    state.when_left = LoopExit::Exit(ExitReason::Left);
-                }
-                self.command(command, reply, state);
-            }
-            Request::LeaveAndStay(reply) => {
+            Restart::LeaveAndStay(reply) => {
                 state.when_left = LoopExit::Alone;
                 self.command(Command::Leave, reply, state);
             }
@@ -388,8 +384,10 @@ impl CoreLoop {
                 Effect::ProbeHost { target } => self.gossip.check_port(target),
                 Effect::RaiseIncarnation { above } => self.raise_incarnation(above, state),
                 // The network driver and the DNS server need only the latest config.
-                Effect::Network(config) => drop(self.network.send_replace(config)),
-                Effect::Certificates(latest) => drop(self.certificates.send_replace(latest)),
+                Effect::Network(config) => drop(self.desired.network.send_replace(config)),
+                Effect::Certificates(latest) => {
+                    drop(self.desired.certificates.send_replace(latest))
+                }
                 Effect::Measure(query) => {
                     let (gauges, to_loop) = (self.gauges.clone(), state.to_loop.clone());
                     self.work.spawn(async move {
@@ -397,9 +395,11 @@ impl CoreLoop {
                         let _ = to_loop.send(Completion::Measured(measured)).await;
                     });
                 }
-                Effect::Hosts(lists) => drop(self.hosts.send_replace(lists)),
-                Effect::Volumes(assignments) => drop(self.volumes.send_replace(assignments)),
-                Effect::Leases(leases) => drop(self.leases.send_replace(leases)),
+                Effect::Hosts(lists) => drop(self.desired.hosts.send_replace(lists)),
+                Effect::Volumes(assignments) => {
+                    drop(self.desired.volumes.send_replace(assignments))
+                }
+                Effect::Leases(leases) => drop(self.desired.leases.send_replace(leases)),
                 Effect::AssessCapacity(question) => {
                     let (snapshot, to_loop) = (self.node.snapshot(), state.to_loop.clone());
                     self.work.spawn(async move {
@@ -471,12 +471,4 @@ fn log(notice: &Notice) {
             info!(on, %reason, %at_most, "failover suspension")
         }
     }
-}
-
-/// The error for a command that cannot reach the loop.
-pub(crate) fn node_stopping() -> CommandError {
-    CommandError::new(
-        CommandErrorKind::NotStored,
-        "this node is stopping: nothing was changed; use another node",
-    )
 }

@@ -12,9 +12,9 @@ use node::io::runtime::label;
 use serde_json::{Value, json};
 
 use super::local_status::LocalStatus;
-use crate::api::backend::HostReport;
 use crate::docker_client::{DockerClient, http};
 use crate::network::DriverStatus;
+use crate::status::HostReport;
 use crate::volume_admin::size_text;
 
 /// Shorter than the requesting node's timeout, so that a slow engine does not hide the rest of the report.

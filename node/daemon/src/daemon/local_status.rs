@@ -10,8 +10,8 @@ use membership::member::Profile;
 use membership::time::{Millis, Wall};
 use node::io::Notice;
 
-use crate::api::backend::FailoverSuspension;
 use crate::settings::Settings;
+use crate::status::FailoverSuspension;
 
 /// How long a one-off warning is shown.
 const WARNING_TTL: Millis = Millis(15 * 60 * 1000);

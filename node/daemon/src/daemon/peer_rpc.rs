@@ -9,44 +9,16 @@ use std::sync::Arc;
 use std::time::Duration;
 use tracing::debug;
 
-use crate::api::backend::{
-    HostReport, LogFrame, LogOptions, LogStream, LogsUnavailable, MAX_LOG_FRAME_BYTES,
-};
-use crate::images::{ImageQuery, Images};
+use crate::images::Images;
+use crate::logs::{LogFrame, LogOptions, LogStream, LogsUnavailable, MAX_LOG_FRAME_BYTES};
 use crate::metrics::{HostLoad, ServiceHour, UsageHistory};
+use crate::peer_request::PeerRequest;
 use crate::runtime::Runtime;
+use crate::status::HostReport;
 use crate::volumes::{HostVolumes, SharedStatus};
 
 /// Timeout for a peer's response.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// A request from one daemon to another. Variants may only be appended.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-enum PeerRequest {
-    Logs {
-        task: TaskId,
-        options: LogOptions,
-    },
-    Image(ImageQuery),
-    /// Resource usage of the host and its tasks, optionally with the last hour.
-    Load {
-        hour: bool,
-    },
-    /// A service's usage on the host, per minute over the last hour.
-    Hour {
-        service: String,
-    },
-    /// The state of the host's replicated volumes.
-    Volumes,
-    /// The problems that only the host itself can see. Since protocol 10.
-    Report,
-}
-
-impl Versioned for PeerRequest {
-    const TAG: u8 = b'q';
-    const VERSION: u8 = 1;
-    const LIMIT: usize = gossip::calls::MAX_REQUEST_BYTES;
-}
 
 /// One frame of a log response.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -56,11 +28,6 @@ impl Versioned for LogResponse {
     const TAG: u8 = b'l';
     const VERSION: u8 = 1;
     const LIMIT: usize = MAX_LOG_FRAME_BYTES + 4096;
-}
-
-/// Encodes a request for the parts of an image that a member has.
-pub(crate) fn encode_image_request(query: &ImageQuery) -> Option<Vec<u8>> {
-    wire::encode(&PeerRequest::Image(query.clone())).ok()
 }
 
 /// Fetches a member's resource usage.

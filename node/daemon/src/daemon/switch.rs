@@ -23,7 +23,8 @@ use node::io::command::{CommandError, CommandErrorKind};
 use serde::{Deserialize, Serialize};
 use tracing::{info, warn};
 
-use super::{ExitReason, RunError, enrol, gossip_timing};
+use super::profile::gossip_timing;
+use super::{ExitReason, RunError, enrol};
 use crate::clock::Clocks;
 use crate::settings::Settings;
 use crate::store::{Store, WriteError};

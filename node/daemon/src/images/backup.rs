@@ -46,7 +46,7 @@ impl Images {
         let mut hosts = BTreeMap::new();
         while enabled || !self.archive.images().is_empty() {
             sleep(INTERVAL).await;
-            let Some(catalog) = (self.cluster.catalog)().await else { return };
+            let Some(catalog) = self.core.read(node::Node::image_catalog).await else { return };
             let Some(catalog) = catalog else { continue };
             // A returning host may have a missing image.
             let hosts_changed = std::mem::replace(&mut hosts, catalog.hosts.clone()) != hosts;

@@ -27,6 +27,7 @@ use super::manifest::{MAX_MANIFEST_BYTES, Manifest};
 use super::protocol::{Availability, BlobHeader, BlobRequest, ImageQuery};
 use super::registry::REPOSITORY;
 use super::{Images, LOCAL_REGISTRY, base_name};
+use crate::peer_request::PeerRequest;
 
 /// Timeout for an availability query.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
@@ -325,7 +326,7 @@ impl Images {
             search.on_answer(*source, FetchFailure::WrongContent);
         }
         loop {
-            let sources = (self.cluster.sources)().await;
+            let sources = self.sources().await;
             let ids: Vec<NodeId> = sources.iter().map(|source| source.id).collect();
             let batch = match search.next(&ids) {
                 SearchStep::Query(batch) => batch,
@@ -388,7 +389,7 @@ impl Images {
 
     /// Queries a member for an image or part. Returns `None` if it does not respond.
     pub(super) async fn query(&self, member: NodeId, query: &ImageQuery) -> Option<Availability> {
-        let request = crate::daemon::encode_image_request(query)?;
+        let request = wire::encode(&PeerRequest::Image(query.clone())).ok()?;
         let call = async {
             let mut reader = self.gossip.call(member, &request).await.ok()?;
             match reader.next().await {

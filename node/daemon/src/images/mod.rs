@@ -22,15 +22,14 @@ mod registry;
 mod removal;
 mod upload;
 
-use std::collections::BTreeSet;
 use std::fmt;
 use std::io;
 use std::sync::Arc;
 
-use futures_util::future::{BoxFuture, join_all};
+use futures_util::future::join_all;
 use gossip::{BlobCall, GossipHandle};
 use membership::id::NodeId;
-use node::images::backup::ImageCatalog;
+use node::Node;
 use node::images::fanout::UploadTracker;
 use node::images::resolve::{HostImage, resolve_digest};
 use node::images::{ImageDigest, ImagePeer};
@@ -47,6 +46,7 @@ use self::engine::{ImageEngine, ImageInfo};
 use self::loopback::{LoopbackRegistry, RegistryGuard};
 use self::pull_once::ActivePulls;
 use self::registry::RegistryState;
+use crate::core_handle::CoreHandle;
 use crate::docker_client::DockerClient;
 use crate::rate::BandwidthLimiter;
 use crate::settings::Settings;
@@ -56,18 +56,6 @@ const LOCAL_REGISTRY: &str = "cluster.shoal";
 /// The layer cache's subdirectory of the data directory.
 const CACHE_DIR: &str = "images";
 const BACKUP_DIR: &str = "image-backups";
-
-type CoreQuery<T> = Box<dyn Fn() -> BoxFuture<'static, T> + Send + Sync>;
-
-/// Queries to the core.
-pub(crate) struct CoreQueries {
-    /// The members that can currently be queried for images.
-    pub(crate) sources: CoreQuery<Vec<ImagePeer>>,
-    /// The images in services' current and previous specs; `None` when the node stops.
-    pub(crate) needed: CoreQuery<Option<BTreeSet<ImageDigest>>>,
-    /// `None` when the node stops, `Some(None)` before its initial sync.
-    pub(crate) catalog: CoreQuery<Option<Option<ImageCatalog>>>,
-}
 
 /// A member that has an image.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -99,7 +87,7 @@ pub struct RemoteImage {
 pub struct Images {
     me: NodeId,
     gossip: GossipHandle,
-    cluster: CoreQueries,
+    core: CoreHandle,
     engine: ImageEngine,
     cache: Arc<LayerCache>,
     archive: Archive,
@@ -129,13 +117,13 @@ impl Images {
         docker: DockerClient,
         gossip: GossipHandle,
         calls: mpsc::Receiver<BlobCall>,
-        cluster: CoreQueries,
+        core: CoreHandle,
     ) -> io::Result<Arc<Self>> {
         let data = &settings.data_dir;
         let images = Arc::new(Self {
             me: gossip.node(),
             gossip,
-            cluster,
+            core,
             engine: ImageEngine::new(docker),
             cache: Arc::new(LayerCache::empty(data.join(CACHE_DIR))?),
             archive: Archive::open(data.join(BACKUP_DIR)),
@@ -150,6 +138,11 @@ impl Images {
         tokio::spawn(Arc::clone(&images).serve_members(calls));
         tokio::spawn(Arc::clone(&images).reconcile_backups(settings.backup_images));
         Ok(images)
+    }
+
+    /// The members that can currently be queried for images.
+    async fn sources(&self) -> Vec<ImagePeer> {
+        self.core.read(Node::image_peers).await.unwrap_or_default()
     }
 
     /// Starts the loopback registry, which listens until the returned guard is dropped.
@@ -189,7 +182,7 @@ impl Images {
 
     /// Returns the reachable hosts that have an image, including this host.
     pub(crate) async fn holders(&self, image: ImageDigest) -> Vec<(NodeId, ImageInfo)> {
-        let (sources, query) = ((self.cluster.sources)().await, ImageQuery::Image(image));
+        let (sources, query) = (self.sources().await, ImageQuery::Image(image));
         let queries = join_all(sources.iter().map(|source| self.query(source.id, &query)));
         let (own, answers) = tokio::join!(self.find(image), queries);
         let others = sources.iter().zip(answers).filter_map(|(source, answer)| {
@@ -205,15 +198,14 @@ impl Images {
     }
 
     pub(crate) async fn was_pulled_by_a_member(&self, name: &str) -> bool {
-        let (sources, query) =
-            ((self.cluster.sources)().await, ImageQuery::Pulled(name.to_owned()));
+        let (sources, query) = (self.sources().await, ImageQuery::Pulled(name.to_owned()));
         let answers = join_all(sources.iter().map(|source| self.query(source.id, &query))).await;
         answers.iter().any(|answer| matches!(answer, Some(Availability::Has { .. })))
     }
 
     /// Returns the images that members have under `name`.
     pub(crate) async fn remote_images(&self, name: &str) -> Vec<RemoteImage> {
-        let sources = (self.cluster.sources)().await;
+        let sources = self.sources().await;
         let query = ImageQuery::Name(name.to_owned());
         let answers = join_all(sources.iter().map(|source| self.query(source.id, &query))).await;
         let known = sources.into_iter().zip(answers);

@@ -4,21 +4,7 @@ use membership::wire::Versioned;
 use node::images::ImageDigest;
 use serde::{Deserialize, Serialize};
 
-/// An availability query, sent over the regular member connection. The response is an [`Availability`].
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum ImageQuery {
-    /// Resolves an image name on the receiving host.
-    Name(String),
-    /// Checks whether the host can serve this image now.
-    Image(ImageDigest),
-    /// Checks whether the host can serve this part of an image now.
-    Part { image: ImageDigest, part: ImageDigest },
-    /// Like [`ImageQuery::Name`], but only for an image pulled from the name's registry. Older members do not respond,
-    /// which counts as [`Availability::Lacks`].
-    Pulled(String),
-    /// Checks whether the host has a backup of this image. Older members do not respond to this either.
-    Backup(ImageDigest),
-}
+pub(crate) use crate::peer_request::ImageQuery;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Availability {
@@ -91,6 +77,7 @@ mod tests {
     use membership::wire::{decode, encode};
 
     use super::*;
+    use crate::peer_request::PeerRequest;
 
     #[test]
     fn wire_format_is_stable() {
@@ -100,7 +87,7 @@ mod tests {
         assert_eq!(hex(encode(&BlobRequest::Image { image }).unwrap()), format!("6f0100{ones}"));
         let request = BlobRequest::Part { image, part, from: 5 };
         assert_eq!(hex(encode(&request).unwrap()), format!("6f0101{ones}{twos}05"));
-        let encode_query = |query| hex(crate::daemon::encode_image_request(&query).unwrap());
+        let encode_query = |query| hex(encode(&PeerRequest::Image(query)).unwrap());
         assert_eq!(encode_query(ImageQuery::Pulled("x".to_owned())), "710101030178");
         assert_eq!(encode_query(ImageQuery::Backup(image)), format!("71010104{ones}"));
         assert_eq!(hex(encode(&BlobHeader::Wait).unwrap()), "670100");

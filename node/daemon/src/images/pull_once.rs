@@ -86,7 +86,7 @@ impl Images {
             if why != FetchError::NotFound {
                 break;
             }
-            let sources = (self.cluster.sources)().await;
+            let sources = self.sources().await;
             let members: Vec<NodeId> = sources.into_iter().map(|source| source.id).collect();
             let before = preceding_pullers(self.me, image, &members);
             let waited = began.elapsed() > BUSY_WAIT_THRESHOLD;

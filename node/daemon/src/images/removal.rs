@@ -43,7 +43,9 @@ impl Images {
     pub(super) async fn remove_unneeded(&self, unneeded: &mut UnusedImages) {
         // Without the engine there is nothing to remove, and without the core the images in use are unknown.
         let Ok(names) = self.engine.fetched_tags().await else { return };
-        let Some(needed) = (self.cluster.needed)().await.filter(|_| !names.is_empty()) else {
+        let Some(needed) =
+            self.core.read(node::Node::needed_images).await.filter(|_| !names.is_empty())
+        else {
             return;
         };
         for name in unneeded.due(&names, &needed, Instant::now()) {

@@ -10,7 +10,6 @@ use node::io::{MeasureRequest, Measured};
 use node::spec::scale::Metric;
 
 use crate::docker_client::DockerClient;
-use crate::volumes::SharedStatus;
 
 use super::usage::{self, CpuCounter};
 use super::{LoopTimings, MAX_CONCURRENT_QUERIES, Requests, UsageHistory};
@@ -24,7 +23,6 @@ pub(crate) struct Gauges {
     pub(crate) hour: Arc<UsageHistory>,
     pub(crate) timings: Arc<LoopTimings>,
     meters: Arc<Mutex<Meters>>,
-    pub(crate) volumes: SharedStatus,
 }
 
 /// CPU time counters, by container id.
@@ -38,7 +36,6 @@ impl Gauges {
             hour: Arc::default(),
             timings: Arc::default(),
             meters: Arc::default(),
-            volumes: SharedStatus::default(),
         }
     }
 

@@ -9,12 +9,11 @@ mod history;
 mod load;
 mod reported;
 mod requests;
-mod serve;
 mod text;
 mod timings;
 mod usage;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures_util::StreamExt;
@@ -22,14 +21,13 @@ use gossip::{Stats, Traffic};
 use membership::member::{EngineState, MemberState};
 use node::io::answers::{MemberInfo, ServiceInfo, TaskInfo};
 
-use crate::api::backend::{Backend, StatusInfo, TaskQuery};
 use crate::docker_client::DockerClient;
+use crate::status::StatusInfo;
 pub(crate) use gauges::Gauges;
 pub(crate) use history::UsageHistory;
 pub use history::{HostSample, ServiceHour, ServiceMinute};
 pub use load::{HostLoad, RequestLoad, TaskLoad};
 pub use requests::{RequestStats, Requests};
-pub(crate) use serve::{respond, serve};
 use text::{Kind, Page};
 pub use timings::LoopTimings;
 pub(crate) use timings::QueueLengths;
@@ -47,42 +45,63 @@ const STATES: [(MemberState, &str); 5] = [
     (MemberState::Left, "left"),
 ];
 
-/// Renders all metrics in the Prometheus text format.
-pub(crate) async fn render(backend: &dyn Backend) -> String {
-    let cluster = backend.cluster().await;
-    let (members, services, status, tasks) = tokio::join!(
-        backend.members(),
-        backend.services(),
-        backend.status(),
-        backend.tasks(TaskQuery::Node(cluster.me)),
-    );
-    let mut page = Page::default();
-    write_cluster(&mut page, &members, &services);
-    // The process runtime has no cgroups to read.
-    let used = match backend.engine() {
-        Some(engine) => {
-            let running = tasks.iter().filter(|task| !task.state().is_terminal());
-            container_usage(
-                engine,
-                running.filter_map(|task| task.status.container.clone()).collect(),
-            )
-            .await
+/// The node's state at the time of one scrape.
+pub(crate) struct Scrape<'a> {
+    pub(crate) members: Vec<MemberInfo>,
+    pub(crate) services: Vec<ServiceInfo>,
+    pub(crate) status: StatusInfo,
+    /// The tasks on this host.
+    pub(crate) tasks: Vec<TaskInfo>,
+    /// HTTP requests, by service name.
+    pub(crate) requests: BTreeMap<String, RequestStats>,
+    /// Routed connections, by service id.
+    pub(crate) connections: BTreeMap<String, u64>,
+    pub(crate) timings: Option<&'a LoopTimings>,
+    pub(crate) traffic: Option<Stats>,
+    pub(crate) engine: Option<DockerClient>,
+}
+
+impl Scrape<'_> {
+    /// Measures the tasks and renders all metrics in the Prometheus text format.
+    pub(crate) async fn render(self) -> String {
+        let Self {
+            members,
+            services,
+            status,
+            tasks,
+            requests,
+            connections,
+            timings,
+            traffic,
+            engine,
+        } = self;
+        let mut page = Page::default();
+        write_cluster(&mut page, &members, &services);
+        // The process runtime has no cgroups to read.
+        let used = match engine {
+            Some(engine) => {
+                let running = tasks.iter().filter(|task| !task.state().is_terminal());
+                container_usage(
+                    engine,
+                    running.filter_map(|task| task.status.container.clone()).collect(),
+                )
+                .await
+            }
+            None => BTreeMap::new(),
+        };
+        write_tasks(&mut page, &tasks, &used);
+        write_requests(&mut page, &requests);
+        write_connections(&mut page, &connections, &services);
+        write_node(&mut page, &status);
+        if let Some(timings) = timings {
+            timings.render(&mut page);
         }
-        None => BTreeMap::new(),
-    };
-    write_tasks(&mut page, &tasks, &used);
-    let names: BTreeSet<&str> = services.iter().map(|service| service.name.as_str()).collect();
-    write_requests(&mut page, &backend.requests(&names));
-    write_connections(&mut page, &backend.connections(), &services);
-    write_node(&mut page, &status);
-    if let Some(timings) = backend.timings() {
-        timings.render(&mut page);
+        if let Some(stats) = traffic {
+            write_peers(&mut page, &stats, &members);
+        }
+        write_process(&mut page);
+        page.finish()
     }
-    if let Some(stats) = backend.traffic() {
-        write_peers(&mut page, &stats, &members);
-    }
-    write_process(&mut page);
-    page.finish()
 }
 
 fn write_cluster(page: &mut Page, members: &[MemberInfo], services: &[ServiceInfo]) {

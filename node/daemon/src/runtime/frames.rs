@@ -4,7 +4,7 @@ use bytes::Bytes;
 use futures_util::stream;
 use tokio::sync::mpsc;
 
-use crate::api::backend::{LogFrame, LogSource, LogStream, LogsUnavailable, MAX_LOG_FRAME_BYTES};
+use crate::logs::{LogFrame, LogSource, LogStream, LogsUnavailable, MAX_LOG_FRAME_BYTES};
 
 /// Number of frames read ahead. Reading pauses while the channel is full.
 pub const LOG_QUEUE: usize = 64;

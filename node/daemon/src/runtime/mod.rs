@@ -14,12 +14,12 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use membership::id::{ClusterId, NodeId, TaskId};
+use membership::id::TaskId;
 use membership::member::Resources;
 use node::io::runtime::{ActionId, ActionResult, RuntimeAction, RuntimeEvent};
 
-use crate::api::backend::{LogOptions, LogStream};
 use crate::images::Images;
+use crate::logs::{LogOptions, LogStream};
 
 pub mod docker;
 pub mod process;
@@ -31,6 +31,7 @@ mod memory_files;
 mod ownership;
 mod reports;
 
+pub use crate::owner::Owner;
 pub use admission::{MAX_WAITING_ACTIONS, max_concurrent_starts};
 pub use frames::LOG_QUEUE;
 pub use memory_files::{FilesError, Layout, MemoryFiles};
@@ -38,13 +39,6 @@ pub use memory_files::{FilesError, Layout, MemoryFiles};
 /// Capacity of the report channel. When it is full, the runtime's tasks wait, so nothing is dropped and the engine gets
 /// fewer requests.
 pub const REPORT_QUEUE: usize = 256;
-
-/// The two IDs that a container must carry for this node to manage it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Owner {
-    pub cluster: ClusterId,
-    pub node: NodeId,
-}
 
 /// A message from a runtime to the core loop.
 #[derive(Clone, Debug, PartialEq)]

@@ -1,10 +1,27 @@
 //! The ACME settings, which are validated together.
 
 use std::net::SocketAddr;
+use std::path::PathBuf;
 
 use super::layers::Layers;
 use super::{MAX_LABEL_BYTES, SettingsError, parse};
-use crate::acme::{AcmeSettings, KNOWN_DIRECTORIES};
+
+/// Short names for Let's Encrypt's directory URLs.
+const KNOWN_DIRECTORIES: [(&str, &str); 2] = [
+    ("letsencrypt", "https://acme-v02.api.letsencrypt.org/directory"),
+    ("letsencrypt-staging", "https://acme-staging-v02.api.letsencrypt.org/directory"),
+];
+
+/// The CA from which certificates are ordered.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct AcmeSettings {
+    /// The CA's directory URL.
+    pub directory: String,
+    /// Contact address for the account.
+    pub mail: Option<String>,
+    /// PEM file with the roots that sign the CA's own TLS certificate; `None` uses the host's trust store.
+    pub ca: Option<PathBuf>,
+}
 
 /// Parses the ACME settings; `None` if ACME is disabled. `http` is this node's HTTP listen address.
 pub(super) fn parse_acme(

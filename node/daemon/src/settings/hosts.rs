@@ -1,17 +1,25 @@
 //! The host provisioning settings, which are validated together.
 
+use std::path::PathBuf;
+
 use membership::time::Millis;
 use node::HostPool;
 
 use super::layers::Layers;
 use super::{SettingsError, parse};
-use crate::hosts::ProvisioningSettings;
 
 /// Upper bound of `--hosts`: the maximum cluster size.
 const MAX_HOSTS: usize = 969;
 const DEFAULT_SCALE_DOWN_DELAY: Millis = Millis::from_secs(600);
 const SCALE_DOWN_DELAY_BOUNDS: (Millis, Millis) =
     (Millis::from_secs(60), Millis::from_secs(86_400));
+
+/// The provisioning hook and the bounds on the number of hosts.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ProvisioningSettings {
+    pub hook: PathBuf,
+    pub pool: HostPool,
+}
 
 pub(super) fn hosts(layers: &Layers) -> Result<Option<ProvisioningSettings>, SettingsError> {
     const RANGE: &str = "the minimum and maximum number of members, such as '3..12'";

@@ -91,11 +91,11 @@ fn http_settings_are_parsed_and_validated() {
     let set = |text: &str| Settings::layered(flags(), |_| None, file(text));
     let text = "http = ':80'\nhttps = '[::1]:443'\ncertificates = '/c'\nhttp_idle = 620\n";
     let http = set(text).unwrap().http;
-    assert_eq!(http.idle, Some(std::time::Duration::from_secs(620)));
+    assert_eq!(http.idle, Some(Duration::from_secs(620)));
     assert_eq!(http.plain, Some("0.0.0.0:80".parse().unwrap()));
     assert_eq!(http.secure, Some("[::1]:443".parse().unwrap()));
     assert_eq!(http.certificates, Some("/c".into()));
-    assert_eq!(set("").unwrap().http, crate::network::http::Settings::default());
+    assert_eq!(set("").unwrap().http, HttpSettings::default());
     let error_of = |text| set(text).unwrap_err().to_string();
     assert!(error_of("https = ':443'").contains("certificates has no value"));
     assert!(error_of("http = ':0'").contains("port 0"));

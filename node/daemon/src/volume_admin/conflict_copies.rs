@@ -16,7 +16,7 @@ use tracing::{debug, info};
 
 use super::housekeeping::RETRY_DELAY;
 use super::{VolumeAdmin, blocking};
-use crate::api::backend::Backend;
+use crate::clock::wall_now;
 use crate::volumes::engine::Volume;
 
 /// The file next to the data that holds the retained time in milliseconds.
@@ -90,7 +90,7 @@ impl VolumeAdmin {
         let retention = retentions.entry(copy.id).or_insert_with(|| Retention::load(&file));
         retention.save_if_due(&file).await;
         let expiry =
-            Expiry::of(self.conflict_expiry, retention.retained(), self.core.wall(), copy.expires);
+            Expiry::of(self.conflict_expiry, retention.retained(), wall_now(), copy.expires);
         let (expires, next) = match expiry {
             Expiry::Never if !copy.discarded => (None, SAVE_INTERVAL),
             Expiry::Pending { remaining, at } if !copy.discarded => {

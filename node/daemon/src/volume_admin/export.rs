@@ -18,7 +18,6 @@ use tracing::{info, warn};
 use super::messages::{Failure, FailureKind, Status};
 use super::transfers::{CHUNK_BYTES, Event};
 use super::{VolumeAdmin, blocking, locked, size_text};
-use crate::api::backend::Backend;
 use crate::volumes::disk_space;
 use crate::volumes::engine::{Volume, VolumeDirs};
 

@@ -26,8 +26,7 @@ use tokio::sync::{Notify, mpsc, watch};
 pub(crate) use self::messages::{Failure, FailureKind, Operation, TAG};
 pub(crate) use self::transfers::Incoming;
 use self::transfers::Transfers;
-use crate::api::backend::Backend;
-use crate::daemon::LocalNode;
+use crate::core_handle::CoreHandle;
 use crate::settings::Settings;
 use crate::volumes::engine::Engine;
 pub(crate) use crate::volumes::engine::check_name;
@@ -36,7 +35,7 @@ use crate::volumes::{Anchor, SharedFreezer};
 /// Volume administration on one host.
 #[derive(Debug)]
 pub struct VolumeAdmin {
-    core: LocalNode,
+    core: CoreHandle,
     engine: Engine,
     pub(crate) anchor: Anchor,
     freezer: SharedFreezer,
@@ -55,7 +54,7 @@ pub struct VolumeAdmin {
 
 impl VolumeAdmin {
     pub(crate) fn new(
-        core: LocalNode,
+        core: CoreHandle,
         gossip: GossipHandle,
         anchor: Anchor,
         freezer: SharedFreezer,

@@ -16,7 +16,6 @@ use tracing::debug;
 use super::VolumeAdmin;
 use super::messages::{Failure, FailureKind, Operation, Request, SINCE_PROTOCOL, Status};
 use super::transfers::{ABANDONED_AFTER, CHUNK_BYTES, Event, Incoming};
-use crate::api::backend::Backend;
 
 impl VolumeAdmin {
     /// Starts an operation on a member, which may be this node.

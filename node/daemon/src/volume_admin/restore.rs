@@ -17,7 +17,7 @@ use tracing::{debug, info};
 use super::messages::{Failure, FailureKind};
 use super::transfers::Incoming;
 use super::{VolumeAdmin, blocking, locked};
-use crate::api::backend::Backend;
+use crate::clock::wall_now;
 use crate::rfc3339;
 use crate::volumes::engine::{Volume, VolumeDirs, check_name};
 use crate::volumes::{disk_space, pipe};
@@ -144,7 +144,7 @@ impl VolumeAdmin {
     }
 
     async fn create_staging(&self, volume: &str) -> Result<(Reservation<'_>, Volume), Failure> {
-        let time = rfc3339::from_wall(self.core.wall());
+        let time = rfc3339::from_wall(wall_now());
         let digits: String = time.chars().filter(char::is_ascii_digit).take(14).collect();
         loop {
             // The suffix distinguishes it from the conflict copy of the previous data, which may be created in the same

@@ -21,7 +21,7 @@ use super::anchor_image::{self, EXECUTABLE, REPOSITORY, TAG};
 use super::engine::{Container, Engine};
 use super::locked;
 use crate::docker_client::DockerClient;
-use crate::runtime::Owner;
+use crate::owner::Owner;
 
 /// The anchor's label, whose value is the node ID. The anchor lacks [`label::NODE`], so the runtime does not take it
 /// for a task.

@@ -34,8 +34,8 @@ use tracing::debug;
 use self::disk::Disks;
 use self::engine::Engine;
 use self::transfer::Stream;
-use crate::api::backend::Backend;
 use crate::clock::Clocks;
+use crate::core_handle::CoreHandle;
 use crate::rate::BandwidthLimiter;
 
 pub(crate) use self::anchor::Anchor;
@@ -55,7 +55,7 @@ const PUBLISH_INTERVAL: Duration = Duration::from_millis(500);
 /// The resources that jobs use.
 pub(crate) struct JobContext {
     gossip: GossipHandle,
-    core: Arc<dyn Backend>,
+    core: CoreHandle,
     engine: Engine,
     anchor: Anchor,
     freezer: SharedFreezer,
@@ -73,7 +73,7 @@ impl std::fmt::Debug for JobContext {
 impl JobContext {
     pub(crate) fn new(
         gossip: GossipHandle,
-        core: Arc<dyn Backend>,
+        core: CoreHandle,
         anchor: Anchor,
         freezer: SharedFreezer,
         status: SharedStatus,

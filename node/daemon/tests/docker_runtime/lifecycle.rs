@@ -3,7 +3,7 @@
 use std::io::{Read, Write};
 use std::net::TcpStream;
 
-use daemon::api::backend::{LogOptions, LogSource};
+use daemon::logs::{LogOptions, LogSource};
 use daemon::runtime::Runtime;
 use futures_util::StreamExt;
 use membership::id::TaskId;
@@ -166,7 +166,7 @@ async fn logs_are_filtered_by_stream_tail_and_time() {
         let frames = tokio::time::timeout(TIMEOUT, frames).await.unwrap();
         frames.into_iter().map(Result::unwrap).collect::<Vec<_>>()
     };
-    let text = |frames: &[daemon::api::backend::LogFrame]| {
+    let text = |frames: &[daemon::logs::LogFrame]| {
         frames
             .iter()
             .map(|f| String::from_utf8_lossy(&f.line).trim().to_owned())

@@ -9,7 +9,8 @@ use std::time::Duration;
 
 use base64::Engine;
 use bytes::Bytes;
-use daemon::network::http::{AcmeCertificates, HttpIngress, Settings};
+use daemon::network::http::{AcmeCertificates, HttpIngress};
+use daemon::settings::HttpSettings;
 use daemon::vault::Vault;
 use http_body_util::{BodyExt, Full};
 use hyper::body::Incoming;
@@ -161,7 +162,7 @@ async fn start(
     config: Arc<DesiredNetworkConfig>,
 ) -> (HttpIngress, watch::Sender<Arc<DesiredNetworkConfig>>, SocketAddr) {
     let (config_tx, configs) = watch::channel(config);
-    let settings = Settings { plain: ANY, ..Settings::default() };
+    let settings = HttpSettings { plain: ANY, ..HttpSettings::default() };
     let http = HttpIngress::start(&settings, configs, no_acme()).await.unwrap();
     let addr = http.plain().unwrap();
     (http, config_tx, addr)
@@ -461,7 +462,7 @@ async fn only_replica_is_retried_on_a_new_connection() {
 async fn idle_connections_time_out() {
     let (_config_tx, configs) = watch::channel(config(Vec::new()));
     let idle = Some(Duration::from_millis(300));
-    let settings = Settings { plain: ANY, idle, ..Settings::default() };
+    let settings = HttpSettings { plain: ANY, idle, ..HttpSettings::default() };
     let http = HttpIngress::start(&settings, configs, no_acme()).await.unwrap();
     let addr = http.plain().unwrap();
     for sent in ["", "GET / HT", "GET / HTTP/1.1\r\nhost: a\r\n\r\n"] {

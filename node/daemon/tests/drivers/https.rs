@@ -7,7 +7,8 @@ use std::time::Duration;
 
 use base64::Engine;
 use bytes::Bytes;
-use daemon::network::http::{AcmeCertificates, HttpIngress, Settings, StartError};
+use daemon::network::http::{AcmeCertificates, HttpIngress, StartError};
+use daemon::settings::HttpSettings;
 use daemon::vault::Vault;
 use http_body_util::{BodyExt, Full};
 use hyper::client::conn::http2;
@@ -65,7 +66,7 @@ async fn https_supports_http2_and_reloads_certificates() {
     let dir = tempfile::tempdir().unwrap();
     let (_config_tx, configs) =
         watch::channel(config(vec![routed("web", "Host(`b.example`)", port, &[replica.address])]));
-    let mut settings = Settings { secure: ANY, ..Settings::default() };
+    let mut settings = HttpSettings { secure: ANY, ..HttpSettings::default() };
     let missing = HttpIngress::start(&settings, configs.clone(), no_acme()).await.unwrap_err();
     assert!(matches!(missing, StartError::NoCertificates));
     settings.certificates = Some(dir.path().to_owned());
@@ -132,7 +133,7 @@ async fn acme_challenges_and_certificates_are_served_and_files_take_precedence()
     let mut certificates = Certificates::default();
     certificates.answers.insert("question".to_owned(), "question.answer".to_owned());
     let (certificates_tx, latest) = watch::channel(Arc::new(certificates.clone()));
-    let settings = Settings { plain: ANY, secure: ANY, acme: true, ..Settings::default() };
+    let settings = HttpSettings { plain: ANY, secure: ANY, acme: true, ..HttpSettings::default() };
     let acme = AcmeCertificates::new(latest, vault.clone());
     let http = HttpIngress::start(&settings, configs.clone(), acme.clone()).await.unwrap();
     let (plain, secure) = (http.plain().unwrap(), http.secure().unwrap());
@@ -169,7 +170,7 @@ async fn acme_challenges_and_certificates_are_served_and_files_take_precedence()
     let dir = tempfile::tempdir().unwrap();
     let from_file = certificate(dir.path(), "b", "b.example");
     let dir = Some(dir.path().to_owned());
-    let settings = Settings { secure: ANY, certificates: dir, ..Settings::default() };
+    let settings = HttpSettings { secure: ANY, certificates: dir, ..HttpSettings::default() };
     let http = HttpIngress::start(&settings, configs, acme).await.unwrap();
     let secure = http.secure().unwrap();
     timeout(TIMEOUT, served(secure, "a.example", a)).await.unwrap();

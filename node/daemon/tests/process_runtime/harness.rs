@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use daemon::api::backend::LogOptions;
+use daemon::logs::LogOptions;
 use daemon::runtime::process::ProcessRuntime;
 use daemon::runtime::{Layout, MemoryFiles, Owner, Report, Runtime};
 use daemon::vault::Vault;

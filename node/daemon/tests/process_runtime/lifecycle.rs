@@ -1,6 +1,6 @@
 //! The task lifecycle.
 
-use daemon::api::backend::{LogOptions, LogSource};
+use daemon::logs::{LogOptions, LogSource};
 use daemon::runtime::Runtime;
 use futures_util::StreamExt;
 use node::io::runtime::{

@@ -28,9 +28,10 @@ use serde_json::{Value, json};
 use crate::api::backend::StatusInfo;
 use crate::api::error::ApiError;
 use crate::api::event_log;
+use crate::api::prometheus;
 use crate::api::state::Api;
+use crate::plugins;
 use crate::rfc3339;
-use crate::{metrics, plugins};
 
 pub(crate) async fn status(State(api): State<Api>) -> Json<Value> {
     let (status, cluster, members, services, conflicts, replicated, catalog, outages, reports) = tokio::join!(
@@ -107,7 +108,7 @@ pub(crate) async fn hour(State(api): State<Api>, Path(service): Path<String>) ->
 
 /// Metrics in the Prometheus text format.
 pub(crate) async fn metrics(State(api): State<Api>) -> Response {
-    metrics::respond(&*api.backend).await
+    prometheus::respond(&*api.backend).await
 }
 
 fn certificate(view: &CertificateInfo, members: &[MemberInfo]) -> Value {

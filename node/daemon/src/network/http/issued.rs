@@ -13,7 +13,7 @@ use rustls::pki_types::{CertificateDer, PrivatePkcs8KeyDer};
 use rustls::sign::CertifiedKey;
 use tokio::sync::watch;
 
-use crate::vault::Vault;
+use crate::vault::{Vault, certificate_key_name};
 
 /// Path prefix of HTTP-01 challenge requests. The token follows it.
 const CHALLENGE_PREFIX: &str = "/.well-known/acme-challenge/";
@@ -91,7 +91,7 @@ impl AcmeCertificates {
     ) -> Result<Arc<CertifiedKey>, String> {
         let key = self
             .vault
-            .decrypt(&crate::acme::key_name(name), &issued.key)
+            .decrypt(&certificate_key_name(name), &issued.key)
             .map_err(|error| error.to_string())?;
         let key = PrivatePkcs8KeyDer::from(key.to_vec()).into();
         let chain = CertificateDer::pem_slice_iter(issued.chain.as_bytes())

@@ -24,7 +24,6 @@ mod timeouts;
 use std::convert::Infallible;
 use std::io;
 use std::net::SocketAddr;
-use std::path::PathBuf;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -44,6 +43,7 @@ use tokio_rustls::TlsAcceptor;
 
 use super::limits::{ConnectionLimiter, ConnectionPermit};
 use crate::metrics::Requests;
+use crate::settings::HttpSettings;
 use body::GuardedBody;
 pub use certificates::CertificateError;
 use certificates::CertificateStore;
@@ -61,21 +61,6 @@ const KEEPALIVE_TIME: Duration = Duration::from_secs(60);
 const MAX_HEAD_BYTES: usize = 64 * 1024;
 /// Delay after a failed accept, which usually means that file descriptors have run out.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(200);
-
-/// Settings of the HTTP ingress.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Settings {
-    /// The HTTP listen address; `None` disables HTTP.
-    pub plain: Option<SocketAddr>,
-    /// The HTTPS listen address; `None` disables HTTPS.
-    pub secure: Option<SocketAddr>,
-    /// The certificate directory, with `NAME.crt` and `NAME.key` PEM files.
-    pub certificates: Option<PathBuf>,
-    /// Whether ACME is enabled, in which case HTTPS needs no certificate directory.
-    pub acme: bool,
-    /// Timeout for idle client connections. Defaults to [`IDLE_TIMEOUT`].
-    pub idle: Option<Duration>,
-}
 
 /// Why the HTTP ingress could not start.
 #[derive(Debug, thiserror::Error)]
@@ -107,7 +92,7 @@ impl HttpIngress {
     /// # Errors
     /// [`StartError`]. No listener remains open in that case.
     pub async fn start(
-        settings: &Settings,
+        settings: &HttpSettings,
         configs: watch::Receiver<Arc<DesiredNetworkConfig>>,
         acme: AcmeCertificates,
     ) -> Result<Self, StartError> {

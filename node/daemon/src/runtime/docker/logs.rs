@@ -10,8 +10,8 @@ use membership::id::TaskId;
 use node::io::runtime::label;
 
 use super::{RuntimeState, observe};
-use crate::api::backend::{LogOptions, LogSource, LogStream, LogsUnavailable};
 use crate::docker_client::{CallError, READ_TIMEOUT};
+use crate::logs::{LogOptions, LogSource, LogStream, LogsUnavailable};
 use crate::rfc3339;
 use crate::runtime::frames::{self, FrameSender};
 

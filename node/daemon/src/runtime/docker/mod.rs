@@ -23,9 +23,9 @@ use self::started::HealthCheckCache;
 use super::admission::{self, ActionLimiter};
 use super::reports::Reports;
 use super::{HostError, HostInfo, MemoryFiles, Owner, Report, Runtime};
-use crate::api::backend::{LogOptions, LogStream};
 use crate::docker_client::{CallError, DockerClient};
 use crate::images::Images;
+use crate::logs::{LogOptions, LogStream};
 
 mod create;
 mod engine;

@@ -34,7 +34,7 @@ use self::task::Task;
 use super::admission::{self, ActionLimiter};
 use super::reports::Reports;
 use super::{HostError, HostInfo, MemoryFiles, Owner, Report, Runtime};
-use crate::api::backend::{LogOptions, LogStream};
+use crate::logs::{LogOptions, LogStream};
 
 mod adopt;
 mod health;

@@ -17,8 +17,8 @@ use tokio::io::{AsyncReadExt, AsyncSeekExt};
 use super::RuntimeState;
 use super::rotate::rotated_path;
 use super::task::Task;
-use crate::api::backend::{LogOptions, LogSource, LogStream, LogsUnavailable, MAX_LOG_FRAME_BYTES};
 use crate::clock::wall_now;
+use crate::logs::{LogOptions, LogSource, LogStream, LogsUnavailable, MAX_LOG_FRAME_BYTES};
 use crate::rfc3339;
 use crate::runtime::frames::{self, FrameSender};
 

@@ -1,5 +1,6 @@
-//! `--metrics`: a TCP listener that serves only the Prometheus endpoint.
+//! The Prometheus endpoint, and the TCP listener of `--metrics` that serves nothing else.
 
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,7 +18,8 @@ use tokio::task::JoinSet;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
-use crate::api::backend::Backend;
+use crate::api::backend::{Backend, TaskQuery};
+use crate::metrics::Scrape;
 
 /// The version of the text format.
 const FORMAT: &str = "text/plain; version=0.0.4; charset=utf-8";
@@ -31,7 +33,26 @@ const CONNECTION_TIMEOUT: Duration = Duration::from_secs(120);
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(200);
 
 pub(crate) async fn respond(backend: &dyn Backend) -> Response {
-    ([(CONTENT_TYPE, FORMAT)], super::render(backend).await).into_response()
+    let cluster = backend.cluster().await;
+    let (members, services, status, tasks) = tokio::join!(
+        backend.members(),
+        backend.services(),
+        backend.status(),
+        backend.tasks(TaskQuery::Node(cluster.me)),
+    );
+    let names: BTreeSet<&str> = services.iter().map(|service| service.name.as_str()).collect();
+    let scrape = Scrape {
+        requests: backend.requests(&names),
+        connections: backend.connections(),
+        timings: backend.timings(),
+        traffic: backend.traffic(),
+        engine: backend.engine(),
+        members,
+        services,
+        status,
+        tasks,
+    };
+    ([(CONTENT_TYPE, FORMAT)], scrape.render().await).into_response()
 }
 
 /// Serves metrics until `stop` is cancelled. A failure to bind is logged and does not stop the node.

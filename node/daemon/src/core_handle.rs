@@ -1,0 +1,103 @@
+//! The one way into the core from other tasks. The core runs on its own thread, so reads, commands and events are
+//! queued, and its loop handles them between two inputs.
+
+use std::time::Duration;
+
+use node::Node;
+use node::io::answers::{MemberInfo, ServiceInfo};
+use node::io::command::{Command, CommandError, CommandErrorKind, Reply};
+use node::io::runtime::RuntimeEvent;
+use node::query::volumes::VolumeCatalog;
+use tokio::sync::{mpsc, oneshot};
+
+/// Capacity of the request queue. Senders wait when it is full.
+const REQUEST_QUEUE: usize = 1024;
+/// Timeout after which a command's outcome is reported as unknown. It exceeds the core's own timeouts, which give more
+/// specific errors; `leave` has the longest of those.
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(180);
+
+/// The channel for a command's reply.
+pub(crate) type ReplySender = oneshot::Sender<Result<Reply, CommandError>>;
+
+/// A request to the core loop.
+pub(crate) enum Request {
+    Command(Command, ReplySender),
+    Read(Box<dyn FnOnce(&Node) + Send>),
+    /// A runtime event from outside the runtime's own report channel.
+    Runtime(RuntimeEvent),
+}
+
+/// A handle to the core. Cheap to clone.
+#[derive(Clone, Debug)]
+pub(crate) struct CoreHandle(mpsc::Sender<Request>);
+
+impl CoreHandle {
+    /// Returns a handle, and the queue that the core loop must serve.
+    pub(crate) fn new() -> (Self, mpsc::Receiver<Request>) {
+        let (sender, requests) = mpsc::channel(REQUEST_QUEUE);
+        (Self(sender), requests)
+    }
+
+    /// Runs a read in the core loop. `None` if the loop has stopped.
+    pub(crate) async fn read<T: Send + 'static>(
+        &self,
+        read: impl FnOnce(&Node) -> T + Send + 'static,
+    ) -> Option<T> {
+        let (reply, response) = oneshot::channel();
+        let read = Box::new(move |node: &Node| {
+            // Fails only if the caller is gone.
+            let _ = reply.send(read(node));
+        });
+        self.0.send(Request::Read(read)).await.ok()?;
+        response.await.ok()
+    }
+
+    /// Sends a command and waits for the reply.
+    pub(crate) async fn command(&self, command: Command) -> Result<Reply, CommandError> {
+        send_command(&self.0, |reply| Request::Command(command, reply)).await
+    }
+
+    /// Reports a runtime event. Returns false if the loop has stopped.
+    pub(crate) async fn report(&self, event: RuntimeEvent) -> bool {
+        self.0.send(Request::Runtime(event)).await.is_ok()
+    }
+
+    pub(crate) async fn members(&self) -> Vec<MemberInfo> {
+        self.read(Node::members).await.unwrap_or_default()
+    }
+
+    pub(crate) async fn services(&self) -> Vec<ServiceInfo> {
+        self.read(Node::services).await.unwrap_or_default()
+    }
+
+    pub(crate) async fn volume_catalog(&self) -> VolumeCatalog {
+        self.read(Node::volume_catalog).await.unwrap_or_default()
+    }
+}
+
+/// Sends a command on one of the core loop's queues and waits for the reply.
+pub(crate) async fn send_command<R>(
+    queue: &mpsc::Sender<R>,
+    request: impl FnOnce(ReplySender) -> R,
+) -> Result<Reply, CommandError> {
+    let (reply, response) = oneshot::channel();
+    queue.send(request(reply)).await.map_err(|_| node_stopping())?;
+    match tokio::time::timeout(COMMAND_TIMEOUT, response).await {
+        Ok(Ok(result)) => result,
+        Ok(Err(_)) => Err(node_stopping()),
+        Err(_) => Err(CommandError::new(
+            CommandErrorKind::NotStored,
+            format!(
+                "no response within {COMMAND_TIMEOUT:?}: the change may or may not have been made; check before you retry"
+            ),
+        )),
+    }
+}
+
+/// The error for a command that cannot reach the loop.
+pub(crate) fn node_stopping() -> CommandError {
+    CommandError::new(
+        CommandErrorKind::NotStored,
+        "this node is stopping: nothing was changed; use another node",
+    )
+}

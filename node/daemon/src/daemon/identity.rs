@@ -1,0 +1,82 @@
+//! Loads the node's key, join token and records, and connects to the cluster with them.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use gossip::{Config, GossipEvent, GossipHandle, NodeKey, Token, TokenRotation};
+use membership::id::{CellId, Incarnation};
+use membership::record::Record;
+use tokio::sync::mpsc;
+use tracing::warn;
+use zeroize::Zeroizing;
+
+use super::core_thread::CoreThread;
+use super::profile::gossip_timing;
+use super::{Daemon, RunError, core_loop, enrol, switch};
+use crate::clock::wall_now;
+use crate::owner::Owner;
+use crate::vault::Vault;
+
+/// The node's credentials for one run.
+pub(super) struct Identity {
+    pub(super) key: NodeKey,
+    pub(super) token: Token,
+    pub(super) incarnation: Incarnation,
+    pub(super) vault: Arc<Vault>,
+    rotation: Option<TokenRotation>,
+}
+
+impl Identity {
+    /// Loads the identity and the stored records, and stores a new incarnation.
+    pub(super) async fn load(daemon: &Daemon) -> Result<(Self, Vec<Record>), RunError> {
+        let Daemon { settings, store, .. } = daemon;
+        let dir = &settings.data_dir;
+        let key = NodeKey::load_or_create(dir)
+            .map_err(|source| RunError::Key { dir: dir.clone(), source })?;
+        let (token, given) = enrol::token(settings, store).await?;
+        let read = |source| RunError::Read { dir: dir.clone(), source };
+        let (records, damaged) = store.load_records().await.map_err(read)?;
+        for record in &damaged {
+            warn!(key = ?record.key, why = %record.why, "a stored record is unusable; it will be replaced by a valid copy from another node");
+        }
+        let incarnation =
+            store.next_incarnation(wall_now()).await.map_err(RunError::Incarnation)?;
+        let vault = Arc::new(Vault::new(&Zeroizing::new(token.secrets_key())));
+        // Enforce the rotated token from the start: a holder of an old token may be waiting for a member to restart.
+        let stored = node::join_policy_of(records.iter())
+            .and_then(|policy| core_loop::decrypt_entry(&vault, policy));
+        let joining = given.map(|secret| TokenRotation { secret, members: BTreeSet::new() });
+        Ok((Self { key, token, incarnation, vault, rotation: stored.or(joining) }, records))
+    }
+
+    pub(super) fn owner(&self) -> Owner {
+        Owner { cluster: self.token.cluster(), node: self.key.id() }
+    }
+
+    /// Starts gossip on the core's thread.
+    pub(super) async fn connect(
+        &self,
+        daemon: &Daemon,
+        thread: &CoreThread,
+        is_restart: bool,
+    ) -> Result<(GossipHandle, mpsc::Receiver<GossipEvent>), RunError> {
+        let Daemon { settings, store, .. } = daemon;
+        let seeds = switch::seeds(settings, store, &self.token).await;
+        let (key, token, rotation) = (self.key.clone(), self.token.clone(), self.rotation.clone());
+        let (listen, advertise) = (settings.listen, settings.advertise);
+        let (incarnation, profile) = (self.incarnation, gossip_timing(settings.profile));
+        let config = move || Config {
+            key: key.clone(),
+            token: token.clone(),
+            incarnation,
+            cell: CellId(0),
+            listen,
+            advertise,
+            seeds: seeds.clone(),
+            profile,
+            rotation: rotation.clone(),
+        };
+        let starting = thread.handle().spawn(switch::start_gossip(config, is_restart));
+        Ok(starting.await.map_err(|error| RunError::Core(error.to_string()))??)
+    }
+}

@@ -1,0 +1,229 @@
+//! One run of the node: starts its components in order, and shuts them down when the core loop exits.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use gossip::GossipHandle;
+use membership::id::CellId;
+use node::{Node, NodeInit};
+use tokio::runtime::Handle;
+use tokio::sync::{broadcast, mpsc};
+use tokio::task::{JoinHandle, JoinSet};
+use tokio_util::sync::CancellationToken;
+use tracing::{info, warn};
+
+use super::core_loop::{CoreLoop, DesiredState};
+use super::core_thread::CoreThread;
+use super::identity::Identity;
+use super::local_status::LocalStatus;
+use super::networking::{self, NetworkDriverHandle};
+use super::profile::{core_settings, host_info, member_profile};
+use super::switch::{ClusterJoiner, LoopExit};
+use super::{Daemon, ExitReason, LocalNode, RunError, enrol, workers};
+use crate::api::listen::ApiSocket;
+use crate::clock::Clocks;
+use crate::core_handle::CoreHandle;
+use crate::metrics::Gauges;
+use crate::network::http::{AcmeCertificates, HttpIngress};
+use crate::runtime::docker::DockerRuntime;
+use crate::runtime::process::ProcessRuntime;
+use crate::runtime::{HostError, Layout, MemoryFiles, Report, Runtime};
+use crate::settings::RuntimeKind;
+use crate::volumes::{Anchor, SharedStatus};
+
+/// Number of notices that a slow subscriber may lag before it loses the oldest.
+const NOTICE_QUEUE: usize = 1024;
+/// Grace period for notifying connected peers that this node is stopping.
+const PEER_SHUTDOWN_GRACE: Duration = Duration::from_secs(1);
+
+/// The components that must be stopped when the core loop exits.
+pub(super) struct RunningNode {
+    core_loop: JoinHandle<LoopExit>,
+    api: ApiServer,
+    http: HttpIngress,
+    network_driver: Option<NetworkDriverHandle>,
+    anchor: Anchor,
+    _workers: JoinSet<()>,
+    gossip: GossipHandle,
+    _core_thread: CoreThread,
+    runtime: Arc<dyn Runtime>,
+}
+
+impl RunningNode {
+    /// Starts the node. `socket` is the API socket of the previous run in this process, if any.
+    pub(super) async fn start(
+        daemon: &Daemon,
+        socket: Option<ApiSocket>,
+        is_restart: bool,
+    ) -> Result<(Self, LocalNode), RunError> {
+        let Daemon { settings, store, docker, stop, .. } = daemon;
+
+        // Everything that can fail comes first, so that a failure leaves nothing running.
+        let clocks = Clocks::start();
+        let (identity, records) = Identity::load(daemon).await?;
+        let socket = match socket {
+            Some(socket) => socket,
+            None => ApiSocket::bind(&settings.api).await?,
+        };
+        let desired = DesiredState::default();
+        let acme =
+            AcmeCertificates::new(desired.certificates.subscribe(), Arc::clone(&identity.vault));
+        let http = HttpIngress::start(&settings.http, desired.network.subscribe(), acme).await?;
+        let (runtime, runtime_reports) = start_runtime(daemon, &identity)?;
+        let host = host_info(settings, runtime.as_ref()).await;
+        let wireguard = networking::wireguard(settings, &identity.key).await;
+        let core_thread = CoreThread::start().map_err(RunError::Thread)?;
+        let (gossip, from_gossip) = identity.connect(daemon, &core_thread, is_restart).await?;
+
+        let (owner, profile) =
+            (identity.owner(), member_profile(settings, &host, runtime.name(), &gossip));
+        let Identity { key, token, incarnation, vault, .. } = identity;
+        info!(node = %owner.node, name = %profile.name, addr = %profile.addr, incarnation = incarnation.0, "starting");
+        let local_status = Arc::new(Mutex::new(LocalStatus::new(settings, &profile)));
+        let init = NodeInit {
+            me: owner.node,
+            cluster: owner.cluster,
+            cell: CellId(0),
+            incarnation,
+            profile,
+            wireguard: wireguard.as_ref().ok().map(|identity| identity.advertised),
+            settings: core_settings(settings),
+            records,
+            seed: rand::random(),
+            now: clocks.now(),
+        };
+        let (node, first_effects) = Node::new(init, enrol::signer(key.clone()));
+
+        let (networks, network_driver) =
+            networking::start(settings, docker, &gossip, wireguard, &desired.network, stop);
+        runtime.set_advertised_address(gossip.advertised().ip());
+        let (core, requests) = CoreHandle::new();
+        let (restart_sender, restarts) = mpsc::channel(1);
+        let engine = (settings.runtime == RuntimeKind::Docker).then(|| docker.clone());
+        let joiner =
+            ClusterJoiner { key, store: Arc::clone(store), settings: settings.clone(), clocks };
+        let mut local = LocalNode {
+            core,
+            restarts: restart_sender,
+            notices: broadcast::Sender::new(NOTICE_QUEUE),
+            runtime: Arc::clone(&runtime),
+            gossip: gossip.clone(),
+            local_status,
+            token: token.reveal().into(),
+            gauges: Gauges::new(engine.clone(), http.requests()),
+            engine,
+            vault,
+            networks,
+            joiner: Arc::new(joiner),
+            images: None,
+            volume_status: SharedStatus::default(),
+            volume_admin: None,
+        };
+        let anchor = Anchor::new(docker.clone(), owner);
+        let workers = workers::spawn(daemon, &mut local, &desired, &anchor);
+
+        let core_loop = CoreLoop {
+            node,
+            clocks,
+            gossip: gossip.clone(),
+            runtime: Arc::clone(&runtime),
+            images: local.images.clone(),
+            store: Arc::clone(store),
+            from_gossip,
+            runtime_reports,
+            requests,
+            restarts,
+            notices: local.notices.clone(),
+            local_status: Arc::clone(&local.local_status),
+            desired,
+            volume_status: local.volume_status.clone(),
+            gauges: local.gauges.clone(),
+            reporter: local.reporter(),
+            vault: Arc::clone(&local.vault),
+            work: Handle::current(),
+            stop: stop.clone(),
+        };
+        let running = Self {
+            core_loop: core_thread.handle().spawn(core_loop.run(first_effects)),
+            api: ApiServer::start(socket, local.clone(), stop.child_token()),
+            http,
+            network_driver,
+            anchor,
+            _workers: workers,
+            gossip,
+            _core_thread: core_thread,
+            runtime,
+        };
+        Ok((running, local))
+    }
+
+    /// Waits for the core loop to exit and stops the other components. Puts the API socket back into `socket`.
+    pub(super) async fn wait(self, socket: &mut Option<ApiSocket>) -> Result<LoopExit, RunError> {
+        let exit = self.core_loop.await.map_err(|error| RunError::Core(error.to_string()));
+        let restarts = !matches!(exit, Ok(LoopExit::Exit(_)) | Err(_));
+        *socket = self.api.stop(restarts).await;
+        self.gossip.shutdown(PEER_SHUTDOWN_GRACE).await;
+        self.http.shutdown().await;
+        if let Some(network_driver) = self.network_driver {
+            let left = matches!(
+                exit,
+                Ok(LoopExit::Exit(ExitReason::Left) | LoopExit::Switch(_) | LoopExit::Alone)
+            );
+            network_driver.stop(left, self.runtime.as_ref()).await;
+            if left {
+                self.anchor.remove().await;
+            }
+        }
+        exit
+    }
+}
+
+/// The task that serves the API.
+struct ApiServer {
+    task: JoinHandle<ApiSocket>,
+    stop: CancellationToken,
+    keep_socket: Arc<AtomicBool>,
+}
+
+impl ApiServer {
+    fn start(socket: ApiSocket, local: LocalNode, stop: CancellationToken) -> Self {
+        let keep_socket = Arc::new(AtomicBool::new(false));
+        let serving =
+            socket.serve_reusable(Arc::new(local), stop.clone(), Arc::clone(&keep_socket));
+        Self { task: tokio::spawn(serving), stop, keep_socket }
+    }
+
+    async fn stop(self, keep_socket: bool) -> Option<ApiSocket> {
+        self.keep_socket.store(keep_socket, Ordering::Relaxed);
+        self.stop.cancel();
+        self.task
+            .await
+            .inspect_err(|error| warn!(%error, "the API server exited unexpectedly"))
+            .ok()
+    }
+}
+
+fn start_runtime(
+    daemon: &Daemon,
+    identity: &Identity,
+) -> Result<(Arc<dyn Runtime>, mpsc::Receiver<Report>), HostError> {
+    let Daemon { settings, docker, .. } = daemon;
+    let (owner, vault) = (identity.owner(), Arc::clone(&identity.vault));
+    match settings.runtime {
+        RuntimeKind::Docker => {
+            let files = MemoryFiles::open(owner, Layout::Flat, vault);
+            let (runtime, reports) =
+                DockerRuntime::start(docker.clone(), owner, settings.allow_privileged, files);
+            if settings.offer_api {
+                runtime.set_api_socket(settings.api.clone());
+            }
+            Ok((Arc::new(runtime), reports))
+        }
+        RuntimeKind::Process => {
+            let files = MemoryFiles::open(owner, Layout::Tree, vault);
+            let (runtime, reports) = ProcessRuntime::start(&settings.data_dir, owner, files)?;
+            Ok((Arc::new(runtime), reports))
+        }
+    }
+}

@@ -1,0 +1,94 @@
+//! Starts the background tasks that work for the core: watchers, image sharing, metrics, ACME, provisioning and
+//! volumes.
+
+use std::sync::Arc;
+
+use gossip::BlobCall;
+use tokio::sync::mpsc;
+use tokio::task::JoinSet;
+use tracing::warn;
+
+use super::core_loop::DesiredState;
+use super::{Daemon, LocalNode, address, blob_calls, engine_labels};
+use crate::acme;
+use crate::api::prometheus;
+use crate::generic;
+use crate::hosts;
+use crate::images::Images;
+use crate::volume_admin::VolumeAdmin;
+use crate::volumes::{self, Anchor, JobContext, SharedFreezer};
+
+/// Starts the workers, and adds image sharing and volume administration to `local`. Dropping the result aborts the
+/// tasks.
+pub(super) fn spawn(
+    daemon: &Daemon,
+    local: &mut LocalNode,
+    desired: &DesiredState,
+    anchor: &Anchor,
+) -> JoinSet<()> {
+    let Daemon { settings, docker, .. } = daemon;
+    let (core, gossip, clocks) = (local.core.clone(), local.gossip.clone(), local.joiner.clocks);
+    let mut tasks = JoinSet::new();
+    let restarts = local.restarts.clone();
+    tasks.spawn(address::watch_address(settings.clone(), daemon.first_address, restarts));
+    let with_resources = !settings.labels.contains_key(generic::LABEL);
+    tasks.spawn(engine_labels::watch_engine(
+        Arc::clone(&local.runtime),
+        core.clone(),
+        with_resources,
+    ));
+
+    let calls = blob_calls::dispatch(&gossip, &mut tasks);
+    if local.engine.is_some() {
+        local.images = share_images(daemon, local, calls.images);
+        let freezer = SharedFreezer::new(&settings.data_dir);
+        let admin = VolumeAdmin::new(
+            core.clone(),
+            gossip.clone(),
+            anchor.clone(),
+            freezer.clone(),
+            settings,
+        );
+        local.volume_admin = Some(Arc::clone(&admin));
+        tasks.spawn(admin.run(calls.administration));
+        let (status, rate) = (local.volume_status.clone(), settings.volume_rate);
+        let context = JobContext::new(gossip, core.clone(), anchor.clone(), freezer, status, rate);
+        tasks.spawn(volumes::run(context, clocks, desired.volumes.subscribe(), calls.replication));
+        let (leases, data_dir) = (desired.leases.subscribe(), settings.data_dir.clone());
+        tasks.spawn(volumes::enforce_leases(leases, clocks, docker.clone(), data_dir));
+    }
+
+    let node = local.clone();
+    tasks.spawn(async move { node.gauges.hour.sample_periodically(|| node.own_load(false)).await });
+    if let Some(at) = settings.metrics {
+        tasks.spawn(prometheus::serve(at, Arc::new(local.clone()), daemon.stop.child_token()));
+    }
+    if let Some(acme) = settings.acme.clone() {
+        let vault = Arc::clone(&local.vault);
+        tasks.spawn(acme::run(acme, desired.certificates.subscribe(), vault, core.clone()));
+    }
+    if let Some(provisioning) = &settings.hosts {
+        let (hook, api) = (provisioning.hook.clone(), settings.api.clone());
+        tasks.spawn(hosts::run(hook, api, desired.hosts.subscribe(), core));
+    }
+    tasks
+}
+
+/// Starts exchanging images between this host's engine and other members.
+fn share_images(
+    daemon: &Daemon,
+    local: &LocalNode,
+    calls: mpsc::Receiver<BlobCall>,
+) -> Option<Arc<Images>> {
+    let (docker, gossip, core) = (daemon.docker.clone(), local.gossip.clone(), local.core.clone());
+    match Images::start(&daemon.settings, docker, gossip, calls, core) {
+        Ok(images) => {
+            local.runtime.share_images(Arc::clone(&images));
+            Some(images)
+        }
+        Err(error) => {
+            warn!(%error, "image sharing between hosts is disabled: cannot create its directory in the data directory");
+            None
+        }
+    }
+}

@@ -1,0 +1,51 @@
+//! A node's view of its own condition, which the API, the metrics and peers read.
+
+use std::path::PathBuf;
+
+use membership::member::EngineState;
+use membership::time::{Millis, Wall};
+use node::io::certificates::CertificateInfo;
+use serde::{Deserialize, Serialize};
+
+/// This node's own status, for `shoal status` and the synthesized `/info`.
+#[derive(Clone, Debug, PartialEq)]
+pub struct StatusInfo {
+    pub name: String,
+    pub shoal_version: String,
+    pub started: Wall,
+    pub data_dir: PathBuf,
+    /// "local", "lan" or "wan".
+    pub profile: String,
+    /// "docker" or "process".
+    pub runtime: String,
+    pub engine: EngineState,
+    pub engine_version: String,
+    pub os: String,
+    pub arch: String,
+    pub cpus: u64,
+    pub memory_bytes: u64,
+    /// Set while this node suspends failover and failure reports.
+    pub failover_suspension: Option<FailoverSuspension>,
+    /// Warnings for the operator, newest last.
+    pub warnings: Vec<String>,
+    /// Certificates issued by a CA.
+    pub certificates: Vec<CertificateInfo>,
+}
+
+/// The problems that only a host itself can see. Part of the peer wire format.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HostReport {
+    /// Frozen tasks as `SERVICE.SLOT`, each with the reason.
+    pub frozen: Vec<(String, String)>,
+    /// One message for each disk that is nearly full.
+    pub disks: Vec<String>,
+    /// That node's persistent warnings.
+    pub warnings: Vec<String>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FailoverSuspension {
+    pub reason: String,
+    pub at_most: Millis,
+    pub since: Wall,
+}
