@@ -15,7 +15,7 @@ use bollard::models::{
 use node::io::runtime::StartTask;
 use node::slot::PortStatus;
 
-use super::{engine_local, networks};
+use super::{engine_local, network_spec};
 use crate::runtime::memory_files::PlacedFile;
 use crate::runtime::spec::{BadSpec, Device, HealthCheck, Limits, Mount, MountKind, Template};
 use crate::runtime::{Owner, ownership};
@@ -59,7 +59,7 @@ pub(super) fn request(
         healthcheck: template.health.map(health),
         exposed_ports: non_empty(task.ports.iter().map(port_name).collect()),
         host_config: Some(host_config),
-        networking_config: networks::first_attachment(&task.networks)
+        networking_config: network_spec::first_attachment(&task.networks)
             .or_else(|| engine_local::first_attachment(task)),
         ..ContainerCreateBody::default()
     })

@@ -35,6 +35,7 @@ mod host;
 mod image;
 mod interruption;
 mod logs;
+mod network_spec;
 mod networks;
 mod observe;
 mod refresh;
