@@ -49,7 +49,14 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Delay after a failed accept (such as too many open files), to avoid a busy loop.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
-const TOO_MANY_CONNECTIONS: &[u8] = b"HTTP/1.1 503 Service Unavailable\r\nContent-Type: application/json\r\nContent-Length: 71\r\nConnection: close\r\n\r\n{\"message\":\"too many connections to this node: close some, or try again\"}";
+/// The complete response for a connection over the limit.
+fn too_many_connections() -> String {
+    let body = r#"{"message":"too many connections to this node: close some, or try again"}"#;
+    format!(
+        "HTTP/1.1 503 Service Unavailable\r\nContent-Type: application/json\r\nContent-Length: {}\r\nConnection: close\r\n\r\n{body}",
+        body.len()
+    )
+}
 
 /// The API socket could not be created. The attempt has no effect on the rest of the node.
 #[derive(Debug, thiserror::Error)]
@@ -180,7 +187,7 @@ impl ApiSocket {
             let Ok(Ok(permit)) = tokio::time::timeout(wait, free).await else {
                 saturated = true;
                 // Best effort: never block on a client that does not read.
-                let _ = stream.try_write(TOO_MANY_CONNECTIONS);
+                let _ = stream.try_write(too_many_connections().as_bytes());
                 continue;
             };
             saturated = false;

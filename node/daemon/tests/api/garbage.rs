@@ -141,6 +141,7 @@ async fn too_many_connections_get_a_503() {
     let response = HttpResponse::parse(&bytes);
     assert_eq!(response.status, 503);
     assert!(response.message().contains("too many connections"));
+    assert_eq!(response.header("content-length"), Some(response.body.len().to_string().as_str()));
     drop(open);
     let freed = async {
         while raw(&server.socket, b"GET /nodes HTTP/1.0\r\n\r\n".to_vec()).await.get(9..12)
