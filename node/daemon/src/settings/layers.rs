@@ -11,64 +11,51 @@ use super::{DEFAULT_CONFIG, SettingsError};
 /// Maximum size of a configuration file.
 const MAX_FILE_BYTES: u64 = 1024 * 1024;
 
-/// One layer of settings as text, from the command line, the environment or the TOML file. Unknown keys are rejected,
-/// so that a typo cannot go unnoticed.
-#[derive(Clone, Default, PartialEq, Eq, Deserialize)]
-#[serde(deny_unknown_fields, default)]
-pub struct PartialSettings {
-    pub name: Option<String>,
-    pub listen: Option<String>,
-    pub advertise: Option<String>,
-    #[serde(deserialize_with = "one_or_more")]
-    pub join: Option<Vec<String>>,
-    pub token: Option<String>,
-    pub token_file: Option<String>,
-    pub data_dir: Option<String>,
-    pub api: Option<String>,
-    pub runtime: Option<String>,
-    pub docker: Option<String>,
-    pub zone: Option<String>,
-    /// `key=value` on the command line and in the environment; in the file also a table.
-    #[serde(deserialize_with = "labels")]
-    pub labels: Option<Vec<String>>,
-    pub profile: Option<String>,
-    #[serde(deserialize_with = "scalar_text")]
-    pub reserve_cpu: Option<String>,
-    #[serde(deserialize_with = "scalar_text")]
-    pub reserve_memory: Option<String>,
-    #[serde(deserialize_with = "scalar_text")]
-    pub rebalance: Option<String>,
-    #[serde(deserialize_with = "scalar_text")]
-    pub allow_privileged: Option<String>,
-    #[serde(deserialize_with = "scalar_text")]
-    pub offer_api: Option<String>,
-    #[serde(deserialize_with = "scalar_text")]
-    pub image_rate: Option<String>,
-    pub backup_images: Option<String>,
-    #[serde(deserialize_with = "scalar_text")]
-    pub volume_rate: Option<String>,
-    #[serde(deserialize_with = "scalar_text")]
-    pub protect_volumes: Option<String>,
-    #[serde(deserialize_with = "scalar_text")]
-    pub conflict_expiry: Option<String>,
-    pub metrics: Option<String>,
-    pub http: Option<String>,
-    pub https: Option<String>,
-    #[serde(deserialize_with = "scalar_text")]
-    pub http_idle: Option<String>,
-    pub certificates: Option<String>,
-    pub acme: Option<String>,
-    #[serde(deserialize_with = "scalar_text")]
-    pub acme_agree: Option<String>,
-    pub acme_mail: Option<String>,
-    pub acme_ca: Option<String>,
-    pub hosts: Option<String>,
-    pub hosts_hook: Option<String>,
-    pub hosts_like: Option<String>,
-    pub hosts_calm: Option<String>,
-    #[serde(deserialize_with = "scalar_text")]
-    pub hosts_dry_run: Option<String>,
-    pub log: Option<String>,
+/// Defines [`PartialSettings`] from one list of the single-valued settings, so that all of them are read in the same
+/// way from every layer.
+macro_rules! partial_settings {
+    ($($name:ident),* $(,)?) => {
+        /// One layer of settings as text, from the command line, the environment or the TOML file. Unknown keys are
+        /// rejected, so that a typo cannot go unnoticed.
+        #[derive(Clone, Default, PartialEq, Eq, Deserialize)]
+        #[serde(deny_unknown_fields, default)]
+        pub struct PartialSettings {
+            $(
+                #[serde(deserialize_with = "scalar_text")]
+                pub $name: Option<String>,
+            )*
+            #[serde(deserialize_with = "one_or_more")]
+            pub join: Option<Vec<String>>,
+            /// `key=value` on the command line and in the environment; in the file also a table.
+            #[serde(deserialize_with = "labels")]
+            pub labels: Option<Vec<String>>,
+        }
+
+        pub(super) const SCALARS: &[&str] = &[$(stringify!($name)),*];
+
+        impl PartialSettings {
+            fn scalar(&self, name: &str) -> Option<&String> {
+                match name {
+                    $(stringify!($name) => self.$name.as_ref(),)*
+                    _ => None,
+                }
+            }
+
+            fn from_env(env: impl Fn(&str) -> Option<String>) -> Self {
+                let get = |name: &str| env(&env_name(name)).filter(|value| !value.is_empty());
+                let list = |name: &str| get(name).map(|text| split_list(&text));
+                Self { $($name: get(stringify!($name)),)* join: list("join"), labels: list("labels") }
+            }
+        }
+    };
+}
+
+partial_settings! {
+    name, listen, advertise, token, token_file, data_dir, api, runtime, docker, zone, profile,
+    reserve_cpu, reserve_memory, rebalance, allow_privileged, offer_api,
+    image_rate, backup_images, volume_rate, protect_volumes, conflict_expiry,
+    metrics, http, https, http_idle, certificates, acme, acme_agree, acme_mail, acme_ca,
+    hosts, hosts_hook, hosts_like, hosts_calm, hosts_dry_run, log,
 }
 
 impl fmt::Debug for PartialSettings {
@@ -83,136 +70,8 @@ impl fmt::Debug for PartialSettings {
     }
 }
 
-const SCALARS: [&str; 36] = [
-    "name",
-    "listen",
-    "advertise",
-    "token",
-    "token_file",
-    "data_dir",
-    "api",
-    "runtime",
-    "docker",
-    "zone",
-    "profile",
-    "reserve_cpu",
-    "reserve_memory",
-    "rebalance",
-    "allow_privileged",
-    "offer_api",
-    "image_rate",
-    "backup_images",
-    "volume_rate",
-    "protect_volumes",
-    "conflict_expiry",
-    "metrics",
-    "http",
-    "https",
-    "http_idle",
-    "certificates",
-    "acme",
-    "acme_agree",
-    "acme_mail",
-    "acme_ca",
-    "hosts",
-    "hosts_hook",
-    "hosts_like",
-    "hosts_calm",
-    "hosts_dry_run",
-    "log",
-];
-
-impl PartialSettings {
-    fn scalar(&self, name: &str) -> Option<&String> {
-        match name {
-            "name" => self.name.as_ref(),
-            "listen" => self.listen.as_ref(),
-            "advertise" => self.advertise.as_ref(),
-            "token" => self.token.as_ref(),
-            "token_file" => self.token_file.as_ref(),
-            "data_dir" => self.data_dir.as_ref(),
-            "api" => self.api.as_ref(),
-            "runtime" => self.runtime.as_ref(),
-            "docker" => self.docker.as_ref(),
-            "zone" => self.zone.as_ref(),
-            "profile" => self.profile.as_ref(),
-            "reserve_cpu" => self.reserve_cpu.as_ref(),
-            "reserve_memory" => self.reserve_memory.as_ref(),
-            "rebalance" => self.rebalance.as_ref(),
-            "allow_privileged" => self.allow_privileged.as_ref(),
-            "offer_api" => self.offer_api.as_ref(),
-            "backup_images" => self.backup_images.as_ref(),
-            "image_rate" => self.image_rate.as_ref(),
-            "volume_rate" => self.volume_rate.as_ref(),
-            "protect_volumes" => self.protect_volumes.as_ref(),
-            "conflict_expiry" => self.conflict_expiry.as_ref(),
-            "metrics" => self.metrics.as_ref(),
-            "http" => self.http.as_ref(),
-            "https" => self.https.as_ref(),
-            "http_idle" => self.http_idle.as_ref(),
-            "certificates" => self.certificates.as_ref(),
-            "acme" => self.acme.as_ref(),
-            "acme_agree" => self.acme_agree.as_ref(),
-            "acme_mail" => self.acme_mail.as_ref(),
-            "acme_ca" => self.acme_ca.as_ref(),
-            "hosts" => self.hosts.as_ref(),
-            "hosts_hook" => self.hosts_hook.as_ref(),
-            "hosts_like" => self.hosts_like.as_ref(),
-            "hosts_calm" => self.hosts_calm.as_ref(),
-            "hosts_dry_run" => self.hosts_dry_run.as_ref(),
-            "log" => self.log.as_ref(),
-            _ => None,
-        }
-    }
-
-    fn from_env(env: impl Fn(&str) -> Option<String>) -> Self {
-        let get = |name: &str| env(&env_name(name)).filter(|value| !value.is_empty());
-        let list = |name: &str| {
-            get(name).map(|v| {
-                v.split(',').map(|part| part.trim().to_owned()).filter(|p| !p.is_empty()).collect()
-            })
-        };
-        Self {
-            name: get("name"),
-            listen: get("listen"),
-            advertise: get("advertise"),
-            join: list("join"),
-            token: get("token"),
-            token_file: get("token_file"),
-            data_dir: get("data_dir"),
-            api: get("api"),
-            runtime: get("runtime"),
-            docker: get("docker"),
-            zone: get("zone"),
-            labels: list("labels"),
-            profile: get("profile"),
-            reserve_cpu: get("reserve_cpu"),
-            reserve_memory: get("reserve_memory"),
-            rebalance: get("rebalance"),
-            allow_privileged: get("allow_privileged"),
-            offer_api: get("offer_api"),
-            backup_images: get("backup_images"),
-            image_rate: get("image_rate"),
-            volume_rate: get("volume_rate"),
-            protect_volumes: get("protect_volumes"),
-            conflict_expiry: get("conflict_expiry"),
-            metrics: get("metrics"),
-            http: get("http"),
-            https: get("https"),
-            http_idle: get("http_idle"),
-            certificates: get("certificates"),
-            acme: get("acme"),
-            acme_agree: get("acme_agree"),
-            acme_mail: get("acme_mail"),
-            acme_ca: get("acme_ca"),
-            hosts: get("hosts"),
-            hosts_hook: get("hosts_hook"),
-            hosts_like: get("hosts_like"),
-            hosts_calm: get("hosts_calm"),
-            hosts_dry_run: get("hosts_dry_run"),
-            log: get("log"),
-        }
-    }
+fn split_list(text: &str) -> Vec<String> {
+    text.split(',').map(str::trim).filter(|part| !part.is_empty()).map(str::to_owned).collect()
 }
 
 fn env_name(setting: &str) -> String {

@@ -358,3 +358,15 @@ fn invalid_scale_down_delay_names_the_visible_flag() {
     let error = Settings::layered(flags, none, pool).unwrap_err().to_string();
     assert!(error.contains("from the flag --hosts-scale-down-delay"), "{error}");
 }
+
+#[test]
+fn every_setting_may_be_written_without_quotes() {
+    for name in layers::SCALARS {
+        for value in ["false", "5"] {
+            let parsed = file(&format!("{name} = {value}"));
+            assert_eq!(parsed, file(&format!("{name} = '{value}'")), "{name}");
+        }
+    }
+    let settings = Settings::layered(flags(), none, file("backup_images = false")).unwrap();
+    assert!(!settings.backup_images);
+}
