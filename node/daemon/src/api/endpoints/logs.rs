@@ -34,7 +34,8 @@ use crate::rfc3339;
 const QUEUE: usize = 256;
 /// Maximum number of logs read concurrently without `follow`.
 const MAX_CONCURRENT_READS: usize = 16;
-/// Maximum number of tasks per call. Tasks found after the limit is reached are skipped.
+/// Maximum number of open logs per call. With `follow`, further tasks are picked up as logs end; without it, they are
+/// skipped.
 const MAX_FOLLOWED: usize = 2000;
 /// Poll interval for new tasks with `follow`.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -131,16 +132,18 @@ async fn collect(api: Api, scope: Scope, request: Arc<LogRequest>, out: mpsc::Se
             Scope::Service(id) => TaskQuery::Service(id),
             Scope::Task(id) => TaskQuery::Task(id),
         };
-        for view in api.backend.tasks(query).await {
-            if may_have_logs(&view) && seen.len() < MAX_FOLLOWED && seen.insert(view.id()) {
-                let (api, request, out) = (Arc::clone(&api), Arc::clone(&request), out.clone());
-                let (limit, reported) = (Arc::clone(&limit), Arc::clone(&reported));
-                pumps.spawn(async move {
-                    // The semaphore is never closed.
-                    let Ok(_permit) = limit.acquire_owned().await else { return };
-                    pump(&api, &view, &request, &reported, &out).await;
-                });
-            }
+        let mut tasks = api.backend.tasks(query).await;
+        tasks.retain(may_have_logs);
+        let listed: Vec<TaskId> = tasks.iter().map(TaskInfo::id).collect();
+        let mut new = select_new(&mut seen, &listed, pumps.len());
+        for view in tasks.into_iter().filter(|task| new.remove(&task.id())) {
+            let (api, request, out) = (Arc::clone(&api), Arc::clone(&request), out.clone());
+            let (limit, reported) = (Arc::clone(&limit), Arc::clone(&reported));
+            pumps.spawn(async move {
+                // The semaphore is never closed.
+                let Ok(_permit) = limit.acquire_owned().await else { return };
+                pump(&api, &view, &request, &reported, &out).await;
+            });
         }
         if !request.options.follow {
             break;
@@ -152,6 +155,16 @@ async fn collect(api: Api, scope: Scope, request: Arc<LogRequest>, out: mpsc::Se
         }
     }
     while pumps.join_next().await.is_some() {}
+}
+
+/// Selects the tasks whose logs to open in addition to the `open` ones, and adds them to `seen`.
+fn select_new(seen: &mut BTreeSet<TaskId>, listed: &[TaskId], open: usize) -> BTreeSet<TaskId> {
+    // Forget tasks only to bound memory: a task that is missing from one listing would have its log sent twice.
+    if seen.len() > listed.len() + MAX_FOLLOWED {
+        *seen = listed.iter().copied().filter(|task| seen.contains(task)).collect();
+    }
+    let unseen = listed.iter().copied().filter(|task| seen.insert(*task));
+    unseen.take(MAX_FOLLOWED.saturating_sub(open)).collect()
 }
 
 fn may_have_logs(view: &TaskInfo) -> bool {
@@ -243,4 +256,27 @@ fn encode(frame: &LogFrame, view: &TaskInfo, request: &LogRequest) -> Bytes {
     out.put_u32(u32::try_from(payload.len()).unwrap_or(u32::MAX));
     out.put(payload);
     out.freeze()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn following_continues_after_any_number_of_replaced_tasks() {
+        let mut seen = BTreeSet::new();
+        for id in (1..10_000).map(TaskId) {
+            assert_eq!(select_new(&mut seen, &[TaskId(0), id], 1).last(), Some(&id));
+            assert!(select_new(&mut seen, &[TaskId(0), id], 2).is_empty(), "no log is sent twice");
+        }
+        assert!(seen.len() <= MAX_FOLLOWED + 3);
+    }
+
+    #[test]
+    fn task_over_the_limit_waits_until_a_log_ends() {
+        let (mut seen, listed) = (BTreeSet::new(), [TaskId(1), TaskId(2)]);
+        assert!(select_new(&mut seen, &listed, MAX_FOLLOWED).is_empty());
+        assert_eq!(select_new(&mut seen, &listed, MAX_FOLLOWED - 1), [TaskId(1)].into());
+        assert_eq!(select_new(&mut seen, &listed, MAX_FOLLOWED - 1), [TaskId(2)].into());
+    }
 }
