@@ -20,6 +20,7 @@ use membership::id::TaskId;
 use membership::record::Digest;
 use nix::sys::statfs::{FsType, TMPFS_MAGIC, statfs};
 use nix::unistd::{Gid, Uid, chown, geteuid};
+use node::io::runtime::StartFailure;
 use node::spec::files::AssetKind;
 use node::spec::files::{TaskFile, TaskFiles};
 use node::spec::template::{Lookup, expand_content};
@@ -57,6 +58,19 @@ pub enum FilesError {
     NotProvided { name: String, plugin: String },
     #[error("the {kind} {name} cannot be written to {path}: {source}")]
     Write { kind: &'static str, name: String, path: PathBuf, source: io::Error },
+}
+
+impl FilesError {
+    /// Classifies the error for the core.
+    pub(super) fn start_failure(&self) -> StartFailure {
+        match self {
+            // Another host may be able to provide the files.
+            Self::NoMemory(_) | Self::Write { .. } | Self::NotProvided { .. } => {
+                StartFailure::DidNotStart
+            }
+            Self::Vault(_) | Self::Template { .. } => StartFailure::BadSpec,
+        }
+    }
 }
 
 /// A written file, with its path on the host and its target path in the container.

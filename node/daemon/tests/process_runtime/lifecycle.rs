@@ -3,10 +3,12 @@
 use daemon::logs::{LogOptions, LogSource};
 use daemon::runtime::Runtime;
 use futures_util::StreamExt;
+use membership::id::AssetId;
 use node::io::runtime::{
     ActionResult, ContainerHealth, ContainerState, RuntimeEvent, StartFailure,
 };
 use node::slot::{PortStatus, Protocol};
+use node::spec::files::{AssetKind, RedactedBytes, SecretDriver, TaskFile, TaskFiles};
 use serde_json::json;
 
 use crate::harness::{Harness, alive, sh, task, until};
@@ -225,4 +227,28 @@ async fn host_info_is_reported() {
     let host = Harness::at(dir.path()).runtime.host().await.unwrap();
     assert!(host.capacity.cpu_milli >= 1000);
     assert_eq!(host.os, "linux");
+}
+
+#[tokio::test]
+async fn secret_that_this_host_cannot_provide_does_not_blame_the_spec() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut harness = Harness::at(dir.path());
+    let secret = TaskFile {
+        kind: AssetKind::Secret,
+        id: AssetId(1),
+        name: "key".to_owned(),
+        target: "key".to_owned(),
+        path: "/run/secrets/key".to_owned(),
+        uid: 0,
+        gid: 0,
+        mode: 0o400,
+        content: RedactedBytes::default(),
+        driver: Some(SecretDriver { plugin: "vault".to_owned(), labels: json!({}) }),
+        templated: false,
+        signal: None,
+    };
+    let mut start = task(json!({"Command": ["true"]}));
+    start.files = TaskFiles { files: vec![secret], ..TaskFiles::default() }.into();
+    let (why, message) = harness.start_fails(&start).await;
+    assert_eq!(why, StartFailure::DidNotStart, "{message}");
 }

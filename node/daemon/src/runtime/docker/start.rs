@@ -51,14 +51,7 @@ impl StartError {
 
 impl From<FilesError> for StartError {
     fn from(error: FilesError) -> Self {
-        let why = match &error {
-            // Another host may be able to provide the files.
-            FilesError::NoMemory(_) | FilesError::Write { .. } | FilesError::NotProvided { .. } => {
-                StartFailure::DidNotStart
-            }
-            FilesError::Vault(_) | FilesError::Template { .. } => StartFailure::BadSpec,
-        };
-        Self::new(why, error.to_string())
+        Self::new(error.start_failure(), error.to_string())
     }
 }
 

@@ -54,7 +54,7 @@ async fn run(
     let template = Template::parse(&start.template_json).map_err(bad)?;
     let mut launch = Launch::new(&template).map_err(bad)?;
     let placed = shared.files.write(start.task, &start.files).await;
-    let placed = placed.map_err(|error| (StartFailure::BadSpec, error.to_string()))?;
+    let placed = placed.map_err(|error| (error.start_failure(), error.to_string()))?;
     if !placed.is_empty() {
         launch.files = shared.files.dir(start.task).ok();
     }
