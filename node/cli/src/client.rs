@@ -72,15 +72,24 @@ impl Client {
     }
 
     pub(crate) async fn get(&self, path: &str) -> Result<Value, ClientError> {
-        self.exchange(Method::GET, path, None).await
+        with_timeout(self.exchange(Method::GET, path, None)).await
     }
 
     pub(crate) async fn post(&self, path: &str, body: &Value) -> Result<Value, ClientError> {
+        with_timeout(self.post_and_wait(path, body)).await
+    }
+
+    /// Like [`Client::post`], but without a timeout, for a request that the node answers only when its work is done.
+    pub(crate) async fn post_and_wait(
+        &self,
+        path: &str,
+        body: &Value,
+    ) -> Result<Value, ClientError> {
         self.exchange(Method::POST, path, Some(body)).await
     }
 
     pub(crate) async fn delete(&self, path: &str) -> Result<Value, ClientError> {
-        self.exchange(Method::DELETE, path, None).await
+        with_timeout(self.exchange(Method::DELETE, path, None)).await
     }
 
     /// Starts a streaming GET. Only the response head has a timeout. Dropping the body cancels the request.
@@ -155,12 +164,9 @@ impl Client {
         path: &str,
         body: Option<&Value>,
     ) -> Result<Value, ClientError> {
-        let (status, body) = with_timeout(async {
-            let response = self.send(method, path, body).await?;
-            let status = response.status();
-            Ok((status, read(response.into_body()).await?))
-        })
-        .await?;
+        let response = self.send(method, path, body).await?;
+        let status = response.status();
+        let body = read(response.into_body()).await?;
         if !status.is_success() {
             return Err(error_from_response(status, &body));
         }

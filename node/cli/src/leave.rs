@@ -11,6 +11,9 @@ use crate::output::{note, print_line};
 use crate::service::duration;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// Delay before the first poll, so that a refusal is not preceded by a progress line.
+const FIRST_POLL_DELAY: Duration = Duration::from_millis(100);
+const LEAVE_PATH: &str = "/shoal/v1/leave";
 
 #[derive(Args, Clone, Debug)]
 pub(crate) struct LeaveFlags {
@@ -23,13 +26,16 @@ pub(crate) struct LeaveFlags {
 }
 
 pub(crate) async fn run(client: &Client, flags: &LeaveFlags) -> Outcome {
-    client.post("/shoal/v1/leave", &json!({})).await?;
     if flags.detach {
+        client.post(LEAVE_PATH, &json!({})).await?;
         return print_line("leaving");
     }
     let limit = Duration::from_nanos(u64::try_from(flags.timeout).unwrap_or(0));
     tokio::select! {
-        done = wait_until_left(client) => done,
+        done = async { tokio::try_join!(request_leave(client), report_progress(client)) } => {
+            done?;
+            print_line("this node has left the cluster")
+        }
         () = tokio::time::sleep(limit) => Err(Failure::new(
             Code::NotConverged,
             "timed out; this node continues to hand over its replicas; see `shoal status`",
@@ -41,15 +47,26 @@ pub(crate) async fn run(client: &Client, flags: &LeaveFlags) -> Outcome {
     }
 }
 
-/// Waits until the API socket is gone: the node's process exits once it has left.
-async fn wait_until_left(client: &Client) -> Outcome {
+/// The node responds once it has handed over its replicas and recorded its departure. Only that response proves
+/// success: the socket also closes when the node crashes or is stopped.
+async fn request_leave(client: &Client) -> Outcome {
+    match client.post_and_wait(LEAVE_PATH, &json!({})).await {
+        Ok(_) => Ok(()),
+        Err(ClientError::Interrupted(reason)) => Err(Failure::failed(format!(
+            "the connection broke before the node confirmed that it has left ({reason}). It may still be a member: check with `shoal node ls` on another node"
+        ))),
+        Err(error) => Err(error.into()),
+    }
+}
+
+/// Reports the handover until the API socket is gone: the node's process exits once it has left.
+async fn report_progress(client: &Client) -> Outcome {
+    tokio::time::sleep(FIRST_POLL_DELAY).await;
     let mut last_reported = None;
     loop {
         let remaining = match client.get("/shoal/v1/status").await {
             Ok(status) => local_replicas(&status),
-            Err(ClientError::Unreachable { .. } | ClientError::Interrupted(_)) => {
-                return print_line("this node has left the cluster");
-            }
+            Err(ClientError::Unreachable { .. } | ClientError::Interrupted(_)) => return Ok(()),
             Err(error) => return Err(error.into()),
         };
         if remaining != last_reported {

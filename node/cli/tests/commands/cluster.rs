@@ -112,6 +112,25 @@ async fn leaving_waits_until_the_node_is_gone() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn leaving_fails_if_the_node_dies_before_it_confirms() {
+    use tokio::io::AsyncReadExt;
+
+    let dir = tempfile::tempdir().unwrap();
+    let socket = dir.path().join("node.sock");
+    let listener = tokio::net::UnixListener::bind(&socket).unwrap();
+    // The mock node takes the request to leave, and dies during the first progress poll.
+    tokio::spawn(async move {
+        let (mut leave, _) = listener.accept().await.unwrap();
+        assert!(leave.read(&mut [0; 1024]).await.unwrap() > 0);
+        let _poll = listener.accept().await.unwrap();
+    });
+    let host = format!("unix://{}", socket.display());
+    let left = output(env!("CARGO_BIN_EXE_shoal"), &["--host", &host, "leave"]).await;
+    assert_eq!((left.code, left.out.as_str()), (1, ""), "{left:?}");
+    assert!(left.err.contains("may still be a member"), "{left:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn unreachable_node_exits_with_4_and_a_hint() {
     let dir = tempfile::tempdir().unwrap();
     let host = format!("unix://{}/none.sock", dir.path().display());
