@@ -1,6 +1,6 @@
 //! The flags of `service create` and `service update`, with the docker CLI's names and meanings.
 
-use clap::{Args, ValueEnum};
+use clap::{Arg, Args, ValueEnum};
 use serde_json::Value;
 
 use super::values::{self, AssetMount, NetworkAttachment};
@@ -222,6 +222,7 @@ pub(crate) struct CreateFlags {
 
 /// `shoal service update`
 #[derive(Args, Clone, Debug)]
+#[command(mut_args = conflict_with_rollback)]
 pub(crate) struct ChangeFlags {
     /// The image to run
     #[arg(long)]
@@ -363,4 +364,12 @@ pub(crate) enum Partition {
 /// Returns a value's name, which is the same on the command line and in the API.
 pub(crate) fn value_name(value: &impl ValueEnum) -> String {
     value.to_possible_value().map(|known| known.get_name().to_owned()).unwrap_or_default()
+}
+
+/// A rollback restores the whole previous spec, so every flag that changes the spec is refused with it, as in Docker.
+fn conflict_with_rollback(arg: Arg) -> Arg {
+    match arg.get_id().as_str() {
+        "rollback" | "service" | "detach" | "quiet" | "timeout" => arg,
+        _ => arg.conflicts_with("rollback"),
+    }
 }
