@@ -1,8 +1,11 @@
 //! Top-level command definitions and dispatch.
 
 use std::path::PathBuf;
+use std::sync::LazyLock;
 
 use clap::{Args, CommandFactory, Parser, Subcommand};
+use daemon::daemon::SHOAL_VERSION;
+use membership::wire::PROTOCOL_VERSION;
 
 use crate::client::Client;
 use crate::exit::{Failure, Outcome};
@@ -12,6 +15,11 @@ use crate::{
     configs, conflicts, dashboard, demo, exec, explain, host, hosts, import, join, leave, networks,
     nodes, plan, simulate, status, token, top, up, volumes,
 };
+
+/// `host add` and the packaging scripts read the version number as the second word of `shoal --version`.
+static VERSION: LazyLock<String> = LazyLock::new(|| {
+    format!("{SHOAL_VERSION} (commit {}, protocol {PROTOCOL_VERSION})", env!("SHOAL_COMMIT"))
+});
 
 const EXIT_CODES: &str = "\
 Exit codes:
@@ -26,7 +34,7 @@ The docker CLI also works: docker -H unix:///run/shoal/docker.sock service ls";
 
 /// Runs containers on many Docker hosts without a manager.
 #[derive(Parser, Clone, Debug)]
-#[command(name = "shoal", version, after_help = EXIT_CODES)]
+#[command(name = "shoal", version = VERSION.as_str(), after_help = EXIT_CODES)]
 pub(crate) struct Cli {
     #[command(flatten)]
     host: HostFlag,
@@ -155,6 +163,13 @@ mod tests {
     #[test]
     fn clap_definition_is_valid() {
         Cli::command().debug_assert();
+    }
+
+    #[test]
+    fn version_names_commit_and_protocol() {
+        let line = Cli::command().render_version();
+        assert!(line.starts_with(&format!("shoal {SHOAL_VERSION} (commit ")), "{line}");
+        assert!(line.ends_with(&format!(", protocol {PROTOCOL_VERSION})\n")), "{line}");
     }
 
     fn accepts(line: &str) -> bool {

@@ -55,7 +55,8 @@ impl HostProbe {
     /// Returns the version of the installed binary, if it can be executed.
     pub(crate) fn installed_version(&self) -> Option<&str> {
         let output = self.facts.get("program")?;
-        Some(output.strip_prefix("shoal ").unwrap_or(output))
+        // Since 0.2.0 the commit and protocol follow the version.
+        output.strip_prefix("shoal ").unwrap_or(output).split(' ').next()
     }
 
     /// Returns the path of the installed binary, even if it cannot be executed.
@@ -157,6 +158,8 @@ mod tests {
         let member = r#"{"cluster": {"id": "c1"}, "members": [{}, {}]}"#;
         assert_eq!(steps(&format!("{installed}node={member}\n")), Ok(Vec::new()));
         assert_eq!(HostProbe::parse(&installed).installed_version(), Some("0.1.0"));
+        let newer = installed.replace("0.1.0", "0.2.0 (commit 1a2b3c4, protocol 10)");
+        assert_eq!(HostProbe::parse(&newer).installed_version(), Some("0.2.0"));
     }
 
     #[test]
