@@ -12,11 +12,11 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 /// Maximum number of pending actions. Further actions fail immediately. The core throttles itself far below this, so
 /// the bound is only a safeguard.
-pub const MAX_WAITING_ACTIONS: usize = 4096;
+const MAX_WAITING_ACTIONS: usize = 4096;
 
 /// Returns the maximum number of concurrent starts: three per CPU, and at least six. A start mostly waits for the
 /// kernel and other processes, so a lower limit would leave CPUs idle.
-pub fn max_concurrent_starts() -> usize {
+fn max_concurrent_starts() -> usize {
     std::thread::available_parallelism().map_or(1, usize::from).saturating_mul(3).max(6)
 }
 

@@ -7,7 +7,7 @@ use tokio::sync::mpsc;
 use crate::logs::{LogFrame, LogSource, LogStream, LogsUnavailable, MAX_LOG_FRAME_BYTES};
 
 /// Number of frames read ahead. Reading pauses while the channel is full.
-pub const LOG_QUEUE: usize = 64;
+const LOG_QUEUE: usize = 64;
 
 /// The sending half of a log stream.
 #[derive(Debug)]

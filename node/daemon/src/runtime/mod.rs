@@ -32,13 +32,11 @@ mod ownership;
 mod reports;
 
 pub use crate::owner::Owner;
-pub use admission::{MAX_WAITING_ACTIONS, max_concurrent_starts};
-pub use frames::LOG_QUEUE;
 pub use memory_files::{FilesError, Layout, MemoryFiles};
 
 /// Capacity of the report channel. When it is full, the runtime's tasks wait, so nothing is dropped and the engine gets
 /// fewer requests.
-pub const REPORT_QUEUE: usize = 256;
+const REPORT_QUEUE: usize = 256;
 
 /// A message from a runtime to the core loop.
 #[derive(Clone, Debug, PartialEq)]
@@ -79,7 +77,7 @@ pub enum HostError {
 #[async_trait]
 pub trait Runtime: fmt::Debug + Send + Sync {
     /// Starts an action and returns immediately. The result arrives as [`Report::Done`] with the same ID. Beyond
-    /// [`MAX_WAITING_ACTIONS`] pending actions, the result is an immediate failure.
+    /// `MAX_WAITING_ACTIONS` pending actions, the result is an immediate failure.
     fn act(&self, id: ActionId, action: RuntimeAction);
 
     /// Returns information about the host. Completes or fails within 15 s.
