@@ -3,11 +3,26 @@
 //!
 //! As in TigerBeetle's simulator, a run has three phases. First, hosts start and operators issue commands. Then faults
 //! are injected while safety is checked after every step. Finally, all faults are healed and liveness is required:
-//! every slot runs exactly once, and the cluster goes quiet. [`world`] is the event loop, [`faults`] defines the
-//! faults, [`checks`] the invariants, and [`run`] the three phases.
+//! every slot runs exactly once, and the cluster goes quiet.
 //!
 //! This crate deliberately contains no product logic. `node::Node` makes every decision; a simulated process only
 //! executes its effects.
+//!
+//! # Layers
+//!
+//! Each module imports only from those below it.
+//!
+//! | module | contents |
+//! | --- | --- |
+//! | [`cli`] | subcommands and the live terminal view |
+//! | [`report`] | the HTML report and the comparison of two runs |
+//! | [`workloads`] | scenarios, random schedules, soak tests, outages and benchmarks |
+//! | [`run`] | the three phases of a run, fault injection and simulated operators |
+//! | [`metrics`] | timings, replica moves and traffic |
+//! | [`checks`] | invariants, and the mutants that test them |
+//! | [`world`] | the event loop, hosts and observations |
+//! | [`models`] | disks, engines, links, gossip and the interface to the node |
+//! | [`kernel`] | virtual time, the event queue, randomness and the trace |
 //!
 //! # Glossary
 //!
@@ -21,42 +36,12 @@
 //! | cohort, fleet | nodes that share one view; a very large cluster of such nodes |
 //! | fidelity | whether a run gossips through chitchat itself (`real`) or a model of it (`modelled`) |
 
-pub mod acme_ca;
-pub mod baselines;
 pub mod checks;
-pub mod command;
-pub mod compare;
-pub mod disk;
-pub mod engine;
-pub mod faults;
-pub mod fidelity;
-pub mod fleet;
-pub mod from_cluster;
-pub mod gossip;
-pub mod history;
-pub mod host;
-pub mod links;
-pub mod membership;
+pub mod cli;
+pub mod kernel;
 pub mod metrics;
-pub mod mutants;
-pub mod node_core;
-pub mod node_factory;
-pub mod observation;
-pub mod operators;
-pub mod outage;
-pub mod queue;
-pub mod real_gossip;
+pub mod models;
 pub mod report;
-pub mod rng;
 pub mod run;
-pub mod scaling;
-pub mod scenario;
-pub mod schedule;
-pub mod script;
-pub mod snapshot;
-pub mod soak;
-pub mod time;
-pub mod trace;
-pub mod volumes;
-pub mod watch;
+pub mod workloads;
 pub mod world;

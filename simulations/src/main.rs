@@ -1,10 +1,10 @@
-//! The simulator as a standalone binary. Its subcommands are in [`simulations::command`] and match those of `shoal
+//! The simulator as a standalone binary. Its subcommands are in [`simulations::cli`] and match those of `shoal
 //! simulate`.
 
 mod randomness;
 
 use clap::Parser;
-use simulations::command::{self, Simulate};
+use simulations::cli::{self, Simulate};
 
 /// Simulate clusters in virtual time, running shoal's own code under injected faults, reproducibly from a seed.
 #[derive(Parser)]
@@ -17,5 +17,5 @@ struct Cli {
 fn main() -> std::process::ExitCode {
     let what = Cli::parse().what;
     randomness::reseed(what.seed());
-    command::run(what, command::Program::Simulations, None).into()
+    cli::run(what, cli::Program::Simulations, None).into()
 }

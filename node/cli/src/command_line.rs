@@ -100,7 +100,7 @@ enum Command {
     Conflicts(conflicts::ConflictsCommand),
     /// Simulate failures in virtual time, using the same code as a real node
     #[command(subcommand)]
-    Simulate(Box<simulations::command::Simulate>),
+    Simulate(Box<simulations::cli::Simulate>),
     /// Print the version of shoal
     Version,
     /// Print a shell completion script

@@ -2,8 +2,8 @@
 //! running cluster.
 
 use serde_json::Value;
-use simulations::command::{self, CommandStatus, Program, Simulate};
-use simulations::from_cluster::{ClusterResponses, PATHS};
+use simulations::cli::{self, CommandStatus, Program, Simulate};
+use simulations::workloads::scenario::from_cluster::{ClusterResponses, PATHS};
 
 use crate::client::Client;
 use crate::exit::{Code, Failure, Outcome};
@@ -26,7 +26,7 @@ pub(crate) async fn run(
 ) -> Outcome {
     let cluster =
         if simulation.needs_cluster() { Some(fetch_cluster(&client()?).await?) } else { None };
-    let simulated = move || command::run(simulation, Program::Shoal, cluster.as_ref());
+    let simulated = move || cli::run(simulation, Program::Shoal, cluster.as_ref());
     // A simulation is CPU-bound and long-running, and its gossip code starts its own runtime.
     let ended = tokio::task::spawn_blocking(simulated)
         .await

@@ -7,9 +7,9 @@ use std::collections::BTreeSet;
 use membership::id::TaskId;
 
 use super::{Check, Findings, GroundTruth};
-use crate::observation::Observation;
-use crate::time::{At, Span};
+use crate::kernel::time::{At, Span};
 use crate::world::format::{ShortSlot, ShortTask};
+use crate::world::observation::Observation;
 
 /// How long a node with a slow loop may take to learn of a new container: the engine may still execute requests from an
 /// earlier process.

@@ -6,9 +6,9 @@ use membership::id::TaskId;
 use membership::member::Resources;
 
 use super::{Check, Findings, GroundTruth};
-use crate::engine::Transition;
-use crate::observation::Observation;
-use crate::time::At;
+use crate::kernel::time::At;
+use crate::models::engine::Transition;
+use crate::world::observation::Observation;
 
 #[derive(Debug, Default)]
 pub(super) struct Capacity {

@@ -6,9 +6,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use membership::record::{Digest, Kind};
 
 use super::{Check, Findings, GroundTruth};
-use crate::observation::{Lineage, Observation, RecordName};
-use crate::operators::CommandNo;
-use crate::time::At;
+use crate::kernel::time::At;
+use crate::world::CommandNo;
+use crate::world::observation::{Lineage, Observation, RecordName};
 
 #[derive(Debug, Default)]
 pub(super) struct Conflicts {

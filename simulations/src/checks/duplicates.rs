@@ -6,10 +6,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use node::slot::SlotId;
 
 use super::{Check, Findings, GroundTruth};
-use crate::links::HostIx;
-use crate::observation::Observation;
-use crate::time::{At, Span};
+use crate::kernel::time::{At, Span};
+use crate::models::links::HostIx;
 use crate::world::format::ShortSlot;
+use crate::world::observation::Observation;
 
 /// How long two ready replicas may coexist in one partition without further faults: twice the sum of failure detection
 /// or its retraction (10 s), propagation (2 s) and a graceful stop (10 s).

@@ -8,10 +8,10 @@ use membership::id::NodeId;
 use membership::record::Key;
 
 use super::{Check, Findings, GroundTruth};
-use crate::links::HostIx;
-use crate::observation::{Observation, RecordName};
-use crate::operators::CommandNo;
-use crate::time::{At, Span};
+use crate::kernel::time::{At, Span};
+use crate::models::links::HostIx;
+use crate::world::CommandNo;
+use crate::world::observation::{Observation, RecordName};
 
 /// How long a node waits for confirmation from a second disk.
 const CONFIRM_TIMEOUT: Span = Span::secs(10);

@@ -5,10 +5,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::links::HostIx;
-use crate::observation::{Observation, VolumeChange};
-use crate::time::At;
-use crate::volumes::{Entry, NOTHING};
+use crate::kernel::time::At;
+use crate::models::links::HostIx;
+use crate::models::volumes::{Entry, NOTHING};
+use crate::world::observation::{Observation, VolumeChange};
 
 #[derive(Clone, Debug)]
 pub struct EntryInfo {

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use membership::id::NodeId;
 
 use super::{Check, Findings, GroundTruth};
-use crate::observation::Observation;
-use crate::time::{At, Span};
+use crate::kernel::time::{At, Span};
+use crate::world::observation::Observation;
 
 /// How long a removal may take to reach every node.
 const PROPAGATION: Span = Span::secs(30);

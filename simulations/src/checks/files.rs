@@ -7,9 +7,9 @@ use membership::id::AssetId;
 use membership::record::Digest;
 
 use super::{Check, Findings, GroundTruth};
-use crate::observation::Observation;
-use crate::time::At;
+use crate::kernel::time::At;
 use crate::world::format::ShortSlot;
+use crate::world::observation::Observation;
 
 #[derive(Debug, Default)]
 pub(super) struct Files {

@@ -1,8 +1,8 @@
 //! Provisioning never exceeds the maximum number of hosts, and a deprovisioned host runs no replicas.
 
 use super::{Check, Findings, GroundTruth};
-use crate::observation::Observation;
-use crate::time::At;
+use crate::kernel::time::At;
+use crate::world::observation::Observation;
 
 #[derive(Debug)]
 pub(super) struct Hosts;

@@ -1,8 +1,8 @@
 //! No task fails for lack of an image that a continuously reachable member has.
 
 use super::{Check, Findings, GroundTruth};
-use crate::observation::Observation;
-use crate::time::At;
+use crate::kernel::time::At;
+use crate::world::observation::Observation;
 
 #[derive(Debug)]
 pub(super) struct Images;

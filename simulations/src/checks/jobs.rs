@@ -10,10 +10,10 @@ use membership::record::Key;
 use node::slot::{SlotId, TemplateId};
 
 use super::{Check, Findings, GroundTruth};
-use crate::links::HostIx;
-use crate::observation::{Observation, StoredRecord};
-use crate::time::{At, Span};
+use crate::kernel::time::{At, Span};
+use crate::models::links::HostIx;
 use crate::world::format::ShortSlot;
+use crate::world::observation::{Observation, StoredRecord};
 
 /// How long a record may take to reach all connected nodes: pushes can be lost, and anti-entropy contacts one peer at a
 /// time.

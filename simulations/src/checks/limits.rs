@@ -4,10 +4,10 @@
 use std::collections::BTreeSet;
 
 use super::{Check, Findings, GroundTruth};
-use crate::engine::Transition;
-use crate::observation::Observation;
-use crate::time::At;
+use crate::kernel::time::At;
+use crate::models::engine::Transition;
 use crate::world::format::ShortSlot;
+use crate::world::observation::Observation;
 
 #[derive(Debug, Default)]
 pub(super) struct Limits;

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use super::{Check, Findings, GroundTruth};
-use crate::observation::Observation;
-use crate::time::{At, Span};
+use crate::kernel::time::{At, Span};
+use crate::world::observation::Observation;
 
 /// How long the load must have been constant.
 const STEADY: Span = Span::secs(60);

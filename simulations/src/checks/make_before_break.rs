@@ -7,10 +7,10 @@ use node::slot::{Phase, Slot, SlotId};
 use node::spec::Partition;
 
 use super::{Check, Findings, GroundTruth};
-use crate::links::HostIx;
-use crate::observation::{Observation, OwnView};
-use crate::time::{At, Span};
+use crate::kernel::time::{At, Span};
+use crate::models::links::HostIx;
 use crate::world::format::{ShortSlot, ShortTask};
+use crate::world::observation::{Observation, OwnView};
 
 /// A duplicate that was ready this recently still counts: the stopping node may not know yet that it is gone.
 const PROPAGATION: Span = Span::secs(15);

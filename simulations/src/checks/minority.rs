@@ -8,10 +8,10 @@ use membership::record::Kind;
 use node::spec::Partition;
 
 use super::{Check, Findings, GroundTruth};
-use crate::links::HostIx;
-use crate::observation::Observation;
-use crate::time::{At, Span};
+use crate::kernel::time::{At, Span};
+use crate::models::links::HostIx;
 use crate::world::format::ShortSlot;
+use crate::world::observation::Observation;
 
 /// How long a node may take to notice that it is in a minority partition.
 const NOTICE: Span = Span::secs(15);

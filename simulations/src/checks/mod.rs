@@ -21,6 +21,7 @@ mod make_before_break;
 mod minority;
 mod monotonic;
 mod moves;
+pub mod mutants;
 mod networks;
 mod outsiders;
 mod quiescence;
@@ -34,8 +35,8 @@ mod volumes;
 pub use entries::Entries;
 pub use truth::GroundTruth;
 
-use crate::observation::Observation;
-use crate::time::At;
+use crate::kernel::time::At;
+use crate::world::observation::Observation;
 
 /// A violated invariant.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -18,11 +18,11 @@ use node::slot::{Epoch, Phase, SlotId};
 
 use super::truth::Task;
 use super::{Check, Findings, GroundTruth};
-use crate::engine::Transition;
-use crate::links::HostIx;
-use crate::observation::Observation;
-use crate::time::At;
+use crate::kernel::time::At;
+use crate::models::engine::Transition;
+use crate::models::links::HostIx;
 use crate::world::format::ShortSlot;
+use crate::world::observation::Observation;
 
 #[derive(Debug, Default)]
 pub(super) struct Monotonic {

@@ -11,10 +11,10 @@ use membership::member::MemberState;
 use node::slot::{Epoch, Slot, SlotId};
 
 use super::{Check, Findings, GroundTruth};
-use crate::links::HostIx;
-use crate::observation::Observation;
-use crate::time::{At, Span};
+use crate::kernel::time::{At, Span};
+use crate::models::links::HostIx;
 use crate::world::format::ShortSlot;
+use crate::world::observation::Observation;
 
 /// Shorter than the quiet period before rebalancing.
 const RECENT: Span = Span::secs(25);

@@ -2,9 +2,9 @@
 //! address is from a block that the node owns, and no other task on the host has it.
 
 use super::{Check, Findings, GroundTruth};
-use crate::observation::Observation;
-use crate::time::At;
+use crate::kernel::time::At;
 use crate::world::format::{ShortSlot, ShortTask};
+use crate::world::observation::Observation;
 
 #[derive(Debug, Default)]
 pub(super) struct Networks;

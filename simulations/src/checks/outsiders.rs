@@ -6,8 +6,8 @@ use std::collections::BTreeSet;
 use membership::id::NodeId;
 
 use super::{Check, Findings, GroundTruth};
-use crate::observation::Observation;
-use crate::time::At;
+use crate::kernel::time::At;
+use crate::world::observation::Observation;
 
 #[derive(Debug, Default)]
 pub(super) struct Outsiders {

@@ -2,10 +2,10 @@
 //! traffic remain.
 
 use super::{Check, Findings, GroundTruth};
-use crate::observation::{LATE_REPORTS, Observation, VolumeChange};
-use crate::time::{At, Span};
-use crate::volumes::NOTHING;
+use crate::kernel::time::{At, Span};
+use crate::models::volumes::NOTHING;
 use crate::world::format::ShortSlot;
+use crate::world::observation::{LATE_REPORTS, Observation, VolumeChange};
 
 /// How long late reports may keep arriving: ten probes, plus the 30 s between two container listings.
 const LATE_REPORT_WINDOW: Span = Span::secs(45);

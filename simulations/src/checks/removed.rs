@@ -15,10 +15,10 @@ use membership::record::{Key, Kind};
 use node::slot::{Epoch, SlotId};
 
 use super::{Check, Findings, GroundTruth};
-use crate::links::HostIx;
-use crate::observation::{Observation, RecordName};
-use crate::time::{At, Span};
+use crate::kernel::time::{At, Span};
+use crate::models::links::HostIx;
 use crate::world::format::ShortSlot;
+use crate::world::observation::{Observation, RecordName};
 
 const PROPAGATION: Span = Span::secs(30);
 

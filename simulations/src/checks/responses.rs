@@ -4,10 +4,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{Check, Findings, GroundTruth};
-use crate::links::HostIx;
-use crate::observation::Observation;
-use crate::operators::CommandNo;
-use crate::time::{At, Span};
+use crate::kernel::time::{At, Span};
+use crate::models::links::HostIx;
+use crate::world::CommandNo;
+use crate::world::observation::Observation;
 
 /// Allows for several consecutive 15 s disk writes plus the timeout for the second disk.
 const BOUND: Span = Span::secs(90);

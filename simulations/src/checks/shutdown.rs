@@ -9,11 +9,11 @@ use membership::id::TaskId;
 use node::slot::{SlotId, TemplateId};
 
 use super::{Check, Findings, GroundTruth};
-use crate::engine::Transition;
-use crate::links::HostIx;
-use crate::observation::{Observation, VolumeChange};
-use crate::time::{At, Span};
+use crate::kernel::time::{At, Span};
+use crate::models::engine::Transition;
+use crate::models::links::HostIx;
 use crate::world::format::ShortTask;
+use crate::world::observation::{Observation, VolumeChange};
 
 /// A host that has received changes within this time before the shutdown is a standby.
 const STANDBY_WINDOW: Span = Span::secs(10);

@@ -19,11 +19,11 @@ use node::slot::{Epoch, Phase, Slot, SlotId, TemplateId};
 use node::spec::Partition;
 
 use super::Checks;
-use crate::engine::Transition;
-use crate::links::HostIx;
-use crate::observation::{Observation, OwnView, RecordName, StoredRecord};
-use crate::operators::CommandNo;
-use crate::time::{At, Span};
+use crate::kernel::time::{At, Span};
+use crate::models::engine::Transition;
+use crate::models::links::HostIx;
+use crate::world::CommandNo;
+use crate::world::observation::{Observation, OwnView, RecordName, StoredRecord};
 use records::written;
 
 const A: HostIx = HostIx(0);

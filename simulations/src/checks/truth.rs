@@ -12,10 +12,10 @@ use node::slot::{Epoch, Phase, SlotId, TemplateId};
 use node::spec::Partition;
 
 use super::Entries;
-use crate::engine::Transition;
-use crate::links::HostIx;
-use crate::observation::{Observation, RecordName, StoredRecord};
-use crate::time::{At, Span};
+use crate::kernel::time::{At, Span};
+use crate::models::engine::Transition;
+use crate::models::links::HostIx;
+use crate::world::observation::{Observation, RecordName, StoredRecord};
 
 /// The contents of a disk: each record's stamp and writer.
 pub(super) type Disk = BTreeMap<Key, (Stamp, NodeId)>;

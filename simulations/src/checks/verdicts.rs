@@ -10,9 +10,9 @@ use membership::id::NodeId;
 use membership::member::MemberState;
 
 use super::{Check, Findings, GroundTruth};
-use crate::links::HostIx;
-use crate::observation::Observation;
-use crate::time::{At, Span};
+use crate::kernel::time::{At, Span};
+use crate::models::links::HostIx;
+use crate::world::observation::Observation;
 
 /// How long after a fault a verdict may still result from it.
 const FAULT_GRACE: Span = Span::secs(20);

@@ -8,10 +8,10 @@ use membership::id::{NodeId, TaskId};
 use membership::time::Millis;
 
 use super::{Check, Findings, GroundTruth};
-use crate::links::HostIx;
-use crate::observation::{Observation, StoredRecord, VolumeChange};
-use crate::time::{At, Span};
-use crate::volumes::{Entry, NOTHING};
+use crate::kernel::time::{At, Span};
+use crate::models::links::HostIx;
+use crate::models::volumes::{Entry, NOTHING};
+use crate::world::observation::{Observation, StoredRecord, VolumeChange};
 
 /// Hosts that have been connected for this long know of each other.
 const KNOWN: Span = Span::secs(30);

@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use membership::id::NodeId;
 use membership::member::MemberState;
 
-use crate::links::HostIx;
-use crate::observation::Observation;
-use crate::time::{At, Span};
+use crate::kernel::time::{At, Span};
+use crate::models::links::HostIx;
+use crate::world::observation::Observation;
 
 /// A down verdict on a member that has been reachable for longer than this is a false positive, not a late effect of an
 /// outage.

@@ -1,6 +1,6 @@
 //! Outage episodes as users experience them: from the first slot becoming unavailable until all slots are served again.
 
-use crate::time::{At, Span};
+use crate::kernel::time::{At, Span};
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct Episodes {

@@ -5,7 +5,9 @@
 
 mod detection;
 mod episodes;
+mod marks;
 mod moves;
+mod outcome;
 mod scaling;
 mod summary;
 mod table;
@@ -17,8 +19,10 @@ use membership::id::NodeId;
 use membership::member::MemberState;
 use node::slot::{Slot, SlotId};
 
+pub use marks::{Mark, MarkKind};
 pub use moves::StartCounts;
-pub use scaling::{ScalingMetrics, ScalingSample};
+pub use outcome::Outcome;
+pub use scaling::ScalingMetrics;
 pub use summary::{
     Balance, DurationStats, ReadyRatio, RunSummary, SUMMARY_VERSION, SimSpeed, TrafficStats,
     traffic_by_kind,
@@ -30,10 +34,9 @@ use self::detection::DetectionTracker;
 use self::episodes::Episodes;
 use self::moves::StartClassifier;
 use crate::checks::GroundTruth;
-use crate::engine::Transition;
-use crate::history::Mark;
-use crate::observation::Observation;
-use crate::time::{At, Span};
+use crate::kernel::time::{At, Span};
+use crate::models::engine::Transition;
+use crate::world::observation::{Observation, ScalingSample};
 
 #[derive(Clone, Debug, Default)]
 pub struct RunMetrics {

@@ -8,8 +8,8 @@ use node::slot::{SlotId, TemplateId};
 use serde::{Deserialize, Serialize};
 
 use crate::checks::GroundTruth;
-use crate::engine::Transition;
-use crate::observation::Observation;
+use crate::models::engine::Transition;
+use crate::world::observation::Observation;
 
 /// Start counts by cause.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -2,24 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use crate::time::{At, Span};
+use crate::kernel::time::{At, Span};
+use crate::world::observation::ScalingSample;
 
 /// How long after a load increase surplus replicas count as overshoot.
 const OVERSHOOT_WINDOW: Span = Span::secs(300);
-
-/// The current state of an autoscaled service.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ScalingSample {
-    pub service: String,
-    /// When the load last changed.
-    pub since: At,
-    /// Whether the load increased, in which case surplus replicas are the scaling policy's fault.
-    pub risen: bool,
-    /// The correct replica count for this load.
-    pub needed: u64,
-    pub desired: u64,
-    pub ready: u64,
-}
 
 /// Metrics over all autoscaled services of a run.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

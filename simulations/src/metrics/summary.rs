@@ -4,9 +4,8 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::{RunMetrics, StartCounts, VolumeMetrics, percentile};
-use crate::run::Outcome;
-use crate::time::Span;
+use super::{Outcome, RunMetrics, StartCounts, VolumeMetrics, percentile};
+use crate::kernel::time::Span;
 use crate::world::Traffic;
 
 /// Format version of a stored [`RunSummary`]. Incremented when a metric changes its meaning.

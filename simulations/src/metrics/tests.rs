@@ -4,8 +4,8 @@ use node::slot::{Epoch, TemplateId};
 use node::spec::Partition;
 
 use super::*;
-use crate::links::HostIx;
-use crate::observation::OwnView;
+use crate::models::links::HostIx;
+use crate::world::observation::OwnView;
 
 const H: [HostIx; 3] = [HostIx(0), HostIx(1), HostIx(2)];
 

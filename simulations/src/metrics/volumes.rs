@@ -5,10 +5,10 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use crate::checks::GroundTruth;
-use crate::links::HostIx;
-use crate::observation::{Observation, VolumeChange};
-use crate::time::{At, Span};
-use crate::volumes::NOTHING;
+use crate::kernel::time::{At, Span};
+use crate::models::links::HostIx;
+use crate::models::volumes::NOTHING;
+use crate::world::observation::{Observation, VolumeChange};
 
 /// Each container writes once per second, so a longer pause means that the volume had no writer.
 const PAUSE: Span = Span::ms(1_500);

@@ -4,10 +4,9 @@ use std::fmt::Write as _;
 
 use super::ReportInput;
 use super::svg::{Drawing, LEFT, WIDTH, escape};
-use crate::baselines::{Forecast, Outage, Window, forecasts};
-use crate::history::{Mark, MarkKind};
-use crate::metrics::seconds;
-use crate::time::At;
+use crate::kernel::time::At;
+use crate::metrics::{Mark, MarkKind, seconds};
+use crate::report::orchestrators::{Forecast, Outage, Window, forecasts};
 
 /// Returns the largest host outage in the run. Only crashes and freezes count, because the models cover only those.
 pub(super) fn outage(input: &ReportInput<'_>) -> Option<Outage> {
@@ -18,7 +17,7 @@ pub(super) fn outage(input: &ReportInput<'_>) -> Option<Outage> {
             && !mark.hosts.is_empty()
     };
     let mark = input.metrics.marks.iter().filter(lost).max_by_key(|mark| mark.hosts.len())?;
-    let ran = |host: &crate::links::HostIx| {
+    let ran = |host: &crate::models::links::HostIx| {
         let replicas = &input.history.hosts.get(host.i())?.replicas;
         replicas.iter().rev().find(|(at, _)| *at < mark.at).map(|(_, count)| *count)
     };

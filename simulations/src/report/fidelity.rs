@@ -3,7 +3,7 @@
 use std::fmt::Write as _;
 
 use super::svg::escape;
-use crate::fidelity::{Comparison, MARGIN_MS, MARGIN_PERCENT, recorded};
+use crate::workloads::fidelity::{Comparison, MARGIN_MS, MARGIN_PERCENT, recorded};
 use crate::world::Fidelity;
 
 /// How facts propagated between the nodes of a run.

@@ -1,9 +1,9 @@
 //! The third chart: one row per host, showing its state and replica count over time.
 
 use super::svg::{Axis, Drawing, LEFT};
-use crate::history::{History, HostRow};
-use crate::snapshot::HostState;
-use crate::time::At;
+use crate::kernel::time::At;
+use crate::report::history::{History, HostRow};
+use crate::run::snapshot::HostState;
 
 /// Above this many hosts, hosts share rows.
 const MAX_ROWS: usize = 60;

@@ -5,18 +5,21 @@
 
 mod baselines;
 mod checks;
+pub mod compare;
 mod fidelity;
+pub mod history;
 mod hosts;
+pub mod orchestrators;
 mod replicas;
 mod svg;
 
 use std::fmt::Write as _;
 
 use crate::checks::Violation;
-use crate::history::{History, MarkKind};
-use crate::metrics::{RunMetrics, RunSummary, rows, seconds};
-use crate::snapshot::HostState;
-use crate::time::At;
+use crate::kernel::time::At;
+use crate::metrics::{MarkKind, RunMetrics, RunSummary, rows, seconds};
+use crate::report::history::History;
+use crate::run::snapshot::HostState;
 
 pub use self::fidelity::GossipMode;
 use self::svg::{Axis, clock, escape, rate, short};

@@ -5,10 +5,10 @@ use membership::member::MemberState;
 
 use super::svg::{Axis, Drawing, LEFT, short};
 use super::{ReportInput, downsample};
-use crate::history::{History, MarkKind};
-use crate::metrics::RunMetrics;
-use crate::snapshot::Sample;
-use crate::time::{At, Span};
+use crate::kernel::time::{At, Span};
+use crate::metrics::{MarkKind, RunMetrics};
+use crate::report::history::History;
+use crate::run::snapshot::Sample;
 
 const TOP: f64 = 22.0;
 const CHART_HEIGHT: f64 = 190.0;

@@ -4,7 +4,7 @@
 
 use std::fmt::Write as _;
 
-use crate::time::At;
+use crate::kernel::time::At;
 
 /// The width of every chart, and of the left margin for labels.
 pub(super) const WIDTH: f64 = 1120.0;
@@ -176,7 +176,7 @@ impl Drawing {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::time::Span;
+    use crate::kernel::time::Span;
 
     #[test]
     fn escapes_markup_and_control_characters() {

@@ -1,8 +1,9 @@
 use super::*;
-use crate::history::{HostRow, Mark};
-use crate::links::HostIx;
-use crate::snapshot::Sample;
-use crate::time::Span;
+use crate::kernel::time::Span;
+use crate::metrics::Mark;
+use crate::models::links::HostIx;
+use crate::report::history::HostRow;
+use crate::run::snapshot::Sample;
 
 fn secs(at: u64) -> At {
     At::ZERO + Span::secs(at)

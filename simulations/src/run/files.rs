@@ -11,8 +11,9 @@ use node::spec::{ServiceSpec, template_id};
 use serde_json::Value;
 
 use super::Run;
-use crate::links::HostIx;
-use crate::operators::assets::{digest, named_in};
+use crate::models::links::HostIx;
+use crate::run::operators::assets::digest;
+use crate::world::inspect::assets_in;
 
 /// A node's secrets and configs, with digests of their content.
 pub(super) type Assets = BTreeMap<AssetId, (AssetKind, Digest)>;
@@ -42,7 +43,7 @@ impl Run {
     /// unstarted tasks unavoidably wait for the file.
     pub(super) fn waits_for_files(spec: &str, assets: &Assets) -> bool {
         let spec: Value = serde_json::from_str(spec).unwrap_or_default();
-        named_in(&spec["TaskTemplate"]).iter().any(|asset| !assets.contains_key(asset))
+        assets_in(&spec["TaskTemplate"]).iter().any(|asset| !assets.contains_key(asset))
     }
 
     /// Returns the templates whose tasks receive config updates: the current one, and the previous one, which still

@@ -10,11 +10,11 @@ use node::slot::{Slot, SlotId};
 use node::spec::{Mode, ServiceSpec};
 
 use super::Run;
-use crate::host::Host;
-use crate::links::HostIx;
-use crate::observation::Observation;
-use crate::time::Span;
+use crate::kernel::time::Span;
+use crate::models::links::HostIx;
 use crate::world::format::{ShortSlot, ShortTask};
+use crate::world::host::Host;
+use crate::world::observation::Observation;
 
 /// How long the cluster has to converge after healing: twice the sum of a restart delay of up to a minute and a start
 /// that hangs until its timeout.

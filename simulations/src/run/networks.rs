@@ -12,9 +12,9 @@ use node::spec::template_id;
 use serde_json::Value;
 
 use super::Run;
-use crate::host::Host;
-use crate::links::HostIx;
-use crate::operators::networks::{named_in, published_in};
+use crate::models::links::HostIx;
+use crate::world::host::Host;
+use crate::world::inspect::{networks_in, published_in};
 
 /// The endpoints of a service's replicas.
 type Endpoints = BTreeSet<(TaskId, NodeId, Ipv4Addr)>;
@@ -66,7 +66,7 @@ impl Run {
     /// partition. Its unstarted tasks unavoidably wait.
     pub(super) fn waits_for_networks(spec: &str, networks: &Networks) -> bool {
         let spec: Value = serde_json::from_str(spec).unwrap_or_default();
-        named_in(&spec["TaskTemplate"]).iter().any(|id| !networks.contains_key(id))
+        networks_in(&spec["TaskTemplate"]).iter().any(|id| !networks.contains_key(id))
     }
 
     /// Returns the addresses used by containers on more than one host of the same partition.
@@ -118,7 +118,7 @@ impl Run {
             .map(|(service, (_, _, text))| {
                 let spec: Value = serde_json::from_str(&text).unwrap_or_default();
                 let waits = Self::waits_for_networks(&text, &networks);
-                let (networks, ports) = (named_in(&spec["TaskTemplate"]), published_in(&spec));
+                let (networks, ports) = (networks_in(&spec["TaskTemplate"]), published_in(&spec));
                 let routed = spec["Labels"]["traefik.enable"] == "true";
                 let template = template_id(&spec);
                 (service, Attachments { networks, ports, routed, template, waits })

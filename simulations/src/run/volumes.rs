@@ -8,9 +8,9 @@ use node::slot::{Slot, SlotId};
 use node::spec::{Mode, ServiceSpec};
 
 use super::Run;
-use crate::host::Host;
-use crate::time::Span;
-use crate::volumes::VolumeMark;
+use crate::kernel::time::Span;
+use crate::models::volumes::VolumeMark;
+use crate::world::host::Host;
 
 /// How long copies may take to catch up once writes have stopped: enough to build a new copy and record it.
 const SYNC_TIMEOUT: Span = Span::secs(120);

@@ -8,10 +8,10 @@ use node::io::command::Command;
 use node::io::{CommandId, Input};
 
 use super::{Event, World};
-use crate::engine::Boot;
-use crate::host::WALL_ORIGIN_MS;
-use crate::links::HostIx;
-use crate::time::Span;
+use crate::kernel::time::Span;
+use crate::models::engine::Boot;
+use crate::models::links::HostIx;
+use crate::world::host::WALL_ORIGIN_MS;
 
 /// The ID of these result commands. Operator commands never reach it.
 pub(super) const ACME_RESULT: CommandId = CommandId(u64::MAX);

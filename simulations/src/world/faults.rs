@@ -1,14 +1,14 @@
-//! The state changes that faults make to the world. [`crate::faults`] decides when they happen.
+//! The state changes that faults make to the world. [`crate::run::faults`] decides when they happen.
 
 use membership::id::NodeId;
 
 use super::process::stored;
 use super::{Event, World};
-use crate::disk::Content;
-use crate::links::{HostIx, LinkFaultId, NetPartition, Quality, Scope};
-use crate::observation::{Observation, VolumeChange};
-use crate::time::Span;
-use crate::volumes::Volumes;
+use crate::kernel::time::Span;
+use crate::models::disk::Content;
+use crate::models::links::{HostIx, LinkFaultId, NetPartition, Quality, Scope};
+use crate::models::volumes::Volumes;
+use crate::world::observation::{Observation, VolumeChange};
 
 impl World {
     /// Cuts a host's power, which ends its process and containers and loses all in-memory state.

@@ -12,10 +12,10 @@ use membership::wire;
 
 use super::net::ConnId;
 use super::{Event, World};
-use crate::host::WALL_ORIGIN_MS;
-use crate::links::HostIx;
-use crate::observation::Observation;
-use crate::time::Span;
+use crate::kernel::time::Span;
+use crate::models::links::HostIx;
+use crate::world::host::WALL_ORIGIN_MS;
+use crate::world::observation::Observation;
 
 /// Corrupted records are stamped this far in the future, so no node may accept them.
 const AHEAD_MS: u64 = 600_000;

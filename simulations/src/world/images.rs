@@ -14,10 +14,10 @@ use node::images::fanout::{UploadDecision, UploadTracker};
 use node::images::search::{FetchFailure, ImageSearch, SearchStep};
 
 use super::{Event, World};
-use crate::engine::{Boot, EngineState, JobId};
-use crate::links::HostIx;
-use crate::observation::Observation;
-use crate::time::Span;
+use crate::kernel::time::Span;
+use crate::models::engine::{Boot, EngineState, JobId};
+use crate::models::links::HostIx;
+use crate::world::observation::Observation;
 
 /// The maximum number of concurrent image uploads per host, as in the daemon.
 const MAX_UPLOADS: usize = 2;

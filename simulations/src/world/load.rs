@@ -10,9 +10,9 @@ use node::io::{Input, MeasureRequest, Measured};
 use node::spec::ServiceSpec;
 
 use super::{Event, World};
-use crate::links::HostIx;
-use crate::metrics::ScalingSample;
-use crate::time::{At, Span};
+use crate::kernel::time::{At, Span};
+use crate::models::links::HostIx;
+use crate::world::observation::ScalingSample;
 
 /// The CPU time of one request, in microseconds.
 pub const REQUEST_US: u64 = 40_000;

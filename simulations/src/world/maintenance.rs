@@ -4,10 +4,10 @@ use node::io::command::{Command, Maintenance};
 use node::io::{CommandId, Input};
 
 use super::{Event, World};
-use crate::engine::Boot;
-use crate::links::HostIx;
-use crate::observation::Observation;
-use crate::time::{At, Span};
+use crate::kernel::time::{At, Span};
+use crate::models::engine::Boot;
+use crate::models::links::HostIx;
+use crate::world::observation::Observation;
 
 /// The ID of the prepare commands.
 pub(super) const PREPARE: CommandId = CommandId(u64::MAX - 2);

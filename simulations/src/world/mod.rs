@@ -4,19 +4,24 @@
 //! daemon's loop would, and [`net`] models quinn and the network. All randomness comes from the run's streams.
 
 mod acme;
+mod commands;
 pub mod faults;
 pub mod format;
 mod garbage;
+pub mod host;
 pub mod images;
+pub mod inspect;
 pub mod load;
 pub mod maintenance;
 pub mod net;
+pub mod observation;
 mod observe;
 pub mod process;
 mod provisioning;
 mod traffic;
 pub mod volumes;
 
+pub use commands::{CommandNo, CommandReply};
 pub use traffic::{Sent, Traffic};
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -27,19 +32,20 @@ use membership::id::{Incarnation, NodeId};
 use membership::message::Message;
 use node::io::Input;
 
-use crate::acme_ca::SimCa;
-use crate::engine::{Boot, Engine, EngineBehavior, EngineEvent, EngineOutput, EngineState, JobId};
-use crate::gossip::{GossipLayer, GossipOut, GossipTiming, Modelled, Outgoing, Payload};
-use crate::host::{Host, HostSpec};
-use crate::links::{HostIx, Links, Quality};
-use crate::node_core::Core;
-use crate::observation::{Observation, RecordName};
-use crate::operators::{CommandNo, CommandReply};
-use crate::queue::Queue;
-use crate::real_gossip::Chitchat;
-use crate::rng::{SimRng, Stream};
-use crate::time::{At, Span};
-use crate::trace::Trace;
+use crate::kernel::queue::Queue;
+use crate::kernel::rng::{SimRng, Stream};
+use crate::kernel::time::{At, Span};
+use crate::kernel::trace::Trace;
+use crate::models::acme_ca::SimCa;
+use crate::models::engine::{
+    Boot, Engine, EngineBehavior, EngineEvent, EngineOutput, EngineState, JobId,
+};
+use crate::models::gossip::{GossipLayer, GossipOut, GossipTiming, Modelled, Outgoing, Payload};
+use crate::models::links::{HostIx, Links, Quality};
+use crate::models::node_core::CoreFactory;
+use crate::models::real_gossip::Chitchat;
+use crate::world::host::{Host, HostSpec};
+use crate::world::observation::{Observation, RecordName};
 use format::{ShortSlot, ShortTask};
 use net::{ConnId, Net, Pair};
 
@@ -176,21 +182,6 @@ pub enum Event {
     Runner(u64),
 }
 
-/// The arguments for constructing the core of a starting process.
-#[derive(Debug)]
-pub struct StartArgs {
-    pub host: HostIx,
-    pub id: NodeId,
-    pub incarnation: Incarnation,
-    pub profile: membership::member::Profile,
-    pub records: Vec<membership::record::Record>,
-    pub seed: u64,
-    pub now: membership::time::Now,
-}
-
-/// Constructs cores. Tests supply their own factories.
-pub type CoreFactory = Box<dyn Fn(StartArgs) -> (Box<dyn Core>, Vec<node::io::Effect>)>;
-
 /// The world's own random streams.
 #[derive(Debug)]
 pub struct RngStreams {
@@ -209,7 +200,7 @@ pub struct RngStreams {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fidelity {
     Modelled(GossipTiming),
-    /// The real chitchat. Replayable only with seeded OS randomness; see [`crate::real_gossip`].
+    /// The real chitchat. Replayable only with seeded OS randomness; see [`crate::models::real_gossip`].
     Real,
 }
 

@@ -9,10 +9,10 @@ use membership::wire;
 use node::io::Input;
 
 use super::{Event, World};
-use crate::engine::Boot;
-use crate::links::{Delivery, HostIx};
-use crate::observation::Observation;
-use crate::time::Span;
+use crate::kernel::time::Span;
+use crate::models::engine::Boot;
+use crate::models::links::{Delivery, HostIx};
+use crate::world::observation::Observation;
 
 /// UDP, IP and QUIC headers of one packet, roughly.
 pub const PACKET_BYTES: u64 = 28 + 30;
@@ -210,7 +210,7 @@ impl World {
             return;
         }
         let (caller, callee) = (&self.hosts[from.i()], &self.hosts[to.i()]);
-        let refuses = |a: &crate::host::Host, b: &crate::host::Host| {
+        let refuses = |a: &crate::world::host::Host, b: &crate::world::host::Host| {
             a.process.as_ref().is_some_and(|process| process.refused.contains(&b.id))
         };
         let open = self.links.both_ways(from, to) && callee.powered;

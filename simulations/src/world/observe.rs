@@ -18,12 +18,11 @@ use placement::host::{Accepts, Host};
 
 use super::World;
 use super::format::{ShortAction, ShortNotice, ShortRecords, ShortSlot};
+use super::inspect::{assets_in, leaks_content, networks_in};
 use super::process::record_name;
-use crate::links::HostIx;
-use crate::observation::{LATE_REPORTS, Observation, OwnView, VolumeChange};
-use crate::operators::assets::{leaks_content, named_in};
-use crate::operators::networks;
-use crate::volumes::mounted;
+use crate::models::links::HostIx;
+use crate::models::volumes::mounted;
+use crate::world::observation::{LATE_REPORTS, Observation, OwnView, VolumeChange};
 
 impl World {
     /// Reports a core's decisions to the checks, with its view at the time.
@@ -228,7 +227,7 @@ impl World {
                 if !named.is_empty() {
                     self.observations.push(Observation::NamedResources { host: ix, task, named });
                 }
-                let required = named_in(&start.template_json);
+                let required = assets_in(&start.template_json);
                 if !required.is_empty() {
                     let files = start.files.files.iter();
                     let has = files.map(|f| (f.id, Digest::of_bytes(f.content.bytes()))).collect();
@@ -240,7 +239,7 @@ impl World {
                         has,
                     });
                 }
-                let required = networks::named_in(&start.template_json);
+                let required = networks_in(&start.template_json);
                 if !required.is_empty() || !start.networks.is_empty() {
                     let has = start.networks.iter().map(|on| {
                         let block = on.network.subnet.block_of(on.address);

@@ -19,13 +19,14 @@ use super::acme::ACME_RESULT;
 use super::format::ShortInput;
 use super::maintenance::PREPARE;
 use super::provisioning::HOOK_RESULT;
-use super::{Event, StartArgs, World};
-use crate::engine::Boot;
-use crate::host::{BACKLOG, PendingWrite, Process};
-use crate::links::HostIx;
-use crate::observation::{Lineage, Observation, RecordName, StoredRecord};
-use crate::operators::{CommandNo, CommandReply};
-use crate::time::{At, Span};
+use super::{Event, World};
+use crate::kernel::time::{At, Span};
+use crate::models::engine::Boot;
+use crate::models::links::HostIx;
+use crate::models::node_core::StartArgs;
+use crate::world::host::{BACKLOG, PendingWrite, Process};
+use crate::world::observation::{Lineage, Observation, RecordName, StoredRecord};
+use crate::world::{CommandNo, CommandReply};
 
 /// The retry delay after a new incarnation could not be stored, as in the daemon.
 const INCARNATION_RETRY: Span = Span::secs(3);
@@ -562,7 +563,7 @@ pub(super) fn stored(record: &Record) -> StoredRecord {
     }
 }
 
-fn profile_of(host: &crate::host::Host, started: Wall) -> Profile {
+fn profile_of(host: &crate::world::host::Host, started: Wall) -> Profile {
     Profile {
         name: host.spec.name.clone(),
         addr: host.addr,

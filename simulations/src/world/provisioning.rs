@@ -9,10 +9,10 @@ use node::io::hosts::{CapacityQuery, HostLists, LABEL, ProvisionResult};
 use node::io::{CommandId, Input};
 
 use super::{Event, World};
-use crate::engine::Boot;
-use crate::links::HostIx;
-use crate::observation::Observation;
-use crate::time::Span;
+use crate::kernel::time::Span;
+use crate::models::engine::Boot;
+use crate::models::links::HostIx;
+use crate::world::observation::Observation;
 
 /// The ID of the command that reports the hook's result to the node.
 pub(super) const HOOK_RESULT: CommandId = CommandId(u64::MAX - 1);

@@ -2,13 +2,13 @@
 
 use node::io::hosts::LABEL;
 use serde_json::json;
-use simulations::mutants::{Mutation, mutant};
-use simulations::node_factory;
-use simulations::operators::service;
+use simulations::checks::mutants::{Mutation, mutant};
+use simulations::kernel::time::{At, Span};
+use simulations::models::node_core::CoreFactory;
+use simulations::models::node_factory;
+use simulations::run::operators::service;
 use simulations::run::{Run, RunSpec};
-use simulations::script::h;
-use simulations::time::{At, Span};
-use simulations::world::CoreFactory;
+use simulations::workloads::script::h;
 
 /// Runs a service of ten replicas under a load that needs ten, for eight minutes.
 fn with_a_steady_load(maker: CoreFactory) -> (Run, u64) {

@@ -7,14 +7,14 @@ use membership::time::Millis;
 use node::io::certificates::{IssuedCertificate, LABEL};
 use node::io::command::Command;
 use serde_json::{Value, json};
-use simulations::acme_ca::{DIRECTORY, OrderStatus};
-use simulations::host::WALL_ORIGIN_MS;
-use simulations::node_factory;
-use simulations::operators::service;
+use simulations::kernel::time::{At, Span};
+use simulations::models::acme_ca::{DIRECTORY, OrderStatus};
+use simulations::models::node_factory;
+use simulations::run::operators::service;
 use simulations::run::{Run, RunSpec};
-use simulations::schedule::Schedule;
-use simulations::script::{Script, h};
-use simulations::time::{At, Span};
+use simulations::workloads::schedule::Schedule;
+use simulations::workloads::script::{Script, h};
+use simulations::world::host::WALL_ORIGIN_MS;
 
 const MINUTE: u64 = 60_000;
 

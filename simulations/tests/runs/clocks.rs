@@ -2,20 +2,20 @@
 //! with a clock that was ahead.
 
 use serde_json::json;
-use simulations::links::HostIx;
-use simulations::operators::service;
-use simulations::script::{Script, h};
+use simulations::models::links::HostIx;
+use simulations::run::operators::service;
+use simulations::workloads::script::{Script, h};
 
 const HOUR_MS: i64 = 3_600_000;
 
 fn shift_clock(script: &mut Script, host: HostIx, by_ms: i64) {
     script.run.world.shift_clock(host, by_ms);
-    script.run.note(simulations::observation::Observation::Disturbed);
+    script.run.note(simulations::world::observation::Observation::Disturbed);
 }
 
 /// Returns whether every host has `replicas` as the desired count of the only service.
 fn all_desire(script: &Script, replicas: u64) -> bool {
-    let on = |host: &simulations::host::Host| {
+    let on = |host: &simulations::world::host::Host| {
         let process = host.process.as_ref();
         process.map(|process| process.core.services()[0].desired)
     };

@@ -1,9 +1,9 @@
 //! Two processes with the same key (a cloned disk) outbid each other's incarnation with growing backoff, so an
 //! unnoticed clone causes little extra traffic.
 
-use simulations::faults::{Fault, Kind};
-use simulations::script::{Script, h};
-use simulations::time::Span;
+use simulations::kernel::time::Span;
+use simulations::run::faults::{Fault, Kind};
+use simulations::workloads::script::{Script, h};
 
 /// Returns the incarnation stored on each of the two disks.
 fn incarnations(script: &Script) -> Vec<u64> {

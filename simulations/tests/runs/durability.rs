@@ -5,9 +5,9 @@ use std::collections::BTreeSet;
 use membership::id::TaskId;
 use node::io::command::CommandErrorKind;
 use node::slot::Slot;
-use simulations::disk::DiskBehavior;
-use simulations::operators::service;
-use simulations::script::{Script, h};
+use simulations::models::disk::DiskBehavior;
+use simulations::run::operators::service;
+use simulations::workloads::script::{Script, h};
 
 #[test]
 fn killing_all_daemons_keeps_every_service_and_container() {

@@ -3,14 +3,14 @@
 
 use std::time::Duration;
 
-use simulations::fleet::{self, FleetReport, FleetSpec};
-use simulations::gossip::GossipTiming;
-use simulations::history::{HostRow, Recorder};
-use simulations::node_factory;
-use simulations::outage::{self, OutageSpec};
+use simulations::kernel::time::Span;
+use simulations::models::gossip::GossipTiming;
+use simulations::models::node_factory;
+use simulations::report::history::{HostRow, Recorder};
 use simulations::report::{GossipMode, ReportInput, html};
-use simulations::snapshot::HostState;
-use simulations::time::Span;
+use simulations::run::snapshot::HostState;
+use simulations::workloads::fleet::{self, FleetReport, FleetSpec};
+use simulations::workloads::outage::{self, OutageSpec};
 use simulations::world::Fidelity;
 
 fn run(spec: &FleetSpec) -> FleetReport {

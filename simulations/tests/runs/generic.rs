@@ -2,12 +2,12 @@
 
 use placement::generic::RESOURCES;
 use serde_json::{Value, json};
-use simulations::mutants::{Mutation, mutant};
-use simulations::node_factory;
-use simulations::operators::service;
+use simulations::checks::mutants::{Mutation, mutant};
+use simulations::models::node_core::CoreFactory;
+use simulations::models::node_factory;
+use simulations::run::operators::service;
 use simulations::run::{Run, RunSpec};
-use simulations::script::{Script, h};
-use simulations::world::CoreFactory;
+use simulations::workloads::script::{Script, h};
 
 /// Three hosts with zero, one and three GPUs.
 fn hosts(maker: CoreFactory) -> Script {

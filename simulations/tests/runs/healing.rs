@@ -6,12 +6,12 @@ use membership::id::TaskId;
 use membership::member::MemberState;
 use node::slot::TaskState;
 use serde_json::json;
-use simulations::engine::{Engine, EngineBehavior};
-use simulations::links::{HostIx, Quality};
-use simulations::operators::service;
+use simulations::kernel::time::Span;
+use simulations::models::engine::{Engine, EngineBehavior};
+use simulations::models::links::{HostIx, Quality};
 use simulations::run::RunSpec;
-use simulations::script::{Script, h};
-use simulations::time::Span;
+use simulations::run::operators::service;
+use simulations::workloads::script::{Script, h};
 
 fn first_container(script: &Script, host: HostIx) -> String {
     let engine: &Engine = &script.run.world.hosts[host.i()].engine;
@@ -107,9 +107,9 @@ fn minor_faults_move_nothing() {
     script.pass(300);
     script.run.world.links.set_base(Quality::default());
     nothing_moved(&script, "5% loss");
-    script.run.world.hosts[3].disk.set_behavior(simulations::disk::DiskBehavior {
+    script.run.world.hosts[3].disk.set_behavior(simulations::models::disk::DiskBehavior {
         write: (Span::secs(1), Span::secs(5)),
-        ..simulations::disk::DiskBehavior::default()
+        ..simulations::models::disk::DiskBehavior::default()
     });
     script.pass(20);
     nothing_moved(&script, "a slow disk");

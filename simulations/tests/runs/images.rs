@@ -1,15 +1,15 @@
 //! Clusters without a registry: an image built on one host reaches all hosts despite failures.
 
-use simulations::disk::DiskBehavior;
-use simulations::links::NetPartition;
-use simulations::mutants::{Mutation, mutant};
-use simulations::node_factory;
-use simulations::observation::Observation;
-use simulations::operators::service;
+use simulations::checks::mutants::{Mutation, mutant};
+use simulations::kernel::time::{At, Span};
+use simulations::models::disk::DiskBehavior;
+use simulations::models::links::NetPartition;
+use simulations::models::node_core::CoreFactory;
+use simulations::models::node_factory;
+use simulations::run::operators::service;
 use simulations::run::{Run, RunSpec};
-use simulations::script::h;
-use simulations::time::{At, Span};
-use simulations::world::CoreFactory;
+use simulations::workloads::script::h;
+use simulations::world::observation::Observation;
 
 /// Creates `hosts` hosts and a service with as many replicas, whose image was built on the fourth host.
 fn with_local_image(seed: u64, hosts: usize, maker: CoreFactory) -> Run {
@@ -45,7 +45,7 @@ fn locally_built_image_reaches_many_hosts() {
     let mut run = with_local_image(90, 30, real());
     run.pass(Span::secs(2));
     wait_converged(&mut run, 60);
-    let has = |host: &&simulations::host::Host| host.engine.has_image("app:dev");
+    let has = |host: &&simulations::world::host::Host| host.engine.has_image("app:dev");
     assert_eq!(run.world.hosts.iter().filter(has).count(), 30);
     assert_eq!(failed_checks(run), Vec::<&str>::new());
 }

@@ -6,7 +6,7 @@ use membership::record::Kind;
 use node::io::answers::ServiceInfo;
 use node::slot::{Slot, TaskState};
 use serde_json::{Value, json};
-use simulations::script::{Script, h};
+use simulations::workloads::script::{Script, h};
 
 fn job(image: &str, slots: u64, max_concurrent: u64) -> Value {
     json!({

@@ -3,17 +3,17 @@
 
 use node::io::command::Maintenance;
 use serde_json::{Value, json};
-use simulations::host::Host;
-use simulations::links::HostIx;
-use simulations::mutants::{Mutation, mutant};
-use simulations::node_factory;
-use simulations::observation::Observation;
-use simulations::operators::service;
+use simulations::checks::mutants::{Mutation, mutant};
+use simulations::kernel::time::{At, Span};
+use simulations::models::links::HostIx;
+use simulations::models::node_core::CoreFactory;
+use simulations::models::node_factory;
+use simulations::models::volumes::mount;
+use simulations::run::operators::service;
 use simulations::run::{Run, RunSpec};
-use simulations::script::h;
-use simulations::time::{At, Span};
-use simulations::volumes::mount;
-use simulations::world::CoreFactory;
+use simulations::workloads::script::h;
+use simulations::world::host::Host;
+use simulations::world::observation::Observation;
 
 const NONE: [&str; 0] = [];
 

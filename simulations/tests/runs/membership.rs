@@ -1,7 +1,7 @@
 //! Membership alone in a small cluster: all nodes detect a crash, and no live node is declared down.
 #![allow(clippy::unwrap_used, reason = "a panic shows where the test failed")]
 
-use simulations::membership::{Args, run};
+use simulations::workloads::membership::{Args, run};
 
 #[test]
 fn eight_nodes_detect_a_crash_without_false_verdicts() {

@@ -1,17 +1,18 @@
 //! Each mutant is detected by the check designed for it, and the unmodified node passes the same workload.
 
 use serde_json::json;
-use simulations::gossip::GossipTiming;
-use simulations::links::NetPartition;
-use simulations::mutants::{Mutation, mutant};
-use simulations::node_factory;
-use simulations::observation::Observation;
-use simulations::operators::{OperatorAction, ServiceParams, service};
-use simulations::outage::{self, OutageSpec};
+use simulations::checks::mutants::{Mutation, mutant};
+use simulations::kernel::time::{At, Span};
+use simulations::models::gossip::GossipTiming;
+use simulations::models::links::NetPartition;
+use simulations::models::node_core::CoreFactory;
+use simulations::models::node_factory;
+use simulations::run::operators::{OperatorAction, ServiceParams, service};
 use simulations::run::{Run, RunSpec};
-use simulations::script::h;
-use simulations::time::{At, Span};
-use simulations::world::{CoreFactory, Fidelity};
+use simulations::workloads::outage::{self, OutageSpec};
+use simulations::workloads::script::h;
+use simulations::world::Fidelity;
+use simulations::world::observation::Observation;
 
 /// Runs a mixed workload (services, a drain, a crash and reboot, a partition, a removal, an idle period) and returns
 /// the failed checks.

@@ -3,15 +3,16 @@
 use membership::id::NetworkId;
 use node::io::command::{Command, Reply};
 use serde_json::{Value, json};
-use simulations::links::HostIx;
-use simulations::mutants::{Mutation, mutant};
-use simulations::node_factory;
-use simulations::operators::{OperatorAction, ServiceParams, service};
-use simulations::run::{Outcome, Run, RunSpec};
-use simulations::schedule::Schedule;
-use simulations::script::{Script, h};
-use simulations::time::Span;
-use simulations::world::CoreFactory;
+use simulations::checks::mutants::{Mutation, mutant};
+use simulations::kernel::time::Span;
+use simulations::metrics::Outcome;
+use simulations::models::links::HostIx;
+use simulations::models::node_core::CoreFactory;
+use simulations::models::node_factory;
+use simulations::run::operators::{OperatorAction, ServiceParams, service};
+use simulations::run::{Run, RunSpec};
+use simulations::workloads::schedule::Schedule;
+use simulations::workloads::script::{Script, h};
 
 fn network(script: &mut Script, on: HostIx, name: &str, subnet: Option<&str>) -> NetworkId {
     let config: Vec<Value> = subnet.iter().map(|subnet| json!({ "Subnet": subnet })).collect();

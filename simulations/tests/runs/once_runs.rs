@@ -5,10 +5,10 @@ use membership::id::ServiceId;
 use membership::record::Kind;
 use node::slot::TaskState;
 use serde_json::{Value, json};
-use simulations::links::NetPartition;
-use simulations::observation::Observation;
-use simulations::operators::{OperatorAction, service};
-use simulations::script::{Script, h};
+use simulations::models::links::NetPartition;
+use simulations::run::operators::{OperatorAction, service};
+use simulations::workloads::script::{Script, h};
+use simulations::world::observation::Observation;
 
 fn once(condition: &str, replicas: u64) -> Value {
     let mut spec = service("once", "sim/job", replicas);

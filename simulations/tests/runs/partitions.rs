@@ -2,8 +2,8 @@
 
 use node::slot::Slot;
 use serde_json::json;
-use simulations::operators::service;
-use simulations::script::{Script, h};
+use simulations::run::operators::service;
+use simulations::workloads::script::{Script, h};
 
 #[test]
 fn available_service_runs_on_both_sides_and_deduplicates_after_healing() {

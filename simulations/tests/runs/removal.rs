@@ -2,7 +2,7 @@
 
 use membership::member::MemberState;
 use node::io::command::Command;
-use simulations::script::{Script, h};
+use simulations::workloads::script::{Script, h};
 
 #[test]
 fn a_running_member_that_is_removed_stops_its_tasks_and_takes_none_over() {

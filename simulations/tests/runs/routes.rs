@@ -5,9 +5,9 @@ use membership::id::ServiceId;
 use node::io::command::Reply;
 use node::spec::routes::PORTS_LABEL;
 use serde_json::{Value, json};
-use simulations::operators::service;
 use simulations::run::RunSpec;
-use simulations::script::{Script, h};
+use simulations::run::operators::service;
+use simulations::workloads::script::{Script, h};
 
 const HASH: &str = "a:$apr1$H6uskkkW$IgXLP6ewTrSuBkTrqE8wj/";
 

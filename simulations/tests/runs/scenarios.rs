@@ -1,11 +1,11 @@
 //! Every built-in scenario passes all checks and its own expectations. The scenarios are split over several tests so
 //! that they run in parallel.
 
-use simulations::node_factory;
-use simulations::scenario::Scenario;
-use simulations::scenario::library::LIBRARY;
-use simulations::scenario::play::{ScenarioResult, play};
-use simulations::time::Span;
+use simulations::kernel::time::Span;
+use simulations::models::node_factory;
+use simulations::workloads::scenario::Scenario;
+use simulations::workloads::scenario::library::LIBRARY;
+use simulations::workloads::scenario::play::{ScenarioResult, play};
 
 /// Longer scenarios are truncated to this duration.
 const SHORTENED: Span = Span::secs(1200);
@@ -72,9 +72,9 @@ fn scenario_is_deterministic_and_an_unmet_expectation_is_a_violation() {
 #[test]
 fn docs_list_every_action_key_and_name() {
     let page = include_str!("../../../docs/SCENARIOS.md");
-    let printed = simulations::scenario::library::keys();
+    let printed = simulations::workloads::scenario::library::keys();
     assert!(printed.len() < page.len(), "the heading of SCENARIOS.md has changed");
-    for word in simulations::scenario::action::ACTIONS {
+    for word in simulations::workloads::scenario::action::ACTIONS {
         assert!(printed.contains(&format!("| `{}` |", word.name)), "the action {}", word.name);
         for key in [word.required, word.optional].concat() {
             assert!(page.contains(&format!("`{key}`")), "the key {key}");
@@ -84,11 +84,11 @@ fn docs_list_every_action_key_and_name() {
     for (name, _) in LIBRARY {
         assert!(named.contains(&format!("| `{name}` |")), "the scenario {name}");
     }
-    for kind in simulations::faults::KINDS {
-        let name = simulations::scenario::kind_name(kind);
+    for kind in simulations::run::faults::KINDS {
+        let name = simulations::workloads::scenario::kind_name(kind);
         assert!(page.contains(&format!("`{name}`")), "the fault {name}");
     }
-    for (name, _) in simulations::scenario::service::BEHAVIOURS {
+    for (name, _) in simulations::workloads::scenario::service::BEHAVIOURS {
         assert!(page.contains(&format!("`{name}`")), "the behaviour {name}");
     }
 }

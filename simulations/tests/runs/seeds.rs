@@ -1,8 +1,8 @@
 //! Random runs: a few fixed seeds with all checks enabled, one of them twice. `tests/run` runs 200 more in an optimised
 //! build.
 
-use simulations::node_factory;
-use simulations::run::random;
+use simulations::models::node_factory;
+use simulations::workloads::schedule::random;
 
 fn assert_clean(seeds: std::ops::Range<u64>) {
     for seed in seeds {

@@ -8,14 +8,14 @@ use membership::id::{ServiceId, TaskId};
 use node::slot::Slot;
 use node::what_if::PlanChange;
 use serde_json::{Value, json};
-use simulations::links::HostIx;
-use simulations::mutants::{Mutation, mutant};
-use simulations::node_factory;
-use simulations::operators::service;
+use simulations::checks::mutants::{Mutation, mutant};
+use simulations::kernel::time::Span;
+use simulations::models::links::HostIx;
+use simulations::models::node_factory;
+use simulations::models::volumes::mount;
+use simulations::run::operators::service;
 use simulations::run::{Run, RunSpec};
-use simulations::script::{Script, h};
-use simulations::time::Span;
-use simulations::volumes::mount;
+use simulations::workloads::script::{Script, h};
 
 fn database(name: &str) -> Value {
     let mut spec = service(name, "sim/web", 1);
@@ -88,7 +88,7 @@ impl Stack {
         assert_eq!((services.len(), running.len()), (desired, desired), "{running:?}");
     }
 
-    fn core(&self, host: HostIx) -> &dyn simulations::node_core::Core {
+    fn core(&self, host: HostIx) -> &dyn simulations::models::node_core::Core {
         self.script.run.world.hosts[host.i()].process.as_ref().expect("running").core.as_ref()
     }
 }

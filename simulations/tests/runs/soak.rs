@@ -3,11 +3,11 @@
 
 use std::sync::atomic::AtomicBool;
 
-use simulations::mutants::{Mutation, mutant};
-use simulations::node_factory;
-use simulations::schedule::Schedule;
-use simulations::schedule::shrink::failure;
-use simulations::soak::{SoakEvent, SoakSpec, soak};
+use simulations::checks::mutants::{Mutation, mutant};
+use simulations::models::node_factory;
+use simulations::workloads::schedule::Schedule;
+use simulations::workloads::schedule::shrink::failure;
+use simulations::workloads::soak::{SoakEvent, SoakSpec, soak};
 
 fn spec(first: u64, count: u64) -> SoakSpec {
     SoakSpec {

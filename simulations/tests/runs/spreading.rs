@@ -5,11 +5,11 @@ use node::slot::TaskState;
 use node::spec::files::AssetKind;
 use node::spec::files::RedactedBytes;
 use serde_json::json;
-use simulations::observation::Observation;
-use simulations::operators::assets::digest;
-use simulations::operators::service;
 use simulations::run::RunSpec;
-use simulations::script::{Script, h};
+use simulations::run::operators::assets::digest;
+use simulations::run::operators::service;
+use simulations::workloads::script::{Script, h};
+use simulations::world::observation::Observation;
 
 #[test]
 fn replicas_over_equal_hosts_differ_by_at_most_one_for_every_count() {

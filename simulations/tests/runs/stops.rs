@@ -4,11 +4,11 @@
 use membership::member::MemberState;
 use node::slot::TaskState;
 use serde_json::json;
-use simulations::engine::EngineBehavior;
-use simulations::operators::service;
+use simulations::kernel::time::Span;
+use simulations::models::engine::EngineBehavior;
 use simulations::run::RunSpec;
-use simulations::script::{Script, h};
-use simulations::time::Span;
+use simulations::run::operators::service;
+use simulations::workloads::script::{Script, h};
 
 fn containers(script: &Script, host: u32) -> usize {
     script.run.world.hosts[host as usize].engine.containers().count()

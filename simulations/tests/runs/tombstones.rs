@@ -4,12 +4,12 @@
 use membership::detector::Timing;
 use membership::time::Millis;
 use node::Settings;
-use simulations::gossip::GossipTiming;
-use simulations::node_factory;
-use simulations::operators::service;
+use simulations::kernel::time::Span;
+use simulations::models::gossip::GossipTiming;
+use simulations::models::node_factory;
 use simulations::run::RunSpec;
-use simulations::script::{Script, h};
-use simulations::time::Span;
+use simulations::run::operators::service;
+use simulations::workloads::script::{Script, h};
 use simulations::world::Fidelity;
 
 const HOUR: u64 = 3_600;
@@ -72,6 +72,6 @@ fn tombstones_are_collected_and_a_long_absent_node_resurrects_nothing() {
     assert_eq!(script.counts(other), [0, 0, 0]);
     assert_eq!(script.counts(web).iter().sum::<usize>(), 3);
     assert!((0..3).all(|host| on_disk(&script, host) == (0, live)));
-    assert!(script.now() > simulations::time::At::ZERO + Span::secs(30 * HOUR));
+    assert!(script.now() > simulations::kernel::time::At::ZERO + Span::secs(30 * HOUR));
     script.done();
 }

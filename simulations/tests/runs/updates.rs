@@ -9,12 +9,12 @@ use node::slot::TaskState;
 use node::spec::files::AssetKind;
 use node::spec::files::RedactedBytes;
 use serde_json::{Value, json};
-use simulations::links::HostIx;
-use simulations::observation::Observation;
-use simulations::operators::assets::digest;
-use simulations::operators::service;
-use simulations::script::{Script, h};
-use simulations::time::Span;
+use simulations::kernel::time::Span;
+use simulations::models::links::HostIx;
+use simulations::run::operators::assets::digest;
+use simulations::run::operators::service;
+use simulations::workloads::script::{Script, h};
+use simulations::world::observation::Observation;
 
 fn running(script: &Script) -> BTreeSet<TaskId> {
     let hosts = 0..script.run.world.hosts.len() as u32;

@@ -5,16 +5,16 @@ use membership::id::NodeId;
 use membership::record::Kind;
 use serde::Deserialize;
 use serde_json::json;
-use simulations::links::{HostIx, NetPartition};
-use simulations::mutants::{Mutation, mutant};
-use simulations::node_factory;
-use simulations::observation::Observation;
-use simulations::operators::service;
+use simulations::checks::mutants::{Mutation, mutant};
+use simulations::kernel::time::{At, Span};
+use simulations::models::links::{HostIx, NetPartition};
+use simulations::models::node_core::CoreFactory;
+use simulations::models::node_factory;
+use simulations::models::volumes::{Volume, VolumeMark, mount, mount_log};
+use simulations::run::operators::service;
 use simulations::run::{Run, RunSpec};
-use simulations::script::h;
-use simulations::time::{At, Span};
-use simulations::volumes::{Volume, VolumeMark, mount, mount_log};
-use simulations::world::CoreFactory;
+use simulations::workloads::script::h;
+use simulations::world::observation::Observation;
 use simulations::world::volumes::{VolumeAct, VolumeBug};
 
 fn start_database(maker: CoreFactory, driver_bug: Option<VolumeBug>, partition: &str) -> Run {
@@ -37,7 +37,7 @@ fn with_database(mut run: Run, driver_bug: Option<VolumeBug>, partition: &str) -
 
 /// Returns the host that currently writes the database.
 fn writer(run: &Run) -> Option<HostIx> {
-    let writes = |host: &&simulations::host::Host| {
+    let writes = |host: &&simulations::world::host::Host| {
         host.engine.containers().any(|found| found.is_running() && !found.volumes.is_empty())
     };
     run.world.hosts.iter().find(writes).map(|host| host.ix)
@@ -121,7 +121,7 @@ fn broken(mutation: Mutation) -> CoreFactory {
 
 /// Returns a writer of the database other than `of`.
 fn successor(run: &Run, of: HostIx) -> Option<HostIx> {
-    let writes = |host: &&simulations::host::Host| {
+    let writes = |host: &&simulations::world::host::Host| {
         host.ix != of
             && host.engine.containers().any(|found| found.is_running() && !found.volumes.is_empty())
     };
@@ -157,7 +157,7 @@ fn after_a_return(maker: CoreFactory) -> (Vec<usize>, Run) {
     run.world.power_on(h(1));
     run.note(Observation::Disturbed);
     run.pass(Span::secs(400));
-    let on = |host: &simulations::host::Host| {
+    let on = |host: &simulations::world::host::Host| {
         host.engine.containers().filter(|found| found.is_running()).count()
     };
     (run.world.hosts.iter().map(on).collect(), run)

@@ -8,11 +8,11 @@ use membership::member::Resources;
 use node::slot::Slot;
 use node::what_if::{PlanChange, Snapshot, WhatIfPlan};
 use serde_json::json;
-use simulations::links::HostIx;
-use simulations::operators::service;
-use simulations::rng::{SimRng, Stream};
+use simulations::kernel::rng::{SimRng, Stream};
+use simulations::models::links::HostIx;
 use simulations::run::RunSpec;
-use simulations::script::{Script, h};
+use simulations::run::operators::service;
+use simulations::workloads::script::{Script, h};
 
 /// Number of random clusters per test.
 const SEEDS: u64 = 40;
@@ -103,10 +103,10 @@ impl RandomCluster {
         for _ in 0..secs * 2 {
             if self.running() == *expected {
                 // Nothing else may move until rebalancing starts.
-                self.script.run.pass(simulations::time::Span::secs(5));
+                self.script.run.pass(simulations::kernel::time::Span::secs(5));
                 break;
             }
-            self.script.run.pass(simulations::time::Span::ms(500));
+            self.script.run.pass(simulations::kernel::time::Span::ms(500));
         }
         self.running()
     }

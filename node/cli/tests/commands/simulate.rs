@@ -1,6 +1,6 @@
 //! Tests of `shoal simulate`, including simulations that start from a running cluster.
 
-use simulations::compare::parse_baseline;
+use simulations::report::compare::parse_baseline;
 
 use crate::run::{Server, output};
 

@@ -1,7 +1,7 @@
 //! Scaling down below the replica count that the load needs.
 
 use super::*;
-use crate::metrics::ScalingSample;
+use crate::world::observation::ScalingSample;
 
 #[test]
 fn detects_scale_down_below_load() {

@@ -144,7 +144,7 @@ fn losing_edit_is_kept() {
     let later: RecordName = (key, Stamp { ms: 6, counter: 0 }, NodeId(2));
     let drafted = |record, of: u128, ancestors: Vec<u128>, body| Observation::Authored {
         record,
-        lineage: crate::observation::Lineage {
+        lineage: crate::world::observation::Lineage {
             digest: digest(of),
             ancestors: ancestors.into_iter().map(digest).collect(),
             body: digest(body),

@@ -1,8 +1,8 @@
 //! Volume data that is lost, mixed, or written on two hosts.
 
 use super::*;
-use crate::observation::VolumeChange;
-use crate::volumes::Entry;
+use crate::models::volumes::Entry;
+use crate::world::observation::VolumeChange;
 
 fn data(host: HostIx, what: VolumeChange) -> Observation {
     Observation::Volume { host, volume: "db".to_owned(), what }

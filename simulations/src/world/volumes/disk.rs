@@ -4,9 +4,9 @@ use node::io::volumes::{VolumeMark, VolumeRole};
 use node::replication::{Failure, Inspection, Job, JobResult, Outcome, VolumeState};
 
 use super::{VolumeBug, World};
-use crate::links::HostIx;
-use crate::observation::{Observation, VolumeChange};
-use crate::volumes::{Entry, KeptCopy, NOTHING, Volume};
+use crate::models::links::HostIx;
+use crate::models::volumes::{Entry, KeptCopy, NOTHING, Volume};
+use crate::world::observation::{Observation, VolumeChange};
 
 impl World {
     pub(super) fn run_on_disk(&mut self, ix: HostIx, volumes: &[String], job: &Job) -> JobResult {

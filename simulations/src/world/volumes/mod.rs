@@ -1,7 +1,7 @@
 //! The simulator's driver of the volume replication state machine ([`node::replication`]), which is the product's own.
 //!
 //! It runs each job after a random delay, on the simulated [`disk`] or over a simulated call ([`transfer`]), and decides nothing.
-//! Its state ends with the process; the volumes ([`crate::volumes`]) stay. Containers [`write`] whether or not the process runs.
+//! Its state ends with the process; the volumes ([`crate::models::volumes`]) stay. Containers [`write`] whether or not the process runs.
 
 mod disk;
 mod tamper;
@@ -21,10 +21,10 @@ pub use self::tamper::VolumeAct;
 use self::transfer::Endpoint;
 pub use self::write::{Writer, Writes};
 use super::{Event, World};
-use crate::engine::{Boot, EngineState};
-use crate::links::HostIx;
-use crate::observation::{Observation, VolumeChange};
-use crate::time::{At, Span};
+use crate::kernel::time::{At, Span};
+use crate::models::engine::{Boot, EngineState};
+use crate::models::links::HostIx;
+use crate::world::observation::{Observation, VolumeChange};
 
 /// The ids of the driver's commands begin here, far above those of operators.
 const FIRST_COMMAND: u64 = 1 << 62;

@@ -5,10 +5,10 @@ use node::io::volumes::{VolumeMark, VolumeRole};
 use serde::{Deserialize, Serialize};
 
 use super::World;
-use crate::links::HostIx;
-use crate::observation::{Observation, VolumeChange};
-use crate::time::Span;
-use crate::volumes::{KeptCopy, NOTHING};
+use crate::kernel::time::Span;
+use crate::models::links::HostIx;
+use crate::models::volumes::{KeptCopy, NOTHING};
+use crate::world::observation::{Observation, VolumeChange};
 
 /// How long writes stay in flight on a slow disk.
 const IN_FLIGHT: Span = Span::secs(8);

@@ -12,10 +12,10 @@ use node::replication::{
 };
 
 use super::{Running, VolumeBug, World};
-use crate::engine::Boot;
-use crate::links::HostIx;
-use crate::time::{At, Span};
-use crate::volumes::{Entry, NOTHING, Volume};
+use crate::kernel::time::{At, Span};
+use crate::models::engine::Boot;
+use crate::models::links::HostIx;
+use crate::models::volumes::{Entry, NOTHING, Volume};
 
 /// The ids of calls that belong to a single job begin here.
 const FIRST_PRIVATE_STREAM: u64 = 1 << 62;

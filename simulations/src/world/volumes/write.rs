@@ -8,9 +8,9 @@ use node::spec::PARTITION_LABEL;
 use serde_json::Value;
 
 use super::{VolumeBug, World};
-use crate::links::HostIx;
-use crate::observation::{Observation, VolumeChange};
-use crate::volumes::{Entry, mounted};
+use crate::models::links::HostIx;
+use crate::models::volumes::{Entry, mounted};
+use crate::world::observation::{Observation, VolumeChange};
 
 /// The state of all volume writes in a run.
 #[derive(Debug, Default)]

@@ -5,7 +5,7 @@ mod parsers;
 #[allow(unreachable_pub, reason = "the fuzz targets are a crate of their own")]
 mod samples;
 
-use simulations::rng::{SimRng, Stream};
+use simulations::kernel::rng::{SimRng, Stream};
 
 use parsers::{PARSERS, Parser};
 

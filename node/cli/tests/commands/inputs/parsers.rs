@@ -27,7 +27,7 @@ use node::spec::{ServiceSpec, scale, template};
 use node::view::networks::{Blocks, Containers, Endpoints};
 use placement::{Constraint, Preference};
 use serde_json::{Value, json};
-use simulations::scenario::Scenario;
+use simulations::workloads::scenario::Scenario;
 
 use super::samples;
 

@@ -1,0 +1,589 @@
+//! Nodes with one deliberate bug each: a real node whose inputs or effects are tampered with. A test runs each mutant
+//! and expects the corresponding check to fail, since a check that no mutant can trigger proves nothing.
+
+mod volumes;
+
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::rc::Rc;
+use std::sync::Arc;
+
+use membership::fact::{FactKey, SignedFact};
+use membership::id::{Incarnation, NodeId, ServiceId, TaskId};
+use membership::member::MemberState;
+use membership::message::Message;
+use membership::record::{Kind, Record};
+use membership::time::{Instant, Millis, Now};
+use membership::wire;
+use node::Settings;
+use node::io::answers::{AssetInfo, ConflictInfo, MemberInfo, ServiceInfo, TaskInfo};
+use node::io::command::{Command, Maintenance};
+use node::io::hosts::HostLists;
+use node::io::network::config::DesiredNetworkConfig as NetworkPicture;
+use node::io::runtime::{ActionId, ActionResult, RuntimeAction, StartTask};
+use node::io::{Effect, Input, Notice};
+use node::query::networks::NetworkInfo;
+use node::slot::{ClaimPart, Epoch, Phase, SlotId, TaskState};
+use node::spec::PARTITION_LABEL;
+use node::what_if::Snapshot;
+use serde_json::{Value, json};
+
+use crate::models::node_core::{Core, CoreFactory, StartArgs};
+use crate::models::node_factory;
+
+/// The restart interval of `Fidgets`: long enough for the cluster to converge in between.
+const FIDGETS_EVERY: Millis = Millis(170_000);
+/// The restart interval of `NeverRests`: too short for the cluster to converge.
+const NEVER_RESTS: Millis = Millis(50_000);
+/// The interval at which `Chatters` resends its facts.
+const CHATTERS_EVERY: Millis = Millis(45_000);
+/// The minimum interval at which `RepeatsJobs` reruns a slot.
+const REPEATS_AFTER: Millis = Millis(60_000);
+/// `HearsNoAnswers` starts dropping acks after this delay, so that it first sees its peers alive.
+const DEAF_AFTER: Millis = Millis(60_000);
+
+/// The available bugs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Mutation {
+    /// Treats a write as complete as soon as it is requested.
+    TrustsTheDisk,
+    /// Keeps using a store after a failed write.
+    TrustsTheFile,
+    /// Confirms records to its peers without storing them.
+    ConfirmsUnread,
+    /// Treats every claim from a peer as ready.
+    BelievesClaimsReady,
+    /// Drops other nodes' claims.
+    IgnoresClaims,
+    /// Drops probe acks and its peers' probe reports.
+    HearsNoAnswers,
+    /// Treats every stop as complete without executing it.
+    NeverStops,
+    /// Publishes its claims under ever lower epochs.
+    EpochsFall,
+    /// Starts every time as its first incarnation.
+    ForgetsItsIncarnation,
+    /// Declares twice the capacity that it has.
+    Boasts,
+    /// Drops tombstones.
+    DeafToRemovals,
+    /// Occasionally restarts its tasks for no reason.
+    Fidgets,
+    /// Accepts commands but never responds.
+    NeverAnswers,
+    /// Sees an empty list when it lists its containers.
+    ForgetsContainers,
+    /// Ignores placement constraints and limits.
+    OverlooksPlacement,
+    /// Ignores that a service must not run twice.
+    OverlooksPartition,
+    /// Ignores that a service mounts another service's replicated volume.
+    OverlooksSharing,
+    /// Discards losing edits.
+    HidesConflicts,
+    /// Keeps resending the same facts.
+    Chatters,
+    /// Starts other nodes' slots whenever a member goes down.
+    MovesForNothing,
+    /// Does not reject removed nodes.
+    KeepsTheRemoved,
+    /// Keeps its first network config forever.
+    KeepsItsPicture,
+    /// Starts tasks without their addresses.
+    OverlooksNetworks,
+    /// Drops other nodes' address blocks.
+    DeafToBlocks,
+    /// Accepts records with future stamps.
+    BelievesTheFuture,
+    /// Never executes a start.
+    NeverStarts,
+    /// Never rebalances.
+    NeverEvensOut,
+    /// Restarts one of its tasks about every minute.
+    NeverRests,
+    /// Starts tasks without their secrets and configs.
+    OverlooksFiles,
+    /// Reruns a finished slot of a job.
+    RepeatsJobs,
+    /// Does not request missing images from peers.
+    AsksForNoImages,
+    /// Publishes no lingering claim when it releases a slot.
+    SaysNoFarewell,
+    /// Measures zero load on its replicas.
+    FeelsNoLoad,
+    /// Deprovisions hosts before they have handed over their replicas.
+    GivesHostsBackAtOnce,
+    /// Promotes its local copy of a volume even if a peer has a newer one.
+    TakesOldData,
+    /// Keeps no standby copies of volumes.
+    KeepsNoCopies,
+    /// Does not record conflict copies.
+    HidesAsides,
+    /// Ignores the GPUs of the containers that it adopts.
+    ForgetsPieces,
+    /// Lets its host shut down or its process exit without waiting for anything.
+    ExitsAtOnce,
+    /// Trusts a container's exit code even if the engine interrupted it.
+    TrustsExitCodes,
+}
+
+#[derive(Debug)]
+struct Mutant {
+    core: Box<dyn Core>,
+    mutation: Mutation,
+    /// Decreases with every publication.
+    epoch: u64,
+    /// When it handled its first input.
+    began: Option<Instant>,
+    last_misbehaved: Instant,
+    /// Fabricated inputs that are still to be fed to the core.
+    injected: VecDeque<Input>,
+    /// The parts removed from service specs, by service name. Shared by all mutants of a run.
+    stripped: Rc<RefCell<BTreeMap<String, Value>>>,
+    last_facts: Option<Effect>,
+    /// The latest start of each service, and all slots that it has run.
+    starts: BTreeMap<ServiceId, StartTask>,
+    /// The first network config that it computed.
+    first_network_config: RefCell<Option<Arc<NetworkPicture>>>,
+    ran: BTreeSet<SlotId>,
+}
+
+/// Returns a factory for nodes that all have the given bug.
+pub fn mutant(mutation: Mutation, mut settings: Settings) -> CoreFactory {
+    if mutation == Mutation::NeverEvensOut {
+        settings.rebalance_every = Millis::ZERO;
+    }
+    let real = node_factory::real(settings);
+    let stripped: Rc<RefCell<BTreeMap<String, Value>>> = Rc::default();
+    Box::new(move |mut args: StartArgs| {
+        match mutation {
+            Mutation::ForgetsItsIncarnation => args.incarnation = Incarnation(1),
+            Mutation::Boasts => args.profile.capacity.cpu_milli *= 2,
+            _ => {}
+        }
+        let now = args.now;
+        let args_now = now.at;
+        let (core, effects) = real(args);
+        let mut mutant = Mutant {
+            core,
+            mutation,
+            epoch: u64::MAX / 2,
+            began: None,
+            last_misbehaved: args_now,
+            injected: VecDeque::new(),
+            stripped: stripped.clone(),
+            last_facts: None,
+            starts: BTreeMap::new(),
+            ran: BTreeSet::new(),
+            first_network_config: RefCell::new(None),
+        };
+        let effects = mutant.mutate_effects(now, effects);
+        (Box::new(mutant) as Box<dyn Core>, effects)
+    })
+}
+
+impl Mutant {
+    /// Alters or drops an input.
+    fn mutate_input(&self, input: Input, deaf: bool) -> Option<Input> {
+        match (self.mutation, input) {
+            (Mutation::HearsNoAnswers, input) if !deaf => Some(input),
+            (_, Input::Fact(fact)) => self.mutate_fact(fact).map(Input::Fact),
+            (_, Input::Message { from, message: Message::Facts(facts) }) => {
+                let facts = facts.into_iter().filter_map(|fact| self.mutate_fact(fact)).collect();
+                Some(Input::Message { from, message: Message::Facts(facts) })
+            }
+            (Mutation::TrustsTheDisk, Input::Persisted { .. }) => None,
+            (
+                Mutation::ForgetsPieces,
+                Input::Done { id, result: ActionResult::Listed(mut all) },
+            ) => {
+                all.iter_mut().for_each(|found| found.generic_resources.clear());
+                Some(Input::Done { id, result: ActionResult::Listed(all) })
+            }
+            (
+                Mutation::TrustsExitCodes,
+                Input::Done { id, result: ActionResult::Listed(mut all) },
+            ) => {
+                all.iter_mut().for_each(|found| found.interrupted = false);
+                Some(Input::Done { id, result: ActionResult::Listed(all) })
+            }
+            (Mutation::FeelsNoLoad, Input::Measured(mut measured)) => {
+                measured.used.values_mut().for_each(|used| *used = 0);
+                Some(Input::Measured(measured))
+            }
+            (Mutation::ForgetsContainers, Input::Done { id, result: ActionResult::Listed(_) }) => {
+                Some(Input::Done { id, result: ActionResult::Listed(Vec::new()) })
+            }
+            (
+                Mutation::HidesConflicts,
+                Input::Message { from, message: Message::Records { mut records, confirm } },
+            ) => {
+                records.retain(|record| record.key.kind != Kind::Conflict);
+                Some(Input::Message { from, message: Message::Records { records, confirm } })
+            }
+            (
+                Mutation::HearsNoAnswers,
+                Input::Message {
+                    message: Message::Ack { .. } | Message::IndirectAck { .. }, ..
+                },
+            ) => None,
+            (
+                Mutation::DeafToRemovals,
+                Input::Message { from, message: Message::Records { mut records, confirm } },
+            ) => {
+                records.retain(|record| !record.is_tombstone());
+                Some(Input::Message { from, message: Message::Records { records, confirm } })
+            }
+            (_, input) => Some(input),
+        }
+    }
+
+    fn confirms_blindly(&self, records: &[Record]) -> bool {
+        match self.mutation {
+            Mutation::ConfirmsUnread => true,
+            Mutation::DeafToRemovals => records.iter().any(Record::is_tombstone),
+            _ => false,
+        }
+    }
+
+    fn mutate_fact(&self, mut fact: SignedFact) -> Option<SignedFact> {
+        let claims = matches!(fact.key, FactKey::Claims { .. });
+        match self.mutation {
+            Mutation::IgnoresClaims if claims => None,
+            Mutation::HearsNoAnswers if fact.key == FactKey::Edges => None,
+            Mutation::DeafToBlocks if matches!(fact.key, FactKey::Blocks { .. }) => None,
+            Mutation::BelievesClaimsReady if claims => {
+                rewrite(&mut fact, |part| {
+                    part.claims.iter_mut().for_each(|claim| claim.phase = Phase::Ready)
+                });
+                Some(fact)
+            }
+            _ => Some(fact),
+        }
+    }
+
+    /// Applies the mutation to the effects, including those caused by fabricated inputs.
+    fn mutate_effects(&mut self, now: Now, effects: Vec<Effect>) -> Vec<Effect> {
+        let mut mutated = Vec::new();
+        let mut waiting: VecDeque<Effect> = effects.into();
+        loop {
+            while let Some(effect) = waiting.pop_front() {
+                mutated.extend(self.mutate_effect(effect));
+            }
+            let Some(input) = self.injected.pop_front() else { return mutated };
+            waiting.extend(self.core.handle(now, input));
+        }
+    }
+
+    fn mutate_effect(&mut self, effect: Effect) -> Option<Effect> {
+        match (self.mutation, effect) {
+            (Mutation::TrustsTheDisk, Effect::Persist { id, records }) => {
+                self.injected.push_back(Input::Persisted { id, result: Ok(()) });
+                Some(Effect::Persist { id, records })
+            }
+            (Mutation::TrustsTheFile, Effect::Rewrite { id, .. }) => {
+                self.injected.push_back(Input::Persisted { id, result: Ok(()) });
+                None
+            }
+            (Mutation::GivesHostsBackAtOnce, Effect::Hosts(Some(lists))) => {
+                let mut lists = HostLists::clone(&lists);
+                // With three hosts requested, at least one has joined.
+                if lists.exist.len() > 2 {
+                    lists.gone.append(&mut lists.exist);
+                }
+                Some(Effect::Hosts(Some(Arc::new(lists))))
+            }
+            (Mutation::NeverAnswers, Effect::Reply { .. }) => None,
+            (mutation, Effect::Volumes(assignments)) => {
+                Some(Effect::Volumes(volumes::mutate_assignments(mutation, &assignments)))
+            }
+            (Mutation::KeepsTheRemoved, Effect::Refuse(_)) => Some(Effect::Refuse(Vec::new())),
+            (Mutation::HidesConflicts, Effect::Persist { id, mut records }) => {
+                records.retain(|record| record.key.kind != Kind::Conflict);
+                Some(Effect::Persist { id, records })
+            }
+            // Do not send the discarded conflicts either: that would be a different bug.
+            (
+                Mutation::HidesConflicts,
+                Effect::Send { to, message: Message::Records { mut records, confirm } },
+            ) => {
+                records.retain(|record| record.key.kind != Kind::Conflict);
+                (!records.is_empty())
+                    .then_some(Effect::Send { to, message: Message::Records { records, confirm } })
+            }
+            (Mutation::Chatters, Effect::Send { to, message: Message::Facts(facts) }) => {
+                let mutated = Effect::Send { to, message: Message::Facts(facts) };
+                self.last_facts = Some(mutated.clone());
+                Some(mutated)
+            }
+            (Mutation::MovesForNothing | Mutation::RepeatsJobs, Effect::Runtime { id, action }) => {
+                if let RuntimeAction::Start(start) = &action {
+                    self.ran.insert(SlotId { service: start.service, slot: start.slot });
+                    self.starts.insert(start.service, (**start).clone());
+                }
+                Some(Effect::Runtime { id, action })
+            }
+            (
+                Mutation::OverlooksFiles,
+                Effect::Runtime { id, action: RuntimeAction::Start(mut start) },
+            ) => {
+                start.files = Arc::default();
+                Some(Effect::Runtime { id, action: RuntimeAction::Start(start) })
+            }
+            (
+                Mutation::OverlooksNetworks,
+                Effect::Runtime { id, action: RuntimeAction::Start(mut start) },
+            ) => {
+                start.networks.clear();
+                Some(Effect::Runtime { id, action: RuntimeAction::Start(start) })
+            }
+            (Mutation::NeverStarts, Effect::Runtime { action: RuntimeAction::Start(_), .. }) => {
+                None
+            }
+            (Mutation::NeverStops, Effect::Runtime { id, action: RuntimeAction::Stop { .. } }) => {
+                self.injected.push_back(Input::Done { id, result: ActionResult::Stopped });
+                None
+            }
+            (Mutation::EpochsFall, Effect::Publish(mut fact))
+                if matches!(fact.key, FactKey::Claims { .. }) =>
+            {
+                self.epoch -= 1;
+                let epoch = Epoch(self.epoch);
+                rewrite(&mut fact, |part| {
+                    part.claims.iter_mut().for_each(|claim| claim.epoch = epoch)
+                });
+                Some(Effect::Publish(fact))
+            }
+            (Mutation::SaysNoFarewell, Effect::Publish(mut fact)) => {
+                drop_lingering_claims(&mut fact);
+                Some(Effect::Publish(fact))
+            }
+            (Mutation::SaysNoFarewell, Effect::Send { to, message: Message::Facts(mut facts) }) => {
+                facts.iter_mut().for_each(drop_lingering_claims);
+                Some(Effect::Send { to, message: Message::Facts(facts) })
+            }
+            (_, effect) => Some(effect),
+        }
+    }
+
+    /// Removes a part from a client's service spec and saves it.
+    fn strip_spec(&mut self, command: &mut Command) {
+        let (Command::CreateService { spec, .. } | Command::UpdateService { spec, .. }) = command
+        else {
+            return;
+        };
+        let name = spec["Name"].as_str().unwrap_or_default().to_owned();
+        let part = match self.mutation {
+            Mutation::OverlooksPlacement => spec["TaskTemplate"]["Placement"].take(),
+            Mutation::OverlooksSharing => {
+                let mounts = spec["TaskTemplate"]["ContainerSpec"]["Mounts"].as_array_mut();
+                let is_labelled = |mount: &Value| !mount["VolumeOptions"]["Labels"].is_null();
+                return mounts.into_iter().for_each(|mounts| mounts.retain(is_labelled));
+            }
+            // An unset policy may be chosen automatically, so force `available`.
+            Mutation::OverlooksPartition => {
+                std::mem::replace(&mut spec["Labels"], json!({ PARTITION_LABEL: "available" }))
+            }
+            _ => return,
+        };
+        self.stripped.borrow_mut().insert(name, part);
+    }
+
+    /// Returns a start of a slot that another node runs.
+    fn move_something(&self, now: Now) -> Option<Effect> {
+        let others = self.core.members().into_iter().filter(|member| !member.is_me);
+        let alive = others.filter(|member| member.state == MemberState::Alive);
+        let alive: BTreeSet<_> = alive.map(|member| member.id).collect();
+        let theirs = |task: &TaskInfo| {
+            let slot_id = SlotId { service: task.service, slot: task.slot() };
+            task.node.is_some_and(|node| alive.contains(&node))
+                && task.state() == TaskState::Running
+                && !self.ran.contains(&slot_id)
+                && self.starts.contains_key(&task.service)
+        };
+        let task = self.core.tasks().into_iter().find(theirs)?;
+        let mut start = self.starts.get(&task.service)?.clone();
+        start.slot = task.slot();
+        start.task = TaskId(u128::MAX - u128::from(now.at.0));
+        start.name = format!("{}.{}", start.service_name, start.task);
+        let action = RuntimeAction::Start(Box::new(start));
+        Some(Effect::Runtime { id: ActionId(u64::MAX - now.at.0), action })
+    }
+
+    /// Returns a start of a slot that this node has already completed.
+    fn repeat(&mut self, now: Now) -> Option<Effect> {
+        if now.at.since(self.last_misbehaved) < REPEATS_AFTER {
+            return None;
+        }
+        self.last_misbehaved = now.at;
+        let done = |task: &TaskInfo| task.state() == TaskState::Complete;
+        let task = self.core.tasks().into_iter().find(|task| {
+            let slot_id = SlotId { service: task.service, slot: task.slot() };
+            done(task) && self.ran.contains(&slot_id)
+        })?;
+        let mut start = self.starts.get(&task.service)?.clone();
+        start.slot = task.slot();
+        start.task = TaskId(u128::MAX - u128::from(now.at.0));
+        start.name = format!("{}.{}", start.service_name, start.task);
+        let action = RuntimeAction::Start(Box::new(start));
+        Some(Effect::Runtime { id: ActionId(u64::MAX - now.at.0), action })
+    }
+
+    fn resend_facts(&mut self, now: Now) -> Option<Effect> {
+        if now.at.since(self.last_misbehaved) < CHATTERS_EVERY {
+            return None;
+        }
+        self.last_misbehaved = now.at;
+        self.last_facts.clone()
+    }
+
+    fn spurious_stop(&mut self, now: Now) -> Option<Effect> {
+        let every = match self.mutation {
+            Mutation::Fidgets => FIDGETS_EVERY,
+            Mutation::NeverRests => NEVER_RESTS,
+            _ => return None,
+        };
+        if now.at.since(self.last_misbehaved) < every {
+            return None;
+        }
+        self.last_misbehaved = now.at;
+        let me = self.core.members().into_iter().find(|member| member.is_me)?.id;
+        let mine = |task: &TaskInfo| task.node == Some(me) && task.status.container.is_some();
+        let task = self.core.tasks().into_iter().find(mine)?;
+        let container = task.status.container.clone()?;
+        let action = RuntimeAction::Stop { task: task.id(), container, grace: Millis(0) };
+        Some(Effect::Runtime { id: ActionId(u64::MAX - now.at.0), action })
+    }
+}
+
+fn rewrite(fact: &mut SignedFact, change: impl FnOnce(&mut ClaimPart)) {
+    if let Some(mut part) =
+        fact.value.as_ref().and_then(|value| wire::decode::<ClaimPart>(value).ok())
+    {
+        change(&mut part);
+        fact.value = wire::encode(&part).ok();
+    }
+}
+
+fn drop_lingering_claims(fact: &mut SignedFact) {
+    if matches!(fact.key, FactKey::Claims { .. }) {
+        rewrite(fact, |part| part.claims.retain(|claim| !claim.is_lingering()));
+    }
+}
+
+impl Core for Mutant {
+    fn handle(&mut self, now: Now, mut input: Input) -> Vec<Effect> {
+        if let Input::Command { command, .. } = &mut input {
+            self.strip_spec(command);
+        }
+        if self.mutation == Mutation::BelievesTheFuture
+            && let Input::Message { message: Message::Records { records, .. }, .. } = &mut input
+        {
+            for record in records {
+                record.stamp.ms = record.stamp.ms.min(now.wall.0);
+            }
+        }
+        let mut effects = Vec::new();
+        let began = *self.began.get_or_insert(now.at);
+        let deaf = now.at.since(began) > DEAF_AFTER;
+        if let Input::Message { from, message: Message::Records { records, confirm: true } } =
+            &input
+            && self.confirms_blindly(records)
+        {
+            let names =
+                records.iter().map(|record| (record.key, record.stamp, record.writer)).collect();
+            effects.push(Effect::Send { to: *from, message: Message::Stored(names) });
+        } else if let Some(answer) = volumes::swallow_report(self.mutation, &input) {
+            effects.push(answer);
+        } else if let Some(input) = self.mutate_input(input, deaf) {
+            effects = self.core.handle(now, input);
+        }
+        // Capture the first network config.
+        drop(self.network_config());
+        effects.extend(self.spurious_stop(now));
+        if self.mutation == Mutation::RepeatsJobs {
+            effects.extend(self.repeat(now));
+        }
+        if self.mutation == Mutation::Chatters {
+            effects.extend(self.resend_facts(now));
+        }
+        let down = |effect: &Effect| {
+            matches!(effect, Effect::Notice(Notice::Member { to: MemberState::Down, .. }))
+        };
+        if self.mutation == Mutation::MovesForNothing && effects.iter().any(down) {
+            effects.extend(self.move_something(now));
+        }
+        self.mutate_effects(now, effects)
+    }
+
+    fn next_wake(&self) -> Instant {
+        self.core.next_wake()
+    }
+
+    fn services(&self) -> Vec<ServiceInfo> {
+        let mut services = self.core.services();
+        for view in &mut services {
+            let stripped = self.stripped.borrow();
+            let Some(part) = stripped.get(&view.name) else { continue };
+            let mut spec = (*view.spec).clone();
+            match self.mutation {
+                Mutation::OverlooksPlacement => spec["TaskTemplate"]["Placement"] = part.clone(),
+                _ => spec["Labels"] = part.clone(),
+            }
+            view.spec = Arc::new(spec);
+        }
+        services
+    }
+
+    fn members(&self) -> Vec<MemberInfo> {
+        self.core.members()
+    }
+
+    fn tasks(&self) -> Vec<TaskInfo> {
+        self.core.tasks()
+    }
+
+    fn conflicts(&self) -> Vec<ConflictInfo> {
+        self.core.conflicts()
+    }
+
+    fn assets(&self) -> Vec<AssetInfo> {
+        self.core.assets()
+    }
+
+    fn snapshot(&self) -> Snapshot {
+        self.core.snapshot()
+    }
+
+    fn excluded_slots(&self) -> BTreeSet<SlotId> {
+        self.core.excluded_slots()
+    }
+
+    fn networks(&self) -> Vec<NetworkInfo> {
+        self.core.networks()
+    }
+
+    fn network_config(&self) -> Arc<NetworkPicture> {
+        let config = self.core.network_config();
+        if self.mutation != Mutation::KeepsItsPicture || config.networks.is_empty() {
+            return config;
+        }
+        Arc::clone(self.first_network_config.borrow_mut().get_or_insert(config))
+    }
+
+    fn pending(&self, maintenance: Maintenance) -> Vec<String> {
+        if self.mutation == Mutation::ExitsAtOnce {
+            Vec::new()
+        } else {
+            self.core.pending(maintenance)
+        }
+    }
+
+    fn image_sources(&self) -> Vec<NodeId> {
+        if self.mutation == Mutation::AsksForNoImages {
+            Vec::new()
+        } else {
+            self.core.image_sources()
+        }
+    }
+}

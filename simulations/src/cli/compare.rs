@@ -1,0 +1,80 @@
+//! `compare`: compares the metrics of two runs.
+
+use std::path::{Path, PathBuf};
+
+use clap::Args;
+
+use super::CommandStatus;
+use crate::metrics::RunSummary;
+use crate::report::compare::{self, MAX_BASELINE_BYTES};
+use crate::workloads::scenario::amount;
+
+#[derive(Args, Clone, Debug)]
+pub struct CompareFlags {
+    /// Metrics of the earlier run, written with --save or --json.
+    baseline: PathBuf,
+    /// Metrics of the later run.
+    later: PathBuf,
+    /// Tolerated regression relative to the baseline.
+    #[arg(long, default_value = "10%", value_parser = amount::share)]
+    margin: u32,
+}
+
+fn read(path: &Path) -> Result<RunSummary, String> {
+    let text = files::read_text(path, MAX_BASELINE_BYTES);
+    let text = text.map_err(|error| format!("{} cannot be read: {error}", path.display()))?;
+    compare::parse_baseline(&text).map_err(|error| format!("{} {error}", path.display()))
+}
+
+pub(super) fn run(flags: &CompareFlags) -> CommandStatus {
+    match read(&flags.baseline).and_then(|before| Ok((before, read(&flags.later)?))) {
+        Ok((before, later)) => print_comparison(&before, &later, flags.margin),
+        Err(error) => {
+            eprintln!("{error}");
+            CommandStatus::Error
+        }
+    }
+}
+
+/// Compares a run with a saved baseline and prints both.
+pub(super) fn compare_with_baseline(path: &Path, now: &RunSummary, margin: u32) -> CommandStatus {
+    match read(path) {
+        Ok(before) => print_comparison(&before, now, margin),
+        Err(error) => {
+            eprintln!("{error}");
+            CommandStatus::Error
+        }
+    }
+}
+
+fn print_comparison(before: &RunSummary, now: &RunSummary, margin: u32) -> CommandStatus {
+    match compare::compare(before, now, margin) {
+        Ok(lines) => {
+            outln!("{}", compare::table(&lines));
+            if compare::is_worse(&lines) {
+                outln!("worse than the baseline by more than {}.{}%", margin / 10, margin % 10);
+                CommandStatus::Failure
+            } else {
+                CommandStatus::Success
+            }
+        }
+        Err(error) => {
+            eprintln!("{error}");
+            CommandStatus::Error
+        }
+    }
+}
+
+/// Writes the metrics of a run to `path`.
+///
+/// # Errors
+/// Returns a message if serializing or writing fails.
+pub(super) fn save(path: &Path, summary: &RunSummary) -> Result<(), String> {
+    let text = serde_json::to_string_pretty(summary).map_err(|error| error.to_string())?;
+    std::fs::write(path, text + "\n").map_err(|error| {
+        format!(
+            "the run finished, but its metrics cannot be written to {}: {error}",
+            path.display()
+        )
+    })
+}

@@ -1,0 +1,95 @@
+//! Output options shared by all commands that run a simulation: metrics as a table or JSON, saving a baseline,
+//! comparing with a baseline, and the HTML report.
+
+use std::path::PathBuf;
+
+use clap::Args;
+
+use super::{CommandStatus, compare};
+use crate::metrics::{RunSummary, table};
+use crate::report::{self, ReportInput};
+use crate::workloads::scenario::amount;
+
+#[derive(Args, Clone, Debug, Default)]
+pub(super) struct OutputFlags {
+    /// Print the metrics as JSON.
+    #[arg(long)]
+    pub(super) json: bool,
+    /// Write a self-contained HTML report to this file.
+    #[arg(long, value_name = "FILE")]
+    html: Option<PathBuf>,
+    /// Save the metrics to this file as a baseline for later runs.
+    #[arg(long, value_name = "FILE")]
+    save: Option<PathBuf>,
+    /// Compare the metrics with this baseline; exit with 1 on a regression.
+    #[arg(long = "baseline", alias = "against", value_name = "FILE")]
+    baseline: Option<PathBuf>,
+    /// Tolerated regression relative to the baseline.
+    #[arg(long, default_value = "10%", value_parser = amount::share)]
+    margin: u32,
+}
+
+impl OutputFlags {
+    /// Returns the first given flag that applies only to a single run.
+    pub(super) fn single_run_flag(&self) -> Option<&'static str> {
+        let given = [
+            ("--html", self.html.is_some()),
+            ("--save", self.save.is_some()),
+            ("--baseline", self.baseline.is_some()),
+        ];
+        given.into_iter().find(|(_, given)| *given).map(|(flag, _)| flag)
+    }
+
+    /// Saves the metrics if `--save` was given.
+    ///
+    /// # Errors
+    /// Returns a message if the file cannot be written.
+    pub(super) fn save_to_file(&self, summary: &RunSummary) -> Result<(), String> {
+        self.save.as_ref().map_or(Ok(()), |path| compare::save(path, summary))
+    }
+
+    /// Writes the requested output files.
+    ///
+    /// # Errors
+    /// Returns a message naming the file that cannot be written.
+    pub(super) fn write_files(&self, input: &ReportInput<'_>) -> Result<(), String> {
+        self.save_to_file(input.summary)?;
+        let Some(path) = &self.html else { return Ok(()) };
+        std::fs::write(path, report::html(input)).map_err(|error| {
+            format!(
+                "the run finished, but its report cannot be written to {}: {error}",
+                path.display()
+            )
+        })?;
+        eprintln!("report written to {}", path.display());
+        Ok(())
+    }
+
+    /// Prints the metrics in the requested format.
+    pub(super) fn print(&self, summary: &RunSummary) {
+        if self.json {
+            outln!("{}", as_json(summary));
+        } else {
+            outln!("{}", table(summary));
+        }
+    }
+
+    /// Returns the command's status, given the result of writing the files and the baseline comparison, if any.
+    pub(super) fn finish(&self, summary: &RunSummary, saved: Result<(), String>) -> CommandStatus {
+        if let Err(error) = saved {
+            eprintln!("{error}");
+            return CommandStatus::Error;
+        }
+        let status = CommandStatus::from_violations(summary.violations);
+        match &self.baseline {
+            Some(baseline) => {
+                status.max(compare::compare_with_baseline(baseline, summary, self.margin))
+            }
+            None => status,
+        }
+    }
+}
+
+fn as_json(summary: &RunSummary) -> String {
+    serde_json::to_string_pretty(summary).unwrap_or_else(|error| error.to_string())
+}

@@ -1,0 +1,260 @@
+//! A simulated container and the behaviour of its image.
+
+use std::collections::BTreeMap;
+use std::net::Ipv4Addr;
+
+use membership::id::{AssetId, NetworkId, ServiceId, TaskId};
+use membership::time::Wall;
+use node::io::runtime::{ContainerHealth, ContainerState, ObservedContainer, StartTask};
+use node::slot::{Epoch, PortStatus, Slot, SlotId, TemplateId};
+use node::spec::files::RedactedBytes;
+use serde_json::Value;
+
+use super::{Change, EngineEvent, EngineOutput, Transition};
+use crate::kernel::rng::SimRng;
+use crate::kernel::time::Span;
+use crate::models::volumes::mounted;
+
+/// A service's behaviour, selected by its image: `sim/web`, `sim/crash`, `sim/flaky`, `sim/job`,
+/// `sim/flaky-job`, `sim/missing`, `sim/slow`, `sim/sick`. Any other name is a well-behaved server.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ImageBehavior {
+    Web,
+    /// Dies within seconds of every start.
+    Crash,
+    /// Three starts in ten die within 20 s.
+    Flaky,
+    /// Does its work and exits with 0.
+    Job,
+    /// As `Job`, but three attempts in ten fail.
+    FlakyJob,
+    /// A job on an engine on which everything dies within seconds.
+    CrashingJob,
+    Missing,
+    SlowPull,
+    /// Sometimes turns unhealthy, if it has a health check.
+    Sick,
+}
+
+impl ImageBehavior {
+    pub fn of(template: &Value) -> Self {
+        let image = template["ContainerSpec"]["Image"].as_str().unwrap_or_default();
+        match image.split(':').next().unwrap_or_default() {
+            "sim/crash" => Self::Crash,
+            "sim/flaky" => Self::Flaky,
+            "sim/job" => Self::Job,
+            "sim/flaky-job" => Self::FlakyJob,
+            "sim/missing" => Self::Missing,
+            "sim/slow" => Self::SlowPull,
+            "sim/sick" => Self::Sick,
+            _ => Self::Web,
+        }
+    }
+
+    /// Returns the equivalent behaviour on an engine where every container dies within seconds.
+    pub(super) fn crashing(self) -> Self {
+        match self {
+            Self::Job | Self::FlakyJob | Self::CrashingJob => Self::CrashingJob,
+            _ => Self::Crash,
+        }
+    }
+}
+
+fn has_health_check(template: &Value) -> bool {
+    template["ContainerSpec"]["Healthcheck"]["Test"].as_array().is_some_and(|test| !test.is_empty())
+}
+
+#[derive(Clone, Debug)]
+pub struct Container {
+    pub id: String,
+    pub name: String,
+    pub task: TaskId,
+    pub service: ServiceId,
+    pub service_name: String,
+    pub slot: Slot,
+    pub epoch: Epoch,
+    pub template: TemplateId,
+    pub created: Wall,
+    pub state: ContainerState,
+    pub ports: Vec<PortStatus>,
+    /// Addresses on cluster networks.
+    pub addresses: Vec<(NetworkId, Ipv4Addr)>,
+    pub named_resources: String,
+    /// The configs mounted as files.
+    pub configs: BTreeMap<AssetId, RedactedBytes>,
+    /// The replicated volumes that it writes.
+    pub volumes: Vec<String>,
+    /// A requested stop is in progress, so the container no longer counts as running.
+    pub stopping: bool,
+    /// A stop was started at some point. The mark is stored on the container, so it outlives both the stop and the
+    /// engine's process.
+    pub marked: bool,
+    /// It was started before its engine last went down with its containers.
+    pub predates_engine: bool,
+    /// Unique within an engine, to recognise late events from an earlier container.
+    pub generation: u64,
+    behavior: ImageBehavior,
+    health_check: bool,
+    was_counted: bool,
+    was_ready: bool,
+}
+
+impl Container {
+    pub(super) fn new(
+        id: String,
+        start: &StartTask,
+        behavior: ImageBehavior,
+        generation: u64,
+    ) -> Self {
+        let mut next_port = 32_768 + (generation % 20_000) as u16;
+        let ports = start.ports.iter().map(|port| {
+            next_port += 1;
+            PortStatus {
+                published: if port.published == 0 { next_port } else { port.published },
+                ..port.clone()
+            }
+        });
+        Self {
+            id,
+            name: start.name.clone(),
+            task: start.task,
+            service: start.service,
+            service_name: start.service_name.clone(),
+            slot: start.slot,
+            epoch: start.epoch,
+            template: start.template,
+            created: start.created,
+            state: ContainerState::Created,
+            ports: ports.collect(),
+            named_resources: start.generic_resources(),
+            addresses: start.networks.iter().map(|on| (on.network.id, on.address)).collect(),
+            configs: start.files.files.iter().map(|f| (f.id, f.content.clone())).collect(),
+            volumes: mounted(&start.template_json),
+            stopping: false,
+            marked: false,
+            predates_engine: false,
+            generation,
+            behavior,
+            health_check: has_health_check(&start.template_json),
+            was_counted: false,
+            was_ready: false,
+        }
+    }
+
+    pub fn is_running(&self) -> bool {
+        matches!(self.state, ContainerState::Running { .. })
+    }
+
+    /// Whether the container is running, not stopping, and healthy if it has a health check.
+    pub fn is_ready(&self) -> bool {
+        use ContainerHealth::{Healthy, None};
+        !self.stopping && matches!(self.state, ContainerState::Running { health: None | Healthy })
+    }
+
+    /// Whether the container runs to completion.
+    pub(super) fn is_job(&self) -> bool {
+        matches!(
+            self.behavior,
+            ImageBehavior::Job | ImageBehavior::FlakyJob | ImageBehavior::CrashingJob
+        )
+    }
+
+    pub fn slot_id(&self) -> SlotId {
+        SlotId { service: self.service, slot: self.slot }
+    }
+
+    pub(super) fn run(&mut self, image_faults: bool, rng: &mut SimRng, out: &mut EngineOutput) {
+        let health =
+            if self.health_check { ContainerHealth::Starting } else { ContainerHealth::None };
+        self.state = ContainerState::Running { health };
+        let (container, generation) = (self.id.clone(), self.generation);
+        if self.health_check {
+            let health = ContainerHealth::Healthy;
+            let after = rng.long_tailed(Span::ms(500), Span::secs(8));
+            out.later.push((
+                after,
+                EngineEvent::Health { container: container.clone(), generation, health },
+            ));
+        }
+        let exits = |after, code| {
+            (after, EngineEvent::Exits { container: container.clone(), generation, code })
+        };
+        if image_faults && self.behavior == ImageBehavior::CrashingJob {
+            out.later.push(exits(rng.long_tailed(Span::ms(50), Span::secs(5)), 1));
+            return;
+        }
+        // A job exits by design, even after all faults are healed.
+        if self.is_job() {
+            let fails =
+                image_faults && self.behavior == ImageBehavior::FlakyJob && rng.per_mille(300);
+            let after = rng.span(Span::secs(1), Span::secs(20));
+            out.later.push(exits(after, i32::from(fails)));
+            return;
+        }
+        if !image_faults {
+            return;
+        }
+        match self.behavior {
+            ImageBehavior::Crash => {
+                out.later.push(exits(rng.long_tailed(Span::ms(50), Span::secs(5)), 1))
+            }
+            ImageBehavior::Flaky if rng.per_mille(300) => {
+                out.later.push(exits(rng.long_tailed(Span::ms(50), Span::secs(20)), 1));
+            }
+            ImageBehavior::Sick if rng.per_mille(500) => {
+                let health = ContainerHealth::Unhealthy;
+                let after = rng.span(Span::secs(10), Span::secs(60));
+                out.later.push((after, EngineEvent::Health { container, generation, health }));
+            }
+            _ => {}
+        }
+    }
+
+    pub(super) fn change(&self, what: Transition) -> Change {
+        Change { task: self.task, slot_id: self.slot_id(), what }
+    }
+
+    /// Reports changes in the container's running and ready states to the checks.
+    pub(super) fn report_changes(&mut self, out: &mut EngineOutput) {
+        let counted = self.is_running() && !self.stopping;
+        if counted && !self.was_counted {
+            out.changes.push(self.change(Transition::Started));
+        }
+        let ready = self.is_ready();
+        if ready != self.was_ready {
+            self.was_ready = ready;
+            out.changes.push(self.change(if ready {
+                Transition::Ready
+            } else {
+                Transition::NotReady
+            }));
+        }
+        if !counted && self.was_counted {
+            out.changes.push(self.change(Transition::Ended));
+        }
+        self.was_counted = counted;
+    }
+
+    pub(super) fn inspect(&self) -> ObservedContainer {
+        ObservedContainer {
+            container: self.id.clone(),
+            task: self.task,
+            service: self.service,
+            service_name: self.service_name.clone(),
+            slot: self.slot,
+            epoch: self.epoch,
+            template: self.template,
+            created: self.created,
+            state: self.state,
+            started: None,
+            stopping: self.marked,
+            interrupted: self.predates_engine,
+            stop_grace: None,
+            volumes: self.volumes.clone(),
+            pid: None,
+            ports: self.ports.clone(),
+            generic_resources: self.named_resources.clone(),
+            addresses: self.addresses.clone(),
+        }
+    }
+}

@@ -1,0 +1,96 @@
+//! A call from the driver to the engine.
+
+use node::io::runtime::{ActionId, ActionResult, RuntimeAction, StartFailure};
+
+use super::{Boot, Engine, EngineBehavior, ImageBehavior, missing_image, no_such_image};
+use crate::kernel::rng::SimRng;
+use crate::kernel::time::Span;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct JobId(pub u64);
+
+#[derive(Clone, Debug)]
+pub struct Job {
+    pub boot: Boot,
+    pub action_id: ActionId,
+    pub action: RuntimeAction,
+    /// The engine is executing the call. Until then it is queued.
+    pub begun: bool,
+    /// The result is discarded, because the call has timed out or the core is gone.
+    pub answered: bool,
+    /// The caller died between create and start.
+    pub create_only: bool,
+}
+
+impl Job {
+    /// Returns the template of a start, or of the pull that precedes it.
+    pub(super) fn template(&self) -> Option<&serde_json::Value> {
+        match &self.action {
+            RuntimeAction::Start(start) => Some(&start.template_json),
+            RuntimeAction::Prepare { template_json, .. } => Some(template_json),
+            _ => None,
+        }
+    }
+
+    pub(super) fn duration(
+        &self,
+        behavior: EngineBehavior,
+        has_slow_image: bool,
+        rng: &mut SimRng,
+    ) -> Span {
+        let mut pull = |template| match ImageBehavior::of(template) {
+            ImageBehavior::SlowPull if behavior.image_faults && !has_slow_image => {
+                rng.span(Span::secs(5), Span::secs(90))
+            }
+            _ => Span::ZERO,
+        };
+        match &self.action {
+            RuntimeAction::Prepare { template_json, .. } => {
+                pull(template_json) + rng.long_tailed(Span::ms(2), Span::ms(50))
+            }
+            RuntimeAction::Start(start) => {
+                let pull = pull(&start.template_json);
+                pull + rng.long_tailed(behavior.start.0, behavior.start.1)
+            }
+            RuntimeAction::Stop { grace, .. } => {
+                let takes = rng.long_tailed(behavior.stop.0, behavior.stop.1);
+                takes.min(Span::from(*grace) + Span::ms(100))
+            }
+            RuntimeAction::Remove { .. } | RuntimeAction::Refresh { .. } => {
+                rng.long_tailed(Span::ms(20), Span::ms(300))
+            }
+            RuntimeAction::List | RuntimeAction::Networks { .. } => {
+                rng.long_tailed(Span::ms(5), Span::ms(100))
+            }
+        }
+    }
+}
+
+/// Returns the driver's result for an action when the engine does not respond.
+pub(super) fn failure(action: &RuntimeAction, message: &str) -> ActionResult {
+    let message = message.to_owned();
+    match action {
+        RuntimeAction::Start(_) | RuntimeAction::Prepare { .. } => {
+            ActionResult::StartFailed { why: StartFailure::EngineUnavailable, message }
+        }
+        RuntimeAction::Stop { .. } | RuntimeAction::Remove { .. } => {
+            ActionResult::StopFailed { message }
+        }
+        RuntimeAction::Refresh { .. } => ActionResult::RefreshFailed { message },
+        RuntimeAction::List => ActionResult::ListFailed { message },
+        RuntimeAction::Networks { .. } => ActionResult::NetworksFailed { message },
+    }
+}
+
+impl Engine {
+    pub(super) fn fetched(&mut self, template: &serde_json::Value) -> ActionResult {
+        let behavior = ImageBehavior::of(template);
+        let missing = behavior == ImageBehavior::Missing && self.behavior.image_faults;
+        if missing || missing_image(self.behavior, &self.images, template).is_some() {
+            let (why, message) = no_such_image();
+            return ActionResult::StartFailed { why, message };
+        }
+        self.has_slow_image |= behavior == ImageBehavior::SlowPull;
+        ActionResult::Prepared
+    }
+}

@@ -1,0 +1,60 @@
+//! Constructs the cores of a run: real nodes with the `lan` settings and a no-op signer, since no simulated peer forges
+//! facts.
+
+use membership::fact::SignedFact;
+use membership::id::{CellId, ClusterId};
+use membership::time::Millis;
+use node::io::hosts::LABEL;
+use node::{HostPool, Node, NodeInit, Settings};
+
+use crate::models::node_core::{Core, CoreFactory, StartArgs};
+
+/// The cluster that every simulated node belongs to.
+pub const CLUSTER: ClusterId = ClusterId(0x5_10a1);
+
+#[derive(Debug)]
+struct NoSignature;
+
+impl node::Sign for NoSignature {
+    fn sign(&self, _: &mut SignedFact) {}
+}
+
+/// Returns a factory for real nodes.
+pub fn real(settings: Settings) -> CoreFactory {
+    Box::new(move |args: StartArgs| {
+        let settings = Settings { pool: pool(&args), ..settings.clone() };
+        let start = NodeInit {
+            me: args.id,
+            cluster: CLUSTER,
+            cell: CellId(0),
+            incarnation: args.incarnation,
+            profile: args.profile,
+            wireguard: None,
+            settings,
+            records: args.records,
+            seed: args.seed,
+            now: args.now,
+        };
+        let (node, effects) = Node::new(start, Box::new(NoSignature));
+        (Box::new(node) as Box<dyn Core>, effects)
+    })
+}
+
+/// Returns the host pool that the node's label configures, if any.
+fn pool(args: &StartArgs) -> Option<HostPool> {
+    let (least, most) = args.profile.labels.get(LABEL)?.split_once("..")?;
+    let (least, most) = (least.parse().ok()?, most.parse().ok()?);
+    Some(HostPool {
+        min: least,
+        max: most,
+        scale_down_delay: Millis::from_secs(600),
+        like: None,
+        dry_run: false,
+    })
+}
+
+/// Returns the `lan` settings with the one timeout shortened that would outlast any run: a node retries a failed slot
+/// after one minute instead of ten.
+pub fn settings() -> Settings {
+    Settings { exclude_for: Millis(60_000), ..Settings::lan() }
+}

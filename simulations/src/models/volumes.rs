@@ -1,0 +1,98 @@
+//! The contents of a host's replicated volumes.
+//!
+//! A volume is a list that its container appends to. The list itself is not stored: entries are numbered uniquely
+//! within a run and the checks know each one's predecessor, so the last entry determines the content. Volumes survive
+//! process restarts and power failures.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use node::io::volumes::Position;
+pub use node::io::volumes::VolumeMark;
+use node::spec::volumes::COPIES;
+use serde_json::Value;
+
+use crate::kernel::time::At;
+
+/// One write by a container, numbered from 1. [`NOTHING`] represents an empty volume.
+pub type Entry = u64;
+
+pub const NOTHING: Entry = 0;
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Volume {
+    pub last: Entry,
+    pub mark: Option<VolumeMark>,
+    /// It became a copy by being sealed here, not by a round.
+    pub own: bool,
+    /// Represents the timestamps of its files.
+    pub fingerprint: u64,
+    pub seal: Option<u64>,
+    /// The position and seal that it had before it was first marked as written.
+    pub former: Option<(Position, u64)>,
+    /// The fingerprint after the last difference that was applied.
+    pub filled: Option<u64>,
+    /// Since when its content has been damaged in a way that time stamps do not show.
+    pub corrupt_since: Option<At>,
+    /// Until then, writes do not change the fingerprint.
+    pub in_flight_until: At,
+}
+
+impl Volume {
+    /// Replaces the mark and what is stored with it.
+    pub fn set_mark(&mut self, mark: Option<VolumeMark>) {
+        self.former = match (self.mark, mark) {
+            (Some(VolumeMark::Copy(at)), Some(VolumeMark::Written { .. })) => {
+                self.seal.map(|seal| (at, seal))
+            }
+            _ => None,
+        };
+        (self.mark, self.own, self.seal, self.filled) = (mark, false, None, None);
+    }
+}
+
+/// A conflict copy.
+#[derive(Clone, Debug)]
+pub struct KeptCopy {
+    /// The name of the original volume.
+    pub of: String,
+    pub last: Entry,
+    /// It belongs on the list of conflict copies.
+    pub listed: bool,
+}
+
+/// All replicated volumes of a host.
+#[derive(Clone, Debug, Default)]
+pub struct Volumes {
+    pub local: BTreeMap<String, Volume>,
+    /// Conflict copies, by their current names.
+    pub kept: BTreeMap<String, KeptCopy>,
+}
+
+/// The sorted sources of a task template's replicated mounts.
+pub fn mounted(template: &Value) -> Vec<String> {
+    let mounts = template["ContainerSpec"]["Mounts"].as_array().into_iter().flatten();
+    let replicated = mounts.filter(|mount| !mount["VolumeOptions"]["Labels"][COPIES].is_null());
+    let sources: BTreeSet<&str> = replicated.filter_map(|mount| mount["Source"].as_str()).collect();
+    sources.into_iter().map(str::to_owned).collect()
+}
+
+/// Adds a second replicated volume to a service that has one.
+pub fn mount_log(spec: &mut Value) {
+    let Some(mounts) = spec["TaskTemplate"]["ContainerSpec"]["Mounts"].as_array_mut() else {
+        return;
+    };
+    let mut log = mounts[0].clone();
+    log["Source"] = format!("{}-log", log["Source"].as_str().unwrap_or_default()).into();
+    log["Target"] = "/log".into();
+    mounts.push(log);
+}
+
+/// Gives each replica of a service its own replicated volume with `copies` copies.
+pub fn mount(spec: &mut Value, copies: u32) {
+    let name = spec["Name"].as_str().unwrap_or_default();
+    let source = format!("{name}-{{{{.Task.Slot}}}}");
+    spec["TaskTemplate"]["ContainerSpec"]["Mounts"] = serde_json::json!([{
+        "Type": "volume", "Source": source, "Target": "/data",
+        "VolumeOptions": { "Labels": { COPIES: copies.to_string() } },
+    }]);
+}

@@ -1,0 +1,90 @@
+//! Operator actions on cluster networks: create, attach services, publish ports and remove.
+
+use membership::id::{NetworkId, ServiceId};
+use node::io::command::Command;
+use serde_json::{Value, json};
+
+use super::{CommandNo, Operators, PendingCommand};
+use crate::models::links::HostIx;
+use crate::world::World;
+
+/// The target port of every published port.
+const TARGET: u16 = 80;
+
+fn name_of(network: u32) -> String {
+    format!("n{network}")
+}
+
+impl Operators {
+    pub(super) fn create_network(
+        &mut self,
+        world: &mut World,
+        on: HostIx,
+        network: u32,
+        subnet: Option<&str>,
+    ) -> CommandNo {
+        let config: Vec<Value> = subnet.iter().map(|range| json!({ "Subnet": range })).collect();
+        let spec = json!({
+            "Name": name_of(network), "Driver": "overlay", "IPAM": { "Config": config },
+        });
+        self.send(
+            world,
+            on,
+            PendingCommand::CreateNetwork { network },
+            Command::CreateNetwork { spec },
+        )
+    }
+
+    pub(super) fn remove_network(
+        &mut self,
+        world: &mut World,
+        on: HostIx,
+        network: u32,
+    ) -> Option<CommandNo> {
+        let id = *self.networks.get(&network)?;
+        let pending = PendingCommand::RemoveNetwork { network };
+        Some(self.send(world, on, pending, Command::RemoveNetwork { id }))
+    }
+
+    /// Adds networks and a published port to a service spec. Returns `None` if a network does not exist, since the
+    /// client's lookup by name would fail.
+    pub(super) fn attached(
+        &self,
+        mut spec: Value,
+        networks: &[u32],
+        port: Option<u16>,
+    ) -> Option<Value> {
+        let ids = networks.iter().map(|network| self.networks.get(network));
+        let ids: Vec<NetworkId> = ids.map(|id| id.copied()).collect::<Option<_>>()?;
+        attach_to(&mut spec, &ids, port);
+        Some(spec)
+    }
+
+    /// Changes the networks and published port of an existing service.
+    pub(super) fn attach(
+        &mut self,
+        world: &mut World,
+        on: HostIx,
+        id: ServiceId,
+        networks: &[u32],
+        port: Option<u16>,
+    ) -> Option<CommandNo> {
+        let ids = networks.iter().map(|network| self.networks.get(network));
+        let ids: Vec<NetworkId> = ids.map(|id| id.copied()).collect::<Option<_>>()?;
+        self.update(world, on, id, |spec| attach_to(spec, &ids, port))
+    }
+}
+
+fn attach_to(spec: &mut Value, networks: &[NetworkId], port: Option<u16>) {
+    let targets = networks.iter().map(|id| json!({ "Target": id.to_string() }));
+    let targets: Vec<Value> = targets.collect();
+    if !targets.is_empty() || !spec["TaskTemplate"]["Networks"].is_null() {
+        spec["TaskTemplate"]["Networks"] = json!(targets);
+    }
+    if let Some(port) = port {
+        spec["EndpointSpec"] =
+            json!({ "Ports": [{ "TargetPort": TARGET, "PublishedPort": port }] });
+    } else if !spec["EndpointSpec"].is_null() {
+        spec["EndpointSpec"] = json!({});
+    }
+}

@@ -1,0 +1,79 @@
+//! Converts the metrics of a large cluster to the common summary, so that they are printed, saved and compared like any
+//! other run's.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use super::{FleetReport, FleetSpec};
+use crate::kernel::time::Span;
+use crate::metrics::{
+    DurationStats, ReadyRatio, RunSummary, SUMMARY_VERSION, SimSpeed, StartCounts, TrafficStats,
+};
+
+impl FleetReport {
+    /// Builds the summary. Metrics that a fleet run does not measure (commands, healing) are left empty.
+    pub fn summary(&self, what: &str, spec: &FleetSpec, real: Duration) -> RunSummary {
+        let count = |count: u64, (p50, p99, max): (Span, Span, Span)| DurationStats {
+            count,
+            p50_ms: Some(p50.as_ms()),
+            p99_ms: Some(p99.as_ms()),
+            max_ms: Some(max.as_ms()),
+        };
+        let one = |span: Span| DurationStats::of(&[span]);
+        let wire = |sent: super::Traffic| {
+            // Totals are the per-node rate multiplied by all hosts and the duration of the run.
+            let node_seconds = spec.hosts as u64 * self.duration.as_ms() / 1000;
+            TrafficStats {
+                messages: sent.messages * node_seconds,
+                bytes: sent.bytes * node_seconds,
+                messages_per_node_second: sent.messages as f64,
+                bytes_per_node_second: sent.bytes as f64,
+            }
+        };
+        RunSummary {
+            version: SUMMARY_VERSION,
+            what: what.to_owned(),
+            seed: spec.seed,
+            trace: self.trace.clone(),
+            violations: self.count,
+            hosts: spec.hosts as u64,
+            wanted: spec.replicas as u64,
+            simulated_ms: self.duration.as_ms(),
+            first_detected: self.detected.map(|(first, ..)| one(first)).unwrap_or_default(),
+            detected: self
+                .detected
+                .map(|(_, half, most, last)| count(self.killed as u64, (half, most, last)))
+                .unwrap_or_default(),
+            first_recovered: self.recovered.map(|(first, ..)| one(first)).unwrap_or_default(),
+            recovered: self.recovered.map(|(.., last)| one(last)).unwrap_or_default(),
+            gaps: self
+                .recovered
+                .map(|(_, half, most, last)| count(self.lost, (half, most, last)))
+                .unwrap_or_default(),
+            gap_seconds: self.gap.as_ms() / 1000,
+            duplicate_seconds: self.duplicate.as_ms() / 1000,
+            running: ReadyRatio {
+                least_per_mille: 1000 - (1000 * self.lost).div_ceil(spec.replicas.max(1) as u64),
+                latest_per_mille: if self.recovered.is_some() { 1000 } else { 0 },
+            },
+            starts: self.starts,
+            stops: self.stops,
+            moves: StartCounts {
+                lost: self.lost,
+                elsewhere: self.starts.saturating_sub(self.lost),
+                ..StartCounts::default()
+            },
+            balance: self.balance,
+            faults: BTreeMap::from([("host-loss".to_owned(), self.killed as u64)]),
+            wire: BTreeMap::from([
+                ("all".to_owned(), wire(self.all)),
+                ("idle, probes and pushes".to_owned(), wire(self.idle)),
+                ("idle, gossip".to_owned(), wire(self.idle_gossip)),
+                ("recovering, probes and pushes".to_owned(), wire(self.busy)),
+                ("recovering, gossip".to_owned(), wire(self.busy_gossip)),
+            ]),
+            pace: Some(SimSpeed::of(self.duration, real)),
+            ..RunSummary::default()
+        }
+    }
+}

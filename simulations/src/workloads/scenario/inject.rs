@@ -1,0 +1,229 @@
+//! Injects the fault of a step.
+
+use std::collections::BTreeSet;
+
+use super::action::Action;
+use super::undo::{Undo, install_release};
+use crate::kernel::rng::SimRng;
+use crate::kernel::time::Span;
+use crate::models::disk::DiskBehavior;
+use crate::models::engine::EngineBehavior;
+use crate::models::links::{HostIx, NetPartition, Quality, Scope};
+use crate::world::World;
+
+/// Applies the action to these hosts. Returns an undo action for each part that can end independently.
+pub(super) fn inject(
+    action: &Action,
+    hosts: &[HostIx],
+    to: &[HostIx],
+    world: &mut World,
+    base: Quality,
+    rng: &mut SimRng,
+) -> Vec<Undo> {
+    match action {
+        Action::Partition => {
+            let group = |host: &crate::world::host::Host| u8::from(hosts.contains(&host.ix));
+            let partition = NetPartition::Groups(world.hosts.iter().map(group).collect());
+            vec![add_partition(world, partition)]
+        }
+        Action::Bridge => vec![add_partition(world, NetPartition::Between(set(hosts), set(to)))],
+        Action::OneWay => {
+            vec![add_partition(world, NetPartition::OneWay { from: set(hosts), to: set(to) })]
+        }
+        Action::Link(quality) => {
+            let pairs = hosts.iter().flat_map(|a| to.iter().map(move |b| (*a, *b)));
+            let links = pairs.filter(|(a, b)| a != b);
+            links
+                .map(|(a, b)| Undo::HealLinks(world.degrade(Scope::Link(a, b), *quality)))
+                .collect()
+        }
+        Action::Clone => clone(hosts, to, world).into_iter().collect(),
+        Action::Network(quality) if hosts.is_empty() => {
+            world.links.set_base(*quality);
+            vec![Undo::Network(base)]
+        }
+        _ => hosts.iter().filter_map(|host| inject_on_host(action, *host, world, rng)).collect(),
+    }
+}
+
+/// Makes one host a clone of another. A node has at most one clone at a time.
+fn clone(of: &[HostIx], copy: &[HostIx], world: &mut World) -> Option<Undo> {
+    let (of, copy) = (*of.first()?, *copy.iter().find(|copy| !of.contains(copy))?);
+    let usable = |host: HostIx| {
+        let found = &world.hosts[host.i()];
+        found.powered && !found.disk.damaged && world.clone_of(host).is_none()
+    };
+    if !usable(of) || !usable(copy) {
+        return None;
+    }
+    world.clone_node(of, copy);
+    Some(Undo::Unclone(copy))
+}
+
+fn set(hosts: &[HostIx]) -> BTreeSet<HostIx> {
+    hosts.iter().copied().collect()
+}
+
+fn add_partition(world: &mut World, partition: NetPartition) -> Undo {
+    Undo::HealLinks(world.partition(partition))
+}
+
+fn inject_on_host(
+    action: &Action,
+    host: HostIx,
+    world: &mut World,
+    rng: &mut SimRng,
+) -> Option<Undo> {
+    let undo = match action {
+        Action::Crash { new_disk } => {
+            world.power_off(host);
+            Undo::PowerOn { host, new_disk: *new_disk }
+        }
+        Action::Boot => {
+            world.power_on(host);
+            return None;
+        }
+        Action::Reboot => {
+            world.power_off(host);
+            world.power_on(host);
+            return None;
+        }
+        Action::Shutdown => {
+            world.shut_down(host, Span::secs(30));
+            return None;
+        }
+        Action::RestartShoal => {
+            world.restart_process(host, Span::secs(15));
+            return None;
+        }
+        Action::KillShoal => {
+            world.kill_process(host, None);
+            return Some(Undo::StartShoal(host));
+        }
+        Action::StartShoal => {
+            Undo::StartShoal(host).apply(world);
+            return None;
+        }
+        Action::Freeze => {
+            world.freeze(host, true);
+            Undo::Thaw(host)
+        }
+        Action::Thaw => {
+            world.freeze(host, false);
+            return None;
+        }
+        Action::Slow(by) => {
+            world.slow_down(host, *by);
+            Undo::RestoreSpeed(host)
+        }
+        Action::Network(quality) => {
+            world.links.set_host(host, Some(*quality));
+            Undo::HostLinks(host)
+        }
+        Action::Clock { ms } => {
+            world.shift_clock(host, *ms);
+            Undo::Clock { host, ms: *ms }
+        }
+        Action::Garbage(share) => {
+            world.set_garbling(host, *share);
+            Undo::Garbage(host)
+        }
+        Action::Downgrade => {
+            install_release(world, host, true);
+            Undo::Upgrade(host)
+        }
+        Action::Upgrade => {
+            install_release(world, host, false);
+            return None;
+        }
+        Action::DiskFull => {
+            disk(world, host, DiskBehavior { full: true, ..DiskBehavior::default() })
+        }
+        Action::DiskLies => {
+            disk(world, host, DiskBehavior { lies: true, ..DiskBehavior::default() })
+        }
+        Action::SyncFails => {
+            world.hosts[host.i()].disk.sync_fails = true;
+            return None;
+        }
+        Action::DiskSlow(most) => {
+            let write = (Span::ms(200).min(*most), *most);
+            disk(world, host, DiskBehavior { write, ..DiskBehavior::default() })
+        }
+        _ => return inject_engine(action, host, world, rng),
+    };
+    Some(undo)
+}
+
+fn disk(world: &mut World, host: HostIx, behavior: DiskBehavior) -> Undo {
+    world.hosts[host.i()].disk.set_behavior(behavior);
+    Undo::Disk(host)
+}
+
+fn inject_engine(
+    action: &Action,
+    host: HostIx,
+    world: &mut World,
+    rng: &mut SimRng,
+) -> Option<Undo> {
+    if !world.hosts[host.i()].powered {
+        return None;
+    }
+    match action {
+        Action::EngineHang => world.with_engine(host, |engine, _, out| engine.hang(out)),
+        Action::EngineRestart { containers } => {
+            world.with_engine(host, |engine, rng, out| engine.stop(*containers, rng, out));
+        }
+        Action::EngineSlow { start, fails } => {
+            return behavior(world, host, |behavior| {
+                behavior.start = start.unwrap_or(behavior.start);
+                behavior.start_fails = *fails;
+            });
+        }
+        Action::SlowPull(most) => {
+            let start = world.hosts[host.i()].engine.behavior.start;
+            let start = (start.0.min(*most), *most);
+            return behavior(world, host, |behavior| behavior.start = start);
+        }
+        Action::CrashLoop => return behavior(world, host, |behavior| behavior.all_crash = true),
+        Action::ContainerDies { service } => {
+            let container = one_container(world, host, service.as_deref(), rng)?;
+            world.with_engine(host, |engine, rng, out| engine.kill(&container, rng, out));
+            return None;
+        }
+        Action::ContainerRemoved { service } => {
+            let container = one_container(world, host, service.as_deref(), rng)?;
+            world.with_engine(host, |engine, rng, out| {
+                engine.remove_externally(&container, rng, out);
+            });
+            return None;
+        }
+        _ => return None,
+    }
+    Some(Undo::Engine(host))
+}
+
+/// Changes the engine's behaviour and returns the action that restores it.
+fn behavior(
+    world: &mut World,
+    host: HostIx,
+    change: impl FnOnce(&mut EngineBehavior),
+) -> Option<Undo> {
+    let behavior = &mut world.hosts[host.i()].engine.behavior;
+    let before = *behavior;
+    change(behavior);
+    Some(Undo::ResetEngine(host, before))
+}
+
+fn one_container(
+    world: &World,
+    host: HostIx,
+    service: Option<&str>,
+    rng: &mut SimRng,
+) -> Option<String> {
+    let running = world.hosts[host.i()].engine.containers().filter(|container| {
+        container.is_running() && service.is_none_or(|name| container.service_name == name)
+    });
+    let ids: Vec<&str> = running.map(|container| container.id.as_str()).collect();
+    rng.pick(&ids).map(|id| (*id).to_owned())
+}

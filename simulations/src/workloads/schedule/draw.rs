@@ -1,0 +1,297 @@
+//! Optional workloads of random runs: jobs, one-shot tasks, changing labels, secrets and configs, and networks. Each
+//! has its own random stream, so the rest of a run is the same with or without it.
+
+use super::{FAULT_FREE_MS, Schedule, Step, StepAction, UP_MS};
+use crate::kernel::rng::{SimRng, Stream};
+use crate::kernel::time::Span;
+use crate::run::operators::{OperatorAction, ServiceParams};
+use crate::world::volumes::VolumeAct;
+
+/// The number of the first job among the services.
+const FIRST_JOB: u32 = 100;
+
+/// The numbers of the first one-shot service and the first service with a label constraint.
+const FIRST_ONCE: u32 = 200;
+const FIRST_LABELLED: u32 = 300;
+
+/// The number of the first service with a replicated volume.
+const FIRST_DATABASE: u32 = 400;
+
+/// The range of published ports. It is small so that services collide.
+const FIRST_PORT: u16 = 8_000;
+const PORTS: u64 = 5;
+/// The maximum number of blocks of a small network that one host can need for this workload.
+const MAX_BLOCKS_PER_HOST: u32 = 5;
+
+/// From this seed on, every fourth run has databases with replicated volumes.
+const WITH_DATA: u64 = 1 << 40;
+/// From this seed on, every run has them, and operators tamper with their volumes.
+const WITH_TAMPERING: u64 = 1 << 41;
+
+impl Schedule {
+    /// Adds jobs to every third run. Each job is executed once or a few times.
+    pub(super) fn draw_jobs(&mut self, max_slots: u64) {
+        if !self.seed.is_multiple_of(3) {
+            return;
+        }
+        let mut rng = SimRng::new(self.seed, Stream::Jobs);
+        for service in FIRST_JOB..FIRST_JOB + rng.between(1, 3) as u32 {
+            let mut at_ms = rng.between(UP_MS + 1_000, self.heal_ms);
+            let mut act = OperatorAction::Create {
+                service,
+                draft: ServiceParams::draw_job(max_slots, &mut rng),
+            };
+            while at_ms < self.heal_ms {
+                let on = rng.below(u64::from(self.hosts)) as u32;
+                self.steps.push(Step { at_ms, what: StepAction::Operator { on, act } });
+                at_ms += rng.long_tailed(Span::secs(5), Span::secs(120)).as_ms();
+                act = match rng.below(8) {
+                    0 => OperatorAction::Remove { service },
+                    1..=2 => OperatorAction::Scale { service, replicas: rng.between(1, max_slots) },
+                    _ => OperatorAction::Update { service, tag: rng.below(1000) },
+                };
+            }
+        }
+    }
+
+    /// Adds one-shot services to every third run. Their tasks run once, and again after each update.
+    pub(super) fn draw_once(&mut self, max_slots: u64) {
+        if self.seed % 3 != 1 {
+            return;
+        }
+        let mut rng = SimRng::new(self.seed, Stream::Once);
+        for service in FIRST_ONCE..FIRST_ONCE + rng.between(1, 3) as u32 {
+            let mut at_ms = rng.between(UP_MS + 1_000, self.heal_ms);
+            let mut act = OperatorAction::Create {
+                service,
+                draft: ServiceParams::draw_once(max_slots, &mut rng),
+            };
+            while at_ms < self.heal_ms {
+                let on = rng.below(u64::from(self.hosts)) as u32;
+                self.steps.push(Step { at_ms, what: StepAction::Operator { on, act } });
+                at_ms += rng.long_tailed(Span::secs(10), Span::secs(200)).as_ms();
+                // Use a new template: a repeated one would rerun completed work.
+                act = match rng.below(5) {
+                    0 => OperatorAction::Remove { service },
+                    _ => OperatorAction::Update { service, tag: at_ms },
+                };
+            }
+        }
+    }
+
+    /// Adds services with a label constraint to every fifth run, and toggles that label on nodes.
+    pub(super) fn draw_labels(&mut self, max_replicas: u64) {
+        if self.seed % 5 != 3 {
+            return;
+        }
+        let mut rng = SimRng::new(self.seed, Stream::Labels);
+        for service in FIRST_LABELLED..FIRST_LABELLED + rng.between(1, 2) as u32 {
+            let at_ms = rng.between(UP_MS + 1_000, UP_MS + FAULT_FREE_MS);
+            let draft =
+                ServiceParams { on_lab: true, ..ServiceParams::web(rng.between(1, max_replicas)) };
+            let (on, act) = (
+                rng.below(u64::from(self.hosts)) as u32,
+                OperatorAction::Create { service, draft },
+            );
+            self.steps.push(Step { at_ms, what: StepAction::Operator { on, act } });
+        }
+        let mut at_ms = UP_MS + 1_000;
+        while at_ms < self.heal_ms {
+            let [on, host] = [0; 2].map(|_| rng.below(u64::from(self.hosts)) as u32);
+            let act = OperatorAction::Label { host, on: rng.per_mille(500) };
+            self.steps.push(Step { at_ms, what: StepAction::Operator { on, act } });
+            at_ms += rng.long_tailed(Span::secs(3), Span::secs(90)).as_ms();
+        }
+    }
+
+    /// Adds databases with replicated volumes, and drains their hosts. See `WITH_DATA` and `WITH_TAMPERING` for the
+    /// seeds.
+    pub(super) fn draw_databases(&mut self) {
+        if self.seed < WITH_DATA || self.seed < WITH_TAMPERING && self.seed % 4 != 2 {
+            return;
+        }
+        let mut rng = SimRng::new(self.seed, Stream::Databases);
+        let mut step = |at_ms, act, rng: &mut SimRng| {
+            let on = rng.below(u64::from(self.hosts)) as u32;
+            self.steps.push(Step { at_ms, what: StepAction::Operator { on, act } });
+        };
+        for service in FIRST_DATABASE..FIRST_DATABASE + rng.between(1, 2) as u32 {
+            let mut at_ms = rng.between(UP_MS + 1_000, UP_MS + FAULT_FREE_MS);
+            let with_log = self.seed >= WITH_TAMPERING && self.seed % 7 < 2;
+            let draft = ServiceParams { with_log, ..ServiceParams::draw_database(&mut rng) };
+            let mut act = OperatorAction::Create { service, draft };
+            while at_ms < self.heal_ms {
+                step(at_ms, act, &mut rng);
+                at_ms += rng.long_tailed(Span::secs(10), Span::secs(200)).as_ms();
+                act = match rng.below(20) {
+                    0 => OperatorAction::Remove { service },
+                    1..=4 => OperatorAction::Scale { service, replicas: rng.between(0, 2) },
+                    _ => OperatorAction::Update { service, tag: at_ms },
+                };
+            }
+        }
+        let mut at_ms = UP_MS + FAULT_FREE_MS;
+        while at_ms < self.heal_ms {
+            let host = rng.below(u64::from(self.hosts)) as u32;
+            step(at_ms, OperatorAction::Drain { host }, &mut rng);
+            at_ms += rng.span(Span::secs(5), Span::secs(60)).as_ms();
+            step(at_ms, OperatorAction::Activate { host }, &mut rng);
+            at_ms += rng.long_tailed(Span::secs(5), Span::secs(120)).as_ms();
+        }
+    }
+
+    /// Operators prune, edit, import and take the first database's volume, and may rename its service.
+    pub(super) fn draw_tampering(&mut self) {
+        if self.seed < WITH_TAMPERING {
+            return;
+        }
+        let mut rng = SimRng::new(self.seed.rotate_left(1), Stream::Databases);
+        let mut acts = Vec::new();
+        let mut at_ms = UP_MS + FAULT_FREE_MS;
+        while at_ms < self.heal_ms {
+            let does = VolumeAct::ALL[rng.index(VolumeAct::ALL.len())];
+            acts.push((at_ms, OperatorAction::Volume { service: FIRST_DATABASE, does }));
+            at_ms += rng.long_tailed(Span::secs(2), Span::secs(40)).as_ms();
+        }
+        let created = self.steps.iter().find_map(|step| match &step.what {
+            StepAction::Operator {
+                act: OperatorAction::Create { service: FIRST_DATABASE, draft },
+                ..
+            } => Some(draft.clone()),
+            _ => None,
+        });
+        if let Some(draft) = created.filter(|_| rng.per_mille(300)) {
+            let at_ms = rng.between(UP_MS + FAULT_FREE_MS, self.heal_ms);
+            let draft = ServiceParams { renames: Some(FIRST_DATABASE), ..draft };
+            acts.push((
+                at_ms,
+                OperatorAction::Rename { service: FIRST_DATABASE, to: FIRST_DATABASE + 10, draft },
+            ));
+        }
+        for (at_ms, act) in acts {
+            let on = rng.below(u64::from(self.hosts)) as u32;
+            self.steps.push(Step { at_ms, what: StepAction::Operator { on, act } });
+        }
+    }
+
+    /// Adds secrets and configs to every fourth run, and gives each service about half of them as files.
+    pub(super) fn draw_assets(&mut self) {
+        if self.seed % 4 != 1 {
+            return;
+        }
+        let mut rng = SimRng::new(self.seed, Stream::Assets);
+        let mut steps = Vec::new();
+        let mut assets: Vec<(u32, u64)> = Vec::new();
+        for asset in 1..=rng.between(2, 4) as u32 {
+            // Some are created before most services, others later.
+            let latest_ms = if asset <= 2 { UP_MS + FAULT_FREE_MS / 2 } else { self.heal_ms };
+            let mut at_ms = rng.between(UP_MS + 500, latest_ms);
+            assets.push((asset, at_ms));
+            let secret = rng.per_mille(400);
+            let mut act = OperatorAction::CreateAsset { asset, secret, content: 0 };
+            while at_ms < self.heal_ms {
+                let on = rng.below(u64::from(self.hosts)) as u32;
+                steps.push(Step { at_ms, what: StepAction::Operator { on, act } });
+                at_ms += rng.long_tailed(Span::secs(3), Span::secs(90)).as_ms();
+                act = match rng.below(12) {
+                    0 => OperatorAction::RemoveAsset { asset },
+                    _ => OperatorAction::ReplaceConfig { asset, content: rng.below(1_000) },
+                };
+            }
+        }
+        for step in &mut self.steps {
+            let StepAction::Operator { act: OperatorAction::Create { draft, .. }, .. } =
+                &mut step.what
+            else {
+                continue;
+            };
+            let existing = assets.iter().filter(|(_, at_ms)| *at_ms < step.at_ms);
+            draft.files =
+                existing.filter(|_| rng.per_mille(500)).map(|(asset, _)| *asset).collect();
+        }
+        self.steps.extend(steps);
+        self.steps.sort_by_key(|step| step.at_ms);
+    }
+
+    /// Adds networks to two of five runs. Most services attach to some of them, and some publish a port.
+    pub(super) fn draw_networks(&mut self) {
+        if self.seed % 5 >= 2 {
+            return;
+        }
+        let mut rng = SimRng::new(self.seed, Stream::Networks);
+        let mut steps = Vec::new();
+        let mut networks: Vec<(u32, u64)> = Vec::new();
+        for network in 1..=rng.between(1, 3) as u32 {
+            let latest_ms = if network == 1 { UP_MS + FAULT_FREE_MS / 2 } else { self.heal_ms };
+            let mut at_ms = rng.between(UP_MS + 500, latest_ms);
+            networks.push((network, at_ms));
+            // Networks created on opposite sides of a partition may request the same subnet.
+            let subnet = rng.per_mille(600).then(|| {
+                let third = rng.below(2) * 8;
+                format!("10.77.{third}.0/{}", self.prefix())
+            });
+            let mut act = OperatorAction::CreateNetwork { network, subnet: subnet.clone() };
+            while at_ms < self.heal_ms {
+                let on = rng.below(u64::from(self.hosts)) as u32;
+                steps.push(Step { at_ms, what: StepAction::Operator { on, act } });
+                at_ms += rng.long_tailed(Span::secs(5), Span::secs(200)).as_ms();
+                // Creating it again is rejected as a duplicate, except across a partition.
+                act = if rng.per_mille(400) {
+                    OperatorAction::RemoveNetwork { network }
+                } else {
+                    OperatorAction::CreateNetwork { network, subnet: subnet.clone() }
+                };
+            }
+        }
+        self.draw_attachments(&networks, &mut rng, &mut steps);
+        self.steps.extend(steps);
+        self.steps.sort_by_key(|step| step.at_ms);
+    }
+
+    fn draw_attachments(
+        &mut self,
+        networks: &[(u32, u64)],
+        rng: &mut SimRng,
+        steps: &mut Vec<Step>,
+    ) {
+        let (hosts, heal_ms) = (self.hosts, self.heal_ms);
+        for step in &mut self.steps {
+            let StepAction::Operator { act: OperatorAction::Create { draft, service }, .. } =
+                &mut step.what
+            else {
+                continue;
+            };
+            let some_at = |at_ms: u64, rng: &mut SimRng| -> Vec<u32> {
+                let existing = networks.iter().filter(|(_, from_ms)| *from_ms < at_ms);
+                existing.filter(|_| rng.per_mille(600)).map(|(network, _)| *network).collect()
+            };
+            let port =
+                |rng: &mut SimRng| rng.per_mille(300).then(|| FIRST_PORT + rng.below(PORTS) as u16);
+            draft.networks = some_at(step.at_ms, rng);
+            if draft.job.is_some() || draft.once.is_some() {
+                continue;
+            }
+            draft.port = port(rng);
+            if rng.per_mille(300) {
+                let at_ms = step.at_ms + rng.long_tailed(Span::secs(5), Span::secs(120)).as_ms();
+                let (service, on) = (*service, rng.below(u64::from(hosts)) as u32);
+                let act = OperatorAction::Attach {
+                    service,
+                    networks: some_at(at_ms, rng),
+                    port: port(rng),
+                };
+                if at_ms < heal_ms {
+                    steps.push(Step { at_ms, what: StepAction::Operator { on, act } });
+                }
+            }
+        }
+    }
+
+    /// Returns the prefix length of the smallest subnet with enough blocks for all hosts, however often each was
+    /// isolated.
+    fn prefix(&self) -> u32 {
+        let blocks = (self.hosts + self.spare) * MAX_BLOCKS_PER_HOST;
+        // Blocks have 16 addresses. One block in 64, and at least one, is reserved for virtual IPs.
+        (21..=24).rev().find(|prefix| (1 << (28 - prefix)) * 63 / 64 >= blocks).unwrap_or(21)
+    }
+}

@@ -1,0 +1,195 @@
+//! One simulated host: its power, disk, engine and clock, and the shoal process that may run on it.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use membership::id::{Incarnation, NodeId};
+use membership::member::Resources;
+use membership::message::Message;
+use membership::record::Record;
+use membership::time::{Instant, Now, Wall};
+use node::io::certificates::{AcmeAction, Certificates};
+use node::io::hosts::HostLists;
+use node::io::{Effect, Input, PersistId};
+
+use crate::kernel::time::{At, Span};
+use crate::models::disk::Disk;
+use crate::models::engine::{Boot, Engine};
+use crate::models::links::{HostIx, addr_of};
+use crate::models::node_core::Core;
+use crate::models::volumes::Volumes;
+use crate::world::maintenance::Exit;
+use crate::world::volumes::Driver;
+
+/// The wall clock of the run starts here: 2026-01-01T00:00:00Z.
+pub const WALL_ORIGIN_MS: u64 = 1_767_225_600_000;
+
+/// A host's initial configuration.
+#[derive(Clone, Debug)]
+pub struct HostSpec {
+    pub name: String,
+    pub zone: String,
+    pub labels: BTreeMap<String, String>,
+    pub capacity: Resources,
+}
+
+#[derive(Debug)]
+pub struct Host {
+    pub ix: HostIx,
+    /// The ID of the node whose key is on this host's disk. It changes when the disk is replaced.
+    pub id: NodeId,
+    pub spec: HostSpec,
+    pub addr: SocketAddr,
+    pub powered: bool,
+    pub disk: Disk,
+    /// Stored on the same disk.
+    pub volumes: Volumes,
+    /// Until when containers may write each volume. The lease keeper that enforces this outlives the process.
+    pub leases: BTreeMap<String, At>,
+    pub engine: Engine,
+    /// The host's monotonic clock at the start of the run. It differs between hosts.
+    pub uptime_ms: u64,
+    /// Milliseconds by which its wall clock is off.
+    pub clock_off_ms: i64,
+    /// The time its loop takes per input; zero when healthy.
+    pub slow: Span,
+    pub boots: Boot,
+    pub process: Option<Process>,
+    /// The process reported that it has left the cluster permanently.
+    pub left: bool,
+    /// The host has never been started and may join later.
+    pub spare: bool,
+    /// The host runs shoal and knows its peers' addresses, but has no token and was never admitted.
+    pub outsider: bool,
+    /// The host runs an older release.
+    pub older: bool,
+    /// The disk is a copy of this other host's.
+    pub clone_of: Option<HostIx>,
+    /// Power fails during the next write: the outage's duration, and whether the file is corrupted.
+    pub torn: Option<(Span, bool)>,
+}
+
+impl Host {
+    pub fn new(ix: HostIx, id: NodeId, spec: HostSpec, engine: Engine) -> Self {
+        Self {
+            ix,
+            id,
+            spec,
+            addr: addr_of(ix),
+            powered: true,
+            disk: Disk::default(),
+            volumes: Volumes::default(),
+            leases: BTreeMap::new(),
+            engine,
+            uptime_ms: 0,
+            clock_off_ms: 0,
+            slow: Span::ZERO,
+            boots: Boot(0),
+            process: None,
+            left: false,
+            spare: false,
+            outsider: false,
+            older: false,
+            clone_of: None,
+            torn: None,
+        }
+    }
+
+    /// Both clocks of the host at this moment.
+    pub fn now(&self, at: At) -> Now {
+        let wall = (WALL_ORIGIN_MS + at.0 / 1_000).saturating_add_signed(self.clock_off_ms);
+        Now { at: Instant(at.0 / 1_000 + self.uptime_ms), wall: Wall(wall) }
+    }
+
+    /// Returns the simulation time at which the host's monotonic clock shows `instant`.
+    pub fn moment(&self, instant: Instant) -> At {
+        At(instant.0.saturating_sub(self.uptime_ms).saturating_mul(1_000))
+    }
+
+    pub fn runs(&self, boot: Boot) -> bool {
+        self.process.as_ref().is_some_and(|process| process.boot == boot)
+    }
+
+    /// Returns the number of ready replicas.
+    pub fn ready(&self) -> usize {
+        self.engine.containers().filter(|container| container.is_ready()).count()
+    }
+
+    /// Its process runs and is not frozen.
+    pub fn is_awake(&self) -> bool {
+        self.process.as_ref().is_some_and(|process| !process.frozen)
+    }
+
+    /// Whether its process is running, not frozen, and a member of the cluster.
+    pub fn is_active(&self) -> bool {
+        self.is_awake() && !self.outsider
+    }
+}
+
+/// Maximum number of inputs queued for a frozen or slow process. Further datagrams are dropped, as with a full socket
+/// buffer.
+pub const BACKLOG: usize = 4096;
+
+/// A write in progress.
+#[derive(Debug)]
+pub struct PendingWrite {
+    pub id: PersistId,
+    pub records: Vec<Record>,
+    /// The write goes to a new file that replaces the old one.
+    pub rewrite: bool,
+}
+
+#[derive(Debug)]
+pub struct Process {
+    pub boot: Boot,
+    /// The incarnation sent to peers in handshakes.
+    pub incarnation: Incarnation,
+    pub core: Box<dyn Core>,
+    pub frozen: bool,
+    pub backlog: VecDeque<Input>,
+    /// A turn of the loop is scheduled (slow hosts take one input at a time).
+    pub turn_due: bool,
+    pub outbox: VecDeque<Effect>,
+    /// Pending writes. The first is in progress.
+    pub writing: VecDeque<PendingWrite>,
+    pub desired_peers: BTreeMap<NodeId, SocketAddr>,
+    pub refused: BTreeSet<NodeId>,
+    /// Messages for peers that are being dialled.
+    pub unsent: BTreeMap<NodeId, Vec<Message>>,
+    pub wake_at: Option<At>,
+    /// Its HTTPS certificates and the ACME action to perform.
+    pub certificates: Arc<Certificates>,
+    /// The ACME action in progress. The next field is the last action whose outcome the core has received.
+    pub acme_action: Option<AcmeAction>,
+    pub last_acme_action: Option<AcmeAction>,
+    /// The desired hosts, if this node is the provisioner.
+    pub hosts: Option<Arc<HostLists>>,
+    pub volumes: Driver,
+    pub exit: Option<Exit>,
+}
+
+impl Process {
+    pub fn new(boot: Boot, incarnation: Incarnation, core: Box<dyn Core>) -> Self {
+        Self {
+            boot,
+            incarnation,
+            core,
+            frozen: false,
+            backlog: VecDeque::new(),
+            turn_due: false,
+            outbox: VecDeque::new(),
+            writing: VecDeque::new(),
+            desired_peers: BTreeMap::new(),
+            refused: BTreeSet::new(),
+            unsent: BTreeMap::new(),
+            wake_at: None,
+            certificates: Arc::default(),
+            acme_action: None,
+            last_acme_action: None,
+            hosts: None,
+            volumes: Driver::default(),
+            exit: None,
+        }
+    }
+}

@@ -1,0 +1,36 @@
+//! Inspects specs and output independently of the node's own parser, so that the checks do not share its bugs.
+
+use membership::id::{AssetId, NetworkId};
+use serde_json::Value;
+
+/// The marker at the start of every simulated secret and config.
+pub const MARK: &str = "CONTENT-";
+/// The marker in base64 and as a list of byte values.
+const ENCODED_MARKS: [&str; 2] = ["Q09OVEVOVC", "67, 79, 78, 84, 69, 78, 84, 45"];
+
+/// Whether `text` leaks the content of a secret or config.
+pub fn leaks_content(text: &str) -> bool {
+    text.contains(MARK) || ENCODED_MARKS.iter().any(|mark| text.contains(mark))
+}
+
+/// The secrets and configs that a template names.
+pub fn assets_in(template: &Value) -> Vec<AssetId> {
+    let container = &template["ContainerSpec"];
+    let of = |list: &str, id: &str| -> Vec<AssetId> {
+        let all = container[list].as_array().into_iter().flatten();
+        all.filter_map(|one| one[id].as_str()?.parse().ok()).collect()
+    };
+    [of("Secrets", "SecretID"), of("Configs", "ConfigID")].concat()
+}
+
+/// The networks that a template names.
+pub fn networks_in(template: &Value) -> Vec<NetworkId> {
+    let all = template["Networks"].as_array().into_iter().flatten();
+    all.filter_map(|one| one["Target"].as_str()?.parse().ok()).collect()
+}
+
+/// Returns the ports that the spec publishes on every node.
+pub fn published_in(spec: &Value) -> Vec<u16> {
+    let all = spec["EndpointSpec"]["Ports"].as_array().into_iter().flatten();
+    all.filter_map(|port| u16::try_from(port["PublishedPort"].as_u64()?).ok()).collect()
+}
