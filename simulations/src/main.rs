@@ -11,11 +11,11 @@ use simulations::cli::{self, Simulate};
 #[command(name = "simulations")]
 struct Cli {
     #[command(subcommand)]
-    what: Simulate,
+    command: Simulate,
 }
 
 fn main() -> std::process::ExitCode {
-    let what = Cli::parse().what;
-    randomness::reseed(what.seed());
-    cli::run(what, cli::Program::Simulations, None).into()
+    let command = Cli::parse().command;
+    randomness::reseed(command.seed());
+    cli::run(command, cli::Program::Simulations, None).into()
 }

@@ -26,7 +26,8 @@ impl Check for Capacity {
         if let Observation::NamedResources { task, named, .. } = observation {
             self.named_resources.insert(*task, named.clone());
         }
-        let Observation::Container { host, task, what: Transition::Started, .. } = observation
+        let Observation::Container { host, task, transition: Transition::Started, .. } =
+            observation
         else {
             return;
         };

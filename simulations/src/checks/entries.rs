@@ -33,9 +33,9 @@ impl Entries {
     pub(super) fn observe(&mut self, at: At, observation: &Observation) {
         match observation {
             Observation::VolumesLost { host } => self.disk_lost(*host),
-            Observation::Volume { host, volume, what } => {
+            Observation::Volume { host, volume, change } => {
                 let key = (*host, volume.clone());
-                match what {
+                match change {
                     VolumeChange::Deleted => self.gone.extend(self.last.remove(&key)),
                     VolumeChange::Unpacked { entry, kept } => {
                         self.all.push(EntryInfo { at, after: NOTHING, volume: volume.clone() });

@@ -27,7 +27,7 @@ impl Check for Limits {
                     findings.push(at, "limits", text);
                 }
             }
-            Observation::Container { host, slot_id, task, what: Transition::Started } => {
+            Observation::Container { host, slot_id, task, transition: Transition::Started } => {
                 let started = truth.tasks.get(task).filter(|task| task.is_known_running(at));
                 let Some(max) = started.map(|task| task.per_node) else { return };
                 let slots: BTreeSet<_> = truth

@@ -54,7 +54,7 @@ impl Check for Monotonic {
                 self.set_back.insert(*host);
                 self.was_wrong = true;
             }
-            Observation::Container { host, slot_id, what: Transition::Gone, .. }
+            Observation::Container { host, slot_id, transition: Transition::Gone, .. }
                 if self.was_wrong =>
             {
                 // This also applies while no process runs: the next one only sees the remaining containers.

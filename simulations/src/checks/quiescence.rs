@@ -51,16 +51,16 @@ impl Check for Quiescence {
             }
             Observation::Announced { .. } | Observation::Written { .. }
                 if !truth.excluded.is_empty() => {}
-            Observation::Announced { what: LATE_REPORTS, .. }
+            Observation::Announced { subject: LATE_REPORTS, .. }
                 if at.since(converged) < LATE_REPORT_WINDOW => {}
-            Observation::Announced { host, what } => {
+            Observation::Announced { host, subject } => {
                 findings.push(
                     at,
                     "silence",
-                    format!("{host} announces {what} in a converged cluster"),
+                    format!("{host} announces {subject} in a converged cluster"),
                 );
             }
-            Observation::Volume { host, volume, what: VolumeChange::Replaced { last } }
+            Observation::Volume { host, volume, change: VolumeChange::Replaced { last } }
                 if *last != NOTHING =>
             {
                 let text = format!("{volume} is copied to {host} in a converged cluster");

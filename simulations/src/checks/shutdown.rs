@@ -119,13 +119,13 @@ impl Check for Shutdowns {
                 let since = |pair| (pair, self.connected_since.get(&pair).copied().unwrap_or(at));
                 self.connected_since = pairs.map(since).collect();
             }
-            Observation::Volume { host, volume, what: VolumeChange::Wrote { .. } } => {
+            Observation::Volume { host, volume, change: VolumeChange::Wrote { .. } } => {
                 self.writers.insert(volume.clone(), *host);
             }
-            Observation::Volume { host, volume, what: VolumeChange::Replaced { .. } } => {
+            Observation::Volume { host, volume, change: VolumeChange::Replaced { .. } } => {
                 self.received.insert((*host, volume.clone()), at);
             }
-            Observation::Container { task, what: Transition::Interrupted, .. } => {
+            Observation::Container { task, transition: Transition::Interrupted, .. } => {
                 self.interrupted.insert(*task);
             }
             Observation::Completed { task, .. } if !self.interrupted.contains(task) => {

@@ -65,8 +65,8 @@ fn start(host: HostIx, n: u128, view: OwnView) -> Observation {
     }
 }
 
-fn became(host: HostIx, n: u128, what: Transition) -> Observation {
-    Observation::Container { host, slot_id: slot_id(), task: task(n), what }
+fn became(host: HostIx, n: u128, transition: Transition) -> Observation {
+    Observation::Container { host, slot_id: slot_id(), task: task(n), transition }
 }
 
 fn stop(host: HostIx, n: u128, view: OwnView) -> Observation {
@@ -190,8 +190,12 @@ fn the_only_ready_replica_is_not_stopped() {
     assert_eq!(script.violated(), ["make before break"], "a start-first update");
     // A new task on the same host was briefly ready: only an overloaded loop can have missed its exit.
     for overloaded in [false, true] {
-        let beside =
-            |what| Observation::Container { host: A, slot_id: slot_id(), task: task(2), what };
+        let beside = |transition| Observation::Container {
+            host: A,
+            slot_id: slot_id(),
+            task: task(2),
+            transition,
+        };
         let mut script = Script::new();
         script.feed([Observation::Overloaded { host: A, overloaded }]).feed(runs(A, 1)).advance(1);
         script.feed([start(A, 2, view()), beside(Transition::Ready), beside(Transition::NotReady)]);
@@ -337,11 +341,11 @@ fn converged_cluster_starts_nothing() {
 fn only_excluded_services_may_rebalance_after_convergence() {
     let excluded =
         |service| Observation::Converged { excluded: BTreeSet::from([ServiceId(service)]) };
-    for (service, found) in [(1, vec![]), (2, vec!["silence"])] {
+    for (service, expected) in [(1, vec![]), (2, vec!["silence"])] {
         let mut script = Script::new();
         script.feed(runs(A, 1)).feed([excluded(service)]).advance(10);
         script.feed([start(B, 2, view())]);
-        assert_eq!(script.violated(), found);
+        assert_eq!(script.violated(), expected);
     }
 }
 
@@ -419,7 +423,7 @@ fn constraints_and_limits_hold() {
         let (epoch, template, host) = (Epoch(1), TemplateId(1), A);
         [
             Observation::Start { host, slot_id, task, epoch, template, view: Some(few) },
-            Observation::Container { host, slot_id, task, what: Transition::Started },
+            Observation::Container { host, slot_id, task, transition: Transition::Started },
         ]
     };
     let mut script = Script::new();
@@ -488,7 +492,7 @@ fn converged() -> Observation {
 #[test]
 fn converged_cluster_sends_and_writes_nothing() {
     let mut script = Script::new();
-    script.feed([converged(), Observation::Announced { host: A, what: "facts" }, written(B)]);
+    script.feed([converged(), Observation::Announced { host: A, subject: "facts" }, written(B)]);
     assert_eq!(script.violated(), ["silence"; 2]);
 }
 
@@ -553,7 +557,7 @@ fn minority_stops_fenced_replicas() {
 #[test]
 fn node_without_token_cannot_read_or_change_state() {
     let (host, id) = (A, NodeId(9));
-    let found = |observed: Vec<Observation>| {
+    let violated = |observed: Vec<Observation>| {
         let mut script = Script::new();
         script
             .feed([Observation::Outsider { host: HostIx(3), id }, Observation::Garbage { id: 77 }])
@@ -571,7 +575,7 @@ fn node_without_token_cannot_read_or_change_state() {
         };
         Observation::Written { host, records: vec![stored] }
     };
-    assert!(found(vec![put(1, NodeId(1))]).is_empty());
+    assert!(violated(vec![put(1, NodeId(1))]).is_empty());
     for observed in [
         Observation::OutsiderAdmitted { host, id },
         Observation::SentToOutsider { host, id },
@@ -579,7 +583,7 @@ fn node_without_token_cannot_read_or_change_state() {
         put(1, id),
         put(77, NodeId(1)),
     ] {
-        assert_eq!(found(vec![observed.clone()]), ["outsiders"], "{observed:?}");
+        assert_eq!(violated(vec![observed.clone()]), ["outsiders"], "{observed:?}");
     }
 }
 

@@ -150,8 +150,8 @@ impl GroundTruth {
                 };
                 self.tasks.insert(*task, task_of);
             }
-            Observation::Container { host, slot_id, task, what } => {
-                self.container(at, *host, *slot_id, *task, *what)
+            Observation::Container { host, slot_id, task, transition } => {
+                self.container(at, *host, *slot_id, *task, *transition)
             }
             Observation::Claim { host, slot_id, epoch, phase, .. } => {
                 self.claims.entry(*slot_id).or_default().insert(*host, (*epoch, *phase));
@@ -232,8 +232,15 @@ impl GroundTruth {
         }
     }
 
-    fn container(&mut self, at: At, host: HostIx, slot_id: SlotId, task: TaskId, what: Transition) {
-        match (what, self.tasks.get_mut(&task)) {
+    fn container(
+        &mut self,
+        at: At,
+        host: HostIx,
+        slot_id: SlotId,
+        task: TaskId,
+        transition: Transition,
+    ) {
+        match (transition, self.tasks.get_mut(&task)) {
             (Transition::Failed | Transition::Interrupted, _) | (Transition::NotStarted, None) => {
                 return;
             }
@@ -256,7 +263,7 @@ impl GroundTruth {
             since: at,
             cancelled: false,
         });
-        match what {
+        match transition {
             Transition::Started => {
                 entry.created = true;
                 entry.running = true;

@@ -95,11 +95,11 @@ impl Volumes {
         &mut self,
         at: At,
         (host, volume): (HostIx, &str),
-        what: &VolumeChange,
+        change: &VolumeChange,
         truth: &GroundTruth,
         findings: &mut Findings,
     ) {
-        let VolumeChange::Wrote { task, entry, after, .. } = what else { return };
+        let VolumeChange::Wrote { task, entry, after, .. } = change else { return };
         let key = (host, volume.to_owned());
         let own = self.tasks.insert((*task, volume.to_owned()), *entry);
         let before = self.latest.replace((*task, volume.to_owned(), *after));
@@ -294,12 +294,12 @@ impl Check for Volumes {
                 self.stored(*host, records);
             }
             Observation::VolumesLost { host } => self.begun.retain(|(of, _), _| of != host),
-            Observation::Volume { host, volume, what } => match what {
+            Observation::Volume { host, volume, change } => match change {
                 VolumeChange::Starts { epoch, alive } => {
                     self.check_term_stored(at, *host, volume, (*epoch, *alive), truth, findings);
                 }
                 VolumeChange::Wrote { task, fenced, .. } => {
-                    self.check_history(at, (*host, volume), what, truth, findings);
+                    self.check_history(at, (*host, volume), change, truth, findings);
                     if *fenced {
                         self.check_writer_order(at, (*host, volume), *task, truth, findings);
                         self.check_single_writer(at, *host, volume, truth, findings);

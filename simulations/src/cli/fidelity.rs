@@ -34,7 +34,7 @@ pub(super) fn run(flags: &FidelityFlags) -> CommandStatus {
             let show = |value: Option<u64>| value.map_or("never".to_owned(), |v| v.to_string());
             let marker = if pair.agree { "" } else { "  DIFFERS" };
             let (real, modelled) = (show(pair.real), show(pair.modelled));
-            outln!("  {:<44} {real:>9} {modelled:>9} {}{marker}", pair.what, pair.unit);
+            outln!("  {:<44} {real:>9} {modelled:>9} {}{marker}", pair.metric, pair.unit);
         }
         outln!(
             "values agree if they differ by at most {MARGIN_PERCENT}%, or by {MARGIN_MS} ms for times"

@@ -130,7 +130,8 @@ impl Simulate {
         }
     }
 
-    /// Returns whether a running cluster must be queried first (see [`crate::workloads::scenario::from_cluster::PATHS`]).
+    /// Returns whether a running cluster must be queried first (see
+    /// [`crate::workloads::scenario::from_cluster::PATHS`]).
     pub fn needs_cluster(&self) -> bool {
         matches!(self, Self::Scenario(flags) if flags.from_cluster)
     }

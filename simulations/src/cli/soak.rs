@@ -69,7 +69,7 @@ pub(super) fn run(flags: &SoakFlags, program: Program) -> CommandStatus {
     let started = Instant::now();
     static STOP: AtomicBool = AtomicBool::new(false);
     stop_on_interrupt(&STOP);
-    let (mut totals, mut seeds, mut found) = (RunTotals::default(), 0u64, 0u64);
+    let (mut totals, mut seeds, mut findings) = (RunTotals::default(), 0u64, 0u64);
     let factory = || node_factory::real(node_factory::settings());
     soak(&spec, &factory, &STOP, |event| match event {
         SoakEvent::Ran(outcome) => {
@@ -80,12 +80,12 @@ pub(super) fn run(flags: &SoakFlags, program: Program) -> CommandStatus {
             }
         }
         SoakEvent::Differs { seed, first, second } => {
-            found += 1;
+            findings += 1;
             outln!("seed {seed} is not deterministic: {first} and {second}");
             outln!("  replay: {} random --seed {seed} --twice", program.replay_prefix());
         }
         SoakEvent::Found { seed, check, shrunk, path } => {
-            found += 1;
+            findings += 1;
             outln!("{}", summary(seed, check, &shrunk));
             if flags.minutes.is_none() {
                 outln!("  replay: {} random --seed {seed} --verbose", program.replay_prefix());
@@ -101,9 +101,9 @@ pub(super) fn run(flags: &SoakFlags, program: Program) -> CommandStatus {
         Some(0 | 1) => ", each run twice".to_owned(),
         Some(every) => format!(", one in {every} run twice"),
     };
-    outln!("{seeds} seeds from {first} on{twice}, {found} findings, {totals}");
+    outln!("{seeds} seeds from {first} on{twice}, {findings} findings, {totals}");
     outln!("{}", totals.speed(started.elapsed()));
-    CommandStatus::from_violations(found)
+    CommandStatus::from_violations(findings)
 }
 
 /// Sets `stop` on the first interrupt, so that no new seed starts. A second interrupt exits immediately.

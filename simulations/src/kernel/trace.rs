@@ -35,15 +35,15 @@ impl Trace {
 
     /// Records an event. In verbose mode, `printable` lines are also printed; the rest (pings, gossip) is only hashed.
     #[allow(clippy::print_stderr, reason = "verbose mode prints the trace")]
-    pub fn record(&mut self, at: At, printable: bool, what: fmt::Arguments<'_>) {
+    pub fn record(&mut self, at: At, printable: bool, text: fmt::Arguments<'_>) {
         self.lines += 1;
         self.line.clear();
         // Writing into a string cannot fail.
-        let _ = fmt::write(&mut self.line, what);
+        let _ = fmt::write(&mut self.line, text);
         self.hasher.write(&at.0.to_le_bytes());
         self.hasher.write(self.line.as_bytes());
         if printable && self.verbose {
-            eprintln!("{at:>12}  {what}");
+            eprintln!("{at:>12}  {text}");
         }
     }
 

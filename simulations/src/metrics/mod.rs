@@ -126,14 +126,14 @@ impl RunMetrics {
                 self.provision_delay = self.provision_delay.max(first.map(|since| at.since(since)));
             }
             Observation::Verdict { about, to, .. } => self.verdicts.push((at, *about, *to)),
-            Observation::Container { slot_id, what: Transition::Ready, .. } => {
+            Observation::Container { slot_id, transition: Transition::Ready, .. } => {
                 self.served.insert(*slot_id);
                 if let Some(since) = self.gaps.remove(slot_id) {
                     self.closed_gaps.push(at.since(since));
                     self.episodes.on_gap_closed(at, self.gaps.len());
                 }
             }
-            Observation::Container { slot_id, what: Transition::NotReady, .. }
+            Observation::Container { slot_id, transition: Transition::NotReady, .. }
                 if self.served.contains(slot_id) && !truth.ready.contains_key(slot_id) =>
             {
                 self.gaps.insert(*slot_id, at);

@@ -59,7 +59,7 @@ impl StartClassifier {
                     self.draining.remove(about);
                 }
             }
-            Observation::Container { slot_id, what: Transition::Ready, .. } => {
+            Observation::Container { slot_id, transition: Transition::Ready, .. } => {
                 self.starting.remove(slot_id);
             }
             Observation::Start { slot_id, template, .. } => {

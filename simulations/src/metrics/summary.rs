@@ -106,7 +106,8 @@ impl SimSpeed {
 pub struct RunSummary {
     pub version: u32,
     /// The scenario name or command that was run.
-    pub what: String,
+    #[serde(rename = "what")]
+    pub name: String,
     pub seed: u64,
     pub trace: String,
     pub violations: u64,
@@ -178,12 +179,12 @@ pub fn traffic_by_kind(
 
 impl RunSummary {
     /// Summarizes a finished run.
-    pub fn of(what: &str, outcome: &Outcome, real: Option<std::time::Duration>) -> Self {
+    pub fn of(name: &str, outcome: &Outcome, real: Option<std::time::Duration>) -> Self {
         let metrics: &RunMetrics = &outcome.metrics;
         let hosts = outcome.hosts as u64;
         Self {
             version: SUMMARY_VERSION,
-            what: what.to_owned(),
+            name: name.to_owned(),
             seed: outcome.seed,
             trace: outcome.trace.clone(),
             violations: outcome.count,

@@ -66,8 +66,15 @@ impl Fixture {
         task
     }
 
-    fn transition(&mut self, at: u64, host: HostIx, slot: u32, task: TaskId, what: Transition) {
-        self.observe(at, Observation::Container { host, slot_id: slot_id(slot), task, what });
+    fn transition(
+        &mut self,
+        at: u64,
+        host: HostIx,
+        slot: u32,
+        task: TaskId,
+        transition: Transition,
+    ) {
+        self.observe(at, Observation::Container { host, slot_id: slot_id(slot), task, transition });
     }
 
     fn start_ready(&mut self, at: u64, host: HostIx, slot: u32) -> TaskId {

@@ -33,8 +33,8 @@ pub(super) struct WriterTracker {
 
 impl WriterTracker {
     pub(super) fn observe(&mut self, at: At, observation: &Observation, truth: &GroundTruth) {
-        let Observation::Volume { host, volume, what } = observation else { return };
-        match what {
+        let Observation::Volume { host, volume, change } = observation else { return };
+        match change {
             VolumeChange::Wrote { .. } => {
                 self.volumes.entries += 1;
                 let before = self.last_write.insert(volume.clone(), at).unwrap_or(at);

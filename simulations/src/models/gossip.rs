@@ -1,11 +1,11 @@
 //! The gossip layer that spreads facts in addition to pushes: one interface, two implementations.
 //!
-//! `real` is chitchat itself ([`crate::models::real_gossip`]). `modelled` is a compact model of the same exchange (Scuttlebutt:
-//! van Renesse et al., "Efficient Reconciliation and Flow Control for Anti-Entropy Protocols", 2008). In every interval
-//! a node compares versions with three random live members, and sometimes a silent one, and each side sends the facts
-//! that the other lacks. Without updates it gossips at a quarter of the rate, as chitchat does under the gossip crate's
-//! guard. The model draws its choices from the run's seed, which makes it replayable and cheap. [`crate::workloads::fidelity`]
-//! shows that the two agree.
+//! `real` is chitchat itself ([`crate::models::real_gossip`]). `modelled` is a compact model of the same exchange
+//! (Scuttlebutt: van Renesse et al., "Efficient Reconciliation and Flow Control for Anti-Entropy Protocols", 2008). In
+//! every interval a node compares versions with three random live members, and sometimes a silent one, and each side
+//! sends the facts that the other lacks. Without updates it gossips at a quarter of the rate, as chitchat does under
+//! the gossip crate's guard. The model draws its choices from the run's seed, which makes it replayable and cheap.
+//! [`crate::workloads::fidelity`] shows that the two agree.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

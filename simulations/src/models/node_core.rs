@@ -13,7 +13,7 @@ use membership::time::{Instant, Now};
 use node::Node;
 use node::io::answers::{AssetInfo, ConflictInfo, MemberInfo, ServiceInfo, TaskInfo};
 use node::io::command::Maintenance;
-use node::io::network::config::DesiredNetworkConfig as NetworkPicture;
+use node::io::network::config::DesiredNetworkConfig;
 use node::io::{Effect, Input};
 use node::query::networks::NetworkInfo;
 use node::slot::SlotId;
@@ -53,7 +53,7 @@ pub trait Core: std::fmt::Debug {
     fn snapshot(&self) -> Snapshot;
     fn excluded_slots(&self) -> BTreeSet<SlotId>;
     fn networks(&self) -> Vec<NetworkInfo>;
-    fn network_config(&self) -> Arc<NetworkPicture>;
+    fn network_config(&self) -> Arc<DesiredNetworkConfig>;
     /// The peers that it requests images from.
     fn image_sources(&self) -> Vec<NodeId>;
     fn pending(&self, maintenance: Maintenance) -> Vec<String>;
@@ -105,7 +105,7 @@ impl Core for Node {
         Self::networks(self)
     }
 
-    fn network_config(&self) -> Arc<NetworkPicture> {
+    fn network_config(&self) -> Arc<DesiredNetworkConfig> {
         Self::network_config(self)
     }
 

@@ -65,13 +65,13 @@ pub(super) fn tally(
     gossip_mode: GossipMode,
     violations: &[Violation],
 ) -> Vec<(String, &'static str, usize)> {
-    let count = |name: &str| violations.iter().filter(|found| found.check == name).count();
+    let count = |name: &str| violations.iter().filter(|violation| violation.check == name).count();
     let checks = if gossip_mode == GossipMode::Cohorts { &FLEET_CHECKS[..] } else { &CHECKS };
     let mut rows: Vec<(String, &'static str, usize)> = checks
         .iter()
         .map(|(name, description)| ((*name).to_owned(), *description, count(name)))
         .collect();
-    rows.retain(|(name, _, found)| *found > 0 || !["fill", "recovery"].contains(&name.as_str()));
+    rows.retain(|(name, _, count)| *count > 0 || !["fill", "recovery"].contains(&name.as_str()));
     for violation in violations {
         if !rows.iter().any(|(name, ..)| name == violation.check) {
             rows.push((violation.check.to_owned(), "", count(violation.check)));

@@ -50,9 +50,9 @@ pub fn parse_baseline(text: &str) -> Result<RunSummary, String> {
     })?;
     let version = value["version"].as_u64();
     if version != Some(u64::from(SUMMARY_VERSION)) {
-        let found = version.map_or_else(|| "none".to_owned(), |version| version.to_string());
+        let version = version.map_or_else(|| "none".to_owned(), |version| version.to_string());
         return Err(format!(
-            "has metrics of version {found}, but this binary compares version {SUMMARY_VERSION}: rerun the baseline"
+            "has metrics of version {version}, but this binary compares version {SUMMARY_VERSION}: rerun the baseline"
         ));
     }
     serde_json::from_value(value).map_err(|error| format!("does not contain run metrics: {error}"))
@@ -101,10 +101,10 @@ pub fn compare(
     now: &RunSummary,
     margin: u32,
 ) -> Result<Vec<MetricDiff>, String> {
-    if before.what != now.what || before.hosts != now.hosts {
+    if before.name != now.name || before.hosts != now.hosts {
         return Err(format!(
             "cannot be compared: the baseline is '{}' on {} hosts, this run is '{}' on {}",
-            before.what, before.hosts, now.what, now.hosts
+            before.name, before.hosts, now.name, now.hosts
         ));
     }
     let margin = 1.0 + f64::from(margin) / 1000.0;
@@ -181,7 +181,7 @@ mod tests {
             DurationStats { count: 3, p50_ms: Some(2000), p99_ms: Some(3000), max_ms: Some(3000) };
         RunSummary {
             version: SUMMARY_VERSION,
-            what: "rack-loss".to_owned(),
+            name: "rack-loss".to_owned(),
             hosts: 9,
             detected: times,
             recovered: times,

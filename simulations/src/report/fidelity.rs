@@ -59,7 +59,7 @@ fn table(comparison: &Comparison) -> String {
         let _ = writeln!(
             page,
             "<tr><td>{}</td><td>{}</td><td>{}</td><td><span class=\"{class}\">{word}</span></td></tr>",
-            escape(&pair.what),
+            escape(&pair.metric),
             show(pair.real),
             show(pair.modelled),
         );

@@ -101,7 +101,7 @@ fn head(input: &ReportInput<'_>) -> String {
     let mut page = format!(
         "<!doctype html>\n<html lang=\"en\"><head><meta charset=\"utf-8\"><meta name=\"viewport\" content=\"width=device-width, initial-scale=1\">\n<title>{title}</title>\n<style>{STYLE}</style></head>\n<body><main>\n<header><p class=\"over\">shoal simulation <b>{name}</b> seed {seed} {verdict}</p>\n<h1>{title}</h1>\n",
         title = escape(input.title),
-        name = escape(&summary.what),
+        name = escape(&summary.name),
         seed = summary.seed,
     );
     if !input.about.is_empty() {
@@ -200,9 +200,9 @@ fn metrics_section(summary: &RunSummary) -> String {
 
 fn checks_section(input: &ReportInput<'_>) -> String {
     let mut page = "<section><h2>Checks</h2>\n<p>Safety is checked after every step, time bounds once per second, and the rest after all faults are healed.</p>\n<ul class=\"checks\">\n".to_owned();
-    for (name, description, found) in checks::tally(input.gossip_mode, input.violations) {
-        let (class, mark) = if found == 0 { ("good", "passed") } else { ("bad", "violated") };
-        let times = if found > 1 { format!(" {found} times") } else { String::new() };
+    for (name, description, count) in checks::tally(input.gossip_mode, input.violations) {
+        let (class, mark) = if count == 0 { ("good", "passed") } else { ("bad", "violated") };
+        let times = if count > 1 { format!(" {count} times") } else { String::new() };
         let _ = writeln!(
             page,
             "<li><span class=\"{class}\">{mark}{times}</span> <b>{}</b> {}</li>",

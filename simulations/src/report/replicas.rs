@@ -141,7 +141,7 @@ pub(super) fn actions(input: &ReportInput<'_>, axis: &Axis) -> String {
     drawing.finish()
 }
 
-fn tooltip(axis: &Axis, at: At, what: &str) -> String {
+fn tooltip(axis: &Axis, at: At, label: &str) -> String {
     let since = at.since(axis.origin);
-    format!("{what} {since} after the start", since = Span(since.0))
+    format!("{label} {since} after the start", since = Span(since.0))
 }

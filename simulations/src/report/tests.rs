@@ -39,7 +39,7 @@ fn page(hosts: usize, seconds: u64, violations: &[Violation]) -> String {
         membership::member::MemberState::Down,
     ));
     let summary = RunSummary {
-        what: "a&b".to_owned(),
+        name: "a&b".to_owned(),
         violations: violations.len() as u64,
         ..RunSummary::default()
     };
@@ -79,8 +79,8 @@ fn is_balanced(page: &str) -> Result<(), String> {
 
 #[test]
 fn page_is_well_formed_and_escapes_external_text() {
-    let found = Violation { at: secs(1), check: "twins", text: "<b>two</b>".to_owned() };
-    let page = page(4, 200, &[found]);
+    let violation = Violation { at: secs(1), check: "twins", text: "<b>two</b>".to_owned() };
+    let page = page(4, 200, &[violation]);
     assert_eq!(is_balanced(&page), Ok(()));
     assert!(!page.contains("<script") && !page.contains("<host-") && !page.contains("<b>two"));
     assert!(page.contains("&lt;script&gt;") && page.contains("a&amp;b"));

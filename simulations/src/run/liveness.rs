@@ -127,14 +127,14 @@ impl Run {
                 return Err(format!("{} is ready on {holders:?}", ShortSlot(*slot_id)));
             }
         }
-        for (task, found) in &truth.tasks {
-            let wanted = found.ready && slot_ids.contains(&found.slot_id);
-            if found.running && !wanted && !unplaceable.contains(&found.slot_id.service) {
+        for (task, state) in &truth.tasks {
+            let wanted = state.ready && slot_ids.contains(&state.slot_id);
+            if state.running && !wanted && !unplaceable.contains(&state.slot_id.service) {
                 return Err(format!(
                     "{} of {} runs on {} and should not",
                     ShortTask(*task),
-                    ShortSlot(found.slot_id),
-                    found.host
+                    ShortSlot(state.slot_id),
+                    state.host
                 ));
             }
         }
@@ -248,7 +248,8 @@ impl Run {
     fn loads(&self, hosts: &[HostIx]) -> Vec<usize> {
         let load = |host: &HostIx| {
             let host = &self.world.hosts[host.i()];
-            let running = host.engine.containers().filter(|found| found.is_running()).count();
+            let running =
+                host.engine.containers().filter(|container| container.is_running()).count();
             let tasks = host.process.iter().flat_map(|process| process.core.tasks());
             // Exclude the tasks of an earlier node on this host whose disk was lost.
             let held =

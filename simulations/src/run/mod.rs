@@ -300,10 +300,10 @@ impl Run {
                 }
             }
             RunnerEvent::Fault(kind, longest) => self.draw_fault(kind, longest),
-            RunnerEvent::Step(Step { what: StepAction::Fault(fault), .. }) => {
+            RunnerEvent::Step(Step { action: StepAction::Fault(fault), .. }) => {
                 self.inject(&fault);
             }
-            RunnerEvent::Step(Step { what: StepAction::Operator { on, act }, .. }) => {
+            RunnerEvent::Step(Step { action: StepAction::Operator { on, act }, .. }) => {
                 if self.operators.act(&mut self.world, on, &act) {
                     self.mark(MarkKind::Command, None, act.to_string(), Vec::new());
                 }
@@ -355,8 +355,8 @@ impl Run {
     }
 
     fn plan_all(&mut self, later: Vec<(Span, FollowUp)>) {
-        for (after, what) in later {
-            self.plan(self.world.now + after, RunnerEvent::FollowUp(what));
+        for (after, follow_up) in later {
+            self.plan(self.world.now + after, RunnerEvent::FollowUp(follow_up));
         }
     }
 

@@ -23,5 +23,5 @@ pub struct Step {
     /// Since the start of the run.
     pub at_ms: u64,
     #[serde(rename = "do")]
-    pub what: StepAction,
+    pub action: StepAction,
 }

@@ -89,8 +89,8 @@ impl Run {
     ) -> Result<(), String> {
         let hosts = || self.world.hosts.iter().filter(|host| host.is_active());
         let writes = |host: &&Host| {
-            let mut running = host.engine.containers().filter(|found| found.is_running());
-            running.any(|found| found.volumes.iter().any(|it| it == volume))
+            let mut running = host.engine.containers().filter(|container| container.is_running());
+            running.any(|container| container.volumes.iter().any(|it| it == volume))
         };
         let writers: Vec<&Host> = hosts().filter(writes).collect();
         let [writer] = writers[..] else {

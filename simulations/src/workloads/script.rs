@@ -69,7 +69,7 @@ impl Script {
     /// If the condition does not hold in time.
     pub fn wait(
         &mut self,
-        what: &str,
+        description: &str,
         secs: u64,
         mut holds: impl FnMut(&mut Self) -> bool,
     ) -> Span {
@@ -78,7 +78,7 @@ impl Script {
             let waited = self.now().since(start);
             assert!(
                 waited < Span::secs(secs),
-                "at {}: condition '{what}' not met within {secs} s; {:?}",
+                "at {}: condition '{description}' not met within {secs} s; {:?}",
                 self.now(),
                 self.check_converged()
             );

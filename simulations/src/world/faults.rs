@@ -106,8 +106,8 @@ impl World {
         self.observations.push(Observation::VolumesLost { host: copy });
         self.hosts[copy.i()].volumes = self.hosts[of.i()].volumes.clone();
         for (volume, original) in self.hosts[of.i()].volumes.local.clone() {
-            let what = VolumeChange::Replaced { last: original.last };
-            self.observations.push(Observation::Volume { host: copy, volume, what });
+            let change = VolumeChange::Replaced { last: original.last };
+            self.observations.push(Observation::Volume { host: copy, volume, change });
         }
         self.with_engine(copy, |engine, _, out| engine.wipe(out));
         let host = &mut self.hosts[copy.i()];

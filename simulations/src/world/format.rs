@@ -37,13 +37,19 @@ impl fmt::Display for ShortTask {
 }
 
 #[derive(Debug)]
-pub struct ShortFound<'a>(pub &'a ObservedContainer);
+pub struct ShortContainer<'a>(pub &'a ObservedContainer);
 
-impl fmt::Display for ShortFound<'_> {
+impl fmt::Display for ShortContainer<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let found = self.0;
-        let slot_id = ShortSlot(SlotId { service: found.service, slot: found.slot });
-        write!(f, "{slot_id}/{} epoch {} {:?}", ShortTask(found.task), found.epoch.0, found.state)
+        let container = self.0;
+        let slot_id = ShortSlot(SlotId { service: container.service, slot: container.slot });
+        write!(
+            f,
+            "{slot_id}/{} epoch {} {:?}",
+            ShortTask(container.task),
+            container.epoch.0,
+            container.state
+        )
     }
 }
 
@@ -53,8 +59,8 @@ pub struct ShortInput<'a>(pub &'a Input);
 impl fmt::Display for ShortInput<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.0 {
-            Input::Runtime(RuntimeEvent::Container(found)) => {
-                write!(f, "container {}", ShortFound(found))
+            Input::Runtime(RuntimeEvent::Container(container)) => {
+                write!(f, "container {}", ShortContainer(container))
             }
             Input::Runtime(RuntimeEvent::Removed { task, .. }) => {
                 write!(f, "removed {}", ShortTask(*task))
@@ -62,10 +68,13 @@ impl fmt::Display for ShortInput<'_> {
             Input::Done { id, result } => {
                 write!(f, "done {} ", id.0)?;
                 match result {
-                    ActionResult::Started(found) => write!(f, "started {}", ShortFound(found)),
+                    ActionResult::Started(container) => {
+                        write!(f, "started {}", ShortContainer(container))
+                    }
                     ActionResult::Listed(all) => {
                         f.write_str("listed")?;
-                        all.iter().try_for_each(|found| write!(f, " [{}]", ShortFound(found)))
+                        all.iter()
+                            .try_for_each(|container| write!(f, " [{}]", ShortContainer(container)))
                     }
                     other => write!(f, "{other:?}"),
                 }

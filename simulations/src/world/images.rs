@@ -75,9 +75,9 @@ impl World {
     }
 
     pub(super) fn search_image(&mut self, host: HostIx, job: JobId, image: String) {
-        let found = &self.hosts[host.i()];
-        let search = ImageSearch::new(found.id, content_of(&image));
-        let (boot, steady) = (found.boots, self.available_sources(host, &image));
+        let machine = &self.hosts[host.i()];
+        let search = ImageSearch::new(machine.id, content_of(&image));
+        let (boot, steady) = (machine.boots, self.available_sources(host, &image));
         self.images
             .fetches
             .insert((host, job), ImageFetch { image, boot, search, from: None, steady });

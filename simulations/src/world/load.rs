@@ -76,8 +76,9 @@ impl World {
     pub(super) fn measure(&mut self, ix: HostIx, request: &MeasureRequest) {
         let mut measured = Measured { host: request.host, ..Measured::default() };
         for (task, ..) in &request.tasks {
-            let found = self.hosts[ix.i()].engine.containers().find(|c| c.task == *task);
-            let Some((service, name)) = found.map(|c| (c.service, c.service_name.clone())) else {
+            let container = self.hosts[ix.i()].engine.containers().find(|c| c.task == *task);
+            let Some((service, name)) = container.map(|c| (c.service, c.service_name.clone()))
+            else {
                 continue;
             };
             let running = self.hosts.iter().filter(|host| host.powered);

@@ -420,9 +420,9 @@ impl World {
                 }
             }
             Event::ProcessStart { host, after } => {
-                let found = &self.hosts[host.i()];
-                let may = found.powered && !found.left && !found.disk.damaged;
-                if may && found.process.is_none() && found.boots == after {
+                let machine = &self.hosts[host.i()];
+                let may = machine.powered && !machine.left && !machine.disk.damaged;
+                if may && machine.process.is_none() && machine.boots == after {
                     self.start_process(host);
                 }
             }
@@ -460,14 +460,14 @@ impl World {
                     "{host} container {}/{} {:?}",
                     ShortSlot(change.slot_id),
                     ShortTask(change.task),
-                    change.what
+                    change.transition
                 ),
             );
             self.observations.push(Observation::Container {
                 host,
                 slot_id: change.slot_id,
                 task: change.task,
-                what: change.what,
+                transition: change.transition,
             });
         }
         for (job, image) in out.missing_images {

@@ -164,7 +164,7 @@ pub enum Observation {
         host: HostIx,
         slot_id: SlotId,
         task: TaskId,
-        what: Transition,
+        transition: Transition,
     },
     /// The core requested a start. `view` is `None` for a service that it does not know.
     Start {
@@ -263,7 +263,7 @@ pub enum Observation {
     /// A node sends something other than heartbeats and anti-entropy traffic.
     Announced {
         host: HostIx,
-        what: &'static str,
+        subject: &'static str,
     },
     /// A command that removes a node from the cluster was acknowledged.
     NodeRemoved {
@@ -356,7 +356,7 @@ pub enum Observation {
     Volume {
         host: HostIx,
         volume: String,
-        what: VolumeChange,
+        change: VolumeChange,
     },
     /// A command that removes a service was acknowledged.
     Removed {

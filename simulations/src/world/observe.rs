@@ -44,7 +44,7 @@ impl World {
                     });
                     if !records.is_empty() {
                         self.observations
-                            .push(Observation::Announced { host: ix, what: "records" });
+                            .push(Observation::Announced { host: ix, subject: "records" });
                     }
                 }
                 Effect::Send { message: Message::Facts(facts), .. } => {
@@ -52,8 +52,8 @@ impl World {
                         matches!(fact.key, FactKey::Edges | FactKey::History { .. })
                     };
                     if !facts.is_empty() {
-                        let what = if facts.iter().all(late) { LATE_REPORTS } else { "facts" };
-                        self.observations.push(Observation::Announced { host: ix, what });
+                        let subject = if facts.iter().all(late) { LATE_REPORTS } else { "facts" };
+                        self.observations.push(Observation::Announced { host: ix, subject });
                     }
                 }
                 Effect::Send { message: Message::Stored(records), .. } => {
@@ -212,12 +212,12 @@ impl World {
                 for volume in mounted(&start.template_json) {
                     self.writes.any = true;
                     if self.is_shared(ix, start.service) {
-                        let (volume, what) = (volume.clone(), VolumeChange::Shared);
-                        self.observations.push(Observation::Volume { host: ix, volume, what });
+                        let (volume, change) = (volume.clone(), VolumeChange::Shared);
+                        self.observations.push(Observation::Volume { host: ix, volume, change });
                     }
-                    let what =
+                    let change =
                         VolumeChange::Starts { epoch: epoch.0, alive: self.alive_as_seen_by(ix) };
-                    self.observations.push(Observation::Volume { host: ix, volume, what });
+                    self.observations.push(Observation::Volume { host: ix, volume, change });
                 }
                 let resources = start.generic_resources();
                 let named = placement::generic::pairs(&resources)
@@ -256,11 +256,11 @@ impl World {
                 }
             }
             RuntimeAction::Stop { task, .. } | RuntimeAction::Remove { task, .. } => {
-                let found = self.hosts[ix.i()]
+                let container = self.hosts[ix.i()]
                     .engine
                     .containers()
                     .find(|container| container.task == *task);
-                let Some(slot_id) = found.map(|container| container.slot_id()) else {
+                let Some(slot_id) = container.map(|container| container.slot_id()) else {
                     self.observations.push(Observation::StartCancelled { task: *task });
                     return;
                 };

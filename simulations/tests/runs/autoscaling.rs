@@ -29,9 +29,9 @@ fn checker_detects_scale_down_under_load() {
     assert_eq!(desired, 10);
     assert_eq!(run.finish().violations, []);
     let (run, desired) =
-        with_a_steady_load(mutant(Mutation::FeelsNoLoad, node_factory::settings()));
+        with_a_steady_load(mutant(Mutation::ReportsZeroLoad, node_factory::settings()));
     assert!(desired < 10, "{desired}");
-    let checks: Vec<_> = run.finish().violations.iter().map(|found| found.check).collect();
+    let checks: Vec<_> = run.finish().violations.iter().map(|violation| violation.check).collect();
     assert!(checks.contains(&"load"), "{checks:?}");
 }
 
@@ -91,7 +91,8 @@ fn checker_detects_premature_deprovisioning() {
         (3, vec![]),
         "all provisioned hosts were removed"
     );
-    let run = with_provisioning(mutant(Mutation::GivesHostsBackAtOnce, node_factory::settings()));
-    let checks: Vec<_> = run.finish().violations.iter().map(|found| found.check).collect();
+    let run =
+        with_provisioning(mutant(Mutation::DeprovisionsWithoutDraining, node_factory::settings()));
+    let checks: Vec<_> = run.finish().violations.iter().map(|violation| violation.check).collect();
     assert!(checks.contains(&"hosts"), "{checks:?}");
 }

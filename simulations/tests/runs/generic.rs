@@ -68,7 +68,7 @@ fn update_that_requests_a_gpu_moves_replicas_off_hosts_without_one() {
 
 #[test]
 fn checker_detects_gpu_assignments_lost_in_a_restart() {
-    let found = |maker| {
+    let violated = |maker| {
         let mut script = hosts(maker);
         script.create(h(0), with_gpus("first", 2, 1));
         script.pass(20);
@@ -80,9 +80,9 @@ fn checker_detects_gpu_assignments_lost_in_a_restart() {
         assert_eq!(script.running(h(2)).len(), 3);
         format!("{:?}", script.run.finish().violations)
     };
-    assert_eq!(found(node_factory::real(node_factory::settings())), "[]");
+    assert_eq!(violated(node_factory::real(node_factory::settings())), "[]");
     assert!(
-        found(mutant(Mutation::ForgetsPieces, node_factory::settings()))
+        violated(mutant(Mutation::IgnoresAdoptedGpus, node_factory::settings()))
             .contains("two tasks with gpu=a")
     );
 }

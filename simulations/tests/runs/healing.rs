@@ -90,9 +90,9 @@ fn minor_faults_move_nothing() {
     script.create_web(10);
     let before = tasks_by_host(&script, 5);
     let actions_before = script.actions();
-    let nothing_moved = |script: &Script, what: &str| {
-        assert_eq!(script.actions(), actions_before, "{what}");
-        assert_eq!(tasks_by_host(script, 5), before, "{what}");
+    let nothing_moved = |script: &Script, description: &str| {
+        assert_eq!(script.actions(), actions_before, "{description}");
+        assert_eq!(tasks_by_host(script, 5), before, "{description}");
     };
     script.freeze(h(1), true);
     script.run.pass(Span::ms(1_000));

@@ -29,7 +29,8 @@ fn failed_checks(mut run: Run) -> Vec<&'static str> {
     run.heal();
     run.require_liveness();
     let violations = run.finish().violations;
-    let mut checks: Vec<&'static str> = violations.iter().map(|found| found.check).collect();
+    let mut checks: Vec<&'static str> =
+        violations.iter().map(|violation| violation.check).collect();
     checks.sort();
     checks.dedup();
     checks
@@ -88,7 +89,7 @@ fn host_with_a_full_disk_fetches_the_image_once_space_is_free() {
 #[test]
 fn checker_detects_missing_image_requests_and_retries() {
     let no_requests =
-        with_local_image(91, 9, mutant(Mutation::AsksForNoImages, node_factory::settings()));
+        with_local_image(91, 9, mutant(Mutation::NeverRequestsImages, node_factory::settings()));
     assert!(failed_checks(no_requests).contains(&"images"));
     let mut no_retries = with_local_image(91, 9, real());
     no_retries.world.images.impatient = true;

@@ -4,6 +4,7 @@ mod autoscaling;
 mod certificate_orders;
 mod clocks;
 mod clones;
+mod command_line;
 mod durability;
 mod fleet;
 mod generic;

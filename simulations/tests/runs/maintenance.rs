@@ -58,7 +58,7 @@ fn violations(mut run: Run) -> Vec<&'static str> {
     run.require_liveness();
     let violations = run.finish().violations;
     violations.iter().for_each(|violation| println!("{violation}"));
-    violations.iter().map(|found| found.check).collect()
+    violations.iter().map(|violation| violation.check).collect()
 }
 
 fn has_conflict_copies(run: &Run) -> bool {
@@ -91,7 +91,7 @@ fn a_reboot_of_one_host_or_of_all_loses_no_write() {
 
 #[test]
 fn checker_detects_exit_before_handover() {
-    let run = rebooted(mutant(Mutation::ExitsAtOnce, node_factory::settings()), false);
+    let run = rebooted(mutant(Mutation::ExitsImmediately, node_factory::settings()), false);
     assert!(violations(run).contains(&"shutdown"));
 }
 

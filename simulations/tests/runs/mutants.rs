@@ -127,7 +127,7 @@ fn unmodified_node_passes() {
 
 #[test]
 fn checker_detects_use_of_unstored_records() {
-    assert_detected(Mutation::TrustsTheDisk, "durable");
+    assert_detected(Mutation::AcksUnfinishedWrites, "durable");
 }
 
 /// One disk sync fails, further changes follow, and the host loses power.
@@ -161,18 +161,18 @@ fn checker_detects_reuse_of_a_file_after_a_failed_sync() {
         with_a_failed_sync(node_factory::real(node_factory::settings())),
         Vec::<&str>::new()
     );
-    let trusts = with_a_failed_sync(mutant(Mutation::TrustsTheFile, node_factory::settings()));
+    let trusts = with_a_failed_sync(mutant(Mutation::IgnoresWriteErrors, node_factory::settings()));
     assert!(trusts.contains(&"durable"), "{trusts:?}");
 }
 
 #[test]
 fn checker_detects_confirmation_of_unstored_records() {
-    assert_detected(Mutation::ConfirmsUnread, "durable");
+    assert_detected(Mutation::AcksUnstoredRecords, "durable");
 }
 
 #[test]
 fn checker_detects_stop_before_the_replacement_is_ready() {
-    assert_detected(Mutation::BelievesClaimsReady, "make before break");
+    assert_detected(Mutation::TreatsClaimsAsReady, "make before break");
 }
 
 #[test]
@@ -182,7 +182,7 @@ fn checker_detects_duplicates_from_ignored_claims() {
 
 #[test]
 fn checker_detects_false_verdicts() {
-    assert_detected(Mutation::HearsNoAnswers, "verdicts");
+    assert_detected(Mutation::DropsProbeAcks, "verdicts");
 }
 
 #[test]
@@ -192,27 +192,27 @@ fn checker_detects_duplicates_that_are_never_stopped() {
 
 #[test]
 fn checker_detects_decreasing_epochs() {
-    assert_detected(Mutation::EpochsFall, "rising");
+    assert_detected(Mutation::DecreasesEpochs, "rising");
 }
 
 #[test]
 fn checker_detects_a_forgotten_incarnation() {
-    assert_detected(Mutation::ForgetsItsIncarnation, "rising");
+    assert_detected(Mutation::ResetsIncarnation, "rising");
 }
 
 #[test]
 fn checker_detects_overcommitted_capacity() {
-    assert_detected(Mutation::Boasts, "capacity");
+    assert_detected(Mutation::OverstatesCapacity, "capacity");
 }
 
 #[test]
 fn checker_detects_ignored_removals() {
-    assert_detected(Mutation::DeafToRemovals, "removed");
+    assert_detected(Mutation::DropsTombstones, "removed");
 }
 
 #[test]
 fn checker_detects_needless_activity_when_idle() {
-    assert_detected(Mutation::Fidgets, "silence");
+    assert_detected(Mutation::RestartsTasksOccasionally, "silence");
 }
 
 #[test]
@@ -222,38 +222,38 @@ fn checker_detects_diverging_plans() {
 
 #[test]
 fn checker_detects_unanswered_commands() {
-    assert_detected(Mutation::NeverAnswers, "answers");
+    assert_detected(Mutation::NeverResponds, "answers");
 }
 
 #[test]
 fn checker_detects_containers_that_are_not_adopted() {
-    assert_detected(Mutation::ForgetsContainers, "adopted");
+    assert_detected(Mutation::ListsNoContainers, "adopted");
 }
 
 #[test]
 fn checker_detects_ignored_constraints() {
-    assert_detected(Mutation::OverlooksPlacement, "limits");
+    assert_detected(Mutation::IgnoresPlacement, "limits");
 }
 
 #[test]
 fn checker_detects_an_ignored_partition_mode() {
-    assert_detected(Mutation::OverlooksPartition, "minority");
+    assert_detected(Mutation::IgnoresPartitionPolicy, "minority");
 }
 
 #[test]
 fn checker_detects_needless_messages_when_idle() {
-    assert_detected(Mutation::Chatters, "silence");
+    assert_detected(Mutation::ResendsFacts, "silence");
 }
 
 #[test]
 fn checker_detects_needless_moves() {
-    assert_detected(Mutation::MovesForNothing, "moves");
+    assert_detected(Mutation::MovesHealthySlots, "moves");
 }
 
 #[test]
 fn checker_detects_messages_to_a_removed_member() {
     assert_eq!(remove_member(node_factory::real(node_factory::settings())), Vec::<&str>::new());
-    let keeps = mutant(Mutation::KeepsTheRemoved, node_factory::settings());
+    let keeps = mutant(Mutation::AcceptsRemovedNodes, node_factory::settings());
     assert_eq!(remove_member(keeps), ["expelled"]);
 }
 
@@ -264,12 +264,12 @@ fn checker_detects_duplicates_at_the_end_of_a_run() {
 
 #[test]
 fn checker_detects_missing_rebalancing() {
-    assert_detected(Mutation::NeverEvensOut, "even");
+    assert_detected(Mutation::NeverRebalances, "even");
 }
 
 #[test]
 fn checker_detects_a_cluster_that_never_becomes_idle() {
-    assert_detected(Mutation::NeverRests, "rest");
+    assert_detected(Mutation::RestartsTasksConstantly, "rest");
 }
 
 /// Both sides of a partition edit one service; the partition then heals and the cluster converges.
@@ -304,7 +304,7 @@ fn checker_detects_hidden_conflicts() {
         edit_on_both_sides(node_factory::real(node_factory::settings())),
         Vec::<&str>::new()
     );
-    let hides = edit_on_both_sides(mutant(Mutation::HidesConflicts, node_factory::settings()));
+    let hides = edit_on_both_sides(mutant(Mutation::DiscardsConflicts, node_factory::settings()));
     assert!(hides.contains(&"conflicts"), "{hides:?}");
 }
 
@@ -320,12 +320,12 @@ fn checker_detects_replicas_that_never_start() {
         gossip: Fidelity::Modelled(GossipTiming::default()),
         verbose: false,
     };
-    let found = |maker| -> Vec<&'static str> {
+    let violated = |maker| -> Vec<&'static str> {
         let outcome = outage::run(&spec, maker).outcome;
         outcome.violations.into_iter().map(|violation| violation.check).collect()
     };
-    assert_eq!(found(node_factory::real(node_factory::settings())), Vec::<&str>::new());
-    let never = found(mutant(Mutation::NeverStarts, node_factory::settings()));
+    assert_eq!(violated(node_factory::real(node_factory::settings())), Vec::<&str>::new());
+    let never = violated(mutant(Mutation::NeverStarts, node_factory::settings()));
     assert!(never.contains(&"fill") && never.contains(&"recovery"), "{never:?}");
 }
 
@@ -379,7 +379,7 @@ fn checker_detects_an_admitted_outsider() {
 #[test]
 fn checker_detects_accepted_future_dated_records() {
     let (_, checks) =
-        with_outsiders(mutant(Mutation::BelievesTheFuture, node_factory::settings()), false);
+        with_outsiders(mutant(Mutation::AcceptsFutureStamps, node_factory::settings()), false);
     assert!(checks.contains(&"outsiders"), "{checks:?}");
 }
 
@@ -417,7 +417,7 @@ fn checker_detects_missing_files_and_repeated_jobs() {
         with_jobs_and_files(node_factory::real(node_factory::settings())),
         Vec::<&str>::new()
     );
-    let overlooks = with_jobs_and_files(mutant(Mutation::OverlooksFiles, node_factory::settings()));
+    let overlooks = with_jobs_and_files(mutant(Mutation::OmitsFiles, node_factory::settings()));
     assert!(overlooks.contains(&"files"), "{overlooks:?}");
     let repeats = with_jobs_and_files(mutant(Mutation::RepeatsJobs, node_factory::settings()));
     assert!(repeats.contains(&"jobs"), "{repeats:?}");
@@ -468,7 +468,7 @@ fn checker_detects_repeated_one_shot_tasks_and_ignored_label_removal() {
     let repeats = with_once_and_labels(mutant(Mutation::RepeatsJobs, node_factory::settings()));
     assert!(repeats.contains(&"jobs"), "{repeats:?}");
     let overlooks =
-        with_once_and_labels(mutant(Mutation::OverlooksPlacement, node_factory::settings()));
+        with_once_and_labels(mutant(Mutation::IgnoresPlacement, node_factory::settings()));
     assert!(overlooks.contains(&"exactly once"), "{overlooks:?}");
 }
 
@@ -499,6 +499,6 @@ fn with_removals(maker: CoreFactory) -> Vec<&'static str> {
 #[test]
 fn checker_detects_starts_during_removal_without_lingering_claims() {
     assert_eq!(with_removals(node_factory::real(node_factory::settings())), Vec::<&str>::new());
-    let removals = with_removals(mutant(Mutation::SaysNoFarewell, node_factory::settings()));
+    let removals = with_removals(mutant(Mutation::OmitsLingeringClaim, node_factory::settings()));
     assert!(removals.contains(&"removed"), "{removals:?}");
 }

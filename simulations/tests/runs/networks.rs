@@ -393,7 +393,7 @@ fn stale_network_config_is_detected() {
         run.check_networks()
     };
     assert_eq!(run(None), Ok(()));
-    assert!(run(Some(Mutation::KeepsItsPicture)).is_err());
+    assert!(run(Some(Mutation::KeepsStaleNetworkConfig)).is_err());
 }
 
 /// Runs a service with a published port and more replicas than one block has addresses, until the cluster is idle.
@@ -423,7 +423,8 @@ fn failed_checks(outcome: Outcome) -> Vec<&'static str> {
 #[test]
 fn checker_detects_network_mutants() {
     assert_eq!(with_networks(node_factory::real(node_factory::settings())), Vec::<&str>::new());
-    for mutation in [Mutation::OverlooksNetworks, Mutation::DeafToBlocks, Mutation::KeepsItsPicture]
+    for mutation in
+        [Mutation::OmitsAddresses, Mutation::DropsAddressBlocks, Mutation::KeepsStaleNetworkConfig]
     {
         let checks = with_networks(mutant(mutation, node_factory::settings()));
         assert!(checks.contains(&"networks"), "{mutation:?}: {checks:?}");
@@ -442,7 +443,7 @@ fn random_run_detects_network_mutants() {
         failed_checks(schedule.run(false, maker))
     };
     assert_eq!(run(None), Vec::<&str>::new());
-    for mutation in [Mutation::OverlooksNetworks, Mutation::KeepsItsPicture] {
+    for mutation in [Mutation::OmitsAddresses, Mutation::KeepsStaleNetworkConfig] {
         let checks = run(Some(mutation));
         assert!(checks.contains(&"networks"), "{mutation:?}: {checks:?}");
     }

@@ -28,7 +28,7 @@ fn assert_clean(part: usize) {
         let played = run_scenario(name, text);
         assert!(
             played.outcome.count == 0,
-            "{name}: {:#?}\nreplay: cargo run --release -p simulations -- scenario {name} --tell",
+            "{name}: {:#?}\nreplay: cargo run --release -p simulations -- scenario {name} --verbose",
             played.outcome.violations
         );
         assert!(played.outcome.line().ends_with("violations 0"), "{name}");

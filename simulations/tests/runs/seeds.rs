@@ -9,7 +9,7 @@ fn assert_clean(seeds: std::ops::Range<u64>) {
         let outcome = random(seed, false, node_factory::real(node_factory::settings()));
         assert!(
             outcome.count == 0,
-            "{:#?}\nreplay: cargo run --release -p simulations -- random --seed {seed} --tell",
+            "{:#?}\nreplay: cargo run --release -p simulations -- random --seed {seed} --verbose",
             outcome.violations
         );
     }

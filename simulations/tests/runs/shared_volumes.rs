@@ -53,8 +53,8 @@ impl Stack {
     fn running(&self) -> Vec<(HostIx, ServiceId, TaskId)> {
         let hosts = self.script.run.world.hosts.iter().filter(|host| host.powered);
         let all = hosts.flat_map(|host| {
-            let running = host.engine.containers().filter(|found| found.is_running());
-            running.map(|found| (host.ix, found.service, found.task))
+            let running = host.engine.containers().filter(|container| container.is_running());
+            running.map(|container| (host.ix, container.service, container.task))
         });
         all.filter(|(_, service, _)| self.services.contains(service)).collect()
     }
@@ -130,7 +130,7 @@ fn a_stack_moves_together_as_planned_through_a_drain_and_a_crash() {
 #[test]
 #[should_panic(expected = "the volume is open on two hosts")]
 fn checker_detects_a_shared_volume_open_on_two_hosts() {
-    let maker = mutant(Mutation::OverlooksSharing, node_factory::settings());
+    let maker = mutant(Mutation::IgnoresSharedVolumes, node_factory::settings());
     let mut script = Script { run: Run::new(&RunSpec::plain(1, 3), maker) };
     script.pass(10);
     Stack::on(script);

@@ -25,15 +25,15 @@ fn spec(first: u64, count: u64) -> SoakSpec {
 #[test]
 fn mutant_failure_is_found_shrunk_saved_and_replayed() {
     let dir = std::env::temp_dir().join(format!("shoal-soak-{}", std::process::id()));
-    let broken = || mutant(Mutation::EpochsFall, node_factory::settings());
+    let broken = || mutant(Mutation::DecreasesEpochs, node_factory::settings());
     let spec = SoakSpec { dir: Some(dir.clone()), ..spec(3, 1) };
-    let mut found = Vec::new();
+    let mut findings = Vec::new();
     soak(&spec, &broken, &AtomicBool::new(false), |event| match event {
-        SoakEvent::Found { check, shrunk, path, .. } => found.push((check, shrunk, path)),
+        SoakEvent::Found { check, shrunk, path, .. } => findings.push((check, shrunk, path)),
         SoakEvent::Ran(_) => {}
         other => panic!("{other:?}"),
     });
-    let (check, shrunk, path) = found.pop().unwrap();
+    let (check, shrunk, path) = findings.pop().unwrap();
     assert_eq!(check, "rising");
     let original = Schedule::draw_for(3, Some(60));
     let small = &shrunk.schedule;

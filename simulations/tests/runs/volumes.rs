@@ -27,7 +27,7 @@ fn with_database(mut run: Run, driver_bug: Option<VolumeBug>, partition: &str) -
     let mut db = service("db", "sim/web", 1);
     db["Labels"] = json!({ "shoal.partition": partition });
     mount(&mut db, 2);
-    if driver_bug == Some(VolumeBug::TearsGroups) {
+    if driver_bug == Some(VolumeBug::SendsInconsistentGroups) {
         mount_log(&mut db);
     }
     run.operators.create(&mut run.world, h(0), db);
@@ -38,7 +38,9 @@ fn with_database(mut run: Run, driver_bug: Option<VolumeBug>, partition: &str) -
 /// Returns the host that currently writes the database.
 fn writer(run: &Run) -> Option<HostIx> {
     let writes = |host: &&simulations::world::host::Host| {
-        host.engine.containers().any(|found| found.is_running() && !found.volumes.is_empty())
+        host.engine
+            .containers()
+            .any(|container| container.is_running() && !container.volumes.is_empty())
     };
     run.world.hosts.iter().find(writes).map(|host| host.ix)
 }
@@ -51,7 +53,8 @@ fn failed_checks(mut run: Run) -> Vec<&'static str> {
     for violation in &violations {
         println!("{violation}");
     }
-    let mut checks: Vec<&'static str> = violations.iter().map(|found| found.check).collect();
+    let mut checks: Vec<&'static str> =
+        violations.iter().map(|violation| violation.check).collect();
     checks.sort();
     checks.dedup();
     checks
@@ -123,7 +126,10 @@ fn broken(mutation: Mutation) -> CoreFactory {
 fn successor(run: &Run, of: HostIx) -> Option<HostIx> {
     let writes = |host: &&simulations::world::host::Host| {
         host.ix != of
-            && host.engine.containers().any(|found| found.is_running() && !found.volumes.is_empty())
+            && host
+                .engine
+                .containers()
+                .any(|container| container.is_running() && !container.volumes.is_empty())
     };
     run.world.hosts.iter().find(writes).map(|host| host.ix)
 }
@@ -158,7 +164,7 @@ fn after_a_return(maker: CoreFactory) -> (Vec<usize>, Run) {
     run.note(Observation::Disturbed);
     run.pass(Span::secs(400));
     let on = |host: &simulations::world::host::Host| {
-        host.engine.containers().filter(|found| found.is_running()).count()
+        host.engine.containers().filter(|container| container.is_running()).count()
     };
     (run.world.hosts.iter().map(on).collect(), run)
 }
@@ -168,7 +174,7 @@ fn returning_host_gets_a_database_back_with_all_its_data() {
     let (counts, run) = after_a_return(real());
     assert_eq!(counts, [1, 1, 1]);
     assert_eq!(failed_checks(run), Vec::<&str>::new());
-    let (counts, _) = after_a_return(broken(Mutation::NeverEvensOut));
+    let (counts, _) = after_a_return(broken(Mutation::NeverRebalances));
     assert_eq!(counts[1], 0);
 }
 
@@ -362,7 +368,7 @@ fn writer_with_a_missing_incomplete_or_stale_directory_restores_from_a_standby()
     let unsynced = |earlier| Some(Volume { mark: Some(VolumeMark::Filling), ..earlier });
     for damage in [|_| None, unsynced, Some] as [fn(Volume) -> Option<Volume>; 3] {
         assert_eq!(with_damaged_writer(None, damage), Vec::<&str>::new());
-        let checks = with_damaged_writer(Some(VolumeBug::TrustsItsFolder), damage);
+        let checks = with_damaged_writer(Some(VolumeBug::AssumesVolumesIntact), damage);
         assert!(checks.contains(&"kept data"), "{checks:?}");
     }
 }
@@ -370,7 +376,7 @@ fn writer_with_a_missing_incomplete_or_stale_directory_restores_from_a_standby()
 /// A failed writer returns, and crashes as soon as it has made a conflict copy of its data.
 #[test]
 fn conflict_copy_is_listed_after_a_restart() {
-    let found = |driver_bug| {
+    let violated = |driver_bug| {
         let mut run = start_database(real(), driver_bug, "fenced");
         let first = writer(&run).expect("running");
         run.world.power_off(first);
@@ -387,53 +393,55 @@ fn conflict_copy_is_listed_after_a_restart() {
         run.note(Observation::Disturbed);
         failed_checks(run)
     };
-    assert_eq!(found(None), Vec::<&str>::new());
-    assert_eq!(found(Some(VolumeBug::ForgetsWhatItKept)), ["kept data"]);
+    assert_eq!(violated(None), Vec::<&str>::new());
+    assert_eq!(violated(Some(VolumeBug::LosesConflictCopies)), ["kept data"]);
 }
 
 #[test]
 fn checker_detects_start_from_stale_copy() {
-    let checks = drain_and_crash(broken(Mutation::TakesOldData), None);
+    let checks = drain_and_crash(broken(Mutation::PromotesStaleCopy), None);
     assert!(checks.contains(&"newest data"), "{checks:?}");
 }
 
 #[test]
 fn checker_detects_missing_standby_copies() {
-    let checks = drain_and_crash(broken(Mutation::KeepsNoCopies), None);
+    let checks = drain_and_crash(broken(Mutation::KeepsNoStandbyCopies), None);
     assert!(checks.contains(&"copies"), "{checks:?}");
 }
 
 #[test]
 fn checker_detects_writing_before_the_term_is_durable() {
-    let checks = drain_and_crash(broken(Mutation::ConfirmsUnread), None);
+    let checks = drain_and_crash(broken(Mutation::AcksUnstoredRecords), None);
     assert!(checks.contains(&"tenure"), "{checks:?}");
 }
 
 #[test]
 fn checker_detects_two_writers_of_a_fenced_volume() {
-    let checks = isolate_writer(broken(Mutation::OverlooksPartition), None, "fenced");
+    let checks = isolate_writer(broken(Mutation::IgnoresPartitionPolicy), None, "fenced");
     assert!(checks.contains(&"fenced data"), "{checks:?}");
 }
 
 #[test]
 fn checker_detects_hidden_conflict_copies() {
-    let checks = isolate_writer(broken(Mutation::HidesAsides), None, "available");
+    let checks = isolate_writer(broken(Mutation::DropsConflictCopyReports), None, "available");
     assert!(checks.contains(&"kept data"), "{checks:?}");
 }
 
 #[test]
 fn checker_detects_driver_mutants() {
-    for (mutation, check) in
-        [(VolumeBug::SendsSeldom, "lost data"), (VolumeBug::NeverRests, "silence")]
-    {
+    for (mutation, check) in [
+        (VolumeBug::DetectsChangesLate, "lost data"),
+        (VolumeBug::DetectsSpuriousChanges, "silence"),
+    ] {
         let checks = drain_and_crash(real(), Some(mutation));
         assert!(checks.contains(&check), "{mutation:?}: {checks:?}");
     }
-    let checks = isolate_writer(real(), Some(VolumeBug::NeverStandsStill), "fenced");
+    let checks = isolate_writer(real(), Some(VolumeBug::WritesAfterLeaseExpiry), "fenced");
     assert!(checks.contains(&"fenced data"), "{checks:?}");
-    for (mutation, check) in
-        [(VolumeBug::KeepsNothing, "kept data"), (VolumeBug::WritesBeneath, "history")]
-    {
+    for (mutation, check) in [
+        (VolumeBug::DeletesConflictCopies, "kept data"),
+        (VolumeBug::RestoresDuringWrites, "history"),
+    ] {
         let checks = isolate_writer(real(), Some(mutation), "available");
         assert!(checks.contains(&check), "{mutation:?}: {checks:?}");
     }
@@ -441,7 +449,7 @@ fn checker_detects_driver_mutants() {
 
 #[test]
 fn a_failover_to_volumes_of_different_moments_is_detected() {
-    let checks = drain_and_crash(real(), Some(VolumeBug::TearsGroups));
+    let checks = drain_and_crash(real(), Some(VolumeBug::SendsInconsistentGroups));
     assert!(checks.contains(&"history"), "{checks:?}");
 }
 

@@ -145,7 +145,7 @@ impl Tally {
         before: &Running,
         plan: &WhatIfPlan,
         lost: &[NodeId],
-        found: &Running,
+        actual: &Running,
     ) {
         let expected = expected(before, plan, lost);
         let inexact: BTreeSet<ServiceId> = plan
@@ -159,9 +159,9 @@ impl Tally {
             })
             .map(|service| service.id)
             .collect();
-        let keys: BTreeSet<_> = before.keys().chain(expected.keys()).chain(found.keys()).collect();
+        let keys: BTreeSet<_> = before.keys().chain(expected.keys()).chain(actual.keys()).collect();
         for key in keys {
-            let (was, predicted, is) = (before.get(key), expected.get(key), found.get(key));
+            let (was, predicted, is) = (before.get(key), expected.get(key), actual.get(key));
             self.predicted += usize::from(predicted != was && predicted.is_some());
             if predicted == is {
                 continue;
@@ -196,8 +196,8 @@ fn crash(seed: u64, services: u64, at_once: usize, tally: &mut Tally) {
     let plan = cluster.plan(&changes);
     let predicted = expected(&before, &plan, &ids);
     lost.iter().for_each(|host| cluster.script.crash(*host));
-    let found = cluster.outcome(&predicted, 20);
-    tally.add(seed, &before, &plan, &ids, &found);
+    let actual = cluster.outcome(&predicted, 20);
+    tally.add(seed, &before, &plan, &ids, &actual);
     // Pending slots have the predicted reason.
     let witness = (0..cluster.hosts).map(h).find(|host| !lost.contains(host)).expect("a survivor");
     let snapshot = cluster.snapshot(witness);
@@ -252,8 +252,8 @@ fn drain_matches_the_plan() {
         let plan = cluster.plan(&[PlanChange::Drain(id)]);
         let predicted = expected(&before, &plan, &[]);
         cluster.script.availability(by, host, "drain");
-        let found = cluster.outcome(&predicted, 25);
-        tally.add(seed, &before, &plan, &[], &found);
+        let actual = cluster.outcome(&predicted, 25);
+        tally.add(seed, &before, &plan, &[], &actual);
     }
     tally.assert_accurate(0);
 }
@@ -275,8 +275,8 @@ fn scaling_matches_the_plan() {
         let plan = cluster.plan(&[PlanChange::Scale { service, replicas }]);
         let predicted = expected(&before, &plan, &[]);
         assert!(cluster.script.scale(by, service, replicas).is_ok());
-        let found = cluster.outcome(&predicted, 25);
-        tally.add(seed, &before, &plan, &[], &found);
+        let actual = cluster.outcome(&predicted, 25);
+        tally.add(seed, &before, &plan, &[], &actual);
     }
     tally.assert_accurate(20);
 }

@@ -19,7 +19,7 @@ use node::Settings;
 use node::io::answers::{AssetInfo, ConflictInfo, MemberInfo, ServiceInfo, TaskInfo};
 use node::io::command::{Command, Maintenance};
 use node::io::hosts::HostLists;
-use node::io::network::config::DesiredNetworkConfig as NetworkPicture;
+use node::io::network::config::DesiredNetworkConfig;
 use node::io::runtime::{ActionId, ActionResult, RuntimeAction, StartTask};
 use node::io::{Effect, Input, Notice};
 use node::query::networks::NetworkInfo;
@@ -31,98 +31,98 @@ use serde_json::{Value, json};
 use crate::models::node_core::{Core, CoreFactory, StartArgs};
 use crate::models::node_factory;
 
-/// The restart interval of `Fidgets`: long enough for the cluster to converge in between.
-const FIDGETS_EVERY: Millis = Millis(170_000);
-/// The restart interval of `NeverRests`: too short for the cluster to converge.
-const NEVER_RESTS: Millis = Millis(50_000);
-/// The interval at which `Chatters` resends its facts.
-const CHATTERS_EVERY: Millis = Millis(45_000);
+/// The restart interval of `RestartsTasksOccasionally`: long enough for the cluster to converge in between.
+const OCCASIONAL_RESTART_INTERVAL: Millis = Millis(170_000);
+/// The restart interval of `RestartsTasksConstantly`: too short for the cluster to converge.
+const CONSTANT_RESTART_INTERVAL: Millis = Millis(50_000);
+/// The interval at which `ResendsFacts` resends its facts.
+const RESEND_INTERVAL: Millis = Millis(45_000);
 /// The minimum interval at which `RepeatsJobs` reruns a slot.
-const REPEATS_AFTER: Millis = Millis(60_000);
-/// `HearsNoAnswers` starts dropping acks after this delay, so that it first sees its peers alive.
-const DEAF_AFTER: Millis = Millis(60_000);
+const RERUN_INTERVAL: Millis = Millis(60_000);
+/// `DropsProbeAcks` starts dropping acks after this delay, so that it first sees its peers alive.
+const DROP_ACKS_AFTER: Millis = Millis(60_000);
 
 /// The available bugs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mutation {
     /// Treats a write as complete as soon as it is requested.
-    TrustsTheDisk,
+    AcksUnfinishedWrites,
     /// Keeps using a store after a failed write.
-    TrustsTheFile,
+    IgnoresWriteErrors,
     /// Confirms records to its peers without storing them.
-    ConfirmsUnread,
+    AcksUnstoredRecords,
     /// Treats every claim from a peer as ready.
-    BelievesClaimsReady,
+    TreatsClaimsAsReady,
     /// Drops other nodes' claims.
     IgnoresClaims,
     /// Drops probe acks and its peers' probe reports.
-    HearsNoAnswers,
+    DropsProbeAcks,
     /// Treats every stop as complete without executing it.
     NeverStops,
     /// Publishes its claims under ever lower epochs.
-    EpochsFall,
+    DecreasesEpochs,
     /// Starts every time as its first incarnation.
-    ForgetsItsIncarnation,
+    ResetsIncarnation,
     /// Declares twice the capacity that it has.
-    Boasts,
+    OverstatesCapacity,
     /// Drops tombstones.
-    DeafToRemovals,
+    DropsTombstones,
     /// Occasionally restarts its tasks for no reason.
-    Fidgets,
+    RestartsTasksOccasionally,
     /// Accepts commands but never responds.
-    NeverAnswers,
+    NeverResponds,
     /// Sees an empty list when it lists its containers.
-    ForgetsContainers,
+    ListsNoContainers,
     /// Ignores placement constraints and limits.
-    OverlooksPlacement,
+    IgnoresPlacement,
     /// Ignores that a service must not run twice.
-    OverlooksPartition,
+    IgnoresPartitionPolicy,
     /// Ignores that a service mounts another service's replicated volume.
-    OverlooksSharing,
+    IgnoresSharedVolumes,
     /// Discards losing edits.
-    HidesConflicts,
+    DiscardsConflicts,
     /// Keeps resending the same facts.
-    Chatters,
+    ResendsFacts,
     /// Starts other nodes' slots whenever a member goes down.
-    MovesForNothing,
+    MovesHealthySlots,
     /// Does not reject removed nodes.
-    KeepsTheRemoved,
+    AcceptsRemovedNodes,
     /// Keeps its first network config forever.
-    KeepsItsPicture,
+    KeepsStaleNetworkConfig,
     /// Starts tasks without their addresses.
-    OverlooksNetworks,
+    OmitsAddresses,
     /// Drops other nodes' address blocks.
-    DeafToBlocks,
+    DropsAddressBlocks,
     /// Accepts records with future stamps.
-    BelievesTheFuture,
+    AcceptsFutureStamps,
     /// Never executes a start.
     NeverStarts,
     /// Never rebalances.
-    NeverEvensOut,
+    NeverRebalances,
     /// Restarts one of its tasks about every minute.
-    NeverRests,
+    RestartsTasksConstantly,
     /// Starts tasks without their secrets and configs.
-    OverlooksFiles,
+    OmitsFiles,
     /// Reruns a finished slot of a job.
     RepeatsJobs,
     /// Does not request missing images from peers.
-    AsksForNoImages,
+    NeverRequestsImages,
     /// Publishes no lingering claim when it releases a slot.
-    SaysNoFarewell,
+    OmitsLingeringClaim,
     /// Measures zero load on its replicas.
-    FeelsNoLoad,
+    ReportsZeroLoad,
     /// Deprovisions hosts before they have handed over their replicas.
-    GivesHostsBackAtOnce,
+    DeprovisionsWithoutDraining,
     /// Promotes its local copy of a volume even if a peer has a newer one.
-    TakesOldData,
+    PromotesStaleCopy,
     /// Keeps no standby copies of volumes.
-    KeepsNoCopies,
+    KeepsNoStandbyCopies,
     /// Does not record conflict copies.
-    HidesAsides,
+    DropsConflictCopyReports,
     /// Ignores the GPUs of the containers that it adopts.
-    ForgetsPieces,
+    IgnoresAdoptedGpus,
     /// Lets its host shut down or its process exit without waiting for anything.
-    ExitsAtOnce,
+    ExitsImmediately,
     /// Trusts a container's exit code even if the engine interrupted it.
     TrustsExitCodes,
 }
@@ -144,21 +144,21 @@ struct Mutant {
     /// The latest start of each service, and all slots that it has run.
     starts: BTreeMap<ServiceId, StartTask>,
     /// The first network config that it computed.
-    first_network_config: RefCell<Option<Arc<NetworkPicture>>>,
+    first_network_config: RefCell<Option<Arc<DesiredNetworkConfig>>>,
     ran: BTreeSet<SlotId>,
 }
 
 /// Returns a factory for nodes that all have the given bug.
 pub fn mutant(mutation: Mutation, mut settings: Settings) -> CoreFactory {
-    if mutation == Mutation::NeverEvensOut {
+    if mutation == Mutation::NeverRebalances {
         settings.rebalance_every = Millis::ZERO;
     }
     let real = node_factory::real(settings);
     let stripped: Rc<RefCell<BTreeMap<String, Value>>> = Rc::default();
     Box::new(move |mut args: StartArgs| {
         match mutation {
-            Mutation::ForgetsItsIncarnation => args.incarnation = Incarnation(1),
-            Mutation::Boasts => args.profile.capacity.cpu_milli *= 2,
+            Mutation::ResetsIncarnation => args.incarnation = Incarnation(1),
+            Mutation::OverstatesCapacity => args.profile.capacity.cpu_milli *= 2,
             _ => {}
         }
         let now = args.now;
@@ -186,49 +186,49 @@ impl Mutant {
     /// Alters or drops an input.
     fn mutate_input(&self, input: Input, deaf: bool) -> Option<Input> {
         match (self.mutation, input) {
-            (Mutation::HearsNoAnswers, input) if !deaf => Some(input),
+            (Mutation::DropsProbeAcks, input) if !deaf => Some(input),
             (_, Input::Fact(fact)) => self.mutate_fact(fact).map(Input::Fact),
             (_, Input::Message { from, message: Message::Facts(facts) }) => {
                 let facts = facts.into_iter().filter_map(|fact| self.mutate_fact(fact)).collect();
                 Some(Input::Message { from, message: Message::Facts(facts) })
             }
-            (Mutation::TrustsTheDisk, Input::Persisted { .. }) => None,
+            (Mutation::AcksUnfinishedWrites, Input::Persisted { .. }) => None,
             (
-                Mutation::ForgetsPieces,
+                Mutation::IgnoresAdoptedGpus,
                 Input::Done { id, result: ActionResult::Listed(mut all) },
             ) => {
-                all.iter_mut().for_each(|found| found.generic_resources.clear());
+                all.iter_mut().for_each(|container| container.generic_resources.clear());
                 Some(Input::Done { id, result: ActionResult::Listed(all) })
             }
             (
                 Mutation::TrustsExitCodes,
                 Input::Done { id, result: ActionResult::Listed(mut all) },
             ) => {
-                all.iter_mut().for_each(|found| found.interrupted = false);
+                all.iter_mut().for_each(|container| container.interrupted = false);
                 Some(Input::Done { id, result: ActionResult::Listed(all) })
             }
-            (Mutation::FeelsNoLoad, Input::Measured(mut measured)) => {
+            (Mutation::ReportsZeroLoad, Input::Measured(mut measured)) => {
                 measured.used.values_mut().for_each(|used| *used = 0);
                 Some(Input::Measured(measured))
             }
-            (Mutation::ForgetsContainers, Input::Done { id, result: ActionResult::Listed(_) }) => {
+            (Mutation::ListsNoContainers, Input::Done { id, result: ActionResult::Listed(_) }) => {
                 Some(Input::Done { id, result: ActionResult::Listed(Vec::new()) })
             }
             (
-                Mutation::HidesConflicts,
+                Mutation::DiscardsConflicts,
                 Input::Message { from, message: Message::Records { mut records, confirm } },
             ) => {
                 records.retain(|record| record.key.kind != Kind::Conflict);
                 Some(Input::Message { from, message: Message::Records { records, confirm } })
             }
             (
-                Mutation::HearsNoAnswers,
+                Mutation::DropsProbeAcks,
                 Input::Message {
                     message: Message::Ack { .. } | Message::IndirectAck { .. }, ..
                 },
             ) => None,
             (
-                Mutation::DeafToRemovals,
+                Mutation::DropsTombstones,
                 Input::Message { from, message: Message::Records { mut records, confirm } },
             ) => {
                 records.retain(|record| !record.is_tombstone());
@@ -240,8 +240,8 @@ impl Mutant {
 
     fn confirms_blindly(&self, records: &[Record]) -> bool {
         match self.mutation {
-            Mutation::ConfirmsUnread => true,
-            Mutation::DeafToRemovals => records.iter().any(Record::is_tombstone),
+            Mutation::AcksUnstoredRecords => true,
+            Mutation::DropsTombstones => records.iter().any(Record::is_tombstone),
             _ => false,
         }
     }
@@ -250,9 +250,9 @@ impl Mutant {
         let claims = matches!(fact.key, FactKey::Claims { .. });
         match self.mutation {
             Mutation::IgnoresClaims if claims => None,
-            Mutation::HearsNoAnswers if fact.key == FactKey::Edges => None,
-            Mutation::DeafToBlocks if matches!(fact.key, FactKey::Blocks { .. }) => None,
-            Mutation::BelievesClaimsReady if claims => {
+            Mutation::DropsProbeAcks if fact.key == FactKey::Edges => None,
+            Mutation::DropsAddressBlocks if matches!(fact.key, FactKey::Blocks { .. }) => None,
+            Mutation::TreatsClaimsAsReady if claims => {
                 rewrite(&mut fact, |part| {
                     part.claims.iter_mut().for_each(|claim| claim.phase = Phase::Ready)
                 });
@@ -277,15 +277,15 @@ impl Mutant {
 
     fn mutate_effect(&mut self, effect: Effect) -> Option<Effect> {
         match (self.mutation, effect) {
-            (Mutation::TrustsTheDisk, Effect::Persist { id, records }) => {
+            (Mutation::AcksUnfinishedWrites, Effect::Persist { id, records }) => {
                 self.injected.push_back(Input::Persisted { id, result: Ok(()) });
                 Some(Effect::Persist { id, records })
             }
-            (Mutation::TrustsTheFile, Effect::Rewrite { id, .. }) => {
+            (Mutation::IgnoresWriteErrors, Effect::Rewrite { id, .. }) => {
                 self.injected.push_back(Input::Persisted { id, result: Ok(()) });
                 None
             }
-            (Mutation::GivesHostsBackAtOnce, Effect::Hosts(Some(lists))) => {
+            (Mutation::DeprovisionsWithoutDraining, Effect::Hosts(Some(lists))) => {
                 let mut lists = HostLists::clone(&lists);
                 // With three hosts requested, at least one has joined.
                 if lists.exist.len() > 2 {
@@ -293,30 +293,33 @@ impl Mutant {
                 }
                 Some(Effect::Hosts(Some(Arc::new(lists))))
             }
-            (Mutation::NeverAnswers, Effect::Reply { .. }) => None,
+            (Mutation::NeverResponds, Effect::Reply { .. }) => None,
             (mutation, Effect::Volumes(assignments)) => {
                 Some(Effect::Volumes(volumes::mutate_assignments(mutation, &assignments)))
             }
-            (Mutation::KeepsTheRemoved, Effect::Refuse(_)) => Some(Effect::Refuse(Vec::new())),
-            (Mutation::HidesConflicts, Effect::Persist { id, mut records }) => {
+            (Mutation::AcceptsRemovedNodes, Effect::Refuse(_)) => Some(Effect::Refuse(Vec::new())),
+            (Mutation::DiscardsConflicts, Effect::Persist { id, mut records }) => {
                 records.retain(|record| record.key.kind != Kind::Conflict);
                 Some(Effect::Persist { id, records })
             }
             // Do not send the discarded conflicts either: that would be a different bug.
             (
-                Mutation::HidesConflicts,
+                Mutation::DiscardsConflicts,
                 Effect::Send { to, message: Message::Records { mut records, confirm } },
             ) => {
                 records.retain(|record| record.key.kind != Kind::Conflict);
                 (!records.is_empty())
                     .then_some(Effect::Send { to, message: Message::Records { records, confirm } })
             }
-            (Mutation::Chatters, Effect::Send { to, message: Message::Facts(facts) }) => {
+            (Mutation::ResendsFacts, Effect::Send { to, message: Message::Facts(facts) }) => {
                 let mutated = Effect::Send { to, message: Message::Facts(facts) };
                 self.last_facts = Some(mutated.clone());
                 Some(mutated)
             }
-            (Mutation::MovesForNothing | Mutation::RepeatsJobs, Effect::Runtime { id, action }) => {
+            (
+                Mutation::MovesHealthySlots | Mutation::RepeatsJobs,
+                Effect::Runtime { id, action },
+            ) => {
                 if let RuntimeAction::Start(start) = &action {
                     self.ran.insert(SlotId { service: start.service, slot: start.slot });
                     self.starts.insert(start.service, (**start).clone());
@@ -324,14 +327,14 @@ impl Mutant {
                 Some(Effect::Runtime { id, action })
             }
             (
-                Mutation::OverlooksFiles,
+                Mutation::OmitsFiles,
                 Effect::Runtime { id, action: RuntimeAction::Start(mut start) },
             ) => {
                 start.files = Arc::default();
                 Some(Effect::Runtime { id, action: RuntimeAction::Start(start) })
             }
             (
-                Mutation::OverlooksNetworks,
+                Mutation::OmitsAddresses,
                 Effect::Runtime { id, action: RuntimeAction::Start(mut start) },
             ) => {
                 start.networks.clear();
@@ -344,7 +347,7 @@ impl Mutant {
                 self.injected.push_back(Input::Done { id, result: ActionResult::Stopped });
                 None
             }
-            (Mutation::EpochsFall, Effect::Publish(mut fact))
+            (Mutation::DecreasesEpochs, Effect::Publish(mut fact))
                 if matches!(fact.key, FactKey::Claims { .. }) =>
             {
                 self.epoch -= 1;
@@ -354,11 +357,14 @@ impl Mutant {
                 });
                 Some(Effect::Publish(fact))
             }
-            (Mutation::SaysNoFarewell, Effect::Publish(mut fact)) => {
+            (Mutation::OmitsLingeringClaim, Effect::Publish(mut fact)) => {
                 drop_lingering_claims(&mut fact);
                 Some(Effect::Publish(fact))
             }
-            (Mutation::SaysNoFarewell, Effect::Send { to, message: Message::Facts(mut facts) }) => {
+            (
+                Mutation::OmitsLingeringClaim,
+                Effect::Send { to, message: Message::Facts(mut facts) },
+            ) => {
                 facts.iter_mut().for_each(drop_lingering_claims);
                 Some(Effect::Send { to, message: Message::Facts(facts) })
             }
@@ -374,14 +380,14 @@ impl Mutant {
         };
         let name = spec["Name"].as_str().unwrap_or_default().to_owned();
         let part = match self.mutation {
-            Mutation::OverlooksPlacement => spec["TaskTemplate"]["Placement"].take(),
-            Mutation::OverlooksSharing => {
+            Mutation::IgnoresPlacement => spec["TaskTemplate"]["Placement"].take(),
+            Mutation::IgnoresSharedVolumes => {
                 let mounts = spec["TaskTemplate"]["ContainerSpec"]["Mounts"].as_array_mut();
                 let is_labelled = |mount: &Value| !mount["VolumeOptions"]["Labels"].is_null();
                 return mounts.into_iter().for_each(|mounts| mounts.retain(is_labelled));
             }
             // An unset policy may be chosen automatically, so force `available`.
-            Mutation::OverlooksPartition => {
+            Mutation::IgnoresPartitionPolicy => {
                 std::mem::replace(&mut spec["Labels"], json!({ PARTITION_LABEL: "available" }))
             }
             _ => return,
@@ -412,7 +418,7 @@ impl Mutant {
 
     /// Returns a start of a slot that this node has already completed.
     fn repeat(&mut self, now: Now) -> Option<Effect> {
-        if now.at.since(self.last_misbehaved) < REPEATS_AFTER {
+        if now.at.since(self.last_misbehaved) < RERUN_INTERVAL {
             return None;
         }
         self.last_misbehaved = now.at;
@@ -430,7 +436,7 @@ impl Mutant {
     }
 
     fn resend_facts(&mut self, now: Now) -> Option<Effect> {
-        if now.at.since(self.last_misbehaved) < CHATTERS_EVERY {
+        if now.at.since(self.last_misbehaved) < RESEND_INTERVAL {
             return None;
         }
         self.last_misbehaved = now.at;
@@ -439,8 +445,8 @@ impl Mutant {
 
     fn spurious_stop(&mut self, now: Now) -> Option<Effect> {
         let every = match self.mutation {
-            Mutation::Fidgets => FIDGETS_EVERY,
-            Mutation::NeverRests => NEVER_RESTS,
+            Mutation::RestartsTasksOccasionally => OCCASIONAL_RESTART_INTERVAL,
+            Mutation::RestartsTasksConstantly => CONSTANT_RESTART_INTERVAL,
             _ => return None,
         };
         if now.at.since(self.last_misbehaved) < every {
@@ -476,7 +482,7 @@ impl Core for Mutant {
         if let Input::Command { command, .. } = &mut input {
             self.strip_spec(command);
         }
-        if self.mutation == Mutation::BelievesTheFuture
+        if self.mutation == Mutation::AcceptsFutureStamps
             && let Input::Message { message: Message::Records { records, .. }, .. } = &mut input
         {
             for record in records {
@@ -485,7 +491,7 @@ impl Core for Mutant {
         }
         let mut effects = Vec::new();
         let began = *self.began.get_or_insert(now.at);
-        let deaf = now.at.since(began) > DEAF_AFTER;
+        let deaf = now.at.since(began) > DROP_ACKS_AFTER;
         if let Input::Message { from, message: Message::Records { records, confirm: true } } =
             &input
             && self.confirms_blindly(records)
@@ -504,13 +510,13 @@ impl Core for Mutant {
         if self.mutation == Mutation::RepeatsJobs {
             effects.extend(self.repeat(now));
         }
-        if self.mutation == Mutation::Chatters {
+        if self.mutation == Mutation::ResendsFacts {
             effects.extend(self.resend_facts(now));
         }
         let down = |effect: &Effect| {
             matches!(effect, Effect::Notice(Notice::Member { to: MemberState::Down, .. }))
         };
-        if self.mutation == Mutation::MovesForNothing && effects.iter().any(down) {
+        if self.mutation == Mutation::MovesHealthySlots && effects.iter().any(down) {
             effects.extend(self.move_something(now));
         }
         self.mutate_effects(now, effects)
@@ -527,7 +533,7 @@ impl Core for Mutant {
             let Some(part) = stripped.get(&view.name) else { continue };
             let mut spec = (*view.spec).clone();
             match self.mutation {
-                Mutation::OverlooksPlacement => spec["TaskTemplate"]["Placement"] = part.clone(),
+                Mutation::IgnoresPlacement => spec["TaskTemplate"]["Placement"] = part.clone(),
                 _ => spec["Labels"] = part.clone(),
             }
             view.spec = Arc::new(spec);
@@ -563,16 +569,16 @@ impl Core for Mutant {
         self.core.networks()
     }
 
-    fn network_config(&self) -> Arc<NetworkPicture> {
+    fn network_config(&self) -> Arc<DesiredNetworkConfig> {
         let config = self.core.network_config();
-        if self.mutation != Mutation::KeepsItsPicture || config.networks.is_empty() {
+        if self.mutation != Mutation::KeepsStaleNetworkConfig || config.networks.is_empty() {
             return config;
         }
         Arc::clone(self.first_network_config.borrow_mut().get_or_insert(config))
     }
 
     fn pending(&self, maintenance: Maintenance) -> Vec<String> {
-        if self.mutation == Mutation::ExitsAtOnce {
+        if self.mutation == Mutation::ExitsImmediately {
             Vec::new()
         } else {
             self.core.pending(maintenance)
@@ -580,7 +586,7 @@ impl Core for Mutant {
     }
 
     fn image_sources(&self) -> Vec<NodeId> {
-        if self.mutation == Mutation::AsksForNoImages {
+        if self.mutation == Mutation::NeverRequestsImages {
             Vec::new()
         } else {
             self.core.image_sources()

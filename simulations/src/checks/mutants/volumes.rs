@@ -17,12 +17,12 @@ pub(super) fn mutate_assignments(
     let mut assignments = assignments.clone();
     for assignment in assignments.values_mut() {
         match (&mut assignment.role, mutation) {
-            (VolumeRole::Promoting(begins), Mutation::TakesOldData) => {
+            (VolumeRole::Promoting(begins), Mutation::PromotesStaleCopy) => {
                 begins.writer_alive = false;
                 begins.peers.clear();
                 begins.suspects.clear();
             }
-            (VolumeRole::Secondary { .. }, Mutation::KeepsNoCopies) => {
+            (VolumeRole::Secondary { .. }, Mutation::KeepsNoStandbyCopies) => {
                 assignment.role = VolumeRole::Idle { redundant: true };
             }
             _ => {}
@@ -35,7 +35,7 @@ pub(super) fn mutate_assignments(
 pub(super) fn swallow_report(mutation: Mutation, input: &Input) -> Option<Effect> {
     match input {
         Input::Command { id, command: Command::Volume(VolumeReport::ConflictCopy { .. }) }
-            if mutation == Mutation::HidesAsides =>
+            if mutation == Mutation::DropsConflictCopyReports =>
         {
             Some(answer(*id))
         }

@@ -16,15 +16,15 @@ fn detects_missing_wrong_and_leaked_files() {
         required: vec![a, b],
         has: has.iter().map(|(id, content)| (*id, Digest(*content))).collect(),
     };
-    let found = |has: &[(AssetId, u128)]| {
+    let violated = |has: &[(AssetId, u128)]| {
         let mut script = Script::new();
         script.feed([offered(a, 10), offered(b, 20), offered(b, 21), starts(has)]);
         script.violated()
     };
-    assert!(found(&[(a, 10), (b, 20)]).is_empty());
-    assert!(found(&[(b, 21), (a, 10)]).is_empty(), "either of two contents");
-    assert_eq!(found(&[(a, 10)]), ["files"], "one is missing");
-    assert_eq!(found(&[(a, 20), (b, 20)]), ["files"], "another asset's content");
+    assert!(violated(&[(a, 10), (b, 20)]).is_empty());
+    assert!(violated(&[(b, 21), (a, 10)]).is_empty(), "either of two contents");
+    assert_eq!(violated(&[(a, 10)]), ["files"], "one is missing");
+    assert_eq!(violated(&[(a, 20), (b, 20)]), ["files"], "another asset's content");
     let mut script = Script::new();
     script.feed([Observation::Leaked { host: A, by: "a notice" }]);
     assert_eq!(script.violated(), ["files"]);

@@ -4,7 +4,7 @@ use super::*;
 
 #[test]
 fn an_image_that_a_reachable_member_has_is_found() {
-    let found = |could: Vec<HostIx>| {
+    let violated = |could: Vec<HostIx>| {
         let mut script = Script::new();
         script.feed([Observation::NoImage {
             host: A,
@@ -13,6 +13,6 @@ fn an_image_that_a_reachable_member_has_is_found() {
         }]);
         script.violated()
     };
-    assert!(found(vec![]).is_empty());
-    assert_eq!(found(vec![B]), ["images"]);
+    assert!(violated(vec![]).is_empty());
+    assert_eq!(violated(vec![B]), ["images"]);
 }

@@ -5,7 +5,7 @@ use crate::world::observation::ScalingSample;
 
 #[test]
 fn detects_scale_down_below_load() {
-    let found = |secs: u64, needed: u64| {
+    let violated = |secs: u64, needed: u64| {
         let mut script = Script::new();
         let sample = |desired: u64| {
             let (service, since) = ("web".to_owned(), At::ZERO);
@@ -21,7 +21,7 @@ fn detects_scale_down_below_load() {
         script.feed([sample(8)]).advance(secs).feed([sample(6)]);
         script.violated()
     };
-    assert_eq!(found(100, 7), ["load"]);
-    assert!(found(100, 6).is_empty(), "six are enough");
-    assert!(found(10, 7).is_empty(), "the load has only just changed");
+    assert_eq!(violated(100, 7), ["load"]);
+    assert!(violated(100, 6).is_empty(), "six are enough");
+    assert!(violated(10, 7).is_empty(), "the load has only just changed");
 }

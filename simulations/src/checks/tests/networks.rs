@@ -24,23 +24,23 @@ fn uses(blocks: &[u32]) -> Observation {
 
 #[test]
 fn detects_missing_or_invalid_address() {
-    let found = |observed: Vec<Observation>| {
+    let violated = |observed: Vec<Observation>| {
         let mut script = Script::new();
         script.feed(observed);
         script.violated()
     };
-    assert!(found(vec![uses(&[3]), starts(1, &[BACK], &[(9, 3)])]).is_empty());
-    assert!(found(vec![uses(&[3]), starts(1, &[], &[(9, 3)])]).is_empty(), "a published port");
-    assert_eq!(found(vec![uses(&[3]), starts(1, &[BACK], &[])]), ["networks"], "it is missing");
-    assert_eq!(found(vec![starts(1, &[BACK], &[(9, 3)])]), ["networks"], "it has no block");
+    assert!(violated(vec![uses(&[3]), starts(1, &[BACK], &[(9, 3)])]).is_empty());
+    assert!(violated(vec![uses(&[3]), starts(1, &[], &[(9, 3)])]).is_empty(), "a published port");
+    assert_eq!(violated(vec![uses(&[3]), starts(1, &[BACK], &[])]), ["networks"], "it is missing");
+    assert_eq!(violated(vec![starts(1, &[BACK], &[(9, 3)])]), ["networks"], "it has no block");
     let elsewhere = vec![uses(&[3, 4]), starts(1, &[BACK], &[(9, 5)])];
-    assert_eq!(found(elsewhere), ["networks"], "another node's block");
+    assert_eq!(violated(elsewhere), ["networks"], "another node's block");
     let twice = |between: Vec<Observation>| {
         let mut observed = vec![uses(&[3]), starts(1, &[BACK], &[(9, 3)])];
         observed.extend(runs(A, 1));
         observed.extend(between);
         observed.push(starts(2, &[BACK], &[(9, 3)]));
-        found(observed)
+        violated(observed)
     };
     assert_eq!(twice(Vec::new()), ["networks"], "a running task has this address");
     let ended = vec![became(A, 1, Transition::NotReady), became(A, 1, Transition::Ended)];

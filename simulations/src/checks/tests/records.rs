@@ -43,11 +43,15 @@ fn an_acknowledgement_means_two_disks_and_nothing_acknowledged_is_missing_at_the
         ])
         .finish();
     assert!(script.violated().is_empty(), "both disks are lost, so the record is unrecoverable");
-    for (secs, found) in [(2, 0), (20, 1)] {
+    for (secs, expected) in [(2, 0), (20, 1)] {
         let mut script = Script::new();
         script.feed([written(A), written(B), Observation::DiskLost { host: B }]).advance(secs);
         script.feed([acked(3)]);
-        assert_eq!(script.violated().len(), found, "{secs} s after the disk that had it was lost");
+        assert_eq!(
+            script.violated().len(),
+            expected,
+            "{secs} s after the disk that had it was lost"
+        );
     }
     let mut script = Script::new();
     script.feed([written(A), written(B), acked(3), written(C)]);

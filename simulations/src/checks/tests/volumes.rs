@@ -4,8 +4,8 @@ use super::*;
 use crate::models::volumes::Entry;
 use crate::world::observation::VolumeChange;
 
-fn data(host: HostIx, what: VolumeChange) -> Observation {
-    Observation::Volume { host, volume: "db".to_owned(), what }
+fn data(host: HostIx, change: VolumeChange) -> Observation {
+    Observation::Volume { host, volume: "db".to_owned(), change }
 }
 
 fn wrote(host: HostIx, entry: Entry, after: Entry) -> Observation {
@@ -30,12 +30,12 @@ fn copied(secs: u64, upto: Entry) -> Script {
 
 #[test]
 fn newest_copy_is_promoted_and_loss_is_bounded() {
-    let found = |upto, reaches| copied(40, upto).feed([begins(B, reaches)]).violated();
-    assert!(found(40, vec![A]).is_empty());
-    assert_eq!(found(39, vec![A]), ["newest data"], "A has one more");
-    assert!(found(38, Vec::new()).is_empty(), "A is gone");
-    assert_eq!(found(33, Vec::new()), ["lost data"], "more than reported");
-    assert_eq!(found(20, Vec::new()), ["lost data"], "more than allowed");
+    let violated = |upto, reaches| copied(40, upto).feed([begins(B, reaches)]).violated();
+    assert!(violated(40, vec![A]).is_empty());
+    assert_eq!(violated(39, vec![A]), ["newest data"], "A has one more");
+    assert!(violated(38, Vec::new()).is_empty(), "A is gone");
+    assert_eq!(violated(33, Vec::new()), ["lost data"], "more than reported");
+    assert_eq!(violated(20, Vec::new()), ["lost data"], "more than allowed");
     let mut script = copied(40, 20);
     script.checks.observe(At::ZERO + Span::secs(110), &Observation::Disturbed);
     assert!(script.feed([begins(B, Vec::new())]).violated().is_empty(), "a fault occurred");
@@ -71,24 +71,24 @@ fn writer_term_is_on_two_disks_before_any_write() {
         };
         Observation::Written { host, records: vec![stored] }
     };
-    let found = |disks: &[HostIx], epoch, alive| {
+    let violated = |disks: &[HostIx], epoch, alive| {
         let mut script = Script::new();
         script.feed(disks.iter().map(|host| term_stored(*host)));
         script.feed([data(A, VolumeChange::Starts { epoch, alive })]).violated()
     };
-    assert!(found(&[A, B], 7, 3).is_empty());
-    assert_eq!(found(&[A], 7, 3), ["tenure"]);
-    assert!(found(&[A], 7, 1).is_empty(), "no other member is alive");
-    assert_eq!(found(&[A, B], 8, 3), ["tenure"], "another writer term");
+    assert!(violated(&[A, B], 7, 3).is_empty());
+    assert_eq!(violated(&[A], 7, 3), ["tenure"]);
+    assert!(violated(&[A], 7, 1).is_empty(), "no other member is alive");
+    assert_eq!(violated(&[A, B], 8, 3), ["tenure"], "another writer term");
 }
 
 #[test]
 fn fenced_volume_is_not_written_in_two_partitions() {
-    let found = |parts| {
+    let violated = |parts| {
         let mut script = Script::new();
         script.feed([Observation::Partitions(parts)]).advance(100);
         script.feed([wrote(A, 1, 0), wrote(B, 2, 0)]).violated()
     };
-    assert_eq!(found(vec![vec![A], vec![B, C]]), ["fenced data"]);
-    assert!(found(vec![vec![A, B], vec![C]]).is_empty(), "duplicates have their own check");
+    assert_eq!(violated(vec![vec![A], vec![B, C]]), ["fenced data"]);
+    assert!(violated(vec![vec![A, B], vec![C]]).is_empty(), "duplicates have their own check");
 }

@@ -134,11 +134,11 @@ fn merged(hosts: &[HostCell], capacity: usize) -> (Vec<HostCell>, usize) {
 fn cell(host: &HostCell) -> [Span<'static>; 2] {
     let style = Style::new().fg(colour(host.state));
     let name: String = host.name.chars().take(11).collect();
-    let what = match host.state {
+    let label = match host.state {
         HostState::Up | HostState::Slow | HostState::Partitioned => host.replicas.to_string(),
         _ => "-".to_owned(),
     };
-    [Span::styled("\u{2588} ", style), Span::raw(format!("{name:<12}{what:<5} "))]
+    [Span::styled("\u{2588} ", style), Span::raw(format!("{name:<12}{label:<5} "))]
 }
 
 /// Renders a host's replica count as a digit in the colour of its state.

@@ -210,8 +210,8 @@ impl Container {
         }
     }
 
-    pub(super) fn change(&self, what: Transition) -> Change {
-        Change { task: self.task, slot_id: self.slot_id(), what }
+    pub(super) fn change(&self, transition: Transition) -> Change {
+        Change { task: self.task, slot_id: self.slot_id(), transition }
     }
 
     /// Reports changes in the container's running and ready states to the checks.

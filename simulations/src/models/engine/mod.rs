@@ -83,7 +83,7 @@ pub struct EngineOutput {
 pub struct Change {
     pub task: TaskId,
     pub slot_id: SlotId,
-    pub what: Transition,
+    pub transition: Transition,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -278,7 +278,7 @@ impl Engine {
         if self.containers.contains_key(container) {
             return Some(container.to_owned());
         }
-        self.containers.values().find(|found| found.task == task).map(|found| found.id.clone())
+        self.containers.values().find(|target| target.task == task).map(|target| target.id.clone())
     }
 
     pub fn has_image(&self, image: &str) -> bool {
@@ -303,10 +303,10 @@ impl Engine {
     /// Marks a container as stopping. From then on it no longer counts as running.
     fn begin_stop(&mut self, task: TaskId, container: &str, out: &mut EngineOutput) {
         let Some(container) = self.find_container(task, container) else { return };
-        if let Some(found) = self.containers.get_mut(&container) {
-            found.stopping = true;
-            found.marked = true;
-            found.report_changes(out);
+        if let Some(target) = self.containers.get_mut(&container) {
+            target.stopping = true;
+            target.marked = true;
+            target.report_changes(out);
         }
     }
 
@@ -379,10 +379,10 @@ impl Engine {
             }
             RuntimeAction::Refresh { task, container, files } => {
                 let name = self.find_container(*task, container);
-                let found = name.and_then(|name| self.containers.get_mut(&name));
-                if let Some(found) = found.filter(|found| found.is_running()) {
+                let target = name.and_then(|name| self.containers.get_mut(&name));
+                if let Some(target) = target.filter(|target| target.is_running()) {
                     for file in &files.files {
-                        found.configs.insert(file.id, file.content.clone());
+                        target.configs.insert(file.id, file.content.clone());
                     }
                 }
                 ActionResult::Refreshed
@@ -402,7 +402,7 @@ impl Engine {
                 out.changes.push(Change {
                     task: start.task,
                     slot_id,
-                    what: Transition::NotStarted,
+                    transition: Transition::NotStarted,
                 });
             }
             out.inputs.push((job.boot, Input::Done { id: job.action_id, result }));
@@ -422,7 +422,11 @@ impl Engine {
         if let Err((why, message)) = self.may_start(start, &behavior, rng) {
             if why == StartFailure::NoSuchImage {
                 let slot_id = SlotId { service: start.service, slot: start.slot };
-                out.changes.push(Change { task: start.task, slot_id, what: Transition::Failed });
+                out.changes.push(Change {
+                    task: start.task,
+                    slot_id,
+                    transition: Transition::Failed,
+                });
             }
             return ActionResult::StartFailed { why, message };
         }
@@ -436,11 +440,11 @@ impl Engine {
         }
         self.make_networks(start);
         container.run(self.behavior.image_faults, rng, out);
-        let found = container.inspect();
+        let observed = container.inspect();
         container.report_changes(out);
         self.containers.insert(id, container);
-        self.emit_event(RuntimeEvent::Container(Box::new(found.clone())), rng, out);
-        ActionResult::Started(Box::new(found))
+        self.emit_event(RuntimeEvent::Container(Box::new(observed.clone())), rng, out);
+        ActionResult::Started(Box::new(observed))
     }
 
     fn may_start(
@@ -490,17 +494,17 @@ impl Engine {
         rng: &mut SimRng,
         out: &mut EngineOutput,
     ) {
-        let Some(found) = self.containers.get_mut(container) else { return };
-        if generation.is_some_and(|wanted| wanted != found.generation) || !found.is_running() {
+        let Some(target) = self.containers.get_mut(container) else { return };
+        if generation.is_some_and(|wanted| wanted != target.generation) || !target.is_running() {
             return;
         }
         if generation.is_some() {
-            out.changes.push(found.change(Transition::Failed));
+            out.changes.push(target.change(Transition::Failed));
         }
-        found.state =
+        target.state =
             ContainerState::Exited { code, out_of_memory: code == 137 && rng.per_mille(100) };
-        found.report_changes(out);
-        let event = RuntimeEvent::Container(Box::new(found.inspect()));
+        target.report_changes(out);
+        let event = RuntimeEvent::Container(Box::new(target.inspect()));
         self.emit_event(event, rng, out);
     }
 
@@ -515,16 +519,16 @@ impl Engine {
         if health == ContainerHealth::Unhealthy && !self.behavior.image_faults {
             return;
         }
-        let Some(found) = self.containers.get_mut(container) else { return };
-        if found.generation != generation || !found.is_running() {
+        let Some(target) = self.containers.get_mut(container) else { return };
+        if target.generation != generation || !target.is_running() {
             return;
         }
         if health == ContainerHealth::Unhealthy {
-            out.changes.push(found.change(Transition::Failed));
+            out.changes.push(target.change(Transition::Failed));
         }
-        found.state = ContainerState::Running { health };
-        found.report_changes(out);
-        let event = RuntimeEvent::Container(Box::new(found.inspect()));
+        target.state = ContainerState::Running { health };
+        target.report_changes(out);
+        let event = RuntimeEvent::Container(Box::new(target.inspect()));
         self.emit_event(event, rng, out);
     }
 

@@ -22,12 +22,12 @@ impl Engine {
                 self.networks.entry(network.id).or_insert_with(|| network.clone());
             }
         }
-        let found = self.networks.values().map(|network| ObservedNetwork {
+        let networks = self.networks.values().map(|network| ObservedNetwork {
             id: network.id,
             gateway: network.gateway,
             used: self.is_used(network.id),
         });
-        ActionResult::Networks { found: found.collect(), failed: Vec::new() }
+        ActionResult::Networks { found: networks.collect(), failed: Vec::new() }
     }
 
     /// The networks of the cluster that this engine has.

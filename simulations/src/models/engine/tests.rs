@@ -95,7 +95,7 @@ fn starts_have_limited_concurrency_and_all_finish() {
     assert_eq!(bench.started(), 0);
     bench.run_for(Span::secs(10));
     assert_eq!(bench.started(), 40);
-    assert_eq!(bench.changes.iter().filter(|c| c.what == Transition::Ready).count(), 40);
+    assert_eq!(bench.changes.iter().filter(|c| c.transition == Transition::Ready).count(), 40);
 }
 
 #[test]
@@ -130,7 +130,7 @@ fn containers_survive_the_process_and_die_with_the_host() {
     bench.with(|engine, rng, out| engine.power_lost(rng, out));
     assert_eq!(bench.engine.running_of(ServiceId(1)), 0);
     assert_eq!(bench.engine.containers().count(), 1, "it is found exited at the next boot");
-    assert_eq!(bench.changes.last().map(|c| c.what), Some(Transition::Ended));
+    assert_eq!(bench.changes.last().map(|c| c.transition), Some(Transition::Ended));
 }
 
 #[test]

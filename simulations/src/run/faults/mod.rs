@@ -1,9 +1,9 @@
 //! Faults as data, so that a run's faults can be saved, shrunk and replayed.
 //!
 //! A [`Fault`] has a kind, target hosts, a duration and a severity. [`draw`] generates one from a seed, [`inject`]
-//! applies it, and a later event ([`advance_host_stages`]) ends it. A [`Mix`] selects the kinds in a run and their rates. Every
-//! run enables its own subset (swarm testing: Groce et al., 2012), because faults that always occur together mask the
-//! bugs that each finds alone. Healing ends any fault that is still active.
+//! applies it, and a later event ([`advance_host_stages`]) ends it. A [`Mix`] selects the kinds in a run and their
+//! rates. Every run enables its own subset (swarm testing: Groce et al., 2012), because faults that always occur
+//! together mask the bugs that each finds alone. Healing ends any fault that is still active.
 
 mod draw;
 mod follow_up;

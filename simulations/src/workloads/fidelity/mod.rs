@@ -26,7 +26,8 @@ pub const MARGIN_MS: u64 = 400;
 /// One metric under real and modelled gossip.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MetricPair {
-    pub what: String,
+    #[serde(rename = "what")]
+    pub metric: String,
     pub unit: String,
     /// `None` if the event did not occur.
     pub real: Option<u64>,
@@ -35,7 +36,7 @@ pub struct MetricPair {
 }
 
 impl MetricPair {
-    fn of(what: &str, unit: &str, [real, modelled]: [Option<u64>; 2]) -> Self {
+    fn of(metric: &str, unit: &str, [real, modelled]: [Option<u64>; 2]) -> Self {
         let agree = match (real, modelled) {
             (Some(real), Some(modelled)) => {
                 let difference = real.abs_diff(modelled);
@@ -44,7 +45,7 @@ impl MetricPair {
             }
             (real, modelled) => real == modelled,
         };
-        Self { what: what.to_owned(), unit: unit.to_owned(), real, modelled, agree }
+        Self { metric: metric.to_owned(), unit: unit.to_owned(), real, modelled, agree }
     }
 }
 
@@ -188,10 +189,9 @@ fn measure(
 pub fn compare(hosts: usize, seed: u64) -> Comparison {
     let real = measure(hosts, seed, Fidelity::Real);
     let modelled = measure(hosts, seed, Fidelity::Modelled(GossipTiming::default()));
-    let pairs = real
-        .into_iter()
-        .zip(modelled)
-        .map(|((what, unit, real), (.., modelled))| MetricPair::of(what, unit, [real, modelled]));
+    let pairs = real.into_iter().zip(modelled).map(|((metric, unit, real), (.., modelled))| {
+        MetricPair::of(metric, unit, [real, modelled])
+    });
     Comparison { hosts, seed, pairs: pairs.collect() }
 }
 
@@ -215,7 +215,7 @@ mod tests {
         for comparison in recorded {
             assert!(comparison.pairs.len() > 10, "{comparison:?}");
             for pair in &comparison.pairs {
-                let again = MetricPair::of(&pair.what, &pair.unit, [pair.real, pair.modelled]);
+                let again = MetricPair::of(&pair.metric, &pair.unit, [pair.real, pair.modelled]);
                 assert!(again == *pair && pair.agree, "{pair:?}");
             }
         }

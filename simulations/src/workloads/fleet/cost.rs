@@ -1,4 +1,5 @@
-//! Estimates the gossip traffic of a large cluster from the model in [`crate::models::gossip`], without sending messages.
+//! Estimates the gossip traffic of a large cluster from the model in [`crate::models::gossip`], without sending
+//! messages.
 //!
 //! In each round, every node compares digests with a few peers, at the model's rate for a group of that size. Facts
 //! missed by pushes are piggybacked on the replies. A digest lists every member, which dominates the cost for ten

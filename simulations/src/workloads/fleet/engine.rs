@@ -1,5 +1,5 @@
-//! Container engines for a large cluster. They have the latencies of [`crate::models::engine`] but keep so little state per
-//! container that a million fit in memory. They never fail, and images have no behaviour.
+//! Container engines for a large cluster. They have the latencies of [`crate::models::engine`] but keep so little state
+//! per container that a million fit in memory. They never fail, and images have no behaviour.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -73,12 +73,12 @@ impl FleetEngine {
     /// Marks a task as released by its node; if it is still starting, the stop follows later. Returns the container if
     /// it was running and not yet released.
     pub fn release(&mut self, task: TaskId) -> Option<Container> {
-        let container = self.containers.get_mut(&task).filter(|found| !found.released);
+        let container = self.containers.get_mut(&task).filter(|container| !container.released);
         if let Some(container) = container {
             container.released = true;
             return Some(*container);
         }
-        let starting = self.starting.get_mut(&task).filter(|found| !found.released)?;
+        let starting = self.starting.get_mut(&task).filter(|container| !container.released)?;
         starting.released = true;
         None
     }
@@ -139,7 +139,7 @@ impl FleetEngine {
             Call::Start(task) => match self.starting.remove(&task) {
                 Some(container) => {
                     self.containers.insert(task, container);
-                    ActionResult::Started(Box::new(found(task, &container, &name)))
+                    ActionResult::Started(Box::new(inspect(task, &container, &name)))
                 }
                 None => ActionResult::Stopped,
             },
@@ -156,11 +156,11 @@ impl FleetEngine {
     }
 
     pub fn list(&self, name: impl Fn(SlotId) -> String) -> ActionResult {
-        ActionResult::Listed(self.containers().map(|(task, c)| found(task, c, &name)).collect())
+        ActionResult::Listed(self.containers().map(|(task, c)| inspect(task, c, &name)).collect())
     }
 }
 
-fn found(
+fn inspect(
     task: TaskId,
     container: &Container,
     name: &impl Fn(SlotId) -> String,

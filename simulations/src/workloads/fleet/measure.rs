@@ -12,7 +12,7 @@ use membership::message::Message;
 use membership::time::{Instant, Now, Wall};
 use node::io::answers::{AssetInfo, ConflictInfo, MemberInfo, ServiceInfo, TaskInfo};
 use node::io::command::Maintenance;
-use node::io::network::config::DesiredNetworkConfig as NetworkPicture;
+use node::io::network::config::DesiredNetworkConfig;
 use node::io::{Effect, Input};
 use node::query::networks::NetworkInfo;
 use node::slot::SlotId;
@@ -115,7 +115,7 @@ impl Core for InstrumentedCore {
         self.core.excluded_slots()
     }
 
-    fn network_config(&self) -> Arc<NetworkPicture> {
+    fn network_config(&self) -> Arc<DesiredNetworkConfig> {
         self.core.network_config()
     }
 

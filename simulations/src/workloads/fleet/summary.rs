@@ -12,7 +12,7 @@ use crate::metrics::{
 
 impl FleetReport {
     /// Builds the summary. Metrics that a fleet run does not measure (commands, healing) are left empty.
-    pub fn summary(&self, what: &str, spec: &FleetSpec, real: Duration) -> RunSummary {
+    pub fn summary(&self, name: &str, spec: &FleetSpec, real: Duration) -> RunSummary {
         let count = |count: u64, (p50, p99, max): (Span, Span, Span)| DurationStats {
             count,
             p50_ms: Some(p50.as_ms()),
@@ -32,7 +32,7 @@ impl FleetReport {
         };
         RunSummary {
             version: SUMMARY_VERSION,
-            what: what.to_owned(),
+            name: name.to_owned(),
             seed: spec.seed,
             trace: self.trace.clone(),
             violations: self.count,

@@ -98,14 +98,14 @@ impl Expect {
     /// Returns a description of each unmet expectation.
     pub fn evaluate(&self, sheet: &RunSummary, end: &EndState) -> Vec<String> {
         let mut unmet = Vec::new();
-        let mut within = |key: &str, limit: Option<Span>, found: Option<u64>| {
-            if let (Some(limit), Some(found)) = (limit, found)
-                && found > limit.as_ms()
+        let mut within = |key: &str, limit: Option<Span>, actual: Option<u64>| {
+            if let (Some(limit), Some(actual)) = (limit, actual)
+                && actual > limit.as_ms()
             {
                 unmet.push(format!(
                     "{key} = {}: it took {}",
                     seconds(limit.as_ms()),
-                    seconds(found)
+                    seconds(actual)
                 ));
             }
         };
@@ -121,11 +121,11 @@ impl Expect {
             end.followed.longest_shortfall.map(Span::as_ms),
         );
         let needless = sheet.moves.total() - sheet.moves.minimum();
-        let mut at_most = |key: &str, limit: Option<u64>, found: u64| {
+        let mut at_most = |key: &str, limit: Option<u64>, actual: u64| {
             if let Some(limit) = limit
-                && found > limit
+                && actual > limit
             {
-                unmet.push(format!("{key} = {limit}: there were {found}"));
+                unmet.push(format!("{key} = {limit}: there were {actual}"));
             }
         };
         at_most("no_false_verdict", self.no_false_verdict.then_some(0), sheet.false_verdicts);
@@ -144,14 +144,14 @@ impl Expect {
         if let Some(limit) = self.excess_at_most.map(u64::from).filter(|limit| excess > *limit) {
             unmet.push(format!("excess_at_most = {}: it was {}", percent(limit), percent(excess)));
         }
-        let mut at_least = |key: &str, limit: Option<u32>, found: u64| {
+        let mut at_least = |key: &str, limit: Option<u32>, actual: u64| {
             if let Some(limit) = limit
-                && found < u64::from(limit)
+                && actual < u64::from(limit)
             {
                 unmet.push(format!(
                     "{key} = {}: it was {}",
                     percent(u64::from(limit)),
-                    percent(found)
+                    percent(actual)
                 ));
             }
         };

@@ -156,7 +156,7 @@ pub struct Update {
 pub struct Step {
     pub at: String,
     #[serde(rename = "do")]
-    pub what: String,
+    pub action: String,
     pub on: Option<Texts>,
     pub from: Option<Texts>,
     pub to: Option<Texts>,

@@ -50,8 +50,8 @@ pub(super) fn inject(
 fn clone(of: &[HostIx], copy: &[HostIx], world: &mut World) -> Option<Undo> {
     let (of, copy) = (*of.first()?, *copy.iter().find(|copy| !of.contains(copy))?);
     let usable = |host: HostIx| {
-        let found = &world.hosts[host.i()];
-        found.powered && !found.disk.damaged && world.clone_of(host).is_none()
+        let machine = &world.hosts[host.i()];
+        machine.powered && !machine.disk.damaged && world.clone_of(host).is_none()
     };
     if !usable(of) || !usable(copy) {
         return None;

@@ -139,13 +139,13 @@ impl Step {
         base: Quality,
         problems: &mut Problems,
     ) -> Option<Self> {
-        let Some(word) = ACTIONS.iter().find(|word| word.name.eq_ignore_ascii_case(&raw.what))
+        let Some(word) = ACTIONS.iter().find(|word| word.name.eq_ignore_ascii_case(&raw.action))
         else {
             let known = ACTIONS.map(|word| word.name);
-            let hint = nearest(&raw.what, known).map(|near| format!("Did you mean '{near}'? "));
+            let hint = nearest(&raw.action, known).map(|near| format!("Did you mean '{near}'? "));
             let text = format!(
                 "'{}' is not an action. {}Valid actions: {}",
-                raw.what,
+                raw.action,
                 hint.unwrap_or_default(),
                 known.join(", ")
             );

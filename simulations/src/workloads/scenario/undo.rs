@@ -42,8 +42,8 @@ impl Undo {
                 world.power_on(*host);
             }
             Self::StartShoal(host) => {
-                let found = &world.hosts[host.i()];
-                if found.powered && found.process.is_none() && !found.left {
+                let machine = &world.hosts[host.i()];
+                if machine.powered && machine.process.is_none() && !machine.left {
                     world.start_process(*host);
                 }
             }

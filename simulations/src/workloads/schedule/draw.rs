@@ -43,7 +43,7 @@ impl Schedule {
             };
             while at_ms < self.heal_ms {
                 let on = rng.below(u64::from(self.hosts)) as u32;
-                self.steps.push(Step { at_ms, what: StepAction::Operator { on, act } });
+                self.steps.push(Step { at_ms, action: StepAction::Operator { on, act } });
                 at_ms += rng.long_tailed(Span::secs(5), Span::secs(120)).as_ms();
                 act = match rng.below(8) {
                     0 => OperatorAction::Remove { service },
@@ -68,7 +68,7 @@ impl Schedule {
             };
             while at_ms < self.heal_ms {
                 let on = rng.below(u64::from(self.hosts)) as u32;
-                self.steps.push(Step { at_ms, what: StepAction::Operator { on, act } });
+                self.steps.push(Step { at_ms, action: StepAction::Operator { on, act } });
                 at_ms += rng.long_tailed(Span::secs(10), Span::secs(200)).as_ms();
                 // Use a new template: a repeated one would rerun completed work.
                 act = match rng.below(5) {
@@ -93,13 +93,13 @@ impl Schedule {
                 rng.below(u64::from(self.hosts)) as u32,
                 OperatorAction::Create { service, draft },
             );
-            self.steps.push(Step { at_ms, what: StepAction::Operator { on, act } });
+            self.steps.push(Step { at_ms, action: StepAction::Operator { on, act } });
         }
         let mut at_ms = UP_MS + 1_000;
         while at_ms < self.heal_ms {
             let [on, host] = [0; 2].map(|_| rng.below(u64::from(self.hosts)) as u32);
             let act = OperatorAction::Label { host, on: rng.per_mille(500) };
-            self.steps.push(Step { at_ms, what: StepAction::Operator { on, act } });
+            self.steps.push(Step { at_ms, action: StepAction::Operator { on, act } });
             at_ms += rng.long_tailed(Span::secs(3), Span::secs(90)).as_ms();
         }
     }
@@ -113,7 +113,7 @@ impl Schedule {
         let mut rng = SimRng::new(self.seed, Stream::Databases);
         let mut step = |at_ms, act, rng: &mut SimRng| {
             let on = rng.below(u64::from(self.hosts)) as u32;
-            self.steps.push(Step { at_ms, what: StepAction::Operator { on, act } });
+            self.steps.push(Step { at_ms, action: StepAction::Operator { on, act } });
         };
         for service in FIRST_DATABASE..FIRST_DATABASE + rng.between(1, 2) as u32 {
             let mut at_ms = rng.between(UP_MS + 1_000, UP_MS + FAULT_FREE_MS);
@@ -153,7 +153,7 @@ impl Schedule {
             acts.push((at_ms, OperatorAction::Volume { service: FIRST_DATABASE, does }));
             at_ms += rng.long_tailed(Span::secs(2), Span::secs(40)).as_ms();
         }
-        let created = self.steps.iter().find_map(|step| match &step.what {
+        let created = self.steps.iter().find_map(|step| match &step.action {
             StepAction::Operator {
                 act: OperatorAction::Create { service: FIRST_DATABASE, draft },
                 ..
@@ -170,7 +170,7 @@ impl Schedule {
         }
         for (at_ms, act) in acts {
             let on = rng.below(u64::from(self.hosts)) as u32;
-            self.steps.push(Step { at_ms, what: StepAction::Operator { on, act } });
+            self.steps.push(Step { at_ms, action: StepAction::Operator { on, act } });
         }
     }
 
@@ -191,7 +191,7 @@ impl Schedule {
             let mut act = OperatorAction::CreateAsset { asset, secret, content: 0 };
             while at_ms < self.heal_ms {
                 let on = rng.below(u64::from(self.hosts)) as u32;
-                steps.push(Step { at_ms, what: StepAction::Operator { on, act } });
+                steps.push(Step { at_ms, action: StepAction::Operator { on, act } });
                 at_ms += rng.long_tailed(Span::secs(3), Span::secs(90)).as_ms();
                 act = match rng.below(12) {
                     0 => OperatorAction::RemoveAsset { asset },
@@ -201,7 +201,7 @@ impl Schedule {
         }
         for step in &mut self.steps {
             let StepAction::Operator { act: OperatorAction::Create { draft, .. }, .. } =
-                &mut step.what
+                &mut step.action
             else {
                 continue;
             };
@@ -233,7 +233,7 @@ impl Schedule {
             let mut act = OperatorAction::CreateNetwork { network, subnet: subnet.clone() };
             while at_ms < self.heal_ms {
                 let on = rng.below(u64::from(self.hosts)) as u32;
-                steps.push(Step { at_ms, what: StepAction::Operator { on, act } });
+                steps.push(Step { at_ms, action: StepAction::Operator { on, act } });
                 at_ms += rng.long_tailed(Span::secs(5), Span::secs(200)).as_ms();
                 // Creating it again is rejected as a duplicate, except across a partition.
                 act = if rng.per_mille(400) {
@@ -257,7 +257,7 @@ impl Schedule {
         let (hosts, heal_ms) = (self.hosts, self.heal_ms);
         for step in &mut self.steps {
             let StepAction::Operator { act: OperatorAction::Create { draft, service }, .. } =
-                &mut step.what
+                &mut step.action
             else {
                 continue;
             };
@@ -281,7 +281,7 @@ impl Schedule {
                     port: port(rng),
                 };
                 if at_ms < heal_ms {
-                    steps.push(Step { at_ms, what: StepAction::Operator { on, act } });
+                    steps.push(Step { at_ms, action: StepAction::Operator { on, act } });
                 }
             }
         }

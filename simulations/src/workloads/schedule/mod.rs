@@ -123,8 +123,8 @@ impl Schedule {
         for (kind, longest) in &mix.rates {
             let mut at_ms = UP_MS + FAULT_FREE_MS + rng.span(Span::ZERO, *longest).as_ms();
             while at_ms < self.heal_ms {
-                let what = StepAction::Fault(Fault::draw(*kind, &domains, rng));
-                self.steps.push(Step { at_ms, what });
+                let action = StepAction::Fault(Fault::draw(*kind, &domains, rng));
+                self.steps.push(Step { at_ms, action });
                 at_ms += Mix::pause(*longest, rng).as_ms();
             }
         }
@@ -137,7 +137,7 @@ impl Schedule {
         while at_ms < self.heal_ms {
             let on = rng.below(u64::from(self.hosts)) as u32;
             if let Some(act) = generator.draw(&mut rng) {
-                self.steps.push(Step { at_ms, what: StepAction::Operator { on, act } });
+                self.steps.push(Step { at_ms, action: StepAction::Operator { on, act } });
             }
             at_ms += rng.long_tailed(Span::ms(200), Span::secs(20)).as_ms();
         }
@@ -201,8 +201,7 @@ impl Schedule {
     pub fn count_faults(&self) -> BTreeMap<Kind, u64> {
         let mut counts = BTreeMap::new();
         for kind in KINDS {
-            let of =
-                |step: &&Step| matches!(&step.what, StepAction::Fault(fault) if fault.kind == kind);
+            let of = |step: &&Step| matches!(&step.action, StepAction::Fault(fault) if fault.kind == kind);
             let count = self.steps.iter().filter(of).count() as u64;
             if count > 0 {
                 counts.insert(kind, count);
@@ -241,7 +240,7 @@ mod tests {
         let mut with = 0;
         for seed in 1..100 {
             let steps = Schedule::draw(seed).steps;
-            let acts = steps.iter().filter_map(|step| match &step.what {
+            let acts = steps.iter().filter_map(|step| match &step.action {
                 StepAction::Operator { act, .. } => Some(act),
                 StepAction::Fault(_) => None,
             });

@@ -151,7 +151,7 @@ impl Schedule {
     /// Removes references to missing hosts and caps replicas at the number that fit.
     fn fit(&mut self) {
         let hosts = self.hosts;
-        self.steps.retain_mut(|step| match &mut step.what {
+        self.steps.retain_mut(|step| match &mut step.action {
             StepAction::Fault(fault) => {
                 let had = fault.hosts.len();
                 fault.hosts.retain(|host| *host < hosts);
@@ -170,7 +170,7 @@ impl Schedule {
 
 impl Step {
     fn weaken(&mut self) {
-        match &mut self.what {
+        match &mut self.action {
             StepAction::Fault(fault) => fault.lasts_ms /= 2,
             StepAction::Operator {
                 act: crate::run::operators::OperatorAction::Create { draft, .. },

@@ -18,7 +18,7 @@ impl World {
             Job::FindConflicts => return Ok(Outcome::Conflicts(self.listed_conflicts(ix))),
             Job::MarkWritten { epoch, create } => {
                 let create =
-                    create.is_some() || self.volume_bug == Some(VolumeBug::TrustsItsFolder);
+                    create.is_some() || self.volume_bug == Some(VolumeBug::AssumesVolumesIntact);
                 for name in volumes {
                     if create {
                         self.hosts[ix.i()].volumes.local.entry(name.clone()).or_default();
@@ -92,7 +92,7 @@ impl World {
             (Some(VolumeBug::IgnoresSeals), _) => {
                 state.seal = state.seal.map(|_| state.fingerprint)
             }
-            (Some(VolumeBug::TrustsItsFolder), Some(assignment))
+            (Some(VolumeBug::AssumesVolumesIntact), Some(assignment))
                 if assignment.is_writer(host.id) =>
             {
                 let running = matches!(assignment.role, VolumeRole::Primary { running: true, .. });
@@ -110,7 +110,7 @@ impl World {
         let fingerprint = self.writes.next_fingerprint();
         let empty = Volume { fingerprint, ..Volume::default() };
         let last = std::mem::replace(self.volume(ix, name)?, empty).last;
-        if self.volume_bug == Some(VolumeBug::KeepsNothing) {
+        if self.volume_bug == Some(VolumeBug::DeletesConflictCopies) {
             self.report_replaced(ix, name, NOTHING);
             return Ok(());
         }
@@ -121,8 +121,8 @@ impl World {
         self.driver(ix)
             .into_iter()
             .for_each(|driver| _ = driver.conflicts.insert(conflict.clone()));
-        let what = VolumeChange::ConflictCopy { kept: conflict };
-        self.observations.push(Observation::Volume { host: ix, volume: name.to_owned(), what });
+        let change = VolumeChange::ConflictCopy { kept: conflict };
+        self.observations.push(Observation::Volume { host: ix, volume: name.to_owned(), change });
         Ok(())
     }
 
@@ -140,23 +140,23 @@ impl World {
             .volumes
             .local
             .insert(name.to_owned(), Volume { last, fingerprint, ..Volume::default() });
-        let what = VolumeChange::Promoted { kept: from.to_owned() };
-        self.observations.push(Observation::Volume { host: ix, volume: name.to_owned(), what });
+        let change = VolumeChange::Promoted { kept: from.to_owned() };
+        self.observations.push(Observation::Volume { host: ix, volume: name.to_owned(), change });
         Ok(())
     }
 
     fn listed_conflicts(&self, ix: HostIx) -> Vec<(String, String)> {
         let host = &self.hosts[ix.i()];
-        let forgets = self.volume_bug == Some(VolumeBug::ForgetsWhatItKept);
+        let forgets = self.volume_bug == Some(VolumeBug::LosesConflictCopies);
         let is_new = |name: &String| {
             host.process.as_ref().is_some_and(|it| it.volumes.conflicts.contains(name))
         };
-        let found = host
+        let copies = host
             .volumes
             .kept
             .iter()
             .filter(|(name, kept)| kept.listed && (!forgets || is_new(name)));
-        found.map(|(name, kept)| (kept.of.clone(), name.clone())).collect()
+        copies.map(|(name, kept)| (kept.of.clone(), name.clone())).collect()
     }
 
     /// Replaces or removes a host's volume without shoal's involvement.
@@ -167,18 +167,23 @@ impl World {
         self.report_replaced(ix, name, left.map_or(NOTHING, |left| left.last));
     }
 
-    /// A new term starts from this host's volume. `planned`: another host has handed it over, and still has the right content.
+    /// A new term starts from this host's volume. `planned`: another host has handed it over, and still has the right
+    /// content.
     pub(super) fn note_corruption(&mut self, ix: HostIx, name: &str, planned: bool) {
         let since = self.volume(ix, name).ok().and_then(|volume| volume.corrupt_since.take());
         if let Some(since) = since.filter(|_| planned) {
-            let what = VolumeChange::StartsCorrupt { since };
-            self.observations.push(Observation::Volume { host: ix, volume: name.to_owned(), what });
+            let change = VolumeChange::StartsCorrupt { since };
+            self.observations.push(Observation::Volume {
+                host: ix,
+                volume: name.to_owned(),
+                change,
+            });
         }
     }
 
     /// A volume's content was replaced by something other than a container's write.
     pub(super) fn report_replaced(&mut self, ix: HostIx, name: &str, last: Entry) {
-        let what = VolumeChange::Replaced { last };
-        self.observations.push(Observation::Volume { host: ix, volume: name.to_owned(), what });
+        let change = VolumeChange::Replaced { last };
+        self.observations.push(Observation::Volume { host: ix, volume: name.to_owned(), change });
     }
 }

@@ -1,7 +1,8 @@
 //! The simulator's driver of the volume replication state machine ([`node::replication`]), which is the product's own.
 //!
-//! It runs each job after a random delay, on the simulated [`disk`] or over a simulated call ([`transfer`]), and decides nothing.
-//! Its state ends with the process; the volumes ([`crate::models::volumes`]) stay. Containers [`write`] whether or not the process runs.
+//! It runs each job after a random delay, on the simulated [`disk`] or over a simulated call ([`transfer`]), and
+//! decides nothing. Its state ends with the process; the volumes ([`crate::models::volumes`]) stay. Containers
+//! [`write`] whether or not the process runs.
 
 mod disk;
 mod tamper;
@@ -37,25 +38,25 @@ const CALL_TIMEOUT: Span = Span::secs(20);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum VolumeBug {
     /// Changes are found only once a minute.
-    SendsSeldom,
+    DetectsChangesLate,
     /// Data that should become a conflict copy is deleted.
-    KeepsNothing,
+    DeletesConflictCopies,
     /// An older state is put back while a container writes.
-    WritesBeneath,
+    RestoresDuringWrites,
     /// Changes are found where there are none.
-    NeverRests,
+    DetectsSpuriousChanges,
     /// Containers keep writing after their lease has expired.
-    NeverStandsStill,
+    WritesAfterLeaseExpiry,
     /// The last writer's volumes are reported as intact, whatever is on the disk.
-    TrustsItsFolder,
+    AssumesVolumesIntact,
     /// Conflict copies of an earlier process are not found.
-    ForgetsWhatItKept,
+    LosesConflictCopies,
     /// Every copy is reported to match its seal.
     IgnoresSeals,
     /// The inventory lists what was sent instead of the content on the disk.
     SkipsVerification,
     /// The second volume of a group is one entry behind the first in rounds that are sent while a container writes.
-    TearsGroups,
+    SendsInconsistentGroups,
 }
 
 /// The replication state of one process.
@@ -262,7 +263,7 @@ impl World {
             let reaches: Vec<HostIx> = others.filter(reaches).collect();
             for volume in volumes {
                 self.note_corruption(ix, volume, origin.source.is_some());
-                let what = match task {
+                let change = match task {
                     Some(_) => {
                         VolumeChange::TermBegins { lost: origin.lost, reaches: reaches.clone() }
                     }
@@ -271,7 +272,7 @@ impl World {
                 self.observations.push(Observation::Volume {
                     host: ix,
                     volume: volume.clone(),
-                    what,
+                    change,
                 });
             }
         }

@@ -42,7 +42,7 @@ impl World {
         let now = self.now;
         self.trace.record(now, true, format_args!("{ix}: {act:?} of {name}"));
         let volume = name.to_owned();
-        let see = |what| Observation::Volume { host: ix, volume: name.to_owned(), what };
+        let observed = |change| Observation::Volume { host: ix, volume: name.to_owned(), change };
         let role = self.driver(ix)?.assignments.get(name)?.role.clone();
         // The engine may be about to start a container on it.
         let busy = self.is_used(ix, name)
@@ -60,7 +60,7 @@ impl World {
             _ if busy => return None,
             VolumeAct::Prune => {
                 self.hosts[ix.i()].volumes.local.remove(name)?;
-                self.observations.push(see(VolumeChange::Deleted));
+                self.observations.push(observed(VolumeChange::Deleted));
             }
             VolumeAct::Corrupt => {
                 let copy = self.volume(ix, name).ok().filter(|it| it.seal.is_some())?;
@@ -69,28 +69,29 @@ impl World {
                         .or(matches!(role, VolumeRole::Secondary { .. }).then_some(now));
             }
             VolumeAct::Edit => {
-                let found = *self
+                let original = *self
                     .volume(ix, name)
                     .ok()
                     .filter(|it| it.mark != Some(VolumeMark::Filling))?;
                 let continues =
                     matches!(role, VolumeRole::Primary { .. }) && !self.is_being_taken(name);
                 if !continues {
-                    self.observations.push(see(VolumeChange::Deleted));
+                    self.observations.push(observed(VolumeChange::Deleted));
                 }
                 let (entry, fingerprint) =
                     (self.writes.next_entry(), self.writes.next_fingerprint());
                 let edited = self.volume(ix, name).ok()?;
                 (edited.last, edited.fingerprint) = (entry, fingerprint);
-                let after = if continues { found.last } else { NOTHING };
-                self.observations.push(see(VolumeChange::Edited { entry, after }));
+                let after = if continues { original.last } else { NOTHING };
+                self.observations.push(observed(VolumeChange::Edited { entry, after }));
             }
             VolumeAct::Import => {
                 let (entry, from) =
                     (self.writes.next_entry(), format!("{name}.kept-import-{}", now.0));
                 let kept = KeptCopy { of: volume.clone(), last: entry, listed: false };
                 self.hosts[ix.i()].volumes.kept.insert(from.clone(), kept);
-                self.observations.push(see(VolumeChange::Unpacked { entry, kept: from.clone() }));
+                self.observations
+                    .push(observed(VolumeChange::Unpacked { entry, kept: from.clone() }));
                 return Some(Command::PromoteVolume { name: volume, from });
             }
         }

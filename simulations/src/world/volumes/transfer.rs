@@ -1,7 +1,7 @@
 //! The replication jobs that use a simulated call between two hosts.
 //!
-//! A frame arrives when the job that sends it ends, so the job's duration is its latency. A job waits while the hosts cannot talk,
-//! and fails when their connection is gone.
+//! A frame arrives when the job that sends it ends, so the job's duration is its latency. A job waits while the hosts
+//! cannot talk, and fails when their connection is gone.
 
 use std::collections::VecDeque;
 
@@ -267,30 +267,33 @@ impl World {
         expected: Option<&[u64]>,
     ) -> Result<Snapshot, Failure> {
         let (now, bug) = (self.now, self.volume_bug);
-        if bug == Some(VolumeBug::WritesBeneath) && expected.is_none() {
+        if bug == Some(VolumeBug::RestoresDuringWrites) && expected.is_none() {
             let volume = self.volume(ix, &volumes[0])?;
             volume.last = volume.last.saturating_sub(3);
         }
-        let mut found = self.read(ix, volumes)?;
-        if bug == Some(VolumeBug::TearsGroups) && expected.is_none() {
-            found.iter_mut().skip(1).for_each(|volume| volume.last = volume.last.saturating_sub(2));
+        let mut current = self.read(ix, volumes)?;
+        if bug == Some(VolumeBug::SendsInconsistentGroups) && expected.is_none() {
+            current
+                .iter_mut()
+                .skip(1)
+                .for_each(|volume| volume.last = volume.last.saturating_sub(2));
         }
         let fingerprints =
             |volumes: &[Volume]| volumes.iter().map(|it| it.fingerprint).collect::<Vec<_>>();
         let in_use = volumes.iter().any(|name| self.is_used(ix, name));
-        if expected.is_some_and(|expected| in_use || fingerprints(&found) != expected) {
+        if expected.is_some_and(|expected| in_use || fingerprints(&current) != expected) {
             return Ok(Snapshot::Disturbed);
         }
         let endpoint = self.endpoint(ix, stream)?;
         let unchanged = endpoint.snapshot.as_ref().is_some_and(|(before, at)| match bug {
-            Some(VolumeBug::NeverRests) => false,
-            Some(VolumeBug::SendsSeldom) => now.since(*at) < Span::secs(60),
-            _ => fingerprints(before) == fingerprints(&found),
+            Some(VolumeBug::DetectsSpuriousChanges) => false,
+            Some(VolumeBug::DetectsChangesLate) => now.since(*at) < Span::secs(60),
+            _ => fingerprints(before) == fingerprints(&current),
         });
         if unchanged && !force {
             return Ok(Snapshot::Unchanged);
         }
-        endpoint.snapshot = Some((found, now));
+        endpoint.snapshot = Some((current, now));
         Ok(Snapshot::Taken { frozen: membership::time::Millis(10) })
     }
 
@@ -315,16 +318,16 @@ impl World {
         let Some(Frame::Difference { entries, base }) = self.receive(ix, stream)? else {
             return Err(BROKEN.into());
         };
-        let found = self.read(ix, volumes)?;
+        let current = self.read(ix, volumes)?;
         let modified = |volume: &Volume| volume.seal.is_some_and(|seal| seal != volume.fingerprint);
-        if found.iter().any(modified) && self.volume_bug != Some(VolumeBug::IgnoresSeals) {
+        if current.iter().any(modified) && self.volume_bug != Some(VolumeBug::IgnoresSeals) {
             return Err("the copy was modified by another program".into());
         }
         let follows = match &base {
             Some(base) => {
-                base.iter().map(|it| it.fingerprint).eq(found.iter().map(|it| it.fingerprint))
+                base.iter().map(|it| it.fingerprint).eq(current.iter().map(|it| it.fingerprint))
             }
-            None => found.iter().all(|it| it.seal.is_some() || it.filled == Some(it.fingerprint)),
+            None => current.iter().all(|it| it.seal.is_some() || it.filled == Some(it.fingerprint)),
         };
         if !follows || entries.len() != volumes.len() {
             return Err("the difference does not follow the local content".into());

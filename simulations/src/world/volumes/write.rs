@@ -47,15 +47,18 @@ impl World {
         if !self.writes.any {
             return BTreeMap::new();
         }
-        let running = self.hosts[ix.i()].engine.containers().filter(|found| found.is_running());
-        let writing = running.filter(|found| !found.volumes.is_empty());
+        let running =
+            self.hosts[ix.i()].engine.containers().filter(|container| container.is_running());
+        let writing = running.filter(|container| !container.volumes.is_empty());
         writing.map(|it| (it.id.clone(), (it.volumes.clone(), it.task, it.service))).collect()
     }
 
     /// Whether a running container on this host uses the volume.
     pub(super) fn is_used(&self, ix: HostIx, name: &str) -> bool {
         let mut containers = self.hosts[ix.i()].engine.containers();
-        containers.any(|found| found.is_running() && found.volumes.iter().any(|it| it == name))
+        containers.any(|container| {
+            container.is_running() && container.volumes.iter().any(|it| it == name)
+        })
     }
 
     /// Whether the host's node knows another service with the same replicated mount.
@@ -94,7 +97,7 @@ impl World {
     fn write_entries(&mut self, ix: HostIx, (volumes, task, service): &Writer) {
         let mut leases = volumes.iter().filter_map(|name| self.hosts[ix.i()].leases.get(name));
         if !leases.any(|until| *until <= self.now)
-            || self.volume_bug == Some(VolumeBug::NeverStandsStill)
+            || self.volume_bug == Some(VolumeBug::WritesAfterLeaseExpiry)
         {
             let fenced = self.is_fenced(*service);
             volumes.iter().for_each(|name| self.write_entry(ix, name, *task, fenced));
@@ -109,8 +112,8 @@ impl World {
             volume.fingerprint = fingerprint;
         }
         let after = std::mem::replace(&mut volume.last, entry);
-        let what = VolumeChange::Wrote { task, entry, after, fenced };
-        self.observations.push(Observation::Volume { host: ix, volume: name.to_owned(), what });
+        let change = VolumeChange::Wrote { task, entry, after, fenced };
+        self.observations.push(Observation::Volume { host: ix, volume: name.to_owned(), change });
     }
 
     /// Whether the service is fenced, by its label or by the policy chosen at its creation.
