@@ -4,7 +4,10 @@ mod files;
 mod hosts;
 mod images;
 mod load;
+mod members;
 mod networks;
+mod partitions;
+mod quiescence;
 mod records;
 mod volumes;
 
@@ -307,99 +310,6 @@ fn host_does_not_exceed_its_capacity() {
 }
 
 #[test]
-fn a_minority_takes_no_majority_service_over() {
-    let majority = OwnView { partition: Partition::Majority, ..view() };
-    let partition = || [Observation::Disturbed, Observation::Partitions(vec![vec![A], vec![B, C]])];
-    let mut script = Script::new();
-    script.feed(partition()).advance(20).feed([start(B, 1, majority.clone())]);
-    assert!(script.violated().is_empty(), "the majority may take over");
-    script.feed([start(A, 2, majority.clone())]);
-    assert_eq!(script.violated(), ["minority"]);
-    let mut script = Script::new();
-    let id = NodeId(1);
-    let held = Observation::Claim {
-        host: A,
-        id,
-        slot_id: slot_id(),
-        epoch: Epoch(1),
-        phase: Phase::Ready,
-    };
-    script.feed([held]).feed(partition()).advance(20).feed([start(A, 2, majority)]);
-    assert!(script.violated().is_empty(), "it restarts its own slot");
-}
-
-#[test]
-fn converged_cluster_starts_nothing() {
-    let mut script = Script::new();
-    script.feed(runs(A, 1)).feed([converged()]).advance(10);
-    assert!(script.violated().is_empty());
-    script.feed([start(B, 2, view())]);
-    assert_eq!(script.violated(), ["silence"]);
-}
-
-#[test]
-fn only_excluded_services_may_rebalance_after_convergence() {
-    let excluded =
-        |service| Observation::Converged { excluded: BTreeSet::from([ServiceId(service)]) };
-    for (service, expected) in [(1, vec![]), (2, vec!["silence"])] {
-        let mut script = Script::new();
-        script.feed(runs(A, 1)).feed([excluded(service)]).advance(10);
-        script.feed([start(B, 2, view())]);
-        assert_eq!(script.violated(), expected);
-    }
-}
-
-#[test]
-fn reachable_member_is_not_marked_down() {
-    let down =
-        |about| Observation::Verdict { host: B, about: NodeId(about), to: MemberState::Down };
-    let mut script = Script::new();
-    script.advance(30).feed([Observation::ProcessExited { host: C }]).feed([down(3)]);
-    assert!(script.violated().is_empty(), "it is gone");
-    script
-        .feed([Observation::Disturbed, Observation::Partitions(vec![vec![A], vec![B]])])
-        .feed([down(1)]);
-    assert!(script.violated().is_empty(), "it is partitioned");
-    script.feed([Observation::Partitions(vec![vec![A, B]])]).advance(30);
-    script.feed([Observation::Lossy(vec![(A, B, 330)]), down(1), Observation::Lossy(Vec::new())]);
-    assert!(script.violated().is_empty(), "most round trips fail, and no other host can probe");
-    script.feed([down(1)]);
-    assert_eq!(script.violated(), ["verdicts"]);
-    let mut script = Script::new();
-    script.advance(30).feed([Observation::Lossy(vec![(A, B, 330), (A, C, 330)]), down(1)]);
-    assert!(script.violated().is_empty(), "the third host has the same loss");
-    script.feed([Observation::Lossy(vec![(A, B, 900)]), down(1)]);
-    assert_eq!(script.violated(), ["verdicts"], "the third host probes indirectly");
-}
-
-#[test]
-fn commands_get_responses_and_a_stable_cluster_accepts_them() {
-    let (host, command) = (A, CommandNo(1));
-    let answered = |stored| Observation::Replied { host, command, stored };
-    let mut script = Script::new();
-    script
-        .feed([Observation::CommandSent { host, command }])
-        .advance(60)
-        .feed([answered(true)])
-        .advance(100);
-    assert!(script.violated().is_empty());
-    script.feed([
-        Observation::Disturbed,
-        Observation::CommandSent { host, command },
-        answered(false),
-    ]);
-    assert!(script.violated().is_empty(), "a fault has just occurred");
-    script.advance(100).feed([Observation::CommandSent { host, command }, answered(false)]);
-    assert_eq!(script.violated(), ["answers"]);
-    script.feed([Observation::CommandSent { host, command }]).advance(100);
-    assert_eq!(script.violated(), ["answers"; 2]);
-    script
-        .feed([Observation::CommandSent { host, command }, Observation::ProcessExited { host }])
-        .advance(100);
-    assert_eq!(script.violated().len(), 2, "the process died before responding");
-}
-
-#[test]
 fn node_does_not_duplicate_its_own_replica() {
     let mut script = Script::new();
     script.feed(runs(A, 1)).feed([start(B, 2, view())]);
@@ -470,121 +380,6 @@ fn nothing_moves_because_something_else_failed() {
     let view = OwnView { barred: BTreeSet::from([NodeId(1)]), ..view() };
     script.feed([down(), start(B, 2, view)]);
     assert!(script.violated().is_empty(), "its owner lost a required label");
-}
-
-#[test]
-fn removed_node_receives_nothing() {
-    let (host, id) = (A, NodeId(9));
-    let mut script = Script::new();
-    script
-        .feed([Observation::NodeRemoved { id }])
-        .advance(20)
-        .feed([Observation::SentToRemoved { host, id }]);
-    assert!(script.violated().is_empty(), "the removal is still propagating");
-    script.advance(20).feed([Observation::SentToRemoved { host, id }]);
-    assert_eq!(script.violated(), ["expelled"]);
-}
-
-fn converged() -> Observation {
-    Observation::Converged { excluded: BTreeSet::new() }
-}
-
-#[test]
-fn converged_cluster_sends_and_writes_nothing() {
-    let mut script = Script::new();
-    script.feed([converged(), Observation::Announced { host: A, subject: "facts" }, written(B)]);
-    assert_eq!(script.violated(), ["silence"; 2]);
-}
-
-#[test]
-fn minority_stops_fenced_replicas() {
-    let fenced = OwnView { partition: Partition::Fenced, ..view() };
-    let mut script = Script::new();
-    let runs = || {
-        [
-            start(A, 1, fenced.clone()),
-            became(A, 1, Transition::Started),
-            became(A, 1, Transition::Ready),
-        ]
-    };
-    script.feed(runs()).advance(200);
-    assert!(script.violated().is_empty());
-    script
-        .feed([Observation::Disturbed, Observation::Partitions(vec![vec![A], vec![B, C]])])
-        .advance(80);
-    assert!(script.violated().is_empty(), "within the fencing delay");
-    script.advance(20);
-    assert_eq!(script.violated(), ["minority"]);
-    let mut script = Script::new();
-    script
-        .feed(runs())
-        .feed([Observation::Disturbed, Observation::Partitions(vec![vec![A], vec![B, C]])]);
-    for incarnation in 2..6 {
-        let again = Observation::ProcessStarted {
-            host: A,
-            id: NodeId(1),
-            incarnation: Incarnation(incarnation),
-        };
-        script.advance(60).feed([again]);
-    }
-    assert!(script.violated().is_empty(), "no process has been in the minority for long");
-    // Reinstalled while unreachable: the node first knows only itself, then learns of another member.
-    let admitted = |id| {
-        let name = (Key { kind: Kind::Admission, id }, Stamp { ms: 5, counter: 0 }, NodeId(1));
-        let records = vec![StoredRecord {
-            name,
-            tombstone: false,
-            keeps: None,
-            ended: Vec::new(),
-            writer_term: None,
-        }];
-        Observation::Written { host: A, records }
-    };
-    let mut script = Script::new();
-    script.feed([
-        Observation::Disturbed,
-        Observation::Partitions(vec![vec![A], vec![B, C]]),
-        admitted(1),
-    ]);
-    script.feed(runs()).advance(200);
-    assert!(script.violated().is_empty(), "a complete cluster in its own view");
-    script.feed([admitted(2)]).advance(80);
-    assert!(script.violated().is_empty(), "the fencing delay starts now");
-    script.advance(20);
-    assert_eq!(script.violated(), ["minority"]);
-}
-
-#[test]
-fn node_without_token_cannot_read_or_change_state() {
-    let (host, id) = (A, NodeId(9));
-    let violated = |observed: Vec<Observation>| {
-        let mut script = Script::new();
-        script
-            .feed([Observation::Outsider { host: HostIx(3), id }, Observation::Garbage { id: 77 }])
-            .feed(observed);
-        script.violated()
-    };
-    let put = |key: u128, writer| {
-        let name = (Key { kind: Kind::Service, id: key }, Stamp { ms: 5, counter: 0 }, writer);
-        let stored = StoredRecord {
-            name,
-            tombstone: false,
-            keeps: None,
-            ended: Vec::new(),
-            writer_term: None,
-        };
-        Observation::Written { host, records: vec![stored] }
-    };
-    assert!(violated(vec![put(1, NodeId(1))]).is_empty());
-    for observed in [
-        Observation::OutsiderAdmitted { host, id },
-        Observation::SentToOutsider { host, id },
-        Observation::Verdict { host, about: id, to: MemberState::Alive },
-        put(1, id),
-        put(77, NodeId(1)),
-    ] {
-        assert_eq!(violated(vec![observed.clone()]), ["outsiders"], "{observed:?}");
-    }
 }
 
 #[test]

@@ -29,10 +29,6 @@ impl Trace {
         Self { verbose, ..Self::default() }
     }
 
-    pub fn is_verbose(&self) -> bool {
-        self.verbose
-    }
-
     /// Records an event. In verbose mode, `printable` lines are also printed; the rest (pings, gossip) is only hashed.
     #[allow(clippy::print_stderr, reason = "verbose mode prints the trace")]
     pub fn record(&mut self, at: At, printable: bool, text: fmt::Arguments<'_>) {

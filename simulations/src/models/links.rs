@@ -179,10 +179,6 @@ impl Links {
         self.degraded.clear();
     }
 
-    pub fn is_unpartitioned(&self) -> bool {
-        self.partitions.is_empty()
-    }
-
     pub fn passes(&self, from: HostIx, to: HostIx) -> bool {
         !self.partitions.values().any(|partition| partition.blocks(from, to))
     }

@@ -1,0 +1,83 @@
+//! Failover and fencing in a minority partition.
+
+use super::*;
+
+#[test]
+fn a_minority_takes_no_majority_service_over() {
+    let majority = OwnView { partition: Partition::Majority, ..view() };
+    let partition = || [Observation::Disturbed, Observation::Partitions(vec![vec![A], vec![B, C]])];
+    let mut script = Script::new();
+    script.feed(partition()).advance(20).feed([start(B, 1, majority.clone())]);
+    assert!(script.violated().is_empty(), "the majority may take over");
+    script.feed([start(A, 2, majority.clone())]);
+    assert_eq!(script.violated(), ["minority"]);
+    let mut script = Script::new();
+    let id = NodeId(1);
+    let held = Observation::Claim {
+        host: A,
+        id,
+        slot_id: slot_id(),
+        epoch: Epoch(1),
+        phase: Phase::Ready,
+    };
+    script.feed([held]).feed(partition()).advance(20).feed([start(A, 2, majority)]);
+    assert!(script.violated().is_empty(), "it restarts its own slot");
+}
+
+#[test]
+fn minority_stops_fenced_replicas() {
+    let fenced = OwnView { partition: Partition::Fenced, ..view() };
+    let mut script = Script::new();
+    let runs = || {
+        [
+            start(A, 1, fenced.clone()),
+            became(A, 1, Transition::Started),
+            became(A, 1, Transition::Ready),
+        ]
+    };
+    script.feed(runs()).advance(200);
+    assert!(script.violated().is_empty());
+    script
+        .feed([Observation::Disturbed, Observation::Partitions(vec![vec![A], vec![B, C]])])
+        .advance(80);
+    assert!(script.violated().is_empty(), "within the fencing delay");
+    script.advance(20);
+    assert_eq!(script.violated(), ["minority"]);
+    let mut script = Script::new();
+    script
+        .feed(runs())
+        .feed([Observation::Disturbed, Observation::Partitions(vec![vec![A], vec![B, C]])]);
+    for incarnation in 2..6 {
+        let again = Observation::ProcessStarted {
+            host: A,
+            id: NodeId(1),
+            incarnation: Incarnation(incarnation),
+        };
+        script.advance(60).feed([again]);
+    }
+    assert!(script.violated().is_empty(), "no process has been in the minority for long");
+    // Reinstalled while unreachable: the node first knows only itself, then learns of another member.
+    let admitted = |id| {
+        let name = (Key { kind: Kind::Admission, id }, Stamp { ms: 5, counter: 0 }, NodeId(1));
+        let records = vec![StoredRecord {
+            name,
+            tombstone: false,
+            keeps: None,
+            ended: Vec::new(),
+            writer_term: None,
+        }];
+        Observation::Written { host: A, records }
+    };
+    let mut script = Script::new();
+    script.feed([
+        Observation::Disturbed,
+        Observation::Partitions(vec![vec![A], vec![B, C]]),
+        admitted(1),
+    ]);
+    script.feed(runs()).advance(200);
+    assert!(script.violated().is_empty(), "a complete cluster in its own view");
+    script.feed([admitted(2)]).advance(80);
+    assert!(script.violated().is_empty(), "the fencing delay starts now");
+    script.advance(20);
+    assert_eq!(script.violated(), ["minority"]);
+}
