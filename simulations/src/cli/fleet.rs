@@ -151,10 +151,10 @@ fn print(spec: &FleetSpec, report: &FleetReport, elapsed: Duration) {
     {
         outln!(
             "  {when}, per node  {} messages/s, {} bytes/s (probes and pushes); {} messages/s, {} bytes/s (gossip, modelled)",
-            direct.messages,
-            direct.bytes,
-            gossip.messages,
-            gossip.bytes
+            direct.per_node_second.messages,
+            direct.per_node_second.bytes,
+            gossip.per_node_second.messages,
+            gossip.per_node_second.bytes
         );
     }
     outln!("  {}; peak memory {}", speed(report.duration, elapsed), peak_memory());

@@ -36,6 +36,16 @@ fn losing_a_third_of_300_hosts_moves_only_the_lost_replicas() {
 }
 
 #[test]
+fn traffic_totals_of_the_periods_add_up_to_the_overall_total() {
+    let spec = FleetSpec::of(3, 40, 400, 300);
+    let mut periods = run(&spec).summary("fleet", &spec, Duration::from_secs(1)).wire;
+    let all = periods.remove("all").expect("a total");
+    assert!(all.messages > 0);
+    assert_eq!(periods.values().map(|sent| sent.messages).sum::<u64>(), all.messages);
+    assert_eq!(periods.values().map(|sent| sent.bytes).sum::<u64>(), all.bytes);
+}
+
+#[test]
 fn same_seed_gives_same_trace() {
     let trace = |seed| run(&FleetSpec::of(seed, 40, 400, 300)).trace;
     assert_eq!(trace(3), trace(3));

@@ -92,14 +92,14 @@ pub struct FleetReport {
     pub uneven: u64,
     /// Nodes that suspended failover.
     pub suspended: u64,
-    /// Probe and push traffic per node per second: while idle, and from the outage to the end (`busy`).
-    pub idle: Traffic,
-    pub busy: Traffic,
+    /// Probe and push traffic: while idle, and from the outage to the end (`busy`).
+    pub idle: PeriodTraffic,
+    pub busy: PeriodTraffic,
     /// Modelled gossip traffic over the same two periods.
-    pub idle_gossip: Traffic,
-    pub busy_gossip: Traffic,
+    pub idle_gossip: PeriodTraffic,
+    pub busy_gossip: PeriodTraffic,
     /// All traffic from the start of the idle period to the end.
-    pub all: Traffic,
+    pub all: PeriodTraffic,
     pub duration: Span,
     /// When the hosts were lost.
     pub lost_at: At,
@@ -107,11 +107,26 @@ pub struct FleetReport {
     pub metrics: RunMetrics,
 }
 
-/// Messages and bytes sent by one node per second.
+/// The traffic of one period of a run.
+#[derive(Clone, Copy, Debug)]
+pub struct PeriodTraffic {
+    pub total: Traffic,
+    pub per_node_second: Traffic,
+}
+
+/// A number of messages and their size.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Traffic {
     pub messages: u64,
     pub bytes: u64,
+}
+
+impl std::ops::Add for Traffic {
+    type Output = Self;
+
+    fn add(self, other: Self) -> Self {
+        Self { messages: self.messages + other.messages, bytes: self.bytes + other.bytes }
+    }
 }
 
 impl FleetReport {

@@ -4,7 +4,7 @@ use std::cell::Cell;
 
 use super::checks::zones_are_even;
 use super::world::Fleet;
-use super::{FleetReport, FleetSpec, Traffic};
+use super::{FleetReport, FleetSpec, PeriodTraffic, Traffic};
 use crate::kernel::time::{At, Span};
 use crate::metrics::{Balance, Mark, MarkKind};
 use crate::models::links::HostIx;
@@ -51,7 +51,7 @@ impl Fleet {
         self.checks.finish(self.now);
         let uneven = self.count_unbalanced(&zones_before);
         let [busy, busy_gossip] = self.traffic_since(before, lost_at);
-        let all = self.traffic_since(all.0, all.1);
+        let [direct, gossip] = self.traffic_since(all.0, all.1);
         let detected = self.detected(lost_at);
         let metrics = std::mem::take(&mut self.metrics);
         let checks = &self.checks;
@@ -78,9 +78,9 @@ impl Fleet {
             busy,
             idle_gossip,
             busy_gossip,
-            all: Traffic {
-                messages: all.iter().map(|sent| sent.messages).sum(),
-                bytes: all.iter().map(|sent| sent.bytes).sum(),
+            all: PeriodTraffic {
+                total: direct.total + gossip.total,
+                per_node_second: direct.per_node_second + gossip.per_node_second,
             },
             duration: Span(self.now.0),
         }
@@ -106,19 +106,20 @@ impl Fleet {
     fn traffic(&mut self) -> [Traffic; 2] {
         self.cost.advance(self.now);
         let probes = self.shards.iter().map(|shard| shard.sent);
-        let sent = probes.fold(self.sent, |sum, sent| Traffic {
-            messages: sum.messages + sent.messages,
-            bytes: sum.bytes + sent.bytes,
-        });
+        let sent = probes.fold(self.sent, |sum, sent| sum + sent);
         [sent, self.cost.sent()]
     }
 
-    fn traffic_since(&mut self, before: [Traffic; 2], since: At) -> [Traffic; 2] {
+    fn traffic_since(&mut self, before: [Traffic; 2], since: At) -> [PeriodTraffic; 2] {
         let per = (self.now.since(since).as_ms() * self.alive / 1000).max(1);
         let now = self.traffic();
-        [0, 1].map(|n| Traffic {
-            messages: (now[n].messages - before[n].messages) / per,
-            bytes: (now[n].bytes - before[n].bytes) / per,
+        [0, 1].map(|n| {
+            let (messages, bytes) =
+                (now[n].messages - before[n].messages, now[n].bytes - before[n].bytes);
+            PeriodTraffic {
+                total: Traffic { messages, bytes },
+                per_node_second: Traffic { messages: messages / per, bytes: bytes / per },
+            }
         })
     }
 

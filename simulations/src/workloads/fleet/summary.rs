@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::{FleetReport, FleetSpec};
+use super::{FleetReport, FleetSpec, PeriodTraffic};
 use crate::kernel::time::Span;
 use crate::metrics::{
     DurationStats, ReadyRatio, RunSummary, SUMMARY_VERSION, SimSpeed, StartCounts, TrafficStats,
@@ -20,15 +20,11 @@ impl FleetReport {
             max_ms: Some(max.as_ms()),
         };
         let one = |span: Span| DurationStats::of(&[span]);
-        let wire = |sent: super::Traffic| {
-            // Totals are the per-node rate multiplied by all hosts and the duration of the run.
-            let node_seconds = spec.hosts as u64 * self.duration.as_ms() / 1000;
-            TrafficStats {
-                messages: sent.messages * node_seconds,
-                bytes: sent.bytes * node_seconds,
-                messages_per_node_second: sent.messages as f64,
-                bytes_per_node_second: sent.bytes as f64,
-            }
+        let wire = |sent: PeriodTraffic| TrafficStats {
+            messages: sent.total.messages,
+            bytes: sent.total.bytes,
+            messages_per_node_second: sent.per_node_second.messages as f64,
+            bytes_per_node_second: sent.per_node_second.bytes as f64,
         };
         RunSummary {
             version: SUMMARY_VERSION,
