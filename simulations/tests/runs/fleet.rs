@@ -46,6 +46,19 @@ fn traffic_totals_of_the_periods_add_up_to_the_overall_total() {
 }
 
 #[test]
+fn final_availability_is_the_share_of_served_slots() {
+    let spec = FleetSpec::of(3, 40, 400, 300);
+    let availability = |report: &FleetReport| {
+        report.summary("fleet", &spec, Duration::from_secs(1)).running.latest_per_mille
+    };
+    let report = run(&spec);
+    assert_eq!(availability(&report), 1000);
+    assert_eq!(availability(&FleetReport { ready: 300, ..report }), 750, "partial recovery");
+    let intact = run(&FleetSpec { kill_per_mille: 0, ..spec.clone() });
+    assert_eq!(availability(&intact), 1000, "no slot was lost");
+}
+
+#[test]
 fn same_seed_gives_same_trace() {
     let trace = |seed| run(&FleetSpec::of(seed, 40, 400, 300)).trace;
     assert_eq!(trace(3), trace(3));

@@ -76,6 +76,9 @@ pub struct FleetReport {
     pub count: u64,
     pub killed: usize,
     pub lost: u64,
+    /// All slots, and those that are served at the end.
+    pub desired: u64,
+    pub ready: u64,
     /// Replicas per surviving host at the end.
     pub balance: Balance,
     /// Time until a cohort considered a lost host down: first, p50, p99, last.

@@ -62,6 +62,8 @@ impl Fleet {
             count: checks.count,
             killed: spec.hosts - self.alive as usize,
             lost: checks.lost,
+            desired: checks.desired(),
+            ready: checks.served,
             balance: self.balance(),
             detected,
             metrics,

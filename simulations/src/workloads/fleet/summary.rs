@@ -50,7 +50,7 @@ impl FleetReport {
             duplicate_seconds: self.duplicate.as_ms() / 1000,
             running: ReadyRatio {
                 least_per_mille: 1000 - (1000 * self.lost).div_ceil(spec.replicas.max(1) as u64),
-                latest_per_mille: if self.recovered.is_some() { 1000 } else { 0 },
+                latest_per_mille: (1000 * self.ready).checked_div(self.desired).unwrap_or(1000),
             },
             starts: self.starts,
             stops: self.stops,
