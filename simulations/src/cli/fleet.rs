@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use clap::Args;
+use clap::builder::RangedU64ValueParser;
 
 use super::output::OutputFlags;
 use super::watch_flags::WatchFlags;
@@ -15,7 +16,7 @@ use crate::workloads::fleet::{self, FleetReport, FleetSpec, measure};
 #[derive(Args, Clone, Debug)]
 pub struct FleetFlags {
     /// Number of hosts.
-    #[arg(long, default_value_t = 300)]
+    #[arg(long, default_value_t = 300, value_parser = RangedU64ValueParser::<usize>::new().range(1..))]
     hosts: usize,
     /// Total number of replicas.
     #[arg(long, default_value_t = 30_000)]
@@ -57,10 +58,6 @@ pub(super) fn run(flags: &FleetFlags, program: Program) -> CommandStatus {
     let mut spec = FleetSpec::of(flags.seed, flags.hosts, flags.replicas, flags.kill);
     (spec.zones, spec.cohorts, spec.verbose) = (flags.zones, flags.cohorts, flags.verbose);
     spec.services = flags.services.unwrap_or(spec.services);
-    if spec.hosts < 2 || spec.services == 0 {
-        outln!("at least two hosts and one service are required; nothing was run");
-        return CommandStatus::Error;
-    }
     simulate(&spec, &flags.output, &flags.watch, program)
 }
 
@@ -71,6 +68,10 @@ pub(super) fn simulate(
     watch: &WatchFlags,
     program: Program,
 ) -> CommandStatus {
+    if spec.hosts < 2 || spec.services == 0 {
+        outln!("at least two hosts and one service are required; nothing was run");
+        return CommandStatus::Error;
+    }
     let title = format!("{}% of {} hosts are lost at once", spec.kill_per_mille / 10, spec.hosts);
     let Some((watcher, history)) = watch.watchers(&title) else { return CommandStatus::Error };
     let command_line = format!(

@@ -3,6 +3,7 @@
 use std::time::Instant;
 
 use clap::Args;
+use clap::builder::RangedU64ValueParser;
 
 use super::output::OutputFlags;
 use super::watch_flags::WatchFlags;
@@ -26,7 +27,7 @@ const PER_HOST_VIEW_LIMIT: u64 = 150_000;
 #[derive(Args, Clone, Debug)]
 pub struct RunFlags {
     /// Number of hosts. If hosts times replicas exceeds 150,000, views are shared as in `fleet`.
-    #[arg(long, default_value_t = 10)]
+    #[arg(long, default_value_t = 10, value_parser = RangedU64ValueParser::<usize>::new().range(1..))]
     hosts: usize,
     /// Number of replicas.
     #[arg(long, default_value_t = 100)]

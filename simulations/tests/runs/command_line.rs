@@ -1,5 +1,7 @@
 //! Parsing and validation of the simulator's command line.
 
+use std::process::Command;
+
 use clap::Parser;
 use simulations::cli::Simulate;
 
@@ -23,5 +25,22 @@ fn released_flag_names_remain_aliases() {
         ("soak --seed 1 --count 1 --folder out", "soak --seed 1 --count 1 --output-dir out"),
     ] {
         assert_eq!(parse(old), parse(new));
+    }
+}
+
+#[test]
+fn too_few_hosts_are_rejected() {
+    for (line, reason) in [
+        ("fleet --hosts 1", "at least two hosts"),
+        // Enough replicas for `run` to switch to shared views.
+        ("run --hosts 1 --replicas 150001", "at least two hosts"),
+        ("run --hosts 0", "invalid value '0'"),
+        ("fleet --measure --hosts 0", "invalid value '0'"),
+    ] {
+        let output =
+            Command::new(env!("CARGO_BIN_EXE_simulations")).args(line.split(' ')).output().unwrap();
+        let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
+        assert_eq!(output.status.code(), Some(2), "{line}: {text}");
+        assert!(text.contains(reason), "{line}: {text}");
     }
 }
