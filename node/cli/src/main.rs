@@ -9,6 +9,8 @@ use std::process::ExitCode;
 use clap::Parser;
 
 mod age;
+#[cfg(test)]
+mod cli_reference;
 mod client;
 mod command_line;
 mod configs;

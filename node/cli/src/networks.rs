@@ -1,4 +1,4 @@
-//! `shoal network`: manages overlay networks on hosts without the docker CLI. See docs/NETWORKS.md.
+//! `shoal network`: manages overlay networks on hosts without the docker CLI. See docs/guides/networking.md.
 
 use clap::{Args, Subcommand};
 use serde_json::{Map, Value, json};

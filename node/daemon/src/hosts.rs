@@ -201,7 +201,10 @@ mod tests {
                 delete) rm "$3" ;;
             esac"#,
         );
-        let manual = include_str!("../../../docs/HOSTS.md");
+        let manual = include_str!(concat!(
+            env!("CARGO_MANIFEST_DIR"),
+            "/../../docs/guides/host-provisioning.md"
+        ));
         let (_, script) = manual.split_once("```sh\n#!/bin/sh\n").unwrap();
         let (script, _) = script.split_once("\n```").unwrap();
         let hook = write_script(

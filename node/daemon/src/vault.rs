@@ -2,7 +2,7 @@
 //!
 //! The key is derived from the cluster token, so every member can decrypt and no keys have to be distributed. The
 //! cipher is ChaCha20-Poly1305 (RFC 8439, from `ring`) with a random nonce. The secret's name is authenticated as
-//! associated data, so two ciphertexts cannot be swapped. The threat model is in docs/SECRETS.md.
+//! associated data, so two ciphertexts cannot be swapped. The threat model is in docs/operations/security.md.
 
 use std::fmt;
 

@@ -71,16 +71,17 @@ fn scenario_is_deterministic_and_an_unmet_expectation_is_a_violation() {
 /// The documentation covers every action, key and name that the simulator accepts.
 #[test]
 fn docs_list_every_action_key_and_name() {
-    let page = include_str!("../../../docs/SCENARIOS.md");
+    let page = include_str!("../../../docs/reference/scenarios.md");
     let printed = simulations::workloads::scenario::library::keys();
-    assert!(printed.len() < page.len(), "the heading of SCENARIOS.md has changed");
+    assert!(printed.len() < page.len(), "the heading of scenarios.md has changed");
     for word in simulations::workloads::scenario::action::ACTIONS {
         assert!(printed.contains(&format!("| `{}` |", word.name)), "the action {}", word.name);
+        assert!(printed.contains(word.description), "the description of {}", word.name);
         for key in [word.required, word.optional].concat() {
             assert!(page.contains(&format!("`{key}`")), "the key {key}");
         }
     }
-    let named = include_str!("../../../docs/SIMULATING.md");
+    let named = include_str!("../../../docs/guides/simulating.md");
     for (name, _) in LIBRARY {
         assert!(named.contains(&format!("| `{name}` |")), "the scenario {name}");
     }

@@ -1,4 +1,4 @@
-//! Parses the table of intended differences in docs/COMPATIBILITY.md.
+//! Parses the table of intended differences in tests/conformance/differences.md.
 //!
 //! A row has four cells: the commands it applies to, the output only Swarm prints, the output only shoal prints, and
 //! the reason. The first three are backquoted patterns in which `*` matches anything; an empty pattern matches nothing.

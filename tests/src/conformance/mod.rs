@@ -3,8 +3,8 @@
 //! The commands come from the scripts in `tests/conformance` ([`script`]). Each script runs against the engine's
 //! built-in Swarm and against shoal on identical hosts ([`pool`], [`runner`]). The output is stripped of ids, times and
 //! host names ([`normalise`]) and compared line by line ([`compare`]). A difference is accepted if a row of the table
-//! in docs/COMPATIBILITY.md explains it ([`listed`]). Any other difference fails the test, as does a row that matches
-//! nothing ([`verdict`]).
+//! in tests/conformance/differences.md explains it ([`listed`]). Any other difference fails the test, as does a row
+//! that matches nothing ([`verdict`]).
 
 pub mod clients;
 pub mod compare;
@@ -34,7 +34,7 @@ pub fn scripts_dir() -> PathBuf {
 
 /// Returns the path of the document that lists the intended differences.
 pub fn compatibility_doc() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/COMPATIBILITY.md")
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("conformance/differences.md")
 }
 
 /// Runs and compares all sections whose titles contain `only`. Saves transcripts and differences in
@@ -98,13 +98,13 @@ fn check_verdict(verdict: &Verdict<'_>, parts: &[parts::Part], ran_all: bool) ->
     ));
     ensure!(
         unlisted.is_empty(),
-        "differences that docs/COMPATIBILITY.md does not list:\n{}",
+        "differences that tests/conformance/differences.md does not list:\n{}",
         unlisted.join("\n")
     );
     let unmatched = verdict.unmatched();
     ensure!(
         !ran_all || unmatched.is_empty(),
-        "rows of docs/COMPATIBILITY.md that no difference matches any more:\n{unmatched:#?}"
+        "rows of tests/conformance/differences.md that no difference matches any more:\n{unmatched:#?}"
     );
     Ok(())
 }

@@ -148,9 +148,10 @@ fn cloned_hosts_join_with_single_use_tokens() -> Result<()> {
     bed.done()
 }
 
-/// Runs the provisioning hook from docs/HOSTS.md on h0, with a fake cloud CLI that prints the new host's user data.
+/// Runs the provisioning hook from docs/guides/host-provisioning.md on h0, with a fake cloud CLI that prints the new
+/// host's user data.
 fn user_data(bed: &Testbed, name: &str) -> Result<String> {
-    let manual = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/HOSTS.md");
+    let manual = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/guides/host-provisioning.md");
     let manual = fs::read_to_string(manual)?;
     let (_, hook) =
         manual.split_once("```sh\n#!/bin/sh\n").context("no hook script in the manual")?;

@@ -1,4 +1,5 @@
-//! The procedures of docs/BACKUP.md: nightly prunes, export under load, import, conflict copies, and recovery onto a new cluster.
+//! The procedures of docs/operations/backup.md: nightly prunes, export under load, import, conflict copies, and
+//! recovery onto a new cluster.
 
 use std::path::Path;
 use std::process::Command;

@@ -1,5 +1,5 @@
 //! Docker's own clients produce the same output against shoal as against a real Swarm, except for the differences
-//! listed in docs/COMPATIBILITY.md.
+//! listed in tests/conformance/differences.md.
 
 use anyhow::Result;
 

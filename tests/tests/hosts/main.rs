@@ -43,5 +43,6 @@ mod spread;
 mod status;
 mod swarm_words;
 mod testbed;
+mod tutorial;
 mod volume_faults;
 mod volumes;

@@ -1,5 +1,5 @@
-//! Migrates a real Swarm to shoal host by host, following docs/MIGRATING.md. No replica is down for longer than Swarm
-//! takes to drain one host.
+//! Migrates a real Swarm to shoal host by host, following docs/guides/migrating.md. No replica is down for longer than
+//! Swarm takes to drain one host.
 
 use std::fs;
 use std::time::Duration;

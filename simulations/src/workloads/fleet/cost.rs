@@ -3,7 +3,8 @@
 //!
 //! In each round, every node compares digests with a few peers, at the model's rate for a group of that size. Facts
 //! missed by pushes are piggybacked on the replies. A digest lists every member, which dominates the cost for ten
-//! thousand members and is why shoal has no gossip group of that size (see the 969 limit in docs/ARCHITECTURE.md).
+//! thousand members and is why shoal has no gossip group of that size (see the 969 limit in
+//! docs/internals/architecture.md).
 
 use super::Traffic;
 use super::propagation::MISSED;

@@ -11,7 +11,7 @@
 //! every slot is running again. [`checks`] verifies the whole run.
 //!
 //! Not modelled: links with more loss or delay than a switch, partitions, commands, updates, rebalancing, and whether
-//! one gossip group could support this many members (it cannot; see the 969 limit in docs/ARCHITECTURE.md).
+//! one gossip group could support this many members (it cannot; see the 969 limit in docs/internals/architecture.md).
 
 pub mod boot;
 pub mod checks;

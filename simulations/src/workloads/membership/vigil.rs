@@ -16,8 +16,8 @@ use membership::time::{Instant, Millis};
 use crate::kernel::rng::{SimRng, Stream};
 use crate::kernel::time::Span;
 
-/// Minimum and maximum delay for a changed report to reach a node, by push or else by chitchat (docs/BENCHMARKS.md, at
-/// 5% loss).
+/// Minimum and maximum delay for a changed report to reach a node, by push or else by chitchat
+/// (docs/internals/benchmarks.md, at 5% loss).
 const REPORT_DELAY: (Span, Span) = (Span::ms(2), Span::secs(5));
 
 /// Parameters of a probe soak test.

@@ -1,5 +1,5 @@
-//! The raw, unvalidated form of a scenario file. docs/SCENARIOS.md describes every key. Unknown keys are errors, so
-//! that a typo does not produce a scenario that tests nothing.
+//! The raw, unvalidated form of a scenario file. docs/reference/scenarios.md describes every key. Unknown keys are
+//! errors, so that a typo does not produce a scenario that tests nothing.
 
 use std::collections::BTreeMap;
 

@@ -13,7 +13,7 @@ use crate::kernel::time::Span;
 use crate::models::links::HostIx;
 use crate::world::host::HostSpec;
 
-/// The maximum number of hosts in a scenario: the size limit of a gossip group (docs/ARCHITECTURE.md).
+/// The maximum number of hosts in a scenario: the size limit of a gossip group (docs/internals/architecture.md).
 pub const MAX_HOSTS: usize = 969;
 /// The label that names a host's rack.
 pub const RACK: &str = "rack";

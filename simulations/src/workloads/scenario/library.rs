@@ -47,8 +47,9 @@ pub const LIBRARY: [(&str, &str); 32] = named![
 
 /// Returns the manual's section on the scenario file format, for users who only have the binary.
 pub fn keys() -> &'static str {
-    const PAGE: &str = include_str!("../../../../docs/SCENARIOS.md");
-    PAGE.split_once("# Writing a scenario\n\n").map_or(PAGE, |(_, section)| section.trim_end())
+    const PAGE: &str =
+        include_str!(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/reference/scenarios.md"));
+    PAGE.split_once("# Scenario format\n\n").map_or(PAGE, |(_, section)| section.trim_end())
 }
 
 /// Returns the text of a built-in scenario.
