@@ -181,18 +181,18 @@ async fn follow_terminal_size(client: &Client, path: &str) {
 }
 
 /// Catches SIGTERM, so that the terminal is restored.
-async fn terminated() {
+pub(crate) async fn terminated() {
     match signal(SignalKind::terminate()) {
         Ok(mut signals) => drop(signals.recv().await),
         Err(_) => std::future::pending().await,
     }
 }
 
-/// While this exists, keys such as Ctrl-C go to the remote terminal.
-struct RawMode(Option<Termios>);
+/// While this exists, keys such as Ctrl-C are read as input and are not echoed.
+pub(crate) struct RawMode(Option<Termios>);
 
 impl RawMode {
-    fn enter() -> Self {
+    pub(crate) fn enter() -> Self {
         let original = termios::tcgetattr(io::stdin()).ok();
         if let Some(mut raw) = original.clone() {
             raw.make_raw();

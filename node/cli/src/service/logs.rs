@@ -125,7 +125,7 @@ fn since_time(text: &str) -> Result<String, Failure> {
 }
 
 /// Removes and returns the first frame, if it is complete.
-fn next_frame(buffer: &mut BytesMut) -> Result<Option<(u8, BytesMut)>, Failure> {
+pub(crate) fn next_frame(buffer: &mut BytesMut) -> Result<Option<(u8, BytesMut)>, Failure> {
     let Some(head) = buffer.get(..8) else { return Ok(None) };
     let stream = head[0];
     let length = usize::try_from(u32::from_be_bytes([head[4], head[5], head[6], head[7]]))

@@ -14,7 +14,7 @@ mod converge;
 mod display;
 mod flags;
 mod inspect;
-mod logs;
+pub(crate) mod logs;
 mod ls;
 mod ps;
 mod spec;
