@@ -80,12 +80,7 @@ async fn handle_request(
     request: Request<Incoming>,
 ) -> ProxyResponse {
     let path = request.uri().path_and_query().map_or("/", |path| path.as_str()).to_owned();
-    let file = match path.as_str() {
-        "/" => Some("index.html"),
-        "/app.js" => Some("app.js"),
-        "/style.css" => Some("style.css"),
-        _ => None,
-    };
+    let file = static_file(&path).map(str::to_owned);
     // Defends against DNS rebinding: another site can point its own name at this address.
     if !is_expected_host(request.headers(), port) {
         return error_response(
@@ -93,7 +88,7 @@ async fn handle_request(
             "unexpected Host header: use 127.0.0.1",
         );
     }
-    let (path, method) = match (file, request.method()) {
+    let (path, method) = match (&file, request.method()) {
         (Some(file), &Method::GET) => (format!("/shoal/v1/page/{file}"), Method::GET),
         (None, method) if is_allowed(method, &path) => (restrict_events(path), method.clone()),
         _ => return error_response(StatusCode::NOT_FOUND, "not available through the dashboard"),
@@ -108,6 +103,18 @@ async fn handle_request(
     match client.forward(method, &path, body.to_bytes()).await {
         Ok(response) => response.map(BodyExt::boxed),
         Err(error) => error_response(StatusCode::BAD_GATEWAY, &error.to_string()),
+    }
+}
+
+/// The name of the page's file that a path requests. These files contain no cluster data and need no key.
+fn static_file(path: &str) -> Option<&str> {
+    let is_module = |name: &str| {
+        let stem = name.strip_suffix(".js").unwrap_or_default();
+        !stem.is_empty() && stem.bytes().all(|byte| byte.is_ascii_lowercase())
+    };
+    match path.strip_prefix('/')? {
+        "" => Some("index.html"),
+        name => (name == "style.css" || is_module(name)).then_some(name),
     }
 }
 
@@ -181,6 +188,15 @@ mod tests {
             ("GET", "//shoal/v1/overview"),
         ] {
             assert!(!is_allowed(&method.parse().unwrap(), path), "{method} {path}");
+        }
+    }
+
+    #[test]
+    fn only_the_files_of_the_page_need_no_key() {
+        assert_eq!(static_file("/"), Some("index.html"));
+        assert_eq!(static_file("/logs.js"), Some("logs.js"));
+        for path in ["/../token?.js", "/shoal/v1/overview", "/a/b.js", "/%2e%2e.js", "/.js", "//"] {
+            assert_eq!(static_file(path), None, "{path}");
         }
     }
 

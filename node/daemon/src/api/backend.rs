@@ -74,6 +74,10 @@ pub trait Backend: Send + Sync + 'static {
 
     async fn services(&self) -> Vec<ServiceInfo>;
 
+    async fn service(&self, id: ServiceId) -> Option<ServiceInfo> {
+        self.services().await.into_iter().find(|service| service.id == id)
+    }
+
     /// Tasks with their history, in no particular order.
     async fn tasks(&self, query: TaskQuery) -> Vec<TaskInfo>;
 

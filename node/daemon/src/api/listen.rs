@@ -29,6 +29,7 @@ use crate::api::event_log::EventLog;
 use crate::api::failed_lookups::FailedLookups;
 use crate::api::route::{self, Origin};
 use crate::api::state::{Api, ApiState, ConnectionPermit};
+use crate::api::timeline::Timeline;
 
 /// Maximum number of concurrent connections, including hijacked ones (`exec`, `attach`). A further connection waits
 /// briefly for a permit, and otherwise gets a 503 and is closed.
@@ -131,6 +132,7 @@ impl ApiSocket {
             backend,
             engine,
             events: EventLog::new(),
+            timeline: Timeline::new(),
             network_ids: NetworkIds::default(),
             failed_lookups: FailedLookups::default(),
         });
@@ -146,6 +148,7 @@ impl ApiSocket {
                 tokio::select! {
                     () = stop.cancelled() => {}
                     () = api.events.listen(&*api.backend) => {}
+                    () = api.timeline.record(&*api.backend) => {}
                 }
             }
         });

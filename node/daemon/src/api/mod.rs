@@ -20,5 +20,6 @@ mod read;
 mod route;
 mod show;
 mod state;
+mod timeline;
 
 pub use read::service_spec;

@@ -84,6 +84,8 @@ pub(crate) fn router(api: Api) -> Router {
         .route("/shoal/v1/load", get(own::load))
         .route("/shoal/v1/load/{service}", get(own::hour))
         .route("/shoal/v1/overview", get(dashboard::overview))
+        .route("/shoal/v1/timeline", get(own::timeline::of_cluster))
+        .route(own::timeline::LOCAL_PATH, get(own::timeline::of_this_node))
         .route("/shoal/v1/page/{file}", get(dashboard::file))
         .route("/shoal/v1/containers/{name}", get(containers::resolve))
         .route("/shoal/v1/token", get(own::token))
@@ -162,6 +164,9 @@ async fn choose_host(
         *request.uri_mut() = uri;
     }
     strip_version(info, &mut request)?;
+    if request.uri().path() == own::timeline::LOCAL_PATH {
+        return Ok(Routed::Local(request));
+    }
     containers::authorize(api, request).await.map(Routed::Local)
 }
 

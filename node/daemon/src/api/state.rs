@@ -21,6 +21,7 @@ use crate::api::error::ApiError;
 use crate::api::event_log::EventLog;
 use crate::api::failed_lookups::FailedLookups;
 use crate::api::read::lookup;
+use crate::api::timeline::Timeline;
 
 /// Maximum request body for shoal's own endpoints, in bytes. A spec is a few KB. Proxied bodies (images, build
 /// contexts) are streamed and have no limit.
@@ -33,6 +34,7 @@ pub(crate) struct ApiState {
     pub(crate) backend: Arc<dyn Backend>,
     pub(crate) engine: Engine,
     pub(crate) events: EventLog,
+    pub(crate) timeline: Timeline,
     pub(crate) network_ids: NetworkIds,
     pub(crate) failed_lookups: FailedLookups,
 }

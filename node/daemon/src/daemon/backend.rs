@@ -8,7 +8,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use futures_util::future::join_all;
 use gossip::{CallError, GossipHandle, Session, Stats};
-use membership::id::{NodeId, TaskId};
+use membership::id::{NodeId, ServiceId, TaskId};
 use membership::member::EngineState;
 use membership::time::Wall;
 use node::Node;
@@ -155,6 +155,10 @@ impl Backend for LocalNode {
 
     async fn services(&self) -> Vec<ServiceInfo> {
         self.core.services().await
+    }
+
+    async fn service(&self, id: ServiceId) -> Option<ServiceInfo> {
+        self.read(move |node| node.service(id)).await?
     }
 
     async fn tasks(&self, query: TaskQuery) -> Vec<TaskInfo> {

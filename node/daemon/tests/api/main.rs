@@ -7,6 +7,7 @@ mod fake;
 mod server;
 
 mod assets;
+mod dashboard;
 mod distribution;
 mod engine;
 mod garbage;

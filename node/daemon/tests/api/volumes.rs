@@ -88,7 +88,7 @@ async fn the_list_keeps_its_released_keys_and_status_names_only_unhealthy_copies
     assert_eq!((&good["bytes"], &good["services"]), (&json!(4_096), &json!(["db"])));
     let copy = json!({
         "host": "gamma", "state": "whole, 7 s behind at most", "behind_ms": 1_200,
-        "status": "in sync, 7 s behind at most", "verified_ms": 9,
+        "status": "in sync, 7 s behind at most", "verified_ms": 9, "healthy": true,
     });
     assert_eq!(good["copies"], json!([copy]));
 

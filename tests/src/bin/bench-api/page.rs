@@ -20,7 +20,7 @@ const WATCH: &str = "
     window.took = [];
     let last = 0;
     new MutationObserver(() => {
-        const asked = performance.getEntriesByType('resource').filter(one => one.name.includes('/overview')).at(-1);
+        const asked = performance.getEntriesByType('resource').filter(one => one.name.endsWith('/overview')).at(-1);
         if (asked.startTime !== last) window.took.push(0);
         last = asked.startTime;
         window.took[window.took.length - 1] = performance.now() - last;
@@ -35,9 +35,9 @@ pub(crate) fn measure(
     let dashboard = Dashboard::open(shoal, &format!("unix://{}", socket.display()))?;
     let browser = Browser::open(dir, 1280, 900)?;
     let (nodes, services) = (arguments.nodes, arguments.services);
-    let all = format!("{nodes} of {nodes} hosts up, {services} of {services} services whole");
+    let all = format!("{nodes} of {nodes} hosts up, {services} of {services} services healthy");
     let complete = format!(
-        "return document.querySelectorAll('.squares span').length == {} && \
+        "return document.querySelectorAll('.squares i').length == {} && \
          document.querySelector('#summary').textContent.startsWith({all:?}) ? performance.now() : null",
         services * arguments.replicas
     );

@@ -3,30 +3,60 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use axum::Json;
-use axum::extract::{Path, State};
+use axum::extract::{Path, Query, State};
 use axum::http::header::{
     CACHE_CONTROL, CONTENT_SECURITY_POLICY, CONTENT_TYPE, REFERRER_POLICY, X_CONTENT_TYPE_OPTIONS,
 };
 use axum::response::{IntoResponse, Response};
 use membership::id::{NodeId, ServiceId};
-use node::io::answers::{DesiredState, ServiceInfo, TaskInfo};
+use node::io::answers::{DesiredState, MemberInfo, ServiceInfo, TaskInfo};
 use node::slot::TaskState;
+use serde::Deserialize;
 use serde_json::{Value, json};
 
+use crate::api::backend::TaskQuery;
 use crate::api::error::ApiError;
-use crate::api::own::state_name;
+use crate::api::own::{problems, state_name, timeline, volumes};
+use crate::api::show::service_json;
 use crate::api::state::Api;
+use crate::api::timeline::{image_name, replica_name};
+use crate::rfc3339;
 
 /// Forbids external resources and framing.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; img-src 'self'; frame-ancestors 'none'; base-uri 'none'; form-action 'none'";
 
+/// Pairs each file name with the content of that file in `page`.
+macro_rules! embed {
+    ($($name:literal),*) => { &[$(($name, include_str!(concat!("../../page/", $name)))),*] };
+}
+
+const FILES: &[(&str, &str)] = embed![
+    "index.html",
+    "style.css",
+    "api.js",
+    "app.js",
+    "chart.js",
+    "details.js",
+    "dom.js",
+    "events.js",
+    "format.js",
+    "hosts.js",
+    "logs.js",
+    "services.js",
+    "usage.js",
+    "volumes.js",
+    "whatif.js"
+];
+
 /// Serves a static file of the dashboard.
 pub(crate) async fn file(Path(name): Path<String>) -> Response {
-    let (kind, text) = match name.as_str() {
-        "index.html" => ("text/html", include_str!("../../page/index.html")),
-        "app.js" => ("text/javascript", include_str!("../../page/app.js")),
-        "style.css" => ("text/css", include_str!("../../page/style.css")),
-        _ => return ApiError::no_such_page().into_response(),
+    let Some((_, text)) = FILES.iter().find(|(known, _)| *known == name) else {
+        return ApiError::no_such_page().into_response();
+    };
+    let kind = match name.rsplit('.').next() {
+        Some("html") => "text/html",
+        Some("css") => "text/css",
+        _ => "text/javascript",
     };
     let headers = [
         (CONTENT_TYPE, format!("{kind}; charset=utf-8")),
@@ -35,21 +65,37 @@ pub(crate) async fn file(Path(name): Path<String>) -> Response {
         (REFERRER_POLICY, "no-referrer".to_owned()),
         (CACHE_CONTROL, "no-store".to_owned()),
     ];
-    (headers, text).into_response()
+    (headers, *text).into_response()
+}
+
+/// The optional parts of [`overview`].
+#[derive(Debug, Default, Deserialize)]
+pub(crate) struct OverviewQuery {
+    /// Adds the key `details`, which needs requests to other hosts and can therefore be slow.
+    #[serde(default)]
+    details: bool,
+    /// Adds the key `service_tasks`: the current and past tasks of the service with this id.
+    service: Option<String>,
 }
 
 /// A compact list of hosts, services and replicas. A replica is its host index, service index, slot and state.
-pub(crate) async fn overview(State(api): State<Api>) -> Json<Value> {
+///
+/// Anyone with the dashboard's URL can read this, so it omits the commands, environments and labels of services.
+pub(crate) async fn overview(
+    State(api): State<Api>,
+    Query(query): Query<OverviewQuery>,
+) -> Json<Value> {
+    let details = if query.details { Some(details(&api).await) } else { None };
     let (status, members, services, tasks, conflicts, catalog) = tokio::join!(
         api.backend.status(),
         api.backend.members(),
         api.backend.services(),
-        api.backend.tasks(crate::api::backend::TaskQuery::All),
+        api.backend.tasks(TaskQuery::All),
         api.backend.conflicts(),
         api.backend.volume_catalog(),
     );
     let edits = conflicts.iter().filter(|conflict| !catalog.is_conflict_copy(conflict.id));
-    let copies = super::volumes::conflict_copy_summary(&catalog).map(|mut it| it["text"].take());
+    let copies = volumes::conflict_copy_summary(&catalog).map(|mut it| it["text"].take());
     let conflicts: Vec<Value> = edits.map(|conflict| json!(conflict.text)).chain(copies).collect();
     let mut members: Vec<_> = members
         .into_iter()
@@ -79,7 +125,12 @@ pub(crate) async fn overview(State(api): State<Api>) -> Json<Value> {
         })
         .collect();
     let errors = latest_errors(&tasks);
-    Json(json!({
+    let mut updated: BTreeMap<ServiceId, u64> = BTreeMap::new();
+    for task in tasks.iter().filter(present) {
+        let is_updated = task.up_to_date && task.state() == TaskState::Running;
+        *updated.entry(task.service).or_default() += u64::from(is_updated);
+    }
+    let mut overview = json!({
         "me": status.name,
         "hosts": members.iter().map(|member| json!({
             "id": member.id.to_string(),
@@ -88,14 +139,84 @@ pub(crate) async fn overview(State(api): State<Api>) -> Json<Value> {
             "reason": member.reason,
             "zone": member.profile.as_ref().map(|profile| &profile.zone),
         })).collect::<Vec<_>>(),
-        "services": services.iter().map(|info| service(info, &errors)).collect::<Vec<_>>(),
+        "services": services.iter().map(|info| service(info, &errors, &updated)).collect::<Vec<_>>(),
         "tasks": replicas,
         "warnings": status.warnings,
         "conflicts": conflicts,
-    }))
+    });
+    if let Some(details) = details {
+        overview["details"] = details;
+    }
+    if let Some(id) = query.service {
+        let id = services.iter().map(|service| service.id).find(|known| known.to_string() == id);
+        let tasks = tasks.iter().filter(|task| Some(task.service) == id);
+        overview["service_tasks"] = tasks.map(|it| task(it, &members)).collect();
+    }
+    Json(overview)
 }
 
-fn service(service: &ServiceInfo, errors: &BTreeMap<ServiceId, String>) -> Value {
+async fn details(api: &Api) -> Value {
+    let backend = &api.backend;
+    let (status, members, services, outages, reports, timeline, volumes, conflict_copies) = tokio::join!(
+        backend.status(),
+        backend.members(),
+        backend.services(),
+        backend.outages(),
+        backend.host_reports(),
+        timeline::of_cluster(State(api.clone())),
+        volumes::list(State(api.clone())),
+        volumes::conflict_copies(State(api.clone())),
+    );
+    let member = |member: &MemberInfo| {
+        let mut shown = super::member(member);
+        shown["platform"] =
+            json!(member.profile.as_ref().map(|it| format!("{}/{}", it.os, it.arch)));
+        shown
+    };
+    json!({
+        "outages": problems::outages(outages, &reports),
+        "warnings": problems::warnings(&status.warnings, &services, &reports),
+        "members": members.iter().map(member).collect::<Vec<_>>(),
+        "volumes": volumes.0,
+        "conflict_copies": conflict_copies.0,
+        "timeline": timeline.0,
+    })
+}
+
+fn task(task: &TaskInfo, members: &[MemberInfo]) -> Value {
+    json!({
+        "id": task.id().to_string(),
+        "replica": replica_name(task, members),
+        "host": members.iter().find(|member| Some(member.id) == task.node).map(|member| &member.name),
+        "state": task.state().name(),
+        "desired": task.desired.name(),
+        "since": rfc3339::from_wall(task.status.since),
+        "up_to_date": task.up_to_date,
+        "error": task.status.error.as_deref().or(task.status.pull_progress()),
+    })
+}
+
+/// `updated` counts each service's running replicas that have its current spec.
+fn service(
+    service: &ServiceInfo,
+    errors: &BTreeMap<ServiceId, String>,
+    updated: &BTreeMap<ServiceId, u64>,
+) -> Value {
+    let resources = &service.spec["TaskTemplate"]["Resources"];
+    let amount = |kind: &str| {
+        json!({
+            "cpu_milli": resources[kind]["NanoCPUs"].as_u64().map(|nano| nano / 1_000_000),
+            "memory_bytes": resources[kind]["MemoryBytes"].as_u64(),
+        })
+    };
+    let port = |port: &Value| {
+        json!({
+            "published": port["PublishedPort"],
+            "target": port["TargetPort"],
+            "protocol": port["Protocol"],
+            "mode": port["PublishMode"],
+        })
+    };
     let converged = service.running + service.completed >= service.desired;
     let update =
         service.update_status.as_ref().filter(|update| !update.state.ends_with("completed"));
@@ -107,6 +228,17 @@ fn service(service: &ServiceInfo, errors: &BTreeMap<ServiceId, String>) -> Value
         "completed": service.completed,
         "update": update.map(|update| &update.message),
         "why": errors.get(&service.id).filter(|_| !converged),
+        "stack": service.spec["Labels"]["com.docker.stack.namespace"],
+        "mode": service_json::mode_name(&service.spec),
+        "image": image_name(&service.spec),
+        "ports": service_json::ports(service).iter().map(port).collect::<Vec<_>>(),
+        "limits": amount("Limits"),
+        "reservations": amount("Reservations"),
+        "rollout": update.map(|update| json!({
+            "state": update.state,
+            "updated": updated.get(&service.id).unwrap_or(&0),
+            "previous_image": service.previous_spec.as_deref().map(image_name),
+        })),
     })
 }
 

@@ -7,6 +7,7 @@ mod lost_images;
 mod lost_volumes;
 pub(super) mod maintenance;
 mod problems;
+pub(super) mod timeline;
 pub(super) mod volumes;
 pub(super) mod what_if;
 pub(super) mod what_if_json;

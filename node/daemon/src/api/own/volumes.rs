@@ -28,6 +28,7 @@ pub(crate) async fn list(State(api): State<Api>) -> Json<Vec<Value>> {
             "host": host,
             "state": released_state(state),
             "status": copy_status(state),
+            "healthy": is_healthy(state),
             "behind_ms": state.and_then(|state| state.behind_ms),
             "verified_ms": state.and_then(|state| state.verified_ms),
         })
@@ -76,6 +77,14 @@ fn copy_status(copy: Option<&CopyState>) -> String {
     }
 }
 
+/// Whether a standby copy is in sync or making progress towards that.
+fn is_healthy(copy: Option<&CopyState>) -> bool {
+    copy.is_some_and(|state| {
+        (state.why.is_empty() || state.why == NOT_YET_RECORDED)
+            && state.behind_ms.is_none_or(|behind| behind <= LAGGING_MS)
+    })
+}
+
 fn writer_problem(volume: &ReplicatedVolume, catalog: &VolumeCatalog) -> Option<String> {
     let name = &volume.term.volume;
     if catalog.writers.get(name).is_some_and(|host| !host.reachable) {
@@ -101,11 +110,7 @@ pub(super) fn problems(volumes: &[ReplicatedVolume], catalog: &VolumeCatalog) ->
         let problem = writer_problem(volume, catalog);
         lines.extend(problem.map(|problem| format!("volume {name}, writer {writer}: {problem}")));
         for (host, state) in &volume.copies {
-            let healthy = state.as_ref().is_some_and(|state| {
-                (state.why.is_empty() || state.why == NOT_YET_RECORDED)
-                    && state.behind_ms.is_none_or(|behind| behind <= LAGGING_MS)
-            });
-            if !healthy {
+            if !is_healthy(state.as_ref()) {
                 let status = copy_status(state.as_ref());
                 lines.push(format!("volume {name}, standby copy on {host}: {status}"));
             }

@@ -68,9 +68,7 @@ pub(crate) fn service(view: &ServiceInfo, networks: &[NetworkInfo], show: Render
 /// ports that the engine chooses stay 0 here; the actual ones are in each task's `PortStatus`.
 fn endpoint(view: &ServiceInfo, networks: &[NetworkInfo]) -> Value {
     let spec = &view.spec["EndpointSpec"];
-    let requested = spec["Ports"].as_array().map(Vec::as_slice).unwrap_or_default();
-    let ports: Vec<Value> =
-        requested.iter().map(|requested| port(requested, &view.published)).collect();
+    let ports = ports(view);
     let addresses = virtual_addresses(view, networks);
     let mut out = Map::new();
     if ports.is_empty() && addresses.is_empty() {
@@ -85,6 +83,11 @@ fn endpoint(view: &ServiceInfo, networks: &[NetworkInfo]) -> Value {
         out.insert("VirtualIPs".to_owned(), Value::Array(addresses));
     }
     Value::Object(out)
+}
+
+pub(crate) fn ports(view: &ServiceInfo) -> Vec<Value> {
+    let requested = view.spec["EndpointSpec"]["Ports"].as_array().into_iter().flatten();
+    requested.map(|requested| port(requested, &view.published)).collect()
 }
 
 /// Renders one port. `chosen` lists the ingress ports, including those that were assigned automatically.

@@ -1,0 +1,51 @@
+// The host cards, with their usage and one square per replica.
+
+import { badge, button, byId, html, render } from "./dom.js";
+import { percent, plural } from "./format.js";
+import { movesOn } from "./whatif.js";
+
+const STATES = { alive: ["ok", "up"], draining: ["warning", "draining"], unstable: ["warning", "unstable"] };
+
+export const hostState = (host) => STATES[host.state] ?? ["error", host.state];
+export const isUp = (host) => host.state === "alive" || host.state === "draining";
+
+// The replicas of each host, by the host's index.
+export function replicasByHost({ hosts, services, tasks }) {
+  const replicas = hosts.map(() => []);
+  for (const [host, index, slot, state] of tasks) {
+    const service = services[index];
+    const name = `${service.name}.${slot === hosts[host].id ? hosts[host].name : slot}`;
+    replicas[host].push({ service, name, state, level: state === "running" ? "ok" : "warning" });
+  }
+  return replicas;
+}
+
+function meter(label, share) {
+  const level = share >= 0.9 ? "error" : share >= 0.75 ? "warning" : null;
+  const bar = html("progress", { class: level, value: (share || 0).toFixed(2), "aria-hidden": true });
+  return html("div", "meter", html("span", "dim", label), bar, html("span", "", percent(share)));
+}
+
+function card(host, replicas, { usage, whatIf }) {
+  const [level, label] = hostState(host);
+  const used = usage?.hosts.get(host.name);
+  const isLost = whatIf?.host.id === host.id;
+  const square = (replica) => html("i", { class: replica.level, title: `${replica.name}: ${replica.state}` });
+  const ask = button("button", "whatIf", host.id, isLost ? "End simulation" : "What if it died?");
+  ask.setAttribute("aria-description", host.name);
+  return html("article", { class: `host card ${host.state}${isLost ? " lost" : ""}`, "data-key": host.id },
+    html("header", "", html("h3", "", button("link", "showHost", host.id, host.name)),
+      isLost ? badge("info", "simulated") : badge(level, label)),
+    html("p", "dim", [host.zone, plural(replicas.length, "replica")].filter(Boolean).join(" · ")),
+    meter("CPU", used?.cpu),
+    meter("Memory", used?.memory),
+    html("div", "squares", replicas.map(square)),
+    html("p", "reason", host.reason),
+    html("ul", "moves", whatIf?.plan && movesOn(host, whatIf)),
+    host.state !== "down" && ask);
+}
+
+export function renderHosts(state) {
+  const replicas = replicasByHost(state.overview);
+  render(byId("hosts"), state.overview.hosts.map((host, at) => card(host, replicas[at], state)));
+}

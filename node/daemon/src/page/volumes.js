@@ -1,0 +1,45 @@
+// Replicated volumes with their writer and standby copies, and the conflict copies.
+
+import { badge, bounded, byId, empty, html, render, row, table } from "./dom.js";
+import { bytes, time } from "./format.js";
+
+const COLUMNS = [["Volume", "name"], ["State", "state"], ["Writer"], ["Size", "number"], ["Standby copies", "wide"]];
+const CONFLICT_COLUMNS = [["Conflict copy", "name"], ["Host"], ["Size", "number"], ["Created"], ["Expires"]];
+
+const copyLevel = (copy) => (!copy.healthy ? "warning" : copy.behind_ms === null ? "info" : "ok");
+
+function volumeState({ problem, copies }) {
+  const levels = copies.map(copyLevel);
+  if (problem) return ["error", "writer problem"];
+  if (levels.length === 0) return ["warning", "no standby"];
+  if (levels.includes("warning")) return ["warning", "degraded"];
+  return levels.includes("info") ? ["info", "syncing"] : ["ok", "in sync"];
+}
+
+const hasProblem = (volume) => volumeState(volume)[0] !== "ok";
+
+export function volumeTable(volumes) {
+  const copy = (it) => html("div", "", html("i", `dot ${copyLevel(it)}`), it.host, " ", html("span", "dim", it.status));
+  const volumeRow = (volume) => row(COLUMNS, volume.name, [
+    [html("strong", "", volume.name), html("div", "dim", volume.services.join(", ") || "unused")],
+    [badge(...volumeState(volume)), volume.problem && html("div", "reason", volume.problem)],
+    volume.host,
+    bytes(volume.bytes),
+    volume.copies.length ? volume.copies.map(copy) : "none",
+  ]);
+  return table(COLUMNS, html("tbody", "", volumes.map(volumeRow)));
+}
+
+export function renderVolumes({ details }) {
+  if (!details) return render(byId("volumes"), empty("Loading…"));
+  const sorted = [...details.volumes].sort((a, b) => hasProblem(b) - hasProblem(a));
+  const [volumes, moreVolumes] = bounded("volumes", sorted, 8);
+  const [copies, moreCopies] = bounded("copies", details.conflict_copies.filter((it) => !it.removing), 3);
+  const copyRow = (it) =>
+    row(CONFLICT_COLUMNS, it.id, [it.name, it.host, bytes(it.bytes), time(it.created), time(it.expires)]);
+  render(byId("volumes"),
+    volumes.length ? volumeTable(volumes) : empty("No replicated volumes. The volume label shoal.copies=1 makes one."),
+    moreVolumes,
+    copies.length > 0 && table(CONFLICT_COLUMNS, html("tbody", "", copies.map(copyRow))),
+    moreCopies);
+}
