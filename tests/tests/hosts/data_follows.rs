@@ -95,7 +95,7 @@ fn volume_data_survives_a_drain_and_a_crash() -> Result<()> {
             if plan.contains(&expected) { Ok(()) } else { Err(plan) }
         })
     };
-    plan_reports(&["--kill", &name], format!("left its copy on {standby} (whole, "))?;
+    plan_reports(&["--kill", &name], format!("left with its copy on {standby} (in sync, "))?;
     plan_reports(
         &["--kill", &name, "--kill", &standby],
         "numbers there would be left no copy".into(),

@@ -10,7 +10,7 @@ use std::time::Duration;
 use membership::id::{NodeId, ServiceId};
 use membership::member::MemberState;
 use membership::time::{Millis, Wall};
-use node::io::answers::{DesiredState, MemberInfo, ServiceInfo, TaskInfo};
+use node::io::answers::{DesiredState, MemberInfo, ServiceInfo, TaskInfo, UpdateStatus};
 use node::io::{HostChange, NodeChange, Notice, ServiceChange};
 use node::slot::{Slot, TaskState};
 use serde::Serialize;
@@ -25,6 +25,8 @@ const MAX_EVENTS: usize = 200;
 const NAMED_MOVES: usize = 4;
 /// Poll interval while replicas await a replacement. Reported times come from the tasks, so it does not affect them.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
+/// Notices within this time of each other are taken to describe the same change.
+const SAME_CHANGE: Millis = Millis::from_secs(3);
 /// A replica that has no replacement after this time is no longer tracked.
 const TRACKING_TIMEOUT: Millis = Millis::from_secs(3_600);
 
@@ -181,13 +183,15 @@ impl Timeline {
                 if change == ServiceChange::Created && is_old {
                     return;
                 }
-                let described = describe_change(&change, service.as_ref());
+                let described = describe_change(&change, service.as_ref(), now);
                 described
                     .map(|(level, text)| Event::new(now, level, &name, format!("{name} {text}")))
             }
             _ => None,
         };
         let mut history = self.history();
+        let last = history.events.back().filter(|last| now.since(last.at) < SAME_CHANGE);
+        let event = event.filter(|event| last.is_none_or(|last| last.headline != event.headline));
         history.events.extend(event);
         if history.events.len() > MAX_EVENTS {
             history.events.pop_front();
@@ -286,19 +290,14 @@ fn name_if_in_minority(members: &[MemberInfo]) -> Option<&str> {
 fn describe_change(
     change: &ServiceChange,
     service: Option<&ServiceInfo>,
+    now: Wall,
 ) -> Option<(Level, String)> {
     let image = service.map(|it| image_name(&it.spec)).unwrap_or_default();
     let previous = service.and_then(|it| it.previous_spec.as_deref()).map(image_name);
     let status = service.and_then(|it| it.update_status.as_ref());
     let message = status.map_or("", |it| &it.message);
-    Some(match change {
-        ServiceChange::Created => (Level::Info, format!("was created from {image}")),
-        ServiceChange::Removed => (Level::Info, "was removed".to_owned()),
-        ServiceChange::Scaled { from, to } => {
-            (Level::Info, format!("was scaled from {from} to {to}"))
-        }
-        ServiceChange::Updated => (Level::Info, "was updated".to_owned()),
-        ServiceChange::Rollout { to, .. } => match to.as_str() {
+    let rollout = |state: &str| {
+        Some(match state {
             "updating" if previous.is_some_and(|previous| previous != image) => {
                 (Level::Info, format!("started a rollout of {image}"))
             }
@@ -308,7 +307,21 @@ fn describe_change(
             "rollback_completed" => (Level::Ok, "completed its rollback".to_owned()),
             "paused" | "rollback_paused" => (Level::Error, format!("needs attention: {message}")),
             _ => return None,
-        },
+        })
+    };
+    Some(match change {
+        ServiceChange::Created => (Level::Info, format!("was created from {image}")),
+        ServiceChange::Removed => (Level::Info, "was removed".to_owned()),
+        ServiceChange::Scaled { from, to } => {
+            (Level::Info, format!("was scaled from {from} to {to}"))
+        }
+        // A spec and the start of its rollout arrive together, and produce only this notice.
+        ServiceChange::Updated => {
+            let is_new = |it: &&UpdateStatus| now.since(it.started) < SAME_CHANGE;
+            let started = status.filter(is_new).and_then(|it| rollout(&it.state));
+            started.unwrap_or((Level::Info, "was updated".to_owned()))
+        }
+        ServiceChange::Rollout { to, .. } => return rollout(to),
     })
 }
 

@@ -64,9 +64,9 @@ function hostPanel(host, { overview, details, usage }) {
 
 function taskTable(name, tasks, limit) {
   const taskRow = (task) => {
-    // The last report of a lost host still says "running".
-    const isLost = task.desired === "shutdown" && task.state === "running";
-    const state = isLost ? badge("idle", "replaced or lost") : badge(TASK_LEVELS[task.state] ?? "warning", task.state);
+    // The last report of a lost host still shows its tasks as active.
+    const isLost = task.desired === "shutdown" && (task.state === "running" || !TASK_LEVELS[task.state]);
+    const state = isLost ? badge("idle", "stopping or lost") : badge(TASK_LEVELS[task.state] ?? "warning", task.state);
     const outdated = !task.up_to_date && task.desired !== "shutdown" && html("span", "dim", " outdated");
     const error = task.error && html("div", "reason", task.error);
     return row(TASK_COLUMNS, task.id, [task.replica, [state, outdated, error], task.host, time(task.since)]);

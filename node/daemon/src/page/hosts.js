@@ -36,7 +36,7 @@ function card(host, replicas, { usage, whatIf }) {
   return html("article", { class: `host card ${host.state}${isLost ? " lost" : ""}`, "data-key": host.id },
     html("header", "", html("h3", "", button("link", "showHost", host.id, host.name)),
       isLost ? badge("info", "simulated") : badge(level, label)),
-    html("p", "dim", [host.zone, plural(replicas.length, "replica")].filter(Boolean).join(" · ")),
+    html("p", "dim", [host.zone && `zone ${host.zone}`, plural(replicas.length, "replica")].filter(Boolean).join(" · ")),
     meter("CPU", used?.cpu),
     meter("Memory", used?.memory),
     html("div", "squares", replicas.map(square)),

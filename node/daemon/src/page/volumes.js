@@ -21,7 +21,7 @@ const hasProblem = (volume) => volumeState(volume)[0] !== "ok";
 export function volumeTable(volumes) {
   const copy = (it) => html("div", "", html("i", `dot ${copyLevel(it)}`), it.host, " ", html("span", "dim", it.status));
   const volumeRow = (volume) => row(COLUMNS, volume.name, [
-    [html("strong", "", volume.name), html("div", "dim", volume.services.join(", ") || "unused")],
+    [html("strong", "", volume.name), html("div", "reason", `used by ${volume.services.join(", ") || "no service"}`)],
     [badge(...volumeState(volume)), volume.problem && html("div", "reason", volume.problem)],
     volume.host,
     bytes(volume.bytes),

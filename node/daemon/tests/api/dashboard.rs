@@ -4,8 +4,8 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use membership::member::MemberState;
 use membership::time::Wall;
-use node::io::Notice;
 use node::io::answers::{DesiredState, UpdateStatus};
+use node::io::{Notice, ServiceChange};
 use node::slot::TaskState;
 use serde_json::{Value, json};
 
@@ -28,6 +28,11 @@ async fn cluster() -> Server {
     world.tasks.iter_mut().zip(hosts).for_each(|(task, host)| task.node = Some(host));
     drop(world);
     server
+}
+
+fn in_five_minutes() -> Wall {
+    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap();
+    Wall(u64::try_from(now.as_millis()).unwrap() + 300_000)
 }
 
 fn set_state(server: &Server, host: usize, to: MemberState) {
@@ -64,8 +69,7 @@ async fn a_host_failure_and_its_failover_are_one_event() {
         let mut replacement = world.tasks[1].clone();
         world.tasks[1].desired = DesiredState::Shutdown;
         replacement.node = Some(world.members[2].id);
-        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap();
-        replacement.status.since = Wall(u64::try_from(now.as_millis()).unwrap() + 300_000);
+        replacement.status.since = in_five_minutes();
         world.tasks.push(replacement);
     }
     let text = "beta failed; shop_db.2 restarted on gamma after 5 min";
@@ -90,6 +94,27 @@ async fn a_drained_host_that_goes_offline_has_not_failed() {
     set_state(&server, 1, MemberState::Draining);
     set_state(&server, 1, MemberState::Down);
     assert_eq!(event(&server, "beta went offline after draining").await["level"], "warning");
+}
+
+#[tokio::test]
+async fn an_update_that_starts_a_rollout_is_one_event() {
+    let server = cluster().await;
+    let (id, name) = {
+        let mut world = server.fake.world();
+        let service = world.services.values_mut().next().unwrap();
+        let (state, message) = ("updating".to_owned(), String::new());
+        service.update_status =
+            Some(UpdateStatus { state, started: in_five_minutes(), completed: None, message });
+        (service.id, service.name.clone())
+    };
+    let rollout = ServiceChange::Rollout { from: String::new(), to: "updating".to_owned() };
+    for change in [ServiceChange::Updated, rollout, ServiceChange::Scaled { from: 3, to: 4 }] {
+        server.fake.notice(Notice::Service { id, name: name.clone(), change });
+    }
+    event(&server, "shop_db was scaled from 3 to 4").await;
+    let timeline = server.get("/shoal/v1/timeline").await.json().to_string();
+    assert_eq!(timeline.matches("shop_db started a rollout").count(), 1, "{timeline}");
+    assert!(!timeline.contains("was updated"), "{timeline}");
 }
 
 #[tokio::test]

@@ -4,7 +4,7 @@
 use membership::member::MemberState;
 use node::what_if::WhatIfPlan;
 
-use super::volumes::released_state;
+use super::volumes::copy_status;
 use crate::api::backend::ReplicatedVolume;
 
 /// Returns one note for each volume whose writer would be down.
@@ -15,7 +15,7 @@ pub(super) fn notes(plan: &WhatIfPlan, volumes: &[ReplicatedVolume]) -> Vec<Stri
     let note = |ReplicatedVolume { term: tenure, copies, .. }: &ReplicatedVolume| {
         let left = copies.iter().filter(|(host, _)| !is_down(host));
         let left: Vec<String> = left
-            .map(|(host, state)| format!("its copy on {host} ({})", released_state(state.as_ref())))
+            .map(|(host, state)| format!("its copy on {host} ({})", copy_status(state.as_ref())))
             .collect();
         let left = if left.is_empty() { "no copy".to_owned() } else { left.join(" and ") };
         format!("volume {} would be left with {left}", tenure.volume)

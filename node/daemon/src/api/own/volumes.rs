@@ -50,7 +50,7 @@ pub(crate) async fn list(State(api): State<Api>) -> Json<Vec<Value>> {
 }
 
 /// The value of the JSON key `state`. Clients may match on it, so the wording is fixed.
-pub(super) fn released_state(copy: Option<&CopyState>) -> String {
+fn released_state(copy: Option<&CopyState>) -> String {
     match copy {
         None => "cannot be asked".to_owned(),
         Some(CopyState { why, .. }) if !why.is_empty() => why.clone(),
@@ -64,7 +64,7 @@ pub(super) fn released_state(copy: Option<&CopyState>) -> String {
 }
 
 /// The human-readable state of a standby copy.
-fn copy_status(copy: Option<&CopyState>) -> String {
+pub(super) fn copy_status(copy: Option<&CopyState>) -> String {
     match copy {
         None => "no response".to_owned(),
         Some(CopyState { why, .. }) if why == NOT_YET_RECORDED => "finishing its sync".to_owned(),
