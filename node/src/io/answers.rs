@@ -183,7 +183,7 @@ pub struct WriterTermInfo {
     pub copies: BTreeMap<NodeId, String>,
     /// The standbys that are recorded as in sync, and can therefore become the writer.
     pub in_sync: BTreeSet<NodeId>,
-    /// A `volume take` or a promotion is pending on the node that answers.
+    /// A `volume force-promote` or a promotion is pending on the node that answers.
     pub restoring: bool,
 }
 

@@ -1,4 +1,4 @@
-//! `volume take` and `volume promote`: an operator makes this host the writer of a volume, whether or not a task waits for it.
+//! `volume force-promote` and `volume promote`: an operator makes this host the writer of a volume, whether or not a task waits for it.
 
 use membership::time::Now;
 

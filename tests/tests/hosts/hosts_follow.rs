@@ -16,7 +16,7 @@ set -e
 cd "$(dirname "$0")"
 for name in $HOSTS_WANTED; do
     [ -e "ticket-$name" ] && continue
-    SHOAL token --ticket >"new-$name"
+    SHOAL token --single-use >"new-$name"
     mv "new-$name" "ticket-$name"
 done
 echo "$HOSTS_GONE" >gone.new

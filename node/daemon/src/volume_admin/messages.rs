@@ -4,7 +4,6 @@ use membership::wire::Versioned;
 use node::io::command::{CommandError, CommandErrorKind};
 use serde::{Deserialize, Serialize};
 
-pub(super) const SINCE_PROTOCOL: u16 = 9;
 /// The first byte of each request.
 pub(crate) const TAG: u8 = b'X';
 /// The first byte of a response frame that carries archive bytes instead of a [`Status`].

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures_util::{Stream, StreamExt};
 use gossip::BlobCall;
+use membership::feature::Feature;
 use membership::id::NodeId;
 use membership::wire;
 use node::io::answers::MemberInfo;
@@ -14,7 +15,7 @@ use tokio::time::timeout;
 use tracing::debug;
 
 use super::VolumeAdmin;
-use super::messages::{Failure, FailureKind, Operation, Request, SINCE_PROTOCOL, Status};
+use super::messages::{Failure, FailureKind, Operation, Request, Status};
 use super::transfers::{ABANDONED_AFTER, CHUNK_BYTES, Event, Incoming};
 
 impl VolumeAdmin {
@@ -32,7 +33,7 @@ impl VolumeAdmin {
         if !host.state.holds_claims() {
             return Err(format!("{} is unreachable", host.name).into());
         }
-        if host.profile.as_ref().is_none_or(|it| it.protocol_version < SINCE_PROTOCOL) {
+        if host.profile.as_ref().is_none_or(|it| !it.supports(Feature::RemoteVolumeAdmin)) {
             let text = format!("{} runs an older shoal: upgrade it first", host.name);
             return Err(FailureKind::Conflict.because(text));
         }

@@ -22,7 +22,7 @@ pub enum VolumeAct {
     Edit,
     /// `shoal volume import`.
     Import,
-    /// `shoal volume take`.
+    /// `shoal volume force-promote`.
     Take,
     /// The content of a standby copy changes, and its time stamps do not.
     Corrupt,

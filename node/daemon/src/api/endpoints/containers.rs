@@ -11,6 +11,7 @@ use axum::extract::{Path, Request, State};
 use axum::http::{Method, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
 use http_body_util::{BodyExt, Limited};
+use membership::feature::Feature;
 use membership::id::NodeId;
 use node::io::answers::{MemberInfo, TaskInfo};
 use node::io::runtime::label;
@@ -24,8 +25,6 @@ use crate::api::read::{task_names, version};
 use crate::api::state::{Api, MAX_BODY_BYTES, read_body, read_json};
 use crate::docker_client::http::send_over;
 
-/// The first protocol version whose nodes accept sessions.
-const SINCE_PROTOCOL: u16 = 10;
 const NODE_HEX_CHARS: usize = 32;
 const EXEC_HEX_CHARS: usize = 64;
 
@@ -152,7 +151,7 @@ async fn forward(api: &Api, host: &MemberInfo, request: Request) -> Result<Respo
     if !host.state.holds_claims() {
         return Err(failed("which is down"));
     }
-    if host.profile.as_ref().is_some_and(|profile| profile.protocol_version < SINCE_PROTOCOL) {
+    if host.profile.as_ref().is_some_and(|profile| !profile.supports(Feature::RemoteContainers)) {
         return Err(failed(
             "whose version of shoal accepts no forwarded requests: run this command there",
         ));

@@ -314,8 +314,7 @@ pub(crate) async fn dismiss_conflict(
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// Tells this node to hand over its tasks and leave. The response is sent once leaving has started. Completion shows in
-/// `status` on another node, or when this socket closes.
+/// Tells this node to hand over its tasks and leave. The response is sent once its departure is recorded.
 pub(crate) async fn leave(State(api): State<Api>) -> Result<StatusCode, ApiError> {
     api.backend.command(Command::Leave).await?;
     Ok(StatusCode::ACCEPTED)
