@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use gossip::{GossipEvent, GossipHandle, PortStatus};
+use gossip::{DialError, GossipEvent, GossipHandle, PortStatus};
 use membership::id::Incarnation;
 use membership::time::Wall;
 use node::Node;
@@ -205,6 +205,16 @@ impl CoreLoop {
                     &request,
                     answer,
                 );
+                return None;
+            }
+            // A seed that is down does not matter to a node that has joined, and is reported as a member.
+            GossipEvent::SeedFailed { error: DialError::Unreachable { addr }, .. }
+                if self
+                    .node
+                    .members()
+                    .iter()
+                    .any(|it| !it.is_me && it.addr == addr.to_string()) =>
+            {
                 return None;
             }
             GossipEvent::SeedFailed { seed, error } => {
