@@ -49,7 +49,7 @@ impl Run {
         let has = |host: &Host| {
             host.volumes.local.get(&writer_term.volume).is_some_and(|volume| {
                 let wrote = writer_term.writer == host.id
-                    && volume.mark.and_then(VolumeMark::epoch).is_some();
+                    && matches!(volume.mark, Some(VolumeMark::Written { .. }));
                 wrote || volume.seal == Some(volume.fingerprint)
             })
         };
