@@ -20,7 +20,7 @@ async fn cluster() -> Server {
         "Labels": { "com.docker.stack.namespace": "shop", "auth": "hunter2" },
         "TaskTemplate": { "ContainerSpec": { "Image": "db:2", "Env": ["PASSWORD=hunter2"], "Args": ["hunter2"] } },
         "Mode": { "Replicated": { "Replicas": 3 } },
-        "EndpointSpec": { "Ports": [{ "TargetPort": 5432, "PublishedPort": 15432 }] },
+        "EndpointSpec": { "Ports": [{ "TargetPort": 5432, "PublishedPort": 15432, "PublishMode": "host" }] },
     });
     assert_eq!(server.post("/services/create", &db).await.status, 201);
     let mut world = server.fake.world();
@@ -144,7 +144,7 @@ async fn the_overview_shows_stack_image_ports_and_rollout_but_no_settings_of_con
     let view = server.get(&format!("/shoal/v1/overview?details=true&service={id}")).await.json();
     let db = &view["services"][0];
     assert_eq!((&db["stack"], &db["image"]), (&json!("shop"), &json!("db:2")));
-    let port = json!({ "published": 15432, "target": 5432, "protocol": "tcp", "mode": "ingress" });
+    let port = json!({ "published": 15432, "target": 5432, "protocol": "tcp", "mode": "host" });
     assert_eq!(db["ports"], json!([port]));
     assert_eq!(
         (&db["rollout"]["state"], &db["rollout"]["updated"]),
