@@ -226,6 +226,7 @@ impl Tasks {
             addresses: found.addresses.clone(),
             remark: None,
             stop_grace: found.stop_grace.or(current.map(|spec| spec.stop_grace)),
+            start_unanswered: false,
         };
         if let Some(own) = self.slots.get_mut(&slot_id) {
             own.run = Some(run);

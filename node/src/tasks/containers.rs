@@ -145,6 +145,7 @@ impl Tasks {
             }
             if let Some(run) = self.run_mut(slot_id, task) {
                 run.stage = Stage::Queued;
+                run.start_unanswered = true;
                 run.since = now.at;
                 run.set_state(TaskState::Assigned, "waiting for the container engine", now.wall);
                 run.status.error = Some(short_text(message));
@@ -158,7 +159,11 @@ impl Tasks {
         };
         let end =
             TaskExit { state, exit_code: None, text: message.to_owned(), cause: ExitCause::Failed };
-        self.on_ended(slot_id, task, &end, restart_of(services, slot_id), now);
+        if self.run_mut(slot_id, task).is_some_and(|run| run.start_unanswered) {
+            self.fail_and_stop(slot_id, task, end, None, services, now);
+        } else {
+            self.on_ended(slot_id, task, &end, restart_of(services, slot_id), now);
+        }
     }
 
     pub(crate) fn on_stopped(&mut self, task: TaskId, at: Instant) {
@@ -287,25 +292,38 @@ impl Tasks {
         now: Now,
     ) {
         let Some(run) = self.run_mut(slot_id, found.task) else { return };
-        run.status.container = None;
-        let code = run.status.exit_code;
-        let mut status = run.status.clone();
-        let addresses = run.addresses.clone();
         let end = TaskExit {
             state: TaskState::Failed,
-            exit_code: code,
+            exit_code: run.status.exit_code,
             text: "task: unhealthy container: its health check reached the limit of consecutive failures".to_owned(),
             cause: ExitCause::Failed,
         };
-        self.on_ended(slot_id, found.task, &end, restart_of(services, slot_id), now);
-        status.container = Some(found.container.clone());
-        status.state = TaskState::Failed;
+        self.fail_and_stop(slot_id, found.task, end, Some(found.container.clone()), services, now);
+    }
+
+    /// Ends an attempt whose container may be running, and stops that container.
+    fn fail_and_stop(
+        &mut self,
+        slot_id: SlotId,
+        task: TaskId,
+        end: TaskExit,
+        container: Option<String>,
+        services: &Services,
+        now: Now,
+    ) {
+        let Some(run) = self.run_mut(slot_id, task) else { return };
+        run.status.container = None;
+        let mut status = run.status.clone();
+        let addresses = run.addresses.clone();
+        self.on_ended(slot_id, task, &end, restart_of(services, slot_id), now);
+        status.container = container;
+        status.state = end.state;
         status.error = Some(end.text);
         // The next attempt may need its port or volume.
         if let Some(own) = self.slots.get_mut(&slot_id)
             && own.run.is_none()
         {
-            own.waits_for = Some(found.task);
+            own.waits_for = Some(task);
         }
         let stopping = StoppingTask::new(slot_id, status, grace_of(services, slot_id), now.at);
         self.enqueue_stop(StoppingTask { addresses, ..stopping }, now.at);

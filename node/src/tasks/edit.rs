@@ -72,7 +72,7 @@ impl Tasks {
     pub(crate) fn stop(&mut self, slot_id: SlotId, now: Now, reason: &str, grace: Millis) {
         let Some(own) = self.slots.get_mut(&slot_id) else { return };
         let Some(run) = own.run.take() else { return };
-        if !run.is_unstarted() {
+        if run.may_have_container() {
             own.waits_for = Some(run.id());
             own.last = Some(run.status.clone());
         }

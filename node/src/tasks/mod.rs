@@ -232,7 +232,8 @@ impl Tasks {
         grace: Millis,
     ) {
         let grace = run.stop_grace.unwrap_or(grace);
-        let (not_started, starting) = (run.is_unstarted(), matches!(run.stage, Stage::Starting(_)));
+        let (not_started, starting) =
+            (!run.may_have_container(), matches!(run.stage, Stage::Starting(_)));
         // Give load balancers time to learn that the task is draining before it stops.
         let drains = run.task_spec.drains && run.is_ready() && !run.addresses.is_empty();
         let at = if drains { now.at + self.settings.drain_period() } else { now.at };

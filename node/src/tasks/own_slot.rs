@@ -56,6 +56,8 @@ pub(crate) struct TaskRun {
     pub remark: Option<String>,
     /// Its `stop_grace_period`, which outlives its service. Unknown for some adopted tasks of an older template.
     pub stop_grace: Option<Millis>,
+    /// A start got no response from the engine, which may still execute it.
+    pub start_unanswered: bool,
 }
 
 impl TaskRun {
@@ -86,6 +88,7 @@ impl TaskRun {
             addresses: Vec::new(),
             remark: None,
             stop_grace: None,
+            start_unanswered: false,
         }
     }
 
@@ -104,6 +107,11 @@ impl TaskRun {
     /// Whether no container has been requested for it yet.
     pub(crate) fn is_unstarted(&self) -> bool {
         matches!(self.stage, Stage::Preparing(_) | Stage::Prepared | Stage::Queued)
+    }
+
+    /// Whether it must be stopped through the engine before another attempt starts.
+    pub(crate) fn may_have_container(&self) -> bool {
+        self.start_unanswered || !self.is_unstarted()
     }
 
     pub(crate) fn set_state(&mut self, state: TaskState, message: &str, wall: Wall) {

@@ -177,3 +177,21 @@ fn starts_on_an_unavailable_engine_are_retried_with_a_delay() {
     let errors: Vec<_> = tasks.iter().map(|task| task.status.error.as_deref()).collect();
     assert_eq!(errors, [Some("connection reset")]);
 }
+
+/// The engine may still execute a start that timed out. The next task must not run beside it, least of all on a volume.
+#[test]
+fn task_whose_start_timed_out_is_stopped_before_the_next_one_starts() {
+    let mut slow = SlowEngineNode::new(records(1, 1), Vec::new());
+    for why in [StartFailure::EngineUnavailable, StartFailure::DidNotStart] {
+        slow.advance(10_000);
+        let (id, _) = *slow.starts.last().expect("the task is started, then retried");
+        let result = ActionResult::StartFailed { why, message: "no response".to_owned() };
+        slow.feed(Input::Done { id, result });
+    }
+    slow.advance(30_000);
+    let [(stop, task)] = slow.stops[..] else { panic!("{:?}", slow.stops) };
+    assert_eq!((task, slow.starts.len()), (slow.starts[0].1.task, 2));
+    slow.feed(Input::Done { id: stop, result: ActionResult::Stopped });
+    slow.advance(30_000);
+    assert_eq!(slow.starts.len(), 3);
+}
