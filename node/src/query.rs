@@ -12,6 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use membership::id::{CellId, ClusterId, NodeId, ServiceId, TaskId};
+use membership::member::MemberState;
 use membership::record::{Digest, Kind};
 use membership::time::Wall;
 use serde_json::Value;
@@ -20,13 +21,17 @@ use crate::desired::assets::asset_of;
 use crate::desired::conflict_copies::{self, ConflictCopyRecord};
 use crate::desired::job::Job;
 use crate::desired::services::{Service, ServiceBody, without_secrets};
-use crate::io::answers::{ConflictInfo, DesiredState, JobInfo, MemberInfo, ServiceInfo, TaskInfo};
+use crate::io::answers::{
+    Availability, ConflictInfo, DesiredState, JobInfo, MemberInfo, ServiceInfo, TaskInfo,
+};
 use crate::node::Node;
 use crate::slot::{Claim, Phase, Slot, SlotId, TaskState, TaskStatus};
 use crate::slots::takeover::pending_reasons;
 use crate::spec::Mode;
+use crate::view::affinity::suits;
 use crate::view::members::{MemberEntry, node_version};
 use crate::view::occupancy::is_desired;
+use crate::view::to_placement::request;
 
 impl Node {
     pub fn me(&self) -> NodeId {
@@ -170,6 +175,7 @@ impl Node {
             }
         }
         self.add_pending_tasks(id, service, tasks);
+        self.add_pending_global_job_tasks(service, tasks);
         self.add_recorded_tasks(id, service, first, tasks);
         self.add_placeholder_tasks(id, service, first, tasks);
         let mine = self.tasks.history().get(&id).into_iter().flatten().map(|t| (self.env.me, t));
@@ -284,6 +290,29 @@ impl Node {
                 ..placeholder_task(service, slot_id)
             };
             tasks.push(self.task_view(id, Some(service), None, status, desired));
+        }
+    }
+
+    /// Adds a task for each node that has yet to claim its slot of a global job. Docker's CLI takes the first task list
+    /// that it sees for the whole job, and would report completion early.
+    fn add_pending_global_job_tasks(&self, service: Option<&Service>, tasks: &mut Vec<TaskInfo>) {
+        let Some(service) = service else { return };
+        let spec = service.active().filter(|spec| spec.mode == Mode::GlobalJob);
+        let Some((spec, job)) = spec.zip(service.job.as_ref()) else { return };
+        let (view, request) = (&self.env.view, request(service.id, spec));
+        for (node, member) in view.members().iter() {
+            let slot_id = SlotId { service: service.id, slot: Slot::Node(node) };
+            let is_pending = member.state == MemberState::Alive
+                && member.admission.as_ref().is_some_and(|it| it.since_ms <= job.executed.0)
+                && member.settings.availability == Availability::Active
+                && job.is_due(slot_id.slot)
+                && view.claims().on(slot_id).is_empty()
+                && suits(view.cluster(), &request, node);
+            if is_pending {
+                let (status, desired) =
+                    (placeholder_task(service, slot_id), DesiredState::Complete);
+                tasks.push(self.task_view(service.id, Some(service), Some(node), status, desired));
+            }
         }
     }
 

@@ -254,3 +254,16 @@ fn majority_job_does_not_run_in_the_minority() {
     assert_stays_complete(&mut script, 5);
     script.done();
 }
+
+#[test]
+fn global_job_lists_a_task_for_a_node_that_has_not_claimed_its_slot_yet() {
+    let mut script = Script::of(3, 3);
+    script.pass(15);
+    script.freeze(h(2), true);
+    let mut spec = job("sim/job", 1, 1);
+    spec["Mode"] = json!({ "GlobalJob": {} });
+    script.create(h(0), spec);
+    let nodes: Vec<_> = script.tasks(h(0)).iter().map(|task| task.node).collect();
+    assert_eq!(nodes.len(), 3);
+    assert!(nodes.contains(&Some(script.id(h(2)))));
+}
