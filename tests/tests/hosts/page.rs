@@ -118,6 +118,7 @@ fn dashboard_shows_cluster_state_and_what_if_plans() -> Result<()> {
     wait_text(&browser, "#summary", "2 of 3 hosts up")?;
     wait_text(&browser, "#hosts .down", "h2")?;
     wait_text(&browser, "#events", "h2 failed; web.")?;
+    wait_text(&browser, "#events", "h2 joined the cluster")?;
     wait_text(&browser, "#summary", "1 of 2 services healthy")?;
     // The other node serves the same events, including their times.
     let events = browser.text("#events")?;

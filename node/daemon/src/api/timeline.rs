@@ -208,7 +208,13 @@ impl Timeline {
         let (mut event, verb) = match (from, to) {
             (None, MemberState::Alive) => {
                 let members = backend.members().await;
-                let is_new = members.iter().any(|it| it.id == id && it.created > self.started);
+                let member = members.iter().find(|it| it.id == id && !it.is_me)?;
+                // A new member's admission record arrives after its profile.
+                let joined = match member.created {
+                    Wall(0) => member.profile.as_ref()?.started,
+                    admitted => admitted,
+                };
+                let is_new = joined > self.started;
                 return is_new.then(|| event(Level::Ok, "joined the cluster"));
             }
             (_, MemberState::Alive) => {
