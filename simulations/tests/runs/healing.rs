@@ -195,6 +195,8 @@ fn long_daemon_outage_fails_over_and_deduplicates_on_return() {
 #[test]
 fn hung_engine_is_distinguished_from_a_lost_host() {
     let mut script = Script::of(10, 3);
+    // A host that is still in its initial sync would get less than its share.
+    script.pass(1);
     let web = script.create_web(9);
     let before = tasks_by_host(&script, 3);
     let actions_before = script.actions();

@@ -256,7 +256,7 @@ fn port_and_network_conflicts_are_rejected() {
     assert!(why.contains("network back is in use by service"), "{why}");
     let spec = json!({ "Name": "back", "Driver": "overlay" });
     let named = script.command(h(0), Command::CreateNetwork { spec });
-    assert!(named.expect_err("a second one").message.contains("the name is in use"));
+    assert!(named.expect_err("the name is in use").message.contains("already exists"));
     script.done();
 }
 

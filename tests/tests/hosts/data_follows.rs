@@ -98,7 +98,7 @@ fn volume_data_survives_a_drain_and_a_crash() -> Result<()> {
     plan_reports(&["--kill", &name], format!("left with its copy on {standby} (in sync, "))?;
     plan_reports(
         &["--kill", &name, "--kill", &standby],
-        "numbers there would be left no copy".into(),
+        "numbers would be left with no copy".into(),
     )?;
 
     // A planned move loses nothing.

@@ -181,8 +181,7 @@ fn unavailable_networks_are_substituted(bed: &Testbed) -> Result<()> {
         })?;
     }
     let output = bed.host(0).shoal_try(&["status"], TIMEOUT)?.stdout;
-    for text in ["in place of 10.77.1.0/24", "the plugin 'weave'", "the address driver 'infoblox'"]
-    {
+    for text in ["instead of 10.77.1.0/24", "the plugin 'weave'", "the IPAM driver 'infoblox'"] {
         ensure!(output.contains(text), "{output}");
     }
     Ok(())
