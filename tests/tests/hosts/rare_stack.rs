@@ -61,12 +61,17 @@ fn a_stack_with_a_secret_driver_tiny_subnets_and_sctp_runs() -> Result<()> {
     tasks_get_secrets_from_the_plugin(&bed)?;
     all_reach_each_other_within_their_subnets(&bed)?;
     unavailable_networks_are_substituted(&bed)?;
-    assert_plugin_error(&bed, "sealed", "echo", "the plugin echo says: the vault is sealed")?;
+    assert_plugin_error(
+        &bed,
+        "sealed",
+        "echo",
+        "the plugin echo returned an error: the vault is sealed",
+    )?;
     assert_plugin_error(
         &bed,
         "absent",
         "none/such:1",
-        "the plugin none/such:1 is not on this host",
+        "the plugin none/such:1 is not installed on this host",
     )?;
     for host in [0, 1] {
         bed.host(host).docker(["plugin", "disable", "echo"])?;
