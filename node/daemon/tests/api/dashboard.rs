@@ -159,7 +159,7 @@ async fn the_overview_shows_stack_image_ports_and_rollout_but_no_settings_of_con
 #[tokio::test]
 async fn every_imported_module_is_served_and_none_writes_html() {
     let server = Server::start().await;
-    let mut modules = vec!["app.js".to_owned()];
+    let mut modules = vec!["loader.js".to_owned(), "app.js".to_owned()];
     let mut next = 0;
     while let Some(name) = modules.get(next).cloned() {
         let module = server.get(&format!("/shoal/v1/page/{name}")).await;
@@ -175,5 +175,5 @@ async fn every_imported_module_is_served_and_none_writes_html() {
         }
         next += 1;
     }
-    assert!(modules.len() > 1);
+    assert!(modules.len() > 2);
 }

@@ -41,6 +41,7 @@ const FILES: &[(&str, &str)] = embed![
     "events.js",
     "format.js",
     "hosts.js",
+    "loader.js",
     "logs.js",
     "services.js",
     "usage.js",

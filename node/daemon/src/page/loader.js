@@ -1,0 +1,3 @@
+// Loads the dashboard. Browsers never retry a failed module request, and abort requests when a network interface changes.
+
+import("./app.js").catch(() => setTimeout(() => location.reload(), 2000));
