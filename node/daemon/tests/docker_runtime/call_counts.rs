@@ -11,17 +11,24 @@ const RUNNING: ContainerState = ContainerState::Running { health: ContainerHealt
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_start_is_two_calls_and_a_resync_is_one() {
-    let relay = Relay::new();
-    let mut harness = relay.harness().await;
-    // The first start of an image checks whether it has a health check.
-    harness.start(&task(&["sleep", "1000"])).await;
-    relay.take_requests();
-    let second = task(&["sleep", "1000"]);
-    let found = harness.start(&second).await;
+    let mut attempts = 1..5;
+    let (relay, mut harness, second, found, inspections, calls) = loop {
+        let relay = Relay::new();
+        let mut harness = relay.harness().await;
+        // The first start of an image checks whether it has a health check.
+        harness.start(&task(&["sleep", "1000"])).await;
+        relay.take_requests();
+        let second = task(&["sleep", "1000"]);
+        let found = harness.start(&second).await;
+        let (inspections, calls) = relay.take_requests();
+        // Other tests share the engine, and any image event clears the cached result.
+        if !calls.iter().any(|call| call.starts_with("GET /images/")) || attempts.next().is_none() {
+            break (relay, harness, second, found, inspections, calls);
+        }
+    };
     let started = format!("POST /containers/{}/start", found.container);
     // A container is inspected once if its start event arrives after the start has been reported. That can also apply
     // to the first container.
-    let (inspections, calls) = relay.take_requests();
     assert_eq!(calls, ["POST /containers/create".to_owned(), started]);
     assert!(inspections <= 2, "{inspections} inspections");
     // A listing inspects uncached containers, and late events cause one more inspection each. After that, none are
