@@ -1,5 +1,5 @@
-# Run on a host before anything is changed there: one fact a line, and last what its node says, if it has one.
-# A login that is no terminal may know few folders.
+# Probes a host before it is changed. Prints one key=value per line, and last the status of its node, if it has one.
+# A non-interactive login may have a short PATH.
 PATH="$PATH:/usr/local/bin:/usr/local/sbin:/usr/sbin:/sbin"
 fact() { printf '%s=%s\n' "$1" "$2"; }
 if [ "$(id -u)" = 0 ]; then
