@@ -200,10 +200,12 @@ impl Tasks {
             return;
         }
         if self.gone.contains_key(&found.task) {
-            // An engine that had timed out may execute a start after the stop found nothing.
+            // An engine that had timed out may execute a create or start after the stop found nothing.
             if matches!(found.state, ContainerState::Running { .. }) {
                 let slot_id = SlotId { service: found.service, slot: found.slot };
                 self.stop_leftover(slot_id, found, services, now);
+            } else if found.state == ContainerState::Created {
+                self.remove_container(found.task, found.container.clone());
             }
             return;
         }

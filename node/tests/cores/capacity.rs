@@ -66,6 +66,9 @@ impl SlowEngineNode {
                 Effect::Runtime { id, action: RuntimeAction::Stop { task, .. } } => {
                     self.stops.push((id, task));
                 }
+                Effect::Runtime { action: RuntimeAction::Remove { task, .. }, .. } => {
+                    self.engine.retain(|found| found.task != task);
+                }
                 _ => {}
             }
         }
@@ -192,6 +195,9 @@ fn task_whose_start_timed_out_is_stopped_before_the_next_one_starts() {
     let [(stop, task)] = slow.stops[..] else { panic!("{:?}", slow.stops) };
     assert_eq!((task, slow.starts.len()), (slow.starts[0].1.task, 2));
     slow.feed(Input::Done { id: stop, result: ActionResult::Stopped });
-    slow.advance(30_000);
-    assert_eq!(slow.starts.len(), 3);
+    // The abandoned create is executed after all.
+    let late = container(1, slow.starts[0].1.epoch, task);
+    slow.engine.push(ObservedContainer { state: ContainerState::Created, ..late });
+    slow.advance(40_000);
+    assert_eq!((slow.starts.len(), slow.engine.len()), (3, 0));
 }
