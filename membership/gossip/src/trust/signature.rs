@@ -4,15 +4,17 @@
 //! owner's raw Ed25519 public key (32 bytes) followed by the signature (64 bytes) over [`SignedFact::signed_bytes`].
 //! The key must hash to the owner's [`NodeId`], so facts are self-certifying and need no key directory.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::fmt;
-use std::sync::{Mutex, PoisonError};
+use std::hash::BuildHasher;
+use std::sync::Mutex;
 
 use membership::fact::SignedFact;
 use membership::id::NodeId;
 use ring::signature::{ED25519, UnparsedPublicKey};
 use sha2::{Digest, Sha256};
 
+use crate::lock::locked;
 use crate::trust::identity::{NodeKey, PUBLIC_KEY_BYTES, node_id_of};
 
 /// Length of a fact's signature: public key, then Ed25519 signature.
@@ -21,6 +23,9 @@ pub const SIGNATURE_BYTES: usize = PUBLIC_KEY_BYTES + 64;
 /// Entries per generation in the cache of verified facts, which avoids re-verifying copies that gossip delivers from
 /// several peers. There are two generations, and an entry takes 32 bytes.
 const CACHE_CAPACITY: usize = 4096;
+
+/// Maximum number of keys whose current fact is remembered as verified. An entry takes 40 bytes.
+const MAX_CURRENT: usize = 1 << 17;
 
 /// Signs this node's facts and verifies those of all nodes. The daemon uses [`KeySigner`] and the simulator uses
 /// [`Unsigned`].
@@ -43,15 +48,40 @@ pub struct KeySigner {
 struct VerifiedCache {
     young: HashSet<[u8; 32]>,
     old: HashSet<[u8; 32]>,
+    /// The last verified fact by a hash of its owner and key. A sync repeats all current facts, which in a large cluster
+    /// are more than the two generations hold.
+    current: HashMap<u64, [u8; 32]>,
 }
 
 impl VerifiedCache {
-    fn insert(&mut self, digest: [u8; 32]) {
+    fn slot(&self, fact: &SignedFact) -> u64 {
+        self.current.hasher().hash_one((fact.owner, fact.key))
+    }
+
+    fn contains(&self, fact: &SignedFact, digest: &[u8; 32]) -> bool {
+        self.young.contains(digest)
+            || self.old.contains(digest)
+            || self.current.get(&self.slot(fact)) == Some(digest)
+    }
+
+    fn insert(&mut self, fact: &SignedFact, digest: [u8; 32]) {
+        if self.current.len() >= MAX_CURRENT {
+            self.current.clear();
+        }
+        let slot = self.slot(fact);
+        match fact.value {
+            Some(_) => self.current.insert(slot, digest),
+            None => self.current.remove(&slot),
+        };
         if self.young.len() >= CACHE_CAPACITY {
             self.old = std::mem::take(&mut self.young);
         }
         self.young.insert(digest);
     }
+}
+
+fn cache_digest(signature: &[u8], signed: &[u8]) -> [u8; 32] {
+    Sha256::new().chain_update(signature).chain_update(signed).finalize().into()
 }
 
 impl KeySigner {
@@ -72,11 +102,14 @@ impl Signer for KeySigner {
     }
 
     fn sign(&self, fact: &mut SignedFact) {
-        let signature = self.key.sign(&fact.signed_bytes());
+        let signed = fact.signed_bytes();
+        let signature = self.key.sign(&signed);
         let mut bytes = Vec::with_capacity(SIGNATURE_BYTES);
         bytes.extend_from_slice(self.key.public_key());
         bytes.extend_from_slice(signature.as_ref());
         fact.signature = bytes;
+        // Peers send this node's facts back in every sync.
+        locked(&self.cache).insert(fact, cache_digest(&fact.signature, &signed));
     }
 
     fn verify(&self, fact: &SignedFact) -> bool {
@@ -90,21 +123,14 @@ impl Signer for KeySigner {
             return false;
         }
         let signed = fact.signed_bytes();
-        let mut hash = Sha256::new();
-        hash.update(&fact.signature);
-        hash.update(&signed);
-        let digest: [u8; 32] = hash.finalize().into();
-        let cached = {
-            let cache = self.cache.lock().unwrap_or_else(PoisonError::into_inner);
-            cache.young.contains(&digest) || cache.old.contains(&digest)
-        };
-        if cached {
+        let digest = cache_digest(&fact.signature, &signed);
+        if locked(&self.cache).contains(fact, &digest) {
             return true;
         }
         if UnparsedPublicKey::new(&ED25519, key).verify(&signed, signature).is_err() {
             return false;
         }
-        self.cache.lock().unwrap_or_else(PoisonError::into_inner).insert(digest);
+        locked(&self.cache).insert(fact, digest);
         true
     }
 }
@@ -171,14 +197,20 @@ mod tests {
     }
 
     #[test]
-    fn verification_cache_is_bounded() {
+    fn verification_cache_is_bounded_but_keeps_current_facts() {
         let mut cache = VerifiedCache::default();
-        for n in 0..3 * CACHE_CAPACITY {
+        let (stable, mut changing) = (fact(NodeId(1)), fact(NodeId(2)));
+        cache.insert(&stable, [0xff; 32]);
+        for n in 1..3 * CACHE_CAPACITY {
             let mut digest = [0u8; 32];
             digest[..8].copy_from_slice(&n.to_be_bytes());
-            cache.insert(digest);
+            cache.insert(&changing, digest);
             assert!(cache.young.contains(&digest));
         }
         assert_eq!(cache.young.len() + cache.old.len(), 2 * CACHE_CAPACITY);
+        assert!(cache.contains(&stable, &[0xff; 32]) && !cache.contains(&stable, &[0xfe; 32]));
+        changing.value = None;
+        cache.insert(&changing, [0xfd; 32]);
+        assert_eq!(cache.current.len(), 1, "a withdrawal frees its entry");
     }
 }
