@@ -94,6 +94,7 @@ impl Gossip {
             blob_connections,
             sessions,
             events: events.clone(),
+            probes: Mutex::default(),
             connection_events: ConnectionEvents::default(),
             to_chitchat: Mutex::default(),
             facts: OnceLock::new(),

@@ -16,7 +16,7 @@ use tokio::time::{Instant, timeout};
 use tracing::debug;
 
 use crate::calls::{self, CallError, CallReader};
-use crate::event::GossipEvent;
+use crate::event::{EVENT_QUEUE_CAPACITY, GossipEvent};
 use crate::facts::PublishError;
 use crate::frame::{CloseCode, TAG_CORE, TrafficClass};
 use crate::lock::locked;
@@ -119,6 +119,14 @@ impl GossipHandle {
         frame.extend_from_slice(&encoded);
         net.send(to, TrafficClass::Core, Bytes::from(frame));
         Ok(())
+    }
+
+    /// Diverts probes and their responses from the other events to a queue of their own, so that a backlog of facts
+    /// neither delays nor displaces them. A second call replaces the first one's receiver.
+    pub fn probes(&self) -> mpsc::Receiver<GossipEvent> {
+        let (sender, receiver) = mpsc::channel(EVENT_QUEUE_CAPACITY);
+        *locked(&self.net().probes) = Some(sender);
+        receiver
     }
 
     /// Publishes a fact about this node in its chitchat key space, replacing any earlier fact with that key. A value of

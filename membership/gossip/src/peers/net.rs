@@ -9,6 +9,7 @@ use std::sync::{Arc, Mutex, OnceLock};
 use bytes::Bytes;
 use chitchat::ChitchatMessage;
 use membership::id::{CellId, ClusterId, Incarnation, NodeId};
+use membership::message::Message;
 use tokio::sync::{Notify, Semaphore, mpsc};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -47,6 +48,8 @@ pub(crate) struct Net {
     pub(crate) blob_connections: BlobConnections,
     pub(crate) sessions: Sessions,
     pub(crate) events: mpsc::Sender<GossipEvent>,
+    /// The queue for probes, once the daemon has asked for one.
+    pub(crate) probes: Mutex<Option<mpsc::Sender<GossipEvent>>>,
     pub(crate) connection_events: ConnectionEvents,
     /// The channel for incoming chitchat messages. Replaced when chitchat restarts.
     pub(crate) to_chitchat: Mutex<Option<mpsc::Sender<(SocketAddr, ChitchatMessage)>>>,
@@ -117,6 +120,19 @@ impl Net {
                 self.dial.notify_one();
             }
         }
+    }
+
+    /// Returns the queue through which the daemon receives `event`.
+    pub(crate) fn queue_for(&self, event: &GossipEvent) -> mpsc::Sender<GossipEvent> {
+        use Message::{Ack, IndirectAck, Ping, PingFor};
+        let probes = match event {
+            GossipEvent::Message {
+                message: Ping { .. } | Ack { .. } | PingFor { .. } | IndirectAck { .. },
+                ..
+            } => locked(&self.probes).clone(),
+            _ => None,
+        };
+        probes.unwrap_or_else(|| self.events.clone())
     }
 
     pub(crate) fn note_connected(&self, connection: &Connection) {

@@ -176,7 +176,7 @@ fn handle_datagram(net: &Net, connection: &Connection, frame: Bytes) -> Result<(
     }
     net.counters.received(TrafficClass::Core, false, frame.len());
     if let Some(event) = decode_core(net, connection.peer, payload)?
-        && net.events.try_send(event).is_err()
+        && net.queue_for(&event).try_send(event).is_err()
     {
         net.counters.reports_full.add(1);
     }

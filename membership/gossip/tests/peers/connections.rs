@@ -280,3 +280,27 @@ async fn port_check_distinguishes_stopped_from_frozen_process() {
     a.handle.check_port(b_id);
     assert_eq!(a.wait("a port check result", port_status(b_id)).await, PortStatus::Silent);
 }
+
+#[tokio::test]
+async fn probes_arrive_while_the_event_queue_is_full() {
+    let (a, b) = pair().await;
+    let mut probes = b.handle.probes();
+    let overflowing = async {
+        while b.handle.stats().drops.reports_full == 0 {
+            (0..100).for_each(|_| a.handle.send(b.id(), Message::Leaving).unwrap());
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
+    };
+    timeout(TIMEOUT, overflowing).await.unwrap();
+    let (seq, target) = (1, a.id());
+    for probe in [
+        Message::Ping { seq },
+        Message::Ack { seq },
+        Message::PingFor { seq, target },
+        Message::IndirectAck { seq, target },
+    ] {
+        a.handle.send(b.id(), probe.clone()).unwrap();
+        let event = timeout(TIMEOUT, probes.recv()).await.unwrap().unwrap();
+        assert!(matches!(event, GossipEvent::Message { message, .. } if message == probe));
+    }
+}

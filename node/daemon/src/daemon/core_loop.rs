@@ -78,6 +78,8 @@ pub(crate) struct CoreLoop {
     pub(crate) images: Option<Arc<Images>>,
     pub(crate) store: Arc<Store>,
     pub(crate) from_gossip: mpsc::Receiver<GossipEvent>,
+    /// Probes and their responses, which are read before any other event from peers and before timers.
+    pub(crate) probes: mpsc::Receiver<GossipEvent>,
     pub(crate) runtime_reports: mpsc::Receiver<Report>,
     pub(crate) requests: mpsc::Receiver<Request>,
     pub(super) restarts: mpsc::Receiver<Restart>,
@@ -125,7 +127,7 @@ impl CoreLoop {
             let due = self.node.next_wake();
             let wake = self.clocks.deadline(due);
             self.gauges.timings.set_queue_lengths(QueueLengths {
-                peers: self.from_gossip.len(),
+                peers: self.from_gossip.len() + self.probes.len(),
                 engine: self.runtime_reports.len(),
                 disk: completions.len(),
                 api: self.requests.len(),
@@ -135,9 +137,12 @@ impl CoreLoop {
                 () = tokio::time::sleep_until(wake) => {
                     let late = self.clocks.now().at.since(due);
                     self.gauges.timings.record_lateness(Duration::from_millis(late.0));
+                    self.read_probes(None, &mut state);
                     self.feed(Input::Tick, &mut state);
                 }
+                Some(probe) = self.probes.recv() => self.read_probes(Some(probe), &mut state),
                 Some(report) = self.from_gossip.recv() => {
+                    self.read_probes(None, &mut state);
                     let mut burst: Vec<Input> = self.on_gossip(report, &state).into_iter().collect();
                     for _ in 1..Node::BURST {
                         let Ok(report) = self.from_gossip.try_recv() else { break };
@@ -158,6 +163,18 @@ impl CoreLoop {
     fn feed(&mut self, input: Input, state: &mut LoopState) {
         let effects = self.node.handle(self.clocks.now(), input);
         self.run_effects(effects, state);
+    }
+
+    /// Handles `first` and all waiting probes. Their responses are queued before any slower work starts.
+    fn read_probes(&mut self, first: Option<GossipEvent>, state: &mut LoopState) {
+        let mut probes = Vec::from_iter(first);
+        probes.extend((0..self.probes.len()).map_while(|_| self.probes.try_recv().ok()));
+        let inputs: Vec<Input> =
+            probes.into_iter().filter_map(|probe| self.on_gossip(probe, state)).collect();
+        if !inputs.is_empty() {
+            let effects = self.node.handle_all(self.clocks.now(), inputs);
+            self.run_effects(effects, state);
+        }
     }
 
     /// Converts a gossip event to an input for the core, or handles it here.

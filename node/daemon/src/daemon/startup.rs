@@ -131,6 +131,7 @@ impl RunningNode {
             images: local.images.clone(),
             store: Arc::clone(store),
             from_gossip,
+            probes: gossip.probes(),
             runtime_reports,
             requests,
             restarts,
