@@ -41,6 +41,10 @@ pub enum Feature {
     ScalingMetrics,
     /// Container API requests that are forwarded to the container's host.
     RemoteContainers,
+    /// Gossip rounds that compare a hash before they exchange digests.
+    GossipSummaries,
+    /// Keep-alives whose interval grows with the cluster. Older members close the connection on such a frame.
+    KeepAliveFrames,
 }
 
 impl Feature {
@@ -56,6 +60,7 @@ impl Feature {
             | Self::ConflictCopyDiscard
             | Self::RemoteVolumeAdmin => 9,
             Self::ScalingMetrics | Self::RemoteContainers => 10,
+            Self::GossipSummaries | Self::KeepAliveFrames => 11,
         }
     }
 }

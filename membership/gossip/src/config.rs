@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use membership::detector::Timing;
 use membership::id::{CellId, Incarnation};
 
 use crate::trust::identity::NodeKey;
@@ -23,7 +24,7 @@ pub enum NetworkProfile {
 
 impl NetworkProfile {
     /// The interval at which chitchat gossips with three peers in a small cluster: 100 ms, 500 ms or 1 s.
-    /// [`crate::facts::gossip_interval`] scales it with the cluster size.
+    /// [`crate::facts::pacing::round_interval`] scales it with the cluster size.
     pub const fn gossip_interval(self) -> Duration {
         match self {
             Self::Local => Duration::from_millis(100),
@@ -42,8 +43,21 @@ impl NetworkProfile {
         }
     }
 
-    /// The QUIC idle timeout: 10 s, or 20 s between sites. The core detects failures much sooner. Members form a full
-    /// mesh, so keep-alives are most of a large cluster's idle traffic; only two are sent per timeout period.
+    /// The failure detector's settings for this kind of network.
+    pub(crate) const fn timing(self) -> Timing {
+        match self {
+            Self::Local => Timing::local(),
+            Self::Lan => Timing::lan(),
+            Self::Wan => Timing::wan(),
+        }
+    }
+
+    /// The shortest keep-alive interval: 4 s, or 8 s between sites.
+    pub(crate) fn keep_alive_interval(self) -> Duration {
+        self.idle_timeout() * 2 / 5
+    }
+
+    /// The QUIC idle timeout of tunnels, sessions and connections to older members: 10 s, or 20 s between sites.
     pub(crate) const fn idle_timeout(self) -> Duration {
         match self {
             Self::Local | Self::Lan => Duration::from_secs(10),

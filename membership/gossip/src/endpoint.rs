@@ -28,7 +28,7 @@ use crate::peers::net::{ConnectionEvents, Net, forward_connection_events};
 use crate::peers::receive::{LARGE_READS, STREAMS_PER_PEER};
 use crate::peers::sessions::{self, Sessions};
 use crate::peers::tunnel::{self, Tunnels};
-use crate::peers::{admission, dial};
+use crate::peers::{admission, dial, keep_alive};
 use crate::trust::identity::NodeKey;
 use crate::trust::signature::KeySigner;
 use crate::trust::tls::{self, Purpose, TlsConfigs};
@@ -67,7 +67,8 @@ impl Gossip {
         );
         let sessions =
             Sessions::new(quinn::ClientConfig::new(tls_configs.sessions.clone()), config.profile);
-        let (endpoint, client) = bind(config.listen, &key, tls_configs, config.profile)?;
+        let (endpoint, client, swept_server) =
+            bind(config.listen, &key, tls_configs, config.profile)?;
         let listen = StartError::listen(config.listen);
         let local = endpoint.local_addr().map_err(listen)?;
         let advertised = resolve_advertised(config.advertise, local, &config.seeds)
@@ -87,6 +88,7 @@ impl Gossip {
             profile: config.profile,
             endpoint,
             client,
+            swept_server: Arc::new(swept_server),
             signer: signer.clone(),
             peers: Mutex::new(PeerTable::new(key.id(), advertised, config.profile)),
             counters: Arc::new(Counters::default()),
@@ -123,6 +125,7 @@ impl Gossip {
 
         net.spawn(accept(net.clone()));
         net.spawn(dial::run(net.clone()));
+        net.spawn(keep_alive::run(net.clone()));
         net.spawn(crate::peers::port_check::listen_tcp(
             local,
             Arc::clone(&net.tickets),
@@ -148,18 +151,27 @@ fn check_seed(seed: &str) -> Result<(), StartError> {
     if well_formed { Ok(()) } else { Err(StartError::BadSeed { seed: seed.to_owned() }) }
 }
 
+/// Returns the endpoint, and the client and server configurations for connections between members.
 fn bind(
     listen: SocketAddr,
     key: &NodeKey,
     tls_configs: TlsConfigs,
     profile: NetworkProfile,
-) -> Result<(quinn::Endpoint, quinn::ClientConfig), StartError> {
-    let transport = Arc::new(transport_config(profile));
+) -> Result<(quinn::Endpoint, quinn::ClientConfig, quinn::ServerConfig), StartError> {
     let mut server = quinn::ServerConfig::with_crypto(tls_configs.server);
-    server.transport_config(transport.clone());
+    server.transport_config(Arc::new(transport_config(profile)));
     server.max_incoming(MAX_HANDSHAKES).incoming_buffer_size(64 * 1024);
+    // An older acceptor negotiates its own shorter timeout, and sends the keep-alives.
+    let mut swept = transport_config(profile);
+    swept
+        .max_idle_timeout(IdleTimeout::try_from(keep_alive::BACKSTOP_TIMEOUT).ok())
+        .keep_alive_interval(None)
+        .congestion_controller_factory(Arc::new(keep_alive::ProbingControllerFactory));
+    let swept = Arc::new(swept);
+    let mut swept_server = server.clone();
+    swept_server.transport_config(swept.clone());
     let mut client = quinn::ClientConfig::new(tls_configs.client);
-    client.transport_config(transport);
+    client.transport_config(swept).initial_dst_cid_provider(Arc::new(keep_alive::marked_id));
 
     // Derive the stateless reset key and the connection id key from the node key, so that peers accept a restarted
     // node's stateless resets. Without both, peers detect a restart only at the idle timeout (10 s instead of 0.2 ms).
@@ -174,7 +186,7 @@ fn bind(
     let endpoint =
         quinn::Endpoint::new(config, Some(server), socket, Arc::new(quinn::TokioRuntime))
             .map_err(failed())?;
-    Ok((endpoint, client))
+    Ok((endpoint, client, swept_server))
 }
 
 /// Binds the socket. A wildcard IPv6 socket keeps the system default, which on Linux is dual-stack unless
@@ -190,7 +202,7 @@ fn transport_config(profile: NetworkProfile) -> TransportConfig {
     // A few seconds always fit in an `IdleTimeout`.
     transport.max_idle_timeout(IdleTimeout::try_from(profile.idle_timeout()).ok());
     transport
-        .keep_alive_interval(Some(profile.idle_timeout() * 2 / 5))
+        .keep_alive_interval(Some(profile.keep_alive_interval()))
         .initial_rtt(profile.initial_rtt())
         .max_concurrent_bidi_streams(VarInt::from_u32(1))
         .max_concurrent_uni_streams(VarInt::from_u32(STREAMS_PER_PEER))
@@ -238,7 +250,12 @@ async fn accept(net: Arc<Net>) {
 }
 
 async fn admit(net: &Arc<Net>, incoming: Incoming) -> Result<(), quinn::ConnectionError> {
-    let quic = incoming.accept()?.await?;
+    let connecting = if keep_alive::is_marked(&incoming.orig_dst_cid()) {
+        incoming.accept_with(net.swept_server.clone())
+    } else {
+        incoming.accept()
+    };
+    let quic = connecting?.await?;
     match tls::purpose_of(&quic) {
         Purpose::Members => admission::run_acceptor(net, quic).await,
         Purpose::Packets => {

@@ -56,7 +56,7 @@ pub enum GossipEvent {
 pub enum DisconnectReason {
     /// The peer announced that it is stopping or leaving.
     Stopped,
-    /// The idle timeout expired.
+    /// The peer did not answer in time.
     Silent,
     /// The peer restarted, and its new process reset the connection.
     Restarted,

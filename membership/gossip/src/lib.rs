@@ -32,6 +32,7 @@ pub use facts::PublishError;
 pub use handle::{GossipHandle, SendError};
 pub use peers::blobs::BlobCall;
 pub use peers::hello::PROTOCOL_VERSIONS;
+pub use peers::keep_alive::{keep_alive_interval, silence_timeout};
 pub use peers::sessions::Session;
 pub use peers::tunnel::Tunnel;
 pub use stats::{ConnectionStats, Stats, Traffic};

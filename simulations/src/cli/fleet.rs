@@ -151,7 +151,7 @@ fn print(spec: &FleetSpec, report: &FleetReport, elapsed: Duration) {
         [("idle", report.idle, report.idle_gossip), ("recovering", report.busy, report.busy_gossip)]
     {
         outln!(
-            "  {when}, per node  {} messages/s, {} bytes/s (probes and pushes); {} messages/s, {} bytes/s (gossip, modelled)",
+            "  {when}, per node  {} messages/s, {} bytes/s (probes and pushes); {} messages/s, {} bytes/s (gossip and keep-alives, modelled)",
             direct.per_node_second.messages,
             direct.per_node_second.bytes,
             gossip.per_node_second.messages,

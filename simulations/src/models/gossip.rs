@@ -2,15 +2,18 @@
 //!
 //! `real` is chitchat itself ([`crate::models::real_gossip`]). `modelled` is a compact model of the same exchange
 //! (Scuttlebutt: van Renesse et al., "Efficient Reconciliation and Flow Control for Anti-Entropy Protocols", 2008). In
-//! every interval a node compares versions with three random live members, and sometimes a silent one, and each side
-//! sends the facts that the other lacks. Without updates it gossips at a quarter of the rate, as chitchat does under
-//! the gossip crate's guard. The model draws its choices from the run's seed, which makes it replayable and cheap.
+//! each round a node sends its summary to three random live members, and sometimes a silent one. If the summaries
+//! differ, the two compare versions and each side sends the facts that the other lacks. The gossip crate's own
+//! [`Pacer`] decides when. The model draws its choices from the run's seed, which makes it replayable and cheap.
 //! [`crate::workloads::fidelity`] shows that the two agree.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Duration;
 
-use gossip::facts::{FULL_RATE_MEMBERS, quiet_factor};
+use gossip::facts::GRACE;
+use gossip::facts::pacing::{self, Pacer};
+use gossip::facts::summary::{SUMMARY_BYTES, Summary};
 use membership::fact::{FactKey, SignedFact};
 use membership::id::{Incarnation, NodeId};
 
@@ -57,8 +60,10 @@ pub trait GossipLayer: std::fmt::Debug {
     fn stop(&mut self, host: HostIx);
     /// The process is frozen or thawed.
     fn freeze(&mut self, at: At, host: HostIx, frozen: bool);
-    /// A connection came up, so the two hosts exchange digests immediately.
+    /// A connection came up, so the two hosts compare their state.
     fn connected(&mut self, at: At, host: HostIx, peer: HostIx, out: &mut GossipOut);
+    /// `host` has noticed that its connection to `peer` is gone.
+    fn disconnected(&mut self, host: HostIx, peer: HostIx);
     fn publish(&mut self, at: At, host: HostIx, fact: SignedFact);
     fn deliver(&mut self, at: At, to: HostIx, from: HostIx, payload: Payload, out: &mut GossipOut);
     /// When [`GossipLayer::due`] must be called next.
@@ -82,36 +87,26 @@ impl Default for GossipTiming {
 }
 
 impl GossipTiming {
-    /// Scales the interval as the gossip crate does: a digest names every member, so larger groups gossip less often.
-    fn interval_for(self, members: usize) -> Span {
-        let factor = members.clamp(FULL_RATE_MEMBERS, FULL_RATE_MEMBERS * 30) as u64;
-        Span(self.interval.0 * factor / FULL_RATE_MEMBERS as u64)
+    /// Returns the base interval, as the gossip crate takes it.
+    pub fn base(self) -> Duration {
+        Duration::from_micros(self.interval.0)
     }
 
-    /// Returns the time between rounds for a group of this size. It is longer without recent updates.
+    /// Returns the time between two rounds, which run on the tick that is nearest to their interval.
     pub fn round_every(self, members: usize, active: bool) -> Span {
-        let mut interval = self.interval_for(members);
-        if !active {
-            interval = interval.max(self.quiet_for(members));
-        }
-        self.between_rounds(interval)
+        let wait = span(pacing::round_interval(self.base(), members, active) - self.base() / 2);
+        Span(wait.0.next_multiple_of(self.interval.0.max(1)))
     }
+}
 
-    fn quiet_for(self, members: usize) -> Span {
-        Span(self.interval.0 * u64::from(quiet_factor(members)))
-    }
+/// Converts a time of the gossip crate, rounding up.
+pub(crate) fn span(duration: Duration) -> Span {
+    Span(u64::try_from(duration.as_nanos().div_ceil(1_000)).unwrap_or(u64::MAX))
+}
 
-    /// Returns how long rounds run at the full rate after an update.
-    pub fn active_period(self, members: usize) -> Span {
-        Span(self.interval_for(members).0 * ACTIVE_ROUNDS)
-    }
-
-    /// Returns the time between two rounds: chitchat ticks at the base interval, and a round runs on the first tick
-    /// after `interval` minus half a tick.
-    fn between_rounds(self, interval: Span) -> Span {
-        let wait = interval.0.saturating_sub(self.interval.0 / 2);
-        Span(wait.div_ceil(self.interval.0.max(1)).max(1) * self.interval.0)
-    }
+/// Returns the time on a [`Pacer`]'s clock.
+fn clock(at: At) -> Duration {
+    Duration::from_micros(at.0)
 }
 
 /// The version of one owner's state that a node has.
@@ -132,9 +127,10 @@ pub struct Delta {
     facts: Vec<Arc<SignedFact>>,
 }
 
-/// The three steps of an exchange.
+/// An invitation to an exchange, and the three steps of one.
 #[derive(Clone, Debug)]
 pub enum Exchange {
+    Summary(Option<Summary>),
     Syn(Digest),
     SynAck(Digest, Vec<Delta>),
     Ack(Vec<Delta>),
@@ -145,10 +141,6 @@ pub(crate) const DIGEST_LINE_BYTES: usize = 66;
 /// Maximum size of a delta. The rest is sent in the next round.
 const MAX_DELTA_BYTES: usize = 60_000;
 pub(crate) const FACT_HEADER_BYTES: usize = 120;
-/// The guard's settings: the number of full-rate rounds after an update, and the delta size at which the receiver
-/// counts as lagging and gossips again immediately.
-const ACTIVE_ROUNDS: u64 = 10;
-const CATCH_UP_BYTES: usize = 8 * 1024;
 /// Rounds without a heartbeat after which a member counts as silent, if that exceeds the silence timeout.
 const SILENT_ROUNDS: u64 = 8;
 
@@ -165,10 +157,12 @@ struct GossipNode {
     me: NodeId,
     seeds: Vec<HostIx>,
     owners: BTreeMap<NodeId, Owner>,
-    next_round: At,
-    last_round: Option<At>,
-    /// When an update was last published, sent or received.
-    last_update: Option<At>,
+    host: HostIx,
+    connected: BTreeSet<HostIx>,
+    pacer: Pacer<HostIx>,
+    first_tick: At,
+    /// This node's entry in [`Modelled::due`]. It has none while it is frozen.
+    wake: Option<At>,
     frozen: bool,
 }
 
@@ -210,7 +204,7 @@ impl GossipNode {
             let mut version = owner.version;
             bytes += DIGEST_LINE_BYTES;
             for (n, fact) in facts.iter().enumerate() {
-                bytes += FACT_HEADER_BYTES + fact.value.as_ref().map_or(0, Vec::len);
+                bytes += fact_bytes(fact);
                 if bytes > MAX_DELTA_BYTES && n > 0 {
                     facts.truncate(n);
                     version.seq = facts[n - 1].seq;
@@ -238,28 +232,67 @@ impl GossipNode {
         }
     }
 
-    fn is_active(&self, at: At, timing: GossipTiming) -> bool {
-        let recent = timing.active_period(self.owners.len());
-        self.last_update.is_some_and(|last_update| at < last_update + recent)
+    fn summary(&self) -> Summary {
+        Summary::of(
+            self.owners.iter().map(|(id, it)| (*id, it.version.incarnation, it.version.seq)),
+        )
     }
 
-    /// Switches to the full rate after an update, shortening the current pause.
-    fn mark_active(&mut self, at: At, timing: GossipTiming, bytes: usize) {
-        if !self.is_active(at, timing)
-            && let Some(last) = self.last_round
-        {
-            let full = timing.between_rounds(timing.interval_for(self.owners.len()));
-            let ticks = at.since(last).0.div_ceil(timing.interval.0.max(1));
-            let next = (last + full).max(last + Span(ticks * timing.interval.0));
-            self.next_round = self.next_round.min(next);
+    /// Returns true if the members that chitchat would still list are exactly the connected peers.
+    fn is_settled(&self, at: At) -> bool {
+        let is_listed = |owner: &&Owner| {
+            self.connected.contains(&owner.host) || at.since(owner.last_heard) <= span(GRACE / 2)
+        };
+        let others = self.owners.iter().filter(|(id, _)| **id != self.me).map(|(_, owner)| owner);
+        let listed: BTreeSet<HostIx> = others.filter(is_listed).map(|owner| owner.host).collect();
+        listed == self.connected
+    }
+
+    fn send(&self, to: HostIx, exchange: Exchange, bytes: usize, out: &mut GossipOut) {
+        let payload = Payload::Modelled(Box::new(exchange));
+        out.sends.push(Outgoing { from: self.host, to, bytes, payload });
+    }
+
+    fn send_digest(&self, to: HostIx, out: &mut GossipOut) {
+        self.send(to, Exchange::Syn(self.digest()), self.owners.len() * DIGEST_LINE_BYTES, out);
+    }
+
+    /// Sends each of `peers` a summary, or the digest if it is not connected.
+    fn open(&mut self, at: At, peers: &[HostIx], settled: bool, out: &mut GossipOut) {
+        let ours = settled.then(|| self.summary());
+        for to in peers {
+            if self.connected.contains(to) {
+                let summary = self.pacer.summary_to_send(clock(at), ours);
+                self.send(*to, Exchange::Summary(summary), SUMMARY_BYTES, out);
+            } else {
+                self.send_digest(*to, out);
+            }
         }
-        self.last_update = Some(at);
-        if bytes >= CATCH_UP_BYTES {
-            let ticks =
-                self.last_round.map_or(0, |last| at.since(last).0 / timing.interval.0.max(1));
-            let next = self.last_round.map(|last| last + Span((ticks + 1) * timing.interval.0));
-            self.next_round = self.next_round.min(next.unwrap_or(at));
+    }
+
+    fn run_round(&mut self, at: At, timing: GossipTiming, rng: &mut SimRng, out: &mut GossipOut) {
+        let settled = self.is_settled(at);
+        for (id, owner) in &mut self.owners {
+            owner.version.heartbeat += u64::from(*id == self.me);
+            if settled && self.connected.contains(&owner.host) {
+                owner.last_heard = at;
+            }
         }
+        self.open(at, &self.peers(at, timing, rng), settled, out);
+    }
+
+    fn start_exchange(&mut self, at: At, out: &mut GossipOut) {
+        while let Some(peer) = self.pacer.start_exchange(clock(at)) {
+            if self.pacer.confirm_exchange(peer, self.summary()) {
+                self.send_digest(peer, out);
+            }
+        }
+    }
+
+    /// Returns the first tick from `at` on that starts a round.
+    fn next_round(&self, at: At, timing: GossipTiming) -> At {
+        let wait = at.max(At::ZERO + span(self.pacer.next_round())).since(self.first_tick);
+        self.first_tick + Span(wait.0.next_multiple_of(timing.interval.0.max(1)))
     }
 
     fn apply(&mut self, at: At, me: HostIx, deltas: Vec<Delta>, out: &mut GossipOut) {
@@ -302,8 +335,7 @@ impl GossipNode {
 
     fn peers(&self, at: At, timing: GossipTiming, rng: &mut SimRng) -> Vec<HostIx> {
         let others = || self.owners.iter().filter(|(id, _)| **id != self.me);
-        let members = self.owners.len();
-        let quiet = timing.quiet_for(members).max(timing.interval_for(members));
+        let quiet = timing.round_every(self.owners.len(), false);
         let silence = timing.silence.max(Span(quiet.0 * SILENT_ROUNDS));
         let silent = |owner: &Owner| at.since(owner.last_heard) > silence;
         let mut live: Vec<HostIx> =
@@ -336,51 +368,60 @@ impl GossipLayer for Modelled {
         let version = Version { incarnation, heartbeat: 1, seq: 0 };
         let owners = [(id, Owner { host, version, facts: BTreeMap::new(), last_heard: at })].into();
         // Stagger hosts over the interval by index, as independent starts would be.
-        let next_round = at + Span(self.timing.interval.0 / 16 * u64::from(host.0 % 16 + 1));
-        let seeds = seeds.iter().copied().filter(|seed| *seed != host).collect();
-        let (last_round, last_update, frozen) = (None, Some(at), false);
-        let side =
-            GossipNode { me: id, seeds, owners, next_round, last_round, last_update, frozen };
+        let first_tick = at + Span(self.timing.interval.0 / 16 * u64::from(host.0 % 16 + 1));
+        let side = GossipNode {
+            me: id,
+            seeds: seeds.iter().copied().filter(|seed| *seed != host).collect(),
+            owners,
+            host,
+            connected: BTreeSet::new(),
+            pacer: Pacer::new(self.timing.base(), clock(at)),
+            first_tick,
+            wake: None,
+            frozen: false,
+        };
         self.sides.insert(host, side);
-        self.due.insert((next_round, host));
+        self.with_side(at, host, |side| side.pacer.note_update(clock(at)));
     }
 
     fn stop(&mut self, host: HostIx) {
-        if let Some(side) = self.sides.remove(&host) {
-            self.due.remove(&(side.next_round, host));
+        if let Some(wake) = self.sides.remove(&host).and_then(|side| side.wake) {
+            self.due.remove(&(wake, host));
         }
     }
 
     fn freeze(&mut self, at: At, host: HostIx, frozen: bool) {
-        let Some(side) = self.sides.get_mut(&host) else { return };
-        side.frozen = frozen;
-        self.due.remove(&(side.next_round, host));
-        if !frozen {
-            side.next_round = at;
-            self.due.insert((at, host));
+        self.with_side(at, host, |side| side.frozen = frozen);
+    }
+
+    fn connected(&mut self, at: At, host: HostIx, peer: HostIx, out: &mut GossipOut) {
+        self.with_side(at, host, |side| {
+            side.connected.insert(peer);
+            if !side.frozen && side.pacer.greet(clock(at)) {
+                side.open(at, &[peer], side.is_settled(at), out);
+            }
+        });
+    }
+
+    fn disconnected(&mut self, host: HostIx, peer: HostIx) {
+        if let Some(side) = self.sides.get_mut(&host) {
+            side.connected.remove(&peer);
         }
     }
 
-    fn connected(&mut self, _: At, host: HostIx, peer: HostIx, out: &mut GossipOut) {
-        let Some(side) = self.sides.get(&host).filter(|side| !side.frozen) else { return };
-        let digest = side.digest();
-        let bytes = digest.len() * DIGEST_LINE_BYTES;
-        let payload = Payload::Modelled(Box::new(Exchange::Syn(digest)));
-        out.sends.push(Outgoing { from: host, to: peer, bytes, payload });
-    }
-
     fn publish(&mut self, at: At, host: HostIx, fact: SignedFact) {
-        let timing = self.timing;
-        self.with_side(host, |side| {
+        self.with_side(at, host, |side| {
             side.publish(fact);
-            side.mark_active(at, timing, 0);
+            side.pacer.note_update(clock(at));
         });
     }
 
     fn deliver(&mut self, at: At, to: HostIx, from: HostIx, payload: Payload, out: &mut GossipOut) {
         let Payload::Modelled(exchange) = payload else { return };
-        let timing = self.timing;
-        self.with_side(to, |side| side.receive(at, timing, (to, from), *exchange, out));
+        self.with_side(at, to, |side| {
+            side.receive(at, from, *exchange, out);
+            side.start_exchange(at, out);
+        });
     }
 
     fn next_due(&self) -> Option<At> {
@@ -388,36 +429,32 @@ impl GossipLayer for Modelled {
     }
 
     fn due(&mut self, at: At, rng: &mut SimRng, out: &mut GossipOut) {
+        let timing = self.timing;
         while let Some((when, host)) = self.due.first().copied().filter(|(when, _)| *when <= at) {
-            self.due.remove(&(when, host));
-            let Some(side) = self.sides.get_mut(&host) else { continue };
-            let pause = self.timing.round_every(side.owners.len(), side.is_active(at, self.timing));
-            side.last_round = Some(at);
-            side.next_round = at + pause;
-            self.due.insert((side.next_round, host));
-            if let Some(own) = side.owners.get_mut(&side.me) {
-                own.version.heartbeat += 1;
-                own.last_heard = at;
-            }
-            let digest = side.digest();
-            for to in side.peers(at, self.timing, rng) {
-                let bytes = digest.len() * DIGEST_LINE_BYTES;
-                let payload = Payload::Modelled(Box::new(Exchange::Syn(digest.clone())));
-                out.sends.push(Outgoing { from: host, to, bytes, payload });
-            }
+            self.with_side(at, host, |side| {
+                if side.next_round(when, timing) <= at && side.pacer.start_round(clock(at)) {
+                    side.run_round(at, timing, rng, out);
+                }
+                side.start_exchange(at, out);
+            });
         }
     }
 }
 
 impl Modelled {
-    /// Runs `f` on a host's state and reschedules its next round if `f` moved it.
-    fn with_side(&mut self, host: HostIx, f: impl FnOnce(&mut GossipNode)) {
+    /// Runs `f` on a host's state and reschedules the host.
+    fn with_side(&mut self, at: At, host: HostIx, f: impl FnOnce(&mut GossipNode)) {
         let Some(side) = self.sides.get_mut(&host) else { return };
-        let before = side.next_round;
         f(side);
-        if side.next_round != before && !side.frozen {
-            self.due.remove(&(before, host));
-            self.due.insert((side.next_round, host));
+        side.pacer.set_members(side.owners.len());
+        let round = side.next_round(at, self.timing);
+        let exchange = side.pacer.next_exchange().map_or(round, |due| At::ZERO + span(due));
+        let wake = (!side.frozen).then_some(round.min(exchange).max(at));
+        if wake != side.wake {
+            if let Some(before) = std::mem::replace(&mut side.wake, wake) {
+                self.due.remove(&(before, host));
+            }
+            self.due.extend(wake.map(|wake| (wake, host)));
         }
     }
 }
@@ -437,49 +474,46 @@ impl GossipNode {
         own.facts.insert(fact.key, Arc::new(fact));
     }
 
-    fn receive(
-        &mut self,
-        at: At,
-        timing: GossipTiming,
-        (to, from): (HostIx, HostIx),
-        exchange: Exchange,
-        out: &mut GossipOut,
-    ) {
-        let mut send = |exchange, bytes| {
-            let payload = Payload::Modelled(Box::new(exchange));
-            out.sends.push(Outgoing { from: to, to: from, bytes, payload });
-        };
+    fn receive(&mut self, at: At, from: HostIx, exchange: Exchange, out: &mut GossipOut) {
+        let now = clock(at);
         let deltas = match exchange {
-            Exchange::Syn(theirs) => {
-                self.on_digest(at, &theirs);
-                let (deltas, bytes) = self.delta(&theirs);
-                let digest = self.digest();
-                let size = bytes + digest.len() * DIGEST_LINE_BYTES;
-                if !deltas.is_empty() {
-                    self.mark_active(at, timing, 0);
+            Exchange::Summary(theirs) => {
+                if theirs != Some(self.summary()) {
+                    self.pacer.request(from, theirs);
                 }
-                send(Exchange::SynAck(digest, deltas), size);
+                return;
+            }
+            Exchange::Syn(theirs) => {
+                if self.pacer.accept_exchange(now) {
+                    self.on_digest(at, &theirs);
+                    let (deltas, bytes) = self.delta(&theirs);
+                    self.pacer.note_sent(now, bytes);
+                    let size = bytes + self.owners.len() * DIGEST_LINE_BYTES;
+                    self.send(from, Exchange::SynAck(self.digest(), deltas), size, out);
+                }
                 return;
             }
             Exchange::SynAck(theirs, deltas) => {
+                self.pacer.finish_exchange(now, from);
                 self.on_digest(at, &theirs);
                 let (mine, bytes) = self.delta(&theirs);
+                self.pacer.note_sent(now, bytes);
                 // Empty replies are not sent.
                 if !mine.is_empty() {
-                    self.mark_active(at, timing, 0);
-                    send(Exchange::Ack(mine), bytes);
+                    self.send(from, Exchange::Ack(mine), bytes, out);
                 }
                 deltas
             }
             Exchange::Ack(deltas) => deltas,
         };
-        if !deltas.is_empty() {
-            let facts = deltas.iter().flat_map(|delta| &delta.facts);
-            let bytes = facts.map(|fact| fact.value.as_ref().map_or(0, Vec::len)).sum();
-            self.mark_active(at, timing, bytes);
-        }
-        self.apply(at, to, deltas, out);
+        let facts = deltas.iter().flat_map(|delta| &delta.facts);
+        self.pacer.note_received(now, facts.map(|fact| fact_bytes(fact)).sum());
+        self.apply(at, self.host, deltas, out);
     }
+}
+
+fn fact_bytes(fact: &SignedFact) -> usize {
+    FACT_HEADER_BYTES + fact.value.as_ref().map_or(0, Vec::len)
 }
 
 #[cfg(test)]

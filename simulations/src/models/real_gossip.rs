@@ -19,6 +19,7 @@ use gossip::facts::{FactGossip, FactGossipConfig};
 use gossip::{GossipEvent, Unsigned};
 use membership::fact::SignedFact;
 use membership::id::{CellId, Incarnation, NodeId};
+use membership::wire::PROTOCOL_VERSION;
 use tokio::runtime::Runtime;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
@@ -79,6 +80,9 @@ impl Socket for SimSocket {
 }
 
 struct GossipNode {
+    id: NodeId,
+    /// The node that this one is connected to on each host.
+    peers: BTreeMap<HostIx, NodeId>,
     facts: FactGossip,
     reports: mpsc::Receiver<GossipEvent>,
     incarnation: Incarnation,
@@ -173,7 +177,9 @@ impl GossipLayer for Chitchat {
         for seed in seeds.iter().filter(|seed| **seed != host) {
             facts.sync_with(addr_of(*seed));
         }
-        self.sides.insert(host, GossipNode { facts, reports, incarnation, frozen: false });
+        let peers = BTreeMap::new();
+        self.sides
+            .insert(host, GossipNode { id, peers, facts, reports, incarnation, frozen: false });
     }
 
     fn stop(&mut self, host: HostIx) {
@@ -189,8 +195,22 @@ impl GossipLayer for Chitchat {
     }
 
     fn connected(&mut self, _: At, host: HostIx, peer: HostIx, _: &mut GossipOut) {
-        if let Some(side) = self.sides.get(&host) {
-            side.facts.sync_with(addr_of(peer));
+        // The host may have run another node before.
+        self.disconnected(host, peer);
+        let id = self.sides.get(&peer).map(|peer| peer.id);
+        if let Some((side, id)) = self.sides.get_mut(&host).zip(id) {
+            let _guard = self.runtime.enter();
+            side.peers.insert(peer, id);
+            side.facts.connected(id, addr_of(peer), PROTOCOL_VERSION);
+        }
+    }
+
+    fn disconnected(&mut self, host: HostIx, peer: HostIx) {
+        if let Some(side) = self.sides.get_mut(&host)
+            && let Some(id) = side.peers.remove(&peer)
+        {
+            let _guard = self.runtime.enter();
+            side.facts.disconnected(id);
         }
     }
 

@@ -18,8 +18,8 @@ use crate::world::observation::Observation;
 pub const PACKET_BYTES: u64 = 28 + 30;
 /// Larger messages go as streams.
 const DATAGRAM_BYTES: usize = 1_150;
-/// The idle timeout of a connection (the gossip crate's setting).
-const IDLE: Span = Span::secs(10);
+/// How long a connection survives without an answer.
+const IDLE: Span = Span::secs(gossip::silence_timeout(gossip::NetworkProfile::Lan).as_secs());
 /// The timeout of a connection attempt (from the `lan` profile).
 const DIAL_DEADLINE: Span = Span::secs(3);
 /// The maximum number of messages queued for a peer that is being dialled. Further ones are dropped.
@@ -366,6 +366,7 @@ impl World {
         self.net.conns.remove(&pair);
         for (host, peer) in [(pair.0, pair.1), (pair.1, pair.0)] {
             if self.hosts[host.i()].runs(conn.boot_of(pair, host)) {
+                self.gossip_layer.disconnected(host, peer);
                 let peer = self.hosts[peer.i()].id;
                 self.feed(host, Input::Disconnected { peer });
                 self.plan_dials(host, Span::ms(100));

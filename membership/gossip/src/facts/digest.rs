@@ -31,6 +31,9 @@ pub(crate) struct DigestEntry {
     pub(crate) node: Option<NodeId>,
     pub(crate) generation: Incarnation,
     pub(crate) addr: SocketAddr,
+    pub(crate) heartbeat: u64,
+    /// The highest version of the node's keys.
+    pub(crate) version: u64,
     /// The entry's byte range within the digest.
     pub(crate) range: std::ops::Range<usize>,
 }
@@ -63,9 +66,11 @@ pub(crate) fn read_digest(bytes: &[u8]) -> Result<(Vec<DigestEntry>, usize), Chi
             _ => return Err(ChitchatParseError::Malformed),
         };
         let addr = SocketAddr::new(ip, u16::from_le_bytes(take(&mut rest)?));
-        let _versions = take::<24>(&mut rest)?;
+        let heartbeat = u64::from_le_bytes(take(&mut rest)?);
+        let _last_collected = take::<8>(&mut rest)?;
+        let version = u64::from_le_bytes(take(&mut rest)?);
         let end = bytes.len() - rest.len();
-        entries.push(DigestEntry { node, generation, addr, range: start..end });
+        entries.push(DigestEntry { node, generation, addr, heartbeat, version, range: start..end });
     }
     Ok((entries, bytes.len() - rest.len()))
 }
@@ -84,15 +89,34 @@ pub(crate) fn rebuild(bytes: &[u8], keep: &[DigestEntry], complete: &[Generation
     for entry in keep {
         out.extend_from_slice(bytes.get(entry.range.clone()).unwrap_or_default());
     }
-    for ((node, generation), addr) in complete {
-        let name = node.to_string();
-        name.serialize(&mut out);
-        generation.0.serialize(&mut out);
-        addr.serialize(&mut out);
+    for generation in complete {
         // A heartbeat of 0 does not mark the node as alive.
-        [0, u64::MAX, u64::MAX].iter().for_each(|number: &u64| number.serialize(&mut out));
+        write_complete(*generation, 0, &mut out);
     }
     out
+}
+
+/// Encodes a SYN-ACK without updates that advances the heartbeat of each of `entries` by one, and asks for nothing.
+pub(crate) fn next_heartbeats(entries: &[DigestEntry]) -> Vec<u8> {
+    let named: Vec<_> = entries.iter().filter_map(|entry| Some((entry.node?, entry))).collect();
+    let mut out = HEADER.to_vec();
+    out.push(1);
+    // The entries come from one digest, whose count is a u16.
+    out.extend((named.len() as u16).to_le_bytes());
+    for (node, entry) in named {
+        let heartbeat = entry.heartbeat.saturating_add(1);
+        write_complete(((node, entry.generation), entry.addr), heartbeat, &mut out);
+    }
+    out.push(0);
+    out
+}
+
+/// Appends a digest entry that claims to have every version.
+fn write_complete(((node, generation), addr): Generation, heartbeat: u64, out: &mut Vec<u8>) {
+    node.to_string().serialize(out);
+    generation.0.serialize(out);
+    addr.serialize(out);
+    [heartbeat, u64::MAX, u64::MAX].iter().for_each(|number| number.serialize(out));
 }
 
 /// Validates a message before decompression and returns its digest entries.

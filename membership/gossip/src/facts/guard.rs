@@ -1,9 +1,9 @@
 //! A filter and rate limiter between chitchat and its transport.
 //!
-//! [`Guard`] works over any transport. It throttles gossip rounds as the group grows (chitchat's own interval is fixed
-//! at startup). It also removes entries from incoming digests that must not enter chitchat's state: invalid node ids,
-//! superseded generations, removed nodes, and members that would overflow one message. chitchat ignores deltas for
-//! nodes that no digest has listed, so nothing else needs filtering.
+//! [`Guard`] works over any transport. It passes every message through a [`Throttle`], because chitchat's own interval
+//! is fixed at startup. It also removes entries from incoming digests that must not enter chitchat's state: invalid
+//! node ids, superseded generations, removed nodes, and members that would overflow one message. chitchat ignores
+//! deltas for nodes that no digest has listed, so nothing else needs filtering.
 //!
 //! A peer that filters out a generation never lists it, so chitchat would send that peer the generation's full state in
 //! every round ("Node to reset"). The guard therefore adds such generations to incoming digests, marked as complete.
@@ -17,16 +17,12 @@ use async_trait::async_trait;
 use chitchat::transport::{Socket, Transport};
 use chitchat::{ChitchatMessage, Deserializable, Serializable};
 use membership::id::{ID_CHARS, Incarnation, NodeId};
+use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use crate::config::NetworkProfile;
 use crate::facts::digest::{self, DigestEntry, Generation, MAX_CHITCHAT_BYTES};
-
-/// Up to this many members, the gossip interval is the profile's base interval.
-pub const FULL_RATE_MEMBERS: usize = 32;
-
-/// The maximum factor by which the interval grows.
-pub(crate) const MAX_SLOWDOWN: usize = 30;
+use crate::facts::throttle::{LOCAL, Throttle};
 
 /// Maximum digest size. The rest of chitchat's largest message is reserved so that every response can carry a delta. An
 /// entry takes 41 bytes, plus 25 for the node id and 12 more with IPv6, which allows 969 members with IPv4 or 820 with
@@ -38,34 +34,6 @@ const _: () = assert!(MAX_DIGEST_BYTES + 1000 < MAX_CHITCHAT_BYTES);
 /// only a few starts behind. Digests are unsigned, so without this limit one that claims `u64::MAX` would leave this
 /// node no unused generation.
 const MAX_AHEAD: u64 = 1_000_000;
-
-/// A delta this large means that a node is lagging, so the next round starts immediately.
-const CATCH_UP_BYTES: usize = 8 * 1024;
-
-/// The encoded size of an empty delta.
-const EMPTY_DELTA_BYTES: usize = 1;
-
-/// Rounds that run at full rate after an update. Each node passes it to three others per round, so ten rounds are ample
-/// for the largest group.
-const ACTIVE_ROUNDS: u32 = 10;
-
-/// Returns the number of base intervals between rounds while there are no updates. Exchanging identical digests would
-/// otherwise dominate idle traffic. Digests grow with the group, so half an interval per member keeps the cost flat.
-pub fn quiet_factor(members: usize) -> u32 {
-    // At most 30.
-    (members / 2).clamp(4, MAX_SLOWDOWN) as u32
-}
-
-/// Returns the interval between gossip rounds (exchanges with three peers): the base interval times members / 32,
-/// clamped to between 1 and 30 base intervals. Each exchange carries two digests of 66 bytes per member, so this keeps
-/// an idle node at about 25 kB/s (`lan`) at any size. Nothing urgent depends on it: updates are pushed, and chitchat
-/// only repairs missed pushes. While a node neither sends nor receives updates, rounds are at least [`quiet_factor`]
-/// base intervals apart.
-pub fn gossip_interval(profile: NetworkProfile, members: usize) -> Duration {
-    let factor = members.clamp(FULL_RATE_MEMBERS, FULL_RATE_MEMBERS * MAX_SLOWDOWN);
-    // The factor is below 1000.
-    profile.gossip_interval() * factor as u32 / FULL_RATE_MEMBERS as u32
-}
 
 /// Returns the encoded size of one digest entry.
 pub(crate) fn entry_bytes(addr: SocketAddr) -> usize {
@@ -85,8 +53,10 @@ pub(crate) struct GuardFindings {
 
 pub(crate) struct Guard {
     me: NodeId,
-    profile: NetworkProfile,
+    origin: Instant,
     state: Mutex<State>,
+    /// Signalled when the throttle may have a digest due sooner.
+    due: Notify,
 }
 
 struct State {
@@ -95,12 +65,7 @@ struct State {
     admitted: BTreeMap<(NodeId, Incarnation), SocketAddr>,
     digest_bytes: usize,
     refused: BTreeSet<NodeId>,
-    /// Peers with a requested exchange, which bypasses throttling.
-    requested: BTreeSet<SocketAddr>,
-    round_start: Option<Instant>,
-    next_round: Option<Instant>,
-    /// When an update was last sent or received.
-    last_update: Option<Instant>,
+    throttle: Throttle,
     findings: GuardFindings,
 }
 
@@ -111,13 +76,10 @@ impl Guard {
             admitted: BTreeMap::new(),
             digest_bytes: 0,
             refused: BTreeSet::new(),
-            requested: BTreeSet::new(),
-            round_start: None,
-            next_round: None,
-            last_update: None,
+            throttle: Throttle::new(me, profile.gossip_interval()),
             findings: GuardFindings::default(),
         };
-        Self { me, profile, state: Mutex::new(state) }
+        Self { me, origin: Instant::now(), state: Mutex::new(state), due: Notify::new() }
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
@@ -131,36 +93,52 @@ impl Guard {
         state.generation = generation;
         state.admitted = BTreeMap::from([((self.me, generation), advertise)]);
         state.digest_bytes = entry_bytes(advertise);
-        state.requested.clear();
-        state.round_start = None;
-        state.next_round = None;
-        state.last_update = None;
+        state.throttle.reset();
         state.findings.later_own_generation = None;
     }
 
-    /// Records a local or remote update, which switches to full-rate rounds for a while.
-    pub(crate) fn note_update(&self, now: Instant) {
-        let mut state = self.lock();
-        if !state.has_recent_update(self.profile, now)
-            && let Some(start) = state.round_start
-        {
-            let interval = gossip_interval(self.profile, state.members());
-            state.next_round = Some(start + interval - self.profile.gossip_interval() / 2);
+    /// Calls `change` with the throttle and the current time on its clock.
+    pub(crate) fn throttle<T>(&self, change: impl FnOnce(&mut Throttle, Duration) -> T) -> T {
+        let throttle = &mut self.lock().throttle;
+        let before = throttle.next_due();
+        let result = change(throttle, self.origin.elapsed());
+        if throttle.next_due().is_some_and(|due| before.is_none_or(|before| due < before)) {
+            self.due.notify_one();
         }
-        state.last_update = Some(now);
+        result
+    }
+
+    /// Waits until chitchat must be told to send its digest to an address, and returns the address. Cancel-safe.
+    pub(crate) async fn next_due(&self) -> SocketAddr {
+        loop {
+            let next = {
+                let throttle = &mut self.lock().throttle;
+                if let Some(addr) = throttle.take_due(self.origin.elapsed()) {
+                    return addr;
+                }
+                throttle.next_due()
+            };
+            let changed = self.due.notified();
+            match next {
+                Some(at) => drop(tokio::time::timeout_at(self.origin + at, changed).await),
+                None => changed.await,
+            }
+        }
+    }
+
+    /// Requests exchanges with connected peers that chitchat does not know, in case their greetings were lost.
+    pub(crate) fn sync_with_strangers(&self) {
+        let strangers: Vec<(NodeId, SocketAddr)> = {
+            let state = self.lock();
+            state.throttle.connected().filter(|(peer, _)| state.newest(*peer).is_none()).collect()
+        };
+        for (_, addr) in strangers {
+            self.throttle(|throttle, _| throttle.request_exchange(addr));
+        }
     }
 
     pub(crate) fn set_refused(&self, refused: BTreeSet<NodeId>) {
         self.lock().refused = refused;
-    }
-
-    /// Exempts the next exchange with `addr` from throttling.
-    pub(crate) fn request_exchange(&self, addr: SocketAddr) {
-        let mut state = self.lock();
-        // At most one per connection. Regular rounds cover any beyond the limit.
-        if state.requested.len() < 1024 {
-            state.requested.insert(addr);
-        }
     }
 
     /// Drops the generations that are not in `present`, the set that chitchat still holds.
@@ -168,6 +146,7 @@ impl Guard {
         let mut state = self.lock();
         state.admitted.retain(|key, _| present.contains(key));
         state.digest_bytes = state.admitted.values().map(|addr| entry_bytes(*addr)).sum();
+        state.count_members();
     }
 
     pub(crate) fn take_findings(&self) -> GuardFindings {
@@ -190,29 +169,6 @@ impl Guard {
         self.lock().newest(node)
     }
 
-    /// Returns true if an exchange may start now: it was requested, or a round is due or in progress.
-    fn may_start(&self, to: SocketAddr, now: Instant) -> bool {
-        let mut state = self.lock();
-        if state.requested.remove(&to) {
-            return true;
-        }
-        let base = self.profile.gossip_interval();
-        if state.round_start.is_some_and(|start| now < start + base / 2) {
-            return true;
-        }
-        if state.next_round.is_some_and(|next| now < next) {
-            return false;
-        }
-        let mut interval = gossip_interval(self.profile, state.members());
-        if !state.has_recent_update(self.profile, now) {
-            interval = interval.max(base * quiet_factor(state.members()));
-        }
-        state.round_start = Some(now);
-        // chitchat ticks at the base interval. Subtract half a tick so that a slightly early tick is not skipped.
-        state.next_round = Some(now + interval - base / 2);
-        true
-    }
-
     /// Filters an incoming message. Returns `None` if it must be dropped.
     fn filter_incoming(&self, message: ChitchatMessage) -> Option<ChitchatMessage> {
         match message {
@@ -230,41 +186,9 @@ impl Guard {
                     Some(bytes) => Deserializable::deserialize(&mut &bytes[..]).ok()?,
                     None => digest,
                 };
-                self.note_delta(delta.serialized_len(), Instant::now());
                 Some(ChitchatMessage::SynAck { digest, delta })
             }
-            ChitchatMessage::Ack { delta } => {
-                self.note_delta(delta.serialized_len(), Instant::now());
-                Some(ChitchatMessage::Ack { delta })
-            }
-            ChitchatMessage::BadCluster => Some(ChitchatMessage::BadCluster),
-        }
-    }
-
-    fn note_delta(&self, bytes: usize, now: Instant) {
-        if bytes > EMPTY_DELTA_BYTES {
-            self.note_update(now);
-        }
-        if bytes >= CATCH_UP_BYTES {
-            self.lock().next_round = None;
-        }
-    }
-
-    /// Returns whether an outgoing message should be sent. Empty ACKs are suppressed, since the peer does not wait for
-    /// them.
-    fn should_send(&self, to: SocketAddr, message: &ChitchatMessage, now: Instant) -> bool {
-        match message {
-            ChitchatMessage::Syn { .. } => self.may_start(to, now),
-            ChitchatMessage::Ack { delta } => {
-                let bytes = delta.serialized_len();
-                self.note_delta(bytes, now);
-                bytes > EMPTY_DELTA_BYTES
-            }
-            ChitchatMessage::SynAck { delta, .. } => {
-                self.note_delta(delta.serialized_len(), now);
-                true
-            }
-            ChitchatMessage::BadCluster => true,
+            ChitchatMessage::Ack { .. } | ChitchatMessage::BadCluster => Some(message),
         }
     }
 
@@ -279,6 +203,7 @@ impl Guard {
         let mut state = self.lock();
         let kept: Vec<DigestEntry> =
             entries.into_iter().filter(|entry| state.admit(self.me, entry)).collect();
+        state.count_members();
         let obsolete = state.obsolete_missing_from(&kept);
         let changed = kept.len() != before || !obsolete.is_empty();
         Some(changed.then(|| digest::rebuild(bytes, &kept, &obsolete)))
@@ -303,9 +228,9 @@ impl State {
         present.filter(|(key, _)| is_obsolete(*key) && !is_listed(*key)).collect()
     }
 
-    fn has_recent_update(&self, profile: NetworkProfile, now: Instant) -> bool {
-        let recent = gossip_interval(profile, self.members()) * ACTIVE_ROUNDS;
-        self.last_update.is_some_and(|at| now < at + recent)
+    fn count_members(&mut self) {
+        let members = self.members();
+        self.throttle.set_members(members);
     }
 
     fn members(&self) -> usize {
@@ -370,17 +295,22 @@ impl Transport for GuardedTransport {
 #[async_trait]
 impl Socket for GuardedSocket {
     async fn send(&mut self, to: SocketAddr, message: ChitchatMessage) -> anyhow::Result<()> {
-        if self.guard.should_send(to, &message, Instant::now()) {
-            self.inner.send(to, message).await
-        } else {
-            Ok(())
+        match self.guard.throttle(|throttle, now| throttle.send(now, to, message)) {
+            Some(message) => self.inner.send(to, message).await,
+            None => Ok(()),
         }
     }
 
     async fn recv(&mut self) -> anyhow::Result<(SocketAddr, ChitchatMessage)> {
+        // Heartbeats are queued by `send`, after which chitchat calls this again.
+        if let Some(heartbeats) = self.guard.throttle(|throttle, _| throttle.take_heartbeats()) {
+            return Ok((LOCAL, heartbeats));
+        }
         loop {
             let (from, message) = self.inner.recv().await?;
-            if let Some(message) = self.guard.filter_incoming(message) {
+            if self.guard.throttle(|throttle, now| throttle.receive(now, from, &message))
+                && let Some(message) = self.guard.filter_incoming(message)
+            {
                 return Ok((from, message));
             }
         }
@@ -415,17 +345,6 @@ mod tests {
         let filtered = guard.filter_digest(&bytes).unwrap().unwrap_or(bytes);
         let (entries, _) = digest::read_digest(&filtered).unwrap();
         entries.into_iter().map(|entry| (entry.node.unwrap(), entry.generation.0)).collect()
-    }
-
-    #[test]
-    fn interval_grows_with_group_size_up_to_a_cap() {
-        let at = |members| gossip_interval(NetworkProfile::Lan, members);
-        assert_eq!(at(1), Duration::from_millis(500));
-        assert_eq!(at(32), Duration::from_millis(500));
-        assert_eq!(at(64), Duration::from_secs(1));
-        assert_eq!(at(960), Duration::from_secs(15));
-        assert_eq!(at(100_000), Duration::from_secs(15));
-        assert_eq!(gossip_interval(NetworkProfile::Local, 64), Duration::from_millis(200));
     }
 
     #[test]
@@ -485,73 +404,5 @@ mod tests {
         assert_eq!(guard.take_findings().full, Some(NodeId(1199)));
         assert!(guard.has_capacity_for(NodeId(2), addr(2)));
         assert!(!guard.has_capacity_for(NodeId(5000), addr(2)));
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn rounds_are_throttled_but_requested_exchanges_are_not() {
-        let guard = guard();
-        let many: Vec<(NodeId, u64)> = (2..129).map(|n| (NodeId(n), 1)).collect();
-        filter(&guard, &many);
-        guard.note_update(Instant::now());
-        let mut started = 0;
-        for tick in 0..40u32 {
-            let now = Instant::now();
-            let round = [2, 3, 4].map(|to| guard.may_start(addr(to), now));
-            assert!(
-                round[0] == round[1] && round[1] == round[2],
-                "a round is all or nothing: {tick}"
-            );
-            started += u32::from(round[0]);
-            guard.request_exchange(addr(7));
-            assert!(guard.may_start(addr(7), now));
-            tokio::time::advance(Duration::from_millis(500)).await;
-        }
-        assert_eq!(started, 10, "128 members: every fourth tick");
-        guard.note_delta(CATCH_UP_BYTES, Instant::now());
-        assert!(guard.may_start(addr(2), Instant::now()));
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn rounds_slow_down_when_idle_and_speed_up_on_updates() {
-        let guard = guard();
-        filter(&guard, &[(NodeId(2), 1), (NodeId(3), 1)]);
-        let rounds = async |ticks: u32| {
-            let mut started = 0;
-            for _ in 0..ticks {
-                tokio::time::advance(Duration::from_millis(500)).await;
-                started += u32::from(guard.may_start(addr(2), Instant::now()));
-            }
-            started
-        };
-        assert_eq!(rounds(40).await, 10, "every fourth tick");
-        // After an update in the middle of a quiet interval, the next tick starts a round.
-        assert_eq!(rounds(1).await, 1);
-        guard.note_update(Instant::now());
-        assert_eq!(rounds(9).await, 9, "every tick");
-        guard.note_delta(EMPTY_DELTA_BYTES, Instant::now());
-        assert_eq!(rounds(41).await, 11, "quiet again");
-        guard.note_delta(EMPTY_DELTA_BYTES + 1, Instant::now());
-        assert_eq!(rounds(2).await, 2);
-    }
-
-    /// Idle traffic per round is two digests for each of three peers (request and response).
-    #[test]
-    fn idle_traffic_barely_grows_with_group_size() {
-        let each_second = |members: usize| {
-            let others = 3.min(members - 1);
-            let round = 2 * others * members * entry_bytes(addr(1));
-            round as f64
-                / (NetworkProfile::Lan.gossip_interval() * quiet_factor(members)).as_secs_f64()
-        };
-        assert!(each_second(30) < 2.0 * each_second(5), "{} {}", each_second(5), each_second(30));
-        assert!(each_second(60) < 2.0 * each_second(5));
-    }
-
-    #[tokio::test]
-    async fn empty_ack_is_suppressed_and_is_not_an_update() {
-        let guard = guard();
-        let empty = ChitchatMessage::Ack { delta: Default::default() };
-        assert!(!guard.should_send(addr(2), &empty, Instant::now()));
-        assert_eq!(guard.lock().last_update, None);
     }
 }

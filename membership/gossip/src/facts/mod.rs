@@ -17,7 +17,10 @@
 pub(crate) mod digest;
 pub(crate) mod guard;
 pub(crate) mod keyspace;
+pub mod pacing;
 pub(crate) mod run;
+pub mod summary;
+mod throttle;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -36,9 +39,10 @@ use tracing::{debug, info, warn};
 
 use crate::config::NetworkProfile;
 use crate::event::GossipEvent;
-pub use crate::facts::guard::{FULL_RATE_MEMBERS, MAX_DIGEST_BYTES, gossip_interval, quiet_factor};
-use crate::facts::guard::{Guard, MAX_SLOWDOWN};
+use crate::facts::guard::Guard;
+pub use crate::facts::guard::MAX_DIGEST_BYTES;
 use crate::facts::keyspace::MAX_KEY_CHARS;
+use crate::facts::pacing::MAX_SLOWDOWN;
 use crate::lock::locked;
 use crate::trust::signature::Signer;
 
@@ -88,8 +92,6 @@ pub(crate) struct Shared {
     pub(crate) out: mpsc::Sender<GossipEvent>,
     pub(crate) own: Mutex<OwnFacts>,
     pub(crate) incoming: Mutex<BTreeMap<(NodeId, Incarnation, String), String>>,
-    /// Addresses with which to start an exchange immediately.
-    pub(crate) pending_syncs: Mutex<BTreeSet<SocketAddr>>,
     /// The last delivered fact, by owner and key.
     pub(crate) delivered: Mutex<BTreeMap<(NodeId, FactKey), DeliveredFact>>,
     pub(crate) wake: Notify,
@@ -151,7 +153,6 @@ impl FactGossip {
             out,
             own: Mutex::default(),
             incoming: Mutex::default(),
-            pending_syncs: Mutex::default(),
             delivered: Mutex::default(),
             wake: Notify::new(),
             stop: CancellationToken::new(),
@@ -201,15 +202,19 @@ impl FactGossip {
         Ok(fact)
     }
 
-    /// Starts an exchange with the node at `addr` immediately. Called when a connection to it is established.
+    /// Queues an exchange with the node at `addr`.
     pub fn sync_with(&self, addr: SocketAddr) {
-        let mut pending = locked(&self.shared.pending_syncs);
-        // At most one per member. Regular rounds cover any beyond the limit.
-        if pending.len() < 1024 {
-            pending.insert(addr);
-        }
-        drop(pending);
-        self.shared.wake.notify_one();
+        self.shared.guard.throttle(|throttle, _| throttle.request_exchange(addr));
+    }
+
+    /// Records a connection to `peer`, whose highest protocol version is `protocol`, and compares state with it.
+    pub fn connected(&self, peer: NodeId, addr: SocketAddr, protocol: u16) {
+        self.shared.guard.throttle(|throttle, now| throttle.connect(now, peer, addr, protocol));
+    }
+
+    /// Records that the last connection to `peer` has closed.
+    pub fn disconnected(&self, peer: NodeId) {
+        self.shared.guard.throttle(|throttle, _| throttle.disconnect(peer));
     }
 
     /// Sets the owner's current incarnation, and restarts chitchat if it is waiting for one.

@@ -69,12 +69,16 @@ pub(crate) async fn run(
             }
             () = shared.wake.notified() => {
                 publish(&shared, &chitchat).await;
-                start_pending_syncs(&shared, &chitchat);
                 if !deliver_incoming(&shared, &chitchat, generation).await {
                     return RunOutcome::Stopped;
                 }
             }
-            _ = housekeeping.tick() => prune_expired(&shared, &chitchat).await,
+            // Fails only if chitchat has exited, which the next iteration detects.
+            addr = shared.guard.next_due() => drop(chitchat.gossip(addr)),
+            _ = housekeeping.tick() => {
+                prune_expired(&shared, &chitchat).await;
+                shared.guard.sync_with_strangers();
+            }
         }
         let findings = shared.guard.take_findings();
         shared.bad_entries.fetch_add(findings.bad_entries, Ordering::Relaxed);
@@ -150,7 +154,6 @@ async fn publish(shared: &Shared, chitchat: &ChitchatHandle) {
     if changed.is_empty() {
         return;
     }
-    shared.guard.note_update(Instant::now());
     let chitchat = chitchat.chitchat();
     let mut chitchat = chitchat.lock().await;
     let state = chitchat.self_node_state();
@@ -162,14 +165,7 @@ async fn publish(shared: &Shared, chitchat: &ChitchatHandle) {
             None => {}
         }
     }
-}
-
-fn start_pending_syncs(shared: &Shared, chitchat: &ChitchatHandle) {
-    for addr in std::mem::take(&mut *locked(&shared.pending_syncs)) {
-        shared.guard.request_exchange(addr);
-        // Fails only if chitchat has exited, which the main loop detects.
-        let _ = chitchat.gossip(addr);
-    }
+    shared.guard.throttle(|throttle, now| throttle.note_update(now));
 }
 
 /// Verifies incoming values and delivers the valid facts. Returns false if the receiver is gone.

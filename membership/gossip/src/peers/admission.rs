@@ -75,6 +75,7 @@ pub(crate) async fn run_dialler(
         nonce: ours.nonce,
         advertised: reachable_addr(theirs.addr, &quic),
         dialled: true,
+        protocol: theirs.versions.1,
     };
     if admit(net, quic, &info, 0) == HelloVerdict::Superseded {
         return Err(DialError::Superseded { addr });
@@ -180,6 +181,7 @@ pub(crate) async fn run_acceptor(
             nonce: theirs.nonce,
             advertised: reachable_addr(theirs.addr, &quic),
             dialled: false,
+            protocol: theirs.versions.1,
         };
         // Admit before responding, so that we can send to the dialler as soon as it reads the verdict.
         ours.verdict = admit(net, quic.clone(), &info, theirs.last_seen);
@@ -240,7 +242,15 @@ fn admit(
     last_seen: u64,
 ) -> HelloVerdict {
     let connection = Arc::new(Connection::new(quic, info, net.counters.clone()));
-    let admission = locked(&net.peers).admit(connection.clone(), last_seen);
+    let admission = {
+        let mut peers = locked(&net.peers);
+        let admission = peers.admit(connection.clone(), last_seen);
+        // Under the lock, so that gossip sees connects and disconnects in the table's order.
+        if let (Admission::Live { .. }, Some(facts)) = (&admission, net.facts.get()) {
+            facts.connected(info.peer, info.advertised, info.protocol);
+        }
+        admission
+    };
     match admission {
         Admission::Duplicate => {
             if connection.dialled {
@@ -268,9 +278,6 @@ fn admit(
             }
             for frame in held {
                 connection.send(crate::frame::TrafficClass::Core, frame);
-            }
-            if let Some(facts) = net.facts.get() {
-                facts.sync_with(connection.advertised);
             }
             net.spawn(serve(net.clone(), connection));
             HelloVerdict::Accepted

@@ -7,10 +7,12 @@
 use std::collections::VecDeque;
 use std::fmt;
 use std::net::SocketAddr;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
+use membership::feature::Feature;
 use membership::id::{Incarnation, NodeId};
 use quinn::{SendDatagramError, VarInt};
 use tokio::time::{Instant, timeout};
@@ -18,6 +20,7 @@ use tokio::time::{Instant, timeout};
 use crate::counters::Counters;
 use crate::frame::{CloseCode, TrafficClass};
 use crate::lock::locked;
+use crate::peers::keep_alive::Activity;
 use crate::peers::tie_break::Candidate;
 
 /// Timeout for one stream, from opening it to handing its last byte to QUIC.
@@ -54,6 +57,10 @@ pub(crate) struct Connection {
     /// Whether this node opened the connection.
     pub(crate) dialled: bool,
     pub(crate) since: Instant,
+    /// Whether [`crate::peers::keep_alive`] watches the connection. With an older peer, QUIC does.
+    pub(crate) swept: bool,
+    pub(crate) activity: Mutex<Activity>,
+    silent: AtomicBool,
     /// The peer's source address when the connection was established.
     initial_addr: SocketAddr,
     counters: Arc<Counters>,
@@ -76,6 +83,8 @@ pub(crate) struct ConnectionInfo {
     pub(crate) nonce: u64,
     pub(crate) advertised: SocketAddr,
     pub(crate) dialled: bool,
+    /// The peer's highest protocol version.
+    pub(crate) protocol: u16,
 }
 
 impl Connection {
@@ -94,6 +103,9 @@ impl Connection {
             advertised: info.advertised,
             dialled: info.dialled,
             since: Instant::now(),
+            swept: info.protocol >= Feature::KeepAliveFrames.since(),
+            activity: Mutex::default(),
+            silent: AtomicBool::new(false),
             counters,
             runtime: tokio::runtime::Handle::current(),
             core: Mutex::default(),
@@ -126,6 +138,16 @@ impl Connection {
 
     pub(crate) fn close(&self, code: CloseCode, reason: &str) {
         self.quic.close(code.code(), reason.as_bytes());
+    }
+
+    /// Closes the connection because the peer does not answer.
+    pub(crate) fn close_as_silent(&self) {
+        self.silent.store(true, Ordering::Relaxed);
+        self.close(CloseCode::Unused, "no answer in time");
+    }
+
+    pub(crate) fn was_silent(&self) -> bool {
+        self.silent.load(Ordering::Relaxed)
     }
 
     /// Sends a frame as a datagram if it fits, otherwise through its lane.

@@ -9,6 +9,7 @@ pub(crate) mod connection;
 pub mod dial;
 pub(crate) mod directory;
 pub(crate) mod hello;
+pub(crate) mod keep_alive;
 pub(crate) mod net;
 pub mod port_check;
 pub(crate) mod receive;

@@ -41,6 +41,8 @@ pub(crate) struct Net {
     pub(crate) profile: NetworkProfile,
     pub(crate) endpoint: quinn::Endpoint,
     pub(crate) client: quinn::ClientConfig,
+    /// The server configuration for diallers that sweep their connections; see [`crate::peers::keep_alive`].
+    pub(crate) swept_server: Arc<quinn::ServerConfig>,
     pub(crate) signer: Arc<KeySigner>,
     pub(crate) peers: Mutex<PeerTable>,
     pub(crate) counters: Arc<Counters>,

@@ -20,7 +20,7 @@ use tracing::{debug, warn};
 use crate::calls;
 use crate::event::{DisconnectReason, GossipEvent};
 use crate::facts::digest::{self, MAX_CHITCHAT_BYTES};
-use crate::frame::{CloseCode, TAG_CHITCHAT, TAG_CORE, TrafficClass};
+use crate::frame::{CloseCode, TAG_CHITCHAT, TAG_CORE, TAG_KEEP_ALIVE, TrafficClass};
 use crate::lock::locked;
 use crate::peers::connection::{Connection, STREAM_TIMEOUT};
 use crate::peers::net::Net;
@@ -121,9 +121,18 @@ impl Drop for DisconnectGuard {
         } else if self.connection.is_open() {
             self.connection.close(CloseCode::Malformed, "failed to handle a received message");
         }
-        let was_live = locked(&self.net.peers).on_closed(&self.connection, Instant::now());
+        let mut peers = locked(&self.net.peers);
+        let was_live = peers.on_closed(&self.connection, Instant::now());
+        if was_live && let Some(facts) = self.net.facts.get() {
+            facts.disconnected(self.connection.peer);
+        }
+        drop(peers);
         if was_live {
-            let reason = disconnect_reason(self.connection.quic.close_reason());
+            let reason = if self.connection.was_silent() {
+                DisconnectReason::Silent
+            } else {
+                disconnect_reason(self.connection.quic.close_reason())
+            };
             debug!(peer = %self.connection.peer, ?reason, "disconnected");
             self.net.note_disconnected(self.connection.peer, reason);
             self.net.dial.notify_one();
@@ -170,6 +179,10 @@ fn handle_datagram(net: &Net, connection: &Connection, frame: Bytes) -> Result<(
     if *tag == TAG_CHITCHAT {
         net.counters.received(TrafficClass::Chitchat, false, frame.len());
         return handle_chitchat(net, connection.advertised, payload);
+    }
+    if *tag == TAG_KEEP_ALIVE {
+        // QUIC has acknowledged it.
+        return Ok(());
     }
     if *tag != TAG_CORE {
         return Err(BadFrame::Tag(*tag));

@@ -4,6 +4,7 @@ mod admission;
 mod blobs;
 mod connections;
 mod gossip;
+mod keep_alive;
 mod sessions;
 mod support;
 mod tunnel;

@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -13,6 +14,7 @@ use gossip::facts::{FactGossip, FactGossipConfig, GRACE};
 use gossip::{GossipEvent, KeySigner, NetworkProfile, NodeKey, Signer, Unsigned};
 use membership::fact::{FactKey, SignedFact};
 use membership::id::{CellId, ClusterId, Incarnation, NodeId};
+use membership::wire::PROTOCOL_VERSION;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout};
 
@@ -122,7 +124,13 @@ async fn withdrawal_is_delivered_and_then_expires() {
 /// A transport that delivers messages unchanged. (chitchat's channel transport re-encodes each message and asserts that
 /// it round-trips, which handcrafted messages do not.)
 #[derive(Clone, Default)]
-struct Hub(Arc<Mutex<Inboxes>>);
+struct Hub {
+    inboxes: Arc<Mutex<Inboxes>>,
+    /// The senders and receivers between which messages are lost.
+    blocked: Arc<Mutex<Vec<(SocketAddr, SocketAddr)>>>,
+    /// The number of SYN-ACKs, of which each exchange has one.
+    exchanges: Arc<AtomicUsize>,
+}
 
 type Inboxes = BTreeMap<SocketAddr, mpsc::Sender<(SocketAddr, ChitchatMessage)>>;
 
@@ -136,7 +144,7 @@ struct HubSocket {
 impl Transport for Hub {
     async fn open(&self, addr: SocketAddr) -> anyhow::Result<Box<dyn Socket>> {
         let (sender, inbox) = mpsc::channel(4096);
-        self.0.lock().unwrap().insert(addr, sender);
+        self.inboxes.lock().unwrap().insert(addr, sender);
         Ok(Box::new(HubSocket { hub: self.clone(), addr, inbox }))
     }
 }
@@ -144,7 +152,13 @@ impl Transport for Hub {
 #[async_trait]
 impl Socket for HubSocket {
     async fn send(&mut self, to: SocketAddr, message: ChitchatMessage) -> anyhow::Result<()> {
-        if let Some(inbox) = self.hub.0.lock().unwrap().get(&to) {
+        if self.hub.blocked.lock().unwrap().contains(&(self.addr, to)) {
+            return Ok(());
+        }
+        if matches!(message, ChitchatMessage::SynAck { .. }) {
+            self.hub.exchanges.fetch_add(1, Ordering::Relaxed);
+        }
+        if let Some(inbox) = self.hub.inboxes.lock().unwrap().get(&to) {
             let _ = inbox.try_send((self.addr, message));
         }
         Ok(())
@@ -152,6 +166,69 @@ impl Socket for HubSocket {
 
     async fn recv(&mut self) -> anyhow::Result<(SocketAddr, ChitchatMessage)> {
         self.inbox.recv().await.ok_or_else(|| anyhow::Error::msg("replaced"))
+    }
+}
+
+impl Hub {
+    async fn exchanges_in(&self, period: Duration) -> usize {
+        self.exchanges.store(0, Ordering::Relaxed);
+        tokio::time::sleep(period).await;
+        self.exchanges.load(Ordering::Relaxed)
+    }
+}
+
+const MINUTE: Duration = Duration::from_secs(60);
+
+/// Starts a full mesh of nodes with these protocol versions, and lets it settle.
+async fn mesh(net: &Hub, protocols: &[u16]) -> Vec<Sim> {
+    let all: Vec<Sim> = (1..=protocols.len()).map(|n| unsigned(n as u16, net)).collect();
+    for (sim, own) in all.iter().zip(protocols) {
+        for (peer, theirs) in all.iter().zip(protocols).filter(|(peer, _)| peer.node != sim.node) {
+            sim.facts.connected(peer.node, peer.addr, *own.min(theirs));
+        }
+    }
+    tokio::time::sleep(MINUTE).await;
+    all
+}
+
+#[tokio::test(start_paused = true)]
+async fn idle_nodes_exchange_no_digests_and_forget_only_the_departed() {
+    let net = Hub::default();
+    let mut all = mesh(&net, &[PROTOCOL_VERSION; 4]).await;
+    assert_eq!(net.exchanges_in(MINUTE * 8).await, 0);
+    assert!((1..=4).contains(&net.exchanges_in(MINUTE * 4).await), "the periodic exchange");
+    assert!(all.iter().all(|sim| sim.facts.stats().members == 4));
+    let update = all[0].facts.publish(fact(all[0].node, 1, Some(b"update"))).unwrap();
+    for sim in &mut all[1..] {
+        assert_eq!(timeout(MINUTE, next_fact(sim)).await.unwrap(), update);
+    }
+    let gone = all.pop().unwrap();
+    gone.facts.shutdown().await;
+    all.iter().for_each(|sim| sim.facts.disconnected(gone.node));
+    tokio::time::sleep(GRACE + MINUTE).await;
+    assert!(all.iter().all(|sim| sim.facts.stats().members == 3));
+    assert_eq!(net.exchanges_in(MINUTE).await, 0);
+}
+
+/// The older member needs the heartbeats that newer members have of each other.
+#[tokio::test(start_paused = true)]
+async fn one_older_member_makes_all_members_exchange_digests() {
+    let net = Hub::default();
+    let _all = mesh(&net, &[PROTOCOL_VERSION, PROTOCOL_VERSION, 10]).await;
+    // Thirty rounds, in which each of three nodes has an exchange with both others.
+    assert!(net.exchanges_in(MINUTE).await >= 29 * 6);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_member_that_is_reachable_only_through_others_is_not_forgotten() {
+    let net = Hub::default();
+    let all = mesh(&net, &[PROTOCOL_VERSION; 3]).await;
+    all[0].facts.disconnected(all[2].node);
+    all[2].facts.disconnected(all[0].node);
+    net.blocked.lock().unwrap().extend([(addr(1), addr(3)), (addr(3), addr(1))]);
+    for _ in 0..25 {
+        tokio::time::sleep(MINUTE / 2).await;
+        assert!(all.iter().all(|sim| sim.facts.stats().members == 3));
     }
 }
 

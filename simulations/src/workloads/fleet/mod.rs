@@ -98,7 +98,7 @@ pub struct FleetReport {
     /// Probe and push traffic: while idle, and from the outage to the end (`busy`).
     pub idle: PeriodTraffic,
     pub busy: PeriodTraffic,
-    /// Modelled gossip traffic over the same two periods.
+    /// Modelled gossip and keep-alive traffic over the same two periods.
     pub idle_gossip: PeriodTraffic,
     pub busy_gossip: PeriodTraffic,
     /// All traffic from the start of the idle period to the end.

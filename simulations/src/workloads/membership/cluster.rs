@@ -30,8 +30,8 @@ const START_WITHIN_MS: u64 = 1_000;
 const DIAL_MS: u64 = 10;
 /// Duration of a synced write, in ms.
 const WRITE_MS: u64 = 5;
-/// The production QUIC idle timeout, in ms.
-const IDLE_MS: u64 = 10_000;
+/// How long a connection survives without an answer, in ms.
+const IDLE_MS: u64 = gossip::silence_timeout(NetworkProfile::Lan).as_secs() * 1_000;
 /// Capacity of the channels that carry chitchat's reports to the event loop.
 const REPORTS: usize = 1024;
 /// Wall-clock time at the start.
@@ -169,6 +169,7 @@ impl Cluster {
                 Event::Input { to, input } => self.feed(to, *input),
                 Event::IdleTimeout(gone) => {
                     self.net.lock().disconnect(gone);
+                    self.running.values().for_each(|it| it.facts.disconnected(self.ids[gone]));
                     for ix in self.live_nodes() {
                         self.feed(ix, Input::Disconnected { peer: self.ids[gone] });
                     }
@@ -282,7 +283,7 @@ impl Cluster {
         for (me, peer) in [(a, b), (b, a)] {
             let addr = self.addrs[peer];
             if let Some(running) = self.running.get(&me) {
-                running.facts.sync_with(addr);
+                running.facts.connected(self.ids[peer], addr, wire::PROTOCOL_VERSION);
             }
             self.feed(me, Input::Connected { peer: self.ids[peer], addr });
         }
