@@ -212,6 +212,7 @@ impl GroundTruth {
             | Observation::ClockSetBack { .. }
             | Observation::RecordsSent { .. }
             | Observation::Overloaded { .. }
+            | Observation::Stalled { .. }
             | Observation::Released { .. }
             | Observation::Acked { .. }
             | Observation::Removed { .. }

@@ -39,6 +39,7 @@ pub enum Stream {
     Volumes,
     Databases,
     Maintenance,
+    Overload,
 }
 
 impl SimRng {

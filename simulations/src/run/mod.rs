@@ -398,6 +398,7 @@ impl Run {
             return;
         }
         self.world.slow_down(ix, Span::ZERO);
+        self.world.limit_cpu(ix, None);
         let usual = self.world.engine;
         let off = self.world.hosts[ix.i()].clock_off_ms;
         self.world.shift_clock(ix, -off);

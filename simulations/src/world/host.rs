@@ -19,6 +19,7 @@ use crate::models::engine::{Boot, Engine};
 use crate::models::links::{HostIx, addr_of};
 use crate::models::node_core::Core;
 use crate::models::volumes::Volumes;
+use crate::world::cpu::CpuLimit;
 use crate::world::maintenance::Exit;
 use crate::world::volumes::Driver;
 
@@ -54,6 +55,7 @@ pub struct Host {
     pub clock_off_ms: i64,
     /// The time its loop takes per input; zero when healthy.
     pub slow: Span,
+    pub cpu: Option<CpuLimit>,
     pub boots: Boot,
     pub process: Option<Process>,
     /// The process reported that it has left the cluster permanently.
@@ -85,6 +87,7 @@ impl Host {
             uptime_ms: 0,
             clock_off_ms: 0,
             slow: Span::ZERO,
+            cpu: None,
             boots: Boot(0),
             process: None,
             left: false,
@@ -147,6 +150,8 @@ pub struct Process {
     pub incarnation: Incarnation,
     pub core: Box<dyn Core>,
     pub frozen: bool,
+    /// Only the process is frozen, not its host, so the kernel still responds.
+    pub stalled: bool,
     pub backlog: VecDeque<Input>,
     /// A turn of the loop is scheduled (slow hosts take one input at a time).
     pub turn_due: bool,
@@ -176,6 +181,7 @@ impl Process {
             incarnation,
             core,
             frozen: false,
+            stalled: false,
             backlog: VecDeque::new(),
             turn_due: false,
             outbox: VecDeque::new(),

@@ -5,6 +5,7 @@
 
 mod acme;
 mod commands;
+pub mod cpu;
 pub mod faults;
 pub mod format;
 mod garbage;
@@ -504,6 +505,9 @@ impl World {
 
     fn dispatch_gossip(&mut self, out: GossipOut) {
         for Outgoing { from, to, bytes, payload } in out.sends {
+            if !self.charge_gossip(from, to, bytes) {
+                continue;
+            }
             self.traffic.gossiped(bytes as u64 + net::PACKET_BYTES);
             self.trace.record(self.now, false, format_args!("g{from}{to}{bytes}"));
             if let Some(after) = self.links.stream(from, to, &mut self.rngs.links) {

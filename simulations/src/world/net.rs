@@ -41,6 +41,8 @@ struct Conn {
     id: ConnId,
     /// The process runs of the lower and the higher host.
     boots: (Boot, Boot),
+    /// Their identities. A host that gets another disk becomes another node.
+    ids: (NodeId, NodeId),
     /// An [`Event::Idle`] is scheduled.
     idle_due: bool,
 }
@@ -113,6 +115,7 @@ impl World {
         let cell = membership::id::CellId(0);
         let envelope = Envelope { cell, message };
         let Ok(bytes) = wire::encode(&envelope) else { return };
+        self.charge_send(from, bytes.len());
         self.garble(from, to, conn, &bytes);
         let message = Box::new(envelope.message);
         self.traffic.sent(&message, bytes.len() as u64 + PACKET_BYTES);
@@ -261,6 +264,10 @@ impl World {
         if self.net.conns.get(&pair).is_some_and(|conn| conn.boots == boots) {
             return;
         }
+        let ids = (self.hosts[pair.0.i()].id, self.hosts[pair.1.i()].id);
+        if let Some(old) = self.net.conns.get(&pair).filter(|old| old.ids != ids) {
+            self.disconnect(pair, old.id);
+        }
         // A process with a higher incarnation replaces its clone's connection.
         for (one, peer) in [(from, to), (to, from)] {
             let old = self.clone_of(one).map(|clone| self::pair(clone, peer));
@@ -272,7 +279,7 @@ impl World {
         }
         self.net.next += 1;
         let id = ConnId(self.net.next);
-        self.net.conns.insert(pair, Conn { id, boots, idle_due: false });
+        self.net.conns.insert(pair, Conn { id, boots, ids, idle_due: false });
         if self.hosts[from.i()].outsider != self.hosts[to.i()].outsider {
             let (inside, outside) =
                 if self.hosts[to.i()].outsider { (from, to) } else { (to, from) };
@@ -364,10 +371,9 @@ impl World {
             return;
         };
         self.net.conns.remove(&pair);
-        for (host, peer) in [(pair.0, pair.1), (pair.1, pair.0)] {
+        for (host, other, peer) in [(pair.0, pair.1, conn.ids.1), (pair.1, pair.0, conn.ids.0)] {
             if self.hosts[host.i()].runs(conn.boot_of(pair, host)) {
-                self.gossip_layer.disconnected(host, peer);
-                let peer = self.hosts[peer.i()].id;
+                self.gossip_layer.disconnected(host, other);
                 self.feed(host, Input::Disconnected { peer });
                 self.plan_dials(host, Span::ms(100));
             }

@@ -156,6 +156,10 @@ pub enum Observation {
         host: HostIx,
         overloaded: bool,
     },
+    /// A host's process has stopped, while all other hosts can reach its kernel.
+    Stalled {
+        host: HostIx,
+    },
     /// A fault, possibly a network fault, began or ended. The cluster may be unstable for a while.
     Disturbed,
     /// All faults are over and all hosts that will come back are back.
@@ -387,6 +391,7 @@ impl Observation {
             | Self::ShutdownEnded { host }
             | Self::Completed { host, .. }
             | Self::Overloaded { host, .. }
+            | Self::Stalled { host }
             | Self::Container { host, .. }
             | Self::Start { host, .. }
             | Self::Stop { host, .. }

@@ -102,7 +102,7 @@ impl World {
 
     /// Delivers an input to a process. It is queued if the process is frozen, slow or has a backlog.
     pub fn feed(&mut self, ix: HostIx, input: Input) {
-        let slow = self.hosts[ix.i()].slow;
+        let slow = self.hosts[ix.i()].slow.max(self.throttled_for(ix));
         let Some(process) = self.hosts[ix.i()].process.as_mut() else { return };
         if !process.frozen && slow == Span::ZERO && process.backlog.is_empty() {
             self.handle(ix, vec![input]);
@@ -143,7 +143,7 @@ impl World {
         if !burst.is_empty() {
             self.handle(ix, burst);
         }
-        self.plan_turn(ix, slow);
+        self.plan_turn(ix, slow.max(self.throttled_for(ix)));
     }
 
     /// Handles the process's entire backlog immediately.
@@ -156,10 +156,10 @@ impl World {
         }
     }
 
-    /// Freezes (SIGSTOP) or resumes a process.
+    /// Freezes a process with its host's kernel, as a hypervisor does, or resumes it.
     pub fn freeze(&mut self, ix: HostIx, frozen: bool) {
         let Some(process) = self.hosts[ix.i()].process.as_mut() else { return };
-        process.frozen = frozen;
+        (process.frozen, process.stalled) = (frozen, false);
         process.turn_due = false;
         if !frozen {
             // The timer has long expired, and fires before the queued packets are read.
@@ -201,6 +201,7 @@ impl World {
 
     fn handle(&mut self, ix: HostIx, mut inputs: Vec<Input>) {
         let now = self.hosts[ix.i()].now(self.now);
+        inputs.iter().for_each(|input| self.charge_input(ix, input));
         let Some(process) = self.hosts[ix.i()].process.as_mut() else { return };
         for input in &inputs {
             match input {
@@ -230,6 +231,7 @@ impl World {
 
     fn take_effects(&mut self, ix: HostIx, effects: Vec<Effect>) {
         self.observe(ix, &effects);
+        effects.iter().for_each(|effect| self.charge_effect(ix, effect));
         if let Some(process) = self.hosts[ix.i()].process.as_mut() {
             process.outbox.extend(effects);
         }

@@ -125,6 +125,8 @@ pub enum Mutation {
     ExitsImmediately,
     /// Trusts a container's exit code even if the engine interrupted it.
     TrustsExitCodes,
+    /// Takes a host whose kernel responds for a dead one.
+    IgnoresPortChecks,
 }
 
 #[derive(Debug)]
@@ -192,7 +194,8 @@ impl Mutant {
                 let facts = facts.into_iter().filter_map(|fact| self.mutate_fact(fact)).collect();
                 Some(Input::Message { from, message: Message::Facts(facts) })
             }
-            (Mutation::AcksUnfinishedWrites, Input::Persisted { .. }) => None,
+            (Mutation::AcksUnfinishedWrites, Input::Persisted { .. })
+            | (Mutation::IgnoresPortChecks, Input::HostProbed { .. }) => None,
             (
                 Mutation::IgnoresAdoptedGpus,
                 Input::Done { id, result: ActionResult::Listed(mut all) },

@@ -58,11 +58,12 @@ impl Fault {
             Kind::Crash | Kind::CrashWithDisk => (one, tailed_ms(rng, 2_000, 120_000), 0),
             Kind::PowerLoss => (all, 0, 0),
             Kind::KillShoal => (one, tailed_ms(rng, 200, 40_000), 0),
-            Kind::Freeze => (one, tailed_ms(rng, 300, 60_000), 0),
+            Kind::Freeze | Kind::Stall => (one, tailed_ms(rng, 300, 60_000), 0),
             Kind::SlowLoop => {
                 let per_input = rng.long_tailed(Span::ms(1), Span::ms(60)).0;
                 (one, rng.between(2_000, 30_000), amount(per_input))
             }
+            Kind::CpuLimit => (all, rng.between(10_000, 90_000), amount(rng.between(5, 20))),
             Kind::EngineHang => (one, tailed_ms(rng, 1_000, 120_000), 0),
             Kind::EngineRestart => (one, rng.between(1_000, 20_000), amount(rng.below(2))),
             Kind::ContainerDies | Kind::ContainerRemoved => (one, 0, amount(rng.below(1_000))),

@@ -26,6 +26,7 @@ pub enum FollowUp {
     },
     Thaw(HostIx),
     RestoreSpeed(HostIx),
+    LiftCpuLimit(Vec<HostIx>),
     /// A partition or link degradation ends.
     HealLinks(LinkFaultId),
     Engine(HostIx),
@@ -84,6 +85,7 @@ impl FollowUp {
             }
             Self::Thaw(host) => world.freeze(host, false),
             Self::RestoreSpeed(host) => world.slow_down(host, Span::ZERO),
+            Self::LiftCpuLimit(hosts) => hosts.iter().for_each(|host| world.limit_cpu(*host, None)),
             Self::HealLinks(id) => world.remove_link_fault(id),
             Self::Engine(host) => {
                 if world.hosts[host.i()].powered {

@@ -44,6 +44,8 @@ impl Fault {
             }
             Kind::KillShoal
             | Kind::Freeze
+            | Kind::Stall
+            | Kind::CpuLimit
             | Kind::SlowLoop
             | Kind::ClockOff
             | Kind::ClockJump
@@ -149,13 +151,20 @@ impl Fault {
                 world.kill_process(host, Some(duration));
                 Some(Vec::new())
             }
-            Kind::Freeze => {
+            Kind::Freeze | Kind::Stall => {
                 let host = *hosts.first()?;
                 if !world.hosts[host.i()].is_active() {
                     return None;
                 }
-                world.freeze(host, true);
+                match self.kind {
+                    Kind::Stall => world.stall(host),
+                    _ => world.freeze(host, true),
+                }
                 Some(vec![(duration, FollowUp::Thaw(host))])
+            }
+            Kind::CpuLimit => {
+                hosts.iter().for_each(|host| world.limit_cpu(*host, Some(self.per_mille())));
+                Some(vec![(duration, FollowUp::LiftCpuLimit(hosts))])
             }
             Kind::SlowLoop => {
                 let host = *hosts.first()?;

@@ -31,7 +31,7 @@ pub enum Kind {
     PowerLoss,
     /// `kill -9` of shoal alone, which is started again later.
     KillShoal,
-    /// SIGSTOP of shoal.
+    /// shoal and its host's kernel stop responding, as in a paused virtual machine.
     Freeze,
     /// shoal is starved of CPU: each input takes `amount` microseconds.
     SlowLoop,
@@ -109,12 +109,16 @@ pub enum Kind {
     Shutdown,
     /// shoal gets SIGTERM, and is started again `lasts_ms` after it has exited.
     RestartShoal,
+    /// SIGSTOP of shoal. Its host's kernel still responds.
+    Stall,
+    /// shoal may use only `amount` thousandths of a core on each of the hosts.
+    CpuLimit,
 }
 
 /// The number of kinds that a [`Mix`] draws from. Later kinds have their own streams, so existing seeds are unaffected.
 const MIXED: usize = 40;
 
-pub const KINDS: [Kind; 42] = [
+pub const KINDS: [Kind; 44] = [
     Kind::Crash,
     Kind::CrashWithDisk,
     Kind::PowerLoss,
@@ -157,6 +161,8 @@ pub const KINDS: [Kind; 42] = [
     Kind::SyncFails,
     Kind::Shutdown,
     Kind::RestartShoal,
+    Kind::Stall,
+    Kind::CpuLimit,
 ];
 
 impl fmt::Display for Kind {

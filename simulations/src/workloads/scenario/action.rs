@@ -28,7 +28,7 @@ const fn def(
 }
 
 /// All actions. Each also accepts `at`, `every` and `times`; those that accept `on` also accept `as` and `apart`.
-pub const ACTIONS: [ActionDef; 44] = [
+pub const ACTIONS: [ActionDef; 46] = [
     def(
         "create",
         &["spec"],
@@ -67,7 +67,19 @@ pub const ACTIONS: [ActionDef; 44] = [
         "freeze",
         &["on"],
         &["for"],
-        "the shoal process is frozen (SIGSTOP, or a paused virtual machine)",
+        "shoal and its host's kernel stop responding, as in a paused virtual machine",
+    ),
+    def(
+        "stall",
+        &["on"],
+        &["for"],
+        "the shoal process is stopped (SIGSTOP), while its host's kernel still responds",
+    ),
+    def(
+        "cpu-limit",
+        &["on", "share"],
+        &["for"],
+        "the shoal process may use a `share` of one core, and pays for every message",
     ),
     def("thaw", &["on"], &[], "the shoal process resumes"),
     def(
@@ -226,6 +238,9 @@ pub enum Action {
     KillShoal,
     StartShoal,
     Freeze,
+    Stall,
+    /// In thousandths of a core.
+    CpuLimit(u32),
     Thaw,
     Slow(Span),
     Partition,
@@ -318,6 +333,8 @@ fn action_for(kind: crate::run::faults::Kind) -> &'static str {
         Kind::RestartShoal => "restart-shoal",
         Kind::KillShoal => "kill-shoal",
         Kind::Freeze => "freeze",
+        Kind::Stall => "stall",
+        Kind::CpuLimit => "cpu-limit",
         Kind::SlowLoop => "slow",
         Kind::Halves | Kind::Minority | Kind::FlipFlop => "partition",
         Kind::OneWay => "one-way",

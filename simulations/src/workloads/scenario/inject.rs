@@ -108,6 +108,14 @@ fn inject_on_host(
             world.freeze(host, true);
             Undo::Thaw(host)
         }
+        Action::Stall => {
+            world.stall(host);
+            Undo::Thaw(host)
+        }
+        Action::CpuLimit(share) => {
+            world.limit_cpu(host, Some(*share));
+            Undo::LiftCpuLimit(host)
+        }
         Action::Thaw => {
             world.freeze(host, false);
             return None;

@@ -245,6 +245,11 @@ fn action(
         "kill-shoal" => Action::KillShoal,
         "start-shoal" => Action::StartShoal,
         "freeze" => Action::Freeze,
+        "stall" => Action::Stall,
+        "cpu-limit" => {
+            let share = raw.share.as_deref().unwrap_or("100%");
+            Action::CpuLimit(problems.take(path, "share", amount::share(share)))
+        }
         "thaw" => Action::Thaw,
         "slow" => Action::Slow(by(problems, "1ms")),
         "partition" => Action::Partition,

@@ -15,6 +15,7 @@ pub(super) enum Undo {
     StartShoal(HostIx),
     Thaw(HostIx),
     RestoreSpeed(HostIx),
+    LiftCpuLimit(HostIx),
     HealLinks(LinkFaultId),
     /// Restores the scenario's baseline network quality.
     Network(Quality),
@@ -49,6 +50,7 @@ impl Undo {
             }
             Self::Thaw(host) => world.freeze(*host, false),
             Self::RestoreSpeed(host) => world.slow_down(*host, Span::ZERO),
+            Self::LiftCpuLimit(host) => world.limit_cpu(*host, None),
             Self::HealLinks(fault) => world.remove_link_fault(*fault),
             Self::Network(quality) => world.links.set_base(*quality),
             Self::HostLinks(host) => world.links.set_host(*host, None),
