@@ -30,7 +30,7 @@ impl Node {
                 }
             }
             Message::Lent { seq, volumes } => {
-                self.volumes.on_leases_granted(&self.env, from, seq, &volumes)
+                self.volumes.on_leases_granted(&self.env, &self.peers, from, seq, &volumes)
             }
             Message::Extend { seq, wishes, hold } => {
                 let volumes =

@@ -301,11 +301,16 @@ impl Records {
         let members = env.view.members();
         let is_voter = members.get(env.me).is_some_and(MemberEntry::is_voter);
         let learner = !is_voter && !members.may_become_voter(env.me);
+        let admitted = known.as_ref().filter(|a| a.state == Admission::Admitted);
+        let addr = match admitted {
+            Some(a) if !members.may_change_addr(env.me, peers.connected()) => a.addr,
+            _ => peers.profile().addr,
+        };
         let same = known.as_ref().is_some_and(|a| {
             a.state == Admission::Admitted
                 && a.learner == learner
                 && a.name == peers.profile().name
-                && a.addr == peers.profile().addr
+                && a.addr == addr
         });
         if same || known.as_ref().is_some_and(|a| a.state == Admission::Removed) {
             return;
@@ -314,7 +319,7 @@ impl Records {
             v: 1,
             state: Admission::Admitted,
             name: peers.profile().name.clone(),
-            addr: peers.profile().addr,
+            addr,
             since_ms: known.map_or(now.wall.0, |a| a.since_ms),
             learner,
         };

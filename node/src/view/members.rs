@@ -176,6 +176,16 @@ impl MemberEntry {
         self.admission.as_ref().is_some_and(|a| a.learner)
     }
 
+    /// Whether `addr` is the address in its admission record.
+    pub(crate) fn is_admitted_at(&self, addr: SocketAddr) -> bool {
+        self.admission.as_ref().is_none_or(|a| a.addr == addr || a.addr.ip().is_unspecified())
+    }
+
+    /// Whether it last connected from the address in its admission record.
+    pub(crate) fn is_at_admitted_addr(&self) -> bool {
+        self.seen_at.is_none_or(|addr| self.is_admitted_at(addr))
+    }
+
     pub(crate) fn is_removed(&self) -> bool {
         self.admission.as_ref().is_some_and(|a| a.state == Admission::Removed)
     }
@@ -331,12 +341,24 @@ impl Members {
         (self.totals.voters > 0 || is_founding()) && self.is_majority(met.chain([me]))
     }
 
+    /// Whether `me` may record a new address while it is connected to these peers.
+    ///
+    /// A process at a new address may be a clone, and its original may be granting leases on the other side of a
+    /// partition. Only the recorded address grants leases, and a majority that has not moved must witness the change. If
+    /// every member is connected, there is no other side.
+    pub(crate) fn may_change_addr(&self, me: NodeId, connected: &BTreeSet<NodeId>) -> bool {
+        let mut others = self.iter().filter(|(id, member)| *id != me && member.is_member());
+        let has_stayed = |id: &NodeId| self.get(*id).is_some_and(MemberEntry::is_at_admitted_addr);
+        others.all(|(id, _)| connected.contains(&id))
+            || self.is_majority(connected.iter().copied().filter(has_stayed))
+    }
+
     pub(crate) fn has_majority(&self) -> bool {
         let (alive, total) = self.quorum();
         alive * 2 > total
     }
 
-    /// The members that are not down and whose claims are not member yet, so an apparent orphan may be theirs. A member
+    /// The members that are not down and whose claims are not known yet, so an apparent orphan may be theirs. A member
     /// that stays silent for [`UNHEARD_TIMEOUT`] is no longer waited for.
     ///
     /// The end of a member's initial sync is reported quickly, while its claims may have been pushed before there was a
@@ -476,7 +498,7 @@ fn member_state(
             return (Down, "its observers agree that it is not responding".to_owned());
         }
         Some(Verdict::ProcessGone { .. }) => {
-            let text = "its host responds but its shoal process is gone; its containers are left alone until the grace period ends";
+            let text = "its host responds but its shoal process is gone or stalled; its containers are left alone until the grace period ends";
             return (Unstable, text.to_owned());
         }
         Some(Verdict::Unstable { down_edges, of }) => {

@@ -28,6 +28,7 @@ use crate::slot::SlotId;
 use crate::spec::{Partition, ServiceSpec};
 use crate::tasks::Tasks;
 use crate::view::View;
+use crate::view::members::MemberEntry;
 use crate::volumes::leases::extension::LeaseExtension;
 use crate::volumes::{VolumeReconciler, Volumes};
 
@@ -93,11 +94,20 @@ impl Volumes {
     pub(crate) fn on_leases_granted(
         &mut self,
         env: &Env,
+        peers: &Peers,
         from: NodeId,
         seq: u64,
         volumes: &[u128],
     ) {
         let Some(until) = self.leases.requests.get(&seq).copied() else { return };
+        // A clone has the key of a member but another address. The two must not both count towards a majority.
+        let is_original = |member: &MemberEntry| match from == env.me {
+            true => member.is_admitted_at(peers.profile().addr),
+            false => member.is_at_admitted_addr(),
+        };
+        if !env.view.members().get(from).is_none_or(is_original) {
+            return;
+        }
         for volume in volumes {
             let before = self.lease_expiry(&env.view, *volume);
             if let Some(received) = self.leases.received.get_mut(volume) {
@@ -318,7 +328,7 @@ impl VolumeReconciler<'_> {
         }
         let requests = self.request_extensions(requests, at);
         let own = self.on_lease_request(self.env.me, &requests, released, at);
-        self.volumes.on_leases_granted(self.env, self.env.me, seq, &own);
+        self.volumes.on_leases_granted(self.env, self.peers, self.env.me, seq, &own);
         if requests.is_empty() && released.is_empty() {
             return;
         }

@@ -1,8 +1,9 @@
 //! Two processes with the same key (a cloned disk) outbid each other's incarnation with growing backoff, so an
-//! unnoticed clone causes little extra traffic.
+//! unnoticed clone causes little extra traffic. Only one of the two counts towards a lease.
 
 use simulations::kernel::time::Span;
 use simulations::run::faults::{Fault, Kind};
+use simulations::run::operators::{OperatorAction, ServiceParams};
 use simulations::workloads::script::{Script, h};
 
 /// Returns the incarnation stored on each of the two disks.
@@ -49,4 +50,50 @@ fn clones_back_off_until_one_is_removed() {
         script.wait_converged(200);
         script.done();
     }
+}
+
+/// Creates a cluster of `members` with a fenced database, and two more hosts that are not members.
+fn with_fenced_database(seed: u64, members: u32) -> Script {
+    let mut script = Script::of(seed, members as usize + 2);
+    for spare in [members, members + 1] {
+        script.crash(h(spare));
+        script.pass(10);
+        let id = script.id(h(spare));
+        script.run.operators.remove_node(&mut script.run.world, h(0), id);
+    }
+    script.pass(10);
+    let partition = Some("fenced".to_owned());
+    let draft = ServiceParams { partition, copies: 2, ..ServiceParams::web(members.into()) };
+    let create = OperatorAction::Create { service: 400, draft };
+    assert!(script.run.operators.act(&mut script.run.world, 0, &create));
+    script.pass(60);
+    script
+}
+
+/// Each side of the partition has at least three of the five identities.
+#[test]
+fn clones_beyond_a_partition_do_not_give_a_fenced_volume_two_writers() {
+    for (seed, secs_before_partition) in [(5_010, 0), (5_011, 12), (5_012, 40)] {
+        let mut script = with_fenced_database(seed, 5);
+        script.run.world.clone_node(h(3), h(5));
+        script.run.world.clone_node(h(4), h(6));
+        script.pass(secs_before_partition);
+        script.isolate(&[h(0), h(5), h(6)]);
+        script.pass(90);
+        let violations = script.run.finish().violations;
+        assert!(violations.iter().all(|it| it.check != "fenced data"), "{violations:#?}");
+    }
+}
+
+#[test]
+fn member_that_moved_to_a_new_address_grants_leases_again() {
+    let mut script = with_fenced_database(5_013, 3);
+    script.crash(h(1));
+    script.run.world.clone_node(h(1), h(3));
+    script.pass(60);
+    script.crash(h(2));
+    script.pass(60);
+    let leases = [0, 3].map(|n| &script.run.world.hosts[n].leases);
+    let valid = leases.iter().flat_map(|all| all.values()).filter(|until| **until > script.now());
+    assert_eq!(valid.count(), 3);
 }

@@ -162,7 +162,7 @@ impl VolumeReconciler<'_> {
         if !requests.is_empty() {
             let seq = self.volumes.register_request(until);
             let own = self.on_extension_request(self.env.me, &requests, hold, at);
-            self.volumes.on_leases_granted(self.env, self.env.me, seq, &own);
+            self.volumes.on_leases_granted(self.env, self.peers, self.env.me, seq, &own);
             for peer in peers_with(&self.env.view, self.peers, Feature::LeaseExtensions.since()..) {
                 self.env.send(peer, Message::Extend { seq, wishes: requests.clone(), hold });
             }
