@@ -45,6 +45,10 @@ pub enum Feature {
     GossipSummaries,
     /// Keep-alives whose interval grows with the cluster. Older members close the connection on such a frame.
     KeepAliveFrames,
+    /// Alerts and reports about a silent host, ahead of the verdict.
+    EarlySuspicion,
+    /// Requests for only those facts that the sender lacks.
+    IncrementalSync,
 }
 
 impl Feature {
@@ -61,6 +65,7 @@ impl Feature {
             | Self::RemoteVolumeAdmin => 9,
             Self::ScalingMetrics | Self::RemoteContainers => 10,
             Self::GossipSummaries | Self::KeepAliveFrames => 11,
+            Self::EarlySuspicion | Self::IncrementalSync => 11,
         }
     }
 }

@@ -70,9 +70,10 @@ pub struct Health {
     /// The member is in initial sync after a start or a partition, and takes nothing over until it has queried its
     /// peers.
     pub settling: bool,
-    /// The member's own exact total of its replicas' reservations.
+    /// The total of the member's reservations. In a larger cluster a change of this alone is not published.
     pub reserved: Resources,
-    /// The root digest of its desired state. Equal roots mean equal records.
+    /// The root digest of its desired state. Equal roots mean equal records. In a larger cluster a change of this alone
+    /// is published only when other members need it.
     pub root: Digest,
 }
 
@@ -80,7 +81,7 @@ pub struct Health {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum MemberState {
     Alive,
-    /// Some observers cannot reach it, or its shoal process is gone while its host responds. It gets no new replicas,
+    /// Some observers cannot reach it, or its host responds while its shoal process does not. It gets no new replicas,
     /// and existing ones keep running.
     Unstable,
     /// Declared down. Its slots are orphans.

@@ -93,7 +93,36 @@ pub enum Message {
     Restarting,
     /// The load of the sender's autoscaled replicas, sent to their coordinators. Since protocol 10.
     Activity(Vec<Activity>),
+    /// Like `Hello`, with a checksum of the facts that the sender has of each member. The receiver sends only the facts
+    /// of members whose checksum differs, and then `Welcome`. Since protocol 11.
+    Resync(Vec<(NodeId, u64)>),
+    /// Asks another observer of `target` to watch it, because a probe is late. Since protocol 11.
+    Watch {
+        target: NodeId,
+    },
+    /// Neither `target` nor its host responds to the sender, or one of them has responded after all. Since protocol 11.
+    Silent {
+        target: NodeId,
+        is_silent: bool,
+    },
 }
+
+impl Message {
+    /// Returns whether the message is part of failure detection. A driver handles these before any others that wait.
+    pub fn is_probe(&self) -> bool {
+        use Message::{Ack, IndirectAck, Ping, PingFor, Silent, Watch};
+        matches!(
+            self,
+            Ping { .. }
+                | Ack { .. }
+                | PingFor { .. }
+                | IndirectAck { .. }
+                | Watch { .. }
+                | Silent { .. }
+        )
+    }
+}
+
 /// Deprecated alias of [`VolumeLeaseRequest`].
 #[deprecated(note = "renamed to `VolumeLeaseRequest`")]
 pub type Wish = VolumeLeaseRequest;

@@ -185,6 +185,7 @@ impl Node {
         for input in inputs {
             needs_work |= self.apply_input(input, now);
         }
+        self.peers.forward_facts(&mut self.env);
         if needs_work {
             self.work(now);
             // Keep the view consistent for readers between two inputs.
@@ -202,14 +203,16 @@ impl Node {
     /// peer messages in a quiet cluster, where a full check for each would dominate the cost of an idle node.
     fn apply_input(&mut self, input: Input, now: Now) -> bool {
         match input {
-            Input::Message { from, message } => return self.on_message(from, message, now),
+            Input::Message { from, message } => {
+                return self.peers.note_response(from, now) | self.on_message(from, message, now);
+            }
             Input::Fact(fact) => return self.peers.on_fact(&mut self.env, fact, None, now),
             Input::Tick => {}
             Input::Connected { peer, addr } => self.on_connected(peer, addr, now),
             Input::Disconnected { peer } => self.peers.set_connected(peer, false),
             Input::Removed { by } => self.on_removed(by, now),
-            Input::HostProbed { target, refused } => {
-                self.peers.on_host_answer(&mut self.env, target, refused, now)
+            Input::HostProbed { target, status } => {
+                self.peers.on_port_checked(&mut self.env, target, status, now)
             }
             Input::Runtime(event) => self.on_runtime(event, now),
             Input::Done { id, result } => {
@@ -311,6 +314,7 @@ impl Node {
         self.provisioning.advance(&mut self.env, &self.tasks, &self.peers, &mut self.store, now);
         self.env.view.refresh(now.at);
         self.mark_changed_services();
+        self.reconciler().advance_early_failover(now);
         self.networking.advance(&mut self.env, &mut self.tasks, &mut self.peers, now);
         let pass_due = self.timers.last_pass + self.env.settings.pass_interval;
         let has_dirty = self.env.agenda.needs_pass() || !self.tasks.changed().is_empty();
@@ -374,9 +378,10 @@ impl Node {
     fn run_periodic(&mut self, now: Now) {
         self.env.view.expire_earlier_facts(now.at);
         if now.at >= self.timers.sync {
-            self.timers.sync = now.at + self.env.settings.sync_interval;
+            self.timers.sync =
+                now.at + self.env.settings.sync_interval * self.peers.slowdown(now.at);
             self.peers.start_sync(&mut self.env, now);
-            self.peers.publish_health(&mut self.env, &self.tasks, now);
+            self.peers.refresh_health(&mut self.env, &self.tasks, now);
         }
         if now.at >= self.timers.resync {
             self.timers.resync = now.at + self.env.settings.resync;

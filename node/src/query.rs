@@ -12,6 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use membership::id::{CellId, ClusterId, NodeId, ServiceId, TaskId};
+use membership::member::Health;
 use membership::member::MemberState;
 use membership::record::{Digest, Kind};
 use membership::time::Wall;
@@ -376,7 +377,11 @@ impl Node {
             reason: known.reason.clone(),
             since: known.since_wall,
             profile: known.profile.clone(),
-            health: known.health.clone(),
+            // Members do not publish every change of their reservations.
+            health: known.health.clone().map(|health| {
+                let load = self.env.view.cluster().load(id).filter(|_| known.state.holds_claims());
+                Health { reserved: load.map_or(health.reserved, |load| load.reserved), ..health }
+            }),
             name: known.settings.name.clone().or(own).unwrap_or_else(|| known.name()),
             given_name: known.settings.name.clone(),
             addr: known.addr().map(|a| a.to_string()).unwrap_or_default(),

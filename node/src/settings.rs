@@ -16,6 +16,8 @@ pub struct Settings {
     /// Delay between the ranks of an orphaned slot's candidates: rank k waits k times this for a better candidate's
     /// claim. Twice the time that an update takes to reach all members. Range 100 ms to 10 s.
     pub takeover_delay: Millis,
+    /// Whether stateless replicas of a silent host are started before the verdict.
+    pub early_failover: bool,
     /// Minimum interval between reconciliation passes, which coalesces bursts. Range 1 to 100 ms.
     pub pass_interval: Millis,
     /// Maximum number of concurrent container starts. Engine throughput levels off at 4 to 8; more only adds latency.
@@ -80,6 +82,7 @@ impl Settings {
             timing: Timing::lan(),
             initial_sync_timeout: Millis(4_000),
             takeover_delay: Millis(1_000),
+            early_failover: true,
             pass_interval: Millis(5),
             max_starting: 8,
             start_timeout: Millis(300_000),
@@ -129,6 +132,7 @@ impl Settings {
             timing: Timing::wan(),
             initial_sync_timeout: Millis(15_000),
             takeover_delay: Millis(3_000),
+            early_failover: false,
             engine_grace: Millis(120_000),
             resync: Millis(60_000),
             sync_interval: Millis(5_000),

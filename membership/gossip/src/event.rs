@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 
 use bytes::Bytes;
+pub use membership::detector::PortStatus;
 use membership::fact::SignedFact;
 use membership::id::{Incarnation, NodeId};
 use membership::message::Message;
@@ -65,13 +66,4 @@ pub enum DisconnectReason {
     /// The peer closed it because of a malformed message or a rotated token.
     Refused(String),
     Other(String),
-}
-
-/// The result of checking an unreachable node's port outside QUIC.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum PortStatus {
-    /// The port is closed: the host is up, but its shoal process is not running.
-    Refused,
-    /// No refusal: the host is down, partitioned or dropping packets, or shoal still holds the port.
-    Silent,
 }

@@ -60,6 +60,8 @@ pub struct ReportAggregator {
     gone_since: BTreeMap<NodeId, Instant>,
     /// Members that are declared down, either by the observers that this view trusts or by all observers.
     pub(super) declared_down: BTreeSet<NodeId>,
+    /// Members that do not respond although their hosts do.
+    responding_hosts: BTreeSet<NodeId>,
     /// The witnesses that each member must probe as a stand-in.
     pub(super) stand_in_targets: BTreeMap<NodeId, BTreeSet<NodeId>>,
     flaps: BTreeMap<NodeId, VecDeque<Instant>>,
@@ -88,6 +90,7 @@ impl ReportAggregator {
             batch_interval: timing.gathers,
             gone_since: BTreeMap::new(),
             declared_down: BTreeSet::new(),
+            responding_hosts: BTreeSet::new(),
             stand_in_targets: BTreeMap::new(),
             flaps: BTreeMap::new(),
         }
@@ -115,21 +118,21 @@ impl ReportAggregator {
         } else {
             new.iter().for_each(|id| self.rings.insert(*id));
         }
+        let unchanged = members.iter().filter(|(id, now)| self.members.get(id) == Some(now));
+        self.retain_observers_of_down_members(&unchanged.map(|(id, _)| *id).collect());
         self.members.clone_from(members);
-        if any_removed || !new.is_empty() {
-            self.retain_observers_of_down_members(members);
-            self.is_urgent = true;
-        }
+        self.is_urgent |= any_removed || !new.is_empty();
         self.membership_version += 1;
         self.is_stale = true;
     }
 
-    /// Retains the observers of members that are down across a membership change. Newly assigned observers have not
-    /// probed yet, and their lack of accusations would wrongly clear those members for a few seconds.
-    fn retain_observers_of_down_members(&mut self, members: &BTreeMap<NodeId, Incarnation>) {
+    /// Retains the observers of members that are down across a membership change. Observers that are newly assigned
+    /// or have just restarted have not probed yet. Their lack of accusations would clear those members for a few
+    /// seconds, and a minority would take itself for a majority.
+    fn retain_observers_of_down_members(&mut self, unchanged: &BTreeSet<NodeId>) {
         let verdicts = &self.verdicts;
         self.observers.retain(|id, observers| {
-            observers.retain(|observer| members.contains_key(observer));
+            observers.retain(|observer| unchanged.contains(observer));
             verdicts.get(id) == Some(&Verdict::Down) && !observers.is_empty()
         });
         self.retain_observers_until = (!self.observers.is_empty()).then_some(None);
@@ -184,6 +187,15 @@ impl ReportAggregator {
     /// Returns the verdict on every member as of the last [`Self::judge`]. The local node is always up.
     pub fn verdicts(&self) -> &BTreeMap<NodeId, Verdict> {
         &self.verdicts
+    }
+
+    pub(super) fn is_live(&self, member: NodeId) -> bool {
+        matches!(self.verdicts.get(&member), Some(Verdict::Up | Verdict::Unstable { .. }))
+    }
+
+    /// Returns whether most observers that cannot reach `member` get a response from its host.
+    pub fn is_host_responding(&self, member: NodeId) -> bool {
+        self.responding_hosts.contains(&member)
     }
 
     /// Returns when the batched reports will be evaluated, or `None` if evaluation is not being deferred.
@@ -245,6 +257,8 @@ impl ReportAggregator {
                 || evidence.tally(*id, &BTreeSet::new()).is_down()
         });
         self.declared_down = declared_down.collect();
+        let responding = tallies.iter().filter(|(_, tally)| tally.is_refused());
+        self.responding_hosts = responding.map(|(id, _)| *id).collect();
         self.stand_in_targets = match self.rings.is_all_to_all() {
             true => BTreeMap::new(),
             false => evidence.stand_in_targets(&down),

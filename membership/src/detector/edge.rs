@@ -3,8 +3,9 @@
 use super::Timing;
 use super::report::EdgeState;
 use crate::id::Incarnation;
+use crate::time::{Instant, Millis};
 
-/// After this many port checks without a refusal, the host counts as silent again. More than one is needed because
+/// After this many port checks without a response, the host counts as silent again. More than one is needed because
 /// Linux sends only about one "port unreachable" per second to each source.
 const SILENT_AFTER_CHECKS: u32 = 4;
 
@@ -35,8 +36,14 @@ pub(super) struct EdgeHistory {
     /// The number of recent recoveries.
     recoveries: u32,
     discards: u32,
-    /// Port checks since the host last refused, or `None` if it never did.
-    checks_since_refusal: Option<u32>,
+    /// Port checks since the host last responded to one, or `None` if it never did.
+    checks_since_response: Option<u32>,
+    /// Since when the host has accepted connections on the port while the process has not responded.
+    stalled_since: Option<Instant>,
+    /// The number of timely responses that are needed before the member no longer counts as slow.
+    slow_for: u32,
+    /// The highest sequence number that the member has acknowledged.
+    acked: u64,
 }
 
 impl EdgeHistory {
@@ -50,7 +57,10 @@ impl EdgeHistory {
             good_streak: 0,
             recoveries: 0,
             discards: 0,
-            checks_since_refusal: None,
+            checks_since_response: None,
+            stalled_since: None,
+            slow_for: 0,
+            acked: 0,
         }
     }
 
@@ -60,6 +70,9 @@ impl EdgeHistory {
         self.results = (self.results << 1 | u32::from(failed)) & ((1 << window) - 1);
         self.samples = (self.samples + 1).min(window);
         self.discards = 0;
+        if !failed {
+            (self.stalled_since, self.slow_for) = (None, self.slow_for.saturating_sub(1));
+        }
         let failures = self.results.count_ones();
         let down_at = match self.is_stand_in {
             true => STAND_IN_DOWN_AT.min(timing.edge_down_at),
@@ -72,10 +85,26 @@ impl EdgeHistory {
         } else if self.down && self.good_streak >= self.probation(timing) {
             self.down = false;
             self.recoveries += 1;
-            self.checks_since_refusal = None;
+            self.checks_since_response = None;
         } else if !self.down && self.good_streak >= FLAP_RESET_AFTER {
             self.recoveries = 0;
         }
+    }
+
+    /// Notes an acknowledgement. Returns false for a duplicate, or one that a later one has overtaken.
+    pub(super) fn note_ack(&mut self, seq: u64) -> bool {
+        let is_new = seq > self.acked;
+        self.acked = self.acked.max(seq);
+        is_new
+    }
+
+    /// Clears the failures after a response that came too late for its probe. The member is slow but the link works, so
+    /// this does not count as a flap.
+    pub(super) fn forgive(&mut self, timing: &Timing) {
+        (self.results, self.down) = (0, false);
+        (self.checks_since_response, self.stalled_since) = (None, None);
+        self.good_streak = self.good_streak.max(timing.window);
+        self.slow_for = timing.window;
     }
 
     /// Returns the number of consecutive good windows needed before the edge is up again: one at first, then
@@ -106,11 +135,38 @@ impl EdgeHistory {
     }
 
     pub(super) fn note_port_check(&mut self) {
-        self.checks_since_refusal = self.checks_since_refusal.map(|n| n.saturating_add(1));
+        self.checks_since_response = self.checks_since_response.map(|n| n.saturating_add(1));
+        if self.checks_since_response.is_none_or(|checks| checks > 1) && self.is_failing() {
+            // The host did not respond to the previous check either, so the member is not merely slow.
+            self.slow_for = 0;
+        }
     }
 
     pub(super) fn note_port_refused(&mut self) {
-        self.checks_since_refusal = Some(0);
+        (self.checks_since_response, self.stalled_since) = (Some(0), None);
+        self.slow_for = 0;
+    }
+
+    pub(super) fn note_port_open(&mut self, now: Instant, timing: &Timing) {
+        self.checks_since_response = Some(0);
+        // After a single failure, an open port only shows that a packet was lost.
+        if self.is_failing() {
+            self.stalled_since.get_or_insert(now);
+            self.slow_for = timing.window;
+        }
+    }
+
+    /// Returns true if the member has recently been stalled or late. More probes would only add to its load.
+    pub(super) fn is_slow(&self) -> bool {
+        self.slow_for > 0
+    }
+
+    /// Returns true if the process has been stalled for too short a time to report. Every report is broadcast, which
+    /// costs more CPU than an overloaded cluster has to spare.
+    pub(super) fn is_briefly_stalled(&self, now: Instant, timing: &Timing) -> bool {
+        let patience = Millis(timing.gone_grace.0 * 2 / 5);
+        self.state() == Some(EdgeState::Refused)
+            && self.stalled_since.is_some_and(|since| now < since + patience)
     }
 
     pub(super) fn is_down(&self) -> bool {
@@ -122,9 +178,11 @@ impl EdgeHistory {
         self.samples >= 2 && self.results & 0b11 == 0b11
     }
 
-    /// Returns true if the edge is down and the last probe failed, so it can be probed less often.
+    /// Returns true if the last probe failed and the edge is down or the process is stalled, so it can be probed less
+    /// often.
     pub(super) fn is_silent(&self) -> bool {
-        self.down && self.results & 1 == 1
+        let is_stalled = self.stalled_since.is_some() && self.checks_since_response == Some(0);
+        (self.down || is_stalled) && self.results & 1 == 1
     }
 
     /// Returns true after a full window of successes on a regular edge with no recent flaps.
@@ -135,8 +193,9 @@ impl EdgeHistory {
 
     /// Returns the state to report, or `None` if the edge is up.
     pub(super) fn state(&self) -> Option<EdgeState> {
-        let refusing = self.checks_since_refusal.is_some_and(|checks| checks < SILENT_AFTER_CHECKS);
-        self.down.then_some(if refusing { EdgeState::Refused } else { EdgeState::Down })
+        let responds =
+            self.checks_since_response.is_some_and(|checks| checks < SILENT_AFTER_CHECKS);
+        self.down.then_some(if responds { EdgeState::Refused } else { EdgeState::Down })
     }
 }
 

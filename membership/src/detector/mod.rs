@@ -2,7 +2,8 @@
 //!
 //! A node probes the members that it observes (`schedule`, `probes`) and keeps the last ten results for each (`edge`).
 //! It publishes the edges that are down ([`report`]). Every node computes the same verdicts from all reports
-//! (`verdict`). Before accusing others, a node checks whether it may be at fault itself (`suspicion`).
+//! (`verdict`). Before accusing others, a node checks whether it may be at fault itself (`suspicion`), and
+//! an overloaded node slows down (`health`). [`SilenceWatch`] gives an early warning of a verdict.
 //!
 //! [`Detector`] holds one node's own observations, and [`ReportAggregator`] holds all reports and the resulting
 //! verdicts. The driver supplies messages and the time, and [`Detector::tick`] returns the messages to send. After each
@@ -10,9 +11,11 @@
 
 mod aggregator;
 mod edge;
+mod health;
 mod probes;
 pub mod report;
 mod schedule;
+mod silence;
 mod suspicion;
 pub mod timing;
 mod update;
@@ -23,12 +26,15 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use rand::{Rng, RngExt};
 
 use edge::EdgeHistory;
+use health::LocalHealth;
 use probes::Probes;
 use schedule::ProbeSchedule;
 use suspicion::SelfSuspicion;
 
 pub use aggregator::ReportAggregator;
+pub use health::MAX_HEALTH_SCORE;
 pub use report::{Edge, EdgeReport, EdgeState};
+pub use silence::{SilenceWatch, WATCH_SEQ, WatchAction};
 pub use timing::Timing;
 
 use crate::id::{Incarnation, NodeId};
@@ -49,8 +55,20 @@ pub enum ProbeAction {
     PingFor { helper: NodeId, seq: u64, target: NodeId },
     /// `Message::IndirectAck { seq, target }` to `to`, which requested the probe.
     IndirectAck { to: NodeId, seq: u64, target: NodeId },
-    /// A check of `target`'s port outside QUIC. Pass the result to [`Detector::on_host_answer`].
+    /// A check of `target`'s port outside QUIC. Pass the result to [`Detector::on_host_answer`], or to
+    /// [`Detector::on_port_open`].
     AskHost { target: NodeId },
+}
+
+/// The result of checking an unresponsive member's port outside QUIC.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PortStatus {
+    /// The port is closed: the host is up, but its shoal process is not running.
+    Refused,
+    /// The kernel accepted a connection: the host is up and the process exists, but may be stalled.
+    Open,
+    /// No response: the host is down, partitioned or dropping packets.
+    Silent,
 }
 
 /// A member's state according to the cluster's reports.
@@ -62,7 +80,7 @@ pub enum Verdict {
         down_edges: usize,
         of: usize,
     },
-    /// The host responds but its shoal process is gone, so its containers are still serving. Becomes [`Verdict::Down`]
+    /// The host responds but its shoal process is gone or stalled, so its containers are still serving. Becomes [`Verdict::Down`]
     /// after [`Timing::gone_grace`]. A member that is already down never returns to this state, since its host may have
     /// rebooted.
     ProcessGone {
@@ -86,7 +104,10 @@ fn recent_flaps(flaps: &VecDeque<Instant>, timing: &Timing, now: Instant) -> usi
 #[derive(Clone, Debug)]
 pub struct Detector {
     me: NodeId,
+    /// The configured timing, with the probe timeout adjusted to this node's health.
     timing: Timing,
+    base_probe_timeout: Millis,
+    health: LocalHealth,
     incarnation: Incarnation,
     /// The aggregator's membership version and evaluation count that were last applied.
     applied_versions: (u64, u64),
@@ -120,6 +141,8 @@ impl Detector {
         Self {
             me,
             timing,
+            base_probe_timeout: timing.probe_timeout,
+            health: LocalHealth::default(),
             incarnation: Incarnation::default(),
             applied_versions: (0, 0),
             assigned: BTreeSet::new(),
@@ -193,6 +216,9 @@ impl Detector {
         if late >= self.timing.loop_late {
             self.on_late(late, now);
         }
+        let slowdown = self.slowdown(now);
+        self.timing.probe_timeout = self.base_probe_timeout * slowdown;
+        self.schedule.slowdown = slowdown - 1;
         let mut actions = Vec::new();
         for target in self.probes.expire(now, &self.timing) {
             if let Some(edge) = self.observed.get_mut(&target) {
@@ -217,7 +243,8 @@ impl Detector {
         rng: &mut impl Rng,
         actions: &mut Vec<ProbeAction>,
     ) {
-        let late = self.probes.take_late(now, &self.timing);
+        let mut late = self.probes.take_late(now, &self.timing);
+        late.retain(|(_, target)| !self.observed.get(target).is_some_and(EdgeHistory::is_slow));
         if late.is_empty() {
             return;
         }
@@ -255,6 +282,27 @@ impl Detector {
             self.needs_tick = true;
         }
         was_idle
+    }
+
+    /// Returns how overloaded this node is, from 0 (healthy) to [`MAX_HEALTH_SCORE`].
+    pub fn health_score(&self, now: Instant) -> u32 {
+        self.health.score(now)
+    }
+
+    /// Returns the factor, from 1 to 5, by which this node should stretch its timeouts and intervals. A single late
+    /// tick changes nothing.
+    pub fn slowdown(&self, now: Instant) -> u64 {
+        1 + u64::from(self.health.score(now) / 2)
+    }
+
+    /// Returns whether this node observes `target`, and has no reason to expect a late response or none.
+    fn expects_response(&self, target: NodeId) -> bool {
+        self.observed.get(&target).is_some_and(|edge| !edge.is_down() && !edge.is_slow())
+    }
+
+    /// Returns the target and send time of the probes in flight that should be answered promptly.
+    fn awaited_responses(&self) -> impl Iterator<Item = (NodeId, Instant)> {
+        self.probes.in_flight().filter(|(target, _)| self.expects_response(*target))
     }
 
     /// Returns whether an input requires calling [`Self::tick`] ahead of schedule.
@@ -353,7 +401,8 @@ impl Detector {
         self.due().map_or(Millis::ZERO, |due| now.since(due))
     }
 
-    /// Handles `Message::Ack`. If it answers an indirect probe, returns the action that relays it to the requester.
+    /// Handles `Message::Ack`. If it answers an indirect probe, returns the action that relays it to the requester. An
+    /// ack that arrives after the timeout still shows that the member is alive, and clears its failures.
     pub fn on_ack(
         &mut self,
         aggregator: &mut ReportAggregator,
@@ -361,11 +410,22 @@ impl Detector {
         seq: u64,
         now: Instant,
     ) -> Option<ProbeAction> {
+        let edge = self.observed.get_mut(&from).filter(|_| self.probes.was_sent(seq));
+        let is_new = edge.is_some_and(|edge| edge.note_ack(seq));
         if self.probes.complete(from, seq) {
             self.record_success(aggregator, from, now);
             return None;
         }
-        self.probes.complete_relay(from, seq)
+        let relayed = self.probes.complete_relay(from, seq);
+        if let Some(edge) = self.observed.get_mut(&from).filter(|_| is_new && relayed.is_none()) {
+            let was_failing = edge.is_down() || edge.is_failing();
+            edge.forgive(&self.timing);
+            self.note_slow_member(now);
+            if was_failing {
+                self.update(aggregator, now);
+            }
+        }
+        relayed
     }
 
     /// Handles `Message::PingFor` and returns the probe to send. Returns `None` for unknown nodes, or if too many
@@ -383,7 +443,7 @@ impl Detector {
         if !known || target == self.me {
             return None;
         }
-        if self.observed.get(&target).is_some_and(|edge| !edge.is_down()) && self.wake(now) {
+        if self.expects_response(target) && self.wake(now) {
             self.catch_up_probe = Some(target);
         }
         self.probes.relay(requester, seq, target, now)
@@ -398,6 +458,8 @@ impl Detector {
         now: Instant,
     ) {
         if self.probes.complete(target, seq) {
+            // The direct ack may still arrive, and is then not late.
+            self.observed.get_mut(&target).map(|edge| edge.note_ack(seq));
             self.record_success(aggregator, target, now);
         }
     }
@@ -430,10 +492,34 @@ impl Detector {
         }
     }
 
+    /// Handles a port check in which `target`'s kernel accepted the connection, so the process exists.
+    pub fn on_port_open(
+        &mut self,
+        aggregator: &mut ReportAggregator,
+        target: NodeId,
+        now: Instant,
+    ) {
+        if let Some(edge) = self.observed.get_mut(&target) {
+            edge.note_port_open(now, &self.timing);
+            self.note_slow_member(now);
+            self.update(aggregator, now);
+        }
+    }
+
+    /// Worsens this node's health if many members seem slow. Either its own inputs are queueing up, which no late tick
+    /// reveals, or the whole cluster is overloaded.
+    fn note_slow_member(&mut self, now: Instant) {
+        let slow = self.observed.values().filter(|edge| edge.is_slow()).count();
+        if slow >= 2 && 5 * slow >= self.observed.len() {
+            self.health.worsen(now);
+        }
+    }
+
     /// Handles the driver's loop running `late` (frozen or starved). At [`Timing::loop_late`] the probes in flight are
     /// discarded, and at [`Timing::freeze`] failover is suspended. [`Self::tick`] calls this automatically.
     pub fn on_late(&mut self, late: Millis, now: Instant) {
         if late >= self.timing.loop_late {
+            self.health.worsen(now);
             let observed = &mut self.observed;
             self.probes
                 .discard(|target| observed.get_mut(&target).is_none_or(EdgeHistory::try_discard));

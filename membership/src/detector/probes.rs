@@ -50,6 +50,15 @@ impl Probes {
         !self.own.is_empty()
     }
 
+    /// Returns the target and the send time of each probe in flight.
+    pub(super) fn in_flight(&self) -> impl Iterator<Item = (NodeId, Instant)> {
+        self.own.values().map(|probe| (probe.target, probe.sent))
+    }
+
+    pub(super) fn was_sent(&self, seq: u64) -> bool {
+        (1..=self.last_seq).contains(&seq)
+    }
+
     /// Completes a probe of `target`. Returns false if it is not in flight.
     pub(super) fn complete(&mut self, target: NodeId, seq: u64) -> bool {
         let ours = self.own.get(&seq).is_some_and(|probe| probe.target == target);

@@ -15,7 +15,7 @@ pub const MAX_REPORTED_EDGES: usize = 400;
 pub enum EdgeState {
     /// No response.
     Down,
-    /// The host reports the port closed, so only the shoal process is gone.
+    /// The host responds to a port check, so only the shoal process is gone or stalled.
     Refused,
 }
 

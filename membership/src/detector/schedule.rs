@@ -4,6 +4,9 @@
 //! each node as much as a cluster of three. Together, a member's observers still probe it twice per round. The first to
 //! miss a response requests indirect probes from all the others, which wakes them, so a crash is detected about as fast
 //! as without idling. An observer that misses this request notices by itself within [`MAX_PROBE_GAP`] rounds.
+//!
+//! An overloaded node stays idle and probes responsive members less often. It still probes a failing member in every
+//! round, so a crash is detected almost as fast.
 
 use super::Timing;
 use super::edge::EdgeHistory;
@@ -19,6 +22,8 @@ pub(super) struct ProbeSchedule {
     round: u64,
     /// The last round in which all members are probed.
     awake_until: u64,
+    /// The number of times that the interval for responsive members is added to itself, because this node is overloaded.
+    pub(super) slowdown: u64,
 }
 
 impl ProbeSchedule {
@@ -48,8 +53,8 @@ impl ProbeSchedule {
     ) -> bool {
         let every = if edge.is_silent() {
             timing.down_probe_every.max(1)
-        } else if self.is_idle() && edge.is_healthy(timing) {
-            observed.div_ceil(IDLE_PROBES).min(MAX_PROBE_GAP) as u64
+        } else if (self.is_idle() || self.slowdown > 0) && edge.is_healthy(timing) {
+            observed.div_ceil(IDLE_PROBES).min(MAX_PROBE_GAP) as u64 * (1 + self.slowdown)
         } else {
             1
         };

@@ -29,7 +29,8 @@ pub struct Timing {
     /// How long a node that suspects itself suspends accusations and failover, counted from the start of the suspicion.
     /// The last survivor continues alone after this.
     pub self_suspect_hold: Millis,
-    /// The grace period for a member whose host responds but whose shoal process is gone.
+    /// The grace period for a member whose host responds but whose shoal process is gone or stalled. A stall is reported
+    /// only after two fifths of this time.
     pub gone_grace: Millis,
     /// How long a recovery from down counts as a flap.
     pub flap_memory: Millis,
@@ -50,7 +51,7 @@ impl Timing {
         }
     }
 
-    /// The default profile. A crash is agreed on in about 2 s, and a 1 s freeze goes unnoticed.
+    /// The default profile. A crash is agreed on in about 2 s, and a 1 s freeze causes no verdict.
     pub const fn lan() -> Self {
         Self {
             probe_interval: Millis(250),

@@ -30,11 +30,14 @@ impl Detector {
         self.publish(aggregator, now);
     }
 
-    /// Updates the published report. New accusations are withheld while this node suspects itself.
+    /// Updates the published report. New accusations are withheld while this node suspects itself, and during a short stall of
+    /// the member.
     fn publish(&mut self, aggregator: &mut ReportAggregator, now: Instant) {
         let suspended = self.is_failover_suspended(now);
         let accusations = self.observed.iter().filter_map(|(id, edge)| {
-            let withheld = suspended && !self.published.edges.contains_key(id);
+            // The lack of an accusation would clear a member that the other observers have given up on.
+            let is_patient = aggregator.is_live(*id) && edge.is_briefly_stalled(now, &self.timing);
+            let withheld = (suspended || is_patient) && !self.published.edges.contains_key(id);
             let state = edge.state().filter(|_| !withheld)?;
             Some((*id, Edge { incarnation: edge.incarnation, state }))
         });
@@ -94,6 +97,7 @@ impl Detector {
             let backoff = self.timing.self_suspect_hold * (1 << recent.min(MAX_REFUTE_DOUBLINGS));
             if recent == 0 || last.is_none_or(|last| now >= *last + backoff) {
                 self.refute = true;
+                self.health.worsen(now);
                 super::record_flap(&mut self.refuted, now);
             }
         }

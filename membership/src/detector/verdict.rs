@@ -40,7 +40,7 @@ pub(super) struct ReceivedReport {
 pub(super) struct Tally {
     pub(super) total: usize,
     pub(super) down: usize,
-    /// The number of down edges that report a closed port.
+    /// The number of down edges whose host responds.
     pub(super) refused: usize,
 }
 

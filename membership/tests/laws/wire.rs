@@ -225,6 +225,9 @@ fn messages() {
             }]),
             "01010012010102fb2c01",
         ),
+        (Message::Resync(vec![(NodeId(1), 2)]), "01010013010102"),
+        (Message::Watch { target: NodeId(1) }, "0101001401"),
+        (Message::Silent { target: NodeId(1), is_silent: true }, "010100150101"),
     ];
     for (message, expected) in messages {
         golden(&Envelope { cell: CellId(0), message }, expected);

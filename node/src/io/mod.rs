@@ -15,6 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use membership::detector::PortStatus;
 use membership::fact::SignedFact;
 use membership::id::{AssetId, Incarnation, NetworkId, NodeId, ServiceId, TaskId};
 use membership::member::MemberState;
@@ -66,7 +67,7 @@ pub enum Input {
     /// The result of [`Effect::ProbeHost`].
     HostProbed {
         target: NodeId,
-        refused: bool,
+        status: PortStatus,
     },
     Runtime(RuntimeEvent),
     /// An [`Effect::Runtime`] action finished.

@@ -170,7 +170,16 @@ pub(super) fn backends(env: &Env, network: NetworkId, service: &Service) -> Vec<
         })
         .collect();
     backends.sort_by_key(|(slot, backend)| (*slot, backend.node, backend.task));
-    backends.into_iter().map(|(_, backend)| backend).collect()
+    let mut backends: Vec<Backend> = backends.into_iter().map(|(_, backend)| backend).collect();
+    // Replicas on a suspected host keep their connections, and get new ones only if there is no other replica.
+    if let Some(suspect) = env.view.suspect()
+        && backends.iter().any(|backend| backend.ready && backend.node != suspect)
+    {
+        for backend in backends.iter_mut().filter(|it| it.ready && it.node == suspect) {
+            (backend.ready, backend.draining) = (false, true);
+        }
+    }
+    backends
 }
 
 /// The hostname of a task's container. A template is expanded with the values of the node that runs the task.

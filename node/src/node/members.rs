@@ -22,8 +22,11 @@ impl Node {
         if late < self.env.settings.timing.loop_late {
             return;
         }
+        // A node that is often late tolerates longer stalls. Syncing after each would make it, and its peers, later.
+        let tolerated =
+            self.env.settings.timing.freeze * u64::from(self.peers.health_score(now.at) + 1);
         self.peers.on_stall(late, now.at);
-        if late >= self.env.settings.timing.freeze {
+        if late >= tolerated {
             let text = format!(
                 "this node was frozen for {gap}; it syncs with its peers before taking over any replicas"
             );

@@ -11,11 +11,14 @@ mod initial_sync;
 mod probing;
 mod publish;
 pub(crate) mod state;
+mod watching;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use membership::fact::{FactKey, SignedFact};
+use membership::feature::Feature;
 use membership::id::{Incarnation, NodeId};
+use membership::member::MemberState;
 use membership::message::Message;
 use membership::record::Record;
 use membership::sync;
@@ -29,11 +32,17 @@ use crate::peers::clocks::send_time;
 use crate::peers::probing::probe_action;
 use crate::peers::state::Peers;
 use crate::view::View;
+use crate::view::facts::checksums;
 
 /// With up to this many peers, updates are sent directly to all of them and are not forwarded.
 const MAX_DIRECT_PEERS: usize = 16;
 /// In larger clusters, the number of members that each update is sent or forwarded to.
 const FANOUT: usize = 4;
+/// The fanout of edge reports on a healthy node. A push to four misses 1.5% of the members, which would learn of a
+/// verdict only by gossip.
+const REPORT_FANOUT: usize = 8;
+/// The number of peers that a node syncs with after a stall.
+const RESYNC_PEERS: usize = 3;
 /// Upper bound on the random step by which a new incarnation exceeds that of another process with this node's key.
 const MAX_RAISE_STEP: u64 = 1_000;
 /// In larger clusters, the number of peers asked for all their facts during the initial sync. One response is enough,
@@ -43,37 +52,46 @@ const INITIAL_SYNC_PEERS: usize = 5;
 const FACTS_PER_MESSAGE: usize = 64;
 
 impl Peers {
-    /// Requests all facts from a peer. In a larger cluster only a node in its initial sync does so. Other nodes catch
-    /// up by gossip, which starts with each connection.
+    /// Requests the facts that a peer has and this node lacks. In a larger cluster only a node in its initial sync does
+    /// so. Other nodes catch up by gossip, which starts with each connection.
     pub(crate) fn request_facts(&mut self, env: &mut Env, peer: NodeId) {
-        if !forwards_updates(&env.view) || self.initial_sync.try_request(INITIAL_SYNC_PEERS) {
-            env.send(peer, Message::Hello { want_facts: true });
-        }
-    }
-
-    pub(crate) fn on_hello(&mut self, env: &mut Env, from: NodeId, want_facts: bool) {
-        if !want_facts {
+        if forwards_updates(&env.view) && !self.initial_sync.try_request(INITIAL_SYNC_PEERS) {
             return;
         }
-        // Include the peer's own facts: if it was restored from an old disk, it may not know that it published them.
-        let facts = self.facts.all().chain(env.view.facts().all());
-        let facts: Vec<SignedFact> =
-            facts.filter(|fact| peer_supports(&env.view, from, fact)).cloned().collect();
-        let count = u32::try_from(facts.len()).unwrap_or(u32::MAX);
-        for part in facts.chunks(FACTS_PER_MESSAGE) {
-            env.send(from, Message::Facts(part.to_vec()));
-        }
-        env.send(from, Message::Welcome { facts: count });
+        let request = if supports(&env.view, peer, Feature::IncrementalSync) {
+            Message::Resync(checksums(self.known_facts(&env.view)).into_iter().collect())
+        } else {
+            Message::Hello { want_facts: true }
+        };
+        env.send(peer, request);
     }
 
-    /// Restarts the initial sync with the connected peers, for example after a freeze.
+    fn known_facts<'a>(&'a self, view: &'a View) -> impl Iterator<Item = &'a SignedFact> {
+        self.facts.all().chain(view.facts().all())
+    }
+
+    /// Sends a peer the facts of all members, except those for which it has the same checksum as this node.
+    fn send_facts(&self, env: &mut Env, to: NodeId, theirs: &BTreeMap<NodeId, u64>) {
+        let ours = checksums(self.known_facts(&env.view));
+        // Include the peer's own facts: if it was restored from an old disk, it may not know that it published them.
+        let differs = |fact: &&SignedFact| ours.get(&fact.owner) != theirs.get(&fact.owner);
+        let facts = self.known_facts(&env.view).filter(differs);
+        let facts: Vec<SignedFact> =
+            facts.filter(|fact| peer_supports(&env.view, to, fact)).cloned().collect();
+        let count = u32::try_from(facts.len()).unwrap_or(u32::MAX);
+        for part in facts.chunks(FACTS_PER_MESSAGE) {
+            env.send(to, Message::Facts(part.to_vec()));
+        }
+        env.send(to, Message::Welcome { facts: count });
+    }
+
+    /// Restarts the initial sync with a few connected peers, for example after a freeze.
     pub(crate) fn resync_with_peers(&mut self, env: &mut Env, now: Now) {
         self.initial_sync.restart(now.at, env.settings.initial_sync_timeout);
         let mut peers: Vec<NodeId> = self.connected.iter().copied().collect();
-        if forwards_updates(&env.view) {
-            peers.shuffle(&mut env.rng);
-        }
-        for peer in peers {
+        peers.shuffle(&mut env.rng);
+        peers.sort_by_key(|peer| env.view.members().state(*peer) != Some(MemberState::Alive));
+        for peer in peers.into_iter().take(RESYNC_PEERS) {
             self.start_peer_sync(env, peer);
         }
     }
@@ -90,6 +108,10 @@ impl Peers {
 
     /// Selects the members to push an update to.
     pub(crate) fn push_targets(&self, env: &mut Env, except: Option<NodeId>) -> Vec<NodeId> {
+        self.sample_targets(env, except, FANOUT)
+    }
+
+    fn sample_targets(&self, env: &mut Env, except: Option<NodeId>, fanout: usize) -> Vec<NodeId> {
         let live: BTreeSet<NodeId> = env
             .view
             .members()
@@ -101,7 +123,7 @@ impl Peers {
         if live.len() <= MAX_DIRECT_PEERS {
             return live.into_iter().collect();
         }
-        live.into_iter().sample(&mut env.rng, FANOUT)
+        live.into_iter().sample(&mut env.rng, fanout)
     }
 
     /// Publishes this node's facts to chitchat and pushes them to peers immediately.
@@ -116,13 +138,30 @@ impl Peers {
             // The owner of a shared view distributes the facts.
             return;
         }
-        let push_targets = self.push_targets(env, None);
-        for part in facts.chunks(FACTS_PER_MESSAGE) {
-            for peer in &push_targets {
-                let supported = part.iter().filter(|fact| peer_supports(&env.view, *peer, fact));
-                let supported: Vec<SignedFact> = supported.cloned().collect();
-                if !supported.is_empty() {
-                    env.send(*peer, Message::Facts(supported));
+        let facts: Vec<_> = facts.into_iter().map(|fact| (env.me, fact)).collect();
+        self.spread_facts(env, &facts);
+    }
+
+    /// Forwards the new facts of a batch of inputs together, so a node that falls behind sends fewer messages.
+    pub(crate) fn forward_facts(&mut self, env: &mut Env) {
+        let facts = std::mem::take(&mut self.to_forward);
+        self.spread_facts(env, &facts);
+    }
+
+    /// Pushes facts to peers. Each comes with the node that it was received from, which does not get it back.
+    fn spread_facts(&self, env: &mut Env, facts: &[(NodeId, SignedFact)]) {
+        let Some((first_sender, _)) = facts.first() else { return };
+        let is_urgent = facts.iter().any(|(_, fact)| fact.key == FactKey::Edges)
+            && self.health_score(env.handled) == 0;
+        let fanout = if is_urgent { REPORT_FANOUT } else { FANOUT };
+        let only_sender = Some(*first_sender).filter(|id| facts.iter().all(|(from, _)| from == id));
+        for peer in self.sample_targets(env, only_sender, fanout) {
+            for part in facts.chunks(FACTS_PER_MESSAGE) {
+                let part = part.iter().filter(|(from, _)| *from != peer).map(|(_, fact)| fact);
+                let part: Vec<SignedFact> =
+                    part.filter(|fact| peer_supports(&env.view, peer, fact)).cloned().collect();
+                if !part.is_empty() {
+                    env.send(peer, Message::Facts(part));
                 }
             }
         }
@@ -159,12 +198,8 @@ impl Peers {
         if !env.view.keep_if_newer(&fact) {
             return false;
         }
-        if from.is_some() && forwards_updates(&env.view) {
-            for peer in self.push_targets(env, from) {
-                if peer_supports(&env.view, peer, &fact) {
-                    env.send(peer, Message::Facts(vec![fact.clone()]));
-                }
-            }
+        if let Some(from) = from.filter(|_| forwards_updates(&env.view)) {
+            self.to_forward.push((from, fact.clone()));
         }
         if let Err(error) = env.view.apply_fact(&fact, now) {
             let text = format!(
@@ -257,7 +292,15 @@ impl Peers {
                 self.initial_sync.on_facts(from, count);
                 return changed;
             }
-            Message::Hello { want_facts } => self.on_hello(env, from, want_facts),
+            Message::Hello { want_facts: false } => {}
+            Message::Hello { want_facts: true } => self.send_facts(env, from, &BTreeMap::new()),
+            Message::Resync(theirs) => self.send_facts(env, from, &theirs.into_iter().collect()),
+            Message::Watch { target } => {
+                return self.silence.on_alert(&self.detector, target, now.at);
+            }
+            Message::Silent { target, is_silent } => {
+                self.silence.on_report(env.view.aggregator(), from, target, is_silent, now.at);
+            }
             Message::Welcome { facts } => {
                 self.initial_sync.on_announced(from, facts);
                 // The peer's profile was among the facts, so its protocol version is now known.
@@ -289,6 +332,11 @@ impl Peers {
 
 pub(crate) fn forwards_updates(view: &View) -> bool {
     view.members().count() > MAX_DIRECT_PEERS + 1
+}
+
+fn supports(view: &View, peer: NodeId, feature: Feature) -> bool {
+    let profile = view.members().get(peer).and_then(|member| member.profile.as_ref());
+    profile.is_some_and(|profile| profile.supports(feature))
 }
 
 /// Whether a peer's protocol version supports a fact. An older peer could not decode the message that contains it.

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
-use membership::detector::ProbeAction;
+use membership::detector::{PortStatus, ProbeAction};
 use membership::id::{Incarnation, NodeId};
 use membership::message::Message;
 use membership::time::{Millis, Now};
@@ -54,6 +54,12 @@ impl Peers {
         if self.detector.refute_needed() {
             self.raise_incarnation(env, self.facts.incarnation());
         }
+        self.watch_silent_members(env, now);
+    }
+
+    /// Notes that a member or its host has responded. Returns whether that needs further work.
+    pub(crate) fn note_response(&mut self, member: NodeId, now: Now) -> bool {
+        self.silence.on_response(member, now.at)
     }
 
     /// Requests an incarnation higher than `above`. Only one request is in flight at a time, because each costs a disk
@@ -99,14 +105,20 @@ impl Peers {
     }
 
     /// Handles the result of probing the host of an unresponsive member.
-    pub(crate) fn on_host_answer(
+    pub(crate) fn on_port_checked(
         &mut self,
         env: &mut Env,
         target: NodeId,
-        refused: bool,
+        status: PortStatus,
         now: Now,
     ) {
-        self.detector.on_host_answer(env.view.aggregator_mut(), target, refused, now.at);
+        let aggregator = env.view.aggregator_mut();
+        match status {
+            PortStatus::Refused => self.detector.on_host_answer(aggregator, target, true, now.at),
+            PortStatus::Open => self.detector.on_port_open(aggregator, target, now.at),
+            PortStatus::Silent => return,
+        }
+        self.note_response(target, now);
     }
 }
 

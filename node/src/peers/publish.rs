@@ -6,9 +6,11 @@ use membership::detector::EdgeReport;
 use membership::fact::{FactKey, MAX_FACT_BYTES, SignedFact};
 use membership::id::{Incarnation, ServiceId};
 use membership::member::Health;
-use membership::time::Now;
+use membership::record::Kind;
+use membership::time::{Instant, Millis, Now};
 use membership::wire::{self, Versioned};
 
+use crate::desired::services::Service;
 use crate::env::Env;
 use crate::io::{Effect, Notice};
 use crate::peers::state::Peers;
@@ -22,6 +24,13 @@ use crate::view::View;
 const SLOTS_PER_PART: u32 = 24;
 /// The length in bytes that messages are truncated to if a part is too large.
 const TRIMMED_TEXT: usize = 40;
+/// In clusters of up to this many members, every change of the health is published.
+const MAX_EAGER_MEMBERS: usize = 5;
+/// How long after a change of a member other nodes may be catching up on completions.
+const CATCH_UP_WINDOW: Millis = Millis(20_000);
+/// The interval for publishing a changed root while there is garbage to collect, and while there is none.
+const ROOT_INTERVAL_FOR_GC: Millis = Millis(30_000);
+const ROOT_INTERVAL_IDLE: Millis = Millis(3_600_000);
 
 impl Peers {
     fn publish<T: Versioned>(
@@ -57,7 +66,26 @@ impl Peers {
         let health = self.health(&env.view, tasks);
         env.view.apply_own_health(&health, now);
         let fact = self.publish(env, FactKey::Health, &health);
+        if fact.is_some() {
+            self.published_health = Some((health, now.at));
+        }
         self.push_facts(env, fact.into_iter().collect());
+    }
+
+    /// Publishes the health, unless only its root or reservations have changed and no member needs them yet. Every
+    /// record changes the root of every node, so publishing each root would cost a broadcast per member.
+    pub(crate) fn refresh_health(&mut self, env: &mut Env, tasks: &Tasks, now: Now) {
+        let health = self.health(&env.view, tasks);
+        let can_wait = self.published_health.as_ref().is_some_and(|(published, at)| {
+            *published
+                == Health { root: published.root, reserved: published.reserved, ..health.clone() }
+                && now.at.since(*at) < root_interval(&env.view, now.at)
+        });
+        if can_wait {
+            env.view.apply_own_health(&health, now);
+        } else {
+            self.publish_health(env, tasks, now);
+        }
     }
 
     pub(crate) fn publish_report(&mut self, env: &mut Env, report: &EdgeReport) {
@@ -168,6 +196,24 @@ impl Peers {
     pub(crate) fn publish_bytes(&mut self, env: &mut Env, key: FactKey, value: Option<Vec<u8>>) {
         let fact = self.facts.publish(key, value);
         self.push_facts(env, fact.into_iter().collect());
+    }
+}
+
+/// The minimum interval between two published roots. All nodes have the same records, so all of them publish when any
+/// of them needs the roots.
+fn root_interval(view: &View, at: Instant) -> Millis {
+    let registers = view.registers();
+    let runs_once = |service: &Service| service.active().is_some_and(|spec| spec.runs_once());
+    let is_catching_up = at.since(view.member_changed_at()) < CATCH_UP_WINDOW
+        && view.services().iter().any(runs_once);
+    if view.members().count() <= MAX_EAGER_MEMBERS || is_catching_up {
+        Millis::ZERO
+    } else if registers.expired_tombstones() > 0
+        || registers.live(Kind::Completions).next().is_some()
+    {
+        ROOT_INTERVAL_FOR_GC
+    } else {
+        ROOT_INTERVAL_IDLE
     }
 }
 

@@ -2,9 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use membership::detector::Detector;
+use membership::detector::{Detector, SilenceWatch};
+use membership::fact::SignedFact;
 use membership::id::{Incarnation, NodeId, ServiceId};
-use membership::member::Profile;
+use membership::member::{Health, Profile};
 use membership::time::{Instant, Millis};
 
 use crate::env::Env;
@@ -18,6 +19,11 @@ use crate::view::members::Members;
 #[derive(Debug)]
 pub(crate) struct Peers {
     pub(super) detector: Detector,
+    pub(super) silence: SilenceWatch,
+    /// New facts from the current batch of inputs that must be forwarded, with the peers that sent them.
+    pub(super) to_forward: Vec<(NodeId, SignedFact)>,
+    /// The health that this node last published, and when.
+    pub(super) published_health: Option<(Health, Instant)>,
     /// This node's published facts.
     pub(super) facts: PublishedFacts,
     pub(super) initial_sync: InitialSync,
@@ -51,6 +57,9 @@ impl Peers {
         let now = env.started;
         Self {
             detector: Detector::new(env.me, env.settings.timing),
+            silence: SilenceWatch::new(env.me, &env.settings.timing),
+            to_forward: Vec::new(),
+            published_health: None,
             facts: PublishedFacts::new(env.me, env.cell, incarnation, signer),
             initial_sync: InitialSync::at_start(now.at, env.settings.initial_sync_timeout),
             returned: BTreeMap::new(),
@@ -98,6 +107,16 @@ impl Peers {
     /// Whether failover is suspended because this node may be isolated.
     pub(crate) fn is_failover_suspended(&self, at: Instant) -> bool {
         self.detector.is_failover_suspended(at)
+    }
+
+    /// How overloaded this node is; see [`Detector::health_score`].
+    pub(crate) fn health_score(&self, at: Instant) -> u32 {
+        self.detector.health_score(at)
+    }
+
+    /// The factor by which an overloaded node stretches its delays and intervals.
+    pub(crate) fn slowdown(&self, at: Instant) -> u64 {
+        self.detector.slowdown(at)
     }
 
     pub(crate) fn is_probing(&self) -> bool {
@@ -148,6 +167,7 @@ impl Peers {
         raise_at
             .into_iter()
             .chain(self.initial_sync.next_wake())
+            .chain(self.silence.next_wake(&self.detector))
             .fold(self.detector.next_wake(), Instant::min)
     }
 

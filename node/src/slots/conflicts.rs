@@ -36,6 +36,10 @@ pub(super) fn resolve_conflict(cx: &SlotContext, own: &OwnSlot, rival: Option<Ri
     if cx.spec.mode.is_job() && own.outcome.is_some() {
         return Vec::new();
     }
+    // The verdict, or the end of the suspicion, decides a provisional claim.
+    if own.is_provisional {
+        return Vec::new();
+    }
     let Some(rival) = rival else {
         let replacement_done = own.replaces.is_some() && (own.is_ready() || !cx.is(OthersClaim));
         return Vec::from_iter(replacement_done.then_some(Step::Edit(SlotEdit::ClearReplaces)));

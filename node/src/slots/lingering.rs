@@ -14,7 +14,8 @@ use crate::tasks::Tasks;
 use crate::tasks::own_slot::LingeringClaim;
 use crate::view::occupancy::is_desired;
 
-/// A claim lingers at most this long, because in a busy cluster the members' records are rarely equal.
+/// A claim lingers at most this long, because in a busy cluster the members' records are rarely equal, and in a larger
+/// one the members do not publish every root.
 const MAX_LINGER: Millis = Millis(15_000);
 /// Interval for checking whether the other nodes have the record.
 const CHECK_INTERVAL: Millis = Millis(1_000);

@@ -5,6 +5,7 @@
 
 mod attempt;
 mod backoff;
+mod budget;
 mod capacity;
 mod companions;
 mod conflicts;
@@ -14,6 +15,7 @@ pub(crate) mod jobs;
 mod lingering;
 pub(crate) mod misplaced;
 mod once;
+mod provisional;
 mod rebalance;
 pub(crate) mod reconcile;
 mod replace;
@@ -42,6 +44,10 @@ use crate::volumes::{VolumeReconciler, Volumes};
 #[derive(Debug, Default)]
 pub(crate) struct Slots {
     takeovers: TakeoverBackoff,
+    budget: budget::TakeoverBudget,
+    early: Option<provisional::EarlyFailover>,
+    /// Services with open slots for which this node was no candidate, and since when it has been one.
+    candidate_since: BTreeMap<ServiceId, Option<Instant>>,
     rollouts: BTreeMap<ServiceId, rollout::RolloutTimer>,
     /// Services that keep running here although an update excludes this node, with the stamp of the node's labels.
     exempt: BTreeMap<ServiceId, Stamp>,

@@ -1,7 +1,7 @@
 //! Rebalancing: an underloaded node, such as one that came back empty, gradually takes replicas from overloaded nodes.
 //!
 //! It runs only after membership has been stable for a while, and only for converged services, so that failover takes
-//! priority.
+//! priority. An overloaded node takes no part in it.
 //!
 //! A replica with a replicated volume must stop before it starts elsewhere. The target therefore does not take it; its
 //! current host hands it over to a host that has the data. All nodes compute the same next move and make the moves one
@@ -118,6 +118,7 @@ impl Reconciler<'_> {
             || !below_limit
             || self.peers.in_initial_sync()
             || self.peers.is_leaving()
+            || self.peers.slowdown(now.at) > 1
         {
             return;
         }

@@ -32,6 +32,7 @@ impl Slots {
         self.takeovers.forget_service(id);
         self.rollouts.remove(&id);
         self.exempt.remove(&id);
+        self.candidate_since.remove(&id);
         env.view.forget_claims(id);
         env.agenda.forget(id);
         tasks.forget_history(id);

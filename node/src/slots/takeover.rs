@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use membership::id::{NodeId, ServiceId};
 use membership::record::Kind;
-use membership::time::Instant;
+use membership::time::{Instant, Millis};
 use placement::{misplaced, plan_orphans};
 
 use crate::desired::services::Service;
@@ -16,6 +16,8 @@ use crate::env::Env;
 use crate::peers::state::Peers;
 use crate::records::Records;
 use crate::slot::{Epoch, Slot, SlotId};
+use crate::slots::Reconciler;
+use crate::slots::budget::is_in_doubt;
 use crate::slots::companions::{companion_pending_reason, may_claim_companion};
 use crate::slots::context::Condition::{
     AtReplacementLimit, InInitialSync, InMinority, Ineligible, Leaving, MayMissCompletions,
@@ -24,7 +26,6 @@ use crate::slots::context::Condition::{
 use crate::slots::context::{RECHECK_DELAY, ServicePass, SlotContext};
 use crate::slots::jobs::claimed_completion;
 use crate::slots::step::Step;
-use crate::slots::{Reconciler, Slots};
 use crate::spec::files::FileReference;
 use crate::spec::{Partition, ServiceSpec};
 use crate::tasks::Tasks;
@@ -66,27 +67,49 @@ pub(super) fn take_global(cx: &SlotContext) -> Vec<Step> {
     steps
 }
 
-impl Slots {
+impl Reconciler<'_> {
     /// When this node may claim the slot, given its rank and the number of candidates.
     fn takeover_time(
         &self,
-        env: &Env,
-        store: &Records,
         pass: ServicePass,
         slot_id: SlotId,
         (rank, candidates): (usize, usize),
         slot: OpenSlot,
     ) -> Instant {
-        let (spec, at) = (pass.spec, pass.now.at);
-        let given_up = self.takeovers.failures_before(slot_id, at).is_some();
+        let (spec, at, env) = (pass.spec, pass.now.at, &self.env);
+        let given_up = self.slots.takeovers.failures_before(slot_id, at).is_some();
         let rank = if given_up { rank + candidates } else { rank };
         let opens = env.view.opens_at(slot_id, spec, slot, env.settings.fence_wait, at);
-        let caught_up = store.caught_up_at().filter(|_| spec.runs_once()).unwrap_or_default();
-        opens.max(caught_up) + env.settings.takeover_delay * rank as u64
+        let caught_up = self.store.caught_up_at().filter(|_| spec.runs_once());
+        // A slot may have been pending for long. All its candidates would then be overdue at once. Capacity is also
+        // freed on several hosts at a time, and each hears of its own first.
+        let placeable = self.slots.candidate_since.get(&slot_id.service).copied().flatten();
+        let placeable = placeable.map(|since| since + Millis(env.settings.takeover_delay.0 / 5));
+        let first = [caught_up, placeable].into_iter().flatten().fold(opens, Instant::max);
+        // An overloaded node hears of a better claim late.
+        let due = first + env.settings.takeover_delay * (rank as u64 * self.peers.slowdown(at));
+        let backoff = slot.replaces.and_then(|_| self.slots.takeovers.may_replace_at(slot_id));
+        backoff.map_or(due, |until| due.max(until))
     }
-}
 
-impl Reconciler<'_> {
+    /// Claims an open slot if it is due, within the budget for takeovers that are in doubt.
+    fn take_when_due(&mut self, pass: ServicePass, slot_id: SlotId, slot: OpenSlot, due: Instant) {
+        let at = pass.now.at;
+        // A replicated volume has one writer, so its replicas cannot multiply.
+        let is_limited = slot.replaces.is_none()
+            && pass.spec.replication.is_none()
+            && is_in_doubt(self.env, self.peers, slot_id, at);
+        if is_limited && at < self.slots.budget.available_at() {
+            // The doubt may end sooner than the budget grows.
+            return self.env.agenda.at(slot_id.service, at + self.env.settings.takeover_delay);
+        }
+        let owned = self.tasks.slots().len();
+        self.decide(pass, slot_id, |_, cx| take(cx, slot.replaces, due));
+        if is_limited && self.tasks.slots().len() > owned {
+            self.slots.budget.spend(owned, at);
+        }
+    }
+
     /// Claims the open slots for which this node is a candidate and its takeover delay has passed.
     pub(super) fn take_open_slots(&mut self, pass: ServicePass) {
         let ServicePass { service, spec, now } = pass;
@@ -94,6 +117,7 @@ impl Reconciler<'_> {
         let Some(occupancy) = self.env.view.occupancy(id) else { return };
         let open: Vec<OpenSlot> = occupancy.open().collect();
         if open.is_empty() {
+            self.slots.candidate_since.remove(&id);
             return;
         }
         let unknown =
@@ -106,6 +130,11 @@ impl Reconciler<'_> {
             return;
         }
         let own_share = self.env.view.plan_share(id, self.env.me, now.at);
+        if own_share.is_empty() {
+            self.slots.candidate_since.insert(id, None);
+        } else if let Some(since) = self.slots.candidate_since.get_mut(&id) {
+            since.get_or_insert(now.at);
+        }
         let mut ended = Vec::new();
         for slot in open {
             let slot_id = SlotId { service: id, slot: Slot::Index(slot.index) };
@@ -132,18 +161,8 @@ impl Reconciler<'_> {
                 continue;
             };
             let Some(rank) = choices.iter().position(|node| *node == self.env.me) else { continue };
-            let due = self.slots.takeover_time(
-                self.env,
-                self.store,
-                pass,
-                slot_id,
-                (rank, choices.len()),
-                slot,
-            );
-            let backoff_until =
-                slot.replaces.and_then(|_| self.slots.takeovers.may_replace_at(slot_id));
-            let due = backoff_until.map_or(due, |may| due.max(may));
-            self.decide(pass, slot_id, |_, cx| take(cx, slot.replaces, due));
+            let due = self.takeover_time(pass, slot_id, (rank, choices.len()), slot);
+            self.take_when_due(pass, slot_id, slot, due);
         }
         if !ended.is_empty() {
             self.record_completions(service, spec, ended, now);
@@ -212,7 +231,7 @@ pub(crate) fn must_release(view: &View, service: ServiceId, node: NodeId) -> boo
 }
 
 /// Checks whether this node may start slots that other nodes may be running. The error is the reason why not.
-fn may_take_over(
+pub(super) fn may_take_over(
     env: &Env,
     peers: &Peers,
     service: &Service,

@@ -67,6 +67,7 @@ impl Tasks {
     pub(crate) fn claims(&self, service: ServiceId) -> BTreeMap<Slot, Claim> {
         let lingering_claims = self.lingering.range(first_slot_id(service)..=last_slot_id(service));
         let own = self.slots.range(first_slot_id(service)..=last_slot_id(service));
+        let own = own.filter(|(_, own)| !own.is_provisional);
         lingering_claims
             .map(|(slot_id, lingering)| (slot_id.slot, lingering.claim.clone()))
             .chain(own.filter_map(|(slot_id, own)| Some((slot_id.slot, own.claim(slot_id.slot)?))))

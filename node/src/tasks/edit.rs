@@ -24,6 +24,7 @@ pub(crate) enum SlotEdit {
     AwaitClaimsUntil(Instant),
     ClearReplaces,
     Evacuates(bool),
+    Provisional(bool),
     HandOver,
     /// Marks the claim as made by this process rather than recovered from a container.
     Reclaimed,
@@ -56,6 +57,10 @@ impl Tasks {
             SlotEdit::AwaitClaimsUntil(at) => own.await_claims_until = Some(at),
             SlotEdit::ClearReplaces => own.replaces = None,
             SlotEdit::Evacuates(evacuates) => own.evacuates = evacuates,
+            SlotEdit::Provisional(is_provisional) => {
+                own.is_provisional = is_provisional;
+                self.changed.insert(slot_id.service);
+            }
             SlotEdit::HandOver => own.handing_over = true,
             SlotEdit::Reclaimed => own.recovered = false,
             SlotEdit::Recorded(at) => own.recorded = Some(at),

@@ -144,6 +144,8 @@ pub(crate) struct OwnSlot {
     /// Whether that node had to release the slot when the claim was made, because it was drained or excluded by a
     /// constraint.
     pub evacuates: bool,
+    /// Whether the slot's owner is only suspected so far. The claim is not published until the verdict.
+    pub is_provisional: bool,
     /// Whether the slot is released once its task has stopped, so that another host with its data can take it.
     pub handing_over: bool,
     /// The final status, once the slot has completed.
@@ -173,6 +175,7 @@ impl OwnSlot {
             not_before: at,
             replaces: None,
             evacuates: false,
+            is_provisional: false,
             handing_over: false,
             outcome: None,
             last: None,

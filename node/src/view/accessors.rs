@@ -100,6 +100,15 @@ impl View {
         self.member_state_changed_at
     }
 
+    /// When the state or the health of a member last changed.
+    pub(crate) fn member_changed_at(&self) -> Instant {
+        self.member_state_changed_at.max(self.member_health_changed_at)
+    }
+
+    pub(crate) fn suspect(&self) -> Option<NodeId> {
+        self.suspect
+    }
+
     pub(crate) fn minority_since(&self) -> Option<Instant> {
         self.minority_since
     }

@@ -17,6 +17,22 @@ pub trait Sign: Send {
     fn sign(&self, fact: &mut SignedFact);
 }
 
+/// A checksum of each owner's facts. It is part of the peer protocol. The highest sequence number would not do, because
+/// facts arrive out of order.
+pub(crate) fn checksums<'a>(facts: impl Iterator<Item = &'a SignedFact>) -> BTreeMap<NodeId, u64> {
+    // The finaliser of SplitMix64.
+    let mix = |x: u64| {
+        let x = (x ^ x >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+        let x = (x ^ x >> 27).wrapping_mul(0x94d0_49bb_1331_11eb);
+        x ^ x >> 31
+    };
+    let mut sums = BTreeMap::new();
+    for fact in facts {
+        *sums.entry(fact.owner).or_default() ^= mix(mix(fact.incarnation.0) ^ fact.seq);
+    }
+    sums
+}
+
 /// This node's own facts, with their increasing sequence number.
 pub(crate) struct PublishedFacts {
     me: NodeId,

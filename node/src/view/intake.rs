@@ -83,6 +83,7 @@ impl View {
             self.members_dirty = true;
             self.host_changed(owner);
             self.all_dirty = true;
+            self.member_health_changed_at = now.at;
         }
         if synced && self.facts.accepts_earlier(owner, incarnation) {
             let at = now.at + self.takeover_delay * FACT_EXPIRY_DELAYS;
@@ -188,6 +189,13 @@ impl View {
             self.host_changed(change.id);
         }
         (new_verdicts || !changes.is_empty()).then_some(changes)
+    }
+
+    /// Sets the member that is suspected ahead of a verdict. Returns whether it changed.
+    pub(crate) fn set_suspect(&mut self, suspect: Option<NodeId>) -> bool {
+        let changed = std::mem::replace(&mut self.suspect, suspect) != suspect;
+        self.network_changed |= changed;
+        changed
     }
 
     /// Marks slots whose claims changed as dirty.

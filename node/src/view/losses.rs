@@ -34,6 +34,10 @@ impl RecentLosses {
         }
     }
 
+    pub(crate) fn last(&self) -> Option<Instant> {
+        self.lost.back().copied()
+    }
+
     /// Whether a member was lost within the window.
     pub(crate) fn any(&self, at: Instant) -> bool {
         self.lost.back().is_some_and(|lost| at.since(*lost) <= THROTTLE_WINDOW)

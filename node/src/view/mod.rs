@@ -100,6 +100,10 @@ pub(crate) struct View {
     version: u64,
     /// When a member's state last changed.
     member_state_changed_at: Instant,
+    /// When a member last began or ended an initial sync, or its health changed otherwise.
+    member_health_changed_at: Instant,
+    /// The member that is suspected ahead of a verdict.
+    suspect: Option<NodeId>,
     /// Since when no majority of the members has been reachable.
     minority_since: Option<Instant>,
     /// Whether this process has ever reached a majority of the members.
@@ -184,6 +188,8 @@ impl View {
             hosts_version: 0,
             version: 0,
             member_state_changed_at: Instant::default(),
+            member_health_changed_at: Instant::default(),
+            suspect: None,
             minority_since: None,
             had_majority: false,
             takeover_delay,
@@ -250,19 +256,26 @@ impl View {
         }
         self.version += 1;
         self.refresh_hosts();
+        let mut has_freed = false;
         for id in std::mem::take(&mut self.changed_services) {
-            self.refresh_service(id, at);
+            has_freed |= self.refresh_service(id, at);
         }
         for slot_id in std::mem::take(&mut self.dirty_slots) {
             let Some(occupancy) = self.occupancies.get_mut(&slot_id.service) else { continue };
             let holders = self.claims.on(slot_id);
-            occupancy.update_slot(slot_id, holders, &self.members, &mut self.cluster, at);
+            has_freed |=
+                occupancy.update_slot(slot_id, holders, &self.members, &mut self.cluster, at);
             self.updated_services.insert(slot_id.service);
             if self.owner.is_none() && occupancy.is_contested(slot_id.slot) {
                 self.contested_slots.insert(slot_id);
             }
             include(&mut self.unconverged, slot_id.service, occupancy.is_unconverged());
             include(&mut self.moving, slot_id.service, occupancy.is_moving());
+        }
+        if has_freed {
+            // Pending replicas may fit now, or have better candidates.
+            self.plans.clear();
+            self.updated_services.extend(&self.unconverged);
         }
     }
 
@@ -296,12 +309,13 @@ impl View {
         }
     }
 
-    fn refresh_service(&mut self, id: ServiceId, at: Instant) {
+    /// Returns whether the service may now reserve less than before.
+    fn refresh_service(&mut self, id: ServiceId, at: Instant) -> bool {
         let desired = self.services.get(id).and_then(|service| self.desired_slots(service));
         let before = self.occupancies.get(&id);
         match (before, &desired) {
-            (None, None) => return,
-            (Some(before), Some(desired)) if before.desired == *desired => return,
+            (None, None) => return false,
+            (Some(before), Some(desired)) if before.desired == *desired => return false,
             _ => {}
         }
         let before = self.occupancies.remove(&id);
@@ -310,7 +324,8 @@ impl View {
         if let Some(before) = &before {
             before.unload(&mut self.cluster);
         }
-        let Some(desired) = desired else { return };
+        let has_freed = before.as_ref().is_some_and(|before| before.desired.reserves_anything());
+        let Some(desired) = desired else { return has_freed };
         let mut occupancy = Occupancy::new(desired, at);
         if let Some(before) = &before {
             occupancy.inherit_open_times(before);
@@ -320,6 +335,7 @@ impl View {
         self.occupancies.insert(id, occupancy);
         self.dirty_slots
             .extend(self.claims.slots(id).map(|(slot, _)| SlotId { service: id, slot }));
+        has_freed
     }
 
     /// The slot occupancy of a service; `None` if the service is not active.

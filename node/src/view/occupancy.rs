@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use membership::id::{NodeId, ServiceId};
+use membership::member::Resources;
 use membership::time::Instant;
 use placement::{Cluster, Holder, Request, Roster, misplaced, race};
 
@@ -108,6 +109,14 @@ impl DesiredSlots {
         }
     }
 
+    /// Whether a replica takes anything from its host that another service might be waiting for.
+    pub(crate) fn reserves_anything(&self) -> bool {
+        let request = &self.request;
+        request.resources != Resources::default()
+            || !request.host_ports.is_empty()
+            || !request.generic.is_empty()
+    }
+
     /// Whether the claim uses capacity on its host. Permanently completed and lingering claims do not.
     fn uses_capacity(&self, claim: &Claim) -> bool {
         !self.is_final(claim) && !claim.is_lingering()
@@ -194,7 +203,7 @@ impl Occupancy {
         }
     }
 
-    /// Recomputes the state of one slot from scratch.
+    /// Recomputes the state of one slot from scratch. Returns whether that released a reservation.
     pub(crate) fn update_slot(
         &mut self,
         slot_id: SlotId,
@@ -202,7 +211,7 @@ impl Occupancy {
         members: &Members,
         cluster: &mut Cluster,
         at: Instant,
-    ) {
+    ) -> bool {
         let slot = slot_id.slot;
         let old = self.claims.remove(&slot).unwrap_or_default();
         let live: Vec<(NodeId, &Claim)> = holders
@@ -216,8 +225,10 @@ impl Occupancy {
         };
         let loading = live.iter().filter(|(_, claim)| self.desired.uses_capacity(claim));
         entry.loaded = loading.map(|(node, _)| *node).collect();
+        let mut has_freed = false;
         for gone in old.loaded.iter().filter(|node| !entry.loaded.contains(node)) {
             cluster.remove_load(*gone, &self.desired.request);
+            has_freed = self.desired.reserves_anything();
         }
         entry.loaded.retain(|node| {
             old.loaded.contains(node) || cluster.add_load(*node, &self.desired.request)
@@ -242,6 +253,7 @@ impl Occupancy {
         if !entry.live.is_empty() {
             self.claims.insert(slot, entry);
         }
+        has_freed
     }
 
     fn note_starting(&mut self, index: u32, live: &[(NodeId, &Claim)], loaded: &[NodeId]) {
@@ -345,6 +357,19 @@ impl Occupancy {
 
     pub(crate) fn roster(&self) -> &Roster {
         &self.roster
+    }
+
+    /// The roster and the open slots as they would be if `lost` were down.
+    pub(crate) fn without(&self, lost: NodeId) -> (Roster, Vec<u32>) {
+        let mut roster = self.roster.clone();
+        let mut open: BTreeSet<u32> = self.open.keys().copied().collect();
+        for (slot, entry) in self.claims.iter().filter(|(_, entry)| entry.live == [lost]) {
+            if let (Slot::Index(index), Some(holder)) = (slot, entry.counted) {
+                roster.release(*index, holder.node, holder.settled);
+                open.insert(*index);
+            }
+        }
+        (roster, open.into_iter().collect())
     }
 
     /// The host of each claim that counts as load but is not ready yet.

@@ -2,10 +2,11 @@
 //!
 //! A plan stays valid while claims follow it (see [`placement::plan()`]): a claim by a slot's first candidate changes
 //! nothing for the other slots. It is recomputed when another node takes a slot, when a slot opens that it does not
-//! cover, when hosts start or stop accepting replicas, and when it expires, because loads change.
+//! cover, when hosts start or stop accepting replicas, when a reservation is released, and when it expires, because
+//! loads change.
 //!
 //! A node with its own view plans all services with open slots together ([`placement::plan_together`]). The replicas of
-//! a lost host then go where every other node expects them and where [`crate::foresight`] predicted. In a cluster of
+//! a lost host then go where every other node expects them and where [`crate::what_if`] predicted. In a cluster of
 //! more than [`MAX_JOINT_PLAN_HOSTS`] hosts, it computes only its own share of each service, at a cost that depends on
 //! the lost replicas rather than on the cluster size. A shared view keeps one plan per service for all its nodes.
 
@@ -13,7 +14,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use membership::id::{NodeId, ServiceId};
 use membership::time::{Instant, Millis};
-use placement::{Cluster, Part, Plan, plan_my_orphans, plan_orphans, plan_together};
+use placement::host::Closed;
+use placement::{Accepts, Cluster, Part, Plan, plan_my_orphans, plan_orphans, plan_together};
 
 use crate::slot::{Epoch, Slot, SlotId};
 use crate::spec::{Partition, ServiceSpec};
@@ -130,6 +132,39 @@ impl View {
         let plans = plan_together(&mut self.cluster, &parts);
         let cached = ids.into_iter().zip(plans);
         self.plans = cached.map(|(id, plan)| (id, CachedPlan::new(plan, self, at))).collect();
+    }
+
+    /// The slots of `lost` for which `heir` will be the first candidate once `lost` is down.
+    pub(crate) fn inherited_from(&self, lost: NodeId, heir: NodeId) -> Vec<SlotId> {
+        let mut cluster = self.cluster.clone();
+        cluster.set_accepts(lost, Accepts::No(Closed::Down));
+        let slots: BTreeSet<SlotId> = self.claims.slots_of(lost).collect();
+        let ids: BTreeSet<ServiceId> = slots
+            .iter()
+            .map(|slot_id| slot_id.service)
+            .chain(self.moving.iter().copied())
+            .collect();
+        let services: Vec<_> = ids
+            .into_iter()
+            .filter_map(|id| self.occupancies.get(&id))
+            .map(|occupancy| (occupancy, occupancy.without(lost)))
+            .collect();
+        let parts = services.iter().map(|(occupancy, (roster, orphans))| Part {
+            request: &occupancy.desired.request,
+            roster,
+            orphans: orphans.clone(),
+            starting: occupancy.starting().filter(|node| *node != lost).collect(),
+            may_start: true,
+        });
+        let parts: Vec<Part<'_>> = parts.collect();
+        let mut inherited = Vec::new();
+        for (part, plan) in parts.iter().zip(plan_together(&mut cluster, &parts)) {
+            let own = plan.choices.iter().filter(|(_, nodes)| nodes.first() == Some(&heir));
+            let service = part.request.service;
+            inherited.extend(own.map(|(index, _)| SlotId { service, slot: Slot::Index(*index) }));
+        }
+        inherited.retain(|slot_id| slots.contains(slot_id));
+        inherited
     }
 
     /// The loads with which a service's open slots are planned. Services are planned in the order of their ids, so the claims of

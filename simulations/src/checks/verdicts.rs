@@ -3,6 +3,8 @@
 //!
 //! Reachable means reachable by probes. If every path, direct or through a third host, loses so many packets that most
 //! round trips sometimes fail, a live host is indistinguishable from a dead one.
+//!
+//! Neither is a member marked down during a stall of its process that is shorter than the grace period.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,6 +19,9 @@ use crate::world::observation::Observation;
 /// How long after a fault a verdict may still result from it.
 const FAULT_GRACE: Span = Span::secs(20);
 
+/// The nodes' grace period for a host that responds while its process does not.
+const STALL_GRACE: Span = Span::secs(20);
+
 /// Per mille. At 5% loss in each direction, six of ten round trips fail with a probability of 1 in 10,000.
 const MAX_DIRECT_LOSS: u32 = 50;
 /// Per mille. At 20% loss that is equally rare if a third host also probes and must fail too.
@@ -26,6 +31,10 @@ const MAX_INDIRECT_LOSS: u32 = 200;
 pub(super) struct Verdicts {
     up_since: BTreeMap<NodeId, (HostIx, At)>,
     overloaded: BTreeSet<HostIx>,
+    /// When the process of each host last stalled.
+    stalled: BTreeMap<HostIx, At>,
+    /// When a process last started. Its first verdicts may be based on old reports.
+    last_start: At,
     /// Packet loss per mille between pairs of hosts, where it exceeds the baseline.
     losses: BTreeMap<(HostIx, HostIx), u32>,
 }
@@ -62,6 +71,13 @@ impl Check for Verdicts {
         match observation {
             Observation::ProcessStarted { host, id, .. } => {
                 self.up_since.insert(*id, (*host, at));
+                self.last_start = at;
+            }
+            // Earlier faults may have left edges down.
+            Observation::Stalled { host }
+                if at.since(truth.disturbed.max(self.last_start)) > FAULT_GRACE =>
+            {
+                self.stalled.insert(*host, at);
             }
             Observation::Overloaded { host, overloaded: true } => {
                 self.overloaded.insert(*host);
@@ -75,6 +91,14 @@ impl Check for Verdicts {
             Observation::ProcessExited { host } => self.up_since.retain(|_, (of, _)| of != host),
             Observation::Verdict { host, about, to: MemberState::Down } => {
                 let Some((target, since)) = self.up_since.get(about) else { return };
+                let is_only_stalled = |since: &At| {
+                    at.since(*since) < STALL_GRACE
+                        && truth.disturbed.max(truth.partitions_since) <= *since
+                };
+                if self.stalled.get(target).is_some_and(is_only_stalled) {
+                    let text = format!("{host} marks {target} down, although its kernel responds");
+                    findings.push(at, "verdicts", text);
+                }
                 let same_partition = truth.partition_of.contains_key(host)
                     && truth.partition_of.get(host) == truth.partition_of.get(target);
                 let stable_since = truth.disturbed.max(truth.partitions_since).max(*since);

@@ -198,4 +198,32 @@ impl Process {
             exit: None,
         }
     }
+
+    /// Takes the waiting probes and port check results, which the daemon's loop reads first.
+    pub(super) fn take_probes(&mut self) -> Vec<Input> {
+        let (probes, rest): (Vec<Input>, Vec<Input>) =
+            self.backlog.drain(..).partition(|input| match input {
+                Input::Message { message, .. } => message.is_probe(),
+                other => matches!(other, Input::HostProbed { .. }),
+            });
+        self.backlog = rest.into();
+        probes
+    }
+
+    /// Takes the next batch of inputs, as the daemon's loop does: consecutive peer inputs together, any other input
+    /// alone.
+    pub(super) fn next_burst(&mut self, max: usize) -> Vec<Input> {
+        let from_peers = |input: &&Input| {
+            matches!(
+                input,
+                Input::Message { .. }
+                    | Input::Fact(_)
+                    | Input::Connected { .. }
+                    | Input::Disconnected { .. }
+                    | Input::HostProbed { .. }
+            )
+        };
+        let together = self.backlog.iter().take(max).take_while(from_peers).count();
+        self.backlog.drain(..together.max(1).min(self.backlog.len())).collect()
+    }
 }

@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use membership::detector::PortStatus;
 use membership::id::NodeId;
 use membership::message::{Envelope, Message};
 use membership::wire;
@@ -410,23 +411,24 @@ impl World {
             .collect()
     }
 
-    /// Probes the host of a silent node outside QUIC, to see whether its port is refused.
+    /// Checks the port of a silent node outside QUIC.
     pub(super) fn probe_host(&mut self, from: HostIx, target: NodeId) {
         let Some(to) = self.host_of(target) else { return };
         let boot = self.hosts[from.i()].boots;
         let probed = &self.hosts[to.i()];
-        let refused = probed.powered
-            && probed.process.is_none()
-            && probed.id == target
-            && self.links.both_ways(from, to);
-        let lost = self.links.stream(from, to, &mut self.rngs.links).is_none();
-        let refused = refused && !lost;
-        let after = if refused {
-            Span(self.links.delay(from, to, &mut self.rngs.links).0 * 2)
-        } else {
-            Span::secs(1)
+        let status = match &probed.process {
+            _ if !probed.powered || !self.links.both_ways(from, to) => PortStatus::Silent,
+            None => PortStatus::Refused,
+            Some(process) if process.frozen && !process.stalled => PortStatus::Silent,
+            Some(_) => PortStatus::Open,
         };
-        let input = Box::new(Input::HostProbed { target, refused });
+        let lost = self.links.stream(from, to, &mut self.rngs.links).is_none();
+        let (status, after) = if lost || status == PortStatus::Silent {
+            (PortStatus::Silent, Span::secs(1))
+        } else {
+            (status, Span(self.links.delay(from, to, &mut self.rngs.links).0 * 2))
+        };
+        let input = Box::new(Input::HostProbed { target, status });
         self.later(after, Event::Input { host: from, boot, input });
     }
 }

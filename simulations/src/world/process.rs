@@ -1,8 +1,6 @@
 //! The simulated daemon loop: feeds inputs to the core one by one and executes its effects in order. Nothing that
 //! depends on a write is sent before the write has reached the disk.
 
-use std::collections::VecDeque;
-
 use membership::id::Incarnation;
 use membership::member::{MemberState, Profile};
 use membership::message::Message;
@@ -139,9 +137,11 @@ impl World {
         }
         // A slow process handles one input per turn.
         let max = if slow == Span::ZERO { Node::BURST } else { 1 };
-        let burst = next_burst(&mut process.backlog, max);
-        if !burst.is_empty() {
-            self.handle(ix, burst);
+        let probes = if slow == Span::ZERO { process.take_probes() } else { Vec::new() };
+        for burst in [probes, process.next_burst(max)] {
+            if !burst.is_empty() {
+                self.handle(ix, burst);
+            }
         }
         self.plan_turn(ix, slow.max(self.throttled_for(ix)));
     }
@@ -150,7 +150,7 @@ impl World {
     pub(super) fn catch_up(&mut self, ix: HostIx) {
         loop {
             let process = self.hosts[ix.i()].process.as_mut().filter(|process| !process.frozen);
-            let burst = process.map(|process| next_burst(&mut process.backlog, Node::BURST));
+            let burst = process.map(|process| process.next_burst(Node::BURST));
             let Some(burst) = burst.filter(|burst| !burst.is_empty()) else { return };
             self.handle(ix, burst);
         }
@@ -174,13 +174,16 @@ impl World {
 
     pub(super) fn wake(&mut self, ix: HostIx, boot: Boot, at: At) {
         let now = self.hosts[ix.i()].now(self.now).at;
+        let is_throttled = self.throttled_for(ix) > Span::ZERO;
+        let is_limited = self.hosts[ix.i()].cpu.is_some();
         let Some(process) = self.hosts[ix.i()].process.as_mut() else { return };
         if process.boot != boot || process.wake_at != Some(at) || process.frozen {
             return;
         }
         process.wake_at = None;
-        if process.core.next_wake() <= now {
-            self.feed(ix, Input::Tick);
+        if process.core.next_wake() <= now && !is_throttled {
+            // The daemon's timer does not queue up behind other inputs.
+            if is_limited { self.handle(ix, vec![Input::Tick]) } else { self.feed(ix, Input::Tick) }
         }
         self.plan_wake(ix);
     }
@@ -189,7 +192,7 @@ impl World {
         let Some(process) = self.hosts[ix.i()].process.as_ref() else { return };
         let deadline = self.hosts[ix.i()].moment(process.core.next_wake());
         // An overdue core is woken one millisecond later, because time must pass between two ticks.
-        let at = deadline.max(self.now + Span::ms(1));
+        let at = deadline.max(self.now + self.throttled_for(ix).max(Span::ms(1)));
         if process.wake_at.is_none_or(|wake| at < wake) {
             let boot = process.boot;
             if let Some(process) = self.hosts[ix.i()].process.as_mut() {
@@ -483,24 +486,6 @@ impl World {
         self.observations.push(Observation::ProcessExited { host: ix });
         self.connectivity_changed();
     }
-}
-
-/// Takes the next batch from the queue, as the daemon's loop does: consecutive peer inputs together, any other input
-/// alone.
-fn next_burst(backlog: &mut VecDeque<Input>, max: usize) -> Vec<Input> {
-    let from_peers = |input: &Input| {
-        matches!(
-            input,
-            Input::Message { .. }
-                | Input::Fact(_)
-                | Input::Connected { .. }
-                | Input::Disconnected { .. }
-                | Input::HostProbed { .. }
-        )
-    };
-    let together = backlog.iter().take(max).take_while(|input| from_peers(input)).count();
-    let count = together.max(1).min(backlog.len());
-    backlog.drain(..count).collect()
 }
 
 /// The id of the service or node that a command is about.

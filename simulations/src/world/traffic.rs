@@ -16,12 +16,15 @@ fn kind(message: &Message) -> usize {
         Message::Ping { .. }
         | Message::Ack { .. }
         | Message::PingFor { .. }
+        | Message::Watch { .. }
+        | Message::Silent { .. }
         | Message::IndirectAck { .. } => 0,
         Message::Facts(_) => 1,
         Message::Records { .. } | Message::Stored(_) => 2,
         Message::Sync(_) => 3,
         Message::Leaving
         | Message::Hello { .. }
+        | Message::Resync(_)
         | Message::Welcome { .. }
         | Message::Time { .. }
         | Message::Load(_)

@@ -94,11 +94,11 @@ fn minor_faults_move_nothing() {
         assert_eq!(script.actions(), actions_before, "{description}");
         assert_eq!(tasks_by_host(script, 5), before, "{description}");
     };
-    script.freeze(h(1), true);
-    script.run.pass(Span::ms(1_000));
+    script.run.world.stall(h(1));
+    script.pass(10);
     script.freeze(h(1), false);
     script.pass(20);
-    nothing_moved(&script, "frozen for a second");
+    nothing_moved(&script, "stalled for ten seconds");
     script.run.world.hosts[2].slow = Span::ms(5);
     script.pass(20);
     script.run.world.hosts[2].slow = Span::ZERO;

@@ -176,3 +176,20 @@ fn older_service_wins_a_name_created_on_both_sides() {
     });
     script.done();
 }
+
+/// A process that has just started accuses no member yet, which must not count as evidence that they are alive.
+#[test]
+fn restarted_observer_does_not_revive_dead_members() {
+    let mut script = Script::of(38, 6);
+    (2..6).for_each(|n| script.crash(h(n)));
+    script.pass(20);
+    script.kill_shoal(h(1));
+    script.pass(30);
+    script.start_shoal(h(1));
+    for _ in 0..200 {
+        script.run.pass(simulations::kernel::time::Span::ms(100));
+        let down = |n| script.state_of(h(0), h(n)) == Some(membership::member::MemberState::Down);
+        assert!((2..6).all(down), "at {}", script.now());
+    }
+    script.done();
+}

@@ -98,8 +98,10 @@ fn lost_host_triggers_failover_but_slow_host_does_not() -> Result<()> {
 fn transient_faults_move_nothing(bed: &mut Testbed) -> Result<()> {
     let before = bed.running("web").ids();
     let watch = bed.watch();
-    bed.freeze_for(1, secs(1))?;
-    bed.assert_stable("web", &before, secs(6)).context("after a freeze of 1 s")?;
+    // The kernel of a frozen host still responds.
+    bed.freeze_for(1, secs(10))?;
+    bed.wait_members(&[0, 1, 2], secs(30))?;
+    bed.assert_stable("web", &before, secs(3)).context("after a freeze of 10 s")?;
     bed.set_loss(5)?;
     bed.assert_stable("web", &before, secs(15)).context("under 5% loss")?;
     bed.heal()?;

@@ -1,4 +1,4 @@
-//! A port check that distinguishes a dead host from a dead shoal process.
+//! A port check that distinguishes a dead host from a dead or stalled shoal process.
 //!
 //! A kernel responds for a closed port with ICMP "port unreachable" (UDP) or a reset (TCP); a connected socket reports
 //! both as `ECONNREFUSED`. A refusal means that only the shoal process is gone: its containers are still serving, so
@@ -6,15 +6,16 @@
 //! one "unreachable" per second to each source, which QUIC's own packets to the dead port use up, and a firewall may
 //! block TCP.
 //!
-//! To make a reset meaningful, every node also listens for TCP on its QUIC port ([`listen_tcp`]). A frozen process
-//! still holds the port, so its kernel sends neither a reset nor "unreachable", and it looks like a dead host.
+//! To make a reset meaningful, every node also listens for TCP on its QUIC port ([`listen_tcp`]). The kernel
+//! accepts connections for a process that is stopped or starved, until the backlog is full. That takes longer than the
+//! grace period: ten observers check once a second, and the backlog holds 1,024.
 
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::net::{TcpListener, TcpStream, UdpSocket};
+use tokio::net::{TcpListener, TcpSocket, TcpStream, UdpSocket};
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout, timeout_at};
 
@@ -28,10 +29,13 @@ use crate::trust::token::Token;
 /// the check's 1 s timeout.
 const RETRY_DELAYS_MS: [u64; 4] = [100, 200, 300, 400];
 
+/// The number of port checks that the kernel accepts while this process is stalled.
+const BACKLOG: u32 = 1_024;
+
 /// Maximum concurrent TCP connections for ticket exchanges.
 const MAX_TICKET_CONNECTIONS: usize = 32;
 
-/// Checks the port at `addr`. Takes one second unless the host refuses sooner.
+/// Checks the port at `addr`. Takes one second unless the host responds sooner.
 ///
 /// # Errors
 /// Fails if no socket can be created or there is no route. The state of the remote host is then unknown.
@@ -41,6 +45,7 @@ pub async fn check_port(addr: SocketAddr) -> io::Result<PortStatus> {
             Ok(Err(error)) if error.kind() == io::ErrorKind::ConnectionRefused => {
                 PortStatus::Refused
             }
+            Ok(Ok(_)) => PortStatus::Open,
             _ => PortStatus::Silent,
         }
     };
@@ -48,13 +53,12 @@ pub async fn check_port(addr: SocketAddr) -> io::Result<PortStatus> {
     tokio::pin!(by_tcp, by_udp);
     tokio::select! {
         status = &mut by_tcp => match status {
-            PortStatus::Refused => Ok(PortStatus::Refused),
             PortStatus::Silent => by_udp.await,
+            response => Ok(response),
         },
         status = &mut by_udp => match status {
-            Ok(PortStatus::Refused) => Ok(PortStatus::Refused),
             Ok(PortStatus::Silent) => Ok(by_tcp.await),
-            Err(error) => Err(error),
+            result => result,
         },
     }
 }
@@ -62,7 +66,7 @@ pub async fn check_port(addr: SocketAddr) -> io::Result<PortStatus> {
 /// Listens for TCP on the QUIC port to show that this process is alive. Connections are closed immediately, except for
 /// ticket exchanges. If the port is in use, the node runs without this listener and peers rely on UDP.
 pub(crate) async fn listen_tcp(addr: SocketAddr, tickets: Arc<Tickets>, token: Token) {
-    let listener = match TcpListener::bind(addr).await {
+    let listener = match bind_tcp(addr) {
         Ok(listener) => listener,
         Err(error) => {
             warn!(%addr, %error, "cannot listen for TCP on the QUIC port; if this process dies, peers may consider the entire host down");
@@ -85,6 +89,13 @@ pub(crate) async fn listen_tcp(addr: SocketAddr, tickets: Arc<Tickets>, token: T
             Err(_) => tokio::time::sleep(Duration::from_millis(100)).await,
         }
     }
+}
+
+fn bind_tcp(addr: SocketAddr) -> io::Result<TcpListener> {
+    let socket = if addr.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
+    socket.set_reuseaddr(true)?;
+    socket.bind(addr)?;
+    socket.listen(BACKLOG)
 }
 
 async fn check_udp(addr: SocketAddr) -> io::Result<PortStatus> {
@@ -143,12 +154,12 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn closed_port_is_refused_and_unread_port_is_silent() {
+    async fn closed_port_is_refused_and_unread_port_is_open() {
         // Where possible, use an address that no other test uses, so that a released port stays free.
         for ip in ["127.71.3.9", "::1"] {
             let sockets = bind_both(ip);
             let addr = sockets.0.local_addr().unwrap();
-            assert_eq!(check_port(addr).await.unwrap(), PortStatus::Silent);
+            assert_eq!(check_port(addr).await.unwrap(), PortStatus::Open);
             drop(sockets);
             let started = Instant::now();
             assert_eq!(check_port(addr).await.unwrap(), PortStatus::Refused);

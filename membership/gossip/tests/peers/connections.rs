@@ -274,11 +274,11 @@ async fn port_check_distinguishes_stopped_from_frozen_process() {
     b.stop().await;
     a.handle.check_port(b_id);
     assert_eq!(a.wait("a port check result", port_status(b_id)).await, PortStatus::Refused);
-    // A frozen process holds both ports and responds on neither.
+    // A frozen process holds both ports, and its kernel accepts connections.
     let _silent = std::net::UdpSocket::bind(addr).unwrap();
     let _frozen_tcp = std::net::TcpListener::bind(addr).unwrap();
     a.handle.check_port(b_id);
-    assert_eq!(a.wait("a port check result", port_status(b_id)).await, PortStatus::Silent);
+    assert_eq!(a.wait("a port check result", port_status(b_id)).await, PortStatus::Open);
 }
 
 #[tokio::test]

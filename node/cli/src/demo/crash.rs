@@ -4,31 +4,38 @@
 //! would conclude that only the shoal process is down, and would wait for it to restart. The demo therefore binds the
 //! killed node's ports immediately and never responds on them.
 
-use std::fs;
-use std::net::{SocketAddr, TcpListener, UdpSocket};
+use std::net::{SocketAddr, TcpStream, UdpSocket};
 use std::path::Path;
+use std::time::Duration;
+use std::{fs, io};
 
 use nix::sys::signal::{Signal, killpg};
 use nix::unistd::Pid;
+use tokio::net::{TcpListener, TcpSocket};
 
 use crate::exit::Failure;
 
 /// Holds a killed node's ports without responding.
 #[derive(Debug)]
 pub(super) struct Blackhole(
-    #[allow(dead_code, reason = "held, not used")] (UdpSocket, TcpListener),
+    #[allow(dead_code, reason = "held, not used")] (UdpSocket, TcpListener, Vec<TcpStream>),
 );
 
 impl Blackhole {
     pub(super) fn bind(addr: SocketAddr) -> Result<Self, Failure> {
-        let bind_error = |error: std::io::Error| {
+        Self::try_bind(addr).map_err(|error| {
             Failure::failed(format!("cannot bind the killed node's address {addr}: {error}"))
-        };
-        Ok(Self((
-            UdpSocket::bind(addr).map_err(bind_error)?,
-            // The kernel accepts connections, which then hang as in a network partition.
-            TcpListener::bind(addr).map_err(bind_error)?,
-        )))
+        })
+    }
+
+    fn try_bind(addr: SocketAddr) -> io::Result<Self> {
+        let socket = if addr.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
+        socket.set_reuseaddr(true)?;
+        socket.bind(addr)?;
+        let listener = socket.listen(0)?;
+        // A kernel that accepts connections shows that the host is up. With a full backlog it ignores them.
+        let connect = |_| TcpStream::connect_timeout(&addr, Duration::from_millis(20)).ok();
+        Ok(Self((UdpSocket::bind(addr)?, listener, (0..8).map_while(connect).collect())))
     }
 }
 
@@ -112,10 +119,8 @@ mod tests {
         let mut free = (0..50).map(|_| super::super::node::free_addr().unwrap());
         let (addr, held) = free.find_map(|addr| Some((addr, Blackhole::bind(addr).ok()?))).unwrap();
         assert!(UdpSocket::bind(addr).is_err());
-        assert!(
-            std::net::TcpStream::connect(addr).is_ok(),
-            "connections are accepted, not refused"
-        );
+        let error = TcpStream::connect_timeout(&addr, Duration::from_millis(100)).unwrap_err();
+        assert_eq!(error.kind(), io::ErrorKind::TimedOut, "neither accepted nor refused");
         drop(held);
     }
 }

@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use gossip::{DialError, GossipEvent, GossipHandle, PortStatus};
+use gossip::{DialError, GossipEvent, GossipHandle};
 use membership::id::Incarnation;
 use membership::time::Wall;
 use node::Node;
@@ -194,7 +194,7 @@ impl CoreLoop {
                 Input::Disconnected { peer }
             }
             GossipEvent::PortChecked { target, status: answer } => {
-                Input::HostProbed { target, refused: answer == PortStatus::Refused }
+                Input::HostProbed { target, status: answer }
             }
             GossipEvent::Call { from, request, response: answer } => {
                 let _runtime_guard = self.work.enter();

@@ -92,6 +92,8 @@ impl Traffic {
             | Message::Ack { .. }
             | Message::PingFor { .. }
             | Message::IndirectAck { .. }
+            | Message::Watch { .. }
+            | Message::Silent { .. }
             | Message::Time { .. }
             | Message::Load(_)
             | Message::Activity(_)
@@ -100,7 +102,10 @@ impl Traffic {
             | Message::Extend { .. }
             | Message::Restarting
             | Message::Lent { .. } => &mut self.probes,
-            Message::Facts(_) | Message::Hello { .. } | Message::Welcome { .. } => &mut self.facts,
+            Message::Facts(_)
+            | Message::Hello { .. }
+            | Message::Resync(_)
+            | Message::Welcome { .. } => &mut self.facts,
             Message::Records { .. } | Message::Stored(_) | Message::Sync(_) | Message::Leaving => {
                 &mut self.records
             }

@@ -10,7 +10,7 @@ macro_rules! named {
 }
 
 /// Names and texts, in the order in which they are listed.
-pub const LIBRARY: [(&str, &str); 32] = named![
+pub const LIBRARY: [(&str, &str); 33] = named![
     "rack-loss",
     "zone-loss",
     "two-of-three",
@@ -26,6 +26,7 @@ pub const LIBRARY: [(&str, &str); 32] = named![
     "flip-flop",
     "lossy-network",
     "frozen-host",
+    "overload",
     "clock-jump",
     "slow-engine",
     "disk-full",

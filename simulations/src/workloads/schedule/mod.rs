@@ -106,6 +106,13 @@ impl Schedule {
             let rates = [Kind::Shutdown, Kind::RestartShoal].map(rate).to_vec();
             schedule.draw_faults(&Mix { rates }, &mut rng);
         }
+        // In two runs of eleven, nodes also stall and run short of CPU.
+        if seed % 11 >= 9 {
+            let mut rng = SimRng::new(seed, Stream::Overload);
+            let rate = |kind| (kind, Span::secs(rng.between(60, 240)));
+            let rates = [Kind::Stall, Kind::CpuLimit].map(rate).to_vec();
+            schedule.draw_faults(&Mix { rates }, &mut rng);
+        }
         schedule.draw_acts(max_replicas);
         schedule.draw_jobs(max_replicas);
         schedule.draw_once(max_replicas);

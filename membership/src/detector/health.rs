@@ -1,0 +1,53 @@
+//! Local health: how much this node's own delays should make it distrust its observations (Lifeguard: Dadgar, Phillips,
+//! Currey, 2017).
+//!
+//! The score rises when the node's loop is late, when it has to refute a verdict, and when many members respond late. It
+//! falls while none of this happens. A node with a high score probes less and waits longer, so that a shortage of CPU
+//! does not create more work. The score is bounded, so the last survivor still makes progress.
+
+use crate::time::{Instant, Millis};
+
+/// The score of a node that is constantly late.
+pub const MAX_HEALTH_SCORE: u32 = 8;
+/// The score falls by one in this time.
+const RECOVERY_STEP: Millis = Millis(5_000);
+/// Events within this time have the same cause and count once.
+const SAME_CAUSE: Millis = Millis(250);
+
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct LocalHealth {
+    /// The score right after the last event, and the time of that event.
+    last: Option<(u32, Instant)>,
+}
+
+impl LocalHealth {
+    /// Returns the score, from 0 (healthy) to [`MAX_HEALTH_SCORE`].
+    pub(super) fn score(&self, now: Instant) -> u32 {
+        self.last.map_or(0, |(score, at)| {
+            let recovered = now.since(at).0 / RECOVERY_STEP.0;
+            score.saturating_sub(u32::try_from(recovered).unwrap_or(u32::MAX))
+        })
+    }
+
+    pub(super) fn worsen(&mut self, now: Instant) {
+        if self.last.is_none_or(|(_, at)| now.since(at) >= SAME_CAUSE) {
+            self.last = Some(((self.score(now) + 1).min(MAX_HEALTH_SCORE), now));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn score_is_bounded_and_recovers() {
+        let mut health = LocalHealth::default();
+        health.worsen(Instant(0));
+        health.worsen(Instant(100));
+        assert_eq!(health.score(Instant(100)), 1, "one stall counts once");
+        (1..=20).for_each(|second| health.worsen(Instant(second * 1_000)));
+        let scores = [20_000, 25_000, 59_999, 60_000].map(|at| health.score(Instant(at)));
+        assert_eq!(scores, [MAX_HEALTH_SCORE, 7, 1, 0]);
+    }
+}
