@@ -369,7 +369,7 @@ impl Node {
         // A node label may have been removed since the task was queued.
         let may_start =
             |service: &&Service| !waiting.contains(&service.id) && !is_forbidden(view, service, me);
-        let service = |id| view.services().get(id).filter(may_start).cloned();
+        let service = |id| view.services().get(id).filter(may_start);
         self.tasks.start_queued(now, self.env.view.assets(), &mut allocator, service);
         self.peers.publish_changes(&mut self.env, &mut self.tasks);
         self.tasks.flush(&mut self.env);

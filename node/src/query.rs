@@ -21,7 +21,7 @@ use serde_json::Value;
 use crate::desired::assets::asset_of;
 use crate::desired::conflict_copies::{self, ConflictCopyRecord};
 use crate::desired::job::Job;
-use crate::desired::services::{Service, ServiceBody, without_secrets};
+use crate::desired::services::{Service, without_secrets};
 use crate::io::answers::{
     Availability, ConflictInfo, DesiredState, JobInfo, MemberInfo, ServiceInfo, TaskInfo,
 };
@@ -29,6 +29,7 @@ use crate::node::Node;
 use crate::slot::{Claim, Phase, Slot, SlotId, TaskState, TaskStatus};
 use crate::slots::takeover::pending_reasons;
 use crate::spec::Mode;
+use crate::spec::json::LazySpec;
 use crate::view::affinity::suits;
 use crate::view::members::{MemberEntry, node_version};
 use crate::view::occupancy::is_desired;
@@ -80,7 +81,7 @@ impl Node {
             created: Wall(service.created.ms),
             updated: service.updated(),
             name: service.name().to_owned(),
-            spec: Arc::clone(&service.api_spec),
+            spec: LazySpec::new(&service.api_spec, Some(&service.submitted)),
             previous_spec: service.previous(),
             update_status: service.rollout.as_ref().map(crate::desired::rollout::Rollout::status),
             running,
@@ -422,14 +423,14 @@ impl Node {
         let body = body.map(without_secrets);
         let named =
             service.and_then(|id| self.env.view.services().get(id)).map(|s| s.name().to_owned());
-        let in_body =
-            loser.body.as_deref().and_then(|b| serde_json::from_slice::<ServiceBody>(b).ok());
-        let in_body = in_body.and_then(|b| b.spec.get("Name")?.as_str().map(str::to_owned));
+        let in_body = service.and(body.as_ref()).and_then(|it| it["spec"]["Name"].as_str());
         let asset =
             asset_of(&conflict.key).and_then(|(kind, id)| self.env.view.assets().get(kind, id));
         let asset = asset.map(|asset| format!("{} {}", asset.kind.name(), asset.name()));
-        let name =
-            named.or(in_body).or(asset).unwrap_or_else(|| format!("{:?}", conflict.key.kind));
+        let name = named
+            .or(in_body.map(str::to_owned))
+            .or(asset)
+            .unwrap_or_else(|| format!("{:?}", conflict.key.kind));
         let winner =
             self.env.view.registers().get(&conflict.key).map(|r| self.env.view.node_name(r.writer));
         let what = if loser.is_tombstone() {

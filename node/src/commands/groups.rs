@@ -36,7 +36,7 @@ pub(super) fn accept_volumes(
     if parsed.local_volumes.is_empty() {
         return Ok(accepted);
     }
-    if let Err(error) = parsed.check_mount_options(&spec["TaskTemplate"]) {
+    if let Err(error) = parsed.check_mount_options() {
         // A service that an older release accepted can still be scaled.
         let same = |old: &ServiceSpec| old.template == parsed.template && old.replication.is_some();
         if !old.and_then(|old| old.declared.as_deref()).is_some_and(same) {
@@ -73,7 +73,7 @@ pub(super) fn accept_volumes(
             Vec::from_iter(partners).join(", ")
         ));
     }
-    if accepted.partition.is_none() && spec["Labels"].get(PARTITION_LABEL).is_none() {
+    if accepted.partition.is_none() && parsed.submitted.label(PARTITION_LABEL).is_none() {
         decide_partition(view, new, &volumes, &mut accepted);
     }
     Ok(accepted)
@@ -93,7 +93,7 @@ fn services_with(
         v: BODY_VERSION,
         created_ms: created.ms,
         created_counter: created.counter,
-        spec: spec.clone(),
+        spec: spec.into(),
         previous: None,
         registry_auth: None,
         previous_registry_auth: None,

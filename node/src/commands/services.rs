@@ -1,5 +1,7 @@
 //! Commands that create, update, roll back and remove services.
 
+use std::sync::Arc;
+
 use membership::id::ServiceId;
 use membership::record::{Key, Kind, Record};
 use membership::time::Now;
@@ -32,7 +34,7 @@ impl Drafter<'_> {
         now: Now,
     ) -> Outcome {
         let mut parsed = parse_spec(&spec)?;
-        self.env.view.assets().check(&spec)?;
+        self.env.view.assets().check(&parsed)?;
         if let Some(other) = self.env.view.services().named(&parsed.name) {
             let text = format!(
                 "name conflicts with an existing object: service {} already exists ({})",
@@ -42,17 +44,21 @@ impl Drafter<'_> {
         }
         let id = ServiceId(self.env.rng.random());
         let chosen = allocate_endpoint(self.env, id, &mut parsed, &EndpointAllocation::default())?;
-        let mut warnings = route_warnings(&self.env.view, id, &spec, &parsed);
+        let mut warnings = route_warnings(&self.env.view, id, &parsed);
         let volumes = accept_volumes(&self.env.view, id, &parsed, &spec)?;
         warnings.extend(volumes.warnings);
-        warnings.extend(labels::warnings(&spec).into_iter().chain(scale::warning(&spec)));
+        warnings.extend(
+            labels::warnings(&parsed.submitted)
+                .into_iter()
+                .chain(scale::warning(&parsed.submitted)),
+        );
         warnings.extend(accept_count(&self.env.view, &mut parsed, None, &spec)?);
         let created = self.store.stamp(self.env, self.peers, now);
         let body = ServiceBody {
             v: BODY_VERSION,
             created_ms: created.ms,
             created_counter: created.counter,
-            spec,
+            spec: (&spec).into(),
             previous: None,
             registry_auth: auth,
             previous_registry_auth: None,
@@ -80,7 +86,7 @@ impl Drafter<'_> {
         now: Now,
     ) -> Outcome {
         let mut parsed = parse_spec(&spec)?;
-        self.env.view.assets().check(&spec)?;
+        self.env.view.assets().check(&parsed)?;
         if parsed.name != service.name() {
             return Err(refused(
                 CommandErrorKind::NotSupported,
@@ -92,8 +98,12 @@ impl Drafter<'_> {
             return Err(refused(CommandErrorKind::Invalid, "service mode change is not allowed"));
         }
         let chosen = allocate_endpoint(self.env, service.id, &mut parsed, &service.body.chosen)?;
-        let mut warnings = route_warnings(&self.env.view, service.id, &spec, &parsed);
-        warnings.extend(labels::warnings(&spec).into_iter().chain(scale::warning(&spec)));
+        let mut warnings = route_warnings(&self.env.view, service.id, &parsed);
+        warnings.extend(
+            labels::warnings(&parsed.submitted)
+                .into_iter()
+                .chain(scale::warning(&parsed.submitted)),
+        );
         warnings.extend(accept_count(&self.env.view, &mut parsed, old, &spec)?);
         warnings.extend(unsatisfiable_constraints_warning(
             &self.env.view,
@@ -108,8 +118,8 @@ impl Drafter<'_> {
         records.extend(self.clear_completions(service, &parsed, now)?);
         let count = old.map_or(0, |old| old.replicas);
         // The replica count has its own register, so compare the specs without it.
-        let changed = with_replicas(&spec, count) != *service.api_spec;
-        let current = &*service.body;
+        let changed = with_replicas(&spec, count) != service.api_spec.parse();
+        let current = &service.body;
         let auth = match auth {
             AuthChange::Keep => current.registry_auth.clone(),
             AuthChange::FromPrevious => current.previous_registry_auth.clone(),
@@ -118,7 +128,7 @@ impl Drafter<'_> {
         if changed || auth != current.registry_auth {
             // New credentials alone are not a spec change, so the rollback target stays the same.
             let (previous, previous_auth) = if changed {
-                (Some((*service.api_spec).clone()), current.registry_auth.clone())
+                (Some(service.api_spec.clone()), current.registry_auth.clone())
             } else {
                 (current.previous.clone(), current.previous_registry_auth.clone())
             };
@@ -126,7 +136,7 @@ impl Drafter<'_> {
                 v: BODY_VERSION,
                 created_ms: service.created.ms,
                 created_counter: service.created.counter,
-                spec: spec.clone(),
+                spec: (&spec).into(),
                 previous,
                 registry_auth: auth,
                 previous_registry_auth: previous_auth,
@@ -196,8 +206,8 @@ impl Drafter<'_> {
             let text = format!("service {} does not have a previous spec", service.name());
             return Err(refused(CommandErrorKind::Invalid, text));
         };
-        let mut parsed = parse_spec(&previous)?;
-        self.env.view.assets().check(&previous)?;
+        let mut parsed = parse_spec(&previous.parse())?;
+        self.env.view.assets().check(&parsed)?;
         let chosen = allocate_endpoint(self.env, service.id, &mut parsed, &service.body.chosen)?;
         keep_count(&mut parsed, service.spec.as_ref().ok());
         let body = ServiceBody {
@@ -205,7 +215,7 @@ impl Drafter<'_> {
             created_ms: service.created.ms,
             created_counter: service.created.counter,
             spec: previous,
-            previous: Some((*service.api_spec).clone()),
+            previous: Some(service.api_spec.clone()),
             registry_auth: service.body.previous_registry_auth.clone(),
             previous_registry_auth: service.body.registry_auth.clone(),
             chosen,
@@ -244,7 +254,7 @@ impl Drafter<'_> {
 
     /// Rolls a service back automatically. The coordinator calls this after too many task failures.
     pub(crate) fn roll_back(&mut self, id: ServiceId, reason: &str, now: Now) {
-        let Some(service) = self.env.view.services().get(id).cloned() else { return };
+        let Some(service) = self.env.view.services().snapshot(id) else { return };
         match self.rollback_records(&service, reason, now) {
             Ok(records) => self.store.push(Batch { records, origin: Origin::Own }),
             Err(error) => {
@@ -260,21 +270,21 @@ pub(super) fn service_at(
     view: &View,
     id: ServiceId,
     version: u64,
-) -> Result<Service, CommandError> {
+) -> Result<Arc<Service>, CommandError> {
     let service = view
         .services()
-        .get(id)
+        .snapshot(id)
         .ok_or_else(|| refused(CommandErrorKind::NotFound, format!("service {id} not found")))?;
     if service.version() != version {
         return Err(refused(CommandErrorKind::OutOfSequence, "update out of sequence"));
     }
-    Ok(service.clone())
+    Ok(service)
 }
 
 fn parse_spec(spec: &Value) -> Result<ServiceSpec, CommandError> {
     check_templates(spec).map_err(|e| refused(CommandErrorKind::Invalid, e.to_string()))?;
     let parsed = ServiceSpec::parse(spec)?;
-    parsed.check_single_writer(&spec["TaskTemplate"])?;
+    parsed.check_single_writer()?;
     Ok(parsed)
 }
 

@@ -48,7 +48,7 @@ impl Drafter<'_> {
             return Err(refused(CommandErrorKind::NotFound, format!("get {name}: no such volume")));
         }
         let mounts = |service: &&crate::desired::services::Service| {
-            volumes::mounted(&service.task_template).any(|mounted| mounted == name)
+            service.task_template.volume_names().any(|mounted| mounted == name)
                 || service.groups.contains_key(name)
         };
         let users: Vec<&str> =

@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use membership::clock::Stamp;
 use membership::id::{AssetId, ServiceId};
-use membership::record::{Digest, Key, Kind, MAX_BODY_BYTES, Record};
+use membership::record::{Digest, Key, MAX_BODY_BYTES, Record};
 use membership::registers::Registers;
 use membership::wire::{self, Versioned};
 use serde::{Deserialize, Serialize};
@@ -18,8 +18,8 @@ use serde_json::Value;
 
 use crate::desired::services::Services;
 use crate::io::answers::AssetInfo;
-use crate::spec::files::{AssetKind, FileReference, RedactedBytes};
-use crate::spec::{SpecError, invalid};
+use crate::spec::files::{AssetKind, RedactedBytes};
+use crate::spec::{ServiceSpec, SpecError, invalid};
 
 /// Maximum number of bytes that encryption adds to a secret.
 pub const ENCRYPTION_OVERHEAD: usize = 64;
@@ -27,23 +27,8 @@ pub const ENCRYPTION_OVERHEAD: usize = 64;
 pub const MAX_SPEC_BYTES: usize = 64 * 1024;
 
 pub(crate) fn asset_of(key: &Key) -> Option<(AssetKind, AssetId)> {
-    let kind = match key.kind {
-        Kind::Secret => AssetKind::Secret,
-        Kind::Config => AssetKind::Config,
-        Kind::Service
-        | Kind::Scale
-        | Kind::Rollout
-        | Kind::NodeSettings
-        | Kind::Admission
-        | Kind::Conflict
-        | Kind::Cluster
-        | Kind::Network
-        | Kind::Volume
-        | Kind::Completions
-        | Kind::Certificate
-        | Kind::Hosts
-        | Kind::Entry => return None,
-    };
+    let kind =
+        [AssetKind::Secret, AssetKind::Config].into_iter().find(|it| it.record() == key.kind)?;
     Some((kind, AssetId(key.id)))
 }
 
@@ -208,8 +193,8 @@ impl Assets {
     ///
     /// # Errors
     /// Names the missing assets or the invalid reference, in Swarm's wording.
-    pub(crate) fn check(&self, spec: &Value) -> Result<(), SpecError> {
-        let references = FileReference::all(spec.get("TaskTemplate").unwrap_or(&Value::Null))?;
+    pub(crate) fn check(&self, spec: &ServiceSpec) -> Result<(), SpecError> {
+        let references = spec.submitted.task_template.files()?;
         for kind in [AssetKind::Secret, AssetKind::Config] {
             let missing: Vec<&str> = references
                 .iter()
@@ -240,9 +225,9 @@ pub(crate) fn users(
         .filter(move |service| {
             // A spec from another version that cannot be parsed still counts as using every id that it contains.
             let template = &service.task_template;
-            match FileReference::all(template) {
+            match template.files() {
                 Ok(all) => all.iter().any(|r| r.kind == kind && r.id == id),
-                Err(_) => template.to_string().contains(&id.to_string()),
+                Err(_) => template.json.parse().to_string().contains(&id.to_string()),
             }
         })
         .map(|service| (service.id, service.name()))
@@ -294,6 +279,7 @@ mod tests {
     use super::*;
     use crate::spec::files::CONFIG_LIMIT;
     use membership::id::{CellId, NodeId};
+    use membership::record::Kind;
     use serde_json::json;
 
     fn record(kind: Kind, id: u128, ms: u64, name: &str, data: &[u8]) -> Record {

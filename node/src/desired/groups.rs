@@ -88,7 +88,7 @@ impl<'a> VolumeUser<'a> {
             Mode::Global | Mode::GlobalJob => return None,
         };
         let copies = spec.replication.as_ref().map_or(0, |follows| follows.copies);
-        let follows = VolumeReplication::new(&service.api_spec, spec.local_volumes.clone(), copies);
+        let follows = VolumeReplication::new(&spec.submitted, spec.local_volumes.clone(), copies);
         Some(Self { service, spec, follows, slots })
     }
 

@@ -23,8 +23,10 @@ use crate::desired::rollout::{NoopUpdate, Rollout};
 use crate::desired::volumes;
 use crate::desired::writer_terms::WriterTerm;
 use crate::slot::{Slot, SlotId};
+use crate::spec::json::{JsonText, LazySpec};
 use crate::spec::networks::EndpointAllocation;
 use crate::spec::registry_auth::RegistryAuth;
+use crate::spec::schema::{SubmittedSpec, TaskTemplate};
 use crate::spec::{PARTITION_LABEL, Partition, ServiceSpec, with_replicas};
 
 /// The body of a `Kind::Service` record. JSON, so that older nodes preserve unknown fields.
@@ -34,9 +36,9 @@ pub(crate) struct ServiceBody {
     /// Creation time, which decides name conflicts. Preserved across edits.
     pub created_ms: u64,
     pub created_counter: u16,
-    pub spec: Value,
+    pub spec: JsonText,
     #[serde(default)]
-    pub previous: Option<Value>,
+    pub previous: Option<JsonText>,
     /// Never shown to clients, not even in a conflict.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub registry_auth: Option<RegistryAuth>,
@@ -110,10 +112,14 @@ pub(crate) struct Service {
     pub stamp: Stamp,
     /// Stamp of the last update that changed nothing.
     pub noop_update: Option<Stamp>,
-    pub body: Arc<ServiceBody>,
+    pub body: ServiceBody,
     /// The spec as returned to clients: the stored spec with the replica count from the scale register.
-    pub api_spec: Arc<Value>,
-    pub task_template: Arc<Value>,
+    pub api_spec: JsonText,
+    /// The fields of the stored spec. Available even if `spec` is an error.
+    pub submitted: Arc<SubmittedSpec>,
+    /// With the definitions of shared volumes applied.
+    pub task_template: Arc<TaskTemplate>,
+    pub previous_image: Option<String>,
     /// With the settings of its replication groups applied.
     pub spec: Result<ServiceSpec, String>,
     /// The spec without those settings; only for a service with named local volumes.
@@ -135,26 +141,29 @@ pub(crate) struct Service {
 impl Service {
     /// Parses a body. `replicas` is the count in the scale register, if there is one.
     fn of(id: ServiceId, body: ServiceBody, replicas: Option<u32>) -> Self {
-        let api_spec = match replicas {
-            Some(replicas) => with_replicas(&body.spec, replicas),
-            None => body.spec.clone(),
-        };
-        let mut spec = ServiceSpec::parse(&body.spec).map_err(|e| e.to_string());
+        let stored = body.spec.parse();
+        let scaled = replicas.map(|n| with_replicas(&stored, n)).filter(|spec| *spec != stored);
+        let submitted = Arc::new(SubmittedSpec::of(&stored));
+        let mut spec =
+            ServiceSpec::interpret(Arc::clone(&submitted), &stored).map_err(|e| e.to_string());
         if let Ok(spec) = &mut spec {
             body.chosen.fill(&mut spec.ingress_ports);
-            let is_explicit = body.spec["Labels"].get(PARTITION_LABEL).is_some();
+            let is_explicit = submitted.label(PARTITION_LABEL).is_some();
             let decided = body.partition.as_deref().filter(|_| !is_explicit);
             spec.partition = decided.and_then(Partition::from_name).unwrap_or(spec.partition);
             spec.replicas = replicas.unwrap_or(spec.replicas);
         }
+        let previous = body.previous.as_ref().map(|text| SubmittedSpec::of(&text.parse()));
         let created = Stamp { ms: body.created_ms, counter: body.created_counter };
         Self {
             id,
             created,
             stamp: created,
             noop_update: None,
-            task_template: Arc::new(api_spec.get("TaskTemplate").cloned().unwrap_or_default()),
-            api_spec: Arc::new(api_spec),
+            api_spec: scaled.as_ref().map_or_else(|| body.spec.clone(), JsonText::from),
+            task_template: Arc::clone(&submitted.task_template),
+            submitted,
+            previous_image: previous.map(|spec| spec.container().image.clone()),
             spec,
             declared: None,
             groups: Arc::default(),
@@ -164,7 +173,7 @@ impl Service {
             finished: Arc::default(),
             writer_terms: Arc::default(),
             shadowed_by: None,
-            body: Arc::new(body),
+            body,
         }
     }
 
@@ -173,15 +182,14 @@ impl Service {
     }
 
     pub(crate) fn name(&self) -> &str {
-        self.api_spec.get("Name").and_then(Value::as_str).unwrap_or_default()
+        &self.submitted.name
     }
 
     /// Returns the spec before the last update. As in Swarm, this is the current spec if that update changed nothing.
-    pub(crate) fn previous(&self) -> Option<Arc<Value>> {
-        if self.noop_update == Some(self.stamp) {
-            return Some(Arc::clone(&self.api_spec));
-        }
-        self.body.previous.clone().map(Arc::new)
+    pub(crate) fn previous(&self) -> Option<LazySpec> {
+        let is_noop = self.noop_update == Some(self.stamp);
+        let text = if is_noop { Some(&self.api_spec) } else { self.body.previous.as_ref() };
+        text.map(|text| LazySpec::new(text, None))
     }
 
     /// Returns the spec, unless the service is shadowed or this node cannot parse it.
@@ -202,11 +210,12 @@ impl Service {
 
     /// Adds the definitions of shared volumes to the mounts. The template id still depends only on the operator's spec.
     fn with_volumes(mut self, registers: &Registers) -> Self {
-        let mounts = volumes::mounted(&self.task_template);
-        if !mounts.into_iter().any(|name| volumes::read(registers, name).is_some()) {
+        if !self.task_template.volume_names().any(|name| volumes::read(registers, name).is_some()) {
             return self;
         }
-        let shared = volumes::apply_definitions(Arc::make_mut(&mut self.task_template), registers);
+        let mut template = self.task_template.json.parse();
+        let shared = volumes::apply_definitions(&mut template, registers);
+        self.task_template = Arc::new(TaskTemplate::of(&template));
         if let Ok(spec) = &mut self.spec {
             spec.local_volumes.retain(|name| !shared.contains(name));
             spec.plugins = crate::spec::volumes::plugins(&self.task_template);
@@ -223,7 +232,7 @@ impl Service {
     }
 
     /// Applies the settings of its replication groups. Returns whether anything changed.
-    fn join(&mut self, membership: Option<GroupMembership>) -> bool {
+    fn join(self: &mut Arc<Self>, membership: Option<GroupMembership>) -> bool {
         let Some(declared) = &self.declared else { return false };
         let GroupMembership { spec, groups } = membership.unwrap_or_else(|| GroupMembership {
             spec: ServiceSpec { replication: None, ..(**declared).clone() },
@@ -232,10 +241,11 @@ impl Service {
         if self.spec.as_ref() == Ok(&spec) && *self.groups == groups {
             return false;
         }
-        (self.spec, self.groups) = (Ok(spec), Arc::new(groups));
+        let service = Arc::make_mut(self);
+        (service.spec, service.groups) = (Ok(spec), Arc::new(groups));
         let term =
             |(index, group): (u32, &Arc<ReplicationGroup>)| Some((index, group.term()?.clone()));
-        self.writer_terms = Arc::new(self.grouped_slots().filter_map(term).collect());
+        service.writer_terms = Arc::new(service.grouped_slots().filter_map(term).collect());
         true
     }
 
@@ -310,7 +320,7 @@ impl Service {
 /// All services, kept in sync with the registers.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Services {
-    all: BTreeMap<ServiceId, Service>,
+    all: BTreeMap<ServiceId, Arc<Service>>,
 }
 
 impl Services {
@@ -363,13 +373,13 @@ impl Services {
         let rollout = registers.get(&Key { kind: Kind::Rollout, id: id.0 });
         if let Some(service) = read_service(id, record, body, scale, rollout) {
             let service = service.with_volumes(registers).with_completions(registers);
-            self.all.insert(id, service.with_declared());
+            self.all.insert(id, Arc::new(service.with_declared()));
         }
     }
 
     /// Returns the services whose groups changed.
     fn resolve_groups(&mut self, registers: &Registers) -> Vec<ServiceId> {
-        let mut memberships = groups::resolve(self.all.values(), registers);
+        let mut memberships = groups::resolve(self.iter(), registers);
         let services = self.all.iter_mut();
         services.filter_map(|(id, it)| it.join(memberships.remove(id)).then_some(*id)).collect()
     }
@@ -384,7 +394,7 @@ impl Services {
     ) -> Self {
         let mut services = self.clone();
         let service = Service::of(id, body, Some(replicas)).with_volumes(registers);
-        services.all.insert(id, service.with_completions(registers).with_declared());
+        services.all.insert(id, Arc::new(service.with_completions(registers).with_declared()));
         services.resolve_groups(registers);
         services
     }
@@ -398,16 +408,24 @@ impl Services {
         }
         for service in self.all.values_mut() {
             let best = owners.get(service.name()).map(|(_, id)| *id);
-            service.shadowed_by = best.filter(|id| *id != service.id);
+            let shadowed_by = best.filter(|id| *id != service.id);
+            if service.shadowed_by != shadowed_by {
+                Arc::make_mut(service).shadowed_by = shadowed_by;
+            }
         }
     }
 
     pub(crate) fn get(&self, id: ServiceId) -> Option<&Service> {
-        self.all.get(&id)
+        self.all.get(&id).map(Arc::as_ref)
+    }
+
+    /// Like [`Self::get`], for a caller that changes the view while it uses the service.
+    pub(crate) fn snapshot(&self, id: ServiceId) -> Option<Arc<Service>> {
+        self.all.get(&id).cloned()
     }
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = &Service> {
-        self.all.values()
+        self.all.values().map(Arc::as_ref)
     }
 
     pub(crate) fn ids(&self) -> impl Iterator<Item = ServiceId> + '_ {
@@ -420,7 +438,7 @@ impl Services {
             let mut groups = self.all.values().filter_map(|service| service.groups.get(*name));
             groups.any(|group| group.copies > 0)
         };
-        let specs = self.all.values().filter_map(Service::active);
+        let specs = self.iter().filter_map(Service::active);
         let global = specs.filter(|spec| spec.mode.is_global());
         let mounts = global.flat_map(|spec| {
             let volumes = spec.local_volumes.iter().filter(is_replicated);
@@ -431,7 +449,7 @@ impl Services {
 
     /// Returns the service that owns this name.
     pub(crate) fn named(&self, name: &str) -> Option<&Service> {
-        self.all.values().find(|s| s.shadowed_by.is_none() && s.name() == name)
+        self.iter().find(|s| s.shadowed_by.is_none() && s.name() == name)
     }
 }
 
@@ -477,7 +495,7 @@ mod tests {
             v: BODY_VERSION,
             created_ms: 1,
             created_counter: 2,
-            spec: json!({ "Name": "web" }),
+            spec: JsonText::from(&json!({ "Name": "web" })),
             previous: None,
             registry_auth: auth.and_then(|json| RegistryAuth::new(json.to_owned())),
             previous_registry_auth: None,

@@ -43,13 +43,6 @@ pub(crate) fn all(registers: &Registers) -> Vec<VolumeInfo> {
     specs.map(|body| view(body.spec)).collect()
 }
 
-/// The names of volumes that a task's template mounts.
-pub(crate) fn mounted(task: &Value) -> impl Iterator<Item = &str> {
-    let mounts = task["ContainerSpec"]["Mounts"].as_array().into_iter().flatten();
-    let volumes = mounts.filter(|mount| mount["Type"] == "volume");
-    volumes.filter_map(|mount| mount["Source"].as_str()).filter(|name| !name.is_empty())
-}
-
 /// Adds the driver config and labels to mounts of shared volumes, and returns the names of those volumes.
 pub(crate) fn apply_definitions(task: &mut Value, registers: &Registers) -> BTreeSet<String> {
     let mut shared = BTreeSet::new();
@@ -90,7 +83,7 @@ mod tests {
         let driver = json!({ "Name": "local", "Options": { "type": "nfs" } });
         assert_eq!(mounts[0]["VolumeOptions"]["DriverConfig"], driver);
         assert_eq!(mounts[1], mount("own"));
-        assert_eq!((all(&registers).len(), mounted(&task).count()), (1, 2));
+        assert_eq!(all(&registers).len(), 1);
         assert_eq!(apply_definitions(&mut json!({}), &registers).len(), 0);
     }
 }

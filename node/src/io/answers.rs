@@ -12,6 +12,8 @@ use serde_json::Value;
 use crate::slot::{PortStatus, Slot, TaskState, TaskStatus};
 use crate::spec::files::AssetKind;
 use crate::spec::files::RedactedBytes;
+use crate::spec::json::LazySpec;
+use crate::spec::schema::TaskTemplate;
 
 #[derive(Clone, Debug, PartialEq)]
 pub struct ServiceInfo {
@@ -22,8 +24,8 @@ pub struct ServiceInfo {
     pub updated: Wall,
     pub name: String,
     /// The stored spec, with the replica count from the scale register.
-    pub spec: Arc<Value>,
-    pub previous_spec: Option<Arc<Value>>,
+    pub spec: LazySpec,
+    pub previous_spec: Option<LazySpec>,
     pub update_status: Option<UpdateStatus>,
     pub running: u64,
     pub desired: u64,
@@ -90,7 +92,7 @@ pub struct TaskInfo {
     /// For a job: the iteration that the task belongs to.
     pub iteration: Option<u64>,
     /// The task's `TaskTemplate` if it is still known, or else the current one.
-    pub template: Arc<Value>,
+    pub template: Arc<TaskTemplate>,
     pub version: u64,
 }
 

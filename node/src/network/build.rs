@@ -184,7 +184,7 @@ pub(super) fn backends(env: &Env, network: NetworkId, service: &Service) -> Vec<
 
 /// The hostname of a task's container. A template is expanded with the values of the node that runs the task.
 fn hostname_of(env: &Env, service: &Service, endpoint: &Endpoint, node: NodeId) -> Option<String> {
-    let text = service.task_template.pointer("/ContainerSpec/Hostname")?.as_str()?;
+    let text = service.task_template.container().hostname.as_str();
     if !text.contains("{{") {
         return (!text.is_empty()).then(|| text.to_owned());
     }

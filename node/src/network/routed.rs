@@ -4,15 +4,15 @@
 //! depends on otherwise unrelated services, and is recomputed with each network config.
 
 use membership::id::{NetworkId, ServiceId};
-use serde_json::Value;
 
 use crate::desired::services::Service;
 use crate::env::Env;
 use crate::io::network::config::ServiceRoute;
 use crate::network::build::backends;
+use crate::spec::ServiceSpec;
 use crate::spec::routes::middleware::{Middleware, MiddlewareMap};
 use crate::spec::routes::{self, PORTS_LABEL, Route};
-use crate::spec::{ServiceSpec, first_port};
+use crate::spec::schema::{StringMap, SubmittedSpec};
 use crate::view::View;
 
 /// Limits on the number of middlewares per route and on the nesting depth of chains.
@@ -134,12 +134,7 @@ fn has_http_ingress(view: &View) -> bool {
 
 /// Warnings about the routes of a spec. Empty if no node accepts HTTP requests, because the labels may then be
 /// meant for Traefik.
-pub(crate) fn route_warnings(
-    view: &View,
-    service: ServiceId,
-    spec: &Value,
-    parsed: &ServiceSpec,
-) -> Vec<String> {
+pub(crate) fn route_warnings(view: &View, service: ServiceId, parsed: &ServiceSpec) -> Vec<String> {
     if !has_http_ingress(view) {
         return Vec::new();
     }
@@ -158,20 +153,17 @@ pub(crate) fn route_warnings(
             parsed.name
         )
     });
-    route_errors(view, spec).into_iter().chain(closed).chain(unreached).collect()
+    route_errors(view, &parsed.submitted).into_iter().chain(closed).chain(unreached).collect()
 }
 
 /// Errors in the route labels of a spec. Empty if no node accepts HTTP requests.
-pub(crate) fn route_errors(view: &View, spec: &Value) -> Vec<String> {
-    let has_routers = |labels: &Value| {
-        let mut names = labels.as_object().into_iter().flat_map(|labels| labels.keys());
-        names.any(|name| name.starts_with("traefik.http.routers."))
-    };
-    let (_, wrong) = routes::of_spec(spec, first_port(spec));
+pub(crate) fn route_errors(view: &View, spec: &SubmittedSpec) -> Vec<String> {
+    let has_routers =
+        |labels: &StringMap| labels.keys().any(|name| name.starts_with("traefik.http.routers."));
+    let labels = spec.labels.iter().map(|(name, value)| (name.as_str(), value.as_str()));
+    let (_, wrong) = routes::routes(labels, spec.first_port());
     let mut errors: Vec<String> = wrong.iter().map(ToString::to_string).collect();
-    if has_routers(&spec["TaskTemplate"]["ContainerSpec"]["Labels"])
-        && !has_routers(&spec["Labels"])
-    {
+    if has_routers(&spec.container().labels) && !has_routers(&spec.labels) {
         errors.push("the container's traefik.* labels define no route: they belong on the service (deploy.labels, or --label)".to_owned());
     }
     if errors.is_empty() || has_http_ingress(view) { errors } else { Vec::new() }

@@ -6,9 +6,8 @@ use membership::id::{AssetId, NetworkId, NodeId, ServiceId};
 use membership::record::{Key, Kind, Record};
 use membership::time::Now;
 
-use crate::desired::assets::{asset_of, users};
+use crate::desired::assets::users;
 use crate::desired::services::Service;
-use crate::desired::volumes;
 use crate::io::command::Reply;
 use crate::io::{AssetChange, Effect, NetworkChange, NodeChange, Notice, PersistId, ServiceChange};
 use crate::node::Node;
@@ -108,51 +107,49 @@ impl Node {
         }
     }
 
-    /// Updates all state derived from the changed records.
+    /// Updates all state derived from the changed records. This is the only place that dispatches changes by record kind.
     fn records_changed(&mut self, keys: &[Key], now: Now) {
-        let (mut members, mut has_conflicts) = (false, false);
         let mut services: BTreeMap<ServiceId, Kind> = BTreeMap::new();
-        // A service's routes may need certificates.
-        let is_relevant = |key: &Key| matches!(key.kind, Kind::Certificate | Kind::Service);
-        if keys.iter().any(is_relevant) {
-            self.issuing.note_change();
-        }
-        if keys.iter().any(|key| key.kind == Kind::Service) {
-            self.scaling.note_change();
-        }
+        let mut note_service = |key: &Key| {
+            let kind = services.entry(ServiceId(key.id)).or_insert(key.kind);
+            *kind = (*kind).min(key.kind);
+        };
+        let (mut nodes, mut completions, mut has_conflicts) = (Vec::new(), Vec::new(), false);
         for key in keys {
             match key.kind {
-                Kind::Service | Kind::Scale | Kind::Rollout => {
-                    let kind = services.entry(ServiceId(key.id)).or_insert(key.kind);
-                    *kind = (*kind).min(key.kind);
+                Kind::Service => {
+                    // Its routes may need certificates.
+                    self.issuing.note_change();
+                    self.scaling.note_change();
+                    note_service(key);
                 }
-                Kind::Admission | Kind::NodeSettings => members = true,
+                Kind::Scale | Kind::Rollout => note_service(key),
+                Kind::Admission | Kind::NodeSettings => nodes.push(NodeId(key.id)),
                 Kind::Conflict => has_conflicts = true,
-                // Handled below, after the services, which may have changed in the same batch.
-                Kind::Completions => {}
+                // Handled after the services, which may have changed in the same batch.
+                Kind::Completions => completions.push(key),
                 Kind::Network => self.network_changed(key),
                 Kind::Cluster => self.tasks.retention_changed(&self.env),
                 Kind::Hosts => self.provisioning.hosts_changed(&mut self.env),
                 Kind::Entry => self.commands.emit_join_policy(&mut self.env),
                 Kind::Volume => self.volumes_changed(),
-                Kind::Secret | Kind::Config | Kind::Certificate => {
-                    if let Some((kind, id)) = asset_of(key) {
-                        self.asset_changed(kind, id);
-                    }
-                }
+                Kind::Secret => self.asset_changed(AssetKind::Secret, AssetId(key.id)),
+                Kind::Config => self.asset_changed(AssetKind::Config, AssetId(key.id)),
+                Kind::Certificate => self.issuing.note_change(),
             }
         }
         for (id, kind) in services {
             self.service_changed(id, kind);
         }
-        for key in keys.iter().filter(|key| key.kind == Kind::Completions) {
+        for key in completions {
             if self.env.view.completions_changed(key) {
                 self.store.missed_an_execution(&mut self.env, &self.peers, now);
             }
         }
-        if members || has_conflicts && !removals::overwritten(self.env.view.registers()).is_empty()
+        if !nodes.is_empty()
+            || has_conflicts && !removals::overwritten(self.env.view.registers()).is_empty()
         {
-            let before = self.node_settings_for(keys);
+            let before = self.node_settings_for(&nodes);
             self.env.view.read_members(now);
             self.report_node_changes(before);
             self.members_changed(now);
@@ -161,14 +158,10 @@ impl Node {
         }
     }
 
-    /// The current settings and removal state of the nodes that these keys refer to.
-    fn node_settings_for(&self, keys: &[Key]) -> Vec<(NodeId, NodeSettings, bool)> {
-        let is_relevant = |key: &&Key| matches!(key.kind, Kind::NodeSettings | Kind::Admission);
-        let settings_of = |key: &Key| {
-            let member = self.env.view.members().get(NodeId(key.id))?;
-            Some((NodeId(key.id), member.settings.clone(), member.is_removed()))
-        };
-        keys.iter().filter(is_relevant).filter_map(settings_of).collect()
+    /// The current settings and removal state of these nodes.
+    fn node_settings_for(&self, nodes: &[NodeId]) -> Vec<(NodeId, NodeSettings, bool)> {
+        let members = nodes.iter().filter_map(|id| Some((*id, self.env.view.members().get(*id)?)));
+        members.map(|(id, member)| (id, member.settings.clone(), member.is_removed())).collect()
     }
 
     fn report_node_changes(&mut self, before: Vec<(NodeId, NodeSettings, bool)>) {
@@ -192,7 +185,7 @@ impl Node {
     }
 
     fn service_changed(&mut self, id: ServiceId, kind: Kind) {
-        let before = self.env.view.services().get(id).cloned();
+        let before = self.env.view.services().snapshot(id);
         self.env.view.services_changed(&[id]);
         let after = self.env.view.services().get(id);
         let change = match (&before, after) {
@@ -216,7 +209,7 @@ impl Node {
                 }
             }
         };
-        let name = after.or(before.as_ref()).map(|s| s.name().to_owned()).unwrap_or_default();
+        let name = after.or(before.as_deref()).map(|s| s.name().to_owned()).unwrap_or_default();
         self.env.out.push(Effect::Notice(Notice::Service { id, name, change }));
     }
 
@@ -259,9 +252,7 @@ impl Node {
     /// Reloads every service that mounts a volume, because the mount may now refer to a different volume.
     fn volumes_changed(&mut self) {
         self.volumes.note_change();
-        let mounts = |service: &&Service| {
-            volumes::mounted(&service.api_spec["TaskTemplate"]).next().is_some()
-        };
+        let mounts = |service: &&Service| service.task_template.volume_names().next().is_some();
         let users: Vec<_> =
             self.env.view.services().iter().filter(mounts).map(|service| service.id).collect();
         self.env.view.services_changed(&users);

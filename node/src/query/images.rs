@@ -1,7 +1,5 @@
 //! The images that services name, for the driver that keeps backups of them.
 
-use serde_json::Value;
-
 use std::collections::BTreeSet;
 
 use membership::member::MemberState;
@@ -27,15 +25,10 @@ impl Node {
     /// Returns the images of all services' current and previous specs.
     pub fn needed_images(&self) -> BTreeSet<ImageDigest> {
         let services = self.env.view.services().iter();
-        let specs = services.flat_map(|service| {
-            std::iter::once(&*service.api_spec).chain(service.body.previous.as_ref())
+        let images = services.flat_map(|service| {
+            std::iter::once(&service.task_template.container().image).chain(&service.previous_image)
         });
-        let images = specs.filter_map(|spec| {
-            spec.pointer("/TaskTemplate/ContainerSpec/Image")?
-                .as_str()
-                .and_then(ImageDigest::pinned)
-        });
-        images.collect()
+        images.filter_map(|name| ImageDigest::pinned(name)).collect()
     }
 
     /// `None` before the initial sync, when services may be missing from it.
@@ -44,18 +37,17 @@ impl Node {
             return None;
         }
         let mut catalog = ImageCatalog::default();
-        let pinned = |spec: &Value| {
-            let name = spec.pointer("/TaskTemplate/ContainerSpec/Image")?.as_str()?;
-            Some((ImageDigest::pinned(name)?, name.to_owned()))
-        };
+        let pinned = |name: &str| Some((ImageDigest::pinned(name)?, name.to_owned()));
         let terms: Vec<WriterTerm> =
             WriterTerm::all(self.env.view.registers()).filter(|term| !term.removed).collect();
         let mounts = if terms.is_empty() { Vec::new() } else { self.service_mounts() };
         for service in self.env.view.services().iter() {
-            if let Some((content, name)) = service.body.previous.as_ref().and_then(pinned) {
+            if let Some((content, name)) = service.previous_image.as_deref().and_then(pinned) {
                 catalog.images.entry(content).or_default().name = name;
             }
-            let Some((content, name)) = pinned(&service.api_spec) else { continue };
+            let Some((content, name)) = pinned(&service.task_template.container().image) else {
+                continue;
+            };
             let image = catalog.images.entry(content).or_default();
             image.name = name;
             for mount in mounts.iter().filter(|mount| mount.service == service.name()) {

@@ -7,7 +7,7 @@ use crate::desired::services::Service;
 use crate::desired::volumes;
 use crate::network::routed::route_errors;
 use crate::node::Node;
-use crate::spec::volumes::{COPIES, is_writable, volume_mounts};
+use crate::spec::volumes::{COPIES, is_writable};
 use crate::spec::{labels, scale};
 
 impl Node {
@@ -16,7 +16,7 @@ impl Node {
         services.sort_by_key(|service| service.name());
         let mut warnings = Vec::new();
         for service in &services {
-            let spec = &service.api_spec;
+            let spec = &service.submitted;
             let found = labels::warnings(spec).into_iter().chain(scale::warning(spec));
             let found = found.chain(route_errors(&self.env.view, spec));
             warnings.extend(found.map(|text| format!("service {}: {text}", service.name())));
@@ -36,15 +36,15 @@ impl Node {
         // Plain volumes beside replicated ones have a warning of their own.
         let spec = service.active().filter(|spec| spec.replication.is_none())?;
         spec.volume_warning()?;
-        let task = &service.api_spec["TaskTemplate"];
+        let task = &service.submitted.task_template;
         let labelled =
-            volume_mounts(task).filter(|it| it["VolumeOptions"]["Labels"][COPIES].is_string());
-        let labelled: BTreeSet<&str> = labelled.filter_map(|it| it["Source"].as_str()).collect();
+            task.volume_mounts().filter(|it| it.volume_options.labels.contains_key(COPIES));
+        let labelled: BTreeSet<&str> = labelled.map(|it| it.source.as_str()).collect();
         let mut names = spec.plain_volumes();
         names.retain(|name| {
             is_writable(task, name)
                 && !labelled.contains(name)
-                && service.api_spec["Labels"].get(format!("{COPIES}.{name}")).is_none()
+                && service.submitted.label(&format!("{COPIES}.{name}")).is_none()
                 && volumes::read(self.env.view.registers(), name).is_none()
         });
         (!names.is_empty()).then(|| format!("{} ({})", service.name(), names.join(", ")))

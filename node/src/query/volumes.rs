@@ -148,10 +148,10 @@ impl Node {
     pub(super) fn service_mounts(&self) -> Vec<ServiceMount> {
         let mut mounts = Vec::new();
         for service in self.env.view.services().iter() {
-            for source in volumes::mounted(&service.task_template) {
+            for source in service.task_template.volume_names() {
                 let context = source.contains("{{").then(|| {
                     json!({
-                        "Service": { "ID": service.id.to_string(), "Name": service.name(), "Labels": service.api_spec["Labels"] },
+                        "Service": { "ID": service.id.to_string(), "Name": service.name(), "Labels": service.submitted.labels },
                         "Node": { "ID": self.env.me.to_string(), "Hostname": self.env.view.node_name(self.env.me) },
                     })
                 });

@@ -361,7 +361,8 @@ fn is_still_starting(
     load: u64,
     ready_for: Millis,
 ) -> bool {
-    let test = service.task_template["ContainerSpec"]["Healthcheck"]["Test"][0].as_str();
+    let test =
+        service.task_template.container().healthcheck.as_ref().and_then(|it| it.test.first());
     let has_health_check = test.is_some_and(|test| test != "NONE");
     let is_above_target = scale.metric == Metric::Cpu && load * 10 > scale.target_load * 11;
     is_above_target && ready_for < MAX_STARTUP && scale.warmup.is_none() && !has_health_check

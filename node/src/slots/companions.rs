@@ -9,7 +9,6 @@ use placement::admits;
 
 use crate::desired::groups::ReplicationGroup;
 use crate::desired::services::Service;
-use crate::desired::volumes::mounted;
 use crate::env::Env;
 use crate::slot::{Slot, SlotId};
 use crate::slots::Reconciler;
@@ -149,7 +148,7 @@ fn unfetched_volume(
     let (Some(replication), Slot::Index(index)) = (&pass.spec.replication, slot_id.slot) else {
         return None;
     };
-    let sources = mounted(&run.task_spec.template_json);
+    let sources = run.task_spec.task_template.volume_names();
     let names: Vec<String> =
         sources.filter_map(|source| replication.expand(source, index).ok()).collect();
     let (own, others): (Vec<_>, Vec<_>) =

@@ -142,7 +142,7 @@ impl Reconciler<'_> {
                 continue;
             };
             let slot_id = SlotId { service: id, slot: Slot::Index(next.slot) };
-            if let Some(service) = self.env.view.services().get(id).cloned()
+            if let Some(service) = self.env.view.services().snapshot(id)
                 && let Some(spec) = service.active()
                 && self.decide(ServicePass { service: &service, spec, now }, slot_id, |_, cx| {
                     pull(cx, next.from)

@@ -44,7 +44,7 @@ impl Reconciler<'_> {
     pub(crate) fn reconcile(&mut self, id: ServiceId, now: Now) -> Option<String> {
         // An exited task may have been the last writer of a volume, even if its service is gone.
         self.volumes.note_change();
-        let Some(service) = self.env.view.services().get(id).cloned() else {
+        let Some(service) = self.env.view.services().snapshot(id) else {
             release_removed_service(self.env, self.tasks, id, now, "its service was removed");
             self.slots.forget(self.env, self.tasks, id);
             expire_lingering_claims(self.env, self.tasks, self.store, id, now);
@@ -66,9 +66,9 @@ impl Reconciler<'_> {
             return None;
         }
         // An unreadable spec was probably written by a newer shoal. Leave the running tasks alone.
-        let spec = service.spec.clone().ok()?;
+        let spec = service.spec.as_ref().ok()?;
         expire_lingering_claims(self.env, self.tasks, self.store, id, now);
-        let pass = ServicePass { service: &service, spec: &spec, now };
+        let pass = ServicePass { service: &service, spec, now };
         self.apply_fencing(pass);
         match spec.mode {
             Mode::Replicated => self.reconcile_replicated(pass),
@@ -80,11 +80,11 @@ impl Reconciler<'_> {
         }
         gate_companions(self.env, self.tasks, self.volumes, pass);
         if !service.is_companion() {
-            self.volume_reconciler().reconcile_volumes(&service, &spec, now);
+            self.volume_reconciler().reconcile_volumes(&service, spec, now);
         }
-        self.tasks.refresh_files(self.env, &service, &spec, now);
+        self.tasks.refresh_files(self.env, &service, spec, now);
         // Job tasks are never rolled out: a change starts a new execution.
-        if spec.mode.is_job() { None } else { self.coordinate_rollout(&service, &spec, now) }
+        if spec.mode.is_job() { None } else { self.coordinate_rollout(&service, spec, now) }
     }
 
     fn reconcile_replicated(&mut self, pass: ServicePass) {

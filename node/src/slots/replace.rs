@@ -12,7 +12,7 @@ use crate::slots::context::Condition::{
 use crate::slots::context::SlotContext;
 use crate::slots::misplaced::stop_then_release;
 use crate::slots::step::Step;
-use crate::spec::{ServiceSpec, reservation_of};
+use crate::spec::ServiceSpec;
 use crate::tasks::edit::SlotEdit;
 use crate::tasks::own_slot::{NO_CAPACITY, OwnSlot, Stage, TaskRun};
 
@@ -78,7 +78,8 @@ fn readdress(
 /// the old task keeps running and reports why. Returns `None` if there is enough capacity.
 fn check_capacity(cx: &SlotContext, own: &OwnSlot, run: &TaskRun) -> Option<Vec<Step>> {
     // If the node is already overcommitted, an update that reserves no more than before is not blocked.
-    let (before, now) = (reservation_of(&run.task_spec.template_json), cx.spec.reservation);
+    let before = run.task_spec.task_template.reservation().unwrap_or_default();
+    let now = cx.spec.reservation;
     let grows = now.cpu_milli > before.cpu_milli || now.memory_bytes > before.memory_bytes;
     let reservation = if grows { now } else { Resources::default() };
     if !cx.is(NoCapacity(reservation)) {

@@ -26,7 +26,6 @@ use crate::slots::context::Condition::{
 use crate::slots::context::{RECHECK_DELAY, ServicePass, SlotContext};
 use crate::slots::jobs::claimed_completion;
 use crate::slots::step::Step;
-use crate::spec::files::FileReference;
 use crate::spec::{Partition, ServiceSpec};
 use crate::tasks::Tasks;
 use crate::view::View;
@@ -206,7 +205,7 @@ pub(crate) fn has_dependencies(view: &View, peers: &Peers, id: ServiceId) -> boo
     let Some((service, spec)) = service.and_then(|s| Some((s, s.active()?))) else {
         return false;
     };
-    let files = FileReference::all(&service.task_template).unwrap_or_default();
+    let files = service.task_template.files().unwrap_or_default();
     let on_networks = !spec.networks.is_empty() || spec.uses_routing_mesh();
     let networks = view.networks();
     let usable = |id| {

@@ -51,7 +51,7 @@ fn decide(
 fn run(template: TemplateId, stage: Stage) -> TaskRun {
     let task_spec = TaskSpec {
         template,
-        template_json: Arc::default(),
+        task_template: Arc::default(),
         ports: Vec::new(),
         generic: [].into(),
         networks: Vec::new(),

@@ -6,11 +6,9 @@ use serde_json::Value;
 use super::{SpecError, invalid};
 
 /// Parses the generic resource reservations of a task template.
-pub(crate) fn reserved(task: &Value) -> Result<Amounts, SpecError> {
+pub(crate) fn reserved(resources: &[Value]) -> Result<Amounts, SpecError> {
     let mut amounts = Amounts::new();
-    for resource in
-        task["Resources"]["Reservations"]["GenericResources"].as_array().into_iter().flatten()
-    {
+    for resource in resources {
         let (counted, named) = (&resource["DiscreteResourceSpec"], &resource["NamedResourceSpec"]);
         let (kind, count) = match (counted["Kind"].as_str(), named["Kind"].as_str()) {
             // Go clients omit a zero value.
@@ -46,7 +44,7 @@ mod tests {
                 .iter()
                 .map(|n| json!({"DiscreteResourceSpec": {"Kind": "gpu", "Value": n}}))
                 .collect();
-            reserved(&json!({"Resources": {"Reservations": {"GenericResources": all}}}))
+            reserved(&all)
         };
         assert_eq!(read(&[json!(1), json!(2)]), Ok([("gpu".to_owned(), 3)].into()));
         assert_eq!(read(&[json!(0), Value::Null]), Ok(Amounts::new()));

@@ -2,11 +2,9 @@
 //!
 //! They are warnings and not errors: a label may belong to a newer version, and stored specs must stay valid.
 
-use serde_json::Value;
-
 use super::networks::PREFER_LABEL;
-use super::volumes::{COPIES, volume_mounts};
-use super::{PARTITION_LABEL, proxy_protocol, scale};
+use super::volumes::COPIES;
+use super::{PARTITION_LABEL, SubmittedSpec, proxy_protocol, scale};
 
 const PREFIX: &str = "shoal.";
 /// The largest edit distance at which a known label is suggested.
@@ -39,16 +37,14 @@ fn known() -> impl Iterator<Item = (&'static str, Owner)> {
 }
 
 /// Returns one warning for each `shoal.*` label that has no effect.
-pub fn warnings(spec: &Value) -> Vec<String> {
-    let task = &spec["TaskTemplate"];
-    let volumes: Vec<&str> = volume_mounts(task).filter_map(|it| it["Source"].as_str()).collect();
-    let on_volumes = volume_mounts(task).map(|it| (Owner::Volume, &it["VolumeOptions"]["Labels"]));
-    let own =
-        [(Owner::Service, &spec["Labels"]), (Owner::Container, &task["ContainerSpec"]["Labels"])];
+pub fn warnings(spec: &SubmittedSpec) -> Vec<String> {
+    let task = &spec.task_template;
+    let volumes: Vec<&str> = task.volume_names().collect();
+    let on_volumes = task.volume_mounts().map(|it| (Owner::Volume, &it.volume_options.labels));
+    let own = [(Owner::Service, &spec.labels), (Owner::Container, &task.container().labels)];
     let mut warnings = Vec::new();
     for (owner, labels) in own.into_iter().chain(on_volumes) {
-        let names = labels.as_object().into_iter().flat_map(|labels| labels.keys());
-        for name in names.filter(|name| name.to_ascii_lowercase().starts_with(PREFIX)) {
+        for name in labels.keys().filter(|name| name.to_ascii_lowercase().starts_with(PREFIX)) {
             let warning = problem(name, owner, &volumes)
                 .map(|why| format!("label {} has no effect: {why}", name.escape_debug()));
             warnings.extend(warning.filter(|warning| !warnings.contains(warning)));
@@ -87,8 +83,7 @@ fn unmounted(requested: &str, volumes: &[&str]) -> Option<String> {
         let in_stack = volume.match_indices('_').map(|(at, _)| &volume[at + 1..]);
         in_stack.chain([volume]).map(|name| distance(requested, name)).min()
     };
-    let similar = volumes.iter().filter(|volume| !volume.is_empty());
-    let similar = similar.filter_map(|volume| Some((distance_to(volume)?, volume))).min();
+    let similar = volumes.iter().filter_map(|volume| Some((distance_to(volume)?, volume))).min();
     let why = "the service mounts no volume of that name";
     Some(match similar {
         Some((..=SIMILAR, volume)) => {
@@ -117,7 +112,7 @@ fn distance(one: &str, other: &str) -> usize {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use serde_json::{Value, json};
 
     use super::*;
 
@@ -127,7 +122,8 @@ mod tests {
         let mount = json!({ "Type": "volume", "Source": "shop_data", "VolumeOptions": options });
         let container = json!({ "Labels": on(Owner::Container), "Mounts": [mount, mount] });
         let task = json!({ "ContainerSpec": container });
-        warnings(&json!({ "Labels": on(Owner::Service), "TaskTemplate": task })).join("\n")
+        let spec = json!({ "Labels": on(Owner::Service), "TaskTemplate": task });
+        warnings(&SubmittedSpec::of(&spec)).join("\n")
     }
 
     #[test]

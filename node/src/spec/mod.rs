@@ -1,22 +1,27 @@
 //! Parses the fields of a service spec that affect orchestration.
 //!
-//! The client's JSON is stored and echoed unchanged, so fields unknown to this version are preserved. This module reads
-//! the fields needed for placement, restarts and rollouts. It rejects a spec that it cannot honour, naming the field.
+//! The client's JSON is stored and echoed unchanged, so fields unknown to this version are preserved. It is read once into
+//! the types of [`schema`]. This module interprets the fields needed for placement, restarts and rollouts. It rejects a
+//! spec that it cannot honour, naming the field.
 
 pub mod files;
 mod generic;
+pub mod json;
 pub mod labels;
 pub mod networks;
 mod partition;
 pub mod proxy_protocol;
+pub mod reader;
 pub mod registry_auth;
 pub mod routes;
 pub mod scale;
+pub mod schema;
 pub mod template;
 pub mod volumes;
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
+use std::sync::Arc;
 
 use membership::member::Resources;
 use membership::time::Millis;
@@ -32,6 +37,7 @@ use crate::spec::proxy_protocol::ProxyProtocol;
 use crate::spec::routes::Route;
 use crate::spec::routes::middleware::MiddlewareMap;
 use crate::spec::scale::AutoscaleSpec;
+use crate::spec::schema::{Checked, ServiceMode, SubmittedSpec, TaskTemplate};
 
 /// Maximum number of replicas of one service.
 pub const MAX_REPLICAS: u64 = 1_000_000;
@@ -180,9 +186,10 @@ pub struct ServiceSpec {
     /// The engine plugins that the service needs, as `Volume/NAME`.
     pub plugins: BTreeSet<String>,
     pub template: TemplateId,
+    pub submitted: Arc<SubmittedSpec>,
 }
 
-#[derive(Deserialize, Default)]
+#[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 struct RawRestart {
     condition: Option<String>,
@@ -191,7 +198,7 @@ struct RawRestart {
     window: Option<i64>,
 }
 
-#[derive(Deserialize, Default)]
+#[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 struct RawUpdate {
     parallelism: Option<u64>,
@@ -200,21 +207,6 @@ struct RawUpdate {
     monitor: Option<i64>,
     max_failure_ratio: Option<f64>,
     order: Option<String>,
-}
-
-/// Deserializes one field of a spec. A missing or `null` field yields the default.
-pub(crate) fn parse_field<T: for<'a> Deserialize<'a> + Default>(
-    value: Option<&Value>,
-    field: &str,
-) -> Result<T, SpecError> {
-    match value {
-        None | Some(Value::Null) => Ok(T::default()),
-        Some(value) => T::deserialize(value).map_err(|e| invalid(format!("{field}: {e}"))),
-    }
-}
-
-pub(crate) fn get_path<'a>(value: &'a Value, path: &[&str]) -> Option<&'a Value> {
-    path.iter().try_fold(value, |value, key| value.get(key)).filter(|value| !value.is_null())
 }
 
 impl ServiceSpec {
@@ -229,50 +221,58 @@ impl ServiceSpec {
     /// # Errors
     /// Names the field that is missing, malformed or unsupported.
     pub fn parse(spec: &Value) -> Result<Self, SpecError> {
-        let name = spec.get("Name").and_then(Value::as_str).unwrap_or_default().to_owned();
-        check_name(&name)?;
-        let task = spec.get("TaskTemplate").cloned().unwrap_or_default();
-        if get_path(&task, &["ContainerSpec"]).is_none() {
+        Self::interpret(Arc::new(SubmittedSpec::of(spec)), spec)
+    }
+
+    /// Like [`Self::parse`], with the fields of `json` already read.
+    pub(crate) fn interpret(spec: Arc<SubmittedSpec>, json: &Value) -> Result<Self, SpecError> {
+        check_name(&spec.name)?;
+        let task = &*spec.task_template;
+        let Some(container) = &task.container_spec else {
             return Err(invalid("TaskTemplate: missing container spec"));
-        }
-        let (mode, replicas, max_concurrent) = parse_mode(spec.get("Mode"))?;
-        if mode.is_job() && get_path(spec, &["UpdateConfig"]).is_some() {
+        };
+        let (mode, replicas, max_concurrent) = parse_mode(&spec.mode)?;
+        if mode.is_job() && spec.update_config.is_some() {
             return Err(invalid("Jobs may not have an update config"));
         }
-        let (constraints, spread, max_per_node, platforms) = parse_placement(&task)?;
-        let ports = networks::ports(spec)?;
+        let placement = &task.placement;
+        let constraints = placement.constraints.iter().map(|text| Constraint::parse(text));
+        let constraints =
+            constraints.collect::<Result<_, _>>().map_err(|e| invalid(e.to_string()))?;
+        let spread = placement.preferences.iter().map(|it| it.spread.spread_descriptor.clone());
+        let platforms = placement.platforms.iter().map(|p| (p.os.clone(), p.architecture.clone()));
+        let ports = networks::ports(&spec)?;
         Ok(Self {
-            name,
+            name: spec.name.clone(),
             mode,
             replicas,
             max_concurrent,
-            scale: scale::parse(spec, &task, mode)?,
-            partition: partition::parse(spec)?,
-            reservation: parse_reservation(&task)?,
-            generic: generic::reserved(&task)?,
+            scale: scale::parse(&spec, mode)?,
+            partition: partition::parse(&spec)?,
+            reservation: task.reservation()?,
+            generic: generic::reserved(&task.resources.reservations.generic_resources)?,
             constraints,
-            spread,
-            max_per_node,
-            platforms,
+            spread: spread.flatten().collect(),
+            max_per_node: placement.max_replicas.try_into().unwrap_or(0),
+            platforms: platforms.collect(),
             host_ports: ports.host,
             ingress_ports: ports.ingress,
-            routes: routes::of_spec(spec, first_port(spec)).0,
-            middlewares: routes::middlewares_of(spec),
-            networks: networks::attachments(spec)?,
-            dnsrr: networks::is_dnsrr(spec),
-            prefer_local: networks::prefers_local(spec)?,
-            proxy: proxy_protocol::parse(spec)?,
-            resolvers: networks::resolvers(&task)?,
-            restart: parse_restart(&task, mode)?,
-            update: parse_update(spec.get("UpdateConfig"), "UpdateConfig")?,
-            rollback: parse_update(spec.get("RollbackConfig"), "RollbackConfig")?,
-            stop_grace: get_path(&task, &["ContainerSpec", "StopGracePeriod"])
-                .and_then(Value::as_i64)
-                .map_or(Millis(10_000), Millis::from_nanos),
-            local_volumes: volumes::local_volumes(&task),
-            replication: volumes::parse_replication(spec, &task, mode)?,
-            plugins: volumes::plugins(&task),
-            template: template_id(spec),
+            routes: routes::of_spec(json, spec.first_port()).0,
+            middlewares: routes::middlewares_of(json),
+            networks: networks::attachments(&spec)?,
+            dnsrr: spec.endpoint_spec.mode == "dnsrr",
+            prefer_local: networks::prefers_local(&spec)?,
+            proxy: proxy_protocol::parse(&spec)?,
+            resolvers: networks::resolvers(&container.dns.nameservers)?,
+            restart: parse_restart(task, mode)?,
+            update: parse_update(&spec.update_config.clone().unwrap_or_default(), "UpdateConfig")?,
+            rollback: parse_update(&spec.rollback_config, "RollbackConfig")?,
+            stop_grace: container.stop_grace_period.map_or(Millis(10_000), Millis::from_nanos),
+            local_volumes: volumes::local_volumes(task),
+            replication: volumes::parse_replication(&spec, mode)?,
+            plugins: volumes::plugins(task),
+            template: template_id(json),
+            submitted: spec,
         })
     }
 
@@ -286,12 +286,6 @@ impl ServiceSpec {
 /// are accepted wherever Swarm accepts them, even if a single command would be rejected.
 pub fn is_from_stack(spec: &Value) -> bool {
     spec["Labels"]["com.docker.stack.namespace"].is_string()
-}
-
-/// Returns the target port of the first published port.
-pub(crate) fn first_port(spec: &Value) -> Option<u16> {
-    let port = get_path(spec, &["EndpointSpec", "Ports"])?.get(0)?.get("TargetPort")?.as_u64()?;
-    u16::try_from(port).ok()
 }
 
 /// Docker's rule: letters, digits, `-`, `_` and `.`, starting and ending with a letter or a digit, at
@@ -314,82 +308,57 @@ fn check_name(name: &str) -> Result<(), SpecError> {
 }
 
 /// Returns the mode, the number of slots, and how many of them may run concurrently.
-fn parse_mode(mode: Option<&Value>) -> Result<(Mode, u32, u32), SpecError> {
-    let Some(mode) = mode.filter(|m| !m.is_null()) else { return Ok((Mode::Replicated, 1, 1)) };
-    let present = |key| mode.get(key).filter(|v: &&Value| !v.is_null());
-    if present("Global").is_some() {
-        return Ok((Mode::Global, 0, 0));
-    }
-    if present("GlobalJob").is_some() {
-        return Ok((Mode::GlobalJob, 0, 0));
-    }
-    if let Some(job) = present("ReplicatedJob") {
-        let count = |name, default| amount(job, "ReplicatedJob", name, default, MAX_JOB_SLOTS);
-        let max = count("MaxConcurrent", 1)?;
-        return Ok((Mode::ReplicatedJob, count("TotalCompletions", max)?, max));
-    }
-    let replicated = present("Replicated").unwrap_or(&Value::Null);
-    let replicas = amount(replicated, "Replicated", "Replicas", 1, MAX_REPLICAS)?;
-    Ok((Mode::Replicated, replicas, replicas))
-}
-
-fn amount(mode: &Value, name: &str, field: &str, default: u32, max: u64) -> Result<u32, SpecError> {
-    let Some(value) = mode.get(field).filter(|value| !value.is_null()) else { return Ok(default) };
-    let amount = value.as_u64().filter(|n| *n <= max).and_then(|n| u32::try_from(n).ok());
-    amount.ok_or_else(|| {
-        invalid(format!("Mode.{name}.{field}: expected a number from 0 to {max}, got {value}"))
+fn parse_mode(mode: &ServiceMode) -> Result<(Mode, u32, u32), SpecError> {
+    Ok(match (mode.kind(), &mode.replicated_job) {
+        (kind @ (Mode::Global | Mode::GlobalJob), _) => (kind, 0, 0),
+        (kind, Some(job)) => {
+            let max = count(&job.max_concurrent, "ReplicatedJob.MaxConcurrent", 1, MAX_JOB_SLOTS)?;
+            let field = "ReplicatedJob.TotalCompletions";
+            (kind, count(&job.total_completions, field, max, MAX_JOB_SLOTS)?, max)
+        }
+        (kind, None) => {
+            let replicas =
+                count(&mode.replicated.replicas, "Replicated.Replicas", 1, MAX_REPLICAS)?;
+            (kind, replicas, replicas)
+        }
     })
 }
 
-/// Returns the reservations of a task template, or zero if they are invalid.
-pub(crate) fn reservation_of(task: &Value) -> Resources {
-    parse_reservation(task).unwrap_or_default()
-}
-
-fn parse_reservation(task: &Value) -> Result<Resources, SpecError> {
-    let field = |name| match get_path(task, &["Resources", "Reservations", name]) {
-        None => Ok(0),
-        Some(value) => value.as_i64().and_then(|n| u64::try_from(n).ok()).ok_or_else(|| {
-            invalid(format!("Resources.Reservations.{name}: expected a number of 0 or more"))
-        }),
-    };
-    Ok(Resources {
-        cpu_milli: field("NanoCPUs")?.div_ceil(1_000_000),
-        memory_bytes: field("MemoryBytes")?,
+fn count(value: &Value, field: &str, default: u32, max: u64) -> Result<u32, SpecError> {
+    let count = value.as_u64().filter(|n| *n <= max).and_then(|n| u32::try_from(n).ok());
+    count.or(value.is_null().then_some(default)).ok_or_else(|| {
+        invalid(format!("Mode.{field}: expected a number from 0 to {max}, got {value}"))
     })
 }
 
-type Placement = (Vec<Constraint>, Vec<String>, u64, Vec<(String, String)>);
-
-fn parse_placement(task: &Value) -> Result<Placement, SpecError> {
-    let list = |name| get_path(task, &["Placement", name]).and_then(Value::as_array);
-    let mut constraints = Vec::new();
-    for text in list("Constraints").into_iter().flatten() {
-        let text =
-            text.as_str().ok_or_else(|| invalid("Placement.Constraints: expected strings"))?;
-        constraints.push(Constraint::parse(text).map_err(|e| invalid(e.to_string()))?);
+impl ServiceMode {
+    pub fn kind(&self) -> Mode {
+        match self {
+            Self { global: Some(_), .. } => Mode::Global,
+            Self { global_job: Some(_), .. } => Mode::GlobalJob,
+            Self { replicated_job: Some(_), .. } => Mode::ReplicatedJob,
+            Self { .. } => Mode::Replicated,
+        }
     }
-    let spread = list("Preferences")
-        .into_iter()
-        .flatten()
-        .filter_map(|p| get_path(p, &["Spread", "SpreadDescriptor"]).and_then(Value::as_str))
-        .map(str::to_owned)
-        .collect();
-    let platforms = list("Platforms")
-        .into_iter()
-        .flatten()
-        .map(|p| {
-            let text = |key| p.get(key).and_then(Value::as_str).unwrap_or_default().to_owned();
-            (text("OS"), text("Architecture"))
+}
+
+impl TaskTemplate {
+    pub(crate) fn reservation(&self) -> Result<Resources, SpecError> {
+        let amount = |name: &str, amount: i64| {
+            u64::try_from(amount).map_err(|_| {
+                invalid(format!("Resources.Reservations.{name}: expected a number of 0 or more"))
+            })
+        };
+        let reserved = &self.resources.reservations;
+        Ok(Resources {
+            cpu_milli: amount("NanoCPUs", reserved.nano_cpus)?.div_ceil(1_000_000),
+            memory_bytes: amount("MemoryBytes", reserved.memory_bytes)?,
         })
-        .collect();
-    let max_per_node =
-        get_path(task, &["Placement", "MaxReplicas"]).and_then(Value::as_u64).unwrap_or(0);
-    Ok((constraints, spread, max_per_node, platforms))
+    }
 }
 
-fn parse_restart(task: &Value, mode: Mode) -> Result<RestartPolicy, SpecError> {
-    let raw: RawRestart = parse_field(get_path(task, &["RestartPolicy"]), "RestartPolicy")?;
+fn parse_restart(task: &TaskTemplate, mode: Mode) -> Result<RestartPolicy, SpecError> {
+    let raw = task.restart_policy.get("RestartPolicy")?;
     let condition = match raw.condition.as_deref() {
         // A job's task is not restarted after it completes.
         None | Some("" | "any") if mode.is_job() => RestartCondition::OnFailure,
@@ -410,8 +379,8 @@ fn parse_restart(task: &Value, mode: Mode) -> Result<RestartPolicy, SpecError> {
     })
 }
 
-fn parse_update(value: Option<&Value>, field: &str) -> Result<UpdateConfig, SpecError> {
-    let raw: RawUpdate = parse_field(value, field)?;
+fn parse_update(config: &Checked<RawUpdate>, field: &str) -> Result<UpdateConfig, SpecError> {
+    let raw = config.get(field)?;
     let action = match raw.failure_action.as_deref() {
         None | Some("" | "pause") => FailureAction::Pause,
         Some("continue") => FailureAction::Continue,
@@ -453,10 +422,9 @@ pub fn template_id(spec: &Value) -> TemplateId {
         map.remove("Placement");
         map.remove("RestartPolicy");
     }
-    let ports = get_path(spec, &["EndpointSpec", "Ports"]).cloned().unwrap_or_default();
     let mut text = String::new();
     canonical(&template, &mut text);
-    canonical(&ports, &mut text);
+    canonical(&spec["EndpointSpec"]["Ports"], &mut text);
     if routes::has_baseline_routes(spec) {
         // Routes give the tasks an additional address, so they must be replaced.
         text.push_str("routes");
@@ -506,20 +474,16 @@ fn is_unset(value: &Value) -> bool {
 /// Returns the spec with the given replica count, for display to clients.
 pub fn with_replicas(spec: &Value, replicas: u32) -> Value {
     let mut spec = spec.clone();
-    let Some(map) = spec.as_object_mut() else { return spec };
-    let others = ["Global", "GlobalJob", "ReplicatedJob"];
-    let other = |mode: &Value| others.iter().any(|n| mode.get(n).is_some_and(|v| !v.is_null()));
-    if map.get("Mode").is_some_and(other) {
-        return spec;
-    }
-    let mode = map.entry("Mode").or_insert_with(|| Value::Object(Map::new()));
-    if !mode.is_object() {
-        *mode = Value::Object(Map::new());
-    }
-    let mut inner = mode.get("Replicated").and_then(Value::as_object).cloned().unwrap_or_default();
-    inner.insert("Replicas".to_owned(), Value::from(replicas));
-    if let Some(mode) = mode.as_object_mut() {
-        mode.insert("Replicated".to_owned(), Value::Object(inner));
+    let mode = reader::read_lenient::<ServiceMode>(&spec["Mode"]).kind();
+    if spec.is_object() && mode == Mode::Replicated {
+        let mut parent = &mut spec;
+        for key in ["Mode", "Replicated"] {
+            parent = &mut parent[key];
+            if !parent.is_object() {
+                *parent = Value::Object(Map::new());
+            }
+        }
+        parent["Replicas"] = replicas.into();
     }
     spec
 }
@@ -553,6 +517,23 @@ mod tests {
         assert_eq!(template_id(&base()), template_id(&other));
         other["TaskTemplate"]["ForceUpdate"] = json!(1);
         assert_ne!(template_id(&base()), template_id(&other));
+    }
+
+    #[test]
+    fn null_unknown_and_mistyped_fields_do_not_hide_the_others() {
+        let mount = json!({"Type": "volume", "Source": "db", "ReadOnly": "no", "VolumeOptions": 1});
+        let container =
+            json!({"Image": "x", "image": "y", "Env": 1, "New": 1, "Mounts": [7, mount]});
+        let placement = json!({"Constraints": null, "MaxReplicas": 2, "Platforms": [null]});
+        let spec = ServiceSpec::parse(&json!({
+            "Name": "web", "Labels": {"shoal.partition": null}, "Mode": null, "UpdateConfig": null,
+            "TaskTemplate": {"ContainerSpec": container, "Placement": placement, "Resources": []},
+        }))
+        .unwrap();
+        assert_eq!((spec.replicas, spec.max_per_node, spec.platforms.len()), (1, 2, 1));
+        assert_eq!(spec.local_volumes, ["db"]);
+        assert_eq!(spec.submitted.container().image, "x");
+        assert!(spec.submitted.labels.is_empty());
     }
 
     #[test]

@@ -5,10 +5,9 @@ use std::net::{IpAddr, Ipv4Addr};
 
 use membership::id::NetworkId;
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
 
 use crate::slot::{PortStatus, Protocol};
-use crate::spec::{SpecError, get_path, invalid, parse_field};
+use crate::spec::{SpecError, SubmittedSpec, invalid};
 
 /// Maximum number of networks per service. A task's addresses must fit into one fact.
 const MAX_NETWORKS: usize = 256;
@@ -100,15 +99,14 @@ fn is_predefined(target: &str) -> bool {
 ///
 /// # Errors
 /// Fails for an invalid or duplicate network, an incompatible combination, or too many networks.
-pub(crate) fn attachments(spec: &Value) -> Result<Vec<Attachment>, SpecError> {
-    let of_task = get_path(spec, &["TaskTemplate", "Networks"]).and_then(Value::as_array);
+pub(crate) fn attachments(spec: &SubmittedSpec) -> Result<Vec<Attachment>, SpecError> {
     // As in Swarm, the deprecated top-level field is ignored if both are set.
-    let listed = of_task.filter(|list| !list.is_empty());
-    let listed = listed.or_else(|| get_path(spec, &["Networks"]).and_then(Value::as_array));
+    let of_task = &spec.task_template.networks;
+    let listed = if of_task.is_empty() { &spec.networks } else { of_task };
     let mut attachments: Vec<Attachment> = Vec::new();
     let mut predefined = None;
-    for network in listed.into_iter().flatten() {
-        let target = network.get("Target").and_then(Value::as_str).unwrap_or_default();
+    for network in listed {
+        let target = network.target.as_str();
         if is_predefined(target) {
             predefined = Some(target.trim_end_matches('0'));
             continue;
@@ -117,9 +115,7 @@ pub(crate) fn attachments(spec: &Value) -> Result<Vec<Attachment>, SpecError> {
         if attachments.iter().any(|known| known.network == id) {
             return Err(invalid(format!("network {target} is named twice")));
         }
-        let aliases = network.get("Aliases").and_then(Value::as_array);
-        let aliases = aliases.into_iter().flatten().filter_map(Value::as_str);
-        attachments.push(Attachment { network: id, aliases: aliases.map(str::to_owned).collect() });
+        attachments.push(Attachment { network: id, aliases: network.aliases.clone() });
     }
     match predefined {
         Some(predefined @ ("host" | "none")) if !attachments.is_empty() => Err(invalid(format!(
@@ -133,30 +129,29 @@ pub(crate) fn attachments(spec: &Value) -> Result<Vec<Attachment>, SpecError> {
     }
 }
 
-/// Whether the service name resolves to the replicas' addresses instead of a virtual IP.
-pub(crate) fn is_dnsrr(spec: &Value) -> bool {
-    get_path(spec, &["EndpointSpec", "Mode"]).and_then(Value::as_str) == Some("dnsrr")
-}
-
 /// Parses the name servers in a task template.
 ///
 /// # Errors
 /// Fails if an entry is not an IP address.
-pub(crate) fn resolvers(task: &Value) -> Result<Vec<IpAddr>, SpecError> {
-    let listed =
-        get_path(task, &["ContainerSpec", "DNSConfig", "Nameservers"]).and_then(Value::as_array);
-    let read = |server: &Value| {
-        let text = server.as_str().unwrap_or_default();
-        text.parse().map_err(|_| {
-            invalid(format!("ContainerSpec.DNSConfig.Nameservers: {server} is not an IP address"))
+pub(crate) fn resolvers(servers: &[String]) -> Result<Vec<IpAddr>, SpecError> {
+    let read = |server: &String| {
+        server.parse().map_err(|_| {
+            invalid(format!("ContainerSpec.DNSConfig.Nameservers: {server:?} is not an IP address"))
         })
     };
-    listed.into_iter().flatten().map(read).collect()
+    servers.iter().map(read).collect()
 }
 
-#[derive(Deserialize, Default)]
+impl SubmittedSpec {
+    /// Returns the target port of the first published port.
+    pub fn first_port(&self) -> Option<u16> {
+        self.endpoint_spec.ports.first()?.get("").ok()?.target_port?.try_into().ok()
+    }
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-struct RawPort {
+pub(super) struct RawPort {
     protocol: Option<String>,
     target_port: Option<u32>,
     published_port: Option<u32>,
@@ -167,11 +162,10 @@ struct RawPort {
 ///
 /// # Errors
 /// Names the invalid field.
-pub(crate) fn ports(spec: &Value) -> Result<Ports, SpecError> {
+pub(crate) fn ports(spec: &SubmittedSpec) -> Result<Ports, SpecError> {
     let mut ports = Ports::default();
-    let listed = get_path(spec, &["EndpointSpec", "Ports"]).and_then(Value::as_array);
-    for port in listed.into_iter().flatten() {
-        let raw: RawPort = parse_field(Some(port), "EndpointSpec.Ports")?;
+    for port in &spec.endpoint_spec.ports {
+        let raw = port.get("EndpointSpec.Ports")?;
         let number = |n: Option<u32>, what: &str| {
             u16::try_from(n.unwrap_or(0))
                 .map_err(|_| invalid(format!("EndpointSpec.Ports: {what} is above 65535")))
@@ -202,7 +196,7 @@ pub(crate) fn ports(spec: &Value) -> Result<Ports, SpecError> {
             }
         }
     }
-    if is_dnsrr(spec) && !ports.ingress.is_empty() {
+    if spec.endpoint_spec.mode == "dnsrr" && !ports.ingress.is_empty() {
         return Err(invalid(
             "EndpointSpec: port published with ingress mode can't be used with dnsrr mode",
         ));
@@ -217,8 +211,8 @@ pub const PREFER_LABEL: &str = "shoal.network.prefer";
 ///
 /// # Errors
 /// Fails if the label has an unknown value.
-pub(crate) fn prefers_local(spec: &Value) -> Result<bool, SpecError> {
-    match get_path(spec, &["Labels", PREFER_LABEL]).and_then(Value::as_str) {
+pub(crate) fn prefers_local(spec: &SubmittedSpec) -> Result<bool, SpecError> {
+    match spec.label(PREFER_LABEL) {
         None | Some("" | "any") => Ok(false),
         Some("local") => Ok(true),
         Some(other) => {
@@ -229,14 +223,14 @@ pub(crate) fn prefers_local(spec: &Value) -> Result<bool, SpecError> {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use serde_json::{Value, json};
 
     use super::*;
 
     #[test]
     fn task_networks_override_the_deprecated_field() {
         let id = NetworkId(77).to_string();
-        let of = |spec: Value| attachments(&spec);
+        let of = |spec: Value| attachments(&SubmittedSpec::of(&spec));
         let both = json!({
             "Networks": [{"Target": NetworkId(5).to_string()}],
             "TaskTemplate": {"Networks": [{"Target": id, "Aliases": ["db", "store"]}]},
@@ -265,7 +259,8 @@ mod tests {
             (json!([{"Target": id}, {"Target": "host"}]), "network host cannot"),
             (json!(many), "256 networks"),
         ] {
-            let error = attachments(&json!({"Networks": networks})).unwrap_err().to_string();
+            let spec = SubmittedSpec::of(&json!({"Networks": networks}));
+            let error = attachments(&spec).unwrap_err().to_string();
             assert!(error.contains(expected), "{error}");
         }
         for (endpoint, expected) in [
@@ -274,26 +269,24 @@ mod tests {
             (json!({"Ports": [{"TargetPort": 80, "PublishMode": "some"}]}), "'some'"),
             (json!({"Ports": [{"PublishedPort": 80}]}), "TargetPort"),
         ] {
-            let error = ports(&json!({"EndpointSpec": endpoint})).unwrap_err().to_string();
+            let spec = SubmittedSpec::of(&json!({"EndpointSpec": endpoint}));
+            let error = ports(&spec).unwrap_err().to_string();
             assert!(error.contains(expected), "{error}");
         }
     }
 
     #[test]
     fn name_servers_are_addresses() {
-        let of = |servers: Value| {
-            resolvers(&json!({"ContainerSpec": {"DNSConfig": {"Nameservers": servers}}}))
-        };
-        assert_eq!(of(json!(["9.9.9.9", "fd00::1"])).unwrap().len(), 2);
-        assert_eq!((of(json!(null)), resolvers(&json!({}))), (Ok(vec![]), Ok(vec![])));
-        assert!(of(json!(["dns.example"])).unwrap_err().to_string().contains("\"dns.example\""));
+        assert_eq!(resolvers(&["9.9.9.9".into(), "fd00::1".into()]).unwrap().len(), 2);
+        let error = resolvers(&["dns.example".into()]).unwrap_err();
+        assert!(error.to_string().contains("\"dns.example\""));
     }
 
     #[test]
     fn allocated_port_is_stable() {
-        let spec = json!({"EndpointSpec": {"Ports": [
+        let spec = SubmittedSpec::of(&json!({"EndpointSpec": {"Ports": [
             {"TargetPort": 80}, {"TargetPort": 81, "PublishedPort": 30_001},
-        ]}});
+        ]}}));
         let mut open = ports(&spec).unwrap().ingress;
         let mut chosen = EndpointAllocation::default();
         chosen.allocate(&mut open, BTreeSet::from([(Protocol::Tcp, 30_000)])).unwrap();
@@ -306,9 +299,11 @@ mod tests {
 
     #[test]
     fn the_label_has_two_values() {
-        let of = |value: &str| prefers_local(&json!({ "Labels": { PREFER_LABEL: value } }));
+        let of = |value: &str| {
+            prefers_local(&SubmittedSpec::of(&json!({ "Labels": { PREFER_LABEL: value } })))
+        };
         assert_eq!((of("local"), of("any"), of("")), (Ok(true), Ok(false), Ok(false)));
-        assert_eq!(prefers_local(&json!({})), Ok(false));
+        assert_eq!(prefers_local(&SubmittedSpec::default()), Ok(false));
         assert!(of("near").unwrap_err().to_string().contains("'near' is not one of any, local"));
     }
 }

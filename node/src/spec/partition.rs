@@ -1,8 +1,6 @@
 //! The partition policy: how a service behaves during a network partition.
 
-use serde_json::Value;
-
-use super::{SpecError, get_path, invalid};
+use super::{SpecError, SubmittedSpec, invalid};
 
 /// The label that selects a service's partition policy.
 pub const PARTITION_LABEL: &str = "shoal.partition";
@@ -31,9 +29,8 @@ impl Partition {
     }
 }
 
-pub(super) fn parse(spec: &Value) -> Result<Partition, SpecError> {
-    let name =
-        get_path(spec, &["Labels", PARTITION_LABEL]).and_then(Value::as_str).unwrap_or_default();
+pub(super) fn parse(spec: &SubmittedSpec) -> Result<Partition, SpecError> {
+    let name = spec.label(PARTITION_LABEL).unwrap_or_default();
     Partition::from_name(name).ok_or_else(|| {
         invalid(format!(
             "label {PARTITION_LABEL}: '{name}' is not one of available, majority, fenced"

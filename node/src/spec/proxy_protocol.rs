@@ -7,9 +7,7 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-use serde_json::Value;
-
-use crate::spec::{SpecError, get_path, invalid};
+use crate::spec::{SpecError, SubmittedSpec, invalid};
 
 /// The service label that enables the PROXY protocol.
 pub const LABEL: &str = "shoal.ingress.proxy-protocol";
@@ -35,8 +33,8 @@ const TCP_V6: u8 = 0x21;
 ///
 /// # Errors
 /// Fails if the label has an unknown value.
-pub(crate) fn parse(spec: &Value) -> Result<Option<ProxyProtocol>, SpecError> {
-    match get_path(spec, &["Labels", LABEL]).and_then(Value::as_str) {
+pub(crate) fn parse(spec: &SubmittedSpec) -> Result<Option<ProxyProtocol>, SpecError> {
+    match spec.label(LABEL) {
         None | Some("") => Ok(None),
         Some("v1") => Ok(Some(ProxyProtocol::V1)),
         Some("v2") => Ok(Some(ProxyProtocol::V2)),
@@ -123,10 +121,10 @@ mod tests {
 
     #[test]
     fn the_label_has_two_values() {
-        let of = |value: &str| parse(&json!({ "Labels": { LABEL: value } }));
+        let of = |value: &str| parse(&SubmittedSpec::of(&json!({ "Labels": { LABEL: value } })));
         assert_eq!(of("v1"), Ok(Some(ProxyProtocol::V1)));
         assert_eq!(of("v2"), Ok(Some(ProxyProtocol::V2)));
-        assert_eq!((of(""), parse(&json!({}))), (Ok(None), Ok(None)));
+        assert_eq!((of(""), parse(&SubmittedSpec::default())), (Ok(None), Ok(None)));
         assert!(of("v3").unwrap_err().to_string().contains("'v3' is not one of v1, v2"));
     }
 }

@@ -3,9 +3,8 @@
 //! Only `shoal.scale` is required. The labels of common third-party Swarm autoscalers are accepted too.
 
 use membership::time::Millis;
-use serde_json::Value;
 
-use super::{MAX_REPLICAS, Mode, SpecError, get_path, invalid};
+use super::{MAX_REPLICAS, Mode, SpecError, SubmittedSpec, invalid};
 
 pub const SCALE_LABEL: &str = "shoal.scale";
 const TARGET_LABEL: &str = "shoal.scale.target";
@@ -64,17 +63,13 @@ impl AutoscaleSpec {
     }
 }
 
-fn label<'s>(spec: &'s Value, name: &str) -> Option<&'s str> {
-    get_path(spec, &["Labels", name]).and_then(Value::as_str).map(str::trim)
+fn label<'s>(spec: &'s SubmittedSpec, name: &str) -> Option<&'s str> {
+    spec.label(name).map(str::trim)
 }
 
 /// Parses the autoscaling labels. Returns `None` if there are none, or if third-party labels request something
 /// unsupported.
-pub(super) fn parse(
-    spec: &Value,
-    task: &Value,
-    mode: Mode,
-) -> Result<Option<AutoscaleSpec>, SpecError> {
+pub(super) fn parse(spec: &SubmittedSpec, mode: Mode) -> Result<Option<AutoscaleSpec>, SpecError> {
     let (range, target) = match label(spec, SCALE_LABEL).filter(|text| !text.is_empty()) {
         Some(_) if mode != Mode::Replicated => {
             return Err(invalid(format!(
@@ -115,17 +110,17 @@ pub(super) fn parse(
         })
     });
     let metric = metric(spec)?;
-    let resource = |of: &str, name: &str, unit: u64| {
-        let amount = get_path(task, &["Resources", of, name]).and_then(Value::as_u64);
-        amount.map(|amount| amount / unit).filter(|amount| *amount > 0)
-    };
-    let allowed = |name, unit| {
-        resource("Limits", name, unit).or_else(|| resource("Reservations", name, unit))
-    };
+    let resources = &spec.task_template.resources;
+    let (limits, reserved) = (&resources.limits, &resources.reservations);
+    let in_units = |amount: i64, unit| u64::try_from(amount / unit).ok().filter(|n| *n > 0);
+    let allowed = |limit, reserved, unit| in_units(limit, unit).or(in_units(reserved, unit));
     let target_load = match metric {
-        Metric::Cpu => allowed("NanoCPUs", 1_000_000).unwrap_or(1_000) * percent / 100,
+        Metric::Cpu => {
+            allowed(limits.nano_cpus, reserved.nano_cpus, 1_000_000).unwrap_or(1_000) * percent
+                / 100
+        }
         Metric::Memory => {
-            let kib = allowed("MemoryBytes", 1_024).ok_or_else(|| {
+            let kib = allowed(limits.memory_bytes, reserved.memory_bytes, 1_024).ok_or_else(|| {
                 invalid(format!(
                     "label {METRIC_LABEL}: scaling by memory needs a memory limit or reservation"
                 ))
@@ -139,13 +134,13 @@ pub(super) fn parse(
         max: range.1,
         metric,
         target_load: target_load.max(1),
-        limit: resource("Limits", "NanoCPUs", 1_000_000).filter(|_| metric == Metric::Cpu),
+        limit: in_units(limits.nano_cpus, 1_000_000).filter(|_| metric == Metric::Cpu),
         scale_down_delay,
         warmup: warmup.transpose()?,
     }))
 }
 
-fn metric(spec: &Value) -> Result<Metric, SpecError> {
+fn metric(spec: &SubmittedSpec) -> Result<Metric, SpecError> {
     match label(spec, METRIC_LABEL).unwrap_or_default() {
         "" | "cpu" => Ok(Metric::Cpu),
         "memory" => Ok(Metric::Memory),
@@ -157,7 +152,7 @@ fn metric(spec: &Value) -> Result<Metric, SpecError> {
     }
 }
 
-fn per_replica(spec: &Value) -> Result<u64, SpecError> {
+fn per_replica(spec: &SubmittedSpec) -> Result<u64, SpecError> {
     let text = label(spec, PER_REPLICA_LABEL).unwrap_or_default();
     text.parse().ok().filter(|load| (1..=MAX_PER_REPLICA).contains(load)).ok_or_else(|| {
         invalid(format!(
@@ -200,7 +195,7 @@ pub fn parse_duration(text: &str) -> Option<Millis> {
 type ThirdPartySettings<'s> = ((u32, u32), Option<&'s str>);
 
 /// Parses a third-party autoscaler's labels. Returns `None` if there are none, and an error if they are unsupported.
-fn parse_third_party(spec: &Value) -> Option<Result<ThirdPartySettings<'_>, String>> {
+fn parse_third_party(spec: &SubmittedSpec) -> Option<Result<ThirdPartySettings<'_>, String>> {
     let on = |name| label(spec, name).is_some_and(|text| text.eq_ignore_ascii_case("true"));
     let prefix = if on("swarm.autoscaler") || on("swarm.autoscaler.enabled") {
         "swarm.autoscaler"
@@ -236,7 +231,7 @@ fn parse_third_party(spec: &Value) -> Option<Result<ThirdPartySettings<'_>, Stri
 }
 
 /// Returns a warning if the spec has autoscaling labels that have no effect.
-pub fn warning(spec: &Value) -> Option<String> {
+pub fn warning(spec: &SubmittedSpec) -> Option<String> {
     if label(spec, SCALE_LABEL).is_some_and(|text| !text.is_empty()) {
         let is_reported = matches!(metric(spec), Ok(Metric::Reported | Metric::Queue));
         let unused = if is_reported { TARGET_LABEL } else { PER_REPLICA_LABEL };
@@ -262,13 +257,20 @@ pub fn warning(spec: &Value) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use serde_json::{Value, json};
 
     use super::*;
 
     fn read(labels: Value, resources: Value) -> Result<Option<AutoscaleSpec>, SpecError> {
         let task = json!({ "Resources": resources });
-        parse(&json!({ "Labels": labels }), &task, Mode::Replicated)
+        parse(
+            &SubmittedSpec::of(&json!({ "Labels": labels, "TaskTemplate": task })),
+            Mode::Replicated,
+        )
+    }
+
+    fn warning(spec: &Value) -> Option<String> {
+        super::warning(&SubmittedSpec::of(spec))
     }
 
     #[test]
@@ -362,8 +364,10 @@ mod tests {
                 "{error}"
             );
         }
-        let global =
-            parse(&json!({ "Labels": { "shoal.scale": "1..2" } }), &Value::Null, Mode::Global);
+        let global = parse(
+            &SubmittedSpec::of(&json!({ "Labels": { "shoal.scale": "1..2" } })),
+            Mode::Global,
+        );
         assert!(global.unwrap_err().to_string().contains("replicated"));
     }
 }

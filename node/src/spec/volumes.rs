@@ -6,7 +6,8 @@ use serde_json::{Value, json};
 
 use placement::Constraint;
 
-use super::{Mode, ServiceSpec, SpecError, get_path, invalid, template};
+use super::schema::{Mount, SubmittedSpec, TaskTemplate};
+use super::{Mode, ServiceSpec, SpecError, invalid, template};
 
 /// Network file systems. The local driver mounts them, so every host sees the same data.
 const SHARED: [&str; 7] = ["nfs", "nfs4", "cifs", "smb3", "ceph", "glusterfs", "9p"];
@@ -29,8 +30,8 @@ pub struct VolumeReplication {
 }
 
 impl VolumeReplication {
-    pub(crate) fn new(spec: &Value, names: Vec<String>, copies: u32) -> Self {
-        Self { names, copies, service: json!({ "Name": spec["Name"], "Labels": spec["Labels"] }) }
+    pub(crate) fn new(spec: &SubmittedSpec, names: Vec<String>, copies: u32) -> Self {
+        Self { names, copies, service: json!({ "Name": spec.name, "Labels": spec.labels }) }
     }
 
     /// The names of the volumes that a slot mounts, sorted.
@@ -66,32 +67,26 @@ impl VolumeReplication {
     }
 }
 
-pub(crate) fn volume_mounts(task: &Value) -> impl Iterator<Item = &Value> {
-    let mounts = get_path(task, &["ContainerSpec", "Mounts"]).and_then(Value::as_array);
-    mounts.into_iter().flatten().filter(|mount| mount["Type"] == "volume")
-}
-
 /// Whether a task template mounts the volume `source` with write access.
-pub(crate) fn is_writable(task: &Value, source: &str) -> bool {
-    volume_mounts(task).any(|mount| mount["Source"] == source && mount["ReadOnly"] != true)
+pub(crate) fn is_writable(task: &TaskTemplate, source: &str) -> bool {
+    task.volume_mounts().any(|mount| mount.source == source && !mount.read_only)
 }
 
 /// The volumes that the spec labels as replicated, if any.
 pub(crate) fn parse_replication(
-    spec: &Value,
-    task: &Value,
+    spec: &SubmittedSpec,
     mode: Mode,
 ) -> Result<Option<VolumeReplication>, SpecError> {
     let (mut names, mut max) = (BTreeSet::new(), 0);
-    for mount in volume_mounts(task) {
-        let name = mount["Source"].as_str().unwrap_or_default();
-        let of_service = spec["Labels"].get(format!("{COPIES}.{name}"));
-        let labels = [mount["VolumeOptions"]["Labels"].get(COPIES), of_service];
-        let Some(value) = labels.into_iter().flatten().find(|it| !it.is_null()) else { continue };
-        let copies = value.as_str().and_then(|text| text.trim().parse::<u32>().ok());
+    let task = &spec.task_template;
+    for mount in task.volume_mounts() {
+        let name = mount.source.as_str();
+        let of_service = spec.labels.get(&format!("{COPIES}.{name}"));
+        let Some(value) = mount.volume_options.labels.get(COPIES).or(of_service) else { continue };
+        let copies = value.trim().parse::<u32>().ok();
         let Some(copies) = copies.filter(|copies| *copies <= MAX_COPIES) else {
             return Err(invalid(format!(
-                "label {COPIES} of volume '{name}': expected a number from 0 to {MAX_COPIES}, got {value}"
+                "label {COPIES} of volume '{name}': expected a number from 0 to {MAX_COPIES}, got {value:?}"
             )));
         };
         if name.is_empty() {
@@ -119,28 +114,22 @@ pub(crate) fn parse_replication(
 }
 
 /// Returns the named volumes of a task template whose data is local to each host.
-pub(crate) fn local_volumes(task: &Value) -> Vec<String> {
-    let mounts = volume_mounts(task);
-    let stays = |mount: &&Value| {
-        let driver = &mount["VolumeOptions"]["DriverConfig"];
-        let local = matches!(driver["Name"].as_str().unwrap_or_default(), "" | "local");
-        let option = |name: &str| driver["Options"][name].as_str().unwrap_or_default();
+pub(crate) fn local_volumes(task: &TaskTemplate) -> Vec<String> {
+    let stays = |mount: &&Mount| {
+        let driver = &mount.volume_options.driver_config;
+        let local = matches!(driver.name.as_str(), "" | "local");
+        let option = |name: &str| driver.options.get(name).map_or("", String::as_str);
         let kind = option("type");
         let shared = SHARED.contains(&kind) || option("o").contains("addr=");
         local && !shared && kind != "tmpfs"
     };
-    let names = mounts.filter(stays).filter_map(|mount| mount["Source"].as_str());
-    let mut names: Vec<String> = names.filter(|name| !name.is_empty()).map(str::to_owned).collect();
-    names.sort();
-    names.dedup();
-    names
+    let names = task.volume_mounts().filter(stays).map(|mount| mount.source.clone());
+    Vec::from_iter(names.filter(|name| !name.is_empty()).collect::<BTreeSet<_>>())
 }
 
 /// Returns the engine plugins that a task needs, in placement's format. The built-in driver is omitted.
-pub(crate) fn plugins(task: &Value) -> BTreeSet<String> {
-    let mounts = volume_mounts(task);
-    let drivers =
-        mounts.filter_map(|mount| mount["VolumeOptions"]["DriverConfig"]["Name"].as_str());
+pub(crate) fn plugins(task: &TaskTemplate) -> BTreeSet<String> {
+    let drivers = task.volume_mounts().map(|it| it.volume_options.driver_config.name.as_str());
     let foreign = drivers.filter(|driver| !matches!(*driver, "" | "local"));
     foreign.map(|driver| format!("Volume/{driver}")).collect()
 }
@@ -168,8 +157,9 @@ impl ServiceSpec {
     ///
     /// # Errors
     /// Names the volume and the remedy.
-    pub(crate) fn check_single_writer(&self, task: &Value) -> Result<(), SpecError> {
+    pub(crate) fn check_single_writer(&self) -> Result<(), SpecError> {
         let Some(replication) = &self.replication else { return Ok(()) };
+        let task = &self.submitted.task_template;
         let max = self.scale.map_or(self.replicas, |range| range.max.max(self.replicas));
         for name in &replication.names {
             let is_common = replication.expand(name, 1)? == replication.expand(name, 2)?;
@@ -187,16 +177,12 @@ impl ServiceSpec {
     ///
     /// # Errors
     /// Names the volume and the remedy.
-    pub(crate) fn check_mount_options(&self, task: &Value) -> Result<(), SpecError> {
-        let has_options = |mount: &&Value| {
-            let options = mount["VolumeOptions"]["DriverConfig"]["Options"].as_object();
-            options.is_some_and(|options| options.keys().any(|key| key != "size"))
+    pub(crate) fn check_mount_options(&self) -> Result<(), SpecError> {
+        let has_options = |mount: &&Mount| {
+            mount.volume_options.driver_config.options.keys().any(|key| key != "size")
         };
-        let mut sources = volume_mounts(task).filter(has_options).map(|mount| &mount["Source"]);
-        let replicated = |source: &Value| {
-            source.as_str().map(str::to_owned).filter(|name| self.is_replicated(name))
-        };
-        sources.find_map(replicated).map_or(Ok(()), |name| {
+        let mounts = self.submitted.task_template.volume_mounts().filter(has_options);
+        mounts.map(|it| &it.source).find(|name| self.is_replicated(name)).map_or(Ok(()), |name| {
             Err(invalid(format!(
                 "label {COPIES} of volume '{name}': a volume with mount options cannot be replicated, because the engine mounts it only while a container uses it. Remove the options (driver_opts) or the label"
             )))
@@ -233,8 +219,9 @@ mod tests {
             mount("memory", json!({ "Options": { "type": "tmpfs" } })),
             { "Type": "bind", "Source": "/etc" },
         ] } });
+        let task = TaskTemplate::of(&task);
         assert_eq!(local_volumes(&task), ["app", "db"]);
-        assert!(local_volumes(&json!({})).is_empty());
+        assert!(local_volumes(&TaskTemplate::default()).is_empty());
         assert_eq!(plugins(&task), ["Volume/rexray/ebs".to_owned()].into());
     }
 
@@ -247,7 +234,7 @@ mod tests {
                 "TaskTemplate": { "ContainerSpec": { "Mounts": [mount] } },
             });
             let parsed = ServiceSpec::parse(&spec)?;
-            parsed.check_single_writer(&spec["TaskTemplate"]).map(|()| parsed)
+            parsed.check_single_writer().map(|()| parsed)
         };
         let spec = parsed(1, "data", Value::Null).unwrap();
         assert_eq!(spec.volume_warning(), None);
@@ -264,9 +251,9 @@ mod tests {
         assert!(parsed(1, "data", json!({ "Order": "start-first" })).is_ok());
     }
 
-    fn with_mounts(mounts: Value) -> (ServiceSpec, Value) {
+    fn with_mounts(mounts: Value) -> ServiceSpec {
         let task = json!({ "ContainerSpec": { "Mounts": mounts } });
-        (ServiceSpec::parse(&json!({ "Name": "db", "TaskTemplate": task })).unwrap(), task)
+        ServiceSpec::parse(&json!({ "Name": "db", "TaskTemplate": task })).unwrap()
     }
 
     fn labelled(source: &str, copies: &str) -> Value {
@@ -276,7 +263,7 @@ mod tests {
     #[test]
     fn several_volumes_form_one_group_with_the_largest_number_of_copies() {
         let mounts = [("wal", "1"), ("data-{{.Task.Slot}}", "2"), ("cache", "0")];
-        let (spec, _) = with_mounts(mounts.map(|(name, copies)| labelled(name, copies)).into());
+        let spec = with_mounts(mounts.map(|(name, copies)| labelled(name, copies)).into());
         assert_eq!(spec.plain_volumes(), ["cache"]);
         let replication = spec.replication.unwrap();
         assert_eq!(replication.volumes(1).unwrap(), ["data-1", "wal"]);
@@ -288,11 +275,11 @@ mod tests {
         let mut mount = labelled("data", "1");
         let options = json!({ "type": "none", "o": "bind", "device": "/srv" });
         mount["VolumeOptions"]["DriverConfig"] = json!({ "Options": options });
-        let (spec, task) = with_mounts(json!([mount]));
-        let refusal = spec.check_mount_options(&task).unwrap_err().to_string();
+        let spec = with_mounts(json!([mount]));
+        let refusal = spec.check_mount_options().unwrap_err().to_string();
         assert!(refusal.contains("'data': a volume with mount options"), "{refusal}");
-        let (spec, task) = with_mounts(json!([labelled("data", "1")]));
-        assert_eq!(spec.check_mount_options(&task), Ok(()));
+        let spec = with_mounts(json!([labelled("data", "1")]));
+        assert_eq!(spec.check_mount_options(), Ok(()));
     }
 
     #[test]

@@ -17,7 +17,7 @@ const STACK_LABEL: &str = "com.docker.stack.namespace";
 const RETRY: Millis = Millis(5_000);
 
 fn stack_of(service: &Service) -> Option<&str> {
-    service.api_spec["Labels"][STACK_LABEL].as_str()
+    service.submitted.label(STACK_LABEL)
 }
 
 impl Tasks {

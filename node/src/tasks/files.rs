@@ -1,17 +1,20 @@
 //! Collects a task's secret and config files with their current contents.
 
 use membership::id::AssetId;
-use serde_json::Value;
 
 use crate::desired::assets::Assets;
 use crate::spec::files::{AssetKind, FileReference, SecretDriver, TaskFile, TaskFiles};
+use crate::spec::schema::TaskTemplate;
 
 impl TaskFiles {
     /// Returns the files that the template references, with their current contents.
     ///
     /// # Errors
     /// Names the secret or config that is not available on this node (yet).
-    pub(crate) fn gather(template: &Value, assets: &Assets) -> Result<Vec<TaskFile>, String> {
+    pub(crate) fn gather(
+        template: &TaskTemplate,
+        assets: &Assets,
+    ) -> Result<Vec<TaskFile>, String> {
         let gather = |reference: FileReference| {
             let found = assets.get(reference.kind, reference.id);
             let asset = found.ok_or_else(|| {
@@ -32,7 +35,7 @@ impl TaskFiles {
                 signal: asset.signal.clone(),
             })
         };
-        FileReference::all(template).map_err(|e| e.to_string())?.into_iter().map(gather).collect()
+        template.files().map_err(|e| e.to_string())?.iter().cloned().map(gather).collect()
     }
 }
 
@@ -41,8 +44,8 @@ pub(crate) type ConfigDigests = Vec<(AssetId, u64)>;
 
 /// The digests of the referenced configs that have been replaced since their creation. A task without such configs
 /// needs no refresh.
-pub(crate) fn config_digests(template: &Value, assets: &Assets) -> ConfigDigests {
-    let references = FileReference::all(template).unwrap_or_default();
+pub(crate) fn config_digests(template: &TaskTemplate, assets: &Assets) -> ConfigDigests {
+    let references = template.files().unwrap_or_default();
     references
         .iter()
         .filter(|r| r.kind == AssetKind::Config)

@@ -314,12 +314,12 @@ impl Tasks {
     }
 
     /// Starts queued attempts, up to the limit of concurrent starts.
-    pub(crate) fn start_queued(
+    pub(crate) fn start_queued<'s>(
         &mut self,
         now: Now,
         assets: &Assets,
         allocator: &mut AddressAllocator,
-        service: impl Fn(ServiceId) -> Option<Service>,
+        service: impl Fn(ServiceId) -> Option<&'s Service>,
     ) {
         if self.is_cache_valid() && !self.queued {
             return;
@@ -345,18 +345,17 @@ impl Tasks {
             .filter(|(_, run)| run.stage == Stage::Queued)
             .map(|(slot_id, run)| (slot_id, run.id()))
             .collect();
-        let mut known: BTreeMap<ServiceId, Option<Service>> = BTreeMap::new();
+        let mut known: BTreeMap<ServiceId, Option<&Service>> = BTreeMap::new();
         let mut budget = budget;
         for (slot_id, task) in queued {
             if budget == 0 {
                 return;
             }
-            let service =
-                known.entry(slot_id.service).or_insert_with(|| service(slot_id.service)).clone();
+            let service = *known.entry(slot_id.service).or_insert_with(|| service(slot_id.service));
             if let Some(service) = service {
                 // An attempt that waits for a file does not count against the limit.
                 let before = self.in_flight.len();
-                self.start(slot_id, task, &service, assets, allocator, now);
+                self.start(slot_id, task, service, assets, allocator, now);
                 budget -= self.in_flight.len().saturating_sub(before).min(budget);
             }
         }
@@ -375,7 +374,7 @@ impl Tasks {
         let epoch = own.epoch;
         let Some(run) = own.runs().find(|r| r.id() == task).cloned() else { return };
         let created = run.status.created;
-        let template = Arc::clone(&run.task_spec.template_json);
+        let template = Arc::clone(&run.task_spec.task_template);
         let files = match TaskFiles::gather(&template, assets) {
             Ok(files) => files,
             // The service record may arrive before those of its secrets and configs.

@@ -4,10 +4,11 @@
 //! options. They are validated with dummy ids when a service is created or updated, and expanded on the node that
 //! starts the task. If expansion fails there, the task is rejected with the reason.
 
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 
 use crate::desired::services::Service;
 use crate::slot::SlotId;
+use crate::spec::schema::SubmittedSpec;
 use crate::spec::template::{TemplateError, expand};
 use crate::tasks::start::NodeContext;
 
@@ -23,7 +24,7 @@ pub(crate) fn template_context(
         "Service": {
             "ID": slot_id.service.to_string(),
             "Name": service.name(),
-            "Labels": labels(&service.api_spec),
+            "Labels": service.submitted.labels,
         },
         "Node": {
             "ID": local_node.node.to_string(),
@@ -34,29 +35,21 @@ pub(crate) fn template_context(
     })
 }
 
-fn labels(spec: &Value) -> Value {
-    let given = spec.get("Labels").filter(|labels| labels.is_object());
-    given.cloned().unwrap_or_else(|| Value::Object(Map::new()))
-}
-
 /// Validates the templates in a service spec in Docker's API format.
 ///
 /// # Errors
 /// Names the invalid field and the problem.
 pub fn check_templates(spec: &Value) -> Result<(), TemplateError> {
+    let fields = SubmittedSpec::of(spec);
     let context = json!({
-        "Service": {
-            "ID": "service", "Name": spec.get("Name").and_then(Value::as_str).unwrap_or_default(),
-            "Labels": labels(spec),
-        },
+        "Service": { "ID": "service", "Name": fields.name, "Labels": fields.labels },
         "Node": {
             "ID": "node", "Hostname": "host",
             "Platform": { "OS": "linux", "Architecture": "x86_64" },
         },
         "Task": { "ID": "task", "Name": "task", "Slot": "1" },
     });
-    let mut template = spec.get("TaskTemplate").cloned().unwrap_or_default();
-    expand_template(&mut template, &context)
+    expand_template(&mut spec["TaskTemplate"].clone(), &context)
 }
 
 /// Expands the templates in a `TaskTemplate`.

@@ -16,7 +16,7 @@ impl Tasks {
     /// Asks the runtime to pull the image of a slot's replacement attempt.
     pub(crate) fn prepare(&mut self, slot_id: SlotId, service: &Service, now: Now) {
         let Some(next) = self.slots.get(&slot_id).and_then(|own| own.next.as_ref()) else { return };
-        let (task, template_json) = (next.id(), next.task_spec.template_json.clone());
+        let (task, template_json) = (next.id(), next.task_spec.task_template.json.parse().into());
         let registry_auth = service.body.registry_auth.clone();
         let action = RuntimeAction::Prepare { task, template_json, registry_auth };
         let id = self.send_action(PendingAction::Prepare(slot_id, task), action);

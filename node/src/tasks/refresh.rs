@@ -7,13 +7,13 @@ use std::sync::Arc;
 
 use membership::id::TaskId;
 use membership::time::{Millis, Now};
-use serde_json::Value;
 
 use crate::desired::services::Service;
 use crate::env::Env;
 use crate::io::runtime::RuntimeAction;
 use crate::slot::{SlotId, TemplateId};
 use crate::spec::files::TaskFiles;
+use crate::spec::schema::TaskTemplate;
 use crate::spec::{ServiceSpec, template_id};
 use crate::tasks::files::{ConfigDigests, config_digests};
 use crate::tasks::own_slot::{Stage, TaskRun};
@@ -24,13 +24,12 @@ use crate::tasks::{PendingAction, Tasks};
 const RETRY_DELAY: Millis = Millis(5_000);
 
 /// The template that a task was started with, as far as the records still have it.
-type StartedTemplate = (TemplateId, Arc<Value>);
+type StartedTemplate = (TemplateId, Arc<TaskTemplate>);
 
 /// The previous template. `None` for jobs, whose running tasks always have the current one.
 fn previous_template(service: &Service) -> Option<StartedTemplate> {
-    let previous = service.body.previous.as_ref().filter(|_| service.job.is_none())?;
-    let template = previous.get("TaskTemplate").cloned().unwrap_or_default();
-    Some((template_id(previous), Arc::new(template)))
+    let previous = service.body.previous.as_ref().filter(|_| service.job.is_none())?.parse();
+    Some((template_id(&previous), Arc::new(TaskTemplate::of(&previous["TaskTemplate"]))))
 }
 
 impl Tasks {
@@ -109,7 +108,7 @@ impl Tasks {
         env: &mut Env,
         (slot_id, task): (SlotId, TaskId),
         service: &Service,
-        template: &Value,
+        template: &TaskTemplate,
         desired: &ConfigDigests,
         now: Now,
     ) {

@@ -13,6 +13,7 @@ use crate::desired::services::Service;
 use crate::io::runtime::{StartTask, label};
 use crate::slot::{Epoch, PortStatus, SlotId, TemplateId};
 use crate::spec::files::{TaskFile, TaskFiles};
+use crate::spec::schema::TaskTemplate;
 use crate::spec::template::TemplateError;
 use crate::tasks::addresses::TaskNetworking;
 use crate::tasks::generic;
@@ -32,7 +33,7 @@ pub(crate) struct NodeContext {
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct TaskSpec {
     pub template: TemplateId,
-    pub template_json: Arc<Value>,
+    pub task_template: Arc<TaskTemplate>,
     pub ports: Vec<PortStatus>,
     pub generic: Amounts,
     /// The cluster networks that the task is attached to.
@@ -48,7 +49,7 @@ impl TaskSpec {
         let spec = service.active()?;
         Some(Self {
             template: spec.template,
-            template_json: Arc::clone(&service.task_template),
+            task_template: Arc::clone(&service.task_template),
             ports: spec.host_ports.clone(),
             generic: spec.generic.clone(),
             networks: spec.networks.iter().map(|attachment| attachment.network).collect(),
@@ -75,16 +76,16 @@ pub(crate) fn expanded_template(
     service: &Service,
     slot_id: SlotId,
     task: TaskId,
-    template: &Value,
+    template: &TaskTemplate,
 ) -> Result<ExpandedTemplate, TemplateError> {
     let name = format!("{}.{}.{task}", service.name(), slot_id.slot);
     let words =
         placeholders::template_context(local_node, service, slot_id, &task.to_string(), &name);
-    let mut template = template.clone();
+    let mut template = template.json.parse();
     placeholders::expand_template(&mut template, &words)?;
     let env = template.pointer("/ContainerSpec/Env").and_then(Value::as_array);
     let env = env.into_iter().flatten().filter_map(Value::as_str).map(str::to_owned).collect();
-    let endpoint = service.api_spec["EndpointSpec"].clone();
+    let endpoint = service.api_spec.parse()["EndpointSpec"].clone();
     Ok(ExpandedTemplate {
         template,
         name,
@@ -110,21 +111,11 @@ pub(crate) fn start_task(
     resources: String,
 ) -> Result<StartTask, TemplateError> {
     let service_name = service.name().to_owned();
-    let expanded = expanded_template(local_node, service, slot_id, task, &task_spec.template_json)?;
+    let expanded = expanded_template(local_node, service, slot_id, task, &task_spec.task_template)?;
     let ExpandedTemplate { mut template, name, files: file_context } = expanded;
     generic::add_to_env(&mut template, &resources);
-    let mut labels = labels(
-        local_node,
-        service,
-        slot_id,
-        epoch,
-        task,
-        created,
-        task_spec,
-        &template,
-        &name,
-        &networking,
-    );
+    let mut labels =
+        labels(local_node, service, slot_id, epoch, task, created, task_spec, &name, &networking);
     labels.remove(label::RESOURCES);
     if !resources.is_empty() {
         labels.insert(label::RESOURCES.to_owned(), resources);
@@ -161,17 +152,10 @@ fn labels(
     task: TaskId,
     created: Wall,
     task_spec: &TaskSpec,
-    template: &Value,
     name: &str,
     networking: &TaskNetworking,
 ) -> BTreeMap<String, String> {
-    let own =
-        template.get("ContainerSpec").and_then(|c| c.get("Labels")).and_then(Value::as_object);
-    let mut labels: BTreeMap<String, String> = own
-        .into_iter()
-        .flatten()
-        .filter_map(|(key, value)| Some((key.clone(), value.as_str()?.to_owned())))
-        .collect();
+    let mut labels = task_spec.task_template.container().labels.clone();
     // Set shoal's labels last, so that a container spec cannot impersonate another task.
     labels.extend(
         [

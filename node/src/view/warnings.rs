@@ -58,8 +58,7 @@ impl View {
 
     /// Warns of services that became `available` by default in a small cluster, which has grown since.
     fn unfenced_warning(&self) -> Option<String> {
-        let is_chosen =
-            |service: &Service| service.api_spec["Labels"].get(PARTITION_LABEL).is_some();
+        let is_chosen = |service: &Service| service.submitted.label(PARTITION_LABEL).is_some();
         let by_default = |service: &Service| {
             let members = service.groups.values().flat_map(|group| &group.services);
             !members.filter_map(|id| self.services().get(*id)).any(is_chosen)

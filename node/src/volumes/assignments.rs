@@ -5,7 +5,6 @@ use std::sync::Arc;
 
 use membership::id::NodeId;
 use membership::time::Millis;
-use serde_json::Value;
 
 use super::{may_mount, names};
 use crate::desired::writer_terms::WriterTerm;
@@ -15,6 +14,7 @@ use crate::io::volumes::{
     GroupVolume, History, Labels, PromotionRequest, VolumeAssignment, VolumeAssignments, VolumeRole,
 };
 use crate::slot::SlotId;
+use crate::spec::schema::TaskTemplate;
 use crate::tasks::Tasks;
 use crate::view::View;
 use crate::volumes::copies::likely_former_standbys;
@@ -239,11 +239,9 @@ fn new_assignment(volume: &str, role: VolumeRole) -> VolumeAssignment {
 }
 
 /// The labels that the engine would give the volume if the task created it.
-fn mount_labels(template: &Value, volume: &str) -> Labels {
-    let mut mounts = template["ContainerSpec"]["Mounts"].as_array().into_iter().flatten();
-    let mount = mounts
-        .find(|mount| super::may_expand_to(mount["Source"].as_str().unwrap_or_default(), volume));
-    let labels = mount.and_then(|mount| mount["VolumeOptions"]["Labels"].as_object());
-    let text = |(key, value): (&String, &Value)| Some((key.clone(), value.as_str()?.to_owned()));
-    [(volume.to_owned(), labels.into_iter().flatten().filter_map(text).collect())].into()
+fn mount_labels(template: &TaskTemplate, volume: &str) -> Labels {
+    let mount =
+        template.container().mounts.iter().find(|it| super::may_expand_to(&it.source, volume));
+    [(volume.to_owned(), mount.map(|it| it.volume_options.labels.clone()).unwrap_or_default())]
+        .into()
 }

@@ -21,7 +21,6 @@ use membership::id::{NodeId, TaskId};
 use membership::time::{Instant, Millis, Now, Wall};
 
 use crate::desired::services::Service;
-use crate::desired::volumes::mounted;
 use crate::desired::writer_terms::{HistoryGap, WriterTerm};
 use crate::env::Env;
 use crate::io::answers::WriterTermInfo;
@@ -215,7 +214,7 @@ fn may_expand_to(source: &str, volume: &str) -> bool {
 }
 
 fn may_mount(run: &TaskRun, volume: &str) -> bool {
-    mounted(&run.task_spec.template_json).any(|source| may_expand_to(source, volume))
+    run.task_spec.task_template.volume_names().any(|source| may_expand_to(source, volume))
 }
 
 /// The volume state with the lower components that recording a writer term needs.

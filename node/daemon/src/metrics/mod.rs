@@ -356,7 +356,6 @@ fn write_process(page: &mut Page) {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
 
     use membership::id::ServiceId;
     use membership::time::Wall;
@@ -371,7 +370,7 @@ mod tests {
             created: Wall(0),
             updated: Wall(0),
             name: "mail".to_owned(),
-            spec: Arc::default(),
+            spec: Default::default(),
             previous_spec: None,
             update_status: None,
             running: 0,

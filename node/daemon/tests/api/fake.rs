@@ -35,10 +35,10 @@ use node::query::networks::NetworkInfo;
 use node::query::volumes::VolumeCatalog;
 use node::slot::{Epoch, Phase, Slot, TaskState, TaskStatus, TemplateId};
 use node::spec::files::AssetKind;
+use node::spec::schema::TaskTemplate;
 use node::spec::{Mode, ServiceSpec};
 use node::what_if::{ClaimSnapshot, DesiredService, PlanTimeouts, ServiceSnapshot, Snapshot};
 use placement::Request;
-use serde_json::Value;
 use tokio::sync::broadcast;
 
 pub(crate) use self::fake_members::member;
@@ -137,7 +137,7 @@ impl World {
     /// Stops tasks that are surplus or out of date, and starts the missing ones.
     fn reconcile(&mut self, id: ServiceId) {
         let Some(service) = self.services.get(&id).cloned() else { return };
-        let template = Arc::new(service.spec["TaskTemplate"].clone());
+        let template = Arc::clone(&service.spec.fields().task_template);
         if service.job.is_some() {
             return self.complete_job(&service, &template);
         }
@@ -149,7 +149,8 @@ impl World {
         };
         let now = self.tick();
         for task in self.tasks.iter_mut().filter(|task| task.service == id) {
-            let keep = desired.contains(&task.slot()) && task.template == template;
+            let keep = desired.contains(&task.slot())
+                && task.template.json.parse() == template.json.parse();
             if !keep && task.state() == TaskState::Running {
                 task.status.state = TaskState::Shutdown;
                 task.status.since = now;
@@ -248,7 +249,7 @@ impl World {
         &self,
         service: &ServiceInfo,
         slot: Slot,
-        template: &Arc<Value>,
+        template: &Arc<TaskTemplate>,
         now: Wall,
     ) -> TaskInfo {
         let number = u128::try_from(self.tasks.len()).unwrap() + 1;
@@ -320,7 +321,7 @@ impl World {
                     created: now,
                     updated: now,
                     name: spec["Name"].as_str().unwrap().to_owned(),
-                    spec: Arc::new(spec),
+                    spec: spec.into(),
                     previous_spec: None,
                     update_status: None,
                     running: 0,
@@ -336,8 +337,8 @@ impl World {
             }
             Command::UpdateService { id, version, spec, .. } => {
                 self.change(id, version, |service| {
-                    service.previous_spec = Some(Arc::clone(&service.spec));
-                    service.spec = Arc::new(spec);
+                    service.previous_spec = Some(service.spec.clone());
+                    service.spec = spec.into();
                     service.update_status = None;
                 })
             }

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use membership::id::ServiceId;
 use node::io::answers::{DesiredState, ServiceInfo};
 use node::slot::{Slot, TaskState};
+use node::spec::schema::TaskTemplate;
 use node::what_if::JobSnapshot;
-use serde_json::Value;
 
 use super::World;
 
@@ -26,7 +26,7 @@ impl World {
     }
 
     /// Completes all slots of a job immediately.
-    pub(super) fn complete_job(&mut self, service: &ServiceInfo, template: &Arc<Value>) {
+    pub(super) fn complete_job(&mut self, service: &ServiceInfo, template: &Arc<TaskTemplate>) {
         let slots: Vec<Slot> =
             match service.spec["Mode"]["ReplicatedJob"]["TotalCompletions"].as_u64() {
                 Some(total) => (0..u32::try_from(total).unwrap()).map(Slot::Index).collect(),

@@ -78,7 +78,7 @@ async fn pending_task_has_a_reason_and_no_node() {
         task.status.state = TaskState::Pending;
         task.status.error = Some("no suitable node (insufficient resources on 3 nodes)".to_owned());
         task.status.container = None;
-        task.template = std::sync::Arc::new(json!(null));
+        task.template = std::sync::Arc::default();
     }
     let tasks = filtered(&server, &json!({"service": ["web"]})).await.json();
     let pending = tasks.as_array().unwrap().iter().find(|t| t["Slot"] == 1).unwrap();

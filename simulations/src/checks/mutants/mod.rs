@@ -539,7 +539,7 @@ impl Core for Mutant {
                 Mutation::IgnoresPlacement => spec["TaskTemplate"]["Placement"] = part.clone(),
                 _ => spec["Labels"] = part.clone(),
             }
-            view.spec = Arc::new(spec);
+            view.spec = spec.into();
         }
         services
     }

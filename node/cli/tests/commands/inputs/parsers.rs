@@ -170,7 +170,7 @@ pub fn rules(bytes: &[u8]) -> bool {
 pub fn specs(bytes: &[u8]) -> bool {
     let Ok(spec) = serde_json::from_slice::<Value>(bytes) else { return false };
     let Ok(parsed) = ServiceSpec::parse(&spec) else { return false };
-    let _ = (parsed.volume_warning(), scale::warning(&spec));
+    let _ = (parsed.volume_warning(), scale::warning(&parsed.submitted));
     if let Some(scale) = &parsed.scale {
         assert!([0, 1, u64::MAX].iter().all(|load| scale.clamp_replicas(scale.needed(*load)) > 0));
     }

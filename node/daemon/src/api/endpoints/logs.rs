@@ -61,7 +61,7 @@ pub(crate) async fn of_service(
     params: Params,
 ) -> Result<Response, ApiError> {
     let view = api.service(&reference).await?;
-    let tty = view.spec["TaskTemplate"]["ContainerSpec"]["TTY"] == true;
+    let tty = view.spec.fields().container().tty;
     respond(api, Scope::Service(view.id), tty, parse_request(&params)?)
 }
 
@@ -71,7 +71,7 @@ pub(crate) async fn of_task(
     params: Params,
 ) -> Result<Response, ApiError> {
     let view = tasks::find(&api, &reference).await?;
-    let tty = view.template["ContainerSpec"]["TTY"] == true;
+    let tty = view.template.container().tty;
     respond(api, Scope::Task(view.id()), tty, parse_request(&params)?)
 }
 

@@ -7,12 +7,13 @@ use axum::{Extension, Json};
 use node::io::answers::ServiceInfo;
 use node::io::command::{Command, Reply};
 use node::query::networks::NetworkInfo;
+use node::spec::schema::SubmittedSpec;
 use serde_json::{Value, json};
 
 use crate::api::endpoints::passthrough::OriginalRequestUri;
 use crate::api::endpoints::{distribution, networks, stale_images};
 use crate::api::error::ApiError;
-use crate::api::read::filters::{Params, json_label};
+use crate::api::read::filters::Params;
 use crate::api::read::normalise::{normalise, random_name};
 use crate::api::read::unsupported::refuse_networks;
 use crate::api::read::validate::validate;
@@ -37,12 +38,12 @@ pub(crate) async fn list(
     };
     let mut services = api.backend.services().await;
     services.retain(|view| {
-        let labels = view.spec.get("Labels");
+        let spec = view.spec.fields();
         filters.any("id", |id| view.id.to_string().starts_with(id))
             && filters.any("name", |name| view.name.starts_with(name))
-            && filters.any("mode", |mode| mode == mode_name(&view.spec))
+            && filters.any("mode", |mode| mode == mode_name(spec))
             && filters.any("runtime", |runtime| runtime == "container")
-            && filters.labels("label", |name| json_label(labels, name))
+            && filters.labels("label", |name| spec.label(name))
     });
     services.sort_by_key(|view| view.id);
     let networks = networks_of(&api, &services).await;
@@ -74,13 +75,11 @@ fn is_old_client(api: &Api, OriginalRequestUri(uri): &OriginalRequestUri) -> boo
 /// The networks needed to render the services' addresses. Most services have none, so the lookup is often skipped.
 async fn networks_of(api: &Api, services: &[ServiceInfo]) -> Vec<NetworkInfo> {
     let uses_networks = |view: &ServiceInfo| {
-        let lists = [
-            &view.spec["Networks"],
-            &view.spec["TaskTemplate"]["Networks"],
-            // A published port implies the ingress network.
-            &view.spec["EndpointSpec"]["Ports"],
-        ];
-        lists.iter().any(|list| list.as_array().is_some_and(|list| !list.is_empty()))
+        let spec = view.spec.fields();
+        // A published port implies the ingress network.
+        spec.first_port().is_some()
+            || !spec.networks.is_empty()
+            || !spec.task_template.networks.is_empty()
     };
     if services.iter().any(uses_networks) { api.backend.networks().await } else { Vec::new() }
 }
@@ -108,8 +107,7 @@ pub(crate) async fn create(
             format!("name conflicts with an existing object: service {name} already exists"),
         ));
     }
-    let image = spec["TaskTemplate"]["ContainerSpec"]["Image"].as_str();
-    let image = image.unwrap_or_default().to_owned();
+    let image = stale_images::image_of(&spec).to_owned();
     api.failed_lookups.take(&image);
     let creating = api.backend.command(Command::CreateService { spec, auth });
     let (reply, image_warning) = tokio::join!(creating, distribution::warning(&api, &image));
@@ -194,7 +192,7 @@ pub(crate) async fn update(
         }
     };
     notes.extend(
-        stale_images::warn_if_older(&api, stale_images::image_of(&view.spec), &image).await,
+        stale_images::warn_if_older(&api, &view.spec.fields().container().image, &image).await,
     );
     let changing = api.backend.command(command);
     let (reply, image_warning) = tokio::join!(changing, distribution::warning(&api, &image));
@@ -239,7 +237,7 @@ fn check_immutable_fields(spec: &Value, view: &ServiceInfo) -> Result<(), ApiErr
             "renaming services is not supported: create one with the new name and remove the old one",
         );
     }
-    if mode_name(spec) != mode_name(&view.spec) {
+    if SubmittedSpec::of(spec).mode.kind() != view.spec.fields().mode.kind() {
         return refuse(
             "service mode change is not allowed: going from one mode to another is not supported, \
              remove the service and create it again",

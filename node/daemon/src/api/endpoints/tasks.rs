@@ -11,7 +11,7 @@ use serde_json::Value;
 
 use crate::api::backend::TaskQuery;
 use crate::api::error::ApiError;
-use crate::api::read::filters::{Filters, Params, json_label};
+use crate::api::read::filters::{Filters, Params};
 use crate::api::read::lookup;
 use crate::api::show::task_json::task;
 use crate::api::state::{Api, ApiState};
@@ -78,9 +78,9 @@ async fn labelled_services(api: &ApiState, filters: &Filters) -> Option<BTreeSet
         return None;
     }
     let services = api.backend.services().await;
-    let with_labels = services.iter().filter(|service| {
-        filters.labels("label", |name| json_label(service.spec.get("Labels"), name))
-    });
+    let with_labels = services
+        .iter()
+        .filter(|service| filters.labels("label", |name| service.spec.fields().label(name)));
     Some(with_labels.map(|service| service.id).collect())
 }
 

@@ -230,7 +230,7 @@ fn service(
         "update": update.map(|update| &update.message),
         "why": errors.get(&service.id).filter(|_| !converged),
         "stack": service.spec["Labels"]["com.docker.stack.namespace"],
-        "mode": service_json::mode_name(&service.spec),
+        "mode": service_json::mode_name(service.spec.fields()),
         "image": image_name(&service.spec),
         "ports": service_json::ports(service).iter().map(port).collect::<Vec<_>>(),
         "limits": amount("Limits"),

@@ -4,6 +4,7 @@
 //! This covers only options that are harmless to ignore. Options that a user may depend on are rejected in
 //! `unsupported`.
 
+use node::spec::schema::{ContainerSpec, Mount, TaskTemplate};
 use serde_json::Value;
 
 use crate::api::show::network_json::VXLAN_ID_OPTION;
@@ -17,27 +18,22 @@ pub(crate) fn of_service(spec: &Value) -> Vec<String> {
     if networks.any(|network| is_set(&network["DriverOpts"])) {
         warnings.push("network attachment options (driver-opt) have no effect".to_owned());
     }
-    let test = spec["TaskTemplate"]["ContainerSpec"]["Healthcheck"]["Test"].as_array();
-    if test.is_some_and(|test| test.len() > 2 && test[0] == "CMD-SHELL") {
+    let task = TaskTemplate::of(&spec["TaskTemplate"]);
+    let check = task.container().healthcheck.as_ref();
+    if check.is_some_and(|it| it.test.len() > 2 && it.test[0] == "CMD-SHELL") {
         warnings.push("the health check runs only the first string after CMD-SHELL, and the others have no effect: use a single string, or CMD".to_owned());
     }
-    warnings.extend(
-        start_errors(&spec["TaskTemplate"])
-            .into_iter()
-            .map(|why| format!("no task can start: {why}")),
-    );
+    let errors = start_errors(&spec["TaskTemplate"], task.container());
+    warnings.extend(errors.iter().map(|why| format!("no task can start: {why}")));
     warnings
 }
 
-fn start_errors(task: &Value) -> Vec<String> {
-    let container = &task["ContainerSpec"];
-    let mounts = container["Mounts"].as_array().into_iter().flatten();
-    let mut reasons: Vec<String> = mounts.filter_map(mount_error).collect();
-    let credentials = container["Privileges"]["CredentialSpec"].as_object();
-    if credentials.is_some_and(|spec| spec.values().any(is_set)) {
+fn start_errors(task: &Value, container: &ContainerSpec) -> Vec<String> {
+    let mut reasons: Vec<String> = container.mounts.iter().filter_map(mount_error).collect();
+    if container.privileges.credential_spec {
         reasons.push("a credential spec requires a Windows host".to_owned());
     }
-    if let Some(isolation @ ("process" | "hyperv")) = container["Isolation"].as_str() {
+    if let isolation @ ("process" | "hyperv") = container.isolation.as_str() {
         reasons.push(format!("the isolation '{isolation}' requires a Windows host"));
     }
     let mut generic =
@@ -47,8 +43,7 @@ fn start_errors(task: &Value) -> Vec<String> {
             "a generic resource must be reserved by count, as in gpu=1, not by name".to_owned(),
         );
     }
-    let variables = container["Env"].as_array().into_iter().flatten();
-    if variables.filter_map(Value::as_str).any(|entry| entry.contains('\0')) {
+    if container.env.iter().any(|entry| entry.contains('\0')) {
         reasons.push("an environment variable contains a zero byte".to_owned());
     }
     if reasons.is_empty() {
@@ -58,12 +53,10 @@ fn start_errors(task: &Value) -> Vec<String> {
     reasons
 }
 
-fn mount_error(mount: &Value) -> Option<String> {
-    let text = |field: &str| mount[field].as_str().unwrap_or_default();
-    let (kind, source, target) = (text("Type"), text("Source"), text("Target"));
+fn mount_error(Mount { kind, source, target, .. }: &Mount) -> Option<String> {
     // A template such as {{.Node.Hostname}} is expanded where the container starts.
     let relative = |path: &str| !path.starts_with(['/', '{']);
-    let why = match kind {
+    let why = match kind.as_str() {
         "npipe" => "requires a Windows host".to_owned(),
         "cluster" => {
             "needs a CSI plugin; a volume with the label shoal.copies=1 is replicated without one"

@@ -3,6 +3,8 @@
 use node::io::answers::{ServiceInfo, UpdateStatus};
 use node::query::networks::NetworkInfo;
 use node::slot::PortStatus;
+use node::spec::Mode;
+use node::spec::schema::SubmittedSpec;
 use serde_json::{Map, Value, json};
 
 use crate::api::show::defaults::insert_defaults;
@@ -123,9 +125,11 @@ fn update_status(status: &UpdateStatus) -> Value {
 }
 
 /// The mode's name in the `mode` filter and the CLI.
-pub(crate) fn mode_name(spec: &Value) -> &'static str {
-    let names =
-        [("Global", "global"), ("ReplicatedJob", "replicated-job"), ("GlobalJob", "global-job")];
-    let set = names.into_iter().find(|(mode, _)| !spec["Mode"][mode].is_null());
-    set.map_or("replicated", |(_, name)| name)
+pub(crate) fn mode_name(spec: &SubmittedSpec) -> &'static str {
+    match spec.mode.kind() {
+        Mode::Replicated => "replicated",
+        Mode::Global => "global",
+        Mode::ReplicatedJob => "replicated-job",
+        Mode::GlobalJob => "global-job",
+    }
 }

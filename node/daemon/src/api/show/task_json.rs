@@ -16,7 +16,7 @@ pub(crate) fn task(view: &TaskInfo, networks: &[NetworkInfo]) -> Value {
     out.insert("CreatedAt".to_owned(), json!(rfc3339::from_wall(status.created)));
     out.insert("UpdatedAt".to_owned(), json!(rfc3339::from_wall(status.since)));
     out.insert("Labels".to_owned(), json!({}));
-    out.insert("Spec".to_owned(), template(&view.template));
+    out.insert("Spec".to_owned(), template(view.template.json.parse()));
     out.insert("ServiceID".to_owned(), json!(view.service.to_string()));
     if let Slot::Index(index) = status.slot {
         out.insert("Slot".to_owned(), json!(index));
@@ -46,8 +46,7 @@ fn node_of(view: &TaskInfo) -> Option<String> {
 }
 
 /// Ensures that `ContainerSpec` exists: `docker service ps` reads `Spec.ContainerSpec.Image` without a null check.
-fn template(template: &Value) -> Value {
-    let mut spec = template.clone();
+fn template(mut spec: Value) -> Value {
     if !spec["ContainerSpec"].is_object() {
         if !spec.is_object() {
             spec = json!({});

@@ -3,7 +3,7 @@
 //! Follows swarmkit's executor (moby, `daemon/cluster/executor/container/container.go`), so that a
 //! service behaves as it did under Swarm.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::HashMap;
 use std::path::Path;
 
 use bollard::models::{
@@ -14,10 +14,11 @@ use bollard::models::{
 };
 use node::io::runtime::StartTask;
 use node::slot::PortStatus;
+use node::spec::schema::{HealthCheck, Mount, ResourceRequirements, StringMap};
 
 use super::{engine_local, network_spec};
 use crate::runtime::memory_files::PlacedFile;
-use crate::runtime::spec::{BadSpec, Device, HealthCheck, Limits, Mount, MountKind, Template};
+use crate::runtime::spec::{BadSpec, Device, Template, if_set};
 use crate::runtime::{Owner, ownership};
 
 const NANOS_PER_SEC: i64 = 1_000_000_000;
@@ -32,32 +33,32 @@ pub(super) fn request(
     files: &[PlacedFile],
 ) -> Result<ContainerCreateBody, BadSpec> {
     let template = Template::parse(&task.template_json)?;
-    if template.image.is_empty() {
+    if template.container.image.is_empty() {
         return Err(BadSpec::new("ContainerSpec.Image", "it is missing"));
     }
     let mut host_config = host_config(&template, &task.ports)?;
     attach(&mut host_config, task);
     host_config.mounts.get_or_insert_default().extend(files.iter().map(file_mount));
     host_config.mounts.take_if(|mounts| mounts.is_empty());
-    // Without a command, the arguments go to the image's entrypoint.
-    let entrypoint = non_empty(template.command);
+    let container = template.container;
     Ok(ContainerCreateBody {
-        image: Some(template.image),
-        hostname: template.hostname,
-        user: template.user,
-        tty: Some(template.tty),
-        open_stdin: Some(template.open_stdin),
-        env: non_empty(template.env),
-        cmd: non_empty(template.args),
-        entrypoint,
-        working_dir: template.dir,
+        image: Some(container.image),
+        hostname: if_set(container.hostname),
+        user: if_set(container.user),
+        tty: Some(container.tty),
+        open_stdin: Some(container.open_stdin),
+        env: if_set(container.env),
+        cmd: if_set(container.args),
+        // Without a command, the arguments go to the image's entrypoint.
+        entrypoint: if_set(container.command),
+        working_dir: if_set(container.dir),
         labels: Some(ownership::labels(owner, task).into_iter().collect()),
-        stop_signal: template.stop_signal,
-        stop_timeout: template
-            .stop_grace_ns
+        stop_signal: if_set(container.stop_signal),
+        stop_timeout: container
+            .stop_grace_period
             .map(|ns| ns.max(0).saturating_add(NANOS_PER_SEC - 1) / NANOS_PER_SEC),
-        healthcheck: template.health.map(health),
-        exposed_ports: non_empty(task.ports.iter().map(port_name).collect()),
+        healthcheck: container.healthcheck.map(health),
+        exposed_ports: if_set(task.ports.iter().map(port_name).collect()),
         host_config: Some(host_config),
         networking_config: network_spec::first_attachment(&task.networks)
             .or_else(|| engine_local::first_attachment(task)),
@@ -66,33 +67,33 @@ pub(super) fn request(
 }
 
 fn host_config(template: &Template, ports: &[PortStatus]) -> Result<HostConfig, BadSpec> {
-    let Limits { memory_bytes, swap_bytes, .. } = template.limits;
-    let mounts = template.mounts.iter().enumerate().map(|(n, mount)| {
+    let Template { container, resources, log_driver, .. } = template;
+    let limits = &resources.limits;
+    let mounts = container.mounts.iter().enumerate().map(|(n, mount)| {
         engine_mount(mount).map_err(|why| BadSpec::new(format!("ContainerSpec.Mounts[{n}]"), why))
     });
     Ok(HostConfig {
-        nano_cpus: template.limits.nano_cpus,
-        memory: memory_bytes,
-        memory_reservation: memory_reservation(&template.limits),
+        nano_cpus: if_set(limits.nano_cpus),
+        memory: if_set(limits.memory_bytes),
+        memory_reservation: memory_reservation(resources),
         // The engine's value is memory plus swap; -1 means unlimited.
-        memory_swap: swap_bytes.map(|swap| match (swap, memory_bytes) {
-            (-1, _) => -1,
-            (swap, memory) => memory.unwrap_or(0).saturating_add(swap),
-        }),
-        memory_swappiness: template.limits.swappiness,
-        pids_limit: template.limits.pids,
-        group_add: non_empty(template.groups.clone()),
-        mounts: non_empty(mounts.collect::<Result<Vec<_>, _>>()?),
+        memory_swap: resources
+            .swap_bytes
+            .map(|swap| if swap == -1 { -1 } else { limits.memory_bytes.saturating_add(swap) }),
+        memory_swappiness: resources.memory_swappiness,
+        pids_limit: (limits.pids > 0).then_some(limits.pids),
+        group_add: if_set(container.groups.clone()),
+        mounts: if_set(mounts.collect::<Result<Vec<_>, _>>()?),
         port_bindings: port_bindings(ports),
         privileged: template.hardware.privileged.then_some(true),
-        devices: non_empty(template.hardware.devices.iter().map(device).collect()),
-        readonly_rootfs: Some(template.read_only),
-        init: template.init,
-        sysctls: non_empty_map(&template.sysctls),
-        cap_add: non_empty(template.capability_add.clone()),
-        cap_drop: non_empty(template.capability_drop.clone()),
-        ulimits: non_empty(
-            template
+        devices: if_set(template.hardware.devices.iter().map(device).collect()),
+        readonly_rootfs: Some(container.read_only),
+        init: container.init,
+        sysctls: non_empty_map(&container.sysctls),
+        cap_add: if_set(container.capability_add.clone()),
+        cap_drop: if_set(container.capability_drop.clone()),
+        ulimits: if_set(
+            container
                 .ulimits
                 .iter()
                 .map(|u| ResourcesUlimits {
@@ -102,15 +103,15 @@ fn host_config(template: &Template, ports: &[PortStatus]) -> Result<HostConfig, 
                 })
                 .collect(),
         ),
-        oom_score_adj: template.oom_score_adj,
-        security_opt: non_empty(template.security_options.clone()),
-        network_mode: template.network.clone(),
-        dns: non_empty(template.dns.nameservers.clone()),
-        dns_search: non_empty(template.dns.search.clone()),
-        dns_options: non_empty(template.dns.options.clone()),
-        extra_hosts: non_empty(extra_hosts(&template.hosts)),
-        log_config: template.log_driver.as_ref().map(|driver| HostConfigLogConfig {
-            typ: Some(driver.name.clone()),
+        oom_score_adj: if_set(container.oom_score_adj),
+        security_opt: if_set(template.security_options.clone()),
+        network_mode: template.network.map(str::to_owned),
+        dns: if_set(container.dns.nameservers.clone()),
+        dns_search: if_set(container.dns.search.clone()),
+        dns_options: if_set(container.dns.options.clone()),
+        extra_hosts: if_set(extra_hosts(&container.hosts)),
+        log_config: if_set(log_driver.clone()).map(|driver| HostConfigLogConfig {
+            typ: Some(driver.name),
             config: non_empty_map(&driver.options),
         }),
         // The core restarts tasks, each as a new container.
@@ -124,9 +125,10 @@ fn host_config(template: &Template, ports: &[PortStatus]) -> Result<HostConfig, 
 
 /// Returns the memory reservation if the engine accepts it. The engine rejects very small reservations and those above
 /// the limit. Placement counts them all.
-fn memory_reservation(limits: &Limits) -> Option<i64> {
-    let limit = limits.memory_bytes.unwrap_or(i64::MAX);
-    limits.memory_reservation_bytes.filter(|bytes| (MIN_MEMORY_BYTES..=limit).contains(bytes))
+fn memory_reservation(resources: &ResourceRequirements) -> Option<i64> {
+    let limit = if_set(resources.limits.memory_bytes).unwrap_or(i64::MAX);
+    Some(resources.reservations.memory_bytes)
+        .filter(|bytes| (MIN_MEMORY_BYTES..=limit).contains(bytes))
 }
 
 /// Sets the network and name servers. On a cluster network, containers query the nodes, which forward unknown names to
@@ -194,19 +196,21 @@ fn file_mount(file: &PlacedFile) -> EngineMount {
 }
 
 /// `hosts(5)` has "address name name", the engine wants "name:address" for each.
-fn extra_hosts(lines: &[Vec<String>]) -> Vec<String> {
-    let pairs = lines.iter().filter_map(|words| words.split_first());
-    pairs.flat_map(|(ip, names)| names.iter().map(move |name| format!("{name}:{ip}"))).collect()
+fn extra_hosts(lines: &[String]) -> Vec<String> {
+    let pairs = lines.iter().filter_map(|line| line.trim().split_once(char::is_whitespace));
+    pairs
+        .flat_map(|(ip, names)| names.split_whitespace().map(move |name| format!("{name}:{ip}")))
+        .collect()
 }
 
 fn health(check: HealthCheck) -> HealthConfig {
     HealthConfig {
-        test: non_empty(check.test),
-        interval: check.interval,
-        timeout: check.timeout,
-        retries: check.retries,
-        start_period: check.start_period,
-        start_interval: check.start_interval,
+        test: if_set(check.test),
+        interval: if_set(check.interval),
+        timeout: if_set(check.timeout),
+        retries: if_set(check.retries),
+        start_period: if_set(check.start_period),
+        start_interval: if_set(check.start_interval),
     }
 }
 
@@ -230,65 +234,42 @@ fn port_bindings(ports: &[PortStatus]) -> Option<HashMap<String, Option<Vec<Port
     (!bindings.is_empty()).then_some(bindings)
 }
 
+/// The type has been checked, and the options of other types are empty. A mount without a type is a volume.
 fn engine_mount(mount: &Mount) -> Result<EngineMount, String> {
-    let mut out = EngineMount {
+    let (bind, volume, tmpfs) = (&mount.bind_options, &mount.volume_options, &mount.tmpfs_options);
+    Ok(EngineMount {
+        typ: Some(mount.kind.parse().unwrap_or(MountType::VOLUME)),
+        source: if_set(mount.source.clone()),
         target: Some(mount.target.clone()),
         read_only: Some(mount.read_only),
-        ..EngineMount::default()
-    };
-    match &mount.kind {
-        MountKind::Bind {
-            source,
-            propagation,
-            non_recursive,
-            create_mountpoint,
-            read_only_non_recursive,
-            read_only_force_recursive,
-        } => {
-            out.typ = Some(MountType::BIND);
-            out.source = Some(source.clone());
-            let options = MountBindOptions {
-                propagation: propagation.as_ref().map(|p| p.parse()).transpose()?,
-                non_recursive: *non_recursive,
-                create_mountpoint: *create_mountpoint,
-                read_only_non_recursive: *read_only_non_recursive,
-                read_only_force_recursive: *read_only_force_recursive,
-            };
-            out.bind_options = (options != MountBindOptions::default()).then_some(options);
-        }
-        MountKind::Volume { source, no_copy, labels, driver, subpath } => {
-            out.typ = Some(MountType::VOLUME);
-            out.source = source.clone();
-            let options = MountVolumeOptions {
-                no_copy: *no_copy,
-                labels: non_empty_map(labels),
-                driver_config: driver.as_ref().map(|driver| MountVolumeOptionsDriverConfig {
-                    name: Some(driver.name.clone()),
+        bind_options: if_set(MountBindOptions {
+            propagation: if_set(bind.propagation.as_str()).map(str::parse).transpose()?,
+            non_recursive: if_set(bind.non_recursive),
+            create_mountpoint: if_set(bind.create_mountpoint),
+            read_only_non_recursive: if_set(bind.read_only_non_recursive),
+            read_only_force_recursive: if_set(bind.read_only_force_recursive),
+        }),
+        volume_options: if_set(MountVolumeOptions {
+            no_copy: if_set(volume.no_copy),
+            labels: non_empty_map(&volume.labels),
+            driver_config: if_set(volume.driver_config.clone()).map(|driver| {
+                MountVolumeOptionsDriverConfig {
+                    name: Some(driver.name),
                     options: non_empty_map(&driver.options),
-                }),
-                subpath: subpath.clone(),
-            };
-            out.volume_options = (options != MountVolumeOptions::default()).then_some(options);
-        }
-        MountKind::Tmpfs { size_bytes, mode, options } => {
-            out.typ = Some(MountType::TMPFS);
-            let options = MountTmpfsOptions {
-                size_bytes: *size_bytes,
-                mode: *mode,
-                options: non_empty(options.clone()),
-            };
-            out.tmpfs_options = (options != MountTmpfsOptions::default()).then_some(options);
-        }
-    }
-    Ok(out)
+                }
+            }),
+            subpath: if_set(volume.subpath.clone()),
+        }),
+        tmpfs_options: if_set(MountTmpfsOptions {
+            size_bytes: if_set(tmpfs.size_bytes),
+            mode: if_set(tmpfs.mode),
+            options: if_set(tmpfs.options.clone()),
+        }),
+        ..EngineMount::default()
+    })
 }
 
-/// Maps an empty list to `None`, so that the image's or the engine's default applies.
-fn non_empty<T>(list: Vec<T>) -> Option<Vec<T>> {
-    (!list.is_empty()).then_some(list)
-}
-
-fn non_empty_map(map: &BTreeMap<String, String>) -> Option<HashMap<String, String>> {
+fn non_empty_map(map: &StringMap) -> Option<HashMap<String, String>> {
     (!map.is_empty()).then(|| map.clone().into_iter().collect())
 }
 

@@ -6,10 +6,11 @@ use std::time::Duration;
 use membership::id::TaskId;
 use nix::sys::signal::Signal;
 use nix::unistd::{Gid, Group, Uid, User};
+use node::spec::schema::HealthCheck;
 use tokio::process::Command;
 
 use super::procfs::TASK_ID_VAR;
-use crate::runtime::spec::{BadSpec, Template};
+use crate::runtime::spec::{BadSpec, Template, if_set};
 
 /// The environment variable that holds the directory of a task's secrets and configs.
 const FILES_VAR: &str = "SHOAL_FILES";
@@ -52,19 +53,21 @@ impl Launch {
     /// [`BadSpec`] names the field that cannot be honoured.
     pub(super) fn new(template: &Template) -> Result<Self, BadSpec> {
         refuse_isolation(template)?;
-        let argv = [template.command.as_slice(), template.args.as_slice()].concat();
+        let container = &template.container;
+        let argv = [container.command.as_slice(), container.args.as_slice()].concat();
         if argv.first().is_none_or(String::is_empty) {
             let why = "it is missing: the process runtime runs no images, so it needs a command";
             return Err(BadSpec::new("ContainerSpec.Command", why));
         }
         Ok(Self {
             argv,
-            env: environment(template)?,
-            dir: template.dir.as_ref().map(PathBuf::from),
-            user: template.user.as_deref().map(user).transpose()?,
+            env: environment(&container.env)?,
+            dir: if_set(container.dir.as_str()).map(PathBuf::from),
+            user: if_set(container.user.as_str()).map(user).transpose()?,
             files: None,
-            stop_signal: template.stop_signal.as_deref().map_or(Ok(Signal::SIGTERM), signal)?,
-            health: template.health.as_ref().and_then(health_plan),
+            stop_signal: if_set(container.stop_signal.as_str())
+                .map_or(Ok(Signal::SIGTERM), signal)?,
+            health: container.healthcheck.as_ref().and_then(health_plan),
         })
     }
 
@@ -102,30 +105,31 @@ impl Launch {
 }
 
 fn refuse_isolation(template: &Template) -> Result<(), BadSpec> {
+    let container = &template.container;
     let requested = [
         ("Labels", template.hardware.is_requested()),
-        ("ReadOnly", template.read_only),
-        ("Mounts", !template.mounts.is_empty()),
-        ("CapabilityAdd", !template.capability_add.is_empty()),
-        ("CapabilityDrop", !template.capability_drop.is_empty()),
+        ("ReadOnly", container.read_only),
+        ("Mounts", !container.mounts.is_empty()),
+        ("CapabilityAdd", !container.capability_add.is_empty()),
+        ("CapabilityDrop", !container.capability_drop.is_empty()),
         ("Privileges", !template.security_options.is_empty()),
-        ("Sysctls", !template.sysctls.is_empty()),
-        ("Ulimits", !template.ulimits.is_empty()),
-        ("Groups", !template.groups.is_empty()),
-        ("OomScoreAdj", template.oom_score_adj.is_some()),
-        ("Hosts", !template.hosts.is_empty()),
-        ("DNSConfig", template.dns != Default::default()),
+        ("Sysctls", !container.sysctls.is_empty()),
+        ("Ulimits", !container.ulimits.is_empty()),
+        ("Groups", !container.groups.is_empty()),
+        ("OomScoreAdj", container.oom_score_adj != 0),
+        ("Hosts", !container.hosts.is_empty()),
+        ("DNSConfig", container.dns != Default::default()),
     ];
     if let Some((field, _)) = requested.into_iter().find(|(_, requested)| *requested) {
         return Err(BadSpec::new(format!("ContainerSpec.{field}"), NO_ISOLATION));
     }
-    match template.network.as_deref() {
+    match template.network {
         None | Some("host") => Ok(()),
         Some(_) => Err(BadSpec::new("Networks", NO_ISOLATION)),
     }
 }
 
-fn environment(template: &Template) -> Result<Vec<(String, String)>, BadSpec> {
+fn environment(env: &[String]) -> Result<Vec<(String, String)>, BadSpec> {
     let split = |(n, variable): (usize, &String)| match variable.split_once('=') {
         Some((name, value)) if !name.is_empty() && !variable.contains('\0') => {
             Ok((name.to_owned(), value.to_owned()))
@@ -135,7 +139,7 @@ fn environment(template: &Template) -> Result<Vec<(String, String)>, BadSpec> {
             Err(BadSpec::new(field, format!("'{variable}' is not NAME=VALUE")))
         }
     };
-    template.env.iter().enumerate().map(split).collect()
+    env.iter().enumerate().map(split).collect()
 }
 
 /// Parses `user`, `uid`, `user:group` or `uid:gid`, as Docker does.
@@ -182,7 +186,7 @@ pub(super) fn signal(text: &str) -> Result<Signal, BadSpec> {
         .ok_or_else(|| BadSpec::new("ContainerSpec.StopSignal", format!("unknown signal '{text}'")))
 }
 
-fn health_plan(check: &crate::runtime::spec::HealthCheck) -> Option<HealthPlan> {
+fn health_plan(check: &HealthCheck) -> Option<HealthPlan> {
     // The parser has already rejected other test kinds and negative values.
     let argv = match check.test.split_first()? {
         (kind, rest) if kind == "CMD" => rest.to_vec(),
@@ -191,14 +195,16 @@ fn health_plan(check: &crate::runtime::spec::HealthCheck) -> Option<HealthPlan> 
         }
         _ => return None,
     };
-    let time = |ns: Option<i64>, default: Duration| {
-        ns.and_then(|ns| u64::try_from(ns).ok()).map_or(default, Duration::from_nanos)
+    let time = |ns: i64, default: Duration| {
+        if_set(ns).and_then(|ns| u64::try_from(ns).ok()).map_or(default, Duration::from_nanos)
     };
     Some(HealthPlan {
         argv,
         interval: time(check.interval, DEFAULT_INTERVAL),
         timeout: time(check.timeout, DEFAULT_TIMEOUT),
-        retries: check.retries.and_then(|n| u32::try_from(n).ok()).unwrap_or(DEFAULT_RETRIES),
+        retries: if_set(check.retries)
+            .and_then(|n| u32::try_from(n).ok())
+            .unwrap_or(DEFAULT_RETRIES),
         start_period: time(check.start_period, Duration::ZERO),
         start_interval: time(check.start_interval, DEFAULT_START_INTERVAL),
     })

@@ -103,7 +103,7 @@ async fn run(
 }
 
 fn spawn_error(template: &Template) -> String {
-    let program = template.command.first().or(template.args.first());
+    let program = template.container.command.first().or(template.container.args.first());
     format!("'{}' cannot be run", program.map_or("", String::as_str))
 }
 

@@ -40,14 +40,14 @@ fn docker_cli_request_is_parsed() {
         "LogDriver": {"Name": "json-file", "Options": {"max-size": "1m"}}
     });
     let template = Template::parse(&sent).unwrap();
-    assert_eq!(template.args, ["-x"]);
-    assert_eq!(template.init, Some(false));
-    assert_eq!(template.health.as_ref().unwrap().retries, Some(2));
-    assert_eq!(template.mounts.len(), 3);
-    assert_eq!(template.limits.nano_cpus, Some(500_000_000));
-    assert_eq!(template.limits.memory_reservation_bytes, Some(4096));
-    assert_eq!(template.network.as_deref(), Some("host"));
-    assert_eq!(template.log_driver.unwrap().options["max-size"], "1m");
+    assert_eq!(template.container.args, ["-x"]);
+    assert_eq!(template.container.init, Some(false));
+    assert_eq!(template.container.healthcheck.as_ref().unwrap().retries, 2);
+    assert_eq!(template.container.mounts.len(), 3);
+    assert_eq!(template.resources.limits.nano_cpus, 500_000_000);
+    assert_eq!(template.resources.reservations.memory_bytes, 4096);
+    assert_eq!(template.network, Some("host"));
+    assert_eq!(template.log_driver.options["max-size"], "1m");
 }
 
 #[test]
@@ -56,8 +56,8 @@ fn names_are_case_insensitive_and_integral_floats_are_accepted() {
         "image": "x", "HealthCheck": {"test": ["CMD", "true"], "retries": 3.0}, "readonly": true
     }))
     .unwrap();
-    assert_eq!((template.image.as_str(), template.read_only), ("x", true));
-    assert_eq!(template.health.unwrap().retries, Some(3));
+    assert_eq!((template.container.image.as_str(), template.container.read_only), ("x", true));
+    assert_eq!(template.container.healthcheck.unwrap().retries, 3);
 }
 
 #[test]
@@ -117,6 +117,7 @@ fn malformed_and_unsupported_fields_are_rejected_by_name() {
     refused(json!({"Sysctls": {"a": 1}}), "Sysctls.a");
     // A field from a future Docker version.
     refused(json!({"Sandbox": {"Strict": true}}), "Sandbox");
+    refused(json!({"Privileges": {"AppArmor": {"Profile": "x"}}}), "Privileges.AppArmor.Profile");
 }
 
 #[test]
