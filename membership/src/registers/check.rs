@@ -54,23 +54,8 @@ impl Record {
             return Err(Refusal::TooManyAncestors { writer, count: self.ancestors.len() });
         }
         let Some(body) = &self.body else { return Ok(()) };
-        let limit = match self.key.kind {
-            Kind::Conflict => MAX_BODY_BYTES + CONFLICT_EXTRA_BYTES,
-            Kind::Service
-            | Kind::Scale
-            | Kind::Rollout
-            | Kind::NodeSettings
-            | Kind::Admission
-            | Kind::Cluster
-            | Kind::Network
-            | Kind::Secret
-            | Kind::Config
-            | Kind::Volume
-            | Kind::Completions
-            | Kind::Certificate
-            | Kind::Hosts
-            | Kind::Entry => MAX_BODY_BYTES,
-        };
+        let extra = if self.key.kind == Kind::Conflict { CONFLICT_EXTRA_BYTES } else { 0 };
+        let limit = MAX_BODY_BYTES + extra;
         if body.len() > limit {
             return Err(Refusal::BodyTooLarge { writer, bytes: body.len(), limit });
         }
