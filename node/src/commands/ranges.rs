@@ -15,7 +15,7 @@ use crate::commands::cluster::cluster_spec;
 use crate::commands::drafter::Drafter;
 use crate::commands::networks::member_ips;
 use crate::desired::encryption;
-use crate::desired::networks::{INGRESS, NetworkBody};
+use crate::desired::networks::{INGRESS, INGRESS_SUBNET, NetworkBody, WIDE_INGRESS_SUBNET};
 use crate::desired::pools::SubnetPools;
 use crate::desired::subnet::{BlockLayout, LARGEST_PREFIX, SMALLEST_PREFIX};
 use crate::env::Env;
@@ -26,6 +26,8 @@ use crate::spec::is_from_stack;
 use crate::view::View;
 
 const MOVE_INGRESS: &str = "; to move the ingress network while no port is published: docker network create -d overlay --ingress --subnet RANGE ingress";
+/// Above this number of members, new networks get a wide subnet. A /16 then has less than two blocks for each.
+const WIDE_ABOVE_MEMBERS: usize = 126;
 
 impl Drafter<'_> {
     /// Moves the built-in ingress network out of a new network's subnet. This also applies while a user-defined ingress
@@ -69,29 +71,31 @@ pub(super) fn choose_subnet(
     }
     let requested =
         requested_subnet(spec).map_err(|text| refused(CommandErrorKind::Invalid, text))?;
-    let subnet = match requested
-        .map(|requested| (requested, subnet_conflict(env, requested, spec["Ingress"] == true)))
-    {
-        None => free_range(env, id)?,
-        Some((requested, None)) => requested,
-        Some((requested, Some((problem, remedy)))) => {
-            let free = free_range(env, id);
-            let shown = free.as_ref().map(ToString::to_string).unwrap_or_default();
-            reject_or_warn(
-                problem,
-                remedy,
-                format!("it uses the subnet {shown} instead of {requested}"),
-            )?;
-            free?
-        }
-    };
+    let ingress = spec["Ingress"] == true;
+    let wide = ingress || env.view.members().count() > WIDE_ABOVE_MEMBERS;
+    let subnet =
+        match requested.map(|requested| (requested, subnet_conflict(env, requested, ingress))) {
+            None => free_range(env, id, wide)?,
+            Some((requested, None)) => requested,
+            Some((requested, Some((problem, remedy)))) => {
+                let free = free_range(env, id, wide);
+                let shown = free.as_ref().map(ToString::to_string).unwrap_or_default();
+                reject_or_warn(
+                    problem,
+                    remedy,
+                    format!("it uses the subnet {shown} instead of {requested}"),
+                )?;
+                free?
+            }
+        };
     Ok((subnet, warnings))
 }
 
 /// Returns a subnet for the ingress network that avoids `subnet`. Returns `None` if the operator has configured
 /// address pools, because the rest of 10.0.0.0/8 may then be in use elsewhere.
 fn ingress_subnet_avoiding(env: &Env, subnet: Subnet) -> Option<Subnet> {
-    let free = env.view.networks().free_range(INGRESS, needed_addresses(env), None, Some(subnet));
+    let free =
+        env.view.networks().free_range(INGRESS, needed_addresses(env), None, true, Some(subnet));
     free.filter(|_| pools(&env.view).is_none())
 }
 
@@ -106,19 +110,30 @@ fn needed_addresses(env: &Env) -> impl Iterator<Item = IpAddr> {
     hosts.chain(env.settings.name_servers.iter().copied().map(IpAddr::V4))
 }
 
-/// Returns the subnet of the built-in ingress network on first use: `current`, unless that would shadow a member or
-/// a name server.
+/// Returns the subnet of the built-in ingress network on first use. It moves if `current` would shadow a member or a
+/// name server. The default subnet is widened, unless hosts still have blocks of it or the
+/// additional addresses may be in use.
 pub(super) fn range_for_ingress(env: &Env, current: Subnet) -> Subnet {
-    let mut needed = needed_addresses(env);
-    let hides = needed.any(|address| matches!(address, IpAddr::V4(ip) if current.contains(ip)));
-    if hides { free_range(env, INGRESS).unwrap_or(current) } else { current }
+    let hides = |subnet: Subnet| {
+        needed_addresses(env)
+            .any(|address| matches!(address, IpAddr::V4(ip) if subnet.contains(ip)))
+    };
+    if hides(current) {
+        return free_range(env, INGRESS, true).unwrap_or(current);
+    }
+    let widens = current == INGRESS_SUBNET
+        && !env.view.blocks().contains_key(&INGRESS)
+        && pools(&env.view).is_none()
+        && !hides(WIDE_INGRESS_SUBNET)
+        && env.view.networks().overlapping(WIDE_INGRESS_SUBNET).all(|other| other.id == INGRESS);
+    if widens { WIDE_INGRESS_SUBNET } else { current }
 }
 
-fn free_range(env: &Env, id: NetworkId) -> Result<Subnet, CommandError> {
+fn free_range(env: &Env, id: NetworkId, wide: bool) -> Result<Subnet, CommandError> {
     let hosts = needed_addresses(env);
     let pools = pools(&env.view);
-    env.view.networks().free_range(id, hosts, pools.as_ref(), None).ok_or_else(|| {
-        let ranges = pools.map_or("all ranges from 10.1.0.0/16 to 10.254.0.0/16", |_| {
+    env.view.networks().free_range(id, hosts, pools.as_ref(), wide, None).ok_or_else(|| {
+        let ranges = pools.map_or("all ranges from 10.1.0.0/16 to 10.251.0.0/16", |_| {
             "all ranges of the address pools given to docker swarm init"
         });
         let text = format!("{ranges} are taken by networks and hosts: remove networks, or specify a range with --subnet");

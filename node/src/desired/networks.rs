@@ -24,7 +24,12 @@ use crate::io::network::config::Subnet;
 /// The built-in ingress network, to which services with ingress ports are attached. It exists implicitly, until a
 /// user-defined ingress network replaces it.
 pub const INGRESS: NetworkId = NetworkId(0x0a0c_55d1_96b4_4b0e_9f31_6e67_7265_7373);
-const INGRESS_SUBNET: Subnet = Subnet { first: Ipv4Addr::new(10, 255, 0, 0), prefix: 16 };
+/// Its subnet while it has no record. Members of all versions assume this one, so it cannot change.
+pub(crate) const INGRESS_SUBNET: Subnet =
+    Subnet { first: Ipv4Addr::new(10, 255, 0, 0), prefix: 16 };
+/// The subnet that it gets on first use, which has a block for every member of the largest cluster.
+pub(crate) const WIDE_INGRESS_SUBNET: Subnet =
+    Subnet { first: Ipv4Addr::new(10, 252, 0, 0), prefix: 14 };
 /// Creation stamp in the built-in ingress network's record. It precedes all user-defined networks, as it does without a
 /// record.
 const INGRESS_RECORDED: Stamp = Stamp { ms: 0, counter: 1 };
@@ -90,7 +95,7 @@ impl NetworkBody {
         (self.subnet.is_empty() && is_engine_local(&self.spec)).then_some((created, self.spec))
     }
 
-    /// Returns the body of the built-in ingress network once it is encrypted or moved. The body does not depend on the
+    /// Returns the body of the built-in ingress network once it is widened, encrypted or moved. The body does not depend on the
     /// writer, so both sides of a partition may write it.
     pub(crate) fn builtin_ingress(subnet: Subnet, encrypted: bool) -> Self {
         Self::new(INGRESS_RECORDED, ingress_spec(), subnet, encrypted)
@@ -307,19 +312,20 @@ impl Networks {
     }
 
     /// Picks a subnet that overlaps no other network and contains no host address. The search starts at a hash of `id`,
-    /// so that concurrently created networks probably get different subnets.
+    /// so that concurrently created networks probably get different subnets. `wide` is as in [`SubnetPools::subnets`].
     pub(crate) fn free_range(
         &self,
         id: NetworkId,
         hosts: impl Iterator<Item = IpAddr>,
         pools: Option<&SubnetPools>,
+        wide: bool,
         avoid: Option<Subnet>,
     ) -> Option<Subnet> {
         let hosts: BTreeSet<IpAddr> = hosts.collect();
         let hash = Digest::of_bytes(format!("range {id}").as_bytes()).0;
         let inside =
             |range: Subnet, ip: &IpAddr| matches!(ip, IpAddr::V4(ip) if range.contains(*ip));
-        let candidates = SubnetPools::subnets(pools, hash)
+        let candidates = SubnetPools::subnets(pools, wide, hash)
             .filter(|range| !avoid.is_some_and(|it| it.overlaps(*range)));
         let mut free = candidates.filter(|range| self.overlapping(*range).next().is_none());
         free.find(|range| !hosts.iter().any(|ip| inside(*range, ip)))
@@ -398,12 +404,12 @@ mod tests {
     fn free_range_avoids_hosts_and_other_networks() {
         let all = networks(Vec::new());
         let none = std::iter::empty();
-        let first = all.free_range(NetworkId(7), none.clone(), None, None).unwrap();
+        let first = all.free_range(NetworkId(7), none.clone(), None, false, None).unwrap();
         let host = IpAddr::V4(first.nth(9).unwrap());
-        let second = all.free_range(NetworkId(7), [host].into_iter(), None, None).unwrap();
+        let second = all.free_range(NetworkId(7), [host].into_iter(), None, false, None).unwrap();
         assert!(!second.overlaps(first));
         let all = networks(vec![record(1, 1, json!({"Name": "a"}), &second.to_string())]);
-        let third = all.free_range(NetworkId(7), [host].into_iter(), None, None).unwrap();
+        let third = all.free_range(NetworkId(7), [host].into_iter(), None, false, None).unwrap();
         assert!(!third.overlaps(first) && !third.overlaps(second));
     }
 

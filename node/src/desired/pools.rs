@@ -1,5 +1,5 @@
 //! Address pools for networks that request no subnet: Swarm's `--default-addr-pool`, or by default `10.1.0.0/16` to
-//! `10.254.0.0/16`.
+//! `10.251.0.0/16`.
 
 use std::net::Ipv4Addr;
 
@@ -13,6 +13,8 @@ pub const KEY: &str = "AddressPools";
 /// The default pool that Swarm reports.
 const SWARM_DEFAULT_POOL: &str = "10.0.0.0/8";
 const SWARM_DEFAULT_SIZE: u8 = 24;
+/// Prefix length of the smallest subnet that has a block for every member of the largest cluster.
+const WIDE_PREFIX: u8 = 14;
 /// Maximum number of candidate subnets to try.
 const MAX_CANDIDATES: u64 = 65_536;
 
@@ -74,16 +76,29 @@ impl SubnetPools {
         }
     }
 
-    /// Yields each subnet at most once, starting at a position derived from `hash`.
-    pub(crate) fn subnets(this: Option<&Self>, hash: u128) -> impl Iterator<Item = Subnet> {
-        let (ranges, prefix, skipped) = match this {
-            Some(pools) => (pools.ranges.clone(), pools.prefix, 0),
-            // Skip the first /16, which is often in use already, and the last, which belongs to the ingress network.
-            None => (vec![Subnet { first: Ipv4Addr::new(10, 0, 0, 0), prefix: 8 }], 16, 1),
+    /// Yields each subnet at most once, starting at a position derived from `hash`. With `wide`, the default pool first
+    /// yields subnets that have a block for every member of the largest cluster.
+    pub(crate) fn subnets(
+        this: Option<&Self>,
+        wide: bool,
+        hash: u128,
+    ) -> impl Iterator<Item = Subnet> {
+        let default = |prefix: u8| {
+            let ranges = vec![Subnet { first: Ipv4Addr::new(10, 0, 0, 0), prefix: 8 }];
+            // The first subnet is often in use already, and the last /14 belongs to the ingress network.
+            Self { ranges, prefix }.divide(1, 1 << (prefix - WIDE_PREFIX), hash)
         };
+        let preferred = (wide && this.is_none()).then(|| default(WIDE_PREFIX));
+        let usual = this.map_or_else(|| default(16), |pools| pools.clone().divide(0, 0, hash));
+        preferred.into_iter().flatten().chain(usual)
+    }
+
+    /// Yields the pools' subnets, except for `skipped` at the start and `reserved` at the end.
+    fn divide(self, skipped: u64, reserved: u64, hash: u128) -> impl Iterator<Item = Subnet> {
+        let Self { ranges, prefix } = self;
         let each = |range: &Subnet| 1_u64 << (prefix - range.prefix.min(prefix));
         let counts: Vec<u64> = ranges.iter().map(each).collect();
-        let all = counts.iter().sum::<u64>() - 2 * skipped;
+        let all = counts.iter().sum::<u64>() - skipped - reserved;
         // The remainder is less than the number of subnets, so it fits in a u64.
         let begin = (hash % u128::from(all)) as u64;
         (0..all.min(MAX_CANDIDATES)).filter_map(move |n| {
@@ -104,7 +119,7 @@ mod tests {
     use super::*;
 
     fn texts(pools: Option<&SubnetPools>, hash: u128) -> Vec<String> {
-        SubnetPools::subnets(pools, hash).map(|subnet| subnet.to_string()).collect()
+        SubnetPools::subnets(pools, false, hash).map(|subnet| subnet.to_string()).collect()
     }
 
     #[test]
@@ -121,16 +136,21 @@ mod tests {
     }
 
     #[test]
-    fn default_pool_skips_its_first_and_last_subnet() {
+    fn default_pool_skips_its_first_subnet_and_the_ingress_range() {
         for nothing in [json!({}), json!({"DefaultAddrPool": null, "SubnetSize": 24})] {
             assert_eq!(SubnetPools::from_request(&nothing), Ok(None));
         }
         let all = texts(None, 0);
         assert_eq!(
-            (all.len(), all[0].as_str(), all[253].as_str()),
-            (254, "10.1.0.0/16", "10.254.0.0/16")
+            (all.len(), all[0].as_str(), all[250].as_str()),
+            (251, "10.1.0.0/16", "10.251.0.0/16")
         );
-        assert_eq!(texts(None, 253)[..2], ["10.254.0.0/16", "10.1.0.0/16"]);
+        assert_eq!(texts(None, 250)[..2], ["10.251.0.0/16", "10.1.0.0/16"]);
+        let wide = Vec::from_iter(SubnetPools::subnets(None, true, 0).map(|it| it.to_string()));
+        assert_eq!(
+            [&wide[0], &wide[61], &wide[62]],
+            ["10.4.0.0/14", "10.248.0.0/14", "10.1.0.0/16"]
+        );
     }
 
     #[test]

@@ -7,7 +7,7 @@
 //! two nodes still end up using the same block (during a network partition), the node that started later releases it.
 //! All nodes reach the same result.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use membership::id::{NetworkId, NodeId};
 use membership::time::{Instant, Wall};
@@ -72,16 +72,14 @@ pub(crate) fn choose(
     taken.extend(own.iter().map(|own_block| own_block.index));
     let owners: BTreeSet<NodeId> = others.iter().map(|other| other.node).collect();
     // The first choices of the members without a block, computed in the same order on every node.
-    let mut first_choices: BTreeMap<NodeId, u32> = BTreeMap::new();
     let mut reserved = taken.clone();
     for member in members.iter().filter(|member| !owners.contains(member)) {
         let first = layout.candidates(network, *member).find(|index| !reserved.contains(index));
         let Some(first) = first else { break };
+        if *member == me && own.is_empty() {
+            return Some(first);
+        }
         reserved.insert(first);
-        first_choices.insert(*member, first);
-    }
-    if let Some(first) = first_choices.get(&me).filter(|_| own.is_empty()) {
-        return Some(*first);
     }
     let free = |avoid: &BTreeSet<u32>| layout.candidates(network, me).find(|n| !avoid.contains(n));
     free(&reserved).or_else(|| free(&taken))
@@ -90,6 +88,7 @@ pub(crate) fn choose(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::desired::networks::{INGRESS_SUBNET, WIDE_INGRESS_SUBNET};
 
     const NETWORK: NetworkId = NetworkId(5);
 
@@ -110,6 +109,30 @@ mod tests {
                 .filter_map(|me| choose(layout(text), NETWORK, *me, &[], &[], &members))
                 .collect();
             assert_eq!(chosen.len(), nodes as usize, "{text}");
+        }
+    }
+
+    /// Members join in groups of 19. Each group knows the blocks of the earlier ones, and chooses at the same time.
+    #[test]
+    fn ingress_network_has_a_block_for_each_of_969_members() {
+        for (subnet, expected) in [(WIDE_INGRESS_SUBNET, 969), (INGRESS_SUBNET, 252)] {
+            let layout = BlockLayout::of(subnet).unwrap();
+            let mut published: Vec<(NodeId, [Block; 1])> = Vec::new();
+            for last in (19..=969).step_by(19) {
+                let members: BTreeSet<NodeId> = (1..=last).map(NodeId).collect();
+                let others = published.iter();
+                let others =
+                    others.map(|(node, blocks)| PeerBlocks { node: *node, blocks, alive: true });
+                let others: Vec<PeerBlocks> = others.collect();
+                let chosen = (last - 18..=last).map(NodeId).filter_map(|me| {
+                    let index = choose(layout, NETWORK, me, &[], &others, &members)?;
+                    Some((me, [Block { index, since: Some(Wall(1)) }]))
+                });
+                let chosen: Vec<_> = chosen.collect();
+                published.extend(chosen);
+            }
+            let gateways = published.iter().filter_map(|(_, [block])| layout.gateway(block.index));
+            assert_eq!(gateways.collect::<BTreeSet<_>>().len(), expected, "{subnet}");
         }
     }
 

@@ -19,7 +19,7 @@ use membership::wire;
 
 use crate::desired::networks::Network;
 use crate::env::Env;
-use crate::io::network::config::DesiredNetworkConfig;
+use crate::io::network::config::{DesiredNetworkConfig, Subnet};
 use crate::io::network::engine::{EngineNetwork, ObservedNetwork};
 use crate::io::runtime::{RuntimeAction, StandaloneContainer};
 use crate::io::{Effect, Notice};
@@ -46,6 +46,8 @@ const MAX_RETRY_DELAY: Millis = Millis(60_000);
 pub(crate) struct Networking {
     /// This node's blocks. The first block of each network contains the node's own address.
     pub(super) own_blocks: BTreeMap<NetworkId, Vec<OwnBlock>>,
+    /// The subnets that those blocks are part of.
+    subnets: BTreeMap<NetworkId, Subnet>,
     /// Networks that a standalone container is about to be attached to, with the deadline for the attachment.
     announced: BTreeMap<NetworkId, Instant>,
     /// The networks that the engine last reported. `None` before the first report.
@@ -167,6 +169,7 @@ impl Networking {
         let gone: Vec<NetworkId> =
             self.own_blocks.keys().filter(|id| !keep.contains(id)).copied().collect();
         self.exhausted.retain(|id, _| keep.contains(id));
+        self.subnets.retain(|id, _| keep.contains(id));
         for id in gone {
             self.own_blocks.remove(&id);
             self.lost.retain(|(of, _)| *of != id);
@@ -187,6 +190,11 @@ impl Networking {
         let Some(network) = env.view.networks().get(id).cloned() else { return };
         let mut own = self.own_blocks.get(&id).cloned().unwrap_or_default();
         let before = own.clone();
+        if self.subnets.insert(id, network.subnet).is_some_and(|old| old != network.subnet) {
+            // The ingress network got its subnet from a member that did not know that it was in use here.
+            own.clear();
+            self.recreating.insert(id);
+        }
         if own.is_empty() {
             own.extend(self.recover_engine_block(env, &network, now));
         }

@@ -1,10 +1,12 @@
-//! Persistent warnings about volumes and members: cluster states that lose data or availability at the next failure.
+//! Persistent warnings about volumes, members and networks: cluster states that lose data or availability at the next
+//! failure.
 
 use std::collections::BTreeSet;
 
-use membership::member::MemberState;
+use membership::member::{MemberState, Profile};
 use placement::Constraint;
 
+use crate::desired::networks::Network;
 use crate::desired::services::Service;
 use crate::spec::volumes::COPIES;
 use crate::spec::{Mode, PARTITION_LABEL, Partition, ServiceSpec};
@@ -27,7 +29,37 @@ impl View {
                 "global service {service} mounts replicated volume {volume}: on all hosts but the writer's it finds an empty directory or a standby copy. Create it again with mode replicated"
             )
         }));
+        warnings.extend(self.networks().iter().filter_map(|network| self.blocks_warning(network)));
         warnings
+    }
+
+    /// Warns if a network's address blocks have run out before every member has one.
+    fn blocks_warning(&self, network: &Network) -> Option<String> {
+        let owners = self.blocks().get(&network.id)?.iter();
+        let owners =
+            owners.filter(|(id, _)| self.members().get(**id).is_some_and(MemberEntry::is_member));
+        let taken: BTreeSet<u32> =
+            owners.clone().flat_map(|(_, blocks)| blocks).map(|it| it.index).collect();
+        let capable = self.members().iter().filter(|(_, member)| {
+            member.is_member() && member.profile.as_ref().is_none_or(Profile::has_networks)
+        });
+        let (all, blocks) = (capable.count(), network.layout.host_blocks());
+        let without = all.saturating_sub(owners.count());
+        if taken.len() < blocks as usize || without == 0 {
+            return None;
+        }
+        let (effect, remedy) = if network.flag("Ingress") {
+            (
+                "serve published ports or HTTP routes",
+                "Remove all published ports and routes, create a larger one with `docker network create -d overlay --ingress --subnet RANGE ingress`, and add them again",
+            )
+        } else {
+            ("run its tasks", "Create it again with a larger --subnet")
+        };
+        Some(format!(
+            "network {} has no free address block: all {blocks} of {} are taken, so {without} of {all} members cannot {effect}. {remedy}. A /14 has 1,008 blocks",
+            network.name, network.subnet
+        ))
     }
 
     /// The services with a volume that has standby copies.

@@ -475,7 +475,7 @@ fn subnet_overlap_moves_an_unused_ingress_network_or_reassigns_the_stack_subnet(
         assert!(warnings.len() == 1 && warnings[0].starts_with(&expected), "{warnings:?}");
         of_stack.push(id);
     }
-    assert_eq!(subnet_of(&script, "ingress"), "10.255.0.0/16");
+    assert_eq!(subnet_of(&script, "ingress"), "10.252.0.0/14");
 
     // The service's containers still exist when the ingress network moves.
     script.remove(h(0), first).expect("removed");
@@ -483,6 +483,23 @@ fn subnet_overlap_moves_an_unused_ingress_network_or_reassigns_the_stack_subnet(
     script.create(h(0), published(on(service("web", "sim/web", 3), &of_stack), 8080));
     wait_consistent(&mut script, 120);
     assert_eq!(subnet_of(&script, "back"), "10.255.3.0/24");
-    assert!(!subnet_of(&script, "ingress").starts_with("10.255."));
+    assert!(!subnet_of(&script, "ingress").starts_with("10.252."));
+    script.done();
+}
+
+#[test]
+fn ingress_network_is_recreated_if_a_partition_gave_it_two_subnets() {
+    let mut script = Script::of(4_121, 3);
+    let partition = script.isolate(&[h(0)]);
+    script.pass(40);
+    // This moves the ingress network on one side, and the first port on the other side widens it.
+    network(&mut script, h(1), "back", Some("10.255.3.0/24"));
+    script.create(h(0), published(service("web", "sim/web", 2), 8080));
+    script.pass(20);
+    script.create(h(1), published(service("api", "sim/web", 2), 8081));
+    script.pass(20);
+    script.heal_partition(partition);
+    script.pass(30);
+    wait_consistent(&mut script, 200);
     script.done();
 }

@@ -55,7 +55,7 @@ fn spec(replicas: u32) -> Value {
     })
 }
 
-fn record(kind: Kind, id: u128, body: &Value) -> Record {
+pub(crate) fn record(kind: Kind, id: u128, body: &Value) -> Record {
     Record {
         cell: CellId(0),
         key: Key { kind, id },
