@@ -70,6 +70,14 @@ impl Node {
         self.env.view.services().get(id).map(|service| self.service_view(service))
     }
 
+    /// The service with this full id, or else the one that owns this name.
+    pub fn find_service(&self, reference: &str) -> Option<ServiceInfo> {
+        let services = self.env.view.services();
+        let by_id = reference.parse().ok().and_then(|id| services.get(id));
+        let by_id = by_id.filter(|service| service.id.to_string() == reference);
+        by_id.or_else(|| services.named(reference)).map(|service| self.service_view(service))
+    }
+
     fn service_view(&self, service: &Service) -> ServiceInfo {
         let (running, completed, desired) = match &service.job {
             Some(job) => self.count_job(service, job),

@@ -218,6 +218,9 @@ pub(crate) fn allocate_endpoint(
     let mut chosen = EndpointAllocation { addresses, ports: before.ports.clone() };
     chosen.fill(&mut spec.ingress_ports);
     check_ports(&env.view, id, spec)?;
+    if spec.ingress_ports.iter().all(|port| port.published != 0) {
+        return Ok(chosen);
+    }
     let others = env.view.attached().published.iter().filter(|(_, service)| **service != id);
     let taken: BTreeSet<(Protocol, u16)> = others.map(|(port, _)| *port).collect();
     chosen
@@ -228,8 +231,12 @@ pub(crate) fn allocate_endpoint(
 
 /// Checks for port conflicts. The error uses Swarm's wording.
 fn check_ports(view: &View, id: ServiceId, spec: &ServiceSpec) -> Result<(), CommandError> {
-    let others = || view.services().iter().filter(|other| other.id != id);
-    for other in others() {
+    let ports =
+        spec.ingress_ports.iter().chain(&spec.host_ports).filter(|port| port.published != 0);
+    let others =
+        ports.flat_map(|port| view.services().index().publishing(port.protocol, port.published));
+    let others: BTreeSet<ServiceId> = others.filter(|other| *other != id).collect();
+    for other in others.into_iter().filter_map(|other| view.services().get(other)) {
         let Some(theirs) = other.active() else { continue };
         let clash = |ours: &[crate::slot::PortStatus], theirs: &[crate::slot::PortStatus]| {
             let open = ours.iter().filter(|port| port.published != 0);

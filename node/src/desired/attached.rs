@@ -14,64 +14,143 @@ use membership::record::Digest;
 use crate::desired::networks::{Network, Networks};
 use crate::desired::services::{Service, Services};
 use crate::slot::Protocol;
-use crate::spec::networks::Attachment;
 
 /// An index of the relations between services and networks.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct AttachmentIndex {
     /// The services attached to each network.
     pub by_network: BTreeMap<NetworkId, BTreeSet<ServiceId>>,
-    pub virtual_ips: BTreeMap<NetworkId, BTreeMap<ServiceId, Ipv4Addr>>,
-    /// The virtual IP reported on the ingress network for each service that publishes a port, because clients expect
-    /// one. Nothing listens on it: published ports forward directly to the replicas.
-    pub ingress_vips: BTreeMap<ServiceId, Ipv4Addr>,
     pub published: BTreeMap<(Protocol, u16), ServiceId>,
     /// Services that HTTP requests are routed to.
     pub routed: BTreeSet<ServiceId>,
     /// Services that define middlewares for such requests.
     pub with_middlewares: BTreeSet<ServiceId>,
+    virtual_ips: BTreeMap<(NetworkId, ServiceId), Ipv4Addr>,
+    /// The values of `virtual_ips`.
+    taken: BTreeSet<(NetworkId, Ipv4Addr)>,
+    requests: BTreeMap<ServiceId, Request>,
+    /// Whether any service did not get a port or its stored address. The outcome then depends on the other services.
+    contested: bool,
+}
+
+/// The networks, addresses and ports that a service asks for.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+struct Request {
+    networks: BTreeSet<NetworkId>,
+    /// The networks on which it needs a virtual IP, each with the stored address.
+    addresses: BTreeMap<NetworkId, Option<Ipv4Addr>>,
+    ports: BTreeSet<(Protocol, u16)>,
+    is_routed: bool,
+    has_middlewares: bool,
+}
+
+impl Request {
+    /// `None` if the service has nothing to do with networks.
+    fn of(service: &Service, networks: &Networks) -> Option<Self> {
+        let spec = service.active()?;
+        let attached = spec.networks.iter().map(|attachment| attachment.network);
+        let ingress = spec.uses_routing_mesh().then(|| networks.ingress()).flatten();
+        let has_address =
+            |id: &NetworkId| !spec.dnsrr && networks.get(*id).is_some_and(|it| !it.flag("Ingress"));
+        let addresses = attached.clone().filter(has_address);
+        let ports = spec.ingress_ports.iter().filter(|port| port.published != 0);
+        let request = Self {
+            networks: attached.chain(ingress.map(|network| network.id)).collect(),
+            addresses: addresses.map(|id| (id, service.body.chosen.address(id))).collect(),
+            ports: ports.map(|port| (port.protocol, port.published)).collect(),
+            is_routed: !spec.routes.is_empty(),
+            has_middlewares: !spec.middlewares.is_empty(),
+        };
+        (request != Self::default()).then_some(request)
+    }
+}
+
+/// The result of [`AttachmentIndex::update`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum IndexUpdate {
+    /// The service is not on any network, and was not before.
+    Unaffected,
+    Applied,
+    /// The change involves a conflict, which only [`AttachmentIndex::of`] resolves.
+    NeedsRebuild,
 }
 
 impl AttachmentIndex {
     pub(crate) fn of(services: &Services, networks: &Networks) -> Self {
-        let mut services: Vec<&Service> =
-            services.iter().filter(|s| s.active().is_some()).collect();
-        services.sort_by_key(|service| (service.created, service.id));
         let mut attached = Self::default();
-        for service in &services {
-            let Some(spec) = service.active() else { continue };
-            for Attachment { network, .. } in &spec.networks {
-                attached.by_network.entry(*network).or_default().insert(service.id);
-            }
-            for port in spec.ingress_ports.iter().filter(|port| port.published != 0) {
-                let key = (port.protocol, port.published);
-                attached.published.entry(key).or_insert(service.id);
-            }
-            if !spec.routes.is_empty() {
-                attached.routed.insert(service.id);
-            }
-            if !spec.middlewares.is_empty() {
-                attached.with_middlewares.insert(service.id);
-            }
-            if let (true, Some(ingress)) = (spec.uses_routing_mesh(), networks.ingress()) {
-                attached.by_network.entry(ingress.id).or_default().insert(service.id);
-            }
+        let mut displaced = Vec::new();
+        for service in oldest_first(services.iter()) {
+            let Some(request) = Request::of(service, networks) else { continue };
+            let without = attached.insert(service.id, request, networks);
+            displaced.extend(without.into_iter().map(|network| (network, service.id)));
         }
-        for (id, on) in &attached.by_network {
-            let Some(network) = networks.get(*id).filter(|n| !n.flag("Ingress")) else { continue };
-            let requests = services.iter().filter(|s| on.contains(&s.id));
-            let requests = requests.filter(|s| s.active().is_some_and(|spec| !spec.dnsrr));
-            let requests = requests.map(|s| (s.id, s.body.chosen.address(*id)));
-            attached.virtual_ips.insert(*id, assign_virtual_ips(network, requests.collect()));
-        }
-        if let Some(ingress) = networks.ingress() {
-            let publishes = |service: &&&Service| {
-                service.active().is_some_and(|spec| !spec.ingress_ports.is_empty())
-            };
-            let publishing = services.iter().filter(publishes).map(|service| (service.id, None));
-            attached.ingress_vips = assign_virtual_ips(ingress, publishing.collect());
+        for (network, service) in displaced {
+            let address = networks.get(network).and_then(|it| attached.free_address(it, service));
+            attached.taken.extend(address.map(|address| (network, address)));
+            attached.virtual_ips.extend(address.map(|address| ((network, service), address)));
         }
         attached
+    }
+
+    /// Applies the change of one service, without looking at the others.
+    pub(crate) fn update(
+        &mut self,
+        id: ServiceId,
+        services: &Services,
+        networks: &Networks,
+    ) -> IndexUpdate {
+        let new = services.get(id).and_then(|service| Request::of(service, networks));
+        if new.as_ref() == self.requests.get(&id) {
+            return if new.is_some() { IndexUpdate::Applied } else { IndexUpdate::Unaffected };
+        }
+        if !self.contested {
+            self.remove(id);
+            if let Some(new) = new {
+                self.insert(id, new, networks);
+            }
+        }
+        if self.contested { IndexUpdate::NeedsRebuild } else { IndexUpdate::Applied }
+    }
+
+    /// Grants the parts of a request that are free. Returns the networks on which the service has no address yet.
+    fn insert(&mut self, id: ServiceId, request: Request, networks: &Networks) -> Vec<NetworkId> {
+        for network in &request.networks {
+            self.by_network.entry(*network).or_default().insert(id);
+        }
+        for port in &request.ports {
+            self.contested |= *self.published.entry(*port).or_insert(id) != id;
+        }
+        self.routed.extend(request.is_routed.then_some(id));
+        self.with_middlewares.extend(request.has_middlewares.then_some(id));
+        let mut without = Vec::new();
+        for (network, stored) in &request.addresses {
+            let usable = |address: &Ipv4Addr| {
+                networks.get(*network).is_some_and(|it| is_usable(it, *address))
+            };
+            match stored.filter(usable).filter(|address| self.taken.insert((*network, *address))) {
+                Some(address) => drop(self.virtual_ips.insert((*network, id), address)),
+                None => without.push(*network),
+            }
+        }
+        self.contested |= !without.is_empty();
+        self.requests.insert(id, request);
+        without
+    }
+
+    /// Removes a service whose request was granted in full.
+    fn remove(&mut self, id: ServiceId) {
+        let Some(request) = self.requests.remove(&id) else { return };
+        for network in request.networks {
+            if self.by_network.get_mut(&network).is_some_and(|on| on.remove(&id) && on.is_empty()) {
+                self.by_network.remove(&network);
+            }
+            if let Some(address) = self.virtual_ips.remove(&(network, id)) {
+                self.taken.remove(&(network, address));
+            }
+        }
+        request.ports.iter().for_each(|port| _ = self.published.remove(port));
+        self.routed.remove(&id);
+        self.with_middlewares.remove(&id);
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -84,39 +163,46 @@ impl AttachmentIndex {
     }
 
     pub(crate) fn address(&self, network: NetworkId, service: ServiceId) -> Option<Ipv4Addr> {
-        self.virtual_ips.get(&network)?.get(&service).copied()
+        self.virtual_ips.get(&(network, service)).copied()
     }
 
     /// Returns a free virtual IP for a new service.
     pub(crate) fn free_address(&self, network: &Network, service: ServiceId) -> Option<Ipv4Addr> {
-        let taken = self.virtual_ips.get(&network.id);
-        let taken = taken.into_iter().flatten().map(|(_, address)| *address).collect();
-        probe(network, service, &taken)
+        probe(network, service, &self.taken)
+    }
+
+    /// The virtual IPs on a network. On the ingress network, each service that publishes a port is shown with one
+    /// because clients expect it. Nothing listens on it: published ports forward directly to the replicas.
+    pub(crate) fn addresses_on(
+        &self,
+        network: &Network,
+        services: &Services,
+    ) -> BTreeMap<ServiceId, Ipv4Addr> {
+        let on = self.by_network.get(&network.id).into_iter().flatten();
+        if !network.flag("Ingress") {
+            return on.filter_map(|id| Some((*id, self.address(network.id, *id)?))).collect();
+        }
+        let publishes = |service: &&Service| {
+            service.active().is_some_and(|spec| !spec.ingress_ports.is_empty())
+        };
+        let mut taken = BTreeSet::new();
+        let assign = |service: &Service| {
+            let address = probe(network, service.id, &taken)?;
+            taken.insert((network.id, address));
+            Some((service.id, address))
+        };
+        oldest_first(on.filter_map(|id| services.get(*id)).filter(publishes))
+            .filter_map(assign)
+            .collect()
     }
 }
 
-/// Assigns virtual IPs. `requests` lists the services in creation order, each with its stored address.
-fn assign_virtual_ips(
-    network: &Network,
-    requests: Vec<(ServiceId, Option<Ipv4Addr>)>,
-) -> BTreeMap<ServiceId, Ipv4Addr> {
-    let usable = |address: &Ipv4Addr| is_usable(network, *address);
-    let mut taken = BTreeSet::new();
-    let mut assigned = BTreeMap::new();
-    for (service, chosen) in &requests {
-        if let Some(address) = chosen.filter(usable).filter(|address| taken.insert(*address)) {
-            assigned.insert(*service, address);
-        }
-    }
-    for (service, _) in requests {
-        if !assigned.contains_key(&service)
-            && let Some(address) = probe(network, service, &taken)
-        {
-            taken.insert(address);
-            assigned.insert(service, address);
-        }
-    }
-    assigned
+fn oldest_first<'a>(
+    services: impl Iterator<Item = &'a Service>,
+) -> impl Iterator<Item = &'a Service> {
+    let mut services: Vec<&Service> = services.collect();
+    services.sort_by_key(|service| (service.created, service.id));
+    services.into_iter()
 }
 
 fn is_usable(network: &Network, address: Ipv4Addr) -> bool {
@@ -125,12 +211,89 @@ fn is_usable(network: &Network, address: Ipv4Addr) -> bool {
 }
 
 /// Returns the first free address, probing from a hash of the network and service ids. `None` if the range is full.
-fn probe(network: &Network, service: ServiceId, taken: &BTreeSet<Ipv4Addr>) -> Option<Ipv4Addr> {
+fn probe(
+    network: &Network,
+    service: ServiceId,
+    taken: &BTreeSet<(NetworkId, Ipv4Addr)>,
+) -> Option<Ipv4Addr> {
     let range = network.layout.virtual_range();
     let size = range.size();
     let hash = Digest::of_bytes(format!("address {} {service}", network.id).as_bytes()).0;
     // The remainder is less than the size of the range, so the casts cannot truncate.
     let first = (hash % u128::from(size)) as u64;
     let mut all = (0..size).filter_map(|n| range.nth(((first + n) % size) as u32));
-    all.find(|address| is_usable(network, *address) && !taken.contains(address))
+    all.find(|address| is_usable(network, *address) && !taken.contains(&(network.id, *address)))
+}
+
+#[cfg(test)]
+mod tests {
+    use membership::clock::Stamp;
+    use membership::id::{CellId, NodeId};
+    use membership::record::{Key, Kind, Record};
+    use membership::registers::Registers;
+    use proptest::prelude::*;
+    use serde_json::{Value, json};
+
+    use super::*;
+    use crate::spec::networks::EndpointAllocation;
+
+    const BACK: NetworkId = NetworkId(9);
+
+    fn record(kind: Kind, id: u128, ms: u64, body: Option<Value>) -> Record {
+        Record {
+            cell: CellId(0),
+            key: Key { kind, id },
+            stamp: Stamp { ms, counter: 0 },
+            writer: NodeId(1),
+            ancestors: Vec::new(),
+            body: body.map(|body| body.to_string().into_bytes()),
+        }
+    }
+
+    /// A service body. A port or an address of zero stands for none.
+    fn body(id: u128, (name, port, address): (u8, u8, u8)) -> Value {
+        let mut spec = json!({ "Name": format!("s{name}"), "TaskTemplate": { "ContainerSpec": { "Image": "x" } } });
+        if port > 0 {
+            spec["EndpointSpec"] =
+                json!({ "Ports": [{ "TargetPort": 80, "PublishedPort": port }] });
+        }
+        if address > 0 {
+            spec["TaskTemplate"]["Networks"] = json!([{ "Target": BACK.to_string() }]);
+        }
+        let addresses = BTreeMap::from([(BACK.to_string(), Ipv4Addr::new(10, 5, 0, address))]);
+        let chosen = EndpointAllocation { addresses, ..EndpointAllocation::default() };
+        json!({ "v": 1, "created_ms": 9 - id, "created_counter": 0, "spec": spec, "chosen": chosen })
+    }
+
+    proptest! {
+        /// Names, ports and addresses come from small ranges, so that conflicts arise and end.
+        #[test]
+        fn incremental_updates_match_a_rebuild(
+            edits in prop::collection::vec((1u128..5, prop::option::weighted(0.8, (0u8..5, 0u8..6, 0u8..6))), 1..20),
+        ) {
+            let network = json!({ "v": 1, "created_ms": 1, "created_counter": 0, "spec": { "Name": "back" }, "subnet": "10.5.0.0/16" });
+            let mut records = BTreeMap::from([(BACK.0, record(Kind::Network, BACK.0, 1, Some(network)))]);
+            let (mut services, mut index) = (Services::default(), AttachmentIndex::default());
+            for (id, edit) in edits {
+                records.insert(id, record(Kind::Service, id, 2, edit.map(|edit| body(id, edit))));
+                let registers = Registers::load(CellId(0), records.values().cloned().collect::<Vec<_>>());
+                let networks = Networks::read(&registers);
+                let changed = services.refresh(&[ServiceId(id)], &registers);
+                let rebuilt = AttachmentIndex::of(&Services::read(&registers), &networks);
+                if changed.iter().any(|id| index.update(*id, &services, &networks) == IndexUpdate::NeedsRebuild) {
+                    prop_assert!(index.contested);
+                    index = AttachmentIndex::of(&services, &networks);
+                }
+                prop_assert_eq!(&index, &rebuilt);
+                prop_assert_eq!(index.taken.len(), index.by_network.get(&BACK).map_or(0, BTreeSet::len));
+                for service in services.iter() {
+                    let namesakes = services.iter().filter(|other| other.name() == service.name());
+                    let oldest = namesakes.min_by_key(|other| other.created).map(|other| other.id);
+                    prop_assert!(service.spec.is_ok());
+                    prop_assert_eq!(services.named(service.name()).map(|it| it.id), oldest);
+                    prop_assert_eq!(service.shadowed_by, oldest.filter(|id| *id != service.id));
+                }
+            }
+        }
+    }
 }

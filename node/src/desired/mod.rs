@@ -11,6 +11,7 @@ pub mod local_networks;
 pub mod networks;
 pub mod pools;
 pub(crate) mod rollout;
+pub(crate) mod service_index;
 pub(crate) mod services;
 pub mod subnet;
 pub mod volumes;

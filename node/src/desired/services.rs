@@ -20,6 +20,7 @@ use crate::desired::completions::FinishedSlots;
 use crate::desired::groups::{self, GroupMembership, ReplicationGroup};
 use crate::desired::job::Job;
 use crate::desired::rollout::{NoopUpdate, Rollout};
+use crate::desired::service_index::ServiceIndex;
 use crate::desired::volumes;
 use crate::desired::writer_terms::WriterTerm;
 use crate::slot::{Slot, SlotId};
@@ -321,17 +322,15 @@ impl Service {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Services {
     all: BTreeMap<ServiceId, Arc<Service>>,
+    index: ServiceIndex,
 }
 
 impl Services {
     pub(crate) fn read(registers: &Registers) -> Self {
         let mut services = Self::default();
-        let ids: Vec<u128> = registers.live(Kind::Service).map(|(id, _)| id).collect();
-        for id in ids {
-            services.load(ServiceId(id), registers);
-        }
-        services.resolve_names();
-        services.resolve_groups(registers);
+        let ids: Vec<ServiceId> =
+            registers.live(Kind::Service).map(|(id, _)| ServiceId(id)).collect();
+        services.refresh(&ids, registers);
         services
     }
 
@@ -342,21 +341,18 @@ impl Services {
         ids: &[ServiceId],
         registers: &Registers,
     ) -> BTreeSet<ServiceId> {
-        let before: BTreeMap<ServiceId, Option<ServiceId>> =
-            self.all.iter().map(|(id, s)| (*id, s.shadowed_by)).collect();
-        let mut had_volumes = false;
+        let (mut had_volumes, mut names) = (false, BTreeSet::new());
         for id in ids {
-            had_volumes |= self.all.remove(id).is_some_and(|old| old.declared.is_some());
+            if let Some(old) = self.all.remove(id) {
+                self.index.set(&old, false);
+                had_volumes |= old.declared.is_some();
+                names.insert(old.name().to_owned());
+            }
             self.load(*id, registers);
+            names.extend(self.get(*id).map(|new| new.name().to_owned()));
         }
-        self.resolve_names();
-        let mut changed: BTreeSet<ServiceId> = self
-            .all
-            .iter()
-            .filter(|(id, s)| before.get(id) != Some(&s.shadowed_by))
-            .map(|(id, _)| *id)
-            .collect();
-        changed.extend(ids);
+        let mut changed: BTreeSet<ServiceId> = ids.iter().copied().collect();
+        names.iter().for_each(|name| self.resolve_name(name, &mut changed));
         let has_volumes = |id| self.all.get(id).is_some_and(|service| service.declared.is_some());
         if had_volumes || changed.iter().any(has_volumes) {
             changed.extend(self.resolve_groups(registers));
@@ -373,18 +369,24 @@ impl Services {
         let rollout = registers.get(&Key { kind: Kind::Rollout, id: id.0 });
         if let Some(service) = read_service(id, record, body, scale, rollout) {
             let service = service.with_volumes(registers).with_completions(registers);
-            self.all.insert(id, Arc::new(service.with_declared()));
+            self.insert(service.with_declared());
         }
+    }
+
+    fn insert(&mut self, service: Service) {
+        self.index.set(&service, true);
+        self.all.insert(service.id, Arc::new(service));
     }
 
     /// Returns the services whose groups changed.
     fn resolve_groups(&mut self, registers: &Registers) -> Vec<ServiceId> {
-        let mut memberships = groups::resolve(self.iter(), registers);
-        let services = self.all.iter_mut();
-        services.filter_map(|(id, it)| it.join(memberships.remove(id)).then_some(*id)).collect()
+        let mut memberships = groups::resolve(self.volume_users(), registers);
+        let changes =
+            |id: &ServiceId| self.all.get_mut(id).is_some_and(|it| it.join(memberships.remove(id)));
+        self.index.volume_users.iter().copied().filter(changes).collect()
     }
 
-    /// The services as they would be if `id` had this spec. For checking a command before its records are written.
+    /// The volume users as they would be if `id` had this spec. For checking a command before its records are written.
     pub(crate) fn with_draft(
         &self,
         id: ServiceId,
@@ -392,27 +394,34 @@ impl Services {
         replicas: u32,
         registers: &Registers,
     ) -> Self {
-        let mut services = self.clone();
+        let mut services = Self::default();
+        self.volume_users().filter(|it| it.id != id).for_each(|it| services.insert(it.clone()));
         let service = Service::of(id, body, Some(replicas)).with_volumes(registers);
-        services.all.insert(id, Arc::new(service.with_completions(registers).with_declared()));
+        services.insert(service.with_completions(registers).with_declared());
         services.resolve_groups(registers);
         services
     }
 
-    fn resolve_names(&mut self) {
-        let mut owners: BTreeMap<String, (Stamp, ServiceId)> = BTreeMap::new();
-        for service in self.all.values() {
-            let candidate = (service.created, service.id);
-            let best = owners.entry(service.name().to_owned()).or_insert(candidate);
-            *best = (*best).min(candidate);
-        }
-        for service in self.all.values_mut() {
-            let best = owners.get(service.name()).map(|(_, id)| *id);
-            let shadowed_by = best.filter(|id| *id != service.id);
+    /// Gives a name to the oldest service that has it, and adds the services that this affects to `changed`.
+    fn resolve_name(&mut self, name: &str, changed: &mut BTreeSet<ServiceId>) {
+        let owner = self.index.named(name).next();
+        for id in self.index.named(name) {
+            let Some(service) = self.all.get_mut(&id) else { continue };
+            let shadowed_by = owner.filter(|owner| *owner != id);
             if service.shadowed_by != shadowed_by {
                 Arc::make_mut(service).shadowed_by = shadowed_by;
+                changed.insert(id);
             }
         }
+    }
+
+    pub(crate) fn index(&self) -> &ServiceIndex {
+        &self.index
+    }
+
+    /// The services that mount named local volumes.
+    pub(crate) fn volume_users(&self) -> impl Iterator<Item = &Service> {
+        self.index.volume_users.iter().filter_map(|id| self.get(*id))
     }
 
     pub(crate) fn get(&self, id: ServiceId) -> Option<&Service> {
@@ -435,10 +444,10 @@ impl Services {
     /// The global services that mount a replicated volume, as pairs of service name and volume name.
     pub(crate) fn global_mounts(&self) -> Vec<(&str, &str)> {
         let is_replicated = |name: &&String| {
-            let mut groups = self.all.values().filter_map(|service| service.groups.get(*name));
+            let mut groups = self.volume_users().filter_map(|service| service.groups.get(*name));
             groups.any(|group| group.copies > 0)
         };
-        let specs = self.iter().filter_map(Service::active);
+        let specs = self.volume_users().filter_map(Service::active);
         let global = specs.filter(|spec| spec.mode.is_global());
         let mounts = global.flat_map(|spec| {
             let volumes = spec.local_volumes.iter().filter(is_replicated);
@@ -449,7 +458,7 @@ impl Services {
 
     /// Returns the service that owns this name.
     pub(crate) fn named(&self, name: &str) -> Option<&Service> {
-        self.iter().find(|s| s.shadowed_by.is_none() && s.name() == name)
+        self.get(self.index.named(name).next()?)
     }
 }
 

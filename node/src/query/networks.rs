@@ -79,6 +79,16 @@ impl Node {
             .collect()
     }
 
+    /// The overlay network with this id or name, unless the reference is ambiguous or names an ingress network.
+    pub fn find_network(&self, reference: &str) -> Option<NetworkId> {
+        let networks = self.env.view.networks();
+        let by_id = reference.parse().ok().and_then(|id| networks.get(id));
+        let by_id = by_id.filter(|network| network.id.to_string() == reference);
+        let is_ambiguous = networks.engine_local().values().any(|local| local.name == reference);
+        let network = by_id.or_else(|| networks.named(reference))?;
+        (!is_ambiguous && !network.flag("Ingress")).then_some(network.id)
+    }
+
     /// Describes how stack networks deviate from their specs. `docker stack deploy` does not print network warnings.
     pub fn network_remarks(&self) -> Vec<String> {
         let of = |network: &Network| {
@@ -129,11 +139,7 @@ impl Node {
                 .map(|network| network.gateway),
             unusable: network.unusable.clone(),
             shadowed_by: network.shadowed_by,
-            services: if network.flag("Ingress") {
-                self.env.view.attached().ingress_vips.clone()
-            } else {
-                self.env.view.attached().virtual_ips.get(&network.id).cloned().unwrap_or_default()
-            },
+            services: self.env.view.attached().addresses_on(network, self.env.view.services()),
             tasks: tasks.collect(),
         }
     }

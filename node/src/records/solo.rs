@@ -43,7 +43,8 @@ impl Records {
         }
         let is_solo =
             |term: &WriterTerm| solo.iter().any(|it| it.key == WriterTerm::key(&term.volume));
-        let waiting = env.view.services().iter().filter(|it| it.writer_terms.values().any(is_solo));
+        let waiting =
+            env.view.services().volume_users().filter(|it| it.writer_terms.values().any(is_solo));
         waiting.map(|service| service.id).collect()
     }
 

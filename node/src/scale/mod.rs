@@ -90,9 +90,9 @@ impl Scaling {
             return;
         }
         if std::mem::take(&mut self.stale) {
-            let is_autoscaled = |s: &&Service| s.active().is_some_and(|spec| spec.scale.is_some());
-            let all = env.view.services().iter().filter(is_autoscaled).map(|service| service.id);
-            self.services = all.collect();
+            let services = env.view.services();
+            let is_active = |id: &ServiceId| services.get(*id).and_then(Service::active).is_some();
+            self.services = services.index().autoscaled.iter().copied().filter(is_active).collect();
             if self.services.is_empty() {
                 *self = Self::default();
             } else {

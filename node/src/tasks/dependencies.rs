@@ -43,7 +43,7 @@ impl Tasks {
 
 fn has_waiting_database(view: &View, service: &Service) -> bool {
     let Some(stack) = stack_of(service) else { return false };
-    let others = view.services().iter().filter(|other| other.id != service.id);
+    let others = view.services().volume_users().filter(|other| other.id != service.id);
     others.filter(|other| stack_of(other) == Some(stack)).any(|other| {
         let Some(spec) = other.active() else { return false };
         let slots = other.writer_terms.keys().map(|index| Slot::Index(*index));

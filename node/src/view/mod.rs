@@ -33,7 +33,7 @@ use membership::time::{Instant, Millis, Now};
 use placement::{Cluster, Host};
 
 use crate::desired::assets::Assets;
-use crate::desired::attached::AttachmentIndex;
+use crate::desired::attached::{AttachmentIndex, IndexUpdate};
 use crate::desired::networks::Networks;
 use crate::desired::services::Services;
 use crate::io::network::config::Wireguard;
@@ -57,8 +57,9 @@ pub(crate) struct View {
     services: Services,
     assets: Assets,
     networks: Networks,
-    /// The attachments of services to networks, recomputed on demand.
+    /// The attachments of services to networks.
     attached: AttachmentIndex,
+    /// Whether `attached` must be rebuilt.
     attached_changed: bool,
     /// The address blocks that members have published.
     blocks: BTreeMap<NetworkId, BTreeMap<NodeId, Vec<Block>>>,
@@ -212,19 +213,19 @@ impl View {
 
     /// Reloads services whose registers changed.
     pub(crate) fn services_changed(&mut self, ids: &[ServiceId]) {
-        let on_networks = |services: &Services| {
-            let mut specs = ids.iter().filter_map(|id| services.get(*id)?.spec.as_ref().ok());
-            // Another service's route may be waiting for a middleware that this service defines.
-            specs.any(|spec| {
-                let defines = !spec.middlewares.is_empty();
-                defines || !spec.networks.is_empty() || spec.uses_routing_mesh()
-            })
-        };
-        let before = on_networks(&self.services);
         ids.iter().for_each(|id| self.note_removal(Key { kind: Kind::Service, id: id.0 }));
+        // This includes the services that gain or lose a name, and with it their attachments.
         let mut changed = self.services.refresh(ids, &self.registers);
-        // A name that passes to another service changes which services are active.
-        self.attached_changed |= before || on_networks(&self.services) || changed.len() > ids.len();
+        for id in &changed {
+            if self.attached_changed {
+                break;
+            }
+            match self.attached.update(*id, &self.services, &self.networks) {
+                IndexUpdate::Unaffected => {}
+                IndexUpdate::Applied => self.network_changed = true,
+                IndexUpdate::NeedsRebuild => self.attached_changed = true,
+            }
+        }
         // An owner is placed by the constraints of its companions.
         let groups = ids.iter().filter_map(|id| self.services.get(*id)).map(|it| &it.groups);
         changed.extend(groups.flat_map(|all| all.values()).flat_map(|group| &group.services));
@@ -285,7 +286,7 @@ impl View {
             moved.iter().filter_map(|id| host(*id, self.members.get(*id)?)).collect();
         if hosts.iter().any(|host| self.cluster.host(host.id) != Some(host)) {
             // The hosts that a replication group may use depend on which hosts exist and are available.
-            let grouped = self.services.iter().filter(|service| !service.groups.is_empty());
+            let grouped = self.services.volume_users().filter(|service| !service.groups.is_empty());
             self.changed_services.extend(grouped.map(|service| service.id));
         }
         for host in &hosts {

@@ -121,7 +121,7 @@ pub(super) fn likely_former_standbys(
 /// For each host, the other groups that have a standby copy there: those written on this host, and all.
 fn standbys_beside(env: &Env, slot_id: SlotId) -> BTreeMap<NodeId, (usize, usize)> {
     let mut counts: BTreeMap<NodeId, (usize, usize)> = BTreeMap::new();
-    for service in env.view.services().iter() {
+    for service in env.view.services().volume_users() {
         let owned = service.writer_terms.iter().filter(|(index, _)| {
             let slot = Slot::Index(**index);
             !service.is_companion_slot(slot) && slot_id != SlotId { service: service.id, slot }

@@ -112,7 +112,7 @@ impl VolumeReconciler<'_> {
 
 /// The slots whose replication group has the volume. A service without replicas counts with its first slot.
 fn slots_using<'a>(view: &'a View, volume: &'a str) -> impl Iterator<Item = (&'a Service, Slot)> {
-    view.services().iter().flat_map(move |service| {
+    view.services().volume_users().flat_map(move |service| {
         let replicas = service
             .active()
             .filter(|spec| spec.replication.is_some())

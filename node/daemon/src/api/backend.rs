@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use gossip::{CallError, Session, Stats};
-use membership::id::{ClusterId, NodeId, ServiceId, TaskId};
+use membership::id::{ClusterId, NetworkId, NodeId, ServiceId, TaskId};
 use membership::time::Wall;
 use node::io::Notice;
 use node::io::answers::{
@@ -76,6 +76,20 @@ pub trait Backend: Send + Sync + 'static {
 
     async fn service(&self, id: ServiceId) -> Option<ServiceInfo> {
         self.services().await.into_iter().find(|service| service.id == id)
+    }
+
+    /// The service with this full id or name. Unlike a search in [`Self::services`], it may use an index.
+    async fn find_service(&self, reference: &str) -> Option<ServiceInfo> {
+        let services = self.services().await;
+        let by_id = services.iter().find(|service| service.id.to_string() == reference);
+        let owns_name =
+            |service: &&ServiceInfo| service.name == reference && service.shadowed_by.is_none();
+        by_id.or_else(|| services.iter().find(owns_name)).cloned()
+    }
+
+    /// A shortcut for the network with this full id or name. After `None`, search in [`Self::networks`].
+    async fn find_network(&self, _reference: &str) -> Option<NetworkId> {
+        None
     }
 
     /// Tasks with their history, in no particular order.

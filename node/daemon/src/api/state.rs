@@ -43,6 +43,9 @@ pub(crate) type Api = Arc<ApiState>;
 
 impl ApiState {
     pub(crate) async fn service(&self, reference: &str) -> Result<ServiceInfo, ApiError> {
+        if let Some(service) = self.backend.find_service(reference).await {
+            return Ok(service);
+        }
         let services = self.backend.services().await;
         lookup::find(&services, reference).cloned()
     }
@@ -63,8 +66,11 @@ impl ApiState {
         &self,
         references: impl Iterator<Item = &'a str>,
     ) -> Result<Vec<ServiceId>, ApiError> {
-        let services = self.backend.services().await;
-        references.map(|name| lookup::find(&services, name).map(|service| service.id)).collect()
+        let mut ids = Vec::new();
+        for reference in references {
+            ids.push(self.service(reference).await?.id);
+        }
+        Ok(ids)
     }
 }
 

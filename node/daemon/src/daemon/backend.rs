@@ -8,7 +8,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use futures_util::future::join_all;
 use gossip::{CallError, GossipHandle, Session, Stats};
-use membership::id::{NodeId, ServiceId, TaskId};
+use membership::id::{NetworkId, NodeId, ServiceId, TaskId};
 use membership::member::EngineState;
 use membership::time::Wall;
 use node::Node;
@@ -159,6 +159,16 @@ impl Backend for LocalNode {
 
     async fn service(&self, id: ServiceId) -> Option<ServiceInfo> {
         self.read(move |node| node.service(id)).await?
+    }
+
+    async fn find_service(&self, reference: &str) -> Option<ServiceInfo> {
+        let reference = reference.to_owned();
+        self.read(move |node| node.find_service(&reference)).await?
+    }
+
+    async fn find_network(&self, reference: &str) -> Option<NetworkId> {
+        let reference = reference.to_owned();
+        self.read(move |node| node.find_network(&reference)).await?
     }
 
     async fn tasks(&self, query: TaskQuery) -> Vec<TaskInfo> {

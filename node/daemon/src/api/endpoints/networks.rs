@@ -331,6 +331,10 @@ pub(crate) async fn resolve(api: &Api, spec: &mut Value) -> Result<(), ApiError>
             if predefined::resolve(target).is_some() {
                 continue;
             }
+            if let Some(id) = api.backend.find_network(target).await {
+                *target = id.to_string();
+                continue;
+            }
             if known.is_none() {
                 known = Some(api.backend.networks().await);
             }

@@ -101,7 +101,7 @@ pub(crate) async fn create(
     notes.extend(check(&api, &mut spec).await?);
     legacy_networks::mark(&mut spec, is_legacy);
     let name = spec["Name"].as_str().unwrap_or_default();
-    if api.backend.services().await.iter().any(|view| view.name == name) {
+    if api.backend.find_service(name).await.is_some_and(|view| view.name == name) {
         return Err(ApiError::new(
             StatusCode::CONFLICT,
             format!("name conflicts with an existing object: service {name} already exists"),
@@ -134,10 +134,9 @@ async fn check(api: &Api, spec: &mut Value) -> Result<Vec<String>, ApiError> {
 
 async fn unused_name(api: &Api) -> String {
     const TRIES: usize = 8;
-    let services = api.backend.services().await;
     let mut name = random_name();
     for _ in 0..TRIES {
-        if services.iter().all(|view| view.name != name) {
+        if api.backend.find_service(&name).await.is_none() {
             break;
         }
         name = random_name();

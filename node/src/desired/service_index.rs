@@ -1,0 +1,58 @@
+//! Secondary indexes over the services, so that the cost of changing one service does not grow with their number.
+
+use std::collections::BTreeSet;
+
+use membership::clock::Stamp;
+use membership::id::ServiceId;
+
+use crate::desired::services::Service;
+use crate::slot::Protocol;
+
+/// Indexes of properties that change only when a service is reloaded. Shadowed services are included.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct ServiceIndex {
+    names: BTreeSet<(String, Stamp, ServiceId)>,
+    /// Published ports, in ingress and in host mode.
+    ports: BTreeSet<(Protocol, u16, ServiceId)>,
+    pub autoscaled: BTreeSet<ServiceId>,
+    /// The services that mount named local volumes. Only these can be part of a replication group.
+    pub volume_users: BTreeSet<ServiceId>,
+}
+
+impl ServiceIndex {
+    /// Adds or removes the entries of a service.
+    pub(super) fn set(&mut self, service: &Service, present: bool) {
+        let id = service.id;
+        include(&mut self.names, (service.name().to_owned(), service.created, id), present);
+        include(&mut self.volume_users, id, present && service.declared.is_some());
+        let Ok(spec) = &service.spec else { return };
+        include(&mut self.autoscaled, id, present && spec.scale.is_some());
+        for port in spec.ingress_ports.iter().chain(&spec.host_ports) {
+            include(&mut self.ports, (port.protocol, port.published, id), present);
+        }
+    }
+
+    /// The services with this name, oldest first.
+    pub(super) fn named<'a>(&'a self, name: &'a str) -> impl Iterator<Item = ServiceId> + 'a {
+        let from = self.names.range((name.to_owned(), Stamp::default(), ServiceId(0))..);
+        from.take_while(move |(other, ..)| other == name).map(|(.., id)| *id)
+    }
+
+    /// The services that publish this port.
+    pub(crate) fn publishing(
+        &self,
+        protocol: Protocol,
+        port: u16,
+    ) -> impl Iterator<Item = ServiceId> + '_ {
+        let all = (protocol, port, ServiceId(0))..=(protocol, port, ServiceId(u128::MAX));
+        self.ports.range(all).map(|(.., id)| *id)
+    }
+}
+
+fn include<T: Ord>(set: &mut BTreeSet<T>, item: T, present: bool) {
+    if present {
+        set.insert(item);
+    } else {
+        set.remove(&item);
+    }
+}
