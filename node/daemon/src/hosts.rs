@@ -82,6 +82,7 @@ async fn call(
         names.iter().map(String::as_str).collect::<Vec<_>>().join(" ")
     };
     let mut command = Command::new(hook);
+    crate::child::drop_privileges(&mut command, None);
     // Hide this node's settings, which may include its token, from the hook and from any shoal that it starts.
     for (name, _) in
         std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("SHOAL_"))

@@ -5,6 +5,7 @@
 
 pub mod acme;
 pub mod api;
+mod child;
 mod clock;
 mod core_handle;
 pub mod daemon;

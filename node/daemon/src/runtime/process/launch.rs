@@ -10,6 +10,7 @@ use node::spec::schema::HealthCheck;
 use tokio::process::Command;
 
 use super::procfs::TASK_ID_VAR;
+use crate::child::drop_privileges;
 use crate::runtime::spec::{BadSpec, Template, if_set};
 
 /// The environment variable that holds the directory of a task's secrets and configs.
@@ -93,9 +94,7 @@ impl Launch {
         // Other users cannot enter the default working directory.
         let fallback_dir = self.user.map(|_| PathBuf::from("/"));
         command.current_dir(self.dir.clone().or(fallback_dir).unwrap_or_else(|| work.to_owned()));
-        if let Some((uid, gid)) = self.user {
-            command.uid(uid).gid(gid);
-        }
+        drop_privileges(&mut command, self.user);
         // Use a new process group, so that terminal signals do not reach the task and shoal's signals reach all its
         // processes.
         command.process_group(0);
