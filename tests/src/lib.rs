@@ -39,6 +39,7 @@ pub mod link;
 pub mod load;
 mod local_image;
 mod logs;
+pub mod loopback;
 pub mod namespace;
 mod options;
 pub mod postgres;

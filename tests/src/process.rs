@@ -4,9 +4,11 @@
 //! the processes it started. The kernel eventually reuses a pid, but the pair of pid and start time is unique.
 
 use std::fs;
+use std::time::Duration;
 
 use anyhow::{Context, Result};
 use nix::sys::signal::{self, Signal};
+use nix::time::ClockId;
 use nix::unistd::Pid;
 use serde::{Deserialize, Serialize};
 
@@ -69,8 +71,17 @@ impl Process {
 
     /// Memory resident now, in bytes; 0 when the process is gone.
     pub fn resident_bytes(&self) -> u64 {
+        self.status_bytes("VmRSS:")
+    }
+
+    /// The resident memory that no file backs, such as the heap.
+    pub fn anonymous_bytes(&self) -> u64 {
+        self.status_bytes("RssAnon:")
+    }
+
+    fn status_bytes(&self, field: &str) -> u64 {
         let Ok(status) = fs::read_to_string(format!("/proc/{}/status", self.pid)) else { return 0 };
-        let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
+        let line = status.lines().find_map(|line| line.strip_prefix(field));
         let kib = line.and_then(|rest| rest.split_whitespace().next()?.parse::<u64>().ok());
         kib.unwrap_or(0) * 1024
     }
@@ -78,6 +89,14 @@ impl Process {
     /// Returns the CPU time used so far, in clock ticks (100 per second on Linux).
     pub fn cpu_ticks(&self) -> u64 {
         self.stat().map_or(0, |stat| stat.cpu_ticks)
+    }
+
+    /// The CPU time of all its threads, with a finer resolution than [`Self::cpu_ticks`].
+    pub fn cpu_time(&self) -> Result<Duration> {
+        let time = ClockId::pid_cpu_clock_id(Pid::from_raw(self.pid)).and_then(ClockId::now);
+        Ok(time
+            .with_context(|| format!("cannot read the CPU time of process {}", self.pid))?
+            .into())
     }
 
     fn stat(&self) -> Option<Stat> {

@@ -9,25 +9,21 @@
 mod page;
 
 use std::io::Write;
-use std::net::{SocketAddr, TcpListener, UdpSocket};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, ensure};
 use clap::Parser;
 use serde_json::{Value, json};
-use tests::{secs, wait_for};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tests::loopback::{Node, body, grow, request};
+use tests::secs;
 
 /// Target for the 99th percentile latency.
 const TARGET_P99: Duration = Duration::from_millis(100);
 /// Number of nodes running when the services are created. The others join later, because every node writes each new
 /// service to the same physical disk.
 const INITIAL_NODES: usize = 8;
-/// Time for a new node to connect to one peer. All nodes share this machine's CPUs.
-const JOIN_DELAY: Duration = Duration::from_millis(55);
 /// Timeout for all replicas to start.
 const FILL_TIMEOUT: Duration = secs(600);
 
@@ -61,74 +57,6 @@ struct Arguments {
     shoal: Option<PathBuf>,
 }
 
-/// A node process. Dropping it kills the node and its tasks.
-struct Node {
-    child: Child,
-    socket: PathBuf,
-    addr: SocketAddr,
-}
-
-impl Drop for Node {
-    fn drop(&mut self) {
-        // The process may have exited already.
-        let _ = self.child.kill();
-        let _ = self.child.wait();
-    }
-}
-
-impl Node {
-    fn start(
-        shoal: &Path,
-        dir: &Path,
-        profile: &str,
-        index: usize,
-        join: Option<(SocketAddr, &str)>,
-    ) -> Result<Node> {
-        let name = format!("n{index}");
-        let addr = free_addr()?;
-        let socket = dir.join(format!("{name}.sock"));
-        let log = std::fs::File::create(dir.join(format!("{name}.log")))?;
-        let mut command = Command::new(shoal);
-        command
-            .args(["up", "--runtime", "process", "--profile", profile, "--config", "/dev/null"])
-            .args(["--name", &name, "--listen", &addr.to_string(), "--log", "warn"])
-            .arg("--data-dir")
-            .arg(dir.join(&name))
-            .args(["--api", &format!("unix://{}", socket.display())])
-            .stdin(Stdio::null())
-            .stdout(Stdio::null())
-            .stderr(log);
-        if let Some((member, token)) = join {
-            command.args(["--join", &member.to_string(), "--token", token]);
-        }
-        let child = command.spawn().with_context(|| format!("starting {}", shoal.display()))?;
-        let node = Node { child, socket, addr };
-        wait_for("the node to respond", secs(30), || {
-            node.cli(shoal, &["status"]).map_err(|error| format!("{error:#}"))
-        })?;
-        Ok(node)
-    }
-
-    fn cli(&self, shoal: &Path, args: &[&str]) -> Result<String> {
-        let host = format!("unix://{}", self.socket.display());
-        let output = Command::new(shoal).args(["--host", &host]).args(args).output()?;
-        if !output.status.success() {
-            bail!("shoal {args:?}: {}", String::from_utf8_lossy(&output.stderr));
-        }
-        Ok(String::from_utf8_lossy(&output.stdout).into_owned())
-    }
-}
-
-fn free_addr() -> Result<SocketAddr> {
-    for _ in 0..50 {
-        let addr = UdpSocket::bind("127.0.0.1:0")?.local_addr()?;
-        if TcpListener::bind(addr).is_ok() {
-            return Ok(addr);
-        }
-    }
-    bail!("no port is free for both UDP and TCP")
-}
-
 #[tokio::main]
 async fn main() -> Result<()> {
     let arguments = Arguments::parse();
@@ -138,12 +66,12 @@ async fn main() -> Result<()> {
     if let Some(socket) = &arguments.page_of {
         return page::measure(&arguments, &shoal, socket, dir.path());
     }
-    let profile = arguments.profile.as_str();
-    let mut nodes = vec![Node::start(&shoal, dir.path(), profile, 0, None)?];
+    let flags = &["--profile", &arguments.profile];
+    let mut nodes = vec![Node::start(&shoal, dir.path(), flags, 0, None)?];
     let (first, all) = (arguments.nodes.min(INITIAL_NODES), arguments.nodes);
-    grow(&mut nodes, first, &shoal, dir.path(), profile).await?;
+    grow(&mut nodes, first, &shoal, dir.path(), flags).await?;
     let filled = match fill(&arguments, &nodes[0]).await {
-        Ok(()) => grow(&mut nodes, all, &shoal, dir.path(), profile).await,
+        Ok(()) => grow(&mut nodes, all, &shoal, dir.path(), flags).await,
         Err(error) => Err(error),
     };
     let measured = match filled {
@@ -153,23 +81,6 @@ async fn main() -> Result<()> {
     // Have the nodes stop their tasks before they are killed.
     let emptied = remove_services(&arguments, &nodes[0]).await;
     measured.and(emptied)
-}
-
-/// Adds nodes until there are `count`.
-async fn grow(
-    nodes: &mut Vec<Node>,
-    count: usize,
-    shoal: &Path,
-    dir: &Path,
-    profile: &str,
-) -> Result<()> {
-    let token = nodes[0].cli(shoal, &["token"])?.trim().to_owned();
-    while nodes.len() < count {
-        let (index, join) = (nodes.len(), Some((nodes[0].addr, token.as_str())));
-        nodes.push(Node::start(shoal, dir, profile, index, join)?);
-        tokio::time::sleep(JOIN_DELAY * u32::try_from(index)?).await;
-    }
-    Ok(())
 }
 
 fn spec(index: usize, replicas: usize) -> Value {
@@ -364,25 +275,4 @@ impl Drop for Flood {
     fn drop(&mut self) {
         self.0.abort();
     }
-}
-
-/// Sends one request on a new connection, as the CLI does, and returns the raw response.
-async fn request(socket: &Path, method: &str, path: &str, body: &str) -> Result<String> {
-    let mut stream = tokio::net::UnixStream::connect(socket).await?;
-    let head = format!(
-        "{method} {path} HTTP/1.1\r\nHost: shoal\r\nContent-Type: application/json\r\nContent-Length: {}\r\nConnection: close\r\n\r\n",
-        body.len()
-    );
-    stream.write_all(head.as_bytes()).await?;
-    stream.write_all(body.as_bytes()).await?;
-    let mut response = Vec::new();
-    stream.read_to_end(&mut response).await?;
-    Ok(String::from_utf8_lossy(&response).into_owned())
-}
-
-/// Parses the JSON body of an unchunked response.
-fn body(response: &str) -> Result<Value> {
-    let (_, body) = response.split_once("\r\n\r\n").context("response has no header")?;
-    serde_json::from_str(body)
-        .with_context(|| format!("not JSON: {}", body.chars().take(200).collect::<String>()))
 }

@@ -1,0 +1,82 @@
+//! `bench-nodes`: the resource usage of real nodes, and their behaviour when they are short of CPU time.
+//!
+//! The nodes run on loopback with the process runtime, so neither root nor Docker is needed. Replicas are counted in
+//! `/proc`, never through shoal.
+#![allow(clippy::print_stdout, reason = "command-line tool")]
+
+mod cluster;
+mod cost;
+mod overload;
+
+use std::path::PathBuf;
+
+use anyhow::{Context, Result, bail};
+use clap::{Parser, Subcommand};
+
+use crate::cluster::Cluster;
+
+/// Measure nodes with the process runtime
+#[derive(Parser)]
+#[command(name = "bench-nodes", version)]
+struct Arguments {
+    #[command(subcommand)]
+    benchmark: Benchmark,
+    /// Number of nodes [default: 24 for overload, 1 for services, otherwise 3]
+    #[arg(long, global = true, value_parser = clap::value_parser!(u16).range(1..))]
+    nodes: Option<u16>,
+    /// The shoal binary; build it with --release
+    #[arg(long, global = true)]
+    shoal: Option<PathBuf>,
+}
+
+#[derive(Subcommand)]
+enum Benchmark {
+    /// Memory and CPU usage of a node without services
+    Idle,
+    /// CPU time to create a service among 300 and among 3,000, and memory per service
+    Services {
+        /// Replicas per service
+        #[arg(long, default_value_t = 0)]
+        replicas: usize,
+    },
+    /// Limit each node to a share of a core, and stall a third of them for 5 s
+    Overload {
+        /// Percent of a core for each node; 100 disables the limit
+        #[arg(long, default_value_t = 1.0)]
+        percent: f64,
+        /// Seconds to watch after the stall
+        #[arg(long, default_value_t = 90)]
+        seconds: u64,
+    },
+    /// Stall one node for 10 s, and count the replicas that move
+    Stall,
+}
+
+#[tokio::main(flavor = "current_thread")]
+async fn main() -> Result<()> {
+    // Cancelling the benchmark drops its cluster, which kills the nodes and their tasks.
+    tokio::select! {
+        biased;
+        _ = tokio::signal::ctrl_c() => bail!("interrupted"),
+        result = run(Arguments::parse()) => result,
+    }
+}
+
+async fn run(arguments: Arguments) -> Result<()> {
+    let shoal = arguments.shoal.or_else(tests::shoal::find_binary);
+    let shoal = shoal.context("no shoal binary found: build it with cargo build --release")?;
+    println!("shoal is {}", shoal.display());
+    let cluster =
+        |default: usize| Cluster::start(&shoal, arguments.nodes.map_or(default, usize::from));
+    match arguments.benchmark {
+        Benchmark::Idle => cost::measure_idle(&cluster(3).await?).await,
+        Benchmark::Services { replicas } => {
+            cost::measure_services(&cluster(1).await?, replicas).await
+        }
+        Benchmark::Overload { percent, seconds } => {
+            overload::measure_overload(&cluster(24).await?, percent / 100.0, tests::secs(seconds))
+                .await
+        }
+        Benchmark::Stall => overload::measure_stall(&cluster(3).await?).await,
+    }
+}
