@@ -35,6 +35,10 @@ use crate::view::members::{MemberEntry, node_version};
 use crate::view::occupancy::is_desired;
 use crate::view::to_placement::request;
 
+/// See [`Node::revision`].
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Revision(Digest, u64, bool);
+
 impl Node {
     pub fn me(&self) -> NodeId {
         self.env.me
@@ -60,6 +64,11 @@ impl Node {
     /// The digest of this node's desired state: equal on nodes that hold the same records.
     pub fn root(&self) -> Digest {
         self.env.view.registers().root()
+    }
+
+    /// A value that changes with the records, the members, the claims and the end of the initial sync.
+    pub fn revision(&self) -> Revision {
+        Revision(self.root(), self.env.view.version(), self.is_syncing())
     }
 
     pub fn services(&self) -> Vec<ServiceInfo> {

@@ -7,8 +7,9 @@ use node::Node;
 use node::io::answers::{MemberInfo, ServiceInfo};
 use node::io::command::{Command, CommandError, CommandErrorKind, Reply};
 use node::io::runtime::RuntimeEvent;
+use node::query::Revision;
 use node::query::volumes::VolumeCatalog;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{mpsc, oneshot, watch};
 
 /// Capacity of the request queue. Senders wait when it is full.
 const REQUEST_QUEUE: usize = 1024;
@@ -29,13 +30,33 @@ pub(crate) enum Request {
 
 /// A handle to the core. Cheap to clone.
 #[derive(Clone, Debug)]
-pub(crate) struct CoreHandle(mpsc::Sender<Request>);
+pub(crate) struct CoreHandle(mpsc::Sender<Request>, watch::Receiver<Revision>);
+
+/// A subscription to changes of the core's state, so that a worker does not poll an idle core.
+#[derive(Debug)]
+pub(crate) struct Changes(watch::Receiver<Revision>);
+
+impl Changes {
+    /// Waits for `interval`, and then until the state has changed since the last call or the loop has stopped.
+    pub(crate) async fn next(&mut self, interval: Duration) {
+        tokio::time::sleep(interval).await;
+        // The caller's next read reports a stopped loop.
+        let _ = self.0.changed().await;
+    }
+}
 
 impl CoreHandle {
-    /// Returns a handle, and the queue that the core loop must serve.
-    pub(crate) fn new() -> (Self, mpsc::Receiver<Request>) {
+    /// Returns a handle, and the queue that the core loop must serve. The loop publishes its revision to `revisions`.
+    pub(crate) fn new(revisions: watch::Receiver<Revision>) -> (Self, mpsc::Receiver<Request>) {
         let (sender, requests) = mpsc::channel(REQUEST_QUEUE);
-        (Self(sender), requests)
+        (Self(sender, revisions), requests)
+    }
+
+    /// Subscribes to changes. The current state counts as the first.
+    pub(crate) fn changes(&self) -> Changes {
+        let mut revisions = self.1.clone();
+        revisions.mark_changed();
+        Changes(revisions)
     }
 
     /// Runs a read in the core loop. `None` if the loop has stopped.

@@ -151,7 +151,7 @@ impl Timeline {
                     Err(RecvError::Lagged(_)) => {}
                     Err(RecvError::Closed) => return,
                 },
-                _ = poll.tick() => self.track_failovers(backend).await,
+                _ = poll.tick(), if !self.awaited_services().is_empty() => self.track_failovers(backend).await,
             }
         }
     }
@@ -258,13 +258,18 @@ impl Timeline {
         failovers.filter(|it| it.host == host).for_each(|it| it.waiting.clear());
     }
 
-    async fn track_failovers(&self, backend: &dyn Backend) {
+    /// The services with replicas that await a replacement.
+    fn awaited_services(&self) -> BTreeSet<ServiceId> {
         let now = now_wall();
-        let services: BTreeSet<ServiceId> = (self.history().events.iter())
+        (self.history().events.iter())
             .filter(|event| now.since(event.at) < TRACKING_TIMEOUT)
             .flat_map(|event| &event.failover)
             .flat_map(|failover| failover.waiting.iter().map(|(service, _)| *service))
-            .collect();
+            .collect()
+    }
+
+    async fn track_failovers(&self, backend: &dyn Backend) {
+        let services = self.awaited_services();
         if services.is_empty() {
             return;
         }

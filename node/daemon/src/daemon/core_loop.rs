@@ -16,6 +16,7 @@ use node::io::hosts::{CapacityReport, HostLists};
 use node::io::network::config::DesiredNetworkConfig;
 use node::io::volumes::{Leases, VolumeAssignments};
 use node::io::{CommandId, Effect, Input, Measured, Notice, PersistId};
+use node::query::Revision;
 use tokio::runtime::Handle;
 use tokio::sync::{broadcast, mpsc, oneshot, watch};
 use tokio_util::sync::CancellationToken;
@@ -68,6 +69,8 @@ pub(crate) struct DesiredState {
     pub(crate) volumes: watch::Sender<Arc<VolumeAssignments>>,
     /// This node's write leases for those volumes.
     pub(crate) leases: watch::Sender<Arc<Leases>>,
+    /// The revision of the core's state, for workers that read what they need.
+    pub(crate) revision: watch::Sender<Revision>,
 }
 
 pub(crate) struct CoreLoop {
@@ -124,6 +127,10 @@ impl CoreLoop {
             if let Some(end) = state.exit.take() {
                 return end;
             }
+            let revision = self.node.revision();
+            self.desired
+                .revision
+                .send_if_modified(|last| std::mem::replace(last, revision) != revision);
             let due = self.node.next_wake();
             let wake = self.clocks.deadline(due);
             self.gauges.timings.set_queue_lengths(QueueLengths {

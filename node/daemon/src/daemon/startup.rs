@@ -98,7 +98,7 @@ impl RunningNode {
         let (networks, network_driver) =
             networking::start(settings, docker, &gossip, wireguard, &desired.network, stop);
         runtime.set_advertised_address(gossip.advertised().ip());
-        let (core, requests) = CoreHandle::new();
+        let (core, requests) = CoreHandle::new(desired.revision.subscribe());
         let (restart_sender, restarts) = mpsc::channel(1);
         let engine = (settings.runtime == RuntimeKind::Docker).then(|| docker.clone());
         let joiner =

@@ -19,8 +19,8 @@ use super::fetch_state::FetchState;
 use super::manifest::Manifest;
 use super::{Availability, FetchError, ImageQuery, Images, is_in_registry};
 
-/// Interval for reading the catalog from the core. The engine and members are not queried while all backups are in
-/// place.
+/// Minimum interval for reading the catalog from the core. The engine and members are not queried while all backups are
+/// in place.
 const INTERVAL: Duration = Duration::from_secs(3);
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(600);
 
@@ -44,8 +44,13 @@ impl Images {
         let mut in_registry = BTreeSet::new();
         let mut retries: BTreeMap<ImageDigest, Retry> = BTreeMap::new();
         let mut hosts = BTreeMap::new();
+        let (mut changes, mut is_idle) = (self.core.changes(), false);
         while enabled || !self.archive.images().is_empty() {
-            sleep(INTERVAL).await;
+            if is_idle {
+                changes.next(INTERVAL).await;
+            } else {
+                sleep(INTERVAL).await;
+            }
             let Some(catalog) = self.core.read(node::Node::image_catalog).await else { return };
             let Some(catalog) = catalog else { continue };
             // A returning host may have a missing image.
@@ -53,6 +58,9 @@ impl Images {
             retries.retain(|image, _| !hosts_changed && catalog.images.contains_key(image));
             in_registry.retain(|image| catalog.images.contains_key(image));
             let stored = BTreeSet::from_iter(self.archive.images());
+            // A backup can be lost or wait for a retry without any change in the core.
+            is_idle =
+                stored.is_empty() && catalog.images.keys().all(|image| in_registry.contains(image));
             for image in
                 catalog.images.keys().copied().chain(stored.clone()).collect::<BTreeSet<_>>()
             {

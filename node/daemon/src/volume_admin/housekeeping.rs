@@ -11,14 +11,14 @@ use node::io::answers::VolumeInfo;
 use node::query::volumes::VolumeCatalog;
 use serde_json::json;
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep, sleep_until};
 use tracing::{debug, info};
 
 use super::VolumeAdmin;
 use crate::docker_client::http;
 use crate::volumes::engine::Volume;
 
-/// How often the catalog is read from the core. This does not involve the engine.
+/// Minimum interval for reading the catalog from the core. This does not involve the engine.
 const CATALOG_INTERVAL: Duration = Duration::from_secs(2);
 /// Volumes are often created in bursts, and each change replaces the anchor.
 const DEBOUNCE: Duration = Duration::from_millis(700);
@@ -32,8 +32,13 @@ impl VolumeAdmin {
         // The shared volume definitions with which the engine is known to agree.
         let mut applied: Option<Vec<VolumeInfo>> = None;
         let mut swept = false;
+        let mut changes = self.core.changes();
         loop {
-            let woken = timeout(CATALOG_INTERVAL, self.wake.notified()).await.is_ok();
+            let woken = tokio::select! {
+                () = self.wake.notified() => true,
+                () = changes.next(CATALOG_INTERVAL) => false,
+                () = sleep_until(next_pass.max(Instant::now() + CATALOG_INTERVAL)) => false,
+            };
             if woken {
                 sleep(DEBOUNCE).await;
             }

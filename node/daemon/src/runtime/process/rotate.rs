@@ -27,6 +27,9 @@ pub(super) async fn run(shared: Arc<RuntimeState>) {
         }
         let running =
             shared.tasks().values().filter(|t| t.process().is_some()).cloned().collect::<Vec<_>>();
+        if running.is_empty() {
+            continue;
+        }
         let rotation = tokio::task::spawn_blocking(move || {
             for task in running {
                 for name in [output::STDOUT, output::STDERR] {
