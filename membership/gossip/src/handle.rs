@@ -209,8 +209,8 @@ impl GossipHandle {
             let _permit = permit;
             match port_check::check_port(addr).await {
                 Ok(answer) => {
-                    let _ =
-                        task.events.send(GossipEvent::PortChecked { target, status: answer }).await;
+                    let event = GossipEvent::PortChecked { target, status: answer };
+                    let _ = task.queue_for(&event).send(event).await;
                 }
                 Err(error) => debug!(%target, %addr, %error, "port check failed"),
             }

@@ -9,7 +9,6 @@ use std::sync::{Arc, Mutex, OnceLock};
 use bytes::Bytes;
 use chitchat::ChitchatMessage;
 use membership::id::{CellId, ClusterId, Incarnation, NodeId};
-use membership::message::Message;
 use tokio::sync::{Notify, Semaphore, mpsc};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -126,12 +125,11 @@ impl Net {
 
     /// Returns the queue through which the daemon receives `event`.
     pub(crate) fn queue_for(&self, event: &GossipEvent) -> mpsc::Sender<GossipEvent> {
-        use Message::{Ack, IndirectAck, Ping, PingFor};
         let probes = match event {
-            GossipEvent::Message {
-                message: Ping { .. } | Ack { .. } | PingFor { .. } | IndirectAck { .. },
-                ..
-            } => locked(&self.probes).clone(),
+            GossipEvent::Message { message, .. } if message.is_probe() => {
+                locked(&self.probes).clone()
+            }
+            GossipEvent::PortChecked { .. } => locked(&self.probes).clone(),
             _ => None,
         };
         probes.unwrap_or_else(|| self.events.clone())
