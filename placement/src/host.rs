@@ -10,6 +10,9 @@ use membership::member::Resources;
 /// The host label that lists its engine's plugins, such as `Volume/local Volume/rclone:latest`.
 pub const PLUGINS: &str = "shoal.plugins";
 
+/// The host label that is present while its engine has no disk space for another container.
+pub const DISK_FULL: &str = "shoal.disk-full";
+
 /// A host, built from the member's profile, from records (labels, availability) and from the view (`accepts`). It does
 /// not include load.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -58,6 +61,8 @@ pub enum Closed {
     PlacementVersion {
         knows: u16,
     },
+    /// Its engine has no disk space for another container.
+    DiskFull,
 }
 
 impl fmt::Display for Closed {
@@ -75,6 +80,7 @@ impl fmt::Display for Closed {
             Self::PlacementVersion { knows } => {
                 write!(f, "supports only placement version {knows}: upgrade it")
             }
+            Self::DiskFull => f.write_str("has a full disk"),
         }
     }
 }

@@ -248,6 +248,8 @@ pub enum RuntimeEvent {
     Plugins(String),
     /// The engine's generic resources changed. The value has the format of [`placement::generic`].
     Resources(String),
+    /// Whether the engine's disk lacks the space or the inodes for another container.
+    DiskFull(bool),
     /// Progress of a task's image download, as a message with the source and amount.
     Fetching { task: TaskId, text: String },
 }

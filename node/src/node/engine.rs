@@ -2,7 +2,7 @@
 
 use membership::time::Now;
 use placement::generic::RESOURCES;
-use placement::host::PLUGINS;
+use placement::host::{DISK_FULL, PLUGINS};
 
 use crate::io::runtime::RuntimeEvent;
 use crate::io::{Effect, Notice};
@@ -55,11 +55,14 @@ impl Node {
                 self.tasks.declare(&value);
                 self.publish_engine_label(RESOURCES, &value, now);
             }
+            RuntimeEvent::DiskFull(is_full) => {
+                self.publish_engine_label(DISK_FULL, if is_full { "true" } else { "" }, now)
+            }
             RuntimeEvent::Fetching { task, text } => self.tasks.on_pull_progress(task, &text, now),
         }
     }
 
-    /// Publishes the engine's current plugins or resources as a profile label.
+    /// Publishes a property of the engine as a profile label. An empty value removes the label.
     fn publish_engine_label(&mut self, label: &str, value: &str, now: Now) {
         if self.peers.set_label(label, value) {
             self.peers.publish_profile(&mut self.env, now);

@@ -190,6 +190,10 @@ impl MemberEntry {
         self.admission.as_ref().is_some_and(|a| a.state == Admission::Removed)
     }
 
+    pub(crate) fn has_full_disk(&self) -> bool {
+        self.profile.as_ref().is_some_and(|p| p.labels.contains_key(placement::host::DISK_FULL))
+    }
+
     /// Whether it reports being in its initial sync.
     pub(crate) fn in_initial_sync(&self) -> bool {
         self.health.as_ref().is_some_and(|h| h.settling)
@@ -532,6 +536,9 @@ fn member_state(
             "it has just started and is syncing with its peers before taking over any replicas"
                 .to_owned(),
         ),
+        Availability::Active if member.has_full_disk() => {
+            (Alive, "its container engine's disk is full: it accepts no new tasks".to_owned())
+        }
         Availability::Active => (Alive, String::new()),
     }
 }

@@ -49,6 +49,8 @@ fn accepts(member: &MemberEntry) -> Accepts {
                 Closed::Paused
             } else if member.in_initial_sync() {
                 Closed::Settling
+            } else if member.has_full_disk() {
+                Closed::DiskFull
             } else if knows < PLACEMENT_VERSION {
                 Closed::PlacementVersion { knows }
             } else {

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 
 use membership::id::{NodeId, ServiceId};
 use membership::member::{MemberState, Resources};
+use placement::host::DISK_FULL;
 use placement::{Accepts, Closed, Host};
 
 use crate::io::answers::Availability;
@@ -156,11 +157,15 @@ impl Snapshot {
             }
             MemberState::Alive | MemberState::Draining => {}
         }
+        let has_full_disk = |host: &Host| host.engine_labels.contains_key(DISK_FULL);
         let (state, accepts) = match availability {
             Availability::Drain => (MemberState::Draining, Accepts::No(Closed::Draining)),
             Availability::Pause => (MemberState::Alive, Accepts::No(Closed::Paused)),
             Availability::Active if member.syncing => {
                 (MemberState::Alive, Accepts::No(Closed::Settling))
+            }
+            Availability::Active if member.host.as_ref().is_some_and(has_full_disk) => {
+                (MemberState::Alive, Accepts::No(Closed::DiskFull))
             }
             Availability::Active => (MemberState::Alive, Accepts::Yes),
         };
@@ -256,6 +261,7 @@ impl Snapshot {
             host.node_labels.insert(key.clone(), value.clone());
             host.engine_labels.insert(key.clone(), value.clone());
         }
+        host.engine_labels.remove(DISK_FULL);
         host.accepts = Accepts::Yes;
         let member = MemberSnapshot {
             name: new.name.clone(),

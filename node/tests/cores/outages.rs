@@ -1,5 +1,7 @@
 //! A core's reports for `shoal status`: service outages, and spec warnings that persist until their cause is fixed.
 
+use node::Input;
+use node::io::runtime::RuntimeEvent;
 use node::query::outages::OutageKind;
 use serde_json::{Value, json};
 
@@ -72,4 +74,20 @@ fn warnings_about_a_spec_last_until_it_is_corrected() {
     assert_eq!(warnings.len(), 1, "{warnings:?}");
     host.update(|spec| spec["Labels"] = json!({}));
     assert_eq!(host.node.spec_warnings(), Vec::<String>::new());
+}
+
+#[test]
+fn a_host_with_a_full_disk_keeps_its_replicas_and_gets_no_new_ones() {
+    let task = json!({ "ContainerSpec": { "Image": "x" } });
+    let mut host = Host::new(&json!({ "Name": "web", "TaskTemplate": task }));
+    host.feed(Input::Runtime(RuntimeEvent::DiskFull(true)));
+    host.update(|spec| spec["Mode"] = json!({ "Replicated": { "Replicas": 2 } }));
+    host.advance(10_000);
+    assert_eq!(host.running().len(), 1);
+    let errors: Vec<_> = host.node.tasks().into_iter().filter_map(|it| it.status.error).collect();
+    assert!(matches!(&errors[..], [error] if error.contains("full disk")), "{errors:?}");
+    assert!(host.node.members()[0].reason.contains("disk is full"));
+    host.feed(Input::Runtime(RuntimeEvent::DiskFull(false)));
+    host.advance(2_000);
+    assert_eq!(host.running().len(), 2);
 }

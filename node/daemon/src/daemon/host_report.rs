@@ -88,7 +88,7 @@ impl Reporter {
     }
 
     /// The engine's data directory. Cached, because the engine spawns several processes to serve `/info`.
-    async fn engine_root(&self) -> Option<PathBuf> {
+    pub(super) async fn engine_root(&self) -> Option<PathBuf> {
         let known = self.local_status().engine_root.clone();
         if known.is_some() {
             return known;

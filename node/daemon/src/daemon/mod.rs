@@ -16,6 +16,7 @@ mod backend;
 mod blob_calls;
 mod core_loop;
 mod core_thread;
+mod engine_disk;
 mod engine_labels;
 mod enrol;
 mod host_report;

@@ -9,7 +9,7 @@ use tokio::task::JoinSet;
 use tracing::warn;
 
 use super::core_loop::DesiredState;
-use super::{Daemon, LocalNode, address, blob_calls, engine_labels};
+use super::{Daemon, LocalNode, address, blob_calls, engine_disk, engine_labels};
 use crate::acme;
 use crate::api::prometheus;
 use crate::generic;
@@ -40,6 +40,7 @@ pub(super) fn spawn(
 
     let calls = blob_calls::dispatch(&gossip, &mut tasks);
     if local.engine.is_some() {
+        tasks.spawn(engine_disk::watch_disk(local.reporter(), core.clone()));
         local.images = share_images(daemon, local, calls.images);
         let freezer = SharedFreezer::new(&settings.data_dir);
         let admin = VolumeAdmin::new(
