@@ -26,11 +26,20 @@ pub(crate) struct LeaveFlags {
 }
 
 pub(crate) async fn run(client: &Client, flags: &LeaveFlags) -> Outcome {
+    let limit = Duration::from_nanos(u64::try_from(flags.timeout).unwrap_or(0));
     if flags.detach {
-        client.post(LEAVE_PATH, &json!({})).await?;
+        // The node continues to leave when the request is dropped.
+        tokio::select! {
+            biased;
+            left = request_leave(client) => left?,
+            () = wait_until_leaving(client) => {}
+            () = tokio::time::sleep(limit) => return Err(Failure::new(
+                Code::NotConverged,
+                "timed out before this node began to leave; see `shoal status`",
+            )),
+        }
         return print_line("leaving");
     }
-    let limit = Duration::from_nanos(u64::try_from(flags.timeout).unwrap_or(0));
     tokio::select! {
         done = async { tokio::try_join!(request_leave(client), report_progress(client)) } => {
             done?;
@@ -59,6 +68,17 @@ async fn request_leave(client: &Client) -> Outcome {
     }
 }
 
+/// Errors are ignored, because the request to leave fails with them too.
+async fn wait_until_leaving(client: &Client) {
+    loop {
+        tokio::time::sleep(FIRST_POLL_DELAY).await;
+        let Ok(members) = client.get("/shoal/v1/members").await else { continue };
+        if this_member(&members).is_some_and(|me| me["leaving"] == true) {
+            return;
+        }
+    }
+}
+
 /// Reports the handover until the API socket is gone: the node's process exits once it has left.
 async fn report_progress(client: &Client) -> Outcome {
     tokio::time::sleep(FIRST_POLL_DELAY).await;
@@ -80,6 +100,9 @@ async fn report_progress(client: &Client) -> Outcome {
 }
 
 fn local_replicas(status: &Value) -> Option<u64> {
-    let members = status["members"].as_array()?;
-    members.iter().find(|member| member["is_me"] == true)?["replicas"].as_u64()
+    this_member(&status["members"])?["replicas"].as_u64()
+}
+
+fn this_member(members: &Value) -> Option<&Value> {
+    members.as_array()?.iter().find(|member| member["is_me"] == true)
 }

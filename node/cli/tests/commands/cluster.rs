@@ -131,6 +131,32 @@ async fn leaving_fails_if_the_node_dies_before_it_confirms() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_detached_leave_returns_during_the_handover() {
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+
+    let dir = tempfile::tempdir().unwrap();
+    let socket = dir.path().join("node.sock");
+    let listener = tokio::net::UnixListener::bind(&socket).unwrap();
+    // The mock node never answers the request to leave, and reports the handover at the second poll.
+    let node = tokio::spawn(async move {
+        let (leave, _) = listener.accept().await.unwrap();
+        for leaving in [false, true] {
+            let (mut poll, _) = listener.accept().await.unwrap();
+            assert!(poll.read(&mut [0; 1024]).await.unwrap() > 0);
+            let body = json!([{ "is_me": true, "leaving": leaving }]).to_string();
+            let response =
+                format!("HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n{body}", body.len());
+            poll.write_all(response.as_bytes()).await.unwrap();
+        }
+        leave
+    });
+    let host = format!("unix://{}", socket.display());
+    let left = output(env!("CARGO_BIN_EXE_shoal"), &["--host", &host, "leave", "--detach"]).await;
+    assert_eq!((left.code, left.out.as_str()), (0, "leaving\n"), "{left:?}");
+    assert!(node.is_finished(), "the command returned before the node was leaving");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn unreachable_node_exits_with_4_and_a_hint() {
     let dir = tempfile::tempdir().unwrap();
     let host = format!("unix://{}/none.sock", dir.path().display());
