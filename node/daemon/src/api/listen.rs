@@ -135,6 +135,7 @@ impl ApiSocket {
             timeline: Timeline::new(),
             network_ids: NetworkIds::default(),
             failed_lookups: FailedLookups::default(),
+            doubtful_lookups: FailedLookups::default(),
         });
         let tasks = TaskTracker::new();
         let background = stop.child_token();

@@ -37,6 +37,8 @@ pub(crate) struct ApiState {
     pub(crate) timeline: Timeline,
     pub(crate) network_ids: NetworkIds,
     pub(crate) failed_lookups: FailedLookups,
+    /// Names that resolved to a possibly outdated image of a host, because the registry failed.
+    pub(crate) doubtful_lookups: FailedLookups,
 }
 
 pub(crate) type Api = Arc<ApiState>;

@@ -206,12 +206,27 @@ pub(crate) async fn is_in_registry(client: &DockerClient, name: &str) -> bool {
     is_valid_name(name) && matches!(lookup.await, Ok(Ok((status, _))) if status.is_success())
 }
 
-/// Whether an inspected image was pulled from, or pushed to, the repository of `name`. An engine with containerd's store lists every
-/// image's own id as its digest in the repository, also for a local build, so that entry proves nothing.
+/// Whether an inspected image was pulled from, or pushed to, the repository of `name`. An engine with containerd's store
+/// lists every image's own id as its digest in the repository, also for a local build, so that entry proves nothing.
+/// From API 1.53 it records the origin under `Identity`.
 pub(crate) fn was_pulled(image: &Value, name: &str) -> bool {
+    let by_digest = repo_digests(image).filter(|(_, digest)| image["Id"] != *digest);
+    let pulls = image["Identity"]["Pull"].as_array().into_iter().flatten();
+    let by_identity = pulls.filter_map(|pull| pull["Repository"].as_str());
+    let mut sources = by_digest.map(|(source, _)| source).chain(by_identity);
+    sources.any(|source| repository(source) == repository(name))
+}
+
+/// Whether the engine cannot tell if an inspected image was pulled or built, see [`was_pulled`].
+pub(crate) fn has_unknown_origin(image: &Value) -> bool {
+    image["Identity"]["Build"].is_null()
+        && repo_digests(image).any(|(_, digest)| image["Id"] == digest)
+}
+
+/// The repository and digest of each entry of `RepoDigests`.
+fn repo_digests(image: &Value) -> impl Iterator<Item = (&str, &str)> {
     let digests = image["RepoDigests"].as_array().into_iter().flatten();
-    let mut digests = digests.filter_map(|digest| digest.as_str()?.split_once('@'));
-    digests.any(|(source, digest)| repository(source) == repository(name) && image["Id"] != digest)
+    digests.filter_map(|digest| digest.as_str()?.split_once('@'))
 }
 
 /// Strips the tag and the default registry from an image name.
@@ -248,5 +263,17 @@ mod tests {
         assert!(!was_pulled(&image("nginx@sha256:ab"), "web:1"));
         assert!(!was_pulled(&image("app@sha256:1d"), "app:dev"));
         assert!(!was_pulled(&json!({ "Id": "sha256:1d", "RepoDigests": [] }), "app:dev"));
+    }
+
+    #[test]
+    fn the_containerd_store_knows_an_origin_only_by_its_identity() {
+        let origin = |identity: Value| {
+            let image = json!({ "Id": "sha256:1d", "RepoDigests": ["app@sha256:1d"], "Identity": identity });
+            (was_pulled(&image, "app:1"), has_unknown_origin(&image))
+        };
+        assert!(origin(json!({ "Pull": [{ "Repository": "docker.io/library/app" }] })).0);
+        assert_eq!(origin(json!({ "Build": [{ "Ref": "r" }] })), (false, false));
+        assert_eq!(origin(Value::Null), (false, true));
+        assert!(!has_unknown_origin(&json!({ "Id": "sha256:1d", "RepoDigests": [] })));
     }
 }

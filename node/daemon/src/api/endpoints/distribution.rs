@@ -17,7 +17,7 @@ use serde_json::{Value, json};
 use crate::api::endpoints::passthrough;
 use crate::api::error::ApiError;
 use crate::api::state::{Api, ApiState};
-use crate::images::was_pulled;
+use crate::images::{has_unknown_origin, was_pulled};
 
 /// Registry timeout when the image also exists locally. An offline engine would otherwise wait for DNS.
 const REGISTRY_TIMEOUT: Duration = Duration::from_secs(5);
@@ -33,7 +33,7 @@ pub(crate) async fn inspect(
     let Some(name) = path.strip_suffix("/json").filter(|name| is_name(name)) else {
         return registry_lookup.await;
     };
-    let local = api.engine.get_json(&format!("/images/{name}/json")).await.ok();
+    let local = api.engine.find(&format!("/images/{name}/json")).await.ok().flatten();
     let from_registry = match &local {
         Some(_) => {
             tokio::time::timeout(REGISTRY_TIMEOUT, registry_lookup).await.unwrap_or_else(|_| {
@@ -48,6 +48,7 @@ pub(crate) async fn inspect(
         return from_registry;
     }
     let may_be_outdated = from_registry.status() != StatusCode::NOT_FOUND && !name.contains('@');
+    let is_doubtful = may_be_outdated && local.as_ref().is_none_or(has_unknown_origin);
     let substitute = match local {
         Some(image) if may_be_outdated && was_pulled(&image, name) => None,
         Some(image) => describe(&image).map(|body| Json(body).into_response()),
@@ -57,6 +58,8 @@ pub(crate) async fn inspect(
     let response = substitute.unwrap_or(from_registry);
     if !response.status().is_success() {
         api.failed_lookups.add(name);
+    } else if is_doubtful {
+        api.doubtful_lookups.add(name);
     }
     response
 }

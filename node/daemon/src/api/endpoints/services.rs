@@ -167,6 +167,7 @@ pub(crate) async fn update(
             legacy_networks::mark(&mut spec, is_legacy);
             check_immutable_fields(&spec, &view)?;
             notes.extend(stale_images::keep_digest(&api.failed_lookups, &mut spec, &view.spec));
+            notes.extend(stale_images::check_age(&api, &mut spec, &view.spec).await);
             let template = &spec["TaskTemplate"];
             let requested = &template["ContainerSpec"]["Image"];
             let current = &view.spec["TaskTemplate"];
@@ -190,9 +191,6 @@ pub(crate) async fn update(
             return Err(ApiError::bad_request(format!("unrecognized rollback option {other}")));
         }
     };
-    notes.extend(
-        stale_images::warn_if_older(&api, &view.spec.fields().container().image, &image).await,
-    );
     let changing = api.backend.command(command);
     let (reply, image_warning) = tokio::join!(changing, distribution::warning(&api, &image));
     let warnings = match reply? {

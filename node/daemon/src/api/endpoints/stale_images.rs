@@ -2,8 +2,10 @@
 //!
 //! The docker CLI resolves a tag to a digest before each update. If that fails it sends the bare tag, and each host
 //! would run whichever old image it has under that tag. If it succeeds on a host with an old build, it sends that
-//! build's digest.
+//! build's digest. If the registry fails and the engine cannot tell a pulled image from a build, the lookup is
+//! *doubtful*: it returns a local image that may be an outdated copy.
 
+use membership::time::Wall;
 use node::images::ImageDigest;
 use serde_json::Value;
 
@@ -26,36 +28,69 @@ pub(super) fn keep_digest(
     if !failed.take(&name) || running?.0 != name {
         return None;
     }
-    let (template, current) = (&mut spec["TaskTemplate"], &current["TaskTemplate"]);
-    template["ContainerSpec"]["Image"] = current["ContainerSpec"]["Image"].clone();
-    if let Some(platforms) = current.pointer("/Placement/Platforms") {
-        template["Placement"]["Platforms"] = platforms.clone();
-    }
+    restore_image(spec, current);
     Some(format!(
         "the image was not updated: {name} could not be resolved, so the service keeps {}. Repeat the command when the registry responds, or name a digest",
         running?.1
     ))
 }
 
-/// Warns if the tag of the image `old` now resolves to an older build, `new`.
-pub(super) async fn warn_if_older(api: &ApiState, old: &str, new: &str) -> Option<String> {
+fn restore_image(spec: &mut Value, current: &Value) {
+    let (template, current) = (&mut spec["TaskTemplate"], &current["TaskTemplate"]);
+    template["ContainerSpec"]["Image"] = current["ContainerSpec"]["Image"].clone();
+    if let Some(platforms) = current.pointer("/Placement/Platforms") {
+        template["Placement"]["Platforms"] = platforms.clone();
+    }
+}
+
+/// Checks an update that gives the tag of `current` another digest. Returns the warning, see [`judge_builds`].
+pub(super) async fn check_age(api: &ApiState, spec: &mut Value, current: &Value) -> Option<String> {
+    let (old, new) = (image_of(current), image_of(spec));
     let (name, _) = new.split_once('@')?;
+    let is_doubtful = api.doubtful_lookups.take(name);
     let (running, requested) = (ImageDigest::pinned(old)?, ImageDigest::pinned(new)?);
     if old.split_once('@')?.0 != name || running == requested {
         return None;
     }
     let built = async |image| {
         let holders = api.backend.image_holders(image).await;
-        holders.into_iter().find_map(|holder| Some((rfc3339::parse(&holder.built)?, holder.built)))
+        let nanos = holders.into_iter().find_map(|holder| rfc3339::parse(&holder.built))?;
+        u64::try_from(nanos / 1_000_000).ok().map(Wall)
     };
     let (running, requested) = tokio::join!(built(running), built(requested));
-    let (running, requested) = (running?, requested?);
-    (requested.0 < running.0).then(|| {
-        format!(
-            "{name} resolves to an older image here (built {}) than the service was running (built {}). `docker service rollback` undoes this update",
-            requested.1, running.1
-        )
-    })
+    judge_builds(spec, current, running.zip(requested), is_doubtful)
+}
+
+/// Warns of an update to an older build, and undoes it in `spec` if the lookup was doubtful. `built` has the build times
+/// of the running and the requested image, if both are known.
+fn judge_builds(
+    spec: &mut Value,
+    current: &Value,
+    built: Option<(Wall, Wall)>,
+    is_doubtful: bool,
+) -> Option<String> {
+    let name = image_of(current).split_once('@')?.0;
+    match built {
+        Some((running, requested)) if requested < running => {
+            let [running, requested] = [running, requested].map(rfc3339::from_wall);
+            let older = format!(
+                "{name} resolves to an older image here (built {requested}) than the service was running (built {running})"
+            );
+            if !is_doubtful {
+                return Some(format!("{older}. `docker service rollback` undoes this update"));
+            }
+            restore_image(spec, current);
+            Some(format!(
+                "the image was not updated: the registry lookup failed, and {older}. Repeat the command when the registry responds, or name a digest"
+            ))
+        }
+        Some((running, requested)) if requested > running => None,
+        _ => is_doubtful.then(|| {
+            format!(
+                "the registry lookup of {name} failed, so the service gets a host's copy, which may be outdated. `docker service rollback` undoes this update"
+            )
+        }),
+    }
 }
 
 #[cfg(test)]
@@ -80,5 +115,21 @@ mod tests {
         assert_eq!(update("app:2"), (spec("app:2"), false));
         assert_eq!(update("app:1"), (current.clone(), true));
         assert_eq!(update("app:1"), (spec("app:1"), false));
+    }
+
+    #[test]
+    fn a_doubtful_lookup_never_reverts_a_service_to_an_older_build() {
+        let spec = |image: &str| json!({ "TaskTemplate": { "ContainerSpec": { "Image": image } } });
+        let update = |requested: Option<u64>, is_doubtful| {
+            let (mut new, current) = (spec("app:1@sha256:cd"), spec("app:1@sha256:ab"));
+            let built = requested.map(|requested| (Wall(5), Wall(requested)));
+            let warning = judge_builds(&mut new, &current, built, is_doubtful);
+            (new != current, warning.is_some())
+        };
+        assert_eq!(update(Some(4), true), (false, true));
+        assert_eq!(update(Some(4), false), (true, true));
+        assert_eq!(update(Some(6), true), (true, false));
+        assert_eq!([update(Some(5), true), update(None, true)], [(true, true); 2]);
+        assert_eq!(update(None, false), (true, false));
     }
 }
