@@ -49,6 +49,8 @@ pub enum Feature {
     EarlySuspicion,
     /// Requests for only those facts that the sender lacks.
     IncrementalSync,
+    /// Gaps in the slot numbers of a replicated service. Older members run the slots from 1 to the replica count.
+    SlotGaps,
 }
 
 impl Feature {
@@ -64,8 +66,11 @@ impl Feature {
             | Self::ConflictCopyDiscard
             | Self::RemoteVolumeAdmin => 9,
             Self::ScalingMetrics | Self::RemoteContainers => 10,
-            Self::GossipSummaries | Self::KeepAliveFrames => 11,
-            Self::EarlySuspicion | Self::IncrementalSync => 11,
+            Self::GossipSummaries
+            | Self::KeepAliveFrames
+            | Self::EarlySuspicion
+            | Self::IncrementalSync
+            | Self::SlotGaps => 11,
         }
     }
 }

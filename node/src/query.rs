@@ -108,6 +108,7 @@ impl Node {
                 .job
                 .as_ref()
                 .map(|job| JobInfo { iteration: job.iteration, executed: job.executed }),
+            gaps: service.active().map(|spec| spec.gaps.clone()).unwrap_or_default(),
             shadowed_by: service.shadowed_by,
             published: service.spec.as_ref().map_or(Vec::new(), |s| s.ingress_ports.clone()),
         }
@@ -283,7 +284,9 @@ impl Node {
     ) {
         let Some(service) = service else { return };
         let slots: Vec<u32> = match (service.active(), &service.job) {
-            (Some(spec), None) if spec.mode == Mode::Replicated => (1..=spec.replicas).collect(),
+            (Some(spec), None) if spec.mode == Mode::Replicated => {
+                spec.gaps.slots(spec.replicas).collect()
+            }
             (Some(_), Some(job)) => job.due.iter().copied().collect(),
             // A shadowed service shows one task that explains why it does not run.
             (None, _) => vec![1],
@@ -496,7 +499,9 @@ fn desired_of_ended(service: &Service, state: TaskState) -> DesiredState {
 /// Whether a slot was removed by scaling down. As in Swarm, its tasks are not listed.
 fn is_scaled_away(service: Option<&Service>, slot: Slot) -> bool {
     match (service.and_then(Service::active), slot) {
-        (Some(spec), Slot::Index(index)) if spec.mode == Mode::Replicated => index > spec.replicas,
+        (Some(spec), Slot::Index(index)) if spec.mode == Mode::Replicated => {
+            !is_desired(spec, Slot::Index(index))
+        }
         (Some(spec), Slot::Index(index)) => index >= spec.replicas,
         _ => false,
     }

@@ -5,6 +5,7 @@
 //! by (ready, epoch, rank), and the greater one wins. The losing node drains and stops its task once the winner is
 //! ready, never before.
 
+use std::collections::BTreeSet;
 use std::fmt;
 
 use membership::id::{NodeId, ServiceId, TaskId};
@@ -33,6 +34,53 @@ impl fmt::Display for Slot {
 pub struct SlotId {
     pub service: ServiceId,
     pub slot: Slot,
+}
+
+/// The numbers that a replicated service's slots skip, because the autoscaler removed those replicas. A service with
+/// `n` replicas has the first `n` numbers from 1 that are not gaps.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SlotGaps(BTreeSet<u32>);
+
+impl SlotGaps {
+    /// The gaps that leave exactly these slots.
+    pub fn between(slots: &BTreeSet<u32>) -> Self {
+        let highest = slots.last().copied().unwrap_or(0);
+        Self((1..highest).filter(|index| !slots.contains(index)).collect())
+    }
+
+    pub fn len(&self) -> usize {
+        self.0.len()
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// The slots of a service with this many replicas, in ascending order.
+    pub fn slots(&self, replicas: u32) -> impl Iterator<Item = u32> + '_ {
+        (1..=u32::MAX).filter(|index| !self.0.contains(index)).take(replicas as usize)
+    }
+
+    /// Whether `index` is one of [`Self::slots`].
+    pub fn has_slot(&self, replicas: u32, index: u32) -> bool {
+        index > 0
+            && !self.0.contains(&index)
+            && index as usize - self.0.range(1..index).count() <= replicas as usize
+    }
+
+    /// The gaps after a change of the replica count. New replicas fill the lowest gaps, and the highest slots are
+    /// removed first.
+    #[must_use]
+    pub fn resized(&self, from: u32, to: u32) -> Self {
+        if self.is_empty() {
+            return Self::default();
+        }
+        let mut slots: BTreeSet<u32> = self.slots(from.min(to)).collect();
+        let unused = (1..=u32::MAX).filter(|index| !slots.contains(index));
+        let added: Vec<u32> = unused.take(to.saturating_sub(from) as usize).collect();
+        slots.extend(added);
+        Self::between(&slots)
+    }
 }
 
 /// The monotonically increasing number of a claim. It comes from the hybrid logical clock, so it exceeds all earlier

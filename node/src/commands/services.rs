@@ -70,7 +70,7 @@ impl Drafter<'_> {
         records.extend(self.decide_ingress(&parsed, now)?);
         records.extend(self.draft(Kind::Service, id.0, json_body(&body)?, now)?);
         if parsed.mode == Mode::Replicated {
-            let scale = ScaleBody::manual(parsed.replicas);
+            let scale = ScaleBody::manual(parsed.replicas, None);
             records.extend(self.draft(Kind::Scale, id.0, json_body(&scale)?, now)?);
         }
         Ok((records, Reply::Created { id, warnings }))
@@ -148,7 +148,7 @@ impl Drafter<'_> {
         }
         let scaled = parsed.mode == Mode::Replicated && parsed.replicas != count;
         if scaled {
-            let scale = ScaleBody::manual(parsed.replicas);
+            let scale = ScaleBody::manual(parsed.replicas, old);
             records.extend(self.draft(Kind::Scale, service.id.0, json_body(&scale)?, now)?);
         }
         if changed && !parsed.mode.is_job() {
@@ -227,7 +227,7 @@ impl Drafter<'_> {
         records.extend(self.clear_completions(service, &parsed, now)?);
         records.extend(self.draft(Kind::Service, service.id.0, json_body(&body)?, now)?);
         if parsed.mode == Mode::Replicated {
-            let scale = ScaleBody::manual(parsed.replicas);
+            let scale = ScaleBody::manual(parsed.replicas, service.spec.as_ref().ok());
             records.extend(self.draft(Kind::Scale, service.id.0, json_body(&scale)?, now)?);
         }
         if parsed.mode.is_job() {

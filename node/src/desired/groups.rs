@@ -83,7 +83,7 @@ impl<'a> VolumeUser<'a> {
         let spec = service.declared.as_deref().filter(|_| service.shadowed_by.is_none())?;
         // A service without replicas keeps its volumes in the group, so that they are in place when it is scaled up.
         let slots = match spec.mode {
-            Mode::Replicated => (1..=spec.replicas.max(1)).collect(),
+            Mode::Replicated => spec.gaps.slots(spec.replicas.max(1)).collect(),
             Mode::ReplicatedJob => (0..spec.replicas.max(1)).collect(),
             Mode::Global | Mode::GlobalJob => return None,
         };
@@ -108,7 +108,7 @@ impl<'a> VolumeUser<'a> {
     fn rank(&self, index: u32) -> Option<impl Ord + use<>> {
         let (spec, service) = (self.spec, self.service);
         let runs = spec.mode == Mode::Replicated
-            && index <= spec.replicas
+            && spec.gaps.has_slot(spec.replicas, index)
             && !service.finished.contains(Slot::Index(index));
         let writes =
             self.follows.names.iter().any(|name| is_writable(&service.task_template, name));

@@ -23,7 +23,7 @@ use crate::desired::rollout::{NoopUpdate, Rollout};
 use crate::desired::service_index::ServiceIndex;
 use crate::desired::volumes;
 use crate::desired::writer_terms::WriterTerm;
-use crate::slot::{Slot, SlotId};
+use crate::slot::{Slot, SlotGaps, SlotId};
 use crate::spec::json::{JsonText, LazySpec};
 use crate::spec::networks::EndpointAllocation;
 use crate::spec::registry_auth::RegistryAuth;
@@ -87,17 +87,20 @@ pub(crate) struct ScaleBody {
     /// The autoscaler's reason for this count. `None` if an operator set it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub why: Option<String>,
+    #[serde(default, skip_serializing_if = "SlotGaps::is_empty")]
+    pub gaps: SlotGaps,
 }
 
 impl ScaleBody {
-    /// Returns the body for a count set by an operator.
-    pub(crate) fn manual(replicas: u32) -> Self {
-        Self { v: BODY_VERSION, replicas, why: None }
+    /// Returns the body for a count set by an operator. `old` is the service's current spec, if it has one.
+    pub(crate) fn manual(replicas: u32, old: Option<&ServiceSpec>) -> Self {
+        let gaps = old.map(|old| old.gaps.resized(old.replicas, replicas)).unwrap_or_default();
+        Self { v: BODY_VERSION, replicas, why: None, gaps }
     }
 
     /// Encodes a count chosen by the autoscaler. If it loses against a concurrent write, no conflict is recorded.
-    pub(crate) fn automatic(replicas: u32, why: String) -> Vec<u8> {
-        let body = Self { v: BODY_VERSION, replicas, why: Some(why) };
+    pub(crate) fn automatic(replicas: u32, gaps: SlotGaps, why: String) -> Vec<u8> {
+        let body = Self { v: BODY_VERSION, replicas, why: Some(why), gaps };
         let mut bytes = serde_json::to_vec(&body).unwrap_or_default();
         bytes.push(AUTOMATIC);
         bytes
@@ -255,7 +258,7 @@ impl Service {
         let replicas = self.active().filter(|_| !self.groups.is_empty()).map_or(0, |s| s.replicas);
         let slots: Vec<u32> = match &self.job {
             Some(job) if replicas > 0 => job.due.iter().copied().collect(),
-            _ => (1..=replicas).collect(),
+            _ => self.active().iter().flat_map(|spec| spec.gaps.slots(replicas)).collect(),
         };
         slots.into_iter().filter_map(|index| Some((index, self.group_of(Slot::Index(index))?)))
     }
@@ -396,7 +399,10 @@ impl Services {
     ) -> Self {
         let mut services = Self::default();
         self.volume_users().filter(|it| it.id != id).for_each(|it| services.insert(it.clone()));
-        let service = Service::of(id, body, Some(replicas)).with_volumes(registers);
+        let mut service = Service::of(id, body, Some(replicas)).with_volumes(registers);
+        if let Ok(spec) = &mut service.spec {
+            spec.gaps = ScaleBody::manual(replicas, self.get(id).and_then(Service::active)).gaps;
+        }
         services.insert(service.with_completions(registers).with_declared());
         services.resolve_groups(registers);
         services
@@ -475,8 +481,11 @@ fn read_service(
         Some((body, Wall(record.stamp.ms)))
     });
     let replicas = chosen.as_ref().map(|(scale, _)| scale.replicas);
+    let mut service = Service::of(id, body, replicas);
+    if let (Ok(spec), Some((scale, _))) = (&mut service.spec, &chosen) {
+        spec.gaps = scale.gaps.clone();
+    }
     let scaled = chosen.and_then(|(scale, when)| Some((scale.why?, when)));
-    let service = Service::of(id, body, replicas);
     let rollout = rollout.and_then(|r| r.body.as_deref());
     let noop_update =
         rollout.and_then(|bytes| serde_json::from_slice::<NoopUpdate>(bytes).ok()?.noop_update);
@@ -526,6 +535,15 @@ mod tests {
         assert_eq!(read.registry_auth, secret.registry_auth);
         assert_eq!(without_secrets(stored).to_string(), without);
         assert!(!format!("{secret:?}").contains("password"), "{secret:?}");
+    }
+
+    #[test]
+    fn the_layout_of_a_replica_count_is_fixed() {
+        let stored = |body: &ScaleBody| serde_json::to_string(body).unwrap();
+        let mut body = ScaleBody::manual(2, None);
+        assert_eq!(stored(&body), r#"{"v":1,"replicas":2}"#);
+        body.gaps = SlotGaps::between(&[1, 4].into());
+        assert_eq!(stored(&body), r#"{"v":1,"replicas":2,"gaps":[2,3]}"#);
     }
 
     #[test]

@@ -29,6 +29,7 @@ pub struct ServiceInfo {
     pub update_status: Option<UpdateStatus>,
     pub running: u64,
     pub desired: u64,
+    pub gaps: crate::slot::SlotGaps,
     /// Number of completed slots. For a job, those of its current iteration.
     pub completed: u64,
     pub job: Option<JobInfo>,

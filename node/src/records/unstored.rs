@@ -35,7 +35,7 @@ impl UnstoredRecords {
         }
     }
 
-    /// Whether an unstored record removes the slot's service or scales it below the slot's index.
+    /// Whether an unstored record removes the slot's service or scales the slot away.
     pub(super) fn removes_slot(&self, slot_id: SlotId, registers: &Registers, at: Instant) -> bool {
         let newer = |kind| {
             let (record, offered) = self.0.get(&Key { kind, id: slot_id.service.0 })?;
@@ -46,6 +46,6 @@ impl UnstoredRecords {
         let scale = newer(Kind::Scale)
             .and_then(|record| serde_json::from_slice::<ScaleBody>(record.body.as_ref()?).ok());
         newer(Kind::Service).is_some()
-            || matches!((slot_id.slot, scale), (Slot::Index(index), Some(scale)) if index > scale.replicas)
+            || matches!((slot_id.slot, scale), (Slot::Index(index), Some(scale)) if !scale.gaps.has_slot(scale.replicas, index))
     }
 }

@@ -28,6 +28,7 @@ use crate::spec::ServiceSpec;
 use crate::spec::scale::{AutoscaleSpec, Metric};
 use crate::tasks::Tasks;
 use crate::view::View;
+use busy::BusySlots;
 pub use policy::{LoadSample, SAMPLE_INTERVAL, ScalingDecision, ScalingPolicy};
 
 /// The default warm-up time: the load of a replica that became ready more recently is ignored.
@@ -275,8 +276,11 @@ impl Scaling {
         let ready = ready_replicas(&env.view, id);
         let failing = tasks.repeated_failures(&env.view, id, spec, now.wall).is_some();
         let activity = self.activity.entry(id).or_default();
-        activity.retain(|slot, (at, _)| *slot <= spec.replicas && now.at.since(*at) <= READING_TTL);
+        activity.retain(|slot, (at, _)| {
+            spec.gaps.has_slot(spec.replicas, *slot) && now.at.since(*at) <= READING_TTL
+        });
         let levels = activity.iter().map(|(slot, (_, level))| (*slot, *level)).collect();
+        let busy = BusySlots::of(&env.view, spec, &levels);
         let node_readings = self.node_readings.entry(id).or_default();
         node_readings.retain(|_, (at, _)| now.at.since(*at) <= READING_TTL);
         let readings = || node_readings.values().map(|(_, reading)| reading);
@@ -297,7 +301,7 @@ impl Scaling {
             },
             used: used / u64::from(sharers),
             failing,
-            busy_slot: busy::highest_busy_slot(&levels),
+            busy_floor: busy.floor(),
             requests: requests.reduce(u64::saturating_add),
             stable: env.view.members().has_majority()
                 && now.at.since(env.view.member_state_changed_at())
@@ -312,7 +316,8 @@ impl Scaling {
             self.policies.insert(id, before);
             return;
         }
-        let body = ScaleBody::automatic(decision.count, decision.reason);
+        let body =
+            ScaleBody::automatic(decision.count, busy.gaps_at(decision.count), decision.reason);
         store.write_own_bytes(env, peers, Key { kind: Kind::Scale, id: id.0 }, body, now);
     }
 }

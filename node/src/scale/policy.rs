@@ -50,8 +50,8 @@ pub struct LoadSample {
     pub stable: bool,
     /// Whether the tasks keep failing. More replicas would only fail more often.
     pub failing: bool,
-    /// The highest slot that is busy while a lower one is idle, or 0.
-    pub busy_slot: u32,
+    /// The lowest count that stops no busy replica.
+    pub busy_floor: u32,
 }
 
 /// A new replica count, with the reason.
@@ -256,8 +256,8 @@ impl ScalingPolicy {
             return None;
         }
         let mut count = peak.max(load.count - load.count.div_ceil(4));
-        if load.busy_slot < load.count {
-            count = count.max(load.busy_slot);
+        if load.busy_floor < load.count {
+            count = count.max(load.busy_floor);
         } else if at.since(*self.busy_since.get_or_insert(at)) < MAX_BUSY_DELAY {
             return None;
         }

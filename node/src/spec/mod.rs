@@ -30,7 +30,7 @@ use placement::generic::Amounts;
 use serde::Deserialize;
 use serde_json::{Map, Value};
 
-use crate::slot::{PortStatus, TaskState, TemplateId};
+use crate::slot::{PortStatus, SlotGaps, TaskState, TemplateId};
 use crate::spec::networks::Attachment;
 pub use crate::spec::partition::{PARTITION_LABEL, Partition};
 use crate::spec::proxy_protocol::ProxyProtocol;
@@ -144,6 +144,8 @@ pub struct ServiceSpec {
     pub mode: Mode,
     /// The replica count. For a replicated job, the total number of completions.
     pub replicas: u32,
+    /// Stored with the replica count, and not part of Docker's spec.
+    pub gaps: SlotGaps,
     /// For a replicated job: the number of slots that may run concurrently.
     pub max_concurrent: u32,
     /// The autoscaling settings, if autoscaling is enabled.
@@ -246,6 +248,7 @@ impl ServiceSpec {
             name: spec.name.clone(),
             mode,
             replicas,
+            gaps: SlotGaps::default(),
             max_concurrent,
             scale: scale::parse(&spec, mode)?,
             partition: partition::parse(&spec)?,

@@ -14,7 +14,7 @@ use placement::{Cluster, Holder, Request, Roster, misplaced, race};
 
 use crate::desired::completions::FinishedSlots;
 use crate::desired::services::Service;
-use crate::slot::{Claim, Phase, Slot, SlotId, TemplateId};
+use crate::slot::{Claim, Phase, Slot, SlotGaps, SlotId, TemplateId};
 use crate::spec::{Mode, Partition, RestartPolicy, ServiceSpec};
 use crate::view::claims::strength;
 use crate::view::members::Members;
@@ -29,6 +29,7 @@ pub(crate) struct DesiredSlots {
     pub request: Request,
     pub mode: Mode,
     pub replicas: u32,
+    pub gaps: SlotGaps,
     /// For a replicated job: the slots that are due.
     pub due: Arc<BTreeSet<u32>>,
     pub template: TemplateId,
@@ -52,6 +53,7 @@ impl DesiredSlots {
             request: crate::view::to_placement::request(service.id, spec),
             mode: spec.mode,
             replicas: spec.replicas,
+            gaps: spec.gaps.clone(),
             due: service.job.as_ref().map(|job| Arc::clone(&job.due)).unwrap_or_default(),
             template: spec.template,
             rolling: service
@@ -92,7 +94,7 @@ impl DesiredSlots {
     fn index(&self, slot: Slot) -> Option<u32> {
         match (self.mode, slot) {
             (Mode::Replicated, Slot::Index(index)) => {
-                (1..=self.replicas).contains(&index).then_some(index)
+                self.gaps.has_slot(self.replicas, index).then_some(index)
             }
             (Mode::ReplicatedJob, Slot::Index(index)) => self.due.contains(&index).then_some(index),
             (Mode::Global | Mode::GlobalJob, Slot::Node(_)) => Some(0),
@@ -103,7 +105,7 @@ impl DesiredSlots {
     /// The indexes of the desired numbered slots.
     fn numbered(&self) -> Vec<u32> {
         match self.mode {
-            Mode::Replicated => (1..=self.replicas).collect(),
+            Mode::Replicated => self.gaps.slots(self.replicas).collect(),
             Mode::ReplicatedJob => self.due.iter().copied().collect(),
             Mode::Global | Mode::GlobalJob => Vec::new(),
         }
@@ -126,7 +128,7 @@ impl DesiredSlots {
 /// Whether the spec of a long-running service includes this slot.
 pub(crate) fn is_desired(spec: &ServiceSpec, slot: Slot) -> bool {
     match (spec.mode, slot) {
-        (Mode::Replicated, Slot::Index(index)) => (1..=spec.replicas).contains(&index),
+        (Mode::Replicated, Slot::Index(index)) => spec.gaps.has_slot(spec.replicas, index),
         (Mode::Global, Slot::Node(_)) => true,
         _ => false,
     }

@@ -113,11 +113,9 @@ impl VolumeReconciler<'_> {
 /// The slots whose replication group has the volume. A service without replicas counts with its first slot.
 fn slots_using<'a>(view: &'a View, volume: &'a str) -> impl Iterator<Item = (&'a Service, Slot)> {
     view.services().volume_users().flat_map(move |service| {
-        let replicas = service
-            .active()
-            .filter(|spec| spec.replication.is_some())
-            .map_or(0, |it| it.replicas.max(1));
-        let slots = (1..=replicas).map(Slot::Index);
+        let spec = service.active().filter(|spec| spec.replication.is_some());
+        let slots =
+            spec.into_iter().flat_map(|it| it.gaps.slots(it.replicas.max(1))).map(Slot::Index);
         let uses = move |slot: &Slot| service.volumes_of(*slot).iter().any(|it| it == volume);
         slots.filter(uses).map(move |slot| (service, slot))
     })

@@ -214,7 +214,10 @@ impl Snapshot {
             return Ok(());
         }
         match u32::try_from(replicas).ok().filter(|_| replicas <= MAX_REPLICAS) {
-            Some(replicas) => desired.replicas = replicas,
+            Some(replicas) => {
+                desired.gaps = desired.gaps.resized(desired.replicas, replicas);
+                desired.replicas = replicas;
+            }
             None => return Err(ChangeError::TooManyReplicas { name, replicas }),
         }
         Ok(())

@@ -119,7 +119,9 @@ impl Snapshot {
         let mut slots: Vec<Slot> = service.claims.keys().copied().collect();
         if let Some(desired) = &service.desired {
             match desired.mode {
-                Mode::Replicated => slots.extend((1..=desired.replicas).map(Slot::Index)),
+                Mode::Replicated => {
+                    slots.extend(desired.gaps.slots(desired.replicas).map(Slot::Index))
+                }
                 Mode::ReplicatedJob => slots.extend((0..desired.replicas).map(Slot::Index)),
                 Mode::Global | Mode::GlobalJob => {
                     slots.extend(self.members.keys().copied().map(Slot::Node))

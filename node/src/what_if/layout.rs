@@ -33,7 +33,7 @@ impl DesiredService {
         }
         match slot {
             Slot::Index(index) => {
-                self.mode == Mode::Replicated && (1..=self.replicas).contains(&index)
+                self.mode == Mode::Replicated && self.gaps.has_slot(self.replicas, index)
             }
             Slot::Node(_) => self.mode == Mode::Global,
         }
@@ -46,7 +46,7 @@ impl DesiredService {
             None if self.mode.is_global() => BTreeSet::new(),
             None => {
                 let finished = |index: &u32| self.finished.contains(&Slot::Index(*index));
-                (1..=self.replicas).filter(|index| !finished(index)).collect()
+                self.gaps.slots(self.replicas).filter(|index| !finished(index)).collect()
             }
         }
     }

@@ -41,7 +41,7 @@ use crate::io::answers::Availability;
 use crate::peers::state::Peers;
 use crate::records::Records;
 use crate::scale::explain_replica_count;
-use crate::slot::{Claim, Epoch, Phase, Slot};
+use crate::slot::{Claim, Epoch, Phase, Slot, SlotGaps};
 use crate::slots::takeover::pending_reasons;
 use crate::spec::{Mode, Partition, ServiceSpec};
 use crate::view::View;
@@ -112,6 +112,7 @@ pub struct DesiredService {
     pub mode: Mode,
     /// Replicated services and jobs only.
     pub replicas: u32,
+    pub gaps: SlotGaps,
     pub partition: Partition,
     /// Whether a rolling update is in progress.
     pub rolling: bool,
@@ -210,6 +211,7 @@ fn snapshot_service(
         request: env.view.request_near_data(service, spec),
         mode: spec.mode,
         replicas: spec.replicas,
+        gaps: spec.gaps.clone(),
         partition: spec.partition,
         rolling: service.rollout.as_ref().is_some_and(Rollout::is_running),
         stop_first: spec.runs_once() || spec.replication.is_some(),
@@ -268,7 +270,9 @@ fn finished_slots(view: &View, service: &Service, spec: &ServiceSpec) -> BTreeSe
         return BTreeSet::new();
     }
     let standing = view.occupancy(service.id);
-    let numbered = (1..=spec.replicas)
+    let numbered = spec
+        .gaps
+        .slots(spec.replicas)
         .filter(|index| standing.is_some_and(|standing| standing.is_finished(*index)));
     let on_nodes = service.finished.done.slots().chain(service.finished.failed.slots());
     numbered.map(Slot::Index).chain(on_nodes.filter(|slot| matches!(slot, Slot::Node(_)))).collect()

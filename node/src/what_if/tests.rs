@@ -79,6 +79,7 @@ pub(super) fn holding(on: u32) -> ClaimSnapshot {
 
 pub(super) fn wants(id: u128, replicas: u32) -> DesiredService {
     DesiredService {
+        gaps: Default::default(),
         request: Request { service: ServiceId(id), ..Request::default() },
         mode: Mode::Replicated,
         replicas,

@@ -1,6 +1,6 @@
 //! The autoscaler on one core, with the load of each replica under the test's control.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use membership::id::TaskId;
 use node::Input;
@@ -118,10 +118,33 @@ fn zero_stops_the_service_until_it_is_scaled_up() {
     assert_eq!(web.count(), 2);
 }
 
+fn only(busy: u32) -> impl Fn(u32, u64) -> (u64, u64) {
+    move |slot, _| (if slot == busy { 500 } else { 0 }, 0)
+}
+
 #[test]
-fn scaling_down_waits_for_a_busy_replica_but_not_for_ever() {
-    let only = |busy: u32| move |slot, _| (if slot == busy { 500 } else { 0 }, 0);
+fn scaling_down_removes_idle_replicas_and_scaling_up_fills_their_slots() {
     let mut web = Service::new(4, json!({}));
+    let starts = web.host.starts.len();
+    web.run(320, only(4));
+    assert_eq!(web.host.running(), [Slot::Index(4)].into());
+    assert_eq!(web.host.starts.len(), starts, "the busy replica was restarted");
+    web.host = web.host.restart();
+    web.host.update(|spec| spec["TaskTemplate"]["ContainerSpec"]["Env"] = json!(["V=2"]));
+    web.host.advance(10_000);
+    let listed: BTreeSet<Slot> = web.host.node.tasks().iter().map(|task| task.slot()).collect();
+    assert_eq!((web.host.view().running, listed), (1, [Slot::Index(4)].into()));
+    web.scale(3);
+    assert_eq!(web.host.running(), [1, 2, 4].map(Slot::Index).into());
+    web.scale(5);
+    assert_eq!(web.host.running(), [1, 2, 3, 4, 5].map(Slot::Index).into());
+}
+
+#[test]
+fn with_a_local_volume_scaling_down_waits_for_a_busy_replica_but_not_for_ever() {
+    let mut web = Service::new(4, json!({}));
+    let mounts = json!([{ "Type": "volume", "Source": "data-{{.Task.Slot}}", "Target": "/data" }]);
+    web.host.update(|spec| spec["TaskTemplate"]["ContainerSpec"]["Mounts"] = mounts);
     web.run(600, only(3));
     assert_eq!(web.count(), 3);
     web.run(200, only(1));

@@ -66,7 +66,7 @@ fn violates(
 ) -> bool {
     let Some(own) = truth.tasks.get(&task).filter(|own| own.ready) else { return false };
     let desired = match own.slot_id.slot {
-        Slot::Index(index) => !view.global && u64::from(index) <= view.desired,
+        Slot::Index(index) => !view.global && view.has_slot(index),
         // The slot of a global service cannot run anywhere else.
         Slot::Node(_) => view.global && !view.draining,
     };

@@ -43,6 +43,7 @@ fn task(n: u128) -> TaskId {
 
 fn view() -> OwnView {
     OwnView {
+        gaps: Default::default(),
         draining: false,
         desired: 2,
         global: false,

@@ -101,7 +101,7 @@ impl RunMetrics {
                 self.stops += 1;
                 self.last_action = at;
                 let desired = view.as_ref().is_some_and(|view| match slot_id.slot {
-                    Slot::Index(index) => u64::from(index) <= view.desired,
+                    Slot::Index(index) => view.has_slot(index),
                     Slot::Node(_) => view.desired > 0,
                 });
                 if !desired {

@@ -40,6 +40,7 @@ impl Fixture {
 
     fn view(desired: u64) -> OwnView {
         OwnView {
+            gaps: Default::default(),
             draining: false,
             desired,
             global: false,

@@ -73,6 +73,14 @@ impl Run {
         Ok(agreed.map(|(_, wanted)| wanted).unwrap_or_default())
     }
 
+    /// The slot numbers of a replicated service, according to the first active host.
+    pub(super) fn slots_of(&self, service: ServiceId, desired: u64) -> Vec<u32> {
+        let active = self.world.hosts.iter().filter(|host| host.is_active());
+        let mut views = active.flat_map(|host| &host.process).flat_map(|it| it.core.services());
+        let gaps = views.find(|view| view.id == service).map(|view| view.gaps).unwrap_or_default();
+        gaps.slots(u32::try_from(desired).unwrap_or(u32::MAX)).collect()
+    }
+
     /// Checks that every desired slot is ready exactly once and that nothing else runs.
     pub fn check_converged(&self) -> Result<(), String> {
         let mut slot_ids: BTreeSet<SlotId> = BTreeSet::new();
@@ -108,7 +116,7 @@ impl Run {
                     unplaceable.insert(service);
                 }
                 Mode::Replicated => {
-                    let slots = 1..=u32::try_from(desired).unwrap_or(u32::MAX);
+                    let slots = self.slots_of(service, desired).into_iter();
                     let slots = slots.map(|slot| SlotId { service, slot: Slot::Index(slot) });
                     for slot_id in slots {
                         if self.waits_for_data(&spec, slot_id) {

@@ -65,7 +65,7 @@ impl Run {
             if mode != Mode::Replicated {
                 continue;
             }
-            for slot in 1..=u32::try_from(desired).unwrap_or(u32::MAX) {
+            for slot in self.slots_of(service, desired) {
                 let slot_id = SlotId { service, slot: Slot::Index(slot) };
                 if !self.waits_for_data(&text, slot_id) {
                     for volume in replicated.volumes(slot).map_err(|error| error.to_string())? {

@@ -11,7 +11,7 @@ use membership::id::{AssetId, Incarnation, NetworkId, NodeId, ServiceId, TaskId}
 use membership::member::{MemberState, Resources};
 use membership::record::{Digest, Key};
 use membership::time::Millis;
-use node::slot::{Epoch, Phase, SlotId, TemplateId};
+use node::slot::{Epoch, Phase, SlotGaps, SlotId, TemplateId};
 use node::spec::Partition;
 
 use crate::kernel::time::At;
@@ -100,6 +100,7 @@ pub struct OwnView {
     pub draining: bool,
     /// The desired replica count; 0 if the service was removed. Global services have one replica per node.
     pub desired: u64,
+    pub gaps: SlotGaps,
     pub global: bool,
     pub partition: Partition,
     /// An outdated task on this node may be stopped before its successor is ready.
@@ -115,6 +116,14 @@ pub struct OwnView {
     pub per_node: u64,
     /// The template of an up-to-date task.
     pub template: TemplateId,
+}
+
+impl OwnView {
+    /// Whether a replicated service has the slot.
+    pub fn has_slot(&self, index: u32) -> bool {
+        // The slots of a job are numbered from 0.
+        index == 0 || self.gaps.has_slot(u32::try_from(self.desired).unwrap_or(u32::MAX), index)
+    }
 }
 
 /// One observation.

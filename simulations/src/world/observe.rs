@@ -291,6 +291,7 @@ impl World {
                     draining,
                     // An older service has the same name, so no replicas are desired for now.
                     desired: if view.shadowed_by.is_some() { 0 } else { view.desired },
+                    gaps: view.gaps,
                     global: spec.mode.is_global(),
                     partition: spec.partition,
                     stop_first: !spec.update.start_first || !spec.host_ports.is_empty(),

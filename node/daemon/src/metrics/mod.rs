@@ -372,6 +372,7 @@ mod tests {
             name: "mail".to_owned(),
             spec: Default::default(),
             previous_spec: None,
+            gaps: Default::default(),
             update_status: None,
             running: 0,
             desired: 2,

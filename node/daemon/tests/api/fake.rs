@@ -225,6 +225,7 @@ impl World {
             idle: None,
             count: spec.scale.map(|_| ("its replicas follow the load".to_owned(), None)),
             desired: Some(DesiredService {
+                gaps: Default::default(),
                 request: Request {
                     service: id,
                     resources: spec.reservation,
@@ -326,6 +327,7 @@ impl World {
                     update_status: None,
                     running: 0,
                     desired: 0,
+                    gaps: Default::default(),
                     completed: 0,
                     job: is_job.then_some(JobInfo { iteration: 0, executed: now }),
                     shadowed_by: None,
