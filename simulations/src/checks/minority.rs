@@ -19,6 +19,10 @@ const NOTICE: Span = Span::secs(15);
 /// How long a minority may keep a fenced replica: twice the sum of detection, the fixed 20 s delay and a graceful stop.
 const FENCED: Span = Span::secs(90);
 
+/// How long both sides of a stable partition may run a fenced slot before one decides to stop it: twice the sum of
+/// detection and the fixed 20 s delay.
+const SPLIT: Span = Span::secs(60);
+
 #[derive(Debug, Default)]
 pub(super) struct Minority {
     /// When each host entered a minority partition.
@@ -32,12 +36,37 @@ pub(super) struct Minority {
     /// When each host was last in a majority of the members it knows, without knowing all. It cannot count hosts that
     /// joined on the other side of a partition, and a host that was reinstalled while isolated is a whole cluster.
     alone: BTreeMap<HostIx, At>,
+    /// Tasks whose node has decided to stop them.
+    released: BTreeSet<TaskId>,
 }
 
 impl Minority {
     fn note_health(&mut self, host: HostIx, healthy: bool) {
         let impaired = self.impaired.entry(host).or_default();
         *impaired = if healthy { impaired.saturating_sub(1) } else { *impaired + 1 };
+    }
+
+    /// A side that does not know of new members may keep its fenced replicas. The new members are learners, so their
+    /// side must not run the same slots.
+    fn check_split(&mut self, at: At, truth: &GroundTruth, findings: &mut Findings) {
+        if at.since(truth.partitions_since) <= SPLIT || truth.any_clone(at) {
+            return;
+        }
+        for (slot_id, ready) in &truth.ready {
+            let kept = ready.iter().filter(|id| !self.released.contains(id));
+            let kept = kept.filter_map(|id| truth.tasks.get(id)).filter(|task| {
+                task.fenced && self.impaired.get(&task.host).is_none_or(|count| *count == 0)
+            });
+            let hosts: Vec<HostIx> = kept.map(|task| task.host).collect();
+            let sides: BTreeSet<_> =
+                hosts.iter().filter_map(|it| truth.partition_of.get(it)).collect();
+            if sides.len() > 1 && hosts.iter().any(|host| self.alone.get(host) == Some(&at)) {
+                let slot = ShortSlot(*slot_id);
+                let text = format!("{slot} (fenced) runs on both sides of a partition: {hosts:?}");
+                findings.push(at, "minority", text);
+                self.released.extend(ready);
+            }
+        }
     }
 }
 
@@ -66,6 +95,7 @@ impl Check for Minority {
             Observation::ProcessStarted { host, .. } => {
                 self.started.insert(*host, at);
             }
+            Observation::Released { task, .. } => _ = self.released.insert(*task),
             Observation::Engine { host, healthy } => self.note_health(*host, *healthy),
             Observation::Overloaded { host, overloaded } => self.note_health(*host, !overloaded),
             Observation::Start { host, slot_id, view: Some(view), .. }
@@ -101,6 +131,7 @@ impl Check for Minority {
                 self.alone.insert(*host, at);
             }
         }
+        self.check_split(at, truth, findings);
         let small = &self.minority_since;
         let kept =
             truth.tasks.iter().filter(|(_, task)| task.fenced && task.ready).filter(|(_, task)| {

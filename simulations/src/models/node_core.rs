@@ -11,6 +11,7 @@ use membership::member::Profile;
 use membership::record::Record;
 use membership::time::{Instant, Now};
 use node::Node;
+use node::images::backup::ImageCatalog;
 use node::io::answers::{AssetInfo, ConflictInfo, MemberInfo, ServiceInfo, TaskInfo};
 use node::io::command::Maintenance;
 use node::io::network::config::DesiredNetworkConfig;
@@ -56,6 +57,10 @@ pub trait Core: std::fmt::Debug {
     fn network_config(&self) -> Arc<DesiredNetworkConfig>;
     /// The peers that it requests images from.
     fn image_sources(&self) -> Vec<NodeId>;
+    /// The input for choosing the hosts that back up each image.
+    fn image_catalog(&self) -> Option<ImageCatalog> {
+        None
+    }
     fn pending(&self, maintenance: Maintenance) -> Vec<String>;
 }
 
@@ -111,6 +116,10 @@ impl Core for Node {
 
     fn pending(&self, maintenance: Maintenance) -> Vec<String> {
         Self::pending(self, maintenance)
+    }
+
+    fn image_catalog(&self) -> Option<ImageCatalog> {
+        Self::image_catalog(self)
     }
 
     fn image_sources(&self) -> Vec<NodeId> {

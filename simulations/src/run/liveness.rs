@@ -75,8 +75,7 @@ impl Run {
 
     /// The slot numbers of a replicated service, according to the first active host.
     pub(super) fn slots_of(&self, service: ServiceId, desired: u64) -> Vec<u32> {
-        let active = self.world.hosts.iter().filter(|host| host.is_active());
-        let mut views = active.flat_map(|host| &host.process).flat_map(|it| it.core.services());
+        let mut views = self.services().into_iter();
         let gaps = views.find(|view| view.id == service).map(|view| view.gaps).unwrap_or_default();
         gaps.slots(u32::try_from(desired).unwrap_or(u32::MAX)).collect()
     }
@@ -408,6 +407,7 @@ impl Run {
             self.checks.findings.push(at, "networks", why);
         }
         self.require_copies_in_sync();
+        self.require_image_backups();
         self.note(Observation::Converged { excluded: self.excluded() });
         self.pass(QUIET_PERIOD);
     }

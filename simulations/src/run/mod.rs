@@ -6,6 +6,7 @@ pub mod faults;
 mod files;
 mod liveness;
 mod networks;
+mod operations;
 pub mod operators;
 pub mod snapshot;
 mod step;

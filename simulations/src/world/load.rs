@@ -2,7 +2,7 @@
 //!
 //! A service's load is shared evenly by all its running replicas, wherever they are, up to one core each.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use membership::id::{ServiceId, TaskId};
 use node::io::answers::ServiceInfo;
@@ -18,6 +18,8 @@ use crate::world::observation::ScalingSample;
 pub const REQUEST_US: u64 = 40_000;
 /// The maximum CPU usage of a replica, in millicores.
 pub const CORE: u64 = 1_000;
+/// The CPU time that a queue worker needs to start. Longer than the autoscaler's default warm-up.
+const WORKER_STARTUP: Span = Span::secs(45);
 /// The time it takes to read a host's counters.
 const READING: Span = Span::ms(2);
 
@@ -26,6 +28,8 @@ const READING: Span = Span::ms(2);
 pub struct Loads {
     /// The load in millicores, when it was set, and whether that was an increase.
     work: BTreeMap<String, (u64, At, bool)>,
+    /// Services of queue workers, see [`World::worker_load`].
+    pub workers: BTreeSet<String>,
     used: BTreeMap<TaskId, (At, u64)>,
     taken: BTreeMap<(HostIx, ServiceId), (At, u64)>,
 }
@@ -73,6 +77,16 @@ impl World {
         followed.collect()
     }
 
+    /// A queue worker uses a whole core while it starts. Then only the highest running slot is busy, at half a core.
+    fn worker_load(&self, ix: HostIx, task: TaskId, used_us: u64) -> Option<u64> {
+        let own = self.hosts[ix.i()].engine.containers().find(|it| it.task == task)?;
+        self.loads.workers.get(&own.service_name)?;
+        let mut all = self.hosts.iter().flat_map(|host| host.engine.containers());
+        let is_busy =
+            !all.any(|it| it.service == own.service && it.is_running() && it.slot > own.slot);
+        Some(if used_us < WORKER_STARTUP.0 { CORE } else { u64::from(is_busy) * CORE / 2 })
+    }
+
     pub(super) fn measure(&mut self, ix: HostIx, request: &MeasureRequest) {
         let mut measured = Measured { host: request.host, ..Measured::default() };
         for (task, ..) in &request.tasks {
@@ -85,6 +99,7 @@ impl World {
             let running: u64 = running.map(|host| host.engine.running_of(service) as u64).sum();
             let each = (self.load_of(&name) / running.max(1)).min(CORE);
             let (at, used) = self.loads.used.get(task).copied().unwrap_or((self.now, 0));
+            let each = self.worker_load(ix, *task, used).unwrap_or(each);
             // Millicores times microseconds, converted to microseconds of CPU time.
             let used = used + each * self.now.since(at).0 / 1_000;
             self.loads.used.insert(*task, (self.now, used));

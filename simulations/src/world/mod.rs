@@ -266,7 +266,7 @@ pub struct World {
     /// A deliberate bug in the volume driver, if any.
     pub volume_bug: Option<volumes::VolumeBug>,
     cloud: provisioning::Cloud,
-    loads: load::Loads,
+    pub(crate) loads: load::Loads,
     net: Net,
     by_id: BTreeMap<NodeId, HostIx>,
     /// Hosts that share another host's ID because they have a copy of its disk.

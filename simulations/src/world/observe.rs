@@ -279,7 +279,9 @@ impl World {
         let services = process.core.services();
         let members = process.core.members();
         let me = members.iter().find(|member| member.is_me);
-        let draining = me.is_some_and(|me| me.state == MemberState::Draining);
+        // A removed node must run nothing.
+        let is_removed = me.is_some_and(|me| me.state == MemberState::Left);
+        let draining = is_removed || me.is_some_and(|me| me.state == MemberState::Draining);
         let hosts: Vec<Host> = members.iter().filter_map(|member| self.as_host(member)).collect();
         let own = me.and_then(|me| hosts.iter().find(|host| host.id == me.id));
         services
@@ -290,7 +292,11 @@ impl World {
                 let own = OwnView {
                     draining,
                     // An older service has the same name, so no replicas are desired for now.
-                    desired: if view.shadowed_by.is_some() { 0 } else { view.desired },
+                    desired: if view.shadowed_by.is_some() || is_removed {
+                        0
+                    } else {
+                        view.desired
+                    },
                     gaps: view.gaps,
                     global: spec.mode.is_global(),
                     partition: spec.partition,

@@ -17,6 +17,7 @@ mod membership;
 mod mutants;
 mod networks;
 mod once_runs;
+mod operations;
 mod overload;
 mod partitions;
 mod removal;

@@ -1,6 +1,8 @@
 //! Nodes with one deliberate bug each: a real node whose inputs or effects are tampered with. A test runs each mutant
 //! and expects the corresponding check to fail, since a check that no mutant can trigger proves nothing.
 
+mod members;
+mod spurious;
 mod volumes;
 
 use std::cell::RefCell;
@@ -9,21 +11,22 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use membership::fact::{FactKey, SignedFact};
-use membership::id::{Incarnation, NodeId, ServiceId, TaskId};
+use membership::id::{Incarnation, NodeId, ServiceId};
 use membership::member::MemberState;
 use membership::message::Message;
 use membership::record::{Kind, Record};
 use membership::time::{Instant, Millis, Now};
 use membership::wire;
 use node::Settings;
+use node::images::backup::ImageCatalog;
 use node::io::answers::{AssetInfo, ConflictInfo, MemberInfo, ServiceInfo, TaskInfo};
 use node::io::command::{Command, Maintenance};
 use node::io::hosts::HostLists;
 use node::io::network::config::DesiredNetworkConfig;
-use node::io::runtime::{ActionId, ActionResult, RuntimeAction, StartTask};
+use node::io::runtime::{ActionResult, RuntimeAction, StartTask};
 use node::io::{Effect, Input, Notice};
 use node::query::networks::NetworkInfo;
-use node::slot::{ClaimPart, Epoch, Phase, SlotId, TaskState};
+use node::slot::{ClaimPart, Epoch, Phase, SlotId};
 use node::spec::PARTITION_LABEL;
 use node::what_if::Snapshot;
 use serde_json::{Value, json};
@@ -31,14 +34,6 @@ use serde_json::{Value, json};
 use crate::models::node_core::{Core, CoreFactory, StartArgs};
 use crate::models::node_factory;
 
-/// The restart interval of `RestartsTasksOccasionally`: long enough for the cluster to converge in between.
-const OCCASIONAL_RESTART_INTERVAL: Millis = Millis(170_000);
-/// The restart interval of `RestartsTasksConstantly`: too short for the cluster to converge.
-const CONSTANT_RESTART_INTERVAL: Millis = Millis(50_000);
-/// The interval at which `ResendsFacts` resends its facts.
-const RESEND_INTERVAL: Millis = Millis(45_000);
-/// The minimum interval at which `RepeatsJobs` reruns a slot.
-const RERUN_INTERVAL: Millis = Millis(60_000);
 /// `DropsProbeAcks` starts dropping acks after this delay, so that it first sees its peers alive.
 const DROP_ACKS_AFTER: Millis = Millis(60_000);
 
@@ -111,6 +106,14 @@ pub enum Mutation {
     OmitsLingeringClaim,
     /// Measures zero load on its replicas.
     ReportsZeroLoad,
+    /// Counts the load of replicas that are still starting.
+    SkipsWarmUp,
+    /// Chooses a single host for the backups of all images.
+    KeepsOneImageBackup,
+    /// Counts learners as voters.
+    CountsLearners,
+    /// Does not notice that it was removed from the cluster.
+    IgnoresOwnRemoval,
     /// Deprovisions hosts before they have handed over their replicas.
     DeprovisionsWithoutDraining,
     /// Promotes its local copy of a volume even if a peer has a newer one.
@@ -237,6 +240,8 @@ impl Mutant {
                 records.retain(|record| !record.is_tombstone());
                 Some(Input::Message { from, message: Message::Records { records, confirm } })
             }
+            (Mutation::CountsLearners, input) => Some(members::promote_learners(input)),
+            (Mutation::IgnoresOwnRemoval, input) => members::hide_own_removal(&*self.core, input),
             (_, input) => Some(input),
         }
     }
@@ -389,6 +394,7 @@ impl Mutant {
                 let is_labelled = |mount: &Value| !mount["VolumeOptions"]["Labels"].is_null();
                 return mounts.into_iter().for_each(|mounts| mounts.retain(is_labelled));
             }
+            Mutation::SkipsWarmUp => return spec["Labels"]["shoal.scale.warmup"] = json!("1s"),
             // An unset policy may be chosen automatically, so force `available`.
             Mutation::IgnoresPartitionPolicy => {
                 std::mem::replace(&mut spec["Labels"], json!({ PARTITION_LABEL: "available" }))
@@ -396,72 +402,6 @@ impl Mutant {
             _ => return,
         };
         self.stripped.borrow_mut().insert(name, part);
-    }
-
-    /// Returns a start of a slot that another node runs.
-    fn move_something(&self, now: Now) -> Option<Effect> {
-        let others = self.core.members().into_iter().filter(|member| !member.is_me);
-        let alive = others.filter(|member| member.state == MemberState::Alive);
-        let alive: BTreeSet<_> = alive.map(|member| member.id).collect();
-        let theirs = |task: &TaskInfo| {
-            let slot_id = SlotId { service: task.service, slot: task.slot() };
-            task.node.is_some_and(|node| alive.contains(&node))
-                && task.state() == TaskState::Running
-                && !self.ran.contains(&slot_id)
-                && self.starts.contains_key(&task.service)
-        };
-        let task = self.core.tasks().into_iter().find(theirs)?;
-        let mut start = self.starts.get(&task.service)?.clone();
-        start.slot = task.slot();
-        start.task = TaskId(u128::MAX - u128::from(now.at.0));
-        start.name = format!("{}.{}", start.service_name, start.task);
-        let action = RuntimeAction::Start(Box::new(start));
-        Some(Effect::Runtime { id: ActionId(u64::MAX - now.at.0), action })
-    }
-
-    /// Returns a start of a slot that this node has already completed.
-    fn repeat(&mut self, now: Now) -> Option<Effect> {
-        if now.at.since(self.last_misbehaved) < RERUN_INTERVAL {
-            return None;
-        }
-        self.last_misbehaved = now.at;
-        let done = |task: &TaskInfo| task.state() == TaskState::Complete;
-        let task = self.core.tasks().into_iter().find(|task| {
-            let slot_id = SlotId { service: task.service, slot: task.slot() };
-            done(task) && self.ran.contains(&slot_id)
-        })?;
-        let mut start = self.starts.get(&task.service)?.clone();
-        start.slot = task.slot();
-        start.task = TaskId(u128::MAX - u128::from(now.at.0));
-        start.name = format!("{}.{}", start.service_name, start.task);
-        let action = RuntimeAction::Start(Box::new(start));
-        Some(Effect::Runtime { id: ActionId(u64::MAX - now.at.0), action })
-    }
-
-    fn resend_facts(&mut self, now: Now) -> Option<Effect> {
-        if now.at.since(self.last_misbehaved) < RESEND_INTERVAL {
-            return None;
-        }
-        self.last_misbehaved = now.at;
-        self.last_facts.clone()
-    }
-
-    fn spurious_stop(&mut self, now: Now) -> Option<Effect> {
-        let every = match self.mutation {
-            Mutation::RestartsTasksOccasionally => OCCASIONAL_RESTART_INTERVAL,
-            Mutation::RestartsTasksConstantly => CONSTANT_RESTART_INTERVAL,
-            _ => return None,
-        };
-        if now.at.since(self.last_misbehaved) < every {
-            return None;
-        }
-        self.last_misbehaved = now.at;
-        let me = self.core.members().into_iter().find(|member| member.is_me)?.id;
-        let mine = |task: &TaskInfo| task.node == Some(me) && task.status.container.is_some();
-        let task = self.core.tasks().into_iter().find(mine)?;
-        let container = task.status.container.clone()?;
-        let action = RuntimeAction::Stop { task: task.id(), container, grace: Millis(0) };
-        Some(Effect::Runtime { id: ActionId(u64::MAX - now.at.0), action })
     }
 }
 
@@ -586,6 +526,14 @@ impl Core for Mutant {
         } else {
             self.core.pending(maintenance)
         }
+    }
+
+    fn image_catalog(&self) -> Option<ImageCatalog> {
+        let mut catalog = self.core.image_catalog()?;
+        if self.mutation == Mutation::KeepsOneImageBackup {
+            catalog.hosts = catalog.hosts.into_iter().take(1).collect();
+        }
+        Some(catalog)
     }
 
     fn image_sources(&self) -> Vec<NodeId> {

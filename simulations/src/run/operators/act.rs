@@ -95,6 +95,9 @@ pub struct ServiceParams {
     /// The number of the service that this one renames, whose volumes it uses.
     #[serde(default, skip_serializing_if = "is_default")]
     pub renames: Option<u32>,
+    /// Autoscaled queue workers, with an image that is pinned to a digest.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub workers: bool,
 }
 
 fn is_default<T: Default + PartialEq>(value: &T) -> bool {
@@ -123,6 +126,7 @@ impl ServiceParams {
             copies: 0,
             with_log: false,
             renames: None,
+            workers: false,
         }
     }
 
@@ -256,12 +260,20 @@ impl ServiceParams {
         if let Some(policy) = &self.partition {
             spec["Labels"] = json!({ "shoal.partition": policy });
         }
+        if self.workers {
+            spec["Labels"] = json!({ "shoal.scale": "1..6", "shoal.scale.calm": "1m" });
+            spec["TaskTemplate"]["ContainerSpec"]["Image"] = worker_image(0).into();
+        }
         if let Some((order, parallelism)) = &self.update {
             spec["UpdateConfig"] =
                 json!({ "Parallelism": parallelism, "Order": order, "FailureAction": "continue" });
         }
         spec
     }
+}
+
+pub(super) fn worker_image(build: u64) -> String {
+    format!("sim/worker@sha256:{build:064x}")
 }
 
 /// An operator action. Services are numbered in order of creation.

@@ -190,6 +190,16 @@ impl Operators {
         )
     }
 
+    /// Removes a node even if it is running.
+    pub fn expel(&mut self, world: &mut World, host: HostIx, id: NodeId) -> CommandNo {
+        self.send(
+            world,
+            host,
+            PendingCommand::RemoveNode { id },
+            Command::RemoveNode { id, force: true },
+        )
+    }
+
     fn members(world: &World, host: HostIx) -> Vec<MemberInfo> {
         world.hosts[host.i()]
             .process
@@ -230,6 +240,7 @@ impl Operators {
         let number = match act {
             OperatorAction::Create { service, draft } => {
                 let name = name_of(*service);
+                world.loads.workers.extend(draft.workers.then(|| name.clone()));
                 let spec = self.with_files(draft.spec(&name), &draft.files);
                 let spec = spec.and_then(|spec| self.attached(spec, &draft.networks, draft.port));
                 spec.map(|spec| self.create(world, on, spec))
@@ -254,6 +265,10 @@ impl Operators {
             OperatorAction::Update { service, tag } => known(service).and_then(|id| {
                 self.update(world, on, id, |spec| {
                     spec["TaskTemplate"]["ContainerSpec"]["Env"] = json!([format!("V={tag}")]);
+                    if spec["Labels"]["shoal.scale"].is_string() {
+                        spec["TaskTemplate"]["ContainerSpec"]["Image"] =
+                            act::worker_image(*tag).into();
+                    }
                 })
             }),
             OperatorAction::Remove { service } => {

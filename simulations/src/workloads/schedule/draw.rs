@@ -4,6 +4,7 @@
 use super::{FAULT_FREE_MS, Schedule, Step, StepAction, UP_MS};
 use crate::kernel::rng::{SimRng, Stream};
 use crate::kernel::time::Span;
+use crate::run::faults::{Fault, Kind};
 use crate::run::operators::{OperatorAction, ServiceParams};
 use crate::world::volumes::VolumeAct;
 
@@ -16,6 +17,9 @@ const FIRST_LABELLED: u32 = 300;
 
 /// The number of the first service with a replicated volume.
 const FIRST_DATABASE: u32 = 400;
+
+/// The number of the service that [`Schedule::draw_operations`] adds.
+const OPERATED: u32 = 500;
 
 /// The range of published ports. It is small so that services collide.
 const FIRST_PORT: u16 = 8_000;
@@ -285,6 +289,60 @@ impl Schedule {
                 }
             }
         }
+    }
+
+    /// Adds autoscaled workers, hosts that join during a partition, or a forced removal, each to one run in 13.
+    pub(super) fn draw_operations(&mut self) {
+        if self.seed >= WITH_DATA {
+            return;
+        }
+        let mut rng = SimRng::new(self.seed.rotate_left(1), Stream::Workload);
+        match self.seed % 13 {
+            10 => self.draw_workers(&mut rng),
+            11 if self.joins_in_partition() => self.draw_join_in_partition(&mut rng),
+            12 if self.hosts >= 3 => self.expelled = Some(rng.below(u64::from(self.hosts)) as u32),
+            _ => {}
+        }
+        self.steps.sort_by_key(|step| step.at_ms);
+    }
+
+    pub(super) fn joins_in_partition(&self) -> bool {
+        self.seed < WITH_DATA && self.seed % 13 == 11 && self.hosts >= 3
+    }
+
+    fn draw_workers(&mut self, rng: &mut SimRng) {
+        let (service, mut at_ms) = (OPERATED, UP_MS + 1_000);
+        let draft = ServiceParams { workers: true, ..ServiceParams::web(rng.between(2, 6)) };
+        let mut act = OperatorAction::Create { service, draft };
+        while at_ms < self.heal_ms {
+            let on = rng.below(u64::from(self.hosts)) as u32;
+            self.steps.push(Step { at_ms, action: StepAction::Operator { on, act } });
+            at_ms += rng.span(Span::secs(30), Span::secs(240)).as_ms();
+            act = match rng.below(2) {
+                0 => OperatorAction::Scale { service, replicas: rng.between(1, 6) },
+                _ => OperatorAction::Update { service, tag: at_ms },
+            };
+        }
+    }
+
+    /// The spare hosts join the smaller side of a partition and outnumber the other, while a fenced service runs.
+    fn draw_join_in_partition(&mut self, rng: &mut SimRng) {
+        let partition = Some("fenced".to_owned());
+        let draft = ServiceParams { partition, ..ServiceParams::web(u64::from(self.hosts)) };
+        let act = OperatorAction::Create { service: OPERATED, draft };
+        self.steps.push(Step { at_ms: UP_MS + 1_000, action: StepAction::Operator { on: 0, act } });
+        // The first host is a seed, and stays on the side of the spares.
+        let larger_side = ((self.hosts - 1) / 2..self.hosts).collect();
+        let (at_ms, lasts_ms) = (UP_MS + FAULT_FREE_MS, rng.between(100_000, 140_000));
+        let faults = [
+            (at_ms, Fault { kind: Kind::Halves, hosts: larger_side, lasts_ms, amount: 0 }),
+            (
+                at_ms + 10_000,
+                Fault { kind: Kind::JoinStorm, hosts: vec![], lasts_ms: 0, amount: 0 },
+            ),
+        ];
+        self.steps.extend(faults.map(|(at_ms, it)| Step { at_ms, action: StepAction::Fault(it) }));
+        self.heal_ms = self.heal_ms.max(at_ms + lasts_ms);
     }
 
     /// Returns the prefix length of the smallest subnet with enough blocks for all hosts, however often each was

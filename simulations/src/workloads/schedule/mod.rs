@@ -17,6 +17,7 @@ pub use file::FileError;
 use crate::kernel::rng::{SimRng, Stream};
 use crate::kernel::time::{At, Span};
 use crate::metrics::Outcome;
+use crate::models::links::HostIx;
 use crate::models::node_core::CoreFactory;
 use crate::run::faults::{FailureDomains, Fault, KINDS, Kind, Mix};
 use crate::run::operators::ActionGenerator;
@@ -56,6 +57,9 @@ pub struct Schedule {
     /// There is no registry: hosts get images from each other.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub local_images: bool,
+    /// The host that is removed by force after healing, while it is running.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub expelled: Option<u32>,
     /// When healing begins, relative to the start.
     pub heal_ms: u64,
     #[serde(default)]
@@ -95,9 +99,13 @@ impl Schedule {
             events_lost,
             start_fails,
             local_images: SimRng::new(seed, Stream::Images).per_mille(250),
+            expelled: None,
             heal_ms,
             steps: Vec::new(),
         };
+        if schedule.joins_in_partition() {
+            schedule.spare = spare.max(3);
+        }
         schedule.draw_faults(&mix, &mut faults);
         // In two runs of seven, hosts are also rebooted and upgraded gracefully.
         if seed % 7 >= 5 {
@@ -122,6 +130,7 @@ impl Schedule {
         schedule.steps.sort_by_key(|step| step.at_ms);
         schedule.draw_assets();
         schedule.draw_networks();
+        schedule.draw_operations();
         schedule
     }
 
@@ -200,6 +209,10 @@ impl Schedule {
         run.schedule_steps(&self.steps);
         run.until(At::ZERO + Span::ms(self.heal_ms));
         run.heal();
+        if let Some(host) = self.expelled {
+            run.expel(HostIx(host));
+        }
+        run.require_autoscaling();
         run.require_liveness();
         run.finish()
     }

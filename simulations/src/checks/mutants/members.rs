@@ -1,0 +1,35 @@
+//! Mutations that affect admissions.
+
+use membership::message::Message;
+use membership::record::{Key, Kind};
+use node::{AdmissionBody, Input};
+
+use crate::models::node_core::Core;
+
+/// Clears the learner flag in incoming admissions.
+pub(super) fn promote_learners(mut input: Input) -> Input {
+    if let Input::Message { message: Message::Records { records, .. }, .. } = &mut input {
+        let admissions = records.iter_mut().filter(|record| record.key.kind == Kind::Admission);
+        for bytes in admissions.filter_map(|record| record.body.as_mut()) {
+            if let Ok(body) = serde_json::from_slice::<AdmissionBody>(bytes) {
+                let voter = AdmissionBody { learner: false, ..body };
+                *bytes = serde_json::to_vec(&voter).unwrap_or_default();
+            }
+        }
+    }
+    input
+}
+
+/// Drops the peers' refusals, and their edits of this node's admission.
+pub(super) fn hide_own_removal(core: &dyn Core, mut input: Input) -> Option<Input> {
+    match &mut input {
+        Input::Removed { .. } => return None,
+        Input::Message { message: Message::Records { records, .. }, .. } => {
+            let me = core.members().into_iter().find(|member| member.is_me);
+            let own = me.map(|me| Key { kind: Kind::Admission, id: me.id.0 });
+            records.retain(|record| Some(record.key) != own);
+        }
+        _ => {}
+    }
+    Some(input)
+}

@@ -1,0 +1,123 @@
+//! Operations whose outcome is defined only in a healed cluster: a forced removal, autoscaling, and the choice of hosts
+//! for image backups.
+
+use std::collections::BTreeSet;
+
+use membership::id::ServiceId;
+use node::images::ImageDigest;
+use node::io::answers::ServiceInfo;
+
+use super::Run;
+use crate::kernel::time::Span;
+use crate::models::links::HostIx;
+use crate::world::observation::Observation;
+
+/// Long enough for a removed node to declare all others down and to take over their slots, if it were going to.
+const EXPULSION: Span = Span::secs(120);
+/// Time limit for scaling workers down to one: twice the sum of a rollout, the warm-up and five steps of a minute.
+const SCALE_DOWN_TIMEOUT: Span = Span::secs(1_200);
+/// The number of workers that an operator asks for.
+const WORKERS: u64 = 4;
+
+impl Run {
+    /// Removes a running host by force, which must then run nothing. Afterwards the host is reinstalled.
+    pub fn expel(&mut self, target: HostIx) {
+        let mut active = self.world.hosts.iter().filter(|host| host.is_active()).map(|it| it.ix);
+        let is_running = active.clone().any(|ix| ix == target);
+        let Some(by) = active.find(|ix| is_running && *ix != target) else { return };
+        let id = self.world.hosts[target.i()].id;
+        let command = self.operators.expel(&mut self.world, by, id);
+        self.note(Observation::Disturbed);
+        self.pass(EXPULSION);
+        if !matches!(self.replies.get(&command), Some(Ok(_))) {
+            return;
+        }
+        let containers = self.world.hosts[target.i()].engine.containers();
+        let running = containers.filter(|it| it.is_running()).count();
+        if running > 0 {
+            let text = format!("{target} runs {running} tasks {EXPULSION} after its removal");
+            self.checks.findings.push(self.world.now, "expelled", text);
+        }
+        self.world.power_off(target);
+        self.world.replace_disk(target);
+        self.heal();
+    }
+
+    /// Scales each service of queue workers up. Their startup load must add no replicas, and the scale-down must spare
+    /// the busy one.
+    pub fn require_autoscaling(&mut self) {
+        let is_worker = |it: &ServiceInfo| self.world.loads.workers.contains(&it.name);
+        let workers = self.services().into_iter().filter(is_worker);
+        let ids: Vec<ServiceId> = workers.map(|it| it.id).collect();
+        for id in ids {
+            if let Err(why) = self.scale_workers(id) {
+                self.checks.findings.push(self.world.now, "load", why);
+            }
+        }
+    }
+
+    fn scale_workers(&mut self, id: ServiceId) -> Result<(), String> {
+        self.wait_for_one_worker(id)?;
+        let Some(on) = self.world.hosts.iter().find(|it| it.is_active()).map(|it| it.ix) else {
+            return Ok(());
+        };
+        self.operators.scale(&mut self.world, on, id, WORKERS);
+        self.pass(Span::secs(10));
+        let busy = self.slots_of(id, WORKERS).pop();
+        let most = self.wait_for_one_worker(id)?;
+        if most > WORKERS {
+            return Err(format!("startup load scaled {id} from {WORKERS} to {most} replicas"));
+        }
+        let left = self.slots_of(id, 1).pop();
+        if left != busy {
+            return Err(format!(
+                "{id} lost its busy slot {busy:?} and kept the idle slot {left:?}"
+            ));
+        }
+        Ok(())
+    }
+
+    /// Returns the highest replica count on the way.
+    fn wait_for_one_worker(&mut self, id: ServiceId) -> Result<u64, String> {
+        let mut most = 0;
+        let settled = self.until_true(SCALE_DOWN_TIMEOUT, |run| {
+            let service = run.services().into_iter().find(|it| it.id == id);
+            let counts = service.map_or((0, 0), |it| (it.desired, it.running));
+            most = most.max(counts.0);
+            counts == (1, 1) && run.agreed().is_ok()
+        });
+        settled
+            .map(|_| most)
+            .ok_or(format!("{id} is not down to one replica after {SCALE_DOWN_TIMEOUT}"))
+    }
+
+    /// The services according to the first active host.
+    pub(super) fn services(&self) -> Vec<ServiceInfo> {
+        let active = self.world.hosts.iter().filter(|host| host.is_active());
+        active
+            .flat_map(|host| &host.process)
+            .next()
+            .map(|it| it.core.services())
+            .unwrap_or_default()
+    }
+
+    /// Checks that two hosts, each by its own view, back up every pinned image of a current or previous spec.
+    pub(super) fn require_image_backups(&mut self) {
+        let services = self.services();
+        let specs = services.iter().flat_map(|it| it.previous_spec.iter().chain([&it.spec]));
+        let names =
+            specs.filter_map(|spec| spec["TaskTemplate"]["ContainerSpec"]["Image"].as_str());
+        for image in names.filter_map(ImageDigest::pinned).collect::<BTreeSet<_>>() {
+            let active = self.world.hosts.iter().filter(|host| host.is_active());
+            let keeping = active.clone().filter(|host| {
+                let catalog = host.process.as_ref().and_then(|it| it.core.image_catalog());
+                catalog.is_some_and(|catalog| catalog.backup_hosts(image).contains(&host.id))
+            });
+            let backups = keeping.count();
+            if backups < active.count().min(2) {
+                let text = format!("{backups} hosts back up {image}");
+                self.checks.findings.push(self.world.now, "images", text);
+            }
+        }
+    }
+}

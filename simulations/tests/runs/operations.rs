@@ -1,0 +1,53 @@
+//! The operations that random runs include catch their mutants: forced removal, joins during a partition, autoscaling
+//! and image backups.
+
+use simulations::checks::mutants::{Mutation, mutant};
+use simulations::models::node_factory;
+use simulations::run::StepAction;
+use simulations::run::faults::Kind;
+use simulations::run::operators::OperatorAction;
+use simulations::workloads::schedule::Schedule;
+
+/// The first random run of three hosts with this remainder of its seed, reduced to the steps of its operation.
+fn operation(remainder: u64) -> Schedule {
+    let mut all = (remainder..).step_by(13).map(|seed| Schedule::draw_for(seed, Some(1)));
+    let mut schedule = all.find(|schedule| schedule.hosts == 3).expect("the seeds are endless");
+    schedule.steps.retain(|step| match &step.action {
+        StepAction::Fault(fault) => matches!(fault.kind, Kind::Halves | Kind::JoinStorm),
+        StepAction::Operator { act, .. } => matches!(act, OperatorAction::Create { .. }),
+    });
+    schedule
+}
+
+/// Asserts that the real node passes, and that each mutant causes a violation with the given text.
+fn assert_detected(schedule: &Schedule, mutants: &[(Mutation, &str)]) {
+    assert_eq!(schedule.run(false, node_factory::real(node_factory::settings())).violations, []);
+    for (mutation, text) in mutants {
+        let violations =
+            schedule.run(false, mutant(*mutation, node_factory::settings())).violations;
+        assert!(
+            violations.iter().any(|it| it.text.contains(text)),
+            "{mutation:?}: {violations:#?}"
+        );
+    }
+}
+
+#[test]
+fn checker_detects_wrong_scaling_and_missing_image_backups() {
+    let mutants = [
+        (Mutation::SkipsWarmUp, "startup load"),
+        (Mutation::ReportsZeroLoad, "lost its busy slot"),
+        (Mutation::KeepsOneImageBackup, "1 hosts back up"),
+    ];
+    assert_detected(&operation(10), &mutants);
+}
+
+#[test]
+fn checker_detects_a_majority_of_learners() {
+    assert_detected(&operation(11), &[(Mutation::CountsLearners, "on both sides of a partition")]);
+}
+
+#[test]
+fn checker_detects_tasks_on_a_removed_host() {
+    assert_detected(&operation(12), &[(Mutation::IgnoresOwnRemoval, "after its removal")]);
+}
