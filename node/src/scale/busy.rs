@@ -7,6 +7,7 @@ use membership::feature::Feature;
 
 use crate::slot::SlotGaps;
 use crate::spec::ServiceSpec;
+use crate::spec::scale::Metric;
 use crate::view::View;
 
 /// Activity below this never counts as busy: 5% of a core, or a reported load of 0.05.
@@ -34,7 +35,10 @@ impl<'a> BusySlots<'a> {
 
     fn new(spec: &'a ServiceSpec, activity: &BTreeMap<u32, u64>, allows_gaps: bool) -> Self {
         let idlest = activity.values().min().copied().unwrap_or(0);
-        let is_busy = |level: u64| level >= NEGLIGIBLE && level > idlest.saturating_mul(CONTRAST);
+        // A replica with a small CPU limit could never reach the threshold.
+        let cpu_limit = spec.scale.filter(|it| it.metric == Metric::Cpu).and_then(|it| it.limit);
+        let negligible = cpu_limit.map_or(NEGLIGIBLE, |limit| NEGLIGIBLE.min(limit / 2));
+        let is_busy = |level: u64| level >= negligible && level > idlest.saturating_mul(CONTRAST);
         let busy = activity.iter().filter(|(_, level)| is_busy(**level)).map(|(slot, _)| *slot);
         // A scale-down removes a quarter of the replicas at most.
         let most_gaps = spec.gaps.len() + spec.replicas.div_ceil(4) as usize;

@@ -141,6 +141,15 @@ fn scaling_down_removes_idle_replicas_and_scaling_up_fills_their_slots() {
 }
 
 #[test]
+fn a_replica_at_a_small_cpu_limit_is_busy() {
+    let mut web = Service::new(4, json!({}));
+    web.host
+        .update(|spec| spec["TaskTemplate"]["Resources"]["Limits"]["NanoCPUs"] = json!(30_000_000));
+    web.run(200, |slot, age| (if slot == 4 && age > 40 { 30 } else { 0 }, 0));
+    assert_eq!(web.host.running(), [1, 4].map(Slot::Index).into());
+}
+
+#[test]
 fn with_a_local_volume_scaling_down_waits_for_a_busy_replica_but_not_for_ever() {
     let mut web = Service::new(4, json!({}));
     let mounts = json!([{ "Type": "volume", "Source": "data-{{.Task.Slot}}", "Target": "/data" }]);
