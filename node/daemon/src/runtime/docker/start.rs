@@ -24,6 +24,8 @@ use crate::runtime::FilesError;
 
 /// Interval between progress reports for an image fetch.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
+/// A fetch that shows no progress for this long reports what it is waiting for.
+const WAIT_NOTICE_DELAY: Duration = Duration::from_secs(5);
 
 /// A failed start.
 struct StartError {
@@ -333,15 +335,20 @@ async fn fetch(
     auth: Option<&RegistryAuth>,
 ) -> Result<String, ImageError> {
     let mut fetching = std::pin::pin!(shared.pulls.fetch(shared, image, auth));
-    let mut last_reported = None;
+    let name = image.split('@').next().unwrap_or(image);
+    let (began, mut last_reported) = (tokio::time::Instant::now(), None);
     loop {
         tokio::select! {
             fetched = &mut fetching => return fetched,
             () = tokio::time::sleep(PROGRESS_INTERVAL) => {}
         }
         let progress = shared.images.get().and_then(|images| images.progress(image));
+        let progress = progress.map(|text| format!("{name} from {text}")).or_else(|| {
+            (last_reported.is_none() && began.elapsed() >= WAIT_NOTICE_DELAY).then(|| {
+                format!("waiting for {name}: a registry pull is running, or the hosts that have it are busy")
+            })
+        });
         if let Some(text) = progress.clone().filter(|_| progress != last_reported) {
-            let text = format!("{} from {text}", image.split('@').next().unwrap_or(image));
             shared.reports.event(RuntimeEvent::Fetching { task, text }).await;
             last_reported = progress;
         }
