@@ -15,5 +15,6 @@ mod outages;
 mod pauses;
 mod ranges;
 mod removal;
+mod stop_grace;
 mod volume_core;
 mod volume_groups;

@@ -2,6 +2,7 @@
 
 use membership::member::MemberState;
 use node::io::command::Command;
+use simulations::run::operators::ServiceParams;
 use simulations::workloads::script::{Script, h};
 
 #[test]
@@ -48,4 +49,17 @@ fn a_late_member_cannot_undo_a_removal() {
     assert_eq!([0, 1].map(|n| script.state_of(h(n), h(2))), [None, None]);
     let counts = script.counts(web);
     assert_eq!((counts[0] + counts[1], counts[2]), (4, 0));
+}
+
+#[test]
+fn a_removal_warns_if_no_further_failure_can_be_tolerated() {
+    let mut script = Script::of(83, 4);
+    script.create(h(0), ServiceParams { copies: 1, ..ServiceParams::web(1) }.spec("db"));
+    script.wait_converged(60);
+    let warned = [3, 2].map(|host| {
+        let command = Command::RemoveNode { id: script.id(h(host)), force: true };
+        let reply = format!("{:?}", script.command(h(0), command).expect("removed"));
+        reply.contains("tolerates no further failure")
+    });
+    assert_eq!(warned, [false, true]);
 }
