@@ -53,7 +53,8 @@ impl VolumeAdmin {
             let protected = self.protect_volumes(&catalog).await;
             swept = swept || self.remove_old_snapshots().await.is_ok();
             let mut delay = REPAIR_INTERVAL;
-            if applied.as_ref() != Some(&catalog.shared) {
+            // A definition that was created and removed between two passes shows only as an engine event.
+            if woken || applied.as_ref() != Some(&catalog.shared) {
                 let removed = self.remove_stale_shared_volumes(&catalog.shared).await;
                 applied = removed.is_ok().then(|| catalog.shared.clone());
                 if let Err(error) = removed {
