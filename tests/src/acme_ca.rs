@@ -15,7 +15,6 @@ use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
 use serde_json::json;
 
 use crate::load::in_netns;
-use crate::process::Process;
 use crate::testbed::Testbed;
 use crate::wait::{secs, wait_for};
 
@@ -33,7 +32,6 @@ pub struct AcmeCa {
     address: String,
     ca: PathBuf,
     log: PathBuf,
-    pebble: Process,
 }
 
 /// An HTTPS response and the certificate that the server presented.
@@ -74,9 +72,9 @@ impl AcmeCa {
         // Validate immediately and never reuse authorizations. Pebble's random rejection of valid nonces stays enabled.
         let env = [("PEBBLE_VA_NOSLEEP", "1"), ("PEBBLE_AUTHZREUSE", "0")];
         let env = env.map(|(name, value)| (name.to_owned(), value.to_owned()));
-        let pebble = host.spawn("pebble", &args(pebble), &env)?;
+        host.spawn("pebble", &args(pebble), &env)?;
         let pid = host.namespaces()?.pid();
-        let acme_ca = AcmeCa { pid, address, ca: file("ca.pem"), log: host.log("pebble"), pebble };
+        let acme_ca = AcmeCa { pid, address, ca: file("ca.pem"), log: host.log("pebble") };
         wait_for("the CA to respond", secs(60), || {
             acme_ca.root().map_err(|error| format!("{error:#}"))
         })?;
@@ -132,10 +130,6 @@ impl AcmeCa {
     pub fn orders(&self) -> Result<usize> {
         let log = std::fs::read_to_string(&self.log)?;
         Ok(log.matches("Added order").count())
-    }
-
-    pub fn is_running(&self) -> bool {
-        self.pebble.is_alive()
     }
 }
 

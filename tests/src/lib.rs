@@ -65,6 +65,7 @@ pub use count::RunningContainers;
 pub use engine::{Container, Engine};
 pub use host::{Host, Power};
 pub use options::Options;
+pub use run::words;
 pub use testbed::Testbed;
 pub use wait::{holds_for, secs, wait_for};
 pub use watch::{ContainerEvent, EventKind, Watch};

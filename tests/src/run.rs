@@ -19,6 +19,19 @@ use crate::wait::wait_for;
 /// Timeout for ordinary tools, which finish within milliseconds on an idle machine.
 pub const TOOL_TIMEOUT: Duration = Duration::from_secs(30);
 
+/// Splits a command line at whitespace, and replaces each word `{}` with the next of `values`, which is not split.
+///
+/// # Panics
+/// If the numbers of placeholders and values differ.
+pub fn words<'a>(line: &'a str, values: &[&'a str]) -> Vec<&'a str> {
+    let mut values = values.iter().copied();
+    let fill =
+        |word: &'a str| if word == "{}" { values.next().expect("too few values") } else { word };
+    let words = line.split_whitespace().map(fill).collect();
+    assert!(values.next().is_none(), "too many values for `{line}`");
+    words
+}
+
 /// The result of a finished command.
 #[derive(Clone, Debug)]
 pub struct Output {

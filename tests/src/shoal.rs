@@ -147,14 +147,10 @@ impl Host {
         self.signal_shoal(Signal::SIGKILL)
     }
 
-    /// Sends SIGSTOP to shoal only. The engine and containers keep running.
-    pub fn freeze_shoal(&self) -> Result<()> {
-        self.running_shoal()?.stop()
-    }
-
-    /// Resumes a frozen shoal.
-    pub fn thaw_shoal(&self) -> Result<()> {
-        self.running_shoal()?.signal(Signal::SIGCONT)
+    /// Runs `shoal up` in the foreground, for settings with which it must exit by itself.
+    pub fn run_shoal_up(&self) -> Result<Output> {
+        let argv = self.shoal_up_argv()?;
+        self.run(&argv.iter().map(String::as_str).collect::<Vec<_>>(), secs(30))
     }
 
     /// Runs the shoal CLI on this host and returns its standard output. The command must succeed.
@@ -224,10 +220,6 @@ impl Host {
             if process.is_alive() { Err(format!("pid {} is alive", process.pid)) } else { Ok(()) }
         })?;
         Ok(())
-    }
-
-    fn running_shoal(&self) -> Result<Process> {
-        self.shoal_process().with_context(|| format!("shoal is not running on {}", self.name()))
     }
 
     fn shoal_socket(&self) -> PathBuf {

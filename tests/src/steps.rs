@@ -51,6 +51,13 @@ impl Testbed {
         Ok(())
     }
 
+    /// Kills shoal on all hosts before starting any again, and waits until they are one cluster.
+    pub fn kill_and_restart_all(&mut self) -> Result<Duration> {
+        self.state.hosts.iter_mut().try_for_each(Host::kill_shoal)?;
+        self.state.hosts.iter_mut().try_for_each(|host| host.launch_shoal().map(drop))?;
+        self.wait_members(&(0..self.hosts().len()).collect::<Vec<_>>(), JOIN_TIMEOUT)
+    }
+
     /// Forms a Docker Swarm of all hosts, with the first `managers` as managers, and waits until all are ready.
     pub fn swarm_up_all(&self, managers: usize) -> Result<()> {
         let first = self.host(0);

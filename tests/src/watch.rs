@@ -36,6 +36,16 @@ pub struct ContainerEvent {
     pub slot: Option<u64>,
 }
 
+impl ContainerEvent {
+    fn apply_to(&self, running: &mut BTreeSet<String>) {
+        match self.kind {
+            EventKind::Started => running.insert(self.container.clone()),
+            EventKind::Died | EventKind::Removed => running.remove(&self.container),
+            EventKind::Created => false,
+        };
+    }
+}
+
 /// Records engine events until dropped. If an engine restarts, the stream resumes where it left off.
 #[derive(Debug)]
 pub struct Watch {
@@ -95,15 +105,7 @@ impl Watch {
             if event.service.as_deref() != Some(service) {
                 continue;
             }
-            match event.kind {
-                EventKind::Started => {
-                    running.insert(event.container);
-                }
-                EventKind::Died | EventKind::Removed => {
-                    running.remove(&event.container);
-                }
-                EventKind::Created => {}
-            }
+            event.apply_to(&mut running);
             (fewest, most) = (fewest.min(running.len()), most.max(running.len()));
         }
         (fewest, most)
@@ -123,15 +125,7 @@ impl Watch {
             if event.service.as_deref() != Some(service) || !hosts.contains(&event.host) {
                 continue;
             }
-            match event.kind {
-                EventKind::Started => {
-                    running.insert(event.container);
-                }
-                EventKind::Died | EventKind::Removed => {
-                    running.remove(&event.container);
-                }
-                EventKind::Created => {}
-            }
+            event.apply_to(&mut running);
             if running.len() >= expected {
                 return Some(event.at);
             }

@@ -19,7 +19,7 @@ use serde::Serialize;
 use tests::image::BUSYBOX;
 use tests::load::in_netns;
 use tests::process::Process;
-use tests::{Host, Options, Testbed, secs, wait_for};
+use tests::{Host, Options, Testbed, secs, wait_for, words};
 
 /// Timeout for a network to deliver its first packet.
 const READY_TIMEOUT: Duration = secs(60);
@@ -148,17 +148,10 @@ fn net_paths(bed: &Testbed) -> Result<Vec<NetPath>> {
                 host.docker_by_shoal(["network", "inspect", name])
                     .map_err(|error| format!("{error:#}"))
             })?;
-            host.docker_by_shoal([
-                "run",
-                "-d",
-                "--name",
-                name,
-                "--network",
-                name,
-                BUSYBOX,
-                "sleep",
-                "1d",
-            ])?;
+            host.docker_by_shoal_with(&words(
+                "run -d --name {} --network {} {} sleep 1d",
+                &[name, name, BUSYBOX],
+            ))?;
             let format = "{{.State.Pid}} {{range .NetworkSettings.Networks}}{{.IPAddress}}{{end}}";
             let output = host.docker(["inspect", "-f", format, name])?;
             let (pid, at) = output.trim().split_once(' ').context("pid and address")?;

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use tests::image::BUSYBOX;
-use tests::{Options, Testbed, secs, wait_for};
+use tests::{Options, Testbed, secs, wait_for, words};
 
 const TIMEOUT: Duration = secs(90);
 const PER_SECOND: u64 = 20;
@@ -30,19 +30,10 @@ fn create_many(
     let mount =
         format!("type=volume,source={source},target=/data,volume-label=shoal.copies={copies}");
     let count = replicas.to_string();
-    let mut create = vec![
-        "service",
-        "create",
-        "--detach",
-        "--name",
-        "db",
-        "--replicas",
-        &count,
-        "--stop-grace-period",
-        "1s",
-        "--mount",
-        &mount,
-    ];
+    let mut create = words(
+        "service create --detach --name db --replicas {} --stop-grace-period 1s --mount {}",
+        &[&count, &mount],
+    );
     create.extend(labels.iter().flat_map(|label| ["--label", label]));
     create.extend([BUSYBOX, "sh", "-c", COUNT]);
     bed.host(0).docker_by_shoal_with(&create)?;
@@ -264,14 +255,10 @@ fn copy_that_does_not_fit_is_discarded() -> Result<()> {
         let now = free(&bed).map_err(|error| format!("{error:#}"))?;
         if now * 10 > before * 9 { Ok(()) } else { Err(format!("{now} of {before} blocks")) }
     })?;
-    bed.host(0).docker_by_shoal([
-        "service",
-        "update",
-        "--detach",
-        "--constraint-rm",
-        "node.hostname!=h2",
-        "db",
-    ])?;
+    bed.host(0).docker_by_shoal_with(&words(
+        "service update --detach --constraint-rm node.hostname!=h2 db",
+        &[],
+    ))?;
     ensure!(bed.wait_copied("numbers", 1, TIMEOUT)? == [2]);
     bed.done()
 }

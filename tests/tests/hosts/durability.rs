@@ -118,10 +118,7 @@ fn damaged_store_is_rejected_unchanged_and_node_recovers_from_peers() -> Result<
 fn refuses_to_start(bed: &mut Testbed, reason: &str) -> Result<()> {
     let file = bed.host(2).shoal_data().join("store.redb");
     let before = std::fs::read(&file)?;
-    let args = bed.host(2).shoal_up_argv()?;
-    let args: Vec<&str> = args.iter().map(String::as_str).collect();
-    let exited =
-        bed.host(2).run(&args, secs(30)).with_context(|| format!("expected {reason:?}"))?;
+    let exited = bed.host(2).run_shoal_up().with_context(|| format!("expected {reason:?}"))?;
     let text = exited.error_text();
     ensure!(exited.status.code() == Some(1), "{:?}, expected {reason:?}: {text}", exited.status);
     ensure!(text.contains(reason), "expected {reason:?}, got: {text}");
@@ -188,9 +185,7 @@ fn full_or_read_only_disk_rejects_writes_without_data_loss() -> Result<()> {
     bed.wait_running("elsewhere", 3, TIMEOUT)?;
     // shoal refuses to start on a read-only disk, and starts once it is repaired.
     bed.host_mut(0).kill_shoal()?;
-    let args = bed.host(0).shoal_up_argv()?;
-    let args: Vec<&str> = args.iter().map(String::as_str).collect();
-    let exited = bed.host(0).run(&args, secs(30))?;
+    let exited = bed.host(0).run_shoal_up()?;
     ensure!(exited.status.code() == Some(1), "{exited:?}");
     ensure!(exited.error_text().contains("read-only"), "{}", exited.error_text());
     bed.host(0).make_disk_writable()?;
@@ -202,13 +197,7 @@ fn full_or_read_only_disk_rejects_writes_without_data_loss() -> Result<()> {
     let now = bed.running("before").ids();
     ensure!(now == running, "disk faults changed the containers: {}", bed.running("before"));
     // Acknowledged changes are on disk, not only in memory.
-    for host in 0..3 {
-        bed.host_mut(host).kill_shoal()?;
-    }
-    for host in 0..3 {
-        bed.host_mut(host).launch_shoal()?;
-    }
-    bed.wait_members(&[0, 1, 2], secs(60))?;
+    bed.kill_and_restart_all()?;
     wait_listed_everywhere(&bed, &acknowledged)?;
     bed.done()
 }

@@ -7,7 +7,7 @@ use anyhow::{Context, Result, ensure};
 use tests::image::BUSYBOX;
 use tests::load::requests;
 use tests::tap::Tap;
-use tests::{Options, Testbed, secs, wait_for};
+use tests::{Options, Testbed, secs, wait_for, words};
 
 /// The plaintext that the packet captures search for.
 const MARKER: &str = "THIS-IS-FOR-NOBODY-ELSE";
@@ -24,39 +24,18 @@ fn encrypted_network_hides_payload_on_the_wire() -> Result<()> {
     let open = ["network", "create", "-d", "overlay", "--opt", "encrypted=false", "open"];
     here.docker_by_shoal(open)?;
     wait_options(&bed, "open", false)?;
-    here.docker_by_shoal([
-        "service",
-        "create",
-        "--detach",
-        "--name",
-        "web",
-        "--network",
-        "secret",
-        "--publish",
-        "8080:80",
-        "--replicas",
-        "2",
-        "--stop-signal",
-        "SIGKILL",
-        BUSYBOX,
-        "sh",
-        "-c",
-        SERVER,
-    ])?;
+    here.docker_by_shoal_with(&words(
+        "service create --detach --name web --network secret --publish 8080:80 --replicas 2 \
+         --stop-signal SIGKILL {} sh -c {}",
+        &[BUSYBOX, SERVER],
+    ))?;
     bed.wait_running("web", 2, secs(90))?;
     // The ingress network exists without being created.
     wait_options(&bed, "ingress", true)?;
-    here.docker_by_shoal([
-        "run",
-        "-d",
-        "--name",
-        "client",
-        "--network",
-        "secret",
-        BUSYBOX,
-        "sleep",
-        "1d",
-    ])?;
+    here.docker_by_shoal_with(&words(
+        "run -d --name client --network secret {} sleep 1d",
+        &[BUSYBOX],
+    ))?;
     let client = here.docker(["inspect", "-f", "{{.State.Pid}}", "client"])?;
     let client: i32 = client.trim().parse().context("the container's pid")?;
 

@@ -3,7 +3,7 @@
 
 use anyhow::{Context, Result, ensure};
 use tests::image::BUSYBOX;
-use tests::{Testbed, secs, wait_for};
+use tests::{Testbed, secs, wait_for, words};
 
 #[test]
 fn devices_and_privileges_require_operator_opt_in() -> Result<()> {
@@ -12,25 +12,11 @@ fn devices_and_privileges_require_operator_opt_in() -> Result<()> {
     bed.host_mut(1).shoal_settings().flags.extend(allowed.map(str::to_owned));
     bed.shoal_up_all()?;
     let create = |name: &str, label: &str, constraint: &str| {
-        bed.host(0).docker_by_shoal([
-            "service",
-            "create",
-            "--detach",
-            "--name",
-            name,
-            "--no-resolve-image",
-            "--restart-condition",
-            "none",
-            "--stop-signal",
-            "SIGKILL",
-            "--container-label",
-            label,
-            "--constraint",
-            constraint,
-            BUSYBOX,
-            "sleep",
-            "1d",
-        ])
+        bed.host(0).docker_by_shoal_with(&words(
+            "service create --detach --name {} --no-resolve-image --restart-condition none \
+             --stop-signal SIGKILL --container-label {} --constraint {} {} sleep 1d",
+            &[name, label, constraint, BUSYBOX],
+        ))
     };
     let on_h1 = "engine.labels.fuse==true";
     create("device", "shoal.devices=/dev/fuse:/dev/there:rw,/dev/zero:/dev/nil:r", on_h1)?;
@@ -61,17 +47,10 @@ fn devices_and_privileges_require_operator_opt_in() -> Result<()> {
     create("all", "shoal.privileged=true", on_h1)?;
     // A machine that is itself a container may be unable to grant all capabilities. The service must then fail in the
     // same way as a plain privileged container; otherwise it must run.
-    match bed.host(1).docker([
-        "run",
-        "--rm",
-        "--privileged",
-        BUSYBOX,
-        "mount",
-        "-t",
-        "tmpfs",
-        "none",
-        "/tmp",
-    ]) {
+    match bed
+        .host(1)
+        .docker_with(&words("run --rm --privileged {} mount -t tmpfs none /tmp", &[BUSYBOX]))
+    {
         Ok(_) => {
             bed.wait_running("all", 1, secs(60))?;
             exec("all", "mount -t tmpfs none /tmp")?;
@@ -131,14 +110,10 @@ fn gpu_assignment_stays_exclusive_across_a_restart() -> Result<()> {
     ensure!(node.contains(r#"{"NamedResourceSpec":{"Kind":"gpu","Value":"GPU-b"}}"#), "{node}");
     let file = bed.directory().join("stack.yml");
     std::fs::write(&file, TRAINING.replace("IMAGE", BUSYBOX))?;
-    bed.host(0).docker_by_shoal([
-        "stack",
-        "deploy",
-        "--resolve-image=never",
-        "-c",
-        &file.to_string_lossy(),
-        "ml",
-    ])?;
+    bed.host(0).docker_by_shoal_with(&words(
+        "stack deploy --resolve-image=never -c {} ml",
+        &[&file.to_string_lossy()],
+    ))?;
     bed.wait_running("ml_train", 1, secs(60))?;
     bed.host_mut(1).kill_shoal()?;
     bed.host_mut(1).start_shoal()?;

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use tests::image::{BUSYBOX, HEALTHY};
-use tests::{EventKind, Testbed, Watch, holds_for, secs, wait_for};
+use tests::{EventKind, Testbed, Watch, holds_for, secs, wait_for, words};
 
 /// Covers a verdict (2 s), the takeover delays and the container starts on two busy cores.
 const TIMEOUT: Duration = secs(60);
@@ -16,18 +16,10 @@ fn only_the_failed_container_is_replaced() -> Result<()> {
     bed.shoal_up_all()?;
     let foreign = bed.host(0).docker(["run", "-d", "--name", "foreign", BUSYBOX, "sleep", "1d"])?;
     bed.create(0, "web", 6, &[])?;
-    bed.host(1).shoal([
-        "service",
-        "create",
-        "--detach",
-        "--name",
-        "sick",
-        "--replicas",
-        "3",
-        "--stop-signal",
-        "SIGKILL",
-        HEALTHY,
-    ])?;
+    bed.host(1).shoal_with(&words(
+        "service create --detach --name sick --replicas 3 --stop-signal SIGKILL {}",
+        &[HEALTHY],
+    ))?;
     bed.wait_running("web", 6, TIMEOUT)?;
     bed.wait_running("sick", 3, TIMEOUT)?;
     let watch = bed.watch();

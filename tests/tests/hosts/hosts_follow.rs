@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use tests::image::BUSYBOX;
-use tests::{Testbed, secs, shoal::PORT, wait_for};
+use tests::{Testbed, secs, shoal::PORT, wait_for, words};
 
 const TIMEOUT: Duration = secs(90);
 /// The hook. It writes a single-use join token for each new host name, and records the hosts to deprovision.
@@ -37,22 +37,11 @@ fn hosts_are_provisioned_and_least_loaded_is_deprovisioned() -> Result<()> {
     let cpus = bed.host(0).docker(["info", "--format", "{{.NCPU}}"])?.trim().parse::<u32>()?;
     // Two replicas fit on each host, but not three.
     let reserve = format!("{:.2}", f64::from(cpus) * 0.45);
-    let create = [
-        "service",
-        "create",
-        "--detach",
-        "--name",
-        "web",
-        "--replicas",
-        "4",
-        "--reserve-cpu",
-        &reserve,
-        "--stop-signal",
-        "SIGKILL",
-        BUSYBOX,
-        "sleep",
-        "1d",
-    ];
+    let create = words(
+        "service create --detach --name web --replicas 4 --reserve-cpu {} --stop-signal SIGKILL \
+         {} sleep 1d",
+        &[&reserve, BUSYBOX],
+    );
     bed.host(1).docker_by_shoal_with(&create)?;
     bed.wait_running("web", 4, TIMEOUT)?;
     bed.host(1).docker_by_shoal(["service", "scale", "--detach", "web=8"])?;

@@ -8,7 +8,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use tests::image::BUSYBOX;
 use tests::load::get;
-use tests::{Testbed, secs, wait_for};
+use tests::{Testbed, secs, wait_for, words};
 
 const REPLICAS: usize = 4;
 const TIMEOUT: Duration = secs(90);
@@ -28,27 +28,11 @@ fn every_node_routes_requests_to_any_service() -> Result<()> {
     {
         let rule = format!("traefik.http.routers.{name}.rule={rule}");
         let port = format!("traefik.http.services.{name}.loadbalancer.server.port=81");
-        bed.host(0).docker_by_shoal([
-            "service",
-            "create",
-            "--detach",
-            "--name",
-            name,
-            "--replicas",
-            replicas,
-            "--stop-signal",
-            "SIGKILL",
-            "--label",
-            "traefik.enable=true",
-            "--label",
-            &rule,
-            "--label",
-            &port,
-            BUSYBOX,
-            "sh",
-            "-c",
-            SERVER,
-        ])?;
+        bed.host(0).docker_by_shoal_with(&words(
+            "service create --detach --name {} --replicas {} --stop-signal SIGKILL \
+             --label traefik.enable=true --label {} --label {} {} sh -c {}",
+            &[name, replicas, &rule, &port, BUSYBOX, SERVER],
+        ))?;
     }
     bed.wait_running("shop", REPLICAS, TIMEOUT)?;
     bed.wait_running("api", 1, TIMEOUT)?;
@@ -93,39 +77,19 @@ const ECHO: &str =
     "nc -ll -p 82 -e sh -c 'printf \"HTTP/1.0 200 OK\\r\\n\\r\\n\"; head -c 28 | od -An -v -tx1'";
 
 fn proxy_protocol_passes_client_address(bed: &Testbed) -> Result<()> {
-    bed.host(0).docker_by_shoal([
-        "service",
-        "create",
-        "--detach",
-        "--name",
-        "who",
-        "--mode",
-        "global",
-        "--publish",
-        "9000:82",
-        "--label",
-        "shoal.ingress.proxy-protocol=v1",
-        "--stop-signal",
-        "SIGKILL",
-        BUSYBOX,
-        "sh",
-        "-c",
-        ECHO,
-    ])?;
+    bed.host(0).docker_by_shoal_with(&words(
+        "service create --detach --name who --mode global --publish 9000:82 \
+         --label shoal.ingress.proxy-protocol=v1 --stop-signal SIGKILL {} sh -c {}",
+        &[BUSYBOX, ECHO],
+    ))?;
     bed.wait_running("who", 3, TIMEOUT)?;
     let client: Ipv4Addr = bed.host(0).address().parse()?;
     let line = format!("PROXY TCP4 {client} ").into_bytes();
     // Connections are balanced over the replicas, so most go to other hosts.
     wait_header(bed, "the PROXY v1 header", |header, _| header.starts_with(&line))?;
     let version = "shoal.ingress.proxy-protocol=v2";
-    bed.host(1).docker_by_shoal([
-        "service",
-        "update",
-        "--detach",
-        "--label-add",
-        version,
-        "who",
-    ])?;
+    bed.host(1)
+        .docker_by_shoal_with(&words("service update --detach --label-add {} who", &[version]))?;
     wait_header(bed, "the PROXY v2 header", |header, destination| {
         let addresses = [client.octets(), destination.octets()].concat();
         header.starts_with(b"\r\n\r\n\0\r\nQUIT\n\x21\x11\0\x0c") && header[16..24] == addresses

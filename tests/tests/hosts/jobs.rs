@@ -43,13 +43,7 @@ fn job_slots_complete_once_despite_a_host_crash() -> Result<()> {
     bed.restart(2)?;
     bed.wait_members(&[0, 1, 2], secs(60))?;
     assert_no_starts(&bed, &log)?;
-    for host in 0..3 {
-        bed.host_mut(host).kill_shoal()?;
-    }
-    for host in 0..3 {
-        bed.host_mut(host).launch_shoal()?;
-    }
-    bed.wait_members(&[0, 1, 2], secs(60))?;
+    bed.kill_and_restart_all()?;
     assert_no_starts(&bed, &log)?;
     for host in 0..3 {
         let ls = bed.host(host).docker_by_shoal(["service", "ls"])?;

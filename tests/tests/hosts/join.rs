@@ -33,9 +33,7 @@ fn joining_requires_the_token(bed: &mut Testbed, token: &str) -> Result<()> {
     // `--join` without a token is rejected at startup, because the node would form a separate cluster.
     let (to, name) = (address(bed, 0), "h3");
     bed.host_mut(3).shoal_settings().joins = vec![to];
-    let args = bed.host(3).shoal_up_argv()?;
-    let args: Vec<&str> = args.iter().map(String::as_str).collect();
-    let exited = bed.host(3).run(&args, secs(30))?;
+    let exited = bed.host(3).run_shoal_up()?;
     ensure!(exited.status.code() == Some(2), "{exited:?}");
     ensure!(exited.error_text().contains("token"), "{}", exited.error_text());
 
@@ -58,9 +56,7 @@ fn joining_requires_the_token(bed: &mut Testbed, token: &str) -> Result<()> {
     bed.host_mut(3).stop_shoal()?;
     let wrong = token.replace(['a', 'b', 'c', '1', '2'], "x");
     bed.host_mut(3).shoal_settings().token = Some(wrong);
-    let args = bed.host(3).shoal_up_argv()?;
-    let args: Vec<&str> = args.iter().map(String::as_str).collect();
-    let exited = bed.host(3).run(&args, secs(30))?;
+    let exited = bed.host(3).run_shoal_up()?;
     ensure!(exited.status.code() == Some(2), "{exited:?}");
     ensure!(exited.error_text().contains("token"), "{}", exited.error_text());
     ensure!(!exited.error_text().contains(token), "the error leaks the real token");
@@ -79,9 +75,7 @@ fn joins_through_any_member(bed: &mut Testbed, token: &str) -> Result<()> {
             let settings = bed.host_mut(host).shoal_settings();
             settings.joins = vec![first];
             settings.token = Some(ticket.clone());
-            let args = bed.host(host).shoal_up_argv()?;
-            let args: Vec<&str> = args.iter().map(String::as_str).collect();
-            let exited = bed.host(host).run(&args, secs(30))?;
+            let exited = bed.host(host).run_shoal_up()?;
             ensure!(
                 !exited.status.success() && exited.error_text().contains("rejected the ticket")
             );

@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
 use tests::image::BUSYBOX;
-use tests::{Testbed, secs, wait_for};
+use tests::{Testbed, secs, wait_for, words};
 
 const TIMEOUT: Duration = secs(90);
 /// A web server that responds with its container's host name.
@@ -101,15 +101,10 @@ fn addresses_are_unique(bed: &Testbed) -> Result<()> {
     }
     ensure!(blocks.values().all(|hosts| hosts.len() == 1), "a block has two hosts: {blocks:?}");
     // The API reports the same addresses as the engines.
-    let ids = bed.host(1).docker_by_shoal([
-        "service",
-        "ps",
-        "-q",
-        "--no-trunc",
-        "--filter",
-        "desired-state=running",
-        "web",
-    ])?;
+    let ids = bed.host(1).docker_by_shoal_with(&words(
+        "service ps -q --no-trunc --filter desired-state=running web",
+        &[],
+    ))?;
     for id in ids.lines() {
         let format = "{{range .NetworksAttachments}}{{index .Addresses 0}}{{end}}";
         let output =
@@ -188,19 +183,10 @@ fn plain_containers_are_attached(bed: &Testbed) -> Result<()> {
         bed.host(2).docker_by_shoal(["run", "--rm", "--network", "back", BUSYBOX, "true"]);
     let reason = format!("{:#}", refused.err().context("the container was attached")?);
     ensure!(reason.contains("not manually attachable"), "{reason}");
-    bed.host(2).docker_by_shoal([
-        "run",
-        "-d",
-        "--name",
-        "plain",
-        "--network",
-        "front",
-        "--network-alias",
-        "aside",
-        BUSYBOX,
-        "sleep",
-        "1d",
-    ])?;
+    bed.host(2).docker_by_shoal_with(&words(
+        "run -d --name plain --network front --network-alias aside {} sleep 1d",
+        &[BUSYBOX],
+    ))?;
     wait_for("a plain container to reach the service", TIMEOUT, || {
         exec(bed, 2, "plain", "timeout 5 wget -q -O /dev/null http://other/")
             .map_err(|e| format!("{e:#}"))

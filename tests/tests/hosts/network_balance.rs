@@ -8,7 +8,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use tests::image::BUSYBOX;
 use tests::load::{Load, LoadReport, UdpResponder, datagram, requests};
-use tests::{Host, Testbed, secs, wait_for};
+use tests::{Host, Testbed, secs, wait_for, words};
 
 /// Covers container starts on two busy cores and the network driver's next reconciliation.
 const TIMEOUT: Duration = secs(60);
@@ -23,46 +23,18 @@ fn up(hosts: usize, replicas: usize) -> Result<(Testbed, i32)> {
     bed.shoal_up_all()?;
     bed.host(0).docker_by_shoal(["network", "create", "-d", "overlay", "--attachable", "app"])?;
     let replicas_text = replicas.to_string();
-    bed.host(0).docker_by_shoal([
-        "service",
-        "create",
-        "--detach",
-        "--name",
-        "web",
-        "--network",
-        "app",
-        "--publish",
-        "8080:80",
-        "--publish",
-        "8081:81/udp",
-        "--replicas",
-        &replicas_text,
-        "--stop-signal",
-        "SIGKILL",
-        "--health-cmd",
-        "wget -q -O /dev/null http://127.0.0.1/",
-        "--health-interval",
-        "500ms",
-        "--health-retries",
-        "5",
-        BUSYBOX,
-        "sh",
-        "-c",
-        SERVER,
-    ])?;
+    bed.host(0).docker_by_shoal_with(&words(
+        "service create --detach --name web --network app --publish 8080:80 \
+         --publish 8081:81/udp --replicas {} --stop-signal SIGKILL --health-cmd {} \
+         --health-interval 500ms --health-retries 5 {} sh -c {}",
+        &[&replicas_text, "wget -q -O /dev/null http://127.0.0.1/", BUSYBOX, SERVER],
+    ))?;
     bed.wait_running("web", replicas, TIMEOUT)?;
     let client = "client";
-    bed.host(0).docker_by_shoal([
-        "run",
-        "-d",
-        "--name",
-        client,
-        "--network",
-        "app",
-        BUSYBOX,
-        "sleep",
-        "1d",
-    ])?;
+    bed.host(0).docker_by_shoal_with(&words(
+        "run -d --name {} --network app {} sleep 1d",
+        &[client, BUSYBOX],
+    ))?;
     // Traefik and Prometheus find a published service by its address on the ingress network.
     let ingress =
         bed.host(0).docker_by_shoal(["network", "inspect", "-f", "{{.Id}}", "ingress"])?;
@@ -310,17 +282,10 @@ fn internal_network_has_no_egress(bed: &Testbed, client: i32) -> Result<()> {
             let known = host.docker_by_shoal(["network", "inspect", "cage"]);
             known.map_err(|error| format!("{error:#}"))
         })?;
-        host.docker_by_shoal([
-            "run",
-            "-d",
-            "--name",
-            "caged",
-            "--network",
-            "cage",
-            BUSYBOX,
-            "sleep",
-            "1d",
-        ])?;
+        host.docker_by_shoal_with(&words(
+            "run -d --name caged --network cage {} sleep 1d",
+            &[BUSYBOX],
+        ))?;
         let format = "{{(index .NetworkSettings.Networks \"cage\").IPAddress}}";
         caged.push(host.docker(["inspect", "-f", format, "caged"])?.trim().to_owned());
     }
@@ -350,16 +315,10 @@ fn rolling_update_fails_no_requests_and_crash_fails_few() -> Result<()> {
     let targets = [published(bed.host(1))?, address];
     let load = Load::start(client, &targets, 2)?;
     let before = bed.running("web").ids();
-    bed.host(0).docker_by_shoal([
-        "service",
-        "update",
-        "--detach",
-        "--update-order",
-        "start-first",
-        "--env-add",
-        "A=b",
-        "web",
-    ])?;
+    bed.host(0).docker_by_shoal_with(&words(
+        "service update --detach --update-order start-first --env-add A=b web",
+        &[],
+    ))?;
     wait_for("all replicas to be replaced", secs(120), || {
         let now = bed.running("web").ids();
         if now.len() == REPLICAS && now.is_disjoint(&before) {

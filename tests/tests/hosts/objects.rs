@@ -9,7 +9,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use tests::image::BUSYBOX;
 use tests::tap::Tap;
-use tests::{Options, Testbed, secs, wait_for};
+use tests::{Options, Testbed, secs, wait_for, words};
 
 const TIMEOUT: Duration = secs(60);
 /// Plaintext that must not be found anywhere.
@@ -78,29 +78,13 @@ fn file(dir: &Path, name: &str, content: &str) -> Result<String> {
 }
 
 fn files_match_the_spec(bed: &Testbed) -> Result<()> {
-    bed.host(0).docker_by_shoal([
-        "service",
-        "create",
-        "--quiet",
-        "--name",
-        "web",
-        "--replicas",
-        "6",
-        "--stop-signal",
-        "SIGKILL",
-        "--env",
-        "WHO=web-{{.Task.Slot}}",
-        "--secret",
-        "source=key,target=key,uid=7,gid=8,mode=0400",
-        "--config",
-        "source=site,target=/etc/site",
-        "--config",
-        "source=greeting,target=/srv/greeting",
-        BUSYBOX,
-        "sh",
-        "-c",
-        "trap 'cat /etc/site > /tmp/heard' HUP; while true; do sleep 0.1; done",
-    ])?;
+    bed.host(0).docker_by_shoal_with(&words(
+        "service create --quiet --name web --replicas 6 --stop-signal SIGKILL \
+         --env WHO=web-{{.Task.Slot}} --secret source=key,target=key,uid=7,gid=8,mode=0400 \
+         --config source=site,target=/etc/site --config source=greeting,target=/srv/greeting {} \
+         sh -c {}",
+        &[BUSYBOX, "trap 'cat /etc/site > /tmp/heard' HUP; while true; do sleep 0.1; done"],
+    ))?;
     bed.wait_running("web", 6, TIMEOUT)?;
     for (host, container) in bed.running("web").containers() {
         let id = container.id.as_str();
@@ -122,28 +106,16 @@ fn files_match_the_spec(bed: &Testbed) -> Result<()> {
 }
 
 fn templates_are_expanded_or_rejected(bed: &Testbed) -> Result<()> {
-    bed.host(1).docker_by_shoal([
-        "service",
-        "create",
-        "--quiet",
-        "--name",
-        "words",
-        "--replicas",
-        "2",
-        "--label",
-        "com.example.tier=front",
-        "--hostname",
-        "{{.Service.Name}}-{{.Task.Slot}}",
-        "--env",
-        "TIER={{index .Service.Labels \"com.example.tier\"}}",
-        "--env",
-        "NODE={{.Node.ID}} {{.Node.Hostname}} {{.Node.Platform.OS}}",
-        "--mount",
-        "type=volume,source=v{{.Task.Slot}},target=/data/{{.Task.Slot}}",
-        BUSYBOX,
-        "sleep",
-        "1d",
-    ])?;
+    bed.host(1).docker_by_shoal_with(&words(
+        "service create --quiet --name words --replicas 2 --label com.example.tier=front \
+         --hostname {{.Service.Name}}-{{.Task.Slot}} --env {} --env {} \
+         --mount type=volume,source=v{{.Task.Slot}},target=/data/{{.Task.Slot}} {} sleep 1d",
+        &[
+            "TIER={{index .Service.Labels \"com.example.tier\"}}",
+            "NODE={{.Node.ID}} {{.Node.Hostname}} {{.Node.Platform.OS}}",
+            BUSYBOX,
+        ],
+    ))?;
     bed.wait_running("words", 2, TIMEOUT)?;
     for (host, container) in bed.running("words").containers() {
         let slot = container.slot.context("no slot")?;
@@ -154,16 +126,10 @@ fn templates_are_expanded_or_rejected(bed: &Testbed) -> Result<()> {
         ensure!(output == expected, "{output} is not {expected}");
         bed.host(host).docker(["volume", "inspect", &format!("v{slot}")])?;
     }
-    let refused = bed.host(0).docker_by_shoal([
-        "service",
-        "create",
-        "-d",
-        "--name",
-        "wrong",
-        "--env",
-        "A={{.Task.Slto}}",
-        BUSYBOX,
-    ]);
+    let refused = bed.host(0).docker_by_shoal_with(&words(
+        "service create -d --name wrong --env A={{.Task.Slto}} {}",
+        &[BUSYBOX],
+    ));
     let reason = format!("{:#}", refused.err().context("an unknown template field was accepted")?);
     ensure!(reason.contains("ContainerSpec.Env[0]") && reason.contains("Slto"), "{reason}");
     // This error only appears on the task's node: the config exists, but its template refers to a missing secret.
@@ -171,20 +137,10 @@ fn templates_are_expanded_or_rejected(bed: &Testbed) -> Result<()> {
     let api = bed.host(0).shoal_api().url();
     let argv = [["docker", "-H", &api].as_slice(), &config].concat();
     tests::run::tool_with_input(&argv, b"{{secret \"none\"}}")?;
-    bed.host(0).docker_by_shoal([
-        "service",
-        "create",
-        "-d",
-        "--name",
-        "lost",
-        "--restart-condition",
-        "none",
-        "--config",
-        "lost",
-        BUSYBOX,
-        "sleep",
-        "1d",
-    ])?;
+    bed.host(0).docker_by_shoal_with(&words(
+        "service create -d --name lost --restart-condition none --config lost {} sleep 1d",
+        &[BUSYBOX],
+    ))?;
     wait_for("the task to be rejected", TIMEOUT, || {
         let ps = bed.host(2).docker_by_shoal(["service", "ps", "--no-trunc", "lost"]);
         let ps = ps.map_err(|e| format!("{e:#}"))?;
@@ -301,18 +257,11 @@ fn a_secret_is_rotated(bed: &Testbed, dir: &Path) -> Result<()> {
     let secret = file(dir, "secret", ROTATED)?;
     bed.host(1).docker_by_shoal(["secret", "create", "key2", &secret])?;
     fs::remove_file(&secret)?;
-    bed.host(2).docker_by_shoal([
-        "service",
-        "update",
-        "--quiet",
-        "--update-parallelism",
-        "3",
-        "--secret-rm",
-        "key",
-        "--secret-add",
-        "source=key2,target=key",
-        "web",
-    ])?;
+    bed.host(2).docker_by_shoal_with(&words(
+        "service update --quiet --update-parallelism 3 --secret-rm key \
+         --secret-add source=key2,target=key web",
+        &[],
+    ))?;
     bed.wait_running("web", 6, TIMEOUT)?;
     wait_for("all replicas to have the new secret", TIMEOUT, || {
         assert_all_read(bed, ROTATED).map_err(|e| format!("{e:#}"))

@@ -7,7 +7,7 @@ use anyhow::{Context, Result, ensure};
 use tests::browser::Browser;
 use tests::dashboard::Dashboard;
 use tests::image::BUSYBOX;
-use tests::{Testbed, secs, shoal, wait_for};
+use tests::{Testbed, secs, shoal, wait_for, words};
 
 const TIMEOUT: Duration = secs(90);
 const TAB: &str = "\u{e004}";
@@ -24,34 +24,16 @@ fn dashboard_shows_cluster_state_and_what_if_plans() -> Result<()> {
         "echo '{}'; while sleep 1; do echo tick $((n += 1)).; done",
         MARKUP.replace('\'', "'\\''")
     );
-    bed.host(0).docker_by_shoal([
-        "service",
-        "create",
-        "--detach",
-        "--name",
-        "web",
-        "--label",
-        "com.docker.stack.namespace=shop",
-        "--replicas",
-        "3",
-        "--stop-signal",
-        "SIGKILL",
-        BUSYBOX,
-        "sh",
-        "-c",
-        &print,
-    ])?;
-    let never = [
-        "service",
-        "create",
-        "--detach",
-        "--name",
-        "never",
-        "--constraint",
-        "node.labels.no==where",
-        BUSYBOX,
-    ];
-    bed.host(1).docker_by_shoal(never)?;
+    bed.host(0).docker_by_shoal_with(&words(
+        "service create --detach --name web --label com.docker.stack.namespace=shop \
+         --replicas 3 --stop-signal SIGKILL {} sh -c {}",
+        &[BUSYBOX, &print],
+    ))?;
+    let never = words(
+        "service create --detach --name never --constraint node.labels.no==where {}",
+        &[BUSYBOX],
+    );
+    bed.host(1).docker_by_shoal_with(&never)?;
     bed.wait_running("web", 3, TIMEOUT)?;
 
     let binary = shoal::find_binary().context("no shoal binary")?;

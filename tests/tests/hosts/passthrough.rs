@@ -14,7 +14,7 @@ use tests::conformance::clients::{Cli, docker_clis};
 use tests::conformance::compare::{CommandOutput, differences};
 use tests::conformance::normalise;
 use tests::image::BUSYBOX;
-use tests::{Engine, Testbed, run, secs};
+use tests::{Engine, Testbed, run, secs, words};
 
 /// Far longer than any of these commands takes.
 const TIMEOUT: Duration = secs(90);
@@ -355,15 +355,8 @@ impl Client {
         }
         let mut all = Vec::new();
         for buildkit in ["0", "1"] {
-            let args = [
-                "build",
-                "--no-cache",
-                "--build-arg",
-                "WHO=somebody",
-                "-t",
-                "shoal/built:1",
-                "build",
-            ];
+            let args =
+                words("build --no-cache --build-arg WHO=somebody -t shoal/built:1 build", &[]);
             let mut command = self.command(&args);
             command.env("DOCKER_BUILDKIT", buildkit).env("BUILDKIT_PROGRESS", "plain");
             let mut built = self.capture(&format!("build {buildkit}"), &mut command, "")?;

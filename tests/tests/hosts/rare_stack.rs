@@ -8,7 +8,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
 use tests::image::BUSYBOX;
-use tests::{Testbed, secs, wait_for};
+use tests::{Testbed, secs, wait_for, words};
 
 const TIMEOUT: Duration = secs(90);
 const PLUGIN: [&str; 3] = ["/usr/bin/python3", "-c", include_str!("secret_plugin.py")];
@@ -168,14 +168,8 @@ fn unavailable_networks_are_substituted(bed: &Testbed) -> Result<()> {
     let file = bed.directory().join("other.yml");
     fs::write(&file, OTHER_STACK)?;
     let file = file.to_string_lossy();
-    bed.host(2).docker_by_shoal([
-        "stack",
-        "deploy",
-        "--resolve-image=never",
-        "-c",
-        &file,
-        "other",
-    ])?;
+    bed.host(2)
+        .docker_by_shoal_with(&words("stack deploy --resolve-image=never -c {} other", &[&file]))?;
     bed.wait_running("other_web", 3, TIMEOUT)?;
     let script = "set -e; for n in 1 2 3; do for at in one two; do timeout 3 wget -qO- http://$at; done; done";
     for (host, container) in bed.running("other_web").containers() {

@@ -8,7 +8,7 @@ use membership::id::{NodeId, ServiceId};
 use nix::sys::signal::Signal;
 use serde_json::Value;
 use tests::image::BUSYBOX;
-use tests::{EventKind, Testbed, Watch, secs, wait_for};
+use tests::{EventKind, Testbed, Watch, secs, wait_for, words};
 
 const TIMEOUT: Duration = secs(60);
 
@@ -33,41 +33,14 @@ fn services_are_created_shown_scaled_and_removed() -> Result<()> {
 fn spec_reaches_the_containers(bed: &Testbed) -> Result<()> {
     // Without --detach, the command returns once all replicas run. With no terminal, it prints progress as plain lines.
     let bind = format!("type=bind,source={},target=/given,readonly", bed.directory().display());
-    let args = [
-        "service",
-        "create",
-        "--name",
-        "web",
-        "--replicas",
-        "3",
-        "--env",
-        "COLOUR=blue",
-        "--label",
-        "team=a",
-        "--container-label",
-        "part=front",
-        "--mount",
-        &bind,
-        "--mount",
-        "type=volume,source=data,target=/data",
-        "--limit-memory",
-        "64m",
-        "--limit-cpu",
-        "0.5",
-        "--reserve-memory",
-        "16m",
-        "--workdir",
-        "/tmp",
-        "--user",
-        "1000:1000",
-        "--hostname",
-        "{{.Service.Name}}-{{.Task.Slot}}",
-        "--stop-signal",
-        "SIGKILL",
-        BUSYBOX,
-        "sleep",
-        "1d",
-    ];
+    let args = words(
+        "service create --name web --replicas 3 --env COLOUR=blue --label team=a \
+         --container-label part=front --mount {} --mount type=volume,source=data,target=/data \
+         --limit-memory 64m --limit-cpu 0.5 --reserve-memory 16m --workdir /tmp \
+         --user 1000:1000 --hostname {{.Service.Name}}-{{.Task.Slot}} --stop-signal SIGKILL {} \
+         sleep 1d",
+        &[&bind, BUSYBOX],
+    );
     let output = bed.host(0).shoal_try(&args, TIMEOUT)?;
     ensure!(output.status.success(), "{output:?}");
     ensure!(output.stderr.contains("3 of 3 running"), "no progress lines: {output:?}");
@@ -150,21 +123,11 @@ fn wait_removed(bed: &Testbed, service: &str) -> Result<()> {
 
 /// The unmodified docker CLI works against a shoal socket.
 fn the_docker_command_line_works(bed: &Testbed) -> Result<()> {
-    bed.host(1).docker_by_shoal([
-        "service",
-        "create",
-        "--quiet",
-        "--no-resolve-image",
-        "--name",
-        "dock",
-        "--replicas",
-        "4",
-        "--stop-signal",
-        "SIGKILL",
-        BUSYBOX,
-        "sleep",
-        "1d",
-    ])?;
+    bed.host(1).docker_by_shoal_with(&words(
+        "service create --quiet --no-resolve-image --name dock --replicas 4 \
+         --stop-signal SIGKILL {} sleep 1d",
+        &[BUSYBOX],
+    ))?;
     ensure!(bed.running("dock").is_exactly(4).is_ok(), "{}", bed.running("dock"));
     let list = bed.host(2).docker_by_shoal(["service", "ls"])?;
     ensure!(list.contains("dock") && list.contains("4/4"), "{list}");
@@ -189,22 +152,11 @@ fn the_docker_command_line_works(bed: &Testbed) -> Result<()> {
 
 fn logs_come_from_all_hosts(bed: &Testbed) -> Result<()> {
     let talk = "i=0; while :; do i=$((i+1)); echo line $i of $NAME; sleep 1; done";
-    bed.host(0).shoal([
-        "service",
-        "create",
-        "--name",
-        "talk",
-        "--replicas",
-        "3",
-        "--env",
-        "NAME={{.Task.Slot}}",
-        "--stop-signal",
-        "SIGKILL",
-        BUSYBOX,
-        "sh",
-        "-c",
-        talk,
-    ])?;
+    bed.host(0).shoal_with(&words(
+        "service create --name talk --replicas 3 --env NAME={{.Task.Slot}} \
+         --stop-signal SIGKILL {} sh -c {}",
+        &[BUSYBOX, talk],
+    ))?;
     // Every node tags each line with its slot and host.
     let tags: Vec<String> = bed
         .running("talk")
@@ -315,17 +267,10 @@ fn failing_updates_pause(bed: &Testbed) -> Result<()> {
 
     // An update to a command that exits immediately, with automatic rollback.
     let before = bed.running("web").ids();
-    let args = [
-        "service",
-        "update",
-        "--update-failure-action",
-        "rollback",
-        "--args",
-        "sh -c 'exit 7'",
-        "--restart-delay",
-        "1s",
-        "web",
-    ];
+    let args = words(
+        "service update --update-failure-action rollback --args {} --restart-delay 1s web",
+        &["sh -c 'exit 7'"],
+    );
     let output = bed.host(2).shoal_try(&args, TIMEOUT)?;
     let text = output.error_text();
     ensure!(output.status.code() == Some(3) && text.contains("rolled back"), "{output:?}");
@@ -337,17 +282,9 @@ fn failing_updates_pause(bed: &Testbed) -> Result<()> {
 
 fn parallel_update(bed: &Testbed) -> Result<()> {
     let (watch, before) = (bed.watch(), bed.running("web").ids());
-    let args = [
-        "service",
-        "update",
-        "--update-parallelism",
-        "3",
-        "--update-order",
-        "stop-first",
-        "--force",
-        "web",
-    ];
-    bed.host(0).shoal(args)?;
+    let args =
+        words("service update --update-parallelism 3 --update-order stop-first --force web", &[]);
+    bed.host(0).shoal_with(&args)?;
     let count = bed.running("web");
     ensure!(count.is_exactly(6).is_ok() && count.ids().is_disjoint(&before), "{count}");
     let (fewest, most) = watch.min_max_running("web", &before);

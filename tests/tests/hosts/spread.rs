@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use tests::{Options, Testbed, secs, wait_for};
+use tests::{Options, Testbed, secs, wait_for, words};
 
 const TIMEOUT: Duration = secs(60);
 const HOSTS: usize = 4;
@@ -116,19 +116,10 @@ fn capacity_is_respected(bed: &Testbed) -> Result<()> {
 }
 
 fn global_service_runs_on_every_host(bed: &Testbed) -> Result<()> {
-    bed.host(1).shoal([
-        "service",
-        "create",
-        "--mode",
-        "global",
-        "--name",
-        "agent",
-        "--stop-signal",
-        "SIGKILL",
-        tests::image::BUSYBOX,
-        "sleep",
-        "1d",
-    ])?;
+    bed.host(1).shoal_with(&words(
+        "service create --mode global --name agent --stop-signal SIGKILL {} sleep 1d",
+        &[tests::image::BUSYBOX],
+    ))?;
     bed.wait_running("agent", HOSTS, TIMEOUT)?;
     ensure!(bed.running("agent").imbalance() == 0, "{}", bed.running("agent"));
     Ok(())

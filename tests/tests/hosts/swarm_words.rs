@@ -4,7 +4,7 @@
 
 use anyhow::{Result, ensure};
 use tests::image::BUSYBOX;
-use tests::{Testbed, run, secs};
+use tests::{Testbed, run, secs, words};
 
 #[test]
 fn swarm_init_and_join_form_a_cluster() -> Result<()> {
@@ -56,26 +56,16 @@ fn swarm_init_and_join_form_a_cluster() -> Result<()> {
     let state = bed.host(2).docker_by_shoal(state)?;
     ensure!(state.trim() == "inactive", "{state}");
     // The host rejoins paused, and gets no tasks until it is activated.
-    bed.host(0).docker_by_shoal([
-        "service",
-        "create",
-        "-d",
-        "--name=all",
-        "--mode=global",
-        BUSYBOX,
-        "sleep",
-        "1d",
-    ])?;
+    bed.host(0).docker_by_shoal_with(&words(
+        "service create -d --name=all --mode=global {} sleep 1d",
+        &[BUSYBOX],
+    ))?;
     bed.wait_running("all", 2, secs(60))?;
     let before = bed.running("all").ids();
-    bed.host(2).docker_by_shoal([
-        "swarm",
-        "join",
-        "--availability=pause",
-        "--token",
-        token,
-        &first,
-    ])?;
+    bed.host(2).docker_by_shoal_with(&words(
+        "swarm join --availability=pause --token {} {}",
+        &[token, &first],
+    ))?;
     bed.wait_members(&[0, 1, 2], secs(60))?;
     bed.assert_stable("all", &before, secs(6))?;
     let id = bed.host(2).docker_by_shoal(["info", "--format", "{{.Swarm.NodeID}}"])?;

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use tests::image::BUSYBOX;
-use tests::{Testbed, secs, wait_for};
+use tests::{Testbed, secs, wait_for, words};
 
 const TIMEOUT: Duration = secs(90);
 
@@ -16,45 +16,19 @@ fn a_volume_defined_once_is_the_same_on_every_host() -> Result<()> {
     let share = bed.directory().join("share");
     std::fs::create_dir_all(&share)?;
     let device = format!("device={}", share.display());
-    let define = [
-        "volume",
-        "create",
-        "--label",
-        "shoal.shared=true",
-        "--opt",
-        "type=none",
-        "--opt",
-        "o=bind",
-        "--opt",
-        &device,
-        "data",
-    ];
+    let define = words(
+        "volume create --label shoal.shared=true --opt type=none --opt o=bind --opt {} data",
+        &[&device],
+    );
     bed.host(0).docker_by_shoal_with(&define)?;
     ensure!(bed.host(2).docker_by_shoal(["volume", "ls", "--quiet"])?.trim() == "data");
     let url = bed.host(1).shoal_api().url();
-    let create = [
-        "--host",
-        &url,
-        "service",
-        "create",
-        "--detach",
-        "--name",
-        "web",
-        "--replicas",
-        "3",
-        "--replicas-max-per-node",
-        "1",
-        "--stop-signal",
-        "SIGKILL",
-        "--hostname",
-        "{{.Node.Hostname}}",
-        "--mount",
-        "type=volume,source=data,target=/data",
-        BUSYBOX,
-        "sh",
-        "-c",
-        "touch /data/$(hostname); exec sleep 1d",
-    ];
+    let create = words(
+        "--host {} service create --detach --name web --replicas 3 --replicas-max-per-node 1 \
+         --stop-signal SIGKILL --hostname {{.Node.Hostname}} \
+         --mount type=volume,source=data,target=/data {} sh -c {}",
+        &[&url, BUSYBOX, "touch /data/$(hostname); exec sleep 1d"],
+    );
     let created = std::process::Command::new("docker").args(create).output()?;
     let output = String::from_utf8_lossy(&created.stderr).into_owned();
     ensure!(created.status.success() && !output.contains("stays on the host"), "{output}");

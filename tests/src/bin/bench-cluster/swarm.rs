@@ -1,7 +1,7 @@
 //! Docker Swarm as built into the engine, with up to three managers as its documentation advises.
 
 use anyhow::Result;
-use tests::{Testbed, image};
+use tests::{Testbed, image, words};
 
 use crate::measure::{SERVICE, System};
 
@@ -21,19 +21,11 @@ impl System for Swarm {
 
     fn create(&self, bed: &Testbed, replicas: usize) -> Result<()> {
         let replicas = replicas.to_string();
-        bed.host(0).docker([
-            "service",
-            "create",
-            "--detach",
-            "--no-resolve-image",
-            "--name",
-            SERVICE,
-            "--replicas",
-            &replicas,
-            image::BUSYBOX,
-            "sleep",
-            "1000000",
-        ])?;
+        bed.host(0).docker_with(&words(
+            "service create --detach --no-resolve-image --name {} --replicas {} {} sleep \
+             1000000",
+            &[SERVICE, &replicas, image::BUSYBOX],
+        ))?;
         Ok(())
     }
 }
