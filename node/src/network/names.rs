@@ -381,7 +381,7 @@ mod tests {
         assert!(resolvers(&config, BACK, at("10.2.4.9")).is_empty());
     }
 
-    fn plain_on_back(here: &[&str]) -> StandaloneEndpoint {
+    fn standalone_endpoint(here: &[&str]) -> StandaloneEndpoint {
         let here: Vec<Ipv4Addr> = here.iter().map(|text| at(text)).collect();
         StandaloneEndpoint {
             network: BACK,
@@ -395,7 +395,7 @@ mod tests {
     #[test]
     fn only_containers_of_the_network_are_answered() {
         let mut config = config();
-        config.standalone = vec![plain_on_back(&["10.2.4.20", "172.17.0.2"])];
+        config.standalone = vec![standalone_endpoint(&["10.2.4.20", "172.17.0.2"])];
         for from in ["10.2.5.2", "10.2.6.2", "10.2.4.20", "172.17.0.2"] {
             assert!(is_client(&config, BACK, at(from)), "{from}");
         }
@@ -410,8 +410,10 @@ mod tests {
     #[test]
     fn queries_are_forwarded_unless_all_networks_of_the_container_are_internal() {
         let mut config = config();
-        config.standalone =
-            vec![plain_on_back(&["10.2.4.20", "172.17.0.2"]), plain_on_back(&["10.2.4.21"])];
+        config.standalone = vec![
+            standalone_endpoint(&["10.2.4.20", "172.17.0.2"]),
+            standalone_endpoint(&["10.2.4.21"]),
+        ];
         config.networks.get_mut(&BACK).unwrap().internal = true;
         let forwards = |config: &DesiredNetworkConfig, from| may_forward(config, BACK, at(from));
         for from in ["10.2.5.2", "10.2.6.2", "10.2.4.21", "10.2.4.9"] {

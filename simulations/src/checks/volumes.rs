@@ -265,7 +265,7 @@ impl Volumes {
             let text = format!(
                 "{host} starts a container that writes {volume} in writer term {epoch}, which is on {disks} disks, with {alive} members alive"
             );
-            findings.push(at, "tenure", text);
+            findings.push(at, "writer term", text);
         }
     }
 

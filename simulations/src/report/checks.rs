@@ -30,7 +30,7 @@ pub(super) const CHECKS: [(&str, &str); 34] = [
         "no task runs without its addresses, addresses are unique, and every host learns of running endpoints",
     ),
     (
-        "tenure",
+        "writer term",
         "no container writes to a replicated volume before its writer term is stored on two disks",
     ),
     ("newest data", "a replica resumes from the newest reachable data"),

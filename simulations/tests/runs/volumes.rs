@@ -412,7 +412,7 @@ fn checker_detects_missing_standby_copies() {
 #[test]
 fn checker_detects_writing_before_the_term_is_durable() {
     let checks = drain_and_crash(broken(Mutation::AcksUnstoredRecords), None);
-    assert!(checks.contains(&"tenure"), "{checks:?}");
+    assert!(checks.contains(&"writer term"), "{checks:?}");
 }
 
 #[test]

@@ -60,15 +60,10 @@ fn history_is_linear_and_no_entry_vanishes() {
 #[test]
 fn writer_term_is_on_two_disks_before_any_write() {
     let term_stored = |host| {
-        let tenure = Some(("db".to_owned(), NodeId(1), 7));
+        let writer_term = Some(("db".to_owned(), NodeId(1), 7));
         let name = (Key { kind: Kind::Volume, id: 1 }, Stamp { ms: 1, counter: 0 }, NodeId(1));
-        let stored = StoredRecord {
-            name,
-            tombstone: false,
-            keeps: None,
-            ended: Vec::new(),
-            writer_term: tenure,
-        };
+        let stored =
+            StoredRecord { name, tombstone: false, keeps: None, ended: Vec::new(), writer_term };
         Observation::Written { host, records: vec![stored] }
     };
     let violated = |disks: &[HostIx], epoch, alive| {
@@ -77,9 +72,9 @@ fn writer_term_is_on_two_disks_before_any_write() {
         script.feed([data(A, VolumeChange::Starts { epoch, alive })]).violated()
     };
     assert!(violated(&[A, B], 7, 3).is_empty());
-    assert_eq!(violated(&[A], 7, 3), ["tenure"]);
+    assert_eq!(violated(&[A], 7, 3), ["writer term"]);
     assert!(violated(&[A], 7, 1).is_empty(), "no other member is alive");
-    assert_eq!(violated(&[A, B], 8, 3), ["tenure"], "another writer term");
+    assert_eq!(violated(&[A, B], 8, 3), ["writer term"], "another writer term");
 }
 
 #[test]
