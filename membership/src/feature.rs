@@ -14,6 +14,8 @@ pub enum Feature {
     StandaloneContainers,
     /// Load readings, and coordination of an autoscaled service.
     Autoscaling,
+    /// The label `shoal.scale.down-delay`. Older members read only its released name.
+    ScaleDownDelayLabel,
     /// Shared and replicated volumes, and their leases. An older member would start a task with an empty volume.
     Volumes,
     /// Host provisioning and host load reports. Older members cannot read the record.
@@ -59,6 +61,7 @@ impl Feature {
         match self {
             Self::StandaloneContainers => 5,
             Self::Autoscaling => 6,
+            Self::ScaleDownDelayLabel => 11,
             Self::Volumes | Self::HostProvisioning | Self::TokenRotation => 7,
             Self::SecretDrivers | Self::TinySubnets | Self::SctpIngress | Self::ManyNetworks => 8,
             Self::VolumeGroups

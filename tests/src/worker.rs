@@ -23,7 +23,7 @@ pub fn create(host: &Host, replicas: &str) -> Result<()> {
     args.extend(["--limit-cpu", "0.1"]);
     for label in [
         scale.as_str(),
-        "shoal.scale.calm=1m",
+        "shoal.scale.down-delay=1m",
         "shoal.scale.warmup=30s",
         "traefik.enable=true",
         "traefik.http.routers.web.rule=PathPrefix(`/`)",

@@ -6,7 +6,7 @@ use serde_json::Value;
 use crate::commands::require_feature;
 use crate::io::command::CommandError;
 use crate::spec::ServiceSpec;
-use crate::spec::scale::{Metric, SCALE_LABEL};
+use crate::spec::scale::{DELAY_LABEL, Metric, RELEASED_DELAY_LABEL, SCALE_LABEL};
 use crate::view::View;
 
 /// Sets the replica count to store, and returns a warning if there is one. An update can raise the autoscaler's
@@ -14,7 +14,7 @@ use crate::view::View;
 /// autoscaler's work.
 ///
 /// # Errors
-/// Fails if an older member would ignore the metric or restart a stopped service.
+/// Fails if an older member would ignore the metric or the scale-down delay, or restart a stopped service.
 pub(super) fn accept_count(
     view: &View,
     parsed: &mut ServiceSpec,
@@ -32,6 +32,11 @@ pub(super) fn accept_count(
     };
     if range.metric != Metric::Cpu {
         require_feature(view, Feature::ScalingMetrics, "autoscaling by a metric other than CPU")?;
+    }
+    let labels = &spec["Labels"];
+    if labels[DELAY_LABEL].is_string() && labels[DELAY_LABEL] != labels[RELEASED_DELAY_LABEL] {
+        let label = format!("the label {DELAY_LABEL} without an equal {RELEASED_DELAY_LABEL}");
+        require_feature(view, Feature::ScaleDownDelayLabel, &label)?;
     }
     if requested == 0 {
         return require_feature(view, Feature::ScalingMetrics, "stopping an autoscaled service")

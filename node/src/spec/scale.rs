@@ -8,12 +8,21 @@ use super::{MAX_REPLICAS, Mode, SpecError, SubmittedSpec, invalid};
 
 pub const SCALE_LABEL: &str = "shoal.scale";
 const TARGET_LABEL: &str = "shoal.scale.target";
-const DELAY_LABEL: &str = "shoal.scale.calm";
+pub const DELAY_LABEL: &str = "shoal.scale.down-delay";
+/// Applies if [`DELAY_LABEL`] is not set.
+pub const RELEASED_DELAY_LABEL: &str = "shoal.scale.calm";
 const WARMUP_LABEL: &str = "shoal.scale.warmup";
 const METRIC_LABEL: &str = "shoal.scale.metric";
 const PER_REPLICA_LABEL: &str = "shoal.scale.per-replica";
-pub(super) const LABELS: [&str; 6] =
-    [SCALE_LABEL, TARGET_LABEL, DELAY_LABEL, WARMUP_LABEL, METRIC_LABEL, PER_REPLICA_LABEL];
+pub(super) const LABELS: [&str; 7] = [
+    SCALE_LABEL,
+    TARGET_LABEL,
+    DELAY_LABEL,
+    RELEASED_DELAY_LABEL,
+    WARMUP_LABEL,
+    METRIC_LABEL,
+    PER_REPLICA_LABEL,
+];
 
 const MAX_WARMUP: Millis = Millis::from_secs(3_600);
 const MAX_PER_REPLICA: u64 = 1_000_000;
@@ -92,13 +101,14 @@ pub(super) fn parse(spec: &SubmittedSpec, mode: Mode) -> Result<Option<Autoscale
             })?
         }
     };
-    let scale_down_delay = match label(spec, DELAY_LABEL).filter(|text| !text.is_empty()) {
+    let delay = |name| Some((name, label(spec, name).filter(|text| !text.is_empty())?));
+    let scale_down_delay = match delay(DELAY_LABEL).or(delay(RELEASED_DELAY_LABEL)) {
         None => DEFAULT_SCALE_DOWN_DELAY,
-        Some(text) => parse_duration(text)
+        Some((name, text)) => parse_duration(text)
             .filter(|span| (DELAY_BOUNDS.0..=DELAY_BOUNDS.1).contains(span))
             .ok_or_else(|| {
                 invalid(format!(
-                    "label {DELAY_LABEL}: expected a duration from 1m to 24h, such as 5m, got '{text}'"
+                    "label {name}: expected a duration from 1m to 24h, such as 5m, got '{text}'"
                 ))
             })?,
     };
@@ -274,6 +284,13 @@ mod tests {
     }
 
     #[test]
+    fn the_standard_delay_label_overrides_the_released_one() {
+        let labels = json!({ SCALE_LABEL: "1..2", DELAY_LABEL: "2m", RELEASED_DELAY_LABEL: "9m" });
+        let scale = read(labels, Value::Null).unwrap().unwrap();
+        assert_eq!(scale.scale_down_delay, Millis::from_secs(120));
+    }
+
+    #[test]
     fn one_label_is_enough() {
         let found = read(json!({ "shoal.scale": "2..40" }), Value::Null).unwrap().unwrap();
         assert_eq!(
@@ -350,7 +367,7 @@ mod tests {
             ("shoal.scale", "1..9999999"),
             ("shoal.scale.target", "200"),
             ("shoal.scale.calm", "5 minutes"),
-            ("shoal.scale.calm", "1s"),
+            ("shoal.scale.down-delay", "1s"),
             ("shoal.scale.warmup", "2h"),
             ("shoal.scale.metric", "disk"),
             ("shoal.scale.metric", "memory"),

@@ -64,3 +64,19 @@ fn sctp_tiny_subnets_and_secret_drivers_wait_for_the_last_upgrade() {
         assert_eq!(refusal(8, command()), None);
     }
 }
+
+#[test]
+fn the_scale_down_delay_needs_its_released_label_until_the_last_upgrade() {
+    let create = |released: &str| {
+        let labels = json!({
+            "shoal.scale": "1..2", "shoal.scale.down-delay": "9m", "shoal.scale.calm": released,
+        });
+        let task = json!({ "ContainerSpec": { "Image": "x" } });
+        let spec = json!({ "Name": "web", "Labels": labels, "TaskTemplate": task });
+        Command::CreateService { spec, auth: None }
+    };
+    let why = refusal(10, create("")).unwrap_or_default();
+    assert!(why.contains("shoal.scale.calm") && why.contains("upgrade host-1"), "{why}");
+    assert_eq!(refusal(10, create("9m")), None);
+    assert_eq!(refusal(11, create("")), None);
+}
