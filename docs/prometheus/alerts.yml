@@ -23,7 +23,7 @@ groups:
         annotations:
           summary: The container engine of {{ $labels.instance }} is not responding
       - alert: ShoalServiceIncomplete
-        expr: max by (service) (shoal_service_replicas_wanted) > max by (service) (shoal_service_replicas_ready)
+        expr: max by (service) (shoal_service_replicas_desired) > max by (service) (shoal_service_replicas_ready)
         for: 5m
         labels: {severity: warning}
         annotations:

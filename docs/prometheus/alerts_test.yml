@@ -6,7 +6,7 @@ tests:
     input_series:
       - {series: 'shoal_member_up{node="h1",instance="a"}', values: "1 0x9"}
       - {series: 'shoal_member_up{node="h2",instance="a"}', values: "1x9"}
-      - {series: 'shoal_service_replicas_wanted{service="web",instance="a"}', values: "3x9"}
+      - {series: 'shoal_service_replicas_desired{service="web",instance="a"}', values: "3x9"}
       - {series: 'shoal_service_replicas_ready{service="web",instance="a"}', values: "3 2x9"}
       - {series: 'shoal_http_requests_total{service="web",code="2xx"}', values: "0+90x20"}
       - {series: 'shoal_http_requests_total{service="web",code="5xx"}', values: "0+10x20"}

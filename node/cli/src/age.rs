@@ -16,10 +16,12 @@ pub(crate) fn seconds_since(text: &str) -> Option<i64> {
 
 /// Formats a time as, for example, `about a minute ago`. Unparsable input is returned unchanged.
 pub(crate) fn ago(text: &str) -> String {
-    match unix_seconds(text) {
-        Some(then) => format!("{} ago", format_duration(now().saturating_sub(then))),
-        None => text.to_owned(),
-    }
+    seconds_since(text).map_or_else(|| text.to_owned(), |age| format_duration(age) + " ago")
+}
+
+/// Like [`ago`], without the word "ago".
+pub(crate) fn elapsed(text: &str) -> String {
+    seconds_since(text).map_or_else(|| text.to_owned(), format_duration)
 }
 
 /// Formats a duration with the docker CLI's wording.

@@ -91,6 +91,8 @@ fn table(heading: &str, rows: Vec<(String, String)>) -> String {
 
 fn one_line(text: Option<&StyledStr>) -> String {
     let text = text.map(ToString::to_string).unwrap_or_default();
+    // clap removes the full stop after the first paragraph.
+    let text = text.replace(".\n\n", "\n\n").replace("\n\n", ". ");
     text.split_whitespace().collect::<Vec<_>>().join(" ")
 }
 

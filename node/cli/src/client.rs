@@ -10,6 +10,7 @@ use hyper::body::{Body, Incoming};
 use hyper::upgrade::Upgraded;
 use hyper::{Method, Request, Response, StatusCode};
 use hyper_util::rt::TokioIo;
+use serde::de::DeserializeOwned;
 use serde_json::Value;
 use tokio::net::UnixStream;
 
@@ -39,6 +40,8 @@ pub(crate) enum ClientError {
     Interrupted(String),
     #[error("the node did not respond within {} s. The request may or may not have been applied; check with `shoal status`", .0.as_secs())]
     Timeout(Duration),
+    #[error("cannot read the node's response: {0}. Check that this is the socket of a shoal node")]
+    Malformed(String),
 }
 
 impl ClientError {
@@ -75,11 +78,15 @@ impl Client {
         with_timeout(self.exchange(Method::GET, path, None)).await
     }
 
+    pub(crate) async fn get_as<T: DeserializeOwned>(&self, path: &str) -> Result<T, ClientError> {
+        decode(self.get(path).await?)
+    }
+
     pub(crate) async fn post(&self, path: &str, body: &Value) -> Result<Value, ClientError> {
         with_timeout(self.post_and_wait(path, body)).await
     }
 
-    /// Like [`Client::post`], but without a timeout, for a request that the node answers only when its work is done.
+    /// Like [`Client::post`], but without a timeout, for a request that the node responds to only when its work is done.
     pub(crate) async fn post_and_wait(
         &self,
         path: &str,
@@ -94,13 +101,8 @@ impl Client {
 
     /// Starts a streaming GET. Only the response head has a timeout. Dropping the body cancels the request.
     pub(crate) async fn stream(&self, path: &str) -> Result<Incoming, ClientError> {
-        let response = with_timeout(self.send(Method::GET, path, None)).await?;
-        if response.status().is_success() {
-            return Ok(response.into_body());
-        }
-        let status = response.status();
-        let body = with_timeout(read(response.into_body())).await?;
-        Err(error_from_response(status, &body))
+        let response = self.forward(Method::GET, path, Bytes::new()).await?;
+        Ok(check(response, StatusCode::is_success).await?.into_body())
     }
 
     /// Sends a request with no timeout and no size limit on its body or response. Dropping the response cancels the
@@ -113,12 +115,7 @@ impl Client {
     ) -> Result<Response<Incoming>, ClientError> {
         let request = Request::builder().method(method).uri(path);
         let request = request.header("Content-Type", "application/x-tar").header("TE", "trailers");
-        let response = self.send_request(request, body).await?;
-        let status = response.status();
-        if status.is_success() {
-            return Ok(response);
-        }
-        Err(error_from_response(status, &with_timeout(read(response.into_body())).await?))
+        check(self.send_request(request, body).await?, StatusCode::is_success).await
     }
 
     /// Posts a request whose connection then carries raw bytes both ways.
@@ -131,21 +128,16 @@ impl Client {
         let request = request.header("Connection", "Upgrade").header("Upgrade", "tcp");
         let response =
             with_timeout(self.send_request(request, Full::from(body.to_string()))).await?;
-        let status = response.status();
-        if status != StatusCode::SWITCHING_PROTOCOLS {
-            return Err(error_from_response(
-                status,
-                &with_timeout(read(response.into_body())).await?,
-            ));
-        }
+        let response = check(response, |status| *status == StatusCode::SWITCHING_PROTOCOLS).await?;
         let upgraded = hyper::upgrade::on(response).await;
         upgraded.map(TokioIo::new).map_err(|error| ClientError::Interrupted(error.to_string()))
     }
 
-    /// Reads the JSON body of a response to [`Client::transfer`].
+    /// Reads a response's JSON body. An empty body is null.
     pub(crate) async fn json(response: Response<Incoming>) -> Result<Value, ClientError> {
-        serde_json::from_slice(&with_timeout(read(response.into_body())).await?)
-            .map_err(|error| ClientError::Interrupted(format!("it is not JSON ({error})")))
+        let body = with_timeout(read(response.into_body())).await?;
+        serde_json::from_slice(if body.is_empty() { b"null" } else { &body[..] })
+            .map_err(|error| ClientError::Interrupted(format!("the body is not JSON ({error})")))
     }
 
     /// Proxies a request to the node and returns the response as a stream.
@@ -164,27 +156,11 @@ impl Client {
         path: &str,
         body: Option<&Value>,
     ) -> Result<Value, ClientError> {
-        let response = self.send(method, path, body).await?;
-        let status = response.status();
-        let body = read(response.into_body()).await?;
-        if !status.is_success() {
-            return Err(error_from_response(status, &body));
-        }
-        if body.is_empty() {
-            return Ok(Value::Null);
-        }
-        serde_json::from_slice(&body)
-            .map_err(|error| ClientError::Interrupted(format!("it is not JSON ({error})")))
-    }
-
-    async fn send(
-        &self,
-        method: Method,
-        path: &str,
-        body: Option<&Value>,
-    ) -> Result<Response<Incoming>, ClientError> {
         let bytes = body.map(|value| Bytes::from(value.to_string())).unwrap_or_default();
-        self.send_bytes(method, path, bytes).await
+        let response = self.send_bytes(method, path, bytes).await?;
+        let mut body = Self::json(check(response, StatusCode::is_success).await?).await?;
+        daemon::api::v1::add_aliases(path, &mut body);
+        Ok(body)
     }
 
     async fn send_bytes(
@@ -225,6 +201,23 @@ impl Client {
     fn unreachable(&self, reason: impl Into<String>) -> ClientError {
         ClientError::Unreachable { socket: self.socket.clone(), reason: reason.into() }
     }
+}
+
+/// Converts a response body to its type in [`daemon::api::v1`].
+pub(crate) fn decode<T: DeserializeOwned>(body: Value) -> Result<T, ClientError> {
+    serde_json::from_value(body).map_err(|error| ClientError::Malformed(error.to_string()))
+}
+
+/// Turns a response with an unexpected status into an error.
+async fn check(
+    response: Response<Incoming>,
+    is_expected: fn(&StatusCode) -> bool,
+) -> Result<Response<Incoming>, ClientError> {
+    let status = response.status();
+    if is_expected(&status) {
+        return Ok(response);
+    }
+    Err(error_from_response(status, &with_timeout(read(response.into_body())).await?))
 }
 
 async fn with_timeout<T>(

@@ -111,7 +111,7 @@ enum Command {
     /// Write the man pages to a directory
     Manual {
         #[arg(value_name = "DIR")]
-        folder: PathBuf,
+        directory: PathBuf,
     },
 }
 
@@ -148,11 +148,10 @@ pub(crate) async fn run(line: Cli) -> Outcome {
             clap_complete::generate(shell, &mut command, "shoal", &mut script);
             print_line(String::from_utf8_lossy(&script).trim_end())
         }
-        Command::Manual { folder } => {
-            clap_mangen::generate_to(Cli::command(), &folder).map_err(|error| {
-                Failure::failed(format!("cannot write to {}: {error}", folder.display()))
-            })
-        }
+        Command::Manual { directory } => clap_mangen::generate_to(Cli::command(), &directory)
+            .map_err(|error| {
+                Failure::failed(format!("cannot write to {}: {error}", directory.display()))
+            }),
     }
 }
 

@@ -7,10 +7,11 @@ use std::path::PathBuf;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use clap::Subcommand;
-use serde_json::{Value, json};
+use serde_json::json;
 
 use crate::client::{Client, url_encode};
 use crate::exit::{Failure, Outcome};
+use crate::json::{items, text};
 use crate::output::print_line;
 
 /// Read limit. It exceeds the maximum config size, so the node rejects oversized content with its own message.
@@ -43,8 +44,7 @@ pub(crate) async fn run(client: &Client, command: ConfigCommand) -> Outcome {
         path = format!("{path}?signal={}", url_encode(signal));
     }
     let response = client.post(&path, &json!({ "Data": STANDARD.encode(content) })).await?;
-    let services = response["services"].as_array().map(Vec::as_slice).unwrap_or_default();
-    let names: Vec<&str> = services.iter().filter_map(Value::as_str).collect();
+    let names: Vec<&str> = items(&response["services"]).map(text).collect();
     match names.as_slice() {
         [] => print_line(format!("{config}: no service uses it")),
         names => print_line(format!("{config}: updating the tasks of {}", names.join(", "))),

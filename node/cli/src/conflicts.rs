@@ -1,12 +1,12 @@
 //! `shoal conflicts`: edits that lost to a concurrent edit, kept until they are dismissed.
 
 use clap::Subcommand;
-use serde_json::Value;
+use daemon::api::v1::Conflict;
 
 use crate::age;
 use crate::client::{Client, url_encode};
 use crate::exit::Outcome;
-use crate::output::{self, Format, print_line};
+use crate::output::{self, print_line, short_id};
 use crate::service::{FormatFlag, try_each};
 
 #[derive(Subcommand, Clone, Debug)]
@@ -29,7 +29,9 @@ pub(crate) enum ConflictsCommand {
 
 pub(crate) async fn run(client: &Client, command: ConflictsCommand) -> Outcome {
     match command {
-        ConflictsCommand::Ls(flags) => list(client, flags.format).await,
+        ConflictsCommand::Ls(flags) => {
+            output::show(flags.format, client.get("/shoal/v1/conflicts").await?, table)
+        }
         ConflictsCommand::Show { conflict } => output::json(
             &client.get(&format!("/shoal/v1/conflicts/{}", url_encode(&conflict))).await?,
         ),
@@ -43,23 +45,7 @@ pub(crate) async fn run(client: &Client, command: ConflictsCommand) -> Outcome {
     }
 }
 
-async fn list(client: &Client, format: Format) -> Outcome {
-    let response = client.get("/shoal/v1/conflicts").await?;
-    if format == Format::Json {
-        return output::json(&response);
-    }
-    let text = |value: &Value, key: &str| value[key].as_str().unwrap_or_default().to_owned();
-    let rows: Vec<Vec<String>> = response
-        .as_array()
-        .into_iter()
-        .flatten()
-        .map(|conflict| {
-            vec![
-                output::short_id(&text(conflict, "id")),
-                age::ago(&text(conflict, "when")),
-                text(conflict, "text"),
-            ]
-        })
-        .collect();
-    output::table(&["ID", "EDITED", "DESCRIPTION"], &rows)
+fn table(conflicts: Vec<Conflict>) -> Outcome {
+    let rows = conflicts.into_iter().map(|it| vec![short_id(&it.id), age::ago(&it.when), it.text]);
+    output::table(&["ID", "EDITED", "DESCRIPTION"], &rows.collect::<Vec<_>>())
 }

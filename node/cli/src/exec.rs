@@ -12,6 +12,7 @@ use tokio::sync::mpsc;
 
 use crate::client::{Client, url_encode};
 use crate::exit::{Code, Failure, Outcome};
+use crate::json::text;
 
 const BUFFER_BYTES: usize = 32 * 1024;
 /// Attempts and interval for polling the exit code, which the engine records shortly after the output ends.
@@ -67,9 +68,9 @@ pub(crate) async fn run(client: &Client, flags: &ExecFlags) -> Outcome {
         "Env": env.collect::<Vec<_>>(), "ConsoleSize": terminal_size().filter(|_| tty),
         "AttachStdin": true, "AttachStdout": true, "AttachStderr": true,
     });
-    let id = url_encode(container["id"].as_str().unwrap_or_default());
+    let id = url_encode(text(&container["id"]));
     let created = client.post(&format!("/containers/{id}/exec"), &exec).await?;
-    let path = format!("/exec/{}", url_encode(created["Id"].as_str().unwrap_or_default()));
+    let path = format!("/exec/{}", url_encode(text(&created["Id"])));
     let stream = client.upgrade(&format!("{path}/start"), &json!({ "Tty": tty })).await?;
     let (output, input) = tokio::io::split(stream);
     let raw_mode = tty.then(RawMode::enter);
@@ -80,7 +81,7 @@ pub(crate) async fn run(client: &Client, flags: &ExecFlags) -> Outcome {
         () = terminated() => Err(io::Error::other("terminated")),
     };
     drop(raw_mode);
-    let host = container["host"].as_str().unwrap_or_default();
+    let host = text(&container["host"]);
     let lost = |reason: &str| {
         Failure::failed(format!(
             "the session on host {host} ended early ({reason}); the command may still be running"

@@ -82,9 +82,7 @@ impl From<ClientError> for Failure {
     fn from(error: ClientError) -> Self {
         let code = match error {
             ClientError::Unreachable { .. } | ClientError::Denied(_) => Code::Unreachable,
-            ClientError::Refused { .. } | ClientError::Interrupted(_) | ClientError::Timeout(_) => {
-                Code::Failed
-            }
+            _ => Code::Failed,
         };
         Self::new(code, error.to_string())
     }

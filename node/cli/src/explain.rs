@@ -1,12 +1,12 @@
 //! `shoal explain`: explains the placement of a replica, or why it is pending.
 
 use clap::Args;
-use serde_json::Value;
+use daemon::api::v1::{Candidate, Claim, ReplicaExplanation, ServiceExplanation, SlotSummary};
 
 use crate::age;
 use crate::client::{Client, url_encode};
 use crate::exit::Outcome;
-use crate::output::{self, Colour, Format, Palette, print_line, short_id};
+use crate::output::{self, Colour, Palette, print_line, short_id};
 use crate::service::FormatFlag;
 
 #[derive(Args, Clone, Debug)]
@@ -18,181 +18,135 @@ Examples:
 pub(crate) struct ExplainFlags {
     /// SERVICE.SLOT, a service, or a task id
     #[arg(value_name = "TARGET")]
-    what: String,
+    target: String,
     #[command(flatten)]
     format: FormatFlag,
 }
 
 pub(crate) async fn run(client: &Client, flags: &ExplainFlags) -> Outcome {
-    let response = client.get(&format!("/shoal/v1/explain/{}", url_encode(&flags.what))).await?;
-    if flags.format.format == Format::Json {
-        return output::json(&response);
+    let response = client.get(&format!("/shoal/v1/explain/{}", url_encode(&flags.target))).await?;
+    if response["slots"].is_array() {
+        output::show(flags.format.format, response, print_service)
+    } else {
+        output::show(flags.format.format, response, print_replica)
     }
-    if response["slots"].is_array() { print_service(&response) } else { print_replica(&response) }
-}
-
-fn text<'a>(value: &'a Value, key: &str) -> &'a str {
-    value[key].as_str().unwrap_or_default()
-}
-
-fn list<'a>(value: &'a Value, key: &str) -> impl Iterator<Item = &'a Value> {
-    value[key].as_array().into_iter().flatten()
 }
 
 /// Returns the phase to display. A replica awaiting a restart is also `starting`, so repeated failures show as
 /// crash-looping.
-fn phase(holder: &Value) -> &str {
-    match text(holder, "phase") {
-        "starting" if holder["failures"].as_u64() > Some(1) => "crash-looping",
-        phase => phase,
+fn phase(claim: &Claim) -> &str {
+    if claim.phase == "starting" && claim.failures > 1 { "crash-looping" } else { &claim.phase }
+}
+
+/// Returns the outcome to display. The values in JSON are fixed, because scripts may match on them.
+fn outcome(slot: &SlotSummary) -> &str {
+    match slot.outcome.as_str() {
+        "stays, sticky" => "stays, not first choice",
+        "ends" => "stops",
+        "will be pulled" => "will be rebalanced",
+        "due" => "about to start",
+        "waits" => "pending",
+        "failed for good" => "failed",
+        "later" => "queued",
+        "not wanted" => "not desired",
+        other => other,
     }
 }
 
-/// Formats, for example, `ready on host-1 for 3 minutes`.
-fn holder_since(holder: &Value) -> String {
-    let since = age::ago(text(holder, "since"));
-    format!(
-        "{} on {} for {}",
-        phase(holder),
-        text(&holder["node"], "name"),
-        since.trim_end_matches(" ago")
-    )
-}
-
-fn print_service(response: &Value) -> Outcome {
-    let dash = |value: &Value| match value["name"].as_str() {
-        Some(name) => name.to_owned(),
-        None => "-".to_owned(),
+fn print_service(explanation: ServiceExplanation) -> Outcome {
+    let ServiceExplanation { service, count, total_slots, slots, .. } = explanation;
+    let row = |slot: &SlotSummary| {
+        let holder = slot.holder.as_ref();
+        vec![
+            slot.replica.clone(),
+            holder.map_or("-", |claim| &claim.node.name).to_owned(),
+            holder.map_or("", phase).to_owned(),
+            holder.map(|claim| age::elapsed(&claim.since)).unwrap_or_default(),
+            slot.preferred_node.as_ref().map_or("-", |node| &node.name).to_owned(),
+            outcome(slot).to_owned(),
+            slot.text.clone(),
+        ]
     };
-    let rows: Vec<Vec<String>> = list(response, "slots")
-        .map(|slot| {
-            let holder = &slot["holder"];
-            vec![
-                text(slot, "replica").to_owned(),
-                dash(&holder["node"]),
-                phase(holder).to_owned(),
-                if holder.is_null() {
-                    String::new()
-                } else {
-                    age::ago(text(holder, "since")).trim_end_matches(" ago").to_owned()
-                },
-                dash(&slot["first"]),
-                text(slot, "fate").to_owned(),
-                text(slot, "text").to_owned(),
-            ]
-        })
-        .collect();
-    output::table(
-        &["REPLICA", "NODE", "PHASE", "FOR", "PREFERRED NODE", "OUTLOOK", "REASON"],
-        &rows,
-    )?;
-    let count = &response["count"];
-    if let Some(reason) = count["text"].as_str() {
-        let since = count["since"].as_str().map(|since| format!(" (since {})", age::ago(since)));
-        let name = text(&response["service"], "name");
-        print_line(format!("\n{name}: {reason}{}", since.unwrap_or_default()))?;
+    let headers = ["REPLICA", "NODE", "PHASE", "FOR", "PREFERRED NODE", "OUTCOME", "REASON"];
+    output::table(&headers, &slots.iter().map(row).collect::<Vec<_>>())?;
+    let (name, shown) = (service.name, slots.len());
+    if let Some(count) = count {
+        let since = count.since.map(|since| format!(" (since {})", age::ago(&since)));
+        print_line(format!("\n{name}: {}{}", count.text, since.unwrap_or_default()))?;
     }
-    let total = response["of"].as_u64().unwrap_or_default();
-    if total > rows.len() as u64 {
-        let name = text(&response["service"], "name");
+    if total_slots > shown {
         print_line(format!(
-            "showing the first {} of {total}; `shoal explain {name}.N` explains any of them",
-            rows.len()
+            "showing the first {shown} of {total_slots}; `shoal explain {name}.N` explains any of them"
         ))?;
     }
     Ok(())
 }
 
-fn print_replica(response: &Value) -> Outcome {
+fn print_replica(explanation: ReplicaExplanation) -> Outcome {
+    let ReplicaExplanation { summary, holders, hosts, task, caveats, .. } = explanation;
     let palette = Palette::stdout();
-    let title = palette.paint(Colour::Bold, text(response, "replica"));
-    let holders: Vec<&Value> = list(response, "holders").collect();
-    match holders.first().filter(|holder| holder["live"] == true) {
-        Some(holder) => print_line(format!("{title} is {}", holder_since(holder)))?,
-        None if matches!(text(response, "fate"), "done" | "failed for good") => {
-            print_line(format!("{title} is {}", text(response, "fate")))?;
+    let state = match (&summary.holder, outcome(&summary)) {
+        (Some(it), _) => {
+            format!("is {} on {} for {}", phase(it), it.node.name, age::elapsed(&it.since))
         }
-        None => print_line(format!("{title} is not assigned to any node"))?,
+        (None, "done") => "is done".to_owned(),
+        (None, "failed") => "has failed, and is not retried".to_owned(),
+        (None, _) => "is not assigned to any node".to_owned(),
+    };
+    print_line(format!("{} {state}", palette.paint(Colour::Bold, &summary.replica)))?;
+    print_line(&summary.text)?;
+    holders.into_iter().map(format_claim).try_for_each(print_line)?;
+    if let Some(task) = task {
+        let (id, since) = (short_id(&task.id), age::ago(&task.since));
+        let error = task.error.map(|error| format!(": {error}")).unwrap_or_default();
+        print_line(format!("  task {id} is {} since {since}{error}", task.state))?;
     }
-    print_line(text(response, "text"))?;
-    for holder in &holders {
-        print_line(format_claim(holder))?;
-    }
-    let task = &response["task"];
-    if !task.is_null() {
-        let reason = match task["error"].as_str() {
-            Some(error) => format!(": {error}"),
-            None => String::new(),
-        };
-        print_line(format!(
-            "  task {} is {} since {}{reason}",
-            short_id(text(task, "id")),
-            text(task, "state"),
-            age::ago(text(task, "since")),
-        ))?;
-    }
-    list(response, "caveats")
-        .filter_map(Value::as_str)
-        .try_for_each(|caveat| print_line(palette.paint(Colour::Cyan, caveat)))?;
-    let rows: Vec<Vec<String>> = list(response, "hosts").map(host).collect();
-    if rows.is_empty() {
+    caveats.iter().try_for_each(|caveat| print_line(palette.paint(Colour::Cyan, caveat)))?;
+    if hosts.is_empty() {
         return Ok(());
     }
     print_line("")?;
-    if list(response, "hosts").all(|host| host["tasks"].is_null()) {
-        let rows: Vec<Vec<String>> = rows
-            .into_iter()
-            .map(|row| vec![row[1].clone(), row[2].clone(), row[9].clone()])
-            .collect();
-        return output::table(&["NODE", "ZONE", "REASON"], &rows);
+    if hosts.iter().all(|host| host.tasks.is_none()) {
+        let rows = hosts.into_iter().map(|host| vec![marked_name(&host), host.zone, host.reason]);
+        return output::table(&["NODE", "ZONE", "REASON"], &rows.collect::<Vec<_>>());
     }
     print_line("Ranking if it were placed now (values include this replica):")?;
     let headers = [
         "RANK", "NODE", "ZONE", "IN ZONE", "ON NODE", "TASKS", "CPU", "MEMORY", "TIEBREAK",
         "REASON",
     ];
-    output::table(&headers, &rows)
+    output::table(&headers, &hosts.into_iter().map(ranking_row).collect::<Vec<_>>())
 }
 
-fn format_claim(holder: &Value) -> String {
-    let mut line = format!(
-        "  claimed by {}, task {} created {}",
-        text(&holder["node"], "name"),
-        short_id(text(holder, "task")),
-        age::ago(text(holder, "created")),
-    );
-    if holder["live"] != true {
+fn format_claim(claim: Claim) -> String {
+    let (task, created) = (short_id(&claim.task), age::ago(&claim.created));
+    let mut line = format!("  claimed by {}, task {task} created {created}", claim.node.name);
+    if !claim.live {
         line += " (ignored because that node is gone)";
     }
-    let failures = holder["failures"].as_u64().unwrap_or_default();
-    if failures > 0 {
-        line += &format!(", {failures} consecutive failures");
+    if claim.failures > 0 {
+        line += &format!(", {} consecutive failures", claim.failures);
     }
-    if let Some(error) = holder["error"].as_str() {
-        line += &format!(": {error}");
-    }
-    line
+    line + &claim.error.map(|error| format!(": {error}")).unwrap_or_default()
 }
 
-fn host(host: &Value) -> Vec<String> {
-    let number = |key: &str| host[key].as_u64().map(|n| n.to_string()).unwrap_or_default();
-    let percent = |key: &str| host[key].as_u64().map(|n| format!("{n}%")).unwrap_or_default();
-    let rank = match host["rank"].as_u64() {
-        Some(rank) => (rank + 1).to_string(),
-        None if host["refused"] == true => "no".to_owned(),
-        None => "later".to_owned(),
-    };
-    let marker = if host["holds_it"] == true { " *" } else { "" };
+fn marked_name(host: &Candidate) -> String {
+    host.node.name.clone() + if host.is_holder { " *" } else { "" }
+}
+
+fn ranking_row(host: Candidate) -> Vec<String> {
+    let cell = |value: Option<u64>, unit| value.map(|n| format!("{n}{unit}")).unwrap_or_default();
+    let unranked = if host.refused { "no" } else { "later" };
     vec![
-        rank,
-        format!("{}{marker}", text(&host["node"], "name")),
-        text(host, "zone").to_owned(),
-        number("zone_replicas"),
-        number("replicas"),
-        number("tasks"),
-        percent("cpu_percent"),
-        percent("memory_percent"),
-        number("race_place"),
-        text(host, "reason").to_owned(),
+        host.rank.map_or_else(|| unranked.to_owned(), |rank| (rank + 1).to_string()),
+        marked_name(&host),
+        host.zone,
+        cell(host.zone_replicas, ""),
+        cell(host.replicas.map(u64::from), ""),
+        cell(host.tasks, ""),
+        cell(host.cpu_percent, "%"),
+        cell(host.memory_percent, "%"),
+        cell(host.tiebreak.map(u64::from), ""),
+        host.reason,
     ]
 }

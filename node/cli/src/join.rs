@@ -5,15 +5,16 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Args;
+use daemon::api::v1::Status;
 use files::TextError;
 use gossip::{Ticket, Token};
-use serde_json::{Value, json};
+use serde_json::json;
 use tokio::time::Instant;
 
 use crate::client::{Client, ClientError};
 use crate::exit::{Failure, Outcome};
 use crate::output::{note, print_line, short_id};
-use crate::service::duration;
+use crate::service::timeout;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Read limit, far larger than a token with any surrounding whitespace.
@@ -36,8 +37,8 @@ pub(crate) struct JoinFlags {
     #[arg(long, value_name = "FILE")]
     token_file: Option<PathBuf>,
     /// How long to wait for the local node to start
-    #[arg(long, value_name = "DURATION", default_value = "0s", value_parser = duration)]
-    wait: i64,
+    #[arg(long, value_name = "DURATION", default_value = "0s", value_parser = timeout)]
+    wait: Duration,
 }
 
 pub(crate) async fn run(client: &Client, flags: &JoinFlags) -> Outcome {
@@ -52,8 +53,8 @@ pub(crate) async fn run(client: &Client, flags: &JoinFlags) -> Outcome {
     };
     let target = cluster_of(text.trim())?;
     let status = wait_for_status(client, flags.wait).await?;
-    if target.as_deref() == Some(cluster(&status)) {
-        return print_line("is already a member");
+    if target == Some(status.cluster.id) {
+        return print_line("this node is already a member");
     }
     let body = json!({ "RemoteAddrs": flags.members, "JoinToken": text.trim() });
     client.post("/swarm/join", &body).await?;
@@ -77,15 +78,11 @@ fn cluster_of(text: &str) -> Result<Option<String>, Failure> {
     Ok(Some(token.cluster().to_string()))
 }
 
-fn cluster(status: &Value) -> &str {
-    status["cluster"]["id"].as_str().unwrap_or_default()
-}
-
-/// Returns the node's status, retrying for up to `wait` nanoseconds while the node is unreachable.
-async fn wait_for_status(client: &Client, wait: i64) -> Result<Value, Failure> {
-    let deadline = Instant::now() + Duration::from_nanos(u64::try_from(wait).unwrap_or(0));
+/// Returns the node's status, retrying for up to `wait` while the node is unreachable.
+async fn wait_for_status(client: &Client, wait: Duration) -> Result<Status, Failure> {
+    let deadline = Instant::now() + wait;
     loop {
-        match client.get("/shoal/v1/status").await {
+        match client.get_as("/shoal/v1/status").await {
             Err(ClientError::Unreachable { .. }) if Instant::now() < deadline => {
                 tokio::time::sleep(POLL_INTERVAL).await;
             }

@@ -25,6 +25,7 @@ mod host;
 mod hosts;
 mod import;
 mod join;
+mod json;
 mod leave;
 mod maintenance;
 mod networks;

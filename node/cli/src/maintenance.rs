@@ -4,12 +4,13 @@
 use std::path::Path;
 use std::time::Duration;
 
+use daemon::api::v1::PendingSteps;
 use serde_json::{Value, json};
 use tokio::process::Command;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{info, warn};
 
-use crate::client::{Client, ClientError};
+use crate::client::{Client, ClientError, decode};
 use crate::exit::{Code, Failure, Outcome};
 use crate::output::{note, print_line};
 
@@ -30,9 +31,7 @@ async fn wait(
     let started = Instant::now();
     let mut before: Vec<String> = Vec::new();
     loop {
-        let response = poll().await?;
-        let pending: Vec<String> = serde_json::from_value(response["pending"].clone())
-            .map_err(|error| ClientError::Interrupted(error.to_string()))?;
+        let PendingSteps { pending } = decode(poll().await?)?;
         if pending.is_empty() || started.elapsed() >= limit {
             return Ok(pending);
         }

@@ -5,6 +5,7 @@ use serde_json::{Map, Value, json};
 
 use crate::client::{Client, filters, url_encode};
 use crate::exit::Outcome;
+use crate::json::{items, text};
 use crate::output::{self, Format, print_line, short_id};
 use crate::service::{FormatFlag, label, try_each};
 
@@ -57,7 +58,7 @@ pub(crate) async fn run(client: &Client, command: NetworkCommand) -> Outcome {
     match command {
         NetworkCommand::Create(flags) => {
             let created = client.post("/networks/create", &spec(&flags)).await?;
-            print_line(created["Id"].as_str().unwrap_or_default())
+            print_line(text(&created["Id"]))
         }
         NetworkCommand::Ls(flags) => list(client, flags.format).await,
         NetworkCommand::Inspect { networks } => {
@@ -109,12 +110,11 @@ async fn list(client: &Client, format: Format) -> Outcome {
     if format == Format::Json {
         return output::json(&networks);
     }
-    let rows: Vec<Vec<String>> = networks.as_array().into_iter().flatten().map(row).collect();
+    let rows: Vec<Vec<String>> = items(&networks).map(row).collect();
     output::table(&["ID", "NAME", "SUBNET", "USED FOR", "TRANSPORT"], &rows)
 }
 
 fn row(network: &Value) -> Vec<String> {
-    let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
     let usage = match (&network["Ingress"], &network["Attachable"], &network["Internal"]) {
         (Value::Bool(true), _, _) => "published ports",
         (_, Value::Bool(true), Value::Bool(true)) => "services, containers; internal",
@@ -122,11 +122,11 @@ fn row(network: &Value) -> Vec<String> {
         (_, _, Value::Bool(true)) => "services; internal",
         _ => "services",
     };
-    vec![
-        short_id(&text(&network["Id"])),
-        text(&network["Name"]),
-        text(&network["IPAM"]["Config"][0]["Subnet"]),
-        usage.to_owned(),
-        text(&network["Options"]["shoal.network.way"]),
-    ]
+    let (options, subnet) = (&network["Options"], &network["IPAM"]["Config"][0]["Subnet"]);
+    // Older nodes report only the option's released name.
+    let transport = options.get("shoal.network.transport").unwrap_or(&options["shoal.network.way"]);
+    let id = short_id(text(&network["Id"]));
+    [id.as_str(), text(&network["Name"]), text(subnet), usage, text(transport)]
+        .map(str::to_owned)
+        .into()
 }

@@ -3,12 +3,14 @@
 use std::time::Duration;
 
 use clap::{Args, Subcommand, ValueEnum};
+use daemon::api::v1::Member;
 use serde_json::{Value, json};
 
 use crate::client::{Client, filters, url_encode};
 use crate::exit::{Failure, Outcome};
-use crate::output::{self, Colour, Format, Palette, bytes, cores, print_line, short_id};
-use crate::service::{FormatFlag, duration, label, print_tasks, try_each, value_name};
+use crate::json::{items, text};
+use crate::output::{self, Colour, Palette, bytes, cores, print_line, short_id};
+use crate::service::{FormatFlag, label, print_tasks, timeout, try_each, value_name};
 use crate::{age, maintenance};
 
 /// Maximum attempts of an update that conflicts with concurrent updates.
@@ -32,8 +34,8 @@ pub(crate) enum NodeCommand {
     /// Hand over this host's replicated volumes before a shutdown. Under systemd this happens automatically
     Handover {
         /// Stop waiting after this long, with exit code 3
-        #[arg(long, value_name = "DURATION", default_value = "5m", value_parser = duration)]
-        timeout: i64,
+        #[arg(long, value_name = "DURATION", default_value = "5m", value_parser = timeout)]
+        timeout: Duration,
     },
     /// Remove nodes that are down or have left; their keys are rejected from then on
     #[command(visible_alias = "remove")]
@@ -55,8 +57,8 @@ pub(crate) struct DrainFlags {
     #[arg(long)]
     wait: bool,
     /// Stop waiting after this long, with exit code 3; the node stays drained
-    #[arg(long, value_name = "DURATION", default_value = "10m", value_parser = duration, requires = "wait")]
-    timeout: i64,
+    #[arg(long, value_name = "DURATION", default_value = "10m", value_parser = timeout, requires = "wait")]
+    timeout: Duration,
     /// Name, id, id prefix or `self`
     #[arg(value_name = "NODE")]
     node: String,
@@ -108,20 +110,17 @@ pub(crate) async fn run(client: &Client, command: NodeCommand) -> Outcome {
     match command {
         NodeCommand::Ls(flags) => {
             let members = client.get("/shoal/v1/members").await?;
-            if flags.format == Format::Json { output::json(&members) } else { table(&members) }
+            output::show(flags.format, members, |members: Vec<_>| table(&members, &[]))
         }
         NodeCommand::Inspect { nodes } => inspect(client, &nodes).await,
         NodeCommand::Update(flags) => update(client, &flags).await,
         NodeCommand::Drain(flags) => drain(client, &flags).await,
-        NodeCommand::Handover { timeout } => {
-            maintenance::prepare_shutdown(client, from_nanos(timeout)).await
-        }
+        NodeCommand::Handover { timeout } => maintenance::prepare_shutdown(client, timeout).await,
         NodeCommand::Rm { force, nodes } => {
             try_each(&nodes, async |node: &String| {
                 let response =
                     client.delete(&format!("/nodes/{}?force={force}", url_encode(node))).await?;
-                let warnings = response["Warnings"].as_array().into_iter().flatten();
-                for warning in warnings.filter_map(Value::as_str) {
+                for warning in items(&response["Warnings"]).map(text) {
                     output::note(format!("warning: {warning}"));
                 }
                 print_line(node)
@@ -136,21 +135,10 @@ pub(crate) async fn run(client: &Client, command: NodeCommand) -> Outcome {
     }
 }
 
-/// Prints the members as a table. `*` marks the responding node.
-pub(crate) fn table(members: &Value) -> Outcome {
-    table_without(members, &[])
-}
-
-/// Prints a narrower table, which fits 80 columns while all members are healthy.
-pub(crate) fn brief_table(members: &Value) -> Outcome {
-    table_without(members, &["ID", "FREE", "ZONE", "ENGINE"])
-}
-
-fn table_without(members: &Value, hidden: &[&str]) -> Outcome {
-    let palette = Palette::stdout();
-    let mut members: Vec<&Value> = members.as_array().into_iter().flatten().collect();
-    members.sort_by_key(|member| (text(member, "name"), text(member, "id")));
-    let rows: Vec<Vec<String>> = members.iter().map(|member| row(member, palette)).collect();
+/// Prints the members as a table, without the `hidden` columns. `*` marks the responding node.
+pub(crate) fn table(members: &[Member], hidden: &[&str]) -> Outcome {
+    let mut members: Vec<&Member> = members.iter().collect();
+    members.sort_by(|a, b| (&a.name, &a.id).cmp(&(&b.name, &b.id)));
     let headers = [
         "ID",
         "NAME",
@@ -168,86 +156,57 @@ fn table_without(members: &Value, hidden: &[&str]) -> Outcome {
         cells.map(|(cell, _)| cell).collect()
     };
     let titles: Vec<&str> = headers.into_iter().filter(|header| !hidden.contains(header)).collect();
-    output::table(&titles, &rows.into_iter().map(shown).collect::<Vec<_>>())
+    output::table(&titles, &members.into_iter().map(row).map(shown).collect::<Vec<_>>())
 }
 
-fn text(value: &Value, key: &str) -> String {
-    value[key].as_str().unwrap_or_default().to_owned()
-}
-
-fn row(member: &Value, palette: Palette) -> Vec<String> {
-    let state = text(member, "state");
-    let colour = match state.as_str() {
+fn row(member: &Member) -> Vec<String> {
+    let (state, since) = (member.state.as_str(), age::elapsed(&member.since));
+    let colour = match state {
         "alive" => Colour::Green,
         "down" => Colour::Red,
         "left" => Colour::Blue,
         _ => Colour::Yellow,
     };
-    let me = if member["is_me"] == true { " *" } else { "" };
+    let reserved = member.reserved.unwrap_or_default();
+    let free = member.capacity.map(|capacity| {
+        let cpu = cores(capacity.cpu_milli.saturating_sub(reserved.cpu_milli));
+        format!(
+            "{cpu} cores, {}",
+            bytes(capacity.memory_bytes.saturating_sub(reserved.memory_bytes))
+        )
+    });
+    let engine =
+        member.engine.as_ref().map(|engine| match (&member.runtime, &member.engine_version) {
+            _ if engine.state == "unavailable" => engine.state.clone(),
+            (Some(runtime), Some(version)) => format!("{runtime} {version}").trim_end().to_owned(),
+            _ => String::new(),
+        });
+    let reasons = [
+        Some(member.reason.clone()).filter(|reason| !reason.is_empty()),
+        member.engine.as_ref().and_then(|it| Some(format!("engine: {}", it.reason.as_ref()?))),
+        member.initial_sync.then(|| "initial sync".to_owned()),
+        member.leaving.then(|| "leaving".to_owned()),
+    ];
     vec![
-        format!("{}{me}", short_id(&text(member, "id"))),
-        text(member, "name"),
-        palette.paint(colour, &format!("{state} {}", since(member))),
-        text(member, "availability"),
+        short_id(&member.id) + if member.is_me { " *" } else { "" },
+        member.name.clone(),
+        Palette::stdout().paint(colour, &format!("{state} {since}")),
+        member.availability.clone(),
         // The last replica count of a node that is gone is stale.
-        if matches!(state.as_str(), "down" | "left") {
-            "-".to_owned()
-        } else {
-            member["replicas"].to_string()
-        },
-        free_capacity(member),
-        text(member, "addr"),
-        text(member, "zone"),
-        engine(member),
-        state_reason(member),
+        if matches!(state, "down" | "left") { "-".to_owned() } else { member.replicas.to_string() },
+        free.unwrap_or_default(),
+        member.addr.clone(),
+        member.zone.clone().unwrap_or_default(),
+        engine.unwrap_or_default(),
+        reasons.into_iter().flatten().collect::<Vec<_>>().join("; "),
     ]
-}
-
-fn since(member: &Value) -> String {
-    age::ago(&text(member, "since")).trim_end_matches(" ago").to_owned()
-}
-
-fn free_capacity(member: &Value) -> String {
-    let left = |key: &str| {
-        let amount = |part: &str| member[part][key].as_u64().unwrap_or_default();
-        amount("capacity").saturating_sub(amount("reserved"))
-    };
-    if member["capacity"].is_null() {
-        return String::new();
-    }
-    format!("{} cores, {}", cores(left("cpu_milli")), bytes(left("memory_bytes")))
-}
-
-fn engine(member: &Value) -> String {
-    match member["engine"]["state"].as_str() {
-        Some("unavailable") => "unavailable".to_owned(),
-        Some(_) => format!("{} {}", text(member, "runtime"), text(member, "engine_version"))
-            .trim_end()
-            .to_owned(),
-        None => String::new(),
-    }
-}
-
-fn state_reason(member: &Value) -> String {
-    let mut reasons = vec![text(member, "reason")];
-    if member["engine"]["state"] == "unavailable" {
-        reasons.push(format!("engine: {}", text(&member["engine"], "reason")));
-    }
-    if member["settling"] == true {
-        reasons.push("initial sync".to_owned());
-    }
-    if member["leaving"] == true {
-        reasons.push("leaving".to_owned());
-    }
-    reasons.retain(|reason| !reason.is_empty());
-    reasons.join("; ")
 }
 
 async fn inspect(client: &Client, nodes: &[String]) -> Outcome {
     let mut all = Vec::new();
     for node in nodes {
         let docker = client.get(&format!("/nodes/{}", url_encode(node))).await?;
-        let id = text(&docker, "ID");
+        let id = text(&docker["ID"]);
         let mut member = client.get(&format!("/shoal/v1/members/{id}")).await?;
         // Include Docker's node object alongside shoal's own fields.
         member["docker"] = docker;
@@ -276,11 +235,7 @@ async fn drain(client: &Client, flags: &DrainFlags) -> Outcome {
         return print_line(&flags.node);
     }
     let name = if flags.node == "self" { "this host" } else { &flags.node };
-    maintenance::wait_for_drain(client, &id, name, from_nanos(flags.timeout)).await
-}
-
-fn from_nanos(nanos: i64) -> Duration {
-    Duration::from_nanos(u64::try_from(nanos).unwrap_or(0))
+    maintenance::wait_for_drain(client, &id, name, flags.timeout).await
 }
 
 /// Changes a node's spec, and returns its id.
@@ -290,7 +245,7 @@ async fn edit(client: &Client, name: &str, change: impl Fn(&mut Value)) -> Resul
         let node = client.get(&format!("/nodes/{}", url_encode(name))).await?;
         let mut spec = node["Spec"].clone();
         change(&mut spec);
-        let (id, version) = (text(&node, "ID"), &node["Version"]["Index"]);
+        let (id, version) = (text(&node["ID"]).to_owned(), &node["Version"]["Index"]);
         match client.post(&format!("/nodes/{id}/update?version={version}"), &spec).await {
             Ok(_) => return Ok(id),
             Err(error) if error.is_out_of_sequence() && tries > 1 => tries -= 1,

@@ -4,8 +4,10 @@ use std::io::{self, IsTerminal, Write};
 
 use clap::ValueEnum;
 use comfy_table::{ContentArrangement, Table, presets};
+use serde::de::DeserializeOwned;
 use serde_json::Value;
 
+use crate::client::decode;
 use crate::escape;
 use crate::exit::{Failure, Outcome};
 
@@ -31,9 +33,25 @@ pub(crate) fn note(line: impl AsRef<str>) {
 }
 
 pub(crate) fn json(value: &Value) -> Outcome {
-    let text = serde_json::to_string_pretty(value)
-        .map_err(|error| Failure::failed(format!("cannot write the output: {error}")))?;
-    print_line(text)
+    print_line(format!("{value:#}"))
+}
+
+/// Prints a response as JSON, or else passes it to `print`.
+pub(crate) fn show<T: DeserializeOwned>(
+    format: Format,
+    response: Value,
+    print: impl FnOnce(T) -> Outcome,
+) -> Outcome {
+    if format == Format::Json { json(&response) } else { print(decode(response)?) }
+}
+
+/// Prints a blank line, a title and indented lines. Prints nothing if there are no lines.
+pub(crate) fn section(title: &str, colour: Colour, lines: &[String]) -> Outcome {
+    let palette = Palette::stdout();
+    if !lines.is_empty() {
+        print_line(format!("\n{}", palette.paint(Colour::Bold, title)))?;
+    }
+    lines.iter().try_for_each(|line| print_line(format!("  {}", palette.paint(colour, line))))
 }
 
 /// Prints a table with two spaces between columns, like the docker CLI.

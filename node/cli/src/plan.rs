@@ -1,11 +1,12 @@
 //! `shoal plan`: a read-only what-if plan for host failures, drains, added hosts and scaling.
 
 use clap::Args;
-use serde_json::{Value, json};
+use daemon::api::v1::{AddedHosts, NodeLabel, Plan, PlanRequest};
+use serde_json::json;
 
-use crate::client::Client;
+use crate::client::{Client, decode};
 use crate::exit::{Code, Failure, Outcome};
-use crate::output::{self, Format};
+use crate::output;
 use crate::plan_table;
 use crate::service::{FormatFlag, bytes, cpus, label, parse_scale};
 
@@ -60,10 +61,10 @@ pub(crate) struct PlanFlags {
     label: Vec<(String, String)>,
     /// Assume that a node has this label
     #[arg(long, value_name = "NODE:KEY=VALUE", value_parser = parse_node_label, alias = "label-add")]
-    add_label: Vec<(String, String)>,
+    add_label: Vec<NodeLabel>,
     /// Assume that this label is removed from a node
     #[arg(long, value_name = "NODE:KEY", value_parser = parse_node_label, alias = "label-rm")]
-    remove_label: Vec<(String, String)>,
+    remove_label: Vec<NodeLabel>,
     /// Assume that a service has this many replicas
     #[arg(long, value_name = "SERVICE=COUNT", value_parser = parse_scale)]
     scale: Vec<(String, u64)>,
@@ -82,79 +83,50 @@ fn parse_factor(text: &str) -> Result<f64, String> {
         .ok_or_else(|| format!("'{text}' is not a valid factor: write it like 3x"))
 }
 
-/// Parses `NODE:LABEL`.
-fn parse_node_label(text: &str) -> Result<(String, String), String> {
-    match text.split_once(':') {
-        Some((node, rest)) if !node.is_empty() && !rest.is_empty() => {
-            Ok((node.to_owned(), rest.to_owned()))
-        }
-        _ => {
-            Err(format!("'{text}' does not name a node and a label: write it like host-1:disk=ssd"))
-        }
+/// Parses `NODE:KEY[=VALUE]`.
+fn parse_node_label(text: &str) -> Result<NodeLabel, String> {
+    let invalid =
+        || format!("'{text}' does not name a node and a label: write it like host-1:disk=ssd");
+    let parts = text.split_once(':').filter(|(node, label)| !node.is_empty() && !label.is_empty());
+    let (node, label) = parts.ok_or_else(invalid)?;
+    let (key, value) = label.split_once('=').unwrap_or((label, ""));
+    Ok(NodeLabel { node: node.into(), key: key.into(), value: value.into() })
+}
+
+fn request(flags: PlanFlags) -> PlanRequest {
+    let added = flags.add.map(|count| AddedHosts {
+        count: Some(count.into()),
+        like: flags.like,
+        zone: flags.zone,
+        // The parsers of these flags reject negative values.
+        cpu_milli: flags.cpu.map(|nano| nano.unsigned_abs() / 1_000_000),
+        memory_bytes: flags.memory.map(i64::unsigned_abs),
+        labels: flags.label.into_iter().collect(),
+    });
+    PlanRequest {
+        kill: flags.kill,
+        kill_zones: flags.kill_zone,
+        drain: flags.drain,
+        pause: flags.pause,
+        activate: flags.activate,
+        add: added.into_iter().collect(),
+        add_labels: flags.add_label,
+        remove_labels: flags.remove_label,
+        scale: flags.scale.into_iter().collect(),
+        load: flags.load,
     }
 }
 
-/// Builds the request body from the flags.
-fn plan_request(flags: &PlanFlags) -> Result<Value, Failure> {
-    let mut added = Vec::new();
-    if let Some(count) = flags.add {
-        let to_unsigned = |value: i64, flag: &str| {
-            let wrong = || Failure::usage(format!("{flag} must not be negative"));
-            u64::try_from(value).map_err(|_| wrong())
-        };
-        added.push(json!({
-            "count": count,
-            "like": flags.like,
-            "zone": flags.zone,
-            "cpu_milli": flags.cpu.map(|nano| to_unsigned(nano / 1_000_000, "--cpu")).transpose()?,
-            "memory_bytes": flags.memory.map(|bytes| to_unsigned(bytes, "--memory")).transpose()?,
-            "labels": flags.label.iter().cloned().collect::<std::collections::BTreeMap<_, _>>(),
-        }));
-    }
-    let labels = |labels: &[(String, String)]| -> Vec<Value> {
-        labels
-            .iter()
-            .map(|(node, label)| {
-                let (key, value) = label.split_once('=').unwrap_or((label, ""));
-                json!({ "node": node, "key": key, "value": value })
-            })
-            .collect()
-    };
-    let mut request = json!({
-        "kill": flags.kill,
-        "kill_zones": flags.kill_zone,
-        "drain": flags.drain,
-        "pause": flags.pause,
-        "activate": flags.activate,
-        "add": added,
-        "add_labels": labels(&flags.add_label),
-        "remove_labels": labels(&flags.remove_label),
-        "scale": flags.scale.iter().cloned().collect::<std::collections::BTreeMap<_, _>>(),
-    });
-    // Sent only when given, because older nodes do not know this field.
-    if let Some(load) = flags.load {
-        request["load"] = json!(load);
-    }
-    let empty = |value: &Value| {
-        value.as_array().is_some_and(Vec::is_empty)
-            || value.as_object().is_some_and(serde_json::Map::is_empty)
-    };
-    if request.as_object().is_some_and(|parts| parts.values().all(empty)) {
+pub(crate) async fn run(client: &Client, flags: &PlanFlags) -> Outcome {
+    let request = request(flags.clone());
+    if request == PlanRequest::default() {
         return Err(Failure::usage(
             "nothing to plan: specify a change such as --kill, --kill-zone, --drain, --add or --scale; see `shoal plan --help`",
         ));
     }
-    Ok(request)
-}
-
-pub(crate) async fn run(client: &Client, flags: &PlanFlags) -> Outcome {
-    let response = client.post("/shoal/v1/plan", &plan_request(flags)?).await?;
-    if flags.format.format == Format::Json {
-        output::json(&response)?;
-    } else {
-        plan_table::print(&response)?;
-    }
-    let pending = response["counts"]["pending"].as_u64().unwrap_or_default();
+    let response = client.post("/shoal/v1/plan", &json!(request)).await?;
+    let pending = decode::<Plan>(response.clone())?.counts.pending;
+    output::show(flags.format.format, response, plan_table::print)?;
     if pending > 0 {
         let replicas = if pending == 1 { "replica" } else { "replicas" };
         let text = format!("{pending} {replicas} would stay pending");
@@ -169,7 +141,8 @@ mod tests {
 
     #[test]
     fn node_labels_are_parsed() {
-        assert_eq!(parse_node_label("h1:disk=ssd"), Ok(("h1".to_owned(), "disk=ssd".to_owned())));
+        let NodeLabel { node, key, value } = parse_node_label("h1:disk=ssd").unwrap();
+        assert_eq!([node, key, value], ["h1", "disk", "ssd"]);
         assert!(
             parse_node_label("h1").is_err()
                 && parse_node_label(":disk").is_err()

@@ -2,6 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use daemon::api::v1::{HostPlan, Move, Plan, ServicePlan, Spread};
+use membership::member::Resources;
 use serde_json::Value;
 
 use crate::exit::Outcome;
@@ -10,163 +12,105 @@ use crate::output::{self, Colour, Palette, bytes, cores, print_line};
 /// Maximum number of reasons shown for pending replicas. Further reasons are only counted.
 const MAX_REASONS: usize = 8;
 
-pub(crate) fn print(plan: &Value) -> Outcome {
-    let palette = Palette::stdout();
-    let colour = if plan["whole"] == true { Colour::Green } else { Colour::Yellow };
-    print_line(format!("Assuming: {}", text(plan, "supposed")))?;
-    print_line(palette.paint(colour, text(plan, "summary")))?;
-    section(
-        palette,
-        "Services",
-        &["SERVICE", "RUNNING", "PER NODE", "PER ZONE", "REMARKS"],
-        services(plan),
-    )?;
-    section(
-        palette,
-        "Immediately",
-        &["SERVICE", "ACTION", "FROM", "TO", "REPLICAS"],
-        immediate_moves(plan),
-    )?;
-    section(
-        palette,
-        "Later, by rebalancing",
-        &["SERVICE", "ACTION", "FROM", "TO", "REPLICAS"],
-        rebalance_moves(plan),
-    )?;
-    section(
-        palette,
-        "Affected nodes",
-        &["NODE", "ZONE", "STATE", "REPLICAS", "CPU", "MEMORY", ""],
-        nodes(plan),
-    )?;
-    lines(palette, "Pending", &pending_lines(plan), Colour::Yellow)?;
-    let notes: Vec<String> = list(plan, "notes").map(string_of).collect();
-    lines(palette, "Note", &notes, Colour::Cyan)?;
-    let node_name = text(&plan["asked"], "name");
-    print_line("")?;
+const MOVE_HEADERS: &[&str] = &["SERVICE", "ACTION", "FROM", "TO", "SLOTS"];
+
+pub(crate) fn print(plan: Plan) -> Outcome {
+    let colour = if plan.fully_placed { Colour::Green } else { Colour::Yellow };
+    print_line(format!("Assuming: {}", plan.assumptions))?;
+    print_line(Palette::stdout().paint(colour, &plan.summary))?;
+    let headers = ["SERVICE", "RUNNING", "PER NODE", "PER ZONE", "REMARKS"];
+    table("Services", &headers, plan.services.iter().map(service_row).collect())?;
+    let [immediate, later] = move_rows(&plan);
+    table("Immediately", MOVE_HEADERS, immediate)?;
+    table("Later, by rebalancing", MOVE_HEADERS, later)?;
+    let headers = ["NODE", "ZONE", "STATE", "REPLICAS", "CPU", "MEMORY", ""];
+    table("Affected nodes", &headers, plan.hosts.iter().filter_map(host_row).collect())?;
+    output::section("Pending", Colour::Yellow, &pending_lines(&plan))?;
+    output::section("Note", Colour::Cyan, &plan.notes)?;
     print_line(format!(
-        "Based on {node_name}'s current view of the cluster. If the preferred host is slow, the next candidate takes over."
+        "\nBased on {}'s current view of the cluster. If the preferred host is slow, the next candidate takes over.",
+        plan.computed_by.name
     ))
 }
 
-fn section(palette: Palette, title: &str, headers: &[&str], rows: Vec<Vec<String>>) -> Outcome {
+fn table(title: &str, headers: &[&str], rows: Vec<Vec<String>>) -> Outcome {
     if rows.is_empty() {
         return Ok(());
     }
-    print_line("")?;
-    print_line(palette.paint(Colour::Bold, title))?;
+    print_line(format!("\n{}", Palette::stdout().paint(Colour::Bold, title)))?;
     output::table(headers, &rows)
 }
 
-fn lines(palette: Palette, title: &str, lines: &[String], colour: Colour) -> Outcome {
-    if lines.is_empty() {
-        return Ok(());
-    }
-    print_line("")?;
-    print_line(palette.paint(Colour::Bold, title))?;
-    lines.iter().try_for_each(|line| print_line(format!("  {}", palette.paint(colour, line))))
-}
-
-fn text<'a>(value: &'a Value, key: &str) -> &'a str {
-    value[key].as_str().unwrap_or_default()
-}
-
-fn string_of(value: &Value) -> String {
-    value.as_str().unwrap_or_default().to_owned()
-}
-
-fn list<'a>(value: &'a Value, key: &str) -> impl Iterator<Item = &'a Value> {
-    value[key].as_array().into_iter().flatten()
-}
-
 /// Formats `3` if the value is unchanged, otherwise `3 -> 5`.
-fn change(before: &str, after: &str) -> String {
-    if before == after { after.to_owned() } else { format!("{before} -> {after}") }
+fn change<T: PartialEq + ToString>(before: T, after: T) -> String {
+    if before == after {
+        after.to_string()
+    } else {
+        before.to_string() + " -> " + &after.to_string()
+    }
 }
 
-fn services(plan: &Value) -> Vec<Vec<String>> {
-    let of = |service: &Value, when: &str| {
-        format!("{}/{}", service["running"][when], service["wanted"][when])
-    };
-    let rows = list(plan, "services").map(|service| {
-        let spread = |when: &str, render: fn(&Value) -> String| render(&service["spread"][when]);
-        let zones = change(&spread("before", in_zones), &spread("end", in_zones));
-        vec![
-            text(service, "name").to_owned(),
-            change(&of(service, "before"), &of(service, "after")),
-            change(&spread("before", on_hosts), &spread("end", on_hosts)),
-            zones,
-            list(service, "remarks").map(string_of).collect::<Vec<_>>().join("; "),
-        ]
-    });
-    rows.collect()
+fn service_row(service: &ServicePlan) -> Vec<String> {
+    let ServicePlan { running, desired, spread, .. } = service;
+    vec![
+        service.name.clone(),
+        change(
+            format!("{}/{}", running.before, desired.before),
+            format!("{}/{}", running.after, desired.after),
+        ),
+        change(per_node(&spread.before), per_node(&spread.end)),
+        change(per_zone(&spread.before), per_zone(&spread.end)),
+        service.remarks.join("; "),
+    ]
 }
 
 /// Formats the minimum and maximum replicas per node, over the nodes that have any.
-fn on_hosts(spread: &Value) -> String {
-    let counts = || list(spread, "hosts").filter_map(|host| host["replicas"].as_u64());
+fn per_node(spread: &Spread) -> String {
+    let counts = || spread.hosts.iter().map(|host| host.replicas);
+    let nodes = match spread.hosts.len() {
+        1 => "1 node".to_owned(),
+        count => format!("{count} nodes"),
+    };
     match (counts().min(), counts().max()) {
-        (Some(min), Some(max)) if min == max => format!("{min} on {}", counts().count()),
-        (Some(min), Some(max)) => format!("{min} to {max} on {}", counts().count()),
+        (Some(min), Some(max)) if min == max => format!("{min} on {nodes}"),
+        (Some(min), Some(max)) => format!("{min} to {max} on {nodes}"),
         _ => "-".to_owned(),
     }
 }
 
-fn in_zones(spread: &Value) -> String {
-    let zones = spread["zones"].as_object();
-    let named: Vec<String> = zones
-        .into_iter()
-        .flatten()
-        .filter(|(zone, _)| !zone.is_empty())
-        .map(|(zone, count)| format!("{zone} {count}"))
-        .collect();
-    named.join(", ")
+fn per_zone(spread: &Spread) -> String {
+    let named = spread.zones.iter().filter(|(zone, _)| !zone.is_empty());
+    named.map(|(zone, count)| format!("{zone} {count}")).collect::<Vec<_>>().join(", ")
 }
 
-/// Slots grouped by service, action, source node and target node: one table row each.
-type Rows = BTreeMap<(String, &'static str, String, String), Vec<Value>>;
-
-fn add(rows: &mut Rows, service: &Value, action: &'static str, item: &Value) {
-    let name = |key: &str| text(&item[key], "name").to_owned();
-    let key = (text(service, "name").to_owned(), action, name("from"), name("to"));
-    rows.entry(key).or_default().push(item["slot"].clone());
-}
-
-fn into_table_rows(rows: Rows) -> Vec<Vec<String>> {
-    let dash = |name: String| if name.is_empty() { "-".to_owned() } else { name };
-    rows.into_iter()
-        .map(|((service, action, from, to), slots)| {
-            vec![service, action.to_owned(), dash(from), dash(to), ranges(&slots)]
-        })
-        .collect()
-}
-
-fn immediate_moves(plan: &Value) -> Vec<Vec<String>> {
-    let mut rows = Rows::new();
-    for service in list(plan, "services") {
-        for item in list(service, "moves") {
-            let action = match text(item, "kind") {
-                "replaces" => "starts elsewhere",
-                "relieves" => "is handed over",
-                "restarts" => "restarts elsewhere",
-                _ => "starts",
-            };
-            add(&mut rows, service, action, item);
+/// Returns the rows of the immediate moves and of rebalancing. Slots with the same action and nodes share a row.
+fn move_rows(plan: &Plan) -> [Vec<Vec<String>>; 2] {
+    let [mut immediate, mut later] = [const { BTreeMap::<[&str; 4], Vec<Value>>::new() }; 2];
+    for ServicePlan { name, moves, stops, rebalancing, .. } in &plan.services {
+        for (rows, moves) in [(&mut immediate, moves), (&mut later, rebalancing)] {
+            for Move { slot, kind, from, to, .. } in moves {
+                let action = match kind.as_str() {
+                    "replaces" => "starts elsewhere",
+                    "relieves" => "is handed over",
+                    "restarts" => "restarts elsewhere",
+                    "evens" => "is moved",
+                    _ => "starts",
+                };
+                let from = from.as_ref().map_or("-", |node| node.name.as_str());
+                rows.entry([name.as_str(), action, from, to.name.as_str()])
+                    .or_default()
+                    .push(slot.clone());
+            }
         }
-        for stop in list(service, "stops") {
-            let item = serde_json::json!({ "from": stop["node"], "slot": stop["slot"] });
-            add(&mut rows, service, "stops", &item);
+        for stop in stops {
+            let cells = [name.as_str(), "stops", stop.node.name.as_str(), "-"];
+            immediate.entry(cells).or_default().push(stop.slot.clone());
         }
     }
-    into_table_rows(rows)
-}
-
-fn rebalance_moves(plan: &Value) -> Vec<Vec<String>> {
-    let mut rows = Rows::new();
-    for service in list(plan, "services") {
-        list(service, "later").for_each(|item| add(&mut rows, service, "is moved", item));
-    }
-    into_table_rows(rows)
+    let row = |(cells, slots): ([&str; 4], Vec<Value>)| {
+        cells.into_iter().map(str::to_owned).chain([ranges(&slots)]).collect::<Vec<_>>()
+    };
+    [immediate, later].map(|rows| rows.into_iter().map(row).collect())
 }
 
 /// Formats slots as `1-3, 7`. Returns an empty string for global services, whose slots have no numbers.
@@ -189,44 +133,38 @@ fn ranges(slots: &[Value]) -> String {
     parts.iter().map(item).collect::<Vec<_>>().join(", ")
 }
 
-fn nodes(plan: &Value) -> Vec<Vec<String>> {
-    let rows = list(plan, "hosts").filter_map(|host| {
-        let amount = |when: &str, key: &str| host["reserved"][when][key].as_u64().unwrap_or(0);
-        let (before, end) = (&host["replicas"]["before"], &host["replicas"]["end"]);
-        let state = |when: &str| host["state"][when].as_str().unwrap_or("absent");
-        if before == end && state("before") == state("after") {
-            return None;
+/// Returns `None` for a host that the plan does not affect.
+fn host_row(host: &HostPlan) -> Option<Vec<String>> {
+    let HostPlan { state, replicas, reserved, .. } = host;
+    let usage = |amount: fn(Resources) -> u64, show: fn(u64) -> String| {
+        let used = change(show(amount(reserved.before)), show(amount(reserved.end)));
+        match amount(host.capacity) {
+            0 => used,
+            capacity => format!("{used} of {}", show(capacity)),
         }
-        let of = |key: &str, show: fn(u64) -> String| {
-            let now = change(&show(amount("before", key)), &show(amount("end", key)));
-            match host["capacity"][key].as_u64() {
-                Some(capacity) if capacity > 0 => format!("{now} of {}", show(capacity)),
-                _ => now,
-            }
-        };
-        Some(vec![
-            text(host, "name").to_owned(),
-            text(host, "zone").to_owned(),
-            change(state("before"), state("after")),
-            change(&before.to_string(), &end.to_string()),
-            of("cpu_milli", cores),
-            of("memory_bytes", bytes),
-            if host["tight"] == true { "tight" } else { "" }.to_owned(),
-        ])
-    });
-    rows.collect()
+    };
+    let [before, after] = [&state.before, &state.after].map(|it| it.as_deref().unwrap_or("absent"));
+    (replicas.before != replicas.end || before != after).then(|| {
+        vec![
+            host.name.clone(),
+            host.zone.clone(),
+            change(before, after),
+            change(replicas.before, replicas.end),
+            usage(|it| it.cpu_milli, cores),
+            usage(|it| it.memory_bytes, bytes),
+            if host.nearly_full { "nearly full" } else { "" }.to_owned(),
+        ]
+    })
 }
 
-fn pending_lines(plan: &Value) -> Vec<String> {
+fn pending_lines(plan: &Plan) -> Vec<String> {
     // Group by reason, because many replicas often share one.
-    let mut reasons: BTreeMap<(String, String), Vec<Value>> = BTreeMap::new();
-    for service in list(plan, "services") {
-        for item in list(service, "pending") {
-            let stays = text(&item["stays_on"], "name");
-            let stays =
-                if stays.is_empty() { String::new() } else { format!("stays on {stays}: ") };
-            let key = (text(service, "name").to_owned(), format!("{stays}{}", text(item, "why")));
-            reasons.entry(key).or_default().push(item["slot"].clone());
+    let mut reasons: BTreeMap<(&String, String), Vec<Value>> = BTreeMap::new();
+    for service in &plan.services {
+        for item in &service.pending {
+            let stays = item.stays_on.as_ref().map(|node| format!("stays on {}: ", node.name));
+            let reason = stays.unwrap_or_default() + &item.why;
+            reasons.entry((&service.name, reason)).or_default().push(item.slot.clone());
         }
     }
     let all = reasons.len();

@@ -1,6 +1,6 @@
 //! `shoal status`: an overview of this node and of the cluster as it sees it.
 
-use serde_json::Value;
+use daemon::api::v1::{Outage, Status};
 
 use crate::age;
 use crate::client::Client;
@@ -12,155 +12,106 @@ use crate::output::{self, Colour, Format, Palette, print_line, short_id};
 const OUTAGES_PER_KIND: usize = 8;
 
 pub(crate) async fn run(client: &Client, format: Format) -> Outcome {
-    let status = client.get("/shoal/v1/status").await?;
-    if format == Format::Json {
-        return output::json(&status);
-    }
-    let palette = Palette::stdout();
-    for line in summary(&status, palette) {
-        print_line(line)?;
-    }
-    print_line("")?;
-    nodes::brief_table(&status["members"])?;
-    let sections = [
-        ("Outages", Colour::Red, outages(&status)),
-        ("Warnings", Colour::Yellow, warnings(&status)),
-    ];
-    // Older nodes do not report outages.
-    if sections.iter().all(|(.., lines)| lines.is_empty()) && status["outages"].is_array() {
-        return print_line(format!("\n{}", palette.paint(Colour::Green, "No problems found")));
-    }
-    for (title, colour, lines) in sections.iter().filter(|(.., lines)| !lines.is_empty()) {
-        print_line("")?;
-        print_line(palette.paint(Colour::Bold, title))?;
-        lines
-            .iter()
-            .try_for_each(|line| print_line(format!("  {}", palette.paint(*colour, line))))?;
-    }
-    Ok(())
+    output::show(format, client.get("/shoal/v1/status").await?, print)
 }
 
-/// Formats the outages, which the node sends sorted by kind.
-fn outages(status: &Value) -> Vec<String> {
-    let all = status["outages"].as_array().map(Vec::as_slice).unwrap_or_default();
+fn print(status: Status) -> Outcome {
+    let palette = Palette::stdout();
+    for (title, line) in summary(&status) {
+        print_line(format!("{} {line}", palette.paint(Colour::Bold, &format!("{title:<9}"))))?;
+    }
+    print_line("")?;
+    // Without these columns, the table fits 80 characters while all members are healthy.
+    nodes::table(&status.members, &["ID", "FREE", "ZONE", "ENGINE"])?;
+    let warnings = warnings(&status);
+    if warnings.is_empty() && status.outages.as_ref().is_some_and(Vec::is_empty) {
+        return print_line(format!("\n{}", palette.paint(Colour::Green, "No problems found")));
+    }
+    output::section("Outages", Colour::Red, &outages(&status.outages.unwrap_or_default()))?;
+    output::section("Warnings", Colour::Yellow, &warnings)
+}
+
+fn outages(all: &[Outage]) -> Vec<String> {
     let mut lines = Vec::new();
-    for kind in all.chunk_by(|one, next| one["kind"] == next["kind"]) {
+    for kind in all.chunk_by(|one, next| one.kind == next.kind) {
         let (shown, rest) = kind.split_at(kind.len().min(OUTAGES_PER_KIND));
-        lines.extend(shown.iter().map(|outage| text(outage, "text")));
+        lines.extend(shown.iter().map(|outage| outage.text.clone()));
         if !rest.is_empty() {
-            let names: Vec<String> = rest.iter().map(|outage| text(outage, "subject")).collect();
+            let names: Vec<&str> = rest.iter().map(|outage| outage.subject.as_str()).collect();
             lines.push(format!("and {} more: {}", rest.len(), names.join(", ")));
         }
     }
     lines
 }
 
-fn text(value: &Value, key: &str) -> String {
-    value[key].as_str().unwrap_or_default().to_owned()
-}
-
-fn summary(status: &Value, palette: Palette) -> Vec<String> {
-    let node = &status["node"];
-    let name = |name: &str| palette.paint(Colour::Bold, &format!("{name:<9}"));
-    let services = &status["services"];
-    let members = status["members"].as_array().map(Vec::as_slice).unwrap_or_default();
-    let alive = members.iter().filter(|member| member["state"] == "alive").count();
-    let engine = if node["engine"]["state"] == "ok" {
-        format!("{} {}", text(node, "runtime"), text(node, "engine_version"))
-    } else {
-        format!("{}, not responding", text(node, "runtime"))
+fn summary(status: &Status) -> [(&'static str, String); 5] {
+    let Status { node, members, services, .. } = status;
+    let alive = members.iter().filter(|member| member.state == "alive").count();
+    let engine = match node.engine.state.as_str() {
+        "ok" => format!("{} {}", node.runtime, node.engine_version),
+        _ => format!("{}, not responding", node.runtime),
     };
-    let outages = status["outages"].as_array().into_iter().flatten();
-    let frozen = outages.filter(|outage| outage["kind"] == "frozen").count() as u64;
-    let running = services["running"].as_u64().unwrap_or_default().saturating_sub(frozen);
+    let frozen = status.outages.iter().flatten().filter(|it| it.kind == "frozen").count() as u64;
+    let running = services.running.saturating_sub(frozen);
     let frozen = if frozen > 0 { format!(", {frozen} frozen") } else { String::new() };
-    vec![
-        format!(
-            "{} {} at {}, started {}",
-            name("Node"),
-            text(node, "name"),
-            text(node, "addr"),
-            age::ago(&text(node, "started")),
-        ),
-        format!(
-            "{} shoal {}, {engine}, profile {}",
-            name("Software"),
-            text(node, "shoal_version"),
-            text(node, "profile"),
-        ),
-        format!(
-            "{} {}, {alive} of {} members alive",
-            name("Cluster"),
-            short_id(&text(&status["cluster"], "id")),
-            members.len()
-        ),
-        format!(
-            "{} {}, {} of {} replicas running{frozen}",
-            name("Services"),
-            services["count"],
-            running,
-            services["desired"]
-        ),
+    let cluster = short_id(&status.cluster.id);
+    [
+        ("Node", format!("{} at {}, started {}", node.name, node.addr, age::ago(&node.started))),
+        ("Software", format!("shoal {}, {engine}, profile {}", node.shoal_version, node.profile)),
+        ("Cluster", format!("{cluster}, {alive} of {} members alive", members.len())),
+        ("Services", services.count.to_string()),
+        ("Replicas", format!("{running} of {} running{frozen}", services.desired)),
     ]
 }
 
 /// Returns the warnings for the operator, most urgent first.
-fn warnings(status: &Value) -> Vec<String> {
+fn warnings(status: &Status) -> Vec<String> {
     let mut lines = Vec::new();
-    let node = &status["node"];
-    if node["engine"]["state"] == "unavailable" {
+    if let (Some(since), Some(reason)) = (&status.node.engine.since, &status.node.engine.reason) {
+        lines.push(format!("this node's engine stopped responding {}: {reason}", age::ago(since)));
+    }
+    if let Some(suspension) = &status.node.failover_suspension {
+        let (seconds, reason) = (suspension.at_most_ms.div_ceil(1000), &suspension.reason);
+        lines.push(format!("failover is suspended on this node for at most {seconds} s: {reason}"));
+    }
+    for service in &status.services.shadowed {
+        let (name, id, older) =
+            (&service.name, short_id(&service.id), short_id(&service.shadowed_by));
         lines.push(format!(
-            "this node's engine stopped responding {}: {}",
-            age::ago(&text(&node["engine"], "since")),
-            text(&node["engine"], "reason")
+            "service {name} ({id}) is not running: an older service, {older}, has the same name"
         ));
     }
-    let suspension = &node["holding_back"];
-    if !suspension.is_null() {
-        let seconds = suspension["at_most_ms"].as_u64().unwrap_or_default().div_ceil(1000);
-        lines.push(format!(
-            "failover is suspended on this node for at most {seconds} s: {}",
-            text(suspension, "reason")
-        ));
+    lines.extend_from_slice(&status.volume_problems);
+    for conflict in status.conflicts.iter().filter(|conflict| !conflict.conflict_copy) {
+        lines.push(format!("{} (shoal conflicts show {})", conflict.text, short_id(&conflict.id)));
     }
-    for service in status["services"]["shadowed"].as_array().into_iter().flatten() {
-        lines.push(format!(
-            "service {} ({}) is not running: an older service, {}, has the same name",
-            text(service, "name"),
-            short_id(&text(service, "id")),
-            short_id(&text(service, "shadowed_by")),
-        ));
-    }
-    let problems = status["volume_problems"].as_array().into_iter().flatten();
-    lines.extend(problems.filter_map(Value::as_str).map(str::to_owned));
-    let conflicts = status["conflicts"].as_array().into_iter().flatten();
-    for conflict in conflicts.filter(|conflict| conflict["conflict_copy"] != true) {
-        lines.push(format!(
-            "{} (shoal conflicts show {})",
-            text(conflict, "text"),
-            short_id(&text(conflict, "id"))
-        ));
-    }
-    for certificate in status["certificates"].as_array().into_iter().flatten() {
-        lines.extend(certificate["trouble"].as_str().map(str::to_owned));
-    }
-    for warning in status["warnings"].as_array().into_iter().flatten() {
-        lines.push(warning.as_str().unwrap_or_default().to_owned());
-    }
-    lines.extend(status["conflict_copies"]["text"].as_str().map(str::to_owned));
+    lines.extend(status.certificates.iter().filter_map(|certificate| certificate.error.clone()));
+    lines.extend_from_slice(&status.warnings);
+    lines.extend(status.conflict_copies.iter().map(|copies| copies.text.clone()));
     lines
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use serde_json::json;
+    use serde_json::{Value, json};
+
+    /// Returns the warnings for a response with the released keys, as an older daemon sends it.
+    fn warnings(status: &Value) -> Vec<String> {
+        let mut status = status.clone();
+        daemon::api::v1::add_aliases("/shoal/v1/status", &mut status);
+        super::warnings(&crate::client::decode(status).unwrap())
+    }
 
     #[test]
     fn many_outages_of_one_kind_do_not_hide_other_kinds() {
-        let outage = |kind, n| json!({"kind": kind, "subject": format!("s{n}"), "text": kind});
+        let outage = |kind: &str, n| Outage {
+            kind: kind.into(),
+            subject: format!("s{n}"),
+            text: kind.into(),
+        };
         let all = (0..10).map(|n| outage("service-down", n)).chain([outage("host", 0)]);
-        let lines = outages(&json!({ "outages": all.collect::<Vec<_>>() }));
+        let lines = outages(&all.collect::<Vec<_>>());
         assert_eq!(lines[7..], ["service-down", "and 2 more: s8, s9", "host"]);
     }
 

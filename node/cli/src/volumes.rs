@@ -7,14 +7,15 @@ mod progress;
 use std::path::PathBuf;
 
 use clap::Subcommand;
+use daemon::api::v1::{StandbyCopy, Volume};
 use membership::time::Millis;
 use node::desired::conflict_copies::parse_age;
-use serde_json::{Value, json};
+use serde_json::json;
 
 use crate::age;
 use crate::client::{Client, url_encode};
 use crate::exit::Outcome;
-use crate::output::{self, Format, note, print_line};
+use crate::output::{self, note, print_line};
 use crate::service::FormatFlag;
 
 #[derive(Subcommand, Clone, Debug)]
@@ -71,8 +72,8 @@ pub(crate) enum VolumeCommand {
     ///
     /// Use this when a service is waiting for data on a host that will not return. If the chosen host has no copy, the
     /// service starts with an empty volume.
-    #[command(name = "force-promote", alias = "take")]
-    Take {
+    #[command(alias = "take")]
+    ForcePromote {
         volume: String,
         /// The host whose data is used [default: this node]
         #[arg(long, value_name = "HOST")]
@@ -102,7 +103,9 @@ pub(crate) enum VolumeCommand {
 
 pub(crate) async fn run(client: &Client, command: VolumeCommand) -> Outcome {
     match command {
-        VolumeCommand::Ls { conflicts: false, format } => list(client, format.format).await,
+        VolumeCommand::Ls { conflicts: false, format } => {
+            output::show(format.format, client.get("/shoal/v1/volumes").await?, table)
+        }
         VolumeCommand::Ls { format, .. } => conflict_copies::list(client, format.format).await,
         VolumeCommand::Export { volume, output, from, quiet } => {
             archive::export(client, &volume, output.as_deref(), from.as_deref(), quiet).await
@@ -113,7 +116,7 @@ pub(crate) async fn run(client: &Client, command: VolumeCommand) -> Outcome {
         VolumeCommand::Promote { conflict_copy } => {
             conflict_copies::promote(client, &conflict_copy).await
         }
-        VolumeCommand::Take { volume, node } => {
+        VolumeCommand::ForcePromote { volume, node } => {
             client.post(&action_path(&volume, "take", node.as_deref()), &json!({})).await?;
             let host = node.as_deref().unwrap_or("this node");
             print_line(format!("{volume}: its service continues with the data on {host}"))
@@ -132,12 +135,8 @@ fn action_path(volume: &str, action: &str, node: Option<&str>) -> String {
     format!("/shoal/v1/volumes/{}/{action}{query}", url_encode(volume))
 }
 
-async fn list(client: &Client, format: Format) -> Outcome {
-    let response = client.get("/shoal/v1/volumes").await?;
-    if format == Format::Json {
-        return output::json(&response);
-    }
-    let rows: Vec<Vec<String>> = response.as_array().into_iter().flatten().map(row).collect();
+fn table(volumes: Vec<Volume>) -> Outcome {
+    let rows: Vec<Vec<String>> = volumes.into_iter().map(row).collect();
     output::table(&["VOLUME", "WRITER", "SINCE", "SIZE", "SERVICES", "STANDBY COPIES"], &rows)?;
     if rows.is_empty() {
         note("no volume is replicated: add volume-label=shoal.copies=1 to a service's mount");
@@ -145,31 +144,17 @@ async fn list(client: &Client, format: Format) -> Outcome {
     Ok(())
 }
 
-fn row(volume: &Value) -> Vec<String> {
-    let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
-    let joined = |key: &str, item: &dyn Fn(&Value) -> String, separator: &str| {
-        let items: Vec<String> = volume[key].as_array().into_iter().flatten().map(item).collect();
-        if items.is_empty() { "none".to_owned() } else { items.join(separator) }
-    };
-    let copy = |copy: &Value| {
-        let verified = copy["verified_ms"].as_i64().map(|ms| age::format_duration(ms / 1_000));
+fn row(volume: Volume) -> Vec<String> {
+    let or_none = |text: String| if text.is_empty() { "none".to_owned() } else { text };
+    let copy = |copy: StandbyCopy| {
+        let verified = copy.verified_ms.map(|ms| age::format_duration((ms / 1_000) as i64));
         let verified = verified.map(|span| format!(", verified {span} ago")).unwrap_or_default();
-        // A node with the previous release sends only `state`.
-        let status = copy.get("status").unwrap_or(&copy["state"]);
-        format!("{}: {}{verified}", text(&copy["host"]), text(status))
+        format!("{}: {}{verified}", copy.host, copy.status.unwrap_or(copy.state))
     };
-    let mut copies = joined("copies", &copy, "; ");
-    if let Some(problem) = volume["problem"].as_str() {
-        copies = format!("{copies}; writer: {problem}");
-    }
-    vec![
-        text(&volume["name"]),
-        text(&volume["host"]),
-        age::ago(&text(&volume["since"])),
-        size(volume["bytes"].as_u64()),
-        joined("services", &text, ","),
-        copies,
-    ]
+    let mut copies = or_none(volume.copies.into_iter().map(copy).collect::<Vec<_>>().join("; "));
+    copies.extend(volume.problem.map(|problem| format!("; writer: {problem}")));
+    let services = or_none(volume.services.join(","));
+    vec![volume.name, volume.host, age::ago(&volume.since), size(volume.bytes), services, copies]
 }
 
 fn size(bytes: Option<u64>) -> String {

@@ -166,7 +166,7 @@ fn net_paths(bed: &Testbed) -> Result<Vec<NetPath>> {
 
 /// Returns the transport of the encrypted network.
 fn transport(host: &Host) -> Result<&'static str> {
-    let format = "{{index .Options \"shoal.network.way\"}}";
+    let format = "{{index .Options \"shoal.network.transport\"}}";
     let output = host.docker_by_shoal(["network", "inspect", "-f", format, ENCRYPTED])?;
     match output.trim() {
         net_path if net_path.ends_with("wireguard") => Ok("wireguard"),

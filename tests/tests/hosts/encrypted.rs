@@ -74,7 +74,7 @@ fn wait_options(bed: &Testbed, network: &str, encrypted: bool) -> Result<()> {
             let output = host.docker_by_shoal(["network", "inspect", "-f", format, network]);
             let output = output.map_err(|error| format!("{error:#}"))?;
             let transport = if encrypted { "vxlan over tun and quic" } else { "vxlan" };
-            let transport = format!("\"shoal.network.way\":\"{transport}\"");
+            let transport = format!("\"shoal.network.transport\":\"{transport}\"");
             let matches =
                 output.contains(&transport) && output.contains("\"encrypted\":\"\"") == encrypted;
             if matches { Ok(()) } else { Err(output) }

@@ -25,7 +25,7 @@ fn status_reports_the_problems_of_all_hosts() -> Result<()> {
     create(&bed, "web", &[on_h1, "--publish=8080:80"], &["httpd", "-f", "-h", "/bin"])?;
     let mount = "--mount=type=volume,source=rows,target=/d,volume-label=shoal.copies=1";
     create(&bed, "db", &[on_h1, mount], &["sleep", "1d"])?;
-    let healthy = wait_status(&bed, 0, "2 of 2 replicas running")?;
+    let healthy = wait_status(&bed, 0, "Replicas  2 of 2 running")?;
     ensure!(!healthy.contains("Outages") && !healthy.contains("WireGuard"), "{healthy}");
     ensure!(healthy.lines().take(8).all(|line| line.len() <= 80), "{healthy}");
     let url = format!("http://{}:8080/sh", bed.host(0).address());
@@ -54,7 +54,7 @@ fn status_reports_the_problems_of_all_hosts() -> Result<()> {
     let web = bed.running("web").ids().pop_first().context("web is not running")?;
     bed.host(1).docker(["pause", &web])?;
     let status = wait_status(&bed, 0, "task web.1: frozen on h1")?;
-    ensure!(status.contains("1 of 2 replicas running, 1 frozen"), "{status}");
+    ensure!(status.contains("Replicas  1 of 2 running, 1 frozen"), "{status}");
     bed.host(1).docker(["unpause", &web])?;
     bed.host(2).fill_disk()?;
     wait_status(&bed, 0, "host h2: the disk of")?;

@@ -5,6 +5,7 @@ use std::io::Write;
 use std::os::unix::fs::OpenOptionsExt;
 use std::time::{Duration, Instant};
 
+use daemon::api::v1::{self, JoinToken, Status};
 use tempfile::TempDir;
 
 use super::crash::Blackhole;
@@ -86,10 +87,8 @@ impl DemoCluster {
     /// Stores the cluster id, used to find the demo's containers, and writes the join token for the other nodes.
     async fn save_id_and_token(&mut self, token_file: &std::path::Path) -> Outcome {
         let client = self.client()?;
-        let status = client.get("/shoal/v1/status").await?;
-        self.id = status["cluster"]["id"].as_str().map(str::to_owned);
-        let response = client.get("/shoal/v1/token").await?;
-        let token = response["token"].as_str().unwrap_or_default();
+        self.id = Some(client.get_as::<Status>("/shoal/v1/status").await?.cluster.id);
+        let JoinToken { token, .. } = client.get_as("/shoal/v1/token").await?;
         OpenOptions::new()
             .write(true)
             .create_new(true)
@@ -105,12 +104,8 @@ impl DemoCluster {
             let mut ready = 0;
             // Check every node's view: a service created too early would be spread over fewer nodes.
             for node in &self.nodes {
-                let members = node.client().get("/shoal/v1/members").await?;
-                let alive = members
-                    .as_array()
-                    .into_iter()
-                    .flatten()
-                    .filter(|member| member["state"] == "alive" && member["settling"] == false);
+                let members: Vec<v1::Member> = node.client().get_as("/shoal/v1/members").await?;
+                let alive = members.iter().filter(|it| it.state == "alive" && !it.initial_sync);
                 ready += usize::from(alive.count() == count);
             }
             if ready == count {

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
 
-use serde_json::Value;
+use daemon::api::v1::Status;
 use tokio::process::{Child, Command};
 
 use crate::client::Client;
@@ -95,7 +95,7 @@ impl DemoNode {
         let name = self.name.clone();
         match tokio::time::timeout(READY_TIMEOUT, self.poll_status()).await {
             Ok(Ok(status)) => {
-                self.id = status["node"]["id"].as_str().unwrap_or_default().to_owned();
+                self.id = status.node.id;
                 Ok(())
             }
             Ok(Err(reason)) => {
@@ -118,10 +118,10 @@ impl DemoNode {
         self.child.id()
     }
 
-    async fn poll_status(&mut self) -> Result<Value, String> {
+    async fn poll_status(&mut self) -> Result<Status, String> {
         let client = self.client();
         loop {
-            if let Ok(status) = client.get("/shoal/v1/status").await {
+            if let Ok(status) = client.get_as("/shoal/v1/status").await {
                 return Ok(status);
             }
             if let Ok(Some(status)) = self.child.try_wait() {

@@ -3,12 +3,13 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use serde_json::Value;
+use daemon::api::v1;
 
 use super::cluster::DemoCluster;
 use super::{Member, Replica, desired_tasks_path};
 use crate::client::Client;
 use crate::exit::{Code, Failure};
+use crate::json::{items, text};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(25);
 
@@ -105,22 +106,20 @@ fn slots(replicas: &[Replica]) -> BTreeSet<u64> {
 }
 
 async fn is_down(client: &Client, id: &str) -> Result<bool, Failure> {
-    let members = client.get("/shoal/v1/members").await?;
-    let mut members = members.as_array().into_iter().flatten();
-    Ok(members.any(|member| member["id"] == id && member["state"] == "down"))
+    let members: Vec<v1::Member> = client.get_as("/shoal/v1/members").await?;
+    Ok(members.iter().any(|member| member.id == id && member.state == "down"))
 }
 
 /// Returns the running replicas, and the error of a task that is not running, if any.
 async fn running(client: &Client) -> Result<(Vec<Replica>, Option<String>), Failure> {
     let tasks = client.get(&desired_tasks_path()).await?;
-    let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
     let (mut replicas, mut task_error) = (Vec::new(), None);
-    for task in tasks.as_array().into_iter().flatten() {
+    for task in items(&tasks) {
         if task["Status"]["State"] == "running" {
             replicas.push(Replica {
                 slot: task["Slot"].as_u64().unwrap_or_default(),
-                task: text(&task["ID"]),
-                node: text(&task["NodeID"]),
+                task: text(&task["ID"]).to_owned(),
+                node: text(&task["NodeID"]).to_owned(),
             });
         } else if let Some(error) = task["Status"]["Err"].as_str() {
             task_error = Some(error.to_owned());

@@ -8,17 +8,17 @@ mod probe;
 mod ssh;
 
 use clap::{Args, Subcommand};
-use serde_json::Value;
+use daemon::api::v1::{JoinToken, ProvisionedHost, Provisioning, Status};
 
 use crate::age;
 use crate::client::Client;
 use crate::exit::{Failure, Outcome};
-use crate::output::{self, Format, note, print_line};
+use crate::output::{self, note, print_line};
 use crate::service::FormatFlag;
 use probe::{HostProbe, LocalInfo, SetupStep};
 use ssh::SshTarget;
 
-const PROBE_SCRIPT: &str = include_str!("look.sh");
+const PROBE_SCRIPT: &str = include_str!("probe.sh");
 /// The Debian package's systemd unit. Its binary path is replaced on installation.
 const UNIT: &str = include_str!("../../packaging/shoal.service");
 const PACKAGED_PATH: &str = "/usr/bin/shoal";
@@ -26,9 +26,9 @@ const INSTALL_PATH: &str = "/usr/local/bin/shoal";
 const INSTALL_FILE: &str = r#"chmod 644 "$1.new"; mv "$1.new" "$1""#;
 /// Checks that the binary runs before installing it, because the host's C library may be too old.
 const INSTALL_BINARY: &str = r#"chmod 755 "$1.new"
-if ! said="$("$1.new" --version 2>&1)"; then
+if ! output="$("$1.new" --version 2>&1)"; then
     rm "$1.new"
-    echo "this build of shoal does not run there ($said): install a build for that system, then add the host again" >&2
+    echo "this build of shoal does not run there ($output): install a build for that system, then add the host again" >&2
     exit 1
 fi
 mv "$1.new" "$1""#;
@@ -58,50 +58,40 @@ pub(crate) struct AddFlags {
 pub(crate) async fn run(client: &Client, command: HostCommand) -> Outcome {
     match command {
         HostCommand::Add(flags) => add(client, &flags).await,
-        HostCommand::Ls(flags) => list(client, flags.format).await,
+        HostCommand::Ls(flags) => {
+            output::show(flags.format, client.get("/shoal/v1/hosts").await?, table)
+        }
     }
 }
 
-async fn list(client: &Client, format: Format) -> Outcome {
-    let response = client.get("/shoal/v1/hosts").await?;
-    if format == Format::Json {
-        return output::json(&response);
-    }
-    let text = |value: &Value, key: &str| value[key].as_str().unwrap_or_default().to_owned();
-    let row = |host: &Value| {
-        let since = age::ago(&text(host, "since"));
-        vec![text(host, "name"), text(host, "state"), since, text(host, "why")]
-    };
-    let rows: Vec<Vec<String>> =
-        response["hosts"].as_array().into_iter().flatten().map(row).collect();
+fn table(Provisioning { provisioner, range, error, hosts }: Provisioning) -> Outcome {
+    let row = |host: ProvisionedHost| vec![host.name, host.state, age::ago(&host.since), host.why];
+    let rows: Vec<Vec<String>> = hosts.into_iter().map(row).collect();
     output::table(&["HOST", "STATE", "SINCE", "REASON"], &rows)?;
-    if let Some(problem) = response["trouble"].as_str() {
-        note(format!("cannot provision hosts: {problem}"));
+    if let Some(error) = error {
+        note(format!("cannot provision hosts: {error}"));
     }
-    note(match response["keeper"].as_str() {
-        Some(provisioner) => {
-            format!("{provisioner} provisions hosts: {} members", text(&response, "range"))
-        }
+    note(match provisioner {
+        Some(name) => format!("{name} provisions hosts: {} members", range.unwrap_or_default()),
         None => "no member has a provisioning hook (--hosts-hook)".to_owned(),
     });
     Ok(())
 }
 
 async fn add(client: &Client, flags: &AddFlags) -> Outcome {
-    let status = client.get("/shoal/v1/status").await?;
-    let token = client.get("/shoal/v1/token").await?;
-    let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
+    let status: Status = client.get_as("/shoal/v1/status").await?;
+    let JoinToken { token, join, .. } = client.get_as("/shoal/v1/token").await?;
     let local = LocalInfo {
         machine: std::env::consts::ARCH.to_owned(),
         version: daemon::daemon::SHOAL_VERSION.to_owned(),
-        cluster: text(&status["cluster"]["id"]),
+        cluster: status.cluster.id,
     };
-    let member = flags.join.clone().unwrap_or_else(|| text(&token["join"]));
+    let member = flags.join.clone().unwrap_or(join);
     let mut failed = 0;
     for host in &flags.hosts {
         let ssh = flags.ssh.split_whitespace().map(str::to_owned).collect();
         let login = SshTarget { ssh, destination: host.clone() };
-        match add_host(&login, &local, &member, &text(&token["token"])).await {
+        match add_host(&login, &local, &member, &token).await {
             Ok(done) => print_line(format!("{host}: {done}"))?,
             Err(reason) => {
                 note(format!("{host}: not added: {reason}"));
@@ -132,7 +122,7 @@ async fn add_host(
     }
     if let Some(version) = probe.installed_version().filter(|version| *version != local.version) {
         note(format!(
-            "{}: it has shoal {version}, and this is {}: keeping the installed binary",
+            "{}: keeping the installed shoal {version}, although this node runs {}",
             login.destination, local.version
         ));
     }

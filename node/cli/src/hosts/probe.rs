@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use crate::json::text;
 use serde_json::Value;
 
 /// Properties of this binary and this node's cluster, to compare the new host with.
@@ -24,7 +25,7 @@ pub(crate) enum SetupStep {
     Join,
 }
 
-/// The facts that `look.sh` prints about a host.
+/// The facts that `probe.sh` prints about a host.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct HostProbe {
     facts: BTreeMap<String, String>,
@@ -75,7 +76,7 @@ impl HostProbe {
         if self.fact("system") != "Linux" {
             return Err(format!("it runs {}; shoal needs Linux", self.fact("system")));
         }
-        let cluster = self.node["cluster"]["id"].as_str().unwrap_or_default();
+        let cluster = text(&self.node["cluster"]["id"]);
         if cluster == local.cluster {
             return Ok(Vec::new());
         }

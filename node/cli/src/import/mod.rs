@@ -17,6 +17,7 @@ use zeroize::Zeroizing;
 use crate::client::{Client, ClientError};
 use crate::exit::{Failure, Outcome};
 use crate::host;
+use crate::json::items;
 use crate::output::{self, Format, note};
 
 mod translate;
@@ -115,7 +116,7 @@ async fn read(manager: &Client, from: &str) -> Result<Swarm, Failure> {
 }
 
 fn ids(list: &Value) -> BTreeMap<String, String> {
-    let objects = list.as_array().into_iter().flatten();
+    let objects = items(list);
     objects
         .filter_map(|object| {
             Some((translate::name_of(object).to_owned(), object["ID"].as_str()?.to_owned()))
@@ -124,7 +125,7 @@ fn ids(list: &Value) -> BTreeMap<String, String> {
 }
 
 fn network_ids(list: &Value) -> BTreeMap<String, String> {
-    let all = list.as_array().into_iter().flatten();
+    let all = items(list);
     all.filter(|network| network["Scope"] == "swarm")
         .filter_map(|object| {
             Some((object["Name"].as_str()?.to_owned(), object["Id"].as_str()?.to_owned()))

@@ -7,6 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
+use crate::json::{items, text};
 use serde_json::{Value, json};
 
 /// The objects read from a Swarm manager.
@@ -100,7 +101,7 @@ pub(super) fn plan(
     let used_networks: BTreeSet<&str> =
         services.iter().flat_map(|service| attachments(&service["Spec"])).collect();
     items.extend(swarm.networks.iter().filter_map(|network| {
-        let id = network["Id"].as_str().unwrap_or_default();
+        let id = text(&network["Id"]);
         let known =
             all || used_networks.contains(id) || used_networks.contains(network_name(network));
         known.then(|| overlay(network, existing, options)).flatten()
@@ -153,13 +154,13 @@ pub(super) fn with_ids(mut spec: Value, existing: &ExistingObjects) -> Result<Va
         // Mutable indexing would insert an empty field into specs that lack it.
         let references = spec.pointer_mut(&format!("/TaskTemplate/ContainerSpec/{list}"));
         for reference in references.and_then(Value::as_array_mut).into_iter().flatten() {
-            let target = reference[name].as_str().unwrap_or_default().to_owned();
+            let target = text(&reference[name]).to_owned();
             reference[id] = json!(ids.get(&target).ok_or(target)?);
         }
     }
     let networks = spec.pointer_mut("/TaskTemplate/Networks").and_then(Value::as_array_mut);
     for network in networks.into_iter().flatten() {
-        let target = network["Target"].as_str().unwrap_or_default().to_owned();
+        let target = text(&network["Target"]).to_owned();
         if !is_builtin_network(&target) {
             let id = existing.networks.get(&target);
             network["Target"] = json!(id.ok_or_else(|| format!("the network {target}"))?);
@@ -175,16 +176,16 @@ fn is_builtin_network(name: &str) -> bool {
 
 /// The name of a service, a secret or a config.
 pub(super) fn name_of(object: &Value) -> &str {
-    object["Spec"]["Name"].as_str().unwrap_or_default()
+    text(&object["Spec"]["Name"])
 }
 
 /// The name of a network, which has no spec.
 fn network_name(network: &Value) -> &str {
-    network["Name"].as_str().unwrap_or_default()
+    text(&network["Name"])
 }
 
 fn references<'a>(spec: &'a Value, list: &str) -> impl Iterator<Item = &'a Value> {
-    spec["TaskTemplate"]["ContainerSpec"][list].as_array().into_iter().flatten()
+    items(&spec["TaskTemplate"]["ContainerSpec"][list])
 }
 
 /// Returns a service's network references, which are usually ids. Old clients put them outside the task template.
@@ -371,7 +372,7 @@ fn networks(spec: &mut Value, swarm: &Swarm, options: &ImportOptions, notes: &mu
     all.extend(take_list(&mut spec["TaskTemplate"], "Networks"));
     let mut kept = Vec::new();
     for mut network in all {
-        let target = network["Target"].as_str().unwrap_or_default().to_owned();
+        let target = text(&network["Target"]).to_owned();
         let name = names.get(target.as_str()).copied().unwrap_or(&target).to_owned();
         if options.without_networks && !is_builtin_network(&name) {
             notes.push(format!("is not attached to the network {name}"));

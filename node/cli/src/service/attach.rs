@@ -6,6 +6,7 @@ use serde_json::{Value, json};
 use super::values::NetworkAttachment;
 use crate::client::{Client, url_encode};
 use crate::exit::Failure;
+use crate::json::text;
 
 /// Resolves network names to ids and builds the references.
 ///
@@ -51,7 +52,7 @@ pub(super) fn change(template: &mut Value, add: &[Value], remove: &[String]) {
         list.retain(|old| old["Target"] != new["Target"]);
         list.push(new.clone());
     }
-    list.sort_by_key(|network| network["Target"].as_str().unwrap_or_default().to_owned());
+    list.sort_by_key(|network| text(&network["Target"]).to_owned());
     if !list.is_empty() {
         template["Networks"] = Value::Array(list);
     } else if let Some(map) = template.as_object_mut() {

@@ -6,9 +6,10 @@ use node::spec::scale::SCALE_LABEL;
 use serde_json::{Value, json};
 
 use super::flags::{ChangeFlags, CreateFlags, WaitFlags};
-use super::{assets, attach, converge, find, spec, text};
+use super::{assets, attach, converge, find, spec};
 use crate::client::Client;
 use crate::exit::{Failure, Outcome};
+use crate::json::{items, text};
 use crate::output::{note, print_line};
 
 /// Maximum attempts of an update that conflicts with concurrent updates.
@@ -27,18 +28,18 @@ pub(super) async fn create(client: &Client, flags: &CreateFlags) -> Outcome {
     }
     let created = client.post("/services/create", &new_spec).await?;
     print_warnings(&created);
-    let id = text(&created, "ID").to_owned();
+    let id = text(&created["ID"]).to_owned();
     print_line(&id)?;
     let name = match &flags.name {
         Some(name) => name.clone(),
-        None => text(&find(client, &id).await?["Spec"], "Name").to_owned(),
+        None => text(&find(client, &id).await?["Spec"]["Name"]).to_owned(),
     };
     converge::wait(client, &id, &name, &Value::Null, &flags.shared.wait).await
 }
 
 fn print_warnings(response: &Value) {
-    for warning in response["Warnings"].as_array().into_iter().flatten() {
-        note(format!("warning: {}", warning.as_str().unwrap_or_default()));
+    for warning in items(&response["Warnings"]) {
+        note(format!("warning: {}", text(warning)));
     }
 }
 
@@ -53,7 +54,7 @@ async fn edit(
         let service = find(client, name_or_id).await?;
         let mut spec = service["Spec"].clone();
         change(&mut spec)?;
-        let (id, version) = (text(&service, "ID"), &service["Version"]["Index"]);
+        let (id, version) = (text(&service["ID"]), &service["Version"]["Index"]);
         match client.post(&format!("/services/{id}/update?version={version}"), &spec).await {
             Ok(response) => {
                 print_warnings(&response);
@@ -66,7 +67,7 @@ async fn edit(
 }
 
 fn name_of(service: &Value) -> String {
-    text(&service["Spec"], "Name").to_owned()
+    text(&service["Spec"]["Name"]).to_owned()
 }
 
 pub(super) async fn update(client: &Client, flags: &ChangeFlags) -> Outcome {
@@ -89,7 +90,7 @@ pub(super) async fn update(client: &Client, flags: &ChangeFlags) -> Outcome {
     })
     .await?;
     print_line(&flags.service)?;
-    let (id, name) = (text(&before, "ID"), name_of(&before));
+    let (id, name) = (text(&before["ID"]), name_of(&before));
     converge::wait(client, id, &name, &before, &flags.shared.wait).await
 }
 
@@ -106,7 +107,7 @@ pub(super) async fn rollback(client: &Client, flags: &RollbackFlags) -> Outcome 
     let mut tries = MAX_ATTEMPTS;
     let service = loop {
         let service = find(client, &flags.service).await?;
-        let (id, version) = (text(&service, "ID"), &service["Version"]["Index"]);
+        let (id, version) = (text(&service["ID"]), &service["Version"]["Index"]);
         let path = format!("/services/{id}/update?version={version}&rollback=previous");
         match client.post(&path, &service["Spec"]).await {
             Ok(_) => break service,
@@ -115,7 +116,7 @@ pub(super) async fn rollback(client: &Client, flags: &RollbackFlags) -> Outcome 
         }
     };
     print_line(&flags.service)?;
-    converge::wait_for_rollback(client, text(&service, "ID"), &name_of(&service), &flags.wait).await
+    converge::wait_for_rollback(client, text(&service["ID"]), &name_of(&service), &flags.wait).await
 }
 
 #[derive(Args, Clone, Debug)]
@@ -188,7 +189,7 @@ pub(super) async fn scale(client: &Client, flags: &ScaleFlags) -> Outcome {
         changed.push(before);
     }
     for service in &changed {
-        let (id, name) = (text(service, "ID"), name_of(service));
+        let (id, name) = (text(&service["ID"]), name_of(service));
         converge::wait(client, id, &name, service, &flags.wait).await?;
     }
     Ok(())

@@ -13,6 +13,7 @@ use super::flags::WaitFlags;
 use super::spec::mode_key;
 use crate::client::{Client, filters};
 use crate::exit::{Code, Failure, Outcome};
+use crate::json::{items, text};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const DEFAULT_STABLE_TIME: Duration = Duration::from_secs(1);
@@ -97,7 +98,7 @@ async fn wait_for(
         return Ok(());
     }
     let limit = async {
-        match flags.timeout.map(|nanos| Duration::from_nanos(u64::try_from(nanos).unwrap_or(0))) {
+        match flags.timeout {
             Some(limit) => tokio::time::sleep(limit).await,
             None => std::future::pending().await,
         }
@@ -156,8 +157,8 @@ async fn watch(
         }
         let progress = progress(&service, &tasks, &nodes);
         let converged = progress.has_converged(global);
-        let update = service["UpdateStatus"]["State"].as_str().unwrap_or_default();
-        let message = service["UpdateStatus"]["Message"].as_str().unwrap_or_default();
+        let update = text(&service["UpdateStatus"]["State"]);
+        let message = text(&service["UpdateStatus"]["Message"]);
         match update {
             "paused" | "rollback_paused" => {
                 return Err(Failure::new(
@@ -231,23 +232,19 @@ fn rank(state: &str) -> u8 {
 }
 
 fn progress(service: &Value, tasks: &Value, nodes: &Value) -> Progress {
-    let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
-    let down: BTreeSet<String> = nodes
-        .as_array()
-        .into_iter()
-        .flatten()
+    let down: BTreeSet<&str> = items(nodes)
         .filter(|node| node["Status"]["State"] == "down")
         .map(|node| text(&node["ID"]))
         .collect();
     let global = !service["Spec"]["Mode"]["Global"].is_null();
     // Pick each slot's current task: lowest desired state first, then lowest observed state.
     let mut slots: BTreeMap<String, ((u8, u8), &Value)> = BTreeMap::new();
-    for task in tasks.as_array().into_iter().flatten() {
-        if down.contains(&text(&task["NodeID"])) {
+    for task in items(tasks) {
+        if down.contains(text(&task["NodeID"])) {
             continue;
         }
-        let slot = if global { text(&task["NodeID"]) } else { task["Slot"].to_string() };
-        let order = (rank(&text(&task["DesiredState"])), rank(&text(&task["Status"]["State"])));
+        let slot = if global { text(&task["NodeID"]).to_owned() } else { task["Slot"].to_string() };
+        let order = (rank(text(&task["DesiredState"])), rank(text(&task["Status"]["State"])));
         match slots.get(&slot) {
             Some((kept, _)) if *kept <= order => {}
             _ => {
@@ -283,12 +280,12 @@ fn job_progress(service: &Value, tasks: &Value) -> Progress {
     let complete = rank("complete");
     // Per slot, a completed task takes precedence over an active one, and that over a failed one.
     let mut slots: BTreeMap<String, (u8, &Value)> = BTreeMap::new();
-    for task in tasks.as_array().into_iter().flatten() {
+    for task in items(tasks) {
         if task["JobIteration"]["Index"] != *iteration {
             continue;
         }
         let slot = if global { &task["NodeID"] } else { &task["Slot"] };
-        let state = rank(task["Status"]["State"].as_str().unwrap_or_default());
+        let state = rank(text(&task["Status"]["State"]));
         let is_active = task["DesiredState"] == "complete" || task["DesiredState"] == "ready";
         let order = if state == complete {
             0

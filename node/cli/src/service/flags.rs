@@ -170,8 +170,8 @@ pub(crate) struct WaitFlags {
     #[arg(long, short = 'q')]
     pub(crate) quiet: bool,
     /// Stop waiting after this long, with exit code 3; the change stays in effect [default: no timeout]
-    #[arg(long, value_name = "DURATION", value_parser = values::duration)]
-    pub(crate) timeout: Option<i64>,
+    #[arg(long, value_name = "DURATION", value_parser = super::timeout)]
+    pub(crate) timeout: Option<std::time::Duration>,
 }
 
 /// `shoal service create`

@@ -3,10 +3,11 @@
 use clap::Args;
 use serde_json::Value;
 
-use super::{mode, text};
+use super::mode;
 use crate::age;
 use crate::client::{Client, url_encode};
 use crate::exit::Outcome;
+use crate::json::{items, text};
 use crate::output::{self, Colour, Format, Palette, bytes, cores};
 
 #[derive(Args, Clone, Debug)]
@@ -45,8 +46,8 @@ fn pretty(service: &Value) -> Outcome {
             lines.push(format!("{} {value}", palette.paint(Colour::Bold, &format!("{name}:"))));
         }
     };
-    line("Name", text(spec, "Name").to_owned());
-    line("ID", text(service, "ID").to_owned());
+    line("Name", text(&spec["Name"]).to_owned());
+    line("ID", text(&service["ID"]).to_owned());
     line("Labels", pairs(&spec["Labels"]));
     line(
         "Mode",
@@ -59,29 +60,29 @@ fn pretty(service: &Value) -> Outcome {
             (name, None) => name.to_owned(),
         },
     );
-    line("Created", age::ago(text(service, "CreatedAt")));
-    line("Updated", age::ago(text(service, "UpdatedAt")));
+    line("Created", age::ago(text(&service["CreatedAt"])));
+    line("Updated", age::ago(text(&service["UpdatedAt"])));
     let status = &service["UpdateStatus"];
     if !status.is_null() {
-        line("Update", format!("{}: {}", text(status, "State"), text(status, "Message")));
+        line("Update", format!("{}: {}", text(&status["State"]), text(&status["Message"])));
     }
     let job = &service["JobStatus"];
     if !job.is_null() {
-        let (number, at) = (&job["JobIteration"]["Index"], age::ago(text(job, "LastExecution")));
+        let (number, at) = (&job["JobIteration"]["Index"], age::ago(text(&job["LastExecution"])));
         line("Execution", format!("{number}, requested {at}"));
     }
-    line("Image", text(container, "Image").to_owned());
+    line("Image", text(&container["Image"]).to_owned());
     line("Entrypoint", list(&container["Command"], " "));
     line("Arguments", list(&container["Args"], " "));
     line("Environment", list(&container["Env"], " "));
-    line("User", text(container, "User").to_owned());
-    line("Directory", text(container, "Dir").to_owned());
+    line("User", text(&container["User"]).to_owned());
+    line("Directory", text(&container["Dir"]).to_owned());
     line("Container labels", pairs(&container["Labels"]));
     line("Mounts", mounts(&container["Mounts"]));
     line("Constraints", list(&template["Placement"]["Constraints"], ", "));
     line("Reserved", amounts(&template["Resources"]["Reservations"]));
     line("Limits", amounts(&template["Resources"]["Limits"]));
-    line("Restart", text(&template["RestartPolicy"], "Condition").to_owned());
+    line("Restart", text(&template["RestartPolicy"]["Condition"]).to_owned());
     if job.is_null() {
         line("Update policy", rollout(&spec["UpdateConfig"]));
         line("Rollback policy", rollout(&spec["RollbackConfig"]));
@@ -91,8 +92,7 @@ fn pretty(service: &Value) -> Outcome {
 }
 
 fn list(value: &Value, separator: &str) -> String {
-    let texts: Vec<&str> =
-        value.as_array().into_iter().flatten().filter_map(Value::as_str).collect();
+    let texts: Vec<&str> = items(value).filter_map(Value::as_str).collect();
     texts.join(separator)
 }
 
@@ -101,7 +101,7 @@ fn pairs(value: &Value) -> String {
         .as_object()
         .into_iter()
         .flatten()
-        .map(|(key, value)| format!("{key}={}", value.as_str().unwrap_or_default()))
+        .map(|(key, value)| format!("{key}={}", text(value)))
         .collect();
     texts.join(", ")
 }
@@ -111,12 +111,12 @@ fn mounts(value: &Value) -> String {
         let read_only = if mount["ReadOnly"] == true { " (read only)" } else { "" };
         format!(
             "{} {} -> {}{read_only}",
-            text(mount, "Type"),
-            text(mount, "Source"),
-            text(mount, "Target")
+            text(&mount["Type"]),
+            text(&mount["Source"]),
+            text(&mount["Target"])
         )
     };
-    let texts: Vec<String> = value.as_array().into_iter().flatten().map(format_mount).collect();
+    let texts: Vec<String> = items(value).map(format_mount).collect();
     texts.join(", ")
 }
 
@@ -136,9 +136,9 @@ fn rollout(config: &Value) -> String {
     format!(
         "{} at once, {}, {} s delay, monitored for {} s, on failure {}",
         config["Parallelism"],
-        text(config, "Order"),
+        text(&config["Order"]),
         seconds("Delay"),
         seconds("Monitor"),
-        text(config, "FailureAction"),
+        text(&config["FailureAction"]),
     )
 }

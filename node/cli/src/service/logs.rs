@@ -7,9 +7,10 @@ use bytes::{Buf, BytesMut};
 use clap::Args;
 use http_body_util::BodyExt;
 
-use super::{text, values};
+use super::values;
 use crate::client::{Client, url_encode};
 use crate::exit::{Failure, Outcome};
+use crate::json::text;
 use crate::output::{Colour, Palette, short_id};
 
 /// Maximum frame size. A node sends lines of at most 64 KiB, including their tags.
@@ -204,7 +205,7 @@ impl<'a> LinePrefixer<'a> {
             return name.clone();
         }
         let name = match self.client.get(&format!("/nodes/{}", url_encode(id))).await {
-            Ok(node) => text(&node["Description"], "Hostname").to_owned(),
+            Ok(node) => text(&node["Description"]["Hostname"]).to_owned(),
             // The node may have been removed, so fall back to its id.
             Err(_) => short_id(id),
         };
@@ -223,9 +224,9 @@ impl<'a> LinePrefixer<'a> {
 
     async fn fetch_task(&self, id: &str) -> Option<(String, usize)> {
         let task = self.client.get(&format!("/tasks/{}", url_encode(id))).await.ok()?;
-        let service = text(&task, "ServiceID").to_owned();
+        let service = text(&task["ServiceID"]).to_owned();
         let service = self.client.get(&format!("/services/{service}")).await.ok()?;
-        let name = text(&service["Spec"], "Name").to_owned();
+        let name = text(&service["Spec"]["Name"]).to_owned();
         Some(match task["Slot"].as_u64() {
             Some(slot) => (format!("{name}.{slot}"), usize::try_from(slot).unwrap_or_default()),
             None => (name, 0),

@@ -3,9 +3,10 @@
 use clap::Args;
 use serde_json::{Value, json};
 
-use super::{FormatFlag, mode, text};
+use super::{FormatFlag, mode};
 use crate::client::Client;
 use crate::exit::Outcome;
+use crate::json::{items, text};
 use crate::output::{self, Colour, Format, Palette, short_id};
 
 #[derive(Args, Clone, Debug)]
@@ -20,11 +21,11 @@ pub(crate) struct LsFlags {
 pub(super) async fn run(client: &Client, flags: &LsFlags) -> Outcome {
     let mut services =
         client.get("/services?status=true").await?.as_array().cloned().unwrap_or_default();
-    services.sort_by(|a, b| text(&a["Spec"], "Name").cmp(text(&b["Spec"], "Name")));
+    services.sort_by(|a, b| text(&a["Spec"]["Name"]).cmp(text(&b["Spec"]["Name"])));
     if flags.quiet {
         return services
             .iter()
-            .try_for_each(|service| output::print_line(short_id(text(service, "ID"))));
+            .try_for_each(|service| output::print_line(short_id(text(&service["ID"]))));
     }
     if flags.format.format == Format::Json {
         return output::json(&services.iter().map(as_json).collect());
@@ -65,7 +66,7 @@ pub(super) fn without_digest(image: &str) -> &str {
 }
 
 fn image(service: &Value) -> &str {
-    text(&service["Spec"]["TaskTemplate"]["ContainerSpec"], "Image")
+    text(&service["Spec"]["TaskTemplate"]["ContainerSpec"]["Image"])
 }
 
 fn row(service: &Value, palette: Palette) -> Vec<String> {
@@ -76,8 +77,8 @@ fn row(service: &Value, palette: Palette) -> Vec<String> {
     };
     let colour = if is_complete { Colour::Green } else { Colour::Yellow };
     vec![
-        short_id(text(service, "ID")),
-        text(&service["Spec"], "Name").to_owned(),
+        short_id(text(&service["ID"])),
+        text(&service["Spec"]["Name"]).to_owned(),
         mode(&service["Spec"]).0.to_owned(),
         palette.paint(colour, &format!("{running}/{desired}{}", completed(service))),
         without_digest(image(service)).to_owned(),
@@ -88,14 +89,14 @@ fn row(service: &Value, palette: Palette) -> Vec<String> {
 pub(super) fn ports(ports: &Value) -> String {
     let format_port = |port: &Value| {
         let published = port["PublishedPort"].as_u64().unwrap_or_default();
-        let (target, protocol) = (&port["TargetPort"], text(port, "Protocol"));
+        let (target, protocol) = (&port["TargetPort"], text(&port["Protocol"]));
         if published == 0 {
             format!("*:any->{target}/{protocol}")
         } else {
             format!("*:{published}->{target}/{protocol}")
         }
     };
-    let all: Vec<String> = ports.as_array().into_iter().flatten().map(format_port).collect();
+    let all: Vec<String> = items(ports).map(format_port).collect();
     all.join(", ")
 }
 

@@ -23,7 +23,7 @@ mod values;
 pub(crate) use change::parse_scale;
 pub(crate) use flags::value_name;
 pub(crate) use ps::print_tasks;
-pub(crate) use values::{bytes, cpus, duration, label};
+pub(crate) use values::{bytes, cpus, duration, label, timeout};
 
 #[derive(Subcommand, Clone, Debug)]
 pub(crate) enum ServiceCommand {
@@ -74,10 +74,6 @@ pub(crate) async fn run(client: &Client, command: ServiceCommand) -> Outcome {
 /// Fetches a service by name, id or id prefix.
 async fn find(client: &Client, name_or_id: &str) -> Result<Value, Failure> {
     Ok(client.get(&format!("/services/{}", url_encode(name_or_id))).await?)
-}
-
-fn text<'a>(value: &'a Value, key: &str) -> &'a str {
-    value[key].as_str().unwrap_or_default()
 }
 
 async fn remove(client: &Client, services: &[String]) -> Outcome {

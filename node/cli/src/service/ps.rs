@@ -5,10 +5,11 @@ use std::collections::BTreeMap;
 use clap::Args;
 use serde_json::{Map, Value, json};
 
-use super::{FormatFlag, find, text};
+use super::{FormatFlag, find};
 use crate::age;
 use crate::client::{Client, filters};
 use crate::exit::{Failure, Outcome};
+use crate::json::{items, text};
 use crate::output::{self, Colour, Format, Palette, short_id};
 
 /// Longer errors are truncated in the table, unless `--no-trunc` is given.
@@ -63,12 +64,8 @@ pub(crate) async fn print_tasks(
     let (services, nodes) = tokio::try_join!(client.get("/services"), client.get("/nodes"))?;
     let services = names(&services, |s| &s["Spec"]["Name"]);
     let nodes = names(&nodes, |n| &n["Description"]["Hostname"]);
-    let mut rows: Vec<TaskRow> = tasks
-        .as_array()
-        .into_iter()
-        .flatten()
-        .map(|task| TaskRow::new(task, &services, &nodes))
-        .collect();
+    let mut rows: Vec<TaskRow> =
+        items(&tasks).map(|task| TaskRow::new(task, &services, &nodes)).collect();
     rows.sort_by(|a, b| a.order().cmp(&b.order()));
     if quiet {
         let id = |row: &TaskRow| if no_trunc { row.id.clone() } else { short_id(&row.id) };
@@ -89,13 +86,7 @@ pub(crate) async fn print_tasks(
 }
 
 fn names(list: &Value, name: impl Fn(&Value) -> &Value) -> BTreeMap<String, String> {
-    list.as_array()
-        .into_iter()
-        .flatten()
-        .map(|item| {
-            (text(item, "ID").to_owned(), name(item).as_str().unwrap_or_default().to_owned())
-        })
-        .collect()
+    items(list).map(|item| (text(&item["ID"]).to_owned(), text(name(item)).to_owned())).collect()
 }
 
 struct TaskRow {
@@ -114,9 +105,9 @@ impl TaskRow {
         services: &BTreeMap<String, String>,
         nodes: &BTreeMap<String, String>,
     ) -> Self {
-        let service_id = text(task, "ServiceID");
+        let service_id = text(&task["ServiceID"]);
         let service = services.get(service_id).cloned().unwrap_or_else(|| short_id(service_id));
-        let node_id = text(task, "NodeID");
+        let node_id = text(&task["NodeID"]);
         let node = (!node_id.is_empty())
             .then(|| nodes.get(node_id).cloned().unwrap_or_else(|| short_id(node_id)));
         let slot = task["Slot"].as_u64();
@@ -125,12 +116,12 @@ impl TaskRow {
             |slot| slot.to_string(),
         );
         Self {
-            id: text(task, "ID").to_owned(),
+            id: text(&task["ID"]).to_owned(),
             name: format!("{service}.{suffix}"),
             service,
             slot: slot.unwrap_or_default(),
             node,
-            created: text(task, "CreatedAt").to_owned(),
+            created: text(&task["CreatedAt"]).to_owned(),
             task: task.clone(),
         }
     }
@@ -147,12 +138,12 @@ impl TaskRow {
     }
 
     fn state(&self) -> &str {
-        text(&self.task["Status"], "State")
+        text(&self.task["Status"]["State"])
     }
 
     fn as_line(&self, repeated: bool, no_trunc: bool, palette: Palette) -> Vec<String> {
         let status = &self.task["Status"];
-        let error = text(status, "Err");
+        let error = text(&status["Err"]);
         let error = if no_trunc || error.chars().count() <= ERROR_CHARS {
             error.to_owned()
         } else {
@@ -164,15 +155,15 @@ impl TaskRow {
             "shutdown" | "remove" => Colour::Blue,
             _ => Colour::Yellow,
         };
-        let image = text(&self.task["Spec"]["ContainerSpec"], "Image");
+        let image = text(&self.task["Spec"]["ContainerSpec"]["Image"]);
         let current =
-            format!("{} {}", capitalize(self.state()), age::ago(text(status, "Timestamp")));
+            format!("{} {}", capitalize(self.state()), age::ago(text(&status["Timestamp"])));
         vec![
             if no_trunc { self.id.clone() } else { short_id(&self.id) },
             if repeated { format!(" \\_ {}", self.name) } else { self.name.clone() },
             if no_trunc { image } else { super::ls::without_digest(image) }.to_owned(),
             self.node.clone().unwrap_or_default(),
-            capitalize(text(&self.task, "DesiredState")),
+            capitalize(text(&self.task["DesiredState"])),
             palette.paint(colour, &current),
             error,
             super::ls::ports(&status["PortStatus"]["Ports"]),

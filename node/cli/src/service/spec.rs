@@ -9,6 +9,7 @@ use serde_json::{Map, Value, json};
 use super::flags::{ChangeFlags, CreateFlags, HealthFlags, ProcessFlags, SharedFlags, value_name};
 use super::values;
 use crate::exit::Failure;
+use crate::json::items;
 
 const SECOND: i64 = 1_000_000_000;
 const PARTITION_LABEL: &str = "shoal.partition";
@@ -142,7 +143,7 @@ pub(crate) fn change(spec: &mut Value, flags: &ChangeFlags) -> Result<(), Failur
 }
 
 fn texts(list: &Value) -> Vec<String> {
-    list.as_array().into_iter().flatten().filter_map(|t| t.as_str().map(str::to_owned)).collect()
+    items(list).filter_map(|t| t.as_str().map(str::to_owned)).collect()
 }
 
 fn variable(entry: &str) -> &str {

@@ -5,6 +5,11 @@
 
 use serde_json::{Map, Value, json};
 
+/// Parses a Go duration that limits how long a command waits.
+pub(crate) fn timeout(text: &str) -> Result<std::time::Duration, String> {
+    duration(text).map(|nanos| std::time::Duration::from_nanos(nanos.unsigned_abs()))
+}
+
 /// Parses a Go duration (`300ms`, `1.5s`, `1h30m`) into nanoseconds.
 pub(crate) fn duration(text: &str) -> Result<i64, String> {
     const UNITS: [(&str, i64); 7] = [

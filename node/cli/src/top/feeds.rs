@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::BytesMut;
+use daemon::api::v1::{Load, Member};
 use http_body_util::BodyExt;
-use serde_json::Value;
 use tokio::sync::mpsc::Sender;
 
 use super::state::LogLine;
@@ -29,19 +29,18 @@ const MAX_RAW_LINE_BYTES: usize = 16 * 1024;
 pub(super) type Sample = Result<(Usage, Vec<String>), String>;
 
 /// Sends samples until the receiver is dropped. A failed request is retried, so `top` outlives a restart of its node.
-pub(super) async fn sample(client: Client, mut before: Value, samples: Sender<Sample>) {
+pub(super) async fn sample(client: Client, mut before: Load, samples: Sender<Sample>) {
     tokio::time::sleep(FIRST_INTERVAL).await;
     loop {
         let responses = tokio::try_join!(
-            client.get(LOAD),
+            client.get_as::<Load>(LOAD),
             client.get(SERVICES),
-            client.get("/shoal/v1/members")
+            client.get_as::<Vec<Member>>("/shoal/v1/members")
         );
         let sample = responses.map(|(now, services, members)| {
             let usage = Usage::from_samples(&before, &now, &services);
             before = now;
-            let down = members.as_array().into_iter().flatten().filter(|it| it["state"] == "down");
-            (usage, down.filter_map(|it| Some(it["name"].as_str()?.to_owned())).collect())
+            (usage, members.into_iter().filter(|it| it.state == "down").map(|it| it.name).collect())
         });
         if samples.send(sample.map_err(|error| format!("Retrying: {error}"))).await.is_err() {
             return;

@@ -15,7 +15,7 @@ use std::io::{self, IsTerminal};
 use clap::Args;
 
 use self::usage::{Sort, Usage};
-use crate::client::Client;
+use crate::client::{Client, decode};
 use crate::exit::Outcome;
 use crate::output::{self, Format, print_line};
 use crate::service::FormatFlag;
@@ -37,11 +37,12 @@ pub(crate) async fn run(client: &Client, flags: &TopFlags) -> Outcome {
     if flags.format.format == Format::Json {
         return output::json(&before);
     }
+    let before = decode(before)?;
     if io::stdout().is_terminal() && !flags.once {
         return terminal::run(client, before, flags.sort).await;
     }
     tokio::time::sleep(feeds::FIRST_INTERVAL).await;
-    let now = client.get(feeds::LOAD).await?;
+    let now = client.get_as(feeds::LOAD).await?;
     let services = client.get(feeds::SERVICES).await?;
     Usage::from_samples(&before, &now, &services).lines(flags.sort).iter().try_for_each(print_line)
 }

@@ -2,7 +2,7 @@
 
 use std::io::{self, IsTerminal, Read, Write};
 
-use serde_json::Value;
+use daemon::api::v1::Load;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
 
@@ -31,7 +31,7 @@ impl Drop for AlternateScreen {
 }
 
 /// Runs until the user quits. `first` is the first usage sample.
-pub(super) async fn run(client: &Client, first: Value, sort: Sort) -> Outcome {
+pub(super) async fn run(client: &Client, first: Load, sort: Sort) -> Outcome {
     let mut resized = signal(SignalKind::window_change())
         .map_err(|error| Failure::failed(format!("cannot watch the terminal's size: {error}")))?;
     let stopped = async {

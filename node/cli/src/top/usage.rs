@@ -5,8 +5,11 @@
 use std::collections::BTreeMap;
 
 use clap::ValueEnum;
+use daemon::api::v1::Load;
+use daemon::metrics::HostLoad;
 use serde_json::Value;
 
+use crate::json::{items, text};
 use crate::output::{self, bytes, cores};
 
 /// Usage, in percent of the limit, at which a replica counts as being at its limit.
@@ -64,95 +67,71 @@ pub(super) struct Usage {
     pub(super) unreported: Vec<(String, String)>,
 }
 
-fn text<'v>(value: &'v Value, key: &str) -> &'v str {
-    value[key].as_str().unwrap_or_default()
-}
-
-fn number(value: &Value, key: &str) -> u64 {
-    value[key].as_u64().unwrap_or(0)
-}
-
-fn list<'v>(value: &'v Value, key: &str) -> impl Iterator<Item = &'v Value> {
-    value[key].as_array().into_iter().flatten()
-}
-
 /// Returns a counter's rate per second over `ms` milliseconds. A counter that was reset yields 0.
 fn rate(before: u64, now: u64, ms: u64) -> u64 {
     now.saturating_sub(before).saturating_mul(1_000) / ms.max(1)
 }
 
 impl Usage {
-    pub(super) fn from_samples(before: &Value, now: &Value, services: &Value) -> Self {
+    pub(super) fn from_samples(before: &Load, now: &Load, services: &Value) -> Self {
         let mut usage = Self::default();
-        for service in services.as_array().into_iter().flatten() {
+        for service in items(services) {
             let spec = &service["Spec"];
             let limits = &spec["TaskTemplate"]["Resources"]["Limits"];
             let limit = |name: &str| limits[name].as_u64().filter(|limit| *limit > 0);
             let known = ServiceUsage {
-                running: number(&service["ServiceStatus"], "RunningTasks"),
-                desired: number(&service["ServiceStatus"], "DesiredTasks"),
+                running: service["ServiceStatus"]["RunningTasks"].as_u64().unwrap_or(0),
+                desired: service["ServiceStatus"]["DesiredTasks"].as_u64().unwrap_or(0),
                 limit: limit("NanoCPUs").map(|nano| nano / 1_000_000).filter(|milli| *milli > 0),
                 memory_limit: limit("MemoryBytes"),
                 ..ServiceUsage::default()
             };
-            usage.services.insert(text(spec, "Name").to_owned(), known);
+            usage.services.insert(text(&spec["Name"]).to_owned(), known);
         }
-        for host in list(now, "hosts") {
-            let (name, load) = (text(host, "name"), &host["load"]);
-            let earlier = list(before, "hosts").find(|host| text(host, "name") == name);
-            let earlier = earlier.map_or(&Value::Null, |host| &host["load"]);
-            usage.add_host(name, earlier, load);
+        for host in &now.hosts {
+            let earlier = before.hosts.iter().find(|it| it.name == host.name).map(|it| &it.load);
+            usage.add_host(host.name.clone().unwrap_or_default(), earlier, &host.load);
         }
-        for item in list(now, "silent") {
-            usage.unreported.push((text(item, "name").to_owned(), text(item, "why").to_owned()));
+        for host in &now.unresponsive {
+            usage.unreported.push((host.name.clone().unwrap_or_default(), host.why.clone()));
         }
         usage
     }
 
-    fn add_host(&mut self, name: &str, before: &Value, now: &Value) {
-        let ms = number(now, "at_ms").saturating_sub(number(before, "at_ms"));
-        let known = !before.is_null();
+    fn add_host(&mut self, name: String, earlier: Option<&HostLoad>, now: &HostLoad) {
+        // Without an earlier sample, all rates are 0.
+        let before = earlier.unwrap_or(now);
+        let ms = now.at_ms.saturating_sub(before.at_ms);
         // CPU microseconds per second, divided by 1000, are millicores.
-        let used = |before: &Value, now: &Value| match known {
-            true => rate(number(before, "cpu_us"), number(now, "cpu_us"), ms) / 1_000,
-            false => 0,
-        };
+        let millicores = |before, now| rate(before, now, ms) / 1_000;
         self.hosts.push(HostUsage {
-            name: name.to_owned(),
-            used: (known && ms > 0).then(|| used(before, now)),
-            cores: number(now, "cores"),
-            memory: (number(now, "memory_bytes"), number(now, "memory_total")),
-            tasks: list(now, "tasks").count(),
+            name,
+            used: (ms > 0).then(|| millicores(before.cpu_us, now.cpu_us)),
+            cores: now.cores.into(),
+            memory: (now.memory_bytes, now.memory_total),
+            tasks: now.tasks.len(),
         });
-        for task in list(now, "tasks") {
-            let Some(service) = self.services.get_mut(text(task, "service")) else { continue };
-            let same = |other: &&Value| {
-                other["service"] == task["service"] && other["slot"] == task["slot"]
-            };
-            let earlier = list(before, "tasks").find(same);
-            let milli = earlier.map_or(0, |earlier| used(earlier, task));
-            service.used += milli;
-            service.max_used = service.max_used.max(milli);
+        for task in &now.tasks {
+            let Some(service) = self.services.get_mut(&task.service) else { continue };
+            let same =
+                before.tasks.iter().find(|it| it.service == task.service && it.slot == task.slot);
+            let used = same.map_or(0, |earlier| millicores(earlier.cpu_us, task.cpu_us));
+            service.used += used;
+            service.max_used = service.max_used.max(used);
             service.replicas += 1;
-            let memory = number(task, "memory_bytes");
-            service.memory += memory;
-            service.max_memory = service.max_memory.max(memory);
+            service.memory += task.memory_bytes;
+            service.max_memory = service.max_memory.max(task.memory_bytes);
         }
-        for requests in list(now, "requests") {
-            let Some(service) = self.services.get_mut(text(requests, "service")) else { continue };
-            let same = |other: &&Value| other["service"] == requests["service"];
-            let earlier = list(before, "requests").find(same).unwrap_or(&Value::Null);
-            let grew = |key| match known {
-                true => rate(number(earlier, key), number(requests, key), ms.div_ceil(100)),
-                false => 0,
-            };
-            *service.requests.get_or_insert(0) += grew("taken");
-            service.errors += grew("errors");
+        for requests in &now.requests {
+            let Some(service) = self.services.get_mut(&requests.service) else { continue };
+            let same = before.requests.iter().find(|it| it.service == requests.service);
+            let (received, errors) = same.map_or((0, 0), |it| (it.received, it.errors));
+            *service.requests.get_or_insert(0) +=
+                rate(received, requests.received, ms.div_ceil(100));
+            service.errors += rate(errors, requests.errors, ms.div_ceil(100));
         }
-        for (name, failed) in now["failed"].as_object().into_iter().flatten() {
-            if let Some(service) = self.services.get_mut(name) {
-                service.failed += failed.as_u64().unwrap_or(0);
-            }
+        for (name, failed) in &now.failed {
+            self.services.entry(name.clone()).and_modify(|it| it.failed += u64::from(*failed));
         }
     }
 
@@ -255,14 +234,17 @@ mod tests {
 
     use super::*;
 
-    fn load(at_ms: u64, cpu_us: u64, taken: u64) -> Value {
+    /// Returns a sample with the released keys, as an older daemon sends it.
+    fn load(at_ms: u64, cpu_us: u64, taken: u64) -> Load {
         let task = |slot: &str, cpu_us: u64| json!({ "service": "web", "slot": slot, "cpu_us": cpu_us, "memory_bytes": 1024 });
-        json!({ "hosts": [{ "name": "a", "load": {
+        let mut load = json!({ "hosts": [{ "name": "a", "load": {
             "at_ms": at_ms, "cores": 2, "cpu_us": cpu_us * 3, "memory_bytes": 1, "memory_total": 4,
             "tasks": [task("1", cpu_us), task("2", 5)],
             "requests": [{ "service": "web", "taken": taken, "errors": taken / 10 }],
             "failed": {},
-        } }], "silent": [{ "name": "b", "why": "it sleeps" }] })
+        } }], "silent": [{ "name": "b", "why": "timed out" }] });
+        daemon::api::v1::add_aliases("/shoal/v1/load", &mut load);
+        crate::client::decode(load).unwrap()
     }
 
     #[test]
@@ -278,7 +260,7 @@ mod tests {
         assert_eq!(web.remark(), "one replica at its limit, others are not");
         assert_eq!(usage.hosts[0].row()[..4], ["a", "75%", "2 cores", "25%"]);
         assert_eq!(usage.unreported.len(), 1);
-        let first = Usage::from_samples(&json!({}), &load(1_000, 9, 9), &services);
+        let first = Usage::from_samples(&Load::default(), &load(1_000, 9, 9), &services);
         assert_eq!((first.hosts[0].used, first.services["web"].requests), (None, Some(0)));
     }
 

@@ -19,6 +19,7 @@ use super::action_path;
 use super::progress::Progress;
 use crate::client::{Client, ClientError};
 use crate::exit::{Code, Failure, Outcome};
+use crate::json::text;
 use crate::output::{self, note, print_line};
 
 const CHUNK_BYTES: usize = 128 * 1024;
@@ -173,8 +174,7 @@ pub(super) async fn import(
     let response = progress.show_during(quiet, work).await.map_err(|error| {
         read_error.try_recv().map_or_else(|_| restore_failure(error), unreadable)
     })?;
-    let (size, host) =
-        (output::bytes(progress.bytes()), response["host"].as_str().unwrap_or_default());
+    let (size, host) = (output::bytes(progress.bytes()), text(&response["host"]));
     print_line(format!("imported {volume} on {host}: {size}"))
 }
 

@@ -3,10 +3,10 @@
 use std::io::{self, IsTerminal, Write};
 use std::time::Duration;
 
+use daemon::api::v1::ConflictCopy;
 use http_body_util::Empty;
 use hyper::Method;
 use membership::time::Millis;
-use serde::Deserialize;
 use tokio::time::{Instant, sleep};
 
 use super::archive::restore_failure;
@@ -23,53 +23,27 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// A shorter argument is more likely a mistyped name than an id prefix.
 const MIN_ID_PREFIX: usize = 6;
 
-#[derive(Clone, Debug, Default, Deserialize)]
-struct ConflictCopy {
-    id: String,
-    name: String,
-    volume: String,
-    host: String,
-    host_reachable: bool,
-    bytes: Option<u64>,
-    created: String,
-    expires: Option<String>,
-    removing: bool,
-}
-
-impl ConflictCopy {
-    fn path(&self) -> String {
-        format!("{PATH}/{}", url_encode(&self.id))
-    }
-
-    fn row(&self) -> Vec<String> {
-        let remaining = self.expires.as_deref().and_then(age::seconds_since).map(|since| -since);
-        let expires = match (self.removing, self.host_reachable, remaining) {
-            (true, true, _) => "being removed".to_owned(),
-            (true, false, _) => format!("removed when {} returns", self.host),
-            (false, _, None) => "never".to_owned(),
-            (false, _, Some(..=0)) => "due".to_owned(),
-            (false, _, Some(seconds)) => format!("in {}", age::format_duration(seconds)),
-        };
-        let (name, host, created) = (self.name.clone(), self.host.clone(), age::ago(&self.created));
-        vec![name, host, size(self.bytes), created, expires, short_id(&self.id)]
-    }
-}
-
-async fn fetch(client: &Client) -> Result<Vec<ConflictCopy>, Failure> {
-    serde_json::from_value(client.get(PATH).await?)
-        .map_err(|error| Failure::failed(format!("cannot read the node's response: {error}")))
+fn row(copy: &ConflictCopy) -> Vec<String> {
+    let remaining = copy.expires.as_deref().and_then(age::seconds_since).map(|since| -since);
+    let expires = match (copy.removing, copy.host_reachable, remaining) {
+        (true, true, _) => "being removed".to_owned(),
+        (true, false, _) => format!("removed when {} returns", copy.host),
+        (false, _, None) => "never".to_owned(),
+        (false, _, Some(..=0)) => "due".to_owned(),
+        (false, _, Some(seconds)) => format!("in {}", age::format_duration(seconds)),
+    };
+    let (name, host, created) = (copy.name.clone(), copy.host.clone(), age::ago(&copy.created));
+    vec![name, host, size(copy.bytes), created, expires, short_id(&copy.id)]
 }
 
 fn table(copies: &[&ConflictCopy]) -> Outcome {
-    let rows: Vec<Vec<String>> = copies.iter().map(|copy| copy.row()).collect();
+    let rows: Vec<Vec<String>> = copies.iter().copied().map(row).collect();
     output::table(&["CONFLICT COPY", "HOST", "SIZE", "CREATED", "EXPIRES", "ID"], &rows)
 }
 
 pub(super) async fn list(client: &Client, format: Format) -> Outcome {
-    if format == Format::Json {
-        return output::json(&client.get(PATH).await?);
-    }
-    table(&fetch(client).await?.iter().collect::<Vec<_>>())
+    let print = |copies: Vec<ConflictCopy>| table(&copies.iter().collect::<Vec<_>>());
+    output::show(format, client.get(PATH).await?, print)
 }
 
 fn find<'a>(copies: &'a [ConflictCopy], name_or_id: &str) -> Result<&'a ConflictCopy, Failure> {
@@ -94,9 +68,9 @@ fn find<'a>(copies: &'a [ConflictCopy], name_or_id: &str) -> Result<&'a Conflict
 }
 
 pub(super) async fn promote(client: &Client, name_or_id: &str) -> Outcome {
-    let copies = fetch(client).await?;
+    let copies: Vec<ConflictCopy> = client.get_as(PATH).await?;
     let copy = find(&copies, name_or_id)?;
-    let path = format!("{}/promote", copy.path());
+    let path = format!("{PATH}/{}/promote", url_encode(&copy.id));
     client.transfer(Method::POST, &path, Empty::new()).await.map_err(restore_failure)?;
     print_line(format!(
         "promoted {}: it is now the data of {} on {}",
@@ -105,7 +79,7 @@ pub(super) async fn promote(client: &Client, name_or_id: &str) -> Outcome {
 }
 
 pub(super) async fn remove(client: &Client, names: &[String]) -> Outcome {
-    let copies = fetch(client).await?;
+    let copies: Vec<ConflictCopy> = client.get_as(PATH).await?;
     let chosen: Result<Vec<_>, _> = names.iter().map(|name| find(&copies, name)).collect();
     delete(client, chosen?).await
 }
@@ -124,7 +98,7 @@ pub(super) async fn prune(
     older_than: Option<Millis>,
     force: bool,
 ) -> Outcome {
-    let copies = fetch(client).await?;
+    let copies: Vec<ConflictCopy> = client.get_as(PATH).await?;
     let chosen: Vec<_> = copies.iter().filter(|it| is_selected(it, volumes, older_than)).collect();
     if chosen.is_empty() {
         return print_line("no conflict copies match");
@@ -157,14 +131,14 @@ fn confirm(bytes: u64) -> Outcome {
 async fn delete(client: &Client, chosen: Vec<&ConflictCopy>) -> Outcome {
     let (mut pending, mut failures) = (Vec::new(), Vec::new());
     for copy in chosen {
-        match client.delete(&copy.path()).await {
+        match client.delete(&format!("{PATH}/{}", url_encode(&copy.id))).await {
             Err(error) if !error.is_not_found() => failures.push(format!("{}: {error}", copy.name)),
             _ => pending.push(copy),
         }
     }
     let mut deadline = Instant::now() + DELETE_TIMEOUT;
     while !pending.is_empty() && Instant::now() < deadline {
-        let listed = fetch(client).await?;
+        let listed: Vec<ConflictCopy> = client.get_as(PATH).await?;
         for copy in std::mem::take(&mut pending) {
             let (name, host) = (&copy.name, &copy.host);
             match listed.iter().find(|other| other.id == copy.id) {

@@ -64,7 +64,7 @@ async fn status_shows_warnings() {
     for expected in [
         "alpha at 10.0.0.1:7946",
         "3 of 3 members alive",
-        "1, 4 of 4 replicas running",
+        "Services  1\nReplicas  4 of 4 running",
         "CONFLICT web",
         "shoal conflicts show ab0000000000",
     ] {

@@ -18,6 +18,7 @@ async fn plan_lists_moves_and_exits_with_3_if_replicas_stay_pending() {
         "Assuming: lose beta",
         "2 replicas of lost hosts would start elsewhere; nothing would be left waiting",
         "starts elsewhere  beta",
+        "SLOTS",
         "alive -> down",
         "Based on alpha's current view of the cluster",
     ] {
@@ -30,7 +31,7 @@ async fn plan_lists_moves_and_exits_with_3_if_replicas_stay_pending() {
     assert_eq!(tight.code, 3, "{tight:?}");
     assert!(tight.err.contains("1 replica would stay pending"), "{tight:?}");
     assert!(tight.out.contains("no suitable node (insufficient resources"), "{tight:?}");
-    assert!(tight.out.contains("tight"), "{tight:?}");
+    assert!(tight.out.contains("nearly full"), "{tight:?}");
     let added =
         server.ok(&["plan", "--kill", "beta", "--scale", "web=9", "--add", "1", "--like", "beta"]);
     assert!(added.await.contains("new-1"));

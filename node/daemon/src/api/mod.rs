@@ -3,10 +3,11 @@
 //!
 //! Request flow: [`listen`] (socket, limits) -> `route` (version prefix; serve or proxy) -> a handler in `endpoints`,
 //! or in `own` for shoal's own extensions -> [`backend`], the only module that talks to a node. `read` parses and
-//! validates requests, and `show` renders responses.
+//! validates requests, and `show` renders responses. [`v1`] has the bodies of the extensions.
 
 pub mod backend;
 pub mod listen;
+pub mod v1;
 
 mod endpoints;
 mod engine;

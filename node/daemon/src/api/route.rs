@@ -90,14 +90,14 @@ pub(crate) fn router(api: Api) -> Router {
         .route("/shoal/v1/containers/{name}", get(containers::resolve))
         .route("/shoal/v1/token", get(own::token))
         .route("/shoal/v1/token/rotate", post(own::rotate_token))
-        .route("/shoal/v1/ticket", post(own::ticket))
+        .route("/shoal/v1/token/single-use", post(own::single_use_token))
         .route("/shoal/v1/leave", post(own::leave))
         .route("/shoal/v1/shutdown", post(own::maintenance::shutdown))
         .route("/shoal/v1/restart", post(own::maintenance::restart))
         .route("/shoal/v1/members/{id}/drain", get(own::maintenance::drain))
         .route("/shoal/v1/hosts", get(own::hosts))
         .route("/shoal/v1/volumes", get(own::volumes::list))
-        .route("/shoal/v1/volumes/{name}/take", post(own::backup::take))
+        .route("/shoal/v1/volumes/{name}/force-promote", post(own::backup::force_promote))
         .route("/shoal/v1/volumes/{name}/export", get(own::backup::export))
         .route("/shoal/v1/conflict-copies", get(own::volumes::conflict_copies))
         .route("/shoal/v1/conflict-copies/{id}", delete(own::volumes::discard))
@@ -107,10 +107,11 @@ pub(crate) fn router(api: Api) -> Router {
         .route("/shoal/v1/members", get(own::members))
         .route("/shoal/v1/members/{id}", get(own::inspect_member))
         .route("/shoal/v1/conflicts", get(own::conflicts))
-        .route(
-            "/shoal/v1/conflicts/{id}",
-            get(own::inspect_conflict).delete(own::dismiss_conflict),
-        );
+        .route("/shoal/v1/conflicts/{id}", get(own::inspect_conflict).delete(own::dismiss_conflict))
+        // Released names. The CLI uses them, because older daemons have no others.
+        .route("/shoal/v1/ticket", post(own::single_use_token))
+        .route("/shoal/v1/volumes/{name}/take", post(own::backup::force_promote))
+        .route_layer(middleware::from_fn(own::add_released_keys));
     swarm_wide
         .merge(assets)
         .merge(networks)

@@ -52,15 +52,8 @@ impl ApiState {
         lookup::find(&services, reference).cloned()
     }
 
-    /// Looks up a member. As in the docker CLI, `self` means this node.
     pub(crate) async fn member(&self, reference: &str) -> Result<MemberInfo, ApiError> {
-        let members = self.backend.members().await;
-        if reference == "self"
-            && let Some(me) = members.iter().find(|member| member.is_me)
-        {
-            return Ok(me.clone());
-        }
-        lookup::find(&members, reference).cloned()
+        lookup::member(&self.backend.members().await, reference).cloned()
     }
 
     /// The ids of all services that a filter's values name; an unknown one is a 404.

@@ -95,7 +95,7 @@ impl Samples {
         let used = load.tasks.iter();
         let used = used.map(|task| ((task.service.clone(), task.slot.clone()), task.cpu_us));
         let received =
-            load.requests.iter().map(|requests| (requests.service.clone(), requests.taken));
+            load.requests.iter().map(|requests| (requests.service.clone(), requests.received));
         let now = Counters { used: used.collect(), received: received.collect() };
         if let Some(before) = &self.before {
             // A counter that decreased belongs to a new container, which started at zero.
@@ -131,7 +131,7 @@ mod tests {
     fn load(cpu_us: u64, received: u64) -> HostLoad {
         let (service, slot) = ("web".to_owned(), "1".to_owned());
         let task = TaskLoad { service: service.clone(), slot, cpu_us, memory_bytes: 0 };
-        let requests = vec![RequestLoad { service, taken: received, errors: 0 }];
+        let requests = vec![RequestLoad { service, received, errors: 0 }];
         HostLoad { tasks: vec![task], requests, ..HostLoad::default() }
     }
 

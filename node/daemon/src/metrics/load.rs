@@ -21,6 +21,7 @@ const MAX_TASKS: usize = 2_000;
 
 /// One host's usage.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
 pub struct HostLoad {
     /// The time of the sample, in milliseconds since the host booted.
     pub at_ms: u64,
@@ -49,7 +50,7 @@ pub struct TaskLoad {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct RequestLoad {
     pub service: String,
-    pub taken: u64,
+    pub received: u64,
     /// Responses with a status of 500 or higher.
     pub errors: u64,
 }

@@ -125,7 +125,7 @@ fn write_cluster(page: &mut Page, members: &[MemberInfo], services: &[ServiceInf
     }
     let mut family = page.family(
         Kind::Gauge,
-        "shoal_service_replicas_wanted",
+        "shoal_service_replicas_desired",
         "Desired number of replicas of a service, excluding completed ones.",
     );
     for service in services {
@@ -258,7 +258,7 @@ fn write_node(page: &mut Page, status: &StatusInfo) {
         .sample(&[], up);
     page.family(
         Kind::Gauge,
-        "shoal_holding_back",
+        "shoal_failover_suspended",
         "1 while failover is suspended, because this node may be isolated or has just started.",
     )
     .sample(&[], u8::from(status.failover_suspension.is_some()));

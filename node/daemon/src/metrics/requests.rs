@@ -52,7 +52,7 @@ impl Requests {
     pub(super) fn loads(&self) -> Vec<RequestLoad> {
         let load = |(service, stats): (&String, &RequestStats)| RequestLoad {
             service: service.clone(),
-            taken: stats.received,
+            received: stats.received,
             errors: stats.by_class[5],
         };
         self.all().iter().map(load).collect()

@@ -2,6 +2,12 @@
 
 use std::fmt::{Display, Write};
 
+/// The standard and the released name of each renamed metric. Both are served, so that existing alerts keep working.
+const ALIASES: [(&str, &str); 2] = [
+    ("shoal_failover_suspended", "shoal_holding_back"),
+    ("shoal_service_replicas_desired", "shoal_service_replicas_wanted"),
+];
+
 #[derive(Debug, Default)]
 pub(super) struct Page(String);
 
@@ -33,7 +39,16 @@ impl Page {
     }
 
     pub(super) fn finish(self) -> String {
-        self.0
+        let mut text = self.0.clone();
+        for (standard, released) in ALIASES {
+            let names_metric = |line: &&str| {
+                let name_index = if line.starts_with('#') { 2 } else { 0 };
+                line.split([' ', '{']).nth(name_index) == Some(standard)
+            };
+            let family = self.0.split_inclusive('\n').filter(names_metric);
+            text.extend(family.map(|line| line.replacen(standard, released, 1)));
+        }
+        text
     }
 }
 
@@ -77,13 +92,24 @@ mod tests {
     use super::*;
 
     #[test]
+    fn a_renamed_metric_is_also_served_under_its_released_name() {
+        let (standard, released) = ALIASES[0];
+        let mut page = Page::default();
+        page.family(Kind::Gauge, standard, "Help.").sample(&[("a", standard)], 1);
+        page.family(Kind::Gauge, "other", standard).sample(&[("a", standard)], 2);
+        let alias = format!(
+            "}} 2\n# HELP {released} Help.\n# TYPE {released} gauge\n{released}{{a=\"{standard}\"}} 1\n"
+        );
+        assert!(page.finish().ends_with(&alias));
+    }
+
+    #[test]
     fn label_values_are_escaped() {
         let mut page = Page::default();
-        page.family(Kind::Gauge, "a", "What it is.")
+        page.family(Kind::Gauge, "a", "Help.")
             .sample(&[], 1)
             .sample(&[("name", "x\"} 9\n\\"), ("b", "c")], 0.5);
-        let text =
-            "# HELP a What it is.\n# TYPE a gauge\na 1\na{name=\"x\\\"} 9\\n\\\\\",b=\"c\"} 0.5\n";
+        let text = "# HELP a Help.\n# TYPE a gauge\na 1\na{name=\"x\\\"} 9\\n\\\\\",b=\"c\"} 0.5\n";
         assert_eq!(page.finish(), text);
     }
 }

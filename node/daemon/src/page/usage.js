@@ -24,10 +24,10 @@ export function measure(sample, previous) {
       sum.cores = add(sum.cores, slope(task.cpu_us / 1000, cpuBefore.get(taskKey(task)), ms));
       sum.memory = add(sum.memory, task.memory_bytes);
     }
-    const requestsBefore = new Map(before?.requests.map((it) => [it.service, it.taken]));
-    for (const { service: routed, taken } of load.requests) {
+    const requestsBefore = new Map(before?.requests.map((it) => [it.service, it.received]));
+    for (const { service: routed, received } of load.requests) {
       const sum = service(routed);
-      sum.requests = add(sum.requests, slope(taken, requestsBefore.get(routed) ?? 0, ms / 1000));
+      sum.requests = add(sum.requests, slope(received, requestsBefore.get(routed) ?? 0, ms / 1000));
     }
   }
   return { hosts, services };

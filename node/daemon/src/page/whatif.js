@@ -33,7 +33,7 @@ export function renderWhatIf({ whatIf }) {
   const [shown, more] = bounded("notes", notes, 3);
   render(byId("what-if"),
     html("div", "heading", html("h3", "", `If ${host.name} died now`), button("button", "whatIf", host.id, "Close")),
-    html("p", error || plan?.whole === false ? "error-text" : "", error ?? plan?.summary ?? "Planning…"),
+    html("p", error || plan?.fully_placed === false ? "error-text" : "", error ?? plan?.summary ?? "Planning…"),
     html("ul", "dim", shown.map((note) => html("li", "", note))),
     more);
 }

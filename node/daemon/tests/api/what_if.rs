@@ -156,3 +156,34 @@ async fn a_replica_a_service_and_a_task_are_explained() {
     assert_eq!(unknown.status, 404);
     assert_eq!(unknown.json()["message"], "nope.1 is not a service, a SERVICE.SLOT or a task");
 }
+
+#[tokio::test]
+async fn renamed_keys_are_also_sent_under_their_released_names() {
+    let server = Server::start().await;
+    with_web(&server, 6).await;
+    let mut all = json!({});
+    all["plan"] = plan(&server, json!({ "kill": ["beta"] })).await;
+    for path in ["status", "members", "hosts", "load", "explain/web", "explain/web.1"] {
+        all[path.replace('/', "-")] = server.get(&format!("/v1.41/shoal/v1/{path}")).await.json();
+    }
+    for (object, released) in [
+        ("/plan", "supposed whole taken asked"),
+        ("/plan/counts", "replaced evened"),
+        ("/plan/services/0", "wanted later"),
+        ("/plan/services/0/moves/0", "backups"),
+        ("/plan/hosts/0", "tight"),
+        ("/status/node", "holding_back"),
+        ("/status/members/0", "settling"),
+        ("/members/0", "settling"),
+        ("/hosts", "keeper trouble"),
+        ("/load", "silent"),
+        ("/explain-web", "taken of"),
+        ("/explain-web/slots/0", "fate first"),
+        ("/explain-web.1", "taken asked fate first"),
+        ("/explain-web.1/hosts/0", "holds_it race_place"),
+    ] {
+        for key in released.split(' ') {
+            assert!(all.pointer(&format!("{object}/{key}")).is_some(), "{object} lacks {key}");
+        }
+    }
+}

@@ -165,11 +165,11 @@ fn matches(filters: &Filters, event: &Value) -> bool {
     let (id, attributes) = (text(&event["Actor"]["ID"]), &event["Actor"]["Attributes"]);
     let name = text(&attributes["name"]);
     let is = |key: &str| {
-        filters.any(key, |wanted| kind == key && (id.starts_with(wanted) || name == wanted))
+        filters.any(key, |value| kind == key && (id.starts_with(value) || name == value))
     };
-    filters.any("type", |wanted| wanted == kind)
-        && filters.any("event", |wanted| wanted == action)
-        && filters.any("scope", |wanted| wanted == "swarm")
+    filters.any("type", |value| value == kind)
+        && filters.any("event", |value| value == action)
+        && filters.any("scope", |value| value == "swarm")
         && ["service", "node", "secret", "config"].into_iter().all(is)
         && is_of_network(filters, event)
         && filters.labels("label", |name| attributes[name].as_str())
@@ -180,8 +180,8 @@ fn matches(filters: &Filters, event: &Value) -> bool {
 fn is_of_network(filters: &Filters, event: &Value) -> bool {
     let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
     let (id, name) = (text(&event["Actor"]["ID"]), &event["Actor"]["Attributes"]["name"]);
-    filters.any("network", |wanted| {
-        event["Type"] == "network" && (id.starts_with(wanted) || name == wanted)
+    filters.any("network", |value| {
+        event["Type"] == "network" && (id.starts_with(value) || name == value)
     })
 }
 

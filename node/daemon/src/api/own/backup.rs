@@ -1,4 +1,4 @@
-//! Export, import, promotion and `take` of volumes: chooses the host that does the work, and relays archives.
+//! Export, import and promotion of volumes: chooses the host that does the work, and relays archives.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -207,7 +207,7 @@ pub(crate) async fn promote(
 }
 
 /// Makes one node's data the current data.
-pub(crate) async fn take(
+pub(crate) async fn force_promote(
     State(api): State<Api>,
     Path(volume): Path<String>,
     Query(options): Query<Options>,

@@ -96,8 +96,9 @@ pub(crate) async fn overview(
         api.backend.volume_catalog(),
     );
     let edits = conflicts.iter().filter(|conflict| !catalog.is_conflict_copy(conflict.id));
-    let copies = volumes::conflict_copy_summary(&catalog).map(|mut it| it["text"].take());
-    let conflicts: Vec<Value> = edits.map(|conflict| json!(conflict.text)).chain(copies).collect();
+    let copies = volumes::conflict_copy_totals(&catalog).map(|it| it.text);
+    let conflicts: Vec<String> =
+        edits.map(|conflict| conflict.text.clone()).chain(copies).collect();
     let mut members: Vec<_> = members
         .into_iter()
         .filter(|member| member.state != membership::member::MemberState::Left)
@@ -168,16 +169,10 @@ async fn details(api: &Api) -> Value {
         volumes::list(State(api.clone())),
         volumes::conflict_copies(State(api.clone())),
     );
-    let member = |member: &MemberInfo| {
-        let mut shown = super::member(member);
-        shown["platform"] =
-            json!(member.profile.as_ref().map(|it| format!("{}/{}", it.os, it.arch)));
-        shown
-    };
     json!({
         "outages": problems::outages(outages, &reports),
         "warnings": problems::warnings(&status.warnings, &services, &reports),
-        "members": members.iter().map(member).collect::<Vec<_>>(),
+        "members": members.iter().map(super::member).collect::<Vec<_>>(),
         "volumes": volumes.0,
         "conflict_copies": conflict_copies.0,
         "timeline": timeline.0,
@@ -188,7 +183,7 @@ fn task(task: &TaskInfo, members: &[MemberInfo]) -> Value {
     json!({
         "id": task.id().to_string(),
         "replica": replica_name(task, members),
-        "host": members.iter().find(|member| Some(member.id) == task.node).map(|member| &member.name),
+        "host": super::name_of(members, task.node),
         "state": task.state().name(),
         "desired": task.desired.name(),
         "since": rfc3339::from_wall(task.status.since),

@@ -18,8 +18,8 @@ pub(super) async fn block_starts(api: &ApiState, plan: &mut WhatIfPlan) {
         return;
     }
     let services = api.backend.services().await;
-    let check = async |outlook: &mut ServiceForecast| {
-        let image = image_of(&services.iter().find(|service| service.id == outlook.id)?.spec);
+    let check = async |forecast: &mut ServiceForecast| {
+        let image = image_of(&services.iter().find(|service| service.id == forecast.id)?.spec);
         let content = ImageDigest::pinned(image)?;
         let holders = api.backend.image_holders(content).await;
         let name_if_lost = |node| Some(lost.iter().find(|host| host.id == node)?.name.as_str());
@@ -30,12 +30,12 @@ pub(super) async fn block_starts(api: &ApiState, plan: &mut WhatIfPlan) {
             return None;
         }
         let name = image.split('@').next()?;
-        outlook.block_starts(&format!("the image {name} is only on {}", hosts.join(", ")));
+        forecast.block_starts(&format!("the image {name} is only on {}", hosts.join(", ")));
         Some(())
     };
     let mut checks = Vec::new();
-    for outlook in plan.services.iter_mut().filter(|outlook| !outlook.moves.is_empty()) {
-        checks.push(check(outlook));
+    for forecast in plan.services.iter_mut().filter(|forecast| !forecast.moves.is_empty()) {
+        checks.push(check(forecast));
     }
     join_all(checks).await;
 }

@@ -12,13 +12,13 @@ pub(super) fn notes(plan: &WhatIfPlan, volumes: &[ReplicatedVolume]) -> Vec<Stri
     let is_down = |name: &str| {
         plan.hosts.iter().any(|host| host.name == name && host.state.1 == MemberState::Down)
     };
-    let note = |ReplicatedVolume { term: tenure, copies, .. }: &ReplicatedVolume| {
+    let note = |ReplicatedVolume { term, copies, .. }: &ReplicatedVolume| {
         let left = copies.iter().filter(|(host, _)| !is_down(host));
         let left: Vec<String> = left
             .map(|(host, state)| format!("its copy on {host} ({})", copy_status(state.as_ref())))
             .collect();
         let left = if left.is_empty() { "no copy".to_owned() } else { left.join(" and ") };
-        format!("volume {} would be left with {left}", tenure.volume)
+        format!("volume {} would be left with {left}", term.volume)
     };
     volumes.iter().filter(|volume| is_down(&volume.term.writer)).map(note).collect()
 }

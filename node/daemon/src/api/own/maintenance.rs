@@ -4,35 +4,33 @@
 use axum::Json;
 use axum::extract::{Path, State};
 use node::io::command::{Command, Maintenance};
-use serde_json::{Value, json};
 
 use crate::api::error::ApiError;
 use crate::api::state::Api;
+use crate::api::v1::PendingSteps;
+
+type Response = Result<Json<PendingSteps>, ApiError>;
 
 /// Lists the steps still pending before a drained member is safe to reboot.
-pub(crate) async fn drain(
-    State(api): State<Api>,
-    Path(reference): Path<String>,
-) -> Result<Json<Value>, ApiError> {
+pub(crate) async fn drain(State(api): State<Api>, Path(reference): Path<String>) -> Response {
     let member = api.member(&reference).await?;
     pending(&api, Maintenance::Drain(member.id)).await
 }
 
 /// Prepares for a shutdown of this host.
-pub(crate) async fn shutdown(State(api): State<Api>) -> Result<Json<Value>, ApiError> {
+pub(crate) async fn shutdown(State(api): State<Api>) -> Response {
     api.backend.command(Command::PrepareShutdown).await?;
     pending(&api, Maintenance::Shutdown).await
 }
 
 /// Prepares for a restart of this process.
-pub(crate) async fn restart(State(api): State<Api>) -> Result<Json<Value>, ApiError> {
+pub(crate) async fn restart(State(api): State<Api>) -> Response {
     api.backend.command(Command::PrepareRestart).await?;
     pending(&api, Maintenance::Restart).await
 }
 
-async fn pending(api: &Api, maintenance: Maintenance) -> Result<Json<Value>, ApiError> {
+async fn pending(api: &Api, maintenance: Maintenance) -> Response {
     let pending = api.backend.pending(maintenance).await;
-    let pending =
-        pending.ok_or_else(|| ApiError::unavailable("this node is stopping".to_owned()))?;
-    Ok(Json(json!({ "pending": pending })))
+    let pending = pending.ok_or_else(|| ApiError::unavailable("this node is stopping"))?;
+    Ok(Json(PendingSteps { pending }))
 }

@@ -12,29 +12,43 @@ pub(super) mod volumes;
 pub(super) mod what_if;
 pub(super) mod what_if_json;
 
-use std::collections::BTreeMap;
-
 use axum::Json;
-use axum::extract::{Path, Query, State};
+use axum::extract::{Path, Query, Request, State};
 use axum::http::StatusCode;
-use axum::response::Response;
+use axum::middleware::Next;
+use axum::response::{IntoResponse, Response};
+use membership::id::NodeId;
 use membership::member::{EngineState, MemberState};
 use node::io::answers::{ConflictInfo, MemberInfo, ServiceInfo};
-use node::io::certificates::CertificateInfo;
 use node::io::command::Command;
-use node::io::hosts::ProvisionedHostInfo;
+use node::query::volumes::VolumeCatalog;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use crate::api::backend::StatusInfo;
 use crate::api::error::ApiError;
 use crate::api::event_log;
 use crate::api::prometheus;
+use crate::api::read::lookup::{self, Named};
+use crate::api::show::node_json;
 use crate::api::state::Api;
+use crate::api::v1;
 use crate::plugins;
-use crate::rfc3339;
+use crate::rfc3339::from_wall;
 
-pub(crate) async fn status(State(api): State<Api>) -> Json<Value> {
+/// Middleware that adds the released names of renamed keys to a response.
+pub(crate) async fn add_released_keys(request: Request, next: Next) -> Response {
+    let path = request.uri().path().to_owned();
+    let response = next.run(request).await;
+    if response.status() != StatusCode::OK || !v1::has_aliases(&path) {
+        return response;
+    }
+    let bytes = axum::body::to_bytes(response.into_body(), usize::MAX).await.unwrap_or_default();
+    let mut body = serde_json::from_slice(&bytes).unwrap_or_default();
+    v1::add_aliases(&path, &mut body);
+    Json(body).into_response()
+}
+
+pub(crate) async fn status(State(api): State<Api>) -> Json<v1::Status> {
     let (status, cluster, members, services, conflicts, replicated, catalog, outages, reports) = tokio::join!(
         api.backend.status(),
         api.backend.cluster(),
@@ -46,26 +60,47 @@ pub(crate) async fn status(State(api): State<Api>) -> Json<Value> {
         api.backend.outages(),
         api.backend.host_reports(),
     );
-    let conflict = |view: &ConflictInfo| {
-        let mut shown = conflict(view);
-        shown["conflict_copy"] = catalog.is_conflict_copy(view.id).into();
-        shown
-    };
-    Json(json!({
-        "cluster": {
-            "id": cluster.id.to_string(),
-            "created": rfc3339::from_wall(cluster.created),
+    let certificates = status.certificates.into_iter().map(|it| v1::Certificate {
+        name: it.name,
+        expires: it.until.map(from_wall),
+        ordered_by: name_of(&members, it.orderer),
+        in_progress: it.in_progress,
+        error: it.error,
+    });
+    Json(v1::Status {
+        cluster: v1::Cluster { id: cluster.id.to_string(), created: from_wall(cluster.created) },
+        node: v1::LocalNode {
+            id: cluster.me.to_string(),
+            name: status.name,
+            addr: cluster.my_addr,
+            shoal_version: status.shoal_version,
+            started: from_wall(status.started),
+            data_dir: status.data_dir.display().to_string(),
+            profile: status.profile,
+            runtime: status.runtime,
+            engine: engine(&status.engine),
+            engine_version: status.engine_version,
+            cpus: status.cpus,
+            memory_bytes: status.memory_bytes,
+            failover_suspension: status.failover_suspension.map(|it| v1::FailoverSuspension {
+                reason: it.reason,
+                at_most_ms: it.at_most.0,
+                since: from_wall(it.since),
+            }),
         },
-        "node": this_node(&status, &cluster.me.to_string(), &cluster.my_addr),
-        "members": members.iter().map(member).collect::<Vec<_>>(),
-        "services": totals(&services),
-        "conflicts": conflicts.iter().map(conflict).collect::<Vec<_>>(),
-        "conflict_copies": volumes::conflict_copy_summary(&catalog),
-        "volume_problems": volumes::problems(&replicated, &catalog),
-        "certificates": status.certificates.iter().map(|cert| certificate(cert, &members)).collect::<Vec<_>>(),
-        "outages": problems::outages(outages, &reports),
-        "warnings": problems::warnings(&status.warnings, &services, &reports),
-    }))
+        members: members.iter().map(member).collect(),
+        services: totals(&services),
+        conflicts: conflicts.iter().map(|it| conflict(it, &catalog)).collect(),
+        conflict_copies: volumes::conflict_copy_totals(&catalog),
+        volume_problems: volumes::problems(&replicated, &catalog),
+        certificates: certificates.collect(),
+        outages: Some(problems::outages(outages, &reports)),
+        warnings: problems::warnings(&status.warnings, &services, &reports),
+    })
+}
+
+fn name_of(members: &[MemberInfo], id: Option<NodeId>) -> Option<String> {
+    members.iter().find(|member| Some(member.id) == id).map(|member| member.name.clone())
 }
 
 /// Query of [`load`]. `hour` adds the last hour, minute by minute.
@@ -76,17 +111,17 @@ pub(crate) struct LoadQuery {
 }
 
 /// Resource usage of hosts and their tasks, as counters.
-pub(crate) async fn load(State(api): State<Api>, Query(query): Query<LoadQuery>) -> Json<Value> {
+pub(crate) async fn load(State(api): State<Api>, Query(query): Query<LoadQuery>) -> Json<v1::Load> {
     let (loads, members) = tokio::join!(api.backend.loads(query.hour), api.backend.members());
-    let name = |id| members.iter().find(|member| member.id == id).map(|member| &member.name);
-    let (mut hosts, mut unresponsive) = (Vec::new(), Vec::new());
-    for (id, load) in &loads {
+    let mut response = v1::Load::default();
+    for (id, load) in loads {
+        let name = name_of(&members, Some(id));
         match load {
-            Ok(load) => hosts.push(json!({ "name": name(*id), "load": load })),
-            Err(why) => unresponsive.push(json!({ "name": name(*id), "why": why })),
+            Ok(load) => response.hosts.push(v1::NamedLoad { name, load }),
+            Err(why) => response.unresponsive.push(v1::UnresponsiveHost { name, why }),
         }
     }
-    Json(json!({ "hosts": hosts, "silent": unresponsive }))
+    Json(response)
 }
 
 /// A service's usage per minute over the last hour, summed over all hosts, oldest first.
@@ -112,48 +147,12 @@ pub(crate) async fn metrics(State(api): State<Api>) -> Response {
     prometheus::respond(&*api.backend).await
 }
 
-fn certificate(view: &CertificateInfo, members: &[MemberInfo]) -> Value {
-    let owner = members.iter().find(|member| Some(member.id) == view.orderer);
-    json!({
-        "name": view.name,
-        "until": view.until.map(rfc3339::from_wall),
-        "orders": owner.map(|member| &member.name),
-        "under_way": view.in_progress,
-        "trouble": view.error,
-    })
-}
-
-fn this_node(status: &StatusInfo, id: &str, addr: &str) -> Value {
-    json!({
-        "id": id,
-        "name": status.name,
-        "addr": addr,
-        "shoal_version": status.shoal_version,
-        "started": rfc3339::from_wall(status.started),
-        "data_dir": status.data_dir,
-        "profile": status.profile,
-        "runtime": status.runtime,
-        "engine": engine(&status.engine),
-        "engine_version": status.engine_version,
-        "cpus": status.cpus,
-        "memory_bytes": status.memory_bytes,
-        "holding_back": status.failover_suspension.as_ref().map(|suspension| json!({
-            "reason": suspension.reason,
-            "at_most_ms": suspension.at_most.0,
-            "since": rfc3339::from_wall(suspension.since),
-        })),
-    })
-}
-
-fn engine(engine: &EngineState) -> Value {
-    match engine {
-        EngineState::Ok => json!({ "state": "ok" }),
-        EngineState::Unavailable { since, reason } => json!({
-            "state": "unavailable",
-            "since": rfc3339::from_wall(*since),
-            "reason": reason,
-        }),
-    }
+fn engine(engine: &EngineState) -> v1::Engine {
+    let (state, since, reason) = match engine.clone() {
+        EngineState::Ok => ("ok", None, None),
+        EngineState::Unavailable { since, reason } => ("unavailable", Some(since), Some(reason)),
+    };
+    v1::Engine { state: state.into(), since: since.map(from_wall), reason }
 }
 
 pub(crate) fn state_name(state: MemberState) -> &'static str {
@@ -166,151 +165,126 @@ pub(crate) fn state_name(state: MemberState) -> &'static str {
     }
 }
 
-fn member(view: &MemberInfo) -> Value {
-    let profile = view.profile.as_ref();
-    let health = view.health.as_ref();
-    json!({
-        "id": view.id.to_string(),
-        "name": view.name,
-        "is_me": view.is_me,
-        "state": state_name(view.state),
-        "reason": view.reason,
-        "since": rfc3339::from_wall(view.since),
-        "addr": view.addr,
-        "role": crate::api::show::node_json::role(view),
-        "availability": crate::api::show::node_json::availability(view.availability),
-        "labels": view.labels,
-        "replicas": view.replicas,
-        "zone": profile.map(|p| &p.zone),
-        "host_labels": profile.map(|p| {
-            let own = p.labels.iter().filter(|(key, _)| *key != plugins::LABEL);
-            own.collect::<BTreeMap<_, _>>()
-        }),
-        "runtime": profile.map(|p| &p.runtime),
-        "engine_version": profile.map(|p| &p.engine_version),
-        "shoal_version": profile.map(|p| &p.shoal_version),
-        "protocol_version": profile.map(|p| p.protocol_version),
-        "placement_version": profile.map(|p| p.placement_version),
-        "started": profile.map(|p| rfc3339::from_wall(p.started)),
-        "capacity": profile.map(|p| p.capacity),
-        "reserved": health.map(|h| h.reserved),
-        "engine": health.map(|h| engine(&h.engine)),
-        "leaving": health.is_some_and(|h| h.leaving),
-        "settling": health.is_some_and(|h| h.settling),
-    })
+fn member(member: &MemberInfo) -> v1::Member {
+    let (profile, health) = (member.profile.as_ref(), member.health.as_ref());
+    let host_labels = profile.map(|it| it.labels.clone().into_iter());
+    v1::Member {
+        id: member.id.to_string(),
+        name: member.name.clone(),
+        is_me: member.is_me,
+        state: state_name(member.state).into(),
+        reason: member.reason.clone(),
+        since: from_wall(member.since),
+        addr: member.addr.clone(),
+        role: node_json::role(member).into(),
+        availability: node_json::availability(member.availability).into(),
+        labels: member.labels.clone(),
+        replicas: member.replicas,
+        zone: profile.map(|it| it.zone.clone()),
+        host_labels: host_labels.map(|all| all.filter(|(key, _)| key != plugins::LABEL).collect()),
+        runtime: profile.map(|it| it.runtime.clone()),
+        engine_version: profile.map(|it| it.engine_version.clone()),
+        shoal_version: profile.map(|it| it.shoal_version.clone()),
+        protocol_version: profile.map(|it| it.protocol_version),
+        placement_version: profile.map(|it| it.placement_version),
+        platform: profile.map(|it| format!("{}/{}", it.os, it.arch)),
+        started: profile.map(|it| from_wall(it.started)),
+        capacity: profile.map(|it| it.capacity),
+        reserved: health.map(|it| it.reserved),
+        engine: health.map(|it| engine(&it.engine)),
+        leaving: health.is_some_and(|it| it.leaving),
+        initial_sync: health.is_some_and(|it| it.settling),
+    }
 }
 
-fn totals(services: &[ServiceInfo]) -> Value {
-    let sum =
-        |count: fn(&ServiceInfo) -> u64| services.iter().map(count).fold(0, u64::saturating_add);
-    json!({
-        "count": services.len(),
-        "running": sum(|service| service.running),
-        "desired": sum(|service| service.desired),
-        "shadowed": services
-            .iter()
-            .filter_map(|service| service.shadowed_by.map(|by| json!({
-                "id": service.id.to_string(),
-                "name": service.name,
-                "shadowed_by": by.to_string(),
-            })))
-            .collect::<Vec<_>>(),
-    })
+fn totals(services: &[ServiceInfo]) -> v1::ServiceTotals {
+    let shadowed = services.iter().filter_map(|it| {
+        let shadowed_by = it.shadowed_by?.to_string();
+        Some(v1::ShadowedService { id: it.id.to_string(), name: it.name.clone(), shadowed_by })
+    });
+    v1::ServiceTotals {
+        count: services.len(),
+        running: services.iter().map(|it| it.running).fold(0, u64::saturating_add),
+        desired: services.iter().map(|it| it.desired).fold(0, u64::saturating_add),
+        shadowed: shadowed.collect(),
+    }
 }
 
-pub(crate) async fn members(State(api): State<Api>) -> Json<Vec<Value>> {
+pub(crate) async fn members(State(api): State<Api>) -> Json<Vec<v1::Member>> {
     Json(api.backend.members().await.iter().map(member).collect())
 }
 
 pub(crate) async fn inspect_member(
     State(api): State<Api>,
     Path(reference): Path<String>,
-) -> Result<Json<Value>, ApiError> {
-    api.member(&reference).await.map(|view| Json(member(&view)))
+) -> Result<Json<v1::Member>, ApiError> {
+    Ok(Json(member(&api.member(&reference).await?)))
 }
 
 /// Returns the join token. A client with socket access can already run anything on the cluster, so the token grants it
 /// nothing more.
-pub(crate) async fn token(State(api): State<Api>) -> Json<Value> {
-    let cluster = api.backend.cluster().await;
-    Json(json!({ "token": api.backend.token(), "join": cluster.my_addr }))
+pub(crate) async fn token(State(api): State<Api>) -> Json<v1::JoinToken> {
+    let join = api.backend.cluster().await.my_addr;
+    Json(v1::JoinToken { token: api.backend.token(), join, minutes: None })
 }
 
 /// Rotates the join token and returns the new one.
-pub(crate) async fn rotate_token(State(api): State<Api>) -> Result<Json<Value>, ApiError> {
+pub(crate) async fn rotate_token(State(api): State<Api>) -> Result<Json<v1::JoinToken>, ApiError> {
     crate::api::endpoints::swarm::rotate_token(&api).await?;
     Ok(token(State(api)).await)
 }
 
 /// Creates a single-use join token for one host.
-pub(crate) async fn ticket(State(api): State<Api>) -> Result<Json<Value>, ApiError> {
-    let ticket = api.backend.ticket().map_err(ApiError::unavailable)?;
-    let cluster = api.backend.cluster().await;
-    let minutes = gossip::trust::ticket::TICKET_TTL.as_secs() / 60;
-    Ok(Json(json!({ "ticket": ticket, "join": cluster.my_addr, "minutes": minutes })))
-}
-
-fn conflict(view: &ConflictInfo) -> Value {
-    json!({
-        "id": conflict_id(view),
-        "text": view.text,
-        "service": view.service.map(|id| id.to_string()),
-        "writer": view.writer.to_string(),
-        "when": rfc3339::from_wall(view.when),
-        "body": view.body,
-    })
-}
-
-fn conflict_id(view: &ConflictInfo) -> String {
-    format!("{:032x}", view.id)
+pub(crate) async fn single_use_token(
+    State(api): State<Api>,
+) -> Result<Json<v1::JoinToken>, ApiError> {
+    let token = api.backend.ticket().map_err(ApiError::unavailable)?;
+    let minutes = Some(gossip::trust::ticket::TICKET_TTL.as_secs() / 60);
+    Ok(Json(v1::JoinToken { token, join: api.backend.cluster().await.my_addr, minutes }))
 }
 
 /// The automatically provisioned hosts.
-pub(crate) async fn hosts(State(api): State<Api>) -> Json<Value> {
-    let (view, members) = tokio::join!(api.backend.provisioned_hosts(), api.backend.members());
-    let provisioner = members.iter().find(|member| Some(member.id) == view.provisioner);
-    let host = |host: &ProvisionedHostInfo| {
-        let since = rfc3339::from_wall(host.since);
-        json!({ "name": host.name, "state": host.state, "since": since, "why": host.why })
-    };
-    Json(json!({
-        "keeper": provisioner.map(|member| &member.name),
-        "range": view.range,
-        "trouble": view.error,
-        "hosts": view.hosts.iter().map(host).collect::<Vec<_>>(),
-    }))
+pub(crate) async fn hosts(State(api): State<Api>) -> Json<v1::Provisioning> {
+    let (info, members) = tokio::join!(api.backend.provisioned_hosts(), api.backend.members());
+    let hosts = info.hosts.into_iter().map(|host| {
+        let (state, since) = (host.state.into(), from_wall(host.since));
+        v1::ProvisionedHost { name: host.name, state, since, why: host.why }
+    });
+    let (provisioner, hosts) = (name_of(&members, info.provisioner), hosts.collect());
+    Json(v1::Provisioning { provisioner, range: info.range, error: info.error, hosts })
 }
 
-pub(crate) async fn conflicts(State(api): State<Api>) -> Json<Vec<Value>> {
-    Json(api.backend.conflicts().await.iter().map(conflict).collect())
-}
-
-/// Finds a conflict by id or id prefix.
-async fn find_conflict(api: &Api, reference: &str) -> Result<ConflictInfo, ApiError> {
-    let mut found = api.backend.conflicts().await;
-    found.retain(|view| !reference.is_empty() && conflict_id(view).starts_with(reference));
-    match found.len() {
-        0 => Err(ApiError::not_found("conflict", reference)),
-        1 => Ok(found.remove(0)),
-        several => Err(ApiError::bad_request(format!(
-            "conflict {reference} is ambiguous ({several} matches found)"
-        ))),
+fn conflict(conflict: &ConflictInfo, catalog: &VolumeCatalog) -> v1::Conflict {
+    v1::Conflict {
+        id: conflict.id_text(),
+        text: conflict.text.clone(),
+        service: conflict.service.map(|id| id.to_string()),
+        writer: conflict.writer.to_string(),
+        when: from_wall(conflict.when),
+        body: conflict.body.clone(),
+        conflict_copy: catalog.is_conflict_copy(conflict.id),
     }
+}
+
+pub(crate) async fn conflicts(State(api): State<Api>) -> Json<Vec<v1::Conflict>> {
+    let (conflicts, catalog) = tokio::join!(api.backend.conflicts(), api.backend.volume_catalog());
+    Json(conflicts.iter().map(|it| conflict(it, &catalog)).collect())
 }
 
 pub(crate) async fn inspect_conflict(
     State(api): State<Api>,
     Path(reference): Path<String>,
-) -> Result<Json<Value>, ApiError> {
-    find_conflict(&api, &reference).await.map(|view| Json(conflict(&view)))
+) -> Result<Json<v1::Conflict>, ApiError> {
+    let (conflicts, catalog) = tokio::join!(api.backend.conflicts(), api.backend.volume_catalog());
+    Ok(Json(conflict(lookup::find(&conflicts, &reference)?, &catalog)))
 }
 
 pub(crate) async fn dismiss_conflict(
     State(api): State<Api>,
     Path(reference): Path<String>,
 ) -> Result<StatusCode, ApiError> {
-    let view = find_conflict(&api, &reference).await?;
-    api.backend.command(Command::DismissConflict { id: view.id }).await?;
+    let id = lookup::find(&api.backend.conflicts().await, &reference)?.id;
+    api.backend.command(Command::DismissConflict { id }).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 

@@ -4,13 +4,16 @@ use std::collections::BTreeMap;
 
 use node::io::answers::ServiceInfo;
 use node::query::outages::{Outage, OutageKind};
-use serde_json::{Value, json};
 
 use crate::api::backend::HostReport;
 use crate::api::read::no_effect;
+use crate::api::v1;
 
 /// Merges this node's outages with those in `reports`, which are paired with host names.
-pub(super) fn outages(mut outages: Vec<Outage>, reports: &[(String, HostReport)]) -> Vec<Value> {
+pub(super) fn outages(
+    mut outages: Vec<Outage>,
+    reports: &[(String, HostReport)],
+) -> Vec<v1::Outage> {
     for (host, report) in reports {
         outages.extend(report.frozen.iter().map(|(task, why)| Outage {
             kind: OutageKind::Frozen,
@@ -28,8 +31,8 @@ pub(super) fn outages(mut outages: Vec<Outage>, reports: &[(String, HostReport)]
         a.kind == OutageKind::Frozen && (a.kind, &a.subject) == (b.kind, &b.subject)
     });
     let show =
-        |it: &Outage| json!({ "kind": it.kind.name(), "subject": it.subject, "text": it.text });
-    outages.iter().map(show).collect()
+        |Outage { kind, subject, text }| v1::Outage { kind: kind.name().into(), subject, text };
+    outages.into_iter().map(show).collect()
 }
 
 /// This node's warnings, then those of specs, then those of other hosts. Hosts with the same warning share one line.

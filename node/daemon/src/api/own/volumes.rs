@@ -5,11 +5,11 @@ use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use node::io::command::{Command, ConflictCopyChange};
 use node::query::volumes::{ConflictCopyInfo, VolumeCatalog};
-use serde_json::{Value, json};
 
 use crate::api::backend::{NOT_YET_RECORDED, ReplicatedVolume};
 use crate::api::error::ApiError;
 use crate::api::state::Api;
+use crate::api::v1;
 use crate::rfc3339;
 use crate::volume_admin::size_text;
 use crate::volumes::ReplicationState as CopyState;
@@ -19,32 +19,32 @@ const ROUND_SECONDS: u64 = 5;
 /// A copy that is further behind is reported in `shoal status`.
 const LAGGING_MS: u64 = 60_000;
 
-pub(crate) async fn list(State(api): State<Api>) -> Json<Vec<Value>> {
+pub(crate) async fn list(State(api): State<Api>) -> Json<Vec<v1::Volume>> {
     let (volumes, catalog) =
         tokio::join!(api.backend.replicated_volumes(), api.backend.volume_catalog());
-    let copy = |(host, state): &(String, Option<CopyState>)| {
-        let state = state.as_ref();
-        json!({
-            "host": host,
-            "state": released_state(state),
-            "status": copy_status(state),
-            "healthy": is_healthy(state),
-            "behind_ms": state.and_then(|state| state.behind_ms),
-            "verified_ms": state.and_then(|state| state.verified_ms),
-        })
+    let copy = |(host, state): &(String, Option<CopyState>)| v1::StandbyCopy {
+        host: host.clone(),
+        state: released_state(state.as_ref()),
+        status: Some(copy_status(state.as_ref())),
+        healthy: is_healthy(state.as_ref()),
+        behind_ms: state.as_ref().and_then(|state| state.behind_ms),
+        verified_ms: state.as_ref().and_then(|state| state.verified_ms),
     };
     let volume = |volume: &ReplicatedVolume| {
         let copies = volume.copies.iter().filter_map(|(_, state)| state.as_ref());
-        let writer = volume.writer.as_ref();
-        json!({
-            "name": volume.term.volume,
-            "host": volume.term.writer,
-            "since": rfc3339::from_wall(volume.term.since),
-            "bytes": writer.into_iter().chain(copies).find_map(|state| state.bytes),
-            "services": catalog.services_of(&volume.term.volume),
-            "problem": writer_problem(volume, &catalog),
-            "copies": volume.copies.iter().map(copy).collect::<Vec<_>>(),
-        })
+        v1::Volume {
+            name: volume.term.volume.clone(),
+            host: volume.term.writer.clone(),
+            since: rfc3339::from_wall(volume.term.since),
+            bytes: volume.writer.iter().chain(copies).find_map(|state| state.bytes),
+            services: catalog
+                .services_of(&volume.term.volume)
+                .into_iter()
+                .map(Into::into)
+                .collect(),
+            problem: writer_problem(volume, &catalog),
+            copies: volume.copies.iter().map(copy).collect(),
+        }
     };
     Json(volumes.iter().map(volume).collect())
 }
@@ -119,8 +119,8 @@ pub(super) fn problems(volumes: &[ReplicatedVolume], catalog: &VolumeCatalog) ->
     lines
 }
 
-/// The one line for all conflict copies, if there are any.
-pub(super) fn conflict_copy_summary(catalog: &VolumeCatalog) -> Option<Value> {
+/// Returns `None` if there are no conflict copies.
+pub(super) fn conflict_copy_totals(catalog: &VolumeCatalog) -> Option<v1::ConflictCopyTotals> {
     let copies = || catalog.conflict_copies.iter().filter(|copy| !copy.discarded);
     let count = Some(copies().count()).filter(|count| *count > 0)?;
     let bytes = copies().filter_map(|copy| copy.bytes).fold(0, u64::saturating_add);
@@ -130,24 +130,22 @@ pub(super) fn conflict_copy_summary(catalog: &VolumeCatalog) -> Option<Value> {
         "{count} {noun} of volumes, {bound}{} (shoal volume ls --conflicts, shoal volume prune)",
         size_text(bytes)
     );
-    Some(json!({ "count": count, "bytes": bytes, "text": text }))
+    Some(v1::ConflictCopyTotals { count, bytes, text })
 }
 
-pub(crate) async fn conflict_copies(State(api): State<Api>) -> Json<Vec<Value>> {
-    let copy = |copy: &ConflictCopyInfo| {
-        json!({
-            "id": format!("{:032x}", copy.id),
-            "name": copy.name,
-            "volume": copy.volume,
-            "host": copy.host.name,
-            "host_reachable": copy.host.reachable,
-            "bytes": copy.bytes,
-            "created": rfc3339::from_wall(copy.created),
-            "expires": copy.expires.map(rfc3339::from_wall),
-            "removing": copy.discarded,
-        })
+pub(crate) async fn conflict_copies(State(api): State<Api>) -> Json<Vec<v1::ConflictCopy>> {
+    let copy = |copy: ConflictCopyInfo| v1::ConflictCopy {
+        id: format!("{:032x}", copy.id),
+        name: copy.name,
+        volume: copy.volume,
+        host: copy.host.name,
+        host_reachable: copy.host.reachable,
+        bytes: copy.bytes,
+        created: rfc3339::from_wall(copy.created),
+        expires: copy.expires.map(rfc3339::from_wall),
+        removing: copy.discarded,
     };
-    Json(api.backend.volume_catalog().await.conflict_copies.iter().map(copy).collect())
+    Json(api.backend.volume_catalog().await.conflict_copies.into_iter().map(copy).collect())
 }
 
 /// Looks a conflict copy up by its full id.

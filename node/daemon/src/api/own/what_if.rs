@@ -2,78 +2,33 @@
 //!
 //! Both are computed on a snapshot of this node's view, outside the core loop, and change nothing.
 
-use std::collections::BTreeMap;
-use std::time::{SystemTime, UNIX_EPOCH};
-
 use axum::Json;
 use axum::extract::{Path, State};
+use axum::http::StatusCode;
+use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
-use membership::id::NodeId;
-use membership::time::Wall;
-use node::io::answers::{MemberInfo, TaskInfo};
+use membership::id::{NodeId, ServiceId};
+use node::io::answers::TaskInfo;
 use node::slot::Slot;
-use node::what_if::explanation::Explainer;
 use node::what_if::{ChangeError, NewHost, PlanChange, Snapshot};
-use serde::Deserialize;
-use serde_json::{Value, json};
 
 use crate::api::backend::TaskQuery;
 use crate::api::error::ApiError;
-use crate::api::own::load_factor;
-use crate::api::own::lost_images;
-use crate::api::own::lost_volumes;
-use crate::api::own::what_if_json as shown;
+use crate::api::event_log::now_wall;
+use crate::api::own::what_if_json::Renderer;
+use crate::api::own::{load_factor, lost_images, lost_volumes};
 use crate::api::read::lookup;
 use crate::api::state::{Api, read_json};
-
-/// Maximum number of slots explained per response. Each one evaluates every host.
-const MAX_SLOTS: usize = 500;
+use crate::api::v1::{NodeLabel, Plan, PlanRequest};
 
 /// Maximum accepted load factor.
 const MAX_LOAD_FACTOR: f64 = 1_000.0;
-
-/// The hypothetical changes of a plan. Nodes and services are given by name, id or id prefix.
-#[derive(Debug, Default, Deserialize)]
-#[serde(deny_unknown_fields, default)]
-struct PlanRequest {
-    kill: Vec<String>,
-    kill_zones: Vec<String>,
-    drain: Vec<String>,
-    pause: Vec<String>,
-    activate: Vec<String>,
-    add: Vec<AddedHosts>,
-    add_labels: Vec<Label>,
-    remove_labels: Vec<Label>,
-    scale: BTreeMap<String, u64>,
-    /// A multiple of the current load.
-    load: Option<f64>,
-}
-
-#[derive(Debug, Default, Deserialize)]
-#[serde(deny_unknown_fields, default)]
-struct AddedHosts {
-    count: Option<usize>,
-    like: Option<String>,
-    zone: Option<String>,
-    cpu_milli: Option<u64>,
-    memory_bytes: Option<u64>,
-    labels: BTreeMap<String, String>,
-}
-
-#[derive(Debug, Deserialize)]
-#[serde(deny_unknown_fields)]
-struct Label {
-    node: String,
-    key: String,
-    #[serde(default)]
-    value: String,
-}
 
 impl From<ChangeError> for ApiError {
     fn from(error: ChangeError) -> Self {
         match error {
             ChangeError::UnknownNode(_) | ChangeError::UnknownService(_) => {
-                Self::new(axum::http::StatusCode::NOT_FOUND, error.to_string())
+                Self::new(StatusCode::NOT_FOUND, error.to_string())
             }
             _ => Self::bad_request(error.to_string()),
         }
@@ -94,12 +49,7 @@ async fn snapshot(api: &Api) -> Result<Snapshot, ApiError> {
     api.backend.snapshot().await.ok_or_else(stopping)
 }
 
-fn now() -> Wall {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    Wall(u64::try_from(since.as_millis()).unwrap_or(u64::MAX))
-}
-
-pub(crate) async fn plan(State(api): State<Api>, body: Bytes) -> Result<Json<Value>, ApiError> {
+pub(crate) async fn plan(State(api): State<Api>, body: Bytes) -> Result<Json<Plan>, ApiError> {
     let request: PlanRequest = serde_json::from_value(read_json(&body)?)
         .map_err(|error| ApiError::bad_request(format!("invalid plan request: {error}")))?;
     let load_factor = request.load;
@@ -126,7 +76,7 @@ pub(crate) async fn plan(State(api): State<Api>, body: Bytes) -> Result<Json<Val
             "the plan has no changes: specify something to kill, drain, add or scale",
         ));
     }
-    let taken_at = now();
+    let time = now_wall();
     let volumes = api.backend.replicated_volumes().await;
     let planned = run_blocking(move || {
         let mut result = snapshot.what_if(&changes)?;
@@ -139,7 +89,8 @@ pub(crate) async fn plan(State(api): State<Api>, body: Bytes) -> Result<Json<Val
     });
     let (snapshot, mut result) = planned.await??;
     lost_images::block_starts(&api, &mut result).await;
-    Ok(Json(run_blocking(move || shown::render_plan(&snapshot, &result, taken_at)).await?))
+    let render = move || Renderer { snapshot: &snapshot, hosts: &result.hosts, time }.plan(&result);
+    run_blocking(render).await.map(Json)
 }
 
 /// Resolves the request's names to ids and builds the list of changes.
@@ -149,7 +100,7 @@ async fn changes(
     request: PlanRequest,
 ) -> Result<Vec<PlanChange>, ApiError> {
     let members = api.backend.members().await;
-    let node = |reference: &String| find_node(&members, reference);
+    let node = |reference: &String| lookup::member(&members, reference).map(|member| member.id);
     let mut changes = Vec::new();
     for reference in &request.kill {
         changes.push(PlanChange::Kill(node(reference)?));
@@ -181,25 +132,16 @@ async fn changes(
             })));
         }
     }
-    for Label { node: reference, key, value } in request.add_labels {
+    for NodeLabel { node: reference, key, value } in request.add_labels {
         changes.push(PlanChange::SetLabel { node: node(&reference)?, key, value });
     }
-    for Label { node: reference, key, .. } in request.remove_labels {
+    for NodeLabel { node: reference, key, .. } in request.remove_labels {
         changes.push(PlanChange::RemoveLabel { node: node(&reference)?, key });
     }
     for (reference, replicas) in request.scale {
         changes.push(PlanChange::Scale { service: api.service(&reference).await?.id, replicas });
     }
     Ok(changes)
-}
-
-fn find_node(members: &[MemberInfo], reference: &str) -> Result<NodeId, ApiError> {
-    if reference == "self"
-        && let Some(me) = members.iter().find(|member| member.is_me)
-    {
-        return Ok(me.id);
-    }
-    lookup::find(members, reference).map(|member| member.id)
 }
 
 /// The current cluster members in a zone.
@@ -221,69 +163,37 @@ fn in_zone(snapshot: &Snapshot, zone: &str) -> Result<Vec<NodeId>, ApiError> {
         [] => "no member has a zone (--zone of `shoal up`)".to_owned(),
         zones => format!("known zones: {}", zones.join(", ")),
     };
-    Err(ApiError::new(axum::http::StatusCode::NOT_FOUND, format!("zone {zone} not found: {hint}")))
+    Err(ApiError::new(StatusCode::NOT_FOUND, format!("zone {zone} not found: {hint}")))
 }
 
 /// The subject of an explanation: a service, or one slot with an optional task.
 enum ExplainTarget {
-    Service(membership::id::ServiceId),
-    Slot(membership::id::ServiceId, Slot, Option<Box<TaskInfo>>),
+    Service(ServiceId),
+    Slot(ServiceId, Slot, Option<Box<TaskInfo>>),
 }
 
 pub(crate) async fn explain(
     State(api): State<Api>,
     Path(reference): Path<String>,
-) -> Result<Json<Value>, ApiError> {
+) -> Result<Response, ApiError> {
     let target = resolve_target(&api, &reference).await?;
     let snapshot = snapshot(&api).await?;
-    let gone = ApiError::not_found("service", &reference);
-    let taken_at = now();
     let explanation = run_blocking(move || {
-        let explainer = snapshot.explainer();
-        match target {
-            ExplainTarget::Service(service) => {
-                explain_service(&snapshot, &explainer, service, taken_at)
+        let renderer = Renderer { snapshot: &snapshot, hosts: &[], time: now_wall() };
+        Some(match target {
+            ExplainTarget::Service(id) => Json(renderer.explain_service(id)?).into_response(),
+            ExplainTarget::Slot(id, slot, task) => {
+                Json(renderer.explain_replica(id, slot, task.as_deref())?).into_response()
             }
-            ExplainTarget::Slot(service, slot, task) => {
-                let why = explainer.explain_slot(service, slot)?;
-                Some(shown::render_explanation(&snapshot, &why, task.as_deref(), taken_at))
-            }
-        }
+        })
     });
-    explanation.await?.map(Json).ok_or(gone)
-}
-
-fn explain_service(
-    snapshot: &Snapshot,
-    explainer: &Explainer<'_>,
-    service: membership::id::ServiceId,
-    taken_at: Wall,
-) -> Option<Value> {
-    let known = snapshot.services.get(&service)?;
-    let name = &known.name;
-    let count = known.count.as_ref().map(
-        |(text, since)| json!({ "text": text, "since": since.map(crate::rfc3339::from_wall) }),
-    );
-    let slots = snapshot.slots(service);
-    let summaries: Vec<Value> = slots
-        .iter()
-        .take(MAX_SLOTS)
-        .filter_map(|slot| explainer.explain_slot(service, *slot))
-        .map(|why| shown::render_summary(snapshot, &why))
-        .collect();
-    Some(json!({
-        "service": { "id": service.to_string(), "name": name },
-        "taken": crate::rfc3339::from_wall(taken_at),
-        "count": count,
-        "of": slots.len(),
-        "slots": summaries,
-    }))
+    explanation.await?.ok_or_else(|| ApiError::not_found("service", &reference))
 }
 
 async fn resolve_target(api: &Api, reference: &str) -> Result<ExplainTarget, ApiError> {
     let unknown = match api.service(reference).await {
         Ok(service) => return Ok(ExplainTarget::Service(service.id)),
-        Err(error) if error.status != axum::http::StatusCode::NOT_FOUND => return Err(error),
+        Err(error) if error.status != StatusCode::NOT_FOUND => return Err(error),
         Err(error) => error,
     };
     if let Some((service, slot)) = reference.rsplit_once('.')
@@ -300,7 +210,7 @@ async fn resolve_target(api: &Api, reference: &str) -> Result<ExplainTarget, Api
         Ok(task) => {
             Ok(ExplainTarget::Slot(task.service, task.slot(), Some(Box::new(task.clone()))))
         }
-        Err(error) if error.status != axum::http::StatusCode::NOT_FOUND => Err(error),
+        Err(error) if error.status != StatusCode::NOT_FOUND => Err(error),
         Err(_) => Err(ApiError::new(
             unknown.status,
             format!("{reference} is not a service, a SERVICE.SLOT or a task"),

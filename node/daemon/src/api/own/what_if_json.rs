@@ -1,9 +1,8 @@
-//! Renders what-if plans and placement explanations as JSON. Performs no IO.
+//! Converts what-if plans and placement explanations to their response bodies. Performs no IO.
 
 use std::collections::BTreeMap;
 
-use membership::id::NodeId;
-use membership::member::Resources;
+use membership::id::{NodeId, ServiceId};
 use membership::time::Wall;
 use node::io::answers::TaskInfo;
 use node::slot::Slot;
@@ -11,246 +10,215 @@ use node::what_if::explanation::{HostExplanation, SlotExplanation, phase_name};
 use node::what_if::{
     ClaimSnapshot, HostForecast, MoveKind, PredictedMove, ServiceForecast, Snapshot, WhatIfPlan,
 };
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use crate::api::own::state_name;
-use crate::rfc3339;
+use crate::api::v1::{self, Change, Named, Stages};
+use crate::rfc3339::from_wall;
 
-fn named(snapshot: &Names<'_>, node: NodeId) -> Value {
-    json!({ "id": node.to_string(), "name": snapshot.name(node) })
+/// Maximum number of slots explained per response. Each one evaluates every host.
+const MAX_SLOTS: usize = 500;
+
+pub(super) struct Renderer<'a> {
+    pub(super) snapshot: &'a Snapshot,
+    /// The hosts of a plan, which include those that it adds.
+    pub(super) hosts: &'a [HostForecast],
+    /// When the snapshot was taken.
+    pub(super) time: Wall,
 }
 
-/// Names of members and of hypothetical hosts.
-struct Names<'p> {
-    snapshot: &'p Snapshot,
-    hypothetical: BTreeMap<NodeId, &'p str>,
-}
-
-impl<'p> Names<'p> {
-    fn of(snapshot: &'p Snapshot) -> Self {
-        Self { snapshot, hypothetical: BTreeMap::new() }
+impl Renderer<'_> {
+    fn node(&self, node: NodeId) -> Named {
+        let added = self.hosts.iter().find(|host| host.state.0.is_none() && host.id == node);
+        let name = added.map_or_else(|| self.snapshot.name(node), |host| host.name.clone());
+        Named { id: node.to_string(), name }
     }
 
-    fn name(&self, node: NodeId) -> String {
-        match self.hypothetical.get(&node) {
-            Some(name) => (*name).to_owned(),
-            None => self.snapshot.name(node),
+    fn zone(&self, node: NodeId) -> String {
+        let member = || Some(&self.snapshot.members.get(&node)?.host.as_ref()?.zone);
+        let planned = self.hosts.iter().find(|host| host.id == node).map(|host| &host.zone);
+        planned.or_else(member).cloned().unwrap_or_default()
+    }
+
+    /// Returns the replica's name, such as `web.3` or `agent.NODE`, and the value of its key `slot`.
+    fn replica(&self, service: &str, slot: Slot) -> (String, Value) {
+        match slot {
+            Slot::Index(index) => (format!("{service}.{index}"), index.into()),
+            Slot::Node(id) => (format!("{service}.{}", self.node(id).name), id.to_string().into()),
         }
     }
 
-    fn zone(&self, node: NodeId) -> &str {
-        let host = self.snapshot.members.get(&node).and_then(|member| member.host.as_ref());
-        host.map_or("", |host| host.zone.as_str())
+    pub(super) fn plan(&self, plan: &WhatIfPlan) -> v1::Plan {
+        let (pending, pending_already) = plan.pending();
+        v1::Plan {
+            assumptions: plan.description.clone(),
+            summary: plan.summary(),
+            fully_placed: plan.is_fully_placed(),
+            time: from_wall(self.time),
+            computed_by: self.node(self.snapshot.me),
+            counts: v1::PlanCounts {
+                failed_over: plan.moves(MoveKind::Failover),
+                handed_over: plan.moves(MoveKind::StartFirst),
+                restarted: plan.moves(MoveKind::StopFirst),
+                started: plan.moves(MoveKind::Start),
+                stopped: plan.stops(),
+                rebalanced: plan.moves(MoveKind::Rebalance),
+                pending,
+                pending_already,
+            },
+            quorum: v1::Quorum { alive: plan.quorum.0, all: plan.quorum.1 },
+            services: plan.services.iter().map(|it| self.service_plan(it)).collect(),
+            hosts: plan.hosts.iter().map(host_plan).collect(),
+            notes: plan.notes.clone(),
+        }
     }
-}
 
-/// `web.3`, or `agent.NODE` for global services.
-fn replica(names: &Names<'_>, service: &str, slot: Slot) -> String {
-    match slot {
-        Slot::Index(index) => format!("{service}.{index}"),
-        Slot::Node(node) => format!("{service}.{}", names.name(node)),
+    fn service_plan(&self, service: &ServiceForecast) -> v1::ServicePlan {
+        let one_move = |it: &PredictedMove| {
+            let (replica, slot) = self.replica(&service.name, it.slot);
+            let (from, to) = (it.from.map(|node| self.node(node)), self.node(it.to));
+            let next_candidates = it.backups.iter().map(|node| self.node(*node)).collect();
+            v1::Move { replica, slot, kind: it.kind.name().into(), from, to, next_candidates }
+        };
+        let stops = service.stops.iter().map(|it| {
+            let (replica, slot) = self.replica(&service.name, it.slot);
+            v1::Stop { replica, slot, node: self.node(it.node), why: it.why.clone() }
+        });
+        let pending = service.pending.iter().map(|it| {
+            let (replica, slot) = self.replica(&service.name, it.slot);
+            let stays_on = it.stays_on.map(|node| self.node(node));
+            v1::PendingReplica { replica, slot, stays_on, already: it.already, why: it.why.clone() }
+        });
+        v1::ServicePlan {
+            id: service.id.to_string(),
+            name: service.name.clone(),
+            global: service.global,
+            desired: Change { before: service.desired.0, after: service.desired.1 },
+            running: Change { before: service.running.0, after: service.running.1 },
+            moves: service.moves.iter().map(one_move).collect(),
+            stops: stops.collect(),
+            pending: pending.collect(),
+            rebalancing: service.rebalancing.iter().map(one_move).collect(),
+            spread: stages(&service.spread, |counts| self.spread(counts)),
+            remarks: service.remarks.clone(),
+        }
     }
-}
 
-fn slot_value(slot: Slot) -> Value {
-    match slot {
-        Slot::Index(index) => json!(index),
-        Slot::Node(node) => json!(node.to_string()),
+    fn spread(&self, counts: &BTreeMap<NodeId, u32>) -> v1::Spread {
+        let mut spread = v1::Spread::default();
+        for (&node, &replicas) in counts {
+            *spread.zones.entry(self.zone(node)).or_default() += replicas;
+            let Named { id, name } = self.node(node);
+            spread.hosts.push(v1::HostReplicas { id, name, replicas });
+        }
+        spread
     }
-}
 
-pub(crate) fn render_plan(snapshot: &Snapshot, plan: &WhatIfPlan, taken: Wall) -> Value {
-    let mut names = Names::of(snapshot);
-    for host in plan.hosts.iter().filter(|host| host.state.0.is_none()) {
-        names.hypothetical.insert(host.id, &host.name);
-    }
-    let (pending, already) = plan.pending();
-    json!({
-        "supposed": plan.description,
-        "summary": plan.summary(),
-        "whole": plan.is_fully_placed(),
-        "taken": rfc3339::from_wall(taken),
-        "asked": named(&names, snapshot.me),
-        "counts": {
-            "replaced": plan.moves(MoveKind::Failover),
-            "handed_over": plan.moves(MoveKind::StartFirst),
-            "restarted": plan.moves(MoveKind::StopFirst),
-            "started": plan.moves(MoveKind::Start),
-            "stopped": plan.stops(),
-            "evened": plan.moves(MoveKind::Rebalance),
-            "pending": pending,
-            "pending_already": already,
-        },
-        "quorum": { "alive": plan.quorum.0, "all": plan.quorum.1 },
-        "services": plan.services.iter().map(|item| service(&names, plan, item)).collect::<Vec<_>>(),
-        "hosts": plan.hosts.iter().map(host).collect::<Vec<_>>(),
-        "notes": plan.notes,
-    })
-}
-
-fn service(names: &Names<'_>, plan: &WhatIfPlan, item: &ServiceForecast) -> Value {
-    let moves = |moves: &[PredictedMove]| -> Vec<Value> {
-        moves.iter().map(|m| move_value(names, &item.name, m)).collect()
-    };
-    let [before, after, end] = &item.spread;
-    json!({
-        "id": item.id.to_string(),
-        "name": item.name,
-        "global": item.global,
-        "wanted": { "before": item.desired.0, "after": item.desired.1 },
-        "running": { "before": item.running.0, "after": item.running.1 },
-        "moves": moves(&item.moves),
-        "stops": item.stops.iter().map(|stop| json!({
-            "replica": replica(names, &item.name, stop.slot),
-            "slot": slot_value(stop.slot),
-            "node": named(names, stop.node),
-            "why": stop.why,
-        })).collect::<Vec<_>>(),
-        "pending": item.pending.iter().map(|waiting| json!({
-            "replica": replica(names, &item.name, waiting.slot),
-            "slot": slot_value(waiting.slot),
-            "stays_on": waiting.stays_on.map(|node| named(names, node)),
-            "already": waiting.already,
-            "why": waiting.why,
-        })).collect::<Vec<_>>(),
-        "later": moves(&item.rebalancing),
-        "spread": {
-            "before": spread(names, plan, before),
-            "after": spread(names, plan, after),
-            "end": spread(names, plan, end),
-        },
-        "remarks": item.remarks,
-    })
-}
-
-fn move_value(names: &Names<'_>, service: &str, item: &PredictedMove) -> Value {
-    json!({
-        "replica": replica(names, service, item.slot),
-        "slot": slot_value(item.slot),
-        "kind": item.kind.name(),
-        "from": item.from.map(|node| named(names, node)),
-        "to": named(names, item.to),
-        "backups": item.backups.iter().map(|node| named(names, *node)).collect::<Vec<_>>(),
-    })
-}
-
-/// Replica counts per host and per zone.
-fn spread(names: &Names<'_>, plan: &WhatIfPlan, counts: &BTreeMap<NodeId, u32>) -> Value {
-    let zone = |node: NodeId| {
-        let host = plan.hosts.iter().find(|host| host.id == node);
-        host.map_or_else(|| names.zone(node), |host| &host.zone).to_owned()
-    };
-    let mut zones: BTreeMap<String, u32> = BTreeMap::new();
-    let mut hosts = Vec::new();
-    for (node, count) in counts {
-        *zones.entry(zone(*node)).or_insert(0) += count;
-        let mut host = named(names, *node);
-        host["replicas"] = json!(count);
-        hosts.push(host);
-    }
-    json!({ "hosts": hosts, "zones": zones })
-}
-
-fn host(item: &HostForecast) -> Value {
-    let [before, after, end] = &item.loads;
-    json!({
-        "id": item.id.to_string(),
-        "name": item.name,
-        "zone": item.zone,
-        "state": {
-            "before": item.state.0.map(state_name),
-            "after": state_name(item.state.1),
-        },
-        "capacity": resources(item.capacity),
-        "reserved": {
-            "before": resources(before.reserved),
-            "after": resources(after.reserved),
-            "end": resources(end.reserved),
-        },
-        "replicas": { "before": before.tasks, "after": after.tasks, "end": end.tasks },
-        "tight": item.tight,
-    })
-}
-
-fn resources(resources: Resources) -> Value {
-    json!(resources)
-}
-
-pub(crate) fn render_explanation(
-    snapshot: &Snapshot,
-    render_explanation: &SlotExplanation,
-    task: Option<&TaskInfo>,
-    taken: Wall,
-) -> Value {
-    let names = Names::of(snapshot);
-    let mut value = render_summary(snapshot, render_explanation);
-    value["service"] = json!({ "id": render_explanation.service.to_string(), "name": render_explanation.service_name });
-    value["taken"] = json!(rfc3339::from_wall(taken));
-    value["asked"] = named(&names, snapshot.me);
-    value["holders"] =
-        render_explanation.holders.iter().map(|item| holder_json(&names, item)).collect();
-    value["hosts"] =
-        render_explanation.hosts.iter().map(|item| host_explanation(&names, item)).collect();
-    value["task"] = task.map_or(Value::Null, |task| {
-        json!({
-            "id": task.id().to_string(),
-            "state": task.state().name(),
-            "since": rfc3339::from_wall(task.status.since),
-            "node": task.node.map(|node| named(&names, node)),
-            "error": task.status.error.as_deref().or(task.status.pull_progress()),
+    pub(super) fn explain_service(&self, id: ServiceId) -> Option<v1::ServiceExplanation> {
+        let service = self.snapshot.services.get(&id)?;
+        let (slots, explainer) = (self.snapshot.slots(id), self.snapshot.explainer());
+        let shown = slots.iter().take(MAX_SLOTS).filter_map(|it| explainer.explain_slot(id, *it));
+        let decision = |(text, since): (_, Option<_>)| v1::ScalingDecision {
+            text,
+            since: since.map(from_wall),
+        };
+        Some(v1::ServiceExplanation {
+            service: Named { id: id.to_string(), name: service.name.clone() },
+            time: from_wall(self.time),
+            count: service.count.clone().map(decision),
+            total_slots: slots.len(),
+            slots: shown.map(|slot| self.summary(&slot)).collect(),
         })
-    });
-    value["caveats"] = json!(snapshot.caveats);
-    value
+    }
+
+    pub(super) fn explain_replica(
+        &self,
+        service: ServiceId,
+        slot: Slot,
+        task: Option<&TaskInfo>,
+    ) -> Option<v1::ReplicaExplanation> {
+        let slot = self.snapshot.explainer().explain_slot(service, slot)?;
+        Some(v1::ReplicaExplanation {
+            summary: self.summary(&slot),
+            service: Named { id: service.to_string(), name: slot.service_name },
+            time: from_wall(self.time),
+            computed_by: self.node(self.snapshot.me),
+            holders: slot.holders.iter().map(|claim| self.claim(claim)).collect(),
+            hosts: slot.hosts.iter().map(|host| self.candidate(host)).collect(),
+            task: task.map(|task| v1::Task {
+                id: task.id().to_string(),
+                state: task.state().name().into(),
+                since: from_wall(task.status.since),
+                node: task.node.map(|node| self.node(node)),
+                error: task.status.error.as_deref().or(task.status.pull_progress()).map(Into::into),
+            }),
+            caveats: self.snapshot.caveats.clone(),
+        })
+    }
+
+    fn summary(&self, explained: &SlotExplanation) -> v1::SlotSummary {
+        let (replica, slot) = self.replica(&explained.service_name, explained.slot);
+        let first = explained.hosts.iter().find(|host| host.rank == Some(0));
+        v1::SlotSummary {
+            replica,
+            slot,
+            outcome: explained.outcome.name().into(),
+            text: explained.text.clone(),
+            to: explained.outcome.to().map(|node| self.node(node)),
+            holder: explained.holders.first().filter(|it| it.live).map(|it| self.claim(it)),
+            preferred_node: first.map(|host| self.node(host.node)),
+        }
+    }
+
+    fn claim(&self, claim: &ClaimSnapshot) -> v1::Claim {
+        v1::Claim {
+            node: self.node(claim.node),
+            live: claim.live,
+            epoch: claim.epoch.0,
+            phase: phase_name(claim.phase).into(),
+            failures: claim.failures,
+            task: claim.task.to_string(),
+            created: from_wall(claim.created),
+            since: from_wall(claim.since),
+            error: claim.error.clone(),
+        }
+    }
+
+    fn candidate(&self, host: &HostExplanation) -> v1::Candidate {
+        let details = host.details.as_ref();
+        v1::Candidate {
+            node: self.node(host.node),
+            zone: self.zone(host.node),
+            is_holder: host.is_owner,
+            rank: host.rank,
+            refused: details.is_some_and(|it| matches!(it.verdict, placement::Verdict::Refused(_))),
+            reason: host.reason.clone(),
+            replicas: details.map(|it| it.replicas),
+            zone_replicas: details.map(|it| it.zone_replicas),
+            weight: details.map(|it| it.weight),
+            tasks: details.map(|it| it.tasks),
+            cpu_percent: details.and_then(|it| it.cpu_percent),
+            memory_percent: details.and_then(|it| it.memory_percent),
+            above_fair_share: details.map(|it| it.above_fair_share),
+            tiebreak: details.map(|it| it.race_place + 1),
+        }
+    }
 }
 
-/// A one-line summary of a slot.
-pub(crate) fn render_summary(snapshot: &Snapshot, why: &SlotExplanation) -> Value {
-    let names = Names::of(snapshot);
-    let holder = why.holders.first().filter(|holder| holder.live);
-    let first = why.hosts.iter().find(|host| host.rank == Some(0));
-    json!({
-        "replica": replica(&names, &why.service_name, why.slot),
-        "slot": slot_value(why.slot),
-        "fate": why.outcome.name(),
-        "text": why.text,
-        "to": why.outcome.to().map(|node| named(&names, node)),
-        "holder": holder.map(|holder| holder_json(&names, holder)),
-        "first": first.map(|host| named(&names, host.node)),
-    })
+fn stages<T, U>([before, after, end]: &[T; 3], convert: impl Fn(&T) -> U) -> Stages<U> {
+    Stages { before: convert(before), after: convert(after), end: convert(end) }
 }
 
-fn holder_json(names: &Names<'_>, item: &ClaimSnapshot) -> Value {
-    json!({
-        "node": named(names, item.node),
-        "live": item.live,
-        "epoch": item.epoch.0,
-        "phase": phase_name(item.phase),
-        "failures": item.failures,
-        "task": item.task.to_string(),
-        "created": rfc3339::from_wall(item.created),
-        "since": rfc3339::from_wall(item.since),
-        "error": item.error,
-    })
-}
-
-fn host_explanation(names: &Names<'_>, item: &HostExplanation) -> Value {
-    let metrics = item.details.as_ref();
-    let refused = matches!(metrics.map(|f| &f.verdict), Some(placement::Verdict::Refused(_)));
-    json!({
-        "node": named(names, item.node),
-        "zone": names.zone(item.node),
-        "holds_it": item.is_owner,
-        "rank": item.rank,
-        "refused": refused,
-        "reason": item.reason,
-        "replicas": metrics.map(|f| f.replicas),
-        "zone_replicas": metrics.map(|f| f.zone_replicas),
-        "weight": metrics.map(|f| f.weight),
-        "tasks": metrics.map(|f| f.tasks),
-        "cpu_percent": metrics.and_then(|f| f.cpu_percent),
-        "memory_percent": metrics.and_then(|f| f.memory_percent),
-        "above_fair_share": metrics.map(|f| f.above_fair_share),
-        "race_place": metrics.map(|f| f.race_place + 1),
-    })
+fn host_plan(host: &HostForecast) -> v1::HostPlan {
+    let name = |state| state_name(state).to_owned();
+    v1::HostPlan {
+        id: host.id.to_string(),
+        name: host.name.clone(),
+        zone: host.zone.clone(),
+        state: Change { before: host.state.0.map(name), after: Some(name(host.state.1)) },
+        capacity: host.capacity,
+        reserved: stages(&host.loads, |load| load.reserved),
+        replicas: stages(&host.loads, |load| load.tasks),
+        nearly_full: host.tight,
+    }
 }

@@ -38,7 +38,7 @@ pub(super) fn drop_invalid(spec: &mut Value) -> Vec<String> {
     warnings.extend(drop_hidden_mounts(spec));
     warnings.extend(drop_networks_beside_host(spec));
     warnings.extend(merge_duplicate_networks(spec));
-    warnings.into_iter().map(|what| format!("{what}: it is ignored")).collect()
+    warnings.into_iter().map(|problem| format!("{problem}: it is ignored")).collect()
 }
 
 /// Removes the list entries for which `check` returns a warning.

@@ -1,7 +1,7 @@
 //! Resolves a user-supplied reference to an object: by full id, then exact name, then unique id prefix.
 
 use axum::http::StatusCode;
-use node::io::answers::{AssetInfo, MemberInfo, ServiceInfo, TaskInfo};
+use node::io::answers::{AssetInfo, ConflictInfo, MemberInfo, ServiceInfo, TaskInfo};
 
 use crate::api::error::ApiError;
 
@@ -10,7 +10,9 @@ pub(crate) trait Named {
     const KIND: &'static str;
     fn id_text(&self) -> String;
     /// Empty if the object has no name.
-    fn name_text(&self) -> &str;
+    fn name_text(&self) -> &str {
+        ""
+    }
     /// Whether lookups by name find it. Of two services with the same name, the shadowed one is found only by id.
     fn owns_name(&self) -> bool {
         true
@@ -53,8 +55,12 @@ impl Named for TaskInfo {
     fn id_text(&self) -> String {
         self.id().to_string()
     }
-    fn name_text(&self) -> &str {
-        ""
+}
+
+impl Named for ConflictInfo {
+    const KIND: &'static str = "conflict";
+    fn id_text(&self) -> String {
+        format!("{:032x}", self.id)
     }
 }
 
@@ -77,6 +83,11 @@ impl Named for AssetInfo {
 /// 404 if none matches, 400 if several do.
 pub(crate) fn find<'a, T: Named>(items: &'a [T], reference: &str) -> Result<&'a T, ApiError> {
     find_as(T::KIND, items, reference)
+}
+
+/// Like [`find`]. As in the docker CLI, `self` means this node.
+pub(crate) fn member<'a>(all: &'a [MemberInfo], name: &str) -> Result<&'a MemberInfo, ApiError> {
+    all.iter().find(|member| name == "self" && member.is_me).map_or_else(|| find(all, name), Ok)
 }
 
 /// Like [`find`], for a type that represents several kinds of objects.

@@ -1,0 +1,13 @@
+//! Lenient access to the JSON of Docker's API, in which any key may be missing or null.
+
+use serde_json::Value;
+
+/// Returns a string, or `""` for any other value.
+pub(crate) fn text(value: &Value) -> &str {
+    value.as_str().unwrap_or_default()
+}
+
+/// Iterates over a list. Any other value has no items.
+pub(crate) fn items(value: &Value) -> std::slice::Iter<'_, Value> {
+    value.as_array().map(Vec::as_slice).unwrap_or_default().iter()
+}

@@ -1,0 +1,21 @@
+//! The JSON bodies of `/shoal/v1`, shared by the daemon and the CLI. docs/reference/api.md describes the keys.
+//!
+//! The CLI may be newer or older than the daemon. A missing key therefore takes its default, unknown keys are ignored,
+//! and states are strings. Times are in RFC 3339 format.
+
+/// Declares response bodies, in which every key may be missing.
+macro_rules! responses {
+    ($($item:item)*) => {$(
+        #[derive(Clone, Debug, Default, serde::Serialize, serde::Deserialize)]
+        #[serde(default)]
+        $item
+    )*};
+}
+
+mod aliases;
+mod cluster;
+mod placement;
+
+pub use aliases::{add_aliases, has_aliases};
+pub use cluster::*;
+pub use placement::*;
