@@ -158,7 +158,7 @@ pub(crate) fn no_acme() -> AcmeCertificates {
 pub(crate) const ANY: Option<SocketAddr> =
     Some(SocketAddr::V4(std::net::SocketAddrV4::new(Ipv4Addr::LOCALHOST, 0)));
 
-async fn start(
+pub(crate) async fn start(
     config: Arc<DesiredNetworkConfig>,
 ) -> (HttpIngress, watch::Sender<Arc<DesiredNetworkConfig>>, SocketAddr) {
     let (config_tx, configs) = watch::channel(config);

@@ -19,9 +19,7 @@ fn is_reserved(byte: u8) -> bool {
 /// A request's path, normalised.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Path {
-    /// The path to forward to the replica.
-    clean: String,
-    /// All interpretations of the path, starting with `clean`.
+    /// All interpretations of the path, starting with the one to forward to the replica. Never empty.
     readings: Vec<String>,
 }
 
@@ -29,10 +27,14 @@ impl Path {
     /// Normalises a path. Returns `None` for invalid percent-encoding, a NUL byte, or dot segments that only some
     /// servers recognise.
     pub fn of(raw: &str) -> Option<Self> {
-        if !raw.starts_with('/') {
-            // The asterisk form, as in `OPTIONS *`.
-            return Some(Self { clean: raw.to_owned(), readings: vec![raw.to_owned()] });
+        // The first case is the asterisk form, as in `OPTIONS *`.
+        if !raw.starts_with('/') || is_plain(raw) {
+            return Some(Self { readings: vec![raw.to_owned()] });
         }
+        Self::normalise(raw)
+    }
+
+    fn normalise(raw: &str) -> Option<Self> {
         let clean = without_dots(&unreserved_decoded(raw)?);
         let lenient = lenient(&clean)?;
         let mut readings = vec![clean.clone()];
@@ -41,18 +43,26 @@ impl Path {
                 readings.push(reading);
             }
         }
-        Some(Self { clean, readings })
+        Some(Self { readings })
     }
 
     /// Returns the path to forward to the replica.
     pub fn as_str(&self) -> &str {
-        &self.clean
+        self.readings.first().map_or("", String::as_str)
     }
 
     /// Returns all interpretations of the path. A path rule matches if any of them does.
     pub fn readings(&self) -> &[String] {
         &self.readings
     }
+}
+
+/// Whether a path has no escapes, parameters, backslashes, or segments that are empty or start with a dot. Most paths
+/// are plain, and normalisation does not change them.
+fn is_plain(raw: &str) -> bool {
+    let bytes = raw.as_bytes();
+    !bytes.iter().any(|byte| matches!(byte, b'%' | b';' | b'\\'))
+        && !bytes.windows(2).any(|pair| matches!(pair, [b'/', b'/' | b'.']))
 }
 
 /// Decodes the percent-escape at `at`.
@@ -168,6 +178,11 @@ mod tests {
     }
 
     proptest! {
+        #[test]
+        fn plain_paths_need_no_normalisation(raw in "/[a./%;2F\\\\ä]{0,6}") {
+            prop_assert_eq!(Path::of(&raw), Path::normalise(&raw));
+        }
+
         #[test]
         fn normalisation_is_idempotent(raw in "/[a./%;2eEfF5cC\\\\ä]{0,30}") {
             if let Some(path) = Path::of(&raw) {

@@ -4,7 +4,8 @@
 //! retryable request (idempotent and without a body) is retried on another replica, or on the same one if there is no
 //! other. Other requests are not retried, because they may already have taken effect.
 
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::Ipv4Addr;
+use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -21,10 +22,11 @@ use tokio::sync::watch;
 use crate::metrics::Requests;
 
 use super::body::{GuardedBody, ResponseBody, empty_body, error_response, text};
-use super::head::{authority, prepare, upgrade_of, without_hop_by_hop};
+use super::head::{Origin, authority, prepare, upgrade_of, without_hop_by_hop};
 use super::issued::AcmeCertificates;
 use super::middleware::{ClientInfo, MiddlewareState, ResponseEdits, set_path};
-use super::replicas::{ReplicaClient, build_request};
+use super::rates::InFlightGuard;
+use super::replicas::{ReplicaClient, UpstreamError, build_request};
 use super::routing::{self, LoadBalancer, ReplicaGuard, RequestView};
 use crate::network::limits::ConnectionPermit;
 
@@ -55,8 +57,8 @@ impl Forwarder {
     pub(super) async fn handle(
         &self,
         request: Request<Incoming>,
-        client: SocketAddr,
-        secure: bool,
+        origin: &Origin,
+        permit: &Arc<ConnectionPermit>,
     ) -> Response<ResponseBody> {
         let started = Instant::now();
         let (mut head, body) = request.into_parts();
@@ -70,15 +72,14 @@ impl Forwarder {
         };
         let config = self.configs.borrow().clone();
         let authority = authority(&head);
-        let host = authority.as_ref().map(|authority| authority.host().to_owned());
-        let host = host.unwrap_or_default();
-        let address = client.ip().to_canonical();
-        let view = RequestView { host: &host, path: &path, client: address, parts: &head };
+        let host = authority.as_ref().map_or("", |authority| authority.host());
+        let Origin { address, secure, .. } = *origin;
+        let view = RequestView { host, path: &path, client: address, parts: &head };
         let Some(routed) = routing::route(&config, &view, secure) else {
             let text = format!("no service of this cluster has a route for '{host}' and this path");
             return error_response(StatusCode::NOT_FOUND, text);
         };
-        prepare(&mut head, authority.as_ref(), client, secure);
+        prepare(&mut head.headers, authority.as_ref(), origin);
         if path.as_str() != head.uri.path()
             && let Err(refused) = set_path(&mut head, path.as_str())
         {
@@ -89,15 +90,20 @@ impl Forwarder {
         self.requests.record_request(&routed.name);
         let mut response_edits = ResponseEdits::default();
         let passed = match &routed.middlewares {
+            Ok(chain) if chain.is_empty() => Ok(()),
+            // Boxed, so that other requests do not move its large future.
             Ok(chain) => {
-                self.middlewares.run(routed, chain, &client, &mut head, &mut response_edits).await
+                let edits = &mut response_edits;
+                Box::pin(self.middlewares.run(routed, chain, &client, &mut head, edits)).await
             }
             Err(why) => Err(route_disabled(routed, why)),
         };
-        let withheld = routed.route.blocked.as_deref().map(|why| route_disabled(routed, why));
-        let mut response = match passed.and(withheld.map_or(Ok(()), Err)) {
-            Ok(()) => self.forward(routed, head, body, &mut response_edits).await,
-            Err(response) => response,
+        let mut response = match (passed, &routed.route.blocked) {
+            (Err(response), _) => response,
+            (Ok(()), Some(why)) => route_disabled(routed, why),
+            (Ok(()), None) => {
+                self.forward(&config, routed, &mut head, body, permit, &mut response_edits).await
+            }
         };
         response_edits.apply(response.headers_mut());
         self.requests.record_response(&routed.name, response.status().as_u16(), started.elapsed());
@@ -106,15 +112,17 @@ impl Forwarder {
 
     async fn forward(
         &self,
+        routed_by: &Arc<DesiredNetworkConfig>,
         routed: &ServiceRoute,
-        mut head: Parts,
+        head: &mut Parts,
         body: Incoming,
+        permit: &Arc<ConnectionPermit>,
         response_edits: &mut ResponseEdits,
     ) -> Response<ResponseBody> {
         let retryable = head.method.is_idempotent() && body.is_end_stream();
         let upgrade = head.headers.contains_key(header::UPGRADE);
         let client_side = upgrade.then(|| head.extensions.remove::<hyper::upgrade::OnUpgrade>());
-        let client_side = client_side.flatten();
+        let client_side = client_side.flatten().map(|upgrade| (upgrade, permit.clone()));
         let mut body = Some(body);
         // Replicas that failed, and the subset that closed the connection and may be retried if there are no others.
         let (mut tried, mut closed): (Vec<Ipv4Addr>, Vec<Ipv4Addr>) = (Vec::new(), Vec::new());
@@ -126,7 +134,9 @@ impl Forwarder {
             let same = |one: &&ServiceRoute| {
                 one.service == routed.service && one.route.name == routed.route.name
             };
-            let latest = config.routes.iter().find(same).unwrap_or(routed);
+            let changed = !Arc::ptr_eq(&config, routed_by);
+            let latest = changed.then(|| config.routes.iter().find(same)).flatten();
+            let (config, latest) = latest.map_or((routed_by, routed), |latest| (&config, latest));
             let Some(guard) = self.balancer.pick(latest, &tried) else {
                 if fresh_connection || closed.is_empty() {
                     break;
@@ -140,23 +150,26 @@ impl Forwarder {
                 Some(body) if !retryable => Either::Left(body),
                 _ => Either::Right(Empty::new()),
             };
-            let Some(request) = build_request(&head, guard.replica, outgoing, routed.route.h2c)
+            let headers =
+                if tries > 0 { head.headers.clone() } else { std::mem::take(&mut head.headers) };
+            let Some(request) =
+                build_request(head, headers, guard.replica, outgoing, routed.route.h2c)
             else {
                 let text = "the request URI cannot be forwarded".to_owned();
                 return error_response(StatusCode::BAD_REQUEST, text);
             };
-            match self.replicas.send(routed.service, guard.replica, request, fresh_connection).await
-            {
+            let replica = *guard.replica.ip();
+            let mut gone =
+                Box::pin(self.replicas.wait_until_removed(routed.service, replica, config.clone()));
+            let sent = tokio::select! {
+                biased;
+                sent = self.replicas.send(guard.replica, request, fresh_connection) => sent,
+                () = &mut gone => Err(UpstreamError::unreachable("the replica exited or its host is down")),
+            };
+            match sent {
                 Ok(response) => {
-                    let permit = head.extensions.remove::<Arc<ConnectionPermit>>();
-                    return self.relay_response(
-                        routed,
-                        response,
-                        guard,
-                        client_side,
-                        permit,
-                        response_edits,
-                    );
+                    let guards = (guard, std::mem::take(&mut response_edits.in_flight));
+                    return relay_response(response, guards, gone, client_side);
                 }
                 Err(failure) => {
                     tracing::debug!(
@@ -165,11 +178,11 @@ impl Forwarder {
                         error = failure.why,
                         "a replica did not respond to a request"
                     );
-                    tried.push(*guard.replica.ip());
+                    tried.push(replica);
                     if failure.unreachable {
                         self.balancer.mark_unreachable(guard.replica);
                     } else {
-                        closed.push(*guard.replica.ip());
+                        closed.push(replica);
                     }
                 }
             }
@@ -184,46 +197,42 @@ impl Forwarder {
             format!("{} of service '{}' did not respond", replicas(tried.len()), routed.name);
         error_response(StatusCode::BAD_GATEWAY, text)
     }
+}
 
-    /// Relays a replica's response to the client. The request counts as in flight until the last byte is sent.
-    fn relay_response(
-        &self,
-        routed: &ServiceRoute,
-        mut response: Response<Incoming>,
-        guard: ReplicaGuard,
-        client: Option<hyper::upgrade::OnUpgrade>,
-        permit: Option<Arc<ConnectionPermit>>,
-        response_edits: &mut ResponseEdits,
-    ) -> Response<ResponseBody> {
-        let gone = self.replicas.wait_until_removed(routed.service, *guard.replica.ip());
-        let guards = (guard, std::mem::take(&mut response_edits.in_flight));
-        let upgrade = upgrade_of(response.headers());
-        without_hop_by_hop(response.headers_mut());
-        if response.status() != StatusCode::SWITCHING_PROTOCOLS {
-            *response.version_mut() = Version::default();
-            let end = Some(Box::pin(gone) as _);
-            return response.map(|body| GuardedBody { body, abort: end, _guard: guards }.boxed());
-        }
-        let (Some(client), Some(upgrade)) = (client, upgrade) else {
-            let text = "the replica switched protocols without an upgrade request".to_owned();
-            return error_response(StatusCode::BAD_GATEWAY, text);
-        };
-        response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("upgrade"));
-        response.headers_mut().insert(header::UPGRADE, upgrade);
-        let replica = hyper::upgrade::on(&mut response);
-        tokio::spawn(async move {
-            if let (Ok(client), Ok(replica)) = (client.await, replica.await) {
-                let (mut client, mut replica) = (TokioIo::new(client), TokioIo::new(replica));
-                // The tunnel closes when either side does.
-                tokio::select! {
-                    _ = tokio::io::copy_bidirectional(&mut client, &mut replica) => {}
-                    () = gone => {}
-                }
-            }
-            drop((guards, permit));
-        });
-        response.map(|_| empty_body())
+/// Relays a replica's response to the client. The request counts as in flight until the last byte is sent, and is
+/// aborted when `gone` completes. An upgraded connection keeps its permit.
+fn relay_response(
+    mut response: Response<Incoming>,
+    guards: (ReplicaGuard, Vec<InFlightGuard>),
+    gone: Pin<Box<dyn Future<Output = ()> + Send + Sync>>,
+    client: Option<(hyper::upgrade::OnUpgrade, Arc<ConnectionPermit>)>,
+) -> Response<ResponseBody> {
+    let upgrade = upgrade_of(response.headers());
+    without_hop_by_hop(response.headers_mut());
+    if response.status() != StatusCode::SWITCHING_PROTOCOLS {
+        *response.version_mut() = Version::default();
+        return response
+            .map(|body| GuardedBody { body, abort: Some(gone), _guard: guards }.boxed());
     }
+    let (Some((client, permit)), Some(upgrade)) = (client, upgrade) else {
+        let text = "the replica switched protocols without an upgrade request".to_owned();
+        return error_response(StatusCode::BAD_GATEWAY, text);
+    };
+    response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("upgrade"));
+    response.headers_mut().insert(header::UPGRADE, upgrade);
+    let replica = hyper::upgrade::on(&mut response);
+    tokio::spawn(async move {
+        if let (Ok(client), Ok(replica)) = (client.await, replica.await) {
+            let (mut client, mut replica) = (TokioIo::new(client), TokioIo::new(replica));
+            // The tunnel closes when either side does.
+            tokio::select! {
+                _ = tokio::io::copy_bidirectional(&mut client, &mut replica) => {}
+                () = gone => {}
+            }
+        }
+        drop((guards, permit));
+    });
+    response.map(|_| empty_body())
 }
 
 /// Builds the 503 response for a disabled route. The reason is only logged.

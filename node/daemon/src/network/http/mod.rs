@@ -7,6 +7,7 @@
 //! ```text
 //! accept (this file), limited by limits.rs and timeouts.rs -> certificates.rs and issued.rs, for HTTPS
 //!     -> forward.rs -> routing.rs: route and replica -> head.rs and middleware.rs: rewriting -> replicas.rs
+//!     -> pool.rs, for HTTP/1
 //! ```
 
 mod body;
@@ -16,6 +17,7 @@ mod head;
 mod issued;
 mod middleware;
 mod passwords;
+mod pool;
 mod rates;
 mod replicas;
 mod routing;
@@ -48,6 +50,7 @@ use body::GuardedBody;
 pub use certificates::CertificateError;
 use certificates::CertificateStore;
 use forward::Forwarder;
+use head::Origin;
 pub use issued::AcmeCertificates;
 use timeouts::{ConnectionTimer, HEAD_TIMEOUT, TimedStream};
 
@@ -225,12 +228,12 @@ async fn serve(
 ) {
     let ClientConnection { client, permit, timer } = conn;
     let request_timer = timer.clone();
-    let service = service_fn(move |mut request: hyper::Request<hyper::body::Incoming>| {
-        let (forwarder, in_flight) = (forwarder.clone(), request_timer.begin());
-        // An upgraded connection keeps its permit.
-        request.extensions_mut().insert(permit.clone());
+    let shared = Arc::new((forwarder, Origin::new(client.ip(), secure), permit));
+    let service = service_fn(move |request| {
+        let (shared, in_flight) = (shared.clone(), request_timer.begin());
         async move {
-            let response = forwarder.handle(request, client, secure).await;
+            let (forwarder, origin, permit) = &*shared;
+            let response = forwarder.handle(request, origin, permit).await;
             let guarded = |body| GuardedBody { body, abort: None, _guard: in_flight };
             Ok::<_, Infallible>(response.map(|body| guarded(body).boxed()))
         }
@@ -249,6 +252,7 @@ async fn serve(
     let stream = TokioIo::new(TimedStream { stream, timer: timer.clone() });
     let mut connection = pin!(server.serve_connection_with_upgrades(stream, service));
     let ended = tokio::select! {
+        biased;
         ended = connection.as_mut() => ended,
         () = timer.expired() => {
             connection.as_mut().graceful_shutdown();

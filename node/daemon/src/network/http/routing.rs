@@ -94,20 +94,18 @@ impl LoadBalancer {
         routed: &ServiceRoute,
         tried: &[Ipv4Addr],
     ) -> Option<ReplicaGuard> {
-        let now = Instant::now();
         let mut counts = self.counts();
-        counts.unreachable.retain(|_, until| *until > now);
-        let ready: Vec<SocketAddrV4> = routed
+        counts.unreachable.retain(|_, until| *until > Instant::now());
+        let ready = routed
             .backends
             .iter()
             .filter(|backend| backend.ready && !backend.draining)
             .filter(|backend| !tried.contains(&backend.address))
-            .map(|backend| SocketAddrV4::new(backend.address, routed.route.port))
-            .collect();
+            .map(|backend| SocketAddrV4::new(backend.address, routed.route.port));
         counts.turn = counts.turn.wrapping_add(1);
-        let first = counts.turn % ready.len().max(1);
-        let rotated = ready.iter().skip(first).chain(ready.iter().take(first));
-        let replica = *rotated.min_by_key(|replica| {
+        let first = counts.turn % ready.clone().count().max(1);
+        let rotated = ready.clone().skip(first).chain(ready.take(first));
+        let replica = rotated.min_by_key(|replica| {
             let in_flight = counts.requests.get(replica).copied().unwrap_or_default();
             (counts.unreachable.contains_key(replica), in_flight)
         })?;

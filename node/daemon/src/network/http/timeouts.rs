@@ -11,13 +11,14 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::sync::Notify;
 use tokio::time::{Instant, sleep_until};
 
 use crate::network::limits::ConnectionLimiter;
 
 /// Timeout for a TLS handshake and for a request head.
 pub(super) const HEAD_TIMEOUT: Duration = Duration::from_secs(10);
+/// Lower bound for the interval between checks of a connection.
+const MIN_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Tracks a client connection's activity to enforce its timeouts.
 #[derive(Debug)]
@@ -25,8 +26,6 @@ pub(super) struct ConnectionTimer {
     idle: Duration,
     limiter: Arc<ConnectionLimiter>,
     state: Mutex<State>,
-    /// Notified when a request starts or finishes.
-    changed: Notify,
 }
 
 #[derive(Debug)]
@@ -44,7 +43,7 @@ impl ConnectionTimer {
     pub(super) fn new(idle: Duration, limiter: Arc<ConnectionLimiter>) -> Self {
         let state =
             State { in_flight: 0, since: Instant::now(), awaiting_head: true, http2: false };
-        Self { idle, limiter, state: Mutex::new(state), changed: Notify::new() }
+        Self { idle, limiter, state: Mutex::new(state) }
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -61,14 +60,12 @@ impl ConnectionTimer {
         state.http2 = bytes.starts_with(b"PRI ");
         if !state.awaiting_head {
             (state.awaiting_head, state.since) = (true, Instant::now());
-            self.changed.notify_one();
         }
     }
 
     /// Counts a request as in flight until the returned guard is dropped.
     pub(super) fn begin(self: &Arc<Self>) -> RequestGuard {
         self.state().in_flight += 1;
-        self.changed.notify_one();
         RequestGuard(self.clone())
     }
 
@@ -82,20 +79,15 @@ impl ConnectionTimer {
 
     /// Waits until the connection times out.
     pub(super) async fn expired(&self) {
+        // Requests do not reset a timer. No new deadline is nearer than this interval, so periodic checks miss none.
+        let interval = self.idle.clamp(MIN_CHECK_INTERVAL, HEAD_TIMEOUT);
         loop {
-            let Some(deadline) = self.deadline() else {
-                self.changed.notified().await;
-                continue;
-            };
-            let now = Instant::now();
-            if deadline <= now {
+            let (now, deadline) = (Instant::now(), self.deadline());
+            if deadline.is_some_and(|deadline| deadline <= now) {
                 return;
             }
-            // Wake up periodically, because the timeout depends on the number of free permits.
-            tokio::select! {
-                () = sleep_until(deadline.min(now + HEAD_TIMEOUT)) => {}
-                () = self.changed.notified() => {}
-            }
+            let next_check = now + interval;
+            sleep_until(deadline.map_or(next_check, |deadline| deadline.min(next_check))).await;
         }
     }
 }
@@ -108,7 +100,6 @@ impl Drop for RequestGuard {
         let mut state = self.0.state();
         state.in_flight -= 1;
         (state.awaiting_head, state.since) = (false, Instant::now());
-        self.0.changed.notify_one();
     }
 }
 
