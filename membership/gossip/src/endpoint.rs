@@ -192,7 +192,7 @@ fn bind(
 /// Binds the socket. A wildcard IPv6 socket keeps the system default, which on Linux is dual-stack unless
 /// `net.ipv6.bindv6only` is set.
 fn bind_socket(listen: SocketAddr) -> io::Result<std::net::UdpSocket> {
-    std::net::UdpSocket::bind(listen)
+    std::net::UdpSocket::bind(listen).inspect(tunnel::enlarge_receive_buffer)
 }
 
 /// Builds the transport config. Windows are small because there is a connection to every member and most are idle. With

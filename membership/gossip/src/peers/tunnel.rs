@@ -10,15 +10,18 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
+use std::net::UdpSocket;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
 use membership::id::NodeId;
+use nix::sys::socket::{setsockopt, sockopt};
 use quinn::{
     Connection, IdleTimeout, MtuDiscoveryConfig, RecvStream, SendDatagramError, TransportConfig,
     VarInt,
 };
+use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, mpsc};
 use tokio::time::{Instant, sleep, timeout};
 use tracing::debug;
@@ -43,6 +46,9 @@ const MAX_STREAMS: usize = 256;
 /// Send buffer per peer: a few milliseconds at 1 Gbit/s. Excess packets are dropped, which signals congestion to the
 /// sending container.
 const UNSENT_BYTES: usize = 1024 * 1024;
+/// Receive buffer of the node's socket. Linux's default holds about 1 ms at 1 Gbit/s, so it overflows whenever the
+/// thread waits for a core, and QUIC takes the loss for congestion. Memory is used only while packets are queued.
+const SOCKET_RECEIVE_BYTES: usize = 2 * 1024 * 1024;
 /// Delay before redialling after a failure. Packets are dropped in the meantime.
 const REDIAL_DELAY: Duration = Duration::from_secs(1);
 const STREAM_TIMEOUT: Duration = Duration::from_secs(3);
@@ -127,6 +133,13 @@ impl Tunnels {
     }
 }
 
+/// Enlarges the socket's receive buffer. Without `CAP_NET_ADMIN`, `net.core.rmem_max` limits the size.
+pub(crate) fn enlarge_receive_buffer(socket: &UdpSocket) {
+    // On failure the system default applies.
+    let _ = setsockopt(socket, sockopt::RcvBufForce, &SOCKET_RECEIVE_BYTES)
+        .or_else(|_| setsockopt(socket, sockopt::RcvBuf, &SOCKET_RECEIVE_BYTES));
+}
+
 /// Builds the transport config for the sender. The connection is one-way, so it accepts no streams.
 fn transport(profile: NetworkProfile) -> TransportConfig {
     let mut mtu_discovery = MtuDiscoveryConfig::default();
@@ -162,6 +175,12 @@ impl Tunnel {
         let (sender, inbox) = mpsc::channel(INBOX_CAPACITY);
         *locked(&net.tunnels.inbox) = Some(sender);
         (Self { net }, inbox)
+    }
+
+    /// Returns the runtime that drives the connections. Sending and receiving on it avoids a thread wakeup for every
+    /// few packets.
+    pub fn runtime(&self) -> &Handle {
+        &self.net.runtime
     }
 
     /// Sends a packet to a member, or drops it.

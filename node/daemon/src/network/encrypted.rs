@@ -45,10 +45,13 @@ impl EncryptedDevice {
             forwarder.await.unwrap_or_else(|error| Err(io::Error::other(error)))?;
         }
         if self.forwarder.is_none() {
-            let tun = Tun::open(ENCRYPTED)?;
             let (tunnel, inbox) = self.gossip.tunnel();
+            let runtime = tunnel.runtime().clone();
+            // The device registers with the current runtime.
+            let _entered = runtime.enter();
+            let tun = Tun::open(ENCRYPTED)?;
             let forwarder = forward(self.me, tun, tunnel, inbox, self.configs.clone());
-            self.forwarder = Some(tokio::spawn(forwarder));
+            self.forwarder = Some(runtime.spawn(forwarder));
         }
         Ok(())
     }
