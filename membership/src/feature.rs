@@ -53,6 +53,8 @@ pub enum Feature {
     IncrementalSync,
     /// Gaps in the slot numbers of a replicated service. Older members run the slots from 1 to the replica count.
     SlotGaps,
+    /// Tunnel packets without their IPv6 addresses. Older members drop them.
+    CompactPackets,
 }
 
 impl Feature {
@@ -73,7 +75,8 @@ impl Feature {
             | Self::KeepAliveFrames
             | Self::EarlySuspicion
             | Self::IncrementalSync
-            | Self::SlotGaps => 11,
+            | Self::SlotGaps
+            | Self::CompactPackets => 11,
         }
     }
 }

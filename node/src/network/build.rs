@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use membership::feature::Feature;
 use membership::id::{NetworkId, NodeId, ServiceId};
 use membership::member::MemberState;
 use membership::time::{Millis, Now};
@@ -105,7 +106,9 @@ fn config_for_peers(env: &Env, id: NetworkId) -> BTreeMap<NodeId, Peer> {
             let first = blocks.first().filter(|block| block.since.is_some());
             let gateway = first.and_then(|block| network.layout.gateway(block.index));
             let wireguard = env.view.wireguards().get(node).copied();
-            Some((*node, Peer { address, gateway, wireguard }))
+            let compact_packets =
+                member.profile.as_ref().is_some_and(|it| it.supports(Feature::CompactPackets));
+            Some((*node, Peer { address, gateway, wireguard, compact_packets }))
         })
         .collect()
 }

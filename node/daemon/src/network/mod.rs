@@ -10,6 +10,7 @@
 //! several nodes share a host, the first manages its networks, and the others report that and wait.
 
 mod batch;
+mod compact;
 mod conntrack;
 mod driver;
 mod encrypted;

@@ -14,7 +14,7 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use bytes::{Bytes, BytesMut};
+use bytes::{Buf, Bytes, BytesMut};
 use gossip::Tunnel;
 use membership::id::NodeId;
 use nix::libc;
@@ -24,6 +24,7 @@ use tokio::io::unix::AsyncFd;
 use tokio::sync::{mpsc, watch};
 
 use super::batch::{PREFIX_BYTES, coalescable, head, io_slices};
+use super::compact::{compact, expand};
 
 /// Buffer size for one packet, larger than the device's MTU.
 const PACKET_BYTES: usize = 2048;
@@ -92,15 +93,16 @@ impl Tun {
     }
 
     /// Reads the next outbound packet into a slice split off from `memory`.
-    async fn read(&self, memory: &mut BytesMut) -> io::Result<Bytes> {
+    async fn read(&self, memory: &mut BytesMut) -> io::Result<BytesMut> {
         if memory.len() < PACKET_BYTES {
             *memory = BytesMut::zeroed(PACKET_BYTES * PACKETS_PER_ALLOC);
         }
         loop {
             let mut ready = self.file.readable().await?;
             if let Ok(read) = ready.try_io(|file| file.get_ref().read(memory)) {
-                let mut packet = memory.split_to(read?).freeze();
-                return Ok(packet.split_off(PREFIX_BYTES.min(packet.len())));
+                let mut packet = memory.split_to(read?);
+                packet.advance(PREFIX_BYTES.min(packet.len()));
+                return Ok(packet);
             }
         }
     }
@@ -148,26 +150,30 @@ pub async fn forward(
     configs: watch::Receiver<Arc<DesiredNetworkConfig>>,
 ) -> io::Result<()> {
     tokio::select! {
-        ended = forward_outbound(&tun, &tunnel, configs) => ended,
+        ended = forward_outbound(me, &tun, &tunnel, configs) => ended,
         ended = forward_inbound(me, &tun, inbox) => ended,
     }
 }
 
 async fn forward_outbound(
+    me: NodeId,
     tun: &Tun,
     tunnel: &Tunnel,
     mut configs: watch::Receiver<Arc<DesiredNetworkConfig>>,
 ) -> io::Result<()> {
     let mut hosts = hosts(&configs.borrow_and_update().clone());
-    let mut memory = BytesMut::new();
+    let (here, mut memory) = (encryption::address(me), BytesMut::new());
     loop {
-        let packet = tun.read(&mut memory).await?;
+        let mut packet = tun.read(&mut memory).await?;
         if configs.has_changed().unwrap_or(false) {
             hosts = self::hosts(&configs.borrow_and_update().clone());
         }
-        if let Some(host) = address_in(&packet, DESTINATION).and_then(|to| hosts.get(&to)) {
-            tunnel.send(*host, packet);
+        let host = address_in(&packet, DESTINATION).and_then(|to| hosts.get(&to));
+        let Some(&(host, accepts_compact)) = host else { continue };
+        if accepts_compact && address_in(&packet, SOURCE) == Some(here) {
+            compact(&mut packet);
         }
+        tunnel.send(host, packet.freeze());
     }
 }
 
@@ -178,23 +184,31 @@ async fn forward_inbound(
 ) -> io::Result<()> {
     let here = encryption::address(me);
     let mut received = Vec::with_capacity(RECV_BATCH);
+    let (mut packets, mut memory) = (Vec::new(), BytesMut::new());
     while inbox.recv_many(&mut received, RECV_BATCH).await > 0 {
-        let valid = received.drain(..).filter(|(from, packet)| {
-            address_in(packet, SOURCE) == Some(encryption::address(*from))
-                && address_in(packet, DESTINATION) == Some(here)
-        });
-        let packets: Vec<Bytes> = valid.map(|(_, packet)| packet).collect();
+        // The previous batch has been dropped, so this reuses its allocation.
+        memory.reserve(received.len() * PACKET_BYTES);
+        for (from, packet) in received.drain(..) {
+            let from = encryption::address(from);
+            let packet = expand(packet, from, here, &mut memory);
+            if address_in(&packet, SOURCE) == Some(from)
+                && address_in(&packet, DESTINATION) == Some(here)
+            {
+                packets.push(packet);
+            }
+        }
         tun.write(&packets).await?;
+        packets.clear();
     }
     Ok(())
 }
 
-/// Maps the tunnel addresses of peers on encrypted networks to their node IDs.
-fn hosts(config: &DesiredNetworkConfig) -> BTreeMap<Ipv6Addr, NodeId> {
+/// Maps the tunnel addresses of peers on encrypted networks to their node IDs and whether they accept compact packets.
+fn hosts(config: &DesiredNetworkConfig) -> BTreeMap<Ipv6Addr, (NodeId, bool)> {
     let encrypted = config.networks.values().filter(|network| network.encrypted);
     encrypted
-        .flat_map(|network| network.peers.keys())
-        .map(|peer| (encryption::address(*peer), *peer))
+        .flat_map(|network| &network.peers)
+        .map(|(id, peer)| (encryption::address(*id), (*id, peer.compact_packets)))
         .collect()
 }
 

@@ -74,6 +74,8 @@ pub struct Peer {
     pub gateway: Option<Ipv4Addr>,
     /// Its WireGuard endpoint, if its kernel supports WireGuard.
     pub wireguard: Option<Wireguard>,
+    /// Whether it accepts packets without their addresses through the QUIC tunnel.
+    pub compact_packets: bool,
 }
 
 /// A service on a network.

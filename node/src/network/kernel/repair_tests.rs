@@ -25,8 +25,12 @@ fn host() -> Host {
 fn network(second: u8, peers: &[u8]) -> Network {
     let subnet = |third, prefix| Subnet { first: Ipv4Addr::new(10, second, third, 0), prefix };
     let peer = |n: &u8| {
-        let peer =
-            Peer { address: IpAddr::from([192, 168, 2, *n]), gateway: None, wireguard: None };
+        let peer = Peer {
+            address: IpAddr::from([192, 168, 2, *n]),
+            gateway: None,
+            wireguard: None,
+            compact_packets: true,
+        };
         (NodeId(u128::from(*n) << 48), peer)
     };
     Network {
