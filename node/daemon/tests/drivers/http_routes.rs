@@ -452,9 +452,16 @@ async fn only_replica_is_retried_on_a_new_connection() {
     });
     let (_http, _config_tx, addr) =
         start(config(vec![routed("web", "Host(`a`)", port, &[at(10, 1)])])).await;
+    // One client connection, because each thread of the ingress has its own pool.
+    let stream = TcpStream::connect(addr).await.unwrap();
+    let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await.unwrap();
+    tokio::spawn(connection);
     for _ in 0..2 {
-        let (status, body) = send(addr, request("GET", "a", "/", "")).await;
-        assert_eq!((status, body.as_str()), (StatusCode::OK, "ok"));
+        sender.ready().await.unwrap();
+        let response = sender.send_request(request("GET", "a", "/", ""));
+        let response = timeout(TIMEOUT, response).await.unwrap().unwrap();
+        assert_eq!(response.status(), StatusCode::OK);
+        assert_eq!(response.into_body().collect().await.unwrap().to_bytes(), "ok");
     }
 }
 

@@ -37,7 +37,7 @@ pub(super) struct Forwarder {
     configs: watch::Receiver<Arc<DesiredNetworkConfig>>,
     acme: AcmeCertificates,
     balancer: Arc<LoadBalancer>,
-    middlewares: MiddlewareState,
+    middlewares: Arc<MiddlewareState>,
     replicas: ReplicaClient,
     requests: Arc<Requests>,
 }
@@ -48,9 +48,18 @@ impl Forwarder {
         acme: AcmeCertificates,
         requests: Arc<Requests>,
     ) -> Self {
-        let (balancer, middlewares) = (Arc::default(), MiddlewareState::default());
+        let (balancer, middlewares) = (Arc::default(), Arc::default());
         let replicas = ReplicaClient::new(configs.clone());
         Self { configs, acme, balancer, middlewares, replicas, requests }
+    }
+
+    /// Returns a forwarder that shares all state except the connections to replicas.
+    pub(super) fn with_own_pool(&self) -> Self {
+        Self {
+            balancer: self.balancer.clone(),
+            middlewares: self.middlewares.clone(),
+            ..Self::new(self.configs.clone(), self.acme.clone(), self.requests.clone())
+        }
     }
 
     /// Handles a request. Failures become error responses.

@@ -5,9 +5,8 @@
 //! and rustls implements TLS. This module handles load balancing, request rewriting and retries.
 //!
 //! ```text
-//! accept (this file), limited by limits.rs and timeouts.rs -> certificates.rs and issued.rs, for HTTPS
-//!     -> forward.rs -> routing.rs: route and replica -> head.rs and middleware.rs: rewriting -> replicas.rs
-//!     -> pool.rs, for HTTP/1
+//! accept (this file), limited by limits.rs and timeouts.rs -> workers.rs -> certificates.rs and issued.rs, for HTTPS
+//!     -> forward.rs -> routing.rs: route and replica -> head.rs and middleware.rs: rewriting -> replicas.rs, pool.rs
 //! ```
 
 mod body;
@@ -22,6 +21,7 @@ mod rates;
 mod replicas;
 mod routing;
 mod timeouts;
+mod workers;
 
 use std::convert::Infallible;
 use std::io;
@@ -53,6 +53,7 @@ use forward::Forwarder;
 use head::Origin;
 pub use issued::AcmeCertificates;
 use timeouts::{ConnectionTimer, HEAD_TIMEOUT, TimedStream};
+use workers::Worker;
 
 /// Default timeout for idle connections, the same as Traefik's.
 pub const IDLE_TIMEOUT: Duration = Duration::from_secs(180);
@@ -78,6 +79,8 @@ pub enum StartError {
         "HTTPS needs certificates: specify their directory with --certificates, or a CA with --acme"
     )]
     NoCertificates,
+    #[error("cannot start the threads of the HTTP ingress ({0}): raise the process's limits")]
+    Threads(io::Error),
 }
 
 /// The HTTP ingress. Serves requests until dropped.
@@ -107,9 +110,11 @@ impl HttpIngress {
         };
         let (plain, secure) = (listen(settings.plain).await?, listen(settings.secure).await?);
         let requests = Arc::new(Requests::default());
-        let forwarder = Arc::new(Forwarder::new(configs, acme.clone(), Arc::clone(&requests)));
         let limiter = Arc::new(ConnectionLimiter::new());
+        let mut workers = Arc::<[Worker]>::default();
         if plain.is_some() || secure.is_some() {
+            let forwarder = Forwarder::new(configs, acme.clone(), Arc::clone(&requests));
+            workers = workers::start(&forwarder).await.map_err(StartError::Threads)?.into();
             tracing::info!(connections = limiter.limit(), "accepting HTTP requests");
         }
         let idle = settings.idle.unwrap_or(IDLE_TIMEOUT);
@@ -117,13 +122,13 @@ impl HttpIngress {
         let (plain_at, secure_at) = (bound(&plain), bound(&secure));
         let mut http = Self { tasks: JoinSet::new(), plain: plain_at, secure: secure_at, requests };
         if let Some(listener) = plain {
-            http.tasks.spawn(accept(listener, None, forwarder.clone(), limiter.clone(), idle));
+            http.tasks.spawn(accept(listener, None, workers.clone(), limiter.clone(), idle));
         }
         if let (Some(listener), Some(certificates)) = (secure, certificates) {
             let acceptor = TlsAcceptor::from(certificates.config());
             let provider = certificates.config().crypto_provider().clone();
             http.tasks.spawn(acme.watch_updates(provider));
-            http.tasks.spawn(accept(listener, Some(acceptor), forwarder, limiter, idle));
+            http.tasks.spawn(accept(listener, Some(acceptor), workers, limiter, idle));
             http.tasks.spawn(certificates::watch_directory(certificates));
         }
         Ok(http)
@@ -165,12 +170,10 @@ async fn listen(addr: Option<SocketAddr>) -> Result<Option<TcpListener>, StartEr
 async fn accept(
     listener: TcpListener,
     tls: Option<TlsAcceptor>,
-    forwarder: Arc<Forwarder>,
+    workers: Arc<[Worker]>,
     limiter: Arc<ConnectionLimiter>,
     idle: Duration,
 ) {
-    // Dropping the set aborts all connections.
-    let mut connections = JoinSet::new();
     loop {
         let Some(reserved) = limiter.acquire().await else { return };
         let (stream, client) = match listener.accept().await {
@@ -181,14 +184,16 @@ async fn accept(
                 continue;
             }
         };
-        while connections.try_join_next().is_some() {}
         let Some(permit) = limiter.assign(reserved, client.ip()) else {
             tracing::debug!(%client, "client has reached the per-address connection limit");
             continue;
         };
         let timer = Arc::new(ConnectionTimer::new(idle, limiter.clone()));
         let conn = ClientConnection { client, permit: Arc::new(permit), timer };
-        connections.spawn(connection(stream, conn, tls.clone(), forwarder.clone()));
+        let (Ok(stream), Some(worker)) = (stream.into_std(), workers::least_busy(&workers)) else {
+            continue;
+        };
+        worker.runtime.spawn(connection(stream, conn, tls.clone(), worker.forwarder.clone()));
     }
 }
 
@@ -200,11 +205,12 @@ struct ClientConnection {
 }
 
 async fn connection(
-    stream: TcpStream,
+    stream: std::net::TcpStream,
     conn: ClientConnection,
     tls: Option<TlsAcceptor>,
     forwarder: Arc<Forwarder>,
 ) {
+    let Ok(stream) = TcpStream::from_std(stream) else { return };
     // On failure the system defaults apply.
     let _ = stream.set_nodelay(true);
     let _ =
