@@ -61,8 +61,13 @@ pub enum Closed {
     PlacementVersion {
         knows: u16,
     },
-    /// Its engine has no disk space for another container.
-    DiskFull,
+}
+
+impl Closed {
+    /// The engine is unavailable for new containers because it has no disk space.
+    pub fn disk_full() -> Self {
+        Self::EngineUnavailable { reason: "its disk is full".to_owned() }
+    }
 }
 
 impl fmt::Display for Closed {
@@ -74,13 +79,13 @@ impl fmt::Display for Closed {
             Self::Paused => f.write_str("is paused"),
             Self::Unstable => f.write_str("is unstable"),
             Self::Settling => f.write_str("is still in initial sync with its peers"),
+            full if *full == Self::disk_full() => f.write_str("has a full disk"),
             Self::EngineUnavailable { reason } => {
                 write!(f, "has a container engine that is not responding ({reason})")
             }
             Self::PlacementVersion { knows } => {
                 write!(f, "supports only placement version {knows}: upgrade it")
             }
-            Self::DiskFull => f.write_str("has a full disk"),
         }
     }
 }

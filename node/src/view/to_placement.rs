@@ -50,7 +50,7 @@ fn accepts(member: &MemberEntry) -> Accepts {
             } else if member.in_initial_sync() {
                 Closed::Settling
             } else if member.has_full_disk() {
-                Closed::DiskFull
+                Closed::disk_full()
             } else if knows < PLACEMENT_VERSION {
                 Closed::PlacementVersion { knows }
             } else {

@@ -165,7 +165,7 @@ impl Snapshot {
                 (MemberState::Alive, Accepts::No(Closed::Settling))
             }
             Availability::Active if member.host.as_ref().is_some_and(has_full_disk) => {
-                (MemberState::Alive, Accepts::No(Closed::DiskFull))
+                (MemberState::Alive, Accepts::No(Closed::disk_full()))
             }
             Availability::Active => (MemberState::Alive, Accepts::Yes),
         };
