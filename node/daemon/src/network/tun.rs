@@ -164,6 +164,8 @@ async fn forward_outbound(
     let mut hosts = hosts(&configs.borrow_and_update().clone());
     let (here, mut memory) = (encryption::address(me), BytesMut::new());
     loop {
+        // Reading does not yield while packets are queued, and the core shares this thread.
+        tokio::task::coop::consume_budget().await;
         let mut packet = tun.read(&mut memory).await?;
         if configs.has_changed().unwrap_or(false) {
             hosts = self::hosts(&configs.borrow_and_update().clone());
