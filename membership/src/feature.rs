@@ -55,6 +55,8 @@ pub enum Feature {
     SlotGaps,
     /// Tunnel packets without their IPv6 addresses. Older members drop them.
     CompactPackets,
+    /// The larger default subnet of the ingress network. An older member in another partition would use the smaller one.
+    WideIngress,
 }
 
 impl Feature {
@@ -76,7 +78,8 @@ impl Feature {
             | Self::EarlySuspicion
             | Self::IncrementalSync
             | Self::SlotGaps
-            | Self::CompactPackets => 11,
+            | Self::CompactPackets
+            | Self::WideIngress => 11,
         }
     }
 }

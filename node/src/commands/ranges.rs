@@ -6,6 +6,7 @@
 
 use std::net::IpAddr;
 
+use membership::feature::Feature;
 use membership::id::NetworkId;
 use membership::record::{Kind, Record};
 use membership::time::Now;
@@ -123,6 +124,7 @@ pub(super) fn range_for_ingress(env: &Env, current: Subnet) -> Subnet {
     }
     let widens = current == INGRESS_SUBNET
         && !env.view.blocks().contains_key(&INGRESS)
+        && env.view.members().lacking(Feature::WideIngress).is_empty()
         && pools(&env.view).is_none()
         && !hides(WIDE_INGRESS_SUBNET)
         && env.view.networks().overlapping(WIDE_INGRESS_SUBNET).all(|other| other.id == INGRESS);
