@@ -147,8 +147,11 @@ impl Drafter<'_> {
             records.extend(self.draft(Kind::Service, service.id.0, json_body(&body)?, now)?);
         }
         let scaled = parsed.mode == Mode::Replicated && parsed.replicas != count;
-        if scaled {
-            let scale = ScaleBody::manual(parsed.replicas, old);
+        // Data that is named after its slot must start from contiguous slots, which a later scale-up returns to.
+        let closes_gaps = old.is_some_and(|old| !old.gaps.is_empty())
+            && parsed.submitted.task_template.has_templated_mounts();
+        if scaled || closes_gaps {
+            let scale = ScaleBody::manual(parsed.replicas, old.filter(|_| !closes_gaps));
             records.extend(self.draft(Kind::Scale, service.id.0, json_body(&scale)?, now)?);
         }
         if changed && !parsed.mode.is_job() {

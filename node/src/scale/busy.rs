@@ -30,7 +30,9 @@ impl<'a> BusySlots<'a> {
         let is_supported =
             members.all(|it| it.profile.as_ref().is_some_and(|it| it.supports(Feature::SlotGaps)));
         // A volume may be named after its slot, and a removed slot's data would be out of use.
-        Self::new(spec, activity, is_supported && spec.local_volumes.is_empty())
+        let has_data =
+            !spec.local_volumes.is_empty() || spec.submitted.task_template.has_templated_mounts();
+        Self::new(spec, activity, is_supported && !has_data)
     }
 
     fn new(spec: &'a ServiceSpec, activity: &BTreeMap<u32, u64>, allows_gaps: bool) -> Self {

@@ -33,12 +33,13 @@ pub(super) struct EarlyFailover {
 }
 
 fn may_start_early(service: &Service, spec: &ServiceSpec) -> bool {
-    let is_stateless = spec.replication.is_none() && spec.local_volumes.is_empty();
+    // A network volume or share that is named after the slot expects a single writer too.
+    let template = &spec.submitted.task_template;
+    let is_stateless = template.volume_names().next().is_none() && !template.has_templated_mounts();
     spec.mode == Mode::Replicated
         && spec.partition == Partition::Available
         && !spec.runs_once()
         && is_stateless
-        && service.groups.is_empty()
         && (spec.replicas > 1 || spec.update.start_first)
         && !service.rollout.as_ref().is_some_and(Rollout::is_running)
 }

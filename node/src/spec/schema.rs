@@ -282,6 +282,11 @@ impl TaskTemplate {
     pub(crate) fn volume_names(&self) -> impl Iterator<Item = &str> {
         self.volume_mounts().map(|mount| mount.source.as_str()).filter(|name| !name.is_empty())
     }
+
+    /// Whether a named volume or a host path that it mounts may depend on the slot.
+    pub(crate) fn has_templated_mounts(&self) -> bool {
+        self.container().mounts.iter().any(|mount| mount.source.contains("{{"))
+    }
 }
 
 /// A field whose types are checked in either mode. An error is kept until the field is used.

@@ -107,7 +107,11 @@ fn singletons_and_services_that_must_not_run_twice_wait_for_the_verdict() {
     let mut stateful = service("stateful", "sim/web", 3);
     stateful["TaskTemplate"]["ContainerSpec"]["Mounts"] =
         json!([{ "Type": "volume", "Source": "data", "Target": "/data" }]);
-    for spec in [quorum, once, stateful] {
+    let mut on_nfs = service("on-nfs", "sim/web", 3);
+    let options = json!({ "DriverConfig": { "Name": "local", "Options": { "type": "nfs", "o": "addr=nas", "device": ":/a" } } });
+    on_nfs["TaskTemplate"]["ContainerSpec"]["Mounts"] =
+        json!([{ "Type": "volume", "Source": "nfs", "Target": "/data", "VolumeOptions": options }]);
+    for spec in [quorum, once, stateful, on_nfs] {
         script.create(h(0), spec);
     }
     script.pass(90);
