@@ -12,6 +12,7 @@ mod assignments;
 mod copies;
 mod leases;
 mod reports;
+mod stranded;
 mod takeover;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -276,6 +277,7 @@ impl VolumeReconciler<'_> {
                 self.maintain_writer_term(slot_id, service, spec, &volumes, now);
             }
         }
+        self.replicate_stranded(service, spec, now);
     }
 
     /// Handles a recorded term that is later than this slot's claim and has no matching claim: an operator took the

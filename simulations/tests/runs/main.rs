@@ -29,6 +29,7 @@ mod shared_volumes;
 mod soak;
 mod spreading;
 mod stops;
+mod stranded_volume;
 mod tombstones;
 mod updates;
 mod volumes;

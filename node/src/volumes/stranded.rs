@@ -1,0 +1,71 @@
+//! Replicates a volume whose data is only on hosts that may not run its task.
+//!
+//! Standby hosts are normally chosen while a task writes. An operator may, however, restore a volume on a host that the
+//! service's constraints exclude, or change the constraints while no task runs. The slot would then be pending for ever,
+//! so the recorded writer chooses eligible standbys without a task.
+
+use membership::id::NodeId;
+use membership::member::MemberState;
+use membership::time::{Millis, Now};
+use placement::misplaced;
+
+use crate::desired::services::Service;
+use crate::desired::writer_terms::WriterTerm;
+use crate::records::queue::{Batch, Origin};
+use crate::slot::{Slot, SlotId};
+use crate::spec::ServiceSpec;
+use crate::view::View;
+use crate::view::to_placement::request;
+use crate::volumes::VolumeReconciler;
+use crate::volumes::reports::draft_terms;
+
+/// How long a slot must have been open. A planned move leaves it open briefly.
+const MIN_OPEN_TIME: Millis = Millis(5_000);
+
+impl VolumeReconciler<'_> {
+    pub(super) fn replicate_stranded(&mut self, service: &Service, spec: &ServiceSpec, now: Now) {
+        let Some(occupancy) = self.env.view.occupancy(service.id) else { return };
+        for open in Vec::from_iter(occupancy.open()) {
+            let slot = Slot::Index(open.index);
+            let group = service.group_of(slot).filter(|_| !service.is_companion_slot(slot));
+            let before = group.map(|group| group.terms.clone()).unwrap_or_default();
+            let Some(mut first) = before.first().cloned() else { continue };
+            first.in_sync = WriterTerm::in_sync_for_all(&before);
+            let is_writer = before.iter().all(|term| term.writer == self.env.me);
+            if !is_writer || !is_stranded(&self.env.view, service, spec, &first) {
+                continue;
+            }
+            let is_current = !self.peers.in_initial_sync() && !self.store.busy();
+            if !is_current || now.at < open.since + MIN_OPEN_TIME {
+                self.env.agenda.at(service.id, now.at + Millis(1_000));
+                continue;
+            }
+            let slot_id = SlotId { service: service.id, slot };
+            let copies =
+                self.volumes.choose_standbys(self.env, slot_id, service, spec, &first, now);
+            let mut terms = before.clone();
+            for term in &mut terms {
+                (term.in_sync, term.copies) = (&first.in_sync & &copies, copies.clone());
+            }
+            if !copies.is_subset(&first.copies)
+                && let Ok(records) = draft_terms(self.env, self.peers, self.store, &terms, now)
+            {
+                self.store.push(Batch { records, origin: Origin::Own });
+            }
+        }
+    }
+}
+
+/// Whether neither the writer nor a standby may run the task. A standby that is out of reach may have become the writer
+/// meanwhile, so its record must not be overwritten.
+fn is_stranded(view: &View, service: &Service, spec: &ServiceSpec, term: &WriterTerm) -> bool {
+    let (members, request) = (view.members(), request(service.id, spec));
+    let is_excluded = |id: &NodeId| match members.state(*id) {
+        Some(MemberState::Alive | MemberState::Draining) => {
+            misplaced(view.cluster(), &request, *id).is_some()
+        }
+        Some(MemberState::Left) => true,
+        Some(MemberState::Unstable | MemberState::Down) | None => false,
+    };
+    members.has_majority() && term.copies.iter().chain([&term.writer]).all(is_excluded)
+}
