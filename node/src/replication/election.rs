@@ -152,8 +152,13 @@ impl Election<'_> {
     fn waits_for_members(&self, responses: &Responses) -> Option<Choice> {
         let silent =
             self.promotion.peers.iter().any(|host| !matches!(responses.get(host), Some(Some(_))));
+        // A response from a host that is believed to be down shows that this node's view is stale. Another host may
+        // have become the writer already.
+        let responds = |host| matches!(responses.get(host), Some(Some(_)));
+        let is_stale =
+            self.promotion.takeover.is_none() && self.promotion.suspects.iter().any(responds);
         let reason = format!("asking the other hosts about their copies of volume {}", self.volume);
-        (silent && self.waited < MEMBER_TIMEOUT).then_some(Choice::Wait(reason))
+        ((silent || is_stale) && self.waited < MEMBER_TIMEOUT).then_some(Choice::Wait(reason))
     }
 
     /// Chooses the newest valid copy, because the writer's data is unavailable.
