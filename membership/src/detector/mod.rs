@@ -284,6 +284,11 @@ impl Detector {
         was_idle
     }
 
+    /// Returns whether this node's last two probes of `target` have failed.
+    pub fn is_failing(&self, target: NodeId) -> bool {
+        self.observed.get(&target).is_some_and(EdgeHistory::is_failing)
+    }
+
     /// Returns how overloaded this node is, from 0 (healthy) to [`MAX_HEALTH_SCORE`].
     pub fn health_score(&self, now: Instant) -> u32 {
         self.health.score(now)
@@ -420,7 +425,7 @@ impl Detector {
         if let Some(edge) = self.observed.get_mut(&from).filter(|_| is_new && relayed.is_none()) {
             let was_failing = edge.is_down() || edge.is_failing();
             edge.forgive(&self.timing);
-            self.note_slow_member(now);
+            self.note_slow_member(aggregator, now);
             if was_failing {
                 self.update(aggregator, now);
             }
@@ -501,15 +506,17 @@ impl Detector {
     ) {
         if let Some(edge) = self.observed.get_mut(&target) {
             edge.note_port_open(now, &self.timing);
-            self.note_slow_member(now);
+            self.note_slow_member(aggregator, now);
             self.update(aggregator, now);
         }
     }
 
     /// Worsens this node's health if many members seem slow. Either its own inputs are queueing up, which no late tick
     /// reveals, or the whole cluster is overloaded.
-    fn note_slow_member(&mut self, now: Instant) {
-        let slow = self.observed.values().filter(|edge| edge.is_slow()).count();
+    fn note_slow_member(&mut self, aggregator: &ReportAggregator, now: Instant) {
+        let slow =
+            self.observed.iter().filter(|(id, edge)| edge.is_slow() && aggregator.is_live(**id));
+        let slow = slow.count();
         if slow >= 2 && 5 * slow >= self.observed.len() {
             self.health.worsen(now);
         }
@@ -518,8 +525,12 @@ impl Detector {
     /// Handles the driver's loop running `late` (frozen or starved). At [`Timing::loop_late`] the probes in flight are
     /// discarded, and at [`Timing::freeze`] failover is suspended. [`Self::tick`] calls this automatically.
     pub fn on_late(&mut self, late: Millis, now: Instant) {
+        // A stretched timeout already allows for some lateness.
+        let tolerated = self.timing.loop_late * self.slowdown(now);
         if late >= self.timing.loop_late {
             self.health.worsen(now);
+        }
+        if late >= tolerated {
             let observed = &mut self.observed;
             self.probes
                 .discard(|target| observed.get_mut(&target).is_none_or(EdgeHistory::try_discard));

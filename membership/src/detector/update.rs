@@ -36,7 +36,8 @@ impl Detector {
         let suspended = self.is_failover_suspended(now);
         let accusations = self.observed.iter().filter_map(|(id, edge)| {
             // The lack of an accusation would clear a member that the other observers have given up on.
-            let is_patient = aggregator.is_live(*id) && edge.is_briefly_stalled(now, &self.timing);
+            let is_up = aggregator.verdicts.get(id) == Some(&Verdict::Up);
+            let is_patient = is_up && edge.is_briefly_stalled(now, &self.timing);
             let withheld = (suspended || is_patient) && !self.published.edges.contains_key(id);
             let state = edge.state().filter(|_| !withheld)?;
             Some((*id, Edge { incarnation: edge.incarnation, state }))

@@ -8,6 +8,7 @@ use membership::time::Now;
 
 use crate::io::{Effect, Notice};
 use crate::node::Node;
+use crate::peers::Connection;
 use crate::records::queue::{Batch, Origin};
 use crate::view::members::{Admission, MemberEntry};
 
@@ -91,7 +92,7 @@ impl Node {
         if self.env.view.set_peer_addr(peer, addr, now) {
             self.members_changed(now);
         }
-        self.peers.start_peer_sync(&mut self.env, peer);
+        self.peers.start_peer_sync(&mut self.env, peer, Connection::New);
     }
 
     /// Records this node's own removal. It would otherwise mistake the silence of the other nodes for their failure,

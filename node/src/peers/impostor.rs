@@ -52,6 +52,11 @@ impl Impostor {
         Some(incarnation)
     }
 
+    /// Whether another process with this node's key may still be running.
+    pub(crate) fn is_recent(&self, at: Instant) -> bool {
+        self.due.is_some() || self.last.is_some_and(|(last, _)| at.since(last) < BACKOFF_RESET)
+    }
+
     pub(crate) fn next_wake(&self) -> Option<Instant> {
         self.due.map(|(_, at)| at)
     }

@@ -51,14 +51,23 @@ const INITIAL_SYNC_PEERS: usize = 5;
 /// Maximum number of facts per message.
 const FACTS_PER_MESSAGE: usize = 64;
 
+/// Whether a peer's profile is known to describe the process at the other end of its connection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Connection {
+    /// The peer may have been downgraded since it published its profile.
+    New,
+    Established,
+}
+
 impl Peers {
     /// Requests the facts that a peer has and this node lacks. In a larger cluster only a node in its initial sync does
     /// so. Other nodes catch up by gossip, which starts with each connection.
-    pub(crate) fn request_facts(&mut self, env: &mut Env, peer: NodeId) {
+    pub(crate) fn request_facts(&mut self, env: &mut Env, peer: NodeId, connection: Connection) {
         if forwards_updates(&env.view) && !self.initial_sync.try_request(INITIAL_SYNC_PEERS) {
             return;
         }
-        let request = if supports(&env.view, peer, Feature::IncrementalSync) {
+        let is_known = connection == Connection::Established;
+        let request = if is_known && supports(&env.view, peer, Feature::IncrementalSync) {
             Message::Resync(checksums(self.known_facts(&env.view)).into_iter().collect())
         } else {
             Message::Hello { want_facts: true }
@@ -92,7 +101,7 @@ impl Peers {
         peers.shuffle(&mut env.rng);
         peers.sort_by_key(|peer| env.view.members().state(*peer) != Some(MemberState::Alive));
         for peer in peers.into_iter().take(RESYNC_PEERS) {
-            self.start_peer_sync(env, peer);
+            self.start_peer_sync(env, peer, Connection::Established);
         }
     }
 
@@ -323,8 +332,8 @@ impl Peers {
     }
 
     /// Requests a peer's facts and starts a record sync with it.
-    pub(crate) fn start_peer_sync(&mut self, env: &mut Env, peer: NodeId) {
-        self.request_facts(env, peer);
+    pub(crate) fn start_peer_sync(&mut self, env: &mut Env, peer: NodeId, connection: Connection) {
+        self.request_facts(env, peer, connection);
         let root = sync::start(env.view.registers());
         env.send(peer, Message::Sync(root));
     }

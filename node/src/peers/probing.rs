@@ -11,6 +11,7 @@ use membership::time::{Millis, Now};
 
 use crate::env::Env;
 use crate::io::{Effect, Notice};
+use crate::peers::Connection;
 use crate::peers::state::Peers;
 use crate::tasks::Tasks;
 use crate::view::losses::{THROTTLE_WINDOW, throttle_reason};
@@ -101,7 +102,7 @@ impl Peers {
     /// them.
     pub(crate) fn on_member_returned(&mut self, env: &mut Env, id: NodeId, now: Now) {
         self.returned.insert(id, now.at + env.settings.initial_sync_timeout);
-        self.request_facts(env, id);
+        self.request_facts(env, id, Connection::Established);
     }
 
     /// Handles the result of probing the host of an unresponsive member.
@@ -112,6 +113,12 @@ impl Peers {
         status: PortStatus,
         now: Now,
     ) {
+        // A reinstalled host responds at its old address, as another member.
+        let addr_of = |id| env.view.members().get(id).and_then(|member| member.addr());
+        let mut present = self.connected.iter().copied().chain([env.me]);
+        if !self.connected.contains(&target) && present.any(|id| addr_of(id) == addr_of(target)) {
+            return;
+        }
         let aggregator = env.view.aggregator_mut();
         match status {
             PortStatus::Refused => self.detector.on_host_answer(aggregator, target, true, now.at),

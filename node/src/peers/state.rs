@@ -132,6 +132,19 @@ impl Peers {
         &self.connected
     }
 
+    /// The connected peers, except those that have stopped answering this node's probes.
+    pub(crate) fn responsive(&self) -> impl Iterator<Item = NodeId> {
+        self.connected.iter().copied().filter(|peer| !self.detector.is_failing(*peer))
+    }
+
+    /// Whether this node may record a new address. It first waits for signs of a clone or an original, with which it
+    /// would take turns.
+    pub(crate) fn may_change_addr(&self, env: &Env, at: Instant) -> bool {
+        at >= env.started.at + env.settings.timing.gone_grace
+            && !self.impostor.is_recent(at)
+            && env.view.members().can_witness_move(env.me, &self.connected)
+    }
+
     pub(crate) fn set_connected(&mut self, peer: NodeId, connected: bool) {
         if connected {
             self.connected.insert(peer);

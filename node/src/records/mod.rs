@@ -303,14 +303,15 @@ impl Records {
         let learner = !is_voter && !members.may_become_voter(env.me);
         let admitted = known.as_ref().filter(|a| a.state == Admission::Admitted);
         let addr = match admitted {
-            Some(a) if !members.may_change_addr(env.me, peers.connected()) => a.addr,
+            Some(a) if !peers.may_change_addr(env, now.at) => a.addr,
             _ => peers.profile().addr,
         };
+        let moved_to = Some(peers.profile().addr).filter(|own| *own != addr);
         let same = known.as_ref().is_some_and(|a| {
             a.state == Admission::Admitted
                 && a.learner == learner
                 && a.name == peers.profile().name
-                && a.addr == addr
+                && (a.addr, a.moved_to) == (addr, moved_to)
         });
         if same || known.as_ref().is_some_and(|a| a.state == Admission::Removed) {
             return;
@@ -322,6 +323,7 @@ impl Records {
             addr,
             since_ms: known.map_or(now.wall.0, |a| a.since_ms),
             learner,
+            moved_to,
         };
         self.write_own(env, peers, Kind::Admission, env.me.0, &body, now);
     }
@@ -356,6 +358,7 @@ impl Records {
             addr: known.addr().unwrap_or(peers.profile().addr),
             since_ms: now.wall.0,
             learner: false,
+            moved_to: None,
         };
         let bytes = serde_json::to_vec(&body).ok()?;
         self.draft(env, peers, Kind::Admission, id.0, Some(bytes), now).ok().flatten()

@@ -2,7 +2,7 @@
 //!
 //! A verdict is in doubt if the member's kernel still responds, because its containers are then probably running, or if
 //! this node is itself badly overloaded. A node takes over as many such replicas as it ran before, and then one more at
-//! each interval. A clean crash is never slowed down.
+//! each interval. A healthy node never slows down failover after a crash.
 
 use membership::detector::MAX_HEALTH_SCORE;
 use membership::time::{Instant, Millis};

@@ -259,6 +259,13 @@ pub(super) fn may_take_over(
             "no majority: {alive} of {all} members are reachable from this node, and this service requires more than half"
         ));
     }
+    // Verdicts on several dead members arrive one by one, and the last of them still count as alive meanwhile.
+    let responsive = peers.responsive().filter(|id| env.view.members().holds_claims(*id));
+    let is_unconfirmed =
+        !env.view.is_shared() && !env.view.members().is_majority(responsive.chain([env.me]));
+    if spec.partition != Partition::Available && is_unconfirmed {
+        return Err("no majority: at most half of the members respond to this node".to_owned());
+    }
     Ok(())
 }
 

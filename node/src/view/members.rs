@@ -32,6 +32,9 @@ pub struct AdmissionBody {
     /// A new member that cannot complete a majority yet, see [`Members::is_majority`].
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub learner: bool,
+    /// A new address that may be dialled, but not be recorded as `addr` yet; see [`Members::can_witness_move`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub moved_to: Option<SocketAddr>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -159,7 +162,7 @@ impl MemberEntry {
     }
 
     pub(crate) fn addr(&self) -> Option<SocketAddr> {
-        let admitted = self.admission.as_ref().map(|a| a.addr);
+        let admitted = self.admission.as_ref().map(|a| a.moved_to.unwrap_or(a.addr));
         self.profile.as_ref().map(|p| p.addr).or(self.seen_at).or(admitted)
     }
 
@@ -345,16 +348,20 @@ impl Members {
         (self.totals.voters > 0 || is_founding()) && self.is_majority(met.chain([me]))
     }
 
-    /// Whether `me` may record a new address while it is connected to these peers.
+    /// Whether these connected peers are enough for `me` to record a new address.
     ///
     /// A process at a new address may be a clone, and its original may be granting leases on the other side of a
     /// partition. Only the recorded address grants leases, and a majority that has not moved must witness the change. If
     /// every member is connected, there is no other side.
-    pub(crate) fn may_change_addr(&self, me: NodeId, connected: &BTreeSet<NodeId>) -> bool {
-        let mut others = self.iter().filter(|(id, member)| *id != me && member.is_member());
-        let has_stayed = |id: &NodeId| self.get(*id).is_some_and(MemberEntry::is_at_admitted_addr);
-        others.all(|(id, _)| connected.contains(&id))
-            || self.is_majority(connected.iter().copied().filter(has_stayed))
+    pub(crate) fn can_witness_move(&self, me: NodeId, connected: &BTreeSet<NodeId>) -> bool {
+        let others = || self.iter().filter(|(id, member)| *id != me && member.is_member());
+        // A connection outlives the start of a partition.
+        let is_reached = |(id, member): &(NodeId, &MemberEntry)| {
+            connected.contains(id)
+                && matches!(member.state, MemberState::Alive | MemberState::Draining)
+        };
+        let witnesses = others().filter(is_reached).filter(|(_, it)| it.is_at_admitted_addr());
+        others().all(|other| is_reached(&other)) || self.is_majority(witnesses.map(|(id, _)| id))
     }
 
     pub(crate) fn has_majority(&self) -> bool {

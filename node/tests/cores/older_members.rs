@@ -72,7 +72,7 @@ fn the_scale_down_delay_needs_its_released_label_until_the_last_upgrade() {
             "shoal.scale": "1..2", "shoal.scale.down-delay": "9m", "shoal.scale.calm": released,
         });
         let task = json!({ "ContainerSpec": { "Image": "x" } });
-        let spec = json!({ "Name": "web", "Labels": labels, "TaskTemplate": task });
+        let spec = json!({ "Name": "scaled", "Labels": labels, "TaskTemplate": task });
         Command::CreateService { spec, auth: None }
     };
     let why = refusal(10, create("")).unwrap_or_default();

@@ -35,6 +35,7 @@ fn admission(state: Admission, writer: NodeId, at: u64) -> Record {
         addr: addr(9),
         since_ms: 1,
         learner: false,
+        moved_to: None,
     };
     Record {
         stamp: Stamp { ms: now(at).wall.0, counter: 0 },

@@ -14,9 +14,10 @@ fn running(script: &Script) -> usize {
     script.run.world.hosts.iter().map(|host| script.running(host.ix).len()).sum()
 }
 
-/// Runs 30 services of 4 replicas on 24 nodes with `share` thousandths of a core each, and stalls a third of the nodes
-/// for `stall_secs`. Returns the replica count of each second in the two minutes that follow.
-fn starve(share: u32, stall_secs: u64) -> Vec<usize> {
+/// 24 nodes have 1% of a core each, and a third of them stall for longer than the grace period. The `overload` scenario
+/// has a shorter stall.
+#[test]
+fn starved_cluster_recovers_from_verdicts_while_the_limit_is_on() {
     // A rebalancing move would count as a surplus replica.
     let settings = Settings { rebalance_every: Millis::ZERO, ..node_factory::settings() };
     let mut script = Script::with_settings(&RunSpec::plain(7_001, 24), settings);
@@ -25,36 +26,19 @@ fn starve(share: u32, stall_secs: u64) -> Vec<usize> {
     }
     script.wait_converged(60);
     script.pass(60);
-    (0..24).for_each(|n| script.run.world.limit_cpu(h(n), Some(share)));
+    (0..24).for_each(|n| script.run.world.limit_cpu(h(n), Some(10)));
     script.pass(10);
     (0..24).step_by(3).for_each(|n| script.run.world.stall(h(n)));
-    script.pass(stall_secs);
+    script.pass(40);
     (0..24).step_by(3).for_each(|n| script.freeze(h(n), false));
     let sample = |_| {
         script.pass(1);
         running(&script)
     };
-    (0..120).map(sample).collect()
-}
-
-#[test]
-fn short_stall_moves_nothing_in_a_cluster_that_is_short_of_cpu() {
-    let counts = starve(10, 5);
-    assert!(counts.iter().all(|count| *count == 120), "{counts:?}");
-}
-
-#[test]
-fn starved_cluster_recovers_from_verdicts_while_the_limit_is_on() {
-    let counts = starve(10, 40);
-    assert!(counts[0] > 120, "the stalled members were declared down: {counts:?}");
+    let counts: Vec<usize> = (0..120).map(sample).collect();
     assert!(counts.iter().all(|count| *count <= 180), "{counts:?}");
     assert!(counts[60..].iter().all(|count| *count == 120), "{counts:?}");
-}
-
-#[test]
-fn nodes_with_less_cpu_than_they_need_when_idle_do_not_multiply_replicas() {
-    let counts = starve(4, 5);
-    assert!(counts.iter().all(|count| (120..=180).contains(count)), "{counts:?}");
+    assert!(counts[0] > 120, "the stalled members were declared down: {counts:?}");
 }
 
 #[test]

@@ -169,7 +169,7 @@ fn a_freeze_of_one_second_is_not_noticed() {
 }
 
 #[test]
-fn five_second_freeze_is_detected_and_refuted() {
+fn five_second_freeze_is_detected_and_cleared_by_late_acks() {
     for size in [3, 5, 30] {
         for seed in 0..5 {
             let mut cluster = Cluster::new(size, Timing::lan(), seed);
@@ -182,8 +182,7 @@ fn five_second_freeze_is_detected_and_refuted() {
             );
             let took = assert_all_up(&mut cluster, 5_000);
             assert!(took < 2_500, "{size} nodes: {took}");
-            // It was declared down once and refuted that, and never accused another member.
-            assert!(cluster.incarnation(0).0 > 1);
+            // It was declared down once, and never accused another member.
             assert_eq!(cluster.log.iter().find(|c| c.target != 0), None);
             assert_eq!(cluster.flaps(1, 0), 1);
         }

@@ -113,8 +113,8 @@ mod tests {
         assert_eq!(kill_processes(Path::new("/nonexistent")), 0);
     }
 
-    #[test]
-    fn blackhole_binds_udp_and_tcp() {
+    #[tokio::test]
+    async fn blackhole_binds_udp_and_tcp() {
         // Another process may bind a free port first.
         let mut free = (0..50).map(|_| super::super::node::free_addr().unwrap());
         let (addr, held) = free.find_map(|addr| Some((addr, Blackhole::bind(addr).ok()?))).unwrap();
