@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use membership::id::TaskId;
 use membership::record::Kind;
+use node::slot::SlotId;
 use node::spec::Partition;
 
 use super::{Check, Findings, GroundTruth};
@@ -30,6 +31,8 @@ pub(super) struct Minority {
     /// Per host, the number of active impairments: an unresponsive engine, or a loop too slow to stop anything.
     impaired: BTreeMap<HostIx, u32>,
     reported: BTreeSet<TaskId>,
+    /// When each host first claimed each slot. A host may restart its own tasks in a minority.
+    first_claimed: BTreeMap<(HostIx, SlotId), At>,
     /// When each host's process started. A process that starts in a minority counts from its start, because it cannot
     /// know how long the partition has lasted.
     started: BTreeMap<HostIx, At>,
@@ -96,6 +99,9 @@ impl Check for Minority {
                 self.started.insert(*host, at);
             }
             Observation::Released { task, .. } => _ = self.released.insert(*task),
+            Observation::Claim { host, slot_id, .. } => {
+                self.first_claimed.entry((*host, *slot_id)).or_insert(at);
+            }
             Observation::Engine { host, healthy } => self.note_health(*host, *healthy),
             Observation::Overloaded { host, overloaded } => self.note_health(*host, !overloaded),
             Observation::Start { host, slot_id, view: Some(view), .. }
@@ -103,10 +109,8 @@ impl Check for Minority {
             {
                 let alone = self.alone.get(host).copied().unwrap_or_default();
                 let since = self.minority_since.get(host).map(|since| alone.max(*since));
-                let noticed = since.is_some_and(|since| at.since(since) > NOTICE);
-                let had_it =
-                    truth.claims.get(slot_id).is_some_and(|claims| claims.contains_key(host));
-                if noticed && !had_it {
+                let claimed = self.first_claimed.get(&(*host, *slot_id)).copied().unwrap_or(at);
+                if since.is_some_and(|since| claimed.since(since) > NOTICE) {
                     findings.push(
                         at,
                         "minority",

@@ -24,6 +24,7 @@ mod moves;
 pub mod mutants;
 mod networks;
 mod outsiders;
+mod provisional;
 mod quiescence;
 mod removed;
 mod responses;
@@ -125,6 +126,7 @@ impl Default for Checks {
                 Box::new(responses::Responses::default()),
                 Box::new(adopted::Adopted::default()),
                 Box::new(limits::Limits),
+                Box::new(provisional::Provisional),
                 Box::new(moves::Moves::default()),
                 Box::new(conflicts::Conflicts::default()),
                 Box::new(expelled::Expelled::default()),

@@ -121,6 +121,14 @@ impl Script {
     fn feed(&mut self, observed: impl IntoIterator<Item = Observation>) -> &mut Self {
         for observed in observed {
             self.now += Span::ms(1);
+            // A node publishes its claim before it requests the start.
+            if let Observation::Start { host, slot_id, epoch, .. } = observed
+                && !self.checks.truth.claims.get(&slot_id).is_some_and(|it| it.contains_key(&host))
+            {
+                let (id, phase) = (NodeId(u128::from(host.0) + 1), Phase::Starting);
+                self.checks
+                    .observe(self.now, &Observation::Claim { host, id, slot_id, epoch, phase });
+            }
             self.checks.observe(self.now, &observed);
         }
         self

@@ -237,7 +237,8 @@ fn checker_detects_ignored_constraints() {
 
 #[test]
 fn checker_detects_an_ignored_partition_mode() {
-    assert_detected(Mutation::IgnoresPartitionPolicy, "minority");
+    let checks = run_workload(mutant(Mutation::IgnoresPartitionPolicy, node_factory::settings()));
+    assert!(checks.contains(&"minority") && checks.contains(&"provisional"), "{checks:?}");
 }
 
 #[test]
