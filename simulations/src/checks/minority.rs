@@ -17,6 +17,9 @@ use crate::world::observation::Observation;
 /// How long a node may take to notice that it is in a minority partition.
 const NOTICE: Span = Span::secs(15);
 
+/// How long a node may still count a member that it has just lost.
+const DETECTION: Span = Span::secs(3);
+
 /// How long a minority may keep a fenced replica: twice the sum of detection, the fixed 20 s delay and a graceful stop.
 const FENCED: Span = Span::secs(90);
 
@@ -110,7 +113,10 @@ impl Check for Minority {
                 let alone = self.alone.get(host).copied().unwrap_or_default();
                 let since = self.minority_since.get(host).map(|since| alone.max(*since));
                 let claimed = self.first_claimed.get(&(*host, *slot_id)).copied().unwrap_or(at);
-                if since.is_some_and(|since| claimed.since(since) > NOTICE) {
+                // A reinstalled host may know only its predecessor, and is then a whole cluster.
+                let can_know = claimed.since(truth.partitions_since) > DETECTION
+                    && !truth.lost_disks.contains_key(host);
+                if can_know && since.is_some_and(|since| claimed.since(since) > NOTICE) {
                     findings.push(
                         at,
                         "minority",
