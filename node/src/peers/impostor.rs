@@ -13,6 +13,8 @@ const INITIAL_BACKOFF: Millis = Millis(1_000);
 const MAX_BACKOFF: Millis = Millis(60_000);
 /// The backoff is reset after this long without a raise.
 const BACKOFF_RESET: Millis = Millis(180_000);
+/// A running clone responds to a raise within [`MAX_BACKOFF`]. After this long without a response, it has stopped.
+const RESPONSE_TIMEOUT: Millis = Millis(MAX_BACKOFF.0 * 3 / 2);
 
 /// Tracks facts from another process with this node's key.
 #[derive(Debug, Default)]
@@ -54,7 +56,7 @@ impl Impostor {
 
     /// Whether another process with this node's key may still be running.
     pub(crate) fn is_recent(&self, at: Instant) -> bool {
-        self.due.is_some() || self.last.is_some_and(|(last, _)| at.since(last) < BACKOFF_RESET)
+        self.due.is_some() || self.last.is_some_and(|(last, _)| at.since(last) < RESPONSE_TIMEOUT)
     }
 
     pub(crate) fn next_wake(&self) -> Option<Instant> {
