@@ -19,7 +19,10 @@ impl Drafter<'_> {
         }
         let profile = self.peers.profile();
         let same_host = self.env.view.members().iter().filter(|(id, known)| {
-            let is_same = known.name() == profile.name && known.addr() == Some(profile.addr);
+            // A clone may have run here while its original runs at the recorded address.
+            let is_recorded = known.admission.as_ref().is_none_or(|it| it.addr == profile.addr);
+            let is_same =
+                is_recorded && known.name() == profile.name && known.addr() == Some(profile.addr);
             *id != self.env.me && known.is_member() && known.state == MemberState::Down && is_same
         });
         // Keep the entry of a volume's recorded writer: it shows operators where the newest data was.
