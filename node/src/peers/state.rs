@@ -16,6 +16,9 @@ use crate::peers::initial_sync::InitialSync;
 use crate::view::facts::{PublishedFacts, Sign};
 use crate::view::members::Members;
 
+/// How much longer a returned member's facts stay stale if it does not respond. It may be about to be declared down.
+const VERDICT_WAIT: Millis = Millis(3_000);
+
 #[derive(Debug)]
 pub(crate) struct Peers {
     pub(super) detector: Detector,
@@ -155,11 +158,13 @@ impl Peers {
 
     /// The time until which the facts that a member published before it was down are treated as stale.
     pub(crate) fn stale_until(&self, member: NodeId, at: Instant) -> Option<Instant> {
-        self.returned.get(&member).copied().filter(|until| at < *until)
+        let until = *self.returned.get(&member)?;
+        let responds = self.responsive().any(|peer| peer == member);
+        Some(if responds { until } else { until + VERDICT_WAIT }).filter(|until| at < *until)
     }
 
     pub(crate) fn forget_returns(&mut self, at: Instant) {
-        self.returned.retain(|_, until| at < *until);
+        self.returned.retain(|_, until| at < *until + VERDICT_WAIT);
     }
 
     /// This node's profile.
