@@ -428,6 +428,7 @@ impl Node {
             peers: &self.peers,
             store: &mut self.store,
             networking: &self.networking,
+            scaling: &self.scaling,
             volumes: &mut self.volumes,
             slots: &mut self.slots,
         }

@@ -1,11 +1,14 @@
 //! Chooses the replicas that a scale-down removes: idle ones first, and among them the highest slots. That can leave
 //! gaps in the slot numbers. Where gaps are not allowed, the count is lowered only as far as the highest busy slot.
+//! Rebalancing leaves busy replicas alone too.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use membership::feature::Feature;
+use membership::id::{NodeId, ServiceId};
+use placement::{Holder, next_pull};
 
-use crate::slot::SlotGaps;
+use crate::slot::{Slot, SlotGaps};
 use crate::spec::ServiceSpec;
 use crate::spec::scale::Metric;
 use crate::view::View;
@@ -21,6 +24,8 @@ const MAX_GAPS: usize = 1_000;
 pub(super) struct BusySlots<'a> {
     spec: &'a ServiceSpec,
     busy: BTreeSet<u32>,
+    /// The slots that rebalancing must not move. A queue's workers are also pinned while all of them are working.
+    pub(super) pinned: BTreeSet<u32>,
     may_leave_gaps: bool,
 }
 
@@ -40,11 +45,27 @@ impl<'a> BusySlots<'a> {
         // A replica with a small CPU limit could never reach the threshold.
         let cpu_limit = spec.scale.filter(|it| it.metric == Metric::Cpu).and_then(|it| it.limit);
         let negligible = cpu_limit.map_or(NEGLIGIBLE, |limit| NEGLIGIBLE.min(limit / 2));
-        let is_busy = |level: u64| level >= negligible && level > idlest.saturating_mul(CONTRAST);
-        let busy = activity.iter().filter(|(_, level)| is_busy(**level)).map(|(slot, _)| *slot);
+        let above = |limit: u64| -> BTreeSet<u32> {
+            let found =
+                activity.iter().filter(|(_, level)| **level >= negligible && **level > limit);
+            found.map(|(slot, _)| *slot).collect()
+        };
+        let busy = above(idlest.saturating_mul(CONTRAST));
+        let is_queue = spec.scale.is_some_and(|it| it.metric == Metric::Queue);
+        let pinned = if is_queue { above(0) } else { busy.clone() };
         // A scale-down removes a quarter of the replicas at most.
         let most_gaps = spec.gaps.len() + spec.replicas.div_ceil(4) as usize;
-        Self { spec, busy: busy.collect(), may_leave_gaps: allows_gaps && most_gaps <= MAX_GAPS }
+        Self { spec, busy, pinned, may_leave_gaps: allows_gaps && most_gaps <= MAX_GAPS }
+    }
+
+    /// The node that would next take over an unpinned replica of the service to rebalance it.
+    pub(super) fn rebalancing_target(&self, view: &View, id: ServiceId) -> Option<NodeId> {
+        let occupancy = view.occupancy(id).filter(|it| it.may_be_pulled())?;
+        let holders = occupancy.best_holders().filter_map(|(slot, node)| {
+            let Slot::Index(slot) = slot else { return None };
+            Some((slot, Holder { node, settled: !self.pinned.contains(&slot) }))
+        });
+        next_pull(view.cluster(), &occupancy.desired.request, &holders.collect()).map(|(to, _)| to)
     }
 
     /// The lowest replica count that stops no busy replica.

@@ -5,6 +5,9 @@
 //! new replica count when the [`policy`] decides on one, and placement does the rest. None of this state is persisted:
 //! a new coordinator scales up immediately, but does not scale down until it has observed the load for the scale-down
 //! delay.
+//!
+//! Only the coordinator knows which replicas are busy. It passes their activity on to the node that rebalancing would
+//! give a replica next, and no node takes one over without that information.
 
 mod busy;
 mod policy;
@@ -56,8 +59,10 @@ pub(crate) struct Scaling {
     used: BTreeMap<TaskId, (Instant, u64)>,
     /// The local tasks whose warm-up is over.
     warm: BTreeSet<TaskId>,
-    /// The latest activity of each slot, for the services that this node coordinates.
+    /// The latest activity of each slot, for the services that this node coordinates or may take a replica of.
     activity: BTreeMap<ServiceId, BTreeMap<u32, (Instant, u64)>>,
+    /// The services of which this node may take over a replica until the next sample, and the slots that must stay.
+    pullable: BTreeMap<ServiceId, BTreeSet<u32>>,
     request_totals: BTreeMap<ServiceId, (Instant, u64)>,
     /// The latest reading from each node, for the services that this node coordinates.
     node_readings: BTreeMap<ServiceId, BTreeMap<NodeId, (Instant, Reading)>>,
@@ -77,6 +82,17 @@ impl Scaling {
 
     pub(crate) fn next_wake(&self) -> Option<Instant> {
         self.wake
+    }
+
+    /// Whether rebalancing may move a replica of an autoscaled service to this node now.
+    pub(crate) fn allows_pulls(&self) -> bool {
+        !self.pullable.is_empty()
+    }
+
+    /// Whether rebalancing may move this replica to this node now.
+    pub(crate) fn allows_pull(&self, id: ServiceId, slot: u32) -> bool {
+        !self.services.contains(&id)
+            || self.pullable.get(&id).is_some_and(|pinned| !pinned.contains(&slot))
     }
 
     pub(crate) fn advance(
@@ -105,7 +121,9 @@ impl Scaling {
         }
         self.wake = Some(now.at + SAMPLE_INTERVAL);
         self.measure(env, tasks, now);
+        self.pullable.clear();
         for id in self.services.clone() {
+            self.share_activity(env, id, now);
             self.autoscale(env, tasks, peers, store, id, now);
         }
     }
@@ -224,15 +242,46 @@ impl Scaling {
             else {
                 continue;
             };
-            let profile = members.get(coordinator).and_then(|member| member.profile.as_ref());
             if coordinator == env.me {
                 self.on_activity(replicas, now);
-            } else if profile.is_some_and(|profile| profile.supports(Feature::ScalingMetrics)) {
-                for part in replicas.chunks(PER_MESSAGE) {
-                    env.send(coordinator, Message::Activity(part.to_vec()));
-                }
+            } else {
+                send_activity_to(env, coordinator, replicas);
             }
         }
+    }
+
+    /// The current activity of a service's slots, as far as it is known here.
+    fn levels(&mut self, id: ServiceId, spec: &ServiceSpec, now: Now) -> BTreeMap<u32, u64> {
+        let activity = self.activity.entry(id).or_default();
+        activity.retain(|slot, (at, _)| {
+            spec.gaps.has_slot(spec.replicas, *slot) && now.at.since(*at) <= READING_TTL
+        });
+        activity.iter().map(|(slot, (_, level))| (*slot, *level)).collect()
+    }
+
+    /// On the coordinator, sends a service's activity to the target of the next rebalancing move. On that target, allows
+    /// the move.
+    fn share_activity(&mut self, env: &mut Env, id: ServiceId, now: Now) {
+        let Some(spec) = env.view.services().get(id).and_then(Service::active) else { return };
+        let mut levels = self.levels(id, spec, now);
+        let busy = BusySlots::of(&env.view, spec, &levels);
+        let target =
+            if env.view.members().coordinator(id, Some(Feature::Autoscaling)) == Some(env.me) {
+                busy.rebalancing_target(&env.view, id)
+            } else {
+                (!levels.is_empty()).then_some(env.me)
+            };
+        let Some(target) = target else { return };
+        if target == env.me {
+            self.pullable.insert(id, busy.pinned);
+            return;
+        }
+        if levels.is_empty() {
+            // A service without measurements counts as idle.
+            levels.extend(spec.gaps.slots(spec.replicas).map(|slot| (slot, 0)));
+        }
+        let all = levels.into_iter().map(|(slot, level)| Activity { service: id, slot, level });
+        send_activity_to(env, target, &Vec::from_iter(all));
     }
 
     pub(crate) fn on_activity(&mut self, activity: &[Activity], now: Now) {
@@ -275,12 +324,7 @@ impl Scaling {
         let Some(scale) = spec.scale else { return };
         let ready = ready_replicas(&env.view, id);
         let failing = tasks.repeated_failures(&env.view, id, spec, now.wall).is_some();
-        let activity = self.activity.entry(id).or_default();
-        activity.retain(|slot, (at, _)| {
-            spec.gaps.has_slot(spec.replicas, *slot) && now.at.since(*at) <= READING_TTL
-        });
-        let levels = activity.iter().map(|(slot, (_, level))| (*slot, *level)).collect();
-        let busy = BusySlots::of(&env.view, spec, &levels);
+        let busy = BusySlots::of(&env.view, spec, &self.levels(id, spec, now));
         let node_readings = self.node_readings.entry(id).or_default();
         node_readings.retain(|_, (at, _)| now.at.since(*at) <= READING_TTL);
         let readings = || node_readings.values().map(|(_, reading)| reading);
@@ -319,6 +363,15 @@ impl Scaling {
         let body =
             ScaleBody::automatic(decision.count, busy.gaps_at(decision.count), decision.reason);
         store.write_own_bytes(env, peers, Key { kind: Kind::Scale, id: id.0 }, body, now);
+    }
+}
+
+fn send_activity_to(env: &mut Env, to: NodeId, activity: &[Activity]) {
+    let profile = env.view.members().get(to).and_then(|member| member.profile.as_ref());
+    if profile.is_some_and(|profile| profile.supports(Feature::ScalingMetrics)) {
+        for part in activity.chunks(PER_MESSAGE) {
+            env.send(to, Message::Activity(part.to_vec()));
+        }
     }
 }
 

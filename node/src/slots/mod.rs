@@ -35,6 +35,7 @@ use crate::env::Env;
 use crate::network::networking::Networking;
 use crate::peers::state::Peers;
 use crate::records::Records;
+use crate::scale::Scaling;
 use crate::slot::SlotId;
 use crate::slots::backoff::TakeoverBackoff;
 use crate::tasks::Tasks;
@@ -76,6 +77,7 @@ pub(crate) struct Reconciler<'a> {
     pub peers: &'a Peers,
     pub store: &'a mut Records,
     pub networking: &'a Networking,
+    pub scaling: &'a Scaling,
     pub volumes: &'a mut Volumes,
     pub slots: &'a mut Slots,
 }

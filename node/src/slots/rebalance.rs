@@ -22,7 +22,6 @@ use crate::slots::misplaced::stop_then_release;
 use crate::slots::step::Step;
 use crate::slots::takeover::{has_dependencies, replacements_in_progress};
 use crate::slots::{Reconciler, Slots};
-use crate::spec::Mode;
 use crate::tasks::edit::SlotEdit;
 use crate::tasks::own_slot::OwnSlot;
 use crate::view::occupancy::Occupancy;
@@ -99,6 +98,7 @@ impl Reconciler<'_> {
         // Nothing has changed since the last check found nothing to do.
         if self.slots.balanced_at == Some(self.env.view.version())
             && !self.slots.takeovers.has_failures()
+            && !self.scaling.allows_pulls()
         {
             return;
         }
@@ -128,13 +128,13 @@ impl Reconciler<'_> {
         self.env.agenda.mark_dirty(spreading.map(|(slot_id, _)| slot_id.service));
         let ids: Vec<ServiceId> = self.env.view.services().ids().collect();
         for id in ids {
-            let Some(occupancy) = self.env.view.occupancy(id) else { continue };
+            let occupancy = self.env.view.occupancy(id).filter(|it| it.may_be_pulled());
+            let Some(occupancy) = occupancy else { continue };
             let desired = &occupancy.desired;
-            let moves = desired.mode == Mode::Replicated && desired.movable && !desired.stop_first;
-            if !moves || desired.rolling || !occupancy.is_converged() {
-                continue;
+            let mut holders = self.slots.holders(id, occupancy, now);
+            for (slot, holder) in &mut holders {
+                holder.settled &= self.scaling.allows_pull(id, *slot);
             }
-            let holders = self.slots.holders(id, occupancy, now);
             let next =
                 placement::pull(self.env.view.cluster(), &desired.request, &holders, self.env.me);
             let Some(next) = next.filter(|_| has_dependencies(&self.env.view, self.peers, id))

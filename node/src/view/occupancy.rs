@@ -421,6 +421,12 @@ impl Occupancy {
                 == u64::from(self.desired.replicas)
     }
 
+    /// Whether rebalancing may start one of the replicas on another node before it stops here.
+    pub(crate) fn may_be_pulled(&self) -> bool {
+        let DesiredSlots { mode, movable, stop_first, rolling, .. } = self.desired;
+        mode == Mode::Replicated && movable && !stop_first && !rolling && self.is_converged()
+    }
+
     /// Whether a desired slot has completed permanently.
     pub(crate) fn is_finished(&self, index: u32) -> bool {
         self.finished.contains(&index)

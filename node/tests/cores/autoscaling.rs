@@ -1,15 +1,15 @@
-//! The autoscaler on one core, with the load of each replica under the test's control.
+//! The autoscaler on real cores, with the load of each replica under the test's control.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use membership::id::TaskId;
-use node::Input;
 use node::io::Measured;
 use node::io::runtime::ContainerState;
-use node::slot::Slot;
+use node::slot::{Epoch, Slot};
+use node::{Input, Settings};
 use serde_json::{Value, json};
 
-use crate::harness::now;
+use crate::harness::{Links, TestCluster, container, now};
 use crate::host::Host;
 
 const MIB: u64 = 1_024;
@@ -180,4 +180,29 @@ fn other_metrics_replace_cpu() {
     let by = |metric| json!({ "shoal.scale.metric": metric, "shoal.scale.per-replica": "10" });
     assert_eq!(settles_at(by("reported"), &|n| 38_000 / n), 4);
     assert_eq!(settles_at(by("queue"), &|_| 47_000), 5);
+}
+
+#[test]
+fn rebalancing_moves_only_idle_replicas() {
+    let by_cpu = json!({ "shoal.scale": "4..4" });
+    let by_queue = json!({ "shoal.scale": "4..4", "shoal.scale.metric": "queue", "shoal.scale.per-replica": "9" });
+    let cases = [(&by_cpu, &[1, 2, 4][..], &[3][..]), (&by_queue, &[1, 2, 3, 4], &[])];
+    // The empty host is the service's coordinator in one of the two runs.
+    for ((labels, busy, moved), empty) in cases.into_iter().flat_map(|it| [(it, 0), (it, 1)]) {
+        let mut engines = vec![Vec::new(), Vec::new()];
+        engines[1 - empty] = (1..=4).map(|n| container(n, Epoch(1), TaskId(n.into()))).collect();
+        let links = Links { partitions: vec![0, 0], delay: (1, 5), duplicated: 0 };
+        let mut cluster = TestCluster::new(engines, &[0, 0], links, Settings::lan(), 4, 1);
+        cluster.busy = busy.iter().copied().map(Slot::Index).collect();
+        cluster.advance(10_000);
+        cluster.set_labels(labels.clone());
+        let on_empty_host = |cluster: &TestCluster| {
+            Vec::from_iter((1..=4).filter(|slot| cluster.ready(*slot) == [empty]))
+        };
+        cluster.advance(90_000);
+        assert_eq!(on_empty_host(&cluster), moved);
+        cluster.busy.clear();
+        cluster.advance(30_000);
+        assert_eq!(on_empty_host(&cluster).len(), 2);
+    }
 }

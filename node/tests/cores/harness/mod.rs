@@ -14,12 +14,15 @@ use membership::member::{Profile, Resources};
 use membership::record::{Key, Kind, Record};
 use membership::time::{Instant, Now, Wall};
 use membership::wire::{self, Versioned};
+use node::io::command::Command;
 use node::io::runtime::{
     ActionId, ActionResult, ContainerHealth, ContainerState, ObservedContainer, RuntimeAction,
     StartTask,
 };
+use node::io::{CommandId, Measured};
 use node::slot::{Epoch, Slot};
 use node::spec::ServiceSpec;
+use node::spec::registry_auth::AuthChange;
 use node::{Effect, Input, Node, NodeInit, Settings};
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
@@ -217,6 +220,8 @@ pub(crate) struct TestCluster {
     pub(crate) violations: Vec<String>,
     /// Number of requested container starts.
     pub(crate) starts: usize,
+    /// The slots whose tasks have used a whole core since time 0. The others use nothing.
+    pub(crate) busy: BTreeSet<Slot>,
 }
 
 impl TestCluster {
@@ -248,6 +253,7 @@ impl TestCluster {
             replicas,
             violations: Vec::new(),
             starts: 0,
+            busy: BTreeSet::new(),
         };
         for (host, at) in starts.iter().enumerate() {
             cluster.schedule(*at, Event::Boot(host));
@@ -278,6 +284,16 @@ impl TestCluster {
                 && task.desired == node::io::answers::DesiredState::Running
         };
         tasks.iter().filter(|task| runs(task)).map(|task| task.node).collect()
+    }
+
+    /// Sets the service's labels through the first host.
+    pub(crate) fn set_labels(&mut self, labels: Value) {
+        let core = self.hosts[0].core.as_ref().expect("the first host has booted");
+        let version = core.service(SERVICE).expect("the service exists").version;
+        let mut spec = spec(self.replicas);
+        spec["Labels"] = labels;
+        let command = Command::UpdateService { id: SERVICE, version, spec, auth: AuthChange::Keep };
+        self.feed(0, Input::Command { id: CommandId(1), command });
     }
 
     /// Changes the network conditions, and connects the hosts that can now reach each other.
@@ -389,12 +405,18 @@ impl TestCluster {
                     self.schedule(5, Event::Input(host, Box::new(Input::Incarnation(drawn))));
                 }
                 Effect::Runtime { id, action } => self.run_action(host, id, action),
+                Effect::Measure(_) => {
+                    let used = self.hosts[host].engine.values().map(|found| {
+                        (found.task, u64::from(self.busy.contains(&found.slot)) * self.at * 1_000)
+                    });
+                    let measured = Measured { used: used.collect(), ..Measured::default() };
+                    self.schedule(5, Event::Input(host, Box::new(Input::Measured(measured))));
+                }
                 Effect::Publish(_)
                 | Effect::Peers(_)
                 | Effect::Refuse(_)
                 | Effect::Reply { .. }
                 | Effect::ProbeHost { .. }
-                | Effect::Measure(_)
                 | Effect::Hosts(_)
                 | Effect::Volumes(_)
                 | Effect::Leases(_)
