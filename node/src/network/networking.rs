@@ -190,7 +190,10 @@ impl Networking {
         let Some(network) = env.view.networks().get(id).cloned() else { return };
         let mut own = self.own_blocks.get(&id).cloned().unwrap_or_default();
         let before = own.clone();
-        if self.subnets.insert(id, network.subnet).is_some_and(|old| old != network.subnet) {
+        // After a restart, only the engine knows the previous subnet.
+        let in_engine = self.engine_networks.as_ref().and_then(|all| Some(all.get(&id)?.subnet));
+        let previous = self.subnets.insert(id, network.subnet).or(in_engine);
+        if previous.is_some_and(|old| old != network.subnet) {
             // The ingress network got its subnet from a member that did not know that it was in use here.
             own.clear();
             self.recreating.insert(id);

@@ -5,14 +5,18 @@ use std::net::Ipv4Addr;
 use membership::fact::FactKey;
 use membership::id::NetworkId;
 use membership::record::Kind;
+use node::desired::networks::INGRESS;
 use node::io::CommandId;
 use node::io::command::Command;
 use node::io::network::config::Subnet;
+use node::io::network::engine::ObservedNetwork;
+use node::io::runtime::{ActionResult, RuntimeAction};
 use node::view::networks::{Block, Blocks};
 use node::{Effect, Input, Settings};
 use serde_json::{Value, json};
 
 use crate::harness::{core, fact, now, record, records};
+use crate::host::Host;
 
 /// Returns the subnet in the network record that a command writes on a host with these name servers.
 fn range_after(command: Command, name_servers: Vec<Ipv4Addr>) -> Option<Subnet> {
@@ -85,4 +89,34 @@ fn a_new_network_avoids_name_servers() {
     let usual = range_after(create(), Vec::new()).expect("the network has a subnet");
     let other = range_after(create(), vec![usual.first]).expect("the network has a subnet");
     assert_ne!(other, usual);
+}
+
+#[test]
+fn a_restarted_node_recreates_an_engine_network_that_has_the_previous_subnet() {
+    let mut host =
+        Host::new(&json!({ "Name": "web", "TaskTemplate": { "ContainerSpec": { "Image": "x" } } }));
+    let ports = json!({ "Ports": [{ "TargetPort": 80, "PublishedPort": 8080 }] });
+    host.update(|spec| spec["EndpointSpec"] = ports);
+    for (subnet, is_kept) in [("10.252.0.0/14", true), ("10.255.0.0/16", false)] {
+        let (subnet, gateway) = (subnet.parse().unwrap(), Ipv4Addr::new(10, 255, 40, 1));
+        let found = vec![ObservedNetwork { id: INGRESS, subnet, gateway, used: true }];
+        let stored = host.disk.values().cloned().collect();
+        let (mut node, mut effects) = core(0, 2, stored, &Settings::lan(), host.at);
+        let mut requested = None;
+        for at in (host.at..host.at + 30_000).step_by(50) {
+            for effect in std::mem::replace(&mut effects, node.handle(now(at), Input::Tick)) {
+                let Effect::Runtime { id, action } = effect else { continue };
+                let result = match action {
+                    RuntimeAction::List => ActionResult::Listed(Vec::new()),
+                    RuntimeAction::Networks { desired } => {
+                        requested = desired;
+                        ActionResult::Networks { found: found.clone(), failed: Vec::new() }
+                    }
+                    _ => continue,
+                };
+                effects.extend(node.handle(now(at), Input::Done { id, result }));
+            }
+        }
+        assert_eq!(requested.map(|all| all.len()), Some(is_kept.into()), "{subnet}");
+    }
 }

@@ -42,6 +42,7 @@ impl EngineNetwork {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ObservedNetwork {
     pub id: NetworkId,
+    pub subnet: Subnet,
     pub gateway: Ipv4Addr,
     /// Whether any container is attached, including those that shoal did not start.
     pub used: bool,

@@ -24,6 +24,7 @@ impl Engine {
         }
         let networks = self.networks.values().map(|network| ObservedNetwork {
             id: network.id,
+            subnet: network.subnet,
             gateway: network.gateway,
             used: self.is_used(network.id),
         });

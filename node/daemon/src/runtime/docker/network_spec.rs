@@ -66,6 +66,7 @@ pub(super) fn read(owner: Owner, existing: &NetworkInspect) -> Option<ObservedNe
         is(label::NODE, owner.node.to_string()) && is(label::CLUSTER, owner.cluster.to_string());
     Some(ObservedNetwork {
         id: labels.get(label::NETWORK).filter(|_| mine)?.parse().ok()?,
+        subnet: subnet(existing)?,
         gateway: gateway(existing)?,
         used: existing.containers.as_ref().is_some_and(|containers| !containers.is_empty()),
     })
