@@ -2,10 +2,11 @@
 
 use std::io::IsTerminal;
 use std::path::PathBuf;
+use std::slice;
 
 use clap::Args;
 use daemon::daemon::ExitReason;
-use daemon::settings::{PartialSettings, Settings, SettingsFile};
+use daemon::settings::{PartialSettings, Settings, SettingsError, SettingsFile};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
@@ -150,8 +151,8 @@ pub(crate) struct UpFlags {
 impl UpFlags {
     fn settings(self) -> Result<Settings, Failure> {
         let env = |name: &str| std::env::var(name).ok();
-        let usage = |error: &dyn std::fmt::Display| Failure::new(Code::Usage, error.to_string());
-        let file = SettingsFile::find(self.config.as_deref(), env).map_err(|e| usage(&e))?;
+        let file = SettingsFile::find(self.config.as_deref(), env)
+            .map_err(|error| Failure::new(exit_code(slice::from_ref(&error)), error.to_string()))?;
         let non_empty = |list: Vec<String>| (!list.is_empty()).then_some(list);
         let flags = PartialSettings {
             name: self.name,
@@ -193,8 +194,14 @@ impl UpFlags {
             hosts_dry_run: self.hosts_dry_run,
             log: self.log,
         };
-        Settings::layered(flags, env, file).map_err(|e| usage(&e))
+        Settings::layered(flags, env, file)
+            .map_err(|errors| Failure::new(exit_code(&errors.0), errors.to_string()))
     }
+}
+
+/// The systemd unit does not restart shoal after a usage error.
+fn exit_code(errors: &[SettingsError]) -> Code {
+    if errors.iter().all(SettingsError::may_be_temporary) { Code::Failed } else { Code::Usage }
 }
 
 pub(crate) async fn run(flags: UpFlags) -> Outcome {

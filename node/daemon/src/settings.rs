@@ -188,6 +188,18 @@ pub enum SettingsError {
     FileInvalid { path: PathBuf, reason: String },
 }
 
+impl SettingsError {
+    /// Whether the error can go away without a change of the settings, as a late mount or network interface does.
+    pub fn may_be_temporary(&self) -> bool {
+        matches!(
+            self,
+            Self::FileUnreadable { .. }
+                | Self::Invalid { setting: "token_file", .. }
+                | Self::Missing { setting: "advertise" | "name", .. }
+        )
+    }
+}
+
 /// All errors in the settings. shoal has not started and has changed nothing.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SettingsErrors(pub Vec<SettingsError>);

@@ -22,6 +22,12 @@ fn package_install_and_host_add_form_a_cluster_idempotently() -> Result<()> {
     {
         ensure!(listed.contains(file), "the package lacks {file}: {listed}");
     }
+    // The container image needs the same packages. Without the root certificates, every ACME order fails.
+    let depends = first.tool(&["dpkg-query", "--show", "--showformat=${Depends}", "shoal"])?;
+    let dockerfile = include_str!("../../../node/cli/packaging/Dockerfile");
+    for needed in ["ca-certificates", "nftables", "iptables"] {
+        ensure!(depends.contains(needed) && dockerfile.contains(needed), "{needed} is missing");
+    }
     bed.wait_members(&[0], TIMEOUT)?;
     add_over_ssh(&bed)?;
 
@@ -106,11 +112,13 @@ fn cloned_hosts_join_with_single_use_tokens() -> Result<()> {
     let (provisioned, hand_configured) = (bed.host(1), bed.host(2));
     let key = |host: &Host| host.tool(&["sha256sum", "/var/lib/shoal/node.key"]);
     let image_keys = [key(provisioned)?, key(hand_configured)?];
-    hand_configured.tool(&[
-        "sh",
-        "-c",
-        "echo mistake >/etc/shoal/shoal.toml; systemctl restart shoal",
-    ])?;
+    let configure = |settings: &str| {
+        let script = "echo \"$0\" >/etc/shoal/shoal.toml; systemctl restart shoal";
+        hand_configured.tool(&["sh", "-c", script, settings])
+    };
+    configure("mistake")?;
+    wait_for_unit(hand_configured, "ActiveState", |state| state == "failed")?;
+    configure(&format!("join = [{:?}]\ntoken_file = '/etc/shoal/token'", bed.host(0).address()))?;
 
     let user_data = user_data(&bed, "h1")?;
     provisioned.tool(&["sh", "-c", &user_data])?;
@@ -120,24 +128,13 @@ fn cloned_hosts_join_with_single_use_tokens() -> Result<()> {
     ensure!(own_key != image_keys[0] && key(provisioned)? == own_key, "h1 has the wrong identity");
 
     // By default systemd abandons a unit after five starts in ten seconds.
-    wait_for("shoal to be restarted six times", TIMEOUT, || {
-        let count = hand_configured.tool(&[
-            "systemctl",
-            "show",
-            "--value",
-            "--property=NRestarts",
-            "shoal",
-        ]);
-        let count = count.map_err(|error| format!("{error:#}"))?;
-        if count.trim().parse().is_ok_and(|count: u32| count > 5) { Ok(()) } else { Err(count) }
-    })?;
+    wait_for_unit(hand_configured, "NRestarts", |count| count.parse().is_ok_and(|n: u32| n > 5))?;
     let ticket = bed.host(0).shoal(["token", "--ticket"])?;
-    let settings = format!("join = [{:?}]\ntoken = {:?}", bed.host(0).address(), ticket.trim());
     hand_configured.tool(&[
         "sh",
         "-c",
-        "cd /etc/shoal; echo \"$0\" >new; mv new shoal.toml",
-        &settings,
+        "cd /etc/shoal; echo $0 >new; mv new token",
+        ticket.trim(),
     ])?;
     bed.wait_members(&[0, 1, 2], TIMEOUT)?;
     let own_key = key(hand_configured)?;
@@ -146,6 +143,14 @@ fn cloned_hosts_join_with_single_use_tokens() -> Result<()> {
     bed.wait_members(&[0, 1, 2], TIMEOUT)?;
     ensure!(key(hand_configured)? == own_key, "a restart changed the identity of h2");
     bed.done()
+}
+
+fn wait_for_unit(host: &Host, property: &str, is_expected: impl Fn(&str) -> bool) -> Result<()> {
+    wait_for(&format!("{property} of shoal's unit"), TIMEOUT, || {
+        let value = host.tool(&["systemctl", "show", "--value", "--property", property, "shoal"]);
+        let value = value.map_err(|error| format!("{error:#}"))?;
+        if is_expected(value.trim()) { Ok(()) } else { Err(value) }
+    })
 }
 
 /// Runs the provisioning hook from docs/guides/host-provisioning.md on h0, with a fake cloud CLI that prints the new

@@ -90,7 +90,8 @@ pub enum RunError {
 impl RunError {
     /// Whether a setting caused the error, so that restarting without changing it is pointless.
     pub fn is_setting(&self) -> bool {
-        matches!(self, Self::Enrol(error) if !matches!(error, EnrolError::File(_) | EnrolError::Ticket(_)))
+        use EnrolError::{NoMember, NoToken, OtherCluster, Token};
+        matches!(self, Self::Enrol(Token(_) | NoMember | NoToken | OtherCluster { .. }))
     }
 }
 
