@@ -1,6 +1,6 @@
 //! The `shoal.*` labels of a spec that have no effect, because they are misspelt or in the wrong place.
 //!
-//! They are warnings and not errors: a label may belong to a newer version, and stored specs must stay valid.
+//! In a service's spec they are warnings and not errors: a label may belong to a newer version, and stored specs must stay valid.
 
 use super::networks::PREFER_LABEL;
 use super::volumes::COPIES;
@@ -9,6 +9,7 @@ use super::{PARTITION_LABEL, SubmittedSpec, proxy_protocol, scale};
 const PREFIX: &str = "shoal.";
 /// The largest edit distance at which a known label is suggested.
 const SIMILAR: usize = 3;
+const UNKNOWN: &str = "this version of shoal does not know it";
 
 /// The object that a label is attached to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -53,6 +54,22 @@ pub fn warnings(spec: &SubmittedSpec) -> Vec<String> {
     warnings
 }
 
+/// Returns why a label has no effect on a volume that is created by itself, outside of a service's spec. Unknown labels that
+/// resemble no known label are accepted.
+pub fn problem_on_volume(volume: &str, name: &str, value: &str) -> Option<String> {
+    let why = if name == COPIES && value.trim() != "0" {
+        format!(
+            "a service decides whether its volume is replicated. Use volume-label={COPIES}=1 in --mount, or the service label {COPIES}.{}=1",
+            volume.escape_debug()
+        )
+    } else if name.to_ascii_lowercase().starts_with(PREFIX) {
+        problem(name, Owner::Volume, &[]).filter(|why| why != UNKNOWN)?
+    } else {
+        return None;
+    };
+    Some(format!("label {} has no effect: {why}", name.escape_debug()))
+}
+
 fn problem(name: &str, owner: Owner, volumes: &[&str]) -> Option<String> {
     let misplaced =
         |right: Owner| (right != owner).then(|| format!("it belongs on {}", right.location()));
@@ -69,7 +86,7 @@ fn problem(name: &str, owner: Owner, volumes: &[&str]) -> Option<String> {
         Some((..=SIMILAR, known, right)) => {
             format!("did you mean {known}, on {}?", right.location())
         }
-        _ => "this version of shoal does not know it".to_owned(),
+        _ => UNKNOWN.to_owned(),
     })
 }
 

@@ -73,6 +73,32 @@ async fn a_container_mounts_a_replicated_volume_only_on_its_writers_host() {
 }
 
 #[tokio::test]
+async fn a_new_volume_is_refused_if_its_label_has_no_effect() {
+    let directory = tempfile::tempdir().unwrap();
+    let server = Server::with_engine(Some(fake_engine(directory.path()))).await;
+    add_volume(&server, "replicated", host(1, true), None);
+    let create = async |name: &str, labels: Value| {
+        server.post("/volumes/create", &json!({ "Name": name, "Labels": labels })).await
+    };
+    for (label, remedy) in [
+        ("shoal.copies", "the service label shoal.copies.db=1"),
+        ("shoal.copies.db", "it belongs on the service"),
+        ("shoal.share", "did you mean shoal.shared?"),
+    ] {
+        let response = create("db", json!({ label: "1" })).await;
+        assert_eq!(response.status, 400, "{label}");
+        assert!(response.message().contains(remedy), "{}", response.message());
+    }
+    for (name, labels) in [
+        ("db", json!({ "shoal.copies": "0", "shoal.something": "1", "copies": "1" })),
+        ("db", json!({ "shoal.copies": "1", "com.docker.compose.project": "shop" })),
+        ("replicated", json!({ "shoal.copies": "1" })),
+    ] {
+        assert_eq!(create(name, labels).await.status, 418, "the request reached the fake engine");
+    }
+}
+
+#[tokio::test]
 async fn the_list_keeps_its_released_keys_and_status_names_only_unhealthy_copies() {
     let server = Server::start().await;
     add_volume(&server, "good", host(1, true), behind(1_200));

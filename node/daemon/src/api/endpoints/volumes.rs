@@ -9,6 +9,7 @@ use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use node::desired::volumes::SHARED;
 use node::io::command::Command;
+use node::spec::labels;
 use serde_json::Value;
 
 use crate::api::endpoints::networks::with_body;
@@ -23,10 +24,30 @@ fn is_shared(spec: &Value) -> bool {
 pub(crate) async fn create(State(api): State<Api>, request: Request) -> Result<Response, ApiError> {
     let (request, bytes) = with_body(request).await;
     let spec = serde_json::from_slice::<Value>(&bytes).unwrap_or_default();
+    check_labels(&api, &spec).await?;
     if is_shared(&spec) {
         api.backend.command(Command::CreateVolume { spec }).await?;
     }
     Ok(passthrough::forward_or_refuse(State(api), request).await)
+}
+
+/// Refuses a `shoal.*` label that has no effect, because the response cannot carry a warning. Compose is exempt: its file
+/// may also be a stack file, where the label is right.
+async fn check_labels(api: &Api, spec: &Value) -> Result<(), ApiError> {
+    let volume = spec["Name"].as_str().filter(|name| !name.is_empty()).unwrap_or("NAME");
+    let problem = spec["Labels"].as_object().into_iter().flatten().find_map(|(name, value)| {
+        labels::problem_on_volume(volume, name, value.as_str().unwrap_or_default())
+    });
+    let Some(problem) = problem else { return Ok(()) };
+    // Backup tools recreate a replicated volume with the labels that it had.
+    if api.backend.volume_catalog().await.writers.contains_key(volume) {
+        return Ok(());
+    }
+    if spec["Labels"]["com.docker.compose.project"].is_string() {
+        tracing::warn!(volume, "{problem}");
+        return Ok(());
+    }
+    Err(ApiError::bad_request(format!("the volume was not created, because its {problem}")))
 }
 
 /// Lists or inspects volumes, including the cluster's shared ones.
