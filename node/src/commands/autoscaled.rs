@@ -6,8 +6,26 @@ use serde_json::Value;
 use crate::commands::require_feature;
 use crate::io::command::CommandError;
 use crate::spec::ServiceSpec;
-use crate::spec::scale::{DELAY_LABEL, Metric, RELEASED_DELAY_LABEL, SCALE_LABEL};
+use crate::spec::scale::{
+    DELAY_LABEL, KEEP_LABEL, LABELS, Metric, RELEASED_DELAY_LABEL, SCALE_LABEL,
+};
 use crate::view::View;
+
+/// Carries the autoscaling labels over to a spec that does not autoscale, if the current spec marks them to be kept. A
+/// deploy drops the mark along with the range. `--label-rm` drops only the range, and so ends autoscaling.
+pub(super) fn keep_range(spec: &mut Value, old: &ServiceSpec) {
+    let is_marked = old.submitted.label(KEEP_LABEL) == Some("true");
+    if !is_marked || ServiceSpec::parse(spec).is_ok_and(|new| new.scale.is_some()) {
+        return;
+    }
+    let Some(labels) = spec.get_mut("Labels").and_then(Value::as_object_mut) else { return };
+    if labels.remove(KEEP_LABEL).is_some() {
+        return;
+    }
+    for (name, value) in LABELS.iter().filter_map(|name| Some((name, old.submitted.label(name)?))) {
+        labels.entry(*name).or_insert_with(|| value.into());
+    }
+}
 
 /// Sets the replica count to store, and returns a warning if there is one. An update can raise the autoscaler's
 /// count or stop the service with 0. It cannot otherwise lower the count, or every deploy would undo the

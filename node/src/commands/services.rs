@@ -8,7 +8,7 @@ use membership::time::Now;
 use rand::RngExt;
 use serde_json::Value;
 
-use crate::commands::autoscaled::{accept_count, keep_count};
+use crate::commands::autoscaled::{accept_count, keep_count, keep_range};
 use crate::commands::drafter::Drafter;
 use crate::commands::groups::accept_volumes;
 use crate::commands::networks::allocate_endpoint;
@@ -81,10 +81,14 @@ impl Drafter<'_> {
     pub(super) fn update_service(
         &mut self,
         service: &Service,
-        spec: Value,
+        mut spec: Value,
         auth: AuthChange,
         now: Now,
     ) -> Outcome {
+        let old = service.spec.as_ref().ok();
+        if let Some(old) = old {
+            keep_range(&mut spec, old);
+        }
         let mut parsed = parse_spec(&spec)?;
         self.env.view.assets().check(&parsed)?;
         if parsed.name != service.name() {
@@ -93,7 +97,6 @@ impl Drafter<'_> {
                 "renaming services is not supported",
             ));
         }
-        let old = service.spec.as_ref().ok();
         if old.is_some_and(|old| old.mode != parsed.mode) {
             return Err(refused(CommandErrorKind::Invalid, "service mode change is not allowed"));
         }

@@ -14,8 +14,11 @@ pub const RELEASED_DELAY_LABEL: &str = "shoal.scale.calm";
 const WARMUP_LABEL: &str = "shoal.scale.warmup";
 const METRIC_LABEL: &str = "shoal.scale.metric";
 const PER_REPLICA_LABEL: &str = "shoal.scale.per-replica";
-pub(super) const LABELS: [&str; 7] = [
+/// Marks autoscaling settings that a stack file does not contain, and that its next deploy must keep.
+pub const KEEP_LABEL: &str = "shoal.scale.keep";
+pub(crate) const LABELS: [&str; 8] = [
     SCALE_LABEL,
+    KEEP_LABEL,
     TARGET_LABEL,
     DELAY_LABEL,
     RELEASED_DELAY_LABEL,

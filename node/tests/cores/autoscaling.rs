@@ -118,6 +118,25 @@ fn zero_stops_the_service_until_it_is_scaled_up() {
     assert_eq!(web.count(), 2);
 }
 
+#[test]
+fn a_deploy_keeps_a_marked_range_until_it_is_removed_or_replaced() {
+    let marked = || Service::new(3, json!({ "shoal.scale.keep": "true" }));
+    let deploy = |web: &mut Service, labels: Value| {
+        web.host.update(|spec| {
+            spec["Labels"] = labels;
+            spec["Mode"]["Replicated"]["Replicas"] = json!(1);
+        });
+        (web.host.view().spec["Labels"].clone(), web.count())
+    };
+    let mut web = marked();
+    let before = web.host.view().spec["Labels"].clone();
+    assert_eq!(deploy(&mut web, json!({})), (before, 3));
+    assert_eq!(deploy(&mut web, json!({ "shoal.scale.keep": "true" })), (json!({}), 1));
+    let own = json!({ "shoal.scale": "1..2" });
+    assert_eq!(deploy(&mut marked(), own.clone()), (own, 2));
+    assert_eq!(deploy(&mut Service::new(3, json!({})), json!({})), (json!({}), 1));
+}
+
 fn only(busy: u32) -> impl Fn(u32, u64) -> (u64, u64) {
     move |slot, _| (if slot == busy { 500 } else { 0 }, 0)
 }

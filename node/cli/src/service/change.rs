@@ -2,7 +2,8 @@
 //! then the command waits for the service to converge.
 
 use clap::Args;
-use node::spec::scale::SCALE_LABEL;
+use node::spec::is_from_stack;
+use node::spec::scale::{KEEP_LABEL, SCALE_LABEL};
 use serde_json::{Value, json};
 
 use super::flags::{ChangeFlags, CreateFlags, WaitFlags};
@@ -169,6 +170,10 @@ pub(super) async fn scale(client: &Client, flags: &ScaleFlags) -> Outcome {
                 ReplicaCount::Range(range) => {
                     if !spec["Labels"].is_object() {
                         spec["Labels"] = json!({});
+                    }
+                    // A range that is in the stack file stays under the file's control.
+                    if is_from_stack(spec) && spec["Labels"][SCALE_LABEL].is_null() {
+                        spec["Labels"][KEEP_LABEL] = json!("true");
                     }
                     spec["Labels"][SCALE_LABEL] = json!(range);
                     // A count of 0 would keep autoscaling suspended.
