@@ -31,6 +31,8 @@ const MAX_WARMUP: Millis = Millis::from_secs(3_600);
 const MAX_PER_REPLICA: u64 = 1_000_000;
 
 const TARGET_PERCENT: u64 = 60;
+/// A replica's memory if third-party labels scale by it and the service has no limit: placement's equivalent of one core.
+const THIRD_PARTY_KIB: u64 = 2 << 20;
 const DEFAULT_SCALE_DOWN_DELAY: Millis = Millis::from_secs(300);
 /// Bounds on the scale-down delay.
 const DELAY_BOUNDS: (Millis, Millis) = (Millis::from_secs(60), Millis::from_secs(86_400));
@@ -82,19 +84,20 @@ fn label<'s>(spec: &'s SubmittedSpec, name: &str) -> Option<&'s str> {
 /// Parses the autoscaling labels. Returns `None` if there are none, or if third-party labels request something
 /// unsupported.
 pub(super) fn parse(spec: &SubmittedSpec, mode: Mode) -> Result<Option<AutoscaleSpec>, SpecError> {
-    let (range, target) = match label(spec, SCALE_LABEL).filter(|text| !text.is_empty()) {
-        Some(_) if mode != Mode::Replicated => {
-            return Err(invalid(format!(
-                "label {SCALE_LABEL}: only replicated services can be autoscaled"
-            )));
-        }
-        Some(text) => (range(text)?, label(spec, TARGET_LABEL)),
-        None if mode != Mode::Replicated => return Ok(None),
-        None => match parse_third_party(spec) {
-            Some(Ok((range, target))) => (range, target),
-            _ => return Ok(None),
-        },
-    };
+    let (range, target, third_party_metric) =
+        match label(spec, SCALE_LABEL).filter(|text| !text.is_empty()) {
+            Some(_) if mode != Mode::Replicated => {
+                return Err(invalid(format!(
+                    "label {SCALE_LABEL}: only replicated services can be autoscaled"
+                )));
+            }
+            Some(text) => (range(text)?, label(spec, TARGET_LABEL), None),
+            None if mode != Mode::Replicated => return Ok(None),
+            None => match parse_third_party(spec) {
+                Some(Ok(settings)) => settings,
+                _ => return Ok(None),
+            },
+        };
     let percent = match target.filter(|text| !text.is_empty()) {
         None => TARGET_PERCENT,
         Some(text) => {
@@ -122,7 +125,7 @@ pub(super) fn parse(spec: &SubmittedSpec, mode: Mode) -> Result<Option<Autoscale
             ))
         })
     });
-    let metric = metric(spec)?;
+    let metric = third_party_metric.map_or_else(|| metric(spec), Ok)?;
     let resources = &spec.task_template.resources;
     let (limits, reserved) = (&resources.limits, &resources.reservations);
     let in_units = |amount: i64, unit| u64::try_from(amount / unit).ok().filter(|n| *n > 0);
@@ -133,7 +136,8 @@ pub(super) fn parse(spec: &SubmittedSpec, mode: Mode) -> Result<Option<Autoscale
                 / 100
         }
         Metric::Memory => {
-            let kib = allowed(limits.memory_bytes, reserved.memory_bytes, 1_024).ok_or_else(|| {
+            let kib = allowed(limits.memory_bytes, reserved.memory_bytes, 1_024);
+            let kib = kib.or(third_party_metric.map(|_| THIRD_PARTY_KIB)).ok_or_else(|| {
                 invalid(format!(
                     "label {METRIC_LABEL}: scaling by memory needs a memory limit or reservation"
                 ))
@@ -205,7 +209,8 @@ pub fn parse_duration(text: &str) -> Option<Millis> {
     secs.checked_mul(1_000).map(Millis)
 }
 
-type ThirdPartySettings<'s> = ((u32, u32), Option<&'s str>);
+/// The range, the target, and the metric unless it is CPU.
+type ThirdPartySettings<'s> = ((u32, u32), Option<&'s str>, Option<Metric>);
 
 /// Parses a third-party autoscaler's labels. Returns `None` if there are none, and an error if they are unsupported.
 fn parse_third_party(spec: &SubmittedSpec) -> Option<Result<ThirdPartySettings<'_>, String>> {
@@ -219,12 +224,15 @@ fn parse_third_party(spec: &SubmittedSpec) -> Option<Result<ThirdPartySettings<'
     };
     let of =
         |names: [&str; 2]| names.iter().find_map(|name| label(spec, &format!("{prefix}.{name}")));
-    let metric = of(["metric", "metric"]).filter(|metric| !metric.eq_ignore_ascii_case("cpu"));
-    if let Some(metric) = metric {
-        return Some(Err(format!(
-            "the {prefix} labels scale by '{metric}', which shoal does not support in these labels: the service is not autoscaled. Use {SCALE_LABEL}=2..40 and {METRIC_LABEL}"
-        )));
-    }
+    let metric = match of(["metric", "metric"]).map(str::to_ascii_lowercase).as_deref() {
+        None | Some("cpu") => None,
+        Some("memory") => Some(Metric::Memory),
+        Some(metric) => {
+            return Some(Err(format!(
+                "the {prefix} labels scale by '{metric}', which shoal does not support in these labels: the service is not autoscaled. Use {SCALE_LABEL}=2..40 and {METRIC_LABEL}"
+            )));
+        }
+    };
     let number = |text: &str| text.parse::<u32>().ok().filter(|n| *n > 0);
     let min = of(["min", "minimum"]).and_then(number).unwrap_or(1);
     let Some(max) = of(["max", "maximum"]).and_then(number) else {
@@ -240,7 +248,7 @@ fn parse_third_party(spec: &SubmittedSpec) -> Option<Result<ThirdPartySettings<'
     let target = of(["target", "target"]).filter(|text| {
         text.trim_end_matches('%').parse().is_ok_and(|n: u64| (10..=95).contains(&n))
     });
-    Some(Ok(((min, max), target)))
+    Some(Ok(((min, max), target, metric)))
 }
 
 /// Returns a warning if the spec has autoscaling labels that have no effect.
@@ -349,8 +357,8 @@ mod tests {
                 "a minimum of 5 replicas and a maximum of 3",
             ),
             (
-                json!({ "swarm.autoscaler": "true", "swarm.autoscaler.max": "5", "swarm.autoscaler.metric": "memory" }),
-                "memory",
+                json!({ "swarm.autoscaler": "true", "swarm.autoscaler.max": "5", "swarm.autoscaler.metric": "disk" }),
+                "disk",
             ),
         ] {
             assert_eq!(read(labels.clone(), Value::Null), Ok(None));
@@ -359,6 +367,19 @@ mod tests {
         assert_eq!(warning(&json!({ "Labels": { "swarm.autoscaler": "false" } })), None);
         let alone = json!({ "Labels": { "shoal.scale.target": "70" } });
         assert!(warning(&alone).unwrap().contains("no effect without shoal.scale,"));
+    }
+
+    #[test]
+    fn other_autoscalers_scale_by_memory_with_or_without_a_limit() {
+        let labels = json!({
+            "swarm.autoscaler": "true", "swarm.autoscaler.max": "5", "swarm.autoscaler.metric": "Memory",
+            "swarm.autoscaler.target": "50",
+        });
+        let limited = json!({ "Limits": { "MemoryBytes": 100 << 20 } });
+        for (resources, mib) in [(limited, 50), (Value::Null, 1_024)] {
+            let found = read(labels.clone(), resources).unwrap().unwrap();
+            assert_eq!((found.metric, found.target_load), (Metric::Memory, mib * 1_024));
+        }
     }
 
     #[test]
