@@ -147,7 +147,7 @@ impl Reconciler<'_> {
 
     /// Moves misplaced slots with replicated volumes. The task must stop before its successor starts, since both write
     /// the same data. It therefore keeps running until a host with the data can take it, or until it is certain that
-    /// none can.
+    /// none can. An update that no host satisfies does not stop it.
     fn release_misplaced_stateful(&mut self, pass: ServicePass, refusal: &Refusal) {
         let ServicePass { service, spec, now } = pass;
         let Some(occupancy) = self.env.view.occupancy(service.id) else { return };
@@ -159,7 +159,16 @@ impl Reconciler<'_> {
         let some_fit = cluster.hosts().any(|host| fits(host.id) && belongs(host.id));
         let copies = spec.replication.as_ref().is_some_and(|replication| replication.copies > 0);
         let waits = matches!(refusal, Refusal::Closed(_)) || copies && some_fit;
+        let is_exempt = !matches!(refusal, Refusal::Closed(_))
+            && !some_fit
+            && self.slots.is_exempt_from_constraints(self.env, service);
         for slot_id in self.tasks.slot_ids(service.id) {
+            let run = self.tasks.slots().get(&slot_id).and_then(|own| own.run.as_ref());
+            let keeps_running = is_exempt && run.is_some_and(|run| !run.is_unstarted());
+            self.apply_step(Step::Remark(NO_HOST, keeps_running), pass, slot_id);
+            if keeps_running {
+                continue;
+            }
             if service.is_companion_slot(slot_id.slot) {
                 // On a drained host it leaves with its owner.
                 if !matches!(refusal, Refusal::Closed(_)) {
@@ -188,9 +197,7 @@ pub(crate) fn unsatisfiable_constraints_warning(
     new: &ServiceSpec,
 ) -> Option<String> {
     let constraints_changed = old.is_some_and(|old| old.constraints != new.constraints);
-    let is_replicated =
-        new.replication.is_some() || old.is_some_and(|old| old.replication.is_some());
-    if !constraints_changed || new.mode != Mode::Replicated || new.runs_once() || is_replicated {
+    if !constraints_changed || new.mode != Mode::Replicated || new.runs_once() {
         return None;
     }
     let (cluster, request) = (view.cluster(), request(id, new));

@@ -66,7 +66,7 @@ impl Tasks {
             SlotEdit::Recorded(at) => own.recorded = Some(at),
             SlotEdit::Volume { pending, remark } => {
                 own.awaits_volume = pending;
-                for run in own.runs_mut().filter(|run| !run.waits_for_capacity()) {
+                for run in own.runs_mut().filter(|run| !run.has_blocked_update()) {
                     run.remark.clone_from(&remark);
                 }
             }

@@ -104,6 +104,11 @@ impl TaskRun {
         self.remark.as_deref() == Some(NO_CAPACITY)
     }
 
+    /// Whether its update waits for capacity, or for a host that satisfies the constraints.
+    pub(crate) fn has_blocked_update(&self) -> bool {
+        self.waits_for_capacity() || self.remark.as_deref() == Some(NO_HOST)
+    }
+
     /// Whether no container has been requested for it yet.
     pub(crate) fn is_unstarted(&self) -> bool {
         matches!(self.stage, Stage::Preparing(_) | Stage::Prepared | Stage::Queued)

@@ -71,6 +71,21 @@ fn explanation_names_the_data_that_a_replica_waits_for() {
     );
 }
 
+#[test]
+fn an_update_that_no_host_satisfies_leaves_the_writer_running() {
+    let mut host = Host::new(&spec(1));
+    let before: Vec<String> = host.engine.keys().cloned().collect();
+    for (constraints, is_reported) in [(json!(["node.hostname==typo"]), true), (json!([]), false)] {
+        host.update(|spec| {
+            spec["TaskTemplate"]["Placement"] = json!({ "Constraints": constraints })
+        });
+        host.advance(60_000);
+        assert!(host.running().len() == 1 && host.engine.keys().eq(&before), "{:?}", host.engine);
+        let tasks = format!("{:?}", host.node.tasks());
+        assert_eq!(tasks.contains("no node satisfies the constraints"), is_reported, "{tasks}");
+    }
+}
+
 /// The relevant fields of a stored writer term.
 #[derive(Debug, Deserialize)]
 struct StoredTerm {
