@@ -2,11 +2,11 @@
 
 use std::collections::BTreeMap;
 use std::fs::File;
-use std::io::{self, BufReader, Read};
+use std::io::{self, BufRead, BufReader, Read};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
-use flate2::bufread::MultiGzDecoder;
+use flate2::bufread::GzDecoder;
 use rustix::fs::{
     AtFlags, FileType, Mode, OFlags, fchmod, linkat, mkdirat, mknodat, openat, symlinkat, syncfs,
     unlinkat,
@@ -54,7 +54,7 @@ fn decompressed(from: &mut dyn Read) -> Result<Box<dyn Read + '_>, Error> {
     let input = BufReader::with_capacity(CHUNK, io::Cursor::new(start.clone()).chain(from));
     Ok(match start[..] {
         _ if block.as_ref().is_some_and(Header::has_valid_checksum) => Box::new(input),
-        [0x1f, 0x8b, ..] => Box::new(BufReader::new(MultiGzDecoder::new(input))),
+        [0x1f, 0x8b, ..] => Box::new(BufReader::new(GzipMembers(Some(GzDecoder::new(input))))),
         // A data frame, or the skippable frame that pzstd begins with.
         [0x28, 0xb5, 0x2f, 0xfd, ..] | [0x50..=0x5f, 0x2a, 0x4d, 0x18, ..] => {
             Box::new(BufReader::new(zstd::Decoder::with_buffer(input).map_err(Error::Stream)?))
@@ -62,6 +62,29 @@ fn decompressed(from: &mut dyn Read) -> Result<Box<dyn Read + '_>, Error> {
         _ if block.is_some() => Box::new(input),
         _ => return Err(not_a_tar(&start)),
     })
+}
+
+/// Decodes concatenated gzip members. Like gzip, it skips the zeros with which bsdtar pads its output to a whole block.
+struct GzipMembers<R>(Option<GzDecoder<R>>);
+
+impl<R: BufRead> Read for GzipMembers<R> {
+    fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
+        while let Some(member) = &mut self.0 {
+            let read = member.read(into)?;
+            if read > 0 || into.is_empty() {
+                return Ok(read);
+            }
+            let rest = member.get_mut().fill_buf()?;
+            let (zeros, is_end) =
+                (rest.iter().take_while(|byte| **byte == 0).count(), rest.is_empty());
+            member.get_mut().consume(zeros);
+            if zeros == 0 {
+                let next = self.0.take().filter(|_| !is_end);
+                self.0 = next.map(|member| GzDecoder::new(member.into_inner()));
+            }
+        }
+        Ok(0)
+    }
 }
 
 /// Converts an archive path to a name within the volume. Returns `None` if it is absolute, contains `..` or is too

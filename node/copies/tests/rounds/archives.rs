@@ -147,6 +147,13 @@ fn a_truncated_or_damaged_archive_is_refused() {
             assert!(import_error(&packed[..end]).contains("truncated"), "{end}");
         }
     }
+    let members = plain.chunks(1_000).flat_map(|part| {
+        let mut member = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
+        member.write_all(part).unwrap();
+        member.finish().unwrap()
+    });
+    let padded: Vec<u8> = members.chain([0; 10_240]).collect();
+    assert_equal(volume.path(), imported(&padded).path(), "several members, padded");
     let checksum = gzip.len() - 6;
     gzip[checksum] ^= 1;
     assert!(import_error(&gzip).contains("checksum"));
