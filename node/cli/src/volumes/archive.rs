@@ -174,6 +174,9 @@ pub(super) async fn import(
     let response = progress.show_during(quiet, work).await.map_err(|error| {
         read_error.try_recv().map_or_else(|_| restore_failure(error), unreadable)
     })?;
+    for warning in response["warnings"].as_array().into_iter().flatten() {
+        note(format!("warning: {}", text(warning)));
+    }
     let (size, host) = (output::bytes(progress.bytes()), text(&response["host"]));
     print_line(format!("imported {volume} on {host}: {size}"))
 }

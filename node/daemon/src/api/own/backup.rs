@@ -14,7 +14,7 @@ use hyper::body::Frame;
 use membership::id::NodeId;
 use node::io::answers::MemberInfo;
 use node::io::command::Command;
-use node::query::volumes::VolumeHost;
+use node::query::volumes::{ServiceMount, VolumeHost};
 use serde::Deserialize;
 use serde_json::json;
 
@@ -152,7 +152,8 @@ pub(crate) async fn import(
         let host = import_host(&api, &volume, options.node.as_deref()).await?;
         check_writer_idle(&api, &volume, &host).await?;
         admin(&api)?.import_on(&host, volume.clone(), &mut archive).await?;
-        Ok(Json(json!({ "host": host.name })).into_response())
+        let warning = unused_warning(&api.backend.volume_catalog().await.mounts, &volume);
+        Ok(Json(json!({ "host": host.name, "warnings": Vec::from_iter(warning) })).into_response())
     };
     let result = imported.await;
     if result.is_err() {
@@ -160,6 +161,16 @@ pub(crate) async fn import(
         tokio::spawn(tokio::time::timeout(DRAIN_TIMEOUT, drain));
     }
     result
+}
+
+/// Warns if no service will see the imported data. A stack's prefix is easily forgotten.
+fn unused_warning(mounts: &[ServiceMount], volume: &str) -> Option<String> {
+    if mounts.iter().any(|mount| mount.names(volume)) {
+        return None;
+    }
+    let prefixed = mounts.iter().find(|mount| mount.source.ends_with(&format!("_{volume}")));
+    let hint = prefixed.map(|mount| format!("; did you mean {}?", mount.source));
+    Some(format!("no service mounts volume {volume} yet{}", hint.unwrap_or_default()))
 }
 
 /// The last writer if it is reachable, or else this node.
@@ -219,4 +230,18 @@ pub(crate) async fn force_promote(
         admin(&api)?.start(&host, Operation::Take { volume })?.finished().await?;
     }
     Ok(StatusCode::NO_CONTENT)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_import_that_no_service_mounts_suggests_the_stacks_volume() {
+        let source = "shop_db".to_owned();
+        let mounts = [ServiceMount { service: "db".to_owned(), source, context: json!({}) }];
+        assert_eq!(unused_warning(&mounts, "shop_db"), None);
+        assert!(unused_warning(&mounts, "db").unwrap().ends_with("did you mean shop_db?"));
+        assert!(unused_warning(&mounts, "files").unwrap().ends_with("volume files yet"));
+    }
 }
