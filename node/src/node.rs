@@ -11,6 +11,8 @@ mod engine;
 mod members;
 mod messages;
 
+use std::collections::BTreeSet;
+
 use membership::id::{CellId, ClusterId, Incarnation, NodeId, ServiceId};
 use membership::member::Profile;
 use membership::record::Record;
@@ -75,6 +77,8 @@ pub struct Node {
     pub(crate) scaling: Scaling,
     pub(crate) provisioning: ProvisionerState,
     pub(crate) volumes: Volumes,
+    /// The members that have refused this node as removed since they were last connected.
+    refused_by: BTreeSet<NodeId>,
     timers: Timers,
 }
 
@@ -149,6 +153,7 @@ impl Node {
             scaling: Scaling::at_start(),
             provisioning: ProvisionerState::default(),
             volumes: Volumes::at_start(),
+            refused_by: BTreeSet::new(),
             env,
         }
     }

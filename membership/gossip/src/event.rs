@@ -32,7 +32,7 @@ pub enum GossipEvent {
         /// The source address of its packets.
         observed: SocketAddr,
     },
-    /// The last connection to the peer closed.
+    /// The last connection to the peer closed, or the peer refused a new one because this node was removed.
     Disconnected { peer: NodeId, reason: DisconnectReason },
     /// The result of [`crate::GossipHandle::check_port`].
     PortChecked { target: NodeId, status: PortStatus },

@@ -60,7 +60,7 @@ pub enum Input {
     Disconnected {
         peer: NodeId,
     },
-    /// A peer closed its connection because this node was removed from the cluster.
+    /// A peer closed or refused a connection because this node was removed from the cluster.
     Removed {
         by: NodeId,
     },

@@ -89,6 +89,7 @@ impl Node {
 
     pub(super) fn on_connected(&mut self, peer: NodeId, addr: SocketAddr, now: Now) {
         self.peers.set_connected(peer, true);
+        self.refused_by.remove(&peer);
         if self.env.view.set_peer_addr(peer, addr, now) {
             self.members_changed(now);
         }
@@ -99,11 +100,18 @@ impl Node {
     /// and start all their replicas.
     pub(super) fn on_removed(&mut self, by: NodeId, now: Now) {
         self.peers.set_connected(by, false);
+        let members = self.env.view.members();
+        let is_first = self.refused_by.insert(by);
         // A partitioned host may have removed all the others. Its verdict must not stop the rest of the cluster.
-        if !matches!(
-            self.env.view.members().state(by),
-            Some(MemberState::Alive | MemberState::Draining)
-        ) {
+        let is_credible =
+            matches!(members.state(by), Some(MemberState::Alive | MemberState::Draining))
+                || members.is_majority(self.refused_by.iter().copied());
+        if !is_credible {
+            let text = format!(
+                "{} refuses this node as removed from the cluster. If an operator removed it, stop shoal and its containers here, or they duplicate the cluster's replicas",
+                self.env.view.node_name(by)
+            );
+            self.env.out.extend(is_first.then_some(Effect::Notice(Notice::Warning { text })));
             return;
         }
         if let Some(record) =

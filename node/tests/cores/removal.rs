@@ -103,3 +103,15 @@ fn a_member_that_is_not_alive_cannot_declare_this_node_removed() {
     assert_eq!(host.running(), running);
     assert!(host.node.members().iter().any(|it| it.is_me && it.state == MemberState::Alive));
 }
+
+#[test]
+fn a_node_that_missed_its_removal_stops_its_tasks_once_a_majority_refuses_it() {
+    let mut host = first_member(3);
+    host.advance(60_000);
+    for (by, running) in [(1, 3), (1, 3), (2, 0)] {
+        host.feed(Input::Removed { by: id(by) });
+        host.advance(10_000);
+        assert_eq!(host.running().len(), running);
+    }
+    assert!(host.restart().running().is_empty());
+}

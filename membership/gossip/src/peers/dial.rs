@@ -11,7 +11,7 @@ use tokio::time::{Instant, sleep_until, timeout};
 use tracing::debug;
 
 use crate::dial_error::DialError;
-use crate::event::GossipEvent;
+use crate::event::{DisconnectReason, GossipEvent};
 use crate::frame::CloseCode;
 use crate::lock::locked;
 use crate::peers::admission;
@@ -48,6 +48,10 @@ async fn dial_member(net: Arc<Net>, target: DialTarget) {
     let result = dial_once(&net, target.addr, Some(target.node)).await;
     if let Err(error) = &result {
         debug!(node = %target.node, %error, "could not connect");
+    }
+    if matches!(result, Err(DialError::Removed { .. })) {
+        let (peer, reason) = (target.node, DisconnectReason::Removed);
+        let _ = net.events.send(GossipEvent::Disconnected { peer, reason }).await;
     }
     let result = result.as_ref().map(|_| ());
     let dropped = locked(&net.peers).on_dial_finished(target.node, result, Instant::now());

@@ -115,6 +115,21 @@ async fn removed_node_is_disconnected_with_the_reason() {
 }
 
 #[tokio::test]
+async fn node_that_was_removed_while_it_was_down_is_told_so() {
+    let token = Token::generate().unwrap();
+    let (a, mut b) = (setup(&token).start().await, setup(&token).start().await);
+    a.handle.set_refused(BTreeSet::from([b.id()]));
+    b.handle.set_peers([(a.id(), a.handle.advertised())].into());
+    let refusal = b
+        .wait("a refusal", |event| match event {
+            GossipEvent::Disconnected { peer, reason } => Some((peer, reason)),
+            _ => None,
+        })
+        .await;
+    assert_eq!(refusal, (a.id(), DisconnectReason::Removed));
+}
+
+#[tokio::test]
 async fn second_process_with_the_same_key_is_detected() {
     let token = Token::generate().unwrap();
     let mut a = setup(&token).start().await;
