@@ -8,6 +8,7 @@ use crate::io::answers::{DesiredState, TaskInfo};
 use crate::node::Node;
 use crate::slot::{Phase, Slot, SlotId, TaskState};
 use crate::spec::ServiceSpec;
+use crate::tasks::own_slot::{NO_CAPACITY, NO_HOST};
 use crate::view::occupancy::is_desired;
 
 /// Grace period before reporting replicas that are starting without an error while others run.
@@ -61,8 +62,11 @@ impl Node {
                 Some(_) => self.job_outage(service),
                 None => self.replica_outage(service, spec, now),
             };
-            outages.extend(found.into_iter().chain(paused_update(service)).map(|(kind, text)| {
-                Outage { kind, subject: name.to_owned(), text: format!("service {name}: {text}") }
+            let update = paused_update(service).or_else(|| self.blocked_update(service));
+            outages.extend(found.into_iter().chain(update).map(|(kind, text)| Outage {
+                kind,
+                subject: name.to_owned(),
+                text: format!("service {name}: {text}"),
             }));
         }
         outages.sort();
@@ -140,6 +144,16 @@ impl Node {
         claimed.filter(|slot| is_desired(spec, *slot)).filter(is_abandoned).count() as u64
     }
 
+    /// An update for which no host is suitable. The old tasks keep running, but a failed one cannot be replaced.
+    fn blocked_update(&self, service: &Service) -> Option<(OutageKind, String)> {
+        let claims =
+            self.env.view.claims().slots(service.id).flat_map(|(_, holders)| holders.iter());
+        let live = claims.filter(|(node, _)| self.env.view.members().holds_claims(*node));
+        let mut errors = live.filter_map(|(_, claim)| claim.task.error.as_deref());
+        let why = errors.find(|error| [NO_HOST, NO_CAPACITY].contains(error))?;
+        Some((OutageKind::UpdatePaused, with_remedy(why, service)))
+    }
+
     fn job_outage(&self, service: &Service) -> Option<(OutageKind, String)> {
         let count = Some(service.ended().failed.slots().count()).filter(|count| *count > 0)?;
         let mut tasks = Vec::new();
@@ -165,12 +179,15 @@ fn has_failed(state: TaskState) -> bool {
 
 fn paused_update(service: &Service) -> Option<(OutageKind, String)> {
     let status = service.rollout.as_ref()?.status();
-    let text = format!(
-        "{}. Deploy a corrected spec, or run `shoal service rollback {}`",
-        status.message,
-        service.name()
-    );
+    let text = with_remedy(&status.message, service);
     status.state.ends_with("paused").then_some((OutageKind::UpdatePaused, text))
+}
+
+fn with_remedy(problem: &str, service: &Service) -> String {
+    format!(
+        "{problem}. Deploy a corrected spec, or run `shoal service rollback {}`",
+        service.name()
+    )
 }
 
 fn duration(span: Millis) -> String {
