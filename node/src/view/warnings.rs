@@ -1,7 +1,7 @@
 //! Persistent warnings about volumes, members and networks: cluster states that lose data or availability at the next
 //! failure.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use membership::member::{MemberState, Profile};
 use placement::Constraint;
@@ -20,6 +20,7 @@ impl View {
             return vec!["this node was removed from the cluster and runs no tasks. To join again as a new node, stop shoal and delete its data directory".to_owned()];
         }
         let mut warnings = self.replaced_members();
+        warnings.extend(self.duplicate_names());
         warnings.extend(self.quorum_warning(self.members().quorum()));
         warnings.extend(self.unfenced_warning());
         warnings.extend(self.replicating().filter_map(|(_, spec)| plain_volume_warning(spec)));
@@ -118,6 +119,22 @@ impl View {
             )
         };
         replaced.map(warning).collect()
+    }
+
+    /// Warns of live members with one name, as hosts made from one disk image often have.
+    fn duplicate_names(&self) -> impl Iterator<Item = String> {
+        let mut counts: BTreeMap<String, usize> = BTreeMap::new();
+        let is_up = |(id, member): &(_, &MemberEntry)| {
+            member.state.holds_claims() && (member.profile.is_some() || self.owner == Some(*id))
+        };
+        for (_, member) in self.members().iter().filter(is_up) {
+            *counts.entry(member.name()).or_default() += 1;
+        }
+        counts.into_iter().filter(|(name, count)| *count > 1 && !name.is_empty()).map(|(name, count)| {
+            format!(
+                "{count} members are named {name}, so a node.hostname constraint matches each of them. Give each its own `name` in its settings, and restart shoal there"
+            )
+        })
     }
 }
 

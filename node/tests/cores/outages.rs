@@ -1,11 +1,13 @@
 //! A core's reports for `shoal status`: service outages, and spec warnings that persist until their cause is fixed.
 
-use node::Input;
+use membership::fact::FactKey;
+use membership::member::Profile;
 use node::io::runtime::RuntimeEvent;
 use node::query::outages::OutageKind;
+use node::{Input, Settings};
 use serde_json::{Value, json};
 
-use crate::harness::now;
+use crate::harness::{core, fact, now, profile, records};
 use crate::host::Host;
 
 fn web(replicas: u32, restart: Value) -> Value {
@@ -106,4 +108,16 @@ fn a_host_with_a_full_disk_keeps_its_replicas_and_gets_no_new_ones() {
     host.feed(Input::Runtime(RuntimeEvent::DiskFull(false)));
     host.advance(2_000);
     assert_eq!(host.running().len(), 2);
+}
+
+#[test]
+fn live_members_with_one_name_are_reported() {
+    let (mut node, _) = core(0, 1, records(2, 0), &Settings::lan(), 0);
+    node.handle(now(0), Input::Tick);
+    for (seq, name, warns) in [(1, "host-0", true), (2, "host-1", false)] {
+        let profile = Profile { name: name.to_owned(), ..profile(1) };
+        node.handle(now(seq), Input::Fact(fact(seq, FactKey::Profile, &profile)));
+        let warnings = node.active_warnings().join("\n");
+        assert_eq!(warnings.contains("2 members are named host-0"), warns, "{warnings}");
+    }
 }
