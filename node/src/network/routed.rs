@@ -156,7 +156,15 @@ pub(crate) fn route_warnings(view: &View, service: ServiceId, parsed: &ServiceSp
     route_errors(view, &parsed.submitted).into_iter().chain(closed).chain(unreached).collect()
 }
 
-/// Errors in the route labels of a spec. Empty if no node accepts HTTP requests.
+fn runs_traefik(view: &View) -> bool {
+    view.services().iter().any(|service| {
+        let image = &service.submitted.container().image;
+        let name = image.rsplit('/').next().and_then(|last| last.split([':', '@']).next());
+        name == Some("traefik")
+    })
+}
+
+/// Errors in the route labels of a spec. Empty if the labels are meant for Traefik, which supports more of them.
 pub(crate) fn route_errors(view: &View, spec: &SubmittedSpec) -> Vec<String> {
     let has_routers =
         |labels: &StringMap| labels.keys().any(|name| name.starts_with("traefik.http.routers."));
@@ -166,7 +174,11 @@ pub(crate) fn route_errors(view: &View, spec: &SubmittedSpec) -> Vec<String> {
     if has_routers(&spec.container().labels) && !has_routers(&spec.labels) {
         errors.push("the container's traefik.* labels define no route: they belong on the service (deploy.labels, or --label)".to_owned());
     }
-    if errors.is_empty() || has_http_ingress(view) { errors } else { Vec::new() }
+    if errors.is_empty() || has_http_ingress(view) || !runs_traefik(view) {
+        errors
+    } else {
+        Vec::new()
+    }
 }
 
 /// Messages for operators about routes that reject all requests.

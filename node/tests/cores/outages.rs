@@ -95,6 +95,15 @@ fn warnings_about_a_spec_last_until_it_is_corrected() {
 }
 
 #[test]
+fn an_invalid_route_is_reported_unless_the_cluster_runs_traefik() {
+    for (image, count) in [("traefik/whoami", 1), ("docker.io/library/traefik:v3@sha256:12", 0)] {
+        let mut spec = web(0, Value::Null);
+        spec["TaskTemplate"]["ContainerSpec"] = json!({ "Image": image, "Labels": { "traefik.http.routers.a.rule": "Host(`a.test`)" } });
+        assert_eq!(Host::new(&spec).node.spec_warnings().len(), count, "{image}");
+    }
+}
+
+#[test]
 fn a_host_with_a_full_disk_keeps_its_replicas_and_gets_no_new_ones() {
     let task = json!({ "ContainerSpec": { "Image": "x" } });
     let mut host = Host::new(&json!({ "Name": "web", "TaskTemplate": task }));
