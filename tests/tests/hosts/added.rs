@@ -151,6 +151,7 @@ fn wait_for_unit(host: &Host, property: &str, is_expected: impl Fn(&str) -> bool
         let value = value.map_err(|error| format!("{error:#}"))?;
         if is_expected(value.trim()) { Ok(()) } else { Err(value) }
     })
+    .map(drop)
 }
 
 /// Runs the provisioning hook from docs/guides/host-provisioning.md on h0, with a fake cloud CLI that prints the new
