@@ -1,0 +1,179 @@
+//! A cluster of hundreds of nodes with a published port, for which every node needs a block of the ingress network.
+//!
+//! The first and the last member are real hosts. The members in between are shoal processes with their own addresses
+//! and a [mock engine](crate::mock_engine) each, which share a third host. The replica runs on the first member and is
+//! requested through the last, so the request depends on the block that is allocated after all others.
+
+use std::collections::BTreeSet;
+use std::net::Ipv4Addr;
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
+
+use anyhow::{Result, ensure};
+use tests::image::BUSYBOX;
+use tests::process::Process;
+use tests::shoal::PORT;
+use tests::{Engine, Host, Testbed, run, secs, wait_for, words};
+use tokio::runtime::Runtime;
+
+use crate::count_verdicts;
+use crate::mock_engine::MockEngine;
+
+pub(crate) const HOSTS: usize = 3;
+const FIRST: usize = 0;
+const LAST: usize = 1;
+const SHARED: usize = 2;
+
+/// The addresses of the nodes on the shared host. They are routed, because the kernel limits the neighbour entries of
+/// all namespaces together to 1,024.
+const SHARED_SUBNET: Ipv4Addr = Ipv4Addr::new(192, 168, 0, 0);
+const PUBLISHED_PORT: &str = "8080";
+const SERVER: &str = "mkdir /www; echo served > /www/index.html; exec httpd -f -p 80 -h /www";
+const JOIN_TIMEOUT: Duration = secs(300);
+const IDLE_SPAN: Duration = secs(20);
+
+/// A node on the shared host.
+struct SharedNode {
+    process: Process,
+    engine: MockEngine,
+    api: Engine,
+    log: PathBuf,
+}
+
+pub(crate) fn measure(mut bed: Testbed, members: usize, batch: usize) -> Result<()> {
+    // Each mock engine holds several event streams open.
+    let (pid, limit) =
+        (std::process::id().to_string(), format!("--nofile={}:", 1024 + 10 * members));
+    run::tool(["prlimit", "--pid", &pid, &limit])?;
+    let runtime =
+        tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
+    let token = start_first(&mut bed)?;
+    let started = Instant::now();
+    let mut nodes: Vec<SharedNode> = Vec::new();
+    while nodes.len() < members - 2 {
+        let joining = nodes.len()..(nodes.len() + batch).min(members - 2);
+        for index in joining.clone() {
+            nodes.push(start_shared(&bed, &runtime, index, &token)?);
+        }
+        for node in &nodes[joining] {
+            wait_ready(&node.api, 1 + nodes.len())?;
+        }
+        wait_blocks(&[bed.host(FIRST)], &nodes)?;
+        println!("{:4} s: {} members", started.elapsed().as_secs(), 1 + nodes.len());
+    }
+    let seed = seed(&bed);
+    let settings = bed.host_mut(LAST).shoal_settings();
+    (settings.joins, settings.token) = (vec![seed], Some(token));
+    bed.host_mut(LAST).start_shoal()?;
+    let hosts = [bed.host(FIRST), bed.host(LAST)];
+    let apis = nodes.iter().map(|node| node.api.clone()).chain(hosts.map(Host::shoal_api));
+    apis.rev().try_for_each(|api| wait_ready(&api, members))?;
+    wait_blocks(&hosts, &nodes)?;
+    println!(
+        "{:4} s: {members} members report each other as ready, and have distinct address blocks",
+        started.elapsed().as_secs()
+    );
+    request_port(&bed)?;
+    println!("the last member serves the published port from the replica on the first");
+    print_cost(&nodes)?;
+    let logs = nodes.iter().map(|node| node.log.clone()).chain(hosts.map(|host| host.log("shoal")));
+    let (down, unstable) = count_verdicts(logs)?;
+    println!("verdicts in all logs: {down} down, {unstable} unstable");
+    bed.done()
+}
+
+/// Sets up the routes, and starts the first member and the service. Returns the join token.
+fn start_first(bed: &mut Testbed) -> Result<String> {
+    let (subnet, shared) = (format!("{SHARED_SUBNET}/16"), bed.host(SHARED));
+    shared.tool(&words("ip route add local {} dev lo", &[&subnet]))?;
+    // Every node syncs every admission, which one disk cannot do for hundreds of nodes.
+    let data = shared.shoal_data().display().to_string();
+    shared.tool(&words("mount -t tmpfs nodes {}", &[&data]))?;
+    for host in [FIRST, LAST] {
+        bed.host(host).tool(&words("ip route add {} via {}", &[&subnet, shared.address()]))?;
+    }
+    bed.shoal_up(1)?;
+    let first = bed.host(FIRST);
+    let create = "service create --detach --name web --constraint {} --publish {} {} sh -c {}";
+    let (constraint, port) =
+        (format!("node.hostname=={}", first.name()), format!("{PUBLISHED_PORT}:80"));
+    first.shoal_with(&words(create, &[&constraint, &port, BUSYBOX, SERVER]))?;
+    bed.wait_running("web", 1, secs(60))?;
+    Ok(first.shoal(["token"])?.trim().to_owned())
+}
+
+fn seed(bed: &Testbed) -> String {
+    format!("{}:{PORT}", bed.host(FIRST).address())
+}
+
+fn start_shared(bed: &Testbed, runtime: &Runtime, index: usize, token: &str) -> Result<SharedNode> {
+    let (host, name) = (bed.host(SHARED), format!("n{index}"));
+    let socket = |kind: &str| host.directory().join(format!("{name}.{kind}.sock"));
+    let engine = MockEngine::serve(runtime, &socket("engine"))?;
+    let api = Engine::at(&socket("api"));
+    let address = Ipv4Addr::from_bits(SHARED_SUBNET.to_bits() + 1 + u32::try_from(index)?);
+    let mut argv = host.shoal_up_argv()?;
+    for (flag, value) in [
+        ("--name", name.clone()),
+        ("--listen", format!("{address}:{PORT}")),
+        ("--advertise", format!("{address}:{PORT}")),
+        ("--data-dir", host.shoal_data().join(&name).display().to_string()),
+        ("--api", api.url()),
+        ("--docker", Engine::at(&socket("engine")).url()),
+        ("--join", seed(bed)),
+    ] {
+        if let Some(at) = argv.iter().position(|word| word == flag) {
+            argv.drain(at..at + 2);
+        }
+        argv.extend([flag.to_owned(), value]);
+    }
+    let process = host.spawn(&name, &argv, &[("SHOAL_TOKEN".to_owned(), token.to_owned())])?;
+    Ok(SharedNode { process, engine, api, log: host.log(&name) })
+}
+
+fn wait_ready(api: &Engine, members: usize) -> Result<()> {
+    let check = || {
+        let nodes = api.nodes().map_err(|error| format!("{error:#}"))?;
+        let ready = nodes.iter().filter(|node| node.ready).count();
+        if ready == members { Ok(()) } else { Err(format!("{ready} are ready")) }
+    };
+    wait_for(&format!("{members} members at {}", api.url()), JOIN_TIMEOUT, check).map(drop)
+}
+
+/// Waits until every engine has the ingress network, each with a different address.
+fn wait_blocks(hosts: &[&Host], nodes: &[SharedNode]) -> Result<()> {
+    let inspect = ["network", "inspect", "-f", "{{(index .IPAM.Config 0).Gateway}}", "ingress"];
+    let check = || {
+        let real =
+            hosts.iter().filter_map(|host| Some(host.docker(inspect).ok()?.trim().to_owned()));
+        let mock = nodes.iter().filter_map(|node| node.engine.gateway("ingress"));
+        match real.chain(mock).collect::<BTreeSet<_>>().len() {
+            distinct if distinct == hosts.len() + nodes.len() => Ok(()),
+            distinct => Err(format!("{distinct} distinct blocks")),
+        }
+    };
+    wait_for("an address block for each member", JOIN_TIMEOUT, check).map(drop)
+}
+
+fn request_port(bed: &Testbed) -> Result<()> {
+    let url = format!("http://{}:{PUBLISHED_PORT}/", bed.host(LAST).address());
+    let curl = words("curl -sSf --noproxy * --max-time 5 {}", &[&url]);
+    let request = || bed.host(SHARED).tool(&curl).map_err(|error| format!("{error:#}"));
+    let (body, _) = wait_for("the published port", secs(60), request)?;
+    ensure!(body.trim() == "served", "unexpected response: {body}");
+    Ok(())
+}
+
+fn print_cost(nodes: &[SharedNode]) -> Result<()> {
+    let cpu_time = || nodes.iter().map(|node| node.process.cpu_time()).sum::<Result<Duration>>();
+    let before = cpu_time()?;
+    std::thread::sleep(IDLE_SPAN);
+    let count = nodes.len() as f64;
+    let percent = 100.0 * (cpu_time()? - before).div_duration_f64(IDLE_SPAN) / count;
+    let bytes: u64 = nodes.iter().map(|node| node.process.anonymous_bytes()).sum();
+    println!(
+        "mean of the next {IDLE_SPAN:?}: {percent:.2}% of a core and {:.1} MB of anonymous memory per node",
+        bytes as f64 / 1e6 / count
+    );
+    Ok(())
+}
