@@ -61,7 +61,7 @@ pub enum Message {
     Welcome {
         facts: u32,
     },
-    /// The sender's wall-clock time. `asks` requests the receiver's time in return. Since protocol 2.
+    /// The sender's wall-clock time. `asks` requests the receiver's time in return.
     Time {
         wall: Wall,
         asks: bool,

@@ -232,8 +232,8 @@ mod tests {
     #[test]
     fn probe_load_is_balanced() {
         let rings = Rings::new(&members(200));
-        let most = members(200).iter().map(|m| rings.observed_by(*m).len()).max();
-        assert!(most.is_some_and(|most| most <= 3 * K), "{most:?}");
+        let max = members(200).iter().map(|m| rings.observed_by(*m).len()).max();
+        assert!(max.is_some_and(|max| max <= 3 * K), "{max:?}");
     }
 
     #[test]

@@ -453,7 +453,7 @@ impl Node {
             .unwrap_or_else(|| format!("{:?}", conflict.key.kind));
         let winner =
             self.env.view.registers().get(&conflict.key).map(|r| self.env.view.node_name(r.writer));
-        let what = if loser.is_tombstone() {
+        let edit = if loser.is_tombstone() {
             "the removal"
         } else if conflict.key.kind == Kind::Scale {
             "the replica count"
@@ -461,7 +461,7 @@ impl Node {
             "the edit"
         };
         let text = format!(
-            "CONFLICT {name}: {what} made on {} was superseded by one made on {} at the same time; it is kept until it is dismissed",
+            "CONFLICT {name}: {edit} made on {} was superseded by one made on {} at the same time; it is kept until it is dismissed",
             self.env.view.node_name(loser.writer),
             winner.unwrap_or_else(|| "another node".to_owned()),
         );

@@ -105,9 +105,9 @@ mod tests {
     use crate::tests::worlds::{equal_hosts, host, request, worlds};
     use crate::{Holder, HostVerdict, Verdict, explain};
 
-    fn ranked(why: &crate::Explanation) -> Vec<HostVerdict> {
+    fn ranked(explanation: &crate::Explanation) -> Vec<HostVerdict> {
         let candidate = |h: &&HostVerdict| matches!(h.verdict, Verdict::Candidate { .. });
-        why.hosts.iter().filter(candidate).cloned().collect()
+        explanation.hosts.iter().filter(candidate).cloned().collect()
     }
 
     proptest! {
@@ -115,8 +115,8 @@ mod tests {
         #[test]
         fn reported_reasons_are_accurate(world in worlds(), slot in 0..40u32) {
             let cluster = world.cluster();
-            let why = explain(&cluster, &world.request, &world.held, &world.orphans, slot);
-            for pair in ranked(&why).windows(2) {
+            let explanation = explain(&cluster, &world.request, &world.held, &world.orphans, slot);
+            for pair in ranked(&explanation).windows(2) {
                 match behind(&cluster, &world.request, &pair[0], &pair[1]) {
                     Behind::Race { .. } => prop_assert!(pair[1].race_place > pair[0].race_place),
                     Behind::Holds { replicas, before } => {
@@ -141,19 +141,22 @@ mod tests {
         let held = BTreeMap::from([(1, on(0)), (2, on(3)), (3, on(1))]);
         let mut cluster = Cluster::new(hosts.clone());
         held.values().for_each(|held| _ = cluster.add_load(held.node, &request));
-        let why = explain(&cluster, &request, &held, &[], 4);
-        let order = ranked(&why);
+        let explanation = explain(&cluster, &request, &held, &[], 4);
+        let order = ranked(&explanation);
         let reasons: Vec<String> = order
             .windows(2)
             .map(|pair| behind(&cluster, &request, &pair[0], &pair[1]).to_string())
             .collect();
         // The unnamed zone has two replicas on three hosts; zone b has one on its only host.
-        assert_eq!(order[0].node, hosts[2].id, "{why}");
-        assert_eq!(reasons[0], "runs 1 of this service, the previous candidate runs 0", "{why}");
+        assert_eq!(order[0].node, hosts[2].id, "{explanation}");
+        assert_eq!(
+            reasons[0], "runs 1 of this service, the previous candidate runs 0",
+            "{explanation}"
+        );
         assert_eq!(
             reasons[2],
             "zone b (replicas: 1) ranks after zone (none) (replicas: 2), relative to size",
-            "{why}"
+            "{explanation}"
         );
     }
 }

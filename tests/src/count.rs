@@ -56,8 +56,8 @@ impl RunningContainers {
     /// Returns the difference between the highest and lowest per-host count. It is at most 1 for an even spread.
     pub fn imbalance(&self) -> usize {
         let per_host = self.per_host();
-        let most = per_host.values().max().copied().unwrap_or(0);
-        most - per_host.values().min().copied().unwrap_or(0)
+        let max = per_host.values().max().copied().unwrap_or(0);
+        max - per_host.values().min().copied().unwrap_or(0)
     }
 
     /// Returns the number of running containers per slot.

@@ -100,15 +100,15 @@ impl Watch {
     /// `before` holds the containers that were running then; leave out those of a crashed host, which reports no exits.
     pub fn min_max_running(&self, service: &str, before: &BTreeSet<String>) -> (usize, usize) {
         let mut running = before.clone();
-        let (mut fewest, mut most) = (running.len(), running.len());
+        let (mut min, mut max) = (running.len(), running.len());
         for event in self.events() {
             if event.service.as_deref() != Some(service) {
                 continue;
             }
             event.apply_to(&mut running);
-            (fewest, most) = (fewest.min(running.len()), most.max(running.len()));
+            (min, max) = (min.min(running.len()), max.max(running.len()));
         }
-        (fewest, most)
+        (min, max)
     }
 
     /// Returns the time at which `expected` containers of the service were first running on `hosts`. `before` holds the

@@ -12,10 +12,10 @@ use std::path::Path;
 pub enum TextError {
     #[error(transparent)]
     Io(#[from] io::Error),
-    #[error("it is larger than {most} bytes")]
-    TooLong { most: u64 },
-    #[error("it is saved as {what}: save it as UTF-8")]
-    Encoding { what: &'static str },
+    #[error("it is larger than {limit} bytes")]
+    TooLong { limit: u64 },
+    #[error("it is saved as {encoding}: save it as UTF-8")]
+    Encoding { encoding: &'static str },
     #[error(
         "line {line} is not UTF-8 (byte {byte:#04x}): it uses a legacy code page. Save it as UTF-8"
     )]
@@ -24,15 +24,15 @@ pub enum TextError {
     NotText { line: usize },
 }
 
-/// Reads a text file of at most `most` bytes.
+/// Reads a text file of at most `limit` bytes.
 ///
 /// # Errors
 /// See [`TextError`].
-pub fn read_text(path: &Path, most: u64) -> Result<String, TextError> {
+pub fn read_text(path: &Path, limit: u64) -> Result<String, TextError> {
     let mut bytes = Vec::new();
-    File::open(path)?.take(most.saturating_add(1)).read_to_end(&mut bytes)?;
-    if bytes.len() as u64 > most {
-        return Err(TextError::TooLong { most });
+    File::open(path)?.take(limit.saturating_add(1)).read_to_end(&mut bytes)?;
+    if bytes.len() as u64 > limit {
+        return Err(TextError::TooLong { limit });
     }
     decode(&bytes)
 }
@@ -55,7 +55,7 @@ pub fn decode(bytes: &[u8]) -> Result<String, TextError> {
     let text = match bytes {
         [0xEF, 0xBB, 0xBF, rest @ ..] => utf8(rest)?,
         [0xFF, 0xFE, 0, 0, ..] | [0, 0, 0xFE, 0xFF, ..] => {
-            return Err(TextError::Encoding { what: "UTF-32" });
+            return Err(TextError::Encoding { encoding: "UTF-32" });
         }
         [0xFF, 0xFE, rest @ ..] => utf16(rest, u16::from_le_bytes)?,
         [0xFE, 0xFF, rest @ ..] => utf16(rest, u16::from_be_bytes)?,
@@ -90,8 +90,12 @@ pub fn with_hidden_char_hint(message: &str, text: &str, at: Option<usize>) -> St
         }
         _ => None,
     });
-    let Some((ch, what)) = cause else { return message.to_owned() };
-    format!("{message}\nLine {} has U+{:04X}, {what}.", line_of(before.as_bytes()), u32::from(ch))
+    let Some((ch, description)) = cause else { return message.to_owned() };
+    format!(
+        "{message}\nLine {} has U+{:04X}, {description}.",
+        line_of(before.as_bytes()),
+        u32::from(ch)
+    )
 }
 
 fn line_of(before: &[u8]) -> usize {
@@ -110,7 +114,7 @@ fn utf8(bytes: &[u8]) -> Result<String, TextError> {
 }
 
 fn utf16(bytes: &[u8], unit: impl Fn([u8; 2]) -> u16) -> Result<String, TextError> {
-    let malformed = TextError::Encoding { what: "malformed UTF-16" };
+    let malformed = TextError::Encoding { encoding: "malformed UTF-16" };
     let (pairs, []) = bytes.as_chunks::<2>() else { return Err(malformed) };
     let units: Vec<u16> = pairs.iter().map(|pair| unit(*pair)).collect();
     String::from_utf16(&units).map_err(|_| malformed)
@@ -161,7 +165,7 @@ mod tests {
         let path = dir.path().join("text");
         std::fs::write(&path, "12345").unwrap();
         assert_eq!(read_text(&path, 5).unwrap(), "12345");
-        assert!(matches!(read_text(&path, 4), Err(TextError::TooLong { most: 4 })));
+        assert!(matches!(read_text(&path, 4), Err(TextError::TooLong { limit: 4 })));
     }
 
     #[test]

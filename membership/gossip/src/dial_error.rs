@@ -57,8 +57,8 @@ pub enum DialError {
     AddressFamily { addr: SocketAddr },
     #[error("{addr} is this node's own address")]
     SelfDial { addr: SocketAddr },
-    #[error("the node at {addr} is {found}, not {wanted}: the address has been reassigned")]
-    OtherNode { addr: SocketAddr, wanted: NodeId, found: NodeId },
+    #[error("the node at {addr} is {found}, not {expected}: the address has been reassigned")]
+    OtherNode { addr: SocketAddr, expected: NodeId, found: NodeId },
     #[error("the member at {addr} closed the connection: {reason}")]
     Closed { addr: SocketAddr, reason: String },
     #[error("this node is shutting down")]

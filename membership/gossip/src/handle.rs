@@ -208,8 +208,8 @@ impl GossipHandle {
         net.spawn(async move {
             let _permit = permit;
             match port_check::check_port(addr).await {
-                Ok(answer) => {
-                    let event = GossipEvent::PortChecked { target, status: answer };
+                Ok(status) => {
+                    let event = GossipEvent::PortChecked { target, status };
                     let _ = task.queue_for(&event).send(event).await;
                 }
                 Err(error) => debug!(%target, %addr, %error, "port check failed"),

@@ -164,9 +164,9 @@ impl EdgeHistory {
     /// Returns true if the process has been stalled for too short a time to report. Every report is broadcast, which
     /// costs more CPU than an overloaded cluster has to spare.
     pub(super) fn is_briefly_stalled(&self, now: Instant, timing: &Timing) -> bool {
-        let patience = Millis(timing.gone_grace.0 * 2 / 5);
+        let max_stall = Millis(timing.gone_grace.0 * 2 / 5);
         self.state() == Some(EdgeState::Refused)
-            && self.stalled_since.is_some_and(|since| now < since + patience)
+            && self.stalled_since.is_some_and(|since| now < since + max_stall)
     }
 
     pub(super) fn is_down(&self) -> bool {

@@ -163,7 +163,7 @@ fn pending_lines(plan: &Plan) -> Vec<String> {
     for service in &plan.services {
         for item in &service.pending {
             let stays = item.stays_on.as_ref().map(|node| format!("stays on {}: ", node.name));
-            let reason = stays.unwrap_or_default() + &item.why;
+            let reason = stays.unwrap_or_default() + &item.reason;
             reasons.entry((&service.name, reason)).or_default().push(item.slot.clone());
         }
     }

@@ -54,7 +54,7 @@ pub(crate) async fn run(
                 gone = lists.gone.len(),
                 "provisioning hook succeeded"
             ),
-            Some(why) => warn!("provisioning hook failed: {why}"),
+            Some(reason) => warn!("provisioning hook failed: {reason}"),
         }
         let next = if failure.is_some() { backoff } else { RESYNC_INTERVAL };
         backoff =
@@ -163,7 +163,7 @@ mod tests {
         loop {
             let ended = call(hook, Path::new("/run/x.sock"), lists, deadline).await;
             match ended {
-                Err(why) if why.contains("Text file busy") => tokio::task::yield_now().await,
+                Err(reason) if reason.contains("Text file busy") => tokio::task::yield_now().await,
                 ended => return ended,
             }
         }
@@ -243,13 +243,13 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let lists = HostLists::default();
         let hook = write_script(dir.path(), "echo no money left >&2; exit 3");
-        let why = call_with_retry(&hook, &lists, HOOK_TIMEOUT).await.unwrap_err();
-        assert!(why.ends_with("failed with exit code 3: no money left"), "{why}");
+        let reason = call_with_retry(&hook, &lists, HOOK_TIMEOUT).await.unwrap_err();
+        assert!(reason.ends_with("failed with exit code 3: no money left"), "{reason}");
         let hook = write_script(dir.path(), "sleep 60");
-        let why = call_with_retry(&hook, &lists, Duration::from_millis(50)).await.unwrap_err();
-        assert!(why.contains("did not exit within"), "{why}");
-        let why =
+        let reason = call_with_retry(&hook, &lists, Duration::from_millis(50)).await.unwrap_err();
+        assert!(reason.contains("did not exit within"), "{reason}");
+        let reason =
             call_with_retry(&dir.path().join("none"), &lists, HOOK_TIMEOUT).await.unwrap_err();
-        assert!(why.contains("cannot start"), "{why}");
+        assert!(reason.contains("cannot start"), "{reason}");
     }
 }

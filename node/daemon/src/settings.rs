@@ -174,12 +174,18 @@ pub struct HttpSettings {
 /// An invalid or missing setting.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SettingsError {
-    #[error("{setting} = '{value}' (from {from}): {why}. Valid: {valid}")]
-    Invalid { setting: &'static str, value: String, from: Source, why: String, valid: &'static str },
+    #[error("{setting} = '{value}' (from {from}): {reason}. Valid: {valid}")]
+    Invalid {
+        setting: &'static str,
+        value: String,
+        from: Source,
+        reason: String,
+        valid: &'static str,
+    },
     #[error(
-        "{setting} has no value: {why}. Set it with {flag}, {env} or in the configuration file"
+        "{setting} has no value: {reason}. Set it with {flag}, {env} or in the configuration file"
     )]
-    Missing { setting: &'static str, why: String, flag: &'static str, env: &'static str },
+    Missing { setting: &'static str, reason: String, flag: &'static str, env: &'static str },
     #[error("both token and token_file are set (from {0}): set only one of them")]
     TwoTokens(Source),
     #[error("cannot read the configuration file {}: {reason}", path.display())]

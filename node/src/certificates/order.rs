@@ -271,18 +271,18 @@ impl CertificateState {
                 let (from, until) = (issued.from, issued.until);
                 CertificateBody::Certificate { name, directory, chain, key, from, until }
             }
-            AcmeEvent::Failed { directory, name, mut why, wait } => {
-                let end = (0..=MAX_ERROR_BYTES.min(why.len()))
+            AcmeEvent::Failed { directory, name, mut reason, wait } => {
+                let end = (0..=MAX_ERROR_BYTES.min(reason.len()))
                     .rev()
-                    .find(|end| why.is_char_boundary(*end));
-                why.truncate(end.unwrap_or_default());
+                    .find(|end| reason.is_char_boundary(*end));
+                reason.truncate(end.unwrap_or_default());
                 let tries = match &name {
                     Some(name) => stored.orders.get(name).map_or(0, |order| order.tries()),
                     None => stored.accounts.get(&directory).map_or(0, |account| account.tries()),
                 };
                 let tries = tries.saturating_add(1);
                 let retry_at = Wall(now.wall.0 + backoff(tries, wait, env.rng.random()).0);
-                let failure = Some(AcmeFailure { tries, error: why, retry_at });
+                let failure = Some(AcmeFailure { tries, error: reason, retry_at });
                 match name {
                     Some(name) => CertificateBody::Order { name, order: None, failure },
                     None => CertificateBody::Account { directory, credentials: None, failure },
@@ -314,11 +314,11 @@ impl CertificateState {
                 let since = record.map_or(now.wall, |record| Wall(record.stamp.ms));
                 if now.wall.since(since) >= ORDER_TIMEOUT {
                     let directory = peers.profile().labels.get(LABEL).cloned().unwrap_or_default();
-                    let why = "the CA did not complete the order within a day".to_owned();
+                    let reason = "the CA did not complete the order within a day".to_owned();
                     return Some(AcmeEvent::Failed {
                         directory,
                         name: Some(name),
-                        why,
+                        reason,
                         wait: None,
                     });
                 }

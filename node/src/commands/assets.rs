@@ -33,7 +33,7 @@ impl Drafter<'_> {
         now: Now,
     ) -> Outcome {
         let name = spec.get("Name").and_then(Value::as_str).unwrap_or_default();
-        assets::check_name(name).map_err(|why| refused(CommandErrorKind::Invalid, why))?;
+        assets::check_name(name).map_err(|reason| refused(CommandErrorKind::Invalid, reason))?;
         match SecretDriver::of(kind, spec) {
             Some(_) => {
                 require_feature(&self.env.view, Feature::SecretDrivers, "a secret with a driver")?

@@ -93,12 +93,13 @@ fn describe_pending_task(view: &View, slot_id: SlotId, host: NodeId) -> Option<S
     let task = task_name(view, slot_id);
     let mut others = claims.iter().filter(|(id, _)| view.members().holds_claims(*id));
     if let Some((other, claim)) = others.find(|(id, _)| *id != host) {
-        let why = claim.task.error.as_ref().map(|why| format!(": {why}")).unwrap_or_default();
-        return Some(format!("{task} is starting on {}{why}", view.node_name(*other)));
+        let reason =
+            claim.task.error.as_ref().map(|reason| format!(": {reason}")).unwrap_or_default();
+        return Some(format!("{task} is starting on {}{reason}", view.node_name(*other)));
     }
     let spec = view.services().get(slot_id.service).and_then(|service| service.active());
     Some(match spec.and_then(|spec| why_unmovable(view, slot_id, spec)) {
-        Some(why) => format!("{task} cannot move: {why}"),
+        Some(reason) => format!("{task} cannot move: {reason}"),
         None => format!("{task} is still on {}", view.node_name(host)),
     })
 }

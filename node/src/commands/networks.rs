@@ -169,8 +169,8 @@ pub(crate) fn attach_here(
     let (Some(spec), Some(name)) = (spec, view.networks().name_of(id)) else {
         return Err(refused(CommandErrorKind::NotFound, format!("network {id} not found")));
     };
-    if let Some(why) = network.and_then(|network| network.unusable.as_ref()) {
-        return Err(refused(CommandErrorKind::Invalid, why.clone()));
+    if let Some(reason) = network.and_then(|network| network.unusable.as_ref()) {
+        return Err(refused(CommandErrorKind::Invalid, reason.clone()));
     }
     if spec.get("Attachable") != Some(&Value::Bool(true)) {
         let text =
@@ -195,8 +195,8 @@ pub(crate) fn allocate_endpoint(
         require_feature(&env.view, Feature::SctpIngress, "an SCTP ingress port")?;
     }
     if spec.networks.len() > LEGACY_MAX_NETWORKS {
-        let what = format!("a service on more than {LEGACY_MAX_NETWORKS} networks");
-        require_feature(&env.view, Feature::ManyNetworks, &what)?;
+        let feature = format!("a service on more than {LEGACY_MAX_NETWORKS} networks");
+        require_feature(&env.view, Feature::ManyNetworks, &feature)?;
     }
     env.view.refresh_attached();
     let mut addresses = BTreeMap::new();
@@ -205,8 +205,8 @@ pub(crate) fn allocate_endpoint(
         let network = env.view.networks().get(attachment.network).ok_or_else(|| {
             refused(CommandErrorKind::NotFound, format!("network {} not found", attachment.network))
         })?;
-        if let Some(why) = &network.unusable {
-            return Err(refused(CommandErrorKind::Invalid, why.clone()));
+        if let Some(reason) = &network.unusable {
+            return Err(refused(CommandErrorKind::Invalid, reason.clone()));
         }
         let current = env.view.attached().address(network.id, id);
         let chosen = before.address(network.id).or(current);
@@ -250,9 +250,9 @@ fn check_ports(view: &View, id: ServiceId, spec: &ServiceSpec) -> Result<(), Com
             .map(|port| (port, "an ingress port"));
         let host = clash(&spec.ingress_ports, &theirs.host_ports)
             .map(|port| (port, "a host-published port"));
-        if let Some((port, what)) = ingress.or(host) {
+        if let Some((port, feature)) = ingress.or(host) {
             let text = format!(
-                "port '{port}' is already in use by service '{}' ({}) as {what}",
+                "port '{port}' is already in use by service '{}' ({}) as {feature}",
                 other.name(),
                 other.id
             );

@@ -31,9 +31,9 @@ pub struct ConflictCopyRecord {
 }
 
 impl ConflictCopyRecord {
-    pub(crate) fn key(host: NodeId, kept: &str) -> Key {
-        let name = format!("aside {host} {kept}");
-        Key { kind: Kind::Volume, id: Digest::of_bytes(name.as_bytes()).0 }
+    pub(crate) fn key(host: NodeId, name: &str) -> Key {
+        let text = format!("aside {host} {name}");
+        Key { kind: Kind::Volume, id: Digest::of_bytes(text.as_bytes()).0 }
     }
 
     /// Returns the stored form. Protocol 8 reads it as a [`ConflictCopyRecord`] and ignores the other keys.

@@ -394,8 +394,8 @@ mod tests {
         let unusable: Vec<u128> =
             all.iter().filter(|n| n.unusable.is_some()).map(|n| n.id.0).collect();
         assert_eq!(unusable, [1, 4]);
-        let why = all.get(NetworkId(4)).unwrap().unusable.clone().unwrap();
-        assert!(why.contains("10.3.7.0/24") && why.contains("network b"), "{why}");
+        let reason = all.get(NetworkId(4)).unwrap().unusable.clone().unwrap();
+        assert!(reason.contains("10.3.7.0/24") && reason.contains("network b"), "{reason}");
         let vnis: BTreeSet<u32> = all.iter().map(|n| n.vni).collect();
         assert_eq!(vnis.len(), 5, "including the ingress network");
     }

@@ -85,8 +85,8 @@ pub(crate) struct ScaleBody {
     pub v: u16,
     pub replicas: u32,
     /// The autoscaler's reason for this count. `None` if an operator set it.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub why: Option<String>,
+    #[serde(rename = "why", default, skip_serializing_if = "Option::is_none")]
+    pub reason: Option<String>,
     #[serde(default, skip_serializing_if = "SlotGaps::is_empty")]
     pub gaps: SlotGaps,
 }
@@ -95,12 +95,12 @@ impl ScaleBody {
     /// Returns the body for a count set by an operator. `old` is the service's current spec, if it has one.
     pub(crate) fn manual(replicas: u32, old: Option<&ServiceSpec>) -> Self {
         let gaps = old.map(|old| old.gaps.resized(old.replicas, replicas)).unwrap_or_default();
-        Self { v: BODY_VERSION, replicas, why: None, gaps }
+        Self { v: BODY_VERSION, replicas, reason: None, gaps }
     }
 
     /// Encodes a count chosen by the autoscaler. If it loses against a concurrent write, no conflict is recorded.
-    pub(crate) fn automatic(replicas: u32, gaps: SlotGaps, why: String) -> Vec<u8> {
-        let body = Self { v: BODY_VERSION, replicas, why: Some(why), gaps };
+    pub(crate) fn automatic(replicas: u32, gaps: SlotGaps, reason: String) -> Vec<u8> {
+        let body = Self { v: BODY_VERSION, replicas, reason: Some(reason), gaps };
         let mut bytes = serde_json::to_vec(&body).unwrap_or_default();
         bytes.push(AUTOMATIC);
         bytes
@@ -485,7 +485,7 @@ fn read_service(
     if let (Ok(spec), Some((scale, _))) = (&mut service.spec, &chosen) {
         spec.gaps = scale.gaps.clone();
     }
-    let scaled = chosen.and_then(|(scale, when)| Some((scale.why?, when)));
+    let scaled = chosen.and_then(|(scale, when)| Some((scale.reason?, when)));
     let rollout = rollout.and_then(|r| r.body.as_deref());
     let noop_update =
         rollout.and_then(|bytes| serde_json::from_slice::<NoopUpdate>(bytes).ok()?.noop_update);

@@ -321,14 +321,14 @@ impl ProvisionerState {
 
     fn log_dry_run(&mut self, env: &mut Env, decision: &ProvisionDecision) {
         let text = match decision {
-            ProvisionDecision::Provision { hosts: 1, why } => {
-                format!("one more host would be provisioned: {why}")
+            ProvisionDecision::Provision { hosts: 1, reason } => {
+                format!("one more host would be provisioned: {reason}")
             }
-            ProvisionDecision::Provision { hosts, why } => {
-                format!("{hosts} more hosts would be provisioned: {why}")
+            ProvisionDecision::Provision { hosts, reason } => {
+                format!("{hosts} more hosts would be provisioned: {reason}")
             }
-            ProvisionDecision::Deprovision { host, why } => {
-                format!("{} would be deprovisioned: {why}", env.view.node_name(*host))
+            ProvisionDecision::Deprovision { host, reason } => {
+                format!("{} would be deprovisioned: {reason}", env.view.node_name(*host))
             }
         };
         if self.last_dry_run.as_ref() != Some(&text) {
@@ -386,17 +386,17 @@ impl ProvisionerState {
         let mut notices = Vec::new();
         for (name, entry) in &after.hosts {
             let old = before.hosts.get(name).map(|entry| entry.stage);
-            let what = match (old, entry.stage) {
+            let change = match (old, entry.stage) {
                 (old, new) if old == Some(new) => continue,
                 (None | Some(HostStage::Gone), HostStage::Desired) => HostChange::Provisioned,
                 (_, HostStage::Desired) => HostChange::Retained,
                 (_, HostStage::Leaving) => HostChange::Draining,
                 (_, HostStage::Gone) => HostChange::Gone,
             };
-            notices.push(Notice::Host { name: name.clone(), change: what, why: entry.why.clone() });
+            notices.push(Notice::Host { name: name.clone(), change, reason: entry.reason.clone() });
         }
         if before.error != after.error {
-            let describe = |why: &String| format!("cannot provision hosts: {why}. Retrying");
+            let describe = |reason: &String| format!("cannot provision hosts: {reason}. Retrying");
             let texts = after.error.iter().map(describe).collect();
             notices.push(Notice::Problems { about: "the host provisioning hook".into(), texts });
         }
@@ -471,7 +471,7 @@ fn apply_provision_decision(
     now: Now,
 ) -> Vec<Record> {
     match decision {
-        ProvisionDecision::Provision { mut hosts, why } => {
+        ProvisionDecision::Provision { mut hosts, reason } => {
             let mut records = Vec::new();
             // Reactivate leaving hosts before provisioning new ones.
             let leaving = body.hosts.iter().filter(|(_, entry)| entry.stage == HostStage::Leaving);
@@ -479,17 +479,17 @@ fn apply_provision_decision(
             for name in leaving.into_iter().take(hosts) {
                 let Some((id, _)) = member_named(&env.view, &name) else { continue };
                 records.extend(set_availability(env, peers, store, id, "active", now));
-                body.set(&name, HostStage::Desired, why.clone(), now.wall);
+                body.set(&name, HostStage::Desired, reason.clone(), now.wall);
                 hosts -= 1;
             }
             for _ in 0..hosts {
-                body.set(&new_host_name(env), HostStage::Desired, why.clone(), now.wall);
+                body.set(&new_host_name(env), HostStage::Desired, reason.clone(), now.wall);
             }
             records
         }
-        ProvisionDecision::Deprovision { host, why } => {
+        ProvisionDecision::Deprovision { host, reason } => {
             let Some(known) = env.view.members().get(host) else { return Vec::new() };
-            body.set(&known.name(), HostStage::Leaving, why, now.wall);
+            body.set(&known.name(), HostStage::Leaving, reason, now.wall);
             set_availability(env, peers, store, host, "drain", now).into_iter().collect()
         }
     }
@@ -531,7 +531,7 @@ pub(crate) fn provisioned_hosts(view: &View) -> HostsInfo {
             HostStage::Gone => "gone",
         },
         since: Wall(entry.since_ms),
-        why: entry.why.clone(),
+        reason: entry.reason.clone(),
     };
     let hosts = body.hosts.iter().map(info).collect();
     HostsInfo { provisioner, range: label, hosts, error: body.error }

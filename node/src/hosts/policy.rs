@@ -35,8 +35,8 @@ pub(super) struct PoolStatus {
 /// A provisioning decision.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum ProvisionDecision {
-    Provision { hosts: usize, why: String },
-    Deprovision { host: NodeId, why: String },
+    Provision { hosts: usize, reason: String },
+    Deprovision { host: NodeId, reason: String },
 }
 
 /// The state of the policy: the time since which each condition has held.
@@ -84,10 +84,11 @@ impl ProvisionPolicy {
                 format!("the replicas use {}% of the hosts' CPU", used * 100 / total_cpu.max(1))
             }),
         ];
-        let most = reasons.into_iter().filter(|(due, ..)| *due).max_by_key(|(_, hosts, _)| *hosts);
-        if let Some((_, hosts, why)) = most.filter(|_| headroom > 0) {
+        let largest =
+            reasons.into_iter().filter(|(due, ..)| *due).max_by_key(|(_, hosts, _)| *hosts);
+        if let Some((_, hosts, reason)) = largest.filter(|_| headroom > 0) {
             *self = Self::default();
-            return Some(ProvisionDecision::Provision { hosts: hosts.min(headroom), why });
+            return Some(ProvisionDecision::Provision { hosts: hosts.min(headroom), reason });
         }
         let one_less = status.existing.saturating_sub(1) as u64;
         let light = status.used.is_some_and(|(used, total_cpu)| {
@@ -99,8 +100,8 @@ impl ProvisionPolicy {
         let idle = track(&mut self.idle, spare.is_some(), at);
         let host = spare.filter(|_| long(idle, pool.scale_down_delay))?;
         *self = Self::default();
-        let why = format!("one host has been surplus for {}", pool.scale_down_delay);
-        Some(ProvisionDecision::Deprovision { host, why })
+        let reason = format!("one host has been surplus for {}", pool.scale_down_delay);
+        Some(ProvisionDecision::Deprovision { host, reason })
     }
 }
 
@@ -142,7 +143,9 @@ mod tests {
 
     fn more(found: Option<(u64, ProvisionDecision)>) -> (u64, usize, String) {
         match found {
-            Some((second, ProvisionDecision::Provision { hosts, why })) => (second, hosts, why),
+            Some((second, ProvisionDecision::Provision { hosts, reason })) => {
+                (second, hosts, reason)
+            }
             other => panic!("{other:?}"),
         }
     }
@@ -170,8 +173,8 @@ mod tests {
         assert_eq!(more(run(|_| PoolStatus { existing: 1, ..status() })).1, 2);
         assert_eq!(run(|_| PoolStatus { existing: 1, incoming: 2, ..status() }), None);
         let busy = Some((15_000, 16_000));
-        let (second, hosts, why) = more(run(|_| PoolStatus { used: busy, ..status() }));
-        assert_eq!((second, hosts, why.contains("93%")), (60, 2, true));
+        let (second, hosts, reason) = more(run(|_| PoolStatus { used: busy, ..status() }));
+        assert_eq!((second, hosts, reason.contains("93%")), (60, 2, true));
         assert_eq!(run(|_| PoolStatus { used: busy, incoming: 1, ..status() }), None);
     }
 

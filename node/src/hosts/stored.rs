@@ -28,7 +28,8 @@ pub(super) struct HostEntry {
     pub stage: HostStage,
     /// When the host entered this stage.
     pub since_ms: u64,
-    pub why: String,
+    #[serde(rename = "why")]
+    pub reason: String,
 }
 
 /// The lifecycle stage of a provisioned host.
@@ -50,8 +51,14 @@ impl HostsRecord {
         body.and_then(|body| serde_json::from_slice(body).ok()).unwrap_or_default()
     }
 
-    pub(super) fn set(&mut self, name: &str, stage: HostStage, why: impl Into<String>, wall: Wall) {
-        let entry = HostEntry { stage, since_ms: wall.0, why: why.into() };
+    pub(super) fn set(
+        &mut self,
+        name: &str,
+        stage: HostStage,
+        reason: impl Into<String>,
+        wall: Wall,
+    ) {
+        let entry = HostEntry { stage, since_ms: wall.0, reason: reason.into() };
         self.hosts.insert(name.to_owned(), entry);
     }
 

@@ -49,8 +49,8 @@ mod tests {
             resolve_digest("app:dev", &[has("a", 1), has("b", 1)]),
             Ok(Some(ImageDigest([1; 32])))
         );
-        let why = resolve_digest("app:dev", &[has("a", 1), has("b", 2)]).unwrap_err();
-        assert!(why.contains("a has sha256:010101010101 built 2026"), "{why}");
-        assert!(why.contains("b has sha256:020202020202"), "{why}");
+        let reason = resolve_digest("app:dev", &[has("a", 1), has("b", 2)]).unwrap_err();
+        assert!(reason.contains("a has sha256:010101010101 built 2026"), "{reason}");
+        assert!(reason.contains("b has sha256:020202020202"), "{reason}");
     }
 }

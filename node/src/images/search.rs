@@ -83,8 +83,8 @@ impl ImageSearch {
             |kind| members.iter().any(|member| self.failures.get(member) == Some(&kind));
         if any_failed_with(FetchFailure::Busy) {
             self.failures.retain(|_, failure| *failure == FetchFailure::WrongContent);
-            let least = BUSY_DELAY * (1 + members.len() as u64 / MEMBERS_PER_STEP);
-            let span = least.max(Millis(self.waited.0 / BACKOFF_DIVISOR));
+            let min = BUSY_DELAY * (1 + members.len() as u64 / MEMBERS_PER_STEP);
+            let span = min.max(Millis(self.waited.0 / BACKOFF_DIVISOR));
             self.waited = self.waited + span;
             return SearchStep::Wait(span);
         }
@@ -162,25 +162,25 @@ mod tests {
 
     #[test]
     fn queries_every_member_before_giving_up() {
-        let (all, mut asked) = (members(20), Vec::new());
+        let (all, mut queried) = (members(20), Vec::new());
         let waits = run(&all, |member, _| {
-            asked.push(member);
+            queried.push(member);
             FetchFailure::Missing
         });
-        asked.sort();
-        assert_eq!((asked, waits), (all, vec![]));
+        queried.sort();
+        assert_eq!((queried, waits), (all, vec![]));
         assert_eq!(search().next(&[]), SearchStep::NotFound);
     }
 
     #[test]
     fn retries_all_members_while_a_source_is_busy() {
         let all = members(3);
-        let mut asked = 0;
+        let mut queried = 0;
         let waits = run(&all, |member, round| {
-            asked += 1;
+            queried += 1;
             if member == all[1] && round < 4 { FetchFailure::Busy } else { FetchFailure::Missing }
         });
-        assert_eq!((asked, waits), (15, vec![BUSY_DELAY; 4]));
+        assert_eq!((queried, waits), (15, vec![BUSY_DELAY; 4]));
     }
 
     #[test]

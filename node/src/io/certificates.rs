@@ -109,7 +109,7 @@ pub enum AcmeEvent {
     Failed {
         directory: String,
         name: Option<String>,
-        why: String,
+        reason: String,
         wait: Option<Millis>,
     },
 }

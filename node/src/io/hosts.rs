@@ -58,7 +58,7 @@ pub struct ProvisionedHostInfo {
     /// `ordered`, `here`, `leaving` or `gone`.
     pub state: &'static str,
     pub since: Wall,
-    pub why: String,
+    pub reason: String,
 }
 
 /// The status of host provisioning.

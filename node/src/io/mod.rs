@@ -244,7 +244,7 @@ pub enum Notice {
     Host {
         name: String,
         change: HostChange,
-        why: String,
+        reason: String,
     },
     Conflict {
         text: String,

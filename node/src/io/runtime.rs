@@ -190,7 +190,7 @@ pub enum ActionResult {
     Prepared,
     Started(Box<ObservedContainer>),
     StartFailed {
-        why: StartFailure,
+        reason: StartFailure,
         message: String,
     },
     Stopped,

@@ -212,7 +212,7 @@ pub enum VolumeReport {
     /// The data for the term `epoch` is here. `after` is the recorded term that it was chosen for.
     Ready { volumes: Vec<String>, epoch: u64, task: Option<TaskId>, after: u64, origin: Origin },
     /// Why the data for a term is not here yet.
-    Waiting { volume: String, epoch: u64, why: String },
+    Waiting { volume: String, epoch: u64, reason: String },
     /// These standby copies are in sync.
     Copied { volume: String, epoch: u64, to: BTreeSet<NodeId> },
     /// No task is writing, and these standby copies have the final round.
@@ -221,10 +221,10 @@ pub enum VolumeReport {
     Verified { volume: String, epoch: u64 },
     /// This member's disk has no space for a copy.
     Full { volume: String, member: NodeId },
-    /// This host has the conflict copy `kept` of `volume`. May be repeated.
-    ConflictCopy { volume: String, kept: String },
+    /// This host has the conflict copy `conflict` of `volume`. May be repeated.
+    ConflictCopy { volume: String, conflict: String },
     /// A [`Takeover::Restore`] was abandoned.
-    RestoreFailed { volume: String, why: String },
+    RestoreFailed { volume: String, reason: String },
 }
 
 #[cfg(test)]

@@ -42,7 +42,7 @@ impl Networking {
         AddressAllocator {
             pools: ids.map(|id| (id, self.pool(env, id))).collect(),
             ingress: env.view.networks().ingress().map(|network| network.id),
-            apart: apart_networks(&env.view),
+            engine_local: engine_local_networks(&env.view),
             unsupported: None,
         }
     }
@@ -100,14 +100,14 @@ impl Networking {
     }
 }
 
-fn apart_networks(view: &View) -> BTreeMap<NetworkId, EngineLocalNetwork> {
+fn engine_local_networks(view: &View) -> BTreeMap<NetworkId, EngineLocalNetwork> {
     let all = view.networks().engine_local().values();
-    let to_engine_network = |apart: &LocalNetwork| EngineLocalNetwork {
-        id: apart.id,
-        name: apart.name.clone(),
-        spec: Arc::clone(&apart.spec),
+    let to_engine_network = |network: &LocalNetwork| EngineLocalNetwork {
+        id: network.id,
+        name: network.name.clone(),
+        spec: Arc::clone(&network.spec),
     };
-    all.map(|apart| (apart.id, to_engine_network(apart))).collect()
+    all.map(|network| (network.id, to_engine_network(network))).collect()
 }
 
 /// The gateway of another live node on the network. Picks the next node in id order to spread the load.

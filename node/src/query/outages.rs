@@ -150,8 +150,8 @@ impl Node {
             self.env.view.claims().slots(service.id).flat_map(|(_, holders)| holders.iter());
         let live = claims.filter(|(node, _)| self.env.view.members().holds_claims(*node));
         let mut errors = live.filter_map(|(_, claim)| claim.task.error.as_deref());
-        let why = errors.find(|error| [NO_HOST, NO_CAPACITY].contains(error))?;
-        Some((OutageKind::UpdatePaused, with_remedy(why, service)))
+        let reason = errors.find(|error| [NO_HOST, NO_CAPACITY].contains(error))?;
+        Some((OutageKind::UpdatePaused, with_remedy(reason, service)))
     }
 
     fn job_outage(&self, service: &Service) -> Option<(OutageKind, String)> {
@@ -165,10 +165,10 @@ impl Node {
     }
 
     fn cause(&self, task: &TaskInfo) -> String {
-        let why = task.status.error.as_ref().unwrap_or(&task.status.message);
+        let reason = task.status.error.as_ref().unwrap_or(&task.status.message);
         match task.node {
-            Some(node) => format!("; on {}: {why}", self.env.view.node_name(node)),
-            None => format!("; {why}"),
+            Some(node) => format!("; on {}: {reason}", self.env.view.node_name(node)),
+            None => format!("; {reason}"),
         }
     }
 }

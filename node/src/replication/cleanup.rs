@@ -138,10 +138,7 @@ impl ConflictListing {
             return;
         }
         let (step, job) = if let Some((volume, conflict)) = self.queue.last().cloned() {
-            (
-                ListingStep::Reporting,
-                Job::Report(VolumeReport::ConflictCopy { volume, kept: conflict }),
-            )
+            (ListingStep::Reporting, Job::Report(VolumeReport::ConflictCopy { volume, conflict }))
         } else if self.search_at.take_if(|at| *at <= context.now.at).is_some() {
             (ListingStep::Searching, Job::FindConflicts)
         } else {

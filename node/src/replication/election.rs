@@ -207,7 +207,7 @@ impl Election<'_> {
     fn adopt(&self, responses: &Responses) -> Choice {
         let candidates = self.candidates(responses);
         let candidates = candidates.iter().filter(|it| it.host != self.me || self.has_data);
-        // A copy at epoch 0 is the result of an adoption that is under way, so its source takes precedence.
+        // A copy at epoch 0 is the result of an adoption that is in progress, so its source takes precedence.
         let (partial, old): (Vec<&Candidate>, Vec<_>) =
             candidates.partition(|it| it.position.epoch == 0);
         let others = responses.iter().filter(|(_, response)| **response == Some(Response::Data));

@@ -275,7 +275,7 @@ impl Group {
         context.is_due(context.now.at + pause);
         if promotion.reason.as_ref() != Some(&reason) {
             promotion.reason = Some(reason.clone());
-            let report = Job::Report(VolumeReport::Waiting { volume, epoch, why: reason });
+            let report = Job::Report(VolumeReport::Waiting { volume, epoch, reason });
             context.start(&self.volumes, Owner::Detached, report);
         }
     }
@@ -300,7 +300,7 @@ impl Group {
             }
             Err(failure) => {
                 promotion.step = Step::Done;
-                let report = VolumeReport::RestoreFailed { volume, why: failure.to_string() };
+                let report = VolumeReport::RestoreFailed { volume, reason: failure.to_string() };
                 context.start(
                     &self.volumes,
                     Owner::Promotion(promotion.number),

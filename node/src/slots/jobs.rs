@@ -228,7 +228,8 @@ pub(crate) fn claimed_completion(
 /// Removes the retained containers of earlier executions in slots that this node no longer owns.
 fn remove_earlier_containers(tasks: &mut Tasks, service: ServiceId, template: TemplateId) {
     for slot_id in tasks.retained_slot_ids(service) {
-        let earlier = tasks.retained().get(&slot_id).is_some_and(|kept| kept.template != template);
+        let earlier =
+            tasks.retained().get(&slot_id).is_some_and(|retained| retained.template != template);
         if earlier && !tasks.slots().contains_key(&slot_id) {
             tasks.remove_retained(slot_id);
         }

@@ -141,7 +141,7 @@ impl FileReference {
             file.ok_or_else(|| format!("malformed {kind_name} reference: '{name}' has no File"))?;
         let target = file.get("Name").and_then(Value::as_str).unwrap_or_default().to_owned();
         check_target(&target)
-            .map_err(|why| format!("malformed file {kind_name} reference: {why}"))?;
+            .map_err(|reason| format!("malformed file {kind_name} reference: {reason}"))?;
         let owner = |field: &str| match file.get(field) {
             None | Some(Value::Null) => Ok(0),
             Some(Value::String(text)) if text.is_empty() => Ok(0),
@@ -211,10 +211,10 @@ impl SecretDriver {
     /// Whether the plugin name is valid. It is used in file paths.
     pub fn has_valid_name(&self) -> bool {
         let inside = |c: char| c.is_ascii_alphanumeric() || "-_.:@".contains(c);
-        let fine = |part: &str| {
+        let is_valid = |part: &str| {
             part.starts_with(|c: char| c.is_ascii_alphanumeric()) && part.chars().all(inside)
         };
-        self.plugin.split('/').all(fine)
+        self.plugin.split('/').all(is_valid)
     }
 }
 

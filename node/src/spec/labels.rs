@@ -47,7 +47,7 @@ pub fn warnings(spec: &SubmittedSpec) -> Vec<String> {
     for (owner, labels) in own.into_iter().chain(on_volumes) {
         for name in labels.keys().filter(|name| name.to_ascii_lowercase().starts_with(PREFIX)) {
             let warning = problem(name, owner, &volumes)
-                .map(|why| format!("label {} has no effect: {why}", name.escape_debug()));
+                .map(|reason| format!("label {} has no effect: {reason}", name.escape_debug()));
             warnings.extend(warning.filter(|warning| !warnings.contains(warning)));
         }
     }
@@ -57,17 +57,17 @@ pub fn warnings(spec: &SubmittedSpec) -> Vec<String> {
 /// Returns why a label has no effect on a volume that is created by itself, outside of a service's spec. Unknown labels that
 /// resemble no known label are accepted.
 pub fn problem_on_volume(volume: &str, name: &str, value: &str) -> Option<String> {
-    let why = if name == COPIES && value.trim() != "0" {
+    let reason = if name == COPIES && value.trim() != "0" {
         format!(
             "a service decides whether its volume is replicated. Use volume-label={COPIES}=1 in --mount, or the service label {COPIES}.{}=1",
             volume.escape_debug()
         )
     } else if name.to_ascii_lowercase().starts_with(PREFIX) {
-        problem(name, Owner::Volume, &[]).filter(|why| why != UNKNOWN)?
+        problem(name, Owner::Volume, &[]).filter(|text| text != UNKNOWN)?
     } else {
         return None;
     };
-    Some(format!("label {} has no effect: {why}", name.escape_debug()))
+    Some(format!("label {} has no effect: {reason}", name.escape_debug()))
 }
 
 fn problem(name: &str, owner: Owner, volumes: &[&str]) -> Option<String> {
@@ -101,12 +101,12 @@ fn unmounted(requested: &str, volumes: &[&str]) -> Option<String> {
         in_stack.chain([volume]).map(|name| distance(requested, name)).min()
     };
     let similar = volumes.iter().filter_map(|volume| Some((distance_to(volume)?, volume))).min();
-    let why = "the service mounts no volume of that name";
+    let reason = "the service mounts no volume of that name";
     Some(match similar {
         Some((..=SIMILAR, volume)) => {
-            format!("{why}; did you mean {COPIES}.{}?", volume.escape_debug())
+            format!("{reason}; did you mean {COPIES}.{}?", volume.escape_debug())
         }
-        _ => why.to_owned(),
+        _ => reason.to_owned(),
     })
 }
 

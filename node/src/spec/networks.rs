@@ -166,9 +166,9 @@ pub(crate) fn ports(spec: &SubmittedSpec) -> Result<Ports, SpecError> {
     let mut ports = Ports::default();
     for port in &spec.endpoint_spec.ports {
         let raw = port.get("EndpointSpec.Ports")?;
-        let number = |n: Option<u32>, what: &str| {
+        let number = |n: Option<u32>, field: &str| {
             u16::try_from(n.unwrap_or(0))
-                .map_err(|_| invalid(format!("EndpointSpec.Ports: {what} is above 65535")))
+                .map_err(|_| invalid(format!("EndpointSpec.Ports: {field} is above 65535")))
         };
         let target = number(raw.target_port, "TargetPort")?;
         if target == 0 {

@@ -14,27 +14,27 @@ use serde_json::Value;
 
 /// A spec that cannot be run as written.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{field}: {why}")]
+#[error("{field}: {reason}")]
 pub struct BadSpec {
     /// The path of the field, such as `ContainerSpec.Mounts[0].Target`.
     pub field: String,
-    pub why: String,
+    pub reason: String,
 }
 
 impl BadSpec {
-    pub fn new(field: impl Into<String>, why: impl Into<String>) -> Self {
-        Self { field: field.into(), why: why.into() }
+    pub fn new(field: impl Into<String>, reason: impl Into<String>) -> Self {
+        Self { field: field.into(), reason: reason.into() }
     }
 
     pub fn unknown(field: impl Into<String>) -> Self {
-        let why = "this version of shoal does not know the field and will not run a spec that sets it; remove it, or upgrade shoal";
-        Self::new(field, why)
+        let reason = "this version of shoal does not know the field and will not run a spec that sets it; remove it, or upgrade shoal";
+        Self::new(field, reason)
     }
 }
 
 impl serde::de::Error for BadSpec {
-    fn custom<T: std::fmt::Display>(why: T) -> Self {
-        Self::new("", why.to_string())
+    fn custom<T: std::fmt::Display>(reason: T) -> Self {
+        Self::new("", reason.to_string())
     }
 }
 

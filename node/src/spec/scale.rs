@@ -184,7 +184,7 @@ fn range(text: &str) -> Result<(u32, u32), SpecError> {
         let max = max.strip_prefix('=').unwrap_or(max);
         Some((number(min)?, number(max)?))
     });
-    let why = match found {
+    let reason = match found {
         None => "expected the minimum and maximum number of replicas, such as 2..40".to_owned(),
         Some((0, _)) => "the minimum is at least 1; to stop the service, scale it to 0".to_owned(),
         Some((min, max)) if min > max => format!("{min} is more than {max}"),
@@ -193,7 +193,7 @@ fn range(text: &str) -> Result<(u32, u32), SpecError> {
         }
         Some(range) => return Ok(range),
     };
-    Err(invalid(format!("label {SCALE_LABEL}: {why}, got '{text}'")))
+    Err(invalid(format!("label {SCALE_LABEL}: {reason}, got '{text}'")))
 }
 
 /// Parses a duration such as `90s`, `5m` or `1h`.

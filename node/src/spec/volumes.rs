@@ -241,11 +241,11 @@ mod tests {
         assert!(spec.may_rebalance());
         let own = parsed(3, "{{.Service.Name}}-{{.Task.Slot}}", Value::Null).unwrap().replication;
         assert_eq!(own.unwrap().of_slot(3), Ok("db-3".to_owned()));
-        let why = |result: Result<ServiceSpec, SpecError>| result.unwrap_err().to_string();
-        let shared = why(parsed(2, "data", Value::Null));
+        let reason = |result: Result<ServiceSpec, SpecError>| result.unwrap_err().to_string();
+        let shared = reason(parsed(2, "data", Value::Null));
         assert!(shared.ends_with("with source=data-{{.Task.Slot}}"), "{shared}");
         assert!(
-            why(parsed(1, "{{.Node.Hostname}}", Value::Null))
+            reason(parsed(1, "{{.Node.Hostname}}", Value::Null))
                 .contains("can use only .Service.Name")
         );
         assert!(parsed(1, "data", json!({ "Order": "start-first" })).is_ok());

@@ -13,7 +13,7 @@ use crate::tasks::start::TaskSpec;
 pub(crate) struct TaskNetworking {
     pub networks: Vec<TaskNetwork>,
     /// Networks on which the engine assigns the address.
-    pub apart: Vec<EngineLocalNetwork>,
+    pub engine_local: Vec<EngineLocalNetwork>,
     /// The task's name servers, in order. Empty means the engine's default.
     pub name_servers: Vec<Ipv4Addr>,
 }
@@ -23,7 +23,7 @@ pub(crate) struct TaskNetworking {
 pub(crate) struct AddressAllocator {
     pub(crate) pools: BTreeMap<NetworkId, Result<AddressPool, String>>,
     pub(crate) ingress: Option<NetworkId>,
-    pub(crate) apart: BTreeMap<NetworkId, EngineLocalNetwork>,
+    pub(crate) engine_local: BTreeMap<NetworkId, EngineLocalNetwork>,
     /// Set, with the reason, if this node does not support networks.
     pub(crate) unsupported: Option<String>,
 }
@@ -56,9 +56,10 @@ impl AddressAllocator {
             return Err(reason.clone());
         }
         let ingress = self.ingress.filter(|_| task_spec.published);
-        let apart =
-            task_spec.networks.iter().filter_map(|id| self.apart.get(id).cloned()).collect();
-        let managed = task_spec.networks.iter().filter(|id| !self.apart.contains_key(id)).copied();
+        let engine_local =
+            task_spec.networks.iter().filter_map(|id| self.engine_local.get(id).cloned()).collect();
+        let managed =
+            task_spec.networks.iter().filter(|id| !self.engine_local.contains_key(id)).copied();
         let required: Vec<NetworkId> = managed.chain(ingress).collect();
         let previous_on =
             |id: NetworkId| previous.iter().find(|(had, _)| *had == id).map(|(_, a)| *a);
@@ -77,7 +78,7 @@ impl AddressAllocator {
                 None => return Err(format!("network {id} not found")),
             }
         }
-        let mut networking = TaskNetworking { apart, ..TaskNetworking::default() };
+        let mut networking = TaskNetworking { engine_local, ..TaskNetworking::default() };
         for id in required {
             let Some(Ok(pool)) = self.pools.get_mut(&id) else { continue };
             let Some(address) = previous_on(id).or_else(|| pool.free.pop_front()) else { continue };

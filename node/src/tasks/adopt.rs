@@ -124,7 +124,7 @@ impl Tasks {
         now: Now,
     ) {
         let slot_id = SlotId { service: found.service, slot: found.slot };
-        if self.retained.get(&slot_id).is_some_and(|kept| kept.task == found.task) {
+        if self.retained.get(&slot_id).is_some_and(|retained| retained.task == found.task) {
             return;
         }
         let desired = services.get(found.service).filter(|s| s.active().is_some());
@@ -197,7 +197,9 @@ impl Tasks {
 
     fn is_newest(&self, slot_id: SlotId, found: &ObservedContainer) -> bool {
         let order = (found.epoch, found.created);
-        self.retained.get(&slot_id).is_none_or(|kept| (kept.epoch, kept.created) < order)
+        self.retained
+            .get(&slot_id)
+            .is_none_or(|retained| (retained.epoch, retained.created) < order)
     }
 
     /// Raises the slot's epoch to the container's, because the current claim must not be older than an earlier one.

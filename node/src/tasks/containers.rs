@@ -52,7 +52,7 @@ impl Tasks {
             }
             (
                 PendingAction::Start(slot_id, task),
-                ActionResult::StartFailed { why: failure, message },
+                ActionResult::StartFailed { reason: failure, message },
             ) => {
                 self.start_failed(slot_id, task, failure, &message, services, now);
             }
@@ -61,7 +61,7 @@ impl Tasks {
             }
             (
                 PendingAction::Prepare(slot_id, task),
-                ActionResult::StartFailed { why: failure, message },
+                ActionResult::StartFailed { reason: failure, message },
             ) => {
                 self.prepare_failed(slot_id, task, failure, message, services, now);
             }
@@ -74,8 +74,8 @@ impl Tasks {
             (PendingAction::Stop(task), ActionResult::StopFailed { .. }) => {
                 self.stop_failed(task, now.at)
             }
-            (PendingAction::List { requested_at: asked }, ActionResult::Listed(found)) => {
-                self.on_listed(asked, found, services, now);
+            (PendingAction::List { requested_at }, ActionResult::Listed(found)) => {
+                self.on_listed(requested_at, found, services, now);
             }
             // Handled by the network module.
             (PendingAction::Networks, _) => {}

@@ -135,7 +135,7 @@ pub(crate) fn start_task(
         ports: task_spec.ports.clone(),
         files: Arc::new(TaskFiles { files, ..file_context }),
         networks: networking.networks,
-        local_networks: networking.apart,
+        local_networks: networking.engine_local,
         name_servers: networking.name_servers,
     })
 }

@@ -46,7 +46,7 @@ impl VolumeReconciler<'_> {
             VolumeReport::Ready { volumes, epoch, task, after, origin } => {
                 return self.begin_term(&volumes, (epoch, after), task, origin, now);
             }
-            VolumeReport::Waiting { volume, epoch, why: reason } => {
+            VolumeReport::Waiting { volume, epoch, reason } => {
                 if let Some(slot_id) = slot_of_term(&self.env.view, self.tasks, &volume, epoch)
                     && let Some(run) = self.tasks.run(slot_id).filter(|run| run.is_unstarted())
                 {
@@ -90,21 +90,21 @@ impl VolumeReconciler<'_> {
                     term.and_then(|it| slot_of_term(&self.env.view, self.tasks, &volume, it.epoch));
                 self.env.agenda.mark_dirty(slot_id.map(|slot_id| slot_id.service));
             }
-            VolumeReport::ConflictCopy { volume, kept } => {
-                let key = ConflictCopyRecord::key(self.env.me, &kept);
+            VolumeReport::ConflictCopy { volume, conflict } => {
+                let key = ConflictCopyRecord::key(self.env.me, &conflict);
                 if let Some(record) = self.env.view.registers().get(&key) {
                     let reply = if record.is_tombstone() { Reply::Dismissed } else { done() };
                     return Ok((records, reply));
                 }
                 let text = format!(
-                    "volume {volume} had data on {} that no other host has: it is kept there as the conflict copy {kept} (shoal conflicts ls)",
+                    "volume {volume} had data on {} that no other host has: it is kept there as the conflict copy {conflict} (shoal conflicts ls)",
                     self.env.view.node_name(self.env.me)
                 );
                 self.env.out.push(Effect::Notice(Notice::Conflict { text }));
                 let conflict_copy = ConflictCopyRecord {
                     v: 1,
                     volume,
-                    name: kept,
+                    name: conflict,
                     host: self.env.me,
                     since_ms: now.wall.0,
                 };
@@ -117,7 +117,7 @@ impl VolumeReconciler<'_> {
                     now,
                 )?);
             }
-            VolumeReport::RestoreFailed { volume, why: reason } => {
+            VolumeReport::RestoreFailed { volume, reason } => {
                 self.volumes.takeovers.remove(&volume);
                 self.volumes.stale = true;
                 warn_of_volume(self.env, format!("volume {volume} was not restored: {reason}"));

@@ -63,10 +63,10 @@ pub enum ChangeError {
     UnknownNode(NodeId),
     #[error("service {0} not found")]
     UnknownService(ServiceId),
-    #[error("node {name} {why}")]
-    Node { name: String, why: &'static str },
-    #[error("service {name} {why}")]
-    Service { name: String, why: String },
+    #[error("node {name} {reason}")]
+    Node { name: String, reason: &'static str },
+    #[error("service {name} {reason}")]
+    Service { name: String, reason: String },
     #[error("a service can have at most {MAX_REPLICAS} replicas: {name}={replicas}")]
     TooManyReplicas { name: String, replicas: u64 },
     #[error("a plan can add at most {MAX_ADDED} hosts")]
@@ -117,15 +117,18 @@ impl Snapshot {
     fn host_mut(&mut self, node: NodeId) -> Result<&mut Host, ChangeError> {
         let member = self.member_mut(node)?;
         let name = member.name.clone();
-        let why = "has not published its profile yet: only its name is known";
-        member.host.as_mut().ok_or(ChangeError::Node { name, why })
+        let reason = "has not published its profile yet: only its name is known";
+        member.host.as_mut().ok_or(ChangeError::Node { name, reason })
     }
 
     fn kill(&mut self, node: NodeId) -> Result<(), ChangeError> {
         let member = self.member_mut(node)?;
         if !member.belongs {
             let name = member.name.clone();
-            return Err(ChangeError::Node { name, why: "has left the cluster: it runs nothing" });
+            return Err(ChangeError::Node {
+                name,
+                reason: "has left the cluster: it runs nothing",
+            });
         }
         (member.state, member.counted, member.syncing) = (MemberState::Down, false, false);
         if let Some(host) = &mut member.host {
@@ -144,7 +147,7 @@ impl Snapshot {
         availability: Availability,
     ) -> Result<(), ChangeError> {
         let member = self.member_mut(node)?;
-        let refuse = |why| Err(ChangeError::Node { name: member.name.clone(), why });
+        let refuse = |reason| Err(ChangeError::Node { name: member.name.clone(), reason });
         let by_operator = member.availability != Availability::Active;
         match member.state {
             MemberState::Left => return refuse("has left the cluster: it runs nothing"),
@@ -181,9 +184,9 @@ impl Snapshot {
         if self.host_mut(node)?.node_labels.remove(key).is_some() {
             return Ok(());
         }
-        let why =
+        let reason =
             "has no such label (labels that are set on the host itself cannot be removed here)";
-        Err(ChangeError::Node { name, why })
+        Err(ChangeError::Node { name, reason })
     }
 
     fn scale(&mut self, service: ServiceId, replicas: u64) -> Result<(), ChangeError> {
@@ -191,18 +194,21 @@ impl Snapshot {
             self.services.get_mut(&service).ok_or(ChangeError::UnknownService(service))?;
         let name = service.name.clone();
         let Some(desired) = &mut service.desired else {
-            let why = service.idle.clone().unwrap_or_else(|| "does not run".to_owned());
-            return Err(ChangeError::Service { name, why: format!("cannot be planned: {why}") });
+            let reason = service.idle.clone().unwrap_or_else(|| "does not run".to_owned());
+            return Err(ChangeError::Service {
+                name,
+                reason: format!("cannot be planned: {reason}"),
+            });
         };
         if desired.mode.is_global() {
-            let why =
+            let reason =
                 "is global: it runs once on every eligible node and has no replica count".into();
-            return Err(ChangeError::Service { name, why });
+            return Err(ChangeError::Service { name, reason });
         }
         if let Some(job) = &mut desired.job {
             if replicas > MAX_JOB_SLOTS {
-                let why = format!("is a job and can have at most {MAX_JOB_SLOTS} slots");
-                return Err(ChangeError::Service { name, why });
+                let reason = format!("is a job and can have at most {MAX_JOB_SLOTS} slots");
+                return Err(ChangeError::Service { name, reason });
             }
             // An update that changes nothing does not rerun the job.
             if replicas != u64::from(desired.replicas) {
@@ -228,8 +234,8 @@ impl Snapshot {
         if let Some(like) = new.like {
             let member = self.members.get(&like).ok_or(ChangeError::UnknownNode(like))?;
             let name = member.name.clone();
-            let why = "has not published its profile yet: it cannot be used as a template";
-            return member.host.clone().map(Some).ok_or(ChangeError::Node { name, why });
+            let reason = "has not published its profile yet: it cannot be used as a template";
+            return member.host.clone().map(Some).ok_or(ChangeError::Node { name, reason });
         }
         let open = |host: &&Host| host.accepts == Accepts::Yes;
         let hosts = || self.members.values().filter_map(|member| member.host.as_ref());

@@ -411,7 +411,8 @@ impl ExplainContext<'_> {
         }
         if !holder.is_serving() {
             // For example, the task may be waiting for its volume data.
-            let waits = holder.error.as_ref().map(|why| format!(": {why}")).unwrap_or_default();
+            let waits =
+                holder.error.as_ref().map(|reason| format!(": {reason}")).unwrap_or_default();
             return (
                 SlotOutcome::StaysSticky,
                 format!("{here} has claimed it and is starting it{waits}"),
@@ -546,7 +547,7 @@ impl ExplainContext<'_> {
                 rank: None,
                 details: None,
                 reason: refusal(*id)
-                    .map_or_else(|| "is eligible".to_owned(), |why| why.to_string()),
+                    .map_or_else(|| "is eligible".to_owned(), |reason| reason.to_string()),
             })
             .collect();
     }

@@ -87,7 +87,7 @@ pub struct PredictedMove {
 pub struct PredictedStop {
     pub slot: Slot,
     pub node: NodeId,
-    pub why: String,
+    pub reason: String,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -97,7 +97,7 @@ pub struct PendingReplica {
     pub stays_on: Option<NodeId>,
     /// Whether the slot is already pending without the changes.
     pub already: bool,
-    pub why: String,
+    pub reason: String,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -116,7 +116,7 @@ pub struct HostForecast {
 
 impl ServiceForecast {
     /// Turns every start into a pending slot, for a reason that the snapshot does not capture.
-    pub fn block_starts(&mut self, why: &str) {
+    pub fn block_starts(&mut self, reason: &str) {
         self.rebalancing.clear();
         let [_, immediate, end] = &mut self.spread;
         for blocked in std::mem::take(&mut self.moves) {
@@ -129,7 +129,7 @@ impl ServiceForecast {
                 slot: blocked.slot,
                 stays_on,
                 already: false,
-                why: why.to_owned(),
+                reason: reason.to_owned(),
             });
         }
         immediate.retain(|_, count| *count > 0);

@@ -159,8 +159,8 @@ impl Snapshot {
             let is_job = self.desired(id).is_some_and(|desired| desired.job.is_some());
             place_companion(cluster, work, (index, claims), (host, is_job), outlook);
             if outlook.pending.contains_key(&index) {
-                let why = companion_wait_reason(cluster, &work.request, volume, name, host);
-                reasons.insert((id, index), why);
+                let reason = companion_wait_reason(cluster, &work.request, volume, name, host);
+                reasons.insert((id, index), reason);
             }
         }
         (outlooks, reasons)
@@ -259,7 +259,7 @@ fn place_companion(
     let refusal = |node| misplaced(cluster, &work.request, node);
     // A drained host keeps a companion for as long as it keeps the owner, unless the companion is a job.
     let stays = |claim: &&Holder| {
-        let may_stay = |why: Refusal| matches!(why, Refusal::Closed(_)) && !is_job;
+        let may_stay = |reason: Refusal| matches!(reason, Refusal::Closed(_)) && !is_job;
         Some(claim.node) == host && refusal(claim.node).is_none_or(may_stay)
     };
     let mut kept: Vec<Holder> = claims.iter().filter(stays).copied().collect();

@@ -238,7 +238,7 @@ mod tests {
         let job = &found.services[0];
         let stops: Vec<Slot> = job.stops.iter().map(|stop| stop.slot).collect();
         assert_eq!(stops, slots(3..6).into_iter().collect::<Vec<_>>());
-        assert!(job.stops.iter().all(|stop| stop.why == "the job is rerun"));
+        assert!(job.stops.iter().all(|stop| stop.reason == "the job is rerun"));
         assert_eq!((job.desired, job.running), ((3, 2), (3, 2)));
         assert!(job.remarks[0].contains("rerun"), "{:?}", job.remarks);
         assert_eq!(plan(&snapshot(), &[scale(10)]).summary(), "nothing would move");
@@ -250,19 +250,23 @@ mod tests {
     fn each_slot_is_explained_by_its_progress() {
         let mut snapshot = snapshot();
         assert_eq!(snapshot.slots(ServiceId(1)).len(), 10);
-        let why = |snapshot: &Snapshot, slot| {
-            let why = snapshot.explainer().explain_slot(ServiceId(1), Slot::Index(slot)).unwrap();
-            (why.outcome, why.text)
+        let reason = |snapshot: &Snapshot, slot| {
+            let reason =
+                snapshot.explainer().explain_slot(ServiceId(1), Slot::Index(slot)).unwrap();
+            (reason.outcome, reason.text)
         };
-        assert_eq!(why(&snapshot, 0).0, SlotOutcome::Done);
-        let (fate, text) = why(&snapshot, 2);
+        assert_eq!(reason(&snapshot, 0).0, SlotOutcome::Done);
+        let (fate, text) = reason(&snapshot, 2);
         assert!(fate == SlotOutcome::Failed && text.contains("failed on h1 as often"), "{text}");
-        assert!(matches!(why(&snapshot, 3).0, SlotOutcome::StaysFirst | SlotOutcome::StaysSticky));
-        let (fate, text) = why(&snapshot, 7);
+        assert!(matches!(
+            reason(&snapshot, 3).0,
+            SlotOutcome::StaysFirst | SlotOutcome::StaysSticky
+        ));
+        let (fate, text) = reason(&snapshot, 7);
         assert!(fate == SlotOutcome::Later && text.contains("4 of the 7 before it"), "{text}");
-        assert_eq!(why(&snapshot, 10).0, SlotOutcome::NotDesired);
+        assert_eq!(reason(&snapshot, 10).0, SlotOutcome::NotDesired);
         snapshot = snapshot.after(&[PlanChange::Drain(node(0))]).unwrap();
-        let (fate, text) = why(&snapshot, 3);
+        let (fate, text) = reason(&snapshot, 3);
         assert!(
             matches!(fate, SlotOutcome::Leaves { .. }) && text.contains("from the start"),
             "{text}"

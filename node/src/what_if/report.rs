@@ -224,10 +224,10 @@ impl Comparison<'_> {
         );
         let slots: BTreeSet<u32> = outlook.pending.keys().chain(&outlook.barred).copied().collect();
         for slot in slots {
-            let reason = outlook.pending.get(&slot).map_or(barred.clone(), |why| why.to_string());
+            let reason = outlook.pending.get(&slot).map_or(barred.clone(), ToString::to_string);
             let slot_name = Slot::Index(slot);
             let companion = self.companions.get(&(forecast.id, slot));
-            let (stays_on, why) = match outlook.leaving.get(&slot) {
+            let (stays_on, reason) = match outlook.leaving.get(&slot) {
                 _ if companion.is_some() => (None, companion.cloned().unwrap_or_default()),
                 Some((node, refusal)) => (
                     service
@@ -242,7 +242,7 @@ impl Comparison<'_> {
             let is_desired =
                 was.desired.as_ref().is_some_and(|desired| desired.includes(slot_name));
             let already = is_desired && was.holder(slot_name).is_none();
-            forecast.pending.push(PendingReplica { slot: slot_name, stays_on, already, why });
+            forecast.pending.push(PendingReplica { slot: slot_name, stays_on, already, reason });
         }
         if !self.is_fenced_off(service) {
             return;
@@ -258,7 +258,7 @@ impl Comparison<'_> {
                 slot: *slot,
                 stays_on,
                 already,
-                why: barred.clone(),
+                reason: barred.clone(),
             });
         }
         forecast.pending.sort_by_key(|waiting| waiting.slot);
@@ -287,13 +287,13 @@ impl Comparison<'_> {
         });
         for slot in lost {
             let Slot::Node(node) = *slot else { continue };
-            let why = "lost with its host; a global service is not moved".to_owned();
-            forecast.stops.push(PredictedStop { slot: *slot, node, why });
+            let reason = "lost with its host; a global service is not moved".to_owned();
+            forecast.stops.push(PredictedStop { slot: *slot, node, reason });
         }
         forecast.stops.extend(outlook.ends_on.iter().map(|(node, refusal)| PredictedStop {
             slot: Slot::Node(*node),
             node: *node,
-            why: format!("{} {refusal}", self.after.name(*node)),
+            reason: format!("{} {refusal}", self.after.name(*node)),
         }));
     }
 
@@ -311,11 +311,11 @@ impl Comparison<'_> {
                 self.after.members.get(&node).is_some_and(|member| member.state.holds_claims())
             };
             let running = holders.filter(|(_, claim)| desired.runs(claim) && up(claim.node));
-            let why = || "the job is rerun".to_owned();
+            let reason = || "the job is rerun".to_owned();
             forecast.stops.extend(running.map(|(slot, claim)| PredictedStop {
                 slot,
                 node: claim.node,
-                why: why(),
+                reason: reason(),
             }));
         }
         let (alive, all) = self.after.quorum();
@@ -323,7 +323,7 @@ impl Comparison<'_> {
         for slot in service.claims.keys() {
             let holder = service.holder(*slot).filter(|claim| desired.runs(claim));
             let Some(holder) = holder else { continue };
-            let why = if fenced {
+            let reason = if fenced {
                 format!(
                     "fenced: only {alive} of {all} members would be reachable; it stops after {}",
                     self.after.timeouts.fence_after
@@ -334,7 +334,7 @@ impl Comparison<'_> {
                 continue;
             };
             forecast.stops.retain(|stop| stop.slot != *slot);
-            forecast.stops.push(PredictedStop { slot: *slot, node: holder.node, why });
+            forecast.stops.push(PredictedStop { slot: *slot, node: holder.node, reason });
         }
         forecast.stops.sort_by_key(|stop| stop.slot);
     }
@@ -395,7 +395,7 @@ impl Comparison<'_> {
         }
         forecast.remarks.extend(desired.job.as_ref().map(|job| job.remark(desired)));
         if desired.rolling {
-            forecast.remarks.push("a rolling update is under way".to_owned());
+            forecast.remarks.push("a rolling update is in progress".to_owned());
         }
     }
 

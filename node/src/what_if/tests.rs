@@ -162,8 +162,12 @@ fn pending_slots_have_a_reason_and_existing_ones_are_marked() {
     assert!(!result.is_fully_placed());
     let waiting = &result.services[0].pending[0];
     assert_eq!((waiting.slot, waiting.already), (Slot::Index(2), false));
-    assert!(waiting.why.contains("2 nodes have less than 5 GiB free: 3, 3 GiB"), "{}", waiting.why);
-    assert!(waiting.why.contains("h1 is down"), "{}", waiting.why);
+    assert!(
+        waiting.reason.contains("2 nodes have less than 5 GiB free: 3, 3 GiB"),
+        "{}",
+        waiting.reason
+    );
+    assert!(waiting.reason.contains("h1 is down"), "{}", waiting.reason);
     assert!(
         result
             .summary()
@@ -173,7 +177,7 @@ fn pending_slots_have_a_reason_and_existing_ones_are_marked() {
     let result = plan(&snapshot, &[PlanChange::Drain(node(1))]);
     let stays = result.services[0].pending.iter().find(|w| w.stays_on.is_some()).unwrap();
     assert_eq!((stays.slot, stays.stays_on), (Slot::Index(2), Some(node(1))));
-    assert!(stays.why.starts_with("h1 is draining: no suitable node"), "{}", stays.why);
+    assert!(stays.reason.starts_with("h1 is draining: no suitable node"), "{}", stays.reason);
     assert_eq!(result.services[0].running, (3, 3));
     // A copy of an existing host has capacity for the pending replica.
     let new = NewHost { like: Some(node(1)), name: "new-1".to_owned(), ..NewHost::default() };
@@ -197,9 +201,9 @@ fn losing_the_majority_blocks_starts_and_stops_fenced_services() {
     let by = |name: &str| result.services.iter().find(|s| s.name == name).unwrap();
     assert_eq!((by("a").moves.len(), by("a").pending.len(), by("a").running), (3, 0, (5, 5)));
     assert_eq!((by("m").moves.len(), by("m").pending.len(), by("m").running), (0, 3, (5, 2)));
-    assert!(by("m").pending[0].why.contains("no majority: 2 of 5"), "{:?}", by("m").pending);
+    assert!(by("m").pending[0].reason.contains("no majority: 2 of 5"), "{:?}", by("m").pending);
     assert_eq!((by("f").stops.len(), by("f").pending.len(), by("f").running), (2, 5, (5, 0)));
-    assert!(by("f").stops[0].why.contains("it stops after 20.0 s"), "{:?}", by("f").stops);
+    assert!(by("f").stops[0].reason.contains("it stops after 20.0 s"), "{:?}", by("f").stops);
     assert!(result.notes.iter().any(|note| note.starts_with("no majority")), "{:?}", result.notes);
     // With one more live member there is a majority, and the fenced service waits before failing over.
     let result = plan(&snapshot, &[0, 1].map(|n| PlanChange::Kill(node(n))));
@@ -219,8 +223,8 @@ fn unreplicated_data_is_reported_and_prevents_rebalancing() {
     assert_eq!(lost.services[0].moves.len(), 2);
     let remarks = &lost.services[0].remarks;
     assert!(remarks[0].contains("the data of volume db stays on"), "{remarks:?}");
-    let why = snapshot.explainer().explain_slot(ServiceId(1), Slot::Index(1)).unwrap();
-    assert!(why.text.contains("the data of volume db stays on"), "{}", why.text);
+    let reason = snapshot.explainer().explain_slot(ServiceId(1), Slot::Index(1)).unwrap();
+    assert!(reason.text.contains("the data of volume db stays on"), "{}", reason.text);
     // The data does not stay behind if the volume is replicated.
     if let Some(wants) = snapshot.services.get_mut(&ServiceId(1)).and_then(|s| s.desired.as_mut()) {
         wants.replicated_volumes = vec!["db".to_owned()];
@@ -234,8 +238,8 @@ fn unreplicated_data_is_reported_and_prevents_rebalancing() {
     let lost = plan(&snapshot, &[PlanChange::Kill(node(0))]);
     let remarks = &lost.services[0].remarks;
     assert!(remarks[0].contains("only after 5.0 s"), "{remarks:?}");
-    let why = snapshot.explainer().explain_slot(ServiceId(1), Slot::Index(1)).unwrap();
-    assert!(!why.text.contains("stays on"), "{}", why.text);
+    let reason = snapshot.explainer().explain_slot(ServiceId(1), Slot::Index(1)).unwrap();
+    assert!(!reason.text.contains("stays on"), "{}", reason.text);
 }
 
 #[test]
@@ -287,10 +291,10 @@ fn scaling_labels_and_global_services() {
     let agent = result.services.iter().find(|s| s.name == "agent").unwrap();
     assert_eq!(agent.moves.iter().map(|m| m.to).collect::<Vec<_>>(), [node(1)]);
     assert_eq!(agent.stops.iter().map(|s| s.node).collect::<Vec<_>>(), [node(0)]);
-    assert!(agent.stops[0].why.contains("does not satisfy node.labels.disk==ssd"));
+    assert!(agent.stops[0].reason.contains("does not satisfy node.labels.disk==ssd"));
     let result = plan(&snapshot, &[PlanChange::Kill(node(0))]);
     let agent = result.services.iter().find(|s| s.name == "agent").unwrap();
-    assert!(agent.stops[0].why.contains("lost with its host"), "{:?}", agent.stops);
+    assert!(agent.stops[0].reason.contains("lost with its host"), "{:?}", agent.stops);
     assert_eq!(agent.running, (1, 0));
     assert!(result.is_fully_placed(), "a global service does not wait for other hosts");
 }
@@ -344,8 +348,8 @@ fn invalid_changes_are_rejected() {
 fn explanation_gives_the_outcome_for_a_replica() {
     let mut snapshot = with_web(hosts(4), wants(1, 5), &[0, 1, 2, 3]);
     let fate = |snapshot: &Snapshot, slot| {
-        let why = snapshot.explainer().explain_slot(ServiceId(1), Slot::Index(slot)).unwrap();
-        (why.outcome, why.text)
+        let reason = snapshot.explainer().explain_slot(ServiceId(1), Slot::Index(slot)).unwrap();
+        (reason.outcome, reason.text)
     };
     assert!(matches!(fate(&snapshot, 1).0, SlotOutcome::StaysFirst));
     assert!(matches!(fate(&snapshot, 5).0, SlotOutcome::Due { .. }));
@@ -357,10 +361,10 @@ fn explanation_gives_the_outcome_for_a_replica() {
     let (drained, text) = fate(&snapshot, 1);
     assert!(matches!(drained, SlotOutcome::Leaves { to } if to != node(0)), "{text}");
     assert!(text.contains("h0 is draining, so it leaves"), "{text}");
-    let why = snapshot.explainer().explain_slot(ServiceId(1), Slot::Index(1)).unwrap();
-    let here = why.hosts.iter().find(|host| host.is_owner).unwrap();
+    let reason = snapshot.explainer().explain_slot(ServiceId(1), Slot::Index(1)).unwrap();
+    let here = reason.hosts.iter().find(|host| host.is_owner).unwrap();
     assert_eq!((here.rank, here.reason.as_str()), (None, "is draining"));
-    assert_eq!(why.hosts[0].reason, "is first");
+    assert_eq!(reason.hosts[0].reason, "is first");
 
     let claims = snapshot.services.get_mut(&ServiceId(1)).unwrap().claims.get_mut(&Slot::Index(1));
     claims.unwrap().push(ClaimSnapshot { phase: Phase::Starting, ..holding(3) });
@@ -385,9 +389,9 @@ fn a_global_service_is_explained_on_each_host() {
     assert_eq!(fate(0), SlotOutcome::StaysFirst);
     assert_eq!(fate(1), SlotOutcome::Due { to: node(1) });
     assert_eq!(fate(2), SlotOutcome::Pending);
-    let why = snapshot.explainer().explain_slot(ServiceId(1), Slot::Node(node(2))).unwrap();
-    assert!(why.text.contains("h2 does not satisfy node.hostname!=h2"), "{}", why.text);
-    let asked = snapshot.explainer().explain_slot(ServiceId(1), Slot::Index(3)).unwrap();
-    assert_eq!(asked.outcome, SlotOutcome::NotDesired);
+    let reason = snapshot.explainer().explain_slot(ServiceId(1), Slot::Node(node(2))).unwrap();
+    assert!(reason.text.contains("h2 does not satisfy node.hostname!=h2"), "{}", reason.text);
+    let explanation = snapshot.explainer().explain_slot(ServiceId(1), Slot::Index(3)).unwrap();
+    assert_eq!(explanation.outcome, SlotOutcome::NotDesired);
     assert!(snapshot.explainer().explain_slot(ServiceId(7), Slot::Index(1)).is_none());
 }

@@ -170,9 +170,9 @@ fn starts_on_an_unavailable_engine_are_retried_with_a_delay() {
         slow.advance(100);
         for (id, _) in std::mem::take(&mut slow.starts) {
             attempts += 1;
-            let why = StartFailure::EngineUnavailable;
+            let reason = StartFailure::EngineUnavailable;
             let message = "connection reset".to_owned();
-            slow.feed(Input::Done { id, result: ActionResult::StartFailed { why, message } });
+            slow.feed(Input::Done { id, result: ActionResult::StartFailed { reason, message } });
         }
     }
     assert!((5..=20).contains(&attempts), "{attempts} start attempts in 10 s");
@@ -185,10 +185,10 @@ fn starts_on_an_unavailable_engine_are_retried_with_a_delay() {
 #[test]
 fn task_whose_start_timed_out_is_stopped_before_the_next_one_starts() {
     let mut slow = SlowEngineNode::new(records(1, 1), Vec::new());
-    for why in [StartFailure::EngineUnavailable, StartFailure::DidNotStart] {
+    for reason in [StartFailure::EngineUnavailable, StartFailure::DidNotStart] {
         slow.advance(10_000);
         let (id, _) = *slow.starts.last().expect("the task is started, then retried");
-        let result = ActionResult::StartFailed { why, message: "no response".to_owned() };
+        let result = ActionResult::StartFailed { reason, message: "no response".to_owned() };
         slow.feed(Input::Done { id, result });
     }
     slow.advance(30_000);

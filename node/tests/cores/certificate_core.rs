@@ -212,7 +212,7 @@ impl AcmeCluster {
                 AcmeEvent::Failed {
                     directory: DIRECTORY.to_owned(),
                     name: Some(name.to_owned()),
-                    why: "it leads nowhere".to_owned(),
+                    reason: "it leads nowhere".to_owned(),
                     wait: None,
                 }
             }

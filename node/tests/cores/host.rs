@@ -115,7 +115,7 @@ impl Host {
                         let VolumeRole::Promoting(promotion) = &assignment.role else { continue };
                         let (volume, epoch) = (volume.clone(), promotion.epoch);
                         let command = Command::Volume(match self.no_data.clone() {
-                            Some(why) => VolumeReport::Waiting { volume, epoch, why },
+                            Some(reason) => VolumeReport::Waiting { volume, epoch, reason },
                             None => VolumeReport::Ready {
                                 volumes: assignment.names(),
                                 epoch,

@@ -36,8 +36,8 @@ fn shared_volumes_and_new_tokens_wait_for_the_last_upgrade() {
         Command::CreateService { spec: json!({ "Name": "db", "TaskTemplate": task }), auth: None }
     };
     for command in [volume, token, replicated] as [fn() -> Command; 3] {
-        let why = refusal(6, command()).unwrap_or_default();
-        assert!(why.contains("upgrade host-1. Nothing was"), "{why}");
+        let reason = refusal(6, command()).unwrap_or_default();
+        assert!(reason.contains("upgrade host-1. Nothing was"), "{reason}");
         assert_eq!(refusal(7, command()), None);
     }
 }
@@ -59,8 +59,8 @@ fn sctp_tiny_subnets_and_secret_drivers_wait_for_the_last_upgrade() {
         content: RedactedBytes::default(),
     };
     for command in [sctp, tiny, with_driver] as [fn() -> Command; 3] {
-        let why = refusal(7, command()).unwrap_or_default();
-        assert!(why.contains("upgrade host-1. Nothing was"), "{why}");
+        let reason = refusal(7, command()).unwrap_or_default();
+        assert!(reason.contains("upgrade host-1. Nothing was"), "{reason}");
         assert_eq!(refusal(8, command()), None);
     }
 }
@@ -75,8 +75,8 @@ fn the_scale_down_delay_needs_its_released_label_until_the_last_upgrade() {
         let spec = json!({ "Name": "scaled", "Labels": labels, "TaskTemplate": task });
         Command::CreateService { spec, auth: None }
     };
-    let why = refusal(10, create("")).unwrap_or_default();
-    assert!(why.contains("shoal.scale.calm") && why.contains("upgrade host-1"), "{why}");
+    let reason = refusal(10, create("")).unwrap_or_default();
+    assert!(reason.contains("shoal.scale.calm") && reason.contains("upgrade host-1"), "{reason}");
     assert_eq!(refusal(10, create("9m")), None);
     assert_eq!(refusal(11, create("")), None);
 }

@@ -65,14 +65,14 @@ fn replicas_without_a_host_are_reported_with_the_reason() {
 
 #[test]
 fn an_update_that_no_host_can_take_is_reported_while_the_old_tasks_run() {
-    for (field, value, why) in [
+    for (field, value, reason) in [
         ("Placement", json!({ "Constraints": ["node.hostname==typo"] }), "constraints"),
         ("Resources", json!({ "Reservations": { "MemoryBytes": 1u64 << 50 } }), "capacity"),
     ] {
         let mut host = Host::new(&web(1, Value::Null));
         host.update(|spec| spec["TaskTemplate"][field] = value);
         host.advance(30_000);
-        reports(&host, OutageKind::UpdatePaused, &[why, "rollback web"]);
+        reports(&host, OutageKind::UpdatePaused, &[reason, "rollback web"]);
         host.update(|spec| spec["TaskTemplate"][field] = json!({}));
         host.advance(30_000);
         assert_eq!(outages(&host), []);

@@ -64,10 +64,10 @@ fn explanation_names_the_data_that_a_replica_waits_for() {
     host.advance(10_000);
     assert!(host.running().is_empty());
     let snapshot = host.node.snapshot();
-    let why = snapshot.explainer().explain_slot(SERVICE, Slot::Index(1)).unwrap();
+    let reason = snapshot.explainer().explain_slot(SERVICE, Slot::Index(1)).unwrap();
     assert!(
-        why.text.ends_with("is starting it: host-2 has the newest data of volume data"),
-        "{why:?}"
+        reason.text.ends_with("is starting it: host-2 has the newest data of volume data"),
+        "{reason:?}"
     );
 }
 

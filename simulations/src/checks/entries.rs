@@ -37,9 +37,9 @@ impl Entries {
                 let key = (*host, volume.clone());
                 match change {
                     VolumeChange::Deleted => self.gone.extend(self.last.remove(&key)),
-                    VolumeChange::Unpacked { entry, kept } => {
+                    VolumeChange::Unpacked { entry, conflict } => {
                         self.all.push(EntryInfo { at, after: NOTHING, volume: volume.clone() });
-                        self.conflict_copies.insert((*host, kept.clone()), *entry);
+                        self.conflict_copies.insert((*host, conflict.clone()), *entry);
                     }
                     VolumeChange::Wrote { entry, after, .. }
                     | VolumeChange::Edited { entry, after } => {
@@ -47,13 +47,15 @@ impl Entries {
                         self.last.insert(key, *entry);
                     }
                     VolumeChange::Replaced { last } => drop(self.last.insert(key, *last)),
-                    VolumeChange::ConflictCopy { kept } => {
+                    VolumeChange::ConflictCopy { conflict } => {
                         let last = self.last.insert(key, NOTHING).unwrap_or(NOTHING);
-                        self.conflict_copies.insert((*host, kept.clone()), last);
+                        self.conflict_copies.insert((*host, conflict.clone()), last);
                     }
-                    VolumeChange::Promoted { kept } => {
-                        let last =
-                            self.conflict_copies.remove(&(*host, kept.clone())).unwrap_or(NOTHING);
+                    VolumeChange::Promoted { conflict } => {
+                        let last = self
+                            .conflict_copies
+                            .remove(&(*host, conflict.clone()))
+                            .unwrap_or(NOTHING);
                         self.last.insert(key, last);
                     }
                     VolumeChange::Shared

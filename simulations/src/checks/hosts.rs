@@ -16,11 +16,11 @@ impl Check for Hosts {
         findings: &mut Findings,
     ) {
         match observation {
-            Observation::HostProvisioned { total: there, max: most } if there > most => {
+            Observation::HostProvisioned { total, max } if total > max => {
                 findings.push(
                     at,
                     "hosts",
-                    format!("a host is provisioned beyond the maximum of {most}"),
+                    format!("a host is provisioned beyond the maximum of {max}"),
                 );
             }
             Observation::HostDeleted { host, runs } if *runs > 0 => {

@@ -22,8 +22,8 @@ impl Check for Limits {
     ) {
         match observation {
             Observation::Start { host, slot_id, view: Some(view), .. } => {
-                if let Some(why) = &view.forbidden {
-                    let text = format!("{host} starts {}, violating {why}", ShortSlot(*slot_id));
+                if let Some(reason) = &view.forbidden {
+                    let text = format!("{host} starts {}, violating {reason}", ShortSlot(*slot_id));
                     findings.push(at, "limits", text);
                 }
             }

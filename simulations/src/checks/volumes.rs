@@ -208,7 +208,7 @@ impl Volumes {
             let Some(more) = entries.beyond(mine, *theirs).filter(|more| !more.is_empty()) else {
                 continue;
             };
-            // An operator who takes a volume over chooses to leave newer data behind, as a conflict copy.
+            // An operator who force-promotes a copy chooses to leave newer data behind, as a conflict copy.
             let oldest = more.last().and_then(|entry| entries.get(*entry)).map(|entry| entry.at);
             if oldest <= self.taken_over.get(volume).copied() {
                 continue;

@@ -128,15 +128,11 @@ fn print(spec: &FleetSpec, report: &FleetReport, elapsed: Duration) {
         report.killed,
         report.lost
     );
-    if let Some((first, half, most, last)) = report.detected {
-        outln!(
-            "  loss to verdict          {first} (first) {half} (p50) {most} (p99) {last} (last)"
-        );
+    if let Some((first, half, p99, last)) = report.detected {
+        outln!("  loss to verdict          {first} (first) {half} (p50) {p99} (p99) {last} (last)");
     }
-    if let Some((first, half, most, last)) = report.recovered {
-        outln!(
-            "  loss to running again    {first} (first) {half} (p50) {most} (p99) {last} (last)"
-        );
+    if let Some((first, half, p99, last)) = report.recovered {
+        outln!("  loss to running again    {first} (first) {half} (p50) {p99} (p99) {last} (last)");
     }
     outln!(
         "  started                  {} for {} lost; {} duplicates; {} stopped",

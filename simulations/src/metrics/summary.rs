@@ -54,8 +54,10 @@ impl ReadyRatio {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Balance {
     pub hosts: u64,
-    pub least: u64,
-    pub most: u64,
+    #[serde(rename = "least")]
+    pub min: u64,
+    #[serde(rename = "most")]
+    pub max: u64,
     pub replicas: u64,
 }
 
@@ -64,8 +66,8 @@ impl Balance {
         let counts: Vec<u64> = counts.map(|count| count as u64).collect();
         Self {
             hosts: counts.len() as u64,
-            least: counts.iter().min().copied().unwrap_or(0),
-            most: counts.iter().max().copied().unwrap_or(0),
+            min: counts.iter().min().copied().unwrap_or(0),
+            max: counts.iter().max().copied().unwrap_or(0),
             replicas: counts.iter().sum(),
         }
     }
@@ -113,7 +115,8 @@ pub struct RunSummary {
     pub violations: u64,
     pub hosts: u64,
     /// Desired replicas at the end.
-    pub wanted: u64,
+    #[serde(rename = "wanted")]
+    pub desired: u64,
     pub simulated_ms: u64,
     /// Time from a failure to the first verdict (`first_detected`) and to each observer's verdict (`detected`).
     pub first_detected: DurationStats,
@@ -142,7 +145,8 @@ pub struct RunSummary {
     pub volumes: Option<VolumeMetrics>,
     pub faults: BTreeMap<String, u64>,
     pub wire: BTreeMap<String, TrafficStats>,
-    pub pace: Option<SimSpeed>,
+    #[serde(rename = "pace")]
+    pub speed: Option<SimSpeed>,
 }
 
 /// Returns traffic by message kind, plus the total under `all`.
@@ -189,7 +193,7 @@ impl RunSummary {
             trace: outcome.trace.clone(),
             violations: outcome.count,
             hosts,
-            wanted: metrics.latest.0,
+            desired: metrics.latest.0,
             simulated_ms: outcome.lasted.as_ms(),
             first_detected: DurationStats::of(&metrics.detection.first),
             detected: DurationStats::of(&metrics.detection.per_observer),
@@ -210,7 +214,7 @@ impl RunSummary {
             volumes: Some(metrics.volumes()).filter(|volumes| volumes.entries > 0),
             faults: metrics.faults_by_kind.clone(),
             wire: traffic_by_kind(&outcome.traffic, hosts, outcome.lasted),
-            pace: real.map(|real| SimSpeed::of(outcome.lasted, real)),
+            speed: real.map(|real| SimSpeed::of(outcome.lasted, real)),
         }
     }
 }

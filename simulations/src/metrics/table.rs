@@ -28,7 +28,7 @@ fn per_mille(share: u64) -> String {
 pub fn rows(summary: &RunSummary) -> Vec<(String, String)> {
     let mut rows: Vec<(String, String)> = Vec::new();
     let mut row = |name: &str, value: String| rows.push((name.to_owned(), value));
-    row("hosts, desired replicas", format!("{}, {}", summary.hosts, summary.wanted));
+    row("hosts, desired replicas", format!("{}, {}", summary.hosts, summary.desired));
     row("simulated", seconds(summary.simulated_ms));
     row("loss to first verdict", times(&summary.first_detected));
     row("loss to each observer's verdict", times(&summary.detected));
@@ -65,7 +65,7 @@ pub fn rows(summary: &RunSummary) -> Vec<(String, String)> {
     let balance = summary.balance;
     row(
         "replicas per host at the end",
-        format!("{} to {} on {} hosts", balance.least, balance.most, balance.hosts),
+        format!("{} to {} on {} hosts", balance.min, balance.max, balance.hosts),
     );
     row("commands acknowledged, refused", format!("{}, {}", summary.acknowledged, summary.refused));
     if let Some(volumes) = summary.volumes {
@@ -86,14 +86,14 @@ pub fn rows(summary: &RunSummary) -> Vec<(String, String)> {
             ),
         );
     }
-    if let Some(pace) = summary.pace {
+    if let Some(speed) = summary.speed {
         row(
             "speed",
             format!(
                 "{} for {}: {} simulated hours per second",
-                seconds(pace.real_ms),
+                seconds(speed.real_ms),
                 seconds(summary.simulated_ms),
-                pace.hours_per_second
+                speed.hours_per_second
             ),
         );
     }

@@ -185,9 +185,9 @@ fn availability_is_measured_from_the_start_of_the_timeline() {
 
 #[test]
 fn speed_of_slow_runs_keeps_significant_digits() {
-    let pace = |simulated, real| SimSpeed::of(simulated, std::time::Duration::from_secs(real));
-    assert_eq!(pace(Span::secs(3600 * 50), 4).hours_per_second, 12.5);
-    assert_eq!(pace(Span::secs(900), 1).hours_per_second, 0.25);
-    assert_eq!(pace(Span::ms(55_520), 502).hours_per_second, 0.000_031);
-    assert_eq!(pace(Span::ZERO, 0).hours_per_second, 0.0);
+    let speed = |simulated, real| SimSpeed::of(simulated, std::time::Duration::from_secs(real));
+    assert_eq!(speed(Span::secs(3600 * 50), 4).hours_per_second, 12.5);
+    assert_eq!(speed(Span::secs(900), 1).hours_per_second, 0.25);
+    assert_eq!(speed(Span::ms(55_520), 502).hours_per_second, 0.000_031);
+    assert_eq!(speed(Span::ZERO, 0).hours_per_second, 0.0);
 }

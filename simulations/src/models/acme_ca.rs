@@ -92,10 +92,10 @@ impl SimCa {
                 AcmeEvent::Renewal { name, until: *until, window: None, wait }
             }
             AcmeAction::Finish { directory, name, order, .. } => {
-                let failed = |why: &str| AcmeEvent::Failed {
+                let failed = |reason: &str| AcmeEvent::Failed {
                     directory: directory.clone(),
                     name: Some(name.clone()),
-                    why: why.to_owned(),
+                    reason: reason.to_owned(),
                     wait: None,
                 };
                 let number = order.url.parse::<usize>().ok();

@@ -397,7 +397,7 @@ impl GossipLayer for Modelled {
     fn connected(&mut self, at: At, host: HostIx, peer: HostIx, out: &mut GossipOut) {
         self.with_side(at, host, |side| {
             side.connected.insert(peer);
-            if !side.frozen && side.pacer.greet(clock(at)) {
+            if !side.frozen && side.pacer.allow_initial_summary(clock(at)) {
                 side.open(at, &[peer], side.is_settled(at), out);
             }
         });

@@ -42,11 +42,11 @@ pub fn real(settings: Settings) -> CoreFactory {
 
 /// Returns the host pool that the node's label configures, if any.
 fn pool(args: &StartArgs) -> Option<HostPool> {
-    let (least, most) = args.profile.labels.get(LABEL)?.split_once("..")?;
-    let (least, most) = (least.parse().ok()?, most.parse().ok()?);
+    let (min, max) = args.profile.labels.get(LABEL)?.split_once("..")?;
+    let (min, max) = (min.parse().ok()?, max.parse().ok()?);
     Some(HostPool {
-        min: least,
-        max: most,
+        min,
+        max,
         scale_down_delay: Millis::from_secs(600),
         like: None,
         dry_run: false,

@@ -52,7 +52,7 @@ impl Volume {
 
 /// A conflict copy.
 #[derive(Clone, Debug)]
-pub struct KeptCopy {
+pub struct ConflictCopy {
     /// The name of the original volume.
     pub of: String,
     pub last: Entry,
@@ -65,7 +65,7 @@ pub struct KeptCopy {
 pub struct Volumes {
     pub local: BTreeMap<String, Volume>,
     /// Conflict copies, by their current names.
-    pub kept: BTreeMap<String, KeptCopy>,
+    pub conflict_copies: BTreeMap<String, ConflictCopy>,
 }
 
 /// The sorted sources of a task template's replicated mounts.

@@ -32,7 +32,7 @@ pub(super) fn outage(input: &ReportInput<'_>) -> Option<Outage> {
 fn window(window: Option<Window>) -> String {
     match window {
         None => "never".to_owned(),
-        Some((least, most)) => format!("{} to {}", short(least), short(most)),
+        Some((min, max)) => format!("{} to {}", short(min), short(max)),
     }
 }
 
@@ -41,9 +41,9 @@ fn short(ms: u64) -> String {
 }
 
 fn bars(input: &ReportInput<'_>, forecasts: &[Forecast]) -> String {
-    let most = forecasts.iter().filter_map(|f| f.all_ms).map(|(_, most)| most).max().unwrap_or(0);
+    let max = forecasts.iter().filter_map(|f| f.all_ms).map(|(_, max)| max).max().unwrap_or(0);
     let own = input.summary.recovered.max_ms.unwrap_or(0);
-    let scale = (WIDTH - LEFT - 130.0) / most.max(own).max(1) as f64;
+    let scale = (WIDTH - LEFT - 130.0) / max.max(own).max(1) as f64;
     let x = |ms: u64| LEFT + ms as f64 * scale;
     let mut drawing =
         Drawing::new(30.0 * (forecasts.len() + 1) as f64 + 6.0, "time to full recovery");
@@ -53,7 +53,7 @@ fn bars(input: &ReportInput<'_>, forecasts: &[Forecast]) -> String {
     for (n, forecast) in forecasts.iter().enumerate() {
         let y = 30.0 * (n + 1) as f64 + 5.0;
         drawing.text(LEFT - 8.0, y + 14.0, "end", "name", forecast.name);
-        let Some((least, most)) = forecast.all_ms else {
+        let Some((min, max)) = forecast.all_ms else {
             drawing.text(x(0) + 4.0, y + 14.0, "start", "never", "never");
             continue;
         };
@@ -62,13 +62,13 @@ fn bars(input: &ReportInput<'_>, forecasts: &[Forecast]) -> String {
         drawing.rect(
             x(detected),
             y,
-            x(least) - x(detected),
+            x(min) - x(detected),
             20.0,
             "waiting",
             "detected, not recovered",
         );
-        drawing.rect(x(least), y, x(most) - x(least), 20.0, "maybe", "recovery window");
-        drawing.text(x(most) + 8.0, y + 14.0, "start", "tick", &window(forecast.all_ms));
+        drawing.rect(x(min), y, x(max) - x(min), 20.0, "maybe", "recovery window");
+        drawing.text(x(max) + 8.0, y + 14.0, "start", "tick", &window(forecast.all_ms));
     }
     drawing.finish()
 }

@@ -75,12 +75,7 @@ const LOWER_IS_BETTER: [MetricDef; 15] = [
     ("gap-seconds", "", |s| Some(s.gap_seconds as f64), 2.0),
     ("duplicate-seconds", "", |s| Some(s.duplicate_seconds as f64), 2.0),
     ("starts above the minimum", "", |s| Some((s.moves.total() - s.moves.minimum()) as f64), 2.0),
-    (
-        "replicas per host, max minus min",
-        "",
-        |s| Some((s.balance.most - s.balance.least) as f64),
-        1.0,
-    ),
+    ("replicas per host, max minus min", "", |s| Some((s.balance.max - s.balance.min) as f64), 1.0),
     (
         "bytes per node per second",
         "",

@@ -62,9 +62,9 @@ impl Run {
         let requested = spec.reservation;
         let on_one = |host: &Host| {
             let (cpu, memory) = (host.capacity.cpu_milli, host.capacity.memory_bytes);
-            let most = if spec.max_per_node == 0 { u64::MAX } else { spec.max_per_node };
+            let max = if spec.max_per_node == 0 { u64::MAX } else { spec.max_per_node };
             let fits = times(cpu, requested.cpu_milli).min(times(memory, requested.memory_bytes));
-            if spec.host_ports.is_empty() { fits.min(most) } else { fits.min(1) }
+            if spec.host_ports.is_empty() { fits.min(max) } else { fits.min(1) }
         };
         let capacities: BTreeSet<(u64, u64)> = eligible
             .iter()

@@ -58,19 +58,19 @@ impl Run {
     pub(super) fn agreed_by_active_hosts(&self) -> Result<DesiredServices, String> {
         let mut agreed: Option<(HostIx, DesiredServices)> = None;
         for host in self.world.hosts.iter().filter(|host| host.is_active()) {
-            let Some(wanted) = self.desired_on(host.ix) else { continue };
+            let Some(desired) = self.desired_on(host.ix) else { continue };
             match &agreed {
-                None => agreed = Some((host.ix, wanted)),
-                Some((first, theirs)) if *theirs != wanted => {
+                None => agreed = Some((host.ix, desired)),
+                Some((first, theirs)) if *theirs != desired => {
                     return Err(format!(
-                        "{first} and {} see different services: {theirs:?} and {wanted:?}",
+                        "{first} and {} see different services: {theirs:?} and {desired:?}",
                         host.ix
                     ));
                 }
                 Some(_) => {}
             }
         }
-        Ok(agreed.map(|(_, wanted)| wanted).unwrap_or_default())
+        Ok(agreed.map(|(_, desired)| desired).unwrap_or_default())
     }
 
     /// The slot numbers of a replicated service, according to the first active host.
@@ -135,8 +135,8 @@ impl Run {
             }
         }
         for (task, state) in &truth.tasks {
-            let wanted = state.ready && slot_ids.contains(&state.slot_id);
-            if state.running && !wanted && !unplaceable.contains(&state.slot_id.service) {
+            let is_desired = state.ready && slot_ids.contains(&state.slot_id);
+            if state.running && !is_desired && !unplaceable.contains(&state.slot_id.service) {
                 return Err(format!(
                     "{} of {} runs on {} and should not",
                     ShortTask(*task),
@@ -168,9 +168,9 @@ impl Run {
         for host in self.world.hosts.iter().filter(|host| host.is_active()) {
             let tasks = host.process.iter().flat_map(|process| process.core.tasks());
             // The last state reported by a permanently lost host never changes, but that task is not desired.
-            let wanted = |task: &TaskInfo| task.desired != DesiredState::Shutdown;
+            let desired = |task: &TaskInfo| task.desired != DesiredState::Shutdown;
             let mut open = tasks.filter(|task| {
-                task.service == service && wanted(task) && !task.state().is_terminal()
+                task.service == service && desired(task) && !task.state().is_terminal()
             });
             if let Some(task) = open.next() {
                 let (state, ix) = (task.state(), host.ix);
@@ -197,11 +197,11 @@ impl Run {
                 .members()
                 .into_iter()
                 .filter(|member| nodes.contains(&member.id) && member.created <= job.executed);
-            let wanted = slots.unwrap_or(there.count() as u64);
-            if view.completed < wanted {
+            let desired = slots.unwrap_or(there.count() as u64);
+            if view.completed < desired {
                 let (done, ix) = (view.completed, host.ix);
                 return Err(format!(
-                    "{done} of {wanted} slots of job {service} are done according to {ix}"
+                    "{done} of {desired} slots of job {service} are done according to {ix}"
                 ));
             }
         }
@@ -237,9 +237,9 @@ impl Run {
                 .collect();
             // A host that has its share of the total load takes at most one replica of any service.
             let may_take = counts.iter().zip(&full).filter(|(count, full)| **count == 0 || !**full);
-            let least = may_take.map(|(count, _)| count).min();
-            if let (Some(least), Some(most)) = (least, counts.iter().max())
-                && most.saturating_sub(*least) > 1
+            let min = may_take.map(|(count, _)| count).min();
+            if let (Some(min), Some(max)) = (min, counts.iter().max())
+                && max.saturating_sub(*min) > 1
             {
                 let (claims, members) = (self.claims_on(service), self.unhealthy_members());
                 return Err(format!(
@@ -342,8 +342,8 @@ impl Run {
             match &first {
                 None => first = Some((host.ix, plan)),
                 Some((other, theirs)) if *theirs != plan => {
-                    let apart: Vec<_> = theirs.symmetric_difference(&plan).take(3).collect();
-                    return Err(format!("{other} and {} differ in {apart:?}", host.ix));
+                    let difference: Vec<_> = theirs.symmetric_difference(&plan).take(3).collect();
+                    return Err(format!("{other} and {} differ in {difference:?}", host.ix));
                 }
                 Some(_) => {}
             }
@@ -352,8 +352,8 @@ impl Run {
     }
 
     fn require_equal_plans(&mut self) {
-        if let Err(why) = self.check_plans_agree() {
-            self.checks.findings.push(self.world.now, "plans", why);
+        if let Err(reason) = self.check_plans_agree() {
+            self.checks.findings.push(self.world.now, "plans", reason);
         }
     }
 
@@ -362,12 +362,12 @@ impl Run {
         match self.until_true(CONVERGE_TIMEOUT, |run| run.check_converged().is_ok()) {
             Some(took) => self.metrics.settled_after = Some(took + Span::secs(10)),
             None => {
-                let why = self.check_converged().err().unwrap_or_default();
+                let reason = self.check_converged().err().unwrap_or_default();
                 let at = self.world.now;
                 self.checks.findings.push(
                     at,
                     "exactly once",
-                    format!("not within {CONVERGE_TIMEOUT} after healing: {why}"),
+                    format!("not within {CONVERGE_TIMEOUT} after healing: {reason}"),
                 );
                 self.require_equal_plans();
                 return;
@@ -391,20 +391,20 @@ impl Run {
                 self.checks.findings.push(at, "rest", text);
                 return;
             }
-            if let Err(why) = self.check_balanced() {
-                self.checks.findings.push(at, "even", why);
+            if let Err(reason) = self.check_balanced() {
+                self.checks.findings.push(at, "even", reason);
             }
         }
-        if let Err(why) = self.check_converged() {
+        if let Err(reason) = self.check_converged() {
             self.checks.findings.push(
                 at,
                 "exactly once",
-                format!("converged, then diverged: {why}"),
+                format!("converged, then diverged: {reason}"),
             );
         }
         self.require_equal_plans();
-        if let Err(why) = self.check_networks() {
-            self.checks.findings.push(at, "networks", why);
+        if let Err(reason) = self.check_networks() {
+            self.checks.findings.push(at, "networks", reason);
         }
         self.require_copies_in_sync();
         self.require_image_backups();

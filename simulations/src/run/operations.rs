@@ -50,8 +50,8 @@ impl Run {
         let workers = self.services().into_iter().filter(is_worker);
         let ids: Vec<ServiceId> = workers.map(|it| it.id).collect();
         for id in ids {
-            if let Err(why) = self.scale_workers(id) {
-                self.checks.findings.push(self.world.now, "load", why);
+            if let Err(reason) = self.scale_workers(id) {
+                self.checks.findings.push(self.world.now, "load", reason);
             }
         }
     }
@@ -64,9 +64,9 @@ impl Run {
         self.operators.scale(&mut self.world, on, id, WORKERS);
         self.pass(Span::secs(10));
         let busy = self.slots_of(id, WORKERS).pop();
-        let most = self.wait_for_one_worker(id)?;
-        if most > WORKERS {
-            return Err(format!("startup load scaled {id} from {WORKERS} to {most} replicas"));
+        let max = self.wait_for_one_worker(id)?;
+        if max > WORKERS {
+            return Err(format!("startup load scaled {id} from {WORKERS} to {max} replicas"));
         }
         let left = self.slots_of(id, 1).pop();
         if left != busy {
@@ -79,15 +79,15 @@ impl Run {
 
     /// Returns the highest replica count on the way.
     fn wait_for_one_worker(&mut self, id: ServiceId) -> Result<u64, String> {
-        let mut most = 0;
+        let mut max = 0;
         let settled = self.until_true(SCALE_DOWN_TIMEOUT, |run| {
             let service = run.services().into_iter().find(|it| it.id == id);
             let counts = service.map_or((0, 0), |it| (it.desired, it.running));
-            most = most.max(counts.0);
+            max = max.max(counts.0);
             counts == (1, 1) && run.agreed().is_ok()
         });
         settled
-            .map(|_| most)
+            .map(|_| max)
             .ok_or(format!("{id} is not down to one replica after {SCALE_DOWN_TIMEOUT}"))
     }
 

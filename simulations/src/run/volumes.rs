@@ -106,14 +106,15 @@ impl Run {
                 writer.ix
             ));
         }
-        let wanted = (copies as usize).min(eligible.iter().filter(|id| **id != writer.id).count());
+        let expected =
+            (copies as usize).min(eligible.iter().filter(|id| **id != writer.id).count());
         // An ineligible host keeps its copy while there are too few eligible hosts.
         let on_eligible = writer_term.copies.iter().filter(|id| eligible.contains(id)).count();
-        if on_eligible != wanted
+        if on_eligible != expected
             || writer_term.copies.len() > copies as usize
             || writer_term.in_sync != writer_term.copies
         {
-            return Err(format!("{volume} should have {wanted} copies, but has {writer_term:?}"));
+            return Err(format!("{volume} should have {expected} copies, but has {writer_term:?}"));
         }
         for host in hosts().filter(|host| writer_term.copies.contains(&host.id)) {
             let there = host.volumes.local.get(volume);
@@ -137,7 +138,7 @@ impl Run {
             let listed = host.process.iter().flat_map(|process| process.core.conflicts());
             let listed: Vec<String> = listed.map(|conflict| conflict.text).collect();
             for other in hosts() {
-                let names = other.volumes.kept.iter().filter(|(_, kept)| kept.listed);
+                let names = other.volumes.conflict_copies.iter().filter(|(_, copy)| copy.listed);
                 if let Some(name) = names.map(|(name, _)| name).find(|name| {
                     !listed.iter().any(|text| text.contains(&format!("VOLUME {name}:")))
                 }) {
@@ -175,12 +176,12 @@ impl Run {
         }
         self.world.writes.ended = true;
         if self.until_true(SYNC_TIMEOUT, |run| run.check_copies_in_sync().is_ok()).is_none()
-            && let Err(why) = self.check_copies_in_sync()
+            && let Err(reason) = self.check_copies_in_sync()
         {
-            self.checks.findings.push(self.world.now, "copies", why);
+            self.checks.findings.push(self.world.now, "copies", reason);
         }
-        if let Err(why) = self.check_conflict_copies_listed() {
-            self.checks.findings.push(self.world.now, "kept data", why);
+        if let Err(reason) = self.check_conflict_copies_listed() {
+            self.checks.findings.push(self.world.now, "kept data", reason);
         }
     }
 }

@@ -54,12 +54,12 @@ impl Autoscaler for ShoalAutoscaler {
             return None;
         }
         let (used, requests) = std::mem::take(&mut self.sums);
-        let seen = LoadSample {
+        let sample = LoadSample {
             used: used / seconds,
             requests: self.routes.then_some(requests / seconds),
             ..load
         };
-        Some(self.policy.evaluate(&SCALE, seen, Instant(second * 1_000))?.count)
+        Some(self.policy.evaluate(&SCALE, sample, Instant(second * 1_000))?.count)
     }
 }
 
@@ -69,7 +69,7 @@ impl Autoscaler for ShoalAutoscaler {
 #[derive(Debug, Default)]
 pub struct Kubernetes {
     /// Mean usage per pod and the pod count, for each second.
-    seen: VecDeque<(u64, u32)>,
+    sample: VecDeque<(u64, u32)>,
     desired: VecDeque<(u64, u32)>,
 }
 
@@ -78,17 +78,17 @@ const WINDOW: u64 = 300;
 
 impl Autoscaler for Kubernetes {
     fn poll(&mut self, load: LoadSample, second: u64) -> Option<u32> {
-        self.seen.push_back((load.used / u64::from(load.warm.max(1)), load.ready));
+        self.sample.push_back((load.used / u64::from(load.warm.max(1)), load.ready));
         // Measurements are a few seconds old when they are read.
-        if self.seen.len() as u64 > SYNC + 6 {
-            self.seen.pop_front();
+        if self.sample.len() as u64 > SYNC + 6 {
+            self.sample.pop_front();
         }
-        if !second.is_multiple_of(SYNC) || (self.seen.len() as u64) < SYNC {
+        if !second.is_multiple_of(SYNC) || (self.sample.len() as u64) < SYNC {
             return None;
         }
-        let measured = self.seen.iter().take(SYNC as usize);
+        let measured = self.sample.iter().take(SYNC as usize);
         let use_ = measured.map(|(used, _)| used).sum::<u64>() / SYNC;
-        let pods = self.seen.front().map_or(load.ready, |(_, ready)| *ready);
+        let pods = self.sample.front().map_or(load.ready, |(_, ready)| *ready);
         let ratio = use_ * 1_000 / SCALE.target_load;
         // When scaling up, pods without metrics count as idle.
         let ratio = if ratio > 1_000 && pods < load.count {
@@ -106,9 +106,9 @@ impl Autoscaler for Kubernetes {
         while self.desired.front().is_some_and(|(when, _)| when + WINDOW < second) {
             self.desired.pop_front();
         }
-        let most = self.desired.iter().map(|(_, count)| *count).max().unwrap_or(now);
+        let max = self.desired.iter().map(|(_, count)| *count).max().unwrap_or(now);
         let count = if now < load.count {
-            most.min(load.count)
+            max.min(load.count)
         } else {
             now.min((load.count * 2).max(load.count + 4))
         };
@@ -195,7 +195,7 @@ impl Case {
                 }
             }
             let warm = ready.iter().filter(|since| **since == 0 || now - **since >= 30).count();
-            let seen = LoadSample {
+            let sample = LoadSample {
                 count: count as u32,
                 ready: ready.len() as u32,
                 warm: warm as u32,
@@ -204,7 +204,7 @@ impl Case {
                 stable: true,
                 ..LoadSample::default()
             };
-            let Some(new) = autoscaler.poll(seen, now).map(u64::from) else { continue };
+            let Some(new) = autoscaler.poll(sample, now).map(u64::from) else { continue };
             let direction = if new > count { 1 } else { -1 };
             outcome.reversals += u32::from(turned != 0 && turned != direction);
             turned = direction;

@@ -104,9 +104,9 @@ impl fmt::Display for ShortAction<'_> {
                     start.template
                 )
             }
-            RuntimeAction::Networks { desired: wanted } => {
-                let wanted = wanted.iter().flatten().map(|network| network.name.as_str());
-                write!(f, "networks {}", wanted.collect::<Vec<_>>().join(","))
+            RuntimeAction::Networks { desired } => {
+                let desired = desired.iter().flatten().map(|network| network.name.as_str());
+                write!(f, "networks {}", desired.collect::<Vec<_>>().join(","))
             }
             RuntimeAction::Refresh { task, container, .. } => {
                 write!(f, "refresh {} {container}", ShortTask(*task))

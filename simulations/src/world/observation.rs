@@ -64,18 +64,18 @@ pub enum VolumeChange {
     Wrote { task: TaskId, entry: Entry, after: Entry, fenced: bool },
     /// The content was replaced by a copy, or cleared.
     Replaced { last: Entry },
-    /// The content was moved to the conflict copy `kept`, leaving this volume empty.
-    ConflictCopy { kept: String },
+    /// The content was moved to the conflict copy `conflict`, leaving this volume empty.
+    ConflictCopy { conflict: String },
     /// In its node's view, the container about to be requested shares the volume with another existing service.
     Shared,
     /// An operator deleted the content.
     Deleted,
     /// An operator changed the files.
     Edited { entry: Entry, after: Entry },
-    /// An operator unpacked an archive into the volume `kept`.
-    Unpacked { entry: Entry, kept: String },
-    /// The conflict copy `kept` has become the volume's content.
-    Promoted { kept: String },
+    /// An operator unpacked an archive into the volume `conflict`.
+    Unpacked { entry: Entry, conflict: String },
+    /// The conflict copy `conflict` has become the volume's content.
+    Promoted { conflict: String },
     /// An operator has made this host the writer.
     TakenOver,
     /// A planned move starts from a copy whose content has been damaged since then.

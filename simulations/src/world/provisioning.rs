@@ -35,8 +35,8 @@ impl World {
     pub(super) fn set_desired_hosts(&mut self, ix: HostIx, lists: Option<Arc<HostLists>>) {
         let Some(process) = self.hosts[ix.i()].process.as_mut() else { return };
         process.hosts = lists;
-        let (boot, wanted) = (process.boot, process.hosts.is_some());
-        if wanted {
+        let (boot, provisions) = (process.boot, process.hosts.is_some());
+        if provisions {
             let after = self.rngs.hosts.span(HOOK_TIME.0, HOOK_TIME.1);
             self.later(after, Event::RunProvisioner { host: ix, boot });
         }
@@ -106,8 +106,8 @@ impl World {
 
     pub(super) fn plan_capacity(&mut self, ix: HostIx, question: &CapacityQuery) {
         let Some(process) = self.hosts[ix.i()].process.as_ref() else { return };
-        let (boot, room) = (process.boot, process.core.snapshot().assess_capacity(question));
-        let input = Box::new(Input::Capacity(room));
+        let (boot, capacity) = (process.boot, process.core.snapshot().assess_capacity(question));
+        let input = Box::new(Input::Capacity(capacity));
         self.later(PLAN_TIME, Event::Input { host: ix, boot, input });
     }
 }

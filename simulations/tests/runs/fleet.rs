@@ -72,8 +72,8 @@ fn recorder_sees_the_outage_without_changing_the_run() {
     let report = fleet::run_watched(&spec, Some(Box::new(recorder)));
     assert_eq!(report.trace, run(&spec).trace);
     let history = history.borrow();
-    let least = history.samples.iter().map(|sample| sample.ready).min();
-    assert_eq!(least, Some(400 - report.lost));
+    let min = history.samples.iter().map(|sample| sample.ready).min();
+    assert_eq!(min, Some(400 - report.lost));
     let last =
         history.samples.last().map(|sample| (sample.desired, sample.ready, sample.duplicates));
     assert_eq!(last, Some((400, 400, 0)));

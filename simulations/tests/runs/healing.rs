@@ -79,8 +79,8 @@ fn host_crash_moves_only_its_own_replicas() {
         assert!(script.running(host).is_superset(&before[host.i()]));
     }
     let counts = script.counts(web);
-    let (least, most) = (survivors.map(|s| counts[s.i()]).into_iter().min(), counts.iter().max());
-    assert!(most.unwrap_or(&0) - least.unwrap_or(0) <= 1, "{counts:?}");
+    let (min, max) = (survivors.map(|s| counts[s.i()]).into_iter().min(), counts.iter().max());
+    assert!(max.unwrap_or(&0) - min.unwrap_or(0) <= 1, "{counts:?}");
     script.done();
 }
 

@@ -36,9 +36,9 @@ fn published(mut spec: Value, port: u16) -> Value {
 
 fn wait_consistent(script: &mut Script, secs: u64) {
     script.wait_converged(secs);
-    let why = |script: &Script| script.run.check_networks();
+    let reason = |script: &Script| script.run.check_networks();
     let took = script.run.until_true(Span::secs(secs), |run| run.check_networks().is_ok());
-    assert!(took.is_some(), "at {}: {:?}", script.now(), why(script));
+    assert!(took.is_some(), "at {}: {:?}", script.now(), reason(script));
 }
 
 #[test]
@@ -249,11 +249,11 @@ fn port_and_network_conflicts_are_rejected() {
     let back = network(&mut script, h(0), "back", None);
     script.create(h(0), published(on(service("web", "sim/web", 2), &[back]), 8080));
     let again = script.try_create(h(0), published(service("other", "sim/web", 1), 8080));
-    let why = again.expect_err("the port is in use").message;
-    assert!(why.contains("port '8080' is already in use by service 'web'"), "{why}");
+    let reason = again.expect_err("the port is in use").message;
+    assert!(reason.contains("port '8080' is already in use by service 'web'"), "{reason}");
     let removed = script.command(h(0), Command::RemoveNetwork { id: back });
-    let why = removed.expect_err("the network is in use").message;
-    assert!(why.contains("network back is in use by service"), "{why}");
+    let reason = removed.expect_err("the network is in use").message;
+    assert!(reason.contains("network back is in use by service"), "{reason}");
     let spec = json!({ "Name": "back", "Driver": "overlay" });
     let named = script.command(h(0), Command::CreateNetwork { spec });
     assert!(named.expect_err("the name is in use").message.contains("already exists"));
@@ -304,8 +304,8 @@ fn task_without_an_address_block_is_pending_with_a_reason() {
     script.wait("three run and one waits", 60, |script| {
         let tasks = script.tasks(h(0));
         let waits = tasks.iter().filter(|task| {
-            let why = task.status.error.as_deref().unwrap_or_default();
-            task.service == id && why.contains("network tiny has no more addresses")
+            let reason = task.status.error.as_deref().unwrap_or_default();
+            task.service == id && reason.contains("network tiny has no more addresses")
         });
         script.counts(id).iter().sum::<usize>() == 3 && waits.count() == 1
     });
@@ -322,9 +322,9 @@ fn tasks_without_an_address_are_pending_with_a_reason() {
     script.wait("each replica running or pending with a reason", 120, |script| {
         let running = script.counts(id).iter().sum::<usize>();
         let all = script.tasks(h(2)).into_iter().filter(|task| task.service == id);
-        let why = all.filter_map(|task| task.status.error);
-        let full = why.filter(|why| {
-            why.contains(
+        let reason = all.filter_map(|task| task.status.error);
+        let full = reason.filter(|reason| {
+            reason.contains(
                 "has no more addresses for this node: all blocks of 10.77.5.0/26 are taken",
             )
         });

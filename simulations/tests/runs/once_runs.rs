@@ -102,13 +102,13 @@ fn running_task_is_stopped_before_it_starts_elsewhere() {
     script.pass(90);
     assert_eq!(script.actions().0, 4, "after rebalancing");
     script.availability(h(0), h(1), "drain");
-    let mut most = 0;
+    let mut max = 0;
     script.wait("the move", 60, |script| {
         let counts = script.counts(id);
-        most = most.max(counts.iter().sum::<usize>());
+        max = max.max(counts.iter().sum::<usize>());
         counts[1] == 0 && counts.iter().sum::<usize>() == 4
     });
-    assert_eq!(most, 4);
+    assert_eq!(max, 4);
 }
 
 /// The first host's records reach the third via the second, and later than the second host's claim updates.
@@ -151,9 +151,10 @@ fn replicas_are_pending_with_a_reason_when_no_host_has_the_label() {
     label(&mut script, 2, false);
     script.wait("none", 10, |script| script.counts(id) == [0, 0, 0]);
     for host in 0..3 {
-        let why = script.tasks(h(host)).into_iter().filter_map(|task| task.status.error);
-        let why = why.filter(|why| why.contains("scheduling constraints not satisfied"));
-        assert_eq!(why.count(), 3, "{host}");
+        let reason = script.tasks(h(host)).into_iter().filter_map(|task| task.status.error);
+        let reason =
+            reason.filter(|reason| reason.contains("scheduling constraints not satisfied"));
+        assert_eq!(reason.count(), 3, "{host}");
     }
     label(&mut script, 0, true);
     script.wait("again", 30, |script| script.counts(id) == [3, 0, 0]);
@@ -176,7 +177,7 @@ fn an_update_whose_constraints_no_host_satisfies_stops_nothing() {
         script.pass(30);
         assert_eq!((script.counts(id), script.actions().0), (vec![2, 2, 2], starts), "{label}");
         let errors = script.tasks(h(2)).into_iter().filter_map(|task| task.status.error);
-        assert_eq!(errors.filter(|why| why.contains("no node satisfies")).count(), 6);
+        assert_eq!(errors.filter(|reason| reason.contains("no node satisfies")).count(), 6);
     }
     // Once a host has the label, the replicas move there.
     let act = OperatorAction::Label { host: 2, on: true };

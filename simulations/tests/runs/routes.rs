@@ -52,7 +52,7 @@ fn route_with_a_missing_middleware_is_blocked_with_a_warning() {
     assert!(warnings[0].contains(missing), "{warnings:?}");
     script.wait_converged(60);
     script.pass(5);
-    assert!(middleware_count(&script).is_err_and(|why| why.contains(missing)));
+    assert!(middleware_count(&script).is_err_and(|reason| reason.contains(missing)));
 
     let gate = [
         ("middlewares.all.chain.middlewares", "auth,limit"),
@@ -67,7 +67,9 @@ fn route_with_a_missing_middleware_is_blocked_with_a_warning() {
     let other = [("middlewares.limit.ratelimit.average", "500")];
     let (other, _) = create(&mut script, labelled("other", &other));
     script.pass(5);
-    assert!(middleware_count(&script).is_err_and(|why| why.contains("conflicting definitions")));
+    assert!(
+        middleware_count(&script).is_err_and(|reason| reason.contains("conflicting definitions"))
+    );
     let reply = script.update(h(0), web, |_| {});
     let Ok(Reply::Done { warnings }) = reply else { panic!("{reply:?}") };
     assert!(warnings[0].contains("route 'web' of service 'web'"), "{warnings:?}");

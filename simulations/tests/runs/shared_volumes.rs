@@ -197,10 +197,10 @@ fn the_owner_honours_a_constraint_of_a_companion_unless_no_host_satisfies_it() {
     constrain(&mut stack, "node.labels.disk==none".to_owned());
     stack.script.pass(60);
     assert_eq!(stack.tasks_of(&stack.services), others);
-    let why =
+    let reason =
         stack.core(h(0)).snapshot().explainer().explain_slot(backup, Slot::Index(1)).unwrap().text;
-    assert!(why.starts_with("it must run with app on "), "{why}");
-    assert!(why.ends_with("does not satisfy node.labels.disk==none"), "{why}");
+    assert!(reason.starts_with("it must run with app on "), "{reason}");
+    assert!(reason.ends_with("does not satisfy node.labels.disk==none"), "{reason}");
     stack.script.done();
 }
 

@@ -197,12 +197,12 @@ fn earlier_failures_do_not_cause_a_claim_loop_during_a_drain() {
     }
     let (starts, stops) = script.actions();
     script.availability(h(1), h(2), "drain");
-    let mut least = 3;
+    let mut min = 3;
     script.wait("the drained host is empty", 90, |script| {
-        least = least.min(script.slots(web, &[h(0), h(1), h(2)]).len());
+        min = min.min(script.slots(web, &[h(0), h(1), h(2)]).len());
         script.counts(web)[2] == 0 && script.check_converged().is_ok()
     });
-    assert_eq!(least, 3, "slots that served throughout");
+    assert_eq!(min, 3, "slots that served throughout");
     // Two hosts that have waited equally long may both start a slot.
     let (started, stopped) = script.actions();
     assert!(

@@ -231,7 +231,7 @@ fn handover_includes_writes_made_just_after_a_restart() {
         run.operators.availability(&mut run.world, h(0), id, "drain");
         run.pass(Span::secs(60));
         assert!(writer(&run).is_some_and(|second| second != first), "{wait}");
-        let kept = run.world.hosts.iter().flat_map(|host| host.volumes.kept.keys());
+        let kept = run.world.hosts.iter().flat_map(|host| host.volumes.conflict_copies.keys());
         assert_eq!(kept.collect::<Vec<_>>(), Vec::<&String>::new(), "{wait}");
         assert_eq!(failed_checks(run), Vec::<&str>::new(), "{wait}");
     }
@@ -385,7 +385,7 @@ fn conflict_copy_is_listed_after_a_restart() {
         run.world.power_on(first);
         run.note(Observation::Disturbed);
         let on = run.world.now;
-        while run.world.hosts[first.i()].volumes.kept.is_empty() {
+        while run.world.hosts[first.i()].volumes.conflict_copies.is_empty() {
             assert!(run.world.now.since(on) < Span::secs(60), "no conflict copy was made");
             run.pass(Span::ms(1));
         }
@@ -509,7 +509,7 @@ fn a_conflict_copy_is_listed_again_after_all_stores_were_restored() {
         run.world.tamper(standby, "db-1", VolumeAct::Edit);
     }
     run.pass(Span::secs(30));
-    assert!(run.world.hosts.iter().any(|host| !host.volumes.kept.is_empty()));
+    assert!(run.world.hosts.iter().any(|host| !host.volumes.conflict_copies.is_empty()));
     for (host, backup) in (0..5).map(h).zip(backups) {
         run.world.power_off(host);
         run.world.restore_disk(host, backup);

@@ -313,11 +313,11 @@ fn sent_in(bed: &Testbed, duration: Duration) -> Result<f64> {
     let before = count()?;
     std::thread::sleep(duration);
     let after = count()?;
-    let most = before
+    let max = before
         .iter()
         .zip(&after)
         .map(|(before, after)| after.sent - before.sent)
         .fold(0.0, f64::max);
-    ensure!(most > 0.0, "no traffic on any link");
-    Ok(most / duration.as_secs_f64())
+    ensure!(max > 0.0, "no traffic on any link");
+    Ok(max / duration.as_secs_f64())
 }

@@ -20,7 +20,7 @@ struct Arguments {
     #[arg(long, global = true, default_value = "hand", env = "TESTBED")]
     bed: String,
     #[command(subcommand)]
-    what: Action,
+    action: Action,
 }
 
 #[derive(Subcommand)]
@@ -110,7 +110,7 @@ enum Action {
 }
 
 fn main() -> Result<()> {
-    let Arguments { bed, what: action } = Arguments::parse();
+    let Arguments { bed, action } = Arguments::parse();
     match action {
         Action::Up { hosts, shoal, no_shoal, profile, zones, disk, live_restore } => {
             let options = Options {

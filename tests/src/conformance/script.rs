@@ -155,10 +155,10 @@ mod tests {
 
     #[test]
     fn rejects_invalid_steps() {
-        for wrong in
+        for invalid in
             ["== a\nserve ls", "docker service ls", "== a\nwait web many", "== a\ndo wait web 3"]
         {
-            assert!(parse(wrong).is_err(), "{wrong}");
+            assert!(parse(invalid).is_err(), "{invalid}");
         }
     }
 }

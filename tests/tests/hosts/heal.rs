@@ -150,9 +150,9 @@ fn returning_host_is_rebalanced(bed: &mut Testbed, lost: &BTreeSet<u64>) -> Resu
             Err(count.to_string())
         }
     })?;
-    let (fewest, most) = watch.min_max_running("web", &before);
-    ensure!(fewest >= 30, "fewer replicas than desired ran during rebalancing: {fewest}");
-    ensure!(most <= 36, "rebalancing must be gradual, but {most} ran at once");
+    let (min, max) = watch.min_max_running("web", &before);
+    ensure!(min >= 30, "fewer replicas than desired ran during rebalancing: {min}");
+    ensure!(max <= 36, "rebalancing must be gradual, but {max} ran at once");
     let moved = watch.starts("web").len();
     ensure!((9..=11).contains(&moved), "{moved} starts to move 10; lost slots: {lost:?}");
     Ok(())

@@ -181,8 +181,8 @@ fn leaving_node_hands_over_replicas(bed: &mut Testbed) -> Result<()> {
     })?;
     bed.wait_running_on(&[0, 2, 3], "web", 9, secs(10))?;
     ensure!(bed.running("web").on(1) == 0, "{}", bed.running("web"));
-    let (fewest, _) = watch.min_max_running("web", &before);
-    ensure!(fewest == 9, "only {fewest} replicas ran while a node left");
+    let (min, _) = watch.min_max_running("web", &before);
+    ensure!(min == 9, "only {min} replicas ran while a node left");
     ensure!(stay.is_subset(&bed.running("web").ids()), "a replica on another host moved");
     for host in [0, 2, 3] {
         bed.wait_state(host, 1, "left", secs(15))?;

@@ -53,8 +53,8 @@ fn swarm_migrates_host_by_host() -> Result<()> {
         each => Err(format!("{each:?}")),
     })?;
     // Swarm stops a drained host's tasks before it starts them elsewhere, here two at a time.
-    let (fewest, _) = watch.min_max_running("web", &before);
-    ensure!(fewest >= REPLICAS - 2, "at some moment only {fewest} of {REPLICAS} ran");
+    let (min, _) = watch.min_max_running("web", &before);
+    ensure!(min >= REPLICAS - 2, "at some moment only {min} of {REPLICAS} ran");
     secrets_and_configs_are_migrated(&bed)?;
     network_is_migrated(&bed)?;
     bed.done()

@@ -38,8 +38,8 @@ fn both_sides_keep_running_and_merge_after_healing() -> Result<()> {
     let started = watch.starts("ledger");
     ensure!(started.iter().all(|item| LARGER.contains(&item.host)), "{started:?}");
     ensure!(bed.running_on(&SMALLER, "lone").total() == 0, "fenced, smaller side");
-    let (_, most) = watch.min_max_running("lone", &lone);
-    ensure!(most <= 5, "{most} of a fenced service ran at once");
+    let (_, max) = watch.min_max_running("lone", &lone);
+    ensure!(max <= 5, "{max} of a fenced service ran at once");
     minority_does_not_replace_replicas(&bed)?;
 
     changes_on_both_sides(&bed)?;

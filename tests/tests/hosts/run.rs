@@ -221,10 +221,10 @@ fn rolling_updates_proceed_in_order_and_pause_on_failure() -> Result<()> {
     bed.host(1).shoal(["service", "update", "--env-add", "V=2", "web"])?;
     let second = bed.running("web");
     ensure!(second.is_exactly(6).is_ok() && second.ids().is_disjoint(&first), "{second}");
-    let (fewest, most) = watch.min_max_running("web", &first);
+    let (min, max) = watch.min_max_running("web", &first);
     ensure!(
-        (fewest, most) == (5, 6),
-        "{fewest} to {most} ran during a stop-first update: {:#?}",
+        (min, max) == (5, 6),
+        "{min} to {max} ran during a stop-first update: {:#?}",
         watch.events()
     );
     ensure!(watch.starts("web").len() == 6, "{:?}", watch.starts("web"));
@@ -238,8 +238,8 @@ fn rolling_updates_proceed_in_order_and_pause_on_failure() -> Result<()> {
     bed.host(2).shoal_with(&args)?;
     let third = bed.running("web");
     ensure!(third.is_exactly(6).is_ok() && third.ids().is_disjoint(&second), "{third}");
-    let (fewest, most) = watch.min_max_running("web", &second);
-    ensure!(fewest == 6 && most <= 8, "{fewest} to {most} ran during a start-first update");
+    let (min, max) = watch.min_max_running("web", &second);
+    ensure!(min == 6 && max <= 8, "{min} to {max} ran during a start-first update");
 
     failing_updates_pause(&bed)?;
     parallel_update(&bed)?;
@@ -287,8 +287,8 @@ fn parallel_update(bed: &Testbed) -> Result<()> {
     bed.host(0).shoal_with(&args)?;
     let count = bed.running("web");
     ensure!(count.is_exactly(6).is_ok() && count.ids().is_disjoint(&before), "{count}");
-    let (fewest, most) = watch.min_max_running("web", &before);
-    ensure!((3..6).contains(&fewest) && most == 6, "{fewest} to {most} ran, three at once");
+    let (min, max) = watch.min_max_running("web", &before);
+    ensure!((3..6).contains(&min) && max == 6, "{min} to {max} ran, three at once");
     ensure!(watch.of("web", EventKind::Started).len() == 6, "{:?}", watch.starts("web"));
     Ok(())
 }
@@ -334,8 +334,8 @@ fn update_survives_coordinator_crashes(bed: &mut Testbed) -> Result<()> {
         })?;
         bed.wait_output(via, &["service", "inspect", "web"], "\"State\": \"completed\"", secs(30))?;
         // Stop-first, one at a time: apart from the lost host's replicas, at most one is down at once.
-        let (fewest, _) = watch.min_max_running("web", &before);
-        let most_down = before.len() - fewest;
+        let (min, _) = watch.min_max_running("web", &before);
+        let most_down = before.len() - min;
         ensure!(most_down <= 1, "{most_down} were down at once: {:#?}", watch.events());
     }
     Ok(())

@@ -143,8 +143,8 @@ fn drained_and_paused(bed: &mut Testbed) -> Result<()> {
             Err(format!("{steady}, {agent}"))
         }
     })?;
-    let (fewest, _) = watch.min_max_running("steady", &before);
-    ensure!(fewest == 12, "only {fewest} replicas ran while a host was drained");
+    let (min, _) = watch.min_max_running("steady", &before);
+    ensure!(min == 12, "only {min} replicas ran while a host was drained");
     ensure!(watch.starts("steady").len() == before.len() - stay.len(), "{:?}", watch.events());
     ensure!(stay.is_subset(&bed.running("steady").ids()), "a replica on another host moved");
     ensure!(bed.running("agent").total() == 3, "{}", bed.running("agent"));
@@ -176,8 +176,8 @@ fn drained_and_paused(bed: &mut Testbed) -> Result<()> {
         }
     })
     .context("drained and paused hosts are active again")?;
-    let (fewest, _) = watch.min_max_running("steady", &before);
-    ensure!(fewest == 12, "only {fewest} replicas ran during rebalancing");
+    let (min, _) = watch.min_max_running("steady", &before);
+    ensure!(min == 12, "only {min} replicas ran during rebalancing");
     Ok(())
 }
 

@@ -126,7 +126,7 @@ impl Guard {
         }
     }
 
-    /// Requests exchanges with connected peers that chitchat does not know, in case their greetings were lost.
+    /// Requests exchanges with connected peers that chitchat does not know, in case their initial summaries were lost.
     pub(crate) fn sync_with_strangers(&self) {
         let strangers: Vec<(NodeId, SocketAddr)> = {
             let state = self.lock();

@@ -41,7 +41,7 @@ const BURST_INTERVALS: u32 = 16;
 const MAX_QUEUED: usize = 4;
 
 /// Maximum number of new connections per base interval that get a summary. Rounds cover the others.
-const MAX_GREETINGS: u32 = 3;
+const MAX_INITIAL_SUMMARIES: u32 = 3;
 
 /// Returns the interval between rounds. An exchange carries two digests that list every member, so the interval of an
 /// `active` node, one with recent updates, is `base` times members / 32, between 1 and 30 times `base`. Without updates
@@ -83,8 +83,8 @@ pub struct Pacer<P> {
     last_update: Option<Duration>,
     last_exchange: Duration,
     lagging: bool,
-    /// The start of the current interval for greetings, and their number in it.
-    greetings: (Duration, u32),
+    /// The start of the current interval for initial summaries, and their number in it.
+    initial_summaries: (Duration, u32),
     queue: VecDeque<Exchange<P>>,
     /// The exchange in flight and its deadline.
     in_flight: Option<(Exchange<P>, Duration)>,
@@ -102,7 +102,7 @@ impl<P: Copy + Eq> Pacer<P> {
             last_update: None,
             last_exchange: now,
             lagging: false,
-            greetings: (now, 0),
+            initial_summaries: (now, 0),
             queue: VecDeque::new(),
             in_flight: None,
             paid_at: now,
@@ -142,12 +142,12 @@ impl<P: Copy + Eq> Pacer<P> {
     }
 
     /// Returns whether a newly connected peer gets a summary now, and counts it.
-    pub fn greet(&mut self, now: Duration) -> bool {
-        if now >= self.greetings.0 + self.base {
-            self.greetings = (now, 0);
+    pub fn allow_initial_summary(&mut self, now: Duration) -> bool {
+        if now >= self.initial_summaries.0 + self.base {
+            self.initial_summaries = (now, 0);
         }
-        self.greetings.1 = self.greetings.1.saturating_add(1);
-        self.greetings.1 <= MAX_GREETINGS && self.has_budget(now)
+        self.initial_summaries.1 = self.initial_summaries.1.saturating_add(1);
+        self.initial_summaries.1 <= MAX_INITIAL_SUMMARIES && self.has_budget(now)
     }
 
     /// Returns the summary to send: `ours`, or `None` to ask for an exchange in any case.
@@ -310,16 +310,16 @@ mod tests {
         assert!(pacer.accept_exchange(now), "the burst");
         pacer.note_sent(now, 64 * 1024);
         pacer.request(1, None);
-        assert!(!pacer.accept_exchange(now) && !pacer.greet(now));
+        assert!(!pacer.accept_exchange(now) && !pacer.allow_initial_summary(now));
         let paid = Duration::from_secs(2);
         assert_eq!((pacer.next_round(), pacer.next_exchange()), (paid, Some(paid)));
     }
 
     #[test]
-    fn a_burst_of_connections_gets_few_greetings() {
+    fn a_burst_of_connections_gets_few_initial_summaries() {
         let mut pacer = pacer(969);
-        assert_eq!((0..968).filter(|_| pacer.greet(BASE)).count(), 3);
-        assert!(pacer.greet(BASE * 2));
+        assert_eq!((0..968).filter(|_| pacer.allow_initial_summary(BASE)).count(), 3);
+        assert!(pacer.allow_initial_summary(BASE * 2));
     }
 
     #[test]

@@ -3,7 +3,7 @@
 //! chitchat sends its digest to a few peers at every tick. [`Throttle`] drops these messages between rounds, and
 //! replaces them with summaries during a round. Peers that are unconnected or too old for summaries get the digest.
 //!
-//! **Heartbeats** travel only in digests, and chitchat forgets a node whose heartbeat stands still. A node therefore
+//! **Heartbeats** travel only in digests, and chitchat forgets a node whose heartbeat stops advancing. A node therefore
 //! relies on summaries only while its group is *settled*: its digest lists exactly the connected peers, and all of them
 //! understand summaries. It then advances their heartbeats itself in each round. Otherwise it asks for an exchange in
 //! each round, so that chitchat can expire departed nodes and older peers get the heartbeats that they need.
@@ -34,7 +34,7 @@ const ROUND_PEERS: u8 = 4;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Purpose {
     Exchange,
-    Greeting,
+    InitialSummary,
 }
 
 pub(crate) struct Throttle {
@@ -43,7 +43,7 @@ pub(crate) struct Throttle {
     pacer: Pacer<SocketAddr>,
     /// The connected peers: their addresses, and whether they understand summaries.
     connected: BTreeMap<NodeId, (SocketAddr, bool)>,
-    greetings: Vec<SocketAddr>,
+    initial_summaries: Vec<SocketAddr>,
     /// The digests that chitchat was told to send, oldest first.
     ordered: Vec<(SocketAddr, Purpose)>,
     /// When the current round ends, and how many more peers it may include.
@@ -60,7 +60,7 @@ impl Throttle {
             base,
             pacer: Pacer::new(base, Duration::ZERO),
             connected: BTreeMap::new(),
-            greetings: Vec::new(),
+            initial_summaries: Vec::new(),
             ordered: Vec::new(),
             round: (Duration::ZERO, 0),
             summary: None,
@@ -91,14 +91,14 @@ impl Throttle {
         self.connected.insert(peer, (addr, summaries));
         if !summaries {
             self.request_exchange(addr);
-        } else if self.pacer.greet(now) && !self.greetings.contains(&addr) {
-            self.greetings.push(addr);
+        } else if self.pacer.allow_initial_summary(now) && !self.initial_summaries.contains(&addr) {
+            self.initial_summaries.push(addr);
         }
     }
 
     pub(crate) fn disconnect(&mut self, peer: NodeId) {
         if let Some((addr, _)) = self.connected.remove(&peer) {
-            self.greetings.retain(|other| *other != addr);
+            self.initial_summaries.retain(|other| *other != addr);
         }
     }
 
@@ -113,14 +113,17 @@ impl Throttle {
 
     /// Returns the time from which [`Throttle::take_due`] returns an address.
     pub(crate) fn next_due(&self) -> Option<Duration> {
-        if self.greetings.is_empty() { self.pacer.next_exchange() } else { Some(Duration::ZERO) }
+        if self.initial_summaries.is_empty() {
+            self.pacer.next_exchange()
+        } else {
+            Some(Duration::ZERO)
+        }
     }
 
     /// Returns an address to which chitchat must be told to send its digest now.
     pub(crate) fn take_due(&mut self, now: Duration) -> Option<SocketAddr> {
-        let greeting = self.greetings.pop().map(|addr| (addr, Purpose::Greeting));
-        let due =
-            greeting.or_else(|| Some((self.pacer.start_exchange(now)?, Purpose::Exchange)))?;
+        let initial = self.initial_summaries.pop().map(|addr| (addr, Purpose::InitialSummary));
+        let due = initial.or_else(|| Some((self.pacer.start_exchange(now)?, Purpose::Exchange)))?;
         self.ordered.push(due);
         Some(due.0)
     }

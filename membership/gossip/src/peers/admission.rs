@@ -54,7 +54,7 @@ pub(crate) async fn run_dialler(
     let response =
         receive.read_to_end(MAX_HELLO_BYTES).await.map_err(|e| from_read_error(addr, e))?;
     let Ok(theirs) = Hello::decode(&response) else {
-        quic.close(CloseCode::Malformed.code(), b"not a greeting");
+        quic.close(CloseCode::Malformed.code(), b"malformed hello");
         return Err(DialError::Closed {
             addr,
             reason: "it sent an unrecognised hello message".into(),
@@ -83,7 +83,7 @@ pub(crate) async fn run_dialler(
     match expected {
         // A reassigned address may belong to another member, so keep the connection.
         Some(expected) if expected != peer => {
-            Err(DialError::OtherNode { addr, wanted: expected, found: peer })
+            Err(DialError::OtherNode { addr, expected, found: peer })
         }
         _ => Ok(peer),
     }
@@ -163,7 +163,7 @@ pub(crate) async fn run_acceptor(
     let (mut send, mut receive) = quic.accept_bi().await?;
     let theirs = receive.read_to_end(MAX_HELLO_BYTES).await.ok();
     let Some(theirs) = theirs.and_then(|bytes| Hello::decode(&bytes).ok()) else {
-        quic.close(CloseCode::Malformed.code(), b"not a greeting");
+        quic.close(CloseCode::Malformed.code(), b"malformed hello");
         net.counters.malformed.add(1);
         return Ok(());
     };

@@ -82,7 +82,7 @@ async fn dial_once(
     let exchanged =
         timeout(deadline, admission::run_dialler(net, quic.clone(), addr, expected)).await;
     exchanged.unwrap_or_else(|_| {
-        quic.close(CloseCode::Refused.code(), b"no answer to the greeting in time");
+        quic.close(CloseCode::Refused.code(), b"the handshake timed out");
         Err(DialError::Unreachable { addr })
     })
 }

@@ -261,7 +261,7 @@ async fn mismatched_hello_is_rejected_with_a_reason() {
     for garbage in [&b"GET / HTTP/1.1\r\n\r\n"[..], &[0xff; 4000]] {
         let quic = rogue.connect(handle.local_addr()).await;
         rogue.send_hello(&quic, garbage).await;
-        assert!(close_reason(&quic).await.contains("not a greeting"));
+        assert!(close_reason(&quic).await.contains("malformed hello"));
     }
     // A peer that never sends a hello is disconnected too.
     let quic = rogue.connect(handle.local_addr()).await;

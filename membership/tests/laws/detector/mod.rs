@@ -253,8 +253,8 @@ fn mostly_isolated_node_rarely_flaps() {
     (4..20).for_each(|n| cluster.block_one_way(0, n));
     cluster.run_for(600_000);
     let flaps = (1..20).map(|viewer| cluster.flaps(viewer, 0));
-    let most = flaps.max().unwrap();
-    assert!(most <= 20, "{most} times in ten minutes");
+    let max = flaps.max().unwrap();
+    assert!(max <= 20, "{max} times in ten minutes");
 }
 
 #[test]
@@ -346,8 +346,8 @@ fn the_same_seed_gives_the_same_run() {
 fn probe_target_count_is_bounded() {
     for size in [12, 30, 100] {
         let cluster = Cluster::new(size, Timing::lan(), 1);
-        let most = (0..size).map(|n| cluster.detector(n).observed().count()).max();
-        assert!(most.is_some_and(|most| most <= 25), "{most:?}");
+        let max = (0..size).map(|n| cluster.detector(n).observed().count()).max();
+        assert!(max.is_some_and(|max| max <= 25), "{max:?}");
     }
 }
 

@@ -65,7 +65,8 @@ pub(crate) async fn run(client: &Client, command: HostCommand) -> Outcome {
 }
 
 fn table(Provisioning { provisioner, range, error, hosts }: Provisioning) -> Outcome {
-    let row = |host: ProvisionedHost| vec![host.name, host.state, age::ago(&host.since), host.why];
+    let row =
+        |host: ProvisionedHost| vec![host.name, host.state, age::ago(&host.since), host.reason];
     let rows: Vec<Vec<String>> = hosts.into_iter().map(row).collect();
     output::table(&["HOST", "STATE", "SINCE", "REASON"], &rows)?;
     if let Some(error) = error {

@@ -93,7 +93,7 @@ impl Usage {
             usage.add_host(host.name.clone().unwrap_or_default(), earlier, &host.load);
         }
         for host in &now.unresponsive {
-            usage.unreported.push((host.name.clone().unwrap_or_default(), host.why.clone()));
+            usage.unreported.push((host.name.clone().unwrap_or_default(), host.reason.clone()));
         }
         usage
     }

@@ -17,7 +17,7 @@ async fn the_nodes_and_services_of_a_running_cluster_are_simulated() {
     let done = server.run(&args).await;
     assert_eq!(done.code, 0, "{done:?}");
     let sheet = parse_baseline(&done.out).unwrap();
-    assert_eq!((sheet.hosts, sheet.wanted), (3, 8), "three nodes, and twice the replicas");
+    assert_eq!((sheet.hosts, sheet.desired), (3, 8), "three nodes, and twice the replicas");
     assert!(sheet.moves.lost > 0 && sheet.violations == 0, "{sheet:?}");
     assert!(done.err.contains("imported from the cluster: 3 nodes, 1 service;"), "{done:?}");
     assert!(done.err.contains("'shop' is mapped to 'web'"), "{done:?}");

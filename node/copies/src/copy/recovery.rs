@@ -159,9 +159,9 @@ impl Copy {
     }
 
     /// Discards a journal that can never be applied, because it is corrupt or another process changed the directory.
-    fn discard_journal(&mut self, why: &Error) -> Result<(), Error> {
+    fn discard_journal(&mut self, reason: &Error) -> Result<(), Error> {
         let directory = self.root.display();
-        tracing::warn!(%why, %directory, "cannot apply a round; the copy needs a full resync");
+        tracing::warn!(%reason, %directory, "cannot apply a round; the copy needs a full resync");
         self.store(Mark::Filling, None)?;
         self.pending = None;
         Stage::ALL.into_iter().try_for_each(|stage| stage.remove(&self.meta_dir))?;

@@ -60,8 +60,8 @@ pub(crate) async fn run(
             Ok(Ok(report)) => report,
             Ok(Err(error)) => failure_report(&action, error),
             Err(_) => {
-                let why = format!("{} did not finish within {DEADLINE:?}", settings.directory);
-                failure_report(&action, AcmeError::new(why))
+                let reason = format!("{} did not finish within {DEADLINE:?}", settings.directory);
+                failure_report(&action, AcmeError::new(reason))
             }
         };
         if let AcmeEvent::Issued { name, issued } = &report {
@@ -82,7 +82,7 @@ fn failure_report(action: &AcmeAction, error: AcmeError) -> AcmeEvent {
     | AcmeAction::FetchRenewalInfo { directory, .. }) = action;
     if let AcmeAction::FetchRenewalInfo { name, until, .. } = action {
         // Harmless: the node falls back to its own renewal schedule.
-        debug!(%name, why = error.reason, "the CA provided no renewal window");
+        debug!(%name, reason = error.reason, "the CA provided no renewal window");
         let (name, wait) = (name.clone(), error.wait.unwrap_or(RENEWAL_POLL_INTERVAL));
         return AcmeEvent::Renewal { name, until: *until, window: None, wait };
     }
@@ -90,7 +90,7 @@ fn failure_report(action: &AcmeAction, error: AcmeError) -> AcmeEvent {
         directory: directory.clone(),
         // Nothing can be ordered without an account, so a new one is registered first.
         name: action.name().filter(|_| !error.lost_account).map(str::to_owned),
-        why: error.reason,
+        reason: error.reason,
         wait: error.wait,
     }
 }

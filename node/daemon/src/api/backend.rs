@@ -255,7 +255,7 @@ pub struct ReplicatedVolume {
     pub copies: Vec<(String, Option<VolumeState>)>,
 }
 
-/// The `why` of a copy that is in sync while the writer term does not record that yet.
+/// The `reason` of a copy that is in sync while the writer term does not record that yet.
 pub(crate) const NOT_YET_RECORDED: &str = "whole, and about to be written down";
 
 /// Selects tasks, so that the daemon need not copy all of them.

@@ -35,11 +35,11 @@ impl ApiError {
         Self::new(StatusCode::NOT_FOUND, "page not found")
     }
 
-    /// A 501 for the feature `what`; `instead` gives the reason or an alternative.
-    pub(crate) fn unsupported(what: &str, instead: &str) -> Self {
+    /// A 501 for the feature `feature`; `instead` gives the reason or an alternative.
+    pub(crate) fn unsupported(feature: &str, instead: &str) -> Self {
         Self::new(
             StatusCode::NOT_IMPLEMENTED,
-            format!("{what} is not supported by shoal: {instead}"),
+            format!("{feature} is not supported by shoal: {instead}"),
         )
     }
 

@@ -108,9 +108,9 @@ fn event_of(notice: &Notice, at: i64) -> Option<Event> {
             }
             ("node", if from.is_some() { "update" } else { "create" }, id.to_string())
         }
-        Notice::Node { id, name, change: what } => {
+        Notice::Node { id, name, change } => {
             put("name", name);
-            let action = match what {
+            let action = match change {
                 NodeChange::Removed => "remove",
                 NodeChange::Updated { availability, role } => {
                     if let Some((old, new)) = availability {
@@ -127,10 +127,10 @@ fn event_of(notice: &Notice, at: i64) -> Option<Event> {
             ("node", action, id.to_string())
         }
         // The host is not a member yet, or soon will not be, so its name serves as the id.
-        Notice::Host { name, change: what, why } => {
+        Notice::Host { name, change, reason } => {
             put("name", name);
-            put("reason", why);
-            let action = match what {
+            put("reason", reason);
+            let action = match change {
                 HostChange::Provisioned => "order",
                 HostChange::Draining => "leave",
                 HostChange::Retained => "stay",
@@ -138,9 +138,9 @@ fn event_of(notice: &Notice, at: i64) -> Option<Event> {
             };
             ("node", action, name.clone())
         }
-        Notice::Service { id, name, change: what } => {
+        Notice::Service { id, name, change } => {
             put("name", name);
-            let action = match what {
+            let action = match change {
                 ServiceChange::Created => "create",
                 ServiceChange::Removed => "remove",
                 ServiceChange::Updated => "update",
@@ -159,19 +159,19 @@ fn event_of(notice: &Notice, at: i64) -> Option<Event> {
             };
             ("service", action, id.to_string())
         }
-        Notice::Asset { kind, id, name, change: what } => {
+        Notice::Asset { kind, id, name, change } => {
             put("name", name);
-            let action = match what {
+            let action = match change {
                 AssetChange::Created => "create",
                 AssetChange::Updated => "update",
                 AssetChange::Removed => "remove",
             };
             (kind.name(), action, id.to_string())
         }
-        Notice::Network { id, name, change: what } => {
+        Notice::Network { id, name, change } => {
             put("name", name);
             put("type", "overlay");
-            let action = match what {
+            let action = match change {
                 NetworkChange::Created => "create",
                 NetworkChange::Removed => "remove",
             };
@@ -238,8 +238,8 @@ mod tests {
     #[test]
     fn availability_change_is_a_node_update() {
         let availability = Some((Availability::Active, Availability::Drain));
-        let what = NodeChange::Updated { availability, role: None };
-        let notice = Notice::Node { id: NodeId(1), name: "a".to_owned(), change: what };
+        let change = NodeChange::Updated { availability, role: None };
+        let notice = Notice::Node { id: NodeId(1), name: "a".to_owned(), change };
         let body = event_of(&notice, 0).unwrap().body;
         assert_eq!((&body["Type"], &body["Action"]), (&json!("node"), &json!("update")));
         let expected =

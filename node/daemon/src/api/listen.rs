@@ -71,9 +71,9 @@ pub enum BindError {
     )]
     NotASocket(PathBuf),
     #[error(
-        "cannot {what} {}: {source}. Choose a socket path that this user can create with --api unix:///path", path.display()
+        "cannot {operation} {}: {source}. Choose a socket path that this user can create with --api unix:///path", path.display()
     )]
-    Io { what: &'static str, path: PathBuf, source: io::Error },
+    Io { operation: &'static str, path: PathBuf, source: io::Error },
 }
 
 /// A socket that is bound but not yet served, so that a node fails early if binding fails.
@@ -92,8 +92,8 @@ impl ApiSocket {
     /// # Errors
     /// Returns [`BindError`] and leaves any existing file untouched.
     pub async fn bind(path: &Path) -> Result<Self, BindError> {
-        let io = |what: &'static str| {
-            move |source: io::Error| BindError::Io { what, path: path.to_owned(), source }
+        let io = |operation: &'static str| {
+            move |source: io::Error| BindError::Io { operation, path: path.to_owned(), source }
         };
         if let Some(activated) = systemd_socket(path) {
             let listener = activated
@@ -277,7 +277,7 @@ async fn clear_stale(path: &Path) -> Result<(), BindError> {
         Ok(metadata) => metadata.file_type(),
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
         Err(source) => {
-            return Err(BindError::Io { what: "stat", path: path.to_owned(), source });
+            return Err(BindError::Io { operation: "stat", path: path.to_owned(), source });
         }
     };
     // An engine that started first creates a directory here for a container that mounts the socket.
@@ -292,14 +292,16 @@ async fn clear_stale(path: &Path) -> Result<(), BindError> {
         Ok(Ok(_)) | Err(_) => Err(BindError::InUse(path.to_owned())),
         Ok(Err(error)) if error.kind() == io::ErrorKind::ConnectionRefused => {
             std::fs::remove_file(path).map_err(|source| BindError::Io {
-                what: "remove the stale socket",
+                operation: "remove the stale socket",
                 path: path.to_owned(),
                 source,
             })
         }
-        Ok(Err(source)) => {
-            Err(BindError::Io { what: "probe the existing socket", path: path.to_owned(), source })
-        }
+        Ok(Err(source)) => Err(BindError::Io {
+            operation: "probe the existing socket",
+            path: path.to_owned(),
+            source,
+        }),
     }
 }
 

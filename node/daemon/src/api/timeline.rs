@@ -172,8 +172,8 @@ impl Timeline {
                 let text = format!("{name} was removed from the cluster");
                 Some(Event::new(now, Level::Info, &name, text))
             }
-            Notice::Host { name, change: HostChange::Provisioned, why } => {
-                let text = format!("{name} is being provisioned: {why}");
+            Notice::Host { name, change: HostChange::Provisioned, reason } => {
+                let text = format!("{name} is being provisioned: {reason}");
                 Some(Event::new(now, Level::Info, &name, text))
             }
             Notice::Service { id, name, change } => {
@@ -347,8 +347,8 @@ fn task_failures(tasks: &[TaskInfo], members: &[MemberInfo]) -> Vec<Event> {
     let event = |failed: Vec<&TaskInfo>| {
         let task = failed.iter().max_by_key(|task| (task.status.since, task.id()))?;
         let (name, host) = (replica_name(task, members), host_name(task.node, members));
-        let why = task.status.error.as_ref().unwrap_or(&task.status.message);
-        let mut text = format!("{name} failed on {host}: {why}");
+        let reason = task.status.error.as_ref().unwrap_or(&task.status.message);
+        let mut text = format!("{name} failed on {host}: {reason}");
         if failed.len() > 1 {
             text += &format!(" ({} failures in the task history)", failed.len());
         }

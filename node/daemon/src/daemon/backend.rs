@@ -410,7 +410,7 @@ impl Backend for LocalNode {
         let state = |host: &NodeId, view: &WriterTermInfo| {
             let mut state: VolumeState = reported(host, view)?;
             if !view.in_sync.contains(host) && state.behind_ms.take().is_some() {
-                NOT_YET_RECORDED.clone_into(&mut state.why);
+                NOT_YET_RECORDED.clone_into(&mut state.reason);
             }
             Some(state)
         };

@@ -200,10 +200,8 @@ impl CoreLoop {
                 debug!(%peer, ?reason, "disconnected");
                 Input::Disconnected { peer }
             }
-            GossipEvent::PortChecked { target, status: answer } => {
-                Input::HostProbed { target, status: answer }
-            }
-            GossipEvent::Call { from, request, response: answer } => {
+            GossipEvent::PortChecked { target, status } => Input::HostProbed { target, status },
+            GossipEvent::Call { from, request, response: status } => {
                 let _runtime_guard = self.work.enter();
                 let images = self.images.as_ref();
                 let load = |hour| {
@@ -227,7 +225,7 @@ impl CoreLoop {
                     &self.volume_status,
                     from,
                     &request,
-                    answer,
+                    status,
                 );
                 return None;
             }
@@ -262,8 +260,8 @@ impl CoreLoop {
             }
             GossipEvent::Restarted { .. } => Input::Republish,
             GossipEvent::GroupFull { members, refused } => {
-                let who = refused.map_or_else(|| "a node".to_owned(), |id| format!("node {id}"));
-                let text = format!("the cluster is full ({members} members): {who} was refused");
+                let joiner = refused.map_or_else(|| "a node".to_owned(), |id| format!("node {id}"));
+                let text = format!("the cluster is full ({members} members): {joiner} was refused");
                 self.notice(Notice::Warning { text });
                 return None;
             }
@@ -488,16 +486,16 @@ fn log(notice: &Notice) {
         Notice::Member { id, name, from, to, reason } => {
             info!(node = %id, %name, ?from, ?to, %reason, "member");
         }
-        Notice::Node { id, name, change: what } => info!(node = %id, %name, ?what, "node"),
-        Notice::Service { id, name, change: what } => info!(service = %id, %name, ?what, "service"),
-        Notice::Asset { kind, id, name, change: what } => {
-            info!(%id, %name, ?what, "{}", kind.name())
+        Notice::Node { id, name, change } => info!(node = %id, %name, ?change, "node"),
+        Notice::Service { id, name, change } => info!(service = %id, %name, ?change, "service"),
+        Notice::Asset { kind, id, name, change } => {
+            info!(%id, %name, ?change, "{}", kind.name())
         }
-        Notice::Network { id, name, change: what } => info!(network = %id, %name, ?what, "network"),
+        Notice::Network { id, name, change } => info!(network = %id, %name, ?change, "network"),
         Notice::Task { service_name, slot, task, state, text, .. } => {
             info!(service = %service_name, %slot, %task, state = state.name(), %text, "task");
         }
-        Notice::Host { name, change: what, why } => info!(%name, ?what, %why, "host"),
+        Notice::Host { name, change, reason } => info!(%name, ?change, %reason, "host"),
         Notice::Conflict { text } | Notice::Warning { text } => warn!("{text}"),
         Notice::Problems { about, texts } if texts.is_empty() => info!("{about}: resolved"),
         Notice::Problems { texts, .. } => texts.iter().for_each(|text| warn!("{text}")),

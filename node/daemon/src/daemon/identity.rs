@@ -37,7 +37,7 @@ impl Identity {
         let read = |source| RunError::Read { dir: dir.clone(), source };
         let (records, damaged) = store.load_records().await.map_err(read)?;
         for record in &damaged {
-            warn!(key = ?record.key, why = %record.why, "a stored record is unusable; it will be replaced by a valid copy from another node");
+            warn!(key = ?record.key, reason = %record.reason, "a stored record is unusable; it will be replaced by a valid copy from another node");
         }
         let incarnation =
             store.next_incarnation(wall_now()).await.map_err(RunError::Incarnation)?;

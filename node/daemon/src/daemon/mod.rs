@@ -78,9 +78,9 @@ pub enum RunError {
     #[error(transparent)]
     Http(#[from] http::StartError),
     #[error(
-        "this node has left its old cluster, but {dir} could not be prepared for the new one: {why}. Restart shoal: the node will be alone and can join again"
+        "this node has left its old cluster, but {dir} could not be prepared for the new one: {reason}. Restart shoal: the node will be alone and can join again"
     )]
-    Move { dir: PathBuf, why: String },
+    Move { dir: PathBuf, reason: String },
     #[error(
         "the core exited unexpectedly ({0}): this is a bug in shoal. The containers keep running; restart shoal to adopt them"
     )]

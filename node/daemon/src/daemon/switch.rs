@@ -179,11 +179,11 @@ impl ClusterJoiner {
         if reached {
             return Ok(());
         }
-        let why: Vec<String> = refused.into_values().collect();
-        Err(failed(if why.is_empty() {
+        let reasons: Vec<String> = refused.into_values().collect();
+        Err(failed(if reasons.is_empty() {
             format!("no member responded within {} s", CONNECT_TIMEOUT.as_secs())
         } else {
-            why.join("; ")
+            reasons.join("; ")
         }))
     }
 }
@@ -193,7 +193,8 @@ impl ClusterJoiner {
 /// # Errors
 /// No randomness is available for its token.
 pub(super) fn new_cluster(dir: &Path) -> Result<Destination, RunError> {
-    let failed = |error: TokenFileError| RunError::Move { dir: dir.into(), why: error.to_string() };
+    let failed =
+        |error: TokenFileError| RunError::Move { dir: dir.into(), reason: error.to_string() };
     Ok(Destination {
         token: Token::generate().map_err(failed)?,
         entry: None,
@@ -212,20 +213,21 @@ pub(super) async fn apply(
     store: &Store,
 ) -> Result<(), RunError> {
     let dir = settings.data_dir.clone();
-    let failed = |source: WriteError| RunError::Move { dir: dir.clone(), why: source.to_string() };
+    let failed =
+        |source: WriteError| RunError::Move { dir: dir.clone(), reason: source.to_string() };
     let (records, _) = store.load_records().await.map_err(failed)?;
     store.purge(records).await.map_err(failed)?;
     store.put(destination.records).await.map_err(failed)?;
     let cluster = destination.token.cluster();
     let seeds = Seeds { v: 1, cluster: cluster.to_string(), seeds: destination.seeds.clone() };
     let bytes = serde_json::to_vec(&seeds)
-        .map_err(|error| RunError::Move { dir: dir.clone(), why: error.to_string() })?;
+        .map_err(|error| RunError::Move { dir: dir.clone(), reason: error.to_string() })?;
     store.set_meta(SEEDS, bytes).await.map_err(failed)?;
     enrol::store_entry_secret(store, destination.entry.as_ref()).await.map_err(failed)?;
     destination
         .token
         .store(&dir)
-        .map_err(|error| RunError::Move { dir: dir.clone(), why: error.to_string() })?;
+        .map_err(|error| RunError::Move { dir: dir.clone(), reason: error.to_string() })?;
     if destination.seeds.is_empty() {
         info!(%cluster, "this node is alone now and can join another cluster");
     } else {
@@ -262,7 +264,7 @@ pub(super) async fn replace_unused_identity(
     match enrol::redeem_ticket(ticket, &settings.join).await {
         Ok((token, entry)) if token.cluster() != stored.cluster() => {
             std::fs::remove_file(dir.join(gossip::trust::identity::KEY_FILE))
-                .map_err(|error| RunError::Move { dir, why: error.to_string() })?;
+                .map_err(|error| RunError::Move { dir, reason: error.to_string() })?;
             let seeds = settings.join.clone();
             apply(Destination { token, entry, seeds, records: Vec::new() }, settings, store).await
         }

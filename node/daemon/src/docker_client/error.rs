@@ -11,8 +11,8 @@ use crate::error_chain::root_cause;
 pub(crate) enum CallError {
     #[error("the Docker engine is not responding: {0}")]
     Unavailable(String),
-    #[error("the Docker engine did not {what} within {} s", deadline.as_secs())]
-    Timeout { what: &'static str, deadline: Duration },
+    #[error("the Docker engine did not {operation} within {} s", deadline.as_secs())]
+    Timeout { operation: &'static str, deadline: Duration },
     /// The engine responded with an error.
     #[error("{message}")]
     Refused { status: u16, message: String },

@@ -86,15 +86,15 @@ impl DockerClient {
     }
 }
 
-/// Runs a typed call until it completes or times out. `what` completes "the Docker engine did not ...".
+/// Runs a typed call until it completes or times out. `operation` completes "the Docker engine did not ...".
 // An `async fn` would store the call twice, and some calls take several kilobytes.
 pub(crate) fn with_timeout<T>(
-    what: &'static str,
+    operation: &'static str,
     deadline: Duration,
     call: impl Future<Output = Result<T, BollardError>>,
 ) -> impl Future<Output = Result<T, CallError>> {
     tokio::time::timeout(deadline, call).map(move |response| match response {
         Ok(response) => response.map_err(CallError::from_bollard),
-        Err(_) => Err(CallError::Timeout { what, deadline }),
+        Err(_) => Err(CallError::Timeout { operation, deadline }),
     })
 }

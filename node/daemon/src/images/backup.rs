@@ -84,8 +84,8 @@ impl Images {
                             Err(SkipReason::Absent) => {
                                 debug!(name, "no host has an image to back up")
                             }
-                            Err(SkipReason::Failed(why)) => {
-                                warn!(name, why, "cannot back up an image")
+                            Err(SkipReason::Failed(reason)) => {
+                                warn!(name, reason, "cannot back up an image")
                             }
                         }
                         result.is_ok()
@@ -117,9 +117,9 @@ impl Images {
             let (root, source) = self
                 .fetch_root_manifest(image, &mut BTreeSet::new())
                 .await
-                .map_err(|why| match why {
+                .map_err(|reason| match reason {
                     FetchError::NotFound => SkipReason::Absent,
-                    FetchError::Failed(why) => SkipReason::Failed(why),
+                    FetchError::Failed(reason) => SkipReason::Failed(reason),
                 })?;
             self.cache
                 .check_fits(root.size())

@@ -121,7 +121,7 @@ impl Images {
                 }
                 // Other members may send valid data.
                 Err(_) if distrusted.len() > excluded.len() => excluded = distrusted,
-                Err(why) => return Err(FetchError::Failed(why)),
+                Err(reason) => return Err(FetchError::Failed(reason)),
             }
         }
         Err(FetchError::Failed(
@@ -160,7 +160,7 @@ impl Images {
         let (tag, auth) = (fetch.image.hex(), self.loopback.auth());
         tokio::select! {
             pulled = self.engine.pull(&repository, &tag, auth.as_ref()) => pulled?,
-            why = fetch.aborted() => return Err(why),
+            reason = fetch.aborted() => return Err(reason),
         }
         let temporary_tag = format!("{repository}:{tag}");
         let info = self.engine.inspect(&temporary_tag).await?;
@@ -242,10 +242,10 @@ impl Images {
         let (out, reader) = mpsc::channel(BUFFERED_FRAMES);
         let images = Arc::clone(self);
         tokio::spawn(async move {
-            if let Err(why) = images.download_layer(&fetch, part, size, from, &out).await {
+            if let Err(reason) = images.download_layer(&fetch, part, size, from, &out).await {
                 // Abort before the engine sees the error, because it would retry for a minute.
-                fetch.abort(why.clone());
-                let _ = out.send(Err(io::Error::other(why))).await;
+                fetch.abort(reason.clone());
+                let _ = out.send(Err(io::Error::other(reason))).await;
             }
         });
         futures_util::stream::unfold(reader, |mut reader| async move {
@@ -272,11 +272,11 @@ impl Images {
                 download = self.open_download(&blob_request, &excluded) => download,
                 () = out.closed() => return Ok(()),
             };
-            let mut download = download.map_err(|why| match why {
+            let mut download = download.map_err(|reason| match reason {
                 FetchError::NotFound => {
                     "the hosts that had the image are no longer available".to_owned()
                 }
-                FetchError::Failed(why) => why,
+                FetchError::Failed(reason) => reason,
             })?;
             let before = offset;
             while let Some(bytes) = download.next().await {
@@ -347,7 +347,7 @@ impl Images {
                     continue;
                 };
                 let nothing = String::new;
-                let (outcome, why) = match answer {
+                let (outcome, reason) = match answer {
                     Some(Availability::Has { .. }) => {
                         match self.request(source, blob_request).await {
                             Ok(download) => return Ok(download),
@@ -359,8 +359,8 @@ impl Images {
                     None => (FetchFailure::Unresponsive, "not responding".to_owned()),
                 };
                 reasons.remove(&member);
-                if !why.is_empty() {
-                    reasons.insert(member, format!("{}: {why}", source.name));
+                if !reason.is_empty() {
+                    reasons.insert(member, format!("{}: {reason}", source.name));
                 }
                 search.on_answer(member, outcome);
             }
@@ -407,7 +407,7 @@ impl Images {
         source: &ImagePeer,
         request: &BlobRequest,
     ) -> Result<Download, (FetchFailure, String)> {
-        let silent = |why: &str| (FetchFailure::Unresponsive, why.to_owned());
+        let silent = |reason: &str| (FetchFailure::Unresponsive, reason.to_owned());
         let request = wire::encode(request).map_err(|error| silent(&error.to_string()))?;
         let call = self.gossip.call_for_blob(source.id, &request).await;
         let mut reader = call.map_err(|error| silent(&error.to_string()))?;
@@ -419,7 +419,7 @@ impl Images {
                 Ok(BlobHeader::Wait) => {}
                 Ok(BlobHeader::Vouched) => vouched = true,
                 Ok(BlobHeader::Busy) => return Err((FetchFailure::Busy, String::new())),
-                Ok(BlobHeader::Lacks(why)) => return Err((FetchFailure::Missing, why)),
+                Ok(BlobHeader::Lacks(reason)) => return Err((FetchFailure::Missing, reason)),
                 Ok(BlobHeader::Bytes(size)) => {
                     return Ok(Download { source: source.clone(), size, vouched, reader });
                 }

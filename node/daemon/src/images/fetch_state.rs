@@ -83,15 +83,15 @@ impl FetchState {
         format!("{}: {} of {} MB", locked(&self.from), megabytes(received), megabytes(self.size))
     }
 
-    pub(super) fn abort(&self, why: String) {
-        self.aborted.send_replace(Some(why));
+    pub(super) fn abort(&self, reason: String) {
+        self.aborted.send_replace(Some(reason));
     }
 
     /// Waits until the fetch is aborted and returns the reason.
     pub(super) async fn aborted(&self) -> String {
         let mut aborted = self.aborted.subscribe();
-        let why = aborted.wait_for(Option::is_some).await;
+        let reason = aborted.wait_for(Option::is_some).await;
         // The sender lives as long as `self`.
-        why.ok().and_then(|why| why.clone()).unwrap_or_default()
+        reason.ok().and_then(|reason| reason.clone()).unwrap_or_default()
     }
 }

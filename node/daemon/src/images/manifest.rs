@@ -120,8 +120,8 @@ mod tests {
             assert!(read(&bad).is_err(), "{bad}");
         }
         let many: Vec<Value> = (0..10_000).map(|_| part(1, 1)).collect();
-        let why = read(&json!({ "config": part(1, 1), "layers": many })).unwrap_err();
-        assert_eq!(why, "the manifest names 10000 parts, more than 512");
+        let reason = read(&json!({ "config": part(1, 1), "layers": many })).unwrap_err();
+        assert_eq!(reason, "the manifest names 10000 parts, more than 512");
         assert!(Manifest::read(Bytes::from_static(b"\x00")).is_err());
     }
 }

@@ -163,7 +163,7 @@ impl Images {
         match resolve_digest(name, &meanings) {
             Ok(Some(content)) => self.fetch(content, name).await,
             Ok(None) => Err(FetchError::NotFound),
-            Err(why) => Err(FetchError::Failed(why)),
+            Err(reason) => Err(FetchError::Failed(reason)),
         }
     }
 

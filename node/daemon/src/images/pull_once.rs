@@ -76,14 +76,14 @@ impl Images {
         image: ImageDigest,
         name: &str,
     ) -> FetchOrPull {
-        let mut why = FetchError::NotFound;
+        let mut reason = FetchError::NotFound;
         for turn in 0..MAX_ROUNDS {
             let began = Instant::now();
             match self.fetch(image, name).await {
                 Ok(image_id) => return FetchOrPull::FromMember(image_id),
-                Err(refused) => why = refused,
+                Err(refused) => reason = refused,
             }
-            if why != FetchError::NotFound {
+            if reason != FetchError::NotFound {
                 break;
             }
             let sources = self.sources().await;
@@ -96,10 +96,10 @@ impl Images {
             // Announce before checking, so that the later of two concurrent hosts sees the earlier.
             let guard = self.pulls.begin(image);
             if !self.is_available_from(&before, image).await {
-                return FetchOrPull::Pull(guard, why);
+                return FetchOrPull::Pull(guard, reason);
             }
         }
-        FetchOrPull::Pull(self.pulls.begin(image), why)
+        FetchOrPull::Pull(self.pulls.begin(image), reason)
     }
 
     /// Returns whether any of `members` has the image by now or is pulling it.

@@ -144,7 +144,7 @@ async fn put_manifest(
     };
     let manifest = match Manifest::read(bytes) {
         Ok(manifest) => Arc::new(manifest),
-        Err(why) => return error_response(StatusCode::BAD_REQUEST, "MANIFEST_INVALID", &why),
+        Err(reason) => return error_response(StatusCode::BAD_REQUEST, "MANIFEST_INVALID", &reason),
     };
     let content = manifest.content.to_string();
     let image = reference.parse().ok().filter(|_| !reference.contains(':'));

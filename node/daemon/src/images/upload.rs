@@ -173,7 +173,7 @@ impl Images {
                 }
                 self.send_bytes(writer, &root.bytes).await
             }
-            Err(why) => send_header(writer, &BlobHeader::Lacks(why)).await,
+            Err(reason) => send_header(writer, &BlobHeader::Lacks(reason)).await,
         }
     }
 
@@ -220,9 +220,9 @@ impl Images {
     ) -> Option<bool> {
         if !self.cache.has(part)
             && self.cache.manifest(part).is_none()
-            && let Err(why) = self.prepare_image(writer, image).await?
+            && let Err(reason) = self.prepare_image(writer, image).await?
         {
-            return send_header(writer, &BlobHeader::Lacks(why)).await.map(|()| false);
+            return send_header(writer, &BlobHeader::Lacks(reason)).await.map(|()| false);
         }
         if let Some(manifest) = self.cache.manifest(part) {
             return self.send_bytes(writer, &manifest.bytes).await.map(|()| true);
@@ -307,7 +307,9 @@ impl Images {
 
 async fn send_header(writer: &mut CallWriter, head: &BlobHeader) -> Option<()> {
     let head = match head {
-        BlobHeader::Lacks(why) => &BlobHeader::Lacks(why.chars().take(MAX_REASON_CHARS).collect()),
+        BlobHeader::Lacks(reason) => {
+            &BlobHeader::Lacks(reason.chars().take(MAX_REASON_CHARS).collect())
+        }
         other => other,
     };
     writer.send(&wire::encode(head).ok()?).await.ok()

@@ -96,7 +96,7 @@ pub async fn drive(
                 .map(|control| (control, advertised))
                 .map_err(|e| e.to_string())
         }
-        Err(why) => Err(why),
+        Err(reason) => Err(reason),
     };
     let host = Host {
         address: options.address,

@@ -22,7 +22,8 @@ const MAX_LIST: usize = 16 << 20;
 
 /// Returns the bridge names of the engine's networks that set one explicitly.
 pub(super) async fn bridges(engine: &DockerClient) -> Result<BTreeSet<String>, NetworkError> {
-    let failed = |why: String| NetworkError::Engine { socket: engine.socket().to_owned(), why };
+    let failed =
+        |reason: String| NetworkError::Engine { socket: engine.socket().to_owned(), reason };
     let call = async {
         let response = engine.get("/networks").await?;
         if response.status() != StatusCode::OK {

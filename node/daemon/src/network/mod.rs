@@ -49,8 +49,8 @@ pub enum NetworkError {
     Gone(String),
     #[error("{path} cannot be written: {source}")]
     Sysctl { path: String, source: std::io::Error },
-    #[error("'{tool} {arguments}' failed: {why}")]
-    Tool { tool: &'static str, arguments: String, why: String },
-    #[error("cannot list the networks of the engine at {}: {why}", socket.display())]
-    Engine { socket: PathBuf, why: String },
+    #[error("'{tool} {arguments}' failed: {reason}")]
+    Tool { tool: &'static str, arguments: String, reason: String },
+    #[error("cannot list the networks of the engine at {}: {reason}", socket.display())]
+    Engine { socket: PathBuf, reason: String },
 }

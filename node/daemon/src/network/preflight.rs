@@ -66,9 +66,9 @@ pub(super) async fn missing(
                 .to_owned(),
         );
     }
-    if let Some(why) = no_wireguard {
+    if let Some(reason) = no_wireguard {
         missing.push(format!(
-            "{NO_WIREGUARD} ({why}): shoal forwards the traffic of encrypted networks itself, which uses \
+            "{NO_WIREGUARD} ({reason}): shoal forwards the traffic of encrypted networks itself, which uses \
              more CPU and stops while shoal is down. Load the module 'wireguard'"
         ));
     }

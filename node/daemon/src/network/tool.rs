@@ -22,7 +22,8 @@ pub(super) async fn run(
     arguments: &[&str],
     input: Option<&str>,
 ) -> Result<String, NetworkError> {
-    let failed = |why: String| NetworkError::Tool { tool, arguments: arguments.join(" "), why };
+    let failed =
+        |reason: String| NetworkError::Tool { tool, arguments: arguments.join(" "), reason };
     let calling = async {
         let mut child = Command::new(tool)
             .args(arguments)

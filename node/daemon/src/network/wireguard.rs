@@ -354,7 +354,7 @@ where
 {
     let mut message = NetlinkMessage::from(request);
     message.header.flags = NLM_F_REQUEST | flags;
-    let failed = |why: &dyn fmt::Display| NetworkError::Wireguard(why.to_string());
+    let failed = |reason: &dyn fmt::Display| NetworkError::Wireguard(reason.to_string());
     let mut stream =
         handle.request(message, NetlinkAddr::new(0, 0)).map_err(|error| failed(&error))?;
     let mut responses = Vec::new();

@@ -29,7 +29,7 @@ export function renderWhatIf({ whatIf }) {
   render(byId("arrows"), whatIf?.plan && arrows(whatIf));
   if (!whatIf) return;
   const { host, plan, error } = whatIf;
-  const notes = plan ? [...stranded(plan).map((it) => `${it.replica}: ${it.why}`), ...plan.notes] : [];
+  const notes = plan ? [...stranded(plan).map((it) => `${it.replica}: ${it.reason}`), ...plan.notes] : [];
   const [shown, more] = bounded("notes", notes, 3);
   render(byId("what-if"),
     html("div", "heading", html("h3", "", `If ${host.name} died now`), button("button", "whatIf", host.id, "Close")),

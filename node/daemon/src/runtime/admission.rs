@@ -85,7 +85,7 @@ pub(super) fn queue_full_result(action: &RuntimeAction) -> node::io::runtime::Ac
     );
     match action {
         RuntimeAction::Start(_) | RuntimeAction::Prepare { .. } => {
-            ActionResult::StartFailed { why: StartFailure::EngineUnavailable, message }
+            ActionResult::StartFailed { reason: StartFailure::EngineUnavailable, message }
         }
         RuntimeAction::Stop { .. } | RuntimeAction::Remove { .. } => {
             ActionResult::StopFailed { message }

@@ -46,8 +46,8 @@ pub enum Layout {
 pub enum FilesError {
     #[error(transparent)]
     Vault(#[from] VaultError),
-    #[error("the {kind} {name} cannot be expanded: {why}")]
-    Template { kind: &'static str, name: String, why: String },
+    #[error("the {kind} {name} cannot be expanded: {reason}")]
+    Template { kind: &'static str, name: String, reason: String },
     #[error(
         "this host has no memory file system for secrets and configs ({0}): mount a tmpfs at /run"
     )]
@@ -118,7 +118,7 @@ impl MemoryFiles {
                     let _ = fs::remove_dir(&dir).and_then(|()| fs::remove_dir(&candidate));
                     return Self { root: Ok(dir), layout, vault };
                 }
-                Err(why) => tried.push(format!("{}: {why}", candidate.display())),
+                Err(reason) => tried.push(format!("{}: {reason}", candidate.display())),
             }
         }
         let tried = tried.join("; ");
@@ -259,7 +259,7 @@ impl MemoryFiles {
         let dir = self.dir(task)?;
         let root = dir.parent().unwrap_or(&dir);
         prepare_dir(root, self.layout)
-            .map_err(|why| FilesError::NoMemory(format!("{}: {why}", root.display())))?;
+            .map_err(|reason| FilesError::NoMemory(format!("{}: {reason}", root.display())))?;
         Ok(dir)
     }
 
@@ -285,10 +285,10 @@ impl MemoryFiles {
         }
         let lookup = TemplateLookup { memory: self, dir, files };
         let expanded = expand_content(&plain, &files.context, &lookup);
-        expanded.map(Zeroizing::new).map_err(|why| FilesError::Template {
+        expanded.map(Zeroizing::new).map_err(|reason| FilesError::Template {
             kind: file.kind.name(),
             name: file.name.clone(),
-            why: why.to_string(),
+            reason: reason.to_string(),
         })
     }
 

@@ -69,8 +69,8 @@ pub enum HostError {
         "the Docker engine at {engine} is not responding: {reason}. Nothing was changed; shoal keeps retrying. Is dockerd running, and may this user open its socket?"
     )]
     EngineUnavailable { engine: String, reason: String },
-    #[error("cannot read {what} of this host: {reason}")]
-    Host { what: &'static str, reason: String },
+    #[error("cannot read {subject} of this host: {reason}")]
+    Host { subject: &'static str, reason: String },
 }
 
 /// A container runtime. Dropping the last handle stops its background tasks and leaves containers running.

@@ -18,8 +18,8 @@ use super::Owner;
 pub(super) enum OwnershipError {
     #[error("its label {0} is missing")]
     Missing(&'static str),
-    #[error("its label {label} is '{value}', which is not {wanted}")]
-    Malformed { label: &'static str, value: String, wanted: &'static str },
+    #[error("its label {label} is '{value}', which is not {expected}")]
+    Malformed { label: &'static str, value: String, expected: &'static str },
     #[error("its label {0} names another owner")]
     Foreign(&'static str),
 }
@@ -66,10 +66,10 @@ pub(super) fn read(
     fn parsed<T>(
         name: &'static str,
         value: String,
-        wanted: &'static str,
+        expected: &'static str,
         parse: impl Fn(&str) -> Option<T>,
     ) -> Result<T, OwnershipError> {
-        parse(&value).ok_or(OwnershipError::Malformed { label: name, value, wanted })
+        parse(&value).ok_or(OwnershipError::Malformed { label: name, value, expected })
     }
     let text = |name| required(name);
     Ok(ObservedContainer {

@@ -45,16 +45,17 @@ pub(super) fn parse_acme(
             VALID,
         ));
     }
-    let missing =
-        |setting, why: String, flag, env| Err(SettingsError::Missing { setting, why, flag, env });
+    let missing = |setting, reason: String, flag, env| {
+        Err(SettingsError::Missing { setting, reason, flag, env })
+    };
     if !agreed {
-        let why =
+        let reason =
             format!("{directory} links to terms of service: read them and confirm that you agree");
-        return missing("acme_agree", why, "--acme-agree", "SHOAL_ACME_AGREE");
+        return missing("acme_agree", reason, "--acme-agree", "SHOAL_ACME_AGREE");
     }
     if http.is_none() {
-        let why = "the CA validates domain names over HTTP on port 80".to_owned();
-        return missing("http", why, "--http", "SHOAL_HTTP");
+        let reason = "the CA validates domain names over HTTP on port 80".to_owned();
+        return missing("http", reason, "--http", "SHOAL_HTTP");
     }
     let mail = match layers.scalar("acme_mail") {
         Some((mail, from)) if !mail.contains('@') || mail.contains(char::is_whitespace) => {

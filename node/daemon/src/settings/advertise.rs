@@ -47,9 +47,9 @@ fn derived(
     routed: Option<IpAddr>,
     candidates: &BTreeSet<IpAddr>,
 ) -> Result<SocketAddr, SettingsError> {
-    let missing = |why: String| SettingsError::Missing {
+    let missing = |reason: String| SettingsError::Missing {
         setting: "advertise",
-        why,
+        reason,
         flag: "--advertise",
         env: "SHOAL_ADVERTISE",
     };

@@ -33,7 +33,7 @@ pub(super) fn hosts(layers: &Layers) -> Result<Option<ProvisioningSettings>, Set
         (None, Some(_)) => {
             return Err(SettingsError::Missing {
                 setting: "hosts_hook",
-                why: "provisioning hosts requires a hook program".into(),
+                reason: "provisioning hosts requires a hook program".into(),
                 flag: "--hosts-hook",
                 env: "SHOAL_HOSTS_HOOK",
             });
@@ -41,7 +41,7 @@ pub(super) fn hosts(layers: &Layers) -> Result<Option<ProvisioningSettings>, Set
         (Some(_), None) => {
             return Err(SettingsError::Missing {
                 setting: "hosts",
-                why: "provisioned hosts cost money, so their number must be limited".into(),
+                reason: "provisioned hosts cost money, so their number must be limited".into(),
                 flag: "--hosts",
                 env: "SHOAL_HOSTS",
             });
@@ -55,8 +55,8 @@ pub(super) fn hosts(layers: &Layers) -> Result<Option<ProvisioningSettings>, Set
         return Err(parse::invalid("hosts", text, from, "it is not a valid range", RANGE));
     };
     if max > MAX_HOSTS {
-        let why = format!("a cluster can have at most {MAX_HOSTS} members");
-        return Err(parse::invalid("hosts", text, from, why, RANGE));
+        let reason = format!("a cluster can have at most {MAX_HOSTS} members");
+        return Err(parse::invalid("hosts", text, from, reason, RANGE));
     }
     let scale_down_delay = match layers.scalar("hosts_calm") {
         None => DEFAULT_SCALE_DOWN_DELAY,
@@ -65,7 +65,7 @@ pub(super) fn hosts(layers: &Layers) -> Result<Option<ProvisioningSettings>, Set
             let fits = |span: &Millis| {
                 (SCALE_DOWN_DELAY_BOUNDS.0..=SCALE_DOWN_DELAY_BOUNDS.1).contains(span)
             };
-            let wrong = || {
+            let invalid = || {
                 parse::invalid(
                     "hosts_calm",
                     text.clone(),
@@ -74,7 +74,7 @@ pub(super) fn hosts(layers: &Layers) -> Result<Option<ProvisioningSettings>, Set
                     SPAN,
                 )
             };
-            span.filter(fits).ok_or_else(wrong)?
+            span.filter(fits).ok_or_else(invalid)?
         }
     };
     let like = layers.scalar("hosts_like").map(|(name, _)| name);

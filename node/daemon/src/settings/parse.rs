@@ -27,10 +27,10 @@ pub(super) fn invalid(
     setting: &'static str,
     value: impl Into<String>,
     from: Source,
-    why: impl Into<String>,
+    reason: impl Into<String>,
     valid: &'static str,
 ) -> SettingsError {
-    SettingsError::Invalid { setting, value: value.into(), from, why: why.into(), valid }
+    SettingsError::Invalid { setting, value: value.into(), from, reason: reason.into(), valid }
 }
 
 fn or_default(value: Sourced<String>, default: &str) -> (String, Source) {
@@ -48,7 +48,7 @@ pub(super) fn name(value: Sourced<String>) -> Parsed<String> {
                 None => {
                     return Err(SettingsError::Missing {
                         setting: "name",
-                        why: "the hostname is not available".into(),
+                        reason: "the hostname is not available".into(),
                         flag: "--name",
                         env: "SHOAL_NAME",
                     });
@@ -56,7 +56,7 @@ pub(super) fn name(value: Sourced<String>) -> Parsed<String> {
             }
         }
     };
-    let why = if name.is_empty() {
+    let reason = if name.is_empty() {
         "it is empty"
     } else if name.len() > MAX_LABEL_BYTES {
         "it is too long"
@@ -65,7 +65,7 @@ pub(super) fn name(value: Sourced<String>) -> Parsed<String> {
     } else {
         return Ok(name);
     };
-    Err(invalid("name", name, from, why, VALID))
+    Err(invalid("name", name, from, reason, VALID))
 }
 
 pub(super) fn listen(value: Sourced<String>) -> Parsed<SocketAddr> {
@@ -132,13 +132,13 @@ pub(super) fn conflict_expiry(value: Sourced<String>) -> Parsed<Option<Millis>> 
     let Some((text, from)) = value.filter(|(text, _)| text.trim() != "never") else {
         return Ok(None);
     };
-    let why = match parse_age(&text) {
+    let reason = match parse_age(&text) {
         // Many tools treat 0 as "never", but here it would delete every copy at once.
         Ok(Millis::ZERO) => "it is zero",
         Ok(age) => return Ok(Some(age)),
         Err(_) => "it is not a duration",
     };
-    Err(invalid("conflict_expiry", text, from, why, VALID))
+    Err(invalid("conflict_expiry", text, from, reason, VALID))
 }
 
 /// Parses the idle timeout for client connections; `None` selects the default.
@@ -164,7 +164,7 @@ pub(super) fn certificates(
         None => Ok(None),
         Some(_) => Err(SettingsError::Missing {
             setting: "certificates",
-            why: "HTTPS needs a directory with NAME.crt and NAME.key, or an ACME CA (--acme)"
+            reason: "HTTPS needs a directory with NAME.crt and NAME.key, or an ACME CA (--acme)"
                 .into(),
             flag: "--certificates",
             env: "SHOAL_CERTIFICATES",
@@ -176,8 +176,9 @@ pub(super) fn join(value: Sourced<Vec<String>>) -> Parsed<Vec<String>> {
     const VALID: &str = "up to 64 hosts, such as '10.0.0.5' or 'host-a:7946'";
     let Some((mut targets, from)) = value else { return Ok(Vec::new()) };
     if targets.len() > MAX_JOIN {
-        let why = format!("there are {} addresses; one reachable member is enough", targets.len());
-        return Err(invalid("join", targets[0].clone(), from, why, VALID));
+        let reason =
+            format!("there are {} addresses; one reachable member is enough", targets.len());
+        return Err(invalid("join", targets[0].clone(), from, reason, VALID));
     }
     for target in &mut targets {
         // Use the default peer port.
@@ -185,7 +186,7 @@ pub(super) fn join(value: Sourced<Vec<String>>) -> Parsed<Vec<String>> {
             target.push_str(":7946");
         }
         let port = target.rsplit_once(':').map(|(host, port)| (host, port.parse::<u16>()));
-        let why = match port {
+        let reason = match port {
             None => "it has no port",
             Some((_, Err(_) | Ok(0))) => "its port is not a number from 1 to 65535",
             Some(("", _)) => "it has no host",
@@ -197,7 +198,7 @@ pub(super) fn join(value: Sourced<Vec<String>>) -> Parsed<Vec<String>> {
             }
             Some(_) => continue,
         };
-        return Err(invalid("join", target.clone(), from, why, VALID));
+        return Err(invalid("join", target.clone(), from, reason, VALID));
     }
     Ok(targets)
 }
@@ -221,9 +222,9 @@ pub(super) fn token(value: Sourced<String>, file: Sourced<String>) -> Parsed<Opt
         (Some(token), Some(file)) if rank(&token.1) > rank(&file.1) => token,
         (_, Some((path, from))) => match files::read_text(Path::new(&path), MAX_TOKEN_BYTES) {
             Ok(token) => (token, from),
-            Err(why) => {
-                let (why, valid) = (why.to_string(), "a file with the token");
-                return Err(invalid("token_file", path, from, why, valid));
+            Err(reason) => {
+                let (reason, valid) = (reason.to_string(), "a file with the token");
+                return Err(invalid("token_file", path, from, reason, valid));
             }
         },
     };
@@ -250,8 +251,8 @@ pub(super) fn dir(setting: &'static str, value: Sourced<String>) -> Parsed<PathB
     if path.is_absolute() && !text.contains('\0') {
         return Ok(path);
     }
-    let why = "a relative path would depend on the working directory";
-    Err(invalid(setting, text, from, why, "an absolute path, such as '/var/lib/shoal'"))
+    let reason = "a relative path would depend on the working directory";
+    Err(invalid(setting, text, from, reason, "an absolute path, such as '/var/lib/shoal'"))
 }
 
 pub(super) fn unix_socket(
@@ -264,8 +265,8 @@ pub(super) fn unix_socket(
     let path = match text.split_once("://") {
         Some(("unix", path)) => path,
         Some((scheme, _)) => {
-            let why = format!("{scheme}:// is not supported for this setting");
-            return Err(invalid(setting, text.clone(), from, why, VALID));
+            let reason = format!("{scheme}:// is not supported for this setting");
+            return Err(invalid(setting, text.clone(), from, reason, VALID));
         }
         None => text.as_str(),
     };
@@ -273,8 +274,8 @@ pub(super) fn unix_socket(
         return Err(invalid(setting, text.clone(), from, "its path is not absolute", VALID));
     }
     if path.len() > MAX_SOCKET_PATH_BYTES {
-        let why = format!("the kernel limits socket paths to {MAX_SOCKET_PATH_BYTES} bytes");
-        return Err(invalid(setting, text.clone(), from, why, VALID));
+        let reason = format!("the kernel limits socket paths to {MAX_SOCKET_PATH_BYTES} bytes");
+        return Err(invalid(setting, text.clone(), from, reason, VALID));
     }
     Ok(PathBuf::from(path))
 }
@@ -321,7 +322,7 @@ pub(super) fn labels(value: Sourced<Vec<String>>) -> Parsed<BTreeMap<String, Str
     for pair in pairs {
         // Docker's own `--label key` means an empty value.
         let (key, text) = pair.split_once('=').unwrap_or((&pair, ""));
-        let why = if key.is_empty() || key.contains(char::is_whitespace) {
+        let reason = if key.is_empty() || key.contains(char::is_whitespace) {
             "its key is empty or contains whitespace"
         } else if key.len() > MAX_LABEL_BYTES || text.len() > MAX_LABEL_BYTES {
             "it is too long"
@@ -332,7 +333,7 @@ pub(super) fn labels(value: Sourced<Vec<String>>) -> Parsed<BTreeMap<String, Str
         } else {
             continue;
         };
-        return Err(invalid("labels", pair, from, why, VALID));
+        return Err(invalid("labels", pair, from, reason, VALID));
     }
     Ok(labels)
 }

@@ -70,8 +70,8 @@ fn labels_and_join_accept_every_toml_form() {
         );
         assert_eq!(settings.join, ["h1:1"]);
     }
-    let wrong = SettingsFile::parse(Path::new("f"), "labels = 5").unwrap_err().to_string();
-    assert!(wrong.contains("expected labels, such as"), "{wrong}");
+    let error = SettingsFile::parse(Path::new("f"), "labels = 5").unwrap_err().to_string();
+    assert!(error.contains("expected labels, such as"), "{error}");
 }
 
 /// The packaged configuration file lists each setting as a commented-out example.
@@ -138,8 +138,8 @@ fn provisioning_requires_a_hook_and_a_valid_range() {
     let error_of = |text: &str| set(text).unwrap_err().to_string();
     assert!(error_of("hosts = '3..12'").contains("hosts_hook has no value"));
     assert!(error_of("hosts_hook = '/x'").contains("hosts has no value"));
-    for wrong in ["12..3", "0..3", "3", "3..2000", "a..b"] {
-        assert!(error_of(&text.replace("3..12", wrong)).contains(wrong), "{wrong}");
+    for error in ["12..3", "0..3", "3", "3..2000", "a..b"] {
+        assert!(error_of(&text.replace("3..12", error)).contains(error), "{error}");
     }
     assert!(error_of(&text.replace("30m", "5s")).contains("not a duration"));
     assert!(error_of(&text.replace("/etc", "etc")).contains("relative"));

@@ -23,7 +23,10 @@ pub(super) fn check(path: &Path) -> Result<(), OpenError> {
     let unreadable = |e: std::io::Error| OpenError::from_io(path, "read", &e);
     let mut file = File::open(path).map_err(unreadable)?;
     if !file.metadata().map_err(unreadable)?.is_file() {
-        return Err(OpenError::NotAStore { path: path.to_owned(), why: "it is not a file".into() });
+        return Err(OpenError::NotAStore {
+            path: path.to_owned(),
+            reason: "it is not a file".into(),
+        });
     }
     let mut magic = Vec::new();
     (&mut file).take(MAGIC.len() as u64).read_to_end(&mut magic).map_err(unreadable)?;
@@ -31,8 +34,8 @@ pub(super) fn check(path: &Path) -> Result<(), OpenError> {
         return Err(if MAGIC.starts_with(&magic) {
             damaged(path, format!("it ends after {} bytes", magic.len()))
         } else {
-            let why = "it has the wrong magic number".to_owned();
-            OpenError::NotAStore { path: path.to_owned(), why }
+            let reason = "it has the wrong magic number".to_owned();
+            OpenError::NotAStore { path: path.to_owned(), reason }
         });
     }
     // After a failed write by an earlier process, the page cache may hold data that never reached the disk.
@@ -72,12 +75,12 @@ fn verify(path: &Path, overlay: Overlay) -> Result<(), OpenError> {
         Some(found) if found > FORMAT => Err(OpenError::NewerFormat { path, found, known: FORMAT }),
         Some(found) => Err(OpenError::OlderFormat { path, found, known: FORMAT }),
         None => {
-            let why = "it is another program's database".to_owned();
-            Err(OpenError::NotAStore { path, why })
+            let reason = "it is another program's database".to_owned();
+            Err(OpenError::NotAStore { path, reason })
         }
     }
 }
 
-fn damaged(path: &Path, why: String) -> OpenError {
-    OpenError::Damaged { path: path.to_owned(), why }
+fn damaged(path: &Path, reason: String) -> OpenError {
+    OpenError::Damaged { path: path.to_owned(), reason }
 }

@@ -25,10 +25,10 @@ pub enum OpenError {
         "the store {} has format {found}, which this shoal (format {known}) can no longer read: nothing was changed. Run an intermediate version of shoal once, or: {JOIN_AGAIN}", path.display()
     )]
     OlderFormat { path: PathBuf, found: u64, known: u64 },
-    #[error("{} is not a shoal store ({why}): it was not touched. {JOIN_AGAIN}", path.display())]
-    NotAStore { path: PathBuf, why: String },
-    #[error("the store {} is damaged ({why}): it was not touched. {JOIN_AGAIN}", path.display())]
-    Damaged { path: PathBuf, why: String },
+    #[error("{} is not a shoal store ({reason}): it was not touched. {JOIN_AGAIN}", path.display())]
+    NotAStore { path: PathBuf, reason: String },
+    #[error("the store {} is damaged ({reason}): it was not touched. {JOIN_AGAIN}", path.display())]
+    Damaged { path: PathBuf, reason: String },
     #[error(
         "cannot {doing} {}: the file system is read-only. Nothing was changed. Remount it (a disk with errors is often remounted read-only by the kernel: see dmesg), or use another --data-dir", path.display()
     )]
@@ -64,7 +64,7 @@ impl OpenError {
                 let dir = path.parent().unwrap_or(path).to_owned();
                 Self::InUse { dir, pid: None }
             }
-            other => Self::Damaged { path: path.to_owned(), why: other.to_string() },
+            other => Self::Damaged { path: path.to_owned(), reason: other.to_string() },
         }
     }
 }
@@ -87,8 +87,8 @@ pub enum WriteError {
     Disk { path: PathBuf, reason: String },
     #[error("the store {} cannot be used ({reason}): treat this change as not stored", path.display())]
     Unusable { path: PathBuf, reason: String },
-    #[error("{what} cannot be stored: {why}. Nothing was changed")]
-    TooLarge { what: String, why: String },
+    #[error("{subject} cannot be stored: {reason}. Nothing was changed")]
+    TooLarge { subject: String, reason: String },
     #[error("the store is closed: shoal is shutting down. This change was not stored")]
     Closed,
 }
@@ -115,7 +115,7 @@ impl WriteError {
         }
     }
 
-    pub(super) fn unencodable(what: String, error: &WireError) -> Self {
-        Self::TooLarge { what, why: error.to_string() }
+    pub(super) fn unencodable(subject: String, error: &WireError) -> Self {
+        Self::TooLarge { subject, reason: error.to_string() }
     }
 }

@@ -122,7 +122,7 @@ pub(super) fn record_row(record: &Record) -> Result<Row, WriteError> {
 
 pub(super) fn read_record(key: &[u8], value: &[u8]) -> Result<Record, DamagedRecord> {
     let parsed = parse_key(key);
-    let damaged = |why: String| DamagedRecord { key: parsed, why };
+    let damaged = |reason: String| DamagedRecord { key: parsed, reason };
     let encoded = verify_checksum(value).map_err(damaged)?;
     let record: Record = wire::decode(encoded).map_err(|e| damaged(e.to_string()))?;
     match parsed {
@@ -192,7 +192,7 @@ mod tests {
     fn a_record_under_another_key_is_damage() {
         let row = record_row(&record(Kind::Service)).unwrap();
         let other = key_bytes(Key { kind: Kind::Service, id: 1 });
-        assert!(read_record(&other, &row.value).unwrap_err().why.contains("another key"));
+        assert!(read_record(&other, &row.value).unwrap_err().reason.contains("another key"));
         assert_eq!(read_record(b"x", &row.value).unwrap_err().key, None);
     }
 }

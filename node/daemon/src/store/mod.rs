@@ -51,7 +51,7 @@ pub const WRITE_QUEUE: usize = 256;
 pub struct DamagedRecord {
     /// `None` if the key is unreadable too.
     pub key: Option<Key>,
-    pub why: String,
+    pub reason: String,
 }
 
 /// An open store. Cheap to share by reference. Dropping it flushes the queued writes and closes the file.
@@ -152,8 +152,8 @@ impl Store {
     pub async fn set_meta(&self, name: &str, value: Vec<u8>) -> Result<(), WriteError> {
         if value.len() > format::MAX_META_BYTES {
             return Err(WriteError::TooLarge {
-                what: format!("the value '{name}'"),
-                why: format!("{} bytes, at most {}", value.len(), format::MAX_META_BYTES),
+                subject: format!("the value '{name}'"),
+                reason: format!("{} bytes, at most {}", value.len(), format::MAX_META_BYTES),
             });
         }
         self.write(writer::Change::Meta(format::meta_name(name), value)).await.map(drop)

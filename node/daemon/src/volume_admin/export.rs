@@ -177,8 +177,8 @@ impl Export {
                 break;
             }
         }
-        let why = self.invalid_reason.take().unwrap_or_default();
-        Err(format!("cannot take a snapshot of volume {}: {why}", self.volume.name).into())
+        let reason = self.invalid_reason.take().unwrap_or_default();
+        Err(format!("cannot take a snapshot of volume {}: {reason}", self.volume.name).into())
     }
 
     /// Waits until the standby copy matches its seal, which shows that it is complete, unmodified and between two rounds.
@@ -254,10 +254,10 @@ impl copies::Writers for Export {
         read: &mut dyn FnMut(Option<Frozen<'_>>),
     ) -> Result<(), FreezeError> {
         self.invalid_reason = None;
-        self.read_frozen(max_freeze, read).unwrap_or_else(|why| {
-            self.invalid_reason = Some(why.clone());
+        self.read_frozen(max_freeze, read).unwrap_or_else(|reason| {
+            self.invalid_reason = Some(reason.clone());
             // This kind of error makes the snapshot give up.
-            Err(FreezeError::Guard(io::Error::other(why)))
+            Err(FreezeError::Guard(io::Error::other(reason)))
         })
     }
 }

@@ -81,7 +81,7 @@ impl VolumeAdmin {
         }
     }
 
-    async fn respond(self: Arc<Self>, BlobCall { from, request, response: mut answer }: BlobCall) {
+    async fn respond(self: Arc<Self>, BlobCall { from, request, mut response }: BlobCall) {
         let id = match wire::decode(&request) {
             Ok(Request::Start { id, operation }) => {
                 self.spawn(from, id, operation);
@@ -91,7 +91,7 @@ impl VolumeAdmin {
             Ok(Request::Cancel { id }) => return self.transfers.cancel(from, id),
             Err(error) => return debug!(%from, %error, "cannot decode a volume request"),
         };
-        if let Err(error) = self.transfers.respond(from, id, &mut answer).await {
+        if let Err(error) = self.transfers.respond(from, id, &mut response).await {
             debug!(%from, %error, "a volume transfer failed");
         }
     }

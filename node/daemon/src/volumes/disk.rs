@@ -206,8 +206,9 @@ impl JobContext {
             seconds += 1;
         };
         let conflict_dirs = self.engine.create(&conflict, json!({ CONFLICT_LABEL: "" })).await?;
-        let kept = ConflictCopyDir::at(&conflict_dirs.data, &conflict_dirs.metadata);
-        self.change(group, move || kept.take(&volume_dirs.data, &volume_dirs.meta_dir)).await?;
+        let conflict_dir = ConflictCopyDir::at(&conflict_dirs.data, &conflict_dirs.metadata);
+        self.change(group, move || conflict_dir.take(&volume_dirs.data, &volume_dirs.meta_dir))
+            .await?;
         warn!(volume, %conflict, "local data that is not part of the volume was moved to a conflict copy");
         Ok(())
     }

@@ -67,10 +67,10 @@ pub(crate) async fn enforce_leases(
                         break;
                     }
                 }
-                Err(why) => {
-                    if why != last_error {
-                        error!(%why, "containers of fenced services cannot be frozen if this host is partitioned");
-                        last_error = why;
+                Err(reason) => {
+                    if reason != last_error {
+                        error!(%reason, "containers of fenced services cannot be frozen if this host is partitioned");
+                        last_error = reason;
                     }
                     sleep(RETRY_DELAY).await;
                 }
@@ -94,9 +94,9 @@ impl Drop for FlushOnDrop {
         // The keeper remembers the cgroups. An empty list may only mean that the engine has not responded yet.
         if !leases.is_empty()
             && keeper.is_running()
-            && let Err(why) = send_leases(&mut keeper, &leases, &Cgroups::new(), &self.clocks)
+            && let Err(reason) = send_leases(&mut keeper, &leases, &Cgroups::new(), &self.clocks)
         {
-            error!(%why, "containers of fenced services may be frozen until shoal is back");
+            error!(%reason, "containers of fenced services may be frozen until shoal is back");
         }
     }
 }

@@ -229,11 +229,11 @@ pub(crate) async fn run(
                 driver.context.status.publish(replicator.status(clocks.now().at));
             }
             call = calls.recv() => {
-                let Some(BlobCall { from, request, response: answer }) = call else { return };
+                let Some(BlobCall { from, request, response }) = call else { return };
                 match wire::decode::<Request>(&request) {
                     Ok(request) => {
                         let stream = replicator.accept(clocks.now(), from, request);
-                        driver.streams.insert(stream, Arc::new(Stream::for_response(answer)));
+                        driver.streams.insert(stream, Arc::new(Stream::for_response(response)));
                     }
                     Err(error) => debug!(%from, %error, "cannot decode a replication request"),
                 }

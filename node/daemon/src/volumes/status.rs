@@ -18,7 +18,8 @@ pub struct ReplicationState {
     /// Bytes received so far of the initial copy.
     pub arrived: u64,
     /// The current problem or the reason for waiting; empty if there is none.
-    pub why: String,
+    #[serde(rename = "why")]
+    pub reason: String,
     /// Size on disk. Sent in [`HostDetails`].
     #[serde(skip)]
     pub bytes: Option<u64>,
@@ -76,16 +77,16 @@ impl SharedStatus {
         let mut states = locked(&self.0);
         let before = std::mem::take(&mut *states);
         for (volume, status) in all {
-            let (before, why) = (before.get(&volume), status.problem.unwrap_or_default());
-            if !why.is_empty() && before.is_none_or(|before| before.why != why) {
-                info!(volume, %why, "replication is waiting");
+            let (before, reason) = (before.get(&volume), status.problem.unwrap_or_default());
+            if !reason.is_empty() && before.is_none_or(|before| before.reason != reason) {
+                info!(volume, %reason, "replication is waiting");
             }
             let behind_ms = status.behind.map(|behind| behind.0);
             let arrived = before.filter(|_| behind_ms.is_none()).map_or(0, |before| before.arrived);
             let verified_ms = status.verified.map(|verified| verified.0);
             states.insert(
                 volume,
-                ReplicationState { behind_ms, arrived, why, bytes: status.bytes, verified_ms },
+                ReplicationState { behind_ms, arrived, reason, bytes: status.bytes, verified_ms },
             );
         }
     }
@@ -111,7 +112,7 @@ mod tests {
         let state = ReplicationState {
             behind_ms: Some(5),
             arrived: 7,
-            why: "x".to_owned(),
+            reason: "x".to_owned(),
             bytes: Some(3),
             verified_ms: None,
         };

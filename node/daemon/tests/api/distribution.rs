@@ -30,8 +30,8 @@ async fn name_resolves_from_registry_then_local_image_then_members() {
     let (status, remote) = resolve("team/built:there").await;
     assert_eq!((status, summary_of(&remote)), (200, image_summary("2", "amd64")));
     let (status, differs) = resolve("built:twice").await;
-    let why = differs["message"].as_str().unwrap();
-    assert!(status == 409 && why.contains("not the same image on all hosts"), "{why}");
+    let reason = differs["message"].as_str().unwrap();
+    assert!(status == 409 && reason.contains("not the same image on all hosts"), "{reason}");
     // For an image that no host has, the engine's response is passed through.
     assert_eq!(resolve("nobody:1").await.0, 418);
     assert_eq!(resolve("no%20name").await.0, 418);

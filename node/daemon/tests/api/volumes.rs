@@ -103,8 +103,10 @@ async fn the_list_keeps_its_released_keys_and_status_names_only_unhealthy_copies
     let server = Server::start().await;
     add_volume(&server, "good", host(1, true), behind(1_200));
     add_volume(&server, "slow", host(1, true), behind(100_000));
-    let modified =
-        ReplicationState { why: "the copy was modified".to_owned(), ..ReplicationState::default() };
+    let modified = ReplicationState {
+        reason: "the copy was modified".to_owned(),
+        ..ReplicationState::default()
+    };
     add_volume(&server, "edited", host(1, true), Some(modified));
     add_volume(&server, "lost", host(2, false), None);
     let mount = ServiceMount { service: "db".into(), source: "good".into(), context: Value::Null };

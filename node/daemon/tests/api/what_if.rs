@@ -60,8 +60,8 @@ async fn unplaceable_replicas_are_pending_with_a_reason() {
     let result = plan(&server, json!({ "kill": ["self"], "scale": { "web": 13 } })).await;
     assert_eq!(result["whole"], false);
     assert_eq!(result["counts"]["pending"], 5);
-    let why = result["services"][0]["pending"][0]["why"].as_str().unwrap();
-    assert!(why.contains("no suitable node") && why.contains("alpha is down"), "{why}");
+    let reason = result["services"][0]["pending"][0]["why"].as_str().unwrap();
+    assert!(reason.contains("no suitable node") && reason.contains("alpha is down"), "{reason}");
     let result = plan(&server, json!({ "kill": ["alpha"], "add": [{ "count": 2 }] })).await;
     assert_eq!((&result["whole"], &result["counts"]["replaced"]), (&json!(true), &json!(4)));
     assert_eq!(

@@ -30,7 +30,7 @@ async fn hung_engine_is_detected_and_blocks_no_action() {
     assert!(matches!(stop, ActionResult::StopFailed { .. }), "{stop:?}");
     let result = harness.done(start).await;
     assert!(
-        matches!(result, ActionResult::StartFailed { why: StartFailure::EngineUnavailable, .. }),
+        matches!(result, ActionResult::StartFailed { reason: StartFailure::EngineUnavailable, .. }),
         "{result:?}"
     );
     harness.event("loss", is_lost).await;
@@ -38,8 +38,8 @@ async fn hung_engine_is_detected_and_blocks_no_action() {
     assert!(noticed < Duration::from_secs(11), "noticed after {noticed:?}");
     // While the engine is lost, actions fail immediately.
     let again = Instant::now();
-    let (why, _) = harness.start_fails(&task(&["sleep", "1000"])).await;
-    assert_eq!(why, StartFailure::EngineUnavailable);
+    let (reason, _) = harness.start_fails(&task(&["sleep", "1000"])).await;
+    assert_eq!(reason, StartFailure::EngineUnavailable);
     assert!(again.elapsed() < Duration::from_secs(1));
     assert!(harness.runtime.host().await.is_err());
     // Changes during the outage are found afterwards.

@@ -214,7 +214,10 @@ async fn logs_of_an_unknown_task_return_an_error() {
         tail: None,
     };
     let frames = harness.runtime.logs(TaskId(5), all).collect::<Vec<_>>().await;
-    assert!(matches!(&frames[..], [Err(why)] if why.0.contains("no longer exists")), "{frames:?}");
+    assert!(
+        matches!(&frames[..], [Err(reason)] if reason.0.contains("no longer exists")),
+        "{frames:?}"
+    );
 }
 
 #[tokio::test]

@@ -9,8 +9,8 @@ use crate::harness::{Harness, IMAGE, docker, inspect, task, task_of};
 async fn missing_image_fails_with_no_such_image() {
     let mut harness = Harness::new();
     let task = task_of(json!({"ContainerSpec": {"Image": "shoal-no-such-image:latest"}}));
-    let (why, message) = harness.start_fails(&task).await;
-    assert_eq!(why, StartFailure::NoSuchImage);
+    let (reason, message) = harness.start_fails(&task).await;
+    assert_eq!(reason, StartFailure::NoSuchImage);
     assert!(message.starts_with("No such image: shoal-no-such-image:latest"), "{message}");
     assert!(harness.containers().is_empty());
 }
@@ -25,8 +25,8 @@ async fn a_pinned_digest_is_never_replaced_by_its_tag() {
             json!({"ContainerSpec": {"Image": format!("{IMAGE}@{digest}"), "Command": ["sleep", "1000"]}}),
         )
     };
-    let (why, message) = harness.start_fails(&with(&format!("sha256:{}", "0".repeat(64)))).await;
-    assert_eq!(why, StartFailure::NoSuchImage, "{message}");
+    let (reason, message) = harness.start_fails(&with(&format!("sha256:{}", "0".repeat(64)))).await;
+    assert_eq!(reason, StartFailure::NoSuchImage, "{message}");
     // This digest matches the tag's content.
     harness.start(&with(&id)).await;
 }
@@ -45,8 +45,9 @@ async fn a_spec_that_the_engine_or_shoal_refuses_is_a_bad_spec() {
     for (mut spec, expected) in refused {
         spec["Image"] = json!(IMAGE);
         spec["Command"] = json!(["sleep", "1000"]);
-        let (why, message) = harness.start_fails(&task_of(json!({ "ContainerSpec": spec }))).await;
-        assert_eq!(why, StartFailure::BadSpec, "{message}");
+        let (reason, message) =
+            harness.start_fails(&task_of(json!({ "ContainerSpec": spec }))).await;
+        assert_eq!(reason, StartFailure::BadSpec, "{message}");
         assert!(message.contains(expected), "{message}");
     }
     assert!(harness.containers().is_empty());
@@ -55,8 +56,8 @@ async fn a_spec_that_the_engine_or_shoal_refuses_is_a_bad_spec() {
 #[tokio::test]
 async fn failed_start_leaves_no_container() {
     let mut harness = Harness::new();
-    let (why, message) = harness.start_fails(&task(&["/no/such/program"])).await;
-    assert_eq!(why, StartFailure::DidNotStart);
+    let (reason, message) = harness.start_fails(&task(&["/no/such/program"])).await;
+    assert_eq!(reason, StartFailure::DidNotStart);
     assert!(message.starts_with("starting container failed: "), "{message}");
     assert!(harness.containers().is_empty());
 }
@@ -69,8 +70,8 @@ async fn port_in_use_fails_the_start() {
     let published = taken.local_addr().unwrap().port();
     let mut task = task(&["sleep", "1000"]);
     task.ports = vec![PortStatus { protocol: Protocol::Tcp, target: 80, published }];
-    let (why, message) = harness.start_fails(&task).await;
-    assert_eq!(why, StartFailure::DidNotStart, "{message}");
+    let (reason, message) = harness.start_fails(&task).await;
+    assert_eq!(reason, StartFailure::DidNotStart, "{message}");
     assert!(message.contains("address already in use"), "{message}");
     assert!(harness.containers().is_empty());
 }
@@ -144,8 +145,8 @@ async fn foreign_containers_are_neither_listed_nor_stopped() {
     let result = harness.stop(neighbour.task, &found.container, 0).await;
     assert!(matches!(result, ActionResult::StopFailed { .. }), "{result:?}");
     // The name is taken by a foreign container.
-    let (why, message) = harness.start_fails(&neighbour).await;
-    assert_eq!(why, StartFailure::DidNotStart);
+    let (reason, message) = harness.start_fails(&neighbour).await;
+    assert_eq!(reason, StartFailure::DidNotStart);
     assert!(message.contains("docker rm"), "{message}");
     assert_eq!(inspect(&taken, "{{.State.Status}}"), "running");
 }

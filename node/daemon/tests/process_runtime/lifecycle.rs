@@ -184,9 +184,9 @@ async fn unrunnable_specs_fail_and_leave_nothing_behind() {
         (json!({"Command": ["true"], "ReadOnly": true}), StartFailure::BadSpec, "does not isolate"),
         (json!({"Command": "true"}), StartFailure::BadSpec, "'true' is not a list"),
     ];
-    for (spec, why, text) in cases {
+    for (spec, reason, text) in cases {
         let (found, message) = harness.start_fails(&task(spec)).await;
-        assert_eq!(found, why, "{message}");
+        assert_eq!(found, reason, "{message}");
         assert!(message.contains(text), "{message}");
     }
     assert_eq!(harness.list().await, []);
@@ -249,6 +249,6 @@ async fn secret_that_this_host_cannot_provide_does_not_blame_the_spec() {
     };
     let mut start = task(json!({"Command": ["true"]}));
     start.files = TaskFiles { files: vec![secret], ..TaskFiles::default() }.into();
-    let (why, message) = harness.start_fails(&start).await;
-    assert_eq!(why, StartFailure::DidNotStart, "{message}");
+    let (reason, message) = harness.start_fails(&start).await;
+    assert_eq!(reason, StartFailure::DidNotStart, "{message}");
 }

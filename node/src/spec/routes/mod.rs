@@ -208,7 +208,7 @@ fn read(
     let explicit = explicit.transpose()?.filter(|priority| *priority != 0);
     let priority = explicit.unwrap_or(i64::try_from(text.len()).unwrap_or(i64::MAX));
     let entries = settings.get("entrypoints").copied().unwrap_or("web,websecure");
-    let enters = |wanted: &str| entries.split(',').any(|one| one.trim() == wanted);
+    let enters = |entry_point: &str| entries.split(',').any(|entry| entry.trim() == entry_point);
     // The resolver's name is ignored, because there is only one.
     let certificate = settings.get("tls.certresolver").is_some_and(|named| !named.is_empty());
     // Any TLS option implies TLS.
@@ -294,8 +294,8 @@ mod tests {
         published: Option<u16>,
     ) -> (Vec<Route>, Vec<String>) {
         let enabled = [("traefik.enable", "true")];
-        let (found, wrong) = routes(enabled.into_iter().chain(labels.iter().copied()), published);
-        (found, wrong.iter().map(ToString::to_string).collect())
+        let (found, errors) = routes(enabled.into_iter().chain(labels.iter().copied()), published);
+        (found, errors.iter().map(ToString::to_string).collect())
     }
 
     #[test]
@@ -306,8 +306,8 @@ mod tests {
             ("traefik.http.middlewares.shop.compress", "true"),
             ("unrelated", "1"),
         ];
-        let (found, wrong) = of(&labels, Some(80));
-        assert_eq!(wrong, [""; 0]);
+        let (found, errors) = of(&labels, Some(80));
+        assert_eq!(errors, [""; 0]);
         let [route] = found.as_slice() else { panic!("{found:?}") };
         assert_eq!((route.port, route.priority, route.h2c), (8080, 20, false));
         assert!(route.http && route.https);
@@ -384,9 +384,9 @@ mod tests {
             ("traefik.http.routers.a.rule", "Path(`/`)"),
             ("traefik.http.services.a.loadbalancer.sticky.cookie", "true"),
         ];
-        let (found, wrong) = of(&labels, Some(80));
+        let (found, errors) = of(&labels, Some(80));
         assert_eq!(found.len(), 1);
-        assert!(wrong[0].contains("sticky.cookie' has no effect here"), "{wrong:?}");
+        assert!(errors[0].contains("sticky.cookie' has no effect here"), "{errors:?}");
     }
 
     #[test]
@@ -400,20 +400,20 @@ mod tests {
             ("traefik.http.services.x.loadbalancer.server.port", "0", "not a port"),
             ("traefik.http.services.x.loadbalancer.server.scheme", "https", "not 'http' or 'h2c'"),
         ] {
-            let (found, wrong) = of(&[good, (label, value)], Some(80));
+            let (found, errors) = of(&[good, (label, value)], Some(80));
             assert_eq!(
-                wrong.len(),
+                errors.len(),
                 usize::from(!expected.is_empty()),
-                "{label} {value}: {wrong:?}"
+                "{label} {value}: {errors:?}"
             );
-            assert!(wrong.iter().all(|wrong| wrong.contains(expected)), "{wrong:?}");
+            assert!(errors.iter().all(|error| error.contains(expected)), "{errors:?}");
             assert_eq!(
                 found.len(),
                 usize::from(label.contains("bad") || expected.is_empty()),
                 "{label}"
             );
         }
-        let (_, wrong) = of(&[good], None);
-        assert!(wrong[0].contains("no port is known"), "{wrong:?}");
+        let (_, errors) = of(&[good], None);
+        assert!(errors[0].contains("no port is known"), "{errors:?}");
     }
 }

@@ -48,10 +48,10 @@ mod tests {
         assert!(has("10.0.0.1", "::ffff:10.0.0.1") && !has("10.0.0.1", "10.0.0.2"));
         assert!(has("0.0.0.0/0", "1.2.3.4") && !has("0.0.0.0/0", "::1"));
         assert!(has("::/0", "2001:db8::1") && has("2001:db8::/32", "2001:db8:1::1"));
-        for wrong in
+        for invalid in
             ["", "a", "10.0.0.0/33", "10.0.0.0/", "10.0.0/8", "::/129", "1.2.3.4/-1", "010.0.0.0/8"]
         {
-            assert!(wrong.parse::<IpRange>().is_err(), "{wrong}");
+            assert!(invalid.parse::<IpRange>().is_err(), "{invalid}");
         }
     }
 }

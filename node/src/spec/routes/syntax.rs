@@ -1,9 +1,9 @@
 //! The parser for routing rules.
 //!
 //! ```text
-//! rule    := both ( "||" both )*
-//! both    := one ( "&&" one )*
-//! one     := "!" one | "(" rule ")" | Matcher "(" `text` ( "," `text` )* ")"
+//! rule        := conjunction ( "||" conjunction )*
+//! conjunction := term ( "&&" term )*
+//! term        := "!" term | "(" rule ")" | Matcher "(" `text` ( "," `text` )* ")"
 //! ```
 //!
 //! Strings are enclosed in backquotes or double quotes. The supported matchers are `Host`, `Path`, `PathPrefix`,
@@ -161,9 +161,9 @@ fn one_or(mut rules: Vec<Rule>, several: impl FnOnce(Vec<Rule>) -> Rule) -> Rule
 }
 
 fn matcher(name: &str, arguments: Vec<String>) -> Result<Rule, RuleError> {
-    let two = |what| {
+    let two = |expected| {
         <[String; 2]>::try_from(arguments.clone())
-            .map_err(|_| RuleError::Arguments(name.to_owned(), what))
+            .map_err(|_| RuleError::Arguments(name.to_owned(), expected))
     };
     match name {
         "Host" => texts(arguments, Rule::Host, Rule::HostRegexp, "[^.]+", "$"),

@@ -96,7 +96,7 @@ impl<'a> Parser<'a> {
         depth: usize,
         in_loop: bool,
     ) -> Result<Option<Part>, TemplateError> {
-        let refused = |why| Err(invalid(format!("{{{{{action}}}}}: {why}")));
+        let refused = |reason| Err(invalid(format!("{{{{{action}}}}}: {reason}")));
         if let Some(comment) = action.strip_prefix("/*") {
             return if comment.ends_with("*/") {
                 Ok(None)

@@ -79,8 +79,8 @@ struct Reader<'a> {
 }
 
 impl<'a> Reader<'a> {
-    fn error(&self, why: &str) -> TemplateError {
-        invalid(format!("{{{{{}}}}}: {why}", self.action))
+    fn error(&self, reason: &str) -> TemplateError {
+        invalid(format!("{{{{{}}}}}: {reason}", self.action))
     }
 
     fn pipe(&mut self, depth: usize) -> Result<Pipe, TemplateError> {

@@ -145,8 +145,8 @@ fn integer_literals_match_go() {
     let text =
         "{{0}} {{-0x1F}} {{0644}} {{0o17}} {{0b11}} {{1_000}} {{printf `%04o %b %c` 420 5 65}}";
     assert_eq!(expand(text, &context()).unwrap(), "0 -31 420 15 3 1000 0644 101 A");
-    for wrong in ["{{09}}", "{{0x}}", "{{0-1}}", "{{-}}", "{{1.5}}"] {
-        assert!(expand(wrong, &context()).is_err(), "{wrong}");
+    for invalid in ["{{09}}", "{{0x}}", "{{0-1}}", "{{-}}", "{{1.5}}"] {
+        assert!(expand(invalid, &context()).is_err(), "{invalid}");
     }
 }
 

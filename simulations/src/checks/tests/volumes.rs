@@ -52,7 +52,10 @@ fn history_is_linear_and_no_entry_vanishes() {
     assert_eq!(script.violated(), ["kept data", "history"]);
     let mut script = copied(5, 5);
     script
-        .feed([wrote(B, 6, 5), data(B, VolumeChange::ConflictCopy { kept: "db.kept".to_owned() })])
+        .feed([
+            wrote(B, 6, 5),
+            data(B, VolumeChange::ConflictCopy { conflict: "db.kept".to_owned() }),
+        ])
         .finish();
     assert!(script.violated().is_empty());
 }

@@ -73,11 +73,11 @@ fn title(frame: &mut Frame<'_>, area: Rect, view: &ViewState) {
 fn replicas(frame: &mut Frame<'_>, area: Rect, view: &ViewState) {
     let [left, right] =
         Layout::horizontal([Constraint::Percentage(50), Constraint::Percentage(50)]).areas(area);
-    let Sample { desired: wanted, ready, duplicates: copies, starts, stops, .. } = view.sample;
-    let share = (ready * 100).checked_div(wanted).unwrap_or(0).min(100);
-    let all = ready >= wanted;
+    let Sample { desired, ready, duplicates: copies, starts, stops, .. } = view.sample;
+    let share = (ready * 100).checked_div(desired).unwrap_or(0).min(100);
+    let all = ready >= desired;
     let label =
-        format!("{ready} of {wanted} served, {copies} twice; {starts} starts, {stops} stops");
+        format!("{ready} of {desired} served, {copies} twice; {starts} starts, {stops} stops");
     let gauge = Gauge::default()
         .block(Block::bordered().title(" replicas "))
         .gauge_style(Style::new().fg(if all { Color::Green } else { Color::Yellow }))
@@ -88,7 +88,7 @@ fn replicas(frame: &mut Frame<'_>, area: Rect, view: &ViewState) {
     let from = view.curve.len().saturating_sub(width);
     let curve = Sparkline::default()
         .block(Block::bordered().title(" served over time "))
-        .max(wanted.max(1))
+        .max(desired.max(1))
         .style(Style::new().fg(Color::Cyan))
         .data(&view.curve[from..]);
     frame.render_widget(curve, right);
@@ -106,8 +106,8 @@ fn host_cells(frame: &mut Frame<'_>, area: Rect, view: &ViewState) {
         let width = usize::from(inner.width.max(1));
         let (hosts, group_size) = merged(&view.hosts, width * usize::from(inner.height.max(1)));
         // Scale so that the fullest host fits in one digit.
-        let most = hosts.iter().map(|host| host.replicas).max().unwrap_or(0);
-        let unit = most.div_ceil(9).max(1);
+        let max = hosts.iter().map(|host| host.replicas).max().unwrap_or(0);
+        let unit = max.div_ceil(9).max(1);
         let group_label = if group_size > 1 { group_size.to_string() } else { "1".to_owned() };
         title = format!(
             "{}; hosts per digit: {group_label}, replicas per unit: {unit} ",

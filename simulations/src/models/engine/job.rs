@@ -71,7 +71,7 @@ pub(super) fn failure(action: &RuntimeAction, message: &str) -> ActionResult {
     let message = message.to_owned();
     match action {
         RuntimeAction::Start(_) | RuntimeAction::Prepare { .. } => {
-            ActionResult::StartFailed { why: StartFailure::EngineUnavailable, message }
+            ActionResult::StartFailed { reason: StartFailure::EngineUnavailable, message }
         }
         RuntimeAction::Stop { .. } | RuntimeAction::Remove { .. } => {
             ActionResult::StopFailed { message }
@@ -87,8 +87,8 @@ impl Engine {
         let behavior = ImageBehavior::of(template);
         let missing = behavior == ImageBehavior::Missing && self.behavior.image_faults;
         if missing || missing_image(self.behavior, &self.images, template).is_some() {
-            let (why, message) = no_such_image();
-            return ActionResult::StartFailed { why, message };
+            let (reason, message) = no_such_image();
+            return ActionResult::StartFailed { reason, message };
         }
         self.has_slow_image |= behavior == ImageBehavior::SlowPull;
         ActionResult::Prepared

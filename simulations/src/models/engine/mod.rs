@@ -387,9 +387,7 @@ impl Engine {
                 }
                 ActionResult::Refreshed
             }
-            RuntimeAction::Networks { desired: wanted } => {
-                self.reconcile_networks(wanted.as_deref())
-            }
+            RuntimeAction::Networks { desired } => self.reconcile_networks(desired.as_deref()),
             RuntimeAction::List => {
                 ActionResult::Listed(self.containers.values().map(Container::inspect).collect())
             }
@@ -419,8 +417,8 @@ impl Engine {
     ) -> ActionResult {
         let behavior = ImageBehavior::of(&start.template_json);
         let behavior = if self.behavior.all_crash { behavior.crashing() } else { behavior };
-        if let Err((why, message)) = self.may_start(start, &behavior, rng) {
-            if why == StartFailure::NoSuchImage {
+        if let Err((reason, message)) = self.may_start(start, &behavior, rng) {
+            if reason == StartFailure::NoSuchImage {
                 let slot_id = SlotId { service: start.service, slot: start.slot };
                 out.changes.push(Change {
                     task: start.task,
@@ -428,7 +426,7 @@ impl Engine {
                     transition: Transition::Failed,
                 });
             }
-            return ActionResult::StartFailed { why, message };
+            return ActionResult::StartFailed { reason, message };
         }
         self.next_container += 1;
         self.has_slow_image |= behavior == ImageBehavior::SlowPull;
@@ -495,7 +493,7 @@ impl Engine {
         out: &mut EngineOutput,
     ) {
         let Some(target) = self.containers.get_mut(container) else { return };
-        if generation.is_some_and(|wanted| wanted != target.generation) || !target.is_running() {
+        if generation.is_some_and(|desired| desired != target.generation) || !target.is_running() {
             return;
         }
         if generation.is_some() {

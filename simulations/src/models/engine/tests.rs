@@ -110,7 +110,7 @@ fn hung_engine_is_reported_and_may_execute_a_timed_out_call() {
     assert!(bench.inputs.iter().any(|i| matches!(
         i,
         Input::Done {
-            result: ActionResult::StartFailed { why: StartFailure::EngineUnavailable, .. },
+            result: ActionResult::StartFailed { reason: StartFailure::EngineUnavailable, .. },
             ..
         }
     )));

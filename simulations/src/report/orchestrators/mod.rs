@@ -31,8 +31,8 @@ impl Outage {
     fn starts_ms(&self) -> ((u64, u64), (u64, u64)) {
         let survivors = self.hosts.saturating_sub(self.lost).max(1);
         let rounds = self.replicas.div_ceil(survivors).div_ceil(MAX_CONCURRENT_CALLS).max(1);
-        let (least, most) = self.start_ms;
-        ((least, most), (least * rounds, most * rounds))
+        let (min, max) = self.start_ms;
+        ((min, max), (min * rounds, max * rounds))
     }
 
     /// Returns the probability, in per mille, that a majority of `voters` placed on random hosts is lost.

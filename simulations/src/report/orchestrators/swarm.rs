@@ -56,9 +56,9 @@ mod tests {
 
     #[test]
     fn a_replacement_is_ordered_13_to_22_s_after_a_crash_whatever_the_size() {
-        let (least, most) = one_of(3).first_ms.unwrap();
-        assert!((13_000..14_000).contains(&least), "{least}");
-        assert!((21_000..22_001).contains(&most), "{most}");
+        let (min, max) = one_of(3).first_ms.unwrap();
+        assert!((13_000..14_000).contains(&min), "{min}");
+        assert!((21_000..22_001).contains(&max), "{max}");
         assert_eq!(one_of(3).first_ms, one_of(1000).first_ms);
     }
 
@@ -68,10 +68,10 @@ mod tests {
         let predicted =
             forecast(&Outage { hosts: 3, lost: 1, replicas: 33, start_ms: (200, 1500) });
         let (first, all) = (predicted.first_ms.unwrap(), predicted.all_ms.unwrap());
-        for (measured, (least, most)) in
+        for (measured, (min, max)) in
             [(16_800, first), (18_800, first), (19_800, all), (21_700, all)]
         {
-            assert!((least..=most).contains(&measured), "{measured}: {least} to {most}");
+            assert!((min..=max).contains(&measured), "{measured}: {min} to {max}");
         }
     }
 

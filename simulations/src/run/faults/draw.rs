@@ -74,8 +74,8 @@ impl Fault {
                 (one, rng.between(5_000, 60_000), off)
             }
             Kind::CrashStorm => {
-                let most = (all.len().saturating_sub(1)).max(1) as u64;
-                all.truncate(rng.between(1, most) as usize);
+                let max = (all.len().saturating_sub(1)).max(1) as u64;
+                all.truncate(rng.between(1, max) as usize);
                 let interval = amount(rng.between(100, 5_000));
                 (all, tailed_ms(rng, 5_000, 90_000), interval)
             }

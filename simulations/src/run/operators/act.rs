@@ -237,11 +237,11 @@ impl ServiceParams {
         if let Some(condition) = &self.once {
             task["RestartPolicy"] = json!({ "Condition": condition });
         }
-        if let Some(most) = self.job {
+        if let Some(max) = self.job {
             spec["Mode"] = if self.global {
                 json!({ "GlobalJob": {} })
             } else {
-                json!({ "ReplicatedJob": { "TotalCompletions": self.replicas, "MaxConcurrent": most } })
+                json!({ "ReplicatedJob": { "TotalCompletions": self.replicas, "MaxConcurrent": max } })
             };
         } else if self.global {
             spec["Mode"] = json!({ "Global": {} });

@@ -142,13 +142,13 @@ fn measure(
             spread.any[n].extend(by_any[n]);
         }
     }
-    let [half, most, all] = &spread.gossip;
+    let [half, p99, all] = &spread.gossip;
     metrics.push(("gossip alone: known to 50%", "ms", median(half)));
-    metrics.push(("gossip alone: known to 99%", "ms", median(most)));
+    metrics.push(("gossip alone: known to 99%", "ms", median(p99)));
     metrics.push(("gossip alone: known to all", "ms", median(all)));
-    let [half, most, all] = &spread.any;
+    let [half, p99, all] = &spread.any;
     metrics.push(("pushes and gossip: known to 50%", "ms", median(half)));
-    metrics.push(("pushes and gossip: known to 99%", "ms", median(most)));
+    metrics.push(("pushes and gossip: known to 99%", "ms", median(p99)));
     metrics.push(("pushes and gossip: known to all", "ms", median(all)));
     metrics.push(("gossip of an idle node, messages per 100 s", "", Some(idle.0)));
     metrics.push(("gossip of an idle node, bytes per s", "", Some(idle.1)));

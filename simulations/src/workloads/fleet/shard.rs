@@ -182,7 +182,7 @@ impl Shard {
     }
 
     pub(super) fn schedule_poll(&mut self, at: At) {
-        if self.next_poll.is_none_or(|look| at < look) {
+        if self.next_poll.is_none_or(|poll| at < poll) {
             self.next_poll = Some(at);
             self.queue.push(at, ShardEvent::Poll);
         }

@@ -33,18 +33,18 @@ impl FleetReport {
             trace: self.trace.clone(),
             violations: self.count,
             hosts: spec.hosts as u64,
-            wanted: spec.replicas as u64,
+            desired: spec.replicas as u64,
             simulated_ms: self.duration.as_ms(),
             first_detected: self.detected.map(|(first, ..)| one(first)).unwrap_or_default(),
             detected: self
                 .detected
-                .map(|(_, half, most, last)| count(self.killed as u64, (half, most, last)))
+                .map(|(_, half, p99, last)| count(self.killed as u64, (half, p99, last)))
                 .unwrap_or_default(),
             first_recovered: self.recovered.map(|(first, ..)| one(first)).unwrap_or_default(),
             recovered: self.recovered.map(|(.., last)| one(last)).unwrap_or_default(),
             gaps: self
                 .recovered
-                .map(|(_, half, most, last)| count(self.lost, (half, most, last)))
+                .map(|(_, half, p99, last)| count(self.lost, (half, p99, last)))
                 .unwrap_or_default(),
             gap_seconds: self.gap.as_ms() / 1000,
             duplicate_seconds: self.duplicate.as_ms() / 1000,
@@ -68,7 +68,7 @@ impl FleetReport {
                 ("recovering, probes and pushes".to_owned(), wire(self.busy)),
                 ("recovering, gossip".to_owned(), wire(self.busy_gossip)),
             ]),
-            pace: Some(SimSpeed::of(self.duration, real)),
+            speed: Some(SimSpeed::of(self.duration, real)),
             ..RunSummary::default()
         }
     }

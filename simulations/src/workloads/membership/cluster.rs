@@ -311,8 +311,8 @@ impl Cluster {
         let Some(running) = self.running.get_mut(&ix) else { return };
         // Ignore the fact when it returns to its owner.
         let id = self.ids[ix];
-        if let Some(news) = self.tracked.as_mut().filter(|news| news.owner != id) {
-            news.record(ix, &input, now.at.0);
+        if let Some(tracked) = self.tracked.as_mut().filter(|tracked| tracked.owner != id) {
+            tracked.record(ix, &input, now.at.0);
         }
         let effects = running.core.handle(now, input);
         self.apply_effects(ix, effects);

@@ -195,21 +195,22 @@ async fn measure_propagation(cluster: &mut Cluster, count: usize) -> (Vec<u64>, 
         let Some(owner) = cluster.rng.pick(&live).copied() else { break };
         let others = live.len() - 1;
         cluster.publish_update(owner, format!("28.1.{n}"));
-        let all_gossiped =
-            |c: &Cluster| c.tracked.as_ref().is_some_and(|news| news.gossiped.len() == others);
+        let all_gossiped = |c: &Cluster| {
+            c.tracked.as_ref().is_some_and(|tracked| tracked.gossiped.len() == others)
+        };
         let done = cluster.run(OBSERVE_MS, all_gossiped).await;
-        let Some(news) = cluster.tracked.take() else { continue };
+        let Some(tracked) = cluster.tracked.take() else { continue };
         others_sum += others as u64;
-        pushed += news.pushed.len() as u64;
+        pushed += tracked.pushed.len() as u64;
         let first_receipt = |ix| {
-            let receipts = news.pushed.get(ix).into_iter().chain(news.gossiped.get(ix));
-            receipts.min().map(|at| at - news.since)
+            let receipts = tracked.pushed.get(ix).into_iter().chain(tracked.gossiped.get(ix));
+            receipts.min().map(|at| at - tracked.since)
         };
         let times: Option<Vec<u64>> =
             live.iter().filter(|ix| **ix != owner).map(first_receipt).collect();
         converged.extend(times.and_then(|times| times.into_iter().max()));
         if done {
-            gossiped.extend(news.gossiped.values().max().map(|at| at - news.since));
+            gossiped.extend(tracked.gossiped.values().max().map(|at| at - tracked.since));
         }
         cluster.run(PAUSE_MS, |_| false).await;
     }

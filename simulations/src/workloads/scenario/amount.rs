@@ -32,7 +32,7 @@ const LONGEST: Span = Span::secs(400 * 86_400);
 /// # Errors
 /// A message that explains the expected format.
 pub fn span(text: &str) -> Result<Span, String> {
-    let wrong = || {
+    let invalid = || {
         format!(
             "'{text}' is not a duration: expected a number and a unit, such as 500ms, 30s, 5m, 2h or 1h30m"
         )
@@ -43,16 +43,16 @@ pub fn span(text: &str) -> Result<Span, String> {
     }
     let mut total = 0u64;
     if rest.is_empty() {
-        return Err(wrong());
+        return Err(invalid());
     }
     while !rest.is_empty() {
-        let digits = rest.find(|c: char| c.is_ascii_alphabetic()).ok_or_else(wrong)?;
+        let digits = rest.find(|c: char| c.is_ascii_alphabetic()).ok_or_else(invalid)?;
         let (number, tail) = rest.split_at(digits);
         let end = tail.find(|c: char| !c.is_ascii_alphabetic()).unwrap_or(tail.len());
         let (unit, tail) = tail.split_at(end);
-        let (_, unit) = UNITS.iter().find(|(name, _)| *name == unit).ok_or_else(wrong)?;
-        let part = decimal(number, *unit).ok_or_else(wrong)?;
-        total = total.checked_add(part).ok_or_else(wrong)?;
+        let (_, unit) = UNITS.iter().find(|(name, _)| *name == unit).ok_or_else(invalid)?;
+        let part = decimal(number, *unit).ok_or_else(invalid)?;
+        total = total.checked_add(part).ok_or_else(invalid)?;
         rest = tail;
     }
     if Span(total) > LONGEST {
@@ -141,10 +141,10 @@ mod tests {
         assert_eq!(span("2.5s"), Ok(Span::ms(2500)));
         assert_eq!(span("100us"), Ok(Span::us(100)));
         assert_eq!(span("0"), Ok(Span::ZERO));
-        for wrong in
+        for invalid in
             ["", "30", "s", "soon", "-3s", "1.s", "3 parsecs", "99999999999h", "500d", "ä1s"]
         {
-            assert!(span(wrong).is_err(), "{wrong}");
+            assert!(span(invalid).is_err(), "{invalid}");
         }
     }
 

@@ -154,8 +154,8 @@ fn inject_on_host(
             world.hosts[host.i()].disk.sync_fails = true;
             return None;
         }
-        Action::DiskSlow(most) => {
-            let write = (Span::ms(200).min(*most), *most);
+        Action::DiskSlow(max) => {
+            let write = (Span::ms(200).min(*max), *max);
             disk(world, host, DiskBehavior { write, ..DiskBehavior::default() })
         }
         _ => return inject_engine(action, host, world, rng),
@@ -188,9 +188,9 @@ fn inject_engine(
                 behavior.start_fails = *fails;
             });
         }
-        Action::SlowPull(most) => {
+        Action::SlowPull(max) => {
             let start = world.hosts[host.i()].engine.behavior.start;
-            let start = (start.0.min(*most), *most);
+            let start = (start.0.min(*max), *max);
             return behavior(world, host, |behavior| behavior.start = start);
         }
         Action::CrashLoop => return behavior(world, host, |behavior| behavior.all_crash = true),

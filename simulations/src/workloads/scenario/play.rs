@@ -297,8 +297,8 @@ impl Player<'_> {
                 self.next += 1;
                 let number = self.next;
                 self.open.insert(number, (undo, mark));
-                if let Some((least, most)) = step.lasts {
-                    let after = self.rng.span(least, most);
+                if let Some((min, max)) = step.lasts {
+                    let after = self.rng.span(min, max);
                     self.later(self.run.world.now + after, TimelineEvent::End(number));
                 }
             }
@@ -312,8 +312,8 @@ impl Player<'_> {
             let world = &mut self.run.world;
             match step.action {
                 Action::TornWrite { damaged } => {
-                    let (least, most) = step.lasts.unwrap_or_default();
-                    world.hosts[host.i()].torn = Some((self.rng.span(least, most), damaged));
+                    let (min, max) = step.lasts.unwrap_or_default();
+                    world.hosts[host.i()].torn = Some((self.rng.span(min, max), damaged));
                 }
                 Action::CopyDisk => {
                     let content = world.hosts[host.i()].disk.content().clone();
@@ -451,8 +451,8 @@ impl Player<'_> {
 }
 
 fn describe_quality(quality: Quality) -> String {
-    let (loss, (least, most)) = (quality.loss, quality.delay);
-    format!("{}.{}% lost, {least} to {most}", loss / 10, loss % 10)
+    let (loss, (min, max)) = (quality.loss, quality.delay);
+    format!("{}.{}% lost, {min} to {max}", loss / 10, loss % 10)
 }
 
 /// Looks up a service by name on the given host.

@@ -66,8 +66,8 @@ pub(super) fn spec(service: &Service, path: &str, problems: &mut Problems) -> Va
             service.spread.iter().map(|by| json!({ "Spread": { "SpreadDescriptor": by } }));
         task["Placement"]["Preferences"] = spread.collect();
     }
-    if let Some(most) = service.max_per_node {
-        task["Placement"]["MaxReplicas"] = json!(most);
+    if let Some(max) = service.max_per_node {
+        task["Placement"]["MaxReplicas"] = json!(max);
     }
     if let Some(partition) = &service.partition {
         spec["Labels"][node::spec::PARTITION_LABEL] = json!(partition);

@@ -36,10 +36,10 @@ pub struct Step {
 pub(super) fn range(texts: &Texts) -> Result<(Span, Span), String> {
     match texts.all().as_slice() {
         [one] => amount::span(one).map(|span| (span, span)),
-        [least, most] => {
-            let range = (amount::span(least)?, amount::span(most)?);
+        [min, max] => {
+            let range = (amount::span(min)?, amount::span(max)?);
             if range.0 > range.1 {
-                return Err(format!("'{least}' is more than '{most}': the minimum comes first"));
+                return Err(format!("'{min}' is more than '{max}': the minimum comes first"));
             }
             Ok(range)
         }
@@ -224,8 +224,8 @@ fn action(
     };
     Some(match word {
         "create" => {
-            let wanted = raw.spec.as_ref()?;
-            Action::Create(service::spec(wanted, &format!("{path}.spec"), problems))
+            let spec = raw.spec.as_ref()?;
+            Action::Create(service::spec(spec, &format!("{path}.spec"), problems))
         }
         "scale" => Action::Scale { service: service(), replicas: raw.replicas? },
         "update" => Action::Update { service: service() },

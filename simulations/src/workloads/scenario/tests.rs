@@ -164,8 +164,8 @@ fn a_host_is_named_with_quotes_or_without() {
         let step = format!("[[timeline]]\nat = '1s'\ndo = 'crash'\non = {on}");
         Scenario::parse("my.toml", &format!("{PLAIN}{step}")).unwrap();
     }
-    let wrong = errors("[[timeline]]\nat = '1s'\ndo = 'crash'\non = { a = 1 }");
-    assert!(wrong.contains("expected a string or a number, or a list of them"), "{wrong}");
+    let error = errors("[[timeline]]\nat = '1s'\ndo = 'crash'\non = { a = 1 }");
+    assert!(error.contains("expected a string or a number, or a list of them"), "{error}");
 }
 
 #[test]

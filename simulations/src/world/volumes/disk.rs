@@ -5,7 +5,7 @@ use node::replication::{Failure, Inspection, Job, JobResult, Outcome, VolumeStat
 
 use super::{VolumeBug, World};
 use crate::models::links::HostIx;
-use crate::models::volumes::{Entry, KeptCopy, NOTHING, Volume};
+use crate::models::volumes::{ConflictCopy, Entry, NOTHING, Volume};
 use crate::world::observation::{Observation, VolumeChange};
 
 impl World {
@@ -55,8 +55,8 @@ impl World {
                 }
             }
             Job::MarkDismissed { conflict } => {
-                let kept = self.hosts[ix.i()].volumes.kept.get_mut(conflict);
-                kept.into_iter().for_each(|kept| kept.listed = false);
+                let copy = self.hosts[ix.i()].volumes.conflict_copies.get_mut(conflict);
+                copy.into_iter().for_each(|copy| copy.listed = false);
             }
             _ => return Err("this job needs a stream".into()),
         }
@@ -115,13 +115,13 @@ impl World {
             return Ok(());
         }
         let conflict = format!("{name}.kept-{}", self.now.0 / 1_000);
-        let kept = KeptCopy { of: name.to_owned(), last, listed: true };
-        self.hosts[ix.i()].volumes.kept.insert(conflict.clone(), kept);
+        let copy = ConflictCopy { of: name.to_owned(), last, listed: true };
+        self.hosts[ix.i()].volumes.conflict_copies.insert(conflict.clone(), copy);
         self.trace.record(self.now, true, format_args!("{ix} keeps {name} as {conflict}: {last}"));
         self.driver(ix)
             .into_iter()
             .for_each(|driver| _ = driver.conflicts.insert(conflict.clone()));
-        let change = VolumeChange::ConflictCopy { kept: conflict };
+        let change = VolumeChange::ConflictCopy { conflict };
         self.observations.push(Observation::Volume { host: ix, volume: name.to_owned(), change });
         Ok(())
     }
@@ -130,8 +130,12 @@ impl World {
         if self.is_used(ix, name) {
             return Err("the volume is in use".into());
         }
-        let last =
-            self.hosts[ix.i()].volumes.kept.remove(from).ok_or("there is no such volume")?.last;
+        let last = self.hosts[ix.i()]
+            .volumes
+            .conflict_copies
+            .remove(from)
+            .ok_or("there is no such volume")?
+            .last;
         if self.hosts[ix.i()].volumes.local.get(name).is_some_and(|volume| volume.last != NOTHING) {
             self.keep_as_conflict(ix, name)?;
         }
@@ -140,7 +144,7 @@ impl World {
             .volumes
             .local
             .insert(name.to_owned(), Volume { last, fingerprint, ..Volume::default() });
-        let change = VolumeChange::Promoted { kept: from.to_owned() };
+        let change = VolumeChange::Promoted { conflict: from.to_owned() };
         self.observations.push(Observation::Volume { host: ix, volume: name.to_owned(), change });
         Ok(())
     }
@@ -153,10 +157,10 @@ impl World {
         };
         let copies = host
             .volumes
-            .kept
+            .conflict_copies
             .iter()
-            .filter(|(name, kept)| kept.listed && (!forgets || is_new(name)));
-        copies.map(|(name, kept)| (kept.of.clone(), name.clone())).collect()
+            .filter(|(name, copy)| copy.listed && (!forgets || is_new(name)));
+        copies.map(|(name, copy)| (copy.of.clone(), name.clone())).collect()
     }
 
     /// Replaces or removes a host's volume without shoal's involvement.

@@ -259,7 +259,7 @@ impl World {
             let reaches = |other: &HostIx| {
                 self.can_communicate(ix, *other) && !self.links.is_lossy(ix, *other)
             };
-            // An operator who takes a volume over accepts that newer data is left behind.
+            // An operator who force-promotes a copy accepts that newer data is left behind.
             let reaches: Vec<HostIx> = others.filter(reaches).collect();
             for volume in volumes {
                 self.note_corruption(ix, volume, origin.source.is_some());

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use super::World;
 use crate::kernel::time::Span;
 use crate::models::links::HostIx;
-use crate::models::volumes::{KeptCopy, NOTHING};
+use crate::models::volumes::{ConflictCopy, NOTHING};
 use crate::world::observation::{Observation, VolumeChange};
 
 /// How long writes stay in flight on a slow disk.
@@ -88,10 +88,10 @@ impl World {
             VolumeAct::Import => {
                 let (entry, from) =
                     (self.writes.next_entry(), format!("{name}.kept-import-{}", now.0));
-                let kept = KeptCopy { of: volume.clone(), last: entry, listed: false };
-                self.hosts[ix.i()].volumes.kept.insert(from.clone(), kept);
+                let copy = ConflictCopy { of: volume.clone(), last: entry, listed: false };
+                self.hosts[ix.i()].volumes.conflict_copies.insert(from.clone(), copy);
                 self.observations
-                    .push(observed(VolumeChange::Unpacked { entry, kept: from.clone() }));
+                    .push(observed(VolumeChange::Unpacked { entry, conflict: from.clone() }));
                 return Some(Command::PromoteVolume { name: volume, from });
             }
         }

@@ -21,7 +21,7 @@ use node::images::ImageDigest;
 use node::io::network::config::{Subnet, Wireguard};
 use node::slot::{ClaimPart, History};
 use node::spec::proxy_protocol::ProxyProtocol;
-use node::spec::routes::path::Path as AskedPath;
+use node::spec::routes::path::Path as RequestPath;
 use node::spec::routes::rule::{Request, Rule};
 use node::spec::{ServiceSpec, scale, template};
 use node::view::networks::{Blocks, Containers, Endpoints};
@@ -160,7 +160,7 @@ impl Request for RuleRequest<'_> {
 pub fn rules(bytes: &[u8]) -> bool {
     let Ok(text) = std::str::from_utf8(bytes) else { return false };
     let Ok(rule) = Rule::parse(text) else { return false };
-    let paths = AskedPath::of(text).map(|path| path.readings().to_vec()).unwrap_or_default();
+    let paths = RequestPath::of(text).map(|path| path.readings().to_vec()).unwrap_or_default();
     let _ = rule.matches(&RuleRequest { text, paths });
     let names: BTreeSet<String> = rule.names();
     assert!(names.iter().all(|name| *name == name.to_ascii_lowercase()));

@@ -183,8 +183,8 @@ fn content(
     check_size(kind, data)?;
     // In a stack, an invalid template fails only the tasks that use it, and there may be none.
     if spec["Templating"]["Name"] == "golang" && !is_from_stack(spec) {
-        check_content(data).map_err(|why| {
-            ApiError::bad_request(format!("the {} is not a valid template: {why}", kind.name()))
+        check_content(data).map_err(|reason| {
+            ApiError::bad_request(format!("the {} is not a valid template: {reason}", kind.name()))
         })?;
     }
     match kind {
@@ -263,8 +263,8 @@ pub(crate) async fn replace(
     let data = parse_body(kind, &body)?.data.unwrap_or_default();
     check_size(kind, &data)?;
     if view.spec["Templating"]["Name"] == "golang" {
-        check_content(&data).map_err(|why| {
-            ApiError::bad_request(format!("the config is not a valid template: {why}"))
+        check_content(&data).map_err(|reason| {
+            ApiError::bad_request(format!("the config is not a valid template: {reason}"))
         })?;
     }
     let content = RedactedBytes::new(data.as_slice());

@@ -146,8 +146,9 @@ fn set_path(request: &mut Request, path: &str) {
 }
 
 async fn forward(api: &Api, host: &MemberInfo, request: Request) -> Result<Response, ApiError> {
-    let failed =
-        |why: &str| ApiError::unavailable(format!("the container is on host {}, {why}", host.name));
+    let failed = |reason: &str| {
+        ApiError::unavailable(format!("the container is on host {}, {reason}", host.name))
+    };
     if !host.state.holds_claims() {
         return Err(failed("which is down"));
     }

@@ -104,7 +104,7 @@ pub(crate) async fn warning(api: &ApiState, name: &str) -> Option<String> {
     let all: Vec<HostImage> = std::iter::once(local).chain(remote).collect();
     resolve_digest(name, &all)
         .err()
-        .map(|why| format!("each host will run its own local image: {why}"))
+        .map(|reason| format!("each host will run its own local image: {reason}"))
 }
 
 /// Resolves the name from the other members' images; `None` if no member has it.
@@ -118,6 +118,6 @@ async fn resolve_from_peers(api: &ApiState, name: &str) -> Option<Response> {
                 descriptor(&content.to_string(), &image.os, &image.architecture, &image.variant);
             Some(Json(body).into_response())
         }
-        Err(why) => Some(ApiError::new(StatusCode::CONFLICT, why).into_response()),
+        Err(reason) => Some(ApiError::new(StatusCode::CONFLICT, reason).into_response()),
     }
 }

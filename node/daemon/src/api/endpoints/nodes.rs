@@ -124,9 +124,9 @@ mod tests {
 
     #[test]
     fn invalid_node_specs_get_dockers_error_messages() {
-        let mut fine = json!({"Role": "manager", "Availability": "drain"});
-        assert_eq!(check(&mut fine), Ok(()));
-        assert_eq!(fine["Labels"], json!({}));
+        let mut valid = json!({"Role": "manager", "Availability": "drain"});
+        assert_eq!(check(&mut valid), Ok(()));
+        assert_eq!(valid["Labels"], json!({}));
         for (mut spec, words) in [
             (json!({"Role": "zz", "Availability": "active"}), "invalid Role: \"zz\""),
             (json!({"Role": "worker"}), "invalid Availability: \"\""),

@@ -63,8 +63,8 @@ pub(crate) async fn changes(api: &Api, factor: f64) -> (Vec<PlanChange>, Vec<Str
         all = all.saturating_sub(now).saturating_add(load);
         let needed = load.div_ceil(scale.target_load);
         if needed > u64::from(scale.max) {
-            let (name, most) = (&service.name, scale.max);
-            notes.push(format!("{name} would need {needed} replicas, but its maximum is {most}"));
+            let (name, max) = (&service.name, scale.max);
+            notes.push(format!("{name} would need {needed} replicas, but its maximum is {max}"));
         }
         let replicas = u64::from(scale.needed(load));
         changes.push(PlanChange::Scale { service: service.id, replicas });

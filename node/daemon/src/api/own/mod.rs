@@ -118,7 +118,7 @@ pub(crate) async fn load(State(api): State<Api>, Query(query): Query<LoadQuery>)
         let name = name_of(&members, Some(id));
         match load {
             Ok(load) => response.hosts.push(v1::NamedLoad { name, load }),
-            Err(why) => response.unresponsive.push(v1::UnresponsiveHost { name, why }),
+            Err(reason) => response.unresponsive.push(v1::UnresponsiveHost { name, reason }),
         }
     }
     Json(response)
@@ -248,7 +248,7 @@ pub(crate) async fn hosts(State(api): State<Api>) -> Json<v1::Provisioning> {
     let (info, members) = tokio::join!(api.backend.provisioned_hosts(), api.backend.members());
     let hosts = info.hosts.into_iter().map(|host| {
         let (state, since) = (host.state.into(), from_wall(host.since));
-        v1::ProvisionedHost { name: host.name, state, since, why: host.why }
+        v1::ProvisionedHost { name: host.name, state, since, reason: host.reason }
     });
     let (provisioner, hosts) = (name_of(&members, info.provisioner), hosts.collect());
     Json(v1::Provisioning { provisioner, range: info.range, error: info.error, hosts })

@@ -15,10 +15,10 @@ pub(super) fn outages(
     reports: &[(String, HostReport)],
 ) -> Vec<v1::Outage> {
     for (host, report) in reports {
-        outages.extend(report.frozen.iter().map(|(task, why)| Outage {
+        outages.extend(report.frozen.iter().map(|(task, reason)| Outage {
             kind: OutageKind::Frozen,
             subject: task.clone(),
-            text: format!("task {task}: frozen on {host}: {why}"),
+            text: format!("task {task}: frozen on {host}: {reason}"),
         }));
         outages.extend(report.disks.iter().map(|disk| Outage {
             kind: OutageKind::Disk,

@@ -53,7 +53,7 @@ pub(crate) async fn list(State(api): State<Api>) -> Json<Vec<v1::Volume>> {
 fn released_state(copy: Option<&CopyState>) -> String {
     match copy {
         None => "cannot be asked".to_owned(),
-        Some(CopyState { why, .. }) if !why.is_empty() => why.clone(),
+        Some(CopyState { reason, .. }) if !reason.is_empty() => reason.clone(),
         Some(CopyState { behind_ms: Some(behind), .. }) => {
             format!("whole, {} s behind at most", behind.div_ceil(1_000) + ROUND_SECONDS)
         }
@@ -67,8 +67,10 @@ fn released_state(copy: Option<&CopyState>) -> String {
 pub(super) fn copy_status(copy: Option<&CopyState>) -> String {
     match copy {
         None => "no response".to_owned(),
-        Some(CopyState { why, .. }) if why == NOT_YET_RECORDED => "finishing its sync".to_owned(),
-        Some(CopyState { why, .. }) if !why.is_empty() => why.clone(),
+        Some(CopyState { reason, .. }) if reason == NOT_YET_RECORDED => {
+            "finishing its sync".to_owned()
+        }
+        Some(CopyState { reason, .. }) if !reason.is_empty() => reason.clone(),
         Some(CopyState { behind_ms: Some(behind), .. }) => {
             let state = if *behind > LAGGING_MS { "lagging" } else { "in sync" };
             format!("{state}, {} s behind at most", behind.div_ceil(1_000) + ROUND_SECONDS)
@@ -80,7 +82,7 @@ pub(super) fn copy_status(copy: Option<&CopyState>) -> String {
 /// Whether a standby copy is in sync or making progress towards that.
 fn is_healthy(copy: Option<&CopyState>) -> bool {
     copy.is_some_and(|state| {
-        (state.why.is_empty() || state.why == NOT_YET_RECORDED)
+        (state.reason.is_empty() || state.reason == NOT_YET_RECORDED)
             && state.behind_ms.is_none_or(|behind| behind <= LAGGING_MS)
     })
 }
@@ -99,7 +101,7 @@ fn writer_problem(volume: &ReplicatedVolume, catalog: &VolumeCatalog) -> Option<
             )
         });
     }
-    volume.writer.as_ref().map(|state| state.why.clone()).filter(|why| !why.is_empty())
+    volume.writer.as_ref().map(|state| state.reason.clone()).filter(|reason| !reason.is_empty())
 }
 
 /// One line for each writer or standby copy that needs attention.

@@ -82,12 +82,18 @@ impl Renderer<'_> {
         };
         let stops = service.stops.iter().map(|it| {
             let (replica, slot) = self.replica(&service.name, it.slot);
-            v1::Stop { replica, slot, node: self.node(it.node), why: it.why.clone() }
+            v1::Stop { replica, slot, node: self.node(it.node), reason: it.reason.clone() }
         });
         let pending = service.pending.iter().map(|it| {
             let (replica, slot) = self.replica(&service.name, it.slot);
             let stays_on = it.stays_on.map(|node| self.node(node));
-            v1::PendingReplica { replica, slot, stays_on, already: it.already, why: it.why.clone() }
+            v1::PendingReplica {
+                replica,
+                slot,
+                stays_on,
+                already: it.already,
+                reason: it.reason.clone(),
+            }
         });
         v1::ServicePlan {
             id: service.id.to_string(),

@@ -27,12 +27,16 @@ const RULES: [(&str, &str, Rule); 5] = [
 /// Removes invalid entries from a spec and returns a warning for each.
 pub(super) fn drop_invalid(spec: &mut Value) -> Vec<String> {
     let mut warnings = Vec::new();
-    for (what, pointer, rule) in RULES {
+    for (subject, pointer, rule) in RULES {
         warnings.extend(remove_entries(spec, pointer, |entry| {
-            let why = rule(entry)?;
+            let reason = rule(entry)?;
             // The value of a variable may be a password.
             let is_secret = pointer.ends_with("Env");
-            Some(if is_secret { format!("{what} {why}") } else { format!("{what} {entry} {why}") })
+            Some(if is_secret {
+                format!("{subject} {reason}")
+            } else {
+                format!("{subject} {entry} {reason}")
+            })
         }));
     }
     warnings.extend(drop_hidden_mounts(spec));
@@ -49,7 +53,7 @@ fn remove_entries(
 ) -> Vec<String> {
     let mut warnings = Vec::new();
     if let Some(list) = spec.pointer_mut(pointer).and_then(Value::as_array_mut) {
-        list.retain(|entry| check(entry).map(|why| warnings.push(why)).is_none());
+        list.retain(|entry| check(entry).map(|reason| warnings.push(reason)).is_none());
     }
     warnings
 }

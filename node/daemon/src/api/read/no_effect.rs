@@ -24,7 +24,7 @@ pub(crate) fn of_service(spec: &Value) -> Vec<String> {
         warnings.push("the health check runs only the first string after CMD-SHELL, and the others have no effect: use a single string, or CMD".to_owned());
     }
     let errors = start_errors(&spec["TaskTemplate"], task.container());
-    warnings.extend(errors.iter().map(|why| format!("no task can start: {why}")));
+    warnings.extend(errors.iter().map(|reason| format!("no task can start: {reason}")));
     warnings
 }
 
@@ -56,7 +56,7 @@ fn start_errors(task: &Value, container: &ContainerSpec) -> Vec<String> {
 fn mount_error(Mount { kind, source, target, .. }: &Mount) -> Option<String> {
     // A template such as {{.Node.Hostname}} is expanded where the container starts.
     let relative = |path: &str| !path.starts_with(['/', '{']);
-    let why = match kind.as_str() {
+    let reason = match kind.as_str() {
         "npipe" => "requires a Windows host".to_owned(),
         "cluster" => {
             "needs a CSI plugin; a volume with the label shoal.copies=1 is replicated without one"
@@ -69,7 +69,7 @@ fn mount_error(Mount { kind, source, target, .. }: &Mount) -> Option<String> {
         _ if relative(target) => "needs an absolute path as its target".to_owned(),
         _ => return None,
     };
-    Some(format!("the {kind} mount at {target} {why}"))
+    Some(format!("the {kind} mount at {target} {reason}"))
 }
 
 /// Returns the warnings for a network spec.

@@ -39,8 +39,8 @@ fn fill_defaults(spec: &mut Value) {
         // The CLI crashes without these fields.
         if let Some(Value::Object(job)) = mode.get_mut("ReplicatedJob") {
             fill(job, "MaxConcurrent", json!(1));
-            let most = job.get("MaxConcurrent").cloned().unwrap_or_default();
-            fill(job, "TotalCompletions", most);
+            let max = job.get("MaxConcurrent").cloned().unwrap_or_default();
+            fill(job, "TotalCompletions", max);
         }
     }
     for config in ["UpdateConfig", "RollbackConfig"] {
@@ -212,8 +212,8 @@ mod tests {
             (json!({"TotalCompletions": 5}), (1, 5)),
         ] {
             let job = normalised(json!({"Mode": {"ReplicatedJob": given}}));
-            let (most, total) = filled;
-            let expected = json!({"MaxConcurrent": most, "TotalCompletions": total});
+            let (max, total) = filled;
+            let expected = json!({"MaxConcurrent": max, "TotalCompletions": total});
             assert_eq!(job["Mode"], json!({ "ReplicatedJob": expected }));
         }
     }

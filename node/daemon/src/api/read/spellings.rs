@@ -16,9 +16,9 @@ const DAY_NANOS: i64 = 24 * 3_600 * 1_000_000_000;
 pub(super) fn canonicalize_values(spec: &mut Value) -> Vec<String> {
     let mut warnings = Vec::new();
     for port in list(spec, "/EndpointSpec/Ports") {
-        let what = format!("port {}", port["TargetPort"]);
+        let subject = format!("port {}", port["TargetPort"]);
         for (field, allowed) in PORT_ENUMS {
-            warnings.extend(port.get_mut(field).and_then(|word| one_of(word, allowed, &what)));
+            warnings.extend(port.get_mut(field).and_then(|word| one_of(word, allowed, &subject)));
         }
     }
     if let Some(container) = spec.pointer_mut("/TaskTemplate/ContainerSpec") {
@@ -112,13 +112,14 @@ fn is_negative(number: &Value) -> bool {
 }
 
 /// Matches a value case-insensitively against the allowed ones. An unknown value becomes the first, with a warning.
-fn one_of(word: &mut Value, allowed: &[&str], what: &str) -> Option<String> {
+fn one_of(word: &mut Value, allowed: &[&str], subject: &str) -> Option<String> {
     let given = word.as_str()?.to_owned();
     let known = given.is_empty() || allowed.iter().any(|known| known.eq_ignore_ascii_case(&given));
     *word = json!(if known { given.to_lowercase() } else { allowed[0].to_owned() });
     let (given, all) = (given.escape_debug(), allowed.join(", "));
-    (!known)
-        .then(|| format!("{what}: '{given}' is not one of {all}, and is treated as {}", allowed[0]))
+    (!known).then(|| {
+        format!("{subject}: '{given}' is not one of {all}, and is treated as {}", allowed[0])
+    })
 }
 
 fn list<'a>(spec: &'a mut Value, pointer: &str) -> &'a mut [Value] {

@@ -156,7 +156,7 @@ responses! {
         pub name: String,
         pub state: String,
         pub since: String,
-        pub why: String,
+        pub reason: String,
     }
 
     pub struct Load {
@@ -171,7 +171,7 @@ responses! {
 
     pub struct UnresponsiveHost {
         pub name: Option<String>,
-        pub why: String,
+        pub reason: String,
     }
 
     pub struct Volume {

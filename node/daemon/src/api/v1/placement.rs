@@ -120,7 +120,7 @@ responses! {
         pub replica: String,
         pub slot: Value,
         pub node: Named,
-        pub why: String,
+        pub reason: String,
     }
 
     pub struct PendingReplica {
@@ -128,7 +128,7 @@ responses! {
         pub slot: Value,
         pub stays_on: Option<Named>,
         pub already: bool,
-        pub why: String,
+        pub reason: String,
     }
 
     /// Replica counts per host and per zone.

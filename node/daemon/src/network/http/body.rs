@@ -14,8 +14,8 @@ use hyper::{Response, StatusCode};
 pub(super) type BodyError = Box<dyn Error + Send + Sync>;
 pub(super) type ResponseBody = BoxBody<Bytes, BodyError>;
 
-pub(super) fn error_response(status: StatusCode, why: String) -> Response<ResponseBody> {
-    text(status, why + "\n")
+pub(super) fn error_response(status: StatusCode, reason: String) -> Response<ResponseBody> {
+    text(status, reason + "\n")
 }
 
 pub(super) fn text(status: StatusCode, text: String) -> Response<ResponseBody> {

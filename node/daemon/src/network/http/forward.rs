@@ -105,11 +105,11 @@ impl Forwarder {
                 let edits = &mut response_edits;
                 Box::pin(self.middlewares.run(routed, chain, &client, &mut head, edits)).await
             }
-            Err(why) => Err(route_disabled(routed, why)),
+            Err(reason) => Err(route_disabled(routed, reason)),
         };
         let mut response = match (passed, &routed.route.blocked) {
             (Err(response), _) => response,
-            (Ok(()), Some(why)) => route_disabled(routed, why),
+            (Ok(()), Some(reason)) => route_disabled(routed, reason),
             (Ok(()), None) => {
                 self.forward(&config, routed, &mut head, body, permit, &mut response_edits).await
             }
@@ -184,7 +184,7 @@ impl Forwarder {
                     tracing::debug!(
                         service = routed.name,
                         replica = %guard.replica,
-                        error = failure.why,
+                        error = failure.reason,
                         "a replica did not respond to a request"
                     );
                     tried.push(replica);
@@ -245,9 +245,9 @@ fn relay_response(
 }
 
 /// Builds the 503 response for a disabled route. The reason is only logged.
-fn route_disabled(routed: &ServiceRoute, why: &str) -> Response<ResponseBody> {
+fn route_disabled(routed: &ServiceRoute, reason: &str) -> Response<ResponseBody> {
     let (service, route) = (&routed.name, &routed.route.name);
-    tracing::debug!(%service, %route, why, "rejected a request to a disabled route");
+    tracing::debug!(%service, %route, reason, "rejected a request to a disabled route");
     let text = format!(
         "route '{route}' of service '{service}' is disabled: run shoal status on any node for the reason"
     );

@@ -220,8 +220,8 @@ fn redirect(to: &str, permanent: bool, method: &Method) -> Response<ResponseBody
         (true, false) => StatusCode::PERMANENT_REDIRECT,
     };
     let Ok(to) = HeaderValue::from_str(to) else {
-        let why = "this URL redirects to an invalid location".to_owned();
-        return error_response(StatusCode::BAD_REQUEST, why);
+        let reason = "this URL redirects to an invalid location".to_owned();
+        return error_response(StatusCode::BAD_REQUEST, reason);
     };
     let mut response = text(status, String::new());
     response.headers_mut().insert(header::LOCATION, to);

@@ -37,7 +37,7 @@ const KEEPALIVE_RETRIES: u32 = 3;
 pub(super) struct UpstreamError {
     /// The connection could not be established, or the replica no longer exists.
     pub(super) unreachable: bool,
-    pub(super) why: String,
+    pub(super) reason: String,
 }
 
 pub(super) struct ReplicaClient {
@@ -152,8 +152,8 @@ impl ReplicaClient {
 }
 
 impl UpstreamError {
-    pub(super) fn unreachable(why: impl ToString) -> Self {
-        Self { unreachable: true, why: why.to_string() }
+    pub(super) fn unreachable(reason: impl ToString) -> Self {
+        Self { unreachable: true, reason: reason.to_string() }
     }
 }
 
@@ -174,7 +174,7 @@ async fn connect_http1(replica: SocketAddrV4) -> Result<Connection, UpstreamErro
 }
 
 fn upstream_error(error: &(dyn std::error::Error + 'static)) -> UpstreamError {
-    UpstreamError { unreachable: false, why: with_causes(error) }
+    UpstreamError { unreachable: false, reason: with_causes(error) }
 }
 
 /// Builds the request for a replica. With HTTP/2, the requested host moves into the URI.

@@ -70,7 +70,8 @@ fn host_config(template: &Template, ports: &[PortStatus]) -> Result<HostConfig, 
     let Template { container, resources, log_driver, .. } = template;
     let limits = &resources.limits;
     let mounts = container.mounts.iter().enumerate().map(|(n, mount)| {
-        engine_mount(mount).map_err(|why| BadSpec::new(format!("ContainerSpec.Mounts[{n}]"), why))
+        engine_mount(mount)
+            .map_err(|reason| BadSpec::new(format!("ContainerSpec.Mounts[{n}]"), reason))
     });
     Ok(HostConfig {
         nano_cpus: if_set(limits.nano_cpus),

@@ -54,7 +54,7 @@ impl Engine {
     /// Runs a call until it completes, times out or the engine is lost.
     pub(super) async fn call<T, F>(
         &self,
-        what: &'static str,
+        operation: &'static str,
         deadline: Duration,
         call: impl FnOnce(Docker) -> F,
     ) -> Result<T, CallError>
@@ -65,7 +65,7 @@ impl Engine {
         tokio::select! {
             biased;
             lost = self.lost() => Err(lost),
-            response = with_timeout(what, deadline, call(typed)) => response,
+            response = with_timeout(operation, deadline, call(typed)) => response,
         }
     }
 }

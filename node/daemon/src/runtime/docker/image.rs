@@ -114,7 +114,9 @@ async fn obtain(
     if let (Some(images), Some(content)) = (images, pinned) {
         match images.fetch_or_pull(content, image).await {
             FetchOrPull::FromMember(image_id) => return Ok(image_id),
-            FetchOrPull::Pull(guard, why) => (member_error, _pull_guard) = (Some(why), Some(guard)),
+            FetchOrPull::Pull(guard, reason) => {
+                (member_error, _pull_guard) = (Some(reason), Some(guard))
+            }
         }
     }
     let error = match download(&shared.engine, image, auth).await {
@@ -127,7 +129,7 @@ async fn obtain(
     if let (Some(images), None) = (images, pinned) {
         match images.fetch_by_name(image).await {
             Ok(image_id) => return Ok(image_id),
-            Err(why) => member_error = Some(why),
+            Err(reason) => member_error = Some(reason),
         }
     }
     Err(ImageError::Missing(missing_image_message(image, member_error, &error.to_string())))
@@ -140,8 +142,8 @@ const MAX_MEMBER_ERROR_BYTES: usize = 110;
 fn missing_image_message(image: &str, members: Option<FetchError>, registry: &str) -> String {
     let members = match members {
         Some(FetchError::NotFound) => "no other host has it; its registry: ".to_owned(),
-        Some(FetchError::Failed(why)) => {
-            format!("{}; its registry: ", truncate_middle(&why, MAX_MEMBER_ERROR_BYTES))
+        Some(FetchError::Failed(reason)) => {
+            format!("{}; its registry: ", truncate_middle(&reason, MAX_MEMBER_ERROR_BYTES))
         }
         None => String::new(),
     };

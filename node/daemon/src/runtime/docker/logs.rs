@@ -17,8 +17,8 @@ use crate::runtime::frames::{self, FrameSender};
 
 pub(super) fn logs(shared: Arc<RuntimeState>, task: TaskId, options: LogOptions) -> LogStream {
     frames::stream(move |frames| async move {
-        if let Err(why) = read(&shared, task, &options, &frames).await {
-            frames.send(Err(why)).await;
+        if let Err(reason) = read(&shared, task, &options, &frames).await {
+            frames.send(Err(reason)).await;
         }
     })
 }

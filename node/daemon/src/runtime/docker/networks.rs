@@ -90,7 +90,7 @@ pub(super) enum EngineNetworkError {
     #[error(
         "network {0} on this host's engine still has the range of network {1}, and containers are attached to it: it will be removed once they are gone"
     )]
-    InTheWay(String, String),
+    SubnetTaken(String, String),
     #[error(
         "network {0} was created before this host's engine switched its firewall to nftables, which blocks external access to published ports here: to reopen them, drain this host briefly ('docker node update --availability drain', then 'active')"
     )]
@@ -191,9 +191,9 @@ pub(super) async fn ensure(
         }
         match create_if_missing(shared, desired, &mut known).await {
             // `Closed`: containers can still reach each other, and the next `Networks` result reports the problem.
-            // `Outdated` and `InTheWay`: a redeployed stack reuses its names, and its old containers are about to exit.
+            // `Outdated` and `SubnetTaken`: a redeployed stack reuses its names, and its old containers are about to exit.
             Err(EngineNetworkError::Closed(_)) => return Ok(()),
-            Err(EngineNetworkError::Outdated(_) | EngineNetworkError::InTheWay(..))
+            Err(EngineNetworkError::Outdated(_) | EngineNetworkError::SubnetTaken(..))
                 if tokio::time::Instant::now() < until => {}
             Err(error) => return Err(error),
             Ok(()) => {
@@ -334,7 +334,7 @@ async fn clear_range(
     for (found, name, subnet) in list_owned(shared).await? {
         if subnet.is_some_and(|subnet| subnet.overlaps(desired.subnet)) {
             if !shared.networks.remove_if_unused(shared, &name, &found).await? {
-                return Err(EngineNetworkError::InTheWay(name, desired.name.clone()));
+                return Err(EngineNetworkError::SubnetTaken(name, desired.name.clone()));
             }
             known.remove(&found.id);
             any = true;

@@ -282,8 +282,8 @@ fn parse_container(owner: Owner, inspected: ContainerInspectResponse) -> Option<
     let labels = config.labels.unwrap_or_default();
     let mut found = match ownership::read(owner, &id, |name| labels.get(name).cloned()) {
         Ok(found) => found,
-        Err(why) => {
-            tracing::warn!(container = %id, %why, "ignoring a container");
+        Err(reason) => {
+            tracing::warn!(container = %id, %reason, "ignoring a container");
             return None;
         }
     };

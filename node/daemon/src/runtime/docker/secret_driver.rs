@@ -146,7 +146,7 @@ async fn call(socket: &Path, path: &str, body: &Value) -> Result<Value, Error> {
     let response = tokio::time::timeout(RESPONSE_TIMEOUT, exchange).await;
     let response =
         response.unwrap_or_else(|_| Err(format!("timed out after {RESPONSE_TIMEOUT:?}")));
-    let (status, body) = response.map_err(|why| Error::NoResponse(socket.to_owned(), why))?;
+    let (status, body) = response.map_err(|reason| Error::NoResponse(socket.to_owned(), reason))?;
     read(status, &body)
 }
 
@@ -156,7 +156,7 @@ fn read(status: StatusCode, body: &[u8]) -> Result<Value, Error> {
     match response["Err"].as_str().unwrap_or_default() {
         "" if status == StatusCode::OK => Ok(response),
         "" => Err(Error::Refused(status.to_string())),
-        why => Err(Error::Refused(why.to_owned())),
+        reason => Err(Error::Refused(reason.to_owned())),
     }
 }
 
@@ -174,7 +174,7 @@ mod tests {
 
     #[test]
     fn response_needs_a_value_and_no_error() {
-        let refused = |why: &str| Err(Error::Refused(why.to_owned()));
+        let refused = |reason: &str| Err(Error::Refused(reason.to_owned()));
         let large = json!({ "Value": STANDARD.encode(vec![0; SECRET_LIMIT]) }).to_string();
         for (status, body, expected) in [
             (200, r#"{"Value": "/wA=", "Err": "", "DoNotReuse": true}"#, Ok(vec![255, 0])),

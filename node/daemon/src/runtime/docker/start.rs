@@ -29,25 +29,25 @@ const WAIT_NOTICE_DELAY: Duration = Duration::from_secs(5);
 
 /// A failed start.
 struct StartError {
-    why: StartFailure,
+    reason: StartFailure,
     message: String,
 }
 
 impl StartError {
-    fn new(why: StartFailure, message: impl Into<String>) -> Self {
-        Self { why, message: message.into() }
+    fn new(reason: StartFailure, message: impl Into<String>) -> Self {
+        Self { reason, message: message.into() }
     }
 
-    /// Wraps an engine error from the step `step`. An error response or an unparsable response counts as `why`; no
+    /// Wraps an engine error from the step `step`. An error response or an unparsable response counts as `reason`; no
     /// response counts as `EngineUnavailable`.
-    fn from_call(step: &str, why: StartFailure, error: CallError) -> Self {
-        let why = match &error {
-            CallError::Refused { .. } | CallError::BadResponse(_) => why,
+    fn from_call(step: &str, reason: StartFailure, error: CallError) -> Self {
+        let reason = match &error {
+            CallError::Refused { .. } | CallError::BadResponse(_) => reason,
             CallError::Unavailable(_) | CallError::Timeout { .. } => {
                 StartFailure::EngineUnavailable
             }
         };
-        Self::new(why, format!("{step}: {error}"))
+        Self::new(reason, format!("{step}: {error}"))
     }
 }
 
@@ -77,13 +77,13 @@ pub(super) async fn start(
             shared.reports.done(id, result).await;
             Some(started.container.as_str())
         }
-        Err(StartError { why, message }) => {
+        Err(StartError { reason, message }) => {
             // An engine that did not respond may still be starting the container.
-            if *why != StartFailure::EngineUnavailable {
+            if *reason != StartFailure::EngineUnavailable {
                 shared.files.remove(task.task).await;
             }
             let message = message.clone();
-            shared.reports.done(id, ActionResult::StartFailed { why: *why, message }).await;
+            shared.reports.done(id, ActionResult::StartFailed { reason: *reason, message }).await;
             None
         }
     };
@@ -116,15 +116,15 @@ async fn inspect_started(shared: &RuntimeState, container: &str) -> ActionResult
     match observe::inspect(shared, container).await {
         Ok(Some(found)) => ActionResult::Started(Box::new(found)),
         Ok(None) => ActionResult::StartFailed {
-            why: StartFailure::DidNotStart,
+            reason: StartFailure::DidNotStart,
             message: format!("the container {container} no longer belongs to this node"),
         },
         Err(error) if error.is_missing() => ActionResult::StartFailed {
-            why: StartFailure::DidNotStart,
+            reason: StartFailure::DidNotStart,
             message: format!("the container {container} was removed while it started"),
         },
         Err(error) => ActionResult::StartFailed {
-            why: StartFailure::EngineUnavailable,
+            reason: StartFailure::EngineUnavailable,
             message: format!("{container} was started but cannot be inspected: {error}"),
         },
     }
@@ -141,12 +141,12 @@ async fn fetch_driver_secrets(shared: &RuntimeState, task: &StartTask) -> Result
             secret_driver::build_request(&file.name, driver, &task.files, &task.template_json);
         let result = secret_driver::fetch_secret(&shared.engine.client, driver, &request).await;
         let bytes = result.map_err(|error| {
-            let why = match error {
+            let reason = match error {
                 secret_driver::Error::Engine(_) => StartFailure::EngineUnavailable,
                 _ => StartFailure::DidNotStart,
             };
             StartError::new(
-                why,
+                reason,
                 format!("secret {}: the plugin {} {error}", file.name, driver.plugin),
             )
         })?;
@@ -315,7 +315,7 @@ pub(super) async fn prepare(
         Ok(_) => return ActionResult::Prepared,
         Err(error) => not_fetched(error),
     };
-    ActionResult::StartFailed { why: failed.why, message: failed.message }
+    ActionResult::StartFailed { reason: failed.reason, message: failed.message }
 }
 
 fn not_fetched(error: ImageError) -> StartError {

@@ -35,8 +35,8 @@ pub(super) fn adopt_all(shared: &Arc<RuntimeState>) {
             }
         };
         let owned = ownership::read(shared.owner, "", |name| record.labels.get(name).cloned());
-        if let Err(why) = owned {
-            tracing::warn!(task = %id, %why, "ignoring a task");
+        if let Err(reason) = owned {
+            tracing::warn!(task = %id, %reason, "ignoring a task");
             continue;
         }
         if record.boot != boot {

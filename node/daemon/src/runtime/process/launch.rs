@@ -57,8 +57,8 @@ impl Launch {
         let container = &template.container;
         let argv = [container.command.as_slice(), container.args.as_slice()].concat();
         if argv.first().is_none_or(String::is_empty) {
-            let why = "it is missing: the process runtime runs no images, so it needs a command";
-            return Err(BadSpec::new("ContainerSpec.Command", why));
+            let reason = "it is missing: the process runtime runs no images, so it needs a command";
+            return Err(BadSpec::new("ContainerSpec.Command", reason));
         }
         Ok(Self {
             argv,
@@ -143,7 +143,7 @@ fn environment(env: &[String]) -> Result<Vec<(String, String)>, BadSpec> {
 
 /// Parses `user`, `uid`, `user:group` or `uid:gid`, as Docker does.
 fn user(text: &str) -> Result<(u32, u32), BadSpec> {
-    let bad = |why: String| BadSpec::new("ContainerSpec.User", why);
+    let bad = |reason: String| BadSpec::new("ContainerSpec.User", reason);
     let (user, group) = match text.split_once(':') {
         Some((user, group)) => (user, Some(group)),
         None => (text, None),

@@ -113,7 +113,7 @@ impl ProcessRuntime {
     ) -> Result<(Self, mpsc::Receiver<Report>), HostError> {
         let path = data_dir.join("process");
         let dir = Directory::open(&path).map_err(|e| HostError::Host {
-            what: "the process directory",
+            subject: "the process directory",
             reason: format!("{}: {e}", path.display()),
         })?;
         let (reports, receiver) = Reports::new();
@@ -157,8 +157,8 @@ async fn refresh(shared: &RuntimeState, id: TaskId, files: &Arc<TaskFiles>) -> A
             for name in signals {
                 match launch::signal(&name) {
                     Ok(signal) => task.signal(signal),
-                    Err(why) => {
-                        tracing::warn!(task = %id, %why, "a config was replaced, but no signal was sent")
+                    Err(reason) => {
+                        tracing::warn!(task = %id, %reason, "a config was replaced, but no signal was sent")
                     }
                 }
             }

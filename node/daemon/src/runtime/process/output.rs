@@ -34,14 +34,14 @@ pub(super) fn logs(shared: &RuntimeState, id: TaskId, options: LogOptions) -> Lo
     let task = shared.task(id);
     frames::stream(move |frames| async move {
         let Some(task) = task else {
-            let why =
+            let reason =
                 format!("the process of task {id} no longer exists: its logs were removed with it");
-            frames.send(Err(LogsUnavailable(why))).await;
+            frames.send(Err(LogsUnavailable(reason))).await;
             return;
         };
         if let Err(error) = read(&task, &options, &frames).await {
-            let why = format!("the logs of task {id} cannot be read: {error}");
-            frames.send(Err(LogsUnavailable(why))).await;
+            let reason = format!("the logs of task {id} cannot be read: {error}");
+            frames.send(Err(LogsUnavailable(reason))).await;
         }
     })
 }

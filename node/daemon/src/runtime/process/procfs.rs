@@ -79,11 +79,11 @@ pub(super) fn boot_id() -> String {
 
 pub(super) fn host() -> Result<HostInfo, HostError> {
     let cores = std::thread::available_parallelism()
-        .map_err(|e| HostError::Host { what: "the number of cores", reason: e.to_string() })?;
+        .map_err(|e| HostError::Host { subject: "the number of cores", reason: e.to_string() })?;
     let meminfo = fs::read_to_string("/proc/meminfo")
-        .map_err(|e| HostError::Host { what: "the memory size", reason: e.to_string() })?;
+        .map_err(|e| HostError::Host { subject: "the memory size", reason: e.to_string() })?;
     let memory_bytes = parse_meminfo(&meminfo).ok_or_else(|| HostError::Host {
-        what: "the memory size",
+        subject: "the memory size",
         reason: "/proc/meminfo has no MemTotal".to_owned(),
     })?;
     let hostname = nix::unistd::gethostname().ok().and_then(|name| name.into_string().ok());

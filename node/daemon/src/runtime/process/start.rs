@@ -23,9 +23,9 @@ use crate::runtime::spec::Template;
 pub(super) async fn start(shared: &Arc<RuntimeState>, id: ActionId, start: &StartTask) {
     let task = match run(shared, start).await {
         Ok(task) => task,
-        Err((why, message)) => {
+        Err((reason, message)) => {
             shared.files.remove(start.task).await;
-            shared.reports.done(id, ActionResult::StartFailed { why, message }).await;
+            shared.reports.done(id, ActionResult::StartFailed { reason, message }).await;
             return;
         }
     };
@@ -33,7 +33,7 @@ pub(super) async fn start(shared: &Arc<RuntimeState>, id: ActionId, start: &Star
     let result = match task.found(shared.owner) {
         Some(found) => ActionResult::Started(Box::new(found)),
         None => ActionResult::StartFailed {
-            why: StartFailure::DidNotStart,
+            reason: StartFailure::DidNotStart,
             message: format!("the record of task {} does not belong to this node", start.task),
         },
     };

@@ -32,8 +32,9 @@ impl Hardware {
     /// # Errors
     /// [`BadSpec`] names the label that is malformed.
     pub fn of(labels: &BTreeMap<String, String>) -> Result<Self, BadSpec> {
-        let bad =
-            |label: &str, why: String| BadSpec::new(format!("ContainerSpec.Labels.{label}"), why);
+        let bad = |label: &str, reason: String| {
+            BadSpec::new(format!("ContainerSpec.Labels.{label}"), reason)
+        };
         let privileged = match labels.get(PRIVILEGED_LABEL).map(String::as_str) {
             None | Some("false") => false,
             Some("true") => true,

@@ -66,13 +66,13 @@ impl Template {
 
 const MISSING: &str = "it is missing";
 
-fn refuse<T>(field: &str, why: impl Into<String>) -> Result<T, BadSpec> {
-    Err(BadSpec::new(field, why))
+fn refuse<T>(field: &str, reason: impl Into<String>) -> Result<T, BadSpec> {
+    Err(BadSpec::new(field, reason))
 }
 
 /// Prefixes the path of an error with its parent object.
 fn within(parent: &str) -> impl Fn(BadSpec) -> BadSpec {
-    move |bad| BadSpec::new(format!("{parent}.{}", bad.field), bad.why)
+    move |bad| BadSpec::new(format!("{parent}.{}", bad.field), bad.reason)
 }
 
 /// Maps Go's zero value to `None`, so that the image's or the engine's default applies.

@@ -86,7 +86,7 @@ fn malformed_and_unsupported_fields_are_rejected_by_name() {
     let refused = |container: Value, field: &str| {
         let error = parse(container.clone()).unwrap_err();
         assert_eq!(error.field, format!("ContainerSpec.{field}"), "{container}");
-        assert!(!error.why.is_empty());
+        assert!(!error.reason.is_empty());
     };
     refused(json!({"Image": 5}), "Image");
     refused(json!({"Env": ["A=1", 7]}), "Env[1]");

@@ -9,7 +9,7 @@ use super::*;
 
 mod damage;
 mod disk;
-mod kept;
+mod durability;
 mod released;
 mod thin;
 

@@ -123,7 +123,7 @@ fn imported_cluster_recovers_from_rack_loss() {
     let scenario = Scenario::on("rack-loss", &file, Some(cluster)).unwrap();
     let result = play(&scenario, 1, false, None, node_factory::real(node_factory::settings()));
     assert_eq!(result.outcome.count, 0, "{:#?}", result.outcome.violations);
-    assert_eq!(result.sheet.wanted, 9);
+    assert_eq!(result.sheet.desired, 9);
     assert!(result.sheet.moves.lost > 0);
 }
 
@@ -140,5 +140,5 @@ fn services_are_imported_without_secrets_configs_and_networks() {
     let file = library::file("rack-loss").unwrap();
     let scenario = Scenario::on("rack-loss", &file, Some(cluster)).unwrap();
     let result = play(&scenario, 1, false, None, node_factory::real(node_factory::settings()));
-    assert_eq!((result.outcome.count, result.sheet.wanted), (0, 9));
+    assert_eq!((result.outcome.count, result.sheet.desired), (0, 9));
 }
