@@ -133,10 +133,9 @@ pub(crate) struct UpFlags {
     /// Member whose size, zone and labels new hosts are assumed to have [default: a generic host]
     #[arg(long, value_name = "NODE")]
     hosts_like: Option<String>,
-    /// How long a host must be surplus before it is deprovisioned; also set by SHOAL_HOSTS_CALM or the key hosts_calm
-    /// [default: 10m]
-    #[arg(long = "hosts-scale-down-delay", alias = "hosts-calm", value_name = "TIME")]
-    hosts_calm: Option<String>,
+    /// How long a host must be surplus before it is deprovisioned [default: 10m]
+    #[arg(long, alias = "hosts-calm", value_name = "TIME")]
+    hosts_scale_down_delay: Option<String>,
     /// Report which hosts would be provisioned without provisioning them
     #[arg(long, value_name = "BOOL", num_args = 0..=1, default_missing_value = "true")]
     hosts_dry_run: Option<String>,
@@ -190,7 +189,7 @@ impl UpFlags {
             hosts: self.hosts,
             hosts_hook: self.hosts_hook,
             hosts_like: self.hosts_like,
-            hosts_calm: self.hosts_calm,
+            hosts_scale_down_delay: self.hosts_scale_down_delay,
             hosts_dry_run: self.hosts_dry_run,
             log: self.log,
         };

@@ -91,6 +91,8 @@ async fn call(
     }
     let socket = format!("unix://{}", api.display());
     let child = command
+        .env("HOSTS_DESIRED", names(&lists.exist))
+        // The released name, which existing hooks read.
         .env("HOSTS_WANTED", names(&lists.exist))
         .env("HOSTS_GONE", names(&lists.gone))
         .env("SHOAL_HOST", &socket)
@@ -173,11 +175,14 @@ mod tests {
     async fn hook_gets_complete_lists_and_the_api_socket() {
         let dir = tempfile::tempdir().unwrap();
         let out = dir.path().join("out");
-        let line = format!("echo \"$HOSTS_WANTED|$HOSTS_GONE|$SHOAL_HOST\" >{}", out.display());
+        let line = format!(
+            "echo \"$HOSTS_DESIRED|$HOSTS_WANTED|$HOSTS_GONE|$SHOAL_HOST\" >{}",
+            out.display()
+        );
         let lists = HostLists { exist: ["a".into(), "b".into()].into(), gone: ["c".into()].into() };
         let hook = write_script(dir.path(), &line);
         assert_eq!(call_with_retry(&hook, &lists, HOOK_TIMEOUT).await, Ok(()));
-        assert_eq!(std::fs::read_to_string(&out).unwrap(), "a b|c|unix:///run/x.sock\n");
+        assert_eq!(std::fs::read_to_string(&out).unwrap(), "a b|a b|c|unix:///run/x.sock\n");
     }
 
     /// Runs the manual's example hook against a fake cloud that keeps its servers in a directory.

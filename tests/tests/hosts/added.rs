@@ -164,5 +164,5 @@ fn user_data(bed: &Testbed, name: &str) -> Result<String> {
     let (hook, _) = hook.split_once("\n```").context("unterminated code block")?;
     let hook = hook.replace("10.0.0.5", bed.host(0).address());
     let cloud = r#"hcloud() { if [ "$2" = create ]; then cat "${10}"; fi; }"#;
-    bed.host(0).tool(&["sh", "-c", &format!("{cloud}\nHOSTS_WANTED={name} HOSTS_GONE=\n{hook}")])
+    bed.host(0).tool(&["sh", "-c", &format!("{cloud}\nHOSTS_DESIRED={name} HOSTS_GONE=\n{hook}")])
 }

@@ -14,7 +14,7 @@ const TIMEOUT: Duration = secs(90);
 const HOOK: &str = r#"#!/bin/sh
 set -e
 cd "$(dirname "$0")"
-for name in $HOSTS_WANTED; do
+for name in $HOSTS_DESIRED; do
     [ -e "ticket-$name" ] && continue
     SHOAL token --single-use >"new-$name"
     mv "new-$name" "ticket-$name"

@@ -58,7 +58,7 @@ pub(super) fn hosts(layers: &Layers) -> Result<Option<ProvisioningSettings>, Set
         let reason = format!("a cluster can have at most {MAX_HOSTS} members");
         return Err(parse::invalid("hosts", text, from, reason, RANGE));
     }
-    let scale_down_delay = match layers.scalar("hosts_calm") {
+    let scale_down_delay = match layers.scalar("hosts_scale_down_delay") {
         None => DEFAULT_SCALE_DOWN_DELAY,
         Some((text, from)) => {
             let span = node::spec::scale::parse_duration(text.trim());
@@ -67,7 +67,7 @@ pub(super) fn hosts(layers: &Layers) -> Result<Option<ProvisioningSettings>, Set
             };
             let invalid = || {
                 parse::invalid(
-                    "hosts_calm",
+                    "hosts_scale_down_delay",
                     text.clone(),
                     from,
                     "it is not a duration in the allowed range",

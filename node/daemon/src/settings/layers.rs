@@ -12,16 +12,16 @@ use super::{DEFAULT_CONFIG, SettingsError};
 const MAX_FILE_BYTES: u64 = 1024 * 1024;
 
 /// Defines [`PartialSettings`] from one list of the single-valued settings, so that all of them are read in the same
-/// way from every layer.
+/// way from every layer. `NAME or "OLD"` also accepts a setting's released name.
 macro_rules! partial_settings {
-    ($($name:ident),* $(,)?) => {
+    ($($name:ident $(or $released:literal)?),* $(,)?) => {
         /// One layer of settings as text, from the command line, the environment or the TOML file. Unknown keys are
         /// rejected, so that a typo cannot go unnoticed.
         #[derive(Clone, Default, PartialEq, Eq, Deserialize)]
         #[serde(deny_unknown_fields, default)]
         pub struct PartialSettings {
             $(
-                #[serde(deserialize_with = "scalar_text")]
+                #[serde(deserialize_with = "scalar_text" $(, alias = $released)?)]
                 pub $name: Option<String>,
             )*
             #[serde(deserialize_with = "one_or_more")]
@@ -32,6 +32,7 @@ macro_rules! partial_settings {
         }
 
         pub(super) const SCALARS: &[&str] = &[$(stringify!($name)),*];
+        const RELEASED_NAMES: &[(&str, &str)] = &[$($((stringify!($name), $released),)?)*];
 
         impl PartialSettings {
             fn scalar(&self, name: &str) -> Option<&String> {
@@ -44,7 +45,11 @@ macro_rules! partial_settings {
             fn from_env(env: impl Fn(&str) -> Option<String>) -> Self {
                 let get = |name: &str| env(&env_name(name)).filter(|value| !value.is_empty());
                 let list = |name: &str| get(name).map(|text| split_list(&text));
-                Self { $($name: get(stringify!($name)),)* join: list("join"), labels: list("labels") }
+                Self {
+                    $($name: get(stringify!($name))$(.or_else(|| get($released)))?,)*
+                    join: list("join"),
+                    labels: list("labels"),
+                }
             }
         }
     };
@@ -55,7 +60,7 @@ partial_settings! {
     reserve_cpu, reserve_memory, rebalance, allow_privileged, offer_api,
     image_rate, backup_images, volume_rate, protect_volumes, conflict_expiry,
     metrics, http, https, http_idle, certificates, acme, acme_agree, acme_mail, acme_ca,
-    hosts, hosts_hook, hosts_like, hosts_calm, hosts_dry_run, log,
+    hosts, hosts_hook, hosts_like, hosts_scale_down_delay or "hosts_calm", hosts_dry_run, log,
 }
 
 impl fmt::Debug for PartialSettings {
@@ -154,6 +159,8 @@ pub(super) type Sourced<T> = Option<(T, Source)>;
 pub(super) struct Layers {
     flags: PartialSettings,
     env: PartialSettings,
+    /// The settings that the environment can have set only under their released names.
+    env_aliases: BTreeMap<&'static str, &'static str>,
     file: Option<SettingsFile>,
 }
 
@@ -163,7 +170,10 @@ impl Layers {
         env: impl Fn(&str) -> Option<String>,
         file: Option<SettingsFile>,
     ) -> Self {
-        Self { flags, env: PartialSettings::from_env(env), file }
+        let is_unset = |name: &str| env(&env_name(name)).is_none_or(|value| value.is_empty());
+        let env_aliases =
+            RELEASED_NAMES.iter().copied().filter(|(name, _)| is_unset(name)).collect();
+        Self { flags, env: PartialSettings::from_env(env), env_aliases, file }
     }
 
     fn first<T: Clone>(
@@ -172,7 +182,8 @@ impl Layers {
         get: impl Fn(&PartialSettings) -> Option<T>,
     ) -> Sourced<T> {
         let flag = || Some((get(&self.flags)?, Source::Flag(flag_name(name))));
-        let env = || Some((get(&self.env)?, Source::Env(env_name(name))));
+        let variable = env_name(self.env_aliases.get(name).copied().unwrap_or(name));
+        let env = || Some((get(&self.env)?, Source::Env(variable)));
         let file = || {
             let file = self.file.as_ref()?;
             Some((get(&file.settings)?, Source::File(file.path.clone())))
@@ -196,7 +207,6 @@ impl Layers {
 fn flag_name(setting: &str) -> String {
     match setting {
         "labels" => "--label".to_owned(),
-        "hosts_calm" => "--hosts-scale-down-delay".to_owned(),
         _ => format!("--{}", setting.replace('_', "-")),
     }
 }

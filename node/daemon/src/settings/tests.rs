@@ -129,7 +129,7 @@ fn conflict_copies_expire_only_after_an_explicit_age() {
 #[test]
 fn provisioning_requires_a_hook_and_a_valid_range() {
     let set = |text: &str| Settings::layered(flags(), |_| None, file(text));
-    let text = "hosts_hook = '/etc/shoal/hosts'\nhosts = '3..12'\nhosts_calm = '30m'\n";
+    let text = "hosts_hook = '/etc/shoal/hosts'\nhosts = '3..12'\nhosts_scale_down_delay = '30m'\n";
     let hosts = set(text).unwrap().hosts.unwrap();
     assert_eq!(hosts.hook, Path::new("/etc/shoal/hosts"));
     assert_eq!((hosts.pool.min, hosts.pool.max, hosts.pool.scale_down_delay.0), (3, 12, 1_800_000));
@@ -352,11 +352,34 @@ fn a_token_that_other_users_can_read_draws_a_warning() {
 }
 
 #[test]
+fn scale_down_delay_is_read_under_its_released_name_too() {
+    let delay = |key: &str, env: &[(&str, &str)]| {
+        let text = format!("hosts_hook = '/x'\nhosts = '3..12'\n{key} = '2m'");
+        let env = |name: &str| env.iter().find(|it| it.0 == name).map(|it| it.1.to_owned());
+        Settings::layered(flags(), env, file(&text)).unwrap().hosts.unwrap().pool.scale_down_delay
+    };
+    let (released, standard) = (("SHOAL_HOSTS_CALM", "3m"), ("SHOAL_HOSTS_SCALE_DOWN_DELAY", "4m"));
+    assert_eq!(delay("hosts_calm", &[]), Millis(120_000));
+    assert_eq!(delay("hosts_scale_down_delay", &[released]), Millis(180_000));
+    assert_eq!(delay("hosts_calm", &[released, standard]), Millis(240_000));
+}
+
+#[test]
 fn invalid_scale_down_delay_names_the_visible_flag() {
-    let flags = PartialSettings { hosts_calm: Some("5s".into()), ..flags() };
+    let flags = PartialSettings { hosts_scale_down_delay: Some("5s".into()), ..flags() };
     let pool = file("hosts_hook = '/etc/shoal/hosts'\nhosts = '3..12'");
     let error = Settings::layered(flags, none, pool).unwrap_err().to_string();
     assert!(error.contains("from the flag --hosts-scale-down-delay"), "{error}");
+}
+
+#[test]
+fn invalid_scale_down_delay_names_the_variable_that_is_set() {
+    for variable in ["SHOAL_HOSTS_CALM", "SHOAL_HOSTS_SCALE_DOWN_DELAY"] {
+        let env = |name: &str| (name == variable).then(|| "5s".to_owned());
+        let pool = file("hosts_hook = '/etc/shoal/hosts'\nhosts = '3..12'");
+        let error = Settings::layered(flags(), env, pool).unwrap_err().to_string();
+        assert!(error.contains(variable), "{error}");
+    }
 }
 
 #[test]

@@ -18,7 +18,11 @@ use crate::rfc3339;
 
 /// The label of a volume that was created as a copy.
 const COPY_LABEL: &str = "shoal.copy";
-const CONFLICT_LABEL: &str = "shoal.kept";
+/// The label of a conflict copy, for operators.
+const CONFLICT_LABEL: &str = "shoal.conflict-copy";
+/// The released name of that label. shoal sets both and looks for this one: labels are immutable, so volumes that an
+/// older version created have no other.
+const RELEASED_CONFLICT_LABEL: &str = "shoal.kept";
 /// Separates a volume's name from the time in the name of its conflict copy.
 const CONFLICT_INFIX: &str = ".kept-";
 
@@ -205,7 +209,8 @@ impl JobContext {
             }
             seconds += 1;
         };
-        let conflict_dirs = self.engine.create(&conflict, json!({ CONFLICT_LABEL: "" })).await?;
+        let labels = json!({ CONFLICT_LABEL: "", RELEASED_CONFLICT_LABEL: "" });
+        let conflict_dirs = self.engine.create(&conflict, labels).await?;
         let conflict_dir = ConflictCopyDir::at(&conflict_dirs.data, &conflict_dirs.metadata);
         self.change(group, move || conflict_dir.take(&volume_dirs.data, &volume_dirs.meta_dir))
             .await?;
@@ -253,7 +258,7 @@ impl JobContext {
     }
 
     pub(super) async fn find_conflicts(&self) -> Result<Vec<(String, String)>, Failure> {
-        let all = self.engine.labelled(CONFLICT_LABEL).await?;
+        let all = self.engine.labelled(RELEASED_CONFLICT_LABEL).await?;
         blocking(move || {
             let listed = all
                 .into_iter()

@@ -21,7 +21,10 @@ use super::observe::owner_filter;
 use crate::docker_client::{CallError, READ_TIMEOUT, WRITE_TIMEOUT};
 use crate::runtime::Owner;
 
-/// Label that marks an engine network as engine-local.
+/// The label that marks an engine network as engine-local, for operators.
+const STANDARD_LABEL: &str = "shoal.network.local";
+/// The released name of that label. shoal sets both and looks for this one: labels are immutable, so networks that an
+/// older version created have no other.
 pub(super) const ENGINE_LOCAL_LABEL: &str = "shoal.network.apart";
 
 /// Ensures that a task's engine-local networks exist.
@@ -99,6 +102,7 @@ pub(crate) fn request(
         (label::NODE.to_owned(), owner.node.to_string()),
         (label::CLUSTER.to_owned(), owner.cluster.to_string()),
         (label::NETWORK.to_owned(), desired.id.to_string()),
+        (STANDARD_LABEL.to_owned(), String::new()),
         (ENGINE_LOCAL_LABEL.to_owned(), String::new()),
     ]));
     Ok(request)
@@ -211,6 +215,9 @@ mod tests {
         assert_eq!(created["Options"], json!({"parent": "eth0"}));
         assert_eq!(created["IPAM"]["Config"][0]["IPRange"], "10.0.0.144/28");
         assert_eq!(created["Labels"][label::NETWORK], NetworkId(5).to_string());
+        for label in ["shoal.network.local", "shoal.network.apart"] {
+            assert_eq!(created["Labels"][label], "", "{label}");
+        }
         assert!(created["ConfigFrom"].is_null() && created["Scope"].is_null(), "{created}");
     }
 }
