@@ -112,3 +112,14 @@ fn committed_page_matches_the_clap_definitions() {
          `{UPDATE}=1 cargo test --workspace --bin shoal cli_reference`"
     );
 }
+
+#[test]
+fn every_visible_argument_has_a_description() {
+    let mut commands = vec![Cli::command()];
+    while let Some(command) = commands.pop() {
+        for arg in command.get_arguments().filter(|arg| !arg.is_hide_set()) {
+            assert!(arg.get_help().is_some(), "{} {}", command.get_name(), arg.get_id());
+        }
+        commands.extend(command.get_subcommands().filter(|it| !it.is_hide_set()).cloned());
+    }
+}

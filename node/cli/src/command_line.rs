@@ -105,11 +105,13 @@ enum Command {
     Version,
     /// Print a shell completion script
     Completion {
+        /// Shell to complete for
         #[arg(value_enum)]
         shell: clap_complete::Shell,
     },
     /// Write the man pages to a directory
     Manual {
+        /// Output directory
         #[arg(value_name = "DIR")]
         directory: PathBuf,
     },

@@ -48,8 +48,10 @@ pub(crate) struct CreateFlags {
     /// Driver option: encrypted or encrypted=false [default: encrypted if any host has a non-private address]
     #[arg(long, short = 'o', value_name = "KEY[=VALUE]", value_parser = label)]
     opt: Vec<(String, String)>,
+    /// Set a label on the network
     #[arg(long, value_name = "KEY=VALUE", value_parser = label)]
     label: Vec<(String, String)>,
+    /// Name of the network
     #[arg(value_name = "NAME")]
     name: String,
 }

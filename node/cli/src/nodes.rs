@@ -43,6 +43,7 @@ pub(crate) enum NodeCommand {
         /// Also remove a running node, without handing over its replicas and volumes
         #[arg(short, long)]
         force: bool,
+        /// Names, ids or id prefixes
         #[arg(required = true, value_name = "NODE")]
         nodes: Vec<String>,
     },
@@ -84,8 +85,10 @@ pub(crate) struct UpdateFlags {
     /// Used only by constraints on node.role; every node accepts commands regardless of its role
     #[arg(long, value_enum)]
     role: Option<Role>,
+    /// Add or change a node label
     #[arg(long, value_name = "KEY=VALUE", value_parser = label)]
     label_add: Vec<(String, String)>,
+    /// Remove a node label
     #[arg(long, value_name = "KEY")]
     label_rm: Vec<String>,
     /// Name, id, id prefix or `self`

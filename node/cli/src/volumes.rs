@@ -35,6 +35,7 @@ pub(crate) enum VolumeCommand {
     /// covers one volume: archives of several volumes are consistent with each other only if the service is scaled to
     /// 0.
     Export {
+        /// Name of a volume or a conflict copy
         volume: String,
         /// Write to this file, which is replaced only by a complete archive [default: standard output]
         #[arg(short, long, value_name = "FILE")]
@@ -51,6 +52,7 @@ pub(crate) enum VolumeCommand {
     /// Scale the volume's services to 0 first. The volume and its service need not exist yet. Each import covers one
     /// volume.
     Import {
+        /// Name of the volume
         volume: String,
         /// A tar archive, plain or compressed with gzip or zstd [default: standard input]
         file: Option<PathBuf>,
@@ -74,6 +76,7 @@ pub(crate) enum VolumeCommand {
     /// service starts with an empty volume.
     #[command(alias = "take")]
     ForcePromote {
+        /// Name of a replicated volume
         volume: String,
         /// The host whose data is used [default: this node]
         #[arg(long, value_name = "HOST")]

@@ -195,7 +195,7 @@ pub(crate) struct CreateFlags {
     /// Placement constraint, such as node.labels.disk==ssd
     #[arg(long, value_name = "EXPRESSION")]
     pub(crate) constraint: Vec<String>,
-    /// type=bind|volume|tmpfs,source=…,target=…[,readonly]
+    /// Mount a host path, volume or tmpfs: type=bind|volume|tmpfs,source=…,target=…[,readonly]
     #[arg(long, value_name = "MOUNT", value_parser = values::mount)]
     pub(crate) mount: Vec<Value>,
     /// Publish a port: [PUBLISHED:]TARGET[/udp] on every node, or mode=host,target=80[,published=8080][,protocol=udp]
@@ -213,9 +213,10 @@ pub(crate) struct CreateFlags {
     pub(crate) config: Vec<AssetMount>,
     #[command(flatten)]
     pub(crate) shared: SharedFlags,
-    /// Image to run, followed by the command's arguments
+    /// Image to run
     #[arg(value_name = "IMAGE")]
     pub(crate) image: String,
+    /// Command and arguments, which replace the image's
     #[arg(value_name = "ARG", trailing_var_arg = true, allow_hyphen_values = true)]
     pub(crate) args: Vec<String>,
 }
