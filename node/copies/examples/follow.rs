@@ -55,7 +55,7 @@ fn follow(
 
     // The initial fill needs no freeze.
     for _ in 0..2 {
-        original.stir()?;
+        original.prescan()?;
         let mut stream = Vec::new();
         let difference = original.difference(&mut stream, None)?;
         copy.fill(&mut stream.as_slice(), &mut |_| {})?;
@@ -64,7 +64,7 @@ fn follow(
     let mut freeze_times = Vec::new();
     for round in 0..rounds {
         let started = Instant::now();
-        let differs = original.stir()?;
+        let differs = original.prescan()?;
         let prescan_time = started.elapsed();
         if !differs {
             println!("{round}: no changes, pre-scan took {prescan_time:.1?}");
@@ -76,7 +76,7 @@ fn follow(
             original.difference(&mut stream, None)?
         } else {
             let frozen = freezer.freeze(&[group.into()], Duration::from_secs(2))?;
-            original.moment(frozen, &mut stream, None)?
+            original.frozen_difference(frozen, &mut stream, None)?
         };
         let written = started.elapsed();
         freeze_times.push(difference.frozen_for);

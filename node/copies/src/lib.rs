@@ -11,11 +11,11 @@
 //! # use std::time::{Duration, Instant};
 //! # fn round(original: &mut copies::Original, freezer: &mut copies::Freezer, group: std::path::PathBuf,
 //! #     copy: &mut copies::Copy, position: copies::Position) -> Result<(), Box<dyn std::error::Error>> {
-//! if original.stir()? {
+//! if original.prescan()? {
 //!     let mut stream = Vec::new();
 //!     let until = Instant::now() + Duration::from_millis(500);
 //!     let frozen = freezer.freeze(&[group], Duration::from_millis(500))?;
-//!     let difference = original.moment(frozen, &mut stream, Some(until))?;
+//!     let difference = original.frozen_difference(frozen, &mut stream, Some(until))?;
 //!     copy.round(&mut stream.as_slice(), position)?;
 //!     original.accept(difference);
 //! }
@@ -37,7 +37,7 @@
 //! | seal | the fingerprint of a copy's metadata, which reveals changes made by other processes |
 //! | group | volumes that are replicated as one unit, from a [`Source`] to a [`Target`] |
 //! | inventory | a copy's contents, as page hashes |
-//! | pre-scan | writeback of changed pages without a freeze ([`Original::stir`]), so that later writes change timestamps |
+//! | pre-scan | writeback of changed pages without a freeze ([`Original::prescan`]), so that later writes change timestamps |
 //! | settled | describes a timestamp that any later write is guaranteed to change |
 //! | stash | temporary hard links that preserve moved files while their old names are reused |
 //! | guard | the process that thaws frozen containers if the process that froze them is killed |

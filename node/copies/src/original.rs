@@ -3,7 +3,7 @@
 //! Timestamps determine which files must be reread, but they are unreliable in two ways. A write through `mmap` updates
 //! the time only if it is the first write to a page since that page's writeback. And the file system's clock has a
 //! granularity of several milliseconds, within which a second write leaves no trace. A stamp is therefore trusted only
-//! if it is **settled**: the clock had advanced past it, then all pages were written back ([`Original::stir`] does this
+//! if it is **settled**: the clock had advanced past it, then all pages were written back ([`Original::prescan`] does this
 //! without a freeze), and the stamp was still the same when the file was read afterwards. Any later write changes it.
 //! Stamps are compared only for equality, never for order, so setting the clock back does no harm.
 //!
@@ -130,7 +130,7 @@ impl Original {
     ///
     /// # Errors
     /// When the directory cannot be read.
-    pub fn stir(&mut self) -> Result<bool, Error> {
+    pub fn prescan(&mut self) -> Result<bool, Error> {
         let tree = Tree::open(&self.root)?;
         let mut known = 0;
         let started = SystemTime::now();
@@ -188,7 +188,7 @@ impl Original {
         Ok(())
     }
 
-    /// Makes the next [`Original::stir`] or [`Original::difference`] read every file again that was last read within a minute of
+    /// Makes the next [`Original::prescan`] or [`Original::difference`] read every file again that was last read within a minute of
     /// its change. Call it when the writers have stopped, before the final round: a write may have been in flight at that read.
     pub fn distrust_recent(&mut self) {
         self.prescanned.retain(|_, prescanned| prescanned.confirmed);
@@ -218,7 +218,7 @@ impl Original {
     ///
     /// # Errors
     /// As [`Original::difference`], and [`Error::Thawed`] when a writer was thawed before all changes were read.
-    pub fn moment(
+    pub fn frozen_difference(
         &self,
         frozen: Frozen<'_>,
         out: &mut dyn Write,

@@ -41,7 +41,7 @@ pub fn snapshot(
     let mut original = Original::new(data);
     let (mut copied, mut last_failure) = (0, String::new());
     for at_most in FREEZES.map(Duration::from_millis) {
-        original.stir()?;
+        original.prescan()?;
         let earlier = copied;
         let source = &mut original;
         let filled = piped(
@@ -54,7 +54,7 @@ pub fn snapshot(
             },
         )?;
         original.accept(filled);
-        original.stir()?;
+        original.prescan()?;
         let mut result = Err(Error::Thawed);
         let frozen = writers.with_frozen(at_most, &mut |frozen| {
             let until = frozen.as_ref().map(|frozen| frozen.since() + at_most);
@@ -81,7 +81,7 @@ fn last_round(
         original.distrust_recent();
     }
     let write = move |out: &mut dyn Write| match frozen {
-        Some(frozen) => original.moment(frozen, out, until),
+        Some(frozen) => original.frozen_difference(frozen, out, until),
         None => original.difference(out, None),
     };
     piped(write, |from| copy.round(from, Position::default())).map(drop)

@@ -53,14 +53,14 @@ impl Source {
         Self { originals: first.into_iter().chain(originals).collect() }
     }
 
-    /// Runs [`Original::stir`] for each volume, and returns whether any may have changed.
+    /// Runs [`Original::prescan`] for each volume, and returns whether any may have changed.
     ///
     /// # Errors
     /// When a directory cannot be read.
-    pub fn stir(&mut self) -> Result<bool, Error> {
+    pub fn prescan(&mut self) -> Result<bool, Error> {
         let mut differs = false;
         for original in &mut self.originals {
-            differs |= original.stir()?;
+            differs |= original.prescan()?;
         }
         Ok(differs)
     }
@@ -85,8 +85,8 @@ impl Source {
     /// Writes the difference to `out`, and thaws the writers as soon as the last volume is read.
     ///
     /// # Errors
-    /// See [`Original::moment`].
-    pub fn moment(
+    /// See [`Original::frozen_difference`].
+    pub fn frozen_difference(
         &self,
         frozen: Frozen<'_>,
         out: &mut dyn Write,

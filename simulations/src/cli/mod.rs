@@ -13,12 +13,12 @@ mod fleet;
 mod membership_only;
 mod outage;
 mod output;
+mod probe_soak;
 mod random;
 mod replay;
 mod run_flags;
 mod scenario;
 mod soak;
-mod vigil;
 mod watch;
 mod watch_flags;
 
@@ -108,7 +108,8 @@ pub enum Simulate {
     /// Check that the gossip model agrees with real chitchat.
     Fidelity(fidelity::FidelityFlags),
     /// Test the failure detector for false positives over hours of probing on lossy links.
-    Vigil(vigil::VigilFlags),
+    #[command(alias = "vigil")]
+    ProbeSoak(probe_soak::ProbeSoakFlags),
     /// Crash a fraction of a very large cluster, simulated with real nodes that share views.
     Fleet(fleet::FleetFlags),
     /// Compare autoscaling with Kubernetes' default autoscaler.
@@ -156,7 +157,7 @@ pub fn run(
         Simulate::Soak(flags) => soak::run(&flags, program),
         Simulate::Replay(flags) => replay::run(&flags, program),
         Simulate::Fidelity(flags) => fidelity::run(&flags),
-        Simulate::Vigil(flags) => vigil::run(&flags),
+        Simulate::ProbeSoak(flags) => probe_soak::run(&flags),
         Simulate::Fleet(flags) => fleet::run(&flags, program),
         Simulate::Scaling => {
             outln!("{}", crate::workloads::scaling::table());

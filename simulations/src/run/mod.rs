@@ -104,8 +104,8 @@ pub struct Run {
     /// Replies to all commands, until the caller removes them.
     pub replies: BTreeMap<CommandNo, Result<Reply, CommandError>>,
     seed: u64,
-    todo: BTreeMap<u64, RunnerEvent>,
-    next_todo: u64,
+    events: BTreeMap<u64, RunnerEvent>,
+    next_event: u64,
     faults: SimRng,
     mix: Option<Mix>,
     healed: bool,
@@ -137,8 +137,8 @@ impl Run {
             operators: Operators::new(operators, spec.max_services, spec.max_replicas),
             replies: BTreeMap::new(),
             seed: spec.seed,
-            todo: BTreeMap::new(),
-            next_todo: 0,
+            events: BTreeMap::new(),
+            next_event: 0,
             faults: SimRng::new(spec.seed, Stream::Faults),
             mix: None,
             healed: true,
@@ -165,10 +165,10 @@ impl Run {
         run
     }
 
-    fn plan(&mut self, at: At, todo: RunnerEvent) {
-        self.next_todo += 1;
-        self.todo.insert(self.next_todo, todo);
-        self.world.schedule(at, self.next_todo);
+    fn plan(&mut self, at: At, event: RunnerEvent) {
+        self.next_event += 1;
+        self.events.insert(self.next_event, event);
+        self.world.schedule(at, self.next_event);
     }
 
     /// Installs a watcher for the rest of the run.
@@ -239,9 +239,9 @@ impl Run {
 
     fn step(&mut self) {
         if let Some(number) = self.world.step()
-            && let Some(todo) = self.todo.remove(&number)
+            && let Some(event) = self.events.remove(&number)
         {
-            self.act(todo);
+            self.act(event);
         }
         self.observe();
     }
@@ -275,8 +275,8 @@ impl Run {
         self.observe();
     }
 
-    fn act(&mut self, todo: RunnerEvent) {
-        match todo {
+    fn act(&mut self, event: RunnerEvent) {
+        match event {
             RunnerEvent::Boot(host) => self.world.start_process(host),
             RunnerEvent::Tick => {
                 self.world.write_volumes();

@@ -106,7 +106,7 @@ impl Host {
     }
 
     /// Returns the simulation time at which the host's monotonic clock shows `instant`.
-    pub fn moment(&self, instant: Instant) -> At {
+    pub fn time_of(&self, instant: Instant) -> At {
         At(instant.0.saturating_sub(self.uptime_ms).saturating_mul(1_000))
     }
 

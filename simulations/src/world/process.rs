@@ -190,7 +190,7 @@ impl World {
 
     fn plan_wake(&mut self, ix: HostIx) {
         let Some(process) = self.hosts[ix.i()].process.as_ref() else { return };
-        let deadline = self.hosts[ix.i()].moment(process.core.next_wake());
+        let deadline = self.hosts[ix.i()].time_of(process.core.next_wake());
         // An overdue core is woken one millisecond later, because time must pass between two ticks.
         let at = deadline.max(self.now + self.throttled_for(ix).max(Span::ms(1)));
         if process.wake_at.is_none_or(|wake| at < wake) {
@@ -329,7 +329,7 @@ impl World {
             return;
         };
         if let Some((back, damaged)) = host.torn.take() {
-            self.tear(ix, back, damaged);
+            self.tear_write(ix, back, damaged);
             return;
         }
         let Some(write) = process.writing.pop_front() else { return };
@@ -375,7 +375,7 @@ impl World {
     }
 
     /// Simulates a power failure during a write. Transactions are atomic, so the write is lost entirely.
-    fn tear(&mut self, ix: HostIx, back: Span, damaged: bool) {
+    fn tear_write(&mut self, ix: HostIx, back: Span, damaged: bool) {
         if let Some(process) = self.hosts[ix.i()].process.as_mut() {
             process.writing.clear();
         }

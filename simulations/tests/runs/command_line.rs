@@ -21,6 +21,7 @@ fn released_flag_names_remain_aliases() {
     for (old, new) in [
         ("random --seed 1 --tell", "random --seed 1 --verbose"),
         ("run --tell --back 5", "run --verbose --restart-after 5"),
+        ("vigil", "probe-soak"),
         ("fleet --tell", "fleet --verbose"),
         ("soak --seed 1 --count 1 --folder out", "soak --seed 1 --count 1 --output-dir out"),
     ] {

@@ -23,7 +23,7 @@ impl InFlight {
         (0..FILES).for_each(|n| fs::write(volume.join(n.to_string()), "new").unwrap());
         let copy = Copy::open(&dir.path().join("copy"), &dir.path().join("beside")).unwrap();
         let mut this = Self { original: Original::new(&volume), copy, dir };
-        while this.original.stir().unwrap() {
+        while this.original.prescan().unwrap() {
             this.round();
         }
         // No portable system call changes content without changing the stamp, so the past is rewritten instead.
@@ -34,7 +34,7 @@ impl InFlight {
         let known = this.original.known.get_mut(&RelPath(b"7"[..].into())).unwrap();
         let RemoteState::File(body) = &mut known.state else { panic!("not a file") };
         body.pages = Arc::new(old);
-        assert!(!this.original.stir().unwrap());
+        assert!(!this.original.prescan().unwrap());
         this
     }
 
@@ -57,11 +57,11 @@ impl InFlight {
 fn a_file_is_read_again_once_when_its_stamp_is_old() {
     let mut volume = InFlight::new();
     volume.original.longest_write = Duration::ZERO;
-    assert!(volume.original.stir().unwrap());
+    assert!(volume.original.prescan().unwrap());
     assert_eq!(volume.round(), 1, "unchanged files are not part of the round");
     assert_eq!(fs::read(volume.copied()).unwrap(), b"new");
     volume.original.distrust_recent();
-    assert!(!volume.original.stir().unwrap(), "confirmed stamps stay trusted");
+    assert!(!volume.original.prescan().unwrap(), "confirmed stamps stay trusted");
 }
 
 #[test]
@@ -69,7 +69,7 @@ fn a_final_round_reads_all_recent_files() {
     for prescans in [true, false] {
         let mut volume = InFlight::new();
         volume.original.distrust_recent();
-        assert!(!prescans || volume.original.stir().unwrap());
+        assert!(!prescans || volume.original.prescan().unwrap());
         assert_eq!(volume.round(), FILES as u64);
         assert_eq!(fs::read(volume.copied()).unwrap(), b"new");
     }

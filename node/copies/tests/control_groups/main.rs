@@ -261,9 +261,9 @@ fn volumes_of_a_group_are_read_consistently() {
         target.inventory(&mut inventory).unwrap();
         let mut source = Source::from_inventory(&sources, &mut inventory.as_slice()).unwrap();
         for round in 0..5 {
-            source.stir().unwrap();
+            source.prescan().unwrap();
             let (frozen, mut stream) = (freezer.freeze(&[group.path()], LONG).unwrap(), Vec::new());
-            let difference = source.moment(frozen, &mut stream, None).unwrap();
+            let difference = source.frozen_difference(frozen, &mut stream, None).unwrap();
             target.round_within(u64::MAX, &mut &stream[..], Position { epoch: 1, round }).unwrap();
             source.accept(difference);
             assert_consistent(&targets[0].data.join("log"), &targets[1].data.join("log"));
@@ -272,7 +272,7 @@ fn volumes_of_a_group_are_read_consistently() {
         // The end of the stream is held back until the freeze is known to have lasted.
         let (frozen, mut stream) = (freezer.freeze(&[group.path()], LONG).unwrap(), Vec::new());
         group.pause(false);
-        assert!(source.moment(frozen, &mut stream, None).is_err());
+        assert!(source.frozen_difference(frozen, &mut stream, None).is_err());
         assert!(target.round_within(u64::MAX, &mut &stream[..], Position::default()).is_err());
     });
 }

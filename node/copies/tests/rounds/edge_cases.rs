@@ -14,7 +14,7 @@ use crate::pair::Pair;
 /// Replicates until the pre-scan finds no changes, which requires stamps to be a few milliseconds old.
 fn settle(pair: &mut Pair) {
     let started = Instant::now();
-    while pair.original.stir().unwrap() {
+    while pair.original.prescan().unwrap() {
         assert!(started.elapsed() < Duration::from_secs(30), "the volume never settles");
         pair.replicate_and_accept();
         std::thread::sleep(Duration::from_millis(5));
@@ -35,7 +35,7 @@ fn mmap_writes_are_detected() {
     assert_ne!(memory, libc::MAP_FAILED);
     let memory = memory.cast::<u8>();
     for value in 2..12 {
-        pair.original.stir().unwrap();
+        pair.original.prescan().unwrap();
         // SAFETY: the memory is mapped, and nothing else in this process accesses it.
         unsafe { memory.write_volatile(value) };
         let mut stream = Vec::new();
@@ -69,7 +69,7 @@ fn change_with_restored_mtime_is_detected() {
         assert_eq!(fs::read_to_string(pair.in_copy("file")).unwrap(), text);
     }
     settle(&mut pair);
-    assert!(!pair.original.stir().unwrap());
+    assert!(!pair.original.prescan().unwrap());
 }
 
 #[test]
@@ -164,7 +164,7 @@ fn copy_growth_is_limited() {
     let mut pair = Pair::in_memory();
     let mut round = 0;
     let mut within = |pair: &mut Pair, max_growth: u64| {
-        pair.original.stir().unwrap();
+        pair.original.prescan().unwrap();
         let mut stream = Vec::new();
         let difference = pair.original.difference(&mut stream, None).unwrap();
         assert!(stream.len() < 100_000, "{}", stream.len());

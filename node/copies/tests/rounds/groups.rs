@@ -80,7 +80,7 @@ impl VolumeGroup {
 
     /// A successful round must leave equal, intact copies.
     pub(crate) fn round(&mut self) -> Result<(), Error> {
-        self.source.stir().unwrap();
+        self.source.prescan().unwrap();
         let mut stream = Vec::new();
         let difference = self.source.difference(&mut stream, None).unwrap();
         self.apply(u64::MAX, &mut stream.as_slice())?;

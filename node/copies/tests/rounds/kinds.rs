@@ -28,7 +28,7 @@ fn all_file_types_are_replicated_with_their_metadata() {
     sparse.write_all_at(b"island", 1 << 38).unwrap();
     sparse.set_len(1 << 39).unwrap();
 
-    pair.original.stir().unwrap();
+    pair.original.prescan().unwrap();
     let mut stream = Vec::new();
     let difference = pair.original.difference(&mut stream, None).unwrap();
     assert_eq!(difference.skipped, 1, "the socket");

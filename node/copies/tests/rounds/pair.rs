@@ -48,7 +48,7 @@ impl Pair {
 
     /// Runs one round, and asserts that both sides are equal.
     pub(crate) fn replicate(&mut self) -> Difference {
-        self.original.stir().unwrap();
+        self.original.prescan().unwrap();
         let mut stream = Vec::new();
         let difference = self.original.difference(&mut stream, None).unwrap();
         self.round += 1;

@@ -219,7 +219,7 @@ impl JobContext {
         stream.send(&Response::Fill).await?;
         let (mut out, frames) = pipe::writer();
         let comparing = stream.with_sending(move |SenderState { source, .. }| {
-            source.stir().map_err(failure)?;
+            source.prescan().map_err(failure)?;
             let difference = source.difference(&mut out, None).map_err(failure)?;
             out.flush().map_err(failure)?;
             let bytes = difference.changed_bytes;
@@ -294,7 +294,7 @@ impl SenderState {
         force: bool,
         limit: Duration,
     ) -> Result<Snapshot, Failure> {
-        if !self.source.stir().map_err(failure)? && !force {
+        if !self.source.prescan().map_err(failure)? && !force {
             return Ok(Snapshot::Unchanged);
         }
         let mut bytes = Vec::new();
@@ -304,7 +304,7 @@ impl SenderState {
             freezer.with(|freezer| {
                 let until = Instant::now() + limit;
                 match freezer.freeze(cgroups, limit) {
-                    Ok(frozen) => self.source.moment(frozen, &mut bytes, Some(until)),
+                    Ok(frozen) => self.source.frozen_difference(frozen, &mut bytes, Some(until)),
                     Err(FreezeError::Gone(_) | FreezeError::Timeout(_)) => Err(Error::Thawed),
                     Err(error) => Err(Error::Freeze(error)),
                 }

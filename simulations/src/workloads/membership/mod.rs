@@ -9,8 +9,8 @@
 mod cluster;
 mod format;
 mod net;
+mod probe_soak;
 mod tracking;
-mod vigil;
 
 use std::time::Instant;
 
@@ -19,7 +19,7 @@ use serde::Serialize;
 use self::cluster::Cluster;
 pub use self::format::table;
 pub use self::net::{SentCounts, Traffic};
-pub use self::vigil::{ProbeSoakReport, ProbeSoakSpec, run_probe_soak};
+pub use self::probe_soak::{ProbeSoakReport, ProbeSoakSpec, run_probe_soak};
 
 /// Deadline for all nodes to see each other. The run continues even if it is missed.
 const JOIN_WITHIN_MS: u64 = 120_000;

@@ -127,7 +127,7 @@ impl World {
         let until = |(name, lease): (&String, &Lease)| {
             // Until a new process knows a lease, the previous process's deadline applies.
             let known = lease.until != Instant::default();
-            let until = if known { host.moment(lease.until) } else { *before.get(name)? };
+            let until = if known { host.time_of(lease.until) } else { *before.get(name)? };
             Some((name.clone(), until))
         };
         host.leases = leases.iter().filter_map(until).collect();
@@ -167,7 +167,7 @@ impl World {
         let Some(driver) = host.process.as_ref().map(|process| &process.volumes) else { return };
         let wake = driver.replicator.as_ref().and_then(Replicator::next_wake);
         // The machine's clock has whole milliseconds.
-        let wake = wake.map(|wake| host.moment(wake).max(now + Span::ms(1)));
+        let wake = wake.map(|wake| host.time_of(wake).max(now + Span::ms(1)));
         let next = driver.jobs.values().map(|job| job.due).chain(wake).min();
         self.driver(ix).into_iter().for_each(|driver| driver.poll_at = None);
         next.into_iter().for_each(|next| self.plan_volume_poll(ix, next));

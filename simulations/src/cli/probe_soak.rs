@@ -1,4 +1,4 @@
-//! `vigil`: tests the failure detector for false positives over hours of probing on lossy links.
+//! `probe-soak`: tests the failure detector for false positives over hours of probing on lossy links.
 
 use clap::Args;
 
@@ -7,7 +7,7 @@ use crate::kernel::time::Span;
 use crate::workloads::membership::{ProbeSoakSpec, run_probe_soak};
 
 #[derive(Args, Clone, Debug)]
-pub struct VigilFlags {
+pub struct ProbeSoakFlags {
     /// Number of hosts.
     #[arg(long, default_value_t = 1000, value_parser = clap::value_parser!(u32).range(2..=10_000))]
     hosts: u32,
@@ -29,7 +29,7 @@ pub struct VigilFlags {
     seed: u64,
 }
 
-pub(super) fn run(flags: &VigilFlags) -> CommandStatus {
+pub(super) fn run(flags: &ProbeSoakFlags) -> CommandStatus {
     let spec = ProbeSoakSpec {
         seed: flags.seed,
         hosts: flags.hosts,
