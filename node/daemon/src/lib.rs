@@ -14,6 +14,7 @@ mod error_chain;
 mod generic;
 pub mod hosts;
 pub mod images;
+mod lock;
 pub mod logs;
 pub mod metrics;
 pub mod network;

@@ -2,8 +2,10 @@
 //! the same spec.
 
 use std::collections::VecDeque;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 use std::time::{Duration, Instant};
+
+use crate::lock::locked;
 
 /// A client sends its update right after the lookup.
 const TTL: Duration = Duration::from_secs(30);
@@ -14,14 +16,14 @@ pub(crate) struct FailedLookups(Mutex<VecDeque<(String, Instant)>>);
 
 impl FailedLookups {
     pub(crate) fn add(&self, name: &str) {
-        let mut failed = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut failed = locked(&self.0);
         failed.push_front((name.to_owned(), Instant::now()));
         failed.truncate(MAX_ENTRIES);
     }
 
     /// Each failure accounts for one request.
     pub(crate) fn take(&self, name: &str) -> bool {
-        let mut failed = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut failed = locked(&self.0);
         failed.retain(|(_, at)| at.elapsed() < TTL);
         let position = failed.iter().position(|(failed, _)| failed == name);
         position.and_then(|position| failed.remove(position)).is_some()

@@ -4,7 +4,7 @@
 //! drain is one event, which is extended as the host's replicas start elsewhere.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
 use membership::id::{NodeId, ServiceId};
@@ -18,6 +18,7 @@ use tokio::sync::broadcast::error::RecvError;
 
 use crate::api::backend::{Backend, TaskQuery};
 use crate::api::event_log::now_wall;
+use crate::lock::locked;
 
 /// Number of events kept. The oldest is dropped first.
 const MAX_EVENTS: usize = 200;
@@ -128,7 +129,7 @@ impl Timeline {
     }
 
     fn history(&self) -> MutexGuard<'_, History> {
-        self.history.lock().unwrap_or_else(PoisonError::into_inner)
+        locked(&self.history)
     }
 
     /// The recorded events and the task failures in the task history, newest first.

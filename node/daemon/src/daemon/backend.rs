@@ -2,7 +2,7 @@
 //! runtime or from the peer that runs the task.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -40,6 +40,7 @@ use crate::clock::wall_now;
 use crate::core_handle::{CoreHandle, node_stopping, send_command};
 use crate::docker_client::DockerClient;
 use crate::images::{ImageHolder, Images, RemoteImage};
+use crate::lock::locked;
 use crate::metrics::{Gauges, HostLoad, LoopTimings, RequestStats, ServiceHour};
 use crate::network::DriverStatus;
 use crate::runtime::Runtime;
@@ -266,7 +267,7 @@ impl Backend for LocalNode {
         let remarks = self.read(|node| node.network_remarks()).await.unwrap_or_default();
         let standing = self.read(|node| node.active_warnings()).await.unwrap_or_default();
         let of_specs = self.read(Node::spec_warnings).await.unwrap_or_default();
-        let local_status = self.local_status.lock().unwrap_or_else(PoisonError::into_inner);
+        let local_status = locked(&self.local_status);
         let profile =
             mine.as_ref().and_then(|m| m.profile.as_ref()).unwrap_or(&local_status.profile);
         StatusInfo {

@@ -1,7 +1,7 @@
 //! The problems that only a host itself can see, for `shoal status` on any node: frozen containers, full disks, its own warnings.
 
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use hyper::Method;
@@ -13,6 +13,7 @@ use serde_json::{Value, json};
 
 use super::local_status::LocalStatus;
 use crate::docker_client::{DockerClient, http};
+use crate::lock::locked;
 use crate::network::DriverStatus;
 use crate::status::HostReport;
 use crate::volume_admin::size_text;
@@ -65,7 +66,7 @@ impl Reporter {
     }
 
     fn local_status(&self) -> MutexGuard<'_, LocalStatus> {
-        self.local_status.lock().unwrap_or_else(PoisonError::into_inner)
+        locked(&self.local_status)
     }
 
     async fn query_engine(&self, path: &str) -> Option<Value> {

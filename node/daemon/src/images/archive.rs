@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io::{self, Read};
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use node::images::ImageDigest;
 use ring::digest::{Context, SHA256};
@@ -17,6 +17,7 @@ use serde::{Deserialize, Serialize};
 use super::cache::LayerCache;
 use super::engine::ImageInfo;
 use super::manifest::Manifest;
+use crate::lock::locked;
 
 const VERSION: u16 = 1;
 
@@ -38,10 +39,6 @@ pub(super) struct Archive {
     images: Mutex<BTreeMap<ImageDigest, Index>>,
     /// Held while files are added or deleted.
     write_lock: Mutex<()>,
-}
-
-fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 fn corrupt(text: String) -> io::Error {

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use node::images::ImageDigest;
@@ -18,6 +18,7 @@ use tokio::io::AsyncWriteExt;
 use tokio::time::Instant;
 
 use super::manifest::Manifest;
+use crate::lock::locked;
 
 /// Maximum cache size in bytes. The limit is lower if the disk has little free space.
 const MAX_BYTES: u64 = 10 * 1024 * 1024 * 1024;
@@ -66,7 +67,7 @@ impl LayerCache {
 
     fn index(&self) -> MutexGuard<'_, CacheIndex> {
         // No code panics while holding this lock.
-        self.index.lock().unwrap_or_else(PoisonError::into_inner)
+        locked(&self.index)
     }
 
     pub(super) fn path(&self, content: ImageDigest) -> PathBuf {

@@ -2,13 +2,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use membership::id::NodeId;
 use node::images::{ImageDigest, ImagePeer};
 use tokio::sync::watch;
 
 use super::manifest::Manifest;
+use crate::lock::locked;
 
 #[derive(Debug)]
 pub(super) struct FetchState {
@@ -24,11 +25,6 @@ pub(super) struct FetchState {
     from: Mutex<String>,
     /// The reason, once the fetch has been aborted.
     aborted: watch::Sender<Option<String>>,
-}
-
-/// Ignores poisoning: no code panics while holding these locks.
-fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl FetchState {

@@ -4,7 +4,7 @@
 //! hosts start at the same time, the image is simply pulled twice.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -14,6 +14,7 @@ use node::images::search::{preceding_pullers, pull_delay};
 use tokio::time::{Instant, sleep};
 
 use super::{Availability, FetchError, ImageQuery, Images};
+use crate::lock::locked;
 
 /// How many times a host defers to other hosts. If all their pulls fail, it pulls from the registry itself.
 const MAX_ROUNDS: usize = 3;
@@ -27,7 +28,7 @@ pub(super) struct ActivePulls(Arc<Mutex<BTreeMap<ImageDigest, usize>>>);
 impl ActivePulls {
     fn all(&self) -> MutexGuard<'_, BTreeMap<ImageDigest, usize>> {
         // No code panics while holding this lock.
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        locked(&self.0)
     }
 
     pub(super) fn is_active(&self, image: ImageDigest) -> bool {

@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use axum::Router;
 use axum::body::{Body, to_bytes};
@@ -24,6 +24,7 @@ use super::cache::BlobWriter;
 use super::fetch_state::FetchState;
 use super::loopback::error_response;
 use super::manifest::{MAX_MANIFEST_BYTES, Manifest};
+use crate::lock::locked;
 
 /// The registry's only repository. Engines check it for layers that they have pushed before.
 pub(super) const REPOSITORY: &str = "images";
@@ -43,11 +44,11 @@ pub(super) struct RegistryState {
 impl RegistryState {
     fn uploads(&self) -> std::sync::MutexGuard<'_, BTreeMap<u64, BlobWriter>> {
         // No code panics while holding this lock.
-        self.uploads.lock().unwrap_or_else(PoisonError::into_inner)
+        locked(&self.uploads)
     }
 
     fn fetches(&self) -> std::sync::MutexGuard<'_, BTreeMap<ImageDigest, Arc<FetchState>>> {
-        self.fetches.lock().unwrap_or_else(PoisonError::into_inner)
+        locked(&self.fetches)
     }
 
     /// Makes the image available to the engine until the guard is dropped. Returns `None` if it is already being

@@ -1,7 +1,7 @@
 //! Serves images to members from the layer cache. On the first request, the local engine fills the cache with a push.
 
 use std::io::SeekFrom;
-use std::sync::{Arc, LazyLock, MutexGuard, PoisonError};
+use std::sync::{Arc, LazyLock, MutexGuard};
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -22,6 +22,7 @@ use super::protocol::{Availability, BlobHeader, BlobRequest, ImageQuery};
 use super::registry::REPOSITORY;
 use super::removal::UnusedImages;
 use super::{Images, LOCAL_REGISTRY};
+use crate::lock::locked;
 
 /// Maximum number of concurrent layer uploads. Many hosts get an image faster from hosts that just received it than
 /// from one host that splits its bandwidth among them all.
@@ -102,7 +103,7 @@ impl Images {
         static START: LazyLock<std::time::Instant> = LazyLock::new(std::time::Instant::now);
         let ms = u64::try_from(START.elapsed().as_millis()).unwrap_or(u64::MAX);
         // No code panics while holding this lock.
-        (self.turns.lock().unwrap_or_else(PoisonError::into_inner), Instant(ms))
+        (locked(&self.turns), Instant(ms))
     }
 
     /// Returns whether this host serves a layer to a member, instead of leaving that to earlier recipients. With

@@ -2,7 +2,7 @@
 //! counts.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 use futures_util::StreamExt;
 use membership::id::TaskId;
@@ -10,6 +10,7 @@ use node::io::{MeasureRequest, Measured};
 use node::spec::scale::Metric;
 
 use crate::docker_client::DockerClient;
+use crate::lock::locked;
 
 use super::usage::{self, CpuCounter};
 use super::{LoopTimings, MAX_CONCURRENT_QUERIES, Requests, UsageHistory};
@@ -41,7 +42,7 @@ impl Gauges {
 
     fn meters(&self) -> MutexGuard<'_, Meters> {
         // No code panics while holding the lock.
-        self.meters.lock().unwrap_or_else(PoisonError::into_inner)
+        locked(&self.meters)
     }
 
     /// Takes the requested measurements, omitting any that cannot be read.

@@ -1,13 +1,14 @@
 //! Per-minute usage history of this host and its services over the last hour. Counters are sampled once a minute.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
 use membership::wire::Versioned;
 use serde::{Deserialize, Serialize};
 
 use super::HostLoad;
+use crate::lock::locked;
 
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(60);
 const MAX_SAMPLES: usize = 61;
@@ -59,7 +60,7 @@ pub(crate) struct UsageHistory(Mutex<Samples>);
 impl UsageHistory {
     fn samples(&self) -> MutexGuard<'_, Samples> {
         // No code panics while holding the lock.
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        locked(&self.0)
     }
 
     /// Samples the host's usage for as long as the node runs.

@@ -1,11 +1,12 @@
 //! Counters for the HTTP requests that this node proxies to services.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
 use super::RequestLoad;
 use super::histogram::Histogram;
+use crate::lock::locked;
 
 /// Request statistics of one service.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -25,7 +26,7 @@ pub struct Requests(Mutex<BTreeMap<String, RequestStats>>);
 impl Requests {
     fn all(&self) -> MutexGuard<'_, BTreeMap<String, RequestStats>> {
         // No code panics while holding the lock.
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        locked(&self.0)
     }
 
     fn update(&self, service: &str, update: impl FnOnce(&mut RequestStats)) {

@@ -1,10 +1,11 @@
 //! Metrics that show whether the node keeps up: the core loop's queue lengths, timer lateness and disk write latency.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
 use super::histogram::{self, Histogram};
 use super::text::{Kind, Page};
+use crate::lock::locked;
 
 /// The lengths of the core loop's input queues.
 #[derive(Clone, Copy, Debug, Default)]
@@ -29,7 +30,7 @@ pub struct LoopTimings(Mutex<TimingData>);
 impl LoopTimings {
     fn data(&self) -> MutexGuard<'_, TimingData> {
         // No code panics while holding the lock.
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        locked(&self.0)
     }
 
     /// Records how late the loop handled a deadline.

@@ -6,11 +6,12 @@ use std::collections::BTreeMap;
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 
 use hyper::Method;
 
 use crate::docker_client::DockerClient;
+use crate::lock::locked;
 
 /// Cached cgroup paths, by container id.
 static CGROUP_CACHE: Mutex<BTreeMap<String, Cgroups>> = Mutex::new(BTreeMap::new());
@@ -52,7 +53,7 @@ async fn with_cgroups<T>(
     container: &str,
     read: impl Fn(&Cgroups) -> Option<T>,
 ) -> Option<T> {
-    let cache = || CGROUP_CACHE.lock().unwrap_or_else(PoisonError::into_inner);
+    let cache = || locked(&CGROUP_CACHE);
     if let Some(found) = cache().get(container).and_then(&read) {
         return Some(found);
     }

@@ -9,6 +9,8 @@ use std::sync::{Arc, Mutex, MutexGuard};
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
+use crate::lock::locked;
+
 /// Maximum number of open client connections. Further connections wait in the accept queue.
 const MAX_CONNECTIONS: usize = 10_000;
 /// File descriptors reserved for everything else.
@@ -53,7 +55,7 @@ impl ConnectionLimiter {
 
     fn taken(&self) -> MutexGuard<'_, BTreeMap<IpAddr, usize>> {
         // The counts are consistent after every statement, so poisoning is harmless.
-        self.taken.lock().unwrap_or_else(|poisoned| poisoned.into_inner())
+        locked(&self.taken)
     }
 
     /// Waits for a free permit. Returns `None` if the semaphore is closed.

@@ -7,9 +7,11 @@ use std::collections::BTreeMap;
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 
 use redb::StorageBackend;
+
+use crate::lock::locked;
 
 const PAGE: u64 = 4096;
 
@@ -35,7 +37,7 @@ impl Overlay {
 
     fn state(&self) -> MutexGuard<'_, State> {
         // A panic under the lock leaves only complete pages, and the check fails after a panic anyway.
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        locked(&self.state)
     }
 
     fn page(&self, state: &State, number: u64) -> io::Result<Box<[u8]>> {

@@ -17,7 +17,8 @@ use tracing::{info, warn};
 
 use super::messages::{Failure, FailureKind, Status};
 use super::transfers::{CHUNK_BYTES, Event};
-use super::{VolumeAdmin, blocking, locked, size_text};
+use super::{VolumeAdmin, blocking, size_text};
+use crate::lock::locked;
 use crate::volumes::disk_space;
 use crate::volumes::engine::{Volume, VolumeDirs};
 

@@ -16,7 +16,7 @@ mod restore;
 mod transfers;
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use gossip::{BlobCall, GossipHandle};
 use membership::time::Millis;
@@ -110,11 +110,6 @@ pub(crate) fn size_text(bytes: u64) -> String {
         tenths if tenths % 10 == 0 => format!("{} {}", tenths / 10, UNITS[unit]),
         tenths => format!("{}.{} {}", tenths / 10, tenths % 10, UNITS[unit]),
     }
-}
-
-fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    // No code panics while it holds one of these locks.
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Runs disk work on a thread that may block.

@@ -16,8 +16,9 @@ use tracing::{debug, info};
 
 use super::messages::{Failure, FailureKind};
 use super::transfers::Incoming;
-use super::{VolumeAdmin, blocking, locked};
+use super::{VolumeAdmin, blocking};
 use crate::clock::wall_now;
+use crate::lock::locked;
 use crate::rfc3339;
 use crate::volumes::engine::{Volume, VolumeDirs, check_name};
 use crate::volumes::{disk_space, pipe};

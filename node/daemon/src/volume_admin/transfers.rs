@@ -15,8 +15,8 @@ use membership::wire;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout};
 
-use super::locked;
 use super::messages::{DATA_TAG, Failure, Request, Status};
+use crate::lock::locked;
 use crate::rate::BandwidthLimiter;
 
 /// Maximum data size of one event.

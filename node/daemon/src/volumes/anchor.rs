@@ -19,8 +19,8 @@ use tracing::{debug, warn};
 
 use super::anchor_image::{self, EXECUTABLE, REPOSITORY, TAG};
 use super::engine::{Container, Engine};
-use super::locked;
 use crate::docker_client::DockerClient;
+use crate::lock::locked;
 use crate::owner::Owner;
 
 /// The anchor's label, whose value is the node ID. The anchor lacks [`label::NODE`], so the runtime does not take it

@@ -12,8 +12,9 @@ use serde_json::json;
 use tracing::{info, warn};
 
 use super::engine::VolumeDirs;
-use super::{JobContext, blocking, disk_space, failure, locked};
+use super::{JobContext, blocking, disk_space, failure};
 use crate::clock::wall_now;
+use crate::lock::locked;
 use crate::rfc3339;
 
 /// The label of a volume that was created as a copy.

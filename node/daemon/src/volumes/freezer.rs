@@ -7,7 +7,8 @@ use std::sync::{Arc, Mutex};
 
 use copies::Freezer;
 
-use super::{GUARD, locked};
+use super::GUARD;
+use crate::lock::locked;
 
 /// The file in the data directory that lists the frozen control groups.
 const LIST: &str = "frozen";

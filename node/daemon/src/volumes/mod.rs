@@ -16,7 +16,7 @@ mod status;
 mod transfer;
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use gossip::{BlobCall, GossipHandle};
@@ -148,11 +148,6 @@ type AssignmentWatch = watch::Receiver<Arc<VolumeAssignments>>;
 
 fn failure(error: impl std::fmt::Display) -> Failure {
     Failure::Other(error.to_string())
-}
-
-fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    // No code panics while holding these locks.
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Runs disk work on a thread that may block.

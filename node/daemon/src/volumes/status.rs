@@ -8,7 +8,7 @@ use node::replication::Status;
 use serde::{Deserialize, Serialize};
 use tracing::info;
 
-use super::locked;
+use crate::lock::locked;
 
 /// The replication status of one volume on one host.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

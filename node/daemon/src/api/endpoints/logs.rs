@@ -6,7 +6,7 @@
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use axum::body::Body;
@@ -28,6 +28,7 @@ use crate::api::error::ApiError;
 use crate::api::event_log;
 use crate::api::read::filters::Params;
 use crate::api::state::Api;
+use crate::lock::locked;
 use crate::rfc3339;
 
 /// Lines buffered for a slow client before the pumps block.
@@ -177,7 +178,7 @@ struct ReportedNodes(Mutex<BTreeSet<NodeId>>);
 
 impl ReportedNodes {
     fn is_first(&self, node: NodeId) -> bool {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).insert(node)
+        locked(&self.0).insert(node)
     }
 }
 

@@ -15,6 +15,8 @@ use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
 use ring::hmac;
 use tokio::sync::Semaphore;
 
+use crate::lock::locked;
+
 /// Maximum number of hashes computed concurrently.
 const MAX_CONCURRENT: usize = 2;
 /// Maximum number of cached passwords. The cache is cleared when it is full.
@@ -52,7 +54,7 @@ impl PasswordVerifier {
         let text = [hash.as_bytes(), &[0], password].concat();
         let tag = hmac::sign(&self.key, &text).as_ref().to_vec();
         // The set is always consistent, so poisoning is harmless.
-        let verified = || self.verified.lock().unwrap_or_else(|poisoned| poisoned.into_inner());
+        let verified = || locked(&self.verified);
         if verified().contains(&tag) {
             return known.is_some();
         }

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::net::SocketAddrV4;
 use std::pin::{Pin, pin};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, Weak};
 use std::task::{Context, Poll, Wake, Waker};
 use std::time::Duration;
 
@@ -20,6 +20,8 @@ use hyper::{Request, Response};
 use hyper_util::rt::TokioIo;
 use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep};
+
+use crate::lock::locked;
 
 /// Idle timeout for pooled connections. It is below the shortest common server timeout (5 s in Node.js and Uvicorn),
 /// because a request that races with the close cannot always be retried.
@@ -198,9 +200,4 @@ async fn sweep(pool: Weak<Pool>) {
             return;
         }
     }
-}
-
-fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    // The state is consistent after every statement, so poisoning is harmless.
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

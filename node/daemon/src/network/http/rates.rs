@@ -9,6 +9,8 @@ use membership::id::ServiceId;
 use node::spec::routes::middleware::RateLimit;
 use tokio::time::Instant;
 
+use crate::lock::locked;
+
 /// Maximum number of token buckets. At the limit, full buckets are dropped; if there are none, all buckets are.
 const MAX_BUCKETS: usize = 65_536;
 
@@ -40,7 +42,7 @@ pub(super) struct InFlightGuard(Arc<RateLimiter>, LimitKey);
 impl RateLimiter {
     fn counts(&self) -> MutexGuard<'_, Counts> {
         // The counts are consistent after every statement, so poisoning is harmless.
-        self.counts.lock().unwrap_or_else(|poisoned| poisoned.into_inner())
+        locked(&self.counts)
     }
 
     /// Takes a token for a request, or returns the time until the next token.

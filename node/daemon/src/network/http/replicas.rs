@@ -24,6 +24,7 @@ use tokio::time::timeout;
 
 use super::pool::{Connection, Outgoing, Pool};
 use crate::error_chain::with_causes;
+use crate::lock::locked;
 
 /// Timeout for connecting to a replica.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -122,7 +123,7 @@ impl ReplicaClient {
 
     fn senders(&self) -> MutexGuard<'_, BTreeMap<SocketAddrV4, http2::SendRequest<Outgoing>>> {
         // The map is always consistent, so poisoning is harmless.
-        self.http2.lock().unwrap_or_else(|poisoned| poisoned.into_inner())
+        locked(&self.http2)
     }
 
     async fn http2_sender(

@@ -13,6 +13,8 @@ use node::io::network::config::{DesiredNetworkConfig, ServiceRoute};
 use node::spec::routes::{path::Path, rule};
 use tokio::time::Instant;
 
+use crate::lock::locked;
+
 /// How long an unreachable replica is avoided.
 const UNREACHABLE_PENALTY: Duration = Duration::from_secs(2);
 
@@ -85,7 +87,7 @@ pub(super) struct ReplicaGuard {
 impl LoadBalancer {
     fn counts(&self) -> MutexGuard<'_, Counts> {
         // The counts are consistent after every statement, so poisoning is harmless.
-        self.counts.lock().unwrap_or_else(|poisoned| poisoned.into_inner())
+        locked(&self.counts)
     }
 
     /// Picks a ready replica that is not in `tried`, or returns `None` if there is none.

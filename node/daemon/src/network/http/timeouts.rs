@@ -13,6 +13,7 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Instant, sleep_until};
 
+use crate::lock::locked;
 use crate::network::limits::ConnectionLimiter;
 
 /// Timeout for a TLS handshake and for a request head.
@@ -48,7 +49,7 @@ impl ConnectionTimer {
 
     fn state(&self) -> MutexGuard<'_, State> {
         // The state is consistent after every statement, so poisoning is harmless.
-        self.state.lock().unwrap_or_else(|poisoned| poisoned.into_inner())
+        locked(&self.state)
     }
 
     fn on_bytes(&self, bytes: &[u8]) {

@@ -20,6 +20,7 @@ use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout};
 
 use super::handler::LookupResult;
+use crate::lock::locked;
 
 /// Maximum number of concurrent upstream queries. Further queries get SERVFAIL.
 const MAX_CONCURRENT: usize = 256;
@@ -57,13 +58,13 @@ struct Server {
 impl Server {
     fn is_demoted(&self) -> bool {
         // The value is always consistent, so poisoning is harmless.
-        let silent = self.demoted_until.lock().unwrap_or_else(|poisoned| poisoned.into_inner());
+        let silent = locked(&self.demoted_until);
         silent.is_some_and(|until| until > Instant::now())
     }
 
     fn record(&self, answered: bool) {
         let until = (!answered).then(|| Instant::now() + DEMOTION_PERIOD);
-        *self.demoted_until.lock().unwrap_or_else(|poisoned| poisoned.into_inner()) = until;
+        *locked(&self.demoted_until) = until;
     }
 }
 
@@ -143,7 +144,7 @@ impl Upstream {
 
     fn named(&self, servers: &[IpAddr]) -> Option<Arc<Servers>> {
         // The map is always consistent, so poisoning is harmless.
-        let mut named = self.named.lock().unwrap_or_else(|poisoned| poisoned.into_inner());
+        let mut named = locked(&self.named);
         if let Some(known) = named.get(servers) {
             return Some(known.clone());
         }
@@ -164,7 +165,7 @@ impl Upstream {
     fn of_host(&self) -> Option<Arc<Servers>> {
         let changed = std::fs::metadata(&self.path).and_then(|file| file.modified()).ok();
         // The value is always consistent, so poisoning is harmless.
-        let mut known = self.known.lock().unwrap_or_else(|poisoned| poisoned.into_inner());
+        let mut known = locked(&self.known);
         match &*known {
             Some(known) if known.changed == changed => known.servers.clone(),
             _ => {

@@ -6,7 +6,7 @@
 //! has pulled need not be pulled again.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use bollard::errors::Error as BollardError;
@@ -20,6 +20,7 @@ use super::RuntimeState;
 use super::engine::Engine;
 use crate::docker_client::{CallError, READ_TIMEOUT};
 use crate::images::{FetchError, FetchOrPull, local_tag};
+use crate::lock::locked;
 
 /// Timeout for a pull.
 const PULL_TIMEOUT: Duration = Duration::from_secs(15 * 60);
@@ -64,7 +65,7 @@ impl Pulls {
 
     fn pull_of(&self, image: &str, auth: Option<&RegistryAuth>) -> Arc<tokio::sync::Mutex<Pull>> {
         // No code panics while holding this lock.
-        let mut images = self.images.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut images = locked(&self.images);
         if images.len() >= MAX_TRACKED {
             images.retain(|_, pull| Arc::strong_count(pull) > 1);
         }

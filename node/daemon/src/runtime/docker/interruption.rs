@@ -7,7 +7,7 @@
 //! harm.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 
 use bollard::models::ContainerInspectResponse;
 use membership::time::Wall;
@@ -17,6 +17,7 @@ use super::RuntimeState;
 use super::observe::engine_time;
 use crate::clock::wall_now;
 use crate::docker_client::{CallError, READ_TIMEOUT};
+use crate::lock::locked;
 
 /// Signals that are not stops: reload signals, and `docker kill`, which counts as a failure.
 const NON_STOP_SIGNALS: [Signal; 4] =
@@ -34,7 +35,7 @@ pub(super) struct StopSignals(Mutex<BTreeMap<String, i64>>);
 impl StopSignals {
     fn times(&self) -> MutexGuard<'_, BTreeMap<String, i64>> {
         // No code panics while holding this lock.
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        locked(&self.0)
     }
 
     pub(super) fn record(&self, container: &str, signal: i32, secs: i64) {

@@ -9,7 +9,7 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock};
 
 use async_trait::async_trait;
 use membership::id::TaskId;
@@ -25,6 +25,7 @@ use super::reports::Reports;
 use super::{HostError, HostInfo, MemoryFiles, Owner, Report, Runtime};
 use crate::docker_client::{CallError, DockerClient};
 use crate::images::Images;
+use crate::lock::locked;
 use crate::logs::{LogOptions, LogStream};
 
 mod create;
@@ -75,7 +76,7 @@ struct RuntimeState {
 impl RuntimeState {
     fn starting(&self) -> std::sync::MutexGuard<'_, BTreeMap<TaskId, bool>> {
         // No code panics while holding this lock.
-        self.starting.lock().unwrap_or_else(PoisonError::into_inner)
+        locked(&self.starting)
     }
 }
 

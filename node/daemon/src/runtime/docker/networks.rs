@@ -8,7 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Mutex, MutexGuard, OnceLock};
 use std::time::Duration;
 
 use bollard::models::{NetworkConnectRequest, NetworkCreateRequest, NetworkInspect};
@@ -26,6 +26,7 @@ use super::network_spec::{
 };
 use super::observe::owner_filter;
 use crate::docker_client::{CallError, READ_TIMEOUT, WRITE_TIMEOUT};
+use crate::lock::locked;
 use crate::network::underlay_mtu;
 
 /// The first engine version that can use nftables for its firewall.
@@ -104,7 +105,7 @@ pub(super) enum EngineNetworkError {
 impl Networks {
     fn pinned(&self) -> MutexGuard<'_, Vec<(NetworkId, Ipv4Addr)>> {
         // No code panics while holding this lock.
-        self.pinned.lock().unwrap_or_else(PoisonError::into_inner)
+        locked(&self.pinned)
     }
 
     /// Pins the networks on which a container is about to start.

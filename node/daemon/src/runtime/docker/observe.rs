@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::hash::{DefaultHasher, Hash, Hasher};
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 
 use bollard::models::{
     ContainerInspectResponse, ContainerStateStatusEnum, ContainerSummary,
@@ -23,6 +23,7 @@ use node::slot::{PortStatus, Protocol};
 
 use super::{RuntimeState, health, interruption};
 use crate::docker_client::{CallError, READ_TIMEOUT};
+use crate::lock::locked;
 use crate::runtime::{Owner, ownership};
 
 /// Maximum number of concurrent inspections during a listing.
@@ -68,7 +69,7 @@ impl ReportOrder {
 
     fn touched(&self) -> std::sync::MutexGuard<'_, Option<BTreeMap<String, TaskId>>> {
         // No code panics while holding this lock.
-        self.touched.lock().unwrap_or_else(PoisonError::into_inner)
+        locked(&self.touched)
     }
 }
 
@@ -87,7 +88,7 @@ struct CachedContainer {
 impl ContainerCache {
     fn running(&self) -> std::sync::MutexGuard<'_, BTreeMap<String, CachedContainer>> {
         // No code panics while holding this lock.
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        locked(&self.0)
     }
 
     fn update(&self, container: &str, found: Option<&ObservedContainer>, is_excused: bool) {

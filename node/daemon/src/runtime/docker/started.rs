@@ -6,7 +6,7 @@
 //! event arrives.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 
 use bollard::models::ContainerCreateBody;
 use membership::time::Millis;
@@ -14,6 +14,7 @@ use node::io::runtime::{ContainerHealth, ContainerState, ObservedContainer, Star
 
 use super::engine::Engine;
 use super::{image, observe};
+use crate::lock::locked;
 
 /// Maximum number of cached images. The cache is cleared when it is full.
 const MAX_CACHED: usize = 256;
@@ -34,7 +35,7 @@ struct State {
 impl HealthCheckCache {
     fn state(&self) -> std::sync::MutexGuard<'_, State> {
         // No code panics while holding this lock.
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        locked(&self.state)
     }
 
     /// Clears the cache because an image may have changed.

@@ -20,7 +20,7 @@
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 use async_trait::async_trait;
 use membership::id::TaskId;
@@ -34,6 +34,7 @@ use self::task::Task;
 use super::admission::{self, ActionLimiter};
 use super::reports::Reports;
 use super::{HostError, HostInfo, MemoryFiles, Owner, Report, Runtime};
+use crate::lock::locked;
 use crate::logs::{LogOptions, LogStream};
 
 mod adopt;
@@ -65,7 +66,7 @@ struct RuntimeState {
 impl RuntimeState {
     fn tasks(&self) -> MutexGuard<'_, BTreeMap<TaskId, Arc<Task>>> {
         // No code panics while holding this lock.
-        self.tasks.lock().unwrap_or_else(PoisonError::into_inner)
+        locked(&self.tasks)
     }
 
     fn task(&self, id: TaskId) -> Option<Arc<Task>> {

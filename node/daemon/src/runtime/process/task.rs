@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 use std::process::ExitStatus;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 
 use membership::id::TaskId;
 use membership::time::Wall;
@@ -16,6 +16,7 @@ use super::launch::Launch;
 use super::procfs::Process;
 use super::procfs::boot_id;
 use super::record::{self, Exit, Record};
+use crate::lock::locked;
 use crate::runtime::{Owner, ownership};
 
 #[derive(Debug)]
@@ -51,7 +52,7 @@ impl Task {
 
     fn state(&self) -> MutexGuard<'_, State> {
         // No code panics while holding this lock.
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        locked(&self.state)
     }
 
     /// Returns the process, even if it has exited.
