@@ -270,7 +270,6 @@ impl GossipHandle {
 
     pub fn stats(&self) -> Stats {
         let net = self.net();
-        let now = Instant::now();
         let connections = {
             let peers = locked(&net.peers);
             peers
@@ -282,7 +281,6 @@ impl GossipHandle {
                     observed: connection.observed(),
                     moved: connection.has_migrated(),
                     rtt: connection.quic.rtt(),
-                    up_for: now.duration_since(connection.since),
                     dialled: connection.dialled,
                 })
                 .collect()

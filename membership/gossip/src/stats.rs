@@ -18,8 +18,6 @@ pub struct ConnectionStats {
     pub moved: bool,
     /// QUIC's smoothed round-trip time.
     pub rtt: Duration,
-    /// How long the connection has been up.
-    pub up_for: Duration,
     /// Whether this node opened the connection.
     pub dialled: bool,
 }

@@ -244,15 +244,6 @@ impl Copy {
         Err(Error::file("sync", &self.root)(error.into()))
     }
 
-    /// Reverts [`Copy::begin_writing`] when no task started: the directory is again the copy at `position`.
-    ///
-    /// # Errors
-    /// When the disk fails.
-    pub fn cancel_writing(&mut self, position: Position) -> Result<(), Error> {
-        self.recover()?;
-        self.store(Mark::Copy(position), None)
-    }
-
     /// Marks the directory as written by a task: it is not a copy until it is marked again. A copy keeps its seal until
     /// the second call, so that it can be recognised if the task never starts.
     ///

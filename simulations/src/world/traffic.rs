@@ -44,7 +44,6 @@ pub struct Traffic {
     pub bytes: u64,
     pub gossip_messages: u64,
     pub gossip_bytes: u64,
-    pub probe_bytes: u64,
     /// Non-gossip traffic, in the order of [`KINDS`].
     kinds: [Sent; 5],
 }
@@ -54,9 +53,6 @@ impl Traffic {
         let kind = kind(message);
         self.messages += 1;
         self.bytes += bytes;
-        if kind == 0 {
-            self.probe_bytes += bytes;
-        }
         self.kinds[kind].messages += 1;
         self.kinds[kind].bytes += bytes;
     }
@@ -88,6 +84,5 @@ mod tests {
         assert_eq!(sum, traffic.bytes + traffic.gossip_bytes);
         assert_eq!(kinds[0], ("probes", Sent { messages: 1, bytes: 60 }));
         assert_eq!(kinds[5], ("gossip", Sent { messages: 1, bytes: 500 }));
-        assert_eq!(traffic.probe_bytes, 60);
     }
 }

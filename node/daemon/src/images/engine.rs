@@ -194,7 +194,7 @@ pub(crate) async fn inspect(client: &DockerClient, name: &str) -> Result<Option<
 }
 
 /// Returns whether `name` is a plausible image name that is safe to use in a URL path.
-fn is_valid_name(name: &str) -> bool {
+pub(crate) fn is_valid_name(name: &str) -> bool {
     let plain = |c: char| c.is_ascii_alphanumeric() || "._-/:@".contains(c);
     !name.is_empty() && name.chars().all(plain)
 }

@@ -1,7 +1,7 @@
 //! Parses and validates setting values, with one function per setting.
 
 use std::collections::BTreeMap;
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -72,23 +72,7 @@ pub(super) fn listen(value: Sourced<String>) -> Parsed<SocketAddr> {
     const VALID: &str =
         "an address of this host with a port, such as '0.0.0.0:7946' or '[::]:7946'";
     let (text, from) = or_default(value, DEFAULT_LISTEN);
-    // ":7946" is how Docker's own flags write "all addresses".
-    let full = if text.starts_with(':') {
-        format!("{}{text}", Ipv4Addr::UNSPECIFIED)
-    } else {
-        text.clone()
-    };
-    match full.parse::<SocketAddr>() {
-        Ok(addr) if addr.port() != 0 => Ok(addr),
-        Ok(_) => Err(invalid(
-            "listen",
-            text,
-            from,
-            "port 0 picks a random port, which peers cannot know",
-            VALID,
-        )),
-        Err(_) => Err(invalid("listen", text, from, "it is not an address with a port", VALID)),
-    }
+    listen_address(&text, "peers").map_err(|reason| invalid("listen", text, from, reason, VALID))
 }
 
 /// Parses an optional listen address for external clients.
@@ -98,21 +82,18 @@ pub(super) fn optional_listen(
 ) -> Parsed<Option<SocketAddr>> {
     const VALID: &str = "an address of this host with a port, such as ':80' or '[::]:443'";
     let Some((text, from)) = value else { return Ok(None) };
-    let full = if text.starts_with(':') {
-        format!("{}{text}", Ipv4Addr::UNSPECIFIED)
-    } else {
-        text.clone()
-    };
-    match full.parse::<SocketAddr>() {
-        Ok(addr) if addr.port() != 0 => Ok(Some(addr)),
-        Ok(_) => Err(invalid(
-            setting,
-            text,
-            from,
-            "port 0 picks a random port, which clients cannot know",
-            VALID,
-        )),
-        Err(_) => Err(invalid(setting, text, from, "it is not an address with a port", VALID)),
+    let addr = listen_address(&text, "clients");
+    addr.map(Some).map_err(|reason| invalid(setting, text, from, reason, VALID))
+}
+
+/// Parses an address with a fixed port, to which `callers` connect.
+fn listen_address(text: &str, callers: &str) -> Result<SocketAddr, String> {
+    // ":7946" is how Docker's own flags write "all addresses".
+    let host = if text.starts_with(':') { "0.0.0.0" } else { "" };
+    match format!("{host}{text}").parse::<SocketAddr>() {
+        Ok(addr) if addr.port() != 0 => Ok(addr),
+        Ok(_) => Err(format!("port 0 picks a random port, which {callers} cannot know")),
+        Err(_) => Err("it is not an address with a port".to_owned()),
     }
 }
 

@@ -17,6 +17,7 @@ use serde_json::{Value, json};
 use crate::api::endpoints::passthrough;
 use crate::api::error::ApiError;
 use crate::api::state::{Api, ApiState};
+use crate::images::engine::is_valid_name;
 use crate::images::{has_unknown_origin, was_pulled};
 
 /// Registry timeout when the image also exists locally. An offline engine would otherwise wait for DNS.
@@ -30,7 +31,7 @@ pub(crate) async fn inspect(
     request: Request,
 ) -> Response {
     let registry_lookup = passthrough::forward_or_refuse(State(Api::clone(&api)), request);
-    let Some(name) = path.strip_suffix("/json").filter(|name| is_name(name)) else {
+    let Some(name) = path.strip_suffix("/json").filter(|name| is_valid_name(name)) else {
         return registry_lookup.await;
     };
     let local = api.engine.find(&format!("/images/{name}/json")).await.ok().flatten();
@@ -64,12 +65,6 @@ pub(crate) async fn inspect(
     response
 }
 
-/// Whether the string is a plausible image name and safe to use in a path.
-fn is_name(name: &str) -> bool {
-    let plain = |c: char| c.is_ascii_alphanumeric() || "._-/:@".contains(c);
-    !name.is_empty() && name.chars().all(plain)
-}
-
 fn descriptor(content: &str, os: &str, architecture: &str, variant: &str) -> Value {
     let mut platform = json!({ "architecture": architecture, "os": os });
     if !variant.is_empty() {
@@ -91,7 +86,7 @@ fn describe(found: &Value) -> Option<Value> {
 
 /// Returns a warning if a service's image is not pinned to a digest and the hosts have different images under its name.
 pub(crate) async fn warning(api: &ApiState, name: &str) -> Option<String> {
-    if name.contains('@') || !is_name(name) {
+    if name.contains('@') || !is_valid_name(name) {
         return None;
     }
     let found = api.engine.get_json(&format!("/images/{name}/json")).await.ok()?;

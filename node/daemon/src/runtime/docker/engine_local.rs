@@ -7,16 +7,14 @@
 
 use std::collections::HashMap;
 
-use bollard::models::{
-    EndpointSettings, NetworkConnectRequest, NetworkCreateRequest, NetworkInspect, NetworkingConfig,
-};
+use bollard::models::{EndpointSettings, NetworkCreateRequest, NetworkInspect, NetworkingConfig};
 use bollard::query_parameters::ListNetworksOptionsBuilder;
 use node::io::network::engine::EngineLocalNetwork;
 use node::io::runtime::{StartTask, label};
 use serde_json::Value;
 
 use super::RuntimeState;
-use super::networks::{EngineNetworkError, inspect, remove};
+use super::networks::{EngineNetworkError, connect, inspect, remove};
 use super::observe::owner_filter;
 use crate::docker_client::{CallError, READ_TIMEOUT, WRITE_TIMEOUT};
 use crate::runtime::Owner;
@@ -123,23 +121,7 @@ pub(super) async fn connect_others(
 ) -> Result<(), CallError> {
     let already_attached = usize::from(task.networks.is_empty());
     for network in task.local_networks.iter().skip(already_attached) {
-        let request = NetworkConnectRequest {
-            container: container.to_owned(),
-            endpoint_config: Some(endpoint(task)),
-        };
-        let name = network.name.clone();
-        let connected = shared
-            .engine
-            .call("attach a container to a network", WRITE_TIMEOUT, |docker| async move {
-                docker.connect_network(&name, request).await
-            })
-            .await;
-        match connected {
-            // An earlier attempt already attached it.
-            Err(CallError::Refused { message, .. })
-                if message.contains("already exists in network") => {}
-            other => other?,
-        }
+        connect(shared, container, &network.name, endpoint(task)).await?;
     }
     Ok(())
 }

@@ -1,16 +1,14 @@
 //! Streams a container's logs as frames for the API.
 
-use std::collections::HashMap;
 use std::sync::Arc;
 
 use bollard::container::LogOutput;
-use bollard::query_parameters::{ListContainersOptionsBuilder, LogsOptionsBuilder};
+use bollard::query_parameters::LogsOptionsBuilder;
 use futures_util::StreamExt;
 use membership::id::TaskId;
-use node::io::runtime::label;
 
 use super::{RuntimeState, observe};
-use crate::docker_client::{CallError, READ_TIMEOUT};
+use crate::docker_client::CallError;
 use crate::logs::{LogOptions, LogSource, LogStream, LogsUnavailable};
 use crate::rfc3339;
 use crate::runtime::frames::{self, FrameSender};
@@ -31,7 +29,7 @@ async fn read(
 ) -> Result<(), LogsUnavailable> {
     let unavailable =
         |e: CallError| LogsUnavailable(format!("the logs of task {task} cannot be read: {e}"));
-    let Some(container) = container_of(shared, task).await.map_err(unavailable)? else {
+    let Some(container) = observe::of_task(shared, task).await.map_err(unavailable)? else {
         return Err(LogsUnavailable(format!(
             "the container of task {task} no longer exists: its logs were removed with it"
         )));
@@ -74,20 +72,6 @@ async fn read(
             return Ok(());
         }
     }
-}
-
-async fn container_of(shared: &RuntimeState, task: TaskId) -> Result<Option<String>, CallError> {
-    let mut labels = observe::owner_filter(shared.owner);
-    labels.push(format!("{}={task}", label::SWARM_TASK_ID));
-    let filters = HashMap::from([("label", labels)]);
-    let options = ListContainersOptionsBuilder::default().all(true).filters(&filters).build();
-    let found = shared
-        .engine
-        .call("list containers", READ_TIMEOUT, |docker| async move {
-            docker.list_containers(Some(options)).await
-        })
-        .await?;
-    Ok(found.into_iter().find_map(|summary| summary.id))
 }
 
 /// A time range as fixed-width timestamps, which sort chronologically.

@@ -11,7 +11,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, MutexGuard, OnceLock};
 use std::time::Duration;
 
-use bollard::models::{NetworkConnectRequest, NetworkCreateRequest, NetworkInspect};
+use bollard::models::{
+    EndpointSettings, NetworkConnectRequest, NetworkCreateRequest, NetworkInspect,
+};
 use bollard::query_parameters::{InspectNetworkOptions, ListNetworksOptionsBuilder};
 use membership::id::NetworkId;
 use node::desired::encryption;
@@ -420,25 +422,35 @@ pub(super) async fn connect_others(
     networks: &[TaskNetwork],
 ) -> Result<(), CallError> {
     for on in networks.iter().skip(1) {
-        let request = NetworkConnectRequest {
-            container: container.to_owned(),
-            endpoint_config: Some(endpoint(on.address)),
-        };
-        let name = on.network.name.clone();
-        let connected = shared
-            .engine
-            .call("attach a container to a network", WRITE_TIMEOUT, |docker| async move {
-                docker.connect_network(&name, request).await
-            })
-            .await;
-        match connected {
-            // An earlier attempt already attached it.
-            Err(CallError::Refused { message, .. })
-                if message.contains("already exists in network") => {}
-            other => other?,
-        }
+        connect(shared, container, &on.network.name, endpoint(on.address)).await?;
     }
     Ok(())
+}
+
+/// Attaches a container to a network, unless an earlier attempt already did.
+pub(super) async fn connect(
+    shared: &RuntimeState,
+    container: &str,
+    network: &str,
+    endpoint: EndpointSettings,
+) -> Result<(), CallError> {
+    let request =
+        NetworkConnectRequest { container: container.to_owned(), endpoint_config: Some(endpoint) };
+    let name = network.to_owned();
+    let connected = shared
+        .engine
+        .call("attach a container to a network", WRITE_TIMEOUT, |docker| async move {
+            docker.connect_network(&name, request).await
+        })
+        .await;
+    match connected {
+        Err(CallError::Refused { message, .. })
+            if message.contains("already exists in network") =>
+        {
+            Ok(())
+        }
+        other => other,
+    }
 }
 
 #[cfg(test)]

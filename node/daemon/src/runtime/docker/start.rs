@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use bollard::models::ContainerCreateBody;
-use bollard::query_parameters::{CreateContainerOptionsBuilder, RemoveContainerOptionsBuilder};
+use bollard::query_parameters::CreateContainerOptionsBuilder;
 use membership::id::TaskId;
 use node::io::runtime::{
     ActionId, ActionResult, ContainerState, ObservedContainer, RuntimeEvent, StartFailure,
@@ -18,7 +18,7 @@ use tokio::sync::OwnedSemaphorePermit;
 use super::image::ImageError;
 use super::networks::{self, EngineNetworkError};
 use super::started::CreateParams;
-use super::{RuntimeState, create, engine_local, observe, secret_driver};
+use super::{RuntimeState, create, engine_local, observe, secret_driver, stop};
 use crate::docker_client::{CallError, WRITE_TIMEOUT};
 use crate::runtime::FilesError;
 
@@ -399,15 +399,7 @@ async fn inspect_earlier_attempt(
 }
 
 async fn discard(shared: &RuntimeState, container: &str) {
-    let options = RemoveContainerOptionsBuilder::default().force(true).v(true).build();
-    let name = container.to_owned();
-    let removed = shared
-        .engine
-        .call("remove a container", WRITE_TIMEOUT, |docker| async move {
-            docker.remove_container(&name, Some(options)).await
-        })
-        .await;
-    if let Err(error) = removed {
+    if let Err(error) = stop::force_remove(shared, container).await {
         tracing::warn!(container, %error, "cannot remove a container that failed to start");
     }
 }

@@ -138,18 +138,22 @@ async fn inspect_owned(
     }
 }
 
-async fn delete(shared: &RuntimeState, container: &str) -> ActionResult {
-    let _permit = shared.limiter.acquire_removal().await;
+/// Removes a container even if it is running. The caller must know that this node owns it.
+pub(super) async fn force_remove(shared: &RuntimeState, container: &str) -> Result<(), CallError> {
     // `v` removes anonymous volumes and keeps named volumes, as Swarm does.
     let options = RemoveContainerOptionsBuilder::default().force(true).v(true).build();
     let name = container.to_owned();
-    let removed = shared
+    shared
         .engine
         .call("remove a container", WRITE_TIMEOUT, |docker| async move {
             docker.remove_container(&name, Some(options)).await
         })
-        .await;
-    match removed {
+        .await
+}
+
+async fn delete(shared: &RuntimeState, container: &str) -> ActionResult {
+    let _permit = shared.limiter.acquire_removal().await;
+    match force_remove(shared, container).await {
         Ok(()) => ActionResult::Stopped,
         Err(error) if error.is_missing() => ActionResult::Stopped,
         // An operator or an earlier attempt is already removing it.
