@@ -38,91 +38,84 @@ pub struct StartArgs {
 /// Constructs cores. Tests supply their own factories.
 pub type CoreFactory = Box<dyn Fn(StartArgs) -> (Box<dyn Core>, Vec<Effect>)>;
 
+/// A node, possibly wrapped. Each query defaults to the node's own result.
 pub trait Core: std::fmt::Debug {
+    fn node(&self) -> &Node;
+
     fn handle(&mut self, now: Now, input: Input) -> Vec<Effect>;
+
     /// Handles a batch of inputs that queued up while the process was not reading.
     fn handle_all(&mut self, now: Now, inputs: Vec<Input>) -> Vec<Effect> {
         inputs.into_iter().flat_map(|input| self.handle(now, input)).collect()
     }
-    fn next_wake(&self) -> Instant;
-    fn services(&self) -> Vec<ServiceInfo>;
-    fn members(&self) -> Vec<MemberInfo>;
-    fn tasks(&self) -> Vec<TaskInfo>;
-    fn conflicts(&self) -> Vec<ConflictInfo>;
+
+    fn next_wake(&self) -> Instant {
+        self.node().next_wake()
+    }
+
+    fn services(&self) -> Vec<ServiceInfo> {
+        self.node().services()
+    }
+
+    fn members(&self) -> Vec<MemberInfo> {
+        self.node().members()
+    }
+
+    fn tasks(&self) -> Vec<TaskInfo> {
+        self.node().tasks()
+    }
+
+    fn conflicts(&self) -> Vec<ConflictInfo> {
+        self.node().conflicts()
+    }
+
     /// Secrets, then configs.
-    fn assets(&self) -> Vec<AssetInfo>;
-    fn snapshot(&self) -> Snapshot;
-    fn excluded_slots(&self) -> BTreeSet<SlotId>;
-    fn networks(&self) -> Vec<NetworkInfo>;
-    fn network_config(&self) -> Arc<DesiredNetworkConfig>;
+    fn assets(&self) -> Vec<AssetInfo> {
+        let kinds = [AssetKind::Secret, AssetKind::Config];
+        kinds.into_iter().flat_map(|kind| self.node().assets(kind)).collect()
+    }
+
+    fn snapshot(&self) -> Snapshot {
+        self.node().snapshot()
+    }
+
+    fn excluded_slots(&self) -> BTreeSet<SlotId> {
+        self.node().avoided_slots()
+    }
+
+    fn networks(&self) -> Vec<NetworkInfo> {
+        self.node().networks()
+    }
+
+    fn network_config(&self) -> Arc<DesiredNetworkConfig> {
+        self.node().network_config()
+    }
+
     /// The peers that it requests images from.
-    fn image_sources(&self) -> Vec<NodeId>;
+    fn image_sources(&self) -> Vec<NodeId> {
+        self.node().image_peers().into_iter().map(|peer| peer.id).collect()
+    }
+
     /// The input for choosing the hosts that back up each image.
     fn image_catalog(&self) -> Option<ImageCatalog> {
-        None
+        self.node().image_catalog()
     }
-    fn pending(&self, maintenance: Maintenance) -> Vec<String>;
+
+    fn pending(&self, maintenance: Maintenance) -> Vec<String> {
+        self.node().pending(maintenance)
+    }
 }
 
 impl Core for Node {
+    fn node(&self) -> &Node {
+        self
+    }
+
     fn handle(&mut self, now: Now, input: Input) -> Vec<Effect> {
         Self::handle(self, now, input)
     }
 
     fn handle_all(&mut self, now: Now, inputs: Vec<Input>) -> Vec<Effect> {
         Self::handle_all(self, now, inputs)
-    }
-
-    fn next_wake(&self) -> Instant {
-        Self::next_wake(self)
-    }
-
-    fn services(&self) -> Vec<ServiceInfo> {
-        Self::services(self)
-    }
-
-    fn members(&self) -> Vec<MemberInfo> {
-        Self::members(self)
-    }
-
-    fn tasks(&self) -> Vec<TaskInfo> {
-        Self::tasks(self)
-    }
-
-    fn conflicts(&self) -> Vec<ConflictInfo> {
-        Self::conflicts(self)
-    }
-
-    fn assets(&self) -> Vec<AssetInfo> {
-        let kinds = [AssetKind::Secret, AssetKind::Config];
-        kinds.into_iter().flat_map(|kind| Self::assets(self, kind)).collect()
-    }
-
-    fn snapshot(&self) -> Snapshot {
-        Self::snapshot(self)
-    }
-
-    fn excluded_slots(&self) -> BTreeSet<SlotId> {
-        Self::avoided_slots(self)
-    }
-
-    fn networks(&self) -> Vec<NetworkInfo> {
-        Self::networks(self)
-    }
-
-    fn network_config(&self) -> Arc<DesiredNetworkConfig> {
-        Self::network_config(self)
-    }
-
-    fn pending(&self, maintenance: Maintenance) -> Vec<String> {
-        Self::pending(self, maintenance)
-    }
-
-    fn image_catalog(&self) -> Option<ImageCatalog> {
-        Self::image_catalog(self)
-    }
-
-    fn image_sources(&self) -> Vec<NodeId> {
-        Self::image_peers(self).into_iter().map(|giver| giver.id).collect()
     }
 }

@@ -5,11 +5,11 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use membership::id::NodeId;
-use node::io::answers::MemberInfo;
 use node::spec::ServiceSpec;
-use placement::{Accepts, Host};
+use placement::Host;
 
 use super::Run;
+use crate::world::placement_host;
 
 /// The hosts eligible for one service.
 #[derive(Clone, Debug, Default)]
@@ -21,23 +21,6 @@ pub(super) struct EligibleHosts {
     pub(super) uniform: bool,
     /// Its tasks run to completion once and are not restarted.
     pub(super) once: bool,
-}
-
-fn host(member: &MemberInfo) -> Option<Host> {
-    let profile = member.profile.as_ref()?;
-    Some(Host {
-        id: member.id,
-        name: member.name.clone(),
-        zone: profile.zone.clone(),
-        node_labels: member.labels.clone(),
-        engine_labels: profile.labels.clone(),
-        role: member.role.clone(),
-        os: profile.os.clone(),
-        arch: profile.arch.clone(),
-        ip: IpAddr::from([0, 0, 0, 0]),
-        capacity: profile.capacity,
-        accepts: Accepts::Yes,
-    })
 }
 
 /// Returns how many times `requested` fits into `available`; unlimited if `requested` is 0.
@@ -55,7 +38,10 @@ impl Run {
         let core = active.clone().next().and_then(|host| host.process.as_ref());
         let (Some(spec), Some(process)) = (parsed, core) else { return EligibleHosts::default() };
         let members = process.core.members();
-        let hosts = members.iter().filter(|member| ids.contains(&member.id)).filter_map(host);
+        let hosts = members
+            .iter()
+            .filter(|member| ids.contains(&member.id))
+            .filter_map(|member| placement_host(member, IpAddr::from([0, 0, 0, 0])));
         let eligible: Vec<Host> = hosts
             .filter(|host| spec.constraints.iter().all(|constraint| constraint.holds(host)))
             .collect();

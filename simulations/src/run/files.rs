@@ -11,7 +11,6 @@ use node::spec::{ServiceSpec, template_id};
 use serde_json::Value;
 
 use super::Run;
-use crate::models::links::HostIx;
 use crate::run::operators::assets::digest;
 use crate::world::inspect::assets_in;
 
@@ -21,22 +20,10 @@ pub(super) type Assets = BTreeMap<AssetId, (AssetKind, Digest)>;
 impl Run {
     /// Returns the secrets and configs that all nodes agree on, or a description of the difference.
     pub(super) fn agreed_assets(&self) -> Result<Assets, String> {
-        let mut agreed: Option<(HostIx, Assets)> = None;
-        for host in self.world.hosts.iter().filter(|host| host.is_active()) {
-            let Some(process) = &host.process else { continue };
-            let views = process.core.assets().into_iter();
-            let assets: Assets =
-                views.map(|view| (view.id, (view.kind, digest(&view.content)))).collect();
-            match &agreed {
-                None => agreed = Some((host.ix, assets)),
-                Some((first, theirs)) if *theirs != assets => {
-                    let ix = host.ix;
-                    return Err(format!("{first} and {ix} have different secrets or configs"));
-                }
-                Some(_) => {}
-            }
-        }
-        Ok(agreed.map(|(_, assets)| assets).unwrap_or_default())
+        self.agreed_on("secrets or configs", |core| {
+            let views = core.assets().into_iter();
+            views.map(|view| (view.id, (view.kind, digest(&view.content)))).collect()
+        })
     }
 
     /// Whether a service references a removed asset, which takes two operators on opposite sides of a partition. Its

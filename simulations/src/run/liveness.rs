@@ -2,6 +2,7 @@
 //! runs, replicas are balanced, and the cluster goes quiet.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Debug;
 
 use membership::id::{NodeId, ServiceId};
 use membership::member::MemberState;
@@ -12,6 +13,7 @@ use node::spec::{Mode, ServiceSpec};
 use super::Run;
 use crate::kernel::time::Span;
 use crate::models::links::HostIx;
+use crate::models::node_core::Core;
 use crate::world::format::{ShortSlot, ShortTask};
 use crate::world::host::Host;
 use crate::world::observation::Observation;
@@ -29,22 +31,19 @@ const QUIET_PERIOD: Span = Span::secs(120);
 /// The parts of each service that must be equal on all nodes.
 type DesiredServices = BTreeMap<ServiceId, (u64, Mode, String)>;
 
-impl Run {
-    fn desired_on(&self, host: HostIx) -> Option<DesiredServices> {
-        let process = self.world.hosts[host.i()].process.as_ref()?;
-        let views = process.core.services().into_iter().filter(|view| view.shadowed_by.is_none());
-        Some(
-            views
-                .filter_map(|view| {
-                    let mode = ServiceSpec::parse(&view.spec).ok()?.mode;
-                    // The desired count of a global job depends on its progress.
-                    let desired = if mode == Mode::GlobalJob { 0 } else { view.desired };
-                    Some((view.id, (desired, mode, view.spec.to_string())))
-                })
-                .collect(),
-        )
-    }
+fn desired_services(core: &dyn Core) -> DesiredServices {
+    let views = core.services().into_iter().filter(|view| view.shadowed_by.is_none());
+    views
+        .filter_map(|view| {
+            let mode = ServiceSpec::parse(&view.spec).ok()?.mode;
+            // The desired count of a global job depends on its progress.
+            let desired = if mode == Mode::GlobalJob { 0 } else { view.desired };
+            Some((view.id, (desired, mode, view.spec.to_string())))
+        })
+        .collect()
+}
 
+impl Run {
     /// Returns the desired state that all nodes agree on, or a description of the difference.
     pub fn agreed(&self) -> Result<DesiredServices, String> {
         let stays = |host: &&Host| !(host.left || host.spare || host.outsider);
@@ -56,21 +55,25 @@ impl Run {
 
     /// Like `agreed`, but ignores hosts that are not running.
     pub(super) fn agreed_by_active_hosts(&self) -> Result<DesiredServices, String> {
-        let mut agreed: Option<(HostIx, DesiredServices)> = None;
-        for host in self.world.hosts.iter().filter(|host| host.is_active()) {
-            let Some(desired) = self.desired_on(host.ix) else { continue };
-            match &agreed {
-                None => agreed = Some((host.ix, desired)),
-                Some((first, theirs)) if *theirs != desired => {
-                    return Err(format!(
-                        "{first} and {} see different services: {theirs:?} and {desired:?}",
-                        host.ix
-                    ));
-                }
-                Some(_) => {}
+        self.agreed_on("services", desired_services)
+    }
+
+    /// Returns the value that `read` gives on every active host, or a description of the difference.
+    pub(super) fn agreed_on<T: Debug + Default + PartialEq>(
+        &self,
+        subject: &str,
+        read: impl Fn(&dyn Core) -> T,
+    ) -> Result<T, String> {
+        let active = self.world.hosts.iter().filter(|host| host.is_active());
+        let mut values =
+            active.filter_map(|host| Some((host.ix, read(&*host.process.as_ref()?.core))));
+        let Some((first, agreed)) = values.next() else { return Ok(T::default()) };
+        match values.find(|(_, value)| *value != agreed) {
+            None => Ok(agreed),
+            Some((ix, value)) => {
+                Err(format!("{first} and {ix} see different {subject}: {agreed:?} and {value:?}"))
             }
         }
-        Ok(agreed.map(|(_, desired)| desired).unwrap_or_default())
     }
 
     /// The slot numbers of a replicated service, according to the first active host.

@@ -40,26 +40,12 @@ struct Attachments {
 impl Run {
     /// Returns the usable networks that all nodes agree on, or a description of the difference.
     pub(super) fn agreed_networks(&self) -> Result<Networks, String> {
-        let mut agreed: Option<(HostIx, Networks)> = None;
-        for host in self.world.hosts.iter().filter(|host| host.is_active()) {
-            let Some(process) = &host.process else { continue };
-            let views = process.core.networks().into_iter();
-            let networks: Networks = views
-                .filter(|view| view.unusable.is_none())
+        self.agreed_on("networks", |core| {
+            let usable = core.networks().into_iter().filter(|view| view.unusable.is_none());
+            usable
                 .map(|view| (view.id, (view.subnet.to_string(), view.vni, view.services)))
-                .collect();
-            match &agreed {
-                None => agreed = Some((host.ix, networks)),
-                Some((first, theirs)) if *theirs != networks => {
-                    let ix = host.ix;
-                    return Err(format!(
-                        "{first} and {ix} see different networks: {theirs:?} and {networks:?}"
-                    ));
-                }
-                Some(_) => {}
-            }
-        }
-        Ok(agreed.map(|(_, networks)| networks).unwrap_or_default())
+                .collect()
+        })
     }
 
     /// Whether a service is on a removed or unusable network, which takes two operators on opposite sides of a

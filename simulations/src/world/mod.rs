@@ -23,6 +23,7 @@ mod traffic;
 pub mod volumes;
 
 pub use commands::{CommandNo, CommandReply};
+pub(crate) use observe::placement_host;
 pub use traffic::{Sent, Traffic};
 
 use std::collections::{BTreeMap, BTreeSet};

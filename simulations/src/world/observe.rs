@@ -1,6 +1,7 @@
 //! Translates a process's effects, and its own view at that time, into observations for the checks.
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 
 use membership::fact::{FactKey, SignedFact};
 use membership::id::ServiceId;
@@ -320,20 +321,24 @@ impl World {
 
     /// The member as placement would see it.
     fn as_host(&self, member: &MemberInfo) -> Option<Host> {
-        let profile = member.profile.as_ref()?;
-        let ix = self.host_of(member.id)?;
-        Some(Host {
-            id: member.id,
-            name: member.name.clone(),
-            zone: profile.zone.clone(),
-            node_labels: member.labels.clone(),
-            engine_labels: profile.labels.clone(),
-            role: member.role.clone(),
-            os: profile.os.clone(),
-            arch: profile.arch.clone(),
-            ip: self.hosts[ix.i()].addr.ip(),
-            capacity: profile.capacity,
-            accepts: Accepts::Yes,
-        })
+        placement_host(member, self.hosts[self.host_of(member.id)?.i()].addr.ip())
     }
+}
+
+/// The member as placement would see it, if it accepted replicas.
+pub(crate) fn placement_host(member: &MemberInfo, ip: IpAddr) -> Option<Host> {
+    let profile = member.profile.as_ref()?;
+    Some(Host {
+        id: member.id,
+        name: member.name.clone(),
+        zone: profile.zone.clone(),
+        node_labels: member.labels.clone(),
+        engine_labels: profile.labels.clone(),
+        role: member.role.clone(),
+        os: profile.os.clone(),
+        arch: profile.arch.clone(),
+        ip,
+        capacity: profile.capacity,
+        accepts: Accepts::Yes,
+    })
 }

@@ -35,7 +35,7 @@ use node::images::resolve::{HostImage, resolve_digest};
 use node::images::{ImageDigest, ImagePeer};
 use tokio::sync::{Mutex, Semaphore, mpsc};
 
-pub(crate) use engine::{has_unknown_origin, inspect, is_in_registry, was_pulled};
+pub(crate) use engine::{has_unknown_origin, inspect, is_in_registry, is_valid_name, was_pulled};
 pub(crate) use fetch::FetchError;
 pub(crate) use protocol::{Availability, ImageQuery};
 pub(crate) use pull_once::FetchOrPull;

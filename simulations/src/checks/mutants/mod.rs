@@ -17,18 +17,16 @@ use membership::message::Message;
 use membership::record::{Kind, Record};
 use membership::time::{Instant, Millis, Now};
 use membership::wire;
-use node::Settings;
 use node::images::backup::ImageCatalog;
-use node::io::answers::{AssetInfo, ConflictInfo, MemberInfo, ServiceInfo, TaskInfo};
+use node::io::answers::ServiceInfo;
 use node::io::command::{Command, Maintenance};
 use node::io::hosts::HostLists;
 use node::io::network::config::DesiredNetworkConfig;
 use node::io::runtime::{ActionResult, RuntimeAction, StartTask};
 use node::io::{Effect, Input, Notice};
-use node::query::networks::NetworkInfo;
 use node::slot::{ClaimPart, Epoch, Phase, SlotId};
 use node::spec::PARTITION_LABEL;
-use node::what_if::Snapshot;
+use node::{Node, Settings};
 use serde_json::{Value, json};
 
 use crate::models::node_core::{Core, CoreFactory, StartArgs};
@@ -460,13 +458,13 @@ impl Core for Mutant {
             matches!(effect, Effect::Notice(Notice::Member { to: MemberState::Down, .. }))
         };
         if self.mutation == Mutation::MovesHealthySlots && effects.iter().any(down) {
-            effects.extend(self.move_something(now));
+            effects.extend(self.move_healthy_slot(now));
         }
         self.mutate_effects(now, effects)
     }
 
-    fn next_wake(&self) -> Instant {
-        self.core.next_wake()
+    fn node(&self) -> &Node {
+        self.core.node()
     }
 
     fn services(&self) -> Vec<ServiceInfo> {
@@ -482,34 +480,6 @@ impl Core for Mutant {
             view.spec = spec.into();
         }
         services
-    }
-
-    fn members(&self) -> Vec<MemberInfo> {
-        self.core.members()
-    }
-
-    fn tasks(&self) -> Vec<TaskInfo> {
-        self.core.tasks()
-    }
-
-    fn conflicts(&self) -> Vec<ConflictInfo> {
-        self.core.conflicts()
-    }
-
-    fn assets(&self) -> Vec<AssetInfo> {
-        self.core.assets()
-    }
-
-    fn snapshot(&self) -> Snapshot {
-        self.core.snapshot()
-    }
-
-    fn excluded_slots(&self) -> BTreeSet<SlotId> {
-        self.core.excluded_slots()
-    }
-
-    fn networks(&self) -> Vec<NetworkInfo> {
-        self.core.networks()
     }
 
     fn network_config(&self) -> Arc<DesiredNetworkConfig> {

@@ -23,7 +23,7 @@ const RERUN_INTERVAL: Millis = Millis(60_000);
 
 impl Mutant {
     /// Returns a start of a slot that another node runs.
-    pub(super) fn move_something(&self, now: Now) -> Option<Effect> {
+    pub(super) fn move_healthy_slot(&self, now: Now) -> Option<Effect> {
         let others = self.core.members().into_iter().filter(|member| !member.is_me);
         let alive = others.filter(|member| member.state == MemberState::Alive);
         let alive: BTreeSet<_> = alive.map(|member| member.id).collect();
@@ -35,12 +35,7 @@ impl Mutant {
                 && self.starts.contains_key(&task.service)
         };
         let task = self.core.tasks().into_iter().find(theirs)?;
-        let mut start = self.starts.get(&task.service)?.clone();
-        start.slot = task.slot();
-        start.task = TaskId(u128::MAX - u128::from(now.at.0));
-        start.name = format!("{}.{}", start.service_name, start.task);
-        let action = RuntimeAction::Start(Box::new(start));
-        Some(Effect::Runtime { id: ActionId(u64::MAX - now.at.0), action })
+        self.duplicate(&task, now)
     }
 
     /// Returns a start of a slot that this node has already completed.
@@ -54,6 +49,11 @@ impl Mutant {
             let slot_id = SlotId { service: task.service, slot: task.slot() };
             done(task) && self.ran.contains(&slot_id)
         })?;
+        self.duplicate(&task, now)
+    }
+
+    /// Returns a start of another task in the slot of `task`.
+    fn duplicate(&self, task: &TaskInfo, now: Now) -> Option<Effect> {
         let mut start = self.starts.get(&task.service)?.clone();
         start.slot = task.slot();
         start.task = TaskId(u128::MAX - u128::from(now.at.0));

@@ -163,8 +163,7 @@ impl Operators {
         let member = Self::members(world, host).into_iter().find(|member| member.id == id)?;
         let spec =
             json!({ "Role": member.role, "Labels": member.labels, "Availability": availability });
-        let command = Command::UpdateNode { id, version: member.version, spec };
-        Some(self.send(world, host, PendingCommand::Other, command))
+        self.update_node(world, host, id, spec)
     }
 
     /// Sets a node's labels, role and availability from a Docker NodeSpec.

@@ -4,19 +4,13 @@
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
-use std::sync::Arc;
 
 use membership::fact::{FactKey, SignedFact};
 use membership::id::NodeId;
 use membership::message::Message;
-use membership::time::{Instant, Now, Wall};
-use node::io::answers::{AssetInfo, ConflictInfo, MemberInfo, ServiceInfo, TaskInfo};
-use node::io::command::Maintenance;
-use node::io::network::config::DesiredNetworkConfig;
+use membership::time::{Now, Wall};
+use node::Node;
 use node::io::{Effect, Input};
-use node::query::networks::NetworkInfo;
-use node::slot::SlotId;
-use node::what_if::Snapshot;
 
 use crate::kernel::time::Span;
 use crate::models::node_core::{Core, CoreFactory};
@@ -79,52 +73,8 @@ impl Core for InstrumentedCore {
         effects
     }
 
-    fn next_wake(&self) -> Instant {
-        self.core.next_wake()
-    }
-
-    fn services(&self) -> Vec<ServiceInfo> {
-        self.core.services()
-    }
-
-    fn members(&self) -> Vec<MemberInfo> {
-        self.core.members()
-    }
-
-    fn tasks(&self) -> Vec<TaskInfo> {
-        self.core.tasks()
-    }
-
-    fn conflicts(&self) -> Vec<ConflictInfo> {
-        self.core.conflicts()
-    }
-
-    fn assets(&self) -> Vec<AssetInfo> {
-        self.core.assets()
-    }
-
-    fn snapshot(&self) -> Snapshot {
-        self.core.snapshot()
-    }
-
-    fn networks(&self) -> Vec<NetworkInfo> {
-        self.core.networks()
-    }
-
-    fn excluded_slots(&self) -> BTreeSet<SlotId> {
-        self.core.excluded_slots()
-    }
-
-    fn network_config(&self) -> Arc<DesiredNetworkConfig> {
-        self.core.network_config()
-    }
-
-    fn pending(&self, maintenance: Maintenance) -> Vec<String> {
-        self.core.pending(maintenance)
-    }
-
-    fn image_sources(&self) -> Vec<NodeId> {
-        self.core.image_sources()
+    fn node(&self) -> &Node {
+        self.core.node()
     }
 }
 

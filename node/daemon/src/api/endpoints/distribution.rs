@@ -17,7 +17,7 @@ use serde_json::{Value, json};
 use crate::api::endpoints::passthrough;
 use crate::api::error::ApiError;
 use crate::api::state::{Api, ApiState};
-use crate::images::engine::is_valid_name;
+use crate::images::is_valid_name;
 use crate::images::{has_unknown_origin, was_pulled};
 
 /// Registry timeout when the image also exists locally. An offline engine would otherwise wait for DNS.
