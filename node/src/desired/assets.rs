@@ -277,8 +277,9 @@ pub(crate) fn changed_fields(old: &Value, new: &Value) -> BTreeSet<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::desired::test_record;
     use crate::spec::files::CONFIG_LIMIT;
-    use membership::id::{CellId, NodeId};
+    use membership::id::CellId;
     use membership::record::Kind;
     use serde_json::json;
 
@@ -290,14 +291,7 @@ mod tests {
             signal: None,
             data: data.to_vec(),
         };
-        Record {
-            cell: CellId(0),
-            key: Key { kind, id },
-            stamp: Stamp { ms, counter: 0 },
-            writer: NodeId(1),
-            ancestors: Vec::new(),
-            body: Some(wire::encode(&body).unwrap()),
-        }
+        test_record(Key { kind, id }, ms, Some(wire::encode(&body).unwrap()))
     }
 
     #[test]

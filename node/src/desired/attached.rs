@@ -227,27 +227,20 @@ fn probe(
 
 #[cfg(test)]
 mod tests {
-    use membership::clock::Stamp;
-    use membership::id::{CellId, NodeId};
+    use membership::id::CellId;
     use membership::record::{Key, Kind, Record};
     use membership::registers::Registers;
     use proptest::prelude::*;
     use serde_json::{Value, json};
 
     use super::*;
+    use crate::desired::test_record;
     use crate::spec::networks::EndpointAllocation;
 
     const BACK: NetworkId = NetworkId(9);
 
     fn record(kind: Kind, id: u128, ms: u64, body: Option<Value>) -> Record {
-        Record {
-            cell: CellId(0),
-            key: Key { kind, id },
-            stamp: Stamp { ms, counter: 0 },
-            writer: NodeId(1),
-            ancestors: Vec::new(),
-            body: body.map(|body| body.to_string().into_bytes()),
-        }
+        test_record(Key { kind, id }, ms, body.map(|body| body.to_string().into_bytes()))
     }
 
     /// A service body. A port or an address of zero stands for none.

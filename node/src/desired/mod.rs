@@ -16,3 +16,16 @@ pub(crate) mod services;
 pub mod subnet;
 pub mod volumes;
 pub mod writer_terms;
+
+/// Returns a record without ancestors, written by node 1 at `ms`.
+#[cfg(test)]
+pub(crate) fn test_record(
+    key: membership::record::Key,
+    ms: u64,
+    body: Option<Vec<u8>>,
+) -> membership::record::Record {
+    use membership::id::{CellId, NodeId};
+    let stamp = membership::clock::Stamp { ms, counter: 0 };
+    let (cell, writer) = (CellId(0), NodeId(1));
+    membership::record::Record { cell, key, stamp, writer, ancestors: Vec::new(), body }
+}

@@ -334,21 +334,19 @@ impl Networks {
 
 #[cfg(test)]
 mod tests {
-    use membership::id::{CellId, NodeId};
+    use membership::id::CellId;
 
     use super::*;
+    use crate::desired::test_record;
 
     fn record(id: u128, created_ms: u64, spec: Value, subnet: &str) -> Record {
         let created = Stamp { ms: created_ms, counter: 0 };
         let body = NetworkBody::new(created, spec, subnet.parse().unwrap(), false);
-        Record {
-            cell: CellId(0),
-            key: Key { kind: Kind::Network, id },
-            stamp: Stamp { ms: 100 + created_ms, counter: 0 },
-            writer: NodeId(1),
-            ancestors: Vec::new(),
-            body: Some(serde_json::to_vec(&body).unwrap()),
-        }
+        test_record(
+            Key { kind: Kind::Network, id },
+            100 + created_ms,
+            Some(serde_json::to_vec(&body).unwrap()),
+        )
     }
 
     fn networks(records: Vec<Record>) -> Networks {

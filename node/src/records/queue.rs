@@ -211,16 +211,10 @@ mod tests {
     use membership::id::CellId;
 
     use super::*;
+    use crate::desired::test_record;
 
     fn record(ms: u64, body: u8) -> Record {
-        Record {
-            cell: CellId(0),
-            key: Key { kind: Kind::Rollout, id: 1 },
-            stamp: Stamp { ms, counter: 0 },
-            writer: NodeId(1),
-            ancestors: Vec::new(),
-            body: Some(vec![body]),
-        }
+        test_record(Key { kind: Kind::Rollout, id: 1 }, ms, Some(vec![body]))
     }
 
     fn take_upsert(writes: &mut WriteQueue, registers: &Registers) -> (PersistId, Vec<Record>) {

@@ -11,6 +11,7 @@ use serde_json::json;
 
 use super::*;
 use crate::desired::completions::{self, CompletionWriter, Completions};
+use crate::desired::test_record;
 use crate::slot::{Claim, ClaimPart, Phase, Slot, TaskState, TemplateId};
 
 const NODES: u128 = 5;
@@ -70,14 +71,11 @@ impl World {
 
     fn write(&mut self, kind: Kind, id: u128, body: Option<serde_json::Value>) {
         self.stamp += 1;
-        self.view.registers.merge(Record {
-            cell: CellId(0),
-            key: Key { kind, id },
-            stamp: Stamp { ms: self.stamp, counter: 0 },
-            writer: NodeId(1),
-            ancestors: Vec::new(),
-            body: body.map(|body| body.to_string().into_bytes()),
-        });
+        self.view.registers.merge(test_record(
+            Key { kind, id },
+            self.stamp,
+            body.map(|body| body.to_string().into_bytes()),
+        ));
     }
 
     fn update_states(&mut self, ms: u64) {

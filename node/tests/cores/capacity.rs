@@ -1,7 +1,7 @@
 //! Before starting a task, a node counts its running, starting and stopping tasks exactly. A service limited to one
 //! replica per node never has two there, even briefly.
 
-use crate::harness::{addr, container, core, fact, id, now, profile, records};
+use crate::harness::{addr, container, core, fact, id, now, profile, ready, records};
 use membership::fact::FactKey;
 use membership::id::TaskId;
 use membership::member::{EngineState, Health, Resources};
@@ -11,7 +11,7 @@ use node::io::runtime::{
     ActionId, ActionResult, ContainerState, ObservedContainer, RuntimeAction, StartFailure,
     StartTask,
 };
-use node::slot::{Claim, ClaimPart, Epoch, Phase, Slot, TaskState, TaskStatus};
+use node::slot::Epoch;
 use node::{Effect, Input, Node, Settings};
 use serde_json::Value;
 
@@ -82,25 +82,6 @@ impl SlowEngineNode {
         }
         self.at = end;
     }
-}
-
-fn ready(slot: Slot, epoch: Epoch) -> ClaimPart {
-    let found = container(1, epoch, TaskId(1));
-    let task = TaskStatus {
-        id: found.task,
-        slot,
-        template: found.template,
-        created: found.created,
-        state: TaskState::Running,
-        since: found.created,
-        message: "started".to_owned(),
-        error: None,
-        container: Some(found.container),
-        pid: None,
-        exit_code: None,
-        ports: Vec::new(),
-    };
-    ClaimPart { claims: vec![Claim { slot, epoch, phase: Phase::Ready, failures: 0, task }] }
 }
 
 /// Regression test for seed 20094: a cancelled start was no longer counted, so another replica started before the

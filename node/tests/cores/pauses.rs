@@ -3,15 +3,15 @@
 
 use std::collections::BTreeMap;
 
-use crate::harness::{addr, container, core, id, now, profile, records};
+use crate::harness::{self, addr, container, core, id, now, profile, ready, records};
 use membership::detector::{Edge, EdgeReport, EdgeState};
 use membership::fact::{FactKey, SignedFact};
-use membership::id::{CellId, Incarnation, TaskId};
+use membership::id::{Incarnation, TaskId};
 use membership::member::{EngineState, Health, MemberState, Resources};
 use membership::message::Message;
-use membership::wire::{self, Versioned};
+use membership::wire::Versioned;
 use node::io::runtime::{ActionResult, ContainerState, ObservedContainer, RuntimeAction};
-use node::slot::{Claim, ClaimPart, Epoch, Phase, TaskState, TaskStatus};
+use node::slot::{ClaimPart, Epoch, Slot};
 use node::{Effect, Input, Node, Notice, Settings};
 
 /// A single core. Container listings, disk writes and pings are answered immediately.
@@ -76,15 +76,7 @@ impl SingleNode {
 }
 
 fn fact<T: Versioned>(incarnation: u64, seq: u64, key: FactKey, value: &T) -> SignedFact {
-    SignedFact {
-        cell: CellId(0),
-        owner: id(1),
-        incarnation: Incarnation(incarnation),
-        seq,
-        key,
-        value: Some(wire::encode(value).expect("test values are encodable")),
-        signature: Vec::new(),
-    }
+    SignedFact { incarnation: Incarnation(incarnation), ..harness::fact(seq, key, value) }
 }
 
 fn health(node: &Node) -> Health {
@@ -98,27 +90,10 @@ fn health(node: &Node) -> Health {
 }
 
 fn claims(epoch: u64) -> ClaimPart {
-    let found = container(1, Epoch(epoch), TaskId(1));
-    let task = TaskStatus {
-        id: found.task,
-        slot: found.slot,
-        template: found.template,
-        created: found.created,
-        state: TaskState::Running,
-        since: found.created,
-        message: "started".to_owned(),
-        error: None,
-        container: Some(found.container),
-        pid: None,
-        exit_code: None,
-        ports: Vec::new(),
-    };
-    let claim =
-        Claim { slot: found.slot, epoch: found.epoch, phase: Phase::Ready, failures: 0, task };
-    ClaimPart { claims: vec![claim] }
+    ready(Slot::Index(1), Epoch(epoch))
 }
 
-const CLAIMS: FactKey = FactKey::Claims { service: crate::harness::SERVICE, part: 0 };
+const CLAIMS: FactKey = FactKey::Claims { service: harness::SERVICE, part: 0 };
 
 /// Returns a node whose only peer runs the single replica, and has claimed it in its first incarnation.
 fn with_peer_running_the_replica() -> SingleNode {

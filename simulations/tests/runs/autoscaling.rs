@@ -2,13 +2,14 @@
 
 use node::io::hosts::LABEL;
 use serde_json::json;
-use simulations::checks::mutants::{Mutation, mutant};
+use simulations::checks::mutants::Mutation;
 use simulations::kernel::time::{At, Span};
 use simulations::models::node_core::CoreFactory;
-use simulations::models::node_factory;
 use simulations::run::operators::service;
 use simulations::run::{Run, RunSpec};
 use simulations::workloads::script::h;
+
+use crate::harness::{mutated, real};
 
 /// Runs a service of ten replicas under a load that needs ten, for eight minutes.
 fn with_a_steady_load(maker: CoreFactory) -> (Run, u64) {
@@ -25,11 +26,10 @@ fn with_a_steady_load(maker: CoreFactory) -> (Run, u64) {
 
 #[test]
 fn checker_detects_scale_down_under_load() {
-    let (run, desired) = with_a_steady_load(node_factory::real(node_factory::settings()));
+    let (run, desired) = with_a_steady_load(real());
     assert_eq!(desired, 10);
     assert_eq!(run.finish().violations, []);
-    let (run, desired) =
-        with_a_steady_load(mutant(Mutation::ReportsZeroLoad, node_factory::settings()));
+    let (run, desired) = with_a_steady_load(mutated(Mutation::ReportsZeroLoad));
     assert!(desired < 10, "{desired}");
     let checks: Vec<_> = run.finish().violations.iter().map(|violation| violation.check).collect();
     assert!(checks.contains(&"load"), "{checks:?}");
@@ -38,7 +38,7 @@ fn checker_detects_scale_down_under_load() {
 /// An operator scales down, and a deploy carries its own replica count.
 #[test]
 fn deploy_does_not_override_the_autoscaled_count() {
-    let (mut run, _) = with_a_steady_load(node_factory::real(node_factory::settings()));
+    let (mut run, _) = with_a_steady_load(real());
     let id = run.operators.services()[0];
     run.operators.scale(&mut run.world, h(1), id, 3);
     run.operators.update(&mut run.world, h(2), id, |spec| {
@@ -80,7 +80,7 @@ fn with_provisioning(maker: CoreFactory) -> Run {
 
 #[test]
 fn checker_detects_premature_deprovisioning() {
-    let mut run = with_provisioning(node_factory::real(node_factory::settings()));
+    let mut run = with_provisioning(real());
     assert_eq!(run.ready(), 44);
     let id = run.operators.services()[0];
     run.operators.scale(&mut run.world, h(1), id, 10);
@@ -91,8 +91,7 @@ fn checker_detects_premature_deprovisioning() {
         (3, vec![]),
         "all provisioned hosts were removed"
     );
-    let run =
-        with_provisioning(mutant(Mutation::DeprovisionsWithoutDraining, node_factory::settings()));
+    let run = with_provisioning(mutated(Mutation::DeprovisionsWithoutDraining));
     let checks: Vec<_> = run.finish().violations.iter().map(|violation| violation.check).collect();
     assert!(checks.contains(&"hosts"), "{checks:?}");
 }

@@ -9,12 +9,13 @@ use node::io::command::Command;
 use serde_json::{Value, json};
 use simulations::kernel::time::{At, Span};
 use simulations::models::acme_ca::{DIRECTORY, OrderStatus};
-use simulations::models::node_factory;
 use simulations::run::operators::service;
 use simulations::run::{Run, RunSpec};
 use simulations::workloads::schedule::Schedule;
 use simulations::workloads::script::{Script, h};
 use simulations::world::host::WALL_ORIGIN_MS;
+
+use crate::harness::real;
 
 const MINUTE: u64 = 60_000;
 
@@ -149,10 +150,7 @@ fn certificates_are_renewed_before_expiry_despite_clock_skew() {
 fn every_name_gets_a_certificate_under_random_faults() {
     for seed in 5_401..5_403 {
         let schedule = Schedule::draw_for(seed, Some(120));
-        let mut run = Run::new(
-            &with_acme(schedule.spec(false)),
-            node_factory::real(node_factory::settings()),
-        );
+        let mut run = Run::new(&with_acme(schedule.spec(false)), real());
         run.schedule_steps(&schedule.steps);
         run.pass(Span::secs(10));
         for name in ["shop", "late"] {

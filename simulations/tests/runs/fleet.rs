@@ -5,13 +5,14 @@ use std::time::Duration;
 
 use simulations::kernel::time::Span;
 use simulations::models::gossip::GossipTiming;
-use simulations::models::node_factory;
 use simulations::report::history::{HostRow, Recorder};
 use simulations::report::{GossipMode, ReportInput, html};
 use simulations::run::snapshot::HostState;
 use simulations::workloads::fleet::{self, FleetReport, FleetSpec};
 use simulations::workloads::outage::{self, OutageSpec};
 use simulations::world::Fidelity;
+
+use crate::harness::real;
 
 fn run(spec: &FleetSpec) -> FleetReport {
     let report = fleet::run(spec);
@@ -114,7 +115,7 @@ fn timings_match_the_full_simulation() {
         gossip: Fidelity::Modelled(GossipTiming::default()),
         verbose: false,
     };
-    let full = outage::run(&full, node_factory::real(node_factory::settings()));
+    let full = outage::run(&full, real());
     let (first, last) = full.detected.expect("verdicts");
     let (fleet_first, .., fleet_last) = fleet.detected.expect("verdicts");
     let (_, _, _, fleet_all) = fleet.recovered.expect("recovery");

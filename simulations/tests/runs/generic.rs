@@ -2,12 +2,13 @@
 
 use placement::generic::RESOURCES;
 use serde_json::{Value, json};
-use simulations::checks::mutants::{Mutation, mutant};
+use simulations::checks::mutants::Mutation;
 use simulations::models::node_core::CoreFactory;
-use simulations::models::node_factory;
 use simulations::run::operators::service;
 use simulations::run::{Run, RunSpec};
 use simulations::workloads::script::{Script, h};
+
+use crate::harness::{mutated, real};
 
 /// Three hosts with zero, one and three GPUs.
 fn hosts(maker: CoreFactory) -> Script {
@@ -33,7 +34,7 @@ fn with_gpus(name: &str, replicas: u64, gpus: u64) -> Value {
 
 #[test]
 fn replicas_wait_for_free_gpus() {
-    let mut script = hosts(node_factory::real(node_factory::settings()));
+    let mut script = hosts(real());
     let large = script.create(h(0), with_gpus("large", 1, 2));
     script.pass(10);
     let small = script.create(h(0), with_gpus("small", 4, 1));
@@ -58,7 +59,7 @@ fn replicas_wait_for_free_gpus() {
 
 #[test]
 fn update_that_requests_a_gpu_moves_replicas_off_hosts_without_one() {
-    let mut script = hosts(node_factory::real(node_factory::settings()));
+    let mut script = hosts(real());
     let web = script.create_web(3);
     script.wait_converged(30);
     script.update(h(0), web, |spec| reserve(spec, 1)).unwrap();
@@ -80,9 +81,6 @@ fn checker_detects_gpu_assignments_lost_in_a_restart() {
         assert_eq!(script.running(h(2)).len(), 3);
         format!("{:?}", script.run.finish().violations)
     };
-    assert_eq!(violated(node_factory::real(node_factory::settings())), "[]");
-    assert!(
-        violated(mutant(Mutation::IgnoresAdoptedGpus, node_factory::settings()))
-            .contains("two tasks with gpu=a")
-    );
+    assert_eq!(violated(real()), "[]");
+    assert!(violated(mutated(Mutation::IgnoresAdoptedGpus)).contains("two tasks with gpu=a"));
 }

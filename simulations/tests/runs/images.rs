@@ -11,6 +11,8 @@ use simulations::run::{Run, RunSpec};
 use simulations::workloads::script::h;
 use simulations::world::observation::Observation;
 
+use crate::harness::{NONE, heal_and_check, real};
+
 /// Creates `hosts` hosts and a service with as many replicas, whose image was built on the fourth host.
 fn with_local_image(seed: u64, hosts: usize, maker: CoreFactory) -> Run {
     let mut spec = RunSpec::plain(seed, hosts);
@@ -19,21 +21,6 @@ fn with_local_image(seed: u64, hosts: usize, maker: CoreFactory) -> Run {
     run.until(At(10_000_000));
     run.operators.create(&mut run.world, h(3), service("app", "app:dev", hosts as u64));
     run
-}
-
-fn real() -> CoreFactory {
-    node_factory::real(node_factory::settings())
-}
-
-fn failed_checks(mut run: Run) -> Vec<&'static str> {
-    run.heal();
-    run.require_liveness();
-    let violations = run.finish().violations;
-    let mut checks: Vec<&'static str> =
-        violations.iter().map(|violation| violation.check).collect();
-    checks.sort();
-    checks.dedup();
-    checks
 }
 
 fn wait_converged(run: &mut Run, secs: u64) {
@@ -48,7 +35,7 @@ fn locally_built_image_reaches_many_hosts() {
     wait_converged(&mut run, 60);
     let has = |host: &&simulations::world::host::Host| host.engine.has_image("app:dev");
     assert_eq!(run.world.hosts.iter().filter(has).count(), 30);
-    assert_eq!(failed_checks(run), Vec::<&str>::new());
+    assert_eq!(heal_and_check(run), NONE);
 }
 
 #[test]
@@ -63,7 +50,7 @@ fn transfer_switches_source_after_a_crash_freeze_or_partition() {
         }
         run.note(Observation::Disturbed);
         run.pass(Span::secs(60));
-        assert_eq!(failed_checks(run), Vec::<&str>::new(), "seed {seed}");
+        assert_eq!(heal_and_check(run), NONE, "seed {seed}");
     }
 }
 
@@ -83,15 +70,15 @@ fn host_with_a_full_disk_fetches_the_image_once_space_is_free() {
         run.world.hosts[ix.i()].disk.set_behavior(DiskBehavior::default());
     }
     wait_converged(&mut run, 90);
-    assert_eq!(failed_checks(run), Vec::<&str>::new());
+    assert_eq!(heal_and_check(run), NONE);
 }
 
 #[test]
 fn checker_detects_missing_image_requests_and_retries() {
     let no_requests =
         with_local_image(91, 9, mutant(Mutation::NeverRequestsImages, node_factory::settings()));
-    assert!(failed_checks(no_requests).contains(&"images"));
+    assert!(heal_and_check(no_requests).contains(&"images"));
     let mut no_retries = with_local_image(91, 9, real());
     no_retries.world.images.impatient = true;
-    assert!(failed_checks(no_retries).contains(&"images"));
+    assert!(heal_and_check(no_retries).contains(&"images"));
 }

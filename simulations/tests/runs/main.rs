@@ -9,6 +9,7 @@ mod durability;
 mod early_failover;
 mod fleet;
 mod generic;
+mod harness;
 mod healing;
 mod images;
 mod job_runs;

@@ -15,11 +15,7 @@ use simulations::workloads::script::h;
 use simulations::world::host::Host;
 use simulations::world::observation::Observation;
 
-const NONE: [&str; 0] = [];
-
-fn real() -> CoreFactory {
-    node_factory::real(node_factory::settings())
-}
+use crate::harness::{NONE, heal_and_check, real};
 
 fn database() -> Value {
     let mut db = service("db", "sim/web", 1);
@@ -52,15 +48,6 @@ fn last_entry(run: &Run, host: HostIx) -> Option<u64> {
     run.checks.truth.entries.last.get(&(host, "db-1".to_owned())).copied()
 }
 
-#[expect(clippy::print_stdout, reason = "a failing test prints the violations")]
-fn violations(mut run: Run) -> Vec<&'static str> {
-    run.heal();
-    run.require_liveness();
-    let violations = run.finish().violations;
-    violations.iter().for_each(|violation| println!("{violation}"));
-    violations.iter().map(|violation| violation.check).collect()
-}
-
 fn has_conflict_copies(run: &Run) -> bool {
     let mut processes = run.world.hosts.iter().filter_map(|host| host.process.as_ref());
     processes.any(|process| !process.core.conflicts().is_empty())
@@ -85,14 +72,14 @@ fn a_reboot_of_one_host_or_of_all_loses_no_write() {
     for all_at_once in [false, true] {
         let run = rebooted(real(), all_at_once);
         assert!(!has_conflict_copies(&run));
-        assert_eq!(violations(run), NONE);
+        assert_eq!(heal_and_check(run), NONE);
     }
 }
 
 #[test]
 fn checker_detects_exit_before_handover() {
     let run = rebooted(mutant(Mutation::ExitsImmediately, node_factory::settings()), false);
-    assert!(violations(run).contains(&"shutdown"));
+    assert!(heal_and_check(run).contains(&"shutdown"));
 }
 
 /// Restarts the daemon on `host` with 20 s of downtime, and returns whether the database writes in each of the next 45
@@ -116,7 +103,7 @@ fn a_rolling_upgrade_freezes_no_fenced_container() {
         for host in 0..hosts as u32 {
             assert!(writes_through_restart(&mut run, HostIx(host)), "host {host} of {hosts}");
         }
-        assert_eq!(violations(run), NONE);
+        assert_eq!(heal_and_check(run), NONE);
     }
 }
 
@@ -136,7 +123,7 @@ fn removing_its_service_does_not_thaw_a_container_without_a_lease() {
     run.operators.remove(&mut run.world, first, id);
     run.pass(Span::secs(10));
     assert_eq!(last_entry(&run, first), frozen_at);
-    assert_eq!(violations(run), NONE);
+    assert_eq!(heal_and_check(run), NONE);
 }
 
 fn after_engine_restarts(maker: CoreFactory) -> Run {
@@ -160,7 +147,7 @@ fn task_stopped_by_its_engine_restarts_without_using_an_attempt() {
     // Liveness is not demanded: it expects services with this restart policy to finish.
     assert_eq!(run.finish().violations, []);
     let run = after_engine_restarts(mutant(Mutation::TrustsExitCodes, node_factory::settings()));
-    assert!(violations(run).contains(&"interrupted"));
+    assert!(heal_and_check(run).contains(&"interrupted"));
 }
 
 #[test]

@@ -1,18 +1,19 @@
 //! Each mutant is detected by the check designed for it, and the unmodified node passes the same workload.
 
 use serde_json::json;
-use simulations::checks::mutants::{Mutation, mutant};
+use simulations::checks::mutants::Mutation;
 use simulations::kernel::time::{At, Span};
 use simulations::models::gossip::GossipTiming;
 use simulations::models::links::NetPartition;
 use simulations::models::node_core::CoreFactory;
-use simulations::models::node_factory;
 use simulations::run::operators::{OperatorAction, ServiceParams, service};
 use simulations::run::{Run, RunSpec};
 use simulations::workloads::outage::{self, OutageSpec};
 use simulations::workloads::script::h;
 use simulations::world::Fidelity;
 use simulations::world::observation::Observation;
+
+use crate::harness::{NONE, check_names, heal_and_check, mutated, real};
 
 /// Runs a mixed workload (services, a drain, a crash and reboot, a partition, a removal, an idle period) and returns
 /// the failed checks.
@@ -63,13 +64,7 @@ fn run_workload(maker: CoreFactory) -> Vec<&'static str> {
         run.operators.remove(&mut run.world, h(2), pending);
     }
     run.pass(Span::secs(30));
-    run.heal();
-    run.require_liveness();
-    let mut checks: Vec<&'static str> =
-        run.finish().violations.into_iter().map(|violation| violation.check).collect();
-    checks.sort();
-    checks.dedup();
-    checks
+    heal_and_check(run)
 }
 
 /// Isolates one host for a while and edits the same service on both sides.
@@ -108,21 +103,19 @@ fn remove_member(maker: CoreFactory) -> Vec<&'static str> {
     let id = run.operators.services()[0];
     run.operators.scale(&mut run.world, h(1), id, 6);
     run.pass(Span::secs(30));
-    let mut checks: Vec<&'static str> =
-        run.finish().violations.into_iter().map(|violation| violation.check).collect();
-    checks.dedup();
+    let mut checks = check_names(&run.finish().violations);
     checks.retain(|check| *check == "expelled");
     checks
 }
 
 fn assert_detected(mutation: Mutation, check: &str) {
-    let checks = run_workload(mutant(mutation, node_factory::settings()));
+    let checks = run_workload(mutated(mutation));
     assert!(checks.contains(&check), "{mutation:?} was caught by {checks:?}, not by {check}");
 }
 
 #[test]
 fn unmodified_node_passes() {
-    assert_eq!(run_workload(node_factory::real(node_factory::settings())), Vec::<&str>::new());
+    assert_eq!(run_workload(real()), NONE);
 }
 
 #[test]
@@ -147,21 +140,13 @@ fn with_a_failed_sync(maker: CoreFactory) -> Vec<&'static str> {
     run.world.power_on(h(0));
     run.note(Observation::Disturbed);
     run.pass(Span::secs(30));
-    run.heal();
-    run.require_liveness();
-    let mut checks: Vec<&'static str> =
-        run.finish().violations.into_iter().map(|violation| violation.check).collect();
-    checks.dedup();
-    checks
+    heal_and_check(run)
 }
 
 #[test]
 fn checker_detects_reuse_of_a_file_after_a_failed_sync() {
-    assert_eq!(
-        with_a_failed_sync(node_factory::real(node_factory::settings())),
-        Vec::<&str>::new()
-    );
-    let trusts = with_a_failed_sync(mutant(Mutation::IgnoresWriteErrors, node_factory::settings()));
+    assert_eq!(with_a_failed_sync(real()), NONE);
+    let trusts = with_a_failed_sync(mutated(Mutation::IgnoresWriteErrors));
     assert!(trusts.contains(&"durable"), "{trusts:?}");
 }
 
@@ -237,7 +222,7 @@ fn checker_detects_ignored_constraints() {
 
 #[test]
 fn checker_detects_an_ignored_partition_mode() {
-    let checks = run_workload(mutant(Mutation::IgnoresPartitionPolicy, node_factory::settings()));
+    let checks = run_workload(mutated(Mutation::IgnoresPartitionPolicy));
     assert!(checks.contains(&"minority") && checks.contains(&"provisional"), "{checks:?}");
 }
 
@@ -253,8 +238,8 @@ fn checker_detects_needless_moves() {
 
 #[test]
 fn checker_detects_messages_to_a_removed_member() {
-    assert_eq!(remove_member(node_factory::real(node_factory::settings())), Vec::<&str>::new());
-    let keeps = mutant(Mutation::AcceptsRemovedNodes, node_factory::settings());
+    assert_eq!(remove_member(real()), NONE);
+    let keeps = mutated(Mutation::AcceptsRemovedNodes);
     assert_eq!(remove_member(keeps), ["expelled"]);
 }
 
@@ -293,19 +278,13 @@ fn edit_on_both_sides(maker: CoreFactory) -> Vec<&'static str> {
     run.world.remove_link_fault(partition);
     run.note(Observation::Disturbed);
     run.pass(Span::secs(120));
-    let mut checks: Vec<&'static str> =
-        run.finish().violations.into_iter().map(|violation| violation.check).collect();
-    checks.dedup();
-    checks
+    check_names(&run.finish().violations)
 }
 
 #[test]
 fn checker_detects_hidden_conflicts() {
-    assert_eq!(
-        edit_on_both_sides(node_factory::real(node_factory::settings())),
-        Vec::<&str>::new()
-    );
-    let hides = edit_on_both_sides(mutant(Mutation::DiscardsConflicts, node_factory::settings()));
+    assert_eq!(edit_on_both_sides(real()), NONE);
+    let hides = edit_on_both_sides(mutated(Mutation::DiscardsConflicts));
     assert!(hides.contains(&"conflicts"), "{hides:?}");
 }
 
@@ -325,8 +304,8 @@ fn checker_detects_replicas_that_never_start() {
         let outcome = outage::run(&spec, maker).outcome;
         outcome.violations.into_iter().map(|violation| violation.check).collect()
     };
-    assert_eq!(violated(node_factory::real(node_factory::settings())), Vec::<&str>::new());
-    let never = violated(mutant(Mutation::NeverStarts, node_factory::settings()));
+    assert_eq!(violated(real()), NONE);
+    let never = violated(mutated(Mutation::NeverStarts));
     assert!(never.contains(&"fill") && never.contains(&"recovery"), "{never:?}");
 }
 
@@ -349,17 +328,14 @@ fn with_outsiders(maker: CoreFactory, open_door: bool) -> (Run, Vec<&'static str
     }
     run.pass(Span::secs(30));
     run.checks.end(run.world.now);
-    let mut checks: Vec<&'static str> =
-        run.checks.findings.violations.iter().map(|violation| violation.check).collect();
-    checks.sort();
-    checks.dedup();
+    let checks = check_names(&run.checks.findings.violations);
     (run, checks)
 }
 
 #[test]
 fn outsiders_and_corrupted_messages_do_no_harm() {
-    let (mut run, checks) = with_outsiders(node_factory::real(node_factory::settings()), false);
-    assert_eq!(checks, Vec::<&str>::new(), "{:#?}", run.checks.findings.violations);
+    let (mut run, checks) = with_outsiders(real(), false);
+    assert_eq!(checks, NONE, "{:#?}", run.checks.findings.violations);
     assert!(
         run.world.unreadable > 10 && run.world.readable > 10,
         "garbage was sent: {} and {}",
@@ -373,14 +349,13 @@ fn outsiders_and_corrupted_messages_do_no_harm() {
 
 #[test]
 fn checker_detects_an_admitted_outsider() {
-    let (_, checks) = with_outsiders(node_factory::real(node_factory::settings()), true);
+    let (_, checks) = with_outsiders(real(), true);
     assert!(checks.contains(&"outsiders"), "{checks:?}");
 }
 
 #[test]
 fn checker_detects_accepted_future_dated_records() {
-    let (_, checks) =
-        with_outsiders(mutant(Mutation::AcceptsFutureStamps, node_factory::settings()), false);
+    let (_, checks) = with_outsiders(mutated(Mutation::AcceptsFutureStamps), false);
     assert!(checks.contains(&"outsiders"), "{checks:?}");
 }
 
@@ -405,31 +380,16 @@ fn with_jobs_and_files(maker: CoreFactory) -> Vec<&'static str> {
     run.require_liveness();
     let files = run.world.hosts.iter().flat_map(|host| host.engine.containers());
     assert_eq!(files.filter(|container| container.is_running()).count(), 3);
-    let mut checks: Vec<&'static str> =
-        run.finish().violations.into_iter().map(|violation| violation.check).collect();
-    checks.sort();
-    checks.dedup();
-    checks
+    check_names(&run.finish().violations)
 }
 
 #[test]
 fn checker_detects_missing_files_and_repeated_jobs() {
-    assert_eq!(
-        with_jobs_and_files(node_factory::real(node_factory::settings())),
-        Vec::<&str>::new()
-    );
-    let overlooks = with_jobs_and_files(mutant(Mutation::OmitsFiles, node_factory::settings()));
+    assert_eq!(with_jobs_and_files(real()), NONE);
+    let overlooks = with_jobs_and_files(mutated(Mutation::OmitsFiles));
     assert!(overlooks.contains(&"files"), "{overlooks:?}");
-    let repeats = with_jobs_and_files(mutant(Mutation::RepeatsJobs, node_factory::settings()));
+    let repeats = with_jobs_and_files(mutated(Mutation::RepeatsJobs));
     assert!(repeats.contains(&"jobs"), "{repeats:?}");
-}
-
-fn failed_checks(run: Run) -> Vec<&'static str> {
-    let mut checks: Vec<&'static str> =
-        run.finish().violations.into_iter().map(|violation| violation.check).collect();
-    checks.sort();
-    checks.dedup();
-    checks
 }
 
 /// Runs one-shot tasks, and a service whose required node label is removed.
@@ -455,21 +415,15 @@ fn with_once_and_labels(maker: CoreFactory) -> Vec<&'static str> {
     run.pass(Span::secs(20));
     on(&mut run, OperatorAction::Label { host: 1, on: false });
     run.pass(Span::secs(120));
-    run.heal();
-    run.require_liveness();
-    failed_checks(run)
+    heal_and_check(run)
 }
 
 #[test]
 fn checker_detects_repeated_one_shot_tasks_and_ignored_label_removal() {
-    assert_eq!(
-        with_once_and_labels(node_factory::real(node_factory::settings())),
-        Vec::<&str>::new()
-    );
-    let repeats = with_once_and_labels(mutant(Mutation::RepeatsJobs, node_factory::settings()));
+    assert_eq!(with_once_and_labels(real()), NONE);
+    let repeats = with_once_and_labels(mutated(Mutation::RepeatsJobs));
     assert!(repeats.contains(&"jobs"), "{repeats:?}");
-    let overlooks =
-        with_once_and_labels(mutant(Mutation::IgnoresPlacement, node_factory::settings()));
+    let overlooks = with_once_and_labels(mutated(Mutation::IgnoresPlacement));
     assert!(overlooks.contains(&"exactly once"), "{overlooks:?}");
 }
 
@@ -494,12 +448,12 @@ fn with_removals(maker: CoreFactory) -> Vec<&'static str> {
         run.operators.remove(&mut run.world, h(0), id);
         run.pass(Span::secs(3));
     }
-    failed_checks(run)
+    check_names(&run.finish().violations)
 }
 
 #[test]
 fn checker_detects_starts_during_removal_without_lingering_claims() {
-    assert_eq!(with_removals(node_factory::real(node_factory::settings())), Vec::<&str>::new());
-    let removals = with_removals(mutant(Mutation::OmitsLingeringClaim, node_factory::settings()));
+    assert_eq!(with_removals(real()), NONE);
+    let removals = with_removals(mutated(Mutation::OmitsLingeringClaim));
     assert!(removals.contains(&"removed"), "{removals:?}");
 }

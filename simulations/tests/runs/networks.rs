@@ -5,7 +5,6 @@ use node::io::command::{Command, Reply};
 use serde_json::{Value, json};
 use simulations::checks::mutants::{Mutation, mutant};
 use simulations::kernel::time::Span;
-use simulations::metrics::Outcome;
 use simulations::models::links::HostIx;
 use simulations::models::node_core::CoreFactory;
 use simulations::models::node_factory;
@@ -13,6 +12,8 @@ use simulations::run::operators::{OperatorAction, ServiceParams, service};
 use simulations::run::{Run, RunSpec};
 use simulations::workloads::schedule::Schedule;
 use simulations::workloads::script::{Script, h};
+
+use crate::harness::{NONE, check_names, heal_and_check, mutated, real};
 
 fn network(script: &mut Script, on: HostIx, name: &str, subnet: Option<&str>) -> NetworkId {
     let config: Vec<Value> = subnet.iter().map(|subnet| json!({ "Subnet": subnet })).collect();
@@ -107,7 +108,7 @@ fn hosts_that_join_during_a_partition_end_up_with_distinct_blocks() {
     for seed in 4_251..4_257 {
         let mut spec = RunSpec::plain(seed, 4);
         spec.absent.extend([h(2), h(3)]);
-        let mut run = Run::new(&spec, node_factory::real(node_factory::settings()));
+        let mut run = Run::new(&spec, real());
         run.pass(Span::secs(15));
         let mut script = Script { run };
         let small = network(&mut script, h(0), "small", Some("10.77.5.0/25"));
@@ -378,8 +379,8 @@ fn stale_network_config_is_detected() {
     let run = |mutation: Option<Mutation>| {
         let unmodified = mutation.is_none();
         let maker = match mutation {
-            Some(mutation) => mutant(mutation, node_factory::settings()),
-            None => node_factory::real(node_factory::settings()),
+            Some(mutation) => mutated(mutation),
+            None => real(),
         };
         let mut run = Run::new(&RunSpec::plain(4_501, 3), maker);
         run.pass(Span::secs(15));
@@ -407,26 +408,16 @@ fn with_networks(maker: CoreFactory) -> Vec<&'static str> {
     let draft = ServiceParams { networks: vec![1], port: Some(8_000), ..ServiceParams::web(90) };
     assert!(run.operators.act(&mut run.world, 1, &OperatorAction::Create { service: 1, draft }));
     run.pass(Span::secs(60));
-    run.heal();
-    run.require_liveness();
-    failed_checks(run.finish())
-}
-
-fn failed_checks(outcome: Outcome) -> Vec<&'static str> {
-    let mut checks: Vec<&'static str> =
-        outcome.violations.into_iter().map(|violation| violation.check).collect();
-    checks.sort();
-    checks.dedup();
-    checks
+    heal_and_check(run)
 }
 
 #[test]
 fn checker_detects_network_mutants() {
-    assert_eq!(with_networks(node_factory::real(node_factory::settings())), Vec::<&str>::new());
+    assert_eq!(with_networks(real()), NONE);
     for mutation in
         [Mutation::OmitsAddresses, Mutation::DropsAddressBlocks, Mutation::KeepsStaleNetworkConfig]
     {
-        let checks = with_networks(mutant(mutation, node_factory::settings()));
+        let checks = with_networks(mutated(mutation));
         assert!(checks.contains(&"networks"), "{mutation:?}: {checks:?}");
     }
 }
@@ -440,9 +431,9 @@ fn random_run_detects_network_mutants() {
             || node_factory::real(settings.clone()),
             |mutation| mutant(mutation, settings.clone()),
         );
-        failed_checks(schedule.run(false, maker))
+        check_names(&schedule.run(false, maker).violations)
     };
-    assert_eq!(run(None), Vec::<&str>::new());
+    assert_eq!(run(None), NONE);
     for mutation in [Mutation::OmitsAddresses, Mutation::KeepsStaleNetworkConfig] {
         let checks = run(Some(mutation));
         assert!(checks.contains(&"networks"), "{mutation:?}: {checks:?}");

@@ -1,12 +1,13 @@
 //! The operations that random runs include catch their mutants: forced removal, joins during a partition, autoscaling
 //! and image backups.
 
-use simulations::checks::mutants::{Mutation, mutant};
-use simulations::models::node_factory;
+use simulations::checks::mutants::Mutation;
 use simulations::run::StepAction;
 use simulations::run::faults::Kind;
 use simulations::run::operators::OperatorAction;
 use simulations::workloads::schedule::Schedule;
+
+use crate::harness::{mutated, real};
 
 /// The first random run of three hosts with this remainder of its seed, reduced to the steps of its operation.
 fn operation(remainder: u64) -> Schedule {
@@ -21,10 +22,9 @@ fn operation(remainder: u64) -> Schedule {
 
 /// Asserts that the real node passes, and that each mutant causes a violation with the given text.
 fn assert_detected(schedule: &Schedule, mutants: &[(Mutation, &str)]) {
-    assert_eq!(schedule.run(false, node_factory::real(node_factory::settings())).violations, []);
+    assert_eq!(schedule.run(false, real()).violations, []);
     for (mutation, text) in mutants {
-        let violations =
-            schedule.run(false, mutant(*mutation, node_factory::settings())).violations;
+        let violations = schedule.run(false, mutated(*mutation)).violations;
         assert!(
             violations.iter().any(|it| it.text.contains(text)),
             "{mutation:?}: {violations:#?}"

@@ -3,12 +3,14 @@
 use membership::member::MemberState;
 use membership::time::Millis;
 use node::Settings;
-use simulations::checks::mutants::{Mutation, mutant};
+use simulations::checks::mutants::Mutation;
 use simulations::kernel::time::{At, Span};
 use simulations::models::node_factory;
 use simulations::run::operators::{OperatorAction, service};
 use simulations::run::{Run, RunSpec};
 use simulations::workloads::script::{Script, h};
+
+use crate::harness::mutated;
 
 fn running(script: &Script) -> usize {
     script.run.world.hosts.iter().map(|host| script.running(host.ix).len()).sum()
@@ -111,7 +113,7 @@ fn record_change_costs_at_most_ten_messages_per_member() {
 
 #[test]
 fn checker_detects_a_verdict_on_a_stalled_member() {
-    let factory = mutant(Mutation::IgnoresPortChecks, node_factory::settings());
+    let factory = mutated(Mutation::IgnoresPortChecks);
     let mut run = Run::new(&RunSpec::plain(7_006, 3), factory);
     run.until(At(60_000_000));
     run.world.stall(h(1));

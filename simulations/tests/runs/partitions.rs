@@ -1,9 +1,20 @@
 //! Network partitions: the behaviour of each side, and convergence after healing.
 
+use membership::id::ServiceId;
 use node::slot::Slot;
 use serde_json::json;
 use simulations::run::operators::service;
 use simulations::workloads::script::{Script, h};
+
+/// Five hosts that run five replicas with the given partition policy.
+fn database(seed: u64, policy: &str) -> (Script, ServiceId) {
+    let mut script = Script::of(seed, 5);
+    let mut spec = service("db", "sim/web", 5);
+    spec["Labels"] = json!({ "shoal.partition": policy });
+    let db = script.create(h(0), spec);
+    script.wait_converged(30);
+    (script, db)
+}
 
 #[test]
 fn available_service_runs_on_both_sides_and_deduplicates_after_healing() {
@@ -23,11 +34,7 @@ fn available_service_runs_on_both_sides_and_deduplicates_after_healing() {
 
 #[test]
 fn majority_service_fails_over_only_in_the_majority() {
-    let mut script = Script::of(32, 5);
-    let mut spec = service("db", "sim/web", 5);
-    spec["Labels"] = json!({ "shoal.partition": "majority" });
-    let db = script.create(h(0), spec);
-    script.wait_converged(30);
+    let (mut script, db) = database(32, "majority");
     let small = [h(0), h(1)];
     let kept = script.slots(db, &small);
     let partition = script.isolate(&small);
@@ -48,11 +55,7 @@ fn majority_service_fails_over_only_in_the_majority() {
 
 #[test]
 fn fenced_service_stops_in_the_minority_before_the_majority_starts_it() {
-    let mut script = Script::of(33, 5);
-    let mut spec = service("db", "sim/web", 5);
-    spec["Labels"] = json!({ "shoal.partition": "fenced" });
-    let db = script.create(h(0), spec);
-    script.wait_converged(30);
+    let (mut script, db) = database(33, "fenced");
     let (small, large) = ([h(0), h(1)], [h(2), h(3), h(4)]);
     let partition = script.isolate(&small);
     script.wait("all replicas in the majority", 120, |script| {
@@ -69,11 +72,7 @@ fn fenced_service_stops_in_the_minority_before_the_majority_starts_it() {
 /// A process that starts in the minority does not know how long the partition has lasted.
 #[test]
 fn fenced_service_stops_in_time_despite_a_daemon_restart() {
-    let mut script = Script::of(37, 5);
-    let mut spec = service("db", "sim/web", 5);
-    spec["Labels"] = json!({ "shoal.partition": "fenced" });
-    let db = script.create(h(0), spec);
-    script.wait_converged(30);
+    let (mut script, db) = database(37, "fenced");
     let (small, large) = ([h(0), h(1)], [h(2), h(3), h(4)]);
     // Without a partition, a restart touches no container.
     let before = script.actions();

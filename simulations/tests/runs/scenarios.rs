@@ -2,10 +2,11 @@
 //! that they run in parallel.
 
 use simulations::kernel::time::Span;
-use simulations::models::node_factory;
 use simulations::workloads::scenario::Scenario;
 use simulations::workloads::scenario::library::LIBRARY;
 use simulations::workloads::scenario::play::{ScenarioResult, play};
+
+use crate::harness::real;
 
 /// Longer scenarios are truncated to this duration.
 const SHORTENED: Span = Span::secs(1200);
@@ -19,7 +20,7 @@ fn run_scenario(name: &str, text: &str) -> ScenarioResult {
         scenario.duration = SHORTENED;
         churn.until = SHORTENED;
     }
-    play(&scenario, scenario.seed, false, None, node_factory::real(node_factory::settings()))
+    play(&scenario, scenario.seed, false, None, real())
 }
 
 /// Runs every fourth scenario, starting at index `part`, and asserts that there are no violations.

@@ -1,12 +1,13 @@
 //! Random runs: a few fixed seeds with all checks enabled, one of them twice. `tests/run` runs 200 more in an optimised
 //! build.
 
-use simulations::models::node_factory;
 use simulations::workloads::schedule::random;
+
+use crate::harness::real;
 
 fn assert_clean(seeds: std::ops::Range<u64>) {
     for seed in seeds {
-        let outcome = random(seed, false, node_factory::real(node_factory::settings()));
+        let outcome = random(seed, false, real());
         assert!(
             outcome.count == 0,
             "{:#?}\nreplay: cargo run --release -p simulations -- random --seed {seed} --verbose",
@@ -17,7 +18,7 @@ fn assert_clean(seeds: std::ops::Range<u64>) {
 
 #[test]
 fn same_seed_gives_same_trace() {
-    let trace = |seed| random(seed, false, node_factory::real(node_factory::settings())).trace;
+    let trace = |seed| random(seed, false, real()).trace;
     assert_eq!(trace(17), trace(17));
     assert_ne!(trace(17), trace(18));
 }

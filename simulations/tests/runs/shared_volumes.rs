@@ -8,14 +8,15 @@ use membership::id::{ServiceId, TaskId};
 use node::slot::Slot;
 use node::what_if::PlanChange;
 use serde_json::{Value, json};
-use simulations::checks::mutants::{Mutation, mutant};
+use simulations::checks::mutants::Mutation;
 use simulations::kernel::time::Span;
 use simulations::models::links::HostIx;
-use simulations::models::node_factory;
 use simulations::models::volumes::mount;
 use simulations::run::operators::service;
 use simulations::run::{Run, RunSpec};
 use simulations::workloads::script::{Script, h};
+
+use crate::harness::mutated;
 
 fn database(name: &str) -> Value {
     let mut spec = service(name, "sim/web", 1);
@@ -130,7 +131,7 @@ fn a_stack_moves_together_as_planned_through_a_drain_and_a_crash() {
 #[test]
 #[should_panic(expected = "the volume is open on two hosts")]
 fn checker_detects_a_shared_volume_open_on_two_hosts() {
-    let maker = mutant(Mutation::IgnoresSharedVolumes, node_factory::settings());
+    let maker = mutated(Mutation::IgnoresSharedVolumes);
     let mut script = Script { run: Run::new(&RunSpec::plain(1, 3), maker) };
     script.pass(10);
     Stack::on(script);

@@ -3,11 +3,12 @@
 
 use std::sync::atomic::AtomicBool;
 
-use simulations::checks::mutants::{Mutation, mutant};
-use simulations::models::node_factory;
+use simulations::checks::mutants::Mutation;
 use simulations::workloads::schedule::Schedule;
 use simulations::workloads::schedule::shrink::failure;
 use simulations::workloads::soak::{SoakEvent, SoakSpec, soak};
+
+use crate::harness::{mutated, real};
 
 fn spec(first: u64, count: u64) -> SoakSpec {
     SoakSpec {
@@ -25,7 +26,7 @@ fn spec(first: u64, count: u64) -> SoakSpec {
 #[test]
 fn mutant_failure_is_found_shrunk_saved_and_replayed() {
     let dir = std::env::temp_dir().join(format!("shoal-soak-{}", std::process::id()));
-    let broken = || mutant(Mutation::DecreasesEpochs, node_factory::settings());
+    let broken = || mutated(Mutation::DecreasesEpochs);
     let spec = SoakSpec { dir: Some(dir.clone()), ..spec(3, 1) };
     let mut findings = Vec::new();
     soak(&spec, &broken, &AtomicBool::new(false), |event| match event {
@@ -48,12 +49,12 @@ fn mutant_failure_is_found_shrunk_saved_and_replayed() {
     assert!(list.starts_with("seed 3: rising; ") && list.lines().count() == 1, "{list}");
     std::fs::remove_dir_all(&dir).unwrap();
     // Unmodified nodes pass the shrunk schedule.
-    assert_eq!(failure(&again.run(false, node_factory::real(node_factory::settings()))), None);
+    assert_eq!(failure(&again.run(false, real())), None);
 }
 
 #[test]
 fn soak_runs_each_seed_once_and_stops_on_request() {
-    let unmodified = || node_factory::real(node_factory::settings());
+    let unmodified = || real();
     let mut seeds = Vec::new();
     soak(&spec(1, 3), &unmodified, &AtomicBool::new(false), |event| match event {
         SoakEvent::Ran(outcome) => seeds.push(outcome.seed),

@@ -17,6 +17,8 @@ use simulations::workloads::script::h;
 use simulations::world::observation::Observation;
 use simulations::world::volumes::{VolumeAct, VolumeBug};
 
+use crate::harness::{NONE, heal_and_check, real};
+
 fn start_database(maker: CoreFactory, driver_bug: Option<VolumeBug>, partition: &str) -> Run {
     with_database(Run::new(&RunSpec::plain(91, 5), maker), driver_bug, partition)
 }
@@ -45,21 +47,6 @@ fn writer(run: &Run) -> Option<HostIx> {
     run.world.hosts.iter().find(writes).map(|host| host.ix)
 }
 
-#[expect(clippy::print_stdout, reason = "a failing test prints the violations")]
-fn failed_checks(mut run: Run) -> Vec<&'static str> {
-    run.heal();
-    run.require_liveness();
-    let violations = run.finish().violations;
-    for violation in &violations {
-        println!("{violation}");
-    }
-    let mut checks: Vec<&'static str> =
-        violations.iter().map(|violation| violation.check).collect();
-    checks.sort();
-    checks.dedup();
-    checks
-}
-
 /// Drains the writer three times, then crashes and reboots the next writer.
 fn drain_and_crash(maker: CoreFactory, driver_bug: Option<VolumeBug>) -> Vec<&'static str> {
     let mut run = start_database(maker, driver_bug, "fenced");
@@ -80,7 +67,7 @@ fn drain_and_crash(maker: CoreFactory, driver_bug: Option<VolumeBug>) -> Vec<&'s
         run.note(Observation::Disturbed);
         run.pass(Span::secs(60));
     }
-    failed_checks(run)
+    heal_and_check(run)
 }
 
 /// Isolates the writer for a while.
@@ -99,22 +86,18 @@ fn isolate_writer(
         run.note(Observation::Disturbed);
         run.pass(Span::secs(60));
     }
-    failed_checks(run)
-}
-
-fn real() -> CoreFactory {
-    node_factory::real(node_factory::settings())
+    heal_and_check(run)
 }
 
 #[test]
 fn data_survives_drains_and_a_crash() {
-    assert_eq!(drain_and_crash(real(), None), Vec::<&str>::new());
+    assert_eq!(drain_and_crash(real(), None), NONE);
 }
 
 #[test]
 fn partition_loses_no_data() {
     for partition in ["available", "majority", "fenced"] {
-        assert_eq!(isolate_writer(real(), None, partition), Vec::<&str>::new(), "{partition}");
+        assert_eq!(isolate_writer(real(), None, partition), NONE, "{partition}");
     }
 }
 
@@ -146,7 +129,7 @@ fn fenced_database_fails_over_within_ten_seconds() {
     }
     let took = run.world.now.since(lost);
     assert!(took <= Span::secs(10), "{took}");
-    assert_eq!(failed_checks(run), Vec::<&str>::new());
+    assert_eq!(heal_and_check(run), NONE);
 }
 
 /// Returns the number of databases per host after a host has crashed and been back for a while.
@@ -173,7 +156,7 @@ fn after_a_return(maker: CoreFactory) -> (Vec<usize>, Run) {
 fn returning_host_gets_a_database_back_with_all_its_data() {
     let (counts, run) = after_a_return(real());
     assert_eq!(counts, [1, 1, 1]);
-    assert_eq!(failed_checks(run), Vec::<&str>::new());
+    assert_eq!(heal_and_check(run), NONE);
     let (counts, _) = after_a_return(broken(Mutation::NeverRebalances));
     assert_eq!(counts[1], 0);
 }
@@ -204,7 +187,7 @@ fn newest_writer_of_a_fenced_database_wins_after_healing() {
     run.note(Observation::Disturbed);
     run.pass(Span::secs(60));
     assert_eq!(writer(&run), Some(second));
-    assert_eq!(failed_checks(run), Vec::<&str>::new());
+    assert_eq!(heal_and_check(run), NONE);
 }
 
 /// The writer returns after a cluster-wide power failure, and is drained just after it resumes writing. Its successor
@@ -233,7 +216,7 @@ fn handover_includes_writes_made_just_after_a_restart() {
         assert!(writer(&run).is_some_and(|second| second != first), "{wait}");
         let kept = run.world.hosts.iter().flat_map(|host| host.volumes.conflict_copies.keys());
         assert_eq!(kept.collect::<Vec<_>>(), Vec::<&String>::new(), "{wait}");
-        assert_eq!(failed_checks(run), Vec::<&str>::new(), "{wait}");
+        assert_eq!(heal_and_check(run), NONE, "{wait}");
     }
 }
 
@@ -288,7 +271,7 @@ fn failover_also_considers_a_recent_standby() {
         run.world.power_off(first);
         run.note(Observation::Disturbed);
         run.pass(Span::secs(60));
-        assert_eq!(failed_checks(run), Vec::<&str>::new(), "{wait}");
+        assert_eq!(heal_and_check(run), NONE, "{wait}");
     }
     assert!(tried > 0, "the previous standby's copy was never older");
 }
@@ -310,7 +293,7 @@ fn brief_partition_freezes_a_fenced_database_without_stopping_it() {
     let renewed = run.world.hosts[first.i()].leases.values().all(|until| *until > run.world.now);
     assert!(expired && renewed, "{expired} {renewed}");
     assert_eq!(tasks(&run), before);
-    assert_eq!(failed_checks(run), Vec::<&str>::new());
+    assert_eq!(heal_and_check(run), NONE);
 }
 
 /// The writer is isolated while its daemon is slow or frozen, and its clock jumps.
@@ -334,7 +317,7 @@ fn fenced_volume_has_one_writer_despite_slow_or_frozen_daemons() {
         run.world.slow_down(first, Span::ZERO);
         run.note(Observation::Disturbed);
         run.pass(Span::secs(60));
-        assert_eq!(failed_checks(run), Vec::<&str>::new(), "{slow} {frozen} {jump}");
+        assert_eq!(heal_and_check(run), NONE, "{slow} {frozen} {jump}");
     }
 }
 
@@ -360,14 +343,14 @@ fn with_damaged_writer(
     run.pass(Span::secs(120));
     run.operators.scale(&mut run.world, h(0), db, 1);
     run.pass(Span::secs(60));
-    failed_checks(run)
+    heal_and_check(run)
 }
 
 #[test]
 fn writer_with_a_missing_incomplete_or_stale_directory_restores_from_a_standby() {
     let unsynced = |earlier| Some(Volume { mark: Some(VolumeMark::Filling), ..earlier });
     for damage in [|_| None, unsynced, Some] as [fn(Volume) -> Option<Volume>; 3] {
-        assert_eq!(with_damaged_writer(None, damage), Vec::<&str>::new());
+        assert_eq!(with_damaged_writer(None, damage), NONE);
         let checks = with_damaged_writer(Some(VolumeBug::AssumesVolumesIntact), damage);
         assert!(checks.contains(&"kept data"), "{checks:?}");
     }
@@ -391,9 +374,9 @@ fn conflict_copy_is_listed_after_a_restart() {
         }
         run.world.power_off(first);
         run.note(Observation::Disturbed);
-        failed_checks(run)
+        heal_and_check(run)
     };
-    assert_eq!(violated(None), Vec::<&str>::new());
+    assert_eq!(violated(None), NONE);
     assert_eq!(violated(Some(VolumeBug::LosesConflictCopies)), ["kept data"]);
 }
 
@@ -465,7 +448,7 @@ fn drain_to_damaged_copies(driver_bug: Option<VolumeBug>, damage: VolumeAct) -> 
     run.operators.availability(&mut run.world, h(0), id, "drain");
     run.pass(Span::secs(60));
     assert!(successor(&run, first).is_some());
-    failed_checks(run)
+    heal_and_check(run)
 }
 
 #[test]
@@ -474,7 +457,7 @@ fn damaged_standby_copies_are_repaired_before_a_planned_move() {
         (VolumeAct::Edit, VolumeBug::IgnoresSeals, "kept data"),
         (VolumeAct::Corrupt, VolumeBug::SkipsVerification, "verified data"),
     ] {
-        assert_eq!(drain_to_damaged_copies(None, damage), Vec::<&str>::new());
+        assert_eq!(drain_to_damaged_copies(None, damage), NONE);
         let checks = drain_to_damaged_copies(Some(mutant), damage);
         assert!(checks.contains(&check), "{mutant:?}: {checks:?}");
     }
@@ -497,7 +480,7 @@ fn a_takeover_on_a_host_without_data_fetches_it_from_the_writer() {
     let taken = run.world.hosts[empty[0].i()].volumes.local.get("db-1");
     assert_eq!(taken.map(|volume| volume.last), Some(edited));
     run.operators.scale(&mut run.world, empty[0], db, 1);
-    assert_eq!(failed_checks(run), Vec::<&str>::new());
+    assert_eq!(heal_and_check(run), NONE);
 }
 
 #[test]
@@ -515,7 +498,7 @@ fn a_conflict_copy_is_listed_again_after_all_stores_were_restored() {
         run.world.restore_disk(host, backup);
     }
     run.note(Observation::Disturbed);
-    assert_eq!(failed_checks(run), Vec::<&str>::new());
+    assert_eq!(heal_and_check(run), NONE);
 }
 
 #[test]
@@ -541,7 +524,7 @@ fn a_standby_that_crashes_in_its_promotion_still_has_a_valid_copy() {
     run.note(Observation::Disturbed);
     run.pass(Span::secs(400));
     assert_eq!(writer(&run), Some(second));
-    assert_eq!(failed_checks(run), Vec::<&str>::new());
+    assert_eq!(heal_and_check(run), NONE);
 }
 
 #[test]
@@ -563,7 +546,7 @@ fn hosts_that_join_a_minority_partition_do_not_give_it_a_lease() {
     run.note(Observation::Disturbed);
     run.pass(Span::secs(120));
     assert_eq!((writer(&run), successor(&run, first)), (Some(first), None));
-    assert_eq!(failed_checks(run), Vec::<&str>::new());
+    assert_eq!(heal_and_check(run), NONE);
 }
 
 #[test]
@@ -580,5 +563,5 @@ fn hosts_that_joined_a_healthy_cluster_count_towards_a_lease() {
     run.note(Observation::Disturbed);
     run.pass(Span::secs(60));
     assert_eq!(writer(&run), Some(first));
-    assert_eq!(failed_checks(run), Vec::<&str>::new());
+    assert_eq!(heal_and_check(run), NONE);
 }

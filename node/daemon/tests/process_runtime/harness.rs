@@ -1,5 +1,8 @@
 //! The test harness: a process runtime under test, and helpers.
 
+#[path = "../runtime_harness/actions.rs"]
+mod actions;
+
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,8 +15,7 @@ use futures_util::StreamExt;
 use membership::id::{ClusterId, NodeId, ServiceId, TaskId};
 use membership::time::{Millis, Wall};
 use node::io::runtime::{
-    ActionId, ActionResult, ContainerState, ObservedContainer, RuntimeAction, RuntimeEvent,
-    StartFailure, StartTask,
+    ActionResult, ContainerState, ObservedContainer, RuntimeAction, StartTask,
 };
 use node::slot::{Epoch, Slot, TemplateId};
 use serde_json::{Value, json};
@@ -37,100 +39,16 @@ impl Harness {
         Self { runtime, reports, next_action: 0, buffered: Vec::new() }
     }
 
-    pub(crate) fn act(&mut self, action: RuntimeAction) -> ActionId {
-        self.next_action += 1;
-        let id = ActionId(self.next_action);
-        self.runtime.act(id, action);
-        id
-    }
-
-    /// Returns the first buffered or future report that `pick` accepts.
-    pub(crate) async fn expect<T>(
-        &mut self,
-        description: &str,
-        pick: impl Fn(&Report) -> Option<T>,
-    ) -> T {
-        if let Some(at) = self.buffered.iter().position(|report| pick(report).is_some()) {
-            return pick(&self.buffered.remove(at)).unwrap();
-        }
-        let wait = async {
-            loop {
-                let report = self.reports.recv().await.expect("the runtime stopped");
-                if let Some(picked) = pick(&report) {
-                    return picked;
-                }
-                self.buffered.push(report);
-            }
-        };
-        let picked = tokio::time::timeout(TIMEOUT, wait).await.ok();
-        picked.unwrap_or_else(|| panic!("no {description}; received reports: {:#?}", self.buffered))
-    }
-
-    pub(crate) async fn done(&mut self, action: ActionId) -> ActionResult {
-        self.expect("result", |report| match report {
-            Report::Done { id, result } if *id == action => Some(result.clone()),
-            _ => None,
-        })
-        .await
-    }
-
-    pub(crate) async fn event(&mut self, description: &str, pick: impl Fn(&RuntimeEvent) -> bool) {
-        self.expect(description, |report| match report {
-            Report::Event(event) if pick(event) => Some(()),
-            _ => None,
-        })
-        .await;
-    }
-
-    /// Waits until a task is in a state that `matches` accepts.
-    pub(crate) async fn state(
-        &mut self,
-        task: TaskId,
-        matches: impl Fn(ContainerState) -> bool,
-    ) -> ContainerState {
-        self.expect("matching state", |report| match report {
-            Report::Event(RuntimeEvent::Container(found)) => {
-                (found.task == task && matches(found.state)).then_some(found.state)
-            }
-            _ => None,
-        })
-        .await
-    }
-
     pub(crate) async fn exit(&mut self, task: TaskId) -> i32 {
         let state = self.state(task, |s| matches!(s, ContainerState::Exited { .. })).await;
         let ContainerState::Exited { code, .. } = state else { unreachable!() };
         code
     }
 
-    pub(crate) async fn start(&mut self, task: &StartTask) -> ObservedContainer {
-        let id = self.act(RuntimeAction::Start(Box::new(task.clone())));
-        match self.done(id).await {
-            ActionResult::Started(found) => *found,
-            other => panic!("not started: {other:?}"),
-        }
-    }
-
-    pub(crate) async fn start_fails(&mut self, task: &StartTask) -> (StartFailure, String) {
-        let id = self.act(RuntimeAction::Start(Box::new(task.clone())));
-        match self.done(id).await {
-            ActionResult::StartFailed { reason, message } => (reason, message),
-            other => panic!("should have failed: {other:?}"),
-        }
-    }
-
     pub(crate) async fn stop(&mut self, found: &ObservedContainer, grace_ms: u64) -> ActionResult {
         let (task, container) = (found.task, found.container.clone());
         let id = self.act(RuntimeAction::Stop { task, container, grace: Millis(grace_ms) });
         self.done(id).await
-    }
-
-    pub(crate) async fn list(&mut self) -> Vec<ObservedContainer> {
-        let id = self.act(RuntimeAction::List);
-        match self.done(id).await {
-            ActionResult::Listed(found) => found,
-            other => panic!("not listed: {other:?}"),
-        }
     }
 
     /// Stops all tasks at the end of a test.

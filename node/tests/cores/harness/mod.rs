@@ -20,7 +20,7 @@ use node::io::runtime::{
     StartTask,
 };
 use node::io::{CommandId, Measured};
-use node::slot::{Epoch, Slot};
+use node::slot::{Claim, ClaimPart, Epoch, Phase, Slot, TaskState, TaskStatus};
 use node::spec::ServiceSpec;
 use node::spec::registry_auth::AuthChange;
 use node::{Effect, Input, Node, NodeInit, Settings};
@@ -111,6 +111,26 @@ pub(crate) fn fact<T: Versioned>(seq: u64, key: FactKey, value: &T) -> SignedFac
         value: Some(wire::encode(value).expect("test values are encodable")),
         signature: Vec::new(),
     }
+}
+
+/// Returns the claim of a ready task, for the second member to publish.
+pub(crate) fn ready(slot: Slot, epoch: Epoch) -> ClaimPart {
+    let found = container(1, epoch, TaskId(1));
+    let task = TaskStatus {
+        id: found.task,
+        slot,
+        template: found.template,
+        created: found.created,
+        state: TaskState::Running,
+        since: found.created,
+        message: "started".to_owned(),
+        error: None,
+        container: Some(found.container),
+        pid: None,
+        exit_code: None,
+        ports: Vec::new(),
+    };
+    ClaimPart { claims: vec![Claim { slot, epoch, phase: Phase::Ready, failures: 0, task }] }
 }
 
 /// Creates a core, and returns it with its initial effects.
@@ -280,7 +300,7 @@ impl TestCluster {
         let tasks = self.hosts[host].core.as_ref().map(Node::tasks).unwrap_or_default();
         let runs = |task: &node::io::answers::TaskInfo| {
             task.slot() == Slot::Index(slot)
-                && task.state() == node::slot::TaskState::Running
+                && task.state() == TaskState::Running
                 && task.desired == node::io::answers::DesiredState::Running
         };
         tasks.iter().filter(|task| runs(task)).map(|task| task.node).collect()
