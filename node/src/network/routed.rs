@@ -168,9 +168,7 @@ fn runs_traefik(view: &View) -> bool {
 pub(crate) fn route_errors(view: &View, spec: &SubmittedSpec) -> Vec<String> {
     let has_routers =
         |labels: &StringMap| labels.keys().any(|name| name.starts_with("traefik.http.routers."));
-    let labels = spec.labels.iter().map(|(name, value)| (name.as_str(), value.as_str()));
-    let (_, wrong) = routes::routes(labels, spec.first_port());
-    let mut errors: Vec<String> = wrong.iter().map(ToString::to_string).collect();
+    let mut errors: Vec<String> = routes::of_spec(spec).1.iter().map(ToString::to_string).collect();
     if has_routers(&spec.container().labels) && !has_routers(&spec.labels) {
         errors.push("the container's traefik.* labels define no route: they belong on the service (deploy.labels, or --label)".to_owned());
     }

@@ -226,7 +226,7 @@ impl ServiceSpec {
         Self::interpret(Arc::new(SubmittedSpec::of(spec)), spec)
     }
 
-    /// Like [`Self::parse`], with the fields of `json` already read.
+    /// Like [`Self::parse`], with the fields of `json` already read. `json` is only hashed.
     pub(crate) fn interpret(spec: Arc<SubmittedSpec>, json: &Value) -> Result<Self, SpecError> {
         check_name(&spec.name)?;
         let task = &*spec.task_template;
@@ -260,8 +260,8 @@ impl ServiceSpec {
             platforms: platforms.collect(),
             host_ports: ports.host,
             ingress_ports: ports.ingress,
-            routes: routes::of_spec(json, spec.first_port()).0,
-            middlewares: routes::middlewares_of(json),
+            routes: routes::of_spec(&spec).0,
+            middlewares: routes::middlewares_of(&spec.labels),
             networks: networks::attachments(&spec)?,
             dnsrr: spec.endpoint_spec.mode == "dnsrr",
             prefer_local: networks::prefers_local(&spec)?,

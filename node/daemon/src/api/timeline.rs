@@ -13,6 +13,7 @@ use membership::time::{Millis, Wall};
 use node::io::answers::{DesiredState, MemberInfo, ServiceInfo, TaskInfo, UpdateStatus};
 use node::io::{HostChange, NodeChange, Notice, ServiceChange};
 use node::slot::{Slot, TaskState};
+use node::spec::json::LazySpec;
 use serde::Serialize;
 use tokio::sync::broadcast::error::RecvError;
 
@@ -305,7 +306,7 @@ fn describe_change(
     now: Wall,
 ) -> Option<(Level, String)> {
     let image = service.map(|it| image_name(&it.spec)).unwrap_or_default();
-    let previous = service.and_then(|it| it.previous_spec.as_deref()).map(image_name);
+    let previous = service.and_then(|it| it.previous_spec.as_ref()).map(image_name);
     let status = service.and_then(|it| it.update_status.as_ref());
     let message = status.map_or("", |it| &it.message);
     let rollout = |state: &str| {
@@ -359,8 +360,8 @@ fn task_failures(tasks: &[TaskInfo], members: &[MemberInfo]) -> Vec<Event> {
 }
 
 /// A spec's image, without the digest that it is pinned to.
-pub(crate) fn image_name(spec: &serde_json::Value) -> &str {
-    let image = spec["TaskTemplate"]["ContainerSpec"]["Image"].as_str().unwrap_or_default();
+pub(crate) fn image_name(spec: &LazySpec) -> &str {
+    let image = spec.fields().container().image.as_str();
     image.split_once('@').map_or(image, |(name, _)| name)
 }
 

@@ -126,8 +126,7 @@ fn with_middlewares(mut routed: ServiceRoute, labels: &[(&str, &str)]) -> Servic
         (label, (*value).into())
     });
     let enable = ("traefik.enable".to_owned(), "true".into());
-    let labels: serde_json::Map<String, serde_json::Value> = labels.chain([enable]).collect();
-    let defined = middlewares_of(&serde_json::json!({ "Labels": labels }));
+    let defined = middlewares_of(&labels.chain([enable]).collect());
     routed.middlewares = defined.into_values().collect();
     routed
 }

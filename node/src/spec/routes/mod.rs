@@ -35,6 +35,8 @@ use rule::Rule;
 use serde_json::Value;
 use syntax::RuleError;
 
+use super::schema::{StringMap, SubmittedSpec};
+
 /// An HTTP route to a service.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Route {
@@ -83,24 +85,26 @@ pub const PORTS_LABEL: &str = "shoal.http";
 const ENABLE: &str = "traefik.enable";
 
 /// Parses the routes of a spec. See [`routes`].
-pub fn of_spec(spec: &Value, published: Option<u16>) -> (Vec<Route>, Vec<RouteError>) {
-    let labels = spec.get("Labels").and_then(Value::as_object);
-    let labels = labels.into_iter().flatten();
-    routes(labels.filter_map(|(label, value)| Some((label.as_str(), value.as_str()?))), published)
+pub fn of_spec(spec: &SubmittedSpec) -> (Vec<Route>, Vec<RouteError>) {
+    routes(pairs(&spec.labels), spec.first_port())
 }
 
 /// Whether a spec has routes that all versions understand. The result is part of the template id: if two versions
-/// disagreed, each would replace the other's tasks.
+/// disagreed, each would replace the other's tasks. Like the rest of that hash, it therefore reads the stored JSON.
 pub(crate) fn has_baseline_routes(spec: &Value) -> bool {
-    of_spec(spec, Some(80)).0.iter().any(|route| !route.uses_new_syntax)
+    let labels = spec["Labels"].as_object().into_iter().flatten();
+    let labels = labels.filter_map(|(label, value)| Some((label.as_str(), value.as_str()?)));
+    routes(labels, Some(80)).0.iter().any(|route| !route.uses_new_syntax)
 }
 
-/// Parses the middlewares that a spec defines, for its own routes and those of other services.
-pub fn middlewares_of(spec: &Value) -> MiddlewareMap {
-    let labels = spec.get("Labels").and_then(Value::as_object).into_iter().flatten();
-    let labels = labels.filter_map(|(label, value)| Some((label.as_str(), value.as_str()?)));
-    let grouped = TraefikLabels::of(labels);
+/// Parses the middlewares that a service's labels define, for its own routes and those of other services.
+pub fn middlewares_of(labels: &StringMap) -> MiddlewareMap {
+    let grouped = TraefikLabels::of(pairs(labels));
     if grouped.enabled { middleware::parse_all(&grouped.middlewares) } else { MiddlewareMap::new() }
+}
+
+fn pairs(labels: &StringMap) -> impl Iterator<Item = (&str, &str)> {
+    labels.iter().map(|(label, value)| (label.as_str(), value.as_str()))
 }
 
 /// Traefik labels grouped by object kind and name, with their common prefix removed.

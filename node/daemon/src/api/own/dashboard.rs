@@ -224,7 +224,7 @@ fn service(
         "completed": service.completed,
         "update": update.map(|update| &update.message),
         "why": errors.get(&service.id).filter(|_| !converged),
-        "stack": service.spec["Labels"]["com.docker.stack.namespace"],
+        "stack": service.spec.fields().label("com.docker.stack.namespace"),
         "mode": service_json::mode_name(service.spec.fields()),
         "image": image_name(&service.spec),
         "ports": service_json::ports(service).iter().map(port).collect::<Vec<_>>(),
@@ -233,7 +233,7 @@ fn service(
         "rollout": update.map(|update| json!({
             "state": update.state,
             "updated": updated.get(&service.id).unwrap_or(&0),
-            "previous_image": service.previous_spec.as_deref().map(image_name),
+            "previous_image": service.previous_spec.as_ref().map(image_name),
         })),
     })
 }
