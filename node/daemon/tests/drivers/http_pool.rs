@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
 use std::net::{Ipv4Addr, SocketAddr};
+use std::time::Duration;
 
 use daemon::network::http::HttpIngress;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -13,6 +14,8 @@ use crate::http_routes::{TIMEOUT, config, routed, start};
 const GET: &str = "GET / HTTP/1.1\r\nhost: a\r\n\r\n";
 const OK: &str = "HTTP/1.1 200 OK\r\ncontent-length: 2\r\n\r\nok";
 const CHUNKED: &str = "HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n";
+/// A write that takes this long is considered blocked.
+const BLOCKED: Duration = Duration::from_millis(300);
 
 /// Starts an ingress with one replica. Returns a client connection and the replica's listener.
 async fn setup() -> (HttpIngress, TcpStream, TcpListener) {
@@ -61,6 +64,31 @@ async fn bodies_stream_both_ways_and_the_connection_is_reused() {
         write(&mut upstream, OK).await;
         read_until(&mut client, "\r\n\r\nok").await;
     }
+}
+
+#[tokio::test]
+async fn a_response_that_fills_the_socket_buffers_arrives_intact() {
+    let (_ingress, mut client, replica) = setup().await;
+    write(&mut client, GET).await;
+    let mut upstream = accept(&replica).await;
+    read_until(&mut upstream, "\r\n\r\n").await;
+    let block: Vec<u8> = (0..=250).cycle().take(251 * 256).collect();
+    // The client reads only once the replica is blocked. The response ends when the replica closes its connection.
+    write(&mut upstream, "HTTP/1.0 200 OK\r\n\r\n").await;
+    let mut sent = 0;
+    while let Ok(written) = timeout(BLOCKED, upstream.write(&block[sent % 251..])).await {
+        sent += written.unwrap();
+    }
+    drop(upstream);
+    read_until(&mut client, "\r\n\r\n").await;
+    let mut body = Vec::new();
+    while body.len() < sent {
+        let size = usize::from_str_radix(read_until(&mut client, "\r\n").await.trim(), 16).unwrap();
+        let mut chunk = vec![0; size + 2];
+        timeout(TIMEOUT, client.read_exact(&mut chunk)).await.unwrap().unwrap();
+        body.extend_from_slice(&chunk[..size]);
+    }
+    assert!(body.iter().copied().eq((0..=250).cycle().take(sent)));
 }
 
 #[tokio::test]

@@ -20,6 +20,7 @@ mod pool;
 mod rates;
 mod replicas;
 mod routing;
+mod socket;
 mod timeouts;
 mod workers;
 
@@ -52,6 +53,7 @@ use certificates::CertificateStore;
 use forward::Forwarder;
 use head::Origin;
 pub use issued::AcmeCertificates;
+use socket::Socket;
 use timeouts::{ConnectionTimer, HEAD_TIMEOUT, TimedStream};
 use workers::Worker;
 
@@ -215,7 +217,7 @@ async fn connection(
     let _ = stream.set_nodelay(true);
     let _ =
         SockRef::from(&stream).set_tcp_keepalive(&TcpKeepalive::new().with_time(KEEPALIVE_TIME));
-    let client = conn.client;
+    let (stream, client) = (Socket(stream), conn.client);
     match tls {
         None => serve(stream, conn, false, forwarder).await,
         Some(tls) => match timeout(HEAD_TIMEOUT, tls.accept(stream)).await {

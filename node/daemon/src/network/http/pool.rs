@@ -21,6 +21,7 @@ use hyper_util::rt::TokioIo;
 use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep};
 
+use super::socket::Socket;
 use crate::lock::locked;
 
 /// Idle timeout for pooled connections. It is below the shortest common server timeout (5 s in Node.js and Uvicorn),
@@ -82,7 +83,7 @@ impl WakeRelay {
 
 impl Connection {
     pub(super) async fn new(stream: TcpStream) -> hyper::Result<Self> {
-        let (sender, driver) = http1::handshake(TokioIo::new(stream)).await?;
+        let (sender, driver) = http1::handshake(TokioIo::new(Socket(stream))).await?;
         let relay = Arc::new(WakeRelay::default());
         let waker = Waker::from(relay.clone());
         waker.wake_by_ref();
