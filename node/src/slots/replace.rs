@@ -6,8 +6,8 @@ use membership::time::Millis;
 
 use crate::network::addresses::AddressConflict;
 use crate::slots::context::Condition::{
-    EngineUnavailable, InMinority, NoCapacity, NoCapacityAfterStops, OthersCouldRun, Permitted,
-    RollingBack,
+    EngineUnavailable, Forbidden, InMinority, NoCapacity, NoCapacityAfterStops, OthersCouldRun,
+    Permitted, RollingBack,
 };
 use crate::slots::context::SlotContext;
 use crate::slots::misplaced::stop_then_release;
@@ -43,7 +43,7 @@ pub(super) fn replace(
     let stuck = run.stage == Stage::Queued && run.status.error.is_some();
     if !outdated(run) || !stuck && !cx.is(Permitted) {
         steps.push(Step::Remark(NO_CAPACITY, false));
-    } else if !cx.is(InMinority) {
+    } else if !cx.is(InMinority) && (run.is_unstarted() || !cx.is(Forbidden)) {
         // If no new task may start, the old task is not stopped either.
         let capacity_steps = next.is_none().then(|| check_capacity(cx, own, run)).flatten();
         steps.extend(capacity_steps.unwrap_or_else(|| update(cx, own, run, next)));

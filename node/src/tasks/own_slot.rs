@@ -100,13 +100,9 @@ impl TaskRun {
         self.stage == Stage::Ready
     }
 
-    pub(crate) fn waits_for_capacity(&self) -> bool {
-        self.remark.as_deref() == Some(NO_CAPACITY)
-    }
-
     /// Whether its update waits for capacity, or for a host that satisfies the constraints.
     pub(crate) fn has_blocked_update(&self) -> bool {
-        self.waits_for_capacity() || self.remark.as_deref() == Some(NO_HOST)
+        matches!(self.remark.as_deref(), Some(NO_CAPACITY | NO_HOST))
     }
 
     /// Whether no container has been requested for it yet.

@@ -70,7 +70,10 @@ fn an_update_that_no_host_can_take_is_reported_while_the_old_tasks_run() {
         ("Resources", json!({ "Reservations": { "MemoryBytes": 1u64 << 50 } }), "capacity"),
     ] {
         let mut host = Host::new(&web(1, Value::Null));
-        host.update(|spec| spec["TaskTemplate"][field] = value);
+        host.update(|spec| {
+            spec["TaskTemplate"][field] = value;
+            spec["TaskTemplate"]["ContainerSpec"]["Image"] = json!("newer");
+        });
         host.advance(30_000);
         reports(&host, OutageKind::UpdatePaused, &[reason, "rollback web"]);
         host.update(|spec| spec["TaskTemplate"][field] = json!({}));
