@@ -37,7 +37,7 @@ impl Peers {
         {
             let name = env.view.node_name(suspect);
             let text =
-                format!("{name} is silent; traffic avoids it while its failure is confirmed");
+                format!("{name} went silent, so traffic was moved away from it as a precaution");
             env.out.push(Effect::Notice(Notice::Warning { text }));
         }
     }
