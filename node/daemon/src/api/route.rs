@@ -14,7 +14,7 @@ use crate::api::endpoints::assets::{self, configs, secrets};
 use crate::api::endpoints::containers::{self, Routed};
 use crate::api::endpoints::passthrough::{self, OriginalRequestUri};
 use crate::api::endpoints::{
-    attach, distribution, events, logs, network_ids, networks, nodes, prune, services, swarm,
+    attach, distribution, events, exec, logs, network_ids, networks, nodes, prune, services, swarm,
     system, tasks, volumes,
 };
 use crate::api::engine::EngineApiInfo;
@@ -122,6 +122,7 @@ pub(crate) fn router(api: Api) -> Router {
         .route_layer(middleware::from_fn(buffer_body))
         // An archive is streamed, and has no size limit.
         .route("/shoal/v1/volumes/{name}/import", post(own::backup::import))
+        .route("/exec/{id}/start", post(exec::start).fallback(passthrough::forward_or_refuse))
         .fallback(passthrough::forward_or_refuse)
         .method_not_allowed_fallback(|| async { ApiError::no_such_page() })
         .with_state(api)

@@ -38,7 +38,7 @@ pub struct VolumeAdmin {
     core: CoreHandle,
     engine: Engine,
     pub(crate) anchor: Anchor,
-    freezer: SharedFreezer,
+    pub(crate) freezer: SharedFreezer,
     transfers: Arc<Transfers>,
     /// Whether the anchor runs.
     protect: bool,

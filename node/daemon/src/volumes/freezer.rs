@@ -3,9 +3,11 @@
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
 use copies::Freezer;
+use tokio::sync::{OwnedRwLockReadGuard, RwLock};
 
 use super::GUARD;
 use crate::lock::locked;
@@ -17,11 +19,26 @@ const LIST: &str = "frozen";
 pub(crate) struct SharedFreezer {
     list: PathBuf,
     freezer: Arc<Mutex<Option<Freezer>>>,
+    /// A freeze holds this exclusively. The lock is fair, so a stream of readers cannot starve replication.
+    gate: Arc<RwLock<()>>,
+    is_used: Arc<AtomicBool>,
 }
 
 impl SharedFreezer {
     pub(crate) fn new(data_dir: &Path) -> Self {
-        Self { list: data_dir.join(LIST), freezer: Arc::default() }
+        Self {
+            list: data_dir.join(LIST),
+            freezer: Arc::default(),
+            gate: Arc::default(),
+            is_used: Arc::default(),
+        }
+    }
+
+    /// Waits for the current freeze to end, and postpones the next until the result is dropped. Returns `None` on a host
+    /// that has never frozen anything.
+    pub(crate) async fn postpone(&self) -> Option<OwnedRwLockReadGuard<()>> {
+        let gate = self.is_used.load(Ordering::Relaxed).then(|| Arc::clone(&self.gate))?;
+        Some(gate.read_owned().await)
     }
 
     /// Blocks until the freezer is free, then runs `work` with it. The first call starts the guard process.
@@ -29,6 +46,8 @@ impl SharedFreezer {
     /// # Errors
     /// The guard process cannot be started.
     pub(crate) fn with<T>(&self, work: impl FnOnce(&mut Freezer) -> T) -> Result<T, String> {
+        self.is_used.store(true, Ordering::Relaxed);
+        let _exclusive = self.gate.blocking_write();
         let mut slot = locked(&self.freezer);
         let freezer = match slot.take() {
             Some(freezer) => freezer,

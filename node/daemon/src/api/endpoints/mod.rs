@@ -5,6 +5,7 @@ pub(super) mod attach;
 pub(super) mod containers;
 pub(super) mod distribution;
 pub(super) mod events;
+pub(super) mod exec;
 pub(super) mod logs;
 pub(super) mod network_ids;
 pub(super) mod networks;
