@@ -7,9 +7,11 @@ use membership::id::NetworkId;
 use node::io::network::engine::{EngineNetwork, TaskNetwork};
 use node::io::runtime::{ActionResult, RuntimeAction, StartTask};
 
-use crate::harness::{Harness, random, task};
+use crate::harness::{Harness, docker, random, task};
+use crate::relay::Relay;
 
-/// Builds a task on a new /24 network in the benchmarking range, 198.18.0.0/15.
+/// Builds a task on a new /24 network in the benchmarking range, 198.18.0.0/15. Tests run in parallel, so each draws
+/// `third` from its own set.
 fn on_a_new_network(third: u8) -> StartTask {
     let (id, at) = (NetworkId(random()), |last| Ipv4Addr::new(198, 19, third, last));
     let network = EngineNetwork {
@@ -32,7 +34,7 @@ fn on_a_new_network(third: u8) -> StartTask {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn start_pins_its_network_and_waits_for_its_subnet() {
-    let (mut harness, third) = (Harness::new(), rand::random());
+    let (mut harness, third) = (Harness::new(), rand::random::<u8>() & !1);
     let first = on_a_new_network(third);
     let start = harness.act(RuntimeAction::Start(Box::new(first.clone())));
     for _ in 0..200 {
@@ -51,4 +53,26 @@ async fn start_pins_its_network_and_waits_for_its_subnet() {
     assert_eq!(harness.runtime.leave_networks().await, Vec::<String>::new());
     assert!(matches!(started, ActionResult::Started(_)) && running.len() == 1, "{started:?}");
     assert!(matches!(next, ActionResult::Started(_)), "{next:?}");
+}
+
+/// While a container is being detached, an inspection omits it but the engine still refuses to remove the network.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn network_with_an_unlisted_endpoint_counts_as_used() {
+    let relay = Relay::new();
+    let mut harness = relay.harness().await;
+    let task = on_a_new_network(rand::random::<u8>() | 1);
+    let name = &task.networks[0].network.name;
+    harness.start(&task).await;
+    let inspected = docker(&["network", "inspect", "-f", "{{json .}}", name]);
+    let mut inspected: serde_json::Value = serde_json::from_str(&inspected).unwrap();
+    inspected["Containers"] = serde_json::json!({});
+    relay.overrides.lock().unwrap().insert(format!("GET /networks/{name}"), inspected.to_string());
+
+    let removal = harness.act(RuntimeAction::Networks { desired: Some(Vec::new()) });
+    let result = harness.done(removal).await;
+    relay.overrides.lock().unwrap().clear();
+    harness.stop(task.task, "", 0).await;
+    assert_eq!(harness.runtime.leave_networks().await, Vec::<String>::new());
+    let ActionResult::Networks { found, failed } = result else { panic!("{result:?}") };
+    assert_eq!((found.len(), failed), (1, Vec::new()));
 }

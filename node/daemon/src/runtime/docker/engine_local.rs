@@ -42,8 +42,10 @@ pub(super) async fn ensure(
             if !labels.contains_key(ENGINE_LOCAL_LABEL) {
                 return Err(EngineNetworkError::NameTaken(desired.name.clone()));
             }
-            // An older network with the same name. The engine refuses to remove it while it is in use.
-            remove(shared, &desired.name).await?;
+            // An older network with the same name.
+            if !remove(shared, &desired.name).await? {
+                return Err(EngineNetworkError::Outdated(desired.name.clone()));
+            }
         }
         let from = config_name(&desired.spec);
         let config = match from {
@@ -160,7 +162,8 @@ pub(super) async fn remove_unused(shared: &RuntimeState) {
             continue;
         }
         match remove(shared, &name).await {
-            Ok(()) => drop(names.remove(&name)),
+            Ok(true) => drop(names.remove(&name)),
+            Ok(false) => drop(names.insert(name)),
             Err(error) => {
                 tracing::debug!(name, %error, "cannot remove an unused network")
             }

@@ -130,7 +130,7 @@ impl Networks {
         let found = inspect(shared, name).await?.and_then(|existing| read(shared.owner, &existing));
         match found {
             Some(found) if found.used => Ok(false),
-            Some(_) => remove(shared, name).await.map(|()| true),
+            Some(_) => remove(shared, name).await,
             None => Ok(true),
         }
     }
@@ -261,13 +261,14 @@ pub(super) async fn leave(shared: &RuntimeState) -> Vec<String> {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
         left = match reconcile(shared, Some(&[])).await {
-            ActionResult::Networks { found, failed } => {
-                let used = found.iter().filter(|network| network.used).map(|network| {
+            ActionResult::Networks { found, failed } if failed.is_empty() => {
+                let used = found.iter().map(|network| {
                     let bridge = devices::bridge_name(network.id);
                     format!("containers are still attached to the network with the bridge {bridge}")
                 });
-                used.chain(failed).collect()
+                used.collect()
             }
+            ActionResult::Networks { failed, .. } => failed,
             ActionResult::NetworksFailed { message } => vec![message],
             _ => Vec::new(),
         };
@@ -303,10 +304,9 @@ async fn create_if_missing(
                 return Err(EngineNetworkError::Closed(desired.name.clone()));
             }
         }
-        if found.used {
+        if found.used || !remove(shared, &desired.name).await? {
             return Err(EngineNetworkError::Outdated(desired.name.clone()));
         }
-        remove(shared, &desired.name).await?;
     }
     let mut request = request(shared.owner, desired, network_mtu(shared, desired).await);
     if shared.networks.unprotected(desired) {
@@ -360,7 +360,9 @@ async fn network_mtu(shared: &RuntimeState, desired: &EngineNetwork) -> u32 {
     devices::mtu(underlay.unwrap_or(devices::DEFAULT_MTU), v6, desired.mtu)
 }
 
-pub(super) async fn remove(shared: &RuntimeState, name: &str) -> Result<(), CallError> {
+/// Removes a network. Returns `false` if it is still in use: an inspection omits a container that is being detached, but
+/// the engine refuses the removal until its endpoint is gone.
+pub(super) async fn remove(shared: &RuntimeState, name: &str) -> Result<bool, CallError> {
     let name = name.to_owned();
     let removed = shared
         .engine
@@ -369,8 +371,12 @@ pub(super) async fn remove(shared: &RuntimeState, name: &str) -> Result<(), Call
         })
         .await;
     match removed {
-        Err(error) if error.is_missing() => Ok(()),
-        other => other,
+        Ok(()) => Ok(true),
+        Err(error) if error.is_missing() => Ok(true),
+        Err(CallError::Refused { message, .. }) if message.contains("active endpoints") => {
+            Ok(false)
+        }
+        Err(error) => Err(error),
     }
 }
 
