@@ -20,6 +20,10 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 /// Pause between a thread's requests, so that the load does not saturate the machine.
 const PAUSE: Duration = Duration::from_millis(5);
 
+/// Requests that each thread makes before it stops. A thread that waits for a timeout makes no others meanwhile, so a
+/// short run would otherwise consist mostly of that failure.
+const MIN_REQUESTS: usize = 25;
+
 /// A running load generator.
 #[derive(Debug)]
 pub struct Load {
@@ -85,7 +89,7 @@ impl Load {
                 in_netns(pid, move || {
                     let mut report = LoadReport::default();
                     for target in targets.iter().cycle().skip(first) {
-                        if stop.load(Ordering::Relaxed) {
+                        if stop.load(Ordering::Relaxed) && report.requests() >= MIN_REQUESTS {
                             break;
                         }
                         let sent_at = Instant::now();

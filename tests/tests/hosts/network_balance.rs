@@ -99,7 +99,6 @@ fn wait_balanced(bed: &Testbed, client: i32, address: SocketAddr, replicas: usiz
 }
 
 fn no_errors(description: &str, report: &LoadReport) -> Result<()> {
-    ensure!(report.requests() > 20, "{description}: only {} requests were made", report.requests());
     let first: Vec<_> = report.errors.iter().take(5).collect();
     let (failed, all) = (report.errors.len(), report.requests());
     ensure!(failed == 0, "{description}: {failed} of {all} requests failed, first {first:?}");
