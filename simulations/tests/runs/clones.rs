@@ -1,6 +1,7 @@
 //! Two processes with the same key (a cloned disk) outbid each other's incarnation with growing backoff, so an
 //! unnoticed clone causes little extra traffic. Only one of the two counts towards a lease.
 
+use membership::member::MemberState;
 use simulations::kernel::time::Span;
 use simulations::run::faults::{Fault, Kind};
 use simulations::run::operators::{OperatorAction, ServiceParams};
@@ -96,4 +97,34 @@ fn member_that_moved_to_a_new_address_grants_leases_again() {
     let leases = [0, 3].map(|n| &script.run.world.hosts[n].leases);
     let valid = leases.iter().flat_map(|all| all.values()).filter(|until| **until > script.now());
     assert_eq!(valid.count(), 3);
+}
+
+#[test]
+fn host_that_ran_a_clone_does_not_retire_the_original() {
+    let mut script = Script::of(5_014, 6);
+    script.crash(h(5));
+    script.pass(10);
+    let spare = script.id(h(5));
+    script.run.operators.remove_node(&mut script.run.world, h(0), spare);
+    script.pass(10);
+    script.crash(h(1));
+    script.run.world.clone_node(h(1), h(5));
+    script.pass(12);
+    script.run.world.unclone(h(5));
+    script.pass(120);
+    assert_eq!(script.state_of(h(0), h(1)), Some(MemberState::Down));
+}
+
+#[test]
+fn moved_member_grants_leases_soon_after_its_original_has_stopped() {
+    let mut script = with_fenced_database(5_015, 3);
+    script.run.world.clone_node(h(1), h(3));
+    script.pass(200);
+    script.crash(h(1));
+    // The clone's last raise can be up to a minute later.
+    script.pass(160);
+    script.crash(h(2));
+    script.pass(15);
+    let leases = [0, 3].map(|n| &script.run.world.hosts[n].leases);
+    assert!(leases.iter().flat_map(|all| all.values()).any(|until| *until > script.now()));
 }

@@ -129,3 +129,9 @@ fn the_data_of_a_writer_that_has_a_clone_is_kept() {
         assert_clean(seed..seed + 1);
     }
 }
+
+/// A member that is down appears to return, and then fails to respond. Its stale claim must not stop the only ready task.
+#[test]
+fn stale_claim_of_an_unresponsive_member_stops_nothing() {
+    assert_clean(970_451_428..970_451_429);
+}
