@@ -1,4 +1,4 @@
-//! A cluster of hundreds of nodes with a published port, for which every node needs a block of the ingress network.
+//! A large cluster with a published port, for which every node needs a block of the ingress network.
 //!
 //! The first and the last member are real hosts. The members in between are shoal processes with their own addresses
 //! and a [mock engine](crate::mock_engine) each, which share a third host. The replica runs on the first member and is
@@ -14,7 +14,7 @@ use tests::image::BUSYBOX;
 use tests::process::Process;
 use tests::shoal::PORT;
 use tests::{Engine, Host, Testbed, run, secs, wait_for, words};
-use tokio::runtime::Runtime;
+use tokio::runtime::{Builder, Runtime};
 
 use crate::count_verdicts;
 use crate::mock_engine::MockEngine;
@@ -45,8 +45,7 @@ pub(crate) fn measure(mut bed: Testbed, members: usize, batch: usize) -> Result<
     let (pid, limit) =
         (std::process::id().to_string(), format!("--nofile={}:", 1024 + 10 * members));
     run::tool(["prlimit", "--pid", &pid, &limit])?;
-    let runtime =
-        tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
+    let runtime = start_runtime()?;
     let token = start_first(&mut bed)?;
     let started = Instant::now();
     let mut nodes: Vec<SharedNode> = Vec::new();
@@ -80,6 +79,14 @@ pub(crate) fn measure(mut bed: Testbed, members: usize, batch: usize) -> Result<
     let (down, unstable) = count_verdicts(logs)?;
     println!("verdicts in all logs: {down} down, {unstable} unstable");
     bed.done()
+}
+
+/// Starts the thread of the mock engines. It needs priority: as one of hundreds of busy threads it would miss heartbeats.
+fn start_runtime() -> Result<Runtime> {
+    let runtime = Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
+    let thread = runtime.block_on(runtime.spawn(async { nix::unistd::gettid() }))?;
+    run::tool(["chrt", "--rr", "--pid", "1", &thread.to_string()])?;
+    Ok(runtime)
 }
 
 /// Sets up the routes, and starts the first member and the service. Returns the join token.

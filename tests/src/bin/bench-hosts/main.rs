@@ -1,4 +1,4 @@
-//! `bench-hosts`: a cluster of hundreds of nodes, and failure detection on hosts without idle CPU time.
+//! `bench-hosts`: a large cluster, and failure detection on hosts without idle CPU time.
 //!
 //! Both run on a [testbed](tests::Testbed), which needs root.
 #![allow(clippy::print_stdout, reason = "command-line tool")]
@@ -32,8 +32,8 @@ struct Arguments {
 enum Benchmark {
     /// Grow a cluster with a published port, and request the port on the last member
     Large {
-        /// Number of members; each needs about 30 MB of memory
-        #[arg(long, default_value_t = 300, value_parser = clap::value_parser!(u16).range(3..=969))]
+        /// Number of members; two cores are enough for about 120
+        #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u16).range(3..=969))]
         nodes: u16,
         /// Number of nodes that join at the same time
         #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u16).range(1..))]
