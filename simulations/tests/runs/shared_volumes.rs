@@ -194,10 +194,17 @@ fn the_owner_honours_a_constraint_of_a_companion_unless_no_host_satisfies_it() {
         stack.settle(&[]);
         assert_eq!(stack.host(), host);
     }
-    let others = stack.tasks_of(&stack.services[..2]);
+    // An update that no host satisfies stops nothing.
+    let all = stack.tasks_of(&stack.services);
     constrain(&mut stack, "node.labels.disk==none".to_owned());
     stack.script.pass(60);
-    assert_eq!(stack.tasks_of(&stack.services), others);
+    assert_eq!(stack.tasks_of(&stack.services), all);
+    // The companion does not keep its owner from leaving, and cannot follow it.
+    stack.script.availability(h(0), h(2), "drain");
+    stack.script.pass(120);
+    assert!(stack.script.running(h(2)).is_empty());
+    assert_eq!(stack.tasks_of(&stack.services[..2]).len(), 2);
+    assert!(stack.tasks_of(&[backup]).is_empty());
     let reason =
         stack.core(h(0)).snapshot().explainer().explain_slot(backup, Slot::Index(1)).unwrap().text;
     assert!(reason.starts_with("it must run with app on "), "{reason}");
