@@ -83,12 +83,14 @@ mod tests {
             return;
         }
         let ahead = SUSPENDED.as_secs().to_string();
-        let status = Command::new("unshare")
+        let output = Command::new("unshare")
             .args(["--time", "--boottime", &ahead, "--fork"])
             .arg(std::env::current_exe().unwrap())
-            .args(["--exact", "daemon::clock::tests::after_a_suspend"])
+            .args(["--exact", "clock::tests::after_a_suspend"])
             .env("SHOAL_TEST_SUSPENDED", "1")
-            .status();
-        assert!(status.unwrap().success());
+            .output();
+        // A filter that matches no test also succeeds.
+        let output = String::from_utf8(output.unwrap().stdout).unwrap();
+        assert!(output.contains("ok. 1 passed"), "{output}");
     }
 }
