@@ -87,8 +87,10 @@ impl Tasks {
                 };
                 self.on_refreshed(slot_id, task, editions, failed, now);
             }
-            // A container that could not be removed is found again by the next resync.
-            (PendingAction::Remove | PendingAction::List { .. }, _) => {}
+            (PendingAction::Remove(_), ActionResult::Stopped) | (PendingAction::List { .. }, _) => {
+            }
+            // The next resync finds the container again.
+            (PendingAction::Remove(task), _) => _ = self.failed_removals.insert(task),
             (PendingAction::Start(slot_id, task), other) => {
                 let text = format!("unexpected runtime response to a start: {other:?}");
                 self.start_failed(slot_id, task, StartFailure::DidNotStart, &text, services, now);
@@ -204,7 +206,9 @@ impl Tasks {
             if matches!(found.state, ContainerState::Running { .. }) {
                 let slot_id = SlotId { service: found.service, slot: found.slot };
                 self.stop_leftover(slot_id, found, services, now);
-            } else if found.state == ContainerState::Created {
+            } else if self.failed_removals.remove(&found.task)
+                || found.state == ContainerState::Created
+            {
                 self.remove_container(found.task, found.container.clone());
             }
             return;
@@ -382,6 +386,7 @@ impl Tasks {
     pub(crate) fn forget_gone(&mut self, at: Instant) {
         self.reclaim_generic();
         self.gone.retain(|_, since| at.since(*since) < ENDED_TASK_TTL);
+        self.failed_removals.retain(|task| self.gone.contains_key(task));
         let own = self.slots.keys().map(|slot_id| slot_id.service);
         let stopping = self.stopping.values().map(|stopping| stopping.slot_id.service);
         let referenced: BTreeSet<ServiceId> = own.chain(stopping).collect();

@@ -62,7 +62,7 @@ pub(crate) enum PendingAction {
         digests: ConfigDigests,
     },
     /// Removes the container of an ended task. Nothing waits for the result.
-    Remove,
+    Remove(TaskId),
     List {
         requested_at: Instant,
     },
@@ -112,6 +112,8 @@ pub(crate) struct Tasks {
     lingering: BTreeMap<SlotId, LingeringClaim>,
     /// Recently ended tasks, with the time they ended.
     gone: BTreeMap<TaskId, Instant>,
+    /// The tasks in `gone` whose containers the engine failed to remove.
+    failed_removals: BTreeSet<TaskId>,
     in_flight: BTreeMap<ActionId, PendingAction>,
     engine: EngineState,
     /// The names of the local tasks' services, kept for log messages after a service is removed.
@@ -145,6 +147,7 @@ impl Tasks {
             retained: BTreeMap::new(),
             lingering: BTreeMap::new(),
             gone: BTreeMap::new(),
+            failed_removals: BTreeSet::new(),
             in_flight: BTreeMap::new(),
             engine: EngineState::Ok,
             names: BTreeMap::new(),
@@ -260,7 +263,7 @@ impl Tasks {
 
     /// Removes the container of an ended task.
     pub(super) fn remove_container(&mut self, task: TaskId, container: String) {
-        self.send_action(PendingAction::Remove, RuntimeAction::Remove { task, container });
+        self.send_action(PendingAction::Remove(task), RuntimeAction::Remove { task, container });
     }
 
     /// Issues the stops that are due.

@@ -135,3 +135,10 @@ fn the_data_of_a_writer_that_has_a_clone_is_kept() {
 fn stale_claim_of_an_unresponsive_member_stops_nothing() {
     assert_clean(970_451_428..970_451_429);
 }
+
+/// The engine is down when an exited container is removed. The removal must be retried while the node remembers the task,
+/// or the exit is reported a second time.
+#[test]
+fn failed_removal_of_a_container_is_retried() {
+    assert_clean(2_321_471_127..2_321_471_128);
+}
