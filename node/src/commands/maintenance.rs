@@ -119,7 +119,7 @@ fn describe_pending_volume(view: &View, slot_id: SlotId, host: NodeId) -> Option
         return None;
     }
     let describe = |volume: String| {
-        let term = WriterTerm::read(view.registers(), &volume)?;
+        let term = view.writer_terms().get(&volume)?;
         if term.writer == host {
             return Some(format!("volume {volume} has not been handed over yet"));
         }

@@ -5,7 +5,6 @@ use membership::member::MemberState;
 use membership::time::Now;
 
 use crate::commands::drafter::Drafter;
-use crate::desired::writer_terms::WriterTerm;
 use crate::io::{Effect, Notice};
 use crate::records::queue::{Batch, Origin};
 use crate::view::members::Admission;
@@ -26,9 +25,7 @@ impl Drafter<'_> {
             *id != self.env.me && known.is_member() && known.state == MemberState::Down && is_same
         });
         // Keep the entry of a volume's recorded writer: it shows operators where the newest data was.
-        let wrote_last = |id| {
-            WriterTerm::all(self.env.view.registers()).any(|it| !it.removed && it.writer == id)
-        };
+        let wrote_last = |id| self.env.view.writer_terms().iter().any(|it| it.writer == id);
         let old: Vec<_> = same_host.map(|(id, _)| id).filter(|id| !wrote_last(*id)).collect();
         for id in old {
             let Some(record) =

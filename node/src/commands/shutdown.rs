@@ -14,7 +14,6 @@ use membership::time::{Instant, Millis, Now};
 
 use crate::commands::maintenance::{task_name, volumes_at};
 use crate::commands::{CommandState, Executor};
-use crate::desired::writer_terms::WriterTerm;
 use crate::env::Env;
 use crate::slot::{Slot, SlotId};
 use crate::slots::reconcile::others_could_run;
@@ -135,8 +134,7 @@ fn unsafe_volumes(env: &Env, tasks: &Tasks, volumes: &Volumes) -> Vec<String> {
     if !pending.is_empty() || !tasks.engine_ok() {
         return pending;
     }
-    let terms = WriterTerm::all(env.view.registers());
-    for term in terms.filter(|term| term.writer == env.me && !term.removed) {
+    for term in env.view.writer_terms().iter().filter(|term| term.writer == env.me) {
         let reachable = |hosts: &BTreeSet<NodeId>| -> BTreeSet<NodeId> {
             hosts.iter().copied().filter(|id| env.view.members().holds_claims(*id)).collect()
         };
@@ -160,7 +158,7 @@ fn takeovers_under_way(env: &Env, tasks: &Tasks, shutdown: &Shutdown) -> Vec<Str
     let is_written_here = |slot_id: &SlotId| {
         let mut terms = volumes_at(&env.view, *slot_id)
             .into_iter()
-            .filter_map(|volume| WriterTerm::read(env.view.registers(), &volume));
+            .filter_map(|volume| env.view.writer_terms().get(&volume));
         terms.any(|term| term.writer == env.me)
     };
     let serving = tasks.slots().iter().filter(|(_, own)| own.is_ready());
@@ -187,7 +185,7 @@ fn can_move(env: &Env, slot_id: SlotId) -> bool {
 
 /// Members that shut down at the same time need this one: for their leases while their databases stop, and as a standby.
 fn dependent_members(env: &Env, shutdown: &Shutdown) -> Vec<String> {
-    let terms = WriterTerm::all(env.view.registers()).filter(|term| !term.removed);
+    let terms = env.view.writer_terms().iter();
     let writers: BTreeSet<NodeId> = terms.map(|term| term.writer).collect();
     // The same signal may reach them a moment later.
     let is_early = env.handled < shutdown.since + env.settings.takeover_delay * 2;

@@ -43,7 +43,7 @@ impl Drafter<'_> {
 
     pub(crate) fn remove_volume(&mut self, name: &str, now: Now) -> Outcome {
         let key = volumes::key(name);
-        let term = WriterTerm::read(self.env.view.registers(), name);
+        let term = self.env.view.writer_terms().get(name);
         if volumes::read(self.env.view.registers(), name).is_none() && term.is_none() {
             return Err(refused(CommandErrorKind::NotFound, format!("get {name}: no such volume")));
         }
@@ -59,7 +59,7 @@ impl Drafter<'_> {
         }
         let (key, body) = match term {
             Some(term) => {
-                let removed = WriterTerm { removed: true, ..term };
+                let removed = WriterTerm { removed: true, ..term.clone() };
                 (WriterTerm::key(name), Some(removed.stored()))
             }
             None => (key, None),

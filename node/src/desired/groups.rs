@@ -13,7 +13,7 @@ use membership::id::{NodeId, ServiceId};
 use membership::registers::Registers;
 
 use crate::desired::services::Service;
-use crate::desired::writer_terms::WriterTerm;
+use crate::desired::writer_terms::{WriterTerm, WriterTerms};
 use crate::slot::{Slot, SlotId};
 use crate::spec::volumes::{VolumeReplication, is_writable};
 use crate::spec::{Mode, Partition, ServiceSpec};
@@ -145,9 +145,10 @@ pub(super) fn resolve<'a>(
     if users.is_empty() {
         return BTreeMap::new();
     }
-    let terms = WriterTerm::all(registers).filter(|term| !term.removed);
-    let terms: BTreeMap<String, WriterTerm> =
-        terms.map(|term| (term.volume.clone(), term)).collect();
+    let terms: BTreeMap<String, WriterTerm> = WriterTerms::read(registers)
+        .iter()
+        .map(|term| (term.volume.clone(), term.clone()))
+        .collect();
     let labelled: BTreeSet<String> = users.iter().flat_map(VolumeUser::labelled).collect();
     if terms.is_empty() && labelled.is_empty() {
         return BTreeMap::new();

@@ -120,19 +120,11 @@ impl WriterTerm {
         self.group = if volumes.len() > 1 { volumes.to_vec() } else { Vec::new() };
     }
 
-    /// The records of this volume's group that agree with this one, sorted by name. They disagree while volumes join or leave.
-    pub(crate) fn group_records(&self, registers: &Registers) -> Vec<Self> {
-        if !self.group.contains(&self.volume) {
-            return vec![self.clone()];
-        }
-        let records = self.group.iter().filter_map(|volume| Self::read(registers, volume));
-        let key = (self.writer, self.epoch, &self.group);
-        records.filter(|other| (other.writer, other.epoch, &other.group) == key).collect()
-    }
-
     /// The standbys that are in sync for all of these volumes.
-    pub(crate) fn in_sync_for_all(group: &[Self]) -> BTreeSet<NodeId> {
-        let all = group.iter().map(|term| term.in_sync.clone());
+    pub(crate) fn in_sync_for_all<'a>(
+        group: impl IntoIterator<Item = &'a Self>,
+    ) -> BTreeSet<NodeId> {
+        let all = group.into_iter().map(|term| term.in_sync.clone());
         all.reduce(|one, other| &one & &other).unwrap_or_default()
     }
 
@@ -159,22 +151,6 @@ impl WriterTerm {
         Key { kind: Kind::Volume, id: Digest::of_bytes(format!("tenure {volume}").as_bytes()).0 }
     }
 
-    pub(crate) fn read(registers: &Registers, volume: &str) -> Option<Self> {
-        Self::by_id(registers, Self::key(volume).id)
-    }
-
-    /// Reads a term by the id of its register key.
-    pub(crate) fn by_id(registers: &Registers, id: u128) -> Option<Self> {
-        let body = registers.get(&Key { kind: Kind::Volume, id })?.body.as_deref()?;
-        serde_json::from_slice::<Self>(body).ok().filter(|term| !term.removed)
-    }
-
-    /// Returns all terms, including those of removed volumes.
-    pub(crate) fn all(registers: &Registers) -> impl Iterator<Item = Self> + '_ {
-        let records = registers.live(Kind::Volume).filter_map(|(_, record)| record.body.as_deref());
-        records.filter_map(|body| serde_json::from_slice(body).ok())
-    }
-
     /// Returns the stored form. Of two concurrent terms the later one wins, without a conflict record. The other term's
     /// host keeps its writes and reports them.
     pub(crate) fn stored(&self) -> Vec<u8> {
@@ -186,6 +162,53 @@ impl WriterTerm {
     /// Whether `node` has the data, except possibly for the last few seconds.
     pub(crate) fn has_data_on(&self, node: NodeId) -> bool {
         self.writer == node || self.in_sync.contains(&node)
+    }
+}
+
+/// The latest term of each volume, decoded once per change. Keyed by the id of its register.
+#[derive(Debug, Default)]
+pub(crate) struct WriterTerms(BTreeMap<u128, WriterTerm>);
+
+impl WriterTerms {
+    pub(crate) fn read(registers: &Registers) -> Self {
+        let mut terms = Self::default();
+        registers.live(Kind::Volume).for_each(|(id, _)| terms.refresh(id, registers));
+        terms
+    }
+
+    /// Decodes a `Kind::Volume` register again after it changed.
+    pub(crate) fn refresh(&mut self, id: u128, registers: &Registers) {
+        let record = registers.get(&Key { kind: Kind::Volume, id });
+        match record.and_then(|it| serde_json::from_slice(it.body.as_deref()?).ok()) {
+            Some(term) => self.0.insert(id, term),
+            None => self.0.remove(&id),
+        };
+    }
+
+    pub(crate) fn get(&self, volume: &str) -> Option<&WriterTerm> {
+        self.by_id(WriterTerm::key(volume).id)
+    }
+
+    pub(crate) fn by_id(&self, id: u128) -> Option<&WriterTerm> {
+        self.0.get(&id).filter(|term| !term.removed)
+    }
+
+    pub(crate) fn iter(&self) -> impl Iterator<Item = &WriterTerm> {
+        self.with_removed().filter(|term| !term.removed)
+    }
+
+    pub(crate) fn with_removed(&self) -> impl Iterator<Item = &WriterTerm> {
+        self.0.values()
+    }
+
+    /// The terms of a volume's group that agree with `term`, sorted by name. They disagree while volumes join or leave.
+    pub(crate) fn group_of<'a>(&'a self, term: &'a WriterTerm) -> Vec<&'a WriterTerm> {
+        if !term.group.contains(&term.volume) {
+            return vec![term];
+        }
+        let terms = term.group.iter().filter_map(|volume| self.get(volume));
+        let key = (term.writer, term.epoch, &term.group);
+        terms.filter(|other| (other.writer, other.epoch, &other.group) == key).collect()
     }
 }
 

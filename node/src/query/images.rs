@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 
 use membership::member::MemberState;
 
-use crate::desired::writer_terms::WriterTerm;
 use crate::images::backup::ImageCatalog;
 use crate::images::{ImageDigest, ImagePeer};
 use crate::node::Node;
@@ -38,8 +37,7 @@ impl Node {
         }
         let mut catalog = ImageCatalog::default();
         let pinned = |name: &str| Some((ImageDigest::pinned(name)?, name.to_owned()));
-        let terms: Vec<WriterTerm> =
-            WriterTerm::all(self.env.view.registers()).filter(|term| !term.removed).collect();
+        let terms = Vec::from_iter(self.env.view.writer_terms().iter());
         let mounts = if terms.is_empty() { Vec::new() } else { self.service_mounts() };
         for service in self.env.view.services().iter() {
             if let Some((content, name)) = service.previous_image.as_deref().and_then(pinned) {

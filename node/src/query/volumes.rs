@@ -9,7 +9,6 @@ use serde_json::{Value, json};
 
 use crate::desired::conflict_copies::{self, ConflictCopyRecord, Measurements};
 use crate::desired::volumes;
-use crate::desired::writer_terms::WriterTerm;
 use crate::io::answers::VolumeInfo;
 use crate::node::Node;
 use crate::spec::template;
@@ -109,7 +108,7 @@ impl VolumeCatalog {
 impl Node {
     pub fn volume_catalog(&self) -> VolumeCatalog {
         let registers = self.env.view.registers();
-        let terms = WriterTerm::all(registers).filter(|term| !term.removed);
+        let terms = self.env.view.writer_terms().iter();
         let copy = |(id, copy, discarded): (u128, ConflictCopyRecord, bool)| {
             let measured = Measurements::read(registers, id);
             ConflictCopyInfo {
@@ -126,7 +125,7 @@ impl Node {
         let mut copies: Vec<_> = conflict_copies::with_discarded(registers).map(copy).collect();
         copies.sort_by(|a, b| (&a.volume, a.created, a.id).cmp(&(&b.volume, b.created, b.id)));
         VolumeCatalog {
-            writers: terms.map(|it| (it.volume, self.volume_host(it.writer))).collect(),
+            writers: terms.map(|it| (it.volume.clone(), self.volume_host(it.writer))).collect(),
             mounts: self.service_mounts(),
             shared: volumes::all(registers),
             conflict_copies: copies,

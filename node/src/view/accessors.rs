@@ -12,6 +12,7 @@ use crate::desired::assets::Assets;
 use crate::desired::attached::AttachmentIndex;
 use crate::desired::networks::Networks;
 use crate::desired::services::Services;
+use crate::desired::writer_terms::WriterTerms;
 use crate::io::network::config::Wireguard;
 use crate::slot::{SlotId, TaskStatus};
 use crate::view::View;
@@ -42,6 +43,10 @@ impl View {
 
     pub(crate) fn networks(&self) -> &Networks {
         &self.networks
+    }
+
+    pub(crate) fn writer_terms(&self) -> &WriterTerms {
+        &self.writer_terms
     }
 
     pub(crate) fn attached(&self) -> &AttachmentIndex {

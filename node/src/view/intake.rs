@@ -7,7 +7,7 @@ use membership::detector::{EdgeReport, ReportAggregator};
 use membership::fact::{FactKey, SignedFact};
 use membership::id::{AssetId, Incarnation, NetworkId, NodeId, ServiceId};
 use membership::member::{Health, MemberState, Profile};
-use membership::record::{Digest, Key, Record};
+use membership::record::{Digest, Key, Kind, Record};
 use membership::registers::Merge;
 use membership::time::{Instant, Now, Wall};
 use membership::wire::{self, WireError};
@@ -260,9 +260,14 @@ impl View {
         }
     }
 
-    /// Merges a stored record. Derived state is updated after its entire batch is merged.
+    /// Merges a stored record. State that depends on several records is updated after the entire batch is merged.
     pub(crate) fn merge(&mut self, record: Record) -> Merge {
-        self.registers.merge(record)
+        let key = record.key;
+        let merge = self.registers.merge(record);
+        if merge.changed && key.kind == Kind::Volume {
+            self.writer_terms.refresh(key.id, &self.registers);
+        }
+        merge
     }
 
     pub(crate) fn read_members(&mut self, now: Now) {

@@ -36,6 +36,7 @@ use crate::desired::assets::Assets;
 use crate::desired::attached::{AttachmentIndex, IndexUpdate};
 use crate::desired::networks::Networks;
 use crate::desired::services::Services;
+use crate::desired::writer_terms::WriterTerms;
 use crate::io::network::config::Wireguard;
 use crate::settings::Settings;
 use crate::slot::{SlotId, TaskStatus};
@@ -57,6 +58,7 @@ pub(crate) struct View {
     services: Services,
     assets: Assets,
     networks: Networks,
+    writer_terms: WriterTerms,
     /// The attachments of services to networks.
     attached: AttachmentIndex,
     /// Whether `attached` must be rebuilt.
@@ -163,6 +165,7 @@ impl View {
             owner,
             assets: Assets::read(&registers),
             networks: Networks::read(&registers),
+            writer_terms: WriterTerms::read(&registers),
             attached: AttachmentIndex::default(),
             attached_changed: true,
             blocks: BTreeMap::new(),

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use membership::id::NodeId;
 use membership::time::Millis;
 
-use super::{may_mount, names};
+use super::{may_mount, names, recorded_group};
 use crate::desired::writer_terms::WriterTerm;
 use crate::env::Env;
 use crate::io::Effect;
@@ -60,18 +60,19 @@ impl Volumes {
     fn volume_assignments(&self, env: &Env, tasks: &Tasks) -> VolumeAssignments {
         let mut assignments = VolumeAssignments::new();
         let written = self.written_volumes(&env.view, tasks);
-        for term in WriterTerm::all(env.view.registers()) {
+        for term in env.view.writer_terms().with_removed() {
             if term.removed {
                 let assignment = VolumeAssignment {
                     removed: Some(term.epoch),
                     ..new_assignment(&term.volume, VolumeRole::Removed)
                 };
-                assignments.insert(term.volume, assignment);
+                assignments.insert(term.volume.clone(), assignment);
                 continue;
             }
-            let group = term.group_records(env.view.registers());
+            let group = env.view.writer_terms().group_of(term);
             if group.first().is_some_and(|first| first.volume == term.volume) {
-                assignments.insert(term.volume, self.recorded_assignment(env, &group, &written));
+                assignments
+                    .insert(term.volume.clone(), self.recorded_assignment(env, &group, &written));
             }
         }
         let for_tasks =
@@ -91,10 +92,10 @@ impl Volumes {
     fn recorded_assignment(
         &self,
         env: &Env,
-        group: &[WriterTerm],
+        group: &[&WriterTerm],
         written: &BTreeSet<String>,
     ) -> VolumeAssignment {
-        let (first, in_sync) = (&group[0], WriterTerm::in_sync_for_all(group));
+        let (first, in_sync) = (group[0], WriterTerm::in_sync_for_all(group.iter().copied()));
         let running = group.iter().any(|term| written.contains(&term.volume));
         let copied = in_sync.iter().any(|member| *member != first.writer);
         let role = if first.writer == env.me {
@@ -108,7 +109,7 @@ impl Volumes {
             VolumeRole::Idle { redundant: copied || first.copies.is_empty() }
         };
         let member =
-            |term: &WriterTerm| GroupVolume { name: term.volume.clone(), history: term.history() };
+            |term: &&WriterTerm| GroupVolume { name: term.volume.clone(), history: term.history() };
         let volumes = group.iter().map(member).collect();
         VolumeAssignment { volumes, epoch: first.epoch, role, copied, removed: None }
     }
@@ -164,25 +165,25 @@ impl Volumes {
         let Some(run) = own.run.as_ref().filter(|_| !stopping) else { return promotions };
         let (epoch, task) = (own.epoch.0, run.id());
         for volume in service.volumes_of(slot_id.slot) {
-            let record = WriterTerm::read(env.view.registers(), &volume);
+            let record = env.view.writer_terms().get(&volume);
             let needed = if run.is_unstarted() {
                 self.confirmed_terms.get(&volume) != Some(&(epoch, task))
             } else {
                 // A volume that has joined the group of a running task, for a companion or for the next task.
                 let is_mine = |it: &WriterTerm| (it.writer, it.epoch) == (env.me, epoch);
-                !record.as_ref().is_some_and(is_mine)
+                !record.is_some_and(is_mine)
                     && !may_mount(run, &volume)
                     && holds_best_claim(env, slot_id)
             };
             // With the lease, nothing newer can be written elsewhere.
             if !needed
                 || !self.may_write(&env.view, &volume, spec, env.handled)
-                || record.as_ref().is_some_and(|record| record.epoch > epoch)
+                || record.is_some_and(|record| record.epoch > epoch)
                 || self.is_used_by_removed_service(env, tasks, &volume)
             {
                 continue;
             }
-            let group = record.map(|it| it.group_records(env.view.registers())).unwrap_or_default();
+            let group = recorded_group(&env.view, &volume);
             let labels = mount_labels(&service.task_template, &volume);
             let promotion = PromotionRequest {
                 task: Some(task),
@@ -199,7 +200,7 @@ impl Volumes {
 /// may have data.
 pub(super) fn promotion_params(
     env: &Env,
-    group: &[WriterTerm],
+    group: &[&WriterTerm],
     slot_id: Option<SlotId>,
     epoch: u64,
 ) -> PromotionRequest {

@@ -82,7 +82,7 @@ impl Volumes {
             return false;
         }
         // A formerly partitioned node that has missed a later writer term must not get the lease, even briefly.
-        let writer_term = WriterTerm::by_id(env.view.registers(), request.volume);
+        let writer_term = env.view.writer_terms().by_id(request.volume);
         writer_term.is_none_or(|writer_term| {
             writer_term.writer == to
                 || writer_term.epoch <= request.epoch
@@ -205,7 +205,7 @@ impl Volumes {
         }
         // A container that is being stopped may still write.
         for (task, stopping) in tasks.stopping() {
-            let writer_term = |volume: &str| WriterTerm::read(env.view.registers(), volume);
+            let writer_term = |volume: &str| env.view.writer_terms().get(volume);
             // It is unknown whether a leftover container of a removed service was fenced, so assume that it was.
             let found = stopping.volumes.iter().filter(|volume| writer_term(volume).is_some());
             let found =

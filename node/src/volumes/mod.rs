@@ -108,8 +108,7 @@ impl Volumes {
     /// later one. Returns whether a record of one of the volumes is still waiting for the disk.
     fn forget_superseded_terms(&mut self, env: &Env, store: &Records, volumes: &[String]) -> bool {
         for volume in volumes {
-            let term =
-                WriterTerm::read(env.view.registers(), volume).map(|it| (it.writer, it.epoch));
+            let term = env.view.writer_terms().get(volume).map(|it| (it.writer, it.epoch));
             if self
                 .confirmed_terms
                 .get(volume)
@@ -124,7 +123,7 @@ impl Volumes {
 
     /// Whether companions may use the volume on this host: the owner's slot here is the recorded writer, and is not leaving.
     pub(crate) fn is_volume_open(&self, env: &Env, tasks: &Tasks, volume: &str) -> bool {
-        let term = WriterTerm::read(env.view.registers(), volume);
+        let term = env.view.writer_terms().get(volume);
         let Some(term) = term.filter(|term| term.writer == env.me) else { return false };
         let Some(slot_id) = slot_of_term(&env.view, tasks, volume, term.epoch) else {
             return false;
@@ -154,7 +153,7 @@ impl Volumes {
             volumes.first().map(|volume| recorded_group(&env.view, volume)).unwrap_or_default();
         let writes =
             |it: &&WriterTerm| it.writer == env.me && own.is_some() && !it.in_sync.is_empty();
-        let Some(first) = group.first().filter(writes) else { return true };
+        let Some(first) = group.first().copied().filter(writes) else { return true };
         let (volume, at) = (first.volume.clone(), now.at);
         let new =
             PlannedMove { volume: volume.clone(), since: at, requested_at: at, verified: false };
@@ -187,22 +186,21 @@ impl Volumes {
             let mut group = term.group.iter().chain([&term.volume]);
             group.any(|volume| self.takeovers.contains_key(volume))
         };
-        let info = |term: WriterTerm| WriterTermInfo {
+        let info = |term: &WriterTerm| WriterTermInfo {
             writer: view.node_name(term.writer),
             since: Wall(term.since_ms),
             copies: term.copies.iter().map(|id| (*id, view.node_name(*id))).collect(),
-            restoring: is_restoring(&term),
-            in_sync: term.in_sync,
-            volume: term.volume,
+            restoring: is_restoring(term),
+            in_sync: term.in_sync.clone(),
+            volume: term.volume.clone(),
         };
-        let existing = WriterTerm::all(view.registers()).filter(|term| !term.removed);
-        let mut all: Vec<WriterTermInfo> = existing.map(info).collect();
+        let mut all: Vec<WriterTermInfo> = view.writer_terms().iter().map(info).collect();
         all.sort_by(|one, other| one.volume.cmp(&other.volume));
         all
     }
 }
 
-fn names(group: &[WriterTerm]) -> Vec<String> {
+fn names(group: &[&WriterTerm]) -> Vec<String> {
     group.iter().map(|term| term.volume.clone()).collect()
 }
 
@@ -289,8 +287,7 @@ impl VolumeReconciler<'_> {
         volumes: &[String],
         now: Now,
     ) {
-        let records =
-            volumes.iter().filter_map(|volume| WriterTerm::read(self.env.view.registers(), volume));
+        let records = volumes.iter().filter_map(|volume| self.env.view.writer_terms().get(volume));
         let Some(latest) = records.max_by_key(|term| term.epoch) else { return };
         let Some(own) = self.tasks.slots().get(&slot_id) else { return };
         if latest.epoch <= own.epoch.0 || !holds_best_claim(self.env, slot_id) {
@@ -326,15 +323,14 @@ impl VolumeReconciler<'_> {
         let (epoch, Some(run)) = (own.epoch.0, own.run.as_ref()) else { return };
         let (mut before, mut group, mut asserts) = (Vec::new(), Vec::new(), false);
         for volume in volumes {
-            let record = WriterTerm::read(self.env.view.registers(), volume);
-            let is_mine =
-                record.as_ref().is_some_and(|it| (it.writer, it.epoch) == (self.env.me, epoch));
+            let record = self.env.view.writer_terms().get(volume);
+            let is_mine = record.is_some_and(|it| (it.writer, it.epoch) == (self.env.me, epoch));
             // A volume that the task does not mount joins the group by a promotion.
             if !is_mine && !may_mount(run, volume) {
                 continue;
             }
-            let mut term = WriterTerm::begin(record.as_ref(), volume, self.env.me, epoch, now.wall);
-            match record.as_ref().filter(|_| !is_mine) {
+            let mut term = WriterTerm::begin(record, volume, self.env.me, epoch, now.wall);
+            match record.filter(|_| !is_mine) {
                 Some(own) if own.writer == self.env.me => {
                     term.record_gap(own.epoch, HistoryGap { writer: self.env.me, after: u64::MAX });
                 }
@@ -346,7 +342,7 @@ impl VolumeReconciler<'_> {
             }
             term.set_group(volumes);
             asserts |= !is_mine;
-            before.extend(record);
+            before.extend(record.cloned());
             group.push(term);
         }
         let Some(mut first) = group.first().cloned() else { return };
@@ -388,9 +384,9 @@ fn holds_best_claim(env: &Env, slot_id: SlotId) -> bool {
 }
 
 /// The records of the volumes that are replicated together with this one; empty if it has no record.
-fn recorded_group(view: &View, volume: &str) -> Vec<WriterTerm> {
-    let record = WriterTerm::read(view.registers(), volume);
-    record.map(|term| term.group_records(view.registers())).unwrap_or_default()
+fn recorded_group<'a>(view: &'a View, volume: &str) -> Vec<&'a WriterTerm> {
+    let terms = view.writer_terms();
+    terms.get(volume).map(|term| terms.group_of(term)).unwrap_or_default()
 }
 
 /// This node's slots whose replication group has the volume.

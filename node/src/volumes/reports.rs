@@ -66,9 +66,11 @@ impl VolumeReconciler<'_> {
                     let text = format!("this node does not hold the lease of volume {volume}");
                     return Err(refused(CommandErrorKind::Conflict, text));
                 }
-                let mut group = recorded_group(&self.env.view, &volume);
-                group.retain(|term| term.writer == self.env.me && term.epoch == epoch);
-                group.iter_mut().for_each(|term| term.in_sync = &to & &term.copies);
+                let group: Vec<WriterTerm> = recorded_group(&self.env.view, &volume)
+                    .into_iter()
+                    .filter(|term| term.writer == self.env.me && term.epoch == epoch)
+                    .map(|term| WriterTerm { in_sync: &to & &term.copies, ..term.clone() })
+                    .collect();
                 records = draft_terms(self.env, self.peers, self.store, &group, now)?;
             }
             VolumeReport::Flushed { volume, to, .. } => {
@@ -85,7 +87,7 @@ impl VolumeReconciler<'_> {
             }
             VolumeReport::Full { volume, member } => {
                 self.volumes.full.insert((volume.clone(), member), now.at);
-                let term = WriterTerm::read(self.env.view.registers(), &volume);
+                let term = self.env.view.writer_terms().get(&volume);
                 let slot_id =
                     term.and_then(|it| slot_of_term(&self.env.view, self.tasks, &volume, it.epoch));
                 self.env.agenda.mark_dirty(slot_id.map(|slot_id| slot_id.service));
@@ -158,7 +160,7 @@ impl VolumeReconciler<'_> {
             service.map_or_else(|| volumes.to_vec(), |(service, slot)| service.volumes_of(slot));
         let unused: Vec<String> = volumes.iter().filter(|it| !used.contains(it)).cloned().collect();
         let term = |volume: &String| {
-            let before = recorded.iter().find(|term| term.volume == *volume);
+            let before = recorded.iter().copied().find(|term| term.volume == *volume);
             let mut term = WriterTerm::begin(before, volume, self.env.me, epoch, now.wall);
             term.continue_from(before, origin);
             term.set_group(if used.contains(volume) { &used } else { &unused });

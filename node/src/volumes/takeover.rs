@@ -4,7 +4,6 @@ use membership::time::Now;
 
 use super::names;
 use crate::desired::services::Service;
-use crate::desired::writer_terms::WriterTerm;
 use crate::env::Env;
 use crate::io::command::{CommandErrorKind, Outcome, done, refused};
 use crate::io::volumes::{PromotionRequest, Takeover};
@@ -33,7 +32,7 @@ impl Volumes {
                 "a task on this node is using volume {volume}: scale its service to 0 first"
             ));
         }
-        let writer = WriterTerm::read(env.view.registers(), volume).map(|term| term.writer);
+        let writer = env.view.writer_terms().get(volume).map(|term| term.writer);
         for (service, slot) in slots_using(&env.view, volume) {
             let best = env.view.occupancy(service.id).and_then(|occupancy| occupancy.best(slot));
             if let Some(writer) = writer.filter(|writer| best == Some(*writer) && *writer != env.me)
@@ -55,7 +54,7 @@ impl Volumes {
     /// Cancels takeovers whose preconditions no longer hold.
     pub(super) fn cancel_outdated_takeovers(&mut self, env: &mut Env, tasks: &Tasks) {
         for (volume, pending) in std::mem::take(&mut self.takeovers) {
-            let epoch = WriterTerm::read(env.view.registers(), &volume).map_or(0, |it| it.epoch);
+            let epoch = env.view.writer_terms().get(&volume).map_or(0, |it| it.epoch);
             if epoch == pending.after && self.takeover_obstacle(env, tasks, &volume).is_none() {
                 self.takeovers.insert(volume, pending);
             } else if epoch != pending.epoch {

@@ -225,7 +225,7 @@ fn term_for(env: &Env, hold: Millis) -> Millis {
 }
 
 fn is_writer(view: &View, node: NodeId, volume: u128) -> bool {
-    WriterTerm::by_id(view.registers(), volume).is_some_and(|term| term.writer == node)
+    view.writer_terms().by_id(volume).is_some_and(|term| term.writer == node)
 }
 
 fn may_have_forgotten(env: &Env, at: Instant) -> bool {
