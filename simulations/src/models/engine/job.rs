@@ -20,6 +20,8 @@ pub struct Job {
     pub answered: bool,
     /// The caller died between create and start.
     pub create_only: bool,
+    /// The caller died during the start call, and had created this container before it.
+    pub created: Option<String>,
 }
 
 impl Job {

@@ -11,6 +11,7 @@ mod container;
 mod job;
 mod network;
 mod outages;
+mod start;
 
 pub use container::{Container, ImageBehavior};
 pub use job::{Job, JobId};
@@ -200,17 +201,26 @@ impl Engine {
         }
     }
 
-    /// Detaches the shoal process. Queued calls are dropped. Some calls in progress complete, and others stop between
-    /// create and start.
+    /// Detaches the shoal process. Queued calls are dropped, and calls in progress complete. A task's start consists of two
+    /// calls: either its container is created later and never started, or it exists already and is started later.
     pub fn detach(&mut self, rng: &mut SimRng) {
         self.listener = None;
         for id in std::mem::take(&mut self.waiting) {
             self.jobs.remove(&id);
         }
-        for job in self.jobs.values_mut() {
+        let mut jobs = std::mem::take(&mut self.jobs);
+        for job in jobs.values_mut() {
             job.answered = true;
-            job.create_only = rng.per_mille(300);
+            job.create_only |= rng.per_mille(300);
+            let RuntimeAction::Start(start) = &job.action else { continue };
+            if job.created.is_none() && !job.create_only {
+                let exists = self.containers.values().any(|other| other.name == start.name);
+                job.create_only = exists
+                    || missing_image(self.behavior, &self.images, &start.template_json).is_some();
+                job.created = (!job.create_only).then(|| self.create(start));
+            }
         }
+        self.jobs = jobs;
     }
 
     fn notify(&mut self, event: RuntimeEvent, out: &mut EngineOutput) {
@@ -244,7 +254,15 @@ impl Engine {
         self.next_job += 1;
         self.jobs.insert(
             job_id,
-            Job { boot, action_id: id, action, begun: false, answered: false, create_only: false },
+            Job {
+                boot,
+                action_id: id,
+                action,
+                begun: false,
+                answered: false,
+                create_only: false,
+                created: None,
+            },
         );
         self.waiting.push_back(job_id);
         out.later.push((ACTION_DEADLINE, EngineEvent::Deadline(job_id)));
@@ -362,7 +380,7 @@ impl Engine {
         let Some(job) = self.jobs.remove(&id) else { return };
         self.running = self.running.saturating_sub(1);
         let result = match &job.action {
-            RuntimeAction::Start(start) => self.start(start, job.create_only, rng, out),
+            RuntimeAction::Start(start) => self.start(start, &job, rng, out),
             RuntimeAction::Prepare { template_json, .. } => self.fetched(template_json),
             RuntimeAction::Stop { task, container, .. }
             | RuntimeAction::Remove { task, container } => {
@@ -406,82 +424,6 @@ impl Engine {
             out.inputs.push((job.boot, Input::Done { id: job.action_id, result }));
         }
         self.begin_waiting(rng, out);
-    }
-
-    fn start(
-        &mut self,
-        start: &node::io::runtime::StartTask,
-        create_only: bool,
-        rng: &mut SimRng,
-        out: &mut EngineOutput,
-    ) -> ActionResult {
-        let behavior = ImageBehavior::of(&start.template_json);
-        let behavior = if self.behavior.all_crash { behavior.crashing() } else { behavior };
-        if let Err((reason, message)) = self.may_start(start, &behavior, rng) {
-            if reason == StartFailure::NoSuchImage {
-                let slot_id = SlotId { service: start.service, slot: start.slot };
-                out.changes.push(Change {
-                    task: start.task,
-                    slot_id,
-                    transition: Transition::Failed,
-                });
-            }
-            return ActionResult::StartFailed { reason, message };
-        }
-        self.next_container += 1;
-        self.has_slow_image |= behavior == ImageBehavior::SlowPull;
-        let id = format!("c{:06}", self.next_container);
-        let mut container = Container::new(id.clone(), start, behavior, self.next_container);
-        if create_only {
-            self.containers.insert(id, container);
-            return ActionResult::Stopped;
-        }
-        self.make_networks(start);
-        container.run(self.behavior.image_faults, rng, out);
-        let observed = container.inspect();
-        container.report_changes(out);
-        self.containers.insert(id, container);
-        self.emit_event(RuntimeEvent::Container(Box::new(observed.clone())), rng, out);
-        ActionResult::Started(Box::new(observed))
-    }
-
-    fn may_start(
-        &self,
-        start: &node::io::runtime::StartTask,
-        behavior: &ImageBehavior,
-        rng: &mut SimRng,
-    ) -> Result<(), (StartFailure, String)> {
-        if self.containers.values().any(|other| other.name == start.name) {
-            return Err((
-                StartFailure::DidNotStart,
-                format!("Conflict. The container name \"/{}\" is already in use", start.name),
-            ));
-        }
-        let missing = matches!(behavior, ImageBehavior::Missing) && self.behavior.image_faults;
-        if missing || missing_image(self.behavior, &self.images, &start.template_json).is_some() {
-            return Err(no_such_image());
-        }
-        if rng.per_mille(self.behavior.start_fails) {
-            return Err((StartFailure::DidNotStart, "OCI runtime create failed".to_owned()));
-        }
-        if let Some(address) = self.address_in_use(start) {
-            return Err((StartFailure::DidNotStart, format!("Address already in use: {address}")));
-        }
-        let taken = start.ports.iter().filter(|port| port.published != 0).find(|port| {
-            self.containers.values().filter(|other| other.is_running()).any(|other| {
-                other
-                    .ports
-                    .iter()
-                    .any(|own| (own.protocol, own.published) == (port.protocol, port.published))
-            })
-        });
-        match taken {
-            Some(port) => Err((
-                StartFailure::DidNotStart,
-                format!("port {} is already allocated", port.published),
-            )),
-            None => Ok(()),
-        }
     }
 
     fn exits(
