@@ -203,7 +203,8 @@ impl Volumes {
                 entry.containers.extend(own.runs().filter_map(|run| run.status.container.clone()));
             }
         }
-        // A container that is being stopped may still write.
+        // A container that is being stopped may still write. It has the data of this node's last term, so the lease is
+        // requested under that epoch and not a new claim's. Otherwise it could be thawed after another host has written.
         for (task, stopping) in tasks.stopping() {
             let writer_term = |volume: &str| env.view.writer_terms().get(volume);
             // It is unknown whether a leftover container of a removed service was fenced, so assume that it was.
@@ -218,7 +219,7 @@ impl Volumes {
                     writer_term(volume).filter(|it| it.writer == env.me).map_or(0, |it| it.epoch);
                 let entry = uses.entry(volume.clone()).or_default();
                 entry.is_fenced |= is_fenced;
-                entry.epoch = entry.epoch.max(epoch);
+                entry.epoch = epoch;
                 entry.containers.extend(stopping.status.container.clone());
             }
             mounts.insert(*task, volumes);
