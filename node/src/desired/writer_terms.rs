@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use membership::id::NodeId;
-use membership::record::{AUTOMATIC, Digest, Key, Kind};
+use membership::record::{AUTOMATIC, Digest, Key, Kind, Record};
 use membership::registers::Registers;
 use membership::time::Wall;
 use serde::{Deserialize, Serialize};
@@ -151,6 +151,10 @@ impl WriterTerm {
         Key { kind: Kind::Volume, id: Digest::of_bytes(format!("tenure {volume}").as_bytes()).0 }
     }
 
+    fn of(record: &Record) -> Option<Self> {
+        serde_json::from_slice(record.body.as_deref()?).ok()
+    }
+
     /// Returns the stored form. Of two concurrent terms the later one wins, without a conflict record. The other term's
     /// host keeps its writes and reports them.
     pub(crate) fn stored(&self) -> Vec<u8> {
@@ -179,7 +183,7 @@ impl WriterTerms {
     /// Decodes a `Kind::Volume` register again after it changed.
     pub(crate) fn refresh(&mut self, id: u128, registers: &Registers) {
         let record = registers.get(&Key { kind: Kind::Volume, id });
-        match record.and_then(|it| serde_json::from_slice(it.body.as_deref()?).ok()) {
+        match record.and_then(WriterTerm::of) {
             Some(term) => self.0.insert(id, term),
             None => self.0.remove(&id),
         };
@@ -199,6 +203,16 @@ impl WriterTerms {
 
     pub(crate) fn with_removed(&self) -> impl Iterator<Item = &WriterTerm> {
         self.0.values()
+    }
+
+    /// Whether the record is a term that has lost against another term of its volume.
+    pub(crate) fn is_superseded(&self, record: &Record) -> bool {
+        let current = self.0.get(&record.key.id).filter(|_| record.key.kind == Kind::Volume);
+        let Some((current, term)) = current.and_then(|it| Some((it, WriterTerm::of(record)?)))
+        else {
+            return false;
+        };
+        !term.removed && (term.writer, term.epoch) != (current.writer, current.epoch)
     }
 
     /// The terms of a volume's group that agree with `term`, sorted by name. They disagree while volumes join or leave.

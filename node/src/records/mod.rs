@@ -31,7 +31,7 @@ use crate::records::queue::{
 use crate::records::unstored::UnstoredRecords;
 use crate::slot::{SlotId, TemplateId};
 use crate::view::members::{Admission, AdmissionBody, MemberEntry};
-use crate::view::removals;
+use crate::view::{View, removals};
 
 #[derive(Debug)]
 pub(crate) struct Records {
@@ -378,7 +378,7 @@ impl Records {
             Origin::Peer { from, confirm } => {
                 if confirm {
                     // A record may have been superseded in the meantime.
-                    let is_stored = |record: &&Record| env.view.registers().can_confirm(record);
+                    let is_stored = |record: &&Record| can_confirm(&env.view, record);
                     let names = batch.records.iter().filter(is_stored).map(name_of).collect();
                     env.send(from, Message::Stored(names));
                 }
@@ -438,7 +438,7 @@ impl Records {
                     env.out.push(Effect::Notice(Notice::Warning { text }));
                 }
                 Ok(()) if env.view.registers().would_change(&record) => new.push(record),
-                Ok(()) if env.view.registers().can_confirm(&record) => known.push(name_of(&record)),
+                Ok(()) if can_confirm(&env.view, &record) => known.push(name_of(&record)),
                 Ok(()) => {}
             }
         }
@@ -475,6 +475,12 @@ impl Records {
         let wall = peers.wall(env, now);
         self.clock.next_epoch(wall)
     }
+}
+
+/// Whether this node may confirm a peer's record as stored. A writer term that has lost is never confirmed: its task would
+/// start before its node hears of the other writer.
+fn can_confirm(view: &View, record: &Record) -> bool {
+    view.registers().can_confirm(record) && !view.writer_terms().is_superseded(record)
 }
 
 pub(crate) fn json_body<T: Serialize>(value: &T) -> Result<Option<Vec<u8>>, CommandError> {

@@ -1,6 +1,7 @@
 //! A single core with a fake disk and engine, which complete requests immediately or when the test decides.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use crate::harness::{SERVICE, core, now, records, started_container};
 use membership::record::{Key, Kind, Record};
@@ -9,7 +10,7 @@ use node::io::command::{Command, Reply};
 use node::io::runtime::{
     ActionId, ActionResult, ContainerState, ObservedContainer, RuntimeAction, RuntimeEvent,
 };
-use node::io::volumes::{VolumeReport, VolumeRole};
+use node::io::volumes::{Leases, VolumeReport, VolumeRole};
 use node::io::{CommandId, PersistId};
 use node::slot::Slot;
 use node::spec::registry_auth::AuthChange;
@@ -31,6 +32,8 @@ pub(crate) struct Host {
     pub(crate) slow_engine: Option<Vec<(ActionId, RuntimeAction)>>,
     /// If set, volume data is unavailable for this reason. Otherwise it is ready immediately.
     pub(crate) no_data: Option<String>,
+    /// The leases that the core has last reported.
+    pub(crate) leases: Arc<Leases>,
 }
 
 impl Host {
@@ -73,6 +76,7 @@ impl Host {
             slow_disk: None,
             slow_engine: None,
             no_data: None,
+            leases: Arc::default(),
         };
         host.run_effects(effects);
         host.advance(30_000);
@@ -110,6 +114,7 @@ impl Host {
                 Effect::Reply { result: Ok(Reply::Done { .. }), .. } => {
                     self.replies.push("done".to_owned());
                 }
+                Effect::Leases(leases) => self.leases = leases,
                 Effect::Volumes(assignments) => {
                     for (volume, assignment) in assignments.iter() {
                         let VolumeRole::Promoting(promotion) = &assignment.role else { continue };

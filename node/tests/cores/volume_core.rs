@@ -102,16 +102,60 @@ fn stored_term(host: &Host) -> (Record, StoredTerm) {
     (record, body)
 }
 
+/// A term that begins 90 s into a test.
+fn later_term_of_another_host() -> (Record, StoredTerm) {
+    let mut other = Host::with_index(1, &spec(0));
+    other.advance(60_000);
+    other.update(|spec| spec["Mode"]["Replicated"]["Replicas"] = json!(1));
+    other.advance(10_000);
+    stored_term(&other)
+}
+
+/// A confirmation would let the sender start its task from outdated data.
+#[test]
+fn term_that_has_lost_is_not_confirmed() {
+    let (earlier, _) = stored_term(&Host::new(&spec(1)));
+    let (later, _) = later_term_of_another_host();
+    let stored = [records(3, 0), vec![later.clone()]].concat();
+    let (mut node, _) = core(2, 1, stored, &Settings::lan(), 100_000);
+    let mut confirms = |record: Record| {
+        let message = Message::Records { records: vec![record], confirm: true };
+        let effects = node.handle(now(100_000), Input::Message { from: id(0), message });
+        effects.iter().any(|it| matches!(it, Effect::Send { message: Message::Stored(_), .. }))
+    };
+    assert!(!confirms(earlier));
+    assert!(confirms(later));
+}
+
+/// With a lease, the frozen container would be thawed and write on top of its outdated data.
+#[test]
+fn superseded_writer_gets_no_lease_until_its_container_is_gone() {
+    let mut fenced = spec(1);
+    fenced["Labels"]["shoal.partition"] = json!("fenced");
+    let mut host = Host::new(&fenced);
+    let has_lease = |host: &Host| host.leases["data"].until > now(host.at).at;
+    host.advance(80_000);
+    assert!(has_lease(&host) && host.running().len() == 1);
+    host.slow_engine = Some(Vec::new());
+    let message =
+        Message::Records { records: vec![later_term_of_another_host().0], confirm: false };
+    host.feed(Input::Message { from: id(1), message });
+    host.advance(20_000);
+    assert!(!has_lease(&host));
+    let queued = host.slow_engine.take().unwrap_or_default();
+    let [(stop, RuntimeAction::Stop { .. })] = &queued[..] else { panic!("{queued:?}") };
+    host.engine.clear();
+    host.feed(Input::Done { id: *stop, result: ActionResult::Stopped });
+    host.advance(10_000);
+    assert!(has_lease(&host));
+}
+
 /// Regression test for seed 1099511628110: another host had written the volume and stopped, and its data was mistaken
 /// for a standby copy.
 #[test]
 fn concurrent_term_of_another_host_is_recorded_as_a_gap() {
     let mut host = Host::new(&spec(1));
-    let mut other = Host::with_index(1, &spec(0));
-    other.advance(60_000);
-    other.update(|spec| spec["Mode"]["Replicated"]["Replicas"] = json!(1));
-    other.advance(10_000);
-    let (record, theirs) = stored_term(&other);
+    let (record, theirs) = later_term_of_another_host();
     host.advance(80_000);
     let message = Message::Records { records: vec![record], confirm: false };
     host.feed(Input::Message { from: id(1), message });
