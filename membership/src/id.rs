@@ -18,11 +18,16 @@ pub struct ParseIdError(String);
 
 fn write_base36(value: u128, f: &mut fmt::Formatter<'_>) -> fmt::Result {
     let mut text = [b'0'; ID_CHARS];
+    // 128-bit division is slow, so it only splits off twelve digits at a time, which fit into 64 bits.
+    const CHUNK: u128 = 36u128.pow(12);
     let mut rest = value;
-    for digit in text.iter_mut().rev() {
-        // The remainder is below 36, so the cast loses nothing.
-        *digit = DIGITS[(rest % 36) as usize];
-        rest /= 36;
+    for digits in text.rchunks_mut(12) {
+        let mut chunk = (rest % CHUNK) as u64;
+        rest /= CHUNK;
+        for digit in digits.iter_mut().rev() {
+            *digit = DIGITS[(chunk % 36) as usize];
+            chunk /= 36;
+        }
     }
     f.write_str(std::str::from_utf8(&text).unwrap_or_default())
 }
