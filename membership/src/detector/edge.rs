@@ -2,7 +2,7 @@
 
 use super::Timing;
 use super::report::EdgeState;
-use crate::id::Incarnation;
+use crate::id::{Incarnation, NodeId};
 use crate::time::{Instant, Millis};
 
 /// After this many port checks without a response, the host counts as silent again. More than one is needed because
@@ -44,6 +44,8 @@ pub(super) struct EdgeHistory {
     slow_for: u32,
     /// The highest sequence number that the member has acknowledged.
     acked: u64,
+    /// The member that relayed the latest indirect response.
+    pub(super) helper: Option<NodeId>,
 }
 
 impl EdgeHistory {
@@ -61,6 +63,7 @@ impl EdgeHistory {
             stalled_since: None,
             slow_for: 0,
             acked: 0,
+            helper: None,
         }
     }
 
@@ -124,9 +127,10 @@ impl EdgeHistory {
         self.discards <= MAX_CONSECUTIVE_DISCARDS
     }
 
-    /// Resets the history after the member refutes or restarts. Only the flap count is kept.
+    /// Resets the history after the member refutes or restarts. Only the flap count and the helper are kept.
     pub(super) fn reset(&mut self, incarnation: Incarnation) {
-        *self = Self { recoveries: self.recoveries, ..Self::new(incarnation, self.is_stand_in) };
+        let (recoveries, helper) = (self.recoveries, self.helper);
+        *self = Self { recoveries, helper, ..Self::new(incarnation, self.is_stand_in) };
     }
 
     /// Sets whether this node is a stand-in or a regular observer of the member.

@@ -256,7 +256,7 @@ impl Detector {
         for (seq, target) in late {
             // Also retry directly, so that one lost datagram is not decisive when there are few or no helpers.
             actions.push(ProbeAction::Ping { to: target, seq });
-            let helpers = if was_idle {
+            let mut helpers: Vec<NodeId> = if was_idle {
                 aggregator
                     .rings
                     .observers_of(target)
@@ -266,6 +266,8 @@ impl Detector {
             } else {
                 probes::choose(&mut others, self.timing.indirect_helpers, target, rng)
             };
+            let proven = self.observed.get(&target).and_then(|edge| edge.helper);
+            helpers.extend(proven.filter(|id| others.contains(id) && !helpers.contains(id)));
             actions.extend(helpers.into_iter().map(|helper| ProbeAction::PingFor {
                 helper,
                 seq,
@@ -452,6 +454,14 @@ impl Detector {
             self.catch_up_probe = Some(target);
         }
         self.probes.relay(requester, seq, target, now)
+    }
+
+    /// Notes the sender of a `Message::IndirectAck`. It is asked again for the next indirect probe of `target`, because a
+    /// random choice would mostly miss the only member that reaches both sides of a partial partition.
+    pub fn note_helper(&mut self, helper: NodeId, target: NodeId) {
+        if let Some(edge) = self.observed.get_mut(&target) {
+            edge.helper = Some(helper);
+        }
     }
 
     /// Handles `Message::IndirectAck` from a helper.

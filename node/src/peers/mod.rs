@@ -283,6 +283,7 @@ impl Peers {
                 return self.detector.needs_tick();
             }
             Message::IndirectAck { seq, target } => {
+                self.detector.note_helper(from, target);
                 self.detector.on_indirect_ack(env.view.aggregator_mut(), target, seq, now.at);
                 return self.detector.needs_tick();
             }

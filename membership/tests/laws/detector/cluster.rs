@@ -390,6 +390,7 @@ impl Cluster {
                 detector.on_ping_for(aggregator, id(from), seq, id(target), now)
             }
             SimMessage::IndirectAck { seq, target } => {
+                detector.note_helper(id(from), id(target));
                 detector.on_indirect_ack(aggregator, id(target), seq, now);
                 None
             }

@@ -248,6 +248,21 @@ fn half_reachable_node_stays_up_with_indirect_probes() {
 }
 
 #[test]
+fn one_member_bridges_a_partial_partition() {
+    for seed in 1..=3 {
+        let mut cluster = Cluster::new(17, Timing::lan(), seed);
+        for (small, large) in (1..5).flat_map(|small| (5..17).map(move |large| (small, large))) {
+            cluster.block_one_way(small, large);
+            cluster.block_one_way(large, small);
+        }
+        cluster.run_for(20_000);
+        cluster.log.clear();
+        assert_all_up(&mut cluster, 1_000);
+        assert_no_verdict_changes(&mut cluster, 60_000);
+    }
+}
+
+#[test]
 fn mostly_isolated_node_rarely_flaps() {
     let mut cluster = Cluster::new(20, Timing::lan(), 1);
     (4..20).for_each(|n| cluster.block_one_way(0, n));
