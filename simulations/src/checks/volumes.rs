@@ -42,12 +42,16 @@ pub(super) struct Volumes {
     stored_terms: BTreeMap<(String, NodeId, u64), BTreeSet<HostIx>>,
     /// Since when two hosts have been in the same partition.
     connected_since: BTreeMap<(HostIx, HostIx), At>,
+    /// When two hosts were last separated.
+    separated_at: BTreeMap<(HostIx, HostIx), At>,
     /// Since when each host has been healthy. Meaningless while the host is impaired.
     healthy: BTreeMap<HostIx, At>,
     impaired: BTreeMap<HostIx, u32>,
     disturbed: Vec<At>,
     /// When a container was last requested on a host for a volume that two services share.
     shared: BTreeMap<(HostIx, String), At>,
+    /// The entries written by a node that had a running clone.
+    by_clones: BTreeSet<Entry>,
     /// When an operator last took each volume over.
     taken_over: BTreeMap<String, At>,
     reported: BTreeSet<(HostIx, HostIx, String)>,
@@ -84,6 +88,8 @@ impl Volumes {
         let before = std::mem::take(&mut self.connected_since);
         self.connected_since =
             pairs.map(|pair| (pair, before.get(&pair).copied().unwrap_or(at))).collect();
+        let separated = before.into_keys().filter(|pair| !self.connected_since.contains_key(pair));
+        self.separated_at.extend(separated.map(|pair| (pair, at)));
         let here: BTreeSet<HostIx> = parts.iter().flatten().copied().collect();
         self.healthy.retain(|host, _| here.contains(host));
         for host in here {
@@ -101,6 +107,7 @@ impl Volumes {
     ) {
         let VolumeChange::Wrote { task, entry, after, .. } = change else { return };
         let key = (host, volume.to_owned());
+        self.by_clones.extend(truth.has_clone(at, host).then_some(*entry));
         let own = self.tasks.insert((*task, volume.to_owned()), *entry);
         let before = self.latest.replace((*task, volume.to_owned(), *after));
         if let Some((_, first, theirs)) =
@@ -159,7 +166,8 @@ impl Volumes {
         }
     }
 
-    /// Checks that two partitions never write at the same time.
+    /// Checks that two partitions never write at the same time. A write from before the partition may be the last one of a
+    /// handover; [`Self::check_writer_order`] reports it if it is not.
     fn check_single_writer(
         &mut self,
         at: At,
@@ -170,7 +178,9 @@ impl Volumes {
     ) {
         let writers = self.writers.get(volume).into_iter().flatten();
         let concurrent = writers.filter(|(other, when)| {
+            let pair = (host.min(**other), host.max(**other));
             **other != host
+                && self.separated_at.get(&pair).is_none_or(|since| *when >= since)
                 && at.since(**when) <= CONCURRENT_WITHIN
                 && truth.partition_of.get(*other) != truth.partition_of.get(&host)
         });
@@ -211,6 +221,10 @@ impl Volumes {
             // An operator who force-promotes a copy chooses to leave newer data behind, as a conflict copy.
             let oldest = more.last().and_then(|entry| entries.get(*entry)).map(|entry| entry.at);
             if oldest <= self.taken_over.get(volume).copied() {
+                continue;
+            }
+            // A handover from one clone leaves the other's writes behind, as a conflict copy.
+            if lost.is_none() && more.iter().all(|entry| self.by_clones.contains(entry)) {
                 continue;
             }
             let pair = (host.min(*other), host.max(*other));

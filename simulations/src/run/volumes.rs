@@ -58,6 +58,7 @@ impl Run {
 
     /// Checks that every replicated volume has its copies and that they are in sync.
     fn check_copies_in_sync(&self) -> Result<(), String> {
+        let (assets, networks) = (self.agreed_assets()?, self.agreed_networks()?);
         for (service, (desired, mode, text)) in self.agreed()? {
             let Some(replicated) = parsed(&text).and_then(|spec| spec.replication) else {
                 continue;
@@ -65,9 +66,12 @@ impl Run {
             if mode != Mode::Replicated {
                 continue;
             }
+            let cannot_start =
+                Self::waits_for_files(&text, &assets) || Self::waits_for_networks(&text, &networks);
             for slot in self.slots_of(service, desired) {
                 let slot_id = SlotId { service, slot: Slot::Index(slot) };
-                if !self.waits_for_data(&text, slot_id) {
+                let is_blocked = cannot_start && self.checks.truth.holders(slot_id).is_empty();
+                if !is_blocked && !self.waits_for_data(&text, slot_id) {
                     for volume in replicated.volumes(slot).map_err(|error| error.to_string())? {
                         self.check_volume_copies(
                             &volume,

@@ -81,7 +81,7 @@ pub enum VolumeChange {
     /// A planned move starts from a copy whose content has been damaged since then.
     StartsCorrupt { since: At },
     /// The driver has the newest data for a new writer term. `lost`: how much may be missing. `reaches`: the hosts that
-    /// it was connected to.
+    /// it was connected to, except those with an incomplete copy.
     TermBegins { lost: Option<Millis>, reaches: Vec<HostIx> },
 }
 

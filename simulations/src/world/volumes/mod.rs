@@ -14,7 +14,7 @@ use std::sync::Arc;
 
 use membership::time::Instant;
 use node::io::command::{Command, CommandError, Reply};
-use node::io::volumes::{Lease, Leases, VolumeAssignments, VolumeReport};
+use node::io::volumes::{Lease, Leases, VolumeAssignments, VolumeMark, VolumeReport};
 use node::io::{CommandId, Input};
 use node::replication::{Action, Failure, Job, JobId, JobResult, Outcome, Replicator, StreamId};
 
@@ -25,6 +25,7 @@ use super::{Event, World};
 use crate::kernel::time::{At, Span};
 use crate::models::engine::{Boot, EngineState};
 use crate::models::links::HostIx;
+use crate::models::volumes::Volume;
 use crate::world::observation::{Observation, VolumeChange};
 
 /// The ids of the driver's commands begin here, far above those of operators.
@@ -256,8 +257,20 @@ impl World {
         self.trace.record(self.now, true, format_args!("{ix} reports {report:?}"));
         if let VolumeReport::Ready { volumes, task, origin, .. } = &report {
             let others = self.hosts.iter().map(|host| host.ix).filter(|other| *other != ix);
+            // A first transfer is read while the container writes, and a group is usable only as a whole.
+            let is_incomplete = |other: &HostIx| {
+                let is_modified =
+                    |it: &Volume| !it.own && it.seal.is_some_and(|seal| seal != it.fingerprint);
+                let mut copies =
+                    volumes.iter().map(|it| self.hosts[other.i()].volumes.local.get(it));
+                copies.any(|copy| {
+                    copy.is_none_or(|it| it.mark == Some(VolumeMark::Filling) || is_modified(it))
+                })
+            };
             let reaches = |other: &HostIx| {
-                self.can_communicate(ix, *other) && !self.links.is_lossy(ix, *other)
+                self.can_communicate(ix, *other)
+                    && !self.links.is_lossy(ix, *other)
+                    && !is_incomplete(other)
             };
             // An operator who force-promotes a copy accepts that newer data is left behind.
             let reaches: Vec<HostIx> = others.filter(reaches).collect();
