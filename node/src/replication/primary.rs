@@ -73,6 +73,8 @@ pub(super) struct Primary {
     /// The members that have received the final round since a task last ran, and whether the core has been told.
     flushed: (BTreeSet<NodeId>, bool),
     verification: Option<Verification>,
+    /// The member that was last told that this host has lost the term's data.
+    successor: Option<NodeId>,
     /// The report in flight.
     reporting: Option<VolumeReport>,
     report_at: Instant,
@@ -355,6 +357,24 @@ impl Group {
         }
     }
 
+    /// Like [`Self::offer`]. A writer that has only an older copy left offers it to its successor, which may have found no
+    /// better one.
+    pub(super) fn offer_to(&mut self, member: NodeId, adopting: bool, context: &Context) -> Offer {
+        let offer = self.offer(adopting, context);
+        let is_idle = matches!(self.role(), Some(VolumeRole::Primary { running: false, .. }));
+        if matches!(offer, Offer::Refused(_))
+            && is_idle
+            && !adopting
+            && self.primary.successor == Some(member)
+            && let Some(inspection) = self.disk.current()
+            && let Some(position) = inspection.position()
+            && !inspection.any(|volume| volume.in_use || volume.external)
+        {
+            return Offer::Final(position, inspection.fingerprints());
+        }
+        offer
+    }
+
     fn offer_final_state(
         &mut self,
         epoch: u64,
@@ -398,6 +418,7 @@ impl Group {
         let writer =
             self.assignment.as_ref().is_some_and(|assignment| assignment.is_writer(context.me));
         if writer && !self.is_current(inspection) {
+            self.primary.successor = Some(to);
             return Response::Missing { position: inspection.position() };
         }
         if writer {

@@ -149,7 +149,7 @@ impl Group {
                 Step::Idle => true,
                 _ => false,
             };
-            let job = match ready.then(|| self.offer(sender.adopting, context)) {
+            let job = match ready.then(|| self.offer_to(sender.member, sender.adopting, context)) {
                 None => None,
                 Some(Offer::Refused(reason)) => {
                     context.refuse(stream, &reason);
