@@ -85,10 +85,19 @@ impl Node {
 
     pub(super) fn acknowledge(&mut self, durable: Vec<Unconfirmed>) {
         for waiting in durable {
-            if let Reply::WriterTerm { volumes, epoch, task } = &waiting.reply {
-                self.volumes.on_term_confirmed(&mut self.env, &self.tasks, volumes, *epoch, *task);
-            }
-            self.env.out.push(Effect::Reply { id: waiting.id, result: Ok(waiting.reply) });
+            let result = match &waiting.reply {
+                Reply::WriterTerm { volumes, epoch, task } => self.volumes.on_term_confirmed(
+                    &mut self.env,
+                    &self.tasks,
+                    volumes,
+                    *epoch,
+                    *task,
+                ),
+                _ => Ok(()),
+            };
+            self.env
+                .out
+                .push(Effect::Reply { id: waiting.id, result: result.map(|()| waiting.reply) });
         }
     }
 

@@ -163,6 +163,11 @@ impl Peers {
         Some(if responds { until } else { until + VERDICT_WAIT }).filter(|until| at < *until)
     }
 
+    /// Whether records from the other side of a healed partition may still be on their way.
+    pub(crate) fn may_lack_records(&self, at: Instant) -> bool {
+        self.in_initial_sync() || self.returned.values().any(|until| at < *until)
+    }
+
     pub(crate) fn forget_returns(&mut self, at: Instant) {
         self.returned.retain(|_, until| at < *until + VERDICT_WAIT);
     }

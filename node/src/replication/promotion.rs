@@ -41,7 +41,10 @@ enum Step {
         started: bool,
     },
     Reporting,
-    Done,
+    /// Repeated at `retry_at` if the assignment is still there, because the core has discarded the result.
+    Done {
+        retry_at: Option<Instant>,
+    },
 }
 
 #[derive(Debug)]
@@ -79,7 +82,7 @@ impl Promotion {
     }
 
     fn is_committing(&self) -> bool {
-        matches!(self.step, Step::Marking { .. } | Step::Reporting | Step::Done)
+        matches!(self.step, Step::Marking { .. } | Step::Reporting | Step::Done { .. })
     }
 }
 
@@ -115,7 +118,8 @@ impl Group {
     pub(super) fn advance_promotion(&mut self, context: &mut Context) {
         let Some(VolumeRole::Promoting(params)) = self.role().cloned() else { return };
         let Some(mut promotion) = self.promotion.take() else { return };
-        if matches!(promotion.step, Step::Waiting { until } if context.is_due(until)) {
+        if matches!(promotion.step, Step::Waiting { until } | Step::Done { retry_at: Some(until) } if context.is_due(until))
+        {
             if promotion.source.is_some()
                 && self.standby.is_connected()
                 && self.standby.final_position().is_none()
@@ -299,7 +303,7 @@ impl Group {
                 promotion.step = Step::Marking { origin, create: true, started: false };
             }
             Err(failure) => {
-                promotion.step = Step::Done;
+                promotion.step = Step::Done { retry_at: None };
                 let report = VolumeReport::RestoreFailed { volume, reason: failure.to_string() };
                 context.start(
                     &self.volumes,
@@ -329,7 +333,7 @@ impl Group {
     pub(super) fn finish_ready_report(&mut self, number: u64, accepted: bool, context: &Context) {
         if let Some(promotion) = self.promotion.as_mut().filter(|it| it.number == number) {
             promotion.step = match accepted {
-                true => Step::Done,
+                true => Step::Done { retry_at: Some(context.now.at + POLL_TIMEOUT) },
                 false => Step::Waiting { until: context.now.at + FETCH_INTERVAL },
             };
         }

@@ -118,6 +118,8 @@ pub fn initial_availability_record(
 #[derive(Clone, Debug)]
 pub(crate) struct MemberEntry {
     pub admission: Option<AdmissionBody>,
+    /// Since when this process has known it as a voter.
+    pub voter_since: Option<Instant>,
     pub incarnation: Incarnation,
     /// `None` until this process has received it.
     pub profile: Option<Profile>,
@@ -141,6 +143,7 @@ impl MemberEntry {
     fn new(now: Now) -> Self {
         Self {
             admission: None,
+            voter_since: None,
             incarnation: Incarnation(0),
             profile: None,
             health: None,
@@ -429,6 +432,7 @@ impl Members {
             self.entry(id, now).admission = Some(removal);
         }
         for (id, member) in &mut self.all {
+            member.voter_since = member.is_voter().then(|| member.voter_since.unwrap_or(now.at));
             let key = Key { kind: Kind::NodeSettings, id: id.0 };
             let record = registers.get(&key);
             let settings = record

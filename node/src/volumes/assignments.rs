@@ -51,6 +51,11 @@ impl Volumes {
             matches!(assignment.role, VolumeRole::Primary { running: false, .. })
         };
         self.flushed.retain(|volume, _| assignments.get(volume).is_some_and(is_idle));
+        let promoted = |assignment: &VolumeAssignment| match &assignment.role {
+            VolumeRole::Promoting(promotion) => promotion.task,
+            _ => None,
+        };
+        self.ready.retain(|task| assignments.values().any(|it| promoted(it) == Some(*task)));
         if assignments != *self.assignments {
             self.assignments = Arc::new(assignments);
             env.out.push(Effect::Volumes(Arc::clone(&self.assignments)));

@@ -76,8 +76,10 @@ impl Volumes {
         {
             return false;
         }
-        // An earlier process of this node may have granted the lease to another node, unless the requester holds it.
-        let is_new = at < env.started.at + env.settings.lease_term;
+        // Unless the requester holds the lease, another node may: from an earlier process of this node, or from a majority
+        // of the voters before this node became one. A new voter may also lack the latest writer term.
+        let voter_since = env.view.members().get(env.me).and_then(|me| me.voter_since);
+        let is_new = voter_since.is_none_or(|since| at < since + env.settings.lease_term);
         if is_new && !request.has_it && env.view.members().count() > 1 {
             return false;
         }
@@ -132,6 +134,12 @@ impl Volumes {
             view.members().is_majority(grants.map(|(member, _)| *member))
         };
         ends[..ends.partition_point(has_majority)].last().copied().unwrap_or_default()
+    }
+
+    /// Whether this node holds the volume's lease; `None` if no local task needs it.
+    pub(super) fn has_lease(&self, view: &View, volume: &str, at: Instant) -> Option<bool> {
+        let id = WriterTerm::key(volume).id;
+        self.leases.received.contains_key(&id).then(|| self.lease_expiry(view, id) > at)
     }
 
     /// Whether a local task may start writing the volume.

@@ -56,6 +56,8 @@ pub(crate) struct Volumes {
     stale: bool,
     /// The membership change that the assignments were last derived for.
     derived_for: Option<Instant>,
+    /// The tasks whose data was reported as ready, in a promotion that has not been interrupted since.
+    ready: BTreeSet<TaskId>,
     /// By volume: the term that is on two disks, and the task that may start in it.
     confirmed_terms: BTreeMap<String, (u64, TaskId)>,
     /// By volume: a term that began with a failover, and a message about the data it may have lost.
@@ -248,6 +250,11 @@ impl VolumeReconciler<'_> {
             let Some(own) = self.tasks.slots().get(&slot_id) else { continue };
             let (epoch, run) = (own.epoch.0, own.run.as_ref());
             let task = run.map(TaskRun::id);
+            let leased = |it: &String| self.volumes.may_write(&self.env.view, it, spec, now.at);
+            if run.is_some_and(|run| !run.may_have_container()) && !volumes.iter().all(leased) {
+                // Another host may write before the lease is granted again, so the promotion is repeated.
+                self.volumes.confirmed_terms.retain(|volume, _| !volumes.contains(volume));
+            }
             let begun = |volume| {
                 task.is_some_and(|task| {
                     self.volumes.confirmed_terms.get(volume) == Some(&(epoch, task))

@@ -22,6 +22,9 @@ use crate::volumes::{VolumeReconciler, Volumes, own_slots_using, recorded_group,
 
 impl Volumes {
     /// Handles a term that is now on two disks, which allows the task to start.
+    ///
+    /// # Errors
+    /// Fails if the promotion was interrupted meanwhile. The volume was not in use then, and may have been changed.
     pub(crate) fn on_term_confirmed(
         &mut self,
         env: &mut Env,
@@ -29,13 +32,18 @@ impl Volumes {
         volumes: &[String],
         epoch: u64,
         task: Option<TaskId>,
-    ) {
+    ) -> Result<(), CommandError> {
+        let run = task.and_then(|task| tasks.run(tasks.slot_of(task)?));
+        if run.is_some_and(|run| run.is_unstarted() && !self.ready.contains(&run.id())) {
+            return Err(refused(CommandErrorKind::Conflict, "the promotion was interrupted"));
+        }
         for volume in volumes {
             self.confirmed_terms.extend(task.map(|task| (volume.clone(), (epoch, task))));
             let users: BTreeSet<_> =
                 own_slots_using(&env.view, tasks, volume).map(|slot_id| slot_id.service).collect();
             env.agenda.mark_dirty(users);
         }
+        Ok(())
     }
 }
 
@@ -54,16 +62,9 @@ impl VolumeReconciler<'_> {
                 }
             }
             VolumeReport::Copied { volume, epoch, to } => {
-                let slot_id = slot_of_term(&self.env.view, self.tasks, &volume, epoch);
-                let spec = slot_id
-                    .and_then(|slot_id| self.env.view.services().get(slot_id.service)?.active());
-                // Without a slot there is no lease to show that the term is still current.
-                let may_be_stale =
-                    self.peers.in_initial_sync() || lacks_majority_for(&self.env.view, &volume);
-                if spec.map_or(may_be_stale, |spec| {
-                    !self.volumes.may_write(&self.env.view, &volume, spec, now.at)
-                }) {
-                    let text = format!("this node does not hold the lease of volume {volume}");
+                if !self.is_term_current(&volume, now) {
+                    let text =
+                        format!("another host may have become the writer of volume {volume}");
                     return Err(refused(CommandErrorKind::Conflict, text));
                 }
                 let group: Vec<WriterTerm> = recorded_group(&self.env.view, &volume)
@@ -128,6 +129,14 @@ impl VolumeReconciler<'_> {
         Ok((records, done()))
     }
 
+    /// Whether this node may update its term. The update would overwrite a later term that it has not received.
+    pub(super) fn is_term_current(&self, volume: &str, now: Now) -> bool {
+        let view = &self.env.view;
+        self.volumes.has_lease(view, volume, now.at).unwrap_or_else(|| {
+            !self.peers.may_lack_records(now.at) && !lacks_majority_for(view, volume)
+        })
+    }
+
     /// Records this node as the writer of volumes whose data is here.
     fn begin_term(
         &mut self,
@@ -187,6 +196,8 @@ impl VolumeReconciler<'_> {
             self.volumes.lost.insert(first, (epoch, short_text(&text)));
             warn_of_volume(self.env, text);
         }
+        self.volumes.ready.extend(task);
+        self.volumes.stale = true;
         Ok((records, Reply::WriterTerm { volumes: volumes.to_vec(), epoch, task }))
     }
 }

@@ -35,7 +35,7 @@ impl VolumeReconciler<'_> {
             if !is_writer || !is_stranded(&self.env.view, service, spec, &first) {
                 continue;
             }
-            let is_current = !self.peers.in_initial_sync() && !self.store.busy();
+            let is_current = self.is_term_current(&first.volume, now) && !self.store.busy();
             if !is_current || now.at < open.since + MIN_OPEN_TIME {
                 self.env.agenda.at(service.id, now.at + Millis(1_000));
                 continue;

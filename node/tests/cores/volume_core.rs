@@ -2,8 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use crate::harness::{SERVICE, core, id, now, records, started_container};
+use crate::harness::{SERVICE, addr, core, id, now, record, records, started_container};
 use crate::host::Host;
+use membership::clock::Stamp;
 use membership::message::{Message, VolumeLeaseRequest};
 use membership::record::{Kind, Record};
 use node::io::runtime::{ActionResult, RuntimeAction};
@@ -165,24 +166,73 @@ fn concurrent_term_of_another_host_is_recorded_as_a_gap() {
     assert_eq!(ours.lacks.into_keys().collect::<Vec<_>>(), [theirs.epoch]);
 }
 
+/// While the lease is missing, the volume is not in use here: it may be pruned, or written on another host.
+#[test]
+fn promotion_is_repeated_if_the_lease_expires_before_the_term_is_stored() {
+    let mut fenced = spec(0);
+    fenced["Labels"]["shoal.partition"] = json!("fenced");
+    let mut host = Host::new(&fenced);
+    host.slow_disk = Some(Vec::new());
+    host.update(|spec| spec["Mode"]["Replicated"]["Replicas"] = json!(1));
+    let update = host.slow_disk.replace(Vec::new()).unwrap();
+    host.feed(Input::Persisted { id: update[0], result: Ok(()) });
+    host.advance(10_000);
+    assert!(host.leases.contains_key("data") && host.starts.is_empty());
+    // A second member appears and grants nothing, so there is no majority.
+    host.feed(Input::Connected { peer: id(1), addr: addr(1) });
+    host.no_data = Some("the volume is missing".to_owned());
+    host.advance(10_000);
+    for id in host.slow_disk.take().unwrap() {
+        host.feed(Input::Persisted { id, result: Ok(()) });
+    }
+    host.advance(10_000);
+    assert_eq!(host.starts, []);
+    assert!(host.replies.iter().any(|it| it.contains("interrupted")), "{:?}", host.replies);
+}
+
+/// Returns whether the lease is granted.
+fn request_lease(node: &mut Node, at: u64, from: usize, has_it: bool) -> bool {
+    let wishes = vec![VolumeLeaseRequest { volume: 5, epoch: 1, has_it }];
+    let message = Message::Borrow { seq: at, wishes, back: Vec::new() };
+    let effects = node.handle(now(at), Input::Message { from: id(from), message });
+    let granted = effects.into_iter().find_map(|effect| match effect {
+        Effect::Send { to, message: Message::Lent { seq, volumes } } => {
+            assert_eq!((to, seq), (id(from), at));
+            Some(!volumes.is_empty())
+        }
+        _ => None,
+    });
+    granted.expect("the node responds")
+}
+
+/// The earlier voters may have granted the lease to another node, and its term may not have arrived here yet.
+#[test]
+fn new_voter_grants_no_new_lease_for_one_term() {
+    let settings = Settings::lan();
+    let mut stored = records(3, 1);
+    let voter = stored[1].clone();
+    let mut body: Value = serde_json::from_slice(voter.body.as_deref().unwrap()).unwrap();
+    body["learner"] = json!(true);
+    stored[1] = record(Kind::Admission, id(0).0, &body);
+    let (mut node, _) = core(0, 1, stored, &settings, 0);
+    let term = settings.lease_term.0;
+    assert!(!request_lease(&mut node, 2 * term, 1, false), "it is a learner");
+    let voter = Record { stamp: Stamp { counter: 1, ..voter.stamp }, ..voter };
+    let message = Message::Records { records: vec![voter], confirm: false };
+    for effect in node.handle(now(2 * term), Input::Message { from: id(1), message }) {
+        if let Effect::Persist { id, .. } = effect {
+            node.handle(now(2 * term), Input::Persisted { id, result: Ok(()) });
+        }
+    }
+    assert!(!request_lease(&mut node, 3 * term - 1, 1, false));
+    assert!(request_lease(&mut node, 3 * term, 1, false));
+}
+
 #[test]
 fn lease_is_granted_to_one_member_at_a_time() {
     let settings = Settings::lan();
     let (mut node, _) = core(0, 1, records(3, 1), &settings, 0);
     let term = settings.lease_term.0;
-    let request_lease = |node: &mut Node, at: u64, from: usize, has_it: bool| {
-        let wishes = vec![VolumeLeaseRequest { volume: 5, epoch: 1, has_it }];
-        let message = Message::Borrow { seq: at, wishes, back: Vec::new() };
-        let effects = node.handle(now(at), Input::Message { from: id(from), message });
-        let granted = effects.into_iter().find_map(|effect| match effect {
-            Effect::Send { to, message: Message::Lent { seq, volumes } } => {
-                assert_eq!((to, seq), (id(from), at));
-                Some(!volumes.is_empty())
-            }
-            _ => None,
-        });
-        granted.expect("the node responds")
-    };
     assert!(
         !request_lease(&mut node, 100, 1, false),
         "the previous process may have granted a lease"
