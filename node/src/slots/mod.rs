@@ -28,7 +28,7 @@ mod tests;
 use std::collections::{BTreeMap, BTreeSet};
 
 use membership::clock::Stamp;
-use membership::id::ServiceId;
+use membership::id::{NodeId, ServiceId};
 use membership::time::Instant;
 
 use crate::env::Env;
@@ -56,6 +56,8 @@ pub(crate) struct Slots {
     balanced_at: Option<u64>,
     /// The replica that this node hands over next for rebalancing, and when it was selected.
     next_handover: Option<(SlotId, Instant)>,
+    /// The target and the time of each handover since the members last changed.
+    handovers: BTreeMap<SlotId, (NodeId, Instant)>,
 }
 
 impl Slots {

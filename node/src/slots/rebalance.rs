@@ -165,6 +165,8 @@ impl Reconciler<'_> {
         if !self.env.view.members().has_majority() {
             return false;
         }
+        let changed_at = self.env.view.member_state_changed_at();
+        self.slots.handovers.retain(|_, (_, at)| *at >= changed_at);
         let mut before = 0;
         for id in Vec::from_iter(self.env.view.services().ids()) {
             let Some(occupancy) = self.env.view.occupancy(id) else { continue };
@@ -193,6 +195,14 @@ impl Reconciler<'_> {
             self.slots.next_handover = Some((slot_id, since));
             let quiet = self.env.settings.rebalance_after;
             let own = self.tasks.slots().get(&slot_id);
+            // The target has declined this move before, for a reason that only it knows. Every attempt means downtime.
+            let started = own.and_then(|own| own.run.as_ref()?.running_since);
+            let earlier = self.slots.handovers.get(&slot_id).zip(started);
+            if earlier.is_some_and(|((target, at), started)| {
+                *target == to && (*at..*at + quiet * MIN_UPTIME_FACTOR).contains(&started)
+            }) {
+                continue;
+            }
             if !own.is_some_and(|own| is_due(own, since, before, quiet, now.at)) {
                 return true;
             }
@@ -210,6 +220,7 @@ impl Reconciler<'_> {
                 return true;
             }
             self.tasks.edit(slot_id, SlotEdit::HandOver);
+            self.slots.handovers.insert(slot_id, (to, now.at));
             self.slots.next_handover = None;
             self.env.agenda.mark_dirty([id]);
             return true;
