@@ -259,8 +259,11 @@ pub(super) fn may_take_over(
             "no majority: {alive} of {all} members are reachable from this node, and this service requires more than half"
         ));
     }
-    // Verdicts on several dead members arrive one by one, and the last of them still count as alive meanwhile.
-    let responsive = peers.responsive().filter(|id| env.view.members().holds_claims(*id));
+    // Verdicts on several dead members arrive one by one, and the last of them still count as alive meanwhile. A slow node
+    // may also learn of a member's return only after it is gone again.
+    let counts =
+        |id: &NodeId| env.view.members().holds_claims(*id) && peers.stale_until(*id, at).is_none();
+    let responsive = peers.responsive().filter(counts);
     let is_unconfirmed =
         !env.view.is_shared() && !env.view.members().is_majority(responsive.chain([env.me]));
     if spec.partition != Partition::Available && is_unconfirmed {
