@@ -38,6 +38,9 @@ pub struct WriterTerm {
     /// The sorted names of the volumes that are replicated together with this one, including it. Empty for a single volume.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub group: Vec<String>,
+    /// The writer has lost the data and no host with a copy may run the task, so the standbys fetch it themselves.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub missing: bool,
     /// An operator has removed the volume, with all its copies.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub removed: bool,
@@ -78,6 +81,7 @@ impl WriterTerm {
             gaps: before.map(|it| it.gaps.clone()).unwrap_or_default(),
             known_epochs: Self::known_after(before, epoch),
             group: before.map(|it| it.group.clone()).unwrap_or_default(),
+            missing: false,
             removed: false,
         };
         term.gaps.remove(&epoch);
@@ -163,9 +167,11 @@ impl WriterTerm {
         bytes
     }
 
-    /// Whether `node` has the data, except possibly for the last few seconds.
+    /// Whether `node` has the data, except possibly for the last few seconds, or must fetch it from a host that does.
     pub(crate) fn has_data_on(&self, node: NodeId) -> bool {
-        self.writer == node || self.in_sync.contains(&node)
+        self.writer == node
+            || self.in_sync.contains(&node)
+            || self.missing && self.copies.contains(&node)
     }
 }
 
@@ -245,6 +251,7 @@ mod tests {
             gaps: [(5, HistoryGap { writer: NodeId(2), after: 3 })].into(),
             known_epochs: [0, 7].into(),
             group: vec!["db".to_owned(), "logs".to_owned()],
+            missing: false,
             removed: false,
         };
         let stored = term.stored();

@@ -219,6 +219,8 @@ pub enum VolumeReport {
     Flushed { volume: String, epoch: u64, to: BTreeSet<NodeId> },
     /// The content of the standby copies was compared for a planned move.
     Verified { volume: String, epoch: u64 },
+    /// No task is writing, and this host has lost the term's data.
+    Missing { volume: String, epoch: u64 },
     /// This member's disk has no space for a copy.
     Full { volume: String, member: NodeId },
     /// This host has the conflict copy `conflict` of `volume`. May be repeated.

@@ -75,6 +75,8 @@ pub(super) struct Primary {
     verification: Option<Verification>,
     /// The member that was last told that this host has lost the term's data.
     successor: Option<NodeId>,
+    /// The term whose data the core knows to be lost here.
+    reported_missing: Option<u64>,
     /// The report in flight.
     reporting: Option<VolumeReport>,
     report_at: Instant,
@@ -116,6 +118,7 @@ impl Primary {
             Some(VolumeReport::Verified { .. }) => {
                 self.verification.iter_mut().for_each(|it| it.reported = true)
             }
+            Some(VolumeReport::Missing { epoch, .. }) => self.reported_missing = Some(epoch),
             Some(VolumeReport::Flushed { to, .. }) => self.flushed.1 = to == self.flushed.0,
             _ => self.report_at = at + REPORT_INTERVAL,
         }
@@ -139,6 +142,12 @@ impl Group {
         let Some(assignment) = &self.assignment else { return false };
         let mut volumes = inspection.volumes.iter().zip(&assignment.volumes);
         volumes.all(|(volume, member)| is_current(volume, member, assignment))
+    }
+
+    /// Whether this host is the idle writer and has lost the term's data.
+    fn is_missing(&self) -> bool {
+        matches!(self.role(), Some(VolumeRole::Primary { running: false, .. }))
+            && self.disk.peek().is_some_and(|inspection| !self.is_current(inspection))
     }
 
     pub(super) fn update_primary(
@@ -214,6 +223,8 @@ impl Group {
         };
         let report = if to != in_sync {
             VolumeReport::Copied { volume, epoch, to }
+        } else if self.primary.reported_missing != Some(epoch) && self.is_missing() {
+            VolumeReport::Missing { volume, epoch }
         } else if self.is_verified(context) {
             VolumeReport::Verified { volume, epoch }
         } else if let (to, false) = &self.primary.flushed

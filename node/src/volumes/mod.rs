@@ -71,6 +71,8 @@ pub(crate) struct Volumes {
     mounted: BTreeMap<SlotId, Vec<String>>,
     /// By the group's first volume: the standbys that have the final round.
     flushed: BTreeMap<String, BTreeSet<NodeId>>,
+    /// By the group's first volume: the term whose data this host has lost.
+    missing: BTreeMap<String, u64>,
     /// Members that had no space for a copy of a volume written here, and when they reported it.
     full: BTreeMap<(String, NodeId), Instant>,
     leases: LeaseState,

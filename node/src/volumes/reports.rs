@@ -86,6 +86,12 @@ impl VolumeReconciler<'_> {
                     self.env.agenda.mark_dirty([slot_id.service]);
                 }
             }
+            VolumeReport::Missing { volume, epoch } => {
+                let users = self.env.view.services().volume_users();
+                let users = users.filter(|it| it.groups.contains_key(&volume)).map(|it| it.id);
+                self.env.agenda.mark_dirty(users);
+                self.volumes.missing.insert(volume, epoch);
+            }
             VolumeReport::Full { volume, member } => {
                 self.volumes.full.insert((volume.clone(), member), now.at);
                 let term = self.env.view.writer_terms().get(&volume);

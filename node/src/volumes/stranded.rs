@@ -32,7 +32,8 @@ impl VolumeReconciler<'_> {
             let Some(mut first) = before.first().cloned() else { continue };
             first.in_sync = WriterTerm::in_sync_for_all(&before);
             let is_writer = before.iter().all(|term| term.writer == self.env.me);
-            if !is_writer || !is_stranded(&self.env.view, service, spec, &first) {
+            let is_missing = self.volumes.missing.get(&first.volume) == Some(&first.epoch);
+            if !is_writer || !is_stranded(&self.env.view, service, spec, &first, is_missing) {
                 continue;
             }
             let is_current = self.is_term_current(&first.volume, now) && !self.store.busy();
@@ -45,9 +46,10 @@ impl VolumeReconciler<'_> {
                 self.volumes.choose_standbys(self.env, slot_id, service, spec, &first, now);
             let mut terms = before.clone();
             for term in &mut terms {
+                term.missing = is_missing;
                 (term.in_sync, term.copies) = (&first.in_sync & &copies, copies.clone());
             }
-            if !copies.is_subset(&first.copies)
+            if (!copies.is_subset(&first.copies) || is_missing && !first.missing)
                 && let Ok(records) = draft_terms(self.env, self.peers, self.store, &terms, now)
             {
                 self.store.push(Batch { records, origin: Origin::Own });
@@ -57,8 +59,14 @@ impl VolumeReconciler<'_> {
 }
 
 /// Whether neither the writer nor a standby may run the task. A standby that is out of reach may have become the writer
-/// meanwhile, so its record must not be overwritten.
-fn is_stranded(view: &View, service: &Service, spec: &ServiceSpec, term: &WriterTerm) -> bool {
+/// meanwhile, so its record must not be overwritten. If the writer's data `is_missing`, no further standby gets in sync.
+fn is_stranded(
+    view: &View,
+    service: &Service,
+    spec: &ServiceSpec,
+    term: &WriterTerm,
+    is_missing: bool,
+) -> bool {
     let (members, request) = (view.members(), request(service.id, spec));
     let is_excluded = |id: &NodeId| match members.state(*id) {
         Some(MemberState::Alive | MemberState::Draining) => {
@@ -67,5 +75,6 @@ fn is_stranded(view: &View, service: &Service, spec: &ServiceSpec, term: &Writer
         Some(MemberState::Left) => true,
         Some(MemberState::Unstable | MemberState::Down) | None => false,
     };
-    members.has_majority() && term.copies.iter().chain([&term.writer]).all(is_excluded)
+    let standbys = if is_missing { &term.in_sync } else { &term.copies };
+    members.has_majority() && standbys.iter().chain([&term.writer]).all(is_excluded)
 }

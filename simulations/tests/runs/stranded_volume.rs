@@ -1,26 +1,65 @@
-//! A volume follows its service's constraints even if they change while no task runs.
+//! A volume reaches a host that may run its task, even if that changes while no task runs.
 
-use serde_json::json;
+use membership::id::ServiceId;
+use node::io::volumes::{Position, VolumeMark};
+use serde_json::{Value, json};
 use simulations::run::operators::service;
 use simulations::workloads::script::{Script, h};
+use simulations::world::volumes::VolumeAct;
 
-#[test]
-fn volume_on_an_excluded_host_is_copied_to_an_eligible_one() {
+fn placement(script: &Script, operator: &str, host: u32) -> Value {
+    json!({ "Constraints": [format!("node.id{operator}{}", script.id(h(host)))] })
+}
+
+/// Runs a database on the hosts that the constraint on `host` allows, and scales it to 0. Also returns the writer.
+fn idle_database(operator: &str, host: u32) -> (Script, ServiceId, u32) {
     let mut script = Script::of(7_201, 3);
-    let only_on = |script: &Script, host| json!({ "Constraints": [format!("node.id=={}", script.id(h(host)))] });
     let mut db = service("db", "sim/web", 1);
     let options = json!({ "Labels": { "shoal.copies": "1" } });
     db["TaskTemplate"]["ContainerSpec"]["Mounts"] = json!([{ "Type": "volume", "Source": "data", "Target": "/data", "VolumeOptions": options }]);
-    db["TaskTemplate"]["Placement"] = only_on(&script, 0);
+    db["TaskTemplate"]["Placement"] = placement(&script, operator, host);
     let id = script.create(h(0), db);
     script.wait_converged(60);
     script.pass(30);
-    script.scale(h(0), id, 0).unwrap();
+    let writer = (0..3).find(|host| script.counts(id)[*host as usize] == 1).expect("it runs");
+    script.scale(h(0), id, 0).expect("the service exists");
     script.pass(30);
-    let placement = only_on(&script, 2);
-    script.update(h(0), id, |spec| spec["TaskTemplate"]["Placement"] = placement).unwrap();
-    script.scale(h(0), id, 1).unwrap();
-    script.wait("the task runs on the new host", 60, |script| script.counts(id) == [0, 0, 1]);
+    (script, id, writer)
+}
+
+fn start_on(mut script: Script, id: ServiceId, host: u32) {
+    let placement = placement(&script, "==", host);
+    script.update(h(0), id, |spec| spec["TaskTemplate"]["Placement"] = placement).expect("valid");
+    script.scale(h(0), id, 1).expect("the service exists");
+    script
+        .wait("the task runs on the new host", 60, |script| script.counts(id)[host as usize] == 1);
     script.pass(30);
     script.done();
+}
+
+#[test]
+fn volume_on_an_excluded_host_is_copied_to_an_eligible_one() {
+    let (script, id, _) = idle_database("==", 0);
+    start_on(script, id, 2);
+}
+
+#[test]
+fn eligible_host_fetches_from_an_excluded_standby_if_the_writer_was_pruned() {
+    let (mut script, id, writer) = idle_database("!=", 2);
+    script.run.world.tamper(h(writer), "data", VolumeAct::Prune);
+    script.pass(30);
+    start_on(script, id, 2);
+}
+
+/// A promotion that is interrupted after its term was recorded leaves the writer with a copy from an earlier term.
+#[test]
+fn successor_fetches_an_older_copy_from_the_writer() {
+    let (mut script, id, writer) = idle_database("!=", 2);
+    let volumes = &mut script.run.world.hosts[writer as usize].volumes.local;
+    let volume = volumes.get_mut("data").unwrap();
+    (volume.mark, volume.own) = (Some(VolumeMark::Copy(Position { epoch: 1, round: 1 })), false);
+    script.pass(30);
+    let standby = 1 - writer;
+    script.run.world.tamper(h(standby), "data", VolumeAct::Prune);
+    start_on(script, id, standby);
 }
