@@ -125,6 +125,15 @@ impl Check for Shutdowns {
             Observation::Volume { host, volume, change: VolumeChange::Replaced { .. } } => {
                 self.received.insert((*host, volume.clone()), at);
             }
+            // A standby that is dropped during the shutdown still counts.
+            Observation::Volume { host, volume, change: VolumeChange::StandbyEnded }
+                if self
+                    .writers
+                    .get(volume)
+                    .is_none_or(|writer| !self.began.contains_key(writer)) =>
+            {
+                self.received.remove(&(*host, volume.clone()));
+            }
             Observation::Container { task, transition: Transition::Interrupted, .. } => {
                 self.interrupted.insert(*task);
             }

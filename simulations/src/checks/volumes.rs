@@ -223,8 +223,9 @@ impl Volumes {
             if oldest <= self.taken_over.get(volume).copied() {
                 continue;
             }
-            // A handover from one clone leaves the other's writes behind, as a conflict copy.
-            if lost.is_none() && more.iter().all(|entry| self.by_clones.contains(entry)) {
+            // Two clones have separate histories, and the one that loses becomes a conflict copy.
+            let by_clone = more.iter().all(|entry| self.by_clones.contains(entry));
+            if lost.is_none() && (by_clone || truth.has_clone(at, host)) {
                 continue;
             }
             let pair = (host.min(*other), host.max(*other));

@@ -375,7 +375,11 @@ impl World {
         for (host, other, peer) in [(pair.0, pair.1, conn.ids.1), (pair.1, pair.0, conn.ids.0)] {
             if self.hosts[host.i()].runs(conn.boot_of(pair, host)) {
                 self.gossip_layer.disconnected(host, other);
-                self.feed(host, Input::Disconnected { peer });
+                // The transport has one connection per node, so the end of a replaced one to a clone is not reported.
+                let current = self.resolve_host(host, peer).filter(|it| *it != other);
+                if !current.is_some_and(|current| self.is_connected(host, current)) {
+                    self.feed(host, Input::Disconnected { peer });
+                }
                 self.plan_dials(host, Span::ms(100));
             }
         }

@@ -14,7 +14,7 @@ use std::sync::Arc;
 
 use membership::time::Instant;
 use node::io::command::{Command, CommandError, Reply};
-use node::io::volumes::{Lease, Leases, VolumeAssignments, VolumeMark, VolumeReport};
+use node::io::volumes::{Lease, Leases, VolumeAssignments, VolumeMark, VolumeReport, VolumeRole};
 use node::io::{CommandId, Input};
 use node::replication::{Action, Failure, Job, JobId, JobResult, Outcome, Replicator, StreamId};
 
@@ -117,8 +117,17 @@ impl World {
         assignments: Arc<VolumeAssignments>,
     ) {
         self.replicate(ix, |replicator, now| replicator.set_assignments(now, &assignments));
-        if let Some(driver) = self.driver(ix) {
-            driver.assignments = assignments;
+        let Some(driver) = self.driver(ix) else { return };
+        let before = std::mem::replace(&mut driver.assignments, Arc::clone(&assignments));
+        for (name, assignment) in assignments.iter() {
+            let was_standby =
+                before.get(name).is_some_and(|it| matches!(it.role, VolumeRole::Secondary { .. }));
+            if was_standby && matches!(assignment.role, VolumeRole::Idle { .. }) {
+                let change = VolumeChange::StandbyEnded;
+                let ended =
+                    |volume| Observation::Volume { host: ix, volume, change: change.clone() };
+                self.observations.extend(assignment.names().into_iter().map(ended));
+            }
         }
     }
 
