@@ -110,7 +110,7 @@ impl Palette {
         escaped
     }
 
-    /// Colours a text, and keeps it on one line.
+    /// Colours a string, and keeps it on one line.
     pub(crate) fn paint(self, colour: Colour, text: &str) -> String {
         let text = self.escape(text).replace('\n', "\\n");
         if !self.0 {

@@ -198,7 +198,7 @@ impl Election<'_> {
                 start(Origin { base: Some(best.position), lost: Some(lost), ..Origin::default() })
             }
             None => Choice::Wait(format!(
-                "this host's copy of volume {volume} may be old: waiting up to five minutes for the host that wrote it. To use the copy now, run shoal volume force-promote {volume} on this host"
+                "this host's copy of volume {volume} may be stale: waiting up to five minutes for the host that wrote it. To use the copy now, run shoal volume force-promote {volume} on this host"
             )),
         }
     }

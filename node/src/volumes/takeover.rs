@@ -46,7 +46,7 @@ impl Volumes {
         }
         lacks_majority_for(&env.view, volume).then(|| {
             format!(
-                "volume {volume} is fenced and this node reaches no majority, so another host may be writing it: remove the lost hosts with docker node rm first"
+                "volume {volume} is fenced and this node cannot reach a majority, so another host may be writing it: remove the lost hosts with docker node rm first"
             )
         })
     }

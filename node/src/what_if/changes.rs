@@ -71,7 +71,7 @@ pub enum ChangeError {
     TooManyReplicas { name: String, replicas: u64 },
     #[error("a plan can add at most {MAX_ADDED} hosts")]
     TooManyHosts,
-    #[error("no member has a profile to use as a template: specify the new host's CPU and memory")]
+    #[error("no member has reported its resources yet: specify the new host's CPU and memory")]
     NoTemplateHost,
 }
 
@@ -117,7 +117,7 @@ impl Snapshot {
     fn host_mut(&mut self, node: NodeId) -> Result<&mut Host, ChangeError> {
         let member = self.member_mut(node)?;
         let name = member.name.clone();
-        let reason = "has not published its profile yet: only its name is known";
+        let reason = "has not reported its resources and labels yet: only its name is known";
         member.host.as_mut().ok_or(ChangeError::Node { name, reason })
     }
 
@@ -234,7 +234,8 @@ impl Snapshot {
         if let Some(like) = new.like {
             let member = self.members.get(&like).ok_or(ChangeError::UnknownNode(like))?;
             let name = member.name.clone();
-            let reason = "has not published its profile yet: it cannot be used as a template";
+            let reason =
+                "has not reported its resources and labels yet: it cannot be used as a template";
             return member.host.clone().map(Some).ok_or(ChangeError::Node { name, reason });
         }
         let open = |host: &&Host| host.accepts == Accepts::Yes;

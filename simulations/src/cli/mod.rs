@@ -110,7 +110,7 @@ pub enum Simulate {
     /// Test the failure detector for false positives over hours of probing on lossy links.
     #[command(alias = "vigil")]
     ProbeSoak(probe_soak::ProbeSoakFlags),
-    /// Crash a fraction of a very large cluster, simulated with real nodes that share views.
+    /// Crash a fraction of a very large cluster, simulated with real nodes that share their cluster state.
     Fleet(fleet::FleetFlags),
     /// Compare autoscaling with Kubernetes' default autoscaler.
     Scaling,

@@ -362,7 +362,7 @@ impl Run {
 
     /// Checks each liveness condition in turn and reports those that are not met.
     pub fn require_liveness(&mut self) {
-        match self.until_true(CONVERGE_TIMEOUT, |run| run.check_converged().is_ok()) {
+        match self.run_until(CONVERGE_TIMEOUT, |run| run.check_converged().is_ok()) {
             Some(took) => self.metrics.settled_after = Some(took + Span::secs(10)),
             None => {
                 let reason = self.check_converged().err().unwrap_or_default();
@@ -385,7 +385,7 @@ impl Run {
             run.world.now.since(run.metrics.last_action.max(converged_at)) >= IDLE_AFTER
         };
         let rest =
-            self.until_true(REBALANCE_TIMEOUT, |run| is_idle(run) && run.check_balanced().is_ok());
+            self.run_until(REBALANCE_TIMEOUT, |run| is_idle(run) && run.check_balanced().is_ok());
         let at = self.world.now;
         if rest.is_none() {
             if !is_idle(self) {

@@ -220,11 +220,7 @@ impl Run {
     }
 
     /// Runs until a condition holds, checking it every 500 ms. Returns the time taken, or `None` on timeout.
-    pub fn until_true(
-        &mut self,
-        limit: Span,
-        mut holds: impl FnMut(&Self) -> bool,
-    ) -> Option<Span> {
+    pub fn run_until(&mut self, limit: Span, mut holds: impl FnMut(&Self) -> bool) -> Option<Span> {
         let start = self.world.now;
         loop {
             if holds(self) {

@@ -80,7 +80,7 @@ impl Run {
     /// Returns the highest replica count on the way.
     fn wait_for_one_worker(&mut self, id: ServiceId) -> Result<u64, String> {
         let mut max = 0;
-        let settled = self.until_true(SCALE_DOWN_TIMEOUT, |run| {
+        let settled = self.run_until(SCALE_DOWN_TIMEOUT, |run| {
             let service = run.services().into_iter().find(|it| it.id == id);
             let counts = service.map_or((0, 0), |it| (it.desired, it.running));
             max = max.max(counts.0);

@@ -179,7 +179,7 @@ impl Run {
             return;
         }
         self.world.writes.ended = true;
-        if self.until_true(SYNC_TIMEOUT, |run| run.check_copies_in_sync().is_ok()).is_none()
+        if self.run_until(SYNC_TIMEOUT, |run| run.check_copies_in_sync().is_ok()).is_none()
             && let Err(reason) = self.check_copies_in_sync()
         {
             self.checks.findings.push(self.world.now, "copies", reason);

@@ -81,7 +81,7 @@ pub fn run_watched(
     let started = run.world.now;
     run.operators.create(&mut run.world, HostIx(0), service("web", "sim/web", spec.replicas));
     let limit = Span::secs(120 + spec.replicas / 2);
-    let filled_after = run.until_true(limit, |run| run.ready() == spec.replicas);
+    let filled_after = run.run_until(limit, |run| run.ready() == spec.replicas);
     if filled_after.is_none() {
         let ready = run.ready();
         fail(&mut run, "fill", format!("{ready} of {} ready after {limit}", spec.replicas));
@@ -110,10 +110,10 @@ pub fn run_watched(
     run.disturbed();
     let survivors_ready = spec.replicas - lost_replicas;
     let first_recovered = (lost_replicas > 0)
-        .then(|| run.until_true(Span::secs(120), |run| run.ready() > survivors_ready))
+        .then(|| run.run_until(Span::secs(120), |run| run.ready() > survivors_ready))
         .flatten();
     let recovered = run
-        .until_true(limit, |run| run.ready() == spec.replicas)
+        .run_until(limit, |run| run.ready() == spec.replicas)
         .map(|_| run.world.now.since(lost_at));
     if recovered.is_none() {
         let ready = run.ready();

@@ -56,7 +56,7 @@ impl World {
     }
 
     /// The core has acknowledged the action's result.
-    pub(super) fn acme_result_acked(&mut self, ix: HostIx) {
+    pub(super) fn on_acme_result_ack(&mut self, ix: HostIx) {
         let Some(process) = self.hosts[ix.i()].process.as_mut() else { return };
         process.last_acme_action = process.acme_action.take();
         let boot = process.boot;

@@ -279,7 +279,7 @@ impl World {
                 Effect::Runtime { id, action } => {
                     self.with_engine(ix, |engine, rng, out| engine.act(boot, id, action, rng, out));
                 }
-                Effect::Reply { id: ACME_RESULT, .. } => self.acme_result_acked(ix),
+                Effect::Reply { id: ACME_RESULT, .. } => self.on_acme_result_ack(ix),
                 Effect::Reply { id: HOOK_RESULT | PREPARE, .. } => {}
                 Effect::Reply { id, result } if Self::is_volume_report(id) => {
                     self.on_volume_reply(ix, id, &result);

@@ -174,7 +174,7 @@ fn every_name_gets_a_certificate_under_random_faults() {
                 .collect()
         };
         for name in &domains {
-            let took = run.until_true(Span::secs(7_200), |run| served(run, name).is_ok());
+            let took = run.run_until(Span::secs(7_200), |run| served(run, name).is_ok());
             assert!(took.is_some(), "seed {seed}: {:?}", served(&run, name));
         }
         assert_valid_orders(&run);

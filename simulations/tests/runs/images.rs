@@ -24,7 +24,7 @@ fn with_local_image(seed: u64, hosts: usize, maker: CoreFactory) -> Run {
 }
 
 fn wait_converged(run: &mut Run, secs: u64) {
-    let converged = run.until_true(Span::secs(secs), |run| run.check_converged().is_ok());
+    let converged = run.run_until(Span::secs(secs), |run| run.check_converged().is_ok());
     assert!(converged.is_some(), "{:?}", run.check_converged());
 }
 

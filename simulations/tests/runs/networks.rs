@@ -38,7 +38,7 @@ fn published(mut spec: Value, port: u16) -> Value {
 fn wait_consistent(script: &mut Script, secs: u64) {
     script.wait_converged(secs);
     let reason = |script: &Script| script.run.check_networks();
-    let took = script.run.until_true(Span::secs(secs), |run| run.check_networks().is_ok());
+    let took = script.run.run_until(Span::secs(secs), |run| run.check_networks().is_ok());
     assert!(took.is_some(), "at {}: {:?}", script.now(), reason(script));
 }
 

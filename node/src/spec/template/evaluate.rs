@@ -78,11 +78,11 @@ impl<'a> Evaluator<'a> {
                     self.out.extend_from_slice(text);
                 }
                 Part::Print(pipe) => {
-                    let shown = self.pipe(pipe, dot)?.render()?;
+                    let shown = self.evaluate_pipe(pipe, dot)?.render()?;
                     self.out.extend(shown);
                 }
                 Part::Set(binding, pipe) => {
-                    let item = self.pipe(pipe, dot)?;
+                    let item = self.evaluate_pipe(pipe, dot)?;
                     self.bind(binding, &[item])?;
                 }
                 Part::Branch(branch) => {
@@ -109,7 +109,7 @@ impl<'a> Evaluator<'a> {
         dot: &Item<'a>,
         depth: usize,
     ) -> Result<Flow, TemplateError> {
-        let item = self.pipe(&branch.pipe, dot)?;
+        let item = self.evaluate_pipe(&branch.pipe, dot)?;
         self.bind(&branch.binding, &[item.clone(), item.clone()])?;
         match (branch.keyword, &item) {
             (Keyword::If, _) if item.is_true() => self.run(&branch.then, dot, depth),
@@ -160,7 +160,8 @@ impl<'a> Evaluator<'a> {
         self.spend(name.len())?;
         let parts = self.template.defined.get(name);
         let parts = parts.ok_or_else(|| invalid(format!("no template '{name}' is defined")))?;
-        let given = pipe.map_or(Ok(Item::Text(Vec::new())), |pipe| self.pipe(pipe, dot))?;
+        let given =
+            pipe.map_or(Ok(Item::Text(Vec::new())), |pipe| self.evaluate_pipe(pipe, dot))?;
         let callers = std::mem::replace(&mut self.variables, vec![("", given.clone())]);
         self.run(parts, &given, depth)?;
         self.variables = callers;
@@ -171,7 +172,7 @@ impl<'a> Evaluator<'a> {
     fn bind(&mut self, binding: &'a Binding, items: &[Item<'a>]) -> Result<(), TemplateError> {
         for (name, item) in binding.names.iter().rev().zip(items.iter().rev()) {
             if !binding.declares {
-                *self.variable(name)? = item.clone();
+                *self.variable_mut(name)? = item.clone();
             } else if self.variables.len() < MAX_VARIABLES {
                 self.variables.push((name, item.clone()));
             } else {
@@ -183,34 +184,34 @@ impl<'a> Evaluator<'a> {
         Ok(())
     }
 
-    fn variable(&mut self, name: &str) -> Result<&mut Item<'a>, TemplateError> {
+    fn variable_mut(&mut self, name: &str) -> Result<&mut Item<'a>, TemplateError> {
         let found = self.variables.iter_mut().rfind(|(known, _)| *known == name);
         found
             .map(|(_, item)| item)
             .ok_or_else(|| invalid(format!("there is no variable ${name} here")))
     }
 
-    fn pipe(&mut self, pipe: &Pipe, dot: &Item<'a>) -> Result<Item<'a>, TemplateError> {
+    fn evaluate_pipe(&mut self, pipe: &Pipe, dot: &Item<'a>) -> Result<Item<'a>, TemplateError> {
         let mut last = None;
         for command in &pipe.0 {
             last = Some(match &command[..] {
                 [Term::Call(name), terms @ ..] => self.call(name, terms, last, dot)?,
-                [term] if last.is_none() => self.term(term, dot)?,
+                [term] if last.is_none() => self.evaluate_term(term, dot)?,
                 _ => return Err(invalid("only a function can take arguments")),
             });
         }
         last.ok_or_else(|| invalid("the pipeline is empty"))
     }
 
-    fn term(&mut self, term: &Term, dot: &Item<'a>) -> Result<Item<'a>, TemplateError> {
+    fn evaluate_term(&mut self, term: &Term, dot: &Item<'a>) -> Result<Item<'a>, TemplateError> {
         let item = match term {
             Term::Field(path) => dot.field(path)?,
-            Term::Variable(name, path) => self.variable(name)?.field(path)?,
+            Term::Variable(name, path) => self.variable_mut(name)?.field(path)?,
             Term::Text(text) => Item::Text(text.clone()),
             Term::Number(number) => Item::Number(*number),
             Term::Bool(value) => Item::Bool(*value),
             Term::Call(name) => self.call(name, &[], None, dot)?,
-            Term::Group(pipe, path) => self.pipe(pipe, dot)?.field(path)?,
+            Term::Group(pipe, path) => self.evaluate_pipe(pipe, dot)?.field(path)?,
         };
         self.spend(item.size())?;
         Ok(item)
@@ -225,7 +226,7 @@ impl<'a> Evaluator<'a> {
     ) -> Result<Item<'a>, TemplateError> {
         let mut args = Vec::new();
         for term in terms {
-            let arg = self.term(term, dot)?;
+            let arg = self.evaluate_term(term, dot)?;
             // Short-circuit: the remaining arguments are not evaluated, so they cannot fail.
             if matches!((name, arg.is_true()), ("and", false) | ("or", true)) {
                 return Ok(arg);

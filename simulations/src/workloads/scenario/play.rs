@@ -148,7 +148,7 @@ impl Player<'_> {
                 == present.len()
         };
         let sampled: Vec<HostIx> = present.iter().copied().take(SAMPLED_HOSTS).collect();
-        self.run.until_true(limit, |run| sampled.iter().all(|host| sees_all(run, host)));
+        self.run.run_until(limit, |run| sampled.iter().all(|host| sees_all(run, host)));
     }
 
     /// Labels the nodes and starts the initial services.
@@ -171,7 +171,7 @@ impl Player<'_> {
         self.run.pass(Span::secs(1));
         let limit = START_TIMEOUT
             + Span::ms(self.scenario.services.iter().map(replicas).sum::<u64>() * 100);
-        self.run.until_true(limit, |run| {
+        self.run.run_until(limit, |run| {
             let (desired, ready) = run.metrics.latest;
             desired > 0 && ready >= desired
         });
