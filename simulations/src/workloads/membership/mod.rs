@@ -44,7 +44,7 @@ pub struct Args {
     /// Random seed.
     #[arg(long, default_value_t = 1)]
     pub seed: u64,
-    /// Idle period in simulated minutes, over which traffic and false verdicts are counted.
+    /// Idle period in simulated minutes, over which traffic and false positives are counted.
     #[arg(long, default_value_t = 2)]
     pub minutes: u64,
     /// Number of updates whose propagation is measured.
