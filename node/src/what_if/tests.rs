@@ -334,7 +334,7 @@ fn invalid_changes_are_rejected() {
     );
     let value = String::new();
     assert!(
-        refused(PlanChange::SetLabel { node: node(2), key, value }).contains("has not published")
+        refused(PlanChange::SetLabel { node: node(2), key, value }).contains("has not reported")
     );
     let service = ServiceId(9);
     assert!(refused(PlanChange::Scale { service, replicas: 1 }).contains("not found"));
