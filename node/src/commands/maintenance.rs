@@ -134,7 +134,7 @@ fn describe_pending_volume(view: &View, slot_id: SlotId, host: NodeId) -> Option
         }
         // The writer replaces the copy of a drained host where it can, and drops that one when the new one is in sync.
         let behind = term.copies.iter().find(|id| **id != host && !term.in_sync.contains(id));
-        let behind = behind.copied().or_else(|| replacement_for(view, slot_id, &term))?;
+        let behind = behind.copied().or_else(|| replacement_for(view, slot_id, term))?;
         Some(format!(
             "the copy of volume {volume} on {} is not in sync yet",
             view.node_name(behind)

@@ -100,7 +100,10 @@ impl WriterTerm {
             .copied()
             .filter(|it| *it > base.epoch && *it != self.epoch)
             .collect();
-        for epoch in skipped {
+        // The record of the base's term was overwritten, so it is unknown how much of the recorded term the base contains.
+        let unrelated =
+            before.map(|it| it.epoch).filter(|it| *it < base.epoch && *it != self.epoch);
+        for epoch in skipped.into_iter().chain(unrelated) {
             let writer = self.gaps.get(&epoch).map_or(writer, |gap| gap.writer);
             self.record_gap(epoch, HistoryGap { writer, after: 0 });
         }
@@ -237,6 +240,7 @@ mod tests {
     use super::*;
     use crate::desired::conflict_copies::ConflictCopyRecord;
     use crate::desired::volumes;
+    use crate::io::volumes::Position;
 
     #[test]
     fn volume_record_types_are_not_confused() {
@@ -263,6 +267,16 @@ mod tests {
             serde_json::from_slice::<WriterTerm>(&serde_json::to_vec(&shared).unwrap()).is_err()
         );
         assert!(term.has_data_on(NodeId(1)) && !term.has_data_on(NodeId(u128::MAX)));
+    }
+
+    /// Without the gap, the recorded writer would take its data for an outdated copy and delete it.
+    #[test]
+    fn recorded_term_is_a_gap_if_the_base_is_from_an_unrecorded_one() {
+        let recorded = WriterTerm::begin(None, "db", NodeId(1), 10, Wall(0));
+        let mut term = WriterTerm::begin(Some(&recorded), "db", NodeId(3), 30, Wall(0));
+        let base = Some(Position { epoch: 20, round: 5 });
+        term.continue_from(Some(&recorded), Origin { base, ..Origin::default() });
+        assert!(term.history().excludes(Position { epoch: 10, round: 7 }, true, 30));
     }
 
     #[test]
