@@ -125,6 +125,10 @@ impl Check for Shutdowns {
             Observation::Volume { host, volume, change: VolumeChange::Replaced { .. } } => {
                 self.received.insert((*host, volume.clone()), at);
             }
+            // An operator who takes a volume over leaves the writer's last changes behind, as a conflict copy.
+            Observation::Volume { volume, change: VolumeChange::TakenOver, .. } => {
+                self.writers.remove(volume);
+            }
             // A standby that is dropped during the shutdown still counts.
             Observation::Volume { host, volume, change: VolumeChange::StandbyEnded }
                 if self

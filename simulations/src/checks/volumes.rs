@@ -5,6 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use membership::id::{NodeId, TaskId};
+use membership::record::Kind;
 use membership::time::Millis;
 
 use super::{Check, Findings, GroundTruth};
@@ -244,7 +245,10 @@ impl Volumes {
             let end = entries.get(*theirs).map(|entry| entry.at);
             let (Some(first), Some(end)) = (first, end) else { continue };
             let took = end.since(first);
-            let stable = self.is_stable(first - KNOWN, end);
+            // A reinstalled host that has met no member is a cluster of its own, in which the volume is new.
+            let admissions = truth.disks.get(&host).into_iter().flat_map(BTreeMap::keys);
+            let is_alone = admissions.filter(|key| key.kind == Kind::Admission).count() == 1;
+            let stable = self.is_stable(first - KNOWN, end) && !is_alone;
             if stable && took > MAX_LOSS {
                 let text = format!(
                     "{host} becomes the writer of {volume} without the last {took} of writes on {other}, which had no earlier fault"
