@@ -117,6 +117,7 @@ fn later_term_of_another_host() -> (Record, StoredTerm) {
 fn term_that_has_lost_is_not_confirmed() {
     let (earlier, _) = stored_term(&Host::new(&spec(1)));
     let (later, _) = later_term_of_another_host();
+    let earlier = Record { stamp: Stamp { ms: later.stamp.ms - 1, counter: 0 }, ..earlier };
     let stored = [records(3, 0), vec![later.clone()]].concat();
     let (mut node, _) = core(2, 1, stored, &Settings::lan(), 100_000);
     let mut confirms = |record: Record| {

@@ -142,3 +142,27 @@ fn stale_claim_of_an_unresponsive_member_stops_nothing() {
 fn failed_removal_of_a_container_is_retried() {
     assert_clean(2_321_471_127..2_321_471_128);
 }
+
+/// As a partition heals, the former writer must not update its record before its successor's has arrived.
+#[test]
+fn former_writer_does_not_overwrite_a_later_term() {
+    assert_clean(2_199_082_000_235..2_199_082_000_236);
+}
+
+/// A slow node learns of two members' return after they are gone again. They must not complete its majority.
+#[test]
+fn members_that_returned_briefly_complete_no_majority() {
+    assert_clean(2_199_083_000_645..2_199_083_000_646);
+}
+
+/// The target of a rebalancing move does not take the database, which must not be handed over again and again.
+#[test]
+fn declined_handover_is_not_repeated() {
+    assert_clean(2_199_083_001_963..2_199_083_001_964);
+}
+
+/// Two hosts write an `available` volume, and an operator promotes a copy whose term's record was overwritten.
+#[test]
+fn data_of_the_recorded_writer_is_kept_after_a_takeover_from_another_history() {
+    assert_clean(2_199_084_000_496..2_199_084_000_497);
+}
