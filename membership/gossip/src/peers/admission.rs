@@ -274,6 +274,7 @@ fn admit(
             }
             if changed {
                 info!(%peer, addr = %connection.advertised, incarnation = connection.incarnation.0, dialled = connection.dialled, "connected");
+                net.blob_connections.forget(peer);
                 net.note_connected(&connection);
             }
             for frame in held {

@@ -88,6 +88,11 @@ impl BlobConnections {
         }
     }
 
+    /// Makes the next request open a new connection. One to a crashed process accepts a request before it fails.
+    pub(crate) fn forget(&self, peer: NodeId) {
+        locked(&self.out).remove(&peer);
+    }
+
     fn live(&self, to: NodeId) -> Option<Connection> {
         let out = locked(&self.out);
         out.get(&to).filter(|connection| connection.close_reason().is_none()).cloned()

@@ -66,10 +66,20 @@ async fn simultaneous_dials_yield_one_stable_connection() {
 
 /// Simulates a crash: runs a node in its own runtime and then shuts that runtime down, so that nothing more is sent.
 async fn crash(setup: Setup, peer: &mut Node) -> (tempfile::TempDir, SocketAddr) {
+    crash_after(setup, peer, async |_, _| {}).await
+}
+
+/// Like [`crash`], and runs `before` with `peer` and the node's id first.
+async fn crash_after(
+    setup: Setup,
+    peer: &mut Node,
+    before: impl AsyncFnOnce(&Node, NodeId),
+) -> (tempfile::TempDir, SocketAddr) {
     let runtime =
         tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
     let node = runtime.spawn(setup.start()).await.unwrap();
     peer.connected(node.id()).await;
+    before(peer, node.id()).await;
     let addr = node.handle.local_addr();
     // Dropping the handle sends a close frame, so drop it only after the runtime is gone.
     let shut_down = move || runtime.shutdown_timeout(Duration::from_secs(5));
@@ -113,6 +123,23 @@ async fn restarted_node_replaces_its_stale_connection() {
     let b = again.start().await;
     assert_eq!(a.connected(b.id()).await, Incarnation(2));
     assert_eq!(a.peers().len(), 1);
+}
+
+#[tokio::test]
+async fn blob_call_to_a_restarted_node_uses_a_new_connection() {
+    // The node has no handler, so the response is empty.
+    let call = async |from: &Node, to| {
+        let mut response = from.handle.call_for_blob(to, b"layer").await.unwrap();
+        assert_eq!(response.next().await, None);
+    };
+    let token = Token::generate().unwrap();
+    let mut a = setup(&token).start().await;
+    let (dir, addr) = crash_after(setup(&token).seed(&a), &mut a, call).await;
+    let mut again = setup(&token).seed(&a);
+    (again.dir, again.listen, again.incarnation) = (dir, addr, 2);
+    let b = again.start().await;
+    assert_eq!(a.connected(b.id()).await, Incarnation(2));
+    call(&a, b.id()).await;
 }
 
 #[tokio::test]
