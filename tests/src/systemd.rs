@@ -74,11 +74,6 @@ impl Host {
         wait_for_unit("docker.service").map(drop)
     }
 
-    /// The journal of all boots so far.
-    pub fn journal(&self) -> Result<String> {
-        Ok(fs::read_to_string(self.log("journal"))?)
-    }
-
     /// Installs a package with dpkg and returns the output. The dependencies are present, but not in the host's package database.
     pub fn install(&self, package: &Path) -> Result<String> {
         let package = package.to_string_lossy();

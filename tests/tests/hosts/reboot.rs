@@ -63,16 +63,18 @@ fn restart_shoal(bed: &Testbed) -> Result<()> {
 
 fn reboot_writer(bed: &mut Testbed) -> Result<()> {
     let old = writer(bed)?;
+    // The engine's unit saves shoal's log as it starts to stop. A reader outside could be killed before it has read everything.
+    let save_log = "mkdir /run/systemd/system/docker.service.d; cd /run/systemd/system/docker.service.d
+        printf '[Service]\\nExecStop=sh -c \"journalctl --sync; journalctl --unit shoal >/var/tmp/log\"\\n' >log.conf
+        systemctl daemon-reload";
+    bed.host(old).tool(&["sh", "-ec", save_log])?;
     bed.shut_down(&[old], "reboot")?;
-    let journal = bed.host(old).journal()?;
-    let line =
-        |text: &str| journal.find(text).with_context(|| format!("no {text:?} in the journal"));
-    let handed_over = line("the handover is complete")?;
-    ensure!(handed_over < line("Stopping docker.service")?, "the engine was stopped first");
 
     // The successor starts while the old writer is off, so its data can only have come from the handover.
     bed.wait_running("db", 1, TIMEOUT)?;
     bed.boot(old)?;
+    let log = bed.host(old).tool(&["cat", "/var/tmp/log"])?;
+    ensure!(log.contains("the handover is complete"), "the engine was stopped first:\n{log}");
     bed.wait_members(&[0, 1, 2], TIMEOUT)?;
     bed.wait_state(old, old, "alive", TIMEOUT)?;
     check_nothing_lost(bed, 1)
