@@ -44,6 +44,8 @@ pub(super) struct EdgeHistory {
     slow_for: u32,
     /// The highest sequence number that the member has acknowledged.
     acked: u64,
+    /// The first sequence number that was used after the member had stopped responding.
+    pub(super) silent_from: Option<u64>,
     /// The member that relayed the latest indirect response.
     pub(super) helper: Option<NodeId>,
 }
@@ -63,6 +65,7 @@ impl EdgeHistory {
             stalled_since: None,
             slow_for: 0,
             acked: 0,
+            silent_from: None,
             helper: None,
         }
     }
@@ -98,7 +101,13 @@ impl EdgeHistory {
     pub(super) fn note_ack(&mut self, seq: u64) -> bool {
         let is_new = seq > self.acked;
         self.acked = self.acked.max(seq);
+        self.silent_from.take_if(|_| is_new);
         is_new
+    }
+
+    /// Returns whether the member has acknowledged the probe `seq` or a later one.
+    pub(super) fn has_acked(&self, seq: u64) -> bool {
+        self.acked >= seq
     }
 
     /// Clears the failures after a response that came too late for its probe. The member is slow but the link works, so

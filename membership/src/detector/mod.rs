@@ -117,6 +117,8 @@ pub struct Detector {
     stand_in_targets: BTreeSet<NodeId>,
     observed: BTreeMap<NodeId, EdgeHistory>,
     probes: Probes,
+    /// Probes from this sequence number on were sent after the latest loss of a member.
+    after_loss: u64,
     schedule: ProbeSchedule,
     /// A member that another observer found unresponsive while this node was idle. It gets an extra probe to make up
     /// for the skipped one.
@@ -149,6 +151,7 @@ impl Detector {
             stand_in_targets: BTreeSet::new(),
             observed: BTreeMap::new(),
             probes: Probes::default(),
+            after_loss: 0,
             schedule: ProbeSchedule::default(),
             catch_up_probe: None,
             next_round: None,
@@ -223,6 +226,7 @@ impl Detector {
         for target in self.probes.expire(now, &self.timing) {
             if let Some(edge) = self.observed.get_mut(&target) {
                 edge.record(true, &self.timing);
+                edge.silent_from.get_or_insert(self.probes.next_seq());
                 edge.note_port_check();
                 actions.push(ProbeAction::AskHost { target });
             }
@@ -289,6 +293,18 @@ impl Detector {
     /// Returns whether this node's last two probes of `target` have failed.
     pub fn is_failing(&self, target: NodeId) -> bool {
         self.observed.get(&target).is_some_and(EdgeHistory::is_failing)
+    }
+
+    /// Notes that `member` was declared down. Other members may have been lost with it.
+    pub fn note_loss(&mut self, member: NodeId) {
+        let silent_from = self.observed.get(&member).and_then(|edge| edge.silent_from);
+        self.after_loss = self.after_loss.max(silent_from.unwrap_or(self.probes.next_seq()));
+    }
+
+    /// Returns whether this node observes `target`, and has had no response to a probe that it sent after the
+    /// [latest loss](Self::note_loss). An overloaded node probes rarely, so the absence of failures proves little.
+    pub fn is_unconfirmed(&self, target: NodeId) -> bool {
+        self.observed.get(&target).is_some_and(|edge| !edge.has_acked(self.after_loss))
     }
 
     /// Returns how overloaded this node is, from 0 (healthy) to [`MAX_HEALTH_SCORE`].

@@ -55,6 +55,10 @@ impl Probes {
         self.own.values().map(|probe| (probe.target, probe.sent))
     }
 
+    pub(super) fn next_seq(&self) -> u64 {
+        self.last_seq + 1
+    }
+
     pub(super) fn was_sent(&self, seq: u64) -> bool {
         (1..=self.last_seq).contains(&seq)
     }

@@ -50,6 +50,9 @@ impl Node {
             {
                 self.peers.on_member_returned(&mut self.env, change.id, now);
             }
+            if change.to == MemberState::Down {
+                self.peers.on_member_lost(change.id);
+            }
             self.env.out.push(Effect::Notice(Notice::Member {
                 id: change.id,
                 name: change.name,

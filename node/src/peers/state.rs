@@ -140,6 +140,15 @@ impl Peers {
         self.connected.iter().copied().filter(|peer| !self.detector.is_failing(*peer))
     }
 
+    /// The responsive peers, except those that may have been lost together with the latest member that went down.
+    pub(crate) fn confirmed(&self) -> impl Iterator<Item = NodeId> {
+        self.responsive().filter(|peer| !self.detector.is_unconfirmed(*peer))
+    }
+
+    pub(crate) fn on_member_lost(&mut self, member: NodeId) {
+        self.detector.note_loss(member);
+    }
+
     /// Whether this node may record a new address. It first waits for signs of a clone or an original, with which it
     /// would take turns.
     pub(crate) fn may_change_addr(&self, env: &Env, at: Instant) -> bool {

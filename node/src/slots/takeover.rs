@@ -263,7 +263,7 @@ pub(super) fn may_take_over(
     // may also learn of a member's return only after it is gone again.
     let counts =
         |id: &NodeId| env.view.members().holds_claims(*id) && peers.stale_until(*id, at).is_none();
-    let responsive = peers.responsive().filter(counts);
+    let responsive = peers.confirmed().filter(counts);
     let is_unconfirmed =
         !env.view.is_shared() && !env.view.members().is_majority(responsive.chain([env.me]));
     if spec.partition != Partition::Available && is_unconfirmed {

@@ -3,8 +3,8 @@
 
 mod cluster;
 
-use self::cluster::Cluster;
-use membership::detector::{Timing, Verdict};
+use self::cluster::{Cluster, id};
+use membership::detector::{Detector, Timing, Verdict};
 use membership::time::Millis;
 
 /// Runs until every node in `viewers` considers exactly `gone` down, and returns the elapsed time.
@@ -117,6 +117,25 @@ fn last_survivor_of_three_continues_alone() {
         cluster.run_for(1_000);
         assert!(!cluster.detector(0).is_failover_suspended(cluster.now()));
     }
+}
+
+#[test]
+fn only_a_response_after_a_loss_confirms_a_member() {
+    let mut cluster = Cluster::new(9, Timing::lan(), 1);
+    cluster.run_for(10_000);
+    let unconfirmed = |detector: &Detector| {
+        Vec::from_iter((1..9).filter(|member| detector.is_unconfirmed(id(*member))))
+    };
+    assert!(unconfirmed(cluster.detector(0)).is_empty());
+    cluster.crash(7);
+    cluster.crash(8);
+    until_down(&mut cluster, 0..1, &[7, 8], 10_000);
+    let mut detector = cluster.detector(0).clone();
+    detector.note_loss(id(8));
+    assert_eq!(unconfirmed(&detector), [7, 8], "the others have responded before the verdict");
+    // It is unknown since when this member has been silent.
+    detector.note_loss(id(1));
+    assert_eq!(unconfirmed(&detector).len(), 8);
 }
 
 #[test]
