@@ -163,7 +163,7 @@ impl Node {
             self.report_node_changes(before);
             self.members_changed(now);
             self.tasks.mark_all_dirty(&mut self.env);
-            self.peers.publish_health(&mut self.env, &self.tasks, now);
+            self.peers.refresh_health(&mut self.env, &self.tasks, now);
         }
     }
 

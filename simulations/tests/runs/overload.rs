@@ -105,9 +105,12 @@ fn record_change_costs_at_most_ten_messages_per_member() {
             sent(&script) - before
         };
         let idle = sent_within_a_minute(None);
-        let change = OperatorAction::CreateAsset { asset: 1, secret: false, content: 1 };
-        let extra = sent_within_a_minute(Some(change)).saturating_sub(idle);
-        assert!(extra <= 10 * hosts as u64, "{extra} messages for {hosts} members");
+        let config = OperatorAction::CreateAsset { asset: 1, secret: false, content: 1 };
+        // A join changes the same kind of state as a node label.
+        for change in [config, OperatorAction::Label { host: 1, on: true }] {
+            let extra = sent_within_a_minute(Some(change.clone())).saturating_sub(idle);
+            assert!(extra <= 10 * hosts as u64, "{change:?}: {extra} messages for {hosts} members");
+        }
     }
 }
 
