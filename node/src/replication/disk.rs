@@ -65,6 +65,14 @@ impl Inspection {
         first.filter(|_| self.volumes.iter().all(|volume| volume.position() == first))
     }
 
+    /// The position of data that a task on this host wrote, if all volumes are from the same term.
+    pub(super) fn written(&self) -> Option<Position> {
+        let first = self.volumes.first()?.mark;
+        let Some(VolumeMark::Written { epoch }) = first else { return None };
+        let uniform = !self.any(|volume| volume.mark != first);
+        uniform.then_some(Position { epoch, round: u64::MAX })
+    }
+
     pub(super) fn fingerprints(&self) -> Vec<u64> {
         self.volumes.iter().map(|volume| volume.fingerprint).collect()
     }

@@ -9,7 +9,7 @@ use membership::time::Millis;
 use super::disk::Inspection;
 use super::message::Response;
 use super::primary::EXTERNAL;
-use crate::io::volumes::{Origin, Position, PromotionRequest, VolumeMark};
+use crate::io::volumes::{Origin, Position, PromotionRequest};
 
 /// How long to wait for the last writer. After an outage of all hosts, the host with the newest data may come up last.
 const WRITER_TIMEOUT: Millis = Millis(300_000);
@@ -83,7 +83,8 @@ impl Election<'_> {
             return start(Origin { base: Some(own), ..Origin::default() });
         }
         if forced && self.inspection.any(|volume| volume.has_local_data()) {
-            let origin = Origin { base: self.written_here(), replaced: true, ..Origin::default() };
+            let origin =
+                Origin { base: self.inspection.written(), replaced: true, ..Origin::default() };
             return Choice::Start { origin, create: true };
         }
         let Some(responses) = self.responses else { return Choice::Poll };
@@ -102,14 +103,6 @@ impl Election<'_> {
             return self.hand_over(last, response);
         }
         self.fail_over(responses, writer_has_nothing)
-    }
-
-    /// The position of data that a task on this host wrote in an earlier term, and that nothing else has changed since.
-    fn written_here(&self) -> Option<Position> {
-        let first = self.inspection.volumes.first()?.mark;
-        let Some(VolumeMark::Written { epoch }) = first else { return None };
-        let uniform = !self.inspection.any(|volume| volume.mark != first);
-        uniform.then_some(Position { epoch, round: u64::MAX })
     }
 
     /// A planned move: the previous writer's final round is here, and its volumes have not changed since.
@@ -142,7 +135,7 @@ impl Election<'_> {
             Some(Candidate { host: *host, position, lost })
         });
         let wrote_last = self.promotion.last == Some(self.me);
-        let local = self.inspection.position().or(self.written_here().filter(|_| wrote_last));
+        let local = self.inspection.position().or(self.inspection.written().filter(|_| wrote_last));
         // The local copy comes last, so that it wins a tie.
         remote
             .chain(local.map(|position| Candidate { host: self.me, position, lost: self.lost }))

@@ -64,7 +64,7 @@ pub enum Response {
     UndatedCopy { position: Position },
     /// The host has data that is not a valid copy, or that is being written. Since protocol 9.
     Data,
-    /// The host is the last writer, but its data is gone; `position` is an older valid copy that it has instead. Since protocol 9.
+    /// The host is the last writer, but its data is gone; `position` is older data that it has instead. Since protocol 9.
     Missing { position: Option<Position> },
 }
 

@@ -368,8 +368,8 @@ impl Group {
         }
     }
 
-    /// Like [`Self::offer`]. A writer that has only an older copy left offers it to its successor, which may have found no
-    /// better one.
+    /// Like [`Self::offer`]. A writer that has only older data left offers it to its successor, which may have found no
+    /// better copy.
     pub(super) fn offer_to(&mut self, member: NodeId, adopting: bool, context: &Context) -> Offer {
         let offer = self.offer(adopting, context);
         let is_idle = matches!(self.role(), Some(VolumeRole::Primary { running: false, .. }));
@@ -378,12 +378,21 @@ impl Group {
             && !adopting
             && self.primary.successor == Some(member)
             && let Some(inspection) = self.disk.current()
-            && let Some(position) = inspection.position()
-            && !inspection.any(|volume| volume.in_use || volume.external)
+            && let Some(position) = self.older_position(&inspection, context)
         {
             return Offer::Final(position, inspection.fingerprints());
         }
         offer
+    }
+
+    /// The position of the data that a writer has in place of its term's: a copy, or its own writes of an earlier term.
+    fn older_position(&mut self, inspection: &Inspection, context: &Context) -> Option<Position> {
+        if inspection.any(|volume| volume.in_use || volume.external) {
+            return None;
+        }
+        let Some(written) = inspection.written() else { return inspection.position() };
+        let has_files = inspection.any(|volume| volume.has_files);
+        has_files.then(|| self.final_position(written.epoch, inspection, context))
     }
 
     fn offer_final_state(
@@ -392,13 +401,24 @@ impl Group {
         inspection: &Inspection,
         context: &Context,
     ) -> Offer {
+        Offer::Final(self.final_position(epoch, inspection, context), inspection.fingerprints())
+    }
+
+    fn final_position(
+        &mut self,
+        epoch: u64,
+        inspection: &Inspection,
+        context: &Context,
+    ) -> Position {
         let fingerprints = inspection.fingerprints();
         let sealed =
             inspection.position().filter(|_| !inspection.any(|volume| volume.seal.is_none()));
         if let Some(position) = sealed.filter(|position| position.epoch == epoch) {
-            return Offer::Final(position, fingerprints);
+            return position;
         }
-        let known = self.primary.final_state.take().filter(|it| it.fingerprints == fingerprints);
+        let known = self.primary.final_state.take();
+        let known =
+            known.filter(|it| it.position.epoch == epoch && it.fingerprints == fingerprints);
         let state = known.unwrap_or_else(|| {
             for volume in &inspection.volumes {
                 if let Some(VolumeMark::Copy(position)) = volume.mark {
@@ -408,8 +428,7 @@ impl Group {
             let position = self.primary.next_position(epoch, context);
             FinalState { position, fingerprints, confirmed: false, sealed: false }
         });
-        let state = self.primary.final_state.insert(state);
-        Offer::Final(state.position, state.fingerprints.clone())
+        self.primary.final_state.insert(state).position
     }
 
     /// Whether the volume has files that a new service can start from. Leftovers of a removed volume do not count.
@@ -430,7 +449,7 @@ impl Group {
             self.assignment.as_ref().is_some_and(|assignment| assignment.is_writer(context.me));
         if writer && !self.is_current(inspection) {
             self.primary.successor = Some(to);
-            return Response::Missing { position: inspection.position() };
+            return Response::Missing { position: self.older_position(inspection, context) };
         }
         if writer {
             let offer = self.offer(false, context);

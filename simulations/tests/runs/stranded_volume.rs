@@ -51,15 +51,20 @@ fn eligible_host_fetches_from_an_excluded_standby_if_the_writer_was_pruned() {
     start_on(script, id, 2);
 }
 
-/// A promotion that is interrupted after its term was recorded leaves the writer with a copy from an earlier term.
+/// A promotion that is interrupted after its term was recorded leaves the writer with a copy from an earlier term. A disk that
+/// is restored from a backup has the writer's own data from an earlier term.
 #[test]
-fn successor_fetches_an_older_copy_from_the_writer() {
-    let (mut script, id, writer) = idle_database("!=", 2);
-    let volumes = &mut script.run.world.hosts[writer as usize].volumes.local;
-    let volume = volumes.get_mut("data").unwrap();
-    (volume.mark, volume.own) = (Some(VolumeMark::Copy(Position { epoch: 1, round: 1 })), false);
-    script.pass(30);
-    let standby = 1 - writer;
-    script.run.world.tamper(h(standby), "data", VolumeAct::Prune);
-    start_on(script, id, standby);
+fn successor_fetches_older_data_from_the_writer() {
+    let copy = VolumeMark::Copy(Position { epoch: 1, round: 1 });
+    for (mark, own) in [(copy, false), (VolumeMark::Written { epoch: 1 }, true)] {
+        let (mut script, id, writer) = idle_database("!=", 2);
+        let volumes = &mut script.run.world.hosts[writer as usize].volumes.local;
+        let volume = volumes.get_mut("data").unwrap();
+        (volume.mark, volume.own) = (Some(mark), own);
+        volume.seal.take_if(|_| own);
+        script.pass(30);
+        let standby = 1 - writer;
+        script.run.world.tamper(h(standby), "data", VolumeAct::Prune);
+        start_on(script, id, standby);
+    }
 }
