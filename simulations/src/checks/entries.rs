@@ -62,6 +62,7 @@ impl Entries {
                     | VolumeChange::Starts { .. }
                     | VolumeChange::TermBegins { .. }
                     | VolumeChange::TakenOver
+                    | VolumeChange::Described { .. }
                     | VolumeChange::StandbyEnded
                     | VolumeChange::StartsCorrupt { .. } => {}
                 }

@@ -12,6 +12,7 @@ use super::{Check, Findings, GroundTruth};
 use crate::kernel::time::{At, Span};
 use crate::models::engine::Transition;
 use crate::models::links::HostIx;
+use crate::models::volumes::Entry;
 use crate::world::format::ShortTask;
 use crate::world::observation::{Observation, VolumeChange};
 
@@ -25,6 +26,8 @@ pub(super) struct Shutdowns {
     began: BTreeMap<HostIx, At>,
     /// The host that wrote each volume last.
     writers: BTreeMap<String, HostIx>,
+    /// The last entry on that host when another host began a term. A later edit there becomes a conflict copy.
+    handed_over: BTreeMap<String, Entry>,
     /// When each host last received changes of a volume.
     received: BTreeMap<(HostIx, String), At>,
     /// When each host's health last changed.
@@ -69,7 +72,8 @@ impl Shutdowns {
         let Some(began) = self.began.remove(&host).filter(|_| !truth.any_clone(at)) else { return };
         let entries = &truth.entries;
         for (volume, _) in self.writers.iter().filter(|(_, writer)| **writer == host) {
-            let Some(newest) = entries.last.get(&(host, volume.clone())) else { continue };
+            let Some(last) = entries.last.get(&(host, volume.clone())) else { continue };
+            let newest = self.handed_over.get(volume).map_or(last, |entry| entry.min(last));
             let mut others =
                 entries.last.iter().filter(|((other, of), _)| *other != host && of == volume);
             let is_copied = others.any(|(_, last)| entries.beyond(*newest, *last).is_some());
@@ -121,6 +125,14 @@ impl Check for Shutdowns {
             }
             Observation::Volume { host, volume, change: VolumeChange::Wrote { .. } } => {
                 self.writers.insert(volume.clone(), *host);
+                self.handed_over.remove(volume);
+            }
+            Observation::Volume { host, volume, change: VolumeChange::TermBegins { .. } } => {
+                if let Some(writer) = self.writers.get(volume).filter(|writer| *writer != host)
+                    && let Some(last) = truth.entries.last.get(&(*writer, volume.clone()))
+                {
+                    self.handed_over.insert(volume.clone(), *last);
+                }
             }
             Observation::Volume { host, volume, change: VolumeChange::Replaced { .. } } => {
                 self.received.insert((*host, volume.clone()), at);

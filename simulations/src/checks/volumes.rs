@@ -18,6 +18,8 @@ use crate::world::observation::{Observation, StoredRecord, VolumeChange};
 const KNOWN: Span = Span::secs(30);
 /// The most that a crash may lose: the writes of the five seconds since the last round, plus those during a round.
 const MAX_LOSS: Span = Span::secs(10);
+/// How long a new writer may rely on the position that a standby reported. The standby may still receive a round.
+const DESCRIPTION_LIFETIME: Span = Span::secs(1);
 /// Writes this close together are concurrent, since each writer writes once per second.
 const CONCURRENT_WITHIN: Span = Span::ms(1_500);
 /// A planned move starts from content that was compared this recently.
@@ -35,6 +37,8 @@ pub(super) struct Volumes {
     paired: BTreeSet<Entry>,
     /// The last entry at the time the driver reported that a writer term can begin.
     begun: BTreeMap<(HostIx, String), Entry>,
+    /// By asking host, responding host and volume: when the copy was last described, and its last entry then.
+    described: BTreeMap<(HostIx, HostIx, String), (At, Entry)>,
     /// The time of each host's last write, by volume.
     writers: BTreeMap<String, BTreeMap<HostIx, At>>,
     /// The containers that wrote each volume, with their nodes, in order of their first write.
@@ -233,7 +237,13 @@ impl Volumes {
             let known =
                 self.connected_since.get(&pair).is_some_and(|since| at.since(*since) > KNOWN);
             // A host that was slow may have been marked down.
-            if reaches.contains(other) && known && self.was_healthy(at, *other, KNOWN) {
+            let is_reachable =
+                reaches.contains(other) && known && self.was_healthy(at, *other, KNOWN);
+            let described = self.described.get(&(host, *other, volume.to_owned()));
+            let came_later = described.is_some_and(|(when, last)| {
+                at.since(*when) <= DESCRIPTION_LIFETIME && entries.beyond(*last, mine).is_some()
+            });
+            if is_reachable && !came_later {
                 let text = format!(
                     "{host} becomes the writer of {volume} at entry {mine}, but the reachable host {other} has {} more",
                     more.len()
@@ -326,6 +336,11 @@ impl Check for Volumes {
                 }
                 VolumeChange::TermBegins { lost, reaches } => {
                     self.check_promotion(at, *host, volume, (*lost, reaches), truth, findings);
+                }
+                VolumeChange::Described { to } => {
+                    let last = truth.entries.last.get(&(*host, volume.clone()));
+                    let description = (at, last.copied().unwrap_or(NOTHING));
+                    self.described.insert((*to, *host, volume.clone()), description);
                 }
                 VolumeChange::Shared => _ = self.shared.insert((*host, volume.clone()), at),
                 VolumeChange::TakenOver => _ = self.taken_over.insert(volume.clone(), at),

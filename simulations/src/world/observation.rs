@@ -80,6 +80,8 @@ pub enum VolumeChange {
     TakenOver,
     /// A planned move starts from a copy whose content has been damaged since then.
     StartsCorrupt { since: At },
+    /// The host has told `to` the position of its copy.
+    Described { to: HostIx },
     /// The host no longer keeps a standby copy.
     StandbyEnded,
     /// The driver has the newest data for a new writer term. `lost`: how much may be missing. `reaches`: the hosts that

@@ -42,6 +42,19 @@ fn newest_copy_is_promoted_and_loss_is_bounded() {
 }
 
 #[test]
+fn promotion_may_miss_only_a_round_that_arrived_just_after_the_poll() {
+    let violated = |described, wait| {
+        let mut script = copied(40, 38);
+        let upto = |last| data(C, VolumeChange::Replaced { last });
+        script.feed([upto(described), data(C, VolumeChange::Described { to: B }), upto(40)]);
+        script.advance(wait).feed([begins(B, vec![C])]).violated()
+    };
+    assert!(violated(38, 0).is_empty());
+    assert_eq!(violated(39, 0), ["newest data"], "C reported more");
+    assert_eq!(violated(38, 2), ["newest data"], "the poll is outdated");
+}
+
+#[test]
 fn history_is_linear_and_no_entry_vanishes() {
     let mut script = copied(5, 5);
     script.feed([wrote(B, 6, 5), wrote(B, 7, 6)]).finish();

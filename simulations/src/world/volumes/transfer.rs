@@ -16,6 +16,7 @@ use crate::kernel::time::{At, Span};
 use crate::models::engine::Boot;
 use crate::models::links::HostIx;
 use crate::models::volumes::{Entry, NOTHING, Volume};
+use crate::world::observation::{Observation, VolumeChange};
 
 /// The ids of calls that belong to a single job begin here.
 const FIRST_PRIVATE_STREAM: u64 = 1 << 62;
@@ -113,7 +114,19 @@ impl World {
             Job::Open { stream, to, request } => self.call(ix, *stream, *to, request),
             Job::Notify { to, request } => self.call(ix, private_stream(id), *to, request),
             Job::Receive { stream, .. } => self.receive(ix, *stream).map(as_response),
-            Job::Ask { to, request, .. } => self.exchange(ix, id, *to, request).map(as_response),
+            Job::Ask { to, request, .. } => {
+                let frame = self.exchange(ix, id, *to, request)?;
+                if let Some(Frame::Response(Response::Copy { .. } | Response::UndatedCopy { .. })) =
+                    frame
+                    && let Some(host) = self.resolve_host(ix, *to)
+                {
+                    let change = VolumeChange::Described { to: ix };
+                    self.observations.extend(volumes.iter().cloned().map(|volume| {
+                        Observation::Volume { host, volume, change: change.clone() }
+                    }));
+                }
+                Ok(as_response(frame))
+            }
             Job::FetchInventory { stream, from } => {
                 let request = Request::Inventory { volume: volumes[0].clone() };
                 let Some(Frame::Inventory(theirs)) = self.exchange(ix, id, *from, &request)? else {
