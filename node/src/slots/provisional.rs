@@ -32,7 +32,7 @@ pub(super) struct EarlyFailover {
     started: Vec<SlotId>,
 }
 
-fn may_start_early(service: &Service, spec: &ServiceSpec) -> bool {
+fn tolerates_duplicates(spec: &ServiceSpec) -> bool {
     // A network volume or share that is named after the slot expects a single writer too.
     let template = &spec.submitted.task_template;
     let is_stateless = template.volume_names().next().is_none() && !template.has_templated_mounts();
@@ -41,7 +41,6 @@ fn may_start_early(service: &Service, spec: &ServiceSpec) -> bool {
         && !spec.runs_once()
         && is_stateless
         && (spec.replicas > 1 || spec.update.start_first)
-        && !service.rollout.as_ref().is_some_and(Rollout::is_running)
 }
 
 fn claim_provisionally(cx: &SlotContext) -> Vec<Step> {
@@ -60,6 +59,7 @@ impl Reconciler<'_> {
         }
         let Some(suspect) = suspect else { return };
         let mut early = self.slots.early.take().unwrap_or_else(|| self.plan_early(suspect, now));
+        early.started.retain(|slot_id| !self.withdraw_if_unsuitable(*slot_id, now));
         // A container starts fastest alone, so one starts first, and each that runs makes room for two more.
         let runs =
             |id: &&SlotId| self.tasks.run(**id).is_some_and(|run| run.running_since.is_some());
@@ -89,13 +89,27 @@ impl Reconciler<'_> {
             return false;
         };
         let Some(spec) = service.active() else { return false };
-        may_start_early(&service, spec)
+        tolerates_duplicates(spec)
+            && !service.rollout.as_ref().is_some_and(Rollout::is_running)
             && may_take_over(self.env, self.peers, &service, spec, now.at).is_ok()
             && !self.tasks.slots().contains_key(&slot_id)
             && self.slots.takeovers.failures_before(slot_id, now.at).is_none()
             && self.decide(ServicePass { service: &service, spec, now }, slot_id, |_, cx| {
                 claim_provisionally(cx)
             })
+    }
+
+    /// Releases a provisional claim if its service was changed so that it must not start early. Returns whether it did.
+    fn withdraw_if_unsuitable(&mut self, slot_id: SlotId, now: Now) -> bool {
+        let service = self.env.view.services().get(slot_id.service);
+        let spec = service.and_then(Service::active);
+        let is_withdrawn = spec.is_some_and(|spec| !tolerates_duplicates(spec))
+            && self.tasks.slots().get(&slot_id).is_some_and(|own| own.is_provisional);
+        if is_withdrawn {
+            let reason = "started as a precaution, but its service no longer allows that";
+            self.tasks.release(slot_id, now, reason, Millis::ZERO);
+        }
+        is_withdrawn
     }
 
     fn end_early_failover(&mut self, early: EarlyFailover, now: Now) {

@@ -122,6 +122,21 @@ fn singletons_and_services_that_must_not_run_twice_wait_for_the_verdict() {
 }
 
 #[test]
+fn early_replica_stops_if_its_service_no_longer_tolerates_a_duplicate() {
+    let (mut script, ids) = cluster(7_109, 3, node_factory::settings(), 1);
+    script.crash(h(1));
+    time_to_first_start(&mut script);
+    let stops = script.actions().1;
+    let labels = json!({ "shoal.partition": "majority" });
+    script.update(h(0), ids[0], |spec| spec["Labels"] = labels).expect("valid");
+    script.run.pass(Span::ms(600));
+    assert_ne!(script.state_of(h(0), h(1)), Some(MemberState::Down));
+    assert!(script.actions().1 > stops, "the early replica still runs");
+    script.wait_converged(60);
+    script.done();
+}
+
+#[test]
 fn two_silent_hosts_wait_for_the_verdict() {
     let (mut script, _) = cluster(7_108, 5, node_factory::settings(), 2);
     script.isolate(&[h(1), h(2)]);
