@@ -240,7 +240,7 @@ fn remove_earlier_containers(tasks: &mut Tasks, service: ServiceId, template: Te
 /// have the same records, so that no edit that revives the service is still in transit. Only the member with the
 /// lowest id does this, because each deletion makes the records differ again.
 pub(crate) fn drop_old_completions(env: &Env, peers: &Peers, store: &mut Records, now: Now) {
-    let busy = store.busy() || store.is_behind(now.at);
+    let busy = store.busy() || store.is_behind(now.at) && env.view.misses_an_execution();
     if env.view.is_shared() || peers.in_initial_sync() || busy {
         return;
     }

@@ -173,3 +173,9 @@ fn data_of_the_recorded_writer_is_kept_after_a_takeover_from_another_history() {
 fn members_without_a_recent_response_complete_no_majority() {
     assert_clean(2_199_084_000_375..2_199_084_000_376);
 }
+
+/// A job is removed after a node has seen completions of an execution that it missed. Their deletion must not be delayed.
+#[test]
+fn completions_of_a_removed_job_are_deleted_promptly() {
+    assert_clean(2_199_085_003_242..2_199_085_003_243);
+}
