@@ -30,6 +30,8 @@ pub(super) struct Shutdowns {
     handed_over: BTreeMap<String, Entry>,
     /// When each host last received changes of a volume.
     received: BTreeMap<(HostIx, String), At>,
+    /// The standbys that were dropped during their writer's shutdown. They count until it has ended.
+    dropped: BTreeSet<(HostIx, String)>,
     /// When each host's health last changed.
     health_changed: BTreeMap<HostIx, At>,
     impaired: BTreeSet<(HostIx, &'static str)>,
@@ -103,7 +105,13 @@ impl Check for Shutdowns {
     ) {
         match observation {
             Observation::ShutdownBegan { host } => drop(self.began.insert(*host, at)),
-            Observation::ShutdownEnded { host } => self.ended(at, *host, truth, findings),
+            Observation::ShutdownEnded { host } => {
+                self.ended(at, *host, truth, findings);
+                if self.began.is_empty() {
+                    let dropped = std::mem::take(&mut self.dropped);
+                    self.received.retain(|standby, _| !dropped.contains(standby));
+                }
+            }
             Observation::Engine { host, healthy } => self.note(at, *host, "engine", *healthy),
             Observation::Overloaded { host, overloaded } => {
                 self.note(at, *host, "loop", !overloaded)
@@ -136,19 +144,19 @@ impl Check for Shutdowns {
             }
             Observation::Volume { host, volume, change: VolumeChange::Replaced { .. } } => {
                 self.received.insert((*host, volume.clone()), at);
+                self.dropped.remove(&(*host, volume.clone()));
             }
             // An operator who takes a volume over leaves the writer's last changes behind, as a conflict copy.
             Observation::Volume { volume, change: VolumeChange::TakenOver, .. } => {
                 self.writers.remove(volume);
             }
-            // A standby that is dropped during the shutdown still counts.
-            Observation::Volume { host, volume, change: VolumeChange::StandbyEnded }
-                if self
-                    .writers
-                    .get(volume)
-                    .is_none_or(|writer| !self.began.contains_key(writer)) =>
-            {
-                self.received.remove(&(*host, volume.clone()));
+            Observation::Volume { host, volume, change: VolumeChange::StandbyEnded } => {
+                let standby = (*host, volume.clone());
+                if self.writers.get(volume).is_some_and(|writer| self.began.contains_key(writer)) {
+                    self.dropped.insert(standby);
+                } else {
+                    self.received.remove(&standby);
+                }
             }
             Observation::Container { task, transition: Transition::Interrupted, .. } => {
                 self.interrupted.insert(*task);
