@@ -6,6 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use membership::clock::Stamp;
 use membership::id::NodeId;
 use membership::record::{AUTOMATIC, Digest, Key, Kind, Record};
 use membership::registers::Registers;
@@ -170,6 +171,17 @@ impl WriterTerm {
         bytes
     }
 
+    /// Whether the two volumes list each other, and were written in one group before. Volumes that are only joining a group
+    /// have separate histories.
+    fn is_replicated_with(&self, other: &Self) -> bool {
+        let mut shared = self.known_epochs.intersection(&other.known_epochs);
+        !self.removed
+            && !other.removed
+            && self.group.contains(&other.volume)
+            && other.group.contains(&self.volume)
+            && shared.any(|epoch| *epoch > 0)
+    }
+
     /// Whether `node` has the data, except possibly for the last few seconds, or must fetch it from a host that does.
     pub(crate) fn has_data_on(&self, node: NodeId) -> bool {
         self.writer == node
@@ -179,8 +191,14 @@ impl WriterTerm {
 }
 
 /// The latest term of each volume, decoded once per change. Keyed by the id of its register.
+///
+/// The records of a group are written together, but may arrive one by one. The latest of them therefore stands for the whole
+/// group. Its volumes could otherwise be promoted separately, from different points in time.
 #[derive(Debug, Default)]
-pub(crate) struct WriterTerms(BTreeMap<u128, WriterTerm>);
+pub(crate) struct WriterTerms {
+    stored: BTreeMap<u128, (Stamp, WriterTerm)>,
+    effective: BTreeMap<u128, WriterTerm>,
+}
 
 impl WriterTerms {
     pub(crate) fn read(registers: &Registers) -> Self {
@@ -192,10 +210,30 @@ impl WriterTerms {
     /// Decodes a `Kind::Volume` register again after it changed.
     pub(crate) fn refresh(&mut self, id: u128, registers: &Registers) {
         let record = registers.get(&Key { kind: Kind::Volume, id });
-        match record.and_then(WriterTerm::of) {
-            Some(term) => self.0.insert(id, term),
-            None => self.0.remove(&id),
-        };
+        self.set(id, record.and_then(|it| Some((it.stamp, WriterTerm::of(it)?))));
+    }
+
+    fn set(&mut self, id: u128, stored: Option<(Stamp, WriterTerm)>) {
+        let before = self.stored.remove(&id);
+        let groups = before.iter().chain(&stored).flat_map(|(_, term)| &term.group);
+        let affected: BTreeSet<u128> =
+            groups.map(|it| WriterTerm::key(it).id).chain([id]).collect();
+        self.stored.extend(stored.map(|it| (id, it)));
+        for id in affected {
+            match self.effective_term(id) {
+                Some(term) => self.effective.insert(id, term),
+                None => self.effective.remove(&id),
+            };
+        }
+    }
+
+    fn effective_term(&self, id: u128) -> Option<WriterTerm> {
+        let (stamp, own) = self.stored.get(&id)?;
+        let group = own.group.iter().filter_map(|it| self.stored.get(&WriterTerm::key(it).id));
+        let later = group.filter(|(other, term)| other > stamp && own.is_replicated_with(term));
+        let latest = later.max_by_key(|(stamp, _)| *stamp).map(|(_, term)| term);
+        let other_term = latest.filter(|it| (it.writer, it.epoch) != (own.writer, own.epoch));
+        Some(WriterTerm { volume: own.volume.clone(), ..other_term.unwrap_or(own).clone() })
     }
 
     pub(crate) fn get(&self, volume: &str) -> Option<&WriterTerm> {
@@ -203,7 +241,7 @@ impl WriterTerms {
     }
 
     pub(crate) fn by_id(&self, id: u128) -> Option<&WriterTerm> {
-        self.0.get(&id).filter(|term| !term.removed)
+        self.effective.get(&id).filter(|term| !term.removed)
     }
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = &WriterTerm> {
@@ -211,12 +249,13 @@ impl WriterTerms {
     }
 
     pub(crate) fn with_removed(&self) -> impl Iterator<Item = &WriterTerm> {
-        self.0.values()
+        self.effective.values()
     }
 
     /// Whether the record is a term that has lost against another term of its volume.
     pub(crate) fn is_superseded(&self, record: &Record) -> bool {
-        let current = self.0.get(&record.key.id).filter(|_| record.key.kind == Kind::Volume);
+        let current =
+            self.effective.get(&record.key.id).filter(|_| record.key.kind == Kind::Volume);
         let Some((current, term)) = current.and_then(|it| Some((it, WriterTerm::of(record)?)))
         else {
             return false;
@@ -277,6 +316,32 @@ mod tests {
         let base = Some(Position { epoch: 20, round: 5 });
         term.continue_from(Some(&recorded), Origin { base, ..Origin::default() });
         assert!(term.history().excludes(Position { epoch: 10, round: 7 }, true, 30));
+    }
+
+    #[test]
+    fn latest_record_of_a_group_stands_for_all_its_volumes() {
+        let both = ["db".to_owned(), "log".to_owned()];
+        let term = |volume, before: Option<&WriterTerm>, epoch: u64| {
+            let mut term = WriterTerm::begin(before, volume, NodeId(epoch.into()), epoch, Wall(0));
+            term.set_group(&both);
+            term
+        };
+        let group_of_db = |records: [WriterTerm; 2]| {
+            let mut terms = WriterTerms::default();
+            for term in records {
+                let stamp = Stamp { ms: term.epoch, counter: 0 };
+                terms.set(WriterTerm::key(&term.volume).id, Some((stamp, term)));
+            }
+            let group = terms.group_of(terms.get("db").unwrap());
+            Vec::from_iter(group.iter().map(|term| (term.volume.clone(), term.epoch)))
+        };
+        let (db, log) = (term("db", None, 10), term("log", None, 10));
+        let next_log = term("log", Some(&log), 20);
+        let whole = both.clone().map(|volume| (volume, 20));
+        assert_eq!(group_of_db([db.clone(), next_log.clone()]), whole);
+        assert_eq!(group_of_db([next_log, db.clone()]), whole);
+        let joining = term("log", None, 20);
+        assert_eq!(group_of_db([db, joining]), [("db".to_owned(), 10)]);
     }
 
     #[test]

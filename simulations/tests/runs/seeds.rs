@@ -179,3 +179,9 @@ fn members_without_a_recent_response_complete_no_majority() {
 fn completions_of_a_removed_job_are_deleted_promptly() {
     assert_clean(2_199_085_003_242..2_199_085_003_243);
 }
+
+/// During partitions, a former writer receives only one of a group's two new records. It must not promote the other volume alone.
+#[test]
+fn group_is_not_split_by_records_that_arrive_separately() {
+    assert_clean(2_199_085_003_745..2_199_085_003_746);
+}
