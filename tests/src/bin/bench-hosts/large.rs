@@ -93,6 +93,12 @@ fn start_runtime() -> Result<Runtime> {
 fn start_first(bed: &mut Testbed) -> Result<String> {
     let (subnet, shared) = (format!("{SHARED_SUBNET}/16"), bed.host(SHARED));
     shared.tool(&words("ip route add local {} dev lo", &[&subnet]))?;
+    // The flows of all nodes would overflow this host's connection tracking table, and the kernel would drop packets.
+    let untracked = format!("ip saddr {subnet} notrack; ip daddr {subnet} notrack;");
+    let chain =
+        |hook| format!("chain {hook} {{ type filter hook {hook} priority raw; {untracked} }};");
+    let chains = ["prerouting", "output"].map(chain).concat();
+    shared.tool(&["nft", &format!("table ip untracked {{ {chains} }}")])?;
     // Every node syncs every admission, which one disk cannot do for hundreds of nodes.
     let data = shared.shoal_data().display().to_string();
     shared.tool(&words("mount -t tmpfs nodes {}", &[&data]))?;
