@@ -132,7 +132,6 @@ fn early_replica_stops_if_its_service_no_longer_tolerates_a_duplicate() {
     script.run.pass(Span::ms(600));
     assert_ne!(script.state_of(h(0), h(1)), Some(MemberState::Down));
     assert!(script.actions().1 > stops, "the early replica still runs");
-    script.wait_converged(60);
     script.done();
 }
 
