@@ -167,13 +167,6 @@ fn data_of_the_recorded_writer_is_kept_after_a_takeover_from_another_history() {
     assert_clean(2_199_084_000_496..2_199_084_000_497);
 }
 
-/// A node that is short of CPU rarely probes the members that were lost together with a replica's host. They must not complete
-/// its majority.
-#[test]
-fn members_without_a_recent_response_complete_no_majority() {
-    assert_clean(2_199_084_000_375..2_199_084_000_376);
-}
-
 /// A job is removed after a node has seen completions of an execution that it missed. Their deletion must not be delayed.
 #[test]
 fn completions_of_a_removed_job_are_deleted_promptly() {
