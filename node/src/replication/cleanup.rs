@@ -35,7 +35,11 @@ impl Group {
         inspection.volumes.iter().zip(&assignment.volumes).find_map(|(state, member)| {
             let unique = match state.mark {
                 Some(VolumeMark::Copy(position)) => {
+                    // A writer that has lost another volume of the group fetches all of them, perhaps from an older copy.
+                    let is_own_term =
+                        state.own && assignment.has_writer() && position.epoch == assignment.epoch;
                     state.is_modified()
+                        || is_own_term
                         || member.history.excludes(position, state.own, assignment.epoch)
                 }
                 Some(VolumeMark::Filling) => false,

@@ -178,3 +178,10 @@ fn completions_of_a_removed_job_are_deleted_promptly() {
 fn group_is_not_split_by_records_that_arrive_separately() {
     assert_clean(2_199_085_003_745..2_199_085_003_746);
 }
+
+/// One volume of a group is pruned on the writer and edited on the standby. The writer must keep its other volume when it fetches
+/// an older copy of the group.
+#[test]
+fn writer_keeps_the_intact_volume_of_an_incomplete_group() {
+    assert_clean(2_199_086_000_315..2_199_086_000_316);
+}
