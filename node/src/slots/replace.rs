@@ -56,18 +56,19 @@ fn can_overlap(spec: &ServiceSpec) -> bool {
     spec.host_ports.iter().all(|port| port.published == 0) && spec.generic.is_empty()
 }
 
-/// Replaces a task whose address another node also uses. The replacement is start-first if the engine's network stays
-/// and no host port conflicts.
+/// Replaces a task whose address another node also uses. The replacement is start-first if the engine's network stays,
+/// no host port conflicts, and the two tasks write no common files or the service updates start-first anyway.
 fn readdress(
     cx: &SlotContext,
     own: &OwnSlot,
     run: &TaskRun,
     conflict: AddressConflict,
 ) -> Vec<Step> {
+    let may_overlap = can_overlap(cx.spec)
+        && (cx.spec.update.start_first || !cx.spec.submitted.task_template.has_writable_mounts());
     if cx.at < own.not_before {
         Vec::new()
-    } else if conflict == AddressConflict::BlockLost && can_overlap(cx.spec) && !run.is_unstarted()
-    {
+    } else if conflict == AddressConflict::BlockLost && may_overlap && !run.is_unstarted() {
         vec![Step::AttemptNext]
     } else {
         vec![Step::Stop("its address is also used by another node".into()), Step::Requeue]

@@ -16,6 +16,7 @@ use super::rebalance::{is_due, pull};
 use super::replace::replace;
 use super::step::Step;
 use super::takeover::{take, take_global};
+use crate::network::addresses::AddressConflict;
 use crate::settings::Settings;
 use crate::slot::{Epoch, Slot, TaskState, TemplateId};
 use crate::spec::{Partition, ServiceSpec};
@@ -260,4 +261,25 @@ fn ready_task_does_not_yield_to_a_completion_of_an_older_template() {
         decide(&spec, &[], |cx| resolve_conflict(cx, &own, Some(rival))).is_empty()
     };
     assert_eq!([stays(true), stays(false)], [true, false]);
+}
+
+#[test]
+fn task_that_writes_files_is_stopped_before_it_gets_a_new_address() {
+    let overlaps = |order: &str, mount: serde_json::Value| {
+        let task = json!({"ContainerSpec": {"Image": "db", "Mounts": [mount]}});
+        let spec = json!({"Name": "db", "TaskTemplate": task, "UpdateConfig": {"Order": order}});
+        let (own, conflict) = (own(Some(Stage::Ready)), Some(AddressConflict::BlockLost));
+        let steps = decide(&ServiceSpec::parse(&spec).unwrap(), &[], |cx| {
+            replace(cx, &own, own.run.as_ref().unwrap(), conflict)
+        });
+        assert!(matches!(steps[0], Step::AttemptNext | Step::Stop(_)), "{steps:?}");
+        steps[0] == Step::AttemptNext
+    };
+    for (kind, source) in [("volume", "data"), ("bind", "/srv/data")] {
+        let mount = |read_only| json!({"Type": kind, "Source": source, "Target": "/data", "ReadOnly": read_only});
+        assert!(!overlaps("stop-first", mount(false)));
+        assert!(overlaps("stop-first", mount(true)));
+        assert!(overlaps("start-first", mount(false)));
+    }
+    assert!(overlaps("stop-first", json!({"Type": "volume", "Target": "/cache"})));
 }

@@ -283,6 +283,11 @@ impl TaskTemplate {
         self.volume_mounts().map(|mount| mount.source.as_str()).filter(|name| !name.is_empty())
     }
 
+    /// Whether it may write to a named volume or a host path.
+    pub(crate) fn has_writable_mounts(&self) -> bool {
+        self.container().mounts.iter().any(|mount| !mount.source.is_empty() && !mount.read_only)
+    }
+
     /// Whether a named volume or a host path that it mounts may depend on the slot.
     pub(crate) fn has_templated_mounts(&self) -> bool {
         self.container().mounts.iter().any(|mount| mount.source.contains("{{"))
