@@ -3,6 +3,7 @@
 use node::io::command::{CommandError, Reply};
 
 use crate::models::links::HostIx;
+use crate::world::observation::RecordName;
 
 /// Identifies a command within a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -14,4 +15,16 @@ pub struct CommandReply {
     pub host: HostIx,
     pub command: CommandNo,
     pub result: Result<Reply, CommandError>,
+}
+
+/// A command that awaits its reply.
+#[derive(Clone, Debug)]
+pub(super) struct PendingCommand {
+    pub host: HostIx,
+    /// The ID of the object that it changes, or 0 for a create.
+    pub subject: u128,
+    /// The subject's records on the host's disk when the command arrived.
+    pub before: Vec<RecordName>,
+    /// The records that the host has since asked a peer to confirm.
+    pub offered: Vec<RecordName>,
 }

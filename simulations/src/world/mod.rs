@@ -47,7 +47,7 @@ use crate::models::links::{HostIx, Links, Quality};
 use crate::models::node_core::CoreFactory;
 use crate::models::real_gossip::Chitchat;
 use crate::world::host::{Host, HostSpec};
-use crate::world::observation::{Observation, RecordName};
+use crate::world::observation::Observation;
 use format::{ShortSlot, ShortTask};
 use net::{ConnId, Net, Pair};
 
@@ -282,9 +282,7 @@ pub struct World {
     factory: CoreFactory,
     /// The last published claims, so that the trace prints only changes.
     claims: BTreeMap<(HostIx, node::slot::SlotId), (node::slot::Epoch, node::slot::Phase)>,
-    /// Commands awaiting a reply: the host, the ID of the subject (0 for a create), and the subject's records on that
-    /// host's disk when the command arrived.
-    commands: BTreeMap<CommandNo, (HostIx, u128, Vec<RecordName>)>,
+    commands: BTreeMap<CommandNo, commands::PendingCommand>,
 }
 
 impl std::fmt::Debug for World {

@@ -38,7 +38,11 @@ impl World {
         let views = if acts { self.own_views(ix) } else { BTreeMap::new() };
         for effect in effects {
             match effect {
-                Effect::Send { message: Message::Records { records, .. }, .. } => {
+                Effect::Send { message: Message::Records { records, confirm }, .. } => {
+                    for pending in self.commands.values_mut().filter(|it| *confirm && it.host == ix)
+                    {
+                        pending.offered.extend(records.iter().map(record_name));
+                    }
                     self.observations.push(Observation::RecordsSent {
                         host: ix,
                         records: records.iter().map(record_name).collect(),

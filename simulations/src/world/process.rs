@@ -14,6 +14,7 @@ use node::io::{CommandId, Effect, Input};
 use placement::PLACEMENT_VERSION;
 
 use super::acme::ACME_RESULT;
+use super::commands::PendingCommand;
 use super::format::ShortInput;
 use super::maintenance::PREPARE;
 use super::provisioning::HOOK_RESULT;
@@ -87,7 +88,9 @@ impl World {
             self.build(ix, image.as_str().unwrap_or_default());
         }
         self.observations.push(Observation::CommandSent { host: ix, command: number });
-        self.commands.insert(number, (ix, subject, self.stored_about(ix, subject)));
+        let before = self.stored_about(ix, subject);
+        self.commands
+            .insert(number, PendingCommand { host: ix, subject, before, offered: Vec::new() });
         self.feed(ix, Input::Command { id: CommandId(number.0), command });
         true
     }
@@ -444,19 +447,23 @@ impl World {
         command: CommandNo,
         result: &Result<Reply, CommandError>,
     ) -> Vec<RecordName> {
-        let Some((_, subject, before)) = self.commands.remove(&command) else { return Vec::new() };
+        let Some(pending) = self.commands.remove(&command) else { return Vec::new() };
         let subject = match result {
             Ok(Reply::Created { id, .. }) => id.0,
             Ok(Reply::AssetCreated { id }) => id.0,
-            _ => subject,
+            _ => pending.subject,
         };
-        if self.commands.values().any(|(host, other, _)| *host == ix && *other == subject) {
+        if self.commands.values().any(|other| other.host == ix && other.subject == subject) {
             return Vec::new();
         }
         let current = self.stored_about(ix, subject);
-        let new: Vec<RecordName> =
-            current.iter().filter(|name| !before.contains(name)).copied().collect();
-        if new.is_empty() { current } else { new }
+        let PendingCommand { mut before, offered, .. } = pending;
+        // Another node's edit may have arrived after the command was executed.
+        let is_own = |name: &RecordName| name.2 == self.hosts[ix.i()].id || offered.contains(name);
+        let new = current.iter().filter(|name| !before.contains(name) && is_own(name));
+        let new: Vec<RecordName> = new.copied().collect();
+        before.retain(|old| current.iter().any(|name| name.0 == old.0));
+        if new.is_empty() { before } else { new }
     }
 
     fn stored_about(&self, ix: HostIx, subject: u128) -> Vec<RecordName> {
@@ -480,7 +487,7 @@ impl World {
             let _ = self.write(ix, &write);
         }
         self.hosts[ix.i()].engine.detach(&mut self.rngs.engines);
-        self.commands.retain(|_, (host, ..)| *host != ix);
+        self.commands.retain(|_, pending| pending.host != ix);
         self.gossip_layer.stop(ix);
         self.trace.record(self.now, true, format_args!("{ix} process exits"));
         self.observations.push(Observation::ProcessExited { host: ix });
