@@ -366,6 +366,9 @@ impl Node {
                 self.drafter().roll_back(id, &reason, now);
             }
         }
+        if std::mem::take(&mut self.slots.awaits_majority) {
+            self.peers.request_confirmation();
+        }
         let mut waiting =
             jobs_with_pending_completions(&mut self.env, &self.tasks, &self.store, now);
         waiting.extend(self.store.services_awaiting_second_disk(&self.env));

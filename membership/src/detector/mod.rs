@@ -10,6 +10,7 @@
 //! input, check [`Detector::take_changed_report`], [`ReportAggregator::verdicts`] and [`Detector::refute_needed`].
 
 mod aggregator;
+mod confirmation;
 mod edge;
 mod health;
 mod probes;
@@ -25,6 +26,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use rand::{Rng, RngExt};
 
+use confirmation::Confirmations;
 use edge::EdgeHistory;
 use health::LocalHealth;
 use probes::Probes;
@@ -117,8 +119,7 @@ pub struct Detector {
     stand_in_targets: BTreeSet<NodeId>,
     observed: BTreeMap<NodeId, EdgeHistory>,
     probes: Probes,
-    /// Probes from this sequence number on were sent after the latest loss of a member.
-    after_loss: u64,
+    confirmations: Confirmations,
     schedule: ProbeSchedule,
     /// A member that another observer found unresponsive while this node was idle. It gets an extra probe to make up
     /// for the skipped one.
@@ -151,7 +152,7 @@ impl Detector {
             stand_in_targets: BTreeSet::new(),
             observed: BTreeMap::new(),
             probes: Probes::default(),
-            after_loss: 0,
+            confirmations: Confirmations::default(),
             schedule: ProbeSchedule::default(),
             catch_up_probe: None,
             next_round: None,
@@ -295,18 +296,6 @@ impl Detector {
         self.observed.get(&target).is_some_and(EdgeHistory::is_failing)
     }
 
-    /// Notes that `member` was declared down. Other members may have been lost with it.
-    pub fn note_loss(&mut self, member: NodeId) {
-        let silent_from = self.observed.get(&member).and_then(|edge| edge.silent_from);
-        self.after_loss = self.after_loss.max(silent_from.unwrap_or(self.probes.next_seq()));
-    }
-
-    /// Returns whether this node observes `target`, and has had no response to a probe that it sent after the
-    /// [latest loss](Self::note_loss). An overloaded node probes rarely, so the absence of failures proves little.
-    pub fn is_unconfirmed(&self, target: NodeId) -> bool {
-        self.observed.get(&target).is_some_and(|edge| !edge.has_acked(self.after_loss))
-    }
-
     /// Returns how overloaded this node is, from 0 (healthy) to [`MAX_HEALTH_SCORE`].
     pub fn health_score(&self, now: Instant) -> u32 {
         self.health.score(now)
@@ -360,9 +349,12 @@ impl Detector {
         self.schedule.begin_round();
         let next = due + interval;
         self.next_round = Some(if next > now { next } else { now + interval });
+        let confirming = self.confirmations.begin_round(self.probes.next_seq(), now, &self.timing);
         actions.extend(self.catch_up_probe.take().map(|target| self.probes.send(target, now)));
         for (nth, (target, edge)) in self.observed.iter().enumerate() {
-            if self.schedule.is_due(self.me, edge, nth, self.observed.len(), &self.timing) {
+            if self.schedule.is_due(self.me, edge, nth, self.observed.len(), &self.timing)
+                || confirming.is_some_and(|first| !edge.has_acked(first) && !edge.is_silent())
+            {
                 actions.push(self.probes.send(*target, now));
             }
         }

@@ -140,9 +140,13 @@ impl Peers {
         self.connected.iter().copied().filter(|peer| !self.detector.is_failing(*peer))
     }
 
-    /// The responsive peers, except those that may have been lost together with the latest member that went down.
-    pub(crate) fn confirmed(&self) -> impl Iterator<Item = NodeId> {
-        self.responsive().filter(|peer| !self.detector.is_unconfirmed(*peer))
+    /// The responsive peers, except those that this node observes and has no recent response from.
+    pub(crate) fn confirmed(&self, at: Instant) -> impl Iterator<Item = NodeId> {
+        self.responsive().filter(move |peer| !self.detector.is_unconfirmed(*peer, at))
+    }
+
+    pub(crate) fn request_confirmation(&mut self) {
+        self.detector.request_confirmation();
     }
 
     pub(crate) fn on_member_lost(&mut self, member: NodeId) {

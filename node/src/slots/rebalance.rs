@@ -116,6 +116,8 @@ impl Reconciler<'_> {
         if !quiet
             || !all_stable
             || !below_limit
+            // The view lacks provisional claims, so their slots would be claimed a second time.
+            || self.slots.early.is_some()
             || self.peers.in_initial_sync()
             || self.peers.is_leaving()
             || self.peers.slowdown(now.at) > 1

@@ -12,6 +12,7 @@ use membership::time::{Instant, Millis};
 use placement::{misplaced, plan_orphans};
 
 use crate::desired::services::Service;
+use crate::desired::writer_terms::WriterTerm;
 use crate::env::Env;
 use crate::peers::state::Peers;
 use crate::records::Records;
@@ -125,6 +126,7 @@ impl Reconciler<'_> {
             || has_pending_service_write(self.store, id)
             || may_take_over(self.env, self.peers, service, spec, now.at).is_err()
         {
+            self.slots.awaits_majority |= spec.partition != Partition::Available;
             self.env.agenda.at(id, now.at + RECHECK_DELAY);
             return;
         }
@@ -147,6 +149,7 @@ impl Reconciler<'_> {
             }
             if self.store.has_rejected_completion(slot_id, spec.template, now.at)
                 || self.store.has_unstored_removal(slot_id, self.env.view.registers(), now.at)
+                || has_pending_term(self.store, service, slot_id.slot)
             {
                 self.env.agenda.at(id, now.at + RECHECK_DELAY);
                 continue;
@@ -195,6 +198,12 @@ fn candidates(
 fn has_pending_service_write(store: &Records, id: ServiceId) -> bool {
     let is_pending = |kind| store.has_pending(kind, &(id.0..=id.0));
     is_pending(Kind::Service) || is_pending(Kind::Scale)
+}
+
+/// Whether a writer term of the slot's volumes is waiting for the disk. The view's writer may then be outdated.
+fn has_pending_term(store: &Records, service: &Service, slot: Slot) -> bool {
+    let mut keys = service.volumes_of(slot).into_iter().map(|volume| WriterTerm::key(&volume));
+    keys.any(|key| store.has_pending(key.kind, &(key.id..=key.id)))
 }
 
 /// Whether a new task of the service could start here. It cannot if the runtime does not support networks, or if a
@@ -263,7 +272,7 @@ pub(super) fn may_take_over(
     // may also learn of a member's return only after it is gone again.
     let counts =
         |id: &NodeId| env.view.members().holds_claims(*id) && peers.stale_until(*id, at).is_none();
-    let responsive = peers.confirmed().filter(counts);
+    let responsive = peers.confirmed(at).filter(counts);
     let is_unconfirmed =
         !env.view.is_shared() && !env.view.members().is_majority(responsive.chain([env.me]));
     if spec.partition != Partition::Available && is_unconfirmed {

@@ -185,3 +185,27 @@ fn group_is_not_split_by_records_that_arrive_separately() {
 fn writer_keeps_the_intact_volume_of_an_incomplete_group() {
     assert_clean(2_199_086_000_315..2_199_086_000_316);
 }
+
+/// Two hosts allocate the same address block. A database must stop before its replacement starts with a new address.
+#[test]
+fn address_conflict_causes_no_second_writer() {
+    assert_clean(2_199_086_000_125..2_199_086_000_126);
+}
+
+/// A node that is short of CPU discards its probes. It must not count members that it has not heard from.
+#[test]
+fn slow_node_counts_only_members_that_respond() {
+    assert_clean(2_199_084_000_375..2_199_084_000_376);
+}
+
+/// Rebalancing must not claim a slot again that this node has started early.
+#[test]
+fn early_replica_keeps_its_epoch() {
+    assert_clean(2_199_086_000_510..2_199_086_000_511);
+}
+
+/// A former writer's disk is slow to store its successor's term. It must not resume from its own data.
+#[test]
+fn former_writer_waits_for_a_term_that_it_has_received() {
+    assert_clean(2_199_088_000_159..2_199_088_000_160);
+}

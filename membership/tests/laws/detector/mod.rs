@@ -5,7 +5,7 @@ mod cluster;
 
 use self::cluster::{Cluster, id};
 use membership::detector::{Detector, Timing, Verdict};
-use membership::time::Millis;
+use membership::time::{Instant, Millis};
 
 /// Runs until every node in `viewers` considers exactly `gone` down, and returns the elapsed time.
 fn until_down(
@@ -119,23 +119,37 @@ fn last_survivor_of_three_continues_alone() {
     }
 }
 
+fn unconfirmed(detector: &Detector, now: Instant) -> Vec<usize> {
+    Vec::from_iter((1..9).filter(|member| detector.is_unconfirmed(id(*member), now)))
+}
+
+#[test]
+fn confirmation_expires_without_failed_probes() {
+    let mut cluster = Cluster::new(9, Timing::lan(), 1);
+    cluster.run_for(10_000);
+    let (detector, now) = (cluster.detector(0), cluster.now());
+    assert!(unconfirmed(detector, now + Millis(1_000)).is_empty());
+    assert_eq!(unconfirmed(detector, now + Millis(3_000)).len(), 8);
+}
+
 #[test]
 fn only_a_response_after_a_loss_confirms_a_member() {
     let mut cluster = Cluster::new(9, Timing::lan(), 1);
     cluster.run_for(10_000);
-    let unconfirmed = |detector: &Detector| {
-        Vec::from_iter((1..9).filter(|member| detector.is_unconfirmed(id(*member))))
-    };
-    assert!(unconfirmed(cluster.detector(0)).is_empty());
+    assert!(unconfirmed(cluster.detector(0), cluster.now()).is_empty());
     cluster.crash(7);
     cluster.crash(8);
     until_down(&mut cluster, 0..1, &[7, 8], 10_000);
     let mut detector = cluster.detector(0).clone();
     detector.note_loss(id(8));
-    assert_eq!(unconfirmed(&detector), [7, 8], "the others have responded before the verdict");
+    assert_eq!(
+        unconfirmed(&detector, cluster.now()),
+        [7, 8],
+        "the others have responded before the verdict"
+    );
     // It is unknown since when this member has been silent.
     detector.note_loss(id(1));
-    assert_eq!(unconfirmed(&detector).len(), 8);
+    assert_eq!(unconfirmed(&detector, cluster.now()).len(), 8);
 }
 
 #[test]
