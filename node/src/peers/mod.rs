@@ -38,8 +38,8 @@ use crate::view::facts::checksums;
 const MAX_DIRECT_PEERS: usize = 16;
 /// In larger clusters, the number of members that each update is sent or forwarded to.
 const FANOUT: usize = 4;
-/// The fanout of edge reports on a healthy node. A push to four misses 1.5% of the members, which would learn of a
-/// verdict only by gossip.
+/// The fanout of edge reports on a healthy node. A failure breaks the ring of successors, and a member that the other
+/// pushes miss would learn of the verdict only by gossip.
 const REPORT_FANOUT: usize = 8;
 /// The number of peers that a node syncs with after a stall.
 const RESYNC_PEERS: usize = 3;
@@ -132,7 +132,14 @@ impl Peers {
         if live.len() <= MAX_DIRECT_PEERS {
             return live.into_iter().collect();
         }
-        live.into_iter().sample(&mut env.rng, fanout)
+        // A message to an unconnected member would arrive late, and hasten a dial that its load may have timed out.
+        let connected = &live & &self.connected;
+        let mut candidates = if connected.len() >= fanout { connected } else { live };
+        // Random targets alone miss 1.5% of the members. The successors form a ring, which includes every member.
+        let successor = candidates.range(env.me..).chain(&candidates).next().copied();
+        candidates.retain(|id| Some(*id) != successor);
+        let others = candidates.into_iter().sample(&mut env.rng, fanout - 1);
+        successor.into_iter().chain(others).collect()
     }
 
     /// Publishes this node's facts to chitchat and pushes them to peers immediately.

@@ -114,6 +114,21 @@ fn record_change_costs_at_most_ten_messages_per_member() {
     }
 }
 
+/// A member that missed a new service would leave its replicas to others, and take them back later.
+#[test]
+fn pushes_reach_every_member() {
+    let mut script = Script::of(7_007, 40);
+    script.pass(30);
+    for asset in 1..=8 {
+        let config = OperatorAction::CreateAsset { asset, secret: false, content: 1 };
+        assert!(script.run.operators.act(&mut script.run.world, 0, &config));
+        script.run.pass(Span::ms(700));
+        let hosts = script.run.world.hosts.iter();
+        let counts: Vec<usize> = hosts.map(|host| host.disk.content().records.len()).collect();
+        assert_eq!(counts, [counts[0]; 40], "records per disk after config {asset}");
+    }
+}
+
 #[test]
 fn checker_detects_a_verdict_on_a_stalled_member() {
     let factory = mutated(Mutation::IgnoresPortChecks);
