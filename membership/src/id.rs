@@ -16,6 +16,16 @@ const DIGITS: &[u8; 36] = b"0123456789abcdefghijklmnopqrstuvwxyz";
 #[error("'{0}' is not an id: expected 25 characters of 0-9 and a-z")]
 pub struct ParseIdError(String);
 
+/// The value of each byte that is a digit.
+const VALUES: [Option<u8>; 256] = {
+    let (mut values, mut digit) = ([None; 256], 0);
+    while digit < DIGITS.len() {
+        values[DIGITS[digit] as usize] = Some(digit as u8);
+        digit += 1;
+    }
+    values
+};
+
 fn write_base36(value: u128, f: &mut fmt::Formatter<'_>) -> fmt::Result {
     let mut text = [b'0'; ID_CHARS];
     // 128-bit division is slow, so it only splits off twelve digits at a time, which fit into 64 bits.
@@ -39,11 +49,8 @@ fn parse_base36(text: &str) -> Result<u128, ParseIdError> {
     }
     let mut value: u128 = 0;
     for byte in text.bytes() {
-        let digit = match byte {
-            b'0'..=b'9' => byte - b'0',
-            b'a'..=b'z' => byte - b'a' + 10,
-            _ => return Err(invalid()),
-        };
+        // A table, because a branch on digit or letter is mispredicted for most characters of a random id.
+        let digit = VALUES[usize::from(byte)].ok_or_else(invalid)?;
         value = value
             .checked_mul(36)
             .and_then(|v| v.checked_add(u128::from(digit)))
