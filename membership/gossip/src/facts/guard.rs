@@ -102,7 +102,7 @@ impl Guard {
         let throttle = &mut self.lock().throttle;
         let before = throttle.next_due();
         let result = change(throttle, self.origin.elapsed());
-        if throttle.next_due().is_some_and(|due| before.is_none_or(|before| due < before)) {
+        if throttle.next_due() < before {
             self.due.notify_one();
         }
         result
@@ -112,17 +112,16 @@ impl Guard {
     pub(crate) async fn next_due(&self) -> SocketAddr {
         loop {
             let next = {
-                let throttle = &mut self.lock().throttle;
-                if let Some(addr) = throttle.take_due(self.origin.elapsed()) {
+                let State { throttle, admitted, refused, .. } = &mut *self.lock();
+                let listed = admitted.iter().map(|((node, _), addr)| (*node, *addr));
+                let listed = listed.filter(|(node, _)| !refused.contains(node));
+                if let Some(addr) = throttle.take_due(self.origin.elapsed(), listed) {
                     return addr;
                 }
                 throttle.next_due()
             };
             let changed = self.due.notified();
-            match next {
-                Some(at) => drop(tokio::time::timeout_at(self.origin + at, changed).await),
-                None => changed.await,
-            }
+            let _ = tokio::time::timeout_at(self.origin + next, changed).await;
         }
     }
 

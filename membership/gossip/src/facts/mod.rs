@@ -59,6 +59,9 @@ pub const MAX_KEYS: usize = 4096;
 /// its next change.
 const MAX_INCOMING: usize = 1 << 17;
 
+/// The number of base intervals between chitchat's own ticks, each of which costs several digests.
+const TICK_INTERVALS: u32 = 10;
+
 /// Initial delay before restarting chitchat. Doubles each time, up to 32 s.
 const RESTART_DELAY: Duration = Duration::from_millis(500);
 
@@ -348,8 +351,8 @@ async fn fresh_generation(
     }
 }
 
-/// Builds chitchat's configuration. Its failure detector is used only to choose gossip peers and to expire nodes. It
-/// runs at the base interval, and the guard throttles it.
+/// Builds chitchat's configuration. Its failure detector and its ticks are used only to expire nodes and keys; the
+/// guard starts the rounds.
 pub(crate) fn chitchat_config(
     config: &FactGossipConfig,
     node: NodeId,
@@ -360,7 +363,7 @@ pub(crate) fn chitchat_config(
     chitchat::ChitchatConfig {
         chitchat_id: chitchat::ChitchatId::new(node.to_string(), generation.0, config.advertise),
         cluster_id: config.cluster.to_string(),
-        gossip_interval: base,
+        gossip_interval: base * TICK_INTERVALS,
         listen_addr: config.advertise,
         // No seeds: this crate manages connections and starts an exchange on each new one.
         seed_nodes: Vec::new(),

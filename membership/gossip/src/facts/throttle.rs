@@ -1,12 +1,15 @@
 //! Applies the [`Pacer`]'s decisions to chitchat's messages.
 //!
-//! chitchat sends its digest to a few peers at every tick. [`Throttle`] drops these messages between rounds, and
-//! replaces them with summaries during a round. Peers that are unconnected or too old for summaries get the digest.
+//! chitchat's own tick computes several digests, which is wasted between rounds, and repeats all ticks that were missed
+//! in a stall. It therefore ticks rarely, and [`Throttle`] drops the digests of those ticks. For a round, the throttle
+//! chooses the peers, orders a digest for each and replaces it with a summary. Peers that are unconnected or too old for
+//! summaries get the digest.
 //!
 //! **Heartbeats** travel only in digests, and chitchat forgets a node whose heartbeat stops advancing. A node therefore
 //! relies on summaries only while its group is *settled*: its digest lists exactly the connected peers, and all of them
 //! understand summaries. It then advances their heartbeats itself in each round. Otherwise it asks for an exchange in
-//! each round, so that chitchat can expire departed nodes and older peers get the heartbeats that they need.
+//! each round, so that chitchat can expire departed nodes and older peers get the heartbeats that they need. A node's
+//! own heartbeat must keep up with its peers' copies, so it advances by one per base interval.
 
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4};
@@ -15,6 +18,8 @@ use std::time::Duration;
 use chitchat::{ChitchatMessage, Deserializable, Serializable};
 use membership::feature::Feature;
 use membership::id::NodeId;
+use rand::RngExt;
+use rand::seq::IteratorRandom;
 
 use crate::facts::digest::{self, DigestEntry};
 use crate::facts::pacing::Pacer;
@@ -26,15 +31,15 @@ pub(crate) const LOCAL: SocketAddr = SocketAddr::V4(SocketAddrV4::new(Ipv4Addr::
 /// The encoded size of an empty delta.
 const EMPTY_DELTA_BYTES: usize = 1;
 
-/// The most digests that chitchat sends per tick: to three live peers and one dead one. After a stall it runs all
-/// missed ticks at once, and those must not extend the round.
-const ROUND_PEERS: u8 = 4;
+/// The number of connected peers in a round.
+const ROUND_PEERS: usize = 3;
 
 /// The reason for a digest that chitchat was told to send.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Purpose {
     Exchange,
     InitialSummary,
+    Round,
 }
 
 pub(crate) struct Throttle {
@@ -43,11 +48,14 @@ pub(crate) struct Throttle {
     pacer: Pacer<SocketAddr>,
     /// The connected peers: their addresses, and whether they understand summaries.
     connected: BTreeMap<NodeId, (SocketAddr, bool)>,
-    initial_summaries: Vec<SocketAddr>,
+    /// The summaries that are due.
+    summaries: Vec<(SocketAddr, Purpose)>,
     /// The digests that chitchat was told to send, oldest first.
     ordered: Vec<(SocketAddr, Purpose)>,
-    /// When the current round ends, and how many more peers it may include.
-    round: (Duration, u8),
+    /// Whether the current round has yet to advance the peers' heartbeats.
+    is_new_round: bool,
+    /// The number of base intervals until the latest round, and how many of them this node's heartbeat has counted.
+    intervals: (u128, u128),
     /// This node's summary, unless chitchat's state may have changed since it was computed.
     summary: Option<Summary>,
     heartbeats: Option<ChitchatMessage>,
@@ -60,9 +68,10 @@ impl Throttle {
             base,
             pacer: Pacer::new(base, Duration::ZERO),
             connected: BTreeMap::new(),
-            initial_summaries: Vec::new(),
+            summaries: Vec::new(),
             ordered: Vec::new(),
-            round: (Duration::ZERO, 0),
+            is_new_round: false,
+            intervals: (0, 0),
             summary: None,
             heartbeats: None,
         }
@@ -91,14 +100,15 @@ impl Throttle {
         self.connected.insert(peer, (addr, summaries));
         if !summaries {
             self.request_exchange(addr);
-        } else if self.pacer.allow_initial_summary(now) && !self.initial_summaries.contains(&addr) {
-            self.initial_summaries.push(addr);
+        } else if self.pacer.allow_initial_summary(now) {
+            self.summaries.retain(|(other, _)| *other != addr);
+            self.summaries.push((addr, Purpose::InitialSummary));
         }
     }
 
     pub(crate) fn disconnect(&mut self, peer: NodeId) {
         if let Some((addr, _)) = self.connected.remove(&peer) {
-            self.initial_summaries.retain(|other| *other != addr);
+            self.summaries.retain(|(other, _)| *other != addr);
         }
     }
 
@@ -111,25 +121,54 @@ impl Throttle {
         self.pacer.request(addr, None);
     }
 
-    /// Returns the time from which [`Throttle::take_due`] returns an address.
-    pub(crate) fn next_due(&self) -> Option<Duration> {
-        if self.initial_summaries.is_empty() {
-            self.pacer.next_exchange()
-        } else {
-            Some(Duration::ZERO)
+    /// Returns the time at which [`Throttle::take_due`] must be called.
+    pub(crate) fn next_due(&self) -> Duration {
+        if !self.summaries.is_empty() {
+            return Duration::ZERO;
         }
+        self.pacer.next_exchange().into_iter().fold(self.next_round(), Duration::min)
     }
 
-    /// Returns an address to which chitchat must be told to send its digest now.
-    pub(crate) fn take_due(&mut self, now: Duration) -> Option<SocketAddr> {
-        let initial = self.initial_summaries.pop().map(|addr| (addr, Purpose::InitialSummary));
-        let due = initial.or_else(|| Some((self.pacer.start_exchange(now)?, Purpose::Exchange)))?;
+    /// Rounds start at multiples of the base interval.
+    fn next_round(&self) -> Duration {
+        let (due, base) = (self.pacer.next_round().as_nanos(), self.base.as_nanos());
+        Duration::from_nanos(u64::try_from(due.next_multiple_of(base)).unwrap_or(u64::MAX))
+    }
+
+    /// Returns an address to which chitchat must be told to send its digest now. `listed` yields chitchat's members.
+    pub(crate) fn take_due(
+        &mut self,
+        now: Duration,
+        listed: impl Iterator<Item = (NodeId, SocketAddr)>,
+    ) -> Option<SocketAddr> {
+        if now >= self.next_round() && self.pacer.start_round(now) {
+            self.start_round(now, listed);
+        }
+        let summary = self.summaries.pop();
+        let due = summary.or_else(|| Some((self.pacer.start_exchange(now)?, Purpose::Exchange)))?;
         self.ordered.push(due);
         Some(due.0)
     }
 
-    /// Returns a message from [`LOCAL`] that chitchat must receive.
+    /// Chooses the peers of a round. Like chitchat, it adds an unconnected member with a probability that grows with
+    /// their share, which speeds up the dial after a partition.
+    fn start_round(&mut self, now: Duration, listed: impl Iterator<Item = (NodeId, SocketAddr)>) {
+        let rng = &mut rand::rng();
+        let mut peers = self.connected().map(|(_, addr)| addr).sample(rng, ROUND_PEERS);
+        let absent = listed.filter(|(id, _)| *id != self.me && !self.connected.contains_key(id));
+        let absent: Vec<SocketAddr> = absent.map(|(_, addr)| addr).collect();
+        peers.extend(absent.get(rng.random_range(0..absent.len().max(self.connected.len() + 1))));
+        self.summaries.extend(peers.into_iter().map(|addr| (addr, Purpose::Round)));
+        self.is_new_round = true;
+        self.intervals.0 = now.as_nanos() / self.base.as_nanos();
+    }
+
+    /// Returns a message from [`LOCAL`] that chitchat must receive. Every message advances chitchat's own heartbeat.
     pub(crate) fn take_heartbeats(&mut self) -> Option<ChitchatMessage> {
+        if self.intervals.1 < self.intervals.0 {
+            self.intervals.1 += 1;
+            return Some(ChitchatMessage::Ack { delta: Default::default() });
+        }
         self.heartbeats.take()
     }
 
@@ -170,11 +209,8 @@ impl Throttle {
         match &message {
             _ if to == LOCAL => return None,
             ChitchatMessage::Syn { digest, .. } => {
-                let ordered = self.ordered.iter().position(|(addr, _)| *addr == to);
-                let purpose = ordered.map(|index| self.ordered.remove(index).1);
-                if purpose.is_none() && !self.join_round(now) {
-                    return None;
-                }
+                let index = self.ordered.iter().position(|(addr, _)| *addr == to)?;
+                let purpose = self.ordered.remove(index).1;
                 let (entries, _) = digest::read_digest(&digest.serialize_to_vec()).ok()?;
                 return self.open(now, to, purpose, &entries, message);
             }
@@ -188,36 +224,26 @@ impl Throttle {
         Some(message)
     }
 
-    /// Returns true if a round is due, or is in progress and has room for another peer.
-    fn join_round(&mut self, now: Duration) -> bool {
-        if self.pacer.start_round(now) {
-            self.round = (now + self.base / 2, ROUND_PEERS);
-        }
-        let joins = now < self.round.0 && self.round.1 > 0;
-        self.round.1 -= u8::from(joins);
-        joins
-    }
-
     /// Returns the message that opens a conversation: `syn`, whose digest has these `entries`, or a summary of it.
     fn open(
         &mut self,
         now: Duration,
         to: SocketAddr,
-        purpose: Option<Purpose>,
+        purpose: Purpose,
         entries: &[DigestEntry],
         syn: ChitchatMessage,
     ) -> Option<ChitchatMessage> {
         let versions = entries.iter().filter_map(|it| Some((it.node?, it.generation, it.version)));
         let ours = Summary::of(versions);
         self.summary = Some(ours);
-        if purpose == Some(Purpose::Exchange) {
+        if purpose == Purpose::Exchange {
             return self.pacer.confirm_exchange(to, ours).then_some(syn);
         }
         if !self.connected.values().any(|peer| *peer == (to, true)) {
             return Some(syn);
         }
         let settled = self.is_settled(entries);
-        if settled && purpose.is_none() && self.round.1 == ROUND_PEERS - 1 {
+        if purpose == Purpose::Round && std::mem::take(&mut self.is_new_round) && settled {
             let message = digest::next_heartbeats(entries);
             self.heartbeats = ChitchatMessage::deserialize(&mut &message[..]).ok();
         }
@@ -252,23 +278,44 @@ mod tests {
         ChitchatMessage::Syn { cluster_id: String::new(), digest: Default::default() }
     }
 
+    fn connected_to(peers: u16) -> Throttle {
+        let mut throttle = Throttle::new(NodeId(0), BASE);
+        for port in 1..=peers {
+            throttle.connected.insert(NodeId(port.into()), (addr(port), true));
+        }
+        throttle
+    }
+
+    fn take_all(throttle: &mut Throttle, now: Duration) -> Vec<SocketAddr> {
+        std::iter::from_fn(|| throttle.take_due(now, std::iter::empty())).collect()
+    }
+
     #[test]
-    fn ticks_that_were_missed_in_a_stall_make_one_round() {
-        let mut throttle = Throttle::new(NodeId(1), BASE);
-        let sent = (0..30).filter_map(|port| throttle.send(BASE * 10, addr(port), syn()));
-        assert_eq!(sent.count(), usize::from(ROUND_PEERS));
+    fn rounds_that_were_missed_in_a_stall_make_one_round() {
+        let mut throttle = connected_to(30);
+        assert_eq!(throttle.send(BASE * 100, addr(7), syn()), None, "chitchat's own tick");
+        let round = take_all(&mut throttle, BASE * 100);
+        assert_eq!(round.len(), ROUND_PEERS);
+        assert!(round.into_iter().all(|to| throttle.send(BASE * 100, to, syn()).is_some()));
+        assert_eq!(std::iter::from_fn(|| throttle.take_heartbeats()).count(), 100);
         // A requested exchange does not wait for the next round.
         throttle.request_exchange(addr(7));
-        assert_eq!(throttle.take_due(BASE * 10), Some(addr(7)));
-        assert_eq!(throttle.send(BASE * 10, addr(7), syn()), Some(syn()));
+        assert_eq!(take_all(&mut throttle, BASE * 100), [addr(7)]);
+        assert_eq!(throttle.send(BASE * 100, addr(7), syn()), Some(syn()));
+    }
+
+    #[test]
+    fn isolated_node_sends_its_digest_to_a_listed_member() {
+        let listed = [(NodeId(0), addr(0)), (NodeId(1), addr(1))];
+        assert_eq!(connected_to(0).take_due(BASE, listed.into_iter()), Some(addr(1)));
     }
 
     #[test]
     fn empty_ack_is_suppressed_and_is_not_an_update() {
-        let mut throttle = Throttle::new(NodeId(1), BASE);
-        assert!(throttle.send(BASE, addr(2), syn()).is_some());
+        let mut throttle = connected_to(1);
+        assert_eq!(take_all(&mut throttle, BASE), [addr(1)]);
         let empty = ChitchatMessage::Ack { delta: Default::default() };
-        assert_eq!(throttle.send(BASE, addr(2), empty), None);
-        assert_eq!(throttle.send(BASE * 2, addr(2), syn()), None);
+        assert_eq!(throttle.send(BASE, addr(1), empty), None);
+        assert_eq!(throttle.next_due(), BASE * 5, "the interval of an idle node");
     }
 }
