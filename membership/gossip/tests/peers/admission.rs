@@ -280,6 +280,23 @@ async fn a_known_member_is_found_without_seeds() {
     a.connected(b.id()).await;
 }
 
+#[tokio::test]
+async fn node_with_many_connections_dials_a_new_member_only_after_a_delay() {
+    let token = Token::generate().unwrap();
+    let mut hub = setup(&token).start().await;
+    let mut members = Vec::new();
+    for _ in 0..17 {
+        let member = setup(&token).seed(&hub).start().await;
+        hub.connected(member.id()).await;
+        members.push(member);
+    }
+    let new = setup(&token).start().await;
+    let known = std::time::Instant::now();
+    hub.handle.set_peers(BTreeMap::from([(new.id(), new.handle.advertised())]));
+    hub.connected(new.id()).await;
+    assert!(known.elapsed() > std::time::Duration::from_secs(1));
+}
+
 /// Members are admitted through the records and new hosts through the new token. A host with only the old token is
 /// rejected.
 #[tokio::test]
