@@ -78,7 +78,6 @@ pub fn run_watched(
         run.watch(watcher);
     }
     run.until(At(15_000_000));
-    let started = run.world.now;
     run.operators.create(&mut run.world, HostIx(0), service("web", "sim/web", spec.replicas));
     let limit = Span::secs(120 + spec.replicas / 2);
     let filled_after = run.run_until(limit, |run| run.ready() == spec.replicas);
@@ -120,8 +119,11 @@ pub fn run_watched(
         fail(&mut run, "recovery", format!("{ready} of {} replicas ready", spec.replicas));
     }
     let moved_needlessly = run.metrics.stops - stops_before;
-    let detected = run
-        .verdicts_about(&lost_from, started)
+    // Early failover can finish before the verdicts.
+    let expected = killed * (spec.hosts - killed);
+    run.run_until(Span::secs(10), |run| run.verdicts_about(&lost_from).len() >= expected);
+    let verdicts = run.verdicts_about(&lost_from);
+    let detected = (verdicts.iter().min().zip(verdicts.iter().max()))
         .map(|(first, last)| (first.since(lost_at), last.since(lost_at)));
     if let Some(after) = spec.back_after {
         run.pass(after);
@@ -179,13 +181,12 @@ impl Run {
         self.note(Observation::Disturbed);
     }
 
-    /// Returns the times of the first and last down verdicts about any of these hosts.
-    fn verdicts_about(&self, hosts: &[HostIx], since: At) -> Option<(At, At)> {
+    /// Returns the times of all down verdicts about these hosts.
+    fn verdicts_about(&self, hosts: &[HostIx]) -> Vec<At> {
         let ids: Vec<_> = hosts.iter().map(|host| self.world.hosts[host.i()].id).collect();
-        let about = self.metrics.verdicts.iter().filter(|(at, about, to)| {
-            *at >= since && *to == MemberState::Down && ids.contains(about)
-        });
-        let times: Vec<At> = about.map(|(at, _, _)| *at).collect();
-        Some((*times.iter().min()?, *times.iter().max()?))
+        let verdicts = self.metrics.verdicts.iter();
+        let about =
+            verdicts.filter(|(_, about, to)| *to == MemberState::Down && ids.contains(about));
+        about.map(|(at, _, _)| *at).collect()
     }
 }

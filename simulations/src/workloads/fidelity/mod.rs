@@ -43,7 +43,7 @@ impl MetricPair {
                 let small = unit == "ms" && difference <= MARGIN_MS;
                 small || difference * 100 <= real.max(modelled) * MARGIN_PERCENT
             }
-            (real, modelled) => real == modelled,
+            _ => false,
         };
         Self { metric: metric.to_owned(), unit: unit.to_owned(), real, modelled, agree }
     }
@@ -205,7 +205,7 @@ mod tests {
         assert!(agree("ms", Some(100), Some(490)), "within one gossip round");
         assert!(!agree("ms", Some(1_000), Some(1_500)));
         assert!(agree("", Some(80), Some(100)) && !agree("", Some(70), Some(100)));
-        assert!(!agree("ms", None, Some(5)) && agree("ms", None, None));
+        assert!(!agree("ms", None, Some(5)) && !agree("ms", None, None));
     }
 
     #[test]
