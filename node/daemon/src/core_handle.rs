@@ -78,6 +78,16 @@ impl CoreHandle {
         send_command(&self.0, |reply| Request::Command(command, reply)).await
     }
 
+    /// Sends a command and waits until the core has decided it, however long that takes.
+    pub(crate) async fn command_without_timeout(
+        &self,
+        command: Command,
+    ) -> Result<Reply, CommandError> {
+        let (reply, response) = oneshot::channel();
+        self.0.send(Request::Command(command, reply)).await.map_err(|_| node_stopping())?;
+        response.await.map_err(|_| node_stopping())?
+    }
+
     /// Reports a runtime event. Returns false if the loop has stopped.
     pub(crate) async fn report(&self, event: RuntimeEvent) -> bool {
         self.0.send(Request::Runtime(event)).await.is_ok()

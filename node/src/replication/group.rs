@@ -45,6 +45,9 @@ pub(super) struct Group {
     pub(super) senders: BTreeMap<StreamId, Sender>,
     pub(super) standby: Standby,
     pub(super) promotion: Option<Promotion>,
+    /// A promotion's report awaits the core's reply. The core may still start the task, even if the promotion has been
+    /// replaced since, so the data must stay as it was reported.
+    pub(super) is_reporting: bool,
     pub(super) cleanup: Cleanup,
     /// `Describe` requests that wait for an inspection.
     describe_requests: Vec<(StreamId, NodeId, Ticket)>,
@@ -75,7 +78,8 @@ impl Group {
     }
 
     pub(super) fn is_unused(&self) -> bool {
-        let idle = self.senders.is_empty() && self.describe_requests.is_empty();
+        let idle =
+            self.senders.is_empty() && self.describe_requests.is_empty() && !self.is_reporting;
         self.assignment.is_none()
             && idle
             && self.disk.job().is_none()
@@ -176,13 +180,19 @@ impl Group {
     }
 
     pub(super) fn advance(&mut self, context: &mut Context) {
-        self.undo_marking(context);
+        if !self.is_reporting {
+            self.undo_marking(context);
+        }
         self.advance_primary(context);
-        self.advance_promotion(context);
-        self.advance_standby(context);
+        if !self.is_reporting {
+            self.advance_promotion(context);
+            self.advance_standby(context);
+        }
         self.advance_senders(context);
         self.respond_to_describe_requests(context);
-        self.advance_cleanup(context);
+        if !self.is_reporting {
+            self.advance_cleanup(context);
+        }
         let absent =
             self.disk.peek().is_some_and(|inspection| !inspection.any(|volume| volume.exists));
         let interval = match self.role() {

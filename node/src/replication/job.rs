@@ -71,7 +71,7 @@ pub enum Job {
     /// Send a response and keep the stream open.
     Send { stream: StreamId, response: Response },
 
-    /// Send a report to the core and wait for its reply.
+    /// Send a report to the core and wait for its reply, without a timeout: the core may act on it at any later time.
     Report(VolumeReport),
     /// Find the conflict copies that were not dismissed: [`Outcome::Conflicts`].
     FindConflicts,

@@ -29,6 +29,8 @@ mod primary;
 mod promotion;
 mod sender;
 mod standby;
+#[cfg(test)]
+mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -327,10 +327,12 @@ impl Group {
         (promotion.step, promotion.reason) = (Step::Reporting, None);
         let report =
             VolumeReport::Ready { volumes, epoch, task: promotion.key.0.task, after, origin };
+        self.is_reporting = true;
         context.start(&self.volumes, Owner::Promotion(promotion.number), Job::Report(report));
     }
 
     pub(super) fn finish_ready_report(&mut self, number: u64, accepted: bool, context: &Context) {
+        self.is_reporting = false;
         if let Some(promotion) = self.promotion.as_mut().filter(|it| it.number == number) {
             promotion.step = match accepted {
                 true => Step::Done { retry_at: Some(context.now.at + POLL_TIMEOUT) },

@@ -209,3 +209,9 @@ fn early_replica_keeps_its_epoch() {
 fn former_writer_waits_for_a_term_that_it_has_received() {
     assert_clean(2_199_088_000_159..2_199_088_000_160);
 }
+
+/// A slow node changes its mind about the previous writer while the report that the data is ready waits in its queue.
+#[test]
+fn data_is_not_fetched_again_while_its_report_is_pending() {
+    assert_clean(2_199_089_000_940..2_199_089_000_941);
+}

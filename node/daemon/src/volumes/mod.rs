@@ -137,7 +137,7 @@ impl JobContext {
             }
             Job::Send { response, .. } => stream.send(&response).await.map(done),
             Job::Report(report) => {
-                let reply = self.core.command(Command::Volume(report)).await;
+                let reply = self.core.command_without_timeout(Command::Volume(report)).await;
                 reply.map(|reply| Outcome::from(&reply)).map_err(failure)
             }
         }

@@ -230,7 +230,7 @@ impl World {
             _ if needs_engine && self.hosts[ix.i()].engine.state() != EngineState::Responsive => {
                 late.then(|| Err("the engine does not respond".into()))
             }
-            Job::Report(_) if running.sent => late.then(|| Err("the core does not respond".into())),
+            Job::Report(_) if running.sent => None,
             Job::Report(report) => return self.report(ix, id, report.clone()),
             job if job.stream().is_some()
                 || matches!(job, Job::Ask { .. } | Job::Notify { .. }) =>

@@ -1,0 +1,70 @@
+//! Orderings of events that random runs rarely produce.
+
+use membership::time::Wall;
+
+use super::*;
+use crate::io::volumes::{GroupVolume, History, PromotionRequest, VolumeAssignment, VolumeRole};
+
+fn now(ms: u64) -> Now {
+    Now { at: Instant(ms), wall: Wall(ms) }
+}
+
+fn assign(role: VolumeRole) -> VolumeAssignments {
+    let volumes = vec![GroupVolume { name: "db".into(), history: History::default() }];
+    let assignment = VolumeAssignment { volumes, epoch: 0, role, copied: false, removed: None };
+    [("db".into(), assignment)].into()
+}
+
+/// Completes the local jobs on an empty disk, and returns the reports and the streams that were opened.
+fn run_local_jobs(replicator: &mut Replicator, now: Now) -> Vec<(JobId, Job)> {
+    let mut others = Vec::new();
+    replicator.tick(now);
+    loop {
+        let actions = replicator.take_actions();
+        if actions.is_empty() {
+            return others;
+        }
+        for action in actions {
+            let Action::Start { id, job, .. } = action else { continue };
+            let outcome = match job {
+                Job::Report(_) | Job::Open { .. } => {
+                    others.push((id, job));
+                    continue;
+                }
+                Job::Inspect => Outcome::Inspected(Inspection {
+                    volumes: vec![VolumeState::default()],
+                    free: 1 << 30,
+                }),
+                Job::FindConflicts => Outcome::Conflicts(Vec::new()),
+                _ => Outcome::Done,
+            };
+            replicator.finish(now, id, Ok(outcome));
+        }
+    }
+}
+
+#[test]
+fn reported_data_is_not_replaced_before_the_core_has_replied() {
+    let mut replicator = Replicator::new(NodeId(1), now(0));
+    let request = PromotionRequest {
+        epoch: 1,
+        task: None,
+        last: None,
+        writer_alive: false,
+        peers: BTreeSet::new(),
+        suspects: BTreeSet::new(),
+        takeover: None,
+        labels: BTreeMap::new(),
+    };
+    replicator.set_assignments(now(0), &assign(VolumeRole::Promoting(request)));
+    let jobs = run_local_jobs(&mut replicator, now(0));
+    let [(report, Job::Report(_))] = jobs[..] else { panic!("{jobs:?}") };
+
+    replicator.set_assignments(now(1), &assign(VolumeRole::Secondary { writer: NodeId(2) }));
+    let jobs = run_local_jobs(&mut replicator, now(60_000));
+    assert!(jobs.is_empty(), "{jobs:?}");
+
+    replicator.finish(now(60_000), report, Err("refused".into()));
+    let jobs = run_local_jobs(&mut replicator, now(60_000));
+    assert!(matches!(jobs[..], [(_, Job::Open { .. })]), "{jobs:?}");
+}
