@@ -319,6 +319,7 @@ impl Node {
         self.provisioning.advance(&mut self.env, &self.tasks, &self.peers, &mut self.store, now);
         self.env.view.refresh(now.at);
         self.mark_changed_services();
+        self.reconciler().track_minority(now.at);
         self.reconciler().advance_early_failover(now);
         self.networking.advance(&mut self.env, &mut self.tasks, &mut self.peers, now);
         let pass_due = self.timers.last_pass + self.env.settings.pass_interval;

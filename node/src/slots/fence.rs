@@ -5,6 +5,7 @@ use membership::time::{Instant, Millis};
 use crate::slots::Reconciler;
 use crate::slots::context::{ServicePass, SlotContext};
 use crate::slots::step::Step;
+use crate::slots::takeover::has_confirmed_majority;
 use crate::spec::Partition;
 
 /// The state of a node that reaches at most half of the members.
@@ -35,8 +36,20 @@ pub(super) fn fence(cx: &SlotContext, minority: Minority) -> Vec<Step> {
 }
 
 impl Reconciler<'_> {
+    /// Starts the fencing timeout in a minority, and cancels it only when a majority responds. Otherwise a partition that
+    /// keeps changing could restart the timeout indefinitely.
+    pub(crate) fn track_minority(&mut self, at: Instant) {
+        let since = &mut self.slots.minority_since;
+        if let Some(latest) = self.env.view.minority_since() {
+            since.get_or_insert(latest);
+        } else if since.is_some() && has_confirmed_majority(self.env, self.peers, at) {
+            *since = None;
+        }
+    }
+
     pub(super) fn apply_fencing(&mut self, pass: ServicePass) {
-        let Some(since) = self.env.view.minority_since() else { return };
+        let Some(latest) = self.env.view.minority_since() else { return };
+        let since = self.slots.minority_since.unwrap_or(latest);
         let Some(slot_id) = self.tasks.slot_ids(pass.service.id).first().copied() else { return };
         let (alive, all) = self.env.view.members().quorum();
         let minority = Minority { since, had_majority: self.env.view.had_majority(), alive, all };

@@ -58,6 +58,8 @@ pub(crate) struct Slots {
     next_handover: Option<(SlotId, Instant)>,
     /// The target and the time of each handover since the members last changed.
     handovers: BTreeMap<SlotId, (NodeId, Instant)>,
+    /// When this node lost the majority, until it has confirmed one again.
+    minority_since: Option<Instant>,
     /// Whether the latest pass left a slot open that needs a majority.
     pub(crate) awaits_majority: bool,
 }

@@ -268,17 +268,18 @@ pub(super) fn may_take_over(
             "no majority: {alive} of {all} members are reachable from this node, and this service requires more than half"
         ));
     }
-    // Verdicts on several dead members arrive one by one, and the last of them still count as alive meanwhile. A slow node
-    // may also learn of a member's return only after it is gone again.
-    let counts =
-        |id: &NodeId| env.view.members().holds_claims(*id) && peers.stale_until(*id, at).is_none();
-    let responsive = peers.confirmed(at).filter(counts);
-    let is_unconfirmed =
-        !env.view.is_shared() && !env.view.members().is_majority(responsive.chain([env.me]));
-    if spec.partition != Partition::Available && is_unconfirmed {
+    if spec.partition != Partition::Available && !has_confirmed_majority(env, peers, at) {
         return Err("no majority: at most half of the members respond to this node".to_owned());
     }
     Ok(())
+}
+
+/// Whether a majority responds to this node. The member states alone do not show that: verdicts on several dead members
+/// arrive one by one, and old reports can revive members that this node cannot reach.
+pub(super) fn has_confirmed_majority(env: &Env, peers: &Peers, at: Instant) -> bool {
+    let members = env.view.members();
+    let counts = |id: &NodeId| members.holds_claims(*id) && peers.stale_until(*id, at).is_none();
+    env.view.is_shared() || members.is_majority(peers.confirmed(at).filter(counts).chain([env.me]))
 }
 
 /// The reasons why slots of a service are pending, for operators. Covers only the slots for which this node knows a

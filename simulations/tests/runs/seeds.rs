@@ -215,3 +215,9 @@ fn former_writer_waits_for_a_term_that_it_has_received() {
 fn data_is_not_fetched_again_while_its_report_is_pending() {
     assert_clean(2_199_089_000_940..2_199_089_000_941);
 }
+
+/// Partitions change every few seconds, and old reports revive unreachable members each time.
+#[test]
+fn changing_partitions_do_not_postpone_fencing() {
+    assert_clean(2_199_090_001_200..2_199_090_001_201);
+}
