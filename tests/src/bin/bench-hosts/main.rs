@@ -32,7 +32,7 @@ struct Arguments {
 enum Benchmark {
     /// Grow a cluster with a published port, and request the port on the last member
     Large {
-        /// Number of members; two cores are enough for about 200
+        /// Number of members; two cores are enough for 300 with `--batch 5`
         #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u16).range(3..=969))]
         nodes: u16,
         /// Number of nodes that join at the same time
