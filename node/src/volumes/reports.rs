@@ -183,7 +183,7 @@ impl VolumeReconciler<'_> {
         };
         let terms: Vec<WriterTerm> = volumes.iter().map(term).collect();
         let mut records = draft_terms(self.env, self.peers, self.store, &terms, now)?;
-        if let Some(Takeover::Restore { from, .. }) = takeover {
+        if let Some(Takeover::Restore { from, .. }) = takeover.flatten() {
             let key = ConflictCopyRecord::key(self.env.me, &from);
             if self.env.view.registers().get(&key).is_some_and(|record| !record.is_tombstone()) {
                 records

@@ -4,6 +4,7 @@ use membership::time::Now;
 
 use super::names;
 use crate::desired::services::Service;
+use crate::desired::writer_terms::WriterTerm;
 use crate::env::Env;
 use crate::io::command::{CommandErrorKind, Outcome, done, refused};
 use crate::io::volumes::{PromotionRequest, Takeover};
@@ -21,7 +22,8 @@ pub(super) struct PendingTakeover {
     pub(super) epoch: u64,
     /// The epoch of the recorded term when the takeover was requested.
     after: u64,
-    pub(super) takeover: Takeover,
+    /// `None` for a failover, which follows the same rules as a task's.
+    pub(super) takeover: Option<Takeover>,
 }
 
 impl Volumes {
@@ -57,7 +59,7 @@ impl Volumes {
             let epoch = env.view.writer_terms().get(&volume).map_or(0, |it| it.epoch);
             if epoch == pending.after && self.takeover_obstacle(env, tasks, &volume).is_none() {
                 self.takeovers.insert(volume, pending);
-            } else if epoch != pending.epoch {
+            } else if epoch != pending.epoch && pending.takeover.is_some() {
                 warn_of_volume(
                     env,
                     format!("the takeover of volume {volume} is cancelled: it is in use again"),
@@ -70,10 +72,7 @@ impl Volumes {
         self.takeovers.iter().map(|(volume, pending)| {
             let promotion =
                 promotion_params(env, &recorded_group(&env.view, volume), None, pending.epoch);
-            (
-                volume.clone(),
-                PromotionRequest { takeover: Some(pending.takeover.clone()), ..promotion },
-            )
+            (volume.clone(), PromotionRequest { takeover: pending.takeover.clone(), ..promotion })
         })
     }
 }
@@ -94,7 +93,8 @@ impl VolumeReconciler<'_> {
             ));
         }
         let first = names(&group).into_iter().next().unwrap_or_else(|| name.to_owned());
-        let restoring = |pending: &PendingTakeover| pending.takeover != Takeover::Local;
+        let restoring =
+            |pending: &PendingTakeover| matches!(pending.takeover, Some(Takeover::Restore { .. }));
         if self.volumes.takeovers.get(&first).is_some_and(restoring) {
             let text = format!("volume {name} is being restored already. Nothing was changed");
             return Err(refused(CommandErrorKind::Conflict, text));
@@ -103,9 +103,24 @@ impl VolumeReconciler<'_> {
         let epoch = self.store.next_monotonic_number(self.env, self.peers, now).max(after + 1);
         let takeover = from
             .map_or(Takeover::Local, |from| Takeover::Restore { volume: name.to_owned(), from });
-        self.volumes.takeovers.insert(first, PendingTakeover { epoch, after, takeover });
+        self.volumes
+            .takeovers
+            .insert(first, PendingTakeover { epoch, after, takeover: Some(takeover) });
         self.volumes.stale = true;
         Ok((Vec::new(), done()))
+    }
+
+    /// Makes this host the successor of a lost writer, although it cannot run the task.
+    pub(super) fn fail_over_without_task(&mut self, term: &WriterTerm, now: Now) {
+        let WriterTerm { volume, epoch: after, .. } = term.clone();
+        if self.volumes.takeovers.contains_key(&volume)
+            || self.volumes.takeover_obstacle(self.env, self.tasks, &volume).is_some()
+        {
+            return;
+        }
+        let epoch = self.store.next_monotonic_number(self.env, self.peers, now).max(after + 1);
+        self.volumes.takeovers.insert(volume, PendingTakeover { epoch, after, takeover: None });
+        self.volumes.stale = true;
     }
 }
 

@@ -221,3 +221,9 @@ fn data_is_not_fetched_again_while_its_report_is_pending() {
 fn changing_partitions_do_not_postpone_fencing() {
     assert_clean(2_199_090_001_200..2_199_090_001_201);
 }
+
+/// The writer and every eligible standby lose their disks. The last copy is on a host that the constraints exclude.
+#[test]
+fn last_copy_on_an_excluded_host_is_used() {
+    assert_clean(2_199_091_002_057..2_199_091_002_058);
+}

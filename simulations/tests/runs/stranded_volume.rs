@@ -68,3 +68,16 @@ fn successor_fetches_older_data_from_the_writer() {
         start_on(script, id, standby);
     }
 }
+
+#[test]
+fn eligible_host_gets_the_data_of_an_excluded_standby_if_the_writer_is_lost() {
+    let (mut script, id, writer) = idle_database("!=", 2);
+    script.crash(h(writer));
+    let placement = placement(&script, "==", 2);
+    script.update(h(2), id, |spec| spec["TaskTemplate"]["Placement"] = placement).expect("valid");
+    script.scale(h(2), id, 1).expect("the service exists");
+    script.wait("the task runs on the new host", 120, |script| script.counts(id)[2] == 1);
+    script.boot(h(writer));
+    script.pass(60);
+    script.done();
+}
