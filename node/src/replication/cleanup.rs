@@ -1,6 +1,7 @@
 //! Turns data that is not part of a volume's history into conflict copies, and removes copies that are no longer
 //! needed.
 
+use membership::id::NodeId;
 use membership::time::{Instant, Millis};
 
 use super::disk::{Inspection, Ticket, VolumeState};
@@ -30,14 +31,15 @@ impl Cleanup {
 
 impl Group {
     /// The next job that has to run before the local volumes may be overwritten or removed.
-    pub(super) fn next_conflict(&self, inspection: &Inspection) -> Option<Job> {
+    pub(super) fn next_conflict(&self, inspection: &Inspection, me: NodeId) -> Option<Job> {
         let assignment = self.assignment.as_ref()?;
+        // A standby has sealed its copy itself too if its promotion was undone.
+        let is_writer = assignment.has_writer() && assignment.is_writer(me);
         inspection.volumes.iter().zip(&assignment.volumes).find_map(|(state, member)| {
             let unique = match state.mark {
                 Some(VolumeMark::Copy(position)) => {
                     // A writer that has lost another volume of the group fetches all of them, perhaps from an older copy.
-                    let is_own_term =
-                        state.own && assignment.has_writer() && position.epoch == assignment.epoch;
+                    let is_own_term = state.own && is_writer && position.epoch == assignment.epoch;
                     state.is_modified()
                         || is_own_term
                         || member.history.excludes(position, state.own, assignment.epoch)
@@ -83,7 +85,7 @@ impl Group {
             }
             return;
         }
-        if let Some(job) = idle.and_then(|_| self.next_conflict(&inspection)) {
+        if let Some(job) = idle.and_then(|_| self.next_conflict(&inspection, context.me)) {
             self.start_on_disk(job, context);
             return;
         }

@@ -15,6 +15,8 @@ use crate::io::volumes::{Origin, Position, PromotionRequest};
 const WRITER_TIMEOUT: Millis = Millis(300_000);
 /// How long to wait for a live member to describe its data.
 const MEMBER_TIMEOUT: Millis = Millis(8_000);
+/// How long to wait for the term of an apparent successor. It may instead be a standby whose copy was edited.
+const SUCCESSOR_TIMEOUT: Millis = Millis(15_000);
 
 /// `None`: the member did not respond.
 pub(super) type Responses = BTreeMap<NodeId, Option<Response>>;
@@ -80,7 +82,8 @@ impl Election<'_> {
             };
         }
         if self.is_current {
-            return start(Origin { base: Some(own), ..Origin::default() });
+            let origin = Origin { base: Some(own), ..Origin::default() };
+            return self.check_for_successor().unwrap_or(start(origin));
         }
         if forced && self.inspection.any(|volume| volume.has_local_data()) {
             let origin =
@@ -103,6 +106,26 @@ impl Election<'_> {
             return self.hand_over(last, response);
         }
         self.fail_over(responses, writer_has_nothing)
+    }
+
+    /// A writer that claims its slot anew may be too slow to have received a successor's term. The standbys show
+    /// whether there is one.
+    fn check_for_successor(&self) -> Option<Choice> {
+        let PromotionRequest { epoch, takeover, peers, .. } = self.promotion;
+        if *epoch == self.epoch || takeover.is_some() || peers.is_empty() {
+            return None;
+        }
+        let Some(responses) = self.responses else { return Some(Choice::Poll) };
+        let is_ahead = |response: &Response| match response {
+            Response::Data => true,
+            Response::Copy { position, .. } | Response::UndatedCopy { position } => {
+                position.epoch > self.epoch
+            }
+            _ => false,
+        };
+        let reason = format!("another host may have taken volume {} over", self.volume);
+        let waits = responses.values().flatten().any(is_ahead) && self.waited < SUCCESSOR_TIMEOUT;
+        waits.then_some(Choice::Wait(reason))
     }
 
     /// A planned move: the previous writer's final round is here, and its volumes have not changed since.

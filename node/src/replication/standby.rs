@@ -198,7 +198,8 @@ impl Group {
             context.is_due(self.standby.retry_at);
             return;
         }
-        let position = inspection.position().filter(|_| self.next_conflict(&inspection).is_none());
+        let position =
+            inspection.position().filter(|_| self.next_conflict(&inspection, context.me).is_none());
         let (volume, has_valid_copy) = (self.name(), position.is_some());
         let request = if !self.assignment.as_ref().is_some_and(VolumeAssignment::has_writer) {
             Request::Adopt { volume, whole: has_valid_copy }
@@ -268,7 +269,7 @@ impl Group {
         if inspection.any(|volume| volume.in_use) {
             self.standby.fail(IN_USE.to_owned(), context);
             context.is_due(self.standby.retry_at);
-        } else if let Some(job) = self.next_conflict(&inspection) {
+        } else if let Some(job) = self.next_conflict(&inspection, context.me) {
             self.start_on_disk(job, context);
         } else if self.start_on_disk(Job::SendInventory { stream }, context) {
             self.standby.link.iter_mut().for_each(|link| link.inventory = None);

@@ -34,11 +34,23 @@ use crate::volumes::{VolumeReconciler, Volumes};
 
 /// A node that is waiting for a lease requests it this many times as often as the holder.
 const WAITING_RATE_FACTOR: u64 = 4;
+/// How long a grant excludes older claims after it has expired. Its holder may have begun a term that has not reached
+/// this node. The time is limited, because the holder may also be lost, and the older claim the only one left.
+const PROMISE_TIME: Millis = Millis(60_000);
+
+/// The newest claim to which this node has granted a lease.
+#[derive(Clone, Copy, Debug)]
+struct Promise {
+    holder: NodeId,
+    epoch: u64,
+    until: Instant,
+}
 
 #[derive(Debug, Default)]
 pub(crate) struct LeaseState {
     /// The latest grant by this node for each volume: its holder and expiry.
     granted: BTreeMap<u128, (NodeId, Instant)>,
+    promises: BTreeMap<u128, Promise>,
     /// The expiry of the grants for each request, by sequence number.
     requests: BTreeMap<u64, Instant>,
     last_seq: u64,
@@ -74,6 +86,10 @@ impl Volumes {
         if let Some((node, _)) = self.leases.granted.get(&request.volume)
             && *node != to
         {
+            return false;
+        }
+        let promise = self.leases.promises.get(&request.volume);
+        if promise.is_some_and(|it| it.holder != to && it.epoch > request.epoch) {
             return false;
         }
         // Unless the requester holds the lease, another node may: from an earlier process of this node, or from a majority
@@ -249,6 +265,7 @@ impl VolumeReconciler<'_> {
     ) -> Vec<u128> {
         let is_released = |id: &u128, node: &NodeId| *node == to && released.contains(id);
         self.volumes.leases.granted.retain(|id, (node, _)| !is_released(id, node));
+        self.volumes.leases.promises.retain(|id, promise| !is_released(id, &promise.holder));
         self.volumes.note_ordinary_request(self.env, to, requests, released, at);
         self.grant(to, requests, self.env.settings.lease_term, at)
     }
@@ -262,13 +279,19 @@ impl VolumeReconciler<'_> {
         at: Instant,
     ) -> Vec<u128> {
         self.volumes.leases.granted.retain(|_, (_, until)| *until > at);
-        let volumes = requests
-            .iter()
-            .filter(|request| self.volumes.may_grant(self.env, self.tasks, to, request, at));
-        let volumes: Vec<u128> = volumes.map(|request| request.volume).collect();
-        for volume in &volumes {
-            let (_, until) = self.volumes.leases.granted.entry(*volume).or_insert((to, at));
+        self.volumes.leases.promises.retain(|_, promise| promise.until > at);
+        let mut volumes = Vec::new();
+        for request in requests {
+            if !self.volumes.may_grant(self.env, self.tasks, to, request, at) {
+                continue;
+            }
+            let leases = &mut self.volumes.leases;
+            let (_, until) = leases.granted.entry(request.volume).or_insert((to, at));
             *until = (at + term).max(*until);
+            let promise =
+                Promise { holder: to, epoch: request.epoch, until: *until + PROMISE_TIME };
+            leases.promises.insert(request.volume, promise);
+            volumes.push(request.volume);
         }
         self.announce_unused(to, requests, &volumes);
         volumes
