@@ -17,6 +17,11 @@ impl Drafter<'_> {
             return;
         }
         let profile = self.peers.profile();
+        // A clone of another member would remove a voter that its original's side of a partition can then do without.
+        let me = self.env.view.members().get(self.env.me);
+        if me.is_some_and(|me| !me.is_admitted_at(profile.addr)) {
+            return;
+        }
         let same_host = self.env.view.members().iter().filter(|(id, known)| {
             // A clone may have run here while its original runs at the recorded address.
             let is_recorded = known.admission.as_ref().is_none_or(|it| it.addr == profile.addr);

@@ -11,7 +11,7 @@ use membership::time::{Millis, Now};
 
 use crate::desired::rollout::Rollout;
 use crate::desired::services::Service;
-use crate::slot::SlotId;
+use crate::slot::{Phase, SlotId};
 use crate::slots::Reconciler;
 use crate::slots::context::Condition::{MissingDependencies, StopUndecided};
 use crate::slots::context::{ServicePass, SlotContext};
@@ -89,7 +89,11 @@ impl Reconciler<'_> {
             return false;
         };
         let Some(spec) = service.active() else { return false };
+        // Otherwise the provisional replica could be the only ready one when the suspect returns and it is withdrawn.
+        let claims = self.env.view.claims().on(slot_id);
+        let is_serving = claims.iter().any(|(_, claim)| claim.phase == Phase::Ready);
         tolerates_duplicates(spec)
+            && is_serving
             && !service.rollout.as_ref().is_some_and(Rollout::is_running)
             && may_take_over(self.env, self.peers, &service, spec, now.at).is_ok()
             && !self.tasks.slots().contains_key(&slot_id)

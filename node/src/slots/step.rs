@@ -94,7 +94,9 @@ impl Reconciler<'_> {
         let group =
             self.env.view.services().get(slot_id.service).and_then(|it| it.group_of(slot_id.slot));
         let term = group.and_then(|group| group.term()).map_or(0, |term| term.epoch);
-        let epoch = Epoch(number.max(self.env.view.claims().highest(slot_id).0.max(term) + 1));
+        let seen =
+            self.env.view.claims().highest(slot_id).0.max(self.tasks.inherited_epoch(slot_id));
+        let epoch = Epoch(number.max(seen.max(term) + 1));
         let evacuates =
             replaces.is_some_and(|node| must_release(&self.env.view, slot_id.service, node));
         self.tasks.claim(slot_id, epoch, now.at, replaces);

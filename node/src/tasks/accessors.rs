@@ -14,6 +14,11 @@ use crate::tasks::own_slot::{LingeringClaim, OwnSlot, RetainedContainer, Stoppin
 use crate::view::View;
 
 impl Tasks {
+    /// The highest epoch with which an earlier process ran the slot, as far as its containers showed.
+    pub(crate) fn inherited_epoch(&self, slot_id: SlotId) -> u64 {
+        self.inherited_epochs.get(&slot_id).map_or(0, |epoch| epoch.0)
+    }
+
     /// The slots that this node claims.
     pub(crate) fn slots(&self) -> &BTreeMap<SlotId, OwnSlot> {
         &self.slots

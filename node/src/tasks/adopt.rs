@@ -46,7 +46,13 @@ impl Tasks {
         services: &Services,
         now: Now,
     ) {
-        self.has_listed = true;
+        if !std::mem::replace(&mut self.has_listed, true) {
+            for container in &found {
+                let slot_id = SlotId { service: container.service, slot: container.slot };
+                let highest = self.inherited_epochs.entry(slot_id).or_default();
+                *highest = container.epoch.max(*highest);
+            }
+        }
         let present: BTreeSet<TaskId> = found.iter().map(|f| f.task).collect();
         let lost: Vec<TaskId> = self
             .slots

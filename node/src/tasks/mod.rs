@@ -110,6 +110,8 @@ pub(crate) struct Tasks {
     retained: BTreeMap<SlotId, RetainedContainer>,
     /// Claims on removed slots, kept until the other nodes have the removal.
     lingering: BTreeMap<SlotId, LingeringClaim>,
+    /// The highest epoch of each slot in the engine's first listing. A wrong clock may have put it in the future.
+    inherited_epochs: BTreeMap<SlotId, Epoch>,
     /// Recently ended tasks, with the time they ended.
     gone: BTreeMap<TaskId, Instant>,
     /// The tasks in `gone` whose containers the engine failed to remove.
@@ -146,6 +148,7 @@ impl Tasks {
             retention: settings.history,
             retained: BTreeMap::new(),
             lingering: BTreeMap::new(),
+            inherited_epochs: BTreeMap::new(),
             gone: BTreeMap::new(),
             failed_removals: BTreeSet::new(),
             in_flight: BTreeMap::new(),

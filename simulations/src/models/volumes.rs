@@ -17,6 +17,8 @@ use crate::kernel::time::At;
 pub type Entry = u64;
 
 pub const NOTHING: Entry = 0;
+/// The predecessor of data that continues no history of the volume, not even an empty one.
+pub const UNRELATED: Entry = Entry::MAX;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Volume {

@@ -227,3 +227,45 @@ fn changing_partitions_do_not_postpone_fencing() {
 fn last_copy_on_an_excluded_host_is_used() {
     assert_clean(2_199_091_002_057..2_199_091_002_058);
 }
+
+/// A standby's disk is full when it takes over. Its copy must stay a copy, and not become a conflict copy at each attempt.
+#[test]
+fn undone_promotion_keeps_the_standby_copy() {
+    assert_clean(2_199_092_004_247..2_199_092_004_248);
+}
+
+/// A former writer that is short of CPU claims the slot again before it has received its successor's term.
+#[test]
+fn former_writer_asks_the_standbys_before_it_resumes() {
+    assert_clean(2_199_092_000_874..2_199_092_000_875);
+}
+
+/// A clone runs on the host of a lost member, and must not shrink the majority by retiring that member.
+#[test]
+fn clone_retires_no_predecessor() {
+    assert_clean(2_199_092_001_719..2_199_092_001_720);
+}
+
+/// A node restarts with a container whose epoch came from a clock that was hours ahead.
+#[test]
+fn epoch_of_an_inherited_container_is_not_undercut() {
+    assert_clean(2_199_092_002_296..2_199_092_002_297);
+}
+
+/// A member is suspected while its replicas are still starting.
+#[test]
+fn no_provisional_replica_is_the_only_ready_one() {
+    assert_clean(2_199_092_004_301..2_199_092_004_302);
+}
+
+/// A standby copy of a volume that is still empty is edited by hand. That is a conflict copy, not newer data.
+#[test]
+fn edit_of_a_standby_does_not_continue_an_empty_volume() {
+    assert_clean(2_199_092_000_121..2_199_092_000_122);
+}
+
+/// A successor gets the lease just before a partition hides its term from the majority that the old writer then rejoins.
+#[test]
+fn old_writer_is_refused_by_the_grantors_of_its_successor() {
+    assert_clean(2_199_093_000_476..2_199_093_000_477);
+}

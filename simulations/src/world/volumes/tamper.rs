@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use super::World;
 use crate::kernel::time::Span;
 use crate::models::links::HostIx;
-use crate::models::volumes::{ConflictCopy, NOTHING};
+use crate::models::volumes::{ConflictCopy, UNRELATED};
 use crate::world::observation::{Observation, VolumeChange};
 
 /// How long writes stay in flight on a slow disk.
@@ -82,7 +82,7 @@ impl World {
                     (self.writes.next_entry(), self.writes.next_fingerprint());
                 let edited = self.volume(ix, name).ok()?;
                 (edited.last, edited.fingerprint) = (entry, fingerprint);
-                let after = if continues { original.last } else { NOTHING };
+                let after = if continues { original.last } else { UNRELATED };
                 self.observations.push(observed(VolumeChange::Edited { entry, after }));
             }
             VolumeAct::Import => {
