@@ -57,6 +57,8 @@ pub enum Feature {
     CompactPackets,
     /// The larger default subnet of the ingress network. An older member in another partition would use the smaller one.
     WideIngress,
+    /// Revocations, users and namespaces. Older members store these records, but do not enforce them.
+    AccessControl,
 }
 
 impl Feature {
@@ -80,6 +82,7 @@ impl Feature {
             | Self::SlotGaps
             | Self::CompactPackets
             | Self::WideIngress => 11,
+            Self::AccessControl => 12,
         }
     }
 }

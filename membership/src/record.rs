@@ -56,7 +56,8 @@ pub enum Kind {
     Certificate,
     /// The hosts that the operator's provisioning hook should provide or may deprovision. Since protocol 7.
     Hosts,
-    /// The secret that new hosts need to join after a token rotation. Since protocol 7.
+    /// Who may enter the cluster: the join token after a rotation (since protocol 7), and
+    /// [immutable](Key::is_immutable) grants and revocations (since protocol 12).
     Entry,
 }
 
@@ -65,6 +66,22 @@ pub enum Kind {
 pub struct Key {
     pub kind: Kind,
     pub id: u128,
+}
+
+/// The bit that is set in the id of every immutable record.
+const IMMUTABLE: u128 = 1 << 127;
+
+impl Key {
+    /// Returns the key of the immutable record with this body.
+    pub fn of_immutable(body: &[u8]) -> Self {
+        Self { kind: Kind::Entry, id: Digest::of_bytes(body).0 | IMMUTABLE }
+    }
+
+    /// Whether the key is derived from its record's body. Such a record can be neither overwritten nor deleted, so these
+    /// records form a grow-only set.
+    pub fn is_immutable(self) -> bool {
+        self.kind == Kind::Entry && self.id & IMMUTABLE != 0
+    }
 }
 
 /// The first 128 bits of the SHA-256 of a record's encoded form.
@@ -99,6 +116,12 @@ pub struct Record {
 }
 
 impl Record {
+    /// Creates an [immutable](Key::is_immutable) record. Its stamp is zero, so no clock error can delay it.
+    pub fn immutable(cell: CellId, writer: NodeId, body: Vec<u8>) -> Self {
+        let (key, stamp) = (Key::of_immutable(&body), Stamp::default());
+        Self { cell, key, stamp, writer, ancestors: Vec::new(), body: Some(body) }
+    }
+
     /// Returns the sort key that decides which of two records for a register wins.
     pub fn order(&self) -> (Stamp, NodeId) {
         (self.stamp, self.writer)

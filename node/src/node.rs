@@ -408,6 +408,7 @@ impl Node {
             self.store.ensure_admitted(&mut self.env, &self.peers, now);
             self.store.restore_removals(&mut self.env, &self.peers, now);
             self.drafter().retire_predecessors(now);
+            self.drafter().approve_self();
         }
         let every = self.env.settings.rebalance_every;
         if every > Millis::ZERO && now.at >= self.timers.rebalance {

@@ -5,6 +5,7 @@ mod images;
 pub mod networks;
 pub mod outages;
 mod spec_warnings;
+pub mod trust;
 pub mod volumes;
 
 use std::cmp::Reverse;
@@ -378,6 +379,7 @@ impl Node {
         let is_replaced = |old: &MemberEntry| {
             let mut others = self.env.view.members().iter().map(|(_, known)| known);
             !old.is_member()
+                && !old.is_pending
                 && others
                     .any(|it| it.is_member() && it.addr() == old.addr() && it.name() == old.name())
         };
@@ -394,6 +396,7 @@ impl Node {
         MemberInfo {
             id,
             is_me: id == self.env.me,
+            is_pending: known.is_pending,
             state: known.state,
             reason: known.reason.clone(),
             since: known.since_wall,

@@ -36,7 +36,7 @@ pub enum DialError {
     )]
     Removed { addr: SocketAddr },
     #[error(
-        "the member at {addr} rejected this node: the cluster token has been rotated since this node received it. Restart this node with an empty data directory and the token that `shoal token` prints on that member"
+        "the member at {addr} rejected this node: the cluster token has been rotated since this node received it. If `shoal node ls` lists it as pending there, run `shoal node approve`. Otherwise restart it with an empty data directory and the token that `shoal token` prints on that member"
     )]
     StaleToken { addr: SocketAddr },
     #[error(

@@ -2,7 +2,7 @@
 
 use crate::clock::{MAX_AHEAD, Stamp, TooFarAhead};
 use crate::id::NodeId;
-use crate::record::{Kind, MAX_ANCESTORS, MAX_BODY_BYTES, Record};
+use crate::record::{Key, Kind, MAX_ANCESTORS, MAX_BODY_BYTES, Record};
 use crate::time::{Millis, Wall};
 
 use super::conflict;
@@ -31,7 +31,7 @@ pub enum Refusal {
     )]
     BadStamp { writer: NodeId, stamp: Stamp },
     #[error(
-        "a record written by node {writer} was refused: it is a conflict record whose body does not match its key; nothing was changed"
+        "a record written by node {writer} was refused: it is a conflict or an immutable record, and its body does not match its key; nothing was changed"
     )]
     NotAConflict { writer: NodeId },
 }
@@ -53,6 +53,11 @@ impl Record {
         if self.ancestors.len() > MAX_ANCESTORS {
             return Err(Refusal::TooManyAncestors { writer, count: self.ancestors.len() });
         }
+        // Like a conflict, an immutable record is named after its body.
+        if self.key.is_immutable() && self.body.as_deref().map(Key::of_immutable) != Some(self.key)
+        {
+            return Err(Refusal::NotAConflict { writer });
+        }
         let Some(body) = &self.body else { return Ok(()) };
         let extra = if self.key.kind == Kind::Conflict { CONFLICT_EXTRA_BYTES } else { 0 };
         let limit = MAX_BODY_BYTES + extra;
@@ -73,7 +78,7 @@ mod tests {
     use super::*;
     use crate::clock::Clock;
     use crate::id::CellId;
-    use crate::record::{Digest, Key};
+    use crate::record::Digest;
     use crate::registers::Registers;
     use crate::wire;
 
@@ -122,6 +127,16 @@ mod tests {
         let mut dismissal = record(id, vec![]);
         dismissal.body = None;
         assert_eq!(dismissal.check(WALL), Ok(()));
+    }
+
+    #[test]
+    fn immutable_record_cannot_be_changed_and_ignores_clocks() {
+        let revocation = Record::immutable(CellId(0), NodeId(1), b"revoked".to_vec());
+        assert_eq!(revocation.key.id, 0xcbb47f186df233e48b09d241ee4defb8);
+        assert_eq!(revocation.check(Wall(0)), Ok(()));
+        for body in [None, Some(b"admitted".to_vec())] {
+            assert!(Record { body, ..revocation.clone() }.check(WALL).is_err());
+        }
     }
 
     #[test]

@@ -13,7 +13,7 @@ use crate::output::print_line;
 use crate::service::{self, ServiceCommand};
 use crate::{
     configs, conflicts, dashboard, demo, exec, explain, host, hosts, import, join, leave, networks,
-    nodes, plan, simulate, status, token, top, up, volumes,
+    nodes, plan, simulate, status, token, top, trust, up, volumes,
 };
 
 /// `host add` and the packaging scripts read the version number as the second word of `shoal --version`.
@@ -66,6 +66,9 @@ enum Command {
     Dashboard(dashboard::DashboardFlags),
     /// Print the join token and the command that joins another machine
     Token(token::TokenFlags),
+    /// Inspect revocations of hosts
+    #[command(subcommand)]
+    Trust(trust::TrustCommand),
     /// Join this node to another cluster; it must be an empty single-node cluster
     Join(join::JoinFlags),
     /// Add hosts to the cluster, and list provisioned hosts
@@ -130,6 +133,7 @@ pub(crate) async fn run(line: Cli) -> Outcome {
         Command::Top(flags) => top::run(&client()?, &flags).await,
         Command::Dashboard(flags) => dashboard::run(&client()?, &flags).await,
         Command::Token(flags) => token::run(&client()?, &flags).await,
+        Command::Trust(command) => trust::run(&client()?, command).await,
         Command::Join(flags) => join::run(&client()?, &flags).await,
         Command::Host(command) => hosts::run(&client()?, command).await,
         Command::Node(command) => nodes::run(&client()?, command).await,

@@ -38,6 +38,7 @@ mod simulate;
 mod status;
 mod token;
 mod top;
+mod trust;
 mod up;
 mod volumes;
 

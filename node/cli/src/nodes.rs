@@ -1,5 +1,6 @@
 //! `shoal node`: lists members and changes their settings.
 
+use std::cell::Cell;
 use std::time::Duration;
 
 use clap::{Args, Subcommand, ValueEnum};
@@ -11,7 +12,7 @@ use crate::exit::{Failure, Outcome};
 use crate::json::{items, text};
 use crate::output::{self, Colour, Palette, bytes, cores, print_line, short_id};
 use crate::service::{FormatFlag, label, print_tasks, timeout, try_each, value_name};
-use crate::{age, maintenance};
+use crate::{age, maintenance, trust};
 
 /// Maximum attempts of an update that conflicts with concurrent updates.
 const MAX_ATTEMPTS: usize = 5;
@@ -40,9 +41,18 @@ pub(crate) enum NodeCommand {
     /// Remove nodes that are down or have left; their keys are rejected from then on
     #[command(visible_alias = "remove")]
     Rm {
-        /// Also remove a running node, without handing over its replicas and volumes
+        /// Also remove a running node, without handing over its replicas and volumes; this implies --revoke
         #[arg(short, long)]
         force: bool,
+        /// Also rotate the join token, so that nothing on the node's disk lets it join again
+        #[arg(long)]
+        revoke: bool,
+        /// Names, ids or id prefixes
+        #[arg(required = true, value_name = "NODE")]
+        nodes: Vec<String>,
+    },
+    /// Admit pending hosts, which joined with a token that had already been replaced
+    Approve {
         /// Names, ids or id prefixes
         #[arg(required = true, value_name = "NODE")]
         nodes: Vec<String>,
@@ -119,13 +129,11 @@ pub(crate) async fn run(client: &Client, command: NodeCommand) -> Outcome {
         NodeCommand::Update(flags) => update(client, &flags).await,
         NodeCommand::Drain(flags) => drain(client, &flags).await,
         NodeCommand::Handover { timeout } => maintenance::prepare_shutdown(client, timeout).await,
-        NodeCommand::Rm { force, nodes } => {
+        NodeCommand::Rm { force, revoke, nodes } => remove(client, &nodes, force, revoke).await,
+        NodeCommand::Approve { nodes } => {
             try_each(&nodes, async |node: &String| {
-                let response =
-                    client.delete(&format!("/nodes/{}?force={force}", url_encode(node))).await?;
-                for warning in items(&response["Warnings"]).map(text) {
-                    output::note(format!("warning: {warning}"));
-                }
+                let path = format!("/shoal/v1/members/{}/approve", url_encode(node));
+                client.post(&path, &json!({})).await?;
                 print_line(node)
             })
             .await
@@ -136,6 +144,35 @@ pub(crate) async fn run(client: &Client, command: NodeCommand) -> Outcome {
             print_tasks(client, tasks, flags.format.format, flags.no_trunc, false).await
         }
     }
+}
+
+async fn remove(client: &Client, nodes: &[String], force: bool, revoke: bool) -> Outcome {
+    if revoke {
+        // An older node would ignore the parameter, and leave the token valid.
+        client.get("/shoal/v1/trust/local").await?;
+    }
+    let rotated = Cell::new(false);
+    try_each(nodes, async |node: &String| {
+        let path = format!("/nodes/{}?force={force}&revoke={revoke}", url_encode(node));
+        let response = client.delete(&path).await?;
+        for warning in items(&response["Warnings"]).map(text) {
+            output::note(format!("warning: {warning}"));
+        }
+        rotated.set(response["Revoked"] == true || rotated.get());
+        print_line(node)
+    })
+    .await?;
+    if !rotated.get() {
+        output::note(
+            "The join token on the removed host's disk is still valid. `shoal token rotate` replaces it.",
+        );
+        return Ok(());
+    }
+    output::note(
+        "The join token was rotated. The removed host could read every secret: replace them if you do not trust its disk.",
+    );
+    // Scripts that only pass --force expect exit code 0 while other members are down.
+    if revoke { trust::confirm_revocation(client).await } else { Ok(()) }
 }
 
 /// Prints the members as a table, without the `hidden` columns. `*` marks the responding node.
@@ -196,7 +233,11 @@ fn row(member: &Member) -> Vec<String> {
         Palette::stdout().paint(colour, &format!("{state} {since}")),
         member.availability.clone(),
         // The last replica count of a node that is gone is stale.
-        if matches!(state, "down" | "left") { "-".to_owned() } else { member.replicas.to_string() },
+        if matches!(state, "down" | "left" | "pending") {
+            "-".to_owned()
+        } else {
+            member.replicas.to_string()
+        },
         free.unwrap_or_default(),
         member.addr.clone(),
         member.zone.clone().unwrap_or_default(),

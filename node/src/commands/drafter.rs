@@ -2,11 +2,12 @@
 
 use membership::record::{Kind, Record};
 use membership::time::Now;
+use serde::Serialize;
 
 use crate::env::Env;
 use crate::io::command::CommandError;
 use crate::peers::state::Peers;
-use crate::records::Records;
+use crate::records::{Records, json_body};
 
 /// Validates commands against the view and drafts their records.
 pub(crate) struct Drafter<'a> {
@@ -26,5 +27,10 @@ impl Drafter<'_> {
         now: Now,
     ) -> Result<Option<Record>, CommandError> {
         self.store.draft(self.env, self.peers, kind, id, body, now)
+    }
+
+    /// Drafts a record that can be neither overwritten nor deleted.
+    pub(super) fn draft_immutable(&self, body: &impl Serialize) -> Result<Record, CommandError> {
+        Ok(Record::immutable(self.env.cell, self.env.me, json_body(body)?.unwrap_or_default()))
     }
 }

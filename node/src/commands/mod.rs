@@ -184,7 +184,11 @@ impl Executor<'_> {
                 self.volume_reconciler().take_volume(&name, Some(from), now)
             }
             Command::ConflictCopy(change) => self.drafter().change_conflict_copy(change, now),
-            Command::ChangeToken { secret } => self.drafter().change_token(&secret, now),
+            Command::ChangeToken { secret } => self.drafter().change_token(&secret, None, now),
+            Command::RevokeNode { id, force, secret } => {
+                self.drafter().revoke_node(id, force, &secret, now)
+            }
+            Command::ApproveNode { id } => self.drafter().approve_node(id),
             Command::ProvisionerResult(called) => {
                 self.provisioning.on_hook_result(self.env, self.peers, self.store, called, now)
             }
@@ -251,6 +255,8 @@ fn affected_keys(command: &Command) -> Vec<Key> {
         | Command::ProvisionerResult(_)
         | Command::ConflictCopy(_)
         | Command::ChangeToken { .. }
+        | Command::RevokeNode { .. }
+        | Command::ApproveNode { .. }
         | Command::CreateAsset { .. }
         | Command::Leave
         | Command::PrepareShutdown

@@ -14,6 +14,7 @@ pub(crate) mod rollout;
 pub(crate) mod service_index;
 pub(crate) mod services;
 pub mod subnet;
+pub(crate) mod trust;
 pub mod volumes;
 pub mod writer_terms;
 

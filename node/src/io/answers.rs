@@ -125,6 +125,8 @@ pub enum Availability {
 pub struct MemberInfo {
     pub id: NodeId,
     pub is_me: bool,
+    /// It awaits an operator's approval. Its state is `Left` until then.
+    pub is_pending: bool,
     pub state: MemberState,
     pub reason: String,
     pub since: Wall,

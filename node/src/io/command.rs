@@ -48,6 +48,16 @@ pub enum Command {
         id: NodeId,
         force: bool,
     },
+    /// Like `RemoveNode` and `ChangeToken` in one step, so that nothing on the node's disk readmits it.
+    RevokeNode {
+        id: NodeId,
+        force: bool,
+        secret: RedactedBytes,
+    },
+    /// Admit a node that joined with a token that had already been replaced.
+    ApproveNode {
+        id: NodeId,
+    },
     /// Hand over all replicas and leave the cluster.
     Leave,
     /// This host is about to go down: hand its replicated volumes over, and take no tasks until the next start.

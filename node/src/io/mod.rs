@@ -169,8 +169,11 @@ pub enum Effect {
 /// The nodes that may connect after the join token was rotated.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct JoinPolicy {
-    /// The new token, encrypted.
-    pub secret: RedactedBytes,
+    /// The encrypted secrets that together form the current token. There are several after concurrent rotations.
+    pub secrets: Vec<RedactedBytes>,
+    /// Earlier tokens, newest first, with which this node proves itself to a member that has missed a rotation.
+    pub earlier: Vec<RedactedBytes>,
+    /// The nodes that need no token.
     pub members: BTreeSet<NodeId>,
 }
 

@@ -124,6 +124,7 @@ impl Node {
             *kind = (*kind).min(key.kind);
         };
         let (mut nodes, mut completions, mut has_conflicts) = (Vec::new(), Vec::new(), false);
+        let mut has_entries = false;
         for key in keys {
             match key.kind {
                 Kind::Service => {
@@ -140,7 +141,7 @@ impl Node {
                 Kind::Network => self.network_changed(key),
                 Kind::Cluster => self.tasks.retention_changed(&self.env),
                 Kind::Hosts => self.provisioning.hosts_changed(&mut self.env),
-                Kind::Entry => self.commands.emit_join_policy(&mut self.env),
+                Kind::Entry => has_entries = true,
                 Kind::Volume => self.volumes_changed(),
                 Kind::Secret => self.asset_changed(AssetKind::Secret, AssetId(key.id)),
                 Kind::Config => self.asset_changed(AssetKind::Config, AssetId(key.id)),
@@ -155,9 +156,16 @@ impl Node {
                 self.store.missed_an_execution(&mut self.env, &self.peers, now);
             }
         }
+        if has_entries {
+            self.env.view.read_trust();
+            nodes.extend(self.env.view.trust().revoked());
+        }
         if !nodes.is_empty()
+            || has_entries
             || has_conflicts && !removals::overwritten(self.env.view.registers()).is_empty()
         {
+            nodes.sort_unstable();
+            nodes.dedup();
             let before = self.node_settings_for(&nodes);
             self.env.view.read_members(now);
             self.report_node_changes(before);

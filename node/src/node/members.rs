@@ -74,6 +74,7 @@ impl Node {
         self.issuing.note_change();
         self.peers.update_peer_lists(&mut self.env);
         self.commands.emit_join_policy(&mut self.env);
+        self.drafter().approve_self();
         self.apply_member_verdicts(now);
         if self.env.view.members().get(self.env.me).is_some_and(MemberEntry::is_learner) {
             self.store.ensure_admitted(&mut self.env, &self.peers, now);

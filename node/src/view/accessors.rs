@@ -12,6 +12,7 @@ use crate::desired::assets::Assets;
 use crate::desired::attached::AttachmentIndex;
 use crate::desired::networks::Networks;
 use crate::desired::services::Services;
+use crate::desired::trust::Trust;
 use crate::desired::writer_terms::WriterTerms;
 use crate::io::network::config::Wireguard;
 use crate::slot::{SlotId, TaskStatus};
@@ -23,6 +24,10 @@ use crate::view::members::Members;
 use crate::view::networks::{Block, Endpoint, NamedContainer};
 
 impl View {
+    pub(crate) fn trust(&self) -> &Trust {
+        &self.trust
+    }
+
     pub(crate) fn node_name(&self, id: NodeId) -> String {
         let name =
             self.members().get(id).map(crate::view::members::MemberEntry::name).unwrap_or_default();

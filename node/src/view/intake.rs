@@ -29,7 +29,10 @@ impl View {
     /// Fails if the value cannot be decoded. The member's previous value then stays in effect.
     pub(crate) fn apply_fact(&mut self, fact: &SignedFact, now: Now) -> Result<(), WireError> {
         let owner = fact.owner;
+        // A node's facts can be relayed without its admission record.
+        let is_new = self.members.get(owner).is_none();
         let member = self.members.entry(owner, now);
+        member.is_pending |= is_new && !self.trust.is_approved(owner);
         if fact.incarnation > member.incarnation {
             member.incarnation = fact.incarnation;
             self.member_list_changed = true;
@@ -270,8 +273,13 @@ impl View {
         merge
     }
 
+    /// Reloads the token rotations and approvals. Call [`Self::read_members`] afterwards.
+    pub(crate) fn read_trust(&mut self) {
+        self.trust = super::read_trust(&self.registers);
+    }
+
     pub(crate) fn read_members(&mut self, now: Now) {
-        for id in self.members.read_records(&self.registers, now) {
+        for id in self.members.read_records(&self.registers, &self.trust, now) {
             self.host_changed(id);
         }
     }

@@ -18,6 +18,7 @@ use membership::time::{Instant, Millis, Now, Wall};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
+use crate::desired::trust::Trust;
 use crate::io::answers::Availability;
 use crate::view::removals;
 
@@ -118,6 +119,8 @@ pub fn initial_availability_record(
 #[derive(Clone, Debug)]
 pub(crate) struct MemberEntry {
     pub admission: Option<AdmissionBody>,
+    /// It has joined with a token that had already been replaced, and awaits an operator's approval.
+    pub is_pending: bool,
     /// Since when this process has known it as a voter.
     pub voter_since: Option<Instant>,
     pub incarnation: Incarnation,
@@ -143,6 +146,7 @@ impl MemberEntry {
     fn new(now: Now) -> Self {
         Self {
             admission: None,
+            is_pending: false,
             voter_since: None,
             incarnation: Incarnation(0),
             profile: None,
@@ -169,9 +173,9 @@ impl MemberEntry {
         self.profile.as_ref().map(|p| p.addr).or(self.seen_at).or(admitted)
     }
 
-    /// Whether it belongs to the cluster, that is, has neither left nor been removed.
+    /// Whether it belongs to the cluster, that is, is not pending and has neither left nor been removed.
     pub(crate) fn is_member(&self) -> bool {
-        self.admission.as_ref().is_none_or(|a| a.state == Admission::Admitted)
+        !self.is_pending && self.admission.as_ref().is_none_or(|a| a.state == Admission::Admitted)
     }
 
     pub(crate) fn is_voter(&self) -> bool {
@@ -401,7 +405,8 @@ impl Members {
         for (id, member) in &self.all {
             totals.engine_grace_runs |=
                 member.engine_down_since.is_some() && member.state != MemberState::Draining;
-            if !member.is_member() {
+            // Pending voters can form a majority among themselves, so they count like members that are down.
+            if !member.is_member() && !member.is_voter() {
                 continue;
             }
             totals.total += 1;
@@ -411,7 +416,7 @@ impl Members {
             totals.voters += usize::from(member.is_voter());
             totals.alive_voters += usize::from(is_alive && member.is_voter());
             let uncertain = member.unsynced_since.is_some() || member.synced_since.is_some();
-            if uncertain && member.state != MemberState::Down {
+            if uncertain && member.state != MemberState::Down && !member.is_pending {
                 totals.unsynced.insert(*id);
             }
         }
@@ -420,7 +425,12 @@ impl Members {
 
     /// Reloads admissions and settings, and returns the members whose settings changed. With one entry per member, this
     /// is cheap enough to do on every change.
-    pub(crate) fn read_records(&mut self, registers: &Registers, now: Now) -> Vec<NodeId> {
+    pub(crate) fn read_records(
+        &mut self,
+        registers: &Registers,
+        trust: &Trust,
+        now: Now,
+    ) -> Vec<NodeId> {
         let mut changed = Vec::new();
         for (id, record) in registers.live(Kind::Admission) {
             let body = record.body.as_deref().and_then(|b| serde_json::from_slice(b).ok());
@@ -431,7 +441,14 @@ impl Members {
         for (id, removal) in removals::overwritten(registers) {
             self.entry(id, now).admission = Some(removal);
         }
+        for id in trust.revoked() {
+            let member = self.entry(*id, now);
+            member.admission = Some(removals::of_revoked(member));
+        }
         for (id, member) in &mut self.all {
+            let has_joined =
+                member.admission.as_ref().is_none_or(|a| a.state == Admission::Admitted);
+            member.is_pending = has_joined && Some(*id) != self.owner && !trust.is_approved(*id);
             member.voter_since = member.is_voter().then(|| member.voter_since.unwrap_or(now.at));
             let key = Key { kind: Kind::NodeSettings, id: id.0 };
             let record = registers.get(&key);
@@ -506,6 +523,9 @@ fn member_state(
     match member.admission.as_ref().map(|a| a.state) {
         Some(Admission::Left) if !is_me => return (Left, "it left the cluster".to_owned()),
         Some(Admission::Removed) => return (Left, "an operator removed it".to_owned()),
+        _ if member.is_pending => {
+            return (Left, "it joined with a token that had already been replaced".to_owned());
+        }
         _ => {}
     }
     match verdict {

@@ -36,6 +36,7 @@ use crate::desired::assets::Assets;
 use crate::desired::attached::{AttachmentIndex, IndexUpdate};
 use crate::desired::networks::Networks;
 use crate::desired::services::Services;
+use crate::desired::trust::Trust;
 use crate::desired::writer_terms::WriterTerms;
 use crate::io::network::config::Wireguard;
 use crate::settings::Settings;
@@ -59,6 +60,7 @@ pub(crate) struct View {
     assets: Assets,
     networks: Networks,
     writer_terms: WriterTerms,
+    trust: Trust,
     /// The attachments of services to networks.
     attached: AttachmentIndex,
     /// Whether `attached` must be rebuilt.
@@ -127,6 +129,10 @@ pub(crate) struct View {
     updated_services: BTreeSet<ServiceId>,
 }
 
+fn read_trust(registers: &Registers) -> Trust {
+    Trust::read(registers.live(Kind::Entry).map(|(_, record)| record))
+}
+
 impl View {
     /// Creates a view from the stored records, without any facts. `owner` is `None` for a shared view.
     pub(crate) fn new(
@@ -142,7 +148,7 @@ impl View {
         if let Some(me) = owner {
             members.entry(me, now);
         }
-        members.read_records(&registers, now);
+        members.read_records(&registers, &read_trust(&registers), now);
         let aggregator = ReportAggregator::new(owner, &settings.timing);
         let mut view =
             Self::from_parts(owner, cell, registers, members, aggregator, settings.takeover_delay);
@@ -166,6 +172,7 @@ impl View {
             assets: Assets::read(&registers),
             networks: Networks::read(&registers),
             writer_terms: WriterTerms::read(&registers),
+            trust: read_trust(&registers),
             attached: AttachmentIndex::default(),
             attached_changed: true,
             blocks: BTreeMap::new(),

@@ -4,6 +4,8 @@
 //! example with a new address. The removal then survives as a conflict record, which is stored in the same write and replicated
 //! like any other. The view honours it from there. The merge order itself stays the same, because older members must agree on it.
 
+use std::net::Ipv4Addr;
+
 use membership::id::NodeId;
 use membership::record::{Kind, Record};
 use membership::registers::{Conflict, Registers};
@@ -24,6 +26,19 @@ pub(crate) fn overwritten(registers: &Registers) -> Vec<(NodeId, AdmissionBody)>
         .filter(|conflict| registers.get(&conflict.key).and_then(removal).is_none())
         .filter_map(|conflict| Some((NodeId(conflict.key.id), removal(&conflict.loser)?)))
         .collect()
+}
+
+/// Returns the admission of a node that a token rotation revokes, whatever its own record says.
+pub(super) fn of_revoked(member: &MemberEntry) -> AdmissionBody {
+    AdmissionBody {
+        v: 1,
+        state: Admission::Removed,
+        name: member.name(),
+        addr: member.addr().unwrap_or((Ipv4Addr::UNSPECIFIED, 0).into()),
+        since_ms: member.admission.as_ref().map_or(0, |admission| admission.since_ms),
+        learner: false,
+        moved_to: None,
+    }
 }
 
 impl View {

@@ -115,7 +115,11 @@ impl World {
                 let disk = if ms.is_multiple_of(2) { "ssd" } else { "disk" };
                 let body = json!({"Availability": availability, "Labels": {"disk": disk}});
                 self.write(Kind::NodeSettings, node, Some(body));
-                let changed = self.view.members.read_records(&self.view.registers, now(ms));
+                let changed = self.view.members.read_records(
+                    &self.view.registers,
+                    &Default::default(),
+                    now(ms),
+                );
                 changed.into_iter().for_each(|id| self.view.host_changed(id));
                 self.update_states(ms);
             }

@@ -20,6 +20,7 @@ impl View {
             return vec!["this node was removed from the cluster and runs no tasks. To join again as a new node, stop shoal and delete its data directory".to_owned()];
         }
         let mut warnings = self.replaced_members();
+        warnings.extend(self.pending_members());
         warnings.extend(self.duplicate_names());
         warnings.extend(self.quorum_warning(self.members().quorum()));
         warnings.extend(self.unfenced_warning());
@@ -119,6 +120,15 @@ impl View {
             )
         };
         replaced.map(warning).collect()
+    }
+
+    fn pending_members(&self) -> impl Iterator<Item = String> {
+        self.members().iter().filter(|(_, member)| member.is_pending).map(|(id, member)| {
+            format!(
+                "host {} joined with a token that had already been replaced, and is refused. If you know the host, run `shoal node approve {id}`. Otherwise run `shoal node rm {id}`, and treat the secrets that it could read as leaked",
+                member.name()
+            )
+        })
     }
 
     /// Warns of live members with one name, as hosts made from one disk image often have.

@@ -8,6 +8,7 @@ mod liveness;
 mod networks;
 mod operations;
 pub mod operators;
+mod revocation;
 pub mod snapshot;
 mod step;
 mod volumes;

@@ -45,7 +45,7 @@ impl Script {
     /// Like [`Self::with`], with custom node settings.
     pub fn with_settings(spec: &RunSpec, settings: Settings) -> Self {
         let mut script = Self { run: Run::new(spec, node_factory::real(settings)) };
-        let hosts = spec.hosts.len();
+        let hosts = spec.hosts.len() - spec.spare;
         script.wait("all members alive on all nodes", 20, |script| {
             (0..hosts).all(|n| {
                 script.states(h(n as u32)).iter().filter(|s| **s == MemberState::Alive).count()

@@ -32,7 +32,8 @@ impl World {
 
     /// Whether a handshake can succeed: both hosts have the token, or neither.
     pub(super) fn can_handshake(&self, a: HostIx, b: HostIx) -> bool {
-        self.hosts[a.i()].outsider == self.hosts[b.i()].outsider || self.admit_all
+        (self.hosts[a.i()].outsider == self.hosts[b.i()].outsider || self.admit_all)
+            && self.admit_each_other(a, b)
     }
 
     /// Records that a message from one host has reached another.

@@ -11,7 +11,8 @@ use membership::record::Record;
 use membership::time::{Instant, Now, Wall};
 use node::io::certificates::{AcmeAction, Certificates};
 use node::io::hosts::HostLists;
-use node::io::{Effect, Input, PersistId};
+use node::io::{Effect, Input, JoinPolicy, PersistId};
+use node::spec::files::RedactedBytes;
 
 use crate::kernel::time::{At, Span};
 use crate::models::disk::Disk;
@@ -64,6 +65,8 @@ pub struct Host {
     pub spare: bool,
     /// The host runs shoal and knows its peers' addresses, but has no token and was never admitted.
     pub outsider: bool,
+    /// The rotated token with which it joined. Empty for the cluster's first token.
+    pub joined_with: Vec<RedactedBytes>,
     /// The host runs an older release.
     pub older: bool,
     /// The disk is a copy of this other host's.
@@ -93,6 +96,7 @@ impl Host {
             left: false,
             spare: false,
             outsider: false,
+            joined_with: Vec::new(),
             older: false,
             clone_of: None,
             torn: None,
@@ -160,6 +164,7 @@ pub struct Process {
     pub writing: VecDeque<PendingWrite>,
     pub desired_peers: BTreeMap<NodeId, SocketAddr>,
     pub refused: BTreeSet<NodeId>,
+    pub join_policy: Option<JoinPolicy>,
     /// Messages for peers that are being dialled.
     pub unsent: BTreeMap<NodeId, Vec<Message>>,
     pub wake_at: Option<At>,
@@ -188,6 +193,7 @@ impl Process {
             writing: VecDeque::new(),
             desired_peers: BTreeMap::new(),
             refused: BTreeSet::new(),
+            join_policy: None,
             unsent: BTreeMap::new(),
             wake_at: None,
             certificates: Arc::default(),

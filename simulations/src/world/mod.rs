@@ -19,6 +19,7 @@ pub mod observation;
 mod observe;
 pub mod process;
 mod provisioning;
+mod tokens;
 mod traffic;
 pub mod volumes;
 

@@ -113,6 +113,10 @@ impl World {
     }
 
     fn transmit(&mut self, from: HostIx, to: HostIx, conn: ConnId, message: Message) {
+        // The daemon closes the connection before it sends anything else.
+        if !self.admit_each_other(from, to) {
+            return;
+        }
         let cell = membership::id::CellId(0);
         let envelope = Envelope { cell, message };
         let Ok(bytes) = wire::encode(&envelope) else { return };
@@ -260,6 +264,9 @@ impl World {
         if !self.hosts[from.i()].runs(boot) || !self.hosts[to.i()].runs(to_boot) {
             return;
         }
+        if !self.admit_each_other(from, to) {
+            return self.plan_dials(from, Span::secs(1));
+        }
         let pair = pair(from, to);
         let boots = if from < to { (boot, to_boot) } else { (to_boot, boot) };
         if self.net.conns.get(&pair).is_some_and(|conn| conn.boots == boots) {
@@ -355,6 +362,15 @@ impl World {
         for host in hosts.map(|host| host.ix).collect::<Vec<_>>() {
             if let Some(conn) = self.usable(by, host).filter(|_| self.is_connected(by, host)) {
                 self.later(Span::ms(1), Event::Removed { host, by, conn });
+            }
+        }
+    }
+
+    /// Closes a host's connections to these peers.
+    pub(super) fn close_to(&mut self, by: HostIx, peers: &[HostIx]) {
+        for peer in peers {
+            if let Some(conn) = self.usable(by, *peer) {
+                self.later(Span::ms(1), Event::Reset { pair: pair(by, *peer), conn });
             }
         }
     }

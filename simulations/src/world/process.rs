@@ -58,6 +58,8 @@ impl World {
         let (core, effects) = (self.factory)(args);
         let mut process = Process::new(boot, incarnation, core);
         process.volumes.begin_at(self.now);
+        process.join_policy =
+            node::join_policy_of(self.hosts[ix.i()].disk.content().records.values());
         self.hosts[ix.i()].process = Some(process);
         self.observations.push(Observation::ProcessStarted { host: ix, id, incarnation });
         self.gossip_layer.start(self.now, ix, id, incarnation, &self.seeds);
@@ -299,8 +301,8 @@ impl World {
                 Effect::Volumes(assignments) => self.set_volume_assignments(ix, assignments),
                 Effect::Leases(leases) => self.set_leases(ix, &leases),
                 Effect::AssessCapacity(question) => self.plan_capacity(ix, &question),
-                // Admission in the handshake is tested in the gossip crate.
-                Effect::JoinPolicy(_) | Effect::Network(_) | Effect::Notice(_) => {}
+                Effect::JoinPolicy(policy) => self.set_join_policy(ix, policy),
+                Effect::Network(_) | Effect::Notice(_) => {}
                 Effect::Exit => {
                     self.hosts[ix.i()].left = true;
                     self.close_connections(ix);
@@ -501,7 +503,10 @@ fn subject_of(command: &Command) -> u128 {
         Command::UpdateService { id, .. }
         | Command::RollbackService { id, .. }
         | Command::RemoveService { id } => id.0,
-        Command::UpdateNode { id, .. } | Command::RemoveNode { id, .. } => id.0,
+        Command::UpdateNode { id, .. }
+        | Command::RemoveNode { id, .. }
+        | Command::RevokeNode { id, .. }
+        | Command::ApproveNode { id } => id.0,
         Command::DismissConflict { id } => *id,
         Command::UpdateAsset { id, .. }
         | Command::RemoveAsset { id, .. }

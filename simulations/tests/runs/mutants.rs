@@ -237,6 +237,19 @@ fn checker_detects_needless_moves() {
 }
 
 #[test]
+fn checker_detects_the_return_of_a_revoked_host() {
+    let revoke = |maker| {
+        let mut run = Run::new(&RunSpec::plain(79, 3), maker);
+        run.until(At(20_000_000));
+        run.revoke(h(2));
+        run.pass(Span::secs(30));
+        check_names(&run.finish().violations)
+    };
+    assert_eq!(revoke(real()), NONE);
+    assert!(revoke(mutated(Mutation::IgnoresTokenRotation)).contains(&"revoked"));
+}
+
+#[test]
 fn checker_detects_messages_to_a_removed_member() {
     assert_eq!(remove_member(real()), NONE);
     let keeps = mutated(Mutation::AcceptsRemovedNodes);

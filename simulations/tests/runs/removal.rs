@@ -2,6 +2,8 @@
 
 use membership::member::MemberState;
 use node::io::command::Command;
+use node::spec::files::RedactedBytes;
+use simulations::run::RunSpec;
 use simulations::run::operators::ServiceParams;
 use simulations::workloads::script::{Script, h};
 
@@ -62,4 +64,46 @@ fn a_removal_warns_if_no_further_failure_can_be_tolerated() {
         reply.contains("tolerates no further failure")
     });
     assert_eq!(warned, [false, true]);
+}
+
+fn token(number: u8) -> RedactedBytes {
+    RedactedBytes::new([number])
+}
+
+#[test]
+fn a_host_that_joined_with_a_replaced_token_is_pending_until_it_is_approved() {
+    let mut script = Script::with(&RunSpec { spare: 1, ..RunSpec::plain(84, 3) });
+    script.wait_converged(60);
+    let partition = script.isolate(&[h(0)]);
+    script.pass(60);
+    script.command(h(0), Command::ChangeToken { secret: token(1) }).expect("rotated");
+    script.run.world.join(h(2));
+    script.wait("the join", 60, |it| it.state_of(h(1), h(2)) == Some(MemberState::Alive));
+    script.heal_partition(partition);
+    let is_pending = |script: &mut Script| {
+        [0, 1].into_iter().all(|on| script.members(h(on)).iter().any(|member| member.is_pending))
+    };
+    script.wait("it to be pending", 60, is_pending);
+    script.pass(60);
+    assert!(is_pending(&mut script) && script.run.world.hosts[2].token().is_empty());
+
+    script.command(h(0), Command::ApproveNode { id: script.id(h(2)) }).expect("approved");
+    script.wait("its return", 60, |it| it.state_of(h(0), h(2)) == Some(MemberState::Alive));
+    script.wait("the token", 60, |it| it.run.world.hosts[2].token() == [token(1)]);
+}
+
+#[test]
+fn a_revocation_by_a_node_whose_clock_is_a_day_ahead_takes_effect_at_once() {
+    let mut script = Script::of(85, 3);
+    script.wait_converged(60);
+    let partition = script.isolate(&[h(0)]);
+    script.run.world.shift_clock(h(0), 86_400_000);
+    script.kill_shoal(h(0));
+    script.start_shoal(h(0));
+    script.pass(90);
+    let command = Command::RevokeNode { id: script.id(h(2)), force: true, secret: token(1) };
+    script.command(h(0), command).expect("revoked");
+    script.heal_partition(partition);
+    script.wait("the revocation", 60, |script| script.state_of(h(1), h(2)).is_none());
+    assert!(script.run.world.hosts[2].token().is_empty());
 }

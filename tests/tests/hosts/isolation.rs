@@ -106,7 +106,6 @@ fn force_removed_host_stops_its_tasks_and_stays_out() -> Result<()> {
     bed.host(0).docker_by_shoal(["node", "rm", "--force", "h2"])?;
     bed.wait_running_on(&[0, 1], "web", 6, secs(60))?;
     bed.wait_running_on(&[2], "web", 0, secs(60))?;
-    bed.host(1).shoal(["token", "rotate"])?;
     let token = |host: usize| bed.host(host).shoal(["token"]);
     ensure!(token(1)? != token(2)?, "the removed host has the new token");
     let listed = bed.host(1).docker_by_shoal(["node", "ls", "--format", "{{.Hostname}}"])?;

@@ -22,6 +22,7 @@ fn nodes_join_move_and_leave() -> Result<()> {
     readdressed_host_keeps_its_identity(&mut bed)?;
     leaving_node_hands_over_replicas(&mut bed)?;
     rotation_invalidates_the_old_token(&mut bed, &token)?;
+    revoked_host_cannot_use_its_token(&mut bed)?;
     bed.done()
 }
 
@@ -231,5 +232,30 @@ fn rotation_invalidates_the_old_token(bed: &mut Testbed, old: &str) -> Result<()
     bed.crash(3)?;
     bed.restart(3)?;
     bed.wait_members(&[0, 1, 2, 3], TIMEOUT)?;
+    Ok(())
+}
+
+fn revoked_host_cannot_use_its_token(bed: &mut Testbed) -> Result<()> {
+    let old = bed.host(3).shoal(["token"])?;
+    bed.host(0).shoal(["node", "rm", "--force", "--revoke", "h3"])?;
+    let new = bed.host(1).shoal(["token"])?;
+    ensure!(new != old && bed.host(3).shoal(["token"])? == old, "h3 has the current token");
+    let trust: Value =
+        serde_json::from_str(&bed.host(2).shoal(["trust", "status", "--format", "json"])?)?;
+    ensure!(trust["revoked"][0]["name"] == "h3", "{trust}");
+
+    bed.host_mut(3).stop_shoal()?;
+    for file in ["node.key", "store.redb"] {
+        std::fs::remove_file(bed.host(3).shoal_data().join(file))?;
+    }
+    let log = bed.host(3).log("shoal");
+    let refusals =
+        || std::fs::read_to_string(&log).unwrap_or_default().matches("has been rotated").count();
+    let before = refusals();
+    bed.host_mut(3).launch_shoal()?;
+    wait_for("the revoked host to be refused", secs(30), || {
+        if refusals() > before { Ok(()) } else { Err("no refusal is logged".to_string()) }
+    })?;
+    ensure!(bed.host(0).ready_nodes()?.len() == 3, "the revoked host has joined again");
     Ok(())
 }

@@ -17,7 +17,7 @@ use crate::peers::directory::Admission;
 use crate::peers::hello::{Hello, HelloVerdict, MAX_HELLO_BYTES};
 use crate::peers::net::Net;
 use crate::peers::receive::serve;
-use crate::trust::rotation::PROOF_BYTES;
+use crate::trust::rotation::{MAX_PROOFS, PROOF_BYTES};
 use crate::trust::tls::peer_of;
 
 /// How long a connection that lost the tie-break is still read, in addition to the dial timeout. This preserves
@@ -48,7 +48,7 @@ pub(crate) async fn run_dialler(
         return Ok(peer);
     };
     ours.last_seen = last_seen;
-    ours.proof = rotation_proof(net, &quic);
+    ours.proofs = rotation_proofs(net, &quic);
     send.write_all(&ours.encode()).await.map_err(|error| from_write_error(addr, error))?;
     let _ = send.finish();
     let response =
@@ -89,17 +89,18 @@ pub(crate) async fn run_dialler(
     }
 }
 
-/// Returns this node's proof of the rotation secret for this connection, if the token has been rotated.
-fn rotation_proof(net: &Net, quic: &quinn::Connection) -> Option<[u8; PROOF_BYTES]> {
-    let secret = locked(&net.peers).rotation_secret().cloned();
-    secret?.prove(quic, net.me)
+/// Returns this node's proofs of the rotation secrets for this connection. There are none if the token was never rotated.
+fn rotation_proofs(net: &Net, quic: &quinn::Connection) -> Vec<[u8; PROOF_BYTES]> {
+    let secrets: Vec<_> = locked(&net.peers).known_secrets().take(MAX_PROOFS).cloned().collect();
+    secrets.iter().filter_map(|secret| secret.prove(quic, net.me)).collect()
 }
 
 /// Returns whether the peer is a member or knows the current token.
 fn is_admitted(net: &Net, quic: &quinn::Connection, peer: NodeId, theirs: &Hello) -> bool {
     let secret = locked(&net.peers).rotation_secret().cloned();
-    let has_proof =
-        secret.zip(theirs.proof).is_some_and(|(s, proof)| s.verify_proof(quic, peer, &proof));
+    let has_proof = secret.is_some_and(|secret| {
+        theirs.proofs.iter().any(|proof| secret.verify_proof(quic, peer, proof))
+    });
     locked(&net.peers).record_proof(peer, has_proof)
 }
 
@@ -171,7 +172,7 @@ pub(crate) async fn run_acceptor(
     quic.set_max_concurrent_bi_streams(VarInt::from_u32(0));
     let mut ours = net.hello();
     ours.nonce = theirs.nonce;
-    ours.proof = rotation_proof(net, &quic);
+    ours.proofs = rotation_proofs(net, &quic);
     ours.verdict = decide_verdict(net, &quic, peer, &theirs, &ours);
     if ours.verdict == HelloVerdict::Accepted {
         let info = ConnectionInfo {

@@ -107,6 +107,11 @@ impl Peer {
         known.get(self.failures as usize % known.len().max(1)).copied()
     }
 
+    /// The live connection, and the retired one that would replace it.
+    fn connections(&self) -> impl Iterator<Item = Arc<Connection>> {
+        self.live.iter().chain(&self.retired).cloned()
+    }
+
     fn is_retained(&self, now: Instant) -> bool {
         self.desired.is_some() || self.gossiped.is_some_and(|(_, at)| now < at + GRACE)
     }
@@ -214,6 +219,11 @@ impl PeerTable {
         self.rotation.as_ref().map(|rotation| &rotation.secret)
     }
 
+    /// Returns the current rotation secret, then the earlier ones.
+    pub(crate) fn known_secrets(&self) -> impl Iterator<Item = &RotationSecret> {
+        self.rotation.iter().flat_map(|it| std::iter::once(&it.secret).chain(&it.earlier))
+    }
+
     /// Records whether a peer proved knowledge of the rotation secret, and returns whether it is admitted.
     pub(crate) fn record_proof(&mut self, node: NodeId, has_proof: bool) -> bool {
         if has_proof {
@@ -229,7 +239,7 @@ impl PeerTable {
         }
         self.rotation = rotation;
         let out = self.map.iter().filter(|(node, _)| !self.is_admitted(**node));
-        out.filter_map(|(_, peer)| peer.live.clone()).collect()
+        out.flat_map(|(_, peer)| peer.connections()).collect()
     }
 
     /// Sets the members to stay connected to. Drops other peers unless they are connected or were recently gossiped.
@@ -267,7 +277,7 @@ impl PeerTable {
         self.map
             .iter()
             .filter(|(node, _)| refused.contains(node))
-            .filter_map(|(_, peer)| peer.live.clone())
+            .flat_map(|(_, peer)| peer.connections())
             .collect()
     }
 

@@ -41,8 +41,8 @@ pub(crate) struct Hello {
     /// The sender's advertised address.
     pub(crate) addr: SocketAddr,
     /// Proof that the sender knows the current [rotation secret](crate::trust::rotation), if there is one. Since
-    /// protocol 7.
-    pub(crate) proof: Option<[u8; PROOF_BYTES]>,
+    /// protocol 7. Since protocol 12, proofs of earlier secrets follow.
+    pub(crate) proofs: Vec<[u8; PROOF_BYTES]>,
 }
 
 /// The acceptor's decision on a connection. Append only.
@@ -131,7 +131,7 @@ impl Hello {
             }
         }
         out.extend_from_slice(&self.addr.port().to_be_bytes());
-        out.extend(self.proof.iter().flatten());
+        out.extend(self.proofs.iter().flatten());
         out
     }
 
@@ -156,7 +156,7 @@ impl Hello {
         };
         let addr = SocketAddr::new(ip, u16::from_be_bytes(take(&mut rest)?));
         let verdict = HelloVerdict::from_code(code, detail);
-        let proof = take(&mut rest).ok();
+        let proofs = std::iter::from_fn(|| take(&mut rest).ok()).collect();
         Ok(Self {
             verdict,
             versions,
@@ -167,7 +167,7 @@ impl Hello {
             nonce,
             last_seen,
             addr,
-            proof,
+            proofs,
         })
     }
 
@@ -205,7 +205,7 @@ mod tests {
             nonce: 6,
             last_seen: 7,
             addr: "10.1.2.3:7946".parse().unwrap(),
-            proof: None,
+            proofs: Vec::new(),
         }
     }
 
@@ -225,7 +225,9 @@ mod tests {
         let mut ipv6 = sample();
         ipv6.addr = "[fd00::7]:1".parse().unwrap();
         let mut with_proof = sample();
-        with_proof.proof = Some([7; PROOF_BYTES]);
+        with_proof.addr = ipv6.addr;
+        with_proof.proofs = vec![[7; PROOF_BYTES]; crate::trust::rotation::MAX_PROOFS];
+        assert!(with_proof.encode().len() <= MAX_HELLO_BYTES);
         for hello in [sample(), ipv6, with_proof] {
             let mut bytes = hello.encode();
             assert_eq!(Hello::decode(&bytes), Ok(hello.clone()));

@@ -92,7 +92,7 @@ impl Net {
             nonce: 0,
             last_seen: 0,
             addr: self.advertised,
-            proof: None,
+            proofs: Vec::new(),
         }
     }
 

@@ -61,7 +61,7 @@ impl Rogue {
             nonce: 1,
             last_seen: 0,
             addr: endpoint.local_addr().unwrap(),
-            proof: None,
+            proofs: Vec::new(),
         };
         Self { endpoint, id: key.id(), hello }
     }

@@ -45,7 +45,7 @@ pub enum KeyError {
     )]
     Write { path: PathBuf, source: io::Error },
     #[error(
-        "{path} is corrupt: it is not an Ed25519 key in PKCS#8 format. Restore it from a backup, or remove it to start as a new node (the cluster will then list the old node as down)"
+        "{path} is corrupt: it is not an Ed25519 key in PKCS#8 format. Restore it from a backup, or remove it and store.redb to start as a new node (the cluster will then list the old node as down)"
     )]
     Corrupt { path: PathBuf },
     #[error("the system random number generator failed: no key was generated")]
@@ -82,15 +82,24 @@ impl NodeKey {
     /// # Errors
     /// [`KeyError`]. An unreadable or invalid key file is never replaced.
     pub fn load_or_create(data_dir: &Path) -> Result<Self, KeyError> {
+        if let Some(key) = Self::load(data_dir)? {
+            return Ok(key);
+        }
+        let (key, path) = (Self::generate()?, data_dir.join(KEY_FILE));
+        files::write_atomic(&path, key.pkcs8())
+            .map_err(|source| KeyError::Write { path, source })?;
+        Ok(key)
+    }
+
+    /// Loads the key from `data_dir`. Returns `None` if there is no key file.
+    ///
+    /// # Errors
+    /// The file exists but cannot be read or parsed.
+    pub fn load(data_dir: &Path) -> Result<Option<Self>, KeyError> {
         let path = data_dir.join(KEY_FILE);
         match read_limited(&path) {
-            Ok(bytes) => Self::from_pkcs8(&bytes).ok_or(KeyError::Corrupt { path }),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                let key = Self::generate()?;
-                files::write_atomic(&path, key.pkcs8())
-                    .map_err(|source| KeyError::Write { path, source })?;
-                Ok(key)
-            }
+            Ok(bytes) => Self::from_pkcs8(&bytes).map(Some).ok_or(KeyError::Corrupt { path }),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
             Err(source) => Err(KeyError::Read { path, source }),
         }
     }

@@ -5,6 +5,9 @@
 //! hosts exchange it for the root secret at any member, as with a [ticket](crate::trust::ticket). A peer is admitted if
 //! the records list it as a member, or if its hello proves knowledge of the rotation secret. A new host is thus
 //! admitted before its record has propagated, and a member that was offline during the rotation can still connect.
+//!
+//! A hello also proves knowledge of earlier rotation secrets, so that a new host and a member that has missed the latest
+//! rotations can form a cluster without anyone who knows both.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -17,6 +20,9 @@ use crate::trust::token::{SECRET_BYTES, TokenFileError};
 
 /// The length of the proof in a hello.
 pub(crate) const PROOF_BYTES: usize = 32;
+
+/// The maximum number of proofs in a hello, whose size is limited.
+pub(crate) const MAX_PROOFS: usize = 12;
 
 /// The secret introduced by a token rotation. Redacted in `Debug` output.
 #[derive(Clone, PartialEq, Eq)]
@@ -44,6 +50,19 @@ impl RotationSecret {
 
     pub fn bytes(&self) -> &[u8; SECRET_BYTES] {
         &self.0
+    }
+
+    /// Combines the secrets of concurrent rotations into one that needs all of them. A single secret stays as it is.
+    pub fn combine(secrets: &[Self]) -> Option<Self> {
+        match secrets {
+            [] => None,
+            [only] => Some(only.clone()),
+            several => {
+                let bytes: Vec<u8> = several.iter().flat_map(|secret| secret.0).collect();
+                let key = hmac::Key::new(hmac::HMAC_SHA256, b"shoal concurrent rotations");
+                Self::from_bytes(hmac::sign(&key, &bytes).as_ref())
+            }
+        }
     }
 
     /// Computes a proof that `node` knows the secret, bound to this connection.
@@ -81,5 +100,14 @@ impl RotationSecret {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TokenRotation {
     pub secret: RotationSecret,
+    /// Other secrets that this node proves but does not accept, most useful first.
+    pub earlier: Vec<RotationSecret>,
     pub members: BTreeSet<NodeId>,
+}
+
+impl TokenRotation {
+    /// The state of a host that has just joined and knows no members.
+    pub fn joining(secret: RotationSecret) -> Self {
+        Self { secret, earlier: Vec::new(), members: BTreeSet::new() }
+    }
 }

@@ -307,7 +307,7 @@ async fn old_token_is_rejected_after_rotation() {
     let token = a.token.clone();
     let secret = RotationSecret::generate().unwrap();
     let members = BTreeSet::from([a.id(), b.id()]);
-    let rotation = TokenRotation { secret: secret.clone(), members };
+    let rotation = TokenRotation { members, ..TokenRotation::joining(secret.clone()) };
     a.handle.set_rotation(Some(rotation.clone()));
     b.handle.set_rotation(Some(rotation));
     let mut outsider = setup(&token).seed(&a).start().await;
@@ -319,7 +319,7 @@ async fn old_token_is_rejected_after_rotation() {
     let exchanged = exchanged.exchange(&a.handle.advertised().to_string()).await.unwrap();
     assert!(exchanged == (token.clone(), Some(secret.clone())));
     let mut newcomer = setup(&token).seed(&a);
-    newcomer.rotation = Some(TokenRotation { secret, members: BTreeSet::new() });
+    newcomer.rotation = Some(TokenRotation::joining(secret));
     let mut newcomer = newcomer.start().await;
     let (a_id, new_id) = (a.id(), newcomer.id());
     newcomer.connected(a_id).await;
@@ -329,10 +329,27 @@ async fn old_token_is_rejected_after_rotation() {
 
     // A second rotation excludes the newcomer, which is not in the records yet and lacks the new secret.
     let members = BTreeSet::from([a.id(), b.id()]);
-    a.handle
-        .set_rotation(Some(TokenRotation { secret: RotationSecret::generate().unwrap(), members }));
+    a.handle.set_rotation(Some(TokenRotation {
+        members,
+        ..TokenRotation::joining(RotationSecret::generate().unwrap())
+    }));
     a.wait_until("the newcomer is disconnected", |handle| {
         handle.stats().connections.iter().all(|connection| connection.peer != new_id)
     })
     .await;
+}
+
+/// The two have never met, and no member that knows both is left.
+#[tokio::test]
+async fn new_host_connects_to_a_member_that_missed_a_rotation() {
+    let token = Token::generate().unwrap();
+    let [old, new] = [(); 2].map(|()| RotationSecret::generate().unwrap());
+    let mut late = setup(&token);
+    late.rotation = Some(TokenRotation::joining(old.clone()));
+    let mut late = late.start().await;
+    let mut newcomer = setup(&token).seed(&late);
+    let members = BTreeSet::from([late.id()]);
+    newcomer.rotation = Some(TokenRotation { secret: new, earlier: vec![old], members });
+    let newcomer = newcomer.start().await;
+    late.connected(newcomer.id()).await;
 }

@@ -19,6 +19,7 @@ use node::io::command::{Command, CommandError, Maintenance, Reply};
 use node::io::hosts::HostsInfo;
 use node::query::networks::NetworkInfo;
 use node::query::outages::Outage;
+use node::query::trust::TrustInfo;
 use node::query::volumes::VolumeCatalog;
 use node::spec::files::AssetKind;
 use node::what_if::Snapshot;
@@ -144,6 +145,11 @@ pub trait Backend: Send + Sync + 'static {
     /// The reports of the live members that respond, with their names.
     async fn host_reports(&self) -> Vec<(String, HostReport)> {
         Vec::new()
+    }
+
+    /// Token rotations and revocations.
+    async fn trust(&self) -> TrustInfo {
+        TrustInfo::default()
     }
 
     /// The join token for `shoal up --token`. It is a secret, shown to any client with access to the socket.

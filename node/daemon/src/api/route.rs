@@ -91,6 +91,9 @@ pub(crate) fn router(api: Api) -> Router {
         .route("/shoal/v1/token", get(own::token))
         .route("/shoal/v1/token/rotate", post(own::rotate_token))
         .route("/shoal/v1/token/single-use", post(own::single_use_token))
+        .route("/shoal/v1/trust", get(own::trust::status))
+        .route(own::trust::LOCAL_PATH, get(own::trust::of_this_node))
+        .route("/shoal/v1/members/{id}/approve", post(own::trust::approve))
         .route("/shoal/v1/leave", post(own::leave))
         .route("/shoal/v1/shutdown", post(own::maintenance::shutdown))
         .route("/shoal/v1/restart", post(own::maintenance::restart))
@@ -166,7 +169,7 @@ async fn choose_host(
         *request.uri_mut() = uri;
     }
     strip_version(info, &mut request)?;
-    if request.uri().path() == own::timeline::LOCAL_PATH {
+    if [own::timeline::LOCAL_PATH, own::trust::LOCAL_PATH].contains(&request.uri().path()) {
         return Ok(Routed::Local(request));
     }
     containers::authorize(api, request).await.map(Routed::Local)

@@ -22,6 +22,7 @@ use node::io::command::{Command, CommandError, CommandErrorKind, Maintenance, Re
 use node::io::hosts::HostsInfo;
 use node::query::networks::NetworkInfo;
 use node::query::outages::Outage;
+use node::query::trust::TrustInfo;
 use node::query::volumes::VolumeCatalog;
 use node::spec::files::AssetKind;
 use node::what_if::Snapshot;
@@ -320,6 +321,10 @@ impl Backend for LocalNode {
             Some((member.name, self.reporter().report(frozen).await))
         });
         join_all(queries).await.into_iter().flatten().collect()
+    }
+
+    async fn trust(&self) -> TrustInfo {
+        self.read(Node::trust).await.unwrap_or_default()
     }
 
     fn token(&self) -> String {

@@ -23,6 +23,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::{debug, error, info, warn};
 
 use super::ExitReason;
+use super::join_secrets::JoinSecrets;
 use super::local_status::LocalStatus;
 use super::switch::{Destination, LoopExit};
 use crate::clock::Clocks;
@@ -31,7 +32,6 @@ use crate::images::Images;
 use crate::metrics::{Gauges, HostLoad, QueueLengths};
 use crate::runtime::{Report, Runtime};
 use crate::store::Store;
-use crate::vault::{ENTRY, Vault};
 use crate::volumes::SharedStatus;
 
 /// Retry interval after a new incarnation could not be stored.
@@ -92,7 +92,7 @@ pub(crate) struct CoreLoop {
     pub(crate) volume_status: SharedStatus,
     pub(crate) gauges: Gauges,
     pub(super) reporter: super::host_report::Reporter,
-    pub(crate) vault: Arc<Vault>,
+    pub(super) join_secrets: JoinSecrets,
     /// The tokio runtime for container work, which must not run on this thread.
     pub(crate) work: Handle,
     pub(crate) stop: CancellationToken,
@@ -400,9 +400,8 @@ impl CoreLoop {
                 }
                 Effect::Peers(peers) => self.gossip.set_peers(peers),
                 Effect::Refuse(nodes) => self.gossip.set_refused(nodes.into_iter().collect()),
-                Effect::JoinPolicy(entry) => {
-                    let entry = entry.and_then(|entry| decrypt_entry(&self.vault, entry));
-                    self.gossip.set_rotation(entry);
+                Effect::JoinPolicy(policy) => {
+                    self.gossip.set_rotation(self.join_secrets.rotation(policy));
                 }
                 Effect::Runtime { id, action } => {
                     let _runtime_guard = self.work.enter();
@@ -460,23 +459,6 @@ impl CoreLoop {
             .record(&notice, self.clocks.now().wall);
         // Having no subscribers is not an error.
         let _ = self.notices.send(notice);
-    }
-}
-
-/// Decrypts the admission settings in the records for the gossip layer.
-pub(super) fn decrypt_entry(
-    vault: &Vault,
-    entry: node::io::JoinPolicy,
-) -> Option<gossip::TokenRotation> {
-    match vault.decrypt(ENTRY, &entry.secret) {
-        Ok(secret) => {
-            let secret = gossip::RotationSecret::from_bytes(&secret)?;
-            Some(gossip::TokenRotation { secret, members: entry.members })
-        }
-        Err(error) => {
-            error!(%error, "cannot decrypt the rotated join token: new hosts cannot join through this node");
-            None
-        }
     }
 }
 

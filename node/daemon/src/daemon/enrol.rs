@@ -1,11 +1,13 @@
 //! Determines this node's cluster from the stored token, the configured token, or a newly generated one.
 
 use gossip::trust::ticket::JoinSecrets;
+use gossip::trust::token::TOKEN_FILE;
 use gossip::{
     KeySigner, NodeKey, RotationSecret, Signer, Ticket, Token, TokenError, TokenFileError,
 };
 use membership::fact::SignedFact;
-use node::Sign;
+use membership::record::{Kind, Record};
+use node::{Admission, AdmissionBody, Sign};
 
 use crate::settings::Settings;
 use crate::store::{Store, WriteError};
@@ -59,7 +61,12 @@ pub(crate) async fn redeem_ticket(
 /// Returns the cluster token. The stored token is authoritative, and a configured one must match it. A node with
 /// neither, and no member to join, creates a new cluster. The second value is the entry secret, which a node that
 /// joined with a rotated token needs until it has the records.
-pub(crate) async fn token(settings: &Settings, store: &Store) -> Result<JoinSecrets, EnrolError> {
+pub(crate) async fn token(
+    settings: &Settings,
+    store: &Store,
+    records: &[Record],
+) -> Result<JoinSecrets, EnrolError> {
+    restore_token_file(settings, records).await?;
     let stored = Token::load(&settings.data_dir)?;
     let given = match settings.token.as_ref().map(|token| token.reveal()) {
         // The single-use token was consumed at the node's first start.
@@ -90,6 +97,22 @@ pub(crate) async fn token(settings: &Settings, store: &Store) -> Result<JoinSecr
     };
     let entry_secret = store.meta(ENTRY).await?;
     Ok((token, entry_secret.as_deref().and_then(RotationSecret::from_bytes)))
+}
+
+/// Replaces a rotated token in the token file with the cluster's first token, which any member returns for it. An
+/// operator restores a lost file with the output of `shoal token`.
+async fn restore_token_file(settings: &Settings, records: &[Record]) -> Result<(), EnrolError> {
+    let bytes = std::fs::read(settings.data_dir.join(TOKEN_FILE)).unwrap_or_default();
+    let Some(text) = files::decode(&bytes).ok().filter(|it| Ticket::has_ticket_prefix(it)) else {
+        return Ok(());
+    };
+    let admissions = records.iter().filter(|record| record.key.kind == Kind::Admission);
+    let recorded = admissions
+        .filter_map(|it| serde_json::from_slice::<AdmissionBody>(it.body.as_deref()?).ok())
+        .filter(|admission| admission.state == Admission::Admitted)
+        .map(|admission| admission.addr.to_string());
+    let members: Vec<String> = settings.join.iter().cloned().chain(recorded).collect();
+    Ok(redeem_ticket(&text, &members).await?.0.store(&settings.data_dir)?)
 }
 
 /// Stores the entry secret of the rotated token with which the node joins; empty if the token was never rotated.

@@ -1,6 +1,5 @@
 //! Loads the node's key, join token and records, and connects to the cluster with them.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use gossip::{Config, GossipEvent, GossipHandle, NodeKey, Token, TokenRotation};
@@ -11,8 +10,9 @@ use tracing::warn;
 use zeroize::Zeroizing;
 
 use super::core_thread::CoreThread;
+use super::join_secrets::JoinSecrets;
 use super::profile::gossip_timing;
-use super::{Daemon, RunError, core_loop, enrol, switch};
+use super::{Daemon, RunError, enrol, switch};
 use crate::clock::wall_now;
 use crate::owner::Owner;
 use crate::vault::Vault;
@@ -23,6 +23,7 @@ pub(super) struct Identity {
     pub(super) token: Token,
     pub(super) incarnation: Incarnation,
     pub(super) vault: Arc<Vault>,
+    pub(super) join_secrets: JoinSecrets,
     rotation: Option<TokenRotation>,
 }
 
@@ -31,22 +32,20 @@ impl Identity {
     pub(super) async fn load(daemon: &Daemon) -> Result<(Self, Vec<Record>), RunError> {
         let Daemon { settings, store, .. } = daemon;
         let dir = &settings.data_dir;
-        let key = NodeKey::load_or_create(dir)
-            .map_err(|source| RunError::Key { dir: dir.clone(), source })?;
-        let (token, given) = enrol::token(settings, store).await?;
+        let key = daemon.key.clone();
         let read = |source| RunError::Read { dir: dir.clone(), source };
         let (records, damaged) = store.load_records().await.map_err(read)?;
         for record in &damaged {
             warn!(key = ?record.key, reason = %record.reason, "a stored record is unusable; it will be replaced by a valid copy from another node");
         }
+        let (token, joined_with) = enrol::token(settings, store, &records).await?;
         let incarnation =
             store.next_incarnation(wall_now()).await.map_err(RunError::Incarnation)?;
         let vault = Arc::new(Vault::new(&Zeroizing::new(token.secrets_key())));
         // Enforce the rotated token from the start: a holder of an old token may be waiting for a member to restart.
-        let stored = node::join_policy_of(records.iter())
-            .and_then(|policy| core_loop::decrypt_entry(&vault, policy));
-        let joining = given.map(|secret| TokenRotation { secret, members: BTreeSet::new() });
-        Ok((Self { key, token, incarnation, vault, rotation: stored.or(joining) }, records))
+        let join_secrets = JoinSecrets { vault: Arc::clone(&vault), joined_with };
+        let rotation = join_secrets.rotation(node::join_policy_of(records.iter()));
+        Ok((Self { key, token, incarnation, vault, join_secrets, rotation }, records))
     }
 
     pub(super) fn owner(&self) -> Owner {

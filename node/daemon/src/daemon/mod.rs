@@ -21,6 +21,7 @@ mod engine_labels;
 mod enrol;
 mod host_report;
 mod identity;
+mod join_secrets;
 mod local_status;
 mod networking;
 mod peer_rpc;
@@ -34,8 +35,11 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
+use gossip::NodeKey;
+use gossip::trust::identity::KEY_FILE;
 use tokio_util::sync::CancellationToken;
 use tracing::warn;
+use zeroize::Zeroizing;
 
 pub use backend::LocalNode;
 pub use enrol::EnrolError;
@@ -45,7 +49,7 @@ use crate::docker_client::DockerClient;
 use crate::network::http;
 use crate::runtime::HostError;
 use crate::settings::Settings;
-use crate::store::{OpenError, Store, WriteError};
+use crate::store::{DataDirectory, OpenError, STORE_FILE, Store, WriteError};
 use startup::RunningNode;
 use switch::LoopExit;
 
@@ -127,9 +131,43 @@ struct Daemon {
     settings: Settings,
     /// The advertised address at process start.
     first_address: IpAddr,
+    key: NodeKey,
     store: Arc<Store>,
     docker: DockerClient,
     stop: CancellationToken,
+}
+
+/// Opens the store with the node's key, and replaces both on a clone.
+async fn open_data_directory(settings: &mut Settings) -> Result<(NodeKey, Store), RunError> {
+    let dir = settings.data_dir.clone();
+    let open = || {
+        let directory = DataDirectory::lock(&dir)?;
+        let key =
+            NodeKey::load(&dir).map_err(|source| RunError::Key { dir: dir.clone(), source })?;
+        let key = match key {
+            Some(key) => key,
+            None => {
+                directory.check_needs_no_key()?;
+                NodeKey::load_or_create(&dir)
+                    .map_err(|source| RunError::Key { dir: dir.clone(), source })?
+            }
+        };
+        let store = Store::open_in(directory, &Zeroizing::new(key.derive("store")))?;
+        Ok::<_, RunError>((key, store))
+    };
+    let (key, store) = open()?;
+    let Some(destination) = switch::redeem_for_clone(settings, &store, key.id()).await? else {
+        return Ok((key, store));
+    };
+    drop(store);
+    // The store goes first, because it cannot be opened without its key.
+    for file in [STORE_FILE, KEY_FILE] {
+        std::fs::remove_file(dir.join(file))
+            .map_err(|error| RunError::Move { dir: dir.clone(), reason: error.to_string() })?;
+    }
+    let (key, store) = open()?;
+    switch::apply(destination, settings, &store).await?;
+    Ok((key, store))
 }
 
 async fn run_until_exit(
@@ -138,10 +176,10 @@ async fn run_until_exit(
     ready: Ready,
 ) -> Result<ExitReason, RunError> {
     settings.token_warnings.iter().for_each(|text| warn!("{text}"));
-    let store = Arc::new(Store::open(&settings.data_dir)?);
-    switch::replace_unused_identity(&mut settings, &store).await?;
+    let (key, store) = open_data_directory(&mut settings).await?;
+    let store = Arc::new(store);
     let (first_address, docker) = (settings.advertise.ip(), DockerClient::new(&settings.docker));
-    let mut daemon = Daemon { settings, first_address, store, docker, stop };
+    let mut daemon = Daemon { settings, first_address, key, store, docker, stop };
     // The API socket also outlives a restart, so that clients that connect in between only wait.
     let mut socket = None;
     let mut ready = Some(ready);

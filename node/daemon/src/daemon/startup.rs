@@ -78,7 +78,7 @@ impl RunningNode {
 
         let (owner, profile) =
             (identity.owner(), member_profile(settings, &host, runtime.name(), &gossip));
-        let Identity { key, token, incarnation, vault, .. } = identity;
+        let Identity { key, token, incarnation, vault, join_secrets, .. } = identity;
         info!(node = %owner.node, name = %profile.name, addr = %profile.addr, incarnation = incarnation.0, "starting");
         let local_status = Arc::new(Mutex::new(LocalStatus::new(settings, &profile)));
         let init = NodeInit {
@@ -141,7 +141,7 @@ impl RunningNode {
             volume_status: local.volume_status.clone(),
             gauges: local.gauges.clone(),
             reporter: local.reporter(),
-            vault: Arc::clone(&local.vault),
+            join_secrets,
             work: Handle::current(),
             stop: stop.clone(),
         };

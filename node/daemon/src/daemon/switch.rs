@@ -6,7 +6,7 @@
 //! old cluster's records are dropped, the new token replaces the old one, and the node restarts on the same store and
 //! API socket. API clients wait briefly in the meantime.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 use std::sync::Arc;
@@ -16,7 +16,7 @@ use gossip::{
     Config, Gossip, GossipEvent, NodeKey, RotationSecret, StartError, Ticket, Token,
     TokenFileError, TokenRotation,
 };
-use membership::id::CellId;
+use membership::id::{CellId, NodeId};
 use membership::record::Record;
 use node::io::answers::Availability;
 use node::io::command::{CommandError, CommandErrorKind};
@@ -151,10 +151,7 @@ impl ClusterJoiner {
             advertise: self.settings.advertise,
             seeds: destination.seeds.clone(),
             profile: gossip_timing(self.settings.profile),
-            rotation: destination
-                .entry
-                .clone()
-                .map(|secret| TokenRotation { secret, members: BTreeSet::new() }),
+            rotation: destination.entry.clone().map(TokenRotation::joining),
         };
         let started = Gossip::start(config).await;
         let (gossip, mut reports) = started.map_err(|error| failed(error.to_string()))?;
@@ -241,38 +238,37 @@ pub(super) async fn apply(
 /// package starts shoal, so the image contains a single-node cluster whose key all clones share. A data directory that
 /// was ever used is left alone.
 ///
+/// Returns the cluster to switch to, with a new key and store.
+///
 /// # Errors
-/// The data directory cannot be read or written.
-pub(super) async fn replace_unused_identity(
-    settings: &mut Settings,
+/// The store cannot be read.
+pub(super) async fn redeem_for_clone(
+    settings: &Settings,
     store: &Store,
-) -> Result<(), RunError> {
+    me: NodeId,
+) -> Result<Option<Destination>, RunError> {
     let ticket = settings.token.as_ref().map(|token| token.reveal());
-    let Some(ticket) = ticket.filter(|text| Ticket::has_ticket_prefix(text)) else { return Ok(()) };
+    let Some(ticket) = ticket.filter(|text| Ticket::has_ticket_prefix(text)) else {
+        return Ok(None);
+    };
     let dir = settings.data_dir.clone();
-    let Ok(Some(stored)) = Token::load(&dir) else { return Ok(()) };
-    let me = NodeKey::load_or_create(&dir)
-        .map_err(|source| RunError::Key { dir: dir.clone(), source })?
-        .id();
+    let Ok(Some(stored)) = Token::load(&dir) else { return Ok(None) };
     let loaded = store.load_records().await;
-    let (records, damaged) =
-        loaded.map_err(|source| RunError::Read { dir: dir.clone(), source })?;
+    let (records, damaged) = loaded.map_err(|source| RunError::Read { dir, source })?;
     let is_own = |record: &Record| record.writer == me && record.key.id == me.0;
     if !damaged.is_empty() || !records.iter().all(is_own) {
-        return Ok(());
+        return Ok(None);
     }
     match enrol::redeem_ticket(ticket, &settings.join).await {
         Ok((token, entry)) if token.cluster() != stored.cluster() => {
-            std::fs::remove_file(dir.join(gossip::trust::identity::KEY_FILE))
-                .map_err(|error| RunError::Move { dir, reason: error.to_string() })?;
             let seeds = settings.join.clone();
-            apply(Destination { token, entry, seeds, records: Vec::new() }, settings, store).await
+            Ok(Some(Destination { token, entry, seeds, records: Vec::new() }))
         }
-        Ok(_) => Ok(()),
+        Ok(_) => Ok(None),
         // This node may have used the ticket itself, and left that cluster since.
         Err(error) => {
             warn!(%error, "the configured single-use join token was not accepted; this node keeps its identity");
-            Ok(())
+            Ok(None)
         }
     }
 }

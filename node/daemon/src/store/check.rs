@@ -8,7 +8,7 @@ use std::path::Path;
 use redb::{Builder, ReadableDatabase, TableError};
 
 use super::OpenError;
-use super::format::{COUNTERS, FORMAT, FORMAT_COUNTER};
+use super::format::{COUNTERS, FORMAT, FORMAT_COUNTER, KEY_COUNTER, PLAIN_FORMAT};
 use super::overlay::Overlay;
 
 /// The first bytes of every redb file (docs/design.md in redb).
@@ -17,9 +17,11 @@ const MAGIC: [u8; 9] = [b'r', b'e', b'd', b'b', 0x1A, 0x0A, 0xA9, 0x0D, 0x0A];
 /// redb's cache size during the check.
 const CHECK_CACHE_BYTES: usize = 2 * 1024 * 1024;
 
+/// Returns the fingerprint of the store's key, or `None` if the store is not encrypted.
+///
 /// # Errors
 /// [`OpenError`] when the file must not be opened for writing.
-pub(super) fn check(path: &Path) -> Result<(), OpenError> {
+pub(super) fn check(path: &Path) -> Result<Option<u64>, OpenError> {
     let unreadable = |e: std::io::Error| OpenError::from_io(path, "read", &e);
     let mut file = File::open(path).map_err(unreadable)?;
     if !file.metadata().map_err(unreadable)?.is_file() {
@@ -46,7 +48,7 @@ pub(super) fn check(path: &Path) -> Result<(), OpenError> {
     verdict.unwrap_or_else(|_| Err(damaged(path, "reading it failed an internal check".into())))
 }
 
-fn verify(path: &Path, overlay: Overlay) -> Result<(), OpenError> {
+fn verify(path: &Path, overlay: Overlay) -> Result<Option<u64>, OpenError> {
     let to_error = |e: redb::Error| match e {
         redb::Error::Io(io)
             if io.kind() != std::io::ErrorKind::InvalidData
@@ -62,16 +64,15 @@ fn verify(path: &Path, overlay: Overlay) -> Result<(), OpenError> {
         .create_with_backend(overlay)
         .map_err(|e| to_error(e.into()))?;
     let transaction = database.begin_read().map_err(|e| to_error(e.into()))?;
-    let found = match transaction.open_table(COUNTERS) {
-        Ok(counters) => {
-            counters.get(FORMAT_COUNTER).map_err(|e| to_error(e.into()))?.map(|v| v.value())
-        }
-        Err(TableError::Storage(error)) => return Err(to_error(error.into())),
-        Err(_) => None,
+    let counter = |name| match transaction.open_table(COUNTERS) {
+        Ok(counters) => Ok(counters.get(name).map_err(|e| to_error(e.into()))?.map(|v| v.value())),
+        Err(TableError::Storage(error)) => Err(to_error(error.into())),
+        Err(_) => Ok(None),
     };
     let path = path.to_owned();
-    match found {
-        Some(FORMAT) => Ok(()),
+    match counter(FORMAT_COUNTER)? {
+        Some(FORMAT) => Ok(Some(counter(KEY_COUNTER)?.unwrap_or_default())),
+        Some(PLAIN_FORMAT) => Ok(None),
         Some(found) if found > FORMAT => Err(OpenError::NewerFormat { path, found, known: FORMAT }),
         Some(found) => Err(OpenError::OlderFormat { path, found, known: FORMAT }),
         None => {

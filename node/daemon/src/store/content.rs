@@ -10,7 +10,10 @@ use std::path::Path;
 use files::AtomicFile;
 use redb::{Builder, Database, ReadableDatabase, ReadableTable};
 
-use super::format::{COUNTERS, FORMAT, FORMAT_COUNTER, INCARNATION_COUNTER, META, RECORDS, Row};
+use super::cipher::Cipher;
+use super::format::{
+    COUNTERS, FORMAT, FORMAT_COUNTER, INCARNATION_COUNTER, KEY_COUNTER, META, RECORDS, Row,
+};
 use super::open::CACHE_BYTES;
 
 /// A store's contents apart from the records that the core has.
@@ -18,6 +21,8 @@ use super::open::CACHE_BYTES;
 pub(super) struct StoreContent {
     /// The daemon's metadata values, by their keys in the file.
     pub(super) meta: BTreeMap<String, Vec<u8>>,
+    /// The fingerprint of the key with which the values are encrypted.
+    pub(super) key: u64,
     /// The last allocated incarnation.
     pub(super) incarnation: Option<u64>,
     /// Records that this version cannot read, by key. They are preserved, because another version may be able to.
@@ -34,7 +39,26 @@ impl StoreContent {
         }
         let counters = transaction.open_table(COUNTERS)?;
         let incarnation = counters.get(INCARNATION_COUNTER)?.map(|number| number.value());
-        Ok(Self { meta, incarnation, unreadable: BTreeMap::new() })
+        let key = counters.get(KEY_COUNTER)?.map_or(0, |number| number.value());
+        Ok(Self { meta, key, incarnation, unreadable: BTreeMap::new() })
+    }
+
+    /// Reads a store without encryption, and returns its content and all its records encrypted.
+    pub(super) fn encrypt(
+        plain: &Database,
+        cipher: &Cipher,
+    ) -> Result<(Self, Vec<Row>), redb::Error> {
+        let mut content = Self { key: cipher.fingerprint, ..Self::read(plain)? };
+        for (name, value) in &mut content.meta {
+            *value = cipher.encrypt(name.as_bytes(), value);
+        }
+        let mut rows = Vec::new();
+        for row in plain.begin_read()?.open_table(RECORDS)?.iter()? {
+            let (key, value) = row?;
+            let value = cipher.encrypt(key.value(), value.value());
+            rows.push(Row { key: key.value().to_vec(), value });
+        }
+        Ok((content, rows))
     }
 
     /// Atomically creates or replaces the store at `path` with this content and `records`. A power failure leaves
@@ -53,6 +77,7 @@ impl StoreContent {
         {
             let mut counters = transaction.open_table(COUNTERS)?;
             counters.insert(FORMAT_COUNTER, FORMAT)?;
+            counters.insert(KEY_COUNTER, self.key)?;
             if let Some(last) = self.incarnation {
                 counters.insert(INCARNATION_COUNTER, last)?;
             }

@@ -18,6 +18,10 @@ pub enum OpenError {
     )]
     InUse { dir: PathBuf, pid: Option<u32> },
     #[error(
+        "the store {} is encrypted, and node.key beside it is missing or belongs to another node: nothing was changed. Restore that file from a backup, or: {JOIN_AGAIN}", path.display()
+    )]
+    OtherKey { path: PathBuf },
+    #[error(
         "the store {} was written by a newer shoal (format {found}; this version supports {known}): nothing was changed. Start the newer shoal again, or: {JOIN_AGAIN}", path.display()
     )]
     NewerFormat { path: PathBuf, found: u64, known: u64 },

@@ -2,7 +2,8 @@
 //!
 //! A record's key is its kind (one byte) and its id (16 bytes, big endian). Each value starts with the first 16 bytes
 //! of the SHA-256 of the rest. redb's page checksums detect torn pages; this checksum detects a value that was altered
-//! in any other way. The rest is the wire encoding, with its own tag and version.
+//! in any other way. The rest is the wire encoding, with its own tag and version. Since format 2, each value of the
+//! tables `records` and `meta` is then [encrypted](super::cipher).
 
 use membership::record::{Key, Kind, Record};
 use membership::wire;
@@ -12,13 +13,16 @@ use sha2::{Digest, Sha256};
 use super::{DamagedRecord, WriteError};
 
 /// The store's format version. Higher versions are rejected.
-pub const FORMAT: u64 = 1;
+pub const FORMAT: u64 = 2;
+/// The format without encryption, which is migrated when it is opened.
+pub(super) const PLAIN_FORMAT: u64 = 1;
 
 pub(super) const RECORDS: TableDefinition<'static, &[u8], &[u8]> = TableDefinition::new("records");
 pub(super) const META: TableDefinition<'static, &str, &[u8]> = TableDefinition::new("meta");
 pub(super) const COUNTERS: TableDefinition<'static, &str, u64> = TableDefinition::new("counters");
 
 pub(super) const FORMAT_COUNTER: &str = "format";
+pub(super) const KEY_COUNTER: &str = "key";
 pub(super) const INCARNATION_COUNTER: &str = "incarnation";
 
 /// Maximum size of a metadata value.
@@ -120,7 +124,15 @@ pub(super) fn record_row(record: &Record) -> Result<Row, WriteError> {
     Ok(Row { key: key_bytes(record.key), value: with_checksum(&encoded) })
 }
 
-pub(super) fn read_record(key: &[u8], value: &[u8]) -> Result<Record, DamagedRecord> {
+/// Reads a row whose value is `None` if it could not be decrypted.
+pub(super) fn read_decrypted(key: &[u8], value: Option<Vec<u8>>) -> Result<Record, DamagedRecord> {
+    let reason = "its checksum does not match";
+    let value =
+        value.ok_or_else(|| DamagedRecord { key: parse_key(key), reason: reason.into() })?;
+    read_record(key, &value)
+}
+
+fn read_record(key: &[u8], value: &[u8]) -> Result<Record, DamagedRecord> {
     let parsed = parse_key(key);
     let damaged = |reason: String| DamagedRecord { key: parsed, reason };
     let encoded = verify_checksum(value).map_err(damaged)?;

@@ -14,6 +14,7 @@
 //!
 //! ```text
 //! check.rs    verifies every page through overlay.rs before the file is opened for writing
+//! cipher.rs   encrypts the values
 //! content.rs  writes a complete store to a new file
 //! format.rs   on-disk tables, keys and values
 //! header.rs   rolls back a failed commit
@@ -29,6 +30,7 @@ use membership::time::Wall;
 use tokio::sync::{mpsc, oneshot, watch};
 
 mod check;
+mod cipher;
 mod content;
 mod error;
 mod format;
@@ -42,6 +44,9 @@ mod tests;
 
 pub use error::{OpenError, WriteError};
 pub use format::FORMAT;
+pub use open::{DataDirectory, STORE_FILE};
+
+use cipher::Cipher;
 
 /// Capacity of the write queue. Callers wait when it is full.
 pub const WRITE_QUEUE: usize = 256;
@@ -61,26 +66,42 @@ pub struct Store {
     queue: Option<mpsc::Sender<writer::Request>>,
     thread: Option<std::thread::JoinHandle<()>>,
     dir: PathBuf,
+    cipher: Cipher,
     failed: watch::Receiver<bool>,
 }
 
 impl Store {
-    /// Opens the store in `dir`, or creates it. Reads the whole file once. This blocks, so call it before the core loop
-    /// starts.
+    /// Opens the store in the directory with `key`, or creates it. Reads the whole file once. This blocks, so call it
+    /// before the core loop starts.
     ///
     /// # Errors
-    /// [`OpenError`]; nothing in `dir` was changed, except that a missing directory may have been created.
-    pub fn open(dir: &Path) -> Result<Self, OpenError> {
-        let (database, path, lock) = open::open(dir)?;
+    /// [`OpenError`]; nothing in the directory was changed.
+    pub fn open_in(directory: DataDirectory, key: &[u8; 32]) -> Result<Self, OpenError> {
+        let (dir, cipher) = (directory.dir.clone(), Cipher::new(key));
+        let (database, path) = directory.open(&cipher)?;
         let (failing, failed) = watch::channel(false);
-        let writer = writer::Writer::new(database, path.clone(), lock, failing)
-            .map_err(|e| OpenError::from_redb(&path, "read", e))?;
+        let writer =
+            writer::Writer::new(database, path.clone(), cipher.clone(), directory, failing)
+                .map_err(|e| OpenError::from_redb(&path, "read", e))?;
         let (queue, requests) = mpsc::channel(WRITE_QUEUE);
         let thread = std::thread::Builder::new()
             .name("shoal-store".into())
             .spawn(move || writer.run(requests))
-            .map_err(|e| OpenError::from_io(dir, "start a thread for", &e))?;
-        Ok(Self { queue: Some(queue), thread: Some(thread), dir: dir.to_owned(), failed })
+            .map_err(|e| OpenError::from_io(&dir, "start a thread for", &e))?;
+        Ok(Self { queue: Some(queue), thread: Some(thread), dir, cipher, failed })
+    }
+
+    #[cfg(test)]
+    fn open(dir: &Path) -> Result<Self, OpenError> {
+        Self::open_in(DataDirectory::lock(dir)?, &tests::KEY)
+    }
+
+    fn encrypt_rows(&self, records: &[Record]) -> Result<Vec<format::Row>, WriteError> {
+        let encrypt = |record| {
+            let format::Row { key, value } = format::record_row(record)?;
+            Ok(format::Row { value: self.cipher.encrypt(&key, &value), key })
+        };
+        records.iter().map(encrypt).collect()
     }
 
     /// Loads all readable records, and lists the unreadable ones.
@@ -98,7 +119,7 @@ impl Store {
     /// [`WriteError`] indicates whether the disk or a record caused the failure. Existing data is intact. After a disk
     /// failure nothing is stored until [`Store::rewrite`] succeeds.
     pub async fn put(&self, records: Vec<Record>) -> Result<(), WriteError> {
-        let rows = records.iter().map(format::record_row).collect::<Result<Vec<_>, _>>()?;
+        let rows = self.encrypt_rows(&records)?;
         self.write(writer::Change::Records(rows)).await.map(drop)
     }
 
@@ -108,7 +129,7 @@ impl Store {
     /// # Errors
     /// Same as [`Store::put`]. Existing data stays on disk, and the call can be retried.
     pub async fn rewrite(&self, records: Vec<Record>) -> Result<(), WriteError> {
-        let rows = records.iter().map(format::record_row).collect::<Result<Vec<_>, _>>()?;
+        let rows = self.encrypt_rows(&records)?;
         self.call(|reply| writer::Request::Rewrite { rows, reply }).await
     }
 
@@ -123,7 +144,7 @@ impl Store {
     /// # Errors
     /// Same as [`Store::put`].
     pub async fn purge(&self, records: Vec<Record>) -> Result<(), WriteError> {
-        let rows = records.iter().map(format::record_row).collect::<Result<Vec<_>, _>>()?;
+        let rows = self.encrypt_rows(&records)?;
         self.write(writer::Change::Purge(rows)).await.map(drop)
     }
 
@@ -142,7 +163,8 @@ impl Store {
     /// Same as [`Store::load_records`].
     pub async fn meta(&self, name: &str) -> Result<Option<Vec<u8>>, WriteError> {
         let name = format::meta_name(name);
-        self.call(|reply| writer::Request::Meta { name, reply }).await
+        let value = self.call(|reply| writer::Request::Meta { name: name.clone(), reply }).await?;
+        Ok(value.and_then(|value| self.cipher.decrypt(name.as_bytes(), &value)))
     }
 
     /// Sets one of the daemon's metadata values, of at most [`format::MAX_META_BYTES`].
@@ -156,7 +178,9 @@ impl Store {
                 reason: format!("{} bytes, at most {}", value.len(), format::MAX_META_BYTES),
             });
         }
-        self.write(writer::Change::Meta(format::meta_name(name), value)).await.map(drop)
+        let name = format::meta_name(name);
+        let value = self.cipher.encrypt(name.as_bytes(), &value);
+        self.write(writer::Change::Meta(name, value)).await.map(drop)
     }
 
     /// The store's directory.

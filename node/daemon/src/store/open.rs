@@ -13,48 +13,78 @@ use redb::{Builder, Database};
 
 use super::OpenError;
 use super::check::check;
+use super::cipher::Cipher;
 use super::content::StoreContent;
 
-pub(super) const STORE_FILE: &str = "store.redb";
+/// The store's file in the data directory.
+pub const STORE_FILE: &str = "store.redb";
 const LOCK_FILE: &str = "lock";
 
 /// redb's cache size. It is small because the core keeps all records in memory.
 pub(super) const CACHE_BYTES: usize = 1024 * 1024;
 
-/// An exclusive lock on the data directory. The kernel releases it when the process exits for any reason.
+/// A data directory under an exclusive lock. The kernel releases the lock when the process exits for any reason.
 #[derive(Debug)]
-pub(super) struct Lock {
-    _file: Flock<File>,
+pub struct DataDirectory {
+    pub(super) dir: PathBuf,
+    _lock: Flock<File>,
 }
 
-/// Opens the store for writing. Returns the database, its path and the directory lock.
-pub(super) fn open(dir: &Path) -> Result<(Database, PathBuf, Lock), OpenError> {
-    DirBuilder::new()
-        .recursive(true)
-        .mode(0o700)
-        .create(dir)
-        .map_err(|e| OpenError::from_io(dir, "create the directory", &e))?;
-    if let Err(error) = restrict(dir) {
-        tracing::warn!(
-            "the data directory {} is accessible to other users: {error}. Give shoal a directory of its own, with mode 0700",
-            dir.display()
-        );
-    }
-    let lock = Lock { _file: lock(dir)? };
-    let path = dir.join(STORE_FILE);
-    match path.symlink_metadata() {
-        Ok(_) => check(&path)?,
-        Err(e) if e.kind() == std::io::ErrorKind::NotFound => {
-            StoreContent::default()
-                .write_atomically(&path, &[])
-                .map_err(|e| OpenError::from_redb(&path, "create", e))?;
+impl DataDirectory {
+    /// Locks the directory, and creates it if it is missing.
+    ///
+    /// # Errors
+    /// The directory cannot be written, or another process has locked it.
+    pub fn lock(dir: &Path) -> Result<Self, OpenError> {
+        DirBuilder::new()
+            .recursive(true)
+            .mode(0o700)
+            .create(dir)
+            .map_err(|e| OpenError::from_io(dir, "create the directory", &e))?;
+        if let Err(error) = restrict(dir) {
+            tracing::warn!(
+                "the data directory {} is accessible to other users: {error}. Give shoal a directory of its own, with mode 0700",
+                dir.display()
+            );
         }
-        Err(e) => return Err(OpenError::from_io(&path, "stat", &e)),
+        Ok(Self { dir: dir.to_owned(), _lock: lock(dir)? })
     }
-    // Remove any temporary file that a power failure left behind.
-    let _ = AtomicFile::remove_stale(&path);
-    let database = open_checked(&path)?;
-    Ok((database, path, lock))
+
+    /// Checks that a new key may be generated.
+    ///
+    /// # Errors
+    /// The directory has an encrypted store, whose key is therefore lost.
+    pub fn check_needs_no_key(&self) -> Result<(), OpenError> {
+        let path = self.dir.join(STORE_FILE);
+        if path.exists() && check(&path)?.is_some() {
+            return Err(OpenError::OtherKey { path });
+        }
+        Ok(())
+    }
+
+    /// Opens the store for writing, and returns the database and its path.
+    pub(super) fn open(&self, cipher: &Cipher) -> Result<(Database, PathBuf), OpenError> {
+        let path = self.dir.join(STORE_FILE);
+        match path.symlink_metadata() {
+            Ok(_) => match check(&path)? {
+                Some(key) if key == cipher.fingerprint => {}
+                Some(_) => return Err(OpenError::OtherKey { path }),
+                // A new file, so that no free page keeps a plain value.
+                None => StoreContent::encrypt(&open_checked(&path)?, cipher)
+                    .and_then(|(content, rows)| content.write_atomically(&path, &rows))
+                    .map_err(|e| OpenError::from_redb(&path, "encrypt", e))?,
+            },
+            Err(e) if e.kind() == std::io::ErrorKind::NotFound => {
+                StoreContent { key: cipher.fingerprint, ..StoreContent::default() }
+                    .write_atomically(&path, &[])
+                    .map_err(|e| OpenError::from_redb(&path, "create", e))?;
+            }
+            Err(e) => return Err(OpenError::from_io(&path, "stat", &e)),
+        }
+        // Remove any temporary file that a power failure left behind.
+        let _ = AtomicFile::remove_stale(&path);
+        Ok((open_checked(&path)?, path))
+    }
 }
 
 /// Restricts an existing directory to its owner, unless it is shared: `--data-dir /tmp` must not lock other users out

@@ -13,10 +13,11 @@ use redb::{Database, ReadableDatabase, ReadableTable};
 use tokio::sync::{mpsc, oneshot, watch};
 use tracing::warn;
 
+use super::cipher::Cipher;
 use super::content::StoreContent;
 use super::format::{self, COUNTERS, INCARNATION_COUNTER, META, RECORDS, Row};
 use super::header::Header;
-use super::open::{Lock, open_checked};
+use super::open::{DataDirectory, open_checked};
 use super::{DamagedRecord, WriteError};
 
 /// Maximum number of changes per transaction. Further ones wait for the next.
@@ -76,19 +77,21 @@ pub(super) struct Writer {
     content: StoreContent,
     /// Whether the file is closed.
     failed: watch::Sender<bool>,
-    _lock: Lock,
+    cipher: Cipher,
+    _lock: DataDirectory,
 }
 
 impl Writer {
     pub(super) fn new(
         database: Database,
         path: PathBuf,
-        lock: Lock,
+        cipher: Cipher,
+        lock: DataDirectory,
         failed: watch::Sender<bool>,
     ) -> Result<Self, redb::Error> {
         let content = StoreContent::read(&database)?;
         let header = Header::of(&path).map_err(redb::Error::Io)?;
-        Ok(Self { database: Ok(database), header, path, content, failed, _lock: lock })
+        Ok(Self { database: Ok(database), header, path, content, failed, cipher, _lock: lock })
     }
 
     /// Serves requests until the queue is closed and empty.
@@ -198,7 +201,7 @@ impl Writer {
 
     fn load_records(&mut self) -> Result<(Vec<Record>, Vec<DamagedRecord>), WriteError> {
         let read = match &self.database {
-            Ok(database) => read_records(database).map_err(|e| self.close(e)),
+            Ok(database) => read_records(database, &self.cipher).map_err(|e| self.close(e)),
             Err(closed) => Err(closed.clone()),
         };
         let (records, damaged, unreadable) = read?;
@@ -254,11 +257,13 @@ type Rows = BTreeMap<Vec<u8>, Vec<u8>>;
 /// Returns the readable records, the errors of the unreadable ones, and the raw rows of the latter.
 fn read_records(
     database: &Database,
+    cipher: &Cipher,
 ) -> Result<(Vec<Record>, Vec<DamagedRecord>, Rows), redb::Error> {
     let (mut records, mut damaged, mut unreadable) = (Vec::new(), Vec::new(), Rows::new());
     for row in database.begin_read()?.open_table(RECORDS)?.iter()? {
         let (key, value) = row?;
-        match format::read_record(key.value(), value.value()) {
+        let plain = cipher.decrypt(key.value(), value.value());
+        match format::read_decrypted(key.value(), plain) {
             Ok(record) => records.push(record),
             Err(error) => {
                 damaged.push(error);

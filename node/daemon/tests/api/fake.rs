@@ -373,7 +373,7 @@ impl World {
                 member.labels = serde_json::from_value(spec["Labels"].clone()).unwrap();
                 Ok(Reply::Done { warnings: Vec::new() })
             }
-            Command::RemoveNode { id, .. } => {
+            Command::RemoveNode { id, .. } | Command::RevokeNode { id, .. } => {
                 self.members.retain(|member| member.id != id);
                 Ok(Reply::Done { warnings: Vec::new() })
             }

@@ -16,6 +16,7 @@ use super::START;
 pub(crate) fn member(number: u128, name: &str, state: MemberState) -> MemberInfo {
     let addr: SocketAddr = format!("10.0.0.{number}:7946").parse().unwrap();
     MemberInfo {
+        is_pending: false,
         id: NodeId(number << 64),
         is_me: number == 1,
         state,

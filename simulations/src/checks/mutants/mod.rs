@@ -80,6 +80,8 @@ pub enum Mutation {
     MovesHealthySlots,
     /// Does not reject removed nodes.
     AcceptsRemovedNodes,
+    /// Keeps admitting hosts with the first token after a rotation.
+    IgnoresTokenRotation,
     /// Keeps its first network config forever.
     KeepsStaleNetworkConfig,
     /// Starts tasks without their addresses.
@@ -303,6 +305,7 @@ impl Mutant {
             (mutation, Effect::Volumes(assignments)) => {
                 Some(Effect::Volumes(volumes::mutate_assignments(mutation, &assignments)))
             }
+            (Mutation::IgnoresTokenRotation, Effect::JoinPolicy(_)) => None,
             (Mutation::AcceptsRemovedNodes, Effect::Refuse(_)) => Some(Effect::Refuse(Vec::new())),
             (Mutation::DiscardsConflicts, Effect::Persist { id, mut records }) => {
                 records.retain(|record| record.key.kind != Kind::Conflict);

@@ -199,6 +199,13 @@ impl Operators {
         )
     }
 
+    /// Removes a node even if it is running, and rotates the join token.
+    pub fn revoke(&mut self, world: &mut World, host: HostIx, id: NodeId) -> CommandNo {
+        let secret = RedactedBytes::new(id.0.to_be_bytes());
+        let command = Command::RevokeNode { id, force: true, secret };
+        self.send(world, host, PendingCommand::RemoveNode { id }, command)
+    }
+
     fn members(world: &World, host: HostIx) -> Vec<MemberInfo> {
         world.hosts[host.i()]
             .process

@@ -60,6 +60,9 @@ pub struct Schedule {
     /// The host that is removed by force after healing, while it is running.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub expelled: Option<u32>,
+    /// The host that is revoked after healing, and then tries to join again.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub revoked: Option<u32>,
     /// When healing begins, relative to the start.
     pub heal_ms: u64,
     #[serde(default)]
@@ -100,6 +103,7 @@ impl Schedule {
             start_fails,
             local_images: SimRng::new(seed, Stream::Images).per_mille(250),
             expelled: None,
+            revoked: None,
             heal_ms,
             steps: Vec::new(),
         };
@@ -211,6 +215,9 @@ impl Schedule {
         run.heal();
         if let Some(host) = self.expelled {
             run.expel(HostIx(host));
+        }
+        if let Some(host) = self.revoked {
+            run.revoke(HostIx(host));
         }
         run.require_autoscaling();
         run.require_liveness();

@@ -9,6 +9,7 @@ use node::io::answers::MemberInfo;
 use node::io::command::{Command, Reply};
 use serde_json::{Value, json};
 
+use crate::api::endpoints::swarm;
 use crate::api::error::ApiError;
 use crate::api::read::field_names::canonicalize;
 use crate::api::read::filters::Params;
@@ -27,7 +28,9 @@ pub(crate) async fn list(
         filters.any("id", |id| view.id.to_string().starts_with(id))
             && filters.any("name", |name| view.name.starts_with(name))
             && filters.any("role", |value| value == role(view))
-            && filters.any("membership", |membership| membership == "accepted")
+            && filters.any("membership", |value| {
+                value == if view.is_pending { "pending" } else { "accepted" }
+            })
             && filters.labels("node.label", |name| view.labels.get(name).map(String::as_str))
             && filters.labels("label", |name| engine_label(view, name))
     });
@@ -95,7 +98,7 @@ fn check(spec: &mut Value) -> Result<(), ApiError> {
     }
 }
 
-/// With `force`, a running node other than this one is removed too.
+/// With `force`, a running node other than this one is removed too. That rotates the join token, as does `revoke`.
 pub(crate) async fn remove(
     State(api): State<Api>,
     Path(reference): Path<String>,
@@ -109,12 +112,20 @@ pub(crate) async fn remove(
             view.name
         )));
     }
+    let (id, revokes) = (view.id, params.flag("revoke") || view.state.holds_claims());
+    let command = if revokes {
+        Command::RevokeNode { id, force, secret: swarm::new_token(&api)? }
+    } else {
+        Command::RemoveNode { id, force }
+    };
+    let Reply::Done { warnings } = api.backend.command(command).await? else {
+        return Ok(StatusCode::OK.into_response());
+    };
     // Docker responds without a body, and its client ignores one.
-    Ok(match api.backend.command(Command::RemoveNode { id: view.id, force }).await? {
-        Reply::Done { warnings } if !warnings.is_empty() => {
-            Json(json!({ "Warnings": warnings })).into_response()
-        }
-        _ => StatusCode::OK.into_response(),
+    Ok(if revokes || !warnings.is_empty() {
+        Json(json!({ "Warnings": warnings, "Revoked": revokes })).into_response()
+    } else {
+        StatusCode::OK.into_response()
     })
 }
 

@@ -7,7 +7,8 @@ use axum::http::{HeaderMap, StatusCode};
 use gossip::trust::token::MANAGER_SUFFIX;
 use node::desired::pools::{self, SubnetPools};
 use node::io::answers::Availability;
-use node::io::command::Command;
+use node::io::command::{Command, Reply};
+use node::spec::files::RedactedBytes;
 use serde_json::{Value, json};
 
 use crate::api::error::ApiError;
@@ -184,13 +185,15 @@ pub(crate) async fn update(
 }
 
 /// Rotates the join token, which invalidates the previous one.
-pub(crate) async fn rotate_token(api: &Api) -> Result<(), ApiError> {
+pub(crate) async fn rotate_token(api: &Api) -> Result<Reply, ApiError> {
+    Ok(api.backend.command(Command::ChangeToken { secret: new_token(api)? }).await?)
+}
+
+/// Generates and encrypts a join token.
+pub(crate) fn new_token(api: &Api) -> Result<RedactedBytes, ApiError> {
     let failed = |error: &dyn std::fmt::Display| ApiError::unavailable(error.to_string());
     let secret = gossip::RotationSecret::generate().map_err(|error| failed(&error))?;
-    let encrypted =
-        api.backend.vault().encrypt(ENTRY, secret.bytes()).map_err(|error| failed(&error))?;
-    api.backend.command(Command::ChangeToken { secret: encrypted }).await?;
-    Ok(())
+    api.backend.vault().encrypt(ENTRY, secret.bytes()).map_err(|error| failed(&error))
 }
 
 fn no_autolock() -> ApiError {

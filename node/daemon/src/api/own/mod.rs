@@ -6,8 +6,10 @@ pub(super) mod load_factor;
 mod lost_images;
 mod lost_volumes;
 pub(super) mod maintenance;
+mod peers;
 mod problems;
 pub(super) mod timeline;
+pub(super) mod trust;
 pub(super) mod volumes;
 pub(super) mod what_if;
 pub(super) mod what_if_json;
@@ -172,7 +174,7 @@ fn member(member: &MemberInfo) -> v1::Member {
         id: member.id.to_string(),
         name: member.name.clone(),
         is_me: member.is_me,
-        state: state_name(member.state).into(),
+        state: if member.is_pending { "pending" } else { state_name(member.state) }.into(),
         reason: member.reason.clone(),
         since: from_wall(member.since),
         addr: member.addr.clone(),

@@ -12,10 +12,12 @@ macro_rules! responses {
     )*};
 }
 
+mod access;
 mod aliases;
 mod cluster;
 mod placement;
 
+pub use access::*;
 pub use aliases::{add_aliases, has_aliases};
 pub use cluster::*;
 pub use placement::*;

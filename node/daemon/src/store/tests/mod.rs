@@ -32,7 +32,7 @@ async fn stored(store: &Store) -> Vec<(u128, Vec<u8>)> {
 }
 
 fn file(dir: &Path) -> PathBuf {
-    dir.join(open::STORE_FILE)
+    dir.join(STORE_FILE)
 }
 
 /// Creates a store with some records, closes it, and returns the records.
@@ -65,3 +65,5 @@ async fn existing_directory_is_restricted_unless_shared() {
         assert_eq!(dir.path().metadata().unwrap().permissions().mode() & 0o7777, after);
     }
 }
+
+pub(super) const KEY: [u8; 32] = [7; 32];

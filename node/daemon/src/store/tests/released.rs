@@ -137,7 +137,7 @@ async fn data_directory_of_protocol_7_opens() {
     let (node, token, records) = started_from("tests/released-7", Wall(1_797_900_000_000)).await;
     let entry = node::join_policy_of(records.iter()).unwrap();
     let vault = Vault::new(&token.secrets_key());
-    let secret = vault.decrypt(crate::vault::ENTRY, &entry.secret).unwrap();
+    let secret = vault.decrypt(crate::vault::ENTRY, &entry.secrets[0]).unwrap();
     assert_eq!((secret.len(), entry.members.len()), (32, 2));
     let (hosts, volumes) = (node.provisioned_hosts().hosts, node.volumes());
     assert_eq!((hosts[0].name.as_str(), hosts[0].state), ("shoal-nsg2bdhy", "ordered"));
@@ -157,4 +157,21 @@ async fn data_directory_of_protocol_8_opens() {
         node.services()[0].spec["TaskTemplate"]["Networks"][0]["Target"],
         few.id.to_string()
     );
+}
+
+#[tokio::test]
+async fn migrated_store_is_unreadable_without_its_key() {
+    let fixture = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/released/store.redb");
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join(STORE_FILE);
+    std::fs::copy(fixture, &path).unwrap();
+    let shows_environment = || std::fs::read(&path).unwrap().windows(8).any(|it| it == b"GREETING");
+    assert!(shows_environment());
+    let migrated = Store::open(dir.path()).unwrap().load_records().await.unwrap();
+    assert!(!shows_environment());
+
+    let directory = DataDirectory::lock(dir.path()).unwrap();
+    assert!(matches!(directory.check_needs_no_key(), Err(OpenError::OtherKey { .. })));
+    assert!(matches!(Store::open_in(directory, &[8; 32]), Err(OpenError::OtherKey { .. })));
+    assert_eq!(Store::open(dir.path()).unwrap().load_records().await.unwrap(), migrated);
 }

@@ -1,0 +1,55 @@
+//! `shoal trust`: revoked and pending hosts, and how far revocations have spread.
+
+use std::time::Duration;
+
+use clap::Subcommand;
+use daemon::api::v1::{Host, Trust};
+
+use crate::client::Client;
+use crate::exit::{Code, Failure, Outcome};
+use crate::output::{self, print_line};
+use crate::service::FormatFlag;
+
+const PATH: &str = "/shoal/v1/trust";
+/// A revocation normally reaches all members before the second query.
+const CONFIRMATION_QUERIES: usize = 4;
+const QUERY_INTERVAL: Duration = Duration::from_millis(500);
+
+#[derive(Subcommand, Clone, Debug)]
+pub(crate) enum TrustCommand {
+    /// Show revoked and pending hosts, and the members that have not confirmed every revocation
+    Status(FormatFlag),
+}
+
+pub(crate) async fn run(client: &Client, TrustCommand::Status(flags): TrustCommand) -> Outcome {
+    output::show(flags.format, client.get(PATH).await?, |trust: Trust| {
+        print_line(format!("Token rotations: {}", trust.rotations))?;
+        print_line(format!("Revoked hosts:   {}", names(&trust.revoked)))?;
+        print_line(format!("Pending hosts:   {}", names(&trust.pending)))?;
+        print_line(format!("Unconfirmed by:  {}", names(&trust.unconfirmed)))
+    })
+}
+
+fn names(hosts: &[Host]) -> String {
+    let names = hosts.iter().map(|it| if it.name.is_empty() { &*it.id } else { &*it.name });
+    if hosts.is_empty() { "none".to_owned() } else { Vec::from_iter(names).join(", ") }
+}
+
+/// Fails with exit code 3 unless every member has the revocations that the node has.
+pub(crate) async fn confirm_revocation(client: &Client) -> Outcome {
+    let mut unconfirmed = Vec::new();
+    for query in 0..CONFIRMATION_QUERIES {
+        if query > 0 {
+            tokio::time::sleep(QUERY_INTERVAL).await;
+        }
+        unconfirmed = client.get_as::<Trust>(PATH).await?.unconfirmed;
+        if unconfirmed.is_empty() {
+            return Ok(());
+        }
+    }
+    let text = format!(
+        "the revocation is stored, but not confirmed by {}. It takes effect there as soon as they reach another member; `shoal trust status` shows when",
+        names(&unconfirmed)
+    );
+    Err(Failure::new(Code::NotConverged, text))
+}
