@@ -72,8 +72,9 @@ async fn flipped_bit_is_detected_or_harmless() {
 async fn flipped_bit_inside_a_record_is_always_detected() {
     let dir = tempfile::tempdir().unwrap();
     let store = Store::open(dir.path()).unwrap();
-    let body = b"a body that is found again in the file";
-    store.put(vec![record(1, body)]).await.unwrap();
+    let records = vec![record(1, b"a body")];
+    let body = &store.encrypt_rows(&records).unwrap()[0].value[..];
+    store.put(records).await.unwrap();
     drop(store);
     let bytes = std::fs::read(file(dir.path())).unwrap();
     let offsets = (0..bytes.len() - body.len()).filter(|at| &bytes[*at..*at + body.len()] == body);
@@ -135,7 +136,7 @@ async fn a_newer_format_is_refused_and_untouched() {
     assert!(matches!(error, OpenError::NewerFormat { found: 7, known: FORMAT, .. }));
     let text = error.to_string();
     assert!(
-        text.contains("written by a newer shoal (format 7; this version supports 1)"),
+        text.contains("written by a newer shoal (format 7; this version supports 2)"),
         "{text}"
     );
     assert!(text.contains("nothing was changed"), "{text}");
