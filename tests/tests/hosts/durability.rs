@@ -98,7 +98,7 @@ fn damaged_store_is_rejected_unchanged_and_node_recovers_from_peers() -> Result<
     refuses_to_start(&mut bed, "is damaged")?;
     std::fs::write(&file, &intact)?;
     set_format(&file, 99)?;
-    refuses_to_start(&mut bed, "newer shoal (format 99; this version supports 1)")?;
+    refuses_to_start(&mut bed, "newer shoal (format 99; this version supports 2)")?;
     set_format(&file, 0)?;
     refuses_to_start(&mut bed, "format 0")?;
 
