@@ -57,7 +57,7 @@ pub enum Feature {
     CompactPackets,
     /// The larger default subnet of the ingress network. An older member in another partition would use the smaller one.
     WideIngress,
-    /// Revocations, users and namespaces. Older members store these records, but do not enforce them.
+    /// Revocations and pending hosts. Older members store these records, but do not enforce them.
     AccessControl,
 }
 

@@ -56,8 +56,8 @@ pub enum Kind {
     Certificate,
     /// The hosts that the operator's provisioning hook should provide or may deprovision. Since protocol 7.
     Hosts,
-    /// Who may enter the cluster: the join token after a rotation (since protocol 7), and
-    /// [immutable](Key::is_immutable) grants and revocations (since protocol 12).
+    /// Access control: the join token after a rotation (since protocol 7), and
+    /// [immutable](Key::is_immutable) rotations and approvals (since protocol 12).
     Entry,
 }
 

@@ -1,4 +1,4 @@
-//! Which hosts may be members once the join token has been rotated.
+//! Admission of hosts after a rotation of the join token.
 //!
 //! Rotations and approvals are immutable records, so no later write and no clock can undo them. A rotation lists the
 //! members that its writer knew, and the nodes that it revokes. The rotations that no other supersedes are the *heads*.
@@ -95,7 +95,7 @@ impl Trust {
                 Ok(TrustRecord::Approval { node, vouchers }) => {
                     trust.approvals.entry(node).or_default().extend(vouchers);
                 }
-                // A record about users.
+                // A record of a later version.
                 Err(_) => {}
             }
         }

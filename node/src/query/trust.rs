@@ -7,7 +7,7 @@ use membership::record::{Digest, Kind};
 
 use crate::node::Node;
 
-/// A node's knowledge of who may enter the cluster.
+/// The token rotations and revocations that a node has.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TrustInfo {
     pub rotations: usize,

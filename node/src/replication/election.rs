@@ -108,7 +108,7 @@ impl Election<'_> {
         self.fail_over(responses, writer_has_nothing)
     }
 
-    /// A writer that claims its slot anew may be too slow to have received a successor's term. The standbys show
+    /// A writer that claims its slot again may be too slow to have received a successor's term. The standbys show
     /// whether there is one.
     fn check_for_successor(&self) -> Option<Choice> {
         let PromotionRequest { epoch, takeover, peers, .. } = self.promotion;

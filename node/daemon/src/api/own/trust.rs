@@ -13,7 +13,7 @@ use crate::api::own::peers;
 use crate::api::state::Api;
 use crate::api::v1;
 
-/// The route of the ids of a node's revocations and grants. Other nodes may request it.
+/// The route of the ids of a node's rotations and approvals. Other nodes may request it.
 pub(crate) const LOCAL_PATH: &str = "/shoal/v1/trust/local";
 
 pub(crate) async fn of_this_node(State(api): State<Api>) -> Json<BTreeSet<Digest>> {

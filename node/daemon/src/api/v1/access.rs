@@ -1,4 +1,4 @@
-//! The bodies about trust in hosts and users.
+//! The bodies about revoked and pending hosts.
 
 responses! {
     /// `GET /trust`.
@@ -6,7 +6,7 @@ responses! {
         pub rotations: usize,
         pub revoked: Vec<Host>,
         pub pending: Vec<Host>,
-        /// The members that lack a revocation or a grant that the responding node has, or did not respond.
+        /// The members that lack a rotation or an approval that the responding node has, or did not respond.
         pub unconfirmed: Vec<Host>,
     }
 
