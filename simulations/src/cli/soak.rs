@@ -27,6 +27,12 @@ pub struct SoakFlags {
     /// Minutes of fault injection per run, e.g. for hours of churn; by default derived from the seed.
     #[arg(long)]
     minutes: Option<u64>,
+    /// Add this many random mixes of faults to each seed's own, so that more faults coincide.
+    #[arg(long, value_name = "N", default_value_t = 0, value_parser = clap::value_parser!(u32).range(..=16))]
+    extra_mixes: u32,
+    /// Skip seeds with more hosts than this. Small clusters run faster.
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(2..))]
+    max_hosts: Option<u32>,
     /// Run every seed (or one in EVERY) twice and compare the traces.
     #[arg(long, value_name = "EVERY", num_args = 0..=1, default_missing_value = "1")]
     twice: Option<u64>,
@@ -58,6 +64,8 @@ pub(super) fn run(flags: &SoakFlags, program: Program) -> CommandStatus {
         duration: flags.duration_secs.map(Duration::from_secs),
         threads,
         fault_secs: flags.minutes.map(|minutes| minutes.saturating_mul(60)),
+        extra_mixes: flags.extra_mixes,
+        max_hosts: flags.max_hosts,
         shrink_runs: flags.shrink,
         twice: flags.twice,
         dir: Some(flags.output_dir.clone()),
@@ -87,7 +95,7 @@ pub(super) fn run(flags: &SoakFlags, program: Program) -> CommandStatus {
         SoakEvent::Found { seed, check, shrunk, path } => {
             findings += 1;
             outln!("{}", summary(seed, check, &shrunk));
-            if flags.minutes.is_none() {
+            if flags.minutes.is_none() && flags.extra_mixes == 0 {
                 outln!("  replay: {} random --seed {seed} --verbose", program.replay_prefix());
             }
             if let Some(path) = path {

@@ -40,6 +40,7 @@ pub enum Stream {
     Databases,
     Maintenance,
     Overload,
+    ExtraFaults,
 }
 
 impl SimRng {

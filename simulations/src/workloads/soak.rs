@@ -21,6 +21,10 @@ pub struct SoakSpec {
     pub threads: usize,
     /// Overrides the seed's duration of the fault phase, in seconds.
     pub fault_secs: Option<u64>,
+    /// The number of fault mixes to add to the seed's own.
+    pub extra_mixes: u32,
+    /// Seeds with more hosts than this, including spares, are skipped.
+    pub max_hosts: Option<u32>,
     /// The maximum number of runs for shrinking one failure.
     pub shrink_runs: u32,
     /// Runs every n-th seed twice and compares the traces.
@@ -101,7 +105,11 @@ fn run_seed(
     factory: &(dyn Fn() -> CoreFactory + Sync),
     report: &dyn Fn(SoakEvent),
 ) {
-    let schedule = Schedule::draw_for(seed, spec.fault_secs);
+    let mut schedule = Schedule::draw_for(seed, spec.fault_secs);
+    if spec.max_hosts.is_some_and(|max| schedule.hosts + schedule.spare > max) {
+        return;
+    }
+    schedule.add_fault_mixes(spec.extra_mixes);
     let outcome = schedule.run(false, factory());
     if spec.twice.is_some_and(|every| seed.is_multiple_of(every.max(1))) {
         let again = schedule.run(false, factory());

@@ -17,6 +17,8 @@ fn spec(first: u64, count: u64) -> SoakSpec {
         duration: None,
         threads: 2,
         fault_secs: Some(60),
+        extra_mixes: 0,
+        max_hosts: None,
         shrink_runs: 40,
         twice: Some(1),
         dir: None,

@@ -138,6 +138,15 @@ impl Schedule {
         schedule
     }
 
+    /// Adds the faults of `mixes` more random mixes. Most bugs need several faults at once, so each run finds more.
+    pub fn add_fault_mixes(&mut self, mixes: u32) {
+        for number in 1..=mixes {
+            let mut rng = SimRng::new(self.seed.rotate_left(number), Stream::ExtraFaults);
+            self.draw_faults(&Mix::draw(&mut rng), &mut rng);
+        }
+        self.steps.sort_by_key(|step| step.at_ms);
+    }
+
     fn draw_faults(&mut self, mix: &Mix, rng: &mut SimRng) {
         let domains = FailureDomains::of(self.spec(false).hosts.iter().take(self.hosts as usize));
         for (kind, longest) in &mix.rates {
@@ -259,6 +268,19 @@ mod tests {
             counts.extend(schedule.count_faults());
         }
         assert_eq!(counts.len(), KINDS.len(), "{counts:?}");
+    }
+
+    #[test]
+    fn extra_mixes_add_faults_and_keep_the_seeds_own_steps() {
+        let with = |mixes| {
+            let mut schedule = Schedule::draw(5);
+            schedule.add_fault_mixes(mixes);
+            schedule
+        };
+        assert_eq!(with(0), Schedule::draw(5));
+        let (plain, denser) = (with(0).steps, with(2).steps);
+        assert!(denser.len() > plain.len() && denser.is_sorted_by_key(|step| step.at_ms));
+        assert!(plain.iter().all(|step| denser.contains(step)));
     }
 
     #[test]
