@@ -43,14 +43,6 @@ impl VolumeReplication {
         Ok(names.collect::<Result<BTreeSet<_>, _>>()?.into_iter().collect())
     }
 
-    /// The first of [`Self::volumes`]. All volumes of a slot have the same writer and standby hosts.
-    ///
-    /// # Errors
-    /// As for [`Self::volumes`].
-    pub fn of_slot(&self, slot: u32) -> Result<String, SpecError> {
-        Ok(self.volumes(slot)?.into_iter().next().unwrap_or_default())
-    }
-
     /// Expands the mount source `name` into the volume name for a slot.
     pub(crate) fn expand(&self, name: &str, slot: u32) -> Result<String, SpecError> {
         // Names are expanded at every lease renewal, and most need no template engine.
@@ -240,7 +232,7 @@ mod tests {
         assert_eq!(spec.volume_warning(), None);
         assert!(spec.may_rebalance());
         let own = parsed(3, "{{.Service.Name}}-{{.Task.Slot}}", Value::Null).unwrap().replication;
-        assert_eq!(own.unwrap().of_slot(3), Ok("db-3".to_owned()));
+        assert_eq!(own.unwrap().volumes(3), Ok(vec!["db-3".to_owned()]));
         let reason = |result: Result<ServiceSpec, SpecError>| result.unwrap_err().to_string();
         let shared = reason(parsed(2, "data", Value::Null));
         assert!(shared.ends_with("with source=data-{{.Task.Slot}}"), "{shared}");

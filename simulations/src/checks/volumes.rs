@@ -284,10 +284,12 @@ impl Volumes {
         findings: &mut Findings,
     ) {
         let Some(id) = truth.processes.get(&host) else { return };
-        // A service that shares the volume starts in its owner's term, which is the node's latest.
+        // A service that shares the volume starts in its owner's term, which is the node's latest on this host. A clone
+        // of the node has terms of its own.
         let terms = (volume.to_owned(), *id, 0)..=(volume.to_owned(), *id, u64::MAX);
         let shared = self.shared.get(&(host, volume.to_owned())) == Some(&at);
-        let owners = self.stored_terms.range(terms).next_back().filter(|_| shared).map(|it| it.1);
+        let mut disks = self.stored_terms.range(terms).map(|(_, disks)| disks);
+        let owners = disks.rfind(|disks| disks.contains(&host)).filter(|_| shared);
         let own = self.stored_terms.get(&(volume.to_owned(), *id, epoch));
         let disks = own.or(owners).map_or(0, BTreeSet::len);
         if disks < alive.clamp(1, 2) {

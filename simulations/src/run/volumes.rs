@@ -38,8 +38,9 @@ impl Run {
     pub(super) fn waits_for_data(&self, spec: &str, slot_id: SlotId) -> bool {
         let Slot::Index(slot) = slot_id.slot else { return false };
         let replicated = parsed(spec).and_then(|spec| spec.replication);
-        let volume = replicated.and_then(|replicated| replicated.of_slot(slot).ok());
-        let Some(writer_term) = volume.and_then(|volume| self.writer_term(&volume)) else {
+        let volumes = replicated.and_then(|it| it.volumes(slot).ok()).unwrap_or_default();
+        // Some of a group's records may have been lost with their disks.
+        let Some(writer_term) = volumes.iter().find_map(|volume| self.writer_term(volume)) else {
             return false;
         };
         let hosts = || self.world.hosts.iter().filter(|host| host.is_active());
