@@ -140,10 +140,14 @@ impl Tasks {
             let outdated = service.active().is_some_and(|spec| spec.template != found.template);
             outdated && service.finished.contains(slot_id.slot)
         });
+        // Its volume has the data of its own epoch, which must not pass for that of a later claim.
+        let is_outbid = self.has_later_claim(slot_id, found)
+            && desired.is_some_and(|service| !service.volumes_of(slot_id.slot).is_empty());
         match (desired, found.state) {
             (Some(service), ContainerState::Running { health })
                 if !taken
                     && !is_obsolete
+                    && !is_outbid
                     && !found.stopping
                     && health != ContainerHealth::Unhealthy =>
             {
@@ -199,6 +203,10 @@ impl Tasks {
             }
             _ => self.stop_leftover(slot_id, found, services, now),
         }
+    }
+
+    fn has_later_claim(&self, slot_id: SlotId, found: &ObservedContainer) -> bool {
+        self.slots.get(&slot_id).is_some_and(|own| own.epoch > found.epoch)
     }
 
     fn is_newest(&self, slot_id: SlotId, found: &ObservedContainer) -> bool {
@@ -277,8 +285,8 @@ impl Tasks {
     }
 
     /// Re-evaluates a stop that could not be executed when it was decided. The container is re-adopted if it is still
-    /// running, is not marked as stopping, and its slot has no other task here. The next pass then treats it like any
-    /// owned slot. Otherwise it is stopped now.
+    /// running, is not marked as stopping, and its slot has no other task or later claim here. The next pass then
+    /// treats it like any owned slot. Otherwise it is stopped now.
     pub(crate) fn reevaluate_stop(
         &mut self,
         found: &ObservedContainer,
@@ -290,7 +298,8 @@ impl Tasks {
         stopping.status.container.get_or_insert_with(|| found.container.clone());
         let slot_id = stopping.slot_id;
         let desired = services.get(slot_id.service).is_some_and(|s| s.active().is_some());
-        let taken = self.slots.get(&slot_id).is_some_and(OwnSlot::is_taken);
+        let taken = self.slots.get(&slot_id).is_some_and(OwnSlot::is_taken)
+            || self.has_later_claim(slot_id, found);
         let healthy = matches!(found.state, ContainerState::Running { health } if health != ContainerHealth::Unhealthy);
         let failed = self.gone.contains_key(&found.task);
         if desired && !taken && healthy && !failed && !found.stopping {

@@ -214,7 +214,11 @@ impl Tasks {
             return;
         }
         let Some(slot_id) = self.slot_of(found.task) else {
-            self.on_unknown_container(found, services, now);
+            // Only a listing shows whether the slot has a better container to adopt.
+            match self.has_listed {
+                true => self.on_unknown_container(found, services, now),
+                false => self.relist(now.at),
+            }
             return;
         };
         match found.state {
