@@ -332,6 +332,7 @@ impl Node {
         self.networking.emit_config(&mut self.env, now);
         self.issuing.advance(&mut self.env, &self.peers, &mut self.store, now);
         self.volume_reconciler().advance_leases(now);
+        self.volumes.set_clone(self.peers.is_clone(&self.env, now.at));
         self.volumes.advance(&mut self.env, &self.tasks);
         self.tasks.flush(&mut self.env);
     }
@@ -404,6 +405,7 @@ impl Node {
             self.peers.forget_removed(&mut self.env);
             self.store.forget_tombstones(&mut self.env, &self.peers, now);
             self.peers.forget_returns(now.at);
+            self.env.view.forget_strangers(self.peers.connected(), now.at);
             self.tasks.forget_gone(now.at);
             self.store.ensure_admitted(&mut self.env, &self.peers, now);
             self.store.restore_removals(&mut self.env, &self.peers, now);

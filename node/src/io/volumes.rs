@@ -137,7 +137,8 @@ pub enum VolumeRole {
     Secondary { writer: NodeId },
     /// This host is becoming the writer: get the newest data and report [`VolumeReport::Ready`].
     Promoting(PromotionRequest),
-    /// Another host is the writer, but a task on this one may still have the volume.
+    /// The local data is neither offered nor changed: another host is the writer but a task here may still have the
+    /// volume, or this host is a clone of the writer.
     InUse,
     /// Other hosts write the volume and keep its copies. `redundant` is set if they have the desired number of copies.
     Idle { redundant: bool },
@@ -162,6 +163,8 @@ pub struct PromotionRequest {
     pub last: Option<NodeId>,
     /// The recorded writer is another host, and is alive.
     pub writer_alive: bool,
+    /// The recorded writer is no longer a member, so it is not waited for.
+    pub writer_left: bool,
     /// Other live members that may have data of the volume.
     pub peers: BTreeSet<NodeId>,
     /// The writer and standbys that this node believes to be down. An overloaded node is wrong about that, so they are asked too.

@@ -161,6 +161,13 @@ impl Peers {
             && env.view.members().can_witness_move(env.me, &self.connected)
     }
 
+    /// Whether this process appears to be a clone: another one uses its key, and it is not at the recorded address.
+    pub(crate) fn is_clone(&self, env: &Env, at: Instant) -> bool {
+        let me = || env.view.members().get(env.me);
+        self.impostor.is_recent(at)
+            && me().is_some_and(|me| !me.is_admitted_at(self.profile().addr))
+    }
+
     pub(crate) fn set_connected(&mut self, peer: NodeId, connected: bool) {
         if connected {
             self.connected.insert(peer);

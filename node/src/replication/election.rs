@@ -46,6 +46,8 @@ pub(super) struct Election<'a> {
     pub(super) inspection: &'a Inspection,
     /// This host is the recorded writer and has that term's data.
     pub(super) is_current: bool,
+    /// The local files were written on this host in an earlier term.
+    pub(super) is_superseded: bool,
     /// The local files can be adopted.
     pub(super) has_data: bool,
     /// How long the writer may have continued after the local copy.
@@ -157,8 +159,8 @@ impl Election<'_> {
             };
             Some(Candidate { host: *host, position, lost })
         });
-        let wrote_last = self.promotion.last == Some(self.me);
-        let local = self.inspection.position().or(self.inspection.written().filter(|_| wrote_last));
+        let wrote = self.promotion.last == Some(self.me) || self.is_superseded;
+        let local = self.inspection.position().or(self.inspection.written().filter(|_| wrote));
         // The local copy comes last, so that it wins a tie.
         remote
             .chain(local.map(|position| Candidate { host: self.me, position, lost: self.lost }))
@@ -208,7 +210,8 @@ impl Election<'_> {
         };
         // The newest copy is missing no more writes than any older one.
         let known = candidates.iter().filter_map(|candidate| candidate.lost).min();
-        let stops_waiting = forced || writer_has_nothing || self.uptime >= WRITER_TIMEOUT;
+        let is_gone = writer_has_nothing || self.promotion.writer_left;
+        let stops_waiting = forced || is_gone || self.uptime >= WRITER_TIMEOUT;
         match known.or(stops_waiting.then_some(self.uptime)) {
             Some(lost) => {
                 start(Origin { base: Some(best.position), lost: Some(lost), ..Origin::default() })

@@ -144,6 +144,18 @@ impl Group {
         volumes.all(|(volume, member)| is_current(volume, member, assignment))
     }
 
+    /// Whether the volumes hold this host's writes of an earlier term. They are newer than any standby copy of that
+    /// term, and the best data left if all later terms are lost.
+    pub(super) fn is_superseded(&self, inspection: &Inspection) -> bool {
+        let Some((assignment, written)) = self.assignment.as_ref().zip(inspection.written()) else {
+            return false;
+        };
+        let is_known = |member: &GroupVolume| member.history.epochs.contains(&written.epoch);
+        written.epoch < assignment.epoch
+            && assignment.volumes.iter().all(is_known)
+            && inspection.any(|volume| volume.has_files)
+    }
+
     /// Whether this host is the idle writer and has lost the term's data.
     fn is_missing(&self) -> bool {
         matches!(self.role(), Some(VolumeRole::Primary { running: false, .. }))
@@ -330,7 +342,9 @@ impl Group {
         let running = matches!(self.role(), Some(VolumeRole::Primary { running: true, .. }));
         match self.role() {
             _ if running && self.primary.unmarked.is_none() => return Offer::Live,
-            Some(VolumeRole::InUse) => return refuse("a task on that host is still stopping"),
+            Some(VolumeRole::InUse) => {
+                return refuse("a task on that host is still stopping, or that host is a clone");
+            }
             Some(VolumeRole::Promoting(promotion)) if promotion.last == Some(context.me) => {
                 return Offer::Later;
             }

@@ -167,6 +167,7 @@ impl Group {
             promotion: params,
             inspection,
             is_current: wrote_last && self.is_current(inspection),
+            is_superseded: self.is_superseded(inspection),
             has_data: self.has_adoptable_data(inspection),
             lost: params.last.and_then(|last| self.standby.lost(Some(last), at)),
             received: self.standby.final_position(),

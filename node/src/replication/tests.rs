@@ -2,8 +2,11 @@
 
 use membership::time::Wall;
 
+use super::election::{Choice, Election};
 use super::*;
-use crate::io::volumes::{GroupVolume, History, PromotionRequest, VolumeAssignment, VolumeRole};
+use crate::io::volumes::{
+    GroupVolume, History, Position, PromotionRequest, VolumeAssignment, VolumeMark, VolumeRole,
+};
 
 fn now(ms: u64) -> Now {
     Now { at: Instant(ms), wall: Wall(ms) }
@@ -43,20 +46,59 @@ fn run_local_jobs(replicator: &mut Replicator, now: Now) -> Vec<(JobId, Job)> {
     }
 }
 
-#[test]
-fn reported_data_is_not_replaced_before_the_core_has_replied() {
-    let mut replicator = Replicator::new(NodeId(1), now(0));
-    let request = PromotionRequest {
+fn first_promotion() -> PromotionRequest {
+    PromotionRequest {
         epoch: 1,
         task: None,
         last: None,
         writer_alive: false,
+        writer_left: false,
         peers: BTreeSet::new(),
         suspects: BTreeSet::new(),
         takeover: None,
         labels: BTreeMap::new(),
+    }
+}
+
+#[test]
+fn former_writer_prefers_its_own_data_to_a_copy_of_the_same_term_only() {
+    let (me, standby, lost) = (NodeId(1), NodeId(2), NodeId(3));
+    let mark = Some(VolumeMark::Written { epoch: 5 });
+    let volume = VolumeState { exists: true, has_files: true, mark, ..VolumeState::default() };
+    let choose = |copy: Position| {
+        Election {
+            me,
+            volume: "db",
+            epoch: 6,
+            promotion: &PromotionRequest {
+                epoch: 7,
+                last: Some(lost),
+                writer_left: true,
+                ..first_promotion()
+            },
+            inspection: &Inspection { volumes: vec![volume], free: 0 },
+            is_current: false,
+            is_superseded: true,
+            has_data: true,
+            lost: None,
+            received: None,
+            responses: Some(&[(standby, Some(Response::UndatedCopy { position: copy }))].into()),
+            waited: Millis::ZERO,
+            uptime: Millis::ZERO,
+        }
+        .choose()
     };
-    replicator.set_assignments(now(0), &assign(VolumeRole::Promoting(request)));
+    let Choice::Start { origin, .. } = choose(Position { epoch: 5, round: 9 }) else {
+        panic!("the older copy was preferred");
+    };
+    assert_eq!(origin.base, Some(Position { epoch: 5, round: u64::MAX }));
+    assert_eq!(choose(Position { epoch: 6, round: 1 }), Choice::Fetch(standby));
+}
+
+#[test]
+fn reported_data_is_not_replaced_before_the_core_has_replied() {
+    let mut replicator = Replicator::new(NodeId(1), now(0));
+    replicator.set_assignments(now(0), &assign(VolumeRole::Promoting(first_promotion())));
     let jobs = run_local_jobs(&mut replicator, now(0));
     let [(report, Job::Report(_))] = jobs[..] else { panic!("{jobs:?}") };
 

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use membership::id::NodeId;
-use membership::time::Instant;
+use membership::time::{Instant, Millis};
 
 use crate::env::Env;
 use crate::slot::{Claim, Phase, Slot, SlotId};
@@ -19,6 +19,9 @@ use crate::tasks::edit::SlotEdit;
 use crate::tasks::own_slot::{OwnSlot, Stage};
 use crate::view::occupancy::{serves, strongest};
 
+/// How often a conflict is decided again while a restarted member has not confirmed its claims.
+const RECHECK_INTERVAL: Millis = Millis(1_000);
+
 /// Another live member whose claim beats this node's.
 #[derive(Clone, Debug)]
 pub(super) struct Rival {
@@ -27,7 +30,7 @@ pub(super) struct Rival {
     pub serves: bool,
     /// Whether its task has completed with a template other than the service's current one.
     pub ended_outdated: bool,
-    /// If the member was recently down: the time until which its claims may be stale.
+    /// If the member was recently down or has restarted: the time until which its claims may be stale.
     pub stale_until: Option<Instant>,
 }
 
@@ -93,10 +96,19 @@ impl Reconciler<'_> {
                 serves: serves(&claim),
                 ended_outdated: claim.phase == Phase::Complete
                     && claim.task.template != pass.spec.template,
-                stale_until: self.peers.stale_until(node, pass.now.at),
+                stale_until: self.claims_stale_until(node, pass),
             });
             self.decide_own(pass, slot_id, |cx, own| resolve_conflict(cx, own, rival));
         }
+    }
+
+    /// A member that has restarted may have lost the tasks that its previous process claimed.
+    fn claims_stale_until(&self, node: NodeId, pass: ServicePass) -> Option<Instant> {
+        let (view, at) = (&self.env.view, pass.now.at);
+        let restarted = view.members().get(node).is_some_and(|member| {
+            view.facts().has_earlier_claims(node, pass.service.id, member.incarnation)
+        });
+        self.peers.stale_until(node, at).or(restarted.then_some(at + RECHECK_INTERVAL))
     }
 }
 

@@ -8,7 +8,7 @@
 use std::collections::BTreeMap;
 
 use membership::fact::{FactKey, SignedFact};
-use membership::id::{CellId, Incarnation, NodeId};
+use membership::id::{CellId, Incarnation, NodeId, ServiceId};
 use membership::record::Key;
 
 /// Signs facts with the node's key. The daemon uses Ed25519, and the simulator does not sign.
@@ -161,6 +161,11 @@ impl Facts {
         dropped
     }
 
+    /// Drops all facts of a node, and returns their keys.
+    pub(crate) fn forget_owner(&mut self, owner: NodeId) -> Vec<FactKey> {
+        self.by_owner.remove(&owner).unwrap_or_default().into_keys().collect()
+    }
+
     /// Whether the member's facts from before this incarnation are still accepted. This matters even if none are
     /// stored, because an outdated peer may still send one.
     pub(crate) fn accepts_earlier(&self, owner: NodeId, incarnation: Incarnation) -> bool {
@@ -193,6 +198,20 @@ impl Facts {
 
     pub(crate) fn all(&self) -> impl Iterator<Item = &SignedFact> {
         self.by_owner.values().flat_map(BTreeMap::values)
+    }
+
+    /// Whether some of the member's claims on the service date from before this incarnation.
+    pub(crate) fn has_earlier_claims(
+        &self,
+        owner: NodeId,
+        service: ServiceId,
+        incarnation: Incarnation,
+    ) -> bool {
+        let keys =
+            FactKey::Claims { service, part: 0 }..=FactKey::Claims { service, part: u16::MAX };
+        let mut claims =
+            self.by_owner.get(&owner).into_iter().flat_map(|it| it.range(keys.clone()));
+        claims.any(|(_, fact)| fact.value.is_some() && fact.incarnation < incarnation)
     }
 
     /// A fact from the member's latest incarnation, as proof of that incarnation.

@@ -9,7 +9,7 @@ use membership::id::{AssetId, Incarnation, NetworkId, NodeId, ServiceId};
 use membership::member::{Health, MemberState, Profile};
 use membership::record::{Digest, Key, Kind, Record};
 use membership::registers::Merge;
-use membership::time::{Instant, Now, Wall};
+use membership::time::{Instant, Millis, Now, Wall};
 use membership::wire::{self, WireError};
 
 use crate::desired::assets::Asset;
@@ -21,6 +21,8 @@ use crate::view::members::StateChange;
 /// The time, in takeover delays, that a member has to republish its claims after its initial sync before those of its
 /// previous incarnation expire. It allows for a lost push and the gossip that repairs it.
 const FACT_EXPIRY_DELAYS: u64 = 4;
+/// How long a peer without an admission or a profile is remembered.
+const STRANGER_TIMEOUT: Millis = Millis(60_000);
 
 impl View {
     /// Applies a fact that [`crate::view::facts::Facts::keep_if_newer`] has accepted.
@@ -140,20 +142,24 @@ impl View {
         for owner in due {
             let Some((incarnation, _)) = self.fact_expiries.remove(&owner) else { continue };
             for key in self.facts.expire_earlier(owner, incarnation) {
-                // Cannot fail, because there is no value to decode.
-                let _ = match key {
-                    FactKey::Blocks { network } => self.apply_blocks(owner, network, None),
-                    FactKey::Endpoints { service, part } => {
-                        self.apply_endpoints(owner, service, part, None)
-                    }
-                    FactKey::Wireguard => self.apply_wireguard(owner, None),
-                    FactKey::Containers { network } => self.apply_containers(owner, network, None),
-                    _ => self.apply_claims(owner, key, None),
-                };
-                if let FactKey::History { service } = key {
-                    self.histories.remove(&(service, owner));
-                }
+                self.withdraw_fact(owner, key);
             }
+        }
+    }
+
+    fn withdraw_fact(&mut self, owner: NodeId, key: FactKey) {
+        // Cannot fail, because there is no value to decode.
+        let _ = match key {
+            FactKey::Blocks { network } => self.apply_blocks(owner, network, None),
+            FactKey::Endpoints { service, part } => {
+                self.apply_endpoints(owner, service, part, None)
+            }
+            FactKey::Wireguard => self.apply_wireguard(owner, None),
+            FactKey::Containers { network } => self.apply_containers(owner, network, None),
+            _ => self.apply_claims(owner, key, None),
+        };
+        if let FactKey::History { service } = key {
+            self.histories.remove(&(service, owner));
         }
     }
 
@@ -237,6 +243,28 @@ impl View {
             self.host_changed(peer);
         }
         moved
+    }
+
+    /// Forgets the peers that were lost before they had sent their admission or profile. Members that have never heard
+    /// of such a peer do not accuse it, so it would stay unstable for ever and count against the majority.
+    pub(crate) fn forget_strangers(&mut self, connected: &BTreeSet<NodeId>, at: Instant) {
+        let strangers = self.members.iter().filter(|(id, member)| {
+            let is_unknown = member.admission.is_none() && member.profile.is_none();
+            let is_lost = member.state == MemberState::Unstable && !connected.contains(id);
+            is_unknown
+                && is_lost
+                && Some(*id) != self.owner
+                && at >= member.since + STRANGER_TIMEOUT
+        });
+        for id in strangers.map(|(id, _)| id).collect::<Vec<_>>() {
+            for key in self.facts.forget_owner(id) {
+                self.withdraw_fact(id, key);
+            }
+            self.aggregator.forget(id);
+            self.members.remove(id);
+            (self.member_list_changed, self.all_dirty) = (true, true);
+            self.host_changed(id);
+        }
     }
 
     /// Applies this node's own profile. A shared view receives it as a fact instead.

@@ -269,6 +269,11 @@ impl Members {
         })
     }
 
+    pub(super) fn remove(&mut self, id: NodeId) {
+        self.all.remove(&id);
+        self.update_totals();
+    }
+
     pub(crate) fn iter(&self) -> impl Iterator<Item = (NodeId, &MemberEntry)> {
         self.all.iter().map(|(id, member)| (*id, member))
     }

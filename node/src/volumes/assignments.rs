@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use membership::id::NodeId;
+use membership::member::MemberState;
 use membership::time::Millis;
 
 use super::{may_mount, names, recorded_group};
@@ -103,7 +104,10 @@ impl Volumes {
         let (first, in_sync) = (group[0], WriterTerm::in_sync_for_all(group.iter().copied()));
         let running = group.iter().any(|term| written.contains(&term.volume));
         let copied = in_sync.iter().any(|member| *member != first.writer);
-        let role = if first.writer == env.me {
+        let role = if first.writer == env.me && self.is_clone && !running {
+            // A handover would roll the standbys and the successor back to the time of cloning.
+            VolumeRole::InUse
+        } else if first.writer == env.me {
             let moving = self.moves.values().any(|it| it.volume == first.volume);
             VolumeRole::Primary { copies: first.copies.clone(), in_sync, running, moving }
         } else if running {
@@ -232,6 +236,7 @@ pub(super) fn promotion_params(
         task: None,
         last,
         writer_alive: reached,
+        writer_left: last.is_some_and(|id| members.state(id) == Some(MemberState::Left)),
         peers: ask,
         suspects,
         takeover: None,

@@ -76,6 +76,8 @@ pub(crate) struct Volumes {
     /// Members that had no space for a copy of a volume written here, and when they reported it.
     full: BTreeMap<(String, NodeId), Instant>,
     leases: LeaseState,
+    /// This process is a clone of the member, whose original may still be writing the member's volumes.
+    is_clone: bool,
 }
 
 /// A move that waits for the standby copies to be verified.
@@ -102,6 +104,11 @@ impl Volumes {
     /// Notes that an input of the assignments or leases may have changed.
     pub(crate) fn note_change(&mut self) {
         self.stale = true;
+    }
+
+    pub(crate) fn set_clone(&mut self, is_clone: bool) {
+        self.stale |= self.is_clone != is_clone;
+        self.is_clone = is_clone;
     }
 
     pub(crate) fn next_wake(&self) -> Option<Instant> {

@@ -1,7 +1,7 @@
 //! Random runs: a few fixed seeds with all checks enabled, one of them twice. `tests/run` runs 200 more in an optimised
 //! build.
 
-use simulations::workloads::schedule::random;
+use simulations::workloads::schedule::{Schedule, random};
 
 use crate::harness::real;
 
@@ -14,6 +14,18 @@ fn assert_clean(seeds: std::ops::Range<u64>) {
             outcome.violations
         );
     }
+}
+
+/// For a seed that `soak --extra-mixes` has found.
+fn assert_clean_with_mixes(seed: u64, mixes: u32) {
+    let mut schedule = Schedule::draw(seed);
+    schedule.add_fault_mixes(mixes);
+    let outcome = schedule.run(false, real());
+    assert!(
+        outcome.count == 0,
+        "{:#?}\nrepeat: cargo run --release -p simulations -- soak --seed {seed} --count 1 --extra-mixes {mixes}",
+        outcome.violations
+    );
 }
 
 #[test]
@@ -268,4 +280,43 @@ fn edit_of_a_standby_does_not_continue_an_empty_volume() {
 #[test]
 fn old_writer_is_refused_by_the_grantors_of_its_successor() {
     assert_clean(2_199_093_000_476..2_199_093_000_477);
+}
+
+/// A clone of the writer has no task, and must not hand its data over while the original keeps writing.
+#[test]
+fn clone_hands_no_volume_over() {
+    assert_clean(2_199_092_003_761..2_199_092_003_762);
+}
+
+/// The writer loses its disk and an operator removes it. The standby must not wait five minutes for it.
+#[test]
+fn removed_writer_is_not_waited_for() {
+    assert_clean_with_mixes(2_199_096_000_119, 2);
+}
+
+/// A container is still being stopped when its slot is claimed again. With a volume, adopting it would undo an operator's
+/// takeover.
+#[test]
+fn container_is_not_adopted_under_a_later_claim() {
+    assert_clean_with_mixes(2_199_096_000_861, 2);
+    assert_clean_with_mixes(2_199_097_000_530, 5);
+}
+
+/// A member returns after a reboot, and the claims of its previous process have not expired yet.
+#[test]
+fn claim_from_before_a_restart_stops_nothing() {
+    assert_clean_with_mixes(2_199_096_001_534, 2);
+}
+
+/// A joining host loses its disk after it has connected to only some members.
+#[test]
+fn host_that_never_finished_joining_is_forgotten() {
+    assert_clean_with_mixes(2_199_096_002_490, 2);
+    assert_clean_with_mixes(2_199_099_000_900, 2);
+}
+
+/// A hung engine starts an outdated container just before it lists the current one to a new process.
+#[test]
+fn nothing_is_adopted_before_the_first_listing() {
+    assert_clean_with_mixes(2_199_099_001_882, 2);
 }

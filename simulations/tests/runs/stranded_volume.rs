@@ -81,3 +81,19 @@ fn eligible_host_gets_the_data_of_an_excluded_standby_if_the_writer_is_lost() {
     script.pass(60);
     script.done();
 }
+
+#[test]
+fn lost_writer_is_waited_for_until_an_operator_removes_it() {
+    let (mut script, id, writer) = idle_database("!=", 2);
+    let (standby, lost) = (1 - writer, script.id(h(writer)));
+    script.crash(h(writer));
+    script.crash(h(standby));
+    script.boot(h(standby));
+    script.scale(h(2), id, 1).expect("the service exists");
+    script.pass(60);
+    assert_eq!(script.counts(id), [0; 3], "the writer may only be rebooting");
+
+    script.run.operators.remove_node(&mut script.run.world, h(2), lost);
+    script.wait("the standby takes over", 20, |script| script.counts(id)[standby as usize] == 1);
+    script.done();
+}
