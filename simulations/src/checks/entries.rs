@@ -63,6 +63,7 @@ impl Entries {
                     | VolumeChange::TermBegins { .. }
                     | VolumeChange::TakenOver
                     | VolumeChange::Described { .. }
+                    | VolumeChange::Received
                     | VolumeChange::StandbyEnded
                     | VolumeChange::StartsCorrupt { .. } => {}
                 }

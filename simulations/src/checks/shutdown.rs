@@ -142,7 +142,7 @@ impl Check for Shutdowns {
                     self.handed_over.insert(volume.clone(), *last);
                 }
             }
-            Observation::Volume { host, volume, change: VolumeChange::Replaced { .. } } => {
+            Observation::Volume { host, volume, change: VolumeChange::Received } => {
                 self.received.insert((*host, volume.clone()), at);
                 self.dropped.remove(&(*host, volume.clone()));
             }

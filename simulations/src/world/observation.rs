@@ -82,6 +82,8 @@ pub enum VolumeChange {
     StartsCorrupt { since: At },
     /// The host has told `to` the position of its copy.
     Described { to: HostIx },
+    /// The host has applied changes from another host.
+    Received,
     /// The host no longer keeps a standby copy.
     StandbyEnded,
     /// The driver has the newest data for a new writer term. `lost`: how much may be missing. `reaches`: the hosts that

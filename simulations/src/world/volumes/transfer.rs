@@ -356,6 +356,8 @@ impl World {
             volume.set_mark(Some(position.map_or(VolumeMark::Filling, VolumeMark::Copy)));
             (volume.seal, volume.filled) = (position.map(|_| fingerprint), Some(fingerprint));
             self.report_replaced(ix, name, entry);
+            let change = VolumeChange::Received;
+            self.observations.push(Observation::Volume { host: ix, volume: name.clone(), change });
             self.trace.record(
                 self.now,
                 false,
