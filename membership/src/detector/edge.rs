@@ -122,9 +122,13 @@ impl EdgeHistory {
     /// Returns the number of consecutive good windows needed before the edge is up again: one at first, then
     /// exponentially more per recovery. Flap damping is applied to the published edge, which all nodes see alike, and
     /// not to verdicts, where nodes could diverge.
+    ///
+    /// If the host responds, the probation ends well within the grace period. The member would otherwise be declared
+    /// down while it answers every probe.
     fn probation(&self, timing: &Timing) -> u32 {
         match self.recoveries {
             0 => 1,
+            _ if self.state() == Some(EdgeState::Refused) => timing.window << 1,
             n => timing.window << n.min(MAX_PROBATION_DOUBLINGS),
         }
     }
@@ -257,6 +261,18 @@ mod tests {
         (0..6).for_each(|_| edge.record(true, &Timing::lan()));
         (0..9).for_each(|_| edge.record(false, &Timing::lan()));
         assert!(!edge.is_down());
+    }
+
+    #[test]
+    fn flapping_edge_of_a_responding_host_recovers_within_the_grace_period() {
+        let (mut edge, timing) = (edge_with(&[]), Timing::lan());
+        for _ in 0..8 {
+            (0..10).for_each(|_| edge.record(true, &timing));
+            edge.note_port_refused();
+            let probes = timing.gone_grace.0 / timing.probe_interval.0;
+            (0..probes / 2).for_each(|_| edge.record(false, &timing));
+            assert!(!edge.is_down());
+        }
     }
 
     #[test]
