@@ -33,6 +33,14 @@ impl Group {
     /// The next job that has to run before the local volumes may be overwritten or removed.
     pub(super) fn next_conflict(&self, inspection: &Inspection, me: NodeId) -> Option<Job> {
         let assignment = self.assignment.as_ref()?;
+        // An edited volume is of no use without the rest of its group. The rest goes first, while the edit still shows.
+        if inspection.any(|state| state.is_modified() && state.has_files) {
+            let mut members = inspection.volumes.iter().zip(&assignment.volumes);
+            let intact = members.find(|(state, _)| state.position().is_some() && state.has_files);
+            if let Some((_, member)) = intact {
+                return Some(Job::KeepAsConflict { volume: member.name.clone() });
+            }
+        }
         // A standby has sealed its copy itself too if its promotion was undone.
         let is_writer = assignment.has_writer() && assignment.is_writer(me);
         inspection.volumes.iter().zip(&assignment.volumes).find_map(|(state, member)| {

@@ -98,7 +98,8 @@ pub(super) struct Disk {
     valid_from: Ticket,
     retry_at: Instant,
     inspected_at: Instant,
-    inspection_time: Millis,
+    /// The durations of the last two inspections. The shorter one counts, because the other may have waited for the engine.
+    inspection_times: [Millis; 2],
     /// Why the last job failed.
     pub(super) error: Option<String>,
     /// The sizes of the volumes at the last inspection.
@@ -173,7 +174,8 @@ impl Disk {
         interval: Option<Millis>,
         context: &mut Context,
     ) {
-        let interval = interval.map(|min| min.max(self.inspection_time * INSPECTION_SHARE));
+        let [previous, last] = self.inspection_times;
+        let interval = interval.map(|min| min.max(previous.min(last) * INSPECTION_SHARE));
         let periodic = interval.is_some_and(|pause| context.is_due(self.inspected_at + pause));
         if periodic || self.requested > self.started {
             self.start(volumes, Job::Inspect, context);
@@ -194,7 +196,8 @@ impl Disk {
         if let Ok(Outcome::Inspected(inspection)) = result
             && self.started >= self.valid_from
         {
-            (self.inspected_at, self.inspection_time) = (at, at.since(started));
+            self.inspected_at = at;
+            self.inspection_times = [self.inspection_times[1], at.since(started)];
             let size = |volume: &VolumeState| volume.exists.then_some(volume.bytes);
             self.bytes = inspection.volumes.iter().map(size).collect();
             self.latest = Some((self.started, inspection.clone()));

@@ -320,3 +320,27 @@ fn host_that_never_finished_joining_is_forgotten() {
 fn nothing_is_adopted_before_the_first_listing() {
     assert_clean_with_mixes(2_199_099_001_882, 2);
 }
+
+/// A former standby removes its copy just before the writer shuts down. That does not make it a standby.
+#[test]
+fn removal_of_a_copy_is_no_replication() {
+    assert_clean(2_199_101_000_676..2_199_101_000_677);
+}
+
+/// A link has flapped several times, and is cut once more for a moment. The member must not be declared down later.
+#[test]
+fn flap_damping_does_not_outlast_the_grace_period() {
+    assert_clean(2_199_101_000_759..2_199_101_000_760);
+}
+
+/// One volume of a group is edited on a standby. The other volume belongs to the conflict copy too.
+#[test]
+fn edited_group_becomes_a_conflict_copy_as_a_whole() {
+    assert_clean(2_199_101_001_749..2_199_101_001_750);
+}
+
+/// One inspection waits for a restarting engine. That must not delay the detection of a pruned copy by minutes.
+#[test]
+fn one_slow_inspection_does_not_delay_the_next() {
+    assert_clean(2_199_101_001_812..2_199_101_001_813);
+}
