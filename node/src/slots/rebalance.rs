@@ -16,7 +16,7 @@ use placement::{Holder, next_pull, plan};
 
 use crate::slot::{Slot, SlotId};
 use crate::slots::companions::has_companions_here;
-use crate::slots::context::Condition::StopUndecided;
+use crate::slots::context::Condition::{InMinority, StopUndecided};
 use crate::slots::context::{ServicePass, SlotContext};
 use crate::slots::misplaced::stop_then_release;
 use crate::slots::step::Step;
@@ -40,10 +40,10 @@ pub(super) fn hand_over(own: &OwnSlot) -> Vec<Step> {
     }
 }
 
-/// Takes over the replica that placement would move here. Returns no steps if it cannot start yet because running or
-/// stopping tasks use the capacity.
+/// Takes over the replica that placement would move here. Returns no steps if it cannot start yet, for lack of a
+/// majority or because running or stopping tasks use the capacity.
 pub(super) fn pull(cx: &SlotContext, from: NodeId) -> Vec<Step> {
-    if cx.is(StopUndecided) || cx.lacks_capacity() {
+    if cx.any(&[StopUndecided, InMinority]) || cx.lacks_capacity() {
         return Vec::new();
     }
     vec![Step::Claim { replaces: Some(from) }, Step::Requeue]
