@@ -34,12 +34,12 @@ mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use membership::id::NodeId;
+use membership::id::{Incarnation, NodeId};
 use membership::time::{Instant, Millis, Now};
 
 use self::cleanup::ConflictListing;
 use self::group::Group;
-use crate::io::volumes::VolumeAssignments;
+use crate::io::volumes::{Position, VolumeAssignments};
 
 pub use self::disk::{Inspection, VolumeState};
 pub use self::group::Status;
@@ -52,6 +52,9 @@ const RETRY: Millis = Millis(3_000);
 const QUICK_RETRY: Millis = Millis(100);
 /// Interval of the heartbeats on a stream that has no new round.
 const HEARTBEAT: Millis = Millis(2_000);
+/// The distance between the first rounds of consecutive incarnations. An incarnation is at least its start time in
+/// milliseconds, so a process that runs for long has far more room.
+const ROUNDS_PER_INCARNATION: u64 = 1 << 20;
 
 /// The state of all replicated volumes on one host. It lasts as long as the process; everything durable is on the disk.
 #[derive(Debug)]
@@ -85,6 +88,9 @@ struct Context {
     now: Now,
     started: Instant,
     last_id: u64,
+    /// The last round number that was assigned. It must never decrease within a term, or an outdated copy would outrank
+    /// a newer one. So it starts from the incarnation, which increases at every restart even if the clock was set back.
+    round: u64,
     actions: Vec<Action>,
     jobs: BTreeMap<JobId, (Vec<String>, Owner)>,
     /// Volumes with a disk job in flight. Kept here because a volume can change its group meanwhile.
@@ -97,6 +103,11 @@ impl Context {
     fn next_id(&mut self) -> u64 {
         self.last_id += 1;
         self.last_id
+    }
+
+    fn next_position(&mut self, epoch: u64) -> Position {
+        self.round = self.round.saturating_add(1);
+        Position { epoch, round: self.round }
     }
 
     fn start(&mut self, volumes: &[String], owner: Owner, job: Job) {
@@ -134,12 +145,13 @@ impl Context {
 impl Replicator {
     /// Creates a replicator. [`Replicator::next_wake`] is due immediately, because an earlier process may have left
     /// conflict copies unreported.
-    pub fn new(me: NodeId, now: Now) -> Self {
+    pub fn new(me: NodeId, incarnation: Incarnation, now: Now) -> Self {
         let context = Context {
             me,
             now,
             started: now.at,
             last_id: 0,
+            round: incarnation.0.saturating_mul(ROUNDS_PER_INCARNATION),
             actions: Vec::new(),
             jobs: BTreeMap::new(),
             locked: BTreeSet::new(),

@@ -61,8 +61,6 @@ struct Verification {
 
 #[derive(Debug, Default)]
 pub(super) struct Primary {
-    /// The last round number that was assigned.
-    round: u64,
     /// A task has run in this term and the volumes are not marked yet.
     unmarked: Option<u64>,
     final_state: Option<FinalState>,
@@ -86,12 +84,6 @@ pub(super) struct Primary {
 impl Primary {
     pub(super) fn has_final_state(&self) -> bool {
         self.final_state.as_ref().is_some_and(|state| state.confirmed && !state.sealed)
-    }
-
-    /// Round numbers follow the wall clock so that they keep increasing across restarts.
-    pub(super) fn next_position(&mut self, epoch: u64, context: &Context) -> Position {
-        self.round = context.now.wall.0.max(self.round + 1);
-        Position { epoch, round: self.round }
     }
 
     pub(super) fn note_invalid_copy(&mut self, member: NodeId) {
@@ -308,7 +300,7 @@ impl Group {
         from: NodeId,
         position: Position,
         last: bool,
-        context: &Context,
+        context: &mut Context,
     ) {
         if position.epoch == self.epoch() {
             self.primary.confirmations.insert(from, Some(context.now.at));
@@ -333,7 +325,7 @@ impl Group {
 
     /// Determines the data that this host can send. `adopting` means that the other host requests data that is not
     /// replicated yet.
-    pub(super) fn offer(&mut self, adopting: bool, context: &Context) -> Offer {
+    pub(super) fn offer(&mut self, adopting: bool, context: &mut Context) -> Offer {
         let refuse = |reason: &str| Offer::Refused(reason.to_owned());
         let replicated = self.assignment.as_ref().is_some_and(VolumeAssignment::has_writer);
         if adopting == replicated {
@@ -384,7 +376,12 @@ impl Group {
 
     /// Like [`Self::offer`]. A writer that has only older data left offers it to its successor, which may have found no
     /// better copy.
-    pub(super) fn offer_to(&mut self, member: NodeId, adopting: bool, context: &Context) -> Offer {
+    pub(super) fn offer_to(
+        &mut self,
+        member: NodeId,
+        adopting: bool,
+        context: &mut Context,
+    ) -> Offer {
         let offer = self.offer(adopting, context);
         let is_idle = matches!(self.role(), Some(VolumeRole::Primary { running: false, .. }));
         if matches!(offer, Offer::Refused(_))
@@ -400,7 +397,11 @@ impl Group {
     }
 
     /// The position of the data that a writer has in place of its term's: a copy, or its own writes of an earlier term.
-    fn older_position(&mut self, inspection: &Inspection, context: &Context) -> Option<Position> {
+    fn older_position(
+        &mut self,
+        inspection: &Inspection,
+        context: &mut Context,
+    ) -> Option<Position> {
         if inspection.any(|volume| volume.in_use || volume.external) {
             return None;
         }
@@ -413,7 +414,7 @@ impl Group {
         &mut self,
         epoch: u64,
         inspection: &Inspection,
-        context: &Context,
+        context: &mut Context,
     ) -> Offer {
         Offer::Final(self.final_position(epoch, inspection, context), inspection.fingerprints())
     }
@@ -422,7 +423,7 @@ impl Group {
         &mut self,
         epoch: u64,
         inspection: &Inspection,
-        context: &Context,
+        context: &mut Context,
     ) -> Position {
         let fingerprints = inspection.fingerprints();
         let sealed =
@@ -435,11 +436,13 @@ impl Group {
             known.filter(|it| it.position.epoch == epoch && it.fingerprints == fingerprints);
         let state = known.unwrap_or_else(|| {
             for volume in &inspection.volumes {
-                if let Some(VolumeMark::Copy(position)) = volume.mark {
-                    self.primary.round = self.primary.round.max(position.round);
+                if let Some(VolumeMark::Copy(position)) = volume.mark
+                    && position.epoch == epoch
+                {
+                    context.round = context.round.max(position.round);
                 }
             }
-            let position = self.primary.next_position(epoch, context);
+            let position = context.next_position(epoch);
             FinalState { position, fingerprints, confirmed: false, sealed: false }
         });
         self.primary.final_state.insert(state).position
@@ -457,7 +460,7 @@ impl Group {
         &mut self,
         to: NodeId,
         inspection: &Inspection,
-        context: &Context,
+        context: &mut Context,
     ) -> Response {
         let writer =
             self.assignment.as_ref().is_some_and(|assignment| assignment.is_writer(context.me));

@@ -201,8 +201,7 @@ impl Group {
                             return context.refuse(stream, "that host is no longer the writer");
                         }
                         let (last, epoch) = (position.is_some(), self.epoch());
-                        let position =
-                            position.unwrap_or_else(|| self.primary.next_position(epoch, context));
+                        let position = position.unwrap_or_else(|| context.next_position(epoch));
                         sender.round_at = at + ROUND_INTERVAL.max(frozen * FREEZE_SHARE);
                         (sender.sent, sender.compared_at) = (Some((position, last)), since);
                         sender.heartbeat_at = at + HEARTBEAT;

@@ -5,7 +5,7 @@ use membership::time::Wall;
 use super::election::{Choice, Election};
 use super::*;
 use crate::io::volumes::{
-    GroupVolume, History, Position, PromotionRequest, VolumeAssignment, VolumeMark, VolumeRole,
+    GroupVolume, History, PromotionRequest, VolumeAssignment, VolumeMark, VolumeRole,
 };
 
 fn now(ms: u64) -> Now {
@@ -97,7 +97,7 @@ fn former_writer_prefers_its_own_data_to_a_copy_of_the_same_term_only() {
 
 #[test]
 fn reported_data_is_not_replaced_before_the_core_has_replied() {
-    let mut replicator = Replicator::new(NodeId(1), now(0));
+    let mut replicator = Replicator::new(NodeId(1), Incarnation(1), now(0));
     replicator.set_assignments(now(0), &assign(VolumeRole::Promoting(first_promotion())));
     let jobs = run_local_jobs(&mut replicator, now(0));
     let [(report, Job::Report(_))] = jobs[..] else { panic!("{jobs:?}") };

@@ -344,3 +344,15 @@ fn edited_group_becomes_a_conflict_copy_as_a_whole() {
 fn one_slow_inspection_does_not_delay_the_next() {
     assert_clean(2_199_101_001_812..2_199_101_001_813);
 }
+
+/// A node without a majority must not claim a replica for rebalancing. It would start it when the next fault is under way.
+#[test]
+fn minority_does_not_rebalance() {
+    assert_clean(2_199_102_000_597..2_199_102_000_598);
+}
+
+/// The writer restarts with its clock set back. Its later rounds must still outrank the copy of a standby that was down.
+#[test]
+fn rounds_increase_when_the_clock_is_set_back() {
+    assert_clean(2_199_102_000_689..2_199_102_000_690);
+}

@@ -121,7 +121,7 @@ impl RunningNode {
             volume_admin: None,
         };
         let anchor = Anchor::new(docker.clone(), owner);
-        let workers = workers::spawn(daemon, &mut local, &desired, &anchor);
+        let workers = workers::spawn(daemon, &mut local, &desired, &anchor, incarnation);
 
         let core_loop = CoreLoop {
             node,

@@ -4,6 +4,7 @@
 use std::sync::Arc;
 
 use gossip::BlobCall;
+use membership::id::Incarnation;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tracing::warn;
@@ -25,6 +26,7 @@ pub(super) fn spawn(
     local: &mut LocalNode,
     desired: &DesiredState,
     anchor: &Anchor,
+    incarnation: Incarnation,
 ) -> JoinSet<()> {
     let Daemon { settings, docker, .. } = daemon;
     let (core, gossip, clocks) = (local.core.clone(), local.gossip.clone(), local.joiner.clocks);
@@ -54,7 +56,8 @@ pub(super) fn spawn(
         tasks.spawn(admin.run(calls.administration));
         let (status, rate) = (local.volume_status.clone(), settings.volume_rate);
         let context = JobContext::new(gossip, core.clone(), anchor.clone(), freezer, status, rate);
-        tasks.spawn(volumes::run(context, clocks, desired.volumes.subscribe(), calls.replication));
+        let assignments = desired.volumes.subscribe();
+        tasks.spawn(volumes::run(context, incarnation, clocks, assignments, calls.replication));
         let (leases, data_dir) = (desired.leases.subscribe(), settings.data_dir.clone());
         tasks.spawn(volumes::enforce_leases(leases, clocks, docker.clone(), data_dir));
     }

@@ -20,6 +20,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use gossip::{BlobCall, GossipHandle};
+use membership::id::Incarnation;
 use membership::wire;
 use node::io::command::Command;
 use node::io::volumes::{VolumeAssignments, VolumeRole};
@@ -201,11 +202,12 @@ impl ReplicationDriver {
 /// Replicates volumes until the core or the peer connections end.
 pub(crate) async fn run(
     context: JobContext,
+    incarnation: Incarnation,
     clocks: Clocks,
     mut assignments: AssignmentWatch,
     mut calls: mpsc::Receiver<BlobCall>,
 ) {
-    let mut replicator = Replicator::new(context.gossip.node(), clocks.now());
+    let mut replicator = Replicator::new(context.gossip.node(), incarnation, clocks.now());
     let (context, streams, jobs) = (Arc::new(context), BTreeMap::new(), JoinSet::new());
     let mut driver = ReplicationDriver { context, assignments: assignments.clone(), streams, jobs };
     let mut publish = interval(PUBLISH_INTERVAL);

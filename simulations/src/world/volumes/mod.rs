@@ -105,8 +105,9 @@ impl World {
         let (id, now, started) =
             (host.id, host.now(self.now), host.process.as_ref()?.volumes.started);
         let started = host.now(started);
-        let replicator = &mut host.process.as_mut()?.volumes.replicator;
-        let result = call(replicator.get_or_insert_with(|| Replicator::new(id, started)), now);
+        let process = host.process.as_mut()?;
+        let new = || Replicator::new(id, process.incarnation, started);
+        let result = call(process.volumes.replicator.get_or_insert_with(new), now);
         self.plan_volume_poll(ix, self.now);
         Some(result)
     }
