@@ -180,7 +180,7 @@ impl Tasks {
                 }
                 if let (Some(job), Ok(spec)) = (&service.job, &service.spec) {
                     if spec.template != found.template {
-                        self.remove_container(found.task, found.container.clone());
+                        self.discard(found, now.at);
                         return;
                     }
                     if job.ended.contains(slot_id.slot) {
@@ -199,10 +199,17 @@ impl Tasks {
             }
             (_, ContainerState::Exited { .. }) => {
                 self.raise_epoch(slot_id, found);
-                self.remove_container(found.task, found.container.clone());
+                self.discard(found, now.at);
             }
             _ => self.stop_leftover(slot_id, found, services, now),
         }
+    }
+
+    /// Removes an exited container. A listing that overlaps the removal may still show it, without the marker of an
+    /// interruption, so the task is remembered as ended.
+    fn discard(&mut self, found: &ObservedContainer, at: Instant) {
+        self.gone.insert(found.task, at);
+        self.remove_container(found.task, found.container.clone());
     }
 
     fn has_later_claim(&self, slot_id: SlotId, found: &ObservedContainer) -> bool {

@@ -356,3 +356,9 @@ fn minority_does_not_rebalance() {
 fn rounds_increase_when_the_clock_is_set_back() {
     assert_clean(2_199_102_000_689..2_199_102_000_690);
 }
+
+/// A listing overlaps the removal of a container that its engine stopped. The task must not count as complete.
+#[test]
+fn container_being_removed_is_not_adopted() {
+    assert_clean(2_199_103_000_336..2_199_103_000_337);
+}
