@@ -1,5 +1,5 @@
 //! Tracks whether this node may be missing records that its peers have. Run-once work waits in that case, because a
-//! missing record could mark it as completed.
+//! missing record could mark it as completed. So does a volume's first writer, because the volume may not be new.
 
 use std::collections::BTreeMap;
 
@@ -113,14 +113,8 @@ impl Records {
         self.catch_up.behind.is_some_and(|since| at.since(since) < MAX_BEHIND)
     }
 
-    /// Whether this node's completions are up to date. While they are not, it periodically syncs records with its
-    /// peers.
-    pub(crate) fn ensure_completions_current(
-        &mut self,
-        env: &mut Env,
-        peers: &Peers,
-        now: Now,
-    ) -> bool {
+    /// Whether this node's records are up to date. While they are not, it periodically syncs them with its peers.
+    pub(crate) fn ensure_caught_up(&mut self, env: &mut Env, peers: &Peers, now: Now) -> bool {
         if !self.may_miss_completions(env, now.at) {
             self.catch_up.ended_at.get_or_insert(now.at);
             return true;

@@ -81,7 +81,7 @@ impl Reconciler<'_> {
             }
             Step::Yield => self.slots.takeovers.record_yield(slot_id, now.at),
             Step::SyncCompletions => {
-                self.store.ensure_completions_current(self.env, self.peers, now);
+                self.store.ensure_caught_up(self.env, self.peers, now);
             }
             Step::Requeue => self.env.agenda.mark_dirty([service.id]),
             Step::RecheckAt(at) => self.env.agenda.at(service.id, at),

@@ -80,7 +80,10 @@ impl Reconciler<'_> {
         let given_up = self.slots.takeovers.failures_before(slot_id, at).is_some();
         let rank = if given_up { rank + candidates } else { rank };
         let opens = env.view.opens_at(slot_id, spec, slot, env.settings.fence_wait, at);
-        let caught_up = self.store.caught_up_at().filter(|_| spec.runs_once());
+        let caught_up = self
+            .store
+            .caught_up_at()
+            .filter(|_| spec.runs_once() || may_have_unknown_term(env, pass, slot_id.slot));
         // A slot may have been pending for long. All its candidates would then be overdue at once. Capacity is also
         // freed on several hosts at a time, and each hears of its own first.
         let placeable = self.slots.candidate_since.get(&slot_id.service).copied().flatten();
@@ -120,8 +123,7 @@ impl Reconciler<'_> {
             self.slots.candidate_since.remove(&id);
             return;
         }
-        let unknown =
-            spec.runs_once() && !self.store.ensure_completions_current(self.env, self.peers, now);
+        let unknown = spec.runs_once() && !self.store.ensure_caught_up(self.env, self.peers, now);
         if unknown
             || has_pending_service_write(self.store, id)
             || may_take_over(self.env, self.peers, service, spec, now.at).is_err()
@@ -150,6 +152,8 @@ impl Reconciler<'_> {
             if self.store.has_rejected_completion(slot_id, spec.template, now.at)
                 || self.store.has_unstored_removal(slot_id, self.env.view.registers(), now.at)
                 || has_pending_term(self.store, service, slot_id.slot)
+                || may_have_unknown_term(self.env, pass, slot_id.slot)
+                    && !self.store.ensure_caught_up(self.env, self.peers, now)
             {
                 self.env.agenda.at(id, now.at + RECHECK_DELAY);
                 continue;
@@ -204,6 +208,16 @@ fn has_pending_service_write(store: &Records, id: ServiceId) -> bool {
 fn has_pending_term(store: &Records, service: &Service, slot: Slot) -> bool {
     let mut keys = service.volumes_of(slot).into_iter().map(|volume| WriterTerm::key(&volume));
     keys.any(|key| store.has_pending(key.kind, &(key.id..=key.id)))
+}
+
+/// Whether a replicated volume of the slot has no writer term here, although its service is old enough to have begun one.
+/// Anti-entropy may deliver the service first, and a task that started then would get an empty volume.
+fn may_have_unknown_term(env: &Env, pass: ServicePass, slot: Slot) -> bool {
+    let age = Millis(pass.now.wall.0.saturating_sub(pass.service.created.ms));
+    let is_unknown = |volume: &String| env.view.registers().get(&WriterTerm::key(volume)).is_none();
+    pass.spec.replication.is_some()
+        && age > env.settings.initial_sync_timeout
+        && pass.service.volumes_of(slot).iter().any(is_unknown)
 }
 
 /// Whether a new task of the service could start here. It cannot if the runtime does not support networks, or if a
