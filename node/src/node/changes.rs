@@ -74,7 +74,7 @@ impl Node {
         }
         self.records_changed(&changed, now);
         if revives {
-            // This node has dropped the other nodes' claims for the service.
+            // This node has dropped the other nodes' facts about it.
             self.restart_initial_sync(now);
         }
         if !conflicts.is_empty() {
@@ -101,10 +101,10 @@ impl Node {
         }
     }
 
-    /// Whether the record revives a service whose removal lost against a concurrent edit.
+    /// Whether the record revives a service or network whose removal lost against a concurrent edit.
     fn revives(&self, record: &Record) -> bool {
         let gone = |old: &Record| old.is_tombstone() && old.order() < record.order();
-        record.key.kind == Kind::Service
+        matches!(record.key.kind, Kind::Service | Kind::Network)
             && !record.is_tombstone()
             && self.env.view.registers().get(&record.key).is_some_and(gone)
     }

@@ -80,13 +80,16 @@ impl Peers {
     }
 
     /// Sends a peer the facts of all members, except those for which it has the same checksum as this node.
-    fn send_facts(&self, env: &mut Env, to: NodeId, theirs: &BTreeMap<NodeId, u64>) {
+    /// `protocol` is the version that the peer's request implies; its profile may not have arrived yet.
+    fn send_facts(&self, env: &mut Env, to: NodeId, theirs: &BTreeMap<NodeId, u64>, protocol: u16) {
         let ours = checksums(self.known_facts(&env.view));
         // Include the peer's own facts: if it was restored from an old disk, it may not know that it published them.
         let differs = |fact: &&SignedFact| ours.get(&fact.owner) != theirs.get(&fact.owner);
         let facts = self.known_facts(&env.view).filter(differs);
-        let facts: Vec<SignedFact> =
-            facts.filter(|fact| peer_supports(&env.view, to, fact)).cloned().collect();
+        let is_readable = |fact: &&SignedFact| {
+            fact.key.since_protocol() <= protocol || peer_supports(&env.view, to, fact)
+        };
+        let facts: Vec<SignedFact> = facts.filter(is_readable).cloned().collect();
         let count = u32::try_from(facts.len()).unwrap_or(u32::MAX);
         for part in facts.chunks(FACTS_PER_MESSAGE) {
             env.send(to, Message::Facts(part.to_vec()));
@@ -144,6 +147,11 @@ impl Peers {
 
     /// Publishes this node's facts to chitchat and pushes them to peers immediately.
     pub(crate) fn push_facts(&self, env: &mut Env, facts: Vec<SignedFact>) {
+        self.push_facts_after(env, Vec::new(), facts);
+    }
+
+    /// Like [`Self::push_facts`], with other members' facts ahead of this node's in the same message.
+    fn push_facts_after(&self, env: &mut Env, relayed: Vec<SignedFact>, facts: Vec<SignedFact>) {
         if facts.is_empty() {
             return;
         }
@@ -154,7 +162,8 @@ impl Peers {
             // The owner of a shared view distributes the facts.
             return;
         }
-        let facts: Vec<_> = facts.into_iter().map(|fact| (env.me, fact)).collect();
+        let facts: Vec<_> =
+            relayed.into_iter().chain(facts).map(|fact| (fact.owner, fact)).collect();
         self.spread_facts(env, &facts);
     }
 
@@ -310,8 +319,11 @@ impl Peers {
                 return changed;
             }
             Message::Hello { want_facts: false } => {}
-            Message::Hello { want_facts: true } => self.send_facts(env, from, &BTreeMap::new()),
-            Message::Resync(theirs) => self.send_facts(env, from, &theirs.into_iter().collect()),
+            Message::Hello { want_facts: true } => self.send_facts(env, from, &BTreeMap::new(), 1),
+            Message::Resync(theirs) => {
+                let theirs = theirs.into_iter().collect();
+                self.send_facts(env, from, &theirs, Feature::IncrementalSync.since());
+            }
             Message::Watch { target } => {
                 return self.silence.on_alert(&self.detector, target, now.at);
             }

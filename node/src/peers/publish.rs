@@ -14,7 +14,7 @@ use crate::desired::services::Service;
 use crate::env::Env;
 use crate::io::{Effect, Notice};
 use crate::peers::state::Peers;
-use crate::slot::{Claim, ClaimPart, History, Slot};
+use crate::slot::{Claim, ClaimPart, History, Slot, SlotId};
 use crate::tasks::Tasks;
 use crate::tasks::accessors::reserved_by;
 use crate::view::View;
@@ -96,10 +96,11 @@ impl Peers {
     /// Publishes the changes to this node's claims, endpoints and task history.
     pub(crate) fn publish_changes(&mut self, env: &mut Env, tasks: &mut Tasks) {
         let changed = tasks.take_changed();
-        let mut facts = Vec::new();
+        let (mut relayed, mut facts) = (Vec::new(), Vec::new());
         for service in changed {
             let claims = tasks.claims(service);
             if !env.view.is_shared() {
+                relayed.extend(claims_of_successors(env, service, &claims));
                 env.view.set_claims(env.me, service, &claims);
             }
             self.publish_claims(service, claims, &mut facts);
@@ -109,7 +110,7 @@ impl Peers {
                 facts.push(fact);
             }
         }
-        self.push_facts(env, facts);
+        self.push_facts_after(env, relayed, facts);
     }
 
     fn publish_claims(
@@ -215,6 +216,22 @@ fn root_interval(view: &View, at: Instant) -> Millis {
     } else {
         ROOT_INTERVAL_IDLE
     }
+}
+
+/// The other members' claims on the slots that this node is releasing. A peer that received the release without them
+/// would see an orphan and start it.
+fn claims_of_successors(
+    env: &Env,
+    service: ServiceId,
+    kept: &BTreeMap<Slot, Claim>,
+) -> Vec<SignedFact> {
+    let table = env.view.claims();
+    let mut keys = BTreeSet::new();
+    for slot in table.own_slots(env.me, service).iter().filter(|slot| !kept.contains_key(slot)) {
+        let key = FactKey::Claims { service, part: part_of(*slot) };
+        keys.extend(table.on(SlotId { service, slot: *slot }).iter().map(|(node, _)| (*node, key)));
+    }
+    keys.into_iter().filter_map(|(node, key)| env.view.facts().get(node, key).cloned()).collect()
 }
 
 /// The part of a service's facts that a slot is published in.

@@ -144,6 +144,11 @@ impl ClaimTable {
         self.replace(me, service, 0, claims.values().cloned().collect())
     }
 
+    /// The slots that were last passed to [`Self::set_own`].
+    pub(crate) fn own_slots(&self, me: NodeId, service: ServiceId) -> &[Slot] {
+        self.parts.get(&(me, service, 0)).map_or(&[], Vec::as_slice)
+    }
+
     /// Every claimed slot of a service, with its claims.
     pub(crate) fn slots(&self, service: ServiceId) -> impl Iterator<Item = (Slot, &Holders)> {
         self.by_service.get(&service).into_iter().flatten().map(|(slot, holders)| (*slot, holders))

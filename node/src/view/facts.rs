@@ -200,6 +200,10 @@ impl Facts {
         self.by_owner.values().flat_map(BTreeMap::values)
     }
 
+    pub(crate) fn get(&self, owner: NodeId, key: FactKey) -> Option<&SignedFact> {
+        self.by_owner.get(&owner)?.get(&key)
+    }
+
     /// Whether some of the member's claims on the service date from before this incarnation.
     pub(crate) fn has_earlier_claims(
         &self,
