@@ -45,6 +45,8 @@ pub(super) struct Volumes {
     order: BTreeMap<String, Vec<(TaskId, HostIx, Option<NodeId>)>>,
     /// The disks that have stored each writer term.
     stored_terms: BTreeMap<(String, NodeId, u64), BTreeSet<HostIx>>,
+    /// The epoch of the term that a host stored last, by volume and writer.
+    latest_terms: BTreeMap<(HostIx, String, NodeId), u64>,
     /// Since when two hosts have been in the same partition.
     connected_since: BTreeMap<(HostIx, HostIx), At>,
     /// When two hosts were last separated.
@@ -285,11 +287,10 @@ impl Volumes {
     ) {
         let Some(id) = truth.processes.get(&host) else { return };
         // A service that shares the volume starts in its owner's term, which is the node's latest on this host. A clone
-        // of the node has terms of its own.
-        let terms = (volume.to_owned(), *id, 0)..=(volume.to_owned(), *id, u64::MAX);
+        // of the node has terms of its own, and a restored disk may have erased a term with a higher epoch.
         let shared = self.shared.get(&(host, volume.to_owned())) == Some(&at);
-        let mut disks = self.stored_terms.range(terms).map(|(_, disks)| disks);
-        let owners = disks.rfind(|disks| disks.contains(&host)).filter(|_| shared);
+        let latest = self.latest_terms.get(&(host, volume.to_owned(), *id)).filter(|_| shared);
+        let owners = latest.and_then(|it| self.stored_terms.get(&(volume.to_owned(), *id, *it)));
         let own = self.stored_terms.get(&(volume.to_owned(), *id, epoch));
         let disks = own.or(owners).map_or(0, BTreeSet::len);
         if disks < alive.clamp(1, 2) {
@@ -303,6 +304,8 @@ impl Volumes {
     fn stored(&mut self, host: HostIx, records: &[StoredRecord]) {
         for term in records.iter().filter_map(|record| record.writer_term.as_ref()) {
             self.stored_terms.entry(term.clone()).or_default().insert(host);
+            let (volume, node, epoch) = term.clone();
+            self.latest_terms.insert((host, volume, node), epoch);
         }
     }
 }
