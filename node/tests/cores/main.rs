@@ -12,6 +12,7 @@ mod host;
 mod job_core;
 mod older_members;
 mod outages;
+mod overtaking;
 mod pauses;
 mod ranges;
 mod removal;

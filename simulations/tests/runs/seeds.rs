@@ -362,3 +362,27 @@ fn rounds_increase_when_the_clock_is_set_back() {
 fn container_being_removed_is_not_adopted() {
     assert_clean(2_199_103_000_336..2_199_103_000_337);
 }
+
+/// A service is revived on a node whose profile its peer does not know yet. The node must still get the endpoints.
+#[test]
+fn revived_service_has_backends() {
+    assert_clean(2_199_104_000_541..2_199_104_000_542);
+}
+
+/// Packet loss delays a successor's claim for longer than its predecessor's release. The slot must not look orphaned.
+#[test]
+fn release_does_not_overtake_the_successors_claim() {
+    assert_clean(2_199_104_000_662..2_199_104_000_663);
+}
+
+/// After a partition, a node receives a service before its writer term. It must not start with an empty volume.
+#[test]
+fn volume_is_not_new_while_records_are_missing() {
+    assert_clean(2_199_105_001_197..2_199_105_001_198);
+}
+
+/// A restored disk erases a term with a higher epoch. A service that shares the volume starts in the current term.
+#[test]
+fn shared_volume_starts_in_the_current_term() {
+    assert_clean(2_199_105_004_827..2_199_105_004_828);
+}
