@@ -28,6 +28,7 @@ use crate::commands::{CommandState, Executor};
 use crate::desired::services::Service;
 use crate::env::Env;
 use crate::hosts::ProvisionerState;
+use crate::io::command::Command;
 use crate::io::network::config::Wireguard;
 use crate::io::runtime::ActionResult;
 use crate::io::{Effect, Input};
@@ -239,7 +240,12 @@ impl Node {
             }
             Input::Persisted { id, result } => self.on_persisted(id, result, now),
             Input::StoreFailed => self.store.mark_store_failed(now.at),
-            Input::Command { id, command } => self.commands.on_command(&mut self.env, id, command),
+            Input::Command { id, command } => {
+                if let Command::Volume(report) = &command {
+                    self.volumes.on_report_received(report);
+                }
+                self.commands.on_command(&mut self.env, id, command);
+            }
             Input::Incarnation(incarnation) => {
                 self.peers.on_incarnation(&mut self.env, incarnation, now);
                 self.members_changed(now);

@@ -21,6 +21,15 @@ use crate::volumes::takeover::lacks_majority_for;
 use crate::volumes::{VolumeReconciler, Volumes, own_slots_using, recorded_group, slot_of_term};
 
 impl Volumes {
+    /// Notes that a task's data is ready when the report arrives. Its command may wait long for a slow disk, and a promotion
+    /// that is interrupted meanwhile must be repeated.
+    pub(crate) fn on_report_received(&mut self, report: &VolumeReport) {
+        if let VolumeReport::Ready { task, .. } = report {
+            self.ready.extend(*task);
+            self.stale = true;
+        }
+    }
+
     /// Handles a term that is now on two disks, which allows the task to start.
     ///
     /// # Errors
@@ -33,15 +42,20 @@ impl Volumes {
         epoch: u64,
         task: Option<TaskId>,
     ) -> Result<(), CommandError> {
-        let run = task.and_then(|task| tasks.run(tasks.slot_of(task)?));
-        if run.is_some_and(|run| run.is_unstarted() && !self.ready.contains(&run.id())) {
-            return Err(refused(CommandErrorKind::Conflict, "the promotion was interrupted"));
-        }
+        self.check_uninterrupted(tasks, task)?;
         for volume in volumes {
             self.confirmed_terms.extend(task.map(|task| (volume.clone(), (epoch, task))));
             let users: BTreeSet<_> =
                 own_slots_using(&env.view, tasks, volume).map(|slot_id| slot_id.service).collect();
             env.agenda.mark_dirty(users);
+        }
+        Ok(())
+    }
+
+    fn check_uninterrupted(&self, tasks: &Tasks, task: Option<TaskId>) -> Result<(), CommandError> {
+        let run = task.and_then(|task| tasks.run(tasks.slot_of(task)?));
+        if run.is_some_and(|run| run.is_unstarted() && !self.ready.contains(&run.id())) {
+            return Err(refused(CommandErrorKind::Conflict, "the promotion was interrupted"));
         }
         Ok(())
     }
@@ -168,6 +182,7 @@ impl VolumeReconciler<'_> {
             let text = format!("this node is no longer to become the writer of volume {first}");
             return Err(refused(CommandErrorKind::Conflict, text));
         }
+        self.volumes.check_uninterrupted(self.tasks, task)?;
         let service = slot_id.and_then(|slot_id| {
             Some((self.env.view.services().get(slot_id.service)?, slot_id.slot))
         });
@@ -202,7 +217,6 @@ impl VolumeReconciler<'_> {
             self.volumes.lost.insert(first, (epoch, short_text(&text)));
             warn_of_volume(self.env, text);
         }
-        self.volumes.ready.extend(task);
         self.volumes.stale = true;
         Ok((records, Reply::WriterTerm { volumes: volumes.to_vec(), epoch, task }))
     }
