@@ -32,6 +32,7 @@ impl Node {
                 "this node was frozen for {gap}; it syncs with its peers before taking over any replicas"
             );
             self.env.out.push(Effect::Notice(Notice::Warning { text }));
+            self.tasks.suspend_stops();
             self.restart_initial_sync(now);
         }
     }

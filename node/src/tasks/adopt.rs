@@ -25,10 +25,16 @@ impl Tasks {
     /// Handles the engine becoming available. Any container may have changed in the meantime.
     pub(crate) fn on_engine_available(&mut self, at: Instant) {
         self.engine = EngineState::Ok;
+        self.suspend_stops();
+        self.relist(at);
+    }
+
+    /// Holds back the stops that have not begun until the next listing. The task that was to replace one may have failed
+    /// since the decision.
+    pub(crate) fn suspend_stops(&mut self) {
         for stopping in self.stopping.values_mut().filter(|l| l.is_waiting()) {
             stopping.reevaluate = true;
         }
-        self.relist(at);
     }
 
     /// Requests a full listing, because the known state may be stale.

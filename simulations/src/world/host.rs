@@ -216,9 +216,20 @@ impl Process {
         probes
     }
 
-    /// Takes the next batch of inputs, as the daemon's loop does: consecutive peer inputs together, any other input
-    /// alone.
+    /// Takes the next batch of inputs, as the daemon's loop does: consecutive peer inputs together, the runtime's
+    /// reports together from a queue of their own, and any other input alone.
     pub(super) fn next_burst(&mut self, max: usize) -> Vec<Input> {
+        let is_report = |input: &Input| matches!(input, Input::Runtime(_) | Input::Done { .. });
+        if self.backlog.front().is_some_and(is_report) {
+            let mut taken = 0;
+            let (reports, rest): (Vec<Input>, Vec<Input>) =
+                self.backlog.drain(..).partition(|input| {
+                    taken += usize::from(is_report(input));
+                    is_report(input) && taken <= max
+                });
+            self.backlog = rest.into();
+            return reports;
+        }
         let from_peers = |input: &&Input| {
             matches!(
                 input,

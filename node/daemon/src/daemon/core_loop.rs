@@ -269,11 +269,18 @@ impl CoreLoop {
         Some(input)
     }
 
-    fn on_runtime(&mut self, report: Report, state: &mut LoopState) {
-        match report {
-            Report::Done { id, result } => self.feed(Input::Done { id, result }, state),
-            Report::Event(event) => self.feed(Input::Runtime(event), state),
-        }
+    /// Handles waiting reports together, so that a node that is behind does not announce a task that has already exited.
+    fn on_runtime(&mut self, first: Report, state: &mut LoopState) {
+        let waiting = std::iter::from_fn(|| self.runtime_reports.try_recv().ok());
+        let reports = std::iter::once(first).chain(waiting).take(Node::BURST);
+        let burst: Vec<Input> = reports
+            .map(|report| match report {
+                Report::Done { id, result } => Input::Done { id, result },
+                Report::Event(event) => Input::Runtime(event),
+            })
+            .collect();
+        let effects = self.node.handle_all(self.clocks.now(), burst);
+        self.run_effects(effects, state);
     }
 
     fn on_completion(&mut self, completion: Completion, state: &mut LoopState) {
