@@ -26,7 +26,8 @@ pub(super) struct Shutdowns {
     began: BTreeMap<HostIx, At>,
     /// The host that wrote each volume last.
     writers: BTreeMap<String, HostIx>,
-    /// The last entry on that host when another host began a term. A later edit there becomes a conflict copy.
+    /// The last entry on that host when another host began a term, or when a standby had everything during the shutdown.
+    /// No node can prevent an edit in the last moment before it goes down. Such an edit stays on its host.
     handed_over: BTreeMap<String, Entry>,
     /// When each host last received changes of a volume.
     received: BTreeMap<(HostIx, String), At>,
@@ -41,6 +42,13 @@ pub(super) struct Shutdowns {
     interrupted: BTreeSet<TaskId>,
     /// Slots completed by a task that exited on its own.
     completed: BTreeSet<(SlotId, Option<TemplateId>)>,
+}
+
+/// Whether a host other than `host` has the entry.
+fn is_copied(truth: &GroundTruth, host: HostIx, volume: &str, entry: Entry) -> bool {
+    let entries = &truth.entries;
+    let mut others = entries.last.iter().filter(|((other, of), _)| *other != host && of == volume);
+    others.any(|(_, last)| entries.beyond(entry, *last).is_some())
 }
 
 impl Shutdowns {
@@ -76,9 +84,7 @@ impl Shutdowns {
         for (volume, _) in self.writers.iter().filter(|(_, writer)| **writer == host) {
             let Some(last) = entries.last.get(&(host, volume.clone())) else { continue };
             let newest = self.handed_over.get(volume).map_or(last, |entry| entry.min(last));
-            let mut others =
-                entries.last.iter().filter(|((other, of), _)| *other != host && of == volume);
-            let is_copied = others.any(|(_, last)| entries.beyond(*newest, *last).is_some());
+            let is_copied = is_copied(truth, host, volume, *newest);
             let standby = self.received.iter().find(|((other, of), when)| {
                 of == volume
                     && *other != host
@@ -141,6 +147,11 @@ impl Check for Shutdowns {
                 {
                     self.handed_over.insert(volume.clone(), *last);
                 }
+            }
+            Observation::Volume { host, volume, change: VolumeChange::Edited { after, .. } }
+                if self.began.contains_key(host) && is_copied(truth, *host, volume, *after) =>
+            {
+                self.handed_over.entry(volume.clone()).or_insert(*after);
             }
             Observation::Volume { host, volume, change: VolumeChange::Received } => {
                 self.received.insert((*host, volume.clone()), at);

@@ -386,3 +386,27 @@ fn volume_is_not_new_while_records_are_missing() {
 fn shared_volume_starts_in_the_current_term() {
     assert_clean(2_199_105_004_827..2_199_105_004_828);
 }
+
+/// A promotion is interrupted while its report waits for a slow disk, and the volume is pruned. The task must not start.
+#[test]
+fn a_delayed_report_of_an_interrupted_promotion_starts_no_task() {
+    assert_clean(2_199_106_003_357..2_199_106_003_358);
+}
+
+/// A node stalls with a stop pending, and the replacement fails meanwhile. The old task must keep running.
+#[test]
+fn a_pending_stop_is_reevaluated_after_a_stall() {
+    assert_clean(2_199_106_001_135..2_199_106_001_136);
+}
+
+/// An overloaded node has the start and the exit of a container in its queue. It must not announce the task as ready.
+#[test]
+fn an_overloaded_node_announces_no_task_that_has_exited() {
+    assert_clean(2_199_106_002_774..2_199_106_002_775);
+}
+
+/// An operator edits a volume after its final round, just before the host goes down. The edit must not be lost.
+#[test]
+fn an_edit_at_the_end_of_a_shutdown_is_kept() {
+    assert_clean(2_199_106_002_189..2_199_106_002_190);
+}
