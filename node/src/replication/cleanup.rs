@@ -110,7 +110,10 @@ impl Group {
             _ if !unneeded => None,
             // The last inspection may be half a minute old.
             None => Some(self.disk.ticket()),
-            ticket => ticket.filter(|_| !self.start_on_disk(Job::Remove, context)),
+            ticket => {
+                let job = Job::Remove { fingerprints: inspection.fingerprints() };
+                ticket.filter(|_| !self.start_on_disk(job, context))
+            }
         };
     }
 }

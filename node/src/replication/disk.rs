@@ -73,7 +73,7 @@ impl Inspection {
         uniform.then_some(Position { epoch, round: u64::MAX })
     }
 
-    pub(super) fn fingerprints(&self) -> Vec<u64> {
+    pub fn fingerprints(&self) -> Vec<u64> {
         self.volumes.iter().map(|volume| volume.fingerprint).collect()
     }
 

@@ -41,8 +41,9 @@ pub enum Job {
     KeepAsConflict { volume: String },
     /// Replace the volume's data with that of the volume `from`, which is removed. Existing data becomes a conflict copy.
     Restore { volume: String, from: String },
-    /// Remove the volumes from the engine.
-    Remove,
+    /// Remove the volumes from the engine. Fails unless they still have these fingerprints, because a later change is not
+    /// known to be expendable.
+    Remove { fingerprints: Vec<u64> },
     /// Create missing volumes, then send the hashes of their content on the stream.
     SendInventory { stream: StreamId },
     /// Apply the difference that follows on the stream: atomically as the round at `position`, or else as a fill. With `reserve`,
@@ -90,7 +91,7 @@ impl Job {
                 | Self::Unmark { .. }
                 | Self::KeepAsConflict { .. }
                 | Self::Restore { .. }
-                | Self::Remove
+                | Self::Remove { .. }
                 | Self::SendInventory { .. }
                 | Self::Apply { .. }
         )

@@ -229,7 +229,7 @@ impl Group {
         let Some((since, free)) = self.standby.no_space else { return false };
         let Some(inspection) = self.disk.current() else { return true };
         if !inspection.any(|volume| volume.mark != Some(VolumeMark::Filling)) {
-            self.start_on_disk(Job::Remove, context);
+            self.start_on_disk(Job::Remove { fingerprints: inspection.fingerprints() }, context);
             return true;
         }
         let free = free.unwrap_or(inspection.free);

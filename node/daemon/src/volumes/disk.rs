@@ -249,7 +249,14 @@ impl JobContext {
         Ok(())
     }
 
-    pub(super) async fn remove(&self, volumes: &[String]) -> Result<(), Failure> {
+    pub(super) async fn remove(
+        &self,
+        volumes: &[String],
+        fingerprints: &[u64],
+    ) -> Result<(), Failure> {
+        if self.inspect(volumes).await?.fingerprints() != fingerprints {
+            return Err("the copy has just been changed, and is not removed".into());
+        }
         self.change(volumes, || Ok(())).await?;
         for volume in volumes {
             self.anchor.remove_volume(volume).await?;

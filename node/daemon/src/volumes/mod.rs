@@ -106,7 +106,7 @@ impl JobContext {
                 self.keep_as_conflict(volumes, &volume).await.map(done)
             }
             Job::Restore { volume, from } => self.restore(volumes, &volume, &from).await.map(done),
-            Job::Remove => self.remove(volumes).await.map(done),
+            Job::Remove { fingerprints } => self.remove(volumes, &fingerprints).await.map(done),
             Job::FindConflicts => self.find_conflicts().await.map(Outcome::Conflicts),
             Job::MarkDismissed { conflict } => self.mark_dismissed(&conflict).await.map(done),
             Job::SendInventory { .. } => self.send_inventory(volumes, stream).await.map(done),

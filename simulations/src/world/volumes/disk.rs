@@ -39,7 +39,11 @@ impl World {
             Job::Unmark { volume } => self.volume(ix, volume)?.set_mark(None),
             Job::KeepAsConflict { volume } => self.keep_as_conflict(ix, volume)?,
             Job::Restore { volume, from } => self.restore(ix, volume, from)?,
-            Job::Remove => {
+            Job::Remove { fingerprints } => {
+                let current = volumes.iter().map(|name| self.inspect(ix, name).fingerprint);
+                if !current.eq(fingerprints.iter().copied()) {
+                    return Err("the copy has just been changed".into());
+                }
                 for name in volumes {
                     if self.is_used(ix, name) {
                         return Err("the volume is in use".into());
