@@ -157,9 +157,11 @@ impl Check for Shutdowns {
                 self.received.insert((*host, volume.clone()), at);
                 self.dropped.remove(&(*host, volume.clone()));
             }
-            // An operator who takes a volume over leaves the writer's last changes behind, as a conflict copy.
+            // An operator who takes a volume over leaves the writer's last changes behind, as a conflict copy. Its
+            // standbys follow the new writer.
             Observation::Volume { volume, change: VolumeChange::TakenOver, .. } => {
                 self.writers.remove(volume);
+                self.received.retain(|(_, of), _| of != volume);
             }
             Observation::Volume { host, volume, change: VolumeChange::StandbyEnded } => {
                 let standby = (*host, volume.clone());

@@ -410,3 +410,15 @@ fn an_overloaded_node_announces_no_task_that_has_exited() {
 fn an_edit_at_the_end_of_a_shutdown_is_kept() {
     assert_clean(2_199_106_002_189..2_199_106_002_190);
 }
+
+/// A former standby's copy is edited between its last inspection and its removal. It must become a conflict copy.
+#[test]
+fn a_copy_that_was_just_edited_is_not_removed() {
+    assert_clean(2_199_107_000_290..2_199_107_000_291);
+}
+
+/// A cancelled start writes once after an import on another host, during a shutdown. That write must be kept.
+#[test]
+fn a_write_after_an_import_elsewhere_is_kept() {
+    assert_clean(2_199_107_003_287..2_199_107_003_288);
+}
