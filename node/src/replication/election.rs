@@ -125,13 +125,25 @@ impl Election<'_> {
             }
             _ => false,
         };
+        self.wait_for_later_term().filter(|_| responses.values().flatten().any(is_ahead))
+    }
+
+    /// The wait is bounded, because the term's record may have been lost with its hosts.
+    fn wait_for_later_term(&self) -> Option<Choice> {
         let reason = format!("another host may have taken volume {} over", self.volume);
-        let waits = responses.values().flatten().any(is_ahead) && self.waited < SUCCESSOR_TIMEOUT;
-        waits.then_some(Choice::Wait(reason))
+        (self.waited < SUCCESSOR_TIMEOUT).then_some(Choice::Wait(reason))
     }
 
     /// A planned move: the previous writer's final round is here, and its volumes have not changed since.
     fn hand_over(&self, last: NodeId, response: Option<&Response>) -> Choice {
+        // The previous writer is already a standby of a successor whose term has not arrived here.
+        if let Some(Response::Copy { position, .. } | Response::UndatedCopy { position }) = response
+            && position.epoch > self.epoch
+            && self.promotion.takeover.is_none()
+            && let Some(wait) = self.wait_for_later_term()
+        {
+            return wait;
+        }
         let received_position =
             self.received.filter(|_| self.inspection.position() == self.received);
         match (received_position, response) {

@@ -422,3 +422,9 @@ fn a_copy_that_was_just_edited_is_not_removed() {
 fn a_write_after_an_import_elsewhere_is_kept() {
     assert_clean(2_199_107_003_287..2_199_107_003_288);
 }
+
+/// A slow host has missed a move, and asks the previous writer, which is the new writer's standby by now.
+#[test]
+fn a_standby_of_an_unknown_term_hands_nothing_over() {
+    assert_clean(2_199_109_000_801..2_199_109_000_802);
+}
