@@ -134,13 +134,17 @@ impl Election<'_> {
         (self.waited < SUCCESSOR_TIMEOUT).then_some(Choice::Wait(reason))
     }
 
+    /// A copy from a later term than the recorded one shows a writer that this host does not know, and that may be running.
+    fn wait_for_term_of(&self, copy: Position) -> Option<Choice> {
+        let is_unknown = copy.epoch > self.epoch && self.promotion.takeover.is_none();
+        self.wait_for_later_term().filter(|_| is_unknown)
+    }
+
     /// A planned move: the previous writer's final round is here, and its volumes have not changed since.
     fn hand_over(&self, last: NodeId, response: Option<&Response>) -> Choice {
         // The previous writer is already a standby of a successor whose term has not arrived here.
         if let Some(Response::Copy { position, .. } | Response::UndatedCopy { position }) = response
-            && position.epoch > self.epoch
-            && self.promotion.takeover.is_none()
-            && let Some(wait) = self.wait_for_later_term()
+            && let Some(wait) = self.wait_for_term_of(*position)
         {
             return wait;
         }
@@ -220,6 +224,9 @@ impl Election<'_> {
                 ))
             };
         };
+        if let Some(wait) = self.wait_for_term_of(best.position) {
+            return wait;
+        }
         // The newest copy is missing no more writes than any older one.
         let known = candidates.iter().filter_map(|candidate| candidate.lost).min();
         let is_gone = writer_has_nothing || self.promotion.writer_left;

@@ -110,3 +110,28 @@ fn reported_data_is_not_replaced_before_the_core_has_replied() {
     let jobs = run_local_jobs(&mut replicator, now(60_000));
     assert!(matches!(jobs[..], [(_, Job::Open { .. })]), "{jobs:?}");
 }
+
+#[test]
+fn a_failover_waits_for_the_term_of_a_later_copy_for_a_limited_time() {
+    let starts = |epoch, waited| {
+        let mark = Some(VolumeMark::Copy(Position { epoch, round: 1 }));
+        let volume = VolumeState { exists: true, has_files: true, mark, ..VolumeState::default() };
+        let election = Election {
+            me: NodeId(1),
+            volume: "db",
+            epoch: 5,
+            promotion: &PromotionRequest { epoch: 7, last: Some(NodeId(2)), ..first_promotion() },
+            inspection: &Inspection { volumes: vec![volume], free: 0 },
+            is_current: false,
+            is_superseded: false,
+            has_data: true,
+            lost: Some(Millis::ZERO),
+            received: None,
+            responses: Some(&BTreeMap::new()),
+            waited: Millis(waited),
+            uptime: Millis::ZERO,
+        };
+        matches!(election.choose(), Choice::Start { .. })
+    };
+    assert_eq!([starts(5, 0), starts(6, 0), starts(6, 15_000)], [true, false, true]);
+}
