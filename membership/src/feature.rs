@@ -59,6 +59,10 @@ pub enum Feature {
     WideIngress,
     /// Revocations and pending hosts. Older members store these records, but do not enforce them.
     AccessControl,
+    /// Users, namespaces and the audit log. Older members store the records, but enforce no policy.
+    Users,
+    /// Locking the node's key with the cluster's unlock key. Older members leave their key readable.
+    Autolock,
 }
 
 impl Feature {
@@ -83,6 +87,7 @@ impl Feature {
             | Self::CompactPackets
             | Self::WideIngress => 11,
             Self::AccessControl => 12,
+            Self::Users | Self::Autolock => 13,
         }
     }
 }

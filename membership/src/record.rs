@@ -44,7 +44,7 @@ pub enum Kind {
     Admission,
     /// A losing concurrent edit, kept until dismissed.
     Conflict,
-    /// Cluster-wide settings.
+    /// Cluster-wide settings. Since protocol 13 also namespaces and the unlock key, under ids other than 0.
     Cluster,
     Network,
     Secret,
@@ -57,7 +57,7 @@ pub enum Kind {
     /// The hosts that the operator's provisioning hook should provide or may deprovision. Since protocol 7.
     Hosts,
     /// Access control: the join token after a rotation (since protocol 7), and
-    /// [immutable](Key::is_immutable) rotations and approvals (since protocol 12).
+    /// [immutable](Key::is_immutable) rotations and approvals (since protocol 12) and users (since protocol 13).
     Entry,
 }
 

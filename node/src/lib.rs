@@ -29,9 +29,11 @@
 //! | [`desired`] | desired state, decoded from records |
 //! | `agenda` | queue of services to reconcile |
 //! | [`io`] | input and effect types |
+//! | [`access`] | users, roles, namespaces and their policy |
 //! | [`spec`] | service spec parsing and validation |
 //! | [`slot`], `settings` | shared slot types; timeouts and intervals |
 
+pub mod access;
 pub(crate) mod agenda;
 pub mod certificates;
 pub(crate) mod commands;
@@ -57,6 +59,7 @@ pub(crate) mod volumes;
 pub mod what_if;
 
 pub use commands::join_policy::join_policy_of;
+pub use commands::restore::restored_records;
 pub use desired::completions::recorded_completions;
 pub use io::{Effect, Input, Notice};
 pub use node::{Node, NodeInit, cohort};

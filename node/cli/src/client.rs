@@ -1,7 +1,7 @@
-//! HTTP client for the node's Unix socket: small requests with timeouts, and unbounded streams.
+//! HTTP client for a node's Unix socket or TLS API: small requests with timeouts, and unbounded streams.
 
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -12,10 +12,15 @@ use hyper::{Method, Request, Response, StatusCode};
 use hyper_util::rt::TokioIo;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::UnixStream;
+
+use crate::remote::Remote;
 
 /// Timeout for the node to accept the connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// A node that has just started asks the other members for revocations first.
+const TLS_CONNECT_TIMEOUT: Duration = Duration::from_secs(20);
 /// Response timeout. A command waits until two nodes have persisted it, and the node's own timeout for that is shorter.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum response size, enough for tens of thousands of tasks.
@@ -28,6 +33,8 @@ pub(crate) enum ClientError {
         "cannot reach a shoal node at unix://{}: {reason}. Start one with `shoal up`, or name another with --host", socket.display()
     )]
     Unreachable { socket: PathBuf, reason: String },
+    #[error("cannot reach a shoal node at tcp://{address}: {reason}")]
+    UnreachableTls { address: String, reason: String },
     #[error(
         "cannot use unix://{}: permission denied. Use sudo, or add this user to the group docker", .0.display()
     )]
@@ -65,13 +72,14 @@ type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
 /// A client for one node's API.
 #[derive(Clone, Debug)]
-pub(crate) struct Client {
-    socket: PathBuf,
+pub(crate) enum Client {
+    Local(PathBuf),
+    Remote(Remote),
 }
 
 impl Client {
     pub(crate) fn new(socket: PathBuf) -> Self {
-        Self { socket }
+        Self::Local(socket)
     }
 
     pub(crate) async fn get(&self, path: &str) -> Result<Value, ClientError> {
@@ -179,28 +187,67 @@ impl Client {
         request: hyper::http::request::Builder,
         body: impl RequestBody,
     ) -> Result<Response<Incoming>, ClientError> {
-        let stream = tokio::time::timeout(CONNECT_TIMEOUT, UnixStream::connect(&self.socket))
-            .await
-            .map_err(|_| self.unreachable("connection timed out"))?
-            .map_err(|error| match error.kind() {
-                io::ErrorKind::PermissionDenied => ClientError::Denied(self.socket.clone()),
-                _ => self.unreachable(reason(&error)),
-            })?;
-        let broken = |error: hyper::Error| ClientError::Interrupted(error.to_string());
-        let (mut sender, connection) =
-            hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.map_err(broken)?;
-        // Connection errors also fail the response, and are reported there.
-        tokio::spawn(connection.with_upgrades());
-        let request = request
-            .header("Host", "shoal")
-            .body(body)
-            .map_err(|error| ClientError::Interrupted(error.to_string()))?;
-        sender.send_request(request).await.map_err(broken)
+        match self {
+            Self::Local(socket) => send_over(connect_local(socket).await?, request, body).await,
+            Self::Remote(remote) => {
+                let bearer = remote.token.iter().map(|token| format!("Bearer {}", **token));
+                let request =
+                    bearer.fold(request, |request, it| request.header("Authorization", it));
+                send_over(Box::pin(connect_remote(remote)).await?, request, body).await
+            }
+        }
     }
+}
 
-    fn unreachable(&self, reason: impl Into<String>) -> ClientError {
-        ClientError::Unreachable { socket: self.socket.clone(), reason: reason.into() }
-    }
+async fn connect_local(socket: &Path) -> Result<UnixStream, ClientError> {
+    let unreachable = |reason| ClientError::Unreachable { socket: socket.to_owned(), reason };
+    tokio::time::timeout(CONNECT_TIMEOUT, UnixStream::connect(socket))
+        .await
+        .map_err(|_| unreachable("connection timed out".to_owned()))?
+        .map_err(|error| match error.kind() {
+            io::ErrorKind::PermissionDenied => ClientError::Denied(socket.to_owned()),
+            _ => unreachable(reason(&error)),
+        })
+}
+
+async fn connect_remote(remote: &Remote) -> Result<impl Stream + use<>, ClientError> {
+    let connected = tokio::time::timeout(TLS_CONNECT_TIMEOUT, remote.connect()).await;
+    connected.unwrap_or(Err(io::ErrorKind::TimedOut.into())).map_err(|error| {
+        use rustls::{CertificateError, Error::InvalidCertificate};
+        let hint = match (error.kind(), error.get_ref().and_then(|inner| inner.downcast_ref())) {
+            (_, Some(InvalidCertificate(CertificateError::UnknownIssuer))) => {
+                "The server belongs to another cluster, or its CA was replaced: ask an admin for a new invitation"
+            }
+            (_, Some(InvalidCertificate(_))) => "Use a name in its certificate, or start it with --api-name",
+            (io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset, _) => {
+                "A cluster without users closes TLS connections"
+            }
+            _ => "Check that the node runs with --api-tls",
+        };
+        let reason = format!("{}. {hint}", reason(&error));
+        ClientError::UnreachableTls { address: remote.address.clone(), reason }
+    })
+}
+
+trait Stream: AsyncRead + AsyncWrite + Unpin + Send + 'static {}
+impl<S: AsyncRead + AsyncWrite + Unpin + Send + 'static> Stream for S {}
+
+async fn send_over(
+    stream: impl Stream,
+    request: hyper::http::request::Builder,
+    body: impl RequestBody,
+) -> Result<Response<Incoming>, ClientError> {
+    let broken = |error: hyper::Error| ClientError::Interrupted(error.to_string());
+    let stream: Box<dyn Stream> = Box::new(stream);
+    let (mut sender, connection) =
+        hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.map_err(broken)?;
+    // Connection errors also fail the response, and are reported there.
+    tokio::spawn(connection.with_upgrades());
+    let request = request
+        .header("Host", "shoal")
+        .body(body)
+        .map_err(|error| ClientError::Interrupted(error.to_string()))?;
+    sender.send_request(request).await.map_err(broken)
 }
 
 /// Converts a response body to its type in [`daemon::api::v1`].

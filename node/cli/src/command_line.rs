@@ -7,7 +7,7 @@ use clap::{Args, CommandFactory, Parser, Subcommand};
 use daemon::daemon::SHOAL_VERSION;
 use membership::wire::PROTOCOL_VERSION;
 
-use crate::client::Client;
+use crate::access::{audit, backup, lock, login, namespaces, users};
 use crate::exit::{Failure, Outcome};
 use crate::output::print_line;
 use crate::service::{self, ServiceCommand};
@@ -29,7 +29,8 @@ Exit codes:
   3  the change is stored but has not converged (yet); for `plan`: replicas would stay pending
   4  no shoal node could be reached
 
-The node's address comes from --host, SHOAL_HOST or DOCKER_HOST, in that order, and defaults to unix:///run/shoal/docker.sock.
+The node's address comes from --host, SHOAL_HOST, --context or DOCKER_HOST, in that order, and defaults to unix:///run/shoal/docker.sock.
+Without a context, a tcp:// address needs ca.pem in DOCKER_CERT_PATH, and either cert.pem and key.pem there or a token in SHOAL_API_TOKEN.
 The docker CLI also works: docker -H unix:///run/shoal/docker.sock service ls";
 
 /// Runs containers on many Docker hosts without a manager.
@@ -44,9 +45,12 @@ pub(crate) struct Cli {
 
 #[derive(Args, Clone, Debug)]
 struct HostFlag {
-    /// API socket of the node, as unix:///path
+    /// API of the node, as unix:///path or tcp://HOST:PORT
     #[arg(long, short = 'H', global = true, env = "SHOAL_HOST", value_name = "ADDRESS")]
     host: Option<String>,
+    /// Use the address and the key of this docker context, as created by `shoal login`
+    #[arg(long, global = true, env = "SHOAL_CONTEXT", value_name = "NAME")]
+    context: Option<String>,
 }
 
 #[derive(Subcommand, Clone, Debug)]
@@ -66,9 +70,29 @@ enum Command {
     Dashboard(dashboard::DashboardFlags),
     /// Print the join token and the command that joins another machine
     Token(token::TokenFlags),
-    /// Inspect revocations of hosts
+    /// Inspect revocations, and print or rotate the CA of the TLS API
     #[command(subcommand)]
     Trust(trust::TrustCommand),
+    /// Manage the users of the TLS API
+    #[command(subcommand)]
+    User(users::UserCommand),
+    /// Manage namespaces and what their services may do
+    #[command(subcommand)]
+    Namespace(namespaces::NamespaceCommand),
+    /// Exchange an invitation for a key, and store it as a docker context
+    Login(login::LoginFlags),
+    /// Show your user name and roles
+    Whoami(service::FormatFlag),
+    /// Show the audit log of the whole cluster
+    Audit(audit::AuditFlags),
+    /// Lock this host's key with an encrypted systemd credential
+    Lock(lock::LockFlags),
+    /// Unlock a node after a reboot
+    Unlock(lock::UnlockFlags),
+    /// Write an encrypted backup of the cluster state: services, networks, secrets, configs and users
+    Backup(backup::BackupFlags),
+    /// Restore a backup on this node; it must be an empty single-node cluster
+    Restore(backup::RestoreFlags),
     /// Join this node to another cluster; it must be an empty single-node cluster
     Join(join::JoinFlags),
     /// Add hosts to the cluster, and list provisioned hosts
@@ -121,10 +145,8 @@ enum Command {
 }
 
 pub(crate) async fn run(line: Cli) -> Outcome {
-    let client = || -> Result<Client, Failure> {
-        let docker_host = std::env::var("DOCKER_HOST").ok();
-        Ok(Client::new(host::socket(line.host.host.as_deref(), docker_host.as_deref())?))
-    };
+    let context = line.host.context.as_deref();
+    let client = || host::client(line.host.host.as_deref(), context);
     match line.command {
         Command::Up(flags) => up::run(*flags).await,
         Command::Demo(flags) => demo::run(flags).await,
@@ -134,6 +156,15 @@ pub(crate) async fn run(line: Cli) -> Outcome {
         Command::Dashboard(flags) => dashboard::run(&client()?, &flags).await,
         Command::Token(flags) => token::run(&client()?, &flags).await,
         Command::Trust(command) => trust::run(&client()?, command).await,
+        Command::User(command) => users::run(&client()?, command).await,
+        Command::Namespace(command) => namespaces::run(&client()?, command).await,
+        Command::Login(flags) => login::run(context, &flags).await,
+        Command::Whoami(flags) => login::whoami(&client()?, flags.format).await,
+        Command::Audit(flags) => audit::run(&client()?, &flags).await,
+        Command::Lock(flags) => lock::with_systemd(&flags),
+        Command::Unlock(flags) => lock::unlock(&client()?, &flags).await,
+        Command::Backup(flags) => backup::create(&client()?, &flags).await,
+        Command::Restore(flags) => backup::restore(&client()?, &flags).await,
         Command::Join(flags) => join::run(&client()?, &flags).await,
         Command::Host(command) => hosts::run(&client()?, command).await,
         Command::Node(command) => nodes::run(&client()?, command).await,

@@ -81,7 +81,9 @@ impl std::error::Error for Failure {}
 impl From<ClientError> for Failure {
     fn from(error: ClientError) -> Self {
         let code = match error {
-            ClientError::Unreachable { .. } | ClientError::Denied(_) => Code::Unreachable,
+            ClientError::Unreachable { .. }
+            | ClientError::UnreachableTls { .. }
+            | ClientError::Denied(_) => Code::Unreachable,
             _ => Code::Failed,
         };
         Self::new(code, error.to_string())

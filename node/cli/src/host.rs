@@ -2,9 +2,35 @@
 
 use std::path::PathBuf;
 
+use crate::client::Client;
 use crate::exit::Failure;
+use crate::remote::{Context, Remote, TlsFiles};
 
 pub(crate) const DEFAULT_HOST: &str = "unix:///run/shoal/docker.sock";
+
+/// Returns a client for a context, for a `tcp://` address with the files in DOCKER_CERT_PATH, or else for a socket.
+pub(crate) fn client(flag: Option<&str>, context: Option<&str>) -> Result<Client, Failure> {
+    let variable = |name| std::env::var(name).ok().filter(|value| !value.is_empty());
+    let flag = flag.filter(|host| !host.is_empty());
+    let remote = |address: &str, files| {
+        Remote::new(address, &files, variable("SHOAL_API_TOKEN")).map(Client::Remote)
+    };
+    let is_tcp = |host: &&str| host.starts_with("tcp://");
+    if let Some(name) = context.filter(|name| !name.is_empty()) {
+        if flag.is_some_and(|host| !is_tcp(&host)) {
+            return Err(Failure::usage(
+                "both a context and a socket are given: leave out --context or --host",
+            ));
+        }
+        let context = Context::load(name)?;
+        return remote(flag.unwrap_or(&context.address), context.files);
+    }
+    let docker_host = variable("DOCKER_HOST");
+    match (flag.or(docker_host.as_deref()).filter(is_tcp), variable("DOCKER_CERT_PATH")) {
+        (Some(address), Some(dir)) => remote(address, TlsFiles::read(dir.as_ref())?),
+        _ => socket(flag, docker_host.as_deref()).map(Client::new),
+    }
+}
 
 /// Returns the socket path from `--host` (or SHOAL_HOST, which clap reads), then DOCKER_HOST, then the default.
 ///
@@ -22,7 +48,7 @@ pub(crate) fn socket(flag: Option<&str>, docker_host: Option<&str>) -> Result<Pa
         None if host.starts_with('/') => host,
         _ => {
             return Err(Failure::usage(format!(
-                "cannot use the address '{host}' (from {from}): shoal connects only to a local node's Unix socket; use the form unix:///path"
+                "cannot use the address '{host}' (from {from}): use the form unix:///path, or tcp://HOST:PORT together with --context or DOCKER_CERT_PATH"
             )));
         }
     };

@@ -1,24 +1,21 @@
 //! `shoal join`: moves this machine's node into another cluster, provided that it is an empty single-node cluster.
 
-use std::io::{IsTerminal, Read};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Args;
 use daemon::api::v1::Status;
-use files::TextError;
 use gossip::{Ticket, Token};
 use serde_json::json;
 use tokio::time::Instant;
 
 use crate::client::{Client, ClientError};
 use crate::exit::{Failure, Outcome};
-use crate::output::{note, print_line, short_id};
+use crate::output::{print_line, short_id};
+use crate::secret_input;
 use crate::service::timeout;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// Read limit, far larger than a token with any surrounding whitespace.
-const MAX_TOKEN_BYTES: u64 = 64 * 1024;
 
 #[derive(Args, Clone, Debug)]
 #[command(after_help = "\
@@ -44,7 +41,7 @@ pub(crate) struct JoinFlags {
 pub(crate) async fn run(client: &Client, flags: &JoinFlags) -> Outcome {
     let text = match (&flags.token, &flags.token_file) {
         (Some(token), _) => token.clone(),
-        (None, Some(file)) => read(file)?,
+        (None, Some(file)) => secret_input::read(file, "token")?.to_string(),
         (None, None) => {
             return Err(Failure::usage(
                 "no join token given: run `shoal token` on a member and pass the token with --token-file FILE, or `--token-file -` to paste it",
@@ -91,37 +88,9 @@ async fn wait_for_status(client: &Client, wait: Duration) -> Result<Status, Fail
     }
 }
 
-fn read(file: &Path) -> Result<String, Failure> {
-    let text = if file == Path::new("-") && std::io::stdin().is_terminal() {
-        note("Paste the token and press Enter:");
-        let mut line = String::new();
-        std::io::stdin().read_line(&mut line).map(|_| line).map_err(TextError::from)
-    } else if file == Path::new("-") {
-        let mut bytes = Vec::new();
-        let read = std::io::stdin().take(MAX_TOKEN_BYTES).read_to_end(&mut bytes);
-        read.map_err(TextError::from).and_then(|_| files::decode(&bytes))
-    } else {
-        files::read_text(file, MAX_TOKEN_BYTES)
-    };
-    text.map_err(|error| {
-        Failure::usage(format!("cannot read the token from {}: {error}", file.display()))
-    })
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn token_file_may_be_utf16_with_crlf() {
-        let file = tempfile::NamedTempFile::new().unwrap();
-        let saved: Vec<u8> =
-            "\u{feff}SHOAL-1-x\r\n".encode_utf16().flat_map(u16::to_le_bytes).collect();
-        std::fs::write(file.path(), saved).unwrap();
-        assert_eq!(read(file.path()).unwrap(), "SHOAL-1-x\n");
-        std::fs::write(file.path(), b"SHOAL-1-\0").unwrap();
-        assert!(read(file.path()).unwrap_err().to_string().contains("not text"));
-    }
 
     #[test]
     fn every_kind_of_token_is_accepted() {

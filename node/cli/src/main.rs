@@ -1,6 +1,6 @@
 //! The `shoal` binary: both the node and its command-line client.
 //!
-//! `up` and `demo` run nodes. Every other command is a client of a local node, and uses only its HTTP API. Exit codes
+//! `up` and `demo` run nodes. Every other command is a client of a node, and uses only its HTTP API. Exit codes
 //! are documented in [`exit`] and in `shoal --help`.
 
 use std::path::Path;
@@ -8,6 +8,7 @@ use std::process::ExitCode;
 
 use clap::Parser;
 
+mod access;
 mod age;
 #[cfg(test)]
 mod cli_reference;
@@ -33,6 +34,8 @@ mod nodes;
 mod output;
 mod plan;
 mod plan_table;
+mod remote;
+mod secret_input;
 mod service;
 mod simulate;
 mod status;

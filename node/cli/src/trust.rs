@@ -1,9 +1,9 @@
-//! `shoal trust`: revoked and pending hosts, and how far revocations have spread.
+//! `shoal trust`: revoked and pending hosts, how far revocations have spread, and the CA of the TLS API.
 
 use std::time::Duration;
 
 use clap::Subcommand;
-use daemon::api::v1::{Host, Trust};
+use daemon::api::v1::{Host, Trust, WhoAmI};
 
 use crate::client::Client;
 use crate::exit::{Code, Failure, Outcome};
@@ -19,9 +19,26 @@ const QUERY_INTERVAL: Duration = Duration::from_millis(500);
 pub(crate) enum TrustCommand {
     /// Show revoked and pending hosts, and the members that have not confirmed every revocation
     Status(FormatFlag),
+    /// Print the certificate with which clients verify the TLS API
+    Ca,
+    /// Replace the CA of the TLS API. Clients keep working, and trust the old CA until `shoal login --refresh`
+    RotateCa,
 }
 
-pub(crate) async fn run(client: &Client, TrustCommand::Status(flags): TrustCommand) -> Outcome {
+pub(crate) async fn run(client: &Client, command: TrustCommand) -> Outcome {
+    if let TrustCommand::Status(flags) = command {
+        return status(client, flags).await;
+    }
+    if matches!(command, TrustCommand::RotateCa) {
+        client.post("/shoal/v1/ca/rotate", &serde_json::json!({})).await?;
+    }
+    let ca = client.get_as::<WhoAmI>("/shoal/v1/whoami").await?.ca;
+    let missing =
+        || Failure::failed("the cluster has no CA yet: the first `shoal user add` creates it");
+    print_line(ca.ok_or_else(missing)?.trim_end())
+}
+
+async fn status(client: &Client, flags: FormatFlag) -> Outcome {
     output::show(flags.format, client.get(PATH).await?, |trust: Trust| {
         print_line(format!("Token rotations: {}", trust.rotations))?;
         print_line(format!("Revoked hosts:   {}", names(&trust.revoked)))?;

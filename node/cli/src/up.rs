@@ -50,6 +50,19 @@ pub(crate) struct UpFlags {
     /// API socket [default: unix:///run/shoal/docker.sock]
     #[arg(long, value_name = "ADDRESS")]
     api: Option<String>,
+    /// Read-only API socket for tools in containers, or `none` [default: unix:///run/shoal/tools/read/docker.sock, unless
+    /// --api is set]
+    #[arg(long, value_name = "ADDRESS")]
+    api_read: Option<String>,
+    /// Address that serves the API over TLS to the users of `shoal user`, such as :2376 [default: disabled]
+    #[arg(long, value_name = "[IP]:PORT")]
+    api_tls: Option<String>,
+    /// Further names or addresses by which clients reach the TLS API, separated by commas
+    #[arg(long, value_name = "NAMES")]
+    api_name: Option<String>,
+    /// Lock this node's key with the key in this file, and unlock it with that at each start
+    #[arg(long, value_name = "FILE")]
+    unlock_key_file: Option<String>,
     /// `docker`, or `process` for plain child processes [default: docker]
     #[arg(long, value_name = "RUNTIME")]
     runtime: Option<String>,
@@ -77,8 +90,9 @@ pub(crate) struct UpFlags {
     /// Whether services may be privileged or use devices of this host [default: false]
     #[arg(long, value_name = "BOOL")]
     allow_privileged: Option<String>,
-    /// Whether services that mount the Docker engine's socket get this node's API socket instead [default: false]
-    #[arg(long, value_name = "BOOL", num_args = 0..=1, default_missing_value = "true")]
+    /// Whether services that mount the Docker engine's socket get this node's API socket instead; with `read`, the
+    /// read-only one [default: false]
+    #[arg(long, value_name = "BOOL|read", num_args = 0..=1, default_missing_value = "true")]
     offer_api: Option<String>,
     /// Bandwidth limit for sending images to other hosts, in MB/s [default: no limit]
     #[arg(long, value_name = "MB")]
@@ -162,6 +176,10 @@ impl UpFlags {
             token_file: self.token_file,
             data_dir: self.data_dir,
             api: self.api,
+            api_read: self.api_read,
+            api_tls: self.api_tls,
+            api_name: self.api_name,
+            unlock_key_file: self.unlock_key_file,
             runtime: self.runtime,
             docker: self.docker,
             zone: self.zone,

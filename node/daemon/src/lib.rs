@@ -5,9 +5,12 @@
 
 pub mod acme;
 pub mod api;
+pub mod audit;
+pub mod backup;
 mod child;
 mod clock;
 mod core_handle;
+pub mod credentials;
 pub mod daemon;
 pub mod docker_client;
 mod error_chain;
@@ -25,6 +28,7 @@ mod predefined;
 mod rate;
 pub mod rfc3339;
 pub mod runtime;
+pub mod secret_key;
 pub mod settings;
 mod status;
 pub mod store;

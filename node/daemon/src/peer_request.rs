@@ -27,6 +27,11 @@ pub(crate) enum PeerRequest {
     Volumes,
     /// The problems that only the host itself can see. Since protocol 10.
     Report,
+    /// Lines for the host's audit log, optionally with an fsync. An empty frame confirms them. Since protocol 13.
+    Audit {
+        lines: Vec<String>,
+        sync: bool,
+    },
 }
 
 impl Versioned for PeerRequest {

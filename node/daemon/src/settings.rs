@@ -14,6 +14,9 @@ use std::time::Duration;
 use membership::member::Resources;
 use membership::time::Millis;
 
+use crate::secret_key::SecretKey;
+
+mod access;
 mod acme;
 pub(crate) mod advertise;
 mod exposure;
@@ -30,6 +33,7 @@ pub use layers::{PartialSettings, SettingsFile, Source};
 pub const DEFAULT_LISTEN: &str = "0.0.0.0:7946";
 pub const DEFAULT_DATA_DIR: &str = "/var/lib/shoal";
 pub const DEFAULT_API: &str = "unix:///run/shoal/docker.sock";
+pub const DEFAULT_API_READ: &str = "unix:///run/shoal/tools/read/docker.sock";
 pub const DEFAULT_DOCKER: &str = "unix:///var/run/docker.sock";
 /// The configuration file used without `--config`. It need not exist.
 pub const DEFAULT_CONFIG: &str = "/etc/shoal/shoal.toml";
@@ -128,9 +132,17 @@ pub struct Settings {
     /// `shoal.privileged` and `shoal.devices`). Anyone who can create services then has root on this host. Default
     /// false.
     pub allow_privileged: bool,
-    /// `--offer-api`: services that mount the engine's socket get this node's API socket instead, as management UIs and
-    /// proxies written for Swarm expect. Default false.
-    pub offer_api: bool,
+    /// `--offer-api`: the API socket that services get in place of the engine's, as management UIs and proxies written
+    /// for Swarm expect. Default: none.
+    pub offered_api: Option<PathBuf>,
+    /// `--api-read`: the read-only socket. Default [`DEFAULT_API_READ`] if `api` has its default, or else none.
+    pub api_read: Option<PathBuf>,
+    /// `--api-tls`: the address of the TLS API. Default: none.
+    pub api_tls: Option<SocketAddr>,
+    /// `--api-name`: further names in its certificate.
+    pub api_names: Vec<String>,
+    /// `--unlock-key-file`: the key that locks this node's key. Default: none.
+    pub unlock_key: Option<SecretKey>,
     /// `--image-rate`: bandwidth limit for sending images to other hosts, in bytes per second. Default: unlimited.
     pub image_rate: Option<u64>,
     /// `--volume-rate`: bandwidth limit for outgoing volume replication, in bytes per second. Default: unlimited.
@@ -200,7 +212,7 @@ impl SettingsError {
         matches!(
             self,
             Self::FileUnreadable { .. }
-                | Self::Invalid { setting: "token_file", .. }
+                | Self::Invalid { setting: "token_file" | "unlock_key_file", .. }
                 | Self::Missing { setting: "advertise" | "name", .. }
         )
     }
@@ -271,8 +283,17 @@ impl Settings {
             layers.scalar("allow_privileged"),
             false,
         ));
-        let offer_api =
-            problems.collect(parse::boolean("offer_api", layers.scalar("offer_api"), false));
+        let api_read =
+            problems.collect(access::read_socket(layers.scalar("api_read"), api.as_deref()));
+        let offered = access::offered_socket(
+            layers.scalar("offer_api"),
+            api.clone(),
+            api_read.clone().flatten(),
+        );
+        let offered_api = problems.collect(offered);
+        let api_tls = problems.collect(parse::optional_listen("api_tls", layers.scalar("api_tls")));
+        let api_names = problems.collect(access::names(layers.scalar("api_name")));
+        let unlock_key = problems.collect(access::unlock_key(layers.scalar("unlock_key_file")));
         let image_rate = problems.collect(parse::rate("image_rate", layers.scalar("image_rate")));
         let volume_rate =
             problems.collect(parse::rate("volume_rate", layers.scalar("volume_rate")));
@@ -314,7 +335,11 @@ impl Settings {
             reserve: Resources { cpu_milli: cpu_milli?, memory_bytes: memory_bytes? },
             rebalance: rebalance?,
             allow_privileged: allow_privileged?,
-            offer_api: offer_api?,
+            offered_api: offered_api?,
+            api_read: api_read?,
+            api_tls: api_tls?,
+            api_names: api_names?,
+            unlock_key: unlock_key?,
             image_rate: image_rate?,
             volume_rate: volume_rate?,
             backup_images: backup_images?,

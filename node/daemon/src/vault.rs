@@ -15,6 +15,11 @@ use zeroize::Zeroizing;
 /// secret's name.
 pub const ENTRY: &str = "the token for new hosts";
 
+/// Like [`ENTRY`], for the cluster's unlock key.
+pub(crate) const UNLOCK_KEY: &str = "the unlock key";
+/// Like [`ENTRY`], for the private key of a CA of the API.
+pub(crate) const AUTHORITY_KEY: &str = "the key of the API's CA";
+
 /// Like [`ENTRY`], for the private key of the certificate for `name`.
 pub(crate) fn certificate_key_name(name: &str) -> String {
     format!("the certificate's key for {name}")

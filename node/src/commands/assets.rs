@@ -11,6 +11,7 @@ use rand::RngExt;
 use serde_json::Value;
 
 use crate::commands::drafter::Drafter;
+use crate::commands::namespaces::{ObjectKind, enforce_policy};
 use crate::commands::require_feature;
 use crate::desired::assets;
 use crate::desired::assets::{
@@ -34,6 +35,7 @@ impl Drafter<'_> {
     ) -> Outcome {
         let name = spec.get("Name").and_then(Value::as_str).unwrap_or_default();
         assets::check_name(name).map_err(|reason| refused(CommandErrorKind::Invalid, reason))?;
+        enforce_policy(&self.env.view, ObjectKind::Asset(kind), spec)?;
         match SecretDriver::of(kind, spec) {
             Some(_) => {
                 require_feature(&self.env.view, Feature::SecretDrivers, "a secret with a driver")?
@@ -69,6 +71,7 @@ impl Drafter<'_> {
         if !changed_fields(&asset.spec, spec).is_empty() {
             return Err(refused(CommandErrorKind::Invalid, "only updates to Labels are allowed"));
         }
+        enforce_policy(&self.env.view, ObjectKind::Asset(kind), spec)?;
         let body = AssetBody { spec: spec_text(spec)?, ..asset.body() };
         let record = self.draft(kind.record(), id.0, encode_body(&body)?, now)?;
         Ok((record.into_iter().collect(), done()))

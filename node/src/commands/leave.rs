@@ -8,6 +8,7 @@ use membership::message::Message;
 use membership::record::{Key, Kind};
 use membership::time::{Instant, Millis, Now};
 
+use crate::access::AUTOLOCK;
 use crate::commands::Executor;
 use crate::commands::drafter::Drafter;
 use crate::desired::networks::INGRESS;
@@ -123,7 +124,7 @@ impl Drafter<'_> {
                 "this node is not the only member: nothing was changed",
             ));
         }
-        let mut records = Vec::new();
+        let mut records = self.revoke_all_users()?;
         let settings = Key { kind: Kind::NodeSettings, id: self.env.me.0 };
         let node_settings =
             self.env.view.registers().get(&settings).filter(|one| !one.is_tombstone());
@@ -150,9 +151,10 @@ pub(crate) fn check_can_switch_cluster(
         let text = "this node is in a cluster with other nodes: leave it first, with docker swarm leave --force";
         return refuse(CommandErrorKind::Conflict, text);
     }
-    let mut user_keys = user_record_keys(&env.view).filter(|key| key.kind != Kind::Cluster);
-    if user_keys.next().is_some() {
-        let text = "this node has services, networks, secrets or configs, which would be lost: remove them first";
+    let is_object = |key: &Key| key.kind != Kind::Cluster || ![0, AUTOLOCK.id].contains(&key.id);
+    let mut user_keys = user_record_keys(&env.view).filter(is_object);
+    if user_keys.next().is_some() || has_users(&env.view) {
+        let text = "this node has services, networks, secrets, configs, users or namespaces, which would be lost: remove them first";
         return refuse(CommandErrorKind::Conflict, text);
     }
     if peers.is_leaving() || store.busy() {
@@ -198,6 +200,11 @@ fn user_record_keys(view: &View) -> impl Iterator<Item = Key> {
 pub(crate) fn is_untouched(env: &Env) -> bool {
     env.view.members().iter().all(|(id, _)| id == env.me)
         && user_record_keys(&env.view).next().is_none()
+        && !has_users(&env.view)
+}
+
+fn has_users(view: &View) -> bool {
+    view.access().users.iter().next().is_some()
 }
 
 fn finish_leave(env: &mut Env, peers: &Peers, command: CommandId) {

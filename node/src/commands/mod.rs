@@ -10,12 +10,15 @@ mod groups;
 pub(crate) mod join_policy;
 pub(crate) mod leave;
 mod maintenance;
+pub(crate) mod namespaces;
 mod networks;
 mod ranges;
 mod reinstalled;
 mod rerun;
+pub(crate) mod restore;
 mod services;
 mod shutdown;
+mod users;
 mod volumes;
 
 use std::collections::{BTreeSet, VecDeque};
@@ -24,6 +27,8 @@ use membership::feature::Feature;
 use membership::record::{Key, Kind};
 use membership::time::{Instant, Now};
 
+use crate::access::AccessChange;
+use crate::access::namespace::Namespace;
 use crate::certificates::CertificateState;
 use crate::commands::drafter::Drafter;
 use crate::commands::networks::attach_here;
@@ -192,6 +197,7 @@ impl Executor<'_> {
             Command::ProvisionerResult(called) => {
                 self.provisioning.on_hook_result(self.env, self.peers, self.store, called, now)
             }
+            Command::Access(change) => self.drafter().change_access(change, now),
             Command::ResetCluster => self.drafter().reset_cluster(now),
             Command::PrepareShutdown => {
                 self.begin_shutdown(now);
@@ -248,7 +254,11 @@ fn affected_keys(command: &Command) -> Vec<Key> {
         }
         Command::UpdateCluster { .. } => (0, &[Kind::Cluster]),
         Command::Volume(event) => return crate::volumes::report_keys(event),
+        Command::Access(AccessChange::UpdateNamespace { name, .. }) => {
+            return vec![Namespace::key(name)];
+        }
         Command::CreateService { .. }
+        | Command::Access(_)
         | Command::CreateNetwork { .. }
         | Command::AttachStandalone { .. }
         | Command::Certificate(_)

@@ -11,6 +11,7 @@ use rand::RngExt;
 use serde_json::Value;
 
 use crate::commands::drafter::Drafter;
+use crate::commands::namespaces::{ObjectKind, enforce_policy};
 use crate::commands::ranges::{choose_subnet, range_for_ingress};
 use crate::commands::require_feature;
 use crate::desired::encryption;
@@ -38,6 +39,7 @@ impl Drafter<'_> {
         let invalid = |text: String| refused(CommandErrorKind::Invalid, text);
         let name = spec.get("Name").and_then(Value::as_str).unwrap_or_default();
         check_name(name).map_err(invalid)?;
+        enforce_policy(&self.env.view, ObjectKind::Network, &spec)?;
         let ingress = spec.get("Ingress").and_then(Value::as_bool).unwrap_or(false);
         let named = self.env.view.networks().named(name);
         let named = named.is_some_and(|known| !(ingress && known.id == INGRESS));

@@ -11,6 +11,7 @@ use serde_json::Value;
 use crate::commands::autoscaled::{accept_count, keep_count, keep_range};
 use crate::commands::drafter::Drafter;
 use crate::commands::groups::accept_volumes;
+use crate::commands::namespaces::{ObjectKind, enforce_policy};
 use crate::commands::networks::allocate_endpoint;
 use crate::desired::rollout::{NoopUpdate, Rollout};
 use crate::desired::services::{BODY_VERSION, JobBody, ScaleBody, Service, ServiceBody};
@@ -33,7 +34,7 @@ impl Drafter<'_> {
         auth: Option<RegistryAuth>,
         now: Now,
     ) -> Outcome {
-        let mut parsed = parse_spec(&spec)?;
+        let mut parsed = parse_spec(&self.env.view, &spec)?;
         self.env.view.assets().check(&parsed)?;
         if let Some(other) = self.env.view.services().named(&parsed.name) {
             let text = format!(
@@ -89,7 +90,7 @@ impl Drafter<'_> {
         if let Some(old) = old {
             keep_range(&mut spec, old);
         }
-        let mut parsed = parse_spec(&spec)?;
+        let mut parsed = parse_spec(&self.env.view, &spec)?;
         self.env.view.assets().check(&parsed)?;
         if parsed.name != service.name() {
             return Err(refused(
@@ -212,7 +213,7 @@ impl Drafter<'_> {
             let text = format!("service {} does not have a previous spec", service.name());
             return Err(refused(CommandErrorKind::Invalid, text));
         };
-        let mut parsed = parse_spec(&previous.parse())?;
+        let mut parsed = parse_spec(&self.env.view, &previous.parse())?;
         self.env.view.assets().check(&parsed)?;
         let chosen = allocate_endpoint(self.env, service.id, &mut parsed, &service.body.chosen)?;
         keep_count(&mut parsed, service.spec.as_ref().ok());
@@ -287,10 +288,11 @@ pub(super) fn service_at(
     Ok(service)
 }
 
-fn parse_spec(spec: &Value) -> Result<ServiceSpec, CommandError> {
+fn parse_spec(view: &View, spec: &Value) -> Result<ServiceSpec, CommandError> {
     check_templates(spec).map_err(|e| refused(CommandErrorKind::Invalid, e.to_string()))?;
     let parsed = ServiceSpec::parse(spec)?;
     parsed.check_single_writer()?;
+    enforce_policy(view, ObjectKind::Service, spec)?;
     Ok(parsed)
 }
 

@@ -16,6 +16,7 @@ use membership::time::Wall;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+use crate::access::namespace::{Namespace, Namespaces};
 use crate::desired::completions::FinishedSlots;
 use crate::desired::groups::{self, GroupMembership, ReplicationGroup};
 use crate::desired::job::Job;
@@ -140,6 +141,7 @@ pub(crate) struct Service {
     /// The latest writer record in the group of each desired slot that has one.
     pub writer_terms: Arc<BTreeMap<u32, WriterTerm>>,
     pub shadowed_by: Option<ServiceId>,
+    pub namespace: Option<Arc<Namespace>>,
 }
 
 impl Service {
@@ -177,6 +179,7 @@ impl Service {
             finished: Arc::default(),
             writer_terms: Arc::default(),
             shadowed_by: None,
+            namespace: None,
             body,
         }
     }
@@ -223,6 +226,15 @@ impl Service {
         if let Ok(spec) = &mut self.spec {
             spec.local_volumes.retain(|name| !shared.contains(name));
             spec.plugins = crate::spec::volumes::plugins(&self.task_template);
+        }
+        self
+    }
+
+    /// Keeps a service of a namespace off the hosts that run plain processes, which are not isolated.
+    fn with_namespace(mut self, namespaces: &Namespaces) -> Self {
+        self.namespace = namespaces.owner(self.name()).cloned();
+        if let (Some(namespace), Ok(spec)) = (&self.namespace, &mut self.spec) {
+            spec.constraints.extend(namespace.constraint());
         }
         self
     }
@@ -326,11 +338,12 @@ impl Service {
 pub(crate) struct Services {
     all: BTreeMap<ServiceId, Arc<Service>>,
     index: ServiceIndex,
+    namespaces: Namespaces,
 }
 
 impl Services {
     pub(crate) fn read(registers: &Registers) -> Self {
-        let mut services = Self::default();
+        let mut services = Self { namespaces: Namespaces::read(registers), ..Self::default() };
         let ids: Vec<ServiceId> =
             registers.live(Kind::Service).map(|(id, _)| ServiceId(id)).collect();
         services.refresh(&ids, registers);
@@ -363,6 +376,13 @@ impl Services {
         changed
     }
 
+    /// Returns the services that must be read again.
+    pub(crate) fn set_namespaces(&mut self, namespaces: Namespaces) -> Vec<ServiceId> {
+        self.namespaces = namespaces;
+        let differs = |it: &&Service| it.namespace.as_ref() != self.namespaces.owner(it.name());
+        self.iter().filter(differs).map(|service| service.id).collect()
+    }
+
     fn load(&mut self, id: ServiceId, registers: &Registers) {
         let record = registers.get(&Key { kind: Kind::Service, id: id.0 });
         let Some(body) = record.and_then(|r| r.body.as_deref()) else { return };
@@ -372,7 +392,7 @@ impl Services {
         let rollout = registers.get(&Key { kind: Kind::Rollout, id: id.0 });
         if let Some(service) = read_service(id, record, body, scale, rollout) {
             let service = service.with_volumes(registers).with_completions(registers);
-            self.insert(service.with_declared());
+            self.insert(service.with_namespace(&self.namespaces).with_declared());
         }
     }
 

@@ -7,6 +7,7 @@ use membership::id::{AssetId, NetworkId, NodeId, ServiceId};
 use membership::time::Wall;
 use serde_json::Value;
 
+use crate::access::AccessChange;
 use crate::io::certificates::AcmeEvent;
 use crate::io::hosts::ProvisionResult;
 use crate::io::volumes::VolumeReport as VolumeEvent;
@@ -137,6 +138,7 @@ pub enum Command {
         version: u64,
         spec: Value,
     },
+    Access(AccessChange),
 }
 
 /// A change to the record of a conflict copy. Only `Discard` comes from an operator; the others come from the copy's host.

@@ -118,7 +118,11 @@ fn config_for_service(env: &Env, id: NetworkId, service: &Service) -> Option<Att
     let attachment = spec.networks.iter().find(|attachment| attachment.network == id)?;
     let is_internal = |id| env.view.networks().get(id).is_some_and(|it| it.flag("Internal"));
     let is_external = spec.networks.iter().any(|other| !is_internal(other.network));
+    let owner =
+        env.view.networks().name_of(id).and_then(|name| env.view.access().namespaces.owner(name));
+    let guest_of = service.namespace.as_ref().filter(|own| owner != Some(own));
     Some(AttachedService {
+        guest_of: guest_of.map(|namespace| namespace.name.clone()),
         name: service.name().to_owned(),
         aliases: attachment.aliases.clone(),
         address: env.view.attached().address(id, service.id),

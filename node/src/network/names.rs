@@ -31,13 +31,15 @@ pub fn addresses(
     rotation: u64,
 ) -> Option<Vec<Ipv4Addr>> {
     let name = name.strip_suffix('.').unwrap_or(name).to_ascii_lowercase();
+    let task =
+        config.networks.get(&network).and_then(|it| local_task(it, |one| one.address == from));
     let mut known = false;
     let mut found = Vec::new();
     for (id, net) in networks_of(config, network, from) {
         let network_name = net.name.to_ascii_lowercase();
         let short = name.strip_suffix(&network_name).and_then(|rest| rest.strip_suffix('.'));
         for name in [Some(name.as_str()), short].into_iter().flatten() {
-            let found_here = on_network(net, name).or_else(|| container(config, id, name));
+            let found_here = on_network(net, name, task).or_else(|| container(config, id, name));
             if let Some(addresses) = found_here {
                 known = true;
                 found.extend(addresses);
@@ -148,8 +150,16 @@ fn local_task(network: &Network, predicate: impl Fn(&Backend) -> bool) -> Option
     backends.find(|one| one.local && predicate(one)).map(|one| one.task)
 }
 
-/// Resolves a service or task name. Returns `None` if the name is unknown on this network.
-fn on_network(network: &Network, name: &str) -> Option<Vec<Ipv4Addr>> {
+/// Resolves a service or task name for the task `client`. Returns `None` if the name is unknown on this network.
+fn on_network(network: &Network, name: &str, client: Option<TaskId>) -> Option<Vec<Ipv4Addr>> {
+    let mut guests = network.services.values().filter(|service| service.guest_of.is_some());
+    let own = guests.find(|service| service.backends.iter().any(|it| Some(it.task) == client));
+    let namespace = own.and_then(|service| service.guest_of.as_ref());
+    let has_name = |service: &AttachedService, name: &str| {
+        let shows_aliases = service.guest_of.is_none() || service.guest_of.as_ref() == namespace;
+        service.name.eq_ignore_ascii_case(name)
+            || shows_aliases && service.aliases.iter().any(|alias| alias.eq_ignore_ascii_case(name))
+    };
     let all = name.strip_prefix(TASKS);
     let mut known = None;
     for service in network.services.values() {
@@ -178,11 +188,6 @@ fn on_network(network: &Network, name: &str) -> Option<Vec<Ipv4Addr>> {
         }
     }
     known
-}
-
-fn has_name(service: &AttachedService, name: &str) -> bool {
-    service.name.eq_ignore_ascii_case(name)
-        || service.aliases.iter().any(|alias| alias.eq_ignore_ascii_case(name))
 }
 
 fn serving(service: &AttachedService) -> impl Iterator<Item = Ipv4Addr> {

@@ -151,6 +151,9 @@ impl Node {
         for (id, kind) in services {
             self.service_changed(id, kind);
         }
+        if has_entries || keys.iter().any(|key| key.kind == Kind::Cluster && key.id != 0) {
+            self.env.view.read_access();
+        }
         for key in completions {
             if self.env.view.completions_changed(key) {
                 self.store.missed_an_execution(&mut self.env, &self.peers, now);

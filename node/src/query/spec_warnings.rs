@@ -3,6 +3,7 @@
 
 use std::collections::BTreeSet;
 
+use crate::commands::namespaces::violation_warnings;
 use crate::desired::services::Service;
 use crate::desired::volumes;
 use crate::network::routed::route_errors;
@@ -21,6 +22,7 @@ impl Node {
             let found = found.chain(route_errors(&self.env.view, spec));
             warnings.extend(found.map(|text| format!("service {}: {text}", service.name())));
         }
+        warnings.extend(violation_warnings(&self.env.view));
         let exposed: Vec<String> = services.iter().filter_map(|it| self.local_data(it)).collect();
         if !exposed.is_empty() && self.env.view.members().count() > 1 {
             warnings.push(format!(

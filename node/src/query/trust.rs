@@ -1,10 +1,12 @@
-//! Queries about token rotations and revocations.
+//! Queries about token rotations, revocations and users.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use membership::id::NodeId;
-use membership::record::{Digest, Kind};
+use membership::record::{Digest, Kind, Record};
 
+use crate::access::Access;
 use crate::node::Node;
 
 /// The token rotations and revocations that a node has.
@@ -18,6 +20,16 @@ pub struct TrustInfo {
 }
 
 impl Node {
+    /// The current users and namespaces. Every change replaces the `Arc`.
+    pub fn access(&self) -> &Arc<Access> {
+        self.env.view.access()
+    }
+
+    /// The records of a backup: all but the tombstones.
+    pub fn live_records(&self) -> Vec<Record> {
+        self.env.view.registers().iter().filter(|record| !record.is_tombstone()).cloned().collect()
+    }
+
     pub fn trust(&self) -> TrustInfo {
         let view = &self.env.view;
         let entries = view.registers().live(Kind::Entry);

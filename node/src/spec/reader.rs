@@ -160,7 +160,7 @@ fn as_integer(value: &Value) -> Option<i64> {
 }
 
 /// Whether a value is `null` or its type's zero value, which is how Go encodes an unset field.
-pub(super) fn is_empty(value: &Value) -> bool {
+pub(crate) fn is_empty(value: &Value) -> bool {
     match value {
         Value::Object(fields) => fields.values().all(is_empty),
         other => super::is_unset(other) || as_integer(other) == Some(0),

@@ -9,6 +9,7 @@ use membership::time::Wall;
 use placement::generic::Amounts;
 use serde_json::Value;
 
+use crate::access::policy::drop_raw_sockets;
 use crate::desired::services::Service;
 use crate::io::runtime::{StartTask, label};
 use crate::slot::{Epoch, PortStatus, SlotId, TemplateId};
@@ -114,6 +115,10 @@ pub(crate) fn start_task(
     let expanded = expanded_template(local_node, service, slot_id, task, &task_spec.task_template)?;
     let ExpandedTemplate { mut template, name, files: file_context } = expanded;
     generic::add_to_env(&mut template, &resources);
+    // A plain process has no capabilities to drop.
+    if let Some(namespace) = service.namespace.as_ref().filter(|it| it.constraint().is_some()) {
+        drop_raw_sockets(namespace, &mut template);
+    }
     let mut labels =
         labels(local_node, service, slot_id, epoch, task, created, task_spec, &name, &networking);
     labels.remove(label::RESOURCES);

@@ -1,6 +1,7 @@
 //! Read accessors of the view, documented at the fields of [`View`]. Other modules change a view only through `intake`.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use membership::detector::ReportAggregator;
 use membership::id::{NetworkId, NodeId, ServiceId};
@@ -8,6 +9,7 @@ use membership::registers::Registers;
 use membership::time::Instant;
 use placement::Cluster;
 
+use crate::access::Access;
 use crate::desired::assets::Assets;
 use crate::desired::attached::AttachmentIndex;
 use crate::desired::networks::Networks;
@@ -24,6 +26,10 @@ use crate::view::members::Members;
 use crate::view::networks::{Block, Endpoint, NamedContainer};
 
 impl View {
+    pub(crate) fn access(&self) -> &Arc<Access> {
+        &self.access
+    }
+
     pub(crate) fn trust(&self) -> &Trust {
         &self.trust
     }

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
+use std::sync::Arc;
 
 use membership::detector::{EdgeReport, ReportAggregator};
 use membership::fact::{FactKey, SignedFact};
@@ -12,6 +13,7 @@ use membership::registers::Merge;
 use membership::time::{Instant, Millis, Now, Wall};
 use membership::wire::{self, WireError};
 
+use crate::access::Access;
 use crate::desired::assets::Asset;
 use crate::slot::{Claim, History, Slot};
 use crate::spec::files::AssetKind;
@@ -304,6 +306,14 @@ impl View {
     /// Reloads the token rotations and approvals. Call [`Self::read_members`] afterwards.
     pub(crate) fn read_trust(&mut self) {
         self.trust = super::read_trust(&self.registers);
+    }
+
+    /// Reloads users and namespaces, and the services whose namespace has changed.
+    pub(crate) fn read_access(&mut self) {
+        self.access = Arc::new(Access::read(&self.registers));
+        let affected = self.services.set_namespaces(self.access.namespaces.clone());
+        self.network_changed |= !affected.is_empty();
+        self.services_changed(&affected);
     }
 
     pub(crate) fn read_members(&mut self, now: Now) {

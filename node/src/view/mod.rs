@@ -24,6 +24,7 @@ pub(crate) mod to_placement;
 mod warnings;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use membership::detector::ReportAggregator;
 use membership::id::{CellId, Incarnation, NetworkId, NodeId, ServiceId};
@@ -32,6 +33,7 @@ use membership::registers::Registers;
 use membership::time::{Instant, Millis, Now};
 use placement::{Cluster, Host};
 
+use crate::access::Access;
 use crate::desired::assets::Assets;
 use crate::desired::attached::{AttachmentIndex, IndexUpdate};
 use crate::desired::networks::Networks;
@@ -61,6 +63,7 @@ pub(crate) struct View {
     networks: Networks,
     writer_terms: WriterTerms,
     trust: Trust,
+    access: Arc<Access>,
     /// The attachments of services to networks.
     attached: AttachmentIndex,
     /// Whether `attached` must be rebuilt.
@@ -173,6 +176,7 @@ impl View {
             networks: Networks::read(&registers),
             writer_terms: WriterTerms::read(&registers),
             trust: read_trust(&registers),
+            access: Arc::new(Access::read(&registers)),
             attached: AttachmentIndex::default(),
             attached_changed: true,
             blocks: BTreeMap::new(),

@@ -9,6 +9,7 @@ use placement::host::Closed;
 use placement::request::{HostPort, Platform, Protocol as HostProtocol};
 use placement::{Accepts, Cluster, Host, MaxPerNode, PLACEMENT_VERSION, Preference, Request};
 
+use crate::access::namespace::{PROCESS_RUNTIME, RUNTIME_LABEL};
 use crate::io::answers::Availability;
 use crate::slot::Protocol;
 use crate::spec::ServiceSpec;
@@ -17,12 +18,16 @@ use crate::view::members::MemberEntry;
 /// Converts a member to a placement host. Returns `None` until its profile has arrived.
 pub(crate) fn host(id: NodeId, member: &MemberEntry) -> Option<Host> {
     let profile = member.profile.as_ref()?;
+    let mut engine_labels = profile.labels.clone();
+    if profile.runtime == PROCESS_RUNTIME {
+        engine_labels.insert(RUNTIME_LABEL.to_owned(), PROCESS_RUNTIME.to_owned());
+    }
     Some(Host {
         id,
         name: profile.name.clone(),
         zone: profile.zone.clone(),
         node_labels: member.settings.labels.clone(),
-        engine_labels: profile.labels.clone(),
+        engine_labels,
         role: member.settings.role.clone(),
         os: profile.os.clone(),
         arch: profile.arch.clone(),

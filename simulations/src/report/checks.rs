@@ -4,7 +4,7 @@ use super::fidelity::GossipMode;
 use crate::checks::Violation;
 
 /// Each check's name, as it appears in violations, and its description.
-pub(super) const CHECKS: [(&str, &str); 35] = [
+pub(super) const CHECKS: [(&str, &str); 36] = [
     ("twins", "no slot runs twice for long within one network partition"),
     ("make before break", "a ready replica is not stopped before its replacement is ready"),
     ("durable", "an acknowledged change is on two disks, and does not disappear"),
@@ -19,6 +19,10 @@ pub(super) const CHECKS: [(&str, &str); 35] = [
     ("answers", "every command gets a reply, and a stable cluster does not reject it"),
     ("conflicts", "the losing one of two concurrent edits is kept and reported"),
     ("revoked", "nothing on a revoked host's disk readmits it"),
+    (
+        "users",
+        "a revoked token and its descendants stay invalid, and a namespace's policy holds on every node",
+    ),
     ("expelled", "a removed node receives no further cluster state"),
     (
         "outsiders",

@@ -11,6 +11,7 @@ pub mod operators;
 mod revocation;
 pub mod snapshot;
 mod step;
+mod users;
 mod volumes;
 
 pub use step::{Step, StepAction};

@@ -519,6 +519,7 @@ fn subject_of(command: &Command) -> u128 {
         | Command::ResetCluster
         | Command::CreateNetwork { .. }
         | Command::AttachStandalone { .. }
+        | Command::Access(_)
         | Command::Certificate(_)
         | Command::ProvisionerResult(_)
         | Command::ConflictCopy(_)

@@ -237,6 +237,21 @@ fn checker_detects_needless_moves() {
 }
 
 #[test]
+fn checker_detects_the_descendant_of_a_revoked_token_and_an_ignored_policy() {
+    let revoke = |maker| {
+        let mut run = Run::new(&RunSpec::plain(79, 3), maker);
+        run.until(At(20_000_000));
+        run.revoke_user_token(h(2));
+        run.pass(Span::secs(30));
+        check_names(&run.finish().violations)
+    };
+    assert_eq!(revoke(real()), NONE);
+    for mutation in [Mutation::ForgetsIssuers, Mutation::IgnoresNamespaces] {
+        assert_eq!(revoke(mutated(mutation)), ["users"], "{mutation:?}");
+    }
+}
+
+#[test]
 fn checker_detects_the_return_of_a_revoked_host() {
     let revoke = |maker| {
         let mut run = Run::new(&RunSpec::plain(79, 3), maker);

@@ -42,6 +42,7 @@ mod shared_volumes;
 mod spread;
 mod status;
 mod swarm_words;
+mod teams;
 mod testbed;
 mod tutorial;
 mod volume_faults;

@@ -20,6 +20,7 @@ fn restarts_and_reboots_lose_no_acknowledged_write() -> Result<()> {
     let mut bed = Testbed::with(Options { systemd: true, ..Options::hosts(3) })?;
     bed.install_on_all()?;
     form_cluster(&bed)?;
+    lock_with_systemd(&bed).context("shoal lock --systemd")?;
     let volume = "type=volume,source=data,target=/data,volume-label=shoal.copies=1";
     let mounts = ["--mount", volume, "--mount", "type=bind,source=/var/tmp,target=/host"];
     let create = ["service", "create", "--detach", "--name", "db"];
@@ -36,6 +37,18 @@ fn form_cluster(bed: &Testbed) -> Result<()> {
     let token = bed.host(0).shoal(["token"])?;
     for host in &bed.hosts()[1..] {
         host.shoal(["join", "--token", token.trim(), bed.host(0).address()])?;
+    }
+    bed.wait_members(&[0, 1, 2], TIMEOUT).map(drop)
+}
+
+/// Each host then has to unlock itself at every boot.
+fn lock_with_systemd(bed: &Testbed) -> Result<()> {
+    let script = "shoal lock --systemd; systemctl restart shoal
+        until [ ! -e /var/lib/shoal/node.key ]; do sleep 0.1; done
+        shoal --host unix:///run/shoal/tools/read/docker.sock whoami";
+    for host in bed.hosts() {
+        let printed = host.tool(&["sh", "-ec", script])?;
+        ensure!(printed.starts_with("SWMKEY-1-") && printed.contains("discovery"), "{printed}");
     }
     bed.wait_members(&[0, 1, 2], TIMEOUT).map(drop)
 }

@@ -104,7 +104,8 @@ impl NodeKey {
         }
     }
 
-    fn from_pkcs8(bytes: &[u8]) -> Option<Self> {
+    /// Parses the content of a key file.
+    pub fn from_pkcs8(bytes: &[u8]) -> Option<Self> {
         let pair = Ed25519KeyPair::from_pkcs8(bytes).ok()?;
         let public: [u8; PUBLIC_KEY_BYTES] = pair.public_key().as_ref().try_into().ok()?;
         let inner = Inner { pair, pkcs8: bytes.to_vec(), id: node_id_of(&public), public };
@@ -119,7 +120,8 @@ impl NodeKey {
         &self.inner.public
     }
 
-    pub(crate) fn pkcs8(&self) -> &[u8] {
+    /// The content of the key file. It is a secret.
+    pub fn pkcs8(&self) -> &[u8] {
         &self.inner.pkcs8
     }
 

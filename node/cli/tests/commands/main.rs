@@ -1,18 +1,22 @@
-//! End-to-end tests of the `shoal` binary against the API of an in-memory node.
+//! End-to-end tests of the `shoal` binary against the API of an in-memory node, and against nodes on loopback.
 
 #![allow(clippy::unwrap_used, reason = "tests panic on failure")]
 
 #[path = "../../../daemon/tests/api/fake.rs"]
 mod fake;
 
+mod at_rest;
 mod cluster;
 mod demo;
 mod import;
 mod inputs;
+mod real_node;
+mod roles;
 mod run;
 mod services;
 mod simulate;
 mod socket;
+mod users;
 mod what_if;
 
 #[cfg(feature = "docker-cli")]

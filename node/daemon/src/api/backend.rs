@@ -10,12 +10,13 @@ use async_trait::async_trait;
 use gossip::{CallError, Session, Stats};
 use membership::id::{ClusterId, NetworkId, NodeId, ServiceId, TaskId};
 use membership::time::Wall;
+use node::access::Access;
 use node::io::Notice;
 use node::io::answers::{
     AssetInfo, Availability, ConflictInfo, MemberInfo, ServiceInfo, TaskInfo, VolumeInfo,
     WriterTermInfo,
 };
-use node::io::command::{Command, CommandError, Maintenance, Reply};
+use node::io::command::{Command, CommandError, CommandErrorKind, Maintenance, Reply};
 use node::io::hosts::HostsInfo;
 use node::query::networks::NetworkInfo;
 use node::query::outages::Outage;
@@ -24,8 +25,10 @@ use node::query::volumes::VolumeCatalog;
 use node::spec::files::AssetKind;
 use node::what_if::Snapshot;
 use serde_json::Value;
-use tokio::sync::{broadcast, mpsc};
+use tokio::sync::{broadcast, mpsc, watch};
 
+use crate::audit::AuditLog;
+use crate::backup::ClusterState;
 use crate::docker_client::DockerClient;
 use crate::images::{ImageHolder, RemoteImage};
 pub use crate::logs::{LogFrame, LogOptions, LogSource, LogStream, LogsUnavailable};
@@ -152,7 +155,29 @@ pub trait Backend: Send + Sync + 'static {
         TrustInfo::default()
     }
 
-    /// The join token for `shoal up --token`. It is a secret, shown to any client with access to the socket.
+    /// Subscribes to the users and namespaces. A command's effect is visible here before its reply.
+    fn access(&self) -> watch::Receiver<Arc<Access>> {
+        watch::channel(Arc::default()).1
+    }
+
+    fn audit(&self) -> Option<AuditLog> {
+        None
+    }
+
+    /// The content of a backup; `None` when the node is stopping.
+    async fn cluster_state(&self) -> Option<ClusterState> {
+        None
+    }
+
+    /// Makes this node, which must be alone and empty, the only member of a backup's cluster. After replying, it restarts.
+    ///
+    /// # Errors
+    /// The node cannot switch clusters; nothing was changed.
+    async fn restore(&self, _state: ClusterState) -> Result<(), CommandError> {
+        Err(CommandError::new(CommandErrorKind::NotSupported, "restoring is not supported"))
+    }
+
+    /// The join token for `shoal up --token`. It is a secret, shown to admins.
     fn token(&self) -> String;
 
     /// Creates a single-use join token that is valid at this node for 15 minutes.

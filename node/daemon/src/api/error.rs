@@ -51,7 +51,9 @@ impl ApiError {
 impl IntoResponse for ApiError {
     fn into_response(self) -> Response {
         let body = Body::from(json!({ "message": self.message }).to_string());
-        (self.status, [(header::CONTENT_TYPE, "application/json")], body).into_response()
+        // The audit log reads the error from the response's extensions.
+        let headers = [(header::CONTENT_TYPE, "application/json")];
+        (self.status, headers, axum::Extension(self), body).into_response()
     }
 }
 

@@ -1,54 +1,50 @@
-//! The API's Unix socket: accessible to the `docker` group, with limits that keep one bad client from disturbing the
-//! node.
+//! The API's Unix sockets, with limits that keep one bad client from disturbing the node. The main socket is accessible to
+//! the `docker` group, and has the role admin. The read-only socket has the role discovery.
 //!
 //! A container that bind-mounts the socket keeps its inode, so recreating the socket at each start would break it. With
 //! systemd socket activation (the unit `shoal.socket`), the inherited socket is therefore served and never removed.
 
-use std::convert::Infallible;
+use std::fs::Permissions;
 use std::io;
 use std::os::unix::fs::{FileTypeExt, PermissionsExt};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, LazyLock, Mutex};
 use std::time::Duration;
 
-use axum::body::Body;
-use hyper::body::Incoming;
-use hyper::service::service_fn;
-use hyper_util::rt::{TokioIo, TokioTimer};
+use futures_util::future::OptionFuture;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{UnixListener, UnixStream};
-use tokio::sync::Semaphore;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::api::backend::Backend;
+use crate::api::caller::{Caller, Identity};
+use crate::api::connection::{ACCEPT_BACKOFF, Connection, SHUTDOWN_GRACE};
+use crate::api::dispatch::Dispatcher;
 use crate::api::engine::Engine;
 use crate::api::engine_networks::NetworkIds;
 use crate::api::event_log::EventLog;
 use crate::api::failed_lookups::FailedLookups;
-use crate::api::route::{self, Origin};
-use crate::api::state::{Api, ApiState, ConnectionPermit};
+use crate::api::own::audit::record_joins;
+use crate::api::state::{ApiState, ConnectionPermit};
 use crate::api::timeline::Timeline;
+use crate::api::tls::TlsListener;
+use crate::lock::locked;
 
 /// Maximum number of concurrent connections, including hijacked ones (`exec`, `attach`). A further connection waits
 /// briefly for a permit, and otherwise gets a 503 and is closed.
 pub const MAX_CONNECTIONS: usize = 1024;
+/// The same for the read-only socket.
+const MAX_READ_ONLY: usize = 64;
 /// Maximum number of concurrent forwarded container requests, from all peers together.
 const MAX_SESSIONS: usize = 256;
 /// How long a new connection waits for a permit at the limit. Enough for a burst of a thousand short requests to
 /// finish.
 const PERMIT_TIMEOUT: Duration = Duration::from_secs(1);
-/// Timeout for an idle connection, and for receiving a request's headers.
-const HEADER_TIMEOUT: Duration = Duration::from_secs(60);
-/// Docker's own clients send fewer than twenty headers.
-const MAX_HEADERS: usize = 100;
-/// Grace period for in-flight requests at shutdown.
-const SHUTDOWN_GRACE: Duration = Duration::from_secs(1);
 /// Connect timeout when probing an existing socket for another server.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
-/// Delay after a failed accept (such as too many open files), to avoid a busy loop.
-const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
 /// The complete response for a connection over the limit.
 fn too_many_connections() -> String {
@@ -107,85 +103,62 @@ impl ApiSocket {
         }
         clear_stale(path).await?;
         let listener = UnixListener::bind(path).map_err(io("listen on"))?;
-        std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o660))
+        std::fs::set_permissions(path, Permissions::from_mode(0o660))
             .map_err(io("set the mode of"))?;
         give_to_docker_group(path);
         Ok(Self { listener, path: path.to_owned(), inherited: false })
     }
 
+    /// Creates the read-only socket. Any user who can reach its directory may connect, because containers run as any user.
+    /// The directory above is therefore private.
+    ///
+    /// # Errors
+    /// Same as [`Self::bind`].
+    pub(crate) async fn bind_read_only(path: &Path) -> Result<Self, BindError> {
+        let failed =
+            |source| BindError::Io { operation: "set the mode of", path: path.to_owned(), source };
+        let set_mode =
+            |path: &Path, mode| std::fs::set_permissions(path, Permissions::from_mode(mode));
+        // systemd creates the directories of the default path. Other existing ones are the operator's.
+        let is_own = |dir: &Path| path.ends_with("tools/read/docker.sock") || !dir.exists();
+        let dirs = path.ancestors().skip(1).zip([0o755, 0o700]).filter(|(dir, _)| is_own(dir));
+        let dirs: Vec<_> = dirs.collect();
+        let socket = Self::bind(path).await?;
+        dirs.into_iter().rev().try_for_each(|(dir, mode)| set_mode(dir, mode)).map_err(failed)?;
+        set_mode(path, 0o666).map_err(failed)?;
+        Ok(socket)
+    }
+
     /// Serves until `stop` is cancelled, removes the socket, and gives in-flight requests one second to finish.
     pub async fn serve(self, backend: Arc<dyn Backend>, stop: CancellationToken) {
-        self.serve_reusable(backend, stop, Arc::default()).await;
+        Listeners { socket: self, read_only: None, tls: None }
+            .serve(backend, stop, Arc::default())
+            .await;
     }
 
-    /// Like [`ApiSocket::serve`], but keeps the socket if `keep_socket` is set at shutdown. New clients then wait until
-    /// it is served again.
-    pub(crate) async fn serve_reusable(
-        self,
-        backend: Arc<dyn Backend>,
-        stop: CancellationToken,
-        keep_socket: Arc<AtomicBool>,
-    ) -> Self {
-        let engine = Engine::new(backend.engine());
-        engine.refresh().await;
-        let api: Api = Arc::new(ApiState {
-            backend,
-            engine,
-            events: EventLog::new(),
-            timeline: Timeline::new(),
-            network_ids: NetworkIds::default(),
-            failed_lookups: FailedLookups::default(),
-            doubtful_lookups: FailedLookups::default(),
-        });
-        let tasks = TaskTracker::new();
-        let background = stop.child_token();
-        tasks.spawn({
-            let (api, stop) = (Arc::clone(&api), background.clone());
-            async move { api.engine.refresh_periodically(stop).await }
-        });
-        tasks.spawn({
-            let (api, stop) = (Arc::clone(&api), background.clone());
-            async move {
-                tokio::select! {
-                    () = stop.cancelled() => {}
-                    () = api.events.listen(&*api.backend) => {}
-                    () = api.timeline.record(&*api.backend) => {}
-                }
+    pub(super) async fn accept(&self) -> UnixStream {
+        loop {
+            match self.listener.accept().await {
+                Ok((stream, _)) => return stream,
+                Err(error) => tracing::warn!(%error, "cannot accept an API connection; retrying"),
             }
-        });
-        tasks.spawn(accept_sessions(Arc::clone(&api), tasks.clone(), stop.clone()));
-        self.accept_all(&api, &tasks, &stop).await;
-        if !keep_socket.load(Ordering::Relaxed) && !self.inherited {
-            // Unlink first, so that no new client connects during shutdown. A failure is harmless: the next start
-            // removes the stale socket.
-            let _ = std::fs::remove_file(&self.path);
+            tokio::time::sleep(ACCEPT_BACKOFF).await;
         }
-        background.cancel();
-        tasks.close();
-        if tokio::time::timeout(SHUTDOWN_GRACE, tasks.wait()).await.is_err() {
-            tracing::debug!(open = tasks.len(), "closing API connections that are still busy");
-        }
-        self
     }
 
-    async fn accept_all(&self, api: &Api, tasks: &TaskTracker, stop: &CancellationToken) {
-        let router = route::router(Arc::clone(api));
-        let permits = Arc::new(Semaphore::new(MAX_CONNECTIONS));
+    async fn accept_all(
+        &self,
+        identity: Identity,
+        dispatcher: &Dispatcher,
+        tasks: &TaskTracker,
+        stop: &CancellationToken,
+    ) {
+        let limit =
+            if matches!(identity, Identity::Tool) { MAX_READ_ONLY } else { MAX_CONNECTIONS };
+        let permits = Arc::new(Semaphore::new(limit));
         // Set after a wait for a permit timed out, so that later connections are rejected immediately.
         let mut saturated = false;
-        loop {
-            let accepted = tokio::select! {
-                () = stop.cancelled() => return,
-                accepted = self.listener.accept() => accepted,
-            };
-            let stream = match accepted {
-                Ok((stream, _)) => stream,
-                Err(error) => {
-                    tracing::warn!(%error, "cannot accept an API connection; retrying");
-                    tokio::time::sleep(ACCEPT_BACKOFF).await;
-                    continue;
-                }
-            };
+        while let Some(stream) = stop.run_until_cancelled(self.accept()).await {
             let free = Arc::clone(&permits).acquire_owned();
             let wait = if saturated { Duration::ZERO } else { PERMIT_TIMEOUT };
             let Ok(Ok(permit)) = tokio::time::timeout(wait, free).await else {
@@ -195,81 +168,151 @@ impl ApiSocket {
                 continue;
             };
             saturated = false;
-            let permit = ConnectionPermit(Arc::new(permit));
-            let (api, router, stop) = (Arc::clone(api), router.clone(), stop.clone());
-            tasks.spawn(serve_connection(stream, Origin::Socket, api, router, permit, stop));
+            let source = describe_peer(&stream);
+            tasks.spawn(serve_trusted(
+                stream,
+                identity.clone(),
+                source,
+                dispatcher.clone(),
+                permit,
+                stop.clone(),
+            ));
         }
     }
 }
 
+/// The listeners of a node. They outlive a restart within the process, so that clients only wait.
+#[derive(Debug)]
+pub(crate) struct Listeners {
+    pub(crate) socket: ApiSocket,
+    pub(crate) read_only: Option<ApiSocket>,
+    pub(crate) tls: Option<TlsListener>,
+}
+
+impl Listeners {
+    /// Serves until `stop` is cancelled. Removes the sockets unless `keep_sockets` is set by then.
+    pub(crate) async fn serve(
+        self,
+        node: Arc<dyn Backend>,
+        stop: CancellationToken,
+        keep_sockets: Arc<AtomicBool>,
+    ) -> Self {
+        let engine = Engine::new(node.engine());
+        engine.refresh().await;
+        let dispatcher = Dispatcher::new(ApiState {
+            access: node.access(),
+            node,
+            engine,
+            events: EventLog::new(),
+            timeline: Timeline::new(),
+            network_ids: NetworkIds::default(),
+            failed_lookups: FailedLookups::default(),
+            doubtful_lookups: FailedLookups::default(),
+        });
+        let (state, tasks) = (&*dispatcher.state, TaskTracker::new());
+        let listen = async {
+            tokio::select! {
+                () = state.events.listen(&*state.node) => {}
+                () = state.timeline.record(&*state.node) => {}
+                () = record_joins(&*state.node) => {}
+            }
+        };
+        let read_only = self
+            .read_only
+            .as_ref()
+            .map(|it| it.accept_all(Identity::Tool, &dispatcher, &tasks, &stop));
+        let tls = self.tls.as_ref().map(|it| Box::pin(it.accept_all(&dispatcher, &tasks, &stop)));
+        tokio::join!(
+            stop.run_until_cancelled(state.engine.refresh_periodically(stop.clone())),
+            stop.run_until_cancelled(Box::pin(listen)),
+            accept_sessions(&dispatcher, &tasks, &stop),
+            self.socket.accept_all(Identity::Local, &dispatcher, &tasks, &stop),
+            OptionFuture::from(read_only),
+            OptionFuture::from(tls.map(|tls| stop.run_until_cancelled(tls))),
+        );
+        let own = self.read_only.iter().chain([&self.socket]).filter(|socket| !socket.inherited);
+        for socket in own.filter(|_| !keep_sockets.load(Ordering::Relaxed)) {
+            // Unlink first, so that no new client connects during shutdown. A failure is harmless: the next start
+            // removes the stale socket.
+            let _ = std::fs::remove_file(&socket.path);
+        }
+        tasks.close();
+        if tokio::time::timeout(SHUTDOWN_GRACE, tasks.wait()).await.is_err() {
+            tracing::debug!(open = tasks.len(), "closing API connections that are still busy");
+        }
+        self
+    }
+}
+
 /// Serves the container requests that other nodes forward. They have a limit of their own, so they cannot lock local clients out.
-async fn accept_sessions(api: Api, tasks: TaskTracker, stop: CancellationToken) {
-    let Some(mut sessions) = api.backend.sessions() else { return };
-    let router = route::router(Arc::clone(&api));
+async fn accept_sessions(dispatcher: &Dispatcher, tasks: &TaskTracker, stop: &CancellationToken) {
+    let Some(mut sessions) = dispatcher.state.node.sessions() else { return };
     let permits = Arc::new(Semaphore::new(MAX_SESSIONS));
     while let Some(Some((peer, session))) = stop.run_until_cancelled(sessions.recv()).await {
         let Ok(permit) = Arc::clone(&permits).try_acquire_owned() else {
             tracing::warn!(%peer, "a forwarded container request was refused: {MAX_SESSIONS} are open");
             continue;
         };
-        let permit = ConnectionPermit(Arc::new(permit));
-        let (api, router, stop) = (Arc::clone(&api), router.clone(), stop.clone());
-        tasks.spawn(serve_connection(session, Origin::Peer, api, router, permit, stop));
+        tasks.spawn(serve_trusted(
+            session,
+            Identity::Peer,
+            peer.to_string(),
+            dispatcher.clone(),
+            permit,
+            stop.clone(),
+        ));
     }
 }
 
-async fn serve_connection(
+/// Serves a connection whose identity follows from its listener.
+async fn serve_trusted(
     stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
-    origin: Origin,
-    api: Api,
-    router: axum::Router,
-    permit: ConnectionPermit,
+    identity: Identity,
+    source: String,
+    dispatcher: Dispatcher,
+    permit: OwnedSemaphorePermit,
     stop: CancellationToken,
 ) {
-    let service = service_fn(move |mut request: hyper::Request<Incoming>| {
-        request.extensions_mut().insert(permit.clone());
-        let (api, router) = (Arc::clone(&api), router.clone());
-        async move {
-            Ok::<_, Infallible>(route::handle(api, router, origin, request.map(Body::new)).await)
-        }
-    });
-    let connection = hyper::server::conn::http1::Builder::new()
-        .timer(TokioTimer::new())
-        .header_read_timeout(HEADER_TIMEOUT)
-        .max_headers(MAX_HEADERS)
-        .serve_connection(TokioIo::new(stream), service)
-        .with_upgrades();
-    tokio::pin!(connection);
-    let ended = tokio::select! {
-        ended = connection.as_mut() => ended,
-        () = stop.cancelled() => {
-            connection.as_mut().graceful_shutdown();
-            tokio::time::timeout(SHUTDOWN_GRACE, connection).await.unwrap_or(Ok(()))
-        }
+    let (state, permit) = (Arc::clone(&dispatcher.state), Some(ConnectionPermit(Arc::new(permit))));
+    let identify = move |_: &mut _| {
+        Arc::new(Caller::of_socket(identity.clone(), source.clone(), &state.access()))
     };
-    if let Err(error) = ended {
-        tracing::debug!(%error, "API connection failed");
+    Connection { dispatcher, permit, max_buffer_bytes: None, stop }.serve(stream, identify).await;
+}
+
+/// The user id of a socket's client, and the one with which it logged in before any `sudo`.
+fn describe_peer(stream: &UnixStream) -> String {
+    let Ok(peer) = stream.peer_cred() else { return "unknown uid".to_owned() };
+    let login =
+        peer.pid().and_then(|pid| std::fs::read_to_string(format!("/proc/{pid}/loginuid")).ok());
+    match login.and_then(|text| text.trim().parse::<u32>().ok()) {
+        Some(login) if login != u32::MAX && login != peer.uid() => {
+            format!("uid {}, login uid {login}", peer.uid())
+        }
+        _ => format!("uid {}", peer.uid()),
     }
 }
 
 /// The socket at this path, if systemd handed it to this process.
 fn systemd_socket(path: &Path) -> Option<std::os::unix::net::UnixListener> {
-    let mut fds = listenfd::ListenFd::from_env();
-    for index in 0..fds.len() {
-        let Ok(Some(listener)) = fds.take_unix_listener(index) else { continue };
-        let at = listener.local_addr().ok().and_then(|at| at.as_pathname().map(Path::to_owned));
-        // `/var/run` is a symlink to `/run`.
-        let same = at.as_deref().is_some_and(|at| {
-            at == path
-                || std::fs::canonicalize(at)
-                    .is_ok_and(|at| std::fs::canonicalize(path).is_ok_and(|path| at == path))
+    // The variables that announce the sockets can be read only once.
+    static INHERITED: LazyLock<Mutex<Vec<std::os::unix::net::UnixListener>>> =
+        LazyLock::new(|| {
+            let mut fds = listenfd::ListenFd::from_env();
+            Mutex::new(
+                (0..fds.len()).filter_map(|index| fds.take_unix_listener(index).ok()?).collect(),
+            )
         });
-        if same {
-            return Some(listener);
-        }
-        tracing::warn!(held = ?at, api = %path.display(), "ignoring a socket from systemd that does not match --api");
+    let mut inherited = locked(&INHERITED);
+    let paths = inherited.iter().map(|it| Some(it.local_addr().ok()?.as_pathname()?.to_owned()));
+    let paths: Vec<PathBuf> = paths.map(Option::unwrap_or_default).collect();
+    // `/var/run` is a symlink to `/run`.
+    let real = |path: &Path| std::fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
+    let index = paths.iter().position(|at| real(at) == real(path));
+    if index.is_none() && !paths.is_empty() {
+        tracing::warn!(held = ?paths, api = %path.display(), "no socket from systemd has this path");
     }
-    None
+    Some(inherited.swap_remove(index?))
 }
 
 async fn clear_stale(path: &Path) -> Result<(), BindError> {

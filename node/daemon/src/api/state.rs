@@ -1,26 +1,34 @@
 //! State and helpers shared by all endpoints.
 
+use std::ops::Deref;
 use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::Body;
-use axum::extract::Request;
-use axum::middleware::Next;
-use axum::response::Response;
+use axum::extract::FromRequestParts;
+use axum::http::request::Parts;
 use bytes::Bytes;
 use http_body_util::{BodyExt, LengthLimitError, Limited};
 use membership::id::ServiceId;
+use node::access::role::Role;
+use node::access::{Access, AccessChange};
 use node::io::answers::{MemberInfo, ServiceInfo};
+use node::io::command::{Command, Reply};
+use node::spec::files::AssetKind;
+use serde::de::DeserializeOwned;
 use serde_json::Value;
-use tokio::sync::OwnedSemaphorePermit;
+use tokio::sync::{OwnedSemaphorePermit, watch};
 
 use crate::api::backend::Backend;
+use crate::api::caller::Caller;
 use crate::api::engine::Engine;
 use crate::api::engine_networks::NetworkIds;
 use crate::api::error::ApiError;
 use crate::api::event_log::EventLog;
 use crate::api::failed_lookups::FailedLookups;
 use crate::api::read::lookup;
+use crate::api::request_log::RequestLog;
+use crate::api::scope::ScopedBackend;
 use crate::api::timeline::Timeline;
 
 /// Maximum request body for shoal's own endpoints, in bytes. A spec is a few KB. Proxied bodies (images, build
@@ -29,9 +37,11 @@ pub(crate) const MAX_BODY_BYTES: usize = 4 * 1024 * 1024;
 /// Timeout for receiving such a body.
 const BODY_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Shared by all requests of one API socket.
+/// Shared by all requests to one node.
 pub(crate) struct ApiState {
-    pub(crate) backend: Arc<dyn Backend>,
+    /// The node without restrictions. Handlers use [`Api::backend`].
+    pub(super) node: Arc<dyn Backend>,
+    pub(crate) access: watch::Receiver<Arc<Access>>,
     pub(crate) engine: Engine,
     pub(crate) events: EventLog,
     pub(crate) timeline: Timeline,
@@ -41,9 +51,102 @@ pub(crate) struct ApiState {
     pub(crate) doubtful_lookups: FailedLookups,
 }
 
-pub(crate) type Api = Arc<ApiState>;
-
 impl ApiState {
+    /// The current users and namespaces.
+    pub(crate) fn access(&self) -> Arc<Access> {
+        Arc::clone(&self.access.borrow())
+    }
+}
+
+/// The node as the caller of one request may use it. Cheap to clone.
+#[derive(Clone)]
+pub(crate) struct Api {
+    state: Arc<ApiState>,
+    pub(crate) caller: Arc<Caller>,
+    /// For reads. It hides what the caller may not see.
+    pub(crate) backend: Arc<dyn Backend>,
+    pub(crate) log: Option<Arc<RequestLog>>,
+}
+
+impl Deref for Api {
+    type Target = ApiState;
+
+    fn deref(&self) -> &ApiState {
+        &self.state
+    }
+}
+
+impl<S: Sync> FromRequestParts<S> for Api {
+    type Rejection = ApiError;
+
+    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, ApiError> {
+        parts.extensions.get().cloned().ok_or_else(ApiError::no_such_page)
+    }
+}
+
+impl Api {
+    /// A caller who is not an admin sees no object until [`Self::scope`] is called.
+    pub(crate) fn new(state: Arc<ApiState>, caller: Arc<Caller>) -> Self {
+        let mut api = Self { backend: Arc::clone(&state.node), state, caller, log: None };
+        api.scope(Role::Admin);
+        api
+    }
+
+    /// Makes the objects visible for which the caller has this role.
+    pub(crate) fn scope(&mut self, role: Role) {
+        if !self.caller.is_admin() {
+            let (node, caller) = (Arc::clone(&self.node), Arc::clone(&self.caller));
+            self.backend = Arc::new(ScopedBackend { node, caller, role });
+        }
+    }
+
+    /// Names the object of the request in the audit log, and requires the role deployer for it.
+    pub(crate) fn claim(&self, name: &str) -> Result<(), ApiError> {
+        self.log.iter().for_each(|log| log.set_object(name));
+        self.caller.require_deployer(name)
+    }
+
+    /// Writes the request's audit entry. Call this before any effect other than a command.
+    pub(crate) async fn begin_change(&self) -> Result<(), ApiError> {
+        let Some(log) = &self.log else { return Ok(()) };
+        log.begin().await
+    }
+
+    /// Executes a command, if the caller may, after its audit entry is written.
+    pub(crate) async fn command(&self, command: Command) -> Result<Reply, ApiError> {
+        let is_login = matches!(command, Command::Access(AccessChange::Redeem { .. }));
+        if !self.caller.is_admin() && !is_login {
+            let name = self.object_of(&command).await;
+            self.claim(&name.ok_or_else(|| self.caller.lacks("admin", "this change"))?)?;
+        }
+        self.begin_change().await?;
+        Ok(self.node.command(command).await?)
+    }
+
+    /// The name of the only object that a command changes. `None` for a command that is reserved to admins.
+    async fn object_of(&self, command: &Command) -> Option<String> {
+        match command {
+            Command::CreateService { spec, .. }
+            | Command::CreateAsset { spec, .. }
+            | Command::CreateNetwork { spec } => Some(spec["Name"].as_str()?.to_owned()),
+            Command::UpdateService { id, .. }
+            | Command::RollbackService { id, .. }
+            | Command::RemoveService { id } => Some(self.node.service(*id).await?.name),
+            Command::UpdateAsset { kind, id, .. } | Command::RemoveAsset { kind, id } => {
+                Some(self.node.assets(*kind).await.into_iter().find(|it| it.id == *id)?.name)
+            }
+            Command::ReplaceConfig { id, .. } => {
+                let configs = self.node.assets(AssetKind::Config).await;
+                Some(configs.into_iter().find(|it| it.id == *id)?.name)
+            }
+            Command::RemoveNetwork { id } => {
+                Some(self.node.networks().await.into_iter().find(|it| it.id == *id)?.name)
+            }
+            Command::RemoveVolume { name } => Some(name.clone()),
+            _ => None,
+        }
+    }
+
     pub(crate) async fn service(&self, reference: &str) -> Result<ServiceInfo, ApiError> {
         if let Some(service) = self.backend.find_service(reference).await {
             return Ok(service);
@@ -67,14 +170,6 @@ impl ApiState {
         }
         Ok(ids)
     }
-}
-
-/// Middleware that reads the complete request body, within the limits, before the handler runs. If a handler responded
-/// without reading the body, the server would close the connection while the client is still sending, and the client
-/// would report a broken pipe instead of the response.
-pub(crate) async fn buffer_body(request: Request, next: Next) -> Result<Response, ApiError> {
-    let (head, body) = request.into_parts();
-    Ok(next.run(Request::from_parts(head, Body::from(read_body(body).await?))).await)
 }
 
 /// Reads a request body within the size and time limits.
@@ -109,6 +204,12 @@ pub(crate) fn read_json(bytes: &Bytes) -> Result<Value, ApiError> {
     serde_json::from_slice(bytes).map_err(|error| {
         ApiError::bad_request(format!("cannot read the request body as JSON: {error}"))
     })
+}
+
+/// Parses the body of one of shoal's own requests.
+pub(crate) fn read_typed<T: DeserializeOwned>(bytes: &Bytes) -> Result<T, ApiError> {
+    serde_json::from_value(read_json(bytes)?)
+        .map_err(|error| ApiError::bad_request(format!("invalid request: {error}")))
 }
 
 /// Held while a connection counts against the connection limit.

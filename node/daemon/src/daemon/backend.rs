@@ -7,11 +7,12 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use futures_util::future::join_all;
-use gossip::{CallError, GossipHandle, Session, Stats};
+use gossip::{CallError, GossipHandle, Session, Stats, Token};
 use membership::id::{NetworkId, NodeId, ServiceId, TaskId};
 use membership::member::EngineState;
 use membership::time::Wall;
 use node::Node;
+use node::access::Access;
 use node::desired::networks::INGRESS;
 use node::io::Notice;
 use node::io::answers::{
@@ -37,6 +38,8 @@ use crate::api::backend::{
     Backend, ClusterInfo, HostReport, INGRESS_REMOVED, LogOptions, LogStream, LogsUnavailable,
     NOT_YET_RECORDED, ReplicatedVolume, StatusInfo, TaskQuery,
 };
+use crate::audit::AuditLog;
+use crate::backup::ClusterState;
 use crate::clock::wall_now;
 use crate::core_handle::{CoreHandle, node_stopping, send_command};
 use crate::docker_client::DockerClient;
@@ -63,7 +66,10 @@ pub struct LocalNode {
     pub(super) runtime: Arc<dyn Runtime>,
     pub(super) gossip: GossipHandle,
     pub(super) local_status: Arc<Mutex<LocalStatus>>,
-    pub(super) token: Arc<str>,
+    pub(super) token: Token,
+    pub(super) access: watch::Receiver<Arc<Access>>,
+    pub(super) audit: AuditLog,
+    pub(super) lock_problem: Arc<Mutex<Option<String>>>,
     pub(super) engine: Option<DockerClient>,
     pub(super) vault: Arc<Vault>,
     /// The network driver's latest report.
@@ -296,6 +302,8 @@ impl Backend for LocalNode {
                 .chain(remarks)
                 .chain(standing)
                 .chain(of_specs)
+                .chain(self.audit.warning())
+                .chain(locked(&self.lock_problem).clone())
                 .chain(self.volume_admin.as_ref().and_then(|admin| admin.warning()))
                 .collect(),
             certificates: certificates.unwrap_or_default(),
@@ -327,8 +335,27 @@ impl Backend for LocalNode {
         self.read(Node::trust).await.unwrap_or_default()
     }
 
+    fn access(&self) -> watch::Receiver<Arc<Access>> {
+        self.access.clone()
+    }
+
+    fn audit(&self) -> Option<AuditLog> {
+        Some(self.audit.clone())
+    }
+
+    async fn cluster_state(&self) -> Option<ClusterState> {
+        Some(ClusterState {
+            token: self.token.clone(),
+            records: self.read(Node::live_records).await?,
+        })
+    }
+
+    async fn restore(&self, state: ClusterState) -> Result<(), CommandError> {
+        self.switch_when_idle(Some(self.joiner.restored(state)?)).await
+    }
+
     fn token(&self) -> String {
-        self.gossip.rotated_token().unwrap_or_else(|| self.token.to_string())
+        self.gossip.rotated_token().unwrap_or_else(|| self.token.reveal())
     }
 
     fn ticket(&self) -> Result<String, String> {

@@ -10,6 +10,7 @@ use gossip::{DialError, GossipEvent, GossipHandle};
 use membership::id::Incarnation;
 use membership::time::Wall;
 use node::Node;
+use node::access::Access;
 use node::io::certificates::Certificates;
 use node::io::command::{Command, CommandError, Reply};
 use node::io::hosts::{CapacityReport, HostLists};
@@ -26,6 +27,7 @@ use super::ExitReason;
 use super::join_secrets::JoinSecrets;
 use super::local_status::LocalStatus;
 use super::switch::{Destination, LoopExit};
+use crate::audit::AuditLog;
 use crate::clock::Clocks;
 use crate::core_handle::{ReplySender, Request};
 use crate::images::Images;
@@ -69,6 +71,8 @@ pub(crate) struct DesiredState {
     pub(crate) volumes: watch::Sender<Arc<VolumeAssignments>>,
     /// This node's write leases for those volumes.
     pub(crate) leases: watch::Sender<Arc<Leases>>,
+    /// The users and namespaces.
+    pub(crate) access: watch::Sender<Arc<Access>>,
     /// The revision of the core's state, for workers that read what they need.
     pub(crate) revision: watch::Sender<Revision>,
 }
@@ -92,6 +96,7 @@ pub(crate) struct CoreLoop {
     pub(crate) volume_status: SharedStatus,
     pub(crate) gauges: Gauges,
     pub(super) reporter: super::host_report::Reporter,
+    pub(super) audit: AuditLog,
     pub(super) join_secrets: JoinSecrets,
     /// The tokio runtime for container work, which must not run on this thread.
     pub(crate) work: Handle,
@@ -223,6 +228,7 @@ impl CoreLoop {
                     report,
                     hour,
                     &self.volume_status,
+                    &self.audit,
                     from,
                     &request,
                     status,
@@ -368,6 +374,10 @@ impl CoreLoop {
     }
 
     fn run_effects(&mut self, effects: Vec<Effect>, state: &mut LoopState) {
+        // Before any reply, so that a client's next request sees its change.
+        if !Arc::ptr_eq(&self.desired.access.borrow(), self.node.access()) {
+            self.desired.access.send_replace(Arc::clone(self.node.access()));
+        }
         for effect in effects {
             match effect {
                 Effect::Send { to, message } => {

@@ -9,6 +9,7 @@ use membership::fact::SignedFact;
 use membership::record::{Kind, Record};
 use node::{Admission, AdmissionBody, Sign};
 
+use super::key_lock::{LOCKED_FILE, STORED_TOKEN};
 use crate::settings::Settings;
 use crate::store::{Store, WriteError};
 
@@ -67,7 +68,13 @@ pub(crate) async fn token(
     records: &[Record],
 ) -> Result<JoinSecrets, EnrolError> {
     restore_token_file(settings, records).await?;
-    let stored = Token::load(&settings.data_dir)?;
+    let stored = match Token::load(&settings.data_dir)? {
+        None if settings.data_dir.join(LOCKED_FILE).exists() => {
+            let text = store.meta(STORED_TOKEN).await?;
+            text.map(|text| String::from_utf8_lossy(&text).parse::<Token>()).transpose()?
+        }
+        stored => stored,
+    };
     let given = match settings.token.as_ref().map(|token| token.reveal()) {
         // The single-use token was consumed at the node's first start.
         Some(text) if Ticket::has_ticket_prefix(text) && stored.is_some() => None,

@@ -22,6 +22,7 @@ mod enrol;
 mod host_report;
 mod identity;
 mod join_secrets;
+mod key_lock;
 mod local_status;
 mod networking;
 mod peer_rpc;
@@ -30,7 +31,7 @@ mod startup;
 mod switch;
 mod workers;
 
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -44,12 +45,14 @@ use zeroize::Zeroizing;
 pub use backend::LocalNode;
 pub use enrol::EnrolError;
 
-use crate::api::listen::BindError;
+use crate::api::listen::{ApiSocket, BindError, Listeners};
+use crate::api::locked;
 use crate::docker_client::DockerClient;
 use crate::network::http;
 use crate::runtime::HostError;
 use crate::settings::Settings;
 use crate::store::{DataDirectory, OpenError, STORE_FILE, Store, WriteError};
+use key_lock::{LOCKED_FILE, LockedKey};
 use startup::RunningNode;
 use switch::LoopExit;
 
@@ -79,6 +82,14 @@ pub enum RunError {
     Thread(std::io::Error),
     #[error(transparent)]
     Api(#[from] BindError),
+    #[error(
+        "cannot serve the TLS API at {address}: {source}. Free the address, or choose another with --api-tls"
+    )]
+    Tls { address: SocketAddr, source: std::io::Error },
+    #[error(
+        "cannot read this node's locked key {path}: {reason}. Restore the file, or join again with an empty data directory"
+    )]
+    LockedKey { path: PathBuf, reason: String },
     #[error(transparent)]
     Http(#[from] http::StartError),
     #[error(
@@ -137,13 +148,40 @@ struct Daemon {
     stop: CancellationToken,
 }
 
+/// Loads the node's key. If it is locked, this binds `socket` and waits for an operator.
+async fn load_key(
+    settings: &Settings,
+    socket: &mut Option<ApiSocket>,
+) -> Result<Option<NodeKey>, RunError> {
+    let dir = &settings.data_dir;
+    if let Some(key) =
+        NodeKey::load(dir).map_err(|source| RunError::Key { dir: dir.clone(), source })?
+    {
+        return Ok(Some(key));
+    }
+    let locked = LockedKey::load(dir)
+        .map_err(|reason| RunError::LockedKey { path: dir.join(LOCKED_FILE), reason });
+    let Some(locked) = locked? else { return Ok(None) };
+    let unlocked = settings.unlock_key.as_ref().and_then(|key| locked.unlock(key));
+    if let Some(key) = unlocked.or_else(|| locked.cached(dir)) {
+        return Ok(Some(key));
+    }
+    if settings.unlock_key.is_some() {
+        warn!("the key in --unlock-key-file does not unlock this node");
+    }
+    let socket = socket.insert(ApiSocket::bind(&settings.api).await?);
+    warn!("this node is locked, and waits for `shoal unlock` or `docker swarm unlock`");
+    Ok(Some(locked::serve(socket, move |key| locked.unlock(key)).await))
+}
+
 /// Opens the store with the node's key, and replaces both on a clone.
-async fn open_data_directory(settings: &mut Settings) -> Result<(NodeKey, Store), RunError> {
+async fn open_data_directory(
+    settings: &mut Settings,
+    directory: DataDirectory,
+    key: Option<NodeKey>,
+) -> Result<(NodeKey, Store), RunError> {
     let dir = settings.data_dir.clone();
-    let open = || {
-        let directory = DataDirectory::lock(&dir)?;
-        let key =
-            NodeKey::load(&dir).map_err(|source| RunError::Key { dir: dir.clone(), source })?;
+    let open = |directory: DataDirectory, key| {
         let key = match key {
             Some(key) => key,
             None => {
@@ -155,7 +193,7 @@ async fn open_data_directory(settings: &mut Settings) -> Result<(NodeKey, Store)
         let store = Store::open_in(directory, &Zeroizing::new(key.derive("store")))?;
         Ok::<_, RunError>((key, store))
     };
-    let (key, store) = open()?;
+    let (key, store) = open(directory, key)?;
     let Some(destination) = switch::redeem_for_clone(settings, &store, key.id()).await? else {
         return Ok((key, store));
     };
@@ -165,7 +203,7 @@ async fn open_data_directory(settings: &mut Settings) -> Result<(NodeKey, Store)
         std::fs::remove_file(dir.join(file))
             .map_err(|error| RunError::Move { dir: dir.clone(), reason: error.to_string() })?;
     }
-    let (key, store) = open()?;
+    let (key, store) = open(DataDirectory::lock(&dir)?, None)?;
     switch::apply(destination, settings, &store).await?;
     Ok((key, store))
 }
@@ -176,20 +214,24 @@ async fn run_until_exit(
     ready: Ready,
 ) -> Result<ExitReason, RunError> {
     settings.token_warnings.iter().for_each(|text| warn!("{text}"));
-    let (key, store) = open_data_directory(&mut settings).await?;
+    let (directory, mut socket) = (DataDirectory::lock(&settings.data_dir)?, None);
+    let Some(key) = stop.run_until_cancelled(load_key(&settings, &mut socket)).await else {
+        return Ok(ExitReason::Stopped);
+    };
+    let (key, store) = open_data_directory(&mut settings, directory, key?).await?;
     let store = Arc::new(store);
     let (first_address, docker) = (settings.advertise.ip(), DockerClient::new(&settings.docker));
     let mut daemon = Daemon { settings, first_address, key, store, docker, stop };
-    // The API socket also outlives a restart, so that clients that connect in between only wait.
-    let mut socket = None;
+    let mut listeners = socket.map(|socket| Listeners { socket, read_only: None, tls: None });
     let mut ready = Some(ready);
     loop {
-        let (running, local) = RunningNode::start(&daemon, socket.take(), ready.is_none()).await?;
+        let (running, local) =
+            RunningNode::start(&daemon, listeners.take(), ready.is_none()).await?;
         if let Some(ready) = ready.take() {
             ready(&local);
         }
         drop(local);
-        let exit = running.wait(&mut socket).await?;
+        let exit = running.wait(&mut listeners).await?;
         let Daemon { settings, store, .. } = &mut daemon;
         match exit {
             LoopExit::Exit(reason) => return Ok(reason),

@@ -1,4 +1,5 @@
-//! Peer RPCs that bypass the core: task logs, image availability, resource usage, volume state and host reports.
+//! Peer RPCs that bypass the core: task logs, image availability, resource usage, volume state, host reports and audit
+//! lines.
 
 use futures_util::StreamExt;
 use gossip::{CallReader, CallWriter, GossipHandle};
@@ -9,6 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tracing::debug;
 
+use crate::audit::AuditLog;
 use crate::images::Images;
 use crate::logs::{LogFrame, LogOptions, LogStream, LogsUnavailable, MAX_LOG_FRAME_BYTES};
 use crate::metrics::{HostLoad, ServiceHour, UsageHistory};
@@ -123,6 +125,7 @@ pub(super) fn serve<
     report: impl FnOnce() -> R,
     hour: &Arc<UsageHistory>,
     volumes: &SharedStatus,
+    audit: &AuditLog,
     from: NodeId,
     request: &[u8],
     mut writer: CallWriter,
@@ -172,6 +175,15 @@ pub(super) fn serve<
                 for frame in [wire::encode(&volumes), wire::encode(&volumes.details())] {
                     let Ok(frame) = frame else { return };
                     let _ = writer.send(&frame).await;
+                }
+            });
+            return;
+        }
+        Ok(PeerRequest::Audit { lines, sync }) => {
+            let audit = audit.clone();
+            tokio::spawn(async move {
+                if audit.store(lines, sync).await {
+                    let _ = writer.send(&[]).await;
                 }
             });
             return;

@@ -1,5 +1,7 @@
 //! Derives the node's published profile and the core's configuration from the settings and the host.
 
+use std::net::{IpAddr, SocketAddr};
+
 use gossip::{GossipHandle, NetworkProfile};
 use membership::member::{Profile as MemberProfile, Resources};
 use membership::wire::PROTOCOL_VERSION;
@@ -7,6 +9,7 @@ use placement::PLACEMENT_VERSION;
 use tracing::warn;
 
 use super::SHOAL_VERSION;
+use crate::api::v1::TLS_API_LABEL;
 use crate::clock::wall_now;
 use crate::network::resolvers;
 use crate::runtime::{HostInfo, Runtime, process};
@@ -57,6 +60,17 @@ pub(super) fn member_profile(
     let ports: Vec<String> = ports.map(|at| at.port().to_string()).collect();
     if !ports.is_empty() {
         labels.insert(node::spec::routes::PORTS_LABEL.to_owned(), ports.join(","));
+    }
+    labels.remove(TLS_API_LABEL);
+    if let Some(at) = settings.api_tls {
+        let ip =
+            Some(at.ip()).filter(|ip| !ip.is_unspecified()).unwrap_or(gossip.advertised().ip());
+        let named = settings.api_names.iter().find(|name| name.parse::<IpAddr>().is_err());
+        let address = named.map_or_else(
+            || SocketAddr::new(ip, at.port()).to_string(),
+            |it| format!("{it}:{}", at.port()),
+        );
+        labels.insert(TLS_API_LABEL.to_owned(), address);
     }
     let reserve = settings.reserve;
     MemberProfile {

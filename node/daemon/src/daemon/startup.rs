@@ -21,7 +21,9 @@ use super::networking::{self, NetworkDriverHandle};
 use super::profile::{core_settings, host_info, member_profile};
 use super::switch::{ClusterJoiner, LoopExit};
 use super::{Daemon, ExitReason, LocalNode, RunError, enrol, workers};
-use crate::api::listen::ApiSocket;
+use crate::api::listen::{ApiSocket, Listeners};
+use crate::api::tls::TlsListener;
+use crate::audit::AuditLog;
 use crate::clock::Clocks;
 use crate::core_handle::CoreHandle;
 use crate::metrics::Gauges;
@@ -29,7 +31,7 @@ use crate::network::http::{AcmeCertificates, HttpIngress};
 use crate::runtime::docker::DockerRuntime;
 use crate::runtime::process::ProcessRuntime;
 use crate::runtime::{HostError, Layout, MemoryFiles, Report, Runtime};
-use crate::settings::RuntimeKind;
+use crate::settings::{RuntimeKind, Settings};
 use crate::volumes::{Anchor, SharedStatus};
 
 /// Number of notices that a slow subscriber may lag before it loses the oldest.
@@ -51,10 +53,10 @@ pub(super) struct RunningNode {
 }
 
 impl RunningNode {
-    /// Starts the node. `socket` is the API socket of the previous run in this process, if any.
+    /// Starts the node. `listeners` are those that this process has already bound.
     pub(super) async fn start(
         daemon: &Daemon,
-        socket: Option<ApiSocket>,
+        listeners: Option<Listeners>,
         is_restart: bool,
     ) -> Result<(Self, LocalNode), RunError> {
         let Daemon { settings, store, docker, stop, .. } = daemon;
@@ -62,10 +64,7 @@ impl RunningNode {
         // Everything that can fail comes first, so that a failure leaves nothing running.
         let clocks = Clocks::start();
         let (identity, records) = Identity::load(daemon).await?;
-        let socket = match socket {
-            Some(socket) => socket,
-            None => ApiSocket::bind(&settings.api).await?,
-        };
+        let listeners = bind_listeners(settings, listeners).await?;
         let desired = DesiredState::default();
         let acme =
             AcmeCertificates::new(desired.certificates.subscribe(), Arc::clone(&identity.vault));
@@ -95,6 +94,9 @@ impl RunningNode {
         };
         let (node, first_effects) = Node::new(init, enrol::signer(key.clone()));
 
+        desired.access.send_replace(Arc::clone(node.access()));
+        let (audit, audit_lines) = AuditLog::start(&settings.data_dir, &settings.name);
+
         let (networks, network_driver) =
             networking::start(settings, docker, &gossip, wireguard, &desired.network, stop);
         runtime.set_advertised_address(gossip.advertised().ip());
@@ -110,7 +112,10 @@ impl RunningNode {
             runtime: Arc::clone(&runtime),
             gossip: gossip.clone(),
             local_status,
-            token: token.reveal().into(),
+            token,
+            access: desired.access.subscribe(),
+            audit,
+            lock_problem: Arc::default(),
             gauges: Gauges::new(engine.clone(), http.requests()),
             engine,
             vault,
@@ -121,7 +126,8 @@ impl RunningNode {
             volume_admin: None,
         };
         let anchor = Anchor::new(docker.clone(), owner);
-        let workers = workers::spawn(daemon, &mut local, &desired, &anchor, incarnation);
+        let workers =
+            workers::spawn(daemon, &mut local, &desired, &anchor, incarnation, audit_lines);
 
         let core_loop = CoreLoop {
             node,
@@ -141,13 +147,14 @@ impl RunningNode {
             volume_status: local.volume_status.clone(),
             gauges: local.gauges.clone(),
             reporter: local.reporter(),
+            audit: local.audit.clone(),
             join_secrets,
             work: Handle::current(),
             stop: stop.clone(),
         };
         let running = Self {
             core_loop: core_thread.handle().spawn(core_loop.run(first_effects)),
-            api: ApiServer::start(socket, local.clone(), stop.child_token()),
+            api: ApiServer::start(listeners, local.clone(), stop.child_token()),
             http,
             network_driver,
             anchor,
@@ -159,11 +166,14 @@ impl RunningNode {
         Ok((running, local))
     }
 
-    /// Waits for the core loop to exit and stops the other components. Puts the API socket back into `socket`.
-    pub(super) async fn wait(self, socket: &mut Option<ApiSocket>) -> Result<LoopExit, RunError> {
+    /// Waits for the core loop to exit and stops the other components. Returns the API's listeners in `listeners`.
+    pub(super) async fn wait(
+        self,
+        listeners: &mut Option<Listeners>,
+    ) -> Result<LoopExit, RunError> {
         let exit = self.core_loop.await.map_err(|error| RunError::Core(error.to_string()));
         let restarts = !matches!(exit, Ok(LoopExit::Exit(_)) | Err(_));
-        *socket = self.api.stop(restarts).await;
+        *listeners = self.api.stop(restarts).await;
         self.gossip.shutdown(PEER_SHUTDOWN_GRACE).await;
         self.http.shutdown().await;
         if let Some(network_driver) = self.network_driver {
@@ -180,22 +190,45 @@ impl RunningNode {
     }
 }
 
+/// Binds the listeners that are missing.
+async fn bind_listeners(
+    settings: &Settings,
+    bound: Option<Listeners>,
+) -> Result<Listeners, RunError> {
+    let mut listeners = match bound {
+        Some(listeners) => listeners,
+        None => {
+            Listeners { socket: ApiSocket::bind(&settings.api).await?, read_only: None, tls: None }
+        }
+    };
+    if let (Some(path), None) = (&settings.api_read, &listeners.read_only) {
+        let bound = ApiSocket::bind_read_only(path).await;
+        listeners.read_only =
+            bound.inspect_err(|error| warn!(%error, "the read-only socket is not served")).ok();
+    }
+    if let (Some(address), None) = (settings.api_tls, &listeners.tls) {
+        let names = settings.api_names.iter().chain([&settings.name]).cloned().collect();
+        let bound = TlsListener::bind(address, names).await;
+        listeners.tls = Some(bound.map_err(|source| RunError::Tls { address, source })?);
+    }
+    Ok(listeners)
+}
+
 /// The task that serves the API.
 struct ApiServer {
-    task: JoinHandle<ApiSocket>,
+    task: JoinHandle<Listeners>,
     stop: CancellationToken,
     keep_socket: Arc<AtomicBool>,
 }
 
 impl ApiServer {
-    fn start(socket: ApiSocket, local: LocalNode, stop: CancellationToken) -> Self {
+    fn start(listeners: Listeners, local: LocalNode, stop: CancellationToken) -> Self {
         let keep_socket = Arc::new(AtomicBool::new(false));
-        let serving =
-            socket.serve_reusable(Arc::new(local), stop.clone(), Arc::clone(&keep_socket));
+        let serving = listeners.serve(Arc::new(local), stop.clone(), Arc::clone(&keep_socket));
         Self { task: tokio::spawn(serving), stop, keep_socket }
     }
 
-    async fn stop(self, keep_socket: bool) -> Option<ApiSocket> {
+    async fn stop(self, keep_socket: bool) -> Option<Listeners> {
         self.keep_socket.store(keep_socket, Ordering::Relaxed);
         self.stop.cancel();
         self.task
@@ -216,8 +249,8 @@ fn start_runtime(
             let files = MemoryFiles::open(owner, Layout::Flat, vault);
             let (runtime, reports) =
                 DockerRuntime::start(docker.clone(), owner, settings.allow_privileged, files);
-            if settings.offer_api {
-                runtime.set_api_socket(settings.api.clone());
+            if let Some(socket) = &settings.offered_api {
+                runtime.set_api_socket(socket.clone());
             }
             Ok((Arc::new(runtime), reports))
         }

@@ -25,9 +25,11 @@ use tracing::{info, warn};
 
 use super::profile::gossip_timing;
 use super::{ExitReason, RunError, enrol};
+use crate::backup::ClusterState;
 use crate::clock::Clocks;
 use crate::settings::Settings;
 use crate::store::{Store, WriteError};
+use crate::vault::{ENTRY, Vault};
 
 /// Timeout for reaching a member of the other cluster. Nothing is changed on timeout.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(15);
@@ -88,6 +90,32 @@ impl ClusterJoiner {
         token.is_some_and(|token| !Ticket::has_ticket_prefix(token))
     }
 
+    fn check_has_no_token(&self) -> Result<(), CommandError> {
+        let text = "this node was started with a token (--token, SHOAL_TOKEN or token_file) and could not restart with it in another cluster: start it without the token, then try again";
+        self.settings
+            .token
+            .as_ref()
+            .map_or(Ok(()), |_| Err(CommandError::new(CommandErrorKind::Invalid, text)))
+    }
+
+    /// The cluster of a backup, with this node as its only member and a new join token.
+    ///
+    /// # Errors
+    /// This node cannot restore it; nothing was changed.
+    pub(super) fn restored(&self, state: ClusterState) -> Result<Destination, CommandError> {
+        self.check_has_no_token()?;
+        let failed = |error: &dyn std::fmt::Display| {
+            CommandError::new(CommandErrorKind::NotStored, error.to_string())
+        };
+        let ClusterState { token, records } = state;
+        let secret = RotationSecret::generate().map_err(|error| failed(&error))?;
+        let secret = Vault::new(&token.secrets_key()).encrypt(ENTRY, secret.bytes());
+        let secret = secret.map_err(|error| failed(&error))?;
+        let records =
+            node::restored_records(records, self.key.id(), &secret, self.clocks.now().wall)?;
+        Ok(Destination { token, entry: None, seeds: Vec::new(), records })
+    }
+
     /// Validates the arguments of a join request.
     ///
     /// # Errors
@@ -104,12 +132,7 @@ impl ClusterJoiner {
                 "no member to join: give the address of any cluster member".to_owned(),
             ));
         }
-        if self.settings.token.is_some() {
-            return Err(invalid(
-                "this node was started with a token (--token, SHOAL_TOKEN or token_file) and could not restart with it in another cluster: start it without the token, then join"
-                    .to_owned(),
-            ));
-        }
+        self.check_has_no_token()?;
         // Do this last, because it consumes a single-use token.
         let (token, entry) = if Ticket::has_ticket_prefix(token) {
             let redeemed = enrol::redeem_ticket(token, &seeds).await;
@@ -214,6 +237,16 @@ pub(super) async fn apply(
         |source: WriteError| RunError::Move { dir: dir.clone(), reason: source.to_string() };
     let (records, _) = store.load_records().await.map_err(failed)?;
     store.purge(records).await.map_err(failed)?;
+    // Without seeds, the records are a backup's, and their secrets are unreadable with the old token. If the process dies
+    // in between, an empty cluster is the better result: the restore can be repeated.
+    let is_restore = destination.seeds.is_empty() && !destination.records.is_empty();
+    let store_token = || {
+        let stored = destination.token.store(&dir);
+        stored.map_err(|error| RunError::Move { dir: dir.clone(), reason: error.to_string() })
+    };
+    if is_restore {
+        store_token()?;
+    }
     store.put(destination.records).await.map_err(failed)?;
     let cluster = destination.token.cluster();
     let seeds = Seeds { v: 1, cluster: cluster.to_string(), seeds: destination.seeds.clone() };
@@ -221,11 +254,10 @@ pub(super) async fn apply(
         .map_err(|error| RunError::Move { dir: dir.clone(), reason: error.to_string() })?;
     store.set_meta(SEEDS, bytes).await.map_err(failed)?;
     enrol::store_entry_secret(store, destination.entry.as_ref()).await.map_err(failed)?;
-    destination
-        .token
-        .store(&dir)
-        .map_err(|error| RunError::Move { dir: dir.clone(), reason: error.to_string() })?;
-    if destination.seeds.is_empty() {
+    store_token()?;
+    if is_restore {
+        info!(%cluster, "restored a backup");
+    } else if destination.seeds.is_empty() {
         info!(%cluster, "this node is alone now and can join another cluster");
     } else {
         info!(%cluster, "joining another cluster");

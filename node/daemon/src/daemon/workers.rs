@@ -10,9 +10,11 @@ use tokio::task::JoinSet;
 use tracing::warn;
 
 use super::core_loop::DesiredState;
+use super::key_lock::KeyLock;
 use super::{Daemon, LocalNode, address, blob_calls, engine_disk, engine_labels};
 use crate::acme;
 use crate::api::prometheus;
+use crate::audit;
 use crate::generic;
 use crate::hosts;
 use crate::images::Images;
@@ -27,6 +29,7 @@ pub(super) fn spawn(
     desired: &DesiredState,
     anchor: &Anchor,
     incarnation: Incarnation,
+    audit_lines: mpsc::Receiver<audit::Outgoing>,
 ) -> JoinSet<()> {
     let Daemon { settings, docker, .. } = daemon;
     let (core, gossip, clocks) = (local.core.clone(), local.gossip.clone(), local.joiner.clocks);
@@ -39,6 +42,17 @@ pub(super) fn spawn(
         core.clone(),
         with_resources,
     ));
+
+    tasks.spawn(audit::replicate(local.audit.clone(), audit_lines, core.clone(), gossip.clone()));
+    let key_lock = KeyLock {
+        key: daemon.key.clone(),
+        token: local.token.clone(),
+        store: Arc::clone(&daemon.store),
+        vault: Arc::clone(&local.vault),
+        host_key: settings.unlock_key.clone(),
+        problem: Arc::clone(&local.lock_problem),
+    };
+    tasks.spawn(key_lock.run(desired.access.subscribe()));
 
     let calls = blob_calls::dispatch(&gossip, &mut tasks);
     if local.engine.is_some() {

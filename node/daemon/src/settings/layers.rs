@@ -58,6 +58,7 @@ macro_rules! partial_settings {
 partial_settings! {
     name, listen, advertise, token, token_file, data_dir, api, runtime, docker, zone, profile,
     reserve_cpu, reserve_memory, rebalance, allow_privileged, offer_api,
+    api_read, api_tls, api_name, unlock_key_file,
     image_rate, backup_images, volume_rate, protect_volumes, conflict_expiry,
     metrics, http, https, http_idle, certificates, acme, acme_agree, acme_mail, acme_ca,
     hosts, hosts_hook, hosts_like, hosts_scale_down_delay or "hosts_calm", hosts_dry_run, log,

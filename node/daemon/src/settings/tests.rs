@@ -31,7 +31,7 @@ fn defaults_match_the_documentation() {
     assert!(
         settings.rebalance
             && !settings.allow_privileged
-            && !settings.offer_api
+            && settings.offered_api.is_none()
             && settings.join.is_empty()
             && settings.token.is_none()
     );

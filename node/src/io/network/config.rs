@@ -94,6 +94,8 @@ pub struct AttachedService {
     pub resolvers: Vec<IpAddr>,
     /// Its containers are on at least one network that is not internal.
     pub has_egress: bool,
+    /// The service's namespace, if the network is outside it. Its aliases then resolve only within that namespace.
+    pub guest_of: Option<String>,
 }
 
 /// A standalone container on one of its networks.

@@ -1,9 +1,12 @@
-//! Mutations that affect admissions.
+//! Mutations that affect admissions and access.
 
 use membership::message::Message;
 use membership::record::{Key, Kind};
+use node::access::AccessChange;
+use node::io::command::Command;
 use node::{AdmissionBody, Input};
 
+use super::Mutation;
 use crate::models::node_core::Core;
 
 /// Clears the learner flag in incoming admissions.
@@ -32,4 +35,13 @@ pub(super) fn hide_own_removal(core: &dyn Core, mut input: Input) -> Option<Inpu
         _ => {}
     }
     Some(input)
+}
+
+pub(super) fn mutate_access(mutation: Mutation, command: &mut Command) {
+    let Command::Access(change) = command else { return };
+    match (mutation, change) {
+        (Mutation::ForgetsIssuers, AccessChange::AddCredential { issuer, .. }) => *issuer = None,
+        (Mutation::IgnoresNamespaces, AccessChange::AddNamespace { name, .. }) => name.push('x'),
+        _ => {}
+    }
 }

@@ -82,6 +82,10 @@ pub enum Mutation {
     AcceptsRemovedNodes,
     /// Keeps admitting hosts with the first token after a rotation.
     IgnoresTokenRotation,
+    /// Does not record the credential with which another was requested.
+    ForgetsIssuers,
+    /// Does not store namespaces under their names.
+    IgnoresNamespaces,
     /// Keeps its first network config forever.
     KeepsStaleNetworkConfig,
     /// Starts tasks without their addresses.
@@ -425,6 +429,7 @@ impl Core for Mutant {
     fn handle(&mut self, now: Now, mut input: Input) -> Vec<Effect> {
         if let Input::Command { command, .. } = &mut input {
             self.strip_spec(command);
+            members::mutate_access(self.mutation, command);
         }
         if self.mutation == Mutation::AcceptsFutureStamps
             && let Input::Message { message: Message::Records { records, .. }, .. } = &mut input

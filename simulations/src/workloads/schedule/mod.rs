@@ -63,6 +63,9 @@ pub struct Schedule {
     /// The host that is revoked after healing, and then tries to join again.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub revoked: Option<u32>,
+    /// The host that is isolated after healing, while a user's token is revoked.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub misses_revocation: Option<u32>,
     /// When healing begins, relative to the start.
     pub heal_ms: u64,
     #[serde(default)]
@@ -104,6 +107,7 @@ impl Schedule {
             local_images: SimRng::new(seed, Stream::Images).per_mille(250),
             expelled: None,
             revoked: None,
+            misses_revocation: None,
             heal_ms,
             steps: Vec::new(),
         };
@@ -227,6 +231,9 @@ impl Schedule {
         }
         if let Some(host) = self.revoked {
             run.revoke(HostIx(host));
+        }
+        if let Some(host) = self.misses_revocation {
+            run.revoke_user_token(HostIx(host));
         }
         run.require_autoscaling();
         run.require_liveness();

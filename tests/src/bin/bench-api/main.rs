@@ -7,6 +7,7 @@
 #![allow(clippy::print_stdout, reason = "command-line tool")]
 
 mod page;
+mod tls;
 
 use std::io::Write;
 use std::os::unix::net::UnixStream;
@@ -67,7 +68,10 @@ async fn main() -> Result<()> {
         return page::measure(&arguments, &shoal, socket, dir.path());
     }
     let flags = &["--profile", &arguments.profile];
-    let mut nodes = vec![Node::start(&shoal, dir.path(), flags, 0, None)?];
+    let tls = std::net::TcpListener::bind("127.0.0.1:0")?.local_addr()?;
+    let with_tls = [flags[0], flags[1], "--api-tls", &tls.to_string()].map(str::to_owned);
+    let with_tls = with_tls.each_ref().map(String::as_str);
+    let mut nodes = vec![Node::start(&shoal, dir.path(), &with_tls, 0, None)?];
     let (first, all) = (arguments.nodes.min(INITIAL_NODES), arguments.nodes);
     grow(&mut nodes, first, &shoal, dir.path(), flags).await?;
     let filled = match fill(&arguments, &nodes[0]).await {
@@ -78,6 +82,7 @@ async fn main() -> Result<()> {
         Ok(()) => measure(&arguments, &shoal, &nodes[0], dir.path()).await,
         Err(error) => Err(error),
     };
+    let measured = measured.and_then(|()| tls::measure(&arguments, &shoal, &nodes[0], tls));
     // Have the nodes stop their tasks before they are killed.
     let emptied = remove_services(&arguments, &nodes[0]).await;
     measured.and(emptied)
@@ -86,7 +91,7 @@ async fn main() -> Result<()> {
 fn spec(index: usize, replicas: usize) -> Value {
     json!({
         "Name": format!("service-{index}"),
-        "Labels": { "com.docker.stack.namespace": format!("stack-{}", index % 20) },
+        "Labels": { "com.docker.stack.namespace": format!("service-stack-{}", index % 20) },
         "TaskTemplate": { "ContainerSpec": { "Image": "sleep", "Command": ["sleep"], "Args": ["1000000"] } },
         "Mode": { "Replicated": { "Replicas": replicas } },
     })

@@ -8,18 +8,27 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::Path;
 use std::sync::LazyLock;
 
+use daemon::backup::{self, ClusterState};
+use daemon::credentials::Invitation;
+use daemon::secret_key::SecretKey;
 use daemon::settings::{PartialSettings, Settings, SettingsFile};
 use gossip::{Ticket, Token};
 use membership::detector::EdgeReport;
 use membership::fact::SignedFact;
-use membership::id::NodeId;
+use membership::id::{AssetId, NetworkId, NodeId};
 use membership::member::{Health, Profile};
 use membership::message::Envelope;
 use membership::record::Record;
 use membership::wire::{self, Versioned};
+use node::access::allowance::Allowance;
+use node::access::fields;
+use node::access::namespace::{Namespace, Namespaces};
+use node::access::policy::{Checker, Names};
+use node::access::role::Grant;
 use node::images::ImageDigest;
 use node::io::network::config::{Subnet, Wireguard};
 use node::slot::{ClaimPart, History};
+use node::spec::files::AssetKind;
 use node::spec::proxy_protocol::ProxyProtocol;
 use node::spec::routes::path::Path as RequestPath;
 use node::spec::routes::rule::{Request, Rule};
@@ -39,10 +48,11 @@ pub struct Parser {
     pub samples: fn() -> Vec<Vec<u8>>,
 }
 
-pub const PARSERS: [Parser; 12] = [
+pub const PARSERS: [Parser; 13] = [
     Parser { name: "messages", run: messages, samples: samples::messages },
     Parser { name: "facts", run: facts, samples: samples::facts },
     Parser { name: "tokens", run: tokens, samples: samples::tokens },
+    Parser { name: "access", run: access, samples: samples::access },
     Parser { name: "templates", run: templates, samples: samples::templates },
     Parser { name: "rules", run: rules, samples: samples::rules },
     Parser { name: "specs", run: specs, samples: samples::specs },
@@ -89,6 +99,42 @@ pub fn tokens(bytes: &[u8]) -> bool {
     let Ok(ticket) = text.parse::<Ticket>() else { return false };
     assert!(ticket.reveal().parse::<Ticket>().is_ok_and(|again| again.reveal() == ticket.reveal()));
     true
+}
+
+/// Checks grants, allowances, invitations and backups.
+pub fn access(bytes: &[u8]) -> bool {
+    if let Ok(key) = SecretKey::parse(samples::TOKEN) {
+        assert!(backup::decrypt(bytes, &key).is_err());
+    }
+    if let Ok(state) = ClusterState::decode(bytes) {
+        assert_eq!(state.encode().and_then(|it| ClusterState::decode(&it)), Ok(state));
+        return true;
+    }
+    let Ok(text) = std::str::from_utf8(bytes) else { return false };
+    if let Ok(invitation) = Invitation::parse(text) {
+        assert_eq!(Invitation::parse(&invitation.reveal()), Ok(invitation));
+        return true;
+    }
+    string_round_trips::<Grant>(text) | string_round_trips::<Allowance>(text)
+}
+
+struct NoNames;
+
+impl Names for NoNames {
+    fn network(&self, _: NetworkId) -> Option<&str> {
+        None
+    }
+
+    fn asset(&self, _: AssetKind, _: AssetId) -> Option<&str> {
+        None
+    }
+}
+
+fn check_policy(spec: &Value) {
+    let namespace = Namespace { name: "a".to_owned(), allow: BTreeSet::new() };
+    let namespaces = Namespaces::from_iter([namespace.clone()]);
+    Checker::new(&namespaces, &namespace).service(spec, &NoNames);
+    fields::redact(fields::SERVICE, &mut spec.clone());
 }
 
 struct Task;
@@ -169,6 +215,7 @@ pub fn rules(bytes: &[u8]) -> bool {
 
 pub fn specs(bytes: &[u8]) -> bool {
     let Ok(spec) = serde_json::from_slice::<Value>(bytes) else { return false };
+    check_policy(&spec);
     let Ok(parsed) = ServiceSpec::parse(&spec) else { return false };
     let _ = (parsed.volume_warning(), scale::warning(&parsed.submitted));
     if let Some(scale) = &parsed.scale {
@@ -183,6 +230,7 @@ pub fn requests(bytes: &[u8]) -> bool {
     if daemon::api::service_spec(&mut spec).is_err() {
         return false;
     }
+    check_policy(&spec);
     let mut again = spec.clone();
     assert!(
         daemon::api::service_spec(&mut again).is_ok() && again == spec,

@@ -5,6 +5,7 @@ use std::net::Ipv4Addr;
 
 use membership::id::{CellId, NetworkId, NodeId, TaskId};
 use membership::message::{Envelope, Message, VolumeLeaseRequest};
+use membership::record::Record;
 use membership::time::Wall;
 use membership::wire;
 use node::slot::{ClaimPart, History, Slot};
@@ -61,6 +62,24 @@ pub fn facts() -> Vec<Vec<u8>> {
 
 pub fn tokens() -> Vec<Vec<u8>> {
     bytes([TOKEN, &format!("{TOKEN}-manager")])
+}
+
+pub fn access() -> Vec<Vec<u8>> {
+    let invitation = "SHOAL-INVITATION-1-AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8gISIjJCUmJygpKissLS4vMDEyMzQ1Njc4OTo7PD0-P0BBQkNERUZHSElKS0xNTk9QUVJTVFVWV1hZWltcXV5fYKezgw8";
+    let record =
+        wire::encode(&Record::immutable(CellId(0), NodeId(1), b"{}".to_vec())).unwrap_or_default();
+    let header = format!("shoal state 1\n{TOKEN}\n");
+    let state = [header.as_bytes(), &[0, 0, 0, record.len() as u8], &record].concat();
+    let texts = [
+        invitation,
+        "admin",
+        "deployer:shop-eu",
+        "domain=*.a.example.",
+        "ports=80-90",
+        "cap=cap_kill",
+        "bind=/a:ro",
+    ];
+    bytes(texts).into_iter().chain([state]).collect()
 }
 
 pub fn templates() -> Vec<Vec<u8>> {
@@ -167,6 +186,7 @@ pub fn settings() -> Vec<Vec<u8>> {
         "log='info,gossip=debug'",
         "http=':80'\nacme='https://a/b'\nacme_agree=true",
         "hosts='3..9'\nhosts_hook='/a'\nhosts_calm='5m'",
+        "api_tls=':2376'\napi_name='a.example,::1'\napi_read='unix:///b'\noffer_api='read'",
         "[labels]\ndisk='ssd'",
     ])
 }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use axum::Json;
 use axum::body::Bytes;
-use axum::extract::{Path, State};
+use axum::extract::Path;
 use axum::http::StatusCode;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -33,13 +33,13 @@ macro_rules! both {
     ($($name:ident($($arg:ident: $ty:ty),*) -> $out:ty = $of:ident;)*) => {
         pub(crate) mod secrets {
             use super::*;
-            $(pub(in crate::api) async fn $name(State(api): State<Api>, $($arg: $ty),*) -> $out {
+            $(pub(in crate::api) async fn $name(api: Api, $($arg: $ty),*) -> $out {
                 super::$of(&api, AssetKind::Secret, $($arg),*).await
             })*
         }
         pub(crate) mod configs {
             use super::*;
-            $(pub(in crate::api) async fn $name(State(api): State<Api>, $($arg: $ty),*) -> $out {
+            $(pub(in crate::api) async fn $name(api: Api, $($arg: $ty),*) -> $out {
                 super::$of(&api, AssetKind::Config, $($arg),*).await
             })*
         }
@@ -158,11 +158,12 @@ async fn create_one(
     body: Bytes,
 ) -> Result<(StatusCode, Json<Value>), ApiError> {
     let SubmittedAsset { spec, data } = parse_body(kind, &body)?;
+    api.claim(spec["Name"].as_str().unwrap_or_default())?;
     let content = match SecretDriver::of(kind, &spec) {
         Some(_) => RedactedBytes::default(),
         None => content(api, kind, &spec, &data.unwrap_or_default())?,
     };
-    match api.backend.command(Command::CreateAsset { kind, spec, content }).await? {
+    match api.command(Command::CreateAsset { kind, spec, content }).await? {
         Reply::AssetCreated { id } => {
             Ok((StatusCode::CREATED, Json(json!({ "ID": id.to_string() }))))
         }
@@ -218,11 +219,12 @@ async fn update_one(
 ) -> Result<StatusCode, ApiError> {
     let version = params.version(kind.name())?;
     let view = find(api, kind, &reference).await?;
+    api.claim(&view.name)?;
     let SubmittedAsset { spec, data } = parse_body(kind, &body)?;
     if data.is_some_and(|data| !data.is_empty() && !has_content(api, &view, &data)) {
         return Err(ApiError::bad_request("only updates to Labels are allowed"));
     }
-    api.backend.command(Command::UpdateAsset { kind, id: view.id, version, spec }).await?;
+    api.command(Command::UpdateAsset { kind, id: view.id, version, spec }).await?;
     Ok(StatusCode::OK)
 }
 
@@ -242,20 +244,22 @@ async fn remove_one(
     Path(reference): Path<String>,
 ) -> Result<StatusCode, ApiError> {
     let view = find(api, kind, &reference).await?;
-    api.backend.command(Command::RemoveAsset { kind, id: view.id }).await?;
+    api.claim(&view.name)?;
+    api.command(Command::RemoveAsset { kind, id: view.id }).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
 /// `POST /shoal/v1/configs/{id}/data?signal=HUP` with `{"Data": "<base64>"}`: replaces a config's content. Each node
 /// with a task that mounts the config replaces the file and sends the signal.
 pub(crate) async fn replace(
-    State(api): State<Api>,
+    api: Api,
     Path(reference): Path<String>,
     params: Params,
     body: Bytes,
 ) -> Result<Json<Value>, ApiError> {
     let kind = AssetKind::Config;
     let view = find(&api, kind, &reference).await?;
+    api.claim(&view.name)?;
     let version = match params.get("version") {
         Some(_) => params.version(kind.name())?,
         None => view.version,
@@ -270,7 +274,7 @@ pub(crate) async fn replace(
     let content = RedactedBytes::new(data.as_slice());
     let signal = params.get("signal").filter(|signal| !signal.is_empty()).map(str::to_owned);
     let id = view.id;
-    api.backend.command(Command::ReplaceConfig { id, version, content, signal }).await?;
+    api.command(Command::ReplaceConfig { id, version, content, signal }).await?;
     let users = Arc::new(api.backend.services().await);
     let text = id.to_string();
     let names: Vec<&str> = users

@@ -7,7 +7,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::extract::{Path, Request, State};
+use axum::extract::{Path, Request};
 use axum::http::StatusCode;
 use axum::response::Response;
 use node::io::command::Command;
@@ -28,14 +28,11 @@ use node::io::runtime::label;
 const READY_TIMEOUT: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-pub(crate) async fn create_container(
-    State(api): State<Api>,
-    request: Request,
-) -> Result<Response, ApiError> {
+pub(crate) async fn create_container(api: Api, request: Request) -> Result<Response, ApiError> {
     let (request, bytes) = with_body(request).await;
     let Ok(mut body) = serde_json::from_slice::<Value>(&bytes) else {
         // Let the engine report the parse error.
-        return Ok(passthrough::forward_or_refuse(State(api), request).await);
+        return Ok(passthrough::forward_or_refuse(api, request).await);
     };
     ports::check(&api, &body).await?;
     volumes::check_mounts(&api, &body).await?;
@@ -57,7 +54,7 @@ pub(crate) async fn create_container(
         }
     }
     if !uses_cluster_network {
-        return Ok(passthrough::forward_or_refuse(State(api), request).await);
+        return Ok(passthrough::forward_or_refuse(api, request).await);
     }
     let dns = &mut body["HostConfig"]["Dns"];
     if !gateways.is_empty() && dns.as_array().is_none_or(Vec::is_empty) {
@@ -65,29 +62,29 @@ pub(crate) async fn create_container(
     }
     let (head, _) = request.into_parts();
     let request = replace_body(head, body.to_string().into());
-    Ok(passthrough::forward_or_refuse(State(api), request).await)
+    Ok(passthrough::forward_or_refuse(api, request).await)
 }
 
 pub(crate) async fn connect(
-    State(api): State<Api>,
+    api: Api,
     Path(reference): Path<String>,
     request: Request,
 ) -> Result<Response, ApiError> {
     let Some(view) = find(&api, &reference).await? else {
-        return Ok(passthrough::forward_or_refuse(State(api), request).await);
+        return Ok(passthrough::forward_or_refuse(api, request).await);
     };
     ensure_ready(&api, &view).await?;
     forward_to_local(api, request, &view, "connect").await
 }
 
 pub(crate) async fn disconnect(
-    State(api): State<Api>,
+    api: Api,
     Path(reference): Path<String>,
     request: Request,
 ) -> Result<Response, ApiError> {
     match find(&api, &reference).await? {
         Some(view) => forward_to_local(api, request, &view, "disconnect").await,
-        None => Ok(passthrough::forward_or_refuse(State(api), request).await),
+        None => Ok(passthrough::forward_or_refuse(api, request).await),
     }
 }
 
@@ -101,7 +98,7 @@ async fn forward_to_local(
     let path = format!("/networks/{}/{operation}", view.name);
     let uri = path.parse().map_err(|_| ApiError::not_found("network", &view.name))?;
     request.extensions_mut().insert(passthrough::OriginalRequestUri(uri));
-    Ok(passthrough::forward_or_refuse(State(api), request).await)
+    Ok(passthrough::forward_or_refuse(api, request).await)
 }
 
 async fn cluster_network(api: &Api, name: &str) -> Result<Option<NetworkInfo>, ApiError> {
@@ -149,7 +146,7 @@ async fn ensure_node_local(api: &Api, view: &NetworkInfo) -> Result<(), ApiError
 
 /// Ensures that the network exists in the local engine, and returns it with this host's gateway address.
 async fn ensure_ready(api: &Api, view: &NetworkInfo) -> Result<NetworkInfo, ApiError> {
-    api.backend.command(Command::AttachStandalone { id: view.id }).await?;
+    api.command(Command::AttachStandalone { id: view.id }).await?;
     if view.is_engine_local() {
         return ensure_node_local(api, view).await.map(|()| view.clone());
     }

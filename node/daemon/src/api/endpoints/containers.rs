@@ -7,7 +7,7 @@
 
 use axum::Json;
 use axum::body::Body;
-use axum::extract::{Path, Request, State};
+use axum::extract::{Path, Request};
 use axum::http::{Method, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
 use http_body_util::{BodyExt, Limited};
@@ -30,15 +30,15 @@ const EXEC_HEX_CHARS: usize = 64;
 
 /// A request about one container or one exec.
 #[derive(Debug, PartialEq, Eq)]
-struct Target {
-    is_exec: bool,
-    id: String,
-    operation: String,
+pub(super) struct Target {
+    pub(super) is_exec: bool,
+    pub(super) id: String,
+    pub(super) operation: String,
 }
 
 impl Target {
     /// Parses a path without a version prefix.
-    fn parse(path: &str) -> Option<Self> {
+    pub(super) fn parse(path: &str) -> Option<Self> {
         let mut parts = path.strip_prefix('/')?.split('/');
         let is_exec = match parts.next()? {
             "containers" => false,
@@ -68,7 +68,7 @@ impl Target {
         )
     }
 
-    fn path(&self, id: &str) -> String {
+    pub(super) fn path(&self, id: &str) -> String {
         let kind = if self.is_exec { "exec" } else { "containers" };
         format!("/{kind}/{id}/{}", self.operation).trim_end_matches('/').to_owned()
     }
@@ -234,7 +234,7 @@ async fn inspect(api: &Api, kind: &str, id: &str) -> Result<Value, ApiError> {
 
 /// `GET /shoal/v1/containers/{name}`: the running container of `SERVICE`, `SERVICE.SLOT` or `SERVICE.HOST`.
 pub(crate) async fn resolve(
-    State(api): State<Api>,
+    api: Api,
     Path(reference): Path<String>,
 ) -> Result<Json<Value>, ApiError> {
     let (tasks, members) = tokio::join!(api.backend.tasks(TaskQuery::All), api.backend.members());

@@ -8,15 +8,16 @@
 use std::time::Duration;
 
 use axum::Json;
-use axum::extract::{Path, Request, State};
+use axum::extract::{Path, Request};
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
+use node::access::role::Role;
 use node::images::resolve::{HostImage, resolve_digest};
 use serde_json::{Value, json};
 
-use crate::api::endpoints::passthrough;
+use crate::api::endpoints::{passthrough, user_images};
 use crate::api::error::ApiError;
-use crate::api::state::{Api, ApiState};
+use crate::api::state::Api;
 use crate::images::is_valid_name;
 use crate::images::{has_unknown_origin, was_pulled};
 
@@ -26,14 +27,28 @@ const REGISTRY_TIMEOUT: Duration = Duration::from_secs(5);
 const MEDIA_TYPE: &str = "application/vnd.docker.distribution.manifest.v2+json";
 
 pub(crate) async fn inspect(
-    State(api): State<Api>,
+    api: Api,
     Path(path): Path<String>,
-    request: Request,
-) -> Response {
-    let registry_lookup = passthrough::forward_or_refuse(State(Api::clone(&api)), request);
-    let Some(name) = path.strip_suffix("/json").filter(|name| is_valid_name(name)) else {
-        return registry_lookup.await;
-    };
+    mut request: Request,
+) -> Result<Response, ApiError> {
+    let name = path.strip_suffix("/json").filter(|name| is_valid_name(name));
+    let mut may_use_hosts = api.caller.is_admin();
+    if !may_use_hosts {
+        let name = name.unwrap_or_default();
+        request = user_images::lookup_request(name, request.headers())?;
+        let mut namespaces = api.caller.permissions.namespaces_with(Role::Deployer);
+        may_use_hosts = !name.contains('@')
+            && namespaces.any(|it| it.owns_image(user_images::repository(name)));
+    }
+    Ok(match name.filter(|_| may_use_hosts) {
+        Some(name) => resolve(&api, name, request).await,
+        None => passthrough::forward_or_refuse(api, request).await,
+    })
+}
+
+/// Resolves a name with `request` at its registry, or else from the hosts' images.
+pub(super) async fn resolve(api: &Api, name: &str, request: Request) -> Response {
+    let registry_lookup = passthrough::forward_or_refuse(api.clone(), request);
     let local = api.engine.find(&format!("/images/{name}/json")).await.ok().flatten();
     let from_registry = match &local {
         Some(_) => {
@@ -54,7 +69,7 @@ pub(crate) async fn inspect(
         Some(image) if may_be_outdated && was_pulled(&image, name) => None,
         Some(image) => describe(&image).map(|body| Json(body).into_response()),
         None if may_be_outdated && api.backend.was_pulled_by_a_member(name).await => None,
-        None => resolve_from_peers(&api, name).await,
+        None => resolve_from_peers(api, name).await,
     };
     let response = substitute.unwrap_or(from_registry);
     if !response.status().is_success() {
@@ -85,7 +100,7 @@ fn describe(found: &Value) -> Option<Value> {
 }
 
 /// Returns a warning if a service's image is not pinned to a digest and the hosts have different images under its name.
-pub(crate) async fn warning(api: &ApiState, name: &str) -> Option<String> {
+pub(crate) async fn warning(api: &Api, name: &str) -> Option<String> {
     if name.contains('@') || !is_valid_name(name) {
         return None;
     }
@@ -103,7 +118,7 @@ pub(crate) async fn warning(api: &ApiState, name: &str) -> Option<String> {
 }
 
 /// Resolves the name from the other members' images; `None` if no member has it.
-async fn resolve_from_peers(api: &ApiState, name: &str) -> Option<Response> {
+async fn resolve_from_peers(api: &Api, name: &str) -> Option<Response> {
     let remote = api.backend.peer_images(name).await;
     let resolutions: Vec<HostImage> = remote.iter().map(|image| image.meaning.clone()).collect();
     match resolve_digest(name, &resolutions) {

@@ -5,16 +5,16 @@
 //! back.
 
 use std::convert::Infallible;
-use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::Body;
-use axum::extract::{Request, State};
+use axum::extract::Request;
 use axum::http::{Method, Uri, header};
 use axum::response::{IntoResponse, Response};
 use bytes::{Bytes, BytesMut};
 use http_body_util::BodyExt;
 use hyper::body::Incoming;
+use node::access::role::Role;
 use serde_json::Value;
 use tokio::sync::{broadcast, mpsc};
 use tokio_util::sync::CancellationToken;
@@ -56,7 +56,7 @@ const FILTERS: &[&str] = &[
 const ENGINE_ONLY_FILTERS: &[&str] = &["container", "daemon", "image", "plugin", "volume"];
 
 pub(crate) async fn stream(
-    State(api): State<Api>,
+    api: Api,
     params: Params,
     request: Request,
 ) -> Result<Response, ApiError> {
@@ -80,8 +80,7 @@ pub(crate) async fn stream(
     }
     let (sender, mut receiver) = mpsc::channel::<Bytes>(QUEUE);
     let cancel = CancellationToken::new();
-    let part =
-        stream_cluster_events(Arc::clone(&api), filters.clone(), since, until, sender.clone());
+    let part = stream_cluster_events(api.clone(), filters.clone(), since, until, sender.clone());
     let (part, ended) = (cancel.clone().run_until_cancelled_owned(part), cancel.clone());
     tokio::spawn(async move {
         part.await;
@@ -90,7 +89,8 @@ pub(crate) async fn stream(
             ended.cancel();
         }
     });
-    if api.engine.exists() {
+    // The engine's events have the command lines of all containers.
+    if api.engine.exists() && api.caller.is_admin() {
         let (head, _) = request.into_parts();
         let original_uri =
             head.extensions.get::<OriginalRequestUri>().map(|OriginalRequestUri(uri)| uri.clone());
@@ -118,7 +118,10 @@ async fn stream_cluster_events(
 ) {
     let (recent, mut live) = api.events.replay_and_follow();
     let is_selected = |event: &Event| {
-        until.is_none_or(|until| event.at <= until) && matches(&filters, &event.body)
+        let name = event.body["Actor"]["Attributes"]["name"].as_str().unwrap_or_default();
+        (event.body["Type"] == "node" || api.caller.permissions.has_for(Role::Viewer, name))
+            && until.is_none_or(|until| event.at <= until)
+            && matches(&filters, &event.body)
     };
     for event in recent {
         if since.is_some_and(|since| event.at >= since)

@@ -1,10 +1,9 @@
 //! Starts an exec between two freezes. The engine refuses an exec in a container that replication or an export has frozen,
 //! so a backup job that runs a dump tool would fail at random.
 
-use std::sync::Arc;
 use std::time::Duration;
 
-use axum::extract::{Path, Request, State};
+use axum::extract::Request;
 use axum::response::Response;
 use tokio::time::{sleep, timeout};
 
@@ -15,23 +14,19 @@ use crate::api::state::Api;
 const MAX_POSTPONEMENT: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-pub(crate) async fn start(
-    State(api): State<Api>,
-    Path(id): Path<String>,
-    request: Request,
-) -> Response {
+pub(crate) async fn start(api: Api, id: String, request: Request) -> Response {
     if let Some(admin) = api.backend.volume_admin()
         && id.bytes().all(|byte| byte.is_ascii_hexdigit())
         && let Some(postponed) = admin.freezer.postpone().await
     {
         // The engine responds before it starts the process.
-        let api = Arc::clone(&api);
+        let api = api.clone();
         tokio::spawn(async move {
             let _ = timeout(MAX_POSTPONEMENT, wait_for_start(&api, &id)).await;
             drop(postponed);
         });
     }
-    passthrough::forward_or_refuse(State(api), request).await
+    passthrough::forward_or_refuse(api, request).await
 }
 
 /// Returns once the exec has a process, has failed, or cannot be inspected.

@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use axum::body::Body;
-use axum::extract::{Path, State};
+use axum::extract::Path;
 use axum::http::header;
 use axum::response::{IntoResponse, Response};
 use bytes::{BufMut, Bytes, BytesMut};
@@ -57,21 +57,23 @@ enum Scope {
 }
 
 pub(crate) async fn of_service(
-    State(api): State<Api>,
+    api: Api,
     Path(reference): Path<String>,
     params: Params,
 ) -> Result<Response, ApiError> {
     let view = api.service(&reference).await?;
+    api.log.iter().for_each(|log| log.set_object(&view.name));
     let tty = view.spec.fields().container().tty;
     respond(api, Scope::Service(view.id), tty, parse_request(&params)?)
 }
 
 pub(crate) async fn of_task(
-    State(api): State<Api>,
+    api: Api,
     Path(reference): Path<String>,
     params: Params,
 ) -> Result<Response, ApiError> {
     let view = tasks::find(&api, &reference).await?;
+    api.log.iter().for_each(|log| log.set_object(&view.service_name));
     let tty = view.template.container().tty;
     respond(api, Scope::Task(view.id()), tty, parse_request(&params)?)
 }
@@ -138,7 +140,7 @@ async fn collect(api: Api, scope: Scope, request: Arc<LogRequest>, out: mpsc::Se
         let listed: Vec<TaskId> = tasks.iter().map(TaskInfo::id).collect();
         let mut new = select_new(&mut seen, &listed, pumps.len());
         for view in tasks.into_iter().filter(|task| new.remove(&task.id())) {
-            let (api, request, out) = (Arc::clone(&api), Arc::clone(&request), out.clone());
+            let (api, request, out) = (api.clone(), Arc::clone(&request), out.clone());
             let (limit, reported) = (Arc::clone(&limit), Arc::clone(&reported));
             pumps.spawn(async move {
                 // The semaphore is never closed.

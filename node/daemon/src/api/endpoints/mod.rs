@@ -2,6 +2,7 @@
 
 pub(super) mod assets;
 pub(super) mod attach;
+pub(super) mod container_requests;
 pub(super) mod containers;
 pub(super) mod distribution;
 pub(super) mod events;
@@ -18,4 +19,6 @@ pub(super) mod stale_images;
 pub(super) mod swarm;
 pub(super) mod system;
 pub(super) mod tasks;
+pub(super) mod user_containers;
+pub(super) mod user_images;
 pub(super) mod volumes;

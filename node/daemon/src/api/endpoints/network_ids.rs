@@ -7,7 +7,7 @@
 use std::collections::BTreeSet;
 
 use axum::body::Body;
-use axum::extract::{Request, State};
+use axum::extract::Request;
 use axum::http::{Uri, header};
 use axum::response::Response;
 use http_body_util::BodyExt;
@@ -64,15 +64,12 @@ pub(crate) async fn find(api: &Api, reference: &str) -> Result<Option<NetworkInf
 }
 
 /// `GET /containers/json` and `GET /containers/{id}/json`: the engine's response, with cluster network ids substituted.
-pub(crate) async fn containers(
-    State(api): State<Api>,
-    mut request: Request,
-) -> Result<Response, ApiError> {
+pub(crate) async fn containers(api: Api, mut request: Request) -> Result<Response, ApiError> {
     if let Some(OriginalRequestUri(uri)) = request.extensions_mut().remove::<OriginalRequestUri>() {
         let uri = name_networks(&api, &uri).await?.unwrap_or(uri);
         request.extensions_mut().insert(OriginalRequestUri(uri));
     }
-    let response = passthrough::forward_or_refuse(State(api.clone()), request).await;
+    let response = passthrough::forward_or_refuse(api.clone(), request).await;
     if !response.status().is_success() {
         return Ok(response);
     }

@@ -6,7 +6,7 @@
 
 use axum::Json;
 use axum::body::{Body, Bytes};
-use axum::extract::{Path, Request, State};
+use axum::extract::{Path, Request};
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use http_body_util::BodyExt;
@@ -49,7 +49,7 @@ impl Named for NetworkInfo {
 }
 
 pub(crate) async fn list(
-    State(api): State<Api>,
+    api: Api,
     params: Params,
     request: Request,
 ) -> Result<Json<Vec<Value>>, ApiError> {
@@ -58,7 +58,7 @@ pub(crate) async fn list(
     // The engine has no swarm-scoped networks, so a query for only those skips it.
     let swarm_scope_only =
         filters.has("scope") && filters.values("scope").all(|scope| scope == "swarm");
-    let mut response = if swarm_scope_only {
+    let mut response = if swarm_scope_only || !api.caller.is_admin() {
         Vec::new()
     } else {
         match api.engine.get_json(&format!("/networks{query}")).await {
@@ -95,13 +95,14 @@ fn matches(filters: &Filters, view: &NetworkInfo) -> bool {
 }
 
 pub(crate) async fn inspect(
-    State(api): State<Api>,
+    api: Api,
     Path(reference): Path<String>,
     params: Params,
     request: Request,
 ) -> Result<Response, ApiError> {
     let scope = params.get("scope").unwrap_or_default();
-    let swarm_wide = scope == "swarm";
+    // Only admins see the engine's own networks.
+    let swarm_wide = scope == "swarm" || !api.caller.is_admin();
     let cluster_network = if swarm_wide {
         // Local networks are excluded, so the engine need not be queried.
         match lookup::find(&api.backend.networks().await, &reference) {
@@ -117,7 +118,9 @@ pub(crate) async fn inspect(
             return Err(ApiError::not_found("network", &reference));
         }
         let mut response = network_json::network(&view);
-        if let Some(containers) = local_containers(&api, &view).await {
+        if api.caller.is_admin()
+            && let Some(containers) = local_containers(&api, &view).await
+        {
             response["Containers"] = containers;
         }
         if params.flag("verbose") {
@@ -137,7 +140,7 @@ pub(crate) async fn inspect(
             Ok(Json(predefined_network(name, &created)).into_response())
         }
         None if swarm_wide => Err(ApiError::not_found("network", &reference)),
-        _ => Ok(passthrough::forward_or_refuse(State(api), request).await),
+        _ => Ok(passthrough::forward_or_refuse(api, request).await),
     }
 }
 
@@ -177,11 +180,12 @@ fn predefined_network(name: &str, created: &str) -> Value {
     })
 }
 
-pub(crate) async fn create(State(api): State<Api>, request: Request) -> Result<Response, ApiError> {
+pub(crate) async fn create(api: Api, request: Request) -> Result<Response, ApiError> {
     let (request, bytes) = with_body(request).await;
     let mut spec = read_json(&bytes)?;
     canonicalize(&mut spec);
     let name = spec["Name"].as_str().unwrap_or_default().to_owned();
+    api.claim(&name)?;
     let name_conflict = || {
         let text = format!("network with name {name} already exists");
         ApiError::new(StatusCode::CONFLICT, text)
@@ -189,11 +193,14 @@ pub(crate) async fn create(State(api): State<Api>, request: Request) -> Result<R
     let swarm_wide =
         spec["Driver"] == "overlay" || spec["Scope"] == "swarm" || spec["Ingress"] == true;
     if !swarm_wide && !is_stack_plugin_network(&spec) {
+        if !api.caller.is_admin() {
+            return Err(api.caller.lacks("admin", "a network without --driver overlay"));
+        }
         let cluster_networks = api.backend.networks().await;
         if cluster_networks.iter().any(|view| view.name == name && view.id != INGRESS) {
             return Err(name_conflict());
         }
-        return Ok(passthrough::forward_or_refuse(State(api), request).await);
+        return Ok(passthrough::forward_or_refuse(api, request).await);
     }
     if !api.engine.exists() {
         return Err(ApiError::unsupported(
@@ -212,7 +219,7 @@ pub(crate) async fn create(State(api): State<Api>, request: Request) -> Result<R
         }
     }
     let mut notes = no_effect::of_network(&spec);
-    match api.backend.command(Command::CreateNetwork { spec }).await? {
+    match api.command(Command::CreateNetwork { spec }).await? {
         Reply::NetworkCreated { id, warnings } => {
             notes.extend(warnings);
             let created = json!({ "Id": id.to_string(), "Warning": notes.join("; ") });
@@ -263,13 +270,17 @@ fn check_create(spec: &Value) -> Result<(), ApiError> {
 }
 
 pub(crate) async fn remove(
-    State(api): State<Api>,
+    api: Api,
     Path(reference): Path<String>,
     request: Request,
 ) -> Result<Response, ApiError> {
     let Some(view) = find(&api, &reference).await? else {
-        return Ok(passthrough::forward_or_refuse(State(api), request).await);
+        if !api.caller.is_admin() {
+            return Err(ApiError::not_found("network", &reference));
+        }
+        return Ok(passthrough::forward_or_refuse(api, request).await);
     };
+    api.claim(&view.name)?;
     // Containers on other hosts are not known here. Those hosts keep the network until their containers are gone.
     let containers = local_containers(&api, &view).await;
     let plain = containers.iter().filter_map(Value::as_object).flatten().find(|(_, endpoint)| {
@@ -286,12 +297,12 @@ pub(crate) async fn remove(
         );
         return Err(ApiError::new(StatusCode::FORBIDDEN, text));
     }
-    api.backend.command(Command::RemoveNetwork { id: view.id }).await?;
+    api.command(Command::RemoveNetwork { id: view.id }).await?;
     if view.id == INGRESS {
         let cluster = api.backend.cluster().await;
         let mut spec = updated_spec(&cluster, &Value::Null);
         spec[INGRESS_REMOVED] = json!(true);
-        api.backend.command(Command::UpdateCluster { version: cluster.version, spec }).await?;
+        api.command(Command::UpdateCluster { version: cluster.version, spec }).await?;
     }
     Ok(StatusCode::NO_CONTENT.into_response())
 }
@@ -304,7 +315,7 @@ fn is_task_endpoint(endpoint: &Value) -> bool {
     task.parse::<membership::id::TaskId>().is_ok()
 }
 
-/// Returns the request and a copy of its body, which `buffer_body` has already read.
+/// Returns the request and a copy of its body, which the guard has already read.
 pub(crate) async fn with_body(request: Request) -> (Request, Bytes) {
     let (head, body) = request.into_parts();
     let bytes = body.collect().await.map(|body| body.to_bytes()).unwrap_or_default();

@@ -2,7 +2,7 @@
 
 use axum::Json;
 use axum::body::Bytes;
-use axum::extract::{Path, State};
+use axum::extract::Path;
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use node::io::answers::MemberInfo;
@@ -18,10 +18,7 @@ use crate::api::state::{Api, read_json};
 
 const FILTERS: &[&str] = &["id", "label", "membership", "name", "node.label", "role"];
 
-pub(crate) async fn list(
-    State(api): State<Api>,
-    params: Params,
-) -> Result<Json<Vec<Value>>, ApiError> {
+pub(crate) async fn list(api: Api, params: Params) -> Result<Json<Vec<Value>>, ApiError> {
     let filters = params.filters(FILTERS)?;
     let mut members = api.backend.members().await;
     members.retain(|view| {
@@ -43,20 +40,21 @@ fn engine_label<'a>(view: &'a MemberInfo, name: &str) -> Option<&'a str> {
 }
 
 pub(crate) async fn inspect(
-    State(api): State<Api>,
+    api: Api,
     Path(reference): Path<String>,
 ) -> Result<Json<Value>, ApiError> {
     api.member(&reference).await.map(|view| Json(node(&view)))
 }
 
 pub(crate) async fn update(
-    State(api): State<Api>,
+    api: Api,
     Path(reference): Path<String>,
     params: Params,
     body: Bytes,
 ) -> Result<StatusCode, ApiError> {
     let version = params.version("node")?;
     let view = api.member(&reference).await?;
+    api.log.iter().for_each(|log| log.set_subject(&view.name));
     let mut spec = read_json(&body)?;
     canonicalize(&mut spec);
     check(&mut spec)?;
@@ -68,7 +66,7 @@ pub(crate) async fn update(
         // Services constrained to managers could no longer run.
         return Err(ApiError::bad_request("attempting to demote the last manager of the swarm"));
     }
-    api.backend.command(Command::UpdateNode { id: view.id, version, spec }).await?;
+    api.command(Command::UpdateNode { id: view.id, version, spec }).await?;
     Ok(StatusCode::OK)
 }
 
@@ -100,11 +98,12 @@ fn check(spec: &mut Value) -> Result<(), ApiError> {
 
 /// With `force`, a running node other than this one is removed too. That rotates the join token, as does `revoke`.
 pub(crate) async fn remove(
-    State(api): State<Api>,
+    api: Api,
     Path(reference): Path<String>,
     params: Params,
 ) -> Result<Response, ApiError> {
     let view = api.member(&reference).await?;
+    api.log.iter().for_each(|log| log.set_subject(&view.name));
     let force = params.flag("force") && !view.is_me;
     if view.state.holds_claims() && !force {
         return Err(ApiError::bad_request(format!(
@@ -118,7 +117,7 @@ pub(crate) async fn remove(
     } else {
         Command::RemoveNode { id, force }
     };
-    let Reply::Done { warnings } = api.backend.command(command).await? else {
+    let Reply::Done { warnings } = api.command(command).await? else {
         return Ok(StatusCode::OK.into_response());
     };
     // Docker responds without a body, and its client ignores one.

@@ -3,14 +3,17 @@
 //! a `101`, and each direction is closed independently.
 
 use axum::body::Body;
-use axum::extract::{Request, State};
+use axum::extract::Request;
+use axum::http::request::Parts;
 use axum::http::{HeaderValue, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
 use hyper::body::Incoming;
 use hyper_util::rt::TokioIo;
+use serde_json::Value;
 
 use crate::api::engine::EngineError;
 use crate::api::error::ApiError;
+use crate::api::read::version;
 use crate::api::state::{Api, ConnectionPermit};
 
 /// The path and query as the client sent them, including the version prefix.
@@ -21,8 +24,41 @@ pub(crate) struct OriginalRequestUri(pub(crate) Uri);
 const RESERVED_PREFIXES: &[&str] =
     &["services", "tasks", "nodes", "swarm", "secrets", "configs", "shoal"];
 
-/// The router's fallback.
-pub(crate) async fn forward_or_refuse(State(api): State<Api>, request: Request) -> Response {
+/// Marks a request that this node has built. Only such a request reaches the engine for a caller who is not an admin.
+#[derive(Clone, Copy, Debug)]
+struct Rebuilt;
+
+/// Returns a request with only the method, the API version and the upgrade of `head`.
+pub(super) fn rebuild(
+    mut head: Parts,
+    path: &str,
+    body: Option<Value>,
+) -> Result<Request, ApiError> {
+    let original = head.extensions.get::<OriginalRequestUri>();
+    let version = original.and_then(|OriginalRequestUri(uri)| version::split(uri.path()).0);
+    let prefix = version.map(|version| format!("/v{version}")).unwrap_or_default();
+    let parse = |text: &str| text.parse::<Uri>().map_err(|_| ApiError::no_such_page());
+    head.uri = parse(path)?;
+    head.extensions.insert(OriginalRequestUri(parse(&format!("{prefix}{path}"))?));
+    head.extensions.insert(Rebuilt);
+    let upgrades = head.headers.contains_key(header::UPGRADE) && path.ends_with("/start");
+    head.headers.clear();
+    head.headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
+    if upgrades {
+        head.headers.insert(header::CONNECTION, HeaderValue::from_static("Upgrade"));
+        head.headers.insert(header::UPGRADE, HeaderValue::from_static("tcp"));
+    }
+    Ok(Request::from_parts(head, body.map_or_else(Body::empty, |it| it.to_string().into())))
+}
+
+/// Sends a request to the local engine.
+pub(crate) async fn forward_or_refuse(api: Api, request: Request) -> Response {
+    if !api.caller.is_admin() && request.extensions().get::<Rebuilt>().is_none() {
+        return api.caller.lacks("admin", "a request to the host's engine").into_response();
+    }
+    if let Err(error) = api.begin_change().await {
+        return error.into_response();
+    }
     let first = request.uri().path().trim_start_matches('/').split('/').next().unwrap_or_default();
     if RESERVED_PREFIXES.contains(&first) {
         return ApiError::no_such_page().into_response();
@@ -40,7 +76,7 @@ pub(crate) fn to_api_error(error: &EngineError) -> ApiError {
     }
 }
 
-pub(crate) async fn forward(api: &Api, request: Request) -> Result<Response, EngineError> {
+async fn forward(api: &Api, request: Request) -> Result<Response, EngineError> {
     relay(request, |request| api.engine.send(request)).await
 }
 

@@ -6,7 +6,7 @@
 //! engine evaluates, all cluster networks are kept.
 
 use axum::Json;
-use axum::extract::{Request, State};
+use axum::extract::Request;
 use node::desired::networks::INGRESS;
 use node::io::command::Command;
 use node::io::runtime::label;
@@ -21,7 +21,7 @@ use crate::api::state::Api;
 const FILTERS: &[&str] = &["label", "label!", "until"];
 
 pub(crate) async fn networks(
-    State(api): State<Api>,
+    api: Api,
     params: Params,
     request: Request,
 ) -> Result<Json<Value>, ApiError> {
@@ -35,7 +35,7 @@ pub(crate) async fn networks(
     deleted.retain(|name| cluster_networks.iter().all(|view| view.name != *name));
     for view in cluster_networks.iter().filter(|view| is_unused(view, &filters)) {
         // The removal is rejected if the network has come into use in the meantime.
-        if api.backend.command(Command::RemoveNetwork { id: view.id }).await.is_ok() {
+        if api.command(Command::RemoveNetwork { id: view.id }).await.is_ok() {
             deleted.push(view.name.clone());
         }
     }

@@ -1,9 +1,10 @@
 //! `/services`: list, create, inspect, update, roll back, remove.
 
 use axum::body::Bytes;
-use axum::extract::{Path, State};
+use axum::extract::Path;
 use axum::http::{HeaderMap, StatusCode};
 use axum::{Extension, Json};
+use node::access::fields;
 use node::io::answers::ServiceInfo;
 use node::io::command::{Command, Reply};
 use node::query::networks::NetworkInfo;
@@ -11,7 +12,7 @@ use node::spec::schema::SubmittedSpec;
 use serde_json::{Value, json};
 
 use crate::api::endpoints::passthrough::OriginalRequestUri;
-use crate::api::endpoints::{distribution, networks, stale_images};
+use crate::api::endpoints::{distribution, networks, stale_images, user_images};
 use crate::api::error::ApiError;
 use crate::api::read::filters::Params;
 use crate::api::read::normalise::{normalise, random_name};
@@ -26,7 +27,7 @@ use crate::api::state::{Api, read_json};
 const FILTERS: &[&str] = &["id", "label", "mode", "name", "runtime"];
 
 pub(crate) async fn list(
-    State(api): State<Api>,
+    api: Api,
     Extension(uri): Extension<OriginalRequestUri>,
     params: Params,
 ) -> Result<Json<Vec<Value>>, ApiError> {
@@ -51,7 +52,7 @@ pub(crate) async fn list(
 }
 
 pub(crate) async fn inspect(
-    State(api): State<Api>,
+    api: Api,
     Path(reference): Path<String>,
     Extension(uri): Extension<OriginalRequestUri>,
     params: Params,
@@ -85,7 +86,7 @@ async fn networks_of(api: &Api, services: &[ServiceInfo]) -> Vec<NetworkInfo> {
 }
 
 pub(crate) async fn create(
-    State(api): State<Api>,
+    api: Api,
     headers: HeaderMap,
     body: Bytes,
 ) -> Result<(StatusCode, Json<Value>), ApiError> {
@@ -98,7 +99,9 @@ pub(crate) async fn create(
     {
         map.insert("Name".to_owned(), json!(unused_name(&api).await));
     }
+    api.claim(spec["Name"].as_str().unwrap_or_default())?;
     notes.extend(check(&api, &mut spec).await?);
+    user_images::check(&api, &spec, None, &headers).await?;
     legacy_networks::mark(&mut spec, is_legacy);
     let name = spec["Name"].as_str().unwrap_or_default();
     if api.backend.find_service(name).await.is_some_and(|view| view.name == name) {
@@ -109,7 +112,7 @@ pub(crate) async fn create(
     }
     let image = stale_images::image_of(&spec).to_owned();
     api.failed_lookups.take(&image);
-    let creating = api.backend.command(Command::CreateService { spec, auth });
+    let creating = api.command(Command::CreateService { spec, auth });
     let (reply, image_warning) = tokio::join!(creating, distribution::warning(&api, &image));
     let Reply::Created { id, warnings } = reply? else {
         return Err(ApiError::new(
@@ -145,7 +148,7 @@ async fn unused_name(api: &Api) -> String {
 }
 
 pub(crate) async fn update(
-    State(api): State<Api>,
+    api: Api,
     Path(reference): Path<String>,
     params: Params,
     headers: HeaderMap,
@@ -153,6 +156,7 @@ pub(crate) async fn update(
 ) -> Result<Json<Value>, ApiError> {
     let version = params.version("service")?;
     let view = api.service(&reference).await?;
+    api.claim(&view.name)?;
     let mut notes = Vec::new();
     // Set only if the update changes the image or is forced.
     let mut image = String::new();
@@ -168,6 +172,8 @@ pub(crate) async fn update(
             check_immutable_fields(&spec, &view)?;
             notes.extend(stale_images::keep_digest(&api.failed_lookups, &mut spec, &view.spec));
             notes.extend(stale_images::check_age(&api, &mut spec, &view.spec).await);
+            user_images::check(&api, &spec, Some(&view), &headers).await?;
+            api.log.iter().for_each(|log| log.set_fields(fields::changed(&view.spec, &spec)));
             let template = &spec["TaskTemplate"];
             let requested = &template["ContainerSpec"]["Image"];
             let current = &view.spec["TaskTemplate"];
@@ -186,12 +192,15 @@ pub(crate) async fn update(
             )));
         }
         // The body, which holds the current spec, is ignored.
-        "previous" => Command::RollbackService { id: view.id, version },
+        "previous" => {
+            api.log.iter().for_each(|log| log.set_fields(vec!["(rollback)".to_owned()]));
+            Command::RollbackService { id: view.id, version }
+        }
         other => {
             return Err(ApiError::bad_request(format!("unrecognized rollback option {other}")));
         }
     };
-    let changing = api.backend.command(command);
+    let changing = api.command(command);
     let (reply, image_warning) = tokio::join!(changing, distribution::warning(&api, &image));
     let warnings = match reply? {
         Reply::Done { warnings } | Reply::Created { warnings, .. } => warnings,
@@ -244,10 +253,11 @@ fn check_immutable_fields(spec: &Value, view: &ServiceInfo) -> Result<(), ApiErr
 }
 
 pub(crate) async fn remove(
-    State(api): State<Api>,
+    api: Api,
     Path(reference): Path<String>,
 ) -> Result<StatusCode, ApiError> {
     let view = api.service(&reference).await?;
-    api.backend.command(Command::RemoveService { id: view.id }).await?;
+    api.claim(&view.name)?;
+    api.command(Command::RemoveService { id: view.id }).await?;
     Ok(StatusCode::OK)
 }

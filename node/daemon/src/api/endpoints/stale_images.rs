@@ -10,7 +10,7 @@ use node::images::ImageDigest;
 use serde_json::Value;
 
 use crate::api::failed_lookups::FailedLookups;
-use crate::api::state::ApiState;
+use crate::api::state::Api;
 use crate::rfc3339;
 
 pub(crate) fn image_of(spec: &Value) -> &str {
@@ -44,7 +44,7 @@ fn restore_image(spec: &mut Value, current: &Value) {
 }
 
 /// Checks an update that gives the tag of `current` another digest. Returns the warning, see [`judge_builds`].
-pub(super) async fn check_age(api: &ApiState, spec: &mut Value, current: &Value) -> Option<String> {
+pub(super) async fn check_age(api: &Api, spec: &mut Value, current: &Value) -> Option<String> {
     let (old, new) = (image_of(current), image_of(spec));
     let (name, _) = new.split_once('@')?;
     let is_doubtful = api.doubtful_lookups.take(name);

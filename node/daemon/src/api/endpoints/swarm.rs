@@ -2,9 +2,9 @@
 
 use axum::Json;
 use axum::body::Bytes;
-use axum::extract::State;
 use axum::http::{HeaderMap, StatusCode};
 use gossip::trust::token::MANAGER_SUFFIX;
+use node::access::AccessChange;
 use node::desired::pools::{self, SubnetPools};
 use node::io::answers::Availability;
 use node::io::command::{Command, Reply};
@@ -17,19 +17,19 @@ use crate::api::show::node_json;
 use crate::api::show::node_json::host_part;
 use crate::api::show::swarm_json::{self, ClientKind, cluster};
 use crate::api::state::{Api, read_json};
-use crate::vault::ENTRY;
+use crate::credentials::to_pem;
+use crate::secret_key::{SecretKey, UNLOCK_PREFIX};
+use crate::vault::{ENTRY, UNLOCK_KEY};
 
 /// The docker CLI uses this response to print the join command, even for a pristine node. Other clients get an error
 /// there: they take success to mean that the node is in a swarm, and Ansible would then skip `swarm init`.
-pub(crate) async fn inspect(
-    State(api): State<Api>,
-    headers: HeaderMap,
-) -> Result<Json<Value>, ApiError> {
+pub(crate) async fn inspect(api: Api, headers: HeaderMap) -> Result<Json<Value>, ApiError> {
     let view = api.backend.cluster().await;
     if view.pristine && ClientKind::from_headers(&headers) == ClientKind::Sdk {
         return Err(ApiError::unavailable(NOT_IN_SWARM));
     }
     let mut out = cluster(&view);
+    add_security(&api, &mut out);
     let token = api.backend.token();
     // There is one node type and one token, but clients that rotate one of the two tokens expect them to differ.
     let for_managers = format!("{token}{MANAGER_SUFFIX}");
@@ -45,13 +45,8 @@ const ALREADY_IN_SWARM: &str = "This node is already part of a swarm. Use \"dock
 
 /// A node forms a cluster from its first start. While it is the only member, `docker swarm init` succeeds and the CLI
 /// prints the join command. The call is recorded, and from then on the node reports that it is in a swarm.
-pub(crate) async fn init(State(api): State<Api>, body: Bytes) -> Result<Json<String>, ApiError> {
+pub(crate) async fn init(api: Api, body: Bytes) -> Result<Json<String>, ApiError> {
     let request = read_json(&body)?;
-    if request["AutoLockManagers"] == true
-        || request["Spec"]["EncryptionConfig"]["AutoLockManagers"] == true
-    {
-        return Err(no_autolock());
-    }
     let members = api.backend.members().await;
     let mut others = members.iter().filter(|member| !member.is_me);
     // Any surviving node is already a complete cluster, so forcing a new one changes nothing.
@@ -68,7 +63,7 @@ pub(crate) async fn init(State(api): State<Api>, body: Bytes) -> Result<Json<Str
             let (ranges, size) = SubnetPools::to_api_fields(Some(&pools));
             spec[pools::KEY] = json!({ "DefaultAddrPool": ranges, "SubnetSize": size });
         }
-        api.backend.command(Command::UpdateCluster { version: cluster.version, spec }).await?;
+        api.command(Command::UpdateCluster { version: cluster.version, spec }).await?;
     } else if pools.is_some() {
         // Networks already have their subnets, so the pools would be silently ignored.
         return Err(ApiError::unavailable(ALREADY_IN_SWARM));
@@ -77,7 +72,12 @@ pub(crate) async fn init(State(api): State<Api>, body: Bytes) -> Result<Json<Str
         let me = api.member(&cluster.me.to_string()).await?;
         let mut spec = node_json::node(&me)["Spec"].take();
         spec["Availability"] = json!(availability);
-        api.backend.command(Command::UpdateNode { id: me.id, version: me.version, spec }).await?;
+        api.command(Command::UpdateNode { id: me.id, version: me.version, spec }).await?;
+    }
+    if request["AutoLockManagers"] == true
+        || request["Spec"]["EncryptionConfig"]["AutoLockManagers"] == true
+    {
+        set_autolock(&api, true, false).await?;
     }
     Ok(Json(cluster.me.to_string()))
 }
@@ -92,7 +92,7 @@ fn availability(request: &Value) -> Result<Availability, ApiError> {
 }
 
 /// Moves a node that is alone and empty to the given cluster. Any other node is already in a swarm.
-pub(crate) async fn join(State(api): State<Api>, body: Bytes) -> Result<StatusCode, ApiError> {
+pub(crate) async fn join(api: Api, body: Bytes) -> Result<StatusCode, ApiError> {
     let request = read_json(&body)?;
     if api.backend.members().await.len() > 1 {
         return Err(ApiError::unavailable(ALREADY_IN_SWARM));
@@ -128,7 +128,7 @@ fn member_address(typed: &str) -> String {
     }
 }
 
-pub(crate) async fn leave(State(api): State<Api>, params: Params) -> Result<StatusCode, ApiError> {
+pub(crate) async fn leave(api: Api, params: Params) -> Result<StatusCode, ApiError> {
     let alone = api.backend.members().await.len() == 1;
     if alone && api.backend.cluster().await.pristine {
         return Err(ApiError::unavailable("This node is not part of a swarm"));
@@ -140,18 +140,14 @@ pub(crate) async fn leave(State(api): State<Api>, params: Params) -> Result<Stat
     }
     // In both cases the node continues as a host outside any swarm. The last member has nothing to hand over.
     if alone {
-        api.backend.command(Command::ResetCluster).await?;
+        api.command(Command::ResetCluster).await?;
     } else {
         api.backend.leave().await?;
     }
     Ok(StatusCode::OK)
 }
 
-pub(crate) async fn update(
-    State(api): State<Api>,
-    params: Params,
-    body: Bytes,
-) -> Result<StatusCode, ApiError> {
+pub(crate) async fn update(api: Api, params: Params, body: Bytes) -> Result<StatusCode, ApiError> {
     let version = params.version("swarm")?;
     if params.flag("rotateWorkerToken") || params.flag("rotateManagerToken") {
         if version != api.backend.cluster().await.version {
@@ -160,16 +156,12 @@ pub(crate) async fn update(
         // Workers and managers share one token.
         rotate_token(&api).await?;
     }
-    if params.flag("rotateManagerUnlockKey") {
-        return Err(no_autolock());
-    }
     let spec = read_json(&body)?;
     if !spec.is_object() {
         return Err(ApiError::bad_request("the swarm spec must be a JSON object"));
     }
-    if spec["EncryptionConfig"]["AutoLockManagers"] == true {
-        return Err(no_autolock());
-    }
+    let is_locked = api.access().unlock_key.is_some();
+    let locks = spec["EncryptionConfig"]["AutoLockManagers"].as_bool().unwrap_or(is_locked);
     if spec["CAConfig"]["ExternalCAs"].as_array().is_some_and(|list| !list.is_empty()) {
         return Err(ApiError::unsupported(
             "an external CA",
@@ -177,16 +169,20 @@ pub(crate) async fn update(
         ));
     }
     if spec["CAConfig"]["ForceRotate"].as_u64().is_some_and(|n| n > 0) {
-        return Err(ApiError::unsupported("rotating the CA", "nodes do not use a CA"));
+        return Err(ApiError::unsupported(
+            "rotating the CA",
+            "nodes do not use a CA. `shoal trust rotate-ca` rotates the CA of the TLS API",
+        ));
     }
     let spec = swarm_json::updated_spec(&api.backend.cluster().await, &spec);
-    api.backend.command(Command::UpdateCluster { version, spec }).await?;
+    api.command(Command::UpdateCluster { version, spec }).await?;
+    set_autolock(&api, locks, params.flag("rotateManagerUnlockKey")).await?;
     Ok(StatusCode::OK)
 }
 
 /// Rotates the join token, which invalidates the previous one.
 pub(crate) async fn rotate_token(api: &Api) -> Result<Reply, ApiError> {
-    Ok(api.backend.command(Command::ChangeToken { secret: new_token(api)? }).await?)
+    api.command(Command::ChangeToken { secret: new_token(api)? }).await
 }
 
 /// Generates and encrypts a join token.
@@ -196,20 +192,41 @@ pub(crate) fn new_token(api: &Api) -> Result<RedactedBytes, ApiError> {
     api.backend.vault().encrypt(ENTRY, secret.bytes()).map_err(|error| failed(&error))
 }
 
-fn no_autolock() -> ApiError {
-    ApiError::unsupported(
-        "autolock",
-        "the state on disk is not protected by an unlock key; encrypt the disk under --data-dir instead",
-    )
+/// Adds the state of autolock and the certificate of the API's CA to a Cluster object.
+pub(crate) fn add_security(api: &Api, cluster: &mut Value) {
+    let access = api.access();
+    cluster["Spec"]["EncryptionConfig"] =
+        json!({ "AutoLockManagers": access.unlock_key.is_some() });
+    if let Some(authority) = access.users.authorities().last() {
+        cluster["TLSInfo"]["TrustRoot"] = json!(to_pem("CERTIFICATE", &authority.certificate));
+    }
 }
 
-/// The CLI prints "no unlock key is set".
-pub(crate) async fn unlock_key() -> Json<Value> {
-    Json(json!({ "UnlockKey": "" }))
+async fn set_autolock(api: &Api, locks: bool, rotates: bool) -> Result<(), ApiError> {
+    if locks == api.access().unlock_key.is_some() && !(locks && rotates) {
+        return Ok(());
+    }
+    api.log.iter().for_each(|log| log.set_fields(vec!["AutoLockManagers".to_owned()]));
+    let generate = || {
+        let key = SecretKey::generate(UNLOCK_PREFIX)?;
+        api.backend.vault().encrypt(UNLOCK_KEY, key.reveal().as_bytes())
+    };
+    let key =
+        locks.then(generate).transpose().map_err(|it| ApiError::unavailable(it.to_string()))?;
+    api.command(Command::Access(AccessChange::SetUnlockKey(key))).await.map(drop)
 }
 
+/// For an empty key, the CLI prints "no unlock key is set".
+pub(crate) async fn unlock_key(api: Api) -> Result<Json<Value>, ApiError> {
+    let key =
+        api.access().unlock_key.as_ref().map(|key| api.backend.vault().decrypt(UNLOCK_KEY, key));
+    let key = key.transpose().map_err(|it| ApiError::unavailable(it.to_string()))?;
+    Ok(Json(json!({ "UnlockKey": String::from_utf8_lossy(&key.unwrap_or_default()) })))
+}
+
+/// A locked node is served by `api::locked`.
 pub(crate) async fn unlock() -> ApiError {
-    no_autolock()
+    ApiError::new(StatusCode::CONFLICT, "swarm is not locked")
 }
 
 #[cfg(test)]

@@ -2,17 +2,17 @@
 //! there is no engine or it hangs, because Swarm commands must not wait for it.
 
 use axum::Json;
-use axum::extract::State;
 use axum::http::{HeaderMap, HeaderValue, header};
 use axum::response::{IntoResponse, Response};
 use serde_json::{Value, json};
 
 use crate::api::backend::StatusInfo;
+use crate::api::endpoints::swarm;
 use crate::api::show::swarm_json::{ClientKind, swarm_info};
 use crate::api::state::Api;
 use crate::rfc3339;
 
-pub(crate) async fn ping(State(api): State<Api>) -> Response {
+pub(crate) async fn ping(api: Api) -> Response {
     let facts = api.engine.info();
     let pristine = api.backend.cluster().await.pristine;
     let swarm = if pristine { "inactive/manager" } else { "active/manager" };
@@ -30,7 +30,7 @@ pub(crate) async fn ping(State(api): State<Api>) -> Response {
     response
 }
 
-pub(crate) async fn version(State(api): State<Api>) -> Json<Value> {
+pub(crate) async fn version(api: Api) -> Json<Value> {
     let status = api.backend.status().await;
     let mut out = match query_engine(&api, "/version").await {
         Some(version) => version,
@@ -90,18 +90,23 @@ fn kernel_release() -> String {
         .unwrap_or_default()
 }
 
-pub(crate) async fn info(State(api): State<Api>, headers: HeaderMap) -> Json<Value> {
-    let mut out = match query_engine(&api, "/info").await {
+pub(crate) async fn info(api: Api, headers: HeaderMap) -> Json<Value> {
+    // The engine's response has its proxy and registry settings.
+    let of_engine = if api.caller.is_admin() { query_engine(&api, "/info").await } else { None };
+    let mut out = match of_engine {
         Some(info) => info,
         None => synthesize_info(&api, &api.backend.status().await),
     };
     let (cluster, members) = tokio::join!(api.backend.cluster(), api.backend.members());
     out["Swarm"] = swarm_info(&cluster, &members, ClientKind::from_headers(&headers));
+    swarm::add_security(&api, &mut out["Swarm"]["Cluster"]);
     Json(out)
 }
 
 fn synthesize_info(api: &Api, status: &StatusInfo) -> Value {
-    let warning = if api.engine.exists() {
+    let warning = if !api.caller.is_admin() {
+        "WARNING: only admins see the details of the Docker engine"
+    } else if api.engine.exists() {
         "WARNING: the Docker engine is not responding; only cluster information is shown"
     } else {
         "WARNING: this node runs its services as plain processes, without a Docker engine"

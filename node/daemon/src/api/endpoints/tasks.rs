@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use axum::Json;
-use axum::extract::{Path, State};
+use axum::extract::Path;
 use membership::id::{NodeId, ServiceId};
 use node::io::answers::TaskInfo;
 use node::query::networks::NetworkInfo;
@@ -14,15 +14,12 @@ use crate::api::error::ApiError;
 use crate::api::read::filters::{Filters, Params};
 use crate::api::read::lookup;
 use crate::api::show::task_json::task;
-use crate::api::state::{Api, ApiState};
+use crate::api::state::Api;
 
 const FILTERS: &[&str] =
     &["_up-to-date", "desired-state", "id", "label", "name", "node", "runtime", "service"];
 
-pub(crate) async fn list(
-    State(api): State<Api>,
-    params: Params,
-) -> Result<Json<Vec<Value>>, ApiError> {
+pub(crate) async fn list(api: Api, params: Params) -> Result<Json<Vec<Value>>, ApiError> {
     let filters = params.filters(FILTERS)?;
     for state in filters.values("desired-state") {
         if !matches!(state, "accepted" | "ready" | "running" | "complete" | "shutdown" | "remove") {
@@ -37,11 +34,11 @@ pub(crate) async fn list(
 
 /// The networks needed to render the tasks' addresses. The lookup is skipped if there are no tasks, because a waiting
 /// docker CLI lists tasks many times a second.
-async fn networks_of(api: &ApiState, tasks: &[TaskInfo]) -> Vec<NetworkInfo> {
+async fn networks_of(api: &Api, tasks: &[TaskInfo]) -> Vec<NetworkInfo> {
     if tasks.is_empty() { Vec::new() } else { api.backend.networks().await }
 }
 
-async fn select(api: &ApiState, filters: &Filters) -> Result<Vec<TaskInfo>, ApiError> {
+async fn select(api: &Api, filters: &Filters) -> Result<Vec<TaskInfo>, ApiError> {
     // Unknown services and nodes are a 404, as in Swarm: an empty list would look like "no tasks".
     let services = api.services_named(filters.values("service")).await?;
     let mut nodes: Vec<NodeId> = Vec::new();
@@ -73,7 +70,7 @@ async fn select(api: &ApiState, filters: &Filters) -> Result<Vec<TaskInfo>, ApiE
 }
 
 /// The `label` filter of tasks matches the labels of their service.
-async fn labelled_services(api: &ApiState, filters: &Filters) -> Option<BTreeSet<ServiceId>> {
+async fn labelled_services(api: &Api, filters: &Filters) -> Option<BTreeSet<ServiceId>> {
     if !filters.has("label") {
         return None;
     }
@@ -89,7 +86,7 @@ fn full_name(view: &TaskInfo) -> String {
     format!("{}.{}.{}", view.service_name, view.slot(), view.id())
 }
 
-pub(crate) async fn find(api: &ApiState, reference: &str) -> Result<TaskInfo, ApiError> {
+pub(crate) async fn find(api: &Api, reference: &str) -> Result<TaskInfo, ApiError> {
     let tasks = match reference.parse() {
         Ok(id) => api.backend.tasks(TaskQuery::Task(id)).await,
         Err(_) => api.backend.tasks(TaskQuery::All).await,
@@ -98,7 +95,7 @@ pub(crate) async fn find(api: &ApiState, reference: &str) -> Result<TaskInfo, Ap
 }
 
 pub(crate) async fn inspect(
-    State(api): State<Api>,
+    api: Api,
     Path(reference): Path<String>,
 ) -> Result<Json<Value>, ApiError> {
     let view = find(&api, &reference).await?;

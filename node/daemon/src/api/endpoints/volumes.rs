@@ -4,31 +4,36 @@
 //! A shared volume's definition is stored in the cluster. It is created in the local engine before each list or inspect
 //! request, so that the engine shows it like any other volume. The engine mounts nothing until a container needs it.
 
-use axum::extract::{Path, Request, State};
+use axum::Json;
+use axum::extract::{Path, Request};
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
+use node::access::role::Role;
 use node::desired::volumes::SHARED;
 use node::io::command::Command;
 use node::spec::labels;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use crate::api::endpoints::networks::with_body;
 use crate::api::endpoints::passthrough;
 use crate::api::error::ApiError;
+use crate::api::read::filters::Params;
 use crate::api::state::Api;
+use crate::volume_admin::check_name;
 
 fn is_shared(spec: &Value) -> bool {
     spec["Labels"][SHARED].as_str().is_some_and(|text| text.trim().eq_ignore_ascii_case("true"))
 }
 
-pub(crate) async fn create(State(api): State<Api>, request: Request) -> Result<Response, ApiError> {
+pub(crate) async fn create(api: Api, request: Request) -> Result<Response, ApiError> {
     let (request, bytes) = with_body(request).await;
     let spec = serde_json::from_slice::<Value>(&bytes).unwrap_or_default();
+    api.claim(spec["Name"].as_str().unwrap_or_default())?;
     check_labels(&api, &spec).await?;
     if is_shared(&spec) {
-        api.backend.command(Command::CreateVolume { spec }).await?;
+        api.command(Command::CreateVolume { spec }).await?;
     }
-    Ok(passthrough::forward_or_refuse(State(api), request).await)
+    Ok(passthrough::forward_or_refuse(api, request).await)
 }
 
 /// Refuses a `shoal.*` label that has no effect, because the response cannot carry a warning. Compose is exempt: its file
@@ -50,29 +55,67 @@ async fn check_labels(api: &Api, spec: &Value) -> Result<(), ApiError> {
     Err(ApiError::bad_request(format!("the volume was not created, because its {problem}")))
 }
 
+/// A deployer gets the volumes of its namespaces on this host.
+pub(crate) async fn list(api: Api, params: Params, request: Request) -> Result<Response, ApiError> {
+    if api.caller.is_admin() {
+        return Ok(show(api, request).await);
+    }
+    let filters = Vec::from_iter(params.get("filters").map(|filters| ("filters", filters)));
+    let path = format!("/volumes?{}", serde_urlencoded::to_string(filters).unwrap_or_default());
+    let mut all = api.engine.get_json(&path).await.map_err(|it| passthrough::to_api_error(&it))?;
+    let is_own = |volume: &Value| {
+        api.caller.permissions.has_for(Role::Deployer, volume["Name"].as_str().unwrap_or_default())
+    };
+    let mut volumes = all["Volumes"].as_array_mut().map(std::mem::take).unwrap_or_default();
+    volumes.retain(is_own);
+    Ok(Json(json!({ "Volumes": volumes, "Warnings": null })).into_response())
+}
+
+pub(crate) async fn inspect(
+    api: Api,
+    Path(name): Path<String>,
+    request: Request,
+) -> Result<Response, ApiError> {
+    let request = restrict(&api, &name, request)?;
+    Ok(show(api, request).await)
+}
+
+/// Rebuilds the request of a caller who is not an admin.
+fn restrict(api: &Api, name: &str, request: Request) -> Result<Request, ApiError> {
+    if api.caller.is_admin() {
+        return Ok(request);
+    }
+    if check_name(name).is_err() || !api.caller.permissions.has_for(Role::Viewer, name) {
+        return Err(ApiError::not_found("volume", name));
+    }
+    api.claim(name)?;
+    passthrough::rebuild(request.into_parts().0, &format!("/volumes/{name}"), None)
+}
+
 /// Lists or inspects volumes, including the cluster's shared ones.
-pub(crate) async fn show(State(api): State<Api>, request: Request) -> Response {
+async fn show(api: Api, request: Request) -> Response {
     for volume in api.backend.volumes().await {
         if let Err(error) = api.engine.post_body("/volumes/create", &volume.spec).await {
             // The engine's response to the forwarded request shows the client the result.
             tracing::debug!(name = volume.name, %error, "cannot create a shared volume on this host");
         }
     }
-    passthrough::forward_or_refuse(State(api), request).await
+    passthrough::forward_or_refuse(api, request).await
 }
 
 pub(crate) async fn remove(
-    State(api): State<Api>,
+    api: Api,
     Path(name): Path<String>,
     request: Request,
 ) -> Result<Response, ApiError> {
+    let request = restrict(&api, &name, request)?;
     let catalog = api.backend.volume_catalog().await;
     let known = catalog.writers.contains_key(&name)
         || catalog.shared.iter().any(|volume| volume.name == name);
     if known {
-        api.backend.command(Command::RemoveVolume { name: name.clone() }).await?;
+        api.command(Command::RemoveVolume { name: name.clone() }).await?;
     }
-    let forward = passthrough::forward_or_refuse(State(api.clone()), request);
+    let forward = passthrough::forward_or_refuse(api.clone(), request);
     let response = match api.backend.volume_admin() {
         Some(admin) => {
             let response = admin.anchor.without(&name, forward).await;

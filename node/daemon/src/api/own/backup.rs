@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use axum::Json;
 use axum::body::Body;
-use axum::extract::{Path, Query, State};
+use axum::extract::{Path, Query};
 use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use futures_util::{StreamExt, stream};
@@ -62,11 +62,12 @@ async fn member(api: &Api, id: NodeId) -> Result<MemberInfo, ApiError> {
 
 /// The response begins once the snapshot has been taken.
 pub(crate) async fn export(
-    State(api): State<Api>,
+    api: Api,
     Path(volume): Path<String>,
     Query(options): Query<Options>,
 ) -> Result<Response, ApiError> {
     check_name(&volume).map_err(ApiError::bad_request)?;
+    api.claim(&volume)?;
     let host = match &options.node {
         Some(node) => api.member(node).await?,
         None => export_host(&api, &volume).await?,
@@ -142,7 +143,7 @@ fn header_text(text: &str) -> HeaderValue {
 
 /// The body is the archive. The response is sent once the archive has become the volume's data.
 pub(crate) async fn import(
-    State(api): State<Api>,
+    api: Api,
     Path(volume): Path<String>,
     Query(options): Query<Options>,
     body: Body,
@@ -202,10 +203,7 @@ async fn check_writer_idle(api: &Api, volume: &str, target: &MemberInfo) -> Resu
     Ok(admin(api)?.start(&member(api, writer.id).await?, operation)?.finished().await?)
 }
 
-pub(crate) async fn promote(
-    State(api): State<Api>,
-    Path(id): Path<String>,
-) -> Result<StatusCode, ApiError> {
+pub(crate) async fn promote(api: Api, Path(id): Path<String>) -> Result<StatusCode, ApiError> {
     let copy = conflict_copy(&api, &id).await?;
     if !copy.host.reachable {
         let text = format!("{} is on {}, which is unreachable", copy.name, copy.host.name);
@@ -219,13 +217,13 @@ pub(crate) async fn promote(
 
 /// Makes one node's data the current data.
 pub(crate) async fn force_promote(
-    State(api): State<Api>,
+    api: Api,
     Path(volume): Path<String>,
     Query(options): Query<Options>,
 ) -> Result<StatusCode, ApiError> {
     let host = api.member(options.node.as_deref().unwrap_or("self")).await?;
     if host.is_me {
-        api.backend.command(Command::TakeVolume { name: volume }).await?;
+        api.command(Command::TakeVolume { name: volume }).await?;
     } else {
         admin(&api)?.start(&host, Operation::Take { volume })?.finished().await?;
     }

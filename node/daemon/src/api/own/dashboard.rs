@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use axum::Json;
-use axum::extract::{Path, Query, State};
+use axum::extract::{Path, Query};
 use axum::http::header::{
     CACHE_CONTROL, CONTENT_SECURITY_POLICY, CONTENT_TYPE, REFERRER_POLICY, X_CONTENT_TYPE_OPTIONS,
 };
@@ -82,10 +82,7 @@ pub(crate) struct OverviewQuery {
 /// A compact list of hosts, services and replicas. A replica is its host index, service index, slot and state.
 ///
 /// Anyone with the dashboard's URL can read this, so it omits the commands, environments and labels of services.
-pub(crate) async fn overview(
-    State(api): State<Api>,
-    Query(query): Query<OverviewQuery>,
-) -> Json<Value> {
+pub(crate) async fn overview(api: Api, Query(query): Query<OverviewQuery>) -> Json<Value> {
     let details = if query.details { Some(details(&api).await) } else { None };
     let (status, members, services, tasks, conflicts, catalog) = tokio::join!(
         api.backend.status(),
@@ -165,9 +162,9 @@ async fn details(api: &Api) -> Value {
         backend.services(),
         backend.outages(),
         backend.host_reports(),
-        timeline::of_cluster(State(api.clone())),
-        volumes::list(State(api.clone())),
-        volumes::conflict_copies(State(api.clone())),
+        timeline::if_allowed(api),
+        volumes::list(api.clone()),
+        volumes::conflict_copies(api.clone()),
     );
     json!({
         "outages": problems::outages(outages, &reports),
@@ -175,7 +172,7 @@ async fn details(api: &Api) -> Value {
         "members": members.iter().map(super::member).collect::<Vec<_>>(),
         "volumes": volumes.0,
         "conflict_copies": conflict_copies.0,
-        "timeline": timeline.0,
+        "timeline": timeline,
     })
 }
 

@@ -7,11 +7,11 @@ use node::images::ImageDigest;
 use node::what_if::{ServiceForecast, WhatIfPlan};
 
 use crate::api::endpoints::stale_images::image_of;
-use crate::api::state::ApiState;
+use crate::api::state::Api;
 use crate::images::is_in_registry;
 
 /// Turns starts that would find no image into pending slots.
-pub(super) async fn block_starts(api: &ApiState, plan: &mut WhatIfPlan) {
+pub(super) async fn block_starts(api: &Api, plan: &mut WhatIfPlan) {
     let lost = plan.hosts.iter().filter(|host| host.state.1 == MemberState::Down);
     let lost: Vec<_> = lost.collect();
     if lost.is_empty() {

@@ -2,7 +2,7 @@
 //! until the list is empty.
 
 use axum::Json;
-use axum::extract::{Path, State};
+use axum::extract::Path;
 use node::io::command::{Command, Maintenance};
 
 use crate::api::error::ApiError;
@@ -12,20 +12,20 @@ use crate::api::v1::PendingSteps;
 type Response = Result<Json<PendingSteps>, ApiError>;
 
 /// Lists the steps still pending before a drained member is safe to reboot.
-pub(crate) async fn drain(State(api): State<Api>, Path(reference): Path<String>) -> Response {
+pub(crate) async fn drain(api: Api, Path(reference): Path<String>) -> Response {
     let member = api.member(&reference).await?;
     pending(&api, Maintenance::Drain(member.id)).await
 }
 
 /// Prepares for a shutdown of this host.
-pub(crate) async fn shutdown(State(api): State<Api>) -> Response {
-    api.backend.command(Command::PrepareShutdown).await?;
+pub(crate) async fn shutdown(api: Api) -> Response {
+    api.command(Command::PrepareShutdown).await?;
     pending(&api, Maintenance::Shutdown).await
 }
 
 /// Prepares for a restart of this process.
-pub(crate) async fn restart(State(api): State<Api>) -> Response {
-    api.backend.command(Command::PrepareRestart).await?;
+pub(crate) async fn restart(api: Api) -> Response {
+    api.command(Command::PrepareRestart).await?;
     pending(&api, Maintenance::Restart).await
 }
 

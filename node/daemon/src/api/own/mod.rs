@@ -1,21 +1,25 @@
 //! `/shoal/v1/…`: shoal's extensions to Docker's API. JSON with lower-case keys, on the same socket.
 
+pub(super) mod audit;
 pub(super) mod backup;
+pub(super) mod cluster_backup;
 pub(super) mod dashboard;
 pub(super) mod load_factor;
 mod lost_images;
 mod lost_volumes;
 pub(super) mod maintenance;
+pub(super) mod namespaces;
 mod peers;
 mod problems;
 pub(super) mod timeline;
 pub(super) mod trust;
+pub(super) mod users;
 pub(super) mod volumes;
 pub(super) mod what_if;
 pub(super) mod what_if_json;
 
 use axum::Json;
-use axum::extract::{Path, Query, Request, State};
+use axum::extract::{Path, Query, Request};
 use axum::http::StatusCode;
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
@@ -50,7 +54,7 @@ pub(crate) async fn add_released_keys(request: Request, next: Next) -> Response 
     Json(body).into_response()
 }
 
-pub(crate) async fn status(State(api): State<Api>) -> Json<v1::Status> {
+pub(crate) async fn status(api: Api) -> Json<v1::Status> {
     let (status, cluster, members, services, conflicts, replicated, catalog, outages, reports) = tokio::join!(
         api.backend.status(),
         api.backend.cluster(),
@@ -113,7 +117,7 @@ pub(crate) struct LoadQuery {
 }
 
 /// Resource usage of hosts and their tasks, as counters.
-pub(crate) async fn load(State(api): State<Api>, Query(query): Query<LoadQuery>) -> Json<v1::Load> {
+pub(crate) async fn load(api: Api, Query(query): Query<LoadQuery>) -> Json<v1::Load> {
     let (loads, members) = tokio::join!(api.backend.loads(query.hour), api.backend.members());
     let mut response = v1::Load::default();
     for (id, load) in loads {
@@ -127,7 +131,7 @@ pub(crate) async fn load(State(api): State<Api>, Query(query): Query<LoadQuery>)
 }
 
 /// A service's usage per minute over the last hour, summed over all hosts, oldest first.
-pub(crate) async fn hour(State(api): State<Api>, Path(service): Path<String>) -> Json<Value> {
+pub(crate) async fn hour(api: Api, Path(service): Path<String>) -> Json<Value> {
     let hours = api.backend.service_hour(&service).await;
     // Ignore usage by an earlier service with the same name.
     let age_minutes = api.service(&service).await.map_or(usize::MAX, |view| {
@@ -145,7 +149,7 @@ pub(crate) async fn hour(State(api): State<Api>, Path(service): Path<String>) ->
 }
 
 /// Metrics in the Prometheus text format.
-pub(crate) async fn metrics(State(api): State<Api>) -> Response {
+pub(crate) async fn metrics(api: Api) -> Response {
     prometheus::respond(&*api.backend).await
 }
 
@@ -212,41 +216,38 @@ fn totals(services: &[ServiceInfo]) -> v1::ServiceTotals {
     }
 }
 
-pub(crate) async fn members(State(api): State<Api>) -> Json<Vec<v1::Member>> {
+pub(crate) async fn members(api: Api) -> Json<Vec<v1::Member>> {
     Json(api.backend.members().await.iter().map(member).collect())
 }
 
 pub(crate) async fn inspect_member(
-    State(api): State<Api>,
+    api: Api,
     Path(reference): Path<String>,
 ) -> Result<Json<v1::Member>, ApiError> {
     Ok(Json(member(&api.member(&reference).await?)))
 }
 
-/// Returns the join token. A client with socket access can already run anything on the cluster, so the token grants it
-/// nothing more.
-pub(crate) async fn token(State(api): State<Api>) -> Json<v1::JoinToken> {
+/// Returns the join token. An admin can already run anything on the cluster, so the token grants nothing more.
+pub(crate) async fn token(api: Api) -> Json<v1::JoinToken> {
     let join = api.backend.cluster().await.my_addr;
     Json(v1::JoinToken { token: api.backend.token(), join, minutes: None })
 }
 
 /// Rotates the join token and returns the new one.
-pub(crate) async fn rotate_token(State(api): State<Api>) -> Result<Json<v1::JoinToken>, ApiError> {
+pub(crate) async fn rotate_token(api: Api) -> Result<Json<v1::JoinToken>, ApiError> {
     crate::api::endpoints::swarm::rotate_token(&api).await?;
-    Ok(token(State(api)).await)
+    Ok(token(api).await)
 }
 
 /// Creates a single-use join token for one host.
-pub(crate) async fn single_use_token(
-    State(api): State<Api>,
-) -> Result<Json<v1::JoinToken>, ApiError> {
+pub(crate) async fn single_use_token(api: Api) -> Result<Json<v1::JoinToken>, ApiError> {
     let token = api.backend.ticket().map_err(ApiError::unavailable)?;
     let minutes = Some(gossip::trust::ticket::TICKET_TTL.as_secs() / 60);
     Ok(Json(v1::JoinToken { token, join: api.backend.cluster().await.my_addr, minutes }))
 }
 
 /// The automatically provisioned hosts.
-pub(crate) async fn hosts(State(api): State<Api>) -> Json<v1::Provisioning> {
+pub(crate) async fn hosts(api: Api) -> Json<v1::Provisioning> {
     let (info, members) = tokio::join!(api.backend.provisioned_hosts(), api.backend.members());
     let hosts = info.hosts.into_iter().map(|host| {
         let (state, since) = (host.state.into(), from_wall(host.since));
@@ -268,13 +269,13 @@ fn conflict(conflict: &ConflictInfo, catalog: &VolumeCatalog) -> v1::Conflict {
     }
 }
 
-pub(crate) async fn conflicts(State(api): State<Api>) -> Json<Vec<v1::Conflict>> {
+pub(crate) async fn conflicts(api: Api) -> Json<Vec<v1::Conflict>> {
     let (conflicts, catalog) = tokio::join!(api.backend.conflicts(), api.backend.volume_catalog());
     Json(conflicts.iter().map(|it| conflict(it, &catalog)).collect())
 }
 
 pub(crate) async fn inspect_conflict(
-    State(api): State<Api>,
+    api: Api,
     Path(reference): Path<String>,
 ) -> Result<Json<v1::Conflict>, ApiError> {
     let (conflicts, catalog) = tokio::join!(api.backend.conflicts(), api.backend.volume_catalog());
@@ -282,16 +283,16 @@ pub(crate) async fn inspect_conflict(
 }
 
 pub(crate) async fn dismiss_conflict(
-    State(api): State<Api>,
+    api: Api,
     Path(reference): Path<String>,
 ) -> Result<StatusCode, ApiError> {
     let id = lookup::find(&api.backend.conflicts().await, &reference)?.id;
-    api.backend.command(Command::DismissConflict { id }).await?;
+    api.command(Command::DismissConflict { id }).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
 /// Tells this node to hand over its tasks and leave. The response is sent once its departure is recorded.
-pub(crate) async fn leave(State(api): State<Api>) -> Result<StatusCode, ApiError> {
-    api.backend.command(Command::Leave).await?;
+pub(crate) async fn leave(api: Api) -> Result<StatusCode, ApiError> {
+    api.command(Command::Leave).await?;
     Ok(StatusCode::ACCEPTED)
 }

@@ -4,8 +4,8 @@
 //! serve the timeline of the live member that has been running longest.
 
 use axum::Json;
-use axum::extract::State;
 use membership::member::MemberState;
+use node::access::role::Role;
 use node::io::answers::MemberInfo;
 use serde_json::{Value, json};
 
@@ -19,7 +19,7 @@ use crate::rfc3339;
 pub(crate) const LOCAL_PATH: &str = "/shoal/v1/timeline/local";
 
 /// Falls back to this node's timeline if the source does not respond or runs a version without timelines.
-pub(crate) async fn of_cluster(State(api): State<Api>) -> Json<Value> {
+pub(crate) async fn of_cluster(api: Api) -> Json<Value> {
     let members = api.backend.members().await;
     if let Some(source) = source(&members).filter(|source| !source.is_me)
         && let Some(timeline) = peers::get::<Value>(&api, source.id, LOCAL_PATH).await
@@ -27,10 +27,18 @@ pub(crate) async fn of_cluster(State(api): State<Api>) -> Json<Value> {
     {
         return Json(timeline);
     }
-    of_this_node(State(api)).await
+    of_this_node(api).await
 }
 
-pub(crate) async fn of_this_node(State(api): State<Api>) -> Json<Value> {
+/// The events are free text about all namespaces, so a viewer of one namespace gets none.
+pub(super) async fn if_allowed(api: &Api) -> Value {
+    if api.caller.permissions.has_everywhere(Role::Viewer) {
+        return of_cluster(api.clone()).await.0;
+    }
+    json!({ "source": null, "since": rfc3339::from_wall(api.timeline.started), "events": [] })
+}
+
+pub(crate) async fn of_this_node(api: Api) -> Json<Value> {
     let (tasks, members) = tokio::join!(api.backend.tasks(TaskQuery::All), api.backend.members());
     let event = |event: &Event| {
         let time = rfc3339::from_wall(event.at);

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use axum::Json;
-use axum::extract::{Path, State};
+use axum::extract::Path;
 use axum::http::StatusCode;
 use membership::record::Digest;
 use node::io::command::Command;
@@ -16,11 +16,11 @@ use crate::api::v1;
 /// The route of the ids of a node's rotations and approvals. Other nodes may request it.
 pub(crate) const LOCAL_PATH: &str = "/shoal/v1/trust/local";
 
-pub(crate) async fn of_this_node(State(api): State<Api>) -> Json<BTreeSet<Digest>> {
+pub(crate) async fn of_this_node(api: Api) -> Json<BTreeSet<Digest>> {
     Json(api.backend.trust().await.records)
 }
 
-pub(crate) async fn status(State(api): State<Api>) -> Json<v1::Trust> {
+pub(crate) async fn status(api: Api) -> Json<v1::Trust> {
     let (trust, members) = tokio::join!(api.backend.trust(), api.backend.members());
     let responses = peers::get_from_all::<BTreeSet<Digest>>(&api, LOCAL_PATH).await;
     let behind = responses.into_iter().filter(|(_, records)| {
@@ -36,15 +36,35 @@ pub(crate) async fn status(State(api): State<Api>) -> Json<v1::Trust> {
     })
 }
 
+/// Whether this node has the revocations that the other members have.
+pub(crate) enum CatchUp {
+    Complete,
+    Behind,
+    NoResponse,
+}
+
+pub(crate) async fn compare_with_members(api: &Api) -> CatchUp {
+    let responses = peers::get_from_all::<BTreeSet<Digest>>(api, LOCAL_PATH).await;
+    let own = api.backend.trust().await.records;
+    let mut theirs = responses.iter().filter_map(|(_, records)| records.as_ref()).peekable();
+    if theirs.peek().is_none() && !responses.is_empty() {
+        CatchUp::NoResponse
+    } else if theirs.all(|records| records.is_subset(&own)) {
+        CatchUp::Complete
+    } else {
+        CatchUp::Behind
+    }
+}
+
 /// A full id may name a host of which this node has no record.
 pub(crate) async fn approve(
-    State(api): State<Api>,
+    api: Api,
     Path(reference): Path<String>,
 ) -> Result<StatusCode, ApiError> {
     let id = match api.member(&reference).await {
         Ok(member) => member.id,
         Err(error) => reference.parse().map_err(|_| error)?,
     };
-    api.backend.command(Command::ApproveNode { id }).await?;
+    api.command(Command::ApproveNode { id }).await?;
     Ok(StatusCode::NO_CONTENT)
 }

@@ -1,7 +1,7 @@
 //! `/shoal/v1/volumes` and `/shoal/v1/conflict-copies`: the state of replicated volumes, and their lines in `shoal status`.
 
 use axum::Json;
-use axum::extract::{Path, State};
+use axum::extract::Path;
 use axum::http::StatusCode;
 use node::io::command::{Command, ConflictCopyChange};
 use node::query::volumes::{ConflictCopyInfo, VolumeCatalog};
@@ -19,7 +19,7 @@ const ROUND_SECONDS: u64 = 5;
 /// A copy that is further behind is reported in `shoal status`.
 const LAGGING_MS: u64 = 60_000;
 
-pub(crate) async fn list(State(api): State<Api>) -> Json<Vec<v1::Volume>> {
+pub(crate) async fn list(api: Api) -> Json<Vec<v1::Volume>> {
     let (volumes, catalog) =
         tokio::join!(api.backend.replicated_volumes(), api.backend.volume_catalog());
     let copy = |(host, state): &(String, Option<CopyState>)| v1::StandbyCopy {
@@ -135,7 +135,7 @@ pub(super) fn conflict_copy_totals(catalog: &VolumeCatalog) -> Option<v1::Confli
     Some(v1::ConflictCopyTotals { count, bytes, text })
 }
 
-pub(crate) async fn conflict_copies(State(api): State<Api>) -> Json<Vec<v1::ConflictCopy>> {
+pub(crate) async fn conflict_copies(api: Api) -> Json<Vec<v1::ConflictCopy>> {
     let copy = |copy: ConflictCopyInfo| v1::ConflictCopy {
         id: format!("{:032x}", copy.id),
         name: copy.name,
@@ -158,11 +158,8 @@ pub(super) async fn conflict_copy(api: &Api, id: &str) -> Result<ConflictCopyInf
 }
 
 /// Records the removal. The copy's host deletes the data as soon as it has the record.
-pub(crate) async fn discard(
-    State(api): State<Api>,
-    Path(id): Path<String>,
-) -> Result<StatusCode, ApiError> {
+pub(crate) async fn discard(api: Api, Path(id): Path<String>) -> Result<StatusCode, ApiError> {
     let id = conflict_copy(&api, &id).await?.id;
-    api.backend.command(Command::ConflictCopy(ConflictCopyChange::Discard { id })).await?;
+    api.command(Command::ConflictCopy(ConflictCopyChange::Discard { id })).await?;
     Ok(StatusCode::ACCEPTED)
 }

@@ -3,7 +3,7 @@
 //! Both are computed on a snapshot of this node's view, outside the core loop, and change nothing.
 
 use axum::Json;
-use axum::extract::{Path, State};
+use axum::extract::Path;
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
@@ -49,7 +49,7 @@ async fn snapshot(api: &Api) -> Result<Snapshot, ApiError> {
     api.backend.snapshot().await.ok_or_else(stopping)
 }
 
-pub(crate) async fn plan(State(api): State<Api>, body: Bytes) -> Result<Json<Plan>, ApiError> {
+pub(crate) async fn plan(api: Api, body: Bytes) -> Result<Json<Plan>, ApiError> {
     let request: PlanRequest = serde_json::from_value(read_json(&body)?)
         .map_err(|error| ApiError::bad_request(format!("invalid plan request: {error}")))?;
     let load_factor = request.load;
@@ -172,10 +172,7 @@ enum ExplainTarget {
     Slot(ServiceId, Slot, Option<Box<TaskInfo>>),
 }
 
-pub(crate) async fn explain(
-    State(api): State<Api>,
-    Path(reference): Path<String>,
-) -> Result<Response, ApiError> {
+pub(crate) async fn explain(api: Api, Path(reference): Path<String>) -> Result<Response, ApiError> {
     let target = resolve_target(&api, &reference).await?;
     let snapshot = snapshot(&api).await?;
     let explanation = run_blocking(move || {

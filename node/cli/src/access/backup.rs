@@ -1,0 +1,143 @@
+//! `shoal backup` and `shoal restore`: the cluster state in an encrypted file.
+
+use std::fs::File;
+use std::io::{Read, Write};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use bytes::Bytes;
+use clap::Args;
+use daemon::api::v1::Status;
+use daemon::backup::{self, BackupError, ClusterState};
+use daemon::secret_key::{BACKUP_PREFIX, SecretKey};
+use files::AtomicFile;
+use http_body_util::{BodyExt, Full, Limited};
+use hyper::Method;
+use membership::record::Kind;
+use tokio::time::{sleep, timeout};
+
+use crate::client::{Client, ClientError};
+use crate::exit::{Code, Failure, Outcome};
+use crate::output::{note, print_line};
+use crate::secret_input;
+
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(600);
+const RESTART_TIMEOUT: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+#[derive(Args, Clone, Debug)]
+#[command(
+    after_help = "The backup holds no volume data and no images. Use `shoal volume export` for volumes."
+)]
+pub(crate) struct BackupFlags {
+    /// The file to write; it is replaced only by a complete backup
+    file: PathBuf,
+    /// Encrypt with the key in this file, such as that of an earlier backup [default: print a new key]
+    #[arg(long, value_name = "FILE")]
+    key_file: Option<PathBuf>,
+}
+
+#[derive(Args, Clone, Debug)]
+pub(crate) struct RestoreFlags {
+    /// A file written by `shoal backup`
+    file: PathBuf,
+    /// Read the backup's key from a file; `-` is standard input
+    #[arg(long, value_name = "FILE", default_value = "-")]
+    key_file: PathBuf,
+    /// Only check that the key opens the backup; this needs no node
+    #[arg(long)]
+    check: bool,
+}
+
+fn read_key(file: &Path) -> Result<SecretKey, Failure> {
+    SecretKey::parse(&secret_input::read(file, "backup's key")?).map_err(Failure::usage)
+}
+
+fn describe(state: &ClusterState) -> String {
+    let count = |kind| state.records.iter().filter(|record| record.key.kind == kind).count();
+    let (services, secrets, configs) =
+        (count(Kind::Service), count(Kind::Secret), count(Kind::Config));
+    format!("services: {services}, secrets: {secrets}, configs: {configs}")
+}
+
+pub(crate) async fn create(client: &Client, flags: &BackupFlags) -> Outcome {
+    let path = flags.file.display();
+    let failed = |error: &dyn std::fmt::Display| {
+        Failure::failed(format!("no backup was written to {path}: {error}"))
+    };
+    if flags.file.metadata().is_ok_and(|it| !it.is_file()) || flags.file == Path::new("-") {
+        return Err(Failure::usage(format!("{path} is not a regular file")));
+    }
+    let key = match &flags.key_file {
+        Some(file) => read_key(file)?,
+        None => SecretKey::generate(BACKUP_PREFIX).map_err(|error| failed(&error))?,
+    };
+    let mut file = AtomicFile::new(&flags.file).map_err(|error| failed(&error))?;
+    let download = async {
+        let response = client.transfer(Method::POST, "/shoal/v1/backup", Full::default()).await?;
+        let body = Limited::new(response.into_body(), backup::MAX_BYTES).collect().await;
+        body.map(|body| body.to_bytes()).map_err(|error| failed(&error))
+    };
+    let bytes = timeout(TRANSFER_TIMEOUT, download).await.map_err(|error| failed(&error))??;
+    let state = ClusterState::decode(&bytes).map_err(|error| failed(&error))?;
+    let encrypted = backup::encrypt(&bytes, &key).map_err(|error| failed(&error))?;
+    file.file().write_all(&encrypted).map_err(|error| failed(&error))?;
+    // The key goes first: a backup whose key was not printed must not replace an earlier one.
+    if flags.key_file.is_none() {
+        print_line(key.reveal()).map_err(|error| failed(&error))?;
+        note(
+            "\nKeep this key apart from the backup. It is shown only once, and nothing else opens the backup.",
+        );
+    }
+    file.commit().map_err(|error| failed(&error))?;
+    note(format!("wrote {path} ({})", describe(&state)));
+    Ok(())
+}
+
+pub(crate) async fn restore(client: &Client, flags: &RestoreFlags) -> Outcome {
+    let path = flags.file.display();
+    let failed =
+        |error: &dyn std::fmt::Display| Failure::failed(format!("cannot restore {path}: {error}"));
+    let invalid = |error: BackupError| failed(&error);
+    let (mut source, mut file) =
+        (File::open(&flags.file).map_err(|error| failed(&error))?, Vec::new());
+    // Another large file is refused by its first bytes.
+    for limit in [1024, backup::MAX_BYTES as u64] {
+        Read::by_ref(&mut source)
+            .take(limit)
+            .read_to_end(&mut file)
+            .map_err(|error| failed(&error))?;
+        backup::strip_header(&file).map_err(invalid)?;
+    }
+    let bytes = backup::decrypt(&file, &read_key(&flags.key_file)?).map_err(invalid)?;
+    let state = ClusterState::decode(&bytes).map_err(invalid)?;
+    if flags.check {
+        return print_line(format!("{path} is intact ({})", describe(&state)));
+    }
+    let upload =
+        client.transfer(Method::POST, "/shoal/v1/restore", Full::new(Bytes::from_owner(bytes)));
+    timeout(TRANSFER_TIMEOUT, upload)
+        .await
+        .map_err(|_| ClientError::Timeout(TRANSFER_TIMEOUT))??;
+    let cluster = state.token.cluster().to_string();
+    let restarted = async {
+        while !client
+            .get_as::<Status>("/shoal/v1/status")
+            .await
+            .is_ok_and(|it| it.cluster.id == cluster)
+        {
+            sleep(POLL_INTERVAL).await;
+        }
+    };
+    timeout(RESTART_TIMEOUT, restarted).await.map_err(|_| {
+        Failure::new(
+            Code::NotConverged,
+            "the node has accepted the backup, but does not respond yet: check its log",
+        )
+    })?;
+    print_line(format!("restored {path} ({})", describe(&state)))?;
+    note(
+        "\nThis node is the only member, with a new join token. Join the other hosts with empty data directories, and restore replicated volumes with `shoal volume import`.",
+    );
+    Ok(())
+}

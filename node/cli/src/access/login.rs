@@ -1,0 +1,95 @@
+//! `shoal login` and `shoal whoami`. A login generates a key on the client, so no private key is ever sent.
+
+use std::path::PathBuf;
+
+use clap::Args;
+use daemon::api::v1::WhoAmI;
+use daemon::credentials::{Invitation, KeyWithCertificate, to_pem};
+use serde_json::json;
+
+use crate::client::{Client, decode};
+use crate::exit::{Failure, Outcome};
+use crate::output::{self, Format, note, print_line};
+use crate::remote::{Context, Remote, TlsFiles, create_parent, parse_address};
+use crate::secret_input;
+
+const DEFAULT_CONTEXT: &str = "shoal";
+const WHOAMI: &str = "/shoal/v1/whoami";
+
+#[derive(Args, Clone, Debug)]
+#[command(after_help = "\
+An admin gets the invitation from `shoal user add` or `shoal user invite`. The context is named shoal, unless --context is given.
+
+Example:
+  shoal login host-a
+  docker --context shoal stack deploy -c shop.yml shop")]
+pub(crate) struct LoginFlags {
+    /// A node that serves the TLS API
+    #[arg(value_name = "HOST[:PORT]", required_unless_present = "refresh")]
+    address: Option<String>,
+    /// Read the invitation from a file; `-` is standard input
+    #[arg(long, value_name = "FILE", default_value = "-")]
+    invitation_file: PathBuf,
+    /// Keep the context's key, and trust only the cluster's current CA. With an address, also switch to that node
+    #[arg(long, conflicts_with = "force")]
+    refresh: bool,
+    /// Replace an existing context of the same name, and with it its key
+    #[arg(long)]
+    force: bool,
+}
+
+pub(crate) async fn run(context: Option<&str>, flags: &LoginFlags) -> Outcome {
+    let name = context.filter(|name| !name.is_empty()).unwrap_or(DEFAULT_CONTEXT);
+    let address =
+        flags.address.as_deref().map(parse_address).transpose()?.map(|(address, _)| address);
+    let (mut context, user) = match address {
+        Some(address) if !flags.refresh => redeem(name, address, flags).await?,
+        address => {
+            let mut context = Context::load(name)?;
+            context.address = address.unwrap_or(context.address);
+            let client = Client::Remote(Remote::new(&context.address, &context.files, None)?);
+            let user = client.get_as(WHOAMI).await?;
+            (context, user)
+        }
+    };
+    context.files.ca = user.ca.clone().unwrap_or(context.files.ca);
+    context.save()?;
+    print_line(format!("logged in as {}", describe(&user)))?;
+    note(format!("\nUse `docker --context {name}` and `shoal --context {name}`."));
+    Ok(())
+}
+
+async fn redeem(
+    name: &str,
+    address: String,
+    flags: &LoginFlags,
+) -> Result<(Context, WhoAmI), Failure> {
+    let (metadata, tls) = Context::paths(name)?;
+    if metadata.exists() && !flags.force {
+        return Err(Failure::usage(format!(
+            "context {name} already exists: choose another name with --context, or replace it with --force"
+        )));
+    }
+    let text = secret_input::read(&flags.invitation_file, "invitation")?;
+    let invitation = Invitation::parse(&text).map_err(Failure::usage)?;
+    // The invitation is spent even if the key cannot be saved afterwards.
+    let key_file = tls.join("key.pem");
+    create_parent(&key_file).and_then(|()| files::AtomicFile::new(&key_file)).map_err(|error| {
+        Failure::failed(format!("cannot write {}: {error}", key_file.display()))
+    })?;
+    let failed = |error: daemon::credentials::CredentialError| Failure::failed(error.to_string());
+    let anchor = to_pem("CERTIFICATE", &invitation.trust_anchor().map_err(failed)?);
+    let files = TlsFiles::new(anchor, &KeyWithCertificate::for_client().map_err(failed)?);
+    let client = Client::Remote(Remote::new(&address, &files, Some(invitation.reveal()))?);
+    let user = decode(client.post("/shoal/v1/login", &json!({})).await?)?;
+    Ok((Context { name: name.to_owned(), address, files }, user))
+}
+
+fn describe(user: &WhoAmI) -> String {
+    let grants = if user.grants.is_empty() { "no role".to_owned() } else { user.grants.join(", ") };
+    format!("{}: {grants}", user.user)
+}
+
+pub(crate) async fn whoami(client: &Client, format: Format) -> Outcome {
+    output::show(format, client.get(WHOAMI).await?, |user: WhoAmI| print_line(describe(&user)))
+}

@@ -1,0 +1,8 @@
+//! The commands for users, namespaces, the audit log, locks and backups.
+
+pub(crate) mod audit;
+pub(crate) mod backup;
+pub(crate) mod lock;
+pub(crate) mod login;
+pub(crate) mod namespaces;
+pub(crate) mod users;

@@ -1,0 +1,216 @@
+//! Connections to a node's TLS API, with the same files as the docker CLI: a context, or a directory of PEM files.
+
+use std::io;
+use std::os::unix::fs::DirBuilderExt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use daemon::credentials::{self, KeyWithCertificate, to_pem};
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
+use rustls::{ClientConfig, RootCertStore};
+use serde_json::{Value, json};
+use tokio::net::TcpStream;
+use tokio_rustls::TlsConnector;
+use tokio_rustls::client::TlsStream;
+use zeroize::Zeroizing;
+
+use crate::exit::Failure;
+
+/// Docker's port for TLS.
+const DEFAULT_PORT: u16 = 2376;
+const MAX_FILE_BYTES: u64 = 1024 * 1024;
+
+/// The content of `ca.pem`, and optionally of `cert.pem` and `key.pem`.
+#[derive(Clone)]
+pub(crate) struct TlsFiles {
+    pub(crate) ca: String,
+    pub(crate) client: Option<(String, Zeroizing<String>)>,
+}
+
+impl TlsFiles {
+    pub(crate) fn new(ca: String, client: &KeyWithCertificate) -> Self {
+        let key = to_pem("PRIVATE KEY", &client.key).into();
+        Self { ca, client: Some((to_pem("CERTIFICATE", &client.certificate), key)) }
+    }
+
+    pub(crate) fn read(dir: &Path) -> Result<Self, Failure> {
+        let has_client = dir.join("cert.pem").exists() || dir.join("key.pem").exists();
+        let client =
+            || Ok::<_, Failure>((read(&dir.join("cert.pem"))?, read(&dir.join("key.pem"))?.into()));
+        Ok(Self { ca: read(&dir.join("ca.pem"))?, client: has_client.then(client).transpose()? })
+    }
+
+    fn by_name(&self) -> Vec<(&'static str, &str)> {
+        let client =
+            self.client.iter().flat_map(|(it, key)| [("cert.pem", &**it), ("key.pem", &***key)]);
+        client.chain([("ca.pem", &*self.ca)]).collect()
+    }
+}
+
+fn read(path: &Path) -> Result<String, Failure> {
+    files::read_text(path, MAX_FILE_BYTES)
+        .map_err(|error| Failure::usage(format!("cannot read {}: {error}", path.display())))
+}
+
+/// A node's TLS API, with the client's credentials.
+#[derive(Clone)]
+pub(crate) struct Remote {
+    /// `HOST:PORT`.
+    pub(crate) address: String,
+    name: ServerName<'static>,
+    config: Arc<ClientConfig>,
+    pub(crate) token: Option<Zeroizing<String>>,
+}
+
+impl std::fmt::Debug for Remote {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "tcp://{}", self.address)
+    }
+}
+
+impl Remote {
+    /// `address` is `[tcp://]HOST[:PORT]`.
+    pub(crate) fn new(
+        address: &str,
+        files: &TlsFiles,
+        token: Option<String>,
+    ) -> Result<Self, Failure> {
+        let (address, name) = parse_address(address)?;
+        let config = client_config(files).map_err(|error| {
+            Failure::usage(format!("cannot use the TLS files for {address}: {error}"))
+        })?;
+        Ok(Self { address, name, config: Arc::new(config), token: token.map(Zeroizing::new) })
+    }
+
+    pub(crate) async fn connect(&self) -> io::Result<TlsStream<TcpStream>> {
+        let stream = TcpStream::connect(&self.address).await?;
+        stream.set_nodelay(true)?;
+        TlsConnector::from(Arc::clone(&self.config)).connect(self.name.clone(), stream).await
+    }
+}
+
+/// Returns `HOST:PORT` and the host.
+pub(crate) fn parse_address(text: &str) -> Result<(String, ServerName<'static>), Failure> {
+    let plain = text.strip_prefix("tcp://").unwrap_or(text).trim_end_matches('/');
+    let has_port = plain.rsplit_once(':').is_some() && !plain.ends_with(']');
+    let address = if has_port { plain.to_owned() } else { format!("{plain}:{DEFAULT_PORT}") };
+    let host =
+        address.rsplit_once(':').filter(|(_, port)| port.parse::<u16>().is_ok()).map(|it| it.0);
+    let name =
+        host.and_then(|it| ServerName::try_from(it.trim_matches(['[', ']']).to_owned()).ok());
+    let invalid = || {
+        Failure::usage(format!(
+            "'{text}' is not an address like host-a, 10.0.0.1:2376 or [2001:db8::1]"
+        ))
+    };
+    Ok((address, name.ok_or_else(invalid)?))
+}
+
+fn client_config(files: &TlsFiles) -> Result<ClientConfig, Box<dyn std::error::Error>> {
+    let mut roots = RootCertStore::empty();
+    for certificate in CertificateDer::pem_slice_iter(files.ca.as_bytes()) {
+        roots.add(certificate?)?;
+    }
+    if roots.is_empty() {
+        return Err("ca.pem has no certificate".into());
+    }
+    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let builder =
+        ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions()?;
+    let builder = builder.with_root_certificates(roots);
+    let Some((certificate, key)) = &files.client else { return Ok(builder.with_no_client_auth()) };
+    let certificate = CertificateDer::from_pem_slice(certificate.as_bytes())
+        .map_err(|it| format!("cert.pem: {it}"))?;
+    let key =
+        PrivateKeyDer::from_pem_slice(key.as_bytes()).map_err(|it| format!("key.pem: {it}"))?;
+    Ok(builder.with_client_auth_cert(vec![certificate], key)?)
+}
+
+/// A context of the docker CLI.
+pub(crate) struct Context {
+    pub(crate) name: String,
+    /// `HOST:PORT`.
+    pub(crate) address: String,
+    pub(crate) files: TlsFiles,
+}
+
+impl Context {
+    /// The path of a context's metadata, and the directory of its TLS files.
+    pub(crate) fn paths(name: &str) -> Result<(PathBuf, PathBuf), Failure> {
+        let is_inner = |c: char| c.is_ascii_alphanumeric() || "_.+-".contains(c);
+        let is_valid =
+            name.starts_with(|c: char| c.is_ascii_alphanumeric()) && name.chars().all(is_inner);
+        if !is_valid || name.len() < 2 || name == "default" {
+            return Err(Failure::usage(format!("'{name}' cannot be the name of a context")));
+        }
+        let variable = |name| std::env::var_os(name).filter(|it| !it.is_empty()).map(PathBuf::from);
+        let root = variable("DOCKER_CONFIG").or_else(|| Some(variable("HOME")?.join(".docker")));
+        let root = root
+            .ok_or_else(|| Failure::usage("neither DOCKER_CONFIG nor HOME is set"))?
+            .join("contexts");
+        let id = credentials::hash(name.as_bytes()).0;
+        Ok((
+            root.join("meta").join(&id).join("meta.json"),
+            root.join("tls").join(id).join("docker"),
+        ))
+    }
+
+    pub(crate) fn load(name: &str) -> Result<Self, Failure> {
+        let (metadata, tls) = Self::paths(name)?;
+        if !metadata.exists() {
+            return Err(Failure::usage(format!(
+                "context {name} not found: create it with `shoal login`"
+            )));
+        }
+        let json: Value = serde_json::from_str(&read(&metadata)?).map_err(|error| {
+            Failure::usage(format!("cannot read {}: {error}", metadata.display()))
+        })?;
+        let host =
+            json["Endpoints"]["docker"]["Host"].as_str().and_then(|it| it.strip_prefix("tcp://"));
+        let address =
+            host.ok_or_else(|| Failure::usage(format!("context {name} has no tcp:// address")))?;
+        Ok(Self {
+            name: name.to_owned(),
+            address: address.to_owned(),
+            files: TlsFiles::read(&tls)?,
+        })
+    }
+
+    fn metadata(&self) -> String {
+        let endpoint = json!({ "Host": format!("tcp://{}", self.address), "SkipTLSVerify": false });
+        json!({ "Name": self.name, "Metadata": { "Description": "shoal" }, "Endpoints": { "docker": endpoint } })
+            .to_string()
+    }
+
+    pub(crate) fn save(&self) -> Result<(), Failure> {
+        let ((metadata, tls), text) = (Self::paths(&self.name)?, self.metadata());
+        let files = self.files.by_name().into_iter().map(|(name, text)| (tls.join(name), text));
+        files.chain([(metadata, &*text)]).try_for_each(|(path, text)| {
+            create_parent(&path).and_then(|()| files::write_atomic(&path, text.as_bytes())).map_err(
+                |error| Failure::failed(format!("cannot write {}: {error}", path.display())),
+            )
+        })
+    }
+
+    /// The archive that `docker context import` reads.
+    pub(crate) fn archive(&self) -> io::Result<Zeroizing<Vec<u8>>> {
+        let (mut archive, metadata) = (tar::Builder::new(Vec::new()), self.metadata());
+        let files = self
+            .files
+            .by_name()
+            .into_iter()
+            .map(|(name, text)| (format!("tls/docker/{name}"), text));
+        for (path, text) in [("meta.json".to_owned(), &*metadata)].into_iter().chain(files) {
+            let mut header = tar::Header::new_ustar();
+            header.set_size(text.len() as u64);
+            header.set_mode(0o600);
+            archive.append_data(&mut header, path, text.as_bytes())?;
+        }
+        archive.into_inner().map(Zeroizing::new)
+    }
+}
+
+pub(crate) fn create_parent(path: &Path) -> io::Result<()> {
+    std::fs::DirBuilder::new().recursive(true).mode(0o700).create(path.parent().unwrap_or(path))
+}

@@ -1,0 +1,121 @@
+//! Secrets at rest: locked nodes, and backups of the cluster state.
+
+use serde_json::Value;
+
+use crate::real_node::{RealNode, wait_for};
+
+const LOCKED: &str = "needs to be unlocked";
+
+/// Turns autolock on or off as the docker CLI does, and returns the unlock key.
+fn set_autolock(node: &RealNode, token: &str, is_on: bool, query: &str) -> String {
+    let get = |request| {
+        let (_, response) = node.request(token, request, "");
+        serde_json::from_str::<Value>(response.split_once("\r\n\r\n").unwrap().1).unwrap()
+    };
+    let mut swarm = get("GET /swarm");
+    swarm["Spec"]["EncryptionConfig"]["AutoLockManagers"] = is_on.into();
+    let update = format!("POST /swarm/update?version={}{query}", swarm["Version"]["Index"]);
+    let (status, response) = node.request(token, &update, &swarm["Spec"].to_string());
+    assert_eq!(status, 200, "{response}");
+    get("GET /swarm/unlockkey")["UnlockKey"].as_str().unwrap().to_owned()
+}
+
+fn has_plain_key(node: &RealNode) -> bool {
+    node.path("data/node.key").exists()
+}
+
+#[test]
+fn autolock_needs_the_key_after_a_reboot_but_not_after_a_restart() {
+    let alpha = RealNode::new("alpha", "");
+    let mut beta = alpha.add_member("beta");
+    let admin = alpha.add_user("root", "admin");
+    alpha.ok("service create --detach --replicas 0 --name web --env A=hunter2 a");
+    let token = alpha.ok("token");
+    let old_key = set_autolock(&alpha, &admin, true, "");
+    wait_for("both keys to be locked", || !has_plain_key(&alpha) && !has_plain_key(&beta));
+    let locked = || std::fs::read(beta.path("data/node.key.locked")).unwrap();
+    let before = locked();
+    let key = set_autolock(&alpha, &admin, true, "&rotateManagerUnlockKey=true");
+    wait_for("the rotation", || locked() != before);
+
+    beta.kill();
+    for file in std::fs::read_dir(beta.path("data")).unwrap().flatten() {
+        let content = std::fs::read(file.path()).unwrap_or_default();
+        let text = String::from_utf8_lossy(&content);
+        assert!([&*token, &key, "hunter2"].iter().all(|it| !text.contains(it)), "{file:?}");
+    }
+    beta.start("");
+    beta.ok("service inspect web");
+
+    beta.reboot();
+    beta.start("");
+    beta.refuses("service ls", LOCKED);
+    std::fs::write(beta.path("key"), old_key).unwrap();
+    beta.refuses("unlock --key-file key", "invalid key");
+    std::fs::write(beta.path("key"), key).unwrap();
+    beta.ok("unlock --key-file key");
+    assert!(beta.ok("service inspect web").contains("hunter2"));
+
+    assert_eq!(set_autolock(&alpha, &admin, false, ""), "");
+    wait_for("the lock to be removed", || !beta.path("data/node.key.locked").exists());
+    beta.reboot();
+    beta.start("");
+    assert_eq!(beta.ok("token"), token);
+}
+
+#[test]
+fn a_key_file_unlocks_its_host_at_boot() {
+    let mut node = RealNode::new("alpha", "");
+    node.ok("service create --detach --replicas 0 --name web a");
+    std::fs::write(node.path("key"), "k".repeat(44)).unwrap();
+    for _ in 0..2 {
+        node.reboot();
+        node.start("--unlock-key-file key");
+        wait_for("the key to be locked", || !has_plain_key(&node));
+        node.ok("service inspect web");
+    }
+    node.reboot();
+    node.start("");
+    node.refuses("service ls", LOCKED);
+}
+
+#[test]
+fn a_backup_restores_services_secrets_and_users_on_a_new_node() {
+    let old = RealNode::new("old", "");
+    std::fs::write(old.path("content"), "hunter2").unwrap();
+    old.ok("secret create key content");
+    old.ok("service create --detach --replicas 0 --name web --env A=hunter2 --secret key a");
+    old.ok("namespace add shop --ports 80");
+    let [ann, eve] = ["ann", "eve"].map(|name| old.add_user(name, "viewer"));
+    old.ok("user rm eve");
+    let key = old.ok("backup file");
+    let (file, token, ca) =
+        (std::fs::read(old.path("file")).unwrap(), old.ok("token"), old.ok("trust ca"));
+    assert!(!String::from_utf8_lossy(&file).contains("hunter2"));
+    drop(old);
+
+    let mut new = RealNode::new("new", "");
+    let restore = "restore file --key-file key";
+    let write = |file: &[u8], key: &str| {
+        std::fs::write(new.path("file"), file).and(std::fs::write(new.path("key"), key)).unwrap();
+    };
+    write(&file, &format!("{key}x"));
+    new.refuses(restore, "the key is wrong");
+    write(&file[..file.len() - 1], &key);
+    new.refuses(restore, "truncated");
+    write(b"services:\n  web:\n", &key);
+    new.refuses(restore, "not a backup");
+    write(&file, &key);
+    new.ok("service create --detach --replicas 0 --name other a");
+    new.refuses(restore, "empty");
+    new.ok("service rm other");
+    new.ok(restore);
+
+    new.kill();
+    new.start("");
+    assert!(new.ok("service inspect web").contains("hunter2"));
+    assert!(new.ok("secret ls").contains("key") && new.ok("namespace ls").contains("ports=80"));
+    assert!(new.ok("token") != token && new.ok("trust ca") == ca);
+    assert_eq!([ann, eve].map(|token| new.open(&token, "GET /services", "").0), [200, 401]);
+    new.add_member("second").ok("service inspect web");
+}

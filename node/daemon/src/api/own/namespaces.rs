@@ -1,0 +1,65 @@
+//! `/shoal/v1/namespaces`: namespaces and their allowances.
+
+use std::collections::BTreeSet;
+
+use axum::Json;
+use axum::body::Bytes;
+use axum::extract::Path;
+use node::access::AccessChange;
+use node::access::allowance::Allowance;
+use node::access::role::Role;
+use node::io::command::{Command, Reply};
+
+use crate::api::error::ApiError;
+use crate::api::state::{Api, read_typed};
+use crate::api::v1;
+
+pub(crate) async fn list(api: Api) -> Json<Vec<v1::Namespace>> {
+    let permissions = &api.caller.permissions;
+    let visible =
+        permissions.namespaces().iter().filter(|it| permissions.has_for(Role::Viewer, &it.name));
+    let show = |it: &node::access::namespace::Namespace| v1::Namespace {
+        name: it.name.clone(),
+        allow: it.allow.iter().map(Allowance::to_string).collect(),
+    };
+    Json(visible.map(show).collect())
+}
+
+fn parse(texts: &[String]) -> Result<BTreeSet<Allowance>, ApiError> {
+    texts.iter().map(|text| text.parse().map_err(ApiError::bad_request)).collect()
+}
+
+pub(crate) async fn add(api: Api, body: Bytes) -> Result<Json<v1::Warnings>, ApiError> {
+    let v1::NewNamespace { name, allow } = read_typed(&body)?;
+    if let Some(log) = &api.log {
+        log.set_subject(&name);
+        log.set_fields(allow.clone());
+    }
+    change(&api, AccessChange::AddNamespace { name, allow: parse(&allow)? }).await
+}
+
+pub(crate) async fn update(
+    api: Api,
+    Path(name): Path<String>,
+    body: Bytes,
+) -> Result<Json<v1::Warnings>, ApiError> {
+    let v1::NamespaceUpdate { allow, deny } = read_typed(&body)?;
+    let changes = allow.iter().cloned().chain(deny.iter().map(|it| format!("-{it}")));
+    api.log.iter().for_each(|log| log.set_fields(changes.clone().collect()));
+    change(&api, AccessChange::UpdateNamespace { name, allow: parse(&allow)?, deny: parse(&deny)? })
+        .await
+}
+
+pub(crate) async fn remove(
+    api: Api,
+    Path(name): Path<String>,
+) -> Result<Json<v1::Warnings>, ApiError> {
+    change(&api, AccessChange::RemoveNamespace { name }).await
+}
+
+async fn change(api: &Api, change: AccessChange) -> Result<Json<v1::Warnings>, ApiError> {
+    Ok(Json(match api.command(Command::Access(change)).await? {
+        Reply::Done { warnings } => v1::Warnings { warnings },
+        _ => v1::Warnings::default(),
+    }))
+}

@@ -1,0 +1,261 @@
+//! Tests of namespaces and their policy.
+
+use std::cell::RefCell;
+
+use membership::id::{AssetId, NetworkId};
+use serde::de::value::{Error, MapDeserializer, SeqDeserializer};
+use serde::de::{IntoDeserializer, Visitor};
+use serde::{Deserialize, Deserializer, forward_to_deserialize_any};
+use serde_json::{Value, json};
+
+use super::allowance::Allowance;
+use super::fields::{self, Class, Fields};
+use super::namespace::{Namespace, Namespaces};
+use super::policy::{Checker, Names, Remedy};
+use crate::spec::files::AssetKind;
+use crate::spec::schema::{SubmittedSpec, TaskTemplate};
+
+/// Id 1 belongs to `shop`, and id 2 to `bank`.
+struct Objects;
+
+impl Names for Objects {
+    fn network(&self, id: NetworkId) -> Option<&str> {
+        [(1, "shop_net"), (2, "bank_net")].into_iter().find(|it| it.0 == id.0).map(|it| it.1)
+    }
+
+    fn asset(&self, _: AssetKind, id: AssetId) -> Option<&str> {
+        [(1, "shop_key"), (2, "bank_key")].into_iter().find(|it| it.0 == id.0).map(|it| it.1)
+    }
+}
+
+fn namespaces(allow: &[&str]) -> Namespaces {
+    let allow = allow.iter().map(|text| text.parse().expect("an allowance")).collect();
+    [
+        Namespace { name: "shop".into(), allow },
+        Namespace { name: "bank".into(), ..Namespace::default() },
+    ]
+    .into_iter()
+    .collect()
+}
+
+/// The missing allowance of each violation, or `-` if none would help.
+fn missing(mut spec: Value, allow: &[&str]) -> Vec<String> {
+    spec["Name"] = json!("shop_web");
+    let namespaces = namespaces(allow);
+    let checker = Checker::new(&namespaces, namespaces.get("shop").expect("a namespace"));
+    let describe = |remedy| match remedy {
+        Remedy::Allow(allowance) => Allowance::to_string(&allowance),
+        Remedy::Change(_) => "-".to_owned(),
+    };
+    checker.service(&spec, &Objects).into_iter().map(|it| describe(it.remedy)).collect()
+}
+
+fn task(task: Value) -> Value {
+    Value::from_iter([("TaskTemplate", task)])
+}
+
+fn container(container: Value) -> Value {
+    task(Value::from_iter([("ContainerSpec", container)]))
+}
+
+fn mount(mount: Value) -> Value {
+    container(Value::from_iter([("Mounts", vec![mount])]))
+}
+
+fn secret(id: u128) -> Value {
+    let file = json!({ "Name": "key", "UID": "0", "GID": "0", "Mode": 256 });
+    container(
+        json!({ "Secrets": [{ "SecretID": AssetId(id).to_string(), "SecretName": "shop_key", "File": file }] }),
+    )
+}
+
+fn network(id: u128) -> Value {
+    task(json!({ "Networks": [{ "Target": NetworkId(id).to_string() }] }))
+}
+
+fn router(setting: &str, value: &str) -> Value {
+    json!({ "Labels": { format!("traefik.http.routers.shop.{setting}"): value } })
+}
+
+#[test]
+fn each_refusal_names_the_allowance_that_lifts_it() {
+    let device = json!({ "DriverConfig": { "Options": { "o": "bind", "device": "/" } } });
+    let rows = [
+        (mount(json!({ "Type": "bind", "Source": "/etc" })), "bind=/etc"),
+        (mount(json!({ "Type": "bind", "Source": "/etc", "ReadOnly": true })), "bind=/etc:ro"),
+        (mount(json!({ "Type": "volume", "Source": "bank_db" })), "volume=bank_db"),
+        (mount(json!({ "Source": "shop_db", "VolumeOptions": device })), "volume-driver=local"),
+        (container(json!({ "CapabilityAdd": ["cap_sys_admin"] })), "cap=SYS_ADMIN"),
+        (container(json!({ "CapabilityAdd": ["ALL"] })), "cap=ALL"),
+        (container(json!({ "Sysctls": { "kernel.shmmax": "1" } })), "sysctl=kernel.shmmax"),
+        (container(json!({ "OomScoreAdj": -1 })), "privileged"),
+        (container(json!({ "Labels": { "shoal.privileged": "true" } })), "privileged"),
+        (container(json!({ "Labels": { "shoal.devices": "/dev/sda" } })), "privileged"),
+        (container(json!({ "Privileges": { "Seccomp": { "Mode": "unconfined" } } })), "privileged"),
+        (container(json!({ "Privileges": { "AppArmor": { "Mode": "disabled" } } })), "privileged"),
+        (
+            container(json!({ "Privileges": { "SELinuxContext": { "Disable": true } } })),
+            "privileged",
+        ),
+        (secret(2), "secret=bank_key"),
+        (network(2), "network=bank_net"),
+        (task(json!({ "Networks": [{ "Target": "host" }] })), "network=host"),
+        (task(json!({ "LogDriver": { "Name": "syslog" } })), "log-driver=syslog"),
+        (json!({ "EndpointSpec": { "Ports": [{ "PublishedPort": 22 }] } }), "ports=22"),
+        (router("rule", "Host(`bank.example`)"), "domain=bank.example"),
+        (router("middlewares", "bank-auth"), "middleware=bank-auth"),
+    ];
+    for (spec, allowance) in rows {
+        assert_eq!(missing(spec.clone(), &[]), [allowance], "{spec}");
+        assert_eq!(missing(spec.clone(), &[allowance]), [""; 0], "{spec}");
+    }
+}
+
+#[test]
+fn no_allowance_covers_foreign_names_or_unknown_fields() {
+    let specs = [
+        container(json!({ "Privileged": true })),
+        container(json!({ "capabilityadd": ["SYS_ADMIN"] })),
+        container(json!({ "Labels": { "com.docker.swarm.service.name": "bank_db" } })),
+        mount(json!({ "Type": "volume", "Source": "{{.Service.Labels.a}}" })),
+        mount(json!({ "Type": "volume", "Source": "shop{{.Service.Labels.a}}" })),
+        mount(json!({ "Type": "image", "Source": "bank/db" })),
+        json!({ "Labels": { "com.docker.stack.namespace": "bank" } }),
+        json!({ "Labels": { "traefik.http.services.bank.loadbalancer.server.port": "80" } }),
+        json!({ "Labels": { "traefik.tcp.routers.shop.rule": "HostSNI(`*`)" } }),
+        json!({ "EndpointSpec": { "Ports": [{ "TargetPort": 80 }] } }),
+        router("rule", "Host(`a.shop.example`) || PathPrefix(`/`)"),
+        router("rule", "!Host(`a.shop.example`)"),
+        router("service", "api@internal"),
+    ];
+    for spec in specs {
+        assert_eq!(
+            missing(spec.clone(), &["privileged", "domain=*.shop.example"]),
+            ["-"],
+            "{spec}"
+        );
+    }
+}
+
+#[test]
+fn an_ordinary_stack_needs_no_allowance() {
+    let specs = [
+        secret(1),
+        network(1),
+        mount(json!({ "Type": "volume", "Source": "shop_db-{{.Task.Slot}}" })),
+        mount(
+            json!({ "Source": "shop_db", "VolumeOptions": { "Labels": { "shoal.copies": "1" } } }),
+        ),
+        mount(json!({ "Type": "tmpfs", "Target": "/tmp" })),
+        container(json!({ "CapabilityDrop": ["ALL"], "CapabilityAdd": ["CAP_CHOWN"] })),
+        container(json!({ "Privileges": { "CredentialSpec": null, "NoNewPrivileges": true } })),
+        task(json!({ "LogDriver": { "Options": { "max-size": "1m" } } })),
+    ];
+    for spec in specs {
+        assert_eq!(missing(spec.clone(), &[]), [""; 0], "{spec}");
+    }
+}
+
+#[test]
+fn an_allowance_covers_nothing_beside_it() {
+    let allow = ["bind=/srv/shop", "bind=/etc:ro", "domain=*.shop.example"];
+    for source in ["/srv/shop/link", "/srv/shop/../..", "/srv/shop2", "/etc", "/etc:ro"] {
+        assert_eq!(
+            missing(mount(json!({ "Type": "bind", "Source": source })), &allow).len(),
+            1,
+            "{source}"
+        );
+    }
+    for (host, violations) in [("A.shop.example", 0), ("shop.example", 1), ("myshop.example", 1)] {
+        assert_eq!(
+            missing(router("rule", &format!("Host(`{host}`)")), &allow).len(),
+            violations,
+            "{host}"
+        );
+    }
+}
+
+#[test]
+fn the_name_decides_the_namespace() {
+    let namespaces = namespaces(&[]);
+    let owner = |name| namespaces.owner(name).map(|it| it.name.as_str());
+    assert_eq!(["shop", "SHOP_web", "shop-pr-17_web"].map(owner), [Some("shop"); 3]);
+    assert_eq!(["shopping", "my_shop", "shop.web", ""].map(owner), [None; 4]);
+}
+
+#[test]
+fn redaction_removes_private_and_unknown_fields() {
+    let mut spec = container(json!({ "Image": "a", "Env": ["A=b"], "Args": ["c"], "Later": 1 }));
+    fields::redact(fields::SERVICE, &mut spec);
+    assert_eq!(spec, container(json!({ "Image": "a" })));
+}
+
+/// Visits every field of a type, and collects those that the table does not classify.
+#[derive(Clone)]
+struct Probe<'a> {
+    table: Fields,
+    unclassified: &'a RefCell<Vec<&'static str>>,
+}
+
+impl IntoDeserializer<'_> for Probe<'_> {
+    type Deserializer = Self;
+
+    fn into_deserializer(self) -> Self {
+        self
+    }
+}
+
+impl<'de> Deserializer<'de> for Probe<'_> {
+    type Error = Error;
+
+    fn deserialize_struct<V: Visitor<'de>>(
+        self,
+        _: &'static str,
+        names: &'static [&'static str],
+        visitor: V,
+    ) -> Result<V::Value, Error> {
+        let nested = names.iter().filter_map(|&name| {
+            match self.table.iter().find(|(known, _)| *known == name) {
+                Some((_, Class::Object(inner))) => {
+                    return Some((name, Self { table: inner, ..self }));
+                }
+                Some(_) => {}
+                None => self.unclassified.borrow_mut().push(name),
+            }
+            None
+        });
+        visitor.visit_map(MapDeserializer::new(nested))
+    }
+
+    fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+        visitor.visit_some(self)
+    }
+
+    fn deserialize_seq<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+        visitor.visit_seq(SeqDeserializer::new(std::iter::once(self)))
+    }
+
+    fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+        visitor.visit_unit()
+    }
+
+    forward_to_deserialize_any! {
+        bool i8 i16 i32 i64 u8 u16 u32 u64 f32 f64 char str string bytes byte_buf unit unit_struct newtype_struct tuple
+        tuple_struct map enum identifier ignored_any
+    }
+}
+
+#[test]
+fn every_field_of_a_spec_is_classified() -> Result<(), Error> {
+    let unclassified = &RefCell::default();
+    SubmittedSpec::deserialize(Probe { table: fields::SERVICE, unclassified })?;
+    TaskTemplate::deserialize(Probe { table: fields::TASK_TEMPLATE, unclassified })?;
+    assert_eq!(unclassified.take(), [""; 0], "add these to the tables in fields.rs");
+
+    TaskTemplate::deserialize(Probe {
+        table: &[("ContainerSpec", Class::Object(&[]))],
+        unclassified,
+    })?;
+    assert!(unclassified.take().contains(&"CapabilityAdd"), "the probe misses nested fields");
+    Ok(())
+}
