@@ -396,7 +396,14 @@ fn completed_job_slot_is_not_restarted() {
     let recorded = |host, template| {
         let ended = vec![(slot_id(), TemplateId(template))];
         let name = (Key { kind: Kind::Completions, id: 1 }, Stamp { ms: 5, counter: 0 }, NodeId(1));
-        let stored = StoredRecord { name, tombstone: false, keeps: None, ended, writer_term: None };
+        let stored = StoredRecord {
+            name,
+            tombstone: false,
+            keeps: None,
+            keeps_tombstone: false,
+            ended,
+            writer_term: None,
+        };
         Observation::Written { host, records: vec![stored] }
     };
     let mut script = Script::new();
@@ -426,7 +433,14 @@ fn completed_job_slot_is_not_restarted() {
     let mut script = Script::new();
     let ended = vec![(SlotId { slot: Slot::Index(0), ..slot_id() }, TemplateId(1))];
     let name = (Key { kind: Kind::Completions, id: 1 }, Stamp { ms: 5, counter: 0 }, NodeId(1));
-    let stored = StoredRecord { name, tombstone: false, keeps: None, ended, writer_term: None };
+    let stored = StoredRecord {
+        name,
+        tombstone: false,
+        keeps: None,
+        keeps_tombstone: false,
+        ended,
+        writer_term: None,
+    };
     script.feed([Observation::Written { host: B, records: vec![stored] }]).advance(100);
     script.feed(runs(A, 1)).advance(1).feed([start(B, 2, OwnView { once: true, ..view() })]);
     assert_eq!(script.violated(), ["jobs"], "A is running it");

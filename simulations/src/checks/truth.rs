@@ -158,12 +158,14 @@ impl GroundTruth {
             }
             Observation::Written { host, records } => {
                 let disk = self.disks.entry(*host).or_default();
-                for StoredRecord { name: (key, stamp, writer), tombstone, keeps, .. } in records {
-                    disk.insert(*key, (*stamp, *writer));
-                    if *tombstone {
-                        self.tombstones.insert((*key, *stamp, *writer));
+                for stored in records {
+                    let (key, stamp, writer) = stored.name;
+                    disk.insert(key, (stamp, writer));
+                    if stored.tombstone {
+                        self.tombstones.insert(stored.name);
                     }
-                    self.lost_edits.entry(*host).or_default().extend(keeps);
+                    self.tombstones.extend(stored.keeps.filter(|_| stored.keeps_tombstone));
+                    self.lost_edits.entry(*host).or_default().extend(stored.keeps);
                 }
             }
             Observation::Rewritten { host, records } => {

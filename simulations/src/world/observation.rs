@@ -34,6 +34,8 @@ pub struct StoredRecord {
     pub tombstone: bool,
     /// For a conflict record, the losing edit that it keeps.
     pub keeps: Option<RecordName>,
+    /// Whether that losing edit is a removal. It may never have been stored under its own key.
+    pub keeps_tombstone: bool,
     /// The slots that it records as finished, for a job iteration or a one-shot service's template.
     pub ended: Vec<(SlotId, TemplateId)>,
     /// The writer term that it records: volume, node and epoch.

@@ -558,6 +558,7 @@ pub(super) fn stored(record: &Record) -> StoredRecord {
         name: record_name(record),
         tombstone: record.is_tombstone(),
         keeps,
+        keeps_tombstone: loser.is_some_and(|loser| loser.is_tombstone()),
         ended,
         writer_term: term,
     }

@@ -428,3 +428,9 @@ fn a_write_after_an_import_elsewhere_is_kept() {
 fn a_standby_of_an_unknown_term_hands_nothing_over() {
     assert_clean(2_199_109_000_801..2_199_109_000_802);
 }
+
+/// A removal loses to a concurrent edit before it is written, so only its conflict record is stored. The service stays.
+#[test]
+fn a_removal_that_lost_before_it_was_stored_forbids_nothing() {
+    assert_clean(2_199_110_000_877..2_199_110_000_878);
+}

@@ -81,6 +81,7 @@ fn node_without_token_cannot_read_or_change_state() {
             name,
             tombstone: false,
             keeps: None,
+            keeps_tombstone: false,
             ended: Vec::new(),
             writer_term: None,
         };

@@ -63,6 +63,7 @@ fn minority_stops_fenced_replicas() {
             name,
             tombstone: false,
             keeps: None,
+            keeps_tombstone: false,
             ended: Vec::new(),
             writer_term: None,
         }];

@@ -16,8 +16,14 @@ fn acked(alive: usize) -> Observation {
 
 pub(super) fn written(host: HostIx) -> Observation {
     let ended = Vec::new();
-    let stored =
-        StoredRecord { name: record(), tombstone: false, keeps: None, ended, writer_term: None };
+    let stored = StoredRecord {
+        name: record(),
+        tombstone: false,
+        keeps: None,
+        keeps_tombstone: false,
+        ended,
+        writer_term: None,
+    };
     Observation::Written { host, records: vec![stored] }
 }
 
@@ -88,6 +94,7 @@ fn removal_may_be_undone_only_by_a_kept_conflict_or_loss_of_all_its_disks() {
             name,
             tombstone,
             keeps,
+            keeps_tombstone: false,
             ended: Vec::new(),
             writer_term: None,
         }],
@@ -161,6 +168,7 @@ fn losing_edit_is_kept() {
                 name: later,
                 tombstone: false,
                 keeps,
+                keeps_tombstone: false,
                 ended: Vec::new(),
                 writer_term: None,
             }],

@@ -78,8 +78,14 @@ fn writer_term_is_on_two_disks_before_any_write() {
     let term_stored = |host| {
         let writer_term = Some(("db".to_owned(), NodeId(1), 7));
         let name = (Key { kind: Kind::Volume, id: 1 }, Stamp { ms: 1, counter: 0 }, NodeId(1));
-        let stored =
-            StoredRecord { name, tombstone: false, keeps: None, ended: Vec::new(), writer_term };
+        let stored = StoredRecord {
+            name,
+            tombstone: false,
+            keeps: None,
+            keeps_tombstone: false,
+            ended: Vec::new(),
+            writer_term,
+        };
         Observation::Written { host, records: vec![stored] }
     };
     let violated = |disks: &[HostIx], epoch, alive| {
