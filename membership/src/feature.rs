@@ -63,6 +63,8 @@ pub enum Feature {
     Users,
     /// Locking the node's key with the cluster's unlock key. Older members leave their key readable.
     Autolock,
+    /// Restricted hosts. Older members refuse their certificates, and would place a pool's services on any host.
+    Pools,
 }
 
 impl Feature {
@@ -87,7 +89,7 @@ impl Feature {
             | Self::CompactPackets
             | Self::WideIngress => 11,
             Self::AccessControl => 12,
-            Self::Users | Self::Autolock => 13,
+            Self::Users | Self::Autolock | Self::Pools => 13,
         }
     }
 }

@@ -20,6 +20,8 @@ pub struct Rings {
     /// Each ring, sorted by hash.
     rings: Vec<Vec<(u64, NodeId)>>,
     members: BTreeSet<NodeId>,
+    /// Nodes that are observed, but observe no member. They have no position on the rings.
+    passive: BTreeSet<NodeId>,
     /// The number of targets per observer, computed lazily.
     loads: OnceLock<BTreeMap<NodeId, usize>>,
 }
@@ -31,7 +33,7 @@ impl Rings {
             positions.sort_unstable();
             positions
         });
-        Self { rings: rings.collect(), members: members.clone(), loads: OnceLock::new() }
+        Self { rings: rings.collect(), members: members.clone(), ..Self::default() }
     }
 
     /// Adds one member. Much cheaper than rebuilding the rings.
@@ -48,10 +50,23 @@ impl Rings {
 
     /// Removes one member.
     pub fn remove(&mut self, id: NodeId) {
+        self.passive.remove(&id);
         if self.members.remove(&id) {
             self.loads.take();
             self.rings.iter_mut().for_each(|positions| positions.retain(|(_, m)| *m != id));
         }
+    }
+
+    /// Stops a member from observing others, while it is still observed. Returns whether that is a change.
+    pub(crate) fn set_passive(&mut self, id: NodeId) -> bool {
+        let was_active = self.members.contains(&id);
+        self.remove(id);
+        self.passive.insert(id);
+        was_active
+    }
+
+    pub(crate) fn is_passive(&self, id: NodeId) -> bool {
+        self.passive.contains(&id)
     }
 
     /// Returns true if the cluster is so small that each member observes all others.
@@ -66,7 +81,7 @@ impl Rings {
             positions.iter().copied().filter(|(_, id)| eligible(*id)).collect()
         };
         let rings = self.rings.iter().map(keep).collect();
-        Self { rings, members, loads: OnceLock::new() }
+        Self { rings, members, ..Self::default() }
     }
 
     /// Returns the members that probe `target`: exactly min([`K`], others) distinct ones, excluding `target`, which
@@ -124,8 +139,10 @@ impl Rings {
         if !self.members.contains(&me) {
             return BTreeSet::new();
         }
+        let passive =
+            self.passive.iter().copied().filter(|id| self.observers_of(*id).contains(&me));
         if self.is_all_to_all() {
-            return self.members.iter().copied().filter(|id| *id != me).collect();
+            return self.members.iter().copied().filter(|id| *id != me).chain(passive).collect();
         }
         // After n steps a single ring has yielded n distinct observers, so no observer is more than K positions after
         // its target on the ring that selected it.
@@ -136,6 +153,7 @@ impl Rings {
             candidates.extend(before.iter().rev().chain(after.iter().rev()).take(K).map(|p| p.1));
         }
         candidates.retain(|target| *target != me && self.observers_of(*target).contains(&me));
+        candidates.extend(passive);
         candidates
     }
 }

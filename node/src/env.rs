@@ -34,7 +34,9 @@ pub(crate) struct Env {
 }
 
 impl Env {
+    /// Sends a message, without the parts that must not reach or leave a restricted host.
     pub(crate) fn send(&mut self, to: NodeId, message: Message) {
-        self.out.push(Effect::Send { to, message });
+        let message = self.view.filter_sent(to, message);
+        self.out.extend(message.map(|message| Effect::Send { to, message }));
     }
 }

@@ -63,6 +63,7 @@ pub use commands::restore::restored_records;
 pub use desired::completions::recorded_completions;
 pub use io::{Effect, Input, Notice};
 pub use node::{Node, NodeInit, cohort};
+pub use records::pools::PoolCipher;
 pub use settings::{HostPool, Settings};
 pub use spec::MAX_JOB_SLOTS;
 pub use tasks::placeholders::check_templates;

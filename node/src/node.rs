@@ -35,9 +35,12 @@ use crate::io::{Effect, Input};
 use crate::network::networking::Networking;
 use crate::peers::state::Peers;
 use crate::records::Records;
+use crate::records::pools::{PoolCipher, PoolRecords};
 use crate::scale::Scaling;
 use crate::settings::Settings;
-use crate::slots::jobs::{drop_old_completions, jobs_with_pending_completions};
+use crate::slots::jobs::{
+    drop_old_completions, has_restricted_completions, jobs_with_pending_completions,
+};
 use crate::slots::misplaced::is_forbidden;
 use crate::slots::{Reconciler, Slots};
 use crate::tasks::Tasks;
@@ -71,6 +74,7 @@ pub struct Node {
     pub(crate) tasks: Tasks,
     pub(crate) peers: Peers,
     pub(crate) store: Records,
+    pool_records: PoolRecords,
     pub(crate) slots: Slots,
     pub(crate) commands: CommandState,
     pub(crate) networking: Networking,
@@ -138,6 +142,7 @@ impl Node {
         Self {
             peers: Peers::new(&env, start.incarnation, start.profile, start.wireguard, signer),
             store: Records::new(env.view.registers(), now.at),
+            pool_records: PoolRecords::default(),
             slots: Slots::default(),
             commands: CommandState::default(),
             tasks: Tasks::new(env.settings.clone(), starter),
@@ -174,6 +179,11 @@ impl Node {
             self.timers.next_tick = self.compute_next_wake();
         }
         std::mem::take(&mut self.env.out)
+    }
+
+    /// Sets the cipher for the secrets that restricted hosts receive. Call it before the first input.
+    pub fn set_pool_cipher(&mut self, cipher: Box<dyn PoolCipher>) {
+        self.pool_records.set_cipher(cipher);
     }
 
     /// Handles one input and returns the resulting effects.
@@ -309,6 +319,7 @@ impl Node {
         self.peers.supersede_impostor(&mut self.env, now);
         self.advance_writes(now);
         self.run_periodic(now);
+        self.pool_records.refresh(&mut self.env, now.wall);
         if self.peers.advance_initial_sync(self.env.me, self.env.view.members(), now.at) {
             self.on_initial_sync_done(now);
         }
@@ -362,7 +373,7 @@ impl Node {
     fn is_relevant(&self, id: ServiceId) -> bool {
         self.env.view.is_unconverged(id)
             || self.tasks.owns_any(id)
-            || self.env.view.services().get(id).is_none()
+            || self.env.view.services().get(id).is_none_or(has_restricted_completions)
     }
 
     /// Runs one reconciliation pass.
@@ -417,6 +428,7 @@ impl Node {
             self.store.restore_removals(&mut self.env, &self.peers, now);
             self.drafter().retire_predecessors(now);
             self.drafter().approve_self();
+            self.maintain_pools(now);
         }
         let every = self.env.settings.rebalance_every;
         if every > Millis::ZERO && now.at >= self.timers.rebalance {

@@ -378,7 +378,7 @@ impl Node {
         // Hide the old entry of a reinstalled host.
         let is_replaced = |old: &MemberEntry| {
             let mut others = self.env.view.members().iter().map(|(_, known)| known);
-            !old.is_member()
+            !old.belongs()
                 && !old.is_pending
                 && others
                     .any(|it| it.is_member() && it.addr() == old.addr() && it.name() == old.name())
@@ -397,6 +397,7 @@ impl Node {
             id,
             is_me: id == self.env.me,
             is_pending: known.is_pending,
+            pool: known.pool.clone(),
             state: known.state,
             reason: known.reason.clone(),
             since: known.since_wall,
@@ -409,7 +410,7 @@ impl Node {
             name: known.settings.name.clone().or(own).unwrap_or_else(|| known.name()),
             given_name: known.settings.name.clone(),
             addr: known.addr().map(|a| a.to_string()).unwrap_or_default(),
-            role: known.settings.role.clone(),
+            role: known.role().to_owned(),
             availability: known.settings.availability,
             labels: known.settings.labels.clone(),
             version: node_version(known),

@@ -63,6 +63,8 @@ pub struct Settings {
     pub leave_timeout: Millis,
     /// Set if this node has a host provisioning hook.
     pub pool: Option<HostPool>,
+    /// Set on a restricted host: the name of its pool.
+    pub restricted_to: Option<String>,
     /// This host's name servers. Automatically chosen subnets avoid them.
     pub name_servers: Vec<Ipv4Addr>,
     /// Number of finished tasks kept per slot, like Swarm's `TaskHistoryRetentionLimit`.
@@ -104,6 +106,7 @@ impl Settings {
             lease_renew_interval: Millis(750),
             leave_timeout: Millis(120_000),
             pool: None,
+            restricted_to: None,
             name_servers: Vec::new(),
             history: 5,
         }

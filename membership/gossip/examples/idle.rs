@@ -67,6 +67,7 @@ async fn run_node(token: Token, seconds: u64, listen: SocketAddr, seeds: Vec<Str
         seeds,
         profile: NetworkProfile::Lan,
         rotation: None,
+        pool: None,
     };
     let (handle, mut reports) = Gossip::start(config).await.unwrap();
     let fact = SignedFact {

@@ -7,6 +7,7 @@ use membership::detector::Timing;
 use membership::id::{CellId, Incarnation};
 
 use crate::trust::identity::NodeKey;
+use crate::trust::pool::PoolCertificate;
 use crate::trust::rotation::TokenRotation;
 use crate::trust::token::Token;
 
@@ -102,6 +103,8 @@ pub struct Config {
     pub profile: NetworkProfile,
     /// Set if the cluster token has been rotated.
     pub rotation: Option<TokenRotation>,
+    /// Set on a restricted host. `token` is then the pool's secret, and takes no part in handshakes.
+    pub pool: Option<PoolCertificate>,
 }
 
 /// The reason a node failed to start. Nothing is left running.

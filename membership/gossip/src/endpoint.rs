@@ -30,8 +30,9 @@ use crate::peers::sessions::{self, Sessions};
 use crate::peers::tunnel::{self, Tunnels};
 use crate::peers::{admission, dial, keep_alive};
 use crate::trust::identity::NodeKey;
+use crate::trust::pool::PoolGate;
 use crate::trust::signature::KeySigner;
-use crate::trust::tls::{self, Purpose, TlsConfigs};
+use crate::trust::tls::{self, Certificates, Purpose, TlsConfigs};
 
 /// Maximum concurrent incoming handshakes. Further attempts are ignored, and the client retransmits.
 const MAX_HANDSHAKES: usize = 128;
@@ -57,8 +58,13 @@ impl Gossip {
             check_seed(seed)?;
         }
         let key = config.key;
-        let tls_configs =
-            tls::build_configs(&key, &config.token).map_err(|reason| StartError::Key { reason })?;
+        let certificates = match &config.pool {
+            Some(pool) => Ok(pool.certificates.clone()),
+            None => Certificates::issue(&config.token, key.public_key(), false)
+                .map_err(|it| it.to_string()),
+        };
+        let tls_configs = certificates.and_then(|own| tls::build_configs(&key, &own));
+        let tls_configs = tls_configs.map_err(|reason| StartError::Key { reason })?;
         let tunnels =
             Tunnels::new(quinn::ClientConfig::new(tls_configs.tunnel.clone()), config.profile);
         let blob_connections = BlobConnections::new(
@@ -79,7 +85,7 @@ impl Gossip {
         let signer = Arc::new(KeySigner::new(key.clone()));
         let net = Arc::new(Net {
             me: key.id(),
-            cluster: config.token.cluster(),
+            cluster: config.pool.as_ref().map_or_else(|| config.token.cluster(), |it| it.cluster),
             cell: config.cell,
             instance: rand::random(),
             incarnation: AtomicU64::new(config.incarnation.0),
@@ -110,6 +116,7 @@ impl Gossip {
             runtime: tokio::runtime::Handle::current(),
         });
         net.tickets.set_rotation(config.rotation.as_ref().map(|entry| entry.secret.clone()));
+        locked(&net.peers).pools = PoolGate::new(config.pool.map(|certificate| certificate.issuer));
         // There are no connections to close yet.
         let _ = locked(&net.peers).set_rotation(config.rotation);
         let facts = FactGossipConfig {
@@ -256,7 +263,11 @@ async fn admit(net: &Arc<Net>, incoming: Incoming) -> Result<(), quinn::Connecti
         incoming.accept()
     };
     let quic = connecting?.await?;
-    match tls::purpose_of(&quic) {
+    let purpose = tls::purpose_of(&quic);
+    if !admission::check_certificate(net, &quic, purpose) {
+        return Ok(());
+    }
+    match purpose {
         Purpose::Members => admission::run_acceptor(net, quic).await,
         Purpose::Packets => {
             // Spawn, so that the connection is not subject to the handshake timeout.

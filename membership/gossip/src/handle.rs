@@ -26,6 +26,7 @@ use crate::peers::port_check;
 use crate::peers::sessions::{self, Session};
 use crate::peers::tunnel::Tunnel;
 use crate::stats::{ConnectionStats, Stats};
+use crate::trust::pool::Enrolment;
 use crate::trust::rotation::TokenRotation;
 use crate::trust::signature::Signer;
 use crate::trust::ticket::{Ticket, TicketError};
@@ -260,12 +261,25 @@ impl GossipHandle {
         self.net().sessions.listen()
     }
 
-    /// Issues a single-use join token that is valid at this member.
+    /// Issues a single-use join token that is valid at this member. With `pool`, it admits a restricted host.
     ///
     /// # Errors
     /// Fails if the system random number generator fails.
-    pub fn issue_ticket(&self) -> Result<Ticket, TicketError> {
-        self.net().tickets.issue()
+    pub fn issue_ticket(&self, pool: Option<String>) -> Result<Ticket, TicketError> {
+        self.net().tickets.issue(pool)
+    }
+
+    /// The hosts that present a pool's ticket. A second call replaces the first one's receiver.
+    pub fn enrolments(&self) -> mpsc::Receiver<Enrolment> {
+        let (sender, receiver) = mpsc::channel(1);
+        *locked(&self.net().tickets.enrolments) = Some((self.net().me, sender));
+        receiver
+    }
+
+    /// Sets the restricted hosts and, for a restricted host, the members that it trusts. Call it before
+    /// [`Self::set_peers`].
+    pub fn set_pools(&self, restricted: BTreeSet<NodeId>, members: BTreeSet<NodeId>) {
+        locked(&self.net().peers).pools.set(restricted, members);
     }
 
     pub fn stats(&self) -> Stats {

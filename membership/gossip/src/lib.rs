@@ -37,6 +37,7 @@ pub use peers::sessions::Session;
 pub use peers::tunnel::Tunnel;
 pub use stats::{ConnectionStats, Stats, Traffic};
 pub use trust::identity::{KeyError, NodeKey, node_id_of};
+pub use trust::pool::{Enrolment, PoolCertificate, PoolGate};
 pub use trust::rotation::{RotationSecret, TokenRotation};
 pub use trust::signature::{KeySigner, Signer, Unsigned};
 pub use trust::ticket::{Ticket, TicketError};

@@ -126,6 +126,17 @@ impl ReportAggregator {
         self.is_stale = true;
     }
 
+    /// Marks members that are observed, but are never observers or helpers. Call it after [`Self::set_members`], and pass
+    /// no reports of theirs to [`Self::on_report`].
+    pub fn set_passive(&mut self, passive: impl IntoIterator<Item = NodeId>) {
+        for id in passive.into_iter().filter(|id| self.members.contains_key(id)) {
+            if self.rings.set_passive(id) {
+                self.membership_version += 1;
+                self.is_stale = true;
+            }
+        }
+    }
+
     /// Retains the observers of members that are down across a membership change. Observers that are newly assigned
     /// or have just restarted have not probed yet. Their lack of accusations would clear those members for a few
     /// seconds, and a minority would take itself for a majority.
@@ -289,6 +300,7 @@ impl ReportAggregator {
             self.version += 1;
             let up = |verdict: &Verdict| matches!(verdict, Verdict::Up | Verdict::Unstable { .. });
             self.up = verdicts.iter().filter(|(_, v)| up(v)).map(|(id, _)| *id).collect();
+            self.up.retain(|id| !self.rings.is_passive(*id));
             self.verdicts = verdicts;
         }
     }

@@ -185,6 +185,13 @@ impl Registers {
         Merge { changed, conflict }
     }
 
+    /// Drops a record without a tombstone, so a peer can send it again. For a copy of a subset of the records.
+    pub fn remove(&mut self, key: &Key) -> Option<Record> {
+        self.expired.remove(key);
+        self.buckets.remove(key);
+        self.entries.remove(key).map(|entry| entry.record)
+    }
+
     fn put(&mut self, entry: StoredRecord) {
         let key = entry.record.key;
         if self.is_expired(&entry.record) {

@@ -87,13 +87,7 @@ impl Registers {
             })
             .copied()
             .collect();
-        let mut collected = Vec::with_capacity(collectable.len());
-        for key in collectable {
-            self.expired.remove(&key);
-            self.buckets.remove(&key);
-            collected.extend(self.entries.remove(&key).map(|entry| entry.record));
-        }
-        collected
+        collectable.iter().filter_map(|key| self.remove(key)).collect()
     }
 }
 

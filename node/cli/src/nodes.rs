@@ -188,9 +188,12 @@ pub(crate) fn table(members: &[Member], hidden: &[&str]) -> Outcome {
         "FREE",
         "ADDRESS",
         "ZONE",
+        "POOL",
         "ENGINE",
         "REASON",
     ];
+    let has_pools = members.iter().any(|member| member.pool.is_some());
+    let hidden: Vec<&str> = hidden.iter().copied().chain((!has_pools).then_some("POOL")).collect();
     let shown = |row: Vec<String>| -> Vec<String> {
         let cells = row.into_iter().zip(headers).filter(|(_, header)| !hidden.contains(header));
         cells.map(|(cell, _)| cell).collect()
@@ -241,6 +244,7 @@ fn row(member: &Member) -> Vec<String> {
         free.unwrap_or_default(),
         member.addr.clone(),
         member.zone.clone().unwrap_or_default(),
+        member.pool.clone().unwrap_or_default(),
         engine.unwrap_or_default(),
         reasons.into_iter().flatten().collect::<Vec<_>>().join("; "),
     ]

@@ -14,6 +14,9 @@ pub(crate) struct TokenFlags {
     /// Print a single-use join token instead, valid for one host and 15 minutes
     #[arg(long, alias = "ticket")]
     single_use: bool,
+    /// Print a single-use join token for a restricted host, which runs only the services labelled shoal.pool=NAME
+    #[arg(long, value_name = "NAME", value_parser = pool_name, conflicts_with = "action")]
+    pool: Option<String>,
     /// Generate a new join token first; the old token stops working, and existing members are unaffected
     #[arg(value_enum, value_name = "ACTION", conflicts_with = "single_use")]
     action: Option<TokenAction>,
@@ -26,8 +29,14 @@ enum TokenAction {
     Rotate,
 }
 
+fn pool_name(text: &str) -> Result<String, String> {
+    node::spec::pool::check_name(text).map(|()| text.to_owned())
+}
+
 pub(crate) async fn run(client: &Client, flags: &TokenFlags) -> Outcome {
-    let response = if flags.single_use {
+    let response = if let Some(pool) = &flags.pool {
+        client.post(&format!("/shoal/v1/token/pool/{pool}"), &json!({})).await?
+    } else if flags.single_use {
         client.post("/shoal/v1/ticket", &json!({})).await?
     } else if flags.action == Some(TokenAction::Rotate) {
         client.post("/shoal/v1/token/rotate", &json!({})).await?

@@ -70,6 +70,21 @@ impl Vault {
         self.encrypt_with(name, plain, nonce)
     }
 
+    /// Encrypts a secret with another vault's key. The nonce is kept, so the result is the same on every node.
+    ///
+    /// # Errors
+    /// See [`Self::decrypt`].
+    pub(crate) fn reencrypt(
+        &self,
+        to: &Self,
+        name: &str,
+        encrypted: &RedactedBytes,
+    ) -> Result<RedactedBytes, VaultError> {
+        let plain = self.decrypt(name, encrypted)?;
+        let nonce = encrypted.bytes().get(1..).and_then(<[u8]>::first_chunk);
+        to.encrypt_with(name, &plain, *nonce.ok_or_else(|| VaultError::Decrypt(name.to_owned()))?)
+    }
+
     fn encrypt_with(
         &self,
         name: &str,

@@ -17,6 +17,7 @@ pub enum AllowanceKind {
     Volume,
     Middleware,
     Image,
+    Pool,
     Bind,
     Capability,
     Sysctl,
@@ -29,7 +30,7 @@ pub enum AllowanceKind {
 }
 
 /// Each kind with its name, and an example of its value if it takes one.
-const KINDS: [(AllowanceKind, &str, &str); 17] = [
+const KINDS: [(AllowanceKind, &str, &str); 18] = [
     (AllowanceKind::Domain, "domain", "*.shop.example"),
     (AllowanceKind::Ports, "ports", "8000-8099"),
     (AllowanceKind::Network, "network", "proxy"),
@@ -38,6 +39,7 @@ const KINDS: [(AllowanceKind, &str, &str); 17] = [
     (AllowanceKind::Volume, "volume", "media"),
     (AllowanceKind::Middleware, "middleware", "sso"),
     (AllowanceKind::Image, "image", "base/python"),
+    (AllowanceKind::Pool, "pool", "edge"),
     (AllowanceKind::Bind, "bind", "/srv/shop"),
     (AllowanceKind::Capability, "cap", "NET_ADMIN"),
     (AllowanceKind::Sysctl, "sysctl", "net.core.somaxconn"),

@@ -87,6 +87,9 @@ impl<'a> Checker<'a> {
         }
         self.stack_label(spec.label(STACK_LABEL));
         routing::check(&mut self, &spec.labels);
+        if let Some(pool) = spec.pool() {
+            self.need("a pool of restricted hosts", AllowanceKind::Pool, pool);
+        }
         self.container(container);
         self.log_driver(&task.log_driver);
         container.mounts.iter().for_each(|mount| self.mount(mount));

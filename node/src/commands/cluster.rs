@@ -41,7 +41,7 @@ impl Drafter<'_> {
         spec: &Value,
         now: Now,
     ) -> Outcome {
-        let Some(known) = self.env.view.members().get(id).filter(|k| k.is_member()) else {
+        let Some(known) = self.env.view.members().get(id).filter(|k| k.belongs()) else {
             return Err(refused(CommandErrorKind::NotFound, format!("node {id} not found")));
         };
         if version != crate::view::members::node_version(known) {
@@ -71,7 +71,9 @@ impl Drafter<'_> {
         }
         let (alive, all) = self.env.view.members().quorum();
         let remaining = all.saturating_sub(usize::from(known.is_member()));
-        let alive = alive.saturating_sub(usize::from(is_running && known.profile.is_some()));
+        let alive = alive.saturating_sub(usize::from(
+            is_running && known.profile.is_some() && known.pool.is_none(),
+        ));
         let warnings = Vec::from_iter(self.env.view.quorum_warning((alive, remaining)));
         let record = self.store.write_admission(self.env, self.peers, id, Admission::Removed, now);
         Ok((record.into_iter().collect(), Reply::Done { warnings }))

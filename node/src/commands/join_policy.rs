@@ -63,9 +63,10 @@ impl Drafter<'_> {
         let view = &self.env.view;
         require_feature(view, Feature::TokenRotation, "token rotation")?;
         let staying =
-            || view.members().iter().filter(|(id, it)| it.is_member() && Some(*id) != revokes);
+            || view.members().iter().filter(|(id, it)| it.belongs() && Some(*id) != revokes);
         let older = staying().filter(|(_, member)| {
-            member.profile.as_ref().is_some_and(|it| !it.supports(Feature::AccessControl))
+            let profile = member.profile.as_ref().filter(|_| member.pool.is_none());
+            profile.is_some_and(|it| !it.supports(Feature::AccessControl))
         });
         let older: Vec<String> = older.map(|(_, member)| member.name()).collect();
         let members = staying().map(|(id, _)| id).chain([self.env.me]);

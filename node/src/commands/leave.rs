@@ -86,8 +86,10 @@ impl Executor<'_> {
     }
 
     fn record_departure(&mut self, now: Now) {
-        if let Some(record) =
-            self.store.write_admission(self.env, self.peers, self.env.me, Admission::Left, now)
+        // A restricted host is shown as down until an operator removes it.
+        if self.env.view.own_pool().is_none()
+            && let Some(record) =
+                self.store.write_admission(self.env, self.peers, self.env.me, Admission::Left, now)
         {
             self.store.push(Batch { records: vec![record], origin: Origin::Own });
         }
@@ -147,7 +149,7 @@ pub(crate) fn check_can_switch_cluster(
     store: &Records,
 ) -> Result<(), CommandError> {
     let refuse = |kind, text: &str| Err(CommandError::new(kind, text));
-    if env.view.members().iter().any(|(id, known)| id != env.me && known.is_member()) {
+    if env.view.members().iter().any(|(id, known)| id != env.me && known.belongs()) {
         let text = "this node is in a cluster with other nodes: leave it first, with docker swarm leave --force";
         return refuse(CommandErrorKind::Conflict, text);
     }

@@ -12,6 +12,7 @@ pub(crate) mod leave;
 mod maintenance;
 pub(crate) mod namespaces;
 mod networks;
+mod pools;
 mod ranges;
 mod reinstalled;
 mod rerun;
@@ -41,6 +42,7 @@ use crate::io::{CommandId, Effect, JoinPolicy};
 use crate::network::networking::Networking;
 use crate::peers::state::Peers;
 use crate::records::Records;
+use crate::records::pools::require_member;
 use crate::records::queue::{Batch, Origin};
 use crate::spec::files::AssetKind;
 use crate::tasks::Tasks;
@@ -114,6 +116,16 @@ impl Executor<'_> {
     }
 
     fn execute(&mut self, id: CommandId, command: Command, now: Now) {
+        let is_local = matches!(
+            command,
+            Command::Leave
+                | Command::PrepareShutdown
+                | Command::PrepareRestart
+                | Command::AttachStandalone { .. }
+        );
+        if let (false, Err(error)) = (is_local, require_member(&self.env.view)) {
+            return self.env.out.push(Effect::Reply { id, result: Err(error) });
+        }
         if command == Command::Leave {
             self.begin_leave(id, now);
             return;
@@ -194,6 +206,9 @@ impl Executor<'_> {
                 self.drafter().revoke_node(id, force, &secret, now)
             }
             Command::ApproveNode { id } => self.drafter().approve_node(id),
+            Command::AdmitRestricted { id, name, addr, pool } => {
+                self.drafter().admit_restricted(id, name, addr, pool, now)
+            }
             Command::ProvisionerResult(called) => {
                 self.provisioning.on_hook_result(self.env, self.peers, self.store, called, now)
             }
@@ -267,6 +282,7 @@ fn affected_keys(command: &Command) -> Vec<Key> {
         | Command::ChangeToken { .. }
         | Command::RevokeNode { .. }
         | Command::ApproveNode { .. }
+        | Command::AdmitRestricted { .. }
         | Command::CreateAsset { .. }
         | Command::Leave
         | Command::PrepareShutdown

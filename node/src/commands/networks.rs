@@ -137,7 +137,7 @@ impl Drafter<'_> {
 
 /// Returns the known IP addresses of the members.
 pub(super) fn member_ips(view: &View) -> impl Iterator<Item = IpAddr> {
-    let members = view.members().iter().filter(|(_, known)| known.is_member());
+    let members = view.members().iter().filter(|(_, known)| known.belongs());
     members.filter_map(|(_, known)| Some(known.addr()?.ip()))
 }
 

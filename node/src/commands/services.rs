@@ -13,6 +13,7 @@ use crate::commands::drafter::Drafter;
 use crate::commands::groups::accept_volumes;
 use crate::commands::namespaces::{ObjectKind, enforce_policy};
 use crate::commands::networks::allocate_endpoint;
+use crate::commands::pools::accept_pool;
 use crate::desired::rollout::{NoopUpdate, Rollout};
 use crate::desired::services::{BODY_VERSION, JobBody, ScaleBody, Service, ServiceBody};
 use crate::io::command::{CommandError, CommandErrorKind, Outcome, Reply, done, refused};
@@ -46,6 +47,7 @@ impl Drafter<'_> {
         let id = ServiceId(self.env.rng.random());
         let chosen = allocate_endpoint(self.env, id, &mut parsed, &EndpointAllocation::default())?;
         let mut warnings = route_warnings(&self.env.view, id, &parsed);
+        warnings.extend(accept_pool(&self.env.view, None, &parsed)?);
         let volumes = accept_volumes(&self.env.view, id, &parsed, &spec)?;
         warnings.extend(volumes.warnings);
         warnings.extend(
@@ -115,6 +117,7 @@ impl Drafter<'_> {
             old,
             &parsed,
         ));
+        warnings.extend(accept_pool(&self.env.view, Some(service), &parsed)?);
         let volumes = accept_volumes(&self.env.view, service.id, &parsed, &spec)?;
         warnings.extend(volumes.warnings);
         let mut records = Vec::new();
@@ -216,6 +219,7 @@ impl Drafter<'_> {
         let mut parsed = parse_spec(&self.env.view, &previous.parse())?;
         self.env.view.assets().check(&parsed)?;
         let chosen = allocate_endpoint(self.env, service.id, &mut parsed, &service.body.chosen)?;
+        accept_pool(&self.env.view, Some(service), &parsed)?;
         keep_count(&mut parsed, service.spec.as_ref().ok());
         let body = ServiceBody {
             v: BODY_VERSION,

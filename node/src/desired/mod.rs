@@ -12,6 +12,7 @@ pub mod networks;
 pub mod pools;
 pub(crate) mod rollout;
 pub(crate) mod service_index;
+mod service_records;
 pub(crate) mod services;
 pub mod subnet;
 pub(crate) mod trust;

@@ -10,11 +10,9 @@ use std::sync::Arc;
 
 use membership::clock::Stamp;
 use membership::id::ServiceId;
-use membership::record::{AUTOMATIC, Key, Kind, Record};
+use membership::record::{Key, Kind, Record};
 use membership::registers::Registers;
 use membership::time::Wall;
-use serde::{Deserialize, Serialize};
-use serde_json::Value;
 
 use crate::access::namespace::{Namespace, Namespaces};
 use crate::desired::completions::FinishedSlots;
@@ -22,91 +20,15 @@ use crate::desired::groups::{self, GroupMembership, ReplicationGroup};
 use crate::desired::job::Job;
 use crate::desired::rollout::{NoopUpdate, Rollout};
 use crate::desired::service_index::ServiceIndex;
+pub(crate) use crate::desired::service_records::{
+    BODY_VERSION, JobBody, ScaleBody, ServiceBody, without_secrets,
+};
 use crate::desired::volumes;
 use crate::desired::writer_terms::WriterTerm;
-use crate::slot::{Slot, SlotGaps, SlotId};
+use crate::slot::{Slot, SlotId};
 use crate::spec::json::{JsonText, LazySpec};
-use crate::spec::networks::EndpointAllocation;
-use crate::spec::registry_auth::RegistryAuth;
 use crate::spec::schema::{SubmittedSpec, TaskTemplate};
-use crate::spec::{PARTITION_LABEL, Partition, ServiceSpec, with_replicas};
-
-/// The body of a `Kind::Service` record. JSON, so that older nodes preserve unknown fields.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct ServiceBody {
-    pub v: u16,
-    /// Creation time, which decides name conflicts. Preserved across edits.
-    pub created_ms: u64,
-    pub created_counter: u16,
-    pub spec: JsonText,
-    #[serde(default)]
-    pub previous: Option<JsonText>,
-    /// Never shown to clients, not even in a conflict.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub registry_auth: Option<RegistryAuth>,
-    /// The credentials that belong to `previous`.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub previous_registry_auth: Option<RegistryAuth>,
-    /// The virtual IPs and ports allocated to the service.
-    #[serde(default, skip_serializing_if = "EndpointAllocation::is_empty")]
-    pub chosen: EndpointAllocation,
-    /// For a job: the iteration that this spec belongs to.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub job: Option<JobBody>,
-    /// The partition policy, if it was chosen automatically rather than by a label.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub partition: Option<String>,
-}
-
-/// Identifies an iteration of a job.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct JobBody {
-    /// Docker's `JobIteration`: starts at 0 and increases with every spec change.
-    pub iteration: u64,
-    /// When the iteration was requested, by the clock of the node that received the command.
-    pub executed_ms: u64,
-}
-
-/// Removes the registry credentials from a stored body, so that it can be shown.
-pub(crate) fn without_secrets(mut body: Value) -> Value {
-    if let Some(fields) = body.as_object_mut() {
-        fields.remove("registry_auth");
-        fields.remove("previous_registry_auth");
-    }
-    body
-}
-
-/// The body version that this node writes. It reads all versions up to this one, and preserves newer bodies while
-/// ignoring their unknown fields.
-pub(crate) const BODY_VERSION: u16 = 1;
-
-/// The body of a `Kind::Scale` record.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct ScaleBody {
-    pub v: u16,
-    pub replicas: u32,
-    /// The autoscaler's reason for this count. `None` if an operator set it.
-    #[serde(rename = "why", default, skip_serializing_if = "Option::is_none")]
-    pub reason: Option<String>,
-    #[serde(default, skip_serializing_if = "SlotGaps::is_empty")]
-    pub gaps: SlotGaps,
-}
-
-impl ScaleBody {
-    /// Returns the body for a count set by an operator. `old` is the service's current spec, if it has one.
-    pub(crate) fn manual(replicas: u32, old: Option<&ServiceSpec>) -> Self {
-        let gaps = old.map(|old| old.gaps.resized(old.replicas, replicas)).unwrap_or_default();
-        Self { v: BODY_VERSION, replicas, reason: None, gaps }
-    }
-
-    /// Encodes a count chosen by the autoscaler. If it loses against a concurrent write, no conflict is recorded.
-    pub(crate) fn automatic(replicas: u32, gaps: SlotGaps, reason: String) -> Vec<u8> {
-        let body = Self { v: BODY_VERSION, replicas, reason: Some(reason), gaps };
-        let mut bytes = serde_json::to_vec(&body).unwrap_or_default();
-        bytes.push(AUTOMATIC);
-        bytes
-    }
-}
+use crate::spec::{PARTITION_LABEL, Partition, ServiceSpec, pool, with_replicas};
 
 /// One service, ready to be planned.
 #[derive(Clone, Debug)]
@@ -192,6 +114,11 @@ impl Service {
         &self.submitted.name
     }
 
+    /// The pool of restricted hosts that runs it, if any. It never changes.
+    pub(crate) fn pool(&self) -> Option<&str> {
+        self.submitted.pool()
+    }
+
     /// Returns the spec before the last update. As in Swarm, this is the current spec if that update changed nothing.
     pub(crate) fn previous(&self) -> Option<LazySpec> {
         let is_noop = self.noop_update == Some(self.stamp);
@@ -239,10 +166,19 @@ impl Service {
         self
     }
 
-    /// Keeps the spec as declared, if replication groups may change it.
+    /// Keeps a service without a pool off the restricted hosts, if there are any.
+    fn with_pools(mut self, has_pools: bool) -> Self {
+        if let (true, None, Ok(spec)) = (has_pools, self.submitted.pool(), &mut self.spec) {
+            spec.constraints.extend(pool::constraint(None));
+        }
+        self
+    }
+
+    /// Keeps the spec as declared, if replication groups may change it. The services of a pool join no group.
     fn with_declared(mut self) -> Self {
-        let mounts =
-            |spec: &&ServiceSpec| !spec.local_volumes.is_empty() || spec.replication.is_some();
+        let mounts = |spec: &&ServiceSpec| {
+            self.pool().is_none() && (!spec.local_volumes.is_empty() || spec.replication.is_some())
+        };
         self.declared = self.spec.as_ref().ok().filter(mounts).cloned().map(Arc::new);
         self
     }
@@ -339,6 +275,7 @@ pub(crate) struct Services {
     all: BTreeMap<ServiceId, Arc<Service>>,
     index: ServiceIndex,
     namespaces: Namespaces,
+    has_pools: bool,
 }
 
 impl Services {
@@ -383,6 +320,11 @@ impl Services {
         self.iter().filter(differs).map(|service| service.id).collect()
     }
 
+    /// Notes that the cluster has restricted hosts. Returns the services that must be read again.
+    pub(crate) fn set_has_pools(&mut self) -> Vec<ServiceId> {
+        if std::mem::replace(&mut self.has_pools, true) { Vec::new() } else { self.ids().collect() }
+    }
+
     fn load(&mut self, id: ServiceId, registers: &Registers) {
         let record = registers.get(&Key { kind: Kind::Service, id: id.0 });
         let Some(body) = record.and_then(|r| r.body.as_deref()) else { return };
@@ -392,7 +334,8 @@ impl Services {
         let rollout = registers.get(&Key { kind: Kind::Rollout, id: id.0 });
         if let Some(service) = read_service(id, record, body, scale, rollout) {
             let service = service.with_volumes(registers).with_completions(registers);
-            self.insert(service.with_namespace(&self.namespaces).with_declared());
+            let service = service.with_namespace(&self.namespaces).with_pools(self.has_pools);
+            self.insert(service.with_declared());
         }
     }
 

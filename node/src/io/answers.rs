@@ -127,6 +127,8 @@ pub struct MemberInfo {
     pub is_me: bool,
     /// It awaits an operator's approval. Its state is `Left` until then.
     pub is_pending: bool,
+    /// Set for a restricted host.
+    pub pool: Option<String>,
     pub state: MemberState,
     pub reason: String,
     pub since: Wall,

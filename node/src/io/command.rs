@@ -3,6 +3,8 @@
 //! Any node accepts any command. A change is acknowledged once it is on the disks of two nodes, or of one if only one
 //! is alive.
 
+use std::net::SocketAddr;
+
 use membership::id::{AssetId, NetworkId, NodeId, ServiceId};
 use membership::time::Wall;
 use serde_json::Value;
@@ -54,6 +56,13 @@ pub enum Command {
         id: NodeId,
         force: bool,
         secret: RedactedBytes,
+    },
+    /// Admit a host that has redeemed a pool's ticket.
+    AdmitRestricted {
+        id: NodeId,
+        name: String,
+        addr: SocketAddr,
+        pool: String,
     },
     /// Admit a node that joined with a token that had already been replaced.
     ApproveNode {

@@ -129,6 +129,8 @@ pub enum Effect {
     Refuse(Vec<NodeId>),
     /// The join token was rotated: accept only members and nodes that have the new token.
     JoinPolicy(Option<JoinPolicy>),
+    /// The cluster has restricted hosts. Precedes the [`Effect::Peers`] that lists a new one.
+    Pools(PoolPolicy),
     Runtime {
         id: ActionId,
         action: RuntimeAction,
@@ -174,6 +176,15 @@ pub struct JoinPolicy {
     /// Earlier tokens, newest first, with which this node proves itself to a member that has missed a rotation.
     pub earlier: Vec<RedactedBytes>,
     /// The nodes that need no token.
+    pub members: BTreeSet<NodeId>,
+}
+
+/// The peers that the handshake must tell apart in a cluster with restricted hosts.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct PoolPolicy {
+    /// The only nodes that may present a pool's certificate. They may present no other.
+    pub restricted: BTreeSet<NodeId>,
+    /// The only members that a restricted host trusts.
     pub members: BTreeSet<NodeId>,
 }
 

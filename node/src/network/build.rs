@@ -101,7 +101,7 @@ fn config_for_peers(env: &Env, id: NetworkId) -> BTreeMap<NodeId, Peer> {
     blocks_by_node
         .filter(|(node, _)| **node != env.me)
         .filter_map(|(node, blocks)| {
-            let member = env.view.members().get(*node).filter(|member| member.is_member())?;
+            let member = env.view.members().get(*node).filter(|member| member.belongs())?;
             let address: IpAddr = member.addr()?.ip();
             let first = blocks.first().filter(|block| block.since.is_some());
             let gateway = first.and_then(|block| network.layout.gateway(block.index));
@@ -214,7 +214,7 @@ fn hostname_of(env: &Env, service: &Service, endpoint: &Endpoint, node: NodeId) 
 pub(crate) fn may_serve(env: &Env, node: NodeId) -> bool {
     node == env.me
         || env.view.members().get(node).is_some_and(|member| {
-            member.is_member() && !matches!(member.state, MemberState::Down | MemberState::Left)
+            member.belongs() && !matches!(member.state, MemberState::Down | MemberState::Left)
         })
 }
 

@@ -504,7 +504,9 @@ fn choose_block(env: &Env, network: &Network, own: &[OwnBlock]) -> Option<u32> {
         .view
         .members()
         .iter()
-        .filter(|(id, known)| known.is_member() || *id == env.me)
+        .filter(|(id, known)| {
+            known.belongs() && known.pool.as_deref() == env.view.own_pool() || *id == env.me
+        })
         .map(|(id, _)| id)
         .collect();
     let others = blocks_of_others(env, network.id);
@@ -515,7 +517,7 @@ fn blocks_of_others(env: &Env, network: NetworkId) -> Vec<PeerBlocks<'_>> {
     let blocks_by_node = env.view.blocks().get(&network).into_iter().flatten();
     blocks_by_node
         .filter(|(node, _)| **node != env.me)
-        .filter(|(node, _)| env.view.members().get(**node).is_some_and(|k| k.is_member()))
+        .filter(|(node, _)| env.view.members().get(**node).is_some_and(|k| k.belongs()))
         .map(|(node, blocks)| PeerBlocks {
             node: *node,
             blocks,

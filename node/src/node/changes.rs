@@ -12,6 +12,7 @@ use crate::io::command::Reply;
 use crate::io::{AssetChange, Effect, NetworkChange, NodeChange, Notice, PersistId, ServiceChange};
 use crate::node::Node;
 use crate::records::queue::{Batch, Unconfirmed, Write};
+use crate::slots::jobs::has_restricted_completions;
 use crate::spec::files::AssetKind;
 use crate::view::members::NodeSettings;
 use crate::view::removals;
@@ -63,7 +64,8 @@ impl Node {
         for record in &batch.records {
             let merge = self.env.view.merge(record.clone());
             // The conflict record is already on disk: it was written together with the record that caused it.
-            if let Some(conflict) = merge.conflict {
+            // A restricted host has only some of a record's ancestors, so its conflicts are spurious.
+            if let Some(conflict) = merge.conflict.filter(|_| self.env.view.own_pool().is_none()) {
                 self.report_conflict(&conflict);
                 changed.push(conflict.key);
                 conflicts.push(conflict);
@@ -116,8 +118,29 @@ impl Node {
         }
     }
 
+    /// The periodic work for restricted hosts, on a member or on such a host.
+    pub(super) fn maintain_pools(&mut self, now: Now) {
+        if !self.env.view.has_pools() {
+            return;
+        }
+        // Tombstones expire without a change of the records.
+        self.pool_records.mark_stale();
+        // The coordinator may have changed.
+        let jobs = self.env.view.services().iter().filter(|it| has_restricted_completions(it));
+        self.env.agenda.mark_dirty(jobs.map(|service| service.id));
+        if self.store.busy() || self.peers.in_initial_sync() {
+            return;
+        }
+        let dropped = self.env.view.drop_unneeded_records();
+        if !dropped.is_empty() {
+            self.records_changed(&Vec::from_iter(dropped.iter().map(|record| record.key)), now);
+            self.env.out.push(Effect::Forget(dropped));
+        }
+    }
+
     /// Updates all state derived from the changed records. This is the only place that dispatches changes by record kind.
     fn records_changed(&mut self, keys: &[Key], now: Now) {
+        self.pool_records.mark_stale();
         let mut services: BTreeMap<ServiceId, Kind> = BTreeMap::new();
         let mut note_service = |key: &Key| {
             let kind = services.entry(ServiceId(key.id)).or_insert(key.kind);

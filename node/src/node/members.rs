@@ -40,7 +40,7 @@ impl Node {
     /// Applies changes of member states.
     pub(super) fn apply_member_verdicts(&mut self, now: Now) {
         let Some(changes) = self.env.view.update_member_states(now) else { return };
-        if !changes.is_empty() {
+        if changes.iter().any(|change| !self.env.view.is_foreign(change.id)) {
             self.issuing.note_change();
             self.store.start_catch_up(&mut self.env, &self.peers, now);
         }
@@ -93,7 +93,7 @@ impl Node {
     }
 
     pub(super) fn on_connected(&mut self, peer: NodeId, addr: SocketAddr, now: Now) {
-        self.peers.set_connected(peer, true);
+        self.peers.set_connected(peer, self.env.view.pool_of(peer).is_none());
         self.refused_by.remove(&peer);
         if self.env.view.set_peer_addr(peer, addr, now) {
             self.members_changed(now);
@@ -105,6 +105,9 @@ impl Node {
     /// and start all their replicas.
     pub(super) fn on_removed(&mut self, by: NodeId, now: Now) {
         self.peers.set_connected(by, false);
+        if self.env.view.pool_of(by).is_some() {
+            return;
+        }
         let members = self.env.view.members();
         let is_first = self.refused_by.insert(by);
         // A partitioned host may have removed all the others. Its verdict must not stop the rest of the cluster.

@@ -9,7 +9,12 @@ use crate::node::Node;
 impl Node {
     /// Handles a peer message. Returns whether it may need work beyond the immediate reply.
     pub(super) fn on_message(&mut self, from: NodeId, message: Message, now: Now) -> bool {
+        let Some(message) = self.env.view.filter_received(from, message) else { return false };
         match message {
+            Message::Sync(step) if self.env.view.pool_of(from).is_some() => {
+                self.pool_records.answer(&mut self.env, from, &step, now.wall);
+                return false;
+            }
             Message::Records { records, confirm } => {
                 self.store.on_records(&mut self.env, &self.peers, from, records, confirm, now)
             }

@@ -10,6 +10,7 @@ mod impostor;
 mod initial_sync;
 mod probing;
 mod publish;
+mod restricted;
 pub(crate) mod state;
 mod watching;
 
@@ -30,6 +31,7 @@ use crate::env::Env;
 use crate::io::{Effect, Notice};
 use crate::peers::clocks::send_time;
 use crate::peers::probing::probe_action;
+use crate::peers::restricted::{push_across_pools, request_missed_facts};
 use crate::peers::state::Peers;
 use crate::view::View;
 use crate::view::facts::checksums;
@@ -63,29 +65,45 @@ impl Peers {
     /// Requests the facts that a peer has and this node lacks. In a larger cluster only a node in its initial sync does
     /// so. Other nodes catch up by gossip, which starts with each connection.
     pub(crate) fn request_facts(&mut self, env: &mut Env, peer: NodeId, connection: Connection) {
-        if forwards_updates(&env.view) && !self.initial_sync.try_request(INITIAL_SYNC_PEERS) {
+        let is_gossiped = env.view.own_pool().is_none() && env.view.pool_of(peer).is_none();
+        if is_gossiped
+            && forwards_updates(&env.view)
+            && !self.initial_sync.try_request(INITIAL_SYNC_PEERS)
+        {
             return;
         }
         let is_known = connection == Connection::Established;
         let request = if is_known && supports(&env.view, peer, Feature::IncrementalSync) {
-            Message::Resync(checksums(self.known_facts(&env.view)).into_iter().collect())
+            Message::Resync(
+                checksums(self.facts_shared_with(&env.view, peer)).into_iter().collect(),
+            )
         } else {
             Message::Hello { want_facts: true }
         };
         env.send(peer, request);
     }
 
-    fn known_facts<'a>(&'a self, view: &'a View) -> impl Iterator<Item = &'a SignedFact> {
-        self.facts.all().chain(view.facts().all())
+    /// The facts that both this node and the peer should have.
+    fn facts_shared_with<'a>(
+        &'a self,
+        view: &'a View,
+        peer: NodeId,
+    ) -> impl Iterator<Item = &'a SignedFact> {
+        let is_restricted = view.own_pool().is_none() && view.pool_of(peer).is_some();
+        let own = self.facts.all().filter(move |fact| view.may_send_fact(peer, fact));
+        let visible = is_restricted.then(|| view.facts_for(peer));
+        let all =
+            (!is_restricted).then(|| view.facts().all().filter(|it| !view.is_foreign(it.owner)));
+        own.chain(visible.into_iter().flatten()).chain(all.into_iter().flatten())
     }
 
     /// Sends a peer the facts of all members, except those for which it has the same checksum as this node.
     /// `protocol` is the version that the peer's request implies; its profile may not have arrived yet.
     fn send_facts(&self, env: &mut Env, to: NodeId, theirs: &BTreeMap<NodeId, u64>, protocol: u16) {
-        let ours = checksums(self.known_facts(&env.view));
+        let ours = checksums(self.facts_shared_with(&env.view, to));
         // Include the peer's own facts: if it was restored from an old disk, it may not know that it published them.
         let differs = |fact: &&SignedFact| ours.get(&fact.owner) != theirs.get(&fact.owner);
-        let facts = self.known_facts(&env.view).filter(differs);
+        let facts = self.facts_shared_with(&env.view, to).filter(differs);
         let is_readable = |fact: &&SignedFact| {
             fact.key.since_protocol() <= protocol || peer_supports(&env.view, to, fact)
         };
@@ -108,7 +126,8 @@ impl Peers {
         }
     }
 
-    pub(crate) fn start_sync(&self, env: &mut Env, now: Now) {
+    pub(crate) fn start_sync(&mut self, env: &mut Env, now: Now) {
+        self.compare_facts_as_restricted(env);
         let peer = self.connected.iter().copied().choose(&mut env.rng);
         if let Some(peer) = peer {
             let root = sync::start(env.view.registers());
@@ -162,6 +181,10 @@ impl Peers {
             // The owner of a shared view distributes the facts.
             return;
         }
+        push_across_pools(env, &facts);
+        if env.view.own_pool().is_some() {
+            return;
+        }
         let facts: Vec<_> =
             relayed.into_iter().chain(facts).map(|fact| (fact.owner, fact)).collect();
         self.spread_facts(env, &facts);
@@ -212,7 +235,7 @@ impl Peers {
         from: Option<NodeId>,
         now: Now,
     ) -> bool {
-        if env.view.is_forgotten(&fact.key) {
+        if env.view.is_forgotten(&fact.key) || !env.view.accepts_fact(from, &fact) {
             return false;
         }
         if fact.owner == env.me {
@@ -223,7 +246,8 @@ impl Peers {
         if !env.view.keep_if_newer(&fact) {
             return false;
         }
-        if let Some(from) = from.filter(|_| forwards_updates(&env.view)) {
+        let is_relayed = env.view.own_pool().is_none() && !env.view.is_foreign(fact.owner);
+        if let Some(from) = from.filter(|_| is_relayed && forwards_updates(&env.view)) {
             self.to_forward.push((from, fact.clone()));
         }
         if let Err(error) = env.view.apply_fact(&fact, now) {
@@ -323,6 +347,7 @@ impl Peers {
             Message::Resync(theirs) => {
                 let theirs = theirs.into_iter().collect();
                 self.send_facts(env, from, &theirs, Feature::IncrementalSync.since());
+                request_missed_facts(env, from, &theirs);
             }
             Message::Watch { target } => {
                 return self.silence.on_alert(&self.detector, target, now.at);

@@ -12,6 +12,7 @@ use membership::time::{Millis, Now};
 use crate::env::Env;
 use crate::io::{Effect, Notice};
 use crate::peers::Connection;
+use crate::peers::restricted::emit_pool_policy;
 use crate::peers::state::Peers;
 use crate::tasks::Tasks;
 use crate::view::losses::{THROTTLE_WINDOW, throttle_reason};
@@ -76,11 +77,12 @@ impl Peers {
         env.view.update_aggregator_members();
         self.detector.follow(env.view.aggregator_mut());
         self.forget_clocks(&env.view);
+        emit_pool_policy(env);
         let peers: BTreeMap<NodeId, SocketAddr> = env
             .view
             .members()
             .iter()
-            .filter(|(id, k)| *id != env.me && k.is_member())
+            .filter(|(id, k)| *id != env.me && k.belongs())
             .filter_map(|(id, k)| Some((id, k.addr()?)))
             .collect();
         env.out.push(Effect::Peers(peers));
@@ -101,7 +103,9 @@ impl Peers {
     /// Handles a member that is back from down. Its earlier facts are treated as stale until it has had time to resend
     /// them.
     pub(crate) fn on_member_returned(&mut self, env: &mut Env, id: NodeId, now: Now) {
-        self.returned.insert(id, now.at + env.settings.initial_sync_timeout);
+        if !env.view.is_foreign(id) {
+            self.returned.insert(id, now.at + env.settings.initial_sync_timeout);
+        }
         self.request_facts(env, id, Connection::Established);
     }
 

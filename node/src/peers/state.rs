@@ -37,6 +37,7 @@ pub(crate) struct Peers {
     pub(super) impostor: Impostor,
     /// The reason for suspending failover that was last reported to operators.
     pub(super) suspension_reason: Option<String>,
+    /// The connected members, without restricted hosts.
     pub(super) connected: BTreeSet<NodeId>,
     pub(super) profile: Profile,
     pub(super) wireguard: Option<Wireguard>,

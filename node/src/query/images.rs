@@ -11,7 +11,8 @@ use crate::node::Node;
 impl Node {
     /// Returns the members that can currently be asked for images.
     pub fn image_peers(&self) -> Vec<ImagePeer> {
-        let members = self.env.view.members().iter();
+        // Members serve no images to a restricted host.
+        let members = self.env.view.members().iter().filter(|_| self.env.view.own_pool().is_none());
         members
             .filter(|(id, known)| {
                 let engine = known.profile.as_ref().is_some_and(|p| p.runtime == "docker");

@@ -94,12 +94,7 @@ impl Records {
         let differs = |k: &crate::view::members::MemberEntry| {
             k.health.as_ref().is_none_or(|h| h.root != own_root)
         };
-        let mut others = env
-            .view
-            .members()
-            .iter()
-            .filter(|(id, k)| *id != env.me && k.state.holds_claims())
-            .peekable();
+        let mut others = env.view.live_replicas(env.me).peekable();
         let alone = others.peek().is_none();
         let differ = others.any(|(_, k)| differs(k));
         let behind = self.is_behind(at);

@@ -2,6 +2,7 @@
 
 mod catch_up;
 mod future;
+pub(crate) mod pools;
 pub(crate) mod queue;
 mod solo;
 mod unstored;
@@ -137,6 +138,10 @@ impl Records {
         now: Now,
     ) -> Result<Option<Record>, CommandError> {
         let (key, wall, registers) = (Key { kind, id }, peers.wall(env, now), env.view.registers());
+        // A restricted host notes only its own removal, which no peer accepts from it.
+        if key != (Key { kind: Kind::Admission, id: env.me.0 }) {
+            pools::require_member(&env.view)?;
+        }
         let future = registers.get(&key).and_then(|present| future_time(present.stamp, wall));
         // A register that a wrong clock has stamped must stay writable, without advancing this node's clock.
         let mut detached = Clock::default();
@@ -168,6 +173,9 @@ impl Records {
         bytes: Vec<u8>,
         now: Now,
     ) {
+        if env.view.own_pool().is_some() {
+            return;
+        }
         match self.draft(env, peers, key.kind, key.id, Some(bytes), now) {
             Ok(Some(record)) => {
                 self.writes.push(Batch { records: vec![record], origin: Origin::Own });
@@ -269,16 +277,21 @@ impl Records {
             return;
         }
         env.view.expire(now.wall);
-        let others = env.view.members().iter().filter(|(id, k)| *id != env.me && k.is_member());
+        let others = env.view.members().iter().filter(|(id, k)| *id != env.me && k.belongs());
         let mut roots = Vec::new();
-        for (id, known) in others {
+        // A restricted host passes on no records, so it cannot resurrect any.
+        for (id, known) in others.filter(|_| env.view.own_pool().is_none()) {
             let is_alive = matches!(known.state, MemberState::Alive | MemberState::Draining);
             if is_alive {
                 self.last_alive.insert(id, now.wall);
             }
             // Gossip about a member that this process never reached may be arbitrarily old.
             let at = self.last_alive.get(&id).copied().unwrap_or_default();
-            roots.push((known.health.as_ref().map(|h| h.root).unwrap_or_default(), at));
+            let root = match known.pool {
+                Some(_) => env.view.registers().root(),
+                None => known.health.as_ref().map(|h| h.root).unwrap_or_default(),
+            };
+            roots.push((root, at));
         }
         if env.view.registers().expired_tombstones() == 0
             || peers.in_initial_sync()
@@ -324,6 +337,7 @@ impl Records {
             since_ms: known.map_or(now.wall.0, |a| a.since_ms),
             learner,
             moved_to,
+            pool: None,
         };
         self.write_own(env, peers, Kind::Admission, env.me.0, &body, now);
     }
@@ -359,6 +373,7 @@ impl Records {
             since_ms: now.wall.0,
             learner: false,
             moved_to: None,
+            pool: known.pool.clone(),
         };
         let bytes = serde_json::to_vec(&body).ok()?;
         self.draft(env, peers, Kind::Admission, id.0, Some(bytes), now).ok().flatten()

@@ -47,7 +47,7 @@ pub(super) fn is_in_doubt(env: &Env, peers: &Peers, slot_id: SlotId, at: Instant
     let is_overloaded = peers.health_score(at) > MAX_HEALTH_SCORE / 2;
     env.view.claims().on(slot_id).iter().any(|(node, _)| {
         let lost = env.view.members().get(*node).filter(|member| !member.state.holds_claims());
-        lost.filter(|member| member.is_member()).is_some_and(|member| {
+        lost.filter(|member| member.belongs()).is_some_and(|member| {
             let responds = env.view.aggregator().is_host_responding(*node);
             is_overloaded || responds && at.since(member.since) < DOUBT_EXPIRES
         })

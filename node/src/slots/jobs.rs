@@ -35,11 +35,12 @@ use crate::slots::misplaced::stop_then_release;
 use crate::slots::once::completes_service_slot;
 use crate::slots::step::Step;
 use crate::slots::takeover::take_global;
-use crate::spec::{Mode, ServiceSpec};
+use crate::spec::{MAX_JOB_SLOTS, Mode, ServiceSpec};
 use crate::tasks::Tasks;
 use crate::tasks::edit::SlotEdit;
 use crate::tasks::own_slot::OwnSlot;
 use crate::view::View;
+use crate::view::occupancy::is_desired;
 use crate::view::to_placement::request;
 
 /// How long the claim on a completed slot is kept after the completion is recorded, so that the record reaches every
@@ -142,6 +143,10 @@ impl Reconciler<'_> {
                 .then(|| EndedTask { node: self.env.me, status: outcome.clone() })
         });
         ended.extend(local);
+        if self.env.view.own_pool().is_some() {
+            return;
+        }
+        ended.extend(restricted_completions(self.env, service, spec));
         ended.retain(|task| !service.ended().contains(task.status.slot));
         if ended.is_empty() {
             return;
@@ -223,6 +228,32 @@ pub(crate) fn claimed_completion(
         .filter(|(node, _)| *node != env.me)
         .find(|(_, claim)| claim.phase == Phase::Complete && ended(&claim.task))
         .map(|(node, claim)| EndedTask { node: *node, status: claim.task.clone() })
+}
+
+/// Whether the service's tasks complete on restricted hosts, which cannot record that themselves.
+pub(crate) fn has_restricted_completions(service: &Service) -> bool {
+    service.pool().is_some() && service.records_completions()
+}
+
+/// The completions that restricted hosts claim, if this node is the service's coordinator.
+fn restricted_completions(env: &Env, service: &Service, spec: &ServiceSpec) -> Vec<EndedTask> {
+    if service.pool().is_none() || env.view.members().coordinator(service.id, None) != Some(env.me)
+    {
+        return Vec::new();
+    }
+    let slots = env.view.claims().slots(service.id).map(|(slot, _)| slot);
+    let ended = slots.filter_map(|slot| {
+        let task = claimed_completion(env, SlotId { service: service.id, slot }, spec)?;
+        let exists = match slot {
+            Slot::Node(node) => spec.mode.is_global() && node == task.node,
+            Slot::Index(index) => {
+                let is_due = service.job.as_ref().map(|job| job.is_due(slot));
+                u64::from(index) < MAX_JOB_SLOTS && is_due.unwrap_or_else(|| is_desired(spec, slot))
+            }
+        };
+        (exists && task.status.slot == slot).then_some(task)
+    });
+    ended.collect()
 }
 
 /// Removes the retained containers of earlier executions in slots that this node no longer owns.

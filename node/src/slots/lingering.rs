@@ -88,9 +88,6 @@ pub(crate) fn expire_lingering_claims(
 /// Whether every live member reports the same root digest as this node.
 fn all_have_the_same_records(env: &Env) -> bool {
     let own_root = env.view.registers().root();
-    let mut others = env.view.members().other_live(env.me);
-    others.all(|id| {
-        let health = env.view.members().get(id).and_then(|member| member.health.as_ref());
-        health.is_some_and(|health| health.root == own_root)
-    })
+    let mut others = env.view.live_replicas(env.me).filter(|(_, member)| member.profile.is_some());
+    others.all(|(_, member)| member.health.as_ref().is_some_and(|health| health.root == own_root))
 }

@@ -155,7 +155,7 @@ impl Reconciler<'_> {
         let cluster = self.env.view.cluster();
         let fits = |id| id != self.env.me && misplaced(cluster, &request, id).is_none();
         // A host that is down may come back; a host that has left will not.
-        let belongs = |id| self.env.view.members().get(id).is_some_and(|member| member.is_member());
+        let belongs = |id| self.env.view.members().get(id).is_some_and(|member| member.belongs());
         let some_fit = cluster.hosts().any(|host| fits(host.id) && belongs(host.id));
         let copies = spec.replication.as_ref().is_some_and(|replication| replication.copies > 0);
         let waits = matches!(refusal, Refusal::Closed(_)) || copies && some_fit;
@@ -196,14 +196,16 @@ pub(crate) fn unsatisfiable_constraints_warning(
     old: Option<&ServiceSpec>,
     new: &ServiceSpec,
 ) -> Option<String> {
-    let constraints_changed = old.is_some_and(|old| old.constraints != new.constraints);
+    // A stored spec also has the constraints of its namespace, and the one that keeps it off restricted hosts.
+    let constraints_changed = old.is_some_and(|old| !old.constraints.starts_with(&new.constraints));
     if !constraints_changed || new.mode != Mode::Replicated || new.runs_once() {
         return None;
     }
     let (cluster, request) = (view.cluster(), request(id, new));
     let fits = |id| {
         let refusal = misplaced(cluster, &request, id);
-        refusal.is_none_or(|refusal| matches!(refusal, Refusal::Closed(_)))
+        view.pool_of(id) == new.submitted.pool()
+            && refusal.is_none_or(|refusal| matches!(refusal, Refusal::Closed(_)))
     };
     (!cluster.hosts().any(|host| fits(host.id)))
         .then(|| "no node satisfies the constraints: running tasks stay where they are, and no new tasks are started".to_owned())

@@ -110,7 +110,7 @@ impl Reconciler<'_> {
             .view
             .members()
             .iter()
-            .filter(|(_, k)| k.state.holds_claims())
+            .filter(|(id, k)| k.state.holds_claims() && !self.env.view.is_foreign(*id))
             .all(|(_, k)| k.state != MemberState::Unstable && !k.in_initial_sync());
         let below_limit = replacements_in_progress(self.tasks) < MAX_CONCURRENT_MOVES;
         if !quiet

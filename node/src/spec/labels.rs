@@ -3,6 +3,7 @@
 //! In a service's spec they are warnings and not errors: a label may belong to a newer version, and stored specs must stay valid.
 
 use super::networks::PREFER_LABEL;
+use super::pool::POOL_LABEL;
 use super::volumes::COPIES;
 use super::{PARTITION_LABEL, SubmittedSpec, proxy_protocol, scale};
 
@@ -31,7 +32,7 @@ impl Owner {
 
 /// Every label that a spec can have.
 fn known() -> impl Iterator<Item = (&'static str, Owner)> {
-    let service = [PARTITION_LABEL, PREFER_LABEL, proxy_protocol::LABEL].into_iter();
+    let service = [PARTITION_LABEL, POOL_LABEL, PREFER_LABEL, proxy_protocol::LABEL].into_iter();
     let service = service.chain(scale::LABELS).map(|name| (name, Owner::Service));
     let container = ["shoal.privileged", "shoal.devices"].map(|name| (name, Owner::Container));
     service.chain(container).chain([COPIES, "shoal.shared"].map(|name| (name, Owner::Volume)))

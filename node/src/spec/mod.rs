@@ -10,6 +10,7 @@ pub mod json;
 pub mod labels;
 pub mod networks;
 mod partition;
+pub mod pool;
 pub mod proxy_protocol;
 pub mod reader;
 pub mod registry_auth;
@@ -244,7 +245,7 @@ impl ServiceSpec {
         let spread = placement.preferences.iter().map(|it| it.spread.spread_descriptor.clone());
         let platforms = placement.platforms.iter().map(|p| (p.os.clone(), p.architecture.clone()));
         let ports = networks::ports(&spec)?;
-        Ok(Self {
+        let mut parsed = Self {
             name: spec.name.clone(),
             mode,
             replicas,
@@ -276,7 +277,11 @@ impl ServiceSpec {
             plugins: volumes::plugins(task),
             template: template_id(json),
             submitted: spec,
-        })
+        };
+        pool::check(&parsed)?;
+        let in_pool = parsed.submitted.pool().and_then(|name| pool::constraint(Some(name)));
+        parsed.constraints.extend(in_pool);
+        Ok(parsed)
     }
 
     /// Whether the service uses the routing mesh, so that its replicas need an address that all nodes can reach.

@@ -200,6 +200,10 @@ impl Facts {
         self.by_owner.values().flat_map(BTreeMap::values)
     }
 
+    pub(crate) fn of(&self, owner: NodeId) -> impl Iterator<Item = &SignedFact> {
+        self.by_owner.get(&owner).into_iter().flat_map(BTreeMap::values)
+    }
+
     pub(crate) fn get(&self, owner: NodeId, key: FactKey) -> Option<&SignedFact> {
         self.by_owner.get(&owner)?.get(&key)
     }

@@ -41,6 +41,9 @@ impl View {
             member.incarnation = fact.incarnation;
             self.member_list_changed = true;
         }
+        if !self.takes_effect(fact) {
+            return Ok(());
+        }
         match (fact.key, fact.value.as_deref()) {
             (FactKey::Profile, Some(bytes)) => {
                 let profile: Profile = wire::decode(bytes)?;
@@ -90,7 +93,9 @@ impl View {
             self.members_dirty = true;
             self.host_changed(owner);
             self.all_dirty = true;
-            self.member_health_changed_at = now.at;
+            if !self.is_foreign(owner) {
+                self.member_health_changed_at = now.at;
+            }
         }
         if synced && self.facts.accepts_earlier(owner, incarnation) {
             let at = now.at + self.takeover_delay * FACT_EXPIRY_DELAYS;
@@ -172,10 +177,12 @@ impl View {
         let incarnations: BTreeMap<NodeId, Incarnation> = self
             .members
             .iter()
-            .filter(|(_, k)| k.is_member())
+            .filter(|(_, k)| k.belongs())
             .map(|(id, k)| (id, k.incarnation))
             .collect();
         self.aggregator.set_members(&incarnations);
+        let restricted = self.members.iter().filter(|(_, member)| member.pool.is_some());
+        self.aggregator.set_passive(restricted.map(|(id, _)| id));
     }
 
     /// Derives member states from verdicts, facts and records. Returns `None` if there is no new verdict and no state
@@ -193,11 +200,14 @@ impl View {
         self.had_majority |= !minority;
         self.minority_since = minority.then(|| self.minority_since.unwrap_or(now.at));
         for change in &changes {
+            self.host_changed(change.id);
+            if self.is_foreign(change.id) {
+                continue;
+            }
             self.member_state_changed_at = now.at;
             if change.to == MemberState::Down {
                 self.losses.note(now.at);
             }
-            self.host_changed(change.id);
         }
         (new_verdicts || !changes.is_empty()).then_some(changes)
     }
@@ -320,6 +330,7 @@ impl View {
         for id in self.members.read_records(&self.registers, &self.trust, now) {
             self.host_changed(id);
         }
+        self.note_pools();
     }
 
     /// Reloads a secret or config and returns its previous value.

@@ -20,6 +20,7 @@ use serde_json::{Value, json};
 
 use crate::desired::trust::Trust;
 use crate::io::answers::Availability;
+use crate::view::member_state::member_state;
 use crate::view::removals;
 
 /// The body of a `Kind::Admission` record: a node's membership state and last known address.
@@ -36,6 +37,9 @@ pub struct AdmissionBody {
     /// A new address that may be dialled, but not be recorded as `addr` yet; see [`Members::can_witness_move`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub moved_to: Option<SocketAddr>,
+    /// Set for a restricted host. A member writes its admission.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pool: Option<String>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -121,6 +125,8 @@ pub(crate) struct MemberEntry {
     pub admission: Option<AdmissionBody>,
     /// It has joined with a token that had already been replaced, and awaits an operator's approval.
     pub is_pending: bool,
+    /// The pool of a restricted host. No later record clears it.
+    pub pool: Option<String>,
     /// Since when this process has known it as a voter.
     pub voter_since: Option<Instant>,
     pub incarnation: Incarnation,
@@ -147,6 +153,7 @@ impl MemberEntry {
         Self {
             admission: None,
             is_pending: false,
+            pool: None,
             voter_since: None,
             incarnation: Incarnation(0),
             profile: None,
@@ -168,18 +175,29 @@ impl MemberEntry {
         own.or_else(|| self.admission.as_ref().map(|a| a.name.clone())).unwrap_or_default()
     }
 
+    /// Docker's role. A restricted host is always a worker.
+    pub(crate) fn role(&self) -> &str {
+        if self.pool.is_some() { "worker" } else { &self.settings.role }
+    }
+
     pub(crate) fn addr(&self) -> Option<SocketAddr> {
         let admitted = self.admission.as_ref().map(|a| a.moved_to.unwrap_or(a.addr));
         self.profile.as_ref().map(|p| p.addr).or(self.seen_at).or(admitted)
     }
 
     /// Whether it belongs to the cluster, that is, is not pending and has neither left nor been removed.
-    pub(crate) fn is_member(&self) -> bool {
+    pub(crate) fn belongs(&self) -> bool {
         !self.is_pending && self.admission.as_ref().is_none_or(|a| a.state == Admission::Admitted)
     }
 
+    /// Whether it belongs to the cluster and is not a restricted host. Only such a member stores all records.
+    pub(crate) fn is_member(&self) -> bool {
+        self.belongs() && self.pool.is_none()
+    }
+
     pub(crate) fn is_voter(&self) -> bool {
-        self.admission.as_ref().is_some_and(|a| a.state == Admission::Admitted && !a.learner)
+        let votes = |a: &AdmissionBody| a.state == Admission::Admitted && !a.learner;
+        self.pool.is_none() && self.admission.as_ref().is_some_and(votes)
     }
 
     pub(crate) fn is_learner(&self) -> bool {
@@ -407,9 +425,15 @@ impl Members {
 
     fn update_totals(&mut self) {
         let mut totals = MemberTotals::default();
+        let own_pool = self.owner.and_then(|me| self.all.get(&me)?.pool.as_ref());
         for (id, member) in &self.all {
             totals.engine_grace_runs |=
                 member.engine_down_since.is_some() && member.state != MemberState::Draining;
+            let uncertain = member.unsynced_since.is_some() || member.synced_since.is_some();
+            let shares_slots = member.belongs() && member.pool.as_ref() == own_pool;
+            if uncertain && member.state != MemberState::Down && shares_slots {
+                totals.unsynced.insert(*id);
+            }
             // Pending voters can form a majority among themselves, so they count like members that are down.
             if !member.is_member() && !member.is_voter() {
                 continue;
@@ -420,10 +444,6 @@ impl Members {
             totals.alive += usize::from(is_alive);
             totals.voters += usize::from(member.is_voter());
             totals.alive_voters += usize::from(is_alive && member.is_voter());
-            let uncertain = member.unsynced_since.is_some() || member.synced_since.is_some();
-            if uncertain && member.state != MemberState::Down && !member.is_pending {
-                totals.unsynced.insert(*id);
-            }
         }
         self.totals = totals;
     }
@@ -439,8 +459,10 @@ impl Members {
         let mut changed = Vec::new();
         for (id, record) in registers.live(Kind::Admission) {
             let body = record.body.as_deref().and_then(|b| serde_json::from_slice(b).ok());
-            if let Some(body) = body {
-                self.entry(NodeId(id), now).admission = Some(body);
+            if let Some(body @ AdmissionBody { .. }) = body {
+                let member = self.entry(NodeId(id), now);
+                member.pool = member.pool.take().or_else(|| body.pool.clone());
+                member.admission = Some(body);
             }
         }
         for (id, removal) in removals::overwritten(registers) {
@@ -514,68 +536,6 @@ impl Members {
         }
         self.update_totals();
         changes
-    }
-}
-
-fn member_state(
-    member: &MemberEntry,
-    is_me: bool,
-    verdict: Option<&Verdict>,
-    engine_grace: Millis,
-    now: Now,
-) -> (MemberState, String) {
-    use MemberState::{Alive, Down, Draining, Left, Unstable};
-    match member.admission.as_ref().map(|a| a.state) {
-        Some(Admission::Left) if !is_me => return (Left, "it left the cluster".to_owned()),
-        Some(Admission::Removed) => return (Left, "an operator removed it".to_owned()),
-        _ if member.is_pending => {
-            return (Left, "it joined with a token that had already been replaced".to_owned());
-        }
-        _ => {}
-    }
-    match verdict {
-        Some(Verdict::Down) => {
-            return (Down, "its observers agree that it is not responding".to_owned());
-        }
-        Some(Verdict::ProcessGone { .. }) => {
-            let text = "its host responds but its shoal process is gone or stalled; its containers are left alone until the grace period ends";
-            return (Unstable, text.to_owned());
-        }
-        Some(Verdict::Unstable { down_edges, of }) => {
-            let text = format!("{down_edges} of the {of} members that monitor it cannot reach it");
-            return (Unstable, text);
-        }
-        Some(Verdict::Up) | None => {}
-    }
-    let Some(health) = member.health.as_ref().filter(|_| member.profile.is_some()) else {
-        return (Unstable, "no report received yet".to_owned());
-    };
-    if health.leaving {
-        return (
-            Draining,
-            "it is leaving or shutting down, and is handing over its replicas".to_owned(),
-        );
-    }
-    if let EngineState::Unavailable { reason, .. } = &health.engine {
-        let downtime = member.engine_down_since.map_or(Millis::ZERO, |since| now.at.since(since));
-        if downtime >= engine_grace {
-            let text = format!("its container engine has not responded for {downtime}: {reason}");
-            return (Draining, text);
-        }
-        return (Unstable, format!("its container engine is not responding: {reason}"));
-    }
-    match member.settings.availability {
-        Availability::Drain => (Draining, "an operator drained it".to_owned()),
-        Availability::Pause => (Alive, "paused by an operator: it accepts no new tasks".to_owned()),
-        Availability::Active if health.settling => (
-            Alive,
-            "it has just started and is syncing with its peers before taking over any replicas"
-                .to_owned(),
-        ),
-        Availability::Active if member.has_full_disk() => {
-            (Alive, "its container engine's disk is full: it accepts no new tasks".to_owned())
-        }
-        Availability::Active => (Alive, String::new()),
     }
 }
 

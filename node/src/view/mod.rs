@@ -14,10 +14,12 @@ pub(crate) mod completions;
 pub(crate) mod facts;
 pub(crate) mod intake;
 pub(crate) mod losses;
+mod member_state;
 pub(crate) mod members;
 pub mod networks;
 pub(crate) mod occupancy;
 pub(crate) mod plans;
+mod pools;
 pub(crate) mod removals;
 pub(crate) mod removed;
 pub(crate) mod to_placement;
@@ -79,6 +81,8 @@ pub(crate) struct View {
     /// Whether any network state has changed since the last check.
     network_changed: bool,
     members: Members,
+    /// Whether any known host is or was restricted.
+    has_pools: bool,
     /// All members' probe reports, and the verdicts derived from them.
     aggregator: ReportAggregator,
     /// The version of the verdicts that the member states were derived from.
@@ -149,7 +153,7 @@ impl View {
         registers.expire(now.wall);
         let mut members = Members::new(owner, settings.engine_grace, settings.takeover_delay);
         if let Some(me) = owner {
-            members.entry(me, now);
+            members.entry(me, now).pool.clone_from(&settings.restricted_to);
         }
         members.read_records(&registers, &read_trust(&registers), now);
         let aggregator = ReportAggregator::new(owner, &settings.timing);
@@ -157,6 +161,7 @@ impl View {
             Self::from_parts(owner, cell, registers, members, aggregator, settings.takeover_delay);
         view.member_state_changed_at = now.at;
         view.changed_hosts.extend(owner);
+        view.note_pools();
         view
     }
 
@@ -187,6 +192,7 @@ impl View {
             registers,
             services,
             members,
+            has_pools: false,
             aggregator,
             verdicts_version: 0,
             facts: Facts::new(cell),

@@ -38,6 +38,7 @@ pub(super) fn of_revoked(member: &MemberEntry) -> AdmissionBody {
         since_ms: member.admission.as_ref().map_or(0, |admission| admission.since_ms),
         learner: false,
         moved_to: None,
+        pool: member.pool.clone(),
     }
 }
 

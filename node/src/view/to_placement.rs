@@ -13,6 +13,7 @@ use crate::access::namespace::{PROCESS_RUNTIME, RUNTIME_LABEL};
 use crate::io::answers::Availability;
 use crate::slot::Protocol;
 use crate::spec::ServiceSpec;
+use crate::spec::pool::{POOL_LABEL, RESTRICTED_LABEL};
 use crate::view::members::MemberEntry;
 
 /// Converts a member to a placement host. Returns `None` until its profile has arrived.
@@ -22,13 +23,21 @@ pub(crate) fn host(id: NodeId, member: &MemberEntry) -> Option<Host> {
     if profile.runtime == PROCESS_RUNTIME {
         engine_labels.insert(RUNTIME_LABEL.to_owned(), PROCESS_RUNTIME.to_owned());
     }
+    // A host's own labels cannot move it into or out of a pool.
+    engine_labels.retain(|name, _| {
+        ![POOL_LABEL, RESTRICTED_LABEL].iter().any(|own| own.eq_ignore_ascii_case(name))
+    });
+    if let Some(pool) = &member.pool {
+        engine_labels.insert(POOL_LABEL.to_owned(), pool.clone());
+        engine_labels.insert(RESTRICTED_LABEL.to_owned(), "true".to_owned());
+    }
     Some(Host {
         id,
         name: profile.name.clone(),
         zone: profile.zone.clone(),
         node_labels: member.settings.labels.clone(),
         engine_labels,
-        role: member.settings.role.clone(),
+        role: member.role().to_owned(),
         os: profile.os.clone(),
         arch: profile.arch.clone(),
         ip: member.addr().map_or(IpAddr::from([0, 0, 0, 0]), |a| a.ip()),

@@ -112,7 +112,7 @@ pub(super) fn likely_former_standbys(
         .hosts()
         .map(|host| host.id)
         .filter(|id| *id != env.me && !known.contains(id) && env.view.members().holds_claims(*id));
-    let mut others: Vec<NodeId> = others.collect();
+    let mut others: Vec<NodeId> = others.filter(|id| !env.view.is_foreign(*id)).collect();
     others.sort_by_key(|id| race(slot_id.service, index, *id, weight_of(cluster, *id)));
     others.truncate(MAX_POLLED_MEMBERS);
     others

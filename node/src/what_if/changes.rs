@@ -279,6 +279,7 @@ impl Snapshot {
             reason: "added by this plan".to_owned(),
             availability: Availability::Active,
             belongs: true,
+            is_restricted: false,
             counted: true,
             syncing: false,
             host: Some(host),

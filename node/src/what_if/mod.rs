@@ -84,6 +84,7 @@ pub struct MemberSnapshot {
     pub availability: Availability,
     /// Whether the node is admitted and has neither left nor been removed. Such nodes make up the quorum size.
     pub belongs: bool,
+    pub is_restricted: bool,
     /// Whether the node counts as alive for the quorum.
     pub counted: bool,
     pub syncing: bool,
@@ -166,7 +167,8 @@ pub(crate) fn snapshot(env: &Env, peers: &Peers, store: &Records) -> Snapshot {
                 state: known.state,
                 reason: known.reason.clone(),
                 availability: known.settings.availability,
-                belongs: known.is_member(),
+                belongs: known.belongs(),
+                is_restricted: known.pool.is_some(),
                 counted: counted && known.is_member() && known.state.holds_claims(),
                 syncing: known.in_initial_sync(),
                 host: host(id, known),
@@ -317,7 +319,7 @@ impl Snapshot {
 
     /// Returns the numbers of (alive, all) members, as the `majority` policy counts them.
     pub fn quorum(&self) -> (usize, usize) {
-        let belong = self.members.values().filter(|member| member.belongs);
+        let belong = self.members.values().filter(|it| it.belongs && !it.is_restricted);
         let alive = belong.clone().filter(|member| member.counted).count();
         (alive, belong.count())
     }

@@ -26,6 +26,7 @@ fn member(number: u32, zone: &str) -> MemberSnapshot {
         reason: String::new(),
         availability: Availability::Active,
         belongs: true,
+        is_restricted: false,
         counted: true,
         syncing: false,
         host: Some(Host {

@@ -36,6 +36,7 @@ fn admission(state: Admission, writer: NodeId, at: u64) -> Record {
         since_ms: 1,
         learner: false,
         moved_to: None,
+        pool: None,
     };
     Record {
         stamp: Stamp { ms: now(at).wall.0, counter: 0 },

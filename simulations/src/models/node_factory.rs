@@ -5,6 +5,7 @@ use membership::fact::SignedFact;
 use membership::id::{CellId, ClusterId};
 use membership::time::Millis;
 use node::io::hosts::LABEL;
+use node::spec::pool::POOL_LABEL;
 use node::{HostPool, Node, NodeInit, Settings};
 
 use crate::models::node_core::{Core, CoreFactory, StartArgs};
@@ -22,7 +23,8 @@ impl node::Sign for NoSignature {
 /// Returns a factory for real nodes.
 pub fn real(settings: Settings) -> CoreFactory {
     Box::new(move |args: StartArgs| {
-        let settings = Settings { pool: pool(&args), ..settings.clone() };
+        let restricted_to = args.profile.labels.get(POOL_LABEL).cloned();
+        let settings = Settings { pool: pool(&args), restricted_to, ..settings.clone() };
         let start = NodeInit {
             me: args.id,
             cluster: CLUSTER,

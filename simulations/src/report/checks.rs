@@ -4,7 +4,7 @@ use super::fidelity::GossipMode;
 use crate::checks::Violation;
 
 /// Each check's name, as it appears in violations, and its description.
-pub(super) const CHECKS: [(&str, &str); 36] = [
+pub(super) const CHECKS: [(&str, &str); 39] = [
     ("twins", "no slot runs twice for long within one network partition"),
     ("make before break", "a ready replica is not stopped before its replacement is ready"),
     ("durable", "an acknowledged change is on two disks, and does not disappear"),
@@ -23,6 +23,9 @@ pub(super) const CHECKS: [(&str, &str); 36] = [
         "users",
         "a revoked token and its descendants stay invalid, and a namespace's policy holds on every node",
     ),
+    ("pool secrets", "a restricted host stores no secret from outside its pool"),
+    ("pool records", "no record of a restricted host is stored"),
+    ("pool tasks", "a pool's services run exactly once, on its hosts alone, and its jobs complete"),
     ("expelled", "a removed node receives no further cluster state"),
     (
         "outsiders",

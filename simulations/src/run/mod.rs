@@ -8,12 +8,14 @@ mod liveness;
 mod networks;
 mod operations;
 pub mod operators;
+mod pools;
 mod revocation;
 pub mod snapshot;
 mod step;
 mod users;
 mod volumes;
 
+pub use pools::run_with_pools;
 pub use step::{Step, StepAction};
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -247,8 +249,8 @@ impl Run {
     fn observe(&mut self) {
         while !self.world.observations.is_empty() {
             for observation in std::mem::take(&mut self.world.observations) {
-                // Ignore events on hosts outside the cluster.
-                if observation.host().is_some_and(|host| self.world.hosts[host.i()].outsider) {
+                // Ignore events on outsiders. Restricted hosts have checks of their own.
+                if observation.host().is_some_and(|host| !self.world.hosts[host.i()].is_member()) {
                     continue;
                 }
                 self.checks.observe(self.world.now, &observation);

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use gossip::PoolGate;
 use membership::id::{Incarnation, NodeId};
 use membership::member::Resources;
 use membership::message::Message;
@@ -13,6 +14,7 @@ use node::io::certificates::{AcmeAction, Certificates};
 use node::io::hosts::HostLists;
 use node::io::{Effect, Input, JoinPolicy, PersistId};
 use node::spec::files::RedactedBytes;
+use node::spec::pool::POOL_LABEL;
 
 use crate::kernel::time::{At, Span};
 use crate::models::disk::Disk;
@@ -130,7 +132,17 @@ impl Host {
 
     /// Whether its process is running, not frozen, and a member of the cluster.
     pub fn is_active(&self) -> bool {
-        self.is_awake() && !self.outsider
+        self.is_awake() && self.is_member()
+    }
+
+    /// Whether it has the token. The general checks cover only such hosts.
+    pub fn is_member(&self) -> bool {
+        !self.outsider && self.pool().is_none()
+    }
+
+    /// The pool of a restricted host. A label stands in for its certificate.
+    pub fn pool(&self) -> Option<&str> {
+        self.spec.labels.get(POOL_LABEL).map(String::as_str)
     }
 }
 
@@ -165,6 +177,7 @@ pub struct Process {
     pub desired_peers: BTreeMap<NodeId, SocketAddr>,
     pub refused: BTreeSet<NodeId>,
     pub join_policy: Option<JoinPolicy>,
+    pub pools: PoolGate,
     /// Messages for peers that are being dialled.
     pub unsent: BTreeMap<NodeId, Vec<Message>>,
     pub wake_at: Option<At>,
@@ -194,6 +207,7 @@ impl Process {
             desired_peers: BTreeMap::new(),
             refused: BTreeSet::new(),
             join_policy: None,
+            pools: PoolGate::default(),
             unsent: BTreeMap::new(),
             wake_at: None,
             certificates: Arc::default(),

@@ -488,13 +488,19 @@ impl World {
     }
 
     fn gossip_connected(&mut self, host: HostIx, peer: HostIx) {
+        if !self.gossips(host, peer) {
+            return;
+        }
         let mut out = GossipOut::default();
         self.gossip_layer.connected(self.now, host, peer, &mut out);
         self.dispatch_gossip(out);
     }
 
     fn gossip_packet(&mut self, from: HostIx, to: HostIx, payload: Payload) {
-        if !self.hosts[to.i()].is_awake() || !self.can_handshake(from, to) {
+        if !self.hosts[to.i()].is_awake()
+            || !self.can_handshake(from, to)
+            || !self.gossips(to, from)
+        {
             return;
         }
         self.observe_delivery(from, to);

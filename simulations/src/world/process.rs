@@ -58,6 +58,7 @@ impl World {
         let (core, effects) = (self.factory)(args);
         let mut process = Process::new(boot, incarnation, core);
         process.volumes.begin_at(self.now);
+        process.pools = gossip::PoolGate::new(self.hosts[ix.i()].pool().map(|_| self.hosts[0].id));
         process.join_policy =
             node::join_policy_of(self.hosts[ix.i()].disk.content().records.values());
         self.hosts[ix.i()].process = Some(process);
@@ -302,6 +303,7 @@ impl World {
                 Effect::Leases(leases) => self.set_leases(ix, &leases),
                 Effect::AssessCapacity(question) => self.plan_capacity(ix, &question),
                 Effect::JoinPolicy(policy) => self.set_join_policy(ix, policy),
+                Effect::Pools(policy) => process.pools.set(policy.restricted, policy.members),
                 Effect::Network(_) | Effect::Notice(_) => {}
                 Effect::Exit => {
                     self.hosts[ix.i()].left = true;
@@ -435,8 +437,8 @@ impl World {
 
     pub(super) fn alive_as_seen_by(&self, ix: HostIx) -> usize {
         self.hosts[ix.i()].process.as_ref().map_or(0, |process| {
-            let counts = |state: MemberState| matches!(state, MemberState::Alive);
-            process.core.members().iter().filter(|member| counts(member.state)).count()
+            let members = process.core.members().into_iter();
+            members.filter(|it| it.state == MemberState::Alive && it.pool.is_none()).count()
         })
     }
 
@@ -506,6 +508,7 @@ fn subject_of(command: &Command) -> u128 {
         Command::UpdateNode { id, .. }
         | Command::RemoveNode { id, .. }
         | Command::RevokeNode { id, .. }
+        | Command::AdmitRestricted { id, .. }
         | Command::ApproveNode { id } => id.0,
         Command::DismissConflict { id } => *id,
         Command::UpdateAsset { id, .. }

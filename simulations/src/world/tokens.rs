@@ -27,8 +27,10 @@ impl Host {
     }
 
     fn admits(&self, peer: &Self) -> bool {
-        self.join_policy().is_some_and(|policy| policy.members.contains(&peer.id))
-            || peer.can_prove(self.token())
+        let gate = self.process.as_ref().map(|process| &process.pools);
+        let is_listed = self.join_policy().is_some_and(|policy| policy.members.contains(&peer.id));
+        gate.is_none_or(|gate| gate.admits(peer.id, peer.pool().is_some()))
+            && (is_listed || peer.can_prove(self.token()))
     }
 }
 
@@ -36,6 +38,12 @@ impl World {
     pub(super) fn admit_each_other(&self, a: HostIx, b: HostIx) -> bool {
         let (a, b) = (&self.hosts[a.i()], &self.hosts[b.i()]);
         a.admits(b) && b.admits(a)
+    }
+
+    /// Restricted hosts take no part in gossip.
+    pub(super) fn gossips(&self, host: HostIx, peer: HostIx) -> bool {
+        let process = self.hosts[host.i()].process.as_ref();
+        process.is_none_or(|process| process.pools.gossips_with(self.hosts[peer.i()].id))
     }
 
     pub(super) fn set_join_policy(&mut self, ix: HostIx, policy: Option<JoinPolicy>) {

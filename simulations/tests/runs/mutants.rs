@@ -237,6 +237,14 @@ fn checker_detects_needless_moves() {
 }
 
 #[test]
+fn checker_detects_a_restricted_host_that_reads_or_writes_too_much() {
+    let run = |maker| check_names(&simulations::run::run_with_pools(7, false, maker).violations);
+    assert_eq!(run(real()), NONE);
+    assert!(run(mutated(Mutation::SharesAllSecrets)).contains(&"pool secrets"));
+    assert!(run(mutated(Mutation::TrustsRestrictedHosts)).contains(&"pool records"));
+}
+
+#[test]
 fn checker_detects_the_descendant_of_a_revoked_token_and_an_ignored_policy() {
     let revoke = |maker| {
         let mut run = Run::new(&RunSpec::plain(79, 3), maker);

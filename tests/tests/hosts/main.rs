@@ -31,6 +31,7 @@ mod page;
 mod partition;
 mod passthrough;
 mod plan;
+mod pools;
 mod prometheus;
 mod rare_stack;
 mod reboot;

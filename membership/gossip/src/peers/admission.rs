@@ -18,7 +18,7 @@ use crate::peers::hello::{Hello, HelloVerdict, MAX_HELLO_BYTES};
 use crate::peers::net::Net;
 use crate::peers::receive::serve;
 use crate::trust::rotation::{MAX_PROOFS, PROOF_BYTES};
-use crate::trust::tls::peer_of;
+use crate::trust::tls::{Purpose, has_pool_certificate, peer_of};
 
 /// How long a connection that lost the tie-break is still read, in addition to the dial timeout. This preserves
 /// messages that the peer has already sent, and leaves a fallback if the winner's dialler gave up.
@@ -40,6 +40,9 @@ pub(crate) async fn run_dialler(
         quic.close(CloseCode::Refused.code(), b"no Ed25519 certificate");
         return Err(DialError::NotAMember { addr });
     };
+    if !check_certificate(net, &quic, Purpose::Members) {
+        return Err(DialError::NotAMember { addr });
+    }
     let mut ours = net.hello();
     ours.nonce = random_nonce();
     let (mut send, mut receive) = quic.open_bi().await.map_err(to_dial_error)?;
@@ -87,6 +90,18 @@ pub(crate) async fn run_dialler(
         }
         _ => Ok(peer),
     }
+}
+
+/// Closes the connection and returns false if the peer's kind of certificate does not allow it.
+pub(crate) fn check_certificate(net: &Net, quic: &quinn::Connection, purpose: Purpose) -> bool {
+    let is_restricted = has_pool_certificate(quic);
+    let is_permitted = peer_of(quic)
+        .is_none_or(|peer| locked(&net.peers).pools.permits(peer, is_restricted, purpose));
+    if !is_permitted {
+        quic.close(CloseCode::Refused.code(), b"it has no admission for this host's certificate");
+        net.counters.refused.add(1);
+    }
+    is_permitted
 }
 
 /// Returns this node's proofs of the rotation secrets for this connection. There are none if the token was never rotated.
@@ -226,7 +241,8 @@ fn decide_verdict(
     if !is_admitted(net, quic, peer, theirs) {
         return HelloVerdict::StaleToken;
     }
-    if let Some(facts) = net.facts.get()
+    let gossips = locked(&net.peers).pools.gossips_with(peer);
+    if let Some(facts) = net.facts.get().filter(|_| gossips)
         && !facts.has_capacity_for(peer, theirs.addr)
     {
         let members = facts.stats().members;
@@ -247,7 +263,8 @@ fn admit(
         let mut peers = locked(&net.peers);
         let admission = peers.admit(connection.clone(), last_seen);
         // Under the lock, so that gossip sees connects and disconnects in the table's order.
-        if let (Admission::Live { .. }, Some(facts)) = (&admission, net.facts.get()) {
+        let facts = net.facts.get().filter(|_| peers.pools.gossips_with(info.peer));
+        if let (Admission::Live { .. }, Some(facts)) = (&admission, facts) {
             facts.connected(info.peer, info.advertised, info.protocol);
         }
         admission

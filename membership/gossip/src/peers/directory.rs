@@ -19,6 +19,7 @@ use crate::dial_error::DialError;
 use crate::facts::GRACE;
 use crate::peers::connection::Connection;
 use crate::peers::tie_break::{TieBreak, break_tie};
+use crate::trust::pool::PoolGate;
 use crate::trust::rotation::{RotationSecret, TokenRotation};
 
 /// Maximum concurrent dials, excluding seeds. Further dials wait.
@@ -145,11 +146,13 @@ pub(crate) struct PeerTable {
     own_addr: SocketAddr,
     profile: NetworkProfile,
     map: BTreeMap<NodeId, Peer>,
+    /// Without restricted hosts, which could claim a member's address.
     by_addr: BTreeMap<SocketAddr, NodeId>,
     refused: BTreeSet<NodeId>,
     rotation: Option<TokenRotation>,
     /// Peers that have proved knowledge of the rotation secret.
     proven: BTreeSet<NodeId>,
+    pub(crate) pools: PoolGate,
     dialling: usize,
 }
 
@@ -164,6 +167,7 @@ impl PeerTable {
             refused: BTreeSet::new(),
             rotation: None,
             proven: BTreeSet::new(),
+            pools: PoolGate::default(),
             dialling: 0,
         }
     }
@@ -254,7 +258,7 @@ impl PeerTable {
                 // Dial a changed address immediately.
                 peer.next_dial = first_dial.filter(|_| peer.desired.is_none());
                 (peer.desired, peer.failures) = (Some(*addr), 0);
-                self.by_addr.insert(*addr, *node);
+                self.by_addr.extend((!self.pools.is_restricted(*node)).then_some((*addr, *node)));
             }
         }
         for (node, peer) in &mut self.map {
@@ -330,7 +334,8 @@ impl PeerTable {
         peer.next_dial = None;
         peer.queued_bytes = 0;
         let queued = std::mem::take(&mut peer.queued).into();
-        self.by_addr.insert(connection.advertised, node);
+        self.by_addr
+            .extend((!self.pools.is_restricted(node)).then_some((connection.advertised, node)));
         let instance = connection.instance;
         let replaced = peer.live.replace(connection);
         // Never fall back to a connection from an earlier run of the peer.

@@ -4,7 +4,6 @@
 //! rate-limited, and an undecodable frame closes the connection with a reason. A panic in a decoder ends only this task
 //! and its connection.
 
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -96,6 +95,9 @@ pub(crate) async fn serve(net: Arc<Net>, connection: Arc<Connection>) {
             call = connection.quic.accept_bi() => {
                 let Ok((send, receive)) = call else { return };
                 let (task, from) = (net.clone(), connection.peer);
+                if locked(&net.peers).pools.is_restricted(from) {
+                    continue;
+                }
                 net.spawn(async move {
                     if let Some((request, response)) = calls::read_request(send, receive).await {
                         // Fails only when the daemon is gone.
@@ -178,7 +180,7 @@ fn handle_datagram(net: &Net, connection: &Connection, frame: Bytes) -> Result<(
     let (tag, payload) = frame.split_first().ok_or(BadFrame::Empty)?;
     if *tag == TAG_CHITCHAT {
         net.counters.received(TrafficClass::Chitchat, false, frame.len());
-        return handle_chitchat(net, connection.advertised, payload);
+        return handle_chitchat(net, connection, payload);
     }
     if *tag == TAG_KEEP_ALIVE {
         // QUIC has acknowledged it.
@@ -208,7 +210,7 @@ async fn handle_stream(net: Arc<Net>, connection: Arc<Connection>, stream: RecvS
     let Some((tag, payload)) = frame.split_first() else { return };
     let result = if *tag == TAG_CHITCHAT {
         net.counters.received(TrafficClass::Chitchat, true, frame.len());
-        handle_chitchat(&net, connection.advertised, payload).map(|()| None)
+        handle_chitchat(&net, &connection, payload).map(|()| None)
     } else {
         net.counters.received(TrafficClass::Core, true, frame.len());
         decode_core(&net, connection.peer, payload)
@@ -269,7 +271,10 @@ fn decode_core(net: &Net, from: NodeId, payload: &[u8]) -> Result<Option<GossipE
     Ok(Some(GossipEvent::Message { from, message }))
 }
 
-fn handle_chitchat(net: &Net, from: SocketAddr, payload: &[u8]) -> Result<(), BadFrame> {
+fn handle_chitchat(net: &Net, from: &Connection, payload: &[u8]) -> Result<(), BadFrame> {
+    if !locked(&net.peers).pools.gossips_with(from.peer) {
+        return Ok(());
+    }
     if payload.len() > 2 * MAX_CHITCHAT_BYTES {
         return Err(BadFrame::TooLarge(2 * MAX_CHITCHAT_BYTES));
     }
@@ -288,7 +293,7 @@ fn handle_chitchat(net: &Net, from: SocketAddr, payload: &[u8]) -> Result<(), Ba
     }
     let to = locked(&net.to_chitchat).clone();
     if let Some(to) = to
-        && to.try_send((from, message)).is_err()
+        && to.try_send((from.advertised, message)).is_err()
     {
         net.counters.reports_full.add(1);
     }

@@ -33,6 +33,7 @@ async fn start_node(token: &Token, seeds: Vec<String>) -> (GossipHandle, Receive
         seeds,
         profile: NetworkProfile::Local,
         rotation: None,
+        pool: None,
     };
     Gossip::start(config).await.unwrap()
 }
@@ -46,7 +47,8 @@ struct Rogue {
 impl Rogue {
     fn new(token: &Token) -> Self {
         let key = NodeKey::generate().unwrap();
-        let roles = tls::build_configs(&key, token).unwrap();
+        let certificates = tls::Certificates::issue(token, key.public_key(), false).unwrap();
+        let roles = tls::build_configs(&key, &certificates).unwrap();
         let loopback = SocketAddr::from(([127, 0, 0, 1], 0));
         let server = quinn::ServerConfig::with_crypto(roles.server);
         let mut endpoint = quinn::Endpoint::server(server, loopback).unwrap();

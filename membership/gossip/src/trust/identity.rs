@@ -85,10 +85,18 @@ impl NodeKey {
         if let Some(key) = Self::load(data_dir)? {
             return Ok(key);
         }
-        let (key, path) = (Self::generate()?, data_dir.join(KEY_FILE));
-        files::write_atomic(&path, key.pkcs8())
-            .map_err(|source| KeyError::Write { path, source })?;
+        let key = Self::generate()?;
+        key.store(data_dir)?;
         Ok(key)
+    }
+
+    /// Writes the key to `data_dir`, readable only by its owner.
+    ///
+    /// # Errors
+    /// [`KeyError::Write`].
+    pub fn store(&self, data_dir: &Path) -> Result<(), KeyError> {
+        let path = data_dir.join(KEY_FILE);
+        files::write_atomic(&path, self.pkcs8()).map_err(|source| KeyError::Write { path, source })
     }
 
     /// Loads the key from `data_dir`. Returns `None` if there is no key file.

@@ -26,21 +26,25 @@ use std::sync::Mutex;
 use std::time::Duration;
 
 use files::since_boot;
+use membership::id::NodeId;
 use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, Nonce, UnboundKey};
 use ring::agreement::{EphemeralPrivateKey, UnparsedPublicKey, X25519, agree_ephemeral};
 use ring::rand::{SecureRandom, SystemRandom};
 use ring::{hkdf, hmac};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
+use tokio::sync::mpsc;
 use tokio::time::timeout;
 
 use crate::lock::locked;
+use crate::trust::pool::{self, Enrolment};
 use crate::trust::rotation::RotationSecret;
 use crate::trust::token::{
     SECRET_BYTES, Token, TokenError, decode_secret, encode_secret, trim_token,
 };
 
 const PREFIX: &str = "SHOAL-TICKET-";
+const POOL_PREFIX: &str = "SHOAL-POOL-";
 const ROTATED_PREFIX: &str = "SHOAL-2-";
 /// The magic bytes that start an exchange: the legacy version, then the current one.
 const MAGIC_V1: &[u8; 16] = b"shoal ticket 1\r\n";
@@ -52,7 +56,7 @@ const MAX_TICKETS: usize = 1_000;
 /// How long each side waits for the other.
 const IO_TIMEOUT: Duration = Duration::from_secs(5);
 
-const KEY_BYTES: usize = 32;
+pub(super) const KEY_BYTES: usize = 32;
 const REQUEST_BYTES: usize = 16 + 16 + KEY_BYTES + KEY_BYTES;
 const TAG_BYTES: usize = 16;
 
@@ -72,6 +76,8 @@ pub enum TicketError {
         "{member} rejected the token: it has been rotated, or belongs to another cluster. Run `shoal token` on {member} to get the current one"
     )]
     TokenRotated { member: String },
+    #[error("{member} did not admit this host: {reason}")]
+    NotAdmitted { member: String, reason: String },
     #[error("the system random number generator failed")]
     Randomness,
 }
@@ -80,8 +86,8 @@ pub enum TicketError {
 #[derive(Clone, PartialEq, Eq)]
 pub struct Ticket {
     secret: [u8; SECRET_BYTES],
-    /// Whether this is a rotated token, which every member accepts repeatedly.
-    reusable: bool,
+    /// The prefix of its text form, which tells a single-use ticket from a rotated token and from a pool's ticket.
+    prefix: &'static str,
 }
 
 impl fmt::Debug for Ticket {
@@ -91,31 +97,35 @@ impl fmt::Debug for Ticket {
 }
 
 impl Ticket {
-    fn generate() -> Result<Self, TicketError> {
+    fn generate(prefix: &'static str) -> Result<Self, TicketError> {
         let mut secret = [0; SECRET_BYTES];
         SystemRandom::new().fill(&mut secret).map_err(|_| TicketError::Randomness)?;
-        Ok(Self { secret, reusable: false })
+        Ok(Self { secret, prefix })
     }
 
     /// Returns the reusable ticket that serves as the join token after a rotation.
     pub fn reusable(rotation: &RotationSecret) -> Self {
-        Self { secret: *rotation.bytes(), reusable: true }
+        Self { secret: *rotation.bytes(), prefix: ROTATED_PREFIX }
     }
 
     /// Returns the text form to give to the new host.
     pub fn reveal(&self) -> String {
-        encode_secret(if self.reusable { ROTATED_PREFIX } else { PREFIX }, &self.secret)
+        encode_secret(self.prefix, &self.secret)
     }
 
     /// Returns whether `text` has the prefix of a ticket or a rotated token. Does not validate the rest.
     pub fn has_ticket_prefix(text: &str) -> bool {
-        let text = trim_token(text);
-        text.starts_with(PREFIX) || text.starts_with(ROTATED_PREFIX)
+        prefix_of(text).is_some()
     }
 
     /// Returns whether `text` has the prefix of a single-use ticket, as opposed to a rotated token.
     pub fn is_single_use(text: &str) -> bool {
-        trim_token(text).starts_with(PREFIX)
+        prefix_of(text).is_some_and(|prefix| prefix != ROTATED_PREFIX)
+    }
+
+    /// Whether it admits a restricted host, which must call [`Self::enrol`] instead of [`Self::exchange`].
+    pub fn is_for_pool(&self) -> bool {
+        self.prefix == POOL_PREFIX
     }
 
     fn derive(&self, label: &[u8], context: &[u8]) -> [u8; KEY_BYTES] {
@@ -123,13 +133,13 @@ impl Ticket {
     }
 
     /// Returns a lookup id that does not reveal the secret.
-    fn id(&self) -> [u8; 16] {
+    pub(super) fn id(&self) -> [u8; 16] {
         let mut id = [0; 16];
         id.copy_from_slice(&self.derive(b"number", b"")[..16]);
         id
     }
 
-    fn proof(&self, transcript: &[u8]) -> hmac::Tag {
+    pub(super) fn proof(&self, transcript: &[u8]) -> hmac::Tag {
         let key = hmac::Key::new(hmac::HMAC_SHA256, &self.derive(b"proof", b""));
         hmac::sign(&key, transcript)
     }
@@ -140,7 +150,7 @@ impl Ticket {
     }
 
     /// Derives the key that encrypts the token from the ticket, the X25519 shared secret and the transcript.
-    fn encryption_key(&self, shared: &[u8], transcript: &[u8]) -> Option<LessSafeKey> {
+    pub(super) fn encryption_key(&self, shared: &[u8], transcript: &[u8]) -> Option<LessSafeKey> {
         let ticket = self.derive(b"seal", transcript);
         let key = derive(shared, &[&ticket]);
         UnboundKey::new(&CHACHA20_POLY1305, &key).ok().map(LessSafeKey::new)
@@ -153,7 +163,7 @@ impl Ticket {
     pub async fn exchange(&self, member: &str) -> Result<JoinSecrets, TicketError> {
         match self.present(member, MAGIC_V2).await {
             // An older member closes the connection without consuming the ticket, so retry with the legacy magic.
-            Err(TicketError::Refused { .. }) if !self.reusable => {
+            Err(TicketError::Refused { .. }) if self.prefix == PREFIX => {
                 self.present(member, MAGIC_V1).await
             }
             Err(TicketError::Refused { member }) => Err(TicketError::TokenRotated { member }),
@@ -200,11 +210,13 @@ impl FromStr for Ticket {
     type Err = TokenError;
 
     fn from_str(text: &str) -> Result<Self, TokenError> {
-        let text = trim_token(text);
-        let reusable = text.starts_with(ROTATED_PREFIX);
-        let prefix = if reusable { ROTATED_PREFIX } else { PREFIX };
-        decode_secret(prefix, text).map(|secret| Self { secret, reusable })
+        let prefix = prefix_of(text).unwrap_or(PREFIX);
+        decode_secret(prefix, trim_token(text)).map(|secret| Self { secret, prefix })
     }
+}
+
+fn prefix_of(text: &str) -> Option<&'static str> {
+    [PREFIX, ROTATED_PREFIX, POOL_PREFIX].into_iter().find(|it| trim_token(text).starts_with(it))
 }
 
 fn derive(secret: &[u8], info: &[&[u8]]) -> [u8; KEY_BYTES] {
@@ -218,14 +230,23 @@ fn derive(secret: &[u8], info: &[&[u8]]) -> [u8; KEY_BYTES] {
 }
 
 /// Returns a fixed nonce, which is safe because each key encrypts only one message.
-fn nonce() -> Nonce {
+pub(super) fn nonce() -> Nonce {
     Nonce::assume_unique_for_key([0; 12])
 }
 
-/// This member's outstanding tickets and their expiry times, measured by [`since_boot`].
+struct OpenTicket {
+    ticket: Ticket,
+    /// The expiry time, measured by [`since_boot`].
+    until: Duration,
+    pool: Option<String>,
+}
+
+/// This member's outstanding tickets.
 #[derive(Default)]
 pub(crate) struct Tickets {
-    open: Mutex<BTreeMap<[u8; 16], (Ticket, Duration)>>,
+    open: Mutex<BTreeMap<[u8; 16], OpenTicket>>,
+    /// This member's id, and the receiver of the hosts that present a pool's ticket.
+    pub(crate) enrolments: Mutex<Option<(NodeId, mpsc::Sender<Enrolment>)>>,
     /// The rotation secret, if any, which is also accepted as a ticket.
     rotation: Mutex<Option<RotationSecret>>,
 }
@@ -235,40 +256,61 @@ impl Tickets {
         *locked(&self.rotation) = rotation;
     }
 
-    /// Issues a new single-use ticket.
-    pub(crate) fn issue(&self) -> Result<Ticket, TicketError> {
-        let ticket = Ticket::generate()?;
+    /// Issues a new single-use ticket for a member or, with `pool`, for a restricted host.
+    pub(crate) fn issue(&self, pool: Option<String>) -> Result<Ticket, TicketError> {
+        let ticket = Ticket::generate(if pool.is_some() { POOL_PREFIX } else { PREFIX })?;
         let now = since_boot();
         let mut open = locked(&self.open);
-        open.retain(|_, (_, until)| now < *until);
+        open.retain(|_, it| now < it.until);
         if open.len() >= MAX_TICKETS
-            && let Some(oldest) = open.iter().min_by_key(|(_, (_, until))| *until).map(|(n, _)| *n)
+            && let Some(oldest) = open.iter().min_by_key(|(_, it)| it.until).map(|(id, _)| *id)
         {
             open.remove(&oldest);
         }
-        open.insert(ticket.id(), (ticket.clone(), now + TICKET_TTL));
+        open.insert(
+            ticket.id(),
+            OpenTicket { ticket: ticket.clone(), until: now + TICKET_TTL, pool },
+        );
         Ok(ticket)
     }
 
-    /// Verifies the proof and returns the ticket, consuming it if it is single-use.
+    /// Verifies the proof and returns a member's ticket, consuming it if it is single-use.
     fn redeem(&self, id: &[u8], transcript: &[u8], proof: &[u8]) -> Option<Ticket> {
         let reusable = locked(&self.rotation).as_ref().map(Ticket::reusable);
         if let Some(reusable) = reusable.filter(|reusable| reusable.id() == id) {
             return reusable.verify_proof(transcript, proof).then_some(reusable);
         }
+        self.take(id, transcript, proof, false).map(|open| open.ticket)
+    }
+
+    /// Like [`Self::redeem`], for a pool's ticket. Also returns the pool.
+    pub(super) fn redeem_for_pool(
+        &self,
+        id: &[u8],
+        transcript: &[u8],
+        proof: &[u8],
+    ) -> Option<(Ticket, String)> {
+        let OpenTicket { ticket, pool, .. } = self.take(id, transcript, proof, true)?;
+        Some((ticket, pool?))
+    }
+
+    fn take(
+        &self,
+        id: &[u8],
+        transcript: &[u8],
+        proof: &[u8],
+        for_pool: bool,
+    ) -> Option<OpenTicket> {
         let mut open = locked(&self.open);
-        let (ticket, until) = open.get(id)?;
-        if !ticket.verify_proof(transcript, proof) {
-            return None;
-        }
-        let in_time = since_boot() < *until;
-        open.remove(id).map(|(ticket, _)| ticket).filter(|_| in_time)
+        open.get(id).filter(|it| {
+            it.pool.is_some() == for_pool && it.ticket.verify_proof(transcript, proof)
+        })?;
+        open.remove(id).filter(|it| since_boot() < it.until)
     }
 
     fn is_empty(&self) -> bool {
         let now = since_boot();
-        locked(&self.rotation).is_none()
-            && locked(&self.open).values().all(|(_, until)| *until <= now)
+        locked(&self.rotation).is_none() && locked(&self.open).values().all(|it| it.until <= now)
     }
 
     /// Sends the token to a client that presents a valid ticket. Other clients get no response.
@@ -281,7 +323,11 @@ impl Tickets {
 
     async fn respond(&self, mut stream: TcpStream, token: &Token) -> Option<()> {
         let mut request = [0; REQUEST_BYTES];
-        stream.read_exact(&mut request).await.ok()?;
+        stream.read_exact(&mut request[..MAGIC_V1.len()]).await.ok()?;
+        if request.starts_with(pool::MAGIC) {
+            return self.respond_to_enrolment(stream, token).await;
+        }
+        stream.read_exact(&mut request[MAGIC_V1.len()..]).await.ok()?;
         let (transcript, proof) = request.split_at(REQUEST_BYTES - KEY_BYTES);
         let (magic, rest) = transcript.split_at(MAGIC_V1.len());
         let (id, theirs) = rest.split_at(16);
@@ -342,20 +388,20 @@ mod tests {
     #[tokio::test]
     async fn ticket_is_single_use() {
         let (tickets, token, addr) = member().await;
-        let ticket: Ticket = tickets.issue().unwrap().reveal().parse().unwrap();
-        let other = tickets.issue().unwrap();
+        let ticket: Ticket = tickets.issue(None).unwrap().reveal().parse().unwrap();
+        let other = tickets.issue(None).unwrap();
         assert!(ticket.exchange(&addr).await.unwrap() == (token, None));
         assert!(matches!(ticket.exchange(&addr).await, Err(TicketError::Refused { .. })));
         assert!(other.exchange(&addr).await.is_ok(), "each ticket admits one host");
-        let unissued = Ticket::generate().unwrap();
-        tickets.issue().unwrap();
+        let unissued = Ticket::generate(PREFIX).unwrap();
+        tickets.issue(None).unwrap();
         assert!(matches!(unissued.exchange(&addr).await, Err(TicketError::Refused { .. })));
     }
 
     #[tokio::test]
     async fn concurrent_use_of_a_ticket_admits_one_host() {
         let (tickets, _, addr) = member().await;
-        let ticket = tickets.issue().unwrap();
+        let ticket = tickets.issue(None).unwrap();
         let (one, other) = tokio::join!(ticket.exchange(&addr), ticket.exchange(&addr));
         assert!(one.is_ok() != other.is_ok(), "{:?} {:?}", one.err(), other.err());
     }
@@ -363,9 +409,9 @@ mod tests {
     #[tokio::test]
     async fn expired_ticket_is_rejected() {
         let (tickets, _, addr) = member().await;
-        let ticket = tickets.issue().unwrap();
-        for (_, until) in locked(&tickets.open).values_mut() {
-            *until = since_boot();
+        let ticket = tickets.issue(None).unwrap();
+        for open in locked(&tickets.open).values_mut() {
+            open.until = since_boot();
         }
         assert!(matches!(ticket.exchange(&addr).await, Err(TicketError::Refused { .. })));
     }
@@ -373,10 +419,10 @@ mod tests {
     #[tokio::test]
     async fn legacy_exchange_works_until_token_is_rotated() {
         let (tickets, token, addr) = member().await;
-        let ticket = tickets.issue().unwrap();
+        let ticket = tickets.issue(None).unwrap();
         assert!(ticket.present(&addr, MAGIC_V1).await.unwrap() == (token, None));
         tickets.set_rotation(Some(RotationSecret::generate().unwrap()));
-        let ticket = tickets.issue().unwrap();
+        let ticket = tickets.issue(None).unwrap();
         assert!(matches!(ticket.present(&addr, MAGIC_V1).await, Err(TicketError::Refused { .. })));
         assert!(ticket.exchange(&addr).await.is_ok(), "the ticket was not consumed");
     }
@@ -398,9 +444,36 @@ mod tests {
         assert!(matches!(rotated.exchange(&addr).await, Err(TicketError::TokenRotated { .. })));
     }
 
+    #[tokio::test]
+    async fn pool_ticket_never_yields_the_token() {
+        let (tickets, token, addr) = member().await;
+        let (sender, mut enrolments) = mpsc::channel::<Enrolment>(1);
+        *locked(&tickets.enrolments) = Some((NodeId(1), sender));
+        tokio::spawn(async move {
+            while let Some(host) = enrolments.recv().await {
+                let result = if host.name == "kiosk" { Ok(()) } else { Err("known".to_owned()) };
+                host.admitted.send(result).unwrap();
+            }
+        });
+        let key = crate::NodeKey::generate().unwrap();
+        let ticket = tickets.issue(Some("edge".into())).unwrap();
+        let relabelled = Ticket { prefix: PREFIX, ..ticket.clone() };
+        assert!(matches!(relabelled.exchange(&addr).await, Err(TicketError::Refused { .. })));
+        let (secret, certificate) = ticket.enrol(&addr, &key, "kiosk", 1).await.unwrap();
+        assert!(secret == token.for_pool("edge") && secret != token);
+        assert_eq!((certificate.pool.as_str(), certificate.cluster), ("edge", token.cluster()));
+        let again = ticket.enrol(&addr, &key, "kiosk", 1).await;
+        assert!(matches!(again, Err(TicketError::Refused { .. })));
+        let refused =
+            tickets.issue(Some("edge".into())).unwrap().enrol(&addr, &key, "other", 1).await;
+        assert!(
+            matches!(refused, Err(TicketError::NotAdmitted { reason, .. }) if reason == "known")
+        );
+    }
+
     #[test]
     fn ticket_text_is_validated_and_redacted() {
-        let ticket = Ticket { secret: [7; SECRET_BYTES], reusable: false };
+        let ticket = Ticket { secret: [7; SECRET_BYTES], prefix: PREFIX };
         let text = ticket.reveal();
         assert!(Ticket::has_ticket_prefix(&text) && text.parse::<Ticket>() == Ok(ticket.clone()));
         assert!(text.replace('7', "8").parse::<Ticket>().is_err() || !text.contains('7'));

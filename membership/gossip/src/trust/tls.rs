@@ -12,19 +12,24 @@ use membership::id::NodeId;
 use quinn::crypto::rustls::{HandshakeData, QuicClientConfig, QuicServerConfig};
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa,
-    Issuer, KeyPair, KeyUsagePurpose, PKCS_ED25519, SerialNumber, date_time_ymd,
+    Issuer, KeyPair, KeyUsagePurpose, PKCS_ED25519, PublicKeyData, SerialNumber,
+    SignatureAlgorithm, date_time_ymd,
 };
 use rustls::RootCertStore;
 use rustls::client::Resumption;
 use rustls::crypto::CryptoProvider;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer};
 use rustls::server::WebPkiClientVerifier;
+use serde::{Deserialize, Serialize};
 
 use crate::trust::identity::{NodeKey, PUBLIC_KEY_BYTES, node_id_of};
 use crate::trust::token::Token;
 
 /// The server name in every member's certificate.
 pub(crate) const SERVER_NAME: &str = "shoal";
+
+/// The name of the CA that signs the certificates of [restricted hosts](crate::trust::pool).
+const POOL_CA: &str = "shoal pools";
 
 /// PKCS#8 v1 around an Ed25519 seed (RFC 8410, section 7).
 const PKCS8_HEADER: [u8; 16] = [
@@ -65,14 +70,14 @@ const SESSION: &[u8] = b"shoal-session/1 ";
 const BLOBS: &[u8] = b"shoal-blobs/1 ";
 
 /// Returns the ALPN protocol name, which only token holders can compute.
-fn protocol_name(purpose: Purpose, token: &Token) -> Vec<u8> {
+fn protocol_name(purpose: Purpose, tag: [u8; 8]) -> Vec<u8> {
     let mut name = match purpose {
         Purpose::Members => MEMBERS.to_vec(),
         Purpose::Packets => PACKETS.to_vec(),
         Purpose::Blobs => BLOBS.to_vec(),
         Purpose::Session => SESSION.to_vec(),
     };
-    for byte in token.protocol_tag() {
+    for byte in tag {
         name.extend_from_slice(format!("{byte:02x}").as_bytes());
     }
     name
@@ -89,37 +94,69 @@ fn params(common_name: &str, alternative: &[&str]) -> Result<CertificateParams, 
     Ok(params)
 }
 
-/// Returns the cluster's CA certificate and this node's leaf certificate.
-fn certificates(
-    key: &NodeKey,
-    token: &Token,
-) -> Result<(CertificateDer<'static>, CertificateDer<'static>), rcgen::Error> {
-    let mut pkcs8 = PKCS8_HEADER.to_vec();
-    pkcs8.extend_from_slice(&token.ca_seed());
-    let ca_key =
+fn authority(
+    name: &str,
+    seed: [u8; 32],
+) -> Result<(CertificateDer<'static>, Issuer<'static, KeyPair>), rcgen::Error> {
+    let pkcs8 = [&PKCS8_HEADER[..], &seed].concat();
+    let key =
         KeyPair::from_pkcs8_der_and_sign_algo(&PrivatePkcs8KeyDer::from(pkcs8), &PKCS_ED25519)?;
-    let mut ca = params("shoal", &[])?;
+    let mut ca = params(name, &[])?;
     ca.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     ca.key_usages = vec![KeyUsagePurpose::KeyCertSign];
-    let root = ca.self_signed(&ca_key)?.der().clone();
-    let issuer = Issuer::new(ca, ca_key);
+    Ok((ca.self_signed(&key)?.der().clone(), Issuer::new(ca, key)))
+}
 
-    let node_key = KeyPair::from_pkcs8_der_and_sign_algo(
-        &PrivatePkcs8KeyDer::from(key.pkcs8()),
-        &PKCS_ED25519,
-    )?;
-    let mut leaf = params("shoal node", &[SERVER_NAME])?;
-    leaf.key_usages = vec![KeyUsagePurpose::DigitalSignature];
-    leaf.extended_key_usages =
-        vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
-    Ok((root, leaf.signed_by(&node_key, &issuer)?.der().clone()))
+struct PublicKey<'a>(&'a [u8; PUBLIC_KEY_BYTES]);
+
+impl PublicKeyData for PublicKey<'_> {
+    fn der_bytes(&self) -> &[u8] {
+        self.0
+    }
+
+    fn algorithm(&self) -> &'static SignatureAlgorithm {
+        &PKCS_ED25519
+    }
+}
+
+/// Everything but the node's key that a handshake needs.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Certificates {
+    /// The CAs of the members and of the restricted hosts.
+    roots: [Vec<u8>; 2],
+    leaf: Vec<u8>,
+    protocol_tag: [u8; 8],
+}
+
+impl Certificates {
+    /// Signs a certificate for a member or a restricted host.
+    pub(crate) fn issue(
+        token: &Token,
+        key: &[u8; PUBLIC_KEY_BYTES],
+        is_restricted: bool,
+    ) -> Result<Self, rcgen::Error> {
+        let members = authority("shoal", token.ca_seed())?;
+        let pools = authority(POOL_CA, token.pool_ca_seed())?;
+        let mut leaf = params("shoal node", &[SERVER_NAME])?;
+        leaf.key_usages = vec![KeyUsagePurpose::DigitalSignature];
+        leaf.extended_key_usages =
+            vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
+        let issuer = if is_restricted { &pools.1 } else { &members.1 };
+        Ok(Self {
+            leaf: leaf.signed_by(&PublicKey(key), issuer)?.der().to_vec(),
+            roots: [members.0.to_vec(), pools.0.to_vec()],
+            protocol_tag: token.protocol_tag(),
+        })
+    }
 }
 
 /// Builds a node's TLS configs. Fails only if ring or rustls rejects a key.
-pub(crate) fn build_configs(key: &NodeKey, token: &Token) -> Result<TlsConfigs, String> {
-    let (root, leaf) = certificates(key, token).map_err(|error| error.to_string())?;
+pub(crate) fn build_configs(key: &NodeKey, own: &Certificates) -> Result<TlsConfigs, String> {
+    let (leaf, tag) = (CertificateDer::from(own.leaf.clone()), own.protocol_tag);
     let mut roots = RootCertStore::empty();
-    roots.add(root).map_err(|error| error.to_string())?;
+    for root in &own.roots {
+        roots.add(root.as_slice().into()).map_err(|error| error.to_string())?;
+    }
     let roots = Arc::new(roots);
     let provider: Arc<CryptoProvider> = Arc::new(rustls::crypto::ring::default_provider());
     let private = || PrivateKeyDer::Pkcs8(PrivatePkcs8KeyDer::from(key.pkcs8().to_vec()));
@@ -134,7 +171,7 @@ pub(crate) fn build_configs(key: &NodeKey, token: &Token) -> Result<TlsConfigs, 
         .with_single_cert(vec![leaf.clone()], private())
         .map_err(|error| error.to_string())?;
     server.alpn_protocols = [Purpose::Members, Purpose::Packets, Purpose::Blobs, Purpose::Session]
-        .map(|purpose| protocol_name(purpose, token))
+        .map(|purpose| protocol_name(purpose, tag))
         .to_vec();
     // Resumption would save 1 ms per reconnect, but would admit a removed node without its key.
     server.send_tls13_tickets = 0;
@@ -145,14 +182,14 @@ pub(crate) fn build_configs(key: &NodeKey, token: &Token) -> Result<TlsConfigs, 
         .with_root_certificates(roots)
         .with_client_auth_cert(vec![leaf], private())
         .map_err(|error| error.to_string())?;
-    client.alpn_protocols = vec![protocol_name(Purpose::Members, token)];
+    client.alpn_protocols = vec![protocol_name(Purpose::Members, tag)];
     client.resumption = Resumption::disabled();
     let mut tunnel = client.clone();
-    tunnel.alpn_protocols = vec![protocol_name(Purpose::Packets, token)];
+    tunnel.alpn_protocols = vec![protocol_name(Purpose::Packets, tag)];
     let mut blobs = client.clone();
-    blobs.alpn_protocols = vec![protocol_name(Purpose::Blobs, token)];
+    blobs.alpn_protocols = vec![protocol_name(Purpose::Blobs, tag)];
     let mut sessions = client.clone();
-    sessions.alpn_protocols = vec![protocol_name(Purpose::Session, token)];
+    sessions.alpn_protocols = vec![protocol_name(Purpose::Session, tag)];
 
     Ok(TlsConfigs {
         server: Arc::new(QuicServerConfig::try_from(server).map_err(|error| error.to_string())?),
@@ -194,15 +231,31 @@ pub(crate) fn peer_of(connection: &quinn::Connection) -> Option<NodeId> {
     node_of_certificate(chain.first()?)
 }
 
+/// Whether the peer of an authenticated connection has a restricted host's certificate. Also true if that is unknown.
+pub(crate) fn has_pool_certificate(connection: &quinn::Connection) -> bool {
+    let is_from_pool_ca = || {
+        let chain = connection.peer_identity()?.downcast::<Vec<CertificateDer<'static>>>().ok()?;
+        let leaf = webpki::EndEntityCert::try_from(chain.first()?).ok()?;
+        Some(leaf.issuer().ends_with(POOL_CA.as_bytes()))
+    };
+    is_from_pool_ca().unwrap_or(true)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    fn certificates(key: &NodeKey, token: &Token) -> [CertificateDer<'static>; 2] {
+        let Certificates { roots: [root, _], leaf, .. } =
+            Certificates::issue(token, key.public_key(), false).unwrap();
+        [root.into(), leaf.into()]
+    }
 
     #[test]
     fn certificate_identifies_only_its_node() {
         let token = Token::generate().unwrap();
         let key = NodeKey::generate().unwrap();
-        let (root, leaf) = certificates(&key, &token).unwrap();
+        let [root, leaf] = certificates(&key, &token);
         assert_eq!(node_of_certificate(&leaf), Some(key.id()));
         let cluster = token.cluster().0.to_be_bytes();
         for certificate in [root, leaf] {
@@ -217,12 +270,12 @@ mod tests {
     fn ca_depends_only_on_the_token() {
         let (token, other) = (Token::generate().unwrap(), Token::generate().unwrap());
         let (a, b) = (NodeKey::generate().unwrap(), NodeKey::generate().unwrap());
-        let root = |key: &NodeKey, token: &Token| certificates(key, token).unwrap().0;
+        let root = |key: &NodeKey, token: &Token| certificates(key, token)[0].clone();
         assert_eq!(root(&a, &token), root(&b, &token));
         assert_ne!(root(&a, &token), root(&a, &other));
-        let name = |token| protocol_name(Purpose::Members, token);
+        let name = |token: &Token| protocol_name(Purpose::Members, token.protocol_tag());
         assert_ne!(name(&token), name(&other));
-        assert_ne!(name(&token), protocol_name(Purpose::Packets, &token));
+        assert_ne!(name(&token), protocol_name(Purpose::Packets, token.protocol_tag()));
     }
 
     #[test]

@@ -135,6 +135,17 @@ impl Token {
         self.derive("certificate authority")
     }
 
+    /// Like [`Self::ca_seed`], for the certificates of restricted hosts. Older members do not know this CA.
+    pub(crate) fn pool_ca_seed(&self) -> [u8; 32] {
+        self.derive("certificate authority of pools")
+    }
+
+    /// Returns the secret that the hosts of a pool hold instead of this token. It yields their key for secrets, and
+    /// opens no connection.
+    pub fn for_pool(&self, pool: &str) -> Self {
+        Self { secret: self.derive(&format!("pool {pool}")) }
+    }
+
     /// Returns the cluster-specific part of the ALPN protocol name. A client without it gets only an alert and never
     /// sees a certificate.
     pub(crate) fn protocol_tag(&self) -> [u8; 8] {

@@ -15,12 +15,14 @@ const PATH: &str = "/shoal/v1/namespaces";
 pub(crate) enum NamespaceCommand {
     /// Add a namespace. It owns the services, secrets, configs, networks and volumes named NAME, NAME_* and NAME-*
     Add {
+        /// The namespace's name
         name: String,
         #[command(flatten)]
         allow: AllowFlags,
     },
     /// Add or remove allowances
     Update {
+        /// The namespace's name
         name: String,
         #[command(flatten)]
         allow: AllowFlags,
@@ -31,7 +33,10 @@ pub(crate) enum NamespaceCommand {
     /// List namespaces with their allowances
     Ls(FormatFlag),
     /// Remove a namespace. Its objects remain, and belong to admins
-    Rm { name: String },
+    Rm {
+        /// The namespace's name
+        name: String,
+    },
 }
 
 #[derive(Args, Clone, Debug)]

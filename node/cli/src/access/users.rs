@@ -27,6 +27,7 @@ const NO_ENDPOINT: &str = "No member serves the TLS API yet: start shoal with --
 pub(crate) enum UserCommand {
     /// Add a user, and print an invitation for `shoal login`
     Add {
+        /// The user's name
         name: String,
         /// discovery, viewer, viewer:NAMESPACE, deployer:NAMESPACE or admin; repeatable
         #[arg(long, value_name = "ROLE[:NAMESPACE]")]
@@ -38,15 +39,21 @@ pub(crate) enum UserCommand {
     /// List users with their grants and credentials
     Ls(FormatFlag),
     /// Remove a user, and close its connections
-    Rm { name: String },
+    Rm {
+        /// The user's name
+        name: String,
+    },
     /// Give a user a role
     Grant {
+        /// The user's name
         name: String,
+        /// discovery, viewer, viewer:NAMESPACE, deployer:NAMESPACE or admin
         #[arg(value_name = "ROLE[:NAMESPACE]")]
         grant: Grant,
     },
     /// Revoke a grant or a credential, and close the connections that depend on it
     Revoke {
+        /// The user's name
         name: String,
         /// A grant, or the id of a credential from `shoal user ls`
         #[arg(value_name = "GRANT|CREDENTIAL")]
@@ -71,6 +78,7 @@ pub(crate) enum UserCommand {
 
 #[derive(Args, Clone, Debug)]
 pub(crate) struct IssueFlags {
+    /// The user's name
     name: String,
     /// Lifetime, such as 12h or 90d. Keys and tokens are otherwise valid until revoked
     #[arg(long, value_name = "AGE", value_parser = parse_age)]

@@ -82,8 +82,7 @@ fn a_key_file_unlocks_its_host_at_boot() {
 #[test]
 fn a_backup_restores_services_secrets_and_users_on_a_new_node() {
     let old = RealNode::new("old", "");
-    std::fs::write(old.path("content"), "hunter2").unwrap();
-    old.ok("secret create key content");
+    old.add_asset("secret", "key");
     old.ok("service create --detach --replicas 0 --name web --env A=hunter2 --secret key a");
     old.ok("namespace add shop --ports 80");
     let [ann, eve] = ["ann", "eve"].map(|name| old.add_user(name, "viewer"));
@@ -114,7 +113,8 @@ fn a_backup_restores_services_secrets_and_users_on_a_new_node() {
     new.kill();
     new.start("");
     assert!(new.ok("service inspect web").contains("hunter2"));
-    assert!(new.ok("secret ls").contains("key") && new.ok("namespace ls").contains("ports=80"));
+    assert!(new.request_locally("GET /secrets", "").contains("\"key\""));
+    assert!(new.ok("namespace ls").contains("ports=80"));
     assert!(new.ok("token") != token && new.ok("trust ca") == ca);
     assert_eq!([ann, eve].map(|token| new.open(&token, "GET /services", "").0), [200, 401]);
     new.add_member("second").ok("service inspect web");

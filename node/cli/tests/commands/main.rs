@@ -10,6 +10,7 @@ mod cluster;
 mod demo;
 mod import;
 mod inputs;
+mod pools;
 mod real_node;
 mod roles;
 mod run;

@@ -2,6 +2,7 @@
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
+use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicU8, Ordering};
@@ -11,7 +12,7 @@ use std::time::{Duration, Instant};
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use crate::run::Output;
 
@@ -28,7 +29,7 @@ pub(crate) fn wait_for(condition: &str, mut holds: impl FnMut() -> bool) {
 pub(crate) struct RealNode {
     name: &'static str,
     dir: tempfile::TempDir,
-    gossip: SocketAddr,
+    pub(crate) gossip: SocketAddr,
     pub(crate) tls: SocketAddr,
     process: Option<Child>,
     /// Trusts the CA that the node had at the first request.
@@ -155,6 +156,21 @@ impl RealNode {
         let grant = if grant.is_empty() { String::new() } else { format!("--grant {grant}") };
         self.ok(&format!("user add {name} --no-invite {grant}"));
         self.ok(&format!("user token {name}"))
+    }
+
+    /// Sends a request such as `GET /secrets` to the node's socket, and returns the response.
+    pub(crate) fn request_locally(&self, request: &str, body: &str) -> String {
+        let mut stream = UnixStream::connect(self.path("api.sock")).unwrap();
+        let length = body.len();
+        write!(stream, "{request} HTTP/1.0\r\nContent-Length: {length}\r\n\r\n{body}").unwrap();
+        std::io::read_to_string(stream).unwrap()
+    }
+
+    /// Adds a secret or a config with the content `hunter2`.
+    pub(crate) fn add_asset(&self, kind: &str, name: &str) {
+        let spec = json!({ "Name": name, "Data": "aHVudGVyMg==" }).to_string();
+        let response = self.request_locally(&format!("POST /{kind}s/create"), &spec);
+        assert!(response.contains("201 Created"), "{response}");
     }
 
     pub(crate) fn audit(&self, flags: &str) -> Vec<Value> {

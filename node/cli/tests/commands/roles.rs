@@ -96,8 +96,7 @@ fn few_routes_are_open_to_tools_or_let_others_than_admins_post() {
 #[test]
 fn no_route_reveals_a_foreign_object_or_a_private_field() {
     let node = start_with_namespaces();
-    std::fs::write(node.path("content"), "hunter2").unwrap();
-    node.ok("config create bank_ledger content");
+    node.add_asset("config", "bank_ledger");
     node.ok(&format!("{CREATE} --name bank_ledger --env A=hunter2 bank/a login hunter2"));
     node.ok("service update --detach --env-add B=hunter2 bank_ledger");
     let id = node.ok("service ls --quiet");
@@ -161,12 +160,12 @@ fn a_deployer_changes_only_its_own_namespace() {
 #[test]
 fn the_policy_binds_admins_and_rollbacks() {
     let node = RealNode::new("alpha", "");
-    node.ok(&format!("{CREATE} --name shop_web --publish 8080:80 a"));
+    node.ok(&format!("{CREATE} --name shop_web --publish mode=host,published=8080,target=80 a"));
     node.refuses("namespace add shop", "service shop_web: port 8080 needs --allow ports=8080");
     node.ok("namespace add shop --ports 8080");
     node.refuses("namespace add shop-eu", "would overlap");
     node.refuses("namespace update shop --deny ports=8080", "would refuse existing objects");
-    node.ok("service update --detach --publish-rm 80 shop_web");
+    node.ok("service update --detach --publish-rm mode=host,target=80 shop_web");
     node.ok("namespace update shop --deny ports=8080");
     node.refuses("service rollback --detach shop_web", "ports=8080");
 

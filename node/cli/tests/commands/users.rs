@@ -69,7 +69,9 @@ fn a_member_that_was_down_learns_a_revocation_before_it_serves_clients() {
     assert_eq!(beta.open(&token, "GET /services", "").0, 200);
     beta.kill();
     let removed = alpha.run("user rm ann");
-    assert!(removed.code == 3 && removed.err.contains("beta"), "{removed:?}");
+    // The second applies once beta counts as down.
+    let warnings = ["saved on this node only", "beta"];
+    assert!(removed.code != 0 && warnings.iter().any(|it| removed.err.contains(it)), "{removed:?}");
     beta.start("");
     assert_eq!(beta.open(&token, "GET /services", "").0, 401);
 }

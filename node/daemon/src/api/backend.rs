@@ -180,11 +180,16 @@ pub trait Backend: Send + Sync + 'static {
     /// The join token for `shoal up --token`. It is a secret, shown to admins.
     fn token(&self) -> String;
 
-    /// Creates a single-use join token that is valid at this node for 15 minutes.
+    /// The pool of this node, if it is a restricted host.
+    fn pool(&self) -> Option<&str> {
+        None
+    }
+
+    /// Creates a single-use join token that is valid at this node for 15 minutes. With a pool, it admits a restricted host.
     ///
     /// # Errors
     /// The token could not be created.
-    fn ticket(&self) -> Result<String, String> {
+    fn ticket(&self, _pool: Option<String>) -> Result<String, String> {
         Err("this node does not issue single-use join tokens".to_owned())
     }
 

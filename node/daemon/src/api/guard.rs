@@ -60,6 +60,14 @@ pub(super) struct Rule {
     pub(super) streams: bool,
 }
 
+impl Rule {
+    /// Whether the route hands out the cluster's credentials or state, which a restricted host does not have. Its core
+    /// refuses all changes.
+    fn needs_member(&self) -> bool {
+        self.action.starts_with("token ") || ["backup", "unlock key read"].contains(&self.action)
+    }
+}
+
 pub(super) async fn guard(
     State(rule): State<Rule>,
     mut api: Api,
@@ -90,6 +98,11 @@ pub(super) async fn guard(
         let body =
             if rule.streams || is_anonymous { body } else { Body::from(read_body(body).await?) };
         allowed?;
+        if let Some(pool) = api.node.pool().filter(|_| rule.needs_member()) {
+            let text =
+                format!("this is a restricted host of pool {pool}: run the command on a member");
+            return Err(ApiError::new(axum::http::StatusCode::FORBIDDEN, text));
+        }
         if audit == Audit::Change {
             api.begin_change().await?;
         }

@@ -169,6 +169,7 @@ fn own_routes() -> Vec<Route> {
         get("/shoal/v1/token", ADMIN, own::token).audit(Audit::Read, "token read"),
         post("/shoal/v1/token/rotate", ADMIN, own::rotate_token).change("token rotate"),
         post("/shoal/v1/token/single-use", ADMIN, own::single_use_token).change("token create"),
+        post("/shoal/v1/token/pool/{pool}", ADMIN, own::pool_token).change("token create"),
         get("/shoal/v1/trust", ADMIN, own::trust::status),
         get(own::trust::LOCAL_PATH, ADMIN, own::trust::of_this_node),
         post("/shoal/v1/members/{id}/approve", ADMIN, own::trust::approve).change("node approve"),

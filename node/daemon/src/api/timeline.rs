@@ -292,9 +292,9 @@ struct MemberChange {
 }
 
 fn name_if_in_minority(members: &[MemberInfo]) -> Option<&str> {
-    let all = members.iter().filter(|it| it.state != MemberState::Left).count();
-    let live =
-        members.iter().filter(|it| matches!(it.state, MemberState::Alive | MemberState::Draining));
+    let voters = || members.iter().filter(|it| it.pool.is_none());
+    let all = voters().filter(|it| it.state != MemberState::Left).count();
+    let live = voters().filter(|it| matches!(it.state, MemberState::Alive | MemberState::Draining));
     let me = members.iter().find(|it| it.is_me)?;
     (live.count() * 2 <= all).then_some(&me.name)
 }

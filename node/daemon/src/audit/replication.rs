@@ -77,8 +77,15 @@ impl Replicator {
         if self.last.1 {
             return Some(self.last.0);
         }
-        let members = self.core.members().await.into_iter();
-        let live = members.filter(|it| !it.is_me && it.state.holds_claims());
+        let members = self.core.members().await;
+        // Members accept no lines from a restricted host.
+        if members.iter().any(|it| it.is_me && it.pool.is_some()) {
+            self.backlog.clear();
+            return None;
+        }
+        let live = members
+            .into_iter()
+            .filter(|it| !it.is_me && it.state.holds_claims() && it.pool.is_none());
         let able =
             live.filter(|it| it.profile.as_ref().is_some_and(|it| it.supports(Feature::Users)));
         let next = able.map(|member| member.id).min_by_key(|id| (*id <= self.last.0, *id));

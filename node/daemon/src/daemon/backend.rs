@@ -67,6 +67,7 @@ pub struct LocalNode {
     pub(super) gossip: GossipHandle,
     pub(super) local_status: Arc<Mutex<LocalStatus>>,
     pub(super) token: Token,
+    pub(super) pool: Option<String>,
     pub(super) access: watch::Receiver<Arc<Access>>,
     pub(super) audit: AuditLog,
     pub(super) lock_problem: Arc<Mutex<Option<String>>>,
@@ -358,8 +359,15 @@ impl Backend for LocalNode {
         self.gossip.rotated_token().unwrap_or_else(|| self.token.reveal())
     }
 
-    fn ticket(&self) -> Result<String, String> {
-        self.gossip.issue_ticket().map(|ticket| ticket.reveal()).map_err(|error| error.to_string())
+    fn pool(&self) -> Option<&str> {
+        self.pool.as_deref()
+    }
+
+    fn ticket(&self, pool: Option<String>) -> Result<String, String> {
+        self.gossip
+            .issue_ticket(pool)
+            .map(|ticket| ticket.reveal())
+            .map_err(|error| error.to_string())
     }
 
     async fn logs(

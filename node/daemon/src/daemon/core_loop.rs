@@ -420,6 +420,7 @@ impl CoreLoop {
                 Effect::JoinPolicy(policy) => {
                     self.gossip.set_rotation(self.join_secrets.rotation(policy));
                 }
+                Effect::Pools(policy) => self.gossip.set_pools(policy.restricted, policy.members),
                 Effect::Runtime { id, action } => {
                     let _runtime_guard = self.work.enter();
                     self.runtime.act(id, action);

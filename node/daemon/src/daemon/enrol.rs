@@ -1,12 +1,13 @@
 //! Determines this node's cluster from the stored token, the configured token, or a newly generated one.
 
-use gossip::trust::ticket::JoinSecrets;
 use gossip::trust::token::TOKEN_FILE;
 use gossip::{
-    KeySigner, NodeKey, RotationSecret, Signer, Ticket, Token, TokenError, TokenFileError,
+    KeySigner, NodeKey, PoolCertificate, RotationSecret, Signer, Ticket, Token, TokenError,
+    TokenFileError,
 };
 use membership::fact::SignedFact;
 use membership::record::{Kind, Record};
+use membership::wire;
 use node::{Admission, AdmissionBody, Sign};
 
 use super::key_lock::{LOCKED_FILE, STORED_TOKEN};
@@ -24,6 +25,10 @@ pub enum EnrolError {
     Ticket(Vec<String>),
     #[error("cannot store the join token: {0}")]
     Store(#[from] WriteError),
+    #[error(
+        "cannot read this restricted host's certificate: {0}. Join again with an empty data directory"
+    )]
+    Certificate(#[from] wire::WireError),
     #[error("a single-use join token needs --join with the address of the member that issued it")]
     NoMember,
     #[error(
@@ -42,16 +47,56 @@ const ALL_REJECTED: &str = "none of the given members accepted the token";
 /// Store key of the rotated token with which this node joined. Needed until the node has the cluster's records.
 const ENTRY: &str = "entry";
 
+/// Store key of a restricted host's certificate.
+const POOL: &str = "pool";
+
+/// The credentials with which a node connects to its cluster, besides its key.
+#[derive(Clone, Debug)]
+pub(crate) struct Credentials {
+    /// On a restricted host, the pool's secret.
+    pub(super) token: Token,
+    /// The rotated token with which the node joined. It is needed until the node has the records.
+    pub(super) entry: Option<RotationSecret>,
+    pub(super) pool: Option<PoolCertificate>,
+}
+
+impl From<Token> for Credentials {
+    fn from(token: Token) -> Self {
+        Self { token, entry: None, pool: None }
+    }
+}
+
+impl Credentials {
+    /// Stores all but the token, whose file is written last.
+    pub(super) async fn store_details(&self, store: &Store) -> Result<(), WriteError> {
+        let entry = self.entry.as_ref().map(|entry| entry.bytes().to_vec());
+        store.set_meta(ENTRY, entry.unwrap_or_default()).await?;
+        let pool = self.pool.as_ref().and_then(|pool| wire::encode(pool).ok());
+        store.set_meta(POOL, pool.unwrap_or_default()).await
+    }
+}
+
 /// Exchanges a single-use or rotated join token for the cluster's credentials. A single-use token is valid only at the
 /// member that issued it, so all given members are tried.
 pub(crate) async fn redeem_ticket(
     text: &str,
     members: &[String],
-) -> Result<JoinSecrets, EnrolError> {
+    key: &NodeKey,
+    settings: &Settings,
+) -> Result<Credentials, EnrolError> {
     let ticket: Ticket = text.parse()?;
+    let port = Some(settings.advertise.port()).filter(|port| *port != 0);
+    let port = port.unwrap_or(settings.listen.port());
     let mut refused = Vec::new();
     for member in members {
-        match ticket.exchange(member).await {
+        let given = if ticket.is_for_pool() {
+            let given = ticket.enrol(member, key, &settings.name, port).await;
+            given.map(|(token, pool)| Credentials { token, entry: None, pool: Some(pool) })
+        } else {
+            let given = ticket.exchange(member).await;
+            given.map(|(token, entry)| Credentials { token, entry, pool: None })
+        };
+        match given {
             Ok(given) => return Ok(given),
             Err(error) => refused.push(error.to_string()),
         }
@@ -59,15 +104,15 @@ pub(crate) async fn redeem_ticket(
     Err(if refused.is_empty() { EnrolError::NoMember } else { EnrolError::Ticket(refused) })
 }
 
-/// Returns the cluster token. The stored token is authoritative, and a configured one must match it. A node with
-/// neither, and no member to join, creates a new cluster. The second value is the entry secret, which a node that
-/// joined with a rotated token needs until it has the records.
-pub(crate) async fn token(
+/// Returns the node's credentials. The stored token is authoritative, and a configured one must match it. A node with
+/// neither, and no member to join, creates a new cluster.
+pub(crate) async fn credentials(
     settings: &Settings,
     store: &Store,
+    key: &NodeKey,
     records: &[Record],
-) -> Result<JoinSecrets, EnrolError> {
-    restore_token_file(settings, records).await?;
+) -> Result<Credentials, EnrolError> {
+    restore_token_file(settings, key, records).await?;
     let stored = match Token::load(&settings.data_dir)? {
         None if settings.data_dir.join(LOCKED_FILE).exists() => {
             let text = store.meta(STORED_TOKEN).await?;
@@ -79,9 +124,9 @@ pub(crate) async fn token(
         // The single-use token was consumed at the node's first start.
         Some(text) if Ticket::has_ticket_prefix(text) && stored.is_some() => None,
         Some(text) if Ticket::has_ticket_prefix(text) => {
-            let (token, entry) = redeem_ticket(text, &settings.join).await?;
-            store_entry_secret(store, entry.as_ref()).await?;
-            Some(token)
+            let given = redeem_ticket(text, &settings.join, key, settings).await?;
+            given.store_details(store).await?;
+            Some(given.token)
         }
         Some(text) => Some(text.parse::<Token>()?),
         None => None,
@@ -102,15 +147,24 @@ pub(crate) async fn token(
             token
         }
     };
-    let entry_secret = store.meta(ENTRY).await?;
-    Ok((token, entry_secret.as_deref().and_then(RotationSecret::from_bytes)))
+    let entry = store.meta(ENTRY).await?.as_deref().and_then(RotationSecret::from_bytes);
+    let pool = store.meta(POOL).await?.filter(|bytes| !bytes.is_empty());
+    let pool = pool.map(|bytes| wire::decode(&bytes)).transpose()?;
+    Ok(Credentials { token, entry, pool })
 }
 
 /// Replaces a rotated token in the token file with the cluster's first token, which any member returns for it. An
 /// operator restores a lost file with the output of `shoal token`.
-async fn restore_token_file(settings: &Settings, records: &[Record]) -> Result<(), EnrolError> {
+async fn restore_token_file(
+    settings: &Settings,
+    key: &NodeKey,
+    records: &[Record],
+) -> Result<(), EnrolError> {
     let bytes = std::fs::read(settings.data_dir.join(TOKEN_FILE)).unwrap_or_default();
-    let Some(text) = files::decode(&bytes).ok().filter(|it| Ticket::has_ticket_prefix(it)) else {
+    let is_members = |text: &String| {
+        Ticket::has_ticket_prefix(text) && !text.parse::<Ticket>().is_ok_and(|it| it.is_for_pool())
+    };
+    let Some(text) = files::decode(&bytes).ok().filter(is_members) else {
         return Ok(());
     };
     let admissions = records.iter().filter(|record| record.key.kind == Kind::Admission);
@@ -119,16 +173,7 @@ async fn restore_token_file(settings: &Settings, records: &[Record]) -> Result<(
         .filter(|admission| admission.state == Admission::Admitted)
         .map(|admission| admission.addr.to_string());
     let members: Vec<String> = settings.join.iter().cloned().chain(recorded).collect();
-    Ok(redeem_ticket(&text, &members).await?.0.store(&settings.data_dir)?)
-}
-
-/// Stores the entry secret of the rotated token with which the node joins; empty if the token was never rotated.
-pub(crate) async fn store_entry_secret(
-    store: &Store,
-    entry: Option<&RotationSecret>,
-) -> Result<(), WriteError> {
-    let bytes = entry.map(|entry| entry.bytes().to_vec()).unwrap_or_default();
-    store.set_meta(ENTRY, bytes).await
+    Ok(redeem_ticket(&text, &members, key, settings).await?.token.store(&settings.data_dir)?)
 }
 
 struct FactSigner(KeySigner);

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use gossip::{Config, GossipEvent, GossipHandle, NodeKey, Token, TokenRotation};
+use gossip::{Config, GossipEvent, GossipHandle, NodeKey, PoolCertificate, Token, TokenRotation};
 use membership::id::{CellId, Incarnation};
 use membership::record::Record;
 use tokio::sync::mpsc;
@@ -21,6 +21,7 @@ use crate::vault::Vault;
 pub(super) struct Identity {
     pub(super) key: NodeKey,
     pub(super) token: Token,
+    pub(super) pool: Option<PoolCertificate>,
     pub(super) incarnation: Incarnation,
     pub(super) vault: Arc<Vault>,
     pub(super) join_secrets: JoinSecrets,
@@ -38,18 +39,20 @@ impl Identity {
         for record in &damaged {
             warn!(key = ?record.key, reason = %record.reason, "a stored record is unusable; it will be replaced by a valid copy from another node");
         }
-        let (token, joined_with) = enrol::token(settings, store, &records).await?;
+        let enrol::Credentials { token, entry: joined_with, pool } =
+            enrol::credentials(settings, store, &key, &records).await?;
         let incarnation =
             store.next_incarnation(wall_now()).await.map_err(RunError::Incarnation)?;
         let vault = Arc::new(Vault::new(&Zeroizing::new(token.secrets_key())));
         // Enforce the rotated token from the start: a holder of an old token may be waiting for a member to restart.
         let join_secrets = JoinSecrets { vault: Arc::clone(&vault), joined_with };
         let rotation = join_secrets.rotation(node::join_policy_of(records.iter()));
-        Ok((Self { key, token, incarnation, vault, join_secrets, rotation }, records))
+        Ok((Self { key, token, pool, incarnation, vault, join_secrets, rotation }, records))
     }
 
     pub(super) fn owner(&self) -> Owner {
-        Owner { cluster: self.token.cluster(), node: self.key.id() }
+        let cluster = self.pool.as_ref().map_or_else(|| self.token.cluster(), |it| it.cluster);
+        Owner { cluster, node: self.key.id() }
     }
 
     /// Starts gossip on the core's thread.
@@ -62,7 +65,7 @@ impl Identity {
         let Daemon { settings, store, .. } = daemon;
         let seeds = switch::seeds(settings, store, &self.token).await;
         let (key, token, rotation) = (self.key.clone(), self.token.clone(), self.rotation.clone());
-        let (listen, advertise) = (settings.listen, settings.advertise);
+        let (listen, advertise, pool) = (settings.listen, settings.advertise, self.pool.clone());
         let (incarnation, profile) = (self.incarnation, gossip_timing(settings.profile));
         let config = move || Config {
             key: key.clone(),
@@ -74,6 +77,7 @@ impl Identity {
             seeds: seeds.clone(),
             profile,
             rotation: rotation.clone(),
+            pool: pool.clone(),
         };
         let starting = thread.handle().spawn(switch::start_gossip(config, is_restart));
         Ok(starting.await.map_err(|error| RunError::Core(error.to_string()))??)

@@ -26,6 +26,7 @@ mod key_lock;
 mod local_status;
 mod networking;
 mod peer_rpc;
+mod pools;
 mod profile;
 mod startup;
 mod switch;
@@ -194,7 +195,10 @@ async fn open_data_directory(
         Ok::<_, RunError>((key, store))
     };
     let (key, store) = open(directory, key)?;
-    let Some(destination) = switch::redeem_for_clone(settings, &store, key.id()).await? else {
+    let failed = |source| RunError::Key { dir: dir.clone(), source };
+    let new_key = NodeKey::generate().map_err(failed)?;
+    let Some(destination) = switch::redeem_for_clone(settings, &store, key.id(), &new_key).await?
+    else {
         return Ok((key, store));
     };
     drop(store);
@@ -203,7 +207,9 @@ async fn open_data_directory(
         std::fs::remove_file(dir.join(file))
             .map_err(|error| RunError::Move { dir: dir.clone(), reason: error.to_string() })?;
     }
-    let (key, store) = open(DataDirectory::lock(&dir)?, None)?;
+    let directory = DataDirectory::lock(&dir)?;
+    new_key.store(&dir).map_err(failed)?;
+    let (key, store) = open(directory, Some(new_key))?;
     switch::apply(destination, settings, &store).await?;
     Ok((key, store))
 }

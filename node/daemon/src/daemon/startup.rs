@@ -18,6 +18,7 @@ use super::core_thread::CoreThread;
 use super::identity::Identity;
 use super::local_status::LocalStatus;
 use super::networking::{self, NetworkDriverHandle};
+use super::pools::PoolKeys;
 use super::profile::{core_settings, host_info, member_profile};
 use super::switch::{ClusterJoiner, LoopExit};
 use super::{Daemon, ExitReason, LocalNode, RunError, enrol, workers};
@@ -77,7 +78,8 @@ impl RunningNode {
 
         let (owner, profile) =
             (identity.owner(), member_profile(settings, &host, runtime.name(), &gossip));
-        let Identity { key, token, incarnation, vault, join_secrets, .. } = identity;
+        let Identity { key, token, pool, incarnation, vault, join_secrets, .. } = identity;
+        let pool = pool.map(|certificate| certificate.pool);
         info!(node = %owner.node, name = %profile.name, addr = %profile.addr, incarnation = incarnation.0, "starting");
         let local_status = Arc::new(Mutex::new(LocalStatus::new(settings, &profile)));
         let init = NodeInit {
@@ -87,12 +89,13 @@ impl RunningNode {
             incarnation,
             profile,
             wireguard: wireguard.as_ref().ok().map(|identity| identity.advertised),
-            settings: core_settings(settings),
+            settings: node::Settings { restricted_to: pool.clone(), ..core_settings(settings) },
             records,
             seed: rand::random(),
             now: clocks.now(),
         };
-        let (node, first_effects) = Node::new(init, enrol::signer(key.clone()));
+        let (mut node, first_effects) = Node::new(init, enrol::signer(key.clone()));
+        node.set_pool_cipher(Box::new(PoolKeys(token.clone())));
 
         desired.access.send_replace(Arc::clone(node.access()));
         let (audit, audit_lines) = AuditLog::start(&settings.data_dir, &settings.name);
@@ -113,6 +116,7 @@ impl RunningNode {
             gossip: gossip.clone(),
             local_status,
             token,
+            pool,
             access: desired.access.subscribe(),
             audit,
             lock_problem: Arc::default(),

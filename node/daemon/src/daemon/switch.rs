@@ -23,6 +23,7 @@ use node::io::command::{CommandError, CommandErrorKind};
 use serde::{Deserialize, Serialize};
 use tracing::{info, warn};
 
+use super::enrol::Credentials;
 use super::profile::gossip_timing;
 use super::{ExitReason, RunError, enrol};
 use crate::backup::ClusterState;
@@ -44,9 +45,7 @@ const SEEDS: &str = "seeds";
 /// The cluster to switch to, with its seed members.
 #[derive(Clone, Debug)]
 pub(crate) struct Destination {
-    token: Token,
-    /// The entry secret, if the cluster's token has been rotated.
-    entry: Option<RotationSecret>,
+    credentials: Credentials,
     seeds: Vec<String>,
     /// The node's initial records in the new cluster.
     records: Vec<Record>,
@@ -113,7 +112,7 @@ impl ClusterJoiner {
         let secret = secret.map_err(|error| failed(&error))?;
         let records =
             node::restored_records(records, self.key.id(), &secret, self.clocks.now().wall)?;
-        Ok(Destination { token, entry: None, seeds: Vec::new(), records })
+        Ok(Destination { credentials: token.into(), seeds: Vec::new(), records })
     }
 
     /// Validates the arguments of a join request.
@@ -133,24 +132,29 @@ impl ClusterJoiner {
             ));
         }
         self.check_has_no_token()?;
+        let is_for_pool = token.parse::<Ticket>().is_ok_and(|ticket| ticket.is_for_pool());
+        if is_for_pool && availability != Availability::Active {
+            let text = "a restricted host cannot set its availability: run `shoal node update` on a member";
+            return Err(invalid(text.to_owned()));
+        }
         // Do this last, because it consumes a single-use token.
-        let (token, entry) = if Ticket::has_ticket_prefix(token) {
-            let redeemed = enrol::redeem_ticket(token, &seeds).await;
+        let credentials = if Ticket::has_ticket_prefix(token) {
+            let redeemed = enrol::redeem_ticket(token, &seeds, &self.key, &self.settings).await;
             redeemed.map_err(|error| invalid(format!("{error}. Nothing was changed")))?
         } else {
-            let token = token.trim().parse().map_err(|error| {
+            let token: Token = token.trim().parse().map_err(|error| {
                 invalid(format!(
                     "invalid join token: {error}. `shoal token` or `docker swarm join-token worker` on any member prints it"
                 ))
             })?;
-            (token, None)
+            token.into()
         };
         let records = Vec::from_iter(node::initial_availability_record(
             self.key.id(),
             availability,
             self.clocks.now().wall,
         ));
-        Ok(Destination { token, entry, seeds, records })
+        Ok(Destination { credentials, seeds, records })
     }
 
     /// Checks that a member of the destination responds and accepts this node.
@@ -166,7 +170,7 @@ impl ClusterJoiner {
         let incarnation = drawn.map_err(|error| failed(error.to_string()))?;
         let config = Config {
             key: self.key.clone(),
-            token: destination.token.clone(),
+            token: destination.credentials.token.clone(),
             incarnation,
             cell: CellId(0),
             listen: SocketAddr::new(self.settings.listen.ip(), 0),
@@ -174,7 +178,8 @@ impl ClusterJoiner {
             advertise: self.settings.advertise,
             seeds: destination.seeds.clone(),
             profile: gossip_timing(self.settings.profile),
-            rotation: destination.entry.clone().map(TokenRotation::joining),
+            rotation: destination.credentials.entry.clone().map(TokenRotation::joining),
+            pool: destination.credentials.pool.clone(),
         };
         let started = Gossip::start(config).await;
         let (gossip, mut reports) = started.map_err(|error| failed(error.to_string()))?;
@@ -216,8 +221,7 @@ pub(super) fn new_cluster(dir: &Path) -> Result<Destination, RunError> {
     let failed =
         |error: TokenFileError| RunError::Move { dir: dir.into(), reason: error.to_string() };
     Ok(Destination {
-        token: Token::generate().map_err(failed)?,
-        entry: None,
+        credentials: Token::generate().map_err(failed)?.into(),
         seeds: Vec::new(),
         records: Vec::new(),
     })
@@ -241,19 +245,19 @@ pub(super) async fn apply(
     // in between, an empty cluster is the better result: the restore can be repeated.
     let is_restore = destination.seeds.is_empty() && !destination.records.is_empty();
     let store_token = || {
-        let stored = destination.token.store(&dir);
+        let stored = destination.credentials.token.store(&dir);
         stored.map_err(|error| RunError::Move { dir: dir.clone(), reason: error.to_string() })
     };
     if is_restore {
         store_token()?;
     }
     store.put(destination.records).await.map_err(failed)?;
-    let cluster = destination.token.cluster();
+    let cluster = destination.credentials.token.cluster();
     let seeds = Seeds { v: 1, cluster: cluster.to_string(), seeds: destination.seeds.clone() };
     let bytes = serde_json::to_vec(&seeds)
         .map_err(|error| RunError::Move { dir: dir.clone(), reason: error.to_string() })?;
     store.set_meta(SEEDS, bytes).await.map_err(failed)?;
-    enrol::store_entry_secret(store, destination.entry.as_ref()).await.map_err(failed)?;
+    destination.credentials.store_details(store).await.map_err(failed)?;
     store_token()?;
     if is_restore {
         info!(%cluster, "restored a backup");
@@ -270,7 +274,7 @@ pub(super) async fn apply(
 /// package starts shoal, so the image contains a single-node cluster whose key all clones share. A data directory that
 /// was ever used is left alone.
 ///
-/// Returns the cluster to switch to, with a new key and store.
+/// Returns the cluster to switch to, with `new_key` and a new store.
 ///
 /// # Errors
 /// The store cannot be read.
@@ -278,6 +282,7 @@ pub(super) async fn redeem_for_clone(
     settings: &Settings,
     store: &Store,
     me: NodeId,
+    new_key: &NodeKey,
 ) -> Result<Option<Destination>, RunError> {
     let ticket = settings.token.as_ref().map(|token| token.reveal());
     let Some(ticket) = ticket.filter(|text| Ticket::has_ticket_prefix(text)) else {
@@ -291,10 +296,10 @@ pub(super) async fn redeem_for_clone(
     if !damaged.is_empty() || !records.iter().all(is_own) {
         return Ok(None);
     }
-    match enrol::redeem_ticket(ticket, &settings.join).await {
-        Ok((token, entry)) if token.cluster() != stored.cluster() => {
+    match enrol::redeem_ticket(ticket, &settings.join, new_key, settings).await {
+        Ok(credentials) if credentials.token.cluster() != stored.cluster() => {
             let seeds = settings.join.clone();
-            Ok(Some(Destination { token, entry, seeds, records: Vec::new() }))
+            Ok(Some(Destination { credentials, seeds, records: Vec::new() }))
         }
         Ok(_) => Ok(None),
         // This node may have used the ticket itself, and left that cluster since.

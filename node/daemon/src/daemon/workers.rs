@@ -11,7 +11,7 @@ use tracing::warn;
 
 use super::core_loop::DesiredState;
 use super::key_lock::KeyLock;
-use super::{Daemon, LocalNode, address, blob_calls, engine_disk, engine_labels};
+use super::{Daemon, LocalNode, address, blob_calls, engine_disk, engine_labels, pools};
 use crate::acme;
 use crate::api::prometheus;
 use crate::audit;
@@ -44,6 +44,7 @@ pub(super) fn spawn(
     ));
 
     tasks.spawn(audit::replicate(local.audit.clone(), audit_lines, core.clone(), gossip.clone()));
+    tasks.spawn(pools::admit_hosts(gossip.enrolments(), core.clone()));
     let key_lock = KeyLock {
         key: daemon.key.clone(),
         token: local.token.clone(),

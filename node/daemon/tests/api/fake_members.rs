@@ -17,6 +17,7 @@ pub(crate) fn member(number: u128, name: &str, state: MemberState) -> MemberInfo
     let addr: SocketAddr = format!("10.0.0.{number}:7946").parse().unwrap();
     MemberInfo {
         is_pending: false,
+        pool: None,
         id: NodeId(number << 64),
         is_me: number == 1,
         state,
@@ -65,6 +66,7 @@ pub(super) fn member_snapshot(member: &MemberInfo) -> MemberSnapshot {
         reason: member.reason.clone(),
         availability: member.availability,
         belongs: true,
+        is_restricted: false,
         counted: member.state.holds_claims(),
         syncing: false,
         host: Some(Host {

@@ -76,6 +76,7 @@ impl Member {
             seeds: self.others.values().map(ToString::to_string).collect(),
             profile: NetworkProfile::Wan,
             rotation: None,
+            pool: None,
         };
         let (handle, mut reports) = Gossip::start(config).await.unwrap();
         tokio::spawn(async move { while reports.recv().await.is_some() {} });

@@ -441,6 +441,7 @@ impl TestCluster {
                 | Effect::Volumes(_)
                 | Effect::Leases(_)
                 | Effect::JoinPolicy(_)
+                | Effect::Pools(_)
                 | Effect::AssessCapacity(_)
                 | Effect::Notice(_)
                 | Effect::Network(_)

@@ -4,7 +4,7 @@ use membership::message::Message;
 use membership::record::{Key, Kind};
 use node::access::AccessChange;
 use node::io::command::Command;
-use node::{AdmissionBody, Input};
+use node::{AdmissionBody, Effect, Input};
 
 use super::Mutation;
 use crate::models::node_core::Core;
@@ -44,4 +44,25 @@ pub(super) fn mutate_access(mutation: Mutation, command: &mut Command) {
         (Mutation::IgnoresNamespaces, AccessChange::AddNamespace { name, .. }) => name.push('x'),
         _ => {}
     }
+}
+
+/// Attributes received records to a member.
+pub(super) fn launder(core: &dyn Core, mut input: Input) -> Input {
+    if let Input::Message { from, message: Message::Records { .. } } = &mut input {
+        let members = core.members();
+        if members.iter().any(|it| it.id == *from && it.pool.is_some()) {
+            *from =
+                members.iter().find(|it| it.pool.is_none() && !it.is_me).map_or(*from, |it| it.id);
+        }
+    }
+    input
+}
+
+/// Adds every secret to the records that are sent.
+pub(super) fn add_secrets(core: &dyn Core, mut effect: Effect) -> Effect {
+    if let Effect::Send { message: Message::Records { records, .. }, .. } = &mut effect {
+        let all = core.node().live_records().into_iter();
+        records.extend(all.filter(|record| record.key.kind == Kind::Secret));
+    }
+    effect
 }

@@ -86,6 +86,10 @@ pub enum Mutation {
     ForgetsIssuers,
     /// Does not store namespaces under their names.
     IgnoresNamespaces,
+    /// Takes the records of a restricted host for those of a member.
+    TrustsRestrictedHosts,
+    /// Sends all its secrets to restricted hosts.
+    SharesAllSecrets,
     /// Keeps its first network config forever.
     KeepsStaleNetworkConfig,
     /// Starts tasks without their addresses.
@@ -244,6 +248,7 @@ impl Mutant {
                 records.retain(|record| !record.is_tombstone());
                 Some(Input::Message { from, message: Message::Records { records, confirm } })
             }
+            (Mutation::TrustsRestrictedHosts, input) => Some(members::launder(&*self.core, input)),
             (Mutation::CountsLearners, input) => Some(members::promote_learners(input)),
             (Mutation::IgnoresOwnRemoval, input) => members::hide_own_removal(&*self.core, input),
             (_, input) => Some(input),
@@ -305,6 +310,7 @@ impl Mutant {
                 }
                 Some(Effect::Hosts(Some(Arc::new(lists))))
             }
+            (Mutation::SharesAllSecrets, effect) => Some(members::add_secrets(&*self.core, effect)),
             (Mutation::NeverResponds, Effect::Reply { .. }) => None,
             (mutation, Effect::Volumes(assignments)) => {
                 Some(Effect::Volumes(volumes::mutate_assignments(mutation, &assignments)))

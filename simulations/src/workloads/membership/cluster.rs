@@ -374,6 +374,7 @@ impl Cluster {
                 | Effect::Volumes(_)
                 | Effect::Leases(_)
                 | Effect::JoinPolicy(_)
+                | Effect::Pools(_)
                 | Effect::AssessCapacity(_)
                 | Effect::Notice(_)
                 | Effect::Forget(_)

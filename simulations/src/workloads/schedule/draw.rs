@@ -291,14 +291,15 @@ impl Schedule {
         }
     }
 
-    /// Adds autoscaled workers, hosts that join during a partition, a forced removal, or the revocation of a host or a
-    /// token, each to one run in 13.
+    /// Adds autoscaled workers, hosts that join during a partition, restricted hosts, a forced removal, or the revocation
+    /// of a host or a token, each to one run in 13.
     pub(super) fn draw_operations(&mut self) {
         if self.seed >= WITH_DATA {
             return;
         }
         let mut rng = SimRng::new(self.seed.rotate_left(1), Stream::Workload);
         match self.seed % 13 {
+            7 => self.pools = true,
             8 => self.misses_revocation = Some(rng.below(u64::from(self.hosts)) as u32),
             9 if self.hosts >= 3 => self.revoked = Some(rng.below(u64::from(self.hosts)) as u32),
             10 => self.draw_workers(&mut rng),

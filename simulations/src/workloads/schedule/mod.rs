@@ -66,6 +66,9 @@ pub struct Schedule {
     /// The host that is isolated after healing, while a user's token is revoked.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub misses_revocation: Option<u32>,
+    /// Whether a second cluster, with restricted hosts, is run from the same seed.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub pools: bool,
     /// When healing begins, relative to the start.
     pub heal_ms: u64,
     #[serde(default)]
@@ -108,6 +111,7 @@ impl Schedule {
             expelled: None,
             revoked: None,
             misses_revocation: None,
+            pools: false,
             heal_ms,
             steps: Vec::new(),
         };
@@ -214,7 +218,12 @@ impl Schedule {
         factory: CoreFactory,
         watcher: Option<Box<dyn Watcher>>,
     ) -> Outcome {
-        let mut run = Run::new(&self.spec(verbose), factory);
+        let factory = std::rc::Rc::new(factory);
+        let shared = || -> CoreFactory {
+            let factory = factory.clone();
+            Box::new(move |args| factory(args))
+        };
+        let mut run = Run::new(&self.spec(verbose), shared());
         if let Some(watcher) = watcher {
             run.watch(watcher);
         }
@@ -237,7 +246,13 @@ impl Schedule {
         }
         run.require_autoscaling();
         run.require_liveness();
-        run.finish()
+        let mut outcome = run.finish();
+        if self.pools {
+            let second = crate::run::run_with_pools(self.seed, verbose, shared());
+            outcome.count += second.count;
+            outcome.violations.extend(second.violations);
+        }
+        outcome
     }
 
     /// How many faults of each kind are on the list.

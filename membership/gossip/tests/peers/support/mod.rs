@@ -36,6 +36,7 @@ pub(crate) struct Setup {
     pub(crate) advertise: Option<SocketAddr>,
     pub(crate) seeds: Vec<String>,
     pub(crate) rotation: Option<TokenRotation>,
+    pub(crate) pool: Option<gossip::PoolCertificate>,
 }
 
 /// Returns a loopback address unique to one node, so that its port is free for both TCP and UDP and stays free while
@@ -56,6 +57,7 @@ pub(crate) fn setup(token: &Token) -> Setup {
         advertise: None,
         seeds: Vec::new(),
         rotation: None,
+        pool: None,
     }
 }
 
@@ -76,6 +78,7 @@ impl Setup {
             seeds: self.seeds.clone(),
             profile: NetworkProfile::Local,
             rotation: self.rotation.clone(),
+            pool: self.pool.clone(),
         }
     }
 

@@ -183,6 +183,7 @@ fn member(member: &MemberInfo) -> v1::Member {
         since: from_wall(member.since),
         addr: member.addr.clone(),
         role: node_json::role(member).into(),
+        pool: member.pool.clone(),
         availability: node_json::availability(member.availability).into(),
         labels: member.labels.clone(),
         replicas: member.replicas,
@@ -241,7 +242,20 @@ pub(crate) async fn rotate_token(api: Api) -> Result<Json<v1::JoinToken>, ApiErr
 
 /// Creates a single-use join token for one host.
 pub(crate) async fn single_use_token(api: Api) -> Result<Json<v1::JoinToken>, ApiError> {
-    let token = api.backend.ticket().map_err(ApiError::unavailable)?;
+    issue_ticket(&api, None).await
+}
+
+/// Creates a single-use join token for one restricted host.
+pub(crate) async fn pool_token(
+    api: Api,
+    Path(pool): Path<String>,
+) -> Result<Json<v1::JoinToken>, ApiError> {
+    node::spec::pool::check_name(&pool).map_err(ApiError::bad_request)?;
+    issue_ticket(&api, Some(pool)).await
+}
+
+async fn issue_ticket(api: &Api, pool: Option<String>) -> Result<Json<v1::JoinToken>, ApiError> {
+    let token = api.backend.ticket(pool).map_err(ApiError::unavailable)?;
     let minutes = Some(gossip::trust::ticket::TICKET_TTL.as_secs() / 60);
     Ok(Json(v1::JoinToken { token, join: api.backend.cluster().await.my_addr, minutes }))
 }

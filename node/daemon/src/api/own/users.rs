@@ -151,7 +151,7 @@ pub(crate) async fn issue(
 /// The addresses of the members that serve the TLS API, this node's first.
 async fn endpoints(api: &Api) -> Vec<String> {
     let mut members = api.backend.members().await;
-    members.retain(|member| member.state.holds_claims());
+    members.retain(|member| member.state.holds_claims() && member.pool.is_none());
     members.sort_by_key(|member| !member.is_me);
     let profiles = members.into_iter().filter_map(|member| member.profile);
     profiles.filter_map(|mut profile| profile.labels.remove(v1::TLS_API_LABEL)).collect()

@@ -1,6 +1,6 @@
 //! Renders a member as a Docker node.
 //!
-//! Every node is a manager, in that it accepts any command, and none is the leader. A role set by an operator is
+//! Every node but a restricted host is a manager, in that it accepts any command, and none is the leader. A role set by an operator is
 //! reported and used for constraints, but does not restrict the node.
 
 use membership::member::MemberState;
@@ -29,6 +29,10 @@ pub(crate) fn node(view: &MemberInfo) -> Value {
             "Addr": view.addr,
         },
     });
+    if let (Some(pool), Some(fields)) = (&view.pool, node.as_object_mut()) {
+        fields.remove("ManagerStatus");
+        fields["Description"]["Engine"]["Labels"][node::spec::pool::POOL_LABEL] = json!(pool);
+    }
     // Include the name only if it was set, so that writing the spec back changes nothing.
     if let Some(name) = &view.given_name {
         node["Spec"]["Name"] = json!(name);

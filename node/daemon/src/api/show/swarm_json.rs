@@ -121,18 +121,18 @@ impl ClientKind {
 pub(crate) fn swarm_info(view: &ClusterInfo, members: &[MemberInfo], client: ClientKind) -> Value {
     let managers: Vec<Value> = members
         .iter()
-        .filter(|member| member.state.holds_claims())
+        .filter(|member| member.state.holds_claims() && member.pool.is_none())
         .map(|member| json!({ "NodeID": member.id.to_string(), "Addr": member.addr }))
         .collect();
     json!({
         "NodeID": if view.pristine && client == ClientKind::Sdk { String::new() } else { view.me.to_string() },
         "NodeAddr": crate::api::show::node_json::host_part(&view.my_addr),
         "LocalNodeState": if view.pristine { "inactive" } else { "active" },
-        "ControlAvailable": true,
+        "ControlAvailable": !members.iter().any(|member| member.is_me && member.pool.is_some()),
         "Error": "",
         "RemoteManagers": managers,
         "Nodes": members.len(),
-        "Managers": members.len(),
+        "Managers": members.iter().filter(|member| member.pool.is_none()).count(),
         "Cluster": cluster(view),
     })
 }

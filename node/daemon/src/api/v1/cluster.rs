@@ -74,6 +74,8 @@ responses! {
         pub since: String,
         pub addr: String,
         pub role: String,
+        /// Set for a restricted host.
+        pub pool: Option<String>,
         pub availability: String,
         pub labels: BTreeMap<String, String>,
         pub replicas: u32,

@@ -1,0 +1,88 @@
+//! The stored form of a service: the bodies of its spec and scale records.
+
+use membership::record::AUTOMATIC;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+use crate::slot::SlotGaps;
+use crate::spec::ServiceSpec;
+use crate::spec::json::JsonText;
+use crate::spec::networks::EndpointAllocation;
+use crate::spec::registry_auth::RegistryAuth;
+
+/// The body of a `Kind::Service` record. JSON, so that older nodes preserve unknown fields.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct ServiceBody {
+    pub v: u16,
+    /// Creation time, which decides name conflicts. Preserved across edits.
+    pub created_ms: u64,
+    pub created_counter: u16,
+    pub spec: JsonText,
+    #[serde(default)]
+    pub previous: Option<JsonText>,
+    /// Never shown to clients, not even in a conflict.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub registry_auth: Option<RegistryAuth>,
+    /// The credentials that belong to `previous`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub previous_registry_auth: Option<RegistryAuth>,
+    /// The virtual IPs and ports allocated to the service.
+    #[serde(default, skip_serializing_if = "EndpointAllocation::is_empty")]
+    pub chosen: EndpointAllocation,
+    /// For a job: the iteration that this spec belongs to.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub job: Option<JobBody>,
+    /// The partition policy, if it was chosen automatically rather than by a label.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub partition: Option<String>,
+}
+
+/// Identifies an iteration of a job.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct JobBody {
+    /// Docker's `JobIteration`: starts at 0 and increases with every spec change.
+    pub iteration: u64,
+    /// When the iteration was requested, by the clock of the node that received the command.
+    pub executed_ms: u64,
+}
+
+/// Removes the registry credentials from a stored body, so that it can be shown.
+pub(crate) fn without_secrets(mut body: Value) -> Value {
+    if let Some(fields) = body.as_object_mut() {
+        fields.remove("registry_auth");
+        fields.remove("previous_registry_auth");
+    }
+    body
+}
+
+/// The body version that this node writes. It reads all versions up to this one, and preserves newer bodies while
+/// ignoring their unknown fields.
+pub(crate) const BODY_VERSION: u16 = 1;
+
+/// The body of a `Kind::Scale` record.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct ScaleBody {
+    pub v: u16,
+    pub replicas: u32,
+    /// The autoscaler's reason for this count. `None` if an operator set it.
+    #[serde(rename = "why", default, skip_serializing_if = "Option::is_none")]
+    pub reason: Option<String>,
+    #[serde(default, skip_serializing_if = "SlotGaps::is_empty")]
+    pub gaps: SlotGaps,
+}
+
+impl ScaleBody {
+    /// Returns the body for a count set by an operator. `old` is the service's current spec, if it has one.
+    pub(crate) fn manual(replicas: u32, old: Option<&ServiceSpec>) -> Self {
+        let gaps = old.map(|old| old.gaps.resized(old.replicas, replicas)).unwrap_or_default();
+        Self { v: BODY_VERSION, replicas, reason: None, gaps }
+    }
+
+    /// Encodes a count chosen by the autoscaler. If it loses against a concurrent write, no conflict is recorded.
+    pub(crate) fn automatic(replicas: u32, gaps: SlotGaps, reason: String) -> Vec<u8> {
+        let body = Self { v: BODY_VERSION, replicas, reason: Some(reason), gaps };
+        let mut bytes = serde_json::to_vec(&body).unwrap_or_default();
+        bytes.push(AUTOMATIC);
+        bytes
+    }
+}
