@@ -470,6 +470,9 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+    use crate::slot::SlotGaps;
+    use crate::spec::networks::EndpointAllocation;
+    use crate::spec::registry_auth::RegistryAuth;
 
     fn body(auth: Option<&str>) -> ServiceBody {
         ServiceBody {

@@ -106,7 +106,7 @@ fn a_backup_restores_services_secrets_and_users_on_a_new_node() {
     new.refuses(restore, "not a backup");
     write(&file, &key);
     new.ok("service create --detach --replicas 0 --name other a");
-    new.refuses(restore, "empty");
+    new.refuses(restore, "remove them first");
     new.ok("service rm other");
     new.ok(restore);
 

@@ -165,7 +165,7 @@ fn the_policy_binds_admins_and_rollbacks() {
     node.ok("namespace add shop --ports 8080");
     node.refuses("namespace add shop-eu", "would overlap");
     node.refuses("namespace update shop --deny ports=8080", "would refuse existing objects");
-    node.ok("service update --detach --publish-rm mode=host,target=80 shop_web");
+    node.ok("service update --detach --publish-rm 80 shop_web");
     node.ok("namespace update shop --deny ports=8080");
     node.refuses("service rollback --detach shop_web", "ports=8080");
 
