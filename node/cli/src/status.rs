@@ -46,7 +46,13 @@ fn outages(all: &[Outage]) -> Vec<String> {
 
 fn summary(status: &Status) -> [(&'static str, String); 5] {
     let Status { node, members, services, .. } = status;
-    let alive = members.iter().filter(|member| member.state == "alive").count();
+    let count = |is_restricted: bool| {
+        let all = members.iter().filter(|member| member.pool.is_some() == is_restricted);
+        format!("{} of {}", all.clone().filter(|it| it.state == "alive").count(), all.count())
+    };
+    let has_pools = members.iter().any(|member| member.pool.is_some());
+    let restricted =
+        if has_pools { format!(", {} restricted hosts", count(true)) } else { String::new() };
     let engine = match node.engine.state.as_str() {
         "ok" => format!("{} {}", node.runtime, node.engine_version),
         _ => format!("{}, not responding", node.runtime),
@@ -58,7 +64,7 @@ fn summary(status: &Status) -> [(&'static str, String); 5] {
     [
         ("Node", format!("{} at {}, started {}", node.name, node.addr, age::ago(&node.started))),
         ("Software", format!("shoal {}, {engine}, profile {}", node.shoal_version, node.profile)),
-        ("Cluster", format!("{cluster}, {alive} of {} members alive", members.len())),
+        ("Cluster", format!("{cluster}, {} members alive{restricted}", count(false))),
         ("Services", services.count.to_string()),
         ("Replicas", format!("{running} of {} running{frozen}", services.desired)),
     ]

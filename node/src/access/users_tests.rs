@@ -6,12 +6,21 @@ use serde_json::{Value, json};
 
 use super::users::{SecretHash, Users};
 
+/// Stands in for an id, which is too large for a [`Value`]. [`Store::add`] turns it into a number.
+fn number(id: Digest) -> String {
+    format!("<{}>", id.0)
+}
+
 #[derive(Clone, Default)]
 struct Store(Vec<Record>);
 
 impl Store {
     fn add(&mut self, body: &Value) -> Digest {
-        let record = Record::immutable(CellId(0), NodeId(1), body.to_string().into_bytes());
+        self.add_text(body.to_string().replace("\"<", "").replace(">\"", ""))
+    }
+
+    fn add_text(&mut self, body: String) -> Digest {
+        let record = Record::immutable(CellId(0), NodeId(1), body.into_bytes());
         let id = Digest(record.key.id);
         self.0.push(record);
         id
@@ -19,7 +28,9 @@ impl Store {
 
     fn issue(&mut self, issuer: Option<Digest>, item: &Value) -> Digest {
         let serial = self.users().next_serial();
-        self.add(&json!({ "issue": { "serial": serial, "issuer": issuer, "item": item } }))
+        self.add(
+            &json!({ "issue": { "serial": serial, "issuer": issuer.map(number), "item": item } }),
+        )
     }
 
     fn add_account(&mut self, name: &str) -> Digest {
@@ -30,12 +41,12 @@ impl Store {
         let credential = json!({ "kind": "token", "hash": hash, "created": 0, "expires": null });
         self.issue(
             issuer,
-            &json!({ "credential": { "account": account, "credential": credential } }),
+            &json!({ "credential": { "account": number(account), "credential": credential } }),
         )
     }
 
     fn revoke(&mut self, id: Digest) {
-        self.add(&json!(self.users().revocation([id].into())));
+        self.add_text(serde_json::to_string(&self.users().revocation([id].into())).unwrap());
     }
 
     fn users(&self) -> Users {
@@ -78,7 +89,7 @@ fn a_revocation_voids_later_descendants_and_spares_known_ones() {
 fn a_new_user_with_an_old_name_inherits_nothing() {
     let mut store = Store::default();
     let old = store.add_account("ann");
-    store.issue(None, &json!({ "grant": { "account": old, "grant": "admin" } }));
+    store.issue(None, &json!({ "grant": { "account": number(old), "grant": "admin" } }));
     store.add_token(old, "old", None);
     store.revoke(old);
     let new = store.add_account("ann");
@@ -95,7 +106,9 @@ fn an_invitation_that_two_nodes_accept_admits_neither_client() {
     let [here, there] = ["here", "there"].map(|hash| {
         let mut store = store.clone();
         let key = store.add_token(ann, hash, Some(invitation));
-        store.add(&json!({ "revocation": { "ids": [invitation], "spared": [key] } }));
+        store.add(
+            &json!({ "revocation": { "ids": [number(invitation)], "spared": [number(key)] } }),
+        );
         store
     });
     let all = ["invitation", "here", "there"];

@@ -82,7 +82,7 @@ fn problem(name: &str, owner: Owner, volumes: &[&str]) -> Option<String> {
     }
     let lowercase = name.to_ascii_lowercase();
     let distances = known().map(|(known, right)| (distance(&lowercase, known), known, right));
-    Some(match distances.min_by_key(|(distance, ..)| *distance) {
+    Some(match distances.min_by_key(|(distance, _, right)| (*distance, *right != owner)) {
         Some((..=SIMILAR, known, right)) if right == owner => format!("did you mean {known}?"),
         Some((..=SIMILAR, known, right)) => {
             format!("did you mean {known}, on {}?", right.location())

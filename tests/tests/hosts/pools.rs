@@ -37,7 +37,7 @@ fn a_pool_runs_its_own_services_and_fails_over() -> Result<()> {
     ])?;
     create("--name agent --mode global", "exec sleep 1d")?;
     create(
-        "--name web --label shoal.pool=edge --replicas 2 --secret page --network front -p 8080:80",
+        "--name web --label shoal.pool=edge --replicas 2 --secret page --network front -p 8080:80 --mount source=cache,target=/cache",
         SERVE,
     )?;
     bed.wait_running_on(&[1], "web", 1, secs(90))?;
@@ -45,7 +45,7 @@ fn a_pool_runs_its_own_services_and_fails_over() -> Result<()> {
     bed.wait_running_on(&[0], "agent", 1, secs(60))?;
     bed.wait_running("agent", 1, secs(10))?;
 
-    let fetch = "for it in $(nslookup tasks.web | awk '/^Address: /{print $2}'); do wget -q -T 2 -O - $it; done";
+    let fetch = "for it in $(nslookup tasks.web | awk '/^Address: /{print $2}'); do timeout 3 wget -q -O - $it; done";
     wait_for("a replica to reach both replicas over the overlay network", secs(60), || {
         let pages = bed.host(0).shoal(["exec", "web.1", "sh", "-c", fetch]);
         let pages = pages.unwrap_or_else(|error| format!("{error:#}"));

@@ -145,7 +145,7 @@ fn tasks_are_usable_and_separate(bed: &Testbed) -> Result<()> {
         for slot in 1..=2 {
             let exec = format!("docker exec -i {team}_web.{slot}");
             wait_for("the replica to reach its own service by the shared alias", secs(60), || {
-                let script = format!("{exec} wget -q -T 2 -O - web");
+                let script = format!("{exec} timeout 3 wget -q -O - web");
                 prints(bed, user, &script, &format!("{team}-secret"))
                     .map_err(|error| format!("{error:#}"))
             })?;

@@ -114,7 +114,7 @@ impl Ticket {
         let mut response = response
             .unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
             .map_err(|source| TicketError::Unreachable { member: member.to_owned(), source })?;
-        let refused = || TicketError::Refused { member: member.to_owned() };
+        let refused = || TicketError::PoolRefused { member: member.to_owned() };
         let (theirs, ciphertext) = response.split_at_mut_checked(KEY_BYTES).ok_or_else(refused)?;
         transcript.extend_from_slice(theirs);
         let theirs = agreement::UnparsedPublicKey::new(&X25519, &*theirs);

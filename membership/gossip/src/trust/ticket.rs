@@ -76,6 +76,10 @@ pub enum TicketError {
         "{member} rejected the token: it has been rotated, or belongs to another cluster. Run `shoal token` on {member} to get the current one"
     )]
     TokenRotated { member: String },
+    #[error(
+        "{member} rejected the pool's token: it was already used, is older than 15 minutes, was issued before {member} restarted, or was issued by another member. Run `shoal token --pool NAME` on {member} to get a new one"
+    )]
+    PoolRefused { member: String },
     #[error("{member} did not admit this host: {reason}")]
     NotAdmitted { member: String, reason: String },
     #[error("the system random number generator failed")]
@@ -463,7 +467,7 @@ mod tests {
         assert!(secret == token.for_pool("edge") && secret != token);
         assert_eq!((certificate.pool.as_str(), certificate.cluster), ("edge", token.cluster()));
         let again = ticket.enrol(&addr, &key, "kiosk", 1).await;
-        assert!(matches!(again, Err(TicketError::Refused { .. })));
+        assert!(matches!(again, Err(TicketError::PoolRefused { .. })));
         let refused =
             tickets.issue(Some("edge".into())).unwrap().enrol(&addr, &key, "other", 1).await;
         assert!(

@@ -30,8 +30,11 @@ fn a_restricted_host_gets_only_its_pools_secrets_and_changes_nothing() {
     member.ok("token rotate");
     let flags = format!("--join {} {}", member.gossip, pool_token(&member, "edge"));
     let mut host = RealNode::new("kiosk", &flags);
-    wait_for("the host to join", || member.ok("node ls").matches("alive").count() == 2);
+    wait_for("the host to join", || {
+        member.ok("status").contains("1 of 1 members alive, 1 of 1 restricted hosts")
+    });
     assert!(member.ok("node ls").contains("edge"));
+    wait_for("the join to be logged", || member.ok("audit").contains("node join"));
 
     copy_secret(&member, "inside", "");
     copy_secret(&member, "outside", "--label shoal.pool=edge");

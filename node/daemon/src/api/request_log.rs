@@ -43,6 +43,7 @@ pub(crate) struct RequestLog {
 struct State {
     entry: AuditEntry,
     has_begun: bool,
+    is_foreign: bool,
     receipt: Option<Receipt>,
 }
 
@@ -62,7 +63,7 @@ impl RequestLog {
             namespaces: caller.permissions.namespaces().clone(),
             waits: !matches!(caller.identity, Identity::Local),
             is_admin: caller.is_admin(),
-            state: Mutex::new(State { entry, has_begun: false, receipt: None }),
+            state: Mutex::new(State { entry, has_begun: false, is_foreign: false, receipt: None }),
         }
     }
 
@@ -76,6 +77,11 @@ impl RequestLog {
         let entry = &mut locked(&self.state).entry;
         name.clone_into(&mut entry.object);
         entry.namespace = self.namespaces.owner(name).map(|it| it.name.clone()).unwrap_or_default();
+    }
+
+    /// Notes that the object exists outside the caller's namespaces, so that even a lookup is logged.
+    pub(crate) fn set_foreign(&self) {
+        locked(&self.state).is_foreign = true;
     }
 
     pub(crate) fn set_fields(&self, fields: Vec<String>) {
@@ -110,14 +116,15 @@ impl RequestLog {
 
     /// Writes the result. `error` is that of a handler, not of the engine.
     pub(crate) async fn finish(&self, status: StatusCode, error: Option<&ApiError>) {
-        let (mut entry, has_begun, receipt) = {
+        let (mut entry, has_begun, is_foreign, receipt) = {
             let mut state = locked(&self.state);
-            (state.entry.clone(), state.has_begun, state.receipt.take())
+            (state.entry.clone(), state.has_begun, state.is_foreign, state.receipt.take())
         };
         entry.status = Some(status.as_u16());
         // A foreign object is reported as missing. Other messages may quote the values in a spec.
-        let is_hidden =
-            status == StatusCode::NOT_FOUND && !self.is_admin && self.audit != Audit::Never;
+        let is_hidden = status == StatusCode::NOT_FOUND
+            && !self.is_admin
+            && (self.audit != Audit::Never || is_foreign);
         let is_refusal =
             is_hidden || matches!(status, StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN);
         entry.reason =

@@ -167,15 +167,11 @@ async fn swarm_endpoints_return_tokens_and_dockers_errors() {
     assert_eq!(server.post("/swarm/leave", &json!({})).await.status, 503);
     assert_eq!(server.post("/swarm/leave?force=1", &json!({})).await.status, 200);
     assert_eq!(server.get("/swarm/unlockkey").await.json(), json!({"UnlockKey": ""}));
-    for (path, body) in [
-        ("/swarm/unlock", json!({})),
-        ("/swarm/update?version=3", json!({"EncryptionConfig": {"AutoLockManagers": true}})),
-        ("/networks/create", json!({"Name": "x", "Driver": "overlay"})),
-    ] {
-        let response = server.post(path, &body).await;
-        assert_eq!(response.status, 501, "{path}");
-        assert!(response.message().contains("not supported"), "{response:?}");
-    }
+    let response = server.post("/swarm/unlock", &json!({})).await;
+    assert!(response.status == 409 && response.message().contains("not locked"), "{response:?}");
+    let response =
+        server.post("/networks/create", &json!({"Name": "x", "Driver": "overlay"})).await;
+    assert!(response.status == 501 && response.message().contains("not supported"), "{response:?}");
     assert_eq!(server.get("/secrets").await.json(), json!([]));
     assert_eq!(server.get("/configs").await.json(), json!([]));
     assert_eq!(server.get("/secrets/x").await.message(), "secret x not found");

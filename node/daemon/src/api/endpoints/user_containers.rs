@@ -102,13 +102,22 @@ pub(super) async fn restrict(api: &Api, request: Request) -> Result<Request, Api
 
 async fn own_task(api: &Api, reference: &str) -> Result<TaskInfo, ApiError> {
     let (tasks, members) = tokio::join!(api.backend.tasks(TaskQuery::All), api.backend.members());
-    let task = task_names::by_container(&tasks, reference)
-        .or_else(|| task_names::by_slot(&tasks, &members, reference))
-        .ok_or_else(|| {
-            ApiError::new(StatusCode::NOT_FOUND, format!("No such container: {reference}"))
-        })?;
+    let find = |tasks: &[TaskInfo]| {
+        let task = task_names::by_container(tasks, reference);
+        task.or_else(|| task_names::by_slot(tasks, &members, reference)).cloned()
+    };
+    let Some(task) = find(&tasks) else {
+        // `docker exec` ends at its first lookup, which is then the only trace of the attempt.
+        if find(&api.node.tasks(TaskQuery::All).await).is_some() {
+            api.log.iter().for_each(|log| log.set_foreign());
+        }
+        return Err(ApiError::new(
+            StatusCode::NOT_FOUND,
+            format!("No such container: {reference}"),
+        ));
+    };
     api.claim(&task.service_name)?;
-    Ok(task.clone())
+    Ok(task)
 }
 
 /// The id of an exec is not a secret, so its engine is asked for its container.

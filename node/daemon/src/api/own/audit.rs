@@ -56,12 +56,12 @@ pub(crate) async fn of_cluster(
 pub(crate) async fn record_joins(node: &dyn Backend) {
     let Some(log) = node.audit() else { return std::future::pending().await };
     let (mut notices, started) = (node.notices(), crate::clock::wall_now());
-    let (mut new, mut attempts) = (BTreeSet::new(), 0);
+    let (mut seen, mut new, mut attempts) = (BTreeSet::new(), BTreeSet::new(), 0);
     let mut check_at = tokio::time::Instant::now();
     loop {
         tokio::select! {
             notice = notices.recv() => match notice {
-                Ok(Notice::Member { id, from: None, .. }) => {
+                Ok(Notice::Member { id, .. }) if seen.insert(id) => {
                     new.insert(id);
                     attempts = 0;
                 }
