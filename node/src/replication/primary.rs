@@ -319,7 +319,7 @@ impl Group {
             && state.position == position
         {
             state.confirmed = true;
-            self.standby.note_handover(context.now.at);
+            self.standby.note_handover(position, context.now.at);
         }
     }
 
@@ -488,7 +488,10 @@ impl Group {
         };
         // The writer itself has no other host to wait for, however old the copy is.
         let asked_by_writer = self.role() == Some(&VolumeRole::Secondary { writer: to });
-        match self.standby.lost(None, context.now.at).or(asked_by_writer.then(|| context.uptime()))
+        match self
+            .standby
+            .lost(position, None, context.now.at)
+            .or(asked_by_writer.then(|| context.uptime()))
         {
             Some(lost) => Response::Copy { position, lost_ms: lost.0 },
             None => Response::UndatedCopy { position },

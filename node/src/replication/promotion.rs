@@ -160,6 +160,7 @@ impl Group {
         }
         let (volume, at) = (self.name(), context.now.at);
         let wrote_last = params.last == Some(context.me);
+        let copy = inspection.position().or(inspection.written());
         let election = Election {
             me: context.me,
             volume: &volume,
@@ -169,7 +170,10 @@ impl Group {
             is_current: wrote_last && self.is_current(inspection),
             is_superseded: self.is_superseded(inspection),
             has_data: self.has_adoptable_data(inspection),
-            lost: params.last.and_then(|last| self.standby.lost(Some(last), at)),
+            lost: params
+                .last
+                .zip(copy)
+                .and_then(|(last, copy)| self.standby.lost(copy, Some(last), at)),
             received: self.standby.final_position(),
             responses: poll.as_ref().map(|poll| &poll.responses),
             waited: at.since(promotion.since),

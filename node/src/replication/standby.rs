@@ -60,6 +60,8 @@ struct Link {
 struct Freshness {
     /// `None`: this host wrote the data and handed it over.
     writer: Option<NodeId>,
+    /// The copy that this describes. An older one may replace it, if it is damaged and fetched from another standby.
+    position: Position,
     heard_at: Instant,
     /// When the copy was last known to equal the writer's data.
     equal_at: Instant,
@@ -119,15 +121,25 @@ impl Standby {
     }
 
     /// Another host has confirmed this host's final round, so the local data is a fresh copy.
-    pub(super) fn note_handover(&mut self, at: Instant) {
-        self.freshness =
-            Some(Freshness { writer: None, heard_at: at, equal_at: at, abandoned: false });
+    pub(super) fn note_handover(&mut self, position: Position, at: Instant) {
+        self.freshness = Some(Freshness {
+            writer: None,
+            position,
+            heard_at: at,
+            equal_at: at,
+            abandoned: false,
+        });
     }
 
-    /// How long a lost writer may have continued writing after the local copy; `None` if that is unknown or long.
+    /// How long a lost writer may have continued writing after the local `copy`; `None` if that is unknown or long.
     /// `writer` defaults to the host that the copy came from.
-    pub(super) fn lost(&self, writer: Option<NodeId>, at: Instant) -> Option<Millis> {
-        let freshness = self.freshness?;
+    pub(super) fn lost(
+        &self,
+        copy: Position,
+        writer: Option<NodeId>,
+        at: Instant,
+    ) -> Option<Millis> {
+        let freshness = self.freshness.filter(|it| it.position <= copy)?;
         if freshness.writer.is_some()
             && writer.is_none_or(|writer| freshness.writer == Some(writer))
         {
@@ -365,7 +377,7 @@ impl Group {
             {
                 let writer = Some(source);
                 standby.freshness =
-                    Some(Freshness { writer, heard_at: at, equal_at, abandoned: false });
+                    Some(Freshness { writer, position, heard_at: at, equal_at, abandoned: false });
             }
             let request = Request::Confirm { volume, position, last };
             context.start(&self.volumes, Owner::Detached, Job::Notify { to: source, request });

@@ -31,6 +31,8 @@ pub(super) struct MakeBeforeBreak {
     stop_requested: BTreeSet<TaskId>,
     /// Overloaded hosts, which also see their own engine's events late.
     overloaded: BTreeSet<HostIx>,
+    /// Slots whose latest task was released by a scale-down.
+    scaled_away: BTreeSet<SlotId>,
 }
 
 /// Whether the slot has another ready task, or had one until recently.
@@ -99,6 +101,15 @@ impl Check for MakeBeforeBreak {
         truth: &GroundTruth,
         findings: &mut Findings,
     ) {
+        match observation {
+            Observation::Released { task, view: Some(view), .. } if !view.global => {
+                let slot_id = truth.tasks.get(task).map(|task| task.slot_id);
+                let is_gone = |it: &SlotId| matches!(it.slot, Slot::Index(n) if !view.has_slot(n));
+                self.scaled_away.extend(slot_id.filter(is_gone));
+            }
+            Observation::Start { slot_id, .. } => _ = self.scaled_away.remove(slot_id),
+            _ => {}
+        }
         let of = |host: &HostIx| (*host, self.overloaded.contains(host));
         match observation {
             Observation::Overloaded { host, overloaded: true } => {
@@ -117,7 +128,10 @@ impl Check for MakeBeforeBreak {
             {
                 let decided =
                     self.released.get(task).is_some_and(|when| at.since(*when) <= DECISION_TTL);
-                if decided || !violates(at, truth, of(host), *task, view) {
+                // An overloaded host may read the claim of a replacement long before the scale-down that ended it.
+                let is_surplus =
+                    self.overloaded.contains(host) && self.scaled_away.contains(slot_id);
+                if decided || is_surplus || !violates(at, truth, of(host), *task, view) {
                     self.stop_requested.insert(*task);
                     return;
                 }

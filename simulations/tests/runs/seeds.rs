@@ -434,3 +434,15 @@ fn a_standby_of_an_unknown_term_hands_nothing_over() {
 fn a_removal_that_lost_before_it_was_stored_forbids_nothing() {
     assert_clean(2_199_110_000_877..2_199_110_000_878);
 }
+
+/// A starved host yields a slot to a replacement that a scale-down has ended in the meantime. The slot is not desired.
+#[test]
+fn a_starved_host_may_yield_a_slot_that_was_scaled_away() {
+    assert_clean(2_199_110_002_440..2_199_110_002_441);
+}
+
+/// An edited standby copy is replaced by an older one. The reported loss must be that of the older copy.
+#[test]
+fn a_copy_that_replaces_a_newer_one_does_not_inherit_its_age() {
+    assert_clean(2_199_110_002_764..2_199_110_002_765);
+}
