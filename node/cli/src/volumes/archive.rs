@@ -105,6 +105,7 @@ pub(super) async fn export(
         output.finish().await.map_err(unwritable)?;
         Ok(host)
     };
+    let work = Box::pin(work);
     let work = async { if has_temporary { until_interrupted(work).await } else { work.await } };
     let host = progress.show_during(quiet, work).await?;
     if !quiet {

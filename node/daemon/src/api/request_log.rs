@@ -106,7 +106,7 @@ impl RequestLog {
             }
             receipt
         };
-        if receipt.is_stored().await || self.is_admin {
+        if receipt.wait_until_stored().await || self.is_admin {
             return Ok(());
         }
         Err(ApiError::unavailable(
@@ -143,7 +143,7 @@ impl RequestLog {
             Audit::Read | Audit::Change | Audit::NamedChange => self.log.append(&entry),
         }
         if let Some(receipt) = receipt {
-            receipt.is_stored().await;
+            receipt.wait_until_stored().await;
         }
     }
 }

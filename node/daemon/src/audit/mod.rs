@@ -63,7 +63,7 @@ struct Gap {
 pub(crate) struct Receipt(oneshot::Receiver<bool>);
 
 impl Receipt {
-    pub(crate) async fn is_stored(self) -> bool {
+    pub(crate) async fn wait_until_stored(self) -> bool {
         matches!(tokio::time::timeout(CONFIRM_TIMEOUT, self.0).await, Ok(Ok(true)))
     }
 }
@@ -127,7 +127,7 @@ impl AuditLog {
         }
         let (synced, receipt) = oneshot::channel();
         let is_queued = self.disk.try_send(Write { lines, synced: sync.then_some(synced) }).is_ok();
-        is_queued && (!sync || Receipt(receipt).is_stored().await)
+        is_queued && (!sync || Receipt(receipt).wait_until_stored().await)
     }
 
     /// The latest matching entries in this host's files, oldest first.

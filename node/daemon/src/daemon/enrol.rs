@@ -57,7 +57,7 @@ pub(crate) struct Credentials {
     pub(super) token: Token,
     /// The rotated token with which the node joined. It is needed until the node has the records.
     pub(super) entry: Option<RotationSecret>,
-    pub(super) pool: Option<PoolCertificate>,
+    pub(super) pool: Option<Box<PoolCertificate>>,
 }
 
 impl From<Token> for Credentials {
@@ -71,7 +71,7 @@ impl Credentials {
     pub(super) async fn store_details(&self, store: &Store) -> Result<(), WriteError> {
         let entry = self.entry.as_ref().map(|entry| entry.bytes().to_vec());
         store.set_meta(ENTRY, entry.unwrap_or_default()).await?;
-        let pool = self.pool.as_ref().and_then(|pool| wire::encode(pool).ok());
+        let pool = self.pool.as_deref().and_then(|pool| wire::encode(pool).ok());
         store.set_meta(POOL, pool.unwrap_or_default()).await
     }
 }
@@ -91,7 +91,11 @@ pub(crate) async fn redeem_ticket(
     for member in members {
         let given = if ticket.is_for_pool() {
             let given = ticket.enrol(member, key, &settings.name, port).await;
-            given.map(|(token, pool)| Credentials { token, entry: None, pool: Some(pool) })
+            given.map(|(token, pool)| Credentials {
+                token,
+                entry: None,
+                pool: Some(Box::new(pool)),
+            })
         } else {
             let given = ticket.exchange(member).await;
             given.map(|(token, entry)| Credentials { token, entry, pool: None })
@@ -149,7 +153,7 @@ pub(crate) async fn credentials(
     };
     let entry = store.meta(ENTRY).await?.as_deref().and_then(RotationSecret::from_bytes);
     let pool = store.meta(POOL).await?.filter(|bytes| !bytes.is_empty());
-    let pool = pool.map(|bytes| wire::decode(&bytes)).transpose()?;
+    let pool = pool.map(|bytes| wire::decode(&bytes).map(Box::new)).transpose()?;
     Ok(Credentials { token, entry, pool })
 }
 

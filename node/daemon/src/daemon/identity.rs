@@ -41,6 +41,7 @@ impl Identity {
         }
         let enrol::Credentials { token, entry: joined_with, pool } =
             enrol::credentials(settings, store, &key, &records).await?;
+        let pool = pool.map(|certificate| *certificate);
         let incarnation =
             store.next_incarnation(wall_now()).await.map_err(RunError::Incarnation)?;
         let vault = Arc::new(Vault::new(&Zeroizing::new(token.secrets_key())));

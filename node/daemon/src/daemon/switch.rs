@@ -179,7 +179,7 @@ impl ClusterJoiner {
             seeds: destination.seeds.clone(),
             profile: gossip_timing(self.settings.profile),
             rotation: destination.credentials.entry.clone().map(TokenRotation::joining),
-            pool: destination.credentials.pool.clone(),
+            pool: destination.credentials.pool.as_deref().cloned(),
         };
         let started = Gossip::start(config).await;
         let (gossip, mut reports) = started.map_err(|error| failed(error.to_string()))?;
