@@ -14,7 +14,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::api::caller::Caller;
 use crate::api::dispatch::Dispatcher;
-use crate::api::state::ConnectionPermit;
+use crate::api::state::{ConnectionClosed, ConnectionPermit};
 
 /// Timeout for an idle connection, and for receiving a request's headers.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(60);
@@ -29,6 +29,7 @@ pub(super) struct Connection {
     pub(super) dispatcher: Dispatcher,
     /// Held for as long as the connection lasts, also after an upgrade.
     pub(super) permit: Option<ConnectionPermit>,
+    pub(super) closed: ConnectionClosed,
     /// Limits the buffer, and with it the size of a request's headers.
     pub(super) max_buffer_bytes: Option<usize>,
     pub(super) stop: CancellationToken,
@@ -41,8 +42,9 @@ impl Connection {
         stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
         identify: impl Fn(&mut HeaderMap) -> Arc<Caller>,
     ) {
-        let Self { dispatcher, permit, max_buffer_bytes, stop } = self;
+        let Self { dispatcher, permit, closed, max_buffer_bytes, stop } = self;
         let service = service_fn(move |mut request: hyper::Request<Incoming>| {
+            request.extensions_mut().insert(closed.clone());
             if let Some(permit) = &permit {
                 request.extensions_mut().insert(permit.clone());
             }

@@ -28,7 +28,7 @@ use crate::api::engine_networks::NetworkIds;
 use crate::api::event_log::EventLog;
 use crate::api::failed_lookups::FailedLookups;
 use crate::api::own::audit::record_joins;
-use crate::api::state::{ApiState, ConnectionPermit};
+use crate::api::state::{ApiState, ConnectionClosed, ConnectionPermit};
 use crate::api::timeline::Timeline;
 use crate::api::tls::TlsListener;
 use crate::lock::locked;
@@ -277,7 +277,15 @@ async fn serve_trusted(
     let identify = move |_: &mut _| {
         Arc::new(Caller::of_socket(identity.clone(), source.clone(), &state.access()))
     };
-    Connection { dispatcher, permit, max_buffer_bytes: None, stop }.serve(stream, identify).await;
+    Connection {
+        dispatcher,
+        permit,
+        closed: ConnectionClosed::default(),
+        max_buffer_bytes: None,
+        stop,
+    }
+    .serve(stream, identify)
+    .await;
 }
 
 /// The user id of a socket's client, and the one with which it logged in before any `sudo`.

@@ -212,6 +212,10 @@ pub(crate) fn read_typed<T: DeserializeOwned>(bytes: &Bytes) -> Result<T, ApiErr
         .map_err(|error| ApiError::bad_request(format!("invalid request: {error}")))
 }
 
+/// Cancelled when this node closes the request's connection, such as after a revocation.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct ConnectionClosed(pub(crate) tokio_util::sync::CancellationToken);
+
 /// Held while a connection counts against the connection limit.
 #[derive(Clone, Debug)]
 pub(crate) struct ConnectionPermit(

@@ -14,7 +14,7 @@ use serde_json::Value;
 use crate::api::engine::EngineError;
 use crate::api::error::ApiError;
 use crate::api::read::version;
-use crate::api::state::{Api, ConnectionPermit};
+use crate::api::state::{Api, ConnectionClosed, ConnectionPermit};
 
 /// The path and query as the client sent them, including the version prefix.
 #[derive(Clone, Debug)]
@@ -90,13 +90,15 @@ pub(crate) async fn relay<E, F: Future<Output = Result<hyper::Response<Incoming>
     }
     request.headers_mut().entry(header::HOST).or_insert(HeaderValue::from_static("docker"));
     let permit = request.extensions_mut().remove::<ConnectionPermit>();
+    let ConnectionClosed(closed) = request.extensions_mut().remove().unwrap_or_default();
     let wants_upgrade = request.headers().contains_key(header::UPGRADE);
     let client = wants_upgrade.then(|| hyper::upgrade::on(&mut request));
     let mut response = send(request).await?;
     if response.status() == StatusCode::SWITCHING_PROTOCOLS {
         let engine = hyper::upgrade::on(&mut response);
         if let Some(client) = client {
-            tokio::spawn(tunnel(client, engine, permit));
+            // After a client's half-close, an idle tunnel no longer polls the client's stream and would miss its closing.
+            tokio::spawn(closed.run_until_cancelled_owned(tunnel(client, engine, permit)));
         }
     }
     Ok(response.map(Body::new))

@@ -18,6 +18,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::{CancellationToken, DropGuard, WaitForCancellationFutureOwned};
 
 use crate::api::caller::{Caller, Identity};
+use crate::api::state::ConnectionClosed;
 use crate::clock::wall_now;
 use crate::lock::locked;
 
@@ -104,6 +105,10 @@ impl Client {
         self.address
     }
 
+    pub(super) fn closed(&self) -> ConnectionClosed {
+        ConnectionClosed(self.closed.clone())
+    }
+
     pub(super) fn set_caller(&self, caller: &Arc<Caller>) {
         let Identity::User { name, .. } = &caller.identity else { return };
         let is_same = |known: &Arc<Caller>| {
@@ -140,7 +145,7 @@ impl Client {
         locked(&self.clients.0).open.remove(&self.id);
     }
 
-    /// Ties a stream to this client: closing either closes the other. That also ends an upgraded connection.
+    /// Ties a stream to this client: closing either closes the other.
     pub(super) fn wrap<S>(&self, stream: S) -> Closable<S> {
         let closed = Box::pin(self.closed.clone().cancelled_owned());
         Closable { stream, closed, _guard: self.closed.clone().drop_guard() }

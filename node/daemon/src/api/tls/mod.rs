@@ -75,6 +75,7 @@ impl TlsListener {
             let connection = Connection {
                 dispatcher,
                 permit: None,
+                closed: client.closed(),
                 max_buffer_bytes: Some(MAX_BUFFER_BYTES),
                 stop,
             };
