@@ -82,7 +82,12 @@ fn problem(name: &str, owner: Owner, volumes: &[&str]) -> Option<String> {
     }
     let lowercase = name.to_ascii_lowercase();
     let distances = known().map(|(known, right)| (distance(&lowercase, known), known, right));
-    Some(match distances.min_by_key(|(distance, _, right)| (*distance, *right != owner)) {
+    let prefix =
+        |known: &str| known.bytes().zip(lowercase.bytes()).take_while(|(a, b)| a == b).count();
+    let closest = distances.min_by_key(|(distance, known, right)| {
+        (*distance, std::cmp::Reverse(prefix(known)), *right != owner)
+    });
+    Some(match closest {
         Some((..=SIMILAR, known, right)) if right == owner => format!("did you mean {known}?"),
         Some((..=SIMILAR, known, right)) => {
             format!("did you mean {known}, on {}?", right.location())
@@ -156,6 +161,7 @@ mod tests {
     fn misspelt_and_misplaced_labels_are_named_once_with_the_remedy() {
         for (owner, name, remedy) in [
             (Owner::Volume, "shoal.copy", "did you mean shoal.copies?"),
+            (Owner::Service, "shoal.copy", "did you mean shoal.copies, on the volume"),
             (Owner::Service, "shoal.partiton", "did you mean shoal.partition?"),
             (Owner::Service, "Shoal.Scale", "did you mean shoal.scale?"),
             (Owner::Container, "shoal.sclae", "did you mean shoal.scale, on the service"),
