@@ -36,15 +36,19 @@ impl Process {
 
     /// Returns whether the process is still running. A zombie is not.
     pub fn is_alive(&self) -> bool {
-        self.stat().is_some_and(|stat| !stat.is_zombie())
+        // The main thread can be a zombie while other threads still hold the process's files and locks.
+        self.stat().is_some() && self.threads().any(|thread| !thread.is_zombie())
+    }
+
+    fn threads(&self) -> impl Iterator<Item = Stat> {
+        let tasks = fs::read_dir(format!("/proc/{}/task", self.pid)).into_iter().flatten();
+        let stats = tasks.flatten().map(|task| fs::read_to_string(task.path().join("stat")));
+        stats.flatten().filter_map(|text| Stat::parse(&text))
     }
 
     /// Returns whether all threads are stopped by SIGSTOP. On a busy machine, some may keep running briefly.
     pub fn is_stopped(&self) -> bool {
-        let tasks = fs::read_dir(format!("/proc/{}/task", self.pid)).into_iter().flatten();
-        let stats = tasks.flatten().map(|task| fs::read_to_string(task.path().join("stat")));
-        let mut threads = stats.flatten().filter_map(|text| Stat::parse(&text));
-        self.is_alive() && threads.all(|thread| thread.state == 'T' || thread.is_zombie())
+        self.is_alive() && self.threads().all(|thread| thread.state == 'T' || thread.is_zombie())
     }
 
     /// Sends SIGSTOP and waits until all threads have stopped.

@@ -37,11 +37,17 @@ fn a_pool_runs_its_own_services_and_fails_over() -> Result<()> {
     ])?;
     create("--name agent --mode global", "exec sleep 1d")?;
     create(
-        "--name web --label shoal.pool=edge --replicas 2 --secret page --network front -p 8080:80 --mount source=cache,target=/cache",
+        "--name web --label shoal.pool=edge --replicas 2 --secret page --network front -p 8080:80",
         SERVE,
     )?;
     bed.wait_running_on(&[1], "web", 1, secs(90))?;
     bed.wait_running_on(&[2], "web", 1, secs(90))?;
+    // A task with a volume is not rebalanced, so the replicated service has none.
+    create(
+        "--name cache --label shoal.pool=edge --mode global --mount source=cache,target=/cache",
+        "exec sleep 1d",
+    )?;
+    bed.wait_running_on(&[1, 2], "cache", 2, secs(60))?;
     bed.wait_running_on(&[0], "agent", 1, secs(60))?;
     bed.wait_running("agent", 1, secs(10))?;
 
