@@ -200,6 +200,7 @@ impl GroundTruth {
             Observation::Stop { .. }
             | Observation::Published { .. }
             | Observation::Lossy(_)
+            | Observation::Severed(_)
             | Observation::CommandSent { .. }
             | Observation::Replied { .. }
             | Observation::Authored { .. }

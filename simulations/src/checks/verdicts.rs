@@ -37,11 +37,17 @@ pub(super) struct Verdicts {
     last_start: At,
     /// Packet loss per mille between pairs of hosts, where it exceeds the baseline.
     losses: BTreeMap<(HostIx, HostIx), u32>,
+    severed: BTreeSet<(HostIx, HostIx)>,
 }
 
 impl Verdicts {
     fn loss(&self, a: HostIx, b: HostIx) -> u32 {
-        self.losses.get(&(a.min(b), a.max(b))).copied().unwrap_or(0)
+        let pair = (a.min(b), a.max(b));
+        if self.severed.contains(&pair) {
+            1000
+        } else {
+            self.losses.get(&pair).copied().unwrap_or(0)
+        }
     }
 
     /// Whether neither the direct path nor a path through a third host is good enough for probes.
@@ -55,7 +61,10 @@ impl Verdicts {
             self.loss(host, other) <= MAX_INDIRECT_LOSS
                 && self.loss(other, target) <= MAX_INDIRECT_LOSS
         };
-        self.loss(host, target) > MAX_DIRECT_LOSS
+        // A partial partition without packet loss excuses no verdict.
+        let has_loss = |end| self.losses.keys().any(|(a, b)| *a == end || *b == end);
+        (has_loss(host) || has_loss(target))
+            && self.loss(host, target) > MAX_DIRECT_LOSS
             && !others.into_iter().any(|(other, _)| helps(*other))
     }
 }
@@ -88,6 +97,7 @@ impl Check for Verdicts {
             Observation::Lossy(pairs) => {
                 self.losses = pairs.iter().map(|(a, b, loss)| ((*a, *b), *loss)).collect();
             }
+            Observation::Severed(pairs) => self.severed = pairs.iter().copied().collect(),
             Observation::ProcessExited { host } => self.up_since.retain(|_, (of, _)| of != host),
             Observation::Verdict { host, about, to: MemberState::Down } => {
                 let Some((target, since)) = self.up_since.get(about) else { return };

@@ -208,15 +208,20 @@ impl Links {
 
     /// Returns the degraded pairs among the first `hosts` hosts, with their packet loss per thousand.
     pub fn lossy(&self, hosts: usize) -> Vec<(HostIx, HostIx, u32)> {
-        if self.degraded.is_empty() {
-            return Vec::new();
-        }
-        let all = || (0..hosts as u32).map(HostIx);
-        let pairs = all().flat_map(|a| all().filter(move |b| a < *b).map(move |b| (a, b)));
-        pairs
+        self.pairs_while_degraded(hosts)
             .map(|(a, b)| (a, b, self.path(a, b).loss))
             .filter(|(_, _, loss)| *loss > self.base.loss)
             .collect()
+    }
+
+    /// Returns the pairs that a partition separates, if any link is degraded.
+    pub fn severed(&self, hosts: usize) -> Vec<(HostIx, HostIx)> {
+        self.pairs_while_degraded(hosts).filter(|(a, b)| !self.both_ways(*a, *b)).collect()
+    }
+
+    fn pairs_while_degraded(&self, hosts: usize) -> impl Iterator<Item = (HostIx, HostIx)> {
+        let hosts = if self.degraded.is_empty() { 0 } else { hosts as u32 };
+        (0..hosts).flat_map(move |a| (a + 1..hosts).map(move |b| (HostIx(a), HostIx(b))))
     }
 
     pub fn delay(&self, from: HostIx, to: HostIx, rng: &mut SimRng) -> Span {

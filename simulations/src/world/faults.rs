@@ -166,6 +166,7 @@ impl World {
     pub fn partition(&mut self, partition: NetPartition) -> LinkFaultId {
         self.trace.record(self.now, true, format_args!("partition {partition:?}"));
         let id = self.links.partition(partition);
+        self.observations.push(Observation::Severed(self.links.severed(self.hosts.len())));
         self.connectivity_changed();
         id
     }
@@ -179,6 +180,7 @@ impl World {
 
     fn report_losses(&mut self) {
         self.observations.push(Observation::Lossy(self.links.lossy(self.hosts.len())));
+        self.observations.push(Observation::Severed(self.links.severed(self.hosts.len())));
     }
 
     pub fn remove_link_fault(&mut self, partition: LinkFaultId) {

@@ -168,6 +168,8 @@ pub enum Observation {
     Partitions(Vec<Vec<HostIx>>),
     /// The complete list of lossy host pairs from now on, with packet loss per thousand.
     Lossy(Vec<(HostIx, HostIx, u32)>),
+    /// The pairs of hosts that have no direct link. Reported only while some link is lossy.
+    Severed(Vec<(HostIx, HostIx)>),
     /// A host's loop has become overloaded, or has recovered.
     Overloaded {
         host: HostIx,
@@ -442,6 +444,7 @@ impl Observation {
             | Self::Autoscaling(_)
             | Self::HostProvisioned { .. }
             | Self::Lossy(_)
+            | Self::Severed(_)
             | Self::StartCancelled { .. }
             | Self::Disturbed
             | Self::Healed

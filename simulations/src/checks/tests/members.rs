@@ -23,6 +23,12 @@ fn reachable_member_is_not_marked_down() {
     assert!(script.violated().is_empty(), "the third host has the same loss");
     script.feed([Observation::Lossy(vec![(A, B, 900)]), down(1)]);
     assert_eq!(script.violated(), ["verdicts"], "the third host probes indirectly");
+    let mut script = Script::new();
+    script.advance(30).feed([Observation::Severed(vec![(A, C)])]);
+    script.feed([Observation::Lossy(vec![(A, B, 330)]), down(1)]);
+    assert!(script.violated().is_empty(), "the third host has no link to the target");
+    script.feed([Observation::Severed(vec![(A, B)]), down(1)]);
+    assert_eq!(script.violated(), ["verdicts"], "the third host bridges the severed link");
 }
 
 #[test]
