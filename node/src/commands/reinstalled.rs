@@ -22,6 +22,11 @@ impl Drafter<'_> {
         if me.is_some_and(|me| !me.is_admitted_at(profile.addr)) {
             return;
         }
+        // After an interrupted join this node has no records, and cannot tell whether the old entry wrote a volume.
+        let mut others = self.env.view.members().iter().filter(|(id, _)| *id != self.env.me);
+        if others.all(|(_, member)| member.admission.is_none()) {
+            return;
+        }
         let same_host = self.env.view.members().iter().filter(|(id, known)| {
             // A clone may have run here while its original runs at the recorded address.
             let is_recorded = known.admission.as_ref().is_none_or(|it| it.addr == profile.addr);
