@@ -485,10 +485,23 @@ impl Records {
         self.clock.tick_after(other, wall)
     }
 
-    /// Returns a number greater than all that this node has generated, including in earlier processes.
-    pub(crate) fn next_monotonic_number(&mut self, env: &Env, peers: &Peers, now: Now) -> u64 {
-        let wall = peers.wall(env, now);
-        self.clock.next_epoch(wall)
+    /// Returns an epoch that is greater than `after`, and than every earlier reading of this node's clock.
+    pub(crate) fn next_epoch(&mut self, env: &Env, peers: &Peers, after: u64, now: Now) -> u64 {
+        self.clock.next_epoch(peers.wall(env, now)).max(after.saturating_add(1))
+    }
+
+    /// Like [`Self::next_epoch`], for a writer term. Copies are identified by epoch and round, so two writers must not
+    /// choose the same epoch. They would whenever `after` is ahead of their clocks, so each process adds a pseudorandom
+    /// offset of its own, which amounts to at most 16 ms.
+    pub(crate) fn next_term_epoch(
+        &mut self,
+        env: &Env,
+        peers: &Peers,
+        after: u64,
+        now: Now,
+    ) -> u64 {
+        let offset = (env.me.0 as u64 ^ env.started.wall.0) & 0xffff;
+        self.next_epoch(env, peers, after, now).saturating_add(offset)
     }
 }
 

@@ -311,9 +311,7 @@ impl VolumeReconciler<'_> {
             return;
         }
         if !own.is_taken() {
-            let epoch = Epoch(
-                self.store.next_monotonic_number(self.env, self.peers, now).max(latest.epoch + 1),
-            );
+            let epoch = Epoch(self.store.next_term_epoch(self.env, self.peers, latest.epoch, now));
             self.tasks.claim(slot_id, epoch, now.at, None);
         } else if spec.partition == Partition::Fenced && latest.writer != self.env.me {
             // No member will grant the lease again, so the task would stay frozen.

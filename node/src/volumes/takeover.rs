@@ -100,7 +100,7 @@ impl VolumeReconciler<'_> {
             return Err(refused(CommandErrorKind::Conflict, text));
         }
         let after = group.first().map_or(0, |term| term.epoch);
-        let epoch = self.store.next_monotonic_number(self.env, self.peers, now).max(after + 1);
+        let epoch = self.store.next_term_epoch(self.env, self.peers, after, now);
         let takeover = from
             .map_or(Takeover::Local, |from| Takeover::Restore { volume: name.to_owned(), from });
         self.volumes
@@ -118,7 +118,7 @@ impl VolumeReconciler<'_> {
         {
             return;
         }
-        let epoch = self.store.next_monotonic_number(self.env, self.peers, now).max(after + 1);
+        let epoch = self.store.next_term_epoch(self.env, self.peers, after, now);
         self.volumes.takeovers.insert(volume, PendingTakeover { epoch, after, takeover: None });
         self.volumes.stale = true;
     }

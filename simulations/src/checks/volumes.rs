@@ -45,6 +45,8 @@ pub(super) struct Volumes {
     order: BTreeMap<String, Vec<(TaskId, HostIx, Option<NodeId>)>>,
     /// The disks that have stored each writer term.
     stored_terms: BTreeMap<(String, NodeId, u64), BTreeSet<HostIx>>,
+    /// The writer of each term, by volume and epoch.
+    term_writers: BTreeMap<(String, u64), NodeId>,
     /// The epoch of the term that a host stored last, by volume and writer.
     latest_terms: BTreeMap<(HostIx, String, NodeId), u64>,
     /// Since when two hosts have been in the same partition.
@@ -301,10 +303,16 @@ impl Volumes {
         }
     }
 
-    fn stored(&mut self, host: HostIx, records: &[StoredRecord]) {
+    /// Checks that no two writers share an epoch, because their copies could not be told apart.
+    fn stored(&mut self, at: At, host: HostIx, records: &[StoredRecord], findings: &mut Findings) {
         for term in records.iter().filter_map(|record| record.writer_term.as_ref()) {
             self.stored_terms.entry(term.clone()).or_default().insert(host);
             let (volume, node, epoch) = term.clone();
+            let first = *self.term_writers.entry((volume.clone(), epoch)).or_insert(node);
+            if first != node {
+                let text = format!("{first} and {node} both write {volume} in term {epoch}");
+                findings.push(at, "writer term", text);
+            }
             self.latest_terms.insert((host, volume, node), epoch);
         }
     }
@@ -325,7 +333,7 @@ impl Check for Volumes {
             Observation::Overloaded { host, overloaded } => self.health(at, *host, !overloaded),
             Observation::ProcessStarted { host, .. } => drop(self.healthy.insert(*host, at)),
             Observation::Written { host, records } | Observation::Rewritten { host, records } => {
-                self.stored(*host, records);
+                self.stored(at, *host, records, findings);
             }
             Observation::VolumesLost { host } => self.begun.retain(|(of, _), _| of != host),
             Observation::Volume { host, volume, change } => match change {

@@ -446,3 +446,15 @@ fn a_starved_host_may_yield_a_slot_that_was_scaled_away() {
 fn a_copy_that_replaces_a_newer_one_does_not_inherit_its_age() {
     assert_clean(2_199_110_002_764..2_199_110_002_765);
 }
+
+/// The last epoch lies in the future, and both sides of a partition choose the next one.
+#[test]
+fn concurrent_writers_choose_different_epochs() {
+    assert_clean(2_199_110_003_382..2_199_110_003_383);
+}
+
+/// The only other member shuts down while a reinstalled host is joining.
+#[test]
+fn a_host_without_records_retires_no_member() {
+    assert_clean(2_199_110_003_635..2_199_110_003_636);
+}

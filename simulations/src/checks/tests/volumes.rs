@@ -109,3 +109,25 @@ fn fenced_volume_is_not_written_in_two_partitions() {
     assert_eq!(violated(vec![vec![A], vec![B, C]]), ["fenced data"]);
     assert!(violated(vec![vec![A, B], vec![C]]).is_empty(), "duplicates have their own check");
 }
+
+#[test]
+fn an_epoch_has_one_writer() {
+    let stored = |host, writer, epoch| {
+        let record = StoredRecord {
+            name: (
+                Key { kind: Kind::Volume, id: 1 },
+                Stamp { ms: epoch, counter: 0 },
+                NodeId(writer),
+            ),
+            tombstone: false,
+            keeps: None,
+            keeps_tombstone: false,
+            ended: Vec::new(),
+            writer_term: Some(("db".to_owned(), NodeId(writer), epoch)),
+        };
+        Observation::Written { host, records: vec![record] }
+    };
+    let mut script = Script::new();
+    assert!(script.feed([stored(A, 1, 5), stored(B, 1, 5), stored(B, 2, 6)]).violated().is_empty());
+    assert_eq!(script.feed([stored(C, 3, 6)]).violated(), ["writer term"]);
+}
