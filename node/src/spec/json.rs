@@ -55,7 +55,8 @@ impl<'de> Deserialize<'de> for JsonText {
 /// A service spec in a query result. It is parsed on first use, so listing services costs the core's thread little.
 #[derive(Clone, Debug, Default)]
 pub struct LazySpec {
-    text: JsonText,
+    /// `None` if the spec was given as a tree.
+    text: Option<JsonText>,
     tree: OnceLock<Value>,
     fields: OnceLock<Arc<SubmittedSpec>>,
 }
@@ -63,18 +64,29 @@ pub struct LazySpec {
 impl LazySpec {
     pub(crate) fn new(text: &JsonText, fields: Option<&Arc<SubmittedSpec>>) -> Self {
         let fields = fields.cloned().map(OnceLock::from).unwrap_or_default();
-        Self { text: text.clone(), tree: OnceLock::new(), fields }
+        Self { text: Some(text.clone()), tree: OnceLock::new(), fields }
     }
 
     /// The typed fields. For a service's current spec this needs no parsing.
     pub fn fields(&self) -> &SubmittedSpec {
         self.fields.get_or_init(|| Arc::new(SubmittedSpec::of(self)))
     }
+
+    /// Changes the tree in place. The typed fields are derived from it again.
+    pub fn edit(&mut self, change: impl FnOnce(&mut Value)) {
+        let mut tree = self.tree.take().unwrap_or_else(|| self.parse());
+        change(&mut tree);
+        *self = tree.into();
+    }
+
+    fn parse(&self) -> Value {
+        self.text.as_ref().map(JsonText::parse).unwrap_or_default()
+    }
 }
 
 impl From<Value> for LazySpec {
     fn from(tree: Value) -> Self {
-        Self::new(&JsonText::from(&tree), None)
+        Self { text: None, tree: tree.into(), fields: OnceLock::new() }
     }
 }
 
@@ -82,7 +94,7 @@ impl Deref for LazySpec {
     type Target = Value;
 
     fn deref(&self) -> &Value {
-        self.tree.get_or_init(|| self.text.parse())
+        self.tree.get_or_init(|| self.parse())
     }
 }
 

@@ -69,7 +69,7 @@ impl ScopedBackend {
         }
         self.shows(&service.name).then_some(())?;
         for spec in service.previous_spec.iter_mut().chain([&mut service.spec]) {
-            *spec = redacted(fields::SERVICE, (**spec).clone()).into();
+            spec.edit(|tree| fields::redact(fields::SERVICE, tree));
         }
         Some(service)
     }

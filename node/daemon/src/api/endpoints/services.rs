@@ -39,12 +39,11 @@ pub(crate) async fn list(
     };
     let mut services = api.backend.services().await;
     services.retain(|view| {
-        let spec = view.spec.fields();
         filters.any("id", |id| view.id.to_string().starts_with(id))
             && filters.any("name", |name| view.name.starts_with(name))
-            && filters.any("mode", |mode| mode == mode_name(spec))
+            && filters.any("mode", |mode| mode == mode_name(view.spec.fields()))
             && filters.any("runtime", |runtime| runtime == "container")
-            && filters.labels("label", |name| spec.label(name))
+            && filters.labels("label", |name| view.spec.fields().label(name))
     });
     services.sort_by_key(|view| view.id);
     let networks = networks_of(&api, &services).await;
@@ -76,11 +75,12 @@ fn is_old_client(api: &Api, OriginalRequestUri(uri): &OriginalRequestUri) -> boo
 /// The networks needed to render the services' addresses. Most services have none, so the lookup is often skipped.
 async fn networks_of(api: &Api, services: &[ServiceInfo]) -> Vec<NetworkInfo> {
     let uses_networks = |view: &ServiceInfo| {
-        let spec = view.spec.fields();
+        // The tree is rendered anyway, whereas a redacted spec has no typed fields yet.
+        let spec = &view.spec;
         // A published port implies the ingress network.
-        spec.first_port().is_some()
-            || !spec.networks.is_empty()
-            || !spec.task_template.networks.is_empty()
+        [&spec["EndpointSpec"]["Ports"], &spec["Networks"], &spec["TaskTemplate"]["Networks"]]
+            .iter()
+            .any(|list| list.get(0).is_some())
     };
     if services.iter().any(uses_networks) { api.backend.networks().await } else { Vec::new() }
 }
