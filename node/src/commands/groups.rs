@@ -36,7 +36,7 @@ pub(super) fn accept_volumes(
     if parsed.local_volumes.is_empty() {
         return Ok(accepted);
     }
-    if let Err(error) = parsed.check_mount_options() {
+    if let Err(error) = parsed.check_volume_names().and_then(|()| parsed.check_mount_options()) {
         // A service that an older release accepted can still be scaled.
         let same = |old: &ServiceSpec| old.template == parsed.template && old.replication.is_some();
         if !old.and_then(|old| old.declared.as_deref()).is_some_and(same) {

@@ -59,6 +59,21 @@ impl VolumeReplication {
     }
 }
 
+/// Applies the engine's rule for the names of local volumes. A name that passes is safe in a URL and as a file name.
+///
+/// # Errors
+/// States the rule.
+pub fn check_name(name: &str) -> Result<(), String> {
+    let allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '_' | '.' | '-');
+    let starts_well = name.starts_with(|c: char| c.is_ascii_alphanumeric());
+    if starts_well && name.chars().all(allowed) && name.len() <= 255 {
+        return Ok(());
+    }
+    Err(format!(
+        "{name:?} is not a volume name: use up to 255 letters, digits, '_', '.' and '-', starting with a letter or digit"
+    ))
+}
+
 /// Whether a task template mounts the volume `source` with write access.
 pub(crate) fn is_writable(task: &TaskTemplate, source: &str) -> bool {
     task.volume_mounts().any(|mount| mount.source == source && !mount.read_only)
@@ -162,6 +177,12 @@ impl ServiceSpec {
             }
         }
         Ok(())
+    }
+
+    /// Checks the names of the replicated volumes. A task would wait forever for a volume that the engine cannot create.
+    pub(crate) fn check_volume_names(&self) -> Result<(), SpecError> {
+        let Some(replication) = &self.replication else { return Ok(()) };
+        replication.volumes(1)?.iter().try_for_each(|name| check_name(name).map_err(invalid))
     }
 
     /// Checks that no replicated volume has mount options. The engine mounts such a volume only while a container uses it, so
@@ -272,6 +293,16 @@ mod tests {
         assert!(refusal.contains("'data': a volume with mount options"), "{refusal}");
         let spec = with_mounts(json!([labelled("data", "1")]));
         assert_eq!(spec.check_mount_options(), Ok(()));
+    }
+
+    #[test]
+    fn a_replicated_volume_needs_a_name_that_is_safe_in_a_url() {
+        let check = |name| with_mounts(json!([labelled(name, "1")])).check_volume_names();
+        assert_eq!(check("shop_db.v2-{{.Task.Slot}}"), Ok(()));
+        for name in ["db?", "db#1", "d%62", "shop_x/../blog_db", "my db", "db{{\"/\"}}"] {
+            let refusal = check(name).unwrap_err().to_string();
+            assert!(refusal.contains("is not a volume name"), "{refusal}");
+        }
     }
 
     #[test]

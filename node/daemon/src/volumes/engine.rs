@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use hyper::{Method, StatusCode};
+pub(crate) use node::spec::volumes::check_name;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
@@ -159,7 +160,7 @@ impl Engine {
 
     pub(crate) async fn volume(&self, name: &str) -> Result<Option<Volume>, String> {
         check_name(name)?;
-        self.describe(name).await
+        self.call(Method::GET, &format!("/volumes/{name}"), None).await?.map(parse).transpose()
     }
 
     pub(crate) async fn create_volume(&self, name: &str, labels: Value) -> Result<Volume, String> {
@@ -190,20 +191,15 @@ impl Engine {
         Ok(containers)
     }
 
-    /// Like [`Engine::volume`], but leaves the validation of the name to the engine.
-    async fn describe(&self, volume: &str) -> Result<Option<Volume>, String> {
-        self.call(Method::GET, &format!("/volumes/{volume}"), None).await?.map(parse).transpose()
-    }
-
     /// `None` if the engine has no such volume.
     pub(crate) async fn find(&self, volume: &str) -> Result<Option<VolumeDirs>, String> {
-        self.describe(volume).await?.map(|found| found.volume_dirs()).transpose()
+        self.volume(volume).await?.map(|found| found.volume_dirs()).transpose()
     }
 
     /// Like [`Engine::find`], but returns `Some(None)` for a volume whose data is not in its own directory. The engine
     /// mounts a volume with a device or another driver only while a container uses it.
     pub(crate) async fn inspect(&self, volume: &str) -> Result<Option<Option<VolumeDirs>>, String> {
-        let Some(found) = self.describe(volume).await? else { return Ok(None) };
+        let Some(found) = self.volume(volume).await? else { return Ok(None) };
         let has_device =
             found.options.as_ref().is_some_and(|options| options.contains_key("device"));
         (found.driver == "local" && !has_device).then(|| found.volume_dirs()).transpose().map(Some)
@@ -248,18 +244,6 @@ impl Engine {
         let pid = found["State"]["Pid"].as_u64().and_then(|pid| u32::try_from(pid).ok());
         Ok(pid.filter(|pid| status.is_success() && *pid != 0))
     }
-}
-
-/// Applies the engine's rule for the names of local volumes. A name that passes is safe in a URL and as a file name.
-pub(crate) fn check_name(name: &str) -> Result<(), String> {
-    let allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '_' | '.' | '-');
-    let starts_well = name.starts_with(|c: char| c.is_ascii_alphanumeric());
-    if starts_well && name.chars().all(allowed) && name.len() <= 255 {
-        return Ok(());
-    }
-    Err(format!(
-        "{name:?} is not a volume name: use up to 255 letters, digits, '_', '.' and '-', starting with a letter or digit"
-    ))
 }
 
 fn parse<T: DeserializeOwned>(response: Value) -> Result<T, String> {
