@@ -9,7 +9,7 @@ use membership::time::Millis;
 use super::disk::Inspection;
 use super::message::Response;
 use super::primary::EXTERNAL;
-use crate::io::volumes::{Origin, Position, PromotionRequest};
+use crate::io::volumes::{Origin, Position, PromotionRequest, Takeover};
 
 /// How long to wait for the last writer. After an outage of all hosts, the host with the newest data may come up last.
 const WRITER_TIMEOUT: Millis = Millis(300_000);
@@ -207,7 +207,10 @@ impl Election<'_> {
         }
         let (volume, forced) = (self.volume, self.promotion.takeover.is_some());
         let Some(best) = best else {
-            return if forced && writer_has_nothing {
+            // A group that is lost with its hosts is restored volume by volume, so the others start empty.
+            let is_recovery = self.promotion.writer_left
+                && matches!(self.promotion.takeover, Some(Takeover::Restore { .. }));
+            return if forced && writer_has_nothing || is_recovery {
                 let origin = Origin { replaced: true, ..Origin::default() };
                 Choice::Start { origin, create: true }
             } else if writer_has_nothing {

@@ -86,7 +86,10 @@ impl VolumeReconciler<'_> {
             let text = format!("get {name}: no such replicated volume");
             return Err(refused(CommandErrorKind::NotFound, text));
         }
-        if let Some(obstacle) = self.volumes.takeover_obstacle(self.env, self.tasks, name) {
+        let obstacle = self.volumes.takeover_obstacle(self.env, self.tasks, name);
+        if let Some(obstacle) =
+            obstacle.or_else(|| group_obstacle(&self.env.view, name, from.is_some()))
+        {
             return Err(refused(
                 CommandErrorKind::Conflict,
                 format!("{obstacle}. Nothing was changed"),
@@ -122,6 +125,27 @@ impl VolumeReconciler<'_> {
         self.volumes.takeovers.insert(volume, PendingTakeover { epoch, after, takeover: None });
         self.volumes.stale = true;
     }
+}
+
+/// Returns the reason, if any, why a takeover would separate the volume from the rest of its group.
+fn group_obstacle(view: &View, volume: &str, is_restore: bool) -> Option<String> {
+    let group = &view.writer_terms().get(volume)?.group;
+    let is_unknown = |name: &&String| view.registers().get(&WriterTerm::key(name)).is_none();
+    let (alive, members) = view.members().quorum();
+    if let Some(other) = group.iter().find(is_unknown).filter(|_| alive < members) {
+        return Some(format!(
+            "volume {volume} is replicated together with {other}, whose record has not reached this node: wait for the unreachable members, or remove them with docker node rm"
+        ));
+    }
+    // A waiting task would start as soon as the first volume is restored.
+    let other = group.iter().find(|name| is_restore && *name != volume)?;
+    let (service, _) = slots_using(view, volume).find(|(service, _)| {
+        service.active().is_some_and(|spec| spec.replicas > 0 && !spec.mode.is_job())
+    })?;
+    Some(format!(
+        "volume {volume} is replicated together with {other}: run `docker service scale {}=0` first, so that no task starts before all its volumes are restored",
+        service.name()
+    ))
 }
 
 /// The slots whose replication group has the volume. A service without replicas counts with its first slot.

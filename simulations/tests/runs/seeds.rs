@@ -458,3 +458,9 @@ fn concurrent_writers_choose_different_epochs() {
 fn a_host_without_records_retires_no_member() {
     assert_clean(2_199_110_003_635..2_199_110_003_636);
 }
+
+/// An operator imports a volume on a node that has received only one of its group's records.
+#[test]
+fn an_import_does_not_split_a_group() {
+    assert_clean(2_199_121_001_126..2_199_121_001_127);
+}

@@ -1,4 +1,5 @@
 //! An application with two replicated volumes, and services that share them, move together through a drain and a crash.
+//! They are then restored on a new cluster.
 
 use std::time::Duration;
 
@@ -51,8 +52,8 @@ fn wait_logged(bed: &Testbed, host: usize, lines: &str) -> Result<()> {
 
 #[test]
 fn services_that_share_two_volumes_move_together() -> Result<()> {
-    let mut bed = Testbed::up(3)?;
-    bed.shoal_up_all()?;
+    let mut bed = Testbed::up(4)?;
+    bed.shoal_up(3)?;
     let config = "--mount=type=volume,source=config,target=/config,volume-label=shoal.copies=1";
     let files = "--mount=type=volume,source=files,target=/files,volume-label=shoal.copies=1";
     let start_first = "--update-order=start-first";
@@ -78,5 +79,32 @@ fn services_that_share_two_volumes_move_together() -> Result<()> {
     bed.crash(second)?;
     let third = common_host(&bed, &other_than(second))?;
     wait_logged(&bed, third, "start stop start start")?;
+    recovers_on_a_new_cluster(&mut bed, third)?;
     bed.done()
+}
+
+/// The restored records name a writer and a standby that no longer exist.
+fn recovers_on_a_new_cluster(bed: &mut Testbed, source: usize) -> Result<()> {
+    let [state, key, config, files] = ["state", "key", "config.tar", "files.tar"]
+        .map(|name| bed.directory().join(name).to_string_lossy().into_owned());
+    let archives = [("config", &config), ("files", &files)];
+    std::fs::write(&key, bed.host(source).shoal(["backup", &state])?)?;
+    for (volume, archive) in archives {
+        bed.host(source).shoal(["volume", "export", volume, "-o", archive])?;
+    }
+    bed.host_mut(3).start_shoal()?;
+    let host = bed.host(3);
+    host.shoal(["restore", &state, "--key-file", &key])?;
+    let refused = host.shoal_refuses(["volume", "import", "config", &config])?;
+    ensure!(refused.contains("before all its volumes are restored"), "{refused}");
+    host.docker_by_shoal(["service", "scale", "--detach", "app=0", "cron=0", "backup=0"])?;
+    for (volume, archive) in archives {
+        host.shoal(["volume", "import", volume, archive])?;
+    }
+    for service in SERVICES {
+        let update = ["service", "update", "--detach", "--replicas=1", "--image", BUSYBOX, service];
+        host.docker_by_shoal(update)?;
+    }
+    common_host(bed, &[3])?;
+    wait_logged(bed, 3, "start stop start start start")
 }

@@ -95,9 +95,18 @@ fn writer_problem(volume: &ReplicatedVolume, catalog: &VolumeCatalog) -> Option<
         };
         return Some(if volume.copies.iter().any(usable) {
             "unreachable".to_owned()
+        } else if let Some(copy) = catalog
+            .conflict_copies
+            .iter()
+            .rfind(|it| it.volume == *name && it.host.reachable && !it.discarded)
+        {
+            format!(
+                "unreachable, and no reachable host has an in-sync copy. Bring the host back, or remove it and use `shoal volume import {name}` or `shoal volume promote {}`; that conflict copy may be newer than a backup",
+                copy.name
+            )
         } else {
             format!(
-                "unreachable, and no reachable host has an in-sync copy. Bring the host back, or restore a backup with `shoal volume import {name}`"
+                "unreachable, and no reachable host has an in-sync copy. Bring the host back, or remove it and restore a backup with `shoal volume import {name}`"
             )
         });
     }
