@@ -48,22 +48,26 @@ pub struct Access {
     pub namespaces: Namespaces,
     /// The encrypted unlock key, if autolock is on.
     pub unlock_key: Option<RedactedBytes>,
+    /// This node was removed from the cluster. It receives no more revocations, so it accepts no credential.
+    pub is_removed: bool,
 }
 
 impl Access {
-    pub fn read(registers: &Registers) -> Self {
+    pub fn read(registers: &Registers, is_removed: bool) -> Self {
         let autolock = registers.get(&AUTOLOCK).and_then(|record| record.body.as_deref());
         let autolock = autolock.and_then(|body| serde_json::from_slice::<AutolockBody>(body).ok());
         Self {
             users: Arc::new(Users::read(registers.live(Kind::Entry).map(|(_, record)| record))),
             namespaces: Namespaces::read(registers),
             unlock_key: autolock.map(|body| RedactedBytes::new(body.key)),
+            is_removed,
         }
     }
 
     /// Returns the credential with this hash and its user's permissions, unless it is unknown, revoked or expired.
     pub fn authenticate(&self, hash: &SecretHash, now: Wall) -> Option<Authenticated<'_>> {
-        let (user, credential) = self.users.find(hash).filter(|(_, it)| it.1.is_current(now))?;
+        let (user, credential) =
+            self.users.find(hash).filter(|(_, it)| !self.is_removed && it.1.is_current(now))?;
         let grants = user.grants.values().cloned().collect();
         Some(Authenticated {
             user: &user.name,

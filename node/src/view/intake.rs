@@ -320,7 +320,7 @@ impl View {
 
     /// Reloads users and namespaces, and the services whose namespace has changed.
     pub(crate) fn read_access(&mut self) {
-        self.access = Arc::new(Access::read(&self.registers));
+        self.access = Arc::new(Access::read(&self.registers, self.access.is_removed));
         let affected = self.services.set_namespaces(self.access.namespaces.clone());
         self.network_changed |= !affected.is_empty();
         self.services_changed(&affected);
@@ -331,6 +331,9 @@ impl View {
             self.host_changed(id);
         }
         self.note_pools();
+        if self.members.is_owner_removed() && !self.access.is_removed {
+            self.access = Arc::new(Access::read(&self.registers, true));
+        }
     }
 
     /// Reloads a secret or config and returns its previous value.

@@ -394,6 +394,10 @@ impl Members {
         others().all(|other| is_reached(&other)) || self.is_majority(witnesses.map(|(id, _)| id))
     }
 
+    pub(crate) fn is_owner_removed(&self) -> bool {
+        self.owner.and_then(|me| self.get(me)).is_some_and(MemberEntry::is_removed)
+    }
+
     pub(crate) fn has_majority(&self) -> bool {
         let (alive, total) = self.quorum();
         alive * 2 > total

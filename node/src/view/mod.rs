@@ -181,7 +181,7 @@ impl View {
             networks: Networks::read(&registers),
             writer_terms: WriterTerms::read(&registers),
             trust: read_trust(&registers),
-            access: Arc::new(Access::read(&registers)),
+            access: Arc::new(Access::read(&registers, members.is_owner_removed())),
             attached: AttachmentIndex::default(),
             attached_changed: true,
             blocks: BTreeMap::new(),

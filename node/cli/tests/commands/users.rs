@@ -77,6 +77,28 @@ fn a_member_that_was_down_learns_a_revocation_before_it_serves_clients() {
 }
 
 #[test]
+fn a_removed_node_accepts_no_credential_and_no_change() {
+    let alpha = RealNode::new("alpha", "");
+    let mut beta = alpha.add_member("beta");
+    let token = alpha.add_user("ann", "admin");
+    let (status, mut events) = beta.open(&token, "GET /events", "");
+    assert_eq!(status, 200);
+    alpha.ok("node rm --revoke --force beta");
+    wait_for("the refusal", || beta.run("status").out.contains("was removed from the cluster"));
+    let error = events.read_to_end(&mut Vec::new()).err().map(|error| error.kind());
+    assert_ne!(error, Some(ErrorKind::WouldBlock), "the stream is still open");
+    beta.refuses(
+        "service create --detach --replicas 0 --name web a",
+        "run the command on a member",
+    );
+    beta.kill();
+    beta.start("");
+    let (status, response) = beta.request(&token, "GET /services", "");
+    assert!(status == 401 && response.contains("login --refresh"), "{response}");
+    assert_eq!(alpha.open(&token, "GET /services", "").0, 200);
+}
+
+#[test]
 fn the_audit_log_survives_the_host_that_took_the_request() {
     let mut alpha = RealNode::new("alpha", "");
     let beta = alpha.add_member("beta");

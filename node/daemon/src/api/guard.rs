@@ -97,6 +97,10 @@ pub(super) async fn guard(
         let is_anonymous = matches!(api.caller.identity, Identity::Anonymous);
         let body =
             if rule.streams || is_anonymous { body } else { Body::from(read_body(body).await?) };
+        if is_anonymous && api.access().is_removed {
+            let text = "this node was removed from the cluster: switch to a member with `shoal login --refresh HOST`";
+            return Err(ApiError::new(axum::http::StatusCode::UNAUTHORIZED, text));
+        }
         allowed?;
         if let Some(pool) = api.node.pool().filter(|_| rule.needs_member()) {
             let text =
