@@ -31,7 +31,7 @@ use role::{Grant, Permissions};
 use users::{Credential, SecretHash, Users};
 
 /// The register of the cluster's unlock key. Namespaces have odd ids.
-pub(crate) const AUTOLOCK: Key = Key { kind: Kind::Cluster, id: 2 };
+pub const AUTOLOCK: Key = Key { kind: Kind::Cluster, id: 2 };
 
 /// The body of [`AUTOLOCK`].
 #[derive(Debug, Serialize, Deserialize)]

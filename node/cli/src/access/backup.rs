@@ -53,6 +53,14 @@ fn read_key(file: &Path) -> Result<SecretKey, Failure> {
     SecretKey::parse(&secret_input::read(file, "backup's key")?).map_err(Failure::usage)
 }
 
+fn holds_key(file: &Path) -> bool {
+    files::read_text(file, 1024).is_ok_and(|text| text.trim_start().starts_with(BACKUP_PREFIX))
+}
+
+fn is_same_file(one: &Path, other: &Path) -> bool {
+    matches!((one.canonicalize(), other.canonicalize()), (Ok(one), Ok(other)) if one == other)
+}
+
 fn describe(state: &ClusterState) -> String {
     let count = |kind| state.records.iter().filter(|record| record.key.kind == kind).count();
     let (services, secrets, configs) =
@@ -68,7 +76,13 @@ pub(crate) async fn create(client: &Client, flags: &BackupFlags) -> Outcome {
     if flags.file.metadata().is_ok_and(|it| !it.is_file()) || flags.file == Path::new("-") {
         return Err(Failure::usage(format!("{path} is not a regular file")));
     }
+    if holds_key(&flags.file) {
+        return Err(Failure::usage(format!("{path} holds a backup's key: name another file")));
+    }
     let key = match &flags.key_file {
+        Some(file) if is_same_file(file, &flags.file) => {
+            return Err(Failure::usage(format!("{path} is the key file: name another file")));
+        }
         Some(file) => read_key(file)?,
         None => SecretKey::generate(BACKUP_PREFIX).map_err(|error| failed(&error))?,
     };
@@ -137,7 +151,12 @@ pub(crate) async fn restore(client: &Client, flags: &RestoreFlags) -> Outcome {
     })?;
     print_line(format!("restored {path} ({})", describe(&state)))?;
     note(
-        "\nThis node is the only member, with a new join token. Join the other hosts with empty data directories, and restore replicated volumes with `shoal volume import`.",
+        "\nThis node is the only member, with a new join token. Join the other hosts with empty data directories, and restore replicated volumes with `shoal volume import`. Services with local volumes do not wait for their data.",
     );
+    if state.records.iter().any(|record| record.key == node::access::AUTOLOCK) {
+        note(
+            "\nAutolock is on, with the old cluster's key. Save the output of `docker swarm unlock-key` before this host reboots.",
+        );
+    }
     Ok(())
 }

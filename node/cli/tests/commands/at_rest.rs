@@ -87,7 +87,14 @@ fn a_backup_restores_services_secrets_and_users_on_a_new_node() {
     old.ok("namespace add shop --ports 80");
     let [ann, eve] = ["ann", "eve"].map(|name| old.add_user(name, "viewer"));
     old.ok("user rm eve");
+    set_autolock(&old, &old.add_user("root", "admin"), true, "");
     let key = old.ok("backup file");
+    for (content, command) in
+        [(&key, "backup key"), (&"k".repeat(44), "backup key --key-file ./key")]
+    {
+        std::fs::write(old.path("key"), content).unwrap();
+        old.refuses(command, "name another file");
+    }
     let (file, token, ca) =
         (std::fs::read(old.path("file")).unwrap(), old.ok("token"), old.ok("trust ca"));
     assert!(!String::from_utf8_lossy(&file).contains("hunter2"));
@@ -108,7 +115,8 @@ fn a_backup_restores_services_secrets_and_users_on_a_new_node() {
     new.ok("service create --detach --replicas 0 --name other a");
     new.refuses(restore, "remove them first");
     new.ok("service rm other");
-    new.ok(restore);
+    let restored = new.run(restore);
+    assert!(restored.code == 0 && restored.err.contains("Autolock is on"), "{restored:?}");
 
     new.kill();
     new.start("");

@@ -133,7 +133,13 @@ async fn obtain(
             Err(reason) => member_error = Some(reason),
         }
     }
-    Err(ImageError::Missing(missing_image_message(image, member_error, &error.to_string())))
+    let mut reason = error.to_string();
+    if let (Some((tagged, _)), Some(FetchError::NotFound)) = (image.split_once('@'), &member_error)
+        && inspect(&shared.engine, tagged).await?.is_some()
+    {
+        reason += ". This host has another build: `docker service update --image` selects it";
+    }
+    Err(ImageError::Missing(missing_image_message(image, member_error, &reason)))
 }
 
 /// Maximum length of the member fetch error when it is combined with the registry's error.
