@@ -33,8 +33,11 @@ pub(crate) async fn run(client: &Client, command: TrustCommand) -> Outcome {
         client.post("/shoal/v1/ca/rotate", &serde_json::json!({})).await?;
     }
     let ca = client.get_as::<WhoAmI>("/shoal/v1/whoami").await?.ca;
-    let missing =
-        || Failure::failed("the cluster has no CA yet: the first `shoal user add` creates it");
+    let missing = || {
+        Failure::failed(
+            "this node has no CA: the first `shoal user add` creates it, on members only",
+        )
+    };
     print_line(ca.ok_or_else(missing)?.trim_end())
 }
 

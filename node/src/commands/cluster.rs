@@ -49,6 +49,13 @@ impl Drafter<'_> {
         }
         NodeSettings::parse(spec, known.settings.stamp)
             .map_err(|text| refused(CommandErrorKind::Invalid, text))?;
+        if let Some(pool) = known.pool.as_ref().filter(|_| spec["Role"] == "manager") {
+            let text = format!(
+                "{} is a restricted host of pool {pool}, and cannot be promoted: remove it, and join it with a member's token",
+                known.name()
+            );
+            return Err(refused(CommandErrorKind::Invalid, text));
+        }
         let body = json_body(spec)?;
         let record = self.draft(Kind::NodeSettings, id.0, body, now)?;
         Ok((record.into_iter().collect(), done()))

@@ -44,11 +44,15 @@ fn a_restricted_host_gets_only_its_pools_secrets_and_changes_nothing() {
     assert!(secrets.contains("outside") && !secrets.contains("inside"), "{secrets}");
     assert!(!host.ok("service ls").contains("inside"));
 
-    for command in ["service rm outside", "node rm --force alpha", "token", "user add eve"] {
+    for command in
+        ["service rm outside", "node rm --force alpha", "token", "user add eve", "user ls"]
+    {
         host.refuses(command, "restricted host");
     }
     let token = std::fs::read_to_string(host.path("data/cluster.token")).unwrap();
     assert_ne!(token, std::fs::read_to_string(member.path("data/cluster.token")).unwrap());
+    member.ok("node update --label-add site=shop kiosk");
+    member.refuses("node update --role manager kiosk", "cannot be promoted");
     member.refuses("service update --label-rm shoal.pool outside", "cannot be changed");
     member.refuses(
         "service create --name db --label shoal.pool=edge --label shoal.partition=fenced db",

@@ -63,8 +63,10 @@ pub(super) struct Rule {
 impl Rule {
     /// Whether the route hands out the cluster's credentials or state, which a restricted host does not have. Its core
     /// refuses all changes.
-    fn needs_member(&self) -> bool {
-        self.action.starts_with("token ") || ["backup", "unlock key read"].contains(&self.action)
+    fn needs_member(&self, path: &str) -> bool {
+        path == "/shoal/v1/users"
+            || self.action.starts_with("token ")
+            || ["backup", "unlock key read"].contains(&self.action)
     }
 }
 
@@ -102,7 +104,7 @@ pub(super) async fn guard(
             return Err(ApiError::new(axum::http::StatusCode::UNAUTHORIZED, text));
         }
         allowed?;
-        if let Some(pool) = api.node.pool().filter(|_| rule.needs_member()) {
+        if let Some(pool) = api.node.pool().filter(|_| rule.needs_member(head.uri.path())) {
             let text =
                 format!("this is a restricted host of pool {pool}: run the command on a member");
             return Err(ApiError::new(axum::http::StatusCode::FORBIDDEN, text));
