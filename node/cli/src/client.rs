@@ -220,7 +220,7 @@ async fn connect_remote(remote: &Remote) -> Result<impl Stream + use<>, ClientEr
             }
             (_, Some(InvalidCertificate(_))) => "Use a name in its certificate, or start it with --api-name",
             (io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset, _) => {
-                "A cluster without users closes TLS connections"
+                "Check that this is the --api-tls port of a member, and that the cluster has users"
             }
             _ => "Check that the node runs with --api-tls",
         };

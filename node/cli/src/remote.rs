@@ -80,7 +80,8 @@ impl Remote {
         let config = client_config(files).map_err(|error| {
             Failure::usage(format!("cannot use the TLS files for {address}: {error}"))
         })?;
-        Ok(Self { address, name, config: Arc::new(config), token: token.map(Zeroizing::new) })
+        let token = token.map(|token| clean_token(&Zeroizing::new(token))).transpose()?;
+        Ok(Self { address, name, config: Arc::new(config), token })
     }
 
     pub(crate) async fn connect(&self) -> io::Result<TlsStream<TcpStream>> {
@@ -88,6 +89,15 @@ impl Remote {
         stream.set_nodelay(true)?;
         TlsConnector::from(Arc::clone(&self.config)).connect(self.name.clone(), stream).await
     }
+}
+
+/// A token that was read from a file may have a byte order mark and a carriage return.
+fn clean_token(text: &str) -> Result<Zeroizing<String>, Failure> {
+    let token = text.trim_start_matches('\u{feff}').trim();
+    if !token.bytes().all(|byte| byte.is_ascii_graphic()) {
+        return Err(Failure::usage("the API token contains white space or non-ASCII characters"));
+    }
+    Ok(token.to_owned().into())
 }
 
 /// Returns `HOST:PORT` and the host.
@@ -213,4 +223,16 @@ impl Context {
 
 pub(crate) fn create_parent(path: &Path) -> io::Result<()> {
     std::fs::DirBuilder::new().recursive(true).mode(0o700).create(path.parent().unwrap_or(path))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_token_from_a_windows_file_is_accepted() {
+        let clean = |text| clean_token(text).ok().map(|token| token.to_string());
+        assert_eq!(clean("\u{feff}SHOAL-a\r\n").as_deref(), Some("SHOAL-a"));
+        assert_eq!(clean("SHOAL-a\nb"), None);
+    }
 }

@@ -100,7 +100,8 @@ impl Allowance {
             }
             // A writable bind mount includes the read-only one.
             AllowanceKind::Bind => {
-                requested == self.value || requested.strip_suffix(":ro") == Some(&self.value)
+                let ((path, read_only), allowed) = (bind_path(requested), bind_path(&self.value));
+                path == allowed.0 && (read_only || !allowed.1)
             }
             _ => requested == self.value,
         }
@@ -130,6 +131,12 @@ pub(super) fn capability(name: &str) -> String {
 /// Whether a task has the capability anyway. Stacks drop all capabilities and add some of these back.
 pub(super) fn is_default_capability(name: &str) -> bool {
     CONFINED_CAPABILITIES[..DEFAULT_CAPABILITIES].contains(&name)
+}
+
+/// Splits `PATH` or `PATH:ro` into the path without trailing slashes, and whether it is read-only.
+fn bind_path(text: &str) -> (&str, bool) {
+    let path = text.strip_suffix(":ro");
+    (path.unwrap_or(text).trim_end_matches('/'), path.is_some())
 }
 
 fn port_range(text: &str) -> Option<RangeInclusive<u16>> {

@@ -166,6 +166,8 @@ fn an_allowance_covers_nothing_beside_it() {
             "{source}"
         );
     }
+    let bind = mount(json!({ "Type": "bind", "Source": "/srv/shop" }));
+    assert_eq!(missing(bind, &["bind=/srv/shop/"]), [""; 0], "a shell completes the slash");
     for (host, violations) in [("A.shop.example", 0), ("shop.example", 1), ("myshop.example", 1)] {
         assert_eq!(
             missing(router("rule", &format!("Host(`{host}`)")), &allow).len(),

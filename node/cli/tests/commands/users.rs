@@ -59,6 +59,12 @@ fn revocation_and_expiry_close_open_streams_on_other_members() {
     assert_closes(&mut beta.open(&brief, "GET /events", "").1);
     assert_eq!(beta.open(&brief, "GET /services", "").0, 401);
     assert!(!alpha.ok("audit --format json").contains("SHOAL-"));
+    let used = beta.audit("--user bob --denied").remove(0);
+    let fields = json!(used["credential"].as_str().unwrap().split(' ').collect::<Vec<_>>());
+    assert!(
+        alpha.audit("--since 1h").iter().any(|it| it["fields"] == fields),
+        "no entry issues {fields}"
+    );
 }
 
 #[test]
@@ -106,7 +112,7 @@ fn the_audit_log_survives_the_host_that_took_the_request() {
     let secret = json!({ "Name": "key", "Data": "aHVudGVyMg==" });
     assert_eq!(alpha.request(&token, "POST /secrets/create", &secret.to_string()).0, 201);
     alpha.kill();
-    let entries = beta.audit("--user ann");
+    let entries = beta.audit("--user Ann");
     let [entry] = entries.as_slice() else { panic!("{entries:?}") };
     let shown = ["node", "action", "object"].map(|key| entry[key].as_str().unwrap());
     assert_eq!(shown, ["alpha", "secret create", "key"]);

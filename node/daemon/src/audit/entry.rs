@@ -89,15 +89,18 @@ impl AuditQuery {
         let time = Self::millis(entry);
         self.since.is_none_or(|since| time >= since)
             && self.until.is_none_or(|until| time <= until)
-            && self.user.as_ref().is_none_or(|user| *user == entry.user)
-            && self.namespace.as_ref().is_none_or(|namespace| *namespace == entry.namespace)
+            && self.user.as_ref().is_none_or(|user| user.eq_ignore_ascii_case(&entry.user))
+            && self
+                .namespace
+                .as_ref()
+                .is_none_or(|name| name.eq_ignore_ascii_case(&entry.namespace))
             && (!self.denied || entry.is_denied())
     }
 
     /// A quick test that every matching line passes.
     pub(super) fn may_match(&self, line: &str) -> bool {
         let mut texts = self.user.iter().chain(&self.namespace);
-        texts.all(|text| line.contains(text.as_str()))
+        texts.all(|text| line.to_ascii_lowercase().contains(&text.to_ascii_lowercase()))
             && (!self.denied || line.contains("\"reason\""))
     }
 

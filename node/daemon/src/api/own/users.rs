@@ -139,6 +139,7 @@ pub(crate) async fn issue(
     change(&api, AccessChange::AddCredential { user, credential, issuer: api.caller.credential() })
         .await?;
     let id = api.access().authenticate(&hash, created).map(|it| format!("{:032x}", it.id.0));
+    note(&api, [kind.name().to_owned()].into_iter().chain(id.iter().map(|id| format!("{id:.12}"))));
     Ok(Json(v1::IssuedCredential {
         id: id.unwrap_or_default(),
         secret,
