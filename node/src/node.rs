@@ -429,6 +429,7 @@ impl Node {
             self.drafter().retire_predecessors(now);
             self.drafter().approve_self();
             self.maintain_pools(now);
+            self.volume_reconciler().maintain_idle_volumes(now);
         }
         let every = self.env.settings.rebalance_every;
         if every > Millis::ZERO && now.at >= self.timers.rebalance {

@@ -1,8 +1,8 @@
 //! Graceful leave: the node hands over its replicas, then announces its departure.
 //!
 //! A leaving node publishes its state. The other nodes treat it as draining and replace its replicas start-first, slot
-//! by slot. Once it has no tasks, it records that it has left and exits. If no other node can take its replicas, the
-//! command fails and the node stays.
+//! by slot. Once it has no tasks and other hosts have its replicated volumes, it records that it has left and exits.
+//! Otherwise the command fails and the node stays.
 
 use membership::message::Message;
 use membership::record::{Key, Kind};
@@ -77,12 +77,21 @@ impl Executor<'_> {
                 finish_leave(self.env, self.peers, command)
             }
             Some(_) => {}
-            None if self.tasks.slots().is_empty() && self.tasks.stopping().is_empty() => {
+            None if self.tasks.slots().is_empty()
+                && self.tasks.stopping().is_empty()
+                && self.needed_volume().is_none() =>
+            {
                 self.record_departure(now);
             }
             None if now.at >= deadline => self.abort_leave(command, now),
             None => {}
         }
+    }
+
+    /// The last live node has no host to give its volumes to. They stay on its disk.
+    fn needed_volume(&self) -> Option<String> {
+        self.env.view.members().other_live(self.env.me).next()?;
+        self.volumes.volume_needed_here(self.env, self.tasks)
     }
 
     fn record_departure(&mut self, now: Now) {
@@ -102,10 +111,15 @@ impl Executor<'_> {
         self.peers.set_leaving(self.commands.shutdown.is_some());
         self.commands.leave = None;
         let remaining = self.tasks.slots().len();
-        let text = format!(
-            "{remaining} replicas could not be handed over within {}: this node remains a member and keeps running them; `shoal service ps` shows why no other node takes them",
-            self.env.settings.leave_timeout
-        );
+        let text = match self.needed_volume().filter(|_| remaining == 0) {
+            Some(volume) => format!(
+                "no other host has the latest data of volume {volume} yet, so this node remains a member. Check `shoal volume ls` and try again, or export the volume and remove it with `docker volume rm`"
+            ),
+            None => format!(
+                "{remaining} replicas could not be handed over within {}: this node remains a member and keeps running them; `shoal service ps` shows why no other node takes them",
+                self.env.settings.leave_timeout
+            ),
+        };
         let error = CommandError::new(CommandErrorKind::NotStored, text);
         self.env.out.push(Effect::Reply { id: command, result: Err(error) });
         self.peers.publish_health(self.env, self.tasks, now);

@@ -17,6 +17,7 @@ use crate::view::View;
 use crate::view::occupancy::is_desired;
 use crate::view::to_placement::request;
 use crate::volumes::Volumes;
+use crate::volumes::idle::{eligible_standbys, is_idle, last_copies_on};
 
 impl CommandState {
     /// Returns the steps that the maintenance is still waiting for. Empty when it may go ahead.
@@ -63,6 +64,11 @@ fn pending_for_drain(view: &View, peers: &Peers, host: NodeId) -> Vec<String> {
     let slot_ids = view.claims().slots_of(host);
     let mut pending: Vec<String> =
         slot_ids.filter_map(|it| describe_pending_task(view, it, host)).collect();
+    for term in last_copies_on(view, host) {
+        if is_idle(view, &term.volume) && !eligible_standbys(view, &term).is_empty() {
+            pending.push(format!("no active host has a copy of volume {} yet", term.volume));
+        }
+    }
     let (alive, all) = view.members().quorum();
     for service in view.services().iter() {
         let Some(spec) = service.active() else { continue };

@@ -38,6 +38,7 @@ use crate::slot::Phase;
 use crate::tasks::Tasks;
 use crate::view::View;
 use crate::view::members::{Admission, MemberEntry};
+use crate::volumes::idle::last_copies_on;
 use policy::{PoolStatus, ProvisionDecision, ProvisionPolicy};
 use stored::{HostStage, HostsRecord, KEY};
 
@@ -299,6 +300,7 @@ impl ProvisionerState {
             joined.extend(desired.filter_map(|(name, entry)| {
                 let (id, known) = member_named(&env.view, name)?;
                 let goes = known.settings.availability == Availability::Active && id != env.me;
+                let goes = goes && last_copies_on(&env.view, id).next().is_none();
                 goes.then_some((now.wall.0.saturating_sub(entry.since_ms), id))
             }));
             joined.sort_unstable();
@@ -434,13 +436,14 @@ fn member_named<'a>(view: &'a View, name: &str) -> Option<(NodeId, &'a MemberEnt
     named.max_by_key(|(id, known)| (known.is_member(), known.state == MemberState::Alive, *id))
 }
 
-/// Whether the host has no tasks other than completed ones.
+/// Whether the host has no tasks other than completed ones, and is not the last to have a replicated volume.
 fn is_host_drained(view: &View, id: NodeId) -> bool {
     let mut slot_ids = view.claims().slots_of(id);
-    !slot_ids.any(|slot_id| {
-        let mut holders = view.claims().on(slot_id).iter();
-        holders.any(|(node, claim)| *node == id && claim.phase != Phase::Complete)
-    })
+    last_copies_on(view, id).next().is_none()
+        && !slot_ids.any(|slot_id| {
+            let mut holders = view.claims().on(slot_id).iter();
+            holders.any(|(node, claim)| *node == id && claim.phase != Phase::Complete)
+        })
 }
 
 /// Drafts the equivalent of `docker node update --availability`.

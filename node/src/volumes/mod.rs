@@ -10,6 +10,7 @@
 
 mod assignments;
 mod copies;
+pub(crate) mod idle;
 mod leases;
 mod reports;
 mod stranded;

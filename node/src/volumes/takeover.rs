@@ -149,7 +149,10 @@ fn group_obstacle(view: &View, volume: &str, is_restore: bool) -> Option<String>
 }
 
 /// The slots whose replication group has the volume. A service without replicas counts with its first slot.
-fn slots_using<'a>(view: &'a View, volume: &'a str) -> impl Iterator<Item = (&'a Service, Slot)> {
+pub(super) fn slots_using<'a>(
+    view: &'a View,
+    volume: &'a str,
+) -> impl Iterator<Item = (&'a Service, Slot)> {
     view.services().volume_users().flat_map(move |service| {
         let spec = service.active().filter(|spec| spec.replication.is_some());
         let slots =

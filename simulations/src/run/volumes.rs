@@ -24,14 +24,41 @@ fn parsed(spec: &str) -> Option<ServiceSpec> {
 }
 
 impl Run {
-    /// Returns a volume's writer term, as stored on the first active host.
-    fn writer_term(&self, volume: &str) -> Option<WriterTerm> {
-        let host = self.world.hosts.iter().find(|host| host.is_active())?;
-        let records = host.disk.content().records.values();
+    /// The writer terms, as stored on the first active host.
+    fn writer_terms(&self) -> impl Iterator<Item = WriterTerm> {
+        let host = self.world.hosts.iter().find(|host| host.is_active());
+        let records = host.into_iter().flat_map(|host| host.disk.content().records.values());
         let bodies = records.filter(|record| record.key.kind == Kind::Volume);
-        let mut terms =
-            bodies.filter_map(|record| serde_json::from_slice(record.body.as_deref()?).ok());
-        terms.find(|writer_term: &WriterTerm| writer_term.volume == volume)
+        bodies.filter_map(|record| serde_json::from_slice(record.body.as_deref()?).ok())
+    }
+
+    fn writer_term(&self, volume: &str) -> Option<WriterTerm> {
+        self.writer_terms().find(|term| term.volume == volume)
+    }
+
+    /// Checks that a volume without a task has a writer to maintain its copies, unless no standby has its data.
+    fn check_idle_volume(&self, term: &WriterTerm) -> Result<(), String> {
+        let hosts = || self.world.hosts.iter().filter(|host| host.is_active());
+        let has_copy = |host: &&Host| {
+            term.group.iter().chain([&term.volume]).all(|name| {
+                let is_recorded =
+                    |it: WriterTerm| it.epoch == term.epoch && it.in_sync.contains(&host.id);
+                let copy = host.volumes.local.get(name);
+                self.writer_term(name).is_some_and(is_recorded)
+                    && copy.is_some_and(|it| it.seal == Some(it.fingerprint))
+            })
+        };
+        match hosts().find(has_copy) {
+            Some(host)
+                if !term.removed && self.world.hosts.iter().all(|it| it.id != term.writer) =>
+            {
+                Err(format!(
+                    "the writer of {} is gone, and {} has not succeeded it",
+                    term.volume, host.ix
+                ))
+            }
+            _ => Ok(()),
+        }
     }
 
     /// Whether every disk with this slot's data is lost, so that the slot unavoidably waits forever.
@@ -60,6 +87,7 @@ impl Run {
     /// Checks that every replicated volume has its copies and that they are in sync.
     fn check_copies_in_sync(&self) -> Result<(), String> {
         let (assets, networks) = (self.agreed_assets()?, self.agreed_networks()?);
+        let mut used = Vec::new();
         for (service, (desired, mode, text)) in self.agreed()? {
             let Some(replicated) = parsed(&text).and_then(|spec| spec.replication) else {
                 continue;
@@ -71,6 +99,7 @@ impl Run {
                 Self::waits_for_files(&text, &assets) || Self::waits_for_networks(&text, &networks);
             for slot in self.slots_of(service, desired) {
                 let slot_id = SlotId { service, slot: Slot::Index(slot) };
+                used.extend(replicated.volumes(slot).unwrap_or_default());
                 let is_blocked = cannot_start && self.checks.truth.holders(slot_id).is_empty();
                 if !is_blocked && !self.waits_for_data(&text, slot_id) {
                     for volume in replicated.volumes(slot).map_err(|error| error.to_string())? {
@@ -83,7 +112,8 @@ impl Run {
                 }
             }
         }
-        Ok(())
+        let mut idle = self.writer_terms().filter(|term| !used.contains(&term.volume));
+        idle.try_for_each(|term| self.check_idle_volume(&term))
     }
 
     fn check_volume_copies(

@@ -11,6 +11,7 @@ mod fleet;
 mod generic;
 mod harness;
 mod healing;
+mod idle_volumes;
 mod images;
 mod job_runs;
 mod maintenance;

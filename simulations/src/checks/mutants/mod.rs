@@ -128,6 +128,8 @@ pub enum Mutation {
     PromotesStaleCopy,
     /// Keeps no standby copies of volumes.
     KeepsNoStandbyCopies,
+    /// Does not succeed the removed writer of a volume that no task uses.
+    AbandonsIdleVolumes,
     /// Does not record conflict copies.
     DropsConflictCopyReports,
     /// Ignores the GPUs of the containers that it adopts.

@@ -25,6 +25,11 @@ pub(super) fn mutate_assignments(
             (VolumeRole::Secondary { .. }, Mutation::KeepsNoStandbyCopies) => {
                 assignment.role = VolumeRole::Idle { redundant: true };
             }
+            (VolumeRole::Promoting(begins), Mutation::AbandonsIdleVolumes)
+                if begins.task.is_none() =>
+            {
+                assignment.role = VolumeRole::Idle { redundant: false };
+            }
             _ => {}
         }
     }

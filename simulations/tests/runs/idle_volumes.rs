@@ -1,0 +1,121 @@
+//! A volume that no task uses outlives the hosts that wrote and copied it.
+
+use membership::id::ServiceId;
+use node::io::command::{Command, CommandError, Maintenance, Reply};
+use serde_json::{Value, json};
+use simulations::checks::mutants::Mutation;
+use simulations::models::links::HostIx;
+use simulations::models::node_core::CoreFactory;
+use simulations::models::volumes::Entry;
+use simulations::run::operators::service;
+use simulations::run::{Run, RunSpec};
+use simulations::workloads::script::{Script, h};
+
+use crate::harness::{NONE, heal_and_check, mutated, real};
+
+const HOSTS: u32 = 5;
+
+/// A database that has written two volumes, and is scaled to 0.
+struct IdleDatabase {
+    script: Script,
+    id: ServiceId,
+    writer: HostIx,
+    last: Entry,
+}
+
+fn spec(constraints: &[&str]) -> Value {
+    let mount = |name| json!({ "Type": "volume", "Source": name, "Target": name, "VolumeOptions": { "Labels": { "shoal.copies": "1" } } });
+    let mut db = service("db", "sim/web", 1);
+    db["TaskTemplate"]["ContainerSpec"]["Mounts"] = json!([mount("data"), mount("log")]);
+    db["TaskTemplate"]["Placement"] = json!({ "Constraints": constraints });
+    db
+}
+
+impl IdleDatabase {
+    fn new(factory: CoreFactory, constraints: &[&str]) -> Self {
+        let mut script = Script { run: Run::new(&RunSpec::plain(7_301, HOSTS as usize), factory) };
+        script.pass(20);
+        let id = script.create(h(0), spec(constraints));
+        script.wait_converged(60);
+        script.pass(30);
+        let writer = (0..HOSTS).map(h).find(|it| script.counts(id)[it.i()] == 1).expect("it runs");
+        script.scale(h(0), id, 0).expect("the service exists");
+        script.pass(30);
+        let last = script.run.world.hosts[writer.i()].volumes.local["data"].last;
+        Self { script, id, writer, last }
+    }
+
+    /// The running hosts with and without the latest data.
+    fn hosts(&self, has_data: bool) -> Vec<HostIx> {
+        let active = self.script.run.world.hosts.iter().filter(|host| host.is_active());
+        let found = active.filter(|host| {
+            host.volumes.local.get("data").is_some_and(|it| it.last == self.last) == has_data
+        });
+        found.map(|host| host.ix).collect()
+    }
+
+    fn leave(&mut self, host: HostIx) -> Result<Reply, CommandError> {
+        let run = &mut self.script.run;
+        let number = run.operators.command(&mut run.world, host, Command::Leave);
+        self.script.wait("the reply", 130, |script| script.run.replies.contains_key(&number));
+        self.script.run.replies.remove(&number).expect("it has arrived")
+    }
+}
+
+#[test]
+fn the_hosts_of_a_removed_services_volumes_leave_in_turn() {
+    for writer_first in [true, false] {
+        let mut db = IdleDatabase::new(real(), &[]);
+        db.script.remove(h(0), db.id).unwrap();
+        let mut holders = db.hosts(true);
+        holders.sort_by_key(|host| (*host == db.writer) != writer_first);
+        for host in holders {
+            db.leave(host).unwrap();
+            assert!(!db.hosts(true).is_empty(), "{host} took the data away");
+        }
+        db.script.pass(60);
+        let holders = db.hosts(true);
+        assert_eq!(holders.len(), 2);
+        let id = db.script.create(holders[0], spec(&[]));
+        db.script.wait("the task runs", 60, |script| script.counts(id).contains(&1));
+        db.script.pass(10);
+        db.script.done();
+    }
+}
+
+#[test]
+fn a_drain_of_both_hosts_waits_for_a_third_copy() {
+    let mut db = IdleDatabase::new(real(), &[]);
+    let (operator, writer) = (db.hosts(false)[0], db.script.id(db.writer));
+    for host in db.hosts(true) {
+        db.script.availability(operator, host, "drain");
+    }
+    db.script.wait("the drain", 60, |script| {
+        let process = script.run.world.hosts[operator.i()].process.as_ref().unwrap();
+        process.core.pending(Maintenance::Drain(writer)).is_empty()
+    });
+    assert_eq!(db.hosts(true).len(), 3);
+    db.script.done();
+}
+
+#[test]
+fn the_only_host_that_may_have_a_volume_does_not_leave() {
+    let mut db = IdleDatabase::new(real(), &["node.hostname==host-1"]);
+    let refusal = db.leave(db.writer).unwrap_err().message;
+    assert!(refusal.starts_with("no other host has the latest data of volume data"), "{refusal}");
+    assert_eq!(db.hosts(true), [db.writer]);
+}
+
+#[test]
+fn checker_detects_an_idle_volume_without_a_writer() {
+    let lose_writer = |factory| {
+        let IdleDatabase { mut script, writer, .. } = IdleDatabase::new(factory, &[]);
+        script.crash(writer);
+        script.run.world.replace_disk(writer);
+        script.boot(writer);
+        script.pass(60);
+        heal_and_check(script.run)
+    };
+    assert_eq!(lose_writer(real()), NONE);
+    assert_eq!(lose_writer(mutated(Mutation::AbandonsIdleVolumes)), ["copies"]);
+}
