@@ -115,7 +115,10 @@ impl Volumes {
         } else if first.copies.contains(&env.me) {
             VolumeRole::Secondary { writer: first.writer }
         } else {
-            VolumeRole::Idle { redundant: copied || first.copies.is_empty() }
+            // The record may name only hosts that are gone, such as this one before its data directory was wiped.
+            let is_live = |id: &NodeId| env.view.members().holds_claims(*id);
+            let has_standby = first.copies.is_empty() || in_sync.iter().any(is_live);
+            VolumeRole::Idle { redundant: is_live(&first.writer) && !first.missing && has_standby }
         };
         let member =
             |term: &&WriterTerm| GroupVolume { name: term.volume.clone(), history: term.history() };

@@ -107,6 +107,20 @@ fn the_only_host_that_may_have_a_volume_does_not_leave() {
 }
 
 #[test]
+fn a_host_with_a_new_identity_keeps_the_last_copy() {
+    let mut db = IdleDatabase::new(real(), &[]);
+    db.hosts(true).into_iter().for_each(|host| db.script.crash(host));
+    let world = &mut db.script.run.world;
+    let volumes = world.hosts[db.writer.i()].volumes.local.clone();
+    world.replace_disk(db.writer);
+    world.hosts[db.writer.i()].volumes.local = volumes;
+    db.script.boot(db.writer);
+    db.script.pass(180);
+    assert!(db.script.members(db.writer).len() > HOSTS as usize, "it has joined again");
+    assert_eq!(db.hosts(true), [db.writer]);
+}
+
+#[test]
 fn checker_detects_an_idle_volume_without_a_writer() {
     let lose_writer = |factory| {
         let IdleDatabase { mut script, writer, .. } = IdleDatabase::new(factory, &[]);
