@@ -39,6 +39,9 @@ pub struct WriterTerm {
     /// The sorted names of the volumes that are replicated together with this one, including it. Empty for a single volume.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub group: Vec<String>,
+    /// The epoch in which each of the others last joined this volume. Their histories were separate before it.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub joined: BTreeMap<String, u64>,
     /// The writer has lost the data and no host with a copy may run the task, so the standbys fetch it themselves.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub missing: bool,
@@ -82,6 +85,7 @@ impl WriterTerm {
             gaps: before.map(|it| it.gaps.clone()).unwrap_or_default(),
             known_epochs: Self::known_after(before, epoch),
             group: before.map(|it| it.group.clone()).unwrap_or_default(),
+            joined: before.map(|it| it.joined.clone()).unwrap_or_default(),
             missing: false,
             removed: false,
         };
@@ -122,9 +126,11 @@ impl WriterTerm {
 
     /// No standby is in sync with a group that has grown.
     pub(crate) fn set_group(&mut self, volumes: &[String]) {
-        if volumes.iter().any(|volume| *volume != self.volume && !self.group.contains(volume)) {
+        for added in volumes.iter().filter(|it| **it != self.volume && !self.group.contains(it)) {
             self.in_sync.clear();
+            self.joined.insert(added.clone(), self.epoch);
         }
+        self.joined.retain(|volume, _| volumes.contains(volume));
         self.group = if volumes.len() > 1 { volumes.to_vec() } else { Vec::new() };
     }
 
@@ -171,15 +177,16 @@ impl WriterTerm {
         bytes
     }
 
-    /// Whether the two volumes list each other, and were written in one group before. Volumes that are only joining a group
-    /// have separate histories.
+    /// Whether the two volumes list each other, and have shared a term since they last joined. Volumes that are only
+    /// joining a group have separate histories.
     fn is_replicated_with(&self, other: &Self) -> bool {
+        let joined = self.joined.get(&other.volume).max(other.joined.get(&self.volume));
         let mut shared = self.known_epochs.intersection(&other.known_epochs);
         !self.removed
             && !other.removed
             && self.group.contains(&other.volume)
             && other.group.contains(&self.volume)
-            && shared.any(|epoch| *epoch > 0)
+            && shared.any(|epoch| *epoch > 0 && Some(epoch) >= joined)
     }
 
     /// Whether `node` has the data, except possibly for the last few seconds, or must fetch it from a host that does.
@@ -294,6 +301,7 @@ mod tests {
             gaps: [(5, HistoryGap { writer: NodeId(2), after: 3 })].into(),
             known_epochs: [0, 7].into(),
             group: vec!["db".to_owned(), "logs".to_owned()],
+            joined: [("logs".to_owned(), 7)].into(),
             missing: false,
             removed: false,
         };
@@ -340,6 +348,10 @@ mod tests {
         let whole = both.clone().map(|volume| (volume, 20));
         assert_eq!(group_of_db([db.clone(), next_log.clone()]), whole);
         assert_eq!(group_of_db([next_log, db.clone()]), whole);
+        let mut alone = term("log", Some(&log), 20);
+        alone.set_group(&both[1..]);
+        let rejoining = term("log", Some(&alone), 30);
+        assert_eq!(group_of_db([db.clone(), rejoining]), [("db".to_owned(), 10)]);
         let joining = term("log", None, 20);
         assert_eq!(group_of_db([db, joining]), [("db".to_owned(), 10)]);
     }

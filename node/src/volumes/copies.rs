@@ -246,6 +246,7 @@ mod tests {
             gaps: BTreeMap::new(),
             known_epochs: BTreeSet::new(),
             group: Vec::new(),
+            joined: BTreeMap::new(),
             missing: false,
             removed: false,
         }

@@ -194,6 +194,9 @@ impl VolumeReconciler<'_> {
             let mut term = WriterTerm::begin(before, volume, self.env.me, epoch, now.wall);
             term.continue_from(before, origin);
             term.set_group(if used.contains(volume) { &used } else { &unused });
+            // The record of a volume that was left behind still lists its former group.
+            let separate = term.group.iter().filter(|it| !volumes.contains(it));
+            term.joined.extend(separate.map(|it| (it.clone(), epoch)));
             term
         };
         let terms: Vec<WriterTerm> = volumes.iter().map(term).collect();

@@ -121,6 +121,25 @@ fn a_host_with_a_new_identity_keeps_the_last_copy() {
 }
 
 #[test]
+fn a_volume_that_was_left_behind_rejoins_its_group_with_its_data() {
+    let mut db = IdleDatabase::new(real(), &[]);
+    let (target, id) = (db.hosts(false)[0], db.id);
+    let pinned = spec(&[&format!("node.id=={}", db.script.id(target))])["TaskTemplate"].take();
+    let mut without_data = pinned.clone();
+    without_data["ContainerSpec"]["Mounts"].as_array_mut().unwrap().remove(0);
+    let unpinned = json!({ "ContainerSpec": without_data["ContainerSpec"] });
+    for template in [spec(&[])["TaskTemplate"].take(), unpinned, without_data, pinned] {
+        db.script.update(h(0), id, |spec| spec["TaskTemplate"] = template).unwrap();
+        db.script.scale(h(0), id, 1).unwrap();
+        db.script.pass(90);
+    }
+    let run = &db.script.run;
+    let last = run.world.hosts[target.i()].volumes.local["data"].last;
+    assert!(run.checks.truth.entries.beyond(db.last, last).is_some_and(|it| !it.is_empty()));
+    assert!(run.world.hosts.iter().all(|host| host.volumes.conflict_copies.is_empty()));
+}
+
+#[test]
 fn checker_detects_an_idle_volume_without_a_writer() {
     let lose_writer = |factory| {
         let IdleDatabase { mut script, writer, .. } = IdleDatabase::new(factory, &[]);
