@@ -161,9 +161,12 @@ impl Group {
         let (volume, at) = (self.name(), context.now.at);
         let wrote_last = params.last == Some(context.me);
         let copy = inspection.position().or(inspection.written());
+        // The advice to restore a volume must not name an intact member of the group.
+        let missing = inspection.volumes.iter().position(|it| !it.exists);
+        let missing = missing.or(inspection.volumes.iter().position(|it| !it.has_files));
         let election = Election {
             me: context.me,
-            volume: &volume,
+            volume: missing.and_then(|index| self.volumes.get(index)).unwrap_or(&volume),
             epoch: self.epoch(),
             promotion: params,
             inspection,

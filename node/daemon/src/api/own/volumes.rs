@@ -90,8 +90,14 @@ fn is_healthy(copy: Option<&CopyState>) -> bool {
 fn writer_problem(volume: &ReplicatedVolume, catalog: &VolumeCatalog) -> Option<String> {
     let name = &volume.term.volume;
     if catalog.writers.get(name).is_some_and(|host| !host.reachable) {
-        let usable = |(_, state): &(String, Option<CopyState>)| {
-            state.as_ref().is_some_and(|state| state.behind_ms.is_some())
+        let usable = |(host, state): &(String, Option<CopyState>)| {
+            // A standby reports its lag only while it is connected to the writer.
+            let mut copies = volume.term.copies.iter();
+            let is_recorded =
+                copies.any(|(id, name)| name == host && volume.term.in_sync.contains(id));
+            state
+                .as_ref()
+                .is_some_and(|it| it.behind_ms.is_some() || is_recorded && it.bytes.is_some())
         };
         return Some(if volume.copies.iter().any(usable) {
             "unreachable".to_owned()
