@@ -123,9 +123,7 @@ pub(crate) async fn run(client: &Client, command: VolumeCommand) -> Outcome {
             client.post(&action_path(&volume, "take", node.as_deref()), &json!({})).await?;
             let host = node.as_deref().unwrap_or("this node");
             print_line(format!("{volume}: its service continues with the data on {host}"))?;
-            crate::output::note(
-                "If no reachable host has the data, the takeover waits. Check `shoal volume ls`.",
-            );
+            note("If no reachable host has the data, the takeover waits. Check `shoal volume ls`.");
             Ok(())
         }
         VolumeCommand::Rm { conflict_copies } => {
