@@ -10,6 +10,7 @@ use simulations::models::volumes::Entry;
 use simulations::run::operators::service;
 use simulations::run::{Run, RunSpec};
 use simulations::workloads::script::{Script, h};
+use simulations::world::volumes::VolumeAct;
 
 use crate::harness::{NONE, heal_and_check, mutated, real};
 
@@ -137,6 +138,41 @@ fn a_volume_that_was_left_behind_rejoins_its_group_with_its_data() {
     let last = run.world.hosts[target.i()].volumes.local["data"].last;
     assert!(run.checks.truth.entries.beyond(db.last, last).is_some_and(|it| !it.is_empty()));
     assert!(run.world.hosts.iter().all(|host| host.volumes.conflict_copies.is_empty()));
+}
+
+#[test]
+fn an_import_keeps_a_standby_copy_that_is_newer_than_the_restored_records() {
+    let mut script = Script::of(7_302, 3);
+    script.pass(20);
+    let mut single = spec(&[]);
+    single["TaskTemplate"]["ContainerSpec"]["Mounts"].as_array_mut().unwrap().pop();
+    let id = script.create(h(0), single);
+    let run_and_stop = |script: &mut Script| {
+        for replicas in [1, 0] {
+            script.scale(h(0), id, replicas).unwrap();
+            script.pass(40);
+        }
+    };
+    run_and_stop(&mut script);
+    let backups: Vec<_> =
+        script.run.world.hosts.iter().map(|it| it.disk.content().clone()).collect();
+    run_and_stop(&mut script);
+    let data = |host: &HostIx| script.run.world.hosts[host.i()].volumes.local.get("data").copied();
+    let empty = (0..3).map(h).find(|it| data(it).is_none()).unwrap();
+    let standby = (0..3).map(h).find(|it| data(it).is_some_and(|it| !it.own)).unwrap();
+    let last = data(&standby).unwrap().last;
+    for (host, backup) in (0..3).map(h).zip(backups) {
+        script.crash(host);
+        script.run.world.restore_disk(host, backup);
+    }
+    [empty, standby].into_iter().for_each(|host| script.boot(host));
+    script.pass(30);
+    let import = script.run.world.tamper(empty, "data", VolumeAct::Import).unwrap();
+    script.command(empty, import).unwrap();
+    script.pass(120);
+    let volumes = &script.run.world.hosts[standby.i()].volumes;
+    assert_ne!(volumes.local["data"].last, last, "the import has reached the standby");
+    assert!(volumes.conflict_copies.values().any(|it| it.last == last && it.listed));
 }
 
 #[test]
