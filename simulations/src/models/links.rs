@@ -214,6 +214,11 @@ impl Links {
             .collect()
     }
 
+    /// Whether degradations add up to the loss of every packet between two of the first `hosts` hosts.
+    pub fn has_total_loss(&self, hosts: usize) -> bool {
+        self.pairs_while_degraded(hosts).any(|(a, b)| self.path(a, b).loss == 1000)
+    }
+
     /// Returns the pairs that a partition separates, if any link is degraded.
     pub fn severed(&self, hosts: usize) -> Vec<(HostIx, HostIx)> {
         self.pairs_while_degraded(hosts).filter(|(a, b)| !self.both_ways(*a, *b)).collect()
@@ -254,20 +259,23 @@ impl Links {
     }
 
     /// Splits `of` into components that are connected in both directions, directly or through other hosts. Components
-    /// and their members are sorted by host index.
+    /// and their members are sorted by host index. A link that loses every packet connects nothing.
     pub fn components(&self, of: &[HostIx]) -> Vec<Vec<HostIx>> {
         // Hosts that every partition treats alike form one class. Only classes are compared pairwise, so this stays
         // cheap for ten thousand hosts.
-        let mut classes: BTreeMap<Vec<u8>, Vec<HostIx>> = BTreeMap::new();
+        let has_total_loss = of.iter().max().is_some_and(|last| self.has_total_loss(last.i() + 1));
+        let connects =
+            |a, b| self.both_ways(a, b) && !(has_total_loss && self.path(a, b).loss == 1000);
+        let mut classes: BTreeMap<(Vec<u8>, Option<HostIx>), Vec<HostIx>> = BTreeMap::new();
         for host in of {
             let mark = self.partitions.values().map(|partition| partition.mark(*host)).collect();
-            classes.entry(mark).or_default().push(*host);
+            classes.entry((mark, has_total_loss.then_some(*host))).or_default().push(*host);
         }
         let classes: Vec<Vec<HostIx>> = classes.into_values().collect();
         let mut part_of: Vec<usize> = (0..classes.len()).collect();
         for a in 0..classes.len() {
             for b in a + 1..classes.len() {
-                if self.both_ways(classes[a][0], classes[b][0]) {
+                if connects(classes[a][0], classes[b][0]) {
                     let (old, new) = (part_of[b], part_of[a]);
                     part_of.iter_mut().filter(|part| **part == old).for_each(|part| *part = new);
                 }
@@ -319,6 +327,17 @@ mod tests {
         links.partition(NetPartition::Between([HostIx(0)].into(), [HostIx(1)].into()));
         assert_eq!(links.components(&hosts(&[0, 1, 2])).len(), 1);
         assert!(!links.both_ways(HostIx(0), HostIx(1)));
+    }
+
+    #[test]
+    fn only_total_loss_disconnects() {
+        let (mut links, all) = (Links::new(Quality::default()), hosts(&[0, 1, 2]));
+        links.partition(NetPartition::Between([HostIx(0)].into(), [HostIx(2)].into()));
+        let link = Scope::Link(HostIx(0), HostIx(1));
+        links.degrade(link, Quality { loss: 999, ..Quality::default() });
+        assert_eq!(links.components(&all).len(), 1);
+        links.degrade(link, Quality { loss: 1, ..Quality::default() });
+        assert_eq!(links.components(&all), [hosts(&[0]), hosts(&[1, 2])]);
     }
 
     #[test]

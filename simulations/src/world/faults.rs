@@ -175,6 +175,9 @@ impl World {
     pub fn degrade(&mut self, scope: Scope, quality: Quality) -> LinkFaultId {
         let id = self.links.degrade(scope, quality);
         self.report_losses();
+        if self.links.has_total_loss(self.hosts.len()) {
+            self.connectivity_changed();
+        }
         id
     }
 

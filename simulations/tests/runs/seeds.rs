@@ -464,3 +464,9 @@ fn a_host_without_records_retires_no_member() {
 fn an_import_does_not_split_a_group() {
     assert_clean(2_199_121_001_126..2_199_121_001_127);
 }
+
+/// One of the writer's links is cut, and two faults add up to 100% loss on the other. That is a network partition.
+#[test]
+fn a_writer_behind_total_packet_loss_is_failed_over() {
+    assert_clean(2_199_124_001_079..2_199_124_001_080);
+}
