@@ -289,11 +289,22 @@ impl VolumeReconciler<'_> {
                     format!("until it is certain that no other task writes volume {volume}");
                 self.tasks.wait_for(slot_id, task, "waiting for its data", &reason, now);
             }
+            let writes = writes || !pending && self.is_written_by_companion(&volumes, epoch);
             if writes && holds_best_claim(self.env, slot_id) {
                 self.maintain_writer_term(slot_id, service, spec, &volumes, now);
             }
         }
         self.replicate_stranded(service, spec, now);
+    }
+
+    /// Whether another local task uses the volumes in this node's term. It needs standbys even if the owner's task never
+    /// starts, for example because its network was removed.
+    fn is_written_by_companion(&self, volumes: &[String], epoch: u64) -> bool {
+        let view = &self.env.view;
+        let is_mine = |it: &WriterTerm| (it.writer, it.epoch) == (self.env.me, epoch);
+        let mut users = volumes.iter().flat_map(|volume| own_slots_using(view, self.tasks, volume));
+        volumes.iter().all(|volume| view.writer_terms().get(volume).is_some_and(is_mine))
+            && users.any(|slot_id| self.tasks.run(slot_id).is_some_and(|run| !run.is_unstarted()))
     }
 
     /// Handles a recorded term that is later than this slot's claim and has no matching claim: an operator took the

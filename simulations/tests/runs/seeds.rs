@@ -470,3 +470,9 @@ fn an_import_does_not_split_a_group() {
 fn a_writer_behind_total_packet_loss_is_failed_over() {
     assert_clean(2_199_124_001_079..2_199_124_001_080);
 }
+
+/// Two services share a volume, and only the younger one can start.
+#[test]
+fn a_volume_that_only_a_companion_writes_gets_a_standby() {
+    assert_clean(2_199_125_001_721..2_199_125_001_722);
+}
