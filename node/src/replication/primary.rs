@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use membership::id::NodeId;
 use membership::time::{Instant, Millis};
 
-use super::disk::{Inspection, VolumeState};
+use super::disk::{Inspection, Ticket, VolumeState};
 use super::group::Group;
 use super::job::Job;
 use super::message::Response;
@@ -70,6 +70,8 @@ pub(super) struct Primary {
     confirmations: BTreeMap<NodeId, Option<Instant>>,
     /// The members that have received the final round since a task last ran, and whether the core has been told.
     flushed: (BTreeSet<NodeId>, bool),
+    /// The position of that round, and an inspection that follows its latest confirmation.
+    flushed_round: (Position, Ticket),
     verification: Option<Verification>,
     /// The member that was last told that this host has lost the term's data.
     successor: Option<NodeId>,
@@ -231,15 +233,23 @@ impl Group {
             VolumeReport::Missing { volume, epoch }
         } else if self.is_verified(context) {
             VolumeReport::Verified { volume, epoch }
-        } else if let (to, false) = &self.primary.flushed
-            && !to.is_empty()
-        {
-            VolumeReport::Flushed { volume, epoch, to: to.clone() }
+        } else if self.has_unreported_flush(&offer) {
+            VolumeReport::Flushed { volume, epoch, to: self.primary.flushed.0.clone() }
         } else {
             return;
         };
         self.primary.reporting = Some(report.clone());
         context.start(&self.volumes, Owner::Primary, Job::Report(report));
+    }
+
+    /// A final round counts only if the volumes were not edited while it was in transit.
+    fn has_unreported_flush(&mut self, offer: &Offer) -> bool {
+        let (members, reported) = &self.primary.flushed;
+        let (position, ticket) = self.primary.flushed_round;
+        !reported
+            && !members.is_empty()
+            && (self.disk.inspection(ticket).is_some() || self.disk.error.is_some())
+            && !matches!(offer, Offer::Final(latest, _) if *latest != position)
     }
 
     /// Marks the volumes that a task has started on. Unmarked volumes are accepted only if the term adopts them: otherwise the engine
@@ -310,8 +320,14 @@ impl Group {
             let idle = matches!(self.role(), Some(VolumeRole::Primary { running: false, .. }));
             let current =
                 matches!(self.offer(false, context), Offer::Final(it, _) if it == position);
-            if last && idle && current && self.primary.flushed.0.insert(from) {
-                self.primary.flushed.1 = false;
+            if last && idle && current {
+                if self.primary.flushed_round.0 != position {
+                    self.primary.flushed.0.clear();
+                }
+                if self.primary.flushed.0.insert(from) {
+                    self.primary.flushed.1 = false;
+                    self.primary.flushed_round = (position, self.disk.ticket());
+                }
             }
         }
         if let Some(state) = self.primary.final_state.as_mut()

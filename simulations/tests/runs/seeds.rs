@@ -476,3 +476,9 @@ fn a_writer_behind_total_packet_loss_is_failed_over() {
 fn a_volume_that_only_a_companion_writes_gets_a_standby() {
     assert_clean(2_199_125_001_721..2_199_125_001_722);
 }
+
+/// An operator edits a volume while its final round is in transit.
+#[test]
+fn a_shutdown_waits_for_an_edit_during_the_final_round() {
+    assert_clean(2_199_126_000_195..2_199_126_000_196);
+}
