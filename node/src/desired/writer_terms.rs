@@ -142,11 +142,9 @@ impl WriterTerm {
         all.reduce(|one, other| &one & &other).unwrap_or_default()
     }
 
-    pub(crate) fn history(&self, has_left: impl Fn(NodeId) -> bool) -> History {
+    pub(crate) fn history(&self) -> History {
         let last_rounds = self.gaps.iter().map(|(epoch, gap)| (*epoch, gap.after)).collect();
-        let abandoned = self.gaps.iter().filter(|(_, gap)| gap.after == 0 || has_left(gap.writer));
-        let abandoned = abandoned.map(|(epoch, _)| *epoch).collect();
-        History { last_rounds, epochs: self.known_epochs.clone(), abandoned }
+        History { last_rounds, epochs: self.known_epochs.clone() }
     }
 
     pub(crate) fn record_gap(&mut self, epoch: u64, gap: HistoryGap) {
@@ -325,7 +323,7 @@ mod tests {
         let mut term = WriterTerm::begin(Some(&recorded), "db", NodeId(3), 30, Wall(0));
         let base = Some(Position { epoch: 20, round: 5 });
         term.continue_from(Some(&recorded), Origin { base, ..Origin::default() });
-        assert!(term.history(|_| false).excludes(Position { epoch: 10, round: 7 }, true, 30));
+        assert!(term.history().excludes(Position { epoch: 10, round: 7 }, true, 30));
     }
 
     #[test]

@@ -71,9 +71,6 @@ pub struct History {
     pub last_rounds: BTreeMap<u64, u64>,
     /// The latest terms that were known when the current one began, including itself. Empty in a record of protocol 7.
     pub epochs: BTreeSet<u64>,
-    /// Earlier terms whose writer has left the cluster, or whose data was replaced entirely. If the records come from a
-    /// backup, unrecorded terms may have followed them, and a standby copy may be all that remains of those.
-    pub abandoned: BTreeSet<u64>,
 }
 
 impl History {
@@ -89,14 +86,9 @@ impl History {
             Some(last) => round > *last,
             None if self.epochs.is_empty() || self.epochs.contains(&epoch) => false,
             None if own => true,
-            None => match self.epochs.range(..epoch).next_back() {
-                // A term from before the volume was created.
-                Some(0) => true,
-                // Otherwise a term in another network partition, which its writer keeps.
-                previous => {
-                    epoch < current && previous.is_some_and(|it| self.abandoned.contains(it))
-                }
-            },
+            // A term in another network partition, or one that is newer than restored records. Its writer is unknown, so a
+            // standby copy may be all that remains. The record of a term after the current one may still arrive.
+            None => self.epochs.first().is_some_and(|oldest| (*oldest..current).contains(&epoch)),
         }
     }
 }
@@ -252,19 +244,16 @@ mod tests {
     fn a_copy_from_outside_the_history_is_excluded() {
         let history = History { epochs: [10, 20].into(), ..History::default() };
         assert_eq!(excluded(&history, true), [true, false, true, false, true]);
-        assert_eq!(excluded(&history, false), [false; 5], "those terms are kept by their writers");
+        assert_eq!(excluded(&history, false), [false, false, true, false, false]);
         assert_eq!(excluded(&History::default(), true), [false; 5]);
         let complete = History { epochs: [0, 10, 20].into(), ..History::default() };
-        assert_eq!(excluded(&complete, false), [true, false, false, false, false]);
-        let restored = History { abandoned: [10].into(), ..history };
-        assert_eq!(excluded(&restored, false), [false, false, true, false, false]);
+        assert_eq!(excluded(&complete, false), [true, false, true, false, false]);
     }
 
     #[test]
     fn rounds_after_the_base_of_the_next_term_are_excluded() {
         let last_rounds = [(0, 9), (10, 6), (15, 7)].into();
-        let history =
-            History { last_rounds, epochs: [0, 5, 10, 15, 20].into(), ..History::default() };
+        let history = History { last_rounds, epochs: [0, 5, 10, 15, 20].into() };
         assert_eq!(excluded(&history, false), [false, true, false, false, false]);
         let is_written = |round| !history.excludes(Position { epoch: 15, round }, true, 20);
         assert_eq!([6, 7, 8].map(is_written), [false, true, false]);

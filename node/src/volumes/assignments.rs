@@ -120,11 +120,8 @@ impl Volumes {
             let has_standby = first.copies.is_empty() || in_sync.iter().any(is_live);
             VolumeRole::Idle { redundant: is_live(&first.writer) && !first.missing && has_standby }
         };
-        let has_left = |id| env.view.members().state(id) == Some(MemberState::Left);
-        let member = |term: &&WriterTerm| GroupVolume {
-            name: term.volume.clone(),
-            history: term.history(has_left),
-        };
+        let member =
+            |term: &&WriterTerm| GroupVolume { name: term.volume.clone(), history: term.history() };
         let volumes = group.iter().map(member).collect();
         VolumeAssignment { volumes, epoch: first.epoch, role, copied, removed: None }
     }

@@ -140,39 +140,55 @@ fn a_volume_that_was_left_behind_rejoins_its_group_with_its_data() {
     assert!(run.world.hosts.iter().all(|host| host.volumes.conflict_copies.is_empty()));
 }
 
-#[test]
-fn an_import_keeps_a_standby_copy_that_is_newer_than_the_restored_records() {
-    let mut script = Script::of(7_302, 3);
+/// Loses the writer, restores old data directories, and imports an archive on the host that lacks the latest data.
+/// Returns whether that data has become a conflict copy on the standby.
+fn import_after_restore(factory: CoreFactory, importer_has_old_copy: bool) -> bool {
+    let mut script = Script { run: Run::new(&RunSpec::plain(7_302, 3), factory) };
     script.pass(20);
     let mut single = spec(&[]);
     single["TaskTemplate"]["ContainerSpec"]["Mounts"].as_array_mut().unwrap().pop();
     let id = script.create(h(0), single);
-    let run_and_stop = |script: &mut Script| {
-        for replicas in [1, 0] {
-            script.scale(h(0), id, replicas).unwrap();
-            script.pass(40);
+    let run_and_stop = |script: &mut Script, operator: HostIx| {
+        // A standby that is down is replaced after ten minutes.
+        for (replicas, secs) in [(1, 700), (0, 40)] {
+            script.scale(operator, id, replicas).unwrap();
+            script.pass(secs);
         }
     };
-    run_and_stop(&mut script);
-    let backups: Vec<_> =
-        script.run.world.hosts.iter().map(|it| it.disk.content().clone()).collect();
-    run_and_stop(&mut script);
-    let data = |host: &HostIx| script.run.world.hosts[host.i()].volumes.local.get("data").copied();
-    let empty = (0..3).map(h).find(|it| data(it).is_none()).unwrap();
-    let standby = (0..3).map(h).find(|it| data(it).is_some_and(|it| !it.own)).unwrap();
-    let last = data(&standby).unwrap().last;
+    run_and_stop(&mut script, h(0));
+    let hosts = &script.run.world.hosts;
+    let backups = Vec::from_iter(hosts.iter().map(|it| it.disk.content().clone()));
+    let [mut importer, mut standby] = [None, Some(false)].map(|own| {
+        hosts.iter().find(|it| it.volumes.local.get("data").map(|it| it.own) == own).unwrap().ix
+    });
+    if importer_has_old_copy {
+        (importer, standby) = (standby, importer);
+        script.crash(importer);
+    }
+    run_and_stop(&mut script, standby);
+    let last = script.run.world.hosts[standby.i()].volumes.local["data"].last;
     for (host, backup) in (0..3).map(h).zip(backups) {
         script.crash(host);
         script.run.world.restore_disk(host, backup);
     }
-    [empty, standby].into_iter().for_each(|host| script.boot(host));
+    [importer, standby].into_iter().for_each(|host| script.boot(host));
     script.pass(30);
-    let import = script.run.world.tamper(empty, "data", VolumeAct::Import).unwrap();
-    script.command(empty, import).unwrap();
-    script.pass(120);
+    let import = script.run.world.tamper(importer, "data", VolumeAct::Import).unwrap();
+    script.command(importer, import).unwrap();
+    script.pass(30);
+    run_and_stop(&mut script, importer);
     let volumes = &script.run.world.hosts[standby.i()].volumes;
     assert_ne!(volumes.local["data"].last, last, "the import has reached the standby");
-    assert!(volumes.conflict_copies.values().any(|it| it.last == last && it.listed));
+    volumes.conflict_copies.values().any(|it| it.last == last && it.listed)
+}
+
+#[test]
+fn an_import_keeps_a_standby_copy_that_is_newer_than_the_restored_records() {
+    for has_old_copy in [false, true] {
+        assert!(import_after_restore(real(), has_old_copy), "{has_old_copy}");
+        let mutant = mutated(Mutation::OverwritesUnrecordedTerms);
+        assert!(!import_after_restore(mutant, has_old_copy), "{has_old_copy}");
+    }
 }
 
 #[test]

@@ -130,6 +130,8 @@ pub enum Mutation {
     KeepsNoStandbyCopies,
     /// Does not succeed the removed writer of a volume that no task uses.
     AbandonsIdleVolumes,
+    /// Takes data from a term that the records lack for an outdated copy.
+    OverwritesUnrecordedTerms,
     /// Does not record conflict copies.
     DropsConflictCopyReports,
     /// Ignores the GPUs of the containers that it adopts.

@@ -30,6 +30,9 @@ pub(super) fn mutate_assignments(
             {
                 assignment.role = VolumeRole::Idle { redundant: false };
             }
+            (_, Mutation::OverwritesUnrecordedTerms) => {
+                assignment.volumes.iter_mut().for_each(|volume| volume.history.epochs.clear());
+            }
             _ => {}
         }
     }
