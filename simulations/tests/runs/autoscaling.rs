@@ -5,9 +5,10 @@ use serde_json::json;
 use simulations::checks::mutants::Mutation;
 use simulations::kernel::time::{At, Span};
 use simulations::models::node_core::CoreFactory;
+use simulations::models::volumes::mount;
 use simulations::run::operators::service;
 use simulations::run::{Run, RunSpec};
-use simulations::workloads::script::h;
+use simulations::workloads::script::{Script, h};
 
 use crate::harness::{mutated, real};
 
@@ -94,4 +95,21 @@ fn checker_detects_premature_deprovisioning() {
     let run = with_provisioning(mutated(Mutation::DeprovisionsWithoutDraining));
     let checks: Vec<_> = run.finish().violations.iter().map(|violation| violation.check).collect();
     assert!(checks.contains(&"hosts"), "{checks:?}");
+}
+
+#[test]
+fn the_only_host_with_an_idle_volume_is_not_deprovisioned() {
+    let mut script = Script { run: with_provisioning(real()) };
+    let (web, holder) = (script.run.operators.services()[0], h(3));
+    let mut db = service("db", "sim/web", 1);
+    mount(&mut db, 1);
+    let constraint = format!("node.id=={}", script.id(holder));
+    db["TaskTemplate"]["Placement"] = json!({ "Constraints": [constraint] });
+    let db = script.create(h(0), db);
+    script.wait("the task runs", 60, |script| script.counts(db)[holder.i()] == 1);
+    script.scale(h(0), db, 0).unwrap();
+    script.scale(h(0), web, 10).unwrap();
+    script.pass(2_400);
+    let powered = script.run.world.hosts.iter().filter(|host| host.powered);
+    assert_eq!(Vec::from_iter(powered.map(|host| host.ix)), [0, 1, 2, 3].map(h));
 }

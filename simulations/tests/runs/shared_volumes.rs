@@ -5,6 +5,7 @@
 use std::collections::BTreeSet;
 
 use membership::id::{ServiceId, TaskId};
+use node::io::command::{Command, Reply};
 use node::slot::Slot;
 use node::what_if::PlanChange;
 use serde_json::{Value, json};
@@ -264,4 +265,29 @@ fn databases_spread_over_the_hosts_and_spread_again_after_drains() {
         assert_eq!(script.actions(), actions, "rebalancing has ended");
         script.done();
     }
+}
+
+#[test]
+fn a_companion_gets_a_standby_while_the_owner_cannot_start() {
+    let mut script = Script::of(11, 4);
+    let spec = json!({ "Name": "back", "Driver": "overlay" });
+    let reply = script.command(h(0), Command::CreateNetwork { spec });
+    let Ok(Reply::NetworkCreated { id, .. }) = reply else { panic!("{reply:?}") };
+    script.pass(5);
+    // Only a node that does not know the service agrees to remove its network.
+    let partition = script.isolate(&[h(3)]);
+    script.pass(30);
+    script.command(h(3), Command::RemoveNetwork { id }).unwrap();
+    let mut app = database("app");
+    app["TaskTemplate"]["Networks"] = json!([{ "Target": id.to_string() }]);
+    let services = [app, companion("cron", false)].map(|spec| script.create(h(0), spec));
+    let mut stack = Stack { script, services: services.to_vec() };
+    stack.settle(&[]);
+    stack.script.heal_partition(partition);
+    stack.script.pass(60);
+    stack.script.crash(stack.host());
+    stack.script.pass(400);
+    assert_eq!(Vec::from_iter(stack.running().iter().map(|(_, id, _)| *id)), services[1..]);
+    let active = stack.script.run.world.hosts.iter().filter(|host| host.is_active());
+    assert_eq!(active.filter(|host| host.volumes.local.contains_key("app-1")).count(), 2);
 }
