@@ -8,10 +8,12 @@ use std::path::PathBuf;
 
 use clap::Subcommand;
 use daemon::api::v1::{StandbyCopy, Volume};
+use http_body_util::Empty;
+use hyper::Method;
 use membership::time::Millis;
 use node::desired::conflict_copies::parse_age;
-use serde_json::json;
 
+use self::archive::restore_failure;
 use crate::age;
 use crate::client::{Client, url_encode};
 use crate::exit::Outcome;
@@ -120,11 +122,10 @@ pub(crate) async fn run(client: &Client, command: VolumeCommand) -> Outcome {
             conflict_copies::promote(client, &conflict_copy).await
         }
         VolumeCommand::ForcePromote { volume, node } => {
-            client.post(&action_path(&volume, "take", node.as_deref()), &json!({})).await?;
+            let path = action_path(&volume, "take", node.as_deref());
+            client.transfer(Method::POST, &path, Empty::new()).await.map_err(restore_failure)?;
             let host = node.as_deref().unwrap_or("this node");
-            print_line(format!("{volume}: its service continues with the data on {host}"))?;
-            note("If no reachable host has the data, the takeover waits. Check `shoal volume ls`.");
-            Ok(())
+            print_line(format!("{volume}: its service continues with the data on {host}"))
         }
         VolumeCommand::Rm { conflict_copies } => {
             conflict_copies::remove(client, &conflict_copies).await

@@ -81,5 +81,17 @@ fn adopted_data_survives_damaged_copies_and_a_restore_by_hand() -> Result<()> {
     let conflicts = bed.host(0).shoal(["conflicts", "ls"])?;
     let lines = conflicts.lines().filter(|line| line.contains("pages.kept-"));
     ensure!(lines.count() == 1, "{conflicts}");
+
+    // A forced promotion returns only when its host is the writer.
+    bed.host(0).docker_by_shoal(["service", "scale", "--detach", "wiki=0"])?;
+    bed.wait_running("wiki", 0, TIMEOUT)?;
+    wait_content(&bed, writer, "pages", "restored")?;
+    wait_for("the task's claim to end", TIMEOUT, || {
+        bed.host(2).shoal(["volume", "force-promote", "pages"]).map_err(|it| format!("{it:#}"))
+    })?;
+    let listed = bed.host(2).shoal(["volume", "ls"])?;
+    let is_writer = |line: &str| line.split_whitespace().take(2).eq(["pages", "h2"]);
+    ensure!(listed.lines().any(is_writer), "{listed}");
+    wait_content(&bed, 2, "pages", "restored")?;
     bed.done()
 }

@@ -9,7 +9,6 @@ use membership::feature::Feature;
 use membership::id::NodeId;
 use membership::wire;
 use node::io::answers::MemberInfo;
-use node::io::command::Command;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tracing::debug;
@@ -123,9 +122,7 @@ impl VolumeAdmin {
                 self.import(&volume, archive).await?;
             }
             Operation::Promote { copy } => self.promote(&copy).await?,
-            Operation::Take { volume } => {
-                self.core.command(Command::TakeVolume { name: volume }).await?;
-            }
+            Operation::Take { volume } => self.force_promote(&volume).await?,
             Operation::CheckIdle { volume } => self.check_idle(&volume).await?,
         }
         Ok(0)

@@ -92,6 +92,18 @@ impl VolumeAdmin {
         self.await_promotion(&copy.volume, name).await
     }
 
+    pub(super) async fn force_promote(&self, volume: &str) -> Result<(), Failure> {
+        self.core.command(Command::TakeVolume { name: volume.to_owned() }).await?;
+        if self.await_takeover(volume, None).await {
+            return Ok(());
+        }
+        Err(FailureKind::Pending.because(format!(
+            "{} has not become the writer of volume {volume} within {} s: it is still fetching the data, or no reachable host has a copy. The promotion stays pending; check `shoal volume ls`",
+            self.host_name().await,
+            PROMOTION_TIMEOUT.as_secs()
+        )))
+    }
+
     /// Fails if a container on this host can write to the volume. Tasks that are already stopping are waited for.
     pub(super) async fn check_idle(&self, volume: &str) -> Result<(), Failure> {
         let deadline = Instant::now() + STOP_TIMEOUT;
@@ -224,6 +236,18 @@ impl VolumeAdmin {
     }
 
     async fn await_promotion(&self, volume: &str, from: &str) -> Result<(), Failure> {
+        if self.await_takeover(volume, Some(from)).await {
+            info!(volume, from, "replaced the data of a volume");
+            return Ok(());
+        }
+        Err(FailureKind::Pending.because(format!(
+            "{from} has not become the data of volume {volume} within {} s. Check `shoal status` and `shoal volume ls --conflicts` before you start the service",
+            PROMOTION_TIMEOUT.as_secs()
+        )))
+    }
+
+    /// Waits until this host is the writer and has consumed the conflict copy `from`. Returns false after the timeout.
+    async fn await_takeover(&self, volume: &str, from: Option<&str>) -> bool {
         let deadline = Instant::now() + PROMOTION_TIMEOUT;
         while Instant::now() < deadline {
             let read =
@@ -231,16 +255,12 @@ impl VolumeAdmin {
             let (terms, catalog) = read.await.unwrap_or_default();
             if terms.iter().any(|it| it.volume == volume && !it.restoring)
                 && catalog.writers.get(volume).is_some_and(|writer| writer.is_me)
-                && catalog.local_conflict_copy(from).is_none()
+                && from.is_none_or(|from| catalog.local_conflict_copy(from).is_none())
             {
-                info!(volume, from, "replaced the data of a volume");
-                return Ok(());
+                return true;
             }
             sleep(POLL_INTERVAL).await;
         }
-        Err(FailureKind::Pending.because(format!(
-            "{from} has not become the data of volume {volume} within {} s. Check `shoal status` and `shoal volume ls --conflicts` before you start the service",
-            PROMOTION_TIMEOUT.as_secs()
-        )))
+        false
     }
 }

@@ -13,7 +13,6 @@ use http_body_util::StreamBody;
 use hyper::body::Frame;
 use membership::id::NodeId;
 use node::io::answers::MemberInfo;
-use node::io::command::Command;
 use node::query::volumes::{ServiceMount, VolumeHost};
 use serde::Deserialize;
 use serde_json::json;
@@ -222,11 +221,7 @@ pub(crate) async fn force_promote(
     Query(options): Query<Options>,
 ) -> Result<StatusCode, ApiError> {
     let host = api.member(options.node.as_deref().unwrap_or("self")).await?;
-    if host.is_me {
-        api.command(Command::TakeVolume { name: volume }).await?;
-    } else {
-        admin(&api)?.start(&host, Operation::Take { volume })?.finished().await?;
-    }
+    admin(&api)?.start(&host, Operation::Take { volume })?.finished().await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
