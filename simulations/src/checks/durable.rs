@@ -33,8 +33,9 @@ impl Durable {
     /// Also counts disks lost while their confirmation was in flight: the acknowledging node cannot know of the loss.
     fn on_disks_recently(at: At, truth: &GroundTruth, record: &RecordName) -> usize {
         let now = |host: &HostIx| truth.disks.get(host).is_some_and(|disk| holds(disk, record));
-        let lost = truth.lost_disks.iter().filter(|(host, (when, disk))| {
-            !now(host) && at.since(*when) <= CONFIRM_TIMEOUT && holds(disk, record)
+        let lost = truth.lost_disks.iter().filter(|(host, losses)| {
+            let mut recent = losses.iter().filter(|(when, _)| at.since(*when) <= CONFIRM_TIMEOUT);
+            !now(host) && recent.any(|(_, disk)| holds(disk, record))
         });
         Self::on_disks(truth, record) + lost.count()
     }

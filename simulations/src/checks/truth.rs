@@ -78,8 +78,8 @@ pub struct GroundTruth {
     pub excluded: BTreeSet<ServiceId>,
     pub claims: BTreeMap<SlotId, BTreeMap<HostIx, (Epoch, Phase)>>,
     pub disks: BTreeMap<HostIx, Disk>,
-    /// The contents of the last disk that each host lost, and the time of the loss.
-    pub lost_disks: BTreeMap<HostIx, (At, Disk)>,
+    /// The contents of the disks that each host lost, and the time of each loss.
+    pub lost_disks: BTreeMap<HostIx, Vec<(At, Disk)>>,
     /// Every tombstone that was ever on a disk.
     pub tombstones: BTreeSet<RecordName>,
     /// Concurrent edits that lost, by the disks that keep them as conflicts.
@@ -187,7 +187,7 @@ impl GroundTruth {
                     .filter(|(copy, ended)| copy == host && ended.is_none())
                     .for_each(|(_, ended)| *ended = Some(at));
                 if let Some(disk) = self.disks.remove(host) {
-                    self.lost_disks.insert(*host, (at, disk));
+                    self.lost_disks.entry(*host).or_default().push((at, disk));
                 }
                 self.lost_edits.remove(host);
             }

@@ -482,3 +482,9 @@ fn a_volume_that_only_a_companion_writes_gets_a_standby() {
 fn a_shutdown_waits_for_an_edit_during_the_final_round() {
     assert_clean(2_199_126_000_195..2_199_126_000_196);
 }
+
+/// A host confirms a record, drops its unsynced writes in a power loss, and is overwritten by a clone.
+#[test]
+fn a_confirmation_counts_although_its_disk_is_then_lost_twice() {
+    assert_clean(2_199_128_000_222..2_199_128_000_223);
+}
