@@ -146,12 +146,12 @@ fn import_after_restore(factory: CoreFactory, importer_has_old_copy: bool) -> bo
     let mut script = Script { run: Run::new(&RunSpec::plain(7_302, 3), factory) };
     script.pass(20);
     let mut single = spec(&[]);
-    single["TaskTemplate"]["ContainerSpec"]["Mounts"].as_array_mut().unwrap().pop();
+    single["TaskTemplate"]["ContainerSpec"]["Mounts"].as_array_mut().expect("a list").pop();
     let id = script.create(h(0), single);
     let run_and_stop = |script: &mut Script, operator: HostIx| {
         // A standby that is down is replaced after ten minutes.
         for (replicas, secs) in [(1, 700), (0, 40)] {
-            script.scale(operator, id, replicas).unwrap();
+            script.scale(operator, id, replicas).expect("the service exists");
             script.pass(secs);
         }
     };
@@ -159,7 +159,11 @@ fn import_after_restore(factory: CoreFactory, importer_has_old_copy: bool) -> bo
     let hosts = &script.run.world.hosts;
     let backups = Vec::from_iter(hosts.iter().map(|it| it.disk.content().clone()));
     let [mut importer, mut standby] = [None, Some(false)].map(|own| {
-        hosts.iter().find(|it| it.volumes.local.get("data").map(|it| it.own) == own).unwrap().ix
+        hosts
+            .iter()
+            .find(|it| it.volumes.local.get("data").map(|it| it.own) == own)
+            .expect("one of each")
+            .ix
     });
     if importer_has_old_copy {
         (importer, standby) = (standby, importer);
@@ -173,8 +177,8 @@ fn import_after_restore(factory: CoreFactory, importer_has_old_copy: bool) -> bo
     }
     [importer, standby].into_iter().for_each(|host| script.boot(host));
     script.pass(30);
-    let import = script.run.world.tamper(importer, "data", VolumeAct::Import).unwrap();
-    script.command(importer, import).unwrap();
+    let import = script.run.world.tamper(importer, "data", VolumeAct::Import).expect("it is idle");
+    script.command(importer, import).expect("it is accepted");
     script.pass(30);
     run_and_stop(&mut script, importer);
     let volumes = &script.run.world.hosts[standby.i()].volumes;
