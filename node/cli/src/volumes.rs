@@ -74,8 +74,8 @@ pub(crate) enum VolumeCommand {
     },
     /// Promote one host's copy of a volume, although it may lack an unreachable writer's latest writes
     ///
-    /// Use this when a service is waiting for data on a host that will not return. If the chosen host has no copy, the
-    /// service starts with an empty volume.
+    /// Use this when a service is waiting for data on a host that will not return. If the chosen host has no copy, it
+    /// fetches the newest reachable one. The volume starts empty only if its last writer has lost it and there is no copy.
     #[command(alias = "take")]
     ForcePromote {
         /// Name of a replicated volume

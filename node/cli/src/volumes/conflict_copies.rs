@@ -87,7 +87,8 @@ pub(super) async fn remove(client: &Client, names: &[String]) -> Outcome {
 /// Whether `prune` selects this copy. A copy with an unparsable creation time never matches `older_than`.
 fn is_selected(copy: &ConflictCopy, volumes: &[String], older_than: Option<Millis>) -> bool {
     let age = age::seconds_since(&copy.created).and_then(|age| u64::try_from(age).ok());
-    !copy.removing
+    // The host of a pending removal may have left the cluster since. Repeating the removal then drops the entry.
+    !(copy.removing && copy.host_reachable)
         && (volumes.is_empty() || volumes.contains(&copy.volume))
         && older_than.is_none_or(|limit| age.is_some_and(|age| Millis::from_secs(age) >= limit))
 }
@@ -200,6 +201,10 @@ mod tests {
         let (db, day) = (["db".to_owned()], Some(Millis::from_secs(86_400)));
         let old = copy("1", "db", "2020-01-01T00:00:00Z");
         assert!(is_selected(&old, &[], None) && is_selected(&old, &db, day));
+        for host_reachable in [false, true] {
+            let pending = ConflictCopy { removing: true, host_reachable, ..copy("4", "db", "") };
+            assert_eq!(is_selected(&pending, &[], None), !host_reachable);
+        }
         assert!(!is_selected(&old, &["web".to_owned()], None));
         assert!(!is_selected(&old, &db, Some(Millis::from_secs(86_400 * 365_000))));
         assert!(!is_selected(&copy("2", "db", "2999-01-01T00:00:00Z"), &db, day));

@@ -98,7 +98,7 @@ impl VolumeAdmin {
             return Ok(());
         }
         Err(FailureKind::Pending.because(format!(
-            "{} has not become the writer of volume {volume} within {} s: it is still fetching the data, or no reachable host has a copy. The promotion stays pending; check `shoal volume ls`",
+            "{} has not become the writer of volume {volume} within {} s: it may be fetching the data, a container may be using the volume, or no reachable host has a copy. The promotion stays pending; check `shoal volume ls`",
             self.host_name().await,
             PROMOTION_TIMEOUT.as_secs()
         )))

@@ -112,7 +112,11 @@ async fn export_host(api: &Api, volume: &str) -> Result<MemberInfo, ApiError> {
     let copies = catalog.conflict_copies.iter().filter(|copy| copy.name == volume);
     match copies.map(|copy| &copy.host).collect::<Vec<_>>()[..] {
         [] => api.member("self").await,
-        [host] => member(api, host.id).await,
+        [host] if host.reachable => member(api, host.id).await,
+        [host] => Err(ApiError::unavailable(format!(
+            "{volume} is on {}, which is unreachable",
+            host.name
+        ))),
         _ => Err(ApiError::bad_request(format!(
             "several hosts have a conflict copy named {volume}: choose one with --from HOST"
         ))),
