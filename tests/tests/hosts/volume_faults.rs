@@ -95,3 +95,45 @@ fn adopted_data_survives_damaged_copies_and_a_restore_by_hand() -> Result<()> {
     wait_content(&bed, 2, "pages", "restored")?;
     bed.done()
 }
+
+#[test]
+fn a_host_with_an_empty_data_directory_stops_its_old_tasks_and_keeps_their_writes() -> Result<()> {
+    let mut bed = Testbed::up(3)?;
+    bed.shoal_up_all()?;
+    bed.host(0).docker_by_shoal(["network", "create", "--driver", "overlay", "back"])?;
+    let mount = "type=volume,source=pages,target=/d,volume-label=shoal.copies=1";
+    let create = ["service", "create", "--detach", "--name", "wiki", "--mount", mount];
+    let flags =
+        ["--constraint=node.hostname!=h0", "--network=back", "--label=shoal.partition=available"];
+    let script = "trap 'echo stopped >/d/file; exit' TERM; echo running >/d/file; sleep 1d & wait";
+    bed.host(0)
+        .docker_by_shoal_with(&[&create[..], &flags, &[BUSYBOX, "sh", "-c", script]].concat())?;
+    bed.wait_running("wiki", 1, TIMEOUT)?;
+    bed.wait_copied("pages", 1, TIMEOUT)?;
+    let writer = bed.running("wiki").containers().next().context("the service is not running")?.0;
+    let host = bed.host_mut(writer);
+    let old = host.docker(["ps", "--quiet"])?;
+    // A user's container that inherits the task's labels must stay.
+    let task = host.docker(["ps", "--quiet", "--filter=name=wiki"])?;
+    host.docker(["commit", "--pause=false", task.trim(), "snapshot"])?;
+
+    host.kill_shoal()?;
+    host.docker(["create", "--name=bystander", "--network=none", "snapshot"])?;
+    std::fs::remove_dir_all(host.shoal_data())?;
+    host.start_shoal()?;
+    wait_for("the old containers to be removed", TIMEOUT, || {
+        let all = host.docker(["ps", "--all", "--quiet"]).map_err(|it| format!("{it:#}"))?;
+        if old.lines().any(|id| all.contains(id)) { Err(all) } else { Ok(()) }
+    })?;
+    host.docker(["rm", "bystander"])?;
+    bed.wait_output(0, &["conflicts", "ls"], "pages.kept-", TIMEOUT)?;
+    let names =
+        bed.host(writer).docker(["volume", "ls", "--quiet", "--filter=name=pages.kept-"])?;
+    wait_content(&bed, writer, names.trim(), "stopped")?;
+
+    // The new node can create the network and receive the volume.
+    let successor = format!("h{}", 3 - writer);
+    bed.host(0).docker_by_shoal(["node", "update", "--availability=drain", &successor])?;
+    bed.wait_running_on(&[writer], "wiki", 1, TIMEOUT)?;
+    bed.done()
+}

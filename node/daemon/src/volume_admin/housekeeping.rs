@@ -73,7 +73,7 @@ impl VolumeAdmin {
         }
     }
 
-    async fn protect_volumes(&self, catalog: &VolumeCatalog) -> Result<(), String> {
+    pub(super) async fn protect_volumes(&self, catalog: &VolumeCatalog) -> Result<(), String> {
         let volumes = self.engine.local_volumes().await?;
         let protected = |volume: &&Volume| {
             catalog.protects(&volume.name)

@@ -3,6 +3,7 @@
 //! | module | job |
 //! | --- | --- |
 //! | `housekeeping` | keeps the anchor current, and removes leftovers and stale shared volumes |
+//! | `orphans` | removes the tasks, networks and anchor of this host's previous node |
 //! | `conflict_copies` | measures, expires and deletes this host's conflict copies |
 //! | `export`, `restore` | back up, import and promote on this host |
 //! | `operations`, `transfers`, `messages` | run those on another host |
@@ -12,6 +13,7 @@ mod export;
 mod housekeeping;
 mod messages;
 mod operations;
+mod orphans;
 mod restore;
 mod transfers;
 
@@ -80,7 +82,7 @@ impl VolumeAdmin {
         let (passes, catalogs) = watch::channel(VolumeCatalog::default());
         tokio::select! {
             () = self.serve(calls) => {}
-            () = self.watch_engine() => {}
+            _ = async { tokio::join!(self.watch_engine(), self.remove_orphans()) } => {}
             () = self.run_housekeeping(passes) => {}
             () = self.maintain_conflict_copies(catalogs) => {}
         }

@@ -25,7 +25,7 @@ use crate::owner::Owner;
 
 /// The anchor's label, whose value is the node ID. The anchor lacks [`label::NODE`], so the runtime does not take it
 /// for a task.
-const LABEL: &str = "shoal.anchor";
+pub(crate) const LABEL: &str = "shoal.anchor";
 /// Set by the engine on a volume that it had to create for an anchor's mount. Its value is the anchor's name.
 const CREATED_FOR: &str = "shoal.anchor.created";
 const IMPORT_TIMEOUT: Duration = Duration::from_secs(60);
@@ -34,7 +34,7 @@ const IMPORT_TIMEOUT: Duration = Duration::from_secs(60);
 #[derive(Clone, Debug)]
 pub(crate) struct Anchor {
     pub(crate) engine: Engine,
-    owner: Owner,
+    pub(crate) owner: Owner,
     /// Serialises all changes.
     update_lock: Arc<tokio::sync::Mutex<()>>,
     warning: Arc<Mutex<Option<String>>>,

@@ -39,7 +39,7 @@ use crate::clock::Clocks;
 use crate::core_handle::CoreHandle;
 use crate::rate::BandwidthLimiter;
 
-pub(crate) use self::anchor::Anchor;
+pub(crate) use self::anchor::{Anchor, LABEL as ANCHOR_LABEL};
 pub(crate) use self::freezer::SharedFreezer;
 pub(crate) use self::leases::enforce_leases;
 pub(crate) use self::status::SharedStatus;
