@@ -218,7 +218,7 @@ pub enum VolumeReport {
     Waiting { volume: String, epoch: u64, reason: String },
     /// These standby copies are in sync.
     Copied { volume: String, epoch: u64, to: BTreeSet<NodeId> },
-    /// No task is writing, and these standby copies have the final round.
+    /// No task is writing, and these standby copies have the final round. Replaces the previous report.
     Flushed { volume: String, epoch: u64, to: BTreeSet<NodeId> },
     /// The content of the standby copies was compared for a planned move.
     Verified { volume: String, epoch: u64 },

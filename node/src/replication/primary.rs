@@ -68,10 +68,12 @@ pub(super) struct Primary {
     since: Instant,
     /// When each standby last confirmed a round; `None` if it reported that its copy is invalid.
     confirmations: BTreeMap<NodeId, Option<Instant>>,
-    /// The members that have received the final round since a task last ran, and whether the core has been told.
-    flushed: (BTreeSet<NodeId>, bool),
+    /// The members whose copies match the final round since a task last ran.
+    flushed: BTreeSet<NodeId>,
     /// The position of that round, and an inspection that follows its latest confirmation.
     flushed_round: (Position, Ticket),
+    /// The value of `flushed` that the core knows.
+    reported_flushed: BTreeSet<NodeId>,
     verification: Option<Verification>,
     /// The member that was last told that this host has lost the term's data.
     successor: Option<NodeId>,
@@ -90,6 +92,7 @@ impl Primary {
 
     pub(super) fn note_invalid_copy(&mut self, member: NodeId) {
         self.confirmations.insert(member, None);
+        self.flushed.remove(&member);
     }
 
     /// The member has received a round on a stream that started with a comparison of the content.
@@ -113,7 +116,7 @@ impl Primary {
                 self.verification.iter_mut().for_each(|it| it.reported = true)
             }
             Some(VolumeReport::Missing { epoch, .. }) => self.reported_missing = Some(epoch),
-            Some(VolumeReport::Flushed { to, .. }) => self.flushed.1 = to == self.flushed.0,
+            Some(VolumeReport::Flushed { to, .. }) => self.reported_flushed = to,
             _ => self.report_at = at + REPORT_INTERVAL,
         }
     }
@@ -181,7 +184,8 @@ impl Group {
         let role = self.assignment.as_ref().map(|assignment| &assignment.role);
         if old_term != new_term || !matches!(role, Some(VolumeRole::Primary { running: false, .. }))
         {
-            primary.flushed = Default::default();
+            primary.flushed.clear();
+            primary.reported_flushed.clear();
         }
         match role {
             Some(VolumeRole::Primary { moving: true, in_sync, .. }) => {
@@ -215,6 +219,9 @@ impl Group {
             Offer::Later if in_use && self.primary.unmarked.is_none() => Some(IN_USE.to_owned()),
             _ => None,
         };
+        if matches!(offer, Offer::Final(latest, _) if latest != self.primary.flushed_round.0) {
+            self.primary.flushed.clear();
+        }
         if self.primary.reporting.is_some() || !context.is_due(self.primary.report_at) {
             return;
         }
@@ -227,14 +234,18 @@ impl Group {
             _ if external => BTreeSet::new(),
             _ => in_sync.clone(),
         };
-        let report = if to != in_sync {
+        let Primary { flushed, reported_flushed, .. } = &self.primary;
+        // A shutdown relies on the last report, so its withdrawal comes first.
+        let report = if !reported_flushed.is_subset(flushed) {
+            VolumeReport::Flushed { volume, epoch, to: reported_flushed & flushed }
+        } else if to != in_sync {
             VolumeReport::Copied { volume, epoch, to }
         } else if self.primary.reported_missing != Some(epoch) && self.is_missing() {
             VolumeReport::Missing { volume, epoch }
         } else if self.is_verified(context) {
             VolumeReport::Verified { volume, epoch }
-        } else if self.has_unreported_flush(&offer) {
-            VolumeReport::Flushed { volume, epoch, to: self.primary.flushed.0.clone() }
+        } else if self.has_unreported_flush() {
+            VolumeReport::Flushed { volume, epoch, to: self.primary.flushed.clone() }
         } else {
             return;
         };
@@ -243,13 +254,10 @@ impl Group {
     }
 
     /// A final round counts only if the volumes were not edited while it was in transit.
-    fn has_unreported_flush(&mut self, offer: &Offer) -> bool {
-        let (members, reported) = &self.primary.flushed;
-        let (position, ticket) = self.primary.flushed_round;
-        !reported
-            && !members.is_empty()
+    fn has_unreported_flush(&mut self) -> bool {
+        let (_, ticket) = self.primary.flushed_round;
+        self.primary.flushed != self.primary.reported_flushed
             && (self.disk.inspection(ticket).is_some() || self.disk.error.is_some())
-            && !matches!(offer, Offer::Final(latest, _) if *latest != position)
     }
 
     /// Marks the volumes that a task has started on. Unmarked volumes are accepted only if the term adopts them: otherwise the engine
@@ -322,10 +330,9 @@ impl Group {
                 matches!(self.offer(false, context), Offer::Final(it, _) if it == position);
             if last && idle && current {
                 if self.primary.flushed_round.0 != position {
-                    self.primary.flushed.0.clear();
+                    self.primary.flushed.clear();
                 }
-                if self.primary.flushed.0.insert(from) {
-                    self.primary.flushed.1 = false;
+                if self.primary.flushed.insert(from) {
                     self.primary.flushed_round = (position, self.disk.ticket());
                 }
             }

@@ -4,6 +4,7 @@ use membership::id::ServiceId;
 use node::io::command::{Command, CommandError, Maintenance, Reply};
 use serde_json::{Value, json};
 use simulations::checks::mutants::Mutation;
+use simulations::kernel::time::Span;
 use simulations::models::links::HostIx;
 use simulations::models::node_core::CoreFactory;
 use simulations::models::volumes::Entry;
@@ -97,6 +98,31 @@ fn a_drain_of_both_hosts_waits_for_a_third_copy() {
     });
     assert_eq!(db.hosts(true).len(), 3);
     db.script.done();
+}
+
+#[test]
+fn a_handover_waits_again_after_either_copy_has_changed() {
+    let waits_again = |(on_writer, act)| {
+        let mut db = IdleDatabase::new(real(), &[]);
+        let writer = db.writer;
+        let standby = db.hosts(true).into_iter().find(|host| *host != writer).unwrap();
+        db.script.command(writer, Command::PrepareShutdown).unwrap();
+        let is_safe = |run: &Run| {
+            let process = run.world.hosts[writer.i()].process.as_ref().unwrap();
+            process.core.pending(Maintenance::Shutdown).is_empty()
+        };
+        db.script.wait("the handover", 10, |script| is_safe(&script.run));
+        db.script.run.world.tamper(if on_writer { writer } else { standby }, "data", act);
+        let waits = (0..2_000).any(|_| {
+            db.script.run.pass(Span::ms(5));
+            !is_safe(&db.script.run)
+        });
+        db.script.wait("the next final round", 10, |script| is_safe(&script.run));
+        let last = |host: HostIx| db.script.run.world.hosts[host.i()].volumes.local["data"].last;
+        waits && last(standby) == last(writer)
+    };
+    let changes = [(true, VolumeAct::Edit), (false, VolumeAct::Edit), (false, VolumeAct::Prune)];
+    assert_eq!(changes.map(waits_again), [true; 3]);
 }
 
 #[test]
