@@ -35,7 +35,7 @@ pub(super) fn replace(
     }
     let outdated = |run: &TaskRun| run.task_spec.template != cx.spec.template;
     if own.next.as_ref().is_some_and(outdated) {
-        steps.push(Step::StopNext("superseded by a newer update".into()));
+        steps.push(Step::SupersedeNext);
     }
     let next = own.next.as_ref().filter(|next| !outdated(next));
     // A queued task may wait forever for something that only its old template needs, such as a removed network. It

@@ -33,6 +33,8 @@ pub(super) enum Step {
     Stop(String),
     /// Stop the replacement task.
     StopNext(String),
+    /// Stop an outdated replacement task, unless it turns out to be the only running task of the slot.
+    SupersedeNext,
     /// Stop all tasks of the slot and drop the claim.
     Release(String),
     /// Release every slot of the service.
@@ -71,6 +73,7 @@ impl Reconciler<'_> {
             Step::Remark(text, enabled) => self.tasks.remark(slot_id, text, enabled),
             Step::Stop(reason) => self.tasks.stop(slot_id, now, &reason, grace),
             Step::StopNext(reason) => self.tasks.stop_next(slot_id, now, &reason, grace),
+            Step::SupersedeNext => self.tasks.supersede_next(slot_id, now, grace),
             Step::Release(reason) => self.tasks.release(slot_id, now, &reason, grace),
             Step::ReleaseAll(reason) => {
                 release_all(&self.env.view, self.tasks, service.id, now, &reason)

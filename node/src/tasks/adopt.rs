@@ -74,10 +74,11 @@ impl Tasks {
         for task in lost {
             self.on_container_removed(task, services, now);
         }
+        let is_fresh = self.stale_since.is_none_or(|since| requested_at >= since);
         let vanished: Vec<TaskId> = self
             .stopping
             .iter()
-            .filter(|(task, stopping)| stopping.reevaluate && !present.contains(task))
+            .filter(|(task, stopping)| is_fresh && stopping.reevaluate && !present.contains(task))
             .map(|(task, _)| *task)
             .collect();
         for task in vanished {
@@ -107,9 +108,15 @@ impl Tasks {
             if !stopped_since {
                 self.on_container(found, services, now);
             }
+            // An event is not enough for this decision, which also depends on the slot's other containers.
+            if is_fresh
+                && self.stopping.get(&found.task).is_some_and(|stopping| stopping.reevaluate)
+            {
+                self.reevaluate_stop(found, services, now);
+            }
         }
         match self.stale_since {
-            Some(since) if requested_at < since => self.list(now.at),
+            Some(_) if !is_fresh => self.list(now.at),
             Some(_) => {
                 self.stale_since = None;
                 let waiting = |own: &OwnSlot| own.next.as_ref().is_some_and(TaskRun::is_ready);
@@ -300,12 +307,7 @@ impl Tasks {
     /// Re-evaluates a stop that could not be executed when it was decided. The container is re-adopted if it is still
     /// running, is not marked as stopping, and its slot has no other task or later claim here. The next pass then
     /// treats it like any owned slot. Otherwise it is stopped now.
-    pub(crate) fn reevaluate_stop(
-        &mut self,
-        found: &ObservedContainer,
-        services: &Services,
-        now: Now,
-    ) {
+    fn reevaluate_stop(&mut self, found: &ObservedContainer, services: &Services, now: Now) {
         let Some(stopping) = self.stopping.get_mut(&found.task) else { return };
         stopping.reevaluate = false;
         stopping.status.container.get_or_insert_with(|| found.container.clone());

@@ -195,10 +195,7 @@ impl Tasks {
         now: Now,
     ) {
         self.resources.note(found.task, &found.generic_resources);
-        if let Some(stopping) = self.stopping.get(&found.task) {
-            if stopping.reevaluate {
-                self.reevaluate_stop(found, services, now);
-            }
+        if self.stopping.contains_key(&found.task) {
             return;
         }
         if self.gone.contains_key(&found.task) {

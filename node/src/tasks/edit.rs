@@ -6,7 +6,7 @@ use membership::time::{Instant, Millis, Now};
 
 use crate::slot::{SlotId, TaskState, short_text};
 use crate::tasks::Tasks;
-use crate::tasks::own_slot::{LingeringClaim, Stage, TaskRun};
+use crate::tasks::own_slot::{LingeringClaim, Stage, StoppingTask, TaskRun};
 
 /// A change to an owned slot that does not itself start or stop anything.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -87,6 +87,22 @@ impl Tasks {
     pub(crate) fn stop_next(&mut self, slot_id: SlotId, now: Now, reason: &str, grace: Millis) {
         if let Some(next) = self.slots.get_mut(&slot_id).and_then(|own| own.next.take()) {
             self.stop_run(slot_id, next, now, reason, grace);
+        }
+    }
+
+    /// Stops an outdated replacement. A running one is stopped only after a new listing: an engine that has just begun to
+    /// hang does not report that the current attempt has failed and the replacement is serving.
+    pub(crate) fn supersede_next(&mut self, slot_id: SlotId, now: Now, grace: Millis) {
+        let Some(next) = self.slots.get_mut(&slot_id).and_then(|own| own.next.take()) else {
+            return;
+        };
+        let is_running = matches!(next.stage, Stage::AwaitingHealth | Stage::Ready);
+        let reason = "superseded by a newer update";
+        if let Some(stopping) = self.shut_down_run(slot_id, next, now, reason, grace) {
+            self.enqueue_stop(StoppingTask { reevaluate: is_running, ..stopping }, now.at);
+        }
+        if is_running {
+            self.relist(now.at);
         }
     }
 

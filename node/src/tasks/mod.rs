@@ -237,6 +237,20 @@ impl Tasks {
         reason: &str,
         grace: Millis,
     ) {
+        if let Some(stopping) = self.shut_down_run(slot_id, run, now, reason, grace) {
+            self.enqueue_stop(stopping, now.at);
+        }
+    }
+
+    /// Marks an attempt as shut down. Returns the stop of its container, if it may have one.
+    fn shut_down_run(
+        &mut self,
+        slot_id: SlotId,
+        run: TaskRun,
+        now: Now,
+        reason: &str,
+        grace: Millis,
+    ) -> Option<StoppingTask> {
         let grace = run.stop_grace.unwrap_or(grace);
         let (not_started, starting) =
             (!run.may_have_container(), matches!(run.stage, Stage::Starting(_)));
@@ -249,13 +263,8 @@ impl Tasks {
         status.since = now.wall;
         status.message = short_text(reason);
         self.log(slot_id, &status);
-        if not_started {
-            return;
-        }
-        self.enqueue_stop(
-            StoppingTask { starting, addresses, ..StoppingTask::new(slot_id, status, grace, at) },
-            now.at,
-        );
+        let stopping = StoppingTask::new(slot_id, status, grace, at);
+        (!not_started).then_some(StoppingTask { starting, addresses, ..stopping })
     }
 
     /// Stops a container, now or as soon as the engine is available.

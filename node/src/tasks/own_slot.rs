@@ -245,7 +245,7 @@ pub(crate) struct StoppingTask {
     pub tries: u32,
     /// Whether it was cancelled while starting. It is stopped as soon as the start returns.
     pub starting: bool,
-    /// Whether the stop was decided while the engine was unavailable. Its reason may no longer hold, so the container
+    /// Whether the stop was decided on container states that may be stale. Its reason may no longer hold, so the container
     /// is inspected and the decision re-evaluated first.
     pub reevaluate: bool,
     /// These addresses are not reused until the container is gone.
