@@ -126,9 +126,10 @@ impl Executor<'_> {
         if let (false, Err(error)) = (is_local, require_member(&self.env.view)) {
             return self.env.out.push(Effect::Reply { id, result: Err(error) });
         }
-        if command == Command::Leave {
-            self.begin_leave(id, now);
-            return;
+        match command {
+            Command::Leave => return self.begin_leave(id, now),
+            Command::PrepareShutdown => return self.prepare_shutdown(id, now),
+            _ => {}
         }
         let affected = affected_keys(&command);
         match self.draft_command(command, now) {
@@ -214,17 +215,13 @@ impl Executor<'_> {
             }
             Command::Access(change) => self.drafter().change_access(change, now),
             Command::ResetCluster => self.drafter().reset_cluster(now),
-            Command::PrepareShutdown => {
-                self.begin_shutdown(now);
-                Ok((Vec::new(), done()))
-            }
             Command::PrepareRestart => {
                 self.volumes.prepare_restart(self.env, self.peers, now.at);
                 Ok((Vec::new(), done()))
             }
-            Command::Leave => Err(refused(
+            Command::Leave | Command::PrepareShutdown => Err(refused(
                 CommandErrorKind::Invalid,
-                "leave cannot be executed as a record change",
+                "the command cannot be executed as a record change",
             )),
         }
     }

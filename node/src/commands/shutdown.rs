@@ -2,8 +2,9 @@
 //!
 //! The node reports itself as leaving, which other members treat like a drain. That is kept in memory only: the next
 //! process takes tasks again, and the availability that an operator has set is not touched. Tasks with replicated
-//! volumes are stopped at once, whether or not another host can take them. The caller polls [`crate::Node::pending`]
-//! and bounds the whole wait.
+//! volumes are stopped at once, whether or not another host can take them. The caller repeats the command, reads
+//! [`crate::Node::pending`] after each reply, and bounds the whole wait. When nothing else is pending, the reply waits for
+//! a new inspection of all copies.
 
 use std::collections::BTreeSet;
 
@@ -15,6 +16,8 @@ use membership::time::{Instant, Millis, Now};
 use crate::commands::maintenance::{task_name, volumes_at};
 use crate::commands::{CommandState, Executor};
 use crate::env::Env;
+use crate::io::command::done;
+use crate::io::{CommandId, Effect};
 use crate::slot::{Slot, SlotId};
 use crate::slots::reconcile::others_could_run;
 use crate::spec::Partition;
@@ -29,6 +32,8 @@ const REASON: &str = "its host is shutting down";
 const NOTIFY_INTERVAL: Millis = Millis(250);
 /// How long another host may take to start a replica. No data depends on it.
 const TAKEOVER_TIMEOUT: Millis = Millis(30_000);
+/// How long a reply waits for the inspections. After that, the periodic ones count.
+const RECHECK_TIMEOUT: Millis = Millis(10_000);
 
 #[derive(Debug)]
 pub(crate) struct Shutdown {
@@ -40,6 +45,10 @@ pub(crate) struct Shutdown {
     stopped: BTreeSet<SlotId>,
     /// Members that are shutting down too, and have finished with their volumes.
     finished: BTreeSet<NodeId>,
+    /// The commands that await a reply.
+    callers: Vec<CommandId>,
+    /// The deadline of the recheck that they wait for.
+    recheck_until: Option<Instant>,
 }
 
 impl CommandState {
@@ -60,18 +69,24 @@ impl CommandState {
         let Some(shutdown) = &self.shutdown else {
             return vec!["the handover has not begun".to_owned()];
         };
+        shutdown.pending(env, tasks, volumes)
+    }
+}
+
+impl Shutdown {
+    fn pending(&self, env: &Env, tasks: &Tasks, volumes: &Volumes) -> Vec<String> {
         let mut pending = unsafe_volumes(env, tasks, volumes);
-        pending.extend(takeovers_under_way(env, tasks, shutdown));
-        pending.extend(dependent_members(env, shutdown));
+        pending.extend(takeovers_under_way(env, tasks, self));
+        pending.extend(dependent_members(env, self));
         pending
     }
 }
 
 impl Executor<'_> {
     /// Starts the shutdown handover. Idempotent.
-    pub(super) fn begin_shutdown(&mut self, now: Now) {
-        if self.commands.shutdown.is_some() {
-            return;
+    pub(super) fn prepare_shutdown(&mut self, id: CommandId, now: Now) {
+        if let Some(shutdown) = &mut self.commands.shutdown {
+            return shutdown.callers.push(id);
         }
         self.commands.shutdown = Some(Shutdown {
             since: now.at,
@@ -79,6 +94,8 @@ impl Executor<'_> {
             notify_at: now.at + NOTIFY_INTERVAL,
             stopped: BTreeSet::new(),
             finished: BTreeSet::new(),
+            callers: vec![id],
+            recheck_until: None,
         });
         self.peers.set_leaving(true);
         self.peers.publish_health(self.env, self.tasks, now);
@@ -110,7 +127,26 @@ impl Executor<'_> {
                 }
             }
         }
+        if !shutdown.callers.is_empty() && !self.awaits_recheck(&mut shutdown, now.at) {
+            shutdown.recheck_until = None;
+            let reply = |id| Effect::Reply { id, result: Ok(done()) };
+            self.env.out.extend(shutdown.callers.drain(..).map(reply));
+        }
         self.commands.shutdown = Some(shutdown);
+    }
+
+    /// Starts a recheck once nothing else is pending. Returns whether it is still in progress.
+    fn awaits_recheck(&mut self, shutdown: &mut Shutdown, at: Instant) -> bool {
+        if !self.tasks.engine_ok()
+            || !shutdown.pending(self.env, self.tasks, self.volumes).is_empty()
+        {
+            return false;
+        }
+        let deadline = *shutdown.recheck_until.get_or_insert_with(|| {
+            self.volumes.begin_recheck();
+            at + RECHECK_TIMEOUT
+        });
+        self.volumes.is_rechecking() && at < deadline
     }
 }
 

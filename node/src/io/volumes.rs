@@ -132,6 +132,8 @@ pub enum VolumeRole {
         running: bool,
         /// The task is about to be moved: verify the standby copies and report [`VolumeReport::Verified`].
         moving: bool,
+        /// The host is about to go down: inspect all copies and report [`VolumeReport::Rechecked`] with this number.
+        recheck: Option<u64>,
     },
     /// This host keeps a standby copy.
     Secondary { writer: NodeId },
@@ -220,6 +222,8 @@ pub enum VolumeReport {
     Copied { volume: String, epoch: u64, to: BTreeSet<NodeId> },
     /// No task is writing, and these standby copies have the final round. Replaces the previous report.
     Flushed { volume: String, epoch: u64, to: BTreeSet<NodeId> },
+    /// All copies were inspected after the numbered request, and the latest `Flushed` report reflects the result.
+    Rechecked { volume: String, number: u64 },
     /// The content of the standby copies was compared for a planned move.
     Verified { volume: String, epoch: u64 },
     /// No task is writing, and this host has lost the term's data.

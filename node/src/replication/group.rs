@@ -153,6 +153,7 @@ impl Group {
             Owner::Poll(poll, member) => self.finish_poll_request(poll, member, result),
             Owner::Promotion(number) => self.finish_ready_report(number, result.is_ok(), context),
             Owner::Primary => self.primary.finish_report(result.is_ok(), context.now.at),
+            Owner::Recheck(number, member) => self.finish_recheck(number, member, result),
             Owner::Conflicts | Owner::Detached => {}
         }
     }

@@ -17,6 +17,7 @@
 //! | `sender` | one outgoing stream: verification, initial fill, rounds |
 //! | `standby` | one incoming stream |
 //! | `promotion`, `election` | before a task starts: finds the newest data, fetches it, reports it |
+//! | `recheck` | before a shutdown: inspects the copies that the writer relies on |
 //! | `cleanup` | conflict copies, and copies that are no longer needed |
 
 mod cleanup;
@@ -27,6 +28,7 @@ mod job;
 mod message;
 mod primary;
 mod promotion;
+mod recheck;
 mod sender;
 mod standby;
 #[cfg(test)]
@@ -76,6 +78,8 @@ enum Owner {
     /// The readiness report of the numbered promotion.
     Promotion(u64),
     Primary,
+    /// A `Describe` request of the numbered recheck.
+    Recheck(u64, NodeId),
     Conflicts,
     /// The result is ignored.
     Detached,

@@ -13,6 +13,7 @@ use super::disk::{Inspection, Ticket, VolumeState};
 use super::group::Group;
 use super::job::Job;
 use super::message::Response;
+use super::recheck::Recheck;
 use super::{Context, Owner};
 use crate::io::volumes::{
     GroupVolume, Position, VolumeAssignment, VolumeMark, VolumeReport, VolumeRole,
@@ -75,6 +76,7 @@ pub(super) struct Primary {
     /// The value of `flushed` that the core knows.
     reported_flushed: BTreeSet<NodeId>,
     verification: Option<Verification>,
+    pub(super) recheck: Recheck,
     /// The member that was last told that this host has lost the term's data.
     successor: Option<NodeId>,
     /// The term whose data the core knows to be lost here.
@@ -93,6 +95,17 @@ impl Primary {
     pub(super) fn note_invalid_copy(&mut self, member: NodeId) {
         self.confirmations.insert(member, None);
         self.flushed.remove(&member);
+    }
+
+    pub(super) fn flushed(&self) -> &BTreeSet<NodeId> {
+        &self.flushed
+    }
+
+    /// Handles the result of a member's inspection: the position of its copy, if that is valid.
+    pub(super) fn note_position(&mut self, member: NodeId, position: Option<Position>) {
+        if position != Some(self.flushed_round.0) {
+            self.flushed.remove(&member);
+        }
     }
 
     /// The member has received a round on a stream that started with a comparison of the content.
@@ -117,6 +130,7 @@ impl Primary {
             }
             Some(VolumeReport::Missing { epoch, .. }) => self.reported_missing = Some(epoch),
             Some(VolumeReport::Flushed { to, .. }) => self.reported_flushed = to,
+            Some(VolumeReport::Rechecked { number, .. }) => self.recheck.reported = number,
             _ => self.report_at = at + REPORT_INTERVAL,
         }
     }
@@ -246,6 +260,8 @@ impl Group {
             VolumeReport::Verified { volume, epoch }
         } else if self.has_unreported_flush() {
             VolumeReport::Flushed { volume, epoch, to: self.primary.flushed.clone() }
+        } else if let Some(number) = self.advance_recheck(context) {
+            VolumeReport::Rechecked { volume, number }
         } else {
             return;
         };

@@ -109,7 +109,8 @@ impl Volumes {
             VolumeRole::InUse
         } else if first.writer == env.me {
             let moving = self.moves.values().any(|it| it.volume == first.volume);
-            VolumeRole::Primary { copies: first.copies.clone(), in_sync, running, moving }
+            let recheck = self.rechecking.contains(&first.volume).then_some(self.last_recheck);
+            VolumeRole::Primary { copies: first.copies.clone(), in_sync, running, moving, recheck }
         } else if running {
             VolumeRole::InUse
         } else if first.copies.contains(&env.me) {

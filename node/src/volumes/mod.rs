@@ -72,6 +72,9 @@ pub(crate) struct Volumes {
     mounted: BTreeMap<SlotId, Vec<String>>,
     /// By the group's first volume: the standbys that have the final round.
     flushed: BTreeMap<String, BTreeSet<NodeId>>,
+    /// The number of the latest recheck, and the first volumes of the groups that have not completed it.
+    last_recheck: u64,
+    rechecking: BTreeSet<String>,
     /// By the group's first volume: the term whose data this host has lost.
     missing: BTreeMap<String, u64>,
     /// Members that had no space for a copy of a volume written here, and when they reported it.
@@ -191,6 +194,17 @@ impl Volumes {
             .filter(|_| !self.written_volumes(view, tasks).contains(volume))
             .cloned()
             .unwrap_or_default()
+    }
+
+    /// Requests a new inspection of the copies that [`Self::standbys_with_final_changes`] relies on.
+    pub(crate) fn begin_recheck(&mut self) {
+        self.last_recheck += 1;
+        self.rechecking = self.flushed.keys().cloned().collect();
+        self.stale = true;
+    }
+
+    pub(crate) fn is_rechecking(&self) -> bool {
+        self.rechecking.iter().any(|volume| self.flushed.contains_key(volume))
     }
 
     /// Lists the replicated volumes.

@@ -92,6 +92,11 @@ impl VolumeReconciler<'_> {
                 self.volumes.flushed.insert(volume, to);
                 self.volumes.stale = true;
             }
+            VolumeReport::Rechecked { volume, number } => {
+                if number == self.volumes.last_recheck {
+                    self.volumes.stale |= self.volumes.rechecking.remove(&volume);
+                }
+            }
             VolumeReport::Verified { volume, .. } => {
                 for (slot_id, planned) in
                     self.volumes.moves.iter_mut().filter(|it| it.1.volume == volume)

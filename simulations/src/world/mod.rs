@@ -59,6 +59,7 @@ pub enum Event {
     Exit {
         host: HostIx,
         boot: Boot,
+        step: maintenance::ExitStep,
     },
     Wake {
         host: HostIx,
@@ -427,7 +428,7 @@ impl World {
                     self.start_process(host);
                 }
             }
-            Event::Exit { host, boot } => self.poll_exit(host, boot),
+            Event::Exit { host, boot, step } => self.advance_exit(host, boot, step),
             Event::PowerBack { host } => self.power_back(host),
             Event::GossipDue => self.gossip_due(),
             Event::Gossip { from, to, payload } => self.gossip_packet(from, to, payload),

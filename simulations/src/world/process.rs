@@ -286,7 +286,8 @@ impl World {
                     self.with_engine(ix, |engine, rng, out| engine.act(boot, id, action, rng, out));
                 }
                 Effect::Reply { id: ACME_RESULT, .. } => self.on_acme_result_ack(ix),
-                Effect::Reply { id: HOOK_RESULT | PREPARE, .. } => {}
+                Effect::Reply { id: HOOK_RESULT, .. } => {}
+                Effect::Reply { id: PREPARE, .. } => self.on_prepare_reply(ix, boot),
                 Effect::Reply { id, result } if Self::is_volume_report(id) => {
                     self.on_volume_reply(ix, id, &result);
                 }

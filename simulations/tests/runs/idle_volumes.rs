@@ -126,6 +126,27 @@ fn a_handover_waits_again_after_either_copy_has_changed() {
 }
 
 #[test]
+fn a_shutdown_finds_changes_since_the_last_periodic_inspection() {
+    let is_copied = |factory, (on_writer, act)| {
+        let mut db = IdleDatabase::new(factory, &[]);
+        let writer = db.writer;
+        let standby = db.hosts(true).into_iter().find(|host| *host != writer).unwrap();
+        db.script.run.world.tamper(if on_writer { writer } else { standby }, "data", act);
+        assert!(db.script.run.world.shut_down(writer, Span::secs(60)));
+        db.script.wait("the shutdown", 30, |script| !script.run.world.hosts[writer.i()].powered);
+        let hosts = &db.script.run.world.hosts;
+        let last = |host: HostIx| hosts[host.i()].volumes.local.get("data").map(|it| it.last);
+        (0..HOSTS).map(h).any(|host| host != writer && last(host) == last(writer))
+    };
+    let changes = [(true, VolumeAct::Edit), (false, VolumeAct::Edit), (false, VolumeAct::Prune)];
+    assert_eq!(changes.map(|change| is_copied(real(), change)), [true; 3]);
+    assert_eq!(
+        changes.map(|change| is_copied(mutated(Mutation::SkipsRecheck), change)),
+        [false; 3]
+    );
+}
+
+#[test]
 fn the_only_host_that_may_have_a_volume_does_not_leave() {
     let mut db = IdleDatabase::new(real(), &["node.hostname==host-1"]);
     let refusal = db.leave(db.writer).unwrap_err().message;

@@ -488,3 +488,16 @@ fn a_shutdown_waits_for_an_edit_during_the_final_round() {
 fn a_confirmation_counts_although_its_disk_is_then_lost_twice() {
     assert_clean(2_199_128_000_222..2_199_128_000_223);
 }
+
+/// An operator overwrites the standby copy after the final round, shortly before the writer's host would go down.
+#[test]
+fn a_shutdown_inspects_the_standby_copy_last() {
+    assert_clean(2_199_128_001_734..2_199_128_001_735);
+    assert_clean(2_199_128_003_630..2_199_128_003_631);
+}
+
+/// While the engine hangs, a task fails, its replacement becomes ready, and the service is updated again.
+#[test]
+fn a_superseded_replacement_stays_if_it_is_the_only_task() {
+    assert_clean(2_199_129_000_183..2_199_129_000_184);
+}

@@ -132,6 +132,8 @@ pub enum Mutation {
     AbandonsIdleVolumes,
     /// Takes data from a term that the records lack for an outdated copy.
     OverwritesUnrecordedTerms,
+    /// Shuts down without a last inspection of the copies of its volumes.
+    SkipsRecheck,
     /// Does not record conflict copies.
     DropsConflictCopyReports,
     /// Ignores the GPUs of the containers that it adopts.
@@ -316,7 +318,9 @@ impl Mutant {
             }
             (Mutation::SharesAllSecrets, effect) => Some(members::add_secrets(&*self.core, effect)),
             (Mutation::NeverResponds, Effect::Reply { .. }) => None,
+            (Mutation::SkipsRecheck, Effect::Reply { id: volumes::FAKE_REPORT, .. }) => None,
             (mutation, Effect::Volumes(assignments)) => {
+                self.injected.extend(volumes::fake_rechecks(mutation, &assignments));
                 Some(Effect::Volumes(volumes::mutate_assignments(mutation, &assignments)))
             }
             (Mutation::IgnoresTokenRotation, Effect::JoinPolicy(_)) => None,

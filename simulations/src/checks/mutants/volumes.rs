@@ -9,6 +9,20 @@ use node::io::{CommandId, Input};
 
 use super::Mutation;
 
+pub(super) const FAKE_REPORT: CommandId = CommandId(u64::MAX - 99);
+
+/// Returns the reports of rechecks that the mutant only pretends to make.
+pub(super) fn fake_rechecks(mutation: Mutation, assignments: &VolumeAssignments) -> Vec<Input> {
+    let mut inputs = Vec::new();
+    for (volume, assignment) in assignments.iter().filter(|_| mutation == Mutation::SkipsRecheck) {
+        if let VolumeRole::Primary { recheck: Some(number), .. } = assignment.role {
+            let report = VolumeReport::Rechecked { volume: volume.clone(), number };
+            inputs.push(Input::Command { id: FAKE_REPORT, command: Command::Volume(report) });
+        }
+    }
+    inputs
+}
+
 /// Returns the mutated assignments for the driver.
 pub(super) fn mutate_assignments(
     mutation: Mutation,
@@ -30,6 +44,7 @@ pub(super) fn mutate_assignments(
             {
                 assignment.role = VolumeRole::Idle { redundant: false };
             }
+            (VolumeRole::Primary { recheck, .. }, Mutation::SkipsRecheck) => *recheck = None,
             (_, Mutation::OverwritesUnrecordedTerms) => {
                 assignment.volumes.iter_mut().for_each(|volume| volume.history.epochs.clear());
             }
