@@ -322,15 +322,15 @@ impl Networking {
 
     /// Whether to allocate another block before the addresses run out.
     fn needs_another_block(&self, network: &Network, own: &[OwnBlock]) -> bool {
-        let all: Vec<Ipv4Addr> = own
+        let all = own
             .iter()
             .enumerate()
-            .flat_map(|(n, block)| network.layout.task_addresses(block.index, n == 0))
-            .collect();
-        let free = all.iter().filter(|a| self.is_free(network.id, **a)).count();
+            .flat_map(|(n, block)| network.layout.task_addresses(block.index, n == 0));
+        let free = all.filter(|address| self.is_free(network.id, *address));
         let block = network.layout.block(own.last().map_or(0, |block| block.index));
         let size = block.map_or(0, |block| usize::try_from(block.size()).unwrap_or(0));
-        free < size / SPARE_DIVISOR
+        let spare = size / SPARE_DIVISOR;
+        free.take(spare).count() < spare
     }
 
     pub(crate) fn is_free(&self, network: NetworkId, address: Ipv4Addr) -> bool {
