@@ -171,6 +171,8 @@ pub struct PromotionRequest {
     pub peers: BTreeSet<NodeId>,
     /// The writer and standbys that this node believes to be down. An overloaded node is wrong about that, so they are asked too.
     pub suspects: BTreeSet<NodeId>,
+    /// The standbys that are recorded as in sync.
+    pub in_sync: BTreeSet<NodeId>,
     pub takeover: Option<Takeover>,
     /// For volumes that have to be created.
     pub labels: Labels,

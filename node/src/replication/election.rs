@@ -17,6 +17,8 @@ const WRITER_TIMEOUT: Millis = Millis(300_000);
 const MEMBER_TIMEOUT: Millis = Millis(8_000);
 /// How long to wait for the term of an apparent successor. It may instead be a standby whose copy was edited.
 const SUCCESSOR_TIMEOUT: Millis = Millis(15_000);
+/// A copy that is known to lack no more than this is as good as one that is recorded as in sync.
+const MAX_LAG: Millis = Millis(10_000);
 
 /// `None`: the member did not respond.
 pub(super) type Responses = BTreeMap<NodeId, Option<Response>>;
@@ -233,6 +235,17 @@ impl Election<'_> {
         // The newest copy is missing no more writes than any older one.
         let known = candidates.iter().filter_map(|candidate| candidate.lost).min();
         let is_gone = writer_has_nothing || self.promotion.writer_left;
+        // The copy of a former standby may be arbitrarily old.
+        let is_in_sync = |it: &Candidate| {
+            self.promotion.in_sync.contains(&it.host)
+                || it.position.epoch > self.epoch
+                || it.lost.is_some_and(|lost| lost <= MAX_LAG)
+        };
+        if !forced && !is_gone && !candidates.iter().any(is_in_sync) {
+            return Choice::Wait(format!(
+                "only an outdated copy of volume {volume} is reachable: waiting for its writer or a standby. To use it anyway, run shoal volume force-promote {volume} on this host"
+            ));
+        }
         let stops_waiting = forced || is_gone || self.uptime >= WRITER_TIMEOUT;
         match known.or(stops_waiting.then_some(self.uptime)) {
             Some(lost) => {

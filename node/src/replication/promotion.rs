@@ -97,6 +97,7 @@ impl Group {
             PromotionRequest {
                 peers: BTreeSet::new(),
                 suspects: BTreeSet::new(),
+                in_sync: BTreeSet::new(),
                 ..params.clone()
             },
             self.epoch(),

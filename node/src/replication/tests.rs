@@ -55,6 +55,7 @@ fn first_promotion() -> PromotionRequest {
         writer_left: false,
         peers: BTreeSet::new(),
         suspects: BTreeSet::new(),
+        in_sync: BTreeSet::new(),
         takeover: None,
         labels: BTreeMap::new(),
     }
@@ -134,4 +135,40 @@ fn a_failover_waits_for_the_term_of_a_later_copy_for_a_limited_time() {
         matches!(election.choose(), Choice::Start { .. })
     };
     assert_eq!([starts(5, 0), starts(6, 0), starts(6, 15_000)], [true, false, true]);
+}
+
+#[test]
+fn a_failover_does_not_start_from_the_copy_of_a_former_standby() {
+    let (me, other, unreachable) = (NodeId(1), NodeId(3), NodeId(4));
+    let starts = |in_sync, lost: Option<u64>, writer_left| {
+        let position = Position { epoch: 5, round: 1 };
+        let mark = Some(VolumeMark::Copy(position));
+        let volume = VolumeState { exists: true, has_files: true, mark, ..VolumeState::default() };
+        let (last, in_sync) = (Some(NodeId(2)), BTreeSet::from([in_sync]));
+        let election = Election {
+            me,
+            volume: "db",
+            epoch: 5,
+            promotion: &PromotionRequest {
+                epoch: 7,
+                last,
+                in_sync,
+                writer_left,
+                ..first_promotion()
+            },
+            inspection: &Inspection { volumes: vec![volume], free: 0 },
+            is_current: false,
+            is_superseded: false,
+            has_data: true,
+            lost: lost.map(Millis),
+            received: None,
+            responses: Some(&[(other, Some(Response::UndatedCopy { position }))].into()),
+            waited: Millis(3_600_000),
+            uptime: Millis(3_600_000),
+        };
+        matches!(election.choose(), Choice::Start { .. })
+    };
+    assert_eq!([me, other, unreachable].map(|it| starts(it, None, false)), [true, true, false]);
+    assert_eq!([4_000, 60_000].map(|lost| starts(unreachable, Some(lost), false)), [true, false]);
+    assert!(starts(unreachable, None, true));
 }

@@ -243,6 +243,7 @@ pub(super) fn promotion_params(
         writer_left: last.is_some_and(|id| members.state(id) == Some(MemberState::Left)),
         peers: ask,
         suspects,
+        in_sync: WriterTerm::in_sync_for_all(group.iter().copied()),
         takeover: None,
         labels: Labels::new(),
     }
