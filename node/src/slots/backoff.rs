@@ -78,6 +78,20 @@ impl TakeoverBackoff {
         self.given_up.insert(slot_id, GivenUp { at, until: at + span, times, failures });
     }
 
+    /// Ends the backoff of the slots whose service has recovered on this node. `has_recovered` also gets the time at which
+    /// the slot was given up. If the slot fails again, its next backoff is still twice as long.
+    pub(crate) fn end_recovered(
+        &mut self,
+        at: Instant,
+        has_recovered: impl Fn(SlotId, Instant) -> bool,
+    ) {
+        for (slot_id, given_up) in &mut self.given_up {
+            if given_up.until > at && has_recovered(*slot_id, given_up.at) {
+                given_up.until = at;
+            }
+        }
+    }
+
     /// The slot's consecutive failures when it was given up, while its backoff lasts.
     pub(crate) fn failures_before(&self, slot_id: SlotId, at: Instant) -> Option<u32> {
         self.given_up.get(&slot_id).filter(|g| g.until > at).map(|g| g.failures)

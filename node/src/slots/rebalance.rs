@@ -94,7 +94,19 @@ impl Reconciler<'_> {
         }
     }
 
+    /// A replica that started here after another one was given up, and is stable, shows that the cause is gone. The
+    /// service would otherwise stay unevenly spread for up to an hour.
+    fn end_recovered_backoffs(&mut self, at: Instant) {
+        self.slots.takeovers.end_recovered(at, |slot_id, given_up_at| {
+            let own = self.tasks.slot_ids(slot_id.service).into_iter();
+            let ready = own.filter_map(|it| self.tasks.run(it)).filter(|run| run.is_ready());
+            let mut starts = ready.filter_map(|run| run.running_since);
+            starts.any(|since| since > given_up_at && at >= since + self.env.settings.stable_after)
+        });
+    }
+
     pub(crate) fn rebalance(&mut self, now: Now) {
+        self.end_recovered_backoffs(now.at);
         // Nothing has changed since the last check found nothing to do.
         if self.slots.balanced_at == Some(self.env.view.version())
             && !self.slots.takeovers.has_failures()

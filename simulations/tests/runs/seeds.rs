@@ -501,3 +501,9 @@ fn a_shutdown_inspects_the_standby_copy_last() {
 fn a_superseded_replacement_stays_if_it_is_the_only_task() {
     assert_clean(2_199_129_000_183..2_199_129_000_184);
 }
+
+/// A host gives several slots up in a crash loop, and then runs another replica of that service.
+#[test]
+fn rebalancing_does_not_wait_for_the_backoff_of_a_host_that_has_recovered() {
+    assert_clean(2_199_131_000_238..2_199_131_000_239);
+}
