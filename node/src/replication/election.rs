@@ -197,10 +197,40 @@ impl Election<'_> {
         ((silent || is_stale) && self.waited < MEMBER_TIMEOUT).then_some(Choice::Wait(reason))
     }
 
+    /// The copy of a former standby may be arbitrarily old. It is not used while a member with recent data may return.
+    fn wait_for_recent_copy(
+        &self,
+        candidates: &[Candidate],
+        responses: &Responses,
+        is_writer_gone: bool,
+    ) -> Option<Choice> {
+        let PromotionRequest { in_sync, peers, suspects, takeover, .. } = self.promotion;
+        let is_recent = |it: &Candidate| {
+            in_sync.contains(&it.host)
+                || it.position.epoch > self.epoch
+                || it.lost.is_some_and(|lost| lost <= MAX_LAG)
+        };
+        if takeover.is_some() || candidates.is_empty() || candidates.iter().any(is_recent) {
+            return None;
+        }
+        let mut standbys = peers.union(suspects).filter(|host| in_sync.contains(host));
+        let may_return =
+            !is_writer_gone || standbys.any(|host| !matches!(responses.get(host), Some(Some(_))));
+        let volume = self.volume;
+        may_return.then(|| Choice::Wait(format!(
+            "only an outdated copy of volume {volume} is reachable: waiting for its writer or a standby. To use it anyway, run shoal volume force-promote {volume} on this host"
+        )))
+    }
+
     /// Chooses the newest valid copy, because the writer's data is unavailable.
     fn fail_over(&self, responses: &Responses, writer_has_nothing: bool) -> Choice {
         let candidates = self.candidates(responses);
         let best = candidates.iter().max_by_key(|candidate| candidate.position);
+        let is_gone = writer_has_nothing || self.promotion.writer_left;
+        // An outdated copy is not even fetched, because it would then pass for this standby's own.
+        if let Some(wait) = self.wait_for_recent_copy(&candidates, responses, is_gone) {
+            return wait;
+        }
         if let Some(best) = best.filter(|best| best.host != self.me) {
             return Choice::Fetch(best.host);
         }
@@ -234,18 +264,6 @@ impl Election<'_> {
         }
         // The newest copy is missing no more writes than any older one.
         let known = candidates.iter().filter_map(|candidate| candidate.lost).min();
-        let is_gone = writer_has_nothing || self.promotion.writer_left;
-        // The copy of a former standby may be arbitrarily old.
-        let is_in_sync = |it: &Candidate| {
-            self.promotion.in_sync.contains(&it.host)
-                || it.position.epoch > self.epoch
-                || it.lost.is_some_and(|lost| lost <= MAX_LAG)
-        };
-        if !forced && !is_gone && !candidates.iter().any(is_in_sync) {
-            return Choice::Wait(format!(
-                "only an outdated copy of volume {volume} is reachable: waiting for its writer or a standby. To use it anyway, run shoal volume force-promote {volume} on this host"
-            ));
-        }
         let stops_waiting = forced || is_gone || self.uptime >= WRITER_TIMEOUT;
         match known.or(stops_waiting.then_some(self.uptime)) {
             Some(lost) => {

@@ -154,6 +154,7 @@ fn a_failover_does_not_start_from_the_copy_of_a_former_standby() {
                 last,
                 in_sync,
                 writer_left,
+                suspects: [unreachable].into(),
                 ..first_promotion()
             },
             inspection: &Inspection { volumes: vec![volume], free: 0 },
@@ -170,5 +171,6 @@ fn a_failover_does_not_start_from_the_copy_of_a_former_standby() {
     };
     assert_eq!([me, other, unreachable].map(|it| starts(it, None, false)), [true, true, false]);
     assert_eq!([4_000, 60_000].map(|lost| starts(unreachable, Some(lost), false)), [true, false]);
-    assert!(starts(unreachable, None, true));
+    let removed = NodeId(5);
+    assert_eq!([unreachable, removed].map(|it| starts(it, None, true)), [false, true]);
 }

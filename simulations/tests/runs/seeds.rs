@@ -507,3 +507,9 @@ fn a_superseded_replacement_stays_if_it_is_the_only_task() {
 fn rebalancing_does_not_wait_for_the_backoff_of_a_host_that_has_recovered() {
     assert_clean(2_199_131_000_238..2_199_131_000_239);
 }
+
+/// The writer and one standby crash, the other standby's copy is pruned, and a former standby still has an old copy.
+#[test]
+fn a_pruned_standby_does_not_fail_over_to_an_outdated_copy() {
+    assert_clean(2_199_132_000_388..2_199_132_000_389);
+}
