@@ -40,6 +40,8 @@ pub(super) struct Shutdowns {
     connected_since: BTreeMap<(HostIx, HostIx), At>,
     lossy: BTreeSet<(HostIx, HostIx)>,
     interrupted: BTreeSet<TaskId>,
+    /// The slots of ended tasks. The ground truth forgets a task when its container is removed.
+    ended_tasks: BTreeMap<TaskId, (SlotId, Option<TemplateId>)>,
     /// Slots completed by a task that exited on its own.
     completed: BTreeSet<(SlotId, Option<TemplateId>)>,
 }
@@ -109,6 +111,7 @@ impl Check for Shutdowns {
         truth: &GroundTruth,
         findings: &mut Findings,
     ) {
+        let slot_of = |task: &TaskId| truth.tasks.get(task).map(|it| (it.slot_id, it.template));
         match observation {
             Observation::ShutdownBegan { host } => drop(self.began.insert(*host, at)),
             Observation::ShutdownEnded { host } => {
@@ -174,8 +177,11 @@ impl Check for Shutdowns {
             Observation::Container { task, transition: Transition::Interrupted, .. } => {
                 self.interrupted.insert(*task);
             }
+            Observation::Container { task, transition: Transition::Ended, .. } => {
+                self.ended_tasks.extend(slot_of(task).map(|slot| (*task, slot)));
+            }
             Observation::Completed { task, .. } if !self.interrupted.contains(task) => {
-                self.completed.extend(truth.tasks.get(task).map(|it| (it.slot_id, it.template)));
+                self.completed.extend(slot_of(task).or(self.ended_tasks.get(task).copied()));
             }
             // Allowed if another task has completed the slot, which then is not run again.
             Observation::Completed { host, task }

@@ -513,3 +513,9 @@ fn rebalancing_does_not_wait_for_the_backoff_of_a_host_that_has_recovered() {
 fn a_pruned_standby_does_not_fail_over_to_an_outdated_copy() {
     assert_clean(2_199_132_000_388..2_199_132_000_389);
 }
+
+/// A one-shot task completes its slot because its container is removed, while an earlier task's host is down.
+#[test]
+fn a_completion_counts_although_its_container_is_gone() {
+    assert_clean(2_199_133_000_498..2_199_133_000_499);
+}
