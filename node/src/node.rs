@@ -350,7 +350,7 @@ impl Node {
         self.issuing.advance(&mut self.env, &self.peers, &mut self.store, now);
         self.volume_reconciler().advance_leases(now);
         self.volumes.set_clone(self.peers.is_clone(&self.env, now.at));
-        self.volumes.advance(&mut self.env, &self.tasks);
+        self.volumes.advance(&mut self.env, &self.tasks, &self.store);
         self.tasks.flush(&mut self.env);
     }
 

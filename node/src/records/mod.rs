@@ -7,7 +7,7 @@ pub(crate) mod queue;
 mod solo;
 mod unstored;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 
 use membership::clock::{Clock, Stamp};
@@ -115,6 +115,11 @@ impl Records {
         self.unstored.removes_slot(slot_id, registers, at)
     }
 
+    /// The volume registers for which this node has failed to store a later record.
+    pub(crate) fn outdated_volumes(&self, registers: &Registers, at: Instant) -> BTreeSet<Key> {
+        self.unstored.outdated_volumes(registers, at)
+    }
+
     /// When this node last finished catching up on completions.
     pub(crate) fn caught_up_at(&self) -> Option<Instant> {
         self.catch_up.ended_at
@@ -127,7 +132,8 @@ impl Records {
     /// Drafts a record that supersedes the current one under the key. Returns `None` if the body is unchanged.
     ///
     /// # Errors
-    /// Fails, with the reason, if peers would reject the record.
+    /// Fails, with the reason, if peers would reject the record, or if it would overwrite a volume record that this
+    /// node has failed to store.
     pub(crate) fn draft(
         &mut self,
         env: &Env,
@@ -141,6 +147,10 @@ impl Records {
         // A restricted host notes only its own removal, which no peer accepts from it.
         if key != (Key { kind: Kind::Admission, id: env.me.0 }) {
             pools::require_member(&env.view)?;
+        }
+        if self.outdated_volumes(registers, now.at).contains(&key) {
+            let text = "nothing was changed: this node could not write the volume's latest record to its disk";
+            return Err(refused(CommandErrorKind::NotStored, text));
         }
         let future = registers.get(&key).and_then(|present| future_time(present.stamp, wall));
         // A register that a wrong clock has stamped must stay writable, without advancing this node's clock.

@@ -14,6 +14,7 @@ use crate::io::Effect;
 use crate::io::volumes::{
     GroupVolume, History, Labels, PromotionRequest, VolumeAssignment, VolumeAssignments, VolumeRole,
 };
+use crate::records::Records;
 use crate::slot::SlotId;
 use crate::spec::schema::TaskTemplate;
 use crate::tasks::Tasks;
@@ -27,7 +28,10 @@ const UNKNOWN_MOUNTS: Millis = Millis(120_000);
 
 impl Volumes {
     /// Sends the assignments to the replication state machine if they have changed.
-    pub(crate) fn advance(&mut self, env: &mut Env, tasks: &Tasks) {
+    pub(crate) fn advance(&mut self, env: &mut Env, tasks: &Tasks, store: &Records) {
+        let outdated = store.outdated_volumes(env.view.registers(), env.handled);
+        self.stale |= outdated != self.outdated;
+        self.outdated = outdated;
         let changed_at = Some(env.view.member_state_changed_at());
         let stale = std::mem::take(&mut self.stale) || self.derived_for != changed_at;
         if !stale || env.view.is_shared() {
@@ -84,6 +88,9 @@ impl Volumes {
         let for_tasks =
             tasks.slots().keys().flat_map(|slot_id| self.promotions_for(env, tasks, *slot_id));
         for (volume, promotion) in for_tasks.chain(self.takeovers(env)) {
+            if self.outdated.contains(&WriterTerm::key(&volume)) {
+                continue;
+            }
             let role = VolumeRole::Promoting(promotion);
             let assignment = match assignments.remove(&volume) {
                 Some(recorded) => VolumeAssignment { role, ..recorded },

@@ -20,6 +20,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use membership::id::{NodeId, TaskId};
+use membership::record::Key;
 use membership::time::{Instant, Millis, Now, Wall};
 
 use crate::desired::services::Service;
@@ -57,6 +58,8 @@ pub(crate) struct Volumes {
     stale: bool,
     /// The membership change that the assignments were last derived for.
     derived_for: Option<Instant>,
+    /// The volumes whose latest record this node has failed to store. Another host may have become their writer.
+    outdated: BTreeSet<Key>,
     /// The tasks whose data was reported as ready, in a promotion that has not been interrupted since.
     ready: BTreeSet<TaskId>,
     /// By volume: the term that is on two disks, and the task that may start in it.

@@ -519,3 +519,9 @@ fn a_pruned_standby_does_not_fail_over_to_an_outdated_copy() {
 fn a_completion_counts_although_its_container_is_gone() {
     assert_clean(2_199_133_000_498..2_199_133_000_499);
 }
+
+/// The former writer's disk is full when its successor's term arrives, and has room again when its own is queued.
+#[test]
+fn a_former_writer_does_not_overwrite_a_term_that_it_failed_to_store() {
+    assert_clean(2_199_134_000_236..2_199_134_000_237);
+}
