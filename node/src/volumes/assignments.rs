@@ -51,6 +51,7 @@ impl Volumes {
         self.mounted.retain(|slot_id, _| is_local(slot_id));
         self.moves.retain(|slot_id, it| is_local(slot_id) && it.is_active(env.handled));
         self.cancel_outdated_takeovers(env, tasks);
+        self.forget_ended_terms(env, tasks);
         let assignments = self.volume_assignments(env, tasks);
         let is_idle = |assignment: &VolumeAssignment| {
             matches!(assignment.role, VolumeRole::Primary { running: false, .. })
@@ -69,7 +70,9 @@ impl Volumes {
 
     fn volume_assignments(&self, env: &Env, tasks: &Tasks) -> VolumeAssignments {
         let mut assignments = VolumeAssignments::new();
-        let written = self.written_volumes(&env.view, tasks);
+        let overwritten = self.overwritten_volumes(&env.view);
+        let mut written = self.written_volumes(&env.view, tasks);
+        written.extend(overwritten.iter().cloned());
         for term in env.view.writer_terms().with_removed() {
             if term.removed {
                 let assignment = VolumeAssignment {
@@ -88,7 +91,7 @@ impl Volumes {
         let for_tasks =
             tasks.slots().keys().flat_map(|slot_id| self.promotions_for(env, tasks, *slot_id));
         for (volume, promotion) in for_tasks.chain(self.takeovers(env)) {
-            if self.outdated.contains(&WriterTerm::key(&volume)) {
+            if overwritten.contains(&volume) || self.outdated.contains(&WriterTerm::key(&volume)) {
                 continue;
             }
             let role = VolumeRole::Promoting(promotion);

@@ -12,6 +12,7 @@ mod assignments;
 mod copies;
 pub(crate) mod idle;
 mod leases;
+mod overwritten;
 mod reports;
 mod stranded;
 mod takeover;
@@ -64,6 +65,8 @@ pub(crate) struct Volumes {
     ready: BTreeSet<TaskId>,
     /// By volume: the term that is on two disks, and the task that may start in it.
     confirmed_terms: BTreeMap<String, (u64, TaskId)>,
+    /// The records of each slot's term, once a task has started in it.
+    written_terms: BTreeMap<SlotId, Vec<WriterTerm>>,
     /// By volume: a term that began with a failover, and a message about the data it may have lost.
     lost: BTreeMap<String, (u64, String)>,
     /// When this node last overwrote another writer's record.
@@ -307,6 +310,11 @@ impl VolumeReconciler<'_> {
                 self.tasks.wait_for(slot_id, task, "waiting for its data", &reason, now);
             }
             let writes = writes || !pending && self.is_written_by_companion(&volumes, epoch);
+            if writes {
+                self.note_written_term(slot_id, &volumes, epoch);
+            } else {
+                self.restore_overwritten_term(slot_id, now);
+            }
             if writes && holds_best_claim(self.env, slot_id) {
                 self.maintain_writer_term(slot_id, service, spec, &volumes, now);
             }

@@ -525,3 +525,10 @@ fn a_completion_counts_although_its_container_is_gone() {
 fn a_former_writer_does_not_overwrite_a_term_that_it_failed_to_store() {
     assert_clean(2_199_134_000_236..2_199_134_000_237);
 }
+
+/// Clocks have jumped back by an hour, so a delayed record of the previous writer has the later stamp. It arrives between
+/// two tasks of a crash loop.
+#[test]
+fn a_delayed_record_of_the_previous_writer_does_not_roll_a_volume_back() {
+    assert_clean(2_199_135_002_816..2_199_135_002_817);
+}
