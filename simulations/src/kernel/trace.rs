@@ -3,6 +3,7 @@
 //! hash would cost a tenth of the run time.
 
 use std::fmt;
+use std::hash::{Hash, Hasher};
 
 use twox_hash::XxHash3_128;
 
@@ -14,8 +15,23 @@ pub struct Trace {
     hasher: XxHash3_128,
     /// A buffer for the current line: hashing it in one piece is much faster than hashing each fragment.
     line: String,
+    encoded: Encoded,
     lines: u64,
     verbose: bool,
+}
+
+/// Collects the bytes that a value's [`Hash`] produces.
+#[derive(Default)]
+struct Encoded(Vec<u8>);
+
+impl Hasher for Encoded {
+    fn write(&mut self, bytes: &[u8]) {
+        self.0.extend_from_slice(bytes);
+    }
+
+    fn finish(&self) -> u64 {
+        twox_hash::XxHash3_64::oneshot(&self.0)
+    }
 }
 
 impl fmt::Debug for Trace {
@@ -41,6 +57,14 @@ impl Trace {
         if printable && self.verbose {
             eprintln!("{at:>12}  {text}");
         }
+    }
+
+    /// Records an event that is never printed. For frequent events, because formatting costs more than hashing.
+    pub fn hash(&mut self, at: At, event: impl Hash) {
+        self.lines += 1;
+        self.encoded.0.clear();
+        (at.0, event).hash(&mut self.encoded);
+        self.hasher.write(&self.encoded.0);
     }
 
     /// Hashes binary data that belongs to the last line and is not printed.
@@ -76,5 +100,17 @@ mod tests {
         assert_ne!(base, hash(&[(2, "b"), (1, "a")]));
         assert_ne!(base, hash(&[(1, "a"), (3, "b")]));
         assert_ne!(base, hash(&[(1, "a"), (2, "c")]));
+    }
+
+    #[test]
+    fn unprinted_events_change_the_hash() {
+        let hash = |at, value: u32| {
+            let mut trace = Trace::default();
+            trace.hash(At(at), ("event", value));
+            trace.hex()
+        };
+        assert_eq!(hash(1, 1), hash(1, 1));
+        assert_ne!(hash(1, 1), hash(1, 2));
+        assert_ne!(hash(1, 1), hash(2, 1));
     }
 }

@@ -11,7 +11,7 @@ use crate::kernel::rng::SimRng;
 use crate::kernel::time::Span;
 
 /// The index of a host in the run. Its `NodeId` is in `Host::id`.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct HostIx(pub u32);
 
 /// Returns a host's address.

@@ -516,7 +516,7 @@ impl World {
                 continue;
             }
             self.traffic.gossiped(bytes as u64 + net::PACKET_BYTES);
-            self.trace.record(self.now, false, format_args!("g{from}{to}{bytes}"));
+            self.trace.hash(self.now, ("gossip", from, to, bytes));
             if let Some(after) = self.links.stream(from, to, &mut self.rngs.links) {
                 self.later(after, Event::Gossip { from, to, payload });
             }

@@ -124,7 +124,7 @@ impl World {
         self.garble(from, to, conn, &bytes);
         let message = Box::new(envelope.message);
         self.traffic.sent(&message, bytes.len() as u64 + PACKET_BYTES);
-        self.trace.record(self.now, false, format_args!("m{from}{to}"));
+        self.trace.hash(self.now, ("send", from, to));
         self.trace.bytes(&bytes);
         if bytes.len() > DATAGRAM_BYTES {
             self.stream(from, to, conn, message, 0);

@@ -1,6 +1,6 @@
 //! Translates a process's effects, and its own view at that time, into observations for the checks.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use membership::fact::{FactKey, SignedFact};
@@ -28,14 +28,8 @@ use crate::world::observation::{LATE_REPORTS, Observation, OwnView, VolumeChange
 impl World {
     /// Reports a core's decisions to the checks, with its view at the time.
     pub(super) fn observe(&mut self, ix: HostIx, effects: &[Effect]) {
-        let acts = effects.iter().any(|effect| {
-            matches!(
-                effect,
-                Effect::Runtime { .. }
-                    | Effect::Notice(Notice::Task { state: TaskState::Shutdown, .. })
-            )
-        });
-        let views = if acts { self.own_views(ix) } else { BTreeMap::new() };
+        let affected = effects.iter().filter_map(|effect| self.affected_service(ix, effect));
+        let views = self.own_views(ix, &affected.collect());
         for effect in effects {
             match effect {
                 Effect::Send { message: Message::Records { records, confirm }, .. } => {
@@ -67,11 +61,7 @@ impl World {
                 }
                 Effect::Send { .. } => {}
                 Effect::Publish(fact) => {
-                    self.trace.record(
-                        self.now,
-                        false,
-                        format_args!("{ix}p{:?}{}", fact.key, fact.seq),
-                    );
+                    self.trace.hash(self.now, ("publish", ix, fact.key, fact.seq));
                     self.observe_fact(ix, fact);
                 }
                 Effect::Runtime { id, action } => {
@@ -279,8 +269,26 @@ impl World {
         }
     }
 
-    fn own_views(&self, ix: HostIx) -> BTreeMap<ServiceId, OwnView> {
-        let Some(process) = self.hosts[ix.i()].process.as_ref() else { return BTreeMap::new() };
+    /// The service of the task that an effect starts, stops or releases.
+    fn affected_service(&self, ix: HostIx, effect: &Effect) -> Option<ServiceId> {
+        let task = match effect {
+            Effect::Runtime { action: RuntimeAction::Start(start), .. } => {
+                return Some(start.service);
+            }
+            Effect::Runtime {
+                action: RuntimeAction::Stop { task, .. } | RuntimeAction::Remove { task, .. },
+                ..
+            }
+            | Effect::Notice(Notice::Task { task, state: TaskState::Shutdown, .. }) => task,
+            _ => return None,
+        };
+        let mut containers = self.hosts[ix.i()].engine.containers();
+        containers.find(|container| container.task == *task).map(|container| container.service)
+    }
+
+    fn own_views(&self, ix: HostIx, ids: &BTreeSet<ServiceId>) -> BTreeMap<ServiceId, OwnView> {
+        let process = self.hosts[ix.i()].process.as_ref().filter(|_| !ids.is_empty());
+        let Some(process) = process else { return BTreeMap::new() };
         let services = process.core.services();
         let members = process.core.members();
         let me = members.iter().find(|member| member.is_me);
@@ -291,6 +299,7 @@ impl World {
         let own = me.and_then(|me| hosts.iter().find(|host| host.id == me.id));
         services
             .into_iter()
+            .filter(|view| ids.contains(&view.id))
             .filter_map(|view| {
                 let spec = ServiceSpec::parse(&view.spec).ok()?;
                 let broken = |host: &Host| spec.constraints.iter().find(|c| !c.holds(host));

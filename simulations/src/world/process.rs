@@ -214,15 +214,9 @@ impl World {
         let Some(process) = self.hosts[ix.i()].process.as_mut() else { return };
         for input in &inputs {
             match input {
-                Input::Tick => self.trace.record(self.now, false, format_args!("{ix}t")),
-                Input::Message { from, .. } => {
-                    self.trace.record(self.now, false, format_args!("{ix}<{:x}", from.0))
-                }
-                Input::Fact(fact) => self.trace.record(
-                    self.now,
-                    false,
-                    format_args!("{ix}f{:x}.{}", fact.owner.0, fact.seq),
-                ),
+                Input::Tick => self.trace.hash(self.now, ("tick", ix)),
+                Input::Message { from, .. } => self.trace.hash(self.now, ("receive", ix, from)),
+                Input::Fact(fact) => self.trace.hash(self.now, ("fact", ix, fact.owner, fact.seq)),
                 other => {
                     self.trace.record(self.now, true, format_args!("{ix} <- {}", ShortInput(other)))
                 }
