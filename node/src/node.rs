@@ -391,13 +391,13 @@ impl Node {
         let mut waiting =
             jobs_with_pending_completions(&mut self.env, &self.tasks, &self.store, now);
         waiting.extend(self.store.services_awaiting_second_disk(&self.env));
-        let mut allocator = self.networking.address_allocator(&self.env, &self.peers);
+        let allocator = || self.networking.address_allocator(&self.env, &self.peers);
         let (view, me) = (&self.env.view, self.env.me);
         // A node label may have been removed since the task was queued.
         let may_start =
             |service: &&Service| !waiting.contains(&service.id) && !is_forbidden(view, service, me);
         let service = |id| view.services().get(id).filter(may_start);
-        self.tasks.start_queued(now, self.env.view.assets(), &mut allocator, service);
+        self.tasks.start_queued(now, self.env.view.assets(), allocator, service);
         self.peers.publish_changes(&mut self.env, &mut self.tasks);
         self.tasks.flush(&mut self.env);
     }

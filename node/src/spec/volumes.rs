@@ -46,6 +46,9 @@ impl VolumeReplication {
     /// Expands the mount source `name` into the volume name for a slot.
     pub(crate) fn expand(&self, name: &str, slot: u32) -> Result<String, SpecError> {
         // Names are expanded at every lease renewal, and most need no template engine.
+        if !name.contains('{') {
+            return Ok(name.to_owned());
+        }
         let simple = name.replace("{{.Task.Slot}}", &slot.to_string());
         if !simple.contains("{{") {
             return Ok(simple);

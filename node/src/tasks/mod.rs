@@ -333,7 +333,7 @@ impl Tasks {
         &mut self,
         now: Now,
         assets: &Assets,
-        allocator: &mut AddressAllocator,
+        allocator: impl FnOnce() -> AddressAllocator,
         service: impl Fn(ServiceId) -> Option<&'s Service>,
     ) {
         if self.is_cache_valid() && !self.queued {
@@ -360,6 +360,10 @@ impl Tasks {
             .filter(|(_, run)| run.stage == Stage::Queued)
             .map(|(slot_id, run)| (slot_id, run.id()))
             .collect();
+        if queued.is_empty() {
+            return;
+        }
+        let allocator = &mut allocator();
         let mut known: BTreeMap<ServiceId, Option<&Service>> = BTreeMap::new();
         let mut budget = budget;
         for (slot_id, task) in queued {
