@@ -3,7 +3,7 @@
 use std::io::{self, IsTerminal, Write};
 use std::time::Duration;
 
-use daemon::api::v1::ConflictCopy;
+use daemon::api::v1::{ConflictCopy, Volume};
 use http_body_util::Empty;
 use hyper::Method;
 use membership::time::Millis;
@@ -22,6 +22,8 @@ const DELETE_TIMEOUT: Duration = Duration::from_secs(45);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// A shorter argument is more likely a mistyped name than an id prefix.
 const MIN_ID_PREFIX: usize = 6;
+/// The conflict copies of a group are recorded one after the other, within this many seconds.
+const GROUP_SECONDS: u64 = 5;
 
 fn row(copy: &ConflictCopy) -> Vec<String> {
     let remaining = copy.expires.as_deref().and_then(age::seconds_since).map(|since| -since);
@@ -67,15 +69,44 @@ fn find<'a>(copies: &'a [ConflictCopy], name_or_id: &str) -> Result<&'a Conflict
     }
 }
 
+/// The conflict copies that were made together with `copy`, of other volumes of its services.
+fn siblings<'a>(
+    copy: &ConflictCopy,
+    copies: &'a [ConflictCopy],
+    volumes: &[Volume],
+) -> Vec<&'a ConflictCopy> {
+    let services = |copy: &ConflictCopy| {
+        volumes.iter().find(|it| it.name == copy.volume).map_or(&[][..], |it| &it.services)
+    };
+    let is_sibling = |other: &&ConflictCopy| {
+        let ages = age::seconds_since(&copy.created).zip(age::seconds_since(&other.created));
+        other.host == copy.host
+            && other.volume != copy.volume
+            && !other.removing
+            && ages.is_some_and(|(a, b)| a.abs_diff(b) <= GROUP_SECONDS)
+            && services(other).iter().any(|service| services(copy).contains(service))
+    };
+    copies.iter().filter(is_sibling).collect()
+}
+
 pub(super) async fn promote(client: &Client, name_or_id: &str) -> Outcome {
     let copies: Vec<ConflictCopy> = client.get_as(PATH).await?;
     let copy = find(&copies, name_or_id)?;
+    let volumes: Vec<Volume> = client.get_as("/shoal/v1/volumes").await?;
     let path = format!("{PATH}/{}/promote", url_encode(&copy.id));
     client.transfer(Method::POST, &path, Empty::new()).await.map_err(restore_failure)?;
     print_line(format!(
         "promoted {}: it is now the data of {} on {}",
         copy.name, copy.volume, copy.host
-    ))
+    ))?;
+    for sibling in siblings(copy, &copies, &volumes) {
+        note(format!(
+            "volume {} of the same service has a conflict copy from the same moment. For consistent data, run `shoal volume promote {}` before scaling up",
+            sibling.volume,
+            short_id(&sibling.id)
+        ));
+    }
+    Ok(())
 }
 
 pub(super) async fn remove(client: &Client, names: &[String]) -> Outcome {
@@ -194,6 +225,26 @@ mod tests {
         assert_eq!((id("web.kept-1"), id("111111")), (Ok("2"), Ok("111111bb")));
         assert!(id("db.kept-1").unwrap_err().contains("ambiguous"));
         assert!(id("db").unwrap_err().contains("not a conflict copy"), "db is also a hex number");
+    }
+
+    #[test]
+    fn siblings_share_the_host_the_service_and_the_time() {
+        let volumes = [("db", "pg"), ("wal", "pg"), ("www", "web")].map(|(name, service)| Volume {
+            name: name.to_owned(),
+            services: vec![service.to_owned()],
+            ..Volume::default()
+        });
+        let time = "2020-01-01T00:00:00Z";
+        let copies = [
+            copy("1", "db", time),
+            copy("2", "wal", "2020-01-01T00:00:01Z"),
+            copy("3", "wal", "2020-01-01T00:01:00Z"),
+            copy("4", "www", time),
+            ConflictCopy { host: "h2".to_owned(), ..copy("5", "wal", time) },
+            ConflictCopy { removing: true, ..copy("6", "wal", time) },
+        ];
+        let found = siblings(&copies[0], &copies, &volumes);
+        assert_eq!(Vec::from_iter(found.iter().map(|it| it.id.as_str())), ["2"]);
     }
 
     #[test]
