@@ -65,6 +65,10 @@ pub enum Feature {
     Autolock,
     /// Restricted hosts. Older members refuse their certificates, and would place a pool's services on any host.
     Pools,
+    /// The label `shoal.after`. Older members start a task without waiting.
+    StartOrder,
+    /// Scheduled jobs. Older members run such a job once, when it is created or changed.
+    Schedules,
 }
 
 impl Feature {
@@ -90,6 +94,7 @@ impl Feature {
             | Self::WideIngress => 11,
             Self::AccessControl => 12,
             Self::Users | Self::Autolock | Self::Pools => 13,
+            Self::StartOrder | Self::Schedules => 14,
         }
     }
 }

@@ -295,6 +295,7 @@ impl Node {
             .chain(self.store.next_wake())
             .chain(self.env.agenda.next_wake())
             .chain(self.env.view.next_fact_expiry())
+            .chain(self.slots.next_wake())
             .chain(self.commands.next_wake())
             .chain(self.networking.next_wake())
             .chain(self.issuing.next_wake())
@@ -338,6 +339,7 @@ impl Node {
         self.mark_changed_services();
         self.reconciler().track_minority(now.at);
         self.reconciler().advance_early_failover(now);
+        self.reconciler().advance_schedules(now);
         self.networking.advance(&mut self.env, &mut self.tasks, &mut self.peers, now);
         let pass_due = self.timers.last_pass + self.env.settings.pass_interval;
         let has_dirty = self.env.agenda.needs_pass() || !self.tasks.changed().is_empty();

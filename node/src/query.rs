@@ -14,7 +14,6 @@ use std::sync::Arc;
 
 use membership::id::{CellId, ClusterId, NodeId, ServiceId, TaskId};
 use membership::member::Health;
-use membership::member::MemberState;
 use membership::record::{Digest, Kind};
 use membership::time::Wall;
 use serde_json::Value;
@@ -23,18 +22,14 @@ use crate::desired::assets::asset_of;
 use crate::desired::conflict_copies::{self, ConflictCopyRecord};
 use crate::desired::job::Job;
 use crate::desired::services::{Service, without_secrets};
-use crate::io::answers::{
-    Availability, ConflictInfo, DesiredState, JobInfo, MemberInfo, ServiceInfo, TaskInfo,
-};
+use crate::io::answers::{ConflictInfo, DesiredState, JobInfo, MemberInfo, ServiceInfo, TaskInfo};
 use crate::node::Node;
 use crate::slot::{Claim, Phase, Slot, SlotId, TaskState, TaskStatus};
 use crate::slots::takeover::pending_reasons;
 use crate::spec::Mode;
 use crate::spec::json::LazySpec;
-use crate::view::affinity::suits;
 use crate::view::members::{MemberEntry, node_version};
 use crate::view::occupancy::is_desired;
-use crate::view::to_placement::request;
 
 /// See [`Node::revision`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -105,10 +100,12 @@ impl Node {
             running,
             desired,
             completed,
-            job: service
-                .job
-                .as_ref()
-                .map(|job| JobInfo { iteration: job.iteration, executed: job.executed }),
+            job: service.job.as_ref().map(|job| JobInfo {
+                iteration: job.iteration,
+                executed: job.executed,
+                is_idle: job.is_idle,
+                next: job.schedule.as_ref().and_then(|it| it.next),
+            }),
             gaps: service.active().map(|spec| spec.gaps.clone()).unwrap_or_default(),
             shadowed_by: service.shadowed_by,
             published: service.spec.as_ref().map_or(Vec::new(), |s| s.ingress_ports.clone()),
@@ -320,22 +317,10 @@ impl Node {
     /// that it sees for the whole job, and would report completion early.
     fn add_pending_global_job_tasks(&self, service: Option<&Service>, tasks: &mut Vec<TaskInfo>) {
         let Some(service) = service else { return };
-        let spec = service.active().filter(|spec| spec.mode == Mode::GlobalJob);
-        let Some((spec, job)) = spec.zip(service.job.as_ref()) else { return };
-        let (view, request) = (&self.env.view, request(service.id, spec));
-        for (node, member) in view.members().iter() {
+        for node in self.env.view.unclaimed_job_nodes(service) {
             let slot_id = SlotId { service: service.id, slot: Slot::Node(node) };
-            let is_pending = member.state == MemberState::Alive
-                && member.admission.as_ref().is_some_and(|it| it.since_ms <= job.executed.0)
-                && member.settings.availability == Availability::Active
-                && job.is_due(slot_id.slot)
-                && view.claims().on(slot_id).is_empty()
-                && suits(view.cluster(), &request, node);
-            if is_pending {
-                let (status, desired) =
-                    (placeholder_task(service, slot_id), DesiredState::Complete);
-                tasks.push(self.task_view(service.id, Some(service), Some(node), status, desired));
-            }
+            let (status, desired) = (placeholder_task(service, slot_id), DesiredState::Complete);
+            tasks.push(self.task_view(service.id, Some(service), Some(node), status, desired));
         }
     }
 

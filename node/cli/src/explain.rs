@@ -54,7 +54,7 @@ fn outcome(slot: &SlotSummary) -> &str {
 }
 
 fn print_service(explanation: ServiceExplanation) -> Outcome {
-    let ServiceExplanation { service, count, total_slots, slots, .. } = explanation;
+    let ServiceExplanation { service, count, schedule, total_slots, slots, .. } = explanation;
     let row = |slot: &SlotSummary| {
         let holder = slot.holder.as_ref();
         vec![
@@ -73,6 +73,9 @@ fn print_service(explanation: ServiceExplanation) -> Outcome {
     if let Some(count) = count {
         let since = count.since.map(|since| format!(" (since {})", age::ago(&since)));
         print_line(format!("\n{name}: {}{}", count.text, since.unwrap_or_default()))?;
+    }
+    if let Some(schedule) = schedule {
+        print_line(format!("\n{name}: {schedule}"))?;
     }
     if total_slots > shown {
         print_line(format!(

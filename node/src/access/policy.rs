@@ -14,10 +14,9 @@ use super::namespace::{Namespace, Namespaces};
 use super::routing;
 use crate::spec::files::{AssetKind, SecretDriver};
 use crate::spec::reader::is_empty;
-use crate::spec::schema::{ContainerSpec, Driver, Mount, StringMap, SubmittedSpec};
+use crate::spec::schema::{ContainerSpec, Driver, Mount, STACK_LABEL, StringMap, SubmittedSpec};
 use crate::spec::volumes::COPIES;
 
-const STACK_LABEL: &str = "com.docker.stack.namespace";
 /// How many violations an error message lists.
 const MAX_LISTED: usize = 5;
 

@@ -19,6 +19,7 @@ mod rerun;
 pub(crate) mod restore;
 mod services;
 mod shutdown;
+mod start_conditions;
 mod users;
 mod volumes;
 

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use membership::id::ServiceId;
 use membership::record::{Key, Kind, Record};
-use membership::time::Now;
+use membership::time::{Now, Wall};
 use rand::RngExt;
 use serde_json::Value;
 
@@ -14,8 +14,11 @@ use crate::commands::groups::accept_volumes;
 use crate::commands::namespaces::{ObjectKind, enforce_policy};
 use crate::commands::networks::allocate_endpoint;
 use crate::commands::pools::accept_pool;
+use crate::commands::start_conditions::{
+    check_start_conditions, first_execution, first_run_notice, is_forced, next_execution,
+};
 use crate::desired::rollout::{NoopUpdate, Rollout};
-use crate::desired::services::{BODY_VERSION, JobBody, ScaleBody, Service, ServiceBody};
+use crate::desired::services::{BODY_VERSION, ScaleBody, Service, ServiceBody};
 use crate::io::command::{CommandError, CommandErrorKind, Outcome, Reply, done, refused};
 use crate::io::{Effect, Notice};
 use crate::network::routed::route_warnings;
@@ -44,6 +47,7 @@ impl Drafter<'_> {
             );
             return Err(refused(CommandErrorKind::Conflict, text));
         }
+        check_start_conditions(&self.env.view, &parsed, now.wall)?;
         let id = ServiceId(self.env.rng.random());
         let chosen = allocate_endpoint(self.env, id, &mut parsed, &EndpointAllocation::default())?;
         let mut warnings = route_warnings(&self.env.view, id, &parsed);
@@ -57,6 +61,8 @@ impl Drafter<'_> {
         );
         warnings.extend(accept_count(&self.env.view, &mut parsed, None, &spec)?);
         let created = self.store.stamp(self.env, self.peers, now);
+        let job_time = self.job_time(&parsed, now, Wall(created.ms));
+        warnings.extend(first_run_notice(&parsed, job_time));
         let body = ServiceBody {
             v: BODY_VERSION,
             created_ms: created.ms,
@@ -66,7 +72,7 @@ impl Drafter<'_> {
             registry_auth: auth,
             previous_registry_auth: None,
             chosen,
-            job: parsed.mode.is_job().then_some(JobBody { iteration: 0, executed_ms: created.ms }),
+            job: first_execution(&parsed, job_time),
             partition: volumes.partition,
         };
         let mut records = Vec::new();
@@ -103,6 +109,7 @@ impl Drafter<'_> {
         if old.is_some_and(|old| old.mode != parsed.mode) {
             return Err(refused(CommandErrorKind::Invalid, "service mode change is not allowed"));
         }
+        check_start_conditions(&self.env.view, &parsed, now.wall)?;
         let chosen = allocate_endpoint(self.env, service.id, &mut parsed, &service.body.chosen)?;
         let mut warnings = route_warnings(&self.env.view, service.id, &parsed);
         warnings.extend(
@@ -148,7 +155,16 @@ impl Drafter<'_> {
                 registry_auth: auth,
                 previous_registry_auth: previous_auth,
                 chosen,
-                job: if changed { next_execution(service, &parsed, now) } else { current.job },
+                job: if changed {
+                    next_execution(
+                        service,
+                        &parsed,
+                        is_forced(service, &parsed),
+                        self.job_time(&parsed, now, now.wall),
+                    )
+                } else {
+                    current.job
+                },
                 partition: volumes.partition,
             };
             records.extend(self.draft(Kind::Service, service.id.0, json_body(&body)?, now)?);
@@ -171,6 +187,11 @@ impl Drafter<'_> {
             records.extend(self.draft_noop_update(service, now)?);
         }
         Ok((records, Reply::Done { warnings }))
+    }
+
+    /// A schedule must begin by the clock that its ticks follow.
+    fn job_time(&self, spec: &ServiceSpec, now: Now, default: Wall) -> Wall {
+        if spec.schedule.is_some() { self.peers.schedule_time(self.env, now) } else { default }
     }
 
     /// Drafts a new rollout. Without one, deletes the last finished rollout, whose status does not apply to the new
@@ -230,7 +251,7 @@ impl Drafter<'_> {
             registry_auth: service.body.previous_registry_auth.clone(),
             previous_registry_auth: service.body.registry_auth.clone(),
             chosen,
-            job: next_execution(service, &parsed, now),
+            job: next_execution(service, &parsed, false, self.job_time(&parsed, now, now.wall)),
             partition: service.body.partition.clone(),
         };
         let mut records = Vec::new();
@@ -298,11 +319,4 @@ fn parse_spec(view: &View, spec: &Value) -> Result<ServiceSpec, CommandError> {
     parsed.check_single_writer()?;
     enforce_policy(view, ObjectKind::Service, spec)?;
     Ok(parsed)
-}
-
-/// Returns a job's next iteration. As in Swarm, every spec change reruns the job.
-fn next_execution(service: &Service, parsed: &ServiceSpec, now: Now) -> Option<JobBody> {
-    let before = service.body.job.unwrap_or_default();
-    let next = JobBody { iteration: before.iteration + 1, executed_ms: now.wall.0 };
-    parsed.mode.is_job().then_some(next)
 }

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use membership::time::Wall;
 
 use crate::desired::completions::FinishedSlots;
+use crate::desired::schedule::ScheduleState;
 use crate::desired::services::JobBody;
 use crate::slot::{Slot, TemplateId};
 use crate::spec::{Mode, ServiceSpec};
@@ -41,18 +42,29 @@ pub(crate) struct Job {
     pub ended: FinishedSlots,
     /// The numbered slots that should run now.
     pub due: Arc<BTreeSet<u32>>,
+    /// This iteration runs nothing, because the job is waiting for a tick.
+    pub is_idle: bool,
+    pub schedule: Option<ScheduleState>,
 }
 
 impl Job {
-    pub(crate) fn new(spec: &ServiceSpec, body: JobBody, ended: FinishedSlots) -> Self {
+    pub(crate) fn new(
+        spec: &ServiceSpec,
+        body: JobBody,
+        ended: FinishedSlots,
+        schedule: Option<ScheduleState>,
+    ) -> Self {
         let limit = usize::try_from(spec.max_concurrent).unwrap_or(usize::MAX);
-        let numbered = if spec.mode == Mode::ReplicatedJob { spec.replicas } else { 0 };
+        let numbered =
+            if spec.mode == Mode::ReplicatedJob && !body.is_idle { spec.replicas } else { 0 };
         let open = (0..numbered).filter(|index| !ended.contains(Slot::Index(*index)));
         Self {
             due: Arc::new(open.take(limit).collect()),
             iteration: body.iteration,
             executed: Wall(body.executed_ms),
             ended,
+            is_idle: body.is_idle,
+            schedule,
         }
     }
 
@@ -60,7 +72,7 @@ impl Job {
     pub(crate) fn is_due(&self, slot: Slot) -> bool {
         match slot {
             Slot::Index(index) => self.due.contains(&index),
-            Slot::Node(_) => !self.ended.contains(slot),
+            Slot::Node(_) => !self.is_idle && !self.ended.contains(slot),
         }
     }
 

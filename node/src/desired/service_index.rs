@@ -15,6 +15,7 @@ pub(crate) struct ServiceIndex {
     /// Published ports, in ingress and in host mode.
     ports: BTreeSet<(Protocol, u16, ServiceId)>,
     pub autoscaled: BTreeSet<ServiceId>,
+    pub scheduled: BTreeSet<ServiceId>,
     /// The services that mount named local volumes. Only these can be part of a replication group.
     pub volume_users: BTreeSet<ServiceId>,
 }
@@ -27,6 +28,7 @@ impl ServiceIndex {
         include(&mut self.volume_users, id, present && service.declared.is_some());
         let Ok(spec) = &service.spec else { return };
         include(&mut self.autoscaled, id, present && spec.scale.is_some());
+        include(&mut self.scheduled, id, present && service.schedule().is_some());
         for port in spec.ingress_ports.iter().chain(&spec.host_ports) {
             include(&mut self.ports, (port.protocol, port.published, id), present);
         }

@@ -44,6 +44,12 @@ pub(crate) struct JobBody {
     pub iteration: u64,
     /// When the iteration was requested, by the clock of the node that received the command.
     pub executed_ms: u64,
+    /// For a scheduled job: when its schedule was set. Earlier ticks do not count.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub scheduled_since_ms: Option<u64>,
+    /// This iteration runs nothing, because the job is waiting for a tick.
+    #[serde(rename = "idle", default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_idle: bool,
 }
 
 /// Removes the registry credentials from a stored body, so that it can be shown.

@@ -19,6 +19,7 @@ use crate::desired::completions::FinishedSlots;
 use crate::desired::groups::{self, GroupMembership, ReplicationGroup};
 use crate::desired::job::Job;
 use crate::desired::rollout::{NoopUpdate, Rollout};
+use crate::desired::schedule::{ScheduleState, TickRecord};
 use crate::desired::service_index::ServiceIndex;
 pub(crate) use crate::desired::service_records::{
     BODY_VERSION, JobBody, ScaleBody, ServiceBody, without_secrets,
@@ -134,6 +135,10 @@ impl Service {
     /// Returns the slots recorded as permanently finished.
     pub(crate) fn ended(&self) -> &FinishedSlots {
         self.job.as_ref().map_or(&self.finished, |job| &job.ended)
+    }
+
+    pub(crate) fn schedule(&self) -> Option<&ScheduleState> {
+        self.job.as_ref()?.schedule.as_ref()
     }
 
     /// Whether the service's tasks can finish permanently, so that their completion must be recorded.
@@ -255,9 +260,14 @@ impl Service {
         let Ok(spec) = &mut self.spec else { return self };
         if spec.mode.is_job() {
             let body = self.body.job.unwrap_or_default();
-            spec.template = spec.template.of_iteration(body.iteration);
+            let ticks = registers.get(&TickRecord::key(self.id));
+            let state = spec.schedule.as_ref().and_then(|it| ScheduleState::new(it, body, ticks));
+            let unscheduled = (spec.template, JobBody { is_idle: false, ..body });
+            let (template, body) =
+                state.as_ref().map_or(unscheduled, |it| (it.template(), it.execution));
+            spec.template = template.of_iteration(body.iteration);
             let ended = FinishedSlots::of(registers, self.id, spec.template);
-            self.job = Some(Arc::new(Job::new(spec, body, ended)));
+            self.job = Some(Arc::new(Job::new(spec, body, ended, state)));
         } else if spec.restart.can_finish() {
             self.finished = Arc::new(FinishedSlots::of(registers, self.id, spec.template));
         }
@@ -384,6 +394,11 @@ impl Services {
         }
     }
 
+    /// The name of the namespace that a service of this name belongs to.
+    pub(crate) fn namespace_of(&self, name: &str) -> Option<&str> {
+        self.namespaces.owner(name).map(|namespace| namespace.name.as_str())
+    }
+
     pub(crate) fn index(&self) -> &ServiceIndex {
         &self.index
     }
@@ -458,6 +473,8 @@ fn read_service(
         // A coordinator that had not seen this spec yet may have written a rollout for the previous one. Clients would
         // display it and wait for it forever.
         .filter(|rollout| template == Some(rollout.template));
+    // A job's ticks do not change its version, or they would make concurrent updates fail.
+    let scale = scale.filter(|_| service.body.job.is_none());
     let stamp = record
         .stamp
         .max(scale.map(|r| r.stamp).unwrap_or_default())

@@ -40,12 +40,16 @@ pub struct ServiceInfo {
 }
 
 /// The current iteration of a job.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct JobInfo {
     /// Starts at 0 and increases with each run.
     pub iteration: u64,
     /// When this iteration was requested.
     pub executed: Wall,
+    /// This iteration runs nothing, because the job is waiting for a tick.
+    pub is_idle: bool,
+    /// The next tick of a scheduled job.
+    pub next: Option<Wall>,
 }
 
 /// The status of a rolling update, in Docker's terms.

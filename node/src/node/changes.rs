@@ -231,10 +231,15 @@ impl Node {
         let before = self.env.view.services().snapshot(id);
         self.env.view.services_changed(&[id]);
         let after = self.env.view.services().get(id);
+        if after.and_then(Service::schedule).is_some() {
+            self.slots.note_schedule_change();
+        }
         let change = match (&before, after) {
             (None, Some(_)) => ServiceChange::Created,
             (Some(_), None) => ServiceChange::Removed,
             (None, None) => return,
+            // A tick of a schedule is no change to the service.
+            (Some(_), Some(new)) if kind == Kind::Scale && new.job.is_some() => return,
             (Some(old), Some(new)) => {
                 let count = |s: &Service| s.active().map_or(0, |s| u64::from(s.replicas));
                 let state = |s: &Service| {

@@ -55,22 +55,26 @@ impl Clocks {
         (self.own - before).abs() >= JUMP_MS
     }
 
-    /// The median offset of this clock and those of the `live` members, if this clock is too far ahead of it. If no
-    /// live member has reported its time, the last known offsets of all members are used.
-    fn median(&self, now: Now, live: impl Iterator<Item = NodeId>) -> Option<i128> {
-        if self.others.is_empty() {
-            return None;
-        }
+    /// The median offset of this clock and those of the `live` members. If no live member has reported its time, the last
+    /// known offsets of all members are used.
+    fn median_offset(&self, now: Now, live: impl Iterator<Item = NodeId>) -> i128 {
         let own = offset(now.wall, now);
+        if self.others.is_empty() {
+            return own;
+        }
         let mut all: Vec<i128> = live.filter_map(|id| self.others.get(&id)).copied().collect();
         if all.is_empty() {
             all.extend(self.others.values());
         }
         all.push(own);
         let index = (all.len() - 1) / 2;
-        let (_, median, _) = all.select_nth_unstable(index);
-        let median = *median;
-        (own - median >= MAX_SKEW_MS).then_some(median)
+        *all.select_nth_unstable(index).1
+    }
+
+    /// The median offset, if this clock is too far ahead of it.
+    fn median(&self, now: Now, live: impl Iterator<Item = NodeId>) -> Option<i128> {
+        let median = self.median_offset(now, live);
+        (offset(now.wall, now) - median >= MAX_SKEW_MS).then_some(median)
     }
 
     /// The effective wall time.
@@ -90,6 +94,14 @@ impl Peers {
     /// The wall time used to generate and validate stamps.
     pub(crate) fn wall(&self, env: &Env, now: Now) -> Wall {
         self.clocks.wall(now, env.view.members().other_live(env.me))
+    }
+
+    /// The time that schedules follow. Unlike [`Self::wall`], it also replaces a clock that is too far behind.
+    pub(crate) fn schedule_time(&self, env: &Env, now: Now) -> Wall {
+        let median = self.clocks.median_offset(now, env.view.members().other_live(env.me));
+        let is_wrong = (offset(now.wall, now) - median).abs() >= MAX_SKEW_MS;
+        let time = u64::try_from(i128::from(now.at.0) + median).ok();
+        time.filter(|_| is_wrong).map_or(now.wall, Wall)
     }
 
     /// Detects a jump of this host's clock and sends the new time to the connected peers.

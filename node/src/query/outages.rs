@@ -7,8 +7,9 @@ use crate::desired::services::Service;
 use crate::io::answers::{DesiredState, TaskInfo};
 use crate::node::Node;
 use crate::slot::{Phase, Slot, SlotId, TaskState};
+use crate::slots::start_order::unmet_dependency;
 use crate::spec::ServiceSpec;
-use crate::tasks::own_slot::{NO_CAPACITY, NO_HOST};
+use crate::tasks::own_slot::BLOCKED_UPDATE;
 use crate::view::occupancy::is_desired;
 
 /// Grace period before reporting replicas that are starting without an error while others run.
@@ -59,7 +60,7 @@ impl Node {
             let Some(spec) = service.active() else { continue };
             let name = service.name();
             let found = match &service.job {
-                Some(_) => self.job_outage(service),
+                Some(_) => self.job_outage(service).or_else(|| self.delayed_job(service)),
                 None => self.replica_outage(service, spec, now),
             };
             let update = paused_update(service).or_else(|| self.blocked_update(service));
@@ -144,13 +145,13 @@ impl Node {
         claimed.filter(|slot| is_desired(spec, *slot)).filter(is_abandoned).count() as u64
     }
 
-    /// An update for which no host is suitable. The old tasks keep running, but a failed one cannot be replaced.
+    /// An update that cannot proceed. The old tasks keep running, but a failed one cannot be replaced.
     fn blocked_update(&self, service: &Service) -> Option<(OutageKind, String)> {
         let claims =
             self.env.view.claims().slots(service.id).flat_map(|(_, holders)| holders.iter());
         let live = claims.filter(|(node, _)| self.env.view.members().holds_claims(*node));
         let mut errors = live.filter_map(|(_, claim)| claim.task.error.as_deref());
-        let reason = errors.find(|error| [NO_HOST, NO_CAPACITY].contains(error))?;
+        let reason = errors.find(|error| BLOCKED_UPDATE.contains(error))?;
         Some((OutageKind::UpdatePaused, with_remedy(reason, service)))
     }
 
@@ -162,6 +163,17 @@ impl Node {
         let latest = failed.max_by_key(|task| (task.status.error.is_some(), task.status.since));
         let cause = latest.map(|task| self.cause(task)).unwrap_or_default();
         Some((OutageKind::ServiceDegraded, format!("{count} of the job's tasks failed{cause}")))
+    }
+
+    /// A job that waits for another service, or whose execution has lasted beyond the next tick.
+    fn delayed_job(&self, service: &Service) -> Option<(OutageKind, String)> {
+        if !self.env.view.is_executing(service) {
+            return None;
+        }
+        let waits =
+            unmet_dependency(&self.env.view, service).filter(|_| self.count(service).0 == 0);
+        let text = waits.or_else(|| service.schedule()?.describe_skip())?;
+        Some((OutageKind::ServiceDegraded, text))
     }
 
     fn cause(&self, task: &TaskInfo) -> String {

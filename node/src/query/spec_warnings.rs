@@ -4,12 +4,13 @@
 use std::collections::BTreeSet;
 
 use crate::commands::namespaces::violation_warnings;
-use crate::desired::services::Service;
+use crate::desired::services::{Service, Services};
+use crate::desired::start_order::Dependencies;
 use crate::desired::volumes;
 use crate::network::routed::route_errors;
 use crate::node::Node;
 use crate::spec::volumes::{COPIES, is_writable};
-use crate::spec::{labels, scale};
+use crate::spec::{labels, scale, schedule, start_order};
 
 impl Node {
     pub fn spec_warnings(&self) -> Vec<String> {
@@ -20,6 +21,7 @@ impl Node {
             let spec = &service.submitted;
             let found = labels::warnings(spec).into_iter().chain(scale::warning(spec));
             let found = found.chain(route_errors(&self.env.view, spec));
+            let found = found.chain(start_condition_warnings(self.env.view.services(), service));
             warnings.extend(found.map(|text| format!("service {}: {text}", service.name())));
         }
         warnings.extend(violation_warnings(&self.env.view));
@@ -51,4 +53,28 @@ impl Node {
         });
         (!names.is_empty()).then(|| format!("{} ({})", service.name(), names.join(", ")))
     }
+}
+
+/// Start orders and schedules that are ignored, because an older member stored them or concurrent edits made a cycle.
+fn start_condition_warnings(services: &Services, service: &Service) -> Vec<String> {
+    let Some(spec) = service.active() else { return Vec::new() };
+    let errors =
+        [start_order::parse(&spec.submitted).err(), schedule::parse(&spec.submitted).err()];
+    let mut warnings = Vec::from_iter(errors.iter().flatten().map(|it| format!("ignoring {it}")));
+    for name in &spec.after {
+        let cycle = Dependencies::of(services).ignored_cycle(service, name);
+        warnings.extend(cycle.map(|cycle| {
+            format!(
+                "does not wait for {name}, because of the dependency cycle {}",
+                cycle.join(" -> ")
+            )
+        }));
+    }
+    if spec.schedule.is_some() && service.schedule().is_none() {
+        warnings.push(format!(
+            "its schedule has no effect, because an older shoal stored it. Run `shoal service update --force {}`, which also runs the job once",
+            spec.name
+        ));
+    }
+    warnings
 }

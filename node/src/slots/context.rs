@@ -16,6 +16,7 @@ use crate::slots::capacity::{has_capacity, has_capacity_after_stops};
 use crate::slots::conflicts::other_claims;
 use crate::slots::misplaced::is_forbidden;
 use crate::slots::reconcile::{may_run_elsewhere, others_could_run};
+use crate::slots::start_order::unmet_dependency;
 use crate::slots::step::Step;
 use crate::slots::takeover::{has_dependencies, must_release, replacements_in_progress};
 use crate::spec::{Partition, ServiceSpec};
@@ -41,6 +42,8 @@ pub(super) enum Condition {
     Ineligible,
     /// A secret, config or network of the service is unavailable on this node.
     MissingDependencies,
+    /// A service that this one starts after is not available.
+    UnmetStartOrder,
     /// No address is left for the queued attempt.
     NoAddress,
     /// This node has reached its limit of concurrent start-first replacements.
@@ -156,6 +159,7 @@ impl Reconciler<'_> {
             Condition::MissingDependencies => {
                 !has_dependencies(&self.env.view, self.peers, service.id)
             }
+            Condition::UnmetStartOrder => unmet_dependency(&self.env.view, service).is_some(),
             Condition::NoAddress => self
                 .tasks
                 .run(slot_id)

@@ -76,7 +76,13 @@ pub(super) fn review(
         };
     }
     if !job.is_due(slot) {
-        let reason = if ended { "its slot has completed" } else { "no longer needed: scaled down" };
+        let reason = if ended {
+            "its slot has completed"
+        } else if job.is_idle {
+            "the job was changed, and waits for its schedule"
+        } else {
+            "no longer needed: scaled down"
+        };
         return vec![Step::Release(reason.into())];
     }
     let current = own.run.as_ref().map(|run| run.task_spec.template);

@@ -20,6 +20,8 @@ mod rebalance;
 pub(crate) mod reconcile;
 mod replace;
 mod rollout;
+mod schedules;
+pub(crate) mod start_order;
 mod step;
 pub(crate) mod takeover;
 #[cfg(test)]
@@ -60,6 +62,8 @@ pub(crate) struct Slots {
     handovers: BTreeMap<SlotId, (NodeId, Instant)>,
     /// When this node lost the majority, until it has confirmed one again.
     minority_since: Option<Instant>,
+    /// When the scheduled jobs are checked next. `None` if there are none.
+    schedules_due: Option<Instant>,
     /// Whether the latest pass left a slot open that needs a majority.
     pub(crate) awaits_majority: bool,
 }

@@ -78,6 +78,7 @@ impl Reconciler<'_> {
         for slot_id in self.tasks.slot_ids(id) {
             self.ensure_running(pass, slot_id);
         }
+        self.apply_start_order(pass);
         gate_companions(self.env, self.tasks, self.volumes, pass);
         if !service.is_companion() {
             self.volume_reconciler().reconcile_volumes(&service, spec, now);

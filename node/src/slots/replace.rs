@@ -7,14 +7,14 @@ use membership::time::Millis;
 use crate::network::addresses::AddressConflict;
 use crate::slots::context::Condition::{
     EngineUnavailable, Forbidden, InMinority, NoCapacity, NoCapacityAfterStops, OthersCouldRun,
-    Permitted, RollingBack,
+    Permitted, RollingBack, UnmetStartOrder,
 };
 use crate::slots::context::SlotContext;
 use crate::slots::misplaced::stop_then_release;
 use crate::slots::step::Step;
 use crate::spec::ServiceSpec;
 use crate::tasks::edit::SlotEdit;
-use crate::tasks::own_slot::{NO_CAPACITY, OwnSlot, Stage, TaskRun};
+use crate::tasks::own_slot::{NO_CAPACITY, NO_DEPENDENCY, OwnSlot, Stage, TaskRun};
 
 /// Interval for rechecking whether any host has capacity for an update.
 const CAPACITY_RECHECK: Millis = Millis(5_000);
@@ -41,6 +41,19 @@ pub(super) fn replace(
     // A queued task may wait forever for something that only its old template needs, such as a removed network. It
     // serves no traffic, so a paused rollout gains nothing by keeping it.
     let stuck = run.stage == Stage::Queued && run.status.error.is_some();
+    // The new task would only wait, so the old one keeps serving. A rollback must work while a dependency is broken.
+    let is_replaceable = outdated(run) && next.is_none() && !run.is_unstarted();
+    if is_replaceable
+        && cx.is(UnmetStartOrder)
+        && cx.is(Permitted)
+        && !cx.any(&[RollingBack, Forbidden])
+    {
+        steps.extend([Step::Remark(NO_DEPENDENCY, true), cx.recheck_soon()]);
+        return steps;
+    }
+    if run.remark.as_deref() == Some(NO_DEPENDENCY) {
+        steps.push(Step::Remark(NO_DEPENDENCY, false));
+    }
     if !outdated(run) || !stuck && !cx.is(Permitted) {
         steps.push(Step::Remark(NO_CAPACITY, false));
     } else if !cx.is(InMinority) && (run.is_unstarted() || !cx.is(Forbidden)) {

@@ -5,7 +5,7 @@
 use super::networks::PREFER_LABEL;
 use super::pool::POOL_LABEL;
 use super::volumes::COPIES;
-use super::{PARTITION_LABEL, SubmittedSpec, proxy_protocol, scale};
+use super::{PARTITION_LABEL, SubmittedSpec, proxy_protocol, scale, schedule, start_order};
 
 const PREFIX: &str = "shoal.";
 /// The largest edit distance at which a known label is suggested.
@@ -33,6 +33,7 @@ impl Owner {
 /// Every label that a spec can have.
 fn known() -> impl Iterator<Item = (&'static str, Owner)> {
     let service = [PARTITION_LABEL, POOL_LABEL, PREFER_LABEL, proxy_protocol::LABEL].into_iter();
+    let service = service.chain([start_order::LABEL, schedule::LABEL, schedule::ZONE_LABEL]);
     let service = service.chain(scale::LABELS).map(|name| (name, Owner::Service));
     let container = ["shoal.privileged", "shoal.devices"].map(|name| (name, Owner::Container));
     service.chain(container).chain([COPIES, "shoal.shared"].map(|name| (name, Owner::Volume)))

@@ -16,7 +16,9 @@ pub mod reader;
 pub mod registry_auth;
 pub mod routes;
 pub mod scale;
+pub mod schedule;
 pub mod schema;
+pub mod start_order;
 pub mod template;
 pub mod volumes;
 
@@ -151,6 +153,9 @@ pub struct ServiceSpec {
     pub max_concurrent: u32,
     /// The autoscaling settings, if autoscaling is enabled.
     pub scale: Option<AutoscaleSpec>,
+    /// The services that must be available before a task starts.
+    pub after: Vec<String>,
+    pub schedule: Option<Arc<schedule::Schedule>>,
     pub partition: Partition,
     pub reservation: Resources,
     pub generic: Amounts,
@@ -252,6 +257,9 @@ impl ServiceSpec {
             gaps: SlotGaps::default(),
             max_concurrent,
             scale: scale::parse(&spec, mode)?,
+            // Commands refuse invalid values. Older versions stored them, and such a service must keep running.
+            after: start_order::parse(&spec).unwrap_or_default(),
+            schedule: schedule::parse(&spec).unwrap_or_default().map(Arc::new),
             partition: partition::parse(&spec)?,
             reservation: task.reservation()?,
             generic: generic::reserved(&task.resources.reservations.generic_resources)?,
@@ -293,7 +301,7 @@ impl ServiceSpec {
 /// Whether the spec comes from `docker stack deploy`. A rejection would leave the stack half deployed, so such specs
 /// are accepted wherever Swarm accepts them, even if a single command would be rejected.
 pub fn is_from_stack(spec: &Value) -> bool {
-    spec["Labels"]["com.docker.stack.namespace"].is_string()
+    spec["Labels"][schema::STACK_LABEL].is_string()
 }
 
 /// Docker's rule: letters, digits, `-`, `_` and `.`, starting and ending with a letter or a digit, at

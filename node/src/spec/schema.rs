@@ -16,6 +16,9 @@ use super::networks::RawPort;
 use super::reader::{is_empty, read_lenient};
 use super::{RawRestart, RawUpdate, SpecError, invalid};
 
+/// The label with which `docker stack deploy` names the stack.
+pub(crate) const STACK_LABEL: &str = "com.docker.stack.namespace";
+
 pub type StringMap = BTreeMap<String, String>;
 
 /// Declares structs with Docker's field names, in which every field is optional.
@@ -82,7 +85,8 @@ objects! {
         pub(super) restart_policy: Checked<RawRestart>,
         #[serde(deserialize_with = "lenient")]
         pub(super) placement: Placement,
-        force_update: IgnoredAny,
+        #[serde(deserialize_with = "lenient")]
+        pub force_update: u64,
         /// The complete template.
         #[serde(skip)]
         pub json: JsonText,
@@ -251,6 +255,10 @@ impl SubmittedSpec {
 
     pub fn label(&self, name: &str) -> Option<&str> {
         self.labels.get(name).map(String::as_str)
+    }
+
+    pub(crate) fn stack(&self) -> Option<&str> {
+        self.label(STACK_LABEL)
     }
 
     pub fn container(&self) -> &ContainerSpec {

@@ -263,6 +263,7 @@ impl Tasks {
             remark: None,
             stop_grace: found.stop_grace.or(current.map(|spec| spec.stop_grace)),
             start_unanswered: false,
+            awaits_dependencies: false,
         };
         if let Some(own) = self.slots.get_mut(&slot_id) {
             own.run = Some(run);

@@ -12,13 +12,8 @@ use crate::tasks::Tasks;
 use crate::view::View;
 use crate::view::occupancy::is_desired;
 
-const STACK_LABEL: &str = "com.docker.stack.namespace";
 /// Minimum delay between attempts that are not counted.
 const RETRY: Millis = Millis(5_000);
-
-fn stack_of(service: &Service) -> Option<&str> {
-    service.submitted.label(STACK_LABEL)
-}
 
 impl Tasks {
     /// Refunds the restart attempts that were just spent while a database was waiting.
@@ -42,9 +37,9 @@ impl Tasks {
 }
 
 fn has_waiting_database(view: &View, service: &Service) -> bool {
-    let Some(stack) = stack_of(service) else { return false };
+    let Some(stack) = service.submitted.stack() else { return false };
     let others = view.services().volume_users().filter(|other| other.id != service.id);
-    others.filter(|other| stack_of(other) == Some(stack)).any(|other| {
+    others.filter(|other| other.submitted.stack() == Some(stack)).any(|other| {
         let Some(spec) = other.active() else { return false };
         let slots = other.writer_terms.keys().map(|index| Slot::Index(*index));
         let mut desired =

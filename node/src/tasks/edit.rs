@@ -22,6 +22,8 @@ pub(crate) enum SlotEdit {
     Failures(u32),
     WaitUntil(Instant),
     AwaitClaimsUntil(Instant),
+    /// Lets the current attempt start as far as the start order is concerned.
+    EndDependencyWait,
     ClearReplaces,
     Evacuates(bool),
     Provisional(bool),
@@ -55,6 +57,9 @@ impl Tasks {
             SlotEdit::Failures(failures) => own.failures = failures,
             SlotEdit::WaitUntil(at) => own.not_before = at,
             SlotEdit::AwaitClaimsUntil(at) => own.await_claims_until = Some(at),
+            SlotEdit::EndDependencyWait => {
+                own.run.iter_mut().for_each(|run| run.awaits_dependencies = false)
+            }
             SlotEdit::ClearReplaces => own.replaces = None,
             SlotEdit::Evacuates(evacuates) => own.evacuates = evacuates,
             SlotEdit::Provisional(is_provisional) => {

@@ -323,6 +323,7 @@ impl Tasks {
         if next {
             own.next = Some(run);
         } else {
+            run.awaits_dependencies = service.active().is_some_and(|spec| !spec.after.is_empty());
             own.run = Some(run);
         }
         self.changed.insert(slot_id.service);
@@ -357,7 +358,7 @@ impl Tasks {
                 own.await_claims_until.unwrap_or(now.at).max(own.not_before) <= now.at
             })
             .flat_map(|(slot_id, own)| own.runs().map(|run| (*slot_id, run)))
-            .filter(|(_, run)| run.stage == Stage::Queued)
+            .filter(|(_, run)| run.stage == Stage::Queued && !run.awaits_dependencies)
             .map(|(slot_id, run)| (slot_id, run.id()))
             .collect();
         if queued.is_empty() {

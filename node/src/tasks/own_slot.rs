@@ -18,6 +18,11 @@ pub(crate) const NO_CAPACITY: &str =
     "its update is pending: no host has capacity for the updated reservations";
 /// The remark on a task whose update is blocked by constraints.
 pub(crate) const NO_HOST: &str = "no node satisfies the constraints of its update and has capacity: it keeps running on its current node";
+/// The remark on a task whose update is blocked by the start order.
+pub(crate) const NO_DEPENDENCY: &str =
+    "its update is pending: a service that shoal.after names is not available";
+/// The remarks that mean that an update is blocked.
+pub(crate) const BLOCKED_UPDATE: [&str; 3] = [NO_CAPACITY, NO_HOST, NO_DEPENDENCY];
 
 /// The progress of an attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -58,6 +63,8 @@ pub(crate) struct TaskRun {
     pub stop_grace: Option<Millis>,
     /// A start got no response from the engine, which may still execute it.
     pub start_unanswered: bool,
+    /// It may not start yet, because of its service's start order.
+    pub awaits_dependencies: bool,
 }
 
 impl TaskRun {
@@ -89,6 +96,7 @@ impl TaskRun {
             remark: None,
             stop_grace: None,
             start_unanswered: false,
+            awaits_dependencies: false,
         }
     }
 
@@ -100,9 +108,9 @@ impl TaskRun {
         self.stage == Stage::Ready
     }
 
-    /// Whether its update waits for capacity, or for a host that satisfies the constraints.
+    /// Whether its update waits for capacity, for a host that satisfies the constraints, or for another service.
     pub(crate) fn has_blocked_update(&self) -> bool {
-        matches!(self.remark.as_deref(), Some(NO_CAPACITY | NO_HOST))
+        self.remark.as_deref().is_some_and(|remark| BLOCKED_UPDATE.contains(&remark))
     }
 
     /// Whether no container has been requested for it yet.

@@ -13,6 +13,7 @@ mod claims_tests;
 pub(crate) mod completions;
 pub(crate) mod facts;
 pub(crate) mod intake;
+mod jobs;
 pub(crate) mod losses;
 mod member_state;
 pub(crate) mod members;

@@ -64,7 +64,7 @@ pub(crate) struct Volumes {
     /// The tasks whose data was reported as ready, in a promotion that has not been interrupted since.
     ready: BTreeSet<TaskId>,
     /// By volume: the term that is on two disks, and the task that may start in it.
-    confirmed_terms: BTreeMap<String, (u64, TaskId)>,
+    confirmed_terms: BTreeMap<String, (u64, Option<TaskId>)>,
     /// The records of each slot's term, once a task has started in it.
     written_terms: BTreeMap<SlotId, Vec<WriterTerm>>,
     /// By volume: a term that began with a failover, and a message about the data it may have lost.
@@ -114,6 +114,13 @@ impl Volumes {
     /// Notes that an input of the assignments or leases may have changed.
     pub(crate) fn note_change(&mut self) {
         self.stale = true;
+    }
+
+    /// Requires another promotion before a task that has been waiting starts. Its volume may have changed meanwhile.
+    pub(crate) fn repeat_promotion(&mut self, task: TaskId) {
+        for (_, confirmed) in self.confirmed_terms.values_mut() {
+            self.stale |= confirmed.take_if(|it| *it == task).is_some();
+        }
     }
 
     pub(crate) fn set_clone(&mut self, is_clone: bool) {
@@ -288,7 +295,7 @@ impl VolumeReconciler<'_> {
             }
             let begun = |volume| {
                 task.is_some_and(|task| {
-                    self.volumes.confirmed_terms.get(volume) == Some(&(epoch, task))
+                    self.volumes.confirmed_terms.get(volume) == Some(&(epoch, Some(task)))
                 })
             };
             let taken_over =

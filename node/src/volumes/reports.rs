@@ -44,7 +44,7 @@ impl Volumes {
     ) -> Result<(), CommandError> {
         self.check_uninterrupted(tasks, task)?;
         for volume in volumes {
-            self.confirmed_terms.extend(task.map(|task| (volume.clone(), (epoch, task))));
+            self.confirmed_terms.extend(task.map(|task| (volume.clone(), (epoch, Some(task)))));
             let users: BTreeSet<_> =
                 own_slots_using(&env.view, tasks, volume).map(|slot_id| slot_id.service).collect();
             env.agenda.mark_dirty(users);

@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use membership::id::NodeId;
 
 use crate::desired::job::Job;
+use crate::desired::schedule::ScheduleState;
 use crate::slot::{Phase, Slot};
 use crate::spec::{Mode, ServiceSpec};
 use crate::view::View;
@@ -31,6 +32,10 @@ pub struct JobSnapshot {
     pub max_concurrent: u32,
     /// Whether the plan reruns the job, which stops its running tasks.
     pub is_rerun: bool,
+    /// Nothing is due, because the job is waiting for a tick.
+    pub is_idle: bool,
+    /// For a scheduled job: a description of its last and next run.
+    pub schedule: Option<String>,
 }
 
 pub(super) fn snapshot_job(
@@ -56,7 +61,7 @@ pub(super) fn snapshot_job(
     } else {
         job.due.iter().copied().map(Slot::Index).collect()
     };
-    due.retain(|slot| !done.contains(slot) && !failed.contains(slot));
+    due.retain(|slot| !job.is_idle && !done.contains(slot) && !failed.contains(slot));
     let end = |task: &crate::desired::completions::EndedTask| {
         (task.status.slot, (task.node, task.status.error.clone()))
     };
@@ -67,15 +72,18 @@ pub(super) fn snapshot_job(
         results: job.ended.tasks.iter().map(end).collect(),
         max_concurrent: spec.max_concurrent,
         is_rerun: false,
+        is_idle: job.is_idle,
+        schedule: job.schedule.as_ref().map(ScheduleState::describe),
     }
 }
 
 impl JobSnapshot {
     /// Starts the next iteration with `slots` slots.
     pub(super) fn rerun(&mut self, slots: u32) {
-        let due = (0..slots.min(self.max_concurrent)).map(Slot::Index).collect();
-        *self =
-            Self { due, max_concurrent: self.max_concurrent, is_rerun: true, ..Self::default() };
+        let (max_concurrent, schedule) = (self.max_concurrent, self.schedule.take());
+        let is_idle = schedule.is_some();
+        let due = (0..slots.min(max_concurrent)).filter(|_| !is_idle).map(Slot::Index).collect();
+        *self = Self { due, max_concurrent, is_rerun: true, is_idle, schedule, ..Self::default() };
     }
 
     /// The numbered slots that are due.
@@ -93,6 +101,9 @@ impl JobSnapshot {
 
     /// Describes the job's progress, and the parts that the plan cannot predict.
     pub(super) fn remark(&self, desired: &DesiredService) -> String {
+        if self.is_idle {
+            return "a job that waits for its schedule".to_owned();
+        }
         let mut parts = Vec::new();
         let (done, failed, due) = (self.done.len(), self.failed.len(), self.due.len());
         if desired.mode.is_global() {
@@ -126,19 +137,22 @@ impl JobSnapshot {
         desired: &DesiredService,
         snapshot: &Snapshot,
     ) -> (SlotOutcome, String) {
+        if self.is_idle {
+            return (SlotOutcome::Later, "the job waits for its schedule".to_owned());
+        }
+        let until = if self.schedule.is_some() { "the job's next run" } else { "the job is rerun" };
         let ended = self.results.get(&slot);
         let location = ended.map(|(node, _)| format!(" on {}", snapshot.name(*node)));
         let location = location.unwrap_or_default();
         if self.done.contains(&slot) {
-            let text =
-                format!("it completed{location}, and will not run again until the job is rerun");
+            let text = format!("it completed{location}, and will not run again until {until}");
             return (SlotOutcome::Done, text);
         }
         if self.failed.contains(&slot) {
             let error = ended.and_then(|(_, error)| error.as_ref());
             let error = error.map(|error| format!(" ({error})")).unwrap_or_default();
             let text = format!(
-                "it failed{location} as often as its restart policy allows{error}, and will not be retried until the job is rerun"
+                "it failed{location} as often as its restart policy allows{error}, and will not be retried until {until}"
             );
             return (SlotOutcome::Failed, text);
         }
@@ -190,7 +204,7 @@ mod tests {
             failed: slots([2]),
             results: BTreeMap::from([(Slot::Index(2), (node(1), Some("exit 5".to_owned())))]),
             max_concurrent: 3,
-            is_rerun: false,
+            ..JobSnapshot::default()
         };
         let desired = DesiredService {
             mode: Mode::ReplicatedJob,

@@ -4,10 +4,12 @@
 //! The check is suspended while any member has a clone, because the clone claims, in the member's name, slots that the
 //! member knows are finished.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
+use membership::id::ServiceId;
 use membership::record::Key;
 use node::slot::{SlotId, TemplateId};
+use node::spec::Partition;
 
 use super::{Check, Findings, GroundTruth};
 use crate::kernel::time::{At, Span};
@@ -31,6 +33,7 @@ pub(super) struct Jobs {
     by_record: BTreeMap<(HostIx, Key), Vec<(SlotId, TemplateId)>>,
     /// Hosts whose loop lags behind its inputs: the number of active causes, and when it last changed.
     late: BTreeMap<HostIx, (u32, At)>,
+    scheduled: BTreeSet<ServiceId>,
 }
 
 impl Jobs {
@@ -56,6 +59,7 @@ impl Jobs {
         &self,
         at: At,
         (host, slot_id, template): (HostIx, SlotId, TemplateId),
+        partition: Partition,
         truth: &GroundTruth,
         findings: &mut Findings,
     ) {
@@ -66,7 +70,13 @@ impl Jobs {
         let mut others = truth.tasks.values().filter(|task| {
             task.slot_id == slot_id && task.template == Some(template) && task.running
         });
-        if let Some(other) = others.find(|task| task.host != host) {
+        // Each side of a lasting network partition executes the ticks of a schedule, unless the job needs a majority.
+        let runs_per_side =
+            partition == Partition::Available && self.scheduled.contains(&slot_id.service);
+        let is_apart = |other| truth.partition_of.get(&other) != truth.partition_of.get(&host);
+        if let Some(other) =
+            others.find(|task| task.host != host && !(runs_per_side && is_apart(task.host)))
+        {
             let text = format!("{host} starts {} while {} runs it", ShortSlot(slot_id), other.host);
             findings.push(at, "jobs", text);
         }
@@ -85,6 +95,7 @@ impl Check for Jobs {
             Observation::Written { host, records } => {
                 records.iter().for_each(|record| self.written(at, *host, record));
             }
+            Observation::TickStored { service, .. } => _ = self.scheduled.insert(*service),
             Observation::DiskLost { host } => {
                 self.by_record.retain(|(of, _), _| of != host);
                 self.recorded.values_mut().for_each(|disks| _ = disks.remove(host));
@@ -102,10 +113,11 @@ impl Check for Jobs {
                 {
                     return;
                 }
-                if view.as_ref().is_some_and(|view| view.once) {
+                if let Some(view) = view.as_ref().filter(|view| view.once) {
                     self.check_not_running_elsewhere(
                         at,
                         (*host, *slot_id, *template),
+                        view.partition,
                         truth,
                         findings,
                     );

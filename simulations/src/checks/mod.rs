@@ -29,6 +29,8 @@ mod quiescence;
 mod removed;
 mod responses;
 mod shutdown;
+mod start_order;
+mod ticks;
 mod truth;
 mod verdicts;
 mod volumes;
@@ -139,6 +141,8 @@ impl Default for Checks {
                 Box::new(hosts::Hosts),
                 Box::new(shutdown::Shutdowns::default()),
                 Box::new(volumes::Volumes::default()),
+                Box::new(start_order::StartOrder::default()),
+                Box::new(ticks::Ticks::default()),
             ],
         }
     }

@@ -232,6 +232,8 @@ impl GroundTruth {
             | Observation::Completed { .. }
             | Observation::HostProvisioned { .. }
             | Observation::HostDeleted { .. }
+            | Observation::StartsAfter { .. }
+            | Observation::TickStored { .. }
             | Observation::Verdict { .. } => {}
         }
     }

@@ -4,7 +4,7 @@ use super::fidelity::GossipMode;
 use crate::checks::Violation;
 
 /// Each check's name, as it appears in violations, and its description.
-pub(super) const CHECKS: [(&str, &str); 39] = [
+pub(super) const CHECKS: [(&str, &str); 41] = [
     ("twins", "no slot runs twice for long within one network partition"),
     ("make before break", "a ready replica is not stopped before its replacement is ready"),
     ("durable", "an acknowledged change is on two disks, and does not disappear"),
@@ -32,6 +32,8 @@ pub(super) const CHECKS: [(&str, &str); 39] = [
         "a host without the join token can neither read nor change state; malformed input is harmless",
     ),
     ("jobs", "a finished job slot is not run again"),
+    ("order", "no task starts before its dependencies have been available"),
+    ("ticks", "a tick of a schedule begins one execution"),
     ("files", "no task runs without its secrets and configs, and their contents are never exposed"),
     (
         "networks",

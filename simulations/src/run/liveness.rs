@@ -8,7 +8,7 @@ use membership::id::{NodeId, ServiceId};
 use membership::member::MemberState;
 use node::io::answers::{DesiredState, TaskInfo};
 use node::slot::{Slot, SlotId};
-use node::spec::{Mode, ServiceSpec};
+use node::spec::{Mode, ServiceSpec, start_order};
 
 use super::Run;
 use crate::kernel::time::Span;
@@ -93,7 +93,10 @@ impl Run {
         for (service, (desired, mode, spec)) in self.agreed()? {
             let eligible = self.eligible(&spec);
             self.check_constraints(service, &eligible.nodes)?;
-            if Self::waits_for_files(&spec, &assets) || Self::waits_for_networks(&spec, &networks) {
+            if Self::waits_for_files(&spec, &assets)
+                || Self::waits_for_networks(&spec, &networks)
+                || self.waits_for_lost_service(&spec)
+            {
                 unplaceable.insert(service);
                 continue;
             }
@@ -151,6 +154,20 @@ impl Run {
         Ok(())
     }
 
+    /// Whether a service starts after one that does not exist, because a fault has undone its creation.
+    fn waits_for_lost_service(&self, spec: &str) -> bool {
+        if !spec.contains(start_order::LABEL) {
+            return false;
+        }
+        let parsed =
+            serde_json::from_str(spec).ok().and_then(|spec| ServiceSpec::parse(&spec).ok());
+        let services = self.services();
+        parsed
+            .iter()
+            .flat_map(|spec| &spec.after)
+            .any(|name| services.iter().all(|it| it.name != *name))
+    }
+
     /// Checks that no task of the service violates its constraints, even if no other host could take it.
     fn check_constraints(&self, service: ServiceId, nodes: &[NodeId]) -> Result<(), String> {
         let running = self.checks.truth.tasks.values().filter(|task| task.running);
@@ -194,6 +211,16 @@ impl Run {
             let Some((view, job)) = view.and_then(|view| Some((view.clone(), view.job?))) else {
                 return Err(format!("{} knows of no job {service}", host.ix));
             };
+            let now = host.now(self.world.now).wall;
+            if let Some(tick) = job.next.filter(|tick| *tick <= now) {
+                return Err(format!(
+                    "the tick of job {service} at {} is still due on {}",
+                    tick.0, host.ix
+                ));
+            }
+            if job.is_idle {
+                continue;
+            }
             let slots = view.spec["Mode"]["ReplicatedJob"]["TotalCompletions"].as_u64();
             let there = process
                 .core
@@ -228,7 +255,8 @@ impl Run {
             // A slot that failed on a node is excluded from it for up to an hour, and may be unbalanced that long.
             let failed = excluded.contains(&service)
                 || Self::waits_for_files(&spec, &assets)
-                || Self::waits_for_networks(&spec, &networks);
+                || Self::waits_for_networks(&spec, &networks)
+                || self.waits_for_lost_service(&spec);
             let eligible = self.eligible(&spec);
             let spread = eligible.uniform && !eligible.once;
             if mode != Mode::Replicated || desired == 0 || failed || !spread {

@@ -31,7 +31,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
 use membership::fact::{FactKey, SignedFact};
-use membership::id::{Incarnation, NodeId};
+use membership::id::{Incarnation, NodeId, ServiceId};
 use membership::message::Message;
 use node::io::Input;
 
@@ -284,6 +284,8 @@ pub struct World {
     factory: CoreFactory,
     /// The last published claims, so that the trace prints only changes.
     claims: BTreeMap<(HostIx, node::slot::SlotId), (node::slot::Epoch, node::slot::Phase)>,
+    /// The services that have had a task, by name, and whether they are jobs.
+    started_services: BTreeMap<String, (ServiceId, bool)>,
     commands: BTreeMap<CommandNo, commands::PendingCommand>,
 }
 
@@ -355,6 +357,7 @@ impl World {
             gossip_wake: None,
             factory,
             claims: BTreeMap::new(),
+            started_services: BTreeMap::new(),
             commands: BTreeMap::new(),
             hosts,
         };

@@ -189,6 +189,22 @@ pub enum Observation {
         task: TaskId,
         transition: Transition,
     },
+    /// The core requested the start of a task whose service names `name` in `shoal.after`. `dependency`: the service of
+    /// that name if it has had a task, and whether it is a job.
+    StartsAfter {
+        host: HostIx,
+        slot_id: SlotId,
+        name: String,
+        dependency: Option<(ServiceId, bool)>,
+    },
+    /// The last execution of a scheduled job was written to a disk. `is_own`: the host's node wrote the record.
+    TickStored {
+        host: HostIx,
+        service: ServiceId,
+        iteration: u64,
+        tick_ms: u64,
+        is_own: bool,
+    },
     /// The core requested a start. `view` is `None` for a service that it does not know.
     Start {
         host: HostIx,
@@ -413,6 +429,8 @@ impl Observation {
             | Self::Stalled { host }
             | Self::Container { host, .. }
             | Self::Start { host, .. }
+            | Self::StartsAfter { host, .. }
+            | Self::TickStored { host, .. }
             | Self::Stop { host, .. }
             | Self::Released { host, .. }
             | Self::Claim { host, .. }

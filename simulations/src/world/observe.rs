@@ -7,13 +7,14 @@ use membership::fact::{FactKey, SignedFact};
 use membership::id::ServiceId;
 use membership::member::MemberState;
 use membership::message::Message;
-use membership::record::Digest;
+use membership::record::{Digest, Record};
 use membership::wire;
+use node::desired::schedule::TickRecord;
 use node::io::answers::MemberInfo;
 use node::io::runtime::RuntimeAction;
 use node::io::{Effect, Notice};
 use node::slot::{ClaimPart, Phase, SlotId, TaskState};
-use node::spec::ServiceSpec;
+use node::spec::{ServiceSpec, start_order};
 use node::view::networks::Blocks;
 use placement::host::{Accepts, Host};
 
@@ -204,6 +205,7 @@ impl World {
                     template,
                     view,
                 });
+                self.observe_start_order(ix, slot_id);
                 for volume in mounted(&start.template_json) {
                     self.writes.any = true;
                     if self.is_shared(ix, start.service) {
@@ -266,6 +268,34 @@ impl World {
             | RuntimeAction::Refresh { .. }
             | RuntimeAction::Networks { .. }
             | RuntimeAction::List => {}
+        }
+    }
+
+    fn observe_start_order(&mut self, host: HostIx, slot_id: SlotId) {
+        let Some(process) = &self.hosts[host.i()].process else { return };
+        let services = process.core.services();
+        let Some(own) = services.iter().find(|it| it.id == slot_id.service) else { return };
+        let label = |name| own.spec.fields().label(name).unwrap_or_default();
+        self.started_services.insert(own.name.clone(), (own.id, own.job.is_some()));
+        let named = |name: &str| self.started_services.get(name).copied();
+        for name in label(start_order::LABEL).split_terminator(',').map(str::to_owned) {
+            let in_stack = named(&format!("{}_{name}", label("com.docker.stack.namespace")));
+            let dependency = in_stack.or(named(&name));
+            self.observations.push(Observation::StartsAfter { host, slot_id, name, dependency });
+        }
+    }
+
+    /// Reports the executions of scheduled jobs among records that were written to a disk.
+    pub(super) fn observe_ticks(&mut self, host: HostIx, records: &[Record]) {
+        for record in records {
+            let Some(ticks) = TickRecord::of(record) else { continue };
+            self.observations.push(Observation::TickStored {
+                host,
+                service: ServiceId(record.key.id),
+                iteration: ticks.iteration,
+                tick_ms: ticks.executed_ms,
+                is_own: record.writer == self.hosts[host.i()].id,
+            });
         }
     }
 

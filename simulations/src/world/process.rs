@@ -8,6 +8,7 @@ use membership::record::{Digest, Key, Kind, Record};
 use membership::time::Wall;
 use membership::wire;
 use node::Node;
+use node::desired::schedule::TickRecord;
 use node::desired::writer_terms::WriterTerm;
 use node::io::command::{Command, CommandError, CommandErrorKind, Reply};
 use node::io::{CommandId, Effect, Input};
@@ -347,6 +348,7 @@ impl World {
         let disk = &mut self.hosts[ix.i()].disk;
         if write.rewrite {
             disk.rewrite(&write.records)?;
+            self.observe_ticks(ix, &write.records);
             let records = write.records.iter().map(stored).collect();
             self.observations.push(Observation::Rewritten { host: ix, records });
         } else {
@@ -372,6 +374,7 @@ impl World {
             };
             self.observations.push(Observation::Authored { record: record_name(record), lineage });
         }
+        self.observe_ticks(ix, records);
         let records = records.iter().map(stored).collect();
         self.observations.push(Observation::Written { host: ix, records });
     }
@@ -537,7 +540,7 @@ fn is_operator_record(record: &Record) -> bool {
     matches!(
         record.key.kind,
         Kind::Service | Kind::Scale | Kind::NodeSettings | Kind::Secret | Kind::Config
-    )
+    ) && TickRecord::of(record).is_none()
 }
 
 pub(super) fn record_name(record: &Record) -> RecordName {

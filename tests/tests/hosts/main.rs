@@ -41,6 +41,7 @@ mod run;
 mod scaling;
 mod shared_volumes;
 mod spread;
+mod start_conditions;
 mod status;
 mod swarm_words;
 mod teams;

@@ -46,7 +46,7 @@ impl Progress {
 /// The requested operation, which determines whether a rollback is a failure.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Operation<'a> {
-    /// A create, scale or update. Holds the previous update status, so that an earlier rollback is ignored.
+    /// A create, scale or update. Holds the service before the change, so that an earlier rollback is ignored.
     Change(&'a Value),
     Rollback,
 }
@@ -60,9 +60,19 @@ impl Operation<'_> {
             Some("rollback_started" | "rollback_paused" | "rollback_completed")
         );
         match self {
-            Self::Change(before) => is_rollback && before["StartedAt"] != status["StartedAt"],
+            Self::Change(before) => {
+                is_rollback && before["UpdateStatus"]["StartedAt"] != status["StartedAt"]
+            }
             Self::Rollback => false,
         }
+    }
+
+    /// Whether the operation runs a job now. A scheduled job runs only if it is forced to.
+    fn runs_job(self, service: &Value) -> bool {
+        let forced =
+            |service: &Value| service["Spec"]["TaskTemplate"]["ForceUpdate"].as_u64().unwrap_or(0);
+        text(&service["Spec"]["Labels"][node::spec::schedule::LABEL]).trim().is_empty()
+            || matches!(self, Self::Change(before) if !before.is_null() && forced(service) > forced(before))
     }
 }
 
@@ -74,7 +84,7 @@ pub(crate) async fn wait(
     before: &Value,
     flags: &WaitFlags,
 ) -> Outcome {
-    wait_for(client, id, name, flags, Operation::Change(&before["UpdateStatus"])).await
+    wait_for(client, id, name, flags, Operation::Change(before)).await
 }
 
 /// Like [`wait`], but for a requested rollback, whose completion is a success.
@@ -139,6 +149,9 @@ async fn watch(
         let nodes = client.get("/nodes").await?;
         let global = !service["Spec"]["Mode"]["Global"].is_null();
         if !service["JobStatus"].is_null() {
+            if !operation.runs_job(&service) {
+                return Ok(());
+            }
             let progress = job_progress(&service, &tasks);
             display.show(&progress, None);
             match progress {
@@ -346,11 +359,23 @@ mod tests {
     fn only_a_new_rollback_fails_the_update() {
         let status = |state: &str, at: &str| json!({"State": state, "StartedAt": at});
         let (old, new) = (status("rollback_completed", "1"), status("rollback_completed", "2"));
-        assert!(Operation::Change(&old).failed(&new));
+        let before = json!({ "UpdateStatus": old });
+        assert!(Operation::Change(&before).failed(&new));
         assert!(Operation::Change(&Value::Null).failed(&status("rollback_started", "2")));
-        assert!(!Operation::Change(&old).failed(&old));
-        assert!(!Operation::Change(&old).failed(&status("completed", "2")));
+        assert!(!Operation::Change(&before).failed(&old));
+        assert!(!Operation::Change(&before).failed(&status("completed", "2")));
         assert!(!Operation::Rollback.failed(&new));
+    }
+
+    #[test]
+    fn only_a_forced_update_runs_a_scheduled_job() {
+        let job = |schedule: &str, forced: u64| json!({ "Spec": { "Labels": { "shoal.schedule": schedule }, "TaskTemplate": { "ForceUpdate": forced } } });
+        let (before, forced) = (job("@daily", 1), job("@daily", 2));
+        assert!(Operation::Change(&before).runs_job(&forced));
+        assert!(Operation::Change(&before).runs_job(&job("", 1)));
+        assert!(!Operation::Change(&before).runs_job(&before));
+        assert!(!Operation::Change(&Value::Null).runs_job(&before));
+        assert!(!Operation::Rollback.runs_job(&forced));
     }
 
     #[test]

@@ -302,7 +302,7 @@ impl World {
         service.version += 1;
         service.updated = now;
         if let Some(job) = &mut service.job {
-            *job = JobInfo { iteration: job.iteration + 1, executed: now };
+            *job = JobInfo { iteration: job.iteration + 1, executed: now, ..*job };
         }
         edit(service);
         self.reconcile(id);
@@ -329,7 +329,11 @@ impl World {
                     desired: 0,
                     gaps: Default::default(),
                     completed: 0,
-                    job: is_job.then_some(JobInfo { iteration: 0, executed: now }),
+                    job: is_job.then_some(JobInfo {
+                        iteration: 0,
+                        executed: now,
+                        ..JobInfo::default()
+                    }),
                     shadowed_by: None,
                     published: parsed.ingress_ports,
                 };

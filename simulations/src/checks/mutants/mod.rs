@@ -17,6 +17,7 @@ use membership::message::Message;
 use membership::record::{Kind, Record};
 use membership::time::{Instant, Millis, Now};
 use membership::wire;
+use node::desired::schedule::TickRecord;
 use node::images::backup::ImageCatalog;
 use node::io::answers::ServiceInfo;
 use node::io::command::{Command, Maintenance};
@@ -144,6 +145,10 @@ pub enum Mutation {
     TrustsExitCodes,
     /// Takes a host whose kernel responds for a dead one.
     IgnoresPortChecks,
+    /// Starts tasks without waiting for their dependencies.
+    IgnoresStartOrder,
+    /// Forgets at a restart which ticks of a schedule it has handled.
+    ForgetsTicks,
 }
 
 #[derive(Debug)]
@@ -177,6 +182,16 @@ pub fn mutant(mutation: Mutation, mut settings: Settings) -> CoreFactory {
     Box::new(move |mut args: StartArgs| {
         match mutation {
             Mutation::ResetsIncarnation => args.incarnation = Incarnation(1),
+            Mutation::ForgetsTicks => {
+                for record in &mut args.records {
+                    let ticks = TickRecord::of(record).map(|it| TickRecord {
+                        executed_ms: 0,
+                        handled_ms: it.since_ms,
+                        ..it
+                    });
+                    record.body = ticks.map(|it| it.stored()).or(record.body.take());
+                }
+            }
             Mutation::OverstatesCapacity => args.profile.capacity.cpu_milli *= 2,
             _ => {}
         }
@@ -413,6 +428,7 @@ impl Mutant {
                 let is_labelled = |mount: &Value| !mount["VolumeOptions"]["Labels"].is_null();
                 return mounts.into_iter().for_each(|mounts| mounts.retain(is_labelled));
             }
+            Mutation::IgnoresStartOrder => spec["Labels"].take(),
             Mutation::SkipsWarmUp => return spec["Labels"]["shoal.scale.warmup"] = json!("1s"),
             // An unset policy may be chosen automatically, so force `available`.
             Mutation::IgnoresPartitionPolicy => {

@@ -98,6 +98,12 @@ pub struct ServiceParams {
     /// Autoscaled queue workers, with an image that is pinned to a digest.
     #[serde(default, skip_serializing_if = "is_default")]
     pub workers: bool,
+    /// The number of the service that it starts after.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub after: Option<u32>,
+    /// Schedules a job for each of the run's first minutes, up to this one.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub last_tick: Option<u8>,
 }
 
 fn is_default<T: Default + PartialEq>(value: &T) -> bool {
@@ -127,6 +133,8 @@ impl ServiceParams {
             with_log: false,
             renames: None,
             workers: false,
+            after: None,
+            last_tick: None,
         }
     }
 
@@ -263,6 +271,13 @@ impl ServiceParams {
         if self.workers {
             spec["Labels"] = json!({ "shoal.scale": "1..6", "shoal.scale.calm": "1m" });
             spec["TaskTemplate"]["ContainerSpec"]["Image"] = worker_image(0).into();
+        }
+        if let Some(dependency) = self.after {
+            spec["Labels"]["shoal.after"] = super::name_of(dependency).into();
+        }
+        if let Some(minute) = self.last_tick {
+            // Runs begin at midnight.
+            spec["Labels"]["shoal.schedule"] = format!("1-{minute} 0 * * *").into();
         }
         if let Some((order, parallelism)) = &self.update {
             spec["UpdateConfig"] =

@@ -291,14 +291,15 @@ impl Schedule {
         }
     }
 
-    /// Adds autoscaled workers, hosts that join during a partition, restricted hosts, a forced removal, or the revocation
-    /// of a host or a token, each to one run in 13.
+    /// Adds a start order and a scheduled job, autoscaled workers, hosts that join during a partition, restricted hosts,
+    /// a forced removal, or the revocation of a host or a token, each to one run in 13.
     pub(super) fn draw_operations(&mut self) {
         if self.seed >= WITH_DATA {
             return;
         }
         let mut rng = SimRng::new(self.seed.rotate_left(1), Stream::Workload);
         match self.seed % 13 {
+            4 => self.draw_start_conditions(&mut rng),
             7 => self.pools = true,
             8 => self.misses_revocation = Some(rng.below(u64::from(self.hosts)) as u32),
             9 if self.hosts >= 3 => self.revoked = Some(rng.below(u64::from(self.hosts)) as u32),
@@ -312,6 +313,36 @@ impl Schedule {
 
     pub(super) fn joins_in_partition(&self) -> bool {
         self.seed < WITH_DATA && self.seed % 13 == 11 && self.hosts >= 3
+    }
+
+    /// Adds a database, a job and a service that start in this order but are created in any, and a scheduled job.
+    fn draw_start_conditions(&mut self, rng: &mut SimRng) {
+        // The ticks end before healing, so that the cluster can go quiet.
+        let last_tick = Some((self.heal_ms / 60_000).clamp(1, 59) as u8);
+        let drafts = [
+            ServiceParams { health_check: true, ..ServiceParams::web(1) },
+            ServiceParams {
+                after: Some(OPERATED),
+                job: Some(1),
+                image: "sim/job".to_owned(),
+                ..ServiceParams::web(2)
+            },
+            ServiceParams { after: Some(OPERATED + 1), ..ServiceParams::web(rng.between(1, 4)) },
+            ServiceParams { last_tick, ..ServiceParams::draw_job(3, rng) },
+        ];
+        for (service, draft) in (OPERATED..).zip(drafts) {
+            let mut at_ms = rng.between(UP_MS + 1_000, 2 * (UP_MS + FAULT_FREE_MS));
+            let mut act = OperatorAction::Create { service, draft };
+            while at_ms < self.heal_ms {
+                let on = rng.below(u64::from(self.hosts)) as u32;
+                self.steps.push(Step { at_ms, action: StepAction::Operator { on, act } });
+                at_ms += rng.span(Span::secs(20), Span::secs(240)).as_ms();
+                act = match rng.below(3) {
+                    0 => OperatorAction::Scale { service, replicas: rng.between(1, 3) },
+                    _ => OperatorAction::Update { service, tag: at_ms },
+                };
+            }
+        }
     }
 
     fn draw_workers(&mut self, rng: &mut SimRng) {

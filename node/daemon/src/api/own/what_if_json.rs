@@ -132,6 +132,7 @@ impl Renderer<'_> {
             service: Named { id: id.to_string(), name: service.name.clone() },
             time: from_wall(self.time),
             count: service.count.clone().map(decision),
+            schedule: service.desired.as_ref().and_then(|it| it.job.as_ref()?.schedule.clone()),
             total_slots: slots.len(),
             slots: shown.map(|slot| self.summary(&slot)).collect(),
         })

@@ -159,6 +159,8 @@ responses! {
         pub service: Named,
         pub time: String,
         pub count: Option<ScalingDecision>,
+        /// For a scheduled job: its next and last run.
+        pub schedule: Option<String>,
         /// May exceed the length of `slots`, which is limited.
         pub total_slots: usize,
         pub slots: Vec<SlotSummary>,

@@ -1,0 +1,91 @@
+//! Tests of cron expressions and time zones.
+
+use serde_json::json;
+use tz::UtcDateTime;
+
+use super::*;
+
+fn utc(year: i32, month: u8, day: u8, hour: u8, minute: u8) -> Wall {
+    let time = UtcDateTime::new(year, month, day, hour, minute, 0, 0).unwrap();
+    Wall(u64::try_from(time.unix_time()).unwrap() * 1_000)
+}
+
+fn ticks<const N: usize>(expression: &str, zone: &str, mut after: Wall) -> [String; N] {
+    let schedule = Schedule::new(expression, zone).unwrap();
+    [(); N].map(|()| {
+        after = schedule.next_after(after).unwrap();
+        schedule.format(after)
+    })
+}
+
+#[test]
+fn fields_follow_crontab() {
+    // A Thursday.
+    let start = utc(2026, 1, 1, 0, 0);
+    for (expression, first, second) in [
+        ("* * * * *", "2026-01-01 00:01", "2026-01-01 00:02"),
+        ("*/25 3 * * *", "2026-01-01 03:00", "2026-01-01 03:25"),
+        ("10/40,59 0 * * *", "2026-01-01 00:10", "2026-01-01 00:50"),
+        ("0 9-17/8 * * MON-fri", "2026-01-01 09:00", "2026-01-01 17:00"),
+        ("0 0 * * sat-sun", "2026-01-03 00:00", "2026-01-04 00:00"),
+        ("0 0 ? * 7", "2026-01-04 00:00", "2026-01-11 00:00"),
+        ("0 0 3 * mon", "2026-01-03 00:00", "2026-01-05 00:00"),
+        ("0 0 */2 * mon", "2026-01-05 00:00", "2026-01-19 00:00"),
+        ("0 0 31 * *", "2026-01-31 00:00", "2026-03-31 00:00"),
+        ("0 0 29 feb *", "2028-02-29 00:00", "2032-02-29 00:00"),
+        ("@monthly", "2026-02-01 00:00", "2026-03-01 00:00"),
+    ] {
+        let expected = [first, second].map(|time| format!("{time} UTC"));
+        assert_eq!(ticks(expression, "UTC", start), expected, "{expression}");
+    }
+    assert_eq!(Schedule::new("0 0 30 2 *", "UTC").unwrap().next_after(start), None);
+}
+
+#[test]
+fn daylight_saving_neither_drops_nor_repeats_a_daily_tick() {
+    let (spring, autumn) = (utc(2026, 3, 28, 12, 0), utc(2026, 10, 24, 12, 0));
+    let berlin = |expression, after| ticks::<2>(expression, "Europe/Berlin", after);
+    assert_eq!(berlin("30 2 * * *", spring), ["2026-03-29 03:00 CEST", "2026-03-30 02:30 CEST"]);
+    assert_eq!(berlin("30 2 * * *", autumn), ["2026-10-25 02:30 CEST", "2026-10-26 02:30 CET"]);
+    let night = utc(2026, 10, 25, 0, 0);
+    assert_eq!(berlin("30 * * * *", night), ["2026-10-25 02:30 CEST", "2026-10-25 02:30 CET"]);
+    // Chile skips midnight.
+    let chile = ticks("0 0 6 9 *", "america/santiago", spring);
+    assert_eq!(chile, ["2026-09-06 01:00 -03"]);
+}
+
+#[test]
+fn the_search_skips_no_tick() {
+    let (start, end) = (utc(2026, 3, 25, 0, 0), utc(2026, 4, 8, 0, 0));
+    for zone in ["Europe/Berlin", "Asia/Kathmandu", "Australia/Lord_Howe", "Pacific/Chatham"] {
+        for expression in ["45 1,2 * * sun", "0 0 1 * *", "59 23 * * sat", "7 * 5 4 *"] {
+            let schedule = Schedule::new(expression, zone).unwrap();
+            let minutes = (start.0 / MINUTE_MS + 1..end.0 / MINUTE_MS).map(|it| it * MINUTE_MS);
+            let expected = minutes.filter(|ms| schedule.is_tick((ms / MINUTE_MS) as i64));
+            let expected: Vec<Wall> = expected.map(Wall).collect();
+            let found = std::iter::successors(Some(start), |it| schedule.next_after(*it)).skip(1);
+            assert_eq!(Vec::from_iter(found.take_while(|it| *it < end)), expected);
+            let last = schedule.last_until(expected[0], Wall(end.0 - 1));
+            assert_eq!(Some(&last), expected.last(), "{expression} in {zone}");
+        }
+    }
+}
+
+#[test]
+fn errors_name_the_cause() {
+    for (expression, zone, cause) in [
+        ("0 0 3 * * *", "UTC", "expected five fields"),
+        ("@every 5m", "UTC", "expected five fields"),
+        ("60 * * * *", "UTC", "the minute must be from 0 to 59, not '60'"),
+        ("0 0 0 * *", "UTC", "the day of month must be from 1 to 31"),
+        ("0 22-2 * * *", "UTC", "the hour range 22-2 ends before it begins"),
+        ("*/0 * * * *", "UTC", "the minute step must be from 1 to 60"),
+        ("*/90 * * * *", "UTC", "the minute step must be from 1 to 60"),
+        ("@daily", "Berlin", "unknown time zone 'Berlin'"),
+    ] {
+        let error = Schedule::new(expression, zone).unwrap_err();
+        assert!(error.contains(cause), "{error}");
+    }
+    let service = SubmittedSpec::of(&json!({ "Labels": { LABEL: "@daily" } }));
+    assert!(parse(&service).unwrap_err().to_string().contains("only a job"));
+}

@@ -1,0 +1,45 @@
+//! The progress of a job's current execution, from its records and the claims.
+
+use membership::id::NodeId;
+use membership::member::MemberState;
+
+use crate::desired::services::Service;
+use crate::io::answers::Availability;
+use crate::slot::{Phase, Slot, SlotId};
+use crate::spec::Mode;
+use crate::view::View;
+use crate::view::affinity::suits;
+use crate::view::to_placement::request;
+
+impl View {
+    /// The nodes that should run a global job, but have not claimed their slot yet.
+    pub(crate) fn unclaimed_job_nodes(&self, service: &Service) -> Vec<NodeId> {
+        let spec = service.active().filter(|spec| spec.mode == Mode::GlobalJob);
+        let Some((spec, job)) = spec.zip(service.job.as_ref()) else { return Vec::new() };
+        let request = request(service.id, spec);
+        let pending = self.members.iter().filter(|(node, member)| {
+            let slot_id = SlotId { service: service.id, slot: Slot::Node(*node) };
+            member.state == MemberState::Alive
+                && member.admission.as_ref().is_some_and(|it| it.since_ms <= job.executed.0)
+                && member.settings.availability == Availability::Active
+                && job.is_due(slot_id.slot)
+                && self.claims.on(slot_id).is_empty()
+                && suits(&self.cluster, &request, *node)
+        });
+        pending.map(|(node, _)| node).collect()
+    }
+
+    /// Whether a numbered slot of the job is unfinished, or a live node is working on its own slot.
+    pub(crate) fn is_executing(&self, service: &Service) -> bool {
+        let Some((spec, job)) = service.active().zip(service.job.as_ref()) else { return false };
+        let mut due = self.claims.slots(service.id).filter(|(slot, _)| job.is_due(*slot));
+        !job.due.is_empty()
+            || due.any(|(_, holders)| {
+                holders.iter().any(|(node, claim)| {
+                    let is_done =
+                        claim.phase == Phase::Complete && claim.task.template == spec.template;
+                    self.members.holds_claims(*node) && !claim.is_lingering() && !is_done
+                })
+            })
+    }
+}
