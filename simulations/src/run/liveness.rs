@@ -154,18 +154,22 @@ impl Run {
         Ok(())
     }
 
-    /// Whether a service starts after one that does not exist, because a fault has undone its creation.
+    /// Whether a service starts, directly or not, after one whose creation a fault has prevented or undone.
     fn waits_for_lost_service(&self, spec: &str) -> bool {
         if !spec.contains(start_order::LABEL) {
             return false;
         }
-        let parsed =
-            serde_json::from_str(spec).ok().and_then(|spec| ServiceSpec::parse(&spec).ok());
+        let parsed = serde_json::from_str(spec).ok().and_then(|it| ServiceSpec::parse(&it).ok());
         let services = self.services();
-        parsed
-            .iter()
-            .flat_map(|spec| &spec.after)
-            .any(|name| services.iter().all(|it| it.name != *name))
+        let mut names = parsed.map(|spec| spec.after).unwrap_or_default();
+        let mut visited = BTreeSet::new();
+        while let Some(name) = names.pop() {
+            let Some(service) = services.iter().find(|it| it.name == name) else { return true };
+            if visited.insert(name) {
+                names.extend(ServiceSpec::parse(&service.spec).into_iter().flat_map(|it| it.after));
+            }
+        }
+        false
     }
 
     /// Checks that no task of the service violates its constraints, even if no other host could take it.
