@@ -69,6 +69,14 @@ pub enum Feature {
     StartOrder,
     /// Scheduled jobs. Older members run such a job once, when it is created or changed.
     Schedules,
+    /// Probes, hooks, init containers, sidecars and variables from labels. Older members start a task without them.
+    TaskLifecycle,
+    /// Secrets and configs with several keys. Older members mount them as one file.
+    AssetKeys,
+    /// Predeploy jobs, canaries, ordered start and selector endpoints. Older members ignore their labels.
+    Deployments,
+    /// Autoscaling from 0 replicas. Older members cannot read such a service.
+    ScaleToZero,
 }
 
 impl Feature {
@@ -95,6 +103,7 @@ impl Feature {
             Self::AccessControl => 12,
             Self::Users | Self::Autolock | Self::Pools => 13,
             Self::StartOrder | Self::Schedules => 14,
+            Self::TaskLifecycle | Self::AssetKeys | Self::Deployments | Self::ScaleToZero => 15,
         }
     }
 }

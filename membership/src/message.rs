@@ -105,6 +105,11 @@ pub enum Message {
         target: NodeId,
         is_silent: bool,
     },
+    /// The sender has served HTTP requests for these services, which scale to zero. Sent to their coordinators. Since
+    /// protocol 15.
+    InUse(Vec<ServiceId>),
+    /// The HTTP requests of a canary release. Since protocol 15.
+    Canary(CanaryReport),
 }
 
 impl Message {
@@ -126,6 +131,26 @@ impl Message {
 /// Deprecated alias of [`VolumeLeaseRequest`].
 #[deprecated(note = "renamed to `VolumeLeaseRequest`")]
 pub type Wish = VolumeLeaseRequest;
+
+/// Counters of the HTTP requests that were sent to one version of a service. A retry counts as a request.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Attempts {
+    pub requests: u64,
+    /// Responses with a status of 500 or higher, and failed connections.
+    pub errors: u64,
+}
+
+/// The requests since a canary release began: a node's own for the coordinator, or the coordinator's totals for all nodes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CanaryReport {
+    pub service: ServiceId,
+    /// Identifies the release.
+    pub release: u64,
+    pub stable: Attempts,
+    pub canary: Attempts,
+    /// In totals: how long the coordinator has watched the canary.
+    pub watched: Option<Millis>,
+}
 
 /// The load of one replica.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -10,6 +10,7 @@
 //! | module | responsibility |
 //! | --- | --- |
 //! | [`replication`] | volume replication protocol, a separate state machine beside the node |
+//! | [`lifecycle`] | probes and the order of a task's containers, state machines that a runtime drives |
 //! | [`query`] | read-only queries |
 //! | `node` | input dispatch, timers and the wiring of the components |
 //! | [`what_if`] | what-if plans |
@@ -19,6 +20,7 @@
 //! | `volumes` | volume writers, standby copies and leases |
 //! | [`certificates`] | ACME certificate ordering and renewal |
 //! | [`network`] | this host's desired network config |
+//! | [`traffic`] | a canary's error rates, and scaling to zero |
 //! | [`images`] | image name resolution and image sources |
 //! | [`scale`] | autoscaling |
 //! | `records` | persisting and replicating records |
@@ -42,6 +44,7 @@ mod env;
 pub mod hosts;
 pub mod images;
 pub mod io;
+pub mod lifecycle;
 pub mod network;
 pub(crate) mod node;
 pub(crate) mod peers;
@@ -54,6 +57,7 @@ pub mod slot;
 pub(crate) mod slots;
 pub mod spec;
 pub(crate) mod tasks;
+pub mod traffic;
 pub mod view;
 pub(crate) mod volumes;
 pub mod what_if;
@@ -61,10 +65,12 @@ pub mod what_if;
 pub use commands::join_policy::join_policy_of;
 pub use commands::restore::restored_records;
 pub use desired::completions::recorded_completions;
+pub use desired::derived::released_template;
 pub use io::{Effect, Input, Notice};
 pub use node::{Node, NodeInit, cohort};
 pub use records::pools::PoolCipher;
 pub use settings::{HostPool, Settings};
+pub use slots::gates::{AWAITS_PROMOTION, PREDEPLOY_RETRY};
 pub use spec::MAX_JOB_SLOTS;
 pub use tasks::placeholders::check_templates;
 pub use view::facts::Sign;

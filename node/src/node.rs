@@ -45,6 +45,7 @@ use crate::slots::misplaced::is_forbidden;
 use crate::slots::{Reconciler, Slots};
 use crate::tasks::Tasks;
 use crate::tasks::start::NodeContext;
+use crate::traffic::Traffic;
 use crate::view::View;
 use crate::view::facts::Sign;
 use crate::volumes::{VolumeReconciler, Volumes};
@@ -80,6 +81,7 @@ pub struct Node {
     pub(crate) networking: Networking,
     pub(crate) issuing: CertificateState,
     pub(crate) scaling: Scaling,
+    pub(crate) traffic: Traffic,
     pub(crate) provisioning: ProvisionerState,
     pub(crate) volumes: Volumes,
     /// The members that have refused this node as removed since they were last connected.
@@ -157,6 +159,7 @@ impl Node {
             networking: Networking::default(),
             issuing: CertificateState::default(),
             scaling: Scaling::at_start(),
+            traffic: Traffic::default(),
             provisioning: ProvisionerState::default(),
             volumes: Volumes::at_start(),
             refused_by: BTreeSet::new(),
@@ -266,6 +269,9 @@ impl Node {
             Input::Measured(measured) => {
                 self.scaling.measured(&mut self.env, &self.tasks, &measured, now)
             }
+            Input::RequestCounters(counters) => {
+                self.traffic.on_counters(&mut self.env, &counters, now.at)
+            }
             Input::Capacity(report) => self.provisioning.on_capacity_report(report),
             Input::Republish => self.peers.republish(&mut self.env),
         }
@@ -300,6 +306,7 @@ impl Node {
             .chain(self.networking.next_wake())
             .chain(self.issuing.next_wake())
             .chain(self.scaling.next_wake())
+            .chain(self.traffic.next_wake())
             .chain(self.provisioning.next_wake())
             .chain(self.volumes.next_wake())
             .min()
@@ -334,6 +341,7 @@ impl Node {
         self.executor().advance_leave(now);
         self.executor().advance_shutdown(now);
         self.scaling.advance(&mut self.env, &self.tasks, &self.peers, &mut self.store, now);
+        self.traffic.advance(&mut self.env, &self.peers, &mut self.store, now);
         self.provisioning.advance(&mut self.env, &self.tasks, &self.peers, &mut self.store, now);
         self.env.view.refresh(now.at);
         self.mark_changed_services();
@@ -462,6 +470,7 @@ impl Node {
             store: &mut self.store,
             networking: &self.networking,
             scaling: &self.scaling,
+            traffic: &mut self.traffic,
             volumes: &mut self.volumes,
             slots: &mut self.slots,
         }

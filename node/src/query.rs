@@ -22,9 +22,11 @@ use crate::desired::assets::asset_of;
 use crate::desired::conflict_copies::{self, ConflictCopyRecord};
 use crate::desired::job::Job;
 use crate::desired::services::{Service, without_secrets};
+use crate::io::answers::UpdateStatus;
 use crate::io::answers::{ConflictInfo, DesiredState, JobInfo, MemberInfo, ServiceInfo, TaskInfo};
 use crate::node::Node;
 use crate::slot::{Claim, Phase, Slot, SlotId, TaskState, TaskStatus};
+use crate::slots::gates::describe_gate;
 use crate::slots::takeover::pending_reasons;
 use crate::spec::Mode;
 use crate::spec::json::LazySpec;
@@ -96,7 +98,17 @@ impl Node {
             name: service.name().to_owned(),
             spec: LazySpec::new(&service.api_spec, Some(&service.submitted)),
             previous_spec: service.previous(),
-            update_status: service.rollout.as_ref().map(crate::desired::rollout::Rollout::status),
+            update_status: service.rollout.as_ref().filter(|_| service.origin.is_none()).map(
+                |rollout| {
+                    let gate = rollout
+                        .is_running()
+                        .then(|| describe_gate(&self.env.view, &self.traffic, service));
+                    UpdateStatus {
+                        message: gate.flatten().unwrap_or_else(|| rollout.message.clone()),
+                        ..rollout.status()
+                    }
+                },
+            ),
             running,
             desired,
             completed,
@@ -340,7 +352,9 @@ impl Node {
             service_name: service.map(|s| s.name().to_owned()).unwrap_or_default(),
             node,
             up_to_date: template == Some(status.template),
-            template: service.map(|s| Arc::clone(&s.task_template)).unwrap_or_default(),
+            template: service
+                .map(|s| Arc::clone(&s.version_of(status.template).task_template))
+                .unwrap_or_default(),
             version: service.map_or(0, Service::version),
             status,
             desired,

@@ -54,7 +54,8 @@ fn outcome(slot: &SlotSummary) -> &str {
 }
 
 fn print_service(explanation: ServiceExplanation) -> Outcome {
-    let ServiceExplanation { service, count, schedule, total_slots, slots, .. } = explanation;
+    let ServiceExplanation { service, count, schedule, update, total_slots, slots, .. } =
+        explanation;
     let row = |slot: &SlotSummary| {
         let holder = slot.holder.as_ref();
         vec![
@@ -74,8 +75,8 @@ fn print_service(explanation: ServiceExplanation) -> Outcome {
         let since = count.since.map(|since| format!(" (since {})", age::ago(&since)));
         print_line(format!("\n{name}: {}{}", count.text, since.unwrap_or_default()))?;
     }
-    if let Some(schedule) = schedule {
-        print_line(format!("\n{name}: {schedule}"))?;
+    for text in schedule.into_iter().chain(update) {
+        print_line(format!("\n{name}: {text}"))?;
     }
     if total_slots > shown {
         print_line(format!(

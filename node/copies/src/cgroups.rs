@@ -121,6 +121,11 @@ fn candidate_dirs(groups: &str, own: &str) -> Vec<PathBuf> {
     first
 }
 
+/// Whether the container whose init process is `pid` is frozen, or is being frozen.
+pub fn is_frozen(pid: u32) -> bool {
+    cgroup_of(pid).and_then(|dir| Cgroup::at(&dir)?.is_freeze_requested().ok()).unwrap_or(false)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -77,7 +77,7 @@ mod target;
 mod tree;
 
 pub use archive::{export, import};
-pub use cgroups::{cgroup_of, container_group};
+pub use cgroups::{cgroup_of, container_group, is_frozen};
 pub use confined::ends_with_container;
 pub use conflict_copy::ConflictCopyDir;
 pub use copy::Copy;

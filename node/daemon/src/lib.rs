@@ -5,6 +5,7 @@
 
 pub mod acme;
 pub mod api;
+mod asset_keys;
 pub mod audit;
 pub mod backup;
 mod child;

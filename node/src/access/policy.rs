@@ -16,6 +16,7 @@ use crate::spec::files::{AssetKind, SecretDriver};
 use crate::spec::reader::is_empty;
 use crate::spec::schema::{ContainerSpec, Driver, Mount, STACK_LABEL, StringMap, SubmittedSpec};
 use crate::spec::volumes::COPIES;
+use crate::spec::{endpoints, lifecycle};
 
 /// How many violations an error message lists.
 const MAX_LISTED: usize = 5;
@@ -101,7 +102,7 @@ impl<'a> Checker<'a> {
             name.iter().for_each(|name| self.use_object(kind.name(), needed, name));
         }
         for attachment in spec.networks.iter().chain(&task.networks) {
-            self.attachment(&attachment.target, &container.hostname, names);
+            self.attachment(&attachment.target, &spec, names);
         }
         for port in json["EndpointSpec"]["Ports"].as_array().into_iter().flatten() {
             match port["PublishedPort"].as_u64().filter(|port| *port != 0) {
@@ -176,6 +177,8 @@ impl<'a> Checker<'a> {
                 ("shoal.privileged" | "shoal.devices", _) => {
                     self.need(format!("the label {name}"), AllowanceKind::Privileged, "");
                 }
+                // Probes reach only the task, and its other containers get no more than its main one.
+                _ if lifecycle::is_label(name) => {}
                 _ => self.engine_label(name, value),
             }
         }
@@ -235,7 +238,8 @@ impl<'a> Checker<'a> {
         }
     }
 
-    fn attachment(&mut self, target: &str, hostname: &str, names: &impl Names) {
+    fn attachment(&mut self, target: &str, spec: &SubmittedSpec, names: &impl Names) {
+        let hostname = &spec.container().hostname;
         let known = target.parse().ok().and_then(|id| names.network(id));
         // The id of a predefined network is its name, padded with zeros.
         let name = known.unwrap_or(target.trim_end_matches('0'));
@@ -246,6 +250,15 @@ impl<'a> Checker<'a> {
         // An engine resolves the hostnames of its containers for all their neighbours.
         if !hostname.is_empty() && (!self.owns_template(hostname) || has_literal_dot(hostname)) {
             self.refuse_name(format!("the hostname {hostname} on the shared network {name}"));
+        }
+        let defined = spec
+            .labels
+            .keys()
+            .filter_map(|label| label.strip_prefix(endpoints::PREFIX)?.split('.').next());
+        for endpoint in defined {
+            if !self.owns(&endpoint.to_ascii_lowercase()) {
+                self.refuse_name(format!("the endpoint {endpoint} on the shared network {name}"));
+            }
         }
     }
 

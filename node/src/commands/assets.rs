@@ -20,6 +20,7 @@ use crate::desired::assets::{
 use crate::io::command::{CommandError, CommandErrorKind, Reply};
 use crate::io::command::{Outcome, done, refused};
 use crate::spec::files::{AssetKind, RedactedBytes, SecretDriver};
+use crate::spec::files::{KEYS_LABEL, KeyFormat};
 use crate::view::View;
 
 /// Maximum length of a signal name.
@@ -36,6 +37,13 @@ impl Drafter<'_> {
         let name = spec.get("Name").and_then(Value::as_str).unwrap_or_default();
         assets::check_name(name).map_err(|reason| refused(CommandErrorKind::Invalid, reason))?;
         enforce_policy(&self.env.view, ObjectKind::Asset(kind), spec)?;
+        if KeyFormat::of(spec)?.is_some() {
+            require_feature(
+                &self.env.view,
+                Feature::AssetKeys,
+                &format!("the label {KEYS_LABEL}"),
+            )?;
+        }
         match SecretDriver::of(kind, spec) {
             Some(_) => {
                 require_feature(&self.env.view, Feature::SecretDrivers, "a secret with a driver")?
@@ -70,6 +78,14 @@ impl Drafter<'_> {
         let asset = asset_at(&self.env.view, kind, id, version)?;
         if !changed_fields(&asset.spec, spec).is_empty() {
             return Err(refused(CommandErrorKind::Invalid, "only updates to Labels are allowed"));
+        }
+        if KeyFormat::of(spec).unwrap_or_default() != KeyFormat::of(&asset.spec).unwrap_or_default()
+        {
+            let text = format!(
+                "the label {KEYS_LABEL} cannot be changed, because it decides how tasks see the {}: create one with another name",
+                kind.name()
+            );
+            return Err(refused(CommandErrorKind::Invalid, text));
         }
         enforce_policy(&self.env.view, ObjectKind::Asset(kind), spec)?;
         let body = AssetBody { spec: spec_text(spec)?, ..asset.body() };

@@ -4,7 +4,9 @@ use membership::feature::Feature;
 use serde_json::Value;
 
 use crate::commands::require_feature;
+use crate::desired::services::{ScaleBody, Service};
 use crate::io::command::CommandError;
+use crate::io::command::{CommandErrorKind, refused};
 use crate::spec::ServiceSpec;
 use crate::spec::scale::{
     DELAY_LABEL, KEEP_LABEL, LABELS, Metric, RELEASED_DELAY_LABEL, SCALE_LABEL,
@@ -36,18 +38,39 @@ pub(super) fn keep_range(spec: &mut Value, old: &ServiceSpec) {
 pub(super) fn accept_count(
     view: &View,
     parsed: &mut ServiceSpec,
-    old: Option<&ServiceSpec>,
+    service: Option<&Service>,
     spec: &Value,
 ) -> Result<Option<String>, CommandError> {
+    let old = service.and_then(|it| it.spec.as_ref().ok());
+    let is_asleep = service.is_some_and(Service::is_asleep);
+    if is_asleep && !parsed.scale.is_some_and(|it| it.scales_to_zero) {
+        // The client has sent back the count that it read, and no request would wake the service any more.
+        parsed.replicas = parsed.replicas.max(1);
+    }
     let (requested, current) = (parsed.replicas, old.map_or(0, |old| old.replicas));
     let Some(range) = parsed.scale else {
         return Ok(old.and_then(|old| old.scale).map(|range| {
             format!(
-                "service '{}' is no longer autoscaled and has {requested} replicas: the new spec lacks the label {SCALE_LABEL}={}..{}",
-                parsed.name, range.min, range.max
+                "service '{}' is no longer autoscaled and has {requested} replicas: the new spec lacks the label {SCALE_LABEL}={}..{}", parsed.name, range.range().0, range.max
             )
         }));
     };
+    if range.scales_to_zero {
+        require_feature(view, Feature::ScaleToZero, "scaling to zero")?;
+        if parsed.submitted.pool().is_some() {
+            let text = format!(
+                "label {SCALE_LABEL}: a service in a pool cannot scale to zero, because its hosts cannot wake it"
+            );
+            return Err(refused(CommandErrorKind::Invalid, text));
+        }
+    }
+    let is_unchanged = |it: &Service| it.api_spec.parse() == *spec;
+    if is_asleep && requested == 0 && service.is_some_and(is_unchanged) {
+        return Ok(Some(format!(
+            "service '{}' is asleep, and the next request wakes it. To stop it, scale it to 1 and then to 0",
+            parsed.name
+        )));
+    }
     if range.metric != Metric::Cpu {
         require_feature(view, Feature::ScalingMetrics, "autoscaling by a metric other than CPU")?;
     }
@@ -70,9 +93,21 @@ pub(super) fn accept_count(
     }))
 }
 
+/// A new service that scales to zero and has no replicas is asleep rather than stopped.
+pub(super) fn first_count(spec: &ServiceSpec) -> ScaleBody {
+    let is_asleep = spec.replicas == 0 && spec.scale.is_some_and(|it| it.scales_to_zero);
+    let reason = is_asleep.then(|| "it has had no request yet".to_owned());
+    ScaleBody { reason, ..ScaleBody::manual(spec.replicas, None) }
+}
+
 /// A rollback does not stop an autoscaled service, although its previous spec may date from a time when it was stopped.
-pub(super) fn keep_count(previous: &mut ServiceSpec, current: Option<&ServiceSpec>) {
-    let count = previous.replicas.max(current.map_or(0, |spec| spec.replicas));
+/// Abandoning a gated update changes no count.
+pub(super) fn keep_count(previous: &mut ServiceSpec, current: &Service, is_abandoned: bool) {
+    let now = current.spec.as_ref().map_or(0, |spec| spec.replicas).max(current.is_asleep().into());
+    if is_abandoned || previous.replicas == 0 && current.is_asleep() {
+        previous.replicas = now;
+    }
+    let count = previous.replicas.max(now);
     if let Some(range) = previous.scale.filter(|_| count > 0) {
         previous.replicas = range.clamp_replicas(count);
     }

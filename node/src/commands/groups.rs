@@ -8,9 +8,8 @@ use membership::id::ServiceId;
 use serde_json::Value;
 
 use crate::commands::require_feature;
-use crate::desired::services::{BODY_VERSION, Service, ServiceBody, Services};
+use crate::desired::services::{Service, ServiceBody, Services};
 use crate::io::command::{CommandError, CommandErrorKind, refused};
-use crate::spec::networks::EndpointAllocation;
 use crate::spec::{PARTITION_LABEL, Partition, ServiceSpec};
 use crate::view::View;
 
@@ -89,18 +88,7 @@ fn services_with(
     let services = view.services();
     let newest = Stamp { ms: u64::MAX, counter: 0 };
     let created = services.get(id).map_or(newest, |old| old.created);
-    let body = ServiceBody {
-        v: BODY_VERSION,
-        created_ms: created.ms,
-        created_counter: created.counter,
-        spec: spec.into(),
-        previous: None,
-        registry_auth: None,
-        previous_registry_auth: None,
-        chosen: EndpointAllocation::default(),
-        job: None,
-        partition,
-    };
+    let body = ServiceBody { partition, ..ServiceBody::new(created, spec.into()) };
     services.with_draft(id, body, parsed.replicas, view.registers())
 }
 

@@ -9,12 +9,14 @@ pub(crate) mod drafter;
 mod groups;
 pub(crate) mod join_policy;
 pub(crate) mod leave;
+mod lifecycle;
 mod maintenance;
 pub(crate) mod namespaces;
 mod networks;
 mod pools;
 mod ranges;
 mod reinstalled;
+mod releases;
 mod rerun;
 pub(crate) mod restore;
 mod services;
@@ -168,6 +170,10 @@ impl Executor<'_> {
                 )?;
                 Ok((records, done()))
             }
+            Command::PromoteService { id, version, force } => {
+                let service = service_at(&self.env.view, id, version)?;
+                self.drafter().promote(&service, force, now)
+            }
             Command::RemoveService { id } => self.drafter().remove_service(id, now),
             Command::UpdateNode { id, version, spec } => {
                 self.drafter().update_node(id, version, &spec, now)
@@ -246,6 +252,7 @@ fn affected_keys(command: &Command) -> Vec<Key> {
     let (id, kinds): (u128, &[Kind]) = match command {
         Command::UpdateService { id, .. }
         | Command::RollbackService { id, .. }
+        | Command::PromoteService { id, .. }
         | Command::RemoveService { id } => (id.0, &[Kind::Service, Kind::Scale, Kind::Rollout]),
         Command::UpdateNode { id, .. } => (id.0, &[Kind::NodeSettings]),
         Command::RemoveNode { id, .. } => (id.0, &[Kind::Admission]),

@@ -191,7 +191,8 @@ impl Drafter<'_> {
 /// Warns about objects that violate their namespace's policy. They were changed on a node that had not received it.
 pub(crate) fn violation_warnings(view: &View) -> Vec<String> {
     let namespaces = &view.access().namespaces;
-    let services = view.services().iter().filter(|service| service.namespace.is_some());
+    let services =
+        view.services().iter().filter(|it| it.namespace.is_some() && it.origin.is_none());
     let found = services
         .filter_map(|it| check(view, namespaces, ObjectKind::Service, &it.api_spec.parse()));
     let describe = |(namespace, object, all): (&Namespace, String, Vec<Violation>)| {

@@ -14,6 +14,7 @@ use crate::commands::drafter::Drafter;
 use crate::commands::namespaces::{ObjectKind, enforce_policy};
 use crate::commands::ranges::{choose_subnet, range_for_ingress};
 use crate::commands::require_feature;
+use crate::desired::attached::endpoint_id;
 use crate::desired::encryption;
 use crate::desired::local_networks::is_engine_local;
 use crate::desired::networks::{INGRESS, NetworkBody};
@@ -215,6 +216,20 @@ pub(crate) fn allocate_endpoint(
         let chosen = chosen.or_else(|| env.view.attached().free_address(network, id));
         if let Some(address) = chosen.filter(|_| !spec.dnsrr) {
             addresses.insert(network.id.to_string(), address);
+        }
+        for endpoint in spec.endpoints().iter().filter(|it| !it.dnsrr) {
+            let (attached, id) = (env.view.attached(), endpoint_id(&endpoint.name));
+            let chosen = attached.address(network.id, id).or_else(|| {
+                attached.free_address_besides(network, id, addresses.values().copied())
+            });
+            let chosen = chosen.ok_or_else(|| {
+                let text = format!(
+                    "network {} has no free virtual IP for endpoint {}",
+                    network.name, endpoint.name
+                );
+                refused(CommandErrorKind::Invalid, text)
+            })?;
+            addresses.insert(format!("{}/{}", network.id, endpoint.name), chosen);
         }
     }
     let mut chosen = EndpointAllocation { addresses, ports: before.ports.clone() };

@@ -8,17 +8,21 @@ use membership::time::{Now, Wall};
 use rand::RngExt;
 use serde_json::Value;
 
+use crate::commands::autoscaled::first_count;
 use crate::commands::autoscaled::{accept_count, keep_count, keep_range};
 use crate::commands::drafter::Drafter;
 use crate::commands::groups::accept_volumes;
+use crate::commands::lifecycle::check_lifecycle;
 use crate::commands::namespaces::{ObjectKind, enforce_policy};
 use crate::commands::networks::allocate_endpoint;
 use crate::commands::pools::accept_pool;
+use crate::commands::releases::{self, check_deployment, continued_rollout, require_original};
 use crate::commands::start_conditions::{
     check_start_conditions, first_execution, first_run_notice, is_forced, next_execution,
 };
-use crate::desired::rollout::{NoopUpdate, Rollout};
-use crate::desired::services::{BODY_VERSION, ScaleBody, Service, ServiceBody};
+use crate::desired::rollout::{NoopUpdate, Rollout, UPDATING};
+use crate::desired::service_records::BODY_VERSION;
+use crate::desired::services::{ScaleBody, Service, ServiceBody};
 use crate::io::command::{CommandError, CommandErrorKind, Outcome, Reply, done, refused};
 use crate::io::{Effect, Notice};
 use crate::network::routed::route_warnings;
@@ -48,9 +52,11 @@ impl Drafter<'_> {
             return Err(refused(CommandErrorKind::Conflict, text));
         }
         check_start_conditions(&self.env.view, &parsed, now.wall)?;
+        check_lifecycle(&self.env.view, &parsed)?;
         let id = ServiceId(self.env.rng.random());
         let chosen = allocate_endpoint(self.env, id, &mut parsed, &EndpointAllocation::default())?;
         let mut warnings = route_warnings(&self.env.view, id, &parsed);
+        warnings.extend(check_deployment(&self.env.view, None, &parsed)?);
         warnings.extend(accept_pool(&self.env.view, None, &parsed)?);
         let volumes = accept_volumes(&self.env.view, id, &parsed, &spec)?;
         warnings.extend(volumes.warnings);
@@ -64,22 +70,18 @@ impl Drafter<'_> {
         let job_time = self.job_time(&parsed, now, Wall(created.ms));
         warnings.extend(first_run_notice(&parsed, job_time));
         let body = ServiceBody {
-            v: BODY_VERSION,
-            created_ms: created.ms,
-            created_counter: created.counter,
-            spec: (&spec).into(),
-            previous: None,
             registry_auth: auth,
-            previous_registry_auth: None,
             chosen,
             job: first_execution(&parsed, job_time),
             partition: volumes.partition,
+            gates: releases::gates(&self.env.view, None, &parsed, &spec, now.wall),
+            ..ServiceBody::new(created, (&spec).into())
         };
         let mut records = Vec::new();
         records.extend(self.decide_ingress(&parsed, now)?);
         records.extend(self.draft(Kind::Service, id.0, json_body(&body)?, now)?);
         if parsed.mode == Mode::Replicated {
-            let scale = ScaleBody::manual(parsed.replicas, None);
+            let scale = first_count(&parsed);
             records.extend(self.draft(Kind::Scale, id.0, json_body(&scale)?, now)?);
         }
         Ok((records, Reply::Created { id, warnings }))
@@ -110,14 +112,16 @@ impl Drafter<'_> {
             return Err(refused(CommandErrorKind::Invalid, "service mode change is not allowed"));
         }
         check_start_conditions(&self.env.view, &parsed, now.wall)?;
+        check_lifecycle(&self.env.view, &parsed)?;
         let chosen = allocate_endpoint(self.env, service.id, &mut parsed, &service.body.chosen)?;
         let mut warnings = route_warnings(&self.env.view, service.id, &parsed);
+        warnings.extend(check_deployment(&self.env.view, Some(service), &parsed)?);
         warnings.extend(
             labels::warnings(&parsed.submitted)
                 .into_iter()
                 .chain(scale::warning(&parsed.submitted)),
         );
-        warnings.extend(accept_count(&self.env.view, &mut parsed, old, &spec)?);
+        warnings.extend(accept_count(&self.env.view, &mut parsed, Some(service), &spec)?);
         warnings.extend(unsatisfiable_constraints_warning(
             &self.env.view,
             service.id,
@@ -139,37 +143,31 @@ impl Drafter<'_> {
             AuthChange::FromPrevious => current.previous_registry_auth.clone(),
             AuthChange::Set(auth) => auth,
         };
-        if changed || auth != current.registry_auth {
+        let scaled = parsed.mode == Mode::Replicated && parsed.replicas != count;
+        let retries = releases::has_failed_predeploy(service) && !scaled;
+        if changed || retries || auth != current.registry_auth {
             // New credentials alone are not a spec change, so the rollback target stays the same.
-            let (previous, previous_auth) = if changed {
-                (Some(service.api_spec.clone()), current.registry_auth.clone())
-            } else {
-                (current.previous.clone(), current.previous_registry_auth.clone())
-            };
-            let body = ServiceBody {
+            let mut body = ServiceBody {
                 v: BODY_VERSION,
-                created_ms: service.created.ms,
-                created_counter: service.created.counter,
                 spec: (&spec).into(),
-                previous,
                 registry_auth: auth,
-                previous_registry_auth: previous_auth,
                 chosen,
-                job: if changed {
-                    next_execution(
-                        service,
-                        &parsed,
-                        is_forced(service, &parsed),
-                        self.job_time(&parsed, now, now.wall),
-                    )
-                } else {
-                    current.job
-                },
                 partition: volumes.partition,
+                ..current.clone()
             };
+            if changed {
+                body.previous = Some(service.api_spec.clone());
+                body.previous_registry_auth.clone_from(&current.registry_auth);
+                releases::set_stable(&self.env.view, service, &mut body);
+                let wall = self.job_time(&parsed, now, now.wall);
+                body.job = next_execution(service, &parsed, is_forced(service, &parsed), wall);
+            }
+            if changed || retries {
+                body.gates =
+                    releases::gates(&self.env.view, Some(service), &parsed, &spec, now.wall);
+            }
             records.extend(self.draft(Kind::Service, service.id.0, json_body(&body)?, now)?);
         }
-        let scaled = parsed.mode == Mode::Replicated && parsed.replicas != count;
         // Data that is named after its slot must start from contiguous slots, which a later scale-up returns to.
         let closes_gaps = old.is_some_and(|old| !old.gaps.is_empty())
             && parsed.submitted.task_template.has_templated_mounts();
@@ -179,8 +177,8 @@ impl Drafter<'_> {
         }
         if changed && !parsed.mode.is_job() {
             let rolls = old.is_none_or(|old| old.template != parsed.template);
-            let rollout = rolls
-                .then(|| Rollout::begin(parsed.template, false, "update in progress", now.wall));
+            let rollout = rolls.then(|| Rollout::begin(parsed.template, false, UPDATING, now.wall));
+            let rollout = rollout.or_else(|| continued_rollout(&self.env.view, service, now.wall));
             records.extend(self.draft_rollout(service, rollout.as_ref(), now)?);
         }
         if !changed && !scaled {
@@ -218,11 +216,10 @@ impl Drafter<'_> {
         now: Now,
     ) -> Result<Option<Record>, CommandError> {
         let taken = Some(self.store.stamp_after(self.env, self.peers, service.stamp, now));
-        let body = match &service.rollout {
-            Some(running) if running.is_running() => {
-                json_body(&Rollout { noop_update: taken, ..running.clone() })?
-            }
-            _ => json_body(&NoopUpdate { v: 1, noop_update: taken })?,
+        let running = service.rollout.clone().filter(Rollout::is_running);
+        let body = match running.or_else(|| continued_rollout(&self.env.view, service, now.wall)) {
+            Some(running) => json_body(&Rollout { noop_update: taken, ..running })?,
+            None => json_body(&NoopUpdate { v: 1, noop_update: taken })?,
         };
         self.draft(Kind::Rollout, service.id.0, body, now)
     }
@@ -233,27 +230,14 @@ impl Drafter<'_> {
         reason: &str,
         now: Now,
     ) -> Result<Vec<Record>, CommandError> {
-        let Some(previous) = service.body.previous.clone() else {
-            let text = format!("service {} does not have a previous spec", service.name());
-            return Err(refused(CommandErrorKind::Invalid, text));
-        };
-        let mut parsed = parse_spec(&self.env.view, &previous.parse())?;
+        let body = releases::rolled_back(&self.env.view, service, now.wall)?;
+        let mut parsed = parse_spec(&self.env.view, &body.spec.parse())?;
         self.env.view.assets().check(&parsed)?;
         let chosen = allocate_endpoint(self.env, service.id, &mut parsed, &service.body.chosen)?;
         accept_pool(&self.env.view, Some(service), &parsed)?;
-        keep_count(&mut parsed, service.spec.as_ref().ok());
-        let body = ServiceBody {
-            v: BODY_VERSION,
-            created_ms: service.created.ms,
-            created_counter: service.created.counter,
-            spec: previous,
-            previous: Some(service.api_spec.clone()),
-            registry_auth: service.body.previous_registry_auth.clone(),
-            previous_registry_auth: service.body.registry_auth.clone(),
-            chosen,
-            job: next_execution(service, &parsed, false, self.job_time(&parsed, now, now.wall)),
-            partition: service.body.partition.clone(),
-        };
+        keep_count(&mut parsed, service, body.previous.is_none());
+        let job = next_execution(service, &parsed, false, self.job_time(&parsed, now, now.wall));
+        let body = ServiceBody { chosen, job, ..body };
         let mut records = Vec::new();
         records.extend(self.decide_ingress(&parsed, now)?);
         records.extend(self.clear_completions(service, &parsed, now)?);
@@ -271,9 +255,10 @@ impl Drafter<'_> {
     }
 
     pub(super) fn remove_service(&mut self, id: ServiceId, now: Now) -> Outcome {
-        if self.env.view.services().get(id).is_none() {
+        let Some(service) = self.env.view.services().get(id) else {
             return Err(refused(CommandErrorKind::NotFound, format!("service {id} not found")));
-        }
+        };
+        require_original(&self.env.view, service)?;
         let mut records = Vec::new();
         for kind in [Kind::Service, Kind::Scale, Kind::Rollout] {
             let key = Key { kind, id: id.0 };
@@ -307,6 +292,7 @@ pub(super) fn service_at(
         .services()
         .snapshot(id)
         .ok_or_else(|| refused(CommandErrorKind::NotFound, format!("service {id} not found")))?;
+    require_original(view, &service)?;
     if service.version() != version {
         return Err(refused(CommandErrorKind::OutOfSequence, "update out of sequence"));
     }

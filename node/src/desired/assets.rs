@@ -16,7 +16,7 @@ use membership::wire::{self, Versioned};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use crate::desired::services::Services;
+use crate::desired::services::{Service, Services};
 use crate::io::answers::AssetInfo;
 use crate::spec::files::{AssetKind, RedactedBytes};
 use crate::spec::{ServiceSpec, SpecError, invalid};
@@ -214,7 +214,7 @@ impl Assets {
     }
 }
 
-/// Returns the services whose current spec references an asset.
+/// Returns the services that may start a task with an asset.
 pub(crate) fn users(
     services: &Services,
     kind: AssetKind,
@@ -224,11 +224,14 @@ pub(crate) fn users(
         .iter()
         .filter(move |service| {
             // A spec from another version that cannot be parsed still counts as using every id that it contains.
-            let template = &service.task_template;
-            match template.files() {
+            let uses = |service: &Service| match service.task_template.files() {
                 Ok(all) => all.iter().any(|r| r.kind == kind && r.id == id),
-                Err(_) => template.json.parse().to_string().contains(&id.to_string()),
-            }
+                Err(_) => service.task_template.json.parse().to_string().contains(&id.to_string()),
+            };
+            // An update that waits for a gate has no other version to restart its replicas with.
+            let is_gated = service.body.gates.is_some() && service.rollout.is_some();
+            let fallback = service.fallback.as_deref().filter(|_| is_gated);
+            service.origin.is_none() && (uses(service) || fallback.is_some_and(uses))
         })
         .map(|service| (service.id, service.name()))
 }

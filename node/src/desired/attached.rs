@@ -14,6 +14,7 @@ use membership::record::Digest;
 use crate::desired::networks::{Network, Networks};
 use crate::desired::services::{Service, Services};
 use crate::slot::Protocol;
+use crate::spec::endpoints::SelectorEndpoint;
 
 /// An index of the relations between services and networks.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -26,6 +27,8 @@ pub(crate) struct AttachmentIndex {
     /// Services that define middlewares for such requests.
     pub with_middlewares: BTreeSet<ServiceId>,
     virtual_ips: BTreeMap<(NetworkId, ServiceId), Ipv4Addr>,
+    /// The selector endpoints by network and name, each with the oldest service that defines it.
+    endpoints: BTreeMap<NetworkId, BTreeMap<String, ServiceId>>,
     /// The values of `virtual_ips`.
     taken: BTreeSet<(NetworkId, Ipv4Addr)>,
     requests: BTreeMap<ServiceId, Request>,
@@ -42,6 +45,7 @@ struct Request {
     ports: BTreeSet<(Protocol, u16)>,
     is_routed: bool,
     has_middlewares: bool,
+    endpoints: Vec<SelectorEndpoint>,
 }
 
 impl Request {
@@ -60,6 +64,7 @@ impl Request {
             ports: ports.map(|port| (port.protocol, port.published)).collect(),
             is_routed: !spec.routes.is_empty(),
             has_middlewares: !spec.middlewares.is_empty(),
+            endpoints: spec.endpoints().to_vec(),
         };
         (request != Self::default()).then_some(request)
     }
@@ -83,6 +88,7 @@ impl AttachmentIndex {
             let Some(request) = Request::of(service, networks) else { continue };
             let without = attached.insert(service.id, request, networks);
             displaced.extend(without.into_iter().map(|network| (network, service.id)));
+            displaced.extend(attached.insert_endpoints(service, networks));
         }
         for (network, service) in displaced {
             let address = networks.get(network).and_then(|it| attached.free_address(it, service));
@@ -132,9 +138,58 @@ impl AttachmentIndex {
                 None => without.push(*network),
             }
         }
-        self.contested |= !without.is_empty();
+        // Several services may define one endpoint.
+        self.contested |= !without.is_empty() || !request.endpoints.is_empty();
         self.requests.insert(id, request);
         without
+    }
+
+    /// Adds the endpoints that no older service defines. Returns those that have no address yet.
+    fn insert_endpoints(
+        &mut self,
+        service: &Service,
+        networks: &Networks,
+    ) -> Vec<(NetworkId, ServiceId)> {
+        let mut without = Vec::new();
+        let Some(spec) = service.active() else { return without };
+        for endpoint in spec.endpoints() {
+            for network in spec.networks.iter().filter_map(|it| networks.get(it.network)) {
+                let definer =
+                    self.endpoints.entry(network.id).or_default().entry(endpoint.name.clone());
+                if *definer.or_insert(service.id) != service.id || endpoint.dnsrr {
+                    continue;
+                }
+                let key = (network.id, endpoint_id(&endpoint.name));
+                let stored = service.body.chosen.endpoint_address(network.id, &endpoint.name);
+                match stored
+                    .filter(|it| is_usable(network, *it) && self.taken.insert((network.id, *it)))
+                {
+                    Some(address) => drop(self.virtual_ips.insert(key, address)),
+                    None => without.push(key),
+                }
+            }
+        }
+        without
+    }
+
+    /// The names of the selector endpoints on a network, each with the service whose definition applies.
+    pub(crate) fn endpoints_on(
+        &self,
+        network: NetworkId,
+    ) -> impl Iterator<Item = (&str, ServiceId)> {
+        self.endpoints.get(&network).into_iter().flatten().map(|(name, id)| (name.as_str(), *id))
+    }
+
+    /// Like [`Self::free_address`], but also avoids addresses that are about to be stored.
+    pub(crate) fn free_address_besides(
+        &self,
+        network: &Network,
+        id: ServiceId,
+        others: impl Iterator<Item = Ipv4Addr>,
+    ) -> Option<Ipv4Addr> {
+        let mut taken = self.taken.clone();
+        taken.extend(others.map(|address| (network.id, address)));
+        probe(network, id, &taken)
     }
 
     /// Removes a service whose request was granted in full.
@@ -195,6 +250,12 @@ impl AttachmentIndex {
             .filter_map(assign)
             .collect()
     }
+}
+
+/// The id under which an endpoint has a virtual IP. It depends only on the name, so the address outlasts the service that
+/// defined the endpoint first.
+pub(crate) fn endpoint_id(name: &str) -> ServiceId {
+    ServiceId(Digest::of_bytes(format!("endpoint {name}").as_bytes()).0)
 }
 
 fn oldest_first<'a>(

@@ -7,6 +7,8 @@ use serde::{Deserialize, Serialize};
 use crate::io::answers::UpdateStatus;
 use crate::slot::{Slot, TaskStatus, TemplateId};
 
+pub(crate) const UPDATING: &str = "update in progress";
+
 /// The state of a rollout.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -57,6 +59,9 @@ pub(crate) struct Rollout {
     pub message: String,
     /// Slots that may be replaced, in the order in which they were permitted.
     pub permitted: Vec<Slot>,
+    /// The service's canary has been promoted.
+    #[serde(rename = "promoted", default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_promoted: bool,
     /// See [`NoopUpdate`].
     #[serde(rename = "taken", default, skip_serializing_if = "Option::is_none")]
     pub noop_update: Option<Stamp>,
@@ -89,6 +94,7 @@ impl Rollout {
             completed_ms: None,
             message: message.to_owned(),
             permitted: Vec::new(),
+            is_promoted: false,
             noop_update: None,
         }
     }
@@ -105,6 +111,25 @@ impl Rollout {
 
     pub(crate) fn is_running(&self) -> bool {
         self.state.is_running()
+    }
+
+    /// Whether this is an update that has not completed. It may be paused.
+    pub(crate) fn is_pending_update(&self) -> bool {
+        matches!(self.state, RolloutState::Updating | RolloutState::Paused)
+    }
+
+    /// Distinguishes two releases of one template.
+    pub(crate) fn release(&self) -> u64 {
+        self.template ^ self.started_ms
+    }
+
+    /// Returns the record that continues a paused update. Earlier failures no longer count.
+    pub(crate) fn resumed(&self, wall: Wall) -> Self {
+        Self {
+            is_promoted: self.is_promoted,
+            noop_update: self.noop_update,
+            ..Self::begin(TemplateId(self.template), false, UPDATING, wall)
+        }
     }
 
     pub(crate) fn status(&self) -> UpdateStatus {

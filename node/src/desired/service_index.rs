@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use membership::clock::Stamp;
 use membership::id::ServiceId;
 
+use crate::desired::derived::Derived;
 use crate::desired::services::Service;
 use crate::slot::Protocol;
 
@@ -16,6 +17,9 @@ pub(crate) struct ServiceIndex {
     ports: BTreeSet<(Protocol, u16, ServiceId)>,
     pub autoscaled: BTreeSet<ServiceId>,
     pub scheduled: BTreeSet<ServiceId>,
+    pub scaling_to_zero: BTreeSet<ServiceId>,
+    /// The services whose canary is running.
+    pub with_canary: BTreeSet<ServiceId>,
     /// The services that mount named local volumes. Only these can be part of a replication group.
     pub volume_users: BTreeSet<ServiceId>,
 }
@@ -24,10 +28,20 @@ impl ServiceIndex {
     /// Adds or removes the entries of a service.
     pub(super) fn set(&mut self, service: &Service, present: bool) {
         let id = service.id;
-        include(&mut self.names, (service.name().to_owned(), service.created, id), present);
+        // A derived service never takes its name from one that an operator created.
+        let age = if service.origin.is_some() {
+            Stamp { ms: u64::MAX, counter: 0 }
+        } else {
+            service.created
+        };
+        include(&mut self.names, (service.name().to_owned(), age, id), present);
+        if let Some((origin, Derived::Canary)) = service.origin {
+            include(&mut self.with_canary, origin, present);
+        }
         include(&mut self.volume_users, id, present && service.declared.is_some());
         let Ok(spec) = &service.spec else { return };
         include(&mut self.autoscaled, id, present && spec.scale.is_some());
+        include(&mut self.scaling_to_zero, id, present && service.scales_to_zero());
         include(&mut self.scheduled, id, present && service.schedule().is_some());
         for port in spec.ingress_ports.iter().chain(&spec.host_ports) {
             include(&mut self.ports, (port.protocol, port.published, id), present);

@@ -1,5 +1,6 @@
 //! The stored form of a service: the bodies of its spec and scale records.
 
+use membership::clock::Stamp;
 use membership::record::AUTOMATIC;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -35,6 +36,68 @@ pub(crate) struct ServiceBody {
     /// The partition policy, if it was chosen automatically rather than by a label.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub partition: Option<String>,
+    /// The last spec that was fully rolled out, if that is not `previous`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub stable: Option<StableSpec>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub stable_registry_auth: Option<RegistryAuth>,
+    /// Set if updates wait for a predeploy job or a canary. An older member stores their labels without it, and they then
+    /// have no effect.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub gates: Option<Gates>,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct StableSpec {
+    /// `None` if there is no version to return to.
+    pub spec: Option<JsonText>,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct Gates {
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub predeploy: Option<PredeployJob>,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct PredeployJob {
+    pub spec: JsonText,
+    pub execution: JobBody,
+    /// After a rollback, nothing waits for the job. It is kept for its logs.
+    pub is_required: bool,
+}
+
+impl ServiceBody {
+    /// A body without history, credentials or allocations.
+    pub(crate) fn new(created: Stamp, spec: JsonText) -> Self {
+        Self {
+            v: BODY_VERSION,
+            created_ms: created.ms,
+            created_counter: created.counter,
+            spec,
+            previous: None,
+            registry_auth: None,
+            previous_registry_auth: None,
+            chosen: EndpointAllocation::default(),
+            job: None,
+            partition: None,
+            stable: None,
+            stable_registry_auth: None,
+            gates: None,
+        }
+    }
+
+    /// The last spec that was fully rolled out before this one, with its credentials.
+    pub(crate) fn stable_spec(&self) -> Option<(&JsonText, &Option<RegistryAuth>)> {
+        match &self.stable {
+            Some(stable) => Some((stable.spec.as_ref()?, &self.stable_registry_auth)),
+            None => Some((self.previous.as_ref()?, &self.previous_registry_auth)),
+        }
+    }
+
+    pub(crate) fn predeploy(&self) -> Option<&PredeployJob> {
+        self.gates.as_ref()?.predeploy.as_ref()
+    }
 }
 
 /// Identifies an iteration of a job.
@@ -57,6 +120,7 @@ pub(crate) fn without_secrets(mut body: Value) -> Value {
     if let Some(fields) = body.as_object_mut() {
         fields.remove("registry_auth");
         fields.remove("previous_registry_auth");
+        fields.remove("stable_registry_auth");
     }
     body
 }

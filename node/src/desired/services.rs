@@ -16,17 +16,17 @@ use membership::time::Wall;
 
 use crate::access::namespace::{Namespace, Namespaces};
 use crate::desired::completions::FinishedSlots;
+use crate::desired::derived::{self, Derived, PredeployState};
 use crate::desired::groups::{self, GroupMembership, ReplicationGroup};
 use crate::desired::job::Job;
 use crate::desired::rollout::{NoopUpdate, Rollout};
 use crate::desired::schedule::{ScheduleState, TickRecord};
 use crate::desired::service_index::ServiceIndex;
 pub(crate) use crate::desired::service_records::{
-    BODY_VERSION, JobBody, ScaleBody, ServiceBody, without_secrets,
+    JobBody, ScaleBody, ServiceBody, without_secrets,
 };
 use crate::desired::volumes;
 use crate::desired::writer_terms::WriterTerm;
-use crate::slot::{Slot, SlotId};
 use crate::spec::json::{JsonText, LazySpec};
 use crate::spec::schema::{SubmittedSpec, TaskTemplate};
 use crate::spec::{PARTITION_LABEL, Partition, ServiceSpec, pool, with_replicas};
@@ -65,11 +65,17 @@ pub(crate) struct Service {
     pub writer_terms: Arc<BTreeMap<u32, WriterTerm>>,
     pub shadowed_by: Option<ServiceId>,
     pub namespace: Option<Arc<Namespace>>,
+    /// During an update: the last version that was fully rolled out. Slots that the update has not reached restart with it.
+    pub fallback: Option<Arc<Service>>,
+    /// Set until its predeploy job has succeeded.
+    pub predeploy: Option<PredeployState>,
+    /// For a [derived](crate::desired::derived) service: the service that it belongs to.
+    pub origin: Option<(ServiceId, Derived)>,
 }
 
 impl Service {
     /// Parses a body. `replicas` is the count in the scale register, if there is one.
-    fn of(id: ServiceId, body: ServiceBody, replicas: Option<u32>) -> Self {
+    pub(super) fn of(id: ServiceId, body: ServiceBody, replicas: Option<u32>) -> Self {
         let stored = body.spec.parse();
         let scaled = replicas.map(|n| with_replicas(&stored, n)).filter(|spec| *spec != stored);
         let submitted = Arc::new(SubmittedSpec::of(&stored));
@@ -103,6 +109,9 @@ impl Service {
             writer_terms: Arc::default(),
             shadowed_by: None,
             namespace: None,
+            fallback: None,
+            predeploy: None,
+            origin: None,
             body,
         }
     }
@@ -137,6 +146,23 @@ impl Service {
         self.job.as_ref().map_or(&self.finished, |job| &job.ended)
     }
 
+    pub(crate) fn scales_to_zero(&self) -> bool {
+        self.spec.as_ref().is_ok_and(|spec| spec.scale.is_some_and(|scale| scale.scales_to_zero))
+    }
+
+    /// Whether it has no replicas because it is unused, rather than because an operator stopped it.
+    pub(crate) fn is_asleep(&self) -> bool {
+        self.scales_to_zero()
+            && self.scaled.is_some()
+            && self.spec.as_ref().is_ok_and(|spec| spec.replicas == 0)
+    }
+
+    /// Whether a new task may have to wait for other tasks.
+    pub(crate) fn has_start_conditions(&self) -> bool {
+        self.predeploy.is_some()
+            || self.active().is_some_and(|spec| !spec.after.is_empty() || spec.is_ordered())
+    }
+
     pub(crate) fn schedule(&self) -> Option<&ScheduleState> {
         self.job.as_ref()?.schedule.as_ref()
     }
@@ -148,7 +174,7 @@ impl Service {
     }
 
     /// Adds the definitions of shared volumes to the mounts. The template id still depends only on the operator's spec.
-    fn with_volumes(mut self, registers: &Registers) -> Self {
+    pub(super) fn with_volumes(mut self, registers: &Registers) -> Self {
         if !self.task_template.volume_names().any(|name| volumes::read(registers, name).is_some()) {
             return self;
         }
@@ -206,57 +232,8 @@ impl Service {
         true
     }
 
-    /// The desired slots that mount a replicated volume, with their groups.
-    pub(crate) fn grouped_slots(&self) -> impl Iterator<Item = (u32, &Arc<ReplicationGroup>)> {
-        let replicas = self.active().filter(|_| !self.groups.is_empty()).map_or(0, |s| s.replicas);
-        let slots: Vec<u32> = match &self.job {
-            Some(job) if replicas > 0 => job.due.iter().copied().collect(),
-            _ => self.active().iter().flat_map(|spec| spec.gaps.slots(replicas)).collect(),
-        };
-        slots.into_iter().filter_map(|index| Some((index, self.group_of(Slot::Index(index))?)))
-    }
-
-    /// The replicated volumes that a slot mounts itself.
-    fn mounted_by(&self, slot: Slot) -> Vec<String> {
-        let Slot::Index(index) = slot else { return Vec::new() };
-        let follows = self.active().and_then(|spec| spec.replication.as_ref());
-        follows.and_then(|follows| follows.volumes(index).ok()).unwrap_or_default()
-    }
-
-    /// The replication group of a slot.
-    pub(crate) fn group_of(&self, slot: Slot) -> Option<&Arc<ReplicationGroup>> {
-        self.mounted_by(slot).iter().find_map(|volume| self.groups.get(volume))
-    }
-
-    /// The sorted names of all volumes in the replication group of a slot. A slot that was scaled away still has its own.
-    pub(crate) fn volumes_of(&self, slot: Slot) -> Vec<String> {
-        let mut volumes = BTreeSet::new();
-        for name in self.mounted_by(slot) {
-            volumes.extend(self.groups.get(&name).iter().flat_map(|group| group.volumes.clone()));
-            volumes.insert(name);
-        }
-        volumes.into_iter().collect()
-    }
-
-    /// Whether a slot mounts a replicated volume and is not the owner of its group.
-    pub(crate) fn is_companion_slot(&self, slot: Slot) -> bool {
-        let slot_id = SlotId { service: self.id, slot };
-        self.group_of(slot).is_some_and(|group| group.is_shared && group.owner != Some(slot_id))
-            || self.job.is_some() && !self.groups.is_empty()
-    }
-
-    /// Whether the service mounts replicated volumes and none of its slots owns them.
-    pub(crate) fn is_companion(&self) -> bool {
-        let owns = |group: &Arc<ReplicationGroup>| {
-            group.owner.is_some_and(|slot_id| slot_id.service == self.id)
-        };
-        let is_guest =
-            |group: &Arc<ReplicationGroup>| !owns(group) && (group.is_shared || self.job.is_some());
-        !self.groups.is_empty() && self.groups.values().all(is_guest)
-    }
-
     /// Loads the completions of a job's current iteration, or of the current template.
-    fn with_completions(mut self, registers: &Registers) -> Self {
+    pub(super) fn with_completions(mut self, registers: &Registers) -> Self {
         let Ok(spec) = &mut self.spec else { return self };
         if spec.mode.is_job() {
             let body = self.body.job.unwrap_or_default();
@@ -305,7 +282,11 @@ impl Services {
         registers: &Registers,
     ) -> BTreeSet<ServiceId> {
         let (mut had_volumes, mut names) = (false, BTreeSet::new());
-        for id in ids {
+        let origin = |id: &ServiceId| {
+            self.get(*id).and_then(|it| it.origin).map_or(*id, |(origin, _)| origin)
+        };
+        let mut changed: BTreeSet<ServiceId> = ids.iter().map(origin).collect();
+        for id in &changed {
             if let Some(old) = self.all.remove(id) {
                 self.index.set(&old, false);
                 had_volumes |= old.declared.is_some();
@@ -314,8 +295,10 @@ impl Services {
             self.load(*id, registers);
             names.extend(self.get(*id).map(|new| new.name().to_owned()));
         }
-        let mut changed: BTreeSet<ServiceId> = ids.iter().copied().collect();
         names.iter().for_each(|name| self.resolve_name(name, &mut changed));
+        for id in changed.clone() {
+            self.refresh_derived(id, registers, &mut changed);
+        }
         let has_volumes = |id| self.all.get(id).is_some_and(|service| service.declared.is_some());
         if had_volumes || changed.iter().any(has_volumes) {
             changed.extend(self.resolve_groups(registers));
@@ -345,8 +328,36 @@ impl Services {
         if let Some(service) = read_service(id, record, body, scale, rollout) {
             let service = service.with_volumes(registers).with_completions(registers);
             let service = service.with_namespace(&self.namespaces).with_pools(self.has_pools);
-            self.insert(service.with_declared());
+            let fallback = service.load_fallback(record.stamp, registers).map(Arc::new);
+            self.insert(Service { fallback, ..service }.with_declared());
         }
+    }
+
+    /// Replaces the services that are derived from a service, and adds them to `changed`.
+    fn refresh_derived(
+        &mut self,
+        id: ServiceId,
+        registers: &Registers,
+        changed: &mut BTreeSet<ServiceId>,
+    ) {
+        let mut names = BTreeSet::new();
+        for id in Derived::ALL.map(|kind| kind.id(id)) {
+            if self.get(id).is_some_and(|it| it.origin.is_some())
+                && let Some(old) = self.all.remove(&id)
+            {
+                self.index.set(&old, false);
+                names.insert(old.name().to_owned());
+                changed.insert(id);
+            }
+        }
+        let gated = self.all.get_mut(&id).filter(|it| it.body.gates.is_some());
+        let all = gated.map(|it| derived::derive(Arc::make_mut(it), registers)).unwrap_or_default();
+        for service in all {
+            names.insert(service.name().to_owned());
+            changed.insert(service.id);
+            self.insert(service.with_namespace(&self.namespaces).with_pools(self.has_pools));
+        }
+        names.iter().for_each(|name| self.resolve_name(name, changed));
     }
 
     fn insert(&mut self, service: Service) {
@@ -493,7 +504,7 @@ mod tests {
 
     fn body(auth: Option<&str>) -> ServiceBody {
         ServiceBody {
-            v: BODY_VERSION,
+            v: crate::desired::service_records::BODY_VERSION,
             created_ms: 1,
             created_counter: 2,
             spec: JsonText::from(&json!({ "Name": "web" })),
@@ -503,6 +514,9 @@ mod tests {
             chosen: EndpointAllocation::default(),
             job: None,
             partition: None,
+            gates: Default::default(),
+            stable: None,
+            stable_registry_auth: None,
         }
     }
 

@@ -37,6 +37,12 @@ pub enum Command {
         id: ServiceId,
         version: u64,
     },
+    /// Let the canary's version replace all replicas. With `force`, the canary need not be ready.
+    PromoteService {
+        id: ServiceId,
+        version: u64,
+        force: bool,
+    },
     RemoveService {
         id: ServiceId,
     },

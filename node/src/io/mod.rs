@@ -19,7 +19,7 @@ use membership::detector::PortStatus;
 use membership::fact::SignedFact;
 use membership::id::{AssetId, Incarnation, NetworkId, NodeId, ServiceId, TaskId};
 use membership::member::MemberState;
-use membership::message::Message;
+use membership::message::{Attempts, Message};
 use membership::record::Record;
 use membership::time::Millis;
 
@@ -90,6 +90,8 @@ pub enum Input {
     Incarnation(Incarnation),
     /// The result of [`Effect::Measure`].
     Measured(Measured),
+    /// The counters of the HTTP ingress: the result of [`Effect::CountRequests`], and sent at once when it holds a request.
+    RequestCounters(BTreeMap<ServiceId, RouteCounters>),
     /// The result of [`Effect::AssessCapacity`].
     Capacity(CapacityReport),
     /// chitchat's node state was lost or restarted, so all facts must be published again.
@@ -154,6 +156,8 @@ pub enum Effect {
     Certificates(Arc<Certificates>),
     /// Measure resource usage. Answered by [`Input::Measured`], either promptly or not at all.
     Measure(MeasureRequest),
+    /// Read the counters of the HTTP ingress. Answered by [`Input::RequestCounters`].
+    CountRequests,
     /// The lists with which to call the provisioning hook repeatedly. `None` if this node is not the provisioner.
     Hosts(Option<Arc<HostLists>>),
     /// This host's assignments for replicated volumes. Replaces the previous ones. Results come back as commands.
@@ -212,6 +216,33 @@ pub struct Measured {
     pub gauges: BTreeMap<TaskId, u64>,
     /// Number of requests received.
     pub requests: BTreeMap<ServiceId, u64>,
+}
+
+/// The HTTP requests of this node for a service that scales to zero or has a canary. Requests that a middleware rejects are
+/// not counted.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct RouteCounters {
+    pub admitted: u64,
+    /// Includes upgraded connections and held requests.
+    pub in_flight: u64,
+    /// Requests that wait for a ready replica.
+    pub held: u64,
+    /// The release of the canary, and the requests to both versions since it became ready.
+    pub release: u64,
+    pub stable: Attempts,
+    pub canary: Attempts,
+}
+
+impl RouteCounters {
+    /// Counts a request to one version during a release. Another release starts from zero.
+    pub fn record_attempt(&mut self, release: u64, is_canary: bool, has_failed: bool) {
+        if std::mem::replace(&mut self.release, release) != release {
+            (self.stable, self.canary) = Default::default();
+        }
+        let attempts = if is_canary { &mut self.canary } else { &mut self.stable };
+        attempts.requests += 1;
+        attempts.errors += u64::from(has_failed);
+    }
 }
 
 /// One line of the log, and one Docker event where Docker has one.

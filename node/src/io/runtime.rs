@@ -138,6 +138,9 @@ pub enum ContainerHealth {
     None,
     Starting,
     Healthy,
+    /// The task waits for a probe, a hook or one of its other containers. Unlike `Starting`, this has no time limit, and can
+    /// follow `Healthy`.
+    Unready,
     Unhealthy,
 }
 
@@ -153,6 +156,8 @@ pub struct ObservedContainer {
     pub template: TemplateId,
     pub created: Wall,
     pub state: ContainerState,
+    /// Why the task is unready, is unhealthy or has exited, if its main container does not show that.
+    pub detail: Option<String>,
     /// The start time reported by the engine. `None` if the container has not started or the time is unknown.
     pub started: Option<Wall>,
     /// Whether this or an earlier shoal process has begun stopping it. It must not be relied on, although it may run

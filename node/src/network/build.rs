@@ -9,12 +9,16 @@ use membership::id::{NetworkId, NodeId, ServiceId};
 use membership::member::MemberState;
 use membership::time::{Millis, Now};
 
+use crate::desired::attached::endpoint_id;
+use crate::desired::derived::Derived;
 use crate::desired::services::Service;
 use crate::env::Env;
 use crate::io::Effect;
+use crate::io::network::config::AttachedEndpoint;
 use crate::io::network::config::{
     AttachedService, Backend, DesiredNetworkConfig, Ingress, Network, Peer,
 };
+use crate::network::canaries::add_canaries;
 use crate::network::networking::Networking;
 use crate::network::routed::config_for_routes;
 use crate::slot::{Protocol, Slot, SlotId};
@@ -91,6 +95,7 @@ impl Networking {
             standalone_range: engine.standalone_range,
             peers: config_for_peers(env, id),
             services: services.collect(),
+            endpoints: config_for_endpoints(env, id),
         })
     }
 }
@@ -133,6 +138,28 @@ fn config_for_service(env: &Env, id: NetworkId, service: &Service) -> Option<Att
     })
 }
 
+fn config_for_endpoints(env: &Env, network: NetworkId) -> Vec<AttachedEndpoint> {
+    let (attached, services) = (env.view.attached(), env.view.services());
+    let endpoint = |(name, definer): (&str, ServiceId)| {
+        let definer = services.get(definer)?;
+        let endpoint = definer.active()?.endpoints().iter().find(|it| it.name == name)?;
+        // A label must not let another team's service take the traffic.
+        let is_selected = |it: &&Service| {
+            it.origin.is_none()
+                && (&it.namespace, it.pool()) == (&definer.namespace, definer.pool())
+                && endpoint.selects(&it.submitted.labels)
+        };
+        let on = attached.by_network.get(&network)?.iter().filter_map(|id| services.get(*id));
+        Some(AttachedEndpoint {
+            name: name.to_owned(),
+            address: attached.address(network, endpoint_id(name)),
+            ports: endpoint.ports.clone(),
+            backends: on.filter(is_selected).flat_map(|it| backends(env, network, it)).collect(),
+        })
+    };
+    attached.endpoints_on(network).filter_map(endpoint).collect()
+}
+
 fn config_for_ports(env: &Env, ingress: NetworkId) -> Vec<Ingress> {
     let published = env.view.attached().published.iter();
     published
@@ -157,9 +184,14 @@ fn config_for_ports(env: &Env, ingress: NetworkId) -> Vec<Ingress> {
         .collect()
 }
 
-/// The replicas on live nodes, sorted by slot and node.
-pub(super) fn backends(env: &Env, network: NetworkId, service: &Service) -> Vec<Backend> {
-    let mut backends: Vec<(Slot, Backend)> = endpoints_of(&env.view, service.id)
+/// The tasks of `id`, which is the service or its canary, on live nodes. Sorted by slot and node.
+fn own_backends(env: &Env, network: NetworkId, id: ServiceId, service: &Service) -> Vec<Backend> {
+    let name = if id == service.id {
+        service.name().to_owned()
+    } else {
+        Derived::Canary.name(service.name())
+    };
+    let mut backends: Vec<(Slot, Backend)> = endpoints_of(&env.view, id)
         .filter(|(node, _)| may_serve(env, *node))
         .filter_map(|(node, endpoint)| {
             let on = endpoint.addresses.iter().find(|(id, _)| *id == network)?;
@@ -168,16 +200,28 @@ pub(super) fn backends(env: &Env, network: NetworkId, service: &Service) -> Vec<
                 node,
                 local: node == env.me,
                 task: endpoint.task,
-                slot_name: format!("{}.{}", service.name(), endpoint.slot),
-                hostname: hostname_of(env, service, endpoint, node),
+                slot_name: format!("{name}.{}", endpoint.slot),
+                hostname: (id == service.id)
+                    .then(|| hostname_of(env, service, endpoint, node))
+                    .flatten(),
                 ready: endpoint.phase == EndpointPhase::Ready,
                 draining: endpoint.phase == EndpointPhase::Draining,
+                is_canary: id != service.id,
             };
             Some((endpoint.slot, backend))
         })
         .collect();
     backends.sort_by_key(|(slot, backend)| (*slot, backend.node, backend.task));
-    let mut backends: Vec<Backend> = backends.into_iter().map(|(_, backend)| backend).collect();
+    backends.into_iter().map(|(_, backend)| backend).collect()
+}
+
+/// The replicas that a service's name, ports and routes lead to: its own, and those of its canary.
+pub(super) fn backends(env: &Env, network: NetworkId, service: &Service) -> Vec<Backend> {
+    let mut backends = own_backends(env, network, service.id, service);
+    if service.origin.is_none() {
+        let canaries = own_backends(env, network, Derived::Canary.id(service.id), service);
+        add_canaries(&env.view, service, &mut backends, canaries);
+    }
     // Replicas on a suspected host keep their connections, and get new ones only if there is no other replica.
     if let Some(suspect) = env.view.suspect()
         && backends.iter().any(|backend| backend.ready && backend.node != suspect)

@@ -39,6 +39,7 @@ mod tests {
             hostname: None,
             ready,
             draining,
+            is_canary: false,
         }
     }
 

@@ -20,6 +20,7 @@
 pub(crate) mod addresses;
 mod blocks;
 pub(crate) mod build;
+mod canaries;
 pub mod eligible;
 pub mod kernel;
 pub mod names;

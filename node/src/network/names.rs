@@ -164,23 +164,38 @@ fn on_network(network: &Network, name: &str, client: Option<TaskId>) -> Option<V
     let mut known = None;
     for service in network.services.values() {
         if all.is_some_and(|name| has_name(service, name)) {
-            known.get_or_insert_with(Vec::new).extend(serving(service));
+            known.get_or_insert_with(Vec::new).extend(serving(&service.backends));
         } else if has_name(service, name) {
             let found = known.get_or_insert_with(Vec::new);
             match service.address {
                 Some(address) => found.push(address),
-                None => found.extend(serving(service)),
+                None => found.extend(serving(&service.backends)),
             }
         }
     }
     if known.is_some() {
         return known;
     }
+    if let Some(endpoint) = network.endpoints.iter().find(|it| it.name == all.unwrap_or(name)) {
+        let address = endpoint.address.filter(|_| all.is_none());
+        return Some(address.map_or_else(|| serving(&endpoint.backends).collect(), |it| vec![it]));
+    }
+    // `2.db` is slot 2 of the service or alias `db`. Unlike `db.2`, it is a valid host name in a URL.
+    let by_slot =
+        name.split_once('.').filter(|(slot, _)| slot.bytes().all(|it| it.is_ascii_digit()));
     // A single replica, by slot name, container name or hostname. It is returned even if it is not ready, because no
     // other replica can take its place.
-    for backend in network.services.values().flat_map(|service| &service.backends) {
+    let replicas = network
+        .services
+        .values()
+        .flat_map(|service| service.backends.iter().map(move |it| (service, it)));
+    for (service, backend) in replicas.filter(|(_, backend)| !backend.is_canary) {
         let own = backend.hostname.as_deref().is_some_and(|host| host.eq_ignore_ascii_case(name));
+        let has_slot = |(slot, name): (&str, &str)| {
+            backend.slot_name.rsplit('.').next() == Some(slot) && has_name(service, name)
+        };
         if own
+            || by_slot.is_some_and(has_slot)
             || backend.slot_name.eq_ignore_ascii_case(name)
             || container_name(backend).eq_ignore_ascii_case(name)
         {
@@ -190,8 +205,8 @@ fn on_network(network: &Network, name: &str, client: Option<TaskId>) -> Option<V
     known
 }
 
-fn serving(service: &AttachedService) -> impl Iterator<Item = Ipv4Addr> {
-    service.backends.iter().filter(|one| one.ready && !one.draining).map(|one| one.address)
+fn serving(backends: &[Backend]) -> impl Iterator<Item = Ipv4Addr> {
+    backends.iter().filter(|one| one.ready && !one.draining).map(|one| one.address)
 }
 
 fn container_name(backend: &Backend) -> String {
@@ -221,6 +236,7 @@ mod tests {
             hostname: (slot == 2).then(|| "Second".to_owned()),
             ready: true,
             draining: false,
+            is_canary: false,
         }
     }
 
@@ -248,6 +264,7 @@ mod tests {
             standalone_range: Subnet { first: at("10.1.4.0"), prefix: 24 },
             peers: BTreeMap::new(),
             services: (1..).map(ServiceId).zip(services).collect(),
+            endpoints: Default::default(),
         }
     }
 

@@ -153,6 +153,15 @@ impl Networking {
             let spec = service.and_then(|service| service.active());
             needed.extend(spec.iter().flat_map(|spec| &spec.networks).map(|a| a.network));
             needed.extend(own_slot.runs().flat_map(|run| &run.addresses).map(|(id, _)| *id));
+            // A task of the previous version may need others.
+            for task_spec in
+                own_slot.runs().filter(|run| run.is_unstarted()).map(|run| &run.task_spec)
+            {
+                let ingress = view.networks().ingress().filter(|_| task_spec.published);
+                needed.extend(
+                    task_spec.networks.iter().copied().chain(ingress.map(|network| network.id)),
+                );
+            }
         }
         let leaving = tasks.stopping().values().flat_map(|leaving| &leaving.addresses);
         needed.extend(leaving.map(|(id, _)| *id));

@@ -9,6 +9,7 @@ use crate::desired::services::Service;
 use crate::env::Env;
 use crate::io::network::config::ServiceRoute;
 use crate::network::build::backends;
+use crate::network::canaries;
 use crate::spec::ServiceSpec;
 use crate::spec::routes::middleware::{Middleware, MiddlewareMap};
 use crate::spec::routes::{self, PORTS_LABEL, Route};
@@ -23,12 +24,17 @@ pub(super) fn config_for_routes(env: &Env, ingress: NetworkId) -> Vec<ServiceRou
     routed_services(&env.view)
         .flat_map(|(service, spec)| {
             let backends = backends(env, ingress, service);
+            let canary = canaries::split(service, &backends);
+            let holds_requests =
+                service.scales_to_zero() && (spec.replicas > 0 || service.is_asleep());
             spec.routes.iter().map(move |route| ServiceRoute {
                 service: service.id,
                 name: service.name().to_owned(),
                 route: route.clone(),
                 middlewares: route_middlewares(&env.view, service.id, &spec.middlewares, route),
                 backends: backends.clone(),
+                canary,
+                holds_requests,
             })
         })
         .collect()

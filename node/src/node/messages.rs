@@ -26,6 +26,8 @@ impl Node {
             }
             Message::Load(readings) => self.scaling.on_readings(from, readings, now),
             Message::Activity(activity) => self.scaling.on_activity(&activity, now),
+            Message::InUse(services) => self.traffic.on_use(&services, now.at),
+            Message::Canary(report) => self.traffic.on_report(&mut self.env, from, report, now.at),
             Message::HostLoad(milli) => self.provisioning.on_host_load(from, milli, now),
             Message::Borrow { seq, wishes, back } => {
                 let volumes =

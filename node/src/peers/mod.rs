@@ -366,6 +366,8 @@ impl Peers {
             | Message::Stored(_)
             | Message::Load(_)
             | Message::Activity(_)
+            | Message::InUse(_)
+            | Message::Canary(_)
             | Message::HostLoad(_)
             | Message::Leaving
             | Message::Restarting

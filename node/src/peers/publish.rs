@@ -10,6 +10,7 @@ use membership::record::Kind;
 use membership::time::{Instant, Millis, Now};
 use membership::wire::{self, Versioned};
 
+use crate::desired::derived::with_derived;
 use crate::desired::services::Service;
 use crate::env::Env;
 use crate::io::{Effect, Notice};
@@ -181,7 +182,7 @@ impl Peers {
     pub(crate) fn forget_removed(&mut self, env: &mut Env) {
         // The owner of a shared view does this once for all nodes.
         if !env.view.is_shared() {
-            for removed in env.view.forget_removed() {
+            for removed in env.view.forget_removed().into_iter().flat_map(with_derived) {
                 self.facts.forget(removed);
             }
         }

@@ -18,6 +18,7 @@ use crate::io::hosts::HostsInfo;
 use crate::io::network::config::DesiredNetworkConfig;
 use crate::network::routed::closed_routes;
 use crate::node::Node;
+use crate::slots::gates::describe_gate;
 use crate::spec::files::AssetKind;
 use crate::what_if::{Snapshot, snapshot};
 
@@ -95,6 +96,11 @@ impl Node {
 
     /// Copies the state needed for what-if plans. Takes time linear in the number of claims.
     pub fn snapshot(&self) -> Snapshot {
-        snapshot(&self.env, &self.peers, &self.store)
+        let mut snapshot = snapshot(&self.env, &self.peers, &self.store);
+        for (id, entry) in &mut snapshot.services {
+            let service = self.env.view.services().get(*id);
+            entry.gate = service.and_then(|it| describe_gate(&self.env.view, &self.traffic, it));
+        }
+        snapshot
     }
 }

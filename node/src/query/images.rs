@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use membership::member::MemberState;
 
+use crate::desired::services::Service;
 use crate::images::backup::ImageCatalog;
 use crate::images::{ImageDigest, ImagePeer};
 use crate::node::Node;
@@ -26,9 +27,10 @@ impl Node {
     pub fn needed_images(&self) -> BTreeSet<ImageDigest> {
         let services = self.env.view.services().iter();
         let images = services.flat_map(|service| {
-            std::iter::once(&service.task_template.container().image).chain(&service.previous_image)
+            std::iter::once(service.task_template.container().image.as_str())
+                .chain(other_images(service))
         });
-        images.filter_map(|name| ImageDigest::pinned(name)).collect()
+        images.filter_map(ImageDigest::pinned).collect()
     }
 
     /// `None` before the initial sync, when services may be missing from it.
@@ -41,7 +43,7 @@ impl Node {
         let terms = Vec::from_iter(self.env.view.writer_terms().iter());
         let mounts = if terms.is_empty() { Vec::new() } else { self.service_mounts() };
         for service in self.env.view.services().iter() {
-            if let Some((content, name)) = service.previous_image.as_deref().and_then(pinned) {
+            for (content, name) in other_images(service).filter_map(pinned) {
                 catalog.images.entry(content).or_default().name = name;
             }
             let Some((content, name)) = pinned(&service.task_template.container().image) else {
@@ -59,4 +61,10 @@ impl Node {
         catalog.hosts = hosts.map(|id| (id, is_draining(id))).collect();
         Some(catalog)
     }
+}
+
+/// The images of a service's init containers and sidecars, and of the versions that it may return to.
+fn other_images(service: &Service) -> impl Iterator<Item = &str> {
+    let fallback = service.fallback.iter().flat_map(|it| it.task_template.images());
+    service.task_template.images().skip(1).chain(fallback).chain(service.previous_image.as_deref())
 }

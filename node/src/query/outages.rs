@@ -9,7 +9,7 @@ use crate::node::Node;
 use crate::slot::{Phase, Slot, SlotId, TaskState};
 use crate::slots::start_order::unmet_dependency;
 use crate::spec::ServiceSpec;
-use crate::tasks::own_slot::BLOCKED_UPDATE;
+use crate::tasks::own_slot::{BLOCKED_UPDATE, UNREADY_REPLACEMENT};
 use crate::view::occupancy::is_desired;
 
 /// Grace period before reporting replicas that are starting without an error while others run.
@@ -60,10 +60,12 @@ impl Node {
             let Some(spec) = service.active() else { continue };
             let name = service.name();
             let found = match &service.job {
+                // The failure of a predeploy job that was rolled back affects nothing.
+                Some(_) if self.is_abandoned_predeploy(service) => None,
                 Some(_) => self.job_outage(service).or_else(|| self.delayed_job(service)),
                 None => self.replica_outage(service, spec, now),
             };
-            let update = paused_update(service).or_else(|| self.blocked_update(service));
+            let update = paused_update(service).or_else(|| self.blocked_update(service, now));
             outages.extend(found.into_iter().chain(update).map(|(kind, text)| Outage {
                 kind,
                 subject: name.to_owned(),
@@ -146,13 +148,25 @@ impl Node {
     }
 
     /// An update that cannot proceed. The old tasks keep running, but a failed one cannot be replaced.
-    fn blocked_update(&self, service: &Service) -> Option<(OutageKind, String)> {
+    fn blocked_update(&self, service: &Service, now: Wall) -> Option<(OutageKind, String)> {
         let claims =
             self.env.view.claims().slots(service.id).flat_map(|(_, holders)| holders.iter());
         let live = claims.filter(|(node, _)| self.env.view.members().holds_claims(*node));
         let mut errors = live.filter_map(|(_, claim)| claim.task.error.as_deref());
-        let reason = errors.find(|error| BLOCKED_UPDATE.contains(error))?;
+        let is_slow = service
+            .rollout
+            .as_ref()
+            .is_some_and(|it| now.since(Wall(it.started_ms)) > STARTUP_GRACE);
+        let reason = errors.find(|error| {
+            BLOCKED_UPDATE.contains(error) || is_slow && error.starts_with(UNREADY_REPLACEMENT)
+        })?;
         Some((OutageKind::UpdatePaused, with_remedy(reason, service)))
+    }
+
+    fn is_abandoned_predeploy(&self, job: &Service) -> bool {
+        job.origin
+            .and_then(|(id, _)| self.env.view.services().get(id))
+            .is_some_and(|it| it.predeploy.is_none())
     }
 
     fn job_outage(&self, service: &Service) -> Option<(OutageKind, String)> {

@@ -9,12 +9,17 @@ use crate::desired::start_order::Dependencies;
 use crate::desired::volumes;
 use crate::network::routed::route_errors;
 use crate::node::Node;
+use crate::slots::gates::describe_gate;
+use crate::spec::deployment::Deployment;
+use crate::spec::lifecycle::Lifecycle;
 use crate::spec::volumes::{COPIES, is_writable};
 use crate::spec::{labels, scale, schedule, start_order};
+use crate::view::View;
 
 impl Node {
     pub fn spec_warnings(&self) -> Vec<String> {
-        let mut services: Vec<&Service> = self.env.view.services().iter().collect();
+        let mut services: Vec<&Service> =
+            self.env.view.services().iter().filter(|it| it.origin.is_none()).collect();
         services.sort_by_key(|service| service.name());
         let mut warnings = Vec::new();
         for service in &services {
@@ -22,6 +27,10 @@ impl Node {
             let found = labels::warnings(spec).into_iter().chain(scale::warning(spec));
             let found = found.chain(route_errors(&self.env.view, spec));
             let found = found.chain(start_condition_warnings(self.env.view.services(), service));
+            // An update that waits for an operator is easily forgotten.
+            let gate = describe_gate(&self.env.view, &self.traffic, service)
+                .filter(|_| service.predeploy.is_none());
+            let found = found.chain(gate).chain(endpoint_warnings(&self.env.view, service));
             warnings.extend(found.map(|text| format!("service {}: {text}", service.name())));
         }
         warnings.extend(violation_warnings(&self.env.view));
@@ -55,11 +64,15 @@ impl Node {
     }
 }
 
-/// Start orders and schedules that are ignored, because an older member stored them or concurrent edits made a cycle.
+/// Labels that are ignored, because an older member stored them or concurrent edits made a cycle.
 fn start_condition_warnings(services: &Services, service: &Service) -> Vec<String> {
     let Some(spec) = service.active() else { return Vec::new() };
-    let errors =
-        [start_order::parse(&spec.submitted).err(), schedule::parse(&spec.submitted).err()];
+    let errors = [
+        start_order::parse(&spec.submitted).err(),
+        schedule::parse(&spec.submitted).err(),
+        Deployment::parse(&spec.submitted).err(),
+        Lifecycle::parse(&spec.submitted.container().labels).err(),
+    ];
     let mut warnings = Vec::from_iter(errors.iter().flatten().map(|it| format!("ignoring {it}")));
     for name in &spec.after {
         let cycle = Dependencies::of(services).ignored_cycle(service, name);
@@ -70,11 +83,46 @@ fn start_condition_warnings(services: &Services, service: &Service) -> Vec<Strin
             )
         }));
     }
+    if service.body.gates.is_none() && (spec.predeploy().is_some() || spec.canary().is_some()) {
+        warnings
+            .push("its predeploy command and canary take effect with its next update".to_owned());
+    }
     if spec.schedule.is_some() && service.schedule().is_none() {
         warnings.push(format!(
             "its schedule has no effect, because an older shoal stored it. Run `shoal service update --force {}`, which also runs the job once",
             spec.name
         ));
+    }
+    warnings
+}
+
+/// Endpoints that lead nowhere, and definitions that an older service overrides.
+fn endpoint_warnings(view: &View, service: &Service) -> BTreeSet<String> {
+    let mut warnings = BTreeSet::new();
+    let Some(spec) = service.active() else { return warnings };
+    for (endpoint, network) in
+        spec.endpoints().iter().flat_map(|it| spec.networks.iter().map(move |on| (it, on.network)))
+    {
+        let name = &endpoint.name;
+        let definer = view.attached().endpoints_on(network).find(|(other, _)| other == name);
+        let definer = definer.and_then(|(_, id)| view.services().get(id)?.active());
+        if let Some(older) = definer.filter(|it| !it.endpoints().contains(endpoint)) {
+            warnings.insert(format!(
+                "endpoint {name} follows the different labels of the older service {}",
+                older.name
+            ));
+        }
+        let on = spec
+            .networks
+            .iter()
+            .filter_map(|it| view.attached().by_network.get(&it.network))
+            .flatten();
+        if !on
+            .filter_map(|id| view.services().get(*id))
+            .any(|it| endpoint.selects(&it.submitted.labels))
+        {
+            warnings.insert(format!("endpoint {name} selects no service on its networks"));
+        }
     }
     warnings
 }

@@ -32,6 +32,7 @@ use crate::spec::scale::{AutoscaleSpec, Metric};
 use crate::tasks::Tasks;
 use crate::view::View;
 use busy::BusySlots;
+pub(crate) use policy::minutes;
 pub use policy::{LoadSample, SAMPLE_INTERVAL, ScalingDecision, ScalingPolicy};
 
 /// The default warm-up time: the load of a replica that became ready more recently is ignored.
@@ -382,6 +383,9 @@ pub(crate) fn explain_replica_count(
     spec: &ServiceSpec,
 ) -> Option<(String, Option<Wall>)> {
     let range = spec.scale?;
+    if let Some((reason, since)) = service.scaled.as_ref().filter(|_| service.is_asleep()) {
+        return Some((format!("it is asleep, because {reason}; a request wakes it"), Some(*since)));
+    }
     if spec.replicas == 0 {
         return Some((
             "it is stopped: autoscaling resumes when it is scaled above 0".to_owned(),
@@ -394,10 +398,10 @@ pub(crate) fn explain_replica_count(
     };
     let text = format!(
         "it autoscales between {} and {} replicas: {} now, {chosen}; it scales down after {} of lower load",
-        range.min,
+        range.range().0,
         range.max,
         spec.replicas,
-        policy::minutes(range.scale_down_delay)
+        minutes(range.scale_down_delay)
     );
     Some((text, since))
 }
@@ -421,7 +425,9 @@ fn is_still_starting(
 ) -> bool {
     let test =
         service.task_template.container().healthcheck.as_ref().and_then(|it| it.test.first());
-    let has_health_check = test.is_some_and(|test| test != "NONE");
+    let lifecycle = service.task_template.lifecycle.as_ref();
+    let has_probe = lifecycle.is_some_and(|it| it.startup.is_some() || it.readiness.is_some());
+    let has_health_check = has_probe || test.is_some_and(|test| test != "NONE");
     let is_above_target = scale.metric == Metric::Cpu && load * 10 > scale.target_load * 11;
     is_above_target && ready_for < MAX_STARTUP && scale.warmup.is_none() && !has_health_check
 }

@@ -13,6 +13,7 @@ const SCALE: AutoscaleSpec = AutoscaleSpec {
     scale_down_delay: Millis::from_secs(300),
     metric: Metric::Cpu,
     warmup: None,
+    scales_to_zero: false,
 };
 
 fn policy_at(count: u32, load: u64, secs: u64) -> (ScalingPolicy, u64) {

@@ -1,7 +1,7 @@
 //! Decides whether an owned slot without a task starts one now, waits, or is released to other nodes.
 
 use crate::slots::context::Condition::{
-    Draining, Forbidden, InInitialSync, InMinority, MayMissCompletions, MayRunElsewhere,
+    Draining, Forbidden, Held, InInitialSync, InMinority, MayMissCompletions, MayRunElsewhere,
     NoCapacityAfterStops, OthersCouldRun, Permitted, RejectedCompletion,
 };
 use crate::slots::context::{RECHECK_DELAY, SlotContext};
@@ -33,7 +33,8 @@ pub(super) fn attempt(cx: &SlotContext, own: &OwnSlot) -> Vec<Step> {
     }
     // Keep `last` until there is a new attempt. Without either, the slot would have no claim: the coordinator would
     // count it as done, and another node would take it.
-    let updated = own.last.as_ref().is_some_and(|last| last.template != spec.template);
+    let is_held = cx.is(Held);
+    let updated = !is_held && own.last.as_ref().is_some_and(|last| last.template != spec.template);
     let mut steps = Vec::from_iter(updated.then_some(Step::Edit(SlotEdit::ForgetFailures(cx.at))));
     if own.waits_for.is_some() || !updated && cx.at < own.not_before {
         return steps;
@@ -56,7 +57,7 @@ pub(super) fn attempt(cx: &SlotContext, own: &OwnSlot) -> Vec<Step> {
         if own.recovered {
             steps.extend([Step::Edit(SlotEdit::Reclaimed), Step::Claim { replaces: None }]);
         }
-        steps.push(Step::Attempt);
+        steps.push(if is_held { Step::AttemptFallback } else { Step::Attempt });
     } else if cx.is(NoCapacityAfterStops(spec.reservation)) {
         // Slots adopted after a restart, or claimed when the spec reserved less, may exceed this node's capacity.
         steps.extend([

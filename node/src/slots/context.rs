@@ -10,7 +10,7 @@ use membership::time::{Instant, Millis, Now};
 
 use crate::desired::services::Service;
 use crate::settings::Settings;
-use crate::slot::SlotId;
+use crate::slot::{SlotId, TemplateId};
 use crate::slots::Reconciler;
 use crate::slots::capacity::{has_capacity, has_capacity_after_stops};
 use crate::slots::conflicts::other_claims;
@@ -68,6 +68,10 @@ pub(super) enum Condition {
     /// The service's rollout permits replacing this slot.
     Permitted,
     RollingBack,
+    /// An update has not reached this slot, so a new task does not get the current template.
+    Held,
+    /// This is the template of the version that held slots restart with.
+    IsFallback(TemplateId),
 }
 
 pub(super) struct SlotContext<'a> {
@@ -188,6 +192,12 @@ impl Reconciler<'_> {
                 self.store.has_rejected_completion(slot_id, spec.template, now.at)
             }
             Condition::Permitted => rollout.is_some_and(|r| r.permits(spec.template, slot_id.slot)),
+            Condition::Held => self.is_held(pass, slot_id),
+            Condition::IsFallback(template) => service
+                .fallback
+                .as_ref()
+                .and_then(|it| it.active())
+                .is_some_and(|it| it.template == template),
             Condition::RollingBack => rollout.is_some_and(|r| r.state.is_rollback()),
         }
     }

@@ -21,6 +21,7 @@ use placement::{Refusal, misplaced};
 
 use crate::desired::completions;
 use crate::desired::completions::{CompletionWriter, Completions, EndedTask, key};
+use crate::desired::derived::Derived;
 use crate::desired::job::Job;
 use crate::desired::services::Service;
 use crate::env::Env;
@@ -317,6 +318,7 @@ fn is_completion_obsolete(view: &View, body: &Completions) -> bool {
         });
     }
     // If the register is empty, the service record may not have arrived yet.
-    let key = Key { kind: Kind::Service, id: body.service.0 };
-    view.registers().get(&key).is_some_and(membership::record::Record::is_tombstone)
+    let record = |id: ServiceId| view.registers().get(&Key { kind: Kind::Service, id: id.0 });
+    record(body.service).is_some_and(membership::record::Record::is_tombstone)
+        || record(Derived::Predeploy.id(body.service)).is_some()
 }

@@ -10,7 +10,9 @@ mod capacity;
 mod companions;
 mod conflicts;
 mod context;
+mod fallback;
 mod fence;
+pub(crate) mod gates;
 pub(crate) mod jobs;
 mod lingering;
 pub(crate) mod misplaced;
@@ -41,6 +43,7 @@ use crate::scale::Scaling;
 use crate::slot::SlotId;
 use crate::slots::backoff::TakeoverBackoff;
 use crate::tasks::Tasks;
+use crate::traffic::Traffic;
 use crate::volumes::{VolumeReconciler, Volumes};
 
 /// State kept between passes. Losing it only costs time.
@@ -88,6 +91,7 @@ pub(crate) struct Reconciler<'a> {
     pub store: &'a mut Records,
     pub networking: &'a Networking,
     pub scaling: &'a Scaling,
+    pub traffic: &'a mut Traffic,
     pub volumes: &'a mut Volumes,
     pub slots: &'a mut Slots,
 }

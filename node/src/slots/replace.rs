@@ -6,8 +6,8 @@ use membership::time::Millis;
 
 use crate::network::addresses::AddressConflict;
 use crate::slots::context::Condition::{
-    EngineUnavailable, Forbidden, InMinority, NoCapacity, NoCapacityAfterStops, OthersCouldRun,
-    Permitted, RollingBack, UnmetStartOrder,
+    EngineUnavailable, Forbidden, Held, InMinority, IsFallback, NoCapacity, NoCapacityAfterStops,
+    OthersCouldRun, Permitted, RollingBack, UnmetStartOrder,
 };
 use crate::slots::context::SlotContext;
 use crate::slots::misplaced::stop_then_release;
@@ -40,7 +40,9 @@ pub(super) fn replace(
     let next = own.next.as_ref().filter(|next| !outdated(next));
     // A queued task may wait forever for something that only its old template needs, such as a removed network. It
     // serves no traffic, so a paused rollout gains nothing by keeping it.
-    let stuck = run.stage == Stage::Queued && run.status.error.is_some();
+    let is_waiting =
+        run.stage == Stage::Queued && (run.status.error.is_some() || run.awaits_dependencies);
+    let stuck = is_waiting && !(cx.is(IsFallback(run.task_spec.template)) && cx.is(Held));
     // The new task would only wait, so the old one keeps serving. A rollback must work while a dependency is broken.
     let is_replaceable = outdated(run) && next.is_none() && !run.is_unstarted();
     if is_replaceable
@@ -81,7 +83,11 @@ fn readdress(
         && (cx.spec.update.start_first || !cx.spec.submitted.task_template.has_writable_mounts());
     if cx.at < own.not_before {
         Vec::new()
-    } else if conflict == AddressConflict::BlockLost && may_overlap && !run.is_unstarted() {
+    } else if conflict == AddressConflict::BlockLost
+        && may_overlap
+        && !run.is_unstarted()
+        && !cx.is(Held)
+    {
         vec![Step::AttemptNext]
     } else {
         vec![Step::Stop("its address is also used by another node".into()), Step::Requeue]

@@ -13,11 +13,13 @@ use membership::id::{NodeId, ServiceId};
 use membership::record::Kind;
 use membership::time::{Instant, Millis, Now};
 
-use crate::desired::rollout::{Rollout, RolloutState};
+use crate::desired::rollout::{Rollout, RolloutState, UPDATING};
 use crate::desired::services::Service;
 use crate::env::Env;
 use crate::slot::{Claim, Phase, Slot, SlotId, TaskState, TaskStatus};
 use crate::slots::Reconciler;
+use crate::slots::context::ServicePass;
+use crate::slots::gates::GateTimer;
 use crate::spec::{FailureAction, ServiceSpec, UpdateConfig};
 use crate::tasks::Tasks;
 
@@ -26,6 +28,7 @@ use crate::tasks::Tasks;
 pub(crate) struct RolloutTimer {
     /// Since when no permitted slot has been updating.
     idle_since: Option<Instant>,
+    gates: GateTimer,
 }
 
 /// The coordinator's next action.
@@ -59,12 +62,15 @@ pub(crate) fn next_action(
         }
         // The winning spec was written without its own rollout, most likely by a concurrent edit.
         timer.idle_since = None;
-        return RolloutAction::Write(Rollout::begin(
-            spec.template,
-            false,
-            "update in progress",
-            now.wall,
-        ));
+        // A replica that runs the template shows that it was promoted, and that a later update has cleared that record.
+        let has_run = |claim: &Claim| {
+            claim.task.template == spec.template && claim.task.state >= TaskState::Starting
+        };
+        let is_promoted = spec.canary().is_some() && best.values().any(|(_, claim)| has_run(claim));
+        return RolloutAction::Write(Rollout {
+            is_promoted,
+            ..Rollout::begin(spec.template, false, UPDATING, now.wall)
+        });
     };
     if !rollout.state.is_running() {
         return RolloutAction::Wait(None);
@@ -216,20 +222,10 @@ impl Reconciler<'_> {
         {
             return None;
         }
-        let best: BTreeMap<Slot, (NodeId, &Claim)> = occupancy
-            .best_holders()
-            .filter_map(|(slot, node)| {
-                let holders = self.env.view.claims().on(SlotId { service: service.id, slot });
-                let (_, claim) = holders.iter().find(|(holder, _)| *holder == node)?;
-                Some((slot, (node, claim.as_ref())))
-            })
-            .collect();
         let mut timer = self.slots.rollouts.remove(&service.id).unwrap_or_default();
-        let rollout = service.rollout.as_ref();
-        let ended = |slot, node| {
-            latest_failed_task(self.env, self.tasks, rollout?, service.id, slot, node).cloned()
-        };
-        let step = next_action(spec, rollout, &best, ended, &mut timer, now);
+        let pass = ServicePass { service, spec, now };
+        let held = current.and_then(|rollout| self.review_gates(pass, rollout, &mut timer.gates));
+        let step = held.unwrap_or_else(|| self.advance_rollout(pass, &mut timer));
         self.slots.rollouts.insert(service.id, timer);
         match step {
             RolloutAction::Wait(None) => {}
@@ -251,6 +247,24 @@ impl Reconciler<'_> {
             RolloutAction::RollBack(reason) => return Some(reason),
         }
         None
+    }
+
+    fn advance_rollout(&self, pass: ServicePass, timer: &mut RolloutTimer) -> RolloutAction {
+        let ServicePass { service, spec, now } = pass;
+        let holders =
+            self.env.view.occupancy(service.id).into_iter().flat_map(|it| it.best_holders());
+        let best: BTreeMap<Slot, (NodeId, &Claim)> = holders
+            .filter_map(|(slot, node)| {
+                let holders = self.env.view.claims().on(SlotId { service: service.id, slot });
+                let (_, claim) = holders.iter().find(|(holder, _)| *holder == node)?;
+                Some((slot, (node, claim.as_ref())))
+            })
+            .collect();
+        let rollout = service.rollout.as_ref();
+        let ended = |slot, node| {
+            latest_failed_task(self.env, self.tasks, rollout?, service.id, slot, node).cloned()
+        };
+        next_action(spec, rollout, &best, ended, timer, now)
     }
 }
 

@@ -1,25 +1,31 @@
-//! Delays tasks until the services that `shoal.after` names are available. Each node decides from its own view.
+//! Delays tasks until the services that `shoal.after` names are available, until the lower slots of an ordered service are
+//! ready, and until the predeploy job has succeeded. Each node decides from its own view.
 //!
-//! The slot is claimed as usual. Until some task of the template has started, the wait has no limit. Later it is limited, so
-//! that a broken dependency cannot block restarts and failover. Running tasks are never stopped.
+//! The slot is claimed as usual. Until some task of the template has started, the wait has no limit. Later the start order is
+//! limited, so that a broken dependency cannot block restarts and failover. Running tasks are never stopped.
 
-use membership::id::NodeId;
+use std::collections::BTreeMap;
+
+use membership::id::{NodeId, ServiceId};
 use membership::time::Millis;
 
+use crate::desired::derived::Derived;
 use crate::desired::services::Service;
 use crate::desired::start_order::Dependencies;
-use crate::slot::{Phase, TaskState, TaskStatus};
+use crate::slot::{Phase, Slot, SlotId, TaskState, TaskStatus, TemplateId};
 use crate::slots::Reconciler;
 use crate::slots::context::{RECHECK_DELAY, ServicePass};
+use crate::slots::gates::describe_predeploy;
 use crate::tasks::edit::SlotEdit;
 use crate::view::View;
-use crate::view::occupancy::is_desired;
+use crate::view::occupancy::{is_desired, serves};
 
 /// The longest wait of a task whose template has run before.
 const RESTART_WAIT: Millis = Millis(60_000);
 
 /// Returns the reason to wait, if a dependency of the service is not available.
 pub(crate) fn unmet_dependency(view: &View, service: &Service) -> Option<String> {
+    let service = service.origin.and_then(|(id, _)| view.services().get(id)).unwrap_or(service);
     let (spec, dependencies) = (service.active()?, Dependencies::of(view.services()));
     spec.after.iter().find_map(|name| {
         let found = dependencies.resolve(spec, name).and_then(|it| view.services().named(&it.name));
@@ -59,15 +65,40 @@ fn unavailability(view: &View, service: &Service) -> Option<&'static str> {
     (!is_complete).then_some("has not completed")
 }
 
+/// The lowest slot that is not ready, if the service starts in order.
+fn first_unready_slot(view: &View, pass: ServicePass) -> Option<u32> {
+    let ServicePass { service, spec, .. } = pass;
+    let is_ready = |slot| {
+        let mut claims = view.claims().on(SlotId { service: service.id, slot }).iter();
+        service.finished.contains(slot)
+            || claims.any(|(node, claim)| serves(claim) && view.members().holds_claims(*node))
+    };
+    spec.gaps
+        .slots(if spec.is_ordered() { spec.replicas } else { 0 })
+        .find(|index| !is_ready(Slot::Index(*index)))
+}
+
+/// Returns the reason why a task of this template must wait for the predeploy job.
+fn unmet_predeploy(view: &View, pass: ServicePass, template: TemplateId) -> Option<String> {
+    let ServicePass { service, spec, .. } = pass;
+    service.body.predeploy()?;
+    if template != spec.template {
+        // The job of a superseded update may never have succeeded. Such a task is about to be replaced.
+        let is_fallback =
+            service.version_of(template).active().is_some_and(|it| it.template == template);
+        return (!is_fallback).then(|| "waiting to be replaced by the latest update".to_owned());
+    }
+    describe_predeploy(service).filter(|_| view.closed_gate(service) == Some(Derived::Predeploy))
+}
+
 impl Reconciler<'_> {
-    /// Whether any node is known to have started a task of the service's current template.
-    fn has_started(&self, pass: ServicePass) -> bool {
-        let (view, id) = (&self.env.view, pass.service.id);
+    /// Whether any node is known to have started a task of this template.
+    fn has_started(&self, id: ServiceId, template: TemplateId) -> bool {
+        let view = &self.env.view;
         let claimed = view.claims().slots(id).flat_map(|(_, holders)| holders);
         let histories = view.histories().range((id, NodeId(0))..=(id, NodeId(u128::MAX)));
         let ended = histories.map(|(_, tasks)| tasks).chain(self.tasks.history().get(&id));
-        let is_started =
-            |task: &TaskStatus| task.template == pass.spec.template && task.container.is_some();
+        let is_started = |task: &TaskStatus| task.template == template && task.container.is_some();
         claimed.map(|(_, claim)| &claim.task).chain(ended.flatten()).any(is_started)
     }
 
@@ -79,20 +110,38 @@ impl Reconciler<'_> {
         if waiting.is_empty() {
             return;
         }
-        let reason = unmet_dependency(&self.env.view, pass.service);
-        let is_limited = reason.is_some() && self.has_started(pass);
+        let dependency = unmet_dependency(&self.env.view, pass.service);
+        let unready = first_unready_slot(&self.env.view, pass);
+        let mut has_started = BTreeMap::new();
         for slot_id in waiting {
             let Some(own) = self.tasks.slots().get(&slot_id) else { continue };
             let Some(run) = &own.run else { continue };
-            let (task, is_overdue) = (run.id(), is_limited && now.at >= run.since + RESTART_WAIT);
-            let Some(reason) = reason.as_ref().filter(|_| !is_overdue) else {
+            let (task, template) = (run.id(), run.task_spec.template);
+            let is_overdue = now.at >= run.since + RESTART_WAIT;
+            let dependency = dependency.clone().filter(|_| {
+                !is_overdue
+                    || !*has_started
+                        .entry(template)
+                        .or_insert_with(|| self.has_started(id, template))
+            });
+            let predecessor =
+                unready.filter(|index| Slot::Index(*index) < slot_id.slot).filter(|_| {
+                    !is_overdue
+                        || !self.known_tasks(slot_id).any(|it| it.state >= TaskState::Starting)
+                });
+            let predecessor = predecessor.map(|index| {
+                format!("waiting for {}.{index}, which is not ready", pass.service.name())
+            });
+            let Some(reason) =
+                unmet_predeploy(&self.env.view, pass, template).or(dependency).or(predecessor)
+            else {
                 self.tasks.edit(slot_id, SlotEdit::EndDependencyWait);
                 self.volumes.repeat_promotion(task);
                 continue;
             };
             // A task shows one reason at a time.
             if !own.awaits_volume {
-                self.tasks.wait_for(slot_id, task, "waiting for another service", reason, now);
+                self.tasks.wait_for(slot_id, task, "waiting for another service", &reason, now);
             }
             self.env.agenda.at(id, now.at + RECHECK_DELAY);
         }

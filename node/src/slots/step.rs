@@ -22,6 +22,8 @@ pub(super) enum Step {
     AwaitCompetingClaims,
     /// Create a task for the slot.
     Attempt,
+    /// Create a task with the last fully rolled out template, if there is one.
+    AttemptFallback,
     /// Create a task that will replace the running one.
     AttemptNext,
     /// Pull the image of the replacement task.
@@ -67,6 +69,10 @@ impl Reconciler<'_> {
                 }
             }
             Step::Attempt => self.tasks.attempt(slot_id, service, now, &mut self.env.rng, false),
+            Step::AttemptFallback => {
+                let version = service.fallback.as_deref().unwrap_or(service);
+                self.tasks.attempt(slot_id, version, now, &mut self.env.rng, false)
+            }
             Step::AttemptNext => self.tasks.attempt(slot_id, service, now, &mut self.env.rng, true),
             Step::Prepare => self.tasks.prepare(slot_id, service, now),
             Step::Edit(edit) => self.tasks.edit(slot_id, edit),

@@ -29,6 +29,7 @@ use crate::slots::jobs::claimed_completion;
 use crate::slots::step::Step;
 use crate::spec::{Partition, ServiceSpec};
 use crate::tasks::Tasks;
+use crate::tasks::own_slot::OwnSlot;
 use crate::view::View;
 use crate::view::losses::throttle_reason;
 use crate::view::occupancy::OpenSlot;
@@ -224,10 +225,12 @@ fn may_have_unknown_term(env: &Env, pass: ServicePass, slot: Slot) -> bool {
 /// secret, config or network is gone, which can happen after edits on both sides of a partition. Replicas elsewhere
 /// then keep running: a replacement would only wait, and block other replacements meanwhile.
 pub(crate) fn has_dependencies(view: &View, peers: &Peers, id: ServiceId) -> bool {
-    let service = view.services().get(id);
-    let Some((service, spec)) = service.and_then(|s| Some((s, s.active()?))) else {
-        return false;
-    };
+    view.services().get(id).is_some_and(|service| can_start(view, peers, service))
+}
+
+/// Like [`has_dependencies`], for one version of a service.
+pub(super) fn can_start(view: &View, peers: &Peers, service: &Service) -> bool {
+    let Some(spec) = service.active() else { return false };
     let files = service.task_template.files().unwrap_or_default();
     let on_networks = !spec.networks.is_empty() || spec.uses_routing_mesh();
     let networks = view.networks();
@@ -241,7 +244,11 @@ pub(crate) fn has_dependencies(view: &View, peers: &Peers, id: ServiceId) -> boo
 }
 
 pub(crate) fn replacements_in_progress(tasks: &Tasks) -> usize {
-    tasks.slots().values().filter(|h| h.replaces.is_some() && !h.is_ready()).count()
+    // A task can wait for its probes indefinitely, and must not block the replacements of other services.
+    let is_starting = |own: &&OwnSlot| {
+        !own.is_ready() && own.run.as_ref().is_none_or(|run| run.unready.is_none())
+    };
+    tasks.slots().values().filter(|own| own.replaces.is_some()).filter(is_starting).count()
 }
 
 /// Whether `node` may no longer run its replicas of the service.

@@ -13,6 +13,7 @@ use std::sync::Arc;
 use membership::id::AssetId;
 use serde_json::Value;
 
+use crate::spec::lifecycle::{label_error, quoted};
 use crate::spec::{SpecError, invalid};
 
 /// Exclusive upper bound on the size of a secret, in bytes. The same as Swarm's.
@@ -192,6 +193,36 @@ fn check_target(target: &str) -> Result<(), String> {
     Ok(())
 }
 
+/// The label of a secret or config whose content has several keys.
+pub const KEYS_LABEL: &str = "shoal.keys";
+
+/// The format of a content with several keys.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum KeyFormat {
+    /// Lines of `KEY=VALUE`.
+    Env,
+    /// An object of strings.
+    Json,
+}
+
+impl KeyFormat {
+    /// Reads [`KEYS_LABEL`] from a secret's or a config's spec.
+    ///
+    /// # Errors
+    /// The label has an unknown value.
+    pub fn of(spec: &Value) -> Result<Option<Self>, SpecError> {
+        match spec["Labels"][KEYS_LABEL].as_str().unwrap_or_default() {
+            "" => Ok(None),
+            "env" => Ok(Some(Self::Env)),
+            "json" => Ok(Some(Self::Json)),
+            other => Err(label_error(
+                KEYS_LABEL,
+                &format!("expected env or json, got {}", quoted(other)),
+            )),
+        }
+    }
+}
+
 /// An engine plugin that provides a secret's content. The cluster does not store that content.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SecretDriver {
@@ -237,6 +268,8 @@ pub struct TaskFile {
     pub driver: Option<SecretDriver>,
     /// Whether the content is a template, to be expanded with [`TaskFiles::context`] and [`TaskFiles::env`].
     pub templated: bool,
+    /// Set if the content has several keys. The path is then a directory with a file for each.
+    pub keys: Option<KeyFormat>,
     /// The signal to send to the task when this content replaces an earlier one.
     pub signal: Option<String>,
 }

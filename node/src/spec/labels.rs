@@ -6,6 +6,7 @@ use super::networks::PREFER_LABEL;
 use super::pool::POOL_LABEL;
 use super::volumes::COPIES;
 use super::{PARTITION_LABEL, SubmittedSpec, proxy_protocol, scale, schedule, start_order};
+use super::{deployment, endpoints, lifecycle};
 
 const PREFIX: &str = "shoal.";
 /// The largest edit distance at which a known label is suggested.
@@ -34,8 +35,10 @@ impl Owner {
 fn known() -> impl Iterator<Item = (&'static str, Owner)> {
     let service = [PARTITION_LABEL, POOL_LABEL, PREFER_LABEL, proxy_protocol::LABEL].into_iter();
     let service = service.chain([start_order::LABEL, schedule::LABEL, schedule::ZONE_LABEL]);
-    let service = service.chain(scale::LABELS).map(|name| (name, Owner::Service));
-    let container = ["shoal.privileged", "shoal.devices"].map(|name| (name, Owner::Container));
+    let service =
+        service.chain(deployment::LABELS).chain(scale::LABELS).map(|name| (name, Owner::Service));
+    let container = ["shoal.privileged", "shoal.devices"].into_iter().chain(lifecycle::LABELS);
+    let container = container.map(|name| (name, Owner::Container));
     service.chain(container).chain([COPIES, "shoal.shared"].map(|name| (name, Owner::Volume)))
 }
 
@@ -77,6 +80,12 @@ fn problem(name: &str, owner: Owner, volumes: &[&str]) -> Option<String> {
         |right: Owner| (right != owner).then(|| format!("it belongs on {}", right.location()));
     if let Some(volume) = name.strip_prefix(COPIES).and_then(|rest| rest.strip_prefix('.')) {
         return misplaced(Owner::Service).or_else(|| unmounted(volume, volumes));
+    }
+    if lifecycle::is_label(name) {
+        return misplaced(Owner::Container);
+    }
+    if name.starts_with(endpoints::PREFIX) {
+        return misplaced(Owner::Service);
     }
     if let Some((_, right)) = known().find(|(known, _)| *known == name) {
         return misplaced(right);

@@ -4,10 +4,14 @@
 //! the types of [`schema`]. This module interprets the fields needed for placement, restarts and rollouts. It rejects a
 //! spec that it cannot honour, naming the field.
 
+pub mod deployment;
+pub mod endpoints;
 pub mod files;
 mod generic;
+mod identity;
 pub mod json;
 pub mod labels;
+pub mod lifecycle;
 pub mod networks;
 mod partition;
 pub mod pool;
@@ -34,6 +38,8 @@ use serde::Deserialize;
 use serde_json::{Map, Value};
 
 use crate::slot::{PortStatus, SlotGaps, TaskState, TemplateId};
+use crate::spec::deployment::Deployment;
+pub use crate::spec::identity::template_id;
 use crate::spec::networks::Attachment;
 pub use crate::spec::partition::{PARTITION_LABEL, Partition};
 use crate::spec::proxy_protocol::ProxyProtocol;
@@ -156,6 +162,10 @@ pub struct ServiceSpec {
     /// The services that must be available before a task starts.
     pub after: Vec<String>,
     pub schedule: Option<Arc<schedule::Schedule>>,
+    /// `None` if the service uses none of these settings.
+    pub deployment: Option<Arc<Deployment>>,
+    /// For a canary: its tasks serve the published ports and HTTP routes of another service.
+    pub joins_routing_mesh: bool,
     pub partition: Partition,
     pub reservation: Resources,
     pub generic: Amounts,
@@ -260,6 +270,8 @@ impl ServiceSpec {
             // Commands refuse invalid values. Older versions stored them, and such a service must keep running.
             after: start_order::parse(&spec).unwrap_or_default(),
             schedule: schedule::parse(&spec).unwrap_or_default().map(Arc::new),
+            deployment: Deployment::parse(&spec).unwrap_or_default().map(Arc::new),
+            joins_routing_mesh: false,
             partition: partition::parse(&spec)?,
             reservation: task.reservation()?,
             generic: generic::reserved(&task.resources.reservations.generic_resources)?,
@@ -294,7 +306,7 @@ impl ServiceSpec {
 
     /// Whether the service uses the routing mesh, so that its replicas need an address that all nodes can reach.
     pub(crate) fn uses_routing_mesh(&self) -> bool {
-        !self.ingress_ports.is_empty() || !self.routes.is_empty()
+        !self.ingress_ports.is_empty() || !self.routes.is_empty() || self.joins_routing_mesh
     }
 }
 
@@ -427,64 +439,6 @@ fn parse_update(config: &Checked<RawUpdate>, field: &str) -> Result<UpdateConfig
         max_failures_per_mille: (ratio * 1000.0).round() as u64,
         start_first,
     })
-}
-
-/// Hashes the fields that define a task: the task template and the published ports. Placement and restart policy are
-/// excluded, since a replica that still fits need not be restarted. Empty and absent values are equal and key order is
-/// ignored, so an unchanged redeploy restarts nothing.
-pub fn template_id(spec: &Value) -> TemplateId {
-    let mut template = spec.get("TaskTemplate").cloned().unwrap_or_default();
-    if let Some(map) = template.as_object_mut() {
-        map.remove("Placement");
-        map.remove("RestartPolicy");
-    }
-    let mut text = String::new();
-    canonical(&template, &mut text);
-    canonical(&spec["EndpointSpec"]["Ports"], &mut text);
-    if routes::has_baseline_routes(spec) {
-        // Routes give the tasks an additional address, so they must be replaced.
-        text.push_str("routes");
-    }
-    TemplateId(membership::record::Digest::of_bytes(text.as_bytes()).0 as u64)
-}
-
-/// Writes canonical JSON: keys are sorted, and values that Docker's clients may send or omit are dropped (nulls, empty
-/// lists, objects and strings, zeros and `false`).
-fn canonical(value: &Value, out: &mut String) {
-    match value {
-        Value::Object(map) => {
-            let sorted: std::collections::BTreeMap<&String, &Value> =
-                map.iter().filter(|(_, v)| !is_unset(v)).collect();
-            out.push('{');
-            for (key, value) in sorted {
-                out.push_str(key);
-                out.push(':');
-                canonical(value, out);
-                out.push(',');
-            }
-            out.push('}');
-        }
-        Value::Array(list) => {
-            out.push('[');
-            for value in list {
-                canonical(value, out);
-                out.push(',');
-            }
-            out.push(']');
-        }
-        other => out.push_str(&other.to_string()),
-    }
-}
-
-fn is_unset(value: &Value) -> bool {
-    match value {
-        Value::Null | Value::Bool(false) => true,
-        Value::Number(n) => n.as_i64() == Some(0),
-        Value::String(s) => s.is_empty(),
-        Value::Array(list) => list.is_empty(),
-        Value::Object(map) => map.values().all(is_unset),
-        Value::Bool(true) => false,
-    }
 }
 
 /// Returns the spec with the given replica count, for display to clients.

@@ -34,7 +34,7 @@ pub(crate) struct Ports {
 /// The addresses and ports allocated to a service. They are stored, so that other services cannot change them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct EndpointAllocation {
-    /// Virtual IPs, by network.
+    /// Virtual IPs, by network. For a selector endpoint, the key is `NETWORK/NAME`.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub addresses: BTreeMap<String, Ipv4Addr>,
     /// Published ingress ports, by protocol and target port, such as `tcp/80`.
@@ -49,6 +49,10 @@ impl EndpointAllocation {
 
     pub(crate) fn address(&self, network: NetworkId) -> Option<Ipv4Addr> {
         self.addresses.get(&network.to_string()).copied()
+    }
+
+    pub(crate) fn endpoint_address(&self, network: NetworkId, name: &str) -> Option<Ipv4Addr> {
+        self.addresses.get(&format!("{network}/{name}")).copied()
     }
 
     /// Fills in the stored allocations for ports that the spec leaves unspecified.

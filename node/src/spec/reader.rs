@@ -163,7 +163,7 @@ fn as_integer(value: &Value) -> Option<i64> {
 pub(crate) fn is_empty(value: &Value) -> bool {
     match value {
         Value::Object(fields) => fields.values().all(is_empty),
-        other => super::is_unset(other) || as_integer(other) == Some(0),
+        other => super::identity::is_unset(other) || as_integer(other) == Some(0),
     }
 }
 

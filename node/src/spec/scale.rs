@@ -53,8 +53,11 @@ pub enum Metric {
 /// A service's autoscaling settings.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct AutoscaleSpec {
+    /// At least 1, also for a service that scales to zero.
     pub min: u32,
     pub max: u32,
+    /// The service sleeps while it is unused, and a request wakes it.
+    pub scales_to_zero: bool,
     pub metric: Metric,
     /// The target load of one replica, in the metric's unit.
     pub target_load: u64,
@@ -67,6 +70,11 @@ pub struct AutoscaleSpec {
 }
 
 impl AutoscaleSpec {
+    /// The range as its label states it.
+    pub fn range(&self) -> (u32, u32) {
+        (if self.scales_to_zero { 0 } else { self.min }, self.max)
+    }
+
     pub fn clamp_replicas(&self, replicas: u32) -> u32 {
         replicas.clamp(self.min, self.max)
     }
@@ -147,8 +155,9 @@ pub(super) fn parse(spec: &SubmittedSpec, mode: Mode) -> Result<Option<Autoscale
         Metric::Reported | Metric::Queue => per_replica(spec)? * 1_000,
     };
     Ok(Some(AutoscaleSpec {
-        min: range.0,
+        min: range.0.max(1),
         max: range.1,
+        scales_to_zero: range.0 == 0,
         metric,
         target_load: target_load.max(1),
         limit: in_units(limits.nano_cpus, 1_000_000).filter(|_| metric == Metric::Cpu),
@@ -186,7 +195,7 @@ fn range(text: &str) -> Result<(u32, u32), SpecError> {
     });
     let reason = match found {
         None => "expected the minimum and maximum number of replicas, such as 2..40".to_owned(),
-        Some((0, _)) => "the minimum is at least 1; to stop the service, scale it to 0".to_owned(),
+        Some((_, 0)) => "the maximum is at least 1; to stop the service, scale it to 0".to_owned(),
         Some((min, max)) if min > max => format!("{min} is more than {max}"),
         Some((_, max)) if u64::from(max) > MAX_REPLICAS => {
             format!("a service can have at most {MAX_REPLICAS} replicas")
@@ -254,6 +263,11 @@ fn parse_third_party(spec: &SubmittedSpec) -> Option<Result<ThirdPartySettings<'
 /// Returns a warning if the spec has autoscaling labels that have no effect.
 pub fn warning(spec: &SubmittedSpec) -> Option<String> {
     if label(spec, SCALE_LABEL).is_some_and(|text| !text.is_empty()) {
+        let is_from_zero =
+            label(spec, SCALE_LABEL).is_some_and(|text| matches!(range(text), Ok((0, _))));
+        if is_from_zero && super::routes::of_spec(spec).0.is_empty() {
+            return Some("it scales to zero but has no HTTP route, so it runs only while a service that names it in shoal.after does".to_owned());
+        }
         let is_reported = matches!(metric(spec), Ok(Metric::Reported | Metric::Queue));
         let unused = if is_reported { TARGET_LABEL } else { PER_REPLICA_LABEL };
         return label(spec, unused)
@@ -313,7 +327,8 @@ mod tests {
                 target_load: 600,
                 limit: None,
                 scale_down_delay: DEFAULT_SCALE_DOWN_DELAY,
-                warmup: None
+                warmup: None,
+                scales_to_zero: false
             }
         );
         assert_eq!(
@@ -386,7 +401,7 @@ mod tests {
     fn invalid_values_are_rejected_with_the_label_name() {
         for (label, text) in [
             ("shoal.scale", "many"),
-            ("shoal.scale", "0..3"),
+            ("shoal.scale", "0..0"),
             ("shoal.scale", "5..3"),
             ("shoal.scale", "1..9999999"),
             ("shoal.scale.target", "200"),

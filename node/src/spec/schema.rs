@@ -12,6 +12,7 @@ use serde_json::Value;
 
 use super::files::FileReference;
 use super::json::JsonText;
+use super::lifecycle::Lifecycle;
 use super::networks::RawPort;
 use super::reader::{is_empty, read_lenient};
 use super::{RawRestart, RawUpdate, SpecError, invalid};
@@ -90,6 +91,9 @@ objects! {
         /// The complete template.
         #[serde(skip)]
         pub json: JsonText,
+        /// `None` if the task has a single container without probes, or if an older version stored invalid labels.
+        #[serde(skip)]
+        pub lifecycle: Option<Arc<Lifecycle>>,
         #[serde(skip)]
         files: Checked<Vec<FileReference>>,
     }
@@ -268,13 +272,23 @@ impl SubmittedSpec {
 
 impl TaskTemplate {
     pub fn of(task: &Value) -> Self {
-        Self { json: task.into(), files: Checked(FileReference::all(task)), ..read_lenient(task) }
+        let read: Self = read_lenient(task);
+        let lifecycle =
+            Lifecycle::parse(&read.container().labels).unwrap_or_default().map(Arc::new);
+        Self { json: task.into(), files: Checked(FileReference::all(task)), lifecycle, ..read }
     }
 
     /// The container spec, or an empty one.
     pub fn container(&self) -> &ContainerSpec {
         static EMPTY: LazyLock<ContainerSpec> = LazyLock::new(ContainerSpec::default);
         self.container_spec.as_ref().unwrap_or(&EMPTY)
+    }
+
+    /// The images of all its containers, beginning with the main one.
+    pub fn images(&self) -> impl Iterator<Item = &str> {
+        let others = self.lifecycle.iter().flat_map(|it| it.init.iter().chain(&it.sidecars));
+        std::iter::once(self.container().image.as_str())
+            .chain(others.filter_map(|it| it.image.as_deref()))
     }
 
     /// The references to secrets and configs, or the first invalid one.

@@ -261,6 +261,7 @@ impl Tasks {
             refresh_at: now.at,
             addresses: found.addresses.clone(),
             remark: None,
+            unready: None,
             stop_grace: found.stop_grace.or(current.map(|spec| spec.stop_grace)),
             start_unanswered: false,
             awaits_dependencies: false,

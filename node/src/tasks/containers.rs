@@ -18,6 +18,7 @@ use crate::spec::{RestartCondition, RestartPolicy};
 use crate::tasks::own_slot::{Stage, StoppingTask, TaskRun};
 use crate::tasks::{ExitCause, PendingAction, TaskExit, Tasks};
 
+const UNHEALTHY: &str = "its health check reached the limit of consecutive failures";
 /// Delay before a failed stop is retried.
 const STOP_RETRY: Millis = Millis(3_000);
 
@@ -243,21 +244,31 @@ impl Tasks {
             self.on_unhealthy(slot_id, found, services, now);
             return;
         }
-        let ready = health != ContainerHealth::Starting;
+        let unready = (health == ContainerHealth::Unready)
+            .then(|| short_text(found.detail.as_deref().unwrap_or_default()));
         let Some(run) = self.run_mut(slot_id, found.task) else { return };
         if run.is_unstarted() || matches!(run.stage, Stage::Starting(_)) {
             run.since = now.at;
             run.running_since = Some(now.at);
         }
-        let stage = if ready || run.is_ready() { Stage::Ready } else { Stage::AwaitingHealth };
-        let changed = run.stage != stage || run.status.container.as_ref() != Some(&found.container);
+        let is_ready = unready.is_none() && (health != ContainerHealth::Starting || run.is_ready());
+        let stage = if is_ready { Stage::Ready } else { Stage::AwaitingHealth };
+        let changed = run.stage != stage
+            || run.unready != unready
+            || run.status.container.as_ref() != Some(&found.container);
+        if std::mem::replace(&mut run.unready, unready).is_some() && run.unready.is_none() {
+            // The start timeout begins now.
+            run.since = now.at;
+        }
         run.stage = stage;
         run.status.container = Some(found.container.clone());
         run.status.pid = found.pid.or(run.status.pid);
         run.status.ports.clone_from(&found.ports);
-        run.status.error.clone_from(&run.remark);
+        run.status.error = run.note();
         if stage == Stage::Ready {
             run.set_state(TaskState::Running, "started", now.wall);
+        } else if run.unready.is_some() {
+            run.set_state(TaskState::Starting, "running, but not ready", now.wall);
         } else {
             run.set_state(
                 TaskState::Starting,
@@ -302,7 +313,10 @@ impl Tasks {
         let end = TaskExit {
             state: TaskState::Failed,
             exit_code: run.status.exit_code,
-            text: "task: unhealthy container: its health check reached the limit of consecutive failures".to_owned(),
+            text: format!(
+                "task: unhealthy container: {}",
+                found.detail.as_deref().unwrap_or(UNHEALTHY)
+            ),
             cause: ExitCause::Failed,
         };
         self.fail_and_stop(slot_id, found.task, end, Some(found.container.clone()), services, now);
@@ -357,7 +371,8 @@ impl Tasks {
             let (state, cause) = (TaskState::Shutdown, ExitCause::Interrupted);
             TaskExit { state, exit_code: Some(code), text, cause }
         } else {
-            exit_end(code, out_of_memory)
+            let end = exit_end(code, out_of_memory);
+            TaskExit { text: found.detail.clone().unwrap_or(end.text), ..end }
         };
         self.on_ended(slot_id, found.task, &end, restart_of(services, slot_id), now);
     }
@@ -404,7 +419,7 @@ impl Tasks {
             .slots
             .iter()
             .flat_map(|(slot_id, own)| own.runs().map(|run| (*slot_id, run)))
-            .filter(|(_, r)| matches!(r.stage, Stage::AwaitingHealth | Stage::Starting(_)))
+            .filter(|(_, r)| r.has_start_timeout())
             .filter(|(_, r)| now.at.since(r.since) >= limit)
             .map(|(slot_id, r)| (slot_id, r.id(), matches!(r.stage, Stage::Starting(_))))
             .collect();

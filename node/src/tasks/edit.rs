@@ -135,7 +135,7 @@ impl Tasks {
         };
         if (run.remark.as_deref() == Some(text)) != waits {
             run.remark = waits.then(|| text.to_owned());
-            run.status.error.clone_from(&run.remark);
+            run.status.error = run.note();
             self.changed.insert(slot_id.service);
         }
     }

@@ -3,6 +3,7 @@
 use membership::id::AssetId;
 
 use crate::desired::assets::Assets;
+use crate::spec::files::KeyFormat;
 use crate::spec::files::{AssetKind, FileReference, SecretDriver, TaskFile, TaskFiles};
 use crate::spec::schema::TaskTemplate;
 
@@ -32,6 +33,7 @@ impl TaskFiles {
                 content: asset.content.clone(),
                 driver: SecretDriver::of(asset.kind, &asset.spec),
                 templated: asset.is_templated(),
+                keys: KeyFormat::of(&asset.spec).unwrap_or_default(),
                 signal: asset.signal.clone(),
             })
         };

@@ -21,6 +21,8 @@ pub(crate) const NO_HOST: &str = "no node satisfies the constraints of its updat
 /// The remark on a task whose update is blocked by the start order.
 pub(crate) const NO_DEPENDENCY: &str =
     "its update is pending: a service that shoal.after names is not available";
+/// Precedes the reason why the new task of a start-first update is not ready.
+pub(crate) const UNREADY_REPLACEMENT: &str = "its replacement is not ready";
 /// The remarks that mean that an update is blocked.
 pub(crate) const BLOCKED_UPDATE: [&str; 3] = [NO_CAPACITY, NO_HOST, NO_DEPENDENCY];
 
@@ -59,11 +61,13 @@ pub(crate) struct TaskRun {
     pub addresses: Vec<(NetworkId, Ipv4Addr)>,
     /// A note shown in its status while it runs.
     pub remark: Option<String>,
+    /// Why it is not ready, while it waits for a probe, a hook or one of its other containers.
+    pub unready: Option<String>,
     /// Its `stop_grace_period`, which outlives its service. Unknown for some adopted tasks of an older template.
     pub stop_grace: Option<Millis>,
     /// A start got no response from the engine, which may still execute it.
     pub start_unanswered: bool,
-    /// It may not start yet, because of its service's start order.
+    /// It may not start yet, because of its service's start order or predeploy job.
     pub awaits_dependencies: bool,
 }
 
@@ -94,6 +98,7 @@ impl TaskRun {
             refresh_at: now.at,
             addresses: Vec::new(),
             remark: None,
+            unready: None,
             stop_grace: None,
             start_unanswered: false,
             awaits_dependencies: false,
@@ -108,9 +113,19 @@ impl TaskRun {
         self.stage == Stage::Ready
     }
 
+    /// The text for the error field of a running task.
+    pub(crate) fn note(&self) -> Option<String> {
+        self.unready.clone().or_else(|| self.remark.clone())
+    }
+
     /// Whether its update waits for capacity, for a host that satisfies the constraints, or for another service.
     pub(crate) fn has_blocked_update(&self) -> bool {
         self.remark.as_deref().is_some_and(|remark| BLOCKED_UPDATE.contains(&remark))
+    }
+
+    /// Whether it fails unless it becomes ready in time. Probes have their own limits.
+    pub(crate) fn has_start_timeout(&self) -> bool {
+        matches!(self.stage, Stage::AwaitingHealth | Stage::Starting(_)) && self.unready.is_none()
     }
 
     /// Whether no container has been requested for it yet.
@@ -236,6 +251,10 @@ impl OwnSlot {
         let progress = self.next.as_ref().and_then(|next| next.status.pull_progress());
         if let Some(text) = progress.filter(|_| self.run.is_some() && task.error.is_none()) {
             task.error = Some(short_text(&format!("its update is waiting for {text}")));
+        }
+        let unready = self.next.as_ref().and_then(|next| next.unready.as_ref());
+        if let Some(reason) = unready.filter(|_| self.run.is_some() && task.error.is_none()) {
+            task.error = Some(short_text(&format!("{UNREADY_REPLACEMENT}: {reason}")));
         }
         Some(Claim { slot, epoch: self.epoch, phase: self.phase(), failures: self.failures, task })
     }

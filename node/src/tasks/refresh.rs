@@ -28,6 +28,9 @@ type StartedTemplate = (TemplateId, Arc<TaskTemplate>);
 
 /// The previous template. `None` for jobs, whose running tasks always have the current one.
 fn previous_template(service: &Service) -> Option<StartedTemplate> {
+    if let Some(fallback) = &service.fallback {
+        return Some((fallback.active()?.template, Arc::clone(&fallback.task_template)));
+    }
     let previous = service.body.previous.as_ref().filter(|_| service.job.is_none())?.parse();
     Some((template_id(&previous), Arc::new(TaskTemplate::of(&previous["TaskTemplate"]))))
 }
@@ -45,7 +48,7 @@ impl Tasks {
         match failed {
             None => {
                 run.config_digests = Some(digests);
-                run.status.error = None;
+                run.status.error.clone_from(&run.unready);
             }
             Some(reason) => {
                 run.refresh_at = now.at + RETRY_DELAY;

@@ -17,8 +17,7 @@ use crate::spec::files::{TaskFile, TaskFiles};
 use crate::spec::schema::TaskTemplate;
 use crate::spec::template::TemplateError;
 use crate::tasks::addresses::TaskNetworking;
-use crate::tasks::generic;
-use crate::tasks::placeholders;
+use crate::tasks::{generic, lifecycle, placeholders};
 
 /// The properties of this node that templates and labels need.
 #[derive(Clone, Debug)]
@@ -115,6 +114,7 @@ pub(crate) fn start_task(
     let expanded = expanded_template(local_node, service, slot_id, task, &task_spec.task_template)?;
     let ExpandedTemplate { mut template, name, files: file_context } = expanded;
     generic::add_to_env(&mut template, &resources);
+    lifecycle::add_variables(task_spec, &mut template, &file_context.context, &networking);
     // A plain process has no capabilities to drop.
     if let Some(namespace) = service.namespace.as_ref().filter(|it| it.constraint().is_some()) {
         drop_raw_sockets(namespace, &mut template);
@@ -122,6 +122,7 @@ pub(crate) fn start_task(
     let mut labels =
         labels(local_node, service, slot_id, epoch, task, created, task_spec, &name, &networking);
     labels.remove(label::RESOURCES);
+    labels.extend(lifecycle::label(service, task, task_spec));
     if !resources.is_empty() {
         labels.insert(label::RESOURCES.to_owned(), resources);
     }

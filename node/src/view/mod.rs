@@ -12,6 +12,7 @@ pub(crate) mod claims;
 mod claims_tests;
 pub(crate) mod completions;
 pub(crate) mod facts;
+mod gates;
 pub(crate) mod intake;
 mod jobs;
 pub(crate) mod losses;

@@ -232,6 +232,8 @@ fn is_open_to_restricted(message: &Message) -> bool {
         | Message::Leaving
         | Message::Restarting
         | Message::HostLoad(_)
+        | Message::InUse(_)
+        | Message::Canary(_)
         | Message::Borrow { .. }
         | Message::Lent { .. }
         | Message::Extend { .. } => false,

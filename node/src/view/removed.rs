@@ -4,6 +4,7 @@
 use membership::fact::FactKey;
 use membership::record::{Key, Record};
 
+use crate::desired::derived::with_derived;
 use crate::view::View;
 
 /// The number of housekeeping rounds that all members get to stop their tasks and report it.
@@ -41,8 +42,8 @@ impl View {
             }
             *rounds > 0
         });
-        for removed in &expired {
-            for (owner, key) in self.facts.forget(*removed) {
+        for removed in expired.iter().copied().flat_map(with_derived) {
+            for (owner, key) in self.facts.forget(removed) {
                 // Cannot fail, because there is no value to decode.
                 let _ = match key {
                     FactKey::Endpoints { service, part } => {

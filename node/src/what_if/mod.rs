@@ -104,6 +104,8 @@ pub struct ServiceSnapshot {
     pub pending: BTreeMap<Slot, String>,
     /// For an autoscaled service: the reason for its replica count, and the time of the decision.
     pub count: Option<(String, Option<Wall>)>,
+    /// The predeploy job or the canary that its current template is waiting for.
+    pub gate: Option<String>,
 }
 
 #[derive(Clone, Debug)]
@@ -257,6 +259,7 @@ fn snapshot_service(
             .map(|(index, text)| (Slot::Index(index), text))
             .collect(),
         count: spec.and_then(|spec| explain_replica_count(service, spec)),
+        gate: None,
     };
     let job = service.job.as_ref().zip(spec);
     let job = job.map(|(job, spec)| snapshot_job(&env.view, job, spec, &snapshot));

@@ -112,6 +112,7 @@ pub(super) fn service(name: &str, wants: DesiredService, on: &[u32]) -> ServiceS
         idle: None,
         pending: BTreeMap::new(),
         count: None,
+        gate: None,
     }
 }
 

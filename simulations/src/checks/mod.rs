@@ -7,6 +7,7 @@
 mod adopted;
 mod capacity;
 mod conflicts;
+mod deployments;
 mod duplicates;
 mod durable;
 mod entries;
@@ -143,6 +144,7 @@ impl Default for Checks {
                 Box::new(volumes::Volumes::default()),
                 Box::new(start_order::StartOrder::default()),
                 Box::new(ticks::Ticks::default()),
+                Box::new(deployments::Deployments::default()),
             ],
         }
     }

@@ -233,6 +233,7 @@ impl GroundTruth {
             | Observation::HostProvisioned { .. }
             | Observation::HostDeleted { .. }
             | Observation::StartsAfter { .. }
+            | Observation::Deployment { .. }
             | Observation::TickStored { .. }
             | Observation::Verdict { .. } => {}
         }

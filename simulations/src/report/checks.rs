@@ -4,7 +4,7 @@ use super::fidelity::GossipMode;
 use crate::checks::Violation;
 
 /// Each check's name, as it appears in violations, and its description.
-pub(super) const CHECKS: [(&str, &str); 41] = [
+pub(super) const CHECKS: [(&str, &str); 45] = [
     ("twins", "no slot runs twice for long within one network partition"),
     ("make before break", "a ready replica is not stopped before its replacement is ready"),
     ("durable", "an acknowledged change is on two disks, and does not disappear"),
@@ -32,7 +32,11 @@ pub(super) const CHECKS: [(&str, &str); 41] = [
         "a host without the join token can neither read nor change state; malformed input is harmless",
     ),
     ("jobs", "a finished job slot is not run again"),
-    ("order", "no task starts before its dependencies have been available"),
+    ("order", "no task starts before its dependencies and its predecessors have been available"),
+    ("readiness", "no task is ready before its init containers and its probes have passed"),
+    ("predeploy", "no version starts before its predeploy job has succeeded"),
+    ("canary", "no replica runs a version that was not promoted, and every release ends"),
+    ("sleep", "an unused service scales to zero, and a request wakes it"),
     ("ticks", "a tick of a schedule begins one execution"),
     ("files", "no task runs without its secrets and configs, and their contents are never exposed"),
     (

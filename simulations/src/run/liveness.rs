@@ -103,6 +103,9 @@ impl Run {
             self.check_configs_current(service, &assets)?;
             match mode {
                 // A finished job has no desired slots, so none of its tasks may run.
+                Mode::ReplicatedJob if spec.contains(".predeploy\"") => {
+                    self.check_one_shot_done(service)?
+                }
                 Mode::ReplicatedJob | Mode::GlobalJob => {
                     self.check_job_done(service, &eligible.nodes)?
                 }

@@ -1,6 +1,7 @@
 //! A single run: hosts start, operators issue commands, faults are injected and then healed. Afterwards every slot must
 //! run exactly once and the cluster must go quiet.
 
+mod deployments;
 mod eligible;
 pub mod faults;
 mod files;

@@ -35,6 +35,9 @@ struct Attachments {
     template: TemplateId,
     /// One of its networks is missing or unusable, so unstarted tasks wait.
     waits: bool,
+    /// It defines the one selector endpoint of the workloads, which selects `tier=web`.
+    defines_endpoint: bool,
+    is_selected: bool,
 }
 
 impl Run {
@@ -107,7 +110,20 @@ impl Run {
                 let (networks, ports) = (networks_in(&spec["TaskTemplate"]), published_in(&spec));
                 let routed = spec["Labels"]["traefik.enable"] == "true";
                 let template = template_id(&spec);
-                (service, Attachments { networks, ports, routed, template, waits })
+                let defines_endpoint = spec["Labels"]["shoal.endpoint.web.selector"].is_string();
+                let is_selected = spec["Labels"]["tier"] == "web";
+                (
+                    service,
+                    Attachments {
+                        networks,
+                        ports,
+                        routed,
+                        template,
+                        waits,
+                        defines_endpoint,
+                        is_selected,
+                    },
+                )
             })
             .collect();
         self.check_virtual_ips_unique(&networks)?;
@@ -140,13 +156,24 @@ impl Run {
     ) -> Result<(), String> {
         for (id, network) in &config.networks {
             for (service, attached) in &network.services {
-                self.compare(host, *id, *service, &attached.backends)?;
+                self.compare(host, *id, &[*service], &attached.backends)?;
             }
             let mut on = desired.iter().filter(|(_, attached)| attached.networks.contains(id));
             if let Some((service, _)) =
                 on.find(|(service, _)| !network.services.contains_key(service))
             {
                 return Err(format!("the network config of {} lacks {service} on {id}", host.ix));
+            }
+            let on = || desired.iter().filter(|(_, it)| it.networks.contains(id));
+            if on().any(|(_, it)| it.defines_endpoint) {
+                let selected = Vec::from_iter(
+                    on().filter(|(_, it)| it.is_selected).map(|(service, _)| *service),
+                );
+                let endpoint = network
+                    .endpoints
+                    .first()
+                    .ok_or_else(|| format!("{} lacks the endpoint on {id}", host.ix))?;
+                self.compare(host, *id, &selected, &endpoint.backends)?;
             }
             let own = network.standalone_range.contains(network.gateway);
             let theirs = network.peers.values().filter_map(|peer| peer.gateway);
@@ -178,7 +205,7 @@ impl Run {
                     "the network config of {ix} wrongly has {service} publishing {port}"
                 ));
             }
-            self.compare(host, INGRESS, port.service, &port.backends)?;
+            self.compare(host, INGRESS, &[port.service], &port.backends)?;
         }
         match publishers.first_key_value() {
             Some((port, by)) => Err(format!(
@@ -226,7 +253,7 @@ impl Run {
         &self,
         checked: &Host,
         network: NetworkId,
-        service: ServiceId,
+        services: &[ServiceId],
         backends: &[Backend],
     ) -> Result<(), String> {
         let ready = backends.iter().filter(|backend| backend.ready && !backend.draining);
@@ -234,7 +261,7 @@ impl Run {
         let mut runs = Endpoints::new();
         for host in self.world.hosts.iter().filter(|host| host.is_active()) {
             for container in
-                host.engine.containers().filter(|c| c.service == service && c.is_ready())
+                host.engine.containers().filter(|c| services.contains(&c.service) && c.is_ready())
             {
                 let on = container.addresses.iter().filter(|(id, _)| *id == network);
                 runs.extend(on.map(|(_, address)| (container.task, host.id, *address)));
@@ -244,7 +271,7 @@ impl Run {
             return Ok(());
         }
         Err(format!(
-            "{} has backends {configured:?} for {service} on {network}, but the ready tasks are {runs:?}",
+            "{} has backends {configured:?} for {services:?} on {network}, but the ready tasks are {runs:?}",
             checked.ix
         ))
     }

@@ -22,6 +22,7 @@ pub const SCALE: AutoscaleSpec = AutoscaleSpec {
     scale_down_delay: Millis::from_secs(300),
     metric: Metric::Cpu,
     warmup: None,
+    scales_to_zero: false,
 };
 /// Seconds from a scaling decision until the new replica serves.
 pub const START: u64 = 3;

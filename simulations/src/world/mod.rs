@@ -6,6 +6,7 @@
 mod acme;
 mod commands;
 pub mod cpu;
+pub mod deployments;
 pub mod faults;
 pub mod format;
 mod garbage;
@@ -19,6 +20,7 @@ pub mod observation;
 mod observe;
 pub mod process;
 mod provisioning;
+pub mod requests;
 mod tokens;
 mod traffic;
 pub mod volumes;
@@ -41,7 +43,7 @@ use crate::kernel::time::{At, Span};
 use crate::kernel::trace::Trace;
 use crate::models::acme_ca::SimCa;
 use crate::models::engine::{
-    Boot, Engine, EngineBehavior, EngineEvent, EngineOutput, EngineState, JobId,
+    Boot, Engine, EngineBehavior, EngineEvent, EngineOutput, EngineState, JobId, Transition,
 };
 use crate::models::gossip::{GossipLayer, GossipOut, GossipTiming, Modelled, Outgoing, Payload};
 use crate::models::links::{HostIx, Links, Quality};
@@ -268,6 +270,7 @@ pub struct World {
     pub writes: volumes::Writes,
     /// A deliberate bug in the volume driver, if any.
     pub volume_bug: Option<volumes::VolumeBug>,
+    pub requests: requests::Requests,
     cloud: provisioning::Cloud,
     pub(crate) loads: load::Loads,
     net: Net,
@@ -350,6 +353,7 @@ impl World {
             images: images::Images::default(),
             writes: volumes::Writes::default(),
             volume_bug: None,
+            requests: requests::Requests::default(),
             cloud: provisioning::Cloud::default(),
             loads: load::Loads::default(),
             net: Net::default(),
@@ -474,6 +478,9 @@ impl World {
                 task: change.task,
                 transition: change.transition,
             });
+            if change.transition == Transition::Ended {
+                self.observe_exit(host, change.slot_id, change.task);
+            }
         }
         for (job, image) in out.missing_images {
             self.search_image(host, job, image);

@@ -19,6 +19,7 @@ use crate::models::engine::Transition;
 use crate::models::links::HostIx;
 use crate::models::volumes::Entry;
 use crate::world::CommandNo;
+use crate::world::deployments::DeploymentEvent;
 
 /// Reports of recovered links, and of exited containers found by the next listing. Both may arrive some time after
 /// convergence.
@@ -196,6 +197,10 @@ pub enum Observation {
         slot_id: SlotId,
         name: String,
         dependency: Option<(ServiceId, bool)>,
+    },
+    Deployment {
+        host: HostIx,
+        event: DeploymentEvent,
     },
     /// The last execution of a scheduled job was written to a disk. `is_own`: the host's node wrote the record.
     TickStored {
@@ -430,6 +435,7 @@ impl Observation {
             | Self::Container { host, .. }
             | Self::Start { host, .. }
             | Self::StartsAfter { host, .. }
+            | Self::Deployment { host, .. }
             | Self::TickStored { host, .. }
             | Self::Stop { host, .. }
             | Self::Released { host, .. }

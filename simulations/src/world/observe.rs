@@ -104,6 +104,7 @@ impl World {
                     }
                 }
                 Effect::Persist { id, records } => {
+                    self.observe_releases(ix, records);
                     self.trace.record(
                         self.now,
                         true,
@@ -111,6 +112,7 @@ impl World {
                     );
                 }
                 Effect::Rewrite { id, records } => {
+                    self.observe_releases(ix, records);
                     let count = records.len();
                     self.trace.record(
                         self.now,
@@ -171,6 +173,9 @@ impl World {
                         claim.task.state
                     ),
                 );
+                if changed && claim.phase == Phase::Ready {
+                    self.observe_ready_claim(ix, claim.task.id);
+                }
                 if claim.phase == Phase::Complete {
                     self.observations
                         .push(Observation::Completed { host: ix, task: claim.task.id });
@@ -206,6 +211,7 @@ impl World {
                     view,
                 });
                 self.observe_start_order(ix, slot_id);
+                self.observe_gated_start(ix, start);
                 for volume in mounted(&start.template_json) {
                     self.writes.any = true;
                     if self.is_shared(ix, start.service) {

@@ -300,6 +300,7 @@ impl World {
                 Effect::AssessCapacity(question) => self.plan_capacity(ix, &question),
                 Effect::JoinPolicy(policy) => self.set_join_policy(ix, policy),
                 Effect::Pools(policy) => process.pools.set(policy.restricted, policy.members),
+                Effect::CountRequests => self.count_requests(ix, boot),
                 Effect::Network(_) | Effect::Notice(_) => {}
                 Effect::Exit => {
                     self.hosts[ix.i()].left = true;
@@ -502,6 +503,7 @@ fn subject_of(command: &Command) -> u128 {
     match command {
         Command::UpdateService { id, .. }
         | Command::RollbackService { id, .. }
+        | Command::PromoteService { id, .. }
         | Command::RemoveService { id } => id.0,
         Command::UpdateNode { id, .. }
         | Command::RemoveNode { id, .. }

@@ -29,6 +29,8 @@ fn kind(message: &Message) -> usize {
         | Message::Time { .. }
         | Message::Load(_)
         | Message::Activity(_)
+        | Message::InUse(_)
+        | Message::Canary(_)
         | Message::HostLoad(_)
         | Message::Borrow { .. }
         | Message::Extend { .. }

@@ -5,6 +5,7 @@ mod certificate_orders;
 mod clocks;
 mod clones;
 mod command_line;
+mod deployments;
 mod durability;
 mod early_failover;
 mod fleet;

@@ -157,7 +157,7 @@ fn cycles_are_refused_and_concurrent_ones_are_broken() {
 #[test]
 fn the_check_detects_a_node_that_ignores_the_order() {
     for (factory, expected) in
-        [(real(), &NONE[..]), (mutated(Mutation::IgnoresStartOrder), &["order"])]
+        [(real(), &NONE[..]), (mutated(Mutation::IgnoresDeployLabels), &["order"])]
     {
         let mut run = Run::new(&RunSpec::plain(4107, 3), factory);
         run.until(At(10_000_000));

@@ -121,6 +121,28 @@ pub(super) async fn rollback(client: &Client, flags: &RollbackFlags) -> Outcome 
 }
 
 #[derive(Args, Clone, Debug)]
+pub(crate) struct PromoteFlags {
+    #[command(flatten)]
+    wait: WaitFlags,
+    /// Promote even if some canary replicas are not ready
+    #[arg(long)]
+    force: bool,
+    /// Name, id or id prefix
+    #[arg(value_name = "SERVICE")]
+    service: String,
+}
+
+pub(super) async fn promote(client: &Client, flags: &PromoteFlags) -> Outcome {
+    let service = find(client, &flags.service).await?;
+    let id = text(&service["ID"]);
+    client
+        .post(&format!("/shoal/v1/services/{id}/promote?force={}", flags.force), &Value::Null)
+        .await?;
+    print_line(&flags.service)?;
+    converge::wait(client, id, &name_of(&service), &service, &flags.wait).await
+}
+
+#[derive(Args, Clone, Debug)]
 pub(crate) struct ScaleFlags {
     #[command(flatten)]
     wait: WaitFlags,

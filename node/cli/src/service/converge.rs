@@ -168,7 +168,7 @@ async fn watch(
             }
             continue;
         }
-        let progress = progress(&service, &tasks, &nodes);
+        let mut progress = progress(&service, &tasks, &nodes);
         let converged = progress.has_converged(global);
         let update = text(&service["UpdateStatus"]["State"]);
         let message = text(&service["UpdateStatus"]["Message"]);
@@ -183,7 +183,19 @@ async fn watch(
                 display.print_line(&format!("rolling back: {message}"));
                 failed = Some(message.to_owned());
             }
+            "updating" if message.contains(node::AWAITS_PROMOTION) => {
+                display.print_line(message);
+                return Ok(());
+            }
+            "updating" if progress.running == 0 && progress.reasons.is_empty() => {
+                progress.reasons.insert(message.to_owned(), progress.desired);
+            }
             _ => {}
+        }
+        // A new service has no update that could pause.
+        if let Some(reason) = progress.reasons.keys().find(|it| it.ends_with(node::PREDEPLOY_RETRY))
+        {
+            return Err(Failure::new(Code::NotConverged, reason.clone()));
         }
         let stable = stable_time(&service["Spec"]);
         let remaining = match (converged, since) {

@@ -46,6 +46,8 @@ pub(crate) enum ServiceCommand {
     Update(Box<flags::ChangeFlags>),
     /// Roll back to a service's previous spec
     Rollback(change::RollbackFlags),
+    /// Let a canary's version replace all replicas of a service
+    Promote(change::PromoteFlags),
     /// Show the logs of a service's replicas from all hosts
     Logs(logs::LogFlags),
     /// Remove services and stop their replicas
@@ -66,6 +68,7 @@ pub(crate) async fn run(client: &Client, command: ServiceCommand) -> Outcome {
         ServiceCommand::Scale(flags) => change::scale(client, &flags).await,
         ServiceCommand::Update(flags) => change::update(client, &flags).await,
         ServiceCommand::Rollback(flags) => change::rollback(client, &flags).await,
+        ServiceCommand::Promote(flags) => change::promote(client, &flags).await,
         ServiceCommand::Logs(flags) => logs::run(client, &flags).await,
         ServiceCommand::Rm { services } => remove(client, &services).await,
     }

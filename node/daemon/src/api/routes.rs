@@ -92,6 +92,7 @@ fn swarm_routes() -> Vec<Route> {
         get("/services/{id}", DISCOVERY, services::inspect),
         delete("/services/{id}", DEPLOYER, services::remove).named("service remove"),
         post("/services/{id}/update", DEPLOYER, services::update).named("service update"),
+        post("/shoal/v1/services/{id}/promote", DEPLOYER, services::promote).named("service promote"),
         get("/services/{id}/logs", VIEWER, logs::of_service).audit(Audit::Read, "service logs"),
         get("/tasks", DISCOVERY, tasks::list),
         get("/tasks/{id}", DISCOVERY, tasks::inspect),

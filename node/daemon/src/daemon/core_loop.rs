@@ -55,6 +55,7 @@ enum Completion {
     Persisted(PersistId, Result<(), String>),
     Incarnation(Incarnation),
     Measured(Measured),
+    CountRequests,
     Capacity(CapacityReport),
 }
 
@@ -127,6 +128,7 @@ impl CoreLoop {
             when_left: LoopExit::Exit(ExitReason::Left),
         };
         let mut store_failed = self.store.failed();
+        let routes = Arc::clone(&self.gauges.requests.routes);
         self.run_effects(first, &mut state);
         loop {
             if let Some(end) = state.exit.take() {
@@ -166,10 +168,15 @@ impl CoreLoop {
                 Some(report) = self.runtime_reports.recv() => self.on_runtime(report, &mut state),
                 Some(completion) = completions.recv() => self.on_completion(completion, &mut state),
                 Ok(()) = store_failed.changed() => self.check_store(&mut state),
+                () = routes.wait_for_held() => self.feed(self.request_counters(), &mut state),
                 Some(request) = self.requests.recv() => self.on_request(request, &mut state),
                 Some(restart) = self.restarts.recv() => self.on_restart(restart, &mut state),
             }
         }
+    }
+
+    fn request_counters(&self) -> Input {
+        Input::RequestCounters(self.gauges.requests.routes.read(&self.desired.network.borrow()))
     }
 
     fn feed(&mut self, input: Input, state: &mut LoopState) {
@@ -304,6 +311,7 @@ impl CoreLoop {
                 self.feed(Input::Incarnation(incarnation), state);
             }
             Completion::Measured(measured) => self.feed(Input::Measured(measured), state),
+            Completion::CountRequests => self.feed(self.request_counters(), state),
             Completion::Capacity(capacity) => self.feed(Input::Capacity(capacity), state),
         }
     }
@@ -444,6 +452,8 @@ impl CoreLoop {
                         let _ = to_loop.send(Completion::Measured(measured)).await;
                     });
                 }
+                // If the queue is full, the next reading has the same information.
+                Effect::CountRequests => drop(state.to_loop.try_send(Completion::CountRequests)),
                 Effect::Hosts(lists) => drop(self.desired.hosts.send_replace(lists)),
                 Effect::Volumes(assignments) => {
                     drop(self.desired.volumes.send_replace(assignments))

@@ -69,6 +69,11 @@ impl DockerClient {
         Ok(self.0.typed.get_or_init(|| typed).clone())
     }
 
+    /// Whether the negotiated API version is known to be below `1.minor`.
+    pub(crate) fn is_older_than(&self, minor: u32) -> bool {
+        self.0.version.get().is_some_and(|negotiated| negotiated < minor)
+    }
+
     pub(crate) async fn ping(&self) -> Result<(), CallError> {
         with_timeout("respond to a ping", PING_TIMEOUT, self.typed()?.ping()).await.map(drop)
     }

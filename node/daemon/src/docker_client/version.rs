@@ -25,6 +25,10 @@ impl NegotiatedVersion {
         self.0.store(minor, Ordering::Relaxed);
     }
 
+    pub(super) fn get(&self) -> Option<u32> {
+        Some(self.0.load(Ordering::Relaxed)).filter(|minor| *minor != 0)
+    }
+
     pub(super) fn apply<B>(&self, request: Request<B>) -> Request<B> {
         with_version(request, self.0.load(Ordering::Relaxed))
     }

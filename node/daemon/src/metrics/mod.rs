@@ -9,6 +9,7 @@ mod history;
 mod load;
 mod reported;
 mod requests;
+pub(crate) mod routes;
 mod text;
 mod timings;
 mod usage;

@@ -1,11 +1,12 @@
 //! Counters for the HTTP requests that this node proxies to services.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Mutex, MutexGuard};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use super::RequestLoad;
 use super::histogram::Histogram;
+use super::routes::RouteTraffic;
 use crate::lock::locked;
 
 /// Request statistics of one service.
@@ -21,12 +22,15 @@ pub struct RequestStats {
 
 /// Request statistics per service, since the process started.
 #[derive(Debug, Default)]
-pub struct Requests(Mutex<BTreeMap<String, RequestStats>>);
+pub struct Requests {
+    stats: Mutex<BTreeMap<String, RequestStats>>,
+    pub(crate) routes: Arc<RouteTraffic>,
+}
 
 impl Requests {
     fn all(&self) -> MutexGuard<'_, BTreeMap<String, RequestStats>> {
         // No code panics while holding the lock.
-        locked(&self.0)
+        locked(&self.stats)
     }
 
     fn update(&self, service: &str, update: impl FnOnce(&mut RequestStats)) {

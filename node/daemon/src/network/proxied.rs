@@ -260,6 +260,7 @@ mod tests {
             hostname: None,
             ready,
             draining: false,
+            is_canary: false,
         };
         let ingress = Ingress {
             service: ServiceId(1),

@@ -29,6 +29,9 @@ use zeroize::Zeroizing;
 use super::Owner;
 use crate::vault::{Vault, VaultError};
 
+mod keys;
+mod variables;
+
 /// The magic number of ramfs, which is never swapped out. Some kernel headers lack it.
 const RAMFS_MAGIC: FsType = FsType(0x8584_58f6);
 
@@ -48,6 +51,8 @@ pub enum FilesError {
     Vault(#[from] VaultError),
     #[error("the {kind} {name} cannot be expanded: {reason}")]
     Template { kind: &'static str, name: String, reason: String },
+    #[error("the {kind} {name} cannot be used: {reason}")]
+    Content { kind: &'static str, name: String, reason: String },
     #[error(
         "this host has no memory file system for secrets and configs ({0}): mount a tmpfs at /run"
     )]
@@ -68,7 +73,7 @@ impl FilesError {
             Self::NoMemory(_) | Self::Write { .. } | Self::NotProvided { .. } => {
                 StartFailure::DidNotStart
             }
-            Self::Vault(_) | Self::Template { .. } => StartFailure::BadSpec,
+            Self::Vault(_) | Self::Template { .. } | Self::Content { .. } => StartFailure::BadSpec,
         }
     }
 }
@@ -145,8 +150,7 @@ impl MemoryFiles {
             for file in &files.files {
                 let content = this.content(&dir, file, &files)?;
                 let host = this.host_path(&dir, file);
-                write_if_changed(this.layout, &dir, &host, file, &content)
-                    .map_err(|e| write_error(file, &host, e))?;
+                this.place(&dir, &host, file, &content)?;
                 placed.push(PlacedFile { host, path: file.path.clone() });
             }
             Ok(placed)
@@ -208,12 +212,11 @@ impl MemoryFiles {
             let mut signals = Vec::new();
             for file in files.files.iter().filter(|file| file.kind == AssetKind::Config) {
                 let host = this.host_path(&dir, file);
-                if !host.is_file() {
+                if !host.exists() {
                     continue;
                 }
                 let content = this.content(&dir, file, &files)?;
-                let changed = write_if_changed(this.layout, &dir, &host, file, &content);
-                let changed = changed.map_err(|e| write_error(file, &host, e))?;
+                let changed = this.place(&dir, &host, file, &content)?;
                 if changed
                     && let Some(signal) = &file.signal
                     && !signals.contains(signal)
@@ -253,6 +256,48 @@ impl MemoryFiles {
             Ok(root) => Ok(root.join(task.to_string())),
             Err(tried) => Err(FilesError::NoMemory(tried.clone())),
         }
+    }
+
+    /// Stores a small value for the next shoal process. It is removed with the task's files.
+    pub(super) fn save(&self, task: TaskId, name: &str, value: &impl serde::Serialize) {
+        let write = |dir: PathBuf| {
+            DirBuilder::new().recursive(true).mode(0o700).create(&dir)?;
+            let (temporary, bytes) = (dir.join(format!("{name}.new")), serde_json::to_vec(value)?);
+            OpenOptions::new()
+                .write(true)
+                .create(true)
+                .truncate(true)
+                .mode(0o600)
+                .open(&temporary)?
+                .write_all(&bytes)?;
+            fs::rename(temporary, dir.join(name))
+        };
+        if let Err(error) = self.usable_dir(task).map_err(io::Error::other).and_then(write) {
+            tracing::warn!(%task, name, %error, "cannot save a task's state for the next shoal process");
+        }
+    }
+
+    pub(super) fn load<T: serde::de::DeserializeOwned>(
+        &self,
+        task: TaskId,
+        name: &str,
+    ) -> Option<T> {
+        serde_json::from_slice(&fs::read(self.dir(task).ok()?.join(name)).ok()?).ok()
+    }
+
+    /// Ensures that a file, or a directory of keys, has this content. Returns whether it changed.
+    fn place(
+        &self,
+        dir: &Path,
+        host: &Path,
+        file: &TaskFile,
+        content: &[u8],
+    ) -> Result<bool, FilesError> {
+        let written = match file.keys.filter(|_| !host.is_file()) {
+            Some(_) => keys::write_dir(self.layout, dir, host, file, &keys::of(file, content)?),
+            None => write_if_changed(self.layout, dir, host, file, content),
+        };
+        written.map_err(|error| write_error(file, host, error))
     }
 
     fn usable_dir(&self, task: TaskId) -> Result<PathBuf, FilesError> {
@@ -397,6 +442,11 @@ fn prepare_dir(dir: &Path, layout: Layout) -> io::Result<()> {
     fs::set_permissions(dir, fs::Permissions::from_mode(dir_mode(layout)))
 }
 
+fn create_parents(layout: Layout, dir: &Path, host: &Path) -> io::Result<()> {
+    DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
+    DirBuilder::new().recursive(true).mode(dir_mode(layout)).create(host.parent().unwrap_or(dir))
+}
+
 /// Ensures that the file has this content. Returns whether it changed.
 fn write_if_changed(
     layout: Layout,
@@ -405,10 +455,7 @@ fn write_if_changed(
     file: &TaskFile,
     content: &[u8],
 ) -> io::Result<bool> {
-    DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
-    if let Some(parent) = host.parent() {
-        DirBuilder::new().recursive(true).mode(dir_mode(layout)).create(parent)?;
-    }
+    create_parents(layout, dir, host)?;
     if let Ok(meta) = fs::symlink_metadata(host) {
         if has_content(host, &meta, content)? {
             set_owner_and_mode(host, file)?;

@@ -29,6 +29,7 @@ mod admission;
 mod frames;
 mod memory_files;
 mod ownership;
+mod probes;
 mod reports;
 
 pub use crate::owner::Owner;

@@ -5,11 +5,14 @@
 //! runs.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use membership::id::ID_CHARS;
+use membership::id::TaskId;
 use membership::time::Wall;
 use node::io::runtime::{ContainerState, ObservedContainer, StartTask, label};
 use node::slot::{Epoch, PortStatus, Slot, TemplateId};
+use node::spec::lifecycle::{Lifecycle, stored_label};
 
 use super::Owner;
 
@@ -92,6 +95,7 @@ pub(super) fn read(
             t.parse().ok().map(Wall)
         })?,
         state: ContainerState::Created,
+        detail: None,
         started: None,
         stopping: false,
         interrupted: false,
@@ -107,6 +111,14 @@ pub(super) fn read(
             }
         },
     })
+}
+
+/// Reads a task's lifecycle from the labels of its start request or its container.
+pub(super) fn lifecycle<'a>(
+    task: TaskId,
+    get: impl FnOnce(&str) -> Option<&'a String>,
+) -> Option<Arc<Lifecycle>> {
+    Lifecycle::from_stored(get(&stored_label(task))?).map(Arc::new)
 }
 
 // Distinguish a node ID from a slot number by length, because an ID with leading zeros can be all digits.

@@ -243,6 +243,7 @@ impl World {
                 finished: BTreeSet::new(),
                 job: spec.mode.is_job().then(|| self.job_snapshot(id, spec.max_concurrent)),
             }),
+            gate: None,
         }
     }
 

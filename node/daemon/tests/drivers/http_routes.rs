@@ -116,6 +116,7 @@ fn backend(address: Ipv4Addr) -> Backend {
         hostname: None,
         ready: true,
         draining: false,
+        is_canary: false,
     }
 }
 
@@ -142,6 +143,8 @@ pub(crate) fn routed(name: &str, rule: &str, port: u16, replicas: &[Ipv4Addr]) -
         route: found.pop().unwrap(),
         middlewares: Ok(Vec::new()),
         backends: replicas.iter().map(|address| backend(*address)).collect(),
+        canary: None,
+        holds_requests: false,
     }
 }
 

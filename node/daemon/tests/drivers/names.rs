@@ -37,6 +37,7 @@ fn network(gateway: Ipv4Addr, services: Vec<AttachedService>) -> Network {
         standalone_range: Subnet { first: Ipv4Addr::new(127, 77, 1, 0), prefix: 24 },
         peers: BTreeMap::new(),
         services: (1..).map(ServiceId).zip(services).collect(),
+        endpoints: Default::default(),
     }
 }
 
@@ -51,6 +52,7 @@ fn replicas(name: &str, count: u8) -> AttachedService {
         hostname: None,
         ready: true,
         draining: false,
+        is_canary: false,
     });
     AttachedService {
         name: name.to_owned(),

@@ -73,6 +73,7 @@ fn network(id: NetworkId, me: u8, backends: Vec<Backend>) -> Network {
         standalone_range: range(8 + me, 28),
         peers: peers.collect(),
         services: BTreeMap::from([(WEB, web)]),
+        endpoints: Default::default(),
     }
 }
 
@@ -86,6 +87,7 @@ fn backend(me: u8, host: u8, last: u8) -> Backend {
         hostname: None,
         ready: true,
         draining: false,
+        is_canary: false,
     }
 }
 

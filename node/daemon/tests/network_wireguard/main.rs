@@ -132,6 +132,7 @@ impl Testbed {
                 standalone_range: range(8 + number, 28),
                 peers: peers.collect(),
                 services: BTreeMap::new(),
+                endpoints: Default::default(),
             };
             let networks = BTreeMap::from([(SECRET, network)]);
             host.set_config(DesiredNetworkConfig { networks, ..DesiredNetworkConfig::default() });

@@ -57,6 +57,7 @@ pub(crate) fn published_port_reaches_replicas_on_all_hosts(testbed: &mut Testbed
             hostname: None,
             ready: true,
             draining: false,
+            is_canary: false,
         };
         let ingress = Ingress {
             service: ServiceId(7),

@@ -246,6 +246,7 @@ async fn secret_that_this_host_cannot_provide_does_not_blame_the_spec() {
         driver: Some(SecretDriver { plugin: "vault".to_owned(), labels: json!({}) }),
         templated: false,
         signal: None,
+        keys: None,
     };
     let mut start = task(json!({"Command": ["true"]}));
     start.files = TaskFiles { files: vec![secret], ..TaskFiles::default() }.into();

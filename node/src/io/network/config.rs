@@ -63,6 +63,7 @@ pub struct Network {
     /// may be wrong.
     pub peers: BTreeMap<NodeId, Peer>,
     pub services: BTreeMap<ServiceId, AttachedService>,
+    pub endpoints: Vec<AttachedEndpoint>,
 }
 
 /// Another host on a network.
@@ -98,6 +99,18 @@ pub struct AttachedService {
     pub guest_of: Option<String>,
 }
 
+/// A selector endpoint on a network.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct AttachedEndpoint {
+    pub name: String,
+    /// The virtual IP. `None` in mode `dnsrr`.
+    pub address: Option<Ipv4Addr>,
+    /// Connections to `published` go to `target`. Other ports are forwarded unchanged.
+    pub ports: Vec<crate::slot::PortStatus>,
+    /// The replicas of all selected services.
+    pub backends: Vec<Backend>,
+}
+
 /// A standalone container on one of its networks.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StandaloneEndpoint {
@@ -128,6 +141,8 @@ pub struct Backend {
     pub ready: bool,
     /// Whether it is about to stop. Existing connections continue, but it gets no new ones.
     pub draining: bool,
+    /// It belongs to the canary of the service that lists it.
+    pub is_canary: bool,
 }
 
 /// A port that is published on every node.
@@ -161,6 +176,29 @@ pub struct ServiceRoute {
     pub middlewares: Result<Vec<Middleware>, String>,
     /// The replicas, addressed as in [`Ingress`].
     pub backends: Vec<Backend>,
+    /// Set while a canary and the stable version share the requests.
+    pub canary: Option<CanarySplit>,
+    /// The service scales to zero, so a request waits if no replica is ready.
+    pub holds_requests: bool,
+}
+
+/// The division of HTTP requests between a canary and the stable version. It precedes the choice of a replica, because a
+/// version that fails quickly has the fewest requests in flight and would attract more.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct CanarySplit {
+    /// Identifies the release in [`RouteCounters`](crate::io::RouteCounters).
+    pub release: u64,
+    /// The canary's share, in thousandths.
+    pub share: u32,
+}
+
+impl CanarySplit {
+    /// Whether the request with this sequence number goes to the canary. Multiples of the golden ratio are evenly spread,
+    /// even if other services take some of the numbers.
+    pub fn selects_canary(&self, sequence: u64) -> bool {
+        let fraction = sequence.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32;
+        (fraction * 1_000) >> 32 < u64::from(self.share)
+    }
 }
 
 /// The value of a [`membership::fact::FactKey::Wireguard`] fact: the node's WireGuard endpoint.

@@ -46,6 +46,7 @@ fn network(second: u8, peers: &[u8]) -> Network {
         standalone_range: subnet(8, 25),
         peers: peers.iter().map(peer).collect(),
         services: BTreeMap::new(),
+        endpoints: Default::default(),
     }
 }
 

@@ -20,12 +20,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
 use std::net::Ipv4Addr;
 
-use crate::io::network::config::{Backend, DesiredNetworkConfig, Ingress, Subnet};
+use crate::io::network::config::{
+    AttachedEndpoint, Backend, DesiredNetworkConfig, Ingress, Subnet,
+};
 use crate::network::eligible::eligible;
 use crate::network::kernel::desired::{Host, Overlay, within};
 use crate::network::kernel::isolation;
 use crate::network::kernel::withheld::WithheldPorts;
-use crate::slot::Protocol;
+use crate::slot::{PortStatus, Protocol};
 
 /// The name of shoal's tables. There is one table for each of [`FAMILIES`].
 pub const TABLE: &str = "shoal";
@@ -110,9 +112,10 @@ impl Script {
             let Some(target) = target(&attached.backends, attached.prefer_local) else { continue };
             let chain = format!("v_{service}_{bridge}");
             let _ = writeln!(self.chains, "\tchain {chain} {{\n\t\tcounter dnat to {target}\n\t}}");
-            self.by_bridge.push(format!("\"{bridge}\" . {address} : goto {chain}"));
-            self.served.insert(address);
-            self.by_address.push(format!("{address} : goto {chain}"));
+            self.serve(address, bridge, &chain);
+        }
+        for endpoint in &network.endpoints {
+            self.endpoint(endpoint, bridge);
         }
         for ingress in &config.ingress {
             let is_local = |b: &&Backend| b.local && within(overlay.subnet, b.address);
@@ -131,6 +134,31 @@ impl Script {
         }
         self.snat_rules.push_str(&snat_rules(overlay, host));
         self.hairpin.extend(local);
+    }
+
+    fn endpoint(&mut self, endpoint: &AttachedEndpoint, bridge: &str) {
+        let Some((address, target)) = endpoint.address.zip(target(&endpoint.backends, false))
+        else {
+            return;
+        };
+        let chain = format!("e_{}_{bridge}", address.to_bits());
+        let _ = writeln!(self.chains, "\tchain {chain} {{");
+        for PortStatus { protocol, published, target: port } in &endpoint.ports {
+            let protocol = protocol_name(*protocol);
+            let _ = writeln!(
+                self.chains,
+                "\t\tmeta l4proto {protocol} th dport {published} dnat to {target}:{port}"
+            );
+        }
+        let _ = writeln!(self.chains, "\t\tdnat to {target}\n\t}}");
+        self.serve(address, bridge, &chain);
+    }
+
+    /// Sends new connections to a virtual address through a chain.
+    fn serve(&mut self, address: Ipv4Addr, bridge: &str, chain: &str) {
+        self.by_bridge.push(format!("\"{bridge}\" . {address} : goto {chain}"));
+        self.served.insert(address);
+        self.by_address.push(format!("{address} : goto {chain}"));
     }
 
     fn published(&mut self, ingress: &Ingress) {

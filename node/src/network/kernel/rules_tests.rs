@@ -17,6 +17,7 @@ fn backend(last: u8, local: bool, ready: bool, draining: bool) -> Backend {
         hostname: None,
         ready,
         draining,
+        is_canary: false,
     }
 }
 
@@ -42,6 +43,7 @@ fn config(backends: Vec<Backend>, ingress: Vec<Ingress>) -> DesiredNetworkConfig
         standalone_range: subnet(8, 25),
         peers: BTreeMap::new(),
         services: BTreeMap::from([(ServiceId(3), web)]),
+        endpoints: Default::default(),
     };
     DesiredNetworkConfig {
         networks: BTreeMap::from([(NetworkId(1), network)]),

@@ -178,6 +178,7 @@ pub(crate) fn container(slot: u32, epoch: Epoch, task: TaskId) -> ObservedContai
         ports: Vec::new(),
         addresses: Vec::new(),
         generic_resources: String::new(),
+        detail: None,
     }
 }
 
@@ -424,6 +425,7 @@ impl TestCluster {
                     let drawn = Incarnation(self.hosts[host].incarnation);
                     self.schedule(5, Event::Input(host, Box::new(Input::Incarnation(drawn))));
                 }
+                Effect::CountRequests => {}
                 Effect::Runtime { id, action } => self.run_action(host, id, action),
                 Effect::Measure(_) => {
                     let used = self.hosts[host].engine.values().map(|found| {

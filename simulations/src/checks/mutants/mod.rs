@@ -1,7 +1,9 @@
 //! Nodes with one deliberate bug each: a real node whose inputs or effects are tampered with. A test runs each mutant
 //! and expects the corresponding check to fail, since a check that no mutant can trigger proves nothing.
 
+mod deployments;
 mod members;
+mod mutation;
 mod spurious;
 mod volumes;
 
@@ -30,126 +32,12 @@ use node::spec::PARTITION_LABEL;
 use node::{Node, Settings};
 use serde_json::{Value, json};
 
+pub use self::mutation::Mutation;
 use crate::models::node_core::{Core, CoreFactory, StartArgs};
 use crate::models::node_factory;
 
 /// `DropsProbeAcks` starts dropping acks after this delay, so that it first sees its peers alive.
 const DROP_ACKS_AFTER: Millis = Millis(60_000);
-
-/// The available bugs.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Mutation {
-    /// Treats a write as complete as soon as it is requested.
-    AcksUnfinishedWrites,
-    /// Keeps using a store after a failed write.
-    IgnoresWriteErrors,
-    /// Confirms records to its peers without storing them.
-    AcksUnstoredRecords,
-    /// Treats every claim from a peer as ready.
-    TreatsClaimsAsReady,
-    /// Drops other nodes' claims.
-    IgnoresClaims,
-    /// Drops probe acks and its peers' probe reports.
-    DropsProbeAcks,
-    /// Treats every stop as complete without executing it.
-    NeverStops,
-    /// Publishes its claims under ever lower epochs.
-    DecreasesEpochs,
-    /// Starts every time as its first incarnation.
-    ResetsIncarnation,
-    /// Declares twice the capacity that it has.
-    OverstatesCapacity,
-    /// Drops tombstones.
-    DropsTombstones,
-    /// Occasionally restarts its tasks for no reason.
-    RestartsTasksOccasionally,
-    /// Accepts commands but never responds.
-    NeverResponds,
-    /// Sees an empty list when it lists its containers.
-    ListsNoContainers,
-    /// Ignores placement constraints and limits.
-    IgnoresPlacement,
-    /// Ignores that a service must not run twice.
-    IgnoresPartitionPolicy,
-    /// Ignores that a service mounts another service's replicated volume.
-    IgnoresSharedVolumes,
-    /// Discards losing edits.
-    DiscardsConflicts,
-    /// Keeps resending the same facts.
-    ResendsFacts,
-    /// Starts other nodes' slots whenever a member goes down.
-    MovesHealthySlots,
-    /// Does not reject removed nodes.
-    AcceptsRemovedNodes,
-    /// Keeps admitting hosts with the first token after a rotation.
-    IgnoresTokenRotation,
-    /// Does not record the credential with which another was requested.
-    ForgetsIssuers,
-    /// Does not store namespaces under their names.
-    IgnoresNamespaces,
-    /// Takes the records of a restricted host for those of a member.
-    TrustsRestrictedHosts,
-    /// Sends all its secrets to restricted hosts.
-    SharesAllSecrets,
-    /// Keeps its first network config forever.
-    KeepsStaleNetworkConfig,
-    /// Starts tasks without their addresses.
-    OmitsAddresses,
-    /// Drops other nodes' address blocks.
-    DropsAddressBlocks,
-    /// Accepts records with future stamps.
-    AcceptsFutureStamps,
-    /// Never executes a start.
-    NeverStarts,
-    /// Never rebalances.
-    NeverRebalances,
-    /// Restarts one of its tasks about every minute.
-    RestartsTasksConstantly,
-    /// Starts tasks without their secrets and configs.
-    OmitsFiles,
-    /// Reruns a finished slot of a job.
-    RepeatsJobs,
-    /// Does not request missing images from peers.
-    NeverRequestsImages,
-    /// Publishes no lingering claim when it releases a slot.
-    OmitsLingeringClaim,
-    /// Measures zero load on its replicas.
-    ReportsZeroLoad,
-    /// Counts the load of replicas that are still starting.
-    SkipsWarmUp,
-    /// Chooses a single host for the backups of all images.
-    KeepsOneImageBackup,
-    /// Counts learners as voters.
-    CountsLearners,
-    /// Does not notice that it was removed from the cluster.
-    IgnoresOwnRemoval,
-    /// Deprovisions hosts before they have handed over their replicas.
-    DeprovisionsWithoutDraining,
-    /// Promotes its local copy of a volume even if a peer has a newer one.
-    PromotesStaleCopy,
-    /// Keeps no standby copies of volumes.
-    KeepsNoStandbyCopies,
-    /// Does not succeed the removed writer of a volume that no task uses.
-    AbandonsIdleVolumes,
-    /// Takes data from a term that the records lack for an outdated copy.
-    OverwritesUnrecordedTerms,
-    /// Shuts down without a last inspection of the copies of its volumes.
-    SkipsRecheck,
-    /// Does not record conflict copies.
-    DropsConflictCopyReports,
-    /// Ignores the GPUs of the containers that it adopts.
-    IgnoresAdoptedGpus,
-    /// Lets its host shut down or its process exit without waiting for anything.
-    ExitsImmediately,
-    /// Trusts a container's exit code even if the engine interrupted it.
-    TrustsExitCodes,
-    /// Takes a host whose kernel responds for a dead one.
-    IgnoresPortChecks,
-    /// Starts tasks without waiting for their dependencies.
-    IgnoresStartOrder,
-    /// Forgets at a restart which ticks of a schedule it has handled.
-    ForgetsTicks,
-}
 
 #[derive(Debug)]
 struct Mutant {
@@ -382,6 +270,20 @@ impl Mutant {
                 start.networks.clear();
                 Some(Effect::Runtime { id, action: RuntimeAction::Start(start) })
             }
+            (
+                Mutation::SkipsProbes | Mutation::SkipsInitContainers,
+                Effect::Runtime { id, action: RuntimeAction::Start(mut start) },
+            ) => {
+                deployments::strip_lifecycle(self.mutation, &mut start);
+                Some(Effect::Runtime { id, action: RuntimeAction::Start(start) })
+            }
+            (
+                Mutation::LeaksHeldUpdates,
+                Effect::Runtime { id, action: RuntimeAction::Start(mut start) },
+            ) => {
+                deployments::use_latest_template(&*self.core, &mut start);
+                Some(Effect::Runtime { id, action: RuntimeAction::Start(start) })
+            }
             (Mutation::NeverStarts, Effect::Runtime { action: RuntimeAction::Start(_), .. }) => {
                 None
             }
@@ -428,7 +330,7 @@ impl Mutant {
                 let is_labelled = |mount: &Value| !mount["VolumeOptions"]["Labels"].is_null();
                 return mounts.into_iter().for_each(|mounts| mounts.retain(is_labelled));
             }
-            Mutation::IgnoresStartOrder => spec["Labels"].take(),
+            Mutation::IgnoresDeployLabels => spec["Labels"].take(),
             Mutation::SkipsWarmUp => return spec["Labels"]["shoal.scale.warmup"] = json!("1s"),
             // An unset policy may be chosen automatically, so force `available`.
             Mutation::IgnoresPartitionPolicy => {
@@ -461,6 +363,7 @@ impl Core for Mutant {
             self.strip_spec(command);
             members::mutate_access(self.mutation, command);
         }
+        deployments::mutate_counters(self.mutation, &mut input);
         if self.mutation == Mutation::AcceptsFutureStamps
             && let Input::Message { message: Message::Records { records, .. }, .. } = &mut input
         {
@@ -522,6 +425,9 @@ impl Core for Mutant {
 
     fn network_config(&self) -> Arc<DesiredNetworkConfig> {
         let config = self.core.network_config();
+        if self.mutation == Mutation::TruncatesEndpoints {
+            return deployments::truncate_endpoints(config);
+        }
         if self.mutation != Mutation::KeepsStaleNetworkConfig || config.networks.is_empty() {
             return config;
         }

@@ -10,7 +10,7 @@ use node::slot::{Epoch, PortStatus, Slot, SlotId, TemplateId};
 use node::spec::files::RedactedBytes;
 use serde_json::Value;
 
-use super::{Change, EngineEvent, EngineOutput, Transition};
+use super::{Application, Change, EngineEvent, EngineOutput, Transition};
 use crate::kernel::rng::SimRng;
 use crate::kernel::time::Span;
 use crate::models::volumes::mounted;
@@ -38,7 +38,10 @@ pub enum ImageBehavior {
 
 impl ImageBehavior {
     pub fn of(template: &Value) -> Self {
-        let image = template["ContainerSpec"]["Image"].as_str().unwrap_or_default();
+        // The command of a predeploy job names its behaviour in the same way.
+        let container = &template["ContainerSpec"];
+        let command = container["Command"][0].as_str().filter(|it| it.starts_with("sim/"));
+        let image = command.or(container["Image"].as_str()).unwrap_or_default();
         match image.split(':').next().unwrap_or_default() {
             "sim/crash" => Self::Crash,
             "sim/flaky" => Self::Flaky,
@@ -58,6 +61,11 @@ impl ImageBehavior {
             _ => Self::Crash,
         }
     }
+}
+
+/// The image and the environment of a template, which a service shares with its canary and its predeploy job.
+pub fn version_of(template: &Value) -> String {
+    format!("{} {}", template["ContainerSpec"]["Image"], template["ContainerSpec"]["Env"])
 }
 
 fn has_health_check(template: &Value) -> bool {
@@ -93,6 +101,10 @@ pub struct Container {
     pub predates_engine: bool,
     /// Unique within an engine, to recognise late events from an earlier container.
     pub generation: u64,
+    /// Identifies the version that it runs; see [`version_of`].
+    pub version: String,
+    pub application: Option<Application>,
+    pub(super) detail: Option<String>,
     behavior: ImageBehavior,
     health_check: bool,
     was_counted: bool,
@@ -135,6 +147,9 @@ impl Container {
             predates_engine: false,
             generation,
             behavior,
+            version: version_of(&start.template_json),
+            application: Application::of(start),
+            detail: None,
             health_check: has_health_check(&start.template_json),
             was_counted: false,
             was_ready: false,
@@ -168,6 +183,13 @@ impl Container {
             if self.health_check { ContainerHealth::Starting } else { ContainerHealth::None };
         self.state = ContainerState::Running { health };
         let (container, generation) = (self.id.clone(), self.generation);
+        if self.application.is_some() {
+            self.supervise();
+            out.later.push((
+                super::lifecycle::STEP,
+                EngineEvent::Application { container: container.clone() },
+            ));
+        }
         if self.health_check {
             let health = ContainerHealth::Healthy;
             let after = rng.long_tailed(Span::ms(500), Span::secs(8));
@@ -255,6 +277,7 @@ impl Container {
             ports: self.ports.clone(),
             generic_resources: self.named_resources.clone(),
             addresses: self.addresses.clone(),
+            detail: self.detail.clone(),
         }
     }
 }

@@ -9,12 +9,14 @@
 
 mod container;
 mod job;
+mod lifecycle;
 mod network;
 mod outages;
 mod start;
 
-pub use container::{Container, ImageBehavior};
+pub use container::{Container, ImageBehavior, version_of};
 pub use job::{Job, JobId};
+pub use lifecycle::Application;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -56,6 +58,10 @@ pub enum EngineEvent {
         container: String,
         generation: u64,
         health: ContainerHealth,
+    },
+    /// A step passes for a task that has a lifecycle.
+    Application {
+        container: String,
     },
     /// The driver notices that the engine has been unresponsive since this hang.
     Silent {
@@ -356,6 +362,7 @@ impl Engine {
                     self.exits(&container, Some(generation), code, rng, out);
                 }
             }
+            EngineEvent::Application { container } => self.advance_application(container, rng, out),
             EngineEvent::Health { container, generation, health } => {
                 self.health(&container, generation, health, rng, out);
             }

@@ -5,10 +5,12 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use super::service;
+use super::{Features, service};
 use crate::kernel::rng::SimRng;
 use crate::models::volumes::{mount, mount_log};
 use crate::world::volumes::VolumeAct;
+
+pub(super) const WORKER_RANGE: &str = "1..6";
 
 impl fmt::Display for OperatorAction {
     /// Formats the action as a line of a report.
@@ -22,6 +24,8 @@ impl fmt::Display for OperatorAction {
             Self::Scale { service, replicas } => write!(f, "scale s{service} to {replicas}"),
             Self::Update { service, .. } => write!(f, "update s{service}"),
             Self::Remove { service } => write!(f, "remove s{service}"),
+            Self::ContinueRelease { service } => write!(f, "continue the release of s{service}"),
+            Self::Request { service } => write!(f, "request to s{service}"),
             Self::Drain { host } => write!(f, "drain h{host}"),
             Self::Activate { host } => write!(f, "activate h{host}"),
             Self::Rename { service, to, .. } => write!(f, "rename s{service} to s{to}"),
@@ -88,7 +92,7 @@ pub struct ServiceParams {
     pub port: Option<u16>,
     /// The number of copies of each replica's replicated volume; 0 for no volume.
     #[serde(default, skip_serializing_if = "is_default")]
-    pub copies: u32,
+    pub copies: u8,
     /// It writes a second replicated volume too.
     #[serde(default, skip_serializing_if = "is_default")]
     pub with_log: bool,
@@ -104,6 +108,8 @@ pub struct ServiceParams {
     /// Schedules a job for each of the run's first minutes, up to this one.
     #[serde(default, skip_serializing_if = "is_default")]
     pub last_tick: Option<u8>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub features: Option<Features>,
 }
 
 fn is_default<T: Default + PartialEq>(value: &T) -> bool {
@@ -135,6 +141,7 @@ impl ServiceParams {
             workers: false,
             after: None,
             last_tick: None,
+            features: None,
         }
     }
 
@@ -145,7 +152,7 @@ impl ServiceParams {
             partition: partitions[rng.index(4)].map(str::to_owned),
             health_check: rng.per_mille(300),
             on_ssd: rng.per_mille(150),
-            copies: rng.between(1, 2) as u32,
+            copies: rng.between(1, 2) as u8,
             ..Self::web(rng.between(1, 2))
         }
     }
@@ -256,7 +263,7 @@ impl ServiceParams {
             spec["TaskTemplate"]["Placement"] = json!({});
         }
         if self.copies > 0 {
-            mount(&mut spec, self.copies);
+            mount(&mut spec, self.copies.into());
             if let Some(old) = self.renames {
                 let source = format!("{}-{{{{.Task.Slot}}}}", super::name_of(old));
                 spec["TaskTemplate"]["ContainerSpec"]["Mounts"][0]["Source"] = source.into();
@@ -269,8 +276,11 @@ impl ServiceParams {
             spec["Labels"] = json!({ "shoal.partition": policy });
         }
         if self.workers {
-            spec["Labels"] = json!({ "shoal.scale": "1..6", "shoal.scale.calm": "1m" });
+            spec["Labels"] = json!({ "shoal.scale": WORKER_RANGE, "shoal.scale.calm": "1m" });
             spec["TaskTemplate"]["ContainerSpec"]["Image"] = worker_image(0).into();
+        }
+        if let Some(features) = self.features {
+            features.add_to(&mut spec, name);
         }
         if let Some(dependency) = self.after {
             spec["Labels"]["shoal.after"] = super::name_of(dependency).into();
@@ -309,6 +319,14 @@ pub enum OperatorAction {
         tag: u64,
     },
     Remove {
+        service: u32,
+    },
+    /// Promotes a canary, or retries a failed predeploy job.
+    ContinueRelease {
+        service: u32,
+    },
+    /// Sends one HTTP request to the operator's host.
+    Request {
         service: u32,
     },
     Drain {

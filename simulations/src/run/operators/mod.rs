@@ -3,6 +3,7 @@
 
 mod act;
 pub mod assets;
+mod deployments;
 pub mod networks;
 
 use std::collections::BTreeMap;
@@ -17,6 +18,7 @@ use node::spec::registry_auth::AuthChange;
 use serde_json::{Value, json};
 
 pub use act::{ActionGenerator, OperatorAction, ServiceParams};
+pub use deployments::Features;
 
 use crate::kernel::rng::SimRng;
 use crate::models::links::HostIx;
@@ -271,7 +273,8 @@ impl Operators {
             OperatorAction::Update { service, tag } => known(service).and_then(|id| {
                 self.update(world, on, id, |spec| {
                     spec["TaskTemplate"]["ContainerSpec"]["Env"] = json!([format!("V={tag}")]);
-                    if spec["Labels"]["shoal.scale"].is_string() {
+                    deployments::choose_image(spec, *tag);
+                    if spec["Labels"]["shoal.scale"] == act::WORKER_RANGE {
                         spec["TaskTemplate"]["ContainerSpec"]["Image"] =
                             act::worker_image(*tag).into();
                     }
@@ -279,6 +282,12 @@ impl Operators {
             }),
             OperatorAction::Remove { service } => {
                 known(service).map(|id| self.remove(world, on, id))
+            }
+            OperatorAction::ContinueRelease { service } => {
+                known(service).and_then(|id| self.continue_release(world, on, id))
+            }
+            OperatorAction::Request { service } => {
+                return known(service).map(|id| world.request(on, id)).is_some();
             }
             OperatorAction::Drain { host } => self.set_availability(world, on, *host, "drain"),
             OperatorAction::Activate { host } => self.set_availability(world, on, *host, "active"),

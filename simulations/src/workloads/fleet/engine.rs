@@ -184,5 +184,6 @@ fn inspect(
         ports: Vec::new(),
         generic_resources: String::new(),
         addresses: Vec::new(),
+        detail: None,
     }
 }

@@ -370,6 +370,7 @@ impl Cluster {
                 | Effect::Refuse(_)
                 | Effect::Reply { .. }
                 | Effect::Measure(_)
+                | Effect::CountRequests
                 | Effect::Hosts(_)
                 | Effect::Volumes(_)
                 | Effect::Leases(_)

@@ -97,6 +97,8 @@ impl Traffic {
             | Message::Time { .. }
             | Message::Load(_)
             | Message::Activity(_)
+            | Message::InUse(_)
+            | Message::Canary(_)
             | Message::HostLoad(_)
             | Message::Borrow { .. }
             | Message::Extend { .. }

@@ -19,7 +19,7 @@ const FIRST_LABELLED: u32 = 300;
 const FIRST_DATABASE: u32 = 400;
 
 /// The number of the service that [`Schedule::draw_operations`] adds.
-const OPERATED: u32 = 500;
+pub(super) const OPERATED: u32 = 500;
 
 /// The range of published ports. It is small so that services collide.
 const FIRST_PORT: u16 = 8_000;
@@ -291,14 +291,15 @@ impl Schedule {
         }
     }
 
-    /// Adds a start order and a scheduled job, autoscaled workers, hosts that join during a partition, restricted hosts,
-    /// a forced removal, or the revocation of a host or a token, each to one run in 13.
+    /// Adds deployments, a start order and a scheduled job, autoscaled workers, hosts that join during a partition, restricted
+    /// hosts, a forced removal, or the revocation of a host or a token, each to one run in 13.
     pub(super) fn draw_operations(&mut self) {
         if self.seed >= WITH_DATA {
             return;
         }
         let mut rng = SimRng::new(self.seed.rotate_left(1), Stream::Workload);
         match self.seed % 13 {
+            3 => self.draw_deployments(&mut rng),
             4 => self.draw_start_conditions(&mut rng),
             7 => self.pools = true,
             8 => self.misses_revocation = Some(rng.below(u64::from(self.hosts)) as u32),

@@ -4,12 +4,14 @@
 //! replayed. Removing a step does not perturb the others, as it would if steps were drawn during the run. Links, disks,
 //! engines and cores still draw from the seed at run time, each from its own stream.
 
+mod deployments;
 mod draw;
 mod file;
 pub mod shrink;
 
 use std::collections::BTreeMap;
 
+use node::spec::routes::PORTS_LABEL;
 use serde::{Deserialize, Serialize};
 
 pub use file::FileError;
@@ -69,6 +71,9 @@ pub struct Schedule {
     /// Whether a second cluster, with restricted hosts, is run from the same seed.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub pools: bool,
+    /// Whether hosts serve HTTP, and releases must end after healing.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub deployments: bool,
     /// When healing begins, relative to the start.
     pub heal_ms: u64,
     #[serde(default)]
@@ -112,6 +117,7 @@ impl Schedule {
             revoked: None,
             misses_revocation: None,
             pools: false,
+            deployments: false,
             heal_ms,
             steps: Vec::new(),
         };
@@ -199,6 +205,7 @@ impl Schedule {
             }
             let disk = if n % 2 == 0 { "ssd" } else { "hdd" };
             host.labels.insert("disk".to_owned(), disk.to_owned());
+            host.labels.extend(self.deployments.then(|| (PORTS_LABEL.to_owned(), "80".to_owned())));
         }
         spec.engine.events_lost = self.events_lost;
         spec.engine.start_fails = self.start_fails;
@@ -243,6 +250,10 @@ impl Schedule {
         }
         if let Some(host) = self.misses_revocation {
             run.revoke_user_token(HostIx(host));
+        }
+        if self.deployments {
+            run.require_releases();
+            run.require_sleep_and_wakeup();
         }
         run.require_autoscaling();
         run.require_liveness();

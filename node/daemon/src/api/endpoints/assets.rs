@@ -13,6 +13,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use node::io::answers::AssetInfo;
 use node::io::command::{Command, Reply};
+use node::spec::files::KeyFormat;
 use node::spec::files::{AssetKind, RedactedBytes, SecretDriver};
 use node::spec::is_from_stack;
 use node::spec::template::check_content;
@@ -24,6 +25,7 @@ use crate::api::read::field_names::canonicalize;
 use crate::api::read::filters::{Params, json_label};
 use crate::api::read::lookup;
 use crate::api::state::{Api, read_json};
+use crate::asset_keys;
 use crate::rfc3339;
 
 const FILTERS: &[&str] = &["id", "label", "name", "names"];
@@ -182,6 +184,7 @@ fn content(
     data: &[u8],
 ) -> Result<RedactedBytes, ApiError> {
     check_size(kind, data)?;
+    check_keys(kind, spec, data)?;
     // In a stack, an invalid template fails only the tasks that use it, and there may be none.
     if spec["Templating"]["Name"] == "golang" && !is_from_stack(spec) {
         check_content(data).map_err(|reason| {
@@ -196,6 +199,15 @@ fn content(
         }
         AssetKind::Config => Ok(RedactedBytes::new(data)),
     }
+}
+
+/// A template has its keys only once it is expanded.
+fn check_keys(kind: AssetKind, spec: &Value, data: &[u8]) -> Result<(), ApiError> {
+    let format =
+        KeyFormat::of(spec).unwrap_or_default().filter(|_| spec["Templating"]["Name"] != "golang");
+    format.map_or(Ok(()), |format| asset_keys::parse(format, data).map(drop)).map_err(|reason| {
+        ApiError::bad_request(format!("the keys of the {} cannot be read: {reason}", kind.name()))
+    })
 }
 
 fn check_size(kind: AssetKind, data: &[u8]) -> Result<(), ApiError> {
@@ -266,6 +278,7 @@ pub(crate) async fn replace(
     };
     let data = parse_body(kind, &body)?.data.unwrap_or_default();
     check_size(kind, &data)?;
+    check_keys(kind, &view.spec, &data)?;
     if view.spec["Templating"]["Name"] == "golang" {
         check_content(&data).map_err(|reason| {
             ApiError::bad_request(format!("the config is not a valid template: {reason}"))

@@ -261,3 +261,23 @@ pub(crate) async fn remove(
     api.command(Command::RemoveService { id: view.id }).await?;
     Ok(StatusCode::OK)
 }
+
+/// `POST /shoal/v1/services/{id}/promote?force=true`: lets the canary's version replace all replicas. With `version`, it fails
+/// if the service has changed since the client read it.
+pub(crate) async fn promote(
+    api: Api,
+    Path(reference): Path<String>,
+    params: Params,
+) -> Result<StatusCode, ApiError> {
+    let view = api.service(&reference).await?;
+    api.claim(&view.name)?;
+    let version =
+        if params.get("version").is_some() { params.version("service")? } else { view.version };
+    api.command(Command::PromoteService {
+        id: view.id,
+        version,
+        force: params.strict_flag("force")?,
+    })
+    .await?;
+    Ok(StatusCode::NO_CONTENT)
+}

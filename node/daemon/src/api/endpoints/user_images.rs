@@ -3,6 +3,7 @@
 //! Hosts share their images, and start a task from any image that they have. Without this check a deployer could run, and
 //! so read, another team's private image.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use axum::extract::Request;
@@ -10,6 +11,7 @@ use axum::http::{HeaderMap, StatusCode};
 use axum::response::Response;
 use node::access::allowance::AllowanceKind;
 use node::io::answers::ServiceInfo;
+use node::spec::schema::TaskTemplate;
 use serde_json::Value;
 
 use crate::api::endpoints::{distribution, passthrough};
@@ -38,17 +40,32 @@ pub(super) fn lookup_request(image: &str, headers: &HeaderMap) -> Result<Request
     Ok(request)
 }
 
-/// Checks the image of a new spec, unless `current` has it or had it before its last update.
+/// Checks the images of all containers of a new spec.
 pub(super) async fn check(
     api: &Api,
     spec: &Value,
     current: Option<&ServiceInfo>,
     headers: &HeaderMap,
 ) -> Result<(), ApiError> {
-    let image = spec["TaskTemplate"]["ContainerSpec"]["Image"].as_str().unwrap_or_default();
+    for image in
+        TaskTemplate::of(&spec["TaskTemplate"]).images().map(str::to_owned).collect::<BTreeSet<_>>()
+    {
+        check_image(api, spec, &image, current, headers).await?;
+    }
+    Ok(())
+}
+
+/// Accepts an image that `current` has, or had before its last update.
+async fn check_image(
+    api: &Api,
+    spec: &Value,
+    image: &str,
+    current: Option<&ServiceInfo>,
+    headers: &HeaderMap,
+) -> Result<(), ApiError> {
     let is_known = current.is_some_and(|service| {
         let mut specs = service.previous_spec.iter().chain([&service.spec]);
-        specs.any(|spec| spec.fields().container().image == image)
+        specs.any(|spec| spec.fields().task_template.images().any(|it| it == image))
     });
     if api.caller.is_admin() || is_known {
         return Ok(());

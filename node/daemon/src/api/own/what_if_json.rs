@@ -133,6 +133,7 @@ impl Renderer<'_> {
             time: from_wall(self.time),
             count: service.count.clone().map(decision),
             schedule: service.desired.as_ref().and_then(|it| it.job.as_ref()?.schedule.clone()),
+            update: service.gate.clone(),
             total_slots: slots.len(),
             slots: shown.map(|slot| self.summary(&slot)).collect(),
         })

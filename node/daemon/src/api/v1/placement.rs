@@ -161,6 +161,8 @@ responses! {
         pub count: Option<ScalingDecision>,
         /// For a scheduled job: its next and last run.
         pub schedule: Option<String>,
+        /// The predeploy job or the canary that the service's tasks are waiting for.
+        pub update: Option<String>,
         /// May exceed the length of `slots`, which is limited.
         pub total_slots: usize,
         pub slots: Vec<SlotSummary>,

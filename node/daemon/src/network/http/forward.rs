@@ -7,7 +7,7 @@
 use std::net::Ipv4Addr;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use http_body_util::{BodyExt, Either, Empty};
 use hyper::body::{Body, Incoming};
@@ -18,8 +18,10 @@ use hyper_util::rt::TokioIo;
 use node::io::network::config::{DesiredNetworkConfig, ServiceRoute};
 use node::spec::routes::path::Path;
 use tokio::sync::watch;
+use tokio::time::timeout_at;
 
 use crate::metrics::Requests;
+use crate::metrics::routes::Counted;
 
 use super::body::{GuardedBody, ResponseBody, empty_body, error_response, text};
 use super::head::{Origin, authority, prepare, upgrade_of, without_hop_by_hop};
@@ -32,6 +34,8 @@ use crate::network::limits::ConnectionPermit;
 
 /// Maximum number of attempts per request.
 const MAX_ATTEMPTS: usize = 3;
+/// How long a request for a service that scales to zero waits for a ready replica.
+const MAX_HOLD: Duration = Duration::from_secs(60);
 
 pub(super) struct Forwarder {
     configs: watch::Receiver<Arc<DesiredNetworkConfig>>,
@@ -119,6 +123,49 @@ impl Forwarder {
         response
     }
 
+    /// Counts a request for a service that scales to zero, and holds it until a replica is ready. If the time is up or too many
+    /// requests wait, it proceeds and gets a 503.
+    async fn admit(&self, routed: &ServiceRoute) -> Counted {
+        let counted = self.requests.routes.admit(routed.service);
+        let may_proceed = |config: &Arc<DesiredNetworkConfig>| {
+            let mut routes =
+                config.routes.iter().filter(|it| it.service == routed.service && it.holds_requests);
+            routes.all(|it| it.backends.iter().any(|backend| backend.ready))
+        };
+        let mut configs = self.configs.clone();
+        if !may_proceed(&configs.borrow())
+            && let Some(_held) = self.requests.routes.hold(routed.service)
+        {
+            let _ =
+                timeout_at(tokio::time::Instant::now() + MAX_HOLD, configs.wait_for(may_proceed))
+                    .await;
+        }
+        counted
+    }
+
+    /// Counts an attempt during a canary release. `status` is `None` if the replica did not respond.
+    fn count_attempt(
+        &self,
+        routed: &ServiceRoute,
+        guard: &ReplicaGuard,
+        status: Option<StatusCode>,
+    ) {
+        let Some(split) = routed.canary else { return };
+        // The loss of a host says nothing about the version that ran on it.
+        let is_ready = |config: &DesiredNetworkConfig| {
+            let routes = config.routes.iter().filter(|it| it.service == routed.service);
+            routes
+                .flat_map(|it| &it.backends)
+                .any(|it| it.ready && it.address == *guard.replica.ip())
+        };
+        if status.is_some() || is_ready(&self.configs.borrow()) {
+            let has_failed = status.is_none_or(|status| status.is_server_error());
+            self.requests.routes.update(routed.service, |it| {
+                it.record_attempt(split.release, guard.is_canary, has_failed)
+            });
+        }
+    }
+
     async fn forward(
         &self,
         routed_by: &Arc<DesiredNetworkConfig>,
@@ -133,6 +180,9 @@ impl Forwarder {
         let client_side = upgrade.then(|| head.extensions.remove::<hyper::upgrade::OnUpgrade>());
         let client_side = client_side.flatten().map(|upgrade| (upgrade, permit.clone()));
         let mut body = Some(body);
+        // Boxed, so that other requests do not move its large future.
+        let counted =
+            if routed.holds_requests { Some(Box::pin(self.admit(routed)).await) } else { None };
         // Replicas that failed, and the subset that closed the connection and may be retried if there are no others.
         let (mut tried, mut closed): (Vec<Ipv4Addr>, Vec<Ipv4Addr>) = (Vec::new(), Vec::new());
         let (mut tries, mut fresh_connection) =
@@ -175,9 +225,10 @@ impl Forwarder {
                 sent = self.replicas.send(guard.replica, request, fresh_connection) => sent,
                 () = &mut gone => Err(UpstreamError::unreachable("the replica exited or its host is down")),
             };
+            self.count_attempt(latest, &guard, sent.as_ref().ok().map(Response::status));
             match sent {
                 Ok(response) => {
-                    let guards = (guard, std::mem::take(&mut response_edits.in_flight));
+                    let guards = (guard, std::mem::take(&mut response_edits.in_flight), counted);
                     return relay_response(response, guards, gone, client_side);
                 }
                 Err(failure) => {
@@ -212,7 +263,7 @@ impl Forwarder {
 /// aborted when `gone` completes. An upgraded connection keeps its permit.
 fn relay_response(
     mut response: Response<Incoming>,
-    guards: (ReplicaGuard, Vec<InFlightGuard>),
+    guards: (ReplicaGuard, Vec<InFlightGuard>, Option<Counted>),
     gone: Pin<Box<dyn Future<Output = ()> + Send + Sync>>,
     client: Option<(hyper::upgrade::OnUpgrade, Arc<ConnectionPermit>)>,
 ) -> Response<ResponseBody> {

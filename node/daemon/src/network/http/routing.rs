@@ -82,6 +82,7 @@ struct Counts {
 pub(super) struct ReplicaGuard {
     balancer: Arc<LoadBalancer>,
     pub(super) replica: SocketAddrV4,
+    pub(super) is_canary: bool,
 }
 
 impl LoadBalancer {
@@ -103,17 +104,20 @@ impl LoadBalancer {
             .iter()
             .filter(|backend| backend.ready && !backend.draining)
             .filter(|backend| !tried.contains(&backend.address))
-            .map(|backend| SocketAddrV4::new(backend.address, routed.route.port));
+            .map(|backend| {
+                (SocketAddrV4::new(backend.address, routed.route.port), backend.is_canary)
+            });
         counts.turn = counts.turn.wrapping_add(1);
         let first = counts.turn % ready.clone().count().max(1);
         let rotated = ready.clone().skip(first).chain(ready.take(first));
-        let replica = rotated.min_by_key(|replica| {
+        let to_canary = routed.canary.map(|split| split.selects_canary(counts.turn as u64));
+        let (replica, is_canary) = rotated.min_by_key(|(replica, is_canary)| {
             let in_flight = counts.requests.get(replica).copied().unwrap_or_default();
-            (counts.unreachable.contains_key(replica), in_flight)
+            (counts.unreachable.contains_key(replica), to_canary == Some(!is_canary), in_flight)
         })?;
         *counts.requests.entry(replica).or_default() += 1;
         drop(counts);
-        Some(ReplicaGuard { balancer: self.clone(), replica })
+        Some(ReplicaGuard { balancer: self.clone(), replica, is_canary })
     }
 
     /// Marks a replica as unreachable for a short time.
@@ -154,11 +158,20 @@ mod tests {
             hostname: None,
             ready: true,
             draining: false,
+            is_canary: false,
         });
         let mut route = found.pop().unwrap();
         route.priority = priority;
         let (name, through, backends) = (name.to_owned(), Ok(Vec::new()), backends.collect());
-        ServiceRoute { service: ServiceId(1), name, route, middlewares: through, backends }
+        ServiceRoute {
+            service: ServiceId(1),
+            name,
+            route,
+            middlewares: through,
+            backends,
+            canary: None,
+            holds_requests: false,
+        }
     }
 
     fn chosen(config: &DesiredNetworkConfig, path: &str) -> Option<String> {

@@ -9,7 +9,7 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, Mutex, OnceLock, Weak};
 
 use async_trait::async_trait;
 use membership::id::TaskId;
@@ -28,6 +28,7 @@ use crate::images::Images;
 use crate::lock::locked;
 use crate::logs::{LogOptions, LogStream};
 
+mod auxiliary;
 mod create;
 mod engine;
 pub(crate) mod engine_local;
@@ -35,21 +36,26 @@ mod health;
 mod host;
 mod image;
 mod interruption;
+mod lifecycle;
 mod logs;
 mod network_spec;
 mod networks;
 mod observe;
+mod probes;
 mod refresh;
 mod secret_driver;
 mod standalone;
 mod start;
 mod started;
 mod stop;
+mod volume_setup;
 mod watch;
 
 /// State shared by the runtime's Tokio tasks.
 #[derive(Debug)]
 struct RuntimeState {
+    /// For background work that a report starts.
+    this: Weak<Self>,
     owner: Owner,
     /// Whether services may run privileged or use this host's devices.
     allow_privileged: bool,
@@ -60,6 +66,7 @@ struct RuntimeState {
     pulls: Pulls,
     health_checks: HealthCheckCache,
     cache: ContainerCache,
+    lifecycles: lifecycle::Lifecycles,
     stop_signals: interruption::StopSignals,
     /// Tasks that are being started. The start action reports their state, so the engine's `start` event needs no
     /// inspection. The value is true if another event has arrived, in which case an inspection follows the start.
@@ -97,7 +104,9 @@ impl DockerRuntime {
         files: MemoryFiles,
     ) -> (Self, mpsc::Receiver<Report>) {
         let (reports, receiver) = Reports::new();
-        let shared = Arc::new(RuntimeState {
+        let shared = Arc::new_cyclic(|this| RuntimeState {
+            this: Weak::clone(this),
+            lifecycles: lifecycle::Lifecycles::default(),
             owner,
             allow_privileged,
             engine: Engine::new(client),

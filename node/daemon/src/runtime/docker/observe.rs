@@ -21,7 +21,7 @@ use node::io::runtime::{
 };
 use node::slot::{PortStatus, Protocol};
 
-use super::{RuntimeState, health, interruption};
+use super::{RuntimeState, auxiliary, health, interruption, lifecycle};
 use crate::docker_client::{CallError, READ_TIMEOUT};
 use crate::lock::locked;
 use crate::runtime::{Owner, ownership};
@@ -142,7 +142,11 @@ fn listed_health(status: &str) -> ContainerHealth {
 /// Inspects one container and reports its state or its removal.
 pub(super) async fn observe(shared: &RuntimeState, container: &str, task: TaskId) {
     let _order = shared.order.lock(container, task).await;
-    match inspect(shared, container).await {
+    let inspected = match inspect(shared, container).await {
+        Ok(Some(found)) => lifecycle::summarize_unless_starting(shared, found).await.map(Some),
+        other => other,
+    };
+    match inspected {
         Ok(Some(found)) => {
             if matches!(found.state, ContainerState::Exited { .. }) {
                 // The container is never restarted, so its secrets can be deleted now.
@@ -158,25 +162,37 @@ pub(super) async fn observe(shared: &RuntimeState, container: &str, task: TaskId
 }
 
 pub(super) async fn removed(shared: &RuntimeState, container: &str, task: TaskId) {
+    // The task has not ended while a sidecar runs. The next listing retries.
+    if lifecycle::remove_auxiliaries(shared, task, None).await.is_err() {
+        return;
+    }
+    shared.lifecycles.forget(task);
     let container = container.to_owned();
     shared.reports.event(RuntimeEvent::Removed { task, container }).await;
 }
 
-/// Inspects a container. Returns `None` if this node does not own it.
+pub(super) async fn inspect_raw(
+    shared: &RuntimeState,
+    container: &str,
+) -> Result<ContainerInspectResponse, CallError> {
+    shared
+        .engine
+        .call("inspect a container", READ_TIMEOUT, |docker| async move {
+            docker.inspect_container(container, None).await
+        })
+        .await
+}
+
+/// Inspects a container. Returns `None` unless it is the main container of one of this node's tasks.
 pub(super) async fn inspect(
     shared: &RuntimeState,
     container: &str,
 ) -> Result<Option<ObservedContainer>, CallError> {
-    let name = container.to_owned();
-    let inspected = shared
-        .engine
-        .call("inspect a container", READ_TIMEOUT, |docker| async move {
-            docker.inspect_container(&name, None).await
-        })
-        .await?;
+    let inspected = inspect_raw(shared, container).await?;
     let mut found = parse_container(shared.owner, inspected.clone());
     let mut is_excused = false;
     if let Some(found) = &mut found {
+        shared.lifecycles.note(found.task, &inspected);
         match &mut found.state {
             ContainerState::Exited { .. } => {
                 found.interrupted = interruption::was_interrupted(shared, &inspected).await?;
@@ -199,6 +215,8 @@ pub(super) async fn list(shared: &RuntimeState, id: ActionId) {
     // Collect these before listing: a task that has files and is not starting is then either listed or gone.
     let mut with_files = shared.files.tasks();
     with_files.retain(|task| !shared.starting().contains_key(task));
+    let mut supervised = shared.lifecycles.tasks();
+    supervised.retain(|task| !shared.starting().contains_key(task));
     *shared.order.touched() = Some(BTreeMap::new());
     let result = match inspect_all(shared).await {
         Ok(found) => {
@@ -208,6 +226,11 @@ pub(super) async fn list(shared: &RuntimeState, id: ActionId) {
             for task in with_files.into_iter().filter(|task| !live.contains(task)) {
                 shared.files.remove(task).await;
             }
+            let listed: BTreeSet<TaskId> = found.iter().map(|it| it.task).collect();
+            supervised
+                .into_iter()
+                .filter(|task| !listed.contains(task))
+                .for_each(|task| shared.lifecycles.forget(task));
             ActionResult::Listed(found)
         }
         Err(error) => {
@@ -241,7 +264,10 @@ pub(super) async fn of_task(
             docker.list_containers(Some(options)).await
         })
         .await?;
-    Ok(found.into_iter().find_map(|summary| summary.id))
+    Ok(found
+        .into_iter()
+        .filter(|it| auxiliary::main_of(it.labels.as_ref()).is_none())
+        .find_map(|summary| summary.id))
 }
 
 async fn inspect_all(shared: &RuntimeState) -> Result<Vec<ObservedContainer>, CallError> {
@@ -254,12 +280,30 @@ async fn inspect_all(shared: &RuntimeState) -> Result<Vec<ObservedContainer>, Ca
         })
         .await?;
     shared.cache.retain_listed(&summaries);
+    let (auxiliaries, summaries): (Vec<_>, Vec<_>) =
+        summaries.into_iter().partition(|it| auxiliary::main_of(it.labels.as_ref()).is_some());
+    // Their main container was removed while shoal was not running.
+    let mains: BTreeSet<&String> = summaries.iter().filter_map(|it| it.id.as_ref()).collect();
+    let is_orphan = |it: &&ContainerSummary| {
+        auxiliary::main_of(it.labels.as_ref()).is_some_and(|main| !mains.contains(main))
+    };
+    let orphans: Vec<String> =
+        auxiliaries.iter().filter(is_orphan).filter_map(|it| it.id.clone()).collect();
+    for id in orphans {
+        if let Err(error) = super::stop::delete(shared, &id).await {
+            tracing::warn!(container = id, %error, "cannot remove a container of a task that no longer exists");
+        }
+    }
     let inspections = stream::iter(summaries.into_iter().filter_map(|summary| {
         let id = summary.id.clone()?;
         Some(async move {
-            match shared.cache.get_unchanged(&id, &summary) {
-                Some(known) => Ok(Some(known)),
-                None => inspect(shared, &id).await,
+            let found = match shared.cache.get_unchanged(&id, &summary) {
+                Some(known) => Some(known),
+                None => inspect(shared, &id).await?,
+            };
+            match found {
+                Some(found) => lifecycle::summarize_unless_starting(shared, found).await.map(Some),
+                None => Ok(None),
             }
         })
     }));
@@ -281,6 +325,9 @@ fn parse_container(owner: Owner, inspected: ContainerInspectResponse) -> Option<
     let id = inspected.id?;
     let config = inspected.config.unwrap_or_default();
     let labels = config.labels.unwrap_or_default();
+    if auxiliary::main_of(Some(&labels)).is_some() {
+        return None;
+    }
     let mut found = match ownership::read(owner, &id, |name| labels.get(name).cloned()) {
         Ok(found) => found,
         Err(reason) => {

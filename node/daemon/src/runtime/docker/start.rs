@@ -12,15 +12,22 @@ use node::io::runtime::{
     ActionId, ActionResult, ContainerState, ObservedContainer, RuntimeEvent, StartFailure,
     StartTask,
 };
+use node::spec::lifecycle::Lifecycle;
 use node::spec::registry_auth::RegistryAuth;
+use node::spec::schema::TaskTemplate;
 use tokio::sync::OwnedSemaphorePermit;
 
+use super::auxiliary::Role;
 use super::image::ImageError;
 use super::networks::{self, EngineNetworkError};
 use super::started::CreateParams;
-use super::{RuntimeState, create, engine_local, observe, secret_driver, stop};
+use super::{
+    RuntimeState, auxiliary, create, engine_local, lifecycle, observe, secret_driver, stop,
+    volume_setup,
+};
 use crate::docker_client::{CallError, WRITE_TIMEOUT};
 use crate::runtime::FilesError;
+use crate::runtime::ownership;
 
 /// Interval between progress reports for an image fetch.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
@@ -97,7 +104,7 @@ pub(super) async fn start(
 /// A container that was started.
 struct StartedContainer {
     container: String,
-    /// The parameters that it was created with; `None` if an earlier attempt had already started it.
+    /// The parameters that it was created with; `None` if they do not show its state.
     params: Option<CreateParams>,
 }
 
@@ -113,7 +120,11 @@ impl StartedContainer {
 }
 
 async fn inspect_started(shared: &RuntimeState, container: &str) -> ActionResult {
-    match observe::inspect(shared, container).await {
+    let inspected = match observe::inspect(shared, container).await {
+        Ok(Some(found)) => lifecycle::summarize(shared, found).await.map(Some),
+        other => other,
+    };
+    match inspected {
         Ok(Some(found)) => ActionResult::Started(Box::new(found)),
         Ok(None) => ActionResult::StartFailed {
             reason: StartFailure::DidNotStart,
@@ -176,7 +187,12 @@ async fn run(
     if let Some(api) = shared.api_socket.get() {
         create::redirect_socket(&mut body, shared.engine.client.socket(), api);
     }
-    let mut params = CreateParams::of(&body, task);
+    let lifecycle = ownership::lifecycle(task.task, |name| task.labels.get(name));
+    let permit = match &lifecycle {
+        Some(lifecycle) => apply_lifecycle(shared, task, lifecycle, &mut body, permit).await?,
+        None => permit,
+    };
+    check_subpaths(shared, &body)?;
     let _pin = shared.networks.pin(&task.networks);
     ensure_networks(shared, task).await?;
     let created = match create(shared, &task.name, body.clone()).await {
@@ -198,51 +214,142 @@ async fn run(
         },
         Err(error) if is_image_missing(&error) => {
             drop(permit);
-            let body = with_image(shared, task.task, body, task.registry_auth.as_ref()).await?;
-            params = CreateParams::of(&body, task);
+            body = with_image(shared, task.task, body, task.registry_auth.as_ref()).await?;
             let permit = shared.limiter.acquire_start().await;
-            let created = create(shared, &task.name, body).await;
+            let created = create(shared, &task.name, body.clone()).await;
             (created.map_err(not_created)?, permit)
         }
         Err(error) => return Err(not_created(error)),
     };
-    let connected = networks::connect_others(shared, &container, &task.networks).await;
-    let connected = match connected {
-        Ok(()) => engine_local::connect_others(shared, &container, task).await,
-        failed => failed,
-    };
-    if let Err(error) = connected {
-        if matches!(error, CallError::Refused { .. }) {
-            discard(shared, &container).await;
+    if let Err(error) = launch(shared, task, (&container, &body), lifecycle.as_deref()).await {
+        // After an error response the task will never start, so remove it. Without a response it may still be starting, and the
+        // next listing finds it.
+        if error.reason != StartFailure::EngineUnavailable {
+            discard(shared, task.task, &container).await;
         }
-        return Err(StartError::from_call(
-            "attaching container failed",
-            StartFailure::DidNotStart,
-            error,
-        ));
+        return Err(error);
     }
-    let name = container.clone();
-    let started = shared
+    Ok(StartedContainer {
+        container,
+        params: lifecycle.is_none().then(|| CreateParams::of(&body, task)),
+    })
+}
+
+/// Adds the variables and the group to the request. Fetches the images of the other containers first, because a task's
+/// containers are created together.
+async fn apply_lifecycle(
+    shared: &RuntimeState,
+    task: &StartTask,
+    lifecycle: &Lifecycle,
+    body: &mut ContainerCreateBody,
+    permit: Option<OwnedSemaphorePermit>,
+) -> Result<Option<OwnedSemaphorePermit>, StartError> {
+    let env = body.env.take().unwrap_or_default();
+    body.env = Some(shared.files.environment(task.task, &task.files, lifecycle, &env)?);
+    let groups = &mut body.host_config.get_or_insert_default().group_add;
+    groups.get_or_insert_default().extend(lifecycle.group.map(|it| it.to_string()));
+    if !lifecycle.has_auxiliaries() {
+        return Ok(permit);
+    }
+    drop(permit);
+    fetch_all(shared, task.task, &task.template_json, task.registry_auth.as_ref())
+        .await
+        .map_err(not_fetched)?;
+    Ok(shared.limiter.acquire_start().await)
+}
+
+/// An older engine ignores a sub-path, and would mount the whole volume.
+fn check_subpaths(shared: &RuntimeState, body: &ContainerCreateBody) -> Result<(), StartError> {
+    /// The first minor API version with sub-paths.
+    const SUBPATHS: u32 = 45;
+    let mut mounts = body.host_config.iter().flat_map(|host| host.mounts.iter().flatten());
+    if mounts.any(|it| volume_setup::subpath(it).is_some())
+        && shared.engine.client.is_older_than(SUBPATHS)
+    {
+        let text = "a volume's sub-path needs Docker 26 or later on this host";
+        return Err(StartError::new(StartFailure::BadSpec, text));
+    }
+    Ok(())
+}
+
+/// Completes a created main container with its volumes, networks and other containers, and starts the first container.
+async fn launch(
+    shared: &RuntimeState,
+    task: &StartTask,
+    main: (&str, &ContainerCreateBody),
+    lifecycle: Option<&Lifecycle>,
+) -> Result<(), StartError> {
+    let failed = |step| move |error| StartError::from_call(step, StartFailure::DidNotStart, error);
+    let requested =
+        main.1.host_config.as_ref().and_then(|host| host.mounts.clone()).unwrap_or_default();
+    let (none, mut mounted) = (Lifecycle::default(), Vec::new());
+    let lifecycle = lifecycle.unwrap_or(&none);
+    let has_subpaths = requested.iter().any(|it| volume_setup::subpath(it).is_some());
+    if lifecycle.has_auxiliaries() || lifecycle.group.is_some() || has_subpaths {
+        let inspected = observe::inspect_raw(shared, main.0)
+            .await
+            .map_err(failed("inspecting container failed"))?;
+        shared.lifecycles.note(task.task, &inspected);
+        mounted = inspected.mounts.unwrap_or_default();
+        let (volumes, group) = (mounted.clone(), lifecycle.group);
+        let prepared =
+            tokio::task::spawn_blocking(move || volume_setup::prepare(&requested, &volumes, group))
+                .await;
+        prepared
+            .unwrap_or_else(|error| Err(error.to_string()))
+            .map_err(|text| StartError::new(StartFailure::DidNotStart, text))?;
+    }
+    connect(shared, task, main.0).await.map_err(failed("attaching container failed"))?;
+    for role in [Role::Init, Role::Sidecar] {
+        for other in role.of(lifecycle) {
+            let (name, mut body) = (
+                role.name(&task.name, other),
+                auxiliary::request(task.task, main, &mounted, role, other),
+            );
+            if let Some(image) = &other.image {
+                // The engine may have it under another name.
+                body.image =
+                    Some(fetch(shared, task.task, image, None).await.map_err(not_fetched)?);
+            }
+            match create(shared, &name, body).await {
+                Err(error) if !is_name_taken(&error) => return Err(not_created(error)),
+                _ if role == Role::Init => connect(shared, task, &name)
+                    .await
+                    .map_err(failed("attaching container failed"))?,
+                _ => {}
+            }
+        }
+    }
+    let Some(first) = lifecycle.init.first() else {
+        return start_container(shared, main.0).await.map_err(failed("starting container failed"));
+    };
+    let (name, failed) =
+        (Role::Init.name(&task.name, first), failed("starting its first init container failed"));
+    if !auxiliary::has_started(shared, &name).await.map_err(failed)? {
+        start_container(shared, &name).await.map_err(failed)?;
+    }
+    Ok(())
+}
+
+async fn connect(
+    shared: &RuntimeState,
+    task: &StartTask,
+    container: &str,
+) -> Result<(), CallError> {
+    networks::connect_others(shared, container, &task.networks).await?;
+    engine_local::connect_others(shared, container, task).await
+}
+
+pub(super) async fn start_container(
+    shared: &RuntimeState,
+    container: &str,
+) -> Result<(), CallError> {
+    shared
         .engine
         .call("start a container", WRITE_TIMEOUT, |docker| async move {
-            docker.start_container(&name, None).await
+            docker.start_container(container, None).await
         })
-        .await;
-    match started {
-        Ok(()) => Ok(StartedContainer { container, params: Some(params) }),
-        Err(error) => {
-            // After an error response the container will never start, so remove it. Without a response it may still be
-            // starting, and the next listing finds it.
-            if matches!(error, CallError::Refused { .. }) {
-                discard(shared, &container).await;
-            }
-            Err(StartError::from_call(
-                "starting container failed",
-                StartFailure::DidNotStart,
-                error,
-            ))
-        }
-    }
+        .await
 }
 
 async fn create(
@@ -310,12 +417,37 @@ pub(super) async fn prepare(
     template_json: &serde_json::Value,
     auth: Option<&RegistryAuth>,
 ) -> ActionResult {
-    let image = template_json.pointer("/ContainerSpec/Image").and_then(serde_json::Value::as_str);
-    let failed = match fetch(shared, task, image.unwrap_or_default(), auth).await {
-        Ok(_) => return ActionResult::Prepared,
+    let failed = match fetch_all(shared, task, template_json, auth).await {
+        Ok(()) => return ActionResult::Prepared,
         Err(error) => not_fetched(error),
     };
     ActionResult::StartFailed { reason: failed.reason, message: failed.message }
+}
+
+/// Fetches the images of all of a task's containers. The credentials are sent only to the main image's registry.
+async fn fetch_all(
+    shared: &RuntimeState,
+    task: TaskId,
+    template_json: &serde_json::Value,
+    auth: Option<&RegistryAuth>,
+) -> Result<(), ImageError> {
+    let images: Vec<String> = TaskTemplate::of(template_json).images().map(str::to_owned).collect();
+    for image in &images {
+        let is_same_registry =
+            images.first().map(|main| registry_of(main)) == Some(registry_of(image));
+        fetch(shared, task, image, auth.filter(|_| is_same_registry)).await?;
+    }
+    Ok(())
+}
+
+/// The host in an image's name, as Docker reads it.
+fn registry_of(image: &str) -> &str {
+    let first = image.split_once('/').map(|(first, _)| first);
+    first
+        .filter(|it| {
+            it.contains(['.', ':']) || *it == "localhost" || it.contains(char::is_uppercase)
+        })
+        .unwrap_or("docker.io")
 }
 
 fn not_fetched(error: ImageError) -> StartError {
@@ -398,8 +530,10 @@ async fn inspect_earlier_attempt(
     }
 }
 
-async fn discard(shared: &RuntimeState, container: &str) {
-    if let Err(error) = stop::force_remove(shared, container).await {
-        tracing::warn!(container, %error, "cannot remove a container that failed to start");
+async fn discard(shared: &RuntimeState, task: TaskId, container: &str) {
+    if let ActionResult::StopFailed { message } =
+        stop::delete_task(shared, task, container, None).await
+    {
+        tracing::warn!(message, "cannot remove a container that failed to start");
     }
 }

@@ -127,6 +127,7 @@ impl CreateParams {
             template: task.template,
             created: task.created,
             state: ContainerState::Running { health },
+            detail: None,
             // The core records the start time itself.
             started: None,
             stopping: false,

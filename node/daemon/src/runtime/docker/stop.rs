@@ -10,7 +10,7 @@ use membership::time::Millis;
 use node::io::runtime::{ActionResult, ContainerState, ObservedContainer};
 
 use super::observe::STOPPING_SUFFIX;
-use super::{RuntimeState, observe, stop_failed};
+use super::{RuntimeState, lifecycle, observe, stop_failed};
 use crate::docker_client::{CallError, READ_TIMEOUT, WRITE_TIMEOUT};
 
 /// How long to wait for a concurrent removal of the same container.
@@ -65,34 +65,62 @@ async fn stop_container(
             tracing::warn!(container, %error, "a paused container could not be unpaused to stop it");
         }
     }
+    let mut grace = Duration::from_millis(grace.0);
     if matches!(found.state, ContainerState::Running { .. } | ContainerState::Paused) {
-        let secs = i32::try_from(grace.0.div_ceil(1000)).unwrap_or(i32::MAX);
-        let options = StopContainerOptionsBuilder::default().t(secs).build();
-        let deadline = Duration::from_millis(grace.0).saturating_add(WRITE_TIMEOUT);
-        let name = container.to_owned();
-        let stopped = shared
-            .engine
-            .call("stop a container", deadline, |docker| async move {
-                docker.stop_container(&name, Some(options)).await
-            })
-            .await;
-        match stopped {
+        grace = lifecycle::prepare_stop(shared, &found, grace).await;
+        let began = tokio::time::Instant::now();
+        match signal_and_wait(shared, container, grace).await {
             Ok(()) => {}
-            Err(error) if error.is_missing() => return ActionResult::Stopped,
+            Err(error) if error.is_missing() => {}
             // The removal kills the container.
             Err(error @ CallError::Refused { .. }) => {
                 tracing::warn!(container, %error, "cannot stop a container; killing it");
             }
             Err(error) => return stop_failed(container, &error),
         }
+        grace = grace.saturating_sub(began.elapsed());
     }
-    delete(shared, container).await
+    delete_task(shared, task, container, Some(grace)).await
+}
+
+/// Sends a container its stop signal, and kills it after `grace`.
+pub(super) async fn signal_and_wait(
+    shared: &RuntimeState,
+    container: &str,
+    grace: Duration,
+) -> Result<(), CallError> {
+    let secs = i32::try_from(grace.as_millis().div_ceil(1000)).unwrap_or(i32::MAX);
+    let options = StopContainerOptionsBuilder::default().t(secs).build();
+    let deadline = grace.saturating_add(WRITE_TIMEOUT);
+    shared
+        .engine
+        .call("stop a container", deadline, |docker| async move {
+            docker.stop_container(container, Some(options)).await
+        })
+        .await
+}
+
+/// Removes all containers of a task. The main container goes last, because the others are found through it.
+pub(super) async fn delete_task(
+    shared: &RuntimeState,
+    task: TaskId,
+    container: &str,
+    grace: Option<Duration>,
+) -> ActionResult {
+    let deleted = async {
+        lifecycle::remove_auxiliaries(shared, task, grace).await?;
+        delete(shared, container).await
+    };
+    deleted.await.map_or_else(|error| stop_failed(container, &error), |()| ActionResult::Stopped)
 }
 
 /// Marks the container as stopping, so that a restarted shoal does not count it as serving. The mark goes into the name
 /// because labels are immutable.
 async fn mark_stopping(shared: &RuntimeState, found: &ObservedContainer) {
-    let running = matches!(found.state, ContainerState::Running { .. } | ContainerState::Paused);
+    let initializes =
+        found.state == ContainerState::Created && shared.lifecycles.get(found.task).is_some();
+    let running = initializes
+        || matches!(found.state, ContainerState::Running { .. } | ContainerState::Paused);
     if found.stopping || !running {
         return;
     }
@@ -110,7 +138,7 @@ async fn mark_stopping(shared: &RuntimeState, found: &ObservedContainer) {
 /// Removes a task's container and files, killing the container if it is still running.
 pub(super) async fn remove(shared: &RuntimeState, task: TaskId, container: &str) -> ActionResult {
     let result = match inspect_owned(shared, task, container).await {
-        Ok(Some(_)) => delete(shared, container).await,
+        Ok(Some(_)) => delete_task(shared, task, container, None).await,
         Ok(None) => ActionResult::Stopped,
         Err(failed) => failed,
     };
@@ -133,13 +161,16 @@ async fn inspect_owned(
                 "{container} is not the container of task {task} of this node: it was not touched"
             ),
         }),
-        Err(error) if error.is_missing() => Ok(None),
+        Err(error) if error.is_missing() => {
+            let removed = lifecycle::remove_auxiliaries(shared, task, None).await;
+            removed.map(|()| None).map_err(|error| stop_failed(container, &error))
+        }
         Err(error) => Err(stop_failed(container, &error)),
     }
 }
 
 /// Removes a container even if it is running. The caller must know that this node owns it.
-pub(super) async fn force_remove(shared: &RuntimeState, container: &str) -> Result<(), CallError> {
+async fn force_remove(shared: &RuntimeState, container: &str) -> Result<(), CallError> {
     // `v` removes anonymous volumes and keeps named volumes, as Swarm does.
     let options = RemoveContainerOptionsBuilder::default().force(true).v(true).build();
     let name = container.to_owned();
@@ -151,33 +182,26 @@ pub(super) async fn force_remove(shared: &RuntimeState, container: &str) -> Resu
         .await
 }
 
-async fn delete(shared: &RuntimeState, container: &str) -> ActionResult {
+pub(super) async fn delete(shared: &RuntimeState, container: &str) -> Result<(), CallError> {
     let _permit = shared.limiter.acquire_removal().await;
     match force_remove(shared, container).await {
-        Ok(()) => ActionResult::Stopped,
-        Err(error) if error.is_missing() => ActionResult::Stopped,
+        Err(error) if error.is_missing() => Ok(()),
         // An operator or an earlier attempt is already removing it.
-        Err(error) if error.is_conflict() => wait_until_removed(shared, container, error).await,
-        Err(error) => stop_failed(container, &error),
+        Err(error) if error.is_conflict() => {
+            let removed =
+                tokio::time::timeout(REMOVAL_TIMEOUT, wait_until_removed(shared, container));
+            removed.await.unwrap_or(Err(error))
+        }
+        other => other,
     }
 }
 
-async fn wait_until_removed(
-    shared: &RuntimeState,
-    container: &str,
-    conflict: CallError,
-) -> ActionResult {
-    let wait = async {
-        loop {
-            match observe::inspect(shared, container).await {
-                Err(error) if error.is_missing() => return ActionResult::Stopped,
-                Err(error) => return stop_failed(container, &error),
-                Ok(_) => tokio::time::sleep(REMOVAL_INTERVAL).await,
-            }
+async fn wait_until_removed(shared: &RuntimeState, container: &str) -> Result<(), CallError> {
+    loop {
+        match observe::inspect_raw(shared, container).await {
+            Err(error) if error.is_missing() => return Ok(()),
+            Err(error) => return Err(error),
+            Ok(_) => tokio::time::sleep(REMOVAL_INTERVAL).await,
         }
-    };
-    match tokio::time::timeout(REMOVAL_TIMEOUT, wait).await {
-        Ok(result) => result,
-        Err(_) => stop_failed(container, &conflict),
     }
 }

@@ -25,7 +25,7 @@ use node::io::runtime::{RuntimeEvent, label};
 use tokio::time::MissedTickBehavior;
 
 use super::engine::Liveness;
-use super::{RuntimeState, networks, observe};
+use super::{RuntimeState, auxiliary, networks, observe};
 use crate::clock::wall_now;
 use crate::docker_client::CallError;
 
@@ -200,7 +200,7 @@ fn handle_event(shared: &RuntimeState, pending: &mut InspectQueue, event: EventM
         *needs_inspect |= name != "start";
         return;
     }
-    pending.push(container, task);
+    pending.push(auxiliary::main_of(actor.attributes.as_ref()).cloned().unwrap_or(container), task);
 }
 
 /// Containers to inspect. Each is queued at most once and never inspected concurrently with itself.

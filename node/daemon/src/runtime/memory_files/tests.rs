@@ -25,6 +25,7 @@ fn file(kind: AssetKind, name: &str, path: &str, content: RedactedBytes) -> Task
         driver: None,
         templated: false,
         signal: None,
+        keys: None,
     }
 }
 

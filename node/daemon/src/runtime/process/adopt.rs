@@ -7,7 +7,7 @@ use super::launch::Launch;
 use super::procfs::{boot_id, find_marked};
 use super::record::Exit;
 use super::task::Task;
-use super::{RuntimeState, health, record};
+use super::{RuntimeState, health, probes, record, start};
 use crate::runtime::ownership;
 use crate::runtime::spec::Template;
 
@@ -52,10 +52,15 @@ pub(super) fn adopt_all(shared: &Arc<RuntimeState>) {
         let mut launch = Template::parse(&record.template).and_then(|t| Launch::new(&t)).ok();
         if let Some(launch) = &mut launch {
             launch.files = shared.files.dir(id).ok().filter(|dir| dir.is_dir());
+            if let Some(env) = shared.files.load::<Vec<String>>(id, start::ENVIRONMENT) {
+                // It was valid when the task started.
+                let _ = launch.set_environment(&env);
+            }
         }
         let task = Arc::new(Task::new(id, dir, launch, record));
         shared.tasks().insert(id, task.clone());
         if task.process().is_some() {
+            probes::start(shared, &task);
             tokio::spawn(watch_adopted(shared.clone(), task.clone()));
             tokio::spawn(health::run(shared.clone(), task));
         }

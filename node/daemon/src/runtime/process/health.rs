@@ -3,14 +3,16 @@
 
 use std::process::Stdio;
 use std::sync::Arc;
+use std::time::Duration;
 
 use nix::sys::signal::Signal;
 use node::io::runtime::ContainerHealth;
+use node::lifecycle::probing::Outcome;
 use tokio::time::Instant;
 
 use super::RuntimeState;
-use super::launch::{HealthPlan, Launch};
-use super::task::{Task, signal_group};
+use super::task::{Task, exit_code, signal_group};
+use crate::runtime::probes::{exited, timed_out};
 
 /// Runs checks until the task exits.
 pub(super) async fn run(shared: Arc<RuntimeState>, task: Arc<Task>) {
@@ -25,7 +27,7 @@ pub(super) async fn run(shared: Arc<RuntimeState>, task: Arc<Task>) {
             let pause =
                 if starting { plan.start_interval.min(plan.interval) } else { plan.interval };
             tokio::time::sleep(pause).await;
-            let passed = check(&task, launch, plan).await;
+            let passed = check(&task, &plan.argv, plan.timeout).await == Outcome::Passed;
             let in_start_period = started.elapsed() < plan.start_period;
             if task.set_health(tracker.next(passed, in_start_period)) {
                 shared.report(&task).await;
@@ -39,27 +41,26 @@ pub(super) async fn run(shared: Arc<RuntimeState>, task: Arc<Task>) {
     }
 }
 
-async fn check(task: &Task, launch: &Launch, plan: &HealthPlan) -> bool {
-    let mut command = launch.health_command(plan, task.id, &task.dir.join("cwd"));
+/// Runs a command with the task's user and environment.
+pub(super) async fn check(task: &Task, argv: &[String], timeout: Duration) -> Outcome {
+    let Some(launch) = &task.launch else { return Outcome::Skipped };
+    let mut command = launch.build(argv, task.id, &task.dir.join("cwd"));
     // Unlike the task, the check is killed when shoal exits.
     command.stdout(Stdio::null()).stderr(Stdio::null()).kill_on_drop(true);
     let mut child = match command.spawn() {
         Ok(child) => child,
-        Err(error) => {
-            tracing::debug!(task = %task.id, %error, "a health check cannot be run");
-            return false;
-        }
+        Err(error) => return Outcome::Failed(format!("the command cannot be run: {error}")),
     };
     let pid = child.id();
-    match tokio::time::timeout(plan.timeout, child.wait()).await {
-        Ok(status) => status.is_ok_and(|status| status.success()),
+    match tokio::time::timeout(timeout, child.wait()).await {
+        Ok(status) => exited(status.map_or(-1, exit_code).into()),
         Err(_) => {
             // The child has not been reaped, so its process group ID cannot have been reused.
             if let Some(pid) = pid {
                 let _ = signal_group(pid, Signal::SIGKILL);
             }
             let _ = child.wait().await;
-            false
+            timed_out(timeout)
         }
     }
 }

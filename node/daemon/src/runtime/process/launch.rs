@@ -72,17 +72,19 @@ impl Launch {
         })
     }
 
+    /// Replaces the environment with one that includes values from secrets and configs.
+    pub(super) fn set_environment(&mut self, env: &[String]) -> Result<(), BadSpec> {
+        self.env = environment(env)?;
+        Ok(())
+    }
+
     /// Builds the task's command. It runs in `work` unless the spec sets a directory.
     pub(super) fn command(&self, task: TaskId, work: &Path) -> Command {
         self.build(&self.argv, task, work)
     }
 
-    /// Builds the health check command, with the same user and environment as the task.
-    pub(super) fn health_command(&self, plan: &HealthPlan, task: TaskId, work: &Path) -> Command {
-        self.build(&plan.argv, task, work)
-    }
-
-    fn build(&self, argv: &[String], task: TaskId, work: &Path) -> Command {
+    /// Builds a command with the task's user and environment.
+    pub(super) fn build(&self, argv: &[String], task: TaskId, work: &Path) -> Command {
         let mut command = Command::new(argv.first().map_or("", String::as_str));
         command.args(argv.iter().skip(1));
         // Inherit only PATH. shoal's environment may contain SHOAL_TOKEN.

@@ -41,6 +41,7 @@ mod adopt;
 mod health;
 mod launch;
 mod output;
+mod probes;
 mod procfs;
 mod record;
 mod rotate;

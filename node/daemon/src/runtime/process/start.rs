@@ -13,11 +13,14 @@ use super::launch::Launch;
 use super::procfs::{Process, boot_id};
 use super::record::{self, Record};
 use super::task::{Task, exit_code};
-use super::{RuntimeState, health, output};
+use super::{RuntimeState, health, output, probes};
 use crate::clock::wall_now;
 use crate::runtime::MemoryFiles;
 use crate::runtime::ownership;
 use crate::runtime::spec::Template;
+
+/// The name under which a task's complete environment is saved.
+pub(super) const ENVIRONMENT: &str = "environment";
 
 /// Handles [`node::io::runtime::RuntimeAction::Start`].
 pub(super) async fn start(shared: &Arc<RuntimeState>, id: ActionId, start: &StartTask) {
@@ -55,6 +58,18 @@ async fn run(
     let mut launch = Launch::new(&template).map_err(bad)?;
     let placed = shared.files.write(start.task, &start.files).await;
     let placed = placed.map_err(|error| (error.start_failure(), error.to_string()))?;
+    if let Some(lifecycle) = ownership::lifecycle(start.task, |name| start.labels.get(name)) {
+        if lifecycle.has_auxiliaries() || lifecycle.group.is_some() {
+            let reason = "init containers, sidecars and shoal.group need a node with Docker";
+            return Err((StartFailure::BadSpec, reason.to_owned()));
+        }
+        let env =
+            shared.files.environment(start.task, &start.files, &lifecycle, &template.container.env);
+        let env = env.map_err(|error| (error.start_failure(), error.to_string()))?;
+        launch.set_environment(&env).map_err(bad)?;
+        // The task's record is on disk, so it must not hold these values.
+        shared.files.save(start.task, ENVIRONMENT, &env);
+    }
     if !placed.is_empty() {
         launch.files = shared.files.dir(start.task).ok();
     }
@@ -96,6 +111,7 @@ async fn run(
     if let Err(error) = saved.await {
         tracing::warn!(task = %task.id, %error, "cannot record a process; the next shoal will find it by its environment");
     }
+    probes::start(shared, &task);
     shared.tasks().insert(task.id, task.clone());
     tokio::spawn(watch_child(shared.clone(), task.clone(), child));
     tokio::spawn(health::run(shared.clone(), task.clone()));

@@ -7,8 +7,8 @@ use membership::time::Millis;
 use nix::sys::signal::Signal;
 use node::io::runtime::{ActionResult, RuntimeEvent};
 
-use super::RuntimeState;
 use super::task::Task;
+use super::{RuntimeState, probes};
 
 /// How long to wait for a killed process to exit. It may be blocked on disk IO.
 const KILL_TIMEOUT: Duration = Duration::from_secs(30);
@@ -29,9 +29,10 @@ pub(super) async fn stop(
         if let Err(error) = task.update_record(|record| record.stopping = true).await {
             tracing::debug!(task = %id, %error, "cannot record that a process is stopping");
         }
+        let grace = probes::prepare_stop(&task, Duration::from_millis(grace.0)).await;
         let signal = task.launch.as_ref().map_or(Signal::SIGTERM, |launch| launch.stop_signal);
         task.signal(signal);
-        let _ = tokio::time::timeout(Duration::from_millis(grace.0), task.exited()).await;
+        let _ = tokio::time::timeout(grace, task.exited()).await;
     }
     kill_and_remove(shared, &task).await
 }

@@ -2,13 +2,14 @@
 
 use std::path::PathBuf;
 use std::process::ExitStatus;
-use std::sync::{Mutex, MutexGuard};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 use membership::id::TaskId;
 use membership::time::Wall;
 use nix::sys::signal::{Signal, killpg};
 use nix::unistd::Pid;
 use node::io::runtime::{ContainerHealth, ContainerState, ObservedContainer};
+use node::spec::lifecycle::Lifecycle;
 use tokio::sync::watch;
 
 use super::adopt::UNKNOWN_CODE;
@@ -17,6 +18,7 @@ use super::procfs::Process;
 use super::procfs::boot_id;
 use super::record::{self, Exit, Record};
 use crate::lock::locked;
+use crate::runtime::probes::Probing;
 use crate::runtime::{Owner, ownership};
 
 #[derive(Debug)]
@@ -34,6 +36,7 @@ pub(super) struct Task {
 struct State {
     record: Record,
     health: ContainerHealth,
+    probing: Option<Probing>,
 }
 
 impl Task {
@@ -41,7 +44,7 @@ impl Task {
         let checked = launch.as_ref().is_some_and(|launch| launch.health.is_some());
         let health = if checked { ContainerHealth::Starting } else { ContainerHealth::None };
         let exited = watch::Sender::new(record.exit.is_some());
-        let state = Mutex::new(State { record, health });
+        let state = Mutex::new(State { record, health, probing: None });
         Self { id, dir, launch, state, exited, saving: tokio::sync::Mutex::default() }
     }
 
@@ -85,6 +88,7 @@ impl Task {
             }
             (None, None) => ContainerState::Created,
         };
+        state.probing.iter().for_each(|probing| probing.apply(&mut found));
         Some(found)
     }
 
@@ -103,6 +107,15 @@ impl Task {
         saved.unwrap_or_else(|e| Err(std::io::Error::other(e)))
     }
 
+    pub(super) fn lifecycle(&self) -> Option<Arc<Lifecycle>> {
+        let state = self.state();
+        ownership::lifecycle(self.id, |name| state.record.labels.get(name))
+    }
+
+    pub(super) fn set_probing(&self, probing: Option<Probing>) {
+        self.state().probing = probing;
+    }
+
     /// Sets the health. Returns whether it changed and the task is still running.
     pub(super) fn set_health(&self, health: ContainerHealth) -> bool {
         let mut state = self.state();
@@ -117,6 +130,7 @@ impl Task {
             // The group is usually empty, so ignore the error.
             let _ = signal_group(process.pid, Signal::SIGKILL);
         }
+        self.set_probing(None);
         let saved = self.update_record(|record| record.exit = Some(Exit { code })).await;
         if let Err(error) = saved {
             tracing::warn!(task = %self.id, %error, "cannot record the exit of a process");

@@ -1,0 +1,143 @@
+//! Prepares a created container's volumes: creates missing sub-paths, and gives the volumes to the task's group.
+//!
+//! Another container may be writing to a volume, and could swap a directory for a link to a host path. Every entry is therefore
+//! opened relative to its parent without following links, and changed through its descriptor.
+
+use std::fs::{self, File, OpenOptions, Permissions};
+use std::io;
+use std::os::fd::AsRawFd;
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt, chown};
+use std::path::{Component, Path, PathBuf};
+
+use bollard::models::{Mount, MountPoint};
+use nix::libc::{O_NOFOLLOW, O_PATH};
+
+/// The walk keeps two descriptors open per level.
+const MAX_DEPTH: usize = 200;
+const SET_GROUP_ID: u32 = 0o2000;
+
+pub(super) fn subpath(mount: &Mount) -> Option<&str> {
+    mount.volume_options.as_ref()?.subpath.as_deref()
+}
+
+/// Blocks. `requested` are the mounts of the create request, and `mounted` those of the container.
+///
+/// # Errors
+/// Names the volume and the cause.
+pub(super) fn prepare(
+    requested: &[Mount],
+    mounted: &[MountPoint],
+    group: Option<u32>,
+) -> Result<(), String> {
+    // A plugin's volume is mounted only while a container runs.
+    for volume in
+        mounted.iter().filter(|it| it.driver.as_deref() == Some("local") && it.rw == Some(true))
+    {
+        let is_same = |it: &&Mount| {
+            it.target.as_deref().map(Path::new) == volume.destination.as_deref().map(Path::new)
+        };
+        let (subpath, root) = (
+            requested.iter().find(is_same).and_then(subpath),
+            volume.source.as_deref().unwrap_or_default(),
+        );
+        if subpath.is_some() || group.is_some() {
+            prepare_volume(Path::new(root), subpath.unwrap_or_default(), group).map_err(
+                |error| {
+                    format!(
+                        "volume {} cannot be prepared in {root}: {error}",
+                        volume.name.as_deref().unwrap_or_default()
+                    )
+                },
+            )?;
+        }
+    }
+    Ok(())
+}
+
+fn prepare_volume(root: &Path, subpath: &str, group: Option<u32>) -> io::Result<()> {
+    let mut dir = open(root)?;
+    for component in Path::new(subpath).components().filter(|it| *it != Component::CurDir) {
+        let Component::Normal(name) = component else {
+            return Err(io::Error::other("a sub-path must stay inside its volume"));
+        };
+        let (path, parent) = (path_of(&dir).join(name), dir.metadata()?);
+        let is_new = fs::create_dir(&path).is_ok();
+        dir = open(&path)?;
+        if dir.metadata()?.is_symlink() {
+            return Err(io::Error::other("a sub-path must not contain a symbolic link"));
+        }
+        if is_new {
+            chown(path_of(&dir), Some(parent.uid()), Some(parent.gid()))?;
+            fs::set_permissions(path_of(&dir), parent.permissions())?;
+        }
+    }
+    // The top directory changes last, so its group shows that a walk was completed.
+    match group {
+        Some(group) if dir.metadata()?.gid() != group => give_to_group(&dir, group, 0),
+        _ => Ok(()),
+    }
+}
+
+fn open(path: &Path) -> io::Result<File> {
+    OpenOptions::new().read(true).custom_flags(O_PATH | O_NOFOLLOW).open(path)
+}
+
+fn path_of(file: &File) -> PathBuf {
+    format!("/proc/self/fd/{}", file.as_raw_fd()).into()
+}
+
+/// Gives the group the owner's permissions. New entries of a directory inherit the group.
+fn give_to_group(entry: &File, group: u32, depth: usize) -> io::Result<()> {
+    let (path, metadata) = (path_of(entry), entry.metadata()?);
+    if metadata.is_dir() && depth == MAX_DEPTH {
+        return Err(io::Error::other(format!("it is more than {MAX_DEPTH} directories deep")));
+    }
+    if metadata.is_dir() {
+        for child in fs::read_dir(&path)? {
+            match open(&child?.path()) {
+                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+                child => give_to_group(&child?, group, depth + 1)?,
+            }
+        }
+    } else if !metadata.is_file() {
+        return Ok(());
+    }
+    let inherits = if metadata.is_dir() { SET_GROUP_ID } else { 0 };
+    fs::set_permissions(
+        &path,
+        Permissions::from_mode(metadata.mode() | (metadata.mode() & 0o700) >> 3 | inherits),
+    )?;
+    chown(&path, None, Some(group))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::symlink;
+
+    use super::*;
+
+    #[test]
+    fn sub_paths_are_created_but_never_through_a_link() {
+        let (volume, outside) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        prepare_volume(volume.path(), "./a/b", None).unwrap();
+        assert!(volume.path().join("a/b").is_dir());
+        symlink(outside.path(), volume.path().join("link")).unwrap();
+        for subpath in ["link/x", "link", "a/../../x", "/x"] {
+            assert!(prepare_volume(volume.path(), subpath, None).is_err(), "{subpath}");
+        }
+        assert_eq!(fs::read_dir(outside.path()).unwrap().count(), 0);
+    }
+
+    #[test]
+    fn the_group_gets_the_owners_permissions_inside_the_volume_only() {
+        let (volume, outside) =
+            (tempfile::tempdir().unwrap(), tempfile::NamedTempFile::new().unwrap());
+        let file = volume.path().join("file");
+        fs::write(&file, "").unwrap();
+        fs::set_permissions(&file, Permissions::from_mode(0o600)).unwrap();
+        symlink(outside.path(), volume.path().join("link")).unwrap();
+        give_to_group(&open(volume.path()).unwrap(), nix::unistd::getegid().as_raw(), 0).unwrap();
+        let mode = |path: &Path| fs::metadata(path).unwrap().mode() & 0o2770;
+        assert_eq!([volume.path(), &file, outside.path()].map(mode), [0o2770, 0o660, 0o600]);
+    }
+}

@@ -1,0 +1,60 @@
+//! Validates the probes, hooks, additional containers and variables of a submitted spec.
+
+use membership::feature::Feature;
+
+use crate::commands::require_feature;
+use crate::io::command::{CommandError, CommandErrorKind, refused};
+use crate::spec::ServiceSpec;
+use crate::spec::files::KeyFormat;
+use crate::spec::lifecycle::{AssetRef, Lifecycle, Source, TaskField};
+use crate::view::View;
+
+/// # Errors
+/// A label is invalid, a variable has no source, or an older member would start the task without its lifecycle.
+pub(super) fn check_lifecycle(view: &View, spec: &ServiceSpec) -> Result<(), CommandError> {
+    let Some(lifecycle) = Lifecycle::parse(&spec.submitted.container().labels)? else {
+        return Ok(());
+    };
+    require_feature(
+        view,
+        Feature::TaskLifecycle,
+        "a probe, hook, init container, sidecar, group or variable from a label",
+    )?;
+    let invalid = |label: &str, reason| {
+        refused(CommandErrorKind::Invalid, format!("label shoal.{label}: {reason}"))
+    };
+    for asset in &lifecycle.env_from {
+        check_asset(view, spec, asset, true).map_err(|reason| invalid("env-from", reason))?;
+    }
+    for variable in &lifecycle.variables {
+        let checked = match &variable.source {
+            Source::Asset { asset, key } => check_asset(view, spec, asset, key.is_some()),
+            Source::Task(TaskField::Address) if spec.networks.is_empty() && !spec.uses_routing_mesh() => {
+                Err("a task's address is known before its start only on an overlay network: attach the service to one".to_owned())
+            }
+            Source::Task(_) => Ok(()),
+        };
+        checked.map_err(|reason| invalid(&format!("env.{}", variable.name), reason))?;
+    }
+    Ok(())
+}
+
+fn check_asset(
+    view: &View,
+    spec: &ServiceSpec,
+    asset: &AssetRef,
+    needs_keys: bool,
+) -> Result<(), String> {
+    let (kind, name) = (asset.kind.name(), asset.name.escape_debug());
+    let files = spec.submitted.task_template.files().unwrap_or_default();
+    let file = files.iter().find(|file| asset.matches(file.kind, &file.name, &file.target));
+    let stored = file.and_then(|file| view.assets().get(file.kind, file.id));
+    let stored =
+        stored.ok_or_else(|| format!("the service has no {kind} {name}: add it to its {kind}s"))?;
+    if needs_keys && KeyFormat::of(&stored.spec).unwrap_or_default().is_none() {
+        return Err(format!(
+            "the {kind} {name} has no keys: create it with the label shoal.keys=env or shoal.keys=json"
+        ));
+    }
+    Ok(())
+}

@@ -1,0 +1,64 @@
+//! The identity of a task template, which decides whether an update replaces the tasks.
+
+use serde_json::Value;
+
+use super::routes;
+use crate::slot::TemplateId;
+
+/// Hashes the fields that define a task: the task template and the published ports. Placement and restart policy are
+/// excluded, since a replica that still fits need not be restarted. Empty and absent values are equal and key order is
+/// ignored, so an unchanged redeploy restarts nothing.
+pub fn template_id(spec: &Value) -> TemplateId {
+    let mut template = spec.get("TaskTemplate").cloned().unwrap_or_default();
+    if let Some(map) = template.as_object_mut() {
+        map.remove("Placement");
+        map.remove("RestartPolicy");
+    }
+    let mut text = String::new();
+    canonical(&template, &mut text);
+    canonical(&spec["EndpointSpec"]["Ports"], &mut text);
+    if routes::has_baseline_routes(spec) {
+        // Routes give the tasks an additional address, so they must be replaced.
+        text.push_str("routes");
+    }
+    TemplateId(membership::record::Digest::of_bytes(text.as_bytes()).0 as u64)
+}
+
+/// Writes canonical JSON: keys are sorted, and values that Docker's clients may send or omit are dropped (nulls, empty
+/// lists, objects and strings, zeros and `false`).
+fn canonical(value: &Value, out: &mut String) {
+    match value {
+        Value::Object(map) => {
+            let sorted: std::collections::BTreeMap<&String, &Value> =
+                map.iter().filter(|(_, v)| !is_unset(v)).collect();
+            out.push('{');
+            for (key, value) in sorted {
+                out.push_str(key);
+                out.push(':');
+                canonical(value, out);
+                out.push(',');
+            }
+            out.push('}');
+        }
+        Value::Array(list) => {
+            out.push('[');
+            for value in list {
+                canonical(value, out);
+                out.push(',');
+            }
+            out.push(']');
+        }
+        other => out.push_str(&other.to_string()),
+    }
+}
+
+pub(super) fn is_unset(value: &Value) -> bool {
+    match value {
+        Value::Null | Value::Bool(false) => true,
+        Value::Number(n) => n.as_i64() == Some(0),
+        Value::String(s) => s.is_empty(),
+        Value::Array(list) => list.is_empty(),
+        Value::Object(map) => map.values().all(is_unset),
+        Value::Bool(true) => false,
+    }
+}

@@ -1,0 +1,129 @@
+//! Probes and hooks: an action against a task, and for a probe its timing.
+
+use membership::time::Millis;
+
+use super::{Labels, STARTUP, parse_command, parse_number, quoted};
+use crate::spec::SpecError;
+use crate::spec::scale::parse_duration;
+
+const DEFAULT_PERIOD: Millis = Millis(5_000);
+const DEFAULT_TIMEOUT: Millis = Millis(2_000);
+const DEFAULT_FAILURES: u32 = 3;
+/// With the default period, a task has five minutes to start.
+const DEFAULT_STARTUP_FAILURES: u32 = 60;
+const MIN_INTERVAL: Millis = Millis(100);
+const MAX_INTERVAL: Millis = Millis::from_secs(3_600);
+const MAX_THRESHOLD: u32 = 100_000;
+const FORMS: &str =
+    "http://:PORT/PATH, https://:PORT/PATH, tcp://:PORT, grpc://:PORT/SERVICE or exec:COMMAND";
+
+/// A request or a command. Requests always go to the task's own address.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Action {
+    /// A GET that succeeds with a status from 200 to 399. `host` is only sent as the `Host` header.
+    Http {
+        is_tls: bool,
+        host: Option<String>,
+        port: u16,
+        path: String,
+    },
+    Tcp {
+        port: u16,
+    },
+    /// The standard gRPC health check, without TLS. An empty service means the whole server.
+    Grpc {
+        port: u16,
+        service: String,
+    },
+    /// A command in the task's main container that succeeds with exit code 0.
+    Exec(Vec<String>),
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Probe {
+    pub action: Action,
+    /// The time before the first attempt.
+    pub delay: Millis,
+    pub period: Millis,
+    pub timeout: Millis,
+    /// The numbers of consecutive results that change the verdict.
+    pub failures: u32,
+    pub successes: u32,
+}
+
+impl Probe {
+    pub(super) fn take(labels: &mut Labels<'_>, name: &str) -> Result<Option<Self>, SpecError> {
+        let Some(action) = labels.take(name, Action::parse)? else { return Ok(None) };
+        let mut interval = |field: &str, min| {
+            labels.take(&format!("{name}.{field}"), |text| parse_interval(text, min))
+        };
+        let delay = interval("delay", Millis::ZERO)?.unwrap_or_default();
+        let period = interval("period", MIN_INTERVAL)?.unwrap_or(DEFAULT_PERIOD);
+        let timeout = interval("timeout", MIN_INTERVAL)?.unwrap_or(DEFAULT_TIMEOUT);
+        let mut count = |field: &str| {
+            labels.take(&format!("{name}.{field}"), |text| parse_number(text, 1..=MAX_THRESHOLD))
+        };
+        let default = if name == STARTUP { DEFAULT_STARTUP_FAILURES } else { DEFAULT_FAILURES };
+        let (failures, successes) =
+            (count("failures")?.unwrap_or(default), count("successes")?.unwrap_or(1));
+        Ok(Some(Self { action, delay, period, timeout, failures, successes }))
+    }
+}
+
+fn parse_interval(text: &str, min: Millis) -> Result<Millis, String> {
+    let millis = text.strip_suffix("ms").and_then(|number| number.parse().ok()).map(Millis);
+    millis
+        .or_else(|| parse_duration(text))
+        .filter(|it| (min..=MAX_INTERVAL).contains(it))
+        .ok_or_else(|| {
+            format!("expected a duration from {}ms to 1h, such as 5s, got {}", min.0, quoted(text))
+        })
+}
+
+impl Action {
+    fn parse(text: &str) -> Result<Self, String> {
+        match text.strip_prefix("exec:") {
+            Some(command) => parse_command(command).map(Self::Exec),
+            None => Self::parse_url(text)
+                .ok_or_else(|| format!("expected {FORMS}, got {}", quoted(text))),
+        }
+    }
+
+    /// A hook is usually a command, so `exec:` is optional.
+    pub(super) fn parse_hook(text: &str) -> Result<Self, String> {
+        let has_scheme = ["exec:", "http://", "https://"].iter().any(|it| text.starts_with(it));
+        if has_scheme { Self::parse(text) } else { parse_command(text).map(Self::Exec) }
+    }
+
+    fn parse_url(text: &str) -> Option<Self> {
+        // The text goes into a request unchanged.
+        let (scheme, rest) =
+            text.split_once("://").filter(|_| text.bytes().all(|it| it.is_ascii_graphic()))?;
+        let (authority, path) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
+        let (host, port) = match (authority.split_once(':'), scheme) {
+            (Some((host, port)), _) => (host, port.parse().ok().filter(|port| *port != 0)?),
+            // `http://8080/` is a port without its colon.
+            (None, _) if authority.parse::<u16>().is_ok() => return None,
+            (None, "http") => (authority, 80),
+            (None, "https") => (authority, 443),
+            (None, _) => return None,
+        };
+        if !host.bytes().all(|it| it.is_ascii_alphanumeric() || b"-_.".contains(&it)) {
+            return None;
+        }
+        let is_local = matches!(host, "" | "localhost" | "127.0.0.1");
+        match scheme {
+            "http" | "https" => Some(Self::Http {
+                is_tls: scheme == "https",
+                host: (!host.is_empty()).then(|| host.to_owned()),
+                port,
+                path: if path.is_empty() { "/" } else { path }.to_owned(),
+            }),
+            "tcp" if is_local && path.is_empty() => Some(Self::Tcp { port }),
+            "grpc" if is_local => {
+                Some(Self::Grpc { port, service: path.trim_start_matches('/').to_owned() })
+            }
+            _ => None,
+        }
+    }
+}

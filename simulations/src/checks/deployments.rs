@@ -1,0 +1,106 @@
+//! A task is ready only when its application is, and a version reaches a replica only through its gates: after its predeploy
+//! job, after the promotion of its canary, and after the lower slots of an ordered service. Restarts and failover are no
+//! exception.
+
+use std::collections::BTreeSet;
+
+use membership::id::ServiceId;
+use node::slot::{Slot, SlotId, TemplateId};
+
+use super::{Check, Findings, GroundTruth};
+use crate::kernel::time::At;
+use crate::models::engine::Transition;
+use crate::world::deployments::DeploymentEvent;
+use crate::world::format::ShortTask;
+use crate::world::observation::Observation;
+use crate::world::requests::BROKEN_IMAGE;
+
+#[derive(Debug, Default)]
+pub(super) struct Deployments {
+    was_ready: BTreeSet<SlotId>,
+    migrated: BTreeSet<(ServiceId, String)>,
+    released: BTreeSet<(ServiceId, TemplateId)>,
+    /// The services whose replicas have run a version without errors, which a canary is compared with.
+    had_baseline: BTreeSet<ServiceId>,
+}
+
+impl Deployments {
+    /// Returns the violated check and the reason, if any.
+    fn judge(&mut self, event: &DeploymentEvent) -> Option<(&'static str, String)> {
+        match event {
+            DeploymentEvent::Migrated(service, version) => {
+                _ = self.migrated.insert((*service, version.clone()))
+            }
+            DeploymentEvent::Released(service, template) => {
+                _ = self.released.insert((*service, *template))
+            }
+            DeploymentEvent::ReadyWithout(task, lacks) => {
+                return Some((
+                    "readiness",
+                    format!("announces {} as ready without {lacks}", ShortTask(*task)),
+                ));
+            }
+            DeploymentEvent::NeedsMigration(service, version)
+                if !self.migrated.contains(&(*service, version.clone())) =>
+            {
+                return Some((
+                    "predeploy",
+                    format!("starts {version} of {service} before its predeploy job has succeeded"),
+                ));
+            }
+            DeploymentEvent::NeedsMigration(..) => {}
+            DeploymentEvent::NeedsRelease { service, template, version, is_watched } => {
+                if !self.released.contains(&(*service, *template)) {
+                    return Some((
+                        "canary",
+                        format!("starts {version} of {service}, which was not promoted"),
+                    ));
+                }
+                if !version.contains(BROKEN_IMAGE) {
+                    self.had_baseline.insert(*service);
+                } else if *is_watched && self.had_baseline.contains(service) {
+                    return Some((
+                        "canary",
+                        format!("starts {version} of {service}, which fails every request"),
+                    ));
+                }
+            }
+            DeploymentEvent::NeedsPredecessors(service, index) => {
+                let unready = (1..*index).find(|lower| {
+                    !self
+                        .was_ready
+                        .contains(&SlotId { service: *service, slot: Slot::Index(*lower) })
+                })?;
+                return Some((
+                    "order",
+                    format!(
+                        "starts slot {index} of {service}, although slot {unready} was never ready"
+                    ),
+                ));
+            }
+        }
+        None
+    }
+}
+
+impl Check for Deployments {
+    fn observe(
+        &mut self,
+        at: At,
+        observation: &Observation,
+        _: &GroundTruth,
+        findings: &mut Findings,
+    ) {
+        match observation {
+            Observation::Container { slot_id, transition: Transition::Ready, .. } => {
+                _ = self.was_ready.insert(*slot_id)
+            }
+            Observation::Deployment { host, event } => {
+                if let Some((check, reason)) = self.judge(event) {
+                    findings.push(at, check, format!("{host} {reason}"));
+                }
+            }
+            _ => {}
+        }
+    }
+}

@@ -1,0 +1,48 @@
+//! Mutations that affect probes, init containers, releases, endpoints and scaling to zero.
+
+use std::sync::Arc;
+
+use node::io::Input;
+use node::io::network::config::DesiredNetworkConfig;
+use node::io::runtime::StartTask;
+use node::spec::lifecycle::stored_label;
+use node::spec::template_id;
+use serde_json::{Map, Value};
+
+use super::Mutation;
+use crate::models::node_core::Core;
+
+/// Removes a part of the task's lifecycle.
+pub(super) fn strip_lifecycle(mutation: Mutation, start: &mut StartTask) {
+    let prefix = if mutation == Mutation::SkipsProbes { "shoal.probe." } else { "shoal.init." };
+    let Some(stored) = start.labels.get_mut(&stored_label(start.task)) else { return };
+    let mut labels: Map<String, Value> = serde_json::from_str(stored).unwrap_or_default();
+    labels.retain(|name, _| !name.starts_with(prefix));
+    *stored = Value::Object(labels).to_string();
+}
+
+pub(super) fn mutate_counters(mutation: Mutation, input: &mut Input) {
+    let Input::RequestCounters(counters) = input else { return };
+    for route in counters.values_mut() {
+        match mutation {
+            Mutation::IgnoresCanaryErrors => route.canary.errors = 0,
+            Mutation::IgnoresHeldRequests => route.held = 0,
+            _ => {}
+        }
+    }
+}
+
+pub(super) fn truncate_endpoints(
+    mut config: Arc<DesiredNetworkConfig>,
+) -> Arc<DesiredNetworkConfig> {
+    for network in Arc::make_mut(&mut config).networks.values_mut() {
+        network.endpoints.iter_mut().for_each(|endpoint| endpoint.backends.truncate(1));
+    }
+    config
+}
+
+pub(super) fn use_latest_template(core: &dyn Core, start: &mut StartTask) {
+    if let Some(service) = core.services().iter().find(|it| it.id == start.service) {
+        start.template = template_id(&service.spec);
+    }
+}

@@ -1,0 +1,128 @@
+//! The list of deliberate bugs.
+
+/// The available bugs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Mutation {
+    /// Treats a write as complete as soon as it is requested.
+    AcksUnfinishedWrites,
+    /// Keeps using a store after a failed write.
+    IgnoresWriteErrors,
+    /// Confirms records to its peers without storing them.
+    AcksUnstoredRecords,
+    /// Treats every claim from a peer as ready.
+    TreatsClaimsAsReady,
+    /// Drops other nodes' claims.
+    IgnoresClaims,
+    /// Drops probe acks and its peers' probe reports.
+    DropsProbeAcks,
+    /// Treats every stop as complete without executing it.
+    NeverStops,
+    /// Publishes its claims under ever lower epochs.
+    DecreasesEpochs,
+    /// Starts every time as its first incarnation.
+    ResetsIncarnation,
+    /// Declares twice the capacity that it has.
+    OverstatesCapacity,
+    /// Drops tombstones.
+    DropsTombstones,
+    /// Occasionally restarts its tasks for no reason.
+    RestartsTasksOccasionally,
+    /// Accepts commands but never responds.
+    NeverResponds,
+    /// Sees an empty list when it lists its containers.
+    ListsNoContainers,
+    /// Ignores placement constraints and limits.
+    IgnoresPlacement,
+    /// Ignores that a service must not run twice.
+    IgnoresPartitionPolicy,
+    /// Ignores that a service mounts another service's replicated volume.
+    IgnoresSharedVolumes,
+    /// Discards losing edits.
+    DiscardsConflicts,
+    /// Keeps resending the same facts.
+    ResendsFacts,
+    /// Starts other nodes' slots whenever a member goes down.
+    MovesHealthySlots,
+    /// Does not reject removed nodes.
+    AcceptsRemovedNodes,
+    /// Keeps admitting hosts with the first token after a rotation.
+    IgnoresTokenRotation,
+    /// Does not record the credential with which another was requested.
+    ForgetsIssuers,
+    /// Does not store namespaces under their names.
+    IgnoresNamespaces,
+    /// Takes the records of a restricted host for those of a member.
+    TrustsRestrictedHosts,
+    /// Sends all its secrets to restricted hosts.
+    SharesAllSecrets,
+    /// Keeps its first network config forever.
+    KeepsStaleNetworkConfig,
+    /// Starts tasks without their addresses.
+    OmitsAddresses,
+    /// Drops other nodes' address blocks.
+    DropsAddressBlocks,
+    /// Accepts records with future stamps.
+    AcceptsFutureStamps,
+    /// Never executes a start.
+    NeverStarts,
+    /// Never rebalances.
+    NeverRebalances,
+    /// Restarts one of its tasks about every minute.
+    RestartsTasksConstantly,
+    /// Starts tasks without their secrets and configs.
+    OmitsFiles,
+    /// Reruns a finished slot of a job.
+    RepeatsJobs,
+    /// Does not request missing images from peers.
+    NeverRequestsImages,
+    /// Publishes no lingering claim when it releases a slot.
+    OmitsLingeringClaim,
+    /// Measures zero load on its replicas.
+    ReportsZeroLoad,
+    /// Counts the load of replicas that are still starting.
+    SkipsWarmUp,
+    /// Chooses a single host for the backups of all images.
+    KeepsOneImageBackup,
+    /// Counts learners as voters.
+    CountsLearners,
+    /// Does not notice that it was removed from the cluster.
+    IgnoresOwnRemoval,
+    /// Deprovisions hosts before they have handed over their replicas.
+    DeprovisionsWithoutDraining,
+    /// Promotes its local copy of a volume even if a peer has a newer one.
+    PromotesStaleCopy,
+    /// Keeps no standby copies of volumes.
+    KeepsNoStandbyCopies,
+    /// Does not succeed the removed writer of a volume that no task uses.
+    AbandonsIdleVolumes,
+    /// Takes data from a term that the records lack for an outdated copy.
+    OverwritesUnrecordedTerms,
+    /// Shuts down without a last inspection of the copies of its volumes.
+    SkipsRecheck,
+    /// Does not record conflict copies.
+    DropsConflictCopyReports,
+    /// Ignores the GPUs of the containers that it adopts.
+    IgnoresAdoptedGpus,
+    /// Lets its host shut down or its process exit without waiting for anything.
+    ExitsImmediately,
+    /// Trusts a container's exit code even if the engine interrupted it.
+    TrustsExitCodes,
+    /// Takes a host whose kernel responds for a dead one.
+    IgnoresPortChecks,
+    /// Ignores deploy labels, so tasks start without waiting for dependencies, predecessors, predeploy jobs and promotions.
+    IgnoresDeployLabels,
+    /// Forgets at a restart which ticks of a schedule it has handled.
+    ForgetsTicks,
+    /// Runs no probes.
+    SkipsProbes,
+    /// Runs no init containers.
+    SkipsInitContainers,
+    /// Starts a replica with the template of an update that is still held.
+    LeaksHeldUpdates,
+    /// Counts no errors of a canary.
+    IgnoresCanaryErrors,
+    /// Does not notice the requests that its ingress holds.
+    IgnoresHeldRequests,
+    /// Puts only one task behind a selector endpoint.
+    TruncatesEndpoints,
+}

@@ -1,0 +1,87 @@
+//! Liveness of deployments: after healing every release ends, an unused service sleeps, and a request wakes it.
+
+use membership::id::ServiceId;
+use node::io::answers::ServiceInfo;
+
+use super::Run;
+use crate::kernel::time::Span;
+
+/// Twice the time for ten attempts of a predeploy job, a watch period and a rolling update.
+const RELEASE_TIMEOUT: Span = Span::secs(900);
+/// Gates must stay open for this long, since a canary appears only after the predeploy job.
+const SETTLED_AFTER: Span = Span::secs(20);
+const SLEEP_TIMEOUT: Span = Span::secs(600);
+/// Longer than an ingress holds a request.
+const WAKE_TIMEOUT: Span = Span::secs(70);
+
+impl Run {
+    /// Continues every release as an operator would, until none waits.
+    pub fn require_releases(&mut self) {
+        let (began, mut last_waited) = (self.world.now, self.world.now);
+        while self.world.now.since(last_waited) < SETTLED_AFTER {
+            let Some(host) = self.world.hosts.iter().find(|it| it.is_active()) else { return };
+            let (on, Some(process)) = (host.ix, &host.process) else { return };
+            let services = self.services();
+            let gates = process
+                .core
+                .snapshot()
+                .services
+                .into_iter()
+                .filter_map(|(id, it)| Some((id, it.gate?)));
+            let canaries = services
+                .iter()
+                .filter(|it| it.name.ends_with(".canary"))
+                .map(|it| (it.id, format!("{} exists", it.name)));
+            for (id, gate) in gates.chain(canaries) {
+                last_waited = self.world.now;
+                if last_waited.since(began) > RELEASE_TIMEOUT {
+                    return self.checks.findings.push(
+                        last_waited,
+                        "canary",
+                        format!("the release of {id} does not end: {gate}"),
+                    );
+                }
+                self.operators.continue_release(&mut self.world, on, id);
+            }
+            self.pass(Span::secs(5));
+        }
+    }
+
+    /// Sends a request to each sleeping service, and waits until it sleeps again.
+    pub fn require_sleep_and_wakeup(&mut self) {
+        let scales_to_zero = |it: &ServiceInfo| {
+            it.spec.fields().label("shoal.scale").is_some_and(|range| range.starts_with("0.."))
+        };
+        for service in self.services().into_iter().filter(scales_to_zero) {
+            if let Err(reason) = self.wake_once(service.id) {
+                self.checks.findings.push(
+                    self.world.now,
+                    "sleep",
+                    format!("{} {reason}", service.name),
+                );
+            }
+        }
+    }
+
+    fn wake_once(&mut self, id: ServiceId) -> Result<(), &'static str> {
+        self.wait_for_sleep(id)?;
+        let Some(on) = self.world.hosts.iter().rfind(|it| it.is_active()).map(|it| it.ix) else {
+            return Ok(());
+        };
+        let before = self.world.requests.served;
+        self.world.request(on, id);
+        self.run_until(WAKE_TIMEOUT, |run| run.world.requests.served > before)
+            .ok_or("lost the request that should wake it")?;
+        self.wait_for_sleep(id)
+    }
+
+    fn wait_for_sleep(&mut self, id: ServiceId) -> Result<(), &'static str> {
+        let is_asleep = |run: &Self| {
+            run.world.hosts.iter().all(|host| host.engine.running_of(id) == 0)
+                && run
+                    .agreed()
+                    .is_ok_and(|all| all.get(&id).is_none_or(|(desired, ..)| *desired == 0))
+        };
+        self.run_until(SLEEP_TIMEOUT, is_asleep).map(drop).ok_or("does not sleep without requests")
+    }
+}

@@ -1,0 +1,98 @@
+//! The services of the deployment workload, and the operator's part in their releases.
+
+use membership::id::ServiceId;
+use node::io::command::Command;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+
+use super::{CommandNo, Operators, read};
+use crate::models::links::HostIx;
+use crate::world::World;
+use crate::world::deployments::APPLICATION_IMAGE;
+use crate::world::requests::BROKEN_IMAGE;
+
+const WATCH_LABEL: &str = "shoal.canary.watch";
+
+/// The deployment features that a service uses.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Features {
+    /// Probes, a hook, init containers and a sidecar. It defines an endpoint that also selects `Ordered`.
+    Probes,
+    /// Ordered start.
+    Ordered,
+    /// A predeploy job that sometimes fails, then a canary that an operator promotes.
+    Migration,
+    /// A canary that error rates promote or roll back.
+    WatchedCanary,
+    BlueGreen,
+    ScaleToZero,
+}
+
+impl Features {
+    pub const ALL: [Self; 6] = [
+        Self::Probes,
+        Self::Ordered,
+        Self::Migration,
+        Self::WatchedCanary,
+        Self::BlueGreen,
+        Self::ScaleToZero,
+    ];
+
+    pub(super) fn add_to(self, spec: &mut Value, name: &str) {
+        spec["Labels"] = match self {
+            Self::Probes => {
+                json!({ "tier": "web", "shoal.endpoint.web.selector": "tier=web", "shoal.endpoint.web.ports": "80:8080" })
+            }
+            Self::Ordered => json!({ "tier": "web", "shoal.start": "ordered" }),
+            Self::Migration => {
+                json!({ "shoal.predeploy": "[\"sim/flaky-job\"]", "shoal.canary": "1" })
+            }
+            Self::WatchedCanary => json!({ "shoal.canary": "30%", WATCH_LABEL: "15s" }),
+            Self::BlueGreen => json!({ "shoal.canary": "100%", "shoal.canary.traffic": "none" }),
+            Self::ScaleToZero => json!({ "shoal.scale": "0..1", "shoal.scale.calm": "30s" }),
+        };
+        if matches!(self, Self::WatchedCanary | Self::BlueGreen | Self::ScaleToZero) {
+            spec["Labels"]["traefik.enable"] = "true".into();
+            spec["Labels"][format!("traefik.http.routers.{name}.rule")] =
+                format!("Host(`{name}`)").into();
+            spec["Labels"][format!("traefik.http.services.{name}.loadbalancer.server.port")] =
+                "80".into();
+        }
+        if matches!(self, Self::Probes | Self::Ordered) {
+            let container = &mut spec["TaskTemplate"]["ContainerSpec"];
+            container["Image"] = APPLICATION_IMAGE.into();
+            container["Labels"] = json!({
+                "shoal.probe.ready": "http://:80/ready", "shoal.probe.ready.period": "1s", "shoal.probe.live": "tcp://:80",
+                "shoal.hook.started": "exec:true",
+                "shoal.init.a.command": "true", "shoal.init.b.command": "true", "shoal.sidecar.log.command": "tail",
+            });
+        }
+    }
+}
+
+/// Every third version of a watched service fails its requests.
+pub(super) fn choose_image(spec: &mut Value, tag: u64) {
+    if spec["Labels"][WATCH_LABEL].is_string() {
+        spec["TaskTemplate"]["ContainerSpec"]["Image"] =
+            if tag.is_multiple_of(3) { BROKEN_IMAGE } else { "sim/web" }.into();
+    }
+}
+
+impl Operators {
+    /// Does what the service's status asks of an operator: promotes its canary, or retries its predeploy job.
+    pub fn continue_release(
+        &mut self,
+        world: &mut World,
+        on: HostIx,
+        id: ServiceId,
+    ) -> Option<CommandNo> {
+        let gate =
+            world.hosts[on.i()].process.as_ref()?.core.snapshot().services.remove(&id)?.gate?;
+        if gate.contains(node::PREDEPLOY_RETRY) {
+            return self.update(world, on, id, |_| {});
+        }
+        let (version, _) = read(world, on, id).filter(|_| gate.contains(node::AWAITS_PROMOTION))?;
+        Some(self.command(world, on, Command::PromoteService { id, version, force: false }))
+    }
+}

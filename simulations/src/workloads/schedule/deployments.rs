@@ -1,0 +1,42 @@
+//! The deployment workload of random runs: one service for each set of [`Features`], with updates, promotions and requests.
+
+use super::draw::OPERATED;
+use super::{FAULT_FREE_MS, Schedule, Step, StepAction, UP_MS};
+use crate::kernel::rng::SimRng;
+use crate::kernel::time::Span;
+use crate::run::operators::{Features, OperatorAction, ServiceParams};
+
+/// The number of the network that the services share.
+const NETWORK: u32 = 9;
+
+impl Schedule {
+    pub(super) fn draw_deployments(&mut self, rng: &mut SimRng) {
+        self.deployments = true;
+        let act = OperatorAction::CreateNetwork { network: NETWORK, subnet: None };
+        self.steps.push(Step { at_ms: UP_MS + 500, action: StepAction::Operator { on: 0, act } });
+        for (service, features) in (OPERATED..).zip(Features::ALL) {
+            let sleeps = features == Features::ScaleToZero;
+            let replicas = if sleeps { 1 } else { rng.between(2, 4) };
+            let update = rng.per_mille(500).then(|| ("start-first".to_owned(), rng.between(0, 2)));
+            let draft = ServiceParams {
+                features: Some(features),
+                networks: vec![NETWORK],
+                update,
+                ..ServiceParams::web(replicas)
+            };
+            let mut at_ms = rng.between(UP_MS + 2_000, UP_MS + FAULT_FREE_MS / 2);
+            let mut act = OperatorAction::Create { service, draft };
+            while at_ms < self.heal_ms {
+                let on = rng.below(u64::from(self.hosts)) as u32;
+                self.steps.push(Step { at_ms, action: StepAction::Operator { on, act } });
+                at_ms += rng.span(Span::secs(2), Span::secs(60)).as_ms();
+                act = match rng.below(8) {
+                    0..=2 => OperatorAction::Update { service, tag: at_ms },
+                    _ if sleeps => OperatorAction::Request { service },
+                    3 => OperatorAction::Scale { service, replicas: rng.between(1, 4) },
+                    _ => OperatorAction::ContinueRelease { service },
+                };
+            }
+        }
+    }
+}

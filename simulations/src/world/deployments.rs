@@ -1,0 +1,111 @@
+//! Observations about probes, predeploy jobs, canaries and ordered starts.
+
+use membership::id::{ServiceId, TaskId};
+use membership::record::Record;
+use node::desired::derived::Derived;
+use node::io::runtime::{ContainerState, StartTask};
+use node::slot::{Slot, SlotId, TemplateId};
+use node::spec::deployment::{CANARY_LABEL, PREDEPLOY_LABEL, START_LABEL};
+
+use super::World;
+use crate::models::engine::version_of;
+use crate::models::links::HostIx;
+use crate::world::observation::Observation;
+
+/// An image that needs an init container before it, and some time before it accepts requests.
+pub const APPLICATION_IMAGE: &str = "sim/app";
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum DeploymentEvent {
+    /// A node publishes a task as ready, although it lacks this.
+    ReadyWithout(TaskId, &'static str),
+    /// A predeploy job of the service has succeeded with this version.
+    Migrated(ServiceId, String),
+    /// A node stores a record that lets all replicas of the service run the template.
+    Released(ServiceId, TemplateId),
+    /// A node starts a task of a service that has a predeploy command, or of its canary.
+    NeedsMigration(ServiceId, String),
+    /// A node starts a replica of a service that has a canary. `is_watched`: only error rates promote it.
+    NeedsRelease { service: ServiceId, template: TemplateId, version: String, is_watched: bool },
+    /// A node starts a replica of an ordered service.
+    NeedsPredecessors(ServiceId, u32),
+}
+
+impl World {
+    fn note_deployment(&mut self, host: HostIx, event: DeploymentEvent) {
+        self.observations.push(Observation::Deployment { host, event });
+    }
+
+    pub(super) fn observe_gated_start(&mut self, host: HostIx, start: &StartTask) {
+        let Some(process) = &self.hosts[host.i()].process else { return };
+        let ids = [start.service, Derived::Canary.id(start.service)];
+        let services = process.core.services();
+        let Some(origin) =
+            services.iter().find(|it| ids.contains(&it.id) && !it.name.contains('.'))
+        else {
+            return;
+        };
+        let has = |label| origin.spec.fields().label(label).is_some();
+        let (service, version) = (origin.id, version_of(&start.template_json));
+        if has(PREDEPLOY_LABEL) {
+            self.note_deployment(host, DeploymentEvent::NeedsMigration(service, version.clone()));
+        }
+        if has(CANARY_LABEL) && start.service == service {
+            let is_watched = has("shoal.canary.watch");
+            self.note_deployment(
+                host,
+                DeploymentEvent::NeedsRelease {
+                    service,
+                    template: start.template,
+                    version,
+                    is_watched,
+                },
+            );
+        }
+        if let Slot::Index(index) = start.slot
+            && has(START_LABEL)
+            && start.service == service
+        {
+            self.note_deployment(host, DeploymentEvent::NeedsPredecessors(service, index));
+        }
+    }
+
+    pub(super) fn observe_releases(&mut self, host: HostIx, records: &[Record]) {
+        for record in records {
+            if let Some(template) = node::released_template(record) {
+                self.note_deployment(
+                    host,
+                    DeploymentEvent::Released(ServiceId(record.key.id), template),
+                );
+            }
+        }
+    }
+
+    pub(super) fn observe_ready_claim(&mut self, host: HostIx, task: TaskId) {
+        let container = self.hosts[host.i()].engine.containers().find(|it| it.task == task);
+        let Some(container) = container.filter(|it| it.version.contains(APPLICATION_IMAGE)) else {
+            return;
+        };
+        let lacks = match &container.application {
+            Some(it) if it.was_initialized && it.has_served => return,
+            Some(it) if it.was_initialized => "an application that accepts requests",
+            _ => "a successful init container",
+        };
+        self.note_deployment(host, DeploymentEvent::ReadyWithout(task, lacks));
+    }
+
+    pub(super) fn observe_exit(&mut self, host: HostIx, slot_id: SlotId, task: TaskId) {
+        let container = self.hosts[host.i()].engine.containers().find(|it| it.task == task);
+        let succeeded = container.filter(|it| {
+            it.service_name.ends_with(".predeploy")
+                && !it.predates_engine
+                && matches!(it.state, ContainerState::Exited { code: 0, .. })
+        });
+        if let Some(version) = succeeded.map(|it| it.version.clone()) {
+            self.note_deployment(
+                host,
+                DeploymentEvent::Migrated(Derived::Predeploy.id(slot_id.service), version),
+            );
+        }
+    }
+}

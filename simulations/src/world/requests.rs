@@ -1,0 +1,98 @@
+//! HTTP requests to the nodes' ingresses, for services that have a canary or scale to zero.
+
+use std::collections::BTreeMap;
+
+use membership::id::ServiceId;
+use node::io::{Input, RouteCounters};
+
+use super::{Event, World};
+use crate::kernel::time::{At, Span};
+use crate::models::engine::Boot;
+use crate::models::links::HostIx;
+
+/// An image that answers every request with an error.
+pub const BROKEN_IMAGE: &str = "sim/broken";
+/// The requests per second that each ingress gets for a service with a canary.
+const CANARY_RATE: u64 = 10;
+/// How long an ingress holds a request, as in the daemon.
+const MAX_HOLD: Span = Span::secs(60);
+
+#[derive(Debug, Default)]
+pub struct Requests {
+    /// The counters of each process that has asked for them.
+    ingresses: BTreeMap<(HostIx, Boot), BTreeMap<ServiceId, RouteCounters>>,
+    held: Vec<(HostIx, Boot, ServiceId, At)>,
+    sequence: u64,
+    /// The number of single requests that a replica has served.
+    pub served: u64,
+}
+
+impl World {
+    /// Sends one request to a host's ingress.
+    pub fn request(&mut self, ix: HostIx, service: ServiceId) {
+        let Some(boot) = self.hosts[ix.i()].process.as_ref().map(|it| it.boot) else { return };
+        self.requests
+            .ingresses
+            .entry((ix, boot))
+            .or_default()
+            .entry(service)
+            .or_default()
+            .admitted += 1;
+        self.requests.held.push((ix, boot, service, self.now));
+        self.report_requests(ix, boot);
+    }
+
+    /// Answers the node's question for the counters, after a second of canary traffic.
+    pub(super) fn count_requests(&mut self, ix: HostIx, boot: Boot) {
+        let Some(process) = &self.hosts[ix.i()].process else { return };
+        let counters = self.requests.ingresses.entry((ix, boot)).or_default();
+        for route in &process.core.network_config().routes {
+            let Some(split) = route.canary else { continue };
+            for _ in 0..CANARY_RATE {
+                self.requests.sequence += 1;
+                let is_canary = split.selects_canary(self.requests.sequence);
+                let backend =
+                    route.backends.iter().find(|it| it.ready && it.is_canary == is_canary);
+                let mut containers = self.hosts.iter().flat_map(|host| host.engine.containers());
+                if let Some(container) =
+                    backend.and_then(|backend| containers.find(|it| it.task == backend.task))
+                {
+                    let has_failed = container.version.contains(BROKEN_IMAGE);
+                    counters.entry(route.service).or_default().record_attempt(
+                        split.release,
+                        is_canary,
+                        has_failed,
+                    );
+                }
+            }
+        }
+        self.report_requests(ix, boot);
+    }
+
+    /// Forwards the held requests that have a replica, and sends the counters to the node.
+    fn report_requests(&mut self, ix: HostIx, boot: Boot) {
+        let Some(process) = &self.hosts[ix.i()].process else { return };
+        let config = process.core.network_config();
+        let mut counters = self.requests.ingresses.get(&(ix, boot)).cloned().unwrap_or_default();
+        let Requests { held, served, .. } = &mut self.requests;
+        held.retain(|(host, of, service, since)| {
+            if (*host, *of) != (ix, boot) {
+                return true;
+            }
+            let Some(route) = config.routes.iter().find(|it| it.service == *service) else {
+                return false;
+            };
+            let is_served = route.backends.iter().any(|it| it.ready);
+            *served += u64::from(is_served);
+            let waits = !is_served && route.holds_requests && self.now.since(*since) < MAX_HOLD;
+            let counters = counters.entry(*service).or_default();
+            counters.held += u64::from(waits);
+            counters.in_flight = counters.held;
+            waits
+        });
+        self.later(
+            Span::ms(1),
+            Event::Input { host: ix, boot, input: Box::new(Input::RequestCounters(counters)) },
+        );
+    }
+}

@@ -1,0 +1,204 @@
+//! Probes, held updates, predeploy jobs, canaries and scaling to zero.
+
+use membership::id::ServiceId;
+use node::io::command::Command;
+use node::spec::routes::PORTS_LABEL;
+use serde_json::{Value, json};
+use simulations::checks::mutants::Mutation;
+use simulations::kernel::time::Span;
+use simulations::run::faults::{Fault, Kind};
+use simulations::run::operators::{Features, OperatorAction, ServiceParams, service};
+use simulations::run::{RunSpec, Step, StepAction};
+use simulations::workloads::schedule::Schedule;
+use simulations::workloads::script::{Script, h};
+use simulations::world::requests::BROKEN_IMAGE;
+
+use crate::harness::{mutated, real};
+
+/// Three hosts that serve HTTP, with one converged service.
+fn deploy(seed: u64, features: Features, replicas: u64) -> (Script, ServiceId) {
+    let mut spec = RunSpec::plain(seed, 3);
+    spec.engine.image_faults = false;
+    spec.hosts
+        .iter_mut()
+        .for_each(|host| _ = host.labels.insert(PORTS_LABEL.to_owned(), "80".to_owned()));
+    let mut script = Script::with(&spec);
+    let id = script.create(
+        h(0),
+        ServiceParams { features: Some(features), ..ServiceParams::web(replicas) }.spec("web"),
+    );
+    script.wait("all replicas", 90, |script| versions(script, "web").len() as u64 == replicas);
+    script.pass(5);
+    (script, id)
+}
+
+/// The images of a service's ready containers, sorted.
+fn versions(script: &Script, name: &str) -> Vec<String> {
+    let containers = script.run.world.hosts.iter().flat_map(|host| host.engine.containers());
+    let own = containers.filter(|it| it.service_name == name && it.is_ready());
+    let mut all =
+        Vec::from_iter(own.filter_map(|it| it.version.split('"').nth(1)).map(str::to_owned));
+    all.sort();
+    all
+}
+
+fn image(name: &str) -> impl FnOnce(&mut Value) {
+    move |spec| spec["TaskTemplate"]["ContainerSpec"]["Image"] = name.into()
+}
+
+fn status(script: &Script, id: ServiceId) -> String {
+    let process =
+        script.run.world.hosts.iter().find_map(|host| host.process.as_ref()).expect("a host runs");
+    let service =
+        process.core.services().into_iter().find(|it| it.id == id).expect("the service exists");
+    service.update_status.map(|it| it.message).unwrap_or_default()
+}
+
+fn kill_containers(script: &mut Script, host: u32) {
+    script.engine(h(host), |engine, rng, out| {
+        for id in Vec::from_iter(engine.containers().map(|it| it.id.clone())) {
+            engine.kill(&id, rng, out);
+        }
+    });
+}
+
+/// Whether each ready backend on the last host belongs to the canary.
+fn routed(script: &Script) -> Vec<bool> {
+    let config =
+        script.run.world.hosts[2].process.as_ref().expect("the host runs").core.network_config();
+    config.routes[0].backends.iter().filter(|it| it.ready).map(|it| it.is_canary).collect()
+}
+
+#[test]
+fn a_delayed_update_spreads_neither_through_crashes_nor_through_failover() {
+    let mut script = Script::of(4111, 3);
+    let mut spec = service("web", "sim/web", 6);
+    spec["UpdateConfig"] =
+        json!({ "Parallelism": 1, "Delay": 3_600_000_000_000_u64, "FailureAction": "continue" });
+    let id = script.create(h(0), spec);
+    script.wait_converged(60);
+    script.update(h(0), id, image("sim/new")).unwrap();
+    let expected = [["sim/new"].as_slice(), &["sim/web"; 5]].concat();
+    script.wait("the first replica", 30, |script| versions(script, "web") == expected);
+    script.pass(10);
+    kill_containers(&mut script, 1);
+    script.crash(h(2));
+    script.wait("all replicas", 60, |script| versions(script, "web").len() == 6);
+    assert_eq!(versions(&script, "web"), expected);
+    script.done();
+}
+
+#[test]
+fn a_release_passes_its_migration_and_its_canary_although_any_host_crashes() {
+    for victim in 0..3 {
+        let (mut script, id) = deploy(4112, Features::Migration, 3);
+        script.update(h(0), id, image("sim/new")).unwrap();
+        assert_eq!(status(&script, id), "waiting for web.predeploy to succeed");
+        script.crash(h(victim));
+        script.wait("the canary", 120, |script| {
+            status(script, id).contains("shoal service promote web")
+        });
+        script.boot(h(victim));
+        kill_containers(&mut script, (victim + 1) % 3);
+        script.pass(90);
+        assert_eq!(versions(&script, "web"), ["sim/web"; 3]);
+        assert_eq!(versions(&script, "web.canary"), ["sim/new"]);
+        script.run.require_releases();
+        assert_eq!(versions(&script, "web"), ["sim/new"; 3]);
+        script.wait_converged(30);
+        script.done();
+    }
+}
+
+#[test]
+fn error_rates_roll_a_broken_canary_back_and_promote_a_good_one() {
+    let (mut script, id) = deploy(4113, Features::WatchedCanary, 3);
+    script.update(h(0), id, image(BROKEN_IMAGE)).unwrap();
+    script.wait("the rollback", 15, |script| status(script, id).contains("the canary failed"));
+    script.wait("the canary's end", 15, |script| versions(script, "web.canary").is_empty());
+    assert_eq!(versions(&script, "web"), ["sim/web"; 3]);
+    script.update(h(1), id, image("sim/new")).unwrap();
+    let took = script.wait("the promotion", 60, |script| {
+        versions(script, "web").contains(&"sim/new".to_owned())
+    });
+    assert!(took >= Span::secs(15), "{took}");
+    script.done();
+}
+
+#[test]
+fn blue_green_switches_all_traffic_at_the_promotion_and_back_at_a_rollback() {
+    let (mut script, id) = deploy(4114, Features::BlueGreen, 2);
+    script.update(h(0), id, image("sim/new")).unwrap();
+    script.wait("the new replicas", 30, |script| {
+        status(script, id).contains("shoal service promote")
+    });
+    assert_eq!(routed(&script), [false; 2]);
+    script.run.operators.continue_release(&mut script.run.world, h(0), id).unwrap();
+    script.wait("the switch", 1, |script| routed(script) == [true; 2]);
+    let version = script.run.world.hosts[0]
+        .process
+        .as_ref()
+        .unwrap()
+        .core
+        .services()
+        .iter()
+        .find(|it| it.id == id)
+        .unwrap()
+        .version;
+    script.command(h(0), Command::RollbackService { id, version }).unwrap();
+    script.wait("the switch back", 1, |script| routed(script) == [false; 2]);
+    script.wait_converged(30);
+    assert_eq!(versions(&script, "web"), ["sim/web"; 2]);
+    script.done();
+}
+
+#[test]
+fn each_side_of_a_partition_wakes_a_sleeping_service() {
+    let (mut script, id) = deploy(4115, Features::ScaleToZero, 1);
+    script.wait("sleep", 60, |script| versions(script, "web").is_empty());
+    script.isolate(&[h(2)]);
+    script.pass(60);
+    [h(0), h(2)].into_iter().for_each(|on| script.run.world.request(on, id));
+    script.wait("both responses", 30, |script| script.run.world.requests.served == 2);
+    script.done();
+}
+
+#[test]
+fn the_checks_of_the_random_workload_detect_its_mutants() {
+    let mut all = (3..).step_by(13).map(|seed| Schedule::draw_for(seed, Some(60)));
+    let mut schedule = all.find(|schedule| schedule.hosts == 3).unwrap();
+    schedule.steps.retain(|step| match &step.action {
+        StepAction::Operator { act: OperatorAction::Create { draft, .. }, .. } => {
+            draft.features.is_some()
+        }
+        StepAction::Operator { act, .. } => {
+            matches!(act, OperatorAction::CreateNetwork { network: 9, .. })
+        }
+        StepAction::Fault(_) => false,
+    });
+    let update =
+        |service| StepAction::Operator { on: 0, act: OperatorAction::Update { service, tag: 3 } };
+    schedule
+        .steps
+        .extend((500..506).map(|service| Step { at_ms: 80_000, action: update(service) }));
+    let crash = Fault { kind: Kind::Crash, hosts: vec![1], lasts_ms: 30_000, amount: 0 };
+    schedule.steps.push(Step { at_ms: 85_000, action: StepAction::Fault(crash) });
+    assert_eq!(schedule.run(false, real()).violations, []);
+    for (mutation, texts) in [
+        (Mutation::SkipsProbes, &["without an application that accepts requests"][..]),
+        (Mutation::SkipsInitContainers, &["without a successful init container"]),
+        (Mutation::IgnoresDeployLabels, &["before its predeploy job", "was never ready"]),
+        (Mutation::IgnoresCanaryErrors, &["fails every request"]),
+        (Mutation::IgnoresHeldRequests, &["lost the request"]),
+        (Mutation::TruncatesEndpoints, &["but the ready tasks are"]),
+        (Mutation::LeaksHeldUpdates, &["was not promoted"]),
+    ] {
+        let violations = schedule.run(false, mutated(mutation)).violations;
+        for text in texts {
+            assert!(
+                violations.iter().any(|it| it.text.contains(text)),
+                "{mutation:?}, {text}: {violations:#?}"
+            );
+        }
+    }
+}
