@@ -211,6 +211,11 @@ pub struct TaskStatus {
 }
 
 impl TaskStatus {
+    /// Whether the task got a container. Its state does not tell, because a task can be shut down while it waits.
+    pub(crate) fn has_started(&self) -> bool {
+        self.container.is_some()
+    }
+
     /// The source and progress of the image pull, while one is in progress.
     pub fn pull_progress(&self) -> Option<&str> {
         let is_pulling = self.state == TaskState::Preparing && self.message != self.state.name();

@@ -4,7 +4,7 @@ use membership::feature::Feature;
 use serde_json::Value;
 
 use crate::commands::require_feature;
-use crate::desired::services::{ScaleBody, Service};
+use crate::desired::services::Service;
 use crate::io::command::CommandError;
 use crate::io::command::{CommandErrorKind, refused};
 use crate::spec::ServiceSpec;
@@ -64,13 +64,6 @@ pub(super) fn accept_count(
             return Err(refused(CommandErrorKind::Invalid, text));
         }
     }
-    let is_unchanged = |it: &Service| it.api_spec.parse() == *spec;
-    if is_asleep && requested == 0 && service.is_some_and(is_unchanged) {
-        return Ok(Some(format!(
-            "service '{}' is asleep, and the next request wakes it. To stop it, scale it to 1 and then to 0",
-            parsed.name
-        )));
-    }
     if range.metric != Metric::Cpu {
         require_feature(view, Feature::ScalingMetrics, "autoscaling by a metric other than CPU")?;
     }
@@ -78,6 +71,11 @@ pub(super) fn accept_count(
     if labels[DELAY_LABEL].is_string() && labels[DELAY_LABEL] != labels[RELEASED_DELAY_LABEL] {
         let label = format!("the label {DELAY_LABEL} without an equal {RELEASED_DELAY_LABEL}");
         require_feature(view, Feature::ScaleDownDelayLabel, &label)?;
+    }
+    if requested == 0 && range.scales_to_zero {
+        // A stack file with no replicas must not stop the service whenever it is deployed.
+        parsed.replicas = current.min(range.max);
+        return Ok((current > 0).then(|| format!("service '{}' keeps its replicas until it is unused. To stop it now, raise its minimum to 1 and scale it to 0", parsed.name)));
     }
     if requested == 0 {
         return require_feature(view, Feature::ScalingMetrics, "stopping an autoscaled service")
@@ -87,17 +85,10 @@ pub(super) fn accept_count(
     let is_explicit = spec["Mode"]["Replicated"]["Replicas"].is_u64();
     Ok((is_explicit && old.is_some() && requested < parsed.replicas && requested != current).then(|| {
         format!(
-            "service '{}' is autoscaled, and keeps {} replicas until its load allows fewer. To have fewer now, lower the maximum ({}); to stop it, scale it to 0",
-            parsed.name, parsed.replicas, range.max
+            "service '{}' is autoscaled, and keeps {} replicas until its load allows fewer. To have fewer now, lower the maximum ({}){}", parsed.name, parsed.replicas, range.max,
+if range.scales_to_zero { "" } else { "; to stop it, scale it to 0" }
         )
     }))
-}
-
-/// A new service that scales to zero and has no replicas is asleep rather than stopped.
-pub(super) fn first_count(spec: &ServiceSpec) -> ScaleBody {
-    let is_asleep = spec.replicas == 0 && spec.scale.is_some_and(|it| it.scales_to_zero);
-    let reason = is_asleep.then(|| "it has had no request yet".to_owned());
-    ScaleBody { reason, ..ScaleBody::manual(spec.replicas, None) }
 }
 
 /// A rollback does not stop an autoscaled service, although its previous spec may date from a time when it was stopped.

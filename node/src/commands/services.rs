@@ -8,7 +8,6 @@ use membership::time::{Now, Wall};
 use rand::RngExt;
 use serde_json::Value;
 
-use crate::commands::autoscaled::first_count;
 use crate::commands::autoscaled::{accept_count, keep_count, keep_range};
 use crate::commands::drafter::Drafter;
 use crate::commands::groups::accept_volumes;
@@ -81,7 +80,7 @@ impl Drafter<'_> {
         records.extend(self.decide_ingress(&parsed, now)?);
         records.extend(self.draft(Kind::Service, id.0, json_body(&body)?, now)?);
         if parsed.mode == Mode::Replicated {
-            let scale = first_count(&parsed);
+            let scale = ScaleBody::manual(parsed.replicas, None);
             records.extend(self.draft(Kind::Scale, id.0, json_body(&scale)?, now)?);
         }
         Ok((records, Reply::Created { id, warnings }))

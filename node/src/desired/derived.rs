@@ -90,7 +90,7 @@ impl Service {
         };
         let fallback = Self {
             namespace: self.namespace.clone(),
-            ..Self::of(self.id, body, None).with_volumes(registers)
+            ..Self::of(self.id, body, None).with_volumes(registers).with_completions(registers)
         };
         // Volumes are replicated as the current spec says, and work that runs once must not be repeated.
         let is_usable = |old: &ServiceSpec| {

@@ -150,11 +150,9 @@ impl Service {
         self.spec.as_ref().is_ok_and(|spec| spec.scale.is_some_and(|scale| scale.scales_to_zero))
     }
 
-    /// Whether it has no replicas because it is unused, rather than because an operator stopped it.
+    /// Whether it has no replicas until a request arrives.
     pub(crate) fn is_asleep(&self) -> bool {
-        self.scales_to_zero()
-            && self.scaled.is_some()
-            && self.spec.as_ref().is_ok_and(|spec| spec.replicas == 0)
+        self.scales_to_zero() && self.spec.as_ref().is_ok_and(|spec| spec.replicas == 0)
     }
 
     /// Whether a new task may have to wait for other tasks.

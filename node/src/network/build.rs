@@ -67,7 +67,7 @@ impl Networking {
         DesiredNetworkConfig {
             ingress_network: ingress,
             ingress: ingress.map(|id| config_for_ports(env, id)).unwrap_or_default(),
-            routes: ingress.map(|id| config_for_routes(env, id)).unwrap_or_default(),
+            routes: config_for_routes(env, ingress),
             standalone: self.config_for_containers(env, &networks),
             networks,
         }

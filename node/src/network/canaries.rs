@@ -40,14 +40,15 @@ pub(super) fn add_canaries(
     backends.append(&mut canaries);
 }
 
-/// The canary's share of the HTTP requests, if both versions have a ready replica and the canary is not promoted yet.
+/// The canary's share of the HTTP requests, if it has a ready replica and is not promoted yet.
 pub(super) fn split(service: &Service, backends: &[Backend]) -> Option<CanarySplit> {
     let traffic = service.active().filter(|_| service.awaits_promotion())?.canary()?.traffic;
     let ready =
         |is_canary| backends.iter().filter(|it| it.ready && it.is_canary == is_canary).count();
     let (stable, canary) = (ready(false), ready(true));
     let share = match traffic {
-        _ if stable == 0 || canary == 0 => return None,
+        _ if canary == 0 => return None,
+        _ if stable == 0 => 1_000,
         CanaryTraffic::Percent(percent) => percent * 10,
         _ => u32::try_from((canary * 1_000).div_ceil(stable + canary)).ok()?,
     };

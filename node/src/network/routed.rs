@@ -20,13 +20,13 @@ use crate::view::View;
 const MAX_MIDDLEWARES: usize = 64;
 const MAX_DEPTH: usize = 8;
 
-pub(super) fn config_for_routes(env: &Env, ingress: NetworkId) -> Vec<ServiceRoute> {
+/// Until this host is on the ingress network, its routes have no backends, so that clients retry instead of getting 404.
+pub(super) fn config_for_routes(env: &Env, ingress: Option<NetworkId>) -> Vec<ServiceRoute> {
     routed_services(&env.view)
         .flat_map(|(service, spec)| {
-            let backends = backends(env, ingress, service);
+            let backends = ingress.map(|id| backends(env, id, service)).unwrap_or_default();
             let canary = canaries::split(service, &backends);
-            let holds_requests =
-                service.scales_to_zero() && (spec.replicas > 0 || service.is_asleep());
+            let holds_requests = service.scales_to_zero();
             spec.routes.iter().map(move |route| ServiceRoute {
                 service: service.id,
                 name: service.name().to_owned(),

@@ -383,8 +383,9 @@ pub(crate) fn explain_replica_count(
     spec: &ServiceSpec,
 ) -> Option<(String, Option<Wall>)> {
     let range = spec.scale?;
-    if let Some((reason, since)) = service.scaled.as_ref().filter(|_| service.is_asleep()) {
-        return Some((format!("it is asleep, because {reason}; a request wakes it"), Some(*since)));
+    if service.is_asleep() {
+        let since = service.scaled.as_ref().map(|(_, since)| *since);
+        return Some(("it is asleep, and a request wakes it".to_owned(), since));
     }
     if spec.replicas == 0 {
         return Some((

@@ -1,8 +1,8 @@
 //! Decides whether an owned slot without a task starts one now, waits, or is released to other nodes.
 
 use crate::slots::context::Condition::{
-    Draining, Forbidden, Held, InInitialSync, InMinority, MayMissCompletions, MayRunElsewhere,
-    NoCapacityAfterStops, OthersCouldRun, Permitted, RejectedCompletion,
+    Draining, FallbackFinished, Forbidden, Held, InInitialSync, InMinority, MayMissCompletions,
+    MayRunElsewhere, NoCapacityAfterStops, OthersCouldRun, Permitted, RejectedCompletion,
 };
 use crate::slots::context::{RECHECK_DELAY, SlotContext};
 use crate::slots::step::Step;
@@ -44,6 +44,7 @@ pub(super) fn attempt(cx: &SlotContext, own: &OwnSlot) -> Vec<Step> {
     let failures = if updated { 0 } else { own.failures };
     // If this node is forbidden, either another node takes the slot or this node releases it.
     if spec.runs_once() && cx.is(MayMissCompletions)
+        || is_held && cx.is(FallbackFinished)
         || cx.any(&[InInitialSync, InMinority, RejectedCompletion, Forbidden, MayRunElsewhere])
     {
         steps.push(wait);

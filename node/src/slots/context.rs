@@ -14,6 +14,7 @@ use crate::slot::{SlotId, TemplateId};
 use crate::slots::Reconciler;
 use crate::slots::capacity::{has_capacity, has_capacity_after_stops};
 use crate::slots::conflicts::other_claims;
+use crate::slots::fallback::has_finished_fallback;
 use crate::slots::misplaced::is_forbidden;
 use crate::slots::reconcile::{may_run_elsewhere, others_could_run};
 use crate::slots::start_order::unmet_dependency;
@@ -70,6 +71,8 @@ pub(super) enum Condition {
     RollingBack,
     /// An update has not reached this slot, so a new task does not get the current template.
     Held,
+    /// The slot has completed with the version that held slots restart with.
+    FallbackFinished,
     /// This is the template of the version that held slots restart with.
     IsFallback(TemplateId),
 }
@@ -193,6 +196,7 @@ impl Reconciler<'_> {
             }
             Condition::Permitted => rollout.is_some_and(|r| r.permits(spec.template, slot_id.slot)),
             Condition::Held => self.is_held(pass, slot_id),
+            Condition::FallbackFinished => has_finished_fallback(pass.service, slot_id),
             Condition::IsFallback(template) => service
                 .fallback
                 .as_ref()

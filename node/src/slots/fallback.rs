@@ -5,6 +5,7 @@
 
 use membership::id::NodeId;
 
+use crate::desired::services::Service;
 use crate::slot::{SlotId, TaskState, TaskStatus};
 use crate::slots::Reconciler;
 use crate::slots::context::ServicePass;
@@ -12,6 +13,11 @@ use crate::slots::takeover::can_start;
 
 /// A slot whose old version has failed this often in a row gets the new one.
 const MAX_FAILURES: u32 = 2;
+
+/// Work that has completed with the old version must not be repeated.
+pub(super) fn has_finished_fallback(service: &Service, slot_id: SlotId) -> bool {
+    service.fallback.as_ref().is_some_and(|it| it.finished.contains(slot_id.slot))
+}
 
 impl Reconciler<'_> {
     pub(super) fn is_held(&self, pass: ServicePass, slot_id: SlotId) -> bool {
@@ -28,12 +34,13 @@ impl Reconciler<'_> {
         };
         let own = self.tasks.slots().get(&slot_id);
         if own.is_some_and(|own| own.failures >= MAX_FAILURES)
+            || has_finished_fallback(service, slot_id)
             || !can_start(&self.env.view, self.peers, fallback)
         {
             return false;
         }
         // A new slot has no old version, and one that has had the new version is never downgraded.
-        let started = || self.known_tasks(slot_id).filter(|task| task.state >= TaskState::Starting);
+        let started = || self.known_tasks(slot_id).filter(|task| task.has_started());
         let is_old =
             |task: &TaskStatus| task.template != spec.template && task.state != TaskState::Complete;
         started().max_by_key(|task| task.created).is_some_and(is_old)

@@ -17,7 +17,7 @@ use crate::slots::rollout::RolloutAction;
 use crate::spec::FailureAction;
 use crate::spec::deployment::{Canary, CanaryTraffic};
 use crate::traffic::Traffic;
-use crate::traffic::canary::{MIN_REQUESTS, describe_errors, is_worse};
+use crate::traffic::canary::{MIN_REQUESTS, describe_errors, is_tested, is_worse};
 use crate::view::View;
 
 /// The canary is another service, so its changes do not wake the coordinator.
@@ -134,7 +134,7 @@ fn on_predeploy_failure(pass: ServicePass, rollout: &Rollout, reason: &str) -> R
 /// Without routes, or without traffic, only the canary's health counts.
 fn lacks_requests(service: &Service, canary: Canary, totals: &CanaryReport) -> bool {
     let has_routes = service.active().is_some_and(|spec| !spec.routes.is_empty());
-    has_routes && canary.traffic != CanaryTraffic::None && totals.canary.requests < MIN_REQUESTS
+    has_routes && canary.traffic != CanaryTraffic::None && !is_tested(totals.stable, totals.canary)
 }
 
 pub(super) fn describe_predeploy(service: &Service) -> Option<String> {
@@ -166,7 +166,9 @@ pub(crate) fn describe_gate(view: &View, traffic: &Traffic, service: &Service) -
         Some(_) if !view.members().has_majority() => {
             Some("promotion needs a majority of the members".to_owned())
         }
-        Some(_) => Some(format!("promotion needs {MIN_REQUESTS} requests to the canary")),
+        Some(_) => Some(format!(
+            "promotion needs {MIN_REQUESTS} requests to the canary, and a baseline for its errors"
+        )),
     });
     Some(parts.join("; "))
 }

@@ -63,9 +63,8 @@ pub(crate) fn next_action(
         // The winning spec was written without its own rollout, most likely by a concurrent edit.
         timer.idle_since = None;
         // A replica that runs the template shows that it was promoted, and that a later update has cleared that record.
-        let has_run = |claim: &Claim| {
-            claim.task.template == spec.template && claim.task.state >= TaskState::Starting
-        };
+        let has_run =
+            |claim: &Claim| claim.task.template == spec.template && claim.task.has_started();
         let is_promoted = spec.canary().is_some() && best.values().any(|(_, claim)| has_run(claim));
         return RolloutAction::Write(Rollout {
             is_promoted,

@@ -98,7 +98,7 @@ impl Reconciler<'_> {
         let claimed = view.claims().slots(id).flat_map(|(_, holders)| holders);
         let histories = view.histories().range((id, NodeId(0))..=(id, NodeId(u128::MAX)));
         let ended = histories.map(|(_, tasks)| tasks).chain(self.tasks.history().get(&id));
-        let is_started = |task: &TaskStatus| task.template == template && task.container.is_some();
+        let is_started = |task: &TaskStatus| task.template == template && task.has_started();
         claimed.map(|(_, claim)| &claim.task).chain(ended.flatten()).any(is_started)
     }
 
@@ -124,11 +124,9 @@ impl Reconciler<'_> {
                         .entry(template)
                         .or_insert_with(|| self.has_started(id, template))
             });
-            let predecessor =
-                unready.filter(|index| Slot::Index(*index) < slot_id.slot).filter(|_| {
-                    !is_overdue
-                        || !self.known_tasks(slot_id).any(|it| it.state >= TaskState::Starting)
-                });
+            let predecessor = unready
+                .filter(|index| Slot::Index(*index) < slot_id.slot)
+                .filter(|_| !is_overdue || !self.known_tasks(slot_id).any(|it| it.has_started()));
             let predecessor = predecessor.map(|index| {
                 format!("waiting for {}.{index}, which is not ready", pass.service.name())
             });

@@ -20,6 +20,12 @@ pub fn is_worse(stable: Attempts, canary: Attempts) -> bool {
     stable.requests >= MIN_BASELINE && product(canary.errors, stable.requests) >= limit
 }
 
+/// Whether the canary has served enough requests to be judged. Without a baseline, it must have hardly any errors.
+pub fn is_tested(stable: Attempts, canary: Attempts) -> bool {
+    canary.requests >= MIN_REQUESTS
+        && (stable.requests >= MIN_BASELINE || u128::from(canary.errors) < ERROR_MARGIN)
+}
+
 pub(crate) fn describe_errors(totals: &CanaryReport) -> String {
     let CanaryReport { canary, stable, .. } = totals;
     format!(
@@ -34,6 +40,13 @@ mod tests {
     use rand_chacha::ChaCha8Rng;
 
     use super::*;
+
+    #[test]
+    fn without_a_baseline_only_a_canary_without_errors_is_tested() {
+        let of = |requests, errors| Attempts { requests, errors };
+        assert!(is_tested(of(0, 0), of(100, 4)) && is_tested(of(20, 10), of(100, 50)));
+        assert!(!is_tested(of(5, 0), of(100, 100)) && !is_tested(of(900, 0), of(99, 0)));
+    }
 
     /// Watches releases with a tenth of `rate` requests a second for five minutes, as the coordinator does once a second.
     /// `errors` gives both versions' errors per 1,000 requests in each second. Returns the second of each rollback.

@@ -2,7 +2,7 @@
 
 use crate::desired::derived::Derived;
 use crate::desired::services::Service;
-use crate::slot::{Phase, TaskState};
+use crate::slot::Phase;
 use crate::view::View;
 use crate::view::occupancy::is_desired;
 
@@ -24,9 +24,7 @@ impl View {
     pub(crate) fn has_run_current_template(&self, service: &Service) -> bool {
         let template = service.active().map(|spec| spec.template);
         let mut claims = self.claims.slots(service.id).flat_map(|(_, holders)| holders);
-        claims.any(|(_, claim)| {
-            Some(claim.task.template) == template && claim.task.state >= TaskState::Starting
-        })
+        claims.any(|(_, claim)| Some(claim.task.template) == template && claim.task.has_started())
     }
 
     pub(crate) fn canary_of(&self, service: &Service) -> Option<&Service> {

@@ -1,6 +1,7 @@
 //! Liveness of deployments: after healing every release ends, an unused service sleeps, and a request wakes it.
 
 use membership::id::ServiceId;
+use node::desired::derived::Derived;
 use node::io::answers::ServiceInfo;
 
 use super::Run;
@@ -31,7 +32,7 @@ impl Run {
             let canaries = services
                 .iter()
                 .filter(|it| it.name.ends_with(".canary"))
-                .map(|it| (it.id, format!("{} exists", it.name)));
+                .map(|it| (Derived::Canary.id(it.id), format!("{} exists", it.name)));
             for (id, gate) in gates.chain(canaries) {
                 last_waited = self.world.now;
                 if last_waited.since(began) > RELEASE_TIMEOUT {

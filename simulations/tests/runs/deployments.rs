@@ -111,6 +111,32 @@ fn a_release_passes_its_migration_and_its_canary_although_any_host_crashes() {
 }
 
 #[test]
+fn scaling_down_does_not_open_the_gate_of_a_first_deploy() {
+    let mut script = Script::of(4116, 3);
+    let mut spec = service("web", "sim/web", 3);
+    spec["Labels"] = json!({ "shoal.predeploy": r#"["sim/crash"]"# });
+    let id = script.create(h(0), spec);
+    script.pass(20);
+    script.scale(h(0), id, 1).unwrap();
+    script.pass(20);
+    assert_eq!(script.actions().0, 1, "only the job starts");
+    script.done();
+}
+
+#[test]
+fn a_deploy_without_replicas_does_not_stop_a_service_that_scales_to_zero() {
+    let (mut script, id) = deploy(4117, Features::ScaleToZero, 1);
+    script.scale(h(0), id, 0).unwrap();
+    script.pass(20);
+    assert_eq!(versions(&script, "web").len(), 1);
+    script.wait("sleep", 90, |script| versions(script, "web").is_empty());
+    script.scale(h(0), id, 0).unwrap();
+    script.run.world.request(h(1), id);
+    script.wait("the response", 30, |script| script.run.world.requests.served == 1);
+    script.done();
+}
+
+#[test]
 fn error_rates_roll_a_broken_canary_back_and_promote_a_good_one() {
     let (mut script, id) = deploy(4113, Features::WatchedCanary, 3);
     script.update(h(0), id, image(BROKEN_IMAGE)).unwrap();
@@ -122,6 +148,20 @@ fn error_rates_roll_a_broken_canary_back_and_promote_a_good_one() {
         versions(script, "web").contains(&"sim/new".to_owned())
     });
     assert!(took >= Span::secs(15), "{took}");
+    script.done();
+}
+
+#[test]
+fn a_good_canary_is_promoted_although_the_old_version_is_down() {
+    let (mut script, id) = deploy(4118, Features::WatchedCanary, 2);
+    script.run.world.hosts.iter_mut().for_each(|host| host.engine.images.clear());
+    script.run.world.hosts.iter_mut().for_each(|host| host.engine.behavior.registry = false);
+    (0..3).for_each(|host| kill_containers(&mut script, host));
+    script.run.world.hosts[0].engine.images.insert("sim/new".to_owned());
+    script.update(h(0), id, image("sim/new")).unwrap();
+    script.pass(10);
+    assert!(versions(&script, "web").is_empty());
+    script.wait("the promotion", 90, |script| versions(script, "web") == ["sim/new"; 2]);
     script.done();
 }
 
@@ -155,7 +195,7 @@ fn blue_green_switches_all_traffic_at_the_promotion_and_back_at_a_rollback() {
 #[test]
 fn each_side_of_a_partition_wakes_a_sleeping_service() {
     let (mut script, id) = deploy(4115, Features::ScaleToZero, 1);
-    script.wait("sleep", 60, |script| versions(script, "web").is_empty());
+    script.wait("sleep", 90, |script| versions(script, "web").is_empty());
     script.isolate(&[h(2)]);
     script.pass(60);
     [h(0), h(2)].into_iter().for_each(|on| script.run.world.request(on, id));

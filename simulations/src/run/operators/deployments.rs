@@ -50,7 +50,7 @@ impl Features {
             }
             Self::WatchedCanary => json!({ "shoal.canary": "30%", WATCH_LABEL: "15s" }),
             Self::BlueGreen => json!({ "shoal.canary": "100%", "shoal.canary.traffic": "none" }),
-            Self::ScaleToZero => json!({ "shoal.scale": "0..1", "shoal.scale.calm": "30s" }),
+            Self::ScaleToZero => json!({ "shoal.scale": "0..1", "shoal.scale.down-delay": "1m" }),
         };
         if matches!(self, Self::WatchedCanary | Self::BlueGreen | Self::ScaleToZero) {
             spec["Labels"]["traefik.enable"] = "true".into();
@@ -80,16 +80,22 @@ pub(super) fn choose_image(spec: &mut Value, tag: u64) {
 }
 
 impl Operators {
-    /// Does what the service's status asks of an operator: promotes its canary, or retries its predeploy job.
+    /// Does what the service's status asks of an operator: promotes its canary, or deploys again after a failure.
     pub fn continue_release(
         &mut self,
         world: &mut World,
         on: HostIx,
         id: ServiceId,
     ) -> Option<CommandNo> {
-        let gate =
-            world.hosts[on.i()].process.as_ref()?.core.snapshot().services.remove(&id)?.gate?;
-        if gate.contains(node::PREDEPLOY_RETRY) {
+        let core = &world.hosts[on.i()].process.as_ref()?.core;
+        let is_paused = core
+            .services()
+            .into_iter()
+            .find(|it| it.id == id)?
+            .update_status
+            .is_some_and(|it| it.state == "paused");
+        let gate = core.snapshot().services.remove(&id)?.gate.unwrap_or_default();
+        if is_paused || gate.contains(node::PREDEPLOY_RETRY) {
             return self.update(world, on, id, |_| {});
         }
         let (version, _) = read(world, on, id).filter(|_| gate.contains(node::AWAITS_PROMOTION))?;

@@ -212,7 +212,11 @@ fn totals(services: &[ServiceInfo]) -> v1::ServiceTotals {
     v1::ServiceTotals {
         count: services.len(),
         running: services.iter().map(|it| it.running).fold(0, u64::saturating_add),
-        desired: services.iter().map(|it| it.desired).fold(0, u64::saturating_add),
+        // A job that is complete or waits for its schedule lacks nothing.
+        desired: services
+            .iter()
+            .map(|it| if it.job.is_some() { it.running } else { it.desired })
+            .fold(0, u64::saturating_add),
         shadowed: shadowed.collect(),
     }
 }
