@@ -23,8 +23,9 @@ impl RunningContainers {
         let queries = engines.iter().map(|(host, engine)| async move {
             let response = engine.containers(label, false).await;
             // A container that is not running may still be listed while the engine starts or pauses it.
-            let response =
-                response.map(|list| list.into_iter().filter(|item| item.running).collect());
+            let response = response.map(|list| {
+                list.into_iter().filter(|item| item.running && item.is_main()).collect()
+            });
             (*host, response.map_err(|error| format!("{error:#}")))
         });
         let hosts = block_on(join_all(queries)).into_iter().collect();

@@ -149,6 +149,13 @@ pub fn block_on<F: Future>(future: F) -> F::Output {
     runtime().block_on(future)
 }
 
+impl Container {
+    /// Whether it is neither an init container nor a sidecar.
+    pub fn is_main(&self) -> bool {
+        !self.labels.keys().any(|name| name.starts_with("shoal.main-container."))
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

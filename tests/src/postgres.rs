@@ -61,18 +61,40 @@ fn bin_dir() -> Result<PathBuf> {
 }
 
 fn load_image(bed: &Testbed) -> Result<()> {
+    load(bed, IMAGE, START)
+}
+
+/// Loads an image that is configured like the official one: its password is in `POSTGRES_PASSWORD_FILE`, its data is below
+/// `/var/lib/postgresql`, and it listens on TCP.
+pub fn load_like_official(bed: &Testbed, name: &'static str) -> Result<()> {
+    const START: &str = r#"#!/bin/sh
+export PGDATA=/var/lib/postgresql/data
+chmod 1777 /tmp; mkdir -p $PGDATA && chown postgres $PGDATA && chmod 700 $PGDATA || exit 1
+if ! [ -e $PGDATA/ready ]; then
+    rm -rf $PGDATA/*
+    su postgres -c "initdb -N --locale=C -E UTF8 -A scram-sha-256 --pwfile=$POSTGRES_PASSWORD_FILE" || exit 1
+    echo 'host all all all scram-sha-256' >>$PGDATA/pg_hba.conf
+    touch $PGDATA/ready
+fi
+exec su postgres -c 'exec postgres -k /tmp -c listen_addresses=* -c jit=off'
+"#;
+    load(bed, name, START)
+}
+
+fn load(bed: &Testbed, name: &'static str, start: &'static str) -> Result<()> {
     let bin_dir = bin_dir()?;
     let home = bin_dir.parent().context("the bin directory has no parent")?;
     let version = home.file_name().context("no version in the PostgreSQL path")?;
-    let mut all: BTreeSet<PathBuf> = ["postgres", "initdb", "psql", "pgbench", "pg_amcheck"]
-        .map(|name| bin_dir.join(name))
-        .into();
+    let mut all: BTreeSet<PathBuf> =
+        ["postgres", "initdb", "psql", "pg_isready", "pgbench", "pg_amcheck"]
+            .map(|name| bin_dir.join(name))
+            .into();
     let opened = ["amcheck.so", "dict_snowball.so", "plpgsql.so"];
     all.extend(opened.map(|name| home.join("lib").join(name)));
     let data = [Path::new("/usr/share/postgresql").join(version), "/usr/share/zoneinfo/UTC".into()];
     // On SIGTERM, PostgreSQL would wait for its clients to disconnect.
     let lines = format!("ENV PATH=/bin:{}\nSTOPSIGNAL SIGINT", bin_dir.display());
-    LocalImage { name: IMAGE, binaries: all, data: data.into(), start: START, lines }.load(bed)
+    LocalImage { name, binaries: all, data: data.into(), start, lines }.load(bed)
 }
 
 /// Each unit of pgbench's scale factor adds about 15 MB.

@@ -115,7 +115,7 @@ fn matches_page(command: &str, documented: &str, printed: &str) -> bool {
 }
 
 /// Returns the contents of the fenced code blocks in `language`.
-fn blocks<'a>(text: &'a str, language: &'a str) -> impl Iterator<Item = &'a str> {
+pub(crate) fn blocks<'a>(text: &'a str, language: &'a str) -> impl Iterator<Item = &'a str> {
     let fenced = text.split("```").skip(1).step_by(2);
     fenced.filter_map(move |block| block.strip_prefix(language)?.strip_prefix('\n'))
 }

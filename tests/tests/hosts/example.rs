@@ -1,0 +1,137 @@
+//! Follows docs/guides/example.md, with a host crash at each stage.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use tests::image::BUSYBOX;
+use tests::{Testbed, load, postgres, secs, wait_for, worker};
+
+use crate::tutorial::blocks;
+
+const PAGE: &str = include_str!("../../../docs/guides/example.md");
+const TIMEOUT: Duration = secs(120);
+const SHOP: &str = "shop.example.com";
+const ADMIN: &str = "admin.example.com";
+const OLD: &str = "1|tea";
+const NEW: &str = "2|tea|3";
+
+#[test]
+fn the_shop_is_released_through_a_crash_at_each_stage() -> Result<()> {
+    let mut bed = Testbed::up(3)?;
+    for index in 0..3 {
+        bed.host_mut(index).shoal_settings().flags = vec![worker::INGRESS_FLAG.into()];
+        bed.host(index).docker(["tag", BUSYBOX, "busybox:1.37"])?;
+    }
+    bed.shoal_up_all()?;
+    postgres::load_like_official(&bed, "postgres:18-alpine")?;
+    fs::write(bed.directory().join("db.env"), blocks(PAGE, "ini").next().context("no db.env")?)?;
+    // The job runs every minute, and migrations last long enough to be interrupted.
+    let stack = blocks(PAGE, "yaml")
+        .next()
+        .context("no stack file")?
+        .replace("0 3 * * *", "* * * * *")
+        .replace("until pg_isready", "sleep 3; until pg_isready");
+
+    deploy(&bed, &stack)?;
+    bed.wait_output(1, &["explain", "shop_web.1"], "waiting for", TIMEOUT)?;
+    bed.wait_copied("shop_data", 1, TIMEOUT)?;
+    wait_pages(&bed, SHOP, &[OLD])?;
+    bed.wait_running("shop_web", 3, TIMEOUT)?;
+
+    let stack = stack.replace(r#""1", COLUMNS: "name""#, r#""2", COLUMNS: "name, price""#).replace(
+        "create table if not exists products as select 'tea' as name",
+        "alter table products add if not exists price int default 3",
+    );
+    deploy(&bed, &stack)?;
+    let lost = crash_host_of(&mut bed, "shop_web.predeploy")?;
+    wait_pages(&bed, SHOP, &[OLD, NEW])?;
+    recover(&mut bed, lost)?;
+
+    let lost = crash_host_of(&mut bed, "shop_web.canary")?;
+    bed.wait_running("shop_web", 3, TIMEOUT)?;
+    bed.wait_running("shop_web.canary", 1, TIMEOUT)?;
+    wait_pages(&bed, SHOP, &[OLD, NEW])?;
+    for (host, container) in bed.running("shop_web").containers() {
+        let release =
+            bed.host(host).docker(["inspect", "--format", "{{.Config.Env}}", &container.id])?;
+        ensure!(
+            release.contains("RELEASE=1"),
+            "a replica failed over with the canary's version: {release}"
+        );
+    }
+    recover(&mut bed, lost)?;
+
+    bed.wait_output(lost, &["status"], "shoal service promote shop_web", TIMEOUT)?;
+    bed.host(lost).shoal(["service", "promote", "--detach", "shop_web"])?;
+    let lost = crash_host_of(&mut bed, "shop_db")?;
+    bed.wait_running("shop_web.canary", 0, TIMEOUT)?;
+    wait_pages(&bed, SHOP, &[NEW])?;
+    recover(&mut bed, lost)?;
+
+    ensure!(bed.running("shop_admin").total() == 0, "the tool runs without a request");
+    ensure!(get(&bed, lost, ADMIN)? == "admin", "the first request was lost");
+    crash_host_of(&mut bed, "shop_admin")?;
+    wait_pages(&bed, ADMIN, &["admin"])?;
+
+    bed.wait_running("shop_db", 1, TIMEOUT)?;
+    wait_for("a report", TIMEOUT, || {
+        let db = bed.running("shop_db");
+        let (host, db) = db.containers().next().ok_or("the database has stopped")?;
+        let query =
+            "PGPASSWORD=change-me psql -h /tmp -U postgres -Atc 'select count(*) > 0 from reports'";
+        let found = bed
+            .host(host)
+            .docker(["exec", &db.id, "sh", "-c", query])
+            .map_err(|error| error.to_string())?;
+        (found.trim() == "t").then_some(()).ok_or(found)
+    })?;
+    bed.done()
+}
+
+fn deploy(bed: &Testbed, stack: &str) -> Result<()> {
+    let file = bed.directory().join("stack.yml").display().to_string();
+    fs::write(&file, stack)?;
+    bed.host(0)
+        .docker_by_shoal(["stack", "deploy", "--resolve-image", "never", "-c", &file, "shop"])
+        .map(drop)
+}
+
+fn crash_host_of(bed: &mut Testbed, service: &str) -> Result<usize> {
+    bed.wait_running(service, 1, TIMEOUT)?;
+    let host = bed.running(service).containers().next().context("it has stopped")?.0;
+    bed.crash(host)?;
+    Ok(host)
+}
+
+/// Boots a host, and waits until the database can survive the next crash.
+fn recover(bed: &mut Testbed, host: usize) -> Result<()> {
+    bed.restart(host)?;
+    bed.wait_members(&[0, 1, 2], TIMEOUT)?;
+    bed.wait_copied("shop_data", 1, TIMEOUT).map(drop)
+}
+
+fn get(bed: &Testbed, host: usize, name: &str) -> Result<String> {
+    let pid = bed.host(host).dockerd().context("the engine is not running")?.pid;
+    let (status, body) = load::get(
+        pid,
+        SocketAddr::new(bed.host(host).address().parse()?, worker::PORT),
+        name,
+        "/",
+    )?;
+    ensure!(status.contains("200"), "{status}: {body}");
+    Ok(body.trim().to_owned())
+}
+
+/// Waits until twenty requests to each running host all succeed, with exactly these pages.
+fn wait_pages(bed: &Testbed, name: &str, expected: &[&str]) -> Result<()> {
+    wait_for(&format!("the pages {expected:?}"), TIMEOUT, || {
+        let requests = bed.running_hosts().repeat(20).into_iter().map(|host| get(bed, host, name));
+        let pages: BTreeSet<String> =
+            requests.collect::<Result<_>>().map_err(|error| format!("{error:#}"))?;
+        pages.iter().eq(expected).then_some(()).ok_or(format!("{pages:?}"))
+    })
+    .map(drop)
+}
