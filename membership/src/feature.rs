@@ -77,6 +77,8 @@ pub enum Feature {
     Deployments,
     /// Autoscaling from 0 replicas. Older members cannot read such a service.
     ScaleToZero,
+    /// Affinity, dedicated hosts, priorities, quotas, fair shares and drains in turn. Older members would ignore them.
+    Sharing,
 }
 
 impl Feature {
@@ -103,7 +105,11 @@ impl Feature {
             Self::AccessControl => 12,
             Self::Users | Self::Autolock | Self::Pools => 13,
             Self::StartOrder | Self::Schedules => 14,
-            Self::TaskLifecycle | Self::AssetKeys | Self::Deployments | Self::ScaleToZero => 15,
+            Self::TaskLifecycle
+            | Self::AssetKeys
+            | Self::Deployments
+            | Self::ScaleToZero
+            | Self::Sharing => 15,
         }
     }
 }

@@ -7,6 +7,7 @@
 
 mod changes;
 pub mod cohort;
+mod drain_turns;
 mod engine;
 mod members;
 mod messages;
@@ -439,6 +440,7 @@ impl Node {
             self.drafter().retire_predecessors(now);
             self.drafter().approve_self();
             self.maintain_pools(now);
+            self.advance_drain_turn(now);
             self.volume_reconciler().maintain_idle_volumes(now);
         }
         let every = self.env.settings.rebalance_every;

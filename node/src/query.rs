@@ -4,6 +4,7 @@ mod components;
 mod images;
 pub mod networks;
 pub mod outages;
+mod sharing;
 mod spec_warnings;
 pub mod trust;
 pub mod volumes;

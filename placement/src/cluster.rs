@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
-use membership::id::NodeId;
+use membership::id::{NodeId, ServiceId};
 use membership::member::Resources;
 
 use crate::generic::Amounts;
@@ -98,6 +98,8 @@ pub struct Cluster {
     pub(crate) closed_and_loaded: BTreeSet<HostIndex>,
     /// Replicas with a replicated volume ([`Request::volume`]) on each host that has any.
     stateful: BTreeMap<NodeId, u32>,
+    /// The replicas on each host of the services that have constraints on [`Neighbors`](crate::Neighbors).
+    neighbors: BTreeMap<(NodeId, ServiceId), u32>,
 }
 
 /// The hosts of one zone that accept new replicas.
@@ -178,6 +180,7 @@ impl Cluster {
             totals: Totals::default(),
             closed_and_loaded: BTreeSet::new(),
             stateful: BTreeMap::new(),
+            neighbors: BTreeMap::new(),
             hosts,
         };
         cluster.recount();
@@ -204,12 +207,14 @@ impl Cluster {
     /// Adds one replica of `request` to the load of `node`. Returns false if there is no such host.
     pub fn add_load(&mut self, node: NodeId, request: &Request) -> bool {
         self.count_stateful(node, request, 1);
+        self.count_neighbor(node, request, 1);
         self.change_load(node, |load| load.add(request))
     }
 
     /// Removes one replica of `request` from the load of `node`. Returns false if there is no such host.
     pub fn remove_load(&mut self, node: NodeId, request: &Request) -> bool {
         self.count_stateful(node, request, -1);
+        self.count_neighbor(node, request, -1);
         self.change_load(node, |load| load.remove(request))
     }
 
@@ -221,6 +226,31 @@ impl Cluster {
         if count > 0 {
             self.stateful.insert(node, count);
         }
+    }
+
+    fn count_neighbor(&mut self, node: NodeId, request: &Request, change: i32) {
+        if request.constraints.iter().all(|it| it.neighbors().is_none())
+            || self.index(node).is_none()
+        {
+            return;
+        }
+        let key = (node, request.service);
+        let count = self.neighbors.remove(&key).unwrap_or(0).saturating_add_signed(change);
+        if count > 0 {
+            self.neighbors.insert(key, count);
+        }
+    }
+
+    /// The hosts of each service that has constraints on [`Neighbors`](crate::Neighbors).
+    pub fn neighbors(&self) -> impl Iterator<Item = (NodeId, ServiceId)> + '_ {
+        self.neighbors.keys().copied()
+    }
+
+    /// Whether the host has a replica of one of these services.
+    pub(crate) fn has_any(&self, idx: HostIndex, services: &BTreeSet<ServiceId>) -> bool {
+        let node = self.id(idx);
+        let mut here = self.neighbors.range((node, ServiceId(0))..=(node, ServiceId(u128::MAX)));
+        here.any(|((_, service), _)| services.contains(service))
     }
 
     /// The number of replicas with a replicated volume on `node`, over all services.
@@ -311,7 +341,9 @@ impl Cluster {
         let mut hosts: BTreeMap<NodeId, Host> =
             self.ids.iter().copied().zip(std::mem::take(&mut self.hosts)).collect();
         hosts.append(&mut moved);
-        *self = Self { stateful: std::mem::take(&mut self.stateful), ..Self::build(hosts) };
+        let (stateful, neighbors) =
+            (std::mem::take(&mut self.stateful), std::mem::take(&mut self.neighbors));
+        *self = Self { stateful, neighbors, ..Self::build(hosts) };
         for (node, load) in loads {
             self.set_load(node, load);
         }

@@ -6,10 +6,14 @@
 //! not. An unknown key never matches, even with `!=`, so that a typo cannot place replicas everywhere. Behaviour and
 //! error messages follow swarmkit's manager/constraint, because users and scripts rely on them.
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::net::IpAddr;
+use std::sync::Arc;
 
-use crate::host::Host;
+use membership::id::ServiceId;
+
+use crate::host::{DEDICATED, Host};
 
 /// A parsed constraint.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -17,6 +21,21 @@ pub struct Constraint {
     key: String,
     operator: Operator,
     value: String,
+    neighbors: Option<Arc<Neighbors>>,
+}
+
+/// The meaning of a constraint on the other services of a host. The caller resolves names and labels to ids.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[non_exhaustive]
+pub enum Neighbors {
+    /// The host must have a replica of one of these services.
+    Near(BTreeSet<ServiceId>),
+    /// The host must have no replica of these services. A replica that finds one beside it leaves.
+    YieldsTo(BTreeSet<ServiceId>),
+    /// No replica is added to a host that has one of these services. A running one stays, because they yield.
+    Avoids(BTreeSet<ServiceId>),
+    /// No restriction. Only the replicas of a service with some `Neighbors` are visible to the constraints of others.
+    Anchor,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -54,7 +73,7 @@ impl Constraint {
         if !is_value(value) {
             return Err(ConstraintError::Value(value.to_owned()));
         }
-        Ok(Self { key: key.to_owned(), operator, value: value.to_owned() })
+        Ok(Self { key: key.to_owned(), operator, value: value.to_owned(), neighbors: None })
     }
 
     /// Parses all constraints of a service, stopping at the first error.
@@ -64,14 +83,54 @@ impl Constraint {
         texts.into_iter().map(Self::parse).collect()
     }
 
+    /// The constraint that keeps a service off [dedicated](DEDICATED) hosts. Its replicas leave such a host as in a drain.
+    pub fn undedicated() -> Self {
+        Self {
+            key: format!("node.labels.{DEDICATED}"),
+            operator: Operator::Equal,
+            value: String::new(),
+            neighbors: None,
+        }
+    }
+
+    pub(crate) fn is_undedicated(&self) -> bool {
+        self.value.is_empty()
+    }
+
+    /// Makes this a constraint on the host's other services, whatever its key.
+    #[must_use]
+    pub fn with_neighbors(self, neighbors: Neighbors) -> Self {
+        Self { neighbors: Some(Arc::new(neighbors)), ..self }
+    }
+
+    pub fn neighbors(&self) -> Option<&Neighbors> {
+        self.neighbors.as_deref()
+    }
+
+    pub fn key(&self) -> &str {
+        &self.key
+    }
+
+    pub fn value(&self) -> &str {
+        &self.value
+    }
+
+    /// Whether the operator is `==`.
+    pub fn is_equality(&self) -> bool {
+        self.operator == Operator::Equal
+    }
+
     /// Returns true if the constraint pins the service to one host, whichever hosts join later.
     pub fn names_one_host(&self) -> bool {
         let key = self.key.to_ascii_lowercase();
         self.operator == Operator::Equal && matches!(key.as_str(), "node.id" | "node.hostname")
     }
 
-    /// Returns true if `host` satisfies the constraint.
+    /// Returns true if `host` satisfies the constraint. One on [`Neighbors`] depends on the loads instead, and holds here.
     pub fn holds(&self, host: &Host) -> bool {
+        if self.neighbors.is_some() {
+            return true;
+        }
         let key = self.key.to_ascii_lowercase();
         match key.as_str() {
             "node.id" => self.matches(&host.id.to_string()),
@@ -116,7 +175,7 @@ impl fmt::Display for Constraint {
             Operator::Equal => "==",
             Operator::NotEqual => "!=",
         };
-        write!(f, "{}{sign}{}", self.key, self.value)
+        write!(f, "{}{sign}{}", self.key, if self.value.is_empty() { "\"\"" } else { &self.value })
     }
 }
 

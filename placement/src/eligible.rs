@@ -5,6 +5,7 @@ use membership::id::NodeId;
 use membership::member::Resources;
 
 use crate::cluster::{Cluster, HostIndex, add_scaled, add_scaled_amount};
+use crate::constraint::{Constraint, Neighbors};
 use crate::generic::{Stock, declared};
 use crate::host::Accepts;
 use crate::host::PLUGINS;
@@ -58,6 +59,7 @@ pub(crate) fn check_host(
     check_constraints(cluster, request, idx)?;
     check_plugins(cluster, request, idx)?;
     check_ports(cluster, request, idx, usage)?;
+    check_avoided(cluster, request, idx)?;
     check_limit(request, usage.count)
 }
 
@@ -77,6 +79,7 @@ pub(crate) fn has_capacity(
 ) -> bool {
     check_resources(cluster, request, idx, usage).is_ok()
         && check_ports(cluster, request, idx, usage).is_ok()
+        && check_avoided(cluster, request, idx).is_ok()
         && check_limit(request, usage.count).is_ok()
 }
 
@@ -87,6 +90,28 @@ fn check_open(cluster: &Cluster, idx: HostIndex) -> Result<(), Refusal> {
     }
 }
 
+/// The constraints that neither a new nor a running replica satisfies on the host.
+pub(crate) fn failed_constraints<'r>(
+    cluster: &Cluster,
+    request: &'r Request,
+    idx: HostIndex,
+) -> impl Iterator<Item = &'r Constraint> {
+    request.constraints.iter().filter(move |constraint| match constraint.neighbors() {
+        Some(Neighbors::Near(services)) => !cluster.has_any(idx, services),
+        Some(Neighbors::YieldsTo(services)) => cluster.has_any(idx, services),
+        _ => !constraint.holds(cluster.host_at(idx)),
+    })
+}
+
+fn check_avoided(cluster: &Cluster, request: &Request, idx: HostIndex) -> Result<(), Refusal> {
+    let is_violated = |it: &&Constraint| matches!(it.neighbors(), Some(Neighbors::Avoids(services)) if cluster.has_any(idx, services));
+    request
+        .constraints
+        .iter()
+        .find(is_violated)
+        .map_or(Ok(()), |it| Err(Refusal::Constraint { constraint: it.to_string() }))
+}
+
 /// Checks constraints and platform.
 pub(crate) fn check_constraints(
     cluster: &Cluster,
@@ -94,7 +119,7 @@ pub(crate) fn check_constraints(
     idx: HostIndex,
 ) -> Result<(), Refusal> {
     let host = cluster.host_at(idx);
-    if let Some(constraint) = request.constraints.iter().find(|c| !c.holds(host)) {
+    if let Some(constraint) = failed_constraints(cluster, request, idx).next() {
         return Err(Refusal::Constraint { constraint: constraint.to_string() });
     }
     if !request.platforms.is_empty() && !request.platforms.iter().any(|p| p.fits(host)) {

@@ -92,13 +92,24 @@ pub fn plan_what_if(
     cluster: &mut Cluster,
     services: &mut BTreeMap<ServiceId, ServiceLayout>,
 ) -> BTreeMap<ServiceId, PlannedChanges> {
-    let mut forecasts = plan_round(cluster, services);
+    plan_what_if_in_order(cluster, services, |_| ())
+}
+
+/// Like [`plan_what_if`], but plans the services in the order of `key`, and of their ids where that is equal.
+pub fn plan_what_if_in_order<K: Ord>(
+    cluster: &mut Cluster,
+    services: &mut BTreeMap<ServiceId, ServiceLayout>,
+    key: impl Fn(ServiceId) -> K,
+) -> BTreeMap<ServiceId, PlannedChanges> {
+    let mut order: Vec<ServiceId> = services.keys().copied().collect();
+    order.sort_by_cached_key(|id| key(*id));
+    let mut forecasts = plan_round(cluster, services, &order);
     // Retry pending slots after the other moves, which may have freed capacity. If not, this reports the shortage in
     // the final state.
     while forecasts.values().any(|forecast| !forecast.pending.is_empty()) {
         let mut moved = false;
         for ((_, forecast), retry) in
-            forecasts.iter_mut().zip(plan_round(cluster, services).into_values())
+            forecasts.iter_mut().zip(plan_round(cluster, services, &order).into_values())
         {
             moved |= !retry.chosen.is_empty() || !retry.starts_on.is_empty();
             forecast.chosen.extend(retry.chosen);
@@ -124,6 +135,7 @@ pub fn foresee(
 fn plan_round(
     cluster: &mut Cluster,
     services: &mut BTreeMap<ServiceId, ServiceLayout>,
+    order: &[ServiceId],
 ) -> BTreeMap<ServiceId, PlannedChanges> {
     for layout in services.values_mut() {
         let ReplicaClaims::Slots { wanted, held } = &mut layout.seats else { continue };
@@ -138,7 +150,7 @@ fn plan_round(
     // services.
     for_all_starting(services, |node, request| cluster.remove_load(node, request));
     let mut forecasts = BTreeMap::new();
-    for (id, layout) in services.iter() {
+    for (id, layout) in order.iter().filter_map(|id| services.get_key_value(id)) {
         for_each_starting(layout, &mut |node, request| cluster.add_load(node, request));
         let forecast = match &layout.seats {
             ReplicaClaims::Slots { wanted, held } => plan_slots(cluster, layout, wanted, held),

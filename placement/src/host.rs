@@ -10,6 +10,9 @@ use membership::member::Resources;
 /// The host label that lists its engine's plugins, such as `Volume/local Volume/rclone:latest`.
 pub const PLUGINS: &str = "shoal.plugins";
 
+/// The node label that reserves a host for the services that require it in a constraint.
+pub const DEDICATED: &str = "shoal.dedicated";
+
 /// The host label that is present while its engine has no disk space for another container.
 pub const DISK_FULL: &str = "shoal.disk-full";
 

@@ -45,11 +45,12 @@ mod units;
 
 pub use behind::{Behind, behind};
 pub use cluster::{Cluster, Load};
-pub use constraint::Constraint;
+pub use constraint::{Constraint, Neighbors};
 pub use eligible::{admits, eligible};
 pub use explain::{Explanation, HostVerdict, Verdict, explain};
 pub use foresee::{
     PlannedChanges, RebalanceMove, ReplicaClaims, ServiceLayout, plan_rebalance, plan_what_if,
+    plan_what_if_in_order,
 };
 pub use hash::{PLACEMENT_VERSION, Race, coordinator_for, race};
 pub use host::{Accepts, Closed, Host};

@@ -18,7 +18,8 @@ use membership::id::NodeId;
 
 use crate::batch::Batch;
 use crate::cluster::{Cluster, HostIndex};
-use crate::eligible::{BatchUsage, check_constraints, is_suitable};
+use crate::constraint::Constraint;
+use crate::eligible::{BatchUsage, check_constraints, failed_constraints, is_suitable};
 use crate::hash::race;
 use crate::host::{Accepts, Closed};
 use crate::plan::{Holder, plan};
@@ -43,7 +44,11 @@ pub struct Pull {
 /// If a draining host is also unsuitable, the latter is reported, since it outlasts the drain.
 pub fn misplaced(cluster: &Cluster, request: &Request, node: NodeId) -> Option<Refusal> {
     let idx = cluster.index(node)?;
-    let unsuited = check_constraints(cluster, request, idx).err();
+    let unsuited = check_constraints(cluster, request, idx).err().map(|refusal| {
+        let is_dedicated = matches!(refusal, Refusal::Constraint { .. })
+            && failed_constraints(cluster, request, idx).all(Constraint::is_undedicated);
+        if is_dedicated { Refusal::Closed(Closed::Draining) } else { refusal }
+    });
     match &cluster.host_at(idx).accepts {
         Accepts::No(Closed::Down | Closed::Left) => None,
         Accepts::No(Closed::Draining) => {

@@ -30,7 +30,7 @@ pub struct Part<'s> {
     pub may_start: bool,
 }
 
-/// Plans the services, which must be sorted by id, and returns their plans in the same order.
+/// Plans the services, which every node must sort in the same way, and returns their plans in the same order.
 ///
 /// `parts` must contain every service with orphans or with claims that are not ready. The loads in `cluster` must
 /// include every claim of every service, and are restored before returning.

@@ -13,7 +13,7 @@ use crate::output::print_line;
 use crate::service::{self, ServiceCommand};
 use crate::{
     configs, conflicts, dashboard, demo, exec, explain, host, hosts, import, join, leave, networks,
-    nodes, plan, simulate, status, token, top, trust, up, volumes,
+    nodes, plan, sharing, simulate, status, token, top, trust, up, volumes,
 };
 
 /// `host add` and the packaging scripts read the version number as the second word of `shoal --version`.
@@ -76,7 +76,7 @@ enum Command {
     /// Manage the users of the TLS API
     #[command(subcommand)]
     User(users::UserCommand),
-    /// Manage namespaces and what their services may do
+    /// Manage namespaces, what their services may do, and their shares of the cluster
     #[command(subcommand)]
     Namespace(namespaces::NamespaceCommand),
     /// Exchange an invitation for a key, and store it as a docker context
@@ -116,6 +116,8 @@ enum Command {
     Plan(Box<plan::PlanFlags>),
     /// Explain the placement of a replica, or why it is pending
     Explain(explain::ExplainFlags),
+    /// List the jobs and services that wait for a host, in the order in which they get one
+    Queue(service::FormatFlag),
     /// Replace the content of configs in place
     #[command(subcommand)]
     Config(configs::ConfigCommand),
@@ -174,6 +176,7 @@ pub(crate) async fn run(line: Cli) -> Outcome {
         Command::Volume(command) => volumes::run(&client()?, command).await,
         Command::Plan(flags) => plan::run(&client()?, &flags).await,
         Command::Explain(flags) => explain::run(&client()?, &flags).await,
+        Command::Queue(flags) => sharing::queue(&client()?, flags).await,
         Command::Config(command) => configs::run(&client()?, command).await,
         Command::Import(command) => import::run(&client()?, command).await,
         Command::Conflicts(command) => conflicts::run(&client()?, command).await,

@@ -37,6 +37,7 @@ mod plan_table;
 mod remote;
 mod secret_input;
 mod service;
+mod sharing;
 mod simulate;
 mod status;
 mod token;

@@ -12,6 +12,7 @@ use tracing::{info, warn};
 
 use crate::client::{Client, ClientError, decode};
 use crate::exit::{Code, Failure, Outcome};
+use crate::json::{items, text};
 use crate::output::{note, print_line};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -19,6 +20,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(300);
 /// Timeout for an unresponsive node. A working node limits its restart preparations itself.
 const RESTART_TIMEOUT: Duration = Duration::from_secs(15);
+const TURN_CONFIRMATION: Duration = Duration::from_secs(3);
 const SYSTEMCTL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Polls until nothing is pending or `limit` has elapsed, and reports each new item once. Returns the items still
@@ -48,6 +50,32 @@ fn print_pending(item: &str) {
 fn timed_out(summary: &str, limit: Duration, pending: &[String]) -> Failure {
     let text = format!("{summary} after {} s:\n  {}", limit.as_secs(), pending.join("\n  "));
     Failure::new(Code::NotConverged, text)
+}
+
+/// Waits until a queued node has been the only drained one for a while. Two that began together have then heard of each other.
+pub(crate) async fn wait_for_turn(
+    client: &Client,
+    id: &str,
+    name: &str,
+    limit: Duration,
+) -> Outcome {
+    let (started, mut last_waited) = (Instant::now(), Instant::now());
+    print_pending(&format!("the turn of {name}. `shoal status` gives the reason"));
+    while last_waited.elapsed() < TURN_CONFIRMATION {
+        let nodes = client.get("/nodes").await?;
+        let drained = items(&nodes).filter(|node| node["Spec"]["Availability"] == "drain");
+        if !drained.map(|node| text(&node["ID"])).eq([id]) {
+            last_waited = Instant::now();
+            if started.elapsed() >= limit {
+                return Err(Failure::new(
+                    Code::NotConverged,
+                    format!("{name} is still queued after {} s", limit.as_secs()),
+                ));
+            }
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+    Ok(())
 }
 
 /// Waits until the drained node with this id is safe to reboot.

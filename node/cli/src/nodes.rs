@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand, ValueEnum};
 use daemon::api::v1::Member;
+use node::view::drain_turns::{DRAIN_LABEL, DrainTurn, WINDOW_LABEL, Window};
 use serde_json::{Value, json};
 
 use crate::client::{Client, filters, url_encode};
@@ -70,9 +71,19 @@ pub(crate) struct DrainFlags {
     /// Stop waiting after this long, with exit code 3; the node stays drained
     #[arg(long, value_name = "DURATION", default_value = "10m", value_parser = timeout, requires = "wait")]
     timeout: Duration,
-    /// Name, id, id prefix or `self`
-    #[arg(value_name = "NODE")]
-    node: String,
+    /// Only queue the nodes. Each drains itself when all other members are up and active, and its replicas fit on them
+    #[arg(long)]
+    in_turn: bool,
+    /// Begin a turn only in this window in UTC, such as 'Sat,Sun 02:00-04:00'
+    #[arg(long, requires = "in_turn", value_parser = window)]
+    window: Option<String>,
+    /// Name, id, id prefix or `self`. With --in-turn and without --wait, there can be several
+    #[arg(value_name = "NODE", required = true)]
+    nodes: Vec<String>,
+}
+
+fn window(text: &str) -> Result<String, String> {
+    Window::parse(text).map(|_| text.to_owned())
 }
 
 #[derive(Args, Clone, Debug)]
@@ -278,12 +289,35 @@ async fn update(client: &Client, flags: &UpdateFlags) -> Outcome {
 }
 
 async fn drain(client: &Client, flags: &DrainFlags) -> Outcome {
-    let id = edit(client, &flags.node, |spec| spec["Availability"] = json!("drain")).await?;
-    if !flags.wait {
-        return print_line(&flags.node);
+    if flags.nodes.len() > 1 && (flags.wait || !flags.in_turn) {
+        return Err(Failure::usage("several nodes need --in-turn, and cannot be used with --wait"));
     }
-    let name = if flags.node == "self" { "this host" } else { &flags.node };
-    maintenance::wait_for_drain(client, &id, name, flags.timeout).await
+    let change = |spec: &mut Value| {
+        if !flags.in_turn {
+            return spec["Availability"] = json!("drain");
+        }
+        // A script that is run again must not queue a host whose turn has come.
+        if spec["Availability"] == "drain" {
+            return;
+        }
+        let mut labels = spec["Labels"].as_object().cloned().unwrap_or_default();
+        labels.remove(WINDOW_LABEL);
+        labels.insert(DRAIN_LABEL.to_owned(), json!(DrainTurn::Queued.name()));
+        labels.extend(flags.window.iter().map(|it| (WINDOW_LABEL.to_owned(), json!(it))));
+        spec["Labels"] = Value::Object(labels);
+    };
+    try_each(&flags.nodes, async |node: &String| {
+        let id = edit(client, node, change).await?;
+        if !flags.wait {
+            return print_line(node);
+        }
+        let name = if node == "self" { "this host" } else { node };
+        if flags.in_turn {
+            maintenance::wait_for_turn(client, &id, name, flags.timeout).await?;
+        }
+        maintenance::wait_for_drain(client, &id, name, flags.timeout).await
+    })
+    .await
 }
 
 /// Changes a node's spec, and returns its id.

@@ -26,7 +26,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::spec::files::RedactedBytes;
 use allowance::Allowance;
-use namespace::Namespaces;
+use namespace::{Namespaces, ShareChange};
 use role::{Grant, Permissions};
 use users::{Credential, SecretHash, Users};
 
@@ -132,6 +132,10 @@ pub enum AccessChange {
         name: String,
         allow: BTreeSet<Allowance>,
         deny: BTreeSet<Allowance>,
+    },
+    SetShare {
+        name: String,
+        change: ShareChange,
     },
     RemoveNamespace {
         name: String,

@@ -26,6 +26,44 @@ const SEPARATORS: [char; 2] = ['_', '-'];
 pub struct Namespace {
     pub name: String,
     pub allow: BTreeSet<Allowance>,
+    pub share: Share,
+}
+
+/// A namespace's part of the cluster. Each 0 means that nothing is set.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Share {
+    /// Once any namespace has a weight, the others have 1.
+    pub weight: u32,
+    pub max_cpu_milli: u64,
+    pub max_memory_bytes: u64,
+    pub max_priority: i32,
+}
+
+/// The fields of a [`Share`] to set.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct ShareChange {
+    pub weight: Option<u32>,
+    pub max_cpu_milli: Option<u64>,
+    pub max_memory_bytes: Option<u64>,
+    pub max_priority: Option<i32>,
+}
+
+impl Share {
+    pub fn is_unset(&self) -> bool {
+        *self == Self::default()
+    }
+
+    #[must_use]
+    pub fn with(self, change: ShareChange) -> Self {
+        Self {
+            weight: change.weight.unwrap_or(self.weight),
+            max_cpu_milli: change.max_cpu_milli.unwrap_or(self.max_cpu_milli),
+            max_memory_bytes: change.max_memory_bytes.unwrap_or(self.max_memory_bytes),
+            max_priority: change.max_priority.unwrap_or(self.max_priority),
+        }
+    }
 }
 
 /// The body of a namespace's record. A node ignores allowances that it does not know.
@@ -34,6 +72,8 @@ pub(crate) struct NamespaceBody {
     v: u16,
     name: String,
     allow: Vec<String>,
+    #[serde(default, skip_serializing_if = "Share::is_unset")]
+    share: Share,
 }
 
 impl Namespace {
@@ -44,7 +84,7 @@ impl Namespace {
 
     pub(crate) fn body(&self) -> NamespaceBody {
         let allow = self.allow.iter().map(ToString::to_string).collect();
-        NamespaceBody { v: 1, name: self.name.clone(), allow }
+        NamespaceBody { v: 1, name: self.name.clone(), allow, share: self.share }
     }
 
     pub fn allows(&self, kind: AllowanceKind, value: &str) -> bool {
@@ -92,8 +132,11 @@ impl Namespaces {
         let decoded = registers.live(Kind::Cluster).filter_map(|(_, record)| {
             let body: NamespaceBody = serde_json::from_slice(record.body.as_deref()?).ok()?;
             let allow = body.allow.iter().filter_map(|text| text.parse().ok()).collect();
-            (record.key == Namespace::key(&body.name))
-                .then_some(Namespace { name: body.name, allow })
+            (record.key == Namespace::key(&body.name)).then_some(Namespace {
+                name: body.name,
+                allow,
+                share: body.share,
+            })
         });
         decoded.collect()
     }

@@ -31,7 +31,7 @@ impl Names for Objects {
 fn namespaces(allow: &[&str]) -> Namespaces {
     let allow = allow.iter().map(|text| text.parse().expect("an allowance")).collect();
     [
-        Namespace { name: "shop".into(), allow },
+        Namespace { name: "shop".into(), allow, share: Default::default() },
         Namespace { name: "bank".into(), ..Namespace::default() },
     ]
     .into_iter()

@@ -9,6 +9,7 @@ use membership::time::Now;
 use serde_json::Value;
 
 use crate::commands::drafter::Drafter;
+use crate::commands::sharing::check_node_labels;
 use crate::desired::conflict_copies::ConflictCopyRecord;
 use crate::io::command::{CommandErrorKind, Outcome, Reply, done, refused};
 use crate::records::json_body;
@@ -47,8 +48,9 @@ impl Drafter<'_> {
         if version != crate::view::members::node_version(known) {
             return Err(refused(CommandErrorKind::OutOfSequence, "update out of sequence"));
         }
-        NodeSettings::parse(spec, known.settings.stamp)
+        let settings = NodeSettings::parse(spec, known.settings.stamp)
             .map_err(|text| refused(CommandErrorKind::Invalid, text))?;
+        check_node_labels(&self.env.view, known, &settings)?;
         if let Some(pool) = known.pool.as_ref().filter(|_| spec["Role"] == "manager") {
             let text = format!(
                 "{} is a restricted host of pool {pool}, and cannot be promoted: remove it, and join it with a member's token",

@@ -15,7 +15,6 @@ use crate::spec::{Partition, ServiceSpec};
 use crate::tasks::Tasks;
 use crate::view::View;
 use crate::view::occupancy::is_desired;
-use crate::view::to_placement::request;
 use crate::volumes::Volumes;
 use crate::volumes::idle::{eligible_standbys, is_idle, last_copies_on};
 
@@ -152,7 +151,7 @@ fn describe_pending_volume(view: &View, slot_id: SlotId, host: NodeId) -> Option
 /// A host that could keep a standby copy, and has not been chosen for one yet.
 fn replacement_for(view: &View, slot_id: SlotId, term: &WriterTerm) -> Option<NodeId> {
     let spec = view.services().get(slot_id.service)?.active()?;
-    let (cluster, request) = (view.cluster(), request(slot_id.service, spec));
+    let (cluster, request) = (view.cluster(), view.request_for_data(slot_id.service, spec));
     cluster.hosts().map(|host| host.id).find(|id| {
         *id != term.writer
             && !term.copies.contains(id)

@@ -20,6 +20,7 @@ mod releases;
 mod rerun;
 pub(crate) mod restore;
 mod services;
+mod sharing;
 mod shutdown;
 mod start_conditions;
 mod users;
@@ -274,7 +275,9 @@ fn affected_keys(command: &Command) -> Vec<Key> {
         }
         Command::UpdateCluster { .. } => (0, &[Kind::Cluster]),
         Command::Volume(event) => return crate::volumes::report_keys(event),
-        Command::Access(AccessChange::UpdateNamespace { name, .. }) => {
+        Command::Access(
+            AccessChange::UpdateNamespace { name, .. } | AccessChange::SetShare { name, .. },
+        ) => {
             return vec![Namespace::key(name)];
         }
         Command::CreateService { .. }

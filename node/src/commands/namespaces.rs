@@ -8,17 +8,19 @@ use membership::time::Now;
 use serde_json::Value;
 
 use crate::access::allowance::Allowance;
-use crate::access::namespace::{self, Namespace, Namespaces};
+use crate::access::namespace::{self, Namespace, Namespaces, Share, ShareChange};
 use crate::access::policy::{self, Checker, Names, Violation};
 use crate::commands::drafter::Drafter;
 use crate::commands::require_feature;
 use crate::io::command::{CommandError, CommandErrorKind, Outcome, Reply, done, refused};
 use crate::records::json_body;
 use crate::spec::files::AssetKind;
+use crate::spec::sharing::PRIORITIES;
 use crate::view::View;
 
 /// Maximum number of allowances of one namespace.
 const MAX_ALLOWANCES: usize = 256;
+const MAX_WEIGHT: u32 = 1_000;
 /// How many objects an error message lists.
 const MAX_LISTED: usize = 10;
 
@@ -94,7 +96,10 @@ impl Drafter<'_> {
         now: Now,
     ) -> Outcome {
         namespace::check_name(&name).map_err(|text| refused(CommandErrorKind::Invalid, text))?;
-        let (existing, added) = (&self.env.view.access().namespaces, Namespace { name, allow });
+        let (existing, added) = (
+            &self.env.view.access().namespaces,
+            Namespace { name, allow, share: Share::default() },
+        );
         let alone = Namespaces::from_iter([added.clone()]);
         let inner = existing.iter().find(|other| alone.owner(&other.name).is_some());
         if let Some(other) = inner.or(existing.owner(&added.name).map(|it| &**it)) {
@@ -125,6 +130,22 @@ impl Drafter<'_> {
         namespace.allow.retain(|it| !deny.contains(it));
         namespace.allow.extend(allow.iter().cloned());
         self.write_namespace(&namespace, &allow, !deny.is_empty(), now)
+    }
+
+    pub(super) fn set_share(&mut self, name: &str, change: ShareChange, now: Now) -> Outcome {
+        require_feature(&self.env.view, Feature::Sharing, "a weight, a quota or a priority limit")?;
+        let mut namespace = self.namespace(name)?.clone();
+        namespace.share = namespace.share.with(change);
+        if !PRIORITIES.contains(&namespace.share.max_priority)
+            || namespace.share.weight > MAX_WEIGHT
+        {
+            let (min, max) = PRIORITIES.into_inner();
+            return Err(refused(
+                CommandErrorKind::Invalid,
+                format!("a weight is at most {MAX_WEIGHT}, and a priority is from {min} to {max}"),
+            ));
+        }
+        self.write_namespace(&namespace, &BTreeSet::new(), false, now)
     }
 
     pub(super) fn remove_namespace(&mut self, name: &str, now: Now) -> Outcome {

@@ -16,6 +16,7 @@ use crate::commands::namespaces::{ObjectKind, enforce_policy};
 use crate::commands::networks::allocate_endpoint;
 use crate::commands::pools::accept_pool;
 use crate::commands::releases::{self, check_deployment, continued_rollout, require_original};
+use crate::commands::sharing::check_sharing;
 use crate::commands::start_conditions::{
     check_start_conditions, first_execution, first_run_notice, is_forced, next_execution,
 };
@@ -52,6 +53,7 @@ impl Drafter<'_> {
         }
         check_start_conditions(&self.env.view, &parsed, now.wall)?;
         check_lifecycle(&self.env.view, &parsed)?;
+        check_sharing(&self.env.view, &parsed)?;
         let id = ServiceId(self.env.rng.random());
         let chosen = allocate_endpoint(self.env, id, &mut parsed, &EndpointAllocation::default())?;
         let mut warnings = route_warnings(&self.env.view, id, &parsed);
@@ -112,6 +114,7 @@ impl Drafter<'_> {
         }
         check_start_conditions(&self.env.view, &parsed, now.wall)?;
         check_lifecycle(&self.env.view, &parsed)?;
+        check_sharing(&self.env.view, &parsed)?;
         let chosen = allocate_endpoint(self.env, service.id, &mut parsed, &service.body.chosen)?;
         let mut warnings = route_warnings(&self.env.view, service.id, &parsed);
         warnings.extend(check_deployment(&self.env.view, Some(service), &parsed)?);

@@ -44,6 +44,7 @@ impl Drafter<'_> {
             AccessChange::UpdateNamespace { name, allow, deny } => {
                 return self.update_namespace(&name, allow, &deny, now);
             }
+            AccessChange::SetShare { name, change } => return self.set_share(&name, change, now),
             AccessChange::RemoveNamespace { name } => return self.remove_namespace(&name, now),
         };
         Ok((records?, done()))

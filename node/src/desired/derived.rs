@@ -88,10 +88,11 @@ impl Service {
             registry_auth: auth.clone(),
             ..ServiceBody::new(self.created, stable.clone())
         };
-        let fallback = Self {
+        let mut fallback = Self {
             namespace: self.namespace.clone(),
             ..Self::of(self.id, body, None).with_volumes(registers).with_completions(registers)
         };
+        fallback.spec.iter_mut().for_each(|old| old.priority = spec.priority);
         // Volumes are replicated as the current spec says, and work that runs once must not be repeated.
         let is_usable = |old: &ServiceSpec| {
             old.template != spec.template
@@ -113,6 +114,7 @@ impl Service {
         let mut service = Self::of(kind.id(self.id), body, replicas).with_volumes(registers);
         if let (Ok(own), Ok(origin)) = (&mut service.spec, &self.spec) {
             own.after.clone_from(&origin.after);
+            own.priority = origin.priority;
             own.joins_routing_mesh = kind == Derived::Canary && origin.uses_routing_mesh();
         }
         Self { stamp: self.stamp, origin: Some((self.id, kind)), ..service }

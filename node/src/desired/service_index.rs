@@ -17,6 +17,8 @@ pub(crate) struct ServiceIndex {
     ports: BTreeSet<(Protocol, u16, ServiceId)>,
     pub autoscaled: BTreeSet<ServiceId>,
     pub scheduled: BTreeSet<ServiceId>,
+    pub with_affinity: BTreeSet<ServiceId>,
+    pub with_priority: BTreeSet<ServiceId>,
     pub scaling_to_zero: BTreeSet<ServiceId>,
     /// The services whose canary is running.
     pub with_canary: BTreeSet<ServiceId>,
@@ -41,6 +43,8 @@ impl ServiceIndex {
         include(&mut self.volume_users, id, present && service.declared.is_some());
         let Ok(spec) = &service.spec else { return };
         include(&mut self.autoscaled, id, present && spec.scale.is_some());
+        include(&mut self.with_affinity, id, present && !spec.affinities.is_empty());
+        include(&mut self.with_priority, id, present && spec.priority.is_some());
         include(&mut self.scaling_to_zero, id, present && service.scales_to_zero());
         include(&mut self.scheduled, id, present && service.schedule().is_some());
         for port in spec.ingress_ports.iter().chain(&spec.host_ports) {

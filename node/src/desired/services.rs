@@ -155,6 +155,12 @@ impl Service {
         self.scales_to_zero() && self.spec.as_ref().is_ok_and(|spec| spec.replicas == 0)
     }
 
+    /// The priority, within the limit of the service's namespace.
+    pub(crate) fn priority(&self) -> i32 {
+        let max = self.namespace.as_ref().map_or(i32::MAX, |it| it.share.max_priority);
+        self.spec.as_ref().ok().and_then(|spec| spec.priority).unwrap_or(0).min(max)
+    }
+
     /// Whether a new task may have to wait for other tasks.
     pub(crate) fn has_start_conditions(&self) -> bool {
         self.predeploy.is_some()

@@ -71,6 +71,8 @@ pub struct StartTask {
     pub slot: Slot,
     pub epoch: Epoch,
     pub template: TemplateId,
+    /// Sets the CPU weight and the default OOM score.
+    pub priority: i32,
     pub created: Wall,
     /// Container name, unique on the host: `<service>.<slot>.<task>`. The engine rejects a duplicate name, which
     /// prevents starting a task twice.

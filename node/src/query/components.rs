@@ -100,6 +100,7 @@ impl Node {
         for (id, entry) in &mut snapshot.services {
             let service = self.env.view.services().get(*id);
             entry.gate = service.and_then(|it| describe_gate(&self.env.view, &self.traffic, it));
+            entry.preempted = self.preempted_slots(*id);
         }
         snapshot
     }

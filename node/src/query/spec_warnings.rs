@@ -1,6 +1,8 @@
 //! Warnings about stored specs. `docker stack deploy` does not print them when it creates a service, so `shoal status` lists them for
 //! as long as they apply.
 
+use membership::time::Wall;
+
 use std::collections::BTreeSet;
 
 use crate::commands::namespaces::violation_warnings;
@@ -17,7 +19,7 @@ use crate::spec::{labels, scale, schedule, start_order};
 use crate::view::View;
 
 impl Node {
-    pub fn spec_warnings(&self) -> Vec<String> {
+    pub fn spec_warnings(&self, wall: Wall) -> Vec<String> {
         let mut services: Vec<&Service> =
             self.env.view.services().iter().filter(|it| it.origin.is_none()).collect();
         services.sort_by_key(|service| service.name());
@@ -31,9 +33,11 @@ impl Node {
             let gate = describe_gate(&self.env.view, &self.traffic, service)
                 .filter(|_| service.predeploy.is_none());
             let found = found.chain(gate).chain(endpoint_warnings(&self.env.view, service));
+            let found = found.chain(self.sharing_warnings(service));
             warnings.extend(found.map(|text| format!("service {}: {text}", service.name())));
         }
         warnings.extend(violation_warnings(&self.env.view));
+        warnings.extend(self.drain_turn_warnings(wall));
         let exposed: Vec<String> = services.iter().filter_map(|it| self.local_data(it)).collect();
         if !exposed.is_empty() && self.env.view.members().count() > 1 {
             warnings.push(format!(

@@ -1,8 +1,9 @@
 //! Decides whether an owned slot without a task starts one now, waits, or is released to other nodes.
 
 use crate::slots::context::Condition::{
-    Draining, FallbackFinished, Forbidden, Held, InInitialSync, InMinority, MayMissCompletions,
-    MayRunElsewhere, NoCapacityAfterStops, OthersCouldRun, Permitted, RejectedCompletion,
+    Draining, ExceedsQuota, FallbackFinished, Forbidden, Held, InInitialSync, InMinority,
+    MayMissCompletions, MayRunElsewhere, NoCapacityAfterStops, OthersCouldRun, Permitted,
+    RejectedCompletion,
 };
 use crate::slots::context::{RECHECK_DELAY, SlotContext};
 use crate::slots::step::Step;
@@ -26,6 +27,9 @@ pub(super) fn attempt(cx: &SlotContext, own: &OwnSlot) -> Vec<Step> {
     if own.handing_over {
         // An owner keeps its claim until its companions have stopped.
         return vec![Step::Edit(SlotEdit::WaitUntil(cx.at + RECHECK_DELAY))];
+    }
+    if cx.is(ExceedsQuota) {
+        return Vec::new();
     }
     if own.next.as_ref().is_some_and(|next| next.task_spec.template == spec.template) {
         // The old task exited by itself while its successor was being prepared.

@@ -1,4 +1,4 @@
-//! Checks whether another task fits on this host: reservations, ports, and the service's limit of replicas per node.
+//! Checks whether another task fits on this host: reservations, ports, anti-affinity, and the service's limit of replicas per node.
 
 use std::collections::BTreeSet;
 
@@ -48,7 +48,7 @@ pub(crate) fn has_capacity_after_stops(
     fits_beside(view, peers, others.collect(), slot_id, spec, reservation)
 }
 
-fn fits_beside(
+pub(super) fn fits_beside(
     view: &View,
     peers: &Peers,
     others: BTreeSet<SlotId>,
@@ -79,6 +79,7 @@ fn fits_beside(
         && fits(capacity.memory_bytes, reserved.memory_bytes, reservation.memory_bytes)
         && !port_taken
         && !at_limit
+        && !others.iter().any(|other| view.avoids(slot_id.service, other.service))
         && has_generic(view, peers, &others, spec)
 }
 

@@ -10,7 +10,7 @@ use membership::time::{Instant, Millis, Now};
 
 use crate::desired::services::Service;
 use crate::settings::Settings;
-use crate::slot::{SlotId, TemplateId};
+use crate::slot::{Slot, SlotId, TemplateId};
 use crate::slots::Reconciler;
 use crate::slots::capacity::{has_capacity, has_capacity_after_stops};
 use crate::slots::conflicts::other_claims;
@@ -22,7 +22,6 @@ use crate::slots::step::Step;
 use crate::slots::takeover::{has_dependencies, must_release, replacements_in_progress};
 use crate::spec::{Partition, ServiceSpec};
 use crate::tasks::own_slot::OwnSlot;
-use crate::view::to_placement::request;
 
 /// Polling interval for a decision that waits for something without a known deadline.
 pub(super) const RECHECK_DELAY: Millis = Millis(200);
@@ -53,6 +52,7 @@ pub(super) enum Condition {
     NoCapacity(Resources),
     /// This reservation will not fit even after the stopping tasks are gone.
     NoCapacityAfterStops(Resources),
+    ExceedsQuota,
     OthersCouldRun,
     /// Another live member also claims the slot.
     OthersClaim,
@@ -159,7 +159,7 @@ impl Reconciler<'_> {
             Condition::Forbidden => is_forbidden(&self.env.view, service, self.env.me),
             Condition::Ineligible => placement::eligible(
                 self.env.view.cluster(),
-                &request(service.id, spec),
+                &self.env.view.request(service.id, spec),
                 self.env.me,
             )
             .is_err(),
@@ -186,6 +186,9 @@ impl Reconciler<'_> {
                 reservation,
             ),
             Condition::OthersCouldRun => others_could_run(self.env, slot_id, spec),
+            Condition::ExceedsQuota => {
+                matches!(slot_id.slot, Slot::Index(index) if index >= self.env.view.ranks().first_excess(service.id))
+            }
             Condition::OthersClaim => other_claims(self.env, slot_id).next().is_some(),
             Condition::MustRelease(node) => must_release(&self.env.view, service.id, node),
             Condition::StopUndecided => self.tasks.has_undecided_stop(slot_id),

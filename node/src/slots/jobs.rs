@@ -42,7 +42,6 @@ use crate::tasks::edit::SlotEdit;
 use crate::tasks::own_slot::OwnSlot;
 use crate::view::View;
 use crate::view::occupancy::is_desired;
-use crate::view::to_placement::request;
 
 /// How long the claim on a completed slot is kept after the completion is recorded, so that the record reaches every
 /// node that could consider the slot open.
@@ -100,8 +99,11 @@ impl Reconciler<'_> {
         let Some(job) = service.job.clone() else { return };
         self.record_completions(service, spec, Vec::new(), now);
         for slot_id in self.tasks.slot_ids(service.id) {
-            let refusal =
-                misplaced(self.env.view.cluster(), &request(service.id, spec), self.env.me);
+            let refusal = misplaced(
+                self.env.view.cluster(),
+                &self.env.view.request(service.id, spec),
+                self.env.me,
+            );
             self.decide_own(pass, slot_id, |cx, own| review(cx, own, slot_id.slot, &job, refusal));
         }
         remove_earlier_containers(self.tasks, service.id, spec.template);

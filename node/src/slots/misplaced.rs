@@ -31,7 +31,8 @@ const LABEL_GRACE_DELAYS: u64 = 2;
 /// Whether a constraint excludes this node, so that no task of the service may start here.
 pub(crate) fn is_forbidden(view: &View, service: &Service, me: NodeId) -> bool {
     let spec = service.active();
-    let refusal = spec.and_then(|spec| misplaced(view.cluster(), &request(service.id, spec), me));
+    let refusal =
+        spec.and_then(|spec| misplaced(view.cluster(), &view.request(service.id, spec), me));
     refusal.is_some_and(|refusal| !matches!(refusal, Refusal::Closed(_)))
 }
 

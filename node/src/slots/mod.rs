@@ -17,6 +17,7 @@ pub(crate) mod jobs;
 mod lingering;
 pub(crate) mod misplaced;
 mod once;
+mod preempt;
 mod provisional;
 mod rebalance;
 pub(crate) mod reconcile;
@@ -54,6 +55,8 @@ pub(crate) struct Slots {
     early: Option<provisional::EarlyFailover>,
     /// Services with open slots for which this node was no candidate, and since when it has been one.
     candidate_since: BTreeMap<ServiceId, Option<Instant>>,
+    /// Since when this node has been able to make room for each pending slot.
+    preempting_since: BTreeMap<SlotId, Instant>,
     rollouts: BTreeMap<ServiceId, rollout::RolloutTimer>,
     /// Services that keep running here although an update excludes this node, with the stamp of the node's labels.
     exempt: BTreeMap<ServiceId, Stamp>,

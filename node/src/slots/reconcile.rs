@@ -25,7 +25,6 @@ use crate::spec::{Mode, ServiceSpec};
 use crate::tasks::Tasks;
 use crate::view::View;
 use crate::view::occupancy::is_desired;
-use crate::view::to_placement::request;
 
 impl Slots {
     fn forget(&mut self, env: &mut Env, tasks: &mut Tasks, id: ServiceId) {
@@ -33,6 +32,7 @@ impl Slots {
         self.rollouts.remove(&id);
         self.exempt.remove(&id);
         self.candidate_since.remove(&id);
+        self.preempting_since.retain(|slot_id, _| slot_id.service != id);
         env.view.forget_claims(id);
         env.agenda.forget(id);
         tasks.forget_history(id);
@@ -70,6 +70,7 @@ impl Reconciler<'_> {
         expire_lingering_claims(self.env, self.tasks, self.store, id, now);
         let pass = ServicePass { service: &service, spec, now };
         self.apply_fencing(pass);
+        self.apply_quota(pass);
         match spec.mode {
             Mode::Replicated => self.reconcile_replicated(pass),
             Mode::Global => self.reconcile_global(pass),
@@ -118,7 +119,11 @@ impl Reconciler<'_> {
         }
         self.review_completions(pass);
         if self.tasks.slots().contains_key(&own_id) {
-            let refusal = misplaced(self.env.view.cluster(), &request(id, pass.spec), self.env.me);
+            let refusal = misplaced(
+                self.env.view.cluster(),
+                &self.env.view.request(id, pass.spec),
+                self.env.me,
+            );
             self.decide_own(pass, own_id, |cx, own| release_misplaced_global(cx, own, refusal));
         } else if !pass.service.finished.contains(own_id.slot) {
             self.decide(pass, own_id, |_, cx| take_global(cx));
@@ -186,7 +191,7 @@ pub(crate) fn others_could_run(env: &Env, slot_id: SlotId, spec: &ServiceSpec) -
     let Slot::Index(index) = slot_id.slot else { return false };
     let occupancy = env.view.occupancy(slot_id.service);
     let mut request = occupancy.map_or_else(
-        || request(slot_id.service, spec),
+        || env.view.request(slot_id.service, spec),
         |occupancy| occupancy.desired.request.clone(),
     );
     request.passed_over.insert((index, env.me));

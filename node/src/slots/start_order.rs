@@ -14,8 +14,10 @@ use crate::desired::services::Service;
 use crate::desired::start_order::Dependencies;
 use crate::slot::{Phase, Slot, SlotId, TaskState, TaskStatus, TemplateId};
 use crate::slots::Reconciler;
+use crate::slots::capacity::has_capacity;
 use crate::slots::context::{RECHECK_DELAY, ServicePass};
 use crate::slots::gates::describe_predeploy;
+use crate::tasks::Tasks;
 use crate::tasks::edit::SlotEdit;
 use crate::view::View;
 use crate::view::occupancy::{is_desired, serves};
@@ -63,6 +65,17 @@ fn unavailability(view: &View, service: &Service) -> Option<&'static str> {
         && !view.is_executing(service)
         && view.unclaimed_job_nodes(service).is_empty();
     (!is_complete).then_some("has not completed")
+}
+
+/// Whether a first task of the service would wait for another service, possibly for ever.
+pub(super) fn is_blocked(view: &View, service: &Service) -> bool {
+    service.fallback.is_none()
+        && (service.predeploy.is_some()
+            || !view.has_run_current_template(service) && unmet_dependency(view, service).is_some())
+}
+
+fn is_making_room(tasks: &Tasks) -> bool {
+    !tasks.stopping().is_empty() || tasks.slots().values().any(|own| own.handing_over)
 }
 
 /// The lowest slot that is not ready, if the service starts in order.
@@ -130,8 +143,22 @@ impl Reconciler<'_> {
             let predecessor = predecessor.map(|index| {
                 format!("waiting for {}.{index}, which is not ready", pass.service.name())
             });
-            let Some(reason) =
-                unmet_predeploy(&self.env.view, pass, template).or(dependency).or(predecessor)
+            let lacks_room = || {
+                !self.env.view.ranks().is_empty()
+                    && !has_capacity(
+                        &self.env.view,
+                        self.tasks,
+                        self.peers,
+                        slot_id,
+                        pass.spec,
+                        pass.spec.reservation,
+                    )
+                    && is_making_room(self.tasks)
+            };
+            let reason =
+                unmet_predeploy(&self.env.view, pass, template).or(dependency).or(predecessor);
+            let Some(reason) = reason
+                .or_else(|| lacks_room().then(|| "waiting for preempted tasks to stop".to_owned()))
             else {
                 self.tasks.edit(slot_id, SlotEdit::EndDependencyWait);
                 self.volumes.repeat_promotion(task);

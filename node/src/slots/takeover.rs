@@ -34,6 +34,7 @@ use crate::view::View;
 use crate::view::losses::throttle_reason;
 use crate::view::occupancy::OpenSlot;
 use crate::view::plans::SlotCandidates;
+use crate::view::ranks::quota_reason;
 
 /// Decides whether to claim an open slot that this node may take from `due` on. The node makes the final capacity
 /// check, because it knows its exact load.
@@ -70,7 +71,7 @@ pub(super) fn take_global(cx: &SlotContext) -> Vec<Step> {
 
 impl Reconciler<'_> {
     /// When this node may claim the slot, given its rank and the number of candidates.
-    fn takeover_time(
+    pub(super) fn takeover_time(
         &self,
         pass: ServicePass,
         slot_id: SlotId,
@@ -139,6 +140,7 @@ impl Reconciler<'_> {
         } else if let Some(since) = self.slots.candidate_since.get_mut(&id) {
             since.get_or_insert(now.at);
         }
+        let preemptions = self.own_preemptions(pass);
         let mut ended = Vec::new();
         for slot in open {
             let slot_id = SlotId { service: id, slot: Slot::Index(slot.index) };
@@ -165,6 +167,9 @@ impl Reconciler<'_> {
             }
             let Some(choices) = candidates(self.env, self.tasks, service, slot.index, &own_share)
             else {
+                if let Some(candidates) = preemptions.get(&slot.index) {
+                    self.preempt_when_due(pass, slot_id, slot, candidates);
+                }
                 continue;
             };
             let Some(rank) = choices.iter().position(|node| *node == self.env.me) else { continue };
@@ -324,8 +329,10 @@ pub(crate) fn pending_reasons(
     let Some(occupancy) = env.view.occupancy(service.id) else { return BTreeMap::new() };
     let open: Vec<u32> =
         occupancy.open().filter(|o| o.replaces.is_none()).map(|o| o.index).collect();
+    let excess =
+        occupancy.excess().map(|index| (index, quota_reason(service.namespace.as_deref())));
     if open.is_empty() {
-        return BTreeMap::new();
+        return excess.collect();
     }
     let syncing = "checking with the other nodes which tasks of this service have completed";
     let caught_up = !spec.runs_once() || !store.may_miss_completions(env, env.handled);
@@ -338,8 +345,12 @@ pub(crate) fn pending_reasons(
     let all: Vec<u32> = occupancy.open().map(|o| o.index).collect();
     let request = &occupancy.desired.request;
     let plan = plan_orphans(env.view.cluster(), request, occupancy.roster(), &all);
-    let mut reasons: BTreeMap<u32, String> =
-        plan.pending.iter().map(|(index, reason)| (*index, reason.to_string())).collect();
+    let mut reasons: BTreeMap<u32, String> = plan
+        .pending
+        .iter()
+        .map(|(index, reason)| (*index, reason.to_string()))
+        .chain(excess)
+        .collect();
     let companions = open.iter().filter(|index| service.is_companion_slot(Slot::Index(**index)));
     reasons.extend(
         companions.filter_map(|at| Some((*at, companion_pending_reason(&env.view, service, *at)?))),

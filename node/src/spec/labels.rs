@@ -6,7 +6,7 @@ use super::networks::PREFER_LABEL;
 use super::pool::POOL_LABEL;
 use super::volumes::COPIES;
 use super::{PARTITION_LABEL, SubmittedSpec, proxy_protocol, scale, schedule, start_order};
-use super::{deployment, endpoints, lifecycle};
+use super::{deployment, endpoints, lifecycle, sharing};
 
 const PREFIX: &str = "shoal.";
 /// The largest edit distance at which a known label is suggested.
@@ -34,7 +34,12 @@ impl Owner {
 /// Every label that a spec can have.
 fn known() -> impl Iterator<Item = (&'static str, Owner)> {
     let service = [PARTITION_LABEL, POOL_LABEL, PREFER_LABEL, proxy_protocol::LABEL].into_iter();
-    let service = service.chain([start_order::LABEL, schedule::LABEL, schedule::ZONE_LABEL]);
+    let service = service.chain([
+        start_order::LABEL,
+        schedule::LABEL,
+        schedule::ZONE_LABEL,
+        sharing::PRIORITY_LABEL,
+    ]);
     let service =
         service.chain(deployment::LABELS).chain(scale::LABELS).map(|name| (name, Owner::Service));
     let container = ["shoal.privileged", "shoal.devices"].into_iter().chain(lifecycle::LABELS);

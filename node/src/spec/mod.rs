@@ -22,6 +22,7 @@ pub mod routes;
 pub mod scale;
 pub mod schedule;
 pub mod schema;
+pub mod sharing;
 pub mod start_order;
 pub mod template;
 pub mod volumes;
@@ -170,6 +171,9 @@ pub struct ServiceSpec {
     pub reservation: Resources,
     pub generic: Amounts,
     pub constraints: Vec<Constraint>,
+    /// The constraints on other services, as written.
+    pub affinities: Vec<Constraint>,
+    pub priority: Option<i32>,
     /// Node or engine labels to spread over, most important first (`node.labels.rack`).
     pub spread: Vec<String>,
     /// 0 means unlimited.
@@ -255,8 +259,9 @@ impl ServiceSpec {
         }
         let placement = &task.placement;
         let constraints = placement.constraints.iter().map(|text| Constraint::parse(text));
-        let constraints =
+        let constraints: Vec<_> =
             constraints.collect::<Result<_, _>>().map_err(|e| invalid(e.to_string()))?;
+        let (affinities, constraints) = constraints.into_iter().partition(sharing::is_affinity);
         let spread = placement.preferences.iter().map(|it| it.spread.spread_descriptor.clone());
         let platforms = placement.platforms.iter().map(|p| (p.os.clone(), p.architecture.clone()));
         let ports = networks::ports(&spec)?;
@@ -276,6 +281,8 @@ impl ServiceSpec {
             reservation: task.reservation()?,
             generic: generic::reserved(&task.resources.reservations.generic_resources)?,
             constraints,
+            affinities,
+            priority: sharing::parse_priority(&spec).unwrap_or_default(),
             spread: spread.flatten().collect(),
             max_per_node: placement.max_replicas.try_into().unwrap_or(0),
             platforms: platforms.collect(),

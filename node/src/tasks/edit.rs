@@ -24,6 +24,12 @@ pub(crate) enum SlotEdit {
     AwaitClaimsUntil(Instant),
     /// Lets the current attempt start as far as the start order is concerned.
     EndDependencyWait,
+    /// Shortens the stop grace period of the attempts.
+    LimitGrace(Millis),
+    /// Shows in the claim why the slot is being handed over.
+    ExplainStop(String),
+    /// Holds the current attempt back until the tasks that it preempts have stopped.
+    AwaitRoom,
     ClearReplaces,
     Evacuates(bool),
     Provisional(bool),
@@ -59,6 +65,16 @@ impl Tasks {
             SlotEdit::AwaitClaimsUntil(at) => own.await_claims_until = Some(at),
             SlotEdit::EndDependencyWait => {
                 own.run.iter_mut().for_each(|run| run.awaits_dependencies = false)
+            }
+            SlotEdit::LimitGrace(max) => {
+                own.runs_mut().for_each(|run| run.stop_grace = run.stop_grace.map(|it| it.min(max)))
+            }
+            SlotEdit::ExplainStop(reason) => {
+                own.last.iter_mut().for_each(|last| last.error = Some(short_text(&reason)));
+                self.changed.insert(slot_id.service);
+            }
+            SlotEdit::AwaitRoom => {
+                own.run.iter_mut().for_each(|run| run.awaits_dependencies = true)
             }
             SlotEdit::ClearReplaces => own.replaces = None,
             SlotEdit::Evacuates(evacuates) => own.evacuates = evacuates,

@@ -134,6 +134,7 @@ pub(crate) fn start_task(
         slot: slot_id.slot,
         epoch,
         template: task_spec.template,
+        priority: service.priority(),
         created,
         name,
         template_json: Arc::new(template),

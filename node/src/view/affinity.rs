@@ -15,7 +15,7 @@ use crate::slot::{Phase, Slot, SlotId};
 use crate::spec::ServiceSpec;
 use crate::view::View;
 use crate::view::occupancy::DesiredSlots;
-use crate::view::to_placement::request;
+use crate::view::relations::is_anchor;
 
 /// Whether a host satisfies the constraints and platforms of a request, regardless of its availability.
 pub(crate) fn suits(cluster: &Cluster, request: &Request, node: NodeId) -> bool {
@@ -92,6 +92,8 @@ impl View {
     pub(super) fn desired_slots(&self, service: &Service) -> Option<DesiredSlots> {
         let mut desired = DesiredSlots::of(service)?;
         desired.request = self.request_near_data(service, service.active()?);
+        desired.movable &= !is_anchor(&desired.request);
+        desired.first_excess = self.ranks.first_excess(service.id);
         for (slot, group) in service.grouped_slots().filter(|(_, group)| group.is_shared) {
             if service.is_companion_slot(Slot::Index(slot)) {
                 continue;
@@ -109,7 +111,7 @@ impl View {
 
     /// The placement request of a service, restricted to the hosts that have the data of each slot.
     pub(crate) fn request_near_data(&self, service: &Service, spec: &ServiceSpec) -> Request {
-        let (cluster, mut request) = (&self.cluster, request(service.id, spec));
+        let (cluster, mut request) = (&self.cluster, self.request(service.id, spec));
         for (slot, group) in service.grouped_slots() {
             if service.is_companion_slot(Slot::Index(slot)) {
                 require(cluster, &mut request, slot, |id| group.is_written_by(id));
@@ -142,7 +144,7 @@ impl View {
     }
 
     pub(crate) fn companion_requests(&self, group: &ReplicationGroup) -> Vec<Request> {
-        self.companions_of(group).map(|(service, spec)| request(service.id, spec)).collect()
+        self.companions_of(group).map(|(service, spec)| self.request(service.id, spec)).collect()
     }
 
     /// A live host on which companions of the group still claim unfinished slots.

@@ -323,6 +323,8 @@ impl View {
         self.access = Arc::new(Access::read(&self.registers, self.access.is_removed));
         let affected = self.services.set_namespaces(self.access.namespaces.clone());
         self.network_changed |= !affected.is_empty();
+        // A weight concerns the other namespaces too, and may belong to one without services.
+        self.changed_services.extend(self.services.ids().next());
         self.services_changed(&affected);
     }
 

@@ -9,14 +9,13 @@ use crate::slot::{Phase, Slot, SlotId};
 use crate::spec::Mode;
 use crate::view::View;
 use crate::view::affinity::suits;
-use crate::view::to_placement::request;
 
 impl View {
     /// The nodes that should run a global job, but have not claimed their slot yet.
     pub(crate) fn unclaimed_job_nodes(&self, service: &Service) -> Vec<NodeId> {
         let spec = service.active().filter(|spec| spec.mode == Mode::GlobalJob);
         let Some((spec, job)) = spec.zip(service.job.as_ref()) else { return Vec::new() };
-        let request = request(service.id, spec);
+        let request = self.request(service.id, spec);
         let pending = self.members.iter().filter(|(node, member)| {
             let slot_id = SlotId { service: service.id, slot: Slot::Node(*node) };
             member.state == MemberState::Alive

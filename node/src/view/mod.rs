@@ -11,6 +11,7 @@ pub(crate) mod claims;
 #[cfg(test)]
 mod claims_tests;
 pub(crate) mod completions;
+pub mod drain_turns;
 pub(crate) mod facts;
 mod gates;
 pub(crate) mod intake;
@@ -22,8 +23,12 @@ pub mod networks;
 pub(crate) mod occupancy;
 pub(crate) mod plans;
 mod pools;
+pub mod preemption;
+pub mod ranks;
+pub(crate) mod relations;
 pub(crate) mod removals;
 pub(crate) mod removed;
+mod sharing;
 pub(crate) mod to_placement;
 mod warnings;
 
@@ -54,6 +59,9 @@ use crate::view::members::Members;
 use crate::view::networks::{Block, Endpoint, NamedContainer};
 use crate::view::occupancy::Occupancy;
 use crate::view::plans::CachedPlan;
+use crate::view::ranks::Ranks;
+use crate::view::relations::{Relations, is_dedicated};
+use crate::view::sharing::PreemptionPlan;
 use crate::view::to_placement::host;
 
 /// A node's view of the cluster.
@@ -108,6 +116,12 @@ pub(crate) struct View {
     moving: BTreeSet<ServiceId>,
     /// Cached plans, valid while the claims follow them.
     plans: BTreeMap<ServiceId, CachedPlan>,
+    /// The services that have or are named in constraints on other services, and their hosts.
+    relations: BTreeMap<ServiceId, Relations>,
+    neighbors: BTreeSet<(NodeId, ServiceId)>,
+    has_dedicated_hosts: bool,
+    ranks: Ranks,
+    preemptions: PreemptionPlan,
     /// Incremented when hosts are added, or start or stop accepting replicas.
     hosts_version: u64,
     /// Incremented on every change that may affect placement.
@@ -208,6 +222,11 @@ impl View {
             unconverged: BTreeSet::new(),
             moving: BTreeSet::new(),
             plans: BTreeMap::new(),
+            relations: BTreeMap::new(),
+            neighbors: BTreeSet::new(),
+            has_dedicated_hosts: false,
+            ranks: Ranks::default(),
+            preemptions: PreemptionPlan::default(),
             hosts_version: 0,
             version: 0,
             member_state_changed_at: Instant::default(),
@@ -279,10 +298,32 @@ impl View {
         }
         self.version += 1;
         self.refresh_hosts();
+        if !unchanged {
+            self.refresh_relations();
+            self.refresh_ranks();
+        }
         let mut has_freed = false;
         for id in std::mem::take(&mut self.changed_services) {
             has_freed |= self.refresh_service(id, at);
         }
+        let is_related = |it: &SlotId| self.relations.contains_key(&it.service);
+        let concerns_neighbors =
+            !self.relations.is_empty() && (!unchanged || self.dirty_slots.iter().any(is_related));
+        has_freed |= self.refresh_slots(at);
+        if concerns_neighbors {
+            self.refresh_neighbors();
+            has_freed |= self.refresh_slots(at);
+        }
+        if has_freed {
+            // Pending replicas may fit now, or have better candidates.
+            self.plans.clear();
+            self.updated_services.extend(&self.unconverged);
+        }
+    }
+
+    /// Returns whether a reservation was released.
+    fn refresh_slots(&mut self, at: Instant) -> bool {
+        let mut has_freed = false;
         for slot_id in std::mem::take(&mut self.dirty_slots) {
             let Some(occupancy) = self.occupancies.get_mut(&slot_id.service) else { continue };
             let holders = self.claims.on(slot_id);
@@ -295,11 +336,7 @@ impl View {
             include(&mut self.unconverged, slot_id.service, occupancy.is_unconverged());
             include(&mut self.moving, slot_id.service, occupancy.is_moving());
         }
-        if has_freed {
-            // Pending replicas may fit now, or have better candidates.
-            self.plans.clear();
-            self.updated_services.extend(&self.unconverged);
-        }
+        has_freed
     }
 
     fn refresh_hosts(&mut self) {
@@ -326,7 +363,11 @@ impl View {
                 }
             }
         }
+        let labelled = hosts.iter().any(is_dedicated);
         self.cluster.put(hosts);
+        if !moved.is_empty() {
+            self.refresh_dedicated_hosts(labelled);
+        }
         for node in moved {
             self.dirty_slots.extend(self.claims.slots_of(node));
         }

@@ -32,6 +32,8 @@ pub(crate) struct DesiredSlots {
     pub gaps: SlotGaps,
     /// For a replicated job: the slots that are due.
     pub due: Arc<BTreeSet<u32>>,
+    /// This slot and higher ones exceed the quota of the namespace, and are not open.
+    pub first_excess: u32,
     pub template: TemplateId,
     /// Whether a rollout is in progress.
     pub rolling: bool,
@@ -55,6 +57,7 @@ impl DesiredSlots {
             replicas: spec.replicas,
             gaps: spec.gaps.clone(),
             due: service.job.as_ref().map(|job| Arc::clone(&job.due)).unwrap_or_default(),
+            first_excess: u32::MAX,
             template: spec.template,
             rolling: service
                 .rollout
@@ -386,11 +389,21 @@ impl Occupancy {
 
     /// The slots that a node must take.
     pub(crate) fn open(&self) -> impl Iterator<Item = OpenSlot> + '_ {
-        self.open.iter().map(|(index, replaces)| OpenSlot {
+        self.open.range(..self.desired.first_excess).map(|(index, replaces)| OpenSlot {
             index: *index,
             replaces: *replaces,
             since: self.open_since.get(index).copied().unwrap_or_default(),
         })
+    }
+
+    /// The slots that would be open without the quota.
+    pub(crate) fn excess(&self) -> impl Iterator<Item = u32> + '_ {
+        self.open.range(self.desired.first_excess..).map(|(index, _)| *index)
+    }
+
+    /// Each claim that is part of its host's load, in slot order.
+    pub(crate) fn loaded(&self) -> impl DoubleEndedIterator<Item = (Slot, NodeId)> + '_ {
+        self.claims.iter().flat_map(|(slot, entry)| entry.loaded.iter().map(|node| (*slot, *node)))
     }
 
     /// The owner of a numbered slot for planning purposes. During a handover, this is the new node.

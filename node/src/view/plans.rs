@@ -114,7 +114,7 @@ impl View {
     fn cache_joint_plans(&mut self, at: Instant) {
         let majority = self.members.has_majority();
         let (ids, parts): (Vec<ServiceId>, Vec<Part<'_>>) = self
-            .moving
+            .planning_order(self.moving.iter().copied())
             .iter()
             .filter_map(|id| {
                 let occupancy = self.occupancies.get(id)?;
@@ -144,7 +144,8 @@ impl View {
             .map(|slot_id| slot_id.service)
             .chain(self.moving.iter().copied())
             .collect();
-        let services: Vec<_> = ids
+        let services: Vec<_> = self
+            .planning_order(ids.into_iter())
             .into_iter()
             .filter_map(|id| self.occupancies.get(&id))
             .map(|occupancy| (occupancy, occupancy.without(lost)))
@@ -167,11 +168,14 @@ impl View {
         inherited
     }
 
-    /// The loads with which a service's open slots are planned. Services are planned in the order of their ids, so the claims of
-    /// later services count only once they are ready.
+    /// The loads with which a service's open slots are planned. The claims of services that are planned later
+    /// count only once they are ready.
     pub(crate) fn cluster_for_planning(&self, id: ServiceId) -> Cluster {
         let mut cluster = self.cluster.clone();
-        let later = self.moving.iter().filter(|other| **other > id);
+        let order = self.planning_order(
+            BTreeSet::from_iter(self.moving.iter().copied().chain([id])).into_iter(),
+        );
+        let later = order.iter().skip_while(|other| **other != id).skip(1);
         let later = later.filter(|_| self.cluster.hosts().len() <= MAX_JOINT_PLAN_HOSTS);
         for occupancy in later.filter_map(|other| self.occupancies.get(other)) {
             occupancy

@@ -18,7 +18,7 @@ use crate::slot::{Slot, SlotId};
 use crate::spec::ServiceSpec;
 use crate::view::View;
 use crate::view::affinity::suits;
-use crate::view::to_placement::{request, weight_of};
+use crate::view::to_placement::weight_of;
 use crate::volumes::Volumes;
 
 /// How long a standby may be down before another member gets a full new copy.
@@ -54,7 +54,7 @@ impl Volumes {
             return BTreeSet::new();
         };
         self.full.retain(|_, since| now.at < *since + DISK_FULL_RETRY);
-        let request = request(service.id, spec);
+        let request = env.view.request_for_data(service.id, spec);
         let cluster = env.view.cluster();
         let open: BTreeSet<NodeId> = cluster
             .hosts()

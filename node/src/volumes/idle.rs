@@ -17,7 +17,6 @@ use crate::records::queue::{Batch, Origin};
 use crate::slot::{Phase, Slot, SlotId};
 use crate::tasks::Tasks;
 use crate::view::View;
-use crate::view::to_placement::request;
 use crate::volumes::reports::draft_terms;
 use crate::volumes::takeover::slots_using;
 use crate::volumes::{VolumeReconciler, Volumes, may_expand_to, recorded_group};
@@ -118,7 +117,7 @@ pub(crate) fn eligible_standbys(view: &View, term: &WriterTerm) -> BTreeSet<Node
         let Some(spec) = service.active() else { continue };
         let Some(replication) = &spec.replication else { continue };
         if replication.names.iter().any(|name| may_expand_to(name, &term.volume)) {
-            let request = request(service.id, spec);
+            let request = view.request_for_data(service.id, spec);
             hosts.retain(|id| misplaced(view.cluster(), &request, *id).is_none());
             copies = copies.max(Some(replication.copies));
         }

@@ -16,7 +16,6 @@ use crate::records::queue::{Batch, Origin};
 use crate::slot::{Slot, SlotId};
 use crate::spec::ServiceSpec;
 use crate::view::View;
-use crate::view::to_placement::request;
 use crate::volumes::VolumeReconciler;
 use crate::volumes::reports::draft_terms;
 
@@ -78,7 +77,7 @@ fn is_stranded(
     term: &WriterTerm,
     is_missing: bool,
 ) -> bool {
-    let (members, request) = (view.members(), request(service.id, spec));
+    let (members, request) = (view.members(), view.request_for_data(service.id, spec));
     let is_excluded = |id: &NodeId| match members.state(*id) {
         Some(MemberState::Alive | MemberState::Draining) => {
             misplaced(view.cluster(), &request, *id).is_some()
@@ -104,7 +103,7 @@ fn is_rescuer(
     if members.holds_claims(term.writer) || live().next() != Some(me) || !members.has_majority() {
         return false;
     }
-    let request = request(service.id, spec);
+    let request = view.request_for_data(service.id, spec);
     let may_run = |id| misplaced(view.cluster(), &request, id).is_none();
     !live().any(may_run) && members.other_live(me).any(may_run)
 }

@@ -12,6 +12,8 @@ use placement::{
 
 use crate::slot::{Phase, Slot};
 use crate::spec::{Mode, Partition};
+use crate::view::ranks::quota_reason;
+use crate::view::relations::is_anchor;
 use crate::what_if::{
     ClaimSnapshot, DesiredService, GroupRole, ServiceSnapshot, Snapshot, WhatIfPlan,
 };
@@ -230,6 +232,9 @@ impl ExplainContext<'_> {
         };
         if let Some(error) = holder.filter(|h| h.is_serving()).and_then(|h| h.error.as_ref()) {
             explanation.text += &format!("; {error}");
+        }
+        if let Some((node, reason)) = self.service.preempted.get(&Slot::Index(index)) {
+            explanation.text += &format!("; its last task on {} was {reason}", self.name(*node));
         }
         let unreplicated = self.desired.unreplicated_volumes();
         if let Some(holder) = holder.filter(|_| !unreplicated.is_empty()) {
@@ -461,6 +466,7 @@ impl ExplainContext<'_> {
             || !self.desired.local_volumes.is_empty()
             || !all_settled
             || self.desired.rolling
+            || is_anchor(&self.desired.request)
             || self.snapshot.timeouts.rebalance_after.is_none()
         {
             return None;
@@ -483,8 +489,12 @@ impl ExplainContext<'_> {
         let reported = self.service.pending.get(&Slot::Index(index)).cloned();
         let no_majority =
             self.desired.partition != Partition::Available && !self.snapshot.has_majority();
+        let exceeds_quota =
+            reported == Some(quota_reason(self.desired.tenancy.namespace.as_deref()));
         match first {
-            Some(_) if no_majority => (SlotOutcome::Pending, reported.unwrap_or_default()),
+            Some(_) if no_majority || exceeds_quota => {
+                (SlotOutcome::Pending, reported.unwrap_or_default())
+            }
             Some(to) => {
                 let text = reported.unwrap_or_else(|| {
                     format!(

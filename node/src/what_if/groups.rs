@@ -13,6 +13,8 @@ use crate::desired::services::Service;
 use crate::slot::{Slot, SlotId};
 use crate::view::View;
 use crate::view::affinity::{companion_wait_reason, prefer, require, suits};
+use crate::view::ranks::Ranks;
+use crate::what_if::sharing::Victims;
 use crate::what_if::{DesiredService, Snapshot};
 
 type Works = BTreeMap<ServiceId, ServiceLayout>;
@@ -119,6 +121,8 @@ impl Snapshot {
         &self,
         cluster: &mut Cluster,
         works: &mut Works,
+        ranks: &Ranks,
+        victims: &mut Victims,
     ) -> (BTreeMap<ServiceId, PlannedChanges>, BTreeMap<(ServiceId, u32), String>) {
         // Companions keep their load but stay out of the first round. Owners that should join their companions are released.
         let mut claims: BTreeMap<(ServiceId, u32), Vec<Holder>> = BTreeMap::new();
@@ -139,7 +143,7 @@ impl Snapshot {
                 released.push((id, index, host));
             }
         }
-        let mut outlooks = plan_what_if(cluster, works);
+        let mut outlooks = self.plan_ranked(cluster, works, ranks, victims);
         for (id, index, host) in released {
             outlooks.entry(id).or_default().leaving.insert(index, (host, Refusal::PassedOver));
         }

@@ -7,6 +7,8 @@ use placement::{Cluster, Refusal, ReplicaClaims, ServiceLayout};
 
 use crate::slot::{Phase, Slot};
 use crate::spec::{Mode, Partition};
+use crate::view::ranks::Ranks;
+use crate::view::relations::{avoid_dedicated_hosts, is_anchor, is_dedicated};
 use crate::what_if::{ClaimSnapshot, DesiredService, JobSnapshot, ServiceSnapshot, Snapshot};
 
 impl DesiredService {
@@ -20,7 +22,9 @@ impl DesiredService {
     pub(super) fn may_rebalance(&self) -> bool {
         let is_free =
             !self.rolling && !self.sharing.is_pinned && self.unreplicated_volumes().is_empty();
-        is_free && (!self.stop_first || !self.replicated_volumes.is_empty())
+        is_free
+            && !is_anchor(&self.request)
+            && (!self.stop_first || !self.replicated_volumes.is_empty())
     }
 
     /// Whether the slot is desired.
@@ -70,7 +74,9 @@ impl Snapshot {
         &self,
         cluster: &Cluster,
         majority: bool,
+        ranks: &Ranks,
     ) -> BTreeMap<ServiceId, ServiceLayout> {
+        let has_dedicated_hosts = cluster.hosts().any(is_dedicated);
         let work = |service: &ServiceSnapshot| {
             let desired = service.desired.as_ref()?;
             let seats = if desired.mode.is_global() {
@@ -78,9 +84,14 @@ impl Snapshot {
                 let only = desired.job.as_ref().map(JobSnapshot::nodes);
                 ReplicaClaims::EachHost { on: live.map(|claim| claim.node).collect(), only }
             } else {
-                ReplicaClaims::Slots { wanted: desired.numbered(), held: service.claimants() }
+                let mut wanted = desired.numbered();
+                wanted.split_off(&ranks.first_excess(desired.request.service));
+                ReplicaClaims::Slots { wanted, held: service.claimants() }
             };
             let mut request = desired.request.clone();
+            if has_dedicated_hosts && !desired.mode.is_global() {
+                avoid_dedicated_hosts(&mut request);
+            }
             self.prefer_companions(cluster, desired, &mut request);
             Some(ServiceLayout {
                 request,

@@ -13,6 +13,7 @@ mod groups;
 pub mod jobs;
 mod layout;
 mod report;
+mod sharing;
 
 #[cfg(test)]
 mod tests;
@@ -25,6 +26,7 @@ pub use forecast::{
 };
 pub use groups::{GroupRole, VolumeSharing};
 pub use jobs::JobSnapshot;
+pub use sharing::QueueEntry;
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -46,6 +48,7 @@ use crate::slots::takeover::pending_reasons;
 use crate::spec::{Mode, Partition, ServiceSpec};
 use crate::view::View;
 use crate::view::claims::strength;
+use crate::view::ranks::Tenancy;
 use crate::view::to_placement::{host, weight_of};
 use crate::what_if::groups::snapshot_sharing;
 use crate::what_if::jobs::snapshot_job;
@@ -102,6 +105,8 @@ pub struct ServiceSnapshot {
     pub claims: BTreeMap<Slot, Vec<ClaimSnapshot>>,
     /// The reason for each unplaced slot, from this node's last plan.
     pub pending: BTreeMap<Slot, String>,
+    /// The host and the reason of each slot whose last task was preempted.
+    pub preempted: BTreeMap<Slot, (NodeId, String)>,
     /// For an autoscaled service: the reason for its replica count, and the time of the decision.
     pub count: Option<(String, Option<Wall>)>,
     /// The predeploy job or the canary that its current template is waiting for.
@@ -129,6 +134,7 @@ pub struct DesiredService {
     /// For a service that is not a job: the slots that have finished permanently.
     pub finished: BTreeSet<Slot>,
     pub job: Option<JobSnapshot>,
+    pub tenancy: Tenancy,
 }
 
 /// One claim on a slot.
@@ -228,6 +234,7 @@ fn snapshot_service(
             .unwrap_or_default(),
         sharing: snapshot_sharing(&env.view, service),
         finished: finished_slots(&env.view, service, spec),
+        tenancy: Tenancy::of(service, spec),
         job: None,
     });
     let idle = match (&service.spec, service.shadowed_by) {
@@ -258,6 +265,7 @@ fn snapshot_service(
             .into_iter()
             .map(|(index, text)| (Slot::Index(index), text))
             .collect(),
+        preempted: BTreeMap::new(),
         count: spec.and_then(|spec| explain_replica_count(service, spec)),
         gate: None,
     };

@@ -17,6 +17,7 @@ use crate::what_if::forecast::{
     HostForecast, MoveKind, PendingReplica, PredictedMove, PredictedStop, ServiceForecast,
     WhatIfPlan,
 };
+use crate::what_if::sharing::{Victims, add_displaced};
 use crate::what_if::{DesiredService, GroupRole, PlanChange, ServiceSnapshot, Snapshot};
 
 /// Maximum number of rebalancing moves to compute.
@@ -36,8 +37,9 @@ struct Comparison<'p> {
 pub(super) fn compare(before: &Snapshot, after: Snapshot, changes: &[PlanChange]) -> WhatIfPlan {
     let majority = after.has_majority();
     let mut cluster = after.cluster();
-    let mut works = after.placement_input(&cluster, majority);
-    let (outlooks, companions) = after.plan_groups(&mut cluster, &mut works);
+    let (ranks, mut victims) = (after.ranks(), Victims::new());
+    let mut works = after.placement_input(&cluster, majority, &ranks);
+    let (outlooks, companions) = after.plan_groups(&mut cluster, &mut works, &ranks, &mut victims);
     let this = Comparison { before, after: &after, majority, companions };
     this.stop_fenced(&mut cluster, &mut works);
     let immediate = (cluster.clone(), works.clone());
@@ -54,6 +56,7 @@ pub(super) fn compare(before: &Snapshot, after: Snapshot, changes: &[PlanChange]
         .map(|(id, service)| {
             let outlook = outlooks.get(id).unwrap_or(&none);
             let mut forecast = this.service(*id, service, outlook);
+            add_displaced(service, &ranks, &victims, &mut forecast);
             forecast.rebalancing = rebalancing_of(*id, &rebalance_moves);
             let seats = [immediate.1.get(id), works.get(id)];
             let [immediate, end] = seats.map(|work| work.map(spread).unwrap_or_default());

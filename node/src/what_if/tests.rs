@@ -92,6 +92,7 @@ pub(super) fn wants(id: u128, replicas: u32) -> DesiredService {
         sharing: VolumeSharing::default(),
         finished: BTreeSet::new(),
         job: None,
+        tenancy: Default::default(),
     }
 }
 
@@ -113,6 +114,7 @@ pub(super) fn service(name: &str, wants: DesiredService, on: &[u32]) -> ServiceS
         pending: BTreeMap::new(),
         count: None,
         gate: None,
+        preempted: Default::default(),
     }
 }
 

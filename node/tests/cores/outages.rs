@@ -89,12 +89,12 @@ fn warnings_about_a_spec_last_until_it_is_corrected() {
     spec["TaskTemplate"]["ContainerSpec"]["Mounts"] =
         json!([{ "Type": "volume", "Source": "cache", "Target": "/c" }]);
     let mut host = Host::new(&spec);
-    let warnings = host.node.spec_warnings();
+    let warnings = host.node.spec_warnings(Default::default());
     assert!(warnings[0].starts_with("service web: label shoal.partiton"), "{warnings:?}");
     // A single host has no other to move a replica to.
     assert_eq!(warnings.len(), 1, "{warnings:?}");
     host.update(|spec| spec["Labels"] = json!({}));
-    assert_eq!(host.node.spec_warnings(), Vec::<String>::new());
+    assert_eq!(host.node.spec_warnings(Default::default()), Vec::<String>::new());
 }
 
 #[test]
@@ -102,7 +102,7 @@ fn an_invalid_route_is_reported_unless_the_cluster_runs_traefik() {
     for (image, count) in [("traefik/whoami", 1), ("docker.io/library/traefik:v3@sha256:12", 0)] {
         let mut spec = web(0, Value::Null);
         spec["TaskTemplate"]["ContainerSpec"] = json!({ "Image": image, "Labels": { "traefik.http.routers.a.rule": "Host(`a.test`)" } });
-        assert_eq!(Host::new(&spec).node.spec_warnings().len(), count, "{image}");
+        assert_eq!(Host::new(&spec).node.spec_warnings(Default::default()).len(), count, "{image}");
     }
 }
 

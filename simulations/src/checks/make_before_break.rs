@@ -1,4 +1,5 @@
-//! Promise 3: a desired replica is never stopped before a better one is ready.
+//! Promise 3: a desired replica is never stopped before a better one is ready, unless a priority, a share or an affinity
+//! displaces it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,6 +12,7 @@ use crate::kernel::time::{At, Span};
 use crate::models::links::HostIx;
 use crate::world::format::{ShortSlot, ShortTask};
 use crate::world::observation::{Observation, OwnView};
+use crate::world::sharing::SharingEvent;
 
 /// A duplicate that was ready this recently still counts: the stopping node may not know yet that it is gone.
 const PROPAGATION: Span = Span::secs(15);
@@ -107,6 +109,10 @@ impl Check for MakeBeforeBreak {
                 let is_gone = |it: &SlotId| matches!(it.slot, Slot::Index(n) if !view.has_slot(n));
                 self.scaled_away.extend(slot_id.filter(is_gone));
             }
+            Observation::Sharing {
+                event: SharingEvent::Preempted { task, .. } | SharingEvent::Displaced(task),
+                ..
+            } => _ = self.stop_requested.insert(*task),
             Observation::Start { slot_id, .. } => _ = self.scaled_away.remove(slot_id),
             _ => {}
         }

@@ -29,6 +29,7 @@ mod provisional;
 mod quiescence;
 mod removed;
 mod responses;
+mod sharing;
 mod shutdown;
 mod start_order;
 mod ticks;
@@ -144,6 +145,7 @@ impl Default for Checks {
                 Box::new(volumes::Volumes::default()),
                 Box::new(start_order::StartOrder::default()),
                 Box::new(ticks::Ticks::default()),
+                Box::new(sharing::Sharing),
                 Box::new(deployments::Deployments::default()),
             ],
         }

@@ -233,6 +233,7 @@ impl GroundTruth {
             | Observation::HostProvisioned { .. }
             | Observation::HostDeleted { .. }
             | Observation::StartsAfter { .. }
+            | Observation::Sharing { .. }
             | Observation::Deployment { .. }
             | Observation::TickStored { .. }
             | Observation::Verdict { .. } => {}

@@ -4,7 +4,7 @@ use super::fidelity::GossipMode;
 use crate::checks::Violation;
 
 /// Each check's name, as it appears in violations, and its description.
-pub(super) const CHECKS: [(&str, &str); 45] = [
+pub(super) const CHECKS: [(&str, &str); 49] = [
     ("twins", "no slot runs twice for long within one network partition"),
     ("make before break", "a ready replica is not stopped before its replacement is ready"),
     ("durable", "an acknowledged change is on two disks, and does not disappear"),
@@ -37,6 +37,16 @@ pub(super) const CHECKS: [(&str, &str); 45] = [
     ("predeploy", "no version starts before its predeploy job has succeeded"),
     ("canary", "no replica runs a version that was not promoted, and every release ends"),
     ("sleep", "an unused service scales to zero, and a request wakes it"),
+    ("outranked", "a task is preempted only for a higher rank"),
+    (
+        "affinity",
+        "services that avoid each other never share a host; after healing followers and dedicated hosts are respected",
+    ),
+    (
+        "shares",
+        "after healing the highest priority runs, quotas hold, and namespaces have their fair shares",
+    ),
+    ("turns", "queued hosts drain one at a time"),
     ("ticks", "a tick of a schedule begins one execution"),
     ("files", "no task runs without its secrets and configs, and their contents are never exposed"),
     (

@@ -57,6 +57,7 @@ impl Run {
             .map(|host| (host.capacity.cpu_milli, host.capacity.memory_bytes))
             .collect();
         let plain = spec.constraints.is_empty()
+            && spec.affinities.is_empty()
             && spec.spread.is_empty()
             && spec.max_per_node == 0
             && spec.replication.is_none()

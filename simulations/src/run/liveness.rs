@@ -96,6 +96,7 @@ impl Run {
             if Self::waits_for_files(&spec, &assets)
                 || Self::waits_for_networks(&spec, &networks)
                 || self.waits_for_lost_service(&spec)
+                || self.lacks_anchor(&spec)
             {
                 unplaceable.insert(service);
                 continue;

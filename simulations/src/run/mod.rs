@@ -11,6 +11,7 @@ mod operations;
 pub mod operators;
 mod pools;
 mod revocation;
+mod sharing;
 pub mod snapshot;
 mod step;
 mod users;

@@ -8,6 +8,7 @@ use crate::run::operators::OperatorAction;
 /// The action of a step.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
+#[expect(clippy::large_enum_variant, reason = "a run has a few hundred steps")]
 pub enum StepAction {
     Fault(Fault),
     /// An operator action, on the host with this index or the next active one.

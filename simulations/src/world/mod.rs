@@ -21,6 +21,7 @@ mod observe;
 pub mod process;
 mod provisioning;
 pub mod requests;
+pub mod sharing;
 mod tokens;
 mod traffic;
 pub mod volumes;

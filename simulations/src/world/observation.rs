@@ -20,6 +20,7 @@ use crate::models::links::HostIx;
 use crate::models::volumes::Entry;
 use crate::world::CommandNo;
 use crate::world::deployments::DeploymentEvent;
+use crate::world::sharing::SharingEvent;
 
 /// Reports of recovered links, and of exited containers found by the next listing. Both may arrive some time after
 /// convergence.
@@ -201,6 +202,10 @@ pub enum Observation {
     Deployment {
         host: HostIx,
         event: DeploymentEvent,
+    },
+    Sharing {
+        host: HostIx,
+        event: SharingEvent,
     },
     /// The last execution of a scheduled job was written to a disk. `is_own`: the host's node wrote the record.
     TickStored {
@@ -435,6 +440,7 @@ impl Observation {
             | Self::Container { host, .. }
             | Self::Start { host, .. }
             | Self::StartsAfter { host, .. }
+            | Self::Sharing { host, .. }
             | Self::Deployment { host, .. }
             | Self::TickStored { host, .. }
             | Self::Stop { host, .. }

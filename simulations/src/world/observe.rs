@@ -31,6 +31,19 @@ impl World {
     pub(super) fn observe(&mut self, ix: HostIx, effects: &[Effect]) {
         let affected = effects.iter().filter_map(|effect| self.affected_service(ix, effect));
         let views = self.own_views(ix, &affected.collect());
+        // The reason for a stop may follow the stop.
+        for effect in effects {
+            if let Effect::Notice(Notice::Task {
+                service,
+                task,
+                state: TaskState::Shutdown,
+                text,
+                ..
+            }) = effect
+            {
+                self.observe_displacement(ix, *service, *task, text);
+            }
+        }
         for effect in effects {
             match effect {
                 Effect::Send { message: Message::Records { records, confirm }, .. } => {
@@ -212,6 +225,7 @@ impl World {
                 });
                 self.observe_start_order(ix, slot_id);
                 self.observe_gated_start(ix, start);
+                self.observe_avoided(ix, start.service);
                 for volume in mounted(&start.template_json) {
                     self.writes.any = true;
                     if self.is_shared(ix, start.service) {

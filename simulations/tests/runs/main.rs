@@ -30,6 +30,7 @@ mod scenarios;
 mod schedules;
 mod seeds;
 mod shared_volumes;
+mod sharing;
 mod soak;
 mod spreading;
 mod start_order;

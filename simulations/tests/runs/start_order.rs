@@ -145,7 +145,7 @@ fn cycles_are_refused_and_concurrent_ones_are_broken() {
     let node = script.run.world.hosts[1].process.as_ref().unwrap().core.node();
     let warning =
         "service d: does not wait for a, because of the dependency cycle d -> a -> b -> c -> d";
-    assert_eq!(node.spec_warnings(), [warning]);
+    assert_eq!(node.spec_warnings(Default::default()), [warning]);
     // Breaking a cycle takes a start out of order.
     let violations = script.run.finish().violations;
     assert!(

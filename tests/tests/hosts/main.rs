@@ -42,6 +42,7 @@ mod remote_containers;
 mod run;
 mod scaling;
 mod shared_volumes;
+mod sharing;
 mod spread;
 mod start_conditions;
 mod status;

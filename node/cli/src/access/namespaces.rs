@@ -8,6 +8,7 @@ use crate::client::{Client, decode, url_encode};
 use crate::exit::{Failure, Outcome};
 use crate::output::{self, note, print_line};
 use crate::service::FormatFlag;
+use crate::sharing::{self, ShareFlags};
 
 const PATH: &str = "/shoal/v1/namespaces";
 
@@ -32,6 +33,8 @@ pub(crate) enum NamespaceCommand {
     },
     /// List namespaces with their allowances
     Ls(FormatFlag),
+    /// Set a namespace's weight, quota and priority limit, or list those with the reservations
+    Share(ShareFlags),
     /// Remove a namespace. Its objects remain, and belong to admins
     Rm {
         /// The namespace's name
@@ -75,6 +78,7 @@ pub(crate) async fn run(client: &Client, command: NamespaceCommand) -> Outcome {
                 output::table(&["NAMESPACE", "ALLOWANCES"], &rows)
             });
         }
+        NamespaceCommand::Share(flags) => return sharing::share(client, flags).await,
         NamespaceCommand::Add { name, allow } => {
             let request = NewNamespace { name, allow: allow.allowances() };
             (client.post(PATH, &json!(request)).await?, request.name)

@@ -23,6 +23,7 @@ use node::query::outages::Outage;
 use node::query::trust::TrustInfo;
 use node::query::volumes::VolumeCatalog;
 use node::spec::files::AssetKind;
+use node::view::ranks::NamespaceUsage;
 use node::what_if::Snapshot;
 use serde_json::Value;
 use tokio::sync::{broadcast, mpsc, watch};
@@ -139,6 +140,11 @@ pub trait Backend: Send + Sync + 'static {
     async fn snapshot(&self) -> Option<Snapshot>;
 
     async fn status(&self) -> StatusInfo;
+
+    /// Empty unless a namespace has a weight, a quota or a priority limit.
+    async fn namespace_usage(&self) -> Vec<NamespaceUsage> {
+        Vec::new()
+    }
 
     /// The outages that this node can see without asking a peer.
     async fn outages(&self) -> Vec<Outage> {

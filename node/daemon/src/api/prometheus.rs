@@ -47,6 +47,7 @@ pub(crate) async fn respond(backend: &dyn Backend) -> Response {
         timings: backend.timings(),
         traffic: backend.traffic(),
         engine: backend.engine(),
+        namespaces: backend.namespace_usage().await,
         members,
         services,
         status,

@@ -23,6 +23,7 @@ use node::query::outages::{Outage, OutageKind};
 use node::query::volumes::VolumeCatalog;
 use node::spec::files::{AssetKind, RedactedBytes};
 use node::spec::schema::TaskTemplate;
+use node::view::ranks::NamespaceUsage;
 use node::what_if::Snapshot;
 use serde_json::Value;
 use tokio::sync::{broadcast, watch};
@@ -187,7 +188,13 @@ impl Backend for ScopedBackend {
         ClusterInfo { spec: None, ..self.node.cluster().await }
     }
 
-    /// `explain` renders only a service that the caller has found, and `plan` needs a role in the whole cluster.
+    async fn namespace_usage(&self) -> Vec<NamespaceUsage> {
+        let mut all = self.node.namespace_usage().await;
+        all.retain(|usage| self.shows(&usage.name));
+        all
+    }
+
+    /// `explain` and `queue` render only services that the caller has found, and `plan` needs a role in the whole cluster.
     async fn snapshot(&self) -> Option<Snapshot> {
         self.node.snapshot().await
     }

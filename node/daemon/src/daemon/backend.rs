@@ -26,6 +26,7 @@ use node::query::outages::Outage;
 use node::query::trust::TrustInfo;
 use node::query::volumes::VolumeCatalog;
 use node::spec::files::AssetKind;
+use node::view::ranks::NamespaceUsage;
 use node::what_if::Snapshot;
 use tokio::sync::{broadcast, mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep};
@@ -241,6 +242,10 @@ impl Backend for LocalNode {
         self.read(Node::snapshot).await
     }
 
+    async fn namespace_usage(&self) -> Vec<NamespaceUsage> {
+        self.read(Node::namespace_usage).await.unwrap_or_default()
+    }
+
     async fn cluster(&self) -> ClusterInfo {
         let read = |node: &Node| {
             let (version, spec) = node.cluster_spec();
@@ -274,7 +279,7 @@ impl Backend for LocalNode {
         let closed = self.read(|node| node.closed_routes()).await.unwrap_or_default();
         let remarks = self.read(|node| node.network_remarks()).await.unwrap_or_default();
         let standing = self.read(|node| node.active_warnings()).await.unwrap_or_default();
-        let of_specs = self.read(Node::spec_warnings).await.unwrap_or_default();
+        let of_specs = self.read(move |node| node.spec_warnings(wall)).await.unwrap_or_default();
         let local_status = locked(&self.local_status);
         let profile =
             mine.as_ref().and_then(|m| m.profile.as_ref()).unwrap_or(&local_status.profile);

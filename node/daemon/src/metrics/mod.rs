@@ -10,6 +10,7 @@ mod load;
 mod reported;
 mod requests;
 pub(crate) mod routes;
+mod shares;
 mod text;
 mod timings;
 mod usage;
@@ -21,6 +22,7 @@ use futures_util::StreamExt;
 use gossip::{Stats, Traffic};
 use membership::member::{EngineState, MemberState};
 use node::io::answers::{MemberInfo, ServiceInfo, TaskInfo};
+use node::view::ranks::NamespaceUsage;
 
 use crate::docker_client::DockerClient;
 use crate::status::StatusInfo;
@@ -50,6 +52,7 @@ const STATES: [(MemberState, &str); 5] = [
 pub(crate) struct Scrape<'a> {
     pub(crate) members: Vec<MemberInfo>,
     pub(crate) services: Vec<ServiceInfo>,
+    pub(crate) namespaces: Vec<NamespaceUsage>,
     pub(crate) status: StatusInfo,
     /// The tasks on this host.
     pub(crate) tasks: Vec<TaskInfo>,
@@ -68,6 +71,7 @@ impl Scrape<'_> {
         let Self {
             members,
             services,
+            namespaces,
             status,
             tasks,
             requests,
@@ -78,6 +82,7 @@ impl Scrape<'_> {
         } = self;
         let mut page = Page::default();
         write_cluster(&mut page, &members, &services);
+        shares::write(&mut page, &namespaces);
         // The process runtime has no cgroups to read.
         let used = match engine {
             Some(engine) => {

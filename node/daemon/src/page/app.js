@@ -9,6 +9,7 @@ import { isUp, renderHosts } from "./hosts.js";
 import { followLogs, nameReplicas } from "./logs.js";
 import { isHealthy, renderServices } from "./services.js";
 import { measure } from "./usage.js";
+import { renderShares } from "./shares.js";
 import { renderVolumes } from "./volumes.js";
 import { renderWhatIf } from "./whatif.js";
 
@@ -34,7 +35,7 @@ function renderAll() {
   if (!state.overview) return;
   byId("main").hidden = false;
   document.body.classList.toggle("stale", Boolean(state.error));
-  for (const part of [renderProblems, renderHosts, renderServices, renderVolumes, renderEvents, renderPanel]) part(state);
+  for (const part of [renderProblems, renderHosts, renderServices, renderShares, renderVolumes, renderEvents, renderPanel]) part(state);
   // The arrows of the what-if plan are measured from the host cards, so they come last.
   renderWhatIf(state);
 }

@@ -159,6 +159,7 @@ mod tests {
             networks: Vec::new(),
             local_networks: Vec::new(),
             name_servers: Vec::new(),
+            priority: 0,
         }
     }
 

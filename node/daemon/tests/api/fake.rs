@@ -242,8 +242,10 @@ impl World {
                 stop_first: false,
                 finished: BTreeSet::new(),
                 job: spec.mode.is_job().then(|| self.job_snapshot(id, spec.max_concurrent)),
+                tenancy: Default::default(),
             }),
             gate: None,
+            preempted: Default::default(),
         }
     }
 

@@ -102,6 +102,7 @@ pub(crate) fn task(spec: Value) -> StartTask {
         networks: Vec::new(),
         local_networks: Vec::new(),
         name_servers: Vec::new(),
+        priority: 0,
     }
 }
 

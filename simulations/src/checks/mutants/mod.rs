@@ -4,6 +4,7 @@
 mod deployments;
 mod members;
 mod mutation;
+mod sharing;
 mod spurious;
 mod volumes;
 
@@ -331,6 +332,7 @@ impl Mutant {
                 return mounts.into_iter().for_each(|mounts| mounts.retain(is_labelled));
             }
             Mutation::IgnoresDeployLabels => spec["Labels"].take(),
+            Mutation::InvertsPriorities => sharing::invert_priority(spec),
             Mutation::SkipsWarmUp => return spec["Labels"]["shoal.scale.warmup"] = json!("1s"),
             // An unset policy may be chosen automatically, so force `available`.
             Mutation::IgnoresPartitionPolicy => {
@@ -362,6 +364,7 @@ impl Core for Mutant {
         if let Input::Command { command, .. } = &mut input {
             self.strip_spec(command);
             members::mutate_access(self.mutation, command);
+            sharing::mutate_command(self.mutation, command);
         }
         deployments::mutate_counters(self.mutation, &mut input);
         if self.mutation == Mutation::AcceptsFutureStamps

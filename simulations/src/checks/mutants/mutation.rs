@@ -113,6 +113,16 @@ pub enum Mutation {
     IgnoresDeployLabels,
     /// Forgets at a restart which ticks of a schedule it has handled.
     ForgetsTicks,
+    /// Takes the lowest priority for the highest.
+    InvertsPriorities,
+    /// Ignores the weights of namespaces.
+    IgnoresWeights,
+    /// Ignores the quotas of namespaces.
+    IgnoresQuotas,
+    /// Ignores that a host is dedicated.
+    IgnoresDedication,
+    /// Drains a queued host at once.
+    DrainsOutOfTurn,
     /// Runs no probes.
     SkipsProbes,
     /// Runs no init containers.

@@ -64,6 +64,7 @@ impl Bench {
             networks: Vec::new(),
             local_networks: Vec::new(),
             name_servers: Vec::new(),
+            priority: 0,
         };
         let action = RuntimeAction::Start(Box::new(task));
         self.with(|engine, rng, out| engine.act(BOOT, ActionId(n), action, rng, out));

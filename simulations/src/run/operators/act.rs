@@ -2,10 +2,11 @@
 
 use std::fmt;
 
+use node::access::namespace::ShareChange;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use super::{Features, service};
+use super::{Features, SharingParams, service};
 use crate::kernel::rng::SimRng;
 use crate::models::volumes::{mount, mount_log};
 use crate::world::volumes::VolumeAct;
@@ -26,6 +27,8 @@ impl fmt::Display for OperatorAction {
             Self::Remove { service } => write!(f, "remove s{service}"),
             Self::ContinueRelease { service } => write!(f, "continue the release of s{service}"),
             Self::Request { service } => write!(f, "request to s{service}"),
+            Self::Share { service, .. } => write!(f, "set the share of s{service}"),
+            Self::QueueDrain { host } => write!(f, "queue h{host} to drain"),
             Self::Drain { host } => write!(f, "drain h{host}"),
             Self::Activate { host } => write!(f, "activate h{host}"),
             Self::Rename { service, to, .. } => write!(f, "rename s{service} to s{to}"),
@@ -110,6 +113,8 @@ pub struct ServiceParams {
     pub last_tick: Option<u8>,
     #[serde(default, skip_serializing_if = "is_default")]
     pub features: Option<Features>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub sharing: Option<Box<SharingParams>>,
 }
 
 fn is_default<T: Default + PartialEq>(value: &T) -> bool {
@@ -142,6 +147,7 @@ impl ServiceParams {
             after: None,
             last_tick: None,
             features: None,
+            sharing: None,
         }
     }
 
@@ -282,6 +288,9 @@ impl ServiceParams {
         if let Some(features) = self.features {
             features.add_to(&mut spec, name);
         }
+        if let Some(sharing) = &self.sharing {
+            sharing.add_to(&mut spec);
+        }
         if let Some(dependency) = self.after {
             spec["Labels"]["shoal.after"] = super::name_of(dependency).into();
         }
@@ -320,6 +329,15 @@ pub enum OperatorAction {
     },
     Remove {
         service: u32,
+    },
+    /// Creates a namespace that owns only this service, or sets its share if it exists.
+    Share {
+        service: u32,
+        change: ShareChange,
+    },
+    /// Queues a host to drain in turn.
+    QueueDrain {
+        host: u32,
     },
     /// Promotes a canary, or retries a failed predeploy job.
     ContinueRelease {

@@ -5,20 +5,24 @@ mod act;
 pub mod assets;
 mod deployments;
 pub mod networks;
+mod sharing;
 
 use std::collections::BTreeMap;
 
 use membership::id::{AssetId, NetworkId, NodeId, ServiceId};
 use membership::member::MemberState;
+use node::access::namespace::Share;
 use node::io::answers::{Availability, MemberInfo};
 use node::io::command::{Command, Reply};
 use node::spec::files::AssetKind;
 use node::spec::files::RedactedBytes;
 use node::spec::registry_auth::AuthChange;
+use node::view::drain_turns::DRAIN_LABEL;
 use serde_json::{Value, json};
 
 pub use act::{ActionGenerator, OperatorAction, ServiceParams};
 pub use deployments::Features;
+pub use sharing::SharingParams;
 
 use crate::kernel::rng::SimRng;
 use crate::models::links::HostIx;
@@ -54,6 +58,8 @@ pub struct Operators {
     /// Networks, by their numbers in operator actions.
     networks: BTreeMap<u32, NetworkId>,
     generator: ActionGenerator,
+    /// The shares that operators asked for.
+    pub shares: BTreeMap<String, Share>,
     pub refused: u64,
     pub acknowledged: u64,
 }
@@ -69,6 +75,7 @@ impl Operators {
             assets: BTreeMap::new(),
             networks: BTreeMap::new(),
             generator: ActionGenerator::new(max_services, max_replicas, 1),
+            shares: BTreeMap::new(),
             refused: 0,
             acknowledged: 0,
         }
@@ -300,7 +307,15 @@ impl Operators {
                 let command = world.tamper(on, &format!("{}-1", name_of(*service)), *does);
                 command.map(|command| self.command(world, on, command))
             }
-            OperatorAction::Label { host, on: with } => self.label(world, on, *host, *with),
+            OperatorAction::Label { host, on: with } => {
+                self.set_label(world, on, HostIx(*host), ("lab", with.then_some("on")))
+            }
+            OperatorAction::QueueDrain { host } => {
+                self.set_label(world, on, HostIx(*host), (DRAIN_LABEL, Some("queued")))
+            }
+            OperatorAction::Share { service, change } => {
+                Some(self.share(world, on, &name_of(*service), *change))
+            }
         };
         number.is_some()
     }
@@ -314,19 +329,6 @@ impl Operators {
     ) -> Option<CommandNo> {
         let id = world.hosts.get(host as usize)?.id;
         self.availability(world, on, id, availability)
-    }
-
-    fn label(&mut self, world: &mut World, on: HostIx, host: u32, with: bool) -> Option<CommandNo> {
-        let id = world.hosts.get(host as usize)?.id;
-        let member = Self::members(world, on).into_iter().find(|member| member.id == id)?;
-        let labels = if with { json!({ "lab": "on" }) } else { json!({}) };
-        let availability = match member.availability {
-            Availability::Active => "active",
-            Availability::Pause => "pause",
-            Availability::Drain => "drain",
-        };
-        let spec = json!({ "Role": member.role, "Labels": labels, "Availability": availability });
-        self.update_node(world, on, id, spec)
     }
 
     /// Performs a random action on an active host.

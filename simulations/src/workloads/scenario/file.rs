@@ -67,6 +67,8 @@ pub struct File {
     pub hosts: Vec<Hosts>,
     #[serde(default)]
     pub services: Vec<Service>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub namespaces: Vec<Namespace>,
     #[serde(default)]
     pub timeline: Vec<Step>,
     pub churn: Option<Churn>,
@@ -131,6 +133,7 @@ pub struct Service {
     pub spread: Vec<String>,
     pub max_per_node: Option<u64>,
     pub partition: Option<String>,
+    pub priority: Option<i32>,
     pub health_check: Option<bool>,
     /// The `shoal.scale` label, which enables autoscaling.
     pub scale: Option<String>,
@@ -214,4 +217,12 @@ pub struct Expect {
     pub excess_at_most: Option<String>,
     pub turns_at_most: Option<u64>,
     pub ordered_within: Option<String>,
+}
+
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Namespace {
+    pub name: String,
+    pub weight: Option<u32>,
+    pub max_cpus: Option<f64>,
 }

@@ -10,7 +10,7 @@ macro_rules! named {
 }
 
 /// Names and texts, in the order in which they are listed.
-pub const LIBRARY: [(&str, &str); 33] = named![
+pub const LIBRARY: [(&str, &str); 37] = named![
     "rack-loss",
     "zone-loss",
     "two-of-three",
@@ -34,6 +34,10 @@ pub const LIBRARY: [(&str, &str); 33] = named![
     "strangers",
     "rolling-reboot",
     "rolling-upgrade",
+    "drain-in-turn",
+    "priorities",
+    "fair-shares",
+    "affinity",
     "black-friday",
     "flash-crowd",
     "slow-start",

@@ -19,6 +19,7 @@ pub mod step;
 pub mod target;
 mod undo;
 
+use node::access::namespace::{ShareChange, check_name};
 use serde_json::Value;
 
 use self::action::Action;
@@ -72,6 +73,7 @@ pub struct Scenario {
     pub services: Vec<Value>,
     /// The services' initial loads, in millicores.
     pub loads: Vec<(String, u64)>,
+    pub namespaces: Vec<(String, ShareChange)>,
     pub steps: Vec<Step>,
     pub churn: Option<Churn>,
     pub expect: Expect,
@@ -160,6 +162,7 @@ impl Scenario {
             Some((service.name.clone(), milli))
         });
         let loads = loads.collect();
+        let namespaces = namespaces(file, &mut problems);
         let mut expect = Expect::check(&file.expect, &mut problems);
         let mut notes = Vec::new();
         let mut largest = None;
@@ -198,6 +201,7 @@ impl Scenario {
             layout,
             services,
             loads,
+            namespaces,
             steps,
             churn,
             expect,
@@ -243,6 +247,20 @@ fn map_to_cluster(
 /// Joins a paragraph into one line.
 fn unwrapped(text: &str) -> String {
     text.split_whitespace().collect::<Vec<_>>().join(" ")
+}
+
+fn namespaces(file: &file::File, problems: &mut Problems) -> Vec<(String, ShareChange)> {
+    let read = |(n, namespace): (usize, &file::Namespace)| {
+        let path = format!("namespaces[{n}]");
+        problems.take(&path, "name", check_name(&namespace.name));
+        let max_cpu_milli =
+            namespace.max_cpus.map(|cpus| problems.take(&path, "max_cpus", amount::cores(cpus)));
+        (
+            namespace.name.clone(),
+            ShareChange { weight: namespace.weight, max_cpu_milli, ..ShareChange::default() },
+        )
+    };
+    (1..).zip(&file.namespaces).map(read).collect()
 }
 
 fn engine(raw: &file::Engine, problems: &mut Problems) -> EngineBehavior {

@@ -108,6 +108,9 @@ pub fn play(
         updates: 0,
     };
     player.form();
+    for (name, change) in &scenario.namespaces {
+        player.run.operators.share(&mut player.run.world, HostIx(0), name, *change);
+    }
     player.start_services();
     let origin = player.run.world.now;
     player.timeline(origin);

@@ -72,6 +72,9 @@ pub(super) fn spec(service: &Service, path: &str, problems: &mut Problems) -> Va
     if let Some(partition) = &service.partition {
         spec["Labels"][node::spec::PARTITION_LABEL] = json!(partition);
     }
+    if let Some(priority) = service.priority {
+        spec["Labels"][node::spec::sharing::PRIORITY_LABEL] = json!(priority.to_string());
+    }
     if let Some(range) = &service.scale {
         spec["Labels"][node::spec::scale::SCALE_LABEL] = json!(range);
     }

@@ -291,7 +291,7 @@ impl Schedule {
         }
     }
 
-    /// Adds deployments, a start order and a scheduled job, autoscaled workers, hosts that join during a partition, restricted
+    /// Adds sharing, deployments, a start order and a scheduled job, autoscaled workers, hosts that join during a partition, restricted
     /// hosts, a forced removal, or the revocation of a host or a token, each to one run in 13.
     pub(super) fn draw_operations(&mut self) {
         if self.seed >= WITH_DATA {
@@ -299,6 +299,7 @@ impl Schedule {
         }
         let mut rng = SimRng::new(self.seed.rotate_left(1), Stream::Workload);
         match self.seed % 13 {
+            0 => self.draw_sharing(&mut rng),
             3 => self.draw_deployments(&mut rng),
             4 => self.draw_start_conditions(&mut rng),
             7 => self.pools = true,

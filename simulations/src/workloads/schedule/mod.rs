@@ -7,6 +7,7 @@
 mod deployments;
 mod draw;
 mod file;
+mod sharing;
 pub mod shrink;
 
 use std::collections::BTreeMap;
@@ -74,6 +75,9 @@ pub struct Schedule {
     /// Whether hosts serve HTTP, and releases must end after healing.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub deployments: bool,
+    /// Whether priorities, shares, dedicated hosts and drains in turn are checked after healing.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub sharing: bool,
     /// When healing begins, relative to the start.
     pub heal_ms: u64,
     #[serde(default)]
@@ -117,6 +121,7 @@ impl Schedule {
             revoked: None,
             misses_revocation: None,
             pools: false,
+            sharing: false,
             deployments: false,
             heal_ms,
             steps: Vec::new(),
@@ -254,6 +259,9 @@ impl Schedule {
         if self.deployments {
             run.require_releases();
             run.require_sleep_and_wakeup();
+        }
+        if self.sharing {
+            run.require_sharing();
         }
         run.require_autoscaling();
         run.require_liveness();

@@ -131,7 +131,8 @@ impl Names for NoNames {
 }
 
 fn check_policy(spec: &Value) {
-    let namespace = Namespace { name: "a".to_owned(), allow: BTreeSet::new() };
+    let namespace =
+        Namespace { name: "a".to_owned(), allow: BTreeSet::new(), share: Default::default() };
     let namespaces = Namespaces::from_iter([namespace.clone()]);
     Checker::new(&namespaces, &namespace).service(spec, &NoNames);
     fields::redact(fields::SERVICE, &mut spec.clone());

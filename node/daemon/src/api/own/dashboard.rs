@@ -16,7 +16,7 @@ use serde_json::{Value, json};
 
 use crate::api::backend::TaskQuery;
 use crate::api::error::ApiError;
-use crate::api::own::{problems, state_name, timeline, volumes};
+use crate::api::own::{namespaces, problems, state_name, timeline, volumes};
 use crate::api::show::service_json;
 use crate::api::state::Api;
 use crate::api::timeline::{image_name, replica_name};
@@ -44,6 +44,7 @@ const FILES: &[(&str, &str)] = embed![
     "loader.js",
     "logs.js",
     "services.js",
+    "shares.js",
     "usage.js",
     "volumes.js",
     "whatif.js"
@@ -173,6 +174,7 @@ async fn details(api: &Api) -> Value {
         "volumes": volumes.0,
         "conflict_copies": conflict_copies.0,
         "timeline": timeline,
+    "shares": namespaces::shares(api.clone()).await.0,
     })
 }
 

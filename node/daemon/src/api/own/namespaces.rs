@@ -1,4 +1,4 @@
-//! `/shoal/v1/namespaces`: namespaces and their allowances.
+//! `/shoal/v1/namespaces`: namespaces, their allowances and their shares.
 
 use std::collections::BTreeSet;
 
@@ -7,8 +7,10 @@ use axum::body::Bytes;
 use axum::extract::Path;
 use node::access::AccessChange;
 use node::access::allowance::Allowance;
+use node::access::namespace::ShareChange;
 use node::access::role::Role;
 use node::io::command::{Command, Reply};
+use node::view::ranks::NamespaceUsage;
 
 use crate::api::error::ApiError;
 use crate::api::state::{Api, read_typed};
@@ -48,6 +50,31 @@ pub(crate) async fn update(
     api.log.iter().for_each(|log| log.set_fields(changes.clone().collect()));
     change(&api, AccessChange::UpdateNamespace { name, allow: parse(&allow)?, deny: parse(&deny)? })
         .await
+}
+
+pub(crate) async fn shares(api: Api) -> Json<Vec<v1::NamespaceShare>> {
+    let show = |NamespaceUsage { name, share, desired, owed, running }| v1::NamespaceShare {
+        name,
+        share,
+        desired,
+        owed,
+        running,
+    };
+    Json(api.backend.namespace_usage().await.into_iter().map(show).collect())
+}
+
+pub(crate) async fn set_share(
+    api: Api,
+    Path(name): Path<String>,
+    body: Bytes,
+) -> Result<Json<v1::Warnings>, ApiError> {
+    let fields: ShareChange = read_typed(&body)?;
+    let values = serde_json::json!(fields);
+    let set = values.as_object().into_iter().flatten().filter(|(_, value)| !value.is_null());
+    api.log.iter().for_each(|log| {
+        log.set_fields(set.clone().map(|(key, value)| format!("{key}={value}")).collect())
+    });
+    change(&api, AccessChange::SetShare { name, change: fields }).await
 }
 
 pub(crate) async fn remove(

@@ -1,6 +1,6 @@
-//! `/shoal/v1/plan` and `/shoal/v1/explain/…`: what-if plans, and explanations of the current placement.
+//! `/shoal/v1/plan`, `/queue` and `/explain/…`: what-if plans, and explanations of the current placement.
 //!
-//! Both are computed on a snapshot of this node's view, outside the core loop, and change nothing.
+//! All are computed on a snapshot of this node's view, outside the core loop, and change nothing.
 
 use axum::Json;
 use axum::extract::Path;
@@ -8,6 +8,7 @@ use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use membership::id::{NodeId, ServiceId};
+use node::access::role::Role;
 use node::io::answers::TaskInfo;
 use node::slot::Slot;
 use node::what_if::{ChangeError, NewHost, PlanChange, Snapshot};
@@ -19,7 +20,7 @@ use crate::api::own::what_if_json::Renderer;
 use crate::api::own::{load_factor, lost_images, lost_volumes};
 use crate::api::read::lookup;
 use crate::api::state::{Api, read_json};
-use crate::api::v1::{NodeLabel, Plan, PlanRequest};
+use crate::api::v1::{NodeLabel, Plan, PlanRequest, QueueEntry};
 
 /// Maximum accepted load factor.
 const MAX_LOAD_FACTOR: f64 = 1_000.0;
@@ -170,6 +171,23 @@ fn in_zone(snapshot: &Snapshot, zone: &str) -> Result<Vec<NodeId>, ApiError> {
 enum ExplainTarget {
     Service(ServiceId),
     Slot(ServiceId, Slot, Option<Box<TaskInfo>>),
+}
+
+pub(crate) async fn queue(api: Api) -> Result<Json<Vec<QueueEntry>>, ApiError> {
+    let snapshot = snapshot(&api).await?;
+    let all = (1..).zip(run_blocking(move || snapshot.queue()).await?);
+    let visible = all.filter(|(_, it)| api.caller.permissions.has_for(Role::Viewer, &it.name));
+    let show = |(position, it): (usize, node::what_if::QueueEntry)| QueueEntry {
+        position,
+        service_id: it.service.to_string(),
+        service: it.name,
+        priority: it.priority,
+        owed: it.is_owed,
+        running: it.running,
+        waiting: it.waiting,
+        reason: it.reason,
+    };
+    Ok(Json(visible.map(show).collect()))
 }
 
 pub(crate) async fn explain(api: Api, Path(reference): Path<String>) -> Result<Response, ApiError> {

@@ -16,8 +16,10 @@ mod access;
 mod aliases;
 mod cluster;
 mod placement;
+mod sharing;
 
 pub use access::*;
 pub use aliases::{add_aliases, has_aliases};
 pub use cluster::*;
 pub use placement::*;
+pub use sharing::*;

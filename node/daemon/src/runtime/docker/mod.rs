@@ -41,6 +41,7 @@ mod logs;
 mod network_spec;
 mod networks;
 mod observe;
+mod priority;
 mod probes;
 mod refresh;
 mod secret_driver;

@@ -184,6 +184,7 @@ async fn run(
     let mut body = create::request(shared.owner, task, &files)
         .and_then(|body| create::check_hardware(&body, shared.allow_privileged).map(|()| body))
         .map_err(|bad| StartError::new(StartFailure::BadSpec, bad.to_string()))?;
+    super::priority::apply(body.host_config.get_or_insert_default(), task.priority);
     if let Some(api) = shared.api_socket.get() {
         create::redirect_socket(&mut body, shared.engine.client.socket(), api);
     }

@@ -27,6 +27,7 @@ fn task(template: Value, ports: Vec<PortStatus>) -> StartTask {
         networks: Vec::new(),
         local_networks: Vec::new(),
         name_servers: Vec::new(),
+        priority: 0,
     }
 }
 

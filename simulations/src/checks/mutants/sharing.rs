@@ -1,0 +1,39 @@
+//! Mutations that affect priorities, shares, dedicated hosts and drains in turn.
+
+use node::access::AccessChange;
+use node::io::command::Command;
+use node::spec::sharing::PRIORITY_LABEL;
+use node::view::drain_turns::DRAIN_LABEL;
+use placement::host::DEDICATED;
+use serde_json::Value;
+
+use super::Mutation;
+
+/// Returns the original labels.
+pub(super) fn invert_priority(spec: &mut Value) -> Value {
+    let labels = spec["Labels"].clone();
+    if let Some(priority) = labels[PRIORITY_LABEL].as_str().and_then(|it| it.parse::<i32>().ok()) {
+        spec["Labels"][PRIORITY_LABEL] = (-priority).to_string().into();
+    }
+    labels
+}
+
+pub(super) fn mutate_command(mutation: Mutation, command: &mut Command) {
+    match (mutation, command) {
+        (Mutation::IgnoresWeights, Command::Access(AccessChange::SetShare { change, .. })) => {
+            change.weight = change.weight.map(|_| 1)
+        }
+        (Mutation::IgnoresQuotas, Command::Access(AccessChange::SetShare { change, .. })) => {
+            change.max_cpu_milli = None
+        }
+        (Mutation::IgnoresDedication, Command::UpdateNode { spec, .. }) => {
+            spec["Labels"][DEDICATED] = Value::Null
+        }
+        (Mutation::DrainsOutOfTurn, Command::UpdateNode { spec, .. })
+            if spec["Labels"][DRAIN_LABEL] == "queued" =>
+        {
+            spec["Availability"] = "drain".into()
+        }
+        _ => {}
+    }
+}

@@ -1,0 +1,51 @@
+//! A task is preempted only for a higher rank, and no task starts beside one that it must avoid. Both hold whatever the views.
+
+use super::{Check, Findings, GroundTruth};
+use crate::kernel::time::At;
+use crate::world::format::{ShortSlot, ShortTask};
+use crate::world::observation::Observation;
+use crate::world::sharing::SharingEvent;
+
+#[derive(Debug)]
+pub(super) struct Sharing;
+
+impl Check for Sharing {
+    fn observe(
+        &mut self,
+        at: At,
+        observation: &Observation,
+        truth: &GroundTruth,
+        findings: &mut Findings,
+    ) {
+        let Observation::Sharing { host, event } = observation else { return };
+        match event {
+            SharingEvent::Preempted { task, priorities: (own, other), is_in_team }
+                if own > other || own == other && !is_in_team =>
+            {
+                findings.push(
+                    at,
+                    "outranked",
+                    format!(
+                        "{host} preempts {} of priority {own} for priority {other}",
+                        ShortTask(*task)
+                    ),
+                );
+            }
+            SharingEvent::Avoids(services) => {
+                let mut running =
+                    truth.tasks.values().filter(|it| it.host == *host && it.is_known_running(at));
+                if let Some(other) = running.find(|it| services.contains(&it.slot_id.service)) {
+                    findings.push(
+                        at,
+                        "affinity",
+                        format!(
+                            "{host} starts a task beside {}, which it must avoid",
+                            ShortSlot(other.slot_id)
+                        ),
+                    );
+                }
+            }
+            _ => {}
+        }
+    }
+}

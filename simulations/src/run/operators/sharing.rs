@@ -1,0 +1,77 @@
+//! Operator actions that share out the cluster.
+
+use std::collections::BTreeSet;
+
+use node::access::AccessChange;
+use node::access::namespace::{Share, ShareChange};
+use node::io::command::Command;
+use node::spec::sharing::PRIORITY_LABEL;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+
+use super::{CommandNo, Operators};
+use crate::models::links::HostIx;
+use crate::world::World;
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct SharingParams {
+    pub priority: Option<i32>,
+    /// A constraint on other services.
+    pub affinity: Option<String>,
+}
+
+impl SharingParams {
+    pub(super) fn add_to(&self, spec: &mut Value) {
+        if let Some(priority) = self.priority {
+            spec["Labels"][PRIORITY_LABEL] = priority.to_string().into();
+        }
+        if let Some(affinity) = &self.affinity {
+            spec["TaskTemplate"]["Placement"] = json!({ "Constraints": [affinity] });
+        }
+    }
+}
+
+impl Operators {
+    /// Sets a namespace's share. A node executes commands in order, and refuses the first if the namespace exists.
+    pub fn share(
+        &mut self,
+        world: &mut World,
+        on: HostIx,
+        name: &str,
+        change: ShareChange,
+    ) -> CommandNo {
+        self.shares
+            .entry(name.to_owned())
+            .and_modify(|it| *it = it.with(change))
+            .or_insert(Share::default().with(change));
+        self.command(
+            world,
+            on,
+            Command::Access(AccessChange::AddNamespace {
+                name: name.to_owned(),
+                allow: BTreeSet::new(),
+            }),
+        );
+        self.command(
+            world,
+            on,
+            Command::Access(AccessChange::SetShare { name: name.to_owned(), change }),
+        )
+    }
+
+    /// Sets or removes one label of a node.
+    pub fn set_label(
+        &mut self,
+        world: &mut World,
+        on: HostIx,
+        host: HostIx,
+        (name, value): (&str, Option<&str>),
+    ) -> Option<CommandNo> {
+        let id = world.hosts.get(host.i())?.id;
+        let mut member = Self::members(world, on).into_iter().find(|member| member.id == id)?;
+        member.labels.remove(name);
+        member.labels.extend(value.map(|value| (name.to_owned(), value.to_owned())));
+        self.update_node(world, on, id, json!({ "Role": member.role, "Labels": member.labels, "Availability": member.availability }))
+    }
+}

@@ -1,0 +1,236 @@
+//! Liveness of a shared cluster: after healing the ranks decide what runs, affinities hold, a dedicated host is emptied, and
+//! queued hosts drain one at a time.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use node::access::AccessChange;
+use node::access::namespace::Share;
+use node::io::answers::{Availability, MemberInfo, ServiceInfo};
+use node::io::command::Command;
+use node::spec::ServiceSpec;
+use node::view::drain_turns::DRAIN_LABEL;
+use placement::host::DEDICATED;
+
+use super::Run;
+use crate::kernel::time::Span;
+use crate::models::links::HostIx;
+use crate::world::observation::Observation;
+use crate::world::sharing::has_affinity;
+
+/// Longer than a slot that failed refrains from preemption, plus the time for jobs to end and capacity to be reclaimed.
+const TIMEOUT: Span = Span::secs(1_200);
+/// Longer than two hosts need to notice that they began together.
+const TURN: Span = Span::secs(25);
+
+impl Run {
+    pub fn require_sharing(&mut self) {
+        self.dequeue_hosts();
+        self.require("shares", Self::check_shares);
+        self.require("affinity", Self::check_followers);
+        // The remaining checks need free capacity.
+        let Some(on) = self.active_hosts().next() else { return };
+        let shares = self.shares();
+        for service in self.services() {
+            if shares.contains_key(&service.name)
+                || parse(&service)
+                    .is_some_and(|it| it.reservation.cpu_milli > 0 && it.priority.is_none())
+            {
+                self.operators.remove(&mut self.world, on, service.id);
+            }
+        }
+        for name in shares.into_keys() {
+            self.operators.command(
+                &mut self.world,
+                on,
+                Command::Access(AccessChange::RemoveNamespace { name }),
+            );
+        }
+        self.require("exactly once", Self::check_converged);
+        if self.active_hosts().count() >= 4
+            && self.services().iter().all(|it| {
+                parse(it).is_some_and(|it| it.constraints.is_empty() && it.max_per_node == 0)
+            })
+        {
+            self.require_dedication(on);
+            self.require_turns(on);
+        }
+    }
+
+    fn require(&mut self, check: &'static str, condition: impl Fn(&Self) -> Result<(), String>) {
+        if self.run_until(TIMEOUT, |run| condition(run).is_ok()).is_none() {
+            self.checks.findings.push(
+                self.world.now,
+                check,
+                condition(self).err().unwrap_or_default(),
+            );
+        }
+    }
+
+    fn active_hosts(&self) -> impl Iterator<Item = HostIx> + '_ {
+        self.world.hosts.iter().filter(|host| host.is_active()).map(|host| host.ix)
+    }
+
+    fn known_members(&self) -> Vec<MemberInfo> {
+        let process =
+            self.world.hosts.iter().filter(|it| it.is_active()).find_map(|it| it.process.as_ref());
+        process.map(|it| it.core.members()).unwrap_or_default()
+    }
+
+    fn hosts_of(&self, service: &ServiceInfo) -> BTreeSet<HostIx> {
+        self.active_hosts()
+            .filter(|ix| self.world.hosts[ix.i()].engine.running_of(service.id) > 0)
+            .collect()
+    }
+
+    fn count_running(&self, service: &ServiceInfo) -> u64 {
+        self.world.hosts.iter().map(|host| host.engine.running_of(service.id) as u64).sum()
+    }
+
+    /// The namespaces that exist, with the shares that operators set. A fault may have undone that.
+    fn shares(&self) -> BTreeMap<String, Share> {
+        let process =
+            self.world.hosts.iter().filter(|it| it.is_active()).find_map(|it| it.process.as_ref());
+        let known = process.map(|it| it.core.node().namespace_usage()).unwrap_or_default();
+        let intended = |name: &String| {
+            self.operators.shares.get(name).copied().filter(|_| self.metrics.faults == 0)
+        };
+        known
+            .into_iter()
+            .map(|it| (it.name.clone(), intended(&it.name).unwrap_or(it.share)))
+            .collect()
+    }
+
+    fn dequeue_hosts(&mut self) {
+        for _ in 0..2 {
+            let Some(on) = self.active_hosts().next() else { return };
+            for member in
+                self.known_members().into_iter().filter(|it| it.labels.contains_key(DRAIN_LABEL))
+            {
+                let spec = serde_json::json!({ "Role": member.role, "Labels": BTreeMap::from_iter(member.labels.iter().filter(|(name, _)| *name != DRAIN_LABEL)) });
+                self.operators.update_node(&mut self.world, on, member.id, spec);
+            }
+            self.pass(TURN);
+        }
+    }
+
+    /// Every replica of a namespace reserves one core. A namespace must be within its quota, and no other may have more than
+    /// one replica beyond what the weights give it while it waits.
+    fn check_shares(&self) -> Result<(), String> {
+        self.agreed()?;
+        let (services, shares) = (self.services(), self.shares());
+        let mut teams = Vec::new();
+        for service in services.iter().filter(|it| it.job.is_none() && it.shadowed_by.is_none()) {
+            let (name, running) = (&service.name, self.count_running(service));
+            let outranks_all =
+                parse(service).is_some_and(|it| it.priority.is_some() && it.affinities.is_empty());
+            if outranks_all && running < service.desired {
+                return Err(format!(
+                    "{name} has the highest priority, but only {running} of {} replicas",
+                    service.desired
+                ));
+            }
+            let Some(share) = shares.get(name) else { continue };
+            let quota =
+                if share.max_cpu_milli == 0 { u64::MAX } else { share.max_cpu_milli / 1_000 };
+            if running > quota {
+                return Err(format!("{name} runs {running} replicas, beyond its quota of {quota}"));
+            }
+            teams.push((
+                name,
+                u64::from(share.weight.max(1)),
+                running,
+                running < service.desired.min(quota),
+            ));
+        }
+        for (name, weight, running, _) in
+            teams.iter().filter(|(.., waits)| *waits && shares.values().any(|it| it.weight > 0))
+        {
+            if let Some((other, _, more, _)) = teams.iter().find(|(_, other_weight, more, _)| {
+                more.saturating_sub(1) * weight > (running + 1) * other_weight
+            }) {
+                return Err(format!(
+                    "{name} waits with {running} replicas, less than its fair share, while {other} has {more}"
+                ));
+            }
+        }
+        Ok(())
+    }
+
+    fn check_followers(&self) -> Result<(), String> {
+        let services = self.services();
+        let pairs = services.iter().flat_map(|one| services.iter().map(move |other| (one, other)));
+        let mut apart = pairs.filter(|(follower, anchor)| {
+            has_affinity(follower, "==", anchor)
+                && !self.hosts_of(follower).is_subset(&self.hosts_of(anchor))
+        });
+        apart.next().map_or(Ok(()), |(follower, anchor)| {
+            Err(format!("{} runs on a host without {}", follower.name, anchor.name))
+        })
+    }
+
+    /// Whether a service follows one whose creation a fault has prevented or undone.
+    pub(super) fn lacks_anchor(&self, spec: &str) -> bool {
+        spec.contains("service.name==")
+            && !self
+                .services()
+                .iter()
+                .any(|it| spec.contains(&format!("service.name=={}\"", it.name)))
+    }
+
+    fn require_dedication(&mut self, on: HostIx) {
+        let busiest =
+            self.active_hosts().max_by_key(|ix| self.world.hosts[ix.i()].ready()).unwrap_or(on);
+        self.operators.set_label(&mut self.world, on, busiest, (DEDICATED, Some("gpu")));
+        self.require("affinity", |run| {
+            let is_left = |it: &ServiceInfo| {
+                parse(it).is_some_and(|it| !it.mode.is_global())
+                    && run.hosts_of(it).contains(&busiest)
+            };
+            run.services().into_iter().find(is_left).map_or(Ok(()), |it| {
+                Err(format!("{} runs on the dedicated host {busiest}", it.name))
+            })
+        });
+        self.pass(Span::secs(1));
+        self.operators.set_label(&mut self.world, on, busiest, (DEDICATED, None));
+        self.pass(Span::secs(1));
+    }
+
+    fn require_turns(&mut self, on: HostIx) {
+        for host in Vec::from_iter(self.active_hosts().take(2)) {
+            self.operators.set_label(&mut self.world, on, host, (DRAIN_LABEL, Some("queued")));
+        }
+        let drained = |run: &Self| {
+            Vec::from_iter(run.known_members().into_iter().filter(|it| {
+                it.availability == Availability::Drain
+                    && run.world.hosts.iter().any(|host| host.id == it.id)
+            }))
+        };
+        for _ in 0..2 {
+            self.require("turns", |run| {
+                drained(run)
+                    .first()
+                    .map(drop)
+                    .ok_or_else(|| "no queued host begins its turn".to_owned())
+            });
+            self.pass(TURN);
+            let all = drained(self);
+            if all.len() > 1 {
+                self.checks.findings.push(
+                    self.world.now,
+                    "turns",
+                    format!("{} hosts are drained at once", all.len()),
+                );
+            }
+            all.iter().for_each(|it| {
+                _ = self.operators.availability(&mut self.world, on, it.id, "active")
+            });
+            self.pass(Span::secs(1));
+        }
+        self.pass(TURN);
+        self.note(Observation::Disturbed);
+    }
+}
+
+fn parse(service: &ServiceInfo) -> Option<ServiceSpec> {
+    ServiceSpec::parse(&service.spec).ok()
+}

@@ -1,0 +1,73 @@
+//! The sharing workload of random runs: two weighted namespaces that fill the cluster, jobs under a quota, a database with a
+//! priority, a service that avoids it and one that follows it, and drains in turn.
+
+use node::access::namespace::ShareChange;
+
+use super::draw::OPERATED;
+use super::{FAULT_FREE_MS, Schedule, Step, StepAction, UP_MS};
+use crate::kernel::rng::SimRng;
+use crate::kernel::time::Span;
+use crate::run::operators::{OperatorAction, ServiceParams, SharingParams};
+
+const CORE: u64 = 1_000;
+
+impl Schedule {
+    pub(super) fn draw_sharing(&mut self, rng: &mut SimRng) {
+        self.sharing = true;
+        // With whole cores only, no capacity is fragmented, and the fair shares can be checked exactly.
+        for step in &mut self.steps {
+            if let StepAction::Operator { act: OperatorAction::Create { draft, .. }, .. } =
+                &mut step.action
+            {
+                draft.cpu_milli = 0;
+            }
+        }
+        let hosts = u64::from(self.hosts);
+        let mut push = |at_ms, act, rng: &mut SimRng| {
+            self.steps.push(Step {
+                at_ms,
+                action: StepAction::Operator { on: rng.below(hosts) as u32, act },
+            })
+        };
+        let weight = |weight| ShareChange { weight: Some(weight), ..ShareChange::default() };
+        let quota = ShareChange { max_cpu_milli: Some(2 * CORE), ..ShareChange::default() };
+        for (service, change) in (OPERATED..).zip([weight(2), weight(1), quota, quota]) {
+            push(UP_MS + 500, OperatorAction::Share { service, change }, rng);
+        }
+        let plain = |replicas| ServiceParams { cpu_milli: CORE, ..ServiceParams::web(replicas) };
+        let ranked = |priority, operator: Option<&str>| {
+            let affinity =
+                operator.map(|operator| format!("service.name{operator}s{}", OPERATED + 4));
+            Some(Box::new(SharingParams { priority: Some(priority), affinity }))
+        };
+        let full = 8 * hosts;
+        let drafts = [
+            (plain(full), full),
+            (plain(full), full),
+            (plain(4), 4),
+            (ServiceParams { job: Some(4), image: "sim/job".to_owned(), ..plain(12) }, 12),
+            (
+                ServiceParams { cpu_milli: 3 * CORE, sharing: ranked(100, None), ..plain(1) },
+                hosts.min(3) - 1,
+            ),
+            (ServiceParams { sharing: ranked(50, Some("!=")), ..plain(1) }, 2),
+            (ServiceParams { sharing: ranked(50, Some("==")), ..plain(1) }, 2),
+        ];
+        for (service, (draft, max)) in (OPERATED..).zip(drafts) {
+            let mut at_ms = rng.between(UP_MS + 2_000, 2 * (UP_MS + FAULT_FREE_MS));
+            let mut act = OperatorAction::Create { service, draft };
+            while at_ms < self.heal_ms {
+                push(at_ms, act, rng);
+                at_ms += rng.span(Span::secs(20), Span::secs(240)).as_ms();
+                act = match rng.below(4) {
+                    0 => OperatorAction::Update { service, tag: at_ms },
+                    _ => OperatorAction::Scale { service, replicas: rng.between(1, max) },
+                };
+            }
+        }
+        for _ in 0..2 {
+            let (at_ms, host) = (rng.between(UP_MS + 1_000, self.heal_ms), rng.below(hosts) as u32);
+            push(at_ms, OperatorAction::QueueDrain { host }, rng);
+        }
+    }
+}

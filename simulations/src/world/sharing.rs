@@ -1,0 +1,84 @@
+//! Observations about preemption, quotas and anti-affinity.
+
+use membership::id::{ServiceId, TaskId};
+use node::io::answers::ServiceInfo;
+use node::spec::sharing::PRIORITY_LABEL;
+use node::view::preemption::PREEMPTED;
+
+use super::World;
+use crate::models::links::HostIx;
+use crate::world::observation::Observation;
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum SharingEvent {
+    /// A node stops a task for a replica of another service. The priorities are the victim's and that service's. `is_in_team`:
+    /// the victim's namespace takes part in fair sharing.
+    Preempted { task: TaskId, priorities: (i32, i32), is_in_team: bool },
+    /// A node stops a task because of its namespace's quota, or of a constraint on other services.
+    Displaced(TaskId),
+    /// A node starts a task of a service that must not share a host with these.
+    Avoids(Vec<ServiceId>),
+}
+
+fn priority(service: &ServiceInfo) -> i32 {
+    service.spec.fields().label(PRIORITY_LABEL).and_then(|it| it.parse().ok()).unwrap_or(0)
+}
+
+/// Whether the service has the constraint `service.name==OTHER`, or with `!=`.
+pub fn has_affinity(service: &ServiceInfo, operator: &str, other: &ServiceInfo) -> bool {
+    let constraints =
+        service.spec["TaskTemplate"]["Placement"]["Constraints"].as_array().into_iter().flatten();
+    constraints.filter_map(|it| it.as_str()).any(|it| {
+        it.strip_prefix("service.name").and_then(|it| it.strip_prefix(operator))
+            == Some(&other.name)
+    })
+}
+
+impl World {
+    pub(super) fn observe_displacement(
+        &mut self,
+        host: HostIx,
+        service: ServiceId,
+        task: TaskId,
+        reason: &str,
+    ) {
+        let Some(process) = &self.hosts[host.i()].process else { return };
+        let event = if let Some(rest) = reason.strip_prefix(PREEMPTED) {
+            let services = process.core.services();
+            let own = services.iter().find(|it| it.id == service);
+            let other = services.iter().find(|it| rest.starts_with(&format!(" {}.", it.name)));
+            let Some((own, other)) = own.zip(other) else { return };
+            let namespaces = process.core.node().namespace_usage();
+            let is_in_team = namespaces.iter().any(|it| it.share.weight > 0)
+                && namespaces.iter().any(|it| own.name.starts_with(&it.name));
+            SharingEvent::Preempted {
+                task,
+                priorities: (priority(own), priority(other)),
+                is_in_team,
+            }
+        } else if reason.contains("exceeds the quota")
+            || reason.contains("does not satisfy service.")
+        {
+            SharingEvent::Displaced(task)
+        } else {
+            return;
+        };
+        self.observations.push(Observation::Sharing { host, event });
+    }
+
+    pub(super) fn observe_avoided(&mut self, host: HostIx, service: ServiceId) {
+        let Some(process) = &self.hosts[host.i()].process else { return };
+        let services = process.core.services();
+        let Some(own) = services.iter().find(|it| it.id == service) else { return };
+        let avoided = Vec::from_iter(
+            services
+                .iter()
+                .filter(|it| has_affinity(own, "!=", it) || has_affinity(it, "!=", own))
+                .map(|it| it.id),
+        );
+        if !avoided.is_empty() {
+            self.observations
+                .push(Observation::Sharing { host, event: SharingEvent::Avoids(avoided) });
+        }
+    }
+}
