@@ -24,15 +24,12 @@ pub(crate) fn has_capacity(
     reservation: Resources,
 ) -> bool {
     let stopping = tasks.stopping().values().map(|task| task.slot_id);
-    let others = tasks.occupied(view).chain(stopping);
-    fits_beside(
-        view,
-        peers,
-        others.filter(|other| *other != slot_id).collect(),
-        slot_id,
-        spec,
-        reservation,
-    )
+    let others = tasks.occupied(view).chain(stopping).filter(|other| *other != slot_id);
+    // A cancelled start may still succeed, beside the next task of its slot.
+    let cancelled = tasks.stopping().values().filter(|it| it.starting).map(|it| it.slot_id);
+    let doubled = cancelled.filter(|it| *it == slot_id || tasks.slots().contains_key(it));
+    let others = BTreeSet::from_iter(others).into_iter().chain(doubled).collect();
+    fits_beside(view, peers, others, slot_id, spec, reservation)
 }
 
 /// Like [`has_capacity`], but ignores stopping tasks.
@@ -51,7 +48,7 @@ pub(crate) fn has_capacity_after_stops(
 pub(super) fn fits_beside(
     view: &View,
     peers: &Peers,
-    others: BTreeSet<SlotId>,
+    others: Vec<SlotId>,
     slot_id: SlotId,
     spec: &ServiceSpec,
     reservation: Resources,
@@ -83,7 +80,7 @@ pub(super) fn fits_beside(
         && has_generic(view, peers, &others, spec)
 }
 
-fn has_generic(view: &View, peers: &Peers, others: &BTreeSet<SlotId>, spec: &ServiceSpec) -> bool {
+fn has_generic(view: &View, peers: &Peers, others: &[SlotId], spec: &ServiceSpec) -> bool {
     spec.generic.iter().all(|(kind, requested)| {
         let reserves = |other: &SlotId| {
             view.services().get(other.service)?.active()?.generic.get(kind).copied()

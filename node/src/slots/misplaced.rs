@@ -84,7 +84,13 @@ impl Slots {
             return true;
         }
         let allowed = |spec: &ServiceSpec| {
-            misplaced(env.view.cluster(), &request(service.id, spec), env.me).is_none()
+            // Other services may have moved since. That is the update's doing only if it changed the affinities.
+            let request = match service.active().is_some_and(|it| it.affinities == spec.affinities)
+            {
+                true => env.view.request(service.id, spec),
+                false => request(service.id, spec),
+            };
+            misplaced(env.view.cluster(), &request, env.me).is_none()
         };
         let before = service.previous().and_then(|spec| ServiceSpec::parse(&spec).ok());
         let exempt = labelled < service.stamp && before.as_ref().is_some_and(allowed);

@@ -17,6 +17,7 @@ use crate::slots::Reconciler;
 use crate::slots::capacity::has_capacity;
 use crate::slots::context::{RECHECK_DELAY, ServicePass};
 use crate::slots::gates::describe_predeploy;
+use crate::slots::step::Step;
 use crate::tasks::Tasks;
 use crate::tasks::edit::SlotEdit;
 use crate::view::View;
@@ -153,13 +154,19 @@ impl Reconciler<'_> {
                         pass.spec,
                         pass.spec.reservation,
                     )
-                    && is_making_room(self.tasks)
             };
             let reason =
                 unmet_predeploy(&self.env.view, pass, template).or(dependency).or(predecessor);
-            let Some(reason) = reason
-                .or_else(|| lacks_room().then(|| "waiting for preempted tasks to stop".to_owned()))
-            else {
+            let lacks_room = reason.is_none() && lacks_room();
+            if lacks_room && !is_making_room(self.tasks) {
+                // The victims survived an outage of the engine, and were adopted again.
+                let reason = "this node has insufficient capacity for it".to_owned();
+                self.apply_step(Step::Stop(reason), pass, slot_id);
+                self.env.agenda.at(id, now.at + RECHECK_DELAY);
+                continue;
+            }
+            let for_room = lacks_room.then(|| "waiting for preempted tasks to stop".to_owned());
+            let Some(reason) = reason.or(for_room) else {
                 self.tasks.edit(slot_id, SlotEdit::EndDependencyWait);
                 self.volumes.repeat_promotion(task);
                 continue;

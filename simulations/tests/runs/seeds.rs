@@ -532,3 +532,10 @@ fn a_former_writer_does_not_overwrite_a_term_that_it_failed_to_store() {
 fn a_delayed_record_of_the_previous_writer_does_not_roll_a_volume_back() {
     assert_clean(2_199_135_002_816..2_199_135_002_817);
 }
+
+/// In the first run, preempted tasks survive an outage of the engine. In the second, a cancelled start succeeds late.
+#[test]
+fn preemption_never_exceeds_a_hosts_capacity() {
+    assert_clean(247..248);
+    assert_clean(312..313);
+}

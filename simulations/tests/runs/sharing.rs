@@ -266,6 +266,23 @@ fn no_turn_begins_in_a_partition_or_without_capacity() {
     script.done();
 }
 
+#[test]
+fn a_follower_that_was_updated_still_preempts_to_join_its_anchor() {
+    let mut script = Script::of(4215, 2);
+    let db = script.create(h(0), sized("db", 2, 1, Some(100)));
+    let proxy =
+        script.create(h(0), constrained(sized("proxy", 2, 1, Some(50)), "service.name==db"));
+    script.wait_converged(30);
+    script.create(h(0), sized("batch", 16, 1, None));
+    script.update(h(0), proxy, |spec| spec["Labels"]["note"] = "updated".into()).unwrap();
+    script.pass(30);
+    script.scale(h(0), db, 1).unwrap();
+    script.wait("the followers", 60, |script| {
+        ready(script, proxy) == 2 && hosts_of(script, proxy) == hosts_of(script, db)
+    });
+    script.done();
+}
+
 /// A node that receives the other nodes' claims late, and counts its preemptions.
 #[derive(Debug)]
 struct StaleCore {
