@@ -50,9 +50,43 @@ impl<'a> Residents<'a> {
         Self(hosts)
     }
 
-    /// Returns the candidates for a slot, best first, and applies the first to `cluster`. `holds` counts the service's replicas
-    /// on each host.
-    pub(crate) fn make_room(
+    /// Makes room for up to `limit` pending slots of one service, in ascending order. `holds` counts its replicas on each host.
+    pub(crate) fn make_room_for_all<'b>(
+        &mut self,
+        cluster: &mut Cluster,
+        pending: impl Iterator<Item = Contender<'b>>,
+        mut holds: BTreeMap<NodeId, u32>,
+        limit: usize,
+    ) -> Vec<(SlotId, Vec<Preemption>)> {
+        let mut planned = Vec::new();
+        for mut waiting in pending {
+            let is_covered = self.transfer_share(&mut waiting);
+            let candidates = self.make_room(cluster, waiting, &mut holds);
+            if !candidates.is_empty() {
+                planned.push((waiting.slot_id(), candidates));
+            } else if !is_covered && waiting.request.passed_over.is_empty() {
+                // Higher slots rank no higher, and differ only in the hosts that have their data.
+                break;
+            }
+            if planned.len() >= limit {
+                break;
+            }
+        }
+        planned
+    }
+
+    /// Swaps the ranks of an owed slot and a borrowing replica of its own service, which already uses that part of the share.
+    /// Returns whether there is one.
+    fn transfer_share(&mut self, waiting: &mut Contender<'_>) -> bool {
+        let borrowing = self.0.values_mut().flatten();
+        let borrowing = borrowing
+            .filter(|it| it.request.service == waiting.request.service && it.rank < waiting.rank);
+        let lowest = borrowing.min_by_key(|it| it.slot);
+        lowest.map(|it| std::mem::swap(&mut it.rank, &mut waiting.rank)).is_some()
+    }
+
+    /// Returns the candidates for a slot, best first, and applies the first to `cluster`.
+    fn make_room(
         &mut self,
         cluster: &mut Cluster,
         waiting: Contender<'_>,

@@ -148,17 +148,13 @@ impl View {
                 .map(|(_, node)| node)
                 .chain(plan.owners())
                 .for_each(|node| *holds.entry(node).or_default() += 1);
-            for slot in plan.pending.into_keys().filter(|_| self.tenancy(*id).may_preempt) {
-                let waiting = Contender { request, slot, rank: self.ranks.of(*id, slot) };
-                let candidates = residents.make_room(&mut cluster, waiting, &mut holds);
-                // Higher slots rank no higher, and differ only in the hosts that have their data.
-                if candidates.is_empty() && request.passed_over.is_empty() {
-                    break;
-                }
-                planned.insert(waiting.slot_id(), candidates);
-                if planned.len() >= MAX_PREEMPTIONS {
-                    return planned;
-                }
+            let pending = plan.pending.into_keys().filter(|_| self.tenancy(*id).may_preempt);
+            let pending =
+                pending.map(|slot| Contender { request, slot, rank: self.ranks.of(*id, slot) });
+            let limit = MAX_PREEMPTIONS - planned.len();
+            planned.extend(residents.make_room_for_all(&mut cluster, pending, holds, limit));
+            if planned.len() >= MAX_PREEMPTIONS {
+                break;
             }
         }
         planned

@@ -181,15 +181,13 @@ impl Snapshot {
             let (request, mut holds) = (&layout.request, BTreeMap::new());
             held(layout).for_each(|(_, node)| *holds.entry(node).or_default() += 1);
             let serving = BTreeSet::from_iter(held(layout).map(|(slot, _)| slot));
-            for slot in outlook.pending.keys().copied().filter(|slot| !serving.contains(slot)) {
-                let waiting = Contender { request, slot, rank: ranks.of(request.service, slot) };
-                let candidates = residents.make_room(cluster, waiting, &mut holds);
-                if !candidates.is_empty() {
-                    planned.push((waiting.slot_id(), candidates));
-                } else if request.passed_over.is_empty() {
-                    break;
-                }
-            }
+            let pending = outlook.pending.keys().copied().filter(|slot| !serving.contains(slot));
+            let pending = pending.map(|slot| Contender {
+                request,
+                slot,
+                rank: ranks.of(request.service, slot),
+            });
+            planned.extend(residents.make_room_for_all(cluster, pending, holds, usize::MAX));
         }
         planned
     }

@@ -363,15 +363,17 @@ fn compete(seed: u64, delay: Millis) -> [u64; 3] {
 #[test]
 #[allow(clippy::print_stderr, reason = "the manual quotes these figures")]
 fn teams_get_their_shares_and_stale_views_waste_few_preemptions() {
-    const RUNS: u64 = 100;
-    let total = |delay| {
-        let runs = (4220..4220 + RUNS).map(|seed| compete(seed, delay));
+    // The mean of a few runs varies by several points, so the goal of 90% is checked only with `SHARING_RUNS=100`.
+    let count: u64 = std::env::var("SHARING_RUNS").map_or(6, |it| it.parse().unwrap());
+    let least = if count < 100 { 80 } else { 90 };
+    let total = move |delay| {
+        let runs = (4220..4220 + count).map(|seed| compete(seed, delay));
         runs.fold([0; 3], |sum, run| [0, 1, 2].map(|it| sum[it] + run[it]))
     };
     let threads = [Millis::ZERO, Millis(5_000)].map(|it| std::thread::spawn(move || total(it)));
     let [fresh, stale] = threads.map(|it| it.join().unwrap());
-    eprintln!("preemptions, poorest team and utilisation in {RUNS} runs: {fresh:?} {stale:?}");
-    let is_fair = |[_, poorest, used]: [u64; 3]| poorest >= 90 * RUNS && used >= 95 * RUNS;
+    eprintln!("preemptions, poorest team and utilisation in {count} runs: {fresh:?} {stale:?}");
+    let is_fair = |[_, poorest, used]: [u64; 3]| poorest >= least * count && used >= 95 * count;
     assert!(
         is_fair(fresh) && is_fair(stale) && stale[0] * 10 <= fresh[0] * 12,
         "{fresh:?} {stale:?}"

@@ -275,28 +275,5 @@ fn probes(bed: &Testbed) -> Result<()> {
         "1,000 HTTP probes per 10 s: {:.2}% of a core, and {without:.2}% without them",
         usage()?
     );
-    println!(
-        "the same requests from a plain loop: {:.2}%",
-        10.0 * plain_requests(bed)?.as_secs_f64()
-    );
     Ok(())
-}
-
-/// The CPU time of 1,000 requests to a task, each on a new connection. Nearly all of it is the kernel's.
-fn plain_requests(bed: &Testbed) -> Result<Duration> {
-    let running = bed.running("web");
-    let (_, task) = running.containers().next().context("no replica")?;
-    let addresses = bed.host(0).docker([
-        "inspect",
-        "--format",
-        "{{range .NetworkSettings.Networks}}{{.IPAddress}} {{end}}",
-        &task.id,
-    ])?;
-    let target = SocketAddr::new(addresses.split(' ').next().unwrap_or_default().parse()?, 80);
-    let thread = in_netns(targets(bed, 80)?.0, move || {
-        (0..1_000).try_for_each(|_| get_from_here(target, "web", "/ready").map(drop))?;
-        let times = std::fs::read_to_string("/proc/thread-self/schedstat")?;
-        Ok(Duration::from_nanos(times.split(' ').next().unwrap_or_default().parse()?))
-    })?;
-    thread.join().ok().context("the requests failed")?
 }
