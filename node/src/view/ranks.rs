@@ -1,6 +1,6 @@
 //! The rank of each slot, from its service's priority and its namespace's quota and fair share.
 //!
-//! Ranks follow from the records and the capacity of the members, never from the running tasks. They therefore stand still
+//! Ranks follow from the records and the capacity of the members, never from the running tasks. They therefore do not change
 //! while tasks are preempted, and since each preemption fills a slot at the cost of strictly lower ranks, preemption ends.
 
 use std::cmp::Reverse;
@@ -58,7 +58,7 @@ impl Tenancy {
     }
 }
 
-/// What a service asks for.
+/// The desired replicas of a service and their reservations.
 #[derive(Debug)]
 pub(crate) struct Demand<'a> {
     pub request: &'a Request,
