@@ -79,6 +79,10 @@ pub enum Feature {
     ScaleToZero,
     /// Affinity, dedicated hosts, priorities, quotas, fair shares and drains in turn. Older members would ignore them.
     Sharing,
+    /// Documents, and services that are composed from them. Older members only store and forward the records.
+    Documents,
+    /// Probes of sidecars, probe headers, sleeping hooks and sets in constraints. Older members cannot read them.
+    ExtendedSpecs,
 }
 
 impl Feature {
@@ -110,6 +114,7 @@ impl Feature {
             | Self::Deployments
             | Self::ScaleToZero
             | Self::Sharing => 15,
+            Self::Documents | Self::ExtendedSpecs => 16,
         }
     }
 }

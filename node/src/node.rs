@@ -126,6 +126,7 @@ impl Node {
             cluster: start.cluster,
             node: start.me,
             hostname: start.profile.name.clone(),
+            address: start.profile.addr.ip(),
             os: start.profile.os.clone(),
             arch: start.profile.arch.clone(),
         };

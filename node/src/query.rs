@@ -1,6 +1,7 @@
 //! Read-only queries: copies of the node's state in Docker's terms, made on demand.
 
 mod components;
+pub mod documents;
 mod images;
 pub mod networks;
 pub mod outages;
@@ -21,6 +22,7 @@ use serde_json::Value;
 
 use crate::desired::assets::asset_of;
 use crate::desired::conflict_copies::{self, ConflictCopyRecord};
+use crate::desired::documents::Document;
 use crate::desired::job::Job;
 use crate::desired::services::{Service, without_secrets};
 use crate::io::answers::UpdateStatus;
@@ -454,6 +456,8 @@ impl Node {
         let name = named
             .or(in_body.map(str::to_owned))
             .or(asset)
+            .or_else(|| self.env.view.documents().name_of(&conflict.key).map(str::to_owned))
+            .or_else(|| Some(Document::read(loser)?.name))
             .unwrap_or_else(|| format!("{:?}", conflict.key.kind));
         let winner =
             self.env.view.registers().get(&conflict.key).map(|r| self.env.view.node_name(r.writer));

@@ -20,6 +20,16 @@ pub enum Slot {
     Node(NodeId),
 }
 
+impl Slot {
+    /// The position of a replicated service's slot, counted from 0. A slot of a global service has 0.
+    pub fn index(self) -> u32 {
+        match self {
+            Self::Index(number) => number.saturating_sub(1),
+            Self::Node(_) => 0,
+        }
+    }
+}
+
 impl fmt::Display for Slot {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {

@@ -1,4 +1,5 @@
-//! Constraints, in Swarm's grammar and with Swarm's meaning: `key == value` or `key != value`.
+//! Constraints, in Swarm's grammar and with Swarm's meaning: `key == value` or `key != value`. shoal adds
+//! `key in (a,b)` and `key notin (a,b)`, and allows `/` in a key.
 //!
 //! Keys: `node.id`, `node.hostname`, `node.role`, `node.ip` (an address or a CIDR), `node.platform.os`,
 //! `node.platform.arch`, `node.labels.NAME`, `engine.labels.NAME`, and shoal's own `node.zone`. Keys and values are
@@ -42,10 +43,17 @@ pub enum Neighbors {
 enum Operator {
     Equal,
     NotEqual,
+    In,
+    NotIn,
 }
 
 /// In the order in which Swarm tries them.
-const OPERATORS: [(&str, Operator); 2] = [("==", Operator::Equal), ("!=", Operator::NotEqual)];
+const OPERATORS: [(&str, Operator); 4] = [
+    ("==", Operator::Equal),
+    ("!=", Operator::NotEqual),
+    (" in ", Operator::In),
+    (" notin ", Operator::NotIn),
+];
 
 /// A constraint parse error, with Swarm's wording.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -70,7 +78,15 @@ impl Constraint {
         if !is_key(key) {
             return Err(ConstraintError::Key(key.to_owned()));
         }
-        if !is_value(value) {
+        let is_valid = match operator {
+            Operator::Equal | Operator::NotEqual => is_value(value),
+            Operator::In | Operator::NotIn => {
+                value.starts_with('(')
+                    && value.ends_with(')')
+                    && members(value).all(|it| it.is_empty() || is_value(it))
+            }
+        };
+        if !is_valid {
             return Err(ConstraintError::Value(value.to_owned()));
         }
         Ok(Self { key: key.to_owned(), operator, value: value.to_owned(), neighbors: None })
@@ -120,6 +136,11 @@ impl Constraint {
         self.operator == Operator::Equal
     }
 
+    /// Whether the operator is `in` or `notin`.
+    pub fn is_set(&self) -> bool {
+        matches!(self.operator, Operator::In | Operator::NotIn)
+    }
+
     /// Returns true if the constraint pins the service to one host, whichever hosts join later.
     pub fn names_one_host(&self) -> bool {
         let key = self.key.to_ascii_lowercase();
@@ -154,18 +175,25 @@ impl Constraint {
     }
 
     fn matches(&self, actual: &str) -> bool {
-        let equal = self.value == actual
-            || self.value.len() == actual.len() && self.value.eq_ignore_ascii_case(actual);
-        equal == (self.operator == Operator::Equal)
+        self.test(|value| Some(value == actual || value.eq_ignore_ascii_case(actual)))
+    }
+
+    /// Applies the operator. `equals` returns `None` for a value that fails with every operator.
+    fn test(&self, equals: impl Fn(&str) -> Option<bool>) -> bool {
+        match self.operator {
+            Operator::Equal => equals(&self.value) == Some(true),
+            Operator::NotEqual => equals(&self.value) == Some(false),
+            Operator::In => members(&self.value).any(|it| equals(it) == Some(true)),
+            Operator::NotIn => members(&self.value).all(|it| equals(it) == Some(false)),
+        }
     }
 
     /// Matches an address or a CIDR. As in Swarm, any other value fails with both operators.
     fn matches_ip(&self, ip: IpAddr) -> bool {
-        let inside = match self.value.parse::<IpAddr>() {
+        self.test(|value| match value.parse::<IpAddr>() {
             Ok(single) => Some(single == ip),
-            Err(_) => in_cidr(&self.value, ip),
-        };
-        inside.is_some_and(|inside| inside == (self.operator == Operator::Equal))
+            Err(_) => in_cidr(value, ip),
+        })
     }
 }
 
@@ -174,17 +202,25 @@ impl fmt::Display for Constraint {
         let sign = match self.operator {
             Operator::Equal => "==",
             Operator::NotEqual => "!=",
+            Operator::In => " in ",
+            Operator::NotIn => " notin ",
         };
         write!(f, "{}{sign}{}", self.key, if self.value.is_empty() { "\"\"" } else { &self.value })
     }
 }
 
-/// `^(?i)[a-z_][a-z0-9\-_.]+$`
+/// The values of a set such as `(a,b)`. `()` has only the empty value, which a missing label equals.
+fn members(set: &str) -> impl Iterator<Item = &str> {
+    let inner = set.strip_prefix('(').and_then(|it| it.strip_suffix(')'));
+    inner.unwrap_or(set).split(',').map(str::trim)
+}
+
+/// `^(?i)[a-z_][a-z0-9\-_./]+$`
 fn is_key(key: &str) -> bool {
     let bytes = key.as_bytes();
     bytes.len() >= 2
         && (bytes[0].is_ascii_alphabetic() || bytes[0] == b'_')
-        && bytes[1..].iter().all(|b| b.is_ascii_alphanumeric() || b"-_.".contains(b))
+        && bytes[1..].iter().all(|b| b.is_ascii_alphanumeric() || b"-_./".contains(b))
 }
 
 /// `^(?i)[a-z0-9:\-_\s\.\*\(\)\?\+\[\]\\\^\$\|\/]+$`

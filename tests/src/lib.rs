@@ -35,6 +35,7 @@ pub mod engine;
 pub mod guard;
 pub mod host;
 pub mod image;
+pub mod kubernetes;
 pub mod link;
 pub mod load;
 mod local_image;

@@ -7,7 +7,7 @@ use clap::{Args, CommandFactory, Parser, Subcommand};
 use daemon::daemon::SHOAL_VERSION;
 use membership::wire::PROTOCOL_VERSION;
 
-use crate::access::{audit, backup, lock, login, namespaces, users};
+use crate::access::{audit, backup, kubeconfig, lock, login, namespaces, users};
 use crate::exit::{Failure, Outcome};
 use crate::output::print_line;
 use crate::service::{self, ServiceCommand};
@@ -81,6 +81,8 @@ enum Command {
     Namespace(namespaces::NamespaceCommand),
     /// Exchange an invitation for a key, and store it as a docker context
     Login(login::LoginFlags),
+    /// Print a configuration for kubectl and helm
+    Kubeconfig(kubeconfig::KubeconfigFlags),
     /// Show your user name and roles
     Whoami(service::FormatFlag),
     /// Show the audit log of the whole cluster
@@ -161,6 +163,7 @@ pub(crate) async fn run(line: Cli) -> Outcome {
         Command::User(command) => users::run(&client()?, command).await,
         Command::Namespace(command) => namespaces::run(&client()?, command).await,
         Command::Login(flags) => login::run(context, &flags).await,
+        Command::Kubeconfig(flags) => kubeconfig::run(context, client, &flags).await,
         Command::Whoami(flags) => login::whoami(&client()?, flags.format).await,
         Command::Audit(flags) => audit::run(&client()?, &flags).await,
         Command::Lock(flags) => lock::with_systemd(&flags),

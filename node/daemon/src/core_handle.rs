@@ -34,7 +34,7 @@ pub(crate) struct CoreHandle(mpsc::Sender<Request>, watch::Receiver<Revision>);
 
 /// A subscription to changes of the core's state, so that a worker does not poll an idle core.
 #[derive(Debug)]
-pub(crate) struct Changes(watch::Receiver<Revision>);
+pub struct Changes(watch::Receiver<Revision>);
 
 impl Changes {
     /// Waits for `interval`, and then until the state has changed since the last call or the loop has stopped.

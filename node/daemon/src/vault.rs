@@ -6,6 +6,7 @@
 
 use std::fmt;
 
+use node::spec::document::{Content, StoredContent};
 use node::spec::files::RedactedBytes;
 use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use ring::rand::{SecureRandom, SystemRandom};
@@ -136,6 +137,40 @@ impl Vault {
             .len();
         bytes.truncate(len);
         Ok(bytes)
+    }
+}
+
+impl Vault {
+    /// Decodes a document's content, and decrypts it if it is secret.
+    ///
+    /// # Errors
+    /// Names the document and the cause.
+    pub(crate) fn open(&self, name: &str, stored: &StoredContent) -> Result<Content, String> {
+        let decoded = if stored.is_encrypted {
+            Content::decode(&self.decrypt(name, &stored.bytes).map_err(|error| error.to_string())?)
+        } else {
+            Content::decode(stored.bytes.bytes())
+        };
+        decoded.map_err(|reason| format!("the document {name} cannot be read: {reason}"))
+    }
+
+    /// The reverse of [`Self::open`].
+    ///
+    /// # Errors
+    /// The content is too large, or cannot be encrypted.
+    pub(crate) fn seal(
+        &self,
+        name: &str,
+        content: &Content,
+        is_secret: bool,
+    ) -> Result<StoredContent, String> {
+        let plain = Zeroizing::new(content.encode()?);
+        let bytes = if is_secret {
+            self.encrypt(name, &plain).map_err(|error| error.to_string())?
+        } else {
+            RedactedBytes::new(plain.as_slice())
+        };
+        Ok(StoredContent { bytes, is_encrypted: is_secret })
     }
 }
 

@@ -65,6 +65,7 @@ pub const TASK_TEMPLATE: Fields = &[
     ("Networks", Object(ATTACHMENT)),
     ("LogDriver", Object(DRIVER)),
     ("ForceUpdate", Open),
+    (crate::spec::composition::FIELD, CheckedPrivate),
 ];
 
 const CONTAINER: Fields = &[

@@ -12,9 +12,13 @@ use super::allowance::{Allowance, AllowanceKind, capability, is_default_capabili
 use super::fields::{self, Class, Fields};
 use super::namespace::{Namespace, Namespaces};
 use super::routing;
+use crate::spec::composition::Composition;
+use crate::spec::document::{Definition, EndpointPort};
 use crate::spec::files::{AssetKind, SecretDriver};
 use crate::spec::reader::is_empty;
-use crate::spec::schema::{ContainerSpec, Driver, Mount, STACK_LABEL, StringMap, SubmittedSpec};
+use crate::spec::schema::{
+    ContainerSpec, Driver, Mount, STACK_LABEL, StringMap, SubmittedSpec, TaskTemplate,
+};
 use crate::spec::volumes::COPIES;
 use crate::spec::{endpoints, lifecycle};
 
@@ -93,6 +97,7 @@ impl<'a> Checker<'a> {
         self.container(container);
         self.log_driver(&task.log_driver);
         container.mounts.iter().for_each(|mount| self.mount(mount));
+        task.composition().unwrap_or_default().iter().for_each(|it| self.composition(it));
         for file in task.files().unwrap_or_default() {
             let (kind, name) = (file.kind, names.asset(file.kind, file.id));
             let needed = match kind {
@@ -113,6 +118,51 @@ impl<'a> Checker<'a> {
             }
         }
         self.violations
+    }
+
+    /// Checks the definition of a document.
+    pub fn definition(mut self, definition: &Definition, names: &impl Names) -> Vec<Violation> {
+        match definition {
+            Definition::Endpoint(endpoint) => {
+                let network = names.network(endpoint.network).unwrap_or_default();
+                if !self.owns(network) {
+                    self.refuse(
+                        format!("the network {network}"),
+                        "an endpoint's name could shadow others there",
+                    );
+                }
+                for port in endpoint.ports.iter().flat_map(EndpointPort::node_ports) {
+                    self.need(format!("port {port}"), AllowanceKind::Ports, &port.to_string());
+                }
+            }
+            Definition::Routes(routes) => {
+                routing::check(&mut self, &routes.labels);
+                routes.targets.values().for_each(|it| self.document(&it.endpoint));
+                for (host, document) in &routes.certificates {
+                    let name = host.replacen('*', "any", 1);
+                    self.need(format!("a certificate for {host}"), AllowanceKind::Domain, &name);
+                    self.document(document);
+                }
+            }
+            Definition::Autoscaler(autoscaler) => self.document(&autoscaler.service),
+        }
+        self.violations
+    }
+
+    fn composition(&mut self, composition: &Composition) {
+        composition.documents().for_each(|(name, _)| self.document(name));
+        for other in composition.others.values() {
+            self.fields(fields::TASK_TEMPLATE, &other.template);
+            let template = TaskTemplate::of(&other.template);
+            self.container(template.container());
+            template.container().mounts.iter().for_each(|mount| self.mount(mount));
+        }
+    }
+
+    fn document(&mut self, name: &str) {
+        if !self.owns(name) {
+            self.refuse_name(format!("the reference to {name}"));
+        }
     }
 
     /// Checks a secret or a config.

@@ -29,6 +29,7 @@ use crate::io::{Effect, Notice};
 use crate::peers::state::Peers;
 use crate::records::Records;
 use crate::records::queue::{Batch, Origin, RecordName, name_of};
+use crate::spec::document::StoredContent;
 use crate::view::View;
 
 /// Interval for resending a challenge response to members that have not confirmed it. After `CONFIRM_TIMEOUT` the order
@@ -110,8 +111,12 @@ impl CertificateState {
         // The CA does not always issue a challenge.
         let orders = orders.filter(|order| !order.token.is_empty());
         let answers = orders.map(|order| (order.token.clone(), order.answer.clone()));
-        let certificates =
-            Certificates { issued: stored.issued.clone(), answers: answers.collect(), action };
+        let certificates = Certificates {
+            issued: stored.issued.clone(),
+            provided: provided_certificates(&env.view),
+            answers: answers.collect(),
+            action,
+        };
         if certificates != *self.last_emitted {
             self.last_emitted = Arc::new(certificates);
             env.out.push(Effect::Certificates(Arc::clone(&self.last_emitted)));
@@ -347,7 +352,19 @@ impl CertificateState {
 fn requested_certificate_names(view: &View) -> BTreeSet<String> {
     let routed = view.attached().routed.iter().filter_map(|id| view.services().get(*id));
     let routes = routed.filter_map(|service| service.active()).flat_map(|spec| &spec.routes);
+    let routes = routes.chain(view.documents().routing().flat_map(|(it, _)| &it.routes));
     routes.filter(|route| route.certificate).flat_map(|route| route.rule.names()).collect()
+}
+
+/// The certificates that the routes of documents name. The oldest route wins a host name.
+fn provided_certificates(view: &View) -> BTreeMap<String, (String, StoredContent)> {
+    let mut all = BTreeMap::new();
+    for (host, name) in view.documents().routing().flat_map(|(_, routes)| &routes.certificates) {
+        if let Some(document) = view.documents().get(name) {
+            all.entry(host.clone()).or_insert_with(|| (name.clone(), document.content.clone()));
+        }
+    }
+    all
 }
 
 /// Returns the member responsible for a register, or `None` if no member can order certificates.

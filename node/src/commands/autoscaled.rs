@@ -49,7 +49,12 @@ pub(super) fn accept_count(
     }
     let (requested, current) = (parsed.replicas, old.map_or(0, |old| old.replicas));
     let Some(range) = parsed.scale else {
-        return Ok(old.and_then(|old| old.scale).map(|range| {
+        // A document may autoscale the service too, and still does.
+        let had_label = |old: &&ServiceSpec| {
+            service.is_some_and(|it| it.body.document.is_none())
+                || old.submitted.label(SCALE_LABEL).is_some()
+        };
+        return Ok(old.filter(had_label).and_then(|old| old.scale).map(|range| {
             format!(
                 "service '{}' is no longer autoscaled and has {requested} replicas: the new spec lacks the label {SCALE_LABEL}={}..{}", parsed.name, range.range().0, range.max
             )

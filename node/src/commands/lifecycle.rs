@@ -6,12 +6,31 @@ use crate::commands::require_feature;
 use crate::io::command::{CommandError, CommandErrorKind, refused};
 use crate::spec::ServiceSpec;
 use crate::spec::files::KeyFormat;
-use crate::spec::lifecycle::{AssetRef, Lifecycle, Source, TaskField};
+use crate::spec::lifecycle::{self, AssetRef, Lifecycle, Source, TaskField};
 use crate::view::View;
 
 /// # Errors
 /// A label is invalid, a variable has no source, or an older member would start the task without its lifecycle.
 pub(super) fn check_lifecycle(view: &View, spec: &ServiceSpec) -> Result<(), CommandError> {
+    let mut labels = spec.submitted.container().labels.iter();
+    if let Some((name, _)) = labels.find(|(name, value)| lifecycle::is_extended(name, value)) {
+        require_feature(
+            view,
+            Feature::ExtendedSpecs,
+            &format!("the label {}", name.escape_debug()),
+        )?;
+    }
+    if let Some(it) = spec.constraints.iter().find(|it| it.is_set() || it.key().contains('/')) {
+        require_feature(view, Feature::ExtendedSpecs, &format!("the constraint {it}"))?;
+    }
+    if let Some(composition) = spec.submitted.task_template.composition()? {
+        require_feature(view, Feature::Documents, "a composition")?;
+        if spec.submitted.pool().is_some() && composition.documents().next().is_some() {
+            let text =
+                "the restricted hosts of a pool receive no documents, which this service needs";
+            return Err(refused(CommandErrorKind::Invalid, text));
+        }
+    }
     let Some(lifecycle) = Lifecycle::parse(&spec.submitted.container().labels)? else {
         return Ok(());
     };

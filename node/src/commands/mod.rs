@@ -5,6 +5,7 @@ mod assets;
 mod autoscaled;
 pub(crate) mod cluster;
 mod conflict_copies;
+mod documents;
 pub(crate) mod drafter;
 mod groups;
 pub(crate) mod join_policy;
@@ -37,19 +38,23 @@ use crate::access::namespace::Namespace;
 use crate::certificates::CertificateState;
 use crate::commands::drafter::Drafter;
 use crate::commands::networks::attach_here;
-use crate::commands::services::service_at;
+use crate::commands::services::{require_own_spec, service_at};
 use crate::desired::writer_terms::WriterTerm;
 use crate::env::Env;
 use crate::hosts::ProvisionerState;
-use crate::io::command::{Command, CommandError, CommandErrorKind, Outcome, done, refused};
+use crate::io::command::{
+    Command, CommandError, CommandErrorKind, DocumentChange, Outcome, done, refused,
+};
 use crate::io::{CommandId, Effect, JoinPolicy};
 use crate::network::networking::Networking;
 use crate::peers::state::Peers;
 use crate::records::Records;
 use crate::records::pools::require_member;
 use crate::records::queue::{Batch, Origin};
+use crate::slot::SlotId;
 use crate::spec::files::AssetKind;
 use crate::tasks::Tasks;
+use crate::tasks::edit::SlotEdit;
 use crate::view::View;
 use crate::volumes::{VolumeReconciler, Volumes};
 
@@ -126,6 +131,7 @@ impl Executor<'_> {
                 | Command::PrepareShutdown
                 | Command::PrepareRestart
                 | Command::AttachStandalone { .. }
+                | Command::RestartSlot { .. }
         );
         if let (false, Err(error)) = (is_local, require_member(&self.env.view)) {
             return self.env.out.push(Effect::Reply { id, result: Err(error) });
@@ -155,15 +161,29 @@ impl Executor<'_> {
         }
     }
 
+    fn restart_slot(&mut self, slot: SlotId, now: Now) -> Outcome {
+        let spec = self.env.view.services().get(slot.service).and_then(|it| it.active());
+        let Some(spec) = spec.filter(|_| self.tasks.slots().contains_key(&slot)) else {
+            return Err(refused(CommandErrorKind::NotFound, "this node does not run that replica"));
+        };
+        self.tasks.stop(slot, now, "restarted by an operator", spec.stop_grace);
+        self.tasks.edit(slot, SlotEdit::ForgetFailures(now.at));
+        self.env.agenda.mark_dirty([slot.service]);
+        Ok((Vec::new(), done()))
+    }
+
     fn draft_command(&mut self, command: Command, now: Now) -> Outcome {
         match command {
-            Command::CreateService { spec, auth } => self.drafter().create_service(spec, auth, now),
+            Command::CreateService { spec, auth } => {
+                self.drafter().create_service(spec, auth, None, now)
+            }
             Command::UpdateService { id, version, spec, auth } => {
                 let service = service_at(&self.env.view, id, version)?;
-                self.drafter().update_service(&service, spec, auth, now)
+                self.drafter().update_service(&service, spec, auth, None, now)
             }
             Command::RollbackService { id, version } => {
                 let service = service_at(&self.env.view, id, version)?;
+                require_own_spec(&service)?;
                 let records = self.drafter().rollback_records(
                     &service,
                     "manually requested rollback",
@@ -222,6 +242,11 @@ impl Executor<'_> {
                 self.provisioning.on_hook_result(self.env, self.peers, self.store, called, now)
             }
             Command::Access(change) => self.drafter().change_access(change, now),
+            Command::Document { change, is_dry_run } => {
+                let (records, reply) = self.drafter().change_document(*change, now)?;
+                Ok((if is_dry_run { Vec::new() } else { records }, reply))
+            }
+            Command::RestartSlot { slot } => self.restart_slot(slot, now),
             Command::ResetCluster => self.drafter().reset_cluster(now),
             Command::PrepareRestart => {
                 self.volumes.prepare_restart(self.env, self.peers, now.at);
@@ -280,7 +305,18 @@ fn affected_keys(command: &Command) -> Vec<Key> {
         ) => {
             return vec![Namespace::key(name)];
         }
+        Command::Document { change, is_dry_run: false } => match &**change {
+            DocumentChange::Put { name, .. } | DocumentChange::Remove { name, .. } => {
+                return vec![crate::desired::documents::key(name)];
+            }
+            DocumentChange::PutService { current: Some((id, _)), .. } => {
+                (id.0, &[Kind::Service, Kind::Scale, Kind::Rollout])
+            }
+            DocumentChange::PutService { current: None, .. } => (0, &[]),
+        },
         Command::CreateService { .. }
+        | Command::Document { .. }
+        | Command::RestartSlot { .. }
         | Command::Access(_)
         | Command::CreateNetwork { .. }
         | Command::AttachStandalone { .. }

@@ -14,6 +14,7 @@ use crate::commands::drafter::Drafter;
 use crate::commands::require_feature;
 use crate::io::command::{CommandError, CommandErrorKind, Outcome, Reply, done, refused};
 use crate::records::json_body;
+use crate::spec::document::Definition;
 use crate::spec::files::AssetKind;
 use crate::spec::sharing::PRIORITIES;
 use crate::view::View;
@@ -69,6 +70,32 @@ pub(super) fn enforce_policy(
     check(view, &view.access().namespaces, kind, spec).map_or(Ok(()), |(namespace, object, all)| {
         Err(refused(CommandErrorKind::Forbidden, policy::refusal(namespace, &object, &all)))
     })
+}
+
+/// Like [`check`], for the definition of a document.
+fn check_definition<'n>(
+    view: &View,
+    namespaces: &'n Namespaces,
+    name: &str,
+    definition: Option<&Definition>,
+) -> Option<(&'n Namespace, String, Vec<Violation>)> {
+    let namespace = namespaces.owner(name)?;
+    let violations = Checker::new(namespaces, namespace).definition(definition?, view);
+    (!violations.is_empty()).then(|| (&**namespace, name.to_owned(), violations))
+}
+
+/// Refuses a definition that the policy of its document's namespace does not allow.
+pub(super) fn enforce_definition(
+    view: &View,
+    name: &str,
+    definition: Option<&Definition>,
+) -> Result<(), CommandError> {
+    check_definition(view, &view.access().namespaces, name, definition).map_or(
+        Ok(()),
+        |(namespace, object, all)| {
+            Err(refused(CommandErrorKind::Forbidden, policy::refusal(namespace, &object, &all)))
+        },
+    )
 }
 
 /// The objects of a namespace, with their specs.
@@ -189,6 +216,10 @@ impl Drafter<'_> {
         let namespaces = view.access().namespaces.with(namespace.clone());
         let objects = if is_stricter { objects(view, &namespaces, name) } else { Vec::new() };
         let found = objects.iter().filter_map(|(kind, spec)| check(view, &namespaces, *kind, spec));
+        let documents = view.documents().defining().filter(|_| is_stricter);
+        let documents = documents
+            .filter_map(|it| check_definition(view, &namespaces, &it.name, it.definition.as_ref()));
+        let found = found.chain(documents.filter(|(owner, ..)| owner.name == *name));
         let lines = found.flat_map(|(_, object, all)| {
             all.into_iter().map(move |it| format!("\n  {object}: {it}"))
         });

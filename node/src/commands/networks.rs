@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use membership::feature::Feature;
 use membership::id::{NetworkId, ServiceId};
-use membership::record::{Kind, Record};
+use membership::record::{Digest, Kind, Record};
 use membership::time::Now;
 use rand::RngExt;
 use serde_json::Value;
@@ -25,6 +25,7 @@ use crate::io::command::{Outcome, done, refused};
 use crate::network::networking::Networking;
 use crate::slot::Protocol;
 use crate::spec::ServiceSpec;
+use crate::spec::document::DOMAIN_LABEL;
 use crate::spec::networks::EndpointAllocation;
 use crate::view::View;
 
@@ -57,7 +58,10 @@ impl Drafter<'_> {
         if spec.to_string().len() > MAX_SPEC_BYTES {
             return Err(invalid(format!("the network spec exceeds {MAX_SPEC_BYTES} bytes")));
         }
-        let id = NetworkId(self.env.rng.random());
+        let id = NetworkId(match spec["Labels"].get(DOMAIN_LABEL) {
+            Some(_) => Digest::of_bytes(format!("network {name}").as_bytes()).0,
+            None => self.env.rng.random(),
+        });
         if is_engine_local(&spec) {
             let body = NetworkBody::engine_local(self.store.stamp(self.env, self.peers, now), spec);
             let bytes = serde_json::to_vec(&body).map_err(|e| invalid(e.to_string()))?;
@@ -123,6 +127,12 @@ impl Drafter<'_> {
         let on = self.env.view.attached().by_network.get(&id).into_iter().flatten().next();
         if let Some(service) = on {
             let text = format!("network {name} is in use by service {service}");
+            return Err(refused(CommandErrorKind::Invalid, text));
+        }
+        if let Some((document, _)) =
+            self.env.view.documents().endpoints().find(|it| it.1.network == id)
+        {
+            let text = format!("network {name} is in use by {}", document.name);
             return Err(refused(CommandErrorKind::Invalid, text));
         }
         if id == INGRESS {
@@ -239,7 +249,9 @@ pub(crate) fn allocate_endpoint(
         return Ok(chosen);
     }
     let others = env.view.attached().published.iter().filter(|(_, service)| **service != id);
-    let taken: BTreeSet<(Protocol, u16)> = others.map(|(port, _)| *port).collect();
+    let of_documents = env.view.attached().document_ports.keys();
+    let taken: BTreeSet<(Protocol, u16)> =
+        others.map(|(port, _)| port).chain(of_documents).copied().collect();
     chosen
         .allocate(&mut spec.ingress_ports, taken)
         .map_err(|text| refused(CommandErrorKind::Invalid, text))?;
@@ -250,6 +262,13 @@ pub(crate) fn allocate_endpoint(
 fn check_ports(view: &View, id: ServiceId, spec: &ServiceSpec) -> Result<(), CommandError> {
     let ports =
         spec.ingress_ports.iter().chain(&spec.host_ports).filter(|port| port.published != 0);
+    for port in ports.clone() {
+        if let Some(document) = view.attached().document_ports.get(&(port.protocol, port.published))
+        {
+            let text = format!("port '{}' is already in use by {document}", port.published);
+            return Err(refused(CommandErrorKind::Invalid, text));
+        }
+    }
     let others =
         ports.flat_map(|port| view.services().index().publishing(port.protocol, port.published));
     let others: BTreeSet<ServiceId> = others.filter(|other| *other != id).collect();

@@ -29,6 +29,7 @@ use crate::network::routed::route_warnings;
 use crate::records::json_body;
 use crate::records::queue::{Batch, Origin};
 use crate::slots::misplaced::unsatisfiable_constraints_warning;
+use crate::spec::json::JsonText;
 use crate::spec::networks::EndpointAllocation;
 use crate::spec::registry_auth::{AuthChange, RegistryAuth};
 use crate::spec::{Mode, ServiceSpec, labels, scale, with_replicas};
@@ -40,6 +41,7 @@ impl Drafter<'_> {
         &mut self,
         spec: Value,
         auth: Option<RegistryAuth>,
+        document: Option<JsonText>,
         now: Now,
     ) -> Outcome {
         let mut parsed = parse_spec(&self.env.view, &spec)?;
@@ -75,6 +77,7 @@ impl Drafter<'_> {
             chosen,
             job: first_execution(&parsed, job_time),
             partition: volumes.partition,
+            document,
             gates: releases::gates(&self.env.view, None, &parsed, &spec, now.wall),
             ..ServiceBody::new(created, (&spec).into())
         };
@@ -95,6 +98,7 @@ impl Drafter<'_> {
         service: &Service,
         mut spec: Value,
         auth: AuthChange,
+        document: Option<JsonText>,
         now: Now,
     ) -> Outcome {
         let old = service.spec.as_ref().ok();
@@ -139,7 +143,12 @@ impl Drafter<'_> {
         let count = old.map_or(0, |old| old.replicas);
         // The replica count has its own register, so compare the specs without it.
         let changed = with_replicas(&spec, count) != service.api_spec.parse();
+        if changed && document.is_none() {
+            require_own_spec(service)?;
+        }
         let current = &service.body;
+        let document = document.or_else(|| current.document.clone());
+        let is_edited = document != current.document;
         let auth = match auth {
             AuthChange::Keep => current.registry_auth.clone(),
             AuthChange::FromPrevious => current.previous_registry_auth.clone(),
@@ -147,7 +156,7 @@ impl Drafter<'_> {
         };
         let scaled = parsed.mode == Mode::Replicated && parsed.replicas != count;
         let retries = releases::has_failed_predeploy(service) && !scaled;
-        if changed || retries || auth != current.registry_auth {
+        if changed || retries || is_edited || auth != current.registry_auth {
             // New credentials alone are not a spec change, so the rollback target stays the same.
             let mut body = ServiceBody {
                 v: BODY_VERSION,
@@ -155,6 +164,7 @@ impl Drafter<'_> {
                 registry_auth: auth,
                 chosen,
                 partition: volumes.partition,
+                document,
                 ..current.clone()
             };
             if changed {
@@ -183,7 +193,7 @@ impl Drafter<'_> {
             let rollout = rollout.or_else(|| continued_rollout(&self.env.view, service, now.wall));
             records.extend(self.draft_rollout(service, rollout.as_ref(), now)?);
         }
-        if !changed && !scaled {
+        if !changed && !scaled && !is_edited {
             records.extend(self.draft_noop_update(service, now)?);
         }
         Ok((records, Reply::Done { warnings }))
@@ -299,6 +309,16 @@ pub(super) fn service_at(
         return Err(refused(CommandErrorKind::OutOfSequence, "update out of sequence"));
     }
     Ok(service)
+}
+
+/// Refuses a change to a spec that was translated from a document, because the two would disagree.
+pub(super) fn require_own_spec(service: &Service) -> Result<(), CommandError> {
+    if service.body.document.is_none() {
+        return Ok(());
+    }
+    let text =
+        format!("service {} was created through another API: change it there", service.name());
+    Err(refused(CommandErrorKind::Conflict, text))
 }
 
 fn parse_spec(view: &View, spec: &Value) -> Result<ServiceSpec, CommandError> {

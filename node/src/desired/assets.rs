@@ -16,6 +16,7 @@ use membership::wire::{self, Versioned};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+use crate::desired::documents::{Document, Documents};
 use crate::desired::services::{Service, Services};
 use crate::io::answers::AssetInfo;
 use crate::spec::files::{AssetKind, RedactedBytes};
@@ -132,6 +133,8 @@ impl Asset {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Assets {
     all: BTreeMap<(AssetKind, AssetId), Asset>,
+    /// They are stored like configs.
+    documents: Documents,
 }
 
 impl Assets {
@@ -141,6 +144,8 @@ impl Assets {
             for (id, record) in registers.live(kind.record()) {
                 if let Some(asset) = Asset::read(kind, record) {
                     assets.all.insert((kind, AssetId(id)), asset);
+                } else {
+                    assets.documents.refresh(id, Some(record));
                 }
             }
         }
@@ -160,8 +165,23 @@ impl Assets {
         if let Some(asset) = record.and_then(|record| Asset::read(kind, record)) {
             self.all.insert((kind, id), asset);
         }
-        self.resolve_names();
+        if before.is_some() || self.all.contains_key(&(kind, id)) {
+            self.resolve_names();
+        }
         before
+    }
+
+    /// Reloads the document that a config's register may hold. Returns it before and after.
+    pub(crate) fn refresh_document(
+        &mut self,
+        key: &Key,
+        registers: &Registers,
+    ) -> [Option<Arc<Document>>; 2] {
+        self.documents.refresh(key.id, registers.get(key))
+    }
+
+    pub(crate) fn documents(&self) -> &Documents {
+        &self.documents
     }
 
     fn resolve_names(&mut self) {

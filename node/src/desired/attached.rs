@@ -11,6 +11,7 @@ use std::net::Ipv4Addr;
 use membership::id::{NetworkId, ServiceId};
 use membership::record::Digest;
 
+use crate::desired::documents::Documents;
 use crate::desired::networks::{Network, Networks};
 use crate::desired::services::{Service, Services};
 use crate::slot::Protocol;
@@ -29,6 +30,10 @@ pub(crate) struct AttachmentIndex {
     virtual_ips: BTreeMap<(NetworkId, ServiceId), Ipv4Addr>,
     /// The selector endpoints by network and name, each with the oldest service that defines it.
     endpoints: BTreeMap<NetworkId, BTreeMap<String, ServiceId>>,
+    /// The ports that the endpoints of documents publish, each with the document's name.
+    pub document_ports: BTreeMap<(Protocol, u16), String>,
+    /// The networks that every host needs, because documents publish ports or routes to them.
+    pub exposed: BTreeSet<NetworkId>,
     /// The values of `virtual_ips`.
     taken: BTreeSet<(NetworkId, Ipv4Addr)>,
     requests: BTreeMap<ServiceId, Request>,
@@ -81,7 +86,7 @@ pub(crate) enum IndexUpdate {
 }
 
 impl AttachmentIndex {
-    pub(crate) fn of(services: &Services, networks: &Networks) -> Self {
+    pub(crate) fn of(services: &Services, networks: &Networks, documents: &Documents) -> Self {
         let mut attached = Self::default();
         let mut displaced = Vec::new();
         for service in oldest_first(services.iter()) {
@@ -90,6 +95,7 @@ impl AttachmentIndex {
             displaced.extend(without.into_iter().map(|network| (network, service.id)));
             displaced.extend(attached.insert_endpoints(service, networks));
         }
+        displaced.extend(attached.insert_documents(documents, networks));
         for (network, service) in displaced {
             let address = networks.get(network).and_then(|it| attached.free_address(it, service));
             attached.taken.extend(address.map(|address| (network, address)));
@@ -124,7 +130,8 @@ impl AttachmentIndex {
             self.by_network.entry(*network).or_default().insert(id);
         }
         for port in &request.ports {
-            self.contested |= *self.published.entry(*port).or_insert(id) != id;
+            self.contested |= *self.published.entry(*port).or_insert(id) != id
+                || self.document_ports.contains_key(port);
         }
         self.routed.extend(request.is_routed.then_some(id));
         self.with_middlewares.extend(request.has_middlewares.then_some(id));
@@ -169,6 +176,51 @@ impl AttachmentIndex {
                 }
             }
         }
+        without
+    }
+
+    /// Grants the endpoints of documents what the services have left. Returns those that have no address yet.
+    fn insert_documents(
+        &mut self,
+        documents: &Documents,
+        networks: &Networks,
+    ) -> Vec<(NetworkId, ServiceId)> {
+        let mut without = Vec::new();
+        for (document, endpoint) in documents.endpoints() {
+            let Some(network) = networks.get(endpoint.network) else { continue };
+            if endpoint.has_virtual_ip() {
+                let key = (network.id, endpoint_id(&document.name));
+                let is_granted =
+                    |it: &Ipv4Addr| is_usable(network, *it) && self.taken.insert((network.id, *it));
+                match endpoint.address.filter(is_granted) {
+                    Some(address) => drop(self.virtual_ips.insert(key, address)),
+                    None => without.push(key),
+                }
+            }
+        }
+        // A port that was assigned goes before one that is only preferred.
+        for is_assigned in [true, false] {
+            for (document, endpoint) in documents.endpoints() {
+                for port in &endpoint.ports {
+                    let number = if is_assigned {
+                        port.published
+                    } else {
+                        port.publishes_port.then_some(port.port)
+                    };
+                    let Some(key) = number.map(|number| (port.protocol, number)) else { continue };
+                    self.exposed.insert(endpoint.network);
+                    if self.published.contains_key(&key) {
+                        self.contested = true;
+                    } else {
+                        self.document_ports.entry(key).or_insert_with(|| document.name.clone());
+                    }
+                }
+            }
+        }
+        let targets = documents.routing().flat_map(|(_, routes)| routes.targets.values());
+        let routed = targets.filter_map(|target| documents.get(&target.endpoint)?.endpoint());
+        self.exposed.extend(routed.map(|endpoint| endpoint.network));
+        self.contested |= !without.is_empty();
         without
     }
 
@@ -333,10 +385,10 @@ mod tests {
                 let registers = Registers::load(CellId(0), records.values().cloned().collect::<Vec<_>>());
                 let networks = Networks::read(&registers);
                 let changed = services.refresh(&[ServiceId(id)], &registers);
-                let rebuilt = AttachmentIndex::of(&Services::read(&registers), &networks);
+                let rebuilt = AttachmentIndex::of(&Services::read(&registers), &networks, &Documents::default());
                 if changed.iter().any(|id| index.update(*id, &services, &networks) == IndexUpdate::NeedsRebuild) {
                     prop_assert!(index.contested);
-                    index = AttachmentIndex::of(&services, &networks);
+                    index = AttachmentIndex::of(&services, &networks, &Documents::default());
                 }
                 prop_assert_eq!(&index, &rebuilt);
                 prop_assert_eq!(index.taken.len(), index.by_network.get(&BACK).map_or(0, BTreeSet::len));

@@ -5,6 +5,7 @@ pub(crate) mod attached;
 pub(crate) mod completions;
 pub mod conflict_copies;
 pub mod derived;
+pub mod documents;
 pub mod encryption;
 pub(crate) mod groups;
 pub(crate) mod job;

@@ -45,6 +45,9 @@ pub(crate) struct ServiceBody {
     /// have no effect.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub gates: Option<Gates>,
+    /// The object from which another API translated the spec. Only that API may change the spec.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub document: Option<JsonText>,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -84,6 +87,7 @@ impl ServiceBody {
             stable: None,
             stable_registry_auth: None,
             gates: None,
+            document: None,
         }
     }
 
@@ -154,5 +158,66 @@ impl ScaleBody {
         let mut bytes = serde_json::to_vec(&body).unwrap_or_default();
         bytes.push(AUTOMATIC);
         bytes
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    fn body(auth: Option<&str>) -> ServiceBody {
+        ServiceBody {
+            v: BODY_VERSION,
+            created_ms: 1,
+            created_counter: 2,
+            spec: JsonText::from(&json!({ "Name": "web" })),
+            previous: None,
+            registry_auth: auth.and_then(|json| RegistryAuth::new(json.to_owned())),
+            previous_registry_auth: None,
+            chosen: EndpointAllocation::default(),
+            job: None,
+            partition: None,
+            gates: Default::default(),
+            stable: None,
+            stable_registry_auth: None,
+            document: None,
+        }
+    }
+
+    #[test]
+    fn credentials_are_stored_and_neither_shown_nor_formatted() {
+        let without =
+            r#"{"v":1,"created_ms":1,"created_counter":2,"spec":{"Name":"web"},"previous":null}"#;
+        assert_eq!(serde_json::to_string(&body(None)).unwrap(), without);
+        let secret = body(Some(r#"{"password":"p"}"#));
+        let stored = serde_json::to_value(&secret).unwrap();
+        assert_eq!(stored["registry_auth"], r#"{"password":"p"}"#);
+        let read: ServiceBody = serde_json::from_value(stored.clone()).unwrap();
+        assert_eq!(read.registry_auth, secret.registry_auth);
+        assert_eq!(without_secrets(stored).to_string(), without);
+        assert!(!format!("{secret:?}").contains("password"), "{secret:?}");
+    }
+
+    #[test]
+    fn the_layout_of_a_replica_count_is_fixed() {
+        let stored = |body: &ScaleBody| serde_json::to_string(body).unwrap();
+        let mut body = ScaleBody::manual(2, None);
+        assert_eq!(stored(&body), r#"{"v":1,"replicas":2}"#);
+        body.gaps = SlotGaps::between(&[1, 4].into());
+        assert_eq!(stored(&body), r#"{"v":1,"replicas":2,"gaps":[2,3]}"#);
+    }
+
+    #[test]
+    fn credentials_have_a_size_limit() {
+        assert!(
+            RegistryAuth::new("x".repeat(crate::spec::registry_auth::MAX_REGISTRY_AUTH_BYTES))
+                .is_some()
+        );
+        assert!(
+            RegistryAuth::new("x".repeat(crate::spec::registry_auth::MAX_REGISTRY_AUTH_BYTES + 1))
+                .is_none()
+        );
     }
 }

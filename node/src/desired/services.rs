@@ -27,6 +27,7 @@ pub(crate) use crate::desired::service_records::{
 };
 use crate::desired::volumes;
 use crate::desired::writer_terms::WriterTerm;
+use crate::spec::document::Autoscaler;
 use crate::spec::json::{JsonText, LazySpec};
 use crate::spec::schema::{SubmittedSpec, TaskTemplate};
 use crate::spec::{PARTITION_LABEL, Partition, ServiceSpec, pool, with_replicas};
@@ -266,6 +267,8 @@ pub(crate) struct Services {
     all: BTreeMap<ServiceId, Arc<Service>>,
     index: ServiceIndex,
     namespaces: Namespaces,
+    /// By the name of the service.
+    autoscalers: BTreeMap<String, Autoscaler>,
     has_pools: bool,
 }
 
@@ -317,6 +320,14 @@ impl Services {
         self.iter().filter(differs).map(|service| service.id).collect()
     }
 
+    /// Returns the services that must be read again.
+    pub(crate) fn set_autoscalers(&mut self, new: BTreeMap<String, Autoscaler>) -> Vec<ServiceId> {
+        let old = std::mem::replace(&mut self.autoscalers, new);
+        let names = old.keys().chain(self.autoscalers.keys());
+        let changed = names.filter(|name| old.get(*name) != self.autoscalers.get(*name));
+        changed.flat_map(|name| self.index.named(name)).collect()
+    }
+
     /// Notes that the cluster has restricted hosts. Returns the services that must be read again.
     pub(crate) fn set_has_pools(&mut self) -> Vec<ServiceId> {
         if std::mem::replace(&mut self.has_pools, true) { Vec::new() } else { self.ids().collect() }
@@ -331,7 +342,11 @@ impl Services {
         let rollout = registers.get(&Key { kind: Kind::Rollout, id: id.0 });
         if let Some(service) = read_service(id, record, body, scale, rollout) {
             let service = service.with_volumes(registers).with_completions(registers);
-            let service = service.with_namespace(&self.namespaces).with_pools(self.has_pools);
+            let mut service = service.with_namespace(&self.namespaces).with_pools(self.has_pools);
+            if let (Some(it), Ok(spec)) = (self.autoscalers.get(service.name()), &mut service.spec)
+            {
+                it.apply(spec);
+            }
             let fallback = service.load_fallback(record.stamp, registers).map(Arc::new);
             self.insert(Service { fallback, ..service }.with_declared());
         }
@@ -495,67 +510,4 @@ fn read_service(
         .max(scale.map(|r| r.stamp).unwrap_or_default())
         .max(noop_update.unwrap_or_default());
     Some(Service { stamp, noop_update, rollout, scaled, ..service })
-}
-
-#[cfg(test)]
-mod tests {
-    use serde_json::json;
-
-    use super::*;
-    use crate::slot::SlotGaps;
-    use crate::spec::networks::EndpointAllocation;
-    use crate::spec::registry_auth::RegistryAuth;
-
-    fn body(auth: Option<&str>) -> ServiceBody {
-        ServiceBody {
-            v: crate::desired::service_records::BODY_VERSION,
-            created_ms: 1,
-            created_counter: 2,
-            spec: JsonText::from(&json!({ "Name": "web" })),
-            previous: None,
-            registry_auth: auth.and_then(|json| RegistryAuth::new(json.to_owned())),
-            previous_registry_auth: None,
-            chosen: EndpointAllocation::default(),
-            job: None,
-            partition: None,
-            gates: Default::default(),
-            stable: None,
-            stable_registry_auth: None,
-        }
-    }
-
-    #[test]
-    fn credentials_are_stored_and_neither_shown_nor_formatted() {
-        let without =
-            r#"{"v":1,"created_ms":1,"created_counter":2,"spec":{"Name":"web"},"previous":null}"#;
-        assert_eq!(serde_json::to_string(&body(None)).unwrap(), without);
-        let secret = body(Some(r#"{"password":"p"}"#));
-        let stored = serde_json::to_value(&secret).unwrap();
-        assert_eq!(stored["registry_auth"], r#"{"password":"p"}"#);
-        let read: ServiceBody = serde_json::from_value(stored.clone()).unwrap();
-        assert_eq!(read.registry_auth, secret.registry_auth);
-        assert_eq!(without_secrets(stored).to_string(), without);
-        assert!(!format!("{secret:?}").contains("password"), "{secret:?}");
-    }
-
-    #[test]
-    fn the_layout_of_a_replica_count_is_fixed() {
-        let stored = |body: &ScaleBody| serde_json::to_string(body).unwrap();
-        let mut body = ScaleBody::manual(2, None);
-        assert_eq!(stored(&body), r#"{"v":1,"replicas":2}"#);
-        body.gaps = SlotGaps::between(&[1, 4].into());
-        assert_eq!(stored(&body), r#"{"v":1,"replicas":2,"gaps":[2,3]}"#);
-    }
-
-    #[test]
-    fn credentials_have_a_size_limit() {
-        assert!(
-            RegistryAuth::new("x".repeat(crate::spec::registry_auth::MAX_REGISTRY_AUTH_BYTES))
-                .is_some()
-        );
-        assert!(
-            RegistryAuth::new("x".repeat(crate::spec::registry_auth::MAX_REGISTRY_AUTH_BYTES + 1))
-                .is_none()
-        );
-    }
 }

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use membership::time::{Millis, Wall};
 
+use crate::spec::document::StoredContent;
 use crate::spec::files::RedactedBytes;
 
 /// The label by which a member advertises its CA. The value is the ACME directory URL.
@@ -14,6 +15,8 @@ pub const LABEL: &str = "shoal.acme";
 pub struct Certificates {
     /// The certificates to serve, by lowercase host name.
     pub issued: BTreeMap<String, IssuedCertificate>,
+    /// The certificates that routes name, by host name, which may begin with `*.`. Each is a document's name and content.
+    pub provided: BTreeMap<String, (String, StoredContent)>,
     /// HTTP-01 challenge responses, by token.
     pub answers: BTreeMap<String, String>,
     /// The action that this node should run now.

@@ -13,9 +13,12 @@ use crate::access::AccessChange;
 use crate::io::certificates::AcmeEvent;
 use crate::io::hosts::ProvisionResult;
 use crate::io::volumes::VolumeReport as VolumeEvent;
+use crate::slot::SlotId;
 use crate::spec::SpecError;
+use crate::spec::document::{Definition, StoredContent};
 use crate::spec::files::AssetKind;
 use crate::spec::files::RedactedBytes;
+use crate::spec::json::JsonText;
 use crate::spec::registry_auth::{AuthChange, RegistryAuth};
 
 #[derive(Clone, Debug, PartialEq)]
@@ -154,6 +157,38 @@ pub enum Command {
         spec: Value,
     },
     Access(AccessChange),
+    /// With `is_dry_run`, the change is only validated.
+    Document {
+        change: Box<DocumentChange>,
+        is_dry_run: bool,
+    },
+    /// Stop this node's task in the slot, and start a new one.
+    RestartSlot {
+        slot: SlotId,
+    },
+}
+
+/// A change to a [document](crate::spec::document).
+#[derive(Clone, Debug, PartialEq)]
+pub enum DocumentChange {
+    /// `version` is the one that the client read, or `None` for a new document.
+    Put {
+        name: String,
+        version: Option<u64>,
+        content: StoredContent,
+        definition: Option<Definition>,
+    },
+    Remove {
+        name: String,
+        version: u64,
+    },
+    /// Creates or updates a service that is stored together with its document. `current` has the version that the client read.
+    PutService {
+        current: Option<(ServiceId, u64)>,
+        spec: Value,
+        document: JsonText,
+        auth: Option<RegistryAuth>,
+    },
 }
 
 /// A change to the record of a conflict copy. Only `Discard` comes from an operator; the others come from the copy's host.

@@ -14,14 +14,16 @@ use crate::desired::derived::Derived;
 use crate::desired::services::Service;
 use crate::env::Env;
 use crate::io::Effect;
-use crate::io::network::config::AttachedEndpoint;
+use crate::io::network::config::{AttachedEndpoint, MappedPort};
 use crate::io::network::config::{
     AttachedService, Backend, DesiredNetworkConfig, Ingress, Network, Peer,
 };
 use crate::network::canaries::add_canaries;
+use crate::network::documents::add_documents;
 use crate::network::networking::Networking;
 use crate::network::routed::config_for_routes;
 use crate::slot::{Protocol, Slot, SlotId};
+use crate::spec::document::DOMAIN_LABEL;
 use crate::spec::template::expand;
 use crate::tasks::placeholders::template_context;
 use crate::tasks::start::NodeContext;
@@ -64,13 +66,15 @@ impl Networking {
             here.filter_map(|id| Some((*id, self.config_for_network(env, *id)?))).collect();
         let ingress = env.view.networks().ingress().map(|network| network.id);
         let ingress = ingress.filter(|id| networks.contains_key(id));
-        DesiredNetworkConfig {
+        let mut config = DesiredNetworkConfig {
             ingress_network: ingress,
             ingress: ingress.map(|id| config_for_ports(env, id)).unwrap_or_default(),
             routes: config_for_routes(env, ingress),
             standalone: self.config_for_containers(env, &networks),
             networks,
-        }
+        };
+        add_documents(&env.view, &mut config);
+        config
     }
 
     fn config_for_network(&self, env: &Env, id: NetworkId) -> Option<Network> {
@@ -96,6 +100,7 @@ impl Networking {
             peers: config_for_peers(env, id),
             services: services.collect(),
             endpoints: config_for_endpoints(env, id),
+            domain: network.spec["Labels"][DOMAIN_LABEL].as_str().map(str::to_ascii_lowercase),
         })
     }
 }
@@ -150,11 +155,21 @@ fn config_for_endpoints(env: &Env, network: NetworkId) -> Vec<AttachedEndpoint> 
                 && endpoint.selects(&it.submitted.labels)
         };
         let on = attached.by_network.get(&network)?.iter().filter_map(|id| services.get(*id));
+        let backends: Vec<_> =
+            on.filter(is_selected).flat_map(|it| backends(env, network, it)).collect();
+        let ports = endpoint.ports.iter().map(|it| MappedPort {
+            name: String::new(),
+            protocol: it.protocol,
+            port: it.published,
+            target: it.target,
+            backends: backends.clone(),
+        });
         Some(AttachedEndpoint {
             name: name.to_owned(),
             address: attached.address(network, endpoint_id(name)),
-            ports: endpoint.ports.clone(),
-            backends: on.filter(is_selected).flat_map(|it| backends(env, network, it)).collect(),
+            ports: ports.collect(),
+            backends,
+            alias_of: None,
         })
     };
     attached.endpoints_on(network).filter_map(endpoint).collect()
@@ -239,11 +254,18 @@ fn hostname_of(env: &Env, service: &Service, endpoint: &Endpoint, node: NodeId) 
     if !text.contains("{{") {
         return (!text.is_empty()).then(|| text.to_owned());
     }
+    // This runs for every task at every change, and most hostnames need no template engine.
+    let simple = text.replace("{{.Task.Slot}}", &endpoint.slot.to_string());
+    let simple = simple.replace("{{.Task.Index}}", &endpoint.slot.index().to_string());
+    if !simple.contains("{{") {
+        return Some(simple);
+    }
     let profile = env.view.members().get(node)?.profile.as_ref()?;
     let node_context = NodeContext {
         cluster: env.cluster_id,
         node,
         hostname: profile.name.clone(),
+        address: profile.addr.ip(),
         os: profile.os.clone(),
         arch: profile.arch.clone(),
     };

@@ -148,6 +148,7 @@ impl Networking {
         if view.attached().uses_routing_mesh() {
             needed.extend(view.networks().ingress().map(|network| network.id));
         }
+        needed.extend(&view.attached().exposed);
         for (slot_id, own_slot) in tasks.slots().iter() {
             let service = view.services().get(slot_id.service);
             let spec = service.and_then(|service| service.active());

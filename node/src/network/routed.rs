@@ -47,7 +47,7 @@ fn routed_services(view: &View) -> impl Iterator<Item = (&Service, &ServiceSpec)
 }
 
 /// Returns the middlewares of a route, with chains flattened.
-fn route_middlewares(
+pub(super) fn route_middlewares(
     view: &View,
     service: ServiceId,
     own: &MiddlewareMap,

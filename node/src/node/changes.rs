@@ -167,7 +167,10 @@ impl Node {
                 Kind::Entry => has_entries = true,
                 Kind::Volume => self.volumes_changed(),
                 Kind::Secret => self.asset_changed(AssetKind::Secret, AssetId(key.id)),
-                Kind::Config => self.asset_changed(AssetKind::Config, AssetId(key.id)),
+                Kind::Config => {
+                    self.asset_changed(AssetKind::Config, AssetId(key.id));
+                    self.document_changed(key);
+                }
                 Kind::Certificate => self.issuing.note_change(),
             }
         }
@@ -277,6 +280,21 @@ impl Node {
             users(self.env.view.services(), kind, id).map(|(id, _)| id).collect();
         self.env.agenda.mark_dirty(ids);
         self.slots.note_change();
+    }
+
+    /// Marks the services that use a changed document as dirty.
+    fn document_changed(&mut self, key: &Key) {
+        let Some(name) = self.env.view.read_document(key) else { return };
+        let uses = |service: &Service| {
+            let composition = service.task_template.composition().unwrap_or_default();
+            composition.is_some_and(|it| it.documents().any(|(used, _)| used == name))
+        };
+        let users = self.env.view.services().iter();
+        let users = users.filter(|it| uses(it) || it.fallback.as_deref().is_some_and(uses));
+        self.env.agenda.mark_dirty(users.map(|service| service.id));
+        self.slots.note_change();
+        self.issuing.note_change();
+        self.scaling.note_change();
     }
 
     /// Handles a changed network: emits a notice and marks the attached services as dirty.

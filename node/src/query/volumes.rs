@@ -71,7 +71,7 @@ impl ServiceMount {
         let numbers = volume.split(|c: char| !c.is_ascii_digit());
         let slots = numbers.flat_map(|digits| (0..digits.len()).map(move |start| &digits[start..]));
         slots.chain(["1"]).any(|slot| {
-            context["Task"] = json!({ "Slot": slot });
+            context["Task"] = json!({ "Slot": slot, "Index": slot });
             template::expand(&self.source, &context).is_ok_and(|name| name == volume)
         })
     }

@@ -132,11 +132,21 @@ impl Reconciler<'_> {
         if matches!(refusal, Refusal::Closed(_)) || self.peers.in_initial_sync() || unheard {
             return;
         }
-        let open: Vec<OpenSlot> = occupancy.open().collect();
-        let is_own = |open: &&OpenSlot| open.replaces == Some(self.env.me);
-        if !open.iter().any(|open| is_own(&open)) {
-            return;
+        let (open, me) = (Vec::from_iter(occupancy.open()), self.env.me);
+        let is_own = |open: &&OpenSlot| open.replaces == Some(me);
+        // A slot that never had a task has no published claim, so it would occupy capacity that every plan takes to be free.
+        let mut unpublished = self.tasks.slot_ids(service.id);
+        unpublished.retain(|it| self.env.view.claims().on(*it).iter().all(|(node, _)| *node != me));
+        for slot_id in unpublished {
+            self.decide_own(pass, slot_id, |_, own| match own.run {
+                None => stop_then_release(own, &refusal.to_string()),
+                Some(_) => Vec::new(),
+            });
         }
+        let occupancy = self.env.view.occupancy(service.id);
+        let Some(occupancy) = occupancy.filter(|_| open.iter().any(|open| is_own(&open))) else {
+            return;
+        };
         let slots: Vec<u32> = open.iter().map(|open| open.index).collect();
         let plan = plan_orphans(self.env.view.cluster(), &request, occupancy.roster(), &slots);
         let stuck =

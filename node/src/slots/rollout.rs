@@ -76,7 +76,8 @@ pub(crate) fn next_action(
     }
     let config = if rollout.state.is_rollback() { spec.rollback } else { spec.update };
     let is_new = |claim: &Claim| claim.task.template == spec.template;
-    let failed = failed_slots(rollout, best, ended);
+    let waits = config.action == FailureAction::Wait;
+    let failed = if waits { BTreeMap::new() } else { failed_slots(rollout, best, ended) };
     if let Some(step) = on_failures(rollout, config, best.len(), &failed) {
         return step;
     }
@@ -94,8 +95,11 @@ pub(crate) fn next_action(
         timer.idle_since = None;
     }
     let idle_since = timer.idle_since;
-    let waiting: Vec<Slot> =
+    let mut waiting: Vec<Slot> =
         outdated.into_iter().filter(|slot| !rollout.permitted.contains(slot)).collect();
+    if waits {
+        waiting.reverse();
+    }
     if waiting.is_empty() {
         return finish(rollout, config, updating.is_empty().then_some(idle_since).flatten(), now);
     }
@@ -165,7 +169,7 @@ fn on_failures(
         first.id,
     );
     match config.action {
-        FailureAction::Continue => None,
+        FailureAction::Continue | FailureAction::Wait => None,
         FailureAction::Rollback if !is_rollback => Some(RolloutAction::RollBack(format!(
             "update rolled back due to failure or early termination of task {}: {reason}",
             first.id

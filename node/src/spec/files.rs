@@ -13,6 +13,8 @@ use std::sync::Arc;
 use membership::id::AssetId;
 use serde_json::Value;
 
+use crate::spec::composition::Composition;
+use crate::spec::document::StoredContent;
 use crate::spec::lifecycle::{label_error, quoted};
 use crate::spec::{SpecError, invalid};
 
@@ -283,6 +285,10 @@ pub struct TaskFiles {
     pub env: Vec<String>,
     /// The service's `EndpointSpec`, which is passed to secret drivers.
     pub endpoint: Value,
+    /// The task's composition, with its own values filled in.
+    pub composition: Option<Composition>,
+    /// The documents that the composition uses, as far as they exist.
+    pub documents: BTreeMap<String, StoredContent>,
 }
 
 #[cfg(test)]

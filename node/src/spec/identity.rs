@@ -24,6 +24,16 @@ pub fn template_id(spec: &Value) -> TemplateId {
     TemplateId(membership::record::Digest::of_bytes(text.as_bytes()).0 as u64)
 }
 
+/// Whether two values are equal, apart from key order and the empty fields that Docker's clients add or omit.
+pub fn is_equivalent(one: &Value, other: &Value) -> bool {
+    let [one, other] = [one, other].map(|value| {
+        let mut text = String::new();
+        canonical(value, &mut text);
+        text
+    });
+    one == other
+}
+
 /// Writes canonical JSON: keys are sorted, and values that Docker's clients may send or omit are dropped (nulls, empty
 /// lists, objects and strings, zeros and `false`).
 fn canonical(value: &Value, out: &mut String) {

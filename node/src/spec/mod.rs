@@ -4,7 +4,9 @@
 //! the types of [`schema`]. This module interprets the fields needed for placement, restarts and rollouts. It rejects a
 //! spec that it cannot honour, naming the field.
 
+pub mod composition;
 pub mod deployment;
+pub mod document;
 pub mod endpoints;
 pub mod files;
 mod generic;
@@ -40,7 +42,7 @@ use serde_json::{Map, Value};
 
 use crate::slot::{PortStatus, SlotGaps, TaskState, TemplateId};
 use crate::spec::deployment::Deployment;
-pub use crate::spec::identity::template_id;
+pub use crate::spec::identity::{is_equivalent, template_id};
 use crate::spec::networks::Attachment;
 pub use crate::spec::partition::{PARTITION_LABEL, Partition};
 use crate::spec::proxy_protocol::ProxyProtocol;
@@ -132,6 +134,8 @@ pub enum FailureAction {
     Pause,
     Continue,
     Rollback,
+    /// A failing task is retried and keeps its turn, so the update goes on if it recovers. The highest slot goes first.
+    Wait,
 }
 
 /// How tasks are replaced in an update or a rollback.
@@ -261,7 +265,11 @@ impl ServiceSpec {
         let constraints = placement.constraints.iter().map(|text| Constraint::parse(text));
         let constraints: Vec<_> =
             constraints.collect::<Result<_, _>>().map_err(|e| invalid(e.to_string()))?;
-        let (affinities, constraints) = constraints.into_iter().partition(sharing::is_affinity);
+        let (affinities, constraints): (Vec<_>, _) =
+            constraints.into_iter().partition(sharing::is_affinity);
+        if let Some(set) = affinities.iter().find(|it| it.is_set()) {
+            return Err(invalid(format!("constraint {set}: use == or != for other services")));
+        }
         let spread = placement.preferences.iter().map(|it| it.spread.spread_descriptor.clone());
         let platforms = placement.platforms.iter().map(|p| (p.os.clone(), p.architecture.clone()));
         let ports = networks::ports(&spec)?;
@@ -419,6 +427,7 @@ fn parse_update(config: &Checked<RawUpdate>, field: &str) -> Result<UpdateConfig
     let action = match raw.failure_action.as_deref() {
         None | Some("" | "pause") => FailureAction::Pause,
         Some("continue") => FailureAction::Continue,
+        Some("wait") => FailureAction::Wait,
         Some("rollback") if field == "UpdateConfig" => FailureAction::Rollback,
         Some(other) => {
             return Err(invalid(format!("{field}.FailureAction: '{other}' cannot be used here")));

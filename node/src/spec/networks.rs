@@ -12,7 +12,7 @@ use crate::spec::{SpecError, SubmittedSpec, invalid};
 /// Maximum number of networks per service. A task's addresses must fit into one fact.
 const MAX_NETWORKS: usize = 256;
 /// The range from which unspecified published ports are allocated, as in Swarm.
-const DYNAMIC_PORTS: std::ops::RangeInclusive<u16> = 30_000..=32_767;
+pub const DYNAMIC_PORTS: std::ops::RangeInclusive<u16> = 30_000..=32_767;
 
 /// A service's attachment to a network.
 #[derive(Clone, Debug, PartialEq, Eq)]

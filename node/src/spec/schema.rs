@@ -10,6 +10,7 @@ use serde::de::{DeserializeOwned, IgnoredAny};
 use serde::{Deserialize, Deserializer};
 use serde_json::Value;
 
+use super::composition::Composition;
 use super::files::FileReference;
 use super::json::JsonText;
 use super::lifecycle::Lifecycle;
@@ -96,6 +97,10 @@ objects! {
         pub lifecycle: Option<Arc<Lifecycle>>,
         #[serde(skip)]
         files: Checked<Vec<FileReference>>,
+        /// See [`TaskTemplate::composition`].
+        composition: IgnoredAny,
+        #[serde(skip)]
+        composed: Checked<Option<Arc<Composition>>>,
     }
 
     pub(super) struct Placement {
@@ -275,7 +280,15 @@ impl TaskTemplate {
         let read: Self = read_lenient(task);
         let lifecycle =
             Lifecycle::parse(&read.container().labels).unwrap_or_default().map(Arc::new);
-        Self { json: task.into(), files: Checked(FileReference::all(task)), lifecycle, ..read }
+        let (files, composed) = (FileReference::all(task), Composition::parse(task));
+        let (files, composed) = (Checked(files), Checked(composed.map(|it| it.map(Arc::new))));
+        Self { json: task.into(), files, composed, lifecycle, ..read }
+    }
+
+    /// # Errors
+    /// The field is malformed, or was written by a newer version.
+    pub fn composition(&self) -> Result<Option<&Composition>, SpecError> {
+        self.composed.0.as_ref().map(Option::as_deref).map_err(SpecError::clone)
     }
 
     /// The container spec, or an empty one.

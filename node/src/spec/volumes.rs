@@ -8,6 +8,7 @@ use placement::Constraint;
 
 use super::schema::{Mount, SubmittedSpec, TaskTemplate};
 use super::{Mode, ServiceSpec, SpecError, invalid, template};
+use crate::slot::Slot;
 
 /// Network file systems. The local driver mounts them, so every host sees the same data.
 const SHARED: [&str; 7] = ["nfs", "nfs4", "cifs", "smb3", "ceph", "glusterfs", "9p"];
@@ -49,11 +50,12 @@ impl VolumeReplication {
         if !name.contains('{') {
             return Ok(name.to_owned());
         }
-        let simple = name.replace("{{.Task.Slot}}", &slot.to_string());
+        let (slot, index) = (slot.to_string(), Slot::Index(slot).index().to_string());
+        let simple = name.replace("{{.Task.Slot}}", &slot).replace("{{.Task.Index}}", &index);
         if !simple.contains("{{") {
             return Ok(simple);
         }
-        let context = json!({ "Service": self.service, "Task": { "Slot": slot.to_string() } });
+        let context = json!({ "Service": self.service, "Task": { "Slot": slot, "Index": index } });
         template::expand(name, &context).map_err(|error| {
             invalid(format!(
                 "volume '{name}': the name of a replicated volume can use only .Service.Name, .Service.Labels and .Task.Slot: {error}"

@@ -3,19 +3,17 @@
 use membership::id::AssetId;
 
 use crate::desired::assets::Assets;
+use crate::spec::composition::Composition;
 use crate::spec::files::KeyFormat;
 use crate::spec::files::{AssetKind, FileReference, SecretDriver, TaskFile, TaskFiles};
 use crate::spec::schema::TaskTemplate;
 
 impl TaskFiles {
-    /// Returns the files that the template references, with their current contents.
+    /// Returns the files and documents that the template references, with their current contents.
     ///
     /// # Errors
     /// Names the secret or config that is not available on this node (yet).
-    pub(crate) fn gather(
-        template: &TaskTemplate,
-        assets: &Assets,
-    ) -> Result<Vec<TaskFile>, String> {
+    pub(crate) fn gather(template: &TaskTemplate, assets: &Assets) -> Result<Self, String> {
         let gather = |reference: FileReference| {
             let found = assets.get(reference.kind, reference.id);
             let asset = found.ok_or_else(|| {
@@ -37,22 +35,37 @@ impl TaskFiles {
                 signal: asset.signal.clone(),
             })
         };
-        template.files().map_err(|e| e.to_string())?.iter().cloned().map(gather).collect()
+        let files = template.files().map_err(|e| e.to_string())?.iter().cloned().map(gather);
+        let mut gathered = Self { files: files.collect::<Result<_, String>>()?, ..Self::default() };
+        let composition = template.composition().map_err(|e| e.to_string())?;
+        for (name, is_optional) in composition.into_iter().flat_map(Composition::documents) {
+            match assets.documents().get(name) {
+                Some(it) => _ = gathered.documents.insert(name.to_owned(), it.content.clone()),
+                None if is_optional => {}
+                None => return Err(format!("waiting for the document {name}")),
+            }
+        }
+        Ok(gathered)
     }
 }
 
 /// The content digests of a task's configs, compared to detect when the files must be replaced.
 pub(crate) type ConfigDigests = Vec<(AssetId, u64)>;
 
-/// The digests of the referenced configs that have been replaced since their creation. A task without such configs
-/// needs no refresh.
+/// The digests of the mounted documents, and of the referenced configs that have been replaced since their creation. A task
+/// without either needs no refresh.
 pub(crate) fn config_digests(template: &TaskTemplate, assets: &Assets) -> ConfigDigests {
     let references = template.files().unwrap_or_default();
+    let composition = template.composition().unwrap_or_default();
+    let documents = composition.into_iter().flat_map(Composition::mounted_documents).map(|it| {
+        assets.documents().get(&it.name).map_or((AssetId(0), 0), |it| (AssetId(it.id), it.digest))
+    });
     references
         .iter()
         .filter(|r| r.kind == AssetKind::Config)
         .filter_map(|r| assets.get(r.kind, r.id))
         .filter(|asset| asset.edition > 0)
         .map(|asset| (asset.id, asset.digest))
+        .chain(documents)
         .collect()
 }

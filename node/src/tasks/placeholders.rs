@@ -31,7 +31,10 @@ pub(crate) fn template_context(
             "Hostname": local_node.hostname,
             "Platform": { "OS": local_node.os, "Architecture": local_node.arch },
         },
-        "Task": { "ID": task, "Name": name, "Slot": slot_id.slot.to_string() },
+        "Task": {
+            "ID": task, "Name": name,
+            "Slot": slot_id.slot.to_string(), "Index": slot_id.slot.index().to_string(),
+        },
     })
 }
 
@@ -47,7 +50,7 @@ pub fn check_templates(spec: &Value) -> Result<(), TemplateError> {
             "ID": "node", "Hostname": "host",
             "Platform": { "OS": "linux", "Architecture": "x86_64" },
         },
-        "Task": { "ID": "task", "Name": "task", "Slot": "1" },
+        "Task": { "ID": "task", "Name": "task", "Slot": "1", "Index": "0" },
     });
     expand_template(&mut spec["TaskTemplate"].clone(), &context)
 }

@@ -26,13 +26,18 @@ const RETRY_DELAY: Millis = Millis(5_000);
 /// The template that a task was started with, as far as the records still have it.
 type StartedTemplate = (TemplateId, Arc<TaskTemplate>);
 
-/// The previous template. `None` for jobs, whose running tasks always have the current one.
-fn previous_template(service: &Service) -> Option<StartedTemplate> {
-    if let Some(fallback) = &service.fallback {
-        return Some((fallback.active()?.template, Arc::clone(&fallback.task_template)));
-    }
-    let previous = service.body.previous.as_ref().filter(|_| service.job.is_none())?.parse();
-    Some((template_id(&previous), Arc::new(TaskTemplate::of(&previous["TaskTemplate"]))))
+/// The fallback's template, and the previous one, which differs after two updates that both paused. The running tasks of a job
+/// always have the current one.
+fn earlier_templates(service: &Service) -> impl Iterator<Item = StartedTemplate> {
+    let fallback = service
+        .fallback
+        .iter()
+        .filter_map(|it| Some((it.active()?.template, Arc::clone(&it.task_template))));
+    let previous =
+        service.body.previous.iter().filter(|_| service.job.is_none()).map(|it| it.parse());
+    fallback.chain(
+        previous.map(|it| (template_id(&it), Arc::new(TaskTemplate::of(&it["TaskTemplate"])))),
+    )
 }
 
 impl Tasks {
@@ -72,10 +77,9 @@ impl Tasks {
         // unchanged until they are replaced, because their template is no longer known.
         let slot_ids = self.slot_ids(service.id);
         let others = slot_ids.iter().filter_map(|slot_id| self.slots.get(slot_id));
-        if others.flat_map(|own| own.runs()).any(|run| run.status.template != spec.template)
-            && let Some(previous) = previous_template(service)
-        {
-            self.refresh_tasks_of(env, service, &previous, now);
+        if others.flat_map(|own| own.runs()).any(|run| run.status.template != spec.template) {
+            earlier_templates(service)
+                .for_each(|earlier| self.refresh_tasks_of(env, service, &earlier, now));
         }
     }
 
@@ -130,11 +134,13 @@ impl Tasks {
         let Ok(files) = TaskFiles::gather(template, env.view.assets()) else {
             return;
         };
-        let Ok(filled) = expanded_template(&self.local_node, service, slot_id, task, template)
+        let address = run.addresses.first().map(|(_, address)| *address);
+        let Ok(filled) =
+            expanded_template(&self.local_node, service, (slot_id, task), address, template, files)
         else {
             return;
         };
-        let files = Arc::new(TaskFiles { files, ..filled.files });
+        let files = Arc::new(filled.files);
         let pending = PendingAction::Refresh { slot_id, task, digests: desired.clone() };
         self.send_action(pending, RuntimeAction::Refresh { task, container, files });
     }

@@ -2,6 +2,7 @@
 //! translates the result for its engine.
 
 use std::collections::BTreeMap;
+use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 
 use membership::id::{ClusterId, NetworkId, NodeId, TaskId};
@@ -13,7 +14,8 @@ use crate::access::policy::drop_raw_sockets;
 use crate::desired::services::Service;
 use crate::io::runtime::{StartTask, label};
 use crate::slot::{Epoch, PortStatus, SlotId, TemplateId};
-use crate::spec::files::{TaskFile, TaskFiles};
+use crate::spec::composition::TaskField;
+use crate::spec::files::TaskFiles;
 use crate::spec::schema::TaskTemplate;
 use crate::spec::template::TemplateError;
 use crate::tasks::addresses::TaskNetworking;
@@ -25,6 +27,7 @@ pub(crate) struct NodeContext {
     pub cluster: ClusterId,
     pub node: NodeId,
     pub hostname: String,
+    pub address: IpAddr,
     pub os: String,
     pub arch: String,
 }
@@ -63,7 +66,6 @@ impl TaskSpec {
 pub(crate) struct ExpandedTemplate {
     pub template: Value,
     pub name: String,
-    /// The template context only; the file list is empty.
     pub files: TaskFiles,
 }
 
@@ -74,23 +76,34 @@ pub(crate) struct ExpandedTemplate {
 pub(crate) fn expanded_template(
     local_node: &NodeContext,
     service: &Service,
-    slot_id: SlotId,
-    task: TaskId,
+    (slot_id, task): (SlotId, TaskId),
+    address: Option<Ipv4Addr>,
     template: &TaskTemplate,
+    files: TaskFiles,
 ) -> Result<ExpandedTemplate, TemplateError> {
     let name = format!("{}.{}.{task}", service.name(), slot_id.slot);
     let words =
         placeholders::template_context(local_node, service, slot_id, &task.to_string(), &name);
+    let composition = template.composition().unwrap_or_default();
     let mut template = template.json.parse();
     placeholders::expand_template(&mut template, &words)?;
     let env = template.pointer("/ContainerSpec/Env").and_then(Value::as_array);
     let env = env.into_iter().flatten().filter_map(Value::as_str).map(str::to_owned).collect();
     let endpoint = service.api_spec.parse()["EndpointSpec"].clone();
-    Ok(ExpandedTemplate {
-        template,
-        name,
-        files: TaskFiles { files: Vec::new(), context: words, env, endpoint },
-    })
+    let value = |field| match field {
+        TaskField::Id => task.to_string(),
+        TaskField::Hostname => {
+            template["ContainerSpec"]["Hostname"].as_str().unwrap_or_default().to_owned()
+        }
+        TaskField::Address => address.map_or(local_node.address, IpAddr::V4).to_string(),
+        TaskField::Index => slot_id.slot.index().to_string(),
+        TaskField::Slot => slot_id.slot.to_string(),
+        TaskField::Node => local_node.hostname.clone(),
+        TaskField::NodeAddress => local_node.address.to_string(),
+    };
+    let composition = composition.map(|it| it.resolved(value));
+    let files = TaskFiles { context: words, env, endpoint, composition, ..files };
+    Ok(ExpandedTemplate { template, name, files })
 }
 
 /// Builds the start request for the runtime.
@@ -106,17 +119,26 @@ pub(crate) fn start_task(
     task: TaskId,
     created: Wall,
     task_spec: &TaskSpec,
-    files: Vec<TaskFile>,
+    files: TaskFiles,
     networking: TaskNetworking,
     resources: String,
 ) -> Result<StartTask, TemplateError> {
     let service_name = service.name().to_owned();
-    let expanded = expanded_template(local_node, service, slot_id, task, &task_spec.task_template)?;
-    let ExpandedTemplate { mut template, name, files: file_context } = expanded;
+    let address = networking.networks.first().map(|on| on.address);
+    let ExpandedTemplate { mut template, name, mut files } = expanded_template(
+        local_node,
+        service,
+        (slot_id, task),
+        address,
+        &task_spec.task_template,
+        files,
+    )?;
     generic::add_to_env(&mut template, &resources);
-    lifecycle::add_variables(task_spec, &mut template, &file_context.context, &networking);
+    lifecycle::add_variables(task_spec, &mut template, &files.context, &networking);
     // A plain process has no capabilities to drop.
     if let Some(namespace) = service.namespace.as_ref().filter(|it| it.constraint().is_some()) {
+        let others = files.composition.iter_mut().flat_map(|it| it.others.values_mut());
+        others.for_each(|other| drop_raw_sockets(namespace, &mut other.template));
         drop_raw_sockets(namespace, &mut template);
     }
     let mut labels =
@@ -140,7 +162,7 @@ pub(crate) fn start_task(
         template_json: Arc::new(template),
         registry_auth: service.body.registry_auth.clone(),
         ports: task_spec.ports.clone(),
-        files: Arc::new(TaskFiles { files, ..file_context }),
+        files: Arc::new(files),
         networks: networking.networks,
         local_networks: networking.engine_local,
         name_servers: networking.name_servers,

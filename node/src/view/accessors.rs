@@ -12,6 +12,7 @@ use placement::Cluster;
 use crate::access::Access;
 use crate::desired::assets::Assets;
 use crate::desired::attached::AttachmentIndex;
+use crate::desired::documents::Documents;
 use crate::desired::networks::Networks;
 use crate::desired::services::Services;
 use crate::desired::trust::Trust;
@@ -50,6 +51,10 @@ impl View {
 
     pub(crate) fn assets(&self) -> &Assets {
         &self.assets
+    }
+
+    pub(crate) fn documents(&self) -> &Documents {
+        self.assets.documents()
     }
 
     pub(crate) fn networks(&self) -> &Networks {

@@ -322,7 +322,8 @@ impl View {
     pub(crate) fn read_access(&mut self) {
         self.access = Arc::new(Access::read(&self.registers, self.access.is_removed));
         let affected = self.services.set_namespaces(self.access.namespaces.clone());
-        self.network_changed |= !affected.is_empty();
+        self.network_changed |=
+            !affected.is_empty() || self.documents().defining().next().is_some();
         // A weight concerns the other namespaces too, and may belong to one without services.
         self.changed_services.extend(self.services.ids().next());
         self.services_changed(&affected);
@@ -341,6 +342,17 @@ impl View {
     /// Reloads a secret or config and returns its previous value.
     pub(crate) fn read_asset(&mut self, kind: AssetKind, id: AssetId) -> Option<Asset> {
         self.assets.refresh(kind, id, &self.registers)
+    }
+
+    /// Reloads the document that a config's register may hold. Returns its name, if there is or was one.
+    pub(crate) fn read_document(&mut self, key: &Key) -> Option<String> {
+        let versions = self.assets.refresh_document(key, &self.registers);
+        if versions.iter().flatten().any(|document| document.definition.is_some()) {
+            self.attached_changed = true;
+            let affected = self.services.set_autoscalers(self.assets.documents().autoscalers());
+            self.services_changed(&affected);
+        }
+        versions.into_iter().flatten().next().map(|document| document.name.clone())
     }
 
     pub(crate) fn read_network(&mut self, key: &Key) {

@@ -28,6 +28,24 @@ impl View {
         pending.map(|(node, _)| node).collect()
     }
 
+    /// The nodes that should run a task of a global service, but have no claim yet.
+    pub(crate) fn unclaimed_nodes(&self, service: &Service) -> Vec<NodeId> {
+        let Some(spec) = service.active().filter(|spec| spec.mode == Mode::Global) else {
+            return Vec::new();
+        };
+        let request = self.request(service.id, spec);
+        let pending = self.members.iter().filter(|(node, member)| {
+            member.state == MemberState::Alive
+                && member.settings.availability == Availability::Active
+                && self
+                    .claims
+                    .on(SlotId { service: service.id, slot: Slot::Node(*node) })
+                    .is_empty()
+                && suits(&self.cluster, &request, *node)
+        });
+        pending.map(|(node, _)| node).collect()
+    }
+
     /// Whether a numbered slot of the job is unfinished, or a live node is working on its own slot.
     pub(crate) fn is_executing(&self, service: &Service) -> bool {
         let Some((spec, job)) = service.active().zip(service.job.as_ref()) else { return false };

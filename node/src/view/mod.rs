@@ -189,11 +189,13 @@ impl View {
         aggregator: ReportAggregator,
         takeover_delay: Millis,
     ) -> Self {
-        let services = Services::read(&registers);
+        let (mut services, assets) = (Services::read(&registers), Assets::read(&registers));
+        let autoscaled = services.set_autoscalers(assets.documents().autoscalers());
+        services.refresh(&autoscaled, &registers);
         let ids: BTreeSet<ServiceId> = services.ids().collect();
         Self {
             owner,
-            assets: Assets::read(&registers),
+            assets,
             networks: Networks::read(&registers),
             writer_terms: WriterTerms::read(&registers),
             trust: read_trust(&registers),

@@ -179,7 +179,8 @@ impl View {
     /// Recomputes the attachments of services to networks if they are stale.
     pub(crate) fn refresh_attached(&mut self) {
         if std::mem::take(&mut self.attached_changed) {
-            self.attached = AttachmentIndex::of(&self.services, &self.networks);
+            self.attached =
+                AttachmentIndex::of(&self.services, &self.networks, self.assets.documents());
             self.network_changed = true;
         }
     }

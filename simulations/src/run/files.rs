@@ -68,7 +68,10 @@ impl Run {
                     })
                 });
                 if let Some((id, _)) = old {
-                    return Err(format!("{} runs a task with outdated content of {id}", host.ix));
+                    return Err(format!(
+                        "{} runs {} with outdated content of {id}",
+                        host.ix, container.name
+                    ));
                 }
             }
         }

@@ -5,6 +5,7 @@ mod deployments;
 mod eligible;
 pub mod faults;
 mod files;
+mod kubernetes;
 mod liveness;
 mod networks;
 mod operations;

@@ -249,7 +249,7 @@ impl Run {
         Ok(())
     }
 
-    fn compare(
+    pub(super) fn compare(
         &self,
         checked: &Host,
         network: NetworkId,

@@ -56,7 +56,11 @@ impl Run {
         }
     }
 
-    fn require(&mut self, check: &'static str, condition: impl Fn(&Self) -> Result<(), String>) {
+    pub(super) fn require(
+        &mut self,
+        check: &'static str,
+        condition: impl Fn(&Self) -> Result<(), String>,
+    ) {
         if self.run_until(TIMEOUT, |run| condition(run).is_ok()).is_none() {
             self.checks.findings.push(
                 self.world.now,
@@ -66,7 +70,7 @@ impl Run {
         }
     }
 
-    fn active_hosts(&self) -> impl Iterator<Item = HostIx> + '_ {
+    pub(super) fn active_hosts(&self) -> impl Iterator<Item = HostIx> + '_ {
         self.world.hosts.iter().filter(|host| host.is_active()).map(|host| host.ix)
     }
 

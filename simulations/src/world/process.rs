@@ -516,6 +516,8 @@ fn subject_of(command: &Command) -> u128 {
         | Command::ReplaceConfig { id, .. } => id.0,
         Command::CreateService { .. }
         | Command::CreateAsset { .. }
+        | Command::Document { .. }
+        | Command::RestartSlot { .. }
         | Command::Leave
         | Command::PrepareShutdown
         | Command::PrepareRestart

@@ -14,7 +14,7 @@ pub enum SharingEvent {
     /// A node stops a task for a replica of another service. The priorities are the victim's and that service's. `is_in_team`:
     /// the victim's namespace takes part in fair sharing.
     Preempted { task: TaskId, priorities: (i32, i32), is_in_team: bool },
-    /// A node stops a task because of its namespace's quota, or of a constraint on other services.
+    /// A node stops a task because of its namespace's quota, a constraint on other services, or an operator's restart.
     Displaced(TaskId),
     /// A node starts a task of a service that must not share a host with these.
     Avoids(Vec<ServiceId>),
@@ -58,6 +58,7 @@ impl World {
             }
         } else if reason.contains("exceeds the quota")
             || reason.contains("does not satisfy service.")
+            || reason == "restarted by an operator"
         {
             SharingEvent::Displaced(task)
         } else {

@@ -15,6 +15,7 @@ mod healing;
 mod idle_volumes;
 mod images;
 mod job_runs;
+mod kubernetes;
 mod maintenance;
 mod membership;
 mod mutants;

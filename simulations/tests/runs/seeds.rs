@@ -539,3 +539,15 @@ fn preemption_never_exceeds_a_hosts_capacity() {
     assert_clean(247..248);
     assert_clean(312..313);
 }
+
+/// A config changes while a task runs a template between two paused updates.
+#[test]
+fn seed_3133_is_clean() {
+    assert_clean(3133..3134);
+}
+
+/// A node claims two followers whose anchor then turns out to be lost.
+#[test]
+fn seed_13091_is_clean() {
+    assert_clean(13091..13092);
+}

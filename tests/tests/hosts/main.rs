@@ -24,6 +24,7 @@ mod images;
 mod isolation;
 mod jobs;
 mod join;
+mod kubernetes;
 mod lifecycle;
 mod migrate;
 mod network;

@@ -7,14 +7,15 @@ use daemon::api::v1::WhoAmI;
 use daemon::credentials::{Invitation, KeyWithCertificate, to_pem};
 use serde_json::json;
 
+use super::kubeconfig::{self, Destination};
 use crate::client::{Client, decode};
 use crate::exit::{Failure, Outcome};
 use crate::output::{self, Format, note, print_line};
 use crate::remote::{Context, Remote, TlsFiles, create_parent, parse_address};
 use crate::secret_input;
 
-const DEFAULT_CONTEXT: &str = "shoal";
-const WHOAMI: &str = "/shoal/v1/whoami";
+pub(super) const DEFAULT_CONTEXT: &str = "shoal";
+pub(super) const WHOAMI: &str = "/shoal/v1/whoami";
 
 #[derive(Args, Clone, Debug)]
 #[command(after_help = "\
@@ -36,12 +37,16 @@ pub(crate) struct LoginFlags {
     /// Replace an existing context of the same name, and with it its key
     #[arg(long)]
     force: bool,
+    /// Also write a configuration for kubectl and helm to this file
+    #[arg(long, value_name = "FILE")]
+    kubeconfig: Option<PathBuf>,
 }
 
 pub(crate) async fn run(context: Option<&str>, flags: &LoginFlags) -> Outcome {
     let name = context.filter(|name| !name.is_empty()).unwrap_or(DEFAULT_CONTEXT);
     let address =
         flags.address.as_deref().map(parse_address).transpose()?.map(|(address, _)| address);
+    let destination = flags.kubeconfig.as_deref().map(Destination::open).transpose()?;
     let (mut context, user) = match address {
         Some(address) if !flags.refresh => redeem(name, address, flags).await?,
         address => {
@@ -56,7 +61,8 @@ pub(crate) async fn run(context: Option<&str>, flags: &LoginFlags) -> Outcome {
     context.save()?;
     print_line(format!("logged in as {}", describe(&user)))?;
     note(format!("\nUse `docker --context {name}` and `shoal --context {name}`."));
-    Ok(())
+    destination
+        .map_or(Ok(()), |it| it.write(&kubeconfig::render(&context, &user.user, &user.grants)))
 }
 
 async fn redeem(

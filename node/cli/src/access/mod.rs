@@ -2,6 +2,7 @@
 
 pub(crate) mod audit;
 pub(crate) mod backup;
+pub(crate) mod kubeconfig;
 pub(crate) mod lock;
 pub(crate) mod login;
 pub(crate) mod namespaces;

@@ -20,7 +20,7 @@ use crate::remote::{Context, TlsFiles, parse_address};
 use crate::service::FormatFlag;
 use crate::trust::confirm_revocation;
 
-const PATH: &str = "/shoal/v1/users";
+pub(super) const PATH: &str = "/shoal/v1/users";
 const NO_ENDPOINT: &str = "No member serves the TLS API yet: start shoal with --api-tls :2376";
 
 #[derive(Subcommand, Clone, Debug)]
@@ -158,16 +158,14 @@ async fn invite(client: &Client, flags: &IssueFlags) -> Outcome {
     Ok(())
 }
 
-async fn write_key(
+/// Returns a context with a new key of a user, and the key's id.
+pub(super) async fn issue_key(
     client: &Client,
-    flags: &IssueFlags,
-    out: &Path,
+    user: &str,
+    ttl: Option<Millis>,
     address: Option<String>,
-) -> Outcome {
-    let failed =
-        |error: std::io::Error| Failure::failed(format!("cannot write {}: {error}", out.display()));
-    let address = address.as_deref().map(parse_address).transpose()?.map(|(address, _)| address);
-    let mut file = AtomicFile::new(out).map_err(failed)?;
+) -> Result<(Context, String), Failure> {
+    let flags = &IssueFlags { name: user.to_owned(), ttl };
     let key =
         KeyWithCertificate::for_client().map_err(|error| Failure::failed(error.to_string()))?;
     let issued =
@@ -183,9 +181,23 @@ async fn write_key(
     };
     let context =
         Context { name: "shoal".to_owned(), address, files: TlsFiles::new(issued.ca, &key) };
+    Ok((context, issued.id))
+}
+
+async fn write_key(
+    client: &Client,
+    flags: &IssueFlags,
+    out: &Path,
+    address: Option<String>,
+) -> Outcome {
+    let failed =
+        |error: std::io::Error| Failure::failed(format!("cannot write {}: {error}", out.display()));
+    let address = address.as_deref().map(parse_address).transpose()?.map(|(address, _)| address);
+    let mut file = AtomicFile::new(out).map_err(failed)?;
+    let (context, id) = issue_key(client, &flags.name, flags.ttl, address).await?;
     context.archive().and_then(|archive| file.file().write_all(&archive)).map_err(failed)?;
     file.commit().map_err(failed)?;
-    print_line(short_id(&issued.id))?;
+    print_line(short_id(&id))?;
     note(format!("\nOn the client, run:\n  docker context import shoal {}", out.display()));
     Ok(())
 }

@@ -18,6 +18,7 @@ use node::io::answers::{
 };
 use node::io::command::{Command, CommandError, CommandErrorKind, Maintenance, Reply};
 use node::io::hosts::HostsInfo;
+use node::query::documents::{DocumentInfo, DocumentedService};
 use node::query::networks::NetworkInfo;
 use node::query::outages::Outage;
 use node::query::trust::TrustInfo;
@@ -30,6 +31,7 @@ use tokio::sync::{broadcast, mpsc, watch};
 
 use crate::audit::AuditLog;
 use crate::backup::ClusterState;
+pub use crate::core_handle::Changes;
 use crate::docker_client::DockerClient;
 use crate::images::{ImageHolder, RemoteImage};
 pub use crate::logs::{LogFrame, LogOptions, LogSource, LogStream, LogsUnavailable};
@@ -42,6 +44,8 @@ use crate::volumes::ReplicationState as VolumeState;
 /// Key in the cluster spec that marks the ingress network as removed. The network returns as soon as a service needs
 /// it, and is hidden until then, because clients wait for it to disappear.
 pub(crate) const INGRESS_REMOVED: &str = "IngressRemoved";
+
+pub type NameFilter = Box<dyn Fn(&str) -> bool + Send>;
 
 /// A node, as the API sees it.
 #[async_trait]
@@ -131,6 +135,25 @@ pub trait Backend: Send + Sync + 'static {
 
     /// Encrypts and decrypts secrets.
     fn vault(&self) -> &Vault;
+
+    /// The documents whose name has this prefix and passes the filter; `None` when the node is stopping.
+    async fn documents(&self, _prefix: String, _filter: NameFilter) -> Option<Vec<DocumentInfo>> {
+        None
+    }
+
+    /// The services that are stored with a document; `None` when the node is stopping.
+    async fn documented_services(
+        &self,
+        _filter: NameFilter,
+        _with_tasks: bool,
+    ) -> Option<Vec<DocumentedService>> {
+        None
+    }
+
+    /// Subscribes to changes of the node's state.
+    fn changes(&self) -> Option<Changes> {
+        None
+    }
 
     async fn conflicts(&self) -> Vec<ConflictInfo>;
 

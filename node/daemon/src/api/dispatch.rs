@@ -15,6 +15,7 @@ use crate::api::endpoints::containers;
 use crate::api::endpoints::passthrough::OriginalRequestUri;
 use crate::api::engine::EngineApiInfo;
 use crate::api::error::ApiError;
+use crate::api::kubernetes;
 use crate::api::own;
 use crate::api::read::version;
 use crate::api::routes;
@@ -39,6 +40,9 @@ impl Dispatcher {
     pub(crate) async fn handle(self, caller: Arc<Caller>, request: Request) -> Response {
         let info = self.state.engine.info();
         let api = Api::new(self.state, caller);
+        if kubernetes::is_requested(&request) {
+            return kubernetes::serve(api, request).await;
+        }
         let mut response = match prepare(&api, &info, request).await {
             Ok(mut request) => {
                 request.extensions_mut().insert(api);

@@ -208,6 +208,7 @@ impl Listeners {
             network_ids: NetworkIds::default(),
             failed_lookups: FailedLookups::default(),
             doubtful_lookups: FailedLookups::default(),
+            recent_lists: Default::default(),
         });
         let (state, tasks) = (&*dispatcher.state, TaskTracker::new());
         let listen = async {

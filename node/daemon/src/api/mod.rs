@@ -4,7 +4,7 @@
 //! Request flow: [`listen`] or `tls` (limits, the caller's identity) -> `dispatch` (version prefix) -> `routes` and `guard`
 //! (role, audit entry) -> a handler in `endpoints`, or in `own` for shoal's own extensions -> `scope` (hides foreign
 //! objects) -> [`backend`], the only module that talks to a node. `read` parses and validates requests, and `show` renders
-//! responses. [`v1`] has the bodies of the extensions.
+//! responses. [`v1`] has the bodies of the extensions. `dispatch` hands the requests of Kubernetes clients to `kubernetes`.
 
 pub mod backend;
 pub mod listen;
@@ -20,10 +20,12 @@ mod error;
 mod event_log;
 mod failed_lookups;
 mod guard;
+mod kubernetes;
 pub(crate) mod locked;
 mod own;
 pub(crate) mod prometheus;
 mod read;
+mod recent_lists;
 mod request_log;
 mod routes;
 mod scope;

@@ -27,6 +27,7 @@ use crate::api::error::ApiError;
 use crate::api::event_log::EventLog;
 use crate::api::failed_lookups::FailedLookups;
 use crate::api::read::lookup;
+use crate::api::recent_lists::RecentLists;
 use crate::api::request_log::RequestLog;
 use crate::api::scope::ScopedBackend;
 use crate::api::timeline::Timeline;
@@ -49,6 +50,7 @@ pub(crate) struct ApiState {
     pub(crate) failed_lookups: FailedLookups,
     /// Names that resolved to a possibly outdated image of a host, because the registry failed.
     pub(crate) doubtful_lookups: FailedLookups,
+    pub(crate) recent_lists: RecentLists,
 }
 
 impl ApiState {

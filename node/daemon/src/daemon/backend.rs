@@ -21,6 +21,7 @@ use node::io::answers::{
 };
 use node::io::command::{Command, CommandError, CommandErrorKind, Maintenance, Reply};
 use node::io::hosts::HostsInfo;
+use node::query::documents::{DocumentInfo, DocumentedService};
 use node::query::networks::NetworkInfo;
 use node::query::outages::Outage;
 use node::query::trust::TrustInfo;
@@ -37,12 +38,12 @@ use super::local_status::LocalStatus;
 use super::switch::{ClusterJoiner, Destination};
 use crate::api::backend::{
     Backend, ClusterInfo, HostReport, INGRESS_REMOVED, LogOptions, LogStream, LogsUnavailable,
-    NOT_YET_RECORDED, ReplicatedVolume, StatusInfo, TaskQuery,
+    NOT_YET_RECORDED, NameFilter, ReplicatedVolume, StatusInfo, TaskQuery,
 };
 use crate::audit::AuditLog;
 use crate::backup::ClusterState;
 use crate::clock::wall_now;
-use crate::core_handle::{CoreHandle, node_stopping, send_command};
+use crate::core_handle::{Changes, CoreHandle, node_stopping, send_command};
 use crate::docker_client::DockerClient;
 use crate::images::{ImageHolder, Images, RemoteImage};
 use crate::lock::locked;
@@ -228,6 +229,22 @@ impl Backend for LocalNode {
 
     fn vault(&self) -> &Vault {
         &self.vault
+    }
+
+    async fn documents(&self, prefix: String, filter: NameFilter) -> Option<Vec<DocumentInfo>> {
+        self.read(move |node| node.documents(&prefix, filter)).await
+    }
+
+    async fn documented_services(
+        &self,
+        filter: NameFilter,
+        with_tasks: bool,
+    ) -> Option<Vec<DocumentedService>> {
+        self.read(move |node| node.documented_services(filter, with_tasks)).await
+    }
+
+    fn changes(&self) -> Option<Changes> {
+        Some(self.core.changes())
     }
 
     async fn conflicts(&self) -> Vec<ConflictInfo> {

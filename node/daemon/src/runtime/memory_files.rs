@@ -3,6 +3,7 @@
 //! ```text
 //! /run/shoal-files/<node id>/<task id>/secret.<id>.<digest of its path>     docker: mounted one by one
 //!                                     /run/secrets/<name>                   process: a tree of its own
+//!                                     /directory.<index>                    a directory of its composition
 //!                                     /provided.<id>                        value from a secret driver
 //! ```
 //!
@@ -29,6 +30,7 @@ use zeroize::Zeroizing;
 use super::Owner;
 use crate::vault::{Vault, VaultError};
 
+mod directories;
 mod keys;
 mod variables;
 
@@ -53,6 +55,8 @@ pub enum FilesError {
     Template { kind: &'static str, name: String, reason: String },
     #[error("the {kind} {name} cannot be used: {reason}")]
     Content { kind: &'static str, name: String, reason: String },
+    #[error("{0}")]
+    Document(String),
     #[error(
         "this host has no memory file system for secrets and configs ({0}): mount a tmpfs at /run"
     )]
@@ -73,7 +77,9 @@ impl FilesError {
             Self::NoMemory(_) | Self::Write { .. } | Self::NotProvided { .. } => {
                 StartFailure::DidNotStart
             }
-            Self::Vault(_) | Self::Template { .. } | Self::Content { .. } => StartFailure::BadSpec,
+            Self::Vault(_) | Self::Template { .. } | Self::Content { .. } | Self::Document(_) => {
+                StartFailure::BadSpec
+            }
         }
     }
 }
@@ -83,6 +89,20 @@ impl FilesError {
 pub(super) struct PlacedFile {
     pub host: PathBuf,
     pub path: String,
+}
+
+/// The owner and the mode of a file.
+#[derive(Clone, Copy, Debug)]
+struct Access {
+    uid: u32,
+    gid: u32,
+    mode: u32,
+}
+
+impl Access {
+    fn of(file: &TaskFile) -> Self {
+        Self { uid: file.uid, gid: file.gid, mode: file.mode }
+    }
 }
 
 /// The in-memory file store of one node.
@@ -184,7 +204,8 @@ impl MemoryFiles {
         run_blocking(move || {
             let dir = this.usable_dir(task)?;
             let (temporary, complete) = (dir.join("providing"), provided_path(&dir, &file));
-            let written = write_if_changed(this.layout, &dir, &temporary, &file, &bytes);
+            let written =
+                write_if_changed(this.layout, &dir, &temporary, Access::of(&file), &bytes);
             written
                 .and_then(|_| fs::rename(&temporary, &complete))
                 .map_err(|e| write_error(&file, &complete, e))
@@ -209,6 +230,7 @@ impl MemoryFiles {
         let (this, files) = (Arc::clone(self), Arc::clone(files));
         run_blocking(move || {
             let dir = this.dir(task)?;
+            this.refresh_directories(&dir, &files)?;
             let mut signals = Vec::new();
             for file in files.files.iter().filter(|file| file.kind == AssetKind::Config) {
                 let host = this.host_path(&dir, file);
@@ -294,8 +316,13 @@ impl MemoryFiles {
         content: &[u8],
     ) -> Result<bool, FilesError> {
         let written = match file.keys.filter(|_| !host.is_file()) {
-            Some(_) => keys::write_dir(self.layout, dir, host, file, &keys::of(file, content)?),
-            None => write_if_changed(self.layout, dir, host, file, content),
+            Some(_) => {
+                let keys = keys::of(file, content)?;
+                let files =
+                    keys.iter().map(|(key, it)| (key.as_str(), (it.as_bytes(), Access::of(file))));
+                keys::write_dir(self.layout, dir, host, &files.collect())
+            }
+            None => write_if_changed(self.layout, dir, host, Access::of(file), content),
         };
         written.map_err(|error| write_error(file, host, error))
     }
@@ -452,7 +479,7 @@ fn write_if_changed(
     layout: Layout,
     dir: &Path,
     host: &Path,
-    file: &TaskFile,
+    file: Access,
     content: &[u8],
 ) -> io::Result<bool> {
     create_parents(layout, dir, host)?;
@@ -488,7 +515,7 @@ fn has_content(host: &Path, meta: &fs::Metadata, content: &[u8]) -> io::Result<b
 
 /// Sets the owner first, so that the mode never exposes the file to the wrong user. Without root, the owner stays
 /// unchanged.
-fn set_owner_and_mode(host: &Path, file: &TaskFile) -> io::Result<()> {
+fn set_owner_and_mode(host: &Path, file: Access) -> io::Result<()> {
     if geteuid().is_root() {
         chown(host, Some(Uid::from_raw(file.uid)), Some(Gid::from_raw(file.gid)))?;
     }

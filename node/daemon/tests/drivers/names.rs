@@ -24,6 +24,7 @@ fn gateway(last: u8) -> Ipv4Addr {
 
 fn network(gateway: Ipv4Addr, services: Vec<AttachedService>) -> Network {
     Network {
+        domain: None,
         name: "front".to_owned(),
         // It includes 127.0.0.1, which clients send from by default.
         subnet: Subnet { first: Ipv4Addr::new(127, 0, 0, 0), prefix: 9 },

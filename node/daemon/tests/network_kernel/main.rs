@@ -61,6 +61,7 @@ fn network(id: NetworkId, me: u8, backends: Vec<Backend>) -> Network {
         ..AttachedService::default()
     };
     Network {
+        domain: None,
         name: format!("net{}", second(id)),
         subnet: range(0, 16),
         vni: u32::from(second(id)),

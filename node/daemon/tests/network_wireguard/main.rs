@@ -120,6 +120,7 @@ impl Testbed {
             });
             let range = |third, prefix| Subnet { first: Ipv4Addr::new(10, 231, third, 0), prefix };
             let network = Network {
+                domain: None,
                 name: "secret".to_owned(),
                 subnet: range(0, 16),
                 vni: 231,

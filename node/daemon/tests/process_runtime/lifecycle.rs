@@ -253,3 +253,16 @@ async fn secret_that_this_host_cannot_provide_does_not_blame_the_spec() {
     let (reason, message) = harness.start_fails(&start).await;
     assert_eq!(reason, StartFailure::DidNotStart, "{message}");
 }
+
+#[tokio::test]
+async fn a_low_priority_yields_the_cpu_and_is_killed_first() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut harness = Harness::at(dir.path());
+    let mut task = sh("exec sleep 1000");
+    task.priority = -500;
+    let pid = harness.start(&task).await.pid.unwrap();
+    let read = |file: &str| std::fs::read_to_string(format!("/proc/{pid}/{file}")).unwrap();
+    let (score, stat) = (read("oom_score_adj"), read("stat"));
+    harness.clear().await;
+    assert_eq!((score.trim(), stat.split(' ').nth(18)), ("500", Some("18")));
+}

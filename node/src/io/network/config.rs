@@ -64,6 +64,8 @@ pub struct Network {
     pub peers: BTreeMap<NodeId, Peer>,
     pub services: BTreeMap<ServiceId, AttachedService>,
     pub endpoints: Vec<AttachedEndpoint>,
+    /// Unknown names in this domain do not exist, and are not forwarded.
+    pub domain: Option<String>,
 }
 
 /// Another host on a network.
@@ -105,9 +107,24 @@ pub struct AttachedEndpoint {
     pub name: String,
     /// The virtual IP. `None` in mode `dnsrr`.
     pub address: Option<Ipv4Addr>,
-    /// Connections to `published` go to `target`. Other ports are forwarded unchanged.
-    pub ports: Vec<crate::slot::PortStatus>,
+    /// Other ports are forwarded unchanged.
+    pub ports: Vec<MappedPort>,
     /// The replicas of all selected services.
+    pub backends: Vec<Backend>,
+    /// The name is an alias of this other name.
+    pub alias_of: Option<String>,
+}
+
+/// A port of an endpoint.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct MappedPort {
+    /// The name in SRV records. May be empty.
+    pub name: String,
+    pub protocol: crate::slot::Protocol,
+    pub port: u16,
+    /// In the containers.
+    pub target: u16,
+    /// The endpoint's replicas that have this port.
     pub backends: Vec<Backend>,
 }
 
@@ -161,7 +178,7 @@ pub struct Ingress {
     pub proxy: Option<ProxyProtocol>,
     /// Whether the service's replicas are also on other networks.
     pub on_other_networks: bool,
-    /// The replicas, with their addresses on the ingress network.
+    /// The replicas, with their addresses on the ingress network or on the network of an endpoint.
     pub backends: Vec<Backend>,
 }
 

@@ -34,6 +34,7 @@ fn network(second: u8, peers: &[u8]) -> Network {
         (NodeId(u128::from(*n) << 48), peer)
     };
     Network {
+        domain: None,
         name: format!("net{second}"),
         subnet: subnet(0, 16),
         vni: u32::from(second),

@@ -21,13 +21,13 @@ use std::fmt::Write;
 use std::net::Ipv4Addr;
 
 use crate::io::network::config::{
-    AttachedEndpoint, Backend, DesiredNetworkConfig, Ingress, Subnet,
+    AttachedEndpoint, Backend, DesiredNetworkConfig, Ingress, MappedPort, Subnet,
 };
 use crate::network::eligible::eligible;
 use crate::network::kernel::desired::{Host, Overlay, within};
 use crate::network::kernel::isolation;
 use crate::network::kernel::withheld::WithheldPorts;
-use crate::slot::{PortStatus, Protocol};
+use crate::slot::Protocol;
 
 /// The name of shoal's tables. There is one table for each of [`FAMILIES`].
 pub const TABLE: &str = "shoal";
@@ -143,7 +143,9 @@ impl Script {
         };
         let chain = format!("e_{}_{bridge}", address.to_bits());
         let _ = writeln!(self.chains, "\tchain {chain} {{");
-        for PortStatus { protocol, published, target: port } in &endpoint.ports {
+        for MappedPort { protocol, port: published, target: port, backends, .. } in &endpoint.ports
+        {
+            let Some(target) = self::target(backends, false) else { continue };
             let protocol = protocol_name(*protocol);
             let _ = writeln!(
                 self.chains,

@@ -31,6 +31,7 @@ fn config(backends: Vec<Backend>, ingress: Vec<Ingress>) -> DesiredNetworkConfig
         ..AttachedService::default()
     };
     let network = Network {
+        domain: None,
         name: "front".to_owned(),
         subnet: subnet(0, 16),
         vni: 7,

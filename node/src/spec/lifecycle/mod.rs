@@ -7,6 +7,7 @@ mod tests;
 mod variables;
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use membership::id::TaskId;
 
@@ -26,6 +27,7 @@ const POST_START: &str = "shoal.hook.started";
 const PRE_STOP: &str = "shoal.hook.stop";
 const GROUP: &str = "shoal.group";
 const ENV_FROM: &str = "shoal.env-from";
+const SIDECAR: &str = "shoal.sidecar.";
 /// The first component of each family of labels, after `shoal.`.
 const FAMILIES: [&str; 7] = ["probe", "hook", "init", "sidecar", "env", "env-from", "group"];
 /// Maximum number of init containers and sidecars of a task, together.
@@ -61,6 +63,8 @@ pub struct Auxiliary {
     pub user: Option<String>,
     /// Additional variables, as `NAME=VALUE`.
     pub env: Vec<String>,
+    /// A sidecar's own probes and hooks.
+    pub probes: Option<Arc<Lifecycle>>,
 }
 
 /// Whether a container label is part of a task's lifecycle.
@@ -95,10 +99,10 @@ impl Lifecycle {
             startup: Probe::take(&mut unread, STARTUP)?,
             readiness: Probe::take(&mut unread, READINESS)?,
             liveness: Probe::take(&mut unread, LIVENESS)?,
-            post_start: unread.take(POST_START, Action::parse_hook)?,
-            pre_stop: unread.take(PRE_STOP, Action::parse_hook)?,
+            post_start: Action::take_hook(&mut unread, POST_START)?,
+            pre_stop: Action::take_hook(&mut unread, PRE_STOP)?,
             init: Auxiliary::take_all(&mut unread, "shoal.init.")?,
-            sidecars: Auxiliary::take_all(&mut unread, "shoal.sidecar.")?,
+            sidecars: Auxiliary::take_all(&mut unread, SIDECAR)?,
             env_from: unread.take(ENV_FROM, AssetRef::parse_list)?.unwrap_or_default(),
             variables: Variable::take_all(&mut unread)?,
             group: unread.take(GROUP, |text| parse_number(text, 0..=i32::MAX as u32))?,
@@ -124,6 +128,16 @@ impl Lifecycle {
     }
 }
 
+/// Whether a container label needs [`Feature::ExtendedSpecs`](membership::feature::Feature::ExtendedSpecs).
+pub(crate) fn is_extended(name: &str, value: &str) -> bool {
+    match name.split('.').collect::<Vec<_>>()[..] {
+        ["shoal", "sidecar", _, "probe" | "hook", ..]
+        | ["shoal", "probe" | "hook", _, "header", ..] => true,
+        ["shoal", "hook", _] => value.trim().starts_with("sleep:"),
+        _ => false,
+    }
+}
+
 /// A misspelt probe would go unnoticed until it is needed, so it is refused.
 fn expected_labels(name: &str) -> &'static str {
     match name.split('.').nth(1) {
@@ -142,6 +156,7 @@ fn expected_labels(name: &str) -> &'static str {
 impl Auxiliary {
     fn take_all(labels: &mut Labels<'_>, prefix: &str) -> Result<Vec<Self>, SpecError> {
         let mut all: BTreeMap<&str, Self> = BTreeMap::new();
+        let mut probes: BTreeMap<&str, StringMap> = BTreeMap::new();
         for (label, rest, value) in labels.take_prefixed(prefix) {
             let (name, field) = rest.split_once('.').unwrap_or((rest, ""));
             check_short_name(name).map_err(|reason| label_error(label, &reason))?;
@@ -158,9 +173,23 @@ impl Auxiliary {
                 ("command", _) => parse_command(value).map(|it| container.command = Some(it)),
                 (_, Some(variable)) => variables::check_name(variable)
                     .map(|()| container.env.push(format!("{variable}={value}"))),
+                _ if prefix == SIDECAR
+                    && (field.starts_with("probe.") || field.starts_with("hook.")) =>
+                {
+                    probes
+                        .entry(name)
+                        .or_default()
+                        .insert(format!("shoal.{field}"), value.to_owned());
+                    Ok(())
+                }
                 _ => Err(expected_labels(label).to_owned()),
             }
             .map_err(|reason| label_error(label, &reason))?;
+        }
+        for (name, container) in &mut all {
+            let parsed = Lifecycle::parse(&probes.remove(name).unwrap_or_default());
+            let parsed = parsed.map_err(|error| invalid(format!("sidecar {name}: {error}")))?;
+            container.probes = parsed.map(Arc::new);
         }
         match all.values().find(|it| it.image.is_none() && it.command.is_none()) {
             Some(Self { name, .. }) => Err(invalid(format!(

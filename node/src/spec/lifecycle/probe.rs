@@ -2,7 +2,7 @@
 
 use membership::time::Millis;
 
-use super::{Labels, STARTUP, parse_command, parse_number, quoted};
+use super::{Labels, STARTUP, label_error, parse_command, parse_number, quoted};
 use crate::spec::SpecError;
 use crate::spec::scale::parse_duration;
 
@@ -26,6 +26,7 @@ pub enum Action {
         host: Option<String>,
         port: u16,
         path: String,
+        headers: Vec<(String, String)>,
     },
     Tcp {
         port: u16,
@@ -35,8 +36,10 @@ pub enum Action {
         port: u16,
         service: String,
     },
-    /// A command in the task's main container that succeeds with exit code 0.
+    /// A command in the container that succeeds with exit code 0.
     Exec(Vec<String>),
+    /// Only for hooks.
+    Sleep(Millis),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -53,7 +56,8 @@ pub struct Probe {
 
 impl Probe {
     pub(super) fn take(labels: &mut Labels<'_>, name: &str) -> Result<Option<Self>, SpecError> {
-        let Some(action) = labels.take(name, Action::parse)? else { return Ok(None) };
+        let Some(mut action) = labels.take(name, Action::parse)? else { return Ok(None) };
+        action.take_headers(labels, name)?;
         let mut interval = |field: &str, min| {
             labels.take(&format!("{name}.{field}"), |text| parse_interval(text, min))
         };
@@ -89,8 +93,40 @@ impl Action {
         }
     }
 
+    pub(super) fn take_hook(
+        labels: &mut Labels<'_>,
+        name: &str,
+    ) -> Result<Option<Self>, SpecError> {
+        let Some(mut action) = labels.take(name, Self::parse_hook)? else { return Ok(None) };
+        action.take_headers(labels, name)?;
+        Ok(Some(action))
+    }
+
+    fn take_headers(&mut self, labels: &mut Labels<'_>, name: &str) -> Result<(), SpecError> {
+        let Self::Http { host, headers, .. } = self else { return Ok(()) };
+        for (label, header, value) in labels.take_prefixed(&format!("{name}.header.")) {
+            // Both go into a request unchanged.
+            let is_token = |it: u8| it.is_ascii_alphanumeric() || b"-_.".contains(&it);
+            if header.is_empty()
+                || !header.bytes().all(is_token)
+                || value.contains(char::is_control)
+            {
+                return Err(label_error(label, "this is not an HTTP header"));
+            }
+            if header.eq_ignore_ascii_case("host") {
+                *host = Some(value.to_owned());
+            } else {
+                headers.push((header.to_owned(), value.to_owned()));
+            }
+        }
+        Ok(())
+    }
+
     /// A hook is usually a command, so `exec:` is optional.
-    pub(super) fn parse_hook(text: &str) -> Result<Self, String> {
+    fn parse_hook(text: &str) -> Result<Self, String> {
+        if let Some(duration) = text.strip_prefix("sleep:") {
+            return parse_interval(duration, Millis::ZERO).map(Self::Sleep);
+        }
         let has_scheme = ["exec:", "http://", "https://"].iter().any(|it| text.starts_with(it));
         if has_scheme { Self::parse(text) } else { parse_command(text).map(Self::Exec) }
     }
@@ -118,6 +154,7 @@ impl Action {
                 host: (!host.is_empty()).then(|| host.to_owned()),
                 port,
                 path: if path.is_empty() { "/" } else { path }.to_owned(),
+                headers: Vec::new(),
             }),
             "tcp" if is_local && path.is_empty() => Some(Self::Tcp { port }),
             "grpc" if is_local => {

@@ -15,6 +15,7 @@ fn words(words: &[&str]) -> Vec<String> {
 #[test]
 fn probes_have_five_forms() {
     let http = |is_tls, host: Option<&str>, port, path: &str| Action::Http {
+        headers: Vec::new(),
         is_tls,
         host: host.map(str::to_owned),
         port,

@@ -63,6 +63,12 @@ pub struct Route {
     uses_new_syntax: bool,
 }
 
+impl Route {
+    pub(crate) fn with_port(&self, port: u16) -> Self {
+        Self { port, ..self.clone() }
+    }
+}
+
 /// A problem with the labels of a route.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RouteError {

@@ -2,6 +2,7 @@
 //! and expects the corresponding check to fail, since a check that no mutant can trigger proves nothing.
 
 mod deployments;
+mod kubernetes;
 mod members;
 mod mutation;
 mod sharing;
@@ -365,6 +366,7 @@ impl Core for Mutant {
             self.strip_spec(command);
             members::mutate_access(self.mutation, command);
             sharing::mutate_command(self.mutation, command);
+            kubernetes::mutate_command(self.mutation, command);
         }
         deployments::mutate_counters(self.mutation, &mut input);
         if self.mutation == Mutation::AcceptsFutureStamps

@@ -123,6 +123,12 @@ pub enum Mutation {
     IgnoresDedication,
     /// Drains a queued host at once.
     DrainsOutOfTurn,
+    /// An endpoint of a document leads to no task.
+    IgnoresSelectors,
+    /// The update of a Kubernetes workload stops after its first pod.
+    PausesRollouts,
+    /// A task that an operator restarts keeps running.
+    IgnoresRestarts,
     /// Runs no probes.
     SkipsProbes,
     /// Runs no init containers.

@@ -6,6 +6,7 @@ use node::access::namespace::ShareChange;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
+use super::kubernetes::Kubectl;
 use super::{Features, SharingParams, service};
 use crate::kernel::rng::SimRng;
 use crate::models::volumes::{mount, mount_log};
@@ -28,6 +29,7 @@ impl fmt::Display for OperatorAction {
             Self::ContinueRelease { service } => write!(f, "continue the release of s{service}"),
             Self::Request { service } => write!(f, "request to s{service}"),
             Self::Share { service, .. } => write!(f, "set the share of s{service}"),
+            Self::Kubectl(request) => write!(f, "kubectl {request:?}"),
             Self::QueueDrain { host } => write!(f, "queue h{host} to drain"),
             Self::Drain { host } => write!(f, "drain h{host}"),
             Self::Activate { host } => write!(f, "activate h{host}"),
@@ -335,6 +337,7 @@ pub enum OperatorAction {
         service: u32,
         change: ShareChange,
     },
+    Kubectl(Kubectl),
     /// Queues a host to drain in turn.
     QueueDrain {
         host: u32,

@@ -4,6 +4,7 @@
 mod act;
 pub mod assets;
 mod deployments;
+pub mod kubernetes;
 pub mod networks;
 mod sharing;
 
@@ -310,6 +311,7 @@ impl Operators {
             OperatorAction::Label { host, on: with } => {
                 self.set_label(world, on, HostIx(*host), ("lab", with.then_some("on")))
             }
+            OperatorAction::Kubectl(request) => self.kubectl(world, on, *request),
             OperatorAction::QueueDrain { host } => {
                 self.set_label(world, on, HostIx(*host), (DRAIN_LABEL, Some("queued")))
             }

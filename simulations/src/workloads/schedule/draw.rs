@@ -291,7 +291,7 @@ impl Schedule {
         }
     }
 
-    /// Adds sharing, deployments, a start order and a scheduled job, autoscaled workers, hosts that join during a partition, restricted
+    /// Adds sharing, deployments, a start order and a scheduled job, Kubernetes objects, autoscaled workers, hosts that join during a partition, restricted
     /// hosts, a forced removal, or the revocation of a host or a token, each to one run in 13.
     pub(super) fn draw_operations(&mut self) {
         if self.seed >= WITH_DATA {
@@ -302,6 +302,7 @@ impl Schedule {
             0 => self.draw_sharing(&mut rng),
             3 => self.draw_deployments(&mut rng),
             4 => self.draw_start_conditions(&mut rng),
+            5 => self.draw_kubernetes(&mut rng),
             7 => self.pools = true,
             8 => self.misses_revocation = Some(rng.below(u64::from(self.hosts)) as u32),
             9 if self.hosts >= 3 => self.revoked = Some(rng.below(u64::from(self.hosts)) as u32),

@@ -7,6 +7,7 @@
 mod deployments;
 mod draw;
 mod file;
+mod kubernetes;
 mod sharing;
 pub mod shrink;
 
@@ -78,6 +79,9 @@ pub struct Schedule {
     /// Whether priorities, shares, dedicated hosts and drains in turn are checked after healing.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub sharing: bool,
+    /// Whether Kubernetes objects are applied and checked after healing.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub kubernetes: bool,
     /// When healing begins, relative to the start.
     pub heal_ms: u64,
     #[serde(default)]
@@ -122,6 +126,7 @@ impl Schedule {
             misses_revocation: None,
             pools: false,
             sharing: false,
+            kubernetes: false,
             deployments: false,
             heal_ms,
             steps: Vec::new(),
@@ -259,6 +264,9 @@ impl Schedule {
         if self.deployments {
             run.require_releases();
             run.require_sleep_and_wakeup();
+        }
+        if self.kubernetes {
+            run.require_kubernetes();
         }
         if self.sharing {
             run.require_sharing();

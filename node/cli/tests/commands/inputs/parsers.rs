@@ -13,6 +13,11 @@ use daemon::credentials::Invitation;
 use daemon::secret_key::SecretKey;
 use daemon::settings::{PartialSettings, Settings, SettingsFile};
 use gossip::{Ticket, Token};
+use kubernetes::admit::{Change, Current, Validation, admit};
+use kubernetes::json::Json;
+use kubernetes::patch::PatchKind;
+use kubernetes::resources::Target;
+use kubernetes::{Resource, body, translate, view};
 use membership::detector::EdgeReport;
 use membership::fact::SignedFact;
 use membership::id::{AssetId, NetworkId, NodeId};
@@ -48,7 +53,8 @@ pub struct Parser {
     pub samples: fn() -> Vec<Vec<u8>>,
 }
 
-pub const PARSERS: [Parser; 13] = [
+pub const PARSERS: [Parser; 14] = [
+    Parser { name: "objects", run: objects, samples: samples::objects },
     Parser { name: "messages", run: messages, samples: samples::messages },
     Parser { name: "facts", run: facts, samples: samples::facts },
     Parser { name: "tokens", run: tokens, samples: samples::tokens },
@@ -313,5 +319,36 @@ pub fn texts(bytes: &[u8]) -> bool {
     if !text.starts_with('\u{feff}') && !text.ends_with('\u{1a}') {
         assert_eq!(files::decode(text.as_bytes()).ok(), Some(text));
     }
+    true
+}
+
+/// Checks a request body of the Kubernetes API. The first byte says whether it is an object in JSON or protobuf, or one of the
+/// patches, which apply to a Deployment. An accepted object must be accepted again, unchanged.
+pub fn objects(bytes: &[u8]) -> bool {
+    let Some((mode, bytes)) = bytes.split_first() else { return false };
+    let content_type = if *mode == b'p' { "application/vnd.kubernetes.protobuf" } else { "" };
+    let Ok(body) = body::decode(content_type, bytes) else { return false };
+    let resource = Resource::of_kind(body["kind"].text()).unwrap_or(Resource::known("Deployment"));
+    let target = Target::new(resource, if resource.is_namespaced { "shop" } else { "" }, "web");
+    let store = |change: Change, current: Option<&Current>| {
+        let mut admitted = admit(&target, &change, current, Validation::Warn).ok()?;
+        translate::translate(resource, &mut admitted, &translate::Context::default()).ok()?;
+        let shown = view::preview(&admitted, current, Default::default());
+        Some((admitted.is_changed, Current { stored: admitted.stored, shown }))
+    };
+    let existing = || Some(store(Change::Create(samples::deployment()), None)?.1);
+    let (change, current) = match mode {
+        b'j' => (Change::Patch(PatchKind::Json, body), existing()),
+        b'm' => (Change::Patch(PatchKind::Merge, body), existing()),
+        b's' => (Change::Patch(PatchKind::Strategic, body), existing()),
+        b'a' => (
+            Change::Apply { object: body, manager: "test".to_owned(), is_forced: false },
+            existing(),
+        ),
+        _ => (Change::Create(body), None),
+    };
+    let Some((_, stored)) = store(change, current.as_ref()) else { return false };
+    let again = store(Change::Replace(stored.shown.clone()), Some(&stored));
+    assert_eq!(again.map(|(is_changed, _)| is_changed), Some(false), "{}", stored.shown);
     true
 }

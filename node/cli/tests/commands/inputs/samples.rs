@@ -224,3 +224,73 @@ pub fn texts() -> Vec<Vec<u8>> {
     let wide: Vec<u8> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
     vec![text.as_bytes().to_vec(), [&b"\xff\xfe"[..], &wide].concat(), wide]
 }
+
+pub fn deployment() -> Value {
+    let container = json!({
+        "name": "a", "image": "a:1", "env": [{ "name": "A", "value": "$(B)" }], "ports": [{ "name": "http", "containerPort": 80 }],
+        "resources": { "limits": { "cpu": "0.5", "memory": "1Gi" } }, "readinessProbe": { "httpGet": { "port": "http" } },
+        "volumeMounts": [{ "name": "v", "mountPath": "/v", "subPath": "a/b" }],
+    });
+    let pod = json!({ "containers": [container], "volumes": [{ "name": "v", "persistentVolumeClaim": { "claimName": "c" } }] });
+    let template = json!({ "metadata": { "labels": { "a": "b" } }, "spec": pod });
+    let spec =
+        json!({ "replicas": 2, "selector": { "matchLabels": { "a": "b" } }, "template": template });
+    json!({ "apiVersion": "apps/v1", "kind": "Deployment", "spec": spec })
+}
+
+pub fn objects() -> Vec<Vec<u8>> {
+    let field = |number: u8, bytes: &[u8]| [&[number << 3 | 2, bytes.len() as u8], bytes].concat();
+    let protobuf = |kind: &str, object: &[u8]| {
+        [
+            &b"pk8s\0"[..],
+            &field(1, &[field(1, b"v1"), field(2, kind.as_bytes())].concat()),
+            &field(2, object),
+        ]
+        .concat()
+    };
+    let entry = |key: &[u8], value: &[u8]| [field(1, key), field(2, value)].concat();
+    let limits = field(1, &entry(b"cpu", &field(1, b"1")));
+    let container = [field(1, b"a"), field(2, b"a:1"), field(8, &limits)].concat();
+    let port =
+        [&[3 << 3, 80][..], &field(4, &[&[1 << 3, 1][..], &field(3, b"http")].concat())].concat();
+    let pod = |patch: Value| json!({ "spec": { "template": { "spec": patch } } });
+    let path = json!({ "path": "/a", "pathType": "Prefix", "backend": { "service": { "name": "a", "port": { "number": 80 } } } });
+    let texts = [
+        format!("c{}", deployment()),
+        format!("a{}", deployment()),
+        format!(
+            "c{}",
+            json!({ "kind": "Ingress", "spec": { "rules": [{ "host": "*.a.b", "http": { "paths": [path] } }] } })
+        ),
+        format!(
+            "m{}",
+            json!({ "spec": { "replicas": null, "strategy": { "rollingUpdate": { "maxSurge": "50%" } } } })
+        ),
+        format!(
+            "s{}",
+            json!({ "spec": { "strategy": { "$retainKeys": ["type"], "type": "Recreate" } } })
+        ),
+        format!(
+            "s{}",
+            pod(
+                json!({ "$setElementOrder/containers": [{ "name": "b" }, { "name": "a" }], "containers": [{ "name": "b", "image": "b" }] })
+            )
+        ),
+        format!(
+            "s{}",
+            pod(
+                json!({ "containers": [{ "name": "a", "env": [{ "name": "A", "$patch": "delete" }] }] })
+            )
+        ),
+        format!(
+            "j{}",
+            json!([{ "op": "copy", "from": "/spec/selector/matchLabels", "path": "/metadata/labels" }, { "op": "remove", "path": "/spec/replicas" }])
+        ),
+    ];
+    let encoded = [
+        protobuf("Secret", &field(2, &entry(b"k", b"\xff"))),
+        protobuf("Pod", &field(2, &field(2, &container))),
+        protobuf("Service", &field(2, &field(1, &port))),
+    ];
+    [bytes(texts), encoded.into()].concat()
+}

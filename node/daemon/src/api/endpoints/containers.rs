@@ -145,7 +145,11 @@ fn set_path(request: &mut Request, path: &str) {
     }
 }
 
-async fn forward(api: &Api, host: &MemberInfo, request: Request) -> Result<Response, ApiError> {
+pub(crate) async fn forward(
+    api: &Api,
+    host: &MemberInfo,
+    request: Request,
+) -> Result<Response, ApiError> {
     let failed = |reason: &str| {
         ApiError::unavailable(format!("the container is on host {}, {reason}", host.name))
     };

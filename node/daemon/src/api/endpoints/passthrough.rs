@@ -29,7 +29,7 @@ const RESERVED_PREFIXES: &[&str] =
 struct Rebuilt;
 
 /// Returns a request with only the method, the API version and the upgrade of `head`.
-pub(super) fn rebuild(
+pub(crate) fn rebuild(
     mut head: Parts,
     path: &str,
     body: Option<Value>,
@@ -92,14 +92,13 @@ pub(crate) async fn relay<E, F: Future<Output = Result<hyper::Response<Incoming>
     let permit = request.extensions_mut().remove::<ConnectionPermit>();
     let ConnectionClosed(closed) = request.extensions_mut().remove().unwrap_or_default();
     let wants_upgrade = request.headers().contains_key(header::UPGRADE);
-    let client = wants_upgrade.then(|| hyper::upgrade::on(&mut request));
+    // For a request that this node has built, the caller takes the upgraded connection from the response.
+    let client = request.extensions_mut().remove().filter(|_| wants_upgrade);
     let mut response = send(request).await?;
-    if response.status() == StatusCode::SWITCHING_PROTOCOLS {
+    if let Some(client) = client.filter(|_| response.status() == StatusCode::SWITCHING_PROTOCOLS) {
         let engine = hyper::upgrade::on(&mut response);
-        if let Some(client) = client {
-            // After a client's half-close, an idle tunnel no longer polls the client's stream and would miss its closing.
-            tokio::spawn(closed.run_until_cancelled_owned(tunnel(client, engine, permit)));
-        }
+        // After a client's half-close, an idle tunnel no longer polls the client's stream and would miss its closing.
+        tokio::spawn(closed.run_until_cancelled_owned(tunnel(client, engine, permit)));
     }
     Ok(response.map(Body::new))
 }

@@ -4,11 +4,14 @@ use axum::body::Bytes;
 use axum::extract::Path;
 use axum::http::{HeaderMap, StatusCode};
 use axum::{Extension, Json};
+use kubernetes::names::OBJECT_LABEL;
 use node::access::fields;
 use node::io::answers::ServiceInfo;
 use node::io::command::{Command, Reply};
 use node::query::networks::NetworkInfo;
+use node::spec::registry_auth::AuthChange;
 use node::spec::schema::SubmittedSpec;
+use node::spec::{composition, is_equivalent};
 use serde_json::{Value, json};
 
 use crate::api::endpoints::passthrough::OriginalRequestUri;
@@ -19,7 +22,7 @@ use crate::api::read::normalise::{normalise, random_name};
 use crate::api::read::unsupported::refuse_networks;
 use crate::api::read::validate::validate;
 use crate::api::read::version::{self, ApiVersion};
-use crate::api::read::{no_effect, registry_auth};
+use crate::api::read::{as_docker_spec, no_effect, registry_auth};
 use crate::api::show::legacy_networks;
 use crate::api::show::service_json::{RenderOptions, mode_name, service};
 use crate::api::state::{Api, read_json};
@@ -161,8 +164,16 @@ pub(crate) async fn update(
     // Set only if the update changes the image or is forced.
     let mut image = String::new();
     let command = match params.get("rollback").unwrap_or_default() {
-        "" | "none" => {
+        "" | "none" => 'update: {
             let mut spec = read_json(&body)?;
+            if let Some(spec) = scale_translated(&spec, &view)? {
+                break 'update Command::UpdateService {
+                    id: view.id,
+                    version,
+                    spec,
+                    auth: AuthChange::Keep,
+                };
+            }
             let is_legacy = legacy_networks::is_used(&spec);
             notes = normalise(&mut spec);
             keep_name(&mut spec, &view);
@@ -225,6 +236,32 @@ fn keep_legacy_networks(spec: &mut Value, stored: &Value) {
         template.shift_remove("Networks");
         spec["Networks"] = older.clone();
     }
+}
+
+/// A service of the Kubernetes API can only be scaled here. Docker's clients drop the fields that they do not know, so the
+/// stored spec gets the requested replica count.
+fn scale_translated(requested: &Value, view: &ServiceInfo) -> Result<Option<Value>, ApiError> {
+    let is_translated = view.spec["TaskTemplate"].get(composition::FIELD).is_some();
+    let Some(object) = view.spec.fields().label(OBJECT_LABEL).filter(|_| is_translated) else {
+        return Ok(None);
+    };
+    if !requested["TaskTemplate"].is_object() {
+        return Err(ApiError::bad_request(
+            "the service spec must be a JSON object with a TaskTemplate",
+        ));
+    }
+    let mut scaled = Value::clone(&view.spec);
+    if let Some(replicas) = scaled.pointer_mut("/Mode/Replicated/Replicas") {
+        *replicas = requested["Mode"]["Replicated"]["Replicas"].clone();
+    }
+    if !is_equivalent(&as_docker_spec(requested), &as_docker_spec(&scaled)) {
+        let text = format!(
+            "service {} belongs to the Kubernetes object {object}: it can be scaled here, and changed only with kubectl or helm",
+            view.name
+        );
+        return Err(ApiError::new(StatusCode::CONFLICT, text));
+    }
+    Ok(Some(scaled))
 }
 
 /// docker-py leaves the name out of an update that does not change it.

@@ -28,7 +28,7 @@ pub(super) fn repository(image: &str) -> &str {
 }
 
 /// A request for the engine to look an image up in its registry, with only the caller's credentials.
-pub(super) fn lookup_request(image: &str, headers: &HeaderMap) -> Result<Request, ApiError> {
+pub(crate) fn lookup_request(image: &str, headers: &HeaderMap) -> Result<Request, ApiError> {
     if !is_valid_name(image) || image.split('/').any(|part| matches!(part, "" | "." | "..")) {
         return Err(ApiError::bad_request("invalid reference format"));
     }
@@ -41,7 +41,7 @@ pub(super) fn lookup_request(image: &str, headers: &HeaderMap) -> Result<Request
 }
 
 /// Checks the images of all containers of a new spec.
-pub(super) async fn check(
+pub(crate) async fn check(
     api: &Api,
     spec: &Value,
     current: Option<&ServiceInfo>,

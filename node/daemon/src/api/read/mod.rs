@@ -25,3 +25,18 @@ pub fn service_spec(spec: &mut serde_json::Value) -> Result<Vec<String>, String>
     warnings.extend(no_effect::of_service(spec));
     Ok(warnings)
 }
+
+/// A translated spec in Docker's terms: normalised, and without the values that only the core knows.
+pub(crate) fn as_docker_spec(translated: &serde_json::Value) -> serde_json::Value {
+    let mut spec = translated.clone();
+    if let Some(template) = spec["TaskTemplate"].as_object_mut() {
+        template.shift_remove(node::spec::composition::FIELD);
+    }
+    for pointer in ["/UpdateConfig/FailureAction", "/RollbackConfig/FailureAction"] {
+        if let Some(action) = spec.pointer_mut(pointer).filter(|it| **it == "wait") {
+            *action = "pause".into();
+        }
+    }
+    normalise::normalise(&mut spec);
+    spec
+}

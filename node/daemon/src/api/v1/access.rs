@@ -10,6 +10,9 @@ use crate::audit::AuditEntry;
 /// The label by which a member advertises the address of its TLS API.
 pub const TLS_API_LABEL: &str = "shoal.api-tls";
 
+/// The path below which every listener serves the Kubernetes API.
+pub const KUBERNETES_PATH: &str = "/kubernetes";
+
 /// Declares request bodies. An unknown key is refused, because it might be a restriction.
 macro_rules! requests {
     ($($item:item)*) => {$(

@@ -1,15 +1,16 @@
-//! Certificates issued by an ACME CA, and the responses to its HTTP-01 challenges.
+//! Certificates issued by an ACME CA or stored in documents, and the responses to HTTP-01 challenges.
 //!
-//! Both come from the core (`node::certificates`) and are the same on every node. Private keys are decrypted only here.
+//! All come from the core (`node::certificates`) and are the same on every node. Private keys are decrypted only here.
 
 use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::{Arc, RwLock};
 
 use node::io::certificates::{Certificates, IssuedCertificate};
+use node::spec::document::Content;
 use rustls::crypto::CryptoProvider;
 use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, PrivatePkcs8KeyDer};
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer};
 use rustls::sign::CertifiedKey;
 use tokio::sync::watch;
 
@@ -24,6 +25,8 @@ pub struct AcmeCertificates {
     latest: watch::Receiver<Arc<Certificates>>,
     vault: Arc<Vault>,
     usable: Arc<RwLock<KeysByName>>,
+    /// The certificates that routes name. They take precedence.
+    provided: Arc<RwLock<BTreeMap<String, Arc<CertifiedKey>>>>,
 }
 
 type KeysByName = BTreeMap<String, (IssuedCertificate, Arc<CertifiedKey>)>;
@@ -36,7 +39,7 @@ impl fmt::Debug for AcmeCertificates {
 
 impl AcmeCertificates {
     pub fn new(latest: watch::Receiver<Arc<Certificates>>, vault: Arc<Vault>) -> Self {
-        Self { latest, vault, usable: Arc::default() }
+        Self { latest, vault, usable: Arc::default(), provided: Arc::default() }
     }
 
     /// Returns the response body if `path` is a pending ACME challenge.
@@ -47,8 +50,11 @@ impl AcmeCertificates {
 
     /// Returns the certificate for a host name.
     pub(super) fn certificate_for(&self, name: &str) -> Option<Arc<CertifiedKey>> {
+        let name = name.to_ascii_lowercase();
         let usable = self.usable.read().unwrap_or_else(|poisoned| poisoned.into_inner());
-        usable.get(&name.to_ascii_lowercase()).map(|(_, key)| key.clone())
+        let provided = self.provided.read().unwrap_or_else(|poisoned| poisoned.into_inner());
+        let wildcard = || provided.get(&format!("*.{}", name.split_once('.')?.1));
+        provided.get(&name).or(usable.get(&name).map(|(_, key)| key)).or_else(wildcard).cloned()
     }
 
     /// Applies certificate updates from the core until the channel closes.
@@ -56,6 +62,7 @@ impl AcmeCertificates {
         loop {
             let latest = self.latest.borrow_and_update().clone();
             self.apply(&latest, &provider);
+            self.apply_provided(&latest, &provider);
             if self.latest.changed().await.is_err() {
                 return;
             }
@@ -83,6 +90,19 @@ impl AcmeCertificates {
         *self.usable.write().unwrap_or_else(|poisoned| poisoned.into_inner()) = usable;
     }
 
+    fn apply_provided(&self, latest: &Certificates, provider: &CryptoProvider) {
+        let known = self.provided.read().unwrap_or_else(|poisoned| poisoned.into_inner()).clone();
+        let usable = latest.provided.iter().filter_map(|(host, (document, content))| {
+            let key = self.vault.open(document, content).and_then(|it| read_pair(&it, provider));
+            let key = key.inspect_err(|error| {
+                tracing::warn!(document, error, "a certificate cannot be used")
+            });
+            // Keep serving the previous certificate.
+            Some((host.clone(), key.ok().or_else(|| known.get(host).cloned())?))
+        });
+        *self.provided.write().unwrap_or_else(|poisoned| poisoned.into_inner()) = usable.collect();
+    }
+
     fn decrypt(
         &self,
         name: &str,
@@ -101,4 +121,13 @@ impl AcmeCertificates {
             CertifiedKey::from_der(chain, key, provider).map_err(|error| error.to_string())?;
         Ok(Arc::new(key))
     }
+}
+
+fn read_pair(content: &Content, provider: &CryptoProvider) -> Result<Arc<CertifiedKey>, String> {
+    let pem = |key: &str| content.keys.get(key).ok_or_else(|| format!("it has no key {key}"));
+    let chain = CertificateDer::pem_slice_iter(pem("tls.crt")?).collect::<Result<Vec<_>, _>>();
+    let key =
+        PrivateKeyDer::from_pem_slice(pem("tls.key")?).map_err(|_| "tls.key has no private key")?;
+    let chain = chain.map_err(|error| format!("tls.crt: {error}"))?;
+    CertifiedKey::from_der(chain, key, provider).map(Arc::new).map_err(|error| error.to_string())
 }

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use hickory_server::net::runtime::Time;
 use hickory_server::proto::op::{Edns, Header, HeaderCounts, Metadata, OpCode, ResponseCode};
-use hickory_server::proto::rr::rdata::{A, PTR};
+use hickory_server::proto::rr::rdata::{A, CNAME, PTR, SRV};
 use hickory_server::proto::rr::{DNSClass, Name, RData, Record, RecordType};
 use hickory_server::server::{Request, RequestHandler, ResponseHandler, ResponseInfo};
 use hickory_server::zone_handler::MessageResponseBuilder;
@@ -19,6 +19,8 @@ use super::Upstream;
 
 /// The TTL is zero because the replicas behind a name can change at any time.
 const TTL_SECS: u32 = 0;
+/// Ends a cycle of aliases.
+const MAX_ALIASES: usize = 8;
 /// Maximum EDNS UDP payload size. Larger datagrams may be fragmented (the value from DNS Flag Day 2020).
 const MAX_UDP_PAYLOAD: u16 = 1232;
 
@@ -39,6 +41,25 @@ impl DnsHandler {
         Self { network, configs, upstream, query_count: AtomicU64::new(0) }
     }
 
+    /// Like [`Self::look_up`], and follows aliases.
+    async fn resolve(&self, from: SocketAddr, mut name: Name, kind: RecordType) -> LookupResult {
+        let IpAddr::V4(client) = from.ip().to_canonical() else { return LookupResult::refused() };
+        let (config, mut aliases) = (self.configs.borrow().clone(), Vec::new());
+        while aliases.len() < MAX_ALIASES
+            && let Some(target) = names::alias_of(&config, self.network, client, &name.to_ascii())
+            && let Ok(target) = Name::from_ascii(format!("{}.", target.trim_end_matches('.')))
+        {
+            let alias = std::mem::replace(&mut name, target.clone());
+            aliases.push(Record::from_rdata(alias, TTL_SECS, RData::CNAME(CNAME(target))));
+        }
+        if kind == RecordType::CNAME && !aliases.is_empty() {
+            return LookupResult::authoritative(aliases);
+        }
+        let mut found = self.look_up(from, &name, kind).await;
+        found.records.splice(..0, aliases);
+        found
+    }
+
     async fn look_up(&self, from: SocketAddr, name: &Name, kind: RecordType) -> LookupResult {
         let IpAddr::V4(from) = from.ip().to_canonical() else { return LookupResult::refused() };
         let config = self.configs.borrow().clone();
@@ -55,6 +76,19 @@ impl DnsHandler {
         } else {
             let turn = self.query_count.fetch_add(1, Ordering::Relaxed);
             let text = name.to_ascii();
+            let services = (kind == RecordType::SRV)
+                .then(|| names::service_records(&config, self.network, from, &text));
+            if let Some(services) = services.flatten() {
+                let all = services.into_iter().filter_map(|(target, port)| {
+                    Some(record(RData::SRV(SRV::new(
+                        0,
+                        100,
+                        port,
+                        Name::from_ascii(target + ".").ok()?,
+                    ))))
+                });
+                return LookupResult::authoritative(all.collect());
+            }
             if let Some(known) = names::addresses(&config, self.network, from, &text, turn) {
                 // Return an empty answer if the name exists but has no record of this type. NXDOMAIN for an IPv6 query
                 // makes some libraries give up on IPv4 as well.
@@ -64,7 +98,9 @@ impl DnsHandler {
                 return LookupResult::authoritative(answers.collect());
             }
         }
-        if !names::may_forward(&config, self.network, from) {
+        if !names::may_forward(&config, self.network, from)
+            || names::is_in_domain(&config, self.network, from, &name.to_ascii())
+        {
             // After any other error, resolvers retry elsewhere or abandon their search list.
             return LookupResult::non_authoritative(ResponseCode::NXDomain, Vec::new());
         }
@@ -110,7 +146,7 @@ impl RequestHandler for DnsHandler {
             Ok(info) => {
                 // Preserve the query's case, because some clients compare it exactly.
                 let name = info.query.original().name().clone();
-                self.look_up(request.src(), &name, info.query.query_type()).await
+                self.resolve(request.src(), name, info.query.query_type()).await
             }
             Err(_) => LookupResult::non_authoritative(ResponseCode::FormErr, Vec::new()),
         };

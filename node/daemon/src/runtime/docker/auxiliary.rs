@@ -15,9 +15,10 @@ use futures_util::future::try_join_all;
 use membership::id::TaskId;
 use node::io::runtime::{ContainerState, ObservedContainer, label};
 use node::lifecycle::containers::{AuxiliaryState, AuxiliaryStates};
+use node::spec::composition::Composition;
 use node::spec::lifecycle::{Auxiliary, Lifecycle, stored_label};
 
-use super::{RuntimeState, interruption, observe, stop};
+use super::{RuntimeState, interruption, observe, stop, volume_setup};
 use crate::docker_client::{CallError, READ_TIMEOUT};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -60,20 +61,14 @@ pub(super) fn main_of(labels: Option<&HashMap<String, String>>) -> Option<&Strin
     labels?.get(&marker(labels?.get(label::SWARM_TASK_ID)?))
 }
 
-/// Derives a create request from that of the main container. `mounted` are the main container's mounts, which name its
-/// anonymous volumes.
-pub(super) fn request(
-    task: TaskId,
-    main: (&str, &ContainerCreateBody),
+/// Derives a container's settings from the request of the main container. `mounted` are the main container's mounts, which
+/// name its anonymous volumes.
+pub(super) fn inherit(
+    main: &ContainerCreateBody,
     mounted: &[MountPoint],
-    role: Role,
     auxiliary: &Auxiliary,
 ) -> ContainerCreateBody {
-    let (id, mut body) = (main.0, main.1.clone());
-    let labels = body.labels.get_or_insert_default();
-    // A Traefik with the Docker provider would send requests to this container too.
-    labels.retain(|name, _| *name != stored_label(task) && !name.starts_with("traefik."));
-    labels.insert(marker(task), id.to_owned());
+    let mut body = main.clone();
     if auxiliary.image.is_some() {
         (body.working_dir, body.stop_signal) = (None, None);
     }
@@ -84,27 +79,43 @@ pub(super) fn request(
     let env = body.env.get_or_insert_default();
     env.retain(|entry| !auxiliary.env.iter().any(|own| variable(own) == variable(entry)));
     env.extend(auxiliary.env.iter().cloned());
-    body.healthcheck =
-        Some(HealthConfig { test: Some(vec!["NONE".to_owned()]), ..HealthConfig::default() });
-    (body.exposed_ports, body.tty, body.open_stdin) = (None, None, None);
+    (body.tty, body.open_stdin) = (None, None);
     let host = body.host_config.get_or_insert_default();
-    host.port_bindings = None;
     for mount in host.mounts.iter_mut().flatten().filter(|it| it.typ == Some(MountType::VOLUME)) {
-        let target = mount.target.as_deref().map(std::path::Path::new);
-        let same =
-            mounted.iter().find(|it| it.destination.as_deref().map(std::path::Path::new) == target);
+        let same = volume_setup::mounted_at(mounted, mount.target.as_deref().unwrap_or_default());
         mount.source = mount.source.take().or_else(|| same?.name.clone());
         // Only the main container's image populates an empty volume.
         mount.volume_options.get_or_insert_default().no_copy = Some(true);
     }
+    body
+}
+
+/// Makes a request that of an init container or a sidecar of the main container `id`.
+pub(super) fn attach(
+    body: &mut ContainerCreateBody,
+    task: TaskId,
+    id: &str,
+    role: Role,
+    composition: Option<&Composition>,
+) {
+    let labels = body.labels.get_or_insert_default();
+    // A Traefik with the Docker provider would send requests to this container too.
+    labels.retain(|name, _| *name != stored_label(task) && !name.starts_with("traefik."));
+    labels.insert(marker(task), id.to_owned());
+    body.healthcheck =
+        Some(HealthConfig { test: Some(vec!["NONE".to_owned()]), ..HealthConfig::default() });
+    let host = body.host_config.get_or_insert_default();
+    (body.exposed_ports, host.port_bindings) = (None, None);
     if role == Role::Sidecar {
+        host.ipc_mode = composition.map(|_| format!("container:{id}"));
+        host.pid_mode =
+            composition.filter(|it| it.shares_processes).map(|_| format!("container:{id}"));
         // The engine refuses these settings for a container that joins another's network.
         host.network_mode = Some(format!("container:{id}"));
         (host.dns, host.dns_search, host.dns_options, host.extra_hosts, host.sysctls) =
             Default::default();
-        (body.hostname, body.networking_config) = (None, None);
+        (body.hostname, body.domainname, body.networking_config) = (None, None, None);
     }
-    body
 }
 
 /// The engine's reason for not starting a container.

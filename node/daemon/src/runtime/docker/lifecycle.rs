@@ -3,21 +3,24 @@
 //! Every report about such a task passes through [`summarize`], which applies [`node::lifecycle`] to the current state of its
 //! containers and starts the resulting steps. A step ends with another report, so nothing has to be remembered.
 
+use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bollard::models::ContainerInspectResponse;
+use futures_util::future::join_all;
 use membership::id::TaskId;
 use node::io::runtime::{ContainerState, ObservedContainer};
-use node::lifecycle::containers::{Step, restart_delay, supervise};
+use node::lifecycle::Problem;
+use node::lifecycle::containers::{AuxiliaryState, Step, restart_delay, supervise};
 use node::spec::lifecycle::Lifecycle;
 use tokio::time::Instant;
 
 use super::auxiliary::{self, Role};
 use super::probes::{ContainerTarget, address_of};
-use super::{RuntimeState, observe, start, stop};
+use super::{RuntimeState, launch, observe, stop, subpaths};
 use crate::docker_client::CallError;
 use crate::lock::locked;
 use crate::runtime::ownership;
@@ -40,6 +43,10 @@ struct Supervised {
     address: Option<IpAddr>,
     start_error: Option<String>,
     probing: Option<Probing>,
+    /// The probes of the sidecars that run.
+    sidecar_probes: BTreeMap<usize, Probing>,
+    /// Why shoal could not start a container. The engine has no record of that.
+    refusal: Option<String>,
     steps: BTreeSet<Step>,
     /// The number of recent restarts of each sidecar, and the time of the last.
     restarts: BTreeMap<usize, (u32, Instant)>,
@@ -56,6 +63,8 @@ impl Lifecycles {
             address: None,
             start_error: None,
             probing: None,
+            sidecar_probes: BTreeMap::new(),
+            refusal: None,
             steps: BTreeSet::new(),
             restarts: BTreeMap::new(),
         });
@@ -88,6 +97,7 @@ fn target(
     ContainerTarget {
         shared: shared.this.clone(),
         task: found.task,
+        main: found.container.clone(),
         container: found.container.clone(),
         pid: found.pid,
         address,
@@ -100,7 +110,7 @@ pub(super) async fn summarize(
     mut found: ObservedContainer,
 ) -> Result<ObservedContainer, CallError> {
     let Some(lifecycle) = shared.lifecycles.get(found.task) else { return Ok(found) };
-    let main = found.state;
+    let (main, mut sidecars) = (found.state, Vec::new());
     if lifecycle.has_auxiliaries() {
         let states = auxiliary::states(shared, &found, &lifecycle).await?;
         if main == ContainerState::Created {
@@ -110,17 +120,60 @@ pub(super) async fn summarize(
         for step in supervise(&lifecycle, &states, &mut found) {
             spawn_step(shared, &found, &lifecycle, step);
         }
+        sidecars = states.sidecars;
     }
     shared.lifecycles.with(found.task, |supervised| {
         if found.stopping || matches!(main, ContainerState::Exited { .. }) {
             supervised.probing = None;
+            sidecars.clear();
         } else if supervised.probing.is_none() && matches!(main, ContainerState::Running { .. }) {
             let target = target(shared, &found, supervised.address);
-            supervised.probing = Probing::start(found.task, &lifecycle, &shared.files, target);
+            supervised.probing =
+                Probing::start(found.task, None, &lifecycle, &shared.files, target);
         }
-        supervised.probing.iter().for_each(|probing| probing.apply(&mut found));
+        probe_sidecars(shared, &found, supervised, &sidecars);
+        let all = supervised.probing.iter().chain(supervised.sidecar_probes.values());
+        all.for_each(|probing| probing.apply(&mut found));
+        supervised.refusal.iter().for_each(|it| Problem::Failed(it.clone()).apply(&mut found));
     });
     Ok(found)
+}
+
+fn sidecar_target(
+    shared: &RuntimeState,
+    found: &ObservedContainer,
+    supervised: (&Lifecycle, Option<IpAddr>),
+    index: usize,
+) -> ContainerTarget {
+    let container = auxiliary::name_at(found, supervised.0, Role::Sidecar, index);
+    ContainerTarget { container, ..target(shared, found, supervised.1) }
+}
+
+/// A sidecar's probes begin anew whenever it is started.
+fn probe_sidecars(
+    shared: &RuntimeState,
+    found: &ObservedContainer,
+    supervised: &mut Supervised,
+    states: &[AuxiliaryState],
+) {
+    for (index, sidecar) in supervised.lifecycle.sidecars.iter().enumerate() {
+        let Some(probes) = &sidecar.probes else { continue };
+        if states.get(index) != Some(&AuxiliaryState::Running) {
+            supervised
+                .sidecar_probes
+                .remove(&index)
+                .into_iter()
+                .for_each(|it| it.reset(&shared.files));
+        } else if let Entry::Vacant(entry) = supervised.sidecar_probes.entry(index) {
+            let target =
+                sidecar_target(shared, found, (&supervised.lifecycle, supervised.address), index);
+            if let Some(probing) =
+                Probing::start(found.task, Some(&sidecar.name), probes, &shared.files, target)
+            {
+                entry.insert(probing);
+            }
+        }
+    }
 }
 
 /// Like [`summarize`], except for a task whose start is still creating its containers.
@@ -156,6 +209,9 @@ fn spawn_step(
         tokio::time::sleep(delay).await;
         if let Err(error) = execute(&shared, &found, &lifecycle, step).await {
             tracing::debug!(task = %found.task, ?step, %error, "a container of a task did not start or stop");
+            if let Some(reason) = subpaths::refusal_in(&error) {
+                shared.lifecycles.with(found.task, |it| it.refusal = Some(reason.to_owned()));
+            }
             tokio::time::sleep(RETRY_DELAY).await;
         }
         shared.lifecycles.with(found.task, |it| it.steps.remove(&step));
@@ -185,7 +241,11 @@ async fn execute(
     // A report that raced with the previous step can repeat it, and the engine would run an exited container again.
     let is_repeated = !matches!(step, Step::RestartSidecar(_))
         && auxiliary::has_started(shared, &container).await?;
-    if is_repeated { Ok(()) } else { start::start_container(shared, &container).await }
+    if is_repeated {
+        Ok(())
+    } else {
+        launch::start_with_subpaths(shared, found.task, &container).await
+    }
 }
 
 /// Ends the probes of a running task and runs its pre-stop hook. Returns the rest of the grace period.
@@ -196,11 +256,21 @@ pub(super) async fn prepare_stop(
 ) -> Duration {
     let supervised = shared.lifecycles.with(found.task, |it| {
         it.probing = None;
+        it.sidecar_probes.clear();
         (Arc::clone(&it.lifecycle), it.address)
     });
     match supervised.filter(|_| !found.stopping) {
         Some((lifecycle, address)) => {
-            run_pre_stop(found.task, &lifecycle, &target(shared, found, address), grace).await
+            let sidecars = lifecycle.sidecars.iter().enumerate().filter_map(|(index, it)| {
+                Some((
+                    it.probes.as_deref()?,
+                    sidecar_target(shared, found, (&lifecycle, address), index),
+                ))
+            });
+            let all = sidecars.chain([(&*lifecycle, target(shared, found, address))]);
+            let hooks =
+                all.map(async |(it, target)| run_pre_stop(found.task, it, &target, grace).await);
+            join_all(Vec::from_iter(hooks)).await.into_iter().min().unwrap_or(grace)
         }
         None => grace,
     }

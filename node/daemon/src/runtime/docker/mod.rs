@@ -29,6 +29,7 @@ use crate::lock::locked;
 use crate::logs::{LogOptions, LogStream};
 
 mod auxiliary;
+mod composition;
 mod create;
 mod engine;
 pub(crate) mod engine_local;
@@ -36,6 +37,7 @@ mod health;
 mod host;
 mod image;
 mod interruption;
+mod launch;
 mod lifecycle;
 mod logs;
 mod network_spec;
@@ -49,6 +51,7 @@ mod standalone;
 mod start;
 mod started;
 mod stop;
+mod subpaths;
 mod volume_setup;
 mod watch;
 

@@ -23,6 +23,9 @@ const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(20);
 pub(super) struct ContainerTarget {
     pub(super) shared: Weak<RuntimeState>,
     pub(super) task: TaskId,
+    /// The id of the task's main container.
+    pub(super) main: String,
+    /// The container in which commands run.
     pub(super) container: String,
     pub(super) pid: Option<u32>,
     pub(super) address: Option<IpAddr>,
@@ -61,7 +64,7 @@ impl Target for ContainerTarget {
     async fn report(&self) {
         // The report may end the probes, and with them the Tokio task that calls this.
         let Some(shared) = self.shared.upgrade() else { return };
-        let (container, task) = (self.container.clone(), self.task);
+        let (container, task) = (self.main.clone(), self.task);
         let _ =
             tokio::spawn(async move { observe::observe(&shared, &container, task).await }).await;
     }
@@ -114,21 +117,21 @@ impl ContainerTarget {
         Ok(match inspect().await? {
             _ if was_frozen => Outcome::Skipped,
             ExecInspectResponse { exit_code: Some(code), .. } => exited(code),
-            ExecInspectResponse { pid: Some(pid @ 2..), .. } => {
-                self.kill(pid);
+            ExecInspectResponse { pid: Some(pid @ 2..), container_id, .. } => {
+                kill_command(pid, container_id.as_ref().unwrap_or(&self.container));
                 timed_out(timeout)
             }
             _ => Outcome::Skipped,
         })
     }
+}
 
-    /// The engine cannot kill a command, so hanging ones would accumulate.
-    fn kill(&self, pid: i64) {
-        let groups = std::fs::read_to_string(format!("/proc/{pid}/cgroup")).unwrap_or_default();
-        if let (true, Ok(pid)) = (groups.contains(&self.container), i32::try_from(pid)) {
-            // The command leads its own process group. It may have exited by now.
-            let _ = kill(Pid::from_raw(-pid), Signal::SIGKILL)
-                .or_else(|_| kill(Pid::from_raw(pid), Signal::SIGKILL));
-        }
+/// The engine cannot kill a command, so hanging ones would accumulate.
+fn kill_command(pid: i64, container: &str) {
+    let groups = std::fs::read_to_string(format!("/proc/{pid}/cgroup")).unwrap_or_default();
+    if let (true, Ok(pid)) = (groups.contains(container), i32::try_from(pid)) {
+        // The command leads its own process group. It may have exited by now.
+        let _ = kill(Pid::from_raw(-pid), Signal::SIGKILL)
+            .or_else(|_| kill(Pid::from_raw(pid), Signal::SIGKILL));
     }
 }

@@ -17,14 +17,12 @@ use node::spec::registry_auth::RegistryAuth;
 use node::spec::schema::TaskTemplate;
 use tokio::sync::OwnedSemaphorePermit;
 
-use super::auxiliary::Role;
+use super::composition::Composer;
 use super::image::ImageError;
 use super::networks::{self, EngineNetworkError};
 use super::started::CreateParams;
-use super::{
-    RuntimeState, auxiliary, create, engine_local, lifecycle, observe, secret_driver, stop,
-    volume_setup,
-};
+use super::subpaths::Staged;
+use super::{RuntimeState, create, engine_local, launch, lifecycle, observe, secret_driver, stop};
 use crate::docker_client::{CallError, WRITE_TIMEOUT};
 use crate::runtime::FilesError;
 use crate::runtime::ownership;
@@ -35,19 +33,19 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 const WAIT_NOTICE_DELAY: Duration = Duration::from_secs(5);
 
 /// A failed start.
-struct StartError {
+pub(super) struct StartError {
     reason: StartFailure,
     message: String,
 }
 
 impl StartError {
-    fn new(reason: StartFailure, message: impl Into<String>) -> Self {
+    pub(super) fn new(reason: StartFailure, message: impl Into<String>) -> Self {
         Self { reason, message: message.into() }
     }
 
     /// Wraps an engine error from the step `step`. An error response or an unparsable response counts as `reason`; no
     /// response counts as `EngineUnavailable`.
-    fn from_call(step: &str, reason: StartFailure, error: CallError) -> Self {
+    pub(super) fn from_call(step: &str, reason: StartFailure, error: CallError) -> Self {
         let reason = match &error {
             CallError::Refused { .. } | CallError::BadResponse(_) => reason,
             CallError::Unavailable(_) | CallError::Timeout { .. } => {
@@ -73,7 +71,7 @@ pub(super) async fn start(
     permit: Option<OwnedSemaphorePermit>,
 ) {
     shared.starting().insert(task.task, false);
-    let started = run(shared, task, permit).await;
+    let started = Box::pin(run(shared, task, permit)).await;
     let result = match &started {
         Ok(started) => {
             let _order = shared.order.lock(&started.container, task.task).await;
@@ -181,27 +179,29 @@ async fn run(
         permit
     };
     let files = shared.files.write(task.task, &task.files).await?;
-    let mut body = create::request(shared.owner, task, &files)
-        .and_then(|body| create::check_hardware(&body, shared.allow_privileged).map(|()| body))
-        .map_err(|bad| StartError::new(StartFailure::BadSpec, bad.to_string()))?;
-    super::priority::apply(body.host_config.get_or_insert_default(), task.priority);
-    if let Some(api) = shared.api_socket.get() {
-        create::redirect_socket(&mut body, shared.engine.client.socket(), api);
-    }
+    let mut body = create::request(shared.owner, task, &files).map_err(bad_spec)?;
+    let composer = match &task.files.composition {
+        Some(composition) => {
+            let documents = shared.files.write_directories(task.task, &task.files).await?;
+            Some(Composer { shared, task, composition, documents })
+        }
+        None => None,
+    };
+    composer.iter().try_for_each(|it| it.main(&mut body)).map_err(bad_spec)?;
+    launch::adapt_to_host(shared, task, &mut body)?;
     let lifecycle = ownership::lifecycle(task.task, |name| task.labels.get(name));
     let permit = match &lifecycle {
         Some(lifecycle) => apply_lifecycle(shared, task, lifecycle, &mut body, permit).await?,
         None => permit,
     };
-    check_subpaths(shared, &body)?;
     let _pin = shared.networks.pin(&task.networks);
     ensure_networks(shared, task).await?;
-    let created = match create(shared, &task.name, body.clone()).await {
+    let created = match create(shared, task.task, &task.name, body.clone()).await {
         Err(error) if is_network_missing(&error) => {
             // The network was removed externally.
             shared.networks.clear_cache().await;
             ensure_networks(shared, task).await?;
-            create(shared, &task.name, body.clone()).await
+            create(shared, task.task, &task.name, body.clone()).await
         }
         created => created,
     };
@@ -217,12 +217,14 @@ async fn run(
             drop(permit);
             body = with_image(shared, task.task, body, task.registry_auth.as_ref()).await?;
             let permit = shared.limiter.acquire_start().await;
-            let created = create(shared, &task.name, body.clone()).await;
+            let created = create(shared, task.task, &task.name, body.clone()).await;
             (created.map_err(not_created)?, permit)
         }
         Err(error) => return Err(not_created(error)),
     };
-    if let Err(error) = launch(shared, task, (&container, &body), lifecycle.as_deref()).await {
+    let launched =
+        launch::launch(shared, task, (&container, &body), lifecycle.as_deref(), composer.as_ref());
+    if let Err(error) = launched.await {
         // After an error response the task will never start, so remove it. Without a response it may still be starting, and the
         // next listing finds it.
         if error.reason != StartFailure::EngineUnavailable {
@@ -259,105 +261,13 @@ async fn apply_lifecycle(
     Ok(shared.limiter.acquire_start().await)
 }
 
-/// An older engine ignores a sub-path, and would mount the whole volume.
-fn check_subpaths(shared: &RuntimeState, body: &ContainerCreateBody) -> Result<(), StartError> {
-    /// The first minor API version with sub-paths.
-    const SUBPATHS: u32 = 45;
-    let mut mounts = body.host_config.iter().flat_map(|host| host.mounts.iter().flatten());
-    if mounts.any(|it| volume_setup::subpath(it).is_some())
-        && shared.engine.client.is_older_than(SUBPATHS)
-    {
-        let text = "a volume's sub-path needs Docker 26 or later on this host";
-        return Err(StartError::new(StartFailure::BadSpec, text));
-    }
-    Ok(())
-}
-
-/// Completes a created main container with its volumes, networks and other containers, and starts the first container.
-async fn launch(
+pub(super) async fn create(
     shared: &RuntimeState,
-    task: &StartTask,
-    main: (&str, &ContainerCreateBody),
-    lifecycle: Option<&Lifecycle>,
-) -> Result<(), StartError> {
-    let failed = |step| move |error| StartError::from_call(step, StartFailure::DidNotStart, error);
-    let requested =
-        main.1.host_config.as_ref().and_then(|host| host.mounts.clone()).unwrap_or_default();
-    let (none, mut mounted) = (Lifecycle::default(), Vec::new());
-    let lifecycle = lifecycle.unwrap_or(&none);
-    let has_subpaths = requested.iter().any(|it| volume_setup::subpath(it).is_some());
-    if lifecycle.has_auxiliaries() || lifecycle.group.is_some() || has_subpaths {
-        let inspected = observe::inspect_raw(shared, main.0)
-            .await
-            .map_err(failed("inspecting container failed"))?;
-        shared.lifecycles.note(task.task, &inspected);
-        mounted = inspected.mounts.unwrap_or_default();
-        let (volumes, group) = (mounted.clone(), lifecycle.group);
-        let prepared =
-            tokio::task::spawn_blocking(move || volume_setup::prepare(&requested, &volumes, group))
-                .await;
-        prepared
-            .unwrap_or_else(|error| Err(error.to_string()))
-            .map_err(|text| StartError::new(StartFailure::DidNotStart, text))?;
-    }
-    connect(shared, task, main.0).await.map_err(failed("attaching container failed"))?;
-    for role in [Role::Init, Role::Sidecar] {
-        for other in role.of(lifecycle) {
-            let (name, mut body) = (
-                role.name(&task.name, other),
-                auxiliary::request(task.task, main, &mounted, role, other),
-            );
-            if let Some(image) = &other.image {
-                // The engine may have it under another name.
-                body.image =
-                    Some(fetch(shared, task.task, image, None).await.map_err(not_fetched)?);
-            }
-            match create(shared, &name, body).await {
-                Err(error) if !is_name_taken(&error) => return Err(not_created(error)),
-                _ if role == Role::Init => connect(shared, task, &name)
-                    .await
-                    .map_err(failed("attaching container failed"))?,
-                _ => {}
-            }
-        }
-    }
-    let Some(first) = lifecycle.init.first() else {
-        return start_container(shared, main.0).await.map_err(failed("starting container failed"));
-    };
-    let (name, failed) =
-        (Role::Init.name(&task.name, first), failed("starting its first init container failed"));
-    if !auxiliary::has_started(shared, &name).await.map_err(failed)? {
-        start_container(shared, &name).await.map_err(failed)?;
-    }
-    Ok(())
-}
-
-async fn connect(
-    shared: &RuntimeState,
-    task: &StartTask,
-    container: &str,
-) -> Result<(), CallError> {
-    networks::connect_others(shared, container, &task.networks).await?;
-    engine_local::connect_others(shared, container, task).await
-}
-
-pub(super) async fn start_container(
-    shared: &RuntimeState,
-    container: &str,
-) -> Result<(), CallError> {
-    shared
-        .engine
-        .call("start a container", WRITE_TIMEOUT, |docker| async move {
-            docker.start_container(container, None).await
-        })
-        .await
-}
-
-async fn create(
-    shared: &RuntimeState,
+    task: TaskId,
     name: &str,
     body: ContainerCreateBody,
 ) -> Result<String, CallError> {
+    let _placeholders = Staged::placeholders(task, &body)?;
     let options = CreateContainerOptionsBuilder::default().name(name).build();
     let created = shared
         .engine
@@ -371,7 +281,11 @@ async fn create(
     Ok(created.id)
 }
 
-fn not_created(error: CallError) -> StartError {
+pub(super) fn bad_spec(reason: impl ToString) -> StartError {
+    StartError::new(StartFailure::BadSpec, reason.to_string())
+}
+
+pub(super) fn not_created(error: CallError) -> StartError {
     // A server error (status 500) may be transient, but an invalid request will fail again.
     match error {
         CallError::Refused { status: ..500, message } => {
@@ -402,7 +316,7 @@ fn is_network_missing(error: &CallError) -> bool {
     text.contains("network") && text.contains("not found")
 }
 
-fn is_name_taken(error: &CallError) -> bool {
+pub(super) fn is_name_taken(error: &CallError) -> bool {
     error.is_conflict() && error.to_string().contains("already in use by container")
 }
 
@@ -451,7 +365,7 @@ fn registry_of(image: &str) -> &str {
         .unwrap_or("docker.io")
 }
 
-fn not_fetched(error: ImageError) -> StartError {
+pub(super) fn not_fetched(error: ImageError) -> StartError {
     match error {
         ImageError::Missing(message) => StartError::new(StartFailure::NoSuchImage, message),
         ImageError::Engine(error) => {
@@ -461,7 +375,7 @@ fn not_fetched(error: ImageError) -> StartError {
 }
 
 /// Fetches an image and reports the progress.
-async fn fetch(
+pub(super) async fn fetch(
     shared: &RuntimeState,
     task: TaskId,
     image: &str,

@@ -28,6 +28,7 @@ pub(super) fn prepare(
     requested: &[Mount],
     mounted: &[MountPoint],
     group: Option<u32>,
+    is_open_to_all: bool,
 ) -> Result<(), String> {
     // A plugin's volume is mounted only while a container runs.
     for volume in
@@ -40,21 +41,36 @@ pub(super) fn prepare(
             requested.iter().find(is_same).and_then(subpath),
             volume.source.as_deref().unwrap_or_default(),
         );
-        if subpath.is_some() || group.is_some() {
-            prepare_volume(Path::new(root), subpath.unwrap_or_default(), group).map_err(
-                |error| {
+        if subpath.is_some() || group.is_some() || is_open_to_all {
+            let opened = if is_open_to_all { open_to_all(Path::new(root)) } else { Ok(()) };
+            opened
+                .and_then(|()| prepare_volume(Path::new(root), subpath.unwrap_or_default(), group))
+                .map_err(|error| {
                     format!(
                         "volume {} cannot be prepared in {root}: {error}",
                         volume.name.as_deref().unwrap_or_default()
                     )
-                },
-            )?;
+                })?;
         }
     }
     Ok(())
 }
 
-fn prepare_volume(root: &Path, subpath: &str, group: Option<u32>) -> io::Result<()> {
+/// The mount of a created container at this path.
+pub(super) fn mounted_at<'a>(mounted: &'a [MountPoint], target: &str) -> Option<&'a MountPoint> {
+    mounted.iter().find(|it| it.destination.as_deref().map(Path::new) == Some(Path::new(target)))
+}
+
+/// Lets every user write a volume that is still as the engine created it.
+fn open_to_all(root: &Path) -> io::Result<()> {
+    let metadata = fs::metadata(root)?;
+    let is_new = (metadata.uid(), metadata.mode() & 0o7777) == (0, 0o755)
+        && fs::read_dir(root)?.next().is_none();
+    if is_new { fs::set_permissions(root, Permissions::from_mode(0o777)) } else { Ok(()) }
+}
+
+/// Opens a part of a volume, and creates it as a directory if it is missing.
+pub(super) fn open_subpath(root: &Path, subpath: &str) -> io::Result<File> {
     let mut dir = open(root)?;
     for component in Path::new(subpath).components().filter(|it| *it != Component::CurDir) {
         let Component::Normal(name) = component else {
@@ -71,6 +87,11 @@ fn prepare_volume(root: &Path, subpath: &str, group: Option<u32>) -> io::Result<
             fs::set_permissions(path_of(&dir), parent.permissions())?;
         }
     }
+    Ok(dir)
+}
+
+fn prepare_volume(root: &Path, subpath: &str, group: Option<u32>) -> io::Result<()> {
+    let dir = open_subpath(root, subpath)?;
     // The top directory changes last, so its group shows that a walk was completed.
     match group {
         Some(group) if dir.metadata()?.gid() != group => give_to_group(&dir, group, 0),
@@ -82,7 +103,7 @@ fn open(path: &Path) -> io::Result<File> {
     OpenOptions::new().read(true).custom_flags(O_PATH | O_NOFOLLOW).open(path)
 }
 
-fn path_of(file: &File) -> PathBuf {
+pub(super) fn path_of(file: &File) -> PathBuf {
     format!("/proc/self/fd/{}", file.as_raw_fd()).into()
 }
 

@@ -40,7 +40,7 @@ fn files(memory: &MemoryFiles, config: &str, templated: bool) -> Arc<TaskFiles> 
         ],
         context: json!({"Task": {"Slot": "4"}}),
         env: vec!["A=1".to_owned(), "A=2".to_owned()],
-        endpoint: json!(null),
+        ..TaskFiles::default()
     })
 }
 

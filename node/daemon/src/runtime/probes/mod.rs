@@ -11,7 +11,7 @@ use membership::id::TaskId;
 use membership::time::Instant;
 use node::io::runtime::ObservedContainer;
 use node::lifecycle::Problem;
-use node::lifecycle::probing::{Outcome, Prober};
+use node::lifecycle::probing::{Outcome, Prober, Progress};
 use node::spec::lifecycle::{Action, Lifecycle};
 use tokio_util::task::AbortOnDropHandle;
 
@@ -42,6 +42,9 @@ pub(super) trait Target: Send + Sync + 'static {
 /// The probes of one task. They run until this is dropped.
 #[derive(Debug)]
 pub(super) struct Probing {
+    task: TaskId,
+    /// `None` for the main container.
+    sidecar: Option<String>,
     problem: Arc<Mutex<Option<Problem>>>,
     _running: AbortOnDropHandle<()>,
 }
@@ -50,12 +53,14 @@ impl Probing {
     /// Starts the probes, or continues those of an earlier shoal process. Returns `None` if the task has none.
     pub(super) fn start(
         task: TaskId,
+        sidecar: Option<&str>,
         lifecycle: &Arc<Lifecycle>,
         files: &Arc<MemoryFiles>,
         target: impl Target,
     ) -> Option<Self> {
+        let name = progress_name(sidecar);
         let mut prober =
-            Prober::new(lifecycle, files.load(task, PROGRESS).unwrap_or_default(), now())?;
+            Prober::new(lifecycle, files.load(task, &name).unwrap_or_default(), now())?;
         let problem = Arc::new(Mutex::new(prober.problem().cloned()));
         let (shared, lifecycle, files) =
             (Arc::clone(&problem), Arc::clone(lifecycle), Arc::clone(files));
@@ -70,7 +75,7 @@ impl Probing {
                 let before = prober.progress();
                 prober.record(check, outcome, now());
                 if prober.progress() != before {
-                    files.save(task, PROGRESS, &prober.progress());
+                    files.save(task, &name, &prober.progress());
                 }
                 let previous = std::mem::replace(&mut *locked(&shared), prober.problem().cloned());
                 if previous.as_ref() != prober.problem() {
@@ -78,15 +83,26 @@ impl Probing {
                 }
             }
         });
-        Some(Self { problem, _running: AbortOnDropHandle::new(running) })
+        let sidecar = sidecar.map(str::to_owned);
+        Some(Self { task, sidecar, problem, _running: AbortOnDropHandle::new(running) })
+    }
+
+    /// Ends the probes of a container that will be started again.
+    pub(super) fn reset(self, files: &MemoryFiles) {
+        files.save(self.task, &progress_name(self.sidecar.as_deref()), &Progress::default());
     }
 
     /// Adds the latest verdict to the task's report.
     pub(super) fn apply(&self, found: &mut ObservedContainer) {
-        if let Some(problem) = locked(&self.problem).clone() {
-            problem.apply(found);
-        }
+        let Some(mut problem) = locked(&self.problem).clone() else { return };
+        let (Problem::Unready(text) | Problem::Failed(text)) = &mut problem;
+        self.sidecar.iter().for_each(|name| *text = format!("sidecar {name}: {text}"));
+        problem.apply(found);
     }
+}
+
+fn progress_name(sidecar: Option<&str>) -> String {
+    sidecar.map_or(PROGRESS.to_owned(), |name| format!("{PROGRESS}-{name}"))
 }
 
 fn now() -> Instant {
@@ -109,6 +125,10 @@ pub(super) fn exited(code: i64) -> Outcome {
 async fn run(target: &impl Target, action: &Action, timeout: Duration) -> Outcome {
     if let Action::Exec(argv) = action {
         return target.exec(argv, timeout).await;
+    }
+    if let Action::Sleep(duration) = action {
+        tokio::time::sleep(timeout.min(Duration::from_millis(duration.0))).await;
+        return Outcome::Passed;
     }
     let Some(address) = target.address() else {
         return Outcome::Failed("the task has no address that its host can reach".to_owned());

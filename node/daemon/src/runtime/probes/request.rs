@@ -54,17 +54,26 @@ pub(super) async fn send(address: IpAddr, action: &Action) -> Outcome {
 async fn exchange(address: IpAddr, action: &Action) -> io::Result<()> {
     let connect = |port: &u16| TcpStream::connect((address, *port));
     match action {
-        Action::Exec(_) => Err(io::Error::other("a command is not a request")),
+        Action::Exec(_) | Action::Sleep(_) => Err(io::Error::other("this is not a request")),
         Action::Tcp { port } => connect(port).await.map(drop),
         // Rare forms are boxed, because every task keeps this future.
         Action::Grpc { port, service } => Box::pin(check_grpc(connect(port).await?, service)).await,
-        Action::Http { is_tls, host, port, path } => {
+        Action::Http { is_tls, host, port, path, headers } => {
             let stream = connect(port).await?;
             let authority =
                 host.clone().unwrap_or_else(|| SocketAddr::new(address, *port).to_string());
-            let request = format!(
-                "GET {path} HTTP/1.1\r\nHost: {authority}\r\nUser-Agent: shoal-probe\r\nAccept: */*\r\nConnection: close\r\n\r\n"
-            );
+            let mut request = format!("GET {path} HTTP/1.1\r\nHost: {authority}\r\n");
+            let defaults =
+                [("User-Agent", "shoal-probe"), ("Accept", "*/*"), ("Connection", "close")];
+            let defaults = defaults
+                .into_iter()
+                .filter(|(name, _)| !headers.iter().any(|it| it.0.eq_ignore_ascii_case(name)));
+            for (name, value) in
+                headers.iter().map(|(name, value)| (&**name, &**value)).chain(defaults)
+            {
+                request.extend([name, ": ", value, "\r\n"]);
+            }
+            request.push_str("\r\n");
             if !is_tls {
                 return get(stream, &request).await;
             }
@@ -237,8 +246,14 @@ mod tests {
     #[tokio::test]
     async fn http_passes_with_a_final_status_below_400() {
         let (listener, port) = listen().await;
-        let action =
-            Action::Http { is_tls: false, host: Some("shop".into()), port, path: "/ok".into() };
+        let headers = vec![("accept".to_owned(), "text/plain".to_owned())];
+        let action = Action::Http {
+            is_tls: false,
+            host: Some("shop".into()),
+            port,
+            path: "/ok".into(),
+            headers,
+        };
         for (response, expected) in [
             ("HTTP/1.0 302 Found\r\nLocation: /gone\r\n\r\n", Outcome::Passed),
             ("HTTP/1.1 103 Early Hints\r\n\r\nHTTP/1.1 503 No\r\n\r\n", failed("HTTP status 503")),
@@ -248,7 +263,11 @@ mod tests {
             let server = async { respond(listener.accept().await.unwrap().0, response).await };
             let (outcome, request) = tokio::join!(send(LOOPBACK, &action), server);
             assert_eq!(outcome, expected);
-            assert!(request.starts_with("GET /ok HTTP/1.1\r\nHost: shop\r\n"), "{request}");
+            assert!(
+                request.starts_with("GET /ok HTTP/1.1\r\nHost: shop\r\naccept: text/plain\r\n"),
+                "{request}"
+            );
+            assert!(!request.contains("*/*"), "{request}");
         }
         assert_eq!(send(LOOPBACK, &Action::Tcp { port }).await, Outcome::Passed);
     }
@@ -271,7 +290,8 @@ mod tests {
                 .accept(listener.accept().await.unwrap().0);
             respond(stream.await.unwrap(), "HTTP/1.1 204 No Content\r\n\r\n").await
         };
-        let action = Action::Http { is_tls: true, host: None, port, path: "/".into() };
+        let action =
+            Action::Http { is_tls: true, host: None, port, path: "/".into(), headers: Vec::new() };
         assert_eq!(tokio::join!(send(LOOPBACK, &action), server).0, Outcome::Passed);
     }
 

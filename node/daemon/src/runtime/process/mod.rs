@@ -41,6 +41,7 @@ mod adopt;
 mod health;
 mod launch;
 mod output;
+mod priority;
 mod probes;
 mod procfs;
 mod record;

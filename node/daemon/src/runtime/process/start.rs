@@ -53,6 +53,9 @@ async fn run(
     {
         return Ok(earlier);
     }
+    if start.files.composition.is_some() {
+        return Err((StartFailure::BadSpec, "a composition needs a node with Docker".to_owned()));
+    }
     let bad = |e: crate::runtime::spec::BadSpec| (StartFailure::BadSpec, e.to_string());
     let template = Template::parse(&start.template_json).map_err(bad)?;
     let mut launch = Launch::new(&template).map_err(bad)?;
@@ -103,6 +106,7 @@ async fn run(
     };
     // An unreaped child keeps its PID, so this is the right process even if it has exited.
     let process = child.id().and_then(Process::of);
+    child.id().into_iter().for_each(|pid| super::priority::apply(pid, start.priority));
     let started = wall_now();
     let saved = task.update_record(|record| {
         record.process = process;

@@ -1,0 +1,137 @@
+//! `shoal kubeconfig`: a configuration for kubectl and helm, with the key of a context or a new key of a user.
+
+use std::io::Write;
+use std::path::{Path, PathBuf};
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use clap::Args;
+use daemon::api::v1::{KUBERNETES_PATH, User, WhoAmI};
+use files::AtomicFile;
+use membership::time::Millis;
+use node::desired::conflict_copies::parse_age;
+use serde_json::json;
+use zeroize::Zeroizing;
+
+use super::login::{DEFAULT_CONTEXT, WHOAMI};
+use super::users;
+use crate::client::Client;
+use crate::exit::{Failure, Outcome};
+use crate::output::{note, print_line};
+use crate::remote::{Context, Remote, create_parent, parse_address};
+
+#[derive(Args, Clone, Debug)]
+#[command(after_help = "\
+Without --user, the configuration has the key of the context that `shoal login` made.
+
+Example:
+  shoal user add alice --grant admin --no-invite
+  shoal kubeconfig --user alice --out alice.kubeconfig
+  kubectl --kubeconfig alice.kubeconfig get nodes")]
+pub(crate) struct KubeconfigFlags {
+    /// Issue a new key for this user; needs the role admin
+    #[arg(long, value_name = "NAME")]
+    user: Option<String>,
+    /// Lifetime of the new key, such as 12h or 90d [default: until it is revoked]
+    #[arg(long, value_name = "AGE", value_parser = parse_age, requires = "user")]
+    ttl: Option<Millis>,
+    /// The node that clients connect to [default: that of the context, or a member that serves the TLS API]
+    #[arg(long, value_name = "HOST[:PORT]")]
+    address: Option<String>,
+    /// Write a new file that only you can read, instead of printing
+    #[arg(long, short, value_name = "FILE")]
+    out: Option<PathBuf>,
+}
+
+/// A file for a configuration. It is opened before a key is issued, so that no key is lost.
+pub(super) struct Destination(PathBuf, AtomicFile);
+
+impl Destination {
+    /// Refuses a file with other clusters' credentials, which would be lost.
+    pub(super) fn open(path: &Path) -> Result<Self, Failure> {
+        let is_own = |text: String| {
+            let old = serde_json::from_str::<serde_json::Value>(&text).unwrap_or_default();
+            let server = old["clusters"][0]["cluster"]["server"].as_str().unwrap_or_default();
+            text.is_empty() || server.ends_with(KUBERNETES_PATH) && old["clusters"].get(1).is_none()
+        };
+        if path.exists() && !files::read_text(path, 1 << 20).is_ok_and(is_own) {
+            return Err(Failure::usage(format!(
+                "{} exists and was not written by shoal: choose another file, and add it to KUBECONFIG",
+                path.display()
+            )));
+        }
+        let file = create_parent(path).and_then(|()| AtomicFile::new(path));
+        Ok(Self(
+            path.to_owned(),
+            file.map_err(|error| {
+                Failure::failed(format!("cannot write {}: {error}", path.display()))
+            })?,
+        ))
+    }
+
+    pub(super) fn write(self, text: &str) -> Outcome {
+        let Self(path, mut file) = self;
+        let written = writeln!(file.file(), "{text}").and_then(|()| file.commit());
+        written.map_err(|error| {
+            Failure::failed(format!("cannot write {}: {error}", path.display()))
+        })?;
+        note(format!("For kubectl and helm, set KUBECONFIG={}", path.display()));
+        Ok(())
+    }
+}
+
+pub(crate) async fn run(
+    context: Option<&str>,
+    client: impl FnOnce() -> Result<Client, Failure>,
+    flags: &KubeconfigFlags,
+) -> Outcome {
+    let destination = flags.out.as_deref().map(Destination::open).transpose()?;
+    let address =
+        flags.address.as_deref().map(parse_address).transpose()?.map(|(address, _)| address);
+    let text = if let Some(name) = &flags.user {
+        let client = client()?;
+        let (context, _) = users::issue_key(&client, name, flags.ttl, address).await?;
+        let users: Vec<User> = client.get_as(users::PATH).await?;
+        render(
+            &context,
+            name,
+            &Vec::from_iter(
+                users.into_iter().filter(|it| it.name == *name).flat_map(|it| it.grants),
+            ),
+        )
+    } else {
+        let name = context.filter(|name| !name.is_empty()).unwrap_or(DEFAULT_CONTEXT);
+        if !Context::paths(name)?.0.exists() {
+            return Err(Failure::usage(format!(
+                "context {name} not found: run `shoal login`, or as an admin pass --user NAME"
+            )));
+        }
+        let mut context = Context::load(name)?;
+        context.address = address.unwrap_or(context.address);
+        let user: WhoAmI = Client::Remote(Remote::new(&context.address, &context.files, None)?)
+            .get_as(WHOAMI)
+            .await?;
+        render(&context, &user.user, &user.grants)
+    };
+    destination.map_or_else(|| print_line(&*text), |it| it.write(&text))
+}
+
+/// JSON, which every client reads as YAML. The namespace is that of the first grant with one.
+pub(super) fn render(context: &Context, user: &str, grants: &[String]) -> Zeroizing<String> {
+    let (name, user) = (&context.name, format!("{user}@{}", context.name));
+    let namespace = grants.iter().find_map(|it| it.split_once(':')).map_or("default", |it| it.1);
+    let cluster = json!({
+        "server": format!("https://{}{KUBERNETES_PATH}", context.address),
+        "certificate-authority-data": STANDARD.encode(&context.files.ca),
+    });
+    let key = context.files.client.as_ref().map(|(certificate, key)| {
+        json!({ "client-certificate-data": STANDARD.encode(certificate), "client-key-data": STANDARD.encode(&**key) })
+    });
+    let config = json!({
+        "apiVersion": "v1", "kind": "Config", "current-context": name,
+        "clusters": [{ "name": name, "cluster": cluster }],
+        "users": [{ "name": user, "user": key }],
+        "contexts": [{ "name": name, "context": { "cluster": name, "user": user, "namespace": namespace } }],
+    });
+    format!("{config:#}").into()
+}

@@ -1,0 +1,271 @@
+//! Turns a request into the object to store: applies the patch, fills in defaults, and checks the result.
+
+mod defaults;
+mod rules;
+
+use serde_json::{Value, json};
+
+pub(crate) use defaults::{JOB_NAME, convert};
+
+use crate::failure::{Failure, Findings};
+use crate::json::{Json, plain};
+use crate::names;
+use crate::patch::{self, Applied, Managers, PatchKind};
+use crate::resources::{Resource, Target};
+use crate::schema::{self, Type};
+use crate::stored::Stored;
+
+pub(crate) const LAST_APPLIED: &str = "kubectl.kubernetes.io/last-applied-configuration";
+pub(crate) const REVISION: &str = "deployment.kubernetes.io/revision";
+/// How many unknown fields a response names.
+const MAX_UNKNOWN: usize = 20;
+
+#[derive(Clone, Debug)]
+pub enum Change {
+    Create(Value),
+    Replace(Value),
+    Patch(PatchKind, Value),
+    Apply { object: Value, manager: String, is_forced: bool },
+}
+
+/// The response to an unknown field.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Validation {
+    Strict,
+    #[default]
+    Warn,
+    Ignore,
+}
+
+/// An existing object.
+#[derive(Clone, Debug)]
+pub struct Current {
+    pub stored: Stored,
+    /// As a client reads it.
+    pub shown: Value,
+}
+
+#[derive(Clone, Debug)]
+pub struct Admitted {
+    pub stored: Stored,
+    /// For a Deployment or a StatefulSet.
+    pub replicas: Option<u64>,
+    /// Whether it differs from the current object.
+    pub is_changed: bool,
+    /// Whether its spec does. A warning is not repeated for other changes.
+    pub has_new_spec: bool,
+    pub warnings: Vec<String>,
+}
+
+/// Returns the name of a new object. `random` completes a `generateName`.
+///
+/// # Errors
+/// The object has no name.
+pub fn new_name(resource: &Resource, object: &Value, random: u128) -> Result<String, Failure> {
+    match (object.name(), object["metadata"]["generateName"].text()) {
+        ("", "") => Err(Failure::invalid(
+            resource,
+            "",
+            "metadata.name",
+            "Required value: name or generateName is required",
+        )),
+        ("", prefix) => Ok(format!("{prefix:.58}{}", names::token(random, 5))),
+        (name, _) => Ok(name.to_owned()),
+    }
+}
+
+/// # Errors
+/// The change is malformed, does not fit the current object, or gives an object that is invalid or that shoal refuses.
+pub fn admit(
+    target: &Target,
+    change: &Change,
+    current: Option<&Current>,
+    validation: Validation,
+) -> Result<Admitted, Failure> {
+    let Target { resource, name, .. } = target;
+    resource.require_writable(name)?;
+    let of = schema::find(resource.type_name()).ok_or_else(Failure::no_such_path)?;
+    let mut managers = current.map(|it| it.stored.managers.clone()).unwrap_or_default();
+    let requested = requested_object(target, of, change, current, &mut managers)?;
+    check_identity(target, &requested, current)?;
+    let mut unknown = Vec::new();
+    let object = complete(target, of, requested, current, &mut unknown)?;
+    let unknown =
+        unknown.iter().take(MAX_UNKNOWN).map(|path| format!("unknown field {path:.300?}"));
+    let mut warnings = Vec::from_iter(unknown.filter(|_| validation != Validation::Ignore));
+    if validation == Validation::Strict && !warnings.is_empty() {
+        return Err(undecodable(
+            resource,
+            &format!("strict decoding error: {}", warnings.join(", ")),
+        ));
+    }
+    let before = current
+        .map(|it| complete(target, of, it.shown.clone(), current, &mut Vec::new()))
+        .transpose()?;
+    let mut findings = Findings::default();
+    schema::judge(of, "", &object, &mut findings);
+    rules::check(resource, &object, before.as_ref(), &mut findings);
+    let is_changed = before.as_ref() != Some(&object)
+        || current
+            .is_some_and(|it| it.stored.managers != managers || it.stored.deleted_ms.is_some());
+    let [(object, replicas), (before, _)] =
+        [object, before.unwrap_or_default()].map(|it| split_replicas(resource, it));
+    let content = |object: &Value| {
+        Vec::from_iter(object.entries().filter(|it| it.0 != "metadata").map(|it| it.1.clone()))
+    };
+    let has_new_spec = current.is_none()
+        || object["spec"] != before["spec"]
+        || object["spec"].is_null() && content(&object) != content(&before);
+    warnings.extend(findings.finish(resource, name)?.into_iter().filter(|_| has_new_spec));
+    let old = current.map(|it| it.stored.clone()).unwrap_or_default();
+    let generation = old.generation + u64::from(has_new_spec);
+    let stored =
+        Stored { object, generation, managers, revisions: old.revisions, deleted_ms: None };
+    Ok(Admitted { stored, replicas, is_changed, has_new_spec, warnings })
+}
+
+fn undecodable(resource: &Resource, reason: &str) -> Failure {
+    let Resource { kind, version, .. } = resource;
+    Failure::bad_request(format!(
+        "{kind} in version {version:?} cannot be handled as a {kind}: {reason}"
+    ))
+}
+
+fn requested_object(
+    target: &Target,
+    of: &'static Type,
+    change: &Change,
+    current: Option<&Current>,
+    managers: &mut Managers,
+) -> Result<Value, Failure> {
+    let Target { resource, name, .. } = target;
+    match (change, current) {
+        (Change::Create(_), Some(_)) => Err(Failure::already_exists(resource, name)),
+        (Change::Replace(_) | Change::Patch(..), None) => Err(Failure::not_found(resource, name)),
+        (Change::Create(object) | Change::Replace(object), _) => Ok(object.clone()),
+        (Change::Patch(kind, changes), Some(current)) => {
+            patch::patch(*kind, of, current.shown.clone(), changes)
+        }
+        (Change::Apply { object, manager, is_forced }, _) => {
+            if !object["apiVersion"].is_string() || !object["kind"].is_string() {
+                return Err(Failure::bad_request("an applied object needs apiVersion and kind"));
+            }
+            let mut object = object.clone();
+            object.take_field("status");
+            defaults::merge_string_data(&mut object);
+            let live = current.map_or(&Value::Null, |it| &it.shown);
+            let inherited =
+                serde_json::from_str(live["metadata"]["annotations"][LAST_APPLIED].text())
+                    .unwrap_or_default();
+            patch::apply(
+                of,
+                live,
+                &Applied { object: &object, manager, is_forced: *is_forced },
+                managers,
+                &inherited,
+            )
+        }
+    }
+}
+
+/// Checks that the body is the object that the path names, in the version that the client read.
+fn check_identity(
+    target: &Target,
+    object: &Value,
+    current: Option<&Current>,
+) -> Result<(), Failure> {
+    let Target { resource, namespace, name, .. } = target;
+    if !object.is_object() {
+        return Err(Failure::bad_request("the request body is not an object"));
+    }
+    let differs =
+        |value: &Value, expected: &str| value.is_set() && *value != "" && *value != expected;
+    let metadata = &object["metadata"];
+    for (field, value, expected) in [
+        ("apiVersion", &object["apiVersion"], resource.api_version().as_str()),
+        ("kind", &object["kind"], resource.kind),
+        ("name", &metadata["name"], name),
+        (
+            "namespace",
+            if resource.is_namespaced { &metadata["namespace"] } else { &Value::Null },
+            namespace,
+        ),
+    ] {
+        if differs(value, expected) {
+            return Err(Failure::bad_request(format!(
+                "the {field} of the object ({}) does not match the {field} on the URL ({expected})",
+                plain(value)
+            )));
+        }
+    }
+    let is_outdated = |it: &Current| {
+        ["resourceVersion", "uid"]
+            .iter()
+            .any(|field| differs(&metadata[field], it.shown["metadata"][field].text()))
+    };
+    if current.is_some_and(is_outdated) { Err(Failure::outdated(resource, name)) } else { Ok(()) }
+}
+
+fn complete(
+    target: &Target,
+    of: &'static Type,
+    mut object: Value,
+    current: Option<&Current>,
+    unknown: &mut Vec<String>,
+) -> Result<Value, Failure> {
+    let Target { resource, namespace, name, .. } = target;
+    ["apiVersion", "kind"].into_iter().for_each(|field| drop(object.take_field(field)));
+    let mut complete = |object| {
+        schema::complete(of, "", object, unknown).map_err(|reason| undecodable(resource, &reason))
+    };
+    let mut object = complete(object)?;
+    let metadata = object.object_at(&["metadata"]);
+    metadata.retain(|field, _| field != "uid" && field != "resourceVersion");
+    metadata.extend([("name".to_owned(), json!(name)), ("namespace".to_owned(), json!(namespace))]);
+    if let (Some(annotations), "Deployment") = (metadata.get_mut("annotations"), resource.kind) {
+        annotations.take_field(REVISION);
+    }
+    defaults::fill(resource.kind, &mut object, current.map_or(&Value::Null, |it| &it.shown));
+    // The defaults of one kind have defaults of their own.
+    let mut completed = json!({ "apiVersion": resource.api_version(), "kind": resource.kind });
+    completed.object_at(&[]).append(complete(object)?.object_at(&[]));
+    Ok(completed)
+}
+
+fn split_replicas(resource: &Resource, mut object: Value) -> (Value, Option<u64>) {
+    let spec = object.get_mut("spec").filter(|_| resource.subresources == "scale");
+    let replicas = spec.and_then(|spec| spec.take_field("replicas")?.as_u64());
+    (object, replicas)
+}
+
+/// Returns the replica count that a change to the subresource `scale` asks for.
+///
+/// # Errors
+/// The change is malformed, or is for another version.
+pub fn scale(target: &Target, change: &Change, current: Value) -> Result<u64, Failure> {
+    let of = schema::find("Scale").ok_or_else(Failure::no_such_path)?;
+    let version = current["metadata"]["resourceVersion"].clone();
+    let scale = match change {
+        Change::Patch(kind, changes) => patch::patch(*kind, of, current, changes)?,
+        Change::Create(object) | Change::Replace(object) | Change::Apply { object, .. } => {
+            object.clone()
+        }
+    };
+    if !scale.is_object() {
+        return Err(Failure::bad_request("the request body is not an object"));
+    }
+    if ![&version, &Value::Null, &json!("")].contains(&&scale["metadata"]["resourceVersion"]) {
+        return Err(Failure::outdated(target.resource, &target.name));
+    }
+    match &scale["spec"]["replicas"] {
+        Value::Null => Ok(0),
+        count => count.as_u64().ok_or_else(|| {
+            Failure::invalid(
+                target.resource,
+                &target.name,
+                "spec.replicas",
+                "Invalid value: must be a number of 0 or more",
+            )
+        }),
+    }
+}

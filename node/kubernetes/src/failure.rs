@@ -1,0 +1,173 @@
+//! Errors as `Status` objects, with the reasons and the wording that clients act on.
+
+use node::slot::truncate_middle;
+use serde_json::{Value, json};
+
+use crate::json::without_nulls;
+use crate::resources::Resource;
+
+/// How many problems and warnings one response lists.
+const MAX_LISTED: usize = 20;
+const MAX_MESSAGE_BYTES: usize = 600;
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Failure {
+    pub code: u16,
+    pub reason: &'static str,
+    pub message: String,
+    details: Option<Box<Value>>,
+}
+
+impl Failure {
+    pub fn new(code: u16, message: impl Into<String>) -> Self {
+        let reason = match code {
+            400 => "BadRequest",
+            401 => "Unauthorized",
+            403 => "Forbidden",
+            404 => "NotFound",
+            405 => "MethodNotAllowed",
+            409 => "Conflict",
+            410 => "Expired",
+            413 => "RequestEntityTooLarge",
+            415 => "UnsupportedMediaType",
+            422 => "Invalid",
+            503 => "ServiceUnavailable",
+            _ => "InternalError",
+        };
+        Self { code, reason, message: message.into(), details: None }
+    }
+
+    pub fn bad_request(message: impl AsRef<str>) -> Self {
+        Self::new(400, truncate_middle(message.as_ref(), MAX_MESSAGE_BYTES))
+    }
+
+    pub fn no_such_path() -> Self {
+        Self::new(404, "the server could not find the requested resource")
+    }
+
+    fn about(mut self, resource: &Resource, name: &str) -> Self {
+        self.details =
+            Some(json!({ "name": name, "group": resource.group, "kind": resource.plural }).into());
+        self
+    }
+
+    pub fn not_found(resource: &Resource, name: &str) -> Self {
+        Self::new(404, format!("{resource} {name:?} not found")).about(resource, name)
+    }
+
+    pub fn already_exists(resource: &Resource, name: &str) -> Self {
+        let failure = Self::new(409, format!("{resource} {name:?} already exists"));
+        Self { reason: "AlreadyExists", ..failure.about(resource, name) }
+    }
+
+    pub fn outdated(resource: &Resource, name: &str) -> Self {
+        let text = format!(
+            "Operation cannot be fulfilled on {resource} {name:?}: the object has been modified; please apply your changes to the latest version and try again"
+        );
+        Self::new(409, text).about(resource, name)
+    }
+
+    /// A 422 with one cause. kubectl prints only the causes of such an error.
+    pub fn invalid(resource: &Resource, name: &str, path: &str, message: impl AsRef<str>) -> Self {
+        let mut findings = Findings::default();
+        findings.add(path, "FieldValueInvalid", message.as_ref().to_owned());
+        findings.failure(resource, name)
+    }
+
+    pub fn status(&self) -> Value {
+        without_nulls(json!({
+            "kind": "Status", "apiVersion": "v1", "metadata": {}, "status": "Failure",
+            "message": self.message, "reason": self.reason, "details": self.details, "code": self.code,
+        }))
+    }
+}
+
+/// The problems of one object, and the fields that have no effect.
+#[derive(Debug, Default)]
+pub struct Findings {
+    /// The path, the reason and the message of each.
+    problems: Vec<(String, &'static str, String)>,
+    /// The paths for each explanation.
+    ignored: Vec<(String, Vec<String>)>,
+    notes: Vec<String>,
+}
+
+impl Findings {
+    fn add(&mut self, path: &str, reason: &'static str, message: String) {
+        if self.problems.len() < MAX_LISTED {
+            let [path, message] = [path, &message].map(|it| truncate_middle(it, MAX_MESSAGE_BYTES));
+            self.problems.push((path, reason, message));
+        }
+    }
+
+    pub(crate) fn refuse(&mut self, path: &str, reason: &str) {
+        self.add(path, "FieldValueForbidden", format!("Forbidden: {reason}"));
+    }
+
+    pub(crate) fn require(&mut self, path: &str) {
+        self.add(path, "FieldValueRequired", "Required value".to_owned());
+    }
+
+    pub(crate) fn invalid(&mut self, path: &str, value: impl Into<Value>, reason: &str) {
+        self.add(path, "FieldValueInvalid", format!("Invalid value: {}: {reason}", value.into()));
+    }
+
+    pub(crate) fn unsupported(&mut self, path: &str, value: &Value, supported: &[&str]) {
+        let text = format!(
+            "Unsupported value: {value}: supported values: \"{}\"",
+            supported.join("\", \"")
+        );
+        self.add(path, "FieldValueNotSupported", text);
+    }
+
+    pub(crate) fn ignore(&mut self, path: &str, reason: &str) {
+        let known = self.ignored.iter().position(|(other, _)| other == reason);
+        match known {
+            Some(at) if self.ignored[at].1.len() < MAX_LISTED => {
+                self.ignored[at].1.push(path.to_owned())
+            }
+            Some(_) => {}
+            None => self.ignored.push((reason.to_owned(), vec![path.to_owned()])),
+        }
+    }
+
+    /// Adds a warning about a field that shoal honours differently.
+    pub(crate) fn note(&mut self, path: &str, text: &str) {
+        if self.notes.len() < MAX_LISTED {
+            self.notes.push(format!("{path}: {text}"));
+        }
+    }
+
+    /// Returns the warnings.
+    ///
+    /// # Errors
+    /// The object has a problem.
+    pub fn finish(self, resource: &Resource, name: &str) -> Result<Vec<String>, Failure> {
+        if !self.problems.is_empty() {
+            return Err(self.failure(resource, name));
+        }
+        let ignored = self
+            .ignored
+            .into_iter()
+            .map(|(reason, paths)| format!("{}: no effect: {reason}", paths.join(", ")));
+        Ok(ignored
+            .chain(self.notes)
+            .map(|text| format!("{}/{name}: {text}", resource.kind.to_lowercase()))
+            .collect())
+    }
+
+    fn failure(&self, resource: &Resource, name: &str) -> Failure {
+        let name = truncate_middle(name, MAX_MESSAGE_BYTES);
+        let lines = self.problems.iter().map(|(path, _, message)| format!("{path}: {message}"));
+        let (lines, kind) = (Vec::from_iter(lines).join(", "), resource.kind);
+        let list = if self.problems.len() == 1 { lines } else { format!("[{lines}]") };
+        let group =
+            if resource.group.is_empty() { String::new() } else { format!(".{}", resource.group) };
+        let causes = self.problems.iter().map(|(field, reason, message)| json!({ "reason": reason, "message": message, "field": field }));
+        let details = json!({ "name": name, "group": resource.group, "kind": kind, "causes": Vec::from_iter(causes) });
+        Failure {
+            details: Some(details.into()),
+            ..Failure::new(422, format!("{kind}{group} {name:?} is invalid: {list}"))
+        }
+    }
+}

@@ -1,0 +1,183 @@
+//! Label selectors and field selectors.
+
+use serde_json::Value;
+
+use crate::failure::Failure;
+use crate::json::{Json, plain};
+
+const FIELDS: [&str; 16] = [
+    "metadata.name",
+    "metadata.namespace",
+    "spec.nodeName",
+    "spec.restartPolicy",
+    "spec.unschedulable",
+    "spec.type",
+    "status.phase",
+    "status.podIP",
+    "status.successful",
+    "type",
+    "reason",
+    "involvedObject.kind",
+    "involvedObject.name",
+    "involvedObject.namespace",
+    "involvedObject.uid",
+    "involvedObject.apiVersion",
+];
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Selector(Vec<Requirement>);
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct Requirement {
+    key: String,
+    /// `None` accepts any value, if the key exists.
+    values: Option<Vec<String>>,
+    is_negated: bool,
+}
+
+impl Selector {
+    /// Parses a selector such as `app=web,tier in (a,b),!canary`.
+    ///
+    /// # Errors
+    /// Quotes the term that is invalid.
+    pub fn parse(text: &str) -> Result<Self, Failure> {
+        let mut is_in_set = false;
+        let terms = text.split(|it| {
+            is_in_set = it == '(' || is_in_set && it != ')';
+            it == ',' && !is_in_set
+        });
+        let parse = |term| {
+            Requirement::parse(term).ok_or_else(|| {
+                Failure::bad_request(format!("unable to parse requirement: {term:?}"))
+            })
+        };
+        terms
+            .map(str::trim)
+            .filter(|term| !term.is_empty())
+            .map(parse)
+            .collect::<Result<_, _>>()
+            .map(Self)
+    }
+
+    /// # Errors
+    /// The selector is invalid, or names a field that cannot be selected.
+    pub fn parse_fields(text: &str) -> Result<Self, Failure> {
+        let selector = Self::parse(text)?;
+        match selector.0.iter().find(|it| !FIELDS.contains(&it.key.as_str())) {
+            Some(it) => Err(Failure::bad_request(format!("field label not supported: {}", it.key))),
+            None => Ok(selector),
+        }
+    }
+
+    /// Reads a `LabelSelector` object.
+    pub(crate) fn of(selector: &Value) -> Self {
+        let labels = selector["matchLabels"].entries().map(|(key, value)| Requirement {
+            key: key.clone(),
+            values: Some(vec![plain(value)]),
+            is_negated: false,
+        });
+        let expressions = selector["matchExpressions"].items().iter().map(|it| Requirement {
+            key: plain(&it["key"]),
+            values: it["operator"]
+                .text()
+                .ends_with("In")
+                .then(|| it["values"].items().iter().map(plain).collect()),
+            is_negated: matches!(it["operator"].text(), "NotIn" | "DoesNotExist"),
+        });
+        Self(labels.chain(expressions).collect())
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// The only value of a key that the selector accepts.
+    pub fn required_value(&self, key: &str) -> Option<&str> {
+        self.0.iter().find_map(|it| match it.values.as_deref()? {
+            [value] if it.key == key && !it.is_negated => Some(value.as_str()),
+            _ => None,
+        })
+    }
+
+    /// The key and the value, if the selector is one label.
+    pub(crate) fn single_label(&self) -> Option<(&str, &str)> {
+        let [only] = &self.0[..] else { return None };
+        Some((&only.key, self.required_value(&only.key)?))
+    }
+
+    pub fn matches_labels(&self, labels: &Value) -> bool {
+        self.0.iter().all(|it| it.accepts(labels[&it.key].as_str()))
+    }
+
+    pub fn matches_fields(&self, object: &Value) -> bool {
+        self.0.iter().all(|it| {
+            it.accepts(Some(&plain(it.key.split('.').fold(object, |value, name| &value[name]))))
+        })
+    }
+}
+
+impl std::fmt::Display for Selector {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let terms = self.0.iter().map(|Requirement { key, values, is_negated }| {
+            let [not, set] = if *is_negated { ["!", "notin"] } else { ["", "in"] };
+            match values.as_deref() {
+                None => format!("{not}{key}"),
+                Some([value]) => format!("{key}{not}={value}"),
+                Some(values) => format!("{key} {set} ({})", values.join(",")),
+            }
+        });
+        f.write_str(&Vec::from_iter(terms).join(","))
+    }
+}
+
+impl Requirement {
+    fn parse(term: &str) -> Option<Self> {
+        let (key, values, is_negated) = if let Some((start, set)) = term.split_once('(') {
+            let (key, operator) =
+                start.trim().rsplit_once(' ').filter(|it| matches!(it.1, "in" | "notin"))?;
+            (key, Some(set.strip_suffix(')')?.split(',').collect()), operator == "notin")
+        } else if let Some((key, value)) = term.split_once('=') {
+            let value = value.strip_prefix('=').unwrap_or(value);
+            (key.strip_suffix('!').unwrap_or(key), Some(vec![value]), key.ends_with('!'))
+        } else {
+            (term.strip_prefix('!').unwrap_or(term), None, term.starts_with('!'))
+        };
+        let word = |text: &str| {
+            Some(text.trim().to_owned())
+                .filter(|it| !it.contains([' ', '=', '!', '(', ')', '<', '>']))
+        };
+        let values = match values {
+            Some(values) => Some(Vec::into_iter(values).map(word).collect::<Option<_>>()?),
+            None => None,
+        };
+        Some(Self { key: word(key).filter(|it| !it.is_empty())?, values, is_negated })
+    }
+
+    fn accepts(&self, value: Option<&str>) -> bool {
+        let is_listed =
+            |value| self.values.as_ref().is_none_or(|all| all.iter().any(|it| it == value));
+        value.is_some_and(is_listed) != self.is_negated
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_missing_label_matches_only_negations() {
+        let matches =
+            |text| Selector::parse(text).unwrap().matches_labels(&json!({ "app": "web", "e": "" }));
+        for text in ["", "app", "app==web, !x", "app in (db, web),x notin (a),x!=a", "e="] {
+            assert!(matches(text), "{text}");
+        }
+        for text in ["x", "x=", "!app", "app!=web", "app notin (db,web)", "app,x in (a)"] {
+            assert!(!matches(text), "{text}");
+        }
+        for text in ["=a", "a b", "a in (b", "a within (b)", "a>1", "a=b=c"] {
+            assert!(Selector::parse(text).is_err(), "{text}");
+        }
+    }
+}

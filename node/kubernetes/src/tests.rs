@@ -1,0 +1,251 @@
+//! Tests across admission and translation, and of the field table as a whole.
+
+use std::collections::BTreeSet;
+
+use proptest::prelude::*;
+use serde_json::{Value, json};
+
+use crate::admit::{Admitted, Change, Current, Validation, admit};
+use crate::failure::{Failure, Findings};
+use crate::json::Json;
+use crate::patch::PatchKind;
+use crate::resources::{ALL, Resource, Storage, Target};
+use crate::schema::{self, Field, Form, Type, Verdict};
+use crate::stored::Stored;
+use crate::translate::{Context, Translation, translate};
+use crate::{body, view};
+
+fn deployment(pod: &Value) -> Value {
+    let mut spec = json!({ "containers": [{ "name": "a", "image": "a:1" }] });
+    json_patch::merge(&mut spec, pod);
+    let template = json!({ "metadata": { "labels": { "a": "b" } }, "spec": spec });
+    json!({ "apiVersion": "apps/v1", "kind": "Deployment", "spec": { "selector": { "matchLabels": { "a": "b" } }, "template": template } })
+}
+
+fn write(
+    kind: &str,
+    change: &Change,
+    current: Option<&Admitted>,
+) -> Result<(Admitted, Translation), Failure> {
+    let target = Target::new(Resource::known(kind), "shop", "web");
+    let current = current.map(|it| Current {
+        stored: it.stored.clone(),
+        shown: view::preview(it, None, Default::default()),
+    });
+    let mut admitted = admit(&target, change, current.as_ref(), Validation::Strict)?;
+    let translation = translate(target.resource, &mut admitted, &Context::default())?;
+    Ok((admitted, translation))
+}
+
+fn create(object: Value) -> Result<(Admitted, Translation), Failure> {
+    write(object.clone()["kind"].text(), &Change::Create(object), None)
+}
+
+/// Calls `visit` with each field that an object can have, and the fields that lead to it. It stops at those that are not honoured.
+fn walk(
+    of: &'static Type,
+    parents: &mut Vec<&'static Field>,
+    visit: &mut impl FnMut(&[&'static Field]),
+) {
+    for field in of.named_fields() {
+        parents.push(field);
+        visit(parents);
+        if let Some(inner) = field.object_type().filter(|_| field.verdict == Verdict::Honoured) {
+            walk(inner, parents, visit);
+        }
+        parents.pop();
+    }
+}
+
+fn walk_all(mut visit: impl FnMut(&'static Resource, &[&'static Field])) {
+    for resource in
+        ALL.iter().filter(|it| matches!(it.storage, Storage::Document | Storage::Workload))
+    {
+        walk(schema::find(resource.type_name()).unwrap(), &mut Vec::new(), &mut |path| {
+            visit(resource, path)
+        });
+    }
+}
+
+#[test]
+fn each_field_that_is_not_honoured_is_reported_with_its_path() {
+    let mut count = 0;
+    walk_all(|resource, path| {
+        let field = path[path.len() - 1];
+        if field.verdict == Verdict::Honoured {
+            return;
+        }
+        let is_unusual = |it: &&&str| !field.allowed.contains(it) && field.default != Some(**it);
+        let value = json!(field.one_of.iter().find(is_unusual).unwrap_or(&"unusual"));
+        let nest = |inner, it: &&Field| json!({ it.name: if it.form == Form::List { json!([inner]) } else { inner } });
+        let mut findings = Findings::default();
+        schema::judge(
+            schema::find(resource.type_name()).unwrap(),
+            "",
+            &path.iter().rev().fold(value, nest),
+            &mut findings,
+        );
+        let names = path
+            .iter()
+            .map(|it| format!("{}{}", it.name, if it.form == Form::List { "[0]" } else { "" }));
+        let (expected, found) = (Vec::from_iter(names).join("."), format!("{findings:?}"));
+        assert!(
+            found.contains(&format!("\"{}\"", expected.trim_end_matches("[0]"))),
+            "{resource} {expected}: {found}"
+        );
+        count += 1;
+    });
+    assert!(count > 100, "{count}");
+}
+
+/// A field that is added to the table without code for it fails here.
+#[test]
+fn the_code_names_each_field_that_is_honoured() {
+    macro_rules! sources {
+        ($($file:literal)*) => { concat!($(include_str!(concat!($file, ".rs"))),*) };
+    }
+    let code = sources!(
+        "admit/mod" "admit/defaults" "admit/rules" "selector" "stored" "view/pods" "view/replicas" "view/workloads" "view/documents"
+        "translate/autoscaler" "translate/container" "translate/ingress" "translate/placement" "translate/pod" "translate/probes"
+        "translate/service" "translate/volumes" "translate/workload"
+    );
+    let mut unread = BTreeSet::new();
+    walk_all(|_, path| {
+        let field = path[path.len() - 1];
+        if field.verdict == Verdict::Honoured
+            && field.shape != schema::Shape::Server
+            && !code.contains(&format!("\"{}\"", field.name))
+        {
+            unread.insert(field.name);
+        }
+    });
+    // The first is a text for people, and the node that takes the write reads the other.
+    assert_eq!(Vec::from_iter(unread), ["description"]);
+}
+
+#[test]
+fn the_manual_has_the_support_matrix_of_the_table() {
+    let page = include_str!("../../../docs/reference/kubernetes-fields.md");
+    let rows = page.split_once("| type | fields | in shoal |\n| --- | --- | --- |\n").unwrap().1;
+    assert!(
+        rows == schema::support_matrix(),
+        "the table's rows must be:\n{}",
+        schema::support_matrix()
+    );
+}
+
+#[test]
+fn mistakes_name_their_field() {
+    for (pod, expected) in [
+        (json!({ "container": [] }), r#"unknown field "spec.template.spec.container""#),
+        (json!({ "hostNetwork": "yes" }), "spec.template.spec.hostNetwork"),
+        (
+            json!({ "containers": [{ "name": "a" }] }),
+            "spec.template.spec.containers[0].image: Required",
+        ),
+        (
+            json!({ "volumes": [{ "name": "v", "csi": { "driver": "d" } }] }),
+            "spec.template.spec.volumes[0].csi: Forbidden",
+        ),
+        (
+            json!({ "containers": [{ "name": "a", "image": "a", "ports": [{ "containerPort": 70_000 }] }] }),
+            "containerPort: Invalid value: 70000",
+        ),
+        (
+            json!({ "containers": [{ "name": "a", "image": "a", "volumeMounts": [{ "name": "v", "mountPath": "/v" }] }] }),
+            "volumeMounts[0].name",
+        ),
+    ] {
+        let message = create(deployment(&pod)).unwrap_err().message;
+        assert!(message.contains(expected), "{message}");
+    }
+}
+
+#[test]
+fn oversized_bodies_are_refused_before_they_are_built() {
+    let many = format!("[{}0]", "0,".repeat(300_000));
+    assert_eq!(body::decode("", many.as_bytes()).unwrap_err().code, 413);
+    assert_eq!(body::decode("", &vec![b' '; body::MAX_BYTES + 1]).unwrap_err().code, 413);
+    assert_eq!(body::decode("", &[b'['; 10_000]).unwrap_err().code, 400);
+    // Each operation would double the object.
+    let doubling = (0..64)
+        .map(|index| json!({ "op": "copy", "from": "/spec", "path": format!("/spec/{index}") }));
+    let (current, _) = create(deployment(&json!({}))).unwrap();
+    assert!(
+        write("Deployment", &Change::Patch(PatchKind::Json, doubling.collect()), Some(&current))
+            .is_err()
+    );
+}
+
+#[test]
+fn only_a_change_of_the_pod_template_replaces_tasks() {
+    let (first, Translation::Service(spec)) = create(deployment(&json!({}))).unwrap() else {
+        panic!()
+    };
+    let after = |patch: Value| match write(
+        "Deployment",
+        &Change::Patch(PatchKind::Merge, patch),
+        Some(&first),
+    )
+    .unwrap()
+    {
+        (_, Translation::Service(changed)) => changed["TaskTemplate"] == spec["TaskTemplate"],
+        _ => panic!(),
+    };
+    assert!(after(
+        json!({ "metadata": { "labels": { "x": "y" } }, "spec": { "replicas": 7, "minReadySeconds": 3 } })
+    ));
+    assert!(!after(
+        json!({ "spec": { "template": { "metadata": { "annotations": { "restartedAt": "now" } } } } })
+    ));
+}
+
+#[test]
+fn pods_that_share_a_claim_are_replaced_stop_first_and_the_claim_is_replicated() {
+    let container = json!({ "name": "a", "image": "a:1", "volumeMounts": [{ "name": "v", "mountPath": "/v" }] });
+    let pod = json!({ "containers": [container], "volumes": [{ "name": "v", "persistentVolumeClaim": { "claimName": "data" } }] });
+    let (_, Translation::Service(spec)) = create(deployment(&pod)).unwrap() else { panic!() };
+    assert_eq!(spec["UpdateConfig"]["Order"], "stop-first");
+    assert_eq!(spec["Labels"]["shoal.copies.shop_pvc.data"], "1");
+}
+
+fn apply(manager: &str, data: &Value, current: Option<&Admitted>) -> Result<Admitted, Failure> {
+    let object = json!({ "apiVersion": "v1", "kind": "ConfigMap", "data": data });
+    write(
+        "ConfigMap",
+        &Change::Apply { object, manager: manager.to_owned(), is_forced: false },
+        current,
+    )
+    .map(|it| it.0)
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig { rng_seed: prop::test_runner::RngSeed::Fixed(1), cases: 64, failure_persistence: None, ..ProptestConfig::default() })]
+
+    #[test]
+    fn a_manager_replaces_its_own_keys_and_leaves_the_others(
+        first in prop::collection::btree_map("[a-c]", "[xy]", 1..3),
+        other in prop::collection::btree_map("[c-e]", "[xy]", 1..3),
+        second in prop::collection::btree_map("[ab]", "[xy]", 0..3),
+    ) {
+        let created = apply("one", &json!(first), None).unwrap();
+        let shared = apply("two", &json!(other), Some(&created));
+        if first.get("c").zip(other.get("c")).is_some_and(|(a, b)| a != b) {
+            prop_assert_eq!(shared.unwrap_err().code, 409);
+        } else {
+            let last = apply("one", &json!(second), Some(&shared.unwrap())).unwrap();
+            let expected = std::collections::BTreeMap::from_iter(other.into_iter().chain(second));
+            prop_assert_eq!(&last.stored.object["data"], &json!(expected));
+        }
+    }
+
+    #[test]
+    fn a_secret_keeps_any_bytes(data in prop::collection::btree_map("[a-z.]{0,3}k", prop::collection::vec(any::<u8>(), 0..9), 1..4)) {
+        use base64::Engine as _;
+        let encoded = data.iter().map(|(key, bytes)| (format!("a{key}"), json!(base64::engine::general_purpose::STANDARD.encode(bytes))));
+        let (admitted, _) = create(json!({ "kind": "Secret", "data": serde_json::Map::from_iter(encoded) })).unwrap();
+        let content = admitted.stored.to_content();
+        prop_assert!(content.keys.values().eq(data.values()));
+        prop_assert_eq!(Stored::from_content(&content), Some(admitted.stored));
+    }
+}

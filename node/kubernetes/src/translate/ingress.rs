@@ -1,0 +1,211 @@
+//! An Ingress, as HTTP routes to the endpoints of Services.
+
+use node::spec::document::{RouteTarget, Routes};
+use serde_json::Value;
+
+use super::each;
+use crate::failure::Findings;
+use crate::json::{Json, plain};
+use crate::names;
+
+/// An annotation with one of these words restricts access, so ignoring it would open the route.
+const RESTRICTIONS: [&str; 12] = [
+    "auth",
+    "whitelist",
+    "allowlist",
+    "denylist",
+    "blocklist",
+    "source-range",
+    "cidrs",
+    "snippet",
+    "middlewares",
+    "modsecurity",
+    "waf",
+    "plugins",
+];
+const CONTROLLERS: [&str; 7] =
+    ["ingress", "nginx", "traefik", "haproxy", "konghq", "projectcontour", "citrix"];
+const ISSUERS: [&str; 3] =
+    ["cert-manager.io/cluster-issuer", "cert-manager.io/issuer", "kubernetes.io/tls-acme"];
+/// A rule with a host precedes one with a wildcard, and that precedes one without. Paths are shorter than this.
+const HOST_PRIORITY: usize = 100_000;
+const MAX_PATH_BYTES: usize = 4_096;
+
+struct Builder<'a> {
+    object: &'a Value,
+    routes: Routes,
+    /// The hosts that get a certificate from the ACME CA.
+    ordered: Vec<&'a str>,
+}
+
+pub(super) fn routes(object: &Value, findings: &mut Findings) -> Routes {
+    check_annotations(object, findings);
+    let spec = &object["spec"];
+    let mut builder = Builder { object, routes: Routes::default(), ordered: Vec::new() };
+    builder.routes.labels.insert("traefik.enable".to_owned(), "true".to_owned());
+    each("spec", spec, "tls").for_each(|(path, tls)| builder.tls(&path, tls, findings));
+    for (path, rule) in each("spec", spec, "rules") {
+        let host = rule["host"].text();
+        if !host.is_empty() && !is_host(host) {
+            findings.invalid(
+                &format!("{path}.host"),
+                host,
+                "must be a DNS name, which may begin with *.",
+            );
+        }
+        for (path, entry) in each(&format!("{path}.http"), &rule["http"], "paths") {
+            let (matcher, priority) = path_matcher(&path, entry, findings);
+            builder.add(
+                host,
+                &matcher,
+                priority,
+                (&format!("{path}.backend"), &entry["backend"]),
+                findings,
+            );
+        }
+        if rule["http"].is_null() && spec["defaultBackend"].is_set() {
+            builder.add(
+                host,
+                "PathPrefix(`/`)",
+                1,
+                ("spec.defaultBackend", &spec["defaultBackend"]),
+                findings,
+            );
+        }
+    }
+    if spec["defaultBackend"].is_set() {
+        builder.add(
+            "",
+            "PathPrefix(`/`)",
+            1,
+            ("spec.defaultBackend", &spec["defaultBackend"]),
+            findings,
+        );
+    } else if spec["rules"].is_null() {
+        findings.require("spec.rules");
+    }
+    builder.routes
+}
+
+fn is_host(host: &str) -> bool {
+    names::is_dns_name(host.strip_prefix("*.").unwrap_or(host))
+}
+
+fn check_annotations(object: &Value, findings: &mut Findings) {
+    for (key, _) in object["metadata"]["annotations"].entries() {
+        let (lowercase, path) = (key.to_lowercase(), format!("metadata.annotations[{key}]"));
+        let (domain, name) = lowercase.split_once('/').unwrap_or_default();
+        if !CONTROLLERS.iter().any(|it| domain.contains(it)) {
+            continue;
+        }
+        if RESTRICTIONS.iter().any(|it| name.contains(it)) {
+            findings.refuse(&path, "shoal does not read the annotations of other ingress controllers, so the route would be open to all");
+        } else {
+            findings
+                .ignore(&path, "shoal does not read the annotations of other ingress controllers");
+        }
+    }
+}
+
+/// The longest path wins, and then an exact one.
+fn path_matcher(field: &str, entry: &Value, findings: &mut Findings) -> (String, usize) {
+    let (kind, path) = (entry["pathType"].text(), entry["path"].as_str().unwrap_or("/"));
+    let is_loose = kind == "ImplementationSpecific";
+    let path = if is_loose { path.trim_end_matches('*').trim_end_matches('.') } else { path };
+    let is_pattern = is_loose && path.contains(['(', '[', '*', '$', '|', '?', '+']);
+    if !path.starts_with('/')
+        || path.len() > MAX_PATH_BYTES
+        || path.contains(['`', '{', '}'])
+        || is_pattern
+    {
+        findings.invalid(
+            &format!("{field}.path"),
+            path,
+            "must be an absolute path. Regular expressions are not supported",
+        );
+        return ("PathPrefix(`/`)".to_owned(), 1);
+    }
+    let stem = path.trim_end_matches('/');
+    let matcher = match kind {
+        "Exact" => format!("Path(`{path}`)"),
+        "Prefix" if !stem.is_empty() => format!("(Path(`{stem}`) || PathPrefix(`{stem}/`))"),
+        _ => format!("PathPrefix(`{path}`)"),
+    };
+    (matcher, 2 + 2 * stem.len() + usize::from(kind == "Exact"))
+}
+
+impl<'a> Builder<'a> {
+    fn tls(&mut self, path: &str, tls: &'a Value, findings: &mut Findings) {
+        let annotations = &self.object["metadata"]["annotations"];
+        let is_ordered =
+            ISSUERS.iter().any(|key| annotations[key].is_set() && annotations[key] != "false");
+        let of_rules =
+            self.object["spec"]["rules"].items().iter().filter_map(|it| it["host"].as_str());
+        let listed = tls["hosts"].items().iter().map(Json::text);
+        for host in listed.chain(of_rules.take_while(|_| tls["hosts"].is_null())) {
+            if !is_host(host) {
+                findings.invalid(
+                    &format!("{path}.hosts"),
+                    host,
+                    "must be a DNS name, which may begin with *.",
+                );
+            } else if is_ordered && !host.starts_with('*') {
+                self.ordered.push(host);
+            } else if let Some(secret) = tls["secretName"].as_str() {
+                self.routes.certificates.insert(
+                    host.to_owned(),
+                    names::document_of("Secret", self.object.namespace(), secret),
+                );
+            }
+        }
+    }
+
+    fn add(
+        &mut self,
+        host: &str,
+        matcher: &str,
+        priority: usize,
+        (path, backend): (&str, &Value),
+        findings: &mut Findings,
+    ) {
+        let (service, namespace) = (&backend["service"], self.object.namespace());
+        let port = [&service["port"]["number"], &service["port"]["name"]]
+            .into_iter()
+            .find(|it| it.is_set());
+        let Some(port) = port else { return findings.require(&format!("{path}.service.port")) };
+        let target = RouteTarget {
+            endpoint: names::document_of("Service", namespace, service["name"].text()),
+            port: plain(port),
+        };
+        let (rule, rank) = match host.strip_prefix("*.") {
+            Some(domain) => {
+                (format!("HostRegexp(`^[^.]+\\.{}$`) && {matcher}", domain.replace('.', "\\.")), 1)
+            }
+            None if host.is_empty() => (matcher.to_owned(), 0),
+            None => (format!("Host(`{host}`) && {matcher}"), 2),
+        };
+        // A router with a certificate resolver serves only HTTPS.
+        let routers: &[_] = if self.ordered.contains(&host) {
+            &[("entrypoints", "web"), ("tls.certresolver", "acme")]
+        } else {
+            &[("entrypoints", "web,websecure")]
+        };
+        for (option, value) in routers {
+            let router = format!(
+                "{namespace}_{}-{}",
+                self.object.name().replace('.', "-"),
+                self.routes.targets.len()
+            );
+            let settings = [
+                ("rule", rule.clone()),
+                ("priority", (rank * HOST_PRIORITY + priority).to_string()),
+                (option, (*value).to_owned()),
+            ];
+            self.routes.labels.extend(
+                settings
+                    .map(|(name, value)| (format!("traefik.http.routers.{router}.{name}"), value)),
+            );
+            self.routes.targets.insert(router, target.clone());
+        }
+    }
+}

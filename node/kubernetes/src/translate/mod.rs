@@ -1,0 +1,120 @@
+//! Translates an admitted object into the core's terms: a service spec for a workload, and a definition for a Service, an
+//! Ingress or a HorizontalPodAutoscaler.
+
+mod autoscaler;
+mod container;
+mod ingress;
+mod placement;
+mod pod;
+mod probes;
+mod registry;
+mod service;
+mod volumes;
+mod workload;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use membership::id::NetworkId;
+use membership::time::Wall;
+use node::spec::document::Definition;
+use serde_json::Value;
+
+pub(crate) use container::key as container_key;
+pub(crate) use pod::hostname_stem;
+pub use registry::registry_credentials;
+pub use volumes::{claims_in_use, template_claims};
+pub use workload::{images_to_resolve, pull_secrets};
+
+use crate::admit::{Admitted, convert};
+use crate::failure::{Failure, Findings};
+use crate::json::Json;
+use crate::resources::{Resource, Storage};
+use crate::stored::template_path;
+
+/// The facts about the cluster that are fixed when an object is written.
+#[derive(Clone, Debug, Default)]
+pub struct Context {
+    /// The network of the object's namespace.
+    pub network: NetworkId,
+    pub shared_volumes: BTreeSet<String>,
+    /// The value of each PriorityClass.
+    pub priorities: BTreeMap<String, i64>,
+    /// The current digests of the [`images_to_resolve`].
+    pub digests: BTreeMap<String, String>,
+    /// The spec of the workload's service, if it exists.
+    pub current_spec: Option<Value>,
+    pub now: Wall,
+}
+
+#[derive(Clone, Debug, PartialEq)]
+pub enum Translation {
+    Document(Option<Definition>),
+    /// Docker's `ServiceSpec`.
+    Service(Value),
+}
+
+/// Whether the objects of a resource need the network of their namespace.
+pub fn needs_network(resource: &Resource) -> bool {
+    resource.storage == Storage::Workload || resource.kind == "Service"
+}
+
+/// Translates the object, and adds to its warnings and its revisions.
+///
+/// # Errors
+/// shoal cannot run the object.
+pub fn translate(
+    resource: &Resource,
+    admitted: &mut Admitted,
+    context: &Context,
+) -> Result<Translation, Failure> {
+    let (mut findings, object) = (Findings::default(), &admitted.stored.object);
+    let definition = |it| Translation::Document(Some(it));
+    let translation = match resource.kind {
+        "Service" => {
+            definition(Definition::Endpoint(service::endpoint(object, context, &mut findings)))
+        }
+        "Ingress" => definition(Definition::Routes(ingress::routes(object, &mut findings))),
+        "HorizontalPodAutoscaler" => {
+            let object = convert(object.clone(), "autoscaling/v2");
+            definition(Definition::Autoscaler(autoscaler::autoscaler(&object, &mut findings)))
+        }
+        _ if resource.storage == Storage::Workload => Translation::Service(workload::service(
+            &mut admitted.stored,
+            admitted.replicas,
+            context,
+            &mut findings,
+        )),
+        _ => Translation::Document(None),
+    };
+    let warnings = findings.finish(resource, admitted.stored.object.name())?;
+    admitted.warnings.extend(warnings.into_iter().filter(|_| admitted.has_new_spec));
+    Ok(translation)
+}
+
+/// The beginning of the paths of a workload's pod template, such as `spec.template.`.
+pub(crate) fn template_field(kind: &str) -> String {
+    template_path(kind).split('/').skip(1).map(|name| format!("{name}.")).collect()
+}
+
+/// Reports a value that is not a port, and returns 0 for it.
+fn port_number(path: &str, value: &Value, findings: &mut Findings) -> u16 {
+    let port = value.as_u64().and_then(|it| u16::try_from(it).ok()).unwrap_or(0);
+    if port == 0 {
+        findings.invalid(path, value.clone(), "must be between 1 and 65535, inclusive");
+    }
+    port
+}
+
+/// The items of a list, each with its path.
+fn each<'a>(
+    path: &str,
+    object: &'a Value,
+    field: &str,
+) -> impl Iterator<Item = (String, &'a Value)> + use<'a> {
+    let path = format!("{path}.{field}");
+    object[field]
+        .items()
+        .iter()
+        .enumerate()
+        .map(move |(index, item)| (format!("{path}[{index}]"), item))
+}

@@ -1,0 +1,102 @@
+//! A Service, as an endpoint of the core.
+
+use std::collections::BTreeSet;
+
+use node::slot::Protocol;
+use node::spec::document::{Endpoint, EndpointPort, Target};
+use node::spec::networks::DYNAMIC_PORTS;
+use serde_json::Value;
+
+use super::{Context, each, port_number};
+use crate::failure::Findings;
+use crate::json::Json;
+use crate::names::{self, DOMAIN};
+
+const POD_NAME: &str = "statefulset.kubernetes.io/pod-name";
+
+pub(super) fn endpoint(object: &Value, context: &Context, findings: &mut Findings) -> Endpoint {
+    let (spec, namespace) = (&object["spec"], object.namespace());
+    let (kind, is_headless) = (spec["type"].text(), spec["clusterIP"] == "None");
+    let labels = spec["selector"].entries().filter(|(key, _)| *key != POD_NAME);
+    let mut endpoint = Endpoint {
+        network: context.network,
+        name: format!("{}.{namespace}.svc.{DOMAIN}", object.name()),
+        selector: labels
+            .map(|(key, value)| (names::pod_label(namespace, key), value.text().to_owned()))
+            .collect(),
+        hostname: spec["selector"][POD_NAME].as_str().map(str::to_owned),
+        is_headless,
+        address: spec["clusterIP"].text().parse().ok(),
+        alias_of: (kind == "ExternalName").then(|| spec["externalName"].text().to_owned()),
+        includes_unready: spec["publishNotReadyAddresses"] == true,
+        ports: each("spec", spec, "ports")
+            .map(|(path, it)| port(&path, it, spec, findings))
+            .collect(),
+    };
+    if let Some((workload, _)) = endpoint.hostname.as_ref().and_then(|it| it.rsplit_once('-')) {
+        endpoint.selector.insert(names::pod_label(namespace, POD_NAME), workload.to_owned());
+    }
+    let mut seen = BTreeSet::new();
+    if let Some(port) = endpoint.ports.iter().find(|it| !seen.insert((it.protocol, it.port))) {
+        findings.invalid("spec.ports", port.port, "the port is listed twice");
+    }
+    match &endpoint.alias_of {
+        Some(name) if !names::is_dns_name(name.trim_end_matches('.')) => {
+            findings.invalid("spec.externalName", name.as_str(), "must be a DNS name");
+        }
+        Some(_) => {}
+        None if is_headless && kind != "ClusterIP" => {
+            findings.invalid("spec.clusterIP", "None", "may not be set for this type of Service");
+        }
+        None if endpoint.ports.is_empty() && !is_headless => findings.require("spec.ports"),
+        None if spec["selector"].is_null() => {
+            findings.note("spec.selector", "without it, the Service leads nowhere")
+        }
+        None => {}
+    }
+    if spec["externalName"].is_set() && endpoint.alias_of.is_none() {
+        findings.ignore("spec.externalName", "the type is not ExternalName");
+    }
+    endpoint
+}
+
+fn port(path: &str, port: &Value, spec: &Value, findings: &mut Findings) -> EndpointPort {
+    let is_balanced = spec["type"] == "LoadBalancer";
+    let allocates =
+        spec["type"] == "NodePort" || is_balanced && spec["allocateLoadBalancerNodePorts"] != false;
+    let (given, node_path) = (&port["nodePort"], format!("{path}.nodePort"));
+    let published = given.is_set().then(|| port_number(&node_path, given, findings));
+    if published.is_some_and(|it| !DYNAMIC_PORTS.contains(&it)) {
+        findings.invalid(
+            &node_path,
+            given.clone(),
+            "provided port is not in the valid range. The range of valid ports is 30000-32767",
+        );
+    } else if published.is_some() && !allocates && !is_balanced {
+        findings.refuse(&node_path, "may be used only with the types NodePort and LoadBalancer");
+    }
+    EndpointPort {
+        name: port["name"].text().to_owned(),
+        protocol: protocol(port),
+        port: port_number(&format!("{path}.port"), &port["port"], findings),
+        target: match &port["targetPort"] {
+            Value::String(name) => Target::Label(names::port_label(name)),
+            number => Target::Number(port_number(&format!("{path}.targetPort"), number, findings)),
+        },
+        published: published.or(allocates.then_some(0)),
+        publishes_port: is_balanced,
+    }
+}
+
+pub(super) fn protocol(port: &Value) -> Protocol {
+    match port["protocol"].text() {
+        "UDP" => Protocol::Udp,
+        "SCTP" => Protocol::Sctp,
+        _ => Protocol::Tcp,
+    }
+}
+
+/// The service label by which a Service finds the StatefulSet of a single pod.
+pub(super) fn single_pod_label(namespace: &str) -> String {
+    names::pod_label(namespace, POD_NAME)
+}

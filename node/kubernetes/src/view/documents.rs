@@ -1,0 +1,97 @@
+//! The objects that are stored as documents, with the addresses that the core chose and their status.
+
+use std::collections::BTreeMap;
+
+use membership::time::Wall;
+use node::spec::document::Definition;
+use node::spec::routes::PORTS_LABEL;
+use serde_json::{Value, json};
+
+use super::{Document, State, computed, extend, nodes, set_metadata};
+use crate::json::Json;
+use crate::{names, time};
+
+pub(super) fn object(document: &Document, state: &State) -> Value {
+    let (stored, record) = (&document.stored, &document.info.document);
+    let mut object = stored.object.clone();
+    set_metadata(&mut object, &names::uid(record.id), record.version(), Wall(record.created.ms));
+    if object["spec"].is_set() {
+        object["metadata"]["generation"] = stored.generation.into();
+    }
+    object["metadata"]["deletionTimestamp"] =
+        stored.deleted_ms.map(|it| time::format(Wall(it))).into();
+    let spec = &stored.object["spec"];
+    object["status"] = match stored.kind() {
+        "Service" => service(&mut object["spec"], document, state),
+        "Ingress" => balancer(state, Some(PORTS_LABEL)),
+        "Namespace" => json!({ "phase": "Active" }),
+        "PersistentVolumeClaim" => {
+            json!({ "phase": "Bound", "accessModes": spec["accessModes"], "capacity": spec["resources"]["requests"] })
+        }
+        "HorizontalPodAutoscaler" => {
+            let is_target = |it: &&super::Workload| matches!(&record.definition, Some(Definition::Autoscaler(own)) if own.service == it.service.info.name);
+            let count = state.active().find(is_target).map_or(0, |it| it.service.info.desired);
+            json!({ "currentReplicas": count, "desiredReplicas": count })
+        }
+        "PodDisruptionBudget" => {
+            json!({ "observedGeneration": stored.generation, "disruptionsAllowed": 0, "currentHealthy": 0, "desiredHealthy": 0, "expectedPods": 0 })
+        }
+        _ => Value::Null,
+    };
+    object
+}
+
+/// Completes the spec, and returns the status.
+fn service(spec: &mut Value, document: &Document, state: &State) -> Value {
+    let Some(endpoint) = document.info.document.endpoint() else { return Value::Null };
+    if let Some(address) = document.info.address {
+        extend(spec, json!({ "clusterIP": address, "clusterIPs": [address] }));
+    }
+    for (shown, port) in spec
+        .get_mut("ports")
+        .and_then(Value::as_array_mut)
+        .into_iter()
+        .flatten()
+        .zip(&endpoint.ports)
+    {
+        shown["nodePort"] = port.published.into();
+    }
+    let is_published =
+        endpoint.ports.iter().all(|it| document.info.published.contains(&(it.protocol, it.port)));
+    if spec["type"] == "LoadBalancer" && is_published {
+        balancer(state, None)
+    } else {
+        json!({ "loadBalancer": {} })
+    }
+}
+
+/// The addresses of the live nodes, or of those with this label.
+fn balancer(state: &State, label: Option<&str>) -> Value {
+    let live = nodes::members(state)
+        .filter(|it| it.state.holds_claims())
+        .filter_map(|it| it.profile.as_ref());
+    let serving = live
+        .filter(|it| it.has_networks() && label.is_none_or(|label| it.labels.contains_key(label)));
+    let mut addresses = Vec::from_iter(serving.map(|it| it.addr.ip()));
+    addresses.sort_unstable();
+    json!({ "loadBalancer": { "ingress": Vec::from_iter(addresses.into_iter().map(|ip| json!({ "ip": ip }))) } })
+}
+
+pub(super) fn namespaces(state: &State) -> Vec<Value> {
+    let implicit = state.namespaces.iter().map(String::as_str).chain(["default"]).map(|name| {
+        let created = state.members.iter().map(|it| it.created).min().unwrap_or_default();
+        let mut namespace =
+            computed("Namespace", ("", name), &names::derived_uid(name), 1, created);
+        namespace["metadata"]["labels"] = json!({ "kubernetes.io/metadata.name": name });
+        namespace["status"] = json!({ "phase": "Active" });
+        namespace
+    });
+    let all = implicit.chain(state.documents.iter().map(|it| object(it, state)));
+    BTreeMap::from_iter(all.map(|it| (it.name().to_owned(), it))).into_values().collect()
+}
+
+/// Whether a Service asks for another address than it has. The core chooses addresses itself.
+pub fn requests_address(definition: Option<&Definition>, current: Option<&Document>) -> bool {
+    let Some(Definition::Endpoint(endpoint)) = definition else { return false };
+    endpoint.address.is_some() && endpoint.address != current.and_then(|it| it.info.address)
+}

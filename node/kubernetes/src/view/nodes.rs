@@ -1,0 +1,138 @@
+//! The members of the cluster, as Nodes.
+
+use std::collections::BTreeMap;
+
+use membership::member::{EngineState, MemberState};
+use node::io::answers::{Availability, MemberInfo};
+use serde_json::{Value, json};
+
+use super::{State, computed, condition, extend};
+use crate::failure::Failure;
+use crate::json::Json;
+use crate::resources::Resource;
+use crate::{names, time};
+
+/// The CPU and the memory that a node or a task uses.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Usage {
+    pub cpu_milli: u64,
+    pub memory_bytes: u64,
+}
+
+impl Usage {
+    pub(super) fn to_json(self) -> Value {
+        json!({ "cpu": format!("{}m", self.cpu_milli), "memory": format!("{}Ki", self.memory_bytes >> 10) })
+    }
+}
+
+/// A restricted host runs no pods.
+pub(super) fn members(state: &State) -> impl Iterator<Item = &MemberInfo> {
+    state.members.iter().filter(|it| it.state != MemberState::Left && it.pool.is_none())
+}
+
+/// The labels that follow from a node's profile.
+fn fixed_labels(member: &MemberInfo) -> BTreeMap<&'static str, &str> {
+    let mut labels = BTreeMap::from([("kubernetes.io/hostname", member.name.as_str())]);
+    if let Some(profile) = &member.profile {
+        let arch = match profile.arch.as_str() {
+            "x86_64" => "amd64",
+            "aarch64" => "arm64",
+            other => other,
+        };
+        labels.extend([("kubernetes.io/os", profile.os.as_str()), ("kubernetes.io/arch", arch)]);
+        labels.extend(
+            (!profile.zone.is_empty())
+                .then_some(("topology.kubernetes.io/zone", profile.zone.as_str())),
+        );
+    }
+    labels
+}
+
+pub(super) fn node(member: &MemberInfo) -> Value {
+    let mut node = computed(
+        "Node",
+        ("", &member.name),
+        &names::uid(member.id.0),
+        member.version,
+        member.created,
+    );
+    let (fixed, profile) = (fixed_labels(member), member.profile.as_ref());
+    node["metadata"]["labels"] = json!(member.labels);
+    extend(&mut node["metadata"]["labels"], json!(fixed));
+    let has_engine = member.health.as_ref().is_none_or(|it| it.engine == EngineState::Ok);
+    let mut ready =
+        condition("Ready", member.state.holds_claims() && has_engine, None, member.since);
+    ready["message"] = member.reason.as_str().into();
+    let capacity = profile.map(|it| {
+        Usage { cpu_milli: it.capacity.cpu_milli, memory_bytes: it.capacity.memory_bytes }.to_json()
+    });
+    let address = profile.map(|it| json!({ "type": "InternalIP", "address": it.addr.ip() }));
+    let info = profile.map(|it| json!({
+        "kubeletVersion": format!("shoal-{}", it.shoal_version), "containerRuntimeVersion": format!("{}://{}", it.runtime, it.engine_version),
+        "operatingSystem": it.os, "architecture": fixed.get("kubernetes.io/arch"),
+    }));
+    let addresses = Vec::from_iter(
+        address.into_iter().chain([json!({ "type": "Hostname", "address": member.name })]),
+    );
+    node["spec"] =
+        json!({ "unschedulable": (member.availability != Availability::Active).then_some(true) });
+    node["status"] = json!({ "capacity": capacity, "allocatable": capacity, "conditions": [ready], "addresses": addresses, "nodeInfo": info });
+    node
+}
+
+pub(super) fn metrics(member: &MemberInfo, state: &State) -> Option<Value> {
+    let usage = state.node_usage.get(&member.id)?;
+    let mut metrics = computed(
+        "NodeMetrics",
+        ("", &member.name),
+        &names::uid(member.id.0),
+        state.now.0,
+        state.now,
+    );
+    extend(
+        &mut metrics,
+        json!({ "timestamp": time::format(state.now), "window": "1s", "usage": usage.to_json() }),
+    );
+    Some(metrics)
+}
+
+/// Returns Docker's `NodeSpec` for a changed Node.
+///
+/// # Errors
+/// The change concerns a label that follows from the node's own settings, or an annotation.
+pub fn node_spec(member: &MemberInfo, changed: &Value) -> Result<Value, Failure> {
+    let refuse = |path: &str, reason| {
+        Err(Failure::invalid(
+            Resource::known("Node"),
+            &member.name,
+            path,
+            format!("Forbidden: {reason}"),
+        ))
+    };
+    let mut labels = changed["metadata"]["labels"].clone();
+    for (key, value) in fixed_labels(member) {
+        if labels.take_field(key).is_none_or(|it| it != value) {
+            return refuse(
+                &format!("metadata.labels[{key}]"),
+                "it follows from the node's own settings",
+            );
+        }
+    }
+    if labels["topology.kubernetes.io/zone"].is_set() {
+        return refuse(
+            "metadata.labels[topology.kubernetes.io/zone]",
+            "set a zone with `shoal up --zone`",
+        );
+    }
+    if changed["metadata"]["annotations"].is_set() {
+        return refuse("metadata.annotations", "a node has only labels and unschedulable");
+    }
+    let availability = match (changed["spec"]["unschedulable"] == true, member.availability) {
+        (false, _) => Availability::Active,
+        (true, Availability::Active) => Availability::Pause,
+        (true, unchanged) => unchanged,
+    };
+    Ok(
+        json!({ "Name": member.given_name, "Role": member.role, "Labels": labels, "Availability": availability }),
+    )
+}

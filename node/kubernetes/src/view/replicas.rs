@@ -1,0 +1,259 @@
+//! Finds the pods of a workload among the tasks of its service.
+//!
+//! A pod is one slot under one template. A further attempt is a restart of the pod, and keeps its name and its uid. A task that
+//! was stopped on purpose, or lost with its node, ends the pod, and the next one has the same name and another uid.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::Ipv4Addr;
+
+use membership::id::{NodeId, TaskId};
+use membership::time::Wall;
+use node::io::answers::{DesiredState, TaskInfo};
+use node::slot::{Slot, TaskState, TaskStatus};
+use node::view::networks::EndpointPhase;
+
+use super::Workload;
+use crate::json::Json;
+use crate::names;
+use crate::stored::Revision;
+use crate::translate::hostname_stem;
+
+/// The stage of a pod's latest attempt.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Stage {
+    Unscheduled,
+    Creating,
+    /// Its containers have started.
+    Running {
+        is_ready: bool,
+    },
+    /// It has ended, and waits for the next attempt.
+    BackingOff,
+    Succeeded,
+    Failed,
+}
+
+#[derive(Clone, Debug)]
+pub(super) struct Replica<'a> {
+    pub name: String,
+    pub uid: String,
+    pub slot: Slot,
+    pub revision: &'a Revision,
+    pub is_updated: bool,
+    pub node: Option<NodeId>,
+    pub address: Option<Ipv4Addr>,
+    pub stage: Stage,
+    /// When the pod was created, and when it entered its stage.
+    pub created: Wall,
+    pub since: Wall,
+    pub task: Option<TaskId>,
+    pub status: Option<&'a TaskStatus>,
+    /// Why it is not ready.
+    pub problem: Option<&'a str>,
+    pub restarts: u32,
+    /// The latest attempt that has ended, and its node.
+    pub previous: Option<&'a TaskInfo>,
+}
+
+impl Replica<'_> {
+    pub(super) fn is_ready(&self) -> bool {
+        self.stage == Stage::Running { is_ready: true }
+    }
+}
+
+fn has_ended(task: &TaskInfo) -> bool {
+    matches!(task.state(), TaskState::Complete | TaskState::Failed | TaskState::Rejected)
+}
+
+impl Workload {
+    fn is_job(&self) -> bool {
+        self.service.info.job.is_some()
+    }
+
+    /// The name of the Job that a CronJob shows for its latest run.
+    pub(super) fn run_name(&self) -> Option<String> {
+        let run =
+            self.service.info.job.filter(|job| self.stored.kind() == "CronJob" && !job.is_idle)?;
+        Some(format!("{}-{}", self.name(), run.executed.0 / 60_000))
+    }
+
+    fn pod_name(&self, revision: &Revision, slot: Slot) -> String {
+        let (kind, slot_text) = (self.stored.kind(), slot.to_string());
+        let stem =
+            self.run_name().unwrap_or_else(|| hostname_stem(kind, self.name(), &revision.hash));
+        match kind {
+            "Pod" => self.name().to_owned(),
+            "StatefulSet" => format!("{stem}-{}", slot.index()),
+            "DaemonSet" => format!("{stem}-{slot_text:.8}"),
+            _ => format!("{stem}-{slot_text}"),
+        }
+    }
+
+    pub(super) fn replicas(&self) -> Vec<Replica<'_>> {
+        let Some(current) = self.stored.revisions.last() else { return Vec::new() };
+        let mut by_slot: BTreeMap<Slot, Vec<&TaskInfo>> = BTreeMap::new();
+        let tasks = self.service.tasks.iter().filter(|task| !self.is_job() || task.up_to_date);
+        tasks.for_each(|task| by_slot.entry(task.slot()).or_default().push(task));
+        let addresses = self
+            .service
+            .endpoints
+            .iter()
+            .filter_map(|(_, it)| Some((it.task, it.addresses.first()?.1)));
+        let addresses = BTreeMap::from_iter(addresses);
+        let mut replicas = Vec::new();
+        for (slot, mut tasks) in by_slot {
+            tasks.sort_by_key(|task| (task.status.created, task.id()));
+            let desired = tasks.iter().filter(|it| it.desired <= DesiredState::Complete);
+            let may_end = self.is_job() || self.stored.kind() == "Pod";
+            let finished = || tasks.iter().rfind(|it| may_end && it.up_to_date && has_ended(it));
+            let Some(task) =
+                desired.max_by_key(|it| it.state() == TaskState::Running).or_else(finished)
+            else {
+                continue;
+            };
+            replicas.push(self.of_task(task, &tasks, current));
+            if !task.up_to_date
+                && self.stored.kind() == "Deployment"
+                && self.service.updating.contains(&slot)
+            {
+                replicas.push(self.replacement(task, &tasks, current));
+            }
+        }
+        for node in &self.service.unclaimed {
+            replicas.push(Replica {
+                node: Some(*node),
+                ..self.pending(Slot::Node(*node), current, &[])
+            });
+        }
+        replicas
+            .iter_mut()
+            .for_each(|it| it.address = it.task.and_then(|task| addresses.get(&task).copied()));
+        replicas
+    }
+
+    /// A pod without a task. `tasks` are those of its slot, oldest first.
+    fn pending<'a>(
+        &'a self,
+        slot: Slot,
+        revision: &'a Revision,
+        tasks: &[&'a TaskInfo],
+    ) -> Replica<'a> {
+        let is_own = |it: &&&TaskInfo| self.is_job() || it.status.template.0 == revision.id;
+        let own = Vec::from_iter(tasks.iter().filter(is_own).copied());
+        let was_stopped = |it: &&TaskInfo| it.desired > DesiredState::Complete && !has_ended(it);
+        let first = own.iter().rposition(was_stopped).map_or(0, |at| at + 1);
+        let predecessor = first.checked_sub(1).map(|at| own[at].id());
+        let name = self.pod_name(revision, slot);
+        let uid = match self.stored.kind() {
+            "Pod" => self.uid(),
+            _ => names::derived_uid(&format!(
+                "{} {name} {} {predecessor:?}",
+                self.uid(),
+                revision.hash
+            )),
+        };
+        let created = own.get(first).map_or(Wall(revision.created_ms), |it| it.status.created);
+        let ended =
+            || own[first..].iter().filter(|it| has_ended(it) && it.status.container.is_some());
+        Replica {
+            name,
+            uid,
+            slot,
+            revision,
+            is_updated: self.stored.revisions.last() == Some(revision) && !self.is_paused_behind(),
+            node: None,
+            address: None,
+            stage: Stage::Creating,
+            created,
+            since: created,
+            task: None,
+            status: None,
+            problem: None,
+            restarts: ended().count() as u32,
+            previous: ended().next_back().copied(),
+        }
+    }
+
+    fn of_task<'a>(
+        &'a self,
+        task: &'a TaskInfo,
+        tasks: &[&'a TaskInfo],
+        current: &'a Revision,
+    ) -> Replica<'a> {
+        let known = self.stored.revisions.iter().rfind(|it| it.id == task.status.template.0);
+        let revision = if task.up_to_date {
+            current
+        } else {
+            known.or(self.stored.revisions.first()).unwrap_or(current)
+        };
+        let is_final = task.desired > DesiredState::Complete
+            || self.is_job() && task.state() == TaskState::Complete;
+        let stage = match task.state() {
+            _ if task.node.is_none() && !task.state().is_terminal() => Stage::Unscheduled,
+            TaskState::Running => Stage::Running { is_ready: true },
+            TaskState::Starting => Stage::Running { is_ready: false },
+            TaskState::Complete if is_final => Stage::Succeeded,
+            TaskState::Failed | TaskState::Rejected if is_final => Stage::Failed,
+            TaskState::Complete | TaskState::Failed | TaskState::Rejected => Stage::BackingOff,
+            _ => Stage::Creating,
+        };
+        let base = self.pending(task.slot(), revision, tasks);
+        // The history is short, and the claim counts all consecutive failures.
+        let failures =
+            self.service.failures.get(&task.id()).filter(|_| task.up_to_date && base.restarts > 0);
+        let attempts = base.restarts.max(failures.copied().unwrap_or(0));
+        Replica {
+            is_updated: base.is_updated && task.up_to_date,
+            node: task.node,
+            stage,
+            since: task.status.since,
+            task: Some(task.id()),
+            status: Some(&task.status),
+            problem: task.status.error.as_deref(),
+            restarts: attempts.saturating_sub(has_ended(task).into()),
+            ..base
+        }
+    }
+
+    /// The new pod of a slot that is being updated. While the old task is ready, the slot's claim shows only that one.
+    fn replacement<'a>(
+        &'a self,
+        old: &'a TaskInfo,
+        tasks: &[&'a TaskInfo],
+        current: &'a Revision,
+    ) -> Replica<'a> {
+        let base = Replica {
+            node: old.node,
+            problem: self.service.missing.as_deref(),
+            ..self.pending(old.slot(), current, tasks)
+        };
+        let listed = BTreeSet::from_iter(tasks.iter().map(|it| it.id()));
+        let mut starting = self
+            .service
+            .endpoints
+            .iter()
+            .map(|(_, it)| it)
+            .filter(|it| it.phase == EndpointPhase::Starting);
+        let failed = tasks.iter().rfind(|it| {
+            it.up_to_date && has_ended(it) && it.status.created.0 >= current.created_ms
+        });
+        match (starting.find(|it| it.slot == old.slot() && !listed.contains(&it.task)), failed) {
+            (Some(endpoint), _) => Replica {
+                task: Some(endpoint.task),
+                stage: Stage::Running { is_ready: false },
+                ..base
+            },
+            (None, Some(failed)) => {
+                Replica { stage: Stage::BackingOff, ..self.of_task(failed, tasks, current) }
+            }
+            (None, None) => base,
+        }
+    }
+
+    /// Whether it is a paused Deployment whose template has changed since.
+    fn is_paused_behind(&self) -> bool {
+        let spec = &self.stored.object["spec"];
+        spec["paused"].is_set()
+            && self.stored.revisions.last().is_some_and(|it| it.template != spec["template"])
+    }
+}

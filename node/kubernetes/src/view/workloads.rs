@@ -1,0 +1,231 @@
+//! Workloads with their status, and the ReplicaSets, revisions and Jobs that are computed from them.
+
+use membership::time::{Millis, Wall};
+use node::slot::TaskState;
+use serde_json::{Value, json};
+
+use super::replicas::{Replica, Stage};
+use super::{Workload, computed, condition, extend, set_metadata};
+use crate::admit::{JOB_NAME, REVISION};
+use crate::json::Json;
+use crate::selector::Selector;
+use crate::stored::Revision;
+use crate::{names, time};
+
+const CAUSE: &str = "kubernetes.io/change-cause";
+
+pub(super) fn child_uid(workload: &Workload, name: &str) -> String {
+    names::derived_uid(&format!("{} {name}", workload.uid()))
+}
+
+/// The object without its status.
+pub(super) fn specification(workload: &Workload) -> Value {
+    let (info, stored) = (&workload.service.info, &workload.stored);
+    let mut object = stored.object.clone();
+    set_metadata(&mut object, &workload.uid(), info.version, info.created);
+    object["metadata"]["generation"] = stored.generation.into();
+    if matches!(stored.kind(), "Deployment" | "StatefulSet") {
+        object["spec"]["replicas"] = info.desired.into();
+    }
+    if let (Some(last), "Deployment") = (stored.revisions.last(), stored.kind()) {
+        object["metadata"]["annotations"][REVISION] = last.number.to_string().into();
+    }
+    object
+}
+
+/// The subresource `scale`.
+pub fn scale(workload: &Workload) -> Value {
+    let (info, selector) =
+        (&workload.service.info, Selector::of(&workload.stored.object["spec"]["selector"]));
+    let metadata = json!({ "name": workload.name(), "namespace": workload.namespace() });
+    let mut scale = json!({ "apiVersion": "autoscaling/v1", "kind": "Scale", "metadata": metadata, "spec": { "replicas": info.desired } });
+    set_metadata(&mut scale, &workload.uid(), info.version, info.created);
+    scale["status"] =
+        json!({ "replicas": workload.replicas().len(), "selector": selector.to_string() });
+    scale
+}
+
+pub(super) fn with_status(workload: &Workload, now: Wall) -> Value {
+    let (mut object, pods) = (specification(workload), workload.replicas());
+    let count = |test: fn(&Replica) -> bool| pods.iter().filter(|it| test(it)).count() as u64;
+    let (all, ready, updated) =
+        (pods.len() as u64, count(|it| it.is_ready()), count(|it| it.is_updated));
+    let revision = |it: Option<&Revision>| it.map(|it| format!("{}-{}", workload.name(), it.hash));
+    object["status"] = match workload.stored.kind() {
+        "Deployment" => json!({
+            "replicas": all, "updatedReplicas": updated, "readyReplicas": ready, "availableReplicas": ready,
+            "unavailableReplicas": Some(all - ready).filter(|it| *it > 0), "conditions": deployment_conditions(workload, &pods, now),
+        }),
+        "StatefulSet" => {
+            let (last, outdated) =
+                (workload.stored.revisions.last(), pods.iter().find(|it| !it.is_updated));
+            json!({
+                "replicas": all, "readyReplicas": ready, "availableReplicas": ready, "updatedReplicas": updated,
+                "currentReplicas": if outdated.is_some() { all - updated } else { all },
+                "currentRevision": revision(outdated.map(|it| it.revision).or(last)), "updateRevision": revision(last),
+            })
+        }
+        "DaemonSet" => json!({
+            "desiredNumberScheduled": all, "currentNumberScheduled": all, "numberMisscheduled": 0, "updatedNumberScheduled": updated,
+            "numberReady": ready, "numberAvailable": ready, "numberUnavailable": Some(all - ready).filter(|it| *it > 0),
+        }),
+        _ => cron_status(workload, now),
+    };
+    if workload.stored.kind() != "CronJob" {
+        object["status"]["observedGeneration"] = workload.stored.generation.into();
+    }
+    object
+}
+
+fn deployment_conditions(workload: &Workload, pods: &[Replica], now: Wall) -> [Value; 2] {
+    let (info, spec) = (&workload.service.info, &workload.stored.object["spec"]);
+    let ready = pods.iter().filter(|it| it.is_ready());
+    let tolerated = &spec["strategy"]["rollingUpdate"]["maxUnavailable"];
+    let percent = tolerated.text().trim_end_matches('%').parse::<u16>().ok();
+    let tolerated =
+        tolerated.as_u64().or(percent.map(|it| info.desired * u64::from(it) / 100)).unwrap_or(0);
+    let is_available = ready.clone().count() as u64
+        >= info.desired.saturating_sub(tolerated).max(info.desired.min(1));
+    let began = workload.stored.revisions.last().map_or(info.created, |it| Wall(it.created_ms));
+    let progress = ready.filter(|it| it.is_updated).map(|it| it.since).fold(began, Wall::max);
+    let deadline = Millis::from_secs(spec["progressDeadlineSeconds"].as_u64().unwrap_or(600));
+    let is_updating = info.update_status.as_ref().is_some_and(|it| it.completed.is_none());
+    let has_run = pods.iter().any(|it| it.is_updated && it.is_ready());
+    let reason = match pods.iter().all(|it| it.is_updated && it.is_ready()) {
+        _ if spec["paused"] == true => "DeploymentPaused",
+        true => "NewReplicaSetAvailable",
+        false if (is_updating || !has_run) && now.since(progress.max(info.updated)) > deadline => {
+            "ProgressDeadlineExceeded"
+        }
+        false => "ReplicaSetUpdated",
+    };
+    let available =
+        if is_available { "MinimumReplicasAvailable" } else { "MinimumReplicasUnavailable" };
+    [
+        condition("Available", is_available, Some(available), progress),
+        condition("Progressing", reason != "ProgressDeadlineExceeded", Some(reason), progress),
+    ]
+}
+
+fn child(kind: &str, workload: &Workload, revision: &Revision) -> Value {
+    let name = format!("{}-{}", workload.name(), revision.hash);
+    let (uid, created) = (child_uid(workload, &name), Wall(revision.created_ms));
+    let mut object =
+        computed(kind, (workload.namespace(), &name), &uid, workload.service.info.version, created);
+    let labels = &revision.template["metadata"]["labels"];
+    extend(
+        &mut object["metadata"],
+        json!({ "labels": labels, "annotations": { CAUSE: revision.cause }, "ownerReferences": workload.as_owner() }),
+    );
+    object
+}
+
+pub(super) fn replica_sets(workload: &Workload) -> Vec<Value> {
+    let pods = workload.replicas();
+    let replica_set = |revision: &Revision| {
+        let own = Vec::from_iter(pods.iter().filter(|it| it.revision.number == revision.number));
+        let (mut object, ready) = (
+            child("ReplicaSet", workload, revision),
+            own.iter().filter(|it| it.is_ready()).count(),
+        );
+        // Clients compare the newest one's count with the Deployment's to see whether a rollout has finished.
+        object["spec"] = json!({ "replicas": own.len(), "selector": workload.stored.object["spec"]["selector"], "template": revision.template });
+        for labels in [
+            &["metadata", "labels"][..],
+            &["spec", "selector", "matchLabels"],
+            &["spec", "template", "metadata", "labels"],
+        ] {
+            object
+                .object_at(labels)
+                .insert("pod-template-hash".to_owned(), revision.hash.as_str().into());
+        }
+        object["metadata"]["annotations"][REVISION] = revision.number.to_string().into();
+        object["metadata"]["generation"] = 1.into();
+        object["status"] = json!({ "replicas": own.len(), "fullyLabeledReplicas": own.len(), "readyReplicas": ready, "availableReplicas": ready, "observedGeneration": 1 });
+        object
+    };
+    workload.stored.revisions.iter().map(replica_set).collect()
+}
+
+/// `kubectl rollout undo` sends the data of a revision back as a patch.
+pub(super) fn controller_revisions(workload: &Workload) -> Vec<Value> {
+    let describe = |revision: &Revision| {
+        let (mut object, mut template) =
+            (child("ControllerRevision", workload, revision), revision.template.clone());
+        template["$patch"] = "replace".into();
+        object["metadata"]["labels"]["controller-revision-hash"] = revision.hash.as_str().into();
+        extend(
+            &mut object,
+            json!({ "revision": revision.number, "data": { "spec": { "template": template } } }),
+        );
+        object
+    };
+    workload.stored.revisions.iter().map(describe).collect()
+}
+
+/// A Job, or the latest run of a CronJob.
+pub(super) fn job(workload: &Workload, now: Wall) -> Option<Value> {
+    let (info, spec) = (&workload.service.info, &workload.stored.object["spec"]);
+    let mut job = match workload.run_name() {
+        None => (workload.stored.kind() == "Job").then(|| specification(workload))?,
+        Some(name) => {
+            let mut job = computed(
+                "Job",
+                (workload.namespace(), &name),
+                &child_uid(workload, &name),
+                info.version,
+                info.job?.executed,
+            );
+            let (template, labels) =
+                (&spec["jobTemplate"], &spec["jobTemplate"]["metadata"]["labels"]);
+            extend(
+                &mut job["metadata"],
+                json!({ "labels": labels, "ownerReferences": workload.as_owner() }),
+            );
+            job["spec"] = json!({ "parallelism": 1, "completions": completions(workload), "selector": { "matchLabels": { JOB_NAME: name } } });
+            extend(&mut job["spec"], template["spec"].clone());
+            job
+        }
+    };
+    job["status"] = job_status(workload, now);
+    Some(job)
+}
+
+fn completions(workload: &Workload) -> u64 {
+    workload.service.info.spec["Mode"]["ReplicatedJob"]["TotalCompletions"].as_u64().unwrap_or(0)
+}
+
+fn job_status(workload: &Workload, now: Wall) -> Value {
+    let (service, pods) = (&workload.service, workload.replicas());
+    let started = service.info.job.map_or(now, |job| job.executed);
+    let ended =
+        service.tasks.iter().filter(|it| it.up_to_date && it.state() >= TaskState::Complete);
+    let finished = ended.map(|it| it.status.since).fold(started, Wall::max);
+    let is_suspended =
+        workload.stored.kind() == "Job" && workload.stored.object["spec"]["suspend"] == true;
+    let is_complete = !is_suspended && service.info.completed >= completions(workload);
+    let outcome = [
+        (is_suspended, "Suspended", "JobSuspended"),
+        (is_complete, "Complete", "CompletionsReached"),
+        (service.failed > 0, "Failed", "BackoffLimitExceeded"),
+    ];
+    let outcome = outcome
+        .into_iter()
+        .find(|it| it.0)
+        .map(|(_, kind, reason)| [condition(kind, true, Some(reason), finished)]);
+    let positive = |count: u64| Some(count).filter(|it| *it > 0);
+    let active =
+        pods.iter().filter(|it| !matches!(it.stage, Stage::Succeeded | Stage::Failed)).count();
+    json!({
+        "startTime": (!is_suspended).then(|| time::format(started)), "completionTime": is_complete.then(|| time::format(finished)),
+        "active": positive(active as u64), "ready": pods.iter().filter(|it| it.is_ready()).count(),
+        "succeeded": positive(service.info.completed), "failed": positive(service.failed), "conditions": outcome,
+    })
+}
+
+fn cron_status(workload: &Workload, now: Wall) -> Value {
+    let Some(job) = job(workload, now) else { return json!({}) };
+    let reference = json!({ "apiVersion": "batch/v1", "kind": "Job", "namespace": job.namespace(), "name": job.name(), "uid": job["metadata"]["uid"] });
+    let (status, is_active) = (&job["status"], job["status"]["active"].is_set());
+    json!({ "active": is_active.then_some([reference]), "lastScheduleTime": status["startTime"], "lastSuccessfulTime": status["completionTime"] })
+}

@@ -1,0 +1,4 @@
+namePrefix: staged-
+configMapGenerator:
+  - { name: settings, literals: [mode=fast] }
+generatorOptions: { disableNameSuffixHash: true }
