@@ -160,6 +160,18 @@ impl Group {
             return;
         }
         let (volume, at) = (self.name(), context.now.at);
+        // A volume that is used again soon after its removal, or on a host that missed that, must start empty.
+        if params.takeover.is_none() && inspection.any(|it| self.is_removed(it) && !it.external) {
+            if !inspection.any(|it| it.in_use) {
+                self.start_on_disk(
+                    Job::Remove { fingerprints: inspection.fingerprints() },
+                    context,
+                );
+            }
+            let reason =
+                format!("waiting until the removed volume {volume} is deleted from this host");
+            return self.wait(promotion, Some(reason), QUICK_RETRY, context);
+        }
         let wrote_last = params.last == Some(context.me);
         let copy = inspection.position().or(inspection.written());
         // The advice to restore a volume must not name an intact member of the group.
