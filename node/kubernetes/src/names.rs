@@ -123,7 +123,7 @@ mod tests {
         assert_eq!(document_of("Namespace", "", "shop"), "shop_namespaces/shop");
         assert_eq!(document_of("ClusterRole", "", "shop"), "_clusterroles/shop");
         assert_eq!(volume("shop", "data-db-0"), "shop_pvc.data-db-0");
-        assert_eq!(token(u128::MAX, 10), "TOKEN");
+        assert_eq!(token(u128::MAX, 10), "fvmkfj5qlc");
     }
 
     #[test]

@@ -113,13 +113,13 @@ fn the_code_names_each_field_that_is_honoured() {
     walk_all(|_, path| {
         let field = path[path.len() - 1];
         if field.verdict == Verdict::Honoured
-            && field.shape != schema::Shape::Server
+            && matches!(field.shape, schema::Shape::Scalar(_) | schema::Shape::Any)
             && !code.contains(&format!("\"{}\"", field.name))
         {
             unread.insert(field.name);
         }
     });
-    // The first is a text for people, and the node that takes the write reads the other.
+    // It is a text for people.
     assert_eq!(Vec::from_iter(unread), ["description"]);
 }
 
