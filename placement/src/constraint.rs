@@ -256,6 +256,19 @@ mod tests {
     }
 
     #[test]
+    fn a_set_matches_any_of_its_values_and_the_empty_one_a_missing_label() {
+        assert!(
+            holds("node.labels.disk in (nvme, ssd)") && !holds("node.labels.disk notin (nvme,ssd)")
+        );
+        assert!(holds("node.labels.disk notin (hdd)") && !holds("node.labels.disk in (hdd)"));
+        assert!(
+            holds("node.labels.example.com/absent in ()") && holds("node.labels.disk notin ()")
+        );
+        assert!(holds("node.ip in (10.1.0.0/16,10.0.0.0/24)"));
+        assert!(Constraint::parse("node.labels.disk in ssd").is_err());
+    }
+
+    #[test]
     fn keys_and_values_are_compared_as_swarm_does() {
         for text in [
             "node.hostname == HOST-7",

@@ -62,9 +62,21 @@ pub struct Workstation {
 impl Workstation {
     /// Starts shoal on all hosts, with the TLS API and the HTTP ingress.
     pub fn set_up(bed: &mut Testbed) -> Result<Self> {
+        let certificates = bed.directory().join("certificates").display().to_string();
+        std::fs::create_dir(&certificates)?;
+        let (key, certificate) =
+            (format!("{certificates}/default.key"), format!("{certificates}/default.crt"));
+        let request = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=default -keyout {} -out {}";
+        crate::run::tool_with_input(&crate::words(request, &[&key, &certificate]), b"")?;
+        let flags = [
+            "--api-tls=:2376",
+            worker::INGRESS_FLAG,
+            "--https=0.0.0.0:8443",
+            "--certificates",
+            &certificates,
+        ];
         for index in 0..bed.hosts().len() {
-            bed.host_mut(index).shoal_settings().flags =
-                ["--api-tls", ":2376", worker::INGRESS_FLAG].map(str::to_owned).into();
+            bed.host_mut(index).shoal_settings().flags = flags.map(str::to_owned).into();
             bed.host(index).docker(["tag", BUSYBOX, "busybox:latest"])?;
         }
         bed.shoal_up_all()?;

@@ -67,7 +67,7 @@ fn columns(kind: &str) -> &'static [Column] {
                 let total = it["spec"]["completions"].as_u64().or(it["spec"]["parallelism"].as_u64());
                 format!("{}/{}", it["status"]["succeeded"].as_u64().unwrap_or(0), total.unwrap_or(1)).into()
             }),
-            ("Duration", |it, now| age(&it["status"]["startTime"], time::parse(it["status"]["completionTime"].text()).unwrap_or(now))),
+            ("Duration", |it, now| age(&it["status"]["startTime"], time::parse(it["status"]["conditions"][0]["lastTransitionTime"].text()).unwrap_or(now))),
             AGE, CONTAINERS, IMAGES,
         ],
         "CronJob" => &[

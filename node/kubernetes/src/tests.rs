@@ -249,3 +249,24 @@ proptest! {
         prop_assert_eq!(Stored::from_content(&content), Some(admitted.stored));
     }
 }
+
+#[test]
+fn no_change_of_a_job_that_has_begun_reaches_its_service() {
+    let pod = json!({ "restartPolicy": "Never", "priorityClassName": "high", "containers": [{ "name": "a", "image": "a:1" }] });
+    let (mut job, Translation::Service(spec)) =
+        create(json!({ "kind": "Job", "spec": { "template": { "spec": pod } } })).unwrap()
+    else {
+        panic!()
+    };
+    let annotate = Change::Patch(
+        PatchKind::Merge,
+        json!({ "metadata": { "annotations": { "shoal.priority": "5" } } }),
+    );
+    assert!(write("Job", &annotate, Some(&job)).unwrap_err().message.contains("once it has begun"));
+    let later = Context {
+        current_spec: Some(spec.clone()),
+        priorities: [("high".to_owned(), 9)].into(),
+        ..Context::default()
+    };
+    assert_eq!(translate(Resource::known("Job"), &mut job, &later), Ok(Translation::Service(spec)));
+}

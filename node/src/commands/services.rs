@@ -16,7 +16,7 @@ use crate::commands::namespaces::{ObjectKind, enforce_policy};
 use crate::commands::networks::allocate_endpoint;
 use crate::commands::pools::accept_pool;
 use crate::commands::releases::{self, check_deployment, continued_rollout, require_original};
-use crate::commands::sharing::check_sharing;
+use crate::commands::sharing::{check_raised_reservation, check_sharing};
 use crate::commands::start_conditions::{
     check_start_conditions, first_execution, first_run_notice, is_forced, next_execution,
 };
@@ -128,6 +128,7 @@ impl Drafter<'_> {
                 .chain(scale::warning(&parsed.submitted)),
         );
         warnings.extend(accept_count(&self.env.view, &mut parsed, Some(service), &spec)?);
+        check_raised_reservation(&self.env.view, service, &parsed)?;
         warnings.extend(unsatisfiable_constraints_warning(
             &self.env.view,
             service.id,

@@ -1,15 +1,18 @@
 //! Validates the priority, the affinities and the reservations of a submitted spec, and the labels that share out a host.
 
 use membership::feature::Feature;
+use membership::member::Resources;
 use placement::host::DEDICATED;
 
 use crate::commands::require_feature;
+use crate::desired::services::Service;
 use crate::io::command::{CommandError, CommandErrorKind, refused};
 use crate::spec::ServiceSpec;
 use crate::spec::sharing::{PRIORITY_LABEL, parse_priority};
 use crate::view::View;
 use crate::view::drain_turns::{DRAIN_LABEL, DrainTurn, WINDOW_LABEL, Window};
 use crate::view::members::{MemberEntry, NodeSettings};
+use crate::view::ranks::add_to;
 
 /// # Errors
 /// The priority is invalid, the spec would evade its namespace's limits, or an older member would ignore it.
@@ -40,6 +43,54 @@ pub(super) fn check_sharing(view: &View, spec: &ServiceSpec) -> Result<(), Comma
     } else {
         return Ok(());
     };
+    Err(refused(CommandErrorKind::Forbidden, text))
+}
+
+/// The replicas that run count towards a quota with their service's new reservation, so those beyond it would stop before any
+/// replacement starts.
+///
+/// # Errors
+/// The update raises a reservation, and the namespace's services would then exceed its quota.
+pub(super) fn check_raised_reservation(
+    view: &View,
+    service: &Service,
+    new: &ServiceSpec,
+) -> Result<(), CommandError> {
+    let Some((namespace, old)) = service.namespace.as_ref().zip(service.active()) else {
+        return Ok(());
+    };
+    if new.mode.is_job() || namespace.share.is_unset() {
+        return Ok(());
+    }
+    let others = view
+        .services()
+        .iter()
+        .filter(|it| it.id != service.id && it.namespace == service.namespace);
+    let mut total = Resources::default();
+    for spec in others.filter_map(|it| it.active()).chain([new]).filter(|it| !it.mode.is_job()) {
+        let count = if spec.mode.is_global() {
+            view.cluster().hosts().count() as u64
+        } else {
+            spec.replicas.into()
+        };
+        add_to(&mut total, spec.reservation, count);
+    }
+    let quota = Resources {
+        cpu_milli: namespace.share.max_cpu_milli,
+        memory_bytes: namespace.share.max_memory_bytes,
+    };
+    let exceeds = |of: fn(Resources) -> u64| {
+        of(new.reservation) > of(old.reservation) && (1..of(total)).contains(&of(quota))
+    };
+    let kind = match (exceeds(|it| it.cpu_milli), exceeds(|it| it.memory_bytes)) {
+        (true, _) => "CPU",
+        (_, true) => "memory",
+        _ => return Ok(()),
+    };
+    let text = format!(
+        "with the larger reservation, the services of namespace {} would exceed its {kind} quota, and running replicas would stop. Scale down in the same update, or ask an admin to raise the quota",
+        namespace.name
+    );
     Err(refused(CommandErrorKind::Forbidden, text))
 }
 

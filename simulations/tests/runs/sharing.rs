@@ -232,8 +232,13 @@ fn a_lowered_quota_stops_the_highest_slots_and_the_plan_shows_them() {
     ] {
         assert!(script.try_create(h(0), spec).unwrap_err().message.contains(cause));
     }
+    let resize = |script: &mut Script, replicas| {
+        script.update(h(0), id, |spec| *spec = sized("shop_web", replicas, 2, None))
+    };
+    assert!(resize(&mut script, 3).unwrap_err().message.contains("would exceed its CPU quota"));
+    resize(&mut script, 2).unwrap();
     share(&mut script, "shop", ShareChange { max_cpu_milli: Some(0), ..ShareChange::default() });
-    script.wait_converged(10);
+    script.wait_converged(30);
     script.done();
 }
 

@@ -15,6 +15,7 @@ fn kubectl_runs_every_kind_through_any_node() -> Result<()> {
     let mut bed = Testbed::up(2)?;
     let workstation = Workstation::set_up(&mut bed)?;
     workstation.play(&bed, include_str!("../../kubernetes/workloads.txt"))?;
+    workstation.play(&bed, include_str!("../../kubernetes/pods.txt"))?;
     workstation.play(&bed, include_str!("../../kubernetes/access.txt"))?;
 
     let targets = bed.hosts().iter().map(|it| Ok(SocketAddr::new(it.address().parse()?, 30080)));

@@ -41,6 +41,10 @@ pub(super) fn fill(kind: &str, object: &mut Value, current: &Value) {
         "Deployment" => rolling_update(&mut object["spec"]["strategy"]),
         "StatefulSet" | "DaemonSet" => rolling_update(&mut object["spec"]["updateStrategy"]),
         "Job" => job(&mut object["spec"], &name),
+        // A client that has read the pod sends its current node back.
+        "Pod" if current.is_set() && current["spec"]["nodeName"].is_null() => {
+            drop(object.object_at(&["spec"]).shift_remove("nodeName"))
+        }
         "CronJob" | "Pod" => set_default(object, "spec", json!({})),
         _ => {}
     }

@@ -212,6 +212,20 @@ fn check_update(kind: &str, object: &Value, before: &Value, findings: &mut Findi
     }) {
         findings.refuse(&pointer[1..].replace('/', "."), "field is immutable");
     }
+    let settings = |it: &Value| {
+        let all =
+            ["labels", "annotations"].into_iter().flat_map(|field| it["metadata"][field].entries());
+        BTreeSet::from_iter(
+            all.filter(|(key, _)| key.starts_with("shoal."))
+                .map(|(key, value)| format!("{key}={value}")),
+        )
+    };
+    if kind == "Job" && before["spec"]["suspend"] != true && settings(object) != settings(before) {
+        findings.refuse(
+            "metadata.annotations",
+            "the settings of a Job cannot change once it has begun",
+        );
+    }
     let without_images = |pod: &Value| {
         let mut spec = pod["spec"].clone();
         let containers = spec.get_mut("containers").and_then(Value::as_array_mut);

@@ -100,6 +100,10 @@ pub(super) fn service(
         "UpdateConfig": update_config(object, replicas.unwrap_or(1), has_claims, findings),
         "EndpointSpec": { "Mode": "dnsrr", "Ports": ports },
     }));
+    // Any change of its service would run a Job again.
+    let has_begun =
+        |it: &&Value| kind == "Job" && it["Mode"]["ReplicatedJob"]["TotalCompletions"] != 0;
+    let spec = context.current_spec.as_ref().filter(has_begun).cloned().unwrap_or(spec);
     let revision = Revision {
         number: stored.revisions.last().map_or(1, |last| last.number + 1),
         hash: hash.clone(),

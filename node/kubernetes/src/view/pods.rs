@@ -30,7 +30,7 @@ fn pod(workload: &Workload, replica: &Replica, state: &State) -> Value {
         (workload.stored.kind(), state.member(replica.node), template(workload, replica));
     let mut pod =
         if kind == "Pod" { workloads::specification(workload) } else { owned(workload, replica) };
-    if kind != "Pod" {
+    if pod["spec"]["nodeName"].is_null() {
         // `kubectl drain` would wait for a finished pod to disappear, and it stays as long as its job.
         let has_ended = matches!(replica.stage, Stage::Succeeded | Stage::Failed);
         let shown = host.filter(|it| !has_ended || it.availability == Availability::Active);
@@ -240,7 +240,7 @@ pub(super) fn events(workload: &Workload, state: &State) -> Vec<Value> {
             (Some(text), Stage::Running { .. }) if text.contains("probe") => {
                 ("Warning", "Unhealthy", text)
             }
-            (Some(text), Stage::Running { .. }) => ("Normal", "Waiting", text),
+            (Some(text), Stage::Running { is_ready: false }) => ("Normal", "Waiting", text),
             (Some(text), Stage::BackingOff) => ("Warning", "BackOff", text),
             (Some(text), _)
                 if replica

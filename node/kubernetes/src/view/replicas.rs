@@ -72,8 +72,10 @@ impl Workload {
 
     /// The name of the Job that a CronJob shows for its latest run.
     pub(super) fn run_name(&self) -> Option<String> {
-        let run =
-            self.service.info.job.filter(|job| self.stored.kind() == "CronJob" && !job.is_idle)?;
+        // The ticks of a suspended one run nothing.
+        let is_scheduled =
+            self.stored.kind() == "CronJob" && self.stored.object["spec"]["suspend"] != true;
+        let run = self.service.info.job.filter(|job| is_scheduled && !job.is_idle)?;
         Some(format!("{}-{}", self.name(), run.executed.0 / 60_000))
     }
 
@@ -111,13 +113,14 @@ impl Workload {
             else {
                 continue;
             };
-            replicas.push(self.of_task(task, &tasks, current));
-            if !task.up_to_date
-                && self.stored.kind() == "Deployment"
-                && self.service.updating.contains(&slot)
-            {
-                replicas.push(self.replacement(task, &tasks, current));
+            let mut replica = self.of_task(task, &tasks, current);
+            let is_replaced = !task.up_to_date && self.service.updating.contains(&slot);
+            match is_replaced.then(|| self.replacement(task, &tasks, current)) {
+                Some(next) if self.stored.kind() == "Deployment" => replicas.push(next),
+                // It would have the same name, so the old pod reports why it cannot start.
+                next => replica.problem = replica.problem.or(next.and_then(|it| it.problem)),
             }
+            replicas.push(replica);
         }
         for node in &self.service.unclaimed {
             replicas.push(Replica {
@@ -224,7 +227,7 @@ impl Workload {
     ) -> Replica<'a> {
         let base = Replica {
             node: old.node,
-            problem: self.service.missing.as_deref(),
+            problem: self.service.missing.as_deref().or(old.status.error.as_deref()),
             ..self.pending(old.slot(), current, tasks)
         };
         let listed = BTreeSet::from_iter(tasks.iter().map(|it| it.id()));
