@@ -81,7 +81,7 @@ pub fn plan_orphans(
     orphans: &[u32],
 ) -> Plan {
     let mut batch = Batch::new_dense(cluster, request, roster, orphans);
-    let mut plan = Plan::default();
+    let (mut plan, mut pending) = (Plan::default(), Vec::new());
     for (slot, step) in std::mem::take(&mut batch.steps) {
         match step {
             BatchStep::Holder(idx) => batch.count_replica(idx),
@@ -91,11 +91,10 @@ pub fn plan_orphans(
                     let ids = candidates.iter().map(|idx| cluster.id(*idx)).collect();
                     plan.choices.insert(slot, ids);
                 }
-                Err(pending) => {
-                    plan.pending.insert(slot, pending);
-                }
+                Err(reason) => pending.push((slot, reason)),
             },
         }
     }
-    plan
+    // A long queue is planned often, and a map is built much faster from sorted entries.
+    Plan { pending: pending.into_iter().collect(), ..plan }
 }

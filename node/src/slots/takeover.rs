@@ -144,6 +144,15 @@ impl Reconciler<'_> {
         let mut ended = Vec::new();
         for slot in open {
             let slot_id = SlotId { service: id, slot: Slot::Index(slot.index) };
+            // Most slots of a long queue have no host yet.
+            let has_host =
+                own_share.contains_key(&slot.index) || preemptions.contains_key(&slot.index);
+            if !has_host
+                && service.groups.is_empty()
+                && self.env.view.claims().on(slot_id).is_empty()
+            {
+                continue;
+            }
             if let Some(end) = service
                 .records_completions()
                 .then(|| claimed_completion(self.env, slot_id, spec))

@@ -39,7 +39,7 @@ fn main() -> Result<()> {
     for (name, times) in [("start", starts), ("failover", failovers)] {
         let [pod, service] = times.map(median);
         println!(
-            "{name}: pod {pod:.0?}, service {service:.0?}, ratio {:.2}",
+            "{name}: pod {pod:.2?}, service {service:.2?}, ratio {:.2}",
             pod.div_duration_f64(service)
         );
     }
