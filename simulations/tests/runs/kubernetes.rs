@@ -21,26 +21,23 @@ fn deploy(script: &mut Script, kind: Kind, replicas: u64) -> membership::id::Ser
         script.pass(2);
     }
     script.wait_converged(30);
-    script.run.world.hosts[0]
-        .process
-        .as_ref()
-        .unwrap()
-        .core
-        .services()
-        .into_iter()
-        .find(|it| it.name == kind.target().core_name())
-        .unwrap()
-        .id
+    let mut tasks = script.tasks(h(0)).into_iter();
+    tasks.find(|it| it.service_name == kind.target().core_name()).expect("it has a pod").service
 }
 
 #[test]
 fn a_pod_fails_over_as_fast_as_a_replica_of_a_service() {
-    let mut script = Script::with(&RunSpec::plain(4300, 3));
+    let mut spec = RunSpec::plain(4300, 3);
+    spec.engine.start = (Span::secs(1), Span::secs(1));
+    let mut script = Script::with(&spec);
     script.pass(10);
-    let ids = [
-        deploy(&mut script, Kind::Deployment, 3),
-        script.create(h(0), service("plain", "sim/web", 3)),
-    ];
+    let pods = deploy(&mut script, Kind::Deployment, 3);
+    let mut plain = service("plain", "sim/web", 3);
+    plain["TaskTemplate"]["Networks"] =
+        script.run.world.hosts[0].process.as_ref().unwrap().core.services()[0].spec["TaskTemplate"]
+            ["Networks"]
+            .clone();
+    let ids = [pods, script.create(h(0), plain)];
     script.wait_converged(30);
     script.pass(30);
     script.crash(h(2));

@@ -69,7 +69,7 @@ pub fn version_of(template: &Value) -> String {
 }
 
 fn has_health_check(template: &Value) -> bool {
-    template["ContainerSpec"]["Healthcheck"]["Test"].as_array().is_some_and(|test| !test.is_empty())
+    template["ContainerSpec"]["Healthcheck"]["Test"][0].as_str().is_some_and(|kind| kind != "NONE")
 }
 
 #[derive(Clone, Debug)]
