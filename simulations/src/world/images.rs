@@ -44,7 +44,8 @@ struct ImageFetch {
 pub struct Images {
     fetches: BTreeMap<(HostIx, JobId), ImageFetch>,
     built: BTreeSet<String>,
-    turns: BTreeMap<HostIx, UploadTracker>,
+    /// A tracker is in the memory of one process.
+    turns: BTreeMap<(HostIx, Boot), UploadTracker>,
     /// A deliberate bug to test the check: a busy peer is treated as lacking the image.
     pub impatient: bool,
 }
@@ -185,7 +186,8 @@ impl World {
     fn try_begin_upload(&mut self, source: HostIx, requester: HostIx, fetch: &ImageFetch) -> bool {
         let to = self.hosts[requester.i()].id;
         let (image, at) = (content_of(&fetch.image), Instant(self.now.0 / 1_000));
-        let turns = self.images.turns.entry(source).or_default();
+        let process = (source, self.hosts[source.i()].boots);
+        let turns = self.images.turns.entry(process).or_default();
         match turns.decide(image, to, at) {
             UploadDecision::Serve => {
                 turns.on_started(image, to, at);
@@ -200,7 +202,7 @@ impl World {
                     peer.is_some_and(|ix| self.hosts[ix.i()].engine.has_image(&fetch.image))
                 };
                 let have = few.iter().copied().filter(has).collect();
-                let turns = self.images.turns.entry(source).or_default();
+                let turns = self.images.turns.entry(process).or_default();
                 turns.on_checked(image, &few, &have);
                 false
             }
@@ -209,7 +211,7 @@ impl World {
 
     /// Records the end of a transfer, successful or not.
     fn end_upload(&mut self, requester: HostIx, fetch: &ImageFetch, complete: bool) {
-        let Some((source, _)) = fetch.from else { return };
+        let Some(source) = fetch.from else { return };
         let to = self.hosts[requester.i()].id;
         let at = Instant(self.now.0 / 1_000);
         self.images.turns.entry(source).or_default().on_finished(

@@ -551,3 +551,9 @@ fn seed_3133_is_clean() {
 fn seed_13091_is_clean() {
     assert_clean(13091..13092);
 }
+
+/// Hosts that were wiped must not remember their earlier uploads of an image.
+#[test]
+fn seed_26832_is_clean() {
+    assert_clean(26832..26833);
+}
