@@ -81,6 +81,14 @@ impl UploadTracker {
         }
     }
 
+    /// Forgets the receivers of a layer that this host has lost and is downloading again. Otherwise hosts could become
+    /// each other's receivers, and all decline.
+    pub fn on_downloading(&mut self, layer: ImageDigest) {
+        if let Some(uploads) = self.0.get_mut(&layer) {
+            uploads.to.clear();
+        }
+    }
+
     /// Records which of the checked receivers have the layer. The others free their places.
     pub fn on_checked(&mut self, layer: ImageDigest, checked: &[NodeId], have: &BTreeSet<NodeId>) {
         if let Some(uploads) = self.0.get_mut(&layer) {
@@ -150,6 +158,22 @@ mod tests {
         let (mut tracker, receivers) = saturated_tracker(now);
         tracker.on_finished(LAYER, receivers[0], false, now);
         assert_eq!(tracker.decide(LAYER, NodeId(9), now), UploadDecision::Serve);
+    }
+
+    /// Three hosts prune the layer in turn, and fetch it again from each of the others.
+    #[test]
+    fn hosts_that_fetched_a_layer_from_each_other_still_serve_it() {
+        let (now, mut trackers) = (Instant(1_000), vec![UploadTracker::default(); 3]);
+        for (host, source) in [(0, 1), (0, 2), (1, 0), (1, 2), (2, 0), (2, 1)] {
+            let to = NodeId(host as u128);
+            trackers[host].on_downloading(LAYER);
+            assert_eq!(trackers[source].decide(LAYER, to, now), UploadDecision::Serve);
+            trackers[source].on_started(LAYER, to, now);
+            trackers[source].on_finished(LAYER, to, true, now);
+        }
+        let decisions =
+            Vec::from_iter(trackers.iter_mut().map(|it| it.decide(LAYER, NodeId(9), now)));
+        assert!(decisions.contains(&UploadDecision::Serve), "{decisions:?}");
     }
 
     /// Twenty hosts need a layer that one has. Each queries all others in its own order, and retries when declined.

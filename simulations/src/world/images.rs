@@ -79,6 +79,7 @@ impl World {
         let machine = &self.hosts[host.i()];
         let search = ImageSearch::new(machine.id, content_of(&image));
         let (boot, steady) = (machine.boots, self.available_sources(host, &image));
+        self.images.turns.entry((host, boot)).or_default().on_downloading(content_of(&image));
         self.images
             .fetches
             .insert((host, job), ImageFetch { image, boot, search, from: None, steady });

@@ -262,6 +262,7 @@ impl Images {
         from: u64,
         out: &mpsc::Sender<io::Result<Bytes>>,
     ) -> Result<(), String> {
+        self.turns().0.on_downloading(part);
         // Cache the layer to serve it to other members. If the cache is full, only stream it through.
         let mut cache_writer = if from == 0 { self.cache.begin().await.ok() } else { None };
         let (mut offset, mut sources) = (from, BTreeSet::new());

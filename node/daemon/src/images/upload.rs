@@ -99,7 +99,7 @@ impl Images {
     }
 
     /// Locks the per-layer upload history and returns it with the current time on its clock.
-    fn turns(&self) -> (MutexGuard<'_, UploadTracker>, Instant) {
+    pub(super) fn turns(&self) -> (MutexGuard<'_, UploadTracker>, Instant) {
         static START: LazyLock<std::time::Instant> = LazyLock::new(std::time::Instant::now);
         let ms = u64::try_from(START.elapsed().as_millis()).unwrap_or(u64::MAX);
         // No code panics while holding this lock.
