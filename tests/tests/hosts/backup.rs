@@ -48,6 +48,14 @@ fn read_file(host: &Host, volume: &str, file: &str) -> Result<String> {
     host.tool(&["cat", &format!("{}/{file}", directory.trim())])
 }
 
+/// Waits until a file has a line. A file exists before its first write.
+fn wait_written(host: &Host, volume: &str, file: &str) -> Result<()> {
+    eventually(&format!("a line in {file} on {}", host.name()), || {
+        ensure!(read_file(host, volume, file)?.contains('\n'), "the file is empty");
+        Ok(())
+    })
+}
+
 /// The mounts of the host's running anchors.
 fn anchored(host: &Host) -> Result<Vec<String>> {
     let list = ["ps", "--no-trunc", "--filter", "label=shoal.anchor", "--format", "{{.Mounts}}"];
@@ -179,10 +187,10 @@ fn volumes_survive_prunes_and_are_backed_up_and_restored_from_any_node() -> Resu
 }
 
 fn prunes_spare_protected_volumes(bed: &Testbed, standby: usize, parked: usize) -> Result<()> {
-    eventually("the file to be written", || read_file(bed.host(parked), "plain", "file"))?;
+    wait_written(bed.host(parked), "plain", "file")?;
     bed.host(0).docker_by_shoal(["service", "scale", "--detach", "parked=0"])?;
     bed.wait_running("parked", 0, TIMEOUT)?;
-    eventually("the first writes to be replicated", || read_file(bed.host(standby), "db", "z"))?;
+    wait_written(bed.host(standby), "db", "z")?;
     wait_anchored(bed.host(standby), "db")?;
     wait_anchored(bed.host(parked), "plain")?;
     for host in &bed.hosts()[..3] {

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::fs;
 use std::net::SocketAddr;
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use anyhow::{Context, Result, ensure};
 use tests::image::BUSYBOX;
@@ -37,9 +37,9 @@ fn the_shop_is_released_through_a_crash_at_each_stage() -> Result<()> {
 
     deploy(&bed, &stack)?;
     bed.wait_output(1, &["explain", "shop_web.1"], "waiting for", TIMEOUT)?;
-    bed.wait_copied("shop_data", 1, TIMEOUT)?;
     wait_pages(&bed, SHOP, &[OLD])?;
     bed.wait_running("shop_web", 3, TIMEOUT)?;
+    wait_replicated(&bed)?;
 
     let stack = stack.replace(r#""1", COLUMNS: "name""#, r#""2", COLUMNS: "name, price""#).replace(
         "create table if not exists products as select 'tea' as name",
@@ -99,9 +99,13 @@ fn deploy(bed: &Testbed, stack: &str) -> Result<()> {
         .map(drop)
 }
 
-fn crash_host_of(bed: &mut Testbed, service: &str) -> Result<usize> {
+fn host_of(bed: &Testbed, service: &str) -> Result<usize> {
     bed.wait_running(service, 1, TIMEOUT)?;
-    let host = bed.running(service).containers().next().context("it has stopped")?.0;
+    Ok(bed.running(service).containers().next().context("it has stopped")?.0)
+}
+
+fn crash_host_of(bed: &mut Testbed, service: &str) -> Result<usize> {
+    let host = host_of(bed, service)?;
     bed.crash(host)?;
     Ok(host)
 }
@@ -110,7 +114,25 @@ fn crash_host_of(bed: &mut Testbed, service: &str) -> Result<usize> {
 fn recover(bed: &mut Testbed, host: usize) -> Result<()> {
     bed.restart(host)?;
     bed.wait_members(&[0, 1, 2], TIMEOUT)?;
-    bed.wait_copied("shop_data", 1, TIMEOUT).map(drop)
+    wait_replicated(bed)
+}
+
+/// Waits until a standby copy has all writes so far. Replication is asynchronous, so an earlier crash can lose a migration.
+fn wait_replicated(bed: &Testbed) -> Result<()> {
+    let mark = format!("mark-{}", UNIX_EPOCH.elapsed()?.as_nanos());
+    let run_on_mark = |command: &str, host: usize| -> Result<String> {
+        let host = bed.host(host);
+        let data =
+            host.docker(["volume", "inspect", "--format", "{{.Mountpoint}}", "shop_data"])?;
+        host.tool(&[command, &format!("{}/{mark}", data.trim())])
+    };
+    run_on_mark("touch", host_of(bed, "shop_db")?)?;
+    wait_for("the standby copy to catch up", TIMEOUT, || {
+        bed.wait_copied("shop_data", 1, TIMEOUT)
+            .and_then(|standbys| run_on_mark("ls", standbys[0]))
+            .map_err(|error| format!("{error:#}"))
+    })
+    .map(drop)
 }
 
 fn get(bed: &Testbed, host: usize, name: &str) -> Result<String> {
