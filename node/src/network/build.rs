@@ -36,7 +36,7 @@ const MIN_REBUILD_INTERVAL: Millis = Millis(20);
 impl Networking {
     /// Rebuilds the config if it is stale, and emits it if it changed.
     pub(crate) fn emit_config(&mut self, env: &mut Env, now: Now) {
-        if !self.stale || self.engine_networks.is_none() {
+        if !self.stale || !self.is_synced {
             return;
         }
         let next = self.built_at + MIN_REBUILD_INTERVAL;
@@ -67,6 +67,7 @@ impl Networking {
         let ingress = env.view.networks().ingress().map(|network| network.id);
         let ingress = ingress.filter(|id| networks.contains_key(id));
         let mut config = DesiredNetworkConfig {
+            is_synced: true,
             ingress_network: ingress,
             ingress: ingress.map(|id| config_for_ports(env, id)).unwrap_or_default(),
             routes: config_for_routes(env, ingress),

@@ -76,6 +76,9 @@ pub(crate) struct Networking {
     /// The next timer deadline.
     pub(super) wake: Option<Instant>,
     pub(super) stale: bool,
+    /// Whether the blocks of an earlier process have been recovered. A config from before that would lack their networks,
+    /// and the driver would delete their devices.
+    pub(super) is_synced: bool,
     /// The standalone containers that the engine last reported.
     pub(super) plain: Vec<StandaloneContainer>,
     pub(super) config: Arc<DesiredNetworkConfig>,
@@ -112,6 +115,9 @@ impl Networking {
         if !self.has_networks(&env.view, peers) {
             // Clear the timer: an expired deadline would wake this node forever.
             self.wake = None;
+            if !self.is_synced && !peers.in_initial_sync() {
+                (self.is_synced, self.stale) = (true, true);
+            }
             return;
         }
         let due = self.wake.is_some_and(|at| at <= now.at);
@@ -129,6 +135,7 @@ impl Networking {
         if peers.in_initial_sync() {
             return;
         }
+        self.is_synced = true;
         let needed = self.needed_networks(&env.view, tasks, now.at);
         let mut keep = needed.clone();
         let found = self.engine_networks.iter().flatten();

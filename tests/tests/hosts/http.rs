@@ -1,5 +1,5 @@
-//! Ingress on real hosts: HTTP routing by host and path to replicas anywhere, including after a host crash, and the
-//! PROXY protocol.
+//! Ingress on real hosts: HTTP routing by host and path to replicas anywhere, including after a host crash and a
+//! restart, and the PROXY protocol.
 
 use std::collections::BTreeSet;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -46,7 +46,27 @@ fn every_node_routes_requests_to_any_service() -> Result<()> {
     bed.wait_running("shop", REPLICAS, TIMEOUT)?;
     bed.wait_running("api", 1, TIMEOUT)?;
     wait_routed(&bed, REPLICAS)?;
+    restart_keeps_routes_and_tunnels(&mut bed)?;
     bed.done()
+}
+
+/// The other node does not respond, so the initial sync after the restart lasts for seconds.
+fn restart_keeps_routes_and_tunnels(bed: &mut Testbed) -> Result<()> {
+    // A device that is created again has another index.
+    let tunnels = |bed: &Testbed| bed.host(0).tool(&["ip", "-o", "link", "show", "type", "vxlan"]);
+    let before = tunnels(bed)?;
+    ensure!(!before.is_empty(), "the host has no tunnel");
+    bed.host_mut(0).kill_shoal()?;
+    bed.host_mut(1).kill_shoal()?;
+    bed.host_mut(0).start_shoal()?;
+    let send = || request(bed, 0, "shop.example", "/").map_err(|error| format!("{error:#}"));
+    let ((status, body), _) = wait_for("a response", TIMEOUT, send)?;
+    let after = tunnels(bed)?;
+    ensure!(
+        status == "200" && after == before,
+        "the first response is {status} {body}, and the tunnels {before} became {after}"
+    );
+    Ok(())
 }
 
 /// Waits until every host routes to all `shop` replicas, and routes `/api` to the other service.

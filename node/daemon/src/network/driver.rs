@@ -70,8 +70,8 @@ impl DriverStatus {
     }
 }
 
-/// Reconciles the kernel with the latest desired network config until `stop` is cancelled. Does nothing before the
-/// first config arrives, and leaves the kernel state in place on exit.
+/// Reconciles the kernel with the latest desired network config until `stop` is cancelled. Does nothing while
+/// all configs have been empty, and leaves the kernel state in place on exit.
 pub async fn drive(
     options: DriverOptions,
     mut configs: watch::Receiver<Arc<DesiredNetworkConfig>>,
@@ -123,8 +123,8 @@ pub async fn drive(
     let mut driver = NetworkDriver::new(options.engine, host, kernel, gossip, encrypted, missing);
     let mut ticker = interval(RECONCILE_INTERVAL);
     ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    // The channel's initial empty config must not cause anything to be removed.
-    let mut has_config = !configs.borrow().networks.is_empty();
+    // The kernel is left alone until the core has a network or a route.
+    let mut has_config = false;
     loop {
         let mut all = tokio::select! {
             () = stop.cancelled() => return,
@@ -132,7 +132,6 @@ pub async fn drive(
                 if changed.is_err() {
                     return;
                 }
-                has_config = true;
                 true
             }
             _ = ticker.tick() => true,
@@ -143,7 +142,7 @@ pub async fn drive(
             }
         };
         let (config, new) = latest(&mut configs);
-        has_config |= new;
+        has_config |= !config.networks.is_empty() || !config.routes.is_empty();
         // A config that arrived during the debounce may also change the packet rules.
         all |= new;
         if has_config {

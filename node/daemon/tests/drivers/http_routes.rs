@@ -149,7 +149,7 @@ pub(crate) fn routed(name: &str, rule: &str, port: u16, replicas: &[Ipv4Addr]) -
 }
 
 pub(crate) fn config(routes: Vec<ServiceRoute>) -> Arc<DesiredNetworkConfig> {
-    Arc::new(DesiredNetworkConfig { routes, ..DesiredNetworkConfig::default() })
+    Arc::new(DesiredNetworkConfig { is_synced: true, routes, ..DesiredNetworkConfig::default() })
 }
 
 /// Returns an empty set of ACME certificates.
@@ -465,6 +465,14 @@ async fn only_replica_is_retried_on_a_new_connection() {
         assert_eq!(response.status(), StatusCode::OK);
         assert_eq!(response.into_body().collect().await.unwrap().to_bytes(), "ok");
     }
+}
+
+#[tokio::test]
+async fn starting_node_responds_with_503_if_its_routes_do_not_arrive() {
+    let (_http, config_tx, addr) = start(Arc::default()).await;
+    drop(config_tx);
+    let (status, body) = send(addr, request("GET", "shop.example", "/", "")).await;
+    assert_eq!(status, StatusCode::SERVICE_UNAVAILABLE, "{body}");
 }
 
 #[tokio::test]

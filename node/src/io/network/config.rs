@@ -26,6 +26,8 @@ pub struct Subnet {
 /// The complete input of this host's network driver and DNS server.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct DesiredNetworkConfig {
+    /// False in the empty placeholder that stands in until the node has synced with its engine and its peers.
+    pub is_synced: bool,
     pub networks: BTreeMap<NetworkId, Network>,
     /// The network that carries published ports and HTTP routes, if this host has it.
     pub ingress_network: Option<NetworkId>,

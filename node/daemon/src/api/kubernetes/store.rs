@@ -193,7 +193,7 @@ pub(super) fn target_of(stored: &Stored) -> Option<Target> {
     ))
 }
 
-/// Repeats an attempt while it loses against other changes. Each attempt must read the state anew.
+/// Repeats an attempt while it loses against other changes. Each attempt must read the state again.
 pub(super) async fn retry<T, F: Future<Output = Result<T, Failure>>>(
     target: &Target,
     attempt: impl Fn() -> F,

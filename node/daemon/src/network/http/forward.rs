@@ -36,6 +36,8 @@ use crate::network::limits::ConnectionPermit;
 const MAX_ATTEMPTS: usize = 3;
 /// How long a request for a service that scales to zero waits for a ready replica.
 const MAX_HOLD: Duration = Duration::from_secs(60);
+/// How long after the start requests wait for the node's first routes. Later requests fail at once.
+const STARTUP_HOLD: Duration = Duration::from_secs(10);
 
 pub(super) struct Forwarder {
     configs: watch::Receiver<Arc<DesiredNetworkConfig>>,
@@ -44,6 +46,7 @@ pub(super) struct Forwarder {
     middlewares: Arc<MiddlewareState>,
     replicas: ReplicaClient,
     requests: Arc<Requests>,
+    started: Instant,
 }
 
 impl Forwarder {
@@ -54,7 +57,7 @@ impl Forwarder {
     ) -> Self {
         let (balancer, middlewares) = (Arc::default(), Arc::default());
         let replicas = ReplicaClient::new(configs.clone());
-        Self { configs, acme, balancer, middlewares, replicas, requests }
+        Self { configs, acme, balancer, middlewares, replicas, requests, started: Instant::now() }
     }
 
     /// Returns a forwarder that shares all state except the connections to replicas.
@@ -62,6 +65,7 @@ impl Forwarder {
         Self {
             balancer: self.balancer.clone(),
             middlewares: self.middlewares.clone(),
+            started: self.started,
             ..Self::new(self.configs.clone(), self.acme.clone(), self.requests.clone())
         }
     }
@@ -83,7 +87,15 @@ impl Forwarder {
                 "the request path is ambiguous: remove '..' and follow each % with two hex digits";
             return error_response(StatusCode::BAD_REQUEST, text.to_owned());
         };
-        let config = self.configs.borrow().clone();
+        let mut config = self.configs.borrow().clone();
+        if !config.is_synced {
+            // Boxed, so that other requests do not move its large future.
+            let Some(first) = Box::pin(self.wait_for_routes()).await else {
+                let text = "this node has not synced with its engine and its peers yet".to_owned();
+                return error_response(StatusCode::SERVICE_UNAVAILABLE, text);
+            };
+            config = first;
+        }
         let authority = authority(&head);
         let host = authority.as_ref().map_or("", |authority| authority.host());
         let Origin { address, secure, .. } = *origin;
@@ -121,6 +133,14 @@ impl Forwarder {
         response_edits.apply(response.headers_mut());
         self.requests.record_response(&routed.name, response.status().as_u16(), started.elapsed());
         response
+    }
+
+    /// Waits for the first config. A 404 in the meantime would be wrong, and clients and caches do not retry it.
+    async fn wait_for_routes(&self) -> Option<Arc<DesiredNetworkConfig>> {
+        let mut configs = self.configs.clone();
+        let synced = configs.wait_for(|config| config.is_synced);
+        let config = timeout_at((self.started + STARTUP_HOLD).into(), synced).await.ok()?.ok()?;
+        Some(Arc::clone(&config))
     }
 
     /// Counts a request for a service that scales to zero, and holds it until a replica is ready. If the time is up or too many

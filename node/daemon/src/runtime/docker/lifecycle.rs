@@ -149,7 +149,7 @@ fn sidecar_target(
     ContainerTarget { container, ..target(shared, found, supervised.1) }
 }
 
-/// A sidecar's probes begin anew whenever it is started.
+/// A sidecar's probes start again whenever it is started.
 fn probe_sidecars(
     shared: &RuntimeState,
     found: &ObservedContainer,
