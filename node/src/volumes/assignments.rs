@@ -75,9 +75,12 @@ impl Volumes {
         written.extend(overwritten.iter().cloned());
         for term in env.view.writer_terms().with_removed() {
             if term.removed {
+                // A container that is still starting would create the volume again, and leave data in it.
+                let is_used = written.contains(&term.volume);
+                let role = if is_used { VolumeRole::InUse } else { VolumeRole::Removed };
                 let assignment = VolumeAssignment {
                     removed: Some(term.epoch),
-                    ..new_assignment(&term.volume, VolumeRole::Removed)
+                    ..new_assignment(&term.volume, role)
                 };
                 assignments.insert(term.volume.clone(), assignment);
                 continue;
