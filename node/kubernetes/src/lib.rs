@@ -6,6 +6,7 @@
 //!
 //! | module | responsibility |
 //! | --- | --- |
+//! | [`deletion`], [`claims`], [`commands`] | the steps of deletions and evictions, and the life cycle of claims |
 //! | [`table`] | the columns of `kubectl get` |
 //! | [`view`] | objects, from the core's state |
 //! | [`translate`] | specs and definitions, from objects |
@@ -16,6 +17,9 @@
 
 pub mod admit;
 pub mod body;
+pub mod claims;
+pub mod commands;
+pub mod deletion;
 pub mod discovery;
 pub mod failure;
 pub mod json;

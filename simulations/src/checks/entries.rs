@@ -15,6 +15,8 @@ pub struct EntryInfo {
     pub at: At,
     pub after: Entry,
     pub volume: String,
+    /// The writer term in which its host last started a container.
+    epoch: Option<u64>,
 }
 
 #[derive(Debug, Default)]
@@ -25,8 +27,12 @@ pub struct Entries {
     pub last: BTreeMap<(HostIx, String), Entry>,
     /// The last entry of each conflict copy, by its current name.
     conflict_copies: BTreeMap<(HostIx, String), Entry>,
-    /// The last entries of lost disks, which are unrecoverable.
+    /// The last entries of lost disks and of deleted volumes, which are unrecoverable.
     gone: Vec<Entry>,
+    /// The writer term in which each host last started a container on each volume.
+    started: BTreeMap<(HostIx, String), u64>,
+    /// The latest term of each volume that an operator has removed.
+    removed: BTreeMap<String, u64>,
 }
 
 impl Entries {
@@ -35,18 +41,38 @@ impl Entries {
             Observation::VolumesLost { host } => self.disk_lost(*host),
             Observation::Volume { host, volume, change } => {
                 let key = (*host, volume.clone());
+                let epoch = self.started.get(&key).copied();
                 match change {
+                    VolumeChange::Starts { epoch, .. } => drop(self.started.insert(key, *epoch)),
+                    VolumeChange::Removed { epoch } => {
+                        let latest = self.removed.entry(volume.clone()).or_default();
+                        *latest = (*epoch).max(*latest);
+                    }
                     VolumeChange::Deleted => self.gone.extend(self.last.remove(&key)),
                     VolumeChange::Unpacked { entry, conflict } => {
-                        self.all.push(EntryInfo { at, after: NOTHING, volume: volume.clone() });
+                        self.all.push(EntryInfo {
+                            at,
+                            after: NOTHING,
+                            volume: volume.clone(),
+                            epoch: None,
+                        });
                         self.conflict_copies.insert((*host, conflict.clone()), *entry);
                     }
                     VolumeChange::Wrote { entry, after, .. }
                     | VolumeChange::Edited { entry, after } => {
-                        self.all.push(EntryInfo { at, after: *after, volume: volume.clone() });
+                        self.all.push(EntryInfo {
+                            at,
+                            after: *after,
+                            volume: volume.clone(),
+                            epoch,
+                        });
                         self.last.insert(key, *entry);
                     }
-                    VolumeChange::Replaced { last } => drop(self.last.insert(key, *last)),
+                    VolumeChange::Replaced { last } => {
+                        let removed =
+                            self.last.insert(key, *last).filter(|it| self.is_removed(*it));
+                        self.gone.extend(removed);
+                    }
                     VolumeChange::ConflictCopy { conflict } => {
                         let last = self.last.insert(key, NOTHING).unwrap_or(NOTHING);
                         self.conflict_copies.insert((*host, conflict.clone()), last);
@@ -59,7 +85,6 @@ impl Entries {
                         self.last.insert(key, last);
                     }
                     VolumeChange::Shared
-                    | VolumeChange::Starts { .. }
                     | VolumeChange::TermBegins { .. }
                     | VolumeChange::TakenOver
                     | VolumeChange::Described { .. }
@@ -82,6 +107,13 @@ impl Entries {
 
     pub fn get(&self, entry: Entry) -> Option<&EntryInfo> {
         self.all.get(usize::try_from(entry).ok()?.checked_sub(1)?)
+    }
+
+    /// Whether the entry was written in a term that an operator has removed.
+    pub fn is_removed(&self, entry: Entry) -> bool {
+        self.get(entry).is_some_and(|it| {
+            it.epoch.is_some() && it.epoch.as_ref() <= self.removed.get(&it.volume)
+        })
     }
 
     /// Returns the entries that `end` adds to `start`, newest first, or `None` if `end` does not descend from `start`.

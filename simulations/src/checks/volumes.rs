@@ -223,7 +223,7 @@ impl Volumes {
         let mine = entries.last.get(&key).copied().unwrap_or(NOTHING);
         self.begun.insert(key, mine);
         let others = entries.last.iter().filter(|((other, of), _)| *other != host && of == volume);
-        for ((other, _), theirs) in others {
+        for ((other, _), theirs) in others.filter(|(_, last)| !entries.is_removed(**last)) {
             let Some(more) = entries.beyond(mine, *theirs).filter(|more| !more.is_empty()) else {
                 continue;
             };

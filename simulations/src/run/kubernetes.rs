@@ -1,5 +1,5 @@
 //! Liveness of Kubernetes objects. Whatever state the faults left, applying them again rolls them out, every node shows the
-//! pods that run and routes to them, and a pod that is deleted is replaced.
+//! pods that run and routes to them, and a pod that is deleted is replaced. A claim that is deleted and created again starts empty.
 
 use std::collections::BTreeSet;
 
@@ -9,11 +9,14 @@ use membership::id::{ServiceId, TaskId};
 use serde_json::Value;
 
 use super::Run;
-use super::operators::kubernetes::{Kind, Kubectl, WORKLOADS, state};
-use crate::kernel::time::Span;
+use super::operators::kubernetes::{Kind, Kubectl, MAX_CLAIMS, WORKLOADS, state, stored_claims};
+use crate::kernel::time::{At, Span};
 use crate::models::node_core::Core;
+use crate::models::volumes::NOTHING;
 
-const CHECK: &str = "kubernetes";
+const TIMEOUT: Span = Span::secs(1_200);
+/// The time between two requests.
+const PAUSE: Span = Span::secs(5);
 const REPLICAS: u64 = 2;
 /// No earlier request has it.
 const TAG: u64 = 10;
@@ -25,39 +28,116 @@ fn list(core: &dyn Core, kind: &str) -> Vec<Value> {
 
 impl Run {
     pub fn require_kubernetes(&mut self) {
+        let result = self.roll_out_objects();
+        self.report(result);
+        // The remaining checks know only the ports of services.
+        self.send(Kubectl::Delete { kind: Kind::Service }, PAUSE);
+    }
+
+    pub fn require_claims_to_start_empty(&mut self) {
+        let result = self.recreate_claims();
+        self.report(result);
+    }
+
+    fn report(&mut self, result: Result<(), String>) {
+        if let Err(reason) = result {
+            self.checks.findings.push(self.world.now, "kubernetes", reason);
+        }
+    }
+
+    /// Polls with backoff, because computing the objects of all nodes costs more than simulating them.
+    fn wait_for(&mut self, condition: impl Fn(&Self) -> Result<(), String>) -> Result<(), String> {
+        let start = self.world.now;
+        loop {
+            let (result, waited) = (condition(self), self.world.now.since(start));
+            if result.is_ok() || waited >= TIMEOUT {
+                return result;
+            }
+            self.pass(Span::ms(500 + waited.as_ms() / 10));
+        }
+    }
+
+    fn roll_out_objects(&mut self) -> Result<(), String> {
         // The first request may only create the network.
         for kind in
             [Kind::Service, Kind::StatefulSet, Kind::Deployment, Kind::Service, Kind::ConfigMap]
         {
-            self.kubectl(Kubectl::Apply { kind, tag: TAG, replicas: REPLICAS });
+            self.kubectl(Kubectl::Apply { kind, tag: TAG, replicas: REPLICAS })?;
         }
-        self.require(CHECK, Self::check_objects);
+        self.wait_for(Self::check_objects)?;
         let before = self.pod_tasks();
         let runs_pod = |host: &&crate::world::host::Host| {
             host.engine.containers().any(|it| before.contains(&it.task))
         };
-        if let Some(on) = self.world.hosts.iter().find(runs_pod).map(|it| it.ix) {
-            self.operators.kubectl(&mut self.world, on, Kubectl::DeletePod);
-            self.require(CHECK, |run| {
-                if run.pod_tasks() == before {
-                    Err("a deleted pod keeps running".to_owned())
-                } else {
-                    run.check_objects()
-                }
-            });
-        }
-        // The remaining checks know only the ports of services.
-        self.kubectl(Kubectl::Delete { kind: Kind::Service });
+        let on = self.world.hosts.iter().find(runs_pod).ok_or("no host runs a pod")?.ix;
+        self.operators.kubectl(&mut self.world, on, Kubectl::DeletePod);
+        self.wait_for(|run| {
+            if run.pod_tasks() == before {
+                Err("a deleted pod keeps running".to_owned())
+            } else {
+                run.check_objects()
+            }
+        })
     }
 
-    fn kubectl(&mut self, request: Kubectl) {
-        self.require(CHECK, |run| {
+    fn recreate_claims(&mut self) -> Result<(), String> {
+        let apply = Kubectl::Apply { kind: Kind::Database, tag: TAG, replicas: MAX_CLAIMS };
+        let deletions = (0..MAX_CLAIMS).map(|ordinal| Kubectl::DeleteClaim { ordinal });
+        // The first request may only create the network.
+        let mut requests = [apply; 2].into_iter().chain(deletions).chain([Kubectl::Sweep; 2]);
+        requests.try_for_each(|request| self.kubectl(request))?;
+        self.wait_for(|run| run.check_claim_count(MAX_CLAIMS))?;
+        // As in `helm uninstall`, the volumes are removed while their pods are still stopping.
+        for request in [Kubectl::Delete { kind: Kind::Database }, Kubectl::Sweep, Kubectl::Sweep] {
+            self.send(request, Span::ms(200));
+        }
+        self.wait_for(|run| run.check_claim_count(0))?;
+        let deleted_at = self.world.now;
+        self.kubectl(apply)?;
+        self.wait_for(|run| run.check_written_since(deleted_at))
+    }
+
+    fn check_claim_count(&self, expected: u64) -> Result<(), String> {
+        let count = self.agreed_on("claims", |core| stored_claims(core.node()).len() as u64)?;
+        (count == expected)
+            .then_some(())
+            .ok_or(format!("{count} claims exist instead of {expected}"))
+    }
+
+    /// Checks that each of the database's pods runs on a volume whose first write is from this time or later.
+    fn check_written_since(&self, since: At) -> Result<(), String> {
+        let (entries, mut count) = (&self.checks.truth.entries, 0);
+        for host in self.active_hosts() {
+            for volume in self.world.writers(host).into_values().flat_map(|(volumes, ..)| volumes) {
+                let last = entries.last.get(&(host, volume.clone())).copied().unwrap_or(NOTHING);
+                let first = entries.beyond(NOTHING, last).and_then(|all| entries.get(*all.last()?));
+                if first.is_some_and(|it| it.at < since) {
+                    return Err(format!(
+                        "{host} writes {volume}, which has the data of a deleted claim"
+                    ));
+                }
+                count += u64::from(first.is_some());
+            }
+        }
+        (count == MAX_CLAIMS)
+            .then_some(())
+            .ok_or(format!("{count} of {MAX_CLAIMS} new claims are written"))
+    }
+
+    /// Sends a request once all nodes agree on the objects.
+    fn kubectl(&mut self, request: Kubectl) -> Result<(), String> {
+        self.wait_for(|run| {
             run.agreed()?;
             run.agreed_on("documents", |core| core.node().documents("", |_| true)).map(drop)
-        });
+        })?;
+        self.send(request, PAUSE);
+        Ok(())
+    }
+
+    fn send(&mut self, request: Kubectl, pause: Span) {
         let Some(on) = self.active_hosts().next() else { return };
         self.operators.kubectl(&mut self.world, on, request);
-        self.pass(Span::secs(5));
+        self.pass(pause);
     }
 
     fn workload_ids(&self) -> Vec<ServiceId> {

@@ -56,11 +56,7 @@ impl Run {
         }
     }
 
-    pub(super) fn require(
-        &mut self,
-        check: &'static str,
-        condition: impl Fn(&Self) -> Result<(), String>,
-    ) {
+    fn require(&mut self, check: &'static str, condition: impl Fn(&Self) -> Result<(), String>) {
         if self.run_until(TIMEOUT, |run| condition(run).is_ok()).is_none() {
             self.checks.findings.push(
                 self.world.now,

@@ -1,6 +1,6 @@
-//! The types that match an operator's command with its reply.
+//! Matches an operator's command with its subject and its reply.
 
-use node::io::command::{CommandError, Reply};
+use node::io::command::{Command, CommandError, DocumentChange, Reply};
 
 use crate::models::links::HostIx;
 use crate::world::observation::RecordName;
@@ -27,4 +27,56 @@ pub(super) struct PendingCommand {
     pub before: Vec<RecordName>,
     /// The records that the host has since asked a peer to confirm.
     pub offered: Vec<RecordName>,
+}
+
+/// The id of the service or node that a command is about.
+pub(super) fn subject_of(command: &Command) -> u128 {
+    match command {
+        Command::UpdateService { id, .. }
+        | Command::RollbackService { id, .. }
+        | Command::PromoteService { id, .. }
+        | Command::RemoveService { id } => id.0,
+        Command::UpdateNode { id, .. }
+        | Command::RemoveNode { id, .. }
+        | Command::RevokeNode { id, .. }
+        | Command::AdmitRestricted { id, .. }
+        | Command::ApproveNode { id } => id.0,
+        Command::DismissConflict { id } => *id,
+        Command::UpdateAsset { id, .. }
+        | Command::RemoveAsset { id, .. }
+        | Command::ReplaceConfig { id, .. } => id.0,
+        Command::CreateService { .. }
+        | Command::CreateAsset { .. }
+        | Command::Document { .. }
+        | Command::RestartSlot { .. }
+        | Command::Leave
+        | Command::PrepareShutdown
+        | Command::PrepareRestart
+        | Command::ResetCluster
+        | Command::CreateNetwork { .. }
+        | Command::AttachStandalone { .. }
+        | Command::Access(_)
+        | Command::Certificate(_)
+        | Command::ProvisionerResult(_)
+        | Command::ConflictCopy(_)
+        | Command::ChangeToken { .. }
+        | Command::CreateVolume { .. }
+        | Command::RemoveVolume { .. }
+        | Command::Volume(_)
+        | Command::TakeVolume { .. }
+        | Command::PromoteVolume { .. }
+        | Command::UpdateCluster { .. } => 0,
+        Command::RemoveNetwork { id } => id.0,
+    }
+}
+
+pub(super) fn service_spec_of(command: &Command) -> Option<&serde_json::Value> {
+    match command {
+        Command::CreateService { spec, .. } | Command::UpdateService { spec, .. } => Some(spec),
+        Command::Document { change, .. } => match &**change {
+            DocumentChange::PutService { spec, .. } => Some(spec),
+            _ => None,
+        },
+        _ => None,
+    }
 }

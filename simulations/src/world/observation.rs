@@ -74,6 +74,8 @@ pub enum VolumeChange {
     Shared,
     /// An operator deleted the content.
     Deleted,
+    /// The host has stored an operator's removal of the volume, which covers the terms up to `epoch`.
+    Removed { epoch: u64 },
     /// An operator changed the files.
     Edited { entry: Entry, after: Entry },
     /// An operator unpacked an archive into the volume `conflict`.

@@ -15,7 +15,7 @@ use node::io::{CommandId, Effect, Input};
 use placement::PLACEMENT_VERSION;
 
 use super::acme::ACME_RESULT;
-use super::commands::PendingCommand;
+use super::commands::{PendingCommand, service_spec_of, subject_of};
 use super::format::ShortInput;
 use super::maintenance::PREPARE;
 use super::provisioning::HOOK_RESULT;
@@ -25,7 +25,7 @@ use crate::models::engine::Boot;
 use crate::models::links::HostIx;
 use crate::models::node_core::StartArgs;
 use crate::world::host::{BACKLOG, PendingWrite, Process};
-use crate::world::observation::{Lineage, Observation, RecordName, StoredRecord};
+use crate::world::observation::{Lineage, Observation, RecordName, StoredRecord, VolumeChange};
 use crate::world::{CommandNo, CommandReply};
 
 /// The retry delay after a new incarnation could not be stored, as in the daemon.
@@ -86,8 +86,7 @@ impl World {
             return false;
         }
         let subject = subject_of(&command);
-        if let Command::CreateService { spec, .. } | Command::UpdateService { spec, .. } = &command
-        {
+        if let Some(spec) = service_spec_of(&command) {
             let image = &spec["TaskTemplate"]["ContainerSpec"]["Image"];
             self.build(ix, image.as_str().unwrap_or_default());
         }
@@ -376,6 +375,10 @@ impl World {
             self.observations.push(Observation::Authored { record: record_name(record), lineage });
         }
         self.observe_ticks(ix, records);
+        for term in records.iter().filter_map(writer_term).filter(|it| it.removed) {
+            let change = VolumeChange::Removed { epoch: term.epoch };
+            self.observations.push(Observation::Volume { host: ix, volume: term.volume, change });
+        }
         let records = records.iter().map(stored).collect();
         self.observations.push(Observation::Written { host: ix, records });
     }
@@ -498,47 +501,6 @@ impl World {
     }
 }
 
-/// The id of the service or node that a command is about.
-fn subject_of(command: &Command) -> u128 {
-    match command {
-        Command::UpdateService { id, .. }
-        | Command::RollbackService { id, .. }
-        | Command::PromoteService { id, .. }
-        | Command::RemoveService { id } => id.0,
-        Command::UpdateNode { id, .. }
-        | Command::RemoveNode { id, .. }
-        | Command::RevokeNode { id, .. }
-        | Command::AdmitRestricted { id, .. }
-        | Command::ApproveNode { id } => id.0,
-        Command::DismissConflict { id } => *id,
-        Command::UpdateAsset { id, .. }
-        | Command::RemoveAsset { id, .. }
-        | Command::ReplaceConfig { id, .. } => id.0,
-        Command::CreateService { .. }
-        | Command::CreateAsset { .. }
-        | Command::Document { .. }
-        | Command::RestartSlot { .. }
-        | Command::Leave
-        | Command::PrepareShutdown
-        | Command::PrepareRestart
-        | Command::ResetCluster
-        | Command::CreateNetwork { .. }
-        | Command::AttachStandalone { .. }
-        | Command::Access(_)
-        | Command::Certificate(_)
-        | Command::ProvisionerResult(_)
-        | Command::ConflictCopy(_)
-        | Command::ChangeToken { .. }
-        | Command::CreateVolume { .. }
-        | Command::RemoveVolume { .. }
-        | Command::Volume(_)
-        | Command::TakeVolume { .. }
-        | Command::PromoteVolume { .. }
-        | Command::UpdateCluster { .. } => 0,
-        Command::RemoveNetwork { id } => id.0,
-    }
-}
-
 /// Whether the record is of a kind that operators write.
 fn is_operator_record(record: &Record) -> bool {
     matches!(
@@ -551,14 +513,16 @@ pub(super) fn record_name(record: &Record) -> RecordName {
     (record.key, record.stamp, record.writer)
 }
 
+fn writer_term(record: &Record) -> Option<WriterTerm> {
+    serde_json::from_slice(record.body.as_deref().filter(|_| record.key.kind == Kind::Volume)?).ok()
+}
+
 pub(super) fn stored(record: &Record) -> StoredRecord {
     let body = record.body.as_deref().filter(|_| record.key.kind == Kind::Conflict);
     let loser = body.and_then(|body| wire::decode::<Record>(body).ok());
     let keeps = loser.as_ref().map(record_name);
     let ended = node::recorded_completions(record);
-    let body = record.body.as_deref().filter(|_| record.key.kind == Kind::Volume);
-    let term = body.and_then(|body| serde_json::from_slice::<WriterTerm>(body).ok());
-    let term = term.map(|term| (term.volume, term.writer, term.epoch));
+    let term = writer_term(record).map(|term| (term.volume, term.writer, term.epoch));
     StoredRecord {
         name: record_name(record),
         tombstone: record.is_tombstone(),

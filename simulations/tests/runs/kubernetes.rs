@@ -1,11 +1,15 @@
 //! The objects of the Kubernetes API.
 
+use std::collections::BTreeSet;
+
+use kubernetes::json::Json;
 use simulations::checks::mutants::Mutation;
 use simulations::kernel::time::Span;
-use simulations::run::operators::kubernetes::{Kind, Kubectl};
+use simulations::models::volumes::NOTHING;
+use simulations::run::operators::kubernetes::{Kind, Kubectl, stored_claims};
 use simulations::run::operators::{OperatorAction, service};
 use simulations::run::{RunSpec, Step, StepAction};
-use simulations::workloads::schedule::Schedule;
+use simulations::workloads::schedule::{Schedule, WITH_CLAIMS};
 use simulations::workloads::script::{Script, h};
 
 use crate::harness::{mutated, real};
@@ -70,4 +74,51 @@ fn the_checks_of_the_random_workload_detect_its_mutants() {
             "{mutation:?}: {violations:#?}"
         );
     }
+}
+
+#[test]
+fn the_check_of_claims_detects_data_that_outlives_its_claim() {
+    let mut all = (WITH_CLAIMS..).map(|seed| Schedule::draw_for(seed, Some(1)));
+    let mut schedule = all.find(|schedule| schedule.hosts == 3).unwrap();
+    schedule.steps.clear();
+    assert_eq!(schedule.run(false, real()).violations, []);
+    let violations = schedule.run(false, mutated(Mutation::KeepsVolumesOfClaims)).violations;
+    assert!(
+        violations.iter().any(|it| it.text.contains("data of a deleted claim")),
+        "{violations:#?}"
+    );
+}
+
+#[test]
+fn a_volume_is_removed_only_with_its_claim_and_once_no_pod_uses_it() {
+    let mut script = Script::with(&RunSpec::plain(4301, 3));
+    script.pass(10);
+    // Returns the claims, and the volumes that any disk has data of.
+    let mut after = |requests: &[Kubectl]| {
+        // Each step goes through another node.
+        for (host, request) in (0..3).cycle().zip(requests.iter().chain(&[Kubectl::Sweep; 2])) {
+            script.run.operators.kubectl(&mut script.run.world, h(host), *request);
+            script.pass(15);
+        }
+        let hosts = &script.run.world.hosts;
+        let claims = stored_claims(hosts[0].process.as_ref().unwrap().core.node());
+        let copies = hosts.iter().flat_map(|host| &host.volumes.local);
+        let volumes = BTreeSet::from_iter(
+            copies.filter(|(_, it)| it.last != NOTHING).map(|(name, _)| name.as_str()),
+        );
+        let claims = Vec::from_iter(claims.iter().map(|it| it.stored.object.name()));
+        format!("{}; {}", claims.join(" "), Vec::from_iter(volumes).join(" "))
+    };
+    let both = "data-db-0 data-db-1; app_pvc.data-db-0 app_pvc.data-db-1";
+    let first = "data-db-0; app_pvc.data-db-0";
+    assert_eq!(after(&[apply(Kind::Database, 0, 2); 2]), both);
+    assert_eq!(after(&[Kubectl::DeleteClaim { ordinal: 1 }]), both, "its pod still uses it");
+    assert_eq!(after(&[apply(Kind::Database, 0, 1)]), first);
+    assert_eq!(
+        after(&[Kubectl::Delete { kind: Kind::Database }]),
+        first,
+        "a claim outlives its workload"
+    );
+    assert_eq!(after(&[Kubectl::DeleteClaim { ordinal: 0 }]), "; ");
+    script.done();
 }

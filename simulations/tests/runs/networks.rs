@@ -9,7 +9,7 @@ use simulations::models::links::HostIx;
 use simulations::models::node_core::CoreFactory;
 use simulations::models::node_factory;
 use simulations::run::operators::{OperatorAction, ServiceParams, service};
-use simulations::run::{Run, RunSpec};
+use simulations::run::{Run, RunSpec, StepAction};
 use simulations::workloads::schedule::Schedule;
 use simulations::workloads::script::{Script, h};
 
@@ -425,7 +425,11 @@ fn checker_detects_network_mutants() {
 #[test]
 fn random_run_detects_network_mutants() {
     let run = |mutation: Option<Mutation>| {
-        let schedule = Schedule::draw_for(5, Some(60));
+        // With broken networks, the checks of the seed's Kubernetes objects would only wait for their timeout.
+        let mut schedule = Schedule { kubernetes: false, ..Schedule::draw_for(5, Some(60)) };
+        schedule.steps.retain(|step| {
+            !matches!(step.action, StepAction::Operator { act: OperatorAction::Kubectl(_), .. })
+        });
         let settings = node_factory::settings();
         let maker = mutation.map_or_else(
             || node_factory::real(settings.clone()),

@@ -557,3 +557,9 @@ fn seed_13091_is_clean() {
 fn seed_26832_is_clean() {
     assert_clean(26832..26833);
 }
+
+/// A volume is removed while a container that mounts it is still starting.
+#[test]
+fn a_removed_volume_outlasts_a_container_that_is_starting() {
+    assert_clean(4_398_046_511_272..4_398_046_511_273);
+}

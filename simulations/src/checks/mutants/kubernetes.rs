@@ -1,12 +1,22 @@
 //! Mutations that affect the objects of the Kubernetes API.
 
+use kubernetes::commands::change_document;
 use membership::id::ServiceId;
+use node::Node;
 use node::io::command::{Command, DocumentChange};
 use node::spec::document::Definition;
 
 use super::Mutation;
 
-pub(super) fn mutate_command(mutation: Mutation, command: &mut Command) {
+pub(super) fn mutate_command(mutation: Mutation, node: &Node, command: &mut Command) {
+    if mutation == Mutation::KeepsVolumesOfClaims
+        && let Command::RemoveVolume { name } = command
+        && let Some(claim) =
+            node.documents(&name.replace("pvc.", "persistentvolumeclaims/"), |_| true).pop()
+    {
+        let (name, version) = (claim.document.name.clone(), claim.document.version());
+        *command = change_document(DocumentChange::Remove { name, version }, false);
+    }
     match (mutation, command) {
         (Mutation::IgnoresSelectors, Command::Document { change, .. }) => {
             if let DocumentChange::Put {

@@ -366,7 +366,7 @@ impl Core for Mutant {
             self.strip_spec(command);
             members::mutate_access(self.mutation, command);
             sharing::mutate_command(self.mutation, command);
-            kubernetes::mutate_command(self.mutation, command);
+            kubernetes::mutate_command(self.mutation, self.core.node(), command);
         }
         deployments::mutate_counters(self.mutation, &mut input);
         if self.mutation == Mutation::AcceptsFutureStamps

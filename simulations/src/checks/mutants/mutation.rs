@@ -129,6 +129,8 @@ pub enum Mutation {
     PausesRollouts,
     /// A task that an operator restarts keeps running.
     IgnoresRestarts,
+    /// A deleted claim is removed without its volume.
+    KeepsVolumesOfClaims,
     /// Runs no probes.
     SkipsProbes,
     /// Runs no init containers.

@@ -1,15 +1,17 @@
-//! An operator with kubectl. The objects go through the Kubernetes API's own admission, translation and views.
+//! An operator with kubectl. The objects go through the Kubernetes API's own admission, translation, deletion and views.
 
 use kubernetes::admit::{Change, Validation, admit};
+use kubernetes::commands::{self, change_document};
+use kubernetes::deletion::{self, Deletion};
 use kubernetes::json::Json;
 use kubernetes::resources::Target;
 use kubernetes::stored::Stored;
 use kubernetes::translate::{Context, Translation, translate};
 use kubernetes::view::{self, Document, State, Workload};
-use kubernetes::{Resource, names};
+use kubernetes::{Resource, claims, names};
 use node::Node;
 use node::io::command::{Command, DocumentChange};
-use node::spec::document::{Content, DOMAIN_LABEL, StoredContent};
+use node::spec::document::{Content, Definition, StoredContent};
 use node::spec::files::RedactedBytes;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -20,6 +22,9 @@ use crate::world::World;
 
 /// The name of the namespace, and of one object of each kind.
 pub const NAME: &str = "app";
+const DATABASE: &str = "db";
+/// The largest number of pods that the database has.
+pub const MAX_CLAIMS: u64 = 2;
 pub const WORKLOADS: [Kind; 2] = [Kind::Deployment, Kind::StatefulSet];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -28,6 +33,8 @@ pub enum Kind {
     Service,
     Deployment,
     StatefulSet,
+    /// A second StatefulSet, with a claim for each pod.
+    Database,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -44,11 +51,20 @@ pub enum Kubectl {
     },
     /// Deletes a pod on the operator's host.
     DeletePod,
+    /// Marks the claim of one of the database's pods as deleted.
+    DeleteClaim {
+        ordinal: u64,
+    },
+    /// Takes the next step in each deletion of a claim. A node may fail between the steps, so they are requests of their own.
+    Sweep,
 }
 
 impl Kind {
     pub fn target(self) -> Target {
-        Target::new(Resource::known(&format!("{self:?}")), NAME, NAME)
+        match self {
+            Self::Database => Target::new(Resource::known("StatefulSet"), NAME, DATABASE),
+            _ => Target::new(Resource::known(&format!("{self:?}")), NAME, NAME),
+        }
     }
 
     fn manifest(self, tag: u64, replicas: u64) -> Value {
@@ -66,6 +82,17 @@ impl Kind {
             }
             Self::Deployment | Self::StatefulSet => {
                 json!({ "spec": { "replicas": replicas, "selector": { "matchLabels": labels }, "template": template } })
+            }
+            Self::Database => {
+                let mut template = template;
+                let container = &mut template["spec"]["containers"][0];
+                container.take_field("envFrom");
+                container["volumeMounts"] = json!([{ "name": "data", "mountPath": "/data" }]);
+                let spec = json!({ "accessModes": ["ReadWriteOnce"], "resources": { "requests": { "storage": "1Gi" } } });
+                json!({ "spec": {
+                    "replicas": replicas, "selector": { "matchLabels": labels }, "template": template,
+                    "volumeClaimTemplates": [{ "metadata": { "name": "data" }, "spec": spec }],
+                } })
             }
         }
     }
@@ -86,23 +113,33 @@ pub fn state(node: &Node, resource: &'static Resource) -> State {
     State { documents: documents.collect(), workloads, members: node.members(), ..State::default() }
 }
 
-fn document_command(change: DocumentChange) -> Command {
-    Command::Document { change: Box::new(change), is_dry_run: false }
+fn put(
+    target: &Target,
+    current: Option<&Document>,
+    stored: &Stored,
+    definition: Option<Definition>,
+) -> Option<Command> {
+    let bytes = RedactedBytes::new(stored.to_content().encode().ok()?);
+    let (content, version) = (
+        StoredContent { bytes, is_encrypted: false },
+        current.map(|it| it.info.document.version()),
+    );
+    Some(change_document(
+        DocumentChange::Put { name: target.core_name(), version, content, definition },
+        false,
+    ))
 }
 
 /// Creates the network instead, if the node has none.
-fn apply(node: &Node, kind: Kind, object: Value) -> Option<Command> {
+fn apply(node: &Node, kind: Kind, object: Value) -> Option<Vec<Command>> {
     let Some(network) = node.find_network(&names::network(None)) else {
-        let labels = json!({ DOMAIN_LABEL: names::DOMAIN });
-        return Some(Command::CreateNetwork {
-            spec: json!({ "Name": names::network(None), "Driver": "overlay", "Labels": labels }),
-        });
+        return Some(vec![commands::create_network(&names::network(None))]);
     };
     let target = kind.target();
     let state = state(node, target.resource);
     let (current, service) = (
-        state.current(target.resource, NAME),
-        state.workload(target.resource.kind, NAME).map(|it| &it.service.info),
+        state.current(target.resource, &target.name),
+        state.workload(target.resource.kind, &target.name).map(|it| &it.service.info),
     );
     let change = if current.is_some() { Change::Replace(object) } else { Change::Create(object) };
     let mut admitted = admit(&target, &change, current.as_ref(), Validation::Strict).ok()?;
@@ -111,43 +148,74 @@ fn apply(node: &Node, kind: Kind, object: Value) -> Option<Command> {
         current_spec: service.map(|it| Value::clone(&it.spec)),
         ..Context::default()
     };
-    Some(document_command(match translate(target.resource, &mut admitted, &context).ok()? {
-        Translation::Service(spec) => DocumentChange::PutService {
-            current: service.map(|it| (it.id, it.version)),
-            spec,
-            document: admitted.stored.to_json(),
-            auth: None,
-        },
-        Translation::Document(definition) => {
-            let content = StoredContent {
-                bytes: RedactedBytes::new(admitted.stored.to_content().encode().ok()?),
-                is_encrypted: false,
-            };
-            let version = state.document(NAME).map(|it| it.info.document.version());
-            DocumentChange::Put { name: target.core_name(), version, content, definition }
+    let command = match translate(target.resource, &mut admitted, &context).ok()? {
+        Translation::Service(spec) => {
+            let (current, document) =
+                (service.map(|it| (it.id, it.version)), admitted.stored.to_json());
+            change_document(
+                DocumentChange::PutService { current, spec, document, auth: None },
+                false,
+            )
         }
-    }))
+        Translation::Document(definition) => {
+            put(&target, state.document(&target.name), &admitted.stored, definition)?
+        }
+    };
+    let claims = create_claims(node, &admitted.stored, admitted.replicas.unwrap_or(0));
+    Some([command].into_iter().chain(claims).collect())
 }
 
-fn delete(node: &Node, kind: Kind) -> Option<Command> {
-    let target = kind.target();
+pub fn stored_claims(node: &Node) -> Vec<Document> {
+    state(node, Resource::known(claims::KIND)).documents
+}
+
+fn create_claims(node: &Node, workload: &Stored, replicas: u64) -> Vec<Command> {
+    let missing = claims::find_missing(&workload.object, replicas, &stored_claims(node));
+    missing
+        .into_iter()
+        .flatten()
+        .filter_map(|(target, claim)| put(&target, None, &claim, None))
+        .collect()
+}
+
+/// A pod on another host is left alone.
+fn delete(node: &Node, target: &Target) -> Option<Vec<Command>> {
     let state = state(node, target.resource);
-    if let Some(workload) = state.workload(target.resource.kind, NAME) {
-        return Some(Command::RemoveService { id: workload.service.info.id });
-    }
-    let version = state.document(NAME)?.info.document.version();
-    Some(document_command(DocumentChange::Remove { name: target.core_name(), version }))
+    Some(match deletion::plan(target, &Value::Null, &state).ok()?.0 {
+        Deletion::Workloads(workloads) => {
+            let remove = |it: &Workload| {
+                let claims = create_claims(node, &it.stored, it.service.info.desired);
+                claims.into_iter().chain([Command::RemoveService { id: it.service.info.id }])
+            };
+            workloads.into_iter().flat_map(remove).collect()
+        }
+        Deletion::Document(claim) if target.resource.kind == claims::KIND => {
+            vec![put(target, Some(claim), &claims::mark_deleted(&claim.stored, state.now)?, None)?]
+        }
+        Deletion::Document(document) => vec![commands::remove_document(document)],
+        Deletion::Restart { node: host, slot } if host == node.me() => {
+            vec![Command::RestartSlot { slot }]
+        }
+        Deletion::Restart { .. } | Deletion::Drain(_) | Deletion::Namespace | Deletion::Nothing => {
+            return None;
+        }
+    })
 }
 
-fn delete_pod(node: &Node) -> Option<Command> {
+fn delete_pod(node: &Node) -> Option<Vec<Command>> {
     let pods = Resource::known("Pod");
-    let state = state(node, pods);
-    let mut locations =
-        view::list(pods, &state).into_iter().filter_map(|it| view::locate(&state, it.name()));
-    Some(Command::RestartSlot { slot: locations.find(|it| it.node == Some(node.me()))?.slot })
+    let all = view::list(pods, &state(node, pods));
+    all.iter().find_map(|it| delete(node, &Target::new(pods, NAME, it.name())))
+}
+
+fn sweep(node: &Node) -> Vec<Command> {
+    let workloads = state(node, Resource::known("Pod")).workloads;
+    let steps = claims::plan_removals(&stored_claims(node), &workloads, &node.volume_catalog());
+    steps.into_iter().map(|(_, command)| command).collect()
 }
 
 impl Operators {
+    /// Returns the number of the request's last command.
     pub fn kubectl(
         &mut self,
         world: &mut World,
@@ -155,16 +223,23 @@ impl Operators {
         request: Kubectl,
     ) -> Option<CommandNo> {
         let node = world.hosts[on.i()].process.as_ref()?.core.node();
-        let command = match request {
+        let commands = match request {
             Kubectl::Apply { kind, tag, replicas } => {
                 apply(node, kind, kind.manifest(tag, replicas))
             }
-            Kubectl::Delete { kind } => delete(node, kind),
+            Kubectl::Delete { kind } => delete(node, &kind.target()),
             Kubectl::DeletePod => delete_pod(node),
+            Kubectl::DeleteClaim { ordinal } => {
+                delete(node, &claims::target(NAME, &format!("data-{DATABASE}-{ordinal}")))
+            }
+            Kubectl::Sweep => Some(sweep(node)),
         }?;
-        Some(match command {
-            Command::RemoveService { id } => self.remove(world, on, id),
-            command => self.command(world, on, command),
-        })
+        let send = |_, command| {
+            Some(match command {
+                Command::RemoveService { id } => self.remove(world, on, id),
+                command => self.command(world, on, command),
+            })
+        };
+        commands.into_iter().fold(None, send)
     }
 }

@@ -31,6 +31,9 @@ use crate::run::{Run, RunSpec, Step, StepAction};
 /// The version that files are written in.
 pub const VERSION: u16 = 1;
 
+/// From this seed on, the replicated volumes are those of a StatefulSet, and operators delete their claims.
+pub const WITH_CLAIMS: u64 = 1 << 42;
+
 /// All hosts have started by this time.
 const UP_MS: u64 = 8_000;
 /// How long operators work before faults begin.
@@ -82,6 +85,9 @@ pub struct Schedule {
     /// Whether Kubernetes objects are applied and checked after healing.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub kubernetes: bool,
+    /// Whether claims are deleted after healing, and must then start empty.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub claims: bool,
     /// When healing begins, relative to the start.
     pub heal_ms: u64,
     #[serde(default)]
@@ -127,6 +133,7 @@ impl Schedule {
             pools: false,
             sharing: false,
             kubernetes: false,
+            claims: false,
             deployments: false,
             heal_ms,
             steps: Vec::new(),
@@ -153,8 +160,12 @@ impl Schedule {
         schedule.draw_jobs(max_replicas);
         schedule.draw_once(max_replicas);
         schedule.draw_labels(max_replicas);
-        schedule.draw_databases();
-        schedule.draw_tampering();
+        if seed >= WITH_CLAIMS {
+            schedule.draw_claims();
+        } else {
+            schedule.draw_databases();
+            schedule.draw_tampering();
+        }
         schedule.steps.sort_by_key(|step| step.at_ms);
         schedule.draw_assets();
         schedule.draw_networks();
@@ -267,6 +278,9 @@ impl Schedule {
         }
         if self.kubernetes {
             run.require_kubernetes();
+        }
+        if self.claims {
+            run.require_claims_to_start_empty();
         }
         if self.sharing {
             run.require_sharing();

@@ -1,24 +1,28 @@
-//! The life cycle of PersistentVolumeClaims. Only the deletion of a claim removes its volume, and only once no workload uses it.
+//! Executes the steps in the life cycle of PersistentVolumeClaims.
 
-use std::collections::BTreeSet;
-
-use kubernetes::admit::{self, Change, Validation};
 use kubernetes::json::Json;
 use kubernetes::resources::Target;
 use kubernetes::stored::Stored;
 use kubernetes::view::Document;
-use kubernetes::{Failure, Resource, names, translate};
-use node::io::command::Command;
+use kubernetes::{Failure, claims, commands};
 use serde_json::Value;
 
 use super::store;
 use crate::api::state::Api;
 use crate::clock::wall_now;
 
-const PLURAL: &str = "persistentvolumeclaims";
+async fn load(api: &Api, namespace: &str) -> Result<Vec<Document>, Failure> {
+    store::documents(api, "persistentvolumeclaims", namespace, "").await
+}
 
-fn target(namespace: &str, name: &str) -> Target {
-    Target::new(Resource::known("PersistentVolumeClaim"), namespace, name)
+async fn save(
+    api: &Api,
+    target: &Target,
+    current: Option<&Document>,
+    claim: &Stored,
+) -> Result<(), Failure> {
+    let put = store::put(api, target, current, claim, None)?;
+    store::execute(api, target, commands::change_document(put, false)).await.map(drop)
 }
 
 /// Stores the claims of a StatefulSet's pods that do not exist yet.
@@ -27,77 +31,49 @@ pub(super) async fn create_from_templates(
     workload: &Value,
     replicas: u64,
 ) -> Result<(), Failure> {
-    let wanted = Vec::from_iter(translate::template_claims(workload, replicas));
-    if wanted.is_empty() {
+    if !workload["spec"]["volumeClaimTemplates"].is_set() {
         return Ok(());
     }
-    let existing = store::documents(api, PLURAL, workload.namespace(), "").await?;
-    let existing = BTreeSet::from_iter(existing.iter().map(|it| it.stored.object.name()));
-    for claim in wanted.into_iter().filter(|it| !existing.contains(it.name())) {
-        let target = target(workload.namespace(), claim.name());
-        let admitted = admit::admit(&target, &Change::Create(claim), None, Validation::Ignore)?;
-        let put = store::put(api, &target, None, &admitted.stored, None)?;
-        unless_outdated(
-            &target,
-            store::execute(api, &target, store::change(put, false)).await.map(drop),
-        )?;
+    let existing = load(api, workload.namespace()).await?;
+    for (target, claim) in claims::find_missing(workload, replicas, &existing)? {
+        match save(api, &target, None, &claim).await {
+            // Another request has created it.
+            Err(failure) if failure == Failure::outdated(target.resource, &target.name) => {}
+            result => result?,
+        }
     }
     Ok(())
 }
 
-/// Another request has changed the claim, and its change stands.
-fn unless_outdated(target: &Target, result: Result<(), Failure>) -> Result<(), Failure> {
-    result.or_else(|failure| {
-        if failure == Failure::outdated(target.resource, &target.name) {
-            Ok(())
-        } else {
-            Err(failure)
-        }
-    })
-}
-
-pub(super) async fn delete(api: &Api, target: &Target, claim: &Document) -> Result<(), Failure> {
-    let is_used = in_use(api, &target.namespace).await?.contains(&target.name);
-    if !is_used && remove_volume(api, target).await? {
-        return store::remove(api, target, claim).await;
+/// Begins a deletion, which [`sweep`] completes.
+pub(super) async fn mark_deleted(
+    api: &Api,
+    target: &Target,
+    claim: &Document,
+) -> Result<(), Failure> {
+    match claims::mark_deleted(&claim.stored, wall_now()) {
+        Some(marked) => save(api, target, Some(claim), &marked).await,
+        None => Ok(()),
     }
-    if claim.stored.deleted_ms.is_some() {
-        return Ok(());
-    }
-    let mut stored: Stored = claim.stored.clone();
-    stored.deleted_ms = Some(wall_now().0);
-    let put = store::put(api, target, Some(claim), &stored, None)?;
-    store::execute(api, target, store::change(put, false)).await.map(drop)
 }
 
 /// Completes the deletion of the claims that workloads no longer use.
 pub(super) async fn sweep(api: &Api, namespace: &str) -> Result<(), Failure> {
-    for claim in store::documents(api, PLURAL, namespace, "").await? {
-        if claim.stored.deleted_ms.is_some() {
-            let target = target(namespace, claim.stored.object.name());
-            unless_outdated(&target, delete(api, &target, &claim).await)?;
+    // The first round removes the volumes, and the second their claims.
+    for _ in 0..2 {
+        let all = load(api, namespace).await?;
+        if all.iter().all(|it| it.stored.deleted_ms.is_none()) {
+            break;
+        }
+        let workloads = store::workloads(api, namespace, |_| true, false).await?;
+        let steps = claims::plan_removals(&all, &workloads, &api.node.volume_catalog().await);
+        for (target, command) in steps {
+            match store::execute(api, &target, command).await {
+                // Another request was faster, or a service mounts the volume.
+                Err(failure) if matches!(failure.code, 404 | 409) => {}
+                result => drop(result?),
+            }
         }
     }
     Ok(())
-}
-
-async fn in_use(api: &Api, namespace: &str) -> Result<BTreeSet<String>, Failure> {
-    let workloads = store::workloads(api, namespace, |_| true, false).await?;
-    Ok(workloads
-        .iter()
-        .flat_map(|it| translate::claims_in_use(&it.stored.object, it.service.info.desired))
-        .collect())
-}
-
-/// Returns false if a service still mounts the volume. A shared volume belongs to the admin who defined it, and stays.
-async fn remove_volume(api: &Api, claim: &Target) -> Result<bool, Failure> {
-    let name = names::volume(&claim.namespace, &claim.name);
-    if !api.node.volume_catalog().await.writers.contains_key(&name) {
-        return Ok(true);
-    }
-    match store::execute(api, claim, Command::RemoveVolume { name }).await {
-        Err(failure) if failure.code == 409 => Ok(false),
-        Err(failure) if failure.code != 404 => Err(failure),
-        _ => Ok(true),
-    }
 }

@@ -1,11 +1,12 @@
 //! Deletes objects, and evicts pods.
 
 use axum::response::Response;
+use kubernetes::claims::KIND as CLAIM;
+use kubernetes::deletion::{self, Deletion};
 use kubernetes::json::Json;
 use kubernetes::resources::{Storage, Target};
-use kubernetes::view::{self, Document, Location, State, Workload};
-use kubernetes::{Failure, names};
-use node::io::answers::Availability;
+use kubernetes::view::{Document, Workload};
+use kubernetes::{Failure, commands, names};
 use node::io::command::Command;
 use serde_json::{Value, json};
 
@@ -42,89 +43,36 @@ pub(super) async fn serve(call: &Call) -> Result<Response, Failure> {
 
 /// Returns the uid whose disappearance the client may wait for.
 async fn delete(call: &Call, target: &Target, options: &Value) -> Result<String, Failure> {
-    let (api, Target { resource, namespace, name, .. }) = (&call.api, target);
+    let (api, Target { namespace, name, .. }) = (&call.api, target);
     let state = store::load(api, target).await?;
-    let object = view::list(resource, &state).into_iter().find(|it| it.name() == name);
-    let object = object.ok_or_else(|| Failure::not_found(resource, name))?;
-    let metadata = &object["metadata"];
-    if let Some((field, _)) = options["preconditions"]
-        .entries()
-        .find(|(field, value)| value.is_set() && metadata[field] != **value)
-    {
-        return Err(Failure::new(
-            409,
-            format!("Precondition failed: {resource} {name:?} has another {field}"),
-        ));
-    }
-    let refuse = |text: &str| {
-        Err(Failure::invalid(resource, name, "metadata", format!("Forbidden: {text}")))
-    };
-    let is_named = |it: &&Workload| it.stored.kind() == resource.kind && it.name() == name;
-    let workloads = Vec::from_iter(state.workloads.iter().filter(is_named));
-    match (resource.kind, resource.storage) {
-        ("Node", _) => return refuse("remove a node with `shoal leave` or `shoal node rm`"),
-        ("Namespace", _) if name == "default" => {
-            return refuse("this namespace may not be deleted");
-        }
-        (_, Storage::View) => resource.require_writable(name)?,
-        ("Job", _) if workloads.is_empty() => {
-            return refuse("it is the latest run of a CronJob: suspend or delete that");
-        }
+    let (deletion, uid) = deletion::plan(target, options, &state)?;
+    let mut stays = false;
+    match deletion {
         _ if call.is_dry_run() => {}
-        ("Namespace", _) => {
+        Deletion::Nothing => {}
+        Deletion::Namespace => {
             delete_namespace(api, name).await?;
-            // A namespace of shoal's stays.
-            if api.access().namespaces.get(name).is_some() {
-                return Ok(names::uid(0));
-            }
+            stays = api.access().namespaces.get(name).is_some();
         }
-        ("Pod", _) if workloads.is_empty() => {
-            let location =
-                view::locate(&state, name).ok_or_else(|| Failure::not_found(resource, name))?;
-            if !replace_pod(call, &state, &location).await? {
-                return Ok(names::uid(0));
-            }
+        Deletion::Restart { node, slot } => stays = !pod_host::restart(api, node, slot).await?,
+        Deletion::Drain(_) if !api.caller.is_admin() => {
+            return Err(api.caller.lacks("admin", "an eviction from a cordoned node").into());
         }
-        (_, Storage::Workload) => {
+        Deletion::Drain(command) => drop(store::execute(api, target, command).await?),
+        Deletion::Workloads(workloads) => {
             for workload in workloads {
                 remove_workload(api, workload).await?;
             }
             claims::sweep(api, namespace).await?;
         }
-        _ => {
-            remove_document(
-                api,
-                state.document(name).ok_or_else(|| Failure::not_found(resource, name))?,
-            )
-            .await?
+        Deletion::Document(document) => {
+            remove_document(api, document).await?;
+            if target.resource.kind == CLAIM {
+                claims::sweep(api, namespace).await?;
+            }
         }
     }
-    Ok(metadata["uid"].text().to_owned())
-}
-
-/// Returns false if the pod has no container to replace.
-async fn replace_pod(call: &Call, state: &State, location: &Location) -> Result<bool, Failure> {
-    let Call { api, target, .. } = call;
-    let Some(host) = state.members.iter().find(|it| Some(it.id) == location.node) else {
-        return Ok(false);
-    };
-    if target.subresource != "eviction" || host.availability == Availability::Active {
-        return pod_host::restart(api, host.id, location.slot).await;
-    }
-    // A replica that restarts stays on a cordoned node, so `kubectl drain` has to drain it.
-    if host.availability == Availability::Pause {
-        if !api.caller.is_admin() {
-            return Err(api.caller.lacks("admin", "an eviction from a cordoned node").into());
-        }
-        let spec = json!({ "Name": host.given_name, "Role": host.role, "Labels": host.labels, "Availability": Availability::Drain });
-        store::execute(
-            api,
-            target,
-            Command::UpdateNode { id: host.id, version: host.version, spec },
-        )
-        .await?;
-    }
-    Ok(true)
+    Ok(if stays { names::uid(0) } else { uid })
 }
 
 async fn remove_workload(api: &Api, workload: &Workload) -> Result<(), Failure> {
@@ -138,10 +86,12 @@ async fn remove_workload(api: &Api, workload: &Workload) -> Result<(), Failure> 
 
 async fn remove_document(api: &Api, document: &Document) -> Result<(), Failure> {
     match store::target_of(&document.stored) {
-        Some(target) if target.resource.kind == "PersistentVolumeClaim" => {
-            claims::delete(api, &target, document).await
+        Some(target) if target.resource.kind == CLAIM => {
+            claims::mark_deleted(api, &target, document).await
         }
-        Some(target) => store::remove(api, &target, document).await,
+        Some(target) => {
+            store::execute(api, &target, commands::remove_document(document)).await.map(drop)
+        }
         None => Ok(()),
     }
 }
@@ -151,10 +101,8 @@ async fn delete_namespace(api: &Api, name: &str) -> Result<(), Failure> {
     for workload in store::workloads(api, name, |_| true, false).await? {
         remove_workload(api, &workload).await?;
     }
-    let mut documents = store::documents(api, "", name, "").await?;
-    documents.sort_by_key(|it| it.stored.kind() == "Namespace");
-    for document in &documents {
+    for document in &store::documents(api, "", name, "").await? {
         remove_document(api, document).await?;
     }
-    Ok(())
+    claims::sweep(api, name).await
 }

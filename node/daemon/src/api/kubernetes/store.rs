@@ -159,10 +159,6 @@ pub(super) async fn execute(
     }
 }
 
-pub(super) fn change(change: DocumentChange, is_dry_run: bool) -> Command {
-    Command::Document { change: Box::new(change), is_dry_run }
-}
-
 /// The change that stores an object that is not a workload.
 pub(super) fn put(
     api: &Api,
@@ -177,12 +173,6 @@ pub(super) fn put(
     let content = content
         .map_err(|reason| Failure::invalid(target.resource, &target.name, "data", reason))?;
     Ok(DocumentChange::Put { name, version, content, definition })
-}
-
-pub(super) async fn remove(api: &Api, target: &Target, document: &Document) -> Result<(), Failure> {
-    let record = &document.info.document;
-    let removal = DocumentChange::Remove { name: record.name.clone(), version: record.version() };
-    execute(api, target, change(removal, false)).await.map(drop)
 }
 
 pub(super) fn target_of(stored: &Stored) -> Option<Target> {

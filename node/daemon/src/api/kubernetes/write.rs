@@ -8,11 +8,10 @@ use kubernetes::patch::PatchKind;
 use kubernetes::resources::{Storage, Target};
 use kubernetes::translate::{self, Context, Translation};
 use kubernetes::view::{self, State};
-use kubernetes::{Failure, Resource, names};
+use kubernetes::{Failure, Resource, commands, names};
 use membership::id::NetworkId;
 use node::io::command::{Command, DocumentChange};
-use node::spec::document::DOMAIN_LABEL;
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use super::{Call, claims, json, read, store, with_warnings, workloads};
 use crate::api::state::Api;
@@ -162,7 +161,7 @@ async fn command(
         }
         store::put(api, target, current, &admitted.stored, definition)?
     };
-    Ok(network.map(|_| store::change(change, call.is_dry_run())))
+    Ok(network.map(|_| commands::change_document(change, call.is_dry_run())))
 }
 
 /// The network of the target's namespace. It is created on first use, except in a dry run.
@@ -174,8 +173,7 @@ async fn network(call: &Call) -> Result<Option<NetworkId>, Failure> {
     if existing.is_some() || call.is_dry_run() {
         return Ok(existing);
     }
-    let spec = json!({ "Name": name, "Driver": "overlay", "Attachable": true, "Labels": { DOMAIN_LABEL: names::DOMAIN } });
-    let created = store::execute(api, target, Command::CreateNetwork { spec }).await;
+    let created = store::execute(api, target, commands::create_network(&name)).await;
     // Another request may have created it.
     match api.node.find_network(&name).await {
         Some(id) => Ok(Some(id)),
@@ -211,7 +209,7 @@ async fn attempt_to_scale(call: &Call) -> Result<Value, Failure> {
     store::execute(
         api,
         target,
-        store::change(
+        commands::change_document(
             DocumentChange::PutService { current, spec, document, auth },
             call.is_dry_run(),
         ),

@@ -1,0 +1,77 @@
+//! The life cycle of PersistentVolumeClaims. Only the deletion of a claim removes its volume, and only once no workload uses it.
+//!
+//! A deletion has three steps: the claim is marked, its volume is removed, and the claim is removed. Each step follows from the
+//! state, so any node can complete a deletion that was postponed or interrupted.
+
+use std::collections::BTreeSet;
+
+use membership::time::Wall;
+use node::io::command::Command;
+use node::query::volumes::VolumeCatalog;
+use serde_json::Value;
+
+use crate::admit::{Change, Validation, admit};
+use crate::json::Json;
+use crate::resources::Target;
+use crate::stored::Stored;
+use crate::view::{Document, Workload};
+use crate::{Failure, Resource, commands, names, translate};
+
+pub const KIND: &str = "PersistentVolumeClaim";
+
+pub fn target(namespace: &str, name: &str) -> Target {
+    Target::new(Resource::known(KIND), namespace, name)
+}
+
+/// The claims of a StatefulSet's pods that do not exist yet.
+pub fn find_missing(
+    workload: &Value,
+    replicas: u64,
+    existing: &[Document],
+) -> Result<Vec<(Target, Stored)>, Failure> {
+    let existing = BTreeSet::from_iter(existing.iter().map(|it| it.stored.object.name()));
+    let missing =
+        translate::template_claims(workload, replicas).filter(|it| !existing.contains(it.name()));
+    let create = |claim: Value| {
+        let target = target(workload.namespace(), claim.name());
+        let admitted = admit(&target, &Change::Create(claim), None, Validation::Ignore)?;
+        Ok((target, admitted.stored))
+    };
+    missing.map(create).collect()
+}
+
+/// The claim as it is stored when it is deleted. `None` if it is marked already.
+pub fn mark_deleted(claim: &Stored, now: Wall) -> Option<Stored> {
+    claim.deleted_ms.is_none().then(|| Stored { deleted_ms: Some(now.0), ..claim.clone() })
+}
+
+/// The next step for each marked claim that no workload uses. The claims and the workloads are those of one namespace.
+///
+/// The core refuses to remove a volume that another service mounts, and the claim then stays. A shared volume belongs to the
+/// admin who defined it, and is not removed.
+pub fn plan_removals(
+    claims: &[Document],
+    workloads: &[Workload],
+    volumes: &VolumeCatalog,
+) -> Vec<(Target, Command)> {
+    let used = workloads
+        .iter()
+        .flat_map(|it| translate::claims_in_use(&it.stored.object, it.service.info.desired));
+    let used = BTreeSet::from_iter(used);
+    let is_due =
+        |it: &&Document| it.stored.deleted_ms.is_some() && !used.contains(it.stored.object.name());
+    let plan = |claim: &Document| {
+        let target = target(claim.stored.object.namespace(), claim.stored.object.name());
+        let name = names::volume(&target.namespace, &target.name);
+        let has_volume = volumes.writers.contains_key(&name);
+        (
+            target,
+            if has_volume {
+                Command::RemoveVolume { name }
+            } else {
+                commands::remove_document(claim)
+            },
+        )
+    };
+    claims.iter().filter(is_due).map(plan).collect()
+}
