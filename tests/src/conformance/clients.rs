@@ -78,7 +78,15 @@ pub fn python_with(dir: &Path, packages: &[&str]) -> Result<PathBuf> {
     make.args(["-m", "venv"]).arg(dir);
     run::succeed(&mut make, b"", INSTALL_TIMEOUT).with_context(advice)?;
     let mut install = Command::new(&python);
-    install.args(["-m", "pip", "install", "--quiet", "--disable-pip-version-check"]);
+    // Compiling all of Ansible's collections would take minutes.
+    install.args([
+        "-m",
+        "pip",
+        "install",
+        "--quiet",
+        "--disable-pip-version-check",
+        "--no-compile",
+    ]);
     run::succeed(install.args(packages), b"", INSTALL_TIMEOUT).with_context(advice)?;
     Ok(python)
 }
