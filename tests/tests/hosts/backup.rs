@@ -236,6 +236,15 @@ fn returning_host_deletes_pruned_copies(bed: &mut Testbed) -> Result<()> {
     Ok(())
 }
 
+fn refused_removal_keeps_the_volume(host: &Host) -> Result<()> {
+    host.docker(["create", "--name", "reader", "--volume", "db:/data:ro", BUSYBOX, "true"])?;
+    let refused = host.docker_by_shoal(["volume", "rm", "db"]).err().context("it was removed")?;
+    ensure!(format!("{refused:#}").contains("volume is in use"), "{refused:#}");
+    let listed = host.shoal_json(["volume", "ls"])?;
+    ensure!(listed[0]["name"] == "db", "the refused removal took effect: {listed}");
+    host.docker(["rm", "reader"]).map(drop)
+}
+
 /// The fourth host has never been a member, and starts a cluster of its own.
 fn recovers_on_a_new_cluster(bed: &mut Testbed, backup: &str, saved: u64) -> Result<()> {
     bed.host_mut(3).shoal_settings().flags.extend(["--conflict-expiry", "1s"].map(str::to_owned));
@@ -245,6 +254,7 @@ fn recovers_on_a_new_cluster(bed: &mut Testbed, backup: &str, saved: u64) -> Res
     // The second import leaves the first one's data as a conflict copy, which expires.
     host.shoal(["volume", "import", "db", backup])?;
     host.shoal(["volume", "import", "db", backup])?;
+    refused_removal_keeps_the_volume(host)?;
     create_database(host)?;
     eventually("the database to start from the backup", || {
         let starts = read_file(host, "db", "starts")?;

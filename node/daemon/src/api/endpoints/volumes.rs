@@ -19,7 +19,9 @@ use crate::api::endpoints::passthrough;
 use crate::api::error::ApiError;
 use crate::api::read::filters::Params;
 use crate::api::state::Api;
+use crate::docker_client::http::filters;
 use crate::volume_admin::check_name;
+use crate::volumes::ANCHOR_LABEL;
 
 fn is_shared(spec: &Value) -> bool {
     spec["Labels"][SHARED].as_str().is_some_and(|text| text.trim().eq_ignore_ascii_case("true"))
@@ -110,9 +112,13 @@ pub(crate) async fn remove(
 ) -> Result<Response, ApiError> {
     let request = restrict(&api, &name, request)?;
     let catalog = api.backend.volume_catalog().await;
-    let known = catalog.writers.contains_key(&name)
-        || catalog.shared.iter().any(|volume| volume.name == name);
+    let is_replicated = catalog.writers.contains_key(&name);
+    let known = is_replicated || catalog.shared.iter().any(|volume| volume.name == name);
     if known {
+        // If a service uses the volume, the core's refusal names it.
+        if catalog.mounts.iter().all(|mount| mount.source != name) {
+            check_unused(&api, &name).await?;
+        }
         api.command(Command::RemoveVolume { name: name.clone() }).await?;
     }
     let forward = passthrough::forward_or_refuse(api.clone(), request);
@@ -120,15 +126,36 @@ pub(crate) async fn remove(
         Some(admin) => {
             let response = admin.anchor.without(&name, forward).await;
             admin.wake();
-            response.map_err(ApiError::unavailable)?
+            response.map_err(ApiError::unavailable)
         }
-        None => forward.await,
+        None => Ok(forward.await),
     };
-    // The volume may never have existed on this host.
-    if known && response.status() == StatusCode::NOT_FOUND {
+    // The removal is stored, and each host completes it. An error would tell the client that the data is still there.
+    let is_absent_or_busy =
+        |it: &Response| matches!(it.status(), StatusCode::NOT_FOUND | StatusCode::CONFLICT);
+    if is_replicated || known && response.as_ref().is_ok_and(is_absent_or_busy) {
         return Ok(StatusCode::NO_CONTENT.into_response());
     }
-    Ok(response)
+    response
+}
+
+/// Refuses as the engine would, but before anything is removed. An engine that is down does not prevent a removal.
+async fn check_unused(api: &Api, name: &str) -> Result<(), ApiError> {
+    let path = format!("/containers/json?all=1&{}", filters(&json!({ "volume": [name] })));
+    let containers = api.engine.get_json(&path).await.unwrap_or_default();
+    let users = containers
+        .as_array()
+        .into_iter()
+        .flatten()
+        .filter(|it| it["Labels"][ANCHOR_LABEL].is_null());
+    let ids = Vec::from_iter(users.filter_map(|it| it["Id"].as_str()));
+    if ids.is_empty() {
+        return Ok(());
+    }
+    Err(ApiError::new(
+        StatusCode::CONFLICT,
+        format!("remove {name}: volume is in use - [{}]", ids.join(", ")),
+    ))
 }
 
 /// Refuses a plain container that mounts a replicated volume on a host other than its writer's. The container would find an
