@@ -21,11 +21,15 @@ use crate::world::format::ShortSlot;
 use crate::world::observation::{Observation, RecordName};
 
 const PROPAGATION: Span = Span::secs(30);
+/// A removal is acknowledged once it is on two disks. In the absence of faults, the other hosts store it within this time.
+const DELIVERY: Span = Span::secs(1);
 
 #[derive(Debug, Default)]
 pub(super) struct Removed {
     /// Removed services and their tombstones.
     removed: BTreeMap<ServiceId, RecordName>,
+    /// When each removal was first acknowledged.
+    acknowledged: BTreeMap<ServiceId, At>,
     /// Slots that a host stopped because it no longer knew their service.
     released: BTreeMap<SlotId, (HostIx, At)>,
     /// When a node decided to run a slot.
@@ -64,6 +68,12 @@ impl Removed {
         (other != host && of == epoch && soon).then_some((other, decided))
     }
 
+    /// Whether the removal was acknowledged a moment ago, and the host has yet to store it.
+    fn is_in_flight(&self, at: At, truth: &GroundTruth, host: HostIx, service: ServiceId) -> bool {
+        self.acknowledged.get(&service).is_some_and(|since| at.since(*since) < DELIVERY)
+            && self.removed.get(&service).is_some_and(|tombstone| !known_on(truth, host, tombstone))
+    }
+
     /// Whether the host should know that the service is permanently removed.
     fn forbids(&self, truth: &GroundTruth, host: HostIx, service: ServiceId) -> bool {
         self.removed.get(&service).is_some_and(|tombstone| !lost_on(truth, host, tombstone))
@@ -84,6 +94,7 @@ impl Check for Removed {
                 let written = truth.tombstones.iter().filter(|(of, ..)| *of == key);
                 let never = (key, Default::default(), membership::id::NodeId(0));
                 self.removed.insert(*service, written.max().copied().unwrap_or(never));
+                self.acknowledged.entry(*service).or_insert(at);
                 for (when, of, text) in std::mem::take(&mut self.suspects) {
                     if of == *service && at.since(when) <= PROPAGATION {
                         findings.push(when, "removed", text);
@@ -125,6 +136,7 @@ impl Check for Removed {
             }
             Observation::Start { host, slot_id, .. }
                 if self.forbids(truth, *host, slot_id.service)
+                    && !self.is_in_flight(at, truth, *host, slot_id.service)
                     && truth.healed.is_some_and(|healed| at.since(healed) > PROPAGATION) =>
             {
                 let text = format!("{host} starts {} of a removed service", ShortSlot(*slot_id));

@@ -563,3 +563,9 @@ fn seed_26832_is_clean() {
 fn a_removed_volume_outlasts_a_container_that_is_starting() {
     assert_clean(4_398_046_511_272..4_398_046_511_273);
 }
+
+/// The removal of one service frees capacity for another, whose own removal has not reached the host yet.
+#[test]
+fn a_host_may_start_a_task_while_the_removal_is_in_flight() {
+    assert_clean(9_101_105..9_101_106);
+}
