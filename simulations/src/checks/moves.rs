@@ -2,11 +2,12 @@
 //!
 //! A node that has just marked a member down must not start a slot whose owner is another node that is healthy (in this
 //! node's view and in fact), is eligible for the slot, and has no clone (a starting clone announces that it runs
-//! nothing). A node may rebalance once its view has been stable for 30 s; that move is not caused by a failure.
+//! nothing). A node may rebalance once its view has been stable for 30 s; that move is not caused by a failure. The failure
+//! of a restricted host does not postpone the rebalancing of the other hosts.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use membership::id::{NodeId, TaskId};
+use membership::id::{NodeId, ServiceId, TaskId};
 use membership::member::MemberState;
 use node::slot::{Epoch, Slot, SlotId};
 
@@ -30,6 +31,9 @@ pub(super) struct Moves {
     beliefs: BTreeMap<(HostIx, NodeId), MemberState>,
     /// When each node last marked a member down.
     marked_down: BTreeMap<HostIx, At>,
+    /// The nodes that are not restricted, and when each node last marked one of them down.
+    unrestricted: BTreeSet<NodeId>,
+    marked_unrestricted_down: BTreeMap<HostIx, At>,
     /// When a node decided to run a slot. It may have been waiting for an image since.
     decided: BTreeMap<(HostIx, SlotId), (Epoch, At)>,
     /// Slots that a node has already tried to start.
@@ -43,6 +47,21 @@ impl Moves {
         let impaired = self.impaired.get(&host).is_some_and(|count| *count > 0);
         !impaired
             && self.healthy_since.get(&host).is_some_and(|since| at.since(*since) > HEALTHY_FOR)
+    }
+
+    /// Whether only restricted hosts have failed recently, and the move evens out the service's replicas.
+    fn is_rebalancing(
+        &self,
+        at: At,
+        (from, to): (HostIx, HostIx),
+        service: ServiceId,
+        truth: &GroundTruth,
+    ) -> bool {
+        let running =
+            || truth.tasks.values().filter(|it| it.running && it.slot_id.service == service);
+        let count = |host| running().filter(|it| it.host == host).count();
+        self.marked_unrestricted_down.get(&to).is_none_or(|when| at.since(*when) > RECENT)
+            && count(from) >= count(to) + 2
     }
 
     fn health(&mut self, at: At, host: HostIx, healthy: bool) {
@@ -70,6 +89,8 @@ impl Check for Moves {
                 }
             }
             Observation::ProcessStarted { host, .. } => {
+                // The checks do not observe restricted hosts.
+                self.unrestricted.extend(truth.processes.get(host));
                 self.decided.retain(|(of, _), _| of != host);
                 self.healthy_since.insert(*host, at);
                 self.beliefs.retain(|(of, _), _| of != host);
@@ -81,6 +102,8 @@ impl Check for Moves {
                 self.beliefs.insert((*host, *about), *to);
                 if *to == MemberState::Down {
                     self.marked_down.insert(*host, at);
+                    self.marked_unrestricted_down
+                        .extend(self.unrestricted.contains(about).then_some((*host, at)));
                 }
             }
             Observation::Claim { host, slot_id, epoch, .. } => {
@@ -115,6 +138,7 @@ impl Check for Moves {
                         && self.is_healthy(at, task.host)
                         && !truth.has_clone(at, task.host)
                         && at.since(task.since) > RECENT
+                        && !self.is_rebalancing(at, (task.host, *host), slot_id.service, truth)
                 });
                 if let Some(holder) = holder {
                     let text = format!(

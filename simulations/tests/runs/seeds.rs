@@ -569,3 +569,8 @@ fn a_removed_volume_outlasts_a_container_that_is_starting() {
 fn a_host_may_start_a_task_while_the_removal_is_in_flight() {
     assert_clean(9_101_105..9_101_106);
 }
+
+#[test]
+fn members_rebalance_although_a_restricted_host_has_just_failed() {
+    assert_clean(845_413_836..845_413_837);
+}
