@@ -49,7 +49,7 @@ impl Moves {
             && self.healthy_since.get(&host).is_some_and(|since| at.since(*since) > HEALTHY_FOR)
     }
 
-    /// Whether only restricted hosts have failed recently, and the move evens out the service's replicas.
+    /// Whether only restricted hosts have failed recently, and the move rebalances the service.
     fn is_rebalancing(
         &self,
         at: At,

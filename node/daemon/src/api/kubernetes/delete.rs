@@ -52,6 +52,7 @@ async fn delete(call: &Call, target: &Target, options: &Value) -> Result<String,
         Deletion::Nothing => {}
         Deletion::Namespace => {
             delete_namespace(api, name).await?;
+            // A namespace that `shoal namespace add` created is only emptied.
             stays = api.access().namespaces.get(name).is_some();
         }
         Deletion::Restart { node, slot } => stays = !pod_host::restart(api, node, slot).await?,
