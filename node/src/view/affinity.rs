@@ -117,7 +117,10 @@ impl View {
                 require(cluster, &mut request, slot, |id| group.is_written_by(id));
                 continue;
             }
-            request.volume = Some(group.name());
+            // All slots share the request, so volumes that differ between them go by their template.
+            let differs = request.volume.take().is_some_and(|other| other != group.name());
+            let templates = spec.replication.as_ref().filter(|_| differs);
+            request.volume = Some(templates.map_or_else(|| group.name(), |it| it.names.join(", ")));
             if group.terms.is_empty() {
                 continue;
             }

@@ -97,3 +97,21 @@ fn lost_writer_is_waited_for_until_an_operator_removes_it() {
     script.wait("the standby takes over", 20, |script| script.counts(id)[standby as usize] == 1);
     script.done();
 }
+
+#[test]
+fn a_pending_replica_does_not_name_the_volume_of_another_slot() {
+    let mut script = Script::of(7_202, 3);
+    (1..3).for_each(|host| script.availability(h(0), h(host), "drain"));
+    let mut db = service("db", "sim/web", 2);
+    let options = json!({ "Labels": { "shoal.copies": "1" } });
+    db["TaskTemplate"]["ContainerSpec"]["Mounts"] = json!([{ "Type": "volume", "Source": "data-{{.Task.Slot}}", "Target": "/data", "VolumeOptions": options }]);
+    script.create(h(0), db);
+    script.pass(60);
+    script.crash(h(0));
+    script.pass(30);
+    script.availability(h(1), h(1), "active");
+    script.pass(30);
+    let reasons = Vec::from_iter(script.tasks(h(1)).into_iter().filter_map(|it| it.status.error));
+    let named = reasons.iter().filter(|it| it.contains("copy of volume data-{{.Task.Slot}} "));
+    assert_eq!(named.count(), 2, "{reasons:?}");
+}
