@@ -211,17 +211,10 @@ impl Node {
         self.add_pending_global_job_tasks(service, tasks);
         self.add_recorded_tasks(id, service, first, tasks);
         self.add_placeholder_tasks(id, service, first, tasks);
-        let mine = self.tasks.history().get(&id).into_iter().flatten().map(|t| (self.env.me, t));
-        let others = self
-            .env
-            .view
-            .histories()
-            .range((id, NodeId(0))..=(id, NodeId(u128::MAX)))
-            .flat_map(|((_, node), ended)| ended.iter().map(|t| (*node, t)));
         // A slot's last attempt is in both its claim and the history while its owner waits to retry.
         let listed: BTreeSet<TaskId> = tasks[first..].iter().map(|t| t.status.id).collect();
-        let mut ended: Vec<(NodeId, &TaskStatus)> = mine
-            .chain(others)
+        let mut ended: Vec<(NodeId, &TaskStatus)> = self
+            .ended_tasks(id)
             .filter(|(_, task)| service.is_some() && !listed.contains(&task.id))
             .filter(|(_, task)| !is_scaled_away(service, task.slot))
             .collect();
@@ -240,6 +233,14 @@ impl Node {
                 tasks.push(self.task_view(id, service, Some(node), task.clone(), desired));
             }
         }
+    }
+
+    /// The tasks of a service in the histories of all nodes.
+    fn ended_tasks(&self, id: ServiceId) -> impl Iterator<Item = (NodeId, &TaskStatus)> {
+        let others = self.env.view.histories().range((id, NodeId(0))..=(id, NodeId(u128::MAX)));
+        let others = others.flat_map(|((_, node), ended)| ended.iter().map(|t| (*node, t)));
+        let mine = self.tasks.history().get(&id).into_iter().flatten().map(|t| (self.env.me, t));
+        mine.chain(others)
     }
 
     /// Adds finished tasks that exist only in the records, because their nodes have released them or are gone.

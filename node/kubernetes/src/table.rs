@@ -30,7 +30,7 @@ fn columns(kind: &str) -> &'static [Column] {
                 let ready = it["status"]["containerStatuses"].items().iter().filter(|it| it["ready"] == true).count();
                 format!("{ready}/{}", it["spec"]["containers"].items().len()).into()
             }),
-            ("Status", |it, _| pod_status(&it["status"]).into()),
+            ("Status", |it, _| pod_status(it).into()),
             ("Restarts", |it, _| it["status"]["containerStatuses"][0]["restartCount"].as_u64().unwrap_or(0).to_string().into()),
             AGE,
             ("IP+", |it, _| or_none(&it["status"]["podIP"])),
@@ -188,7 +188,11 @@ fn containers(workload: &Value) -> impl Iterator<Item = &Value> {
     crate::stored::template_of(workload)["spec"]["containers"].items().iter()
 }
 
-fn pod_status(status: &Value) -> String {
+fn pod_status(pod: &Value) -> String {
+    if pod["metadata"]["deletionTimestamp"].is_set() {
+        return "Terminating".to_owned();
+    }
+    let status = &pod["status"];
     let reason = |container: &Value| {
         container["state"].entries().find_map(|(_, it)| it["reason"].as_str()).map(str::to_owned)
     };

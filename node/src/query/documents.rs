@@ -6,10 +6,11 @@ use std::sync::Arc;
 
 use membership::id::{NodeId, TaskId};
 
+use super::is_scaled_away;
 use crate::desired::attached::endpoint_id;
 use crate::desired::documents::Document;
 use crate::desired::services::Service;
-use crate::io::answers::{ServiceInfo, TaskInfo};
+use crate::io::answers::{DesiredState, ServiceInfo, TaskInfo};
 use crate::network::build::{endpoints_of, may_serve};
 use crate::node::Node;
 use crate::slot::{Protocol, Slot, TemplateId};
@@ -112,6 +113,14 @@ impl Node {
             self.tasks_of(id, &mut found.tasks);
             let live = endpoints_of(view, id).filter(|(node, _)| may_serve(&self.env, *node));
             found.endpoints = live.map(|(node, endpoint)| (node, endpoint.clone())).collect();
+            // A slot that was scaled away has no listed tasks, but keeps its history here while its last task stops.
+            let stopping = BTreeSet::from_iter(found.endpoints.iter().map(|(_, it)| it.slot));
+            let ended = self.ended_tasks(id).filter(|(_, task)| {
+                is_scaled_away(Some(service), task.slot) && stopping.contains(&task.slot)
+            });
+            found.tasks.extend(ended.map(|(node, task)| {
+                self.task_view(id, Some(service), Some(node), task.clone(), DesiredState::Shutdown)
+            }));
             let claims = view.claims().slots(id).flat_map(|(_, holders)| holders);
             found.failures = claims.map(|(_, claim)| (claim.task.id, claim.failures)).collect();
         }

@@ -22,17 +22,7 @@ impl Node {
 
     /// The slots whose last ended task was preempted, with its host and the reason.
     pub(super) fn preempted_slots(&self, id: ServiceId) -> BTreeMap<Slot, (NodeId, String)> {
-        let others = self
-            .env
-            .view
-            .histories()
-            .range((id, NodeId(0))..=(id, NodeId(u128::MAX)))
-            .map(|((_, node), tasks)| (*node, tasks));
-        let histories =
-            others.chain(self.tasks.history().get(&id).map(|tasks| (self.env.me, tasks)));
-        let mut ended = Vec::from_iter(
-            histories.flat_map(|(node, tasks)| tasks.iter().map(move |task| (node, task))),
-        );
+        let mut ended = Vec::from_iter(self.ended_tasks(id));
         ended.sort_by_key(|(_, task)| task.created);
         let last =
             BTreeMap::from_iter(ended.into_iter().map(|(node, task)| (task.slot, (node, task))));

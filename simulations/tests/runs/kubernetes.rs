@@ -3,10 +3,11 @@
 use std::collections::BTreeSet;
 
 use kubernetes::json::Json;
+use kubernetes::{Resource, view};
 use simulations::checks::mutants::Mutation;
 use simulations::kernel::time::Span;
 use simulations::models::volumes::NOTHING;
-use simulations::run::operators::kubernetes::{Kind, Kubectl, stored_claims};
+use simulations::run::operators::kubernetes::{Kind, Kubectl, state, stored_claims};
 use simulations::run::operators::{OperatorAction, service};
 use simulations::run::{RunSpec, Step, StepAction};
 use simulations::workloads::schedule::{Schedule, WITH_CLAIMS};
@@ -120,5 +121,47 @@ fn a_volume_is_removed_only_with_its_claim_and_once_no_pod_uses_it() {
         "a claim outlives its workload"
     );
     assert_eq!(after(&[Kubectl::DeleteClaim { ordinal: 0 }]), "; ");
+    script.done();
+}
+
+#[test]
+fn a_deleted_claim_stays_while_its_pod_is_pending() {
+    let mut script = Script::with(&RunSpec::plain(4302, 1));
+    script.pass(10);
+    script.availability(h(0), h(0), "drain");
+    let database = apply(Kind::Database, 0, 1);
+    for request in [database, database, Kubectl::DeleteClaim { ordinal: 0 }, Kubectl::Sweep] {
+        script.run.operators.kubectl(&mut script.run.world, h(0), request);
+        script.pass(5);
+    }
+    let claims = stored_claims(script.run.world.hosts[0].process.as_ref().unwrap().core.node());
+    assert_eq!(Vec::from_iter(claims.iter().map(|it| it.stored.deleted_ms.is_some())), [true]);
+}
+
+#[test]
+fn a_pod_is_terminating_under_its_own_uid_until_its_container_has_stopped() {
+    let mut spec = RunSpec::plain(4303, 1);
+    spec.engine.stop = (Span::secs(20), Span::secs(20));
+    let mut script = Script::with(&spec);
+    script.pass(10);
+    deploy(&mut script, Kind::StatefulSet, 1);
+    // The uid of each pod, and whether it is terminating.
+    let pods = |script: &Script| {
+        let node = script.run.world.hosts[0].process.as_ref().unwrap().core.node();
+        let all = view::list(Resource::known("Pod"), &state(node, Resource::known("Pod")));
+        let all = all.iter().map(|it| &it["metadata"]);
+        Vec::from_iter(all.map(|it| (it["uid"].clone(), it["deletionTimestamp"].is_set())))
+    };
+    for (request, remaining) in [(Kubectl::DeletePod, 1), (apply(Kind::StatefulSet, 0, 0), 0)] {
+        let [(uid, false)] = &pods(&script)[..] else { panic!("{:?}", pods(&script)) };
+        script.run.operators.kubectl(&mut script.run.world, h(0), request);
+        for _ in 0..15 {
+            script.pass(1);
+            assert_eq!(pods(&script), [(uid.clone(), true)], "{request:?}");
+        }
+        script.pass(30);
+        assert_eq!(pods(&script).iter().filter(|it| it.0 != *uid).count(), remaining);
+        assert_eq!(pods(&script).len(), remaining);
+    }
     script.done();
 }

@@ -10,6 +10,7 @@ use crate::selector::Selector;
 
 pub(super) fn all(kind: &str, state: &State) -> Vec<Value> {
     let pods = state.active().flat_map(|it| pods::all(it, state));
+    let pods = pods.filter(|it| !it["metadata"]["deletionTimestamp"].is_set());
     let pods = Vec::from_iter(
         pods.filter(|it| it["status"]["podIP"].is_set() && it["spec"]["hostNetwork"] != true),
     );

@@ -22,7 +22,7 @@ fn template<'a>(workload: &'a Workload, replica: &Replica<'a>) -> &'a Value {
 }
 
 pub(super) fn all(workload: &Workload, state: &State) -> Vec<Value> {
-    workload.replicas().iter().map(|replica| pod(workload, replica, state)).collect()
+    workload.pods().iter().map(|replica| pod(workload, replica, state)).collect()
 }
 
 fn pod(workload: &Workload, replica: &Replica, state: &State) -> Value {
@@ -48,6 +48,7 @@ fn pod(workload: &Workload, replica: &Replica, state: &State) -> Value {
     let phase = match replica.stage {
         Stage::Succeeded => "Succeeded",
         Stage::Failed => "Failed",
+        Stage::Terminating => "Running",
         Stage::Running { .. } | Stage::BackingOff
             if blocking.is_none() && matches!(waiting, None | Some("CrashLoopBackOff")) =>
         {
@@ -89,9 +90,16 @@ fn pod(workload: &Workload, replica: &Replica, state: &State) -> Value {
         "hostIP": host_ip, "podIP": pod_ip, "podIPs": pod_ip.map(|ip| json!([{ "ip": ip }])),
         "initContainerStatuses": statuses("initContainers"), "containerStatuses": statuses("containers"),
     });
+    // A bare Pod keeps its identity when its task is replaced.
     if kind != "Pod" {
+        if replica.stage == Stage::Terminating {
+            // The core does not publish when a stop began.
+            let since = replica.since.max(workload.service.info.updated);
+            pod["metadata"]["deletionTimestamp"] = time::format(since).into();
+        }
         // A client that sees the same version again skips the update.
-        pod["metadata"]["resourceVersion"] = (hash(&pod["status"]) as u64 >> 2).to_string().into();
+        let changing = json!([pod["status"], pod["metadata"]["deletionTimestamp"]]);
+        pod["metadata"]["resourceVersion"] = (hash(&changing) as u64 >> 2).to_string().into();
     }
     pod
 }
@@ -167,7 +175,7 @@ fn waiting_reason(replica: &Replica) -> Option<&'static str> {
             Some("CreateContainerConfigError")
         }
         Stage::BackingOff => Some("RunContainerError"),
-        Stage::Running { .. } | Stage::Succeeded | Stage::Failed => None,
+        Stage::Running { .. } | Stage::Terminating | Stage::Succeeded | Stage::Failed => None,
     }
 }
 
@@ -251,6 +259,7 @@ pub(super) fn events(workload: &Workload, state: &State) -> Vec<Value> {
             }
             (Some(text), _) => ("Warning", "Failed", text),
             (None, Stage::Unscheduled) => return None,
+            (None, Stage::Terminating) => ("Normal", "Killing", format!("Stopping on {host}")),
             (None, Stage::Creating) => ("Normal", "Scheduled", format!("Assigned to {host}")),
             (None, _) => ("Normal", "Started", format!("Started on {host}")),
         };
@@ -310,7 +319,7 @@ pub struct Location {
 
 pub fn locate(state: &State, name: &str) -> Option<Location> {
     state.active().find_map(|workload| {
-        let replica = workload.replicas().into_iter().find(|it| it.name == name)?;
+        let replica = workload.pods().into_iter().find(|it| it.name == name)?;
         let service = &workload.service.info;
         let container = |slot: Slot, task| format!("{}.{slot}.{task}", service.name);
         let previous =

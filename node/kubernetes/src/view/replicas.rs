@@ -27,6 +27,8 @@ pub(super) enum Stage {
     Running {
         is_ready: bool,
     },
+    /// Its containers are being stopped, and the pod ends with them.
+    Terminating,
     /// It has ended, and waits for the next attempt.
     BackingOff,
     Succeeded,
@@ -96,12 +98,8 @@ impl Workload {
         let mut by_slot: BTreeMap<Slot, Vec<&TaskInfo>> = BTreeMap::new();
         let tasks = self.service.tasks.iter().filter(|task| !self.is_job() || task.up_to_date);
         tasks.for_each(|task| by_slot.entry(task.slot()).or_default().push(task));
-        let addresses = self
-            .service
-            .endpoints
-            .iter()
-            .filter_map(|(_, it)| Some((it.task, it.addresses.first()?.1)));
-        let addresses = BTreeMap::from_iter(addresses);
+        let endpoints =
+            BTreeMap::from_iter(self.service.endpoints.iter().map(|(_, it)| (it.task, it)));
         let mut replicas = Vec::new();
         for (slot, mut tasks) in by_slot {
             tasks.sort_by_key(|task| (task.status.created, task.id()));
@@ -128,10 +126,45 @@ impl Workload {
                 ..self.pending(Slot::Node(*node), current, &[])
             });
         }
+        for replica in &mut replicas {
+            let Some(endpoint) = replica.task.and_then(|task| endpoints.get(&task)) else {
+                continue;
+            };
+            replica.address = endpoint.addresses.first().map(|it| it.1);
+            let is_running = matches!(replica.stage, Stage::Running { .. });
+            if is_running && endpoint.phase == EndpointPhase::Draining {
+                replica.stage = Stage::Terminating;
+            }
+        }
         replicas
-            .iter_mut()
-            .for_each(|it| it.address = it.task.and_then(|task| addresses.get(&task).copied()));
-        replicas
+    }
+
+    /// The replicas, and the pods that still stop in slots that the workload no longer has. Only their addresses show those.
+    pub(super) fn pods(&self) -> Vec<Replica<'_>> {
+        let mut pods = self.replicas();
+        // An address does not tell its template, which during an update may be an older one.
+        let is_known = !self.is_job() && self.service.updating.is_empty();
+        let Some(current) = self.stored.revisions.last().filter(|_| is_known) else { return pods };
+        let mut slots = BTreeSet::from_iter(pods.iter().map(|it| it.slot));
+        let mut earlier: BTreeMap<Slot, Vec<&TaskInfo>> = BTreeMap::new();
+        let ended = self.service.tasks.iter().filter(|it| it.state().is_terminal());
+        ended.for_each(|task| earlier.entry(task.slot()).or_default().push(task));
+        for (node, endpoint) in &self.service.endpoints {
+            if endpoint.phase == EndpointPhase::Starting || !slots.insert(endpoint.slot) {
+                continue;
+            }
+            let mut tasks = earlier.remove(&endpoint.slot).unwrap_or_default();
+            tasks.retain(|it| it.id() != endpoint.task);
+            tasks.sort_by_key(|task| (task.status.created, task.id()));
+            pods.push(Replica {
+                node: Some(*node),
+                address: endpoint.addresses.first().map(|it| it.1),
+                stage: Stage::Terminating,
+                task: Some(endpoint.task),
+                ..self.pending(endpoint.slot, current, &tasks)
+            });
+        }
+        pods
     }
 
     /// A pod without a task. `tasks` are those of its slot, oldest first.
