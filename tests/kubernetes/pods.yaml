@@ -35,7 +35,7 @@ spec:
   containers:
     - name: main
       image: shoal/busybox:1
-      command: [sleep, 1d]
+      command: [sh, -c, "until [ -e /sick ]; do sleep 0.5; done; echo deadlock; sleep 1d"]
       livenessProbe: { exec: { command: [test, "!", -e, /sick] }, periodSeconds: 1, failureThreshold: 2 }
     - name: slow
       image: shoal/busybox:1

@@ -21,6 +21,10 @@ use crate::spec::registry_auth::RegistryAuth;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ActionId(pub u64);
 
+/// Suffix added to a container's name when its stop begins. It cannot clash with task names, which end with the task
+/// ID.
+pub const STOPPING_SUFFIX: &str = ".stopping";
+
 /// Labels on every container that shoal manages, including Swarm's own.
 pub mod label {
     use std::net::Ipv4Addr;
@@ -106,7 +110,10 @@ pub enum RuntimeAction {
     Start(Box<StartTask>),
     /// Send the stop signal, kill after `grace`, and remove. Answered by [`ActionResult::Stopped`], even if the
     /// container was already gone.
-    Stop { task: TaskId, container: String, grace: Millis },
+    ///
+    /// With `retain`, the stopped container stays for its logs until a [`Self::Remove`], provided that the runtime could mark
+    /// it as [`ObservedContainer::stopping`]. Without that mark, its exit code would pass for the task's result.
+    Stop { task: TaskId, container: String, grace: Millis, retain: bool },
     /// Remove the container of a finished task completely. Answered by `Stopped`.
     Remove { task: TaskId, container: String },
     /// Update the files of a running task, and send the signals of those that changed. Files that the task does not

@@ -144,14 +144,19 @@ impl Tasks {
     ) {
         let slot_id = SlotId { service: found.service, slot: found.slot };
         if self.retained.get(&slot_id).is_some_and(|retained| retained.task == found.task) {
+            // It was started by hand, and would share its volumes with its successor.
+            if matches!(found.state, ContainerState::Running { .. }) {
+                self.stop_leftover(slot_id, found, services, now);
+            }
             return;
         }
         let desired = services.get(found.service).filter(|s| s.active().is_some());
         let taken = self.slots.get(&slot_id).is_some_and(OwnSlot::is_taken);
-        // The current template has completed and this container has an earlier one, so neither must run again.
+        // The slot has finished, so nothing must run again. This container does not show the result if it has an earlier
+        // template or was stopped by shoal.
         let is_obsolete = desired.is_some_and(|service| {
             let outdated = service.active().is_some_and(|spec| spec.template != found.template);
-            outdated && service.finished.contains(slot_id.slot)
+            (outdated || found.stopping) && service.finished.contains(slot_id.slot)
         });
         // Its volume has the data of its own epoch, which must not pass for that of a later claim.
         let is_outbid = self.has_later_claim(slot_id, found)
@@ -314,11 +319,11 @@ impl Tasks {
         stopping.reevaluate = false;
         stopping.status.container.get_or_insert_with(|| found.container.clone());
         let slot_id = stopping.slot_id;
+        let failed = stopping.retain || self.gone.contains_key(&found.task);
         let desired = services.get(slot_id.service).is_some_and(|s| s.active().is_some());
         let taken = self.slots.get(&slot_id).is_some_and(OwnSlot::is_taken)
             || self.has_later_claim(slot_id, found);
         let healthy = matches!(found.state, ContainerState::Running { health } if health != ContainerHealth::Unhealthy);
-        let failed = self.gone.contains_key(&found.task);
         if desired && !taken && healthy && !failed && !found.stopping {
             self.stopping.remove(&found.task);
             self.on_unknown_container(found, services, now);

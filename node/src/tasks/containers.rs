@@ -178,6 +178,13 @@ impl Tasks {
                 self.changed.insert(slot_id.service);
             }
         }
+        let is_retained = self.retained.get(&stopping.slot_id).is_some_and(|it| it.task == task);
+        if let Some(container) = stopping.status.container.clone()
+            && stopping.retain
+            && !is_retained
+        {
+            self.remove_container(task, container);
+        }
         self.add_to_history(stopping.slot_id.service, stopping.status);
     }
 
@@ -322,7 +329,8 @@ impl Tasks {
         self.fail_and_stop(slot_id, found.task, end, Some(found.container.clone()), services, now);
     }
 
-    /// Ends an attempt whose container may be running, and stops that container.
+    /// Ends an attempt whose container may be running, and stops that container. `container` is its id if it is known to
+    /// have run. It is then retained for its logs.
     fn fail_and_stop(
         &mut self,
         slot_id: SlotId,
@@ -333,11 +341,11 @@ impl Tasks {
         now: Now,
     ) {
         let Some(run) = self.run_mut(slot_id, task) else { return };
-        run.status.container = None;
+        let retain = container.is_some();
+        run.status.container = container;
         let mut status = run.status.clone();
         let addresses = run.addresses.clone();
         self.on_ended(slot_id, task, &end, restart_of(services, slot_id), now);
-        status.container = container;
         status.state = end.state;
         status.error = Some(end.text);
         // The next attempt may need its port or volume.
@@ -347,7 +355,7 @@ impl Tasks {
             own.waits_for = Some(task);
         }
         let stopping = StoppingTask::new(slot_id, status, grace_of(services, slot_id), now.at);
-        self.enqueue_stop(StoppingTask { addresses, ..stopping }, now.at);
+        self.enqueue_stop(StoppingTask { retain, addresses, ..stopping }, now.at);
     }
 
     pub(crate) fn on_exited(
@@ -433,11 +441,12 @@ impl Tasks {
                 text: format!("{failure} within {limit}"),
                 cause: ExitCause::Failed,
             };
-            run.status.container = None;
+            run.status.container.take_if(|_| starting);
+            let retain = run.status.container.is_some();
             self.on_ended(slot_id, task, &end, restart_of(services, slot_id), now);
             let grace = grace_of(services, slot_id);
             let stopping = StoppingTask::new(slot_id, status, grace, now.at);
-            let stopping = StoppingTask { starting, addresses, ..stopping };
+            let stopping = StoppingTask { starting, retain, addresses, ..stopping };
             self.enqueue_stop(stopping, now.at);
         }
     }

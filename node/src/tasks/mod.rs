@@ -268,8 +268,11 @@ impl Tasks {
         self.issue_stops(at);
     }
 
-    /// Removes the container of an ended task.
+    /// Removes the container of an ended task. A container that is being stopped gets its grace period first.
     pub(super) fn remove_container(&mut self, task: TaskId, container: String) {
+        if self.stopping.contains_key(&task) {
+            return;
+        }
         self.send_action(PendingAction::Remove(task), RuntimeAction::Remove { task, container });
     }
 
@@ -286,13 +289,13 @@ impl Tasks {
             .collect();
         for task in due {
             let Some(stopping) = self.stopping.get(&task) else { continue };
-            let grace = stopping.grace;
+            let (grace, retain) = (stopping.grace, stopping.retain);
             // If the response to a start was lost, there is no container id. The runtime finds the container by name
             // and labels.
             let container = stopping.status.container.clone().unwrap_or_default();
             let id = self.send_action(
                 PendingAction::Stop(task),
-                RuntimeAction::Stop { task, container, grace },
+                RuntimeAction::Stop { task, container, grace, retain },
             );
             if let Some(stopping) = self.stopping.get_mut(&task) {
                 stopping.action = Some(id);

@@ -275,6 +275,8 @@ pub(crate) struct StoppingTask {
     /// Whether the stop was decided on container states that may be stale. Its reason may no longer hold, so the container
     /// is inspected and the decision re-evaluated first.
     pub reevaluate: bool,
+    /// Whether the stopped container stays for its logs, which explain why it was not healthy.
+    pub retain: bool,
     /// These addresses are not reused until the container is gone.
     pub addresses: Vec<(NetworkId, Ipv4Addr)>,
     /// The named volumes of a leftover container, whose service may no longer exist.
@@ -293,6 +295,7 @@ impl StoppingTask {
             tries: 0,
             starting: false,
             reevaluate: false,
+            retain: false,
             addresses: Vec::new(),
             volumes: Vec::new(),
         }

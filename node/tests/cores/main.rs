@@ -16,6 +16,7 @@ mod overtaking;
 mod pauses;
 mod ranges;
 mod removal;
+mod retained;
 mod stop_grace;
 mod volume_core;
 mod volume_groups;

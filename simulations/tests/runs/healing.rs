@@ -249,6 +249,36 @@ fn an_unhealthy_container_is_replaced() {
 }
 
 #[test]
+fn an_unhealthy_container_is_retained_and_its_exit_is_no_success() {
+    for condition in ["on-failure", "none"] {
+        let mut spec = service("sick", "sim/sick", 6);
+        spec["TaskTemplate"]["ContainerSpec"]["Healthcheck"] = json!({ "Test": ["CMD", "true"] });
+        spec["TaskTemplate"]["RestartPolicy"] =
+            json!({ "Condition": condition, "Delay": 120_000_000_000_u64 });
+        let mut script = Script::of(12, 1);
+        let sick = script.create(h(0), spec);
+        let exited = |script: &Script| {
+            let all = script.run.world.hosts[0].engine.containers();
+            all.filter(|it| it.marked && !it.is_running()).count()
+        };
+        script.pass(90);
+        script.run.world.hosts[0].engine.behavior.image_faults = false;
+        let failed = 6 - script.counts(sick)[0];
+        assert!(failed > 0, "no container turned unhealthy");
+        script.kill_shoal(h(0));
+        script.start_shoal(h(0));
+        script.pass(180);
+        let running = if condition == "none" { 6 - failed } else { 6 };
+        assert_eq!((script.counts(sick)[0], exited(&script)), (running, failed), "{condition}");
+        let tasks = script.tasks(h(0));
+        assert!(tasks.iter().all(|it| it.state() != TaskState::Complete), "{tasks:#?}");
+        script.remove(h(0), sick).unwrap();
+        script.wait("its removal", 30, |script| exited(script) == 0);
+        script.done();
+    }
+}
+
+#[test]
 fn returning_host_is_refilled_by_rebalancing() {
     let mut spec = RunSpec::plain(13, 4);
     spec.engine = EngineBehavior { start: (Span::ms(500), Span::secs(3)), ..spec.engine };

@@ -37,11 +37,19 @@ fn only_the_failed_container_is_replaced() -> Result<()> {
     ensure!(watch.starts("web").len() == 2, "two were lost: {:?}", watch.starts("web"));
 
     let unhealthy = container_on(&bed, "sick", 2)?;
-    bed.host(2).docker(["exec", &unhealthy, "touch", "/sick"])?;
+    bed.host(2).docker([
+        "exec",
+        &unhealthy,
+        "sh",
+        "-c",
+        "echo deadlock >/proc/1/fd/1; touch /sick",
+    ])?;
     wait_replaced(&bed, &watch, "sick", 3, &unhealthy)?;
     ensure!(watch.starts("sick").len() == 1, "one was unhealthy: {:?}", watch.starts("sick"));
     let output = bed.host(0).shoal(["service", "ps", "--no-trunc", "sick"])?;
     ensure!(output.contains("unhealthy"), "the reason is not in `service ps`: {output}");
+    let log = bed.host(0).shoal(["service", "logs", "sick"])?;
+    ensure!(log.contains("deadlock"), "the unhealthy task's log is lost: {log}");
 
     crash_loop_backs_off(&bed)?;
     let now = bed.host(0).docker(["inspect", "-f", "{{.Id}} {{.State.Running}}", "foreign"])?;

@@ -51,7 +51,12 @@ impl Harness {
         grace_ms: u64,
     ) -> ActionResult {
         let container = container.to_owned();
-        let id = self.act(RuntimeAction::Stop { task, container, grace: Millis(grace_ms) });
+        let id = self.act(RuntimeAction::Stop {
+            task,
+            container,
+            grace: Millis(grace_ms),
+            retain: false,
+        });
         self.done(id).await
     }
 

@@ -28,7 +28,7 @@ async fn many_stops_do_not_delay_a_start() {
     let grace = Millis(20_000);
     let stops = found.iter().map(|f| {
         let (task, container) = (f.task, f.container.clone());
-        harness.act(RuntimeAction::Stop { task, container, grace })
+        harness.act(RuntimeAction::Stop { task, container, grace, retain: false })
     });
     let stops = stops.collect::<Vec<_>>();
     let started = Instant::now();

@@ -82,6 +82,7 @@ async fn start_time_and_pending_stop_survive_adoption() {
         task: found.task,
         container: String::new(),
         grace: membership::time::Millis(grace),
+        retain: false,
     };
     harness.act(stop_action(600_000));
     until("the task is marked as stopping", || {

@@ -47,7 +47,12 @@ impl Harness {
 
     pub(crate) async fn stop(&mut self, found: &ObservedContainer, grace_ms: u64) -> ActionResult {
         let (task, container) = (found.task, found.container.clone());
-        let id = self.act(RuntimeAction::Stop { task, container, grace: Millis(grace_ms) });
+        let id = self.act(RuntimeAction::Stop {
+            task,
+            container,
+            grace: Millis(grace_ms),
+            retain: false,
+        });
         self.done(id).await
     }
 

@@ -4,8 +4,9 @@ use daemon::logs::{LogOptions, LogSource};
 use daemon::runtime::Runtime;
 use futures_util::StreamExt;
 use membership::id::AssetId;
+use membership::time::Millis;
 use node::io::runtime::{
-    ActionResult, ContainerHealth, ContainerState, RuntimeEvent, StartFailure,
+    ActionResult, ContainerHealth, ContainerState, RuntimeAction, RuntimeEvent, StartFailure,
 };
 use node::slot::{PortStatus, Protocol};
 use node::spec::files::{AssetKind, RedactedBytes, SecretDriver, TaskFile, TaskFiles};
@@ -40,6 +41,23 @@ async fn a_task_starts_is_listed_stops_and_is_gone() {
         .await;
     assert_eq!(harness.list().await, []);
     assert_eq!(harness.stop(&found, 0).await, ActionResult::Stopped);
+}
+
+#[tokio::test]
+async fn a_retained_task_keeps_its_log_and_is_marked_as_stopped() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut harness = Harness::at(dir.path());
+    let ready = dir.path().join("ready");
+    let script = format!("trap '' TERM; echo deadlock; touch {}; sleep 1000", ready.display());
+    let found = harness.start(&sh(&script)).await;
+    until("the task has written its log", || ready.exists()).await;
+    let (task, container) = (found.task, found.container.clone());
+    let stop = harness.act(RuntimeAction::Stop { task, container, grace: Millis(0), retain: true });
+    assert_eq!(harness.done(stop).await, ActionResult::Stopped);
+    let listed = Vec::from_iter(harness.list().await.iter().map(|it| (it.state, it.stopping)));
+    assert!(matches!(listed[..], [(ContainerState::Exited { .. }, true)]), "{listed:?}");
+    assert!(harness.output(task).await.contains("deadlock"));
+    harness.clear().await;
 }
 
 #[tokio::test]

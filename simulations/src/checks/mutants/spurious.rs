@@ -84,7 +84,8 @@ impl Mutant {
         let mine = |task: &TaskInfo| task.node == Some(me) && task.status.container.is_some();
         let task = self.core.tasks().into_iter().find(mine)?;
         let container = task.status.container.clone()?;
-        let action = RuntimeAction::Stop { task: task.id(), container, grace: Millis(0) };
+        let action =
+            RuntimeAction::Stop { task: task.id(), container, grace: Millis(0), retain: false };
         Some(Effect::Runtime { id: ActionId(u64::MAX - now.at.0), action })
     }
 }

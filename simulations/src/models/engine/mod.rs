@@ -391,8 +391,12 @@ impl Engine {
             RuntimeAction::Prepare { template_json, .. } => self.fetched(template_json),
             RuntimeAction::Stop { task, container, .. }
             | RuntimeAction::Remove { task, container } => {
-                if let Some(container) = self.find_container(*task, container) {
-                    self.remove(&container, rng, out);
+                let retain = matches!(job.action, RuntimeAction::Stop { retain: true, .. });
+                match self.find_container(*task, container) {
+                    // An application that handles its stop signal exits with 0.
+                    Some(container) if retain => self.exits(&container, None, 0, rng, out),
+                    Some(container) => self.remove(&container, rng, out),
+                    None => {}
                 }
                 // Create and start are separate calls. An abandoned create may still be executed, but an abandoned
                 // start needs the container, which is now gone.

@@ -158,6 +158,7 @@ fn names_are_exclusive_and_stopping_a_missing_container_succeeds() {
         task: TaskId(9),
         container: "nothing".to_owned(),
         grace: Millis(1000),
+        retain: false,
     };
     bench.with(|engine, rng, out| engine.act(BOOT, ActionId(9), stop, rng, out));
     bench.run_for(Span::secs(5));

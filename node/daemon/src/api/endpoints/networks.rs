@@ -13,7 +13,7 @@ use http_body_util::BodyExt;
 use node::desired::local_networks::{DRIVERS, is_engine_local};
 use node::desired::networks::INGRESS;
 use node::io::command::{Command, Reply};
-use node::io::runtime::label;
+use node::io::runtime::{STOPPING_SUFFIX, label};
 use node::query::networks::NetworkInfo;
 use node::spec::is_from_stack;
 use serde_json::{Value, json};
@@ -311,7 +311,7 @@ pub(crate) async fn remove(
 /// service are still stopping, and clients remove its networks without waiting.
 fn is_task_endpoint(endpoint: &Value) -> bool {
     let name = endpoint["Name"].as_str().unwrap_or_default();
-    let task = name.trim_end_matches(".stopping").rsplit('.').next().unwrap_or_default();
+    let task = name.trim_end_matches(STOPPING_SUFFIX).rsplit('.').next().unwrap_or_default();
     task.parse::<membership::id::TaskId>().is_ok()
 }
 

@@ -5,6 +5,7 @@ use axum::http::{Method, header};
 use axum::response::{IntoResponse, Response};
 use futures_util::{TryStreamExt, future};
 use kubernetes::Failure;
+use node::io::runtime::STOPPING_SUFFIX;
 
 use super::Call;
 use super::pod_host::{self, Container};
@@ -78,8 +79,14 @@ pub(super) async fn serve(call: &Call) -> Result<Response, Failure> {
         "stdout=1&stderr=1&follow={follow}&timestamps={timestamps}&tail={tail}&since={}",
         since_ms / 1000
     );
-    let path = format!("/containers/{}/logs?{query}", container.name);
-    let response = pod_host::send(&call.api, container.node, Method::GET, &path, None).await?;
+    let request = async |suffix: &str| {
+        let path = format!("/containers/{}{suffix}/logs?{query}", container.name);
+        pod_host::send(&call.api, container.node, Method::GET, &path, None).await
+    };
+    let response = match request("").await {
+        Err(failure) if failure.code == 400 => request(STOPPING_SUFFIX).await.map_err(|_| failure),
+        result => result,
+    }?;
     let mut output = Demultiplexer::new(container.has_terminal);
     let limited = response.into_body().into_data_stream().map_ok(move |bytes| {
         let mut text = Vec::from_iter(output.split(&bytes).into_iter().map(|it| it.1)).concat();

@@ -98,7 +98,7 @@ pub(super) async fn send(
         return Ok(response);
     }
     let message = read(response).await.ok().and_then(|it| Some(it["message"].as_str()?.to_owned()));
-    let gone = "the container no longer exists: it was stopped by a probe or an update, or pruned";
+    let gone = "the container no longer exists: it was replaced or pruned";
     let message =
         message.map(|it| if it.starts_with("No such container") { gone.to_owned() } else { it });
     // Clients take a 404 to be about the pod.

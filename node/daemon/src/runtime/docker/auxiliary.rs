@@ -181,12 +181,8 @@ async fn state(
     })
 }
 
-/// Removes all of a task's init containers and sidecars. With `grace`, running ones are stopped first.
-pub(super) async fn remove_all(
-    shared: &RuntimeState,
-    task: TaskId,
-    grace: Option<Duration>,
-) -> Result<(), CallError> {
+/// The ids of a task's init containers and sidecars.
+pub(super) async fn list(shared: &RuntimeState, task: TaskId) -> Result<Vec<String>, CallError> {
     let mut labels = observe::owner_filter(shared.owner);
     labels.push(marker(task));
     let options = ListContainersOptionsBuilder::default()
@@ -196,7 +192,16 @@ pub(super) async fn remove_all(
     let listed = shared.engine.call("find containers", READ_TIMEOUT, |docker| async move {
         docker.list_containers(Some(options)).await
     });
-    let ids: Vec<String> = listed.await?.into_iter().filter_map(|it| it.id).collect();
+    Ok(listed.await?.into_iter().filter_map(|it| it.id).collect())
+}
+
+/// Removes all of a task's init containers and sidecars. With `grace`, running ones are stopped first.
+pub(super) async fn remove_all(
+    shared: &RuntimeState,
+    task: TaskId,
+    grace: Option<Duration>,
+) -> Result<(), CallError> {
+    let ids = list(shared, task).await?;
     let remove = |id| async move {
         if let Some(grace) = grace {
             // The removal kills it, or reports the engine's problem.

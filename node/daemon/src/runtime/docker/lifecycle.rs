@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bollard::models::ContainerInspectResponse;
-use futures_util::future::join_all;
+use futures_util::future::{join_all, try_join_all};
 use membership::id::TaskId;
 use node::io::runtime::{ContainerState, ObservedContainer};
 use node::lifecycle::Problem;
@@ -274,6 +274,21 @@ pub(super) async fn prepare_stop(
         }
         None => grace,
     }
+}
+
+/// Stops a task's init containers and sidecars, and keeps their logs.
+pub(super) async fn stop_auxiliaries(
+    shared: &RuntimeState,
+    task: TaskId,
+    grace: Duration,
+) -> Result<(), CallError> {
+    if shared.lifecycles.get(task).is_some_and(|it| it.has_auxiliaries()) {
+        let ids = auxiliary::list(shared, task).await?;
+        let stops =
+            ids.iter().map(|id| stop::signal_and_wait(shared, id, grace.max(SIDECAR_GRACE)));
+        try_join_all(stops).await?;
+    }
+    Ok(())
 }
 
 /// Stops and removes a task's init containers and sidecars. With `grace`, they get their stop signal first.

@@ -166,8 +166,8 @@ impl Runtime for DockerRuntime {
                     let result = start::prepare(&shared, task, &template_json, auth).await;
                     shared.reports.done(id, result).await;
                 }
-                RuntimeAction::Stop { task, container, grace } => {
-                    let result = stop::stop(&shared, task, &container, grace).await;
+                RuntimeAction::Stop { task, container, grace, retain } => {
+                    let result = stop::stop(&shared, task, &container, grace, retain).await;
                     shared.reports.done(id, result).await;
                 }
                 RuntimeAction::Remove { task, container } => {

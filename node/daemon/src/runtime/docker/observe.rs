@@ -17,7 +17,8 @@ use futures_util::{StreamExt, stream};
 use membership::id::TaskId;
 use membership::time::{Millis, Wall};
 use node::io::runtime::{
-    ActionId, ActionResult, ContainerHealth, ContainerState, ObservedContainer, RuntimeEvent, label,
+    ActionId, ActionResult, ContainerHealth, ContainerState, ObservedContainer, RuntimeEvent,
+    STOPPING_SUFFIX, label,
 };
 use node::slot::{PortStatus, Protocol};
 
@@ -28,10 +29,6 @@ use crate::runtime::{Owner, ownership};
 
 /// Maximum number of concurrent inspections during a listing.
 const MAX_CONCURRENT_INSPECTS: usize = 8;
-
-/// Suffix added to a container's name when its stop begins. It cannot clash with task names, which end with the task
-/// ID.
-pub(super) const STOPPING_SUFFIX: &str = ".stopping";
 
 /// Number of ordering locks. Containers share them by hash, and a collision only causes a short wait.
 const LOCKS: usize = 64;

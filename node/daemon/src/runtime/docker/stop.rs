@@ -7,9 +7,8 @@ use bollard::query_parameters::{
 };
 use membership::id::TaskId;
 use membership::time::Millis;
-use node::io::runtime::{ActionResult, ContainerState, ObservedContainer};
+use node::io::runtime::{ActionResult, ContainerState, ObservedContainer, STOPPING_SUFFIX};
 
-use super::observe::STOPPING_SUFFIX;
 use super::{RuntimeState, lifecycle, observe, stop_failed};
 use crate::docker_client::{CallError, READ_TIMEOUT, WRITE_TIMEOUT};
 
@@ -17,14 +16,16 @@ use crate::docker_client::{CallError, READ_TIMEOUT, WRITE_TIMEOUT};
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(60);
 const REMOVAL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Sends the container its stop signal, kills it after `grace`, and removes it and its files.
+/// Sends the container its stop signal, kills it after `grace`, and removes its files. Without `retain`, the
+/// container is removed too.
 pub(super) async fn stop(
     shared: &RuntimeState,
     task: TaskId,
     container: &str,
     grace: Millis,
+    retain: bool,
 ) -> ActionResult {
-    let result = stop_container(shared, task, container, grace).await;
+    let result = stop_container(shared, task, container, grace, retain).await;
     if result == ActionResult::Stopped {
         shared.files.remove(task).await;
     }
@@ -36,6 +37,7 @@ async fn stop_container(
     task: TaskId,
     container: &str,
     grace: Millis,
+    mut retain: bool,
 ) -> ActionResult {
     // The start's response, and thus the container ID, was lost. Find the container by its labels.
     let by_label = if container.is_empty() {
@@ -53,7 +55,7 @@ async fn stop_container(
         Ok(None) => return ActionResult::Stopped,
         Err(failed) => return failed,
     };
-    mark_stopping(shared, &found).await;
+    retain &= mark_stopping(shared, &found).await && found.state != ContainerState::Created;
     if found.state == ContainerState::Paused {
         // A frozen process does not handle signals. If unpausing fails, the removal below still kills it.
         let name = container.to_owned();
@@ -71,14 +73,18 @@ async fn stop_container(
         let began = tokio::time::Instant::now();
         match signal_and_wait(shared, container, grace).await {
             Ok(()) => {}
-            Err(error) if error.is_missing() => {}
+            Err(error) if error.is_missing() => retain = false,
             // The removal kills the container.
             Err(error @ CallError::Refused { .. }) => {
                 tracing::warn!(container, %error, "cannot stop a container; killing it");
+                retain = false;
             }
             Err(error) => return stop_failed(container, &error),
         }
         grace = grace.saturating_sub(began.elapsed());
+    }
+    if retain && lifecycle::stop_auxiliaries(shared, task, grace).await.is_ok() {
+        return ActionResult::Stopped;
     }
     delete_task(shared, task, container, Some(grace)).await
 }
@@ -115,14 +121,14 @@ pub(super) async fn delete_task(
 }
 
 /// Marks the container as stopping, so that a restarted shoal does not count it as serving. The mark goes into the name
-/// because labels are immutable.
-async fn mark_stopping(shared: &RuntimeState, found: &ObservedContainer) {
+/// because labels are immutable. Returns whether the container has the mark.
+async fn mark_stopping(shared: &RuntimeState, found: &ObservedContainer) -> bool {
     let initializes =
         found.state == ContainerState::Created && shared.lifecycles.get(found.task).is_some();
     let running = initializes
         || matches!(found.state, ContainerState::Running { .. } | ContainerState::Paused);
     if found.stopping || !running {
-        return;
+        return found.stopping;
     }
     let name = format!("{}.{}.{}{STOPPING_SUFFIX}", found.service_name, found.slot, found.task);
     let options = RenameContainerOptionsBuilder::default().name(&name).build();
@@ -130,9 +136,11 @@ async fn mark_stopping(shared: &RuntimeState, found: &ObservedContainer) {
     let renamed = shared.engine.call("rename a container", READ_TIMEOUT, |docker| async move {
         docker.rename_container(&container, options).await
     });
-    if let Err(error) = renamed.await {
+    let renamed = renamed.await;
+    if let Err(error) = &renamed {
         tracing::debug!(container = %found.container, %error, "cannot mark a container as stopping");
     }
+    renamed.is_ok()
 }
 
 /// Removes a task's container and files, killing the container if it is still running.

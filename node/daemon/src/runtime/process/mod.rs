@@ -188,8 +188,8 @@ impl Runtime for ProcessRuntime {
                 RuntimeAction::Prepare { .. } => {
                     shared.reports.done(id, ActionResult::Prepared).await;
                 }
-                RuntimeAction::Stop { task, container, grace } => {
-                    let result = stop::stop(&shared, task, &container, grace).await;
+                RuntimeAction::Stop { task, container, grace, retain } => {
+                    let result = stop::stop(&shared, task, &container, grace, retain).await;
                     shared.reports.done(id, result).await;
                 }
                 RuntimeAction::Remove { task, container } => {
