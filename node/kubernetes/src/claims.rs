@@ -54,8 +54,14 @@ pub fn plan_removals(
     workloads: &[Workload],
     volumes: &VolumeCatalog,
 ) -> Vec<(Target, Command)> {
+    // Scaling to 0 releases the claims, so that a database can be reset. A job keeps them for its next run.
+    let is_idle = |it: &&Workload| {
+        matches!(it.stored.kind(), "Deployment" | "StatefulSet") && it.service.info.desired == 0
+    };
+    let idle_users = Vec::from_iter(workloads.iter().filter(is_idle).map(|it| it.service.info.id));
     let used = workloads
         .iter()
+        .filter(|it| !is_idle(it))
         .flat_map(|it| translate::claims_in_use(&it.stored.object, it.service.info.desired));
     let used = BTreeSet::from_iter(used);
     let is_due =
@@ -67,7 +73,7 @@ pub fn plan_removals(
         (
             target,
             if has_volume {
-                Command::RemoveVolume { name }
+                Command::RemoveVolume { name, idle_users: idle_users.clone() }
             } else {
                 commands::remove_document(claim)
             },

@@ -223,7 +223,9 @@ impl Executor<'_> {
                 self.issuing.on_acme_event(self.env, self.peers, self.store, event, now)
             }
             Command::CreateVolume { spec } => self.drafter().create_volume(spec, now),
-            Command::RemoveVolume { name } => self.drafter().remove_volume(&name, now),
+            Command::RemoveVolume { name, idle_users } => {
+                self.drafter().remove_volume(&name, &idle_users, now)
+            }
             Command::Volume(event) => self.volume_reconciler().on_volume_report(event, now),
             Command::TakeVolume { name } => self.volume_reconciler().take_volume(&name, None, now),
             Command::PromoteVolume { name, from } => {
@@ -292,7 +294,7 @@ fn affected_keys(command: &Command) -> Vec<Key> {
         Command::CreateVolume { spec } => {
             return vec![crate::desired::volumes::key(spec["Name"].as_str().unwrap_or_default())];
         }
-        Command::RemoveVolume { name } => {
+        Command::RemoveVolume { name, .. } => {
             return vec![crate::desired::volumes::key(name), WriterTerm::key(name)];
         }
         Command::TakeVolume { name } | Command::PromoteVolume { name, .. } => {

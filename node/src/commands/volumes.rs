@@ -1,10 +1,12 @@
 //! Commands that define and remove cluster-wide shared volumes.
 
 use membership::feature::Feature;
+use membership::id::ServiceId;
 use membership::time::Now;
 use serde_json::Value;
 
 use crate::commands::drafter::Drafter;
+use crate::desired::services::Service;
 use crate::desired::volumes::{self, SharedVolumeBody};
 use crate::desired::writer_terms::WriterTerm;
 use crate::io::command::{CommandErrorKind, Outcome, done, refused};
@@ -41,18 +43,26 @@ impl Drafter<'_> {
         Ok((record.into_iter().collect(), done()))
     }
 
-    pub(crate) fn remove_volume(&mut self, name: &str, now: Now) -> Outcome {
+    pub(crate) fn remove_volume(
+        &mut self,
+        name: &str,
+        idle_users: &[ServiceId],
+        now: Now,
+    ) -> Outcome {
         let key = volumes::key(name);
         let term = self.env.view.writer_terms().get(name);
         if volumes::read(self.env.view.registers(), name).is_none() && term.is_none() {
             return Err(refused(CommandErrorKind::NotFound, format!("get {name}: no such volume")));
         }
-        let mounts = |service: &&crate::desired::services::Service| {
+        let is_idle = |service: &Service| {
+            idle_users.contains(&service.id) && service.active().is_some_and(|it| it.replicas == 0)
+        };
+        let mounts = |service: &&Service| {
             service.task_template.volume_names().any(|mounted| mounted == name)
                 || service.groups.contains_key(name)
         };
-        let users: Vec<&str> =
-            self.env.view.services().iter().filter(mounts).map(|service| service.name()).collect();
+        let users = self.env.view.services().iter().filter(mounts).filter(|it| !is_idle(it));
+        let users = Vec::from_iter(users.map(Service::name));
         if !users.is_empty() {
             let text = format!("remove {name}: volume is in use by services: {}", users.join(", "));
             return Err(refused(CommandErrorKind::Conflict, text));

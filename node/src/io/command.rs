@@ -132,8 +132,10 @@ pub enum Command {
     CreateVolume {
         spec: Value,
     },
+    /// Refused while a service mounts the volume, except for those of `idle_users` that have no replicas.
     RemoveVolume {
         name: String,
+        idle_users: Vec<ServiceId>,
     },
     /// From the driver: a report about a replicated volume.
     Volume(VolumeEvent),

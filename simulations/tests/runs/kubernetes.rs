@@ -115,6 +115,9 @@ fn a_volume_is_removed_only_with_its_claim_and_once_no_pod_uses_it() {
     assert_eq!(after(&[apply(Kind::Database, 0, 2); 2]), both);
     assert_eq!(after(&[Kubectl::DeleteClaim { ordinal: 1 }]), both, "its pod still uses it");
     assert_eq!(after(&[apply(Kind::Database, 0, 1)]), first);
+    let reset = [apply(Kind::Database, 0, 0), Kubectl::DeleteClaim { ordinal: 0 }];
+    assert_eq!(after(&reset), "; ", "no pod uses it");
+    assert_eq!(after(&[apply(Kind::Database, 0, 1)]), first);
     assert_eq!(
         after(&[Kubectl::Delete { kind: Kind::Database }]),
         first,

@@ -150,7 +150,7 @@ impl Api {
             Command::RemoveNetwork { id } => {
                 Some(self.node.networks().await.into_iter().find(|it| it.id == *id)?.name)
             }
-            Command::RemoveVolume { name } => Some(name.clone()),
+            Command::RemoveVolume { name, .. } => Some(name.clone()),
             _ => None,
         }
     }

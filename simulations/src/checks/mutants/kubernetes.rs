@@ -10,7 +10,7 @@ use super::Mutation;
 
 pub(super) fn mutate_command(mutation: Mutation, node: &Node, command: &mut Command) {
     if mutation == Mutation::KeepsVolumesOfClaims
-        && let Command::RemoveVolume { name } = command
+        && let Command::RemoveVolume { name, .. } = command
         && let Some(claim) =
             node.documents(&name.replace("pvc.", "persistentvolumeclaims/"), |_| true).pop()
     {

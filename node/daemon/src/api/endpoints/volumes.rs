@@ -119,7 +119,7 @@ pub(crate) async fn remove(
         if catalog.mounts.iter().all(|mount| mount.source != name) {
             check_unused(&api, &name).await?;
         }
-        api.command(Command::RemoveVolume { name: name.clone() }).await?;
+        api.command(Command::RemoveVolume { name: name.clone(), idle_users: Vec::new() }).await?;
     }
     let forward = passthrough::forward_or_refuse(api.clone(), request);
     let response = match api.backend.volume_admin() {
