@@ -83,6 +83,9 @@ pub enum Feature {
     Documents,
     /// Probes of sidecars, probe headers, sleeping hooks and sets in constraints. Older members cannot read them.
     ExtendedSpecs,
+    /// Standby copies that stay usable while they catch up, and limits on a volume's failover. Older members overwrite
+    /// the copy, and fail over to a copy of any age.
+    VolumeProtection,
 }
 
 impl Feature {
@@ -115,6 +118,7 @@ impl Feature {
             | Self::ScaleToZero
             | Self::Sharing => 15,
             Self::Documents | Self::ExtendedSpecs => 16,
+            Self::VolumeProtection => 17,
         }
     }
 }

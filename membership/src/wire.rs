@@ -10,7 +10,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 /// The peer protocol version, exchanged in every handshake. The cluster uses the lowest version among its members.
-pub const PROTOCOL_VERSION: u16 = 16;
+pub const PROTOCOL_VERSION: u16 = 17;
 
 /// The oldest peer protocol version that this build accepts in a handshake.
 pub const MIN_PROTOCOL_VERSION: u16 = 4;
