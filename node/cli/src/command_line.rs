@@ -63,7 +63,7 @@ enum Command {
     /// Move this node's replicas to other nodes and leave the cluster
     Leave(leave::LeaveFlags),
     /// Show this node, the members, and the outages and warnings of the whole cluster
-    Status(service::FormatFlag),
+    Status(status::StatusFlags),
     /// Show live resource usage of hosts and services
     Top(top::TopFlags),
     /// Open a web dashboard with hosts, replicas, load and what-if plans for host failures
@@ -155,7 +155,7 @@ pub(crate) async fn run(line: Cli) -> Outcome {
         Command::Up(flags) => up::run(*flags).await,
         Command::Demo(flags) => demo::run(flags).await,
         Command::Leave(flags) => leave::run(&client()?, &flags).await,
-        Command::Status(flags) => status::run(&client()?, flags.format).await,
+        Command::Status(flags) => status::run(&client()?, flags).await,
         Command::Top(flags) => top::run(&client()?, &flags).await,
         Command::Dashboard(flags) => dashboard::run(&client()?, &flags).await,
         Command::Token(flags) => token::run(&client()?, &flags).await,

@@ -3,16 +3,42 @@
 use daemon::api::v1::{Outage, Status};
 
 use crate::age;
-use crate::client::Client;
-use crate::exit::Outcome;
+use crate::client::{Client, decode};
+use crate::exit::{Code, Failure, Outcome};
 use crate::nodes;
 use crate::output::{self, Colour, Format, Palette, print_line, short_id};
 
 /// Further outages of one kind are folded into one line.
 const OUTAGES_PER_KIND: usize = 8;
 
-pub(crate) async fn run(client: &Client, format: Format) -> Outcome {
-    output::show(format, client.get("/shoal/v1/status").await?, print)
+#[derive(clap::Args, Clone, Copy, Debug)]
+pub(crate) struct StatusFlags {
+    /// Output format
+    #[arg(long, value_enum, default_value_t)]
+    format: Format,
+    /// Exit with 1 if there is an outage, and with 3 if there are only warnings
+    #[arg(long)]
+    check: bool,
+}
+
+pub(crate) async fn run(client: &Client, flags: StatusFlags) -> Outcome {
+    let response = client.get("/shoal/v1/status").await?;
+    let verdict = if flags.check { check(&decode(response.clone())?) } else { Ok(()) };
+    // The verdict comes first, because a closed pipe counts as success.
+    verdict.and(output::show(flags.format, response, print))
+}
+
+fn check(status: &Status) -> Outcome {
+    let Some(outages) = &status.outages else {
+        return Err(Failure::failed("this node runs an older shoal, which reports no outages"));
+    };
+    let warnings = warnings(status).len();
+    let code = match (outages.len(), warnings) {
+        (0, 0) => return Ok(()),
+        (0, _) => Code::NotConverged,
+        _ => Code::Failed,
+    };
+    Err(Failure::new(code, format!("outages: {}, warnings: {warnings}", outages.len())))
 }
 
 fn print(status: Status) -> Outcome {
@@ -24,7 +50,7 @@ fn print(status: Status) -> Outcome {
     // Without these columns, the table fits 80 characters while all members are healthy.
     nodes::table(&status.members, &["ID", "FREE", "ZONE", "ENGINE"])?;
     let warnings = warnings(&status);
-    if warnings.is_empty() && status.outages.as_ref().is_some_and(Vec::is_empty) {
+    if check(&status).is_ok() {
         return print_line(format!("\n{}", palette.paint(Colour::Green, "No problems found")));
     }
     output::section("Outages", Colour::Red, &outages(&status.outages.unwrap_or_default()))?;
@@ -106,7 +132,17 @@ mod tests {
     fn warnings(status: &Value) -> Vec<String> {
         let mut status = status.clone();
         daemon::api::v1::add_aliases("/shoal/v1/status", &mut status);
-        super::warnings(&crate::client::decode(status).unwrap())
+        super::warnings(&decode(status).unwrap())
+    }
+
+    #[test]
+    fn the_check_tells_outages_from_warnings_and_fails_if_it_cannot_know() {
+        let code = |status| check(&decode(status).unwrap()).err().map(|failure| failure.code);
+        assert_eq!(code(json!({ "outages": [] })), None);
+        assert_eq!(code(json!({ "outages": [], "warnings": ["w"] })), Some(Code::NotConverged));
+        let outage = json!({ "kind": "host", "subject": "h1", "text": "down" });
+        assert_eq!(code(json!({ "outages": [outage], "warnings": ["w"] })), Some(Code::Failed));
+        assert_eq!(code(json!({})), Some(Code::Failed));
     }
 
     #[test]
