@@ -438,6 +438,7 @@ impl Node {
             self.tasks.forget_gone(now.at);
             self.store.ensure_admitted(&mut self.env, &self.peers, now);
             self.store.restore_removals(&mut self.env, &self.peers, now);
+            self.store.store_unstored_settings(&self.env);
             self.drafter().retire_predecessors(now);
             self.drafter().approve_self();
             self.maintain_pools(now);

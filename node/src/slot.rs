@@ -237,6 +237,9 @@ impl TaskStatus {
 pub const MAX_TEXT_BYTES: usize = 240;
 
 /// Replaces the middle of a truncated text.
+/// The status message of a task that rebalancing has stopped.
+pub const REBALANCED: &str = "moved to another host to rebalance the load";
+
 const ELLIPSIS: &str = " … ";
 
 /// Truncates a text to [`MAX_TEXT_BYTES`].

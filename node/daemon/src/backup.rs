@@ -2,15 +2,18 @@
 //!
 //! ```text
 //! state: "shoal state 1\n", the cluster token, "\n", then each record as a four-byte length and its encoding
-//! file:  "shoal backup 1\n", then the state, encrypted and authenticated as one message
+//! file:  "shoal backup 2\n", its origin as one line of JSON, then the state, encrypted and authenticated as one message
 //! ```
 //!
-//! The API sends and receives the state. The CLI encrypts it, so no node sees the key of a backup.
+//! The API sends and receives the state. The CLI encrypts it, so no node sees the key of a backup. A file of version 1
+//! lacks the origin.
 
 use gossip::Token;
-use membership::record::Record;
+use membership::id::NodeId;
+use membership::record::{Kind, Record};
 use membership::wire;
 use node::spec::files::RedactedBytes;
+use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
 
 use crate::secret_key::SecretKey;
@@ -19,7 +22,8 @@ use crate::secret_key::SecretKey;
 pub const MAX_BYTES: usize = 1024 * 1024 * 1024;
 
 const STATE_HEADER: &[u8] = b"shoal state 1\n";
-const FILE_HEADER: &[u8] = b"shoal backup 1\n";
+const FILE_HEADER: &[u8] = b"shoal backup 2\n";
+const FILE_HEADER_1: &[u8] = b"shoal backup 1\n";
 const FILE_PREFIX: &[u8] = b"shoal backup ";
 const NAME: &str = "the backup";
 
@@ -45,7 +49,34 @@ pub struct ClusterState {
     pub records: Vec<Record>,
 }
 
+/// Identifies the cluster of a backup without its key. It only guards against mistakes, and is not authenticated.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Origin {
+    pub cluster: String,
+    /// One of its members. A host that is reinstalled with the old token has the cluster's id, but knows none of them.
+    member: Option<String>,
+}
+
 impl ClusterState {
+    /// All nodes that have ever been members. Their records outlast a removal and a restore.
+    fn members(&self) -> impl Iterator<Item = String> {
+        let admissions = self.records.iter().filter(|record| record.key.kind == Kind::Admission);
+        admissions.map(|record| NodeId(record.key.id).to_string())
+    }
+
+    pub fn origin(&self) -> Origin {
+        Origin { cluster: self.token.cluster().to_string(), member: self.members().min() }
+    }
+
+    /// Whether this is a state of the cluster that a backup was made of.
+    pub fn continues(&self, origin: &Origin) -> bool {
+        self.token.cluster().to_string() == origin.cluster
+            && origin
+                .member
+                .as_ref()
+                .is_none_or(|member| self.members().any(|known| known == *member))
+    }
+
     /// # Errors
     /// [`BackupError::Encode`].
     pub fn encode(&self) -> Result<Vec<u8>, BackupError> {
@@ -85,19 +116,26 @@ impl ClusterState {
 ///
 /// # Errors
 /// [`BackupError::Encode`].
-pub fn encrypt(state: &[u8], key: &SecretKey) -> Result<Vec<u8>, BackupError> {
-    let encrypted = key.vault().encrypt(NAME, state);
-    Ok([FILE_HEADER, encrypted.map_err(|it| BackupError::Encode(it.to_string()))?.bytes()].concat())
+pub fn encrypt(state: &[u8], origin: &Origin, key: &SecretKey) -> Result<Vec<u8>, BackupError> {
+    let failed = |error: &dyn std::fmt::Display| BackupError::Encode(error.to_string());
+    let origin = serde_json::to_vec(origin).map_err(|error| failed(&error))?;
+    let encrypted = key.vault().encrypt(NAME, state).map_err(|error| failed(&error))?;
+    Ok([FILE_HEADER, &origin, b"\n", encrypted.bytes()].concat())
 }
 
-/// Returns the encrypted part of a backup file.
+/// Returns the origin of a backup file, if it states one, and its encrypted part.
 ///
 /// # Errors
-/// The file is not a backup of this version.
-pub fn strip_header(file: &[u8]) -> Result<&[u8], BackupError> {
+/// The file is not a backup of a known version.
+pub fn split_header(file: &[u8]) -> Result<(Option<Origin>, &[u8]), BackupError> {
+    if let Some(encrypted) = file.strip_prefix(FILE_HEADER_1) {
+        return Ok((None, encrypted));
+    }
     let is_newer = file.starts_with(FILE_PREFIX) && file.len() > FILE_HEADER.len();
     let error = if is_newer { BackupError::NewerFormat } else { BackupError::NotABackup };
-    file.strip_prefix(FILE_HEADER).ok_or(error)
+    let rest = file.strip_prefix(FILE_HEADER).ok_or(error)?;
+    let end = rest.iter().position(|byte| *byte == b'\n').ok_or(BackupError::Decrypt)?;
+    Ok((serde_json::from_slice(&rest[..end]).ok(), &rest[end + 1..]))
 }
 
 /// Returns the state in a backup file.
@@ -105,6 +143,6 @@ pub fn strip_header(file: &[u8]) -> Result<&[u8], BackupError> {
 /// # Errors
 /// [`BackupError`].
 pub fn decrypt(file: &[u8], key: &SecretKey) -> Result<Zeroizing<Vec<u8>>, BackupError> {
-    let encrypted = RedactedBytes::new(strip_header(file)?);
+    let encrypted = RedactedBytes::new(split_header(file)?.1);
     key.vault().decrypt(NAME, &encrypted).map_err(|_| BackupError::Decrypt)
 }

@@ -29,12 +29,36 @@ pub(super) fn keep_range(spec: &mut Value, old: &ServiceSpec) {
     }
 }
 
+/// # Errors
+/// The range does not suit the service, or an older member would ignore it, the metric or the scale-down delay.
+pub(super) fn check_autoscaling(view: &View, parsed: &ServiceSpec) -> Result<(), CommandError> {
+    let Some(range) = parsed.scale else { return Ok(()) };
+    if range.scales_to_zero {
+        require_feature(view, Feature::ScaleToZero, "scaling to zero")?;
+        if parsed.submitted.pool().is_some() {
+            let text = format!(
+                "label {SCALE_LABEL}: a service in a pool cannot scale to zero, because its hosts cannot wake it"
+            );
+            return Err(refused(CommandErrorKind::Invalid, text));
+        }
+    }
+    if range.metric != Metric::Cpu {
+        require_feature(view, Feature::ScalingMetrics, "autoscaling by a metric other than CPU")?;
+    }
+    let delay = parsed.submitted.label(DELAY_LABEL);
+    if delay.is_some() && delay != parsed.submitted.label(RELEASED_DELAY_LABEL) {
+        let label = format!("the label {DELAY_LABEL} without an equal {RELEASED_DELAY_LABEL}");
+        require_feature(view, Feature::ScaleDownDelayLabel, &label)?;
+    }
+    Ok(())
+}
+
 /// Sets the replica count to store, and returns a warning if there is one. An update can raise the autoscaler's
 /// count or stop the service with 0. It cannot otherwise lower the count, or every deploy would undo the
 /// autoscaler's work.
 ///
 /// # Errors
-/// Fails if an older member would ignore the metric or the scale-down delay, or restart a stopped service.
+/// Fails if an older member would restart a stopped service.
 pub(super) fn accept_count(
     view: &View,
     parsed: &mut ServiceSpec,
@@ -60,23 +84,6 @@ pub(super) fn accept_count(
             )
         }));
     };
-    if range.scales_to_zero {
-        require_feature(view, Feature::ScaleToZero, "scaling to zero")?;
-        if parsed.submitted.pool().is_some() {
-            let text = format!(
-                "label {SCALE_LABEL}: a service in a pool cannot scale to zero, because its hosts cannot wake it"
-            );
-            return Err(refused(CommandErrorKind::Invalid, text));
-        }
-    }
-    if range.metric != Metric::Cpu {
-        require_feature(view, Feature::ScalingMetrics, "autoscaling by a metric other than CPU")?;
-    }
-    let labels = &spec["Labels"];
-    if labels[DELAY_LABEL].is_string() && labels[DELAY_LABEL] != labels[RELEASED_DELAY_LABEL] {
-        let label = format!("the label {DELAY_LABEL} without an equal {RELEASED_DELAY_LABEL}");
-        require_feature(view, Feature::ScaleDownDelayLabel, &label)?;
-    }
     if requested == 0 && range.scales_to_zero {
         // A stack file with no replicas must not stop the service whenever it is deployed.
         parsed.replicas = current.min(range.max);

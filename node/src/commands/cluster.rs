@@ -15,6 +15,7 @@ use crate::io::command::{CommandErrorKind, Outcome, Reply, done, refused};
 use crate::records::json_body;
 use crate::view::View;
 use crate::view::members::{Admission, NodeSettings};
+use crate::view::quorum::Quorum;
 
 impl Drafter<'_> {
     /// Dismisses a conflict, along with the conflicts about ancestors of its losing edit.
@@ -78,12 +79,11 @@ impl Drafter<'_> {
             );
             return Err(refused(CommandErrorKind::Invalid, text));
         }
-        let (alive, all) = self.env.view.members().quorum();
-        let remaining = all.saturating_sub(usize::from(known.is_member()));
-        let alive = alive.saturating_sub(usize::from(
-            is_running && known.profile.is_some() && known.pool.is_none(),
-        ));
-        let warnings = Vec::from_iter(self.env.view.quorum_warning((alive, remaining)));
+        let mut remaining = Quorum::default();
+        for (other, member) in self.env.view.members().iter().filter(|(other, _)| *other != id) {
+            remaining.add(member.suffrage(), member.counts_as_alive(other == self.env.me));
+        }
+        let warnings = Vec::from_iter(self.env.view.quorum_warning(remaining));
         let record = self.store.write_admission(self.env, self.peers, id, Admission::Removed, now);
         Ok((record.into_iter().collect(), Reply::Done { warnings }))
     }

@@ -18,6 +18,8 @@ use crate::view::View;
 pub(super) struct Accepted {
     /// The partition policy to store, where the spec has no label for it. It is stored once and does not change under written data.
     pub partition: Option<String>,
+    /// The mount sources that are replicated.
+    pub replicated: Vec<String>,
     pub warnings: Vec<String>,
 }
 
@@ -31,7 +33,7 @@ pub(super) fn accept_volumes(
 ) -> Result<Accepted, CommandError> {
     let old = view.services().get(id);
     let stored = old.and_then(|old| old.body.partition.clone());
-    let mut accepted = Accepted { partition: stored, warnings: Vec::new() };
+    let mut accepted = Accepted { partition: stored, ..Accepted::default() };
     if parsed.local_volumes.is_empty() {
         return Ok(accepted);
     }
@@ -46,12 +48,16 @@ pub(super) fn accept_volumes(
     let after = services_with(view, id, parsed, spec, accepted.partition.clone());
     let Some(new) = after.get(id) else { return Ok(accepted) };
     check_global_mounts(view.services(), &after)?;
-    if old.is_none() {
+    let is_replicated =
+        |service: &Service| service.active().is_some_and(|spec| spec.replication.is_some());
+    accepted.warnings.extend(new.active().and_then(ServiceSpec::ended_replication_warning));
+    if old.is_none_or(|old| is_replicated(old) && !is_replicated(new)) {
         accepted.warnings.extend(new.active().and_then(ServiceSpec::volume_warning));
     }
     let Some(follows) = new.active().and_then(|spec| spec.replication.as_ref()) else {
         return Ok(accepted);
     };
+    accepted.replicated.clone_from(&follows.names);
     let volumes = follows.names.join(", ");
     if parsed.replication.is_some() {
         require_feature(view, Feature::Volumes, &format!("replication of volume {volumes}"))?;

@@ -15,6 +15,7 @@ use crate::spec::{Partition, ServiceSpec};
 use crate::tasks::Tasks;
 use crate::view::View;
 use crate::view::occupancy::is_desired;
+use crate::view::quorum::Suffrage;
 use crate::volumes::Volumes;
 use crate::volumes::idle::{eligible_standbys, is_idle, last_copies_on};
 
@@ -68,17 +69,15 @@ fn pending_for_drain(view: &View, peers: &Peers, host: NodeId) -> Vec<String> {
             pending.push(format!("no active host has a copy of volume {} yet", term.volume));
         }
     }
-    let (alive, all) = view.members().quorum();
+    let suffrage = view.members().get(host).map_or(Suffrage::None, |member| member.suffrage());
+    let remaining = view.members().tally().without(suffrage);
+    let (alive, all) = remaining.counts();
     for service in view.services().iter() {
         let Some(spec) = service.active() else { continue };
-        if spec.partition == Partition::Fenced
-            && spec.replicas > 0
-            && alive.saturating_sub(1) * 2 <= all
-        {
+        if spec.partition == Partition::Fenced && spec.replicas > 0 && !remaining.has_majority() {
             pending.push(format!(
-                "{} is fenced and would stop: without {name}, only {} of {all} members are up",
-                service.name(),
-                alive.saturating_sub(1)
+                "{} is fenced and would stop: without {name}, only {alive} of {all} members are up",
+                service.name()
             ));
         }
         for index in service.writer_terms.keys() {

@@ -1,6 +1,7 @@
 //! Operator commands. Each is validated against this node's view, turned into records, and acknowledged once they are
 //! durable.
 
+mod admission;
 mod assets;
 mod autoscaled;
 pub(crate) mod cluster;
@@ -8,6 +9,7 @@ mod conflict_copies;
 mod documents;
 pub(crate) mod drafter;
 mod groups;
+mod holds;
 pub(crate) mod join_policy;
 pub(crate) mod leave;
 mod lifecycle;
@@ -15,6 +17,7 @@ mod maintenance;
 pub(crate) mod namespaces;
 mod networks;
 mod pools;
+mod predeploy;
 mod ranges;
 mod reinstalled;
 mod releases;
@@ -184,13 +187,9 @@ impl Executor<'_> {
             Command::RollbackService { id, version } => {
                 let service = service_at(&self.env.view, id, version)?;
                 require_own_spec(&service)?;
-                let records = self.drafter().rollback_records(
-                    &service,
-                    "manually requested rollback",
-                    now,
-                )?;
-                Ok((records, done()))
+                self.drafter().rollback_service(&service, "manually requested rollback", now)
             }
+            Command::ResumeService { id } => self.drafter().resume_service(id, now),
             Command::PromoteService { id, version, force } => {
                 let service = service_at(&self.env.view, id, version)?;
                 self.drafter().promote(&service, force, now)
@@ -281,6 +280,7 @@ fn affected_keys(command: &Command) -> Vec<Key> {
         Command::UpdateService { id, .. }
         | Command::RollbackService { id, .. }
         | Command::PromoteService { id, .. }
+        | Command::ResumeService { id }
         | Command::RemoveService { id } => (id.0, &[Kind::Service, Kind::Scale, Kind::Rollout]),
         Command::UpdateNode { id, .. } => (id.0, &[Kind::NodeSettings]),
         Command::RemoveNode { id, .. } => (id.0, &[Kind::Admission]),

@@ -19,7 +19,6 @@ use crate::desired::encryption;
 use crate::desired::local_networks::is_engine_local;
 use crate::desired::networks::{INGRESS, NetworkBody};
 use crate::desired::subnet::BlockLayout;
-use crate::env::Env;
 use crate::io::command::{CommandError, CommandErrorKind, Reply};
 use crate::io::command::{Outcome, done, refused};
 use crate::network::networking::Networking;
@@ -199,36 +198,36 @@ pub(crate) fn attach_here(
 /// Checks that a spec's networks and ports are available, and allocates the addresses and ports that it leaves
 /// unspecified.
 pub(crate) fn allocate_endpoint(
-    env: &mut Env,
+    view: &mut View,
     id: ServiceId,
     spec: &mut ServiceSpec,
     before: &EndpointAllocation,
 ) -> Result<EndpointAllocation, CommandError> {
     if spec.ingress_ports.iter().any(|port| port.protocol == Protocol::Sctp) {
-        require_feature(&env.view, Feature::SctpIngress, "an SCTP ingress port")?;
+        require_feature(view, Feature::SctpIngress, "an SCTP ingress port")?;
     }
     if spec.networks.len() > LEGACY_MAX_NETWORKS {
         let feature = format!("a service on more than {LEGACY_MAX_NETWORKS} networks");
-        require_feature(&env.view, Feature::ManyNetworks, &feature)?;
+        require_feature(view, Feature::ManyNetworks, &feature)?;
     }
-    env.view.refresh_attached();
+    view.refresh_attached();
     let mut addresses = BTreeMap::new();
-    let local = env.view.networks().engine_local();
+    let local = view.networks().engine_local();
     for attachment in spec.networks.iter().filter(|one| !local.contains_key(&one.network)) {
-        let network = env.view.networks().get(attachment.network).ok_or_else(|| {
+        let network = view.networks().get(attachment.network).ok_or_else(|| {
             refused(CommandErrorKind::NotFound, format!("network {} not found", attachment.network))
         })?;
         if let Some(reason) = &network.unusable {
             return Err(refused(CommandErrorKind::Invalid, reason.clone()));
         }
-        let current = env.view.attached().address(network.id, id);
+        let current = view.attached().address(network.id, id);
         let chosen = before.address(network.id).or(current);
-        let chosen = chosen.or_else(|| env.view.attached().free_address(network, id));
+        let chosen = chosen.or_else(|| view.attached().free_address(network, id));
         if let Some(address) = chosen.filter(|_| !spec.dnsrr) {
             addresses.insert(network.id.to_string(), address);
         }
         for endpoint in spec.endpoints().iter().filter(|it| !it.dnsrr) {
-            let (attached, id) = (env.view.attached(), endpoint_id(&endpoint.name));
+            let (attached, id) = (view.attached(), endpoint_id(&endpoint.name));
             let chosen = attached.address(network.id, id).or_else(|| {
                 attached.free_address_besides(network, id, addresses.values().copied())
             });
@@ -244,12 +243,12 @@ pub(crate) fn allocate_endpoint(
     }
     let mut chosen = EndpointAllocation { addresses, ports: before.ports.clone() };
     chosen.fill(&mut spec.ingress_ports);
-    check_ports(&env.view, id, spec)?;
+    check_ports(view, id, spec)?;
     if spec.ingress_ports.iter().all(|port| port.published != 0) {
         return Ok(chosen);
     }
-    let others = env.view.attached().published.iter().filter(|(_, service)| **service != id);
-    let of_documents = env.view.attached().document_ports.keys();
+    let others = view.attached().published.iter().filter(|(_, service)| **service != id);
+    let of_documents = view.attached().document_ports.keys();
     let taken: BTreeSet<(Protocol, u16)> =
         others.map(|(port, _)| port).chain(of_documents).copied().collect();
     chosen

@@ -6,8 +6,9 @@ use membership::time::{Now, Wall};
 use serde_json::Value;
 
 use crate::commands::drafter::Drafter;
+use crate::commands::predeploy::next_job;
 use crate::commands::require_feature;
-use crate::desired::derived::{Derived, PredeployState, predeploy_spec};
+use crate::desired::derived::{Derived, PredeployState};
 use crate::desired::rollout::{Rollout, RolloutState, UPDATING};
 use crate::desired::service_records::{Gates, PredeployJob, StableSpec};
 use crate::desired::services::{JobBody, Service, ServiceBody};
@@ -26,7 +27,7 @@ fn invalid(text: String) -> CommandError {
 }
 
 /// The named volumes of a spec whose data is on one host at a time.
-fn local_volumes<'s>(view: &View, spec: &'s ServiceSpec) -> Vec<&'s String> {
+pub(super) fn local_volumes<'s>(view: &View, spec: &'s ServiceSpec) -> Vec<&'s String> {
     spec.local_volumes
         .iter()
         .filter(|name| volumes::read(view.registers(), name).is_none())
@@ -67,11 +68,7 @@ pub(super) fn check_deployment(
         };
         return Err(invalid(format!("label {label}: {problem}")));
     }
-    let mut warnings = Vec::from_iter(check_canary(view, old, spec)?);
-    let omitted = local_volumes(view, spec);
-    if let (Some(_), Some(name)) = (spec.predeploy(), omitted.first()) {
-        warnings.push(format!("the predeploy command runs without volume {name}. To change the data in it, use an init container"));
-    }
+    let warnings = Vec::from_iter(check_canary(view, old, spec)?);
     for endpoint in spec.endpoints() {
         if !spec.networks.iter().any(|it| view.networks().get(it.network).is_some()) {
             return Err(invalid(format!(
@@ -150,25 +147,11 @@ pub(super) fn gates(
     json: &Value,
     wall: Wall,
 ) -> Option<Gates> {
-    let predeploy = spec.predeploy().map(|command| {
-        let job = (&predeploy_spec(json, spec, command, &local_volumes(view, spec))).into();
-        let is_same = old.is_some_and(|old| {
-            let has_same_work =
-                |it: &ServiceSpec| it.template == spec.template && it.predeploy() == Some(command);
-            old.active().is_some_and(has_same_work) && !has_failed_predeploy(old)
-        });
-        match old.and_then(|old| old.body.predeploy()) {
-            Some(last) if is_same && !last.is_required => last.clone(),
-            Some(last) if is_same => PredeployJob { spec: job, ..last.clone() },
-            last => {
-                PredeployJob { spec: job, execution: next_execution(last, wall), is_required: true }
-            }
-        }
-    });
+    let predeploy = next_job(view, old, spec, json, wall);
     (predeploy.is_some() || spec.canary().is_some()).then_some(Gates { predeploy })
 }
 
-fn next_execution(last: Option<&PredeployJob>, wall: Wall) -> JobBody {
+pub(super) fn next_execution(last: Option<&PredeployJob>, wall: Wall) -> JobBody {
     let iteration = last.map_or(0, |last| last.execution.iteration.saturating_add(1));
     JobBody { iteration, executed_ms: wall.0, ..JobBody::default() }
 }
@@ -205,7 +188,7 @@ pub(super) fn rolled_back(
         previous: (!is_abandoned).then(|| service.api_spec.clone()),
         registry_auth: auth.clone(),
         previous_registry_auth: current.registry_auth.clone().filter(|_| !is_abandoned),
-        partition: current.partition.clone(),
+        hold: current.hold.clone(),
         stable: current.gates.as_ref().map(|_| StableSpec { spec: None }),
         gates: current
             .gates

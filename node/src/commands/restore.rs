@@ -8,6 +8,7 @@ use membership::record::{Key, Kind, Record};
 use membership::registers::Registers;
 use membership::time::Wall;
 
+use crate::commands::holds::hold_services;
 use crate::desired::trust::{LATEST_ROTATION, Trust, TrustRecord};
 use crate::io::command::{CommandError, CommandErrorKind, refused};
 use crate::records::json_body;
@@ -18,6 +19,7 @@ use crate::view::members::{Admission, AdmissionBody};
 /// merge records whose tombstones one side has dropped.
 ///
 /// The writer terms of volumes are kept, so that a service waits for its data instead of starting with an empty volume.
+/// Services that would not wait are held until an operator resumes them.
 ///
 /// # Errors
 /// The backup's cluster has revoked this node.
@@ -38,6 +40,7 @@ pub fn restored_records(
         let text = "the backup's cluster has revoked this node: restore on a node with an empty data directory";
         return Err(refused(CommandErrorKind::Conflict, text));
     }
+    hold_services(&mut records, wall)?;
     let rotation = trust.next_rotation(secret, wall.0, Some([me].into()), BTreeSet::new());
     let mut registers = Registers::load(CellId(0), records);
     let mut changes = vec![(LATEST_ROTATION, json_body(&rotation)?)];

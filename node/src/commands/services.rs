@@ -8,32 +8,22 @@ use membership::time::{Now, Wall};
 use rand::RngExt;
 use serde_json::Value;
 
-use crate::commands::autoscaled::{accept_count, keep_count, keep_range};
+use crate::commands::admission::{Admitted, Operation, admit};
+use crate::commands::autoscaled::keep_range;
 use crate::commands::drafter::Drafter;
-use crate::commands::groups::accept_volumes;
-use crate::commands::lifecycle::check_lifecycle;
-use crate::commands::namespaces::{ObjectKind, enforce_policy};
-use crate::commands::networks::allocate_endpoint;
-use crate::commands::pools::accept_pool;
-use crate::commands::releases::{self, check_deployment, continued_rollout, require_original};
-use crate::commands::sharing::{check_raised_reservation, check_sharing};
+use crate::commands::releases::{self, continued_rollout, require_original};
 use crate::commands::start_conditions::{
-    check_start_conditions, first_execution, first_run_notice, is_forced, next_execution,
+    first_execution, first_run_notice, is_forced, next_execution,
 };
-use crate::desired::rollout::{NoopUpdate, Rollout, UPDATING};
+use crate::desired::rollout::{NoopUpdate, Rollout, RolloutState, UPDATING};
 use crate::desired::service_records::BODY_VERSION;
 use crate::desired::services::{ScaleBody, Service, ServiceBody};
 use crate::io::command::{CommandError, CommandErrorKind, Outcome, Reply, done, refused};
-use crate::io::{Effect, Notice};
-use crate::network::routed::route_warnings;
 use crate::records::json_body;
 use crate::records::queue::{Batch, Origin};
-use crate::slots::misplaced::unsatisfiable_constraints_warning;
 use crate::spec::json::JsonText;
-use crate::spec::networks::EndpointAllocation;
 use crate::spec::registry_auth::{AuthChange, RegistryAuth};
-use crate::spec::{Mode, ServiceSpec, labels, scale, with_replicas};
-use crate::tasks::placeholders::check_templates;
+use crate::spec::{Mode, ServiceSpec, with_replicas};
 use crate::view::View;
 
 impl Drafter<'_> {
@@ -44,31 +34,9 @@ impl Drafter<'_> {
         document: Option<JsonText>,
         now: Now,
     ) -> Outcome {
-        let mut parsed = parse_spec(&self.env.view, &spec)?;
-        self.env.view.assets().check(&parsed)?;
-        if let Some(other) = self.env.view.services().named(&parsed.name) {
-            let text = format!(
-                "name conflicts with an existing object: service {} already exists ({})",
-                parsed.name, other.id
-            );
-            return Err(refused(CommandErrorKind::Conflict, text));
-        }
-        check_start_conditions(&self.env.view, &parsed, now.wall)?;
-        check_lifecycle(&self.env.view, &parsed)?;
-        check_sharing(&self.env.view, &parsed)?;
         let id = ServiceId(self.env.rng.random());
-        let chosen = allocate_endpoint(self.env, id, &mut parsed, &EndpointAllocation::default())?;
-        let mut warnings = route_warnings(&self.env.view, id, &parsed);
-        warnings.extend(check_deployment(&self.env.view, None, &parsed)?);
-        warnings.extend(accept_pool(&self.env.view, None, &parsed)?);
-        let volumes = accept_volumes(&self.env.view, id, &parsed, &spec)?;
-        warnings.extend(volumes.warnings);
-        warnings.extend(
-            labels::warnings(&parsed.submitted)
-                .into_iter()
-                .chain(scale::warning(&parsed.submitted)),
-        );
-        warnings.extend(accept_count(&self.env.view, &mut parsed, None, &spec)?);
+        let Admitted { parsed, chosen, partition, mut warnings } =
+            admit(&mut self.env.view, Operation::Create(id), &spec, now.wall)?;
         let created = self.store.stamp(self.env, self.peers, now);
         let job_time = self.job_time(&parsed, now, Wall(created.ms));
         warnings.extend(first_run_notice(&parsed, job_time));
@@ -76,7 +44,7 @@ impl Drafter<'_> {
             registry_auth: auth,
             chosen,
             job: first_execution(&parsed, job_time),
-            partition: volumes.partition,
+            partition,
             document,
             gates: releases::gates(&self.env.view, None, &parsed, &spec, now.wall),
             ..ServiceBody::new(created, (&spec).into())
@@ -105,39 +73,9 @@ impl Drafter<'_> {
         if let Some(old) = old {
             keep_range(&mut spec, old);
         }
-        let mut parsed = parse_spec(&self.env.view, &spec)?;
-        self.env.view.assets().check(&parsed)?;
-        if parsed.name != service.name() {
-            return Err(refused(
-                CommandErrorKind::NotSupported,
-                "renaming services is not supported",
-            ));
-        }
-        if old.is_some_and(|old| old.mode != parsed.mode) {
-            return Err(refused(CommandErrorKind::Invalid, "service mode change is not allowed"));
-        }
-        check_start_conditions(&self.env.view, &parsed, now.wall)?;
-        check_lifecycle(&self.env.view, &parsed)?;
-        check_sharing(&self.env.view, &parsed)?;
-        let chosen = allocate_endpoint(self.env, service.id, &mut parsed, &service.body.chosen)?;
-        let mut warnings = route_warnings(&self.env.view, service.id, &parsed);
-        warnings.extend(check_deployment(&self.env.view, Some(service), &parsed)?);
-        warnings.extend(
-            labels::warnings(&parsed.submitted)
-                .into_iter()
-                .chain(scale::warning(&parsed.submitted)),
-        );
-        warnings.extend(accept_count(&self.env.view, &mut parsed, Some(service), &spec)?);
-        check_raised_reservation(&self.env.view, service, &parsed)?;
-        warnings.extend(unsatisfiable_constraints_warning(
-            &self.env.view,
-            service.id,
-            old,
-            &parsed,
-        ));
-        warnings.extend(accept_pool(&self.env.view, Some(service), &parsed)?);
-        let volumes = accept_volumes(&self.env.view, service.id, &parsed, &spec)?;
-        warnings.extend(volumes.warnings);
+        let Admitted { parsed, chosen, partition, mut warnings } =
+            admit(&mut self.env.view, Operation::Update(service), &spec, now.wall)?;
+        warnings.extend(service.describe_hold());
         let mut records = Vec::new();
         records.extend(self.decide_ingress(&parsed, now)?);
         records.extend(self.clear_completions(service, &parsed, now)?);
@@ -164,7 +102,7 @@ impl Drafter<'_> {
                 spec: (&spec).into(),
                 registry_auth: auth,
                 chosen,
-                partition: volumes.partition,
+                partition,
                 document,
                 ..current.clone()
             };
@@ -223,7 +161,7 @@ impl Drafter<'_> {
 
     /// Records an update that changes nothing. The version must still advance, because clients check it to see that the
     /// update was accepted. As in Swarm, this clears the last rollout's status and restarts a paused rollout.
-    fn draft_noop_update(
+    pub(super) fn draft_noop_update(
         &mut self,
         service: &Service,
         now: Now,
@@ -237,20 +175,18 @@ impl Drafter<'_> {
         self.draft(Kind::Rollout, service.id.0, body, now)
     }
 
-    pub(super) fn rollback_records(
+    pub(super) fn rollback_service(
         &mut self,
         service: &Service,
         reason: &str,
         now: Now,
-    ) -> Result<Vec<Record>, CommandError> {
+    ) -> Outcome {
         let body = releases::rolled_back(&self.env.view, service, now.wall)?;
-        let mut parsed = parse_spec(&self.env.view, &body.spec.parse())?;
-        self.env.view.assets().check(&parsed)?;
-        let chosen = allocate_endpoint(self.env, service.id, &mut parsed, &service.body.chosen)?;
-        accept_pool(&self.env.view, Some(service), &parsed)?;
-        keep_count(&mut parsed, service, body.previous.is_none());
+        let operation = Operation::Rollback { service, is_abandoned: body.previous.is_none() };
+        let Admitted { parsed, chosen, partition, warnings } =
+            admit(&mut self.env.view, operation, &body.spec.parse(), now.wall)?;
         let job = next_execution(service, &parsed, false, self.job_time(&parsed, now, now.wall));
-        let body = ServiceBody { chosen, job, ..body };
+        let body = ServiceBody { chosen, job, partition, ..body };
         let mut records = Vec::new();
         records.extend(self.decide_ingress(&parsed, now)?);
         records.extend(self.clear_completions(service, &parsed, now)?);
@@ -259,12 +195,11 @@ impl Drafter<'_> {
             let scale = ScaleBody::manual(parsed.replicas, service.spec.as_ref().ok());
             records.extend(self.draft(Kind::Scale, service.id.0, json_body(&scale)?, now)?);
         }
-        if parsed.mode.is_job() {
-            return Ok(records);
+        if !parsed.mode.is_job() {
+            let rollout = Rollout::begin(parsed.template, true, reason, now.wall);
+            records.extend(self.draft_rollout(service, Some(&rollout), now)?);
         }
-        let rollout = Rollout::begin(parsed.template, true, reason, now.wall);
-        records.extend(self.draft_rollout(service, Some(&rollout), now)?);
-        Ok(records)
+        Ok((records, Reply::Done { warnings }))
     }
 
     pub(super) fn remove_service(&mut self, id: ServiceId, now: Now) -> Outcome {
@@ -282,15 +217,16 @@ impl Drafter<'_> {
         Ok((records, done()))
     }
 
-    /// Rolls a service back automatically. The coordinator calls this after too many task failures.
-    pub(crate) fn roll_back(&mut self, id: ServiceId, reason: &str, now: Now) {
+    /// Rolls a service back after a failed update, or pauses the update if the previous spec is refused.
+    pub(crate) fn roll_back(&mut self, id: ServiceId, cause: &str, now: Now) {
         let Some(service) = self.env.view.services().snapshot(id) else { return };
-        match self.rollback_records(&service, reason, now) {
-            Ok(records) => self.store.push(Batch { records, origin: Origin::Own }),
+        match self.rollback_service(&service, &format!("update rolled back{cause}"), now) {
+            Ok((records, _)) => self.store.push(Batch { records, origin: Origin::Own }),
             Err(error) => {
-                let text =
-                    format!("service {}: automatic rollback failed: {error}", service.name());
-                self.env.out.push(Effect::Notice(Notice::Warning { text }));
+                let Some(rollout) = service.rollout.clone() else { return };
+                let message = format!("update paused{cause}. Its rollback was refused: {error}");
+                let paused = Rollout { state: RolloutState::Paused, message, ..rollout };
+                self.store.write_own(self.env, self.peers, Kind::Rollout, id.0, &paused, now);
             }
         }
     }
@@ -320,12 +256,4 @@ pub(super) fn require_own_spec(service: &Service) -> Result<(), CommandError> {
     let text =
         format!("service {} was created through another API: change it there", service.name());
     Err(refused(CommandErrorKind::Conflict, text))
-}
-
-fn parse_spec(view: &View, spec: &Value) -> Result<ServiceSpec, CommandError> {
-    check_templates(spec).map_err(|e| refused(CommandErrorKind::Invalid, e.to_string()))?;
-    let parsed = ServiceSpec::parse(spec)?;
-    parsed.check_single_writer()?;
-    enforce_policy(view, ObjectKind::Service, spec)?;
-    Ok(parsed)
 }

@@ -196,13 +196,13 @@ impl Completions {
         registers: &Registers,
         service: ServiceId,
         node: NodeId,
-        current: TemplateId,
+        is_obsolete: impl Fn(&Self) -> bool,
     ) -> Vec<Key> {
         let written = registers.live_within(Kind::Completions, ids(service));
         written
             .filter_map(|record| Some((record.key, Self::read(record)?)))
             .filter(|(_, body)| body.service == service && body.node == node)
-            .filter(|(_, body)| body.is_obsolete(current))
+            .filter(|(_, body)| is_obsolete(body))
             .map(|(key, _)| key)
             .collect()
     }

@@ -36,6 +36,16 @@ impl Derived {
         )
     }
 
+    /// Copies the settings that the derived service takes from its origin's labels and ports.
+    pub(crate) fn inherit(self, own: &mut ServiceSpec, origin: &ServiceSpec) {
+        own.after.clone_from(&origin.after);
+        own.priority = origin.priority;
+        own.rebalance = origin.rebalance;
+        own.joins_routing_mesh = self == Self::Canary && origin.uses_routing_mesh();
+        // The origin decides whether a volume is replicated. The job's spec may be that of an abandoned update.
+        own.replication = None;
+    }
+
     pub fn name(self, origin: &str) -> String {
         match self {
             Self::Predeploy => format!("{origin}.predeploy"),
@@ -110,12 +120,14 @@ impl Service {
         replicas: Option<u32>,
         registers: &Registers,
     ) -> Self {
-        let body = ServiceBody { registry_auth: self.body.registry_auth.clone(), ..body };
+        let body = ServiceBody {
+            registry_auth: self.body.registry_auth.clone(),
+            hold: self.body.hold.clone(),
+            ..body
+        };
         let mut service = Self::of(kind.id(self.id), body, replicas).with_volumes(registers);
         if let (Ok(own), Ok(origin)) = (&mut service.spec, &self.spec) {
-            own.after.clone_from(&origin.after);
-            own.priority = origin.priority;
-            own.joins_routing_mesh = kind == Derived::Canary && origin.uses_routing_mesh();
+            kind.inherit(own, origin);
         }
         Self { stamp: self.stamp, origin: Some((self.id, kind)), ..service }
             .with_completions(registers)
@@ -184,7 +196,7 @@ fn canary(origin: &Service, registers: &Registers) -> Option<Service> {
 }
 
 /// The origin's task template under another name, without ports, routes and virtual IPs.
-fn derived_spec(json: &Value, origin: &ServiceSpec, kind: Derived) -> Value {
+pub(crate) fn derived_spec(json: &Value, origin: &ServiceSpec, kind: Derived) -> Value {
     let mut task = json["TaskTemplate"].clone();
     let listed = [&task["Networks"], &json["Networks"]]
         .into_iter()
@@ -207,19 +219,14 @@ fn derived_spec(json: &Value, origin: &ServiceSpec, kind: Derived) -> Value {
     })
 }
 
-/// The spec of the job that runs `command`. It lacks the volumes in `local_volumes`, whose data may be on another host.
-pub(crate) fn predeploy_spec(
-    json: &Value,
-    origin: &ServiceSpec,
-    command: &[String],
-    local_volumes: &[&String],
-) -> Value {
+/// The spec of the predeploy job. The volumes in `emptied` become anonymous, so that init containers still find their paths.
+pub(crate) fn predeploy_spec(json: &Value, origin: &ServiceSpec, emptied: &[&String]) -> Value {
     let mut job = derived_spec(json, origin, Derived::Predeploy);
     job["Mode"] = json!({ "ReplicatedJob": { "MaxConcurrent": 1, "TotalCompletions": 1 } });
     job["TaskTemplate"]["RestartPolicy"] = json!({ "Condition": "none" });
     let Some(container) = job["TaskTemplate"]["ContainerSpec"].as_object_mut() else { return job };
     container.retain(|field, _| !matches!(field.as_str(), "Args" | "Hostname" | "HealthCheck"));
-    container.insert("Command".to_owned(), json!(command));
+    container.insert("Command".to_owned(), json!(origin.predeploy()));
     container.insert("Healthcheck".to_owned(), json!({ "Test": ["NONE"] }));
     if let Some(labels) = container.get_mut("Labels").and_then(Value::as_object_mut) {
         labels.retain(|name, _| {
@@ -227,7 +234,11 @@ pub(crate) fn predeploy_spec(
         });
     }
     if let Some(mounts) = container.get_mut("Mounts").and_then(Value::as_array_mut) {
-        mounts.retain(|mount| !local_volumes.iter().any(|name| mount["Source"] == name.as_str()));
+        for mount in mounts {
+            if emptied.iter().any(|name| mount["Source"] == name.as_str()) {
+                *mount = json!({ "Type": "volume", "Target": mount["Target"] });
+            }
+        }
     }
     job
 }

@@ -201,7 +201,12 @@ fn form_groups(
             is_shared: mounts.len() > 1,
             terms: volumes.iter().filter_map(|name| terms.get(*name)).cloned().collect(),
             copies: users().map(|user| user.follows.copies).max().unwrap_or_default(),
-            partition: strictest(users().map(|user| user.spec.partition)),
+            // A predeploy job needs a majority by default, which must not extend to its service.
+            partition: strictest(
+                users()
+                    .filter(|user| user.service.origin.is_none())
+                    .map(|user| user.spec.partition),
+            ),
             volumes: volumes.into_iter().cloned().collect(),
         });
         by_volume.extend(group.volumes.iter().map(|name| (name.clone(), Arc::clone(&group))));

@@ -1,5 +1,7 @@
 //! The stored form of a service: the bodies of its spec and scale records.
 
+use std::fmt;
+
 use membership::clock::Stamp;
 use membership::record::AUTOMATIC;
 use serde::{Deserialize, Serialize};
@@ -48,6 +50,37 @@ pub(crate) struct ServiceBody {
     /// The object from which another API translated the spec. Only that API may change the spec.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub document: Option<JsonText>,
+    /// Set by a restore. No slot is claimed and no tick is executed until an operator resumes the service.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub hold: Option<Hold>,
+}
+
+/// The reason why a restored service waits for an operator.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Hold {
+    /// Admission refuses its spec, with this message.
+    Refused(String),
+    EmptyVolumes(Vec<String>),
+    Schedule,
+    UnfinishedJob,
+}
+
+impl fmt::Display for Hold {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Refused(reason) => write!(f, "{reason}. Correct its spec and import its volumes"),
+            Self::EmptyVolumes(names) => {
+                write!(f, "volume {} may be empty. Import its data", names.join(", "))
+            }
+            Self::Schedule => {
+                f.write_str("its schedule is suspended. Restore the data that it works on")
+            }
+            Self::UnfinishedJob => {
+                f.write_str("the job may have run since the backup. Check that it can be repeated")
+            }
+        }
+    }
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -88,6 +121,7 @@ impl ServiceBody {
             stable_registry_auth: None,
             gates: None,
             document: None,
+            hold: None,
         }
     }
 
@@ -183,6 +217,7 @@ mod tests {
             stable: None,
             stable_registry_auth: None,
             document: None,
+            hold: None,
         }
     }
 
@@ -207,6 +242,18 @@ mod tests {
         assert_eq!(stored(&body), r#"{"v":1,"replicas":2}"#);
         body.gaps = SlotGaps::between(&[1, 4].into());
         assert_eq!(stored(&body), r#"{"v":1,"replicas":2,"gaps":[2,3]}"#);
+    }
+
+    #[test]
+    fn the_layout_of_a_hold_is_fixed() {
+        let holds = [
+            Hold::Refused("r".into()),
+            Hold::EmptyVolumes(vec!["v".into()]),
+            Hold::Schedule,
+            Hold::UnfinishedJob,
+        ];
+        let stored = r#"[{"refused":"r"},{"empty_volumes":["v"]},"schedule","unfinished_job"]"#;
+        assert_eq!(serde_json::to_string(&holds).unwrap(), stored);
     }
 
     #[test]

@@ -18,7 +18,7 @@ use crate::access::namespace::{Namespace, Namespaces};
 use crate::desired::completions::FinishedSlots;
 use crate::desired::derived::{self, Derived, PredeployState};
 use crate::desired::groups::{self, GroupMembership, ReplicationGroup};
-use crate::desired::job::Job;
+use crate::desired::job::{Job, last_runs};
 use crate::desired::rollout::{NoopUpdate, Rollout};
 use crate::desired::schedule::{ScheduleState, TickRecord};
 use crate::desired::service_index::ServiceIndex;
@@ -30,7 +30,7 @@ use crate::desired::writer_terms::WriterTerm;
 use crate::spec::document::Autoscaler;
 use crate::spec::json::{JsonText, LazySpec};
 use crate::spec::schema::{SubmittedSpec, TaskTemplate};
-use crate::spec::{PARTITION_LABEL, Partition, ServiceSpec, pool, with_replicas};
+use crate::spec::{Mode, PARTITION_LABEL, Partition, ServiceSpec, pool, with_replicas};
 
 /// One service, ready to be planned.
 #[derive(Clone, Debug)]
@@ -162,6 +162,15 @@ impl Service {
         self.spec.as_ref().ok().and_then(|spec| spec.priority).unwrap_or(0).min(max)
     }
 
+    /// Tells an operator why a restore holds the service back, if it does.
+    pub(crate) fn describe_hold(&self) -> Option<String> {
+        let hold = self.body.hold.as_ref()?;
+        Some(format!(
+            "held after a restore: {hold}, then run `shoal service resume {}`",
+            self.name()
+        ))
+    }
+
     /// Whether a new task may have to wait for other tasks.
     pub(crate) fn has_start_conditions(&self) -> bool {
         self.predeploy.is_some()
@@ -249,7 +258,11 @@ impl Service {
                 state.as_ref().map_or(unscheduled, |it| (it.template(), it.execution));
             spec.template = template.of_iteration(body.iteration);
             let ended = FinishedSlots::of(registers, self.id, spec.template);
-            self.job = Some(Arc::new(Job::new(spec, body, ended, state)));
+            let mut job = Job::new(spec, body, ended, state);
+            if spec.mode == Mode::ReplicatedJob && !spec.local_volumes.is_empty() {
+                job.last_runs = last_runs(registers, self.id, spec.template);
+            }
+            self.job = Some(Arc::new(job));
         } else if spec.restart.can_finish() {
             self.finished = Arc::new(FinishedSlots::of(registers, self.id, spec.template));
         }
@@ -304,6 +317,8 @@ impl Services {
         }
         names.iter().for_each(|name| self.resolve_name(name, &mut changed));
         for id in changed.clone() {
+            had_volumes |=
+                self.get(Derived::Predeploy.id(id)).is_some_and(|job| job.declared.is_some());
             self.refresh_derived(id, registers, &mut changed);
         }
         let has_volumes = |id| self.all.get(id).is_some_and(|service| service.declared.is_some());
@@ -374,7 +389,8 @@ impl Services {
         for service in all {
             names.insert(service.name().to_owned());
             changed.insert(service.id);
-            self.insert(service.with_namespace(&self.namespaces).with_pools(self.has_pools));
+            let service = service.with_namespace(&self.namespaces).with_pools(self.has_pools);
+            self.insert(if service.job.is_some() { service.with_declared() } else { service });
         }
         names.iter().for_each(|name| self.resolve_name(name, changed));
     }
@@ -401,7 +417,9 @@ impl Services {
         registers: &Registers,
     ) -> Self {
         let mut services = Self::default();
-        self.volume_users().filter(|it| it.id != id).for_each(|it| services.insert(it.clone()));
+        for other in self.volume_users().filter(|other| other.id != id && other.origin.is_none()) {
+            services.insert(other.clone());
+        }
         let mut service = Service::of(id, body, Some(replicas)).with_volumes(registers);
         if let Ok(spec) = &mut service.spec {
             spec.gaps = ScaleBody::manual(replicas, self.get(id).and_then(Service::active)).gaps;

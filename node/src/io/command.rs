@@ -46,6 +46,10 @@ pub enum Command {
         version: u64,
         force: bool,
     },
+    /// End the hold that a restore has put on the service.
+    ResumeService {
+        id: ServiceId,
+    },
     RemoveService {
         id: ServiceId,
     },

@@ -47,8 +47,9 @@ impl Node {
     }
 
     pub(super) fn on_persisted(&mut self, id: PersistId, result: Result<(), String>, now: Now) {
-        for batch in self.store.on_write_finished(&mut self.env, id, result, now) {
-            self.merge_batch(batch, now);
+        match self.store.on_write_finished(&mut self.env, id, result, now) {
+            Ok(batches) => batches.into_iter().for_each(|batch| self.merge_batch(batch, now)),
+            Err(applied) => self.records_changed(&applied, now),
         }
     }
 

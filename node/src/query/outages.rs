@@ -1,5 +1,6 @@
 //! Outages: hosts that are down, and services that are not running as specified.
 
+use membership::feature::Feature;
 use membership::member::{EngineState, MemberState};
 use membership::time::{Millis, Wall};
 
@@ -20,6 +21,8 @@ const STARTUP_GRACE: Millis = Millis::from_secs(60);
 pub enum OutageKind {
     /// No replica of a service runs.
     ServiceDown,
+    /// A restore holds a service back until an operator resumes it.
+    Held,
     /// A container is frozen. Only its own host detects this.
     Frozen,
     Host,
@@ -34,6 +37,7 @@ impl OutageKind {
     pub fn name(self) -> &'static str {
         match self {
             Self::ServiceDown => "service-down",
+            Self::Held => "held",
             Self::Frozen => "frozen",
             Self::Host => "host",
             Self::ServiceDegraded => "service-degraded",
@@ -60,6 +64,7 @@ impl Node {
             let Some(spec) = service.active() else { continue };
             let name = service.name();
             let found = match &service.job {
+                _ if service.body.hold.is_some() => self.held(service),
                 // The failure of a predeploy job that was rolled back affects nothing.
                 Some(_) if self.is_abandoned_predeploy(service) => None,
                 Some(_) => self.job_outage(service).or_else(|| self.delayed_job(service)),
@@ -94,6 +99,18 @@ impl Node {
             Some(Outage { kind: OutageKind::Host, subject: member.name, text })
         };
         self.members().into_iter().filter_map(outage).collect()
+    }
+
+    fn held(&self, service: &Service) -> Option<(OutageKind, String)> {
+        if service.origin.is_some() {
+            return None;
+        }
+        let mut text = service.describe_hold()?;
+        let older = self.env.view.members().lacking(Feature::VolumeProtection);
+        if !older.is_empty() {
+            text += &format!(". An older shoal ignores the hold: upgrade {}", older.join(", "));
+        }
+        Some((OutageKind::Held, text))
     }
 
     fn replica_outage(

@@ -15,7 +15,7 @@ use crate::slots::gates::describe_gate;
 use crate::spec::deployment::Deployment;
 use crate::spec::lifecycle::Lifecycle;
 use crate::spec::volumes::{COPIES, is_writable};
-use crate::spec::{labels, scale, schedule, start_order};
+use crate::spec::{ServiceSpec, labels, rebalance, scale, schedule, start_order};
 use crate::view::View;
 
 impl Node {
@@ -33,6 +33,8 @@ impl Node {
             let gate = describe_gate(&self.env.view, &self.traffic, service)
                 .filter(|_| service.predeploy.is_none());
             let found = found.chain(gate).chain(endpoint_warnings(&self.env.view, service));
+            let found =
+                found.chain(service.active().and_then(ServiceSpec::ended_replication_warning));
             let found = found.chain(self.sharing_warnings(service));
             warnings.extend(found.map(|text| format!("service {}: {text}", service.name())));
         }
@@ -54,14 +56,10 @@ impl Node {
         let spec = service.active().filter(|spec| spec.replication.is_none())?;
         spec.volume_warning()?;
         let task = &service.submitted.task_template;
-        let labelled =
-            task.volume_mounts().filter(|it| it.volume_options.labels.contains_key(COPIES));
-        let labelled: BTreeSet<&str> = labelled.map(|it| it.source.as_str()).collect();
         let mut names = spec.plain_volumes();
         names.retain(|name| {
             is_writable(task, name)
-                && !labelled.contains(name)
-                && service.submitted.label(&format!("{COPIES}.{name}")).is_none()
+                && !spec.has_copies_label(name)
                 && volumes::read(self.env.view.registers(), name).is_none()
         });
         (!names.is_empty()).then(|| format!("{} ({})", service.name(), names.join(", ")))
@@ -73,6 +71,7 @@ fn start_condition_warnings(services: &Services, service: &Service) -> Vec<Strin
     let Some(spec) = service.active() else { return Vec::new() };
     let errors = [
         start_order::parse(&spec.submitted).err(),
+        rebalance::parse(&spec.submitted).err(),
         schedule::parse(&spec.submitted).err(),
         Deployment::parse(&spec.submitted).err(),
         Lifecycle::parse(&spec.submitted.container().labels).err(),

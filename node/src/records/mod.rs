@@ -199,13 +199,16 @@ impl Records {
     }
 
     /// Handles a finished write. Returns the batches that are now on disk.
+    ///
+    /// # Errors
+    /// The write has failed. Returns the keys of the records that take effect nevertheless.
     pub(crate) fn on_write_finished(
         &mut self,
         env: &mut Env,
         id: PersistId,
         result: Result<(), String>,
         now: Now,
-    ) -> Vec<Batch> {
+    ) -> Result<Vec<Batch>, Vec<Key>> {
         let was_failed = self.writes.is_failed();
         let ended = self.writes.finished(id, result.is_ok(), now.at);
         let texts = match (&result, self.writes.is_failed()) {
@@ -217,11 +220,29 @@ impl Records {
         };
         let about = "this node's disk".to_owned();
         env.out.extend(texts.map(|texts| Effect::Notice(Notice::Problems { about, texts })));
-        let Err(reason) = result else { return ended };
+        let Err(reason) = result else { return Ok(ended) };
+        let mut applied = Vec::new();
         for batch in ended {
+            if matches!(batch.origin, Origin::Peer { .. }) {
+                let kept =
+                    batch.records.iter().filter(|record| env.view.keep_unstored_settings(record));
+                applied.extend(kept.map(|record| record.key));
+            }
             self.refuse_batch(env, batch, &reason, now.at);
         }
-        Vec::new()
+        Err(applied)
+    }
+
+    /// Stores the node settings that are in effect only in memory. The peers that sent them may have been lost since.
+    pub(crate) fn store_unstored_settings(&mut self, env: &Env) {
+        let members = env.view.members().iter();
+        let records: Vec<Record> = members
+            .filter_map(|(_, member)| member.unstored_settings.as_deref().cloned())
+            .collect();
+        if !records.is_empty() && !self.writes.is_failed() && !self.writes.busy() {
+            self.writes
+                .push(Batch { records, origin: Origin::Peer { from: env.me, confirm: false } });
+        }
     }
 
     fn refuse_batch(&mut self, env: &mut Env, batch: Batch, reason: &str, at: Instant) {

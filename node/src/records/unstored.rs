@@ -1,6 +1,7 @@
 //! Records from peers that this node failed to write to disk.
 //!
-//! A node acts only on records that are on its disk. Its peers do act on these records and release slots, which this
+//! Apart from node settings, a node acts only on records that are on its disk.
+//! Its peers do act on these records and release slots, which this
 //! node would then see as orphans and start. It therefore remembers which slots the unstored records remove. It still
 //! takes over all other slots, because a host with a full disk may be the last one left.
 //!

@@ -79,10 +79,11 @@ pub(super) fn attempt(cx: &SlotContext, own: &OwnSlot) -> Vec<Step> {
 /// be able to run it.
 fn give_up_reason(cx: &SlotContext, failures: u32) -> Option<&'static str> {
     let spec = cx.spec;
-    // A job with `max_attempts` stays so that one node counts all attempts. A slot with replicated volumes stays with
+    // A job with `max_attempts` stays so that one node counts all attempts. A slot with named volumes stays with
     // its data.
-    let is_pinned =
-        spec.mode.is_job() && spec.restart.max_attempts > 0 || spec.replication.is_some();
+    let is_pinned = spec.mode.is_job() && spec.restart.max_attempts > 0
+        || spec.replication.is_some()
+        || spec.persistent_volumes().next().is_some();
     // Only every `give_up_after` failures, so that a crash loop rotates through all nodes instead of alternating
     // between two.
     let failing = failures > 0 && failures.is_multiple_of(cx.settings.give_up_after) && !is_pinned;

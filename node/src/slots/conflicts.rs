@@ -5,9 +5,10 @@ use std::sync::Arc;
 
 use membership::id::NodeId;
 use membership::time::{Instant, Millis};
+use placement::misplaced;
 
 use crate::env::Env;
-use crate::slot::{Claim, Phase, Slot, SlotId};
+use crate::slot::{Claim, Phase, REBALANCED, Slot, SlotId};
 use crate::slots::Reconciler;
 use crate::slots::context::Condition::{
     Forbidden, InInitialSync, MissingDependencies, MustRelease, NoAddress, OthersClaim,
@@ -16,7 +17,7 @@ use crate::slots::context::{ServicePass, SlotContext};
 use crate::slots::step::Step;
 use crate::tasks::Tasks;
 use crate::tasks::edit::SlotEdit;
-use crate::tasks::own_slot::{OwnSlot, Stage};
+use crate::tasks::own_slot::{OwnSlot, REBALANCING, Stage};
 use crate::view::occupancy::{serves, strongest};
 
 /// How often a conflict is decided again while a restarted member has not confirmed its claims.
@@ -26,7 +27,8 @@ const RECHECK_INTERVAL: Millis = Millis(1_000);
 #[derive(Clone, Debug)]
 pub(super) struct Rival {
     pub node: NodeId,
-    pub name: String,
+    /// The status message of this node's task if it yields.
+    pub reason: String,
     pub serves: bool,
     /// Whether its task has completed with a template other than the service's current one.
     pub ended_outdated: bool,
@@ -45,7 +47,14 @@ pub(super) fn resolve_conflict(cx: &SlotContext, own: &OwnSlot, rival: Option<Ri
     }
     let Some(rival) = rival else {
         let replacement_done = own.replaces.is_some() && (own.is_ready() || !cx.is(OthersClaim));
-        return Vec::from_iter(replacement_done.then_some(Step::Edit(SlotEdit::ClearReplaces)));
+        let mut steps = Vec::new();
+        if replacement_done {
+            steps.push(Step::Edit(SlotEdit::ClearReplaces));
+        }
+        if own.rebalances && !cx.is(OthersClaim) {
+            steps.push(Step::Edit(SlotEdit::Rebalances(false)));
+        }
+        return steps;
     };
     // The rival's claim may predate this node's freeze or the rival's outage. Do not stop a ready task until the claim
     // has been refreshed.
@@ -71,7 +80,7 @@ pub(super) fn resolve_conflict(cx: &SlotContext, own: &OwnSlot, rival: Option<Ri
     }
     // Back off even if the task was never ready, because two nodes that keep taking the slot from each other may never
     // get that far.
-    steps.extend([Step::Yield, Step::Release(format!("its slot is owned by {}", rival.name))]);
+    steps.extend([Step::Yield, Step::Release(rival.reason)]);
     steps
 }
 
@@ -92,13 +101,26 @@ impl Reconciler<'_> {
             }
             let rival = better_claim(self.env, self.tasks, slot_id).map(|(node, claim)| Rival {
                 node,
-                name: self.env.view.node_name(node),
+                reason: self.yield_reason(slot_id, node, &claim),
                 serves: serves(&claim),
                 ended_outdated: claim.phase == Phase::Complete
                     && claim.task.template != pass.spec.template,
                 stale_until: self.claims_stale_until(node, pass),
             });
             self.decide_own(pass, slot_id, |cx, own| resolve_conflict(cx, own, rival));
+        }
+    }
+
+    fn yield_reason(&self, slot_id: SlotId, rival: NodeId, claim: &Claim) -> String {
+        let view = &self.env.view;
+        let name = view.node_name(rival);
+        let refusal = view.occupancy(slot_id.service).and_then(|occupancy| {
+            misplaced(view.cluster(), &occupancy.desired.request, self.env.me)
+        });
+        match refusal {
+            Some(refusal) => format!("moved to {name}, because this node {refusal}"),
+            None if claim.task.message == REBALANCING => REBALANCED.to_owned(),
+            None => format!("its slot is owned by {name}"),
         }
     }
 

@@ -76,7 +76,7 @@ impl Reconciler<'_> {
         if let Some(task) = self.failed_canary_task(service, rollout).filter(|_| rolls_back) {
             let reason = task.error.as_deref().unwrap_or("it exited");
             return RolloutAction::RollBack(format!(
-                "update rolled back, because canary task {} failed: {reason}",
+                ", because canary task {} failed: {reason}",
                 task.id
             ));
         }
@@ -93,10 +93,7 @@ impl Reconciler<'_> {
             self.traffic.canary_totals(self.env, service.id, rollout.release(), watched, now.at);
         let Some(watch) = canary.watch else { return wait };
         if is_worse(totals.stable, totals.canary) {
-            return RolloutAction::RollBack(format!(
-                "update rolled back, because {}",
-                describe_errors(&totals)
-            ));
+            return RolloutAction::RollBack(format!(", because {}", describe_errors(&totals)));
         }
         // The other side of a network partition may be rolling the release back.
         let is_proven = is_ready && watched >= watch && !lacks_requests(service, canary, &totals);
@@ -125,7 +122,7 @@ fn on_predeploy_failure(pass: ServicePass, rollout: &Rollout, reason: &str) -> R
     if pass.spec.update.action == FailureAction::Rollback
         && pass.service.body.stable_spec().is_some()
     {
-        return RolloutAction::RollBack(format!("update rolled back, because {reason}"));
+        return RolloutAction::RollBack(format!(", because {reason}"));
     }
     let message = format!("update paused, because {reason}");
     RolloutAction::Write(Rollout { state: RolloutState::Paused, message, ..rollout.clone() })

@@ -122,7 +122,10 @@ impl Reconciler<'_> {
     /// executed.
     fn claim_global_job_slot(&mut self, pass: ServicePass, job: &Job) {
         let slot_id = SlotId { service: pass.service.id, slot: Slot::Node(self.env.me) };
-        if self.tasks.slots().contains_key(&slot_id) || !job.is_due(slot_id.slot) {
+        if self.tasks.slots().contains_key(&slot_id)
+            || !job.is_due(slot_id.slot)
+            || pass.service.body.hold.is_some()
+        {
             return;
         }
         let admitted =
@@ -175,12 +178,14 @@ impl Reconciler<'_> {
         match wire::encode(&body) {
             Ok(bytes) => {
                 self.store.write_own_bytes(self.env, self.peers, key, bytes, now);
-                if is_job {
+                if let Some(job) = &service.job {
                     let expired = Completions::obsolete_keys(
                         self.env.view.registers(),
                         service.id,
                         self.env.me,
-                        spec.template,
+                        |body| {
+                            body.is_obsolete(spec.template) && !job.has_last_run_in(body.template)
+                        },
                     );
                     delete_records(self.env, self.peers, self.store, expired, now);
                 }
@@ -315,7 +320,10 @@ fn delete_records(env: &Env, peers: &Peers, store: &mut Records, keys: Vec<Key>,
 fn is_completion_obsolete(view: &View, body: &Completions) -> bool {
     if let Some(service) = view.services().get(body.service) {
         return service.spec.as_ref().is_ok_and(|spec| match spec.mode.is_job() {
-            true => body.is_obsolete(spec.template),
+            true => {
+                body.is_obsolete(spec.template)
+                    && !service.job.as_ref().is_some_and(|job| job.has_last_run_in(body.template))
+            }
             false => body.template != spec.template,
         });
     }

@@ -39,7 +39,11 @@ pub(crate) fn is_forbidden(view: &View, service: &Service, me: NodeId) -> bool {
 /// Stops the task before releasing the slot, because two concurrent tasks would duplicate its work or write the same
 /// data.
 pub(super) fn stop_then_release(own: &OwnSlot, reason: &str) -> Vec<Step> {
-    let message = format!("this node {reason}");
+    stop_and_release_with(own, format!("this node {reason}"))
+}
+
+/// Like [`stop_then_release`], with the complete status message.
+pub(super) fn stop_and_release_with(own: &OwnSlot, message: String) -> Vec<Step> {
     if own.run.as_ref().is_some_and(|run| !run.is_unstarted()) {
         return vec![Step::Stop(message)];
     }

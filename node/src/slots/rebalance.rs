@@ -2,6 +2,7 @@
 //!
 //! It runs only after membership has been stable for a while, and only for converged services, so that failover takes
 //! priority. An overloaded node takes no part in it.
+//! [`crate::spec::rebalance`] decides which services take part.
 //!
 //! A replica with a replicated volume must stop before it starts elsewhere. The target therefore does not take it; its
 //! current host hands it over to a host that has the data. All nodes compute the same next move and make the moves one
@@ -14,11 +15,11 @@ use membership::member::MemberState;
 use membership::time::{Instant, Millis, Now};
 use placement::{Holder, next_pull, plan};
 
-use crate::slot::{Slot, SlotId};
+use crate::slot::{REBALANCED, Slot, SlotId};
 use crate::slots::companions::has_companions_here;
 use crate::slots::context::Condition::{InMinority, StopUndecided};
 use crate::slots::context::{ServicePass, SlotContext};
-use crate::slots::misplaced::stop_then_release;
+use crate::slots::misplaced::stop_and_release_with;
 use crate::slots::step::Step;
 use crate::slots::takeover::{has_dependencies, replacements_in_progress};
 use crate::slots::{Reconciler, Slots};
@@ -34,7 +35,8 @@ const MIN_UPTIME_FACTOR: u64 = 4;
 /// Stops a slot that is being handed over, and releases it once it has stopped.
 pub(super) fn hand_over(own: &OwnSlot) -> Vec<Step> {
     if own.handing_over {
-        stop_then_release(own, "hands it over to rebalance the load")
+        // Other handovers stop the task themselves, with their own reason.
+        stop_and_release_with(own, REBALANCED.to_owned())
     } else {
         Vec::new()
     }
@@ -46,7 +48,11 @@ pub(super) fn pull(cx: &SlotContext, from: NodeId) -> Vec<Step> {
     if cx.any(&[StopUndecided, InMinority]) || cx.lacks_capacity() {
         return Vec::new();
     }
-    vec![Step::Claim { replaces: Some(from) }, Step::Requeue]
+    vec![
+        Step::Claim { replaces: Some(from) },
+        Step::Edit(SlotEdit::Rebalances(true)),
+        Step::Requeue,
+    ]
 }
 
 /// Whether a stateful replica may be handed over now. `since` is when it became this node's next move, and `before` is

@@ -125,7 +125,7 @@ impl Reconciler<'_> {
                 self.env.me,
             );
             self.decide_own(pass, own_id, |cx, own| release_misplaced_global(cx, own, refusal));
-        } else if !pass.service.finished.contains(own_id.slot) {
+        } else if !pass.service.finished.contains(own_id.slot) && pass.service.body.hold.is_none() {
             self.decide(pass, own_id, |_, cx| take_global(cx));
         }
     }

@@ -37,7 +37,7 @@ pub(crate) enum RolloutAction {
     /// Do nothing until the given time, if any.
     Wait(Option<Instant>),
     Write(Rollout),
-    /// Roll back to the previous spec, for this reason.
+    /// Roll back to the previous spec. The text gives the cause, and continues "update rolled back" or "update paused".
     RollBack(String),
 }
 
@@ -171,7 +171,7 @@ fn on_failures(
     match config.action {
         FailureAction::Continue | FailureAction::Wait => None,
         FailureAction::Rollback if !is_rollback => Some(RolloutAction::RollBack(format!(
-            "update rolled back due to failure or early termination of task {}: {reason}",
+            " due to failure or early termination of task {}: {reason}",
             first.id
         ))),
         FailureAction::Pause | FailureAction::Rollback => {

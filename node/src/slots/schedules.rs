@@ -44,6 +44,9 @@ impl Reconciler<'_> {
         for id in ids {
             let Some(service) = self.env.view.services().snapshot(id) else { continue };
             let Some(state) = service.active().and(service.schedule()) else { continue };
+            if service.body.hold.is_some() {
+                continue;
+            }
             if state.is_due(wall) {
                 self.record_tick(&service, state, wall, now);
                 sleep = sleep.min(RETRY);

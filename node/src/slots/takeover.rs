@@ -338,8 +338,12 @@ pub(crate) fn pending_reasons(
     let Some(occupancy) = env.view.occupancy(service.id) else { return BTreeMap::new() };
     let open: Vec<u32> =
         occupancy.open().filter(|o| o.replaces.is_none()).map(|o| o.index).collect();
-    let excess =
-        occupancy.excess().map(|index| (index, quota_reason(service.namespace.as_deref())));
+    let excess = occupancy.excess().map(|index| {
+        (
+            index,
+            service.describe_hold().unwrap_or_else(|| quota_reason(service.namespace.as_deref())),
+        )
+    });
     if open.is_empty() {
         return excess.collect();
     }
@@ -360,6 +364,16 @@ pub(crate) fn pending_reasons(
         .map(|(index, reason)| (*index, reason.to_string()))
         .chain(excess)
         .collect();
+    for (index, host) in env.view.hosts_of_job_data(service) {
+        if let Some(reason) = reasons.get_mut(&index)
+            && open.contains(&index)
+        {
+            *reason = format!(
+                "its volumes are on {}, which cannot take it now. Drain that host to run it elsewhere with empty volumes",
+                env.view.node_name(host)
+            );
+        }
+    }
     let companions = open.iter().filter(|index| service.is_companion_slot(Slot::Index(**index)));
     reasons.extend(
         companions.filter_map(|at| Some((*at, companion_pending_reason(&env.view, service, *at)?))),

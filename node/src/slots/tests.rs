@@ -77,7 +77,7 @@ fn ready_task_yields_only_to_a_claim_that_is_not_stale() {
     let steps = |conditions, stale_until| {
         let rival = Rival {
             node: OTHER,
-            name: "b".into(),
+            reason: "its slot is owned by b".into(),
             serves: true,
             ended_outdated: false,
             stale_until,
@@ -97,7 +97,7 @@ fn queued_evacuation_is_cancelled_when_the_owner_may_stay() {
     let steps = |conditions| {
         let rival = Rival {
             node: OTHER,
-            name: "b".into(),
+            reason: "its slot is owned by b".into(),
             serves: true,
             ended_outdated: false,
             stale_until: None,
@@ -221,7 +221,14 @@ fn fenced_service_stops_sooner_if_the_node_started_in_a_minority() {
 #[test]
 fn rebalancing_requires_capacity_that_is_free_now() {
     let pulled = |conditions| decide(&spec("stop-first"), conditions, |cx| pull(cx, OTHER));
-    assert_eq!(pulled(&[]), [Step::Claim { replaces: Some(OTHER) }, Step::Requeue]);
+    assert_eq!(
+        pulled(&[]),
+        [
+            Step::Claim { replaces: Some(OTHER) },
+            Step::Edit(SlotEdit::Rebalances(true)),
+            Step::Requeue
+        ]
+    );
     assert_eq!(pulled(&[NoCapacity(NO_RESERVATION)]), []);
     assert_eq!(pulled(&[StopUndecided]), []);
 }
@@ -253,7 +260,7 @@ fn ready_task_does_not_yield_to_a_completion_of_an_older_template() {
     let stays = |ended_outdated| {
         let rival = Rival {
             node: OTHER,
-            name: "b".into(),
+            reason: "its slot is owned by b".into(),
             serves: true,
             ended_outdated,
             stale_until: None,

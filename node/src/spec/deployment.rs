@@ -10,13 +10,20 @@ use super::schema::SubmittedSpec;
 use super::{Mode, ServiceSpec, SpecError};
 
 pub const PREDEPLOY_LABEL: &str = "shoal.predeploy";
+pub const PREDEPLOY_VOLUMES_LABEL: &str = "shoal.predeploy.volumes";
 pub const CANARY_LABEL: &str = "shoal.canary";
 const TRAFFIC_LABEL: &str = "shoal.canary.traffic";
 const WATCH_LABEL: &str = "shoal.canary.watch";
 pub const START_LABEL: &str = "shoal.start";
 /// The labels with fixed names.
-pub(crate) const LABELS: [&str; 5] =
-    [PREDEPLOY_LABEL, CANARY_LABEL, TRAFFIC_LABEL, WATCH_LABEL, START_LABEL];
+pub(crate) const LABELS: [&str; 6] = [
+    PREDEPLOY_LABEL,
+    PREDEPLOY_VOLUMES_LABEL,
+    CANARY_LABEL,
+    TRAFFIC_LABEL,
+    WATCH_LABEL,
+    START_LABEL,
+];
 
 const MAX_CANARIES: u32 = 10_000;
 /// By default the stable version keeps half of the requests, because its error rate is the baseline.
@@ -27,6 +34,8 @@ const MAX_WATCH: Millis = Millis::from_secs(7 * 86_400);
 pub struct Deployment {
     /// A command that must succeed before a task of a new template starts.
     pub predeploy: Option<Vec<String>>,
+    /// The command gets empty volumes in place of the service's local and replicated ones.
+    pub has_empty_predeploy_volumes: bool,
     pub canary: Option<Canary>,
     /// A replica starts only when all lower slots are ready.
     pub is_ordered: bool,
@@ -122,7 +131,12 @@ impl Deployment {
             "ordered" | "parallel" => Ok(text == "ordered"),
             _ => Err(format!("expected ordered or parallel, got {}", quoted(text))),
         })?;
+        let is_empty = labels.take(PREDEPLOY_VOLUMES_LABEL, |text| match text {
+            "service" | "empty" => Ok(text == "empty"),
+            _ => Err(format!("expected service or empty, got {}", quoted(text))),
+        })?;
         let parsed = Self {
+            has_empty_predeploy_volumes: is_empty == Some(true),
             predeploy: labels.take(PREDEPLOY_LABEL, parse_command)?,
             canary: Canary::take(&mut labels)?,
             is_ordered: is_ordered == Some(true),
@@ -147,6 +161,10 @@ impl Deployment {
 impl ServiceSpec {
     pub fn predeploy(&self) -> Option<&[String]> {
         self.deployment.as_ref()?.predeploy.as_deref()
+    }
+
+    pub fn has_empty_predeploy_volumes(&self) -> bool {
+        self.deployment.as_ref().is_some_and(|deployment| deployment.has_empty_predeploy_volumes)
     }
 
     pub fn canary(&self) -> Option<Canary> {

@@ -6,7 +6,7 @@ use super::networks::PREFER_LABEL;
 use super::pool::POOL_LABEL;
 use super::volumes::COPIES;
 use super::{PARTITION_LABEL, SubmittedSpec, proxy_protocol, scale, schedule, start_order};
-use super::{deployment, endpoints, lifecycle, sharing};
+use super::{deployment, endpoints, lifecycle, rebalance, sharing};
 
 const PREFIX: &str = "shoal.";
 /// The largest edit distance at which a known label is suggested.
@@ -39,6 +39,7 @@ fn known() -> impl Iterator<Item = (&'static str, Owner)> {
         schedule::LABEL,
         schedule::ZONE_LABEL,
         sharing::PRIORITY_LABEL,
+        rebalance::LABEL,
     ]);
     let service =
         service.chain(deployment::LABELS).chain(scale::LABELS).map(|name| (name, Owner::Service));

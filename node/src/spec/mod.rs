@@ -19,6 +19,7 @@ mod partition;
 pub mod pool;
 pub mod proxy_protocol;
 pub mod reader;
+pub mod rebalance;
 pub mod registry_auth;
 pub mod routes;
 pub mod scale;
@@ -178,6 +179,8 @@ pub struct ServiceSpec {
     /// The constraints on other services, as written.
     pub affinities: Vec<Constraint>,
     pub priority: Option<i32>,
+    /// The value of [`rebalance::LABEL`].
+    pub rebalance: Option<bool>,
     /// Node or engine labels to spread over, most important first (`node.labels.rack`).
     pub spread: Vec<String>,
     /// 0 means unlimited.
@@ -291,6 +294,7 @@ impl ServiceSpec {
             constraints,
             affinities,
             priority: sharing::parse_priority(&spec).unwrap_or_default(),
+            rebalance: rebalance::parse(&spec).unwrap_or_default(),
             spread: spread.flatten().collect(),
             max_per_node: placement.max_replicas.try_into().unwrap_or(0),
             platforms: platforms.collect(),

@@ -151,12 +151,30 @@ impl ServiceSpec {
         self.replication.as_ref().is_some_and(|replication| replication.names.contains(name))
     }
 
-    /// Whether rebalancing may move a replica: it must find the data of all its named volumes on the new host.
-    pub fn may_rebalance(&self) -> bool {
-        let has_copies =
-            self.replication.as_ref().is_some_and(|replication| replication.copies > 0);
-        let is_movable = |name: &String| has_copies && self.is_replicated(name);
-        !self.runs_once() && self.local_volumes.iter().all(is_movable)
+    /// The local and replicated volumes that a later task would mount again.
+    pub(crate) fn persistent_volumes(&self) -> impl Iterator<Item = &String> {
+        self.local_volumes
+            .iter()
+            .filter(|name| !name.contains(".Task.ID") && !name.contains(".Task.Name"))
+    }
+
+    /// Whether a label states the volume's number of standby copies, which may be 0.
+    pub(crate) fn has_copies_label(&self, name: &str) -> bool {
+        let mut mounts = self.submitted.task_template.volume_mounts();
+        mounts.any(|mount| mount.source == name && mount.volume_options.labels.contains_key(COPIES))
+            || self.submitted.label(&format!("{COPIES}.{name}")).is_some()
+    }
+
+    /// A warning about volumes that have a writer record, but no label that asks for standby copies or declines them.
+    pub(crate) fn ended_replication_warning(&self) -> Option<String> {
+        let names = &self.replication.as_ref().filter(|replication| replication.copies == 0)?.names;
+        let is_exposed = |name: &&str| {
+            !self.has_copies_label(name) && is_writable(&self.submitted.task_template, name)
+        };
+        let names = Vec::from_iter(names.iter().map(String::as_str).filter(is_exposed)).join(", ");
+        (!names.is_empty()).then(|| {
+            format!("volume {names} has no standby copy, because it lacks the label {COPIES}: its data is lost with its host. Set {COPIES}=1, or {COPIES}=0 to accept that")
+        })
     }
 
     /// The named volumes that stay on their host when a replica moves.
@@ -209,8 +227,9 @@ impl ServiceSpec {
 
     /// A warning about named volumes that are not replicated; none if the service is pinned to one host.
     pub fn volume_warning(&self) -> Option<String> {
-        let stays = self.mode != Mode::Replicated
-            || self.constraints.iter().any(Constraint::names_one_host);
+        let repeats = self.mode == Mode::Replicated
+            || self.mode == Mode::ReplicatedJob && self.schedule.is_some();
+        let stays = !repeats || self.constraints.iter().any(Constraint::names_one_host);
         let names = self.plain_volumes().join(", ");
         (!stays && !names.is_empty()).then(|| {
             format!(
@@ -256,7 +275,6 @@ mod tests {
         };
         let spec = parsed(1, "data", Value::Null).unwrap();
         assert_eq!(spec.volume_warning(), None);
-        assert!(spec.may_rebalance());
         let own = parsed(3, "{{.Service.Name}}-{{.Task.Slot}}", Value::Null).unwrap().replication;
         assert_eq!(own.unwrap().volumes(3), Ok(vec!["db-3".to_owned()]));
         let reason = |result: Result<ServiceSpec, SpecError>| result.unwrap_err().to_string();
@@ -320,7 +338,6 @@ mod tests {
         let free = spec(Value::Null, json!(["node.labels.disk==ssd", "node.hostname!=h1"]));
         let warning = free.volume_warning().unwrap();
         assert!(warning.starts_with("the data of volume db stays on the host"), "{warning}");
-        assert!(!free.may_rebalance());
         assert_eq!(spec(Value::Null, json!(["node.hostname == h1"])).volume_warning(), None);
         assert_eq!(spec(json!({ "Global": {} }), json!([])).volume_warning(), None);
     }

@@ -32,6 +32,7 @@ pub(crate) enum SlotEdit {
     AwaitRoom,
     ClearReplaces,
     Evacuates(bool),
+    Rebalances(bool),
     Provisional(bool),
     HandOver,
     /// Marks the claim as made by this process rather than recovered from a container.
@@ -78,6 +79,10 @@ impl Tasks {
             }
             SlotEdit::ClearReplaces => own.replaces = None,
             SlotEdit::Evacuates(evacuates) => own.evacuates = evacuates,
+            SlotEdit::Rebalances(rebalances) => {
+                own.rebalances = rebalances;
+                self.changed.insert(slot_id.service);
+            }
             SlotEdit::Provisional(is_provisional) => {
                 own.is_provisional = is_provisional;
                 self.changed.insert(slot_id.service);

@@ -32,7 +32,7 @@ use membership::time::{Instant, Millis, Now};
 
 use crate::io::runtime::{ActionId, RuntimeAction};
 use crate::settings::Settings;
-use crate::slot::{Epoch, SlotId, TaskState, TaskStatus, short_text};
+use crate::slot::{Epoch, REBALANCED, SlotId, TaskState, TaskStatus, short_text};
 use crate::spec::RestartPolicy;
 use crate::tasks::dirty::DirtyTracked;
 use crate::tasks::files::ConfigDigests;
@@ -257,7 +257,12 @@ impl Tasks {
         status.state = TaskState::Shutdown;
         status.since = now.wall;
         status.message = short_text(reason);
-        self.log(slot_id, &status);
+        if reason == REBALANCED {
+            // No command or failure explains this stop, and `docker service ps` shows only the error.
+            status.error = Some(reason.to_owned());
+        }
+        // A remark about the running task is not the reason for its stop.
+        self.log(slot_id, &TaskStatus { error: None, ..status.clone() });
         let stopping = StoppingTask::new(slot_id, status, grace, at);
         (!not_started).then_some(StoppingTask { starting, addresses, ..stopping })
     }

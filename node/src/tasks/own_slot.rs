@@ -23,6 +23,8 @@ pub(crate) const NO_DEPENDENCY: &str =
     "its update is pending: a service that shoal.after names is not available";
 /// Precedes the reason why the new task of a start-first update is not ready.
 pub(crate) const UNREADY_REPLACEMENT: &str = "its replacement is not ready";
+/// The status message with which a ready replacement tells the previous owner why it has taken the slot.
+pub(crate) const REBALANCING: &str = "started to rebalance the load";
 /// The remarks that mean that an update is blocked.
 pub(crate) const BLOCKED_UPDATE: [&str; 3] = [NO_CAPACITY, NO_HOST, NO_DEPENDENCY];
 
@@ -168,6 +170,8 @@ pub(crate) struct OwnSlot {
     /// Whether that node had to release the slot when the claim was made, because it was drained or excluded by a
     /// constraint.
     pub evacuates: bool,
+    /// Whether rebalancing has made the claim, and the previous owner has not released the slot yet.
+    pub rebalances: bool,
     /// Whether the slot's owner is only suspected so far. The claim is not published until the verdict.
     pub is_provisional: bool,
     /// Whether the slot is released once its task has stopped, so that another host with its data can take it.
@@ -199,6 +203,7 @@ impl OwnSlot {
             not_before: at,
             replaces: None,
             evacuates: false,
+            rebalances: false,
             is_provisional: false,
             handing_over: false,
             outcome: None,
@@ -247,6 +252,9 @@ impl OwnSlot {
             .or(self.next.as_ref().map(|r| &r.status))
             .or(self.last.as_ref())?;
         let mut task = task.clone();
+        if self.rebalances && self.is_ready() {
+            task.message = REBALANCING.to_owned();
+        }
         // The replacement attempt is not published, but its pull progress explains why the update is waiting.
         let progress = self.next.as_ref().and_then(|next| next.status.pull_progress());
         if let Some(text) = progress.filter(|_| self.run.is_some() && task.error.is_none()) {

@@ -93,7 +93,11 @@ impl View {
         let mut desired = DesiredSlots::of(service)?;
         desired.request = self.request_near_data(service, service.active()?);
         desired.movable &= !is_anchor(&desired.request);
-        desired.first_excess = self.ranks.first_excess(service.id);
+        desired.first_excess =
+            if service.body.hold.is_some() { 0 } else { self.ranks.first_excess(service.id) };
+        for (slot, host) in self.hosts_of_job_data(service) {
+            require(&self.cluster, &mut desired.request, slot, |id| id == host);
+        }
         for (slot, group) in service.grouped_slots().filter(|(_, group)| group.is_shared) {
             if service.is_companion_slot(Slot::Index(slot)) {
                 continue;

@@ -339,6 +339,11 @@ impl View {
         }
     }
 
+    /// Applies a peer's record of node settings that the disk has refused. Returns whether the members must be read again.
+    pub(crate) fn keep_unstored_settings(&mut self, record: &Record) -> bool {
+        record.key.kind == Kind::NodeSettings && self.members.keep_unstored_settings(record)
+    }
+
     /// Reloads a secret or config and returns its previous value.
     pub(crate) fn read_asset(&mut self, kind: AssetKind, id: AssetId) -> Option<Asset> {
         self.assets.refresh(kind, id, &self.registers)

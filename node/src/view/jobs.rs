@@ -11,6 +11,27 @@ use crate::view::View;
 use crate::view::affinity::suits;
 
 impl View {
+    /// The slots of a job that must run where they last did, because their local volumes are there. Like a service's replica, a
+    /// slot leaves its data only if that host is lost, is drained or no longer satisfies the constraints.
+    pub(crate) fn hosts_of_job_data(&self, service: &Service) -> Vec<(u32, NodeId)> {
+        let Some((spec, job)) = service.active().zip(service.job.as_ref()) else {
+            return Vec::new();
+        };
+        if job.last_runs.is_empty() || !service.groups.is_empty() {
+            return Vec::new();
+        }
+        let request = self.request(service.id, spec);
+        let stays = |node| {
+            self.members.holds_claims(node)
+                && placement::misplaced(&self.cluster, &request, node).is_none()
+        };
+        job.last_runs
+            .iter()
+            .filter(|(_, run)| stays(run.node))
+            .map(|(slot, run)| (*slot, run.node))
+            .collect()
+    }
+
     /// The nodes that should run a global job, but have not claimed their slot yet.
     pub(crate) fn unclaimed_job_nodes(&self, service: &Service) -> Vec<NodeId> {
         let spec = service.active().filter(|spec| spec.mode == Mode::GlobalJob);

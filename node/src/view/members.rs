@@ -21,6 +21,7 @@ use serde_json::{Value, json};
 use crate::desired::trust::Trust;
 use crate::io::answers::Availability;
 use crate::view::member_state::member_state;
+use crate::view::quorum::{Quorum, Suffrage};
 use crate::view::removals;
 
 /// The body of a `Kind::Admission` record: a node's membership state and last known address.
@@ -134,6 +135,8 @@ pub(crate) struct MemberEntry {
     pub profile: Option<Profile>,
     pub health: Option<Health>,
     pub settings: NodeSettings,
+    /// Newer settings that this node could not write to its disk. They apply anyway: a drain is the remedy for a full disk.
+    pub unstored_settings: Option<Box<Record>>,
     pub state: MemberState,
     pub reason: String,
     pub since: Instant,
@@ -159,6 +162,7 @@ impl MemberEntry {
             profile: None,
             health: None,
             settings: NodeSettings::unset(),
+            unstored_settings: None,
             state: MemberState::Unstable,
             reason: "no report received yet".to_owned(),
             since: now.at,
@@ -198,6 +202,21 @@ impl MemberEntry {
     pub(crate) fn is_voter(&self) -> bool {
         let votes = |a: &AdmissionBody| a.state == Admission::Admitted && !a.learner;
         self.pool.is_none() && self.admission.as_ref().is_some_and(votes)
+    }
+
+    /// Pending voters can form a majority among themselves, so they count like members that are down.
+    pub(crate) fn suffrage(&self) -> Suffrage {
+        if self.is_voter() {
+            Suffrage::Voter
+        } else if self.is_member() {
+            Suffrage::Learner
+        } else {
+            Suffrage::None
+        }
+    }
+
+    pub(crate) fn counts_as_alive(&self, is_me: bool) -> bool {
+        (is_me || self.profile.is_some()) && self.state.holds_claims()
     }
 
     pub(crate) fn is_learner(&self) -> bool {
@@ -254,10 +273,7 @@ pub(crate) struct Members {
 /// Cached aggregates over all members.
 #[derive(Clone, Debug, Default)]
 struct MemberTotals {
-    alive: usize,
-    total: usize,
-    alive_voters: usize,
-    voters: usize,
+    quorum: Quorum,
     /// Members that are not down and whose claims are not reliably known.
     unsynced: BTreeSet<NodeId>,
     engine_grace_runs: bool,
@@ -281,7 +297,7 @@ impl Members {
     pub(crate) fn entry(&mut self, id: NodeId, now: Now) -> &mut MemberEntry {
         let totals = &mut self.totals;
         self.all.entry(id).or_insert_with(|| {
-            totals.total += 1;
+            totals.quorum.total += 1;
             totals.unsynced.insert(id);
             MemberEntry::new(now)
         })
@@ -340,23 +356,19 @@ impl Members {
 
     /// The number of members that have neither left nor been removed.
     pub(crate) fn count(&self) -> usize {
-        self.totals.total
+        self.totals.quorum.total
     }
 
     /// The numbers of live members and of all members. Counts only voters if a majority would depend on learners.
     pub(crate) fn quorum(&self) -> (usize, usize) {
-        let MemberTotals { alive, total, alive_voters, voters, .. } = self.totals;
-        if alive * 2 > total && voters > 0 && alive_voters * 2 <= voters {
-            (alive_voters, voters)
-        } else {
-            (alive, total)
-        }
+        self.totals.quorum.counts()
     }
 
-    /// Whether these distinct nodes are more than half of the members, and more than half of the voters.
-    ///
-    /// Hosts that join during a network partition are unknown to the other side. If they could complete a majority,
-    /// both sides would have one. So they are learners until a majority of the voters knows them.
+    pub(crate) fn tally(&self) -> Quorum {
+        self.totals.quorum
+    }
+
+    /// Whether these distinct nodes are a [majority](crate::view::quorum).
     pub(crate) fn is_majority(&self, nodes: impl Iterator<Item = NodeId>) -> bool {
         let (mut members, mut voters) = (0, 0);
         for id in nodes {
@@ -365,8 +377,7 @@ impl Members {
                 usize::from(Some(id) == self.owner || member.is_some_and(MemberEntry::is_member));
             voters += usize::from(member.is_some_and(MemberEntry::is_voter));
         }
-        members * 2 > self.totals.total
-            && (self.totals.voters == 0 || voters * 2 > self.totals.voters)
+        Quorum { alive: members, alive_voters: voters, ..self.totals.quorum }.has_majority()
     }
 
     /// Whether the learner `me` has completed a handshake with a majority, and may therefore become a voter.
@@ -375,7 +386,7 @@ impl Members {
         // A new cluster has no voters. Neither has a cluster whose records have not arrived here yet.
         let is_founding = || self.count() > 1 && others().all(|(_, it)| it.admission.is_some());
         let met = others().filter(|(_, member)| member.seen_at.is_some()).map(|(id, _)| id);
-        (self.totals.voters > 0 || is_founding()) && self.is_majority(met.chain([me]))
+        (self.totals.quorum.voters > 0 || is_founding()) && self.is_majority(met.chain([me]))
     }
 
     /// Whether these connected peers are enough for `me` to record a new address.
@@ -399,8 +410,7 @@ impl Members {
     }
 
     pub(crate) fn has_majority(&self) -> bool {
-        let (alive, total) = self.quorum();
-        alive * 2 > total
+        self.totals.quorum.has_majority()
     }
 
     /// The members that are not down and whose claims are not known yet, so an apparent orphan may be theirs. A member
@@ -438,18 +448,20 @@ impl Members {
             if uncertain && member.state != MemberState::Down && shares_slots {
                 totals.unsynced.insert(*id);
             }
-            // Pending voters can form a majority among themselves, so they count like members that are down.
-            if !member.is_member() && !member.is_voter() {
-                continue;
-            }
-            totals.total += 1;
-            let counted = Some(*id) == self.owner || member.profile.is_some();
-            let is_alive = counted && member.state.holds_claims();
-            totals.alive += usize::from(is_alive);
-            totals.voters += usize::from(member.is_voter());
-            totals.alive_voters += usize::from(is_alive && member.is_voter());
+            totals.quorum.add(member.suffrage(), member.counts_as_alive(Some(*id) == self.owner));
         }
         self.totals = totals;
+    }
+
+    /// Keeps a member's settings in memory, until [`Self::read_records`] finds them stored. Returns whether they are new.
+    pub(super) fn keep_unstored_settings(&mut self, record: &Record) -> bool {
+        let Some(member) = self.all.get_mut(&NodeId(record.key.id)) else { return false };
+        let is_new =
+            member.unstored_settings.as_ref().is_none_or(|known| known.order() < record.order());
+        if is_new {
+            member.unstored_settings = Some(Box::new(record.clone()));
+        }
+        is_new
     }
 
     /// Reloads admissions and settings, and returns the members whose settings changed. With one entry per member, this
@@ -482,7 +494,11 @@ impl Members {
             member.is_pending = has_joined && Some(*id) != self.owner && !trust.is_approved(*id);
             member.voter_since = member.is_voter().then(|| member.voter_since.unwrap_or(now.at));
             let key = Key { kind: Kind::NodeSettings, id: id.0 };
-            let record = registers.get(&key);
+            let stored = registers.get(&key);
+            member.unstored_settings.take_if(|unstored| {
+                stored.is_some_and(|stored| stored.order() >= unstored.order())
+            });
+            let record = member.unstored_settings.as_deref().or(stored);
             let settings = record
                 .and_then(|r| Some((r.stamp, r.body.as_deref()?)))
                 .and_then(|(stamp, body)| {

@@ -24,6 +24,7 @@ pub(crate) mod occupancy;
 pub(crate) mod plans;
 mod pools;
 pub mod preemption;
+pub mod quorum;
 pub mod ranks;
 pub(crate) mod relations;
 pub(crate) mod removals;
@@ -349,6 +350,11 @@ impl View {
             // The hosts that a replication group may use depend on which hosts exist and are available.
             let grouped = self.services.volume_users().filter(|service| !service.groups.is_empty());
             self.changed_services.extend(grouped.map(|service| service.id));
+        }
+        if !moved.is_empty() {
+            // A job is released from the host of its local volumes when that host is lost or drained.
+            let jobs = self.services.volume_users().filter(|service| service.job.is_some());
+            self.changed_services.extend(jobs.map(|service| service.id));
         }
         for host in &hosts {
             let known = self.cluster.host(host.id);

@@ -32,7 +32,8 @@ pub(crate) struct DesiredSlots {
     pub gaps: SlotGaps,
     /// For a replicated job: the slots that are due.
     pub due: Arc<BTreeSet<u32>>,
-    /// This slot and higher ones exceed the quota of the namespace, and are not open.
+    /// This slot and higher ones exceed the quota of the namespace, and are not open. It is 0 while a restore holds the
+    /// service.
     pub first_excess: u32,
     pub template: TemplateId,
     /// Whether a rollout is in progress.
@@ -65,7 +66,7 @@ impl DesiredSlots {
                 .is_some_and(crate::desired::rollout::Rollout::is_running),
             restart: spec.restart,
             stop_first: spec.runs_once() || spec.replication.is_some(),
-            movable: spec.may_rebalance(),
+            movable: spec.rebalancing().allows(spec.replicas),
             finished: Arc::clone(&service.finished),
             writers: service
                 .writer_terms

@@ -12,6 +12,7 @@ use crate::spec::volumes::COPIES;
 use crate::spec::{Mode, PARTITION_LABEL, Partition, ServiceSpec};
 use crate::view::View;
 use crate::view::members::MemberEntry;
+use crate::view::quorum::{Quorum, Suffrage};
 
 impl View {
     /// The warnings that `shoal status` lists for as long as their cause exists. Each says what to do.
@@ -22,7 +23,7 @@ impl View {
         let mut warnings = self.replaced_members();
         warnings.extend(self.pending_members());
         warnings.extend(self.duplicate_names());
-        warnings.extend(self.quorum_warning(self.members().quorum()));
+        warnings.extend(self.quorum_warning(self.members().tally()));
         warnings.extend(self.unfenced_warning());
         warnings.extend(self.replicating().filter_map(|(_, spec)| plain_volume_warning(spec)));
         let global = self.services().global_mounts().into_iter();
@@ -71,11 +72,12 @@ impl View {
         active.filter(|(_, spec)| spec.replication.as_ref().is_some_and(|it| it.copies > 0))
     }
 
-    /// Warns if the loss of any one more member would stop the `fenced` services, with `alive` of `all` members up.
-    pub(crate) fn quorum_warning(&self, (alive, all): (usize, usize)) -> Option<String> {
+    /// Warns if the loss of any one more member would stop the `fenced` services.
+    pub(crate) fn quorum_warning(&self, quorum: Quorum) -> Option<String> {
+        let (alive, all) = quorum.counts();
         // A single host has nothing to fail over to, and without a majority the services already report why they are
         // pending.
-        if all < 2 || alive * 2 <= all || (alive - 1) * 2 > all {
+        if all < 2 || !quorum.has_majority() || quorum.without(Suffrage::Voter).has_majority() {
             return None;
         }
         let fenced = self.replicating().filter(|(_, spec)| spec.partition == Partition::Fenced);

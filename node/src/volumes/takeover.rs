@@ -140,7 +140,8 @@ fn group_obstacle(view: &View, volume: &str, is_restore: bool) -> Option<String>
     // A waiting task would start as soon as the first volume is restored.
     let other = group.iter().find(|name| is_restore && *name != volume)?;
     let (service, _) = slots_using(view, volume).find(|(service, _)| {
-        service.active().is_some_and(|spec| spec.replicas > 0 && !spec.mode.is_job())
+        service.body.hold.is_none()
+            && service.active().is_some_and(|spec| spec.replicas > 0 && !spec.mode.is_job())
     })?;
     Some(format!(
         "volume {volume} is replicated together with {other}: run `docker service scale {}=0` first, so that no task starts before all its volumes are restored",

@@ -11,6 +11,7 @@ use placement::{Accepts, Closed, Host};
 use crate::io::answers::Availability;
 use crate::spec::MAX_JOB_SLOTS;
 use crate::spec::MAX_REPLICAS;
+use crate::view::quorum::Suffrage;
 use crate::what_if::{MemberSnapshot, Snapshot};
 
 /// Maximum number of hosts that a plan can add.
@@ -280,6 +281,8 @@ impl Snapshot {
             availability: Availability::Active,
             belongs: true,
             is_restricted: false,
+            // It becomes a voter only if there is a majority already.
+            suffrage: Suffrage::Learner,
             counted: true,
             syncing: false,
             host: Some(host),

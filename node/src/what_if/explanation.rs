@@ -13,7 +13,6 @@ use placement::{
 use crate::slot::{Phase, Slot};
 use crate::spec::{Mode, Partition};
 use crate::view::ranks::quota_reason;
-use crate::view::relations::is_anchor;
 use crate::what_if::{
     ClaimSnapshot, DesiredService, GroupRole, ServiceSnapshot, Snapshot, WhatIfPlan,
 };
@@ -462,11 +461,8 @@ impl ExplainContext<'_> {
                 .rfind(|it| it.slot == Slot::Index(index))
                 .map(|it| it.to);
         }
-        if self.desired.stop_first
-            || !self.desired.local_volumes.is_empty()
+        if !self.desired.may_rebalance()
             || !all_settled
-            || self.desired.rolling
-            || is_anchor(&self.desired.request)
             || self.snapshot.timeouts.rebalance_after.is_none()
         {
             return None;

@@ -20,11 +20,10 @@ impl DesiredService {
 
     /// Whether replicas may be moved just to balance load.
     pub(super) fn may_rebalance(&self) -> bool {
-        let is_free =
-            !self.rolling && !self.sharing.is_pinned && self.unreplicated_volumes().is_empty();
-        is_free
+        self.rebalancing.allows(self.replicas)
+            && !self.rolling
+            && !self.sharing.is_pinned
             && !is_anchor(&self.request)
-            && (!self.stop_first || !self.replicated_volumes.is_empty())
     }
 
     /// Whether the slot is desired.

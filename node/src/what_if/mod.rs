@@ -45,9 +45,11 @@ use crate::records::Records;
 use crate::scale::explain_replica_count;
 use crate::slot::{Claim, Epoch, Phase, Slot, SlotGaps};
 use crate::slots::takeover::pending_reasons;
+use crate::spec::rebalance::Rebalancing;
 use crate::spec::{Mode, Partition, ServiceSpec};
 use crate::view::View;
 use crate::view::claims::strength;
+use crate::view::quorum::{Quorum, Suffrage};
 use crate::view::ranks::Tenancy;
 use crate::view::to_placement::{host, weight_of};
 use crate::what_if::groups::snapshot_sharing;
@@ -85,9 +87,10 @@ pub struct MemberSnapshot {
     pub state: MemberState,
     pub reason: String,
     pub availability: Availability,
-    /// Whether the node is admitted and has neither left nor been removed. Such nodes make up the quorum size.
+    /// Whether the node is admitted and has neither left nor been removed.
     pub belongs: bool,
     pub is_restricted: bool,
+    pub suffrage: Suffrage,
     /// Whether the node counts as alive for the quorum.
     pub counted: bool,
     pub syncing: bool,
@@ -98,7 +101,7 @@ pub struct MemberSnapshot {
 #[derive(Clone, Debug)]
 pub struct ServiceSnapshot {
     pub name: String,
-    /// `None` if the service is shadowed or its spec is unreadable. `idle` then gives the reason.
+    /// `None` if the service is shadowed or held, or its spec is unreadable. `idle` then gives the reason.
     pub desired: Option<DesiredService>,
     pub idle: Option<String>,
     /// All claims on each slot: the best live claim, then the other live claims by node id, then those of down members.
@@ -124,6 +127,7 @@ pub struct DesiredService {
     pub partition: Partition,
     /// Whether a rolling update is in progress.
     pub rolling: bool,
+    pub rebalancing: Rebalancing,
     /// Whether a slot never runs twice at once: a task that must leave its host stops before its replacement starts.
     pub stop_first: bool,
     /// Named host-local volumes. A service is not rebalanced if any of them is unreplicated.
@@ -169,7 +173,6 @@ pub(crate) fn snapshot(env: &Env, peers: &Peers, store: &Records) -> Snapshot {
         .members()
         .iter()
         .map(|(id, known)| {
-            let counted = id == env.me || known.profile.is_some();
             let member = MemberSnapshot {
                 name: known.settings.name.clone().unwrap_or_else(|| known.name()),
                 state: known.state,
@@ -177,7 +180,8 @@ pub(crate) fn snapshot(env: &Env, peers: &Peers, store: &Records) -> Snapshot {
                 availability: known.settings.availability,
                 belongs: known.belongs(),
                 is_restricted: known.pool.is_some(),
-                counted: counted && known.is_member() && known.state.holds_claims(),
+                suffrage: known.suffrage(),
+                counted: known.counts_as_alive(id == env.me),
                 syncing: known.in_initial_sync(),
                 host: host(id, known),
             };
@@ -216,7 +220,7 @@ fn snapshot_service(
     service: &Service,
     cluster: &Cluster,
 ) -> ServiceSnapshot {
-    let spec = service.active();
+    let spec = if service.body.hold.is_some() { None } else { service.active() };
     let desired = spec.map(|spec| DesiredService {
         request: env.view.request_near_data(service, spec),
         mode: spec.mode,
@@ -224,6 +228,7 @@ fn snapshot_service(
         gaps: spec.gaps.clone(),
         partition: spec.partition,
         rolling: service.rollout.as_ref().is_some_and(Rollout::is_running),
+        rebalancing: spec.rebalancing(),
         stop_first: spec.runs_once() || spec.replication.is_some(),
         local_volumes: spec.local_volumes.clone(),
         replicated_volumes: spec
@@ -242,7 +247,7 @@ fn snapshot_service(
         (Ok(_), Some(other)) => {
             Some(format!("an older service has the same name ({other}): it runs nothing"))
         }
-        (Ok(_), None) => None,
+        (Ok(_), None) => service.describe_hold(),
     };
     let claims = env.view.claims().slots(service.id).map(|(slot, holders)| {
         let mut all: Vec<(NodeId, &Claim)> = holders.iter().map(|(n, c)| (*n, &**c)).collect();
@@ -330,14 +335,19 @@ impl Snapshot {
 
     /// Returns the numbers of (alive, all) members, as the `majority` policy counts them.
     pub fn quorum(&self) -> (usize, usize) {
-        let belong = self.members.values().filter(|it| it.belongs && !it.is_restricted);
-        let alive = belong.clone().filter(|member| member.counted).count();
-        (alive, belong.count())
+        self.tally().counts()
     }
 
     fn has_majority(&self) -> bool {
-        let (alive, all) = self.quorum();
-        alive * 2 > all
+        self.tally().has_majority()
+    }
+
+    fn tally(&self) -> Quorum {
+        let mut quorum = Quorum::default();
+        for member in self.members.values() {
+            quorum.add(member.suffrage, member.counted);
+        }
+        quorum
     }
 
     fn empty_cluster(&self) -> Cluster {

@@ -8,6 +8,8 @@ use membership::time::{Millis, Wall};
 use placement::{Accepts, Closed, Constraint, Host, Request};
 
 use crate::slot::{Epoch, Phase};
+use crate::spec::rebalance::Rebalancing;
+use crate::view::quorum::Suffrage;
 use crate::what_if::changes::MAX_ADDED;
 use crate::what_if::explanation::SlotOutcome;
 use crate::what_if::*;
@@ -27,6 +29,7 @@ fn member(number: u32, zone: &str) -> MemberSnapshot {
         availability: Availability::Active,
         belongs: true,
         is_restricted: false,
+        suffrage: Suffrage::Voter,
         counted: true,
         syncing: false,
         host: Some(Host {
@@ -86,6 +89,7 @@ pub(super) fn wants(id: u128, replicas: u32) -> DesiredService {
         replicas,
         partition: Partition::Available,
         rolling: false,
+        rebalancing: Rebalancing::UnlessOnlyReplica,
         stop_first: false,
         local_volumes: Vec::new(),
         replicated_volumes: Vec::new(),
@@ -219,7 +223,11 @@ fn losing_the_majority_blocks_starts_and_stops_fenced_services() {
 #[test]
 fn unreplicated_data_is_reported_and_prevents_rebalancing() {
     let mut snapshot = hosts(3);
-    let wants = DesiredService { local_volumes: vec!["db".to_owned()], ..wants(1, 4) };
+    let wants = DesiredService {
+        local_volumes: vec!["db".to_owned()],
+        rebalancing: Rebalancing::Never,
+        ..wants(1, 4)
+    };
     snapshot.services.insert(ServiceId(1), service("data", wants, &[0, 0, 1, 1]));
     let idle = plan(&snapshot, &[]);
     assert!(idle.services[0].rebalancing.is_empty() && idle.services[0].remarks.is_empty());

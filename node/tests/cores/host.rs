@@ -26,6 +26,8 @@ pub(crate) struct Host {
     pub(crate) engine: BTreeMap<String, ObservedContainer>,
     pub(crate) starts: Vec<Slot>,
     pub(crate) replies: Vec<String>,
+    /// The warnings of the accepted changes.
+    pub(crate) warnings: Vec<String>,
     /// If set, writes are queued here instead of completing immediately.
     pub(crate) slow_disk: Option<Vec<PersistId>>,
     /// If set, starts and stops are queued here instead of completing immediately.
@@ -73,6 +75,7 @@ impl Host {
             engine,
             starts,
             replies,
+            warnings: Vec::new(),
             slow_disk: None,
             slow_engine: None,
             no_data: None,
@@ -111,7 +114,8 @@ impl Host {
                     }
                 }
                 Effect::Reply { result: Err(error), .. } => self.replies.push(error.message),
-                Effect::Reply { result: Ok(Reply::Done { .. }), .. } => {
+                Effect::Reply { result: Ok(Reply::Done { warnings }), .. } => {
+                    self.warnings.extend(warnings);
                     self.replies.push("done".to_owned());
                 }
                 Effect::Leases(leases) => self.leases = leases,
@@ -200,6 +204,10 @@ impl Host {
             spec,
             auth: AuthChange::Keep,
         };
+        self.command(command);
+    }
+
+    pub(crate) fn command(&mut self, command: Command) {
         self.feed(Input::Command { id: CommandId(1), command });
         self.advance(2_000);
     }

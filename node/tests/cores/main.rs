@@ -1,5 +1,6 @@
 //! Tests that feed inputs directly to real cores, one file per subject. [`harness`] provides the shared fixtures.
 
+mod admission;
 mod autoscaling;
 mod capacity;
 mod certificate_core;
@@ -16,6 +17,7 @@ mod overtaking;
 mod pauses;
 mod ranges;
 mod removal;
+mod restore;
 mod retained;
 mod stop_grace;
 mod volume_core;

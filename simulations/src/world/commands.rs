@@ -35,6 +35,7 @@ pub(super) fn subject_of(command: &Command) -> u128 {
         Command::UpdateService { id, .. }
         | Command::RollbackService { id, .. }
         | Command::PromoteService { id, .. }
+        | Command::ResumeService { id }
         | Command::RemoveService { id } => id.0,
         Command::UpdateNode { id, .. }
         | Command::RemoveNode { id, .. }

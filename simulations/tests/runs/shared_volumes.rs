@@ -22,6 +22,7 @@ use crate::harness::mutated;
 fn database(name: &str) -> Value {
     let mut spec = service(name, "sim/web", 1);
     mount(&mut spec, 1);
+    spec["Labels"] = json!({ "shoal.rebalance": "true" });
     spec
 }
 

@@ -137,6 +137,7 @@ fn after_a_return(maker: CoreFactory) -> (Vec<usize>, Run) {
     let mut run = Run::new(&RunSpec::plain(94, 3), maker);
     run.until(At(10_000_000));
     let mut db = service("db", "sim/web", 3);
+    db["Labels"] = json!({ "shoal.rebalance": "true" });
     mount(&mut db, 2);
     run.operators.create(&mut run.world, h(0), db);
     run.pass(Span::secs(60));

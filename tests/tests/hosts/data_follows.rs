@@ -201,7 +201,7 @@ fn rebalancing_moves_a_replica_with_all_its_data() -> Result<()> {
     let quick = Options { profile: Some("local".to_owned()), ..Options::hosts(3) };
     let mut bed = Testbed::with(quick)?;
     bed.shoal_up_all()?;
-    create_many(&bed, (3, "numbers-{{.Task.Slot}}"), 2, &[])?;
+    create_many(&bed, (3, "numbers-{{.Task.Slot}}"), 2, &["shoal.rebalance=true"])?;
     for slot in 1..=3 {
         bed.wait_copied(&format!("numbers-{slot}"), 2, TIMEOUT)?;
     }
@@ -212,6 +212,7 @@ fn rebalancing_moves_a_replica_with_all_its_data() -> Result<()> {
         let item = |host: usize| bed.running_on(&[host], "db").is_exactly(1);
         (0..3).try_for_each(item)
     })?;
+    bed.wait_output(0, &["service", "ps", "--no-trunc", "db"], "to rebalance the load", TIMEOUT)?;
     for (host, container) in bed.running("db").containers() {
         let slot = container.slot.context("the container has no slot")?;
         last_number(&bed, host, &format!("numbers-{slot}"))?;

@@ -1,7 +1,7 @@
 //! `shoal backup` and `shoal restore`: the cluster state in an encrypted file.
 
 use std::fs::File;
-use std::io::{Read, Write};
+use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -14,11 +14,12 @@ use files::AtomicFile;
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::Method;
 use membership::record::Kind;
+use node::query::outages::OutageKind;
 use tokio::time::{sleep, timeout};
 
 use crate::client::{Client, ClientError};
 use crate::exit::{Code, Failure, Outcome};
-use crate::output::{note, print_line};
+use crate::output::{note, print_line, short_id};
 use crate::secret_input;
 
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(600);
@@ -30,7 +31,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
     after_help = "The backup holds no volume data and no images. Use `shoal volume export` for volumes."
 )]
 pub(crate) struct BackupFlags {
-    /// The file to write; it is replaced only by a complete backup
+    /// The file to write; it is replaced only by a complete backup of the same cluster
     file: PathBuf,
     /// Encrypt with the key in this file, such as that of an earlier backup [default: print a new key]
     #[arg(long, value_name = "FILE")]
@@ -68,6 +69,52 @@ fn describe(state: &ClusterState) -> String {
     format!("services: {services}, secrets: {secrets}, configs: {configs}")
 }
 
+/// Reads a backup file, or only the first bytes of any other file.
+fn read_backup(path: &Path) -> io::Result<Vec<u8>> {
+    let source = File::open(path)?;
+    let mut file = Vec::new();
+    (&source).take(1024).read_to_end(&mut file)?;
+    if backup::split_header(&file).is_ok() {
+        source.take(backup::MAX_BYTES as u64).read_to_end(&mut file)?;
+    }
+    Ok(file)
+}
+
+/// Refuses to replace the backup of another cluster. A backup whose cluster is unknown is kept under another name.
+fn protect_existing(path: &Path, state: &ClusterState, key: &SecretKey) -> io::Result<()> {
+    let file = match read_backup(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+        file => file?,
+    };
+    let decrypted =
+        || Some(ClusterState::decode(&backup::decrypt(&file, key).ok()?).ok()?.origin());
+    let origin = match backup::split_header(&file) {
+        Ok((origin, _)) => origin.or_else(decrypted),
+        Err(BackupError::NotABackup) => return Ok(()),
+        Err(_) => None,
+    };
+    match origin {
+        Some(origin) if state.continues(&origin) => Ok(()),
+        Some(origin) => Err(io::Error::other(format!(
+            "it holds a backup of cluster {}, whose state this node does not have. Restore it, name another file, or delete it",
+            short_id(&origin.cluster)
+        ))),
+        None => {
+            let mut kept = path.to_owned();
+            while kept.exists() {
+                kept.as_mut_os_string().push(".old");
+            }
+            std::fs::copy(path, &kept)?;
+            File::open(&kept)?.sync_all()?;
+            note(format!(
+                "the existing backup may be of another cluster, and is kept as {}",
+                kept.display()
+            ));
+            Ok(())
+        }
+    }
+}
+
 pub(crate) async fn create(client: &Client, flags: &BackupFlags) -> Outcome {
     let path = flags.file.display();
     let failed = |error: &dyn std::fmt::Display| {
@@ -94,7 +141,9 @@ pub(crate) async fn create(client: &Client, flags: &BackupFlags) -> Outcome {
     };
     let bytes = timeout(TRANSFER_TIMEOUT, download).await.map_err(|error| failed(&error))??;
     let state = ClusterState::decode(&bytes).map_err(|error| failed(&error))?;
-    let encrypted = backup::encrypt(&bytes, &key).map_err(|error| failed(&error))?;
+    protect_existing(&flags.file, &state, &key).map_err(|error| failed(&error))?;
+    let encrypted =
+        backup::encrypt(&bytes, &state.origin(), &key).map_err(|error| failed(&error))?;
     file.file().write_all(&encrypted).map_err(|error| failed(&error))?;
     // The key goes first: a backup whose key was not printed must not replace an earlier one.
     if flags.key_file.is_none() {
@@ -113,16 +162,8 @@ pub(crate) async fn restore(client: &Client, flags: &RestoreFlags) -> Outcome {
     let failed =
         |error: &dyn std::fmt::Display| Failure::failed(format!("cannot restore {path}: {error}"));
     let invalid = |error: BackupError| failed(&error);
-    let (mut source, mut file) =
-        (File::open(&flags.file).map_err(|error| failed(&error))?, Vec::new());
-    // Another large file is refused by its first bytes.
-    for limit in [1024, backup::MAX_BYTES as u64] {
-        Read::by_ref(&mut source)
-            .take(limit)
-            .read_to_end(&mut file)
-            .map_err(|error| failed(&error))?;
-        backup::strip_header(&file).map_err(invalid)?;
-    }
+    let file = read_backup(&flags.file).map_err(|error| failed(&error))?;
+    backup::split_header(&file).map_err(invalid)?;
     let bytes = backup::decrypt(&file, &read_key(&flags.key_file)?).map_err(invalid)?;
     let state = ClusterState::decode(&bytes).map_err(invalid)?;
     if flags.check {
@@ -135,15 +176,14 @@ pub(crate) async fn restore(client: &Client, flags: &RestoreFlags) -> Outcome {
         .map_err(|_| ClientError::Timeout(TRANSFER_TIMEOUT))??;
     let cluster = state.token.cluster().to_string();
     let restarted = async {
-        while !client
-            .get_as::<Status>("/shoal/v1/status")
-            .await
-            .is_ok_and(|it| it.cluster.id == cluster)
-        {
-            sleep(POLL_INTERVAL).await;
+        loop {
+            match client.get_as::<Status>("/shoal/v1/status").await {
+                Ok(status) if status.cluster.id == cluster => return status,
+                _ => sleep(POLL_INTERVAL).await,
+            }
         }
     };
-    timeout(RESTART_TIMEOUT, restarted).await.map_err(|_| {
+    let status = timeout(RESTART_TIMEOUT, restarted).await.map_err(|_| {
         Failure::new(
             Code::NotConverged,
             "the node has accepted the backup, but does not respond yet: check its log",
@@ -151,8 +191,13 @@ pub(crate) async fn restore(client: &Client, flags: &RestoreFlags) -> Outcome {
     })?;
     print_line(format!("restored {path} ({})", describe(&state)))?;
     note(
-        "\nThis node is the only member, with a new join token. Join the other hosts with empty data directories, and restore replicated volumes with `shoal volume import`. Services with local volumes do not wait for their data.",
+        "\nThis node is the only member, with a new join token. Join the other hosts with empty data directories, and restore the volumes with `shoal volume import`.",
     );
+    for held in
+        status.outages.iter().flatten().filter(|outage| outage.kind == OutageKind::Held.name())
+    {
+        note(format!("  {}", held.text));
+    }
     if state.records.iter().any(|record| record.key == node::access::AUTOLOCK) {
         note(
             "\nAutolock is on, with the old cluster's key. Save the output of `docker swarm unlock-key` before this host reboots.",

@@ -111,7 +111,10 @@ pub(super) async fn rollback(client: &Client, flags: &RollbackFlags) -> Outcome 
         let (id, version) = (text(&service["ID"]), &service["Version"]["Index"]);
         let path = format!("/services/{id}/update?version={version}&rollback=previous");
         match client.post(&path, &service["Spec"]).await {
-            Ok(_) => break service,
+            Ok(response) => {
+                print_warnings(&response);
+                break service;
+            }
             Err(error) if error.is_out_of_sequence() && tries > 1 => tries -= 1,
             Err(error) => return Err(error.into()),
         }

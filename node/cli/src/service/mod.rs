@@ -48,6 +48,12 @@ pub(crate) enum ServiceCommand {
     Rollback(change::RollbackFlags),
     /// Let a canary's version replace all replicas of a service
     Promote(change::PromoteFlags),
+    /// Let services run that `shoal restore` has held back; import their volumes first
+    Resume {
+        /// Names, ids or id prefixes
+        #[arg(required = true, value_name = "SERVICE")]
+        services: Vec<String>,
+    },
     /// Show the logs of a service's replicas from all hosts
     Logs(logs::LogFlags),
     /// Remove services and stop their replicas
@@ -69,6 +75,7 @@ pub(crate) async fn run(client: &Client, command: ServiceCommand) -> Outcome {
         ServiceCommand::Update(flags) => change::update(client, &flags).await,
         ServiceCommand::Rollback(flags) => change::rollback(client, &flags).await,
         ServiceCommand::Promote(flags) => change::promote(client, &flags).await,
+        ServiceCommand::Resume { services } => resume(client, &services).await,
         ServiceCommand::Logs(flags) => logs::run(client, &flags).await,
         ServiceCommand::Rm { services } => remove(client, &services).await,
     }
@@ -77,6 +84,16 @@ pub(crate) async fn run(client: &Client, command: ServiceCommand) -> Outcome {
 /// Fetches a service by name, id or id prefix.
 async fn find(client: &Client, name_or_id: &str) -> Result<Value, Failure> {
     Ok(client.get(&format!("/services/{}", url_encode(name_or_id))).await?)
+}
+
+async fn resume(client: &Client, services: &[String]) -> Outcome {
+    try_each(services, async |service: &String| {
+        client
+            .post(&format!("/shoal/v1/services/{}/resume", url_encode(service)), &Value::Null)
+            .await?;
+        crate::output::print_line(service)
+    })
+    .await
 }
 
 async fn remove(client: &Client, services: &[String]) -> Outcome {

@@ -127,3 +127,33 @@ fn a_backup_restores_services_secrets_and_users_on_a_new_node() {
     assert_eq!([ann, eve].map(|token| new.open(&token, "GET /services", "").0), [200, 401]);
     new.add_member("second").ok("service inspect web");
 }
+
+#[test]
+fn a_backup_replaces_only_one_of_its_own_cluster_and_a_restore_holds_schedules() {
+    let old = RealNode::new("old", "");
+    old.ok("service create --detach --name nightly --mode replicated-job --label shoal.schedule=@yearly a");
+    let read = |node: &RealNode| std::fs::read(node.path("file")).unwrap();
+    let mut key = String::new();
+    wait_for("a backup with the node's admission", || {
+        key = old.ok("backup file");
+        String::from_utf8_lossy(&read(&old)).contains(r#""member":""#)
+    });
+    std::fs::write(old.path("token"), old.ok("token")).unwrap();
+    let with_old_token =
+        RealNode::new("old", &format!("--token-file {}", old.path("token").display()));
+    let new = RealNode::new("new", "");
+    for node in [&with_old_token, &new] {
+        std::fs::write(node.path("file"), read(&old)).unwrap();
+        std::fs::write(node.path("key"), &key).unwrap();
+        node.refuses("backup file --key-file key", "holds a backup of cluster");
+        node.refuses("backup file", "holds a backup of cluster");
+        assert_eq!(read(node), read(&old));
+    }
+
+    assert!(new.run("restore file --key-file key").err.contains("`shoal service resume nightly`"));
+    assert_eq!([new.run("status").code, new.run("status --check --format json").code], [0, 1]);
+    new.ok("service resume nightly");
+    assert!(!new.ok("status").contains("held"));
+    new.ok("backup file --key-file key");
+    new.ok("backup file");
+}

@@ -93,6 +93,7 @@ fn swarm_routes() -> Vec<Route> {
         delete("/services/{id}", DEPLOYER, services::remove).named("service remove"),
         post("/services/{id}/update", DEPLOYER, services::update).named("service update"),
         post("/shoal/v1/services/{id}/promote", DEPLOYER, services::promote).named("service promote"),
+        post("/shoal/v1/services/{id}/resume", DEPLOYER, services::resume).named("service resume"),
         get("/services/{id}/logs", VIEWER, logs::of_service).audit(Audit::Read, "service logs"),
         get("/tasks", DISCOVERY, tasks::list),
         get("/tasks/{id}", DISCOVERY, tasks::inspect),

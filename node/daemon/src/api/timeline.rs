@@ -12,7 +12,7 @@ use membership::member::MemberState;
 use membership::time::{Millis, Wall};
 use node::io::answers::{DesiredState, MemberInfo, ServiceInfo, TaskInfo, UpdateStatus};
 use node::io::{HostChange, NodeChange, Notice, ServiceChange};
-use node::slot::{Slot, TaskState};
+use node::slot::{REBALANCED, Slot, TaskState};
 use node::spec::json::LazySpec;
 use serde::Serialize;
 use tokio::sync::broadcast::error::RecvError;
@@ -133,10 +133,11 @@ impl Timeline {
         locked(&self.history)
     }
 
-    /// The recorded events and the task failures in the task history, newest first.
+    /// The recorded events and the failures and moves in the task history, newest first.
     pub(crate) fn events(&self, tasks: &[TaskInfo], members: &[MemberInfo]) -> Vec<Event> {
         let mut events: Vec<Event> = self.history().events.iter().cloned().collect();
         events.extend(task_failures(tasks, members));
+        events.extend(tasks.iter().filter_map(|task| rebalancing_move(task, members)));
         events.sort_by_key(|event| event.at);
         events.into_iter().rev().take(MAX_EVENTS).collect()
     }
@@ -316,7 +317,9 @@ fn describe_change(
             }
             "updating" => (Level::Info, "started a rollout".to_owned()),
             "completed" => (Level::Ok, "completed its rollout".to_owned()),
-            "rollback_started" => (Level::Warning, format!("is rolling back to {image}")),
+            "rollback_started" => {
+                (Level::Warning, format!("is rolling back to {image}: {message}"))
+            }
             "rollback_completed" => (Level::Ok, "completed its rollback".to_owned()),
             "paused" | "rollback_paused" => (Level::Error, format!("needs attention: {message}")),
             _ => return None,
@@ -336,6 +339,18 @@ fn describe_change(
         }
         ServiceChange::Rollout { to, .. } => return rollout(to),
     })
+}
+
+fn rebalancing_move(task: &TaskInfo, members: &[MemberInfo]) -> Option<Event> {
+    if task.status.message != REBALANCED {
+        return None;
+    }
+    let text = format!(
+        "{} on {} was {REBALANCED}",
+        replica_name(task, members),
+        host_name(task.node, members)
+    );
+    Some(Event::new(task.status.since, Level::Info, &task.service_name, text))
 }
 
 /// One event for each service's latest failed task, so that a crash loop does not displace other events.

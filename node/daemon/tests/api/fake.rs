@@ -225,6 +225,7 @@ impl World {
             idle: None,
             count: spec.scale.map(|_| ("its replicas follow the load".to_owned(), None)),
             desired: Some(DesiredService {
+                rebalancing: spec.rebalancing(),
                 gaps: Default::default(),
                 request: Request {
                     service: id,

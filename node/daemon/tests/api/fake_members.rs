@@ -67,6 +67,7 @@ pub(super) fn member_snapshot(member: &MemberInfo) -> MemberSnapshot {
         availability: member.availability,
         belongs: true,
         is_restricted: false,
+        suffrage: node::view::quorum::Suffrage::Voter,
         counted: member.state.holds_claims(),
         syncing: false,
         host: Some(Host {

@@ -19,8 +19,14 @@ const MAX_REVISIONS: u64 = 10;
 /// Older revisions are dropped when their templates would fill the record.
 const MAX_HISTORY_BYTES: usize = 256 * 1024;
 /// The labels of shoal's that a workload may set, as annotations or as labels.
-const SETTINGS: [&str; 5] =
-    ["shoal.partition", PRIORITY_LABEL, "shoal.after", "shoal.network.prefer", COPIES];
+const SETTINGS: [&str; 6] = [
+    "shoal.partition",
+    "shoal.rebalance",
+    PRIORITY_LABEL,
+    "shoal.after",
+    "shoal.network.prefer",
+    COPIES,
+];
 
 /// The template that the pods run. A paused Deployment keeps its last one.
 fn running_template(stored: &Stored) -> &Value {

@@ -318,3 +318,14 @@ pub(crate) async fn promote(
     .await?;
     Ok(StatusCode::NO_CONTENT)
 }
+
+/// `POST /shoal/v1/services/{id}/resume`: ends the hold that a restore has put on the service.
+pub(crate) async fn resume(
+    api: Api,
+    Path(reference): Path<String>,
+) -> Result<StatusCode, ApiError> {
+    let view = api.service(&reference).await?;
+    api.claim(&view.name)?;
+    api.command(Command::ResumeService { id: view.id }).await?;
+    Ok(StatusCode::NO_CONTENT)
+}

@@ -1,0 +1,61 @@
+//! The majority rule, which the cluster's decisions, its warnings and what-if plans share.
+//!
+//! Hosts that join during a network partition are unknown to the other side. If they could complete a majority, both sides
+//! would have one. So they are learners until a majority knows them, and a majority must be more than half of the voters as
+//! well as of all members.
+
+/// How a node counts towards a majority.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Suffrage {
+    /// It has left, was removed, or is a restricted host.
+    None,
+    Learner,
+    Voter,
+}
+
+/// The numbers of members and of voters, and how many of each are alive.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Quorum {
+    pub alive: usize,
+    pub total: usize,
+    pub alive_voters: usize,
+    pub voters: usize,
+}
+
+impl Quorum {
+    pub(crate) fn add(&mut self, suffrage: Suffrage, is_alive: bool) {
+        if suffrage != Suffrage::None {
+            self.total += 1;
+            self.alive += usize::from(is_alive);
+        }
+        if suffrage == Suffrage::Voter {
+            self.voters += 1;
+            self.alive_voters += usize::from(is_alive);
+        }
+    }
+
+    /// Returns the quorum after a live node has failed.
+    pub(crate) fn without(self, suffrage: Suffrage) -> Self {
+        Self {
+            alive: self.alive.saturating_sub(usize::from(suffrage != Suffrage::None)),
+            alive_voters: self
+                .alive_voters
+                .saturating_sub(usize::from(suffrage == Suffrage::Voter)),
+            ..self
+        }
+    }
+
+    /// The numbers of live members and of all members. Counts only voters if a majority would depend on learners.
+    pub(crate) fn counts(self) -> (usize, usize) {
+        if self.alive * 2 > self.total && self.voters > 0 && self.alive_voters * 2 <= self.voters {
+            (self.alive_voters, self.voters)
+        } else {
+            (self.alive, self.total)
+        }
+    }
+
+    pub(crate) fn has_majority(self) -> bool {
+        let (alive, total) = self.counts();
+        alive * 2 > total
+    }
+}
