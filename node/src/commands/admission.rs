@@ -64,7 +64,8 @@ pub(super) fn admit(
             (service.id, Some(service))
         }
     };
-    let mut parsed = parse(view, spec)?;
+    let mut parsed = parse(spec)?;
+    enforce_policy(view, ObjectKind::Service, spec)?;
     check_identity(view, old, &parsed)?;
     check_references(view, &parsed, wall)?;
     let allocated = old.map(|old| old.body.chosen.clone()).unwrap_or_default();
@@ -107,12 +108,9 @@ pub(super) fn admit(
     Ok(Admitted { parsed, chosen, partition: volumes.partition, warnings })
 }
 
-fn parse(view: &View, spec: &Value) -> Result<ServiceSpec, CommandError> {
+fn parse(spec: &Value) -> Result<ServiceSpec, CommandError> {
     check_templates(spec).map_err(|error| refused(CommandErrorKind::Invalid, error.to_string()))?;
-    let parsed = ServiceSpec::parse(spec)?;
-    enforce_policy(view, ObjectKind::Service, spec)?;
-    view.assets().check(&parsed)?;
-    Ok(parsed)
+    Ok(ServiceSpec::parse(spec)?)
 }
 
 /// A new service needs a free name, and an existing one keeps its name and its mode.
@@ -141,6 +139,7 @@ fn check_identity(
 
 /// Checks the labels that parsing reads leniently, and the objects and features that they refer to.
 fn check_references(view: &View, spec: &ServiceSpec, wall: Wall) -> Result<(), CommandError> {
+    view.assets().check(spec)?;
     check_start_conditions(view, spec, wall)?;
     check_lifecycle(view, spec)?;
     if rebalance::parse(&spec.submitted)? == Some(false) {
@@ -149,7 +148,8 @@ fn check_references(view: &View, spec: &ServiceSpec, wall: Wall) -> Result<(), C
     check_sharing(view, spec)
 }
 
-/// A derived service has no ports, addresses or replica count of its own, so only the rules for its tasks apply.
+/// A derived service has no ports, addresses or replica count of its own, so only the rules for its tasks apply. The
+/// namespace's policy has judged those through the origin, and would refuse the derived name.
 fn check_derived(
     view: &View,
     kind: Derived,
@@ -157,7 +157,7 @@ fn check_derived(
     origin: &ServiceSpec,
     wall: Wall,
 ) -> Result<(), CommandError> {
-    let checked = parse(view, spec).and_then(|mut parsed| {
+    let checked = parse(spec).and_then(|mut parsed| {
         kind.inherit(&mut parsed, origin);
         check_references(view, &parsed, wall)
     });

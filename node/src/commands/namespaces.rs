@@ -101,7 +101,8 @@ pub(super) fn enforce_definition(
 /// The objects of a namespace, with their specs.
 fn objects(view: &View, namespaces: &Namespaces, name: &str) -> Vec<(ObjectKind, Value)> {
     let owns = |object: &str| namespaces.owner(object).is_some_and(|owner| owner.name == name);
-    let services = view.services().iter().filter(|it| owns(it.name()));
+    let services =
+        view.services().iter().filter(|service| service.origin.is_none() && owns(service.name()));
     let mut found: Vec<_> = services.map(|it| (ObjectKind::Service, it.api_spec.parse())).collect();
     for kind in [AssetKind::Secret, AssetKind::Config] {
         let assets = view.assets().of_kind(kind).filter(|it| owns(it.name()));

@@ -91,12 +91,13 @@ fn derived_services_pass_a_namespace_policy_and_are_refused_if_they_could_not_st
         spec["TaskTemplate"]["ContainerSpec"]["Labels"] = json!({ "shoal.env.IP": "task:address" });
     });
     assert!(reply(&host).starts_with("shop_web.predeploy: label shoal.env.IP"), "{}", reply(&host));
+    host.update(|spec| spec["Labels"] = gated);
     host.command(Command::Access(AccessChange::AddNamespace {
         name: "shop".into(),
         allow: BTreeSet::new(),
     }));
-    host.update(|spec| spec["Labels"] = gated);
-    assert_eq!(host.replies[1..], ["done", "done"]);
+    host.update(|spec| spec["TaskTemplate"]["ForceUpdate"] = json!(1));
+    assert_eq!(host.replies[1..], ["done"; 3]);
 }
 
 #[test]
