@@ -11,6 +11,7 @@
 //! | --- | --- |
 //! | [`replication`] | volume replication protocol, a separate state machine beside the node |
 //! | [`lifecycle`] | probes and the order of a task's containers, state machines that a runtime drives |
+//! | [`fencing`] | enforcement of write leases, a state machine that the lease keeper drives |
 //! | [`query`] | read-only queries |
 //! | `node` | input dispatch, timers and the wiring of the components |
 //! | [`what_if`] | what-if plans |
@@ -41,6 +42,7 @@ pub mod certificates;
 pub(crate) mod commands;
 pub mod desired;
 mod env;
+pub mod fencing;
 pub mod hosts;
 pub mod images;
 pub mod io;

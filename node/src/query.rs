@@ -136,7 +136,7 @@ impl Node {
                 || holders.iter().filter(|(node, _)| self.env.view.members().holds_claims(*node));
             if is_desired && live().next().is_some() {
                 claimed += 1;
-                running += live().filter(|(_, c)| c.phase == Phase::Ready).count() as u64;
+                running += live().filter(|(_, claim)| claim.is_running()).count() as u64;
                 completed += u64::from(live().any(|(_, c)| c.phase == Phase::Complete));
             }
         }
@@ -165,7 +165,7 @@ impl Node {
                 holders.iter().filter(|(node, _)| self.env.view.members().holds_claims(*node));
             for (_, claim) in live.filter(|(_, claim)| claim.task.template == spec.template) {
                 let ended = claim.phase == Phase::Complete;
-                running += u64::from(claim.phase == Phase::Ready);
+                running += u64::from(claim.is_running());
                 open += u64::from(!ended && !job.ended.contains(slot));
                 if ended && claim.task.state == TaskState::Complete {
                     done.insert(slot);
@@ -345,9 +345,14 @@ impl Node {
         id: ServiceId,
         service: Option<&Service>,
         node: Option<NodeId>,
-        status: TaskStatus,
+        mut status: TaskStatus,
         desired: DesiredState,
     ) -> TaskInfo {
+        // Swarm has no state for a frozen task, so it is shown like one that is not ready.
+        if status.freeze_reason().is_some() {
+            status.state = status.state.min(TaskState::Starting);
+            status.message = "frozen".to_owned();
+        }
         let template = service.and_then(Service::active).map(|s| s.template);
         let job = service.and_then(|service| service.job.as_ref());
         TaskInfo {

@@ -220,7 +220,15 @@ pub struct TaskStatus {
     pub ports: Vec<PortStatus>,
 }
 
+/// Begins the error of a frozen task. Members of every protocol version can show this text, unlike a new state.
+pub(crate) const FROZEN_PREFIX: &str = "frozen: ";
+
 impl TaskStatus {
+    /// Why the task's container is frozen, if it is.
+    pub fn freeze_reason(&self) -> Option<&str> {
+        self.error.as_deref()?.strip_prefix(FROZEN_PREFIX)
+    }
+
     /// Whether the task got a container. Its state does not tell, because a task can be shut down while it waits.
     pub(crate) fn has_started(&self) -> bool {
         self.container.is_some()
@@ -277,6 +285,11 @@ pub struct Claim {
 }
 
 impl Claim {
+    /// Whether its task is ready and not frozen.
+    pub(crate) fn is_running(&self) -> bool {
+        self.phase == Phase::Ready && self.task.freeze_reason().is_none()
+    }
+
     /// Whether the node has released the slot because a record removes it. The claim lingers so that nodes that have
     /// not read the record yet do not see an orphan (see `slots::lingering`).
     pub fn is_lingering(&self) -> bool {

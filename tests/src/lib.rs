@@ -32,6 +32,7 @@ pub mod database;
 pub mod disk;
 pub mod endurance;
 pub mod engine;
+pub mod engine_proxy;
 pub mod guard;
 pub mod host;
 pub mod image;

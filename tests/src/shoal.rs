@@ -39,6 +39,8 @@ pub struct Shoal {
     pub profile: Option<String>,
     /// `--label`, each `key=value`.
     pub labels: Vec<String>,
+    /// `--docker`, if it is not the socket of the host's engine.
+    pub engine_url: Option<String>,
     /// Extra flags, passed verbatim.
     pub flags: Vec<String>,
     /// Environment of the process.
@@ -87,7 +89,7 @@ impl Host {
         flag("--advertise", &endpoint);
         flag("--data-dir", &data);
         flag("--api", &api);
-        flag("--docker", &self.engine().url());
+        flag("--docker", &self.shoal.engine_url.clone().unwrap_or_else(|| self.engine().url()));
         self.shoal.joins.iter().for_each(|join| flag("--join", join));
         self.shoal.labels.iter().for_each(|label| flag("--label", label));
         let optional = [

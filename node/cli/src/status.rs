@@ -84,7 +84,7 @@ fn summary(status: &Status) -> [(&'static str, String); 5] {
         _ => format!("{}, not responding", node.runtime),
     };
     let frozen = status.outages.iter().flatten().filter(|it| it.kind == "frozen").count() as u64;
-    let running = services.running.saturating_sub(frozen);
+    let running = services.running;
     let frozen = if frozen > 0 { format!(", {frozen} frozen") } else { String::new() };
     let cluster = short_id(&status.cluster.id);
     [

@@ -1,6 +1,9 @@
 //! Freezable cgroups, in v1 (`freezer.state`) and v2 (`cgroup.freeze`).
 
+use std::collections::{BTreeMap, VecDeque};
+use std::fs::{File, OpenOptions, TryLockError};
 use std::io;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 /// The standard cgroup mount point.
@@ -11,6 +14,27 @@ pub(crate) const CGROUP_ROOT: &str = "/sys/fs/cgroup";
 pub(crate) struct Cgroup {
     dir: PathBuf,
     is_version_1: bool,
+}
+
+/// A party that needs a cgroup to stay frozen. The kernel has only one freeze flag, so each party also locks one of the
+/// cgroup's files, and does not thaw while the other's is locked. A lock needs no disk space and ends with its process.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Holder {
+    /// The lease keeper.
+    Keeper,
+    /// A replication round or an export.
+    Reader,
+}
+
+/// The lock of a [`Holder`], which is released on drop.
+#[derive(Debug)]
+pub(crate) struct Hold(File);
+
+impl Drop for Hold {
+    fn drop(&mut self) {
+        // Closing is not enough while a forked child still has the descriptor.
+        let _ = self.0.unlock();
+    }
 }
 
 impl Cgroup {
@@ -27,7 +51,7 @@ impl Cgroup {
 
     fn write_control(&self, file: &str, value: &str) -> io::Result<()> {
         // Opened without `create`, so that a missing control file is not created as a regular file.
-        let mut file = std::fs::OpenOptions::new().write(true).open(self.dir.join(file))?;
+        let mut file = OpenOptions::new().write(true).open(self.dir.join(file))?;
         io::Write::write_all(&mut file, value.as_bytes())
     }
 
@@ -48,6 +72,33 @@ impl Cgroup {
         }
     }
 
+    /// Ends a reader's freeze. The lock keeps the lease keeper from taking over between the check and the thaw.
+    pub(crate) fn thaw_unless_fenced(&self) -> io::Result<()> {
+        match self.lock(Holder::Keeper) {
+            Err(TryLockError::WouldBlock) => Ok(()),
+            _lock => self.thaw(),
+        }
+    }
+
+    fn lock(&self, holder: Holder) -> Result<Hold, TryLockError> {
+        let file = match holder {
+            Holder::Keeper => File::open(&self.dir),
+            Holder::Reader => File::open(self.dir.join("cgroup.procs")),
+        };
+        let file = file.map_err(TryLockError::Error)?;
+        file.try_lock()?;
+        Ok(Hold(file))
+    }
+
+    /// Takes a holder's lock without waiting.
+    pub(crate) fn hold(&self, holder: Holder) -> Option<Hold> {
+        self.lock(holder).ok()
+    }
+
+    pub(crate) fn is_held_by(&self, holder: Holder) -> bool {
+        matches!(self.lock(holder), Err(TryLockError::WouldBlock))
+    }
+
     /// Whether all processes in the cgroup are frozen.
     pub(crate) fn is_frozen(&self) -> io::Result<bool> {
         let read = |file: &str| std::fs::read_to_string(self.dir.join(file));
@@ -62,6 +113,54 @@ impl Cgroup {
         let file = if self.is_version_1 { "freezer.self_freezing" } else { "cgroup.freeze" };
         Ok(std::fs::read_to_string(self.dir.join(file))?.trim() == "1")
     }
+}
+
+/// The root of the hierarchy in which the engine freezes containers. On hybrid hosts that is v1.
+fn freezer_root() -> PathBuf {
+    let version_1 = Path::new(CGROUP_ROOT).join("freezer");
+    if version_1.join("tasks").exists() { version_1 } else { CGROUP_ROOT.into() }
+}
+
+fn is_writable(dir: &Path) -> bool {
+    OpenOptions::new().write(true).open(dir.join("cgroup.procs")).is_ok()
+}
+
+/// Whether this process may change the cgroups in which containers are frozen.
+pub fn has_freezer() -> bool {
+    is_writable(&freezer_root())
+}
+
+/// Whether the container with this id has a cgroup that this process can freeze.
+pub fn can_freeze(container: &str) -> bool {
+    container_cgroups()
+        .get(container)
+        .is_some_and(|dir| Cgroup::at(dir).is_some() && is_writable(dir))
+}
+
+/// Finds the cgroups of all running containers by their names, without asking the engine. The search is breadth-first,
+/// so a cgroup that a container creates inside its own cannot pass for that of another container.
+pub(crate) fn container_cgroups() -> BTreeMap<String, PathBuf> {
+    let mut found = BTreeMap::new();
+    let mut queue = VecDeque::from([freezer_root()]);
+    while let Some(parent) = queue.pop_front() {
+        let entries = std::fs::read_dir(parent).into_iter().flatten().flatten();
+        for entry in entries.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir())) {
+            if let Some(id) = container_of(&entry.path()) {
+                found.entry(id).or_insert_with(|| entry.path());
+            }
+            // A directory with two links has no subdirectories.
+            if entry.metadata().is_ok_and(|dir| dir.nlink() != 2) {
+                queue.push_back(entry.path());
+            }
+        }
+    }
+    found
+}
+
+/// The id of the container that a cgroup is named after. Podman names the cgroup of its monitor process likewise.
+pub(crate) fn container_of(dir: &Path) -> Option<String> {
+    let name = dir.file_name()?.to_str().filter(|name| !name.contains("conmon"))?;
+    container_id(name).map(str::to_owned)
 }
 
 /// Returns the freezer directory of the container whose init process is `pid`, or `None` if the process is gone or in

@@ -4,6 +4,8 @@
 //! process, receives the cgroups before they are frozen, and thaws them at the deadline or when its standard input
 //! closes because the caller was killed. If the guard is killed, a thread in this process sees its output close and
 //! thaws them. If both are killed, a small file lists the frozen cgroups for the next [`Freezer::start`].
+//!
+//! None of them thaws a cgroup whose lease has expired in the meantime. The lease keeper takes that over.
 
 use std::io::{self, BufRead, BufReader, Write};
 use std::path::{Path, PathBuf};
@@ -13,7 +15,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use crate::cgroups::Cgroup;
+use crate::cgroups::{Cgroup, Hold, Holder};
 use crate::guard::{self, thaw_listed};
 
 /// Reaching the frozen state may take the permitted freeze time divided by this. Some workloads never freeze on some
@@ -115,7 +117,7 @@ impl Freezer {
             }
             // The guard was killed, or is no longer needed.
             for group in std::mem::take(&mut *lock(&watched)) {
-                let _ = group.thaw();
+                let _ = group.thaw_unless_fenced();
             }
             if let Err(error) = thaw_listed(&list) {
                 tracing::error!(%error, "cannot thaw the cgroups left frozen by a guard");
@@ -139,6 +141,7 @@ impl Freezer {
         for dir in groups {
             all.push(Cgroup::at(dir).ok_or_else(|| FreezeError::Gone(dir.clone()))?);
         }
+        let _holds = all.iter().filter_map(|group| group.hold(Holder::Reader)).collect();
         let mut ours = Vec::new();
         for group in &all {
             if !group.is_freeze_requested().map_err(failed(group))? {
@@ -151,7 +154,7 @@ impl Freezer {
         armed.map_err(FreezeError::Guard)?;
         // From here on, dropping `frozen` on an error thaws the cgroups.
         let (since, until) = (Instant::now(), started + at_most);
-        let frozen = Frozen { freezer: self, all, ours, since, until, is_released: false };
+        let frozen = Frozen { freezer: self, all, ours, since, until, is_released: false, _holds };
         let mut requested = None::<Instant>;
         loop {
             if requested.is_none_or(|requested| requested.elapsed() > REFREEZE_INTERVAL) {
@@ -202,6 +205,7 @@ pub struct Frozen<'a> {
     since: Instant,
     until: Instant,
     is_released: bool,
+    _holds: Vec<Hold>,
 }
 
 impl Frozen<'_> {
@@ -225,7 +229,7 @@ impl Frozen<'_> {
         }
         for group in &self.ours {
             // This fails only for a cgroup that no longer exists.
-            let _ = group.thaw();
+            let _ = group.thaw_unless_fenced();
         }
         if let Some(guard) = &mut self.freezer.guard {
             lock(&guard.guarded).clear();

@@ -18,6 +18,7 @@ use nix::sys::signal::{SigSet, Signal};
 use crate::cgroups::Cgroup;
 use crate::confined::leave_container;
 use crate::freezer::FreezeError;
+use crate::frozen_list;
 
 /// The request that reports that all cgroups have been thawed.
 pub(crate) const RELEASE: &[u8] = b"\n";
@@ -50,36 +51,30 @@ impl Guarded {
         let until = now.checked_add(Duration::from_millis(at_most))?;
         Some(Self { until, list: paths.next()?, groups: paths.collect() })
     }
-
-    fn write_list(&self) -> io::Result<()> {
-        let names = self.groups.iter().flat_map(|group| [group.as_os_str().as_bytes(), b"\n"]);
-        std::fs::write(&self.list, names.collect::<Vec<_>>().concat())
-    }
 }
 
 /// Thaws the cgroups in a list file, and empties the file.
 pub(crate) fn thaw_listed(list: &Path) -> Result<(), FreezeError> {
-    let names = match std::fs::read(list) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
-        names => names.map_err(|error| FreezeError::List(list.into(), error))?,
-    };
+    let groups = frozen_list::read(list).map_err(|error| FreezeError::List(list.into(), error))?;
+    thaw_all(&groups)?;
+    if !groups.is_empty() {
+        frozen_list::write(list, []);
+    }
+    Ok(())
+}
+
+fn thaw_all(groups: &[PathBuf]) -> Result<(), FreezeError> {
     let mut thawed = Ok(());
-    for name in names.split(|byte| *byte == b'\n').filter(|name| !name.is_empty()) {
-        let dir = Path::new(OsStr::from_bytes(name));
+    for dir in groups {
         // Skip cgroups that no longer exist. A failure does not prevent thawing the others.
         if let Some(group) = Cgroup::at(dir)
-            && let Err(error) = group.thaw()
+            && let Err(error) = group.thaw_unless_fenced()
             && Cgroup::at(dir).is_some()
         {
             thawed = Err(FreezeError::Group(dir.into(), error));
         }
     }
-    thawed?;
-    if names.is_empty() { Ok(()) } else { empty(list) }
-}
-
-fn empty(list: &Path) -> Result<(), FreezeError> {
-    std::fs::write(list, "").map_err(|error| FreezeError::List(list.into(), error))
+    thawed
 }
 
 /// Runs the guard: reads requests from standard input, and thaws all cgroups at their deadline or when the input
@@ -121,12 +116,11 @@ fn guard(requests: &Receiver<Vec<u8>>, replies: &mut dyn Write) -> Result<(), Fr
             None => requests.recv().map_err(|_| RecvTimeoutError::Disconnected),
         };
         if let Some(before) = current.take() {
-            if request.as_deref() == Ok(RELEASE) {
-                // Do not thaw again: a cgroup may have been paused by another process since.
-                empty(&before.list)?;
-            } else {
-                thaw_listed(&before.list)?;
+            // Do not thaw after a release: a cgroup may have been paused by another process since.
+            if request.as_deref() != Ok(RELEASE) {
+                thaw_all(&before.groups)?;
             }
+            frozen_list::write(&before.list, []);
         }
         match request {
             Ok(line) => current = Guarded::read(&line, Instant::now()),
@@ -134,7 +128,7 @@ fn guard(requests: &Receiver<Vec<u8>>, replies: &mut dyn Write) -> Result<(), Fr
             Err(RecvTimeoutError::Disconnected) => return Ok(()),
         }
         if let Some(current) = &current {
-            current.write_list().map_err(|error| FreezeError::List(current.list.clone(), error))?;
+            frozen_list::write(&current.list, &current.groups);
             let replied = replies.write_all(b"\n").and_then(|()| replies.flush());
             replied.map_err(FreezeError::Guard)?;
         }

@@ -4,7 +4,7 @@
 //! decisions. It starts the requested containers, reports the state of those that carry this node's id, and never
 //! touches any others.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 
@@ -266,6 +266,12 @@ pub enum RuntimeEvent {
     DiskFull(bool),
     /// Progress of a task's image download, as a message with the source and amount.
     Fetching { task: TaskId, text: String },
+    /// All tasks that have a container which the kernel reports as frozen after its lease has expired.
+    Frozen(BTreeSet<TaskId>),
+    /// A running task could not be frozen if its lease expired, for this reason.
+    CannotFence { task: TaskId, reason: String },
+    /// The current problems of a driver, for the operator. An empty list resolves them.
+    Problems { about: &'static str, texts: Vec<String> },
 }
 
 impl StartTask {

@@ -207,10 +207,19 @@ pub type Leases = BTreeMap<String, Lease>;
 pub struct Lease {
     /// The expiry, at which the volume's containers are frozen.
     pub until: Instant,
-    /// The ids of its containers.
+    /// The tasks that use the volume, including those that have no container yet.
+    pub tasks: BTreeSet<TaskId>,
+    /// The ids of their main containers. The driver adds init containers and sidecars.
     pub containers: BTreeSet<String>,
     /// They are being stopped: if they are frozen, they are killed instead of thawed.
     pub stopping: bool,
+}
+
+impl Lease {
+    /// False for the volume of a service that is not fenced.
+    pub fn can_expire(&self) -> bool {
+        self.until != Instant(u64::MAX)
+    }
 }
 
 /// A report of the state machine. `volume` is the group's first volume.

@@ -47,9 +47,15 @@ impl Node {
     }
 
     pub(super) fn on_persisted(&mut self, id: PersistId, result: Result<(), String>, now: Now) {
+        let is_stored = result.is_ok();
         match self.store.on_write_finished(&mut self.env, id, result, now) {
             Ok(batches) => batches.into_iter().for_each(|batch| self.merge_batch(batch, now)),
             Err(applied) => self.records_changed(&applied, now),
+        }
+        // A new member's admission waits for its other writes, and it grants no new lease until it is a voter.
+        let me = self.env.view.members().get(self.env.me);
+        if is_stored && me.is_some_and(|me| me.admission.is_none() || me.is_learner()) {
+            self.store.ensure_admitted(&mut self.env, &self.peers, now);
         }
     }
 

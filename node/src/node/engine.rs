@@ -58,6 +58,13 @@ impl Node {
             RuntimeEvent::DiskFull(is_full) => {
                 self.publish_engine_label(DISK_FULL, if is_full { "true" } else { "" }, now)
             }
+            RuntimeEvent::Frozen(tasks) => self.tasks.on_frozen(&tasks),
+            RuntimeEvent::CannotFence { task, reason } => {
+                self.tasks.fail_unfenced(task, &reason, self.env.view.services(), now)
+            }
+            RuntimeEvent::Problems { about, texts } => {
+                self.env.out.push(Effect::Notice(Notice::Problems { about: about.into(), texts }))
+            }
             RuntimeEvent::Fetching { task, text } => self.tasks.on_pull_progress(task, &text, now),
         }
     }

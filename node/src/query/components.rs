@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use membership::time::{Instant, Wall};
+use membership::time::Wall;
 use serde_json::Value;
 
 use crate::certificates::order::list_certificates;
@@ -84,9 +84,14 @@ impl Node {
         closed_routes(&self.env.view)
     }
 
-    /// The local tasks that are frozen because a lease has expired, as `SERVICE.SLOT`.
-    pub fn tasks_without_lease(&self, at: Instant) -> Vec<String> {
-        self.volumes.tasks_without_lease(&self.env.view, &self.tasks, at)
+    /// The local tasks that were observed to be frozen, as `SERVICE.SLOT`, each with the reason.
+    pub fn frozen_tasks(&self) -> Vec<(String, String)> {
+        let frozen = self.tasks.slots().iter().filter_map(|(slot_id, own)| {
+            let reason = own.runs().find_map(|run| run.freeze_reason())?;
+            let service = self.env.view.services().get(slot_id.service)?;
+            Some((format!("{}.{}", service.name(), slot_id.slot), reason.to_owned()))
+        });
+        frozen.collect()
     }
 
     /// Lists the replicated volumes.

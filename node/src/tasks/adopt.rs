@@ -270,6 +270,8 @@ impl Tasks {
             stop_grace: found.stop_grace.or(current.map(|spec| spec.stop_grace)),
             start_unanswered: false,
             awaits_dependencies: false,
+            is_fenced: false,
+            is_paused: false,
         };
         if let Some(own) = self.slots.get_mut(&slot_id) {
             own.run = Some(run);

@@ -226,6 +226,7 @@ impl Tasks {
             }
             return;
         };
+        self.set_paused(slot_id, found.task, found.state == ContainerState::Paused);
         match found.state {
             // Normal during a start. Also left by a crash between create and start.
             ContainerState::Created => {}
@@ -331,7 +332,7 @@ impl Tasks {
 
     /// Ends an attempt whose container may be running, and stops that container. `container` is its id if it is known to
     /// have run. It is then retained for its logs.
-    fn fail_and_stop(
+    pub(super) fn fail_and_stop(
         &mut self,
         slot_id: SlotId,
         task: TaskId,

@@ -14,6 +14,7 @@ mod dependencies;
 pub(crate) mod dirty;
 pub(crate) mod edit;
 pub(crate) mod files;
+mod frozen;
 mod generic;
 pub(crate) mod history;
 mod lifecycle;

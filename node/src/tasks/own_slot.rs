@@ -8,7 +8,7 @@ use membership::time::{Instant, Millis, Now, Wall};
 
 use crate::io::runtime::ActionId;
 use crate::slot::{
-    Claim, Epoch, Phase, Slot, SlotId, TaskState, TaskStatus, TemplateId, short_text,
+    Claim, Epoch, FROZEN_PREFIX, Phase, Slot, SlotId, TaskState, TaskStatus, TemplateId, short_text,
 };
 use crate::tasks::files::ConfigDigests;
 use crate::tasks::start::TaskSpec;
@@ -71,6 +71,10 @@ pub(crate) struct TaskRun {
     pub start_unanswered: bool,
     /// It may not start yet, because of its service's start order or predeploy job.
     pub awaits_dependencies: bool,
+    /// It was observed to be frozen after its lease had expired.
+    pub is_fenced: bool,
+    /// The engine reports its container as paused.
+    pub is_paused: bool,
 }
 
 impl TaskRun {
@@ -104,6 +108,8 @@ impl TaskRun {
             stop_grace: None,
             start_unanswered: false,
             awaits_dependencies: false,
+            is_fenced: false,
+            is_paused: false,
         }
     }
 
@@ -254,6 +260,9 @@ impl OwnSlot {
         let mut task = task.clone();
         if self.rebalances && self.is_ready() {
             task.message = REBALANCING.to_owned();
+        }
+        if let Some(reason) = self.run.as_ref().and_then(TaskRun::freeze_reason) {
+            task.error = Some(format!("{FROZEN_PREFIX}{reason}"));
         }
         // The replacement attempt is not published, but its pull progress explains why the update is waiting.
         let progress = self.next.as_ref().and_then(|next| next.status.pull_progress());

@@ -56,6 +56,9 @@ pub(crate) struct LeaseState {
     last_seq: u64,
     /// The grants that this node has received: the expiry for each volume and member.
     received: BTreeMap<u128, BTreeMap<NodeId, Instant>>,
+    /// The last expiry of each lease that a majority had granted. A host that joins can invalidate that majority, and
+    /// grants only renewals at first, so a request counts as a renewal until this time.
+    held_until: BTreeMap<u128, Instant>,
     /// When to send the next request.
     pub(crate) wake: Option<Instant>,
     last_reported: Arc<Leases>,
@@ -70,6 +73,7 @@ pub(crate) struct LeaseState {
 struct VolumeUse {
     epoch: u64,
     is_fenced: bool,
+    tasks: BTreeSet<TaskId>,
     containers: BTreeSet<String>,
     is_claimed: bool,
 }
@@ -178,25 +182,6 @@ impl Volumes {
         leases.last_seq
     }
 
-    /// The local tasks that are frozen because a lease has expired, as `SERVICE.SLOT`.
-    pub(crate) fn tasks_without_lease(
-        &self,
-        view: &View,
-        tasks: &Tasks,
-        at: Instant,
-    ) -> Vec<String> {
-        let expired = self.leases.last_reported.values().filter(|lease| lease.until <= at);
-        let frozen: BTreeSet<&String> = expired.flat_map(|lease| &lease.containers).collect();
-        let slots = tasks.slots().iter().filter(|(_, own)| {
-            own.runs()
-                .any(|run| run.status.container.as_ref().is_some_and(|it| frozen.contains(it)))
-        });
-        let name = |slot_id: &SlotId| {
-            Some(format!("{}.{}", view.services().get(slot_id.service)?.name(), slot_id.slot))
-        };
-        slots.filter_map(|(slot_id, _)| name(slot_id)).collect()
-    }
-
     /// Whether a container that is being stopped has a replicated volume.
     pub(crate) fn has_replicated_volume(&self, task: TaskId) -> bool {
         self.leases.mounts.contains_key(&task)
@@ -224,6 +209,7 @@ impl Volumes {
                 entry.is_fenced |= is_fenced;
                 entry.is_claimed = true;
                 entry.epoch = entry.epoch.max(own.epoch.0);
+                entry.tasks.extend(own.runs().map(|run| run.id()));
                 entry.containers.extend(own.runs().filter_map(|run| run.status.container.clone()));
             }
         }
@@ -244,6 +230,7 @@ impl Volumes {
                 let entry = uses.entry(volume.clone()).or_default();
                 entry.is_fenced |= is_fenced;
                 entry.epoch = epoch;
+                entry.tasks.insert(*task);
                 entry.containers.extend(stopping.status.container.clone());
             }
             mounts.insert(*task, volumes);
@@ -318,6 +305,16 @@ impl VolumeReconciler<'_> {
         received.retain(|id, _| desired.contains_key(id));
         let is_new = desired.keys().any(|id| !received.contains_key(id));
         desired.keys().for_each(|id| _ = received.entry(*id).or_default());
+        self.volumes
+            .leases
+            .held_until
+            .retain(|id, until| desired.contains_key(id) && *until > now.at);
+        for id in desired.keys() {
+            let expiry = self.volumes.lease_expiry(&self.env.view, *id);
+            if expiry > now.at {
+                self.volumes.leases.held_until.insert(*id, expiry);
+            }
+        }
         if is_due || is_new || !released.is_empty() {
             self.request_leases(&desired, &released, now.at);
         }
@@ -327,7 +324,15 @@ impl VolumeReconciler<'_> {
             } else {
                 Instant(u64::MAX)
             };
-            (volume, Lease { until, containers: used.containers, stopping: !used.is_claimed })
+            (
+                volume,
+                Lease {
+                    until,
+                    tasks: used.tasks,
+                    containers: used.containers,
+                    stopping: !used.is_claimed,
+                },
+            )
         };
         let leases: Leases = uses.into_iter().map(lease).collect();
         if leases != *self.volumes.leases.last_reported {
@@ -340,11 +345,11 @@ impl VolumeReconciler<'_> {
         let request = |(volume, epoch): (&u128, &u64)| VolumeLeaseRequest {
             volume: *volume,
             epoch: *epoch,
-            has_it: self.volumes.lease_expiry(&self.env.view, *volume) > at,
+            has_it: self.volumes.leases.held_until.contains_key(volume),
         };
         let requests: Vec<VolumeLeaseRequest> = desired.iter().map(request).collect();
         let every = self.env.settings.lease_renew_interval;
-        let waits = requests.iter().any(|request| !request.has_it);
+        let waits = desired.keys().any(|id| self.volumes.lease_expiry(&self.env.view, *id) <= at);
         let is_eager = waits || self.volumes.is_preparing_restart(self.env, at);
         let pause = if is_eager { Millis(every.0 / WAITING_RATE_FACTOR) } else { every };
         self.volumes.leases.wake = (!requests.is_empty()).then(|| at + pause);

@@ -7,7 +7,7 @@ use crate::host::Host;
 use membership::clock::Stamp;
 use membership::message::{Message, VolumeLeaseRequest};
 use membership::record::{Kind, Record};
-use node::io::runtime::{ActionResult, RuntimeAction};
+use node::io::runtime::{ActionResult, RuntimeAction, RuntimeEvent};
 use node::slot::Slot;
 use node::{Effect, Input, Node, Settings};
 use serde::Deserialize;
@@ -85,6 +85,18 @@ fn an_update_that_no_host_satisfies_leaves_the_writer_running() {
         let tasks = format!("{:?}", host.node.tasks());
         assert_eq!(tasks.contains("no node satisfies the constraints"), is_reported, "{tasks}");
     }
+}
+
+#[test]
+fn writer_that_cannot_be_frozen_is_stopped() {
+    let mut host = Host::new(&spec(1));
+    let task = host.node.tasks()[0].status.id;
+    assert_eq!(host.leases["data"].tasks, [task].into());
+    host.feed(Input::Runtime(RuntimeEvent::CannotFence { task, reason: "no cgroup".to_owned() }));
+    assert!(host.running().is_empty());
+    host.advance(100);
+    let tasks = format!("{:?}", host.node.tasks());
+    assert!(tasks.contains("it cannot be fenced: no cgroup"), "{tasks}");
 }
 
 /// The relevant fields of a stored writer term.

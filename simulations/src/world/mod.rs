@@ -164,6 +164,9 @@ pub enum Event {
         boot: Boot,
         at: At,
     },
+    Keeper {
+        host: HostIx,
+    },
     Engine {
         host: HostIx,
         event: EngineEvent,
@@ -421,6 +424,7 @@ impl World {
             Event::HostBooted { host } => self.host_booted(host),
             Event::Image { host, job } => self.image_step(host, job),
             Event::Volumes { host, boot, at } => self.poll_volumes(host, boot, at),
+            Event::Keeper { host } => self.on_keeper_timer(host),
             Event::Engine { host, event } => {
                 self.with_engine(host, |engine, rng, out| engine.on(event, rng, out));
             }

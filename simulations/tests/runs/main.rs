@@ -8,6 +8,7 @@ mod command_line;
 mod deployments;
 mod durability;
 mod early_failover;
+mod fencing;
 mod fleet;
 mod generic;
 mod harness;

@@ -279,11 +279,10 @@ fn failover_also_considers_a_recent_standby() {
 
 #[test]
 fn brief_partition_freezes_a_fenced_database_without_stopping_it() {
-    let mut run = start_database(real(), None, "fenced");
-    let first = writer(&run).expect("running");
+    let (mut run, first) = crate::fencing::database_with(None);
     let tasks = |run: &Run| run.world.writers(first).into_keys().collect::<Vec<_>>();
     let before = tasks(&run);
-    let groups = (0..5).map(|n| u8::from(n == first.0)).collect();
+    let groups = (0..3).map(|n| u8::from(n == first.0)).collect();
     let isolation = run.world.partition(NetPartition::Groups(groups));
     run.note(Observation::Disturbed);
     run.pass(Span::ms(4_500));

@@ -13,6 +13,7 @@ mod data_follows;
 mod database;
 mod durability;
 mod encrypted;
+mod engine_faults;
 mod example;
 mod hardware;
 mod heal;

@@ -47,6 +47,7 @@ impl CgroupVersion {
 
 pub(crate) struct TestCgroup {
     version: &'static CgroupVersion,
+    id: String,
     path: PathBuf,
     writer: Child,
     others: RefCell<Vec<Child>>,
@@ -57,7 +58,8 @@ impl TestCgroup {
     pub(crate) fn new(version: &'static CgroupVersion) -> Self {
         static COUNT: AtomicU32 = AtomicU32::new(0);
         let count = COUNT.fetch_add(1, Ordering::Relaxed);
-        let path = version.root().unwrap().join(format!("copies-{}-{count}", std::process::id()));
+        let id = format!("{:032x}{count:032x}", std::process::id());
+        let path = version.root().unwrap().join(format!("copies-{id}"));
         fs::create_dir(&path).unwrap();
         let written = tempfile::NamedTempFile::new().unwrap();
         let writer = Command::new("sh")
@@ -66,7 +68,7 @@ impl TestCgroup {
             .spawn()
             .unwrap();
         fs::write(path.join("cgroup.procs"), writer.id().to_string()).unwrap();
-        Self { version, path, writer, others: RefCell::default(), written }
+        Self { version, id, path, writer, others: RefCell::default(), written }
     }
 
     /// Runs an additional script in the cgroup, until the cgroup is dropped.
@@ -78,6 +80,15 @@ impl TestCgroup {
 
     pub(crate) fn path(&self) -> PathBuf {
         self.path.clone()
+    }
+
+    /// Its name in a lease. Container ids are looked up only in the hierarchy that an engine would use.
+    pub(crate) fn container(&self) -> String {
+        if self.version.root() == VERSIONS.iter().find_map(CgroupVersion::root) {
+            self.id.clone()
+        } else {
+            self.path.display().to_string()
+        }
     }
 
     pub(crate) fn process(&self) -> u32 {

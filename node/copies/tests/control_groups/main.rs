@@ -10,11 +10,13 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use copies::{
-    Dirs, FreezeError, Freezer, Frozen, Lease, LeaseKeeperClient, Position, Source, Target,
-    Writers, cgroup_of, snapshot,
+    Dirs, FreezeError, Freezer, Frozen, LeaseKeeperClient, Position, Source, Target, Writers,
+    cgroup_of, snapshot,
 };
 use files::since_boot;
 use group::{TestCgroup, VERSIONS, kill, wait_for};
+use membership::time::Instant;
+use node::fencing::WriteLease;
 
 const PROCESS: &str = env!("CARGO_BIN_EXE_copies-test-process");
 const LONG: Duration = Duration::from_secs(600);
@@ -48,12 +50,14 @@ fn all_cgroups_freeze_and_thaw() {
         let frozen = freezer.freeze(&[one.path(), other.path()], LONG).unwrap();
         assert!(one.is_frozen() && other.is_frozen());
         let len = one.written();
-        assert!(!fs::read(dir.join("list")).unwrap().is_empty());
+        assert!(!fs::read(dir.join("list")).unwrap().trim_ascii().is_empty());
         assert_eq!(one.written(), len);
         assert!(frozen.thaw());
         assert!(!one.is_frozen() && !other.is_frozen());
         wait_for("it writes again", || one.written() > len);
-        wait_for("nothing is listed", || fs::read(dir.join("list")).unwrap().is_empty());
+        wait_for("nothing is listed", || {
+            fs::read(dir.join("list")).unwrap().trim_ascii().is_empty()
+        });
         assert_eq!(cgroup_of(one.process()), Some(one.path()));
     });
 }
@@ -98,9 +102,7 @@ fn constantly_forking_processes_are_frozen() {
             assert!(freezer.freeze(&groups, Duration::from_secs(60)).unwrap().thaw());
         }
         let mut keeper = keeper(dir);
-        let lease = |until| {
-            [Lease { name: "db".to_owned(), until, is_stopping: false, groups: groups.to_vec() }]
-        };
+        let lease = |until| leases(&[&one, &other], until, false);
         for _ in 0..20 {
             keeper.set_leases(&lease(Some(Duration::ZERO))).unwrap();
             wait_for("they are frozen", || one.is_frozen() && other.is_frozen());
@@ -174,13 +176,66 @@ fn keeper(dir: &Path) -> LeaseKeeperClient {
     LeaseKeeperClient::new(command, dir)
 }
 
+fn leases(groups: &[&TestCgroup], until: Option<Duration>, is_stopping: bool) -> [WriteLease; 1] {
+    let until = until.map(|until| Instant(until.as_millis().try_into().unwrap()));
+    let containers = groups.iter().map(|group| group.container()).collect();
+    [WriteLease { name: "db".to_owned(), until, is_stopping, containers }]
+}
+
+#[test]
+fn a_round_and_the_keeper_do_not_end_each_others_freeze() {
+    for_each_version(|dir, [one, _]| {
+        let mut freezer = freezer(dir);
+        let mut client = keeper(dir);
+        let round = freezer.freeze(&[one.path()], LONG).unwrap();
+        let frozen = client.set_leases(&leases(&[&one], Some(Duration::ZERO), false)).unwrap();
+        assert_eq!(frozen, Some([one.container()].into()));
+        assert!(round.thaw());
+        assert!(one.is_frozen(), "the end of the round thawed a fenced writer");
+
+        let round = freezer.freeze(&[one.path()], LONG).unwrap();
+        client.set_leases(&leases(&[&one], Some(since_boot() + LONG), false)).unwrap();
+        assert!(round.thaw(), "the renewal ended the round's freeze");
+        wait_for("it is thawed", || !one.is_frozen());
+        kill(helper_pid(dir));
+    });
+}
+
+#[test]
+fn guard_works_if_its_list_cannot_be_written() {
+    for_each_version(|dir, [one, _]| {
+        let mut freezer = Freezer::start(Command::new(PROCESS), &dir.join("missing/list")).unwrap();
+        let _frozen = freezer.freeze(&[one.path()], Duration::from_secs(2)).unwrap();
+        wait_for("the guard thaws it", || !one.is_frozen());
+    });
+}
+
+#[test]
+fn writer_is_frozen_without_a_keeper_and_a_hung_keeper_is_replaced() {
+    for_each_version(|dir, [one, _]| {
+        let dir = dir.join("missing");
+        let valid = leases(&[&one], Some(since_boot() + LONG), false);
+        let mut client = keeper(&dir);
+        client.set_leases(&valid).unwrap_err();
+        client.freeze_all(&valid);
+        wait_for("it is frozen", || one.is_frozen());
+        fs::create_dir(&dir).unwrap();
+        client.set_leases(&valid).unwrap();
+        wait_for("it is thawed", || !one.is_frozen());
+
+        group::stop(helper_pid(&dir));
+        let status = format!("/proc/{}/status", helper_pid(&dir));
+        wait_for("the keeper hangs", || fs::read_to_string(&status).unwrap().contains("(stopped)"));
+        client.set_leases(&leases(&[&one], Some(Duration::ZERO), false)).unwrap();
+        wait_for("it is frozen", || one.is_frozen());
+        kill(helper_pid(&dir));
+    });
+}
+
 #[test]
 fn expired_lease_freezes_even_if_client_or_keeper_is_killed() {
     for_each_version(|dir, [one, other]| {
-        let lease = |until, is_stopping| {
-            let groups = vec![one.path()];
-            [Lease { name: "db".to_owned(), until, is_stopping, groups }]
-        };
+        let lease = |until, is_stopping| leases(&[&one], until, is_stopping);
         let long = || Some(since_boot() + LONG);
         let mut client = keeper(dir);
         client.set_leases(&lease(long(), false)).unwrap();
@@ -219,13 +274,7 @@ fn expired_lease_freezes_even_if_client_or_keeper_is_killed() {
 fn keeper_thaws_on_sigterm() {
     for_each_version(|dir, [one, _]| {
         let mut client = keeper(dir);
-        let lease = Lease {
-            name: "db".to_owned(),
-            until: Some(since_boot()),
-            is_stopping: false,
-            groups: vec![one.path()],
-        };
-        client.set_leases(&[lease]).unwrap();
+        client.set_leases(&leases(&[&one], Some(since_boot()), false)).unwrap();
         wait_for("it is frozen", || one.is_frozen());
         let keeper = nix::unistd::Pid::from_raw(helper_pid(dir));
         nix::sys::signal::kill(keeper, nix::sys::signal::Signal::SIGTERM).unwrap();

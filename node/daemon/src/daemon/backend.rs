@@ -87,7 +87,6 @@ pub struct LocalNode {
 impl LocalNode {
     pub(super) fn reporter(&self) -> Reporter {
         Reporter {
-            me: self.gossip.node(),
             engine: self.engine.clone(),
             local_status: Arc::clone(&self.local_status),
             networks: self.networks.clone(),
@@ -347,8 +346,7 @@ impl Backend for LocalNode {
                     super::peer_rpc::report(&self.gossip, member.id).await?,
                 ));
             }
-            let clocks = self.joiner.clocks;
-            let frozen = self.read(move |node| node.tasks_without_lease(clocks.now().at)).await?;
+            let frozen = self.read(Node::frozen_tasks).await?;
             Some((member.name, self.reporter().report(frozen).await))
         });
         join_all(queries).await.into_iter().flatten().collect()

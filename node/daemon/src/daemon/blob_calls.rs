@@ -2,8 +2,8 @@
 
 use gossip::{BlobCall, GossipHandle};
 use tokio::sync::mpsc;
-use tokio::task::JoinSet;
 
+use super::supervisor::Supervisor;
 use crate::volume_admin;
 use crate::volumes;
 
@@ -16,12 +16,12 @@ pub(super) struct Queues {
     pub(super) administration: mpsc::Receiver<BlobCall>,
 }
 
-pub(super) fn dispatch(gossip: &GossipHandle, tasks: &mut JoinSet<()>) -> Queues {
+pub(super) fn dispatch(gossip: &GossipHandle, tasks: &mut Supervisor) -> Queues {
     let mut calls = gossip.blob_calls();
     let (to_images, images) = mpsc::channel(QUEUE);
     let (to_replication, replication) = mpsc::channel(QUEUE);
     let (to_administration, administration) = mpsc::channel(QUEUE);
-    tasks.spawn(async move {
+    tasks.spawn("peer call", async move {
         while let Some(call) = calls.recv().await {
             let to = match call.request.first() {
                 Some(&volumes::TAG) => &to_replication,

@@ -222,11 +222,7 @@ impl CoreLoop {
                     tasks.retain(|task| task.node == Some(me));
                     HostLoad::read(self.gauges.clone(), tasks, now, hour)
                 };
-                let report = || {
-                    self.reporter
-                        .clone()
-                        .report(self.node.tasks_without_lease(self.clocks.now().at))
-                };
+                let report = || self.reporter.clone().report(self.node.frozen_tasks());
                 let hour = &self.gauges.hour;
                 super::peer_rpc::serve(
                     &self.runtime,

@@ -5,14 +5,13 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use hyper::Method;
-use membership::id::NodeId;
 use membership::wire::Versioned;
 use nix::sys::statvfs::statvfs;
-use node::io::runtime::label;
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use super::local_status::LocalStatus;
-use crate::docker_client::{DockerClient, http};
+use super::supervisor;
+use crate::docker_client::DockerClient;
 use crate::lock::locked;
 use crate::network::DriverStatus;
 use crate::status::HostReport;
@@ -37,21 +36,16 @@ impl Versioned for HostReport {
 /// Builds this host's report.
 #[derive(Clone, Debug)]
 pub(super) struct Reporter {
-    pub(super) me: NodeId,
     pub(super) engine: Option<DockerClient>,
     pub(super) local_status: Arc<Mutex<LocalStatus>>,
     pub(super) networks: tokio::sync::watch::Receiver<DriverStatus>,
 }
 
 impl Reporter {
-    /// Builds the report. `without_lease` lists the tasks that the core knows to be frozen.
-    pub(super) async fn report(self, without_lease: Vec<String>) -> HostReport {
-        let (paused, engine_root) = tokio::join!(self.paused_tasks(), self.engine_root());
-        let lease = "no majority of the members grants it the lease for its fenced volume";
-        let fenced = without_lease.into_iter().map(|task| (task, lease.to_owned()));
-        let paused = paused
-            .into_iter()
-            .map(|task| (task, "its container was paused with docker pause".to_owned()));
+    /// Builds the report. `frozen` lists the tasks that the core knows to be frozen.
+    pub(super) async fn report(self, mut frozen: Vec<(String, String)>) -> HostReport {
+        frozen.truncate(MAX_ENTRIES);
+        let engine_root = self.engine_root().await;
         let data_dir = self.local_status().settings.data_dir.clone();
         let directories = [Some(data_dir), engine_root].into_iter().flatten();
         // A hung file system must not block a runtime thread.
@@ -61,8 +55,9 @@ impl Reporter {
         let disks = disks.unwrap_or_default();
         let mut warnings: Vec<String> = self.local_status().warnings.persistent().collect();
         warnings.extend(self.networks.borrow().warnings.iter().cloned());
+        warnings.extend(supervisor::panic_warning());
         warnings.truncate(MAX_ENTRIES);
-        HostReport { frozen: fenced.chain(paused).take(MAX_ENTRIES).collect(), disks, warnings }
+        HostReport { frozen, disks, warnings }
     }
 
     fn local_status(&self) -> MutexGuard<'_, LocalStatus> {
@@ -72,20 +67,6 @@ impl Reporter {
     async fn query_engine(&self, path: &str) -> Option<Value> {
         let request = self.engine.as_ref()?.json(Method::GET, path, None);
         Some(tokio::time::timeout(ENGINE_TIMEOUT, request).await.ok()?.ok()?.1)
-    }
-
-    /// The paused tasks, as `SERVICE.SLOT`.
-    async fn paused_tasks(&self) -> Vec<String> {
-        let mine = format!("{}={}", label::NODE, self.me);
-        let filters = json!({ "status": ["paused"], "label": [mine] });
-        let query = http::filters(&filters);
-        let listed =
-            self.query_engine(&format!("/containers/json?{query}")).await.unwrap_or_default();
-        let name = |container: &Value| {
-            let full = container["Labels"][label::SWARM_TASK_NAME].as_str()?;
-            Some(full.rsplit_once('.')?.0.to_owned())
-        };
-        listed.as_array().into_iter().flatten().filter_map(name).collect()
     }
 
     /// The engine's data directory. Cached, because the engine spawns several processes to serve `/info`.

@@ -29,6 +29,7 @@ mod peer_rpc;
 mod pools;
 mod profile;
 mod startup;
+mod supervisor;
 mod switch;
 mod workers;
 
@@ -101,6 +102,10 @@ pub enum RunError {
         "the core exited unexpectedly ({0}): this is a bug in shoal. The containers keep running; restart shoal to adopt them"
     )]
     Core(String),
+    #[error(
+        "the {0} worker ended unexpectedly: this is a bug in shoal. The containers keep running; restart shoal to adopt them"
+    )]
+    Worker(&'static str),
 }
 
 impl RunError {
@@ -219,6 +224,7 @@ async fn run_until_exit(
     stop: CancellationToken,
     ready: Ready,
 ) -> Result<ExitReason, RunError> {
+    supervisor::record_panics();
     settings.token_warnings.iter().for_each(|text| warn!("{text}"));
     let (directory, mut socket) = (DataDirectory::lock(&settings.data_dir)?, None);
     let Some(key) = stop.run_until_cancelled(load_key(&settings, &mut socket)).await else {

@@ -9,7 +9,7 @@ use membership::id::CellId;
 use node::{Node, NodeInit};
 use tokio::runtime::Handle;
 use tokio::sync::{broadcast, mpsc};
-use tokio::task::{JoinHandle, JoinSet};
+use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
@@ -20,6 +20,7 @@ use super::local_status::LocalStatus;
 use super::networking::{self, NetworkDriverHandle};
 use super::pools::PoolKeys;
 use super::profile::{core_settings, host_info, member_profile};
+use super::supervisor::Supervisor;
 use super::switch::{ClusterJoiner, LoopExit};
 use super::{Daemon, ExitReason, LocalNode, RunError, enrol, workers};
 use crate::api::listen::{ApiSocket, Listeners};
@@ -33,12 +34,14 @@ use crate::runtime::docker::DockerRuntime;
 use crate::runtime::process::ProcessRuntime;
 use crate::runtime::{HostError, Layout, MemoryFiles, Report, Runtime};
 use crate::settings::{RuntimeKind, Settings};
-use crate::volumes::{Anchor, SharedStatus};
+use crate::volumes::{Anchor, Fence, SharedStatus};
 
 /// Number of notices that a slow subscriber may lag before it loses the oldest.
 const NOTICE_QUEUE: usize = 1024;
 /// Grace period for notifying connected peers that this node is stopping.
 const PEER_SHUTDOWN_GRACE: Duration = Duration::from_secs(1);
+/// Workers also end when the core loop exits, and may do so before its result is available.
+const CORE_EXIT_GRACE: Duration = Duration::from_secs(5);
 
 /// The components that must be stopped when the core loop exits.
 pub(super) struct RunningNode {
@@ -47,7 +50,7 @@ pub(super) struct RunningNode {
     http: HttpIngress,
     network_driver: Option<NetworkDriverHandle>,
     anchor: Anchor,
-    _workers: JoinSet<()>,
+    workers: Supervisor,
     gossip: GossipHandle,
     _core_thread: CoreThread,
     runtime: Arc<dyn Runtime>,
@@ -70,7 +73,8 @@ impl RunningNode {
         let acme =
             AcmeCertificates::new(desired.certificates.subscribe(), Arc::clone(&identity.vault));
         let http = HttpIngress::start(&settings.http, desired.network.subscribe(), acme).await?;
-        let (runtime, runtime_reports) = start_runtime(daemon, &identity)?;
+        let fence = Fence::new(desired.leases.subscribe());
+        let (runtime, runtime_reports) = start_runtime(daemon, &identity, &fence)?;
         let host = host_info(settings, runtime.as_ref()).await;
         let wireguard = networking::wireguard(settings, &identity.key).await;
         let core_thread = CoreThread::start().map_err(RunError::Thread)?;
@@ -131,7 +135,7 @@ impl RunningNode {
         };
         let anchor = Anchor::new(docker.clone(), owner);
         let workers =
-            workers::spawn(daemon, &mut local, &desired, &anchor, incarnation, audit_lines);
+            workers::spawn(daemon, &mut local, &desired, &anchor, fence, incarnation, audit_lines);
 
         let core_loop = CoreLoop {
             node,
@@ -162,7 +166,7 @@ impl RunningNode {
             http,
             network_driver,
             anchor,
-            _workers: workers,
+            workers,
             gossip,
             _core_thread: core_thread,
             runtime,
@@ -172,10 +176,20 @@ impl RunningNode {
 
     /// Waits for the core loop to exit and stops the other components. Returns the API's listeners in `listeners`.
     pub(super) async fn wait(
-        self,
+        mut self,
         listeners: &mut Option<Listeners>,
     ) -> Result<LoopExit, RunError> {
-        let exit = self.core_loop.await.map_err(|error| RunError::Core(error.to_string()));
+        let failure = async {
+            let name = self.workers.wait_for_failure().await;
+            tokio::time::sleep(CORE_EXIT_GRACE).await;
+            name
+        };
+        let exit = tokio::select! {
+            biased;
+            exit = &mut self.core_loop => exit.map_err(|error| RunError::Core(error.to_string())),
+            name = failure => Err(RunError::Worker(name)),
+        };
+        self.core_loop.abort();
         let restarts = !matches!(exit, Ok(LoopExit::Exit(_)) | Err(_));
         *listeners = self.api.stop(restarts).await;
         self.gossip.shutdown(PEER_SHUTDOWN_GRACE).await;
@@ -245,6 +259,7 @@ impl ApiServer {
 fn start_runtime(
     daemon: &Daemon,
     identity: &Identity,
+    fence: &Fence,
 ) -> Result<(Arc<dyn Runtime>, mpsc::Receiver<Report>), HostError> {
     let Daemon { settings, docker, .. } = daemon;
     let (owner, vault) = (identity.owner(), Arc::clone(&identity.vault));
@@ -253,6 +268,7 @@ fn start_runtime(
             let files = MemoryFiles::open(owner, Layout::Flat, vault);
             let (runtime, reports) =
                 DockerRuntime::start(docker.clone(), owner, settings.allow_privileged, files);
+            runtime.set_fence(fence.clone());
             if let Some(socket) = &settings.offered_api {
                 runtime.set_api_socket(socket.clone());
             }

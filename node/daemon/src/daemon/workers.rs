@@ -6,11 +6,11 @@ use std::sync::Arc;
 use gossip::BlobCall;
 use membership::id::Incarnation;
 use tokio::sync::mpsc;
-use tokio::task::JoinSet;
 use tracing::warn;
 
 use super::core_loop::DesiredState;
 use super::key_lock::KeyLock;
+use super::supervisor::Supervisor;
 use super::{Daemon, LocalNode, address, blob_calls, engine_disk, engine_labels, pools};
 use crate::acme;
 use crate::api::prometheus;
@@ -19,7 +19,7 @@ use crate::generic;
 use crate::hosts;
 use crate::images::Images;
 use crate::volume_admin::VolumeAdmin;
-use crate::volumes::{self, Anchor, JobContext, SharedFreezer};
+use crate::volumes::{self, Anchor, Fence, JobContext, SharedFreezer};
 
 /// Starts the workers, and adds image sharing and volume administration to `local`. Dropping the result aborts the
 /// tasks.
@@ -28,23 +28,29 @@ pub(super) fn spawn(
     local: &mut LocalNode,
     desired: &DesiredState,
     anchor: &Anchor,
+    fence: Fence,
     incarnation: Incarnation,
     audit_lines: mpsc::Receiver<audit::Outgoing>,
-) -> JoinSet<()> {
+) -> Supervisor {
     let Daemon { settings, docker, .. } = daemon;
     let (core, gossip, clocks) = (local.core.clone(), local.gossip.clone(), local.joiner.clocks);
-    let mut tasks = JoinSet::new();
+    let mut tasks = Supervisor::default();
     let restarts = local.restarts.clone();
-    tasks.spawn(address::watch_address(settings.clone(), daemon.first_address, restarts));
+    tasks.spawn_finite(
+        "address",
+        address::watch_address(settings.clone(), daemon.first_address, restarts),
+    );
     let with_resources = !settings.labels.contains_key(generic::LABEL);
-    tasks.spawn(engine_labels::watch_engine(
-        Arc::clone(&local.runtime),
-        core.clone(),
-        with_resources,
-    ));
+    tasks.spawn_finite(
+        "engine label",
+        engine_labels::watch_engine(Arc::clone(&local.runtime), core.clone(), with_resources),
+    );
 
-    tasks.spawn(audit::replicate(local.audit.clone(), audit_lines, core.clone(), gossip.clone()));
-    tasks.spawn(pools::admit_hosts(gossip.enrolments(), core.clone()));
+    tasks.spawn(
+        "audit replication",
+        audit::replicate(local.audit.clone(), audit_lines, core.clone(), gossip.clone()),
+    );
+    tasks.spawn("pool admission", pools::admit_hosts(gossip.enrolments(), core.clone()));
     let key_lock = KeyLock {
         key: daemon.key.clone(),
         token: local.token.clone(),
@@ -53,11 +59,11 @@ pub(super) fn spawn(
         host_key: settings.unlock_key.clone(),
         problem: Arc::clone(&local.lock_problem),
     };
-    tasks.spawn(key_lock.run(desired.access.subscribe()));
+    tasks.spawn("key lock", key_lock.run(desired.access.subscribe()));
 
     let calls = blob_calls::dispatch(&gossip, &mut tasks);
     if local.engine.is_some() {
-        tasks.spawn(engine_disk::watch_disk(local.reporter(), core.clone()));
+        tasks.spawn("disk space", engine_disk::watch_disk(local.reporter(), core.clone()));
         local.images = share_images(daemon, local, calls.images);
         let freezer = SharedFreezer::new(&settings.data_dir);
         let admin = VolumeAdmin::new(
@@ -68,27 +74,39 @@ pub(super) fn spawn(
             settings,
         );
         local.volume_admin = Some(Arc::clone(&admin));
-        tasks.spawn(admin.run(calls.administration));
+        tasks.spawn("volume administration", admin.run(calls.administration));
         let (status, rate) = (local.volume_status.clone(), settings.volume_rate);
         let context = JobContext::new(gossip, core.clone(), anchor.clone(), freezer, status, rate);
         let assignments = desired.volumes.subscribe();
-        tasks.spawn(volumes::run(context, incarnation, clocks, assignments, calls.replication));
-        let (leases, data_dir) = (desired.leases.subscribe(), settings.data_dir.clone());
-        tasks.spawn(volumes::enforce_leases(leases, clocks, docker.clone(), data_dir));
+        tasks.spawn(
+            "volume replication",
+            volumes::run(context, incarnation, clocks, assignments, calls.replication),
+        );
+        tasks.spawn(
+            "cgroup check",
+            volumes::verify_cgroups(fence.clone(), docker.clone(), core.clone()),
+        );
+        let data_dir = settings.data_dir.clone();
+        tasks.spawn("lease", volumes::enforce_leases(fence, clocks, core.clone(), data_dir));
     }
 
     let node = local.clone();
-    tasks.spawn(async move { node.gauges.hour.sample_periodically(|| node.own_load(false)).await });
+    tasks.spawn("usage sampling", async move {
+        node.gauges.hour.sample_periodically(|| node.own_load(false)).await
+    });
     if let Some(at) = settings.metrics {
-        tasks.spawn(prometheus::serve(at, Arc::new(local.clone()), daemon.stop.child_token()));
+        tasks.spawn_finite(
+            "metrics",
+            prometheus::serve(at, Arc::new(local.clone()), daemon.stop.child_token()),
+        );
     }
     if let Some(acme) = settings.acme.clone() {
         let vault = Arc::clone(&local.vault);
-        tasks.spawn(acme::run(acme, desired.certificates.subscribe(), vault, core.clone()));
+        tasks.spawn("ACME", acme::run(acme, desired.certificates.subscribe(), vault, core.clone()));
     }
     if let Some(provisioning) = &settings.hosts {
         let (hook, api) = (provisioning.hook.clone(), settings.api.clone());
-        tasks.spawn(hosts::run(hook, api, desired.hosts.subscribe(), core));
+        tasks.spawn("host provisioning", hosts::run(hook, api, desired.hosts.subscribe(), core));
     }
     tasks
 }

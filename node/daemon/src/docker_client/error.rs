@@ -18,6 +18,9 @@ pub(crate) enum CallError {
     Refused { status: u16, message: String },
     #[error("cannot parse the Docker engine's response: {0}")]
     BadResponse(String),
+    /// A container was not started, because nothing would stop it from writing without a lease.
+    #[error("its volume is fenced, but {0}")]
+    Fenced(&'static str),
 }
 
 impl CallError {

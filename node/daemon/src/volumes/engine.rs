@@ -240,9 +240,9 @@ impl Engine {
     /// Returns the main PID of a container, if it is running.
     pub(crate) async fn main_pid(&self, container: &str) -> Result<Option<u32>, String> {
         let path = format!("/containers/{container}/json");
-        let (status, found) = self.client.json(Method::GET, &path, None).await?;
+        let Some(found) = self.call(Method::GET, &path, None).await? else { return Ok(None) };
         let pid = found["State"]["Pid"].as_u64().and_then(|pid| u32::try_from(pid).ok());
-        Ok(pid.filter(|pid| status.is_success() && *pid != 0))
+        Ok(pid.filter(|pid| *pid != 0))
     }
 }
 

@@ -26,6 +26,7 @@ pub(crate) struct SharedFreezer {
 
 impl SharedFreezer {
     pub(crate) fn new(data_dir: &Path) -> Self {
+        copies::reserve_list(&data_dir.join(LIST));
         Self {
             list: data_dir.join(LIST),
             freezer: Arc::default(),

@@ -1,80 +1,153 @@
 //! Ensures that containers write to the volumes of `fenced` services only while this node holds their leases.
 //!
 //! A separate process, the lease keeper ([`copies::keeper_main`]), enforces this, so enforcement continues if the
-//! daemon is killed or hangs. This module only forwards the core's leases to it.
+//! daemon is killed or hangs. This module forwards the core's leases to it, and reports to the core which tasks are
+//! frozen and which could not be.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::process::Command as Program;
-use std::sync::Arc;
 use std::time::Duration;
 
-use copies::{LeaseKeeperClient, cgroup_of};
+use copies::LeaseKeeperClient;
 use membership::time::Instant;
-use node::io::volumes::{Lease, Leases};
-use tokio::sync::watch;
-use tokio::time::{sleep, timeout};
-use tracing::error;
+use node::fencing::{WriteLease, write_leases};
+use node::io::runtime::RuntimeEvent;
+use node::io::volumes::Leases;
+use tokio::task::spawn_blocking;
+use tokio::time::sleep;
+use tracing::{error, info, warn};
 
+use super::KEEPER;
 use super::engine::Engine;
-use super::{KEEPER, blocking};
+use super::fence::{Fence, NO_CGROUPS};
 use crate::clock::Clocks;
+use crate::core_handle::CoreHandle;
 use crate::docker_client::DockerClient;
 
-/// Retry delay after a failure. It is short because a lease is only useful if the keeper receives it promptly.
-const RETRY_DELAY: Duration = Duration::from_millis(200);
-/// Timeout for resolving new containers' cgroups, so that a slow engine does not delay the leases of known containers.
-const LOOKUP_TIMEOUT: Duration = Duration::from_millis(500);
+/// Leases do not change during a partition, so the keeper is also polled. This replaces a keeper that has died.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// How long the engine may report a container without a cgroup as running. It learns of an exit with some delay.
+const CGROUP_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The cgroup of each container, by container ID.
-type Cgroups = BTreeMap<String, PathBuf>;
-
+/// Forwards the leases to the keeper until the core ends.
 pub(crate) async fn enforce_leases(
-    mut leases: watch::Receiver<Arc<Leases>>,
+    fence: Fence,
     clocks: Clocks,
-    client: DockerClient,
+    core: CoreHandle,
     data_dir: PathBuf,
 ) {
-    let engine = Engine { client };
-    let mut keeper = Some(keeper_for(&data_dir));
-    let mut groups = Cgroups::new();
-    let mut last_error = String::new();
-    let _last = FlushOnDrop { leases: leases.clone(), clocks, data_dir: data_dir.clone() };
-    let mut confined = copies::ends_with_container();
-    while leases.changed().await.is_ok() {
-        if std::mem::take(&mut confined) {
-            error!(
-                "containers of fenced services keep writing when shoal's container stops, and another host may write too: start shoal with -v /sys/fs/cgroup:/sys/fs/cgroup"
-            );
+    let mut lease_changes = fence.leases.clone();
+    let mut registrations = fence.containers.subscribe();
+    // The keeper of an earlier process keeps its leases until the core knows all containers.
+    if lease_changes.changed().await.is_err() {
+        return;
+    }
+    let mut keeper = keeper_for(&data_dir);
+    let _last = FlushOnDrop { fence: fence.clone(), clocks, data_dir };
+    let is_confined = copies::ends_with_container();
+    let mut frozen_tasks = BTreeSet::new();
+    let mut problems = core.problems("fencing");
+    loop {
+        let leases = fence.current_leases();
+        let request = on_boot_clock(&leases, &clocks);
+        let sent = spawn_blocking(move || (send_leases(&mut keeper, &request), keeper));
+        let Ok((response, client)) = sent.await else { return };
+        keeper = client;
+        fence.enforced.send_replace(if response.is_enforced {
+            leased_containers(&leases, clocks.now().at)
+        } else {
+            BTreeSet::new()
+        });
+
+        let frozen: BTreeSet<_> =
+            response.frozen.iter().filter_map(|id| fence.task_of(id)).collect();
+        if frozen != frozen_tasks {
+            frozen
+                .difference(&frozen_tasks)
+                .for_each(|task| warn!(%task, "frozen for lack of a lease"));
+            frozen_tasks.difference(&frozen).for_each(|task| info!(%task, "no longer frozen"));
+            frozen_tasks.clone_from(&frozen);
+            core.report(RuntimeEvent::Frozen(frozen)).await;
         }
-        loop {
-            let latest = Arc::clone(&leases.borrow_and_update());
-            let Some(mut present) = keeper.take() else { return };
-            let (to_send, known) = (Arc::clone(&latest), groups.clone());
-            let done = blocking(move || {
-                let result = send_leases(&mut present, &to_send, &known, &clocks);
-                Ok::<_, String>((present, result))
-            });
-            let Ok((present, result)) = done.await else { return };
-            keeper = Some(present);
-            match result {
-                Ok(()) => {
-                    let found =
-                        timeout(LOOKUP_TIMEOUT, resolve_cgroups(&engine, &latest, &mut groups))
-                            .await;
-                    if !found.unwrap_or(false) {
-                        last_error.clear();
-                        break;
-                    }
-                }
-                Err(reason) => {
-                    if reason != last_error {
-                        error!(%reason, "containers of fenced services cannot be frozen if this host is partitioned");
-                        last_error = reason;
-                    }
-                    sleep(RETRY_DELAY).await;
-                }
+        let mut texts = Vec::from_iter(response.problem);
+        if is_confined && !leases.is_empty() {
+            texts.push("containers of fenced services keep writing when shoal's container stops, and another host may write too: start shoal with -v /sys/fs/cgroup:/sys/fs/cgroup".to_owned());
+        }
+        problems.set(texts).await;
+
+        tokio::select! {
+            changed = lease_changes.changed() => if changed.is_err() { return },
+            _ = registrations.changed(), if !leases.is_empty() => {}
+            () = sleep(POLL_INTERVAL), if !leases.is_empty() => {}
+        }
+    }
+}
+
+#[derive(Default)]
+struct KeeperResponse {
+    /// Whether a keeper process supervises all containers of the request.
+    is_enforced: bool,
+    frozen: BTreeSet<String>,
+    problem: Option<String>,
+}
+
+fn send_leases(keeper: &mut LeaseKeeperClient, leases: &[WriteLease]) -> KeeperResponse {
+    if leases.is_empty() && !keeper.is_running() {
+        // This thaws any container that a killed keeper has left frozen.
+        keeper.freeze_all(&[]);
+        return KeeperResponse::default();
+    }
+    match keeper.set_leases(leases) {
+        Ok(Some(frozen)) => KeeperResponse { is_enforced: true, frozen, problem: None },
+        Ok(None) => KeeperResponse::default(),
+        Err(error) => KeeperResponse {
+            is_enforced: false,
+            frozen: keeper.freeze_all(leases),
+            problem: Some(format!(
+                "the lease keeper process is unavailable: {error}. Containers with fenced volumes stay frozen until it can create its socket in the data directory and responds"
+            )),
+        },
+    }
+}
+
+/// The containers whose leases are all valid.
+fn leased_containers(leases: &Leases, now: Instant) -> BTreeSet<String> {
+    let containers = |is_valid: bool| -> BTreeSet<String> {
+        let selected = leases.values().filter(|lease| (lease.until > now) == is_valid);
+        selected.flat_map(|lease| lease.containers.clone()).collect()
+    };
+    &containers(true) - &containers(false)
+}
+
+/// Checks that each running container with a lease has a cgroup that can be frozen, and has the core stop it otherwise.
+pub(crate) async fn verify_cgroups(fence: Fence, client: DockerClient, core: CoreHandle) {
+    let engine = Engine { client };
+    let mut lease_changes = fence.leases.clone();
+    let mut verified = BTreeSet::new();
+    let mut missing_since = BTreeMap::new();
+    loop {
+        let leases = write_leases(&lease_changes.borrow_and_update());
+        let claimed = leases.into_iter().filter(|lease| !lease.is_stopping);
+        let containers: BTreeSet<String> = claimed.flat_map(|lease| lease.containers).collect();
+        verified.retain(|id| containers.contains(id));
+        missing_since.retain(|id, _| containers.contains(id));
+        for container in &containers - &verified {
+            let id = container.clone();
+            if spawn_blocking(move || copies::can_freeze(&id)).await.unwrap_or(false) {
+                verified.insert(container);
+            } else if let Ok(Some(_)) = engine.main_pid(&container).await
+                && let Some(task) = fence.task_of(&container)
+                && missing_since.entry(container).or_insert_with(std::time::Instant::now).elapsed()
+                    > CGROUP_TIMEOUT
+            {
+                core.report(RuntimeEvent::CannotFence { task, reason: NO_CGROUPS.into() }).await;
             }
+        }
+        if verified != containers {
+            sleep(POLL_INTERVAL).await;
+        } else if lease_changes.changed().await.is_err() {
+            return;
         }
     }
 }
@@ -82,21 +155,16 @@ pub(crate) async fn enforce_leases(
 /// Sends the latest deadlines to the keeper when this task is dropped, because the node exits right after extending its
 /// leases.
 struct FlushOnDrop {
-    leases: watch::Receiver<Arc<Leases>>,
+    fence: Fence,
     clocks: Clocks,
     data_dir: PathBuf,
 }
 
 impl Drop for FlushOnDrop {
     fn drop(&mut self) {
-        let leases = Arc::clone(&self.leases.borrow());
-        let mut keeper = keeper_for(&self.data_dir);
-        // The keeper remembers the cgroups. An empty list may only mean that the engine has not responded yet.
-        if !leases.is_empty()
-            && keeper.is_running()
-            && let Err(reason) = send_leases(&mut keeper, &leases, &Cgroups::new(), &self.clocks)
-        {
-            error!(%reason, "containers of fenced services may be frozen until shoal is back");
+        let leases = on_boot_clock(&self.fence.current_leases(), &self.clocks);
+        if let Some(problem) = send_leases(&mut keeper_for(&self.data_dir), &leases).problem {
+            error!("{problem}");
         }
     }
 }
@@ -108,41 +176,10 @@ fn keeper_for(data_dir: &Path) -> LeaseKeeperClient {
     LeaseKeeperClient::new(command, data_dir)
 }
 
-/// Resolves the cgroups of the leased containers. Returns whether any new cgroup was found.
-async fn resolve_cgroups(engine: &Engine, leases: &Leases, groups: &mut Cgroups) -> bool {
-    let containers = || leases.values().flat_map(|lease| &lease.containers);
-    groups.retain(|id, _| containers().any(|container| container == id));
-    let mut found_new = false;
-    for container in containers() {
-        if groups.contains_key(container) {
-            continue;
-        }
-        if let Ok(Some(process)) = engine.main_pid(container).await
-            && let Some(group) = cgroup_of(process)
-        {
-            groups.insert(container.clone(), group);
-            found_new = true;
-        }
+fn on_boot_clock(leases: &Leases, clocks: &Clocks) -> Vec<WriteLease> {
+    let mut leases = write_leases(leases);
+    for until in leases.iter_mut().filter_map(|lease| lease.until.as_mut()) {
+        *until = Instant(u64::try_from(clocks.since_boot(*until).as_millis()).unwrap_or(0));
     }
-    found_new
-}
-
-fn send_leases(
-    keeper: &mut LeaseKeeperClient,
-    leases: &Leases,
-    groups: &Cgroups,
-    clocks: &Clocks,
-) -> Result<(), String> {
-    let is_unlimited = |lease: &Lease| lease.until == Instant(u64::MAX);
-    if leases.values().all(is_unlimited) && !keeper.is_running() {
-        return Ok(());
-    }
-    let lease = |(name, lease): (&String, &Lease)| copies::Lease {
-        name: name.clone(),
-        until: (lease.until != Instant::default()).then(|| clocks.since_boot(lease.until)),
-        is_stopping: lease.stopping,
-        groups: lease.containers.iter().filter_map(|id| groups.get(id)).cloned().collect(),
-    };
-    let leases: Vec<copies::Lease> = leases.iter().map(lease).collect();
-    keeper.set_leases(&leases).map_err(|error| error.to_string())
+    leases
 }

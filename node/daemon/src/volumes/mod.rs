@@ -9,6 +9,7 @@ mod anchor_image;
 mod disk;
 pub(crate) mod disk_space;
 pub(crate) mod engine;
+mod fence;
 mod freezer;
 mod leases;
 pub(crate) mod pipe;
@@ -40,8 +41,9 @@ use crate::core_handle::CoreHandle;
 use crate::rate::BandwidthLimiter;
 
 pub(crate) use self::anchor::{Anchor, LABEL as ANCHOR_LABEL};
+pub(crate) use self::fence::Fence;
 pub(crate) use self::freezer::SharedFreezer;
-pub(crate) use self::leases::enforce_leases;
+pub(crate) use self::leases::{enforce_leases, verify_cgroups};
 pub(crate) use self::status::SharedStatus;
 pub use self::status::{HostVolumes, ReplicationState};
 pub(crate) use node::replication::TAG;
@@ -236,7 +238,9 @@ pub(crate) async fn run(
                 }
             }
             Some(ended) = driver.jobs.join_next() => {
-                if let Ok(Some((id, result))) = ended {
+                // The state machine would wait forever for a job that panicked. The supervisor stops the node instead.
+                let Ok(ended) = ended else { return };
+                if let Some((id, result)) = ended {
                     replicator.finish(clocks.now(), id, result);
                 }
             }

@@ -5,6 +5,7 @@
 //! [`write`] whether or not the process runs.
 
 mod disk;
+mod keeper;
 mod tamper;
 mod transfer;
 mod write;
@@ -12,12 +13,12 @@ mod write;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use membership::time::Instant;
 use node::io::command::{Command, CommandError, Reply};
-use node::io::volumes::{Lease, Leases, VolumeAssignments, VolumeMark, VolumeReport, VolumeRole};
+use node::io::volumes::{VolumeAssignments, VolumeMark, VolumeReport, VolumeRole};
 use node::io::{CommandId, Input};
 use node::replication::{Action, Failure, Job, JobId, JobResult, Outcome, Replicator, StreamId};
 
+pub use self::keeper::CgroupFault;
 pub use self::tamper::VolumeAct;
 use self::transfer::Endpoint;
 pub use self::write::{Writer, Writes};
@@ -48,6 +49,8 @@ pub enum VolumeBug {
     DetectsSpuriousChanges,
     /// Containers keep writing after their lease has expired.
     WritesAfterLeaseExpiry,
+    /// The lease keeper does not repeat a failed cgroup lookup, and does not kill a container that fails to freeze.
+    GivesUpOnCgroups,
     /// The last writer's volumes are reported as intact, whatever is on the disk.
     AssumesVolumesIntact,
     /// Conflict copies of an earlier process are not found.
@@ -130,18 +133,6 @@ impl World {
                 self.observations.extend(assignment.names().into_iter().map(ended));
             }
         }
-    }
-
-    pub(super) fn set_leases(&mut self, ix: HostIx, leases: &Leases) {
-        let host = &mut self.hosts[ix.i()];
-        let before = std::mem::take(&mut host.leases);
-        let until = |(name, lease): (&String, &Lease)| {
-            // Until a new process knows a lease, the previous process's deadline applies.
-            let known = lease.until != Instant::default();
-            let until = if known { host.time_of(lease.until) } else { *before.get(name)? };
-            Some((name.clone(), until))
-        };
-        host.leases = leases.iter().filter_map(until).collect();
     }
 
     fn plan_volume_poll(&mut self, ix: HostIx, at: At) {

@@ -7,6 +7,7 @@ use membership::record::{Key, Kind};
 use node::spec::PARTITION_LABEL;
 use serde_json::Value;
 
+use super::keeper::Keeper;
 use super::{VolumeBug, World};
 use crate::models::links::HostIx;
 use crate::models::volumes::{Entry, mounted};
@@ -19,6 +20,7 @@ pub struct Writes {
     fingerprints: u64,
     /// Whether each service is fenced, so that two partitions must not write concurrently.
     fenced: BTreeMap<ServiceId, bool>,
+    pub(super) keepers: BTreeMap<HostIx, Keeper>,
     /// Some container has a replicated volume.
     pub any: bool,
     /// Writes have stopped, so replication must catch up and go idle.
@@ -78,8 +80,14 @@ impl World {
         // A container that loses power cannot flush.
         let powered = self.hosts[ix.i()].powered;
         let ended = before.iter().filter(|(id, _)| powered && !now.contains_key(*id));
-        let due: Vec<Writer> = began.chain(ended).map(|(_, writer)| writer.clone()).collect();
-        due.iter().for_each(|writer| self.write_entries(ix, writer));
+        // The keeper's state at the time of an exit decides whether the container could flush.
+        ended.for_each(|(_, writer)| self.write_entries(ix, writer));
+        if !powered {
+            self.writes.keepers.remove(&ix);
+        } else if now != *before {
+            self.enforce_leases(ix);
+        }
+        began.for_each(|(_, writer)| self.write_entries(ix, writer));
     }
 
     /// Writes an entry for every running writer. Called once per virtual second.
@@ -95,8 +103,8 @@ impl World {
 
     /// One entry in each volume, unless the container is frozen for an expired lease.
     fn write_entries(&mut self, ix: HostIx, (volumes, task, service): &Writer) {
-        let mut leases = volumes.iter().filter_map(|name| self.hosts[ix.i()].leases.get(name));
-        if !leases.any(|until| *until <= self.now)
+        let keeper = self.writes.keepers.get(&ix);
+        if !keeper.is_some_and(|keeper| keeper.prevents_writes(*task))
             || self.volume_bug == Some(VolumeBug::WritesAfterLeaseExpiry)
         {
             let fenced = self.is_fenced(*service);

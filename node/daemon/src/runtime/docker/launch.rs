@@ -82,7 +82,7 @@ pub(super) async fn launch(
     let Some(first) = lifecycle.init.first() else {
         let started = match is_staged {
             true => start_with_subpaths(shared, task.task, main.0).await,
-            false => start_container(shared, main.0).await,
+            false => start_container(shared, task.task, main.0).await,
         };
         return started.map_err(failed("starting container failed"));
     };
@@ -161,10 +161,21 @@ pub(super) async fn start_with_subpaths(
     task: TaskId,
     container: &str,
 ) -> Result<(), CallError> {
-    subpaths::while_staged(shared, task, container, start_container(shared, container)).await
+    subpaths::while_staged(shared, task, container, start_container(shared, task, container)).await
 }
 
-async fn start_container(shared: &RuntimeState, container: &str) -> Result<(), CallError> {
+async fn start_container(
+    shared: &RuntimeState,
+    task: TaskId,
+    container: &str,
+) -> Result<(), CallError> {
+    if let Some(fence) = shared.fence.get().filter(|fence| fence.needs_lease(task)) {
+        // `container` may be a name, and the response to its creation may have been lost.
+        let id = observe::inspect_raw(shared, container).await?.id;
+        let id = id.ok_or_else(|| CallError::BadResponse("the container has no id".to_owned()))?;
+        fence.register(task, &id);
+        fence.wait_until_enforced(&id).await.map_err(CallError::Fenced)?;
+    }
     shared
         .engine
         .call("start a container", WRITE_TIMEOUT, |docker| async move {

@@ -27,6 +27,7 @@ use crate::docker_client::{CallError, DockerClient};
 use crate::images::Images;
 use crate::lock::locked;
 use crate::logs::{LogOptions, LogStream};
+use crate::volumes::Fence;
 
 mod auxiliary;
 mod composition;
@@ -82,6 +83,7 @@ struct RuntimeState {
     standalone: standalone::StandaloneWatcher,
     /// Peer-to-peer image distribution, set once the node is in a cluster.
     images: OnceLock<Arc<Images>>,
+    fence: OnceLock<Fence>,
 }
 
 impl RuntimeState {
@@ -127,12 +129,18 @@ impl DockerRuntime {
             networks: networks::Networks::default(),
             standalone: standalone::StandaloneWatcher::default(),
             images: OnceLock::new(),
+            fence: OnceLock::new(),
         });
         let watched = shared.clone();
         let watch = tokio::spawn(async move {
             tokio::join!(watch::run(&watched), standalone::run(&watched));
         });
         (Self { shared, watch }, receiver)
+    }
+
+    /// Enables lease enforcement. Must be called once, before the first action.
+    pub(crate) fn set_fence(&self, fence: Fence) {
+        let _ = self.shared.fence.set(fence);
     }
 
     /// Makes services that mount the engine's socket get the socket at `api` instead.

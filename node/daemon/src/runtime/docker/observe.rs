@@ -26,6 +26,7 @@ use super::{RuntimeState, auxiliary, health, interruption, lifecycle};
 use crate::docker_client::{CallError, READ_TIMEOUT};
 use crate::lock::locked;
 use crate::runtime::{Owner, ownership};
+use crate::volumes::Fence;
 
 /// Maximum number of concurrent inspections during a listing.
 const MAX_CONCURRENT_INSPECTS: usize = 8;
@@ -267,7 +268,21 @@ pub(super) async fn of_task(
         .find_map(|summary| summary.id))
 }
 
+/// Registers the listed containers for lease enforcement, and forgets those of the `known` tasks that have none.
+fn update_fence(fence: &Fence, mut known: BTreeSet<TaskId>, listed: &[ContainerSummary]) {
+    for container in listed {
+        let task = container.labels.as_ref().and_then(|labels| labels.get(label::SWARM_TASK_ID));
+        if let (Some(Ok(task)), Some(id)) = (task.map(|task| task.parse()), &container.id) {
+            fence.register(task, id);
+            known.remove(&task);
+        }
+    }
+    known.into_iter().for_each(|task| fence.forget(task));
+}
+
 async fn inspect_all(shared: &RuntimeState) -> Result<Vec<ObservedContainer>, CallError> {
+    // Tasks that are registered during the call may be missing from its result.
+    let registered = shared.fence.get().map(|fence| (fence, fence.tasks()));
     let filters = HashMap::from([("label", owner_filter(shared.owner))]);
     let options = ListContainersOptionsBuilder::default().all(true).filters(&filters).build();
     let summaries = shared
@@ -277,6 +292,9 @@ async fn inspect_all(shared: &RuntimeState) -> Result<Vec<ObservedContainer>, Ca
         })
         .await?;
     shared.cache.retain_listed(&summaries);
+    if let Some((fence, tasks)) = registered {
+        update_fence(fence, tasks, &summaries);
+    }
     let (auxiliaries, summaries): (Vec<_>, Vec<_>) =
         summaries.into_iter().partition(|it| auxiliary::main_of(it.labels.as_ref()).is_some());
     // Their main container was removed while shoal was not running.

@@ -48,7 +48,7 @@ impl StartError {
     pub(super) fn from_call(step: &str, reason: StartFailure, error: CallError) -> Self {
         let reason = match &error {
             CallError::Refused { .. } | CallError::BadResponse(_) => reason,
-            CallError::Unavailable(_) | CallError::Timeout { .. } => {
+            CallError::Unavailable(_) | CallError::Timeout { .. } | CallError::Fenced(_) => {
                 StartFailure::EngineUnavailable
             }
         };
@@ -277,6 +277,9 @@ pub(super) async fn create(
         .await?;
     for warning in &created.warnings {
         tracing::warn!(container = name, warning, "warning from the engine");
+    }
+    if let Some(fence) = shared.fence.get() {
+        fence.register(task, &created.id);
     }
     Ok(created.id)
 }

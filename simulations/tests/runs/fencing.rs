@@ -1,0 +1,90 @@
+//! Lease enforcement: faults of cgroups, the status of a frozen task, and hosts that join.
+
+use node::slot::TaskState;
+use serde_json::json;
+use simulations::kernel::time::Span;
+use simulations::models::links::{HostIx, NetPartition};
+use simulations::models::volumes::mount;
+use simulations::run::operators::service;
+use simulations::run::{Run, RunSpec};
+use simulations::workloads::script::h;
+use simulations::world::observation::Observation;
+use simulations::world::volumes::{CgroupFault, VolumeBug};
+
+use crate::harness::{NONE, heal_and_check, real};
+
+fn create_database(run: &mut Run) {
+    run.pass(Span::secs(10));
+    let mut db = service("db", "sim/web", 1);
+    db["Labels"] = json!({ "shoal.partition": "fenced" });
+    mount(&mut db, 2);
+    run.operators.create(&mut run.world, h(0), db);
+    run.pass(Span::secs(60));
+}
+
+/// Returns a cluster of three hosts with a fenced database whose cgroup has this fault, and the database's host.
+pub(crate) fn database_with(fault: Option<CgroupFault>) -> (Run, HostIx) {
+    let mut runs = (1..100).filter_map(|seed| {
+        let mut run = Run::new(&RunSpec::plain(seed, 3), real());
+        create_database(&mut run);
+        let writer = (0..3).map(h).find(|host| {
+            run.world.writers(*host).values().any(|(_, task, _)| CgroupFault::of(*task) == fault)
+        })?;
+        Some((run, writer))
+    });
+    runs.next().expect("one of the seeds draws the fault")
+}
+
+fn isolate(run: &mut Run, host: HostIx) {
+    run.world.partition(NetPartition::Groups((0..3).map(|n| u8::from(n == host.0)).collect()));
+    run.note(Observation::Disturbed);
+}
+
+#[test]
+fn writer_with_a_faulty_cgroup_stops_writing_unless_the_keeper_gives_up() {
+    for fault in [CgroupFault::SlowLookup, CgroupFault::FreezeFails] {
+        let violations = |bug| {
+            let (mut run, writer) = database_with(Some(fault));
+            run.world.volume_bug = bug;
+            isolate(&mut run, writer);
+            run.pass(Span::secs(60));
+            heal_and_check(run)
+        };
+        assert_eq!(violations(None), NONE, "{fault:?}");
+        assert!(
+            violations(Some(VolumeBug::GivesUpOnCgroups)).contains(&"fenced data"),
+            "{fault:?}"
+        );
+    }
+}
+
+#[test]
+fn task_is_shown_as_frozen_only_if_that_was_observed() {
+    for (bug, running, state) in
+        [(None, 0, TaskState::Starting), (Some(VolumeBug::GivesUpOnCgroups), 1, TaskState::Running)]
+    {
+        let (mut run, writer) = database_with(Some(CgroupFault::SlowLookup));
+        run.world.volume_bug = bug;
+        isolate(&mut run, writer);
+        run.pass(Span::secs(8));
+        let core = &run.world.hosts[writer.i()].process.as_ref().expect("it runs").core;
+        assert_eq!(core.services()[0].running, running);
+        assert_eq!(core.tasks()[0].state(), state);
+    }
+}
+
+/// The new member raises the majority from one to two before it has granted anything.
+#[test]
+fn joining_the_only_host_does_not_freeze_its_database() {
+    for seed in 1..=5 {
+        let mut run = Run::new(&RunSpec { spare: 1, ..RunSpec::plain(seed, 2) }, real());
+        create_database(&mut run);
+        run.world.join(h(1));
+        for _ in 0..300 {
+            run.pass(Span::ms(100));
+            let expiry = run.world.hosts[0].leases.values().min().copied();
+            assert!(expiry > Some(run.world.now), "seed {seed}: frozen at {:?}", run.world.now);
+        }
+        assert_eq!(run.world.hosts[0].process.as_ref().expect("it runs").core.members().len(), 2);
+    }
+}
