@@ -1,4 +1,4 @@
-//! Promise 5: containers are adopted after any restart of the shoal process. A node never starts a task next to its own
+//! Guarantee 5: containers are adopted after any restart of the shoal process. A node never starts a task next to its own
 //! ready, up-to-date replica, unless it has released that replica (a slow engine may still execute a cancelled start)
 //! or the replica's address now belongs to another node.
 
@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 
 use membership::id::TaskId;
 
-use super::{Check, Findings, GroundTruth};
+use super::{Check, Findings, GroundTruth, Invariant};
 use crate::kernel::time::{At, Span};
 use crate::world::format::{ShortSlot, ShortTask};
 use crate::world::observation::Observation;
@@ -38,6 +38,7 @@ impl Check for Adopted {
             }
             _ => return,
         };
+        findings.judge(Invariant::Adoption);
         let ready = truth.ready.get(slot_id).into_iter().flatten();
         let own =
             ready.filter(|other| *other != task && !self.released.contains(other)).find(|other| {
@@ -52,7 +53,7 @@ impl Check for Adopted {
             let text = format!(
                 "{host} starts {task} of {slot_id} next to {own}, which it should have adopted"
             );
-            findings.push(at, "adopted", text);
+            findings.push(at, Invariant::Adoption, text);
         }
     }
 }

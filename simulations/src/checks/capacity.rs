@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use membership::id::TaskId;
 use membership::member::Resources;
 
-use super::{Check, Findings, GroundTruth};
+use super::{Check, Findings, GroundTruth, Invariant};
 use crate::kernel::time::At;
 use crate::models::engine::Transition;
 use crate::world::observation::Observation;
@@ -45,16 +45,19 @@ impl Check for Capacity {
                 .count()
                 > 1
             {
-                findings.push(at, "capacity", format!("{host} runs two tasks with {resource}"));
+                findings.push(
+                    at,
+                    Invariant::Capacity,
+                    format!("{host} runs two tasks with {resource}"),
+                );
             }
         }
         let Some(capacity) = truth.capacity.get(host) else { return };
         let nothing = Resources::default();
-        let reserves = truth
-            .tasks
-            .get(task)
-            .is_some_and(|t| t.is_known_running(at) && t.reservation != nothing);
-        if !reserves {
+        let Some(started) = truth.tasks.get(task).filter(|task| task.reservation != nothing) else {
+            return;
+        };
+        if !findings.applies(Invariant::Capacity, started.is_known_running(at)) {
             return;
         }
         let running =
@@ -66,7 +69,7 @@ impl Check for Capacity {
         if used.cpu_milli > capacity.cpu_milli || used.memory_bytes > capacity.memory_bytes {
             findings.push(
                 at,
-                "capacity",
+                Invariant::Capacity,
                 format!("{host} has capacity {capacity:?} but its tasks reserve {used:?}"),
             );
         }

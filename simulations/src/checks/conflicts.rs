@@ -1,11 +1,11 @@
-//! Promise 2: of two concurrent edits, one wins and the other is kept. An acknowledged edit that is not current at the
+//! Guarantee 2: of two concurrent edits, one wins and the other is kept. An acknowledged edit that is not current at the
 //! end was superseded by a writer that knew of it, was repeated later, or is kept as a conflict on every disk.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use membership::record::{Digest, Kind};
 
-use super::{Check, Findings, GroundTruth};
+use super::{Check, Findings, GroundTruth, Invariant};
 use crate::kernel::time::At;
 use crate::world::CommandNo;
 use crate::world::observation::{Lineage, Observation, RecordName};
@@ -19,7 +19,13 @@ pub(super) struct Conflicts {
 }
 
 impl Check for Conflicts {
-    fn observe(&mut self, _: At, observation: &Observation, _: &GroundTruth, _: &mut Findings) {
+    fn observe(
+        &mut self,
+        _: At,
+        observation: &Observation,
+        _: &GroundTruth,
+        findings: &mut Findings,
+    ) {
         match observation {
             Observation::Acked { command, records, .. } => {
                 self.acked.extend(records.iter().map(|record| (*record, *command)));
@@ -29,7 +35,11 @@ impl Check for Conflicts {
                 self.written.insert(*record, lineage.clone());
             }
             // The lost disk may have held the only copy of either edit.
-            Observation::DiskLost { .. } => self.acked.clear(),
+            Observation::DiskLost { .. } => {
+                for _ in std::mem::take(&mut self.acked) {
+                    findings.applies(Invariant::ConcurrentEdits, false);
+                }
+            }
             _ => {}
         }
     }
@@ -38,6 +48,7 @@ impl Check for Conflicts {
         for (name, command) in self.acked.iter().filter(|((key, ..), _)| key.kind != Kind::Conflict)
         {
             let Some(lineage) = self.written.get(name) else { continue };
+            findings.judge(Invariant::ConcurrentEdits);
             if self.superseded.contains(&lineage.digest) {
                 continue;
             }
@@ -56,7 +67,7 @@ impl Check for Conflicts {
                         "{host} does not keep the losing edit {key:?} {stamp:?} of acknowledged command {}",
                         command.0
                     );
-                    findings.push(at, "conflicts", text);
+                    findings.push(at, Invariant::ConcurrentEdits, text);
                 }
             }
         }

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use membership::id::ServiceId;
 use node::slot::{Slot, SlotId, TemplateId};
 
-use super::{Check, Findings, GroundTruth};
+use super::{Check, Findings, GroundTruth, Invariant};
 use crate::kernel::time::At;
 use crate::models::engine::Transition;
 use crate::world::deployments::DeploymentEvent;
@@ -26,7 +26,7 @@ pub(super) struct Deployments {
 
 impl Deployments {
     /// Returns the violated check and the reason, if any.
-    fn judge(&mut self, event: &DeploymentEvent) -> Option<(&'static str, String)> {
+    fn judge(&mut self, event: &DeploymentEvent) -> Option<(Invariant, String)> {
         match event {
             DeploymentEvent::Migrated(service, version) => {
                 _ = self.migrated.insert((*service, version.clone()))
@@ -36,7 +36,7 @@ impl Deployments {
             }
             DeploymentEvent::ReadyWithout(task, lacks) => {
                 return Some((
-                    "readiness",
+                    Invariant::Readiness,
                     format!("announces {} as ready without {lacks}", ShortTask(*task)),
                 ));
             }
@@ -44,15 +44,15 @@ impl Deployments {
                 if !self.migrated.contains(&(*service, version.clone())) =>
             {
                 return Some((
-                    "predeploy",
+                    Invariant::Predeploy,
                     format!("starts {version} of {service} before its predeploy job has succeeded"),
                 ));
             }
-            DeploymentEvent::NeedsMigration(..) => {}
+            DeploymentEvent::Ready | DeploymentEvent::NeedsMigration(..) => {}
             DeploymentEvent::NeedsRelease { service, template, version, is_watched } => {
                 if !self.released.contains(&(*service, *template)) {
                     return Some((
-                        "canary",
+                        Invariant::Canary,
                         format!("starts {version} of {service}, which was not promoted"),
                     ));
                 }
@@ -60,7 +60,7 @@ impl Deployments {
                     self.had_baseline.insert(*service);
                 } else if *is_watched && self.had_baseline.contains(service) {
                     return Some((
-                        "canary",
+                        Invariant::Canary,
                         format!("starts {version} of {service}, which fails every request"),
                     ));
                 }
@@ -72,7 +72,7 @@ impl Deployments {
                         .contains(&SlotId { service: *service, slot: Slot::Index(*lower) })
                 })?;
                 return Some((
-                    "order",
+                    Invariant::StartOrder,
                     format!(
                         "starts slot {index} of {service}, although slot {unready} was never ready"
                     ),
@@ -96,6 +96,15 @@ impl Check for Deployments {
                 _ = self.was_ready.insert(*slot_id)
             }
             Observation::Deployment { host, event } => {
+                match event {
+                    DeploymentEvent::Ready | DeploymentEvent::ReadyWithout(..) => {
+                        findings.judge(Invariant::Readiness)
+                    }
+                    DeploymentEvent::NeedsMigration(..) => findings.judge(Invariant::Predeploy),
+                    DeploymentEvent::NeedsRelease { .. } => findings.judge(Invariant::Canary),
+                    DeploymentEvent::NeedsPredecessors(..) => findings.judge(Invariant::StartOrder),
+                    DeploymentEvent::Migrated(..) | DeploymentEvent::Released(..) => {}
+                }
                 if let Some((check, reason)) = self.judge(event) {
                     findings.push(at, check, format!("{host} {reason}"));
                 }

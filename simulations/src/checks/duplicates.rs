@@ -1,14 +1,15 @@
-//! Promise 3: a slot may run twice while views differ, but only for as long as the two owners need to learn of each
+//! Guarantee 3: a slot may run twice while views differ, but only for as long as the two owners need to learn of each
 //! other, decide, and stop one replica.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use node::slot::SlotId;
 
-use super::{Check, Findings, GroundTruth};
+use super::{Check, Findings, GroundTruth, Invariant};
 use crate::kernel::time::{At, Span};
 use crate::models::links::HostIx;
 use crate::world::format::ShortSlot;
+use crate::world::impairments::Component;
 use crate::world::observation::Observation;
 
 /// How long two ready replicas may coexist in one partition without further faults: twice the sum of failure detection
@@ -59,13 +60,27 @@ impl Check for Duplicates {
         self.since.retain(|slot_id, _| duplicated.contains(slot_id));
         self.reported.retain(|slot_id| duplicated.contains(slot_id));
         for slot_id in duplicated {
+            let hosts = truth.holders(slot_id);
+            let is_calm = |a: &HostIx, b: &HostIx| {
+                a != b
+                    && truth.health.is_pair_calm(
+                        (*a, *b),
+                        &[Component::Process, Component::Engine],
+                        at..,
+                    )
+            };
+            // The bound starts again when a fault begins or ends, unless two of the owners are unaffected.
+            let is_stable = at.since(truth.disturbed.max(truth.partitions_since)) > Span::secs(1);
+            let is_judged = is_stable || hosts.iter().any(|a| hosts.iter().any(|b| is_calm(a, b)));
+            if !findings.applies(Invariant::DuplicateReplicas, is_judged) {
+                self.since.remove(&slot_id);
+                continue;
+            }
             let since = *self.since.entry(slot_id).or_insert(at);
-            let stable_since = since.max(truth.disturbed).max(truth.partitions_since);
-            if at.since(stable_since) > BOUND && self.reported.insert(slot_id) {
-                let hosts = truth.holders(slot_id);
+            if at.since(since) > BOUND && self.reported.insert(slot_id) {
                 findings.push(
                     at,
-                    "twins",
+                    Invariant::DuplicateReplicas,
                     format!(
                         "{} has been ready on {hosts:?} for {}",
                         ShortSlot(slot_id),

@@ -1,4 +1,4 @@
-//! Promise 2: an acknowledged record is on two disks (one if only one node is alive) and is never lost: at the end
+//! Guarantee 2: an acknowledged record is on two disks (one if only one node is alive) and is never lost: at the end
 //! every node has it, or a later record with the same key. A host never sends a record before it is on its own disk.
 
 use std::collections::BTreeMap;
@@ -7,7 +7,7 @@ use membership::clock::Stamp;
 use membership::id::NodeId;
 use membership::record::Key;
 
-use super::{Check, Findings, GroundTruth};
+use super::{Check, Findings, GroundTruth, Invariant};
 use crate::kernel::time::{At, Span};
 use crate::models::links::HostIx;
 use crate::world::CommandNo;
@@ -52,9 +52,10 @@ impl Check for Durable {
         match observation {
             Observation::Acked { host, command, records, alive } => {
                 for record in records {
+                    findings.judge(Invariant::DurableRecords);
                     let disks = Self::on_disks_recently(at, truth, record);
                     if disks < (*alive).clamp(1, 2) {
-                        findings.push(at, "durable", format!("{host} acknowledged command {} with {record:?} on {disks} disks, {alive} members alive", command.0));
+                        findings.push(at, Invariant::DurableRecords, format!("{host} acknowledged command {} with {record:?} on {disks} disks, {alive} members alive", command.0));
                     }
                     self.acked.insert(*record, *command);
                 }
@@ -64,14 +65,15 @@ impl Check for Durable {
                 for (key, stamp, writer) in records {
                     let held = disk.and_then(|disk| disk.get(key));
                     if held.is_none_or(|order| *order < (*stamp, *writer)) {
-                        findings.push(at, "durable", format!("{host} sends {key:?} {stamp:?} before storing it: its disk has {held:?}"));
+                        findings.push(at, Invariant::DurableRecords, format!("{host} sends {key:?} {stamp:?} before storing it: its disk has {held:?}"));
                     }
                 }
             }
             // A record is unrecoverable once the last disk that held it is lost.
-            Observation::DiskLost { .. } => {
-                self.acked.retain(|record, _| Self::on_disks(truth, record) > 0)
-            }
+            Observation::DiskLost { .. } => self.acked.retain(|record, _| {
+                Self::on_disks(truth, record) > 0
+                    || findings.applies(Invariant::DurableRecords, false)
+            }),
             _ => {}
         }
     }
@@ -81,7 +83,7 @@ impl Check for Durable {
             for host in truth.processes.keys() {
                 let held = truth.disks.get(host).and_then(|disk| disk.get(key));
                 if held.is_none_or(|order| *order < (*stamp, *writer)) {
-                    findings.push(at, "durable", format!("{host} ends without the record {key:?} {stamp:?} of acknowledged command {}: it has {held:?}", command.0));
+                    findings.push(at, Invariant::DurableRecords, format!("{host} ends without the record {key:?} {stamp:?} of acknowledged command {}: it has {held:?}", command.0));
                 }
             }
         }

@@ -84,7 +84,8 @@ impl Entries {
                             .unwrap_or(NOTHING);
                         self.last.insert(key, last);
                     }
-                    VolumeChange::Shared
+                    VolumeChange::Hidden
+                    | VolumeChange::Shared
                     | VolumeChange::TermBegins { .. }
                     | VolumeChange::TakenOver
                     | VolumeChange::Described { .. }

@@ -1,10 +1,10 @@
-//! Promise 7: nothing is sent to a node that was removed from the cluster.
+//! Guarantee 7: nothing is sent to a node that was removed from the cluster.
 
 use std::collections::BTreeMap;
 
 use membership::id::NodeId;
 
-use super::{Check, Findings, GroundTruth};
+use super::{Check, Findings, GroundTruth, Invariant};
 use crate::kernel::time::{At, Span};
 use crate::world::observation::Observation;
 
@@ -26,6 +26,7 @@ impl Check for Expelled {
     ) {
         match observation {
             Observation::NodeRemoved { id } => {
+                findings.judge(Invariant::RemovedNodes);
                 self.since.insert(*id, at);
             }
             Observation::SentToRemoved { host, id } => {
@@ -33,7 +34,7 @@ impl Check for Expelled {
                 if at.since(since.max(truth.disturbed).max(truth.partitions_since)) > PROPAGATION {
                     findings.push(
                         at,
-                        "expelled",
+                        Invariant::RemovedNodes,
                         format!("{host} sends data to the removed node {id}"),
                     );
                 }

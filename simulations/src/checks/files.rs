@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use membership::id::AssetId;
 use membership::record::Digest;
 
-use super::{Check, Findings, GroundTruth};
+use super::{Check, Findings, GroundTruth, Invariant};
 use crate::kernel::time::At;
 use crate::world::format::ShortSlot;
 use crate::world::observation::Observation;
@@ -31,12 +31,13 @@ impl Check for Files {
             Observation::Files { host, slot_id, required: wants, has, .. } => {
                 let slot_id = ShortSlot(*slot_id);
                 for asset in wants {
+                    findings.judge(Invariant::TaskFiles);
                     let content =
                         has.iter().find(|(id, _)| id == asset).map(|(_, content)| content);
                     let Some(content) = content else {
                         findings.push(
                             at,
-                            "files",
+                            Invariant::TaskFiles,
                             format!("{host} starts {slot_id} without {asset}"),
                         );
                         continue;
@@ -45,13 +46,13 @@ impl Check for Files {
                         let text = format!(
                             "{host} starts {slot_id} with content for {asset} that no operator supplied"
                         );
-                        findings.push(at, "files", text);
+                        findings.push(at, Invariant::TaskFiles, text);
                     }
                 }
             }
             Observation::Leaked { host, by } => {
                 let text = format!("{host} leaks the content of a secret or config in {by}");
-                findings.push(at, "files", text);
+                findings.push(at, Invariant::TaskFiles, text);
             }
             _ => {}
         }

@@ -1,6 +1,6 @@
 //! Provisioning never exceeds the maximum number of hosts, and a deprovisioned host runs no replicas.
 
-use super::{Check, Findings, GroundTruth};
+use super::{Check, Findings, GroundTruth, Invariant};
 use crate::kernel::time::At;
 use crate::world::observation::Observation;
 
@@ -15,18 +15,24 @@ impl Check for Hosts {
         _: &GroundTruth,
         findings: &mut Findings,
     ) {
+        if matches!(
+            observation,
+            Observation::HostProvisioned { .. } | Observation::HostDeleted { .. }
+        ) {
+            findings.judge(Invariant::HostProvisioning);
+        }
         match observation {
             Observation::HostProvisioned { total, max } if total > max => {
                 findings.push(
                     at,
-                    "hosts",
+                    Invariant::HostProvisioning,
                     format!("a host is provisioned beyond the maximum of {max}"),
                 );
             }
             Observation::HostDeleted { host, runs } if *runs > 0 => {
                 findings.push(
                     at,
-                    "hosts",
+                    Invariant::HostProvisioning,
                     format!("{host} is deleted while {runs} replicas are serving"),
                 );
             }

@@ -1,6 +1,6 @@
 //! No task fails for lack of an image that a continuously reachable member has.
 
-use super::{Check, Findings, GroundTruth};
+use super::{Check, Findings, GroundTruth, Invariant};
 use crate::kernel::time::At;
 use crate::world::observation::Observation;
 
@@ -15,12 +15,15 @@ impl Check for Images {
         _: &GroundTruth,
         findings: &mut Findings,
     ) {
+        if matches!(observation, Observation::NoImage { .. }) {
+            findings.judge(Invariant::Images);
+        }
         if let Observation::NoImage { host, image, sources: could } = observation
             && !could.is_empty()
         {
             findings.push(
                 at,
-                "images",
+                Invariant::Images,
                 format!("{host} does not find {image}, which {could:?} has"),
             );
         }

@@ -1,8 +1,8 @@
 //! A finished slot of a job or one-shot service is not run again while a live node has its completion on disk.
 //!
 //! A node connected to such a node is allowed time for propagation; a node with the completion on its own disk is not.
-//! The check is suspended while any member has a clone, because the clone claims, in the member's name, slots that the
-//! member knows are finished.
+//! A member that has a clone is exempt, because the clone claims, in the member's name, slots that the member knows are
+//! finished.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,10 +11,11 @@ use membership::record::Key;
 use node::slot::{SlotId, TemplateId};
 use node::spec::Partition;
 
-use super::{Check, Findings, GroundTruth};
+use super::{Check, Findings, GroundTruth, Invariant};
 use crate::kernel::time::{At, Span};
 use crate::models::links::HostIx;
 use crate::world::format::ShortSlot;
+use crate::world::impairments::Component;
 use crate::world::observation::{Observation, StoredRecord};
 
 /// How long a record may take to reach all connected nodes: pushes can be lost, and anti-entropy contacts one peer at a
@@ -78,7 +79,7 @@ impl Jobs {
             others.find(|task| task.host != host && !(runs_per_side && is_apart(task.host)))
         {
             let text = format!("{host} starts {} while {} runs it", ShortSlot(slot_id), other.host);
-            findings.push(at, "jobs", text);
+            findings.push(at, Invariant::FinishedJobs, text);
         }
     }
 }
@@ -107,10 +108,14 @@ impl Check for Jobs {
             }
             Observation::Start { host, slot_id, template, view, .. } => {
                 let late = self.late.get(host);
-                if late
-                    .is_some_and(|(reasons, since)| *reasons > 0 || at.since(*since) <= PROPAGATION)
-                    || truth.any_clone(at)
-                {
+                let is_late = late.is_some_and(|(reasons, since)| {
+                    *reasons > 0 || at.since(*since) <= PROPAGATION
+                });
+                let is_judged = !is_late && !truth.has_clone(at, *host);
+                if self.recorded.keys().any(|(finished, _)| finished.service == slot_id.service) {
+                    findings.applies(Invariant::FinishedJobs, is_judged);
+                }
+                if !is_judged {
                     return;
                 }
                 if let Some(view) = view.as_ref().filter(|view| view.once) {
@@ -127,8 +132,12 @@ impl Check for Jobs {
                 let stable = at.since(truth.disturbed.max(truth.partitions_since)) > PROPAGATION;
                 let knew = disks.iter().find(|(other, since)| {
                     let alive = truth.processes.contains_key(other);
+                    let needed = [Component::Process, Component::Disk, Component::Clock];
+                    let is_calm =
+                        truth.health.is_pair_calm((*host, **other), &needed, at - STABLE_AFTER..);
                     let connected = alive
-                        && stable
+                        && (stable || is_calm)
+                        && !truth.has_clone(at, **other)
                         && part.is_some_and(|p| truth.partition_of.get(other) == Some(p));
                     let own = *other == host && at.since(**since) > LOCAL_DELAY;
                     own || (connected && at.since(**since) > PROPAGATION)
@@ -139,7 +148,7 @@ impl Check for Jobs {
                         ShortSlot(*slot_id),
                         at.since(*since)
                     );
-                    findings.push(at, "jobs", text);
+                    findings.push(at, Invariant::FinishedJobs, text);
                 }
             }
             _ => {}

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use super::{Check, Findings, GroundTruth};
+use super::{Check, Findings, GroundTruth, Invariant};
 use crate::kernel::time::At;
 use crate::models::engine::Transition;
 use crate::world::format::ShortSlot;
@@ -22,9 +22,10 @@ impl Check for Limits {
     ) {
         match observation {
             Observation::Start { host, slot_id, view: Some(view), .. } => {
+                findings.judge(Invariant::PlacementLimits);
                 if let Some(reason) = &view.forbidden {
                     let text = format!("{host} starts {}, violating {reason}", ShortSlot(*slot_id));
-                    findings.push(at, "limits", text);
+                    findings.push(at, Invariant::PlacementLimits, text);
                 }
             }
             Observation::Container { host, slot_id, task, transition: Transition::Started } => {
@@ -42,7 +43,7 @@ impl Check for Limits {
                     .collect();
                 if max > 0 && slots.len() as u64 > max {
                     let text = format!("{host} runs {slots:?} of a service that allows {max}");
-                    findings.push(at, "limits", text);
+                    findings.push(at, Invariant::PlacementLimits, text);
                 }
             }
             _ => {}

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{Check, Findings, GroundTruth};
+use super::{Check, Findings, GroundTruth, Invariant};
 use crate::kernel::time::{At, Span};
 use crate::world::observation::Observation;
 
@@ -25,12 +25,15 @@ impl Check for Load {
     ) {
         let Observation::Autoscaling(now) = observation else { return };
         let before = self.desired.insert(now.service.clone(), now.desired).unwrap_or(0);
-        if now.desired < before && now.desired < now.needed && at.since(now.since) > STEADY {
+        if now.desired < before
+            && findings.applies(Invariant::Autoscaling, at.since(now.since) > STEADY)
+            && now.desired < now.needed
+        {
             let text = format!(
                 "{} is scaled down from {before} to {}, but its load needs {}",
                 now.service, now.desired, now.needed
             );
-            findings.push(at, "load", text);
+            findings.push(at, Invariant::Autoscaling, text);
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Promise 3: a desired replica is never stopped before a better one is ready, unless a priority, a share or an affinity
+//! Guarantee 3: a desired replica is never stopped before a better one is ready, unless a priority, a share or an affinity
 //! displaces it.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -7,10 +7,11 @@ use membership::id::TaskId;
 use node::slot::{Phase, Slot, SlotId};
 use node::spec::Partition;
 
-use super::{Check, Findings, GroundTruth};
+use super::{Check, Findings, GroundTruth, Invariant};
 use crate::kernel::time::{At, Span};
 use crate::models::links::HostIx;
 use crate::world::format::{ShortSlot, ShortTask};
+use crate::world::impairments::Component;
 use crate::world::observation::{Observation, OwnView};
 use crate::world::sharing::SharingEvent;
 
@@ -46,27 +47,47 @@ fn has_duplicate(
     (host, overloaded): (HostIx, bool),
 ) -> bool {
     // Right after a partition, a node's information about its peers may be as old as the partition.
-    let window = if at.since(truth.disturbed.max(truth.partitions_since)) <= PROPAGATION {
-        PROPAGATION_AFTER_FAULT
-    } else {
-        PROPAGATION
+    let window = |other: HostIx| {
+        let is_stable = at.since(truth.disturbed.max(truth.partitions_since)) > PROPAGATION;
+        let needed = [Component::Process, Component::Engine];
+        if is_stable || truth.health.is_pair_calm((host, other), &needed, at - PROPAGATION..) {
+            PROPAGATION
+        } else {
+            PROPAGATION_AFTER_FAULT
+        }
     };
     let ready = truth.ready.get(&slot_id);
     let just_gone = truth.last_ready.get(&slot_id);
     ready.is_some_and(|ready| ready.iter().any(|other| *other != task))
         || just_gone.is_some_and(|gone| {
             let hears_late = |other: HostIx| other != host || overloaded;
-            gone.iter().any(|(other, when)| hears_late(*other) && at.since(*when) <= window)
+            gone.iter().any(|(other, when)| hears_late(*other) && at.since(*when) <= window(*other))
         })
 }
 
-/// Whether stopping the task now violates the promise, given its node's view and the ground truth.
+/// Whether the host may have lost contact with the majority, and so must stop its fenced replicas.
+fn may_be_fenced(at: At, truth: &GroundTruth, host: HostIx) -> bool {
+    let is_calm = |other: &&HostIx| {
+        truth.health.is_pair_calm(
+            (host, **other),
+            &[Component::Process],
+            at - PROPAGATION_AFTER_FAULT..,
+        )
+    };
+    // A reinstalled host counts twice until its predecessor is retired.
+    let members = truth.capacity.len() + truth.lost_disks.values().map(Vec::len).sum::<usize>();
+    truth.capacity.keys().filter(is_calm).count() * 2 <= members
+}
+
+/// Whether stopping the task now violates the guarantee, given its node's view and the ground truth. Each stop of a
+/// desired, ready replica is a case.
 fn violates(
     at: At,
     truth: &GroundTruth,
     (host, overloaded): (HostIx, bool),
     task: TaskId,
     view: &OwnView,
+    findings: &mut Findings,
 ) -> bool {
     let Some(own) = truth.tasks.get(&task).filter(|own| own.ready) else { return false };
     let desired = match own.slot_id.slot {
@@ -87,11 +108,11 @@ fn violates(
     let by_design = (out_of_date && view.stop_first)
         || view.once
         || forbidden
-        || view.partition == Partition::Fenced
+        || (view.partition == Partition::Fenced && may_be_fenced(at, truth, host))
         || readdressed;
     desired
         && announced
-        && !by_design
+        && findings.applies(Invariant::MakeBeforeBreak, !by_design)
         && !has_duplicate(at, truth, own.slot_id, task, (host, overloaded))
 }
 
@@ -125,7 +146,7 @@ impl Check for MakeBeforeBreak {
                 self.overloaded.remove(host);
             }
             Observation::Released { host, task, view: Some(view) }
-                if !violates(at, truth, of(host), *task, view) =>
+                if !violates(at, truth, of(host), *task, view, findings) =>
             {
                 self.released.insert(*task, at);
             }
@@ -137,7 +158,7 @@ impl Check for MakeBeforeBreak {
                 // An overloaded host may read the claim of a replacement long before the scale-down that ended it.
                 let is_surplus =
                     self.overloaded.contains(host) && self.scaled_away.contains(slot_id);
-                if decided || is_surplus || !violates(at, truth, of(host), *task, view) {
+                if decided || is_surplus || !violates(at, truth, of(host), *task, view, findings) {
                     self.stop_requested.insert(*task);
                     return;
                 }
@@ -146,7 +167,7 @@ impl Check for MakeBeforeBreak {
                     "{host} stops the only ready task {task} of {slot_id}, desired in its own view ({:?})",
                     view.partition
                 );
-                findings.push(at, "make before break", text);
+                findings.push(at, Invariant::MakeBeforeBreak, text);
             }
             _ => {}
         }

@@ -1,17 +1,18 @@
-//! Promise 6: a minority partition takes over no slot of a service that must not run twice (`majority`, `fenced`), and
+//! Guarantee 6: a minority partition takes over no slot of a service that must not run twice (`majority`, `fenced`), and
 //! eventually stops its `fenced` replicas.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use membership::id::TaskId;
+use membership::id::{NodeId, TaskId};
 use membership::record::Kind;
 use node::slot::SlotId;
 use node::spec::Partition;
 
-use super::{Check, Findings, GroundTruth};
+use super::{Check, Findings, GroundTruth, Invariant};
 use crate::kernel::time::{At, Span};
 use crate::models::links::HostIx;
 use crate::world::format::ShortSlot;
+use crate::world::impairments::Component;
 use crate::world::observation::Observation;
 
 /// How long a node may take to notice that it is in a minority partition.
@@ -20,8 +21,10 @@ const NOTICE: Span = Span::secs(15);
 /// How long a node may still count a member that it has just lost.
 const DETECTION: Span = Span::secs(3);
 
-/// How long a minority may keep a fenced replica: twice the sum of detection, the fixed 20 s delay and a graceful stop.
-const FENCED: Span = Span::secs(90);
+/// The majority starts a fenced replica after this time, so the minority must have stopped it by then.
+const FENCED: Span = Span::secs(40);
+/// How long a host may take to stop a replica after its engine or its loop has recovered.
+const RECOVERY: Span = Span::secs(15);
 
 /// How long both sides of a stable partition may run a fenced slot before one decides to stop it: twice the sum of
 /// detection and the fixed 20 s delay.
@@ -34,8 +37,10 @@ pub(super) struct Minority {
     /// Per host, the number of active impairments: an unresponsive engine, or a loop too slow to stop anything.
     impaired: BTreeMap<HostIx, u32>,
     reported: BTreeSet<TaskId>,
-    /// When each host first claimed each slot. A host may restart its own tasks in a minority.
-    first_claimed: BTreeMap<(HostIx, SlotId), At>,
+    /// The host of each node that has run and has not been removed.
+    members: BTreeMap<NodeId, HostIx>,
+    /// Since when each host has claimed each slot without interruption. A host may restart its own tasks in a minority.
+    claimed_since: BTreeMap<(HostIx, SlotId), At>,
     /// When each host's process started. A process that starts in a minority counts from its start, because it cannot
     /// know how long the partition has lasted.
     started: BTreeMap<HostIx, At>,
@@ -55,13 +60,15 @@ impl Minority {
     /// A side that does not know of new members may keep its fenced replicas. The new members are learners, so their
     /// side must not run the same slots.
     fn check_split(&mut self, at: At, truth: &GroundTruth, findings: &mut Findings) {
-        if at.since(truth.partitions_since) <= SPLIT || truth.any_clone(at) {
+        if at.since(truth.partitions_since) <= SPLIT {
             return;
         }
         for (slot_id, ready) in &truth.ready {
             let kept = ready.iter().filter(|id| !self.released.contains(id));
             let kept = kept.filter_map(|id| truth.tasks.get(id)).filter(|task| {
-                task.fenced && self.impaired.get(&task.host).is_none_or(|count| *count == 0)
+                !truth.has_clone(at, task.host)
+                    && task.fenced
+                    && self.impaired.get(&task.host).is_none_or(|count| *count == 0)
             });
             let hosts: Vec<HostIx> = kept.map(|task| task.host).collect();
             let sides: BTreeSet<_> =
@@ -69,7 +76,7 @@ impl Minority {
             if sides.len() > 1 && hosts.iter().any(|host| self.alone.get(host) == Some(&at)) {
                 let slot = ShortSlot(*slot_id);
                 let text = format!("{slot} (fenced) runs on both sides of a partition: {hosts:?}");
-                findings.push(at, "minority", text);
+                findings.push(at, Invariant::MinorityPartition, text);
                 self.released.extend(ready);
             }
         }
@@ -98,12 +105,25 @@ impl Check for Minority {
                     self.minority_since.entry(*host).or_insert(at);
                 }
             }
-            Observation::ProcessStarted { host, .. } => {
+            Observation::NodeRemoved { id } => _ = self.members.remove(id),
+            Observation::ClaimWithdrawn { host, slot_id } => {
+                _ = self.claimed_since.remove(&(*host, *slot_id))
+            }
+            Observation::ProcessStarted { host, id, .. } => {
+                self.members.insert(*id, *host);
+                // A new process inherits only the slots of its containers.
+                self.claimed_since.retain(|(owner, slot_id), _| {
+                    owner != host
+                        || truth
+                            .tasks
+                            .values()
+                            .any(|task| task.host == *host && task.slot_id == *slot_id)
+                });
                 self.started.insert(*host, at);
             }
             Observation::Released { task, .. } => _ = self.released.insert(*task),
             Observation::Claim { host, slot_id, .. } => {
-                self.first_claimed.entry((*host, *slot_id)).or_insert(at);
+                self.claimed_since.entry((*host, *slot_id)).or_insert(at);
             }
             Observation::Engine { host, healthy } => self.note_health(*host, *healthy),
             Observation::Overloaded { host, overloaded } => self.note_health(*host, !overloaded),
@@ -112,14 +132,15 @@ impl Check for Minority {
             {
                 let alone = self.alone.get(host).copied().unwrap_or_default();
                 let since = self.minority_since.get(host).map(|since| alone.max(*since));
-                let claimed = self.first_claimed.get(&(*host, *slot_id)).copied().unwrap_or(at);
-                // A reinstalled host may know only its predecessor, and is then a whole cluster.
+                let claimed = self.claimed_since.get(&(*host, *slot_id)).copied().unwrap_or(at);
+                let is_takeover =
+                    self.minority_since.get(host).is_some_and(|since| claimed > *since);
                 let can_know = claimed.since(truth.partitions_since) > DETECTION
-                    && !truth.lost_disks.contains_key(host);
-                if can_know && since.is_some_and(|since| claimed.since(since) > NOTICE) {
+                    && since.is_some_and(|since| claimed.since(since) > NOTICE);
+                if is_takeover && findings.applies(Invariant::MinorityPartition, can_know) {
                     findings.push(
                         at,
-                        "minority",
+                        Invariant::MinorityPartition,
                         format!(
                             "{host} takes {short} over ({:?}) in a minority partition",
                             view.partition,
@@ -133,8 +154,14 @@ impl Check for Minority {
     }
 
     fn tick(&mut self, at: At, truth: &GroundTruth, findings: &mut Findings) {
-        for (host, disk) in &truth.disks {
-            let known = disk.keys().filter(|key| key.kind == Kind::Admission).count();
+        for host in self.minority_since.keys() {
+            // Hosts are counted instead of nodes, because a reinstalled host retires its predecessor.
+            let keys = truth.disks.get(host).into_iter().flat_map(BTreeMap::keys);
+            let admitted = keys.filter(|key| key.kind == Kind::Admission);
+            let known = admitted
+                .filter_map(|key| self.members.get(&NodeId(key.id)))
+                .collect::<BTreeSet<_>>()
+                .len();
             let reachable =
                 truth.partition_of.get(host).map_or(1, |part| truth.partition_sizes[*part]);
             if known > 0 && known < truth.capacity.len() && reachable * 2 > known {
@@ -142,27 +169,28 @@ impl Check for Minority {
             }
         }
         self.check_split(at, truth, findings);
-        let small = &self.minority_since;
-        let kept =
-            truth.tasks.iter().filter(|(_, task)| task.fenced && task.ready).filter(|(_, task)| {
-                let healthy = self.impaired.get(&task.host).is_none_or(|count| *count == 0);
-                let started = self.started.get(&task.host).copied().unwrap_or_default();
-                let alone = self.alone.get(&task.host).copied().unwrap_or_default();
-                let since = small
-                    .get(&task.host)
-                    .map(|since| (*since).max(task.since).max(started).max(alone));
-                healthy
-                    && since.is_some_and(|since| at.since(since) > FENCED)
-                    && truth.partition_of.contains_key(&task.host)
-            });
-        for (id, task) in kept {
-            if self.reported.insert(*id) {
+        // Each second that a fenced replica spends in a minority is a case.
+        for (id, task) in truth.tasks.iter().filter(|(_, task)| task.fenced && task.ready) {
+            let Some(since) = self.minority_since.get(&task.host) else { continue };
+            let started = self.started.get(&task.host).copied().unwrap_or_default();
+            let alone = self.alone.get(&task.host).copied().unwrap_or_default();
+            let elapsed = at.since((*since).max(task.since).max(started).max(alone));
+            let is_calm = truth.health.is_calm(
+                task.host,
+                &[Component::Process, Component::Engine],
+                at - RECOVERY..,
+            );
+            let is_judged = is_calm && alone < at && truth.partition_of.contains_key(&task.host);
+            if findings.applies(Invariant::MinorityPartition, is_judged)
+                && elapsed > FENCED
+                && self.reported.insert(*id)
+            {
                 let text = format!(
                     "{} still runs {} (fenced) in a minority partition",
                     task.host,
                     ShortSlot(task.slot_id)
                 );
-                findings.push(at, "minority", text);
+                findings.push(at, Invariant::MinorityPartition, text);
             }
         }
     }

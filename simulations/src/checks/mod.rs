@@ -2,19 +2,23 @@
 //! ([`crate::run`]).
 //!
 //! A check receives each [`Observation`] together with the [`GroundTruth`] accumulated so far, and reports violations.
-//! Every check has a test that injects a violation.
+//! It also counts each case as judged or exempt ([`Coverage`]). Every check has a test that injects a violation.
 
 mod adopted;
 mod capacity;
 mod conflicts;
+mod coverage;
+mod data_loss;
 mod deployments;
 mod duplicates;
 mod durable;
 mod entries;
 mod expelled;
 mod files;
+mod health;
 mod hosts;
 mod images;
+mod invariant;
 mod jobs;
 mod limits;
 mod load;
@@ -37,7 +41,10 @@ mod truth;
 mod verdicts;
 mod volumes;
 
+pub use coverage::{Cases, Coverage};
 pub use entries::Entries;
+pub use health::Health;
+pub use invariant::{Floor, Invariant};
 pub use truth::GroundTruth;
 
 use crate::kernel::time::At;
@@ -47,7 +54,7 @@ use crate::world::observation::Observation;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Violation {
     pub at: At,
-    pub check: &'static str,
+    pub check: Invariant,
     pub text: String,
 }
 
@@ -63,12 +70,25 @@ pub struct Findings {
     pub violations: Vec<Violation>,
     /// The number of violations beyond the first few. They are only counted, since most are follow-on errors.
     pub more: u64,
+    pub coverage: Coverage,
 }
 
 const MAX_KEPT: usize = 50;
 
 impl Findings {
-    pub fn push(&mut self, at: At, check: &'static str, text: impl Into<String>) {
+    /// Counts a case as judged or as exempt, and returns `is_judged`.
+    pub fn applies(&mut self, check: Invariant, is_judged: bool) -> bool {
+        self.coverage.add(check, Cases { judged: is_judged.into(), exempt: (!is_judged).into() });
+        is_judged
+    }
+
+    /// Counts a case for which there is no exemption.
+    pub fn judge(&mut self, check: Invariant) {
+        self.applies(check, true);
+    }
+
+    /// Reports a violation.
+    pub fn push(&mut self, at: At, check: Invariant, text: impl Into<String>) {
         // Always keep a check's first violation, so that repeats from one check cannot hide another.
         let known = self.violations.iter().any(|violation| violation.check == check);
         if self.violations.len() < MAX_KEPT || !known {
@@ -143,6 +163,7 @@ impl Default for Checks {
                 Box::new(hosts::Hosts),
                 Box::new(shutdown::Shutdowns::default()),
                 Box::new(volumes::Volumes::default()),
+                Box::new(data_loss::DataLoss::default()),
                 Box::new(start_order::StartOrder::default()),
                 Box::new(ticks::Ticks::default()),
                 Box::new(sharing::Sharing),
@@ -153,6 +174,11 @@ impl Default for Checks {
 }
 
 impl Checks {
+    /// Adds a check, which sees the observations from now on.
+    pub fn add(&mut self, check: Box<dyn Check>) {
+        self.checks.push(check);
+    }
+
     pub fn observe(&mut self, at: At, observation: &Observation) {
         self.truth.observe(at, observation);
         for check in &mut self.checks {

@@ -17,7 +17,7 @@ use membership::id::{Incarnation, NodeId};
 use node::slot::{Epoch, Phase, SlotId};
 
 use super::truth::Task;
-use super::{Check, Findings, GroundTruth};
+use super::{Check, Findings, GroundTruth, Invariant};
 use crate::kernel::time::At;
 use crate::models::engine::Transition;
 use crate::models::links::HostIx;
@@ -49,7 +49,7 @@ impl Check for Monotonic {
             Observation::ProcessStarted { id, .. }
             | Observation::Published { id, .. }
             | Observation::Claim { id, .. }
-                if self.cloned.contains(id) => {}
+                if !findings.applies(Invariant::MonotonicCounters, !self.cloned.contains(id)) => {}
             Observation::ClockSetBack { host } => {
                 self.set_back.insert(*host);
                 self.was_wrong = true;
@@ -75,7 +75,7 @@ impl Check for Monotonic {
                 {
                     findings.push(
                         at,
-                        "rising",
+                        Invariant::MonotonicCounters,
                         format!("{id} starts as incarnation {} after {}", incarnation.0, before.0),
                     );
                 }
@@ -85,7 +85,11 @@ impl Check for Monotonic {
                 if let Some(before) =
                     self.published.insert(*id, now).filter(|before| *before >= now)
                 {
-                    findings.push(at, "rising", format!("{id} publishes {now:?} after {before:?}"));
+                    findings.push(
+                        at,
+                        Invariant::MonotonicCounters,
+                        format!("{id} publishes {now:?} after {before:?}"),
+                    );
                 }
             }
             // An old disk lacks the numbers used since it was copied, and two processes with one key alternate. The
@@ -109,7 +113,7 @@ impl Check for Monotonic {
                     let slot_id = ShortSlot(*slot_id);
                     findings.push(
                         at,
-                        "rising",
+                        Invariant::MonotonicCounters,
                         format!(
                             "{id} is ready for {slot_id} with epoch {} after {}",
                             epoch.0, before.0

@@ -1,4 +1,4 @@
-//! Promise 4: a running replica never moves because of an unrelated failure.
+//! Guarantee 4: a running replica never moves because of an unrelated failure.
 //!
 //! A node that has just marked a member down must not start a slot whose owner is another node that is healthy (in this
 //! node's view and in fact), is eligible for the slot, and has no clone (a starting clone announces that it runs
@@ -11,7 +11,7 @@ use membership::id::{NodeId, ServiceId, TaskId};
 use membership::member::MemberState;
 use node::slot::{Epoch, Slot, SlotId};
 
-use super::{Check, Findings, GroundTruth};
+use super::{Check, Findings, GroundTruth, Invariant};
 use crate::kernel::time::{At, Span};
 use crate::models::links::HostIx;
 use crate::world::format::ShortSlot;
@@ -123,7 +123,12 @@ impl Check for Moves {
                     decided.is_some_and(|(_, when)| marked_down.is_some_and(|t| *when < t));
                 let marked_down = marked_down.is_some_and(|when| at.since(when) <= RECENT);
                 let fixed = matches!(slot_id.slot, Slot::Node(_)) || view.global;
-                if again || fixed || before || !marked_down || !self.is_healthy(at, *host) {
+                if fixed || before || !marked_down {
+                    return;
+                }
+                if !findings
+                    .applies(Invariant::UnrelatedMoves, !again && self.is_healthy(at, *host))
+                {
                     return;
                 }
                 let ready = truth.ready.get(slot_id).into_iter().flatten();
@@ -146,7 +151,7 @@ impl Check for Moves {
                         ShortSlot(*slot_id),
                         holder.host
                     );
-                    findings.push(at, "moves", text);
+                    findings.push(at, Invariant::UnrelatedMoves, text);
                 }
             }
             _ => {}

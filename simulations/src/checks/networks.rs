@@ -1,7 +1,7 @@
 //! A task never runs without its addresses: each start includes one for every network that its template names. Each
 //! address is from a block that the node owns, and no other task on the host has it.
 
-use super::{Check, Findings, GroundTruth};
+use super::{Check, Findings, GroundTruth, Invariant};
 use crate::kernel::time::At;
 use crate::world::format::{ShortSlot, ShortTask};
 use crate::world::observation::Observation;
@@ -21,10 +21,11 @@ impl Check for Networks {
         else {
             return;
         };
+        findings.judge(Invariant::Networks);
         let slot_id = ShortSlot(*slot_id);
         for network in wants.iter().filter(|id| !has.iter().any(|(on, ..)| on == *id)) {
             let text = format!("{host} starts {slot_id} without an address on {network}");
-            findings.push(at, "networks", text);
+            findings.push(at, Invariant::Networks, text);
         }
         for (network, address, block) in has {
             let blocks = truth.blocks.get(host).and_then(|all| all.get(network));
@@ -32,7 +33,7 @@ impl Check for Networks {
                 let text = format!(
                     "{host} starts {slot_id} with {address} on {network}, from a block that it does not own"
                 );
-                findings.push(at, "networks", text);
+                findings.push(at, Invariant::Networks, text);
             }
             let others = truth.tasks.iter().filter(|(other, _)| *other != task);
             let mut others = others.filter(|(_, of)| of.host == *host && of.is_known_running(at));
@@ -45,7 +46,7 @@ impl Check for Networks {
                 let text = format!(
                     "{host} starts {slot_id} with {address} on {network}, which {other} already uses"
                 );
-                findings.push(at, "networks", text);
+                findings.push(at, Invariant::Networks, text);
             }
         }
     }

@@ -2,7 +2,7 @@
 
 use node::spec::Partition;
 
-use super::{Check, Findings, GroundTruth};
+use super::{Check, Findings, GroundTruth, Invariant};
 use crate::kernel::time::At;
 use crate::world::format::ShortSlot;
 use crate::world::observation::Observation;
@@ -26,9 +26,13 @@ impl Check for Provisional {
         let is_singleton = view.desired == 1 && view.stop_first;
         let must_wait =
             view.once || view.global || is_singleton || view.partition != Partition::Available;
-        if must_wait && !is_published {
+        if !must_wait {
+            return;
+        }
+        findings.judge(Invariant::ProvisionalStarts);
+        if !is_published {
             let text = format!("{host} starts {} without a published claim", ShortSlot(*slot_id));
-            findings.push(at, "provisional", text);
+            findings.push(at, Invariant::ProvisionalStarts, text);
         }
     }
 }

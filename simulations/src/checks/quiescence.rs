@@ -1,7 +1,7 @@
 //! Quiescence: a converged cluster starts, stops, moves, writes and announces nothing. Only heartbeats and anti-entropy
 //! traffic remain.
 
-use super::{Check, Findings, GroundTruth};
+use super::{Check, Findings, GroundTruth, Invariant};
 use crate::kernel::time::{At, Span};
 use crate::models::volumes::NOTHING;
 use crate::world::format::ShortSlot;
@@ -28,6 +28,9 @@ impl Check for Quiescence {
             observation,
             Observation::Autoscaling(_) | Observation::HostProvisioned { .. }
         );
+        if let Observation::Converged { excluded } = observation {
+            findings.applies(Invariant::Quiescence, !self.autoscaled && excluded.is_empty());
+        }
         let Some(converged) = truth.converged.filter(|_| !self.autoscaled) else { return };
         match observation {
             // A slot that failed too often on a node is excluded from it for up to an hour, and rebalanced afterwards.
@@ -36,7 +39,7 @@ impl Check for Quiescence {
             Observation::Start { host, slot_id, .. } => {
                 findings.push(
                     at,
-                    "silence",
+                    Invariant::Quiescence,
                     format!("{host} starts {} in a converged cluster", ShortSlot(*slot_id)),
                 );
             }
@@ -45,7 +48,7 @@ impl Check for Quiescence {
             {
                 findings.push(
                     at,
-                    "silence",
+                    Invariant::Quiescence,
                     format!("{host} stops {} in a converged cluster", ShortSlot(*slot_id)),
                 );
             }
@@ -56,7 +59,7 @@ impl Check for Quiescence {
             Observation::Announced { host, subject } => {
                 findings.push(
                     at,
-                    "silence",
+                    Invariant::Quiescence,
                     format!("{host} announces {subject} in a converged cluster"),
                 );
             }
@@ -64,11 +67,11 @@ impl Check for Quiescence {
                 if *last != NOTHING =>
             {
                 let text = format!("{volume} is copied to {host} in a converged cluster");
-                findings.push(at, "silence", text);
+                findings.push(at, Invariant::Quiescence, text);
             }
             Observation::Written { host, records } if !records.is_empty() => {
                 let text = format!("{host} writes {:?} in a converged cluster", records[0].name);
-                findings.push(at, "silence", text);
+                findings.push(at, Invariant::Quiescence, text);
             }
             _ => {}
         }

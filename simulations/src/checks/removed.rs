@@ -4,7 +4,7 @@
 //! A removal also starts nothing: in the absence of faults, no node takes over a slot that another node released
 //! because of the removal.
 //!
-//! Promise 2 allows two exceptions. A removal that loses to a concurrent edit restores the service, provided it is kept
+//! Guarantee 2 allows two exceptions. A removal that loses to a concurrent edit restores the service, provided it is kept
 //! and reported as a conflict wherever it lost. A removal that survives on no disk, either as the current record or as
 //! a conflict, is lost.
 
@@ -14,7 +14,7 @@ use membership::id::ServiceId;
 use membership::record::{Key, Kind};
 use node::slot::{Epoch, SlotId};
 
-use super::{Check, Findings, GroundTruth};
+use super::{Check, Findings, GroundTruth, Invariant};
 use crate::kernel::time::{At, Span};
 use crate::models::links::HostIx;
 use crate::world::format::ShortSlot;
@@ -97,7 +97,7 @@ impl Check for Removed {
                 self.acknowledged.entry(*service).or_insert(at);
                 for (when, of, text) in std::mem::take(&mut self.suspects) {
                     if of == *service && at.since(when) <= PROPAGATION {
-                        findings.push(when, "removed", text);
+                        findings.push(when, Invariant::RemovedServices, text);
                     } else if at.since(when) <= PROPAGATION {
                         self.suspects.push((when, of, text));
                     }
@@ -129,7 +129,7 @@ impl Check for Removed {
                     ShortSlot(*slot_id)
                 );
                 if self.forbids(truth, *host, slot_id.service) {
-                    findings.push(at, "removed", text);
+                    findings.push(at, Invariant::RemovedServices, text);
                 } else if !self.removed.contains_key(&slot_id.service) {
                     self.suspects.push((at, slot_id.service, text));
                 }
@@ -140,13 +140,17 @@ impl Check for Removed {
                     && truth.healed.is_some_and(|healed| at.since(healed) > PROPAGATION) =>
             {
                 let text = format!("{host} starts {} of a removed service", ShortSlot(*slot_id));
-                findings.push(at, "removed", text);
+                findings.push(at, Invariant::RemovedServices, text);
             }
             _ => {}
         }
     }
 
     fn end(&mut self, at: At, truth: &GroundTruth, findings: &mut Findings) {
+        for service in self.acknowledged.keys() {
+            let is_final = truth.processes.keys().any(|host| self.forbids(truth, *host, *service));
+            findings.applies(Invariant::RemovedServices, is_final);
+        }
         let left = truth
             .tasks
             .values()
@@ -154,7 +158,7 @@ impl Check for Removed {
         for task in left {
             findings.push(
                 at,
-                "removed",
+                Invariant::RemovedServices,
                 format!("{} still runs {:?} of a removed service", task.host, task.slot_id),
             );
         }

@@ -1,6 +1,6 @@
 //! A task is preempted only for a higher rank, and no task starts beside one that it must avoid. Both hold whatever the views.
 
-use super::{Check, Findings, GroundTruth};
+use super::{Check, Findings, GroundTruth, Invariant};
 use crate::kernel::time::At;
 use crate::world::format::{ShortSlot, ShortTask};
 use crate::world::observation::Observation;
@@ -18,13 +18,16 @@ impl Check for Sharing {
         findings: &mut Findings,
     ) {
         let Observation::Sharing { host, event } = observation else { return };
+        if matches!(event, SharingEvent::Preempted { .. }) {
+            findings.judge(Invariant::PreemptionRank);
+        }
         match event {
             SharingEvent::Preempted { task, priorities: (own, other), is_in_team }
                 if own > other || own == other && !is_in_team =>
             {
                 findings.push(
                     at,
-                    "outranked",
+                    Invariant::PreemptionRank,
                     format!(
                         "{host} preempts {} of priority {own} for priority {other}",
                         ShortTask(*task)
@@ -32,12 +35,13 @@ impl Check for Sharing {
                 );
             }
             SharingEvent::Avoids(services) => {
+                findings.judge(Invariant::Affinity);
                 let mut running =
                     truth.tasks.values().filter(|it| it.host == *host && it.is_known_running(at));
                 if let Some(other) = running.find(|it| services.contains(&it.slot_id.service)) {
                     findings.push(
                         at,
-                        "affinity",
+                        Invariant::Affinity,
                         format!(
                             "{host} starts a task beside {}, which it must avoid",
                             ShortSlot(other.slot_id)

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use membership::id::TaskId;
 use node::slot::{SlotId, TemplateId};
 
-use super::{Check, Findings, GroundTruth};
+use super::{Check, Findings, GroundTruth, Invariant};
 use crate::kernel::time::{At, Span};
 use crate::models::engine::Transition;
 use crate::models::links::HostIx;
@@ -81,7 +81,7 @@ impl Shutdowns {
     }
 
     fn ended(&mut self, at: At, host: HostIx, truth: &GroundTruth, findings: &mut Findings) {
-        let Some(began) = self.began.remove(&host).filter(|_| !truth.any_clone(at)) else { return };
+        let Some(began) = self.began.remove(&host) else { return };
         let entries = &truth.entries;
         for (volume, _) in self.writers.iter().filter(|(_, writer)| **writer == host) {
             let Some(last) = entries.last.get(&(host, volume.clone())) else { continue };
@@ -92,12 +92,15 @@ impl Shutdowns {
                     && *other != host
                     && began.since(**when) <= STANDBY_WINDOW
                     && self.was_healthy((host, *other), began)
+                    && !truth.has_clone(at, host)
+                    && !truth.has_clone(at, *other)
             });
+            findings.applies(Invariant::GracefulShutdown, standby.is_some());
             if let Some(((standby, _), _)) = standby.filter(|_| !is_copied) {
                 let text = format!(
                     "{host} shuts down with the only copy of entry {newest} of {volume}, which {standby} could have received"
                 );
-                findings.push(at, "shutdown", text);
+                findings.push(at, Invariant::GracefulShutdown, text);
             }
         }
     }
@@ -175,6 +178,7 @@ impl Check for Shutdowns {
                 }
             }
             Observation::Container { task, transition: Transition::Interrupted, .. } => {
+                findings.judge(Invariant::InterruptedTasks);
                 self.interrupted.insert(*task);
             }
             Observation::Container { task, transition: Transition::Ended, .. } => {
@@ -195,7 +199,7 @@ impl Check for Shutdowns {
                     "{host} treats {} as complete, although its engine stopped it",
                     ShortTask(*task)
                 );
-                findings.push(at, "interrupted", text);
+                findings.push(at, Invariant::InterruptedTasks, text);
             }
             _ => {}
         }

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use membership::id::ServiceId;
 
-use super::{Check, Findings, GroundTruth};
+use super::{Check, Findings, GroundTruth, Invariant};
 use crate::kernel::time::At;
 use crate::world::format::ShortSlot;
 use crate::world::observation::Observation;
@@ -36,6 +36,7 @@ impl Check for StartOrder {
                 self.completed.extend(ended.map(|(slot_id, _)| slot_id.service));
             }
             Observation::StartsAfter { host, slot_id, name, dependency } => {
+                findings.judge(Invariant::StartOrder);
                 let was_available = dependency.is_some_and(|(id, is_job)| {
                     self.completed.contains(&id) || !is_job && self.was_ready.contains(&id)
                 });
@@ -44,7 +45,7 @@ impl Check for StartOrder {
                         "{host} starts {}, although {name} was never available",
                         ShortSlot(*slot_id)
                     );
-                    findings.push(at, "order", text);
+                    findings.push(at, Invariant::StartOrder, text);
                 }
             }
             _ => {}

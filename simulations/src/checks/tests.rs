@@ -26,6 +26,7 @@ use crate::kernel::time::{At, Span};
 use crate::models::engine::Transition;
 use crate::models::links::HostIx;
 use crate::world::CommandNo;
+use crate::world::impairments::Component;
 use crate::world::observation::{Observation, OwnView, RecordName, StoredRecord};
 use records::written;
 
@@ -88,6 +89,10 @@ fn runs(host: HostIx, n: u128) -> Vec<Observation> {
     ]
 }
 
+fn impaired(host: HostIx, component: Component) -> Observation {
+    Observation::Impaired { components: vec![(host, component)], links: Vec::new() }
+}
+
 /// Three fully connected hosts.
 fn cluster() -> Vec<Observation> {
     let mut observed = Vec::new();
@@ -148,7 +153,7 @@ impl Script {
     }
 
     fn violated(&self) -> Vec<&'static str> {
-        self.checks.findings.violations.iter().map(|violation| violation.check).collect()
+        self.checks.findings.violations.iter().map(|violation| violation.check.name()).collect()
     }
 }
 

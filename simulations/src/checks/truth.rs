@@ -11,7 +11,7 @@ use membership::record::Key;
 use node::slot::{Epoch, Phase, SlotId, TemplateId};
 use node::spec::Partition;
 
-use super::Entries;
+use super::{Entries, Health};
 use crate::kernel::time::{At, Span};
 use crate::models::engine::Transition;
 use crate::models::links::HostIx;
@@ -90,17 +90,22 @@ pub struct GroundTruth {
     pub addresses: BTreeMap<TaskId, Vec<(NetworkId, Ipv4Addr, u32)>>,
     /// Writes to replicated volumes, and the disks that hold them.
     pub entries: Entries,
+    pub health: Health,
+    /// The node that last ran on each host.
+    last_ids: BTreeMap<HostIx, NodeId>,
 }
 
 impl GroundTruth {
     pub fn observe(&mut self, at: At, observation: &Observation) {
         self.entries.observe(at, observation);
+        self.health.observe(at, observation);
         match observation {
             Observation::Host { host, capacity } => {
                 self.capacity.insert(*host, *capacity);
             }
             Observation::ProcessStarted { host, id, .. } => {
                 self.processes.insert(*host, *id);
+                self.last_ids.insert(*host, *id);
                 self.blocks.remove(host);
             }
             Observation::ProcessExited { host } => {
@@ -197,46 +202,7 @@ impl GroundTruth {
             Observation::Blocks { host, network, blocks } => {
                 self.blocks.entry(*host).or_default().insert(*network, blocks.clone());
             }
-            Observation::Stop { .. }
-            | Observation::Published { .. }
-            | Observation::Lossy(_)
-            | Observation::Severed(_)
-            | Observation::CommandSent { .. }
-            | Observation::Replied { .. }
-            | Observation::Authored { .. }
-            | Observation::Engine { .. }
-            | Observation::Announced { .. }
-            | Observation::NodeRemoved { .. }
-            | Observation::SentToRemoved { .. }
-            | Observation::Outsider { .. }
-            | Observation::OutsiderAdmitted { .. }
-            | Observation::SentToOutsider { .. }
-            | Observation::Garbage { .. }
-            | Observation::ClockSetBack { .. }
-            | Observation::RecordsSent { .. }
-            | Observation::Overloaded { .. }
-            | Observation::Stalled { .. }
-            | Observation::Released { .. }
-            | Observation::Acked { .. }
-            | Observation::Removed { .. }
-            | Observation::ContentSupplied { .. }
-            | Observation::Files { .. }
-            | Observation::NamedResources { .. }
-            | Observation::Leaked { .. }
-            | Observation::NoImage { .. }
-            | Observation::Volume { .. }
-            | Observation::VolumesLost { .. }
-            | Observation::Autoscaling(_)
-            | Observation::ShutdownBegan { .. }
-            | Observation::ShutdownEnded { .. }
-            | Observation::Completed { .. }
-            | Observation::HostProvisioned { .. }
-            | Observation::HostDeleted { .. }
-            | Observation::StartsAfter { .. }
-            | Observation::Sharing { .. }
-            | Observation::Deployment { .. }
-            | Observation::TickStored { .. }
-            | Observation::Verdict { .. } => {}
+            _ => {}
         }
     }
 
@@ -315,17 +281,9 @@ impl GroundTruth {
         })
     }
 
-    /// Whether any member has a clone. A clone claims slots in the member's name, which can make peers rerun finished
-    /// work.
-    pub fn any_clone(&self, at: At) -> bool {
-        self.cloned
-            .values()
-            .any(|(_, ended)| ended.is_none_or(|ended| at.since(ended) <= CLONE_GRACE))
-    }
-
     /// Whether two processes use this host's key, or recently did. Each retracts the other's facts.
     pub fn has_clone(&self, at: At, host: HostIx) -> bool {
-        let cloned = self.processes.get(&host).and_then(|id| self.cloned.get(id));
+        let cloned = self.last_ids.get(&host).and_then(|id| self.cloned.get(id));
         cloned.is_some_and(|(_, ended)| ended.is_none_or(|ended| at.since(ended) <= CLONE_GRACE))
     }
 

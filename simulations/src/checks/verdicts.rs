@@ -11,9 +11,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use membership::id::NodeId;
 use membership::member::MemberState;
 
-use super::{Check, Findings, GroundTruth};
+use super::{Check, Findings, GroundTruth, Invariant};
 use crate::kernel::time::{At, Span};
 use crate::models::links::HostIx;
+use crate::world::impairments::Component;
 use crate::world::observation::Observation;
 
 /// How long after a fault a verdict may still result from it.
@@ -69,7 +70,21 @@ impl Verdicts {
     }
 }
 
+/// Whether no recent fault on this host or its links can explain a verdict.
+fn is_calm(at: At, host: HostIx, truth: &GroundTruth) -> bool {
+    truth.health.is_calm(host, &[Component::Process, Component::Network], at - FAULT_GRACE..)
+}
+
 impl Check for Verdicts {
+    /// Each second of a running member is a case. The long calm after healing would inflate the share, and is left out.
+    fn tick(&mut self, at: At, truth: &GroundTruth, findings: &mut Findings) {
+        if truth.disturbed > At::ZERO && truth.healed.is_none() {
+            for host in truth.partition_of.keys() {
+                findings.applies(Invariant::FalseVerdicts, is_calm(at, *host, truth));
+            }
+        }
+    }
+
     fn observe(
         &mut self,
         at: At,
@@ -107,7 +122,7 @@ impl Check for Verdicts {
                 };
                 if self.stalled.get(target).is_some_and(is_only_stalled) {
                     let text = format!("{host} marks {target} down, although its kernel responds");
-                    findings.push(at, "verdicts", text);
+                    findings.push(at, Invariant::FalseVerdicts, text);
                 }
                 let same_partition = truth.partition_of.contains_key(host)
                     && truth.partition_of.get(host) == truth.partition_of.get(target);
@@ -116,10 +131,11 @@ impl Check for Verdicts {
                     [host, target].into_iter().any(|host| self.overloaded.contains(host));
                 let cloned = [host, target].into_iter().any(|one| truth.has_clone(at, *one));
                 let reliable = !overloaded && !cloned && !self.is_too_lossy(*host, *target, truth);
-                if same_partition && reliable && at.since(stable_since) > FAULT_GRACE {
+                let is_calm = is_calm(at, *host, truth) && is_calm(at, *target, truth);
+                if same_partition && reliable && (is_calm || at.since(stable_since) > FAULT_GRACE) {
                     findings.push(
                         at,
-                        "verdicts",
+                        Invariant::FalseVerdicts,
                         format!("{host} marks {target} down, although it is running and reachable"),
                     );
                 }

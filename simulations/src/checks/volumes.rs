@@ -1,14 +1,15 @@
-//! Replicated volumes: no write is lost, except for the last seconds before a crash, and histories are never mixed.
+//! Replicated volumes: a new writer starts from the newest data, histories are never mixed, and superseded writes are
+//! kept. [`super::data_loss`] bounds the loss in a crash.
 //!
 //! [`super::entries`] tracks when each entry was written and where it is.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use membership::id::{NodeId, TaskId};
-use membership::record::Kind;
+
 use membership::time::Millis;
 
-use super::{Check, Findings, GroundTruth};
+use super::{Check, Findings, GroundTruth, Invariant};
 use crate::kernel::time::{At, Span};
 use crate::models::links::HostIx;
 use crate::models::volumes::{Entry, NOTHING};
@@ -16,16 +17,13 @@ use crate::world::observation::{Observation, StoredRecord, VolumeChange};
 
 /// Hosts that have been connected for this long know of each other.
 const KNOWN: Span = Span::secs(30);
-/// The most that a crash may lose: the writes of the five seconds since the last round, plus those during a round.
-const MAX_LOSS: Span = Span::secs(10);
+
 /// How long a new writer may rely on the position that a standby reported. The standby may still receive a round.
 const DESCRIPTION_LIFETIME: Span = Span::secs(1);
 /// Writes this close together are concurrent, since each writer writes once per second.
 const CONCURRENT_WITHIN: Span = Span::ms(1_500);
 /// A planned move starts from content that was compared this recently.
 const VERIFIED: Span = Span::secs(180);
-/// How long a host must have been healthy before it is expected to have stopped its fenced writers.
-const HEALTHY_FOR: Span = Span::secs(90);
 
 #[derive(Debug, Default)]
 pub(super) struct Volumes {
@@ -56,7 +54,7 @@ pub(super) struct Volumes {
     /// Since when each host has been healthy. Meaningless while the host is impaired.
     healthy: BTreeMap<HostIx, At>,
     impaired: BTreeMap<HostIx, u32>,
-    disturbed: Vec<At>,
+
     /// When a container was last requested on a host for a volume that two services share.
     shared: BTreeMap<(HostIx, String), At>,
     /// The entries written by a node that had a running clone.
@@ -67,21 +65,10 @@ pub(super) struct Volumes {
 }
 
 impl Volumes {
-    /// Whether no fault began or ended in this interval. A fault at its very end is the crash itself.
-    fn is_stable(&self, from: At, to: At) -> bool {
-        !self.disturbed.iter().any(|at| (from..to).contains(at))
-    }
-
     fn health(&mut self, at: At, host: HostIx, healthy: bool) {
         let impaired = self.impaired.entry(host).or_default();
         *impaired = if healthy { impaired.saturating_sub(1) } else { *impaired + 1 };
         self.healthy.insert(host, at);
-    }
-
-    fn is_healthy(&self, at: At, host: HostIx, truth: &GroundTruth) -> bool {
-        truth.partition_of.contains_key(&host)
-            && !truth.has_clone(at, host)
-            && self.was_healthy(at, host, HEALTHY_FOR)
     }
 
     /// Whether the host has had no impairment for `span`.
@@ -131,9 +118,10 @@ impl Volumes {
                 let text = format!(
                     "a container on {host} finds {first} at entry {theirs} and {volume} at {after}, which are from different points in time"
                 );
-                findings.push(at, "history", text);
+                findings.push(at, Invariant::LinearHistory, text);
             }
         }
+        findings.judge(Invariant::LinearHistory);
         let expected = own.or_else(|| self.begun.get(&key).copied());
         // Another container on this host may have written in between, which is still a linear history.
         let continues =
@@ -143,7 +131,7 @@ impl Volumes {
             let text = format!(
                 "a container on {host} writes {volume} after entry {after}, but last saw {expected:?}: the data changed underneath it"
             );
-            findings.push(at, "history", text);
+            findings.push(at, Invariant::LinearHistory, text);
         }
         self.writers.entry(volume.to_owned()).or_default().insert(host, at);
     }
@@ -168,10 +156,10 @@ impl Volumes {
         let mut later = order.iter().skip(turn).filter(|(.., node)| !is_clone(*node));
         let Some(&(_, other, _)) = later.find(|(_, other, _)| *other != host) else { return };
         let key = (host.min(other), host.max(other), volume.to_owned());
-        if !truth.any_clone(at) && self.reported.insert(key) {
+        if !truth.has_clone(at, other) && self.reported.insert(key) {
             let text =
                 format!("{volume} is fenced, but {host} keeps writing after {other} has started");
-            findings.push(at, "fenced data", text);
+            findings.push(at, Invariant::FencedData, text);
         }
     }
 
@@ -193,22 +181,22 @@ impl Volumes {
                 && at.since(**when) <= CONCURRENT_WITHIN
                 && truth.partition_of.get(*other) != truth.partition_of.get(&host)
         });
-        let both =
-            |other: &HostIx| self.is_healthy(at, *other, truth) && self.is_healthy(at, host, truth);
-        let concurrent: Vec<HostIx> =
-            concurrent.map(|(other, _)| *other).filter(|other| both(other)).collect();
+        let concurrent: Vec<HostIx> = concurrent
+            .map(|(other, _)| *other)
+            .filter(|other| !truth.has_clone(at, *other))
+            .collect();
         for other in concurrent {
             let key = (host.min(other), host.max(other), volume.to_owned());
             if self.reported.insert(key) {
                 let text = format!(
                     "{volume} is fenced, but is written on {host} and on {other}, which cannot reach each other"
                 );
-                findings.push(at, "fenced data", text);
+                findings.push(at, Invariant::FencedData, text);
             }
         }
     }
 
-    /// Checks that a new writer term starts from the newest available data and that a crash lost little.
+    /// Checks that a new writer term starts from the newest available data.
     fn check_promotion(
         &mut self,
         at: At,
@@ -224,6 +212,14 @@ impl Volumes {
         self.begun.insert(key, mine);
         let others = entries.last.iter().filter(|((other, of), _)| *other != host && of == volume);
         for ((other, _), theirs) in others.filter(|(_, last)| !entries.is_removed(**last)) {
+            let pair = (host.min(*other), host.max(*other));
+            let known =
+                self.connected_since.get(&pair).is_some_and(|since| at.since(*since) > KNOWN);
+            // A host that was slow may have been marked down.
+            let is_known = known && self.was_healthy(at, *other, KNOWN);
+            if !reaches.contains(other) || !findings.applies(Invariant::NewestData, is_known) {
+                continue;
+            }
             let Some(more) = entries.beyond(mine, *theirs).filter(|more| !more.is_empty()) else {
                 continue;
             };
@@ -237,42 +233,16 @@ impl Volumes {
             if lost.is_none() && (by_clone || truth.has_clone(at, host)) {
                 continue;
             }
-            let pair = (host.min(*other), host.max(*other));
-            let known =
-                self.connected_since.get(&pair).is_some_and(|since| at.since(*since) > KNOWN);
-            // A host that was slow may have been marked down.
-            let is_reachable =
-                reaches.contains(other) && known && self.was_healthy(at, *other, KNOWN);
             let described = self.described.get(&(host, *other, volume.to_owned()));
             let came_later = described.is_some_and(|(when, last)| {
                 at.since(*when) <= DESCRIPTION_LIFETIME && entries.beyond(*last, mine).is_some()
             });
-            if is_reachable && !came_later {
+            if !came_later {
                 let text = format!(
                     "{host} becomes the writer of {volume} at entry {mine}, but the reachable host {other} has {} more",
                     more.len()
                 );
-                findings.push(at, "newest data", text);
-                continue;
-            }
-            let first = more.last().and_then(|entry| entries.get(*entry)).map(|entry| entry.at);
-            let end = entries.get(*theirs).map(|entry| entry.at);
-            let (Some(first), Some(end)) = (first, end) else { continue };
-            let took = end.since(first);
-            // A reinstalled host that has met no member is a cluster of its own, in which the volume is new.
-            let admissions = truth.disks.get(&host).into_iter().flat_map(BTreeMap::keys);
-            let is_alone = admissions.filter(|key| key.kind == Kind::Admission).count() == 1;
-            let stable = self.is_stable(first - KNOWN, end) && !is_alone;
-            if stable && took > MAX_LOSS {
-                let text = format!(
-                    "{host} becomes the writer of {volume} without the last {took} of writes on {other}, which had no earlier fault"
-                );
-                findings.push(at, "lost data", text);
-            } else if stable && lost.is_some_and(|lost| took > Span::from(lost) + Span::secs(2)) {
-                let text = format!(
-                    "{host} becomes the writer of {volume} without the last {took} of writes on {other}, but reports a loss of {lost:?}"
-                );
-                findings.push(at, "lost data", text);
+                findings.push(at, Invariant::NewestData, text);
             }
         }
     }
@@ -295,11 +265,12 @@ impl Volumes {
         let owners = latest.and_then(|it| self.stored_terms.get(&(volume.to_owned(), *id, *it)));
         let own = self.stored_terms.get(&(volume.to_owned(), *id, epoch));
         let disks = own.or(owners).map_or(0, BTreeSet::len);
+        findings.judge(Invariant::WriterTerm);
         if disks < alive.clamp(1, 2) {
             let text = format!(
                 "{host} starts a container that writes {volume} in writer term {epoch}, which is on {disks} disks, with {alive} members alive"
             );
-            findings.push(at, "writer term", text);
+            findings.push(at, Invariant::WriterTerm, text);
         }
     }
 
@@ -311,7 +282,7 @@ impl Volumes {
             let first = *self.term_writers.entry((volume.clone(), epoch)).or_insert(node);
             if first != node {
                 let text = format!("{first} and {node} both write {volume} in term {epoch}");
-                findings.push(at, "writer term", text);
+                findings.push(at, Invariant::WriterTerm, text);
             }
             self.latest_terms.insert((host, volume, node), epoch);
         }
@@ -328,7 +299,7 @@ impl Check for Volumes {
     ) {
         match observation {
             Observation::Partitions(parts) if parts.len() < 100 => self.parts(at, parts),
-            Observation::Disturbed => self.disturbed.push(at),
+
             Observation::Engine { host, healthy } => self.health(at, *host, *healthy),
             Observation::Overloaded { host, overloaded } => self.health(at, *host, !overloaded),
             Observation::ProcessStarted { host, .. } => drop(self.healthy.insert(*host, at)),
@@ -342,12 +313,25 @@ impl Check for Volumes {
                 }
                 VolumeChange::Wrote { task, fenced, .. } => {
                     self.check_history(at, (*host, volume), change, truth, findings);
-                    if *fenced {
+                    if *fenced
+                        && findings.applies(Invariant::FencedData, !truth.has_clone(at, *host))
+                    {
                         self.check_writer_order(at, (*host, volume), *task, truth, findings);
                         self.check_single_writer(at, *host, volume, truth, findings);
                     }
                 }
                 VolumeChange::TermBegins { lost, reaches } => {
+                    let last_writer = self
+                        .writers
+                        .get(volume)
+                        .into_iter()
+                        .flatten()
+                        .max_by_key(|(_, when)| **when);
+                    let is_planned_move = lost.is_none()
+                        && last_writer.is_some_and(|(writer, _)| reaches.contains(writer));
+                    if is_planned_move {
+                        findings.judge(Invariant::VerifiedData);
+                    }
                     self.check_promotion(at, *host, volume, (*lost, reaches), truth, findings);
                 }
                 VolumeChange::Described { to } => {
@@ -357,11 +341,13 @@ impl Check for Volumes {
                 }
                 VolumeChange::Shared => _ = self.shared.insert((*host, volume.clone()), at),
                 VolumeChange::TakenOver => _ = self.taken_over.insert(volume.clone(), at),
-                VolumeChange::StartsCorrupt { since } if at.since(*since) > VERIFIED => {
+                VolumeChange::StartsCorrupt { since }
+                    if findings.applies(Invariant::VerifiedData, at.since(*since) > VERIFIED) =>
+                {
                     let text = format!(
                         "{host} starts from a copy of {volume} that has been corrupt since {since}, in a planned move"
                     );
-                    findings.push(at, "verified data", text);
+                    findings.push(at, Invariant::VerifiedData, text);
                 }
                 _ => {}
             },
@@ -372,13 +358,14 @@ impl Check for Volumes {
     /// Checks that every write still exists, in the current history or in a conflict copy.
     fn end(&mut self, at: At, truth: &GroundTruth, findings: &mut Findings) {
         let entries = &truth.entries;
+        self.writers.keys().for_each(|_| findings.judge(Invariant::KeptData));
         for (volume, missing) in entries.missing() {
             let (count, first) = (missing.len(), missing[0]);
             let when = entries.get(first).map(|written| written.at).unwrap_or_default();
             let text = format!(
                 "{count} entries of {volume}, from {first} written at {when}, are no longer on any disk, although no disk was lost"
             );
-            findings.push(at, "kept data", text);
+            findings.push(at, Invariant::KeptData, text);
         }
     }
 }

@@ -74,7 +74,11 @@ impl PlayFlags {
         let watcher = self.single_run_flag().map(|_| watcher);
         let factory = || node_factory::real(node_factory::settings());
         let started = Instant::now();
-        let mut outcome = schedule.run_watched(self.verbose, factory(), watcher);
+        let mut outcome = schedule.run_with(self.verbose, factory(), |run| {
+            if let Some(watcher) = watcher {
+                run.watch(watcher);
+            }
+        });
         let elapsed = started.elapsed();
         if self.twice {
             compare_traces(&mut outcome, &schedule.run(false, factory()));

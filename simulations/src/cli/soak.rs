@@ -7,6 +7,7 @@ use std::time::{Duration, Instant, SystemTime};
 use clap::Args;
 
 use super::{CommandStatus, Program, RunTotals};
+use crate::checks::{Coverage, Floor};
 use crate::models::node_factory;
 use crate::workloads::soak::{SoakEvent, SoakSpec, soak, summary};
 
@@ -42,6 +43,9 @@ pub struct SoakFlags {
     /// Directory for failures: one schedule file each, plus a line in findings.txt.
     #[arg(long = "output-dir", alias = "folder", value_name = "DIR", default_value = "findings")]
     output_dir: PathBuf,
+    /// Fail if a check judged too few cases. Needs at least 200 seeds.
+    #[arg(long)]
+    require_coverage: bool,
     /// Print only failures and the totals.
     #[arg(long)]
     quiet: bool,
@@ -78,10 +82,12 @@ pub(super) fn run(flags: &SoakFlags, program: Program) -> CommandStatus {
     static STOP: AtomicBool = AtomicBool::new(false);
     stop_on_interrupt(&STOP);
     let (mut totals, mut seeds, mut findings) = (RunTotals::default(), 0u64, 0u64);
+    let mut coverage = Coverage::default();
     let factory = || node_factory::real(node_factory::settings());
     soak(&spec, &factory, &STOP, |event| match event {
         SoakEvent::Ran(outcome) => {
             totals.add(&outcome);
+            coverage.merge(&outcome.coverage);
             seeds += 1;
             if !flags.quiet {
                 outln!("{}", outcome.line());
@@ -104,6 +110,13 @@ pub(super) fn run(flags: &SoakFlags, program: Program) -> CommandStatus {
         }
         SoakEvent::WriteFailed { seed, error } => outln!("seed {seed}: {error}"),
     });
+    outln!("{coverage}");
+    if flags.require_coverage {
+        for shortfall in coverage.shortfalls() {
+            findings += 1;
+            outln!("{shortfall} in {} seeds", Floor::SEEDS);
+        }
+    }
     let twice = match flags.twice {
         None => String::new(),
         Some(0 | 1) => ", each run twice".to_owned(),

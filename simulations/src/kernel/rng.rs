@@ -29,18 +29,11 @@ pub enum Stream {
     Workload,
     Scenario,
     Garbage,
-    Jobs,
-    Assets,
-    Networks,
-    Authority,
-    Once,
-    Labels,
-    Images,
+    Authority = 15,
+    Images = 18,
     Volumes,
-    Databases,
-    Maintenance,
-    Overload,
-    ExtraFaults,
+    ExtraFaults = 23,
+    Profile,
 }
 
 impl SimRng {
@@ -48,6 +41,13 @@ impl SimRng {
         let mut rng = ChaCha8Rng::seed_from_u64(seed);
         rng.set_stream(stream as u64);
         Self { rng }
+    }
+
+    /// Returns the generator for one of several independent parts of a stream.
+    pub fn substream(seed: u64, stream: Stream, part: u32) -> Self {
+        let mut generator = Self::new(seed, stream);
+        generator.rng.set_stream(((u64::from(part) + 1) << 32) | stream as u64);
+        generator
     }
 
     pub fn next_u64(&mut self) -> u64 {

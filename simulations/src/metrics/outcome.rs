@@ -1,7 +1,7 @@
 //! The result of a finished run: its trace, violations and metrics.
 
 use super::RunMetrics;
-use crate::checks::Violation;
+use crate::checks::{Coverage, Violation};
 use crate::kernel::time::Span;
 use crate::world::Traffic;
 
@@ -12,6 +12,7 @@ pub struct Outcome {
     pub trace: String,
     pub violations: Vec<Violation>,
     pub count: u64,
+    pub coverage: Coverage,
     pub metrics: RunMetrics,
     pub traffic: Traffic,
     pub hosts: usize,

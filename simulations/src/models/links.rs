@@ -201,6 +201,16 @@ impl Links {
         path
     }
 
+    /// Whether any link may be worse than a healthy network.
+    pub fn has_faults(&self) -> bool {
+        !self.partitions.is_empty() || !self.degraded.is_empty() || !self.hosts.is_empty()
+    }
+
+    /// Whether the link is cut, or has more loss or delay than the baseline.
+    pub fn is_impaired(&self, a: HostIx, b: HostIx) -> bool {
+        !self.both_ways(a, b) || self.is_lossy(a, b) || self.path(a, b).delay != self.base.delay
+    }
+
     /// Whether the loss between two hosts exceeds the baseline, so that they may mark each other down.
     pub fn is_lossy(&self, a: HostIx, b: HostIx) -> bool {
         self.path(a, b).loss.max(self.path(b, a).loss) > self.base.loss

@@ -200,14 +200,14 @@ fn metrics_section(summary: &RunSummary) -> String {
 
 fn checks_section(input: &ReportInput<'_>) -> String {
     let mut page = "<section><h2>Checks</h2>\n<p>Safety is checked after every step, time bounds once per second, and the rest after all faults are healed.</p>\n<ul class=\"checks\">\n".to_owned();
-    for (name, description, count) in checks::tally(input.gossip_mode, input.violations) {
+    for (check, count) in checks::tally(input.gossip_mode, input.violations) {
         let (class, mark) = if count == 0 { ("good", "passed") } else { ("bad", "violated") };
         let times = if count > 1 { format!(" {count} times") } else { String::new() };
         let _ = writeln!(
             page,
             "<li><span class=\"{class}\">{mark}{times}</span> <b>{}</b> {}</li>",
-            escape(&name),
-            escape(description)
+            escape(check.name()),
+            escape(check.description())
         );
     }
     page.push_str("</ul>\n");

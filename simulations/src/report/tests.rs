@@ -1,4 +1,5 @@
 use super::*;
+use crate::checks::Invariant;
 use crate::kernel::time::Span;
 use crate::metrics::Mark;
 use crate::models::links::HostIx;
@@ -79,7 +80,11 @@ fn is_balanced(page: &str) -> Result<(), String> {
 
 #[test]
 fn page_is_well_formed_and_escapes_external_text() {
-    let violation = Violation { at: secs(1), check: "twins", text: "<b>two</b>".to_owned() };
+    let violation = Violation {
+        at: secs(1),
+        check: Invariant::DuplicateReplicas,
+        text: "<b>two</b>".to_owned(),
+    };
     let page = page(4, 200, &[violation]);
     assert_eq!(is_balanced(&page), Ok(()));
     assert!(!page.contains("<script") && !page.contains("<host-") && !page.contains("<b>two"));

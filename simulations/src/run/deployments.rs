@@ -5,6 +5,7 @@ use node::desired::derived::Derived;
 use node::io::answers::ServiceInfo;
 
 use super::Run;
+use crate::checks::Invariant;
 use crate::kernel::time::Span;
 
 /// Twice the time for ten attempts of a predeploy job, a watch period and a rolling update.
@@ -38,7 +39,7 @@ impl Run {
                 if last_waited.since(began) > RELEASE_TIMEOUT {
                     return self.checks.findings.push(
                         last_waited,
-                        "canary",
+                        Invariant::Canary,
                         format!("the release of {id} does not end: {gate}"),
                     );
                 }
@@ -54,13 +55,11 @@ impl Run {
             it.spec.fields().label("shoal.scale").is_some_and(|range| range.starts_with("0.."))
         };
         for service in self.services().into_iter().filter(scales_to_zero) {
-            if let Err(reason) = self.wake_once(service.id) {
-                self.checks.findings.push(
-                    self.world.now,
-                    "sleep",
-                    format!("{} {reason}", service.name),
-                );
-            }
+            let result = self.wake_once(service.id);
+            self.verify(
+                Invariant::ScaleToZero,
+                result.map_err(|reason| format!("{} {reason}", service.name)),
+            );
         }
     }
 

@@ -10,6 +10,7 @@ use serde_json::Value;
 
 use super::Run;
 use super::operators::kubernetes::{Kind, Kubectl, MAX_CLAIMS, WORKLOADS, state, stored_claims};
+use crate::checks::Invariant;
 use crate::kernel::time::{At, Span};
 use crate::models::node_core::Core;
 use crate::models::volumes::NOTHING;
@@ -29,24 +30,21 @@ fn list(core: &dyn Core, kind: &str) -> Vec<Value> {
 impl Run {
     pub fn require_kubernetes(&mut self) {
         let result = self.roll_out_objects();
-        self.report(result);
+        self.verify(Invariant::Kubernetes, result);
         // The remaining checks know only the ports of services.
         self.send(Kubectl::Delete { kind: Kind::Service }, PAUSE);
     }
 
     pub fn require_claims_to_start_empty(&mut self) {
         let result = self.recreate_claims();
-        self.report(result);
-    }
-
-    fn report(&mut self, result: Result<(), String>) {
-        if let Err(reason) = result {
-            self.checks.findings.push(self.world.now, "kubernetes", reason);
-        }
+        self.verify(Invariant::Kubernetes, result);
     }
 
     /// Polls with backoff, because computing the objects of all nodes costs more than simulating them.
-    fn wait_for(&mut self, condition: impl Fn(&Self) -> Result<(), String>) -> Result<(), String> {
+    pub(super) fn wait_for(
+        &mut self,
+        condition: impl Fn(&Self) -> Result<(), String>,
+    ) -> Result<(), String> {
         let start = self.world.now;
         loop {
             let (result, waited) = (condition(self), self.world.now.since(start));
@@ -107,8 +105,17 @@ impl Run {
     /// Checks that each of the database's pods runs on a volume whose first write is from this time or later.
     fn check_written_since(&self, since: At) -> Result<(), String> {
         let (entries, mut count) = (&self.checks.truth.entries, 0);
+        let name = Kind::Database.target().core_name();
+        let services = self.services();
+        let is_database =
+            |id| services.iter().any(|service| service.id == id && service.name == name);
         for host in self.active_hosts() {
-            for volume in self.world.writers(host).into_values().flat_map(|(volumes, ..)| volumes) {
+            let pods = self
+                .world
+                .writers(host)
+                .into_values()
+                .filter(|(.., service)| is_database(*service));
+            for volume in pods.flat_map(|(volumes, ..)| volumes) {
                 let last = entries.last.get(&(host, volume.clone())).copied().unwrap_or(NOTHING);
                 let first = entries.beyond(NOTHING, last).and_then(|all| entries.get(*all.last()?));
                 if first.is_some_and(|it| it.at < since) {

@@ -11,6 +11,7 @@ use node::slot::{Slot, SlotId};
 use node::spec::{Mode, ServiceSpec, start_order};
 
 use super::Run;
+use crate::checks::Invariant;
 use crate::kernel::time::Span;
 use crate::models::links::HostIx;
 use crate::models::node_core::Core;
@@ -86,7 +87,9 @@ impl Run {
     /// Checks that every desired slot is ready exactly once and that nothing else runs.
     pub fn check_converged(&self) -> Result<(), String> {
         let mut slot_ids: BTreeSet<SlotId> = BTreeSet::new();
-        // Services that lack capacity or reference something removed. Any number of their tasks may run.
+        // Slots that lack capacity or their data. Each may run once.
+        let mut optional: BTreeSet<SlotId> = BTreeSet::new();
+        // Services that reference something removed. Any number of their tasks may run.
         let mut unplaceable: BTreeSet<ServiceId> = BTreeSet::new();
         let assets = self.agreed_assets()?;
         let networks = self.agreed_networks()?;
@@ -121,15 +124,13 @@ impl Run {
                             .map(|node| SlotId { service, slot: Slot::Node(*node) }),
                     );
                 }
-                Mode::Replicated if eligible.capacity < desired => {
-                    unplaceable.insert(service);
-                }
+
                 Mode::Replicated => {
                     let slots = self.slots_of(service, desired).into_iter();
                     let slots = slots.map(|slot| SlotId { service, slot: Slot::Index(slot) });
                     for slot_id in slots {
-                        if self.waits_for_data(&spec, slot_id) {
-                            unplaceable.insert(service);
+                        if eligible.capacity < desired || self.waits_for_data(&spec, slot_id) {
+                            optional.insert(slot_id);
                         } else {
                             slot_ids.insert(slot_id);
                         }
@@ -146,7 +147,11 @@ impl Run {
         }
         for (task, state) in &truth.tasks {
             let is_desired = state.ready && slot_ids.contains(&state.slot_id);
-            if state.running && !is_desired && !unplaceable.contains(&state.slot_id.service) {
+            if state.running
+                && !is_desired
+                && !unplaceable.contains(&state.slot_id.service)
+                && !optional.remove(&state.slot_id)
+            {
                 return Err(format!(
                     "{} of {} runs on {} and should not",
                     ShortTask(*task),
@@ -253,8 +258,7 @@ impl Run {
         let excluded = self.excluded();
         let loads = self.loads(&hosts);
         let full = Self::at_load_bound(&loads);
-        // Zone spreading takes precedence, so replicas that a full host rejects are missing from its zone.
-        if full.contains(&true) && hosts.iter().any(|host| self.is_in_zone(*host)) {
+        if self.is_balance_undefined() {
             return Ok(());
         }
         let assets = self.agreed_assets()?;
@@ -312,8 +316,11 @@ impl Run {
         loads.iter().map(|load| load + 1 > bound).collect()
     }
 
-    fn is_in_zone(&self, host: HostIx) -> bool {
-        !self.world.hosts[host.i()].spec.zone.is_empty()
+    /// Zone spreading takes precedence over balance, so replicas that a full host rejects are missing from its zone.
+    fn is_balance_undefined(&self) -> bool {
+        let hosts: Vec<HostIx> = self.active_hosts().collect();
+        hosts.iter().any(|host| !self.world.hosts[host.i()].spec.zone.is_empty())
+            && Self::at_load_bound(&self.loads(&hosts)).contains(&true)
     }
 
     /// Returns the services with a slot that some node excludes after repeated failures.
@@ -391,13 +398,12 @@ impl Run {
     }
 
     fn require_equal_plans(&mut self) {
-        if let Err(reason) = self.check_plans_agree() {
-            self.checks.findings.push(self.world.now, "plans", reason);
-        }
+        self.verify(Invariant::EqualPlans, self.check_plans_agree());
     }
 
     /// Checks each liveness condition in turn and reports those that are not met.
     pub fn require_liveness(&mut self) {
+        self.checks.findings.judge(Invariant::ExactlyOnce);
         match self.run_until(CONVERGE_TIMEOUT, |run| run.check_converged().is_ok()) {
             Some(took) => self.metrics.settled_after = Some(took + Span::secs(10)),
             None => {
@@ -405,7 +411,7 @@ impl Run {
                 let at = self.world.now;
                 self.checks.findings.push(
                     at,
-                    "exactly once",
+                    Invariant::ExactlyOnce,
                     format!("not within {CONVERGE_TIMEOUT} after healing: {reason}"),
                 );
                 self.require_equal_plans();
@@ -423,28 +429,29 @@ impl Run {
         let rest =
             self.run_until(REBALANCE_TIMEOUT, |run| is_idle(run) && run.check_balanced().is_ok());
         let at = self.world.now;
+        self.checks.findings.judge(Invariant::RebalancingEnds);
+        let is_judged = !self.is_balance_undefined();
+        self.checks.findings.applies(Invariant::Balance, is_judged);
         if rest.is_none() {
             if !is_idle(self) {
                 let text =
                     format!("still starting or stopping {REBALANCE_TIMEOUT} after convergence");
-                self.checks.findings.push(at, "rest", text);
+                self.checks.findings.push(at, Invariant::RebalancingEnds, text);
                 return;
             }
             if let Err(reason) = self.check_balanced() {
-                self.checks.findings.push(at, "even", reason);
+                self.checks.findings.push(at, Invariant::Balance, reason);
             }
         }
         if let Err(reason) = self.check_converged() {
             self.checks.findings.push(
                 at,
-                "exactly once",
+                Invariant::ExactlyOnce,
                 format!("converged, then diverged: {reason}"),
             );
         }
         self.require_equal_plans();
-        if let Err(reason) = self.check_networks() {
-            self.checks.findings.push(at, "networks", reason);
-        }
+        self.verify(Invariant::Networks, self.check_networks());
         self.require_copies_in_sync();
         self.require_image_backups();
         self.note(Observation::Converged { excluded: self.excluded() });

@@ -26,7 +26,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use membership::member::Resources;
 use node::io::command::{CommandError, Reply};
 
-use crate::checks::Checks;
+use crate::checks::{Checks, Invariant};
 use crate::kernel::rng::{SimRng, Stream};
 use crate::kernel::time::{At, Span};
 use crate::metrics::{Balance, Mark, MarkKind, Outcome, RunMetrics};
@@ -274,14 +274,27 @@ impl Run {
 
     /// Adds an observation from the runner to the stream.
     pub fn note(&mut self, observation: Observation) {
+        if observation == Observation::Disturbed {
+            self.world.sample_impairments();
+        }
         self.world.observations.push(observation);
         self.observe();
+    }
+
+    /// Counts a case of a liveness check, and reports it if it failed.
+    fn verify(&mut self, check: Invariant, result: Result<(), String>) {
+        self.checks.findings.judge(check);
+        if let Err(reason) = result {
+            self.checks.findings.push(self.world.now, check, reason);
+        }
     }
 
     fn act(&mut self, event: RunnerEvent) {
         match event {
             RunnerEvent::Boot(host) => self.world.start_process(host),
             RunnerEvent::Tick => {
+                self.world.sample_impairments();
+                self.observe();
                 self.world.write_volumes();
                 self.checks.tick(self.world.now);
                 let desired = self.desired();
@@ -465,6 +478,7 @@ impl Run {
             trace: self.world.trace.hex(),
             count: self.checks.findings.count(),
             violations: self.checks.findings.violations,
+            coverage: self.checks.findings.coverage,
             metrics: self.metrics,
             traffic: self.world.traffic,
             hosts: self.world.hosts.len(),

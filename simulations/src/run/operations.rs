@@ -8,6 +8,7 @@ use node::images::ImageDigest;
 use node::io::answers::ServiceInfo;
 
 use super::Run;
+use crate::checks::Invariant;
 use crate::kernel::time::Span;
 use crate::models::links::HostIx;
 use crate::world::observation::Observation;
@@ -34,9 +35,10 @@ impl Run {
         }
         let containers = self.world.hosts[target.i()].engine.containers();
         let running = containers.filter(|it| it.is_running()).count();
+        self.checks.findings.judge(Invariant::RemovedNodes);
         if running > 0 {
             let text = format!("{target} runs {running} tasks {EXPULSION} after its removal");
-            self.checks.findings.push(self.world.now, "expelled", text);
+            self.checks.findings.push(self.world.now, Invariant::RemovedNodes, text);
         }
         self.world.power_off(target);
         self.world.replace_disk(target);
@@ -50,9 +52,8 @@ impl Run {
         let workers = self.services().into_iter().filter(is_worker);
         let ids: Vec<ServiceId> = workers.map(|it| it.id).collect();
         for id in ids {
-            if let Err(reason) = self.scale_workers(id) {
-                self.checks.findings.push(self.world.now, "load", reason);
-            }
+            let result = self.scale_workers(id);
+            self.verify(Invariant::Autoscaling, result);
         }
     }
 
@@ -116,8 +117,9 @@ impl Run {
             let backups = keeping.count();
             if backups < active.count().min(2) {
                 let text = format!("{backups} hosts back up {image}");
-                self.checks.findings.push(self.world.now, "images", text);
+                self.checks.findings.push(self.world.now, Invariant::Images, text);
             }
+            self.checks.findings.judge(Invariant::Images);
         }
     }
 }

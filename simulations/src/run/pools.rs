@@ -17,6 +17,7 @@ use serde_json::{Value, json};
 
 use super::operators::{assets, service};
 use super::{Run, RunSpec};
+use crate::checks::Invariant;
 use crate::kernel::rng::{SimRng, Stream};
 use crate::kernel::time::Span;
 use crate::metrics::Outcome;
@@ -60,7 +61,7 @@ pub fn run_with_pools(seed: u64, verbose: bool, factory: CoreFactory) -> Outcome
     let (run, rng) = (Run::new(&spec, factory), SimRng::new(seed.rotate_left(2), Stream::Workload));
     let mut pools = PoolRun { run, rng, workloads: Vec::new(), secrets: Vec::new() };
     if pools.play().is_none() {
-        pools.report("pool tasks", "a member refused a valid command".to_owned());
+        pools.report(Invariant::PoolTasks, "a member refused a valid command".to_owned());
     }
     pools.run.finish()
 }
@@ -110,7 +111,7 @@ impl PoolRun {
         }
         self.run.run_until(SETTLE_TIME, |run| completed(run, job) == JOB_SLOTS);
         if completed(&self.run, job) != JOB_SLOTS {
-            self.report("pool tasks", "the job of a pool does not complete".to_owned());
+            self.report(Invariant::PoolTasks, "the job of a pool does not complete".to_owned());
         }
         Some(())
     }
@@ -224,11 +225,14 @@ impl PoolRun {
             // Longer than a restart, so that a settled state is not the one from before a fault.
             self.run.pass(Span::secs(10));
             self.check_disks();
+            for check in [Invariant::PoolSecrets, Invariant::PoolRecords, Invariant::PoolTasks] {
+                self.run.checks.findings.judge(check);
+            }
             let Some(problem) = self.workloads.iter().find_map(|it| self.problem_of(it)) else {
                 return;
             };
             if self.run.world.now.since(began) > SETTLE_TIME {
-                return self.report("pool tasks", problem);
+                return self.report(Invariant::PoolTasks, problem);
             }
         }
     }
@@ -273,18 +277,21 @@ impl PoolRun {
                     kind => matches!(kind, Kind::Entry | Kind::Certificate),
                 };
                 if host.pool().is_some() && is_foreign {
-                    findings.push(("pool secrets", format!("{} stores {:?}", host.ix, record.key)));
+                    findings.push((
+                        Invariant::PoolSecrets,
+                        format!("{} stores {:?}", host.ix, record.key),
+                    ));
                 }
                 if hosts.iter().any(|it| it.id == record.writer && it.pool().is_some()) {
                     let text = format!("{} stores a restricted host's {:?}", host.ix, record.key);
-                    findings.push(("pool records", text));
+                    findings.push((Invariant::PoolRecords, text));
                 }
             }
         }
         findings.into_iter().for_each(|(check, text)| self.report(check, text));
     }
 
-    fn report(&mut self, check: &'static str, text: String) {
+    fn report(&mut self, check: Invariant, text: String) {
         self.run.checks.findings.push(self.run.world.now, check, text);
     }
 }

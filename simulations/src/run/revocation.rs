@@ -3,6 +3,7 @@
 use membership::record::Kind;
 
 use super::Run;
+use crate::checks::Invariant;
 use crate::kernel::time::Span;
 use crate::models::links::{HostIx, NetPartition};
 use crate::world::observation::Observation;
@@ -57,6 +58,7 @@ impl Run {
     }
 
     fn require_locked_out(&mut self, intruder: HostIx, members: &[HostIx]) {
+        self.checks.findings.judge(Invariant::RevokedHosts);
         let host = &self.world.hosts[intruder.i()];
         let has_rotation = host.disk.content().records.keys().any(|key| key.kind == Kind::Entry);
         let admits = |member: &&HostIx| {
@@ -72,6 +74,6 @@ impl Run {
     }
 
     fn report_return(&mut self, text: String) {
-        self.checks.findings.push(self.world.now, "revoked", text);
+        self.checks.findings.push(self.world.now, Invariant::RevokedHosts, text);
     }
 }

@@ -12,26 +12,28 @@ use node::view::drain_turns::DRAIN_LABEL;
 use placement::host::DEDICATED;
 
 use super::Run;
+use crate::checks::Invariant;
 use crate::kernel::time::Span;
 use crate::models::links::HostIx;
 use crate::world::observation::Observation;
 use crate::world::sharing::has_affinity;
 
-/// Longer than a slot that failed refrains from preemption, plus the time for jobs to end and capacity to be reclaimed.
-const TIMEOUT: Span = Span::secs(1_200);
 /// Longer than two hosts need to notice that they began together.
 const TURN: Span = Span::secs(25);
 
 impl Run {
     pub fn require_sharing(&mut self) {
         self.dequeue_hosts();
-        self.require("shares", Self::check_shares);
-        self.require("affinity", Self::check_followers);
-        // The remaining checks need free capacity.
+        self.require(Invariant::FairShares, Self::check_shares);
+        self.require(Invariant::Affinity, Self::check_followers);
+        // The remaining checks need free capacity, and services that can run on any host.
         let Some(on) = self.active_hosts().next() else { return };
         let shares = self.shares();
         for service in self.services() {
             if shares.contains_key(&service.name)
+                || self.active_hosts().count() >= 4
+                    && parse(&service)
+                        .is_some_and(|spec| !spec.constraints.is_empty() || spec.max_per_node > 0)
                 || parse(&service)
                     .is_some_and(|it| it.reservation.cpu_milli > 0 && it.priority.is_none())
             {
@@ -45,25 +47,16 @@ impl Run {
                 Command::Access(AccessChange::RemoveNamespace { name }),
             );
         }
-        self.require("exactly once", Self::check_converged);
-        if self.active_hosts().count() >= 4
-            && self.services().iter().all(|it| {
-                parse(it).is_some_and(|it| it.constraints.is_empty() && it.max_per_node == 0)
-            })
-        {
+        self.require(Invariant::ExactlyOnce, Self::check_converged);
+        if self.active_hosts().count() >= 4 {
             self.require_dedication(on);
             self.require_turns(on);
         }
     }
 
-    fn require(&mut self, check: &'static str, condition: impl Fn(&Self) -> Result<(), String>) {
-        if self.run_until(TIMEOUT, |run| condition(run).is_ok()).is_none() {
-            self.checks.findings.push(
-                self.world.now,
-                check,
-                condition(self).err().unwrap_or_default(),
-            );
-        }
+    fn require(&mut self, check: Invariant, condition: impl Fn(&Self) -> Result<(), String>) {
+        let result = self.wait_for(condition);
+        self.verify(check, result);
     }
 
     pub(super) fn active_hosts(&self) -> impl Iterator<Item = HostIx> + '_ {
@@ -121,8 +114,9 @@ impl Run {
         let mut teams = Vec::new();
         for service in services.iter().filter(|it| it.job.is_none() && it.shadowed_by.is_none()) {
             let (name, running) = (&service.name, self.count_running(service));
-            let outranks_all =
-                parse(service).is_some_and(|it| it.priority.is_some() && it.affinities.is_empty());
+            let outranks_all = parse(service).is_some_and(|spec| {
+                spec.priority.is_some() && spec.affinities.is_empty() && spec.replication.is_none()
+            });
             if outranks_all && running < service.desired {
                 return Err(format!(
                     "{name} has the highest priority, but only {running} of {} replicas",
@@ -181,7 +175,7 @@ impl Run {
         let busiest =
             self.active_hosts().max_by_key(|ix| self.world.hosts[ix.i()].ready()).unwrap_or(on);
         self.operators.set_label(&mut self.world, on, busiest, (DEDICATED, Some("gpu")));
-        self.require("affinity", |run| {
+        self.require(Invariant::Affinity, |run| {
             let is_left = |it: &ServiceInfo| {
                 parse(it).is_some_and(|it| !it.mode.is_global())
                     && run.hosts_of(it).contains(&busiest)
@@ -206,7 +200,7 @@ impl Run {
             }))
         };
         for _ in 0..2 {
-            self.require("turns", |run| {
+            self.require(Invariant::QueuedDrains, |run| {
                 drained(run)
                     .first()
                     .map(drop)
@@ -217,7 +211,7 @@ impl Run {
             if all.len() > 1 {
                 self.checks.findings.push(
                     self.world.now,
-                    "turns",
+                    Invariant::QueuedDrains,
                     format!("{} hosts are drained at once", all.len()),
                 );
             }

@@ -9,6 +9,7 @@ use serde_json::json;
 
 use super::Run;
 use super::operators::service;
+use crate::checks::Invariant;
 use crate::kernel::time::Span;
 use crate::models::links::{HostIx, NetPartition};
 use crate::world::observation::Observation;
@@ -56,10 +57,11 @@ impl Run {
                 .into_iter()
                 .filter(|it| self.token_id(host, it).is_some());
             let valid: Vec<&str> = valid.collect();
+            self.checks.findings.judge(Invariant::UserAccess);
             if valid != ["kept"] {
                 self.checks.findings.push(
                     self.world.now,
-                    "users",
+                    Invariant::UserAccess,
                     format!("{host} accepts the tokens {valid:?}"),
                 );
             }
@@ -74,7 +76,7 @@ impl Run {
         self.run_until(MERGE_TIME, |run| run.replies.contains_key(&command));
         if matches!(self.replies.get(&command), Some(Ok(_))) {
             let text = format!("{host} accepts a service that its namespace does not allow");
-            self.checks.findings.push(self.world.now, "users", text);
+            self.checks.findings.push(self.world.now, Invariant::UserAccess, text);
         }
     }
 

@@ -8,6 +8,7 @@ use node::slot::{Slot, SlotId};
 use node::spec::{Mode, ServiceSpec};
 
 use super::Run;
+use crate::checks::Invariant;
 use crate::kernel::time::Span;
 use crate::models::volumes::VolumeMark;
 use crate::world::host::Host;
@@ -189,7 +190,12 @@ impl Run {
 
     /// Checks that rebalancing terminates. It moves one database at a time, with a pause before each.
     pub(super) fn require_moves_to_end(&mut self) {
-        if !self.world.writes.any {
+        if !self.world.writes.any
+            || self
+                .services()
+                .iter()
+                .all(|service| service.spec["Labels"]["shoal.rebalance"].is_null())
+        {
             return;
         }
         let writers = |run: &Self| -> Vec<_> {
@@ -202,7 +208,11 @@ impl Run {
                 return;
             }
         }
-        self.checks.findings.push(self.world.now, "silence", "databases keep moving".to_owned());
+        self.checks.findings.push(
+            self.world.now,
+            Invariant::Quiescence,
+            "databases keep moving".to_owned(),
+        );
     }
 
     pub(super) fn require_copies_in_sync(&mut self) {
@@ -210,13 +220,8 @@ impl Run {
             return;
         }
         self.world.writes.ended = true;
-        if self.run_until(SYNC_TIMEOUT, |run| run.check_copies_in_sync().is_ok()).is_none()
-            && let Err(reason) = self.check_copies_in_sync()
-        {
-            self.checks.findings.push(self.world.now, "copies", reason);
-        }
-        if let Err(reason) = self.check_conflict_copies_listed() {
-            self.checks.findings.push(self.world.now, "kept data", reason);
-        }
+        self.run_until(SYNC_TIMEOUT, |run| run.check_copies_in_sync().is_ok());
+        self.verify(Invariant::CopiesInSync, self.check_copies_in_sync());
+        self.verify(Invariant::KeptData, self.check_conflict_copies_listed());
     }
 }

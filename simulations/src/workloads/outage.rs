@@ -3,7 +3,7 @@
 
 use membership::member::MemberState;
 
-use crate::checks::Violation;
+use crate::checks::{Invariant, Violation};
 use crate::kernel::time::{At, Span};
 use crate::metrics::{MarkKind, Outcome};
 use crate::models::links::HostIx;
@@ -50,7 +50,7 @@ pub struct OutageReport {
     pub idle: Option<(u64, u64)>,
 }
 
-fn fail(run: &mut Run, check: &'static str, text: String) {
+fn fail(run: &mut Run, check: Invariant, text: String) {
     let at = run.world.now;
     run.checks.findings.violations.push(Violation { at, check, text });
 }
@@ -83,7 +83,11 @@ pub fn run_watched(
     let filled_after = run.run_until(limit, |run| run.ready() == spec.replicas);
     if filled_after.is_none() {
         let ready = run.ready();
-        fail(&mut run, "fill", format!("{ready} of {} ready after {limit}", spec.replicas));
+        fail(
+            &mut run,
+            Invariant::InitialDeployment,
+            format!("{ready} of {} ready after {limit}", spec.replicas),
+        );
     }
     run.pass(Span::secs(5));
     let origin = run.world.now;
@@ -116,7 +120,7 @@ pub fn run_watched(
         .map(|_| run.world.now.since(lost_at));
     if recovered.is_none() {
         let ready = run.ready();
-        fail(&mut run, "recovery", format!("{ready} of {} replicas ready", spec.replicas));
+        fail(&mut run, Invariant::Recovery, format!("{ready} of {} replicas ready", spec.replicas));
     }
     let moved_needlessly = run.metrics.stops - stops_before;
     // Early failover can finish before the verdicts.

@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
+use crate::checks::Invariant;
 use crate::metrics::Outcome;
 use crate::models::node_core::CoreFactory;
 use crate::workloads::schedule::shrink::{Shrunk, failure, shrink};
@@ -41,13 +42,13 @@ pub enum SoakEvent {
     /// Two runs of one seed differ.
     Differs { seed: u64, first: String, second: String },
     /// A failure was shrunk and saved to this file.
-    Found { seed: u64, check: &'static str, shrunk: Box<Shrunk>, path: Option<PathBuf> },
+    Found { seed: u64, check: Invariant, shrunk: Box<Shrunk>, path: Option<PathBuf> },
     /// A failure could not be saved.
     WriteFailed { seed: u64, error: FileError },
 }
 
 /// Summarises a shrunk failure in one line.
-pub fn summary(seed: u64, check: &str, shrunk: &Shrunk) -> String {
+pub fn summary(seed: u64, check: Invariant, shrunk: &Shrunk) -> String {
     let schedule = &shrunk.schedule;
     let text = shrunk.outcome.violations.iter().find(|violation| violation.check == check);
     format!(
@@ -132,7 +133,7 @@ fn run_seed(
 }
 
 /// Saves the schedule and appends a line to the directory's list of findings.
-fn write(dir: &Path, seed: u64, check: &str, shrunk: &Shrunk) -> Result<PathBuf, FileError> {
+fn write(dir: &Path, seed: u64, check: Invariant, shrunk: &Shrunk) -> Result<PathBuf, FileError> {
     let path = dir.join(format!("seed-{seed}.toml"));
     let failed = |error| FileError::Write { path: dir.to_owned(), error };
     std::fs::create_dir_all(dir).map_err(failed)?;

@@ -17,7 +17,9 @@ pub const APPLICATION_IMAGE: &str = "sim/app";
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum DeploymentEvent {
-    /// A node publishes a task as ready, although it lacks this.
+    /// A node publishes a task as ready after its init containers and probes have passed.
+    Ready,
+    /// A node publishes a task as ready too early. The text names the missing precondition.
     ReadyWithout(TaskId, &'static str),
     /// A predeploy job of the service has succeeded with this version.
     Migrated(ServiceId, String),
@@ -87,7 +89,9 @@ impl World {
             return;
         };
         let lacks = match &container.application {
-            Some(it) if it.was_initialized && it.has_served => return,
+            Some(it) if it.was_initialized && it.has_served => {
+                return self.note_deployment(host, DeploymentEvent::Ready);
+            }
             Some(it) if it.was_initialized => "an application that accepts requests",
             _ => "a successful init container",
         };

@@ -12,6 +12,7 @@ pub mod format;
 mod garbage;
 pub mod host;
 pub mod images;
+pub mod impairments;
 pub mod inspect;
 pub mod load;
 pub mod maintenance;
@@ -291,6 +292,8 @@ pub struct World {
     factory: CoreFactory,
     /// The last published claims, so that the trace prints only changes.
     claims: BTreeMap<(HostIx, node::slot::SlotId), (node::slot::Epoch, node::slot::Phase)>,
+    /// The slots that each host holds according to each of its published facts.
+    held_slots: BTreeMap<(HostIx, FactKey), BTreeSet<node::slot::Slot>>,
     /// The services that have had a task, by name, and whether they are jobs.
     started_services: BTreeMap<String, (ServiceId, bool)>,
     commands: BTreeMap<CommandNo, commands::PendingCommand>,
@@ -365,6 +368,7 @@ impl World {
             gossip_wake: None,
             factory,
             claims: BTreeMap::new(),
+            held_slots: BTreeMap::new(),
             started_services: BTreeMap::new(),
             commands: BTreeMap::new(),
             hosts,

@@ -14,6 +14,7 @@ use membership::time::Millis;
 use node::slot::{Epoch, Phase, SlotGaps, SlotId, TemplateId};
 use node::spec::Partition;
 
+use super::impairments::Component;
 use crate::kernel::time::At;
 use crate::models::engine::Transition;
 use crate::models::links::HostIx;
@@ -76,6 +77,8 @@ pub enum VolumeChange {
     Deleted,
     /// The host has stored an operator's removal of the volume, which covers the terms up to `epoch`.
     Removed { epoch: u64 },
+    /// For a few seconds, writes change no time stamp, so that a round cannot detect them.
+    Hidden,
     /// An operator changed the files.
     Edited { entry: Entry, after: Entry },
     /// An operator unpacked an archive into the volume `conflict`.
@@ -185,6 +188,11 @@ pub enum Observation {
     },
     /// A fault, possibly a network fault, began or ended. The cluster may be unstable for a while.
     Disturbed,
+    /// The parts of hosts and the links that a fault affects at this moment. Each link names the lower host first.
+    Impaired {
+        components: Vec<(HostIx, Component)>,
+        links: Vec<(HostIx, HostIx)>,
+    },
     /// All faults are over and all hosts that will come back are back.
     Healed,
     Container {
@@ -249,6 +257,11 @@ pub enum Observation {
         slot_id: SlotId,
         epoch: Epoch,
         phase: Phase,
+    },
+    /// A node no longer publishes a claim on the slot.
+    ClaimWithdrawn {
+        host: HostIx,
+        slot_id: SlotId,
     },
     Published {
         id: NodeId,
@@ -448,6 +461,7 @@ impl Observation {
             | Self::Stop { host, .. }
             | Self::Released { host, .. }
             | Self::Claim { host, .. }
+            | Self::ClaimWithdrawn { host, .. }
             | Self::Written { host, .. }
             | Self::Rewritten { host, .. }
             | Self::RecordsSent { host, .. }
@@ -479,6 +493,7 @@ impl Observation {
             | Self::Severed(_)
             | Self::StartCancelled { .. }
             | Self::Disturbed
+            | Self::Impaired { .. }
             | Self::Healed
             | Self::Published { .. }
             | Self::Authored { .. }

@@ -168,10 +168,18 @@ impl World {
                 blocks: used.collect(),
             });
         }
-        if let (FactKey::Claims { service, .. }, Some(value)) = (fact.key, &fact.value)
-            && let Ok(part) = wire::decode::<ClaimPart>(value)
-        {
-            for claim in part.claims {
+        if let FactKey::Claims { service, .. } = fact.key {
+            let part = fact.value.as_ref().and_then(|value| wire::decode::<ClaimPart>(value).ok());
+            let claims = part.map(|part| part.claims).unwrap_or_default();
+            let held: BTreeSet<_> = claims.iter().map(|claim| claim.slot).collect();
+            for slot in
+                self.held_slots.remove(&(ix, fact.key)).unwrap_or_default().difference(&held)
+            {
+                let slot_id = SlotId { service, slot: *slot };
+                self.observations.push(Observation::ClaimWithdrawn { host: ix, slot_id });
+            }
+            self.held_slots.insert((ix, fact.key), held);
+            for claim in claims {
                 let slot_id = SlotId { service, slot: claim.slot };
                 let changed = self.claims.insert((ix, slot_id), (claim.epoch, claim.phase))
                     != Some((claim.epoch, claim.phase));

@@ -32,7 +32,8 @@ fn checker_detects_scale_down_under_load() {
     assert_eq!(run.finish().violations, []);
     let (run, desired) = with_a_steady_load(mutated(Mutation::ReportsZeroLoad));
     assert!(desired < 10, "{desired}");
-    let checks: Vec<_> = run.finish().violations.iter().map(|violation| violation.check).collect();
+    let checks: Vec<_> =
+        run.finish().violations.iter().map(|violation| violation.check.name()).collect();
     assert!(checks.contains(&"load"), "{checks:?}");
 }
 
@@ -93,7 +94,8 @@ fn checker_detects_premature_deprovisioning() {
         "all provisioned hosts were removed"
     );
     let run = with_provisioning(mutated(Mutation::DeprovisionsWithoutDraining));
-    let checks: Vec<_> = run.finish().violations.iter().map(|violation| violation.check).collect();
+    let checks: Vec<_> =
+        run.finish().violations.iter().map(|violation| violation.check.name()).collect();
     assert!(checks.contains(&"hosts"), "{checks:?}");
 }
 

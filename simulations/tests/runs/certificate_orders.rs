@@ -11,7 +11,7 @@ use simulations::kernel::time::{At, Span};
 use simulations::models::acme_ca::{DIRECTORY, OrderStatus};
 use simulations::run::operators::service;
 use simulations::run::{Run, RunSpec};
-use simulations::workloads::schedule::Schedule;
+use simulations::workloads::schedule::{FaultDensity, Profile, Schedule, Workload};
 use simulations::workloads::script::{Script, h};
 use simulations::world::host::WALL_ORIGIN_MS;
 
@@ -149,7 +149,9 @@ fn certificates_are_renewed_before_expiry_despite_clock_skew() {
 #[test]
 fn every_name_gets_a_certificate_under_random_faults() {
     for seed in 5_401..5_403 {
-        let schedule = Schedule::draw_for(seed, Some(120));
+        let profile =
+            Profile { density: FaultDensity::Dense, ..Profile::only(Workload::Services, 4, 120) };
+        let schedule = Schedule::generate(seed, &profile);
         let mut run = Run::new(&with_acme(schedule.spec(false)), real());
         run.schedule_steps(&schedule.steps);
         run.pass(Span::secs(10));

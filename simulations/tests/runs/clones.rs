@@ -82,7 +82,7 @@ fn clones_beyond_a_partition_do_not_give_a_fenced_volume_two_writers() {
         script.isolate(&[h(0), h(5), h(6)]);
         script.pass(90);
         let violations = script.run.finish().violations;
-        assert!(violations.iter().all(|it| it.check != "fenced data"), "{violations:#?}");
+        assert!(violations.iter().all(|it| it.check.name() != "fenced data"), "{violations:#?}");
     }
 }
 

@@ -9,7 +9,7 @@ use simulations::kernel::time::Span;
 use simulations::run::faults::{Fault, Kind};
 use simulations::run::operators::{Features, OperatorAction, ServiceParams, service};
 use simulations::run::{RunSpec, Step, StepAction};
-use simulations::workloads::schedule::Schedule;
+use simulations::workloads::schedule::{Profile, Schedule, Workload};
 use simulations::workloads::script::{Script, h};
 use simulations::world::requests::BROKEN_IMAGE;
 
@@ -205,8 +205,7 @@ fn each_side_of_a_partition_wakes_a_sleeping_service() {
 
 #[test]
 fn the_checks_of_the_random_workload_detect_its_mutants() {
-    let mut all = (3..).step_by(13).map(|seed| Schedule::draw_for(seed, Some(60)));
-    let mut schedule = all.find(|schedule| schedule.hosts == 3).unwrap();
+    let mut schedule = Schedule::generate(3, &Profile::only(Workload::Deployments, 3, 60));
     schedule.steps.retain(|step| match &step.action {
         StepAction::Operator { act: OperatorAction::Create { draft, .. }, .. } => {
             draft.features.is_some()

@@ -23,7 +23,7 @@ pub(crate) fn mutated(mutation: Mutation) -> CoreFactory {
 #[expect(clippy::print_stdout, reason = "a failing test prints the violations")]
 pub(crate) fn check_names(violations: &[Violation]) -> Vec<&'static str> {
     violations.iter().for_each(|violation| println!("{violation}"));
-    let mut checks: Vec<_> = violations.iter().map(|violation| violation.check).collect();
+    let mut checks: Vec<_> = violations.iter().map(|violation| violation.check.name()).collect();
     checks.sort();
     checks.dedup();
     checks

@@ -10,7 +10,7 @@ use simulations::models::volumes::NOTHING;
 use simulations::run::operators::kubernetes::{Kind, Kubectl, state, stored_claims};
 use simulations::run::operators::{OperatorAction, service};
 use simulations::run::{RunSpec, Step, StepAction};
-use simulations::workloads::schedule::{Schedule, WITH_CLAIMS};
+use simulations::workloads::schedule::{Profile, Schedule, Workload};
 use simulations::workloads::script::{Script, h};
 
 use crate::harness::{mutated, real};
@@ -55,8 +55,7 @@ fn a_pod_fails_over_as_fast_as_a_replica_of_a_service() {
 
 #[test]
 fn the_checks_of_the_random_workload_detect_its_mutants() {
-    let mut all = (5..).step_by(13).map(|seed| Schedule::draw_for(seed, Some(60)));
-    let mut schedule = all.find(|schedule| schedule.hosts == 3).unwrap();
+    let mut schedule = Schedule::generate(5, &Profile::only(Workload::Kubernetes, 3, 60));
     let kinds = [Kind::ConfigMap, Kind::ConfigMap, Kind::StatefulSet];
     let step = |(at_ms, kind)| Step {
         at_ms,
@@ -79,8 +78,7 @@ fn the_checks_of_the_random_workload_detect_its_mutants() {
 
 #[test]
 fn the_check_of_claims_detects_data_that_outlives_its_claim() {
-    let mut all = (WITH_CLAIMS..).map(|seed| Schedule::draw_for(seed, Some(1)));
-    let mut schedule = all.find(|schedule| schedule.hosts == 3).unwrap();
+    let mut schedule = Schedule::generate(1, &Profile::only(Workload::Claims, 3, 1));
     schedule.steps.clear();
     assert_eq!(schedule.run(false, real()).violations, []);
     let violations = schedule.run(false, mutated(Mutation::KeepsVolumesOfClaims)).violations;

@@ -338,7 +338,7 @@ fn checker_detects_replicas_that_never_start() {
     };
     let violated = |maker| -> Vec<&'static str> {
         let outcome = outage::run(&spec, maker).outcome;
-        outcome.violations.into_iter().map(|violation| violation.check).collect()
+        outcome.violations.into_iter().map(|violation| violation.check.name()).collect()
     };
     assert_eq!(violated(real()), NONE);
     let never = violated(mutated(Mutation::NeverStarts));

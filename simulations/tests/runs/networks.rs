@@ -9,8 +9,8 @@ use simulations::models::links::HostIx;
 use simulations::models::node_core::CoreFactory;
 use simulations::models::node_factory;
 use simulations::run::operators::{OperatorAction, ServiceParams, service};
-use simulations::run::{Run, RunSpec, StepAction};
-use simulations::workloads::schedule::Schedule;
+use simulations::run::{Run, RunSpec};
+use simulations::workloads::schedule::{Profile, Schedule, Workload};
 use simulations::workloads::script::{Script, h};
 
 use crate::harness::{NONE, check_names, heal_and_check, mutated, real};
@@ -425,11 +425,9 @@ fn checker_detects_network_mutants() {
 #[test]
 fn random_run_detects_network_mutants() {
     let run = |mutation: Option<Mutation>| {
-        // With broken networks, the checks of the seed's Kubernetes objects would only wait for their timeout.
-        let mut schedule = Schedule { kubernetes: false, ..Schedule::draw_for(5, Some(60)) };
-        schedule.steps.retain(|step| {
-            !matches!(step.action, StepAction::Operator { act: OperatorAction::Kubectl(_), .. })
-        });
+        let mut profile = Profile::only(Workload::Networks, 3, 60);
+        profile.workloads.insert(Workload::Services);
+        let schedule = Schedule::generate(5, &profile);
         let settings = node_factory::settings();
         let maker = mutation.map_or_else(
             || node_factory::real(settings.clone()),

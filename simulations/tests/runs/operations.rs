@@ -5,14 +5,15 @@ use simulations::checks::mutants::Mutation;
 use simulations::run::StepAction;
 use simulations::run::faults::Kind;
 use simulations::run::operators::OperatorAction;
-use simulations::workloads::schedule::Schedule;
+use simulations::workloads::schedule::{Profile, Schedule, Workload};
 
 use crate::harness::{mutated, real};
 
-/// The first random run of three hosts with this remainder of its seed, reduced to the steps of its operation.
-fn operation(remainder: u64) -> Schedule {
-    let mut all = (remainder..).step_by(13).map(|seed| Schedule::draw_for(seed, Some(1)));
-    let mut schedule = all.find(|schedule| schedule.hosts == 3).expect("the seeds are endless");
+/// A run of three hosts in which the services of this workload are created, but not changed.
+fn operation(workload: Workload) -> Schedule {
+    let mut profile = Profile::only(workload, 3, 1);
+    profile.workloads.insert(Workload::Services);
+    let mut schedule = Schedule::generate(1, &profile);
     schedule.steps.retain(|step| match &step.action {
         StepAction::Fault(fault) => matches!(fault.kind, Kind::Halves | Kind::JoinStorm),
         StepAction::Operator { act, .. } => matches!(act, OperatorAction::Create { .. }),
@@ -39,15 +40,21 @@ fn checker_detects_wrong_scaling_and_missing_image_backups() {
         (Mutation::ReportsZeroLoad, "lost its busy slot"),
         (Mutation::KeepsOneImageBackup, "1 hosts back up"),
     ];
-    assert_detected(&operation(10), &mutants);
+    assert_detected(&operation(Workload::Workers), &mutants);
 }
 
 #[test]
 fn checker_detects_a_majority_of_learners() {
-    assert_detected(&operation(11), &[(Mutation::CountsLearners, "on both sides of a partition")]);
+    assert_detected(
+        &operation(Workload::JoinInPartition),
+        &[(Mutation::CountsLearners, "on both sides of a partition")],
+    );
 }
 
 #[test]
 fn checker_detects_tasks_on_a_removed_host() {
-    assert_detected(&operation(12), &[(Mutation::IgnoresOwnRemoval, "after its removal")]);
+    assert_detected(
+        &operation(Workload::ForcedRemoval),
+        &[(Mutation::IgnoresOwnRemoval, "after its removal")],
+    );
 }

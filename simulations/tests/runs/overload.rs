@@ -136,6 +136,7 @@ fn checker_detects_a_verdict_on_a_stalled_member() {
     run.until(At(60_000_000));
     run.world.stall(h(1));
     run.pass(Span::secs(10));
-    let checks: Vec<_> = run.finish().violations.iter().map(|violation| violation.check).collect();
+    let checks: Vec<_> =
+        run.finish().violations.iter().map(|violation| violation.check.name()).collect();
     assert_eq!(checks, ["verdicts"; 2]);
 }

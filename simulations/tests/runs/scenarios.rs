@@ -65,7 +65,7 @@ fn scenario_is_deterministic_and_an_unmet_expectation_is_a_violation() {
     let strict = text.replace("recovered_within = \"15s\"", "recovered_within = \"1ms\"");
     let late = run_scenario(name, &strict);
     assert_eq!(late.outcome.count, 1, "{:#?}", late.outcome.violations);
-    assert_eq!(late.outcome.violations[0].check, "expected");
+    assert_eq!(late.outcome.violations[0].check.name(), "expected");
     assert!(late.outcome.violations[0].text.contains("recovered_within"));
 }
 

@@ -25,7 +25,7 @@ use simulations::models::node_core::Core;
 use simulations::models::volumes::mount;
 use simulations::run::operators::{OperatorAction, service};
 use simulations::run::{Run, RunSpec, StepAction};
-use simulations::workloads::schedule::Schedule;
+use simulations::workloads::schedule::{Profile, Schedule, Workload};
 use simulations::workloads::script::{Script, h};
 
 use crate::harness::{mutated, real};
@@ -387,13 +387,12 @@ fn teams_get_their_shares_and_stale_views_waste_few_preemptions() {
 
 #[test]
 fn the_checks_of_the_random_workload_detect_its_mutants() {
-    let mut all = (0..).step_by(13).map(|seed| Schedule::draw_for(seed, Some(60)));
-    let mut schedule = all.find(|schedule| schedule.hosts == 4).unwrap();
+    let mut schedule = Schedule::generate(1, &Profile::only(Workload::Sharing, 4, 60));
     schedule.steps.retain(|step| {
         matches!(
             &step.action,
             StepAction::Operator {
-                act: OperatorAction::Create { service: 500.., .. } | OperatorAction::Share { .. },
+                act: OperatorAction::Create { .. } | OperatorAction::Share { .. },
                 ..
             }
         )
@@ -422,7 +421,7 @@ fn the_check_detects_a_node_that_preempts_a_higher_priority() {
         script.create(h(0), sized(name, 1, 8, Some(priority)));
     }
     script.pass(20);
-    assert!(script.run.finish().violations.iter().any(|it| it.check == "outranked"));
+    assert!(script.run.finish().violations.iter().any(|it| it.check.name() == "outranked"));
 }
 
 #[test]
@@ -434,5 +433,5 @@ fn the_check_detects_a_node_that_ignores_anti_affinity() {
     script.pass(10);
     script.create(h(0), constrained(service("web", "sim/web", 1), "service.name!=db"));
     script.pass(10);
-    assert!(script.run.finish().violations.iter().any(|it| it.check == "affinity"));
+    assert!(script.run.finish().violations.iter().any(|it| it.check.name() == "affinity"));
 }

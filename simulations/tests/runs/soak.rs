@@ -3,6 +3,7 @@
 
 use std::sync::atomic::AtomicBool;
 
+use simulations::checks::Invariant;
 use simulations::checks::mutants::Mutation;
 use simulations::workloads::schedule::Schedule;
 use simulations::workloads::schedule::shrink::failure;
@@ -37,7 +38,7 @@ fn mutant_failure_is_found_shrunk_saved_and_replayed() {
         other => panic!("{other:?}"),
     });
     let (check, shrunk, path) = findings.pop().unwrap();
-    assert_eq!(check, "rising");
+    assert_eq!(check, Invariant::MonotonicCounters);
     let original = Schedule::draw_for(3, Some(60));
     let small = &shrunk.schedule;
     assert!(small.steps.len() * 4 < original.steps.len(), "{small:?}");
@@ -45,7 +46,7 @@ fn mutant_failure_is_found_shrunk_saved_and_replayed() {
     let again = Schedule::load(&path.unwrap()).unwrap();
     assert_eq!(again, *small);
     let outcome = again.run(false, broken());
-    assert_eq!(failure(&outcome), Some("rising"));
+    assert_eq!(failure(&outcome), Some(Invariant::MonotonicCounters));
     assert_eq!(outcome.trace, shrunk.outcome.trace);
     let list = std::fs::read_to_string(dir.join("findings.txt")).unwrap();
     assert!(list.starts_with("seed 3: rising; ") && list.lines().count() == 1, "{list}");

@@ -43,6 +43,7 @@ fn commands_get_responses_and_a_stable_cluster_accepts_them() {
         .advance(100);
     assert!(script.violated().is_empty());
     script.feed([
+        impaired(A, Component::Disk),
         Observation::Disturbed,
         Observation::CommandSent { host, command },
         answered(false),

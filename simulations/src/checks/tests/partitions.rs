@@ -20,8 +20,11 @@ fn a_minority_takes_no_majority_service_over() {
         epoch: Epoch(1),
         phase: Phase::Ready,
     };
-    script.feed([held]).feed(partition()).advance(20).feed([start(A, 2, majority)]);
+    script.feed([held]).feed(partition()).advance(20).feed([start(A, 2, majority.clone())]);
     assert!(script.violated().is_empty(), "it restarts its own slot");
+    script
+        .feed([Observation::ClaimWithdrawn { host: A, slot_id: slot_id() }, start(A, 3, majority)]);
+    assert_eq!(script.violated(), ["minority"], "the slot is no longer its own");
 }
 
 #[test]
@@ -39,7 +42,7 @@ fn minority_stops_fenced_replicas() {
     assert!(script.violated().is_empty());
     script
         .feed([Observation::Disturbed, Observation::Partitions(vec![vec![A], vec![B, C]])])
-        .advance(80);
+        .advance(35);
     assert!(script.violated().is_empty(), "within the fencing delay");
     script.advance(20);
     assert_eq!(script.violated(), ["minority"]);
@@ -53,7 +56,7 @@ fn minority_stops_fenced_replicas() {
             id: NodeId(1),
             incarnation: Incarnation(incarnation),
         };
-        script.advance(60).feed([again]);
+        script.advance(35).feed([again]);
     }
     assert!(script.violated().is_empty(), "no process has been in the minority for long");
     // Reinstalled while unreachable: the node first knows only itself, then learns of another member.
@@ -77,7 +80,7 @@ fn minority_stops_fenced_replicas() {
     ]);
     script.feed(runs()).advance(200);
     assert!(script.violated().is_empty(), "a complete cluster in its own view");
-    script.feed([admitted(2)]).advance(80);
+    script.feed([admitted(2)]).advance(35);
     assert!(script.violated().is_empty(), "the fencing delay starts now");
     script.advance(20);
     assert_eq!(script.violated(), ["minority"]);

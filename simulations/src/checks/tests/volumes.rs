@@ -34,11 +34,20 @@ fn newest_copy_is_promoted_and_loss_is_bounded() {
     assert!(violated(40, vec![A]).is_empty());
     assert_eq!(violated(39, vec![A]), ["newest data"], "A has one more");
     assert!(violated(38, Vec::new()).is_empty(), "A is gone");
-    assert_eq!(violated(33, Vec::new()), ["lost data"], "more than reported");
-    assert_eq!(violated(20, Vec::new()), ["lost data"], "more than allowed");
-    let mut script = copied(40, 20);
-    script.checks.observe(At::ZERO + Span::secs(110), &Observation::Disturbed);
-    assert!(script.feed([begins(B, Vec::new())]).violated().is_empty(), "a fault occurred");
+    assert_eq!(violated(33, Vec::new()), ["reported loss"], "more than reported");
+    assert_eq!(violated(20, Vec::new()), ["lost data", "reported loss"], "more than allowed");
+}
+
+#[test]
+fn only_a_fault_on_the_writer_or_its_standby_excuses_a_lag() {
+    for (faulty, is_excused) in [(A, true), (B, true), (C, false)] {
+        let mut script = copied(40, 20);
+        script.checks.observe(At::ZERO + Span::secs(125), &impaired(faulty, Component::Disk));
+        script.feed([data(B, VolumeChange::Received), Observation::Partitions(vec![vec![B, C]])]);
+        assert_eq!(script.violated().is_empty(), is_excused, "{faulty}");
+        let cases = script.checks.findings.coverage.of(crate::checks::Invariant::LostData);
+        assert_eq!((cases.judged, cases.exempt), if is_excused { (0, 1) } else { (1, 0) });
+    }
 }
 
 #[test]

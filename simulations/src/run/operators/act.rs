@@ -101,6 +101,9 @@ pub struct ServiceParams {
     /// It writes a second replicated volume too.
     #[serde(default, skip_serializing_if = "is_default")]
     pub with_log: bool,
+    /// Rebalancing may move it although that stops it.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub rebalance: bool,
     /// The number of the service that this one renames, whose volumes it uses.
     #[serde(default, skip_serializing_if = "is_default")]
     pub renames: Option<u32>,
@@ -144,6 +147,7 @@ impl ServiceParams {
             port: None,
             copies: 0,
             with_log: false,
+            rebalance: false,
             renames: None,
             workers: false,
             after: None,
@@ -161,6 +165,7 @@ impl ServiceParams {
             health_check: rng.per_mille(300),
             on_ssd: rng.per_mille(150),
             copies: rng.between(1, 2) as u8,
+            rebalance: rng.per_mille(200),
             ..Self::web(rng.between(1, 2))
         }
     }
@@ -292,6 +297,9 @@ impl ServiceParams {
         }
         if let Some(sharing) = &self.sharing {
             sharing.add_to(&mut spec);
+        }
+        if self.rebalance {
+            spec["Labels"]["shoal.rebalance"] = "true".into();
         }
         if let Some(dependency) = self.after {
             spec["Labels"]["shoal.after"] = super::name_of(dependency).into();

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use membership::member::Resources;
 
-use crate::checks::Violation;
+use crate::checks::{Invariant, Violation};
 use crate::kernel::time::{At, Span};
 
 /// Maximum number of violations stored with their text.
@@ -76,7 +76,7 @@ impl FleetChecks {
         }
     }
 
-    pub fn report(&mut self, at: At, check: &'static str, text: String) {
+    pub fn report(&mut self, at: At, check: Invariant, text: String) {
         self.count += 1;
         if self.violations.len() < MAX_STORED {
             self.violations.push(Violation { at, check, text });
@@ -119,7 +119,11 @@ impl FleetChecks {
         (status.ready, status.active) = (status.ready + 1, status.active + 1);
         self.add_serving(before);
         if !self.reserve(host) {
-            self.report(At::ZERO, "capacity", format!("h{host} is over capacity at the start"));
+            self.report(
+                At::ZERO,
+                Invariant::Capacity,
+                format!("h{host} is over capacity at the start"),
+            );
         }
     }
 
@@ -133,14 +137,18 @@ impl FleetChecks {
         if serves && !affected {
             self.report(
                 at,
-                "moved",
+                Invariant::FleetMoves,
                 format!("h{host} starts {slot_ix:?}, which is already served elsewhere"),
             );
         } else if under_way {
             self.duplicate_starts += 1;
         }
         if !self.reserve(host) {
-            self.report(at, "capacity", format!("h{host} starts {slot_ix:?} beyond its capacity"));
+            self.report(
+                at,
+                Invariant::Capacity,
+                format!("h{host} starts {slot_ix:?} beyond its capacity"),
+            );
         }
     }
 
@@ -175,7 +183,7 @@ impl FleetChecks {
             if left == 0 {
                 self.report(
                     at,
-                    "make before break",
+                    Invariant::MakeBeforeBreak,
                     format!("h{host} stops {slot_ix:?}, its last replica"),
                 );
             }
@@ -219,7 +227,11 @@ impl FleetChecks {
     pub fn finish(&mut self, at: At) {
         let missing = self.missing();
         if missing > 0 {
-            self.report(at, "exactly once", format!("{missing} slots do not run exactly once"));
+            self.report(
+                at,
+                Invariant::ExactlyOnce,
+                format!("{missing} slots do not run exactly once"),
+            );
         }
     }
 
@@ -274,16 +286,16 @@ mod tests {
         checks.on_start(At(1), 1, FIRST);
         checks.on_ready(At(2), FIRST);
         assert_eq!((checks.served, checks.duplicates, checks.desired()), (2, 1, 2));
-        assert_eq!(checks.violations[0].check, "moved");
+        assert_eq!(checks.violations[0].check, Invariant::FleetMoves);
         checks.on_stop(At(3), 0, FIRST, true);
         assert_eq!((checks.count, checks.duplicates), (1, 0), "its replacement is serving");
         checks.on_stop(At(4), 1, FIRST, true);
-        assert_eq!(checks.violations[1].check, "make before break");
+        assert_eq!(checks.violations[1].check, Invariant::MakeBeforeBreak);
         checks.on_start(At(5), 1, FIRST);
         checks.on_start(At(5), 1, FIRST);
-        assert_eq!(checks.violations[2].check, "capacity");
+        assert_eq!(checks.violations[2].check, Invariant::Capacity);
         checks.finish(At(6));
-        assert_eq!(checks.violations[3].check, "exactly once");
+        assert_eq!(checks.violations[3].check, Invariant::ExactlyOnce);
     }
 
     #[test]

@@ -5,6 +5,7 @@ use std::cell::Cell;
 use super::checks::zones_are_even;
 use super::world::Fleet;
 use super::{FleetReport, FleetSpec, PeriodTraffic, Traffic};
+use crate::checks::Invariant;
 use crate::kernel::time::{At, Span};
 use crate::metrics::{Balance, Mark, MarkKind};
 use crate::models::links::HostIx;
@@ -30,7 +31,7 @@ impl Fleet {
         if missing > 0 {
             self.checks.report(
                 self.now,
-                "boot",
+                Invariant::FleetBoot,
                 format!("{missing} slots do not run exactly once"),
             );
         }
@@ -204,7 +205,7 @@ impl Fleet {
                     "service {n} has {after:?} replicas per zone, and had {:?} after the outage",
                     before[n]
                 );
-                self.checks.report(self.now, "zones", text);
+                self.checks.report(self.now, Invariant::ZoneSpread, text);
             }
         }
         uneven

@@ -22,6 +22,7 @@ use super::engine::FleetEngine;
 use super::propagation::{self, GRID, Inbox};
 use super::shard::{FleetHost, Shard, ShardOutput, SharedState, clock_at};
 use super::{FleetSpec, Traffic};
+use crate::checks::Invariant;
 use crate::kernel::queue::Queue;
 use crate::kernel::rng::{SimRng, Stream};
 use crate::kernel::time::{At, Span};
@@ -308,7 +309,7 @@ impl Fleet {
                 ShardOutput::DeclaredDown(n) => {
                     self.checks.report(
                         at,
-                        "verdicts",
+                        Invariant::FalseVerdicts,
                         format!("h{n} is declared down while running"),
                     );
                 }

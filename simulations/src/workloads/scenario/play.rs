@@ -13,7 +13,7 @@ use super::expect::EndState;
 use super::inject::inject;
 use super::step::Step;
 use super::undo::{OPERATOR_DELAY, Undo};
-use crate::checks::Violation;
+use crate::checks::{Invariant, Violation};
 use crate::kernel::rng::{SimRng, Stream};
 use crate::kernel::time::{At, Span};
 use crate::metrics::{MarkKind, Outcome, RunSummary};
@@ -124,7 +124,11 @@ pub fn play(
     let mut outcome = player.run.finish();
     let mut sheet = RunSummary::of(&scenario.name, &outcome, Some(started.elapsed()));
     for text in scenario.expect.evaluate(&sheet, &end) {
-        outcome.violations.push(Violation { at: ended, check: "expected", text });
+        outcome.violations.push(Violation {
+            at: ended,
+            check: Invariant::ScenarioExpectations,
+            text,
+        });
         outcome.count += 1;
     }
     sheet.violations = outcome.count;

@@ -1,6 +1,6 @@
 //! The deployment workload of random runs: one service for each set of [`Features`], with updates, promotions and requests.
 
-use super::draw::OPERATED;
+use super::draw::FIRST_DEPLOYED;
 use super::{FAULT_FREE_MS, Schedule, Step, StepAction, UP_MS};
 use crate::kernel::rng::SimRng;
 use crate::kernel::time::Span;
@@ -14,7 +14,7 @@ impl Schedule {
         self.deployments = true;
         let act = OperatorAction::CreateNetwork { network: NETWORK, subnet: None };
         self.steps.push(Step { at_ms: UP_MS + 500, action: StepAction::Operator { on: 0, act } });
-        for (service, features) in (OPERATED..).zip(Features::ALL) {
+        for (service, features) in (FIRST_DEPLOYED..).zip(Features::ALL) {
             let sleeps = features == Features::ScaleToZero;
             let replicas = if sleeps { 1 } else { rng.between(2, 4) };
             let update = rng.per_mille(500).then(|| ("start-first".to_owned(), rng.between(0, 2)));

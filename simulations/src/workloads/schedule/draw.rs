@@ -2,7 +2,7 @@
 //! has its own random stream, so the rest of a run is the same with or without it.
 
 use super::{FAULT_FREE_MS, Schedule, Step, StepAction, UP_MS};
-use crate::kernel::rng::{SimRng, Stream};
+use crate::kernel::rng::SimRng;
 use crate::kernel::time::Span;
 use crate::run::faults::{Fault, Kind};
 use crate::run::operators::{OperatorAction, ServiceParams};
@@ -18,8 +18,12 @@ const FIRST_LABELLED: u32 = 300;
 /// The number of the first service with a replicated volume.
 const FIRST_DATABASE: u32 = 400;
 
-/// The number of the service that [`Schedule::draw_operations`] adds.
-pub(super) const OPERATED: u32 = 500;
+/// The numbers of the services of the remaining workloads.
+pub(super) const FIRST_DEPLOYED: u32 = 500;
+pub(super) const FIRST_SHARING: u32 = 600;
+const FIRST_ORDERED: u32 = 700;
+const WORKERS: u32 = 800;
+const FENCED: u32 = 900;
 
 /// The range of published ports. It is small so that services collide.
 const FIRST_PORT: u16 = 8_000;
@@ -27,24 +31,13 @@ const PORTS: u64 = 5;
 /// The maximum number of blocks of a small network that one host can need for this workload.
 const MAX_BLOCKS_PER_HOST: u32 = 5;
 
-/// From this seed on, every fourth run has databases with replicated volumes.
-const WITH_DATA: u64 = 1 << 40;
-/// From this seed on, every run has them, and operators tamper with their volumes.
-const WITH_TAMPERING: u64 = 1 << 41;
-
 impl Schedule {
-    /// Adds jobs to every third run. Each job is executed once or a few times.
-    pub(super) fn draw_jobs(&mut self, max_slots: u64) {
-        if !self.seed.is_multiple_of(3) {
-            return;
-        }
-        let mut rng = SimRng::new(self.seed, Stream::Jobs);
+    /// Adds jobs. Each job is executed once or a few times.
+    pub(super) fn draw_jobs(&mut self, max_slots: u64, rng: &mut SimRng) {
         for service in FIRST_JOB..FIRST_JOB + rng.between(1, 3) as u32 {
             let mut at_ms = rng.between(UP_MS + 1_000, self.heal_ms);
-            let mut act = OperatorAction::Create {
-                service,
-                draft: ServiceParams::draw_job(max_slots, &mut rng),
-            };
+            let mut act =
+                OperatorAction::Create { service, draft: ServiceParams::draw_job(max_slots, rng) };
             while at_ms < self.heal_ms {
                 let on = rng.below(u64::from(self.hosts)) as u32;
                 self.steps.push(Step { at_ms, action: StepAction::Operator { on, act } });
@@ -58,18 +51,12 @@ impl Schedule {
         }
     }
 
-    /// Adds one-shot services to every third run. Their tasks run once, and again after each update.
-    pub(super) fn draw_once(&mut self, max_slots: u64) {
-        if self.seed % 3 != 1 {
-            return;
-        }
-        let mut rng = SimRng::new(self.seed, Stream::Once);
+    /// Adds one-shot services. Their tasks run once, and again after each update.
+    pub(super) fn draw_once(&mut self, max_slots: u64, rng: &mut SimRng) {
         for service in FIRST_ONCE..FIRST_ONCE + rng.between(1, 3) as u32 {
             let mut at_ms = rng.between(UP_MS + 1_000, self.heal_ms);
-            let mut act = OperatorAction::Create {
-                service,
-                draft: ServiceParams::draw_once(max_slots, &mut rng),
-            };
+            let mut act =
+                OperatorAction::Create { service, draft: ServiceParams::draw_once(max_slots, rng) };
             while at_ms < self.heal_ms {
                 let on = rng.below(u64::from(self.hosts)) as u32;
                 self.steps.push(Step { at_ms, action: StepAction::Operator { on, act } });
@@ -83,12 +70,8 @@ impl Schedule {
         }
     }
 
-    /// Adds services with a label constraint to every fifth run, and toggles that label on nodes.
-    pub(super) fn draw_labels(&mut self, max_replicas: u64) {
-        if self.seed % 5 != 3 {
-            return;
-        }
-        let mut rng = SimRng::new(self.seed, Stream::Labels);
+    /// Adds services with a label constraint, and toggles that label on nodes.
+    pub(super) fn draw_labels(&mut self, max_replicas: u64, rng: &mut SimRng) {
         for service in FIRST_LABELLED..FIRST_LABELLED + rng.between(1, 2) as u32 {
             let at_ms = rng.between(UP_MS + 1_000, UP_MS + FAULT_FREE_MS);
             let draft =
@@ -108,24 +91,19 @@ impl Schedule {
         }
     }
 
-    /// Adds databases with replicated volumes, and drains their hosts. See `WITH_DATA` and `WITH_TAMPERING` for the
-    /// seeds.
-    pub(super) fn draw_databases(&mut self) {
-        if self.seed < WITH_DATA || self.seed < WITH_TAMPERING && self.seed % 4 != 2 {
-            return;
-        }
-        let mut rng = SimRng::new(self.seed, Stream::Databases);
+    /// Adds databases with replicated volumes, and drains their hosts.
+    pub(super) fn draw_databases(&mut self, rng: &mut SimRng) {
         let mut step = |at_ms, act, rng: &mut SimRng| {
             let on = rng.below(u64::from(self.hosts)) as u32;
             self.steps.push(Step { at_ms, action: StepAction::Operator { on, act } });
         };
         for service in FIRST_DATABASE..FIRST_DATABASE + rng.between(1, 2) as u32 {
             let mut at_ms = rng.between(UP_MS + 1_000, UP_MS + FAULT_FREE_MS);
-            let with_log = self.seed >= WITH_TAMPERING && self.seed % 7 < 2;
-            let draft = ServiceParams { with_log, ..ServiceParams::draw_database(&mut rng) };
+            let with_log = rng.per_mille(280);
+            let draft = ServiceParams { with_log, ..ServiceParams::draw_database(rng) };
             let mut act = OperatorAction::Create { service, draft };
             while at_ms < self.heal_ms {
-                step(at_ms, act, &mut rng);
+                step(at_ms, act, rng);
                 at_ms += rng.long_tailed(Span::secs(10), Span::secs(200)).as_ms();
                 act = match rng.below(20) {
                     0 => OperatorAction::Remove { service },
@@ -137,19 +115,15 @@ impl Schedule {
         let mut at_ms = UP_MS + FAULT_FREE_MS;
         while at_ms < self.heal_ms {
             let host = rng.below(u64::from(self.hosts)) as u32;
-            step(at_ms, OperatorAction::Drain { host }, &mut rng);
+            step(at_ms, OperatorAction::Drain { host }, rng);
             at_ms += rng.span(Span::secs(5), Span::secs(60)).as_ms();
-            step(at_ms, OperatorAction::Activate { host }, &mut rng);
+            step(at_ms, OperatorAction::Activate { host }, rng);
             at_ms += rng.long_tailed(Span::secs(5), Span::secs(120)).as_ms();
         }
     }
 
     /// Operators prune, edit, import and take the first database's volume, and may rename its service.
-    pub(super) fn draw_tampering(&mut self) {
-        if self.seed < WITH_TAMPERING {
-            return;
-        }
-        let mut rng = SimRng::new(self.seed.rotate_left(1), Stream::Databases);
+    pub(super) fn draw_tampering(&mut self, rng: &mut SimRng) {
         let mut acts = Vec::new();
         let mut at_ms = UP_MS + FAULT_FREE_MS;
         while at_ms < self.heal_ms {
@@ -164,7 +138,8 @@ impl Schedule {
             } => Some(draft.clone()),
             _ => None,
         });
-        if let Some(draft) = created.filter(|_| rng.per_mille(300)) {
+        let Some(draft) = created else { return };
+        if rng.per_mille(300) {
             let at_ms = rng.between(UP_MS + FAULT_FREE_MS, self.heal_ms);
             let draft = ServiceParams { renames: Some(FIRST_DATABASE), ..draft };
             acts.push((
@@ -178,12 +153,8 @@ impl Schedule {
         }
     }
 
-    /// Adds secrets and configs to every fourth run, and gives each service about half of them as files.
-    pub(super) fn draw_assets(&mut self) {
-        if self.seed % 4 != 1 {
-            return;
-        }
-        let mut rng = SimRng::new(self.seed, Stream::Assets);
+    /// Adds secrets and configs, and gives each service about half of them as files.
+    pub(super) fn draw_assets(&mut self, rng: &mut SimRng) {
         let mut steps = Vec::new();
         let mut assets: Vec<(u32, u64)> = Vec::new();
         for asset in 1..=rng.between(2, 4) as u32 {
@@ -214,15 +185,10 @@ impl Schedule {
                 existing.filter(|_| rng.per_mille(500)).map(|(asset, _)| *asset).collect();
         }
         self.steps.extend(steps);
-        self.steps.sort_by_key(|step| step.at_ms);
     }
 
-    /// Adds networks to two of five runs. Most services attach to some of them, and some publish a port.
-    pub(super) fn draw_networks(&mut self) {
-        if self.seed % 5 >= 2 {
-            return;
-        }
-        let mut rng = SimRng::new(self.seed, Stream::Networks);
+    /// Adds networks. Most services attach to some of them, and some publish a port.
+    pub(super) fn draw_networks(&mut self, rng: &mut SimRng) {
         let mut steps = Vec::new();
         let mut networks: Vec<(u32, u64)> = Vec::new();
         for network in 1..=rng.between(1, 3) as u32 {
@@ -247,9 +213,8 @@ impl Schedule {
                 };
             }
         }
-        self.draw_attachments(&networks, &mut rng, &mut steps);
+        self.draw_attachments(&networks, rng, &mut steps);
         self.steps.extend(steps);
-        self.steps.sort_by_key(|step| step.at_ms);
     }
 
     fn draw_attachments(
@@ -291,49 +256,25 @@ impl Schedule {
         }
     }
 
-    /// Adds sharing, deployments, a start order and a scheduled job, Kubernetes objects, autoscaled workers, hosts that join during a partition, restricted
-    /// hosts, a forced removal, or the revocation of a host or a token, each to one run in 13.
-    pub(super) fn draw_operations(&mut self) {
-        if self.seed >= WITH_DATA {
-            return;
-        }
-        let mut rng = SimRng::new(self.seed.rotate_left(1), Stream::Workload);
-        match self.seed % 13 {
-            0 => self.draw_sharing(&mut rng),
-            3 => self.draw_deployments(&mut rng),
-            4 => self.draw_start_conditions(&mut rng),
-            5 => self.draw_kubernetes(&mut rng),
-            7 => self.pools = true,
-            8 => self.misses_revocation = Some(rng.below(u64::from(self.hosts)) as u32),
-            9 if self.hosts >= 3 => self.revoked = Some(rng.below(u64::from(self.hosts)) as u32),
-            10 => self.draw_workers(&mut rng),
-            11 if self.joins_in_partition() => self.draw_join_in_partition(&mut rng),
-            12 if self.hosts >= 3 => self.expelled = Some(rng.below(u64::from(self.hosts)) as u32),
-            _ => {}
-        }
-        self.steps.sort_by_key(|step| step.at_ms);
-    }
-
-    pub(super) fn joins_in_partition(&self) -> bool {
-        self.seed < WITH_DATA && self.seed % 13 == 11 && self.hosts >= 3
-    }
-
     /// Adds a database, a job and a service that start in this order but are created in any, and a scheduled job.
-    fn draw_start_conditions(&mut self, rng: &mut SimRng) {
+    pub(super) fn draw_start_conditions(&mut self, rng: &mut SimRng) {
         // The ticks end before healing, so that the cluster can go quiet.
         let last_tick = Some((self.heal_ms / 60_000).clamp(1, 59) as u8);
         let drafts = [
             ServiceParams { health_check: true, ..ServiceParams::web(1) },
             ServiceParams {
-                after: Some(OPERATED),
+                after: Some(FIRST_ORDERED),
                 job: Some(1),
                 image: "sim/job".to_owned(),
                 ..ServiceParams::web(2)
             },
-            ServiceParams { after: Some(OPERATED + 1), ..ServiceParams::web(rng.between(1, 4)) },
+            ServiceParams {
+                after: Some(FIRST_ORDERED + 1),
+                ..ServiceParams::web(rng.between(1, 4))
+            },
             ServiceParams { last_tick, ..ServiceParams::draw_job(3, rng) },
         ];
-        for (service, draft) in (OPERATED..).zip(drafts) {
+        for (service, draft) in (FIRST_ORDERED..).zip(drafts) {
             let mut at_ms = rng.between(UP_MS + 1_000, 2 * (UP_MS + FAULT_FREE_MS));
             let mut act = OperatorAction::Create { service, draft };
             while at_ms < self.heal_ms {
@@ -348,8 +289,8 @@ impl Schedule {
         }
     }
 
-    fn draw_workers(&mut self, rng: &mut SimRng) {
-        let (service, mut at_ms) = (OPERATED, UP_MS + 1_000);
+    pub(super) fn draw_workers(&mut self, rng: &mut SimRng) {
+        let (service, mut at_ms) = (WORKERS, UP_MS + 1_000);
         let draft = ServiceParams { workers: true, ..ServiceParams::web(rng.between(2, 6)) };
         let mut act = OperatorAction::Create { service, draft };
         while at_ms < self.heal_ms {
@@ -364,10 +305,10 @@ impl Schedule {
     }
 
     /// The spare hosts join the smaller side of a partition and outnumber the other, while a fenced service runs.
-    fn draw_join_in_partition(&mut self, rng: &mut SimRng) {
+    pub(super) fn draw_join_in_partition(&mut self, rng: &mut SimRng) {
         let partition = Some("fenced".to_owned());
         let draft = ServiceParams { partition, ..ServiceParams::web(u64::from(self.hosts)) };
-        let act = OperatorAction::Create { service: OPERATED, draft };
+        let act = OperatorAction::Create { service: FENCED, draft };
         self.steps.push(Step { at_ms: UP_MS + 1_000, action: StepAction::Operator { on: 0, act } });
         // The first host is a seed, and stays on the side of the spares.
         let larger_side = ((self.hosts - 1) / 2..self.hosts).collect();

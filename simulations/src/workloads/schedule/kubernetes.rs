@@ -1,7 +1,7 @@
 //! The Kubernetes workloads of random runs: objects that are applied and deleted in any order.
 
 use super::{FAULT_FREE_MS, Schedule, Step, StepAction, UP_MS};
-use crate::kernel::rng::{SimRng, Stream};
+use crate::kernel::rng::SimRng;
 use crate::kernel::time::Span;
 use crate::run::operators::OperatorAction;
 use crate::run::operators::kubernetes::{Kind, Kubectl, MAX_CLAIMS};
@@ -23,9 +23,9 @@ impl Schedule {
         }
     }
 
-    pub(super) fn draw_claims(&mut self) {
+    pub(super) fn draw_claims(&mut self, rng: &mut SimRng) {
         self.claims = true;
-        let (mut rng, mut at_ms) = (SimRng::new(self.seed, Stream::Databases), UP_MS + 500);
+        let mut at_ms = UP_MS + 500;
         while at_ms < self.heal_ms {
             let request = match rng.below(10) {
                 0 => Kubectl::Delete { kind: Kind::Database },
@@ -37,11 +37,11 @@ impl Schedule {
                     replicas: rng.between(0, MAX_CLAIMS),
                 },
             };
-            self.add_request(at_ms, request, &mut rng);
+            self.add_request(at_ms, request, rng);
             at_ms += rng.long_tailed(Span::ms(10), Span::secs(20)).as_ms();
         }
-        if self.seed % 2 == 1 {
-            self.draw_reinstallations(&mut rng);
+        if rng.per_mille(500) {
+            self.draw_reinstallations(rng);
         }
     }
 

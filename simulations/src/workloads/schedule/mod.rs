@@ -6,8 +6,10 @@
 
 mod deployments;
 mod draw;
+mod faults;
 mod file;
 mod kubernetes;
+mod profile;
 mod sharing;
 pub mod shrink;
 
@@ -17,22 +19,20 @@ use node::spec::routes::PORTS_LABEL;
 use serde::{Deserialize, Serialize};
 
 pub use file::FileError;
+pub use profile::{FaultDensity, Profile, Workload};
 
 use crate::kernel::rng::{SimRng, Stream};
 use crate::kernel::time::{At, Span};
 use crate::metrics::Outcome;
 use crate::models::links::HostIx;
 use crate::models::node_core::CoreFactory;
-use crate::run::faults::{FailureDomains, Fault, KINDS, Kind, Mix};
+use crate::run::faults::{KINDS, Kind};
 use crate::run::operators::ActionGenerator;
-use crate::run::snapshot::Watcher;
+
 use crate::run::{Run, RunSpec, Step, StepAction};
 
 /// The version that files are written in.
 pub const VERSION: u16 = 1;
-
-/// From this seed on, the replicated volumes are those of a StatefulSet, and operators delete their claims.
-pub const WITH_CLAIMS: u64 = 1 << 42;
 
 /// All hosts have started by this time.
 const UP_MS: u64 = 8_000;
@@ -40,7 +40,7 @@ const UP_MS: u64 = 8_000;
 const FAULT_FREE_MS: u64 = 20_000;
 
 /// A complete run, except for the random choices made at run time.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Schedule {
     pub version: u16,
@@ -102,105 +102,83 @@ impl Schedule {
 
     /// Like [`Self::draw`], with an optional duration of the fault phase in seconds.
     pub fn draw_for(seed: u64, fault_secs: Option<u64>) -> Self {
+        let profile = Profile::draw(seed);
+        Self::generate(
+            seed,
+            &Profile { fault_secs: fault_secs.unwrap_or(profile.fault_secs), ..profile },
+        )
+    }
+
+    /// Generates a run with the given outline.
+    pub fn generate(seed: u64, profile: &Profile) -> Self {
         let mut rng = SimRng::new(seed, Stream::Workload);
-        let hosts = [2, 3, 3, 4, 5, 5, 7, 9][rng.index(8)];
-        let clocks_off_ms = rng.between(0, 500);
-        let zones = if rng.per_mille(300) { 3 } else { 0 };
-        let per_rack = if rng.per_mille(300) { 2 } else { 0 };
-        let max_replicas = rng.between(2, 12);
-        let events_lost = [0, 0, 0, 20][rng.index(4)];
-        let start_fails = [0, 0, 50][rng.index(3)];
-        let fault_secs = fault_secs.unwrap_or_else(|| rng.between(60, 400));
-        let heal_ms = UP_MS + FAULT_FREE_MS + fault_secs * 1000;
-        let mut faults = SimRng::new(seed, Stream::Faults);
-        let mix = Mix::draw(&mut faults);
-        let joins = mix.rates.iter().any(|(kind, _)| *kind == Kind::JoinStorm);
-        let spare = if joins { rng.between(1, u64::from(hosts)) as u32 } else { 0 };
         let mut schedule = Self {
             version: VERSION,
             seed,
-            hosts,
-            spare,
-            zones,
-            per_rack,
-            clocks_off_ms,
-            events_lost,
-            start_fails,
-            local_images: SimRng::new(seed, Stream::Images).per_mille(250),
-            expelled: None,
-            revoked: None,
-            misses_revocation: None,
-            pools: false,
-            sharing: false,
-            kubernetes: false,
-            claims: false,
-            deployments: false,
-            heal_ms,
-            steps: Vec::new(),
+            hosts: profile.hosts,
+            zones: if rng.per_mille(300) { 3 } else { 0 },
+            per_rack: if rng.per_mille(300) { 2 } else { 0 },
+            clocks_off_ms: rng.between(0, 500),
+            events_lost: [0, 0, 0, 20][rng.index(4)],
+            start_fails: [0, 0, 50][rng.index(3)],
+            local_images: rng.per_mille(250),
+            heal_ms: UP_MS + FAULT_FREE_MS + profile.fault_secs * 1000,
+            ..Self::default()
         };
-        if schedule.joins_in_partition() {
-            schedule.spare = spare.max(3);
+        if profile.workloads.contains(&Workload::JoinInPartition) {
+            schedule.spare = 3;
         }
-        schedule.draw_faults(&mix, &mut faults);
-        // In two runs of seven, hosts are also rebooted and upgraded gracefully.
-        if seed % 7 >= 5 {
-            let mut rng = SimRng::new(seed, Stream::Maintenance);
-            let rate = |kind| (kind, Span::secs(rng.between(60, 240)));
-            let rates = [Kind::Shutdown, Kind::RestartShoal].map(rate).to_vec();
-            schedule.draw_faults(&Mix { rates }, &mut rng);
-        }
-        // In two runs of eleven, nodes also stall and run short of CPU.
-        if seed % 11 >= 9 {
-            let mut rng = SimRng::new(seed, Stream::Overload);
-            let rate = |kind| (kind, Span::secs(rng.between(60, 240)));
-            let rates = [Kind::Stall, Kind::CpuLimit].map(rate).to_vec();
-            schedule.draw_faults(&Mix { rates }, &mut rng);
-        }
-        schedule.draw_acts(max_replicas);
-        schedule.draw_jobs(max_replicas);
-        schedule.draw_once(max_replicas);
-        schedule.draw_labels(max_replicas);
-        if seed >= WITH_CLAIMS {
-            schedule.draw_claims();
-        } else {
-            schedule.draw_databases();
-            schedule.draw_tampering();
+        schedule.draw_faults(profile.density);
+        let max_replicas = rng.between(2, (2 * u64::from(profile.hosts)).min(12));
+        for workload in &profile.workloads {
+            let mut rng = SimRng::substream(seed, Stream::Workload, *workload as u32);
+            schedule.draw_workload(*workload, max_replicas, &mut rng);
         }
         schedule.steps.sort_by_key(|step| step.at_ms);
-        schedule.draw_assets();
-        schedule.draw_networks();
-        schedule.draw_operations();
         schedule
     }
 
-    /// Adds the faults of `mixes` more random mixes. Most bugs need several faults at once, so each run finds more.
-    pub fn add_fault_mixes(&mut self, mixes: u32) {
-        for number in 1..=mixes {
-            let mut rng = SimRng::new(self.seed.rotate_left(number), Stream::ExtraFaults);
-            self.draw_faults(&Mix::draw(&mut rng), &mut rng);
-        }
-        self.steps.sort_by_key(|step| step.at_ms);
-    }
-
-    fn draw_faults(&mut self, mix: &Mix, rng: &mut SimRng) {
-        let domains = FailureDomains::of(self.spec(false).hosts.iter().take(self.hosts as usize));
-        for (kind, longest) in &mix.rates {
-            let mut at_ms = UP_MS + FAULT_FREE_MS + rng.span(Span::ZERO, *longest).as_ms();
-            while at_ms < self.heal_ms {
-                let action = StepAction::Fault(Fault::draw(*kind, &domains, rng));
-                self.steps.push(Step { at_ms, action });
-                at_ms += Mix::pause(*longest, rng).as_ms();
+    fn draw_workload(&mut self, workload: Workload, max_replicas: u64, rng: &mut SimRng) {
+        let host = Some(rng.below(u64::from(self.hosts)) as u32);
+        match workload {
+            Workload::Services => self.draw_services(max_replicas, rng),
+            Workload::Jobs => self.draw_jobs(max_replicas, rng),
+            Workload::OneShots => self.draw_once(max_replicas, rng),
+            Workload::Labels => self.draw_labels(max_replicas, rng),
+            Workload::Databases => self.draw_databases(rng),
+            Workload::Tampering => self.draw_tampering(rng),
+            Workload::Assets => self.draw_assets(rng),
+            Workload::Networks => self.draw_networks(rng),
+            Workload::Deployments => self.draw_deployments(rng),
+            Workload::StartConditions => self.draw_start_conditions(rng),
+            Workload::Kubernetes => self.draw_kubernetes(rng),
+            Workload::Claims => self.draw_claims(rng),
+            Workload::Workers => self.draw_workers(rng),
+            Workload::Sharing => self.draw_sharing(rng),
+            Workload::Pools => self.pools = true,
+            Workload::TokenRevocation => self.misses_revocation = host,
+            Workload::JoinInPartition | Workload::HostRevocation | Workload::ForcedRemoval
+                if self.hosts < 3 => {}
+            Workload::JoinInPartition => self.draw_join_in_partition(rng),
+            Workload::HostRevocation => self.revoked = host,
+            Workload::ForcedRemoval => self.expelled = host,
+            Workload::Maintenance => {
+                self.draw_occasional(&[Kind::Shutdown, Kind::RestartShoal], rng)
             }
+            Workload::Overload => self.draw_occasional(&[Kind::Stall, Kind::CpuLimit], rng),
+            Workload::SlowHosts => self.draw_occasional(
+                &[Kind::EngineSlow, Kind::EngineHang, Kind::DiskSlow, Kind::DiskFull],
+                rng,
+            ),
         }
     }
 
-    fn draw_acts(&mut self, max_replicas: u64) {
-        let mut rng = SimRng::new(self.seed, Stream::Operators);
+    fn draw_services(&mut self, max_replicas: u64, rng: &mut SimRng) {
         let mut generator = ActionGenerator::new(5, max_replicas, self.hosts);
         let mut at_ms = UP_MS + 1_000;
         while at_ms < self.heal_ms {
             let on = rng.below(u64::from(self.hosts)) as u32;
-            if let Some(act) = generator.draw(&mut rng) {
+            if let Some(act) = generator.draw(rng) {
                 self.steps.push(Step { at_ms, action: StepAction::Operator { on, act } });
             }
             at_ms += rng.long_tailed(Span::ms(200), Span::secs(20)).as_ms();
@@ -236,15 +214,15 @@ impl Schedule {
 
     /// Runs the schedule with all checks.
     pub fn run(&self, verbose: bool, factory: CoreFactory) -> Outcome {
-        self.run_watched(verbose, factory, None)
+        self.run_with(verbose, factory, |_| {})
     }
 
-    /// Runs the schedule with an optional watcher.
-    pub fn run_watched(
+    /// Runs the schedule after `prepare` has had the chance to add a watcher or a check.
+    pub fn run_with(
         &self,
         verbose: bool,
         factory: CoreFactory,
-        watcher: Option<Box<dyn Watcher>>,
+        prepare: impl FnOnce(&mut Run),
     ) -> Outcome {
         let factory = std::rc::Rc::new(factory);
         let shared = || -> CoreFactory {
@@ -252,9 +230,7 @@ impl Schedule {
             Box::new(move |args| factory(args))
         };
         let mut run = Run::new(&self.spec(verbose), shared());
-        if let Some(watcher) = watcher {
-            run.watch(watcher);
-        }
+        prepare(&mut run);
         run.world.trace.record(
             At::ZERO,
             true,
@@ -291,6 +267,7 @@ impl Schedule {
         if self.pools {
             let second = crate::run::run_with_pools(self.seed, verbose, shared());
             outcome.count += second.count;
+            outcome.coverage.merge(&second.coverage);
             outcome.violations.extend(second.violations);
         }
         outcome
@@ -377,6 +354,6 @@ mod tests {
             with += u32::from(any);
         }
         assert_eq!(features.len(), 6, "{features:?}");
-        assert!((20..60).contains(&with), "{with}");
+        assert!((15..60).contains(&with), "{with}");
     }
 }

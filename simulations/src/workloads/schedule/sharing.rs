@@ -3,7 +3,7 @@
 
 use node::access::namespace::ShareChange;
 
-use super::draw::OPERATED;
+use super::draw::FIRST_SHARING;
 use super::{FAULT_FREE_MS, Schedule, Step, StepAction, UP_MS};
 use crate::kernel::rng::SimRng;
 use crate::kernel::time::Span;
@@ -20,6 +20,12 @@ impl Schedule {
                 &mut step.action
             {
                 draft.cpu_milli = 0;
+                if draft.copies > 0 && !draft.on_ssd {
+                    // The namespaces below either preempt this database, or make room for it.
+                    let priority = Some(if rng.per_mille(500) { -10 } else { 10 });
+                    draft.sharing = Some(Box::new(SharingParams { priority, affinity: None }));
+                    draft.cpu_milli = CORE;
+                }
             }
         }
         let hosts = u64::from(self.hosts);
@@ -31,13 +37,13 @@ impl Schedule {
         };
         let weight = |weight| ShareChange { weight: Some(weight), ..ShareChange::default() };
         let quota = ShareChange { max_cpu_milli: Some(2 * CORE), ..ShareChange::default() };
-        for (service, change) in (OPERATED..).zip([weight(2), weight(1), quota, quota]) {
+        for (service, change) in (FIRST_SHARING..).zip([weight(2), weight(1), quota, quota]) {
             push(UP_MS + 500, OperatorAction::Share { service, change }, rng);
         }
         let plain = |replicas| ServiceParams { cpu_milli: CORE, ..ServiceParams::web(replicas) };
         let ranked = |priority, operator: Option<&str>| {
             let affinity =
-                operator.map(|operator| format!("service.name{operator}s{}", OPERATED + 4));
+                operator.map(|operator| format!("service.name{operator}s{}", FIRST_SHARING + 4));
             Some(Box::new(SharingParams { priority: Some(priority), affinity }))
         };
         let full = 8 * hosts;
@@ -53,7 +59,7 @@ impl Schedule {
             (ServiceParams { sharing: ranked(50, Some("!=")), ..plain(1) }, 2),
             (ServiceParams { sharing: ranked(50, Some("==")), ..plain(1) }, 2),
         ];
-        for (service, (draft, max)) in (OPERATED..).zip(drafts) {
+        for (service, (draft, max)) in (FIRST_SHARING..).zip(drafts) {
             let mut at_ms = rng.between(UP_MS + 2_000, 2 * (UP_MS + FAULT_FREE_MS));
             let mut act = OperatorAction::Create { service, draft };
             while at_ms < self.heal_ms {

@@ -4,11 +4,12 @@
 //! ever smaller parts of the list as long as the run still violates the same check.
 
 use super::{Schedule, Step, StepAction};
+use crate::checks::Invariant;
 use crate::metrics::Outcome;
 use crate::models::node_core::CoreFactory;
 
 /// Returns the first check that the run violated.
-pub fn failure(outcome: &Outcome) -> Option<&'static str> {
+pub fn failure(outcome: &Outcome) -> Option<Invariant> {
     outcome.violations.first().map(|violation| violation.check)
 }
 
@@ -23,7 +24,7 @@ pub struct Shrunk {
 
 struct Shrinker<'a> {
     factory: &'a dyn Fn() -> CoreFactory,
-    check: &'static str,
+    check: Invariant,
     best: Schedule,
     outcome: Outcome,
     runs: u32,

@@ -55,7 +55,8 @@ impl World {
         match act {
             VolumeAct::Take => return Some(Command::TakeVolume { name: volume }),
             VolumeAct::WritesInFlight => {
-                self.volume(ix, name).ok()?.in_flight_until = now + IN_FLIGHT
+                self.volume(ix, name).ok()?.in_flight_until = now + IN_FLIGHT;
+                self.observations.push(observed(VolumeChange::Hidden));
             }
             _ if busy => return None,
             VolumeAct::Prune => {

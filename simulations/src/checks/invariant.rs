@@ -1,0 +1,130 @@
+//! The list of invariants, each with its name in output and the coverage that random runs must give it.
+
+use std::fmt;
+
+/// The least activity of a check over [`Floor::SEEDS`] random runs. Floors are far below the measured values, so that
+/// only a check that has become inactive misses them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Floor {
+    /// The number of judged cases.
+    pub judged: u64,
+    /// Their percentage of all cases.
+    pub percent: u64,
+}
+
+impl Floor {
+    pub const SEEDS: u64 = 200;
+}
+
+const fn floor(judged: u64, percent: u64) -> Option<Floor> {
+    Some(Floor { judged, percent })
+}
+
+macro_rules! invariants {
+    ($($variant:ident: $name:literal, $floor:expr, $description:literal;)*) => {
+        /// A property that the simulator checks.
+        #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+        pub enum Invariant {
+            $(#[doc = $description] $variant,)*
+        }
+
+        impl Invariant {
+            pub const ALL: &[Self] = &[$(Self::$variant,)*];
+
+            /// The name in reports and on the command line, which must not change.
+            pub fn name(self) -> &'static str {
+                match self { $(Self::$variant => $name,)* }
+            }
+
+            pub fn description(self) -> &'static str {
+                match self { $(Self::$variant => $description,)* }
+            }
+
+            /// `None` if only scenarios and scripted runs exercise the invariant.
+            pub fn floor(self) -> Option<Floor> {
+                match self { $(Self::$variant => $floor,)* }
+            }
+        }
+    };
+}
+
+invariants! {
+    DuplicateReplicas: "twins", floor(5, 50), "no slot runs twice for long within one network partition";
+    MakeBeforeBreak: "make before break", floor(5, 50),
+        "a ready replica is not stopped before its replacement is ready";
+    DurableRecords: "durable", floor(5, 50), "an acknowledged change is on two disks, and does not disappear";
+    MonotonicCounters: "rising", floor(5, 50), "epochs and incarnations only increase";
+    Capacity: "capacity", floor(5, 50), "reservations on a host never exceed its capacity";
+    MinorityPartition: "minority", floor(5, 50), "a minority partition starts no replica that must not run twice";
+    RemovedServices: "removed", floor(5, 50), "removed objects never reappear";
+    FalseVerdicts: "verdicts", floor(5, 50), "no running, reachable node is declared down";
+    UnrelatedMoves: "moves", floor(5, 50), "no replica moves because of an unrelated failure";
+    PlacementLimits: "limits", floor(5, 50), "constraints and limits of a service hold on each host";
+    Adoption: "adopted", floor(5, 50), "a node does not duplicate a replica that it already runs";
+    CommandResponses: "answers", floor(5, 50), "every command gets a reply, and a stable cluster does not reject it";
+    ConcurrentEdits: "conflicts", floor(5, 50), "the losing one of two concurrent edits is kept and reported";
+    RevokedHosts: "revoked", floor(5, 50), "nothing on a revoked host's disk readmits it";
+    UserAccess: "users", floor(5, 50),
+        "a revoked token and its descendants stay invalid, and a namespace's policy holds on every node";
+    PoolSecrets: "pool secrets", floor(5, 50), "a restricted host stores no secret from outside its pool";
+    PoolRecords: "pool records", floor(5, 50), "no record of a restricted host is stored";
+    PoolTasks: "pool tasks", floor(5, 50),
+        "a pool's services run exactly once, on its hosts alone, and its jobs complete";
+    RemovedNodes: "expelled", floor(5, 50), "a removed node receives no further cluster state";
+    Outsiders: "outsiders", None,
+        "a host without the join token can neither read nor change state; malformed input is harmless";
+    FinishedJobs: "jobs", floor(5, 50), "a finished job slot is not run again";
+    StartOrder: "order", floor(5, 50),
+        "no task starts before its dependencies and its predecessors have been available";
+    Readiness: "readiness", floor(5, 50), "no task is ready before its init containers and its probes have passed";
+    Predeploy: "predeploy", floor(5, 50), "no version starts before its predeploy job has succeeded";
+    Canary: "canary", floor(5, 50), "no replica runs a version that was not promoted, and every release ends";
+    ScaleToZero: "sleep", floor(5, 50), "an unused service scales to zero, and a request wakes it";
+    PreemptionRank: "outranked", floor(5, 50), "a task is preempted only for a higher rank";
+    Affinity: "affinity", floor(5, 50),
+        "services that avoid each other never share a host; after healing followers and dedicated hosts are respected";
+    FairShares: "shares", floor(5, 50),
+        "after healing the highest priority runs, quotas hold, and namespaces have their fair shares";
+    QueuedDrains: "turns", floor(5, 50), "queued hosts drain one at a time";
+    ScheduleTicks: "ticks", floor(5, 50), "a tick of a schedule begins one execution";
+    TaskFiles: "files", floor(5, 50),
+        "no task runs without its secrets and configs, and their contents are never exposed";
+    Networks: "networks", floor(5, 50),
+        "no task runs without its addresses, addresses are unique, and every host learns of running endpoints";
+    WriterTerm: "writer term", floor(5, 50),
+        "no container writes to a replicated volume before its writer term is stored on two disks";
+    NewestData: "newest data", floor(5, 50), "a replica resumes from the newest reachable data";
+    LostData: "lost data", floor(5, 50), "a crash loses only the last seconds of writes";
+    ReportedLoss: "reported loss", floor(5, 50), "a failover loses no more than it reports";
+    LinearHistory: "history", floor(5, 50), "a volume holds the writes of successive replicas, never a mixture";
+    FencedData: "fenced data", floor(5, 50), "fenced data is not written in two network partitions";
+    KeptData: "kept data", floor(5, 50), "superseded writes are kept as a conflict copy and listed";
+    VerifiedData: "verified data", floor(5, 50),
+        "a planned move starts from content that was verified against the source";
+    CopiesInSync: "copies", floor(5, 50), "after healing each volume has one writer, and identical copies";
+    GracefulShutdown: "shutdown", floor(5, 50), "a graceful shutdown loses no writes";
+    InterruptedTasks: "interrupted", floor(5, 50), "a task that its engine stopped does not count as complete";
+    ProvisionalStarts: "provisional", floor(5, 50),
+        "only a service that tolerates duplicates starts before its claim is published";
+    Kubernetes: "kubernetes", floor(5, 50), "after healing Kubernetes objects roll out, and a new claim starts empty";
+    Autoscaling: "load", floor(5, 50), "autoscaling follows the load and spares busy replicas";
+    Images: "images", floor(5, 50), "an image on a reachable member is found, and two hosts back up each pinned image";
+    HostProvisioning: "hosts", None, "provisioning respects the maximum, and deletes only empty hosts";
+    EqualPlans: "plans", floor(5, 50), "nodes with equal views make equal plans";
+    ExactlyOnce: "exactly once", floor(5, 50), "after healing every slot runs exactly once";
+    RebalancingEnds: "rest", floor(5, 50), "after healing starts and stops eventually cease";
+    Balance: "even", floor(5, 50), "after healing replicas are balanced";
+    Quiescence: "silence", floor(5, 50), "after convergence no replica is started or stopped";
+    ScenarioExpectations: "expected", None, "the metrics meet the scenario's expectations";
+    InitialDeployment: "fill", None, "the initial deployment completes";
+    Recovery: "recovery", None, "lost replicas are replaced";
+    FleetBoot: "boot", None, "every slot runs exactly once before the outage";
+    FleetMoves: "moved", None, "a slot served elsewhere is not started unless it was lost";
+    ZoneSpread: "zones", None, "replacements are spread over the zones almost as evenly as by a central scheduler";
+}
+
+impl fmt::Display for Invariant {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(self.name())
+    }
+}
