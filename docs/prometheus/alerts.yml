@@ -29,6 +29,13 @@ groups:
         annotations:
           summary: "{{ $labels.service }} has fewer replicas than desired"
           description: "`shoal explain {{ $labels.service }}` shows the reason."
+      - alert: ShoalImageUnprotected
+        expr: max by (service) (shoal_service_image_unprotected) == 1
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.service }} cannot fail over, because no other host could get its image"
+          description: "`shoal status` shows the reason."
       - alert: ShoalUpdatePaused
         expr: max by (service, state) (shoal_service_update{state=~"paused|rollback_paused"}) == 1
         labels: {severity: warning}

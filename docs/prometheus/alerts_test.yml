@@ -8,6 +8,7 @@ tests:
       - {series: 'shoal_member_up{node="h2",instance="a"}', values: "1x9"}
       - {series: 'shoal_service_replicas_desired{service="web",instance="a"}', values: "3x9"}
       - {series: 'shoal_service_replicas_ready{service="web",instance="a"}', values: "3 2x9"}
+      - {series: 'shoal_service_image_unprotected{service="web",instance="a"}', values: "1x9"}
       - {series: 'shoal_http_requests_total{service="web",code="2xx"}', values: "0+90x20"}
       - {series: 'shoal_http_requests_total{service="web",code="5xx"}', values: "0+10x20"}
       - {series: 'shoal_deadline_lateness_seconds_bucket{instance="a",le="0.5"}', values: "0+10x20"}
@@ -33,6 +34,13 @@ tests:
             exp_annotations:
               summary: web has fewer replicas than desired
               description: "`shoal explain web` shows the reason."
+      - eval_time: 7m
+        alertname: ShoalImageUnprotected
+        exp_alerts:
+          - exp_labels: {severity: critical, service: web}
+            exp_annotations:
+              summary: web cannot fail over, because no other host could get its image
+              description: "`shoal status` shows the reason."
       - eval_time: 12m
         alertname: ShoalServiceErrors
         exp_alerts:

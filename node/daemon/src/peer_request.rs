@@ -54,4 +54,6 @@ pub(crate) enum ImageQuery {
     Pulled(String),
     /// Checks whether the host has a backup of this image. Older members do not respond to this either.
     Backup(ImageDigest),
+    /// Asks for the host's backup of an image as a spec names it, or why it has none. Since protocol 17.
+    BackupOf(String),
 }

@@ -41,6 +41,16 @@ pub struct HostReport {
     pub disks: Vec<String>,
     /// That node's persistent warnings.
     pub warnings: Vec<String>,
+    /// Sent in a second frame, which members before protocol 17 neither send nor read.
+    #[serde(skip)]
+    pub images: Vec<UnprotectedImage>,
+}
+
+/// A service that could not fail over from a host for lack of an image. Part of the peer wire format.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct UnprotectedImage {
+    pub service: String,
+    pub reason: String,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

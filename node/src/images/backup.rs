@@ -5,29 +5,49 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use membership::id::NodeId;
+use membership::id::{NodeId, ServiceId};
 
 use super::ImageDigest;
-use super::search::rendezvous_hash;
+use super::search::{mix, rendezvous_hash};
 
 /// The minimum number of backups of an image, if the cluster has that many hosts.
 const BACKUPS: usize = 2;
 
 /// The images that services name, and the hosts that could keep them.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ImageCatalog {
+    /// By [`catalog_key`].
     pub images: BTreeMap<ImageDigest, NeededImage>,
+    /// The services that run on this host, and could run on another.
+    pub local_services: BTreeSet<ServiceId>,
     /// Reachable members with a Docker engine, and whether each is draining.
     pub hosts: BTreeMap<NodeId, bool>,
 }
 
 /// An image in a current or previous spec.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct NeededImage {
-    /// The image reference from the spec, including the digest.
+    /// The image reference from the spec, including its digest if it has one.
     pub name: String,
     /// Hosts with a standby copy of a volume of a service that runs this image.
     pub standbys: BTreeSet<NodeId>,
+    /// Some of the hosts that run it. Their engines say which image a name without a digest stands for.
+    pub runners: BTreeSet<NodeId>,
+    /// The services whose current spec names it, each with its name and version.
+    pub services: BTreeMap<ServiceId, (String, u64)>,
+    /// Whether a service with this image has no registry credentials.
+    pub lacks_credentials: bool,
+}
+
+/// Returns the digest of a pinned image. An image without one is listed under a hash of its name, so that its backups
+/// stay on the same hosts when it is rebuilt.
+pub fn catalog_key(image: &str) -> ImageDigest {
+    ImageDigest::pinned(image).unwrap_or_else(|| {
+        let mut key = [0; 32];
+        let hash = image.bytes().fold(0, |hash, byte| mix(hash ^ u64::from(byte)));
+        key[..8].copy_from_slice(&hash.to_be_bytes());
+        ImageDigest(key)
+    })
 }
 
 impl ImageCatalog {
@@ -53,6 +73,7 @@ mod tests {
         let mut catalog = ImageCatalog {
             images: [(image, NeededImage::default())].into(),
             hosts: (1..=9).map(|id| (NodeId(id), false)).collect(),
+            ..ImageCatalog::default()
         };
         assert_eq!(catalog.backup_hosts(ImageDigest([8; 32])), []);
         let [first, second] = catalog.backup_hosts(image)[..] else { panic!("not two hosts") };

@@ -5,6 +5,7 @@
 //! driver transfers it.
 
 pub mod backup;
+pub mod failover;
 pub mod fanout;
 pub mod resolve;
 pub mod search;

@@ -28,6 +28,8 @@ pub enum OutageKind {
     Host,
     /// A service lacks replicas, or its tasks keep failing.
     ServiceDegraded,
+    /// A replicated volume has no standby copy that could take over.
+    Unprotected,
     UpdatePaused,
     /// A disk problem. Only the affected host detects this.
     Disk,
@@ -41,6 +43,7 @@ impl OutageKind {
             Self::Frozen => "frozen",
             Self::Host => "host",
             Self::ServiceDegraded => "service-degraded",
+            Self::Unprotected => "unprotected",
             Self::UpdatePaused => "update-paused",
             Self::Disk => "disk",
         }

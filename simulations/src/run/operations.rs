@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use membership::id::ServiceId;
-use node::images::ImageDigest;
+use node::images::backup::catalog_key;
 use node::io::answers::ServiceInfo;
 
 use super::Run;
@@ -102,13 +102,13 @@ impl Run {
             .unwrap_or_default()
     }
 
-    /// Checks that two hosts, each by its own view, back up every pinned image of a current or previous spec.
+    /// Checks that two hosts, each by its own view, back up every image of a current or previous spec.
     pub(super) fn require_image_backups(&mut self) {
         let services = self.services();
         let specs = services.iter().flat_map(|it| it.previous_spec.iter().chain([&it.spec]));
         let names =
             specs.filter_map(|spec| spec["TaskTemplate"]["ContainerSpec"]["Image"].as_str());
-        for image in names.filter_map(ImageDigest::pinned).collect::<BTreeSet<_>>() {
+        for image in names.map(catalog_key).collect::<BTreeSet<_>>() {
             let active = self.world.hosts.iter().filter(|host| host.is_active());
             let keeping = active.clone().filter(|host| {
                 let catalog = host.process.as_ref().and_then(|it| it.core.image_catalog());

@@ -4,6 +4,8 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use serde_json::json;
+use tests::kubernetes::Workstation;
 use tests::{Options, Testbed, run, secs, wait_for};
 
 use crate::images::{build, docker};
@@ -25,6 +27,13 @@ fn images_survive_a_prune_on_all_hosts_and_the_loss_of_their_builder() -> Result
     let plan = bed.host(2).shoal_try(&["plan", "--kill", "h0"], TIMEOUT)?;
     let is_named = plan.stdout.contains("the image app:dev is only on h0");
     ensure!(is_named && plan.status.code() == Some(3), "{plan:?}");
+    let outage = "service app: cannot fail over from h0: the image app:dev is only on h0";
+    let status = bed.wait_output(2, &["status"], outage, TIMEOUT)?;
+    ensure!(status.contains("has no backup: backup_images is off"), "{status}");
+    let socket = bed.host(0).shoal_api().url().replace("unix://", "");
+    let metrics =
+        run::tool(["curl", "--silent", "--unix-socket", &socket, "http://localhost/metrics"])?;
+    ensure!(metrics.contains("shoal_service_image_unprotected{service=\"app\"} 1"), "{metrics}");
 
     for host in 0..3 {
         bed.host_mut(host).stop_shoal()?;
@@ -55,6 +64,33 @@ fn images_survive_a_prune_on_all_hosts_and_the_loss_of_their_builder() -> Result
 
     docker(&bed, 1, "service rm app")?;
     wait_for_backups(&bed, 0)?;
+    bed.done()
+}
+
+/// With the usual pull policy, the images of a Kubernetes workload have no digest.
+#[test]
+fn a_pod_with_unpinned_images_fails_over() -> Result<()> {
+    let mut bed = Testbed::up(2)?;
+    let workstation = Workstation::set_up(&mut bed)?;
+    build(&bed, 0, "app:dev", "main")?;
+    build(&bed, 0, "setup:dev", "init")?;
+    docker(&bed, 0, "node update --availability pause h1")?;
+    let labels = json!({ "app": "app" });
+    let pod = json!({
+        "initContainers": [{ "name": "setup", "image": "setup:dev", "command": ["true"] }],
+        "containers": [{ "name": "app", "image": "app:dev" }],
+    });
+    let deployment = json!({
+        "apiVersion": "apps/v1", "kind": "Deployment", "metadata": { "name": "app" },
+        "spec": { "selector": { "matchLabels": labels }, "template": { "metadata": { "labels": labels }, "spec": pod } },
+    });
+    workstation.play(&bed, &format!("$ echo '{deployment}' | kubectl apply -f -"))?;
+    bed.wait_output(0, &["service", "ls"], "1/1", TIMEOUT)?;
+    wait_for_backups(&bed, 2)?;
+    bed.crash(0)?;
+    bed.wait_state(1, 0, "down", TIMEOUT)?;
+    docker(&bed, 1, "node update --availability active h1")?;
+    bed.wait_output(1, &["service", "ls"], "1/1", TIMEOUT)?;
     bed.done()
 }
 

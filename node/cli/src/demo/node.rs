@@ -70,6 +70,8 @@ impl DemoNode {
             .args(["--api", &format!("unix://{}", socket.display())])
             // Ignore this host's settings file.
             .args(["--config", "/dev/null"])
+            // The nodes share one engine.
+            .args(["--backup-images", "false"])
             .args(flags)
             .stdin(Stdio::null())
             .stdout(Stdio::null())

@@ -33,10 +33,10 @@ use crate::audit::AuditLog;
 use crate::backup::ClusterState;
 pub use crate::core_handle::Changes;
 use crate::docker_client::DockerClient;
-use crate::images::{ImageHolder, RemoteImage};
+use crate::images::{ImageHolder, PlannedStarts, RemoteImage};
 pub use crate::logs::{LogFrame, LogOptions, LogSource, LogStream, LogsUnavailable};
 use crate::metrics::{HostLoad, LoopTimings, RequestStats, ServiceHour};
-pub use crate::status::{FailoverSuspension, HostReport, StatusInfo};
+pub use crate::status::{FailoverSuspension, HostReport, StatusInfo, UnprotectedImage};
 use crate::vault::Vault;
 use crate::volume_admin::VolumeAdmin;
 use crate::volumes::ReplicationState as VolumeState;
@@ -304,6 +304,16 @@ pub trait Backend: Send + Sync + 'static {
 
     /// The reachable members, this one included, that have an image in their engine or as a backup.
     async fn image_holders(&self, _image: node::images::ImageDigest) -> Vec<ImageHolder> {
+        Vec::new()
+    }
+
+    /// The services whose planned starts would lack an image, each with the reason.
+    async fn starts_without_image(&self, _starts: &PlannedStarts) -> BTreeMap<ServiceId, String> {
+        BTreeMap::new()
+    }
+
+    /// The services on this host that could not fail over for lack of an image.
+    fn unprotected_images(&self) -> Vec<UnprotectedImage> {
         Vec::new()
     }
 

@@ -44,6 +44,7 @@ pub(crate) async fn respond(backend: &dyn Backend) -> Response {
     let scrape = Scrape {
         requests: backend.requests(&names),
         connections: backend.connections(),
+        unprotected_images: backend.unprotected_images(),
         timings: backend.timings(),
         traffic: backend.traffic(),
         engine: backend.engine(),

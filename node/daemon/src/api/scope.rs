@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use gossip::{CallError, Session, Stats};
-use membership::id::{NodeId, TaskId};
+use membership::id::{NodeId, ServiceId, TaskId};
 use node::access::Access;
 use node::access::allowance::AllowanceKind;
 use node::access::fields::{self, Fields};
@@ -30,11 +30,11 @@ use tokio::sync::{broadcast, watch};
 
 use crate::api::backend::{
     Backend, ClusterInfo, HostReport, LogOptions, LogStream, LogsUnavailable, ReplicatedVolume,
-    StatusInfo, TaskQuery,
+    StatusInfo, TaskQuery, UnprotectedImage,
 };
 use crate::api::caller::Caller;
 use crate::docker_client::DockerClient;
-use crate::images::{ImageHolder, RemoteImage};
+use crate::images::{ImageHolder, PlannedStarts, RemoteImage};
 use crate::metrics::{HostLoad, LoopTimings, RequestStats, ServiceHour};
 use crate::vault::Vault;
 use crate::volume_admin::VolumeAdmin;
@@ -227,6 +227,7 @@ impl Backend for ScopedBackend {
             report
                 .frozen
                 .retain(|(task, _)| task.rsplit_once('.').is_some_and(|it| self.shows(it.0)));
+            report.images.retain(|image| self.shows(&image.service));
             report.warnings.clear();
         }
         reports
@@ -296,6 +297,16 @@ impl Backend for ScopedBackend {
 
     async fn was_pulled_by_a_member(&self, name: &str) -> bool {
         self.node.was_pulled_by_a_member(name).await
+    }
+
+    async fn starts_without_image(&self, starts: &PlannedStarts) -> BTreeMap<ServiceId, String> {
+        self.node.starts_without_image(starts).await
+    }
+
+    fn unprotected_images(&self) -> Vec<UnprotectedImage> {
+        let mut images = self.node.unprotected_images();
+        images.retain(|image| self.shows(&image.service));
+        images
     }
 
     async fn image_holders(&self, image: ImageDigest) -> Vec<ImageHolder> {

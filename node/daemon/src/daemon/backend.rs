@@ -45,11 +45,12 @@ use crate::backup::ClusterState;
 use crate::clock::wall_now;
 use crate::core_handle::{Changes, CoreHandle, node_stopping, send_command};
 use crate::docker_client::DockerClient;
-use crate::images::{ImageHolder, Images, RemoteImage};
+use crate::images::{ImageHolder, Images, PlannedStarts, RemoteImage};
 use crate::lock::locked;
 use crate::metrics::{Gauges, HostLoad, LoopTimings, RequestStats, ServiceHour};
 use crate::network::DriverStatus;
 use crate::runtime::Runtime;
+use crate::status::UnprotectedImage;
 use crate::vault::Vault;
 use crate::volume_admin::VolumeAdmin;
 use crate::volumes::{HostVolumes, ReplicationState as VolumeState, SharedStatus};
@@ -87,6 +88,7 @@ pub struct LocalNode {
 impl LocalNode {
     pub(super) fn reporter(&self) -> Reporter {
         Reporter {
+            images: self.images.clone(),
             engine: self.engine.clone(),
             local_status: Arc::clone(&self.local_status),
             networks: self.networks.clone(),
@@ -496,10 +498,19 @@ impl Backend for LocalNode {
         images.was_pulled_by_a_member(name).await
     }
 
+    async fn starts_without_image(&self, starts: &PlannedStarts) -> BTreeMap<ServiceId, String> {
+        let Some(images) = &self.images else { return BTreeMap::new() };
+        images.blocked_starts(starts).await
+    }
+
+    fn unprotected_images(&self) -> Vec<UnprotectedImage> {
+        self.images.iter().flat_map(|images| images.unprotected()).collect()
+    }
+
     async fn image_holders(&self, image: node::images::ImageDigest) -> Vec<ImageHolder> {
         let Some(images) = &self.images else { return Vec::new() };
         let holders = images.holders(image).await.into_iter();
-        holders.map(|(node, known)| ImageHolder::new(node, known, image)).collect()
+        holders.map(|(node, known)| ImageHolder::new(node, known)).collect()
     }
 
     fn requests(&self, services: &BTreeSet<&str>) -> BTreeMap<String, RequestStats> {

@@ -7,14 +7,16 @@ use std::time::Duration;
 use hyper::Method;
 use membership::wire::Versioned;
 use nix::sys::statvfs::statvfs;
+use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::local_status::LocalStatus;
 use super::supervisor;
 use crate::docker_client::DockerClient;
+use crate::images::Images;
 use crate::lock::locked;
 use crate::network::DriverStatus;
-use crate::status::HostReport;
+use crate::status::{HostReport, UnprotectedImage};
 use crate::volume_admin::size_text;
 
 /// Shorter than the requesting node's timeout, so that a slow engine does not hide the rest of the report.
@@ -33,10 +35,21 @@ impl Versioned for HostReport {
     const LIMIT: usize = gossip::calls::MAX_FRAME_BYTES;
 }
 
+/// The frame that follows a [`HostReport`].
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(super) struct ImageReport(pub(super) Vec<UnprotectedImage>);
+
+impl Versioned for ImageReport {
+    const TAG: u8 = b'J';
+    const VERSION: u8 = 1;
+    const LIMIT: usize = gossip::calls::MAX_FRAME_BYTES;
+}
+
 /// Builds this host's report.
 #[derive(Clone, Debug)]
 pub(super) struct Reporter {
     pub(super) engine: Option<DockerClient>,
+    pub(super) images: Option<Arc<Images>>,
     pub(super) local_status: Arc<Mutex<LocalStatus>>,
     pub(super) networks: tokio::sync::watch::Receiver<DriverStatus>,
 }
@@ -57,7 +70,9 @@ impl Reporter {
         warnings.extend(self.networks.borrow().warnings.iter().cloned());
         warnings.extend(supervisor::panic_warning());
         warnings.truncate(MAX_ENTRIES);
-        HostReport { frozen, disks, warnings }
+        let images =
+            self.images.iter().flat_map(|images| images.unprotected()).take(MAX_ENTRIES).collect();
+        HostReport { frozen, disks, warnings, images }
     }
 
     fn local_status(&self) -> MutexGuard<'_, LocalStatus> {
@@ -115,7 +130,10 @@ mod tests {
     #[test]
     fn the_layout_of_a_report_is_fixed() {
         let frozen = vec![("a".to_owned(), "b".to_owned())];
-        let report = HostReport { frozen, disks: vec!["c".to_owned()], warnings: Vec::new() };
+        let report = HostReport { frozen, disks: vec!["c".to_owned()], ..HostReport::default() };
+        let images =
+            ImageReport(vec![UnprotectedImage { service: "a".into(), reason: "b".into() }]);
+        assert_eq!(membership::wire::encode(&images).unwrap(), b"J\x01\x01\x01a\x01b");
         assert_eq!(membership::wire::encode(&report).unwrap(), b"P\x01\x01\x01a\x01b\x01\x01c\x00");
     }
 }

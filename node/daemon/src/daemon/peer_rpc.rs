@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tracing::debug;
 
+use super::host_report::ImageReport;
 use crate::audit::AuditLog;
 use crate::images::Images;
 use crate::logs::{LogFrame, LogOptions, LogStream, LogsUnavailable, MAX_LOG_FRAME_BYTES};
@@ -64,7 +65,11 @@ pub(super) async fn volumes(gossip: &GossipHandle, node: NodeId) -> Option<HostV
 pub(super) async fn report(gossip: &GossipHandle, node: NodeId) -> Option<HostReport> {
     let mut reader = gossip.call(node, &wire::encode(&PeerRequest::Report).ok()?).await.ok()?;
     let bytes = tokio::time::timeout(RESPONSE_TIMEOUT, reader.next()).await.ok()??.ok()?;
-    wire::decode(&bytes).ok()
+    let mut report: HostReport = wire::decode(&bytes).ok()?;
+    if let Some(frame) = tokio::time::timeout(RESPONSE_TIMEOUT, reader.next()).await.ok()? {
+        report.images = wire::decode::<ImageReport>(&frame.ok()?).ok()?.0;
+    }
+    Some(report)
 }
 
 /// Fetches a service's usage on a member; `None` if it does not respond.
@@ -154,8 +159,10 @@ pub(super) fn serve<
         Ok(PeerRequest::Report) => {
             let report = report();
             tokio::spawn(async move {
-                if let Ok(report) = wire::encode(&report.await) {
-                    let _ = writer.send(&report).await;
+                let report = report.await;
+                let frames = [wire::encode(&report), wire::encode(&ImageReport(report.images))];
+                for frame in frames.into_iter().map_while(Result::ok) {
+                    let _ = writer.send(&frame).await;
                 }
             });
             return;

@@ -6,7 +6,6 @@ use std::sync::Arc;
 use gossip::BlobCall;
 use membership::id::Incarnation;
 use tokio::sync::mpsc;
-use tracing::warn;
 
 use super::core_loop::DesiredState;
 use super::key_lock::KeyLock;
@@ -64,7 +63,7 @@ pub(super) fn spawn(
     let calls = blob_calls::dispatch(&gossip, &mut tasks);
     if local.engine.is_some() {
         tasks.spawn("disk space", engine_disk::watch_disk(local.reporter(), core.clone()));
-        local.images = share_images(daemon, local, calls.images);
+        local.images = share_images(daemon, local, calls.images, &mut tasks);
         let freezer = SharedFreezer::new(&settings.data_dir);
         let admin = VolumeAdmin::new(
             core.clone(),
@@ -116,15 +115,26 @@ fn share_images(
     daemon: &Daemon,
     local: &LocalNode,
     calls: mpsc::Receiver<BlobCall>,
+    tasks: &mut Supervisor,
 ) -> Option<Arc<Images>> {
     let (docker, gossip, core) = (daemon.docker.clone(), local.gossip.clone(), local.core.clone());
-    match Images::start(&daemon.settings, docker, gossip, calls, core) {
+    match Images::open(&daemon.settings, docker, gossip, core) {
         Ok(images) => {
             local.runtime.share_images(Arc::clone(&images));
+            tasks.spawn("image sharing", Arc::clone(&images).serve_members(calls));
+            tasks.spawn(
+                "image backup",
+                Arc::clone(&images).reconcile_backups(daemon.settings.backup_images),
+            );
+            tasks.spawn("image check", Arc::clone(&images).watch_failover());
             Some(images)
         }
         Err(error) => {
-            warn!(%error, "image sharing between hosts is disabled: cannot create its directory in the data directory");
+            let text = format!(
+                "this host neither shares nor backs up images: cannot create their directory in the data directory: {error}. Correct that, and restart shoal"
+            );
+            let mut problems = local.core.problems("image sharing");
+            tasks.spawn_finite("image sharing", async move { problems.set(vec![text]).await });
             None
         }
     }

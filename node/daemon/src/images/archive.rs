@@ -11,6 +11,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 
 use node::images::ImageDigest;
+use node::images::backup::catalog_key;
 use ring::digest::{Context, SHA256};
 use serde::{Deserialize, Serialize};
 
@@ -31,6 +32,9 @@ struct Index {
     /// Hex digests. The first entry is the image's root manifest.
     manifests: Vec<String>,
     blobs: Vec<String>,
+    /// The names without a digest that stand for this image.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    names: BTreeSet<String>,
 }
 
 #[derive(Debug)]
@@ -65,8 +69,64 @@ impl Archive {
         self.dir.join(format!("{}.json", image.hex()))
     }
 
-    pub(super) fn images(&self) -> Vec<ImageDigest> {
-        locked(&self.images).keys().copied().collect()
+    /// The catalog keys for which backups are kept: those of an image's names, or its digest if it has none.
+    pub(super) fn keys(&self) -> Vec<ImageDigest> {
+        let mut keys = Vec::new();
+        for (image, index) in locked(&self.images).iter() {
+            keys.extend(index.names.iter().map(|name| catalog_key(name)));
+            if index.names.is_empty() {
+                keys.push(*image);
+            }
+        }
+        keys
+    }
+
+    pub(super) fn find_by_key(&self, key: ImageDigest) -> Option<ImageInfo> {
+        let has_name = |index: &Index| index.names.iter().any(|name| catalog_key(name) == key);
+        let named =
+            locked(&self.images).iter().find(|(_, index)| has_name(index)).map(|(image, _)| *image);
+        self.find(named.unwrap_or(key))
+    }
+
+    /// Makes a name stand for a stored image. It is added before it is removed elsewhere, so a crash cannot lose it.
+    pub(super) fn set_name(&self, name: &str, image: ImageDigest) -> io::Result<()> {
+        self.edit_names(|stored, names| {
+            if stored == image {
+                names.insert(name.to_owned());
+            }
+        })?;
+        self.edit_names(|stored, names| {
+            if stored != image {
+                names.remove(name);
+            }
+        })
+    }
+
+    /// Gives up one of the [`Self::keys`]. An image that loses its last name is then kept under its digest.
+    pub(super) fn release(&self, key: ImageDigest) -> io::Result<()> {
+        if locked(&self.images).get(&key).is_some_and(|index| index.names.is_empty()) {
+            self.delete(key);
+        }
+        self.edit_names(|_, names| names.retain(|name| catalog_key(name) != key))
+    }
+
+    fn edit_names(&self, edit: impl Fn(ImageDigest, &mut BTreeSet<String>)) -> io::Result<()> {
+        let _guard = locked(&self.write_lock);
+        let images = locked(&self.images).clone();
+        for (image, mut index) in images {
+            let before = index.names.clone();
+            edit(image, &mut index.names);
+            if index.names != before {
+                self.write_index(image, index)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn write_index(&self, image: ImageDigest, index: Index) -> io::Result<()> {
+        files::write_atomic(&self.index_path(image), &serde_json::to_vec(&index)?)?;
+        locked(&self.images).insert(image, index);
+        Ok(())
     }
 
     pub(super) fn find(&self, image: ImageDigest) -> Option<ImageInfo> {
@@ -108,9 +168,7 @@ impl Archive {
             }
         }
         File::open(self.dir.join("parts"))?.sync_all()?;
-        files::write_atomic(&self.index_path(content), &serde_json::to_vec(&index)?)?;
-        locked(&self.images).insert(content, index);
-        Ok(())
+        self.write_index(content, index)
     }
 
     /// Copies an image into the layer cache and returns its manifest. A corrupt backup is deleted so that it gets
@@ -213,12 +271,15 @@ mod tests {
         archive.store(&old, &cache).unwrap();
         archive.store(&new, &cache).unwrap();
         assert_eq!(parts(), 5);
-        archive.delete(old.content);
+        archive.set_name("app:1", old.content).unwrap();
+        archive.set_name("app:1", new.content).unwrap();
+        archive.release(old.content).unwrap();
+        archive.release(new.content).unwrap();
         assert_eq!(parts(), 3);
 
         let (archive, cache) = start();
         assert_eq!(
-            (archive.find(old.content), archive.find(new.content)),
+            (archive.find(old.content), archive.find_by_key(catalog_key("app:1"))),
             (None, Some(new.clone()))
         );
         assert!(archive.restore(new.content, &cache).unwrap().describes(new.content));
@@ -226,7 +287,7 @@ mod tests {
 
         fs::write(archive.part_path(digest_of(b"layer")), "loyer").unwrap();
         assert!(archive.restore(new.content, &cache).is_err());
-        assert_eq!((archive.images(), parts()), (Vec::new(), 0));
+        assert_eq!((archive.keys(), parts()), (Vec::new(), 0));
     }
 
     #[test]

@@ -357,6 +357,7 @@ impl Images {
                     }
                     Some(Availability::Busy) => (FetchFailure::Busy, nothing()),
                     Some(Availability::Lacks) => (FetchFailure::Missing, nothing()),
+                    Some(Availability::Failed(reason)) => (FetchFailure::Missing, reason),
                     None => (FetchFailure::Unresponsive, "not responding".to_owned()),
                 };
                 reasons.remove(&member);

@@ -12,6 +12,7 @@ mod archive;
 mod backup;
 mod cache;
 mod engine;
+mod failover;
 mod fetch;
 mod fetch_state;
 mod loopback;
@@ -22,20 +23,23 @@ mod registry;
 mod removal;
 mod upload;
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::io;
 use std::sync::Arc;
 
 use futures_util::future::join_all;
-use gossip::{BlobCall, GossipHandle};
+use gossip::GossipHandle;
 use membership::id::NodeId;
 use node::Node;
+use node::images::failover::resolve_name;
 use node::images::fanout::UploadTracker;
-use node::images::resolve::{HostImage, resolve_digest};
+use node::images::resolve::HostImage;
 use node::images::{ImageDigest, ImagePeer};
-use tokio::sync::{Mutex, Semaphore, mpsc};
+use tokio::sync::{Mutex, Semaphore};
 
-pub(crate) use engine::{has_unknown_origin, inspect, is_in_registry, is_valid_name, was_pulled};
+pub(crate) use engine::{has_unknown_origin, inspect, is_valid_name, was_pulled};
+pub use failover::PlannedStarts;
 pub(crate) use fetch::FetchError;
 pub(crate) use protocol::{Availability, ImageQuery};
 pub(crate) use pull_once::FetchOrPull;
@@ -50,6 +54,7 @@ use crate::core_handle::CoreHandle;
 use crate::docker_client::DockerClient;
 use crate::rate::BandwidthLimiter;
 use crate::settings::Settings;
+use crate::status::UnprotectedImage;
 
 /// The registry host in the tags of images fetched from members. No such host exists.
 const LOCAL_REGISTRY: &str = "cluster.shoal";
@@ -63,14 +68,11 @@ pub struct ImageHolder {
     pub node: NodeId,
     /// The image's creation time, as reported by the engine.
     pub built: String,
-    /// Whether the requested digest is the image's ID on that host. With the classic store, no registry uses that
-    /// digest.
-    pub is_image_id: bool,
 }
 
 impl ImageHolder {
-    pub(crate) fn new(node: NodeId, known: ImageInfo, requested: ImageDigest) -> Self {
-        Self { node, built: known.built, is_image_id: known.content == requested }
+    pub(crate) fn new(node: NodeId, known: ImageInfo) -> Self {
+        Self { node, built: known.built }
     }
 }
 
@@ -86,6 +88,7 @@ pub struct RemoteImage {
 /// This node's image distribution service.
 pub struct Images {
     me: NodeId,
+    host_name: String,
     gossip: GossipHandle,
     core: CoreHandle,
     engine: ImageEngine,
@@ -99,6 +102,11 @@ pub struct Images {
     push_lock: Mutex<()>,
     rate: BandwidthLimiter,
     pulls: ActivePulls,
+    /// Why this host has no backup of an image, by catalog key.
+    backup_errors: std::sync::Mutex<BTreeMap<ImageDigest, String>>,
+    /// Whether a registry serves an image, and until when that response is cached, by catalog key.
+    registry_lookups: std::sync::Mutex<BTreeMap<ImageDigest, (bool, tokio::time::Instant)>>,
+    unprotected: std::sync::Mutex<Vec<UnprotectedImage>>,
 }
 
 impl fmt::Debug for Images {
@@ -108,20 +116,20 @@ impl fmt::Debug for Images {
 }
 
 impl Images {
-    /// Starts serving members, until gossip shuts down.
+    /// Opens the layer cache and the backups.
     ///
     /// # Errors
     /// Fails if the layer cache cannot be created in the data directory.
-    pub(crate) fn start(
+    pub(crate) fn open(
         settings: &Settings,
         docker: DockerClient,
         gossip: GossipHandle,
-        calls: mpsc::Receiver<BlobCall>,
         core: CoreHandle,
     ) -> io::Result<Arc<Self>> {
         let data = &settings.data_dir;
-        let images = Arc::new(Self {
+        Ok(Arc::new(Self {
             me: gossip.node(),
+            host_name: settings.name.clone(),
             gossip,
             core,
             engine: ImageEngine::new(docker),
@@ -134,10 +142,10 @@ impl Images {
             push_lock: Mutex::default(),
             rate: BandwidthLimiter::new(settings.image_rate),
             pulls: ActivePulls::default(),
-        });
-        tokio::spawn(Arc::clone(&images).serve_members(calls));
-        tokio::spawn(Arc::clone(&images).reconcile_backups(settings.backup_images));
-        Ok(images)
+            backup_errors: std::sync::Mutex::default(),
+            registry_lookups: std::sync::Mutex::default(),
+            unprotected: std::sync::Mutex::default(),
+        }))
     }
 
     /// The members that can currently be queried for images.
@@ -153,14 +161,12 @@ impl Images {
     }
 
     /// Makes the engine pull the image that members have under `name`, provided they agree on its content.
+    /// If no engine has the name, a backup is used.
     ///
     /// # Errors
     /// Same as [`Images::fetch`]. Also fails with an explanation if the members disagree.
     pub(crate) async fn fetch_by_name(self: &Arc<Self>, name: &str) -> Result<String, FetchError> {
-        let remote_images = self.remote_images(name).await;
-        let meanings: Vec<HostImage> =
-            remote_images.into_iter().map(|image| image.meaning).collect();
-        match resolve_digest(name, &meanings) {
+        match resolve_name(name, &self.copies(name, None).await) {
             Ok(Some(content)) => self.fetch(content, name).await,
             Ok(None) => Err(FetchError::NotFound),
             Err(reason) => Err(FetchError::Failed(reason)),
@@ -219,7 +225,7 @@ impl Images {
                         variant,
                     })
                 }
-                Availability::Lacks | Availability::Busy => None,
+                Availability::Lacks | Availability::Busy | Availability::Failed(_) => None,
             })
             .collect()
     }

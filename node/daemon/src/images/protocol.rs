@@ -19,6 +19,8 @@ pub(crate) enum Availability {
         architecture: String,
         variant: String,
     },
+    /// Why the host has no backup. Only in response to [`ImageQuery::BackupOf`].
+    Failed(String),
 }
 
 impl Versioned for Availability {
@@ -90,6 +92,8 @@ mod tests {
         let encode_query = |query| hex(encode(&PeerRequest::Image(query)).unwrap());
         assert_eq!(encode_query(ImageQuery::Pulled("x".to_owned())), "710101030178");
         assert_eq!(encode_query(ImageQuery::Backup(image)), format!("71010104{ones}"));
+        assert_eq!(encode_query(ImageQuery::BackupOf("x".to_owned())), "710101050178");
+        assert_eq!(hex(encode(&Availability::Failed("x".to_owned())).unwrap()), "6901030178");
         assert_eq!(hex(encode(&BlobHeader::Wait).unwrap()), "670100");
         assert_eq!(hex(encode(&BlobHeader::Busy).unwrap()), "670101");
         assert_eq!(hex(encode(&BlobHeader::Lacks("x".to_owned())).unwrap()), "6701020178");

@@ -10,6 +10,7 @@ use membership::id::NodeId;
 use membership::time::Instant;
 use membership::wire;
 use node::images::ImageDigest;
+use node::images::backup::catalog_key;
 use node::images::fanout::{UploadDecision, UploadTracker};
 use ring::digest::{Context, SHA256};
 use tokio::io::{AsyncReadExt, AsyncSeekExt};
@@ -37,7 +38,7 @@ const CLEANUP_INTERVAL: Duration = Duration::from_secs(600);
 
 impl Images {
     /// Serves members' requests until the node stops.
-    pub(super) async fn serve_members(self: Arc<Self>, mut calls: mpsc::Receiver<BlobCall>) {
+    pub(crate) async fn serve_members(self: Arc<Self>, mut calls: mpsc::Receiver<BlobCall>) {
         let mut cleanup = tokio::time::interval(CLEANUP_INTERVAL);
         let mut unneeded = UnusedImages::default();
         loop {
@@ -69,6 +70,17 @@ impl Images {
             ImageQuery::Name(name) => self.engine.inspect(name).await,
             ImageQuery::Pulled(name) => self.engine.inspect_pulled(name).await,
             ImageQuery::Backup(image) => Ok(self.archive.find(*image)),
+            ImageQuery::BackupOf(name) => {
+                let key = catalog_key(name);
+                match (self.archive.find_by_key(key), locked(&self.backup_errors).get(&key)) {
+                    (None, Some(reason)) => {
+                        return Availability::Failed(
+                            reason.chars().take(MAX_REASON_CHARS).collect(),
+                        );
+                    }
+                    (found, _) => Ok(found),
+                }
+            }
             ImageQuery::Part { image, part } if self.cache.has(*part) => {
                 Ok(Some(ImageInfo::from_digest(*image)))
             }

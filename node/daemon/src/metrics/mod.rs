@@ -25,7 +25,7 @@ use node::io::answers::{MemberInfo, ServiceInfo, TaskInfo};
 use node::view::ranks::NamespaceUsage;
 
 use crate::docker_client::DockerClient;
-use crate::status::StatusInfo;
+use crate::status::{StatusInfo, UnprotectedImage};
 pub(crate) use gauges::Gauges;
 pub(crate) use history::UsageHistory;
 pub use history::{HostSample, ServiceHour, ServiceMinute};
@@ -60,6 +60,7 @@ pub(crate) struct Scrape<'a> {
     pub(crate) requests: BTreeMap<String, RequestStats>,
     /// Routed connections, by service id.
     pub(crate) connections: BTreeMap<String, u64>,
+    pub(crate) unprotected_images: Vec<UnprotectedImage>,
     pub(crate) timings: Option<&'a LoopTimings>,
     pub(crate) traffic: Option<Stats>,
     pub(crate) engine: Option<DockerClient>,
@@ -76,6 +77,7 @@ impl Scrape<'_> {
             tasks,
             requests,
             connections,
+            unprotected_images,
             timings,
             traffic,
             engine,
@@ -96,6 +98,7 @@ impl Scrape<'_> {
             None => BTreeMap::new(),
         };
         write_tasks(&mut page, &tasks, &used);
+        write_images(&mut page, &unprotected_images);
         write_requests(&mut page, &requests);
         write_connections(&mut page, &connections, &services);
         write_node(&mut page, &status);
@@ -154,6 +157,19 @@ fn write_cluster(page: &mut Page, members: &[MemberInfo], services: &[ServiceInf
         if let Some(update) = &service.update_status {
             family.sample(&[("service", &service.name), ("state", &update.state)], 1);
         }
+    }
+}
+
+fn write_images(page: &mut Page, unprotected: &[UnprotectedImage]) {
+    let mut family = page.family(
+        Kind::Gauge,
+        "shoal_service_image_unprotected",
+        "A service that could not fail over from this host for lack of an image. Always 1.",
+    );
+    let services: std::collections::BTreeSet<&String> =
+        unprotected.iter().map(|image| &image.service).collect();
+    for service in services {
+        family.sample(&[("service", service)], 1);
     }
 }
 

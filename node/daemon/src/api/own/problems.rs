@@ -20,6 +20,14 @@ pub(super) fn outages(
             subject: task.clone(),
             text: format!("task {task}: frozen on {host}: {reason}"),
         }));
+        outages.extend(report.images.iter().map(|image| Outage {
+            kind: OutageKind::Unprotected,
+            subject: image.service.clone(),
+            text: format!(
+                "service {}: cannot fail over from {host}: {}",
+                image.service, image.reason
+            ),
+        }));
         outages.extend(report.disks.iter().map(|disk| Outage {
             kind: OutageKind::Disk,
             subject: host.clone(),

@@ -1,0 +1,101 @@
+//! Whether a task would find its image after some hosts are lost, if no registry serves it.
+
+use std::collections::BTreeSet;
+
+use membership::id::NodeId;
+
+use super::ImageDigest;
+use super::resolve::{HostImage, resolve_digest};
+
+/// An image that a host has for a service's image reference.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ImageCopy {
+    pub node: NodeId,
+    pub image: HostImage,
+    /// The reference has no digest, and the host's engine has an image of that name.
+    pub is_tagged: bool,
+}
+
+/// Chooses the image to back up for a name without a digest. An engine's tag is preferred to an earlier backup, then a
+/// host that runs the service, then the latest build.
+pub fn preferred<'a>(copies: &'a [ImageCopy], runners: &BTreeSet<NodeId>) -> Option<&'a ImageCopy> {
+    copies.iter().max_by_key(|copy| {
+        let is_running = copy.is_tagged && runners.contains(&copy.node);
+        (copy.is_tagged, is_running, &copy.image.built, copy.image.content)
+    })
+}
+
+/// Returns the image that a host fetches for a name that its own engine lacks.
+///
+/// # Errors
+/// Returns a message if the engines have different images under the name.
+pub fn resolve_name(name: &str, copies: &[ImageCopy]) -> Result<Option<ImageDigest>, String> {
+    let tagged = copies.iter().filter(|copy| copy.is_tagged);
+    resolve_digest(name, &tagged.map(|copy| copy.image.clone()).collect::<Vec<_>>())?;
+    Ok(preferred(copies, &BTreeSet::new()).map(|copy| copy.image.content))
+}
+
+/// Returns why one of the `targets` could not get the image once the hosts in `lost` are down.
+pub fn obstacle(
+    image: &str,
+    copies: &[ImageCopy],
+    lost: &BTreeSet<NodeId>,
+    targets: &BTreeSet<NodeId>,
+) -> Option<String> {
+    let name = image.split('@').next().unwrap_or(image);
+    let hosts = |copies: &[ImageCopy]| {
+        let names: BTreeSet<&str> = copies.iter().map(|copy| copy.image.host.as_str()).collect();
+        Vec::from_iter(names).join(", ")
+    };
+    let mut left: Vec<ImageCopy> =
+        copies.iter().filter(|copy| !lost.contains(&copy.node)).cloned().collect();
+    if copies.is_empty() {
+        return Some(format!("no reachable host has the image {name}"));
+    }
+    if left.is_empty() {
+        return Some(format!("the image {name} is only on {}", hosts(copies)));
+    }
+    left.retain(|copy| copy.is_tagged);
+    let must_fetch = targets.iter().any(|target| left.iter().all(|copy| copy.node != *target));
+    if must_fetch && resolve_name(name, &left).is_err() {
+        return Some(format!(
+            "the image {name} has no digest, and differs between {}",
+            hosts(&left)
+        ));
+    }
+    None
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn copy(host: u128, build: u8, is_tagged: bool) -> ImageCopy {
+        let content = ImageDigest([build; 32]);
+        let image = HostImage { host: format!("h{host}"), content, built: build.to_string() };
+        ImageCopy { node: NodeId(host), image, is_tagged }
+    }
+
+    #[test]
+    fn a_name_stands_for_the_running_hosts_tag_before_other_tags_and_backups() {
+        let copies = [copy(1, 1, true), copy(2, 2, true), copy(3, 4, false), copy(4, 3, false)];
+        assert_eq!(preferred(&copies, &[NodeId(1)].into()), Some(&copies[0]));
+        assert!(resolve_name("app", &copies).is_err());
+        assert_eq!(resolve_name("app", &copies[1..]), Ok(Some(ImageDigest([2; 32]))));
+        assert_eq!(resolve_name("app", &copies[2..]), Ok(Some(ImageDigest([4; 32]))));
+    }
+
+    #[test]
+    fn failover_needs_an_unambiguous_copy_on_another_host() {
+        let check = |copies: &[ImageCopy], target| {
+            obstacle("app", copies, &[NodeId(1)].into(), &[NodeId(target)].into())
+                .unwrap_or_default()
+        };
+        assert_eq!(check(&[], 2), "no reachable host has the image app");
+        assert_eq!(check(&[copy(1, 1, true)], 2), "the image app is only on h1");
+        assert_eq!(check(&[copy(1, 1, true), copy(3, 1, false)], 2), "");
+        let different = [copy(2, 1, true), copy(3, 2, true)];
+        assert_eq!(check(&different, 2), "");
+        assert_eq!(check(&different, 4), "the image app has no digest, and differs between h2, h3");
+    }
+}
