@@ -104,6 +104,8 @@ struct Timers {
 
 /// Interval for cleaning up facts, clocks and other expired state.
 const HOUSEKEEPING: Millis = Millis(10_000);
+/// Delay before a failed listing is repeated. A restarted node renews no lease until it has one.
+const LIST_RETRY: Millis = Millis(3_000);
 
 impl Node {
     /// Maximum number of peer messages handled in one batch before timers and other sources get a turn. A node that
@@ -238,6 +240,9 @@ impl Node {
             Input::Runtime(event) => self.on_runtime(event, now),
             Input::Done { id, result } => {
                 let listed = matches!(result, ActionResult::Listed(_));
+                if matches!(result, ActionResult::ListFailed { .. }) && self.tasks.engine_ok() {
+                    self.timers.resync = self.timers.resync.min(now.at + LIST_RETRY);
+                }
                 let networks = match &result {
                     ActionResult::Networks { found, failed } => {
                         Some(Ok((found.clone(), failed.clone())))

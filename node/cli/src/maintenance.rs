@@ -4,7 +4,7 @@
 use std::path::Path;
 use std::time::Duration;
 
-use daemon::api::v1::PendingSteps;
+use daemon::api::v1::{PendingSteps, Status};
 use serde_json::{Value, json};
 use tokio::process::Command;
 use tokio::time::{Instant, sleep, timeout};
@@ -21,10 +21,10 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(300);
 /// Timeout for an unresponsive node. A working node limits its restart preparations itself.
 const RESTART_TIMEOUT: Duration = Duration::from_secs(15);
 const TURN_CONFIRMATION: Duration = Duration::from_secs(3);
-const SYSTEMCTL_TIMEOUT: Duration = Duration::from_secs(5);
+const SYSTEMCTL_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Polls until nothing is pending or `limit` has elapsed, and reports each new item once. Returns the items still
-/// pending.
+/// pending. A poll that times out or is interrupted is repeated, because a busy host needs its handover most.
 async fn wait(
     limit: Duration,
     poll: impl AsyncFn() -> Result<Value, ClientError>,
@@ -33,7 +33,12 @@ async fn wait(
     let started = Instant::now();
     let mut before: Vec<String> = Vec::new();
     loop {
-        let PendingSteps { pending } = decode(poll().await?)?;
+        let pending = match poll().await {
+            Err(ClientError::Timeout(_) | ClientError::Interrupted(_)) => {
+                vec!["the node is not responding".to_owned()]
+            }
+            response => decode::<PendingSteps>(response?)?.pending,
+        };
         if pending.is_empty() || started.elapsed() >= limit {
             return Ok(pending);
         }
@@ -102,14 +107,22 @@ async fn hand_over(
     limit: Duration,
     report: impl Fn(&str),
 ) -> Result<Vec<String>, ClientError> {
-    wait(limit, async || client.post("/shoal/v1/shutdown", &json!({})).await, report).await
+    let poll = async || client.post("/shoal/v1/shutdown", &json!({})).await;
+    let mut pending = wait(limit, poll, report).await?;
+    // Without an engine the node has nothing to wait for, although it could not stop its writers.
+    let status: Status = decode(client.get("/shoal/v1/status").await?)?;
+    if status.node.engine.reason.is_some() {
+        pending.push("the engine is not responding, so the last changes of any replicated volumes may be only on this host".to_owned());
+    }
+    Ok(pending)
 }
 
 /// `shoal node handover`.
 pub(crate) async fn prepare_shutdown(client: &Client, limit: Duration) -> Outcome {
     let pending = hand_over(client, limit, print_pending).await?;
     if !pending.is_empty() {
-        return Err(timed_out("the handover is still in progress", limit, &pending));
+        let text = format!("the handover is incomplete:\n  {}", pending.join("\n  "));
+        return Err(Failure::new(Code::NotConverged, text));
     }
     print_line("this host is ready to shut down; it accepts tasks again when shoal is next started")
 }
@@ -121,7 +134,7 @@ pub(crate) async fn prepare_exit(client: &Client) {
         info!("this host is shutting down: handing its replicated volumes over first");
         match hand_over(client, SHUTDOWN_TIMEOUT, |item| info!("waiting: {item}")).await {
             Ok(pending) if pending.is_empty() => info!("the handover is complete"),
-            Ok(pending) => warn!("the handover has timed out: {}", pending.join("; ")),
+            Ok(pending) => warn!("the handover is incomplete: {}", pending.join("; ")),
             Err(error) => warn!(%error, "the handover has failed"),
         }
         return;
@@ -130,7 +143,8 @@ pub(crate) async fn prepare_exit(client: &Client) {
         "shoal is stopping; its containers keep running and are adopted on the next start. To hand them over instead: shoal leave"
     );
     let poll = async || client.post("/shoal/v1/restart", &json!({})).await;
-    if !matches!(timeout(RESTART_TIMEOUT, wait(RESTART_TIMEOUT, poll, |_| {})).await, Ok(Ok(_))) {
+    if !matches!(timeout(RESTART_TIMEOUT, wait(RESTART_TIMEOUT, poll, |_| {})).await, Ok(Ok(pending)) if pending.is_empty())
+    {
         warn!(
             "leases were not extended: containers of fenced services are frozen until shoal is back"
         );
@@ -143,6 +157,31 @@ async fn is_system_stopping() -> bool {
         return false;
     }
     let query = Command::new("systemctl").arg("is-system-running").kill_on_drop(true).output();
-    let response = timeout(SYSTEMCTL_TIMEOUT, query).await;
-    matches!(response, Ok(Ok(output)) if output.stdout.trim_ascii() == b"stopping")
+    let Ok(Ok(output)) = timeout(SYSTEMCTL_TIMEOUT, query).await else {
+        warn!(
+            "cannot ask systemd whether this host is shutting down: its replicated volumes are not handed over"
+        );
+        return false;
+    };
+    output.stdout.trim_ascii() == b"stopping"
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_poll_that_times_out_is_repeated() {
+        let is_first = Cell::new(true);
+        let poll = async || {
+            if is_first.replace(false) {
+                Err(ClientError::Timeout(POLL_INTERVAL))
+            } else {
+                Ok(json!({ "pending": [] }))
+            }
+        };
+        assert!(wait(SHUTDOWN_TIMEOUT, poll, |_| {}).await.unwrap().is_empty());
+    }
 }

@@ -46,6 +46,16 @@ pub struct HostReport {
     pub images: Vec<UnprotectedImage>,
 }
 
+impl HostReport {
+    pub(crate) const SINCE_PROTOCOL: u16 = 10;
+
+    /// Stands in for the report of a host that is up but did not send one, so that it does not pass for healthy.
+    pub(crate) fn missing() -> Self {
+        let text = "no response to the status request, so problems with disks, images and containers there are not listed";
+        Self { warnings: vec![text.to_owned()], ..Self::default() }
+    }
+}
+
 /// A service that could not fail over from a host for lack of an image. Part of the peer wire format.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UnprotectedImage {

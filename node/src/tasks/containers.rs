@@ -47,6 +47,7 @@ impl Tasks {
         now: Now,
     ) {
         let Some(action) = self.in_flight.remove(&id) else { return };
+        self.note_engine_result(&action, &result);
         match (action, result) {
             (PendingAction::Start(_, task), ActionResult::Started(found)) => {
                 self.on_started(task, &found, services, now);
@@ -166,6 +167,14 @@ impl Tasks {
             self.fail_and_stop(slot_id, task, end, None, services, now);
         } else {
             self.on_ended(slot_id, task, &end, restart_of(services, slot_id), now);
+        }
+    }
+
+    /// Shortens the grace period of a service's tasks. `default` applies to those that have none of their own.
+    pub(crate) fn limit_grace(&mut self, service: ServiceId, default: Millis, limit: Millis) {
+        let slots = self.slots.iter_mut().filter(|(slot_id, _)| slot_id.service == service);
+        for run in slots.flat_map(|(_, own)| own.runs_mut()) {
+            run.stop_grace = Some(run.stop_grace.unwrap_or(default).min(limit));
         }
     }
 

@@ -13,6 +13,7 @@ pub(crate) mod containers;
 mod dependencies;
 pub(crate) mod dirty;
 pub(crate) mod edit;
+mod engine_errors;
 pub(crate) mod files;
 mod frozen;
 mod generic;
@@ -114,6 +115,7 @@ pub(crate) struct Tasks {
     failed_removals: BTreeSet<TaskId>,
     in_flight: BTreeMap<ActionId, PendingAction>,
     engine: EngineState,
+    engine_errors: engine_errors::EngineErrors,
     /// The names of the local tasks' services, kept for log messages after a service is removed.
     names: BTreeMap<ServiceId, String>,
     /// Engine reports may be stale until a listing requested after this time arrives. No ready task is stopped based on
@@ -149,6 +151,7 @@ impl Tasks {
             failed_removals: BTreeSet::new(),
             in_flight: BTreeMap::new(),
             engine: EngineState::Ok,
+            engine_errors: engine_errors::EngineErrors::default(),
             names: BTreeMap::new(),
             stale_since: None,
             has_listed: false,

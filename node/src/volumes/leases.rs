@@ -37,6 +37,8 @@ const WAITING_RATE_FACTOR: u64 = 4;
 /// How long a grant excludes older claims after it has expired. Its holder may have begun a term that has not reached
 /// this node. The time is limited, because the holder may also be lost, and the older claim the only one left.
 const PROMISE_TIME: Millis = Millis(60_000);
+/// The name of the lease under which a minority's fenced tasks are killed if they do not stop in time. No volume can have it.
+const STOP_DEADLINE: &str = "stop deadline";
 
 /// The newest claim to which this node has granted a lease.
 #[derive(Clone, Copy, Debug)]
@@ -66,6 +68,8 @@ pub(crate) struct LeaseState {
     /// exists, also after its service was removed or changed.
     mounts: BTreeMap<TaskId, BTreeMap<String, bool>>,
     extension: LeaseExtension,
+    /// In a minority: when the tasks of fenced services must be gone.
+    stop_deadline: Option<Instant>,
 }
 
 /// A volume that local tasks write or are about to write.
@@ -182,6 +186,28 @@ impl Volumes {
         leases.last_seq
     }
 
+    pub(crate) fn set_stop_deadline(&mut self, deadline: Option<Instant>) {
+        self.leases.stop_deadline = deadline;
+    }
+
+    /// The lease of the stopping tasks that are fenced, but have no volume whose lease would stop them.
+    fn stop_deadline_lease(&self, view: &View, tasks: &Tasks) -> Option<Lease> {
+        let until = self.leases.stop_deadline?;
+        let mut lease =
+            Lease { until, tasks: BTreeSet::new(), containers: BTreeSet::new(), stopping: true };
+        for (task, stopping) in tasks.stopping() {
+            let spec =
+                view.services().get(stopping.slot_id.service).and_then(|service| service.active());
+            if spec.is_some_and(|spec| spec.partition == Partition::Fenced)
+                && !self.has_replicated_volume(*task)
+            {
+                lease.tasks.insert(*task);
+                lease.containers.extend(stopping.status.container.clone());
+            }
+        }
+        (!lease.tasks.is_empty()).then_some(lease)
+    }
+
     /// Whether a container that is being stopped has a replicated volume.
     pub(crate) fn has_replicated_volume(&self, task: TaskId) -> bool {
         self.leases.mounts.contains_key(&task)
@@ -287,6 +313,9 @@ impl VolumeReconciler<'_> {
     /// Requests and renews leases, and sends their expiry times to the driver.
     pub(crate) fn advance_leases(&mut self, now: Now) {
         let is_due = self.volumes.leases.wake.is_some_and(|wake| wake <= now.at);
+        let deadline = self.volumes.stop_deadline_lease(&self.env.view, self.tasks);
+        self.volumes.stale |=
+            deadline.as_ref() != self.volumes.leases.last_reported.get(STOP_DEADLINE);
         if self.env.view.is_shared() || !self.volumes.stale && !is_due {
             return;
         }
@@ -334,7 +363,8 @@ impl VolumeReconciler<'_> {
                 },
             )
         };
-        let leases: Leases = uses.into_iter().map(lease).collect();
+        let mut leases: Leases = uses.into_iter().map(lease).collect();
+        leases.extend(deadline.map(|lease| (STOP_DEADLINE.to_owned(), lease)));
         if leases != *self.volumes.leases.last_reported {
             self.volumes.leases.last_reported = Arc::new(leases);
             self.env.out.push(Effect::Leases(Arc::clone(&self.volumes.leases.last_reported)));

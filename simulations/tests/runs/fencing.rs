@@ -88,3 +88,28 @@ fn joining_the_only_host_does_not_freeze_its_database() {
         assert_eq!(run.world.hosts[0].process.as_ref().expect("it runs").core.members().len(), 2);
     }
 }
+
+#[test]
+fn fenced_replica_on_a_hung_engine_is_gone_before_the_majority_starts_it() {
+    let mut run = Run::new(&RunSpec::plain(1, 3), real());
+    run.pass(Span::secs(10));
+    let mut spec = service("worker", "sim/web", 1);
+    spec["Labels"] = json!({ "shoal.partition": "fenced" });
+    run.operators.create(&mut run.world, h(0), spec);
+    run.pass(Span::secs(60));
+    let running = |run: &Run| -> Vec<HostIx> {
+        let hosts = run.world.hosts.iter();
+        hosts
+            .filter(|host| host.engine.containers().any(|container| container.is_running()))
+            .map(|host| host.ix)
+            .collect()
+    };
+    let first = running(&run)[0];
+    run.world.with_engine(first, |engine, _, out| engine.hang(out));
+    isolate(&mut run, first);
+    for _ in 0..90 {
+        run.pass(Span::secs(1));
+        assert!(running(&run).len() <= 1, "it runs on both sides at {:?}", run.world.now);
+    }
+    assert!(matches!(running(&run)[..], [host] if host != first));
+}

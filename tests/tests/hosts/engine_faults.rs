@@ -3,10 +3,10 @@
 use std::path::Path;
 use std::time::Duration;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use tests::engine_proxy::{EngineFault, EngineProxy};
 use tests::image::BUSYBOX;
-use tests::{Testbed, holds_for, secs, wait_for, words};
+use tests::{Options, Testbed, holds_for, secs, wait_for, words};
 
 const TIMEOUT: Duration = secs(120);
 
@@ -62,5 +62,70 @@ fn all_containers_of_a_task_are_fenced_although_the_engine_is_slow() -> Result<(
     bed.heal()?;
     wait_for_writes(frozen)?;
     bed.wait_output(1, &["service", "ls"], "1/1", TIMEOUT)?;
+    bed.done()
+}
+
+#[test]
+fn engine_errors_are_reported_and_the_calls_are_repeated() -> Result<()> {
+    let mut bed = Testbed::with(Options { profile: Some("local".into()), ..Options::hosts(1) })?;
+    let proxy = EngineProxy::install(bed.host_mut(0))?;
+    bed.shoal_up_all()?;
+    let host = bed.host(0);
+    let file = bed.directory().join("site").display().to_string();
+    std::fs::write(&file, "first")?;
+    host.docker_by_shoal(["config", "create", "site", &file])?;
+    let script = "trap 'cat /site; echo' HUP; echo started; while :; do sleep 0.2; done";
+    let create =
+        "service create --detach --name web --stop-signal SIGKILL --config site {} sh -c {}";
+    host.docker_by_shoal_with(&words(create, &[BUSYBOX, script]))?;
+    bed.wait_output(0, &["service", "logs", "web"], "started", TIMEOUT)?;
+
+    proxy.set_faults(&[("/kill", EngineFault::Error)]);
+    std::fs::write(&file, "second")?;
+    host.shoal(["config", "update", "site", &file, "--signal", "HUP"])?;
+    bed.wait_output(0, &["service", "ps", "--no-trunc", "web"], "injected fault", TIMEOUT)?;
+    proxy.set_faults(&[]);
+    bed.wait_output(0, &["service", "logs", "web"], "second", TIMEOUT)?;
+
+    proxy.set_faults(&[("/containers/", EngineFault::Error)]);
+    host.docker_by_shoal(["service", "rm", "web"])?;
+    for text in ["cannot stop task web.1", "cannot list containers: injected fault"] {
+        bed.wait_output(0, &["status"], text, TIMEOUT)?;
+    }
+    proxy.set_faults(&[]);
+    bed.wait_running("web", 0, TIMEOUT)?;
+    wait_for("the warnings to end", TIMEOUT, || match host.shoal(["status"]) {
+        Ok(status) if !status.contains("injected fault") => Ok(()),
+        other => Err(format!("{other:?}")),
+    })?;
+    bed.done()
+}
+
+#[test]
+fn a_minority_ends_its_fenced_replicas_although_its_engine_hangs() -> Result<()> {
+    let mut bed = Testbed::with(Options { profile: Some("local".into()), ..Options::hosts(2) })?;
+    bed.shoal_up_all()?;
+    bed.create(
+        0,
+        "worker",
+        1,
+        &["--label=shoal.partition=fenced", "--constraint=node.hostname==h0"],
+    )?;
+    bed.wait_output(0, &["service", "ls"], "1/1", TIMEOUT)?;
+    let container = bed.running("worker").ids().pop_first().context("it is not running")?;
+    let pid = bed.host(0).docker(["inspect", "--format", "{{.State.Pid}}", &container])?;
+    let executable = format!("/proc/{}/exe", pid.trim());
+    ensure!(std::fs::read_link(&executable).is_ok(), "its process is not visible");
+
+    bed.host(0).hang_engine()?;
+    bed.partition(&[&[0], &[1]])?;
+    wait_for("its process to end", TIMEOUT, || match std::fs::read_link(&executable) {
+        Ok(program) => Err(format!("{} is running", program.display())),
+        Err(_) => Ok(()),
+    })?;
+    bed.wait_output(0, &["status"], "engine stopped responding", TIMEOUT)?;
+    let refusal = bed.host(0).shoal_refuses(["node", "handover"])?;
+    ensure!(refusal.contains("the engine is not responding"), "{refusal}");
+    bed.host(0).unhang_engine()?;
     bed.done()
 }

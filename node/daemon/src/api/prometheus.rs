@@ -57,18 +57,20 @@ pub(crate) async fn respond(backend: &dyn Backend) -> Response {
     ([(CONTENT_TYPE, FORMAT)], scrape.render().await).into_response()
 }
 
-/// Serves metrics until `stop` is cancelled. A failure to bind is logged and does not stop the node.
-pub(crate) async fn serve(at: SocketAddr, backend: Arc<dyn Backend>, stop: CancellationToken) {
-    let listener = match TcpListener::bind(at).await {
-        Ok(listener) => listener,
-        Err(error) => {
-            tracing::warn!(%at, %error, "cannot serve metrics: free the address, or choose another with --metrics");
-            return;
-        }
-    };
+/// Serves metrics until `stop` is cancelled.
+///
+/// # Errors
+/// The address cannot be bound.
+pub(crate) async fn serve(
+    at: SocketAddr,
+    backend: Arc<dyn Backend>,
+    stop: CancellationToken,
+) -> std::io::Result<()> {
+    let listener = TcpListener::bind(at).await?;
     let read = |State(backend): State<Arc<dyn Backend>>| async move { respond(&*backend).await };
     let routes = Router::new().route("/metrics", get(read)).with_state(backend);
     stop.run_until_cancelled(accept(listener, routes)).await;
+    Ok(())
 }
 
 async fn accept(listener: TcpListener, routes: Router) {

@@ -88,6 +88,9 @@ pub struct LocalNode {
 impl LocalNode {
     pub(super) fn reporter(&self) -> Reporter {
         Reporter {
+            audit: self.audit.clone(),
+            lock_problem: Arc::clone(&self.lock_problem),
+            volume_admin: self.volume_admin.clone(),
             images: self.images.clone(),
             engine: self.engine.clone(),
             local_status: Arc::clone(&self.local_status),
@@ -321,14 +324,11 @@ impl Backend for LocalNode {
             warnings: local_status
                 .warnings
                 .at(wall)
-                .chain(self.networks.borrow().warnings.iter().cloned())
+                .chain(self.reporter().driver_warnings())
                 .chain(closed)
                 .chain(remarks)
                 .chain(standing)
                 .chain(of_specs)
-                .chain(self.audit.warning())
-                .chain(locked(&self.lock_problem).clone())
-                .chain(self.volume_admin.as_ref().and_then(|admin| admin.warning()))
                 .collect(),
             certificates: certificates.unwrap_or_default(),
         }
@@ -343,9 +343,15 @@ impl Backend for LocalNode {
         let live = self.members().await.into_iter().filter(|member| member.state.holds_claims());
         let queries = live.map(async |member| {
             if !member.is_me {
+                let report = super::peer_rpc::report(&self.gossip, member.id).await;
+                // A restricted host may not call its peers.
+                let is_expected = self.pool.is_none()
+                    && member.profile.as_ref().is_some_and(|profile| {
+                        profile.protocol_version >= HostReport::SINCE_PROTOCOL
+                    });
                 return Some((
                     member.name,
-                    super::peer_rpc::report(&self.gossip, member.id).await?,
+                    report.or_else(|| is_expected.then(HostReport::missing))?,
                 ));
             }
             let frozen = self.read(Node::frozen_tasks).await?;

@@ -12,12 +12,13 @@ use serde_json::Value;
 
 use super::local_status::LocalStatus;
 use super::supervisor;
+use crate::audit::AuditLog;
 use crate::docker_client::DockerClient;
 use crate::images::Images;
 use crate::lock::locked;
 use crate::network::DriverStatus;
 use crate::status::{HostReport, UnprotectedImage};
-use crate::volume_admin::size_text;
+use crate::volume_admin::{VolumeAdmin, size_text};
 
 /// Shorter than the requesting node's timeout, so that a slow engine does not hide the rest of the report.
 const ENGINE_TIMEOUT: Duration = Duration::from_millis(1_500);
@@ -50,6 +51,9 @@ impl Versioned for ImageReport {
 pub(super) struct Reporter {
     pub(super) engine: Option<DockerClient>,
     pub(super) images: Option<Arc<Images>>,
+    pub(super) audit: AuditLog,
+    pub(super) lock_problem: Arc<Mutex<Option<String>>>,
+    pub(super) volume_admin: Option<Arc<VolumeAdmin>>,
     pub(super) local_status: Arc<Mutex<LocalStatus>>,
     pub(super) networks: tokio::sync::watch::Receiver<DriverStatus>,
 }
@@ -65,14 +69,25 @@ impl Reporter {
         let disks =
             tokio::task::spawn_blocking(|| directories.filter_map(|it| low_disk(&it)).collect());
         let disks = tokio::time::timeout(DISK_TIMEOUT, disks).await.ok().and_then(Result::ok);
-        let disks = disks.unwrap_or_default();
+        let disks = disks.unwrap_or_else(|| {
+            vec![format!("a disk did not report its free space within {DISK_TIMEOUT:?}")]
+        });
         let mut warnings: Vec<String> = self.local_status().warnings.persistent().collect();
-        warnings.extend(self.networks.borrow().warnings.iter().cloned());
-        warnings.extend(supervisor::panic_warning());
+        warnings.extend(self.driver_warnings());
         warnings.truncate(MAX_ENTRIES);
         let images =
             self.images.iter().flat_map(|images| images.unprotected()).take(MAX_ENTRIES).collect();
         HostReport { frozen, disks, warnings, images }
+    }
+
+    /// The warnings that components outside the core keep themselves.
+    pub(super) fn driver_warnings(&self) -> Vec<String> {
+        let mut warnings = self.networks.borrow().warnings.to_vec();
+        warnings.extend(self.audit.warning());
+        warnings.extend(locked(&self.lock_problem).clone());
+        warnings.extend(self.volume_admin.as_ref().and_then(|admin| admin.warning()));
+        warnings.extend(supervisor::panic_warning());
+        warnings
     }
 
     fn local_status(&self) -> MutexGuard<'_, LocalStatus> {

@@ -29,6 +29,7 @@ mod peer_rpc;
 mod pools;
 mod profile;
 mod startup;
+mod store_watch;
 mod supervisor;
 mod switch;
 mod workers;

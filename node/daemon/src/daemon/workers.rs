@@ -10,7 +10,9 @@ use tokio::sync::mpsc;
 use super::core_loop::DesiredState;
 use super::key_lock::KeyLock;
 use super::supervisor::Supervisor;
-use super::{Daemon, LocalNode, address, blob_calls, engine_disk, engine_labels, pools};
+use super::{
+    Daemon, LocalNode, address, blob_calls, engine_disk, engine_labels, pools, store_watch,
+};
 use crate::acme;
 use crate::api::prometheus;
 use crate::audit;
@@ -50,6 +52,11 @@ pub(super) fn spawn(
         audit::replicate(local.audit.clone(), audit_lines, core.clone(), gossip.clone()),
     );
     tasks.spawn("pool admission", pools::admit_hosts(gossip.enrolments(), core.clone()));
+    let store = Arc::clone(&daemon.store);
+    let problems = core.problems("the store");
+    tasks.spawn("store check", async move {
+        store_watch::watch_store(|| store.meta("probe"), problems).await
+    });
     let key_lock = KeyLock {
         key: daemon.key.clone(),
         token: local.token.clone(),
@@ -94,10 +101,14 @@ pub(super) fn spawn(
         node.gauges.hour.sample_periodically(|| node.own_load(false)).await
     });
     if let Some(at) = settings.metrics {
-        tasks.spawn_finite(
-            "metrics",
-            prometheus::serve(at, Arc::new(local.clone()), daemon.stop.child_token()),
-        );
+        let serving = prometheus::serve(at, Arc::new(local.clone()), daemon.stop.child_token());
+        let mut problems = core.problems("metrics");
+        tasks.spawn_finite("metrics", async move {
+            if let Err(error) = serving.await {
+                let text = format!("cannot serve metrics at {at}: {error}. Free the address and restart shoal, or choose another with --metrics");
+                problems.set(vec![text]).await;
+            }
+        });
     }
     if let Some(acme) = settings.acme.clone() {
         let vault = Arc::clone(&local.vault);
