@@ -18,6 +18,7 @@ use crate::Error;
 use crate::footprint::{Footprint, Watch};
 use crate::metadata::FileMeta;
 use crate::received::StepReader;
+use crate::spool::Spool;
 use crate::steps::{FileSource, RelPath, Step};
 use crate::tree::{Tree, is_gone};
 
@@ -88,13 +89,19 @@ struct OpenFile {
 pub(crate) struct Applier<'a> {
     tree: Tree,
     stash: &'a Stash,
+    spool: &'a Spool,
     watch: &'a mut Watch,
     open: Option<OpenFile>,
 }
 
 impl<'a> Applier<'a> {
-    pub(crate) fn new(root: &Path, stash: &'a Stash, watch: &'a mut Watch) -> Result<Self, Error> {
-        Ok(Self { tree: Tree::open(root)?, stash, watch, open: None })
+    pub(crate) fn new(
+        root: &Path,
+        stash: &'a Stash,
+        spool: &'a Spool,
+        watch: &'a mut Watch,
+    ) -> Result<Self, Error> {
+        Ok(Self { tree: Tree::open(root)?, stash, spool, watch, open: None })
     }
 
     /// Applies all steps. `unjournaled` is given for a stream that was not read in advance: its footprint is then
@@ -138,11 +145,16 @@ impl<'a> Applier<'a> {
 
     fn apply_step(&mut self, step: &Step, bytes: &[u8]) -> Result<(), Error> {
         let (action, name) = match step {
-            Step::Data { .. } | Step::Hole { .. } => {
+            Step::Data { .. } | Step::Hole { .. } | Step::Spooled { .. } | Step::Allocate => {
                 let Some(open) = &self.open else { return Ok(()) };
                 let written = match *step {
                     Step::Hole { at, len } => clear_range(&open.file, at, len),
                     Step::Data { at, .. } => open.file.write_all_at(bytes, at),
+                    Step::Spooled { file, at, len } => self
+                        .spool
+                        .read(file, at, len)
+                        .and_then(|bytes| open.file.write_all_at(&bytes, at)),
+                    Step::Allocate => allocate(&open.file),
                     _ => Ok(()),
                 };
                 return written.map_err(Error::file("write", &self.tree.full_path(&open.name)));
@@ -218,10 +230,25 @@ impl<'a> Applier<'a> {
                 mknodat(&dir, last, FileType::Fifo, Mode::RUSR | Mode::WUSR, 0)?;
                 meta.apply_at(&dir, last, false)
             }
-            Step::Begin { .. } | Step::Stash { .. } | Step::Data { .. } | Step::Hole { .. } => {
-                Ok(())
-            }
+            Step::Begin { .. }
+            | Step::Stash { .. }
+            | Step::Data { .. }
+            | Step::Hole { .. }
+            | Step::Spooled { .. }
+            | Step::Allocate => Ok(()),
         }
+    }
+}
+
+/// Reserves blocks for the holes of a file, if the file system can reserve blocks.
+pub(crate) fn allocate(file: &File) -> io::Result<()> {
+    let len = file.metadata()?.len();
+    if len == 0 {
+        return Ok(());
+    }
+    match fallocate(file, FallocateFlags::empty(), 0, len) {
+        Err(Errno::OPNOTSUPP | Errno::NOSYS) => Ok(()),
+        allocated => Ok(allocated?),
     }
 }
 

@@ -1,9 +1,8 @@
 //! Volumes as tar archives, for backup and restore.
 //!
 //! Archives are written in the pax format. Holes are written as zeros, because busybox reads no sparse format, and become holes
-//! again on import. The `tar` crate is not used: it treats an archive truncated at an entry boundary as complete, and
-//! cannot
-//! read the pax sparse files that bsdtar writes by default.
+//! again on import unless the file is marked as [`ALLOCATED`]. The `tar` crate is not used: it treats an archive
+//! truncated at an entry boundary as complete, and cannot read the pax sparse files that bsdtar writes by default.
 
 mod acl;
 mod export;
@@ -16,6 +15,8 @@ pub use import::import;
 
 use crate::Error;
 
+/// The pax comment of a file that owns all its blocks. Other programs ignore comments, but warn of unknown keywords.
+const ALLOCATED: &[u8] = b"shoal.allocated";
 /// Size of the copy buffer.
 const CHUNK: usize = 256 * 1024;
 

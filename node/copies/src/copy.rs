@@ -10,6 +10,7 @@
 //! | `seal` | its fingerprint when it last became a copy; see [`crate::seal`] |
 //! | `staged`, `committed`, `journal`, `applied` | a round in progress; see [`crate::journal::Stage`] |
 //! | `aside/` | hard links to files that the round moves |
+//! | `spool/` | pages that arrived ahead of the round; see [`crate::spool`] |
 
 mod recovery;
 mod round;
@@ -20,12 +21,13 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use files::AtomicFile;
 
-pub(crate) use self::round::round;
+pub(crate) use self::round::{catch_up, round};
 use crate::apply::{Applier, Stash};
 use crate::footprint::{Footprint, Watch};
 use crate::journal::{Journal, Stage};
 use crate::mark::StoredMark;
 use crate::received::StepReader;
+use crate::spool::Spool;
 use crate::tree::{Tree, TreeEntry};
 use crate::{Error, Mark, Position, crash, inventory, seal};
 
@@ -35,6 +37,7 @@ pub struct Copy {
     root: PathBuf,
     meta_dir: PathBuf,
     stash: Stash,
+    spool: Spool,
     stored: Option<StoredMark>,
     /// A round that is committed but not yet applied.
     pending: Option<Position>,
@@ -64,6 +67,7 @@ impl Copy {
             root: root.into(),
             meta_dir: meta_dir.into(),
             stash: Stash::new(meta_dir),
+            spool: Spool::new(meta_dir),
             stored: None,
             pending: None,
             inventoried: AtomicU64::new(0),
@@ -75,6 +79,7 @@ impl Copy {
             Err(error) if error.is_stream_error() && copy.is_filling() => {}
             recovered => recovered?,
         }
+        copy.spool.clear()?;
         Ok(copy)
     }
 
@@ -130,7 +135,7 @@ impl Copy {
         seal::remove(&self.meta_dir)?;
         let mut watch = Watch::new(&before);
         let mut footprint = Footprint::new(received.after().is_none());
-        let applier = Applier::new(&self.root, &self.stash, &mut watch)?;
+        let applier = Applier::new(&self.root, &self.stash, &self.spool, &mut watch)?;
         applier.apply_all(&mut received, Some(&mut footprint), progress)?;
         self.stash.clear()?;
         let after = seal::settled_walk(&self.root)?;
@@ -140,6 +145,14 @@ impl Copy {
         self.store(Mark::Filling, received.last())?;
         self.basis.store(seal::fingerprint(&after), Ordering::Relaxed);
         Ok(())
+    }
+
+    /// Stores pages for the next round ([`crate::Original::catch_up`]). The copy keeps its content and its position.
+    ///
+    /// # Errors
+    /// When the stream or the disk fails. All stored pages are dropped then.
+    pub fn catch_up(&mut self, from: &mut dyn Read) -> Result<(), Error> {
+        catch_up(std::slice::from_mut(self), from)
     }
 
     /// Applies a difference atomically. The whole difference is journaled and synced, which commits the copy to

@@ -75,6 +75,9 @@ mod tests {
         fs::write(at("folder/inner"), "a file now").unwrap();
         fs::create_dir(at("new")).unwrap();
         fs::hard_link(at("folder/inner"), at("new/link")).unwrap();
+        fs::write(at("early"), "this file is sent ahead of the round").unwrap();
+        original.catch_up(&mut fs::File::create(dir.join("catch-up")).unwrap()).unwrap();
+        fs::write(at("late"), "this one is not").unwrap();
         let mut stream = fs::File::create(dir.join("stream")).unwrap();
         original.difference(&mut stream, None).unwrap();
     }
@@ -84,6 +87,7 @@ mod tests {
     fn take_a_round_and_crash() {
         let Some(dir) = std::env::var_os("SHOAL_CRASH_IN").map(PathBuf::from) else { return };
         let mut copy = Copy::open(&dir.join("copy"), &dir.join("beside")).unwrap();
+        copy.catch_up(&mut fs::File::open(dir.join("catch-up")).unwrap()).unwrap();
         copy.round(&mut fs::File::open(dir.join("stream")).unwrap(), NEW).unwrap();
     }
 

@@ -48,7 +48,11 @@ impl Footprint {
 
     pub(crate) fn record(&mut self, step: &Step) {
         match step {
-            Step::Begin { .. } | Step::Data { .. } | Step::Hole { .. } => {}
+            Step::Begin { .. }
+            | Step::Data { .. }
+            | Step::Hole { .. }
+            | Step::Spooled { .. }
+            | Step::Allocate => {}
             Step::Stash { name, .. } => drop(self.optional.insert(key(&name.0))),
             Step::Remove { name } => self.clear(name),
             Step::Finish { name, .. } | Step::File { name, source: FileSource::Same, .. } => {

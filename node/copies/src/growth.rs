@@ -40,7 +40,12 @@ impl Growth {
                 };
                 self.file = Some((*len, existing, 0));
             }
-            Step::Data { len, .. } => {
+            Step::Allocate => {
+                if let Some((len, _, received)) = &mut self.file {
+                    *received = *len;
+                }
+            }
+            Step::Data { len, .. } | Step::Spooled { len, .. } => {
                 if let Some((_, _, received)) = &mut self.file {
                     *received += u64::from(*len);
                 }
@@ -53,7 +58,8 @@ impl Growth {
     /// Accounts for the current file. Overwriting allocated data needs no extra space.
     fn end_file(&mut self) {
         if let Some((len, existing, received)) = self.file.take() {
-            self.allocated += received.min(len.saturating_sub(existing));
+            self.allocated =
+                self.allocated.saturating_add(received.min(len.saturating_sub(existing)));
         }
     }
 

@@ -124,7 +124,13 @@ pub(crate) fn read(from: &mut dyn Read) -> Result<(HashMap<RelPath, RemoteEntry>
         finish(&mut all, file.take());
         let (name, state) = match piece {
             InventoryItem::File { name, len, meta } => {
-                let body = RemoteFile { meta, len, pages: Arc::default(), names: 1 };
+                let body = RemoteFile {
+                    meta,
+                    len,
+                    pages: Arc::default(),
+                    names: 1,
+                    is_preallocated: false,
+                };
                 file = Some((name, body, PageHashes::default()));
                 continue;
             }

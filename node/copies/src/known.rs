@@ -39,15 +39,19 @@ pub(crate) struct RemoteFile {
     pub(crate) pages: Arc<PageHashes>,
     /// The number of hard links, including this name.
     pub(crate) names: usize,
+    /// Whether its pages of zeros are known to own their blocks.
+    pub(crate) is_preallocated: bool,
 }
 
 /// The result of pre-scanning a file without a freeze. Valid while the stamp is unchanged.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Prescanned {
     /// The stamp from before writeback.
     pub(crate) stamp: FileStamp,
     /// The page hashes, if the file was read after writeback.
     pub(crate) pages: Option<Arc<PageHashes>>,
+    /// The metadata, if the file was read.
+    pub(crate) meta: Option<FileMeta>,
     /// See [`RemoteEntry::confirmed`].
     pub(crate) confirmed: bool,
 }

@@ -39,6 +39,7 @@
 //! | inventory | a copy's contents, as page hashes |
 //! | pre-scan | writeback of changed pages without a freeze ([`Original::prescan`]), so that later writes change timestamps |
 //! | settled | describes a timestamp that any later write is guaranteed to change |
+//! | catch-up, spool | changed pages that are sent without a freeze, ahead of a round; where the standby keeps them |
 //! | stash | temporary hard links that preserve moved files while their old names are reused |
 //! | guard | the process that thaws frozen containers if the process that froze them is killed |
 
@@ -73,6 +74,7 @@ mod seal;
 mod snapshot;
 mod source;
 mod sources;
+mod spool;
 mod steps;
 mod target;
 mod tree;

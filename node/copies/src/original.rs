@@ -28,11 +28,13 @@ use crate::Error;
 use crate::freezer::Frozen;
 use crate::inventory;
 use crate::known::{Prescanned, RemoteEntry, RemoteState};
+use crate::metadata::FileMeta;
 use crate::packing::{self, StreamKind};
 use crate::reading;
 use crate::rescan::Listing;
 use crate::scan::{Changes, Scan, ScanResult};
 use crate::sources::Sources;
+use crate::spool::{self, SpooledPages};
 use crate::steps::RelPath;
 use crate::tree::{FileKind, Tree, TreeEntry, is_gone};
 
@@ -48,8 +50,10 @@ pub struct Original {
     known: HashMap<RelPath, RemoteEntry>,
     /// The checksum of the stream after which the standby has the `known` entries.
     after: Option<u64>,
-    /// Pre-scan results, by inode.
+    /// Pre-scan results since the last accepted difference, by inode.
     prescanned: HashMap<u64, Prescanned>,
+    spooled: SpooledPages,
+    keeps_allocation: bool,
     /// The directory listing from the last pre-scan, reused during the next freeze.
     listing: RefCell<Option<Listing>>,
     throttle: Throttle,
@@ -100,6 +104,8 @@ impl Original {
             known: HashMap::new(),
             after: None,
             prescanned: HashMap::new(),
+            spooled: SpooledPages::new(),
+            keeps_allocation: false,
             listing: RefCell::default(),
             throttle: Throttle(Arc::new(|| false)),
             longest_write: LONGEST_WRITE,
@@ -111,6 +117,13 @@ impl Original {
     #[must_use]
     pub fn throttle_while(self, throttle: impl Fn() -> bool + Send + Sync + 'static) -> Self {
         Self { throttle: Throttle(Arc::new(throttle)), ..self }
+    }
+
+    /// Makes files that own all their blocks own them in the copy too. Otherwise pages of zeros become holes, which is
+    /// all that a standby before protocol 17 understands.
+    #[must_use]
+    pub fn keep_allocation(self) -> Self {
+        Self { keeps_allocation: true, ..self }
     }
 
     /// Starts from the standby's inventory ([`crate::Copy::inventory`]).
@@ -141,7 +154,17 @@ impl Original {
             known += usize::from(before.is_some());
             !before.is_some_and(|before| before.is_unchanged(found))
         });
-        let changed: Vec<&TreeEntry> = changed.collect();
+        let mut changed: Vec<&TreeEntry> = changed.collect();
+        let differs = !changed.is_empty() || known < self.known.len();
+        // Earlier results stay valid, so that each pass of a catch-up is shorter than the one before.
+        let earlier = std::mem::take(&mut self.prescanned);
+        changed.retain(|found| match earlier.get(&found.stamp.inode) {
+            Some(read) if read.stamp == found.stamp && read.pages.is_some() => {
+                self.prescanned.insert(found.stamp.inode, read.clone());
+                false
+            }
+            _ => true,
+        });
         if changed.len() > 1 {
             // Start writeback for all files before waiting for any, so that the disk can batch them.
             for found in changed.iter().filter(|found| found.kind == FileKind::File) {
@@ -150,7 +173,6 @@ impl Original {
                 }
             }
         }
-        self.prescanned.clear();
         // Before the first transfer, everything will be read anyway.
         let (reads, longest_write) = (self.after.is_some(), self.longest_write);
         let prescanned = in_parallel(&tree, &changed, |tree, found| {
@@ -158,7 +180,6 @@ impl Original {
         })?;
         self.prescanned
             .extend(prescanned.into_iter().map(|prescanned| (prescanned.stamp.inode, prescanned)));
-        let differs = !changed.is_empty() || known < self.known.len();
         let is_settled = |found: &TreeEntry| has_clock_advanced(found.stamp.changed, started);
         self.listing.replace(Listing::of(all, is_settled).filter(|_| differs));
         Ok(differs)
@@ -195,6 +216,25 @@ impl Original {
         for known in self.known.values_mut().filter(|known| known.is_recent()) {
             known.settled = false;
         }
+    }
+
+    /// Sends the changed pages to the standby's spool without a freeze ([`crate::Copy::catch_up`]), so that the next
+    /// difference only refers to them. Returns their size in bytes.
+    ///
+    /// # Errors
+    /// When the directory cannot be read, or `out` fails. Start again from an inventory then.
+    pub fn catch_up(&mut self, out: &mut dyn Write) -> Result<u64, Error> {
+        self.prescan()?;
+        let before = std::mem::take(&mut self.spooled);
+        let Self { root, known, prescanned, .. } = &*self;
+        let ((spooled, bytes), _) =
+            packing::write(StreamKind::CatchUp, out, false, &|| false, |writer| {
+                let tree = Tree::open(root)?;
+                let found = tree.walk(None)?;
+                spool::send(&tree, &Sources::new(known, &found), prescanned, &before, writer)
+            })?;
+        self.spooled = spooled;
+        Ok(bytes)
     }
 
     /// Writes the difference to `out`. It is consistent if nothing writes to the directory meanwhile.
@@ -245,6 +285,8 @@ impl Original {
             self.known.remove(&name);
         }
         self.known.extend(difference.changes.found);
+        self.prescanned = HashMap::new();
+        self.spooled = SpooledPages::new();
     }
 }
 
@@ -257,7 +299,7 @@ fn prescan_entry(
 ) -> Result<Option<Prescanned>, Error> {
     let now = SystemTime::now();
     let clock_advanced = has_clock_advanced(found.stamp.changed, now);
-    let mut pages = None;
+    let (mut pages, mut meta) = (None, None);
     if found.kind == FileKind::File {
         let file = match tree.file(&found.name, OFlags::RDONLY) {
             Err(error) if is_gone(&error) => return Ok(None),
@@ -277,10 +319,12 @@ fn prescan_entry(
             let read = reading::pages(&file, found.stamp.len);
             let read = read.map_err(Error::file("read", &tree.full_path(&found.name)))?;
             pages = Some(Arc::new(read));
+            // After an error the scan reads the metadata itself, and reports it.
+            meta = FileMeta::of(found, &file).ok();
         }
     }
     let confirmed = age(found.stamp.changed, now) > longest_write;
-    Ok(clock_advanced.then_some(Prescanned { stamp: found.stamp, pages, confirmed }))
+    Ok(clock_advanced.then_some(Prescanned { stamp: found.stamp, pages, meta, confirmed }))
 }
 
 /// A blocking write, direct or buffered, holds the inode's lock until it ends. Removing an attribute takes that lock exclusively,
@@ -324,15 +368,16 @@ pub(crate) fn write(
 ) -> Result<Vec<Difference>, Error> {
     let is_frozen = frozen.is_some();
     let volumes: Vec<_> = (originals.iter())
-        .map(|Original { root, known, after, prescanned, listing, .. }| {
-            (root, known, *after, prescanned, listing.take().filter(|_| is_frozen))
+        .map(|Original { root, known, after, prescanned, spooled, listing, .. }| {
+            (root, known, *after, prescanned, spooled, listing.take().filter(|_| is_frozen))
         })
         .collect();
+    let keeps_allocation = originals.iter().all(|original| original.keeps_allocation);
     let throttle = || is_frozen && originals.first().is_some_and(|first| (first.throttle.0)());
     let ((scans, frozen_for), checksums) =
         packing::write_all(StreamKind::Difference, out, is_frozen, &throttle, |writer| {
             let mut scans = Vec::new();
-            for (root, known, after, prescanned, listing) in volumes {
+            for (root, known, after, prescanned, spooled, listing) in volumes {
                 let tree = Tree::open(root)?;
                 let found = match listing {
                     Some(listing) => listing.rescan(&tree, until)?,
@@ -340,7 +385,8 @@ pub(crate) fn write(
                 };
                 let sources = Sources::new(known, &found);
                 scans.push(writer.stream(|writer| {
-                    Scan::new(&sources, prescanned, &tree, until, writer).run(after)
+                    Scan::new(&sources, prescanned, spooled, keeps_allocation, &tree, until, writer)
+                        .run(after)
                 })?);
             }
             let Some(frozen) = frozen else { return Ok((scans, Duration::ZERO)) };

@@ -45,6 +45,7 @@ const MAX_SLEEP: Duration = Duration::from_secs(1);
 pub(crate) enum StreamKind {
     Difference = b'D' as isize,
     Inventory = b'I' as isize,
+    CatchUp = b'C' as isize,
 }
 
 enum Message {

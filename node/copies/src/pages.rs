@@ -20,12 +20,16 @@ static ZEROS: [u8; PAGE] = [0; PAGE];
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct PageHashes(Vec<(u64, Box<[u64]>)>);
 
+pub(crate) static NO_PAGES: PageHashes = PageHashes(Vec::new());
+
 /// A run of changed pages within a part.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Run {
     /// The start and end offsets within the part.
     Data(usize, usize),
     Zeros(usize, usize),
+    /// The standby has these pages in its spool.
+    Spooled(usize, usize),
 }
 
 impl PageHashes {
@@ -40,6 +44,20 @@ impl PageHashes {
     pub(crate) fn next(&self, from: u64) -> Option<u64> {
         let at = self.0.partition_point(|(at, _)| *at < from);
         self.0.get(at).map(|(at, _)| *at)
+    }
+
+    /// Whether a file of `len` bytes has a page of zeros.
+    pub(crate) fn has_zeros(&self, len: u64) -> bool {
+        let hashes = self.0.iter().flat_map(|(_, hashes)| hashes);
+        (hashes.filter(|hash| **hash != 0).count() as u64) < len.div_ceil(PAGE as u64)
+    }
+
+    /// Replaces a part's hashes.
+    pub(crate) fn set(&mut self, part: u64, hashes: &[u64]) {
+        let later = self.0.split_off(self.0.partition_point(|(at, _)| *at <= part));
+        self.0.pop_if(|(at, _)| *at == part);
+        self.push(part, hashes);
+        self.0.extend(later);
     }
 
     /// Appends a part's hashes. Returns false if the part is out of order or too long.
@@ -82,7 +100,7 @@ pub(crate) fn hashes(bytes: &[u8]) -> Vec<u64> {
 }
 
 /// Runs of pages in which `new` differs from `old`, for a part of which `len` bytes belong to the file.
-pub(crate) fn runs(old: &[u64], new: &[u64], len: usize) -> Vec<Run> {
+pub(crate) fn runs(old: &[u64], spooled: &[u64], new: &[u64], len: usize) -> Vec<Run> {
     let mut runs = Vec::new();
     for page in 0..len.div_ceil(PAGE) {
         let (old, new) = [old, new].map(|all| all.get(page).copied().unwrap_or(0)).into();
@@ -90,11 +108,20 @@ pub(crate) fn runs(old: &[u64], new: &[u64], len: usize) -> Vec<Run> {
             continue;
         }
         let (from, to) = (page * PAGE, len.min((page + 1) * PAGE));
-        match runs.last_mut() {
-            Some(Run::Data(_, end)) if *end == from && new != 0 => *end = to,
-            Some(Run::Zeros(_, end)) if *end == from && new == 0 => *end = to,
-            _ if new == 0 => runs.push(Run::Zeros(from, to)),
-            _ => runs.push(Run::Data(from, to)),
+        let run = match new {
+            0 => Run::Zeros(from, to),
+            _ if spooled.get(page) == Some(&new) => Run::Spooled(from, to),
+            _ => Run::Data(from, to),
+        };
+        match (runs.last_mut(), run) {
+            (Some(Run::Data(_, end)), Run::Data(..))
+            | (Some(Run::Zeros(_, end)), Run::Zeros(..))
+            | (Some(Run::Spooled(_, end)), Run::Spooled(..))
+                if *end == from =>
+            {
+                *end = to
+            }
+            _ => runs.push(run),
         }
     }
     runs
@@ -112,9 +139,9 @@ mod tests {
         // With no previous content, zero pages need no run.
         let all =
             [(0, 1), (2, 4), (5, 6)].map(|(from, to)| Run::Data(from * PAGE, bytes.min(to * PAGE)));
-        assert_eq!(runs(&[], &new, bytes), all);
-        assert_eq!(runs(&new, &new, bytes), []);
-        assert_eq!(runs(&[new[0], 5, 6], &new, bytes)[..1], [Run::Zeros(PAGE, 2 * PAGE)]);
+        assert_eq!(runs(&[], &[], &new, bytes), all);
+        assert_eq!(runs(&new, &[], &new, bytes), []);
+        assert_eq!(runs(&[new[0], 5, 6], &[], &new, bytes)[..1], [Run::Zeros(PAGE, 2 * PAGE)]);
         // A partial page has the same hash as one padded with zeros.
         assert_eq!(hashes(&[3; 10]), hashes(&[[3; 10].as_slice(), &[0; 50]].concat()));
     }

@@ -66,13 +66,20 @@ impl ReadError {
     }
 }
 
+/// The pages of a file that the standby has.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct RemotePages<'a> {
+    pub(crate) copied: &'a PageHashes,
+    pub(crate) spooled: &'a PageHashes,
+}
+
 /// Selects the parts to read.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum PartSelection<'a> {
     /// Parts that contain data now, or did according to these hashes. All others are zeros.
-    Data(&'a PageHashes),
+    Data(RemotePages<'a>),
     /// Parts in which the old and new hashes differ. Used if the file was already hashed after its last change.
-    Differing(&'a PageHashes, &'a PageHashes),
+    Differing(RemotePages<'a>, &'a PageHashes),
     /// Parts that contain data now, returning only their hashes.
     Hashes,
 }
@@ -81,10 +88,43 @@ impl PartSelection<'_> {
     /// Returns the changed runs of a part with these hashes.
     fn runs(self, number: u64, hashes: &[u64], len: usize) -> Vec<Run> {
         match self {
-            Self::Data(old) | Self::Differing(old, _) => pages::runs(old.part(number), hashes, len),
+            Self::Data(old) | Self::Differing(old, _) => {
+                pages::runs(old.copied.part(number), old.spooled.part(number), hashes, len)
+            }
             Self::Hashes => Vec::new(),
         }
     }
+
+    /// Returns a part of a file of `len` bytes without reading it, if it was hashed and the standby needs none of its bytes.
+    fn known_part(self, number: u64, len: u64) -> Option<Part> {
+        let Self::Differing(_, new) = self else { return None };
+        let (hashes, len) = (new.part(number).to_vec(), part_len(number, len));
+        let runs = self.runs(number, &hashes, len);
+        if runs.iter().any(|run| matches!(run, Run::Data(..))) {
+            return None;
+        }
+        Some(Part { number, len, hashes, runs, bytes: Vec::new() })
+    }
+
+    /// Returns all selected parts if the file need not even be opened.
+    pub(crate) fn known_parts(self, len: u64) -> Option<Vec<Part>> {
+        let Self::Differing(old, new) = self else { return None };
+        let next = |from| next_differing(old.copied, new, from);
+        std::iter::successors(next(0), |number| next(number + 1))
+            .take_while(|number| *number < len.div_ceil(PART as u64))
+            .map(|number| self.known_part(number, len))
+            .collect()
+    }
+}
+
+fn part_len(number: u64, file_len: u64) -> usize {
+    file_len.saturating_sub(number * PART as u64).min(PART as u64) as usize
+}
+
+fn next_differing(old: &PageHashes, new: &PageHashes, from: u64) -> Option<u64> {
+    let next = |from| old.next(from).into_iter().chain(new.next(from)).min();
+    std::iter::successors(next(from), |part| next(part + 1))
+        .find(|part| old.part(*part) != new.part(*part))
 }
 
 #[derive(Clone, Copy)]
@@ -202,12 +242,10 @@ fn next_part(
         return Ok(None);
     }
     let next = match selection {
-        PartSelection::Data(old) => next_data(file, from)?.into_iter().chain(old.next(from)).min(),
-        PartSelection::Differing(old, new) => {
-            let next = |from| old.next(from).into_iter().chain(new.next(from)).min();
-            std::iter::successors(next(from), |part| next(part + 1))
-                .find(|part| old.part(*part) != new.part(*part))
+        PartSelection::Data(old) => {
+            next_data(file, from)?.into_iter().chain(old.copied.next(from)).min()
         }
+        PartSelection::Differing(old, new) => next_differing(old.copied, new, from),
         PartSelection::Hashes => next_data(file, from)?,
     };
     Ok(next.filter(|next| *next < end))
@@ -249,8 +287,11 @@ fn read(
     selection: PartSelection<'_>,
     buffer: &mut Vec<u8>,
 ) -> io::Result<Part> {
+    if let Some(part) = selection.known_part(number, len) {
+        return Ok(part);
+    }
     let from = number * PART as u64;
-    let size = len.saturating_sub(from).min(PART as u64) as usize;
+    let size = part_len(number, len);
     buffer.resize(size, 0);
     let mut at = 0;
     while at < size {
@@ -268,7 +309,7 @@ fn read(
     let runs = selection.runs(number, &hashes, size);
     let data = runs.iter().filter_map(|run| match *run {
         Run::Data(from, to) => Some(&buffer[from..to]),
-        Run::Zeros(..) => None,
+        Run::Zeros(..) | Run::Spooled(..) => None,
     });
     let bytes = data.collect::<Vec<_>>().concat();
     Ok(Part { number, len: size, hashes, runs, bytes })
@@ -311,7 +352,8 @@ mod tests {
         bytes[9 * PART + 6 * PAGE..9 * PART + 7 * PAGE].fill(0);
         file.write_all_at(&bytes, 0).unwrap();
         let (mut differs, mut read) = (Vec::new(), 0);
-        let ended = parts(&file, len, PartSelection::Data(&old), &mut |part| {
+        let old = RemotePages { copied: &old, spooled: &pages::NO_PAGES };
+        let ended = parts(&file, len, PartSelection::Data(old), &mut |part| {
             read += part.len;
             if !part.runs.is_empty() {
                 differs.push((part.number, part.runs.clone(), part.bytes.clone()));

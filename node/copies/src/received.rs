@@ -61,7 +61,8 @@ impl<'a> StepReader<'a> {
             file.is_some_and(|file| at.checked_add(len).is_some_and(|end| end <= file))
         };
         match step {
-            Step::Data { at, len } => {
+            Step::Allocate => return self.file.is_some(),
+            Step::Data { at, len } | Step::Spooled { at, len, .. } => {
                 return *len as usize <= PART && within(self.file, *at, u64::from(*len));
             }
             Step::Hole { at, len } => return within(self.file, *at, *len),
@@ -88,9 +89,12 @@ impl<'a> StepReader<'a> {
                 !name.is_root() && name.is_valid() && !to.is_root() && to.is_valid()
             }
             Step::Directory { name } | Step::Finish { name, .. } => name.is_valid(),
-            Step::Begin { .. } | Step::Stash { .. } | Step::Data { .. } | Step::Hole { .. } => {
-                false
-            }
+            Step::Begin { .. }
+            | Step::Stash { .. }
+            | Step::Data { .. }
+            | Step::Hole { .. }
+            | Step::Spooled { .. }
+            | Step::Allocate => false,
         }
     }
 }

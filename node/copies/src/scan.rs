@@ -16,9 +16,10 @@ use crate::Error;
 use crate::known::{Prescanned, RemoteEntry, RemoteFile, RemoteState};
 use crate::metadata::FileMeta;
 use crate::packing::BlockWriter;
-use crate::pages::{PART, PageHashes, Run};
-use crate::reading::{self, Part, PartSelection};
+use crate::pages::{self, NO_PAGES, PART, PageHashes, Run};
+use crate::reading::{self, Part, PartSelection, RemotePages};
 use crate::sources::{Basis, Sources};
+use crate::spool::SpooledPages;
 use crate::steps::{FileSource, RelPath, Step};
 use crate::tree::{FileKind, Tree, TreeEntry, is_gone};
 
@@ -40,9 +41,17 @@ pub(crate) struct ScanResult {
     pub(crate) changes: Changes,
 }
 
+/// Where the changed parts of a file come from.
+enum Content<'a> {
+    Known(Vec<Part>),
+    Unread(File, PartSelection<'a>),
+}
+
 pub(crate) struct Scan<'a, 'g> {
     sources: &'a Sources<'a>,
     prescanned: &'a HashMap<u64, Prescanned>,
+    spooled: &'a SpooledPages,
+    keeps_allocation: bool,
     tree: &'a Tree,
     until: Option<Instant>,
     writer: &'g mut BlockWriter,
@@ -59,6 +68,8 @@ impl<'a, 'g> Scan<'a, 'g> {
     pub(crate) fn new(
         sources: &'a Sources<'a>,
         prescanned: &'a HashMap<u64, Prescanned>,
+        spooled: &'a SpooledPages,
+        keeps_allocation: bool,
         tree: &'a Tree,
         until: Option<Instant>,
         writer: &'g mut BlockWriter,
@@ -66,6 +77,8 @@ impl<'a, 'g> Scan<'a, 'g> {
         Self {
             sources,
             prescanned,
+            spooled,
+            keeps_allocation,
             tree,
             until,
             writer,
@@ -280,9 +293,26 @@ impl<'a, 'g> Scan<'a, 'g> {
     ) -> Result<RemoteState, Error> {
         let name = &found.name;
         let failed = |error: io::Error| Error::file("read", &self.tree.full_path(name))(error);
-        let file = self.tree.file(name, OFlags::RDONLY).map_err(failed)?;
-        let meta = FileMeta::of(found, &file).map_err(failed)?;
         let len = found.stamp.len;
+        let remote = RemotePages {
+            copied: before.map_or(&NO_PAGES, |before| &before.pages),
+            spooled: self.spooled.get(&found.stamp.inode).unwrap_or(&NO_PAGES),
+        };
+        let prescanned = self.prescanned(found);
+        let fresh = prescanned.and_then(|prescanned| prescanned.pages.as_ref());
+        let selection = match fresh {
+            Some(fresh) => PartSelection::Differing(remote, fresh),
+            None => PartSelection::Data(remote),
+        };
+        // After a reconnect or a catch-up this covers most files. Opening them all would not fit into a freeze.
+        let meta = prescanned.and_then(|prescanned| prescanned.meta.clone());
+        let (meta, content) = match meta.zip(selection.known_parts(len)) {
+            Some((meta, parts)) => (meta, Content::Known(parts)),
+            None => {
+                let file = self.tree.file(name, OFlags::RDONLY).map_err(failed)?;
+                (FileMeta::of(found, &file).map_err(failed)?, Content::Unread(file, selection))
+            }
+        };
         let mut first = Some(Step::File { name: name.clone(), source, len, meta: meta.clone() });
         if source != FileSource::Same || before.is_none_or(|old| old.len != len || old.meta != meta)
         {
@@ -292,11 +322,15 @@ impl<'a, 'g> Scan<'a, 'g> {
             self.touch(name);
         }
         self.result.files += 1;
-        let old = before.map(|before| before.pages.clone()).unwrap_or_default();
-        let fresh = self.prescanned(found).and_then(|prescanned| prescanned.pages.clone());
-        let pages = self.pages(name, (&file, len), &old, fresh, &mut first)?;
+        let pages = self.pages(found, content, fresh.cloned().unwrap_or_default(), &mut first)?;
+        let is_preallocated =
+            self.keeps_allocation && found.is_fully_allocated() && pages.has_zeros(len);
+        if is_preallocated && (first.is_none() || before.is_none_or(|old| !old.is_preallocated)) {
+            self.put_file_step(&mut first)?;
+            self.put(&Step::Allocate)?;
+        }
         let names = self.sources.names(found).len().max(1);
-        Ok(RemoteState::File(RemoteFile { meta, len, pages, names }))
+        Ok(RemoteState::File(RemoteFile { meta, len, pages, names, is_preallocated }))
     }
 
     /// Writes the `File` step that precedes a file's data, unless it has been written already.
@@ -304,32 +338,39 @@ impl<'a, 'g> Scan<'a, 'g> {
         step.take().map_or(Ok(()), |step| self.put(&step))
     }
 
+    /// Writes the changed pages, and returns the hashes of the file as the standby will have it. `pages` are the hashes
+    /// from the pre-scan, if any. Without a freeze, the bytes that are read now may differ from them.
     fn pages(
         &mut self,
-        name: &RelPath,
-        (file, len): (&File, u64),
-        old: &PageHashes,
-        fresh: Option<Arc<PageHashes>>,
+        found: &TreeEntry,
+        content: Content<'_>,
+        mut pages: Arc<PageHashes>,
         first: &mut Option<Step>,
     ) -> Result<Arc<PageHashes>, Error> {
-        let failed = Error::file("read", &self.tree.full_path(name));
-        let mut pages = PageHashes::default();
-        let selection = match &fresh {
-            Some(fresh) => PartSelection::Differing(old, fresh),
-            None => PartSelection::Data(old),
-        };
-        let read = reading::parts(file, len, selection, &mut |part| {
-            self.check_deadline()?;
-            self.part(part, first)?;
-            pages.push(part.number, &part.hashes);
-            Ok(())
-        });
-        read.map_err(|error| error.into_error(failed))?;
-        Ok(fresh.unwrap_or_else(|| Arc::new(pages)))
+        let (tree, inode) = (self.tree, found.stamp.inode);
+        match content {
+            Content::Known(parts) => {
+                parts.iter().try_for_each(|part| self.part(inode, part, first))?;
+            }
+            Content::Unread(file, selection) => {
+                let read = reading::parts(&file, found.stamp.len, selection, &mut |part| {
+                    self.check_deadline()?;
+                    self.result.read += part.len as u64;
+                    if !pages::runs(pages.part(part.number), &[], &part.hashes, part.len).is_empty()
+                    {
+                        Arc::make_mut(&mut pages).set(part.number, &part.hashes);
+                    }
+                    self.part(inode, part, first)
+                });
+                read.map_err(|error| {
+                    error.into_error(Error::file("read", &tree.full_path(&found.name)))
+                })?;
+            }
+        }
+        Ok(pages)
     }
 
-    fn part(&mut self, part: &Part, first: &mut Option<Step>) -> Result<(), Error> {
-        self.result.read += part.len as u64;
+    fn part(&mut self, inode: u64, part: &Part, first: &mut Option<Step>) -> Result<(), Error> {
         let mut bytes = part.bytes.as_slice();
         for run in &part.runs {
             self.put_file_step(first)?;
@@ -342,6 +383,10 @@ impl<'a, 'g> Scan<'a, 'g> {
                     self.writer.bytes(data)?;
                     bytes = rest;
                     self.result.changed_bytes += u64::from(len);
+                }
+                Run::Spooled(from, to) => {
+                    let len = (to - from) as u32;
+                    self.put(&Step::Spooled { file: inode, at: begin + from as u64, len })?;
                 }
                 Run::Zeros(from, to) => {
                     let len = (to - from) as u64;

@@ -38,7 +38,7 @@ pub fn snapshot(
     progress: &mut dyn FnMut(u64),
 ) -> Result<(), Error> {
     let mut copy = Copy::open(&into.data, &into.meta_dir)?;
-    let mut original = Original::new(data);
+    let mut original = Original::new(data).keep_allocation();
     let (mut copied, mut last_failure) = (0, String::new());
     for at_most in FREEZES.map(Duration::from_millis) {
         original.prescan()?;

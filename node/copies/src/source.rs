@@ -53,6 +53,20 @@ impl Source {
         Self { originals: first.into_iter().chain(originals).collect() }
     }
 
+    /// See [`Original::keep_allocation`].
+    #[must_use]
+    pub fn keep_allocation(self) -> Self {
+        Self { originals: self.originals.into_iter().map(Original::keep_allocation).collect() }
+    }
+
+    /// Runs [`Original::catch_up`] for each volume, and returns the total.
+    ///
+    /// # Errors
+    /// When a directory cannot be read, or `out` fails.
+    pub fn catch_up(&mut self, out: &mut dyn Write) -> Result<u64, Error> {
+        self.originals.iter_mut().map(|original| original.catch_up(out)).sum()
+    }
+
     /// Runs [`Original::prescan`] for each volume, and returns whether any may have changed.
     ///
     /// # Errors

@@ -122,6 +122,14 @@ pub(crate) enum Step {
         name: RelPath,
         meta: FileMeta,
     },
+    /// Like `Data`, but the bytes are at the same offset in this file of the spool. Since protocol 17.
+    Spooled {
+        file: u64,
+        at: u64,
+        len: u32,
+    },
+    /// Allocates all blocks of the preceding `File`, after its data. Since protocol 17.
+    Allocate,
 }
 
 impl Versioned for Step {

@@ -9,6 +9,7 @@ use std::path::PathBuf;
 
 use crate::journal::{Stage, sync_directory};
 use crate::mark::StoredMark;
+use crate::spool::Spool;
 use crate::tree::{BLOCK, FileKind};
 use crate::{Copy, Error, Mark, Position, copy, seal};
 
@@ -93,6 +94,7 @@ pub fn unmark(group: &[Dirs]) -> Result<(), Error> {
         StoredMark::remove(&dirs.meta_dir)?;
         sync_directory(&dirs.meta_dir)?;
         seal::remove(&dirs.meta_dir)?;
+        Spool::new(&dirs.meta_dir).clear()?;
     }
     Ok(())
 }
@@ -151,6 +153,14 @@ impl Target {
             })?;
         }
         Ok(())
+    }
+
+    /// As [`Copy::catch_up`] for each volume in turn.
+    ///
+    /// # Errors
+    /// When the stream or the disk fails.
+    pub fn catch_up(&mut self, from: &mut dyn Read) -> Result<(), Error> {
+        copy::catch_up(&mut self.copies, from)
     }
 
     /// As [`Copy::round_within`], for all volumes or none, also across a crash. `max_growth` applies to the whole

@@ -49,6 +49,13 @@ pub(crate) struct TreeEntry {
     pub(crate) stamp: FileStamp,
 }
 
+impl TreeEntry {
+    /// Whether it is a file that owns blocks for its whole length. Databases rely on that when the disk is full.
+    pub(crate) fn is_fully_allocated(&self) -> bool {
+        self.kind == FileKind::File && (1..=self.blocks * BLOCK).contains(&self.stamp.len)
+    }
+}
+
 /// The unit, in bytes, in which `stat` reports allocated size.
 pub(crate) const BLOCK: u64 = 512;
 

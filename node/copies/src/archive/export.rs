@@ -8,7 +8,7 @@ use std::path::Path;
 use rustix::fs::{OFlags, readlinkat};
 
 use super::header::{self, BLOCK, GID, Header, LINK, MODE, MTIME, NAME, SIZE, UID, XATTR};
-use super::{CHUNK, acl};
+use super::{ALLOCATED, CHUNK, acl};
 use crate::Error;
 use crate::metadata::FileMeta;
 use crate::tree::{FileKind, Tree, TreeEntry};
@@ -143,6 +143,9 @@ impl Writer<'_> {
         let fits = header.set_number(MTIME, meta.time.0.max(0).cast_unsigned());
         if !fits || meta.time.0 < 0 || meta.time.1 != 0 {
             header::push_record(&mut records, b"mtime", header::format_time(meta.time).as_bytes());
+        }
+        if size > 0 && found.is_fully_allocated() {
+            header::push_record(&mut records, b"comment", ALLOCATED);
         }
         push_attributes(&mut records, meta);
         if records.len() > BUSYBOX_RECORDS {

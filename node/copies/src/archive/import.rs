@@ -22,9 +22,8 @@ use crate::tree::{FileKind, Tree};
 use crate::{Error, apply};
 
 /// Unpacks a tar archive, plain or compressed with gzip or zstd, into the empty directory `data`, and syncs it. Owners are
-/// restored by number, pages of zeros become holes, and devices are skipped. `progress` receives the number of
-/// uncompressed archive
-/// bytes so far, and the total is returned.
+/// restored by number, and devices are skipped. Pages of zeros become holes, except in files that owned all their blocks
+/// at the export. `progress` receives the number of uncompressed archive bytes so far, and the total is returned.
 ///
 /// # Errors
 /// [`Error::Archive`] if the input is not a tar archive, is truncated or damaged, or has an entry that would leave the directory.
@@ -118,7 +117,10 @@ impl Unpacker<'_> {
         Ok(self.reader.offset)
     }
 
-    fn entry(&mut self, Entry { name: path, meta, body }: Entry) -> Result<(), Error> {
+    fn entry(
+        &mut self,
+        Entry { name: path, meta, body, is_allocated }: Entry,
+    ) -> Result<(), Error> {
         let refused = |reason: &str| invalid(format!("{} {reason}", quoted(&path)));
         let name = contained(&path)
             .ok_or_else(|| refused("is outside the volume, or is not a valid path"))?;
@@ -146,6 +148,9 @@ impl Unpacker<'_> {
                 let file = self.create_file(&name, len).map_err(failed)?;
                 for (at, count) in extents {
                     self.extent(&file, at, count, &failed)?;
+                }
+                if is_allocated {
+                    apply::allocate(&file).map_err(failed)?;
                 }
                 meta.apply_to(&file).map_err(failed)
             }

@@ -18,6 +18,7 @@ pub(super) struct Entry {
     pub(super) name: Vec<u8>,
     pub(super) meta: FileMeta,
     pub(super) body: Body,
+    pub(super) is_allocated: bool,
 }
 
 pub(super) enum Body {
@@ -203,7 +204,8 @@ impl<'a> Reader<'a> {
                 )));
             }
         };
-        Ok(Entry { name, meta, body })
+        let is_allocated = records.get("comment") == Some(super::ALLOCATED);
+        Ok(Entry { name, meta, body, is_allocated })
     }
 
     fn file(&mut self, header: &Header, records: &Records, size: u64) -> Result<Body, Error> {

@@ -114,7 +114,7 @@ impl Copy {
         };
         self.pending = Some(journal.position);
         let mut received = StepReader::new(&mut journal.stream)?;
-        Applier::new(&self.root, &self.stash, watch)?.apply_all(
+        Applier::new(&self.root, &self.stash, &self.spool, watch)?.apply_all(
             &mut received,
             None,
             &mut |_| {},

@@ -25,6 +25,20 @@ struct ReceivedPart<'a> {
     growth: u64,
 }
 
+pub(crate) fn catch_up(copies: &mut [Copy], from: &mut dyn Read) -> Result<(), Error> {
+    copies.iter_mut().try_for_each(Copy::recover)?;
+    let received = copies.iter().try_for_each(|copy| copy.spool.receive(from));
+    received.inspect_err(|_| clear_spools(copies))
+}
+
+fn clear_spools(copies: &[Copy]) {
+    for copy in copies.iter().filter(|copy| copy.pending.is_none()) {
+        if let Err(error) = copy.spool.clear() {
+            tracing::warn!(%error, "cannot free the space of a catch-up");
+        }
+    }
+}
+
 pub(crate) fn round(
     copies: &mut [Copy],
     max_growth: u64,
@@ -39,6 +53,7 @@ pub(crate) fn round(
             let _ = Stage::Committed.remove(&copy.meta_dir);
             let _ = Stage::Staged.remove(&copy.meta_dir);
         }
+        clear_spools(copies);
         return Err(error);
     }
     let mut result = Ok(());
@@ -47,6 +62,7 @@ pub(crate) fn round(
         let is_intact = copy.finish(Watch::new(before));
         result = result.and(is_intact.and_then(|is| is.then_some(()).ok_or(Error::Modified)));
     }
+    clear_spools(copies);
     result
 }
 
@@ -119,6 +135,11 @@ impl Copy {
         while let Some(step) = received.next()? {
             growth.record(&step, &tree);
             footprint.record(&step);
+            if let Step::Spooled { file, at, len } = step
+                && !self.spool.has(file, at + u64::from(len))
+            {
+                return Err(Error::BasisMismatch);
+            }
             if let Step::Stash { name, .. } = step {
                 let at = before.binary_search_by(|found| found.name.cmp(&name));
                 if !at.is_ok_and(|at| before[at].kind == FileKind::File) {

@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used, reason = "tests panic on failure")]
 
 mod archives;
+mod catch_up;
 mod edge_cases;
 mod groups;
 mod kinds;

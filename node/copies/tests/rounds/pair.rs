@@ -59,6 +59,16 @@ impl Pair {
         difference
     }
 
+    /// Sends the changed pages ahead, and asserts that the copy stays as it was. Returns their size.
+    pub(crate) fn catch_up(&mut self) -> u64 {
+        let before = (self.copy.position(), read_tree(&self.in_copy("")));
+        let mut stream = Vec::new();
+        let bytes = self.original.catch_up(&mut stream).unwrap();
+        self.copy.catch_up(&mut stream.as_slice()).unwrap();
+        assert!((self.copy.position(), read_tree(&self.in_copy(""))) == before);
+        bytes
+    }
+
     pub(crate) fn replicate_and_accept(&mut self) {
         let difference = self.replicate();
         self.original.accept(difference);

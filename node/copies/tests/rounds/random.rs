@@ -46,6 +46,8 @@ fn change(root: &Path, rng: &mut Rng) {
         }),
         6 => open().and_then(|file| file.set_len(rng.below(200_000))),
         7 | 8 => fs::rename(&one, &other),
+        // Hard links to a symbolic link are replicated as separate links.
+        9 if one.is_symlink() => Ok(()),
         9 => fs::hard_link(&one, &other),
         10 => symlink(&other, &one),
         11 => fs::remove_dir_all(&one).or_else(|_| fs::remove_file(&one)),
@@ -96,6 +98,28 @@ fn copy_converges_under_random_changes_and_failures() {
                 _ => {}
             }
             pair.replicate_and_accept();
+        }
+    }
+}
+
+#[test]
+fn rounds_are_exact_after_any_changes_between_catch_ups() {
+    for seed in 0..8 {
+        let (mut pair, mut rng) = (Pair::in_memory(), Rng(seed));
+        pair.original = Original::new(&pair.at("")).keep_allocation();
+        for _ in 0..80 {
+            for _ in 0..rng.below(8) {
+                change(&pair.at(""), &mut rng);
+            }
+            if rng.below(8) == 0 {
+                // The pre-scan hashes only files whose time stamps are older than a tick of the clock.
+                std::thread::sleep(std::time::Duration::from_millis(25));
+            }
+            if rng.below(3) == 0 {
+                pair.replicate_and_accept();
+            } else {
+                pair.catch_up();
+            }
         }
     }
 }

@@ -24,8 +24,10 @@ fn is_intact(found: &Inspection) -> bool {
 #[test]
 fn round_and_crash() {
     let Some(dir) = child_directory() else { return };
-    let stream = VOLUMES.map(|name| fs::read(dir.join(name).join("stream")).unwrap()).concat();
-    Target::open(&group(&dir)).unwrap().round_within(u64::MAX, &mut &stream[..], NEW).unwrap();
+    let read = |file| VOLUMES.map(|name| fs::read(dir.join(name).join(file)).unwrap()).concat();
+    let mut target = Target::open(&group(&dir)).unwrap();
+    target.catch_up(&mut &read("catch-up")[..]).unwrap();
+    target.round_within(u64::MAX, &mut &read("stream")[..], NEW).unwrap();
 }
 
 /// Crashes a round at each of the points in turn, until it completes. `after` runs after each child process has exited.
