@@ -11,6 +11,7 @@
 
 use bytes::Bytes;
 use quinn::{RecvStream, SendStream, VarInt};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::timeout;
 
@@ -44,6 +45,8 @@ pub enum CallError {
 #[derive(Debug)]
 pub struct CallReader {
     stream: RecvStream,
+    /// Counts this call among those that keep a blob connection open.
+    pub(crate) usage: Option<Arc<()>>,
 }
 
 /// The responder's half of a call. The response ends when this is dropped or the caller disconnects.
@@ -63,7 +66,7 @@ pub(crate) async fn send_request(
         let (mut send, stream) = quic.open_bi().await.map_err(|_| CallError::Lost)?;
         send.write_all(request).await.map_err(|_| CallError::Lost)?;
         send.finish().map_err(|_| CallError::Lost)?;
-        Ok(CallReader { stream })
+        Ok(CallReader { stream, usage: None })
     };
     timeout(REQUEST_DEADLINE, open).await.map_err(|_| CallError::Timeout)?
 }

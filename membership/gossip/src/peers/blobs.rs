@@ -2,12 +2,12 @@
 //!
 //! Like container packets, they use separate connections with the same port and keys, distinguished by ALPN protocol
 //! name. A transfer therefore never fills the buffers used by probes and updates. The requester opens the connection
-//! and closes it after ten idle seconds. A member too old to know the protocol name rejects the handshake and counts as
-//! unreachable.
+//! and closes it after ten seconds without an open call. A member too old to know the protocol name rejects the
+//! handshake and counts as unreachable.
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -41,11 +41,28 @@ pub struct BlobCall {
     pub response: CallWriter,
 }
 
+/// A connection that this node opened.
+#[derive(Clone)]
+struct Outgoing {
+    connection: Connection,
+    /// Held by each open call, and by the task that closes the connection.
+    usage: Weak<()>,
+}
+
+impl Outgoing {
+    async fn call(&self, request: &[u8]) -> Result<CallReader, CallError> {
+        let usage = self.usage.upgrade();
+        let mut reader = calls::send_request(&self.connection, request).await?;
+        reader.usage = usage;
+        Ok(reader)
+    }
+}
+
 /// The connections used for blob transfers.
 pub(crate) struct BlobConnections {
     client: quinn::ClientConfig,
     /// Connections that this node opened to send requests.
-    out: Mutex<BTreeMap<NodeId, Connection>>,
+    out: Mutex<BTreeMap<NodeId, Outgoing>>,
     /// The latest connection that each member opened.
     incoming: Mutex<BTreeMap<NodeId, Connection>>,
     inbox: Mutex<Option<mpsc::Sender<BlobCall>>>,
@@ -76,16 +93,16 @@ impl BlobConnections {
 
     /// Closes all connections to peers that match `refused`.
     pub(crate) fn close(&self, refused: impl Fn(NodeId) -> bool) {
-        for connections in [&self.out, &self.incoming] {
-            locked(connections).retain(|peer, connection| {
-                let keep = !refused(*peer);
-                if !keep {
-                    let reason = b"this node was removed from the cluster";
-                    connection.close(CloseCode::Removed.code(), reason);
-                }
-                keep
-            });
-        }
+        let keep_open = |peer: &NodeId, connection: &Connection| {
+            let keep = !refused(*peer);
+            if !keep {
+                let reason = b"this node was removed from the cluster";
+                connection.close(CloseCode::Removed.code(), reason);
+            }
+            keep
+        };
+        locked(&self.out).retain(|peer, out| keep_open(peer, &out.connection));
+        locked(&self.incoming).retain(|peer, connection| keep_open(peer, connection));
     }
 
     /// Makes the next request open a new connection. One to a crashed process accepts a request before it fails.
@@ -93,9 +110,9 @@ impl BlobConnections {
         locked(&self.out).remove(&peer);
     }
 
-    fn live(&self, to: NodeId) -> Option<Connection> {
+    fn live(&self, to: NodeId) -> Option<Outgoing> {
         let out = locked(&self.out);
-        out.get(&to).filter(|connection| connection.close_reason().is_none()).cloned()
+        out.get(&to).filter(|out| out.connection.close_reason().is_none()).cloned()
     }
 }
 
@@ -117,7 +134,7 @@ fn transport(profile: NetworkProfile) -> TransportConfig {
 /// are decrypted, on the caller's runtime.
 pub(crate) async fn call(net: &Net, to: NodeId, request: &[u8]) -> Result<CallReader, CallError> {
     if let Some(connection) = net.blob_connections.live(to) {
-        match calls::send_request(&connection, request).await {
+        match connection.call(request).await {
             // The connection has just closed, so open a new one.
             Err(CallError::Lost) => {}
             response => return response,
@@ -126,15 +143,17 @@ pub(crate) async fn call(net: &Net, to: NodeId, request: &[u8]) -> Result<CallRe
     let connecting = connect(net, &net.blob_connections.client, to, "image layers");
     let connected = timeout(net.profile.dial_timeout(), connecting).await.ok().flatten();
     let connection = connected.ok_or(CallError::NotConnected)?;
+    let usage = Arc::new(());
+    let outgoing = Outgoing { connection: connection.clone(), usage: Arc::downgrade(&usage) };
     // If two connections are opened concurrently, both work and the displaced one closes when idle.
-    locked(&net.blob_connections.out).insert(to, connection.clone());
-    let result = calls::send_request(&connection, request).await;
-    net.spawn(close_when_idle(connection));
-    result
+    locked(&net.blob_connections.out).insert(to, outgoing.clone());
+    net.spawn(close_when_idle(connection, usage));
+    outgoing.call(request).await
 }
 
-/// Closes the connection once it is idle. The accepting side sends keep-alives, so QUIC's idle timeout never fires.
-async fn close_when_idle(connection: Connection) {
+/// Closes the connection once it is idle. An open call may be silent for long, while its responder reads a large file.
+/// The accepting side sends keep-alives, so QUIC's idle timeout fires only if that side is lost.
+async fn close_when_idle(connection: Connection, usage: Arc<()>) {
     let frame_counts = || {
         let frames = connection.stats();
         (frames.frame_rx.stream, frames.frame_tx.stream)
@@ -145,7 +164,7 @@ async fn close_when_idle(connection: Connection) {
             _ = connection.closed() => return,
             () = sleep(IDLE_TIMEOUT) => {}
         }
-        if frame_counts() == before {
+        if frame_counts() == before && Arc::strong_count(&usage) == 1 {
             return connection.close(VarInt::from_u32(0), b"nothing more to ask");
         }
         before = frame_counts();

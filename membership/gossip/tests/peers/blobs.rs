@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used, reason = "tests should panic at the point of failure")]
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use gossip::{BlobCall, CallError};
 use membership::message::Message;
@@ -56,6 +57,18 @@ async fn large_transfer_completes_without_blocking_messages() {
     }
     drop((stuck, a, b));
     timeout(TIMEOUT, serving).await.unwrap().unwrap();
+}
+
+/// An unused connection is closed after at most 20 s.
+#[tokio::test]
+async fn a_silent_call_keeps_its_connection() {
+    let (a, b) = pair().await;
+    let mut calls = a.handle.blob_calls();
+    let mut reader = b.handle.call_for_blob(a.id(), b"scan").await.unwrap();
+    let mut call = timeout(TIMEOUT, calls.recv()).await.unwrap().unwrap();
+    assert!(timeout(Duration::from_secs(21), call.response.abandoned()).await.is_err());
+    call.response.send(b"done").await.unwrap();
+    assert_eq!(timeout(TIMEOUT, reader.next()).await.unwrap().unwrap().unwrap(), "done");
 }
 
 #[tokio::test]
