@@ -36,6 +36,25 @@ groups:
         annotations:
           summary: "{{ $labels.service }} cannot fail over, because no other host could get its image"
           description: "`shoal status` shows the reason."
+      - alert: ShoalVolumeUnprotected
+        expr: |
+          max by (volume) (shoal_volume_copies_desired) > 0 and (
+            max by (volume) (shoal_volume_copies_usable) == 0
+            or min by (volume) (shoal_volume_lag_seconds) > max by (volume) (shoal_volume_max_lag_seconds))
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: Volume {{ $labels.volume }} has no standby copy that could take over
+          description: "`shoal status` shows the reason."
+      - alert: ShoalVolumeDegraded
+        expr: |
+          max by (volume) (shoal_volume_copies_usable) < max by (volume) (shoal_volume_copies_desired)
+            or max by (volume) (shoal_volume_replication_problem) == 1
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: Volume {{ $labels.volume }} is not replicated as specified
+          description: "`shoal volume ls` shows the state of each copy."
       - alert: ShoalUpdatePaused
         expr: max by (service, state) (shoal_service_update{state=~"paused|rollback_paused"}) == 1
         labels: {severity: warning}

@@ -4,6 +4,39 @@ evaluation_interval: 1m
 tests:
   - interval: 1m
     input_series:
+      - {series: 'shoal_volume_copies_desired{volume="none"}', values: "1x20"}
+      - {series: 'shoal_volume_copies_usable{volume="none"}', values: "0x20"}
+      - {series: 'shoal_volume_copies_desired{volume="stale"}', values: "1x20"}
+      - {series: 'shoal_volume_copies_usable{volume="stale"}', values: "1x20"}
+      - {series: 'shoal_volume_lag_seconds{volume="stale"}', values: "301x20"}
+      - {series: 'shoal_volume_max_lag_seconds{volume="stale"}', values: "300x20"}
+      - {series: 'shoal_volume_copies_desired{volume="good"}', values: "1x20"}
+      - {series: 'shoal_volume_copies_usable{volume="good"}', values: "1x20"}
+      - {series: 'shoal_volume_lag_seconds{volume="good"}', values: "4x20"}
+      - {series: 'shoal_volume_max_lag_seconds{volume="good"}', values: "300x20"}
+      - {series: 'shoal_volume_copies_desired{volume="unused"}', values: "0x20"}
+      - {series: 'shoal_volume_copies_usable{volume="unused"}', values: "0x20"}
+    alert_rule_test:
+      - eval_time: 3m
+        alertname: ShoalVolumeUnprotected
+        exp_alerts:
+          - exp_labels: {severity: critical, volume: none}
+            exp_annotations:
+              summary: Volume none has no standby copy that could take over
+              description: "`shoal status` shows the reason."
+          - exp_labels: {severity: critical, volume: stale}
+            exp_annotations:
+              summary: Volume stale has no standby copy that could take over
+              description: "`shoal status` shows the reason."
+      - eval_time: 16m
+        alertname: ShoalVolumeDegraded
+        exp_alerts:
+          - exp_labels: {severity: warning, volume: none}
+            exp_annotations:
+              summary: Volume none is not replicated as specified
+              description: "`shoal volume ls` shows the state of each copy."
+  - interval: 1m
+    input_series:
       - {series: 'shoal_member_up{node="h1",instance="a"}', values: "1 0x9"}
       - {series: 'shoal_member_up{node="h2",instance="a"}', values: "1x9"}
       - {series: 'shoal_service_replicas_desired{service="web",instance="a"}', values: "3x9"}

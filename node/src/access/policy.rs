@@ -20,7 +20,7 @@ use crate::spec::schema::{
     ContainerSpec, Driver, Mount, STACK_LABEL, StringMap, SubmittedSpec, TaskTemplate,
 };
 use crate::spec::volumes::COPIES;
-use crate::spec::{endpoints, lifecycle};
+use crate::spec::{endpoints, lifecycle, volume_policy};
 
 /// How many violations an error message lists.
 const MAX_LISTED: usize = 5;
@@ -272,7 +272,8 @@ impl<'a> Checker<'a> {
         if name != "local" || !driver.options.is_empty() {
             self.need("a volume driver or option", AllowanceKind::VolumeDriver, name);
         }
-        for (name, value) in labels.iter().filter(|(name, _)| *name != COPIES) {
+        let is_replication = |name: &str| name == COPIES || volume_policy::LABELS.contains(&name);
+        for (name, value) in labels.iter().filter(|(name, _)| !is_replication(name)) {
             self.engine_label(name, value);
         }
     }

@@ -10,6 +10,7 @@ use serde_json::Value;
 use crate::commands::require_feature;
 use crate::desired::services::{Service, ServiceBody, Services};
 use crate::io::command::{CommandError, CommandErrorKind, refused};
+use crate::spec::volume_policy::{self, VolumePolicy};
 use crate::spec::{PARTITION_LABEL, Partition, ServiceSpec};
 use crate::view::View;
 
@@ -44,6 +45,14 @@ pub(super) fn accept_volumes(
             return Err(error.into());
         }
         accepted.warnings.push(error.to_string());
+    }
+    let policy = VolumePolicy::parse(&parsed.submitted);
+    if old.is_none_or(|old| VolumePolicy::parse(&old.submitted) != policy)
+        && policy? != VolumePolicy::default()
+    {
+        let labels =
+            format!("a volume with one of the labels {}", volume_policy::LABELS.join(", "));
+        require_feature(view, Feature::VolumeProtection, &labels)?;
     }
     let after = services_with(view, id, parsed, spec, accepted.partition.clone());
     let Some(new) = after.get(id) else { return Ok(accepted) };

@@ -15,6 +15,7 @@ use membership::registers::Registers;
 use crate::desired::services::Service;
 use crate::desired::writer_terms::{WriterTerm, WriterTerms};
 use crate::slot::{Slot, SlotId};
+use crate::spec::volume_policy::VolumePolicy;
 use crate::spec::volumes::{VolumeReplication, is_writable};
 use crate::spec::{Mode, Partition, ServiceSpec};
 
@@ -35,6 +36,7 @@ pub(crate) struct ReplicationGroup {
     pub copies: u32,
     /// The strictest partition policy of the services.
     pub partition: Partition,
+    pub policy: VolumePolicy,
 }
 
 impl ReplicationGroup {
@@ -207,6 +209,9 @@ fn form_groups(
                     .filter(|user| user.service.origin.is_none())
                     .map(|user| user.spec.partition),
             ),
+            policy: users()
+                .map(|user| user.follows.policy)
+                .fold(VolumePolicy::default(), VolumePolicy::strictest),
             volumes: volumes.into_iter().cloned().collect(),
         });
         by_volume.extend(group.volumes.iter().map(|name| (name.clone(), Arc::clone(&group))));

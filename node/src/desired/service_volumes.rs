@@ -3,11 +3,21 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use membership::id::NodeId;
+
 use crate::desired::groups::ReplicationGroup;
 use crate::desired::services::Service;
 use crate::slot::{Slot, SlotId};
 
 impl Service {
+    /// The slots that wait for their volume's writer instead of failing over, with that writer.
+    pub(crate) fn awaited_writers(&self) -> impl Iterator<Item = (u32, NodeId)> {
+        let waiting = self.grouped_slots().filter(|(slot, group)| {
+            group.policy.waits_for_host && !self.is_companion_slot(Slot::Index(*slot))
+        });
+        waiting.filter_map(|(slot, group)| Some((slot, group.writer()?)))
+    }
+
     /// The desired slots that mount a replicated volume, with their groups.
     pub(crate) fn grouped_slots(&self) -> impl Iterator<Item = (u32, &Arc<ReplicationGroup>)> {
         let replicas = self.active().filter(|_| !self.groups.is_empty()).map_or(0, |s| s.replicas);

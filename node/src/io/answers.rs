@@ -14,6 +14,7 @@ use crate::spec::files::AssetKind;
 use crate::spec::files::RedactedBytes;
 use crate::spec::json::LazySpec;
 use crate::spec::schema::TaskTemplate;
+use crate::spec::volume_policy::VolumePolicy;
 
 #[derive(Clone, Debug, PartialEq)]
 pub struct ServiceInfo {
@@ -184,7 +185,7 @@ pub struct ConflictInfo {
 }
 
 /// The status of a replicated volume.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct WriterTermInfo {
     pub volume: String,
     /// The current or most recent writer.
@@ -196,6 +197,19 @@ pub struct WriterTermInfo {
     pub in_sync: BTreeSet<NodeId>,
     /// A `volume force-promote` or a promotion is pending on the node that answers.
     pub restoring: bool,
+    /// The members of `in_sync` that are up.
+    pub usable: BTreeSet<NodeId>,
+    /// The number of standby copies that its services ask for; 0 if no service mounts it.
+    pub desired_copies: u32,
+    pub policy: VolumePolicy,
+}
+
+impl WriterTermInfo {
+    /// Whether the volume should have a standby copy, and none could take over. `is_ruled_out` tells whether a standby's
+    /// own report contradicts the record, which a writer with a failed disk cannot update.
+    pub fn is_unprotected(&self, is_ruled_out: impl Fn(NodeId) -> bool) -> bool {
+        self.desired_copies > 0 && self.usable.iter().all(|standby| is_ruled_out(*standby))
+    }
 }
 
 /// A shared volume, which is the same on every host.

@@ -9,6 +9,8 @@ use membership::id::{NodeId, TaskId};
 use membership::time::{Instant, Millis};
 use serde::{Deserialize, Serialize};
 
+use crate::spec::volume_policy::VolumePolicy;
+
 /// A point in a volume's history: the epoch of a writer's term, and a round that rises within it. Epoch 0 is data from before the
 /// first term.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -55,6 +57,9 @@ pub struct VolumeAssignment {
     pub copied: bool,
     /// An operator removed the volume during the term with this epoch.
     pub removed: Option<u64>,
+    pub policy: VolumePolicy,
+    /// The members that run a protocol before 17.
+    pub older_members: BTreeSet<NodeId>,
 }
 
 /// One volume of a replication group.
@@ -192,12 +197,20 @@ pub enum Takeover {
 pub struct Origin {
     /// Everything up to this position is in the data, or in a conflict copy on this host.
     pub base: Option<Position>,
-    /// A failover: the previous writer may have continued for this long after `base`.
-    pub lost: Option<Millis>,
+    /// Set in a failover: what the previous writer may have written after `base`.
+    pub lost: Option<Loss>,
     /// The host that handed the data over and still has an identical copy.
     pub source: Option<NodeId>,
     /// The operator supplied the data, so no standby copy has it.
     pub replaced: bool,
+}
+
+/// The span of writes that a failover leaves behind.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Loss {
+    AtMost(Millis),
+    /// No running process has received the copy from the writer.
+    Unknown,
 }
 
 /// The write leases of this host, by volume. A volume without an entry needs no lease.

@@ -73,6 +73,7 @@ impl Node {
             return;
         }
         self.issuing.note_change();
+        self.volumes.note_change();
         self.peers.update_peer_lists(&mut self.env);
         self.commands.emit_join_policy(&mut self.env);
         self.drafter().approve_self();

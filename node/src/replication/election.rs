@@ -9,7 +9,8 @@ use membership::time::Millis;
 use super::disk::Inspection;
 use super::message::Response;
 use super::primary::EXTERNAL;
-use crate::io::volumes::{Origin, Position, PromotionRequest, Takeover};
+use crate::io::volumes::{Loss, Origin, Position, PromotionRequest, Takeover};
+use crate::spec::volume_policy::{self, VolumePolicy};
 
 /// How long to wait for the last writer. After an outage of all hosts, the host with the newest data may come up last.
 const WRITER_TIMEOUT: Millis = Millis(300_000);
@@ -17,8 +18,8 @@ const WRITER_TIMEOUT: Millis = Millis(300_000);
 const MEMBER_TIMEOUT: Millis = Millis(8_000);
 /// How long to wait for the term of an apparent successor. It may instead be a standby whose copy was edited.
 const SUCCESSOR_TIMEOUT: Millis = Millis(15_000);
-/// A copy that is known to lack no more than this is as good as one that is recorded as in sync.
-const MAX_LAG: Millis = Millis(10_000);
+/// A copy that is no older than this is as good as one that is recorded as in sync. It covers a round and a failover.
+const RECENT_AGE: Millis = Millis(15_000);
 
 /// `None`: the member did not respond.
 pub(super) type Responses = BTreeMap<NodeId, Option<Response>>;
@@ -54,6 +55,9 @@ pub(super) struct Election<'a> {
     pub(super) has_data: bool,
     /// How long the writer may have continued after the local copy.
     pub(super) lost: Option<Millis>,
+    /// How far the local copy was behind when the writer last responded.
+    pub(super) lag: Option<Millis>,
+    pub(super) policy: VolumePolicy,
     /// The final round received on a stream that compared the content recently.
     pub(super) received: Option<Position>,
     pub(super) responses: Option<&'a Responses>,
@@ -208,7 +212,7 @@ impl Election<'_> {
         let is_recent = |it: &Candidate| {
             in_sync.contains(&it.host)
                 || it.position.epoch > self.epoch
-                || it.lost.is_some_and(|lost| lost <= MAX_LAG)
+                || it.lost.is_some_and(|lost| lost <= RECENT_AGE)
         };
         if takeover.is_some() || candidates.is_empty() || candidates.iter().any(is_recent) {
             return None;
@@ -219,6 +223,20 @@ impl Election<'_> {
         let volume = self.volume;
         may_return.then(|| Choice::Wait(format!(
             "only an outdated copy of volume {volume} is reachable: waiting for its writer or a standby. To use it anyway, run shoal volume force-promote {volume} on this host"
+        )))
+    }
+
+    /// The writer may return with its data, and the volume's labels do not allow a failover to the local copy.
+    fn wait_by_policy(&self) -> Option<Choice> {
+        let volume = self.volume;
+        let reason = if self.policy.waits_for_host {
+            format!("it has {}=wait", volume_policy::FAILOVER)
+        } else {
+            let lag = self.lag.filter(|lag| *lag > self.policy.max_lag())?;
+            format!("this copy was {lag} behind, which exceeds {}", volume_policy::MAX_LAG)
+        };
+        Some(Choice::Wait(format!(
+            "volume {volume} waits for the host that wrote it: {reason}. To use the copy, run shoal volume force-promote {volume} on this host"
         )))
     }
 
@@ -262,10 +280,16 @@ impl Election<'_> {
         if let Some(wait) = self.wait_for_term_of(best.position) {
             return wait;
         }
+        if !forced
+            && !is_gone
+            && let Some(wait) = self.wait_by_policy()
+        {
+            return wait;
+        }
         // The newest copy is missing no more writes than any older one.
         let known = candidates.iter().filter_map(|candidate| candidate.lost).min();
         let stops_waiting = forced || is_gone || self.uptime >= WRITER_TIMEOUT;
-        match known.or(stops_waiting.then_some(self.uptime)) {
+        match known.map(Loss::AtMost).or(stops_waiting.then_some(Loss::Unknown)) {
             Some(lost) => {
                 start(Origin { base: Some(best.position), lost: Some(lost), ..Origin::default() })
             }

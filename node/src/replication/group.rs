@@ -11,10 +11,11 @@ use super::job::{Job, JobResult, StreamId};
 use super::message::{Request, Response};
 use super::primary::Primary;
 use super::promotion::Promotion;
-use super::sender::Sender;
+use super::sender::{Sender, Subscription};
 use super::standby::Standby;
 use super::{Context, Owner};
 use crate::io::volumes::{VolumeAssignment, VolumeReport, VolumeRole};
+use crate::spec::volume_policy::VolumePolicy;
 
 /// Inspection interval where external changes must be detected: on a standby, and on the host of an idle writer.
 const WATCH_INTERVAL: Millis = Millis(5_000);
@@ -26,7 +27,7 @@ const ABSENT_INTERVAL: Millis = Millis(300_000);
 /// The state of one volume on this host, for operators.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Status {
-    /// How long ago the copy was equal to the writer's data; `None` unless it is a standby copy that is in sync.
+    /// How long ago the copy was equal to the writer's data; `None` unless it is a valid standby copy of known age.
     pub behind: Option<Millis>,
     /// How long ago its content was last compared with the writer's.
     pub verified: Option<Millis>,
@@ -71,6 +72,17 @@ impl Group {
 
     pub(super) fn epoch(&self) -> u64 {
         self.assignment.as_ref().map_or(0, |assignment| assignment.epoch)
+    }
+
+    pub(super) fn policy(&self) -> VolumePolicy {
+        self.assignment.as_ref().map(|assignment| assignment.policy).unwrap_or_default()
+    }
+
+    /// Whether the member runs a protocol before 17.
+    pub(super) fn is_older(&self, member: NodeId) -> bool {
+        self.assignment
+            .as_ref()
+            .is_some_and(|assignment| assignment.older_members.contains(&member))
     }
 
     pub(super) fn start_on_disk(&mut self, job: Job, context: &mut Context) -> bool {
@@ -119,22 +131,33 @@ impl Group {
         request: Request,
         context: &mut Context,
     ) {
+        let undated =
+            |has_valid_copy, adopting| Subscription { has_valid_copy, adopting, clock_ms: None };
         match request {
+            Request::Subscribe { volumes, has_valid_copy, adopting, clock_ms } => {
+                let subscription =
+                    Subscription { has_valid_copy, adopting, clock_ms: Some(clock_ms) };
+                self.accept_follower(stream, from, &volumes, subscription, context);
+            }
             Request::Follow { volume, whole } => {
-                self.accept_follower(stream, from, &[volume], (whole, false), context);
+                self.accept_follower(stream, from, &[volume], undated(whole, false), context);
             }
             Request::FollowGroup { volumes, whole } => {
-                self.accept_follower(stream, from, &volumes, (whole, false), context);
+                self.accept_follower(stream, from, &volumes, undated(whole, false), context);
             }
             Request::Adopt { volume, whole } => {
-                self.accept_follower(stream, from, &[volume], (whole, true), context);
+                self.accept_follower(stream, from, &[volume], undated(whole, true), context);
             }
             Request::Inventory { .. } => self.accept_inventory(stream, from, context),
             Request::Describe { .. } => {
                 self.describe_requests.push((stream, from, self.disk.ticket()))
             }
             Request::Confirm { position, last, .. } => {
-                self.confirm(from, position, last, context);
+                self.confirm(from, position, last, None, context);
+                context.close(stream);
+            }
+            Request::Acknowledge { position, last, clock_ms, .. } => {
+                self.confirm(from, position, last, Some(clock_ms), context);
                 context.close(stream);
             }
             Request::NoSpace { volume } => {
@@ -150,6 +173,7 @@ impl Group {
             Owner::Disk => self.finish_disk_job(result, context),
             Owner::Standby(stream) => self.finish_receiving(stream, result, context),
             Owner::Sender(stream) => self.finish_sending(stream, result, context),
+            Owner::Heartbeat(stream) => self.finish_heartbeat(stream, &result, context),
             Owner::Poll(poll, member) => self.finish_poll_request(poll, member, result),
             Owner::Promotion(number) => self.finish_ready_report(number, result.is_ok(), context),
             Owner::Primary => self.primary.finish_report(result.is_ok(), context.now.at),
@@ -160,7 +184,9 @@ impl Group {
 
     fn finish_disk_job(&mut self, result: JobResult, context: &mut Context) {
         match self.disk.finish(&result, context.now.at) {
-            Some(Job::Apply { stream, .. }) => self.finish_receiving(stream, result, context),
+            Some(Job::Apply { stream, .. } | Job::Spool { stream, .. }) => {
+                self.finish_receiving(stream, result, context)
+            }
             Some(Job::SendInventory { stream }) => match result {
                 Ok(_) => context.close(stream),
                 Err(failure) => self.fail_inventory(stream, &failure, context),

@@ -25,8 +25,9 @@ pub enum Action {
     Close { stream: StreamId },
 }
 
-/// An IO operation for the driver. A stream has at most one job at a time, and a volume at most one disk job (see
-/// [`Job::is_disk_job`]). A job succeeds with [`Outcome::Done`] unless another outcome is documented.
+/// An IO operation for the driver. A volume has at most one disk job at a time (see [`Job::is_disk_job`]). A stream has
+/// one job, and may have a [`Job::Send`] beside one that sends nothing. A job succeeds with [`Outcome::Done`] unless
+/// another outcome is documented.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Job {
     /// Inspect the volumes and the containers that use them: [`Outcome::Inspected`].
@@ -49,6 +50,8 @@ pub enum Job {
     /// Apply the difference that follows on the stream: atomically as the round at `position`, or else as a fill. With `reserve`,
     /// fail with [`Failure::NoSpace`] before the disk is completely full.
     Apply { stream: StreamId, position: Option<Position>, reserve: bool },
+    /// Store the catch-up that follows on the stream beside the copy, for the next round. `reserve` is as for `Apply`.
+    Spool { stream: StreamId, reserve: bool },
 
     /// Send a request and keep the stream for its responses.
     Open { stream: StreamId, to: NodeId, request: Request },
@@ -59,16 +62,19 @@ pub enum Job {
     /// Send a request that has no response.
     Notify { to: NodeId, request: Request },
 
-    /// Get the inventory of the member at the other end, as the base of all differences on this stream.
-    FetchInventory { stream: StreamId, from: NodeId },
+    /// Get the inventory of the member at the other end, as the base of all differences on this stream. With
+    /// `keep_allocation`, these tell the member which files own all their blocks.
+    FetchInventory { stream: StreamId, from: NodeId, keep_allocation: bool },
     /// Send the difference without freezing anything, as [`Response::Fill`]: [`Outcome::Filled`].
     Fill { stream: StreamId },
+    /// Send the changed pages without freezing anything, as [`Response::CatchUp`]: [`Outcome::Filled`].
+    CatchUp { stream: StreamId },
     /// Compute a point-in-time difference and keep it for [`Job::SendRound`]: [`Outcome::Snapshot`]. With
     /// `fingerprints`, no container may be writing and the volumes must match them. Otherwise writing containers are
     /// frozen for at most `max_freeze`. `force` keeps an empty difference too.
     Snapshot { stream: StreamId, force: bool, fingerprints: Option<Vec<u64>>, max_freeze: Millis },
-    /// Send the kept difference as [`Response::Round`].
-    SendRound { stream: StreamId, position: Position, last: bool },
+    /// Send the kept difference, after the response that announces it.
+    SendRound { stream: StreamId, header: Response },
     /// Send a response and keep the stream open.
     Send { stream: StreamId, response: Response },
 
@@ -94,6 +100,7 @@ impl Job {
                 | Self::Remove { .. }
                 | Self::SendInventory { .. }
                 | Self::Apply { .. }
+                | Self::Spool { .. }
         )
     }
 
@@ -106,6 +113,8 @@ impl Job {
             | Self::Receive { stream, .. }
             | Self::FetchInventory { stream, .. }
             | Self::Fill { stream }
+            | Self::CatchUp { stream }
+            | Self::Spool { stream, .. }
             | Self::Snapshot { stream, .. }
             | Self::SendRound { stream, .. }
             | Self::Send { stream, .. } => Some(*stream),
@@ -145,8 +154,10 @@ pub enum Snapshot {
         frozen: Millis,
     },
     Unchanged,
-    /// The volumes were written during the snapshot.
-    Disturbed,
+    /// The volumes may have been written during the snapshot. Containers were frozen for this long.
+    Disturbed {
+        frozen: Millis,
+    },
     /// The difference is too large to be read within the freeze.
     TooLarge,
     /// The cgroup of a writing container was not found.

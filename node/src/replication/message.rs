@@ -26,6 +26,11 @@ pub enum Request {
     FollowGroup { volumes: Vec<String>, whole: bool },
     /// `Follow` for existing data that is not replicated yet. Since protocol 9.
     Adopt { volume: String, whole: bool },
+    /// `Follow`, `FollowGroup` or `Adopt` from a member that understands catch-ups and dated rounds. `clock_ms` is a
+    /// reading of its monotonic clock. Since protocol 17.
+    Subscribe { volumes: Vec<String>, has_valid_copy: bool, adopting: bool, clock_ms: u64 },
+    /// `Confirm` with a new reading of the clock, so that drift does not add up. Since protocol 17.
+    Acknowledge { volume: String, position: Position, last: bool, clock_ms: u64 },
 }
 
 impl Versioned for Request {
@@ -40,10 +45,13 @@ impl Request {
             Self::Follow { volume, .. }
             | Self::Inventory { volume }
             | Self::Confirm { volume, .. }
+            | Self::Acknowledge { volume, .. }
             | Self::Describe { volume }
             | Self::NoSpace { volume }
             | Self::Adopt { volume, .. } => volume,
-            Self::FollowGroup { volumes, .. } => volumes.first().map_or("", String::as_str),
+            Self::FollowGroup { volumes, .. } | Self::Subscribe { volumes, .. } => {
+                volumes.first().map_or("", String::as_str)
+            }
         }
     }
 }
@@ -66,6 +74,22 @@ pub enum Response {
     Data,
     /// The host is the last writer, but its data is gone; `position` is older data that it has instead. Since protocol 9.
     Missing { position: Option<Position> },
+    /// Pages for the next round follow, up to an empty frame. They leave the copy as it is. Since protocol 17.
+    CatchUp,
+    /// `Round` with its time. Since protocol 17.
+    DatedRound(DatedRound),
+    /// The latest round, or `None` while the first one is being prepared. Since protocol 17.
+    Heartbeat(Option<DatedRound>),
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DatedRound {
+    pub position: Position,
+    /// Nothing writes the volume any more.
+    pub last: bool,
+    /// The round has everything that was written before this time on the receiver's clock. Unlike an age, a time stays
+    /// true however long the message is delayed.
+    pub as_of_ms: u64,
 }
 
 impl Versioned for Response {
@@ -92,10 +116,24 @@ mod tests {
             (Request::NoSpace { volume: db() }, "660104026462"),
             (Request::FollowGroup { volumes: vec![db()], whole: true }, "6601050102646201"),
             (Request::Adopt { volume: db(), whole: false }, "66010602646200"),
+            (
+                Request::Subscribe {
+                    volumes: vec![db()],
+                    has_valid_copy: true,
+                    adopting: false,
+                    clock_ms: 9,
+                },
+                "66010701026462010009",
+            ),
+            (
+                Request::Acknowledge { volume: db(), position, last: true, clock_ms: 9 },
+                "66010802646205070109",
+            ),
         ];
         for (request, bytes) in requests {
             assert_eq!(hex(encode(&request).unwrap()), bytes, "{request:?}");
         }
+        let round = DatedRound { position, last: true, as_of_ms: 9 };
         let responses = [
             (Response::Fill, "730100"),
             (Response::Round { position, last: true }, "730101050701"),
@@ -105,6 +143,9 @@ mod tests {
             (Response::UndatedCopy { position }, "7301050507"),
             (Response::Data, "730106"),
             (Response::Missing { position: Some(position) }, "730107010507"),
+            (Response::CatchUp, "730108"),
+            (Response::DatedRound(round), "73010905070109"),
+            (Response::Heartbeat(Some(round)), "73010a0105070109"),
         ];
         for (response, bytes) in responses {
             assert_eq!(hex(encode(&response).unwrap()), bytes, "{response:?}");

@@ -4,18 +4,19 @@
 //! else: when a round is sent, which copy is the newest, how long to wait for a missing host, and when data becomes a
 //! conflict copy or is removed. A driver runs the [`Job`]s and reports their results; it makes no decisions.
 //!
-//! Two rules keep data safe:
+//! Three rules keep data safe:
 //!
 //! - **The disk is the source of truth.** Every decision starts from an inspection of the volume. A copy is valid only
 //!   while its files match the seal that was recorded with it, and every stream starts by comparing the content of both
 //!   sides.
 //! - **Data is overwritten only if the volume's history contains it.** Anything else becomes a conflict copy first.
+//! - **A valid copy is replaced only by a complete newer one.** It stays usable however long a catch-up takes.
 //!
 //! | module | role |
 //! | --- | --- |
-//! | `primary` | the writer's host: marks the volume, tracks which standbys are in sync, describes its data to other hosts |
-//! | `sender` | one outgoing stream: verification, initial fill, rounds |
-//! | `standby` | one incoming stream |
+//! | `primary`, `in_sync` | the writer's host: marks the volume, tracks which standbys are in sync, describes its data to other hosts |
+//! | `sender`, `pacing` | one outgoing stream: verification, fills and catch-ups, rounds and their freezes |
+//! | `standby`, `freshness` | one incoming stream, and the age of its copy |
 //! | `promotion`, `election` | before a task starts: finds the newest data, fetches it, reports it |
 //! | `recheck` | before a shutdown: inspects the copies that the writer relies on |
 //! | `cleanup` | conflict copies, and copies that are no longer needed |
@@ -23,9 +24,12 @@
 mod cleanup;
 mod disk;
 mod election;
+mod freshness;
 mod group;
+mod in_sync;
 mod job;
 mod message;
+mod pacing;
 mod primary;
 mod promotion;
 mod recheck;
@@ -46,7 +50,7 @@ use crate::io::volumes::{Position, VolumeAssignments};
 pub use self::disk::{Inspection, VolumeState};
 pub use self::group::Status;
 pub use self::job::{Action, Failure, Job, JobId, JobResult, Outcome, Snapshot, StreamId};
-pub use self::message::{Request, Response, TAG};
+pub use self::message::{DatedRound, Request, Response, TAG};
 
 /// Delay before a failed step is retried.
 const RETRY: Millis = Millis(3_000);
@@ -73,6 +77,7 @@ enum Owner {
     Disk,
     Standby(StreamId),
     Sender(StreamId),
+    Heartbeat(StreamId),
     /// A `Describe` request of the numbered poll.
     Poll(u64, NodeId),
     /// The readiness report of the numbered promotion.

@@ -4,13 +4,14 @@
 //! While no task runs, the volumes' current state gets a final position. It is sealed once another host has confirmed it. A later
 //! change on this host, such as a restore from a backup, breaks the seal, gets a new position and is replicated like any write.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use membership::id::NodeId;
 use membership::time::{Instant, Millis};
 
 use super::disk::{Inspection, Ticket, VolumeState};
 use super::group::Group;
+use super::in_sync::Followers;
 use super::job::Job;
 use super::message::Response;
 use super::recheck::Recheck;
@@ -19,8 +20,6 @@ use crate::io::volumes::{
     GroupVolume, Position, VolumeAssignment, VolumeMark, VolumeReport, VolumeRole,
 };
 
-/// A standby that has confirmed nothing for this long is out of sync.
-const OUT_OF_SYNC: Millis = Millis(30_000);
 /// Minimum interval between two reports to the core.
 const REPORT_INTERVAL: Millis = Millis(1_000);
 /// A planned move waits this long for a standby to reconnect for its verification.
@@ -65,10 +64,7 @@ pub(super) struct Primary {
     /// A task has run in this term and the volumes are not marked yet.
     unmarked: Option<u64>,
     final_state: Option<FinalState>,
-    /// When this host became the writer.
-    since: Instant,
-    /// When each standby last confirmed a round; `None` if it reported that its copy is invalid.
-    confirmations: BTreeMap<NodeId, Option<Instant>>,
+    pub(super) followers: Followers,
     /// The members whose copies match the final round since a task last ran.
     flushed: BTreeSet<NodeId>,
     /// The position of that round, and an inspection that follows its latest confirmation.
@@ -84,6 +80,8 @@ pub(super) struct Primary {
     /// The report in flight.
     reporting: Option<VolumeReport>,
     report_at: Instant,
+    /// Why the last attempt to read the changes failed.
+    pub(super) read_problem: Option<String>,
     pub(super) problem: Option<String>,
 }
 
@@ -93,7 +91,7 @@ impl Primary {
     }
 
     pub(super) fn note_invalid_copy(&mut self, member: NodeId) {
-        self.confirmations.insert(member, None);
+        self.followers.note_invalid_copy(member);
         self.flushed.remove(&member);
     }
 
@@ -184,8 +182,8 @@ impl Group {
         let (old_term, new_term) = (term(before), term(self.assignment.as_ref()));
         let primary = &mut self.primary;
         if old_term != new_term {
-            (primary.since, primary.unmarked, primary.final_state) = (context.now.at, None, None);
-            primary.confirmations.clear();
+            (primary.unmarked, primary.final_state, primary.read_problem) = (None, None, None);
+            primary.followers = Followers::new(context.now.at);
         }
         let running = |assignment: Option<&VolumeAssignment>| {
             assignment.is_some_and(|assignment| {
@@ -231,7 +229,8 @@ impl Group {
         self.primary.problem = match &offer {
             Offer::Refused(reason) => Some(reason.clone()),
             Offer::Later if in_use && self.primary.unmarked.is_none() => Some(IN_USE.to_owned()),
-            _ => None,
+            _ if copies.is_empty() => None,
+            _ => self.primary.read_problem.clone(),
         };
         if matches!(offer, Offer::Final(latest, _) if latest != self.primary.flushed_round.0) {
             self.primary.flushed.clear();
@@ -299,33 +298,13 @@ impl Group {
         }
     }
 
-    fn standbys_in_sync(
-        &self,
-        copies: &BTreeSet<NodeId>,
-        recorded: &BTreeSet<NodeId>,
-        context: &mut Context,
-    ) -> BTreeSet<NodeId> {
-        let idle = matches!(self.role(), Some(VolumeRole::Primary { running: false, .. }));
-        let in_sync = |member: &NodeId| {
-            // A standby that is recorded as in sync gets time to reconnect to a new writer or process.
-            let grace_start = recorded.contains(member).then_some(self.primary.since);
-            let confirmed = self.primary.confirmations.get(member).copied().unwrap_or(grace_start);
-            // Without a task, a silent standby misses nothing. The silence may also be a network partition in which another host has
-            // taken over, and a report from this side would overwrite that host's record.
-            let stays = idle && recorded.contains(member);
-            confirmed.is_some_and(|at| stays || !context.is_due(at + OUT_OF_SYNC))
-        };
-        copies.iter().copied().filter(in_sync).collect()
-    }
-
     fn is_verified(&self, context: &mut Context) -> bool {
         let Some(verification) = self.primary.verification.as_ref().filter(|it| !it.reported)
         else {
             return false;
         };
-        let connected = |member| self.senders.values().any(|sender| sender.member == member);
         let waits = !context.is_due(verification.since + RECONNECT_TIMEOUT);
-        !verification.pending.iter().any(|member| waits || connected(*member))
+        !verification.pending.iter().any(|member| waits || self.is_sending_to(*member))
     }
 
     /// Records that a member has received everything up to `position`.
@@ -334,12 +313,14 @@ impl Group {
         from: NodeId,
         position: Position,
         last: bool,
+        clock_ms: Option<u64>,
         context: &mut Context,
     ) {
+        let equal_at = self.confirm_sent(from, position, clock_ms, context.now.at);
         if position.epoch == self.epoch() {
-            self.primary.confirmations.insert(from, Some(context.now.at));
+            self.primary.followers.note_confirmation(from, equal_at, context.now.at);
         }
-        if self.senders.values().any(|sender| sender.has_sent(from, position)) {
+        if equal_at.is_some() {
             self.primary.note_verified(from);
             let idle = matches!(self.role(), Some(VolumeRole::Primary { running: false, .. }));
             let current =
@@ -525,11 +506,12 @@ impl Group {
                 false => Response::Refused("that host has no copy".to_owned()),
             };
         };
-        // The writer itself has no other host to wait for, however old the copy is.
-        let asked_by_writer = self.role() == Some(&VolumeRole::Secondary { writer: to });
+        // A writer of protocol 8 ignores an undated copy, although it has no other host to wait for.
+        let asked_by_writer =
+            self.is_older(to) && self.role() == Some(&VolumeRole::Secondary { writer: to });
         match self
             .standby
-            .lost(position, None, context.now.at)
+            .age(position, None, context.now.at)
             .or(asked_by_writer.then(|| context.uptime()))
         {
             Some(lost) => Response::Copy { position, lost_ms: lost.0 },

@@ -13,7 +13,7 @@ use super::job::{Job, JobResult, Outcome};
 use super::message::Request;
 use super::{Context, Owner, QUICK_RETRY, RETRY};
 use crate::io::volumes::{
-    GroupVolume, Origin, PromotionRequest, Takeover, VolumeMark, VolumeReport, VolumeRole,
+    GroupVolume, Loss, Origin, PromotionRequest, Takeover, VolumeMark, VolumeReport, VolumeRole,
 };
 
 const POLL_TIMEOUT: Millis = Millis(5_000);
@@ -60,6 +60,8 @@ pub(super) struct Promotion {
     /// The assignment and the recorded epoch that this promotion is for.
     key: (PromotionRequest, u64),
     since: Instant,
+    /// When the latest poll began. The ages of copies in an election count up to this time.
+    polled_at: Instant,
     step: Step,
     /// The host that data is fetched from.
     pub(super) source: Option<NodeId>,
@@ -111,8 +113,16 @@ impl Group {
             self.promotion.as_ref().filter(|old| same_takeover(old)).and_then(|old| old.restored);
         let at = context.now.at;
         let (number, step) = (context.next_id(), Step::Waiting { until: at });
-        self.promotion =
-            Some(Promotion { number, key, since: at, step, source, restored, reason: None });
+        self.promotion = Some(Promotion {
+            number,
+            key,
+            since: at,
+            polled_at: at,
+            step,
+            source,
+            restored,
+            reason: None,
+        });
         self.standby.require_verification(at - VERIFICATION_LIFETIME, context);
     }
 
@@ -189,7 +199,9 @@ impl Group {
             lost: params
                 .last
                 .zip(copy)
-                .and_then(|(last, copy)| self.standby.lost(copy, Some(last), at)),
+                .and_then(|(last, copy)| self.standby.age(copy, Some(last), promotion.polled_at)),
+            lag: copy.and_then(|copy| self.standby.lag(copy)),
+            policy: self.policy(),
             received: self.standby.final_position(),
             responses: poll.as_ref().map(|poll| &poll.responses),
             waited: at.since(promotion.since),
@@ -217,6 +229,7 @@ impl Group {
                 let started = self.poll(params, context);
                 let finished = started.pending.is_empty();
                 *poll = Some(started);
+                promotion.polled_at = at;
                 if finished {
                     self.elect(promotion, params, inspection, context);
                 }
@@ -340,10 +353,15 @@ impl Group {
         let Some(promotion) = self.promotion.as_mut().filter(|it| it.key.0.epoch == epoch) else {
             return;
         };
-        let Step::Marking { origin, started: true, .. } = promotion.step else { return };
+        let Step::Marking { mut origin, started: true, .. } = promotion.step else { return };
         if !succeeded {
             promotion.step = Step::Waiting { until: context.now.at + QUICK_RETRY };
             return;
+        }
+        if let Some(Loss::AtMost(age)) = &mut origin.lost {
+            // Messages show tenths of a second, and a bound must not be rounded down.
+            let tenths = (*age + context.now.at.since(promotion.polled_at)).0.div_ceil(100);
+            *age = Millis(tenths) * 100;
         }
         (promotion.step, promotion.reason) = (Step::Reporting, None);
         let report =

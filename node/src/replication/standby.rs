@@ -7,11 +7,12 @@ use membership::id::NodeId;
 use membership::time::{Instant, Millis};
 
 use super::disk::{Inspection, Ticket};
+use super::freshness::Freshness;
 use super::group::Group;
 use super::job::{Failure, Job, JobResult, Outcome, StreamId};
-use super::message::{Request, Response};
+use super::message::{DatedRound, Request, Response};
 use super::primary::EXTERNAL;
-use super::{Context, HEARTBEAT, Owner, QUICK_RETRY, RETRY};
+use super::{Context, Owner, QUICK_RETRY, RETRY};
 use crate::io::volumes::{Position, VolumeAssignment, VolumeMark, VolumeRole};
 
 /// A stream that is idle for this long is considered broken.
@@ -19,8 +20,6 @@ const IDLE_TIMEOUT: Millis = Millis(20_000);
 /// A copy that ran out of space is retried after this time even if no space was freed, because the volume may have
 /// shrunk.
 const NO_SPACE_RETRY: Millis = Millis(3_600_000);
-/// A writer that took over this recently and was lost before it sent a round had little time to write.
-const RECENT: Millis = Millis(60_000);
 
 const IN_USE: &str = "a container on this host is writing to the standby copy; when it has stopped, its changes become a conflict copy";
 const MODIFIED: &str = "the copy was changed on this host; the changes become a conflict copy, and the copy is rebuilt";
@@ -30,15 +29,30 @@ const MISSING: &str = "the copy was removed on this host, and is being rebuilt";
 enum Step {
     Opening,
     Receiving,
-    /// A difference has been announced: a round with its position and `last`, or a fill.
-    Announced {
-        round: Option<(Position, bool)>,
-        at: Instant,
-    },
-    Applying {
-        round: Option<(Position, bool)>,
-        at: Instant,
-    },
+    /// Data has been announced, and waits for the disk.
+    Announced(Transfer),
+    Applying(Transfer),
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Transfer {
+    Fill,
+    CatchUp,
+    Round(DatedRound),
+}
+
+/// Gives a round of a protocol before 17 a time, on the assumption that it was not delayed.
+fn add_date(response: Response, at: Instant) -> Response {
+    match response {
+        Response::Round { position, last } => {
+            Response::DatedRound(DatedRound { position, last, as_of_ms: at.0 })
+        }
+        Response::Unchanged { position, last, compared_ms } => {
+            let as_of_ms = at.0.saturating_sub(compared_ms);
+            Response::Heartbeat(Some(DatedRound { position, last, as_of_ms }))
+        }
+        other => other,
+    }
 }
 
 #[derive(Debug)]
@@ -55,20 +69,6 @@ struct Link {
     inventory: Option<(StreamId, Ticket)>,
 }
 
-/// The age of the local copy.
-#[derive(Clone, Copy, Debug)]
-struct Freshness {
-    /// `None`: this host wrote the data and handed it over.
-    writer: Option<NodeId>,
-    /// The copy that this describes. An older one may replace it, if it is damaged and fetched from another standby.
-    position: Position,
-    heard_at: Instant,
-    /// When the copy was last known to equal the writer's data.
-    equal_at: Instant,
-    /// This host stopped being a standby while the writer continued.
-    abandoned: bool,
-}
-
 #[derive(Debug, Default)]
 pub(super) struct Standby {
     source: Option<NodeId>,
@@ -79,12 +79,15 @@ pub(super) struct Standby {
     /// When the disk ran out of space, and how much was free after the partial copy was removed.
     no_space: Option<(Instant, Option<u64>)>,
     freshness: Option<Freshness>,
+    /// The position of the local copy when the last stream ended, unless it was damaged.
+    last_position: Option<Position>,
     pub(super) problem: Option<String>,
 }
 
 impl Standby {
     pub(super) fn disconnect(&mut self, context: &mut Context) {
         let Some(link) = self.link.take() else { return };
+        self.last_position = link.position;
         context.close(link.stream);
         if let Some((inventory, _)) = link.inventory {
             context.close(inventory);
@@ -122,39 +125,32 @@ impl Standby {
 
     /// Another host has confirmed this host's final round, so the local data is a fresh copy.
     pub(super) fn note_handover(&mut self, position: Position, at: Instant) {
-        self.freshness = Some(Freshness {
-            writer: None,
-            position,
-            heard_at: at,
-            equal_at: at,
-            abandoned: false,
-        });
+        self.freshness = Some(Freshness { writer: None, position, heard_at: at, equal_at: at });
     }
 
-    /// How long a lost writer may have continued writing after the local `copy`; `None` if that is unknown or long.
-    /// `writer` defaults to the host that the copy came from.
-    pub(super) fn lost(
+    /// See [`Freshness::age`].
+    pub(super) fn age(
         &self,
         copy: Position,
         writer: Option<NodeId>,
         at: Instant,
     ) -> Option<Millis> {
-        let freshness = self.freshness.filter(|it| it.position <= copy)?;
-        if freshness.writer.is_some()
-            && writer.is_none_or(|writer| freshness.writer == Some(writer))
-        {
-            let heard_at = if freshness.abandoned { at } else { freshness.heard_at };
-            // The writer was lost before its next heartbeat.
-            return Some(heard_at.since(freshness.equal_at) + HEARTBEAT);
-        }
-        Some(at.since(freshness.equal_at)).filter(|age| *age < RECENT)
+        self.freshness?.age(copy, writer, at)
     }
 
-    /// How far a copy that is in sync is behind, and how long ago its content was verified.
+    /// See [`Freshness::lag`].
+    pub(super) fn lag(&self, copy: Position) -> Option<Millis> {
+        self.freshness?.lag(copy)
+    }
+
+    /// How far a valid copy is behind its source, and how long ago its content was verified.
     pub(super) fn ages(&self, at: Instant) -> (Option<Millis>, Option<Millis>) {
-        let Some(link) = &self.link else { return (None, None) };
-        let in_sync = self.freshness.filter(|_| link.position.and(link.verified_at).is_some());
-        (in_sync.map(|it| at.since(it.equal_at)), link.verified_at.map(|since| at.since(since)))
+        let position = self.link.as_ref().map_or(self.last_position, |link| link.position);
+        let known = self.freshness.filter(|known| {
+            self.source.is_some() && known.writer == self.source && Some(known.position) == position
+        });
+        let verified_at = self.link.as_ref().and_then(|link| link.verified_at);
+        (known.map(|known| at.since(known.equal_at)), verified_at.map(|since| at.since(since)))
     }
 }
 
@@ -176,9 +172,7 @@ impl Group {
             Some(VolumeRole::Promoting(_)) => self.promotion.as_ref().and_then(|it| it.source),
             _ => None,
         };
-        let is_idle = matches!(self.role(), Some(VolumeRole::Idle { .. }));
         let standby = &mut self.standby;
-        standby.freshness.iter_mut().for_each(|freshness| freshness.abandoned |= is_idle);
         if standby.source != source {
             standby.disconnect(context);
             (standby.source, standby.connecting, standby.problem) = (source, None, None);
@@ -190,6 +184,7 @@ impl Group {
         let watched = link.position.and(link.verified_at).and(self.disk.peek());
         if let Some(damage) = watched.and_then(find_damage) {
             standby.fail(damage.to_owned(), context);
+            standby.last_position = None;
             return self.connect(source, context);
         }
         self.send_inventory(context);
@@ -213,7 +208,15 @@ impl Group {
         let position =
             inspection.position().filter(|_| self.next_conflict(&inspection, context.me).is_none());
         let (volume, has_valid_copy) = (self.name(), position.is_some());
-        let request = if !self.assignment.as_ref().is_some_and(VolumeAssignment::has_writer) {
+        let adopting = !self.assignment.as_ref().is_some_and(VolumeAssignment::has_writer);
+        let request = if !self.is_older(source) {
+            Request::Subscribe {
+                volumes: self.volumes.clone(),
+                has_valid_copy,
+                adopting,
+                clock_ms: context.now.at.0,
+            }
+        } else if adopting {
             Request::Adopt { volume, whole: has_valid_copy }
         } else if self.volumes.len() > 1 {
             Request::FollowGroup { volumes: self.volumes.clone(), whole: has_valid_copy }
@@ -283,6 +286,10 @@ impl Group {
             context.is_due(self.standby.retry_at);
         } else if let Some(job) = self.next_conflict(&inspection, context.me) {
             self.start_on_disk(job, context);
+        } else if link.position.is_none() && inspection.position().is_some() {
+            // The copy has turned out to be part of the volume's history. On this stream a fill would overwrite it.
+            self.standby.disconnect(context);
+            context.is_due(context.now.at + QUICK_RETRY);
         } else if self.start_on_disk(Job::SendInventory { stream }, context) {
             self.standby.link.iter_mut().for_each(|link| link.inventory = None);
         }
@@ -304,10 +311,17 @@ impl Group {
         // A host that is about to write the volume may use all available space.
         let reserve = self.promotion.is_none();
         let Some(link) = &mut self.standby.link else { return };
-        let Step::Announced { round, at } = link.step else { return };
-        let job = Job::Apply { stream: link.stream, position: round.map(|it| it.0), reserve };
+        let Step::Announced(transfer) = link.step else { return };
+        let stream = link.stream;
+        let job = match transfer {
+            Transfer::Fill => Job::Apply { stream, position: None, reserve },
+            Transfer::CatchUp => Job::Spool { stream, reserve },
+            Transfer::Round(round) => {
+                Job::Apply { stream, position: Some(round.position), reserve }
+            }
+        };
         if self.disk.start(&self.volumes, job, context) {
-            link.step = Step::Applying { round, at };
+            link.step = Step::Applying(transfer);
         }
     }
 
@@ -321,8 +335,10 @@ impl Group {
         let standby = &mut self.standby;
         let link = standby.link.as_mut().filter(|link| link.stream == stream);
         let Some((link, source)) = link.zip(standby.source) else { return };
-        let confirmed = match (link.step, result) {
-            (_, Err(failure)) => {
+        let response = match result {
+            Ok(Outcome::Response(response)) => Some(add_date(response, at)),
+            Ok(_) => None,
+            Err(failure) => {
                 if failure == Failure::NoSpace {
                     standby.no_space = Some((at, None));
                     let notify = Job::Notify { to: source, request: Request::NoSpace { volume } };
@@ -330,65 +346,89 @@ impl Group {
                 }
                 return standby.fail(failure.to_string(), context);
             }
-            (Step::Applying { round, at: equal_at }, _) => {
-                if round.is_some() {
-                    link.verified_at.get_or_insert(at);
-                }
-                round.map(|(position, last)| (position, last, equal_at))
+        };
+        if let Some(freshness) = &mut standby.freshness
+            && freshness.writer == Some(source)
+            && response.is_some()
+        {
+            freshness.heard_at = at;
+        }
+        let confirmed = match (link.step, response) {
+            (Step::Applying(Transfer::Round(round)), _) => {
+                link.verified_at.get_or_insert(at);
+                Some(round)
             }
-            (_, Ok(Outcome::Response(Response::Fill))) => {
+            (_, None | Some(Response::Heartbeat(None))) => None,
+            (_, Some(Response::Fill)) => {
                 (link.position, link.complete, standby.problem) = (None, false, None);
-                link.step = Step::Announced { round: None, at };
+                link.step = Step::Announced(Transfer::Fill);
+                return;
+            }
+            (_, Some(Response::CatchUp)) => {
+                (link.complete, standby.problem) = (false, None);
+                link.step = Step::Announced(Transfer::CatchUp);
                 return;
             }
             // Only the current term may roll a copy back, which happens after a takeover from older data.
-            (_, Ok(Outcome::Response(Response::Round { position, last })))
-                if position.epoch == epoch || Some(position) >= link.position =>
+            (_, Some(Response::DatedRound(round)))
+                if round.position.epoch == epoch || Some(round.position) >= link.position =>
             {
                 link.complete = false;
-                link.step = Step::Announced { round: Some((position, last)), at };
+                link.step = Step::Announced(Transfer::Round(round));
                 return;
             }
-            (_, Ok(Outcome::Response(Response::Unchanged { position, last, compared_ms })))
-                if link.position == Some(position) =>
+            (_, Some(Response::Heartbeat(Some(round))))
+                if link.position == Some(round.position) =>
             {
-                Some((position, last, at - Millis(compared_ms)))
+                Some(round)
             }
-            (_, Ok(Outcome::Response(Response::Refused(reason)))) => {
-                return standby.fail(reason, context);
-            }
-            (_, Ok(Outcome::Response(_))) => {
+            (_, Some(Response::Refused(reason))) => return standby.fail(reason, context),
+            (_, Some(_)) => {
                 return standby.fail(
                     "the other host offers data that is older than this copy".to_owned(),
                     context,
                 );
             }
-            (_, Ok(_)) => None,
         };
         link.step = Step::Receiving;
-        let completed = confirmed.is_some_and(|(_, last, _)| last && !link.complete);
-        if let Some((position, last, equal_at)) = confirmed {
-            (link.position, link.complete, standby.problem) = (Some(position), last, None);
-            // A copy fetched from another standby is as old as that one, whenever it arrives.
-            if self
-                .assignment
-                .as_ref()
-                .is_some_and(|assignment| assignment.writer() == Some(source))
-            {
-                let writer = Some(source);
-                standby.freshness =
-                    Some(Freshness { writer, position, heard_at: at, equal_at, abandoned: false });
-            }
-            let request = Request::Confirm { volume, position, last };
-            context.start(&self.volumes, Owner::Detached, Job::Notify { to: source, request });
+        if let Some(round) = confirmed {
+            self.confirm_round(source, round, context);
         }
         context.start(
             &self.volumes,
             Owner::Standby(stream),
             Job::Receive { stream, timeout: IDLE_TIMEOUT },
         );
-        if let Some(promotion) = self.promotion.as_mut().filter(|_| completed) {
+    }
+
+    /// Records that the local copy is at this round, and tells the source.
+    fn confirm_round(&mut self, source: NodeId, round: DatedRound, context: &mut Context) {
+        let DatedRound { position, last, as_of_ms } = round;
+        let (at, volume) = (context.now.at, self.name());
+        let Some(link) = &mut self.standby.link else { return };
+        if last
+            && !link.complete
+            && let Some(promotion) = &mut self.promotion
+        {
             promotion.retry_now(at);
         }
+        (link.position, link.complete, self.standby.problem) = (Some(position), last, None);
+        // A copy fetched from another standby is as old as that one, whenever it arrives.
+        if self.assignment.as_ref().and_then(VolumeAssignment::writer) == Some(source) {
+            let freshness = Freshness {
+                writer: Some(source),
+                position,
+                heard_at: at,
+                equal_at: at.min(Instant(as_of_ms)),
+            };
+            // A writer that has lost its term's data offers older data, whose age it does not know.
+            self.standby.freshness = (position.epoch >= self.epoch()).then_some(freshness);
+        }
+        let request = if self.is_older(source) {
+            Request::Confirm { volume, position, last }
+        } else {
+            Request::Acknowledge { volume, position, last, clock_ms: at.0 }
+        };
+        context.start(&self.volumes, Owner::Detached, Job::Notify { to: source, request });
     }
 }

@@ -7,6 +7,7 @@ use super::*;
 use crate::io::volumes::{
     GroupVolume, History, PromotionRequest, VolumeAssignment, VolumeMark, VolumeRole,
 };
+use crate::spec::volume_policy::VolumePolicy;
 
 fn now(ms: u64) -> Now {
     Now { at: Instant(ms), wall: Wall(ms) }
@@ -14,7 +15,15 @@ fn now(ms: u64) -> Now {
 
 fn assign(role: VolumeRole) -> VolumeAssignments {
     let volumes = vec![GroupVolume { name: "db".into(), history: History::default() }];
-    let assignment = VolumeAssignment { volumes, epoch: 0, role, copied: false, removed: None };
+    let assignment = VolumeAssignment {
+        volumes,
+        epoch: 0,
+        role,
+        copied: false,
+        removed: None,
+        policy: VolumePolicy::default(),
+        older_members: BTreeSet::new(),
+    };
     [("db".into(), assignment)].into()
 }
 
@@ -82,6 +91,8 @@ fn former_writer_prefers_its_own_data_to_a_copy_of_the_same_term_only() {
             is_superseded: true,
             has_data: true,
             lost: None,
+            lag: None,
+            policy: VolumePolicy::default(),
             received: None,
             responses: Some(&[(standby, Some(Response::UndatedCopy { position: copy }))].into()),
             waited: Millis::ZERO,
@@ -127,6 +138,8 @@ fn a_failover_waits_for_the_term_of_a_later_copy_for_a_limited_time() {
             is_superseded: false,
             has_data: true,
             lost: Some(Millis::ZERO),
+            lag: None,
+            policy: VolumePolicy::default(),
             received: None,
             responses: Some(&BTreeMap::new()),
             waited: Millis(waited),
@@ -162,6 +175,8 @@ fn a_failover_does_not_start_from_the_copy_of_a_former_standby() {
             is_superseded: false,
             has_data: true,
             lost: lost.map(Millis),
+            lag: None,
+            policy: VolumePolicy::default(),
             received: None,
             responses: Some(&[(other, Some(Response::UndatedCopy { position }))].into()),
             waited: Millis(3_600_000),

@@ -374,6 +374,7 @@ pub(crate) fn pending_reasons(
             );
         }
     }
+    reasons.extend(env.view.writer_wait_reasons(service));
     let companions = open.iter().filter(|index| service.is_companion_slot(Slot::Index(**index)));
     reasons.extend(
         companions.filter_map(|at| Some((*at, companion_pending_reason(&env.view, service, *at)?))),

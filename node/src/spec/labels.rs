@@ -6,7 +6,7 @@ use super::networks::PREFER_LABEL;
 use super::pool::POOL_LABEL;
 use super::volumes::COPIES;
 use super::{PARTITION_LABEL, SubmittedSpec, proxy_protocol, scale, schedule, start_order};
-use super::{deployment, endpoints, lifecycle, rebalance, sharing};
+use super::{deployment, endpoints, lifecycle, rebalance, sharing, volume_policy};
 
 const PREFIX: &str = "shoal.";
 /// The largest edit distance at which a known label is suggested.
@@ -45,7 +45,8 @@ fn known() -> impl Iterator<Item = (&'static str, Owner)> {
         service.chain(deployment::LABELS).chain(scale::LABELS).map(|name| (name, Owner::Service));
     let container = ["shoal.privileged", "shoal.devices"].into_iter().chain(lifecycle::LABELS);
     let container = container.map(|name| (name, Owner::Container));
-    service.chain(container).chain([COPIES, "shoal.shared"].map(|name| (name, Owner::Volume)))
+    let volume = [COPIES, "shoal.shared"].into_iter().chain(volume_policy::LABELS);
+    service.chain(container).chain(volume.map(|name| (name, Owner::Volume)))
 }
 
 /// Returns one warning for each `shoal.*` label that has no effect.
@@ -73,6 +74,8 @@ pub fn problem_on_volume(volume: &str, name: &str, value: &str) -> Option<String
             "a service decides whether its volume is replicated. Use volume-label={COPIES}=1 in --mount, or the service label {COPIES}.{}=1",
             volume.escape_debug()
         )
+    } else if volume_policy::LABELS.contains(&name) {
+        "set it on the service, or with volume-label in --mount".to_owned()
     } else if name.to_ascii_lowercase().starts_with(PREFIX) {
         problem(name, Owner::Volume, &[]).filter(|text| text != UNKNOWN)?
     } else {
@@ -84,8 +87,14 @@ pub fn problem_on_volume(volume: &str, name: &str, value: &str) -> Option<String
 fn problem(name: &str, owner: Owner, volumes: &[&str]) -> Option<String> {
     let misplaced =
         |right: Owner| (right != owner).then(|| format!("it belongs on {}", right.location()));
+    if volume_policy::LABELS.contains(&name) && owner != Owner::Container {
+        return None;
+    }
     if let Some(volume) = name.strip_prefix(COPIES).and_then(|rest| rest.strip_prefix('.')) {
-        return misplaced(Owner::Service).or_else(|| unmounted(volume, volumes));
+        let problem = misplaced(Owner::Service).or_else(|| unmounted(volume, volumes))?;
+        let is_similar = |label: &&str| (1..=SIMILAR).contains(&distance(name, label));
+        let meant = volume_policy::LABELS.into_iter().find(is_similar);
+        return Some(meant.map_or(problem, |label| format!("did you mean {label}?")));
     }
     if lifecycle::is_label(name) {
         return misplaced(Owner::Container);
@@ -187,6 +196,7 @@ mod tests {
             (Owner::Service, "shoal.devices", "it belongs on the container"),
             (Owner::Service, "shoal.copies.dta", "did you mean shoal.copies.shop_data?"),
             (Owner::Service, "shoal.copies.uploads", "mounts no volume of that name"),
+            (Owner::Volume, "shoal.copies.maxlag", "did you mean shoal.copies.max-lag?"),
             (Owner::Service, "shoal.something", "does not know it"),
         ] {
             let warning = check(owner, name);

@@ -7,6 +7,7 @@
 pub mod composition;
 pub mod deployment;
 pub mod document;
+pub mod duration;
 pub mod endpoints;
 pub mod files;
 mod generic;
@@ -28,6 +29,7 @@ pub mod schema;
 pub mod sharing;
 pub mod start_order;
 pub mod template;
+pub mod volume_policy;
 pub mod volumes;
 
 use std::collections::BTreeSet;

@@ -7,6 +7,7 @@ use serde_json::{Value, json};
 use placement::Constraint;
 
 use super::schema::{Mount, SubmittedSpec, TaskTemplate};
+use super::volume_policy::VolumePolicy;
 use super::{Mode, ServiceSpec, SpecError, invalid, template};
 use crate::slot::Slot;
 
@@ -26,13 +27,16 @@ pub struct VolumeReplication {
     pub names: Vec<String>,
     /// The number of standby copies: the largest that any of the volumes asks for.
     pub copies: u32,
+    pub policy: VolumePolicy,
     /// The values that the templates may use.
     service: Value,
 }
 
 impl VolumeReplication {
     pub(crate) fn new(spec: &SubmittedSpec, names: Vec<String>, copies: u32) -> Self {
-        Self { names, copies, service: json!({ "Name": spec.name, "Labels": spec.labels }) }
+        // Admission refuses an invalid label, but an older release may have stored one.
+        let policy = VolumePolicy::parse(spec).unwrap_or_default();
+        Self { names, copies, policy, service: json!({ "Name": spec.name, "Labels": spec.labels }) }
     }
 
     /// The names of the volumes that a slot mounts, sorted.

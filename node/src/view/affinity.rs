@@ -7,12 +7,15 @@
 use std::collections::BTreeMap;
 
 use membership::id::NodeId;
-use placement::{Accepts, Cluster, Holder, Request, eligible, next_stateful_move};
+use placement::{
+    Accepts, Closed, Cluster, Holder, Request, eligible, misplaced, next_stateful_move,
+};
 
 use crate::desired::groups::ReplicationGroup;
 use crate::desired::services::Service;
 use crate::slot::{Phase, Slot, SlotId};
 use crate::spec::ServiceSpec;
+use crate::spec::volume_policy::FAILOVER;
 use crate::view::View;
 use crate::view::occupancy::DesiredSlots;
 use crate::view::relations::is_anchor;
@@ -59,6 +62,22 @@ pub(crate) fn require(
 ) {
     let others = cluster.hosts().map(|host| host.id).filter(|id| !allowed(*id));
     request.passed_over.extend(others.map(|id| (slot, id)));
+}
+
+/// Keeps a slot on its volume's writer, unless an operator has closed that host to it. While the writer is away the slot
+/// waits, so that it neither loses writes nor ends up beside another replica after a reboot.
+pub(crate) fn wait_for_writer(cluster: &Cluster, request: &mut Request, slot: u32, writer: NodeId) {
+    if is_away(cluster, writer) {
+        require(cluster, request, slot, |id| id == writer);
+    } else if misplaced(cluster, request, writer).is_none() {
+        prefer(cluster, request, slot, |id| id == writer);
+    }
+}
+
+fn is_away(cluster: &Cluster, node: NodeId) -> bool {
+    cluster.host(node).is_some_and(|host| {
+        matches!(host.accepts, Accepts::No(Closed::Down | Closed::Unstable | Closed::Settling))
+    })
 }
 
 /// Explains why a companion is not running. `host` is the only host it may use, and `owner` the name of the owner's
@@ -110,7 +129,25 @@ impl View {
             // in turn.
             desired.movable &= self.companions_of(group).next().is_none();
         }
+        for (slot, writer) in service.awaited_writers() {
+            wait_for_writer(&self.cluster, &mut desired.request, slot, writer);
+        }
         Some(desired)
+    }
+
+    /// Explains why each slot that waits for its volume's writer is pending.
+    pub(crate) fn writer_wait_reasons(
+        &self,
+        service: &Service,
+    ) -> impl Iterator<Item = (u32, String)> {
+        let away = service.awaited_writers().filter(|(_, writer)| is_away(&self.cluster, *writer));
+        away.filter_map(|(slot, writer)| {
+            let volume = service.group_of(Slot::Index(slot))?.volumes.first()?;
+            Some((slot, format!(
+                "volume {volume} waits for {}, because it has {FAILOVER}=wait. To use a standby copy, which lacks the latest writes, run shoal volume force-promote {volume} on its host",
+                self.node_name(writer)
+            )))
+        })
     }
 
     /// The placement request of a service, restricted to the hosts that have the data of each slot.

@@ -3,11 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use membership::feature::Feature;
 use membership::id::NodeId;
 use membership::member::MemberState;
 use membership::time::Millis;
 
-use super::{may_mount, names, recorded_group};
+use super::{groups_by_volume, may_mount, names, recorded_group};
 use crate::desired::writer_terms::WriterTerm;
 use crate::env::Env;
 use crate::io::Effect;
@@ -17,6 +18,7 @@ use crate::io::volumes::{
 use crate::records::Records;
 use crate::slot::SlotId;
 use crate::spec::schema::TaskTemplate;
+use crate::spec::volume_policy::VolumePolicy;
 use crate::tasks::Tasks;
 use crate::view::View;
 use crate::volumes::copies::likely_former_standbys;
@@ -104,6 +106,7 @@ impl Volumes {
             };
             assignments.insert(volume, assignment);
         }
+        add_settings(&env.view, &mut assignments);
         assignments
     }
 
@@ -137,7 +140,12 @@ impl Volumes {
         let member =
             |term: &&WriterTerm| GroupVolume { name: term.volume.clone(), history: term.history() };
         let volumes = group.iter().map(member).collect();
-        VolumeAssignment { volumes, epoch: first.epoch, role, copied, removed: None }
+        VolumeAssignment {
+            volumes,
+            epoch: first.epoch,
+            copied,
+            ..new_assignment(&first.volume, role)
+        }
     }
 
     /// The volumes that a container on this host mounts, or may mount at any moment.
@@ -264,7 +272,32 @@ pub(super) fn promotion_params(
 
 fn new_assignment(volume: &str, role: VolumeRole) -> VolumeAssignment {
     let volumes = vec![GroupVolume { name: volume.to_owned(), history: History::default() }];
-    VolumeAssignment { volumes, epoch: 0, role, copied: false, removed: None }
+    VolumeAssignment {
+        volumes,
+        epoch: 0,
+        role,
+        copied: false,
+        removed: None,
+        policy: VolumePolicy::default(),
+        older_members: BTreeSet::new(),
+    }
+}
+
+/// Adds the settings that do not depend on this host's role.
+fn add_settings(view: &View, assignments: &mut VolumeAssignments) {
+    if assignments.is_empty() {
+        return;
+    }
+    let groups = groups_by_volume(view);
+    let older = view.members().iter().filter(|(_, member)| {
+        member.profile.as_ref().is_some_and(|profile| !profile.supports(Feature::VolumeProtection))
+    });
+    let older: BTreeSet<NodeId> = older.map(|(id, _)| id).collect();
+    for assignment in assignments.values_mut() {
+        let group = assignment.volumes.iter().find_map(|volume| groups.get(&volume.name));
+        assignment.policy = group.map(|group| group.policy).unwrap_or_default();
+        assignment.older_members.clone_from(&older);
+    }
 }
 
 /// The labels that the engine would give the volume if the task created it.

@@ -24,6 +24,7 @@ use membership::id::{NodeId, TaskId};
 use membership::record::Key;
 use membership::time::{Instant, Millis, Now, Wall};
 
+use crate::desired::groups::ReplicationGroup;
 use crate::desired::services::Service;
 use crate::desired::writer_terms::{HistoryGap, WriterTerm};
 use crate::env::Env;
@@ -226,18 +227,28 @@ impl Volumes {
             let mut group = term.group.iter().chain([&term.volume]);
             group.any(|volume| self.takeovers.contains_key(volume))
         };
+        let groups = groups_by_volume(view);
+        let is_up = |id: &NodeId| view.members().holds_claims(*id);
         let info = |term: &WriterTerm| WriterTermInfo {
             writer: view.node_name(term.writer),
             since: Wall(term.since_ms),
             copies: term.copies.iter().map(|id| (*id, view.node_name(*id))).collect(),
             restoring: is_restoring(term),
             in_sync: term.in_sync.clone(),
+            usable: term.in_sync.iter().copied().filter(is_up).collect(),
+            desired_copies: groups.get(&term.volume).map_or(0, |group| group.copies),
+            policy: groups.get(&term.volume).map(|group| group.policy).unwrap_or_default(),
             volume: term.volume.clone(),
         };
         let mut all: Vec<WriterTermInfo> = view.writer_terms().iter().map(info).collect();
         all.sort_by(|one, other| one.volume.cmp(&other.volume));
         all
     }
+}
+
+/// The replication group of each volume that a service mounts.
+fn groups_by_volume(view: &View) -> BTreeMap<&String, &Arc<ReplicationGroup>> {
+    view.services().volume_users().flat_map(|service| service.groups.iter()).collect()
 }
 
 fn names(group: &[&WriterTerm]) -> Vec<String> {

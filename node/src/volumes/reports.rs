@@ -11,7 +11,7 @@ use crate::desired::conflict_copies::ConflictCopyRecord;
 use crate::desired::writer_terms::WriterTerm;
 use crate::env::Env;
 use crate::io::command::{CommandError, CommandErrorKind, Outcome, Reply, done, refused};
-use crate::io::volumes::{Origin, Takeover, VolumeReport};
+use crate::io::volumes::{Loss, Origin, Takeover, VolumeReport};
 use crate::io::{Effect, Notice};
 use crate::peers::state::Peers;
 use crate::records::{Records, json_body};
@@ -213,14 +213,21 @@ impl VolumeReconciler<'_> {
                     .extend(self.store.draft(self.env, self.peers, key.kind, key.id, None, now)?);
             }
         }
-        if let (Some(span), Some(before)) = (origin.lost, recorded.first()) {
+        if let (Some(loss), Some(before)) = (origin.lost, recorded.first()) {
             let writer = self.env.view.node_name(before.writer);
-            let text = if self.env.view.members().holds_claims(before.writer) {
-                format!(
+            let text = match (loss, self.env.view.members().holds_claims(before.writer)) {
+                (Loss::AtMost(span), true) => format!(
                     "volume {first} was missing or outdated on {writer}: it continues from a copy that lacks up to {span}"
-                )
-            } else {
-                format!("volume {first} continues as it was up to {span} before {writer} was lost")
+                ),
+                (Loss::Unknown, true) => format!(
+                    "volume {first} was missing or outdated on {writer}: it continues from a copy of unknown age"
+                ),
+                (Loss::AtMost(span), false) => format!(
+                    "volume {first} continues as it was up to {span} before {writer} was lost"
+                ),
+                (Loss::Unknown, false) => format!(
+                    "volume {first} continues from a copy of unknown age, because {writer} was lost"
+                ),
             };
             self.volumes.lost.insert(first, (epoch, short_text(&text)));
             warn_of_volume(self.env, text);

@@ -12,7 +12,7 @@ use crate::desired::groups::ReplicationGroup;
 use crate::desired::services::Service;
 use crate::slot::{Slot, SlotId};
 use crate::view::View;
-use crate::view::affinity::{companion_wait_reason, prefer, require, suits};
+use crate::view::affinity::{companion_wait_reason, prefer, require, suits, wait_for_writer};
 use crate::view::ranks::Ranks;
 use crate::what_if::sharing::Victims;
 use crate::what_if::{DesiredService, Snapshot};
@@ -28,6 +28,8 @@ pub struct VolumeSharing {
     pub roles: BTreeMap<u32, GroupRole>,
     /// A companion keeps the service from being rebalanced.
     pub is_pinned: bool,
+    /// The slots that wait for their volume's writer instead of failing over.
+    pub awaited_writers: BTreeMap<u32, NodeId>,
 }
 
 /// The role of a slot in its replication group.
@@ -57,7 +59,11 @@ pub(super) fn snapshot_sharing(view: &View, service: &Service) -> VolumeSharing 
     let roles: BTreeMap<u32, GroupRole> =
         slots.filter_map(|(index, group)| Some((index, role(index, group)?))).collect();
     let moves = view.occupancy(service.id).is_some_and(|it| it.desired.movable);
-    VolumeSharing { is_pinned: !roles.is_empty() && !moves, roles }
+    VolumeSharing {
+        is_pinned: !roles.is_empty() && !moves,
+        roles,
+        awaited_writers: service.awaited_writers().collect(),
+    }
 }
 
 /// The host that holds a slot in a planned state.
@@ -93,7 +99,8 @@ impl Snapshot {
         self.services.get(&id)?.desired.as_ref()
     }
 
-    /// Restricts the owners' slots in `request` to the hosts that suit their companions, where possible.
+    /// Restricts the owners' slots in `request` to the hosts that suit their companions where possible, and to a writer
+    /// that they wait for.
     pub(super) fn prefer_companions(
         &self,
         cluster: &Cluster,
@@ -106,6 +113,9 @@ impl Snapshot {
             for companion in companions.filter(|companion| companion.replicas > 0) {
                 prefer(cluster, request, *index, |id| suits(cluster, &companion.request, id));
             }
+        }
+        for (index, writer) in &desired.sharing.awaited_writers {
+            wait_for_writer(cluster, request, *index, *writer);
         }
     }
 

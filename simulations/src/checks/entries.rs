@@ -88,6 +88,7 @@ impl Entries {
                     | VolumeChange::Shared
                     | VolumeChange::TermBegins { .. }
                     | VolumeChange::TakenOver
+                    | VolumeChange::Standby(_)
                     | VolumeChange::Described { .. }
                     | VolumeChange::Received
                     | VolumeChange::StandbyEnded

@@ -101,6 +101,9 @@ invariants! {
     KeptData: "kept data", floor(5, 50), "superseded writes are kept as a conflict copy and listed";
     VerifiedData: "verified data", floor(5, 50),
         "a planned move starts from content that was verified against the source";
+    LastCopy: "last copy", floor(5, 50), "a standby copy stays valid until a newer one is complete";
+    ReportedLag: "reported lag", floor(5, 50), "a standby copy is no further behind than its host reports";
+    WaitingVolumes: "waiting", floor(5, 30), "a volume that waits for its host loses no write";
     CopiesInSync: "copies", floor(5, 50), "after healing each volume has one writer, and identical copies";
     GracefulShutdown: "shutdown", floor(5, 50), "a graceful shutdown loses no writes";
     InterruptedTasks: "interrupted", floor(5, 50), "a task that its engine stopped does not count as complete";

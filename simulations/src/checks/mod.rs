@@ -35,6 +35,7 @@ mod removed;
 mod responses;
 mod sharing;
 mod shutdown;
+mod standbys;
 mod start_order;
 mod ticks;
 mod truth;
@@ -164,6 +165,7 @@ impl Default for Checks {
                 Box::new(shutdown::Shutdowns::default()),
                 Box::new(volumes::Volumes::default()),
                 Box::new(data_loss::DataLoss::default()),
+                Box::new(standbys::Standbys::default()),
                 Box::new(start_order::StartOrder::default()),
                 Box::new(ticks::Ticks::default()),
                 Box::new(sharing::Sharing),

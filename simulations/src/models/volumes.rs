@@ -11,7 +11,7 @@ pub use node::io::volumes::VolumeMark;
 use node::spec::volumes::COPIES;
 use serde_json::Value;
 
-use crate::kernel::time::At;
+use crate::kernel::time::{At, Span};
 
 /// One write by a container, numbered from 1. [`NOTHING`] represents an empty volume.
 pub type Entry = u64;
@@ -62,12 +62,26 @@ pub struct ConflictCopy {
     pub listed: bool,
 }
 
+/// What it takes to read a host's volumes. The default is that of small ones.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct ReadCost {
+    /// The freeze that a round needs.
+    pub freeze: Span,
+    /// The time that is added to each job that reads or writes the data.
+    pub scan: Span,
+    /// Every round of a running task fails.
+    pub fails: bool,
+}
+
 /// All replicated volumes of a host.
 #[derive(Clone, Debug, Default)]
 pub struct Volumes {
     pub local: BTreeMap<String, Volume>,
     /// Conflict copies, by their current names.
     pub conflict_copies: BTreeMap<String, ConflictCopy>,
+    pub read_cost: ReadCost,
+    /// The end of the pause that the manual allows after a long freeze.
+    pub paused_until: At,
 }
 
 /// The sorted sources of a task template's replicated mounts.

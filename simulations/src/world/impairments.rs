@@ -7,6 +7,7 @@ use super::observation::Observation;
 use crate::kernel::time::Span;
 use crate::models::disk::DiskBehavior;
 use crate::models::engine::EngineState;
+use crate::models::volumes::ReadCost;
 
 /// Larger clusters have too many links to list, so a faulty link counts as a fault of every host.
 const MAX_HOSTS_WITH_LINKS: usize = 64;
@@ -53,6 +54,8 @@ impl World {
         let is_starved = host.slow > Span::ZERO || host.cpu.is_some();
         let engine = host.engine.behavior;
         let is_slow = engine.start != self.engine.start || engine.stop != self.engine.stop;
+        let is_slow_to_read =
+            host.volumes.read_cost != ReadCost::default() || self.now < host.volumes.paused_until;
         let disk = DiskBehavior { lies: false, ..host.disk.behavior() };
         [
             (
@@ -62,7 +65,10 @@ impl World {
             (Component::Engine, host.engine.state() != EngineState::Responsive || is_slow),
             (
                 Component::Disk,
-                disk != DiskBehavior::default() || host.disk.sync_fails || !host.disk.is_synced(),
+                disk != DiskBehavior::default()
+                    || is_slow_to_read
+                    || host.disk.sync_fails
+                    || !host.disk.is_synced(),
             ),
             (Component::Clock, host.clock_off_ms.abs() > CLOCK_TOLERANCE_MS),
         ]

@@ -15,7 +15,7 @@ use node::slot::{Epoch, Phase, SlotGaps, SlotId, TemplateId};
 use node::spec::Partition;
 
 use super::impairments::Component;
-use crate::kernel::time::At;
+use crate::kernel::time::{At, Span};
 use crate::models::engine::Transition;
 use crate::models::links::HostIx;
 use crate::models::volumes::Entry;
@@ -63,41 +63,81 @@ pub struct ScalingSample {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum VolumeChange {
     /// A container that writes the volume was requested. `alive`: the members that its node considers up.
-    Starts { epoch: u64, alive: usize },
+    Starts {
+        epoch: u64,
+        alive: usize,
+    },
     /// A container wrote an entry. `after`: the previous last entry. `fenced`: two partitions must not write
     /// concurrently.
-    Wrote { task: TaskId, entry: Entry, after: Entry, fenced: bool },
+    Wrote {
+        task: TaskId,
+        entry: Entry,
+        after: Entry,
+        fenced: bool,
+    },
     /// The content was replaced by a copy, or cleared.
-    Replaced { last: Entry },
+    Replaced {
+        last: Entry,
+    },
     /// The content was moved to the conflict copy `conflict`, leaving this volume empty.
-    ConflictCopy { conflict: String },
+    ConflictCopy {
+        conflict: String,
+    },
     /// In its node's view, the container about to be requested shares the volume with another existing service.
     Shared,
     /// An operator deleted the content.
     Deleted,
     /// The host has stored an operator's removal of the volume, which covers the terms up to `epoch`.
-    Removed { epoch: u64 },
+    Removed {
+        epoch: u64,
+    },
     /// For a few seconds, writes change no time stamp, so that a round cannot detect them.
     Hidden,
     /// An operator changed the files.
-    Edited { entry: Entry, after: Entry },
+    Edited {
+        entry: Entry,
+        after: Entry,
+    },
     /// An operator unpacked an archive into the volume `conflict`.
-    Unpacked { entry: Entry, conflict: String },
+    Unpacked {
+        entry: Entry,
+        conflict: String,
+    },
     /// The conflict copy `conflict` has become the volume's content.
-    Promoted { conflict: String },
+    Promoted {
+        conflict: String,
+    },
     /// An operator has made this host the writer.
     TakenOver,
     /// A planned move starts from a copy whose content has been damaged since then.
-    StartsCorrupt { since: At },
+    StartsCorrupt {
+        since: At,
+    },
     /// The host has told `to` the position of its copy.
-    Described { to: HostIx },
+    Described {
+        to: HostIx,
+    },
     /// The host has applied changes from another host.
     Received,
+    Standby(StandbyEvent),
     /// The host no longer keeps a standby copy.
     StandbyEnded,
     /// The driver has the newest data for a new writer term. `lost`: how much may be missing. `reaches`: the hosts that
     /// it was connected to, except those with an incomplete copy.
-    TermBegins { lost: Option<Millis>, reaches: Vec<HostIx> },
+    TermBegins {
+        lost: Option<Millis>,
+        reaches: Vec<HostIx>,
+    },
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum StandbyEvent {
+    /// A host with a valid copy has received changes that were read without a freeze.
+    BulkReceived { is_still_valid: bool },
+    /// The host shows operators that its copy is at most this far behind.
+    ReportsLag { writer: HostIx, lag: Span },
+    /// The host succeeds `writer`, which may be itself, on a volume that waits for its host.
+    BeginsWaitingTerm { writer: HostIx },
 }
 
 /// Digests of a record, its ancestors and its body.

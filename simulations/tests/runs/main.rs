@@ -17,6 +17,7 @@ mod idle_volumes;
 mod images;
 mod job_runs;
 mod kubernetes;
+mod large_volumes;
 mod maintenance;
 mod membership;
 mod mutants;

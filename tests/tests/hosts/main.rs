@@ -26,6 +26,7 @@ mod isolation;
 mod jobs;
 mod join;
 mod kubernetes;
+mod large_volumes;
 mod lifecycle;
 mod migrate;
 mod network;

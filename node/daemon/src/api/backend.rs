@@ -39,7 +39,7 @@ use crate::metrics::{HostLoad, LoopTimings, RequestStats, ServiceHour};
 pub use crate::status::{FailoverSuspension, HostReport, StatusInfo, UnprotectedImage};
 use crate::vault::Vault;
 use crate::volume_admin::VolumeAdmin;
-use crate::volumes::ReplicationState as VolumeState;
+use crate::volumes::{HostVolumes, ReplicationState as VolumeState};
 
 /// Key in the cluster spec that marks the ingress network as removed. The network returns as soon as a service needs
 /// it, and is hidden until then, because clients wait for it to disappear.
@@ -121,6 +121,11 @@ pub trait Backend: Send + Sync + 'static {
     /// Replicated volumes with the state that each of their hosts reports.
     async fn replicated_volumes(&self) -> Vec<ReplicatedVolume> {
         Vec::new()
+    }
+
+    /// The records of the replicated volumes, and this host's own state of each. This queries no peer.
+    async fn local_volumes(&self) -> (Vec<WriterTermInfo>, HostVolumes) {
+        Default::default()
     }
 
     /// The volumes in the cluster's records. Unlike [`Backend::replicated_volumes`], this queries no peer.

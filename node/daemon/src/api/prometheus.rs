@@ -49,6 +49,7 @@ pub(crate) async fn respond(backend: &dyn Backend) -> Response {
         traffic: backend.traffic(),
         engine: backend.engine(),
         namespaces: backend.namespace_usage().await,
+        volumes: backend.local_volumes().await,
         members,
         services,
         status,

@@ -16,7 +16,9 @@ use node::access::role::Role;
 use node::desired::networks::INGRESS;
 use node::images::ImageDigest;
 use node::io::Notice;
-use node::io::answers::{AssetInfo, Availability, ConflictInfo, MemberInfo, ServiceInfo, TaskInfo};
+use node::io::answers::{
+    AssetInfo, Availability, ConflictInfo, MemberInfo, ServiceInfo, TaskInfo, WriterTermInfo,
+};
 use node::io::command::{Command, CommandError, CommandErrorKind, Reply};
 use node::query::networks::NetworkInfo;
 use node::query::outages::{Outage, OutageKind};
@@ -38,6 +40,7 @@ use crate::images::{ImageHolder, PlannedStarts, RemoteImage};
 use crate::metrics::{HostLoad, LoopTimings, RequestStats, ServiceHour};
 use crate::vault::Vault;
 use crate::volume_admin::VolumeAdmin;
+use crate::volumes::HostVolumes;
 
 pub(crate) struct ScopedBackend {
     pub(crate) node: Arc<dyn Backend>,
@@ -150,6 +153,13 @@ impl Backend for ScopedBackend {
                 || self.shows_shared(AllowanceKind::Network, &it.name)
         });
         networks
+    }
+
+    async fn local_volumes(&self) -> (Vec<WriterTermInfo>, HostVolumes) {
+        let (mut terms, mut local) = self.node.local_volumes().await;
+        terms.retain(|term| self.shows(&term.volume));
+        local.0.retain(|volume, _| self.shows(volume));
+        (terms, local)
     }
 
     async fn replicated_volumes(&self) -> Vec<ReplicatedVolume> {

@@ -458,6 +458,10 @@ impl Backend for LocalNode {
         self.volume_admin.clone()
     }
 
+    async fn local_volumes(&self) -> (Vec<WriterTermInfo>, HostVolumes) {
+        (self.read(Node::replicated_volumes).await.unwrap_or_default(), self.volume_status.all())
+    }
+
     async fn replicated_volumes(&self) -> Vec<ReplicatedVolume> {
         let read = self.read(|node| (node.replicated_volumes(), node.volume_catalog().writers));
         let (views, writers) = read.await.unwrap_or_default();
@@ -478,7 +482,11 @@ impl Backend for LocalNode {
         };
         let state = |host: &NodeId, view: &WriterTermInfo| {
             let mut state: VolumeState = reported(host, view)?;
-            if !view.in_sync.contains(host) && state.behind_ms.take().is_some() {
+            let is_within_lag = |behind: &mut u64| *behind <= view.policy.max_lag().0;
+            if !view.in_sync.contains(host)
+                && state.reason.is_empty()
+                && state.behind_ms.take_if(is_within_lag).is_some()
+            {
                 NOT_YET_RECORDED.clone_into(&mut state.reason);
             }
             Some(state)

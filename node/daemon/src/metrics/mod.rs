@@ -14,6 +14,7 @@ mod shares;
 mod text;
 mod timings;
 mod usage;
+mod volumes;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -21,11 +22,12 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use gossip::{Stats, Traffic};
 use membership::member::{EngineState, MemberState};
-use node::io::answers::{MemberInfo, ServiceInfo, TaskInfo};
+use node::io::answers::{MemberInfo, ServiceInfo, TaskInfo, WriterTermInfo};
 use node::view::ranks::NamespaceUsage;
 
 use crate::docker_client::DockerClient;
 use crate::status::{StatusInfo, UnprotectedImage};
+use crate::volumes::HostVolumes;
 pub(crate) use gauges::Gauges;
 pub(crate) use history::UsageHistory;
 pub use history::{HostSample, ServiceHour, ServiceMinute};
@@ -53,6 +55,7 @@ pub(crate) struct Scrape<'a> {
     pub(crate) members: Vec<MemberInfo>,
     pub(crate) services: Vec<ServiceInfo>,
     pub(crate) namespaces: Vec<NamespaceUsage>,
+    pub(crate) volumes: (Vec<WriterTermInfo>, HostVolumes),
     pub(crate) status: StatusInfo,
     /// The tasks on this host.
     pub(crate) tasks: Vec<TaskInfo>,
@@ -73,6 +76,7 @@ impl Scrape<'_> {
             members,
             services,
             namespaces,
+            volumes: (terms, local_volumes),
             status,
             tasks,
             requests,
@@ -85,6 +89,7 @@ impl Scrape<'_> {
         let mut page = Page::default();
         write_cluster(&mut page, &members, &services);
         shares::write(&mut page, &namespaces);
+        volumes::write(&mut page, &terms, &local_volumes);
         // The process runtime has no cgroups to read.
         let used = match engine {
             Some(engine) => {

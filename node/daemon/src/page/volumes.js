@@ -8,8 +8,9 @@ const CONFLICT_COLUMNS = [["Conflict copy", "name"], ["Host"], ["Size", "number"
 
 const copyLevel = (copy) => (!copy.healthy ? "warning" : copy.behind_ms === null ? "info" : "ok");
 
-function volumeState({ problem, copies }) {
+function volumeState({ problem, unprotected, copies }) {
   const levels = copies.map(copyLevel);
+  if (unprotected) return ["error", "unprotected"];
   if (problem) return ["error", "writer problem"];
   if (levels.length === 0) return ["warning", "no standby"];
   if (levels.includes("warning")) return ["warning", "degraded"];

@@ -39,17 +39,23 @@ pub(crate) fn available_for_growth(dir: &Path) -> u64 {
 pub(crate) struct SpaceCheckedReader<R> {
     from: R,
     dir: PathBuf,
+    available: fn(&Path) -> u64,
 }
 
 impl<R: Read> SpaceCheckedReader<R> {
     pub(crate) fn new(from: R, dir: &Path) -> Self {
-        Self { from, dir: dir.to_owned() }
+        Self { from, dir: dir.to_owned(), available: available_for_copy }
+    }
+
+    /// Applies the smaller reserve of an existing copy.
+    pub(crate) fn for_growth(from: R, dir: &Path) -> Self {
+        Self { available: available_for_growth, ..Self::new(from, dir) }
     }
 }
 
 impl<R: Read> Read for SpaceCheckedReader<R> {
     fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
-        if available_for_copy(&self.dir) == 0 {
+        if (self.available)(&self.dir) == 0 {
             return Err(io::ErrorKind::StorageFull.into());
         }
         self.from.read(buf)

@@ -115,29 +115,33 @@ impl JobContext {
             Job::Apply { position, reserve, .. } => {
                 self.apply(volumes, stream, position, reserve).await.map(done)
             }
+            Job::Spool { reserve, .. } => self.spool(volumes, stream, reserve).await.map(done),
             Job::Open { to, request, .. } => self.open(stream, to, &request).await.map(done),
             Job::Receive { timeout, .. } => stream.receive(timeout).await.map(Outcome::Response),
             Job::Ask { to, request, timeout } => {
                 self.ask(to, &request, timeout).await.map(Outcome::Response)
             }
             Job::Notify { to, request } => self.open(stream, to, &request).await.map(done),
-            Job::FetchInventory { from, .. } => {
+            Job::FetchInventory { from, keep_allocation, .. } => {
                 let name = volumes.first().cloned().unwrap_or_default();
                 let is_running = move || {
                     let role =
                         assignments.borrow().get(&name).map(|assignment| assignment.role.clone());
                     matches!(role, Some(VolumeRole::Primary { running: true, .. }))
                 };
-                self.fetch_inventory(volumes, stream, from, is_running).await.map(done)
+                self.fetch_inventory(volumes, stream, from, keep_allocation, is_running)
+                    .await
+                    .map(done)
             }
             Job::Fill { .. } => self.fill(stream).await.map(|bytes| Outcome::Filled { bytes }),
+            Job::CatchUp { .. } => {
+                self.catch_up(stream).await.map(|bytes| Outcome::Filled { bytes })
+            }
             Job::Snapshot { force, fingerprints, max_freeze, .. } => self
                 .snapshot(volumes, stream, force, fingerprints, max_freeze)
                 .await
                 .map(Outcome::Snapshot),
-            Job::SendRound { position, last, .. } => {
-                self.send_round(stream, position, last).await.map(done)
-            }
+            Job::SendRound { header, .. } => self.send_round(stream, &header).await.map(done),
             Job::Send { response, .. } => stream.send(&response).await.map(done),
             Job::Report(report) => {
                 let reply = self.core.command_without_timeout(Command::Volume(report)).await;

@@ -13,7 +13,7 @@ use crate::lock::locked;
 /// The replication status of one volume on one host.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReplicationState {
-    /// Replication lag in milliseconds; `None` if this is not a copy or it is not in sync.
+    /// Replication lag in milliseconds; `None` if this is not a valid copy of known age.
     pub behind_ms: Option<u64>,
     /// Bytes received so far of the initial copy.
     pub arrived: u64,

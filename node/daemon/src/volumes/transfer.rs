@@ -1,7 +1,8 @@
 //! The replication jobs that use a peer connection: requests, inventories, fills and rounds.
 
+use std::collections::BTreeSet;
 use std::io::Write;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -160,21 +161,48 @@ impl JobContext {
         position: Option<Position>,
         reserve: bool,
     ) -> Result<(), Failure> {
-        let disk = self.group_dirs(volumes, None).await?.first().map(|dirs| dirs.data.clone());
-        let disk: PathBuf = disk.unwrap_or_default();
-        let (frames, mut from) = pipe::reader();
         let (status, names) = (self.status.clone(), volumes.to_vec());
+        self.receive_data(volumes, stream, move |target, mut from, disk| {
+            let progress = &mut |arrived| status.record_progress(&names, arrived);
+            let limit = if reserve { disk_space::available_for_growth(disk) } else { u64::MAX };
+            match position {
+                Some(position) => target.round_within(limit, &mut from, stored(position)),
+                None if reserve => target.fill(&mut SpaceCheckedReader::new(from, disk), progress),
+                None => target.fill(&mut from, progress),
+            }
+        })
+        .await
+    }
+
+    pub(super) async fn spool(
+        &self,
+        volumes: &[String],
+        stream: &Stream,
+        reserve: bool,
+    ) -> Result<(), Failure> {
+        self.receive_data(volumes, stream, move |target, mut from, disk| {
+            if reserve {
+                target.catch_up(&mut SpaceCheckedReader::for_growth(from, disk))
+            } else {
+                target.catch_up(&mut from)
+            }
+        })
+        .await
+    }
+
+    /// Passes the frames up to the next empty one to `store`, along with the local copy and a directory on its disk.
+    async fn receive_data(
+        &self,
+        volumes: &[String],
+        stream: &Stream,
+        store: impl FnOnce(&mut Target, pipe::FrameReader, &Path) -> Result<(), Error> + Send + 'static,
+    ) -> Result<(), Failure> {
+        let disk = self.group_dirs(volumes, None).await?.first().map(|dirs| dirs.data.clone());
+        let (frames, from) = pipe::reader();
         let applying = self.on_disk(volumes, move |slot| {
             // After a failure the stream starts again with an inventory.
             let mut target = slot.take().ok_or("the local copy has changed since its inventory")?;
-            let progress = &mut |arrived| status.record_progress(&names, arrived);
-            let limit = if reserve { disk_space::available_for_growth(&disk) } else { u64::MAX };
-            match position {
-                Some(position) => target.round_within(limit, &mut from, stored(position)),
-                None if reserve => target.fill(&mut SpaceCheckedReader::new(from, &disk), progress),
-                None => target.fill(&mut from, progress),
-            }
-            .map_err(disk_failure)?;
+            store(&mut target, from, &disk.unwrap_or_default()).map_err(disk_failure)?;
             *slot = Some(target);
             Ok(())
         });
@@ -192,6 +220,7 @@ impl JobContext {
         volumes: &[String],
         stream: &Stream,
         from: NodeId,
+        keep_allocation: bool,
         is_running: impl Fn() -> bool + Send + Sync + 'static,
     ) -> Result<(), Failure> {
         let group = self.group_dirs(volumes, None).await?;
@@ -200,6 +229,7 @@ impl JobContext {
         let (frames, mut inventory) = pipe::reader();
         let reading = blocking(move || {
             let source = Source::from_inventory(&group, &mut inventory).map_err(failure)?;
+            let source = if keep_allocation { source.keep_allocation() } else { source };
             Ok::<_, Failure>(SenderState {
                 source: source.throttle_while(is_running),
                 group,
@@ -216,14 +246,33 @@ impl JobContext {
 
     /// Returns how many bytes differed.
     pub(super) async fn fill(&self, stream: &Stream) -> Result<u64, Failure> {
-        stream.send(&Response::Fill).await?;
-        let (mut out, frames) = pipe::writer();
-        let comparing = stream.with_sending(move |SenderState { source, .. }| {
-            source.prescan().map_err(failure)?;
-            let difference = source.difference(&mut out, None).map_err(failure)?;
-            out.flush().map_err(failure)?;
+        self.send_bulk(stream, &Response::Fill, |source, out| {
+            source.prescan()?;
+            let difference = source.difference(out, None)?;
             let bytes = difference.changed_bytes;
             source.accept(difference);
+            Ok(bytes)
+        })
+        .await
+    }
+
+    /// Returns how many bytes were sent.
+    pub(super) async fn catch_up(&self, stream: &Stream) -> Result<u64, Failure> {
+        self.send_bulk(stream, &Response::CatchUp, Source::catch_up).await
+    }
+
+    /// Sends `header`, and then the output of `write` while it is produced.
+    async fn send_bulk(
+        &self,
+        stream: &Stream,
+        header: &Response,
+        write: fn(&mut Source, &mut dyn Write) -> Result<u64, Error>,
+    ) -> Result<u64, Failure> {
+        stream.send(header).await?;
+        let (mut out, frames) = pipe::writer();
+        let comparing = stream.with_sending(move |SenderState { source, .. }| {
+            let bytes = write(source, &mut out).map_err(failure)?;
+            out.flush().map_err(failure)?;
             Ok(bytes)
         });
         let (compared, sent) = tokio::join!(comparing, stream.send_all(frames, &self.rate));
@@ -238,46 +287,62 @@ impl JobContext {
         fingerprints: Option<Vec<u64>>,
         max_freeze: Millis,
     ) -> Result<Snapshot, Failure> {
-        let mut pids = Vec::new();
-        for volume in volumes {
-            pids.extend(self.engine.writer_pids(volume).await?);
+        let is_final = fingerprints.is_some();
+        let prescan = stream.with_sending(move |SenderState { source, .. }| {
+            if is_final {
+                source.distrust_recent();
+            }
+            source.prescan().map_err(failure)
+        });
+        if !prescan.await? && !force {
+            return Ok(Snapshot::Unchanged);
         }
-        pids.sort_unstable();
-        pids.dedup();
-        if fingerprints.is_some() && !pids.is_empty() {
-            return Ok(Snapshot::Disturbed);
+        let pids = self.writer_pids(volumes).await?;
+        if is_final && !pids.is_empty() {
+            return Ok(Snapshot::Disturbed { frozen: Millis::ZERO });
         }
-        let Some(cgroups) = pids.into_iter().map(cgroup_of).collect::<Option<Vec<_>>>() else {
+        let Some(cgroups) = pids.iter().copied().map(cgroup_of).collect::<Option<Vec<_>>>() else {
             return Ok(Snapshot::NoCgroup);
         };
-        let (freezer, is_final) = (self.freezer.clone(), fingerprints.is_some());
+        let freezer = self.freezer.clone();
         let taken = stream.with_sending(move |sending| {
-            if is_final {
-                sending.source.distrust_recent();
-            }
             let limit = Duration::from_millis(max_freeze.0);
             Ok((sending.snapshot(&freezer, &cgroups, force, limit)?, sending.group.clone()))
         });
         let (snapshot, group) = taken.await?;
+        // A container that has started since the listing was not frozen.
+        if let Snapshot::Taken { frozen } = snapshot
+            && !is_final
+            && !self.writer_pids(volumes).await?.is_subset(&pids)
+        {
+            return Ok(Snapshot::Disturbed { frozen });
+        }
         let Some(expected) = fingerprints else { return Ok(snapshot) };
         let found =
             self.on_disk(volumes, move |_| copies::inspect(&group).map_err(failure)).await?;
         let unchanged = found.iter().map(|volume| volume.fingerprint).eq(expected);
-        Ok(if unchanged { snapshot } else { Snapshot::Disturbed })
+        Ok(if unchanged { snapshot } else { Snapshot::Disturbed { frozen: Millis::ZERO } })
+    }
+
+    async fn writer_pids(&self, volumes: &[String]) -> Result<BTreeSet<u32>, Failure> {
+        let mut pids = BTreeSet::new();
+        for volume in volumes {
+            pids.extend(self.engine.writer_pids(volume).await?);
+        }
+        Ok(pids)
     }
 
     pub(super) async fn send_round(
         &self,
         stream: &Stream,
-        position: Position,
-        last: bool,
+        header: &Response,
     ) -> Result<(), Failure> {
         let mut sending = stream.sending.lock().await;
         let SenderState { source, round, .. } = sending.as_mut().ok_or(BROKEN)?;
         let (bytes, difference) = round.take().ok_or("there is no snapshot to send")?;
-        debug!(?position, last, bytes = bytes.len(), stood = ?difference.frozen_for, read = difference.read, "sending a replication round");
+        debug!(?header, bytes = bytes.len(), stood = ?difference.frozen_for, read = difference.read, "sending a replication round");
         source.accept(difference);
-        stream.send(&Response::Round { position, last }).await?;
+        stream.send(header).await?;
         let mut writer = stream.writer.lock().await;
         let writer = writer.as_mut().ok_or(BROKEN)?;
         pipe::send(writer, &bytes, &self.rate).await?;
@@ -294,35 +359,37 @@ impl SenderState {
         force: bool,
         limit: Duration,
     ) -> Result<Snapshot, Failure> {
-        if !self.source.prescan().map_err(failure)? && !force {
-            return Ok(Snapshot::Unchanged);
-        }
         let mut bytes = Vec::new();
-        let compared = if cgroups.is_empty() {
-            self.source.difference(&mut bytes, None)
+        let (compared, elapsed) = if cgroups.is_empty() {
+            (self.source.difference(&mut bytes, None), Duration::ZERO)
         } else {
             freezer.with(|freezer| {
-                let until = Instant::now() + limit;
-                match freezer.freeze(cgroups, limit) {
-                    Ok(frozen) => self.source.frozen_difference(frozen, &mut bytes, Some(until)),
+                let started = Instant::now();
+                let compared = match freezer.freeze(cgroups, limit) {
+                    Ok(frozen) => {
+                        self.source.frozen_difference(frozen, &mut bytes, Some(started + limit))
+                    }
                     Err(FreezeError::Gone(_) | FreezeError::Timeout(_)) => Err(Error::Thawed),
                     Err(error) => Err(Error::Freeze(error)),
-                }
+                };
+                (compared, started.elapsed())
             })?
         };
+        let millis = |span: Duration| Millis(u64::try_from(span.as_millis()).unwrap_or(u64::MAX));
         match compared {
             Ok(difference) if difference.is_empty() && !force => {
                 self.source.accept(difference);
                 Ok(Snapshot::Unchanged)
             }
             Ok(difference) => {
-                let frozen =
-                    Millis(u64::try_from(difference.frozen_for.as_millis()).unwrap_or(u64::MAX));
+                let frozen = millis(difference.frozen_for);
                 self.round = Some((bytes, difference));
                 Ok(Snapshot::Taken { frozen })
             }
-            Err(Error::Timeout) => Ok(Snapshot::TooLarge),
-            Err(Error::Thawed) => Ok(Snapshot::Disturbed),
+            Err(Error::Thawed) if elapsed < limit => {
+                Ok(Snapshot::Disturbed { frozen: millis(elapsed) })
+            }
+            Err(Error::Timeout | Error::Thawed) => Ok(Snapshot::TooLarge),
             Err(error) => Err(failure(error)),
         }
     }

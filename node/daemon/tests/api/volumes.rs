@@ -26,9 +26,10 @@ fn add_volume(server: &Server, name: &str, writer: VolumeHost, copy: Option<Repl
         volume: name.to_owned(),
         writer: writer.name.clone(),
         since: Wall(START),
-        copies: BTreeMap::new(),
-        in_sync: BTreeSet::new(),
-        restoring: false,
+        copies: BTreeMap::from([(host(3, true).id, "gamma".to_owned())]),
+        usable: BTreeSet::from([host(3, true).id]),
+        desired_copies: 1,
+        ..WriterTermInfo::default()
     };
     let state = writer
         .reachable
@@ -115,7 +116,7 @@ async fn the_list_keeps_its_released_keys_and_status_names_only_unhealthy_copies
     let good = server.get("/shoal/v1/volumes").await.json()[0].take();
     assert_eq!((&good["bytes"], &good["services"]), (&json!(4_096), &json!(["db"])));
     let copy = json!({
-        "host": "gamma", "state": "whole, 7 s behind at most", "behind_ms": 1_200,
+        "host": "gamma", "state": "whole, 7 s behind at most", "behind_ms": 1_200, "age_ms": 1_200,
         "status": "in sync, 7 s behind at most", "verified_ms": 9, "healthy": true,
     });
     assert_eq!(good["copies"], json!([copy]));
@@ -127,6 +128,33 @@ async fn the_list_keeps_its_released_keys_and_status_names_only_unhealthy_copies
     assert_eq!(edited, "volume edited, standby copy on gamma: the copy was modified");
     assert!(writer.starts_with("volume lost, writer beta: unreachable, and no"), "{writer}");
     assert_eq!(unresponsive, "volume lost, standby copy on gamma: no response");
+}
+
+#[tokio::test]
+async fn a_volume_without_a_standby_within_its_lag_is_an_outage_with_the_cause() {
+    let server = Server::start().await;
+    add_volume(&server, "filling", host(1, true), Some(ReplicationState::default()));
+    add_volume(&server, "stale", host(1, true), behind(301_000));
+    add_volume(&server, "slow", host(1, true), behind(299_000));
+    add_volume(&server, "unused", host(1, true), None);
+    {
+        let volumes = &mut server.fake.world().replicated;
+        volumes[0].term.usable.clear();
+        volumes[1].writer.as_mut().unwrap().reason = "reading takes too long".to_owned();
+        volumes[3].term.desired_copies = 0;
+    }
+    let status = server.get("/shoal/v1/status").await.json();
+    let outages = status["outages"].as_array().unwrap().iter();
+    let unprotected = outages.filter(|outage| outage["kind"] == "unprotected");
+    assert_eq!(
+        Vec::from_iter(unprotected.map(|outage| &outage["text"])),
+        [
+            "volume filling: no standby copy could take over: the copy on gamma: syncing, 0 B received",
+            "volume stale: no standby copy could take over: on alpha, reading takes too long; the copy on gamma is 301 s behind, and 300 s are allowed",
+        ]
+    );
+    let list = server.get("/shoal/v1/volumes").await.json();
+    assert!(list[1]["unprotected"].is_string() && list[2]["unprotected"].is_null(), "{list}");
 }
 
 #[tokio::test]

@@ -101,6 +101,9 @@ pub struct ServiceParams {
     /// It writes a second replicated volume too.
     #[serde(default, skip_serializing_if = "is_default")]
     pub with_log: bool,
+    /// Its volumes wait for a lost host.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub waits: bool,
     /// Rebalancing may move it although that stops it.
     #[serde(default, skip_serializing_if = "is_default")]
     pub rebalance: bool,
@@ -147,6 +150,7 @@ impl ServiceParams {
             port: None,
             copies: 0,
             with_log: false,
+            waits: false,
             rebalance: false,
             renames: None,
             workers: false,
@@ -280,6 +284,10 @@ impl ServiceParams {
             if let Some(old) = self.renames {
                 let source = format!("{}-{{{{.Task.Slot}}}}", super::name_of(old));
                 spec["TaskTemplate"]["ContainerSpec"]["Mounts"][0]["Source"] = source.into();
+            }
+            if self.waits {
+                spec["TaskTemplate"]["ContainerSpec"]["Mounts"][0]["VolumeOptions"]["Labels"]["shoal.copies.failover"] =
+                    "wait".into();
             }
             if self.with_log {
                 mount_log(&mut spec);

@@ -100,7 +100,8 @@ impl Schedule {
         for service in FIRST_DATABASE..FIRST_DATABASE + rng.between(1, 2) as u32 {
             let mut at_ms = rng.between(UP_MS + 1_000, UP_MS + FAULT_FREE_MS);
             let with_log = rng.per_mille(280);
-            let draft = ServiceParams { with_log, ..ServiceParams::draw_database(rng) };
+            let waits = rng.per_mille(150);
+            let draft = ServiceParams { with_log, waits, ..ServiceParams::draw_database(rng) };
             let mut act = OperatorAction::Create { service, draft };
             while at_ms < self.heal_ms {
                 step(at_ms, act, rng);

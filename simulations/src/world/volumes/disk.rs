@@ -12,8 +12,9 @@ impl World {
     pub(super) fn run_on_disk(&mut self, ix: HostIx, volumes: &[String], job: &Job) -> JobResult {
         match job {
             Job::Inspect => {
+                self.observe_lag(ix, &volumes[0]);
                 let volumes = volumes.iter().map(|name| self.inspect(ix, name)).collect();
-                return Ok(Outcome::Inspected(Inspection { volumes, free: u64::MAX / 2 }));
+                return Ok(Outcome::Inspected(Inspection { volumes, free: self.free_space(ix) }));
             }
             Job::FindConflicts => return Ok(Outcome::Conflicts(self.listed_conflicts(ix))),
             Job::MarkWritten { epoch, create } => {
@@ -27,6 +28,7 @@ impl World {
                 }
             }
             Job::Seal { position, fingerprints } => {
+                self.require_space(ix)?;
                 for (name, fingerprint) in volumes.iter().zip(fingerprints) {
                     let volume = self.volume(ix, name)?;
                     if matches!(volume.mark, Some(VolumeMark::Filling)) {

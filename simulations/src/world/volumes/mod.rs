@@ -4,8 +4,10 @@
 //! decides nothing. Its state ends with the process; the volumes ([`crate::models::volumes`]) stay. Containers
 //! [`write`] whether or not the process runs.
 
+mod costs;
 mod disk;
 mod keeper;
+mod standbys;
 mod tamper;
 mod transfer;
 mod write;
@@ -13,8 +15,9 @@ mod write;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use membership::time::Millis;
 use node::io::command::{Command, CommandError, Reply};
-use node::io::volumes::{VolumeAssignments, VolumeMark, VolumeReport, VolumeRole};
+use node::io::volumes::{Loss, VolumeAssignments, VolumeMark, VolumeReport, VolumeRole};
 use node::io::{CommandId, Input};
 use node::replication::{Action, Failure, Job, JobId, JobResult, Outcome, Replicator, StreamId};
 
@@ -35,6 +38,8 @@ const FIRST_COMMAND: u64 = 1 << 62;
 const POLL: Span = Span::ms(500);
 /// A call to the engine or the core fails after this time.
 const CALL_TIMEOUT: Span = Span::secs(20);
+/// Stands for a loss that a failover reports as unknown. It is longer than any run.
+const UNKNOWN_LOSS: Millis = Millis::from_secs(1_000 * 86_400);
 
 /// Deliberate bugs in the driver, to show that the checks detect them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -61,6 +66,10 @@ pub enum VolumeBug {
     SkipsVerification,
     /// The second volume of a group is one entry behind the first in rounds that are sent while a container writes.
     SendsInconsistentGroups,
+    /// A catch-up is written into the copy.
+    CatchesUpInPlace,
+    /// The state machine is not told that a volume waits for its host.
+    IgnoresPolicy,
 }
 
 /// The replication state of one process.
@@ -81,6 +90,7 @@ pub struct Driver {
 struct Running {
     volumes: Vec<String>,
     job: Job,
+    /// When it was first tried. Its timeouts count from then.
     started: At,
     due: At,
     /// Its request or command has been sent, and it awaits the response.
@@ -120,7 +130,13 @@ impl World {
         ix: HostIx,
         assignments: Arc<VolumeAssignments>,
     ) {
-        self.replicate(ix, |replicator, now| replicator.set_assignments(now, &assignments));
+        let mut given = Arc::clone(&assignments);
+        if self.volume_bug == Some(VolumeBug::IgnoresPolicy) {
+            for assignment in Arc::make_mut(&mut given).values_mut() {
+                assignment.policy.waits_for_host = false;
+            }
+        }
+        self.replicate(ix, |replicator, now| replicator.set_assignments(now, &given));
         let Some(driver) = self.driver(ix) else { return };
         let before = std::mem::replace(&mut driver.assignments, Arc::clone(&assignments));
         for (name, assignment) in assignments.iter() {
@@ -180,8 +196,8 @@ impl World {
         for action in replicator.map(Replicator::take_actions).unwrap_or_default() {
             match action {
                 Action::Start { id, volumes, job } => {
-                    let (started, due) = (self.now, self.now + self.duration_of(&job));
-                    let running = Running { volumes, job, started, due, sent: false };
+                    let due = self.now + self.duration_of(ix, &job);
+                    let running = Running { volumes, job, started: due, due, sent: false };
                     self.driver(ix)
                         .into_iter()
                         .for_each(|it| _ = it.jobs.insert(id, running.clone()));
@@ -191,18 +207,6 @@ impl World {
                 }
                 Action::Close { stream } => self.close_stream(ix, stream, None),
             }
-        }
-    }
-
-    fn duration_of(&mut self, job: &Job) -> Span {
-        let rng = &mut self.rngs.volumes;
-        match job {
-            Job::Receive { .. } | Job::Report(_) | Job::Send { .. } => Span::ZERO,
-            Job::Fill { .. } => rng.long_tailed(Span::ms(200), Span::secs(12)),
-            Job::SendInventory { .. } | Job::SendRound { .. } => {
-                rng.long_tailed(Span::ms(5), Span::ms(800))
-            }
-            _ => rng.long_tailed(Span::ms(1), Span::ms(100)),
         }
     }
 
@@ -257,6 +261,7 @@ impl World {
         }
         self.trace.record(self.now, true, format_args!("{ix} reports {report:?}"));
         if let VolumeReport::Ready { volumes, task, origin, .. } = &report {
+            self.observe_waiting_term(ix, &volumes[0]);
             let others = self.hosts.iter().map(|host| host.ix).filter(|other| *other != ix);
             // A first transfer is read while the container writes, and a group is usable only as a whole.
             let is_incomplete = |other: &HostIx| {
@@ -275,12 +280,14 @@ impl World {
             };
             // An operator who force-promotes a copy accepts that newer data is left behind.
             let reaches: Vec<HostIx> = others.filter(reaches).collect();
+            let lost = origin.lost.map(|loss| match loss {
+                Loss::AtMost(span) => span,
+                Loss::Unknown => UNKNOWN_LOSS,
+            });
             for volume in volumes {
                 self.note_corruption(ix, volume, origin.source.is_some());
                 let change = match task {
-                    Some(_) => {
-                        VolumeChange::TermBegins { lost: origin.lost, reaches: reaches.clone() }
-                    }
+                    Some(_) => VolumeChange::TermBegins { lost, reaches: reaches.clone() },
                     None => VolumeChange::TakenOver,
                 };
                 self.observations.push(Observation::Volume {

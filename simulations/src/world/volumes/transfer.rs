@@ -6,6 +6,7 @@
 use std::collections::VecDeque;
 
 use membership::id::NodeId;
+use membership::time::Millis;
 use node::io::volumes::{Position, VolumeMark};
 use node::replication::{
     Failure, Job, JobId, JobResult, Outcome, Request, Response, Snapshot, StreamId,
@@ -16,7 +17,7 @@ use crate::kernel::time::{At, Span};
 use crate::models::engine::Boot;
 use crate::models::links::HostIx;
 use crate::models::volumes::{Entry, NOTHING, Volume};
-use crate::world::observation::{Observation, VolumeChange};
+use crate::world::observation::{Observation, StandbyEvent, VolumeChange};
 
 /// The ids of calls that belong to a single job begin here.
 const FIRST_PRIVATE_STREAM: u64 = 1 << 62;
@@ -96,11 +97,29 @@ impl World {
     ) -> Option<JobResult> {
         let timeout = match running.job {
             Job::Receive { timeout, .. } | Job::Ask { timeout, .. } => Span::from(timeout),
+            // The wait for an inventory ends only with its stream.
+            Job::FetchInventory { from, .. }
+                if self
+                    .resolve_host(ix, from)
+                    .is_some_and(|peer| self.can_communicate(ix, peer)) =>
+            {
+                Span::secs(86_400)
+            }
             Job::FetchInventory { .. } | Job::Fill { .. } => IDLE_TIMEOUT + Span::secs(50),
             _ => IDLE_TIMEOUT,
         };
         let late = self.now.since(running.started) > timeout;
+        let is_bulk = matches!(running.job, Job::Spool { .. } | Job::Apply { position: None, .. });
+        let was_valid = is_bulk && self.has_valid_copy(ix, &running.volumes);
         let result = self.advance_transfer(ix, id, running).transpose();
+        if was_valid {
+            let is_still_valid = self.has_valid_copy(ix, &running.volumes);
+            self.observe_standby(
+                ix,
+                &running.volumes[0],
+                StandbyEvent::BulkReceived { is_still_valid },
+            );
+        }
         let result = result.or_else(|| late.then(|| Err("the other host does not respond".into())));
         if result.is_some() {
             self.close_stream(ix, private_stream(id), None);
@@ -127,7 +146,7 @@ impl World {
                 }
                 Ok(as_response(frame))
             }
-            Job::FetchInventory { stream, from } => {
+            Job::FetchInventory { stream, from, .. } => {
                 let request = Request::Inventory { volume: volumes[0].clone() };
                 let Some(Frame::Inventory(theirs)) = self.exchange(ix, id, *from, &request)? else {
                     return Ok(None);
@@ -158,16 +177,31 @@ impl World {
                     .send_difference(ix, *stream, Response::Fill)?
                     .map(|_| Outcome::Filled { bytes: 0 }))
             }
-            Job::Snapshot { stream, force, fingerprints, .. } => {
-                let snapshot =
-                    self.snapshot(ix, *stream, volumes, *force, fingerprints.as_deref())?;
+            Job::CatchUp { stream } => {
+                let sent =
+                    self.send_frames(ix, *stream, vec![Frame::Response(Response::CatchUp)])?;
+                Ok(sent.map(|_| Outcome::Filled { bytes: 0 }))
+            }
+            Job::Spool { stream, .. } => {
+                self.endpoint(ix, *stream)?;
+                self.require_space(ix)?;
+                if self.volume_bug == Some(VolumeBug::CatchesUpInPlace) {
+                    self.volume(ix, &volumes[0])?.set_mark(Some(VolumeMark::Filling));
+                }
+                Ok(Some(Outcome::Done))
+            }
+            Job::Snapshot { stream, force, fingerprints, max_freeze } => {
+                let snapshot = self.snapshot(
+                    ix,
+                    *stream,
+                    volumes,
+                    *force,
+                    fingerprints.as_deref(),
+                    *max_freeze,
+                )?;
                 Ok(Some(Outcome::Snapshot(snapshot)))
             }
-            Job::SendRound { stream, position, last } => self.send_difference(
-                ix,
-                *stream,
-                Response::Round { position: *position, last: *last },
-            ),
+            Job::SendRound { stream, header } => self.send_difference(ix, *stream, header.clone()),
             Job::Apply { stream, position, .. } => self.apply(ix, *stream, volumes, *position),
             _ => Err("this job needs no stream".into()),
         }
@@ -278,6 +312,7 @@ impl World {
         volumes: &[String],
         force: bool,
         expected: Option<&[u64]>,
+        max_freeze: Millis,
     ) -> Result<Snapshot, Failure> {
         let (now, bug) = (self.now, self.volume_bug);
         if bug == Some(VolumeBug::RestoresDuringWrites) && expected.is_none() {
@@ -295,7 +330,7 @@ impl World {
             |volumes: &[Volume]| volumes.iter().map(|it| it.fingerprint).collect::<Vec<_>>();
         let in_use = volumes.iter().any(|name| self.is_used(ix, name));
         if expected.is_some_and(|expected| in_use || fingerprints(&current) != expected) {
-            return Ok(Snapshot::Disturbed);
+            return Ok(Snapshot::Disturbed { frozen: Millis::ZERO });
         }
         let endpoint = self.endpoint(ix, stream)?;
         let unchanged = endpoint.snapshot.as_ref().is_some_and(|(before, at)| match bug {
@@ -306,8 +341,15 @@ impl World {
         if unchanged && !force {
             return Ok(Snapshot::Unchanged);
         }
-        endpoint.snapshot = Some((current, now));
-        Ok(Snapshot::Taken { frozen: membership::time::Millis(10) })
+        let snapshot = if in_use {
+            self.read_frozen(ix, &volumes[0], max_freeze)?
+        } else {
+            Snapshot::Taken { frozen: Millis::ZERO }
+        };
+        if snapshot != Snapshot::TooLarge {
+            self.endpoint(ix, stream)?.snapshot = Some((current, now));
+        }
+        Ok(snapshot)
     }
 
     fn send_difference(&mut self, ix: HostIx, stream: StreamId, response: Response) -> Progress {
@@ -331,6 +373,7 @@ impl World {
         let Some(Frame::Difference { entries, base }) = self.receive(ix, stream)? else {
             return Err(BROKEN.into());
         };
+        self.require_space(ix)?;
         let current = self.read(ix, volumes)?;
         let modified = |volume: &Volume| volume.seal.is_some_and(|seal| seal != volume.fingerprint);
         if current.iter().any(modified) && self.volume_bug != Some(VolumeBug::IgnoresSeals) {

@@ -157,21 +157,22 @@ pub(crate) async fn overview(api: Api, Query(query): Query<OverviewQuery>) -> Js
 
 async fn details(api: &Api) -> Value {
     let backend = &api.backend;
-    let (status, members, services, outages, reports, timeline, volumes, conflict_copies) = tokio::join!(
+    let (status, members, services, mut outages, reports, timeline, replicated, conflict_copies) = tokio::join!(
         backend.status(),
         backend.members(),
         backend.services(),
         backend.outages(),
         backend.host_reports(),
         timeline::if_allowed(api),
-        volumes::list(api.clone()),
+        backend.replicated_volumes(),
         volumes::conflict_copies(api.clone()),
     );
+    outages.extend(super::unprotected::outages(&replicated));
     json!({
         "outages": problems::outages(outages, &reports),
         "warnings": problems::warnings(&status.warnings, &services, &reports),
         "members": members.iter().map(super::member).collect::<Vec<_>>(),
-        "volumes": volumes.0,
+        "volumes": volumes::show(&replicated, &backend.volume_catalog().await),
         "conflict_copies": conflict_copies.0,
         "timeline": timeline,
     "shares": namespaces::shares(api.clone()).await.0,

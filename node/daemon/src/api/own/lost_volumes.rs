@@ -2,6 +2,7 @@
 //! snapshots lack it.
 
 use membership::member::MemberState;
+use node::spec::volume_policy::FAILOVER;
 use node::what_if::WhatIfPlan;
 
 use super::volumes::copy_status;
@@ -15,9 +16,20 @@ pub(super) fn notes(plan: &WhatIfPlan, volumes: &[ReplicatedVolume]) -> Vec<Stri
     let note = |ReplicatedVolume { term, copies, .. }: &ReplicatedVolume| {
         let left = copies.iter().filter(|(host, _)| !is_down(host));
         let left: Vec<String> = left
-            .map(|(host, state)| format!("its copy on {host} ({})", copy_status(state.as_ref())))
+            .map(|(host, state)| {
+                format!(
+                    "its copy on {host} ({})",
+                    copy_status(state.as_ref(), term.policy.max_lag())
+                )
+            })
             .collect();
         let left = if left.is_empty() { "no copy".to_owned() } else { left.join(" and ") };
+        if term.policy.waits_for_host {
+            return format!(
+                "volume {} would wait for {}, because it has {FAILOVER}=wait",
+                term.volume, term.writer
+            );
+        }
         format!("volume {} would be left with {left}", term.volume)
     };
     volumes.iter().filter(|volume| is_down(&volume.term.writer)).map(note).collect()

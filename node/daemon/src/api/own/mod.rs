@@ -13,6 +13,7 @@ mod peers;
 mod problems;
 pub(super) mod timeline;
 pub(super) mod trust;
+mod unprotected;
 pub(super) mod users;
 pub(super) mod volumes;
 pub(super) mod what_if;
@@ -55,7 +56,7 @@ pub(crate) async fn add_released_keys(request: Request, next: Next) -> Response 
 }
 
 pub(crate) async fn status(api: Api) -> Json<v1::Status> {
-    let (status, cluster, members, services, conflicts, replicated, catalog, outages, reports) = tokio::join!(
+    let (status, cluster, members, services, conflicts, replicated, catalog, mut outages, reports) = tokio::join!(
         api.backend.status(),
         api.backend.cluster(),
         api.backend.members(),
@@ -66,6 +67,7 @@ pub(crate) async fn status(api: Api) -> Json<v1::Status> {
         api.backend.outages(),
         api.backend.host_reports(),
     );
+    outages.extend(unprotected::outages(&replicated));
     let certificates = status.certificates.into_iter().map(|it| v1::Certificate {
         name: it.name,
         expires: it.until.map(from_wall),

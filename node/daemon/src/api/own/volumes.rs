@@ -3,6 +3,7 @@
 use axum::Json;
 use axum::extract::Path;
 use axum::http::StatusCode;
+use membership::time::Millis;
 use node::io::command::{Command, ConflictCopyChange};
 use node::query::volumes::{ConflictCopyInfo, VolumeCatalog};
 
@@ -16,19 +17,32 @@ use crate::volumes::ReplicationState as CopyState;
 
 /// A replication round starts every five seconds, so a copy can lag that much more than its reported age.
 const ROUND_SECONDS: u64 = 5;
-/// A copy that is further behind is reported in `shoal status`.
-const LAGGING_MS: u64 = 60_000;
+
+/// Whether a copy is reported in `shoal status`: after a minute, or a fifth of a long allowed lag.
+fn is_lagging(behind_ms: u64, max_lag: Millis) -> bool {
+    behind_ms > (max_lag.0 / 5).max(60_000).min(max_lag.0)
+}
 
 pub(crate) async fn list(api: Api) -> Json<Vec<v1::Volume>> {
     let (volumes, catalog) =
         tokio::join!(api.backend.replicated_volumes(), api.backend.volume_catalog());
-    let copy = |(host, state): &(String, Option<CopyState>)| v1::StandbyCopy {
-        host: host.clone(),
-        state: released_state(state.as_ref()),
-        status: Some(copy_status(state.as_ref())),
-        healthy: is_healthy(state.as_ref()),
-        behind_ms: state.as_ref().and_then(|state| state.behind_ms),
-        verified_ms: state.as_ref().and_then(|state| state.verified_ms),
+    Json(show(&volumes, &catalog))
+}
+
+pub(super) fn show(volumes: &[ReplicatedVolume], catalog: &VolumeCatalog) -> Vec<v1::Volume> {
+    let copy = |(host, state): &(String, Option<CopyState>), max_lag: Millis| {
+        let age_ms = state.as_ref().and_then(|state| state.behind_ms);
+        let is_in_sync = age_ms <= Some(max_lag.0)
+            && state.as_ref().is_some_and(|state| state.reason.is_empty());
+        v1::StandbyCopy {
+            host: host.clone(),
+            state: released_state(state.as_ref()),
+            status: Some(copy_status(state.as_ref(), max_lag)),
+            healthy: is_healthy(state.as_ref(), max_lag),
+            behind_ms: if is_in_sync { age_ms } else { None },
+            age_ms,
+            verified_ms: state.as_ref().and_then(|state| state.verified_ms),
+        }
     };
     let volume = |volume: &ReplicatedVolume| {
         let copies = volume.copies.iter().filter_map(|(_, state)| state.as_ref());
@@ -42,11 +56,16 @@ pub(crate) async fn list(api: Api) -> Json<Vec<v1::Volume>> {
                 .into_iter()
                 .map(Into::into)
                 .collect(),
-            problem: writer_problem(volume, &catalog),
-            copies: volume.copies.iter().map(copy).collect(),
+            problem: writer_problem(volume, catalog),
+            unprotected: super::unprotected::reason(volume),
+            copies: volume
+                .copies
+                .iter()
+                .map(|standby| copy(standby, volume.term.policy.max_lag()))
+                .collect(),
         }
     };
-    Json(volumes.iter().map(volume).collect())
+    volumes.iter().map(volume).collect()
 }
 
 /// The value of the JSON key `state`. Clients may match on it, so the wording is fixed.
@@ -64,15 +83,18 @@ fn released_state(copy: Option<&CopyState>) -> String {
 }
 
 /// The human-readable state of a standby copy.
-pub(super) fn copy_status(copy: Option<&CopyState>) -> String {
+pub(super) fn copy_status(copy: Option<&CopyState>, max_lag: Millis) -> String {
     match copy {
         None => "no response".to_owned(),
         Some(CopyState { reason, .. }) if reason == NOT_YET_RECORDED => {
             "finishing its sync".to_owned()
         }
+        Some(CopyState { reason, behind_ms: Some(behind), .. }) if !reason.is_empty() => {
+            format!("{reason} (the copy is {} s old)", behind.div_ceil(1_000))
+        }
         Some(CopyState { reason, .. }) if !reason.is_empty() => reason.clone(),
         Some(CopyState { behind_ms: Some(behind), .. }) => {
-            let state = if *behind > LAGGING_MS { "lagging" } else { "in sync" };
+            let state = if is_lagging(*behind, max_lag) { "lagging" } else { "in sync" };
             format!("{state}, {} s behind at most", behind.div_ceil(1_000) + ROUND_SECONDS)
         }
         Some(CopyState { arrived, .. }) => format!("syncing, {} received", size_text(*arrived)),
@@ -80,10 +102,10 @@ pub(super) fn copy_status(copy: Option<&CopyState>) -> String {
 }
 
 /// Whether a standby copy is in sync or making progress towards that.
-fn is_healthy(copy: Option<&CopyState>) -> bool {
+fn is_healthy(copy: Option<&CopyState>, max_lag: Millis) -> bool {
     copy.is_some_and(|state| {
         (state.reason.is_empty() || state.reason == NOT_YET_RECORDED)
-            && state.behind_ms.is_none_or(|behind| behind <= LAGGING_MS)
+            && state.behind_ms.is_none_or(|behind| !is_lagging(behind, max_lag))
     })
 }
 
@@ -91,16 +113,22 @@ fn writer_problem(volume: &ReplicatedVolume, catalog: &VolumeCatalog) -> Option<
     let name = &volume.term.volume;
     if catalog.writers.get(name).is_some_and(|host| !host.reachable) {
         let usable = |(host, state): &(String, Option<CopyState>)| {
-            // A standby reports its lag only while it is connected to the writer.
             let mut copies = volume.term.copies.iter();
             let is_recorded =
                 copies.any(|(id, name)| name == host && volume.term.in_sync.contains(id));
-            state
-                .as_ref()
-                .is_some_and(|it| it.behind_ms.is_some() || is_recorded && it.bytes.is_some())
+            is_recorded && state.as_ref().is_some_and(|state| state.bytes.is_some())
         };
+        let dated = volume
+            .copies
+            .iter()
+            .filter_map(|(host, state)| Some((state.as_ref()?.behind_ms?, host)));
         return Some(if volume.copies.iter().any(usable) {
             "unreachable".to_owned()
+        } else if let Some((behind, host)) = dated.min() {
+            format!(
+                "unreachable, and the copy on {host} is {} s old. Bring the host back, or run `shoal volume force-promote {name}` on {host}",
+                behind.div_ceil(1_000)
+            )
         } else if let Some(copy) = catalog
             .conflict_copies
             .iter()
@@ -127,8 +155,8 @@ pub(super) fn problems(volumes: &[ReplicatedVolume], catalog: &VolumeCatalog) ->
         let problem = writer_problem(volume, catalog);
         lines.extend(problem.map(|problem| format!("volume {name}, writer {writer}: {problem}")));
         for (host, state) in &volume.copies {
-            if !is_healthy(state.as_ref()) {
-                let status = copy_status(state.as_ref());
+            if !is_healthy(state.as_ref(), volume.term.policy.max_lag()) {
+                let status = copy_status(state.as_ref(), volume.term.policy.max_lag());
                 lines.push(format!("volume {name}, standby copy on {host}: {status}"));
             }
         }

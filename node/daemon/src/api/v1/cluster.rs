@@ -184,6 +184,8 @@ responses! {
         pub bytes: Option<u64>,
         pub services: Vec<String>,
         pub problem: Option<String>,
+        /// Why no standby copy could take over, although the volume should have one.
+        pub unprotected: Option<String>,
         pub copies: Vec<StandbyCopy>,
     }
 
@@ -194,6 +196,8 @@ responses! {
         pub status: Option<String>,
         pub healthy: bool,
         pub behind_ms: Option<u64>,
+        /// Like `behind_ms`, but also for a valid copy that is not in sync.
+        pub age_ms: Option<u64>,
         pub verified_ms: Option<u64>,
     }
 

@@ -1,0 +1,61 @@
+//! Reports to the checks what standbys do and claim. Each event concerns the first volume of a group.
+
+use membership::id::NodeId;
+use node::io::volumes::{VolumeMark, VolumeRole};
+
+use super::World;
+use crate::models::links::HostIx;
+use crate::world::observation::{Observation, StandbyEvent, VolumeChange};
+
+impl World {
+    pub(super) fn observe_standby(&mut self, host: HostIx, volume: &str, event: StandbyEvent) {
+        let change = VolumeChange::Standby(event);
+        self.observations.push(Observation::Volume { host, volume: volume.to_owned(), change });
+    }
+
+    /// Whether the host's volumes are intact copies at one position.
+    pub(super) fn has_valid_copy(&self, ix: HostIx, volumes: &[String]) -> bool {
+        let position = |name: &String| {
+            let volume = self.hosts[ix.i()].volumes.local.get(name)?;
+            let Some(VolumeMark::Copy(position)) = volume.mark else { return None };
+            (volume.seal == Some(volume.fingerprint)).then_some(position)
+        };
+        let first = volumes.first().and_then(position);
+        first.is_some() && volumes.iter().all(|name| position(name) == first)
+    }
+
+    /// The host of a member, unless a clone makes that ambiguous.
+    fn only_host_of(&self, node: NodeId) -> Option<HostIx> {
+        self.host_of(node).filter(|host| self.clone_of(*host).is_none())
+    }
+
+    /// Samples the lag that the host shows to operators.
+    pub(super) fn observe_lag(&mut self, ix: HostIx, volume: &str) {
+        let host = &self.hosts[ix.i()];
+        let sample = || {
+            let driver = &host.process.as_ref()?.volumes;
+            let writer = self.only_host_of(driver.assignments.get(volume)?.writer()?)?;
+            let lag =
+                driver.replicator.as_ref()?.status(host.now(self.now).at).get(volume)?.behind?;
+            Some(StandbyEvent::ReportsLag { writer, lag: lag.into() })
+        };
+        if let Some(event) = sample() {
+            self.observe_standby(ix, volume, event);
+        }
+    }
+
+    /// Reports a new term of a volume that waits for its host, unless an operator has ended the wait.
+    pub(super) fn observe_waiting_term(&mut self, ix: HostIx, volume: &str) {
+        let process = self.hosts[ix.i()].process.as_ref();
+        if let Some(assignment) =
+            process.and_then(|process| process.volumes.assignments.get(volume))
+            && let VolumeRole::Promoting(promotion) = &assignment.role
+            && assignment.policy.waits_for_host
+            && promotion.takeover.is_none()
+            && !promotion.writer_left
+            && let Some(writer) = promotion.last.and_then(|last| self.only_host_of(last))
+        {
+            self.observe_standby(ix, volume, StandbyEvent::BeginsWaitingTerm { writer });
+        }
+    }
+}
