@@ -209,6 +209,38 @@ fn pods_that_share_a_claim_are_replaced_stop_first_and_the_claim_is_replicated()
     assert_eq!(spec["Labels"]["shoal.copies.shop_pvc.data"], "1");
 }
 
+/// The failover label and the warnings of a StatefulSet with a claim template.
+fn failover(replicas: u64, annotations: &Value, current_spec: Option<Value>) -> (Value, String) {
+    let container = json!({ "name": "a", "image": "a:1", "volumeMounts": [{ "name": "v", "mountPath": "/v" }] });
+    let mut object = deployment(&json!({ "containers": [container] }));
+    let claim = json!({ "metadata": { "name": "v", "annotations": annotations } });
+    let spec = json!({ "replicas": replicas, "volumeClaimTemplates": [claim] });
+    json_patch::merge(&mut object, &json!({ "kind": "StatefulSet", "spec": spec }));
+    let target = Target::new(Resource::known("StatefulSet"), "shop", "web");
+    let mut admitted = admit(&target, &Change::Create(object), None, Validation::Strict).unwrap();
+    let context = Context { current_spec, ..Context::default() };
+    let translation = translate(target.resource, &mut admitted, &context).unwrap();
+    let Translation::Service(spec) = translation else { panic!() };
+    (spec["Labels"]["shoal.copies.failover"].clone(), admitted.warnings.join("\n"))
+}
+
+#[test]
+fn new_claims_of_several_replicas_wait_for_their_host_and_all_say_what_they_can_lose() {
+    let none = json!({});
+    let (label, warning) = failover(3, &none, None);
+    assert!(label == "wait" && warning.contains("loses no write"), "{warning}");
+    let (label, warning) = failover(1, &none, None);
+    assert!(label.is_null() && warning.contains("lacks the latest writes"), "{warning}");
+    for (replicas, choice) in [(1, "wait"), (3, "auto")] {
+        let (label, warning) =
+            failover(replicas, &json!({ "shoal.copies.failover": choice }), None);
+        assert!(label == choice && !warning.contains("latest writes"), "{warning}");
+    }
+    let stored = |replicas| Some(json!({ "Mode": { "Replicated": { "Replicas": replicas } } }));
+    assert_eq!(failover(3, &none, stored(3)).0, Value::Null, "stored claims keep failing over");
+    assert_eq!(failover(3, &none, stored(1)).0, "wait");
+}
+
 fn apply(manager: &str, data: &Value, current: Option<&Admitted>) -> Result<Admitted, Failure> {
     let object = json!({ "apiVersion": "v1", "kind": "ConfigMap", "data": data });
     write(

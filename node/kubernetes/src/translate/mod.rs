@@ -3,6 +3,7 @@
 
 mod autoscaler;
 mod container;
+mod failover;
 mod ingress;
 mod placement;
 mod pod;
@@ -77,6 +78,10 @@ pub fn translate(
         "HorizontalPodAutoscaler" => {
             let object = convert(object.clone(), "autoscaling/v2");
             definition(Definition::Autoscaler(autoscaler::autoscaler(&object, &mut findings)))
+        }
+        "PersistentVolumeClaim" => {
+            failover::check_claim(object, &mut findings);
+            Translation::Document(None)
         }
         _ if resource.storage == Storage::Workload => Translation::Service(workload::service(
             &mut admitted.stored,

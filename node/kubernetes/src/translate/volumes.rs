@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use node::spec::composition::{
     Composition, Directory, Entry, HIDDEN, Mount, MountSource, Source, is_relative,
 };
+use node::spec::volume_policy::FAILOVER;
 use serde_json::{Value, json};
 
 use super::container::{Container, Role, downward, one_of, reference};
@@ -103,6 +104,9 @@ pub fn template_claims(workload: &Value, replicas: u64) -> impl Iterator<Item = 
             claim["metadata"]["name"] =
                 format!("{}-{}-{index}", template.name(), workload.name()).into();
             claim["metadata"].take_field("namespace");
+            if let Some(annotations) = claim["metadata"].get_mut("annotations") {
+                annotations.take_field(FAILOVER);
+            }
             let selected = workload["spec"]["selector"]["matchLabels"].entries();
             claim
                 .object_at(&["metadata", "labels"])

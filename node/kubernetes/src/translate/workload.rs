@@ -3,12 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use node::spec::sharing::PRIORITY_LABEL;
+use node::spec::volume_policy::{FAILOVER, MAX_FREEZE, MAX_LAG};
 use node::spec::volumes::COPIES;
 use node::spec::{deployment, schedule, template_id};
 use serde_json::{Value, json};
 
 use super::pod::Pod;
-use super::{Context, each, service, template_field, volumes};
+use super::{Context, each, failover, service, template_field, volumes};
 use crate::failure::Findings;
 use crate::json::{Json, hash, without_nulls};
 use crate::names;
@@ -19,13 +20,16 @@ const MAX_REVISIONS: u64 = 10;
 /// Older revisions are dropped when their templates would fill the record.
 const MAX_HISTORY_BYTES: usize = 256 * 1024;
 /// The labels of shoal's that a workload may set, as annotations or as labels.
-const SETTINGS: [&str; 6] = [
+const SETTINGS: [&str; 9] = [
     "shoal.partition",
     "shoal.rebalance",
     PRIORITY_LABEL,
     "shoal.after",
     "shoal.network.prefer",
     COPIES,
+    FAILOVER,
+    MAX_LAG,
+    MAX_FREEZE,
 ];
 
 /// The template that the pods run. A paused Deployment keeps its last one.
@@ -100,7 +104,7 @@ pub(super) fn service(
     let has_claims = volumes::claim_volumes(object, template).next().is_some();
     let spec = without_nulls(json!({
         "Name": names::service(kind, object.namespace(), object.name()),
-        "Labels": labels(&pod, findings),
+        "Labels": labels(&pod, replicas.unwrap_or(1), findings),
         "TaskTemplate": task,
         "Mode": mode,
         "UpdateConfig": update_config(object, replicas.unwrap_or(1), has_claims, findings),
@@ -217,7 +221,7 @@ fn update_config(
     json!({ "Parallelism": parallelism, "Order": order, "Delay": delay, "FailureAction": "wait" })
 }
 
-fn labels(pod: &Pod, findings: &mut Findings) -> BTreeMap<String, String> {
+fn labels(pod: &Pod, replicas: u64, findings: &mut Findings) -> BTreeMap<String, String> {
     let (object, template, context) = (pod.workload, pod.template, pod.context);
     let (spec, kind, namespace) = (&object["spec"], object["kind"].text(), object.namespace());
     let of_pods = template["metadata"]["labels"].entries();
@@ -280,6 +284,10 @@ fn labels(pod: &Pod, findings: &mut Findings) -> BTreeMap<String, String> {
     }
     let replicated =
         volumes::claim_volumes(object, template).filter(|it| !context.shared_volumes.contains(it));
+    let mut replicated = replicated.peekable();
+    if replicated.peek().is_some() {
+        failover::decide(pod, replicas, &mut labels, findings);
+    }
     labels.extend(replicated.map(|volume| (format!("{COPIES}.{volume}"), copies.clone())));
     labels
 }

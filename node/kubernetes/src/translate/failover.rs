@@ -1,0 +1,61 @@
+//! Whether the claims of a workload fail over to a standby copy, or wait for their host.
+//!
+//! The replicas of a StatefulSet usually replicate among themselves, and a member that forgets writes which it has
+//! acknowledged breaks that. Their claims therefore wait unless the workload says otherwise.
+
+use std::collections::BTreeMap;
+
+use node::spec::volume_policy::FAILOVER;
+use serde_json::Value;
+
+use super::pod::Pod;
+use crate::failure::Findings;
+use crate::json::Json;
+
+const WAIT: &str = "wait";
+
+/// Completes the labels of a workload that has replicated claims, and says what these can lose.
+pub(super) fn decide(
+    pod: &Pod,
+    replicas: u64,
+    labels: &mut BTreeMap<String, String>,
+    findings: &mut Findings,
+) {
+    let templates = pod.workload["spec"]["volumeClaimTemplates"].items();
+    let current = pod.context.current_spec.as_ref();
+    let mut requests = Vec::from_iter(labels.remove(FAILOVER));
+    requests.extend(templates.iter().filter_map(annotation).map(str::to_owned));
+    // An invalid value comes first, so that admission refuses it.
+    let requested = requests.into_iter().min_by_key(|value| (value == "auto", value == WAIT));
+    let stored = current.and_then(|spec| spec["Labels"][FAILOVER].as_str());
+    let had_several =
+        current.is_some_and(|spec| spec["Mode"]["Replicated"]["Replicas"].as_u64() > Some(1));
+    let waits_by_default =
+        !templates.is_empty() && (stored == Some(WAIT) || replicas > 1 && !had_several);
+    if let Some(requested) = requested {
+        labels.insert(FAILOVER.to_owned(), requested);
+    } else if waits_by_default {
+        labels.insert(FAILOVER.to_owned(), WAIT.to_owned());
+        findings.note("claims", &format!(
+            "a pod whose host is lost waits for it, and loses no write. With the annotation {FAILOVER}: auto it starts on a standby copy, which lacks the latest writes"
+        ));
+    } else {
+        findings.note("claims", &format!(
+            "a pod whose host is lost starts on a standby copy, which lacks the latest writes, even synced ones. Set the annotation {FAILOVER} to wait (for the host) or auto (to accept this)"
+        ));
+    }
+}
+
+/// A workload is translated without reading its claims, so a setting on a claim would be ignored.
+pub(super) fn check_claim(claim: &Value, findings: &mut Findings) {
+    if annotation(claim).is_some() {
+        findings.refuse(
+            &format!("metadata.annotations[{FAILOVER}]"),
+            "set it on the workload that mounts the claim, or in volumeClaimTemplates",
+        );
+    }
+}
+
+fn annotation(claim: &Value) -> Option<&str> {
+    claim["metadata"]["annotations"][FAILOVER].as_str()
+}
