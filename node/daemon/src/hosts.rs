@@ -11,6 +11,8 @@ use std::process::Stdio;
 use std::sync::Arc;
 use std::time::Duration;
 
+use nix::sys::signal::{Signal, killpg};
+use nix::unistd::Pid;
 use node::io::command::Command as CoreCommand;
 use node::io::hosts::{HostLists, ProvisionResult};
 use tokio::io::{AsyncBufReadExt, AsyncRead, BufReader};
@@ -104,6 +106,7 @@ async fn call(
         .kill_on_drop(true)
         .spawn();
     let mut child = child.map_err(|error| format!("cannot start {}: {error}", hook.display()))?;
+    let group = child.id().and_then(|id| i32::try_from(id).ok()).map(Pid::from_raw);
     let (out, err) = (child.stdout.take(), child.stderr.take());
     let ended = async {
         let (_, last_line, ended) = tokio::join!(log_output(out), log_output(err), child.wait());
@@ -120,7 +123,13 @@ async fn call(
             Err(format!("{} failed with {how}{last_line}", hook.display()))
         }
         Ok((_, Err(error))) => Err(error.to_string()),
-        Err(_) => Err(format!("{} did not exit within {deadline:?}", hook.display())),
+        Err(_) => {
+            // A command that the hook has started would go on acting on outdated lists.
+            if let Some(group) = group {
+                let _ = killpg(group, Signal::SIGKILL);
+            }
+            Err(format!("{} did not exit within {deadline:?}", hook.display()))
+        }
     }
 }
 
@@ -241,6 +250,27 @@ mod tests {
         std::fs::remove_dir_all(&servers).unwrap();
         let last = HostLists { exist: Default::default(), gone: ["b".into()].into() };
         assert!(call_with_retry(&hook, &last, HOOK_TIMEOUT).await.is_err());
+    }
+
+    #[tokio::test]
+    async fn a_timeout_also_ends_the_commands_that_the_hook_has_started() {
+        let dir = tempfile::tempdir().unwrap();
+        let hook =
+            write_script(dir.path(), r#"sleep 90 & echo $! >"$0.new"; mv "$0.new" "$0.pid"; wait"#);
+        let ended = async {
+            while !hook.with_extension("pid").exists() {
+                call_with_retry(&hook, &HostLists::default(), Duration::from_millis(500))
+                    .await
+                    .unwrap_err();
+            }
+            let pid = std::fs::read_to_string(hook.with_extension("pid")).unwrap();
+            while std::fs::read(format!("/proc/{}/cmdline", pid.trim()))
+                .is_ok_and(|line| !line.is_empty())
+            {
+                tokio::time::sleep(Duration::from_millis(20)).await;
+            }
+        };
+        timeout(Duration::from_secs(60), ended).await.unwrap();
     }
 
     #[tokio::test]

@@ -6,8 +6,9 @@
 //! calls the hook with the complete [lists](crate::io::hosts::HostLists), and may repeat the call at any time.
 //!
 //! A requested host joins by itself. Once it is surplus it is drained (leaving), and the hook then deletes it (gone). A
-//! host that has not joined, or has been down, for 15 minutes is deleted as well.
+//! host that has not joined, or has been down, for 15 minutes is deleted as well, unless that would destroy [`data`].
 
+mod data;
 mod policy;
 mod stored;
 
@@ -53,6 +54,8 @@ const REPORT_TTL: Millis = Millis(35_000);
 const ABANDON_AFTER: Millis = Millis(900_000);
 /// How long membership must be stable before deprovisioning is considered.
 const STABLE_FOR: Millis = Millis(60_000);
+const KEPT: &str = "it is down, and is not deleted because it has data that no other host has. `shoal node rm` gives it up";
+const NOT_JOINED: &str = "it has not joined for 15 minutes";
 /// Provisioned hosts are named with this prefix and eight random characters, which is valid in every cloud.
 const PREFIX: &str = "shoal-";
 
@@ -96,6 +99,13 @@ impl ProvisionerState {
         let changed = self.members_changed_at != Some(env.view.member_state_changed_at());
         if env.view.is_shared() || !(changed || self.wake.is_some_and(|at| now.at >= at)) {
             return;
+        }
+        if self.members_changed_at.is_none() {
+            // The record's problems may date from before this process started.
+            self.last_notified = HostsRecord::read(env.view.registers());
+            if problems(&self.last_notified) != problems(&HostsRecord::default()) {
+                env.out.push(Effect::Notice(problems(&self.last_notified)));
+            }
         }
         self.members_changed_at = Some(env.view.member_state_changed_at());
         let all_support = env.view.members().lacking(Feature::HostProvisioning).is_empty();
@@ -195,9 +205,16 @@ impl ProvisionerState {
                 (id, known.is_member(), down, long, known.settings.availability)
             });
             let gone = match (entry.stage, state) {
-                (HostStage::Desired, None) if age >= ABANDON_AFTER => {
-                    "it has not joined for 15 minutes"
+                (HostStage::Desired, Some((id, true, _, true, _)))
+                | (HostStage::Leaving, Some((id, true, true, ..)))
+                    if data::has_stranded_data(&env.view, id) =>
+                {
+                    if entry.reason != KEPT {
+                        body.set(&name, entry.stage, KEPT, now.wall);
+                    }
+                    continue;
                 }
+                (HostStage::Desired, None) if age >= ABANDON_AFTER => NOT_JOINED,
                 (HostStage::Desired, Some((_, _, _, true, _))) => "it has been down for 15 minutes",
                 (HostStage::Desired | HostStage::Leaving, Some((_, false, ..))) => {
                     "it has left the cluster"
@@ -216,6 +233,12 @@ impl ProvisionerState {
                 }
                 (HostStage::Leaving, Some((id, ..))) if is_host_drained(&env.view, id) => {
                     "it runs no tasks"
+                }
+                (HostStage::Desired | HostStage::Leaving, Some((_, _, false, ..)))
+                    if entry.reason == KEPT =>
+                {
+                    body.set(&name, entry.stage, "it has returned", now.wall);
+                    continue;
                 }
                 (HostStage::Desired | HostStage::Leaving, _) => continue,
                 (HostStage::Gone, state) => {
@@ -300,7 +323,7 @@ impl ProvisionerState {
             joined.extend(desired.filter_map(|(name, entry)| {
                 let (id, known) = member_named(&env.view, name)?;
                 let goes = known.settings.availability == Availability::Active && id != env.me;
-                let goes = goes && last_copies_on(&env.view, id).next().is_none();
+                let goes = goes && !data::has_only_copy(&env.view, id);
                 goes.then_some((now.wall.0.saturating_sub(entry.since_ms), id))
             }));
             joined.sort_unstable();
@@ -395,16 +418,28 @@ impl ProvisionerState {
                 (_, HostStage::Leaving) => HostChange::Draining,
                 (_, HostStage::Gone) => HostChange::Gone,
             };
+            if entry.reason == NOT_JOINED {
+                notices.push(Notice::Warning {
+                    text: format!("provisioned host {name} is deleted: {NOT_JOINED}"),
+                });
+            }
             notices.push(Notice::Host { name: name.clone(), change, reason: entry.reason.clone() });
         }
-        if before.error != after.error {
-            let describe = |reason: &String| format!("cannot provision hosts: {reason}. Retrying");
-            let texts = after.error.iter().map(describe).collect();
-            notices.push(Notice::Problems { about: "the host provisioning hook".into(), texts });
+        if problems(before) != problems(&after) {
+            notices.push(problems(&after));
         }
         self.last_notified = after;
         env.out.extend(notices.into_iter().map(Effect::Notice));
     }
+}
+
+fn problems(record: &HostsRecord) -> Notice {
+    let failure =
+        record.error.iter().map(|reason| format!("cannot provision hosts: {reason}. Retrying"));
+    let kept = record.hosts.iter().filter(|(_, entry)| entry.reason == KEPT);
+    let texts =
+        failure.chain(kept.map(|(name, _)| format!("provisioned host {name}: {KEPT}"))).collect();
+    Notice::Problems { about: "host provisioning".into(), texts }
 }
 
 /// Returns the member that provisions hosts.

@@ -115,3 +115,41 @@ fn the_only_host_with_an_idle_volume_is_not_deprovisioned() {
     let powered = script.run.world.hosts.iter().filter(|host| host.powered);
     assert_eq!(Vec::from_iter(powered.map(|host| host.ix)), [0, 1, 2, 3].map(h));
 }
+
+#[test]
+fn a_provisioned_host_that_is_down_is_deleted_only_if_it_has_no_data_of_its_own() {
+    let mut script = Script { run: with_provisioning(real()) };
+    for (name, host, copies) in [("replicated", 3, Some(1)), ("plain", 4, None)] {
+        let mut db = service(name, "sim/web", 1);
+        db["TaskTemplate"]["ContainerSpec"]["Mounts"] =
+            json!([{ "Type": "volume", "Source": name, "Target": "/d" }]);
+        if let Some(copies) = copies {
+            mount(&mut db, copies);
+        }
+        db["TaskTemplate"]["Placement"] =
+            json!({ "Constraints": [format!("node.id=={}", script.id(h(host)))] });
+        script.create(h(0), db);
+    }
+    script.pass(60);
+    script.crash(h(3));
+    script.crash(h(4));
+    script.pass(1_000);
+    let kept = |script: &Script| {
+        let hosts = script.run.world.hosts[0]
+            .process
+            .as_ref()
+            .unwrap()
+            .core
+            .node()
+            .provisioned_hosts()
+            .hosts;
+        hosts
+            .iter()
+            .filter(|host| host.state == "here" && host.reason.contains("not deleted"))
+            .count()
+    };
+    assert_eq!(kept(&script), 2);
+    let plain = script.run.operators.services()[2];
+    script.remove(h(0), plain).unwrap();
+    script.wait("the deletion", 60, |script| kept(script) == 1);
+}
