@@ -3,8 +3,9 @@
 //! `tests/released` is the data directory of a version 0.1.0 node (commit 8a4a8ba): a single node with the process
 //! runtime, services, a job, a removed service, a secret, a config and a node label. `tests/released-7` is from the
 //! first version with protocol 7: it has a second member, a rotated token, a shared volume and a provisioned host.
-//! `tests/released-8` has a plugin secret, a /28 network and a service with an SCTP port. These fixtures are never
-//! regenerated.
+//! `tests/released-8` has a plugin secret, a /28 network and a service with an SCTP port. `tests/released-16`
+//! (commit efc0cce) is encrypted. It has users, a namespace, Kubernetes objects, a completed migration and a waiting canary, and
+//! comes with a backup of that state. These fixtures are never regenerated.
 
 use std::collections::BTreeSet;
 
@@ -114,11 +115,13 @@ async fn started_from(fixture_dir: &str, wall: Wall) -> (Node, Token, Vec<Record
         std::fs::copy(fixture.join(name), dir.path().join(name)).unwrap();
     }
     let token = Token::load(dir.path()).unwrap().unwrap();
-    let store = Store::open(dir.path()).unwrap();
+    let key = NodeKey::load_or_create(dir.path()).unwrap();
+    let store =
+        Store::open_in(DataDirectory::lock(dir.path()).unwrap(), &key.derive("store")).unwrap();
     let (records, damaged) = store.load_records().await.unwrap();
     assert_eq!(damaged, []);
     let start = NodeInit {
-        me: NodeKey::load_or_create(dir.path()).unwrap().id(),
+        me: key.id(),
         cluster: token.cluster(),
         cell: CellId(0),
         incarnation: store.next_incarnation(Wall(0)).await.unwrap(),
@@ -157,6 +160,41 @@ async fn data_directory_of_protocol_8_opens() {
         node.services()[0].spec["TaskTemplate"]["Networks"][0]["Target"],
         few.id.to_string()
     );
+}
+
+#[tokio::test]
+async fn data_directory_of_protocol_16_opens() {
+    let (node, token, _) = started_from("tests/released-16", Wall(1_798_677_700_000)).await;
+    let mut services = node.services();
+    services.sort_by(|one, other| one.name.cmp(&other.name));
+    let names: Vec<&str> = services.iter().map(|service| service.name.as_str()).collect();
+    assert_eq!(
+        names,
+        [
+            "default_api",
+            "default_pg_statefulset",
+            "default_report_cronjob",
+            "web",
+            "web.canary",
+            "wiki",
+            "wiki.predeploy"
+        ]
+    );
+    assert_eq!(services[1].desired, 2);
+    assert_eq!(services[6].completed, 1, "the migration does not run again");
+
+    let users: BTreeSet<&str> =
+        node.access().users.iter().map(|(_, user)| user.name.as_str()).collect();
+    assert_eq!(users, ["ann", "root"].into(), "the removed user stays removed");
+    assert_eq!(node.access().namespaces.get("shop").unwrap().share.max_cpu_milli, 2_000);
+
+    let documents = node.documents("", |_| true);
+    assert_eq!(documents.len(), 7);
+    assert_eq!(documents.iter().filter(|info| info.document.definition.is_some()).count(), 3);
+    let vault = Vault::new(&token.secrets_key());
+    let secret =
+        &documents.iter().find(|info| info.document.content.is_encrypted).unwrap().document;
+    assert_eq!(vault.open(&secret.name, &secret.content).unwrap().keys["password"], b"hunter2");
 }
 
 #[tokio::test]
