@@ -26,7 +26,8 @@ Exit codes:
   0  success
   1  rejected or failed; the message gives the cause and the resulting state
   2  invalid usage; no request was sent
-  3  the change is stored but has not converged (yet); for `plan`: replicas would stay pending
+  3  the change is stored but has not converged (yet); for `plan`: replicas would stay pending;
+     for `status --check`: there are only warnings
   4  no shoal node could be reached
 
 The node's address comes from --host, SHOAL_HOST, --context or DOCKER_HOST, in that order, and defaults to unix:///run/shoal/docker.sock.

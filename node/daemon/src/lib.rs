@@ -26,6 +26,7 @@ mod owner;
 mod peer_request;
 mod plugins;
 mod predefined;
+pub mod problems;
 mod rate;
 pub mod rfc3339;
 pub mod runtime;
@@ -36,6 +37,7 @@ pub mod store;
 pub mod vault;
 pub mod volume_admin;
 pub mod volumes;
+mod x509;
 
 pub use copies::{guard_main, keeper_main};
 pub use volumes::{GUARD, KEEPER};

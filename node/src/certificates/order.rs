@@ -21,7 +21,7 @@ use crate::certificates::stored::{
 };
 use crate::env::Env;
 use crate::io::certificates::{
-    AcmeAction, AcmeEvent, AcmeOrder, CertificateInfo, Certificates, LABEL,
+    AcmeAction, AcmeEvent, AcmeOrder, CertificateInfo, Certificates, LABEL, is_near_expiry,
 };
 use crate::io::command::CommandErrorKind;
 use crate::io::command::{Outcome, done, refused};
@@ -383,9 +383,9 @@ fn orderer(view: &View, key: Key) -> Option<NodeId> {
 pub(crate) fn list_certificates(view: &View, wall: Wall) -> Vec<CertificateInfo> {
     let stored = CertificateRecords::read(view.registers());
     // If no member can order, the labels are meant for a Traefik that runs alongside shoal.
-    let requested = requested_certificate_names(view).into_iter();
+    let requested = requested_certificate_names(view);
     let mut names: BTreeSet<String> =
-        requested.filter(|name| orderer(view, order_key(name)).is_some()).collect();
+        requested.iter().filter(|name| orderer(view, order_key(name)).is_some()).cloned().collect();
     let account = stored.accounts.values().find(|account| account.value.is_none());
     let account = account.and_then(|account| account.failure.as_ref());
     names.extend(stored.issued.keys().cloned());
@@ -393,12 +393,25 @@ pub(crate) fn list_certificates(view: &View, wall: Wall) -> Vec<CertificateInfo>
         let order = stored.orders.get(&name);
         let until = stored.issued.get(&name).map(|issued| issued.until);
         let failure = order.and_then(|order| order.failure.as_ref());
-        let failure = failure.or(account.filter(|_| until.is_none()));
+        let is_overdue = requested.contains(&name)
+            && stored
+                .issued
+                .get(&name)
+                .is_some_and(|issued| is_near_expiry(issued.from, issued.until, wall));
+        let failure = failure.or(account.filter(|_| until.is_none() || is_overdue));
+        let error = match (failure, until) {
+            (Some(failure), _) => Some(describe_failure(&name, failure, until, wall)),
+            (None, Some(until)) if is_overdue => Some(format!(
+                "the certificate for {name} has not been renewed, and has {} h left. Check that a member runs with --acme, and read its log",
+                until.since(wall).0 / 3_600_000
+            )),
+            (None, _) => None,
+        };
         CertificateInfo {
             until,
             orderer: orderer(view, order_key(&name)),
             in_progress: order.is_some_and(|order| order.value.is_some()),
-            error: failure.map(|failure| describe_failure(&name, failure, until, wall)),
+            error,
             name,
         }
     };

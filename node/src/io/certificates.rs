@@ -130,3 +130,8 @@ pub struct CertificateInfo {
     /// The last failure, and when it will be retried.
     pub error: Option<String>,
 }
+
+/// Whether a certificate should have been renewed by now: less than a tenth of its lifetime is left, and less than 14 days.
+pub fn is_near_expiry(from: Wall, until: Wall, now: Wall) -> bool {
+    until.since(now).0 <= (until.since(from).0 / 10).min(14 * 86_400_000)
+}

@@ -16,6 +16,7 @@ use crate::spec::deployment::Deployment;
 use crate::spec::lifecycle::Lifecycle;
 use crate::spec::volumes::{COPIES, is_writable};
 use crate::spec::{ServiceSpec, labels, rebalance, scale, schedule, start_order};
+use crate::tasks::refresh::STALE_FILES;
 use crate::view::View;
 
 impl Node {
@@ -35,6 +36,7 @@ impl Node {
             let found = found.chain(gate).chain(endpoint_warnings(&self.env.view, service));
             let found =
                 found.chain(service.active().and_then(ServiceSpec::ended_replication_warning));
+            let found = found.chain(stale_files_warning(&self.env.view, service));
             let found = found.chain(self.sharing_warnings(service));
             warnings.extend(found.map(|text| format!("service {}: {text}", service.name())));
         }
@@ -64,6 +66,14 @@ impl Node {
         });
         (!names.is_empty()).then(|| format!("{} ({})", service.name(), names.join(", ")))
     }
+}
+
+fn stale_files_warning(view: &View, service: &Service) -> Option<String> {
+    let claims = view.claims().slots(service.id).flat_map(|(_, holders)| holders);
+    claims.filter(|(node, _)| view.members().holds_claims(*node)).find_map(|(node, claim)| {
+        let error = claim.task.error.as_ref().filter(|error| error.starts_with(STALE_FILES))?;
+        Some(format!("on {}, {error}", view.node_name(*node)))
+    })
 }
 
 /// Labels that are ignored, because an older member stored them or concurrent edits made a cycle.

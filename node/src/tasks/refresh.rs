@@ -23,6 +23,9 @@ use crate::tasks::{PendingAction, Tasks};
 /// Delay before a failed refresh is retried.
 const RETRY_DELAY: Millis = Millis(5_000);
 
+/// Begins the error of a running task whose files could not be refreshed.
+pub(crate) const STALE_FILES: &str = "a changed config has not taken effect";
+
 /// The template that a task was started with, as far as the records still have it.
 type StartedTemplate = (TemplateId, Arc<TaskTemplate>);
 
@@ -53,11 +56,12 @@ impl Tasks {
         match failed {
             None => {
                 run.config_digests = Some(digests);
-                run.status.error.clone_from(&run.unready);
+                run.status.error = run.note();
             }
             Some(reason) => {
                 run.refresh_at = now.at + RETRY_DELAY;
-                run.status.error = Some(crate::slot::short_text(reason));
+                run.status.error =
+                    Some(crate::slot::short_text(&format!("{STALE_FILES}: {reason}")));
             }
         }
         // The config may have changed again in the meantime.
@@ -135,12 +139,25 @@ impl Tasks {
             return;
         };
         let address = run.addresses.first().map(|(_, address)| *address);
-        let Ok(filled) =
-            expanded_template(&self.local_node, service, (slot_id, task), address, template, files)
-        else {
-            return;
+        let files = match expanded_template(
+            &self.local_node,
+            service,
+            (slot_id, task),
+            address,
+            template,
+            files,
+        ) {
+            Ok(filled) => Arc::new(filled.files),
+            Err(error) => {
+                return self.on_refreshed(
+                    slot_id,
+                    task,
+                    desired.clone(),
+                    Some(&error.to_string()),
+                    now,
+                );
+            }
         };
-        let files = Arc::new(filled.files);
         let pending = PendingAction::Refresh { slot_id, task, digests: desired.clone() };
         self.send_action(pending, RuntimeAction::Refresh { task, container, files });
     }

@@ -310,3 +310,13 @@ fn certificates_are_renewed_and_failures_back_off() {
     let error = core.certificates(now(cluster.at).wall).pop().unwrap().error.unwrap();
     assert!(error.contains("it leads nowhere") && error.contains("expired"), "{error}");
 }
+
+#[test]
+fn a_certificate_that_nears_its_expiry_is_reported_although_no_order_has_failed() {
+    let mut cluster = AcmeCluster::new(1);
+    cluster.advance(60_000);
+    let core = cluster.hosts[0].core.as_ref().unwrap();
+    let error = |days: u64| core.certificates(now(days * 86_400_000).wall).remove(0).error;
+    assert_eq!(error(70), None);
+    assert!(error(85).unwrap().contains("has not been renewed, and has 120 h left"));
+}

@@ -148,5 +148,7 @@ fn a_node_with_a_full_disk_obeys_a_drain_that_was_ordered_elsewhere() {
     script.run.note(Observation::Disturbed);
     script.availability(h((writer.0 + 1) % 3), writer, "drain");
     script.wait("the move", 90, |script| host_of(script, id).is_some_and(|host| host != writer));
+    script.run.world.hosts[writer.i()].disk.set_behavior(DiskBehavior::default());
+    script.pass(90);
     script.done();
 }

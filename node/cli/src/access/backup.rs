@@ -154,6 +154,18 @@ pub(crate) async fn create(client: &Client, flags: &BackupFlags) -> Outcome {
     }
     file.commit().map_err(|error| failed(&error))?;
     note(format!("wrote {path} ({})", describe(&state)));
+    if let Ok(status) = client.get_as::<Status>("/shoal/v1/status").await {
+        for outage in status.outages.iter().flatten() {
+            let is_own_disk =
+                outage.kind == OutageKind::Disk.name() && outage.subject == status.node.name;
+            if is_own_disk || outage.kind == OutageKind::Host.name() {
+                note(format!(
+                    "warning: the backup may lack changes that only other members have: {}",
+                    outage.text
+                ));
+            }
+        }
+    }
     Ok(())
 }
 

@@ -157,3 +157,45 @@ fn a_backup_replaces_only_one_of_its_own_cluster_and_a_restore_holds_schedules()
     new.ok("backup file --key-file key");
     new.ok("backup file");
 }
+
+#[test]
+fn status_shows_the_audit_gap_of_another_member_and_says_when_it_is_silent() {
+    let alpha = RealNode::new("alpha", "");
+    let mut beta = alpha.add_member("beta");
+    beta.kill();
+    assert!(alpha.ok("status").contains("beta:"));
+    wait_for("a warning about the backup", || {
+        alpha.run("backup file").err.contains("may lack changes")
+    });
+    let audit = beta.path("data/audit");
+    let _ = std::fs::remove_dir_all(&audit);
+    std::fs::write(audit, "not a directory").unwrap();
+    beta.start("");
+    wait_for("the gap", || {
+        beta.ok("token");
+        alpha.ok("status").contains("on beta: this host's audit log lacks")
+    });
+}
+
+#[test]
+fn a_backup_of_protocol_16_is_protected_and_restores() {
+    let node = RealNode::new("new", "");
+    let backup = include_bytes!("../../../daemon/tests/released-16/cluster.backup");
+    std::fs::write(node.path("file"), backup).unwrap();
+    std::fs::write(
+        node.path("key"),
+        include_bytes!("../../../daemon/tests/released-16/backup.key"),
+    )
+    .unwrap();
+    node.refuses("backup file --key-file key", "holds a backup of cluster");
+    // Without its key, the cluster of this format is unknown.
+    node.ok("backup file");
+    let restored = node.run("restore file.old --key-file key");
+    let held: Vec<&str> = restored.err.lines().filter(|line| line.contains("held after")).collect();
+    let reasons = ["volume default_pvc.data-pg-0", "its schedule is suspended", "volume pages"];
+    assert_eq!(held.len(), reasons.len(), "{restored:?}");
+    assert!(held.iter().zip(reasons).all(|(line, reason)| line.contains(reason)), "{held:?}");
+    // Its migration would be refused today, but does not run for this change.
+    node.ok("service update --detach --label-add team=a wiki");
+    assert!(node.ok("service ls").contains("(1/1 completed)"));
+}

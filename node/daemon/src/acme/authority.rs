@@ -31,10 +31,10 @@ use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivatePkcs8KeyDer};
 use zeroize::Zeroizing;
 
-use super::leaf::validity;
 use crate::error_chain::with_causes;
 use crate::settings::AcmeSettings;
 use crate::vault::VaultError;
+use crate::x509::chain_validity;
 
 /// RFC 8555, section 6.1, requires it on every request.
 const AGENT: &str = concat!("shoal/", env!("CARGO_PKG_VERSION"));
@@ -259,7 +259,9 @@ impl AcmeClient {
                 OrderStatus::Invalid => return Err(order_error(&mut order).await),
             }
         };
-        let (from, until) = validity(&chain)?;
+        let (from, until) = chain_validity(&chain).map_err(|error| {
+            AcmeError::new(format!("the CA sent an invalid certificate: {error}"))
+        })?;
         Ok(OrderOutcome::Issued(IssuedChain { chain, from, until }))
     }
 }

@@ -5,7 +5,6 @@
 //! `authority.rs`.
 
 mod authority;
-mod leaf;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,6 +19,7 @@ use tracing::{debug, info, warn};
 use crate::core_handle::CoreHandle;
 use crate::settings::AcmeSettings;
 use crate::vault::{Vault, certificate_key_name};
+use crate::x509;
 use authority::{AcmeClient, AcmeError, OrderOutcome};
 
 /// Timeout for one action. A CA normally validates a name within seconds.
@@ -104,7 +104,7 @@ async fn run_action(
     // The identifier of the current certificate, if this CA issued it.
     let current_id = |directory: &str, name: &str| {
         let issued = latest.issued.get(name).filter(|issued| issued.directory == directory);
-        issued.and_then(|issued| leaf::certificate_id(&issued.chain))
+        issued.and_then(|issued| x509::certificate_id(&issued.chain))
     };
     match action {
         AcmeAction::Register { directory, .. } => {

@@ -9,6 +9,7 @@ mod limiter;
 mod replication;
 
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
@@ -48,6 +49,8 @@ pub struct AuditLog {
     outbox: mpsc::Sender<Outgoing>,
     limiter: Arc<Mutex<Limiter>>,
     gap: Arc<Mutex<Option<Gap>>>,
+    /// The number of lines that will never be copied to another member.
+    uncopied: Arc<AtomicUsize>,
 }
 
 /// The lines that this process could not write.
@@ -74,7 +77,18 @@ impl AuditLog {
         let ((disk, writes), (outbox, outgoing)) = (mpsc::channel(QUEUE), mpsc::channel(QUEUE));
         let (dir, gap) = (data_dir.join("audit"), Arc::default());
         tokio::spawn(write_all(Segments::new(dir.clone()), writes, Arc::clone(&gap)));
-        (Self { node: node.into(), dir, disk, outbox, limiter: Arc::default(), gap }, outgoing)
+        (
+            Self {
+                node: node.into(),
+                dir,
+                disk,
+                outbox,
+                limiter: Arc::default(),
+                gap,
+                uncopied: Arc::default(),
+            },
+            outgoing,
+        )
     }
 
     /// An entry of this node with the current time.
@@ -117,7 +131,13 @@ impl AuditLog {
             note_gap(&self.gap, 1, "the disk is too slow");
         }
         // With a full queue the receipt reports a failure.
-        let _ = self.outbox.try_send(Outgoing { line, stored });
+        if self.outbox.try_send(Outgoing { line, stored }).is_err() {
+            self.note_uncopied(1);
+        }
+    }
+
+    fn note_uncopied(&self, lines: usize) {
+        self.uncopied.fetch_add(lines, Ordering::Relaxed);
     }
 
     /// Appends lines to this host's files only. Returns whether that succeeded.
@@ -139,9 +159,18 @@ impl AuditLog {
     }
 
     pub(crate) fn warning(&self) -> Option<String> {
-        locked(&self.gap).as_ref().map(|Gap { lines, since, reason }| {
-            format!("this host's audit log lacks {lines} lines since {since}: {reason}")
-        })
+        let mut warnings = Vec::new();
+        if let Some(Gap { lines, since, reason }) = &*locked(&self.gap) {
+            warnings
+                .push(format!("this host's audit log lacks {lines} lines since {since}: {reason}"));
+        }
+        let uncopied = self.uncopied.load(Ordering::Relaxed);
+        if uncopied > 0 {
+            warnings.push(format!(
+                "{uncopied} lines of this host's audit log could not be copied to another member"
+            ));
+        }
+        (!warnings.is_empty()).then(|| warnings.join("; "))
     }
 }
 

@@ -50,7 +50,9 @@ pub(crate) async fn replicate(
             replicator.backlog.push_back(line);
             waiting.extend(stored);
         }
-        replicator.backlog.drain(..replicator.backlog.len().saturating_sub(MAX_BACKLOG));
+        let excess = replicator.backlog.len().saturating_sub(MAX_BACKLOG);
+        replicator.backlog.drain(..excess);
+        log.note_uncopied(excess);
         let sync = !waiting.is_empty();
         let is_stored = replicator.flush(sync).await || sync && log.store(Vec::new(), true).await;
         for stored in waiting {

@@ -10,6 +10,7 @@ use membership::member::Profile;
 use membership::time::{Millis, Wall};
 use node::io::Notice;
 
+use crate::problems::Problems;
 use crate::settings::Settings;
 use crate::status::FailoverSuspension;
 
@@ -29,8 +30,8 @@ pub(crate) struct LocalStatus {
 }
 
 impl LocalStatus {
-    pub(crate) fn new(settings: &Settings, profile: &Profile) -> Self {
-        let mut warnings = WarningLog::default();
+    pub(crate) fn new(settings: &Settings, profile: &Profile, listeners: Problems) -> Self {
+        let mut warnings = WarningLog { listeners, ..WarningLog::default() };
         warnings.persistent.insert("the token".to_owned(), settings.token_warnings.clone());
         Self {
             settings: settings.clone(),
@@ -60,6 +61,7 @@ pub(super) struct WarningLog {
     recent: VecDeque<(Wall, String)>,
     /// Persistent problems, by subject.
     persistent: BTreeMap<String, Vec<String>>,
+    listeners: Problems,
 }
 
 impl WarningLog {
@@ -83,7 +85,7 @@ impl WarningLog {
     }
 
     pub(super) fn persistent(&self) -> impl Iterator<Item = String> + '_ {
-        self.persistent.values().flatten().cloned()
+        self.persistent.values().flatten().cloned().chain(self.listeners.list())
     }
 
     pub(super) fn at(&self, wall: Wall) -> impl Iterator<Item = String> + '_ {

@@ -15,6 +15,7 @@ use zeroize::Zeroizing;
 use crate::docker_client::DockerClient;
 use crate::network::names::{self, Upstream};
 use crate::network::{DriverOptions, DriverStatus, WireguardIdentity, drive};
+use crate::problems::Problems;
 use crate::runtime::Runtime;
 use crate::settings::{RuntimeKind, Settings};
 
@@ -66,6 +67,7 @@ pub(super) fn start(
     gossip: &GossipHandle,
     wireguard: Result<WireguardIdentity, String>,
     configs: &watch::Sender<Arc<DesiredNetworkConfig>>,
+    problems: &Problems,
     stop: &CancellationToken,
 ) -> (watch::Receiver<DriverStatus>, Option<NetworkDriverHandle>) {
     let (report_tx, network_reports) = watch::channel(DriverStatus::default());
@@ -81,7 +83,7 @@ pub(super) fn start(
         };
         let driver = tokio::spawn(drive(host, configs.subscribe(), report_tx, stop.clone()));
         let upstream = Upstream::from_file(PathBuf::from(RESOLV_CONF), names::PORT);
-        let serving = names::serve(configs.subscribe(), names::PORT, upstream);
+        let serving = names::serve(configs.subscribe(), names::PORT, upstream, problems.clone());
         tokio::spawn(stop.clone().run_until_cancelled_owned(serving));
         NetworkDriverHandle { stop, driver }
     });

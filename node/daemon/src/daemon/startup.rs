@@ -30,6 +30,7 @@ use crate::clock::Clocks;
 use crate::core_handle::CoreHandle;
 use crate::metrics::Gauges;
 use crate::network::http::{AcmeCertificates, HttpIngress};
+use crate::problems::Problems;
 use crate::runtime::docker::DockerRuntime;
 use crate::runtime::process::ProcessRuntime;
 use crate::runtime::{HostError, Layout, MemoryFiles, Report, Runtime};
@@ -70,8 +71,12 @@ impl RunningNode {
         let (identity, records) = Identity::load(daemon).await?;
         let listeners = bind_listeners(settings, listeners).await?;
         let desired = DesiredState::default();
-        let acme =
-            AcmeCertificates::new(desired.certificates.subscribe(), Arc::clone(&identity.vault));
+        let problems = Problems::default();
+        let acme = AcmeCertificates::new(
+            desired.certificates.subscribe(),
+            Arc::clone(&identity.vault),
+            problems.clone(),
+        );
         let http = HttpIngress::start(&settings.http, desired.network.subscribe(), acme).await?;
         let fence = Fence::new(desired.leases.subscribe());
         let (runtime, runtime_reports) = start_runtime(daemon, &identity, &fence)?;
@@ -85,7 +90,8 @@ impl RunningNode {
         let Identity { key, token, pool, incarnation, vault, join_secrets, .. } = identity;
         let pool = pool.map(|certificate| certificate.pool);
         info!(node = %owner.node, name = %profile.name, addr = %profile.addr, incarnation = incarnation.0, "starting");
-        let local_status = Arc::new(Mutex::new(LocalStatus::new(settings, &profile)));
+        let local_status =
+            Arc::new(Mutex::new(LocalStatus::new(settings, &profile, problems.clone())));
         let init = NodeInit {
             me: owner.node,
             cluster: owner.cluster,
@@ -104,8 +110,15 @@ impl RunningNode {
         desired.access.send_replace(Arc::clone(node.access()));
         let (audit, audit_lines) = AuditLog::start(&settings.data_dir, &settings.name);
 
-        let (networks, network_driver) =
-            networking::start(settings, docker, &gossip, wireguard, &desired.network, stop);
+        let (networks, network_driver) = networking::start(
+            settings,
+            docker,
+            &gossip,
+            wireguard,
+            &desired.network,
+            &problems,
+            stop,
+        );
         runtime.set_advertised_address(gossip.advertised().ip());
         let (core, requests) = CoreHandle::new(desired.revision.subscribe());
         let (restart_sender, restarts) = mpsc::channel(1);

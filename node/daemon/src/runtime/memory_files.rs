@@ -36,6 +36,8 @@ mod variables;
 
 /// The magic number of ramfs, which is never swapped out. Some kernel headers lack it.
 const RAMFS_MAGIC: FsType = FsType(0x8584_58f6);
+/// The name under which a task saves the signals that its replaced configs still need.
+const UNSENT_SIGNALS: &str = "unsent-signals";
 
 /// The layout of a task's files in its directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -231,7 +233,8 @@ impl MemoryFiles {
         run_blocking(move || {
             let dir = this.dir(task)?;
             this.refresh_directories(&dir, &files)?;
-            let mut signals = Vec::new();
+            // A retry finds the files unchanged, but still owes their signals.
+            let mut signals: Vec<String> = this.load(task, UNSENT_SIGNALS).unwrap_or_default();
             for file in files.files.iter().filter(|file| file.kind == AssetKind::Config) {
                 let host = this.host_path(&dir, file);
                 if !host.exists() {
@@ -244,11 +247,19 @@ impl MemoryFiles {
                     && !signals.contains(signal)
                 {
                     signals.push(signal.clone());
+                    this.save(task, UNSENT_SIGNALS, &signals);
                 }
             }
             Ok(signals)
         })
         .await
+    }
+
+    /// Notes that a signal returned by [`Self::refresh`] was sent, so that it is not returned again.
+    pub(super) fn confirm_signal(&self, task: TaskId, signal: &str) {
+        let mut signals: Vec<String> = self.load(task, UNSENT_SIGNALS).unwrap_or_default();
+        signals.retain(|unsent| unsent != signal);
+        self.save(task, UNSENT_SIGNALS, &signals);
     }
 
     /// Removes a task's files, if it has any.

@@ -154,7 +154,11 @@ pub(crate) fn config(routes: Vec<ServiceRoute>) -> Arc<DesiredNetworkConfig> {
 
 /// Returns an empty set of ACME certificates.
 pub(crate) fn no_acme() -> AcmeCertificates {
-    AcmeCertificates::new(watch::channel(Arc::default()).1, Arc::new(Vault::new(&[0; 32])))
+    AcmeCertificates::new(
+        watch::channel(Arc::default()).1,
+        Arc::new(Vault::new(&[0; 32])),
+        Default::default(),
+    )
 }
 
 pub(crate) const ANY: Option<SocketAddr> =

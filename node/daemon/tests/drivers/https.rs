@@ -8,6 +8,7 @@ use std::time::Duration;
 use base64::Engine;
 use bytes::Bytes;
 use daemon::network::http::{AcmeCertificates, HttpIngress, StartError};
+use daemon::problems::Problems;
 use daemon::settings::HttpSettings;
 use daemon::vault::Vault;
 use http_body_util::{BodyExt, Full};
@@ -134,7 +135,8 @@ async fn acme_challenges_and_certificates_are_served_and_files_take_precedence()
     certificates.answers.insert("question".to_owned(), "question.answer".to_owned());
     let (certificates_tx, latest) = watch::channel(Arc::new(certificates.clone()));
     let settings = HttpSettings { plain: ANY, secure: ANY, acme: true, ..HttpSettings::default() };
-    let acme = AcmeCertificates::new(latest, vault.clone());
+    let problems = Problems::default();
+    let acme = AcmeCertificates::new(latest, vault.clone(), problems.clone());
     let http = HttpIngress::start(&settings, configs.clone(), acme.clone()).await.unwrap();
     let (plain, secure) = (http.plain().unwrap(), http.secure().unwrap());
     let get = |token| request("GET", "a.example", token, "");
@@ -166,6 +168,7 @@ async fn acme_challenges_and_certificates_are_served_and_files_take_precedence()
     certificates_tx.send(Arc::new(certificates)).unwrap();
     timeout(TIMEOUT, served(secure, "b.example", b.clone())).await.unwrap();
     timeout(TIMEOUT, tls_connect(secure, "a.example", &a)).await.unwrap().unwrap();
+    wait_for_problem(&problems, "issued for a.example cannot be used", true).await;
 
     let dir = tempfile::tempdir().unwrap();
     let from_file = certificate(dir.path(), "b", "b.example");
@@ -175,4 +178,41 @@ async fn acme_challenges_and_certificates_are_served_and_files_take_precedence()
     let secure = http.secure().unwrap();
     timeout(TIMEOUT, served(secure, "a.example", a)).await.unwrap();
     timeout(TIMEOUT, tls_connect(secure, "b.example", &from_file)).await.unwrap().unwrap();
+}
+
+pub(crate) async fn wait_for_problem(problems: &Problems, text: &str, is_reported: bool) {
+    let reached = async {
+        while problems.list().concat().contains(text) != is_reported {
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    };
+    assert!(timeout(Duration::from_secs(60), reached).await.is_ok(), "{text}: {problems:?}");
+}
+
+#[tokio::test]
+async fn an_expired_certificate_and_a_failed_reload_are_reported() {
+    let dir = tempfile::tempdir().unwrap();
+    let key = rcgen::KeyPair::generate().unwrap();
+    let mut params = rcgen::CertificateParams::new(["a.example".to_owned()]).unwrap();
+    params.not_after = rcgen::date_time_ymd(2001, 1, 1);
+    std::fs::write(dir.path().join("a.crt"), params.self_signed(&key).unwrap().pem()).unwrap();
+    std::fs::write(dir.path().join("a.key"), key.serialize_pem()).unwrap();
+    let problems = Problems::default();
+    let acme = AcmeCertificates::new(
+        watch::channel(Arc::default()).1,
+        Arc::new(Vault::new(&[0; 32])),
+        problems.clone(),
+    );
+    let settings = HttpSettings {
+        secure: ANY,
+        certificates: Some(dir.path().to_owned()),
+        ..HttpSettings::default()
+    };
+    let _http =
+        HttpIngress::start(&settings, watch::channel(config(Vec::new())).1, acme).await.unwrap();
+    std::fs::write(dir.path().join("a.crt"), "nothing").unwrap();
+    wait_for_problem(&problems, "a.crt is not valid after 2001-01-01", true).await;
+    wait_for_problem(&problems, "a.crt cannot be used", true).await;
+    certificate(dir.path(), "a", "a.example");
+    wait_for_problem(&problems, "a.crt", false).await;
 }

@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use daemon::network::names::{Upstream, serve};
+use daemon::problems::Problems;
 use hickory_resolver::TokioResolver;
 use hickory_resolver::config::{ConnectionConfig, NameServerConfig, ResolverConfig};
 use hickory_resolver::net::runtime::TokioRuntimeProvider;
@@ -127,8 +128,12 @@ async fn answers_follow_the_config_and_large_responses_use_tcp() {
     let here = gateway(1);
     let port = free_port(&[here]);
     let (config_tx, configs) = watch::channel(config(here, vec![replicas("web", 2)]));
-    let server =
-        tokio::spawn(serve(configs, port, Upstream::from_file("/nonexistent".into(), port)));
+    let server = tokio::spawn(serve(
+        configs,
+        port,
+        Upstream::from_file("/nonexistent".into(), port),
+        Problems::default(),
+    ));
     let udp = client(here, port, vec![ConnectionConfig::udp()]);
     let tcp = client(here, port, vec![ConnectionConfig::tcp()]);
     wait_for_addresses(&udp, "web.", 2).await;
@@ -167,9 +172,19 @@ async fn external_names_are_forwarded_to_the_hosts_resolvers() {
     let file = dir.path().join("resolv.conf");
     // The host's resolver is another instance of the server, without upstreams.
     let (_host, configs) = watch::channel(config(host, vec![replicas("elsewhere", 3)]));
-    tokio::spawn(serve(configs, port, Upstream::from_file("/nonexistent".into(), port)));
+    tokio::spawn(serve(
+        configs,
+        port,
+        Upstream::from_file("/nonexistent".into(), port),
+        Problems::default(),
+    ));
     let (_here, configs) = watch::channel(config(here, vec![replicas("web", 2)]));
-    tokio::spawn(serve(configs, port, Upstream::from_file(file.clone(), port)));
+    tokio::spawn(serve(
+        configs,
+        port,
+        Upstream::from_file(file.clone(), port),
+        Problems::default(),
+    ));
     wait_for_addresses(&client(host, port, vec![ConnectionConfig::udp()]), "elsewhere.", 3).await;
     let udp = client(here, port, vec![ConnectionConfig::udp()]);
     wait_for_addresses(&udp, "web.", 2).await;
@@ -187,13 +202,23 @@ async fn external_names_are_forwarded_to_the_services_resolvers() {
     let (here, other) = (gateway(4), gateway(5));
     let port = free_port(&[here, other]);
     let (_other, configs) = watch::channel(config(other, vec![replicas("elsewhere", 3)]));
-    tokio::spawn(serve(configs, port, Upstream::from_file("/nonexistent".into(), port)));
+    tokio::spawn(serve(
+        configs,
+        port,
+        Upstream::from_file("/nonexistent".into(), port),
+        Problems::default(),
+    ));
     // The client is a replica of a service whose resolver is the other server. The host has no resolvers.
     let mut web = replicas("web", 2);
     web.backends[0].address = here;
     web.resolvers = vec![IpAddr::V4(other)];
     let (config_tx, configs) = watch::channel(config(here, vec![web.clone()]));
-    tokio::spawn(serve(configs, port, Upstream::from_file("/nonexistent".into(), port)));
+    tokio::spawn(serve(
+        configs,
+        port,
+        Upstream::from_file("/nonexistent".into(), port),
+        Problems::default(),
+    ));
     let udp = client_from(here, here, port);
     wait_for_addresses(&udp, "elsewhere.", 3).await;
     wait_for_addresses(&udp, "web.", 2).await;
@@ -237,7 +262,12 @@ async fn resolvers_are_queried_in_configured_order() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("resolv.conf");
     let (_inside, configs) = watch::channel(config(inside, vec![replicas("elsewhere", 3)]));
-    tokio::spawn(serve(configs, port, Upstream::from_file("/nonexistent".into(), port)));
+    tokio::spawn(serve(
+        configs,
+        port,
+        Upstream::from_file("/nonexistent".into(), port),
+        Problems::default(),
+    ));
     wait_for_addresses(&client(inside, port, vec![ConnectionConfig::udp()]), "elsewhere.", 3).await;
     let (denies, mute) = (fake_resolver(public, port, true), fake_resolver(silent, port, false));
     let write = |servers: &[Ipv4Addr]| {
@@ -247,7 +277,12 @@ async fn resolvers_are_queried_in_configured_order() {
     // The first resolver never responds, the second knows the name, and the third would return NXDOMAIN.
     write(&[silent, inside, public]);
     let (_here, configs) = watch::channel(config(here, vec![replicas("web", 2)]));
-    tokio::spawn(serve(configs, port, Upstream::from_file(file.clone(), port)));
+    tokio::spawn(serve(
+        configs,
+        port,
+        Upstream::from_file(file.clone(), port),
+        Problems::default(),
+    ));
     let udp = client(here, port, vec![ConnectionConfig::udp()]);
     wait_for_addresses(&udp, "web.", 2).await;
     assert_eq!(resolve(&udp, "elsewhere.").await.len(), 3);
@@ -263,7 +298,7 @@ async fn resolvers_are_queried_in_configured_order() {
     let other = dir.path().join("other.conf");
     std::fs::write(&other, format!("nameserver {public}\nnameserver {inside}\n")).unwrap();
     let (_there, configs) = watch::channel(config(there, vec![replicas("web", 2)]));
-    tokio::spawn(serve(configs, port, Upstream::from_file(other, port)));
+    tokio::spawn(serve(configs, port, Upstream::from_file(other, port), Problems::default()));
     let udp = client(there, port, vec![ConnectionConfig::udp()]);
     wait_for_addresses(&udp, "web.", 2).await;
     assert!(resolve(&udp, "elsewhere.").await.is_empty());
@@ -280,7 +315,7 @@ async fn outsiders_are_refused_and_queries_of_internal_networks_stay_on_the_host
     std::fs::write(&file, format!("nameserver {upstream}\n")).unwrap();
     let external = config(here, vec![replicas("web", 2)]);
     let (config_tx, configs) = watch::channel(Arc::clone(&external));
-    tokio::spawn(serve(configs, port, Upstream::from_file(file, port)));
+    tokio::spawn(serve(configs, port, Upstream::from_file(file, port), Problems::default()));
     let member = client(here, port, vec![ConnectionConfig::udp()]);
     wait_for_addresses(&member, "web.", 2).await;
 
@@ -299,4 +334,23 @@ async fn outsiders_are_refused_and_queries_of_internal_networks_stay_on_the_host
     config_tx.send(external).unwrap();
     assert!(resolve(&member, "outside.example.").await.is_empty());
     assert!(forwarded.load(Ordering::Relaxed) > 0);
+}
+
+#[tokio::test]
+async fn a_port_in_use_is_reported_until_it_is_free() {
+    let here = gateway(40);
+    let port = free_port(&[here]);
+    let occupant = UdpSocket::bind((here, port)).unwrap();
+    let (config_tx, configs) = watch::channel(config(here, Vec::new()));
+    let problems = Problems::default();
+    tokio::spawn(serve(
+        configs,
+        port,
+        Upstream::from_file("/nonexistent".into(), port),
+        problems.clone(),
+    ));
+    crate::https::wait_for_problem(&problems, "cannot serve DNS", true).await;
+    drop(occupant);
+    config_tx.send_replace(config(here, Vec::new()));
+    crate::https::wait_for_problem(&problems, "cannot serve DNS", false).await;
 }

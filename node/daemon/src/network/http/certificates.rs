@@ -3,7 +3,7 @@
 //! `NAME.crt` holds a certificate chain and `NAME.key` its private key. A certificate is selected by the names that it
 //! contains. If none matches, a certificate issued by the CA is used (issued.rs). Failing that, or without SNI, the
 //! client gets the first certificate by file name. To renew a certificate, replace its files; if the new files are
-//! invalid, the error is logged and the old certificates stay in use.
+//! invalid, the error is reported and the old certificates stay in use.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, RwLock};
 use std::time::{Duration, SystemTime};
 
+use node::io::certificates::is_near_expiry;
 use rustls::crypto::CryptoProvider;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
@@ -19,6 +20,9 @@ use rustls::sign::CertifiedKey;
 use zeroize::Zeroizing;
 
 use super::issued::AcmeCertificates;
+use crate::clock::wall_now;
+use crate::rfc3339::from_wall;
+use crate::x509;
 
 /// Interval for polling the directory.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
@@ -41,6 +45,7 @@ type FileStamps = BTreeMap<PathBuf, (SystemTime, u64)>;
 /// The certificates from the optional directory and from the CA.
 pub(super) struct CertificateStore {
     dir: Option<PathBuf>,
+    acme: AcmeCertificates,
     loaded: Arc<RwLock<LoadedCertificates>>,
     config: Arc<rustls::ServerConfig>,
 }
@@ -91,9 +96,9 @@ impl CertificateStore {
         let mut config = rustls::ServerConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()?
             .with_no_client_auth()
-            .with_cert_resolver(Arc::new(SniResolver(loaded.clone(), acme)));
+            .with_cert_resolver(Arc::new(SniResolver(loaded.clone(), acme.clone())));
         config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
-        Ok(Self { dir: dir.map(Path::to_owned), loaded, config: Arc::new(config) })
+        Ok(Self { dir: dir.map(Path::to_owned), acme, loaded, config: Arc::new(config) })
     }
 
     pub(super) fn config(&self) -> Arc<rustls::ServerConfig> {
@@ -101,29 +106,45 @@ impl CertificateStore {
     }
 
     /// Reloads the directory if any file in it has changed.
-    fn refresh(&self) {
-        let Some(dir) = &self.dir else { return };
-        let known = {
-            let loaded = self.loaded.read().unwrap_or_else(|poisoned| poisoned.into_inner());
-            loaded.stamps.clone()
-        };
-        let found = match stamps(dir) {
-            Ok(found) if found == known => return,
-            Ok(found) => found,
-            Err(error) => return tracing::warn!(%error, "keeping the current certificates"),
-        };
-        let keys = read(dir, &found, self.config.crypto_provider());
-        let mut loaded = self.loaded.write().unwrap_or_else(|poisoned| poisoned.into_inner());
-        // Update the stamps on failure too, so that the error is logged only once.
-        loaded.stamps = found;
-        match keys {
-            Ok(keys) => {
-                tracing::info!(count = keys.len(), "reloaded the HTTPS certificates");
-                loaded.keys = keys;
-            }
-            Err(error) => tracing::warn!(%error, "keeping the current certificates"),
+    fn reload(&self) -> Result<(), CertificateError> {
+        let Some(dir) = &self.dir else { return Ok(()) };
+        let stamps = stamps(dir)?;
+        if self.loaded.read().unwrap_or_else(|poisoned| poisoned.into_inner()).stamps != stamps {
+            let keys = read(dir, &stamps, self.config.crypto_provider())?;
+            tracing::info!(count = keys.len(), "reloaded the HTTPS certificates");
+            *self.loaded.write().unwrap_or_else(|poisoned| poisoned.into_inner()) =
+                LoadedCertificates { keys, stamps };
         }
+        Ok(())
     }
+
+    /// Reloads the directory, and reports the problems of the certificates that an operator must renew.
+    fn refresh(&self) {
+        let failure = self
+            .reload()
+            .err()
+            .map(|error| format!("{error}: the previous certificates stay in use"));
+        let mut problems = Vec::from_iter(failure);
+        let loaded = self.loaded.read().unwrap_or_else(|poisoned| poisoned.into_inner());
+        for (path, key) in certificate_files(&loaded.stamps).zip(&loaded.keys) {
+            problems.extend(expiry_warning(&path.display().to_string(), key));
+        }
+        for (host, key) in self.acme.provided() {
+            problems.extend(expiry_warning(&format!("for {host}"), &key));
+        }
+        self.acme.problems.set("certificate renewal", problems);
+    }
+}
+
+fn expiry_warning(name: &str, key: &CertifiedKey) -> Option<String> {
+    let (from, until) = x509::validity(key.cert.first()?)?;
+    is_near_expiry(from, until, wall_now()).then(|| {
+        format!("the certificate {name} is not valid after {}: renew it", from_wall(until))
+    })
+}
+
+fn certificate_files(stamps: &FileStamps) -> impl Iterator<Item = &PathBuf> {
+    stamps.keys().filter(|path| path.extension().is_some_and(|kind| kind == "crt"))
 }
 
 /// Polls the directory for changes. Never returns.
@@ -159,9 +180,9 @@ fn read(
     stamps: &FileStamps,
     provider: &CryptoProvider,
 ) -> Result<Vec<Arc<CertifiedKey>>, CertificateError> {
-    let certificates =
-        stamps.keys().filter(|path| path.extension().is_some_and(|kind| kind == "crt"));
-    let keys = certificates.map(|path| read_one(path, provider)).collect::<Result<Vec<_>, _>>()?;
+    let keys = certificate_files(stamps)
+        .map(|path| read_one(path, provider))
+        .collect::<Result<Vec<_>, _>>()?;
     if keys.is_empty() {
         return Err(CertificateError::None { path: dir.to_owned() });
     }

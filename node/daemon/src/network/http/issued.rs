@@ -14,6 +14,7 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer};
 use rustls::sign::CertifiedKey;
 use tokio::sync::watch;
 
+use crate::problems::Problems;
 use crate::vault::{Vault, certificate_key_name};
 
 /// Path prefix of HTTP-01 challenge requests. The token follows it.
@@ -24,6 +25,7 @@ const CHALLENGE_PREFIX: &str = "/.well-known/acme-challenge/";
 pub struct AcmeCertificates {
     latest: watch::Receiver<Arc<Certificates>>,
     vault: Arc<Vault>,
+    pub(super) problems: Problems,
     usable: Arc<RwLock<KeysByName>>,
     /// The certificates that routes name. They take precedence.
     provided: Arc<RwLock<BTreeMap<String, Arc<CertifiedKey>>>>,
@@ -38,8 +40,12 @@ impl fmt::Debug for AcmeCertificates {
 }
 
 impl AcmeCertificates {
-    pub fn new(latest: watch::Receiver<Arc<Certificates>>, vault: Arc<Vault>) -> Self {
-        Self { latest, vault, usable: Arc::default(), provided: Arc::default() }
+    pub fn new(
+        latest: watch::Receiver<Arc<Certificates>>,
+        vault: Arc<Vault>,
+        problems: Problems,
+    ) -> Self {
+        Self { latest, vault, problems, usable: Arc::default(), provided: Arc::default() }
     }
 
     /// Returns the response body if `path` is a pending ACME challenge.
@@ -72,6 +78,7 @@ impl AcmeCertificates {
     fn apply(&self, latest: &Certificates, provider: &CryptoProvider) {
         let known = self.usable.read().unwrap_or_else(|poisoned| poisoned.into_inner()).clone();
         let mut usable = KeysByName::new();
+        let mut problems = Vec::new();
         for (name, issued) in &latest.issued {
             let same = known.get(name).filter(|(before, _)| before == issued).cloned();
             let entry = same.map_or_else(
@@ -81,26 +88,38 @@ impl AcmeCertificates {
             match entry {
                 Ok(entry) => drop(usable.insert(name.clone(), entry)),
                 Err(error) => {
-                    tracing::warn!(%name, error, "a certificate issued by the CA cannot be used");
+                    problems.push(format!(
+                        "the certificate that the CA issued for {name} cannot be used: {error}"
+                    ));
                     // Keep serving the previous certificate.
                     usable.extend(known.get(name).map(|entry| (name.clone(), entry.clone())));
                 }
             }
         }
+        self.problems.set("issued certificates", problems);
         *self.usable.write().unwrap_or_else(|poisoned| poisoned.into_inner()) = usable;
     }
 
     fn apply_provided(&self, latest: &Certificates, provider: &CryptoProvider) {
-        let known = self.provided.read().unwrap_or_else(|poisoned| poisoned.into_inner()).clone();
+        let known = self.provided();
+        let mut problems = Vec::new();
         let usable = latest.provided.iter().filter_map(|(host, (document, content))| {
             let key = self.vault.open(document, content).and_then(|it| read_pair(&it, provider));
             let key = key.inspect_err(|error| {
-                tracing::warn!(document, error, "a certificate cannot be used")
+                problems.push(format!(
+                    "the certificate in {document} cannot be used for {host}: {error}"
+                ));
             });
             // Keep serving the previous certificate.
             Some((host.clone(), key.ok().or_else(|| known.get(host).cloned())?))
         });
         *self.provided.write().unwrap_or_else(|poisoned| poisoned.into_inner()) = usable.collect();
+        self.problems.set("provided certificates", problems);
+    }
+
+    /// The certificates that routes name, by host name.
+    pub(super) fn provided(&self) -> BTreeMap<String, Arc<CertifiedKey>> {
+        self.provided.read().unwrap_or_else(|poisoned| poisoned.into_inner()).clone()
     }
 
     fn decrypt(

@@ -21,6 +21,7 @@ use socket2::{Domain, Protocol, Socket, Type};
 use tokio::net::{TcpListener, UdpSocket};
 use tokio::sync::watch;
 
+use crate::problems::Problems;
 use handler::DnsHandler;
 pub use upstream::Upstream;
 
@@ -35,11 +36,12 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Serves DNS on this host's addresses in the desired network config, until the config channel closes.
 ///
-/// A bind failure is logged once and retried. The other addresses are still served.
+/// A bind failure is reported and retried. The other addresses are still served.
 pub async fn serve(
     mut configs: watch::Receiver<Arc<DesiredNetworkConfig>>,
     port: u16,
     upstream: Upstream,
+    problems: Problems,
 ) {
     let upstream = Arc::new(upstream);
     let mut serving: BTreeMap<(NetworkId, Ipv4Addr), Server<DnsHandler>> = BTreeMap::new();
@@ -67,22 +69,15 @@ pub async fn serve(
                     failing.remove(&key);
                 }
                 Err(error) => {
-                    let error = error.to_string();
-                    if failing.get(&key) != Some(&error) {
-                        tracing::warn!(
-                            network = one.name,
-                            address = %one.gateway,
-                            port,
-                            error,
-                            "cannot serve DNS to this host's containers on this network: service names \
-                             resolve only through other hosts. Free the port; retrying every {} s",
-                            RETRY_INTERVAL.as_secs()
-                        );
-                        failing.insert(key, error);
-                    }
+                    let text = format!(
+                        "cannot serve DNS on network {} at {}:{port}: {error}. This host's containers resolve names only through other hosts until the port is free",
+                        one.name, one.gateway
+                    );
+                    failing.insert(key, text);
                 }
             }
         }
+        problems.set("DNS", failing.values().cloned());
         let changed = configs.changed();
         let changed = if failing.is_empty() {
             changed.await.is_ok()

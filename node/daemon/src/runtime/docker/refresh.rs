@@ -42,10 +42,10 @@ pub(super) async fn refresh(
                 docker.kill_container(&name, Some(options)).await
             })
             .await;
-        // Only log this. The file is already replaced, so a retry would find no change and send no signal.
         if let Err(error) = sent {
-            tracing::warn!(container, signal, %error, "a config was replaced, but the signal could not be sent");
+            return failed(format!("cannot send the signal {signal}: {error}"));
         }
+        shared.files.confirm_signal(task, &signal);
     }
     ActionResult::Refreshed
 }

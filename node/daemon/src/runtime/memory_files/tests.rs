@@ -76,6 +76,8 @@ async fn only_changed_files_are_replaced_in_place() {
     };
     assert_eq!(refresh("old and long").await, [""; 0]);
     assert_eq!(refresh("new").await, ["HUP"]);
+    assert_eq!(refresh("new").await, ["HUP"], "the signal is due until it was sent");
+    memory.confirm_signal(TASK, "HUP");
     assert_eq!(fs::read(&placed[1].host).unwrap(), b"new");
     assert_eq!(fs::metadata(&placed[1].host).unwrap().ino(), inode);
     fs::remove_file(&placed[1].host).unwrap();

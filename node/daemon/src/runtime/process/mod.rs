@@ -161,9 +161,10 @@ async fn refresh(shared: &RuntimeState, id: TaskId, files: &Arc<TaskFiles>) -> A
                 match launch::signal(&name) {
                     Ok(signal) => task.signal(signal),
                     Err(reason) => {
-                        tracing::warn!(task = %id, %reason, "a config was replaced, but no signal was sent")
+                        return ActionResult::RefreshFailed { message: reason.to_string() };
                     }
                 }
+                shared.files.confirm_signal(id, &name);
             }
             ActionResult::Refreshed
         }

@@ -7,18 +7,14 @@ use rustls::pki_types::{CertificateDer, Der};
 use yasna::Tag;
 use yasna::tags::TAG_UTCTIME;
 
-use super::authority::AcmeError;
-
 /// DER encoding of `id-ce-authorityKeyIdentifier` (RFC 5280, section 4.2.1.1).
 const AUTHORITY_KEY: [u8; 5] = [6, 3, 0x55, 0x1d, 0x23];
 
 /// Returns the validity period of a chain's first certificate.
-pub(super) fn validity(chain: &str) -> Result<(Wall, Wall), AcmeError> {
-    let unreadable = |error: &dyn std::fmt::Display| {
-        AcmeError::new(format!("the CA sent an invalid certificate: {error}"))
-    };
-    let leaf = CertificateDer::from_pem_slice(chain.as_bytes()).map_err(|e| unreadable(&e))?;
-    times(&leaf).ok_or_else(|| unreadable(&"it has no readable validity period"))
+pub(crate) fn chain_validity(chain: &str) -> Result<(Wall, Wall), String> {
+    let leaf =
+        CertificateDer::from_pem_slice(chain.as_bytes()).map_err(|error| error.to_string())?;
+    validity(&leaf).ok_or_else(|| "it has no readable validity period".to_owned())
 }
 
 /// RFC 5280, section 4.1: after an optional version come serial number, algorithm, issuer and validity.
@@ -30,14 +26,14 @@ fn fields(certificate: &[u8]) -> Option<Vec<Vec<u8>>> {
     Some(fields)
 }
 
-fn times(certificate: &[u8]) -> Option<(Wall, Wall)> {
+pub(crate) fn validity(certificate: &[u8]) -> Option<(Wall, Wall)> {
     let mut validity = parts(fields(certificate)?.get(3)?)?.into_iter();
     Some((time(&validity.next()?)?, time(&validity.next()?)?))
 }
 
 /// Returns the identifier of a chain's first certificate (RFC 9773, section 4.1): the authority key identifier and the
 /// serial number. `None` if the certificate has no authority key identifier.
-pub(super) fn certificate_id(chain: &str) -> Option<CertificateIdentifier<'static>> {
+pub(crate) fn certificate_id(chain: &str) -> Option<CertificateIdentifier<'static>> {
     const EXTENSIONS: u8 = 0xa3;
     let leaf = CertificateDer::from_pem_slice(chain.as_bytes()).ok()?;
     let fields = fields(&leaf)?;
@@ -97,13 +93,13 @@ mod tests {
         params.not_before = rcgen::date_time_ymd(2026, 1, 31);
         params.not_after = rcgen::date_time_ymd(2051, 2, 1);
         let made = params.self_signed(&key).unwrap();
-        let times = times(made.der()).unwrap();
+        let times = validity(made.der()).unwrap();
         assert_eq!(times, (Wall(1_769_817_600_000), Wall(2_558_822_400_000)));
         let der = made.der().to_vec();
         for end in 0..der.len() {
-            assert_eq!(super::times(&der[..end]), None);
+            assert_eq!(validity(&der[..end]), None);
         }
-        assert!(validity("nothing").is_err());
+        assert!(chain_validity("nothing").is_err());
     }
 
     /// The example of RFC 9773, section 4.1.
