@@ -113,6 +113,11 @@ invariants! {
     Autoscaling: "load", floor(5, 50), "autoscaling follows the load and spares busy replicas";
     Images: "images", floor(5, 50), "an image on a reachable member is found, and two hosts back up each pinned image";
     HostProvisioning: "hosts", None, "provisioning respects the maximum, and deletes only empty hosts";
+    Admission: "admission", floor(3, 50), "a rollback is refused like an update to the same spec";
+    RestoreHolds: "holds", floor(3, 50),
+        "after a restore no schedule runs and no task starts on an empty volume until an operator resumes it";
+    UnaskedRebalancing: "rebalancing", floor(20, 100),
+        "rebalancing stops a database or a service's only replica only if a label asks for it";
     EqualPlans: "plans", floor(5, 50), "nodes with equal views make equal plans";
     ExactlyOnce: "exactly once", floor(5, 50), "after healing every slot runs exactly once";
     RebalancingEnds: "rest", floor(5, 50), "after healing starts and stops eventually cease";

@@ -31,6 +31,7 @@ mod networks;
 mod outsiders;
 mod provisional;
 mod quiescence;
+mod rebalancing;
 mod removed;
 mod responses;
 mod sharing;
@@ -169,6 +170,7 @@ impl Default for Checks {
                 Box::new(start_order::StartOrder::default()),
                 Box::new(ticks::Ticks::default()),
                 Box::new(sharing::Sharing),
+                Box::new(rebalancing::Rebalancing::default()),
                 Box::new(deployments::Deployments::default()),
             ],
         }

@@ -1,6 +1,7 @@
 //! A single run: hosts start, operators issue commands, faults are injected and then healed. Afterwards every slot must
 //! run exactly once and the cluster must go quiet.
 
+mod admission;
 mod deployments;
 mod eligible;
 pub mod faults;
@@ -11,6 +12,7 @@ mod networks;
 mod operations;
 pub mod operators;
 mod pools;
+mod restore;
 mod revocation;
 mod sharing;
 pub mod snapshot;

@@ -1,7 +1,9 @@
-//! Observations about preemption, quotas and anti-affinity.
+//! Observations about preemption, quotas, rebalancing and anti-affinity.
 
 use membership::id::{ServiceId, TaskId};
 use node::io::answers::ServiceInfo;
+use node::slot::REBALANCED;
+use node::spec::rebalance;
 use node::spec::sharing::PRIORITY_LABEL;
 use node::view::preemption::PREEMPTED;
 
@@ -16,6 +18,8 @@ pub enum SharingEvent {
     Preempted { task: TaskId, priorities: (i32, i32), is_in_team: bool },
     /// A node stops a task because of its namespace's quota, a constraint on other services, or an operator's restart.
     Displaced(TaskId),
+    /// A node stops a task to rebalance the load. `is_asked`: a label of its service allows that.
+    Rebalanced { service: ServiceId, has_volume: bool, is_asked: bool },
     /// A node starts a task of a service that must not share a host with these.
     Avoids(Vec<ServiceId>),
 }
@@ -55,6 +59,18 @@ impl World {
                 task,
                 priorities: (priority(own), priority(other)),
                 is_in_team,
+            }
+        } else if reason == REBALANCED {
+            let Some(own) = process.core.services().into_iter().find(|own| own.id == service)
+            else {
+                return;
+            };
+            let spec = own.spec.fields();
+            let has_volume = spec.container().mounts.iter().any(|mount| !mount.source.is_empty());
+            SharingEvent::Rebalanced {
+                service,
+                has_volume,
+                is_asked: spec.label(rebalance::LABEL) == Some("true"),
             }
         } else if reason.contains("exceeds the quota")
             || reason.contains("does not satisfy service.")

@@ -5,12 +5,17 @@ use std::collections::BTreeSet;
 use membership::id::ServiceId;
 use node::slot::REBALANCED;
 use serde_json::{Value, json};
+use simulations::checks::mutants::Mutation;
 use simulations::models::disk::DiskBehavior;
 use simulations::models::links::HostIx;
 use simulations::models::volumes::mount;
 use simulations::run::operators::service;
+use simulations::run::{Run, RunSpec};
+use simulations::workloads::schedule::{Profile, Schedule, Workload};
 use simulations::workloads::script::{Script, h};
 use simulations::world::observation::Observation;
+
+use crate::harness::{NONE, check_names, mutated, real};
 
 fn host_of(script: &Script, id: ServiceId) -> Option<HostIx> {
     script.counts(id).iter().position(|count| *count > 0).map(|host| h(host as u32))
@@ -151,4 +156,38 @@ fn a_node_with_a_full_disk_obeys_a_drain_that_was_ordered_elsewhere() {
     script.run.world.hosts[writer.i()].disk.set_behavior(DiskBehavior::default());
     script.pass(90);
     script.done();
+}
+
+#[test]
+fn checker_detects_unchecked_rollbacks_and_ignored_holds() {
+    for (workload, mutation, check) in [
+        (Workload::Rollback, Mutation::RollsBackUnchecked, "admission"),
+        (Workload::Restore, Mutation::IgnoresHolds, "holds"),
+    ] {
+        let schedule = Schedule::generate(6706, &Profile::only(workload, 2, 0));
+        assert_eq!(check_names(&schedule.run(false, real()).violations), NONE);
+        assert_eq!(check_names(&schedule.run(false, mutated(mutation)).violations), [check]);
+    }
+}
+
+#[test]
+fn checker_detects_unasked_rebalancing() {
+    for (has_volume, services, replicas) in [(true, 1, 2), (false, 8, 1)] {
+        let mut script = Script {
+            run: Run::new(&RunSpec::plain(6707, 2), mutated(Mutation::RebalancesEverything)),
+        };
+        script.pass(20);
+        script.availability(h(0), h(1), "drain");
+        for number in 0..services {
+            let mut spec = service(&format!("s{number}"), "sim/web", replicas);
+            if has_volume {
+                mount(&mut spec, 1);
+            }
+            script.create(h(0), spec);
+        }
+        script.pass(30);
+        script.availability(h(0), h(1), "active");
+        script.pass(300);
+        assert_eq!(check_names(&script.run.finish().violations), ["rebalancing"]);
+    }
 }

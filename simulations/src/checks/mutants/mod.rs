@@ -1,6 +1,7 @@
 //! Nodes with one deliberate bug each: a real node whose inputs or effects are tampered with. A test runs each mutant
 //! and expects the corresponding check to fail, since a check that no mutant can trigger proves nothing.
 
+mod admission;
 mod deployments;
 mod kubernetes;
 mod members;
@@ -82,6 +83,7 @@ pub fn mutant(mutation: Mutation, mut settings: Settings) -> CoreFactory {
                     record.body = ticks.map(|it| it.stored()).or(record.body.take());
                 }
             }
+            Mutation::IgnoresHolds => admission::drop_holds(&mut args.records),
             Mutation::OverstatesCapacity => args.profile.capacity.cpu_milli *= 2,
             _ => {}
         }
@@ -333,6 +335,9 @@ impl Mutant {
                 return mounts.into_iter().for_each(|mounts| mounts.retain(is_labelled));
             }
             Mutation::IgnoresDeployLabels => spec["Labels"].take(),
+            Mutation::RebalancesEverything => {
+                std::mem::replace(&mut spec["Labels"], json!({ "shoal.rebalance": "true" }))
+            }
             Mutation::InvertsPriorities => sharing::invert_priority(spec),
             Mutation::SkipsWarmUp => return spec["Labels"]["shoal.scale.warmup"] = json!("1s"),
             // An unset policy may be chosen automatically, so force `available`.
@@ -364,6 +369,9 @@ impl Core for Mutant {
     fn handle(&mut self, now: Now, mut input: Input) -> Vec<Effect> {
         if let Input::Command { command, .. } = &mut input {
             self.strip_spec(command);
+            if self.mutation == Mutation::RollsBackUnchecked {
+                admission::skip_rollback_checks(self.core.node(), command);
+            }
             members::mutate_access(self.mutation, command);
             sharing::mutate_command(self.mutation, command);
             kubernetes::mutate_command(self.mutation, self.core.node(), command);

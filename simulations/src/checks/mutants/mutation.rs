@@ -143,4 +143,10 @@ pub enum Mutation {
     IgnoresHeldRequests,
     /// Puts only one task behind a selector endpoint.
     TruncatesEndpoints,
+    /// Does not check the labels of the spec that it rolls back to.
+    RollsBackUnchecked,
+    /// Ignores the holds of a restore.
+    IgnoresHolds,
+    /// Rebalances databases and only replicas without being asked to.
+    RebalancesEverything,
 }

@@ -27,9 +27,12 @@ pub enum Features {
     WatchedCanary,
     BlueGreen,
     ScaleToZero,
+    /// A predeploy job on the volume of a database with one replica.
+    VolumeMigration,
 }
 
 impl Features {
+    /// The features of stateless services.
     pub const ALL: [Self; 6] = [
         Self::Probes,
         Self::Ordered,
@@ -47,6 +50,11 @@ impl Features {
             Self::Ordered => json!({ "tier": "web", "shoal.start": "ordered" }),
             Self::Migration => {
                 json!({ "shoal.predeploy": "[\"sim/flaky-job\"]", "shoal.canary": "1" })
+            }
+            Self::VolumeMigration => {
+                spec["TaskTemplate"]["ContainerSpec"]["Mounts"][0]["Source"] =
+                    format!("{name}-1").into();
+                json!({ "shoal.predeploy": "[\"sim/job\"]" })
             }
             Self::WatchedCanary => json!({ "shoal.canary": "30%", WATCH_LABEL: "15s" }),
             Self::BlueGreen => json!({ "shoal.canary": "100%", "shoal.canary.traffic": "none" }),

@@ -5,7 +5,7 @@ use super::{FAULT_FREE_MS, Schedule, Step, StepAction, UP_MS};
 use crate::kernel::rng::SimRng;
 use crate::kernel::time::Span;
 use crate::run::faults::{Fault, Kind};
-use crate::run::operators::{OperatorAction, ServiceParams};
+use crate::run::operators::{Features, OperatorAction, ServiceParams};
 use crate::world::volumes::VolumeAct;
 
 /// The number of the first job among the services.
@@ -24,6 +24,7 @@ pub(super) const FIRST_SHARING: u32 = 600;
 const FIRST_ORDERED: u32 = 700;
 const WORKERS: u32 = 800;
 const FENCED: u32 = 900;
+const MIGRATED: u32 = 950;
 
 /// The range of published ports. It is small so that services collide.
 const FIRST_PORT: u16 = 8_000;
@@ -120,6 +121,23 @@ impl Schedule {
             at_ms += rng.span(Span::secs(5), Span::secs(60)).as_ms();
             step(at_ms, OperatorAction::Activate { host }, rng);
             at_ms += rng.long_tailed(Span::secs(5), Span::secs(120)).as_ms();
+        }
+    }
+
+    pub(super) fn draw_migrations(&mut self, rng: &mut SimRng) {
+        self.deployments = true;
+        let draft = ServiceParams {
+            features: Some(Features::VolumeMigration),
+            copies: 1,
+            ..ServiceParams::web(1)
+        };
+        let mut act = OperatorAction::Create { service: MIGRATED, draft };
+        let mut at_ms = rng.between(UP_MS + 1_000, UP_MS + FAULT_FREE_MS);
+        while at_ms < self.heal_ms {
+            let on = rng.below(u64::from(self.hosts)) as u32;
+            self.steps.push(Step { at_ms, action: StepAction::Operator { on, act } });
+            at_ms += rng.span(Span::secs(10), Span::secs(90)).as_ms();
+            act = OperatorAction::Update { service: MIGRATED, tag: at_ms };
         }
     }
 

@@ -88,6 +88,12 @@ pub struct Schedule {
     /// Whether claims are deleted after healing, and must then start empty.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub claims: bool,
+    /// Whether an inadmissible rollback is tried after healing.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub rollback: bool,
+    /// Whether a backup is restored on a new host after healing.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub restore: bool,
     /// When healing begins, relative to the start.
     pub heal_ms: u64,
     #[serde(default)]
@@ -155,6 +161,9 @@ impl Schedule {
             Workload::Claims => self.draw_claims(rng),
             Workload::Workers => self.draw_workers(rng),
             Workload::Sharing => self.draw_sharing(rng),
+            Workload::Migrations => self.draw_migrations(rng),
+            Workload::Rollback => self.rollback = true,
+            Workload::Restore => self.restore = true,
             Workload::Pools => self.pools = true,
             Workload::TokenRevocation => self.misses_revocation = host,
             Workload::JoinInPartition | Workload::HostRevocation | Workload::ForcedRemoval
@@ -260,6 +269,12 @@ impl Schedule {
         }
         if self.sharing {
             run.require_sharing();
+        }
+        if self.rollback {
+            run.require_one_admission();
+        }
+        if self.restore {
+            run.require_restore_to_hold(shared());
         }
         run.require_autoscaling();
         run.require_liveness();

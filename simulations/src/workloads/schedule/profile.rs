@@ -45,6 +45,12 @@ pub enum Workload {
     Overload,
     /// Engines that are slow or hang, and disks that are slow or full.
     SlowHosts,
+    /// A database whose predeploy job writes its replicated volume.
+    Migrations,
+    /// After healing, a rollback to a spec that has become inadmissible.
+    Rollback,
+    /// After healing, a backup is restored on a new host.
+    Restore,
 }
 
 /// The number of runs in a thousand that have each workload.
@@ -71,6 +77,9 @@ const SHARES: &[(Workload, u32)] = &[
     (Workload::Maintenance, 250),
     (Workload::Overload, 150),
     (Workload::SlowHosts, 200),
+    (Workload::Migrations, 60),
+    (Workload::Rollback, 100),
+    (Workload::Restore, 100),
 ];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -1,0 +1,26 @@
+//! Mutations that let a rollback or a restored service bypass its checks.
+
+use membership::record::{Kind, Record};
+use node::Node;
+use node::io::command::Command;
+use node::spec::registry_auth::AuthChange;
+use serde_json::{Map, Value};
+
+/// Turns a rollback into an update whose labels admission does not see.
+pub(super) fn skip_rollback_checks(node: &Node, command: &mut Command) {
+    let Command::RollbackService { id, version } = *command else { return };
+    let Some(previous) = node.service(id).and_then(|service| service.previous_spec) else { return };
+    let mut spec = Value::clone(&previous);
+    spec["Labels"].take();
+    *command = Command::UpdateService { id, version, spec, auth: AuthChange::FromPrevious };
+}
+
+pub(super) fn drop_holds(records: &mut [Record]) {
+    let services = records.iter_mut().filter(|record| record.key.kind == Kind::Service);
+    for body in services.filter_map(|record| record.body.as_mut()) {
+        let mut fields: Map<String, Value> = serde_json::from_slice(body).unwrap_or_default();
+        if fields.remove("hold").is_some() {
+            *body = Value::Object(fields).to_string().into_bytes();
+        }
+    }
+}
