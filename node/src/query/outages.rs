@@ -28,7 +28,7 @@ pub enum OutageKind {
     Host,
     /// A service lacks replicas, or its tasks keep failing.
     ServiceDegraded,
-    /// A replicated volume has no standby copy that could take over.
+    /// A replicated volume has no standby copy that could take over, or no other host could get a service's image.
     Unprotected,
     UpdatePaused,
     /// A disk problem. Only the affected host detects this.

@@ -58,6 +58,8 @@ fn add_date(response: Response, at: Instant) -> Response {
 #[derive(Debug)]
 struct Link {
     stream: StreamId,
+    /// The stream was opened as to a member before protocol 17.
+    is_to_older: bool,
     step: Step,
     /// The position of the local copy.
     position: Option<Position>,
@@ -172,8 +174,11 @@ impl Group {
             Some(VolumeRole::Promoting(_)) => self.promotion.as_ref().and_then(|it| it.source),
             _ => None,
         };
+        // The stream to an upgraded writer may be opened before its new version is known here.
+        let was_older = self.standby.link.as_ref().is_some_and(|link| link.is_to_older);
+        let is_upgraded = was_older && source.is_some_and(|source| !self.is_older(source));
         let standby = &mut self.standby;
-        if standby.source != source {
+        if standby.source != source || is_upgraded {
             standby.disconnect(context);
             (standby.source, standby.connecting, standby.problem) = (source, None, None);
             standby.retry_at = context.now.at;
@@ -226,6 +231,7 @@ impl Group {
         let stream = StreamId(context.next_id());
         self.standby.link = Some(Link {
             stream,
+            is_to_older: self.is_older(source),
             step: Step::Opening,
             position,
             complete: false,
