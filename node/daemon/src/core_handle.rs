@@ -45,23 +45,6 @@ impl Changes {
     }
 }
 
-/// Publishes a worker's current problems as warnings in `shoal status`.
-#[derive(Debug)]
-pub(crate) struct ProblemReporter {
-    core: CoreHandle,
-    about: &'static str,
-    reported: Vec<String>,
-}
-
-impl ProblemReporter {
-    pub(crate) async fn set(&mut self, texts: Vec<String>) {
-        if texts != self.reported {
-            self.reported.clone_from(&texts);
-            self.core.report(RuntimeEvent::Problems { about: self.about, texts }).await;
-        }
-    }
-}
-
 impl CoreHandle {
     /// Returns a handle, and the queue that the core loop must serve. The loop publishes its revision to `revisions`.
     pub(crate) fn new(revisions: watch::Receiver<Revision>) -> (Self, mpsc::Receiver<Request>) {
@@ -108,10 +91,6 @@ impl CoreHandle {
     /// Reports a runtime event. Returns false if the loop has stopped.
     pub(crate) async fn report(&self, event: RuntimeEvent) -> bool {
         self.0.send(Request::Runtime(event)).await.is_ok()
-    }
-
-    pub(crate) fn problems(&self, about: &'static str) -> ProblemReporter {
-        ProblemReporter { core: self.clone(), about, reported: Vec::new() }
     }
 
     pub(crate) async fn members(&self) -> Vec<MemberInfo> {

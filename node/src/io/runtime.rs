@@ -270,8 +270,6 @@ pub enum RuntimeEvent {
     Frozen(BTreeSet<TaskId>),
     /// A running task could not be frozen if its lease expired, for this reason.
     CannotFence { task: TaskId, reason: String },
-    /// The current problems of a driver, for the operator. An empty list resolves them.
-    Problems { about: &'static str, texts: Vec<String> },
 }
 
 impl StartTask {

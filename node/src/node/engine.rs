@@ -62,9 +62,6 @@ impl Node {
             RuntimeEvent::CannotFence { task, reason } => {
                 self.tasks.fail_unfenced(task, &reason, self.env.view.services(), now)
             }
-            RuntimeEvent::Problems { about, texts } => {
-                self.env.out.push(Effect::Notice(Notice::Problems { about: about.into(), texts }))
-            }
             RuntimeEvent::Fetching { task, text } => self.tasks.on_pull_progress(task, &text, now),
         }
     }

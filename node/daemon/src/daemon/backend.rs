@@ -49,6 +49,7 @@ use crate::images::{ImageHolder, Images, PlannedStarts, RemoteImage};
 use crate::lock::locked;
 use crate::metrics::{Gauges, HostLoad, LoopTimings, RequestStats, ServiceHour};
 use crate::network::DriverStatus;
+use crate::problems::Problems;
 use crate::runtime::Runtime;
 use crate::status::UnprotectedImage;
 use crate::vault::Vault;
@@ -86,6 +87,10 @@ pub struct LocalNode {
 }
 
 impl LocalNode {
+    pub(super) fn problems(&self) -> Problems {
+        locked(&self.local_status).warnings.drivers.clone()
+    }
+
     pub(super) fn reporter(&self) -> Reporter {
         Reporter {
             audit: self.audit.clone(),

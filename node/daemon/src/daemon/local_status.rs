@@ -30,8 +30,8 @@ pub(crate) struct LocalStatus {
 }
 
 impl LocalStatus {
-    pub(crate) fn new(settings: &Settings, profile: &Profile, listeners: Problems) -> Self {
-        let mut warnings = WarningLog { listeners, ..WarningLog::default() };
+    pub(crate) fn new(settings: &Settings, profile: &Profile, drivers: Problems) -> Self {
+        let mut warnings = WarningLog { drivers, ..WarningLog::default() };
         warnings.persistent.insert("the token".to_owned(), settings.token_warnings.clone());
         Self {
             settings: settings.clone(),
@@ -61,7 +61,7 @@ pub(super) struct WarningLog {
     recent: VecDeque<(Wall, String)>,
     /// Persistent problems, by subject.
     persistent: BTreeMap<String, Vec<String>>,
-    listeners: Problems,
+    pub(super) drivers: Problems,
 }
 
 impl WarningLog {
@@ -85,7 +85,7 @@ impl WarningLog {
     }
 
     pub(super) fn persistent(&self) -> impl Iterator<Item = String> + '_ {
-        self.persistent.values().flatten().cloned().chain(self.listeners.list())
+        self.persistent.values().flatten().cloned().chain(self.drivers.list())
     }
 
     pub(super) fn at(&self, wall: Wall) -> impl Iterator<Item = String> + '_ {

@@ -5,13 +5,13 @@ use std::time::Duration;
 
 use tokio::time::{sleep, timeout};
 
-use crate::core_handle::ProblemReporter;
+use crate::problems::Problems;
 
 /// The interval between probes, and the time that one may take.
 const INTERVAL: Duration = Duration::from_secs(10);
 
 /// `probe` must make a request that waits behind the store's writes.
-pub(super) async fn watch_store<F: Future>(probe: impl Fn() -> F, mut problems: ProblemReporter) {
+pub(super) async fn watch_store<F: Future>(probe: impl Fn() -> F, problems: Problems) {
     loop {
         sleep(INTERVAL).await;
         let mut response = pin!(probe());
@@ -19,31 +19,24 @@ pub(super) async fn watch_store<F: Future>(probe: impl Fn() -> F, mut problems: 
             let text = format!(
                 "a write to the data directory has taken more than {INTERVAL:?}: this node stores and applies no changes until its disk responds. Use another node"
             );
-            problems.set(vec![text]).await;
+            problems.set("store", [text]);
             response.await;
-            problems.set(Vec::new()).await;
+            problems.set("store", []);
         }
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use node::io::runtime::RuntimeEvent;
-    use tokio::sync::watch;
-
     use super::*;
-    use crate::core_handle::{CoreHandle, Request};
 
     #[tokio::test(start_paused = true)]
     async fn a_hung_store_is_reported_until_it_responds() {
-        let (core, mut requests) = CoreHandle::new(watch::Sender::default().subscribe());
-        tokio::spawn(watch_store(|| sleep(INTERVAL * 3), core.problems("store")));
-        for expected in [1, 0] {
-            let request = timeout(INTERVAL * 10, requests.recv()).await.unwrap();
-            let Some(Request::Runtime(RuntimeEvent::Problems { texts, .. })) = request else {
-                panic!("no report")
-            };
-            assert_eq!(texts.len(), expected);
+        let problems = Problems::default();
+        tokio::spawn(watch_store(|| sleep(INTERVAL * 3), problems.clone()));
+        for expected in [0, 1, 0] {
+            sleep(INTERVAL * 3 / 2).await;
+            assert_eq!(problems.list().len(), expected);
         }
     }
 }

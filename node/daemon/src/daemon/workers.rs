@@ -53,7 +53,7 @@ pub(super) fn spawn(
     );
     tasks.spawn("pool admission", pools::admit_hosts(gossip.enrolments(), core.clone()));
     let store = Arc::clone(&daemon.store);
-    let problems = core.problems("the store");
+    let problems = local.problems();
     tasks.spawn("store check", async move {
         store_watch::watch_store(|| store.meta("probe"), problems).await
     });
@@ -93,7 +93,10 @@ pub(super) fn spawn(
             volumes::verify_cgroups(fence.clone(), docker.clone(), core.clone()),
         );
         let data_dir = settings.data_dir.clone();
-        tasks.spawn("lease", volumes::enforce_leases(fence, clocks, core.clone(), data_dir));
+        tasks.spawn(
+            "lease",
+            volumes::enforce_leases(fence, clocks, core.clone(), local.problems(), data_dir),
+        );
     }
 
     let node = local.clone();
@@ -102,11 +105,11 @@ pub(super) fn spawn(
     });
     if let Some(at) = settings.metrics {
         let serving = prometheus::serve(at, Arc::new(local.clone()), daemon.stop.child_token());
-        let mut problems = core.problems("metrics");
+        let problems = local.problems();
         tasks.spawn_finite("metrics", async move {
             if let Err(error) = serving.await {
                 let text = format!("cannot serve metrics at {at}: {error}. Free the address and restart shoal, or choose another with --metrics");
-                problems.set(vec![text]).await;
+                problems.set("metrics", [text]);
             }
         });
     }
@@ -144,8 +147,7 @@ fn share_images(
             let text = format!(
                 "this host neither shares nor backs up images: cannot create their directory in the data directory: {error}. Correct that, and restart shoal"
             );
-            let mut problems = local.core.problems("image sharing");
-            tasks.spawn_finite("image sharing", async move { problems.set(vec![text]).await });
+            local.problems().set("image sharing", [text]);
             None
         }
     }

@@ -18,9 +18,12 @@ pub(crate) enum CallError {
     Refused { status: u16, message: String },
     #[error("cannot parse the Docker engine's response: {0}")]
     BadResponse(String),
-    /// A container was not started, because nothing would stop it from writing without a lease.
+    /// A container was not started yet, because nothing would stop it from writing without a lease.
+    #[error("this host has no lease for its fenced volume, or the lease keeper is unavailable")]
+    NoLease,
+    /// A container can never be started on this host, for this reason.
     #[error("its volume is fenced, but {0}")]
-    Fenced(&'static str),
+    CannotFence(&'static str),
 }
 
 impl CallError {

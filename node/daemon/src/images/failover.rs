@@ -137,7 +137,10 @@ impl Images {
         for image in catalog.images.values() {
             let targets = image.services.keys().filter_map(|id| starts.targets.get(id));
             let targets: BTreeSet<NodeId> = targets.flatten().copied().collect();
-            if !targets.is_empty() {
+            // Restricted hosts and those without Docker cannot be asked for their images.
+            let is_known =
+                targets.union(&image.runners).any(|host| catalog.hosts.contains_key(host));
+            if is_known && !targets.is_empty() {
                 checks.push(async move {
                     Some((image, self.find_obstacle(image, None, &starts.lost, &targets).await?))
                 });

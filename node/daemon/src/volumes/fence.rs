@@ -11,6 +11,8 @@ use membership::id::TaskId;
 use node::io::volumes::Leases;
 use tokio::sync::watch;
 
+use crate::docker_client::CallError;
+
 /// How long a start waits for the lease and the keeper. The start is then retried.
 const START_TIMEOUT: Duration = Duration::from_secs(10);
 pub(super) const NO_CGROUPS: &str = "shoal cannot freeze containers on this host. Run it as root on the engine's host, or in a container with --cgroupns host -v /sys/fs/cgroup:/sys/fs/cgroup";
@@ -53,15 +55,15 @@ impl Fence {
     ///
     /// # Errors
     /// The reason why it must not start.
-    pub(crate) async fn wait_until_enforced(&self, container: &str) -> Result<(), &'static str> {
+    pub(crate) async fn wait_until_enforced(&self, container: &str) -> Result<(), CallError> {
         if !copies::has_freezer() {
-            return Err(NO_CGROUPS);
+            return Err(CallError::CannotFence(NO_CGROUPS));
         }
         let mut enforced = self.enforced.subscribe();
         let wait = enforced.wait_for(|containers| containers.contains(container));
         match tokio::time::timeout(START_TIMEOUT, wait).await {
             Ok(Ok(_)) => Ok(()),
-            _ => Err("this host has no lease for it, or the lease keeper is unavailable"),
+            _ => Err(CallError::NoLease),
         }
     }
 

@@ -24,6 +24,7 @@ use super::fence::{Fence, NO_CGROUPS};
 use crate::clock::Clocks;
 use crate::core_handle::CoreHandle;
 use crate::docker_client::DockerClient;
+use crate::problems::Problems;
 
 /// Leases do not change during a partition, so the keeper is also polled. This replaces a keeper that has died.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -35,6 +36,7 @@ pub(crate) async fn enforce_leases(
     fence: Fence,
     clocks: Clocks,
     core: CoreHandle,
+    problems: Problems,
     data_dir: PathBuf,
 ) {
     let mut lease_changes = fence.leases.clone();
@@ -47,7 +49,6 @@ pub(crate) async fn enforce_leases(
     let _last = FlushOnDrop { fence: fence.clone(), clocks, data_dir };
     let is_confined = copies::ends_with_container();
     let mut frozen_tasks = BTreeSet::new();
-    let mut problems = core.problems("fencing");
     loop {
         let leases = fence.current_leases();
         let request = on_boot_clock(&leases, &clocks);
@@ -74,7 +75,7 @@ pub(crate) async fn enforce_leases(
         if is_confined && !leases.is_empty() {
             texts.push("containers of fenced services keep writing when shoal's container stops, and another host may write too: start shoal with -v /sys/fs/cgroup:/sys/fs/cgroup".to_owned());
         }
-        problems.set(texts).await;
+        problems.set("fencing", texts);
 
         tokio::select! {
             changed = lease_changes.changed() => if changed.is_err() { return },

@@ -174,7 +174,7 @@ async fn start_container(
         let id = observe::inspect_raw(shared, container).await?.id;
         let id = id.ok_or_else(|| CallError::BadResponse("the container has no id".to_owned()))?;
         fence.register(task, &id);
-        fence.wait_until_enforced(&id).await.map_err(CallError::Fenced)?;
+        fence.wait_until_enforced(&id).await?;
     }
     shared
         .engine

@@ -47,8 +47,10 @@ impl StartError {
     /// response counts as `EngineUnavailable`.
     pub(super) fn from_call(step: &str, reason: StartFailure, error: CallError) -> Self {
         let reason = match &error {
-            CallError::Refused { .. } | CallError::BadResponse(_) => reason,
-            CallError::Unavailable(_) | CallError::Timeout { .. } | CallError::Fenced(_) => {
+            CallError::Refused { .. } | CallError::BadResponse(_) | CallError::CannotFence(_) => {
+                reason
+            }
+            CallError::Unavailable(_) | CallError::Timeout { .. } | CallError::NoLease => {
                 StartFailure::EngineUnavailable
             }
         };
