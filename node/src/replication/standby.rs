@@ -181,6 +181,8 @@ impl Group {
         if standby.source != source || is_upgraded {
             standby.disconnect(context);
             (standby.source, standby.connecting, standby.problem) = (source, None, None);
+            // The copy may be removed before this host is a standby again.
+            standby.last_position = None;
             standby.retry_at = context.now.at;
         }
         let Some(source) = source else { return };
@@ -203,6 +205,7 @@ impl Group {
         let ticket = *self.standby.connecting.get_or_insert_with(|| self.disk.ticket());
         let Some(inspection) = self.disk.inspection(ticket) else { return };
         self.standby.connecting = None;
+        self.standby.last_position = inspection.position();
         let obstacle = inspection.any(|volume| volume.external).then_some(EXTERNAL);
         if let Some(reason) = obstacle.or(inspection.any(|volume| volume.in_use).then_some(IN_USE))
         {
