@@ -189,6 +189,7 @@ mod tests {
     use membership::id::ServiceId;
 
     use super::*;
+    use crate::spec::rebalance::Rebalancing;
     use crate::what_if::tests::{holding, hosts, node, plan, wants, with_web};
     use crate::what_if::{MoveKind, PlanChange, WhatIfPlan};
 
@@ -209,6 +210,7 @@ mod tests {
         let desired = DesiredService {
             mode: Mode::ReplicatedJob,
             stop_first: true,
+            rebalancing: Rebalancing::Never,
             job: Some(job),
             ..wants(1, 10)
         };
@@ -297,6 +299,7 @@ mod tests {
         let desired = DesiredService {
             mode: Mode::GlobalJob,
             stop_first: true,
+            rebalancing: Rebalancing::Never,
             job: Some(job),
             ..wants(1, 0)
         };
