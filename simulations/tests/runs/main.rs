@@ -28,6 +28,7 @@ mod overload;
 mod own_initiative;
 mod partitions;
 mod plan_quorum;
+mod regressions;
 mod removal;
 mod replay;
 mod routes;

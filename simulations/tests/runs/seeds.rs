@@ -32,3 +32,8 @@ fn seeds_1_to_4_are_clean() {
 fn seeds_5_to_8_are_clean() {
     assert_clean(5..9);
 }
+
+#[test]
+fn members_rebalance_although_a_restricted_host_has_just_failed() {
+    assert_eq!(simulations::run::run_with_pools(845_413_836, false, real()).violations, []);
+}
