@@ -2,7 +2,7 @@
 //!
 //! Every crash, freeze or network partition that hits a writer is a case, whether or not a failover follows: at that
 //! moment, its standbys must have all but the last seconds. Only an earlier fault on the writer, the standby or the link
-//! between them excuses a larger lag.
+//! between them excuses a larger lag. The reported loss must be an upper bound whatever the faults.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,6 +15,7 @@ use crate::models::links::HostIx;
 use crate::models::volumes::{Entry, NOTHING};
 use crate::world::impairments::Component;
 use crate::world::observation::{Observation, VolumeChange};
+use crate::world::volumes::IN_FLIGHT;
 
 /// The most that a crash may lose: the writes of the five seconds since the last round, plus those during a round.
 const MAX_LOSS: Span = Span::secs(10);
@@ -37,10 +38,14 @@ struct Replication {
     /// The latest write of a container on each host.
     writes: BTreeMap<HostIx, (At, Entry)>,
     standbys: BTreeSet<HostIx>,
+    /// The host of the latest writer term.
+    writer: Option<HostIx>,
     /// When a writer term last began.
     term_began: At,
     /// When an operator or the loss of a disk last changed a copy.
     tampered: At,
+    /// Until when writes have escaped the time stamps, so that a round may have missed them.
+    hidden_until: At,
 }
 
 /// Returns the times of the first and the last write up to `newest` that the host's copy lacks. Returns `None` if it
@@ -130,10 +135,17 @@ impl Replication {
                     format!("{text}, which had no earlier fault"),
                 );
             }
-            if let Some(reported) = reported.map(Span::from)
-                && findings.applies(Invariant::ReportedLoss, is_calm)
-                && loss > reported + Span::secs(2)
+            // The losses of earlier writers were reported by their own successors.
+            // A host that is no standby and reports no loss continues its own side of a partition, which is no failover.
+            if self.writer != Some(*writer) || reported.is_none() && !self.standbys.contains(&host)
             {
+                continue;
+            }
+            // A clone reports on its own history, which is not the original's.
+            let is_cloned = truth.has_clone(at, *writer) || truth.has_clone(at, host);
+            let is_judged = !is_alone && !is_cloned && first > self.hidden_until;
+            let reported = reported.map_or(Span::ZERO, Span::from);
+            if findings.applies(Invariant::ReportedLoss, is_judged) && loss > reported {
                 findings.push(
                     at,
                     Invariant::ReportedLoss,
@@ -184,6 +196,9 @@ impl Check for DataLoss {
             }
             Observation::Volume { host, volume, change } => {
                 let state = self.volumes.entry(volume.clone()).or_default();
+                if *change == VolumeChange::Hidden {
+                    state.hidden_until = at + IN_FLIGHT;
+                }
                 match change {
                     VolumeChange::Wrote { entry, .. } => {
                         _ = state.writes.insert(*host, (at, *entry))
@@ -194,10 +209,13 @@ impl Check for DataLoss {
                         state.check_promotion(at, volume, (*host, *lost), truth, findings);
                         state.standbys.remove(host);
                         state.term_began = at;
+                        state.writer = Some(*host);
                     }
                     // An operator who force-promotes a copy chooses to leave newer writes behind.
                     VolumeChange::TakenOver => {
                         state.writes.clear();
+                        state.standbys.remove(host);
+                        state.writer = Some(*host);
                         state.tampered = at;
                     }
                     VolumeChange::Deleted | VolumeChange::Edited { .. } | VolumeChange::Hidden => {

@@ -49,21 +49,21 @@ macro_rules! invariants {
 }
 
 invariants! {
-    DuplicateReplicas: "twins", floor(5, 50), "no slot runs twice for long within one network partition";
-    MakeBeforeBreak: "make before break", floor(5, 50),
+    DuplicateReplicas: "twins", floor(300, 30), "no slot runs twice for long within one network partition";
+    MakeBeforeBreak: "make before break", floor(300, 40),
         "a ready replica is not stopped before its replacement is ready";
-    DurableRecords: "durable", floor(5, 50), "an acknowledged change is on two disks, and does not disappear";
-    MonotonicCounters: "rising", floor(5, 50), "epochs and incarnations only increase";
-    Capacity: "capacity", floor(5, 50), "reservations on a host never exceed its capacity";
-    MinorityPartition: "minority", floor(5, 50), "a minority partition starts no replica that must not run twice";
-    RemovedServices: "removed", floor(5, 50), "removed objects never reappear";
-    FalseVerdicts: "verdicts", floor(5, 50), "no running, reachable node is declared down";
-    UnrelatedMoves: "moves", floor(5, 50), "no replica moves because of an unrelated failure";
-    PlacementLimits: "limits", floor(5, 50), "constraints and limits of a service hold on each host";
-    Adoption: "adopted", floor(5, 50), "a node does not duplicate a replica that it already runs";
-    CommandResponses: "answers", floor(5, 50), "every command gets a reply, and a stable cluster does not reject it";
-    ConcurrentEdits: "conflicts", floor(5, 50), "the losing one of two concurrent edits is kept and reported";
-    RevokedHosts: "revoked", floor(5, 50), "nothing on a revoked host's disk readmits it";
+    DurableRecords: "durable", floor(1_000, 80), "an acknowledged change is on two disks, and does not disappear";
+    MonotonicCounters: "rising", floor(10_000, 80), "epochs and incarnations only increase";
+    Capacity: "capacity", floor(200, 80), "reservations on a host never exceed its capacity";
+    MinorityPartition: "minority", floor(100, 10), "a minority partition starts no replica that must not run twice";
+    RemovedServices: "removed", floor(30, 70), "removed objects never reappear";
+    FalseVerdicts: "verdicts", floor(3_000, 20), "no running, reachable node is declared down";
+    UnrelatedMoves: "moves", floor(10, 1), "no replica moves because of an unrelated failure";
+    PlacementLimits: "limits", floor(2_000, 100), "constraints and limits of a service hold on each host";
+    Adoption: "adopted", floor(2_000, 100), "a node does not duplicate a replica that it already runs";
+    CommandResponses: "answers", floor(300, 15), "every command gets a reply, and a stable cluster does not reject it";
+    ConcurrentEdits: "conflicts", floor(500, 50), "the losing one of two concurrent edits is kept and reported";
+    RevokedHosts: "revoked", floor(3, 100), "nothing on a revoked host's disk readmits it";
     UserAccess: "users", floor(5, 50),
         "a revoked token and its descendants stay invalid, and a namespace's policy holds on every node";
     PoolSecrets: "pool secrets", floor(5, 50), "a restricted host stores no secret from outside its pool";
@@ -73,44 +73,44 @@ invariants! {
     RemovedNodes: "expelled", floor(5, 50), "a removed node receives no further cluster state";
     Outsiders: "outsiders", None,
         "a host without the join token can neither read nor change state; malformed input is harmless";
-    FinishedJobs: "jobs", floor(5, 50), "a finished job slot is not run again";
+    FinishedJobs: "jobs", floor(100, 40), "a finished job slot is not run again";
     StartOrder: "order", floor(5, 50),
         "no task starts before its dependencies and its predecessors have been available";
     Readiness: "readiness", floor(5, 50), "no task is ready before its init containers and its probes have passed";
     Predeploy: "predeploy", floor(5, 50), "no version starts before its predeploy job has succeeded";
     Canary: "canary", floor(5, 50), "no replica runs a version that was not promoted, and every release ends";
-    ScaleToZero: "sleep", floor(5, 50), "an unused service scales to zero, and a request wakes it";
+    ScaleToZero: "sleep", floor(3, 100), "an unused service scales to zero, and a request wakes it";
     PreemptionRank: "outranked", floor(5, 50), "a task is preempted only for a higher rank";
     Affinity: "affinity", floor(5, 50),
         "services that avoid each other never share a host; after healing followers and dedicated hosts are respected";
-    FairShares: "shares", floor(5, 50),
+    FairShares: "shares", floor(3, 100),
         "after healing the highest priority runs, quotas hold, and namespaces have their fair shares";
-    QueuedDrains: "turns", floor(5, 50), "queued hosts drain one at a time";
-    ScheduleTicks: "ticks", floor(5, 50), "a tick of a schedule begins one execution";
-    TaskFiles: "files", floor(5, 50),
+    QueuedDrains: "turns", floor(2, 100), "queued hosts drain one at a time";
+    ScheduleTicks: "ticks", floor(2, 50), "a tick of a schedule begins one execution";
+    TaskFiles: "files", floor(200, 100),
         "no task runs without its secrets and configs, and their contents are never exposed";
-    Networks: "networks", floor(5, 50),
+    Networks: "networks", floor(500, 100),
         "no task runs without its addresses, addresses are unique, and every host learns of running endpoints";
-    WriterTerm: "writer term", floor(5, 50),
+    WriterTerm: "writer term", floor(200, 100),
         "no container writes to a replicated volume before its writer term is stored on two disks";
-    NewestData: "newest data", floor(5, 50), "a replica resumes from the newest reachable data";
-    LostData: "lost data", floor(5, 50), "a crash loses only the last seconds of writes";
-    ReportedLoss: "reported loss", floor(5, 50), "a failover loses no more than it reports";
-    LinearHistory: "history", floor(5, 50), "a volume holds the writes of successive replicas, never a mixture";
-    FencedData: "fenced data", floor(5, 50), "fenced data is not written in two network partitions";
-    KeptData: "kept data", floor(5, 50), "superseded writes are kept as a conflict copy and listed";
-    VerifiedData: "verified data", floor(5, 50),
+    NewestData: "newest data", floor(100, 20), "a replica resumes from the newest reachable data";
+    LostData: "lost data", floor(80, 50), "a crash loses only the last seconds of writes";
+    ReportedLoss: "reported loss", floor(15, 70), "a failover loses no more than it reports";
+    LinearHistory: "history", floor(10_000, 100), "a volume holds the writes of successive replicas, never a mixture";
+    FencedData: "fenced data", floor(5_000, 90), "fenced data is not written in two network partitions";
+    KeptData: "kept data", floor(100, 100), "superseded writes are kept as a conflict copy and listed";
+    VerifiedData: "verified data", floor(30, 70),
         "a planned move starts from content that was verified against the source";
     LastCopy: "last copy", floor(5, 50), "a standby copy stays valid until a newer one is complete";
     ReportedLag: "reported lag", floor(5, 50), "a standby copy is no further behind than its host reports";
     WaitingVolumes: "waiting", floor(5, 30), "a volume that waits for its host loses no write";
-    CopiesInSync: "copies", floor(5, 50), "after healing each volume has one writer, and identical copies";
-    GracefulShutdown: "shutdown", floor(5, 50), "a graceful shutdown loses no writes";
-    InterruptedTasks: "interrupted", floor(5, 50), "a task that its engine stopped does not count as complete";
-    ProvisionalStarts: "provisional", floor(5, 50),
+    CopiesInSync: "copies", floor(50, 100), "after healing each volume has one writer, and identical copies";
+    GracefulShutdown: "shutdown", floor(3, 10), "a graceful shutdown loses no writes";
+    InterruptedTasks: "interrupted", floor(200, 100), "a task that its engine stopped does not count as complete";
+    ProvisionalStarts: "provisional", floor(500, 100),
         "only a service that tolerates duplicates starts before its claim is published";
     Kubernetes: "kubernetes", floor(5, 50), "after healing Kubernetes objects roll out, and a new claim starts empty";
-    Autoscaling: "load", floor(5, 50), "autoscaling follows the load and spares busy replicas";
+    Autoscaling: "load", floor(2, 50), "autoscaling follows the load and spares busy replicas";
     Images: "images", floor(5, 50), "an image on a reachable member is found, and two hosts back up each pinned image";
     HostProvisioning: "hosts", None, "provisioning respects the maximum, and deletes only empty hosts";
     Admission: "admission", floor(3, 50), "a rollback is refused like an update to the same spec";
@@ -118,11 +118,11 @@ invariants! {
         "after a restore no schedule runs and no task starts on an empty volume until an operator resumes it";
     UnaskedRebalancing: "rebalancing", floor(20, 100),
         "rebalancing stops a database or a service's only replica only if a label asks for it";
-    EqualPlans: "plans", floor(5, 50), "nodes with equal views make equal plans";
-    ExactlyOnce: "exactly once", floor(5, 50), "after healing every slot runs exactly once";
-    RebalancingEnds: "rest", floor(5, 50), "after healing starts and stops eventually cease";
-    Balance: "even", floor(5, 50), "after healing replicas are balanced";
-    Quiescence: "silence", floor(5, 50), "after convergence no replica is started or stopped";
+    EqualPlans: "plans", floor(150, 100), "nodes with equal views make equal plans";
+    ExactlyOnce: "exactly once", floor(150, 100), "after healing every slot runs exactly once";
+    RebalancingEnds: "rest", floor(150, 100), "after healing starts and stops eventually cease";
+    Balance: "even", floor(100, 50), "after healing replicas are balanced";
+    Quiescence: "silence", floor(100, 50), "after convergence no replica is started or stopped";
     ScenarioExpectations: "expected", None, "the metrics meet the scenario's expectations";
     InitialDeployment: "fill", None, "the initial deployment completes";
     Recovery: "recovery", None, "lost replicas are replaced";

@@ -1,6 +1,8 @@
 //! Samples the parts of the world that a fault currently affects. The checks use the samples to excuse only the hosts
 //! concerned.
 
+use std::collections::BTreeSet;
+
 use super::World;
 use super::host::Host;
 use super::observation::Observation;
@@ -17,7 +19,7 @@ const CLOCK_TOLERANCE_MS: i64 = 500;
 /// A part of a host that can fail.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Component {
-    /// shoal is not running, is frozen or short of CPU, or shares its identity with a clone.
+    /// shoal is not running, is frozen or short of CPU, was removed from the cluster, or shares its identity with a clone.
     Process,
     /// The engine is unresponsive or slow.
     Engine,
@@ -33,7 +35,12 @@ impl World {
     pub fn sample_impairments(&mut self) {
         let mut components = Vec::new();
         let mut links = Vec::new();
+        let processes = self.hosts.iter().filter_map(|host| host.process.as_ref());
+        let removed: BTreeSet<_> = processes.flat_map(|process| &process.refused).collect();
         for host in &self.hosts {
+            if removed.contains(&host.id) {
+                components.push((host.ix, Component::Process));
+            }
             components.extend(self.impaired_components(host).map(|component| (host.ix, component)));
             if !self.links.has_faults() {
                 continue;

@@ -5,8 +5,8 @@ use std::sync::atomic::AtomicBool;
 
 use simulations::checks::Invariant;
 use simulations::checks::mutants::Mutation;
-use simulations::workloads::schedule::Schedule;
 use simulations::workloads::schedule::shrink::failure;
+use simulations::workloads::schedule::{Profile, Schedule, Workload};
 use simulations::workloads::soak::{SoakEvent, SoakSpec, soak};
 
 use crate::harness::{mutated, real};
@@ -29,8 +29,11 @@ fn spec(first: u64, count: u64) -> SoakSpec {
 #[test]
 fn mutant_failure_is_found_shrunk_saved_and_replayed() {
     let dir = std::env::temp_dir().join(format!("shoal-soak-{}", std::process::id()));
+    let is_plain =
+        |profile: Profile| profile.hosts == 3 && profile.workloads == [Workload::Services].into();
+    let seed = (1..).find(|seed| is_plain(Profile::draw(*seed))).unwrap();
     let broken = || mutated(Mutation::DecreasesEpochs);
-    let spec = SoakSpec { dir: Some(dir.clone()), ..spec(3, 1) };
+    let spec = SoakSpec { dir: Some(dir.clone()), ..spec(seed, 1) };
     let mut findings = Vec::new();
     soak(&spec, &broken, &AtomicBool::new(false), |event| match event {
         SoakEvent::Found { check, shrunk, path, .. } => findings.push((check, shrunk, path)),
@@ -39,7 +42,7 @@ fn mutant_failure_is_found_shrunk_saved_and_replayed() {
     });
     let (check, shrunk, path) = findings.pop().unwrap();
     assert_eq!(check, Invariant::MonotonicCounters);
-    let original = Schedule::draw_for(3, Some(60));
+    let original = Schedule::draw_for(seed, Some(60));
     let small = &shrunk.schedule;
     assert!(small.steps.len() * 4 < original.steps.len(), "{small:?}");
     assert!(small.hosts < original.hosts && small.heal_ms < original.heal_ms, "{small:?}");
@@ -49,7 +52,10 @@ fn mutant_failure_is_found_shrunk_saved_and_replayed() {
     assert_eq!(failure(&outcome), Some(Invariant::MonotonicCounters));
     assert_eq!(outcome.trace, shrunk.outcome.trace);
     let list = std::fs::read_to_string(dir.join("findings.txt")).unwrap();
-    assert!(list.starts_with("seed 3: rising; ") && list.lines().count() == 1, "{list}");
+    assert!(
+        list.starts_with(&format!("seed {seed}: rising; ")) && list.lines().count() == 1,
+        "{list}"
+    );
     std::fs::remove_dir_all(&dir).unwrap();
     // Unmodified nodes pass the shrunk schedule.
     assert_eq!(failure(&again.run(false, real())), None);

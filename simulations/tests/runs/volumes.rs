@@ -414,6 +414,7 @@ fn checker_detects_hidden_conflict_copies() {
 fn checker_detects_driver_mutants() {
     for (mutation, check) in [
         (VolumeBug::DetectsChangesLate, "lost data"),
+        (VolumeBug::DetectsChangesLate, "reported loss"),
         (VolumeBug::DetectsSpuriousChanges, "silence"),
     ] {
         let checks = drain_and_crash(real(), Some(mutation));

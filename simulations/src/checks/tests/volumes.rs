@@ -20,7 +20,7 @@ fn begins(host: HostIx, reaches: Vec<HostIx>) -> Observation {
 /// A has written for `secs` seconds, and B has the entries up to `upto`.
 fn copied(secs: u64, upto: Entry) -> Script {
     let mut script = Script::new();
-    script.advance(100);
+    script.advance(100).feed([begins(A, Vec::new())]);
     for entry in 1..=secs {
         script.feed([wrote(A, entry, entry - 1)]).advance(1);
     }
@@ -47,6 +47,10 @@ fn only_a_fault_on_the_writer_or_its_standby_excuses_a_lag() {
         assert_eq!(script.violated().is_empty(), is_excused, "{faulty}");
         let cases = script.checks.findings.coverage.of(crate::checks::Invariant::LostData);
         assert_eq!((cases.judged, cases.exempt), if is_excused { (0, 1) } else { (1, 0) });
+        assert!(
+            script.feed([begins(B, Vec::new())]).violated().contains(&"reported loss"),
+            "no fault excuses the report"
+        );
     }
 }
 

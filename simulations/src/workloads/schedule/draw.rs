@@ -106,7 +106,7 @@ impl Schedule {
             let mut act = OperatorAction::Create { service, draft };
             while at_ms < self.heal_ms {
                 step(at_ms, act, rng);
-                at_ms += rng.long_tailed(Span::secs(10), Span::secs(200)).as_ms();
+                at_ms += rng.long_tailed(Span::secs(10), Span::secs(400)).as_ms();
                 act = match rng.below(20) {
                     0 => OperatorAction::Remove { service },
                     1..=4 => OperatorAction::Scale { service, replicas: rng.between(0, 2) },
@@ -114,7 +114,7 @@ impl Schedule {
                 };
             }
         }
-        let mut at_ms = UP_MS + FAULT_FREE_MS;
+        let mut at_ms = UP_MS + FAULT_FREE_MS + rng.below(120_000);
         while at_ms < self.heal_ms {
             let host = rng.below(u64::from(self.hosts)) as u32;
             step(at_ms, OperatorAction::Drain { host }, rng);

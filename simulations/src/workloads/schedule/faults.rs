@@ -5,9 +5,16 @@ use crate::kernel::rng::{SimRng, Stream};
 use crate::kernel::time::Span;
 use crate::run::faults::{FailureDomains, Fault, KINDS, Kind, Mix};
 
-/// The faults that cause a failover. Two in three of the faults of a sparse run are among them.
-const OUTAGES: [Kind; 6] =
-    [Kind::Crash, Kind::Minority, Kind::Halves, Kind::KillShoal, Kind::Freeze, Kind::Shutdown];
+/// The faults that cause a failover. Three in four of the faults of a sparse run are among them.
+const OUTAGES: [Kind; 7] = [
+    Kind::Crash,
+    Kind::PowerLoss,
+    Kind::Minority,
+    Kind::Halves,
+    Kind::KillShoal,
+    Kind::Freeze,
+    Kind::Shutdown,
+];
 
 impl Schedule {
     pub(super) fn draw_faults(&mut self, density: FaultDensity) {
@@ -35,17 +42,21 @@ impl Schedule {
     pub(super) fn draw_occasional(&mut self, kinds: &[Kind], rng: &mut SimRng) {
         let mut at_ms = UP_MS + FAULT_FREE_MS + rng.below(60_000);
         while at_ms < self.heal_ms {
-            self.add_fault(at_ms, kinds[rng.index(kinds.len())], rng);
+            self.add_fault(at_ms, self.draw_fault(kinds, rng));
             at_ms += rng.between(1_000, 100_000);
         }
     }
 
     fn draw_sparse(&mut self, rng: &mut SimRng) {
-        let mut at_ms = UP_MS + FAULT_FREE_MS + rng.between(10_000, 30_000);
+        let mut at_ms = UP_MS + FAULT_FREE_MS + rng.between(5_000, 20_000);
         while at_ms < self.heal_ms {
-            let kinds: &[Kind] = if rng.below(3) == 0 { &KINDS } else { &OUTAGES };
-            at_ms += self.add_fault(at_ms, kinds[rng.index(kinds.len())], rng);
-            at_ms += rng.between(15_000, 45_000);
+            let kinds: &[Kind] = if rng.below(4) == 0 { &KINDS } else { &OUTAGES };
+            let mut fault = self.draw_fault(kinds, rng);
+            // Long enough for every kind of failover, and short enough to leave time for further faults.
+            fault.lasts_ms = fault.lasts_ms.min(50_000);
+            let next_ms = at_ms + fault.lasts_ms + rng.between(15_000, 30_000);
+            self.add_fault(at_ms, fault);
+            at_ms = next_ms;
         }
     }
 
@@ -56,18 +67,18 @@ impl Schedule {
             let mut at_ms =
                 UP_MS + FAULT_FREE_MS + rng.span(Span::ZERO, phase.min(*longest)).as_ms();
             while at_ms < self.heal_ms {
-                self.add_fault(at_ms, *kind, rng);
+                self.add_fault(at_ms, self.draw_fault(&[*kind], rng));
                 at_ms += Mix::pause(*longest, rng).as_ms();
             }
         }
     }
 
-    /// Returns the fault's duration in milliseconds.
-    fn add_fault(&mut self, at_ms: u64, kind: Kind, rng: &mut SimRng) -> u64 {
+    fn draw_fault(&self, kinds: &[Kind], rng: &mut SimRng) -> Fault {
         let domains = FailureDomains::of(self.spec(false).hosts.iter().take(self.hosts as usize));
-        let fault = Fault::draw(kind, &domains, rng);
-        let lasts_ms = fault.lasts_ms;
+        Fault::draw(kinds[rng.index(kinds.len())], &domains, rng)
+    }
+
+    fn add_fault(&mut self, at_ms: u64, fault: Fault) {
         self.steps.push(Step { at_ms, action: StepAction::Fault(fault) });
-        lasts_ms
     }
 }

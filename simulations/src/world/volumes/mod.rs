@@ -22,7 +22,7 @@ use node::io::{CommandId, Input};
 use node::replication::{Action, Failure, Job, JobId, JobResult, Outcome, Replicator, StreamId};
 
 pub use self::keeper::CgroupFault;
-pub use self::tamper::VolumeAct;
+pub use self::tamper::{IN_FLIGHT, VolumeAct};
 use self::transfer::Endpoint;
 pub use self::write::{Writer, Writes};
 use super::{Event, World};

@@ -11,7 +11,7 @@ use crate::models::volumes::{ConflictCopy, UNRELATED};
 use crate::world::observation::{Observation, VolumeChange};
 
 /// How long writes stay in flight on a slow disk.
-const IN_FLIGHT: Span = Span::secs(8);
+pub const IN_FLIGHT: Span = Span::secs(8);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
