@@ -29,6 +29,8 @@ pub(super) struct Shutdowns {
     /// The last entry on that host when another host began a term, or when a standby had everything during the shutdown.
     /// No node can prevent an edit in the last moment before it goes down. Such an edit stays on its host.
     handed_over: BTreeMap<String, Entry>,
+    /// By host and volume: the latest entry of a container or an operator.
+    latest: BTreeMap<(HostIx, String), Entry>,
     /// When each host last received changes of a volume.
     received: BTreeMap<(HostIx, String), At>,
     /// The standbys that were dropped during their writer's shutdown. They count until it has ended.
@@ -86,7 +88,8 @@ impl Shutdowns {
         for (volume, _) in self.writers.iter().filter(|(_, writer)| **writer == host) {
             let Some(last) = entries.last.get(&(host, volume.clone())) else { continue };
             let newest = self.handed_over.get(volume).map_or(last, |entry| entry.min(last));
-            let is_copied = is_copied(truth, host, volume, *newest);
+            let is_copied =
+                is_copied(truth, host, volume, *newest) || is_copied(truth, host, volume, *last);
             let standby = self.received.iter().find(|((other, of), when)| {
                 of == volume
                     && *other != host
@@ -143,7 +146,8 @@ impl Check for Shutdowns {
                 let since = |pair| (pair, self.connected_since.get(&pair).copied().unwrap_or(at));
                 self.connected_since = pairs.map(since).collect();
             }
-            Observation::Volume { host, volume, change: VolumeChange::Wrote { .. } } => {
+            Observation::Volume { host, volume, change: VolumeChange::Wrote { entry, .. } } => {
+                self.latest.insert((*host, volume.clone()), *entry);
                 self.writers.insert(volume.clone(), *host);
                 self.handed_over.remove(volume);
             }
@@ -151,13 +155,18 @@ impl Check for Shutdowns {
                 if let Some(writer) = self.writers.get(volume).filter(|writer| *writer != host)
                     && let Some(last) = truth.entries.last.get(&(*writer, volume.clone()))
                 {
-                    self.handed_over.insert(volume.clone(), *last);
+                    self.handed_over.entry(volume.clone()).or_insert(*last);
                 }
             }
-            Observation::Volume { host, volume, change: VolumeChange::Edited { after, .. } }
-                if self.began.contains_key(host) && is_copied(truth, *host, volume, *after) =>
-            {
-                self.handed_over.entry(volume.clone()).or_insert(*after);
+            Observation::Volume { host, volume, change: VolumeChange::Edited { entry, .. } } => {
+                // An edit may replace the whole history, so its predecessor need not be the entry that was on the disk.
+                if let Some(before) = self.latest.insert((*host, volume.clone()), *entry)
+                    && self.began.contains_key(host)
+                    && self.writers.get(volume) == Some(host)
+                    && is_copied(truth, *host, volume, before)
+                {
+                    self.handed_over.insert(volume.clone(), before);
+                }
             }
             Observation::Volume { host, volume, change: VolumeChange::Received } => {
                 self.received.insert((*host, volume.clone()), at);
