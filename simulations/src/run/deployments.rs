@@ -35,6 +35,9 @@ impl Run {
                 .filter(|it| it.name.ends_with(".canary"))
                 .map(|it| (Derived::Canary.id(it.id), format!("{} exists", it.name)));
             for (id, gate) in gates.chain(canaries) {
+                if self.migration_waits_for_data(id) {
+                    continue;
+                }
                 last_waited = self.world.now;
                 if last_waited.since(began) > RELEASE_TIMEOUT {
                     return self.checks.findings.push(

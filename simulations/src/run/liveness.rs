@@ -6,6 +6,7 @@ use std::fmt::Debug;
 
 use membership::id::{NodeId, ServiceId};
 use membership::member::MemberState;
+use node::desired::derived::Derived;
 use node::io::answers::{DesiredState, TaskInfo};
 use node::slot::{Slot, SlotId};
 use node::spec::{Mode, ServiceSpec, start_order};
@@ -108,7 +109,9 @@ impl Run {
             match mode {
                 // A finished job has no desired slots, so none of its tasks may run.
                 Mode::ReplicatedJob if spec.contains(".predeploy\"") => {
-                    self.check_one_shot_done(service)?
+                    if !self.migration_waits_for_data(Derived::Predeploy.id(service)) {
+                        self.check_one_shot_done(service)?;
+                    }
                 }
                 Mode::ReplicatedJob | Mode::GlobalJob => {
                     self.check_job_done(service, &eligible.nodes)?

@@ -1,7 +1,7 @@
 //! Liveness of replicated volumes: after healing, each has one writer, its copies are in sync, and all conflict copies
 //! are listed.
 
-use membership::id::NodeId;
+use membership::id::{NodeId, ServiceId};
 use membership::record::Kind;
 use node::desired::writer_terms::WriterTerm;
 use node::slot::{Slot, SlotId};
@@ -83,6 +83,14 @@ impl Run {
             })
         };
         !hosts().any(may_take) || !hosts().any(has)
+    }
+
+    /// Whether the service's predeploy job cannot run, because every disk with the data to migrate is lost.
+    pub(super) fn migration_waits_for_data(&self, service: ServiceId) -> bool {
+        let slot_id = SlotId { service, slot: Slot::Index(1) };
+        self.services()
+            .iter()
+            .any(|view| view.id == service && self.waits_for_data(&view.spec.to_string(), slot_id))
     }
 
     /// Checks that every replicated volume has its copies and that they are in sync.

@@ -140,7 +140,12 @@ fn a_deploy_without_replicas_does_not_stop_a_service_that_scales_to_zero() {
 fn error_rates_roll_a_broken_canary_back_and_promote_a_good_one() {
     let (mut script, id) = deploy(4113, Features::WatchedCanary, 3);
     script.update(h(0), id, image(BROKEN_IMAGE)).unwrap();
-    script.wait("the rollback", 15, |script| status(script, id).contains("the canary failed"));
+    // No replica has to change, so the rollback completes and replaces its message within milliseconds.
+    let has_failed = (0..15_000).any(|_| {
+        script.run.pass(Span::ms(1));
+        status(&script, id).contains("the canary failed")
+    });
+    assert!(has_failed, "{}", status(&script, id));
     script.wait("the canary's end", 15, |script| versions(script, "web.canary").is_empty());
     assert_eq!(versions(&script, "web"), ["sim/web"; 3]);
     script.update(h(1), id, image("sim/new")).unwrap();
