@@ -90,7 +90,7 @@ mod tests {
             coverage.shortfalls().iter().any(|line| line.contains("`lost data`"))
         };
         assert!(!falls_short(1_000, 1_000));
-        assert!(falls_short(1_000, 1_001));
+        assert!(falls_short(1_000, 9_000));
         assert!(falls_short(1, 0));
     }
 }

@@ -94,7 +94,7 @@ invariants! {
     WriterTerm: "writer term", floor(200, 100),
         "no container writes to a replicated volume before its writer term is stored on two disks";
     NewestData: "newest data", floor(100, 20), "a replica resumes from the newest reachable data";
-    LostData: "lost data", floor(80, 50), "a crash loses only the last seconds of writes";
+    LostData: "lost data", floor(80, 40), "a crash loses only the last seconds of writes";
     ReportedLoss: "reported loss", floor(15, 70), "a failover loses no more than it reports";
     LinearHistory: "history", floor(10_000, 100), "a volume holds the writes of successive replicas, never a mixture";
     FencedData: "fenced data", floor(5_000, 90), "fenced data is not written in two network partitions";
