@@ -204,7 +204,9 @@ impl Check for DataLoss {
                         _ = state.writes.insert(*host, (at, *entry))
                     }
                     VolumeChange::Received => _ = state.standbys.insert(*host),
-                    VolumeChange::StandbyEnded => _ = state.standbys.remove(host),
+                    VolumeChange::StandbyEnded | VolumeChange::Removed { .. } => {
+                        _ = state.standbys.remove(host)
+                    }
                     VolumeChange::TermBegins { lost, .. } => {
                         state.check_promotion(at, volume, (*host, *lost), truth, findings);
                         state.standbys.remove(host);

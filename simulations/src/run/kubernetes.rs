@@ -173,7 +173,9 @@ impl Run {
                 .map(|it| it.text().to_owned())
         };
         let pods = self.agreed_on("pods", |core| {
-            Vec::from_iter(list(core, "Pod").into_iter().map(describe))
+            // The pods of the database belong to another workload.
+            let pods = list(core, "Pod").into_iter().map(describe);
+            Vec::from_iter(pods.filter(|[name, ..]| !name.starts_with("db-")))
         })?;
         let (running, expected) = (self.pod_tasks().len(), WORKLOADS.len() * REPLICAS as usize);
         if running != expected
@@ -184,9 +186,12 @@ impl Run {
         }
         for kind in WORKLOADS.map(|it| it.target().resource.kind) {
             let status = self.agreed_on("statuses", |core| {
-                list(core, kind).first().map(|it| {
-                    ["updatedReplicas", "readyReplicas"].map(|field| it["status"][field].as_u64())
-                })
+                list(core, kind).iter().find(|object| object["metadata"]["name"] != "db").map(
+                    |it| {
+                        ["updatedReplicas", "readyReplicas"]
+                            .map(|field| it["status"][field].as_u64())
+                    },
+                )
             })?;
             if status != Some([Some(REPLICAS); 2]) {
                 return Err(format!("the {kind} is not rolled out: {status:?}"));

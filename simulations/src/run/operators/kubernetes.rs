@@ -68,7 +68,9 @@ impl Kind {
     }
 
     fn manifest(self, tag: u64, replicas: u64) -> Value {
-        let labels = json!({ "app": NAME, "kind": format!("{self:?}") });
+        // The Service must not select the pods of the database.
+        let app = if matches!(self, Self::Database) { "db" } else { NAME };
+        let labels = json!({ "app": app, "kind": format!("{self:?}") });
         let container = json!({
             "name": "main", "image": if tag % 5 == 4 { "sim/crash" } else { "sim/web" }, "imagePullPolicy": "Never",
             "env": [{ "name": "TAG", "value": tag.to_string() }], "envFrom": [{ "configMapRef": { "name": NAME } }],
