@@ -184,6 +184,9 @@ impl Group {
         }
         let wrote_last = params.last == Some(context.me);
         let copy = inspection.position().or(inspection.written());
+        // A writer that has lost its data and fetched a standby's lacks its own last writes, which is a failover.
+        let is_fetched = inspection.position().is_some_and(|copy| copy.epoch == self.epoch())
+            && inspection.any(|volume| !volume.own);
         // The advice to restore a volume must not name an intact member of the group.
         let missing = inspection.volumes.iter().position(|it| !it.exists);
         let missing = missing.or(inspection.volumes.iter().position(|it| !it.has_files));
@@ -193,7 +196,7 @@ impl Group {
             epoch: self.epoch(),
             promotion: params,
             inspection,
-            is_current: wrote_last && self.is_current(inspection),
+            is_current: wrote_last && !is_fetched && self.is_current(inspection),
             is_superseded: self.is_superseded(inspection),
             has_data: self.has_adoptable_data(inspection),
             lost: params

@@ -1,4 +1,5 @@
 //! Volumes that are slow to read, copies that fall behind, and volumes that wait for their host.
+#![allow(clippy::unwrap_used, reason = "tests panic on failure")]
 
 use membership::id::ServiceId;
 use node::io::volumes::VolumeMark;
@@ -207,6 +208,19 @@ fn a_restarted_standby_says_that_it_does_not_know_the_loss() {
     db.wait_running_on(db.standby, 330);
     db.script.pass(5);
     assert!(db.remarks().contains("a copy of unknown age"), "{}", db.remarks());
+    db.done();
+}
+
+#[test]
+fn a_writer_that_fetches_its_lost_volume_from_the_standby_reports_the_loss() {
+    let mut db = Database::with(json!({ "shoal.copies.failover": "wait" }));
+    db.script.scale(h(0), db.id, 0).unwrap();
+    db.script.pass(30);
+    db.script.run.world.tamper(db.writer, "data", VolumeAct::Prune);
+    db.script.scale(h(0), db.id, 1).unwrap();
+    db.wait_running_on(db.writer, 60);
+    db.script.pass(5);
+    assert!(db.remarks().contains("from a copy that lacks up to"), "{}", db.remarks());
     db.done();
 }
 
