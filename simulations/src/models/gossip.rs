@@ -351,6 +351,11 @@ impl GossipNode {
         if live.is_empty() {
             live.extend(rng.pick(&self.seeds));
         }
+        // Like the gossip crate, turn to connected peers that are still unknown, whose first summaries were lost.
+        if at.since(self.first_tick) > timing.silence {
+            let is_known = |host: &HostIx| self.owners.values().any(|owner| owner.host == *host);
+            live.extend(self.connected.iter().filter(|host| !is_known(host)));
+        }
         live
     }
 }
