@@ -31,7 +31,7 @@ pub enum Workload {
     Claims,
     /// Autoscaled queue workers.
     Workers,
-    /// A full cluster with priorities and quotas, in which databases preempt or are preempted.
+    /// A full cluster with priorities and quotas, in which databases preempt other tasks or wait.
     Sharing,
     JoinInPartition,
     /// A second cluster with restricted hosts.

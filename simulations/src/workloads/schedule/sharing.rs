@@ -14,6 +14,7 @@ const CORE: u64 = 1_000;
 impl Schedule {
     pub(super) fn draw_sharing(&mut self, rng: &mut SimRng) {
         self.sharing = true;
+        let mut max_anchors = u64::from(self.hosts).min(3) - 1;
         // With whole cores only, no capacity is fragmented, and the fair shares can be checked exactly.
         for step in &mut self.steps {
             if let StepAction::Operator { act: OperatorAction::Create { draft, .. }, .. } =
@@ -21,7 +22,9 @@ impl Schedule {
             {
                 draft.cpu_milli = 0;
                 if draft.copies > 0 && !draft.on_ssd {
-                    // The namespaces below either preempt this database, or make room for it.
+                    // It is never preempted, so beside two anchors it could leave no room for their followers.
+                    max_anchors = 1;
+                    // It either waits behind the namespaces below, or preempts them.
                     let priority = Some(if rng.per_mille(500) { -10 } else { 10 });
                     draft.sharing = Some(Box::new(SharingParams { priority, affinity: None }));
                     draft.cpu_milli = CORE;
@@ -54,7 +57,7 @@ impl Schedule {
             (ServiceParams { job: Some(4), image: "sim/job".to_owned(), ..plain(12) }, 12),
             (
                 ServiceParams { cpu_milli: 3 * CORE, sharing: ranked(100, None), ..plain(1) },
-                hosts.min(3) - 1,
+                max_anchors,
             ),
             (ServiceParams { sharing: ranked(50, Some("!=")), ..plain(1) }, 2),
             (ServiceParams { sharing: ranked(50, Some("==")), ..plain(1) }, 2),
