@@ -23,6 +23,8 @@ const DETECTION: Span = Span::secs(3);
 
 /// The majority starts a fenced replica after this time, so the minority must have stopped it by then.
 const FENCED: Span = Span::secs(40);
+/// The limit while no side has a majority. The other members may be stalled, and get a grace period before they count as lost.
+const FENCED_WITHOUT_RIVAL: Span = Span::secs(90);
 /// How long a host may take to stop a replica after its engine or its loop has recovered.
 const RECOVERY: Span = Span::secs(15);
 
@@ -34,6 +36,8 @@ const SPLIT: Span = Span::secs(60);
 pub(super) struct Minority {
     /// When each host entered a minority partition.
     minority_since: BTreeMap<HostIx, At>,
+    /// When no side last had a majority.
+    no_majority_at: At,
     /// Per host, the number of active impairments: an unresponsive engine, or a loop too slow to stop anything.
     impaired: BTreeMap<HostIx, u32>,
     reported: BTreeSet<TaskId>,
@@ -169,6 +173,11 @@ impl Check for Minority {
             }
         }
         self.check_split(at, truth, findings);
+        if truth.partition_of.keys().all(|host| self.minority_since.contains_key(host)) {
+            self.no_majority_at = at;
+        }
+        let limit =
+            if at.since(self.no_majority_at) > FENCED { FENCED } else { FENCED_WITHOUT_RIVAL };
         // Each second that a fenced replica spends in a minority is a case.
         for (id, task) in truth.tasks.iter().filter(|(_, task)| task.fenced && task.ready) {
             let Some(since) = self.minority_since.get(&task.host) else { continue };
@@ -182,7 +191,7 @@ impl Check for Minority {
             );
             let is_judged = is_calm && alone < at && truth.partition_of.contains_key(&task.host);
             if findings.applies(Invariant::MinorityPartition, is_judged)
-                && elapsed > FENCED
+                && elapsed > limit
                 && self.reported.insert(*id)
             {
                 let text = format!(
