@@ -23,11 +23,17 @@ fn status_reports_the_problems_of_all_hosts() -> Result<()> {
     bed.shoal_up_all()?;
     let on_h1 = "--constraint=node.hostname==h1";
     create(&bed, "web", &[on_h1, "--publish=8080:80"], &["httpd", "-f", "-h", "/bin"])?;
-    let mount = "--mount=type=volume,source=rows,target=/d,volume-label=shoal.copies=1";
-    create(&bed, "db", &[on_h1, mount], &["sleep", "1d"])?;
-    let healthy = wait_status(&bed, 0, "Replicas  2 of 2 running")?;
+    let healthy = wait_status(&bed, 0, "Replicas  1 of 1 running")?;
     ensure!(!healthy.contains("Outages") && !healthy.contains("WireGuard"), "{healthy}");
     ensure!(healthy.lines().take(8).all(|line| line.len() <= 80), "{healthy}");
+    let mount = "--mount=type=volume,source=rows,target=/d,volume-label=shoal.copies=1";
+    create(&bed, "db", &[on_h1, mount], &["sleep", "1d"])?;
+    wait_status(&bed, 0, "Replicas  2 of 2 running")?;
+    wait_status(
+        &bed,
+        0,
+        "volume rows: no standby copy could take over: no other host is eligible",
+    )?;
     let url = format!("http://{}:8080/sh", bed.host(0).address());
     wait_for("the published port", secs(60), || {
         let get = ["timeout", "3", "busybox", "wget", "-q", "-O", "/dev/null", &url];
