@@ -71,8 +71,9 @@ pub fn recorded() -> Vec<Comparison> {
     serde_json::from_str(RECORDED).unwrap_or_default()
 }
 
-/// Number of updates whose propagation is measured, one after another.
-const UPDATES: usize = 11;
+/// Number of updates whose propagation is measured, one after another. The times spread over a whole round, so the median
+/// of a dozen varies by over 100 ms.
+const UPDATES: usize = 33;
 /// Number of outages, each with its own seed, because the time until the last node learns of one is random.
 const OUTAGES: u64 = 3;
 /// Observation time per update: long enough for it to reach all nodes and for gossip to slow down again. Not a multiple
