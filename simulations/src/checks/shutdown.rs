@@ -178,6 +178,15 @@ impl Check for Shutdowns {
                 self.writers.remove(volume);
                 self.received.retain(|(_, of), _| of != volume);
             }
+            // A group is sent as a whole, so a writer cannot hand over the rest after an operator has deleted a part.
+            Observation::Volume { host, volume, change: VolumeChange::Deleted }
+                if self.began.contains_key(host) =>
+            {
+                let group = volume.trim_end_matches("-log");
+                self.writers.retain(|name, writer| {
+                    writer != host || name.trim_end_matches("-log") != group
+                });
+            }
             Observation::Volume { host, volume, change: VolumeChange::StandbyEnded } => {
                 let standby = (*host, volume.clone());
                 if self.writers.get(volume).is_some_and(|writer| self.began.contains_key(writer)) {

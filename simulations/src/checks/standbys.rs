@@ -58,7 +58,9 @@ impl Standbys {
                 let Some(first) = self.first_missing(truth, volume, host, writer) else { return };
                 let is_untouched =
                     self.tampered.get(volume).is_none_or(|when| *when + Span::secs(10) < first);
-                if findings.applies(Invariant::ReportedLag, is_untouched)
+                // The lag then refers to whichever of the two machines sent the last round.
+                let is_ambiguous = truth.has_clone(at, writer);
+                if findings.applies(Invariant::ReportedLag, is_untouched && !is_ambiguous)
                     && at.since(first) > lag + TOLERANCE
                 {
                     let text = format!(
