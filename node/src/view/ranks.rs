@@ -206,7 +206,13 @@ impl Ranks {
     /// dominant share for its weight. Services without a namespace come first.
     fn divide(&mut self, demands: &[Demand<'_>], pool: &Pool, teams: &mut [Team]) {
         let priority = |demand: &Demand<'_>| {
-            if demand.slots.is_some() { demand.tenancy.priority } else { i32::MAX }
+            // A negative priority frees no capacity for others if the service cannot be preempted.
+            let is_kept = demand.tenancy.namespace.is_none() && !demand.tenancy.is_preemptible;
+            match demand.slots {
+                None => i32::MAX,
+                Some(_) if is_kept => demand.tenancy.priority.max(0),
+                Some(_) => demand.tenancy.priority,
+            }
         };
         let mut fixed = Vec::from_iter(
             demands

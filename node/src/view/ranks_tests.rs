@@ -101,3 +101,13 @@ fn scaling_up_takes_no_last_replica_within_a_quota() {
         [(4, 4), (1, 1), (9, 9)]
     );
 }
+
+#[test]
+fn a_negative_priority_that_cannot_be_preempted_keeps_its_capacity() {
+    let rows = [
+        ("", weight(0), -10, 3, (1, 0)),
+        ("a", weight(1), 0, 99, (1, 0)),
+        ("b", weight(1), 0, 2, (1, 0)),
+    ];
+    assert_eq!(divide((10, 1), &rows), [(3, 3), (5, 99), (2, 2)]);
+}
