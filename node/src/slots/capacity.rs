@@ -29,7 +29,19 @@ pub(crate) fn has_capacity(
     let cancelled = tasks.stopping().values().filter(|it| it.starting).map(|it| it.slot_id);
     let doubled = cancelled.filter(|it| *it == slot_id || tasks.slots().contains_key(it));
     let others = BTreeSet::from_iter(others).into_iter().chain(doubled).collect();
-    fits_beside(view, peers, others, slot_id, spec, reservation)
+    fits_beside(view, peers, others, slot_id, spec, add_removed(view, tasks, reservation))
+}
+
+/// Adds the reservations of stopping tasks whose service was removed, which the view no longer knows. A resource that is not
+/// requested stays at 0, because it always fits.
+fn add_removed(view: &View, tasks: &Tasks, requested: Resources) -> Resources {
+    let add = |sum: u64, more: u64| if sum == 0 { 0 } else { sum.saturating_add(more) };
+    let stopping = tasks.stopping().values();
+    let removed = stopping.filter(|task| view.services().get(task.slot_id.service).is_none());
+    removed.fold(requested, |sum, task| Resources {
+        cpu_milli: add(sum.cpu_milli, task.reservation.cpu_milli),
+        memory_bytes: add(sum.memory_bytes, task.reservation.memory_bytes),
+    })
 }
 
 /// Like [`has_capacity`], but ignores stopping tasks.

@@ -34,6 +34,7 @@ impl Tasks {
         let Some(own) = self.slots.get_mut(&slot_id) else { return };
         let mut run = TaskRun::new(TaskId(rng.random()), slot_id.slot, task_spec, now);
         run.stop_grace = service.active().map(|spec| spec.stop_grace);
+        run.reservation = service.active().map(|spec| spec.reservation).unwrap_or_default();
         if next {
             own.next = Some(run);
         } else {

@@ -256,7 +256,7 @@ impl Tasks {
         // Give load balancers time to learn that the task is draining before it stops.
         let drains = run.task_spec.drains && run.is_ready() && !run.addresses.is_empty();
         let at = if drains { now.at + self.settings.drain_period() } else { now.at };
-        let addresses = run.addresses;
+        let (addresses, reservation) = (run.addresses, run.reservation);
         let mut status = run.status;
         status.state = TaskState::Shutdown;
         status.since = now.wall;
@@ -268,7 +268,7 @@ impl Tasks {
         // A remark about the running task is not the reason for its stop.
         self.log(slot_id, &TaskStatus { error: None, ..status.clone() });
         let stopping = StoppingTask::new(slot_id, status, grace, at);
-        (!not_started).then_some(StoppingTask { starting, addresses, ..stopping })
+        (!not_started).then_some(StoppingTask { starting, addresses, reservation, ..stopping })
     }
 
     /// Stops a container, now or as soon as the engine is available.

@@ -4,6 +4,7 @@
 use std::net::Ipv4Addr;
 
 use membership::id::{NetworkId, NodeId, TaskId};
+use membership::member::Resources;
 use membership::time::{Instant, Millis, Now, Wall};
 
 use crate::io::runtime::ActionId;
@@ -67,6 +68,8 @@ pub(crate) struct TaskRun {
     pub unready: Option<String>,
     /// Its `stop_grace_period`, which outlives its service. Unknown for some adopted tasks of an older template.
     pub stop_grace: Option<Millis>,
+    /// What its service reserved for it. This also outlives the service.
+    pub reservation: Resources,
     /// A start got no response from the engine, which may still execute it.
     pub start_unanswered: bool,
     /// It may not start yet, because of its service's start order or predeploy job.
@@ -106,6 +109,7 @@ impl TaskRun {
             remark: None,
             unready: None,
             stop_grace: None,
+            reservation: Resources::default(),
             start_unanswered: false,
             awaits_dependencies: false,
             is_fenced: false,
@@ -298,6 +302,8 @@ pub(crate) struct StoppingTask {
     pub addresses: Vec<(NetworkId, Ipv4Addr)>,
     /// The named volumes of a leftover container, whose service may no longer exist.
     pub volumes: Vec<String>,
+    /// Stays reserved until the container is gone, even if its service is removed.
+    pub reservation: Resources,
 }
 
 impl StoppingTask {
@@ -315,6 +321,7 @@ impl StoppingTask {
             retain: false,
             addresses: Vec::new(),
             volumes: Vec::new(),
+            reservation: Resources::default(),
         }
     }
 
