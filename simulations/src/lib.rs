@@ -5,7 +5,7 @@
 //! are injected while safety is checked after every step. Finally, all faults are healed and liveness is required:
 //! every slot runs exactly once, and the cluster goes quiet.
 //!
-//! This crate deliberately contains no product logic. `node::Node` makes every decision; a simulated process only
+//! This crate deliberately contains no product logic. `shoal_core::Node` makes every decision; a simulated process only
 //! executes its effects.
 //!
 //! # Layers

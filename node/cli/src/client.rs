@@ -167,7 +167,7 @@ impl Client {
         let bytes = body.map(|value| Bytes::from(value.to_string())).unwrap_or_default();
         let response = self.send_bytes(method, path, bytes).await?;
         let mut body = Self::json(check(response, StatusCode::is_success).await?).await?;
-        daemon::api::v1::add_aliases(path, &mut body);
+        shoal_api::v1::add_aliases(path, &mut body);
         Ok(body)
     }
 
@@ -250,7 +250,7 @@ async fn send_over(
     sender.send_request(request).await.map_err(broken)
 }
 
-/// Converts a response body to its type in [`daemon::api::v1`].
+/// Converts a response body to its type in [`shoal_api::v1`].
 pub(crate) fn decode<T: DeserializeOwned>(body: Value) -> Result<T, ClientError> {
     serde_json::from_value(body).map_err(|error| ClientError::Malformed(error.to_string()))
 }

@@ -4,8 +4,8 @@ use std::path::PathBuf;
 use std::sync::LazyLock;
 
 use clap::{Args, CommandFactory, Parser, Subcommand};
-use daemon::daemon::SHOAL_VERSION;
 use membership::wire::PROTOCOL_VERSION;
+use shoal_daemon::SHOAL_VERSION;
 
 use crate::access::{audit, backup, kubeconfig, lock, login, namespaces, users};
 use crate::exit::{Failure, Outcome};

@@ -4,9 +4,9 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Args;
-use daemon::api::v1::Status;
 use gossip::{Ticket, Token};
 use serde_json::json;
+use shoal_api::v1::Status;
 use tokio::time::Instant;
 
 use crate::client::{Client, ClientError};

@@ -54,10 +54,10 @@ fn main() -> ExitCode {
     // Internal helper processes, started only by a node.
     let mut arguments = std::env::args_os().skip(1);
     match arguments.next() {
-        Some(first) if first == daemon::GUARD => return daemon::guard_main(),
-        Some(first) if first == daemon::KEEPER => {
+        Some(first) if first == shoal_volumes::GUARD => return shoal_volume_sync::guard_main(),
+        Some(first) if first == shoal_volumes::KEEPER => {
             let dir = arguments.next().unwrap_or_default();
-            return daemon::keeper_main(Path::new(&dir));
+            return shoal_volume_sync::keeper_main(Path::new(&dir));
         }
         _ => {}
     }

@@ -4,8 +4,8 @@
 use std::path::Path;
 use std::time::Duration;
 
-use daemon::api::v1::{PendingSteps, Status};
 use serde_json::{Value, json};
+use shoal_api::v1::{PendingSteps, Status};
 use tokio::process::Command;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{info, warn};

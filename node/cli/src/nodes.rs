@@ -4,9 +4,9 @@ use std::cell::Cell;
 use std::time::Duration;
 
 use clap::{Args, Subcommand, ValueEnum};
-use daemon::api::v1::Member;
-use node::view::drain_turns::{DRAIN_LABEL, DrainTurn, WINDOW_LABEL, Window};
 use serde_json::{Value, json};
+use shoal_api::v1::Member;
+use shoal_core::view::drain_turns::{DRAIN_LABEL, DrainTurn, WINDOW_LABEL, Window};
 
 use crate::client::{Client, filters, url_encode};
 use crate::exit::{Failure, Outcome};

@@ -1,8 +1,8 @@
 //! `shoal plan`: a read-only what-if plan for host failures, drains, added hosts and scaling.
 
 use clap::Args;
-use daemon::api::v1::{AddedHosts, NodeLabel, Plan, PlanRequest};
 use serde_json::json;
+use shoal_api::v1::{AddedHosts, NodeLabel, Plan, PlanRequest};
 
 use crate::client::{Client, decode};
 use crate::exit::{Code, Failure, Outcome};

@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use daemon::api::v1::{HostPlan, Move, Plan, ServicePlan, Spread};
 use membership::member::Resources;
 use serde_json::Value;
+use shoal_api::v1::{HostPlan, Move, Plan, ServicePlan, Spread};
 
 use crate::exit::Outcome;
 use crate::output::{self, Colour, Palette, bytes, cores, print_line};

@@ -5,11 +5,11 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use daemon::credentials::{self, KeyWithCertificate, to_pem};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use rustls::{ClientConfig, RootCertStore};
 use serde_json::{Value, json};
+use shoal_secrets::credentials::{self, KeyWithCertificate, to_pem};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
@@ -49,7 +49,7 @@ impl TlsFiles {
 }
 
 fn read(path: &Path) -> Result<String, Failure> {
-    files::read_text(path, MAX_FILE_BYTES)
+    shoal_files::read_text(path, MAX_FILE_BYTES)
         .map_err(|error| Failure::usage(format!("cannot read {}: {error}", path.display())))
 }
 
@@ -197,9 +197,11 @@ impl Context {
         let ((metadata, tls), text) = (Self::paths(&self.name)?, self.metadata());
         let files = self.files.by_name().into_iter().map(|(name, text)| (tls.join(name), text));
         files.chain([(metadata, &*text)]).try_for_each(|(path, text)| {
-            create_parent(&path).and_then(|()| files::write_atomic(&path, text.as_bytes())).map_err(
-                |error| Failure::failed(format!("cannot write {}: {error}", path.display())),
-            )
+            create_parent(&path)
+                .and_then(|()| shoal_files::write_atomic(&path, text.as_bytes()))
+                .map_err(|error| {
+                    Failure::failed(format!("cannot write {}: {error}", path.display()))
+                })
         })
     }
 

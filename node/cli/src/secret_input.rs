@@ -3,7 +3,7 @@
 use std::io::{IsTerminal, Read};
 use std::path::Path;
 
-use files::TextError;
+use shoal_files::TextError;
 use zeroize::Zeroizing;
 
 use crate::exit::Failure;
@@ -21,9 +21,9 @@ pub(crate) fn read(file: &Path, noun: &str) -> Result<Zeroizing<String>, Failure
     } else if file == Path::new("-") {
         let mut bytes = Vec::new();
         let read = std::io::stdin().take(MAX_BYTES).read_to_end(&mut bytes);
-        read.map_err(TextError::from).and_then(|_| files::decode(&bytes))
+        read.map_err(TextError::from).and_then(|_| shoal_files::decode(&bytes))
     } else {
-        files::read_text(file, MAX_BYTES)
+        shoal_files::read_text(file, MAX_BYTES)
     };
     text.map(Zeroizing::new).map_err(|error| {
         Failure::usage(format!("cannot read the {noun} from {}: {error}", file.display()))

@@ -1,10 +1,10 @@
 //! `shoal queue` and `shoal namespace share`.
 
 use clap::Args;
-use daemon::api::v1::{NamespaceShare, QueueEntry};
 use membership::member::Resources;
-use node::access::namespace::ShareChange;
 use serde_json::json;
+use shoal_api::v1::{NamespaceShare, QueueEntry};
+use shoal_model::access::namespace::ShareChange;
 
 use crate::client::{Client, url_encode};
 use crate::exit::{Failure, Outcome};

@@ -1,6 +1,6 @@
 //! `shoal status`: an overview of this node and of the cluster as it sees it.
 
-use daemon::api::v1::{Outage, Status};
+use shoal_api::v1::{Outage, Status};
 
 use crate::age;
 use crate::client::{Client, decode};
@@ -131,7 +131,7 @@ mod tests {
     /// Returns the warnings for a response with the released keys, as an older daemon sends it.
     fn warnings(status: &Value) -> Vec<String> {
         let mut status = status.clone();
-        daemon::api::v1::add_aliases("/shoal/v1/status", &mut status);
+        shoal_api::v1::add_aliases("/shoal/v1/status", &mut status);
         super::warnings(&decode(status).unwrap())
     }
 

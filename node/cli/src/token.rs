@@ -1,8 +1,8 @@
 //! `shoal token`: prints the join token and the command that uses it.
 
 use clap::{Args, ValueEnum};
-use daemon::api::v1::JoinToken;
 use serde_json::json;
+use shoal_api::v1::JoinToken;
 
 use crate::client::Client;
 use crate::exit::Outcome;
@@ -30,7 +30,7 @@ enum TokenAction {
 }
 
 fn pool_name(text: &str) -> Result<String, String> {
-    node::spec::pool::check_name(text).map(|()| text.to_owned())
+    shoal_model::spec::pool::check_name(text).map(|()| text.to_owned())
 }
 
 pub(crate) async fn run(client: &Client, flags: &TokenFlags) -> Outcome {

@@ -5,8 +5,8 @@ use std::path::PathBuf;
 use std::slice;
 
 use clap::Args;
-use daemon::daemon::ExitReason;
-use daemon::settings::{PartialSettings, Settings, SettingsError, SettingsFile};
+use shoal_daemon::ExitReason;
+use shoal_settings::{PartialSettings, Settings, SettingsError, SettingsFile};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
@@ -227,8 +227,7 @@ pub(crate) async fn run(flags: UpFlags) -> Outcome {
     let stop = CancellationToken::new();
     let client = Client::new(settings.api.clone());
     let (ready, mut is_ready) = oneshot::channel();
-    let mut node =
-        daemon::daemon::run(settings, stop.clone(), Box::new(move |_| _ = ready.send(())));
+    let mut node = shoal_daemon::run(settings, stop.clone(), Box::new(move |_| _ = ready.send(())));
     let stopping = async {
         let signal = wait_for_stop_signal().await?;
         tracing::info!(signal, "received a stop signal");

@@ -7,11 +7,11 @@ mod progress;
 use std::path::PathBuf;
 
 use clap::Subcommand;
-use daemon::api::v1::{StandbyCopy, Volume};
 use http_body_util::Empty;
 use hyper::Method;
 use membership::time::Millis;
-use node::desired::conflict_copies::parse_age;
+use shoal_api::v1::{StandbyCopy, Volume};
+use shoal_core::desired::conflict_copies::parse_age;
 
 use self::archive::restore_failure;
 use crate::age;

@@ -1,4 +1,4 @@
-//! Runs the operator's provisioning hook on behalf of the core (`node::hosts`).
+//! Runs the operator's provisioning hook on behalf of the core (`shoal_core::hosts`).
 //!
 //! This module makes no decisions. On every call the hook gets two complete lists: the names of the hosts that should
 //! exist, and of those that may be deleted. It runs when the lists change, and also periodically, because a cloud does
@@ -13,15 +13,14 @@ use std::time::Duration;
 
 use nix::sys::signal::{Signal, killpg};
 use nix::unistd::Pid;
-use node::io::command::Command as CoreCommand;
-use node::io::hosts::{HostLists, ProvisionResult};
+use shoal_handle::CoreHandle;
+use shoal_model::io::command::Command as CoreCommand;
+use shoal_model::io::hosts::{HostLists, ProvisionResult};
 use tokio::io::{AsyncBufReadExt, AsyncRead, BufReader};
 use tokio::process::Command;
 use tokio::sync::watch;
 use tokio::time::timeout;
 use tracing::{info, warn};
-
-use crate::core_handle::CoreHandle;
 
 /// Timeout for one hook call.
 const HOOK_TIMEOUT: Duration = Duration::from_secs(600);
@@ -84,7 +83,7 @@ async fn call(
         names.iter().map(String::as_str).collect::<Vec<_>>().join(" ")
     };
     let mut command = Command::new(hook);
-    crate::child::drop_privileges(&mut command, None);
+    shoal_system::child::drop_privileges(&mut command, None);
     // Hide this node's settings, which may include its token, from the hook and from any shoal that it starts.
     for (name, _) in
         std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("SHOAL_"))

@@ -6,9 +6,9 @@
 use std::collections::BTreeSet;
 
 use membership::time::Wall;
-use node::io::command::Command;
-use node::query::volumes::VolumeCatalog;
 use serde_json::Value;
+use shoal_core::query::volumes::VolumeCatalog;
+use shoal_model::io::command::Command;
 
 use crate::admit::{Change, Validation, admit};
 use crate::json::Json;

@@ -1,8 +1,8 @@
 //! The core's commands for the changes that need no translation.
 
-use node::io::command::{Command, DocumentChange};
-use node::spec::document::DOMAIN_LABEL;
 use serde_json::json;
+use shoal_model::io::command::{Command, DocumentChange};
+use shoal_model::spec::document::DOMAIN_LABEL;
 
 use crate::names;
 use crate::view::Document;

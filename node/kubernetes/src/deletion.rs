@@ -1,10 +1,10 @@
 //! Decides the effect of a deletion or an eviction.
 
 use membership::id::NodeId;
-use node::io::answers::Availability;
-use node::io::command::Command;
-use node::slot::SlotId;
 use serde_json::{Value, json};
+use shoal_model::io::answers::Availability;
+use shoal_model::io::command::Command;
+use shoal_model::slot::SlotId;
 
 use crate::json::Json;
 use crate::resources::{Storage, Target};

@@ -1,7 +1,7 @@
 //! Errors as `Status` objects, with the reasons and the wording that clients act on.
 
-use node::slot::truncate_middle;
 use serde_json::{Value, json};
+use shoal_model::slot::truncate_middle;
 
 use crate::json::without_nulls;
 use crate::resources::Resource;

@@ -1,7 +1,7 @@
 //! The Kubernetes dialect: objects in and the core's commands out, the core's state in and objects out. It does no IO.
 //!
 //! One object is one record: a workload is a service that is stored with its object, and any other object is a
-//! [document](node::spec::document). An object is translated once, by the node that takes the write, and its references stay
+//! [document](shoal_model::spec::document). An object is translated once, by the node that takes the write, and its references stay
 //! names. There are no controllers: pods, ReplicaSets, events and every status are computed when they are read.
 //!
 //! | module | responsibility |

@@ -2,10 +2,10 @@
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use node::spec::document::Content;
-use node::spec::json::JsonText;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
+use shoal_model::spec::document::Content;
+use shoal_model::spec::json::JsonText;
 
 use crate::json::Json;
 use crate::patch::Managers;

@@ -5,7 +5,7 @@
 use std::collections::BTreeSet;
 
 use membership::id::ServiceId;
-use node::slot::{Slot, SlotId, TemplateId};
+use shoal_model::slot::{Slot, SlotId, TemplateId};
 
 use super::{Check, Findings, GroundTruth, Invariant};
 use crate::kernel::time::At;

@@ -8,8 +8,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use membership::id::ServiceId;
 use membership::record::Key;
-use node::slot::{SlotId, TemplateId};
-use node::spec::Partition;
+use shoal_model::slot::{SlotId, TemplateId};
+use shoal_model::spec::Partition;
 
 use super::{Check, Findings, GroundTruth, Invariant};
 use crate::kernel::time::{At, Span};

@@ -4,8 +4,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use membership::id::TaskId;
-use node::slot::{Phase, Slot, SlotId};
-use node::spec::Partition;
+use shoal_model::slot::{Phase, Slot, SlotId};
+use shoal_model::spec::Partition;
 
 use super::{Check, Findings, GroundTruth, Invariant};
 use crate::kernel::time::{At, Span};

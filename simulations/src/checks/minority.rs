@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use membership::id::{NodeId, TaskId};
 use membership::record::Kind;
-use node::slot::SlotId;
-use node::spec::Partition;
+use shoal_model::slot::SlotId;
+use shoal_model::spec::Partition;
 
 use super::{Check, Findings, GroundTruth, Invariant};
 use crate::kernel::time::{At, Span};

@@ -14,7 +14,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use membership::id::{Incarnation, NodeId};
-use node::slot::{Epoch, Phase, SlotId};
+use shoal_model::slot::{Epoch, Phase, SlotId};
 
 use super::truth::Task;
 use super::{Check, Findings, GroundTruth, Invariant};

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use membership::id::{NodeId, ServiceId, TaskId};
 use membership::member::MemberState;
-use node::slot::{Epoch, Slot, SlotId};
+use shoal_model::slot::{Epoch, Slot, SlotId};
 
 use super::{Check, Findings, GroundTruth, Invariant};
 use crate::kernel::time::{At, Span};

@@ -1,6 +1,6 @@
 //! A task starts before its claim is published only if its service tolerates a duplicate at any time.
 
-use node::spec::Partition;
+use shoal_model::spec::Partition;
 
 use super::{Check, Findings, GroundTruth, Invariant};
 use crate::kernel::time::At;

@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use membership::id::ServiceId;
-use node::slot::Slot;
+use shoal_model::slot::Slot;
 
 use super::{Check, Findings, GroundTruth, Invariant};
 use crate::kernel::time::At;

@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 
 use membership::id::ServiceId;
 use membership::record::{Key, Kind};
-use node::slot::{Epoch, SlotId};
+use shoal_model::slot::{Epoch, SlotId};
 
 use super::{Check, Findings, GroundTruth, Invariant};
 use crate::kernel::time::{At, Span};

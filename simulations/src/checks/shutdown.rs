@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use membership::id::TaskId;
-use node::slot::{SlotId, TemplateId};
+use shoal_model::slot::{SlotId, TemplateId};
 
 use super::{Check, Findings, GroundTruth, Invariant};
 use crate::kernel::time::{At, Span};

@@ -18,8 +18,8 @@ use membership::id::{Incarnation, NodeId, ServiceId, TaskId};
 use membership::member::{MemberState, Resources};
 use membership::record::{Key, Kind};
 use membership::time::Millis;
-use node::slot::{Epoch, Phase, Slot, SlotId, TemplateId};
-use node::spec::Partition;
+use shoal_model::slot::{Epoch, Phase, Slot, SlotId, TemplateId};
+use shoal_model::spec::Partition;
 
 use super::Checks;
 use crate::kernel::time::{At, Span};

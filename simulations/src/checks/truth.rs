@@ -8,8 +8,8 @@ use membership::clock::Stamp;
 use membership::id::{NetworkId, NodeId, ServiceId, TaskId};
 use membership::member::Resources;
 use membership::record::Key;
-use node::slot::{Epoch, Phase, SlotId, TemplateId};
-use node::spec::Partition;
+use shoal_model::slot::{Epoch, Phase, SlotId, TemplateId};
+use shoal_model::spec::Partition;
 
 use super::{Entries, Health};
 use crate::kernel::time::{At, Span};

@@ -21,7 +21,7 @@ pub struct CompareFlags {
 }
 
 fn read(path: &Path) -> Result<RunSummary, String> {
-    let text = files::read_text(path, MAX_BASELINE_BYTES);
+    let text = shoal_files::read_text(path, MAX_BASELINE_BYTES);
     let text = text.map_err(|error| format!("{} cannot be read: {error}", path.display()))?;
     compare::parse_baseline(&text).map_err(|error| format!("{} {error}", path.display()))
 }

@@ -33,7 +33,7 @@ fn load_file(name: &str) -> Result<file::File, ScenarioError> {
     if library::text(name).is_some() || !Path::new(name).exists() {
         return library::file(name);
     }
-    let text = files::read_text(Path::new(name), MAX_BYTES as u64);
+    let text = shoal_files::read_text(Path::new(name), MAX_BYTES as u64);
     Scenario::read(name, &text.map_err(|error| ScenarioError::one(name, error.to_string()))?)
 }
 

@@ -17,7 +17,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use membership::id::NodeId;
 use membership::member::MemberState;
-use node::slot::{Slot, SlotId};
+use shoal_model::slot::{Slot, SlotId};
 
 pub use marks::{Mark, MarkKind};
 pub use moves::StartCounts;

@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use membership::id::NodeId;
 use membership::member::MemberState;
-use node::slot::{SlotId, TemplateId};
 use serde::{Deserialize, Serialize};
+use shoal_model::slot::{SlotId, TemplateId};
 
 use crate::checks::GroundTruth;
 use crate::models::engine::Transition;

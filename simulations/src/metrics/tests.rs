@@ -1,7 +1,7 @@
 use membership::id::{Incarnation, NodeId, ServiceId, TaskId};
 use membership::member::Resources;
-use node::slot::{Epoch, TemplateId};
-use node::spec::Partition;
+use shoal_model::slot::{Epoch, TemplateId};
+use shoal_model::spec::Partition;
 
 use super::*;
 use crate::models::links::HostIx;

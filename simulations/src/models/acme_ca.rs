@@ -7,14 +7,14 @@
 use std::collections::BTreeMap;
 
 use membership::time::{Millis, Wall};
-use node::io::certificates::{AcmeAction, AcmeEvent, AcmeOrder, IssuedCertificate};
-use node::spec::files::RedactedBytes;
+use shoal_model::io::certificates::{AcmeAction, AcmeEvent, AcmeOrder, IssuedCertificate};
+use shoal_model::spec::files::RedactedBytes;
 
 use crate::kernel::rng::SimRng;
 use crate::kernel::time::{At, Span};
 use crate::models::links::HostIx;
 
-/// The ACME directory URL: nodes whose [`node::io::certificates::LABEL`] label has this value use this CA.
+/// The ACME directory URL: nodes whose [`shoal_model::io::certificates::LABEL`] label has this value use this CA.
 pub const DIRECTORY: &str = "https://authority.sim/directory";
 
 #[derive(Debug)]

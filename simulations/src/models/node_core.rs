@@ -1,4 +1,4 @@
-//! The state machine that a simulated process runs: the real [`node::Node`] or a test double.
+//! The state machine that a simulated process runs: the real [`shoal_core::Node`] or a test double.
 //!
 //! The world drives it through the same two calls as the daemon and reads it through the same views as the API. Mutants
 //! (see [`crate::checks::mutants`]) wrap it to show that the checks detect bugs.
@@ -10,16 +10,16 @@ use membership::id::{Incarnation, NodeId};
 use membership::member::Profile;
 use membership::record::Record;
 use membership::time::{Instant, Now};
-use node::Node;
-use node::images::backup::ImageCatalog;
-use node::io::answers::{AssetInfo, ConflictInfo, MemberInfo, ServiceInfo, TaskInfo};
-use node::io::command::Maintenance;
-use node::io::network::config::DesiredNetworkConfig;
-use node::io::{Effect, Input};
-use node::query::networks::NetworkInfo;
-use node::slot::SlotId;
-use node::spec::files::AssetKind;
-use node::what_if::Snapshot;
+use shoal_core::Node;
+use shoal_core::images::backup::ImageCatalog;
+use shoal_core::query::networks::NetworkInfo;
+use shoal_core::what_if::Snapshot;
+use shoal_model::io::answers::{AssetInfo, ConflictInfo, MemberInfo, ServiceInfo, TaskInfo};
+use shoal_model::io::command::Maintenance;
+use shoal_model::io::network::config::DesiredNetworkConfig;
+use shoal_model::io::{Effect, Input};
+use shoal_model::slot::SlotId;
+use shoal_model::spec::files::AssetKind;
 
 use crate::models::links::HostIx;
 

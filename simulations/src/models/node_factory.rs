@@ -4,9 +4,9 @@
 use membership::fact::SignedFact;
 use membership::id::{CellId, ClusterId};
 use membership::time::Millis;
-use node::io::hosts::LABEL;
-use node::spec::pool::POOL_LABEL;
-use node::{HostPool, Node, NodeInit, Settings};
+use shoal_core::{HostPool, Node, NodeInit, Settings};
+use shoal_model::io::hosts::LABEL;
+use shoal_model::spec::pool::POOL_LABEL;
 
 use crate::models::node_core::{Core, CoreFactory, StartArgs};
 
@@ -16,7 +16,7 @@ pub const CLUSTER: ClusterId = ClusterId(0x5_10a1);
 #[derive(Debug)]
 struct NoSignature;
 
-impl node::Sign for NoSignature {
+impl shoal_core::Sign for NoSignature {
     fn sign(&self, _: &mut SignedFact) {}
 }
 

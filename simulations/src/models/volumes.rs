@@ -6,10 +6,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use node::io::volumes::Position;
-pub use node::io::volumes::VolumeMark;
-use node::spec::volumes::COPIES;
 use serde_json::Value;
+use shoal_model::io::volumes::Position;
+pub use shoal_model::io::volumes::VolumeMark;
+use shoal_model::spec::volumes::COPIES;
 
 use crate::kernel::time::{At, Span};
 

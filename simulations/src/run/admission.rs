@@ -1,10 +1,10 @@
 //! Makes a service's previous spec inadmissible, and checks that a rollback to it is refused like an update.
 
 use membership::id::ServiceId;
-use node::access::AccessChange;
-use node::access::namespace::ShareChange;
-use node::io::command::{Command, Reply};
 use serde_json::json;
+use shoal_model::access::AccessChange;
+use shoal_model::access::namespace::ShareChange;
+use shoal_model::io::command::{Command, Reply};
 
 use super::Run;
 use super::operators::service;

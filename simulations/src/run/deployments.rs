@@ -1,8 +1,8 @@
 //! Liveness of deployments: after healing every release ends, an unused service sleeps, and a request wakes it.
 
 use membership::id::ServiceId;
-use node::desired::derived::Derived;
-use node::io::answers::ServiceInfo;
+use shoal_core::desired::derived::Derived;
+use shoal_model::io::answers::ServiceInfo;
 
 use super::Run;
 use crate::checks::Invariant;

@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use membership::id::NodeId;
-use node::spec::ServiceSpec;
 use placement::Host;
+use shoal_model::spec::ServiceSpec;
 
 use super::Run;
 use crate::world::placement_host;

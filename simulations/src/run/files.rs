@@ -5,10 +5,10 @@ use std::collections::BTreeMap;
 
 use membership::id::{AssetId, ServiceId};
 use membership::record::Digest;
-use node::slot::TemplateId;
-use node::spec::files::AssetKind;
-use node::spec::{ServiceSpec, template_id};
 use serde_json::Value;
+use shoal_model::slot::TemplateId;
+use shoal_model::spec::files::AssetKind;
+use shoal_model::spec::{ServiceSpec, template_id};
 
 use super::Run;
 use crate::run::operators::assets::digest;

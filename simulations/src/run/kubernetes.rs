@@ -3,10 +3,10 @@
 
 use std::collections::BTreeSet;
 
-use kubernetes::json::Json;
-use kubernetes::{Resource, view};
 use membership::id::{ServiceId, TaskId};
 use serde_json::Value;
+use shoal_kubernetes::json::Json;
+use shoal_kubernetes::{Resource, view};
 
 use super::Run;
 use super::operators::kubernetes::{Kind, Kubectl, MAX_CLAIMS, WORKLOADS, state, stored_claims};

@@ -6,10 +6,10 @@ use std::fmt::Debug;
 
 use membership::id::{NodeId, ServiceId};
 use membership::member::MemberState;
-use node::desired::derived::Derived;
-use node::io::answers::{DesiredState, TaskInfo};
-use node::slot::{Slot, SlotId};
-use node::spec::{Mode, ServiceSpec, start_order};
+use shoal_core::desired::derived::Derived;
+use shoal_model::io::answers::{DesiredState, TaskInfo};
+use shoal_model::slot::{Slot, SlotId};
+use shoal_model::spec::{Mode, ServiceSpec, start_order};
 
 use super::Run;
 use crate::checks::Invariant;

@@ -26,7 +26,7 @@ pub use step::{Step, StepAction};
 use std::collections::{BTreeMap, BTreeSet};
 
 use membership::member::Resources;
-use node::io::command::{CommandError, Reply};
+use shoal_model::io::command::{CommandError, Reply};
 
 use crate::checks::{Checks, Invariant};
 use crate::kernel::rng::{SimRng, Stream};

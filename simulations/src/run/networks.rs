@@ -5,11 +5,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 
 use membership::id::{NetworkId, NodeId, ServiceId, TaskId};
-use node::desired::networks::INGRESS;
-use node::io::network::config::{Backend, DesiredNetworkConfig};
-use node::slot::TemplateId;
-use node::spec::template_id;
 use serde_json::Value;
+use shoal_core::desired::networks::INGRESS;
+use shoal_model::io::network::config::{Backend, DesiredNetworkConfig};
+use shoal_model::slot::TemplateId;
+use shoal_model::spec::template_id;
 
 use super::Run;
 use crate::models::links::HostIx;

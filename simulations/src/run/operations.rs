@@ -4,8 +4,8 @@
 use std::collections::BTreeSet;
 
 use membership::id::ServiceId;
-use node::images::backup::catalog_key;
-use node::io::answers::ServiceInfo;
+use shoal_core::images::backup::catalog_key;
+use shoal_model::io::answers::ServiceInfo;
 
 use super::Run;
 use crate::checks::Invariant;

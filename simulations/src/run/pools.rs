@@ -9,11 +9,11 @@ use membership::id::{AssetId, CellId, Incarnation, ServiceId};
 use membership::message::Message;
 use membership::record::{Key, Kind, Record};
 use membership::sync::SyncMessage;
-use node::Input;
-use node::io::command::{Command, Reply};
-use node::spec::files::{AssetKind, RedactedBytes};
-use node::spec::pool::POOL_LABEL;
 use serde_json::{Value, json};
+use shoal_core::Input;
+use shoal_model::io::command::{Command, Reply};
+use shoal_model::spec::files::{AssetKind, RedactedBytes};
+use shoal_model::spec::pool::POOL_LABEL;
 
 use super::operators::{assets, service};
 use super::{Run, RunSpec};

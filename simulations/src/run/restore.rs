@@ -4,10 +4,10 @@ use std::collections::BTreeSet;
 
 use membership::id::ServiceId;
 use membership::record::Record;
-use node::io::command::Command;
-use node::spec::files::RedactedBytes;
-use node::spec::schedule;
 use serde_json::json;
+use shoal_model::io::command::Command;
+use shoal_model::spec::files::RedactedBytes;
+use shoal_model::spec::schedule;
 
 use super::operators::service;
 use super::{Run, RunSpec};
@@ -47,7 +47,7 @@ impl Run {
     fn restore(&mut self, backup: Vec<Record>) -> Result<(), String> {
         let host = &mut self.world.hosts[HOST.i()];
         host.clock_off_ms = DOWNTIME_MS;
-        let records = node::restored_records(
+        let records = shoal_core::restored_records(
             backup,
             host.id,
             &RedactedBytes::default(),

@@ -3,13 +3,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use node::access::AccessChange;
-use node::access::namespace::Share;
-use node::io::answers::{Availability, MemberInfo, ServiceInfo};
-use node::io::command::Command;
-use node::spec::ServiceSpec;
-use node::view::drain_turns::DRAIN_LABEL;
 use placement::host::DEDICATED;
+use shoal_core::view::drain_turns::DRAIN_LABEL;
+use shoal_model::access::AccessChange;
+use shoal_model::access::namespace::Share;
+use shoal_model::io::answers::{Availability, MemberInfo, ServiceInfo};
+use shoal_model::io::command::Command;
+use shoal_model::spec::ServiceSpec;
 
 use super::Run;
 use crate::checks::Invariant;

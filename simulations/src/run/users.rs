@@ -2,10 +2,10 @@
 //! checks that a namespace's policy reaches every node.
 
 use membership::time::Wall;
-use node::access::AccessChange;
-use node::access::users::{Credential, CredentialKind, SecretHash};
-use node::io::command::Command;
 use serde_json::json;
+use shoal_model::access::AccessChange;
+use shoal_model::access::users::{Credential, CredentialKind, SecretHash};
+use shoal_model::io::command::Command;
 
 use super::Run;
 use super::operators::service;

@@ -3,9 +3,9 @@
 
 use membership::id::{NodeId, ServiceId};
 use membership::record::Kind;
-use node::desired::writer_terms::WriterTerm;
-use node::slot::{Slot, SlotId};
-use node::spec::{Mode, ServiceSpec};
+use shoal_core::desired::writer_terms::WriterTerm;
+use shoal_model::slot::{Slot, SlotId};
+use shoal_model::spec::{Mode, ServiceSpec};
 
 use super::Run;
 use crate::checks::Invariant;

@@ -7,8 +7,8 @@
 use std::collections::VecDeque;
 
 use membership::time::{Instant, Millis};
-use node::scale::{LoadSample, SAMPLE_INTERVAL, ScalingPolicy};
-use node::spec::scale::{AutoscaleSpec, Metric};
+use shoal_core::scale::{LoadSample, SAMPLE_INTERVAL, ScalingPolicy};
+use shoal_model::spec::scale::{AutoscaleSpec, Metric};
 
 /// The CPU cost of one request per second, in millicores.
 const COST: u64 = 40;

@@ -7,11 +7,11 @@ use std::collections::BTreeSet;
 
 use membership::id::{NodeId, ServiceId, TaskId};
 use membership::member::MemberState;
-use node::Settings;
-use node::io::answers::{MemberInfo, TaskInfo};
-use node::io::command::{Command, CommandError, Reply};
-use node::slot::Slot;
 use serde_json::Value;
+use shoal_core::Settings;
+use shoal_model::io::answers::{MemberInfo, TaskInfo};
+use shoal_model::io::command::{Command, CommandError, Reply};
+use shoal_model::slot::Slot;
 
 use crate::kernel::time::{At, Span};
 use crate::models::engine::{Engine, EngineOutput};

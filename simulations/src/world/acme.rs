@@ -3,9 +3,9 @@
 
 use std::sync::Arc;
 
-use node::io::certificates::Certificates;
-use node::io::command::Command;
-use node::io::{CommandId, Input};
+use shoal_model::io::certificates::Certificates;
+use shoal_model::io::command::Command;
+use shoal_model::io::{CommandId, Input};
 
 use super::{Event, World};
 use crate::kernel::time::Span;

@@ -1,6 +1,6 @@
 //! Matches an operator's command with its subject and its reply.
 
-use node::io::command::{Command, CommandError, DocumentChange, Reply};
+use shoal_model::io::command::{Command, CommandError, DocumentChange, Reply};
 
 use crate::models::links::HostIx;
 use crate::world::observation::RecordName;

@@ -4,8 +4,8 @@
 //! broadcast costs about 0.4 ms per message, sender and receiver together. A host without a limit pays nothing.
 
 use membership::message::Message;
-use node::io::runtime::RuntimeAction;
-use node::io::{Effect, Input};
+use shoal_model::io::runtime::RuntimeAction;
+use shoal_model::io::{Effect, Input};
 
 use super::World;
 use crate::kernel::time::{At, Span};

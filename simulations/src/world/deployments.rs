@@ -2,10 +2,10 @@
 
 use membership::id::{ServiceId, TaskId};
 use membership::record::Record;
-use node::desired::derived::Derived;
-use node::io::runtime::{ContainerState, StartTask};
-use node::slot::{Slot, SlotId, TemplateId};
-use node::spec::deployment::{CANARY_LABEL, PREDEPLOY_LABEL, START_LABEL};
+use shoal_core::desired::derived::Derived;
+use shoal_model::io::runtime::{ContainerState, StartTask};
+use shoal_model::slot::{Slot, SlotId, TemplateId};
+use shoal_model::spec::deployment::{CANARY_LABEL, PREDEPLOY_LABEL, START_LABEL};
 
 use super::World;
 use crate::models::engine::version_of;
@@ -74,7 +74,7 @@ impl World {
 
     pub(super) fn observe_releases(&mut self, host: HostIx, records: &[Record]) {
         for record in records {
-            if let Some(template) = node::released_template(record) {
+            if let Some(template) = shoal_core::released_template(record) {
                 self.note_deployment(
                     host,
                     DeploymentEvent::Released(ServiceId(record.key.id), template),

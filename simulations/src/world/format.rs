@@ -5,9 +5,9 @@ use std::fmt;
 
 use membership::id::TaskId;
 use membership::record::Record;
-use node::io::runtime::{ActionResult, ObservedContainer, RuntimeAction, RuntimeEvent};
-use node::io::{Input, Notice};
-use node::slot::{Slot, SlotId};
+use shoal_model::io::runtime::{ActionResult, ObservedContainer, RuntimeAction, RuntimeEvent};
+use shoal_model::io::{Input, Notice};
+use shoal_model::slot::{Slot, SlotId};
 
 /// Abbreviates an ID to a prefix that is long enough to be distinct within a run.
 fn short_id(id: impl fmt::Display) -> String {

@@ -10,11 +10,11 @@ use membership::member::Resources;
 use membership::message::Message;
 use membership::record::Record;
 use membership::time::{Instant, Now, Wall};
-use node::io::certificates::{AcmeAction, Certificates};
-use node::io::hosts::HostLists;
-use node::io::{Effect, Input, JoinPolicy, PersistId};
-use node::spec::files::RedactedBytes;
-use node::spec::pool::POOL_LABEL;
+use shoal_model::io::certificates::{AcmeAction, Certificates};
+use shoal_model::io::hosts::HostLists;
+use shoal_model::io::{Effect, Input, JoinPolicy, PersistId};
+use shoal_model::spec::files::RedactedBytes;
+use shoal_model::spec::pool::POOL_LABEL;
 
 use crate::kernel::time::{At, Span};
 use crate::models::disk::Disk;

@@ -1,5 +1,5 @@
 //! Clusters without a registry. An image exists where it was built, and a host that lacks it fetches it from a peer
-//! found by the product's own search ([`node::images::search`]).
+//! found by the product's own search ([`shoal_core::images::search`]).
 //!
 //! The host that receives a command builds the image that it names, unless some host already has it. No image is lost
 //! permanently: after healing, images that no host has are rebuilt.
@@ -9,9 +9,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use membership::id::NodeId;
 use membership::member::MemberState;
 use membership::time::Instant;
-use node::images::ImageDigest;
-use node::images::fanout::{UploadDecision, UploadTracker};
-use node::images::search::{FetchFailure, ImageSearch, SearchStep};
+use shoal_core::images::ImageDigest;
+use shoal_core::images::fanout::{UploadDecision, UploadTracker};
+use shoal_core::images::search::{FetchFailure, ImageSearch, SearchStep};
 
 use super::{Event, World};
 use crate::kernel::time::Span;

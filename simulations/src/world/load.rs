@@ -5,9 +5,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use membership::id::{ServiceId, TaskId};
-use node::io::answers::ServiceInfo;
-use node::io::{Input, MeasureRequest, Measured};
-use node::spec::ServiceSpec;
+use shoal_model::io::answers::ServiceInfo;
+use shoal_model::io::{Input, MeasureRequest, Measured};
+use shoal_model::spec::ServiceSpec;
 
 use super::{Event, World};
 use crate::kernel::time::{At, Span};

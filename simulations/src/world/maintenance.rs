@@ -1,7 +1,7 @@
 //! Graceful process exits, as in `shoal up`: the node prepares, is polled until nothing is pending, and exits.
 
-use node::io::command::{Command, Maintenance};
-use node::io::{CommandId, Input};
+use shoal_model::io::command::{Command, Maintenance};
+use shoal_model::io::{CommandId, Input};
 
 use super::{Event, World};
 use crate::kernel::time::Span;

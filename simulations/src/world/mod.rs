@@ -37,7 +37,7 @@ use std::net::SocketAddr;
 use membership::fact::{FactKey, SignedFact};
 use membership::id::{Incarnation, NodeId, ServiceId};
 use membership::message::Message;
-use node::io::Input;
+use shoal_model::io::Input;
 
 use crate::kernel::queue::Queue;
 use crate::kernel::rng::{SimRng, Stream};
@@ -291,9 +291,12 @@ pub struct World {
     seeds: Vec<HostIx>,
     factory: CoreFactory,
     /// The last published claims, so that the trace prints only changes.
-    claims: BTreeMap<(HostIx, node::slot::SlotId), (node::slot::Epoch, node::slot::Phase)>,
+    claims: BTreeMap<
+        (HostIx, shoal_model::slot::SlotId),
+        (shoal_model::slot::Epoch, shoal_model::slot::Phase),
+    >,
     /// The slots that each host holds according to each of its published facts.
-    held_slots: BTreeMap<(HostIx, FactKey), BTreeSet<node::slot::Slot>>,
+    held_slots: BTreeMap<(HostIx, FactKey), BTreeSet<shoal_model::slot::Slot>>,
     /// The services that have had a task, by name, and whether they are jobs.
     started_services: BTreeMap<String, (ServiceId, bool)>,
     commands: BTreeMap<CommandNo, commands::PendingCommand>,

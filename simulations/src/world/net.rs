@@ -7,7 +7,7 @@ use membership::detector::PortStatus;
 use membership::id::NodeId;
 use membership::message::{Envelope, Message};
 use membership::wire;
-use node::io::Input;
+use shoal_model::io::Input;
 
 use super::{Event, World};
 use crate::kernel::time::Span;

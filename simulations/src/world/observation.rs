@@ -11,8 +11,8 @@ use membership::id::{AssetId, Incarnation, NetworkId, NodeId, ServiceId, TaskId}
 use membership::member::{MemberState, Resources};
 use membership::record::{Digest, Key};
 use membership::time::Millis;
-use node::slot::{Epoch, Phase, SlotGaps, SlotId, TemplateId};
-use node::spec::Partition;
+use shoal_model::slot::{Epoch, Phase, SlotGaps, SlotId, TemplateId};
+use shoal_model::spec::Partition;
 
 use super::impairments::Component;
 use crate::kernel::time::{At, Span};

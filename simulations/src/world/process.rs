@@ -7,12 +7,12 @@ use membership::message::Message;
 use membership::record::{Digest, Key, Kind, Record};
 use membership::time::Wall;
 use membership::wire;
-use node::Node;
-use node::desired::schedule::TickRecord;
-use node::desired::writer_terms::WriterTerm;
-use node::io::command::{Command, CommandError, CommandErrorKind, Reply};
-use node::io::{CommandId, Effect, Input};
 use placement::PLACEMENT_VERSION;
+use shoal_core::Node;
+use shoal_core::desired::schedule::TickRecord;
+use shoal_core::desired::writer_terms::WriterTerm;
+use shoal_model::io::command::{Command, CommandError, CommandErrorKind, Reply};
+use shoal_model::io::{CommandId, Effect, Input};
 
 use super::acme::ACME_RESULT;
 use super::commands::{PendingCommand, service_spec_of, subject_of};
@@ -61,7 +61,7 @@ impl World {
         process.volumes.begin_at(self.now);
         process.pools = gossip::PoolGate::new(self.hosts[ix.i()].pool().map(|_| self.hosts[0].id));
         process.join_policy =
-            node::join_policy_of(self.hosts[ix.i()].disk.content().records.values());
+            shoal_core::join_policy_of(self.hosts[ix.i()].disk.content().records.values());
         self.hosts[ix.i()].process = Some(process);
         self.observations.push(Observation::ProcessStarted { host: ix, id, incarnation });
         self.gossip_layer.start(self.now, ix, id, incarnation, &self.seeds);
@@ -521,7 +521,7 @@ pub(super) fn stored(record: &Record) -> StoredRecord {
     let body = record.body.as_deref().filter(|_| record.key.kind == Kind::Conflict);
     let loser = body.and_then(|body| wire::decode::<Record>(body).ok());
     let keeps = loser.as_ref().map(record_name);
-    let ended = node::recorded_completions(record);
+    let ended = shoal_core::recorded_completions(record);
     let term = writer_term(record).map(|term| (term.volume, term.writer, term.epoch));
     StoredRecord {
         name: record_name(record),

@@ -4,9 +4,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use node::io::command::Command;
-use node::io::hosts::{CapacityQuery, HostLists, LABEL, ProvisionResult};
-use node::io::{CommandId, Input};
+use shoal_model::io::command::Command;
+use shoal_model::io::hosts::{CapacityQuery, HostLists, LABEL, ProvisionResult};
+use shoal_model::io::{CommandId, Input};
 
 use super::{Event, World};
 use crate::kernel::time::Span;

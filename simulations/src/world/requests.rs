@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use membership::id::ServiceId;
-use node::io::{Input, RouteCounters};
+use shoal_model::io::{Input, RouteCounters};
 
 use super::{Event, World};
 use crate::kernel::time::{At, Span};

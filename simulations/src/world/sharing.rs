@@ -1,11 +1,11 @@
 //! Observations about preemption, quotas, rebalancing and anti-affinity.
 
 use membership::id::{ServiceId, TaskId};
-use node::io::answers::ServiceInfo;
-use node::slot::REBALANCED;
-use node::spec::rebalance;
-use node::spec::sharing::PRIORITY_LABEL;
-use node::view::preemption::PREEMPTED;
+use shoal_core::view::preemption::PREEMPTED;
+use shoal_model::io::answers::ServiceInfo;
+use shoal_model::slot::REBALANCED;
+use shoal_model::spec::rebalance;
+use shoal_model::spec::sharing::PRIORITY_LABEL;
 
 use super::World;
 use crate::models::links::HostIx;

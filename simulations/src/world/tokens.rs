@@ -1,7 +1,7 @@
 //! A model of the handshake after a token rotation: a peer is admitted if the core lists it, or if it has the current token.
 
-use node::io::JoinPolicy;
-use node::spec::files::RedactedBytes;
+use shoal_model::io::JoinPolicy;
+use shoal_model::spec::files::RedactedBytes;
 
 use super::World;
 use super::host::Host;

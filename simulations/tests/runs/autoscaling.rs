@@ -1,7 +1,7 @@
 //! Autoscaling cases that the named scenarios do not cover.
 
-use node::io::hosts::LABEL;
 use serde_json::json;
+use shoal_model::io::hosts::LABEL;
 use simulations::checks::mutants::Mutation;
 use simulations::kernel::time::{At, Span};
 use simulations::models::node_core::CoreFactory;

@@ -4,9 +4,9 @@
 use std::collections::BTreeSet;
 
 use membership::time::Millis;
-use node::io::certificates::{IssuedCertificate, LABEL};
-use node::io::command::Command;
 use serde_json::{Value, json};
+use shoal_model::io::certificates::{IssuedCertificate, LABEL};
+use shoal_model::io::command::Command;
 use simulations::kernel::time::{At, Span};
 use simulations::models::acme_ca::{DIRECTORY, OrderStatus};
 use simulations::run::operators::service;

@@ -1,9 +1,9 @@
 //! Probes, held updates, predeploy jobs, canaries and scaling to zero.
 
 use membership::id::ServiceId;
-use node::io::command::Command;
-use node::spec::routes::PORTS_LABEL;
 use serde_json::{Value, json};
+use shoal_model::io::command::Command;
+use shoal_model::spec::routes::PORTS_LABEL;
 use simulations::checks::mutants::Mutation;
 use simulations::kernel::time::Span;
 use simulations::run::faults::{Fault, Kind};

@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 
 use membership::id::TaskId;
-use node::io::command::CommandErrorKind;
-use node::slot::Slot;
+use shoal_model::io::command::CommandErrorKind;
+use shoal_model::slot::Slot;
 use simulations::models::disk::DiskBehavior;
 use simulations::run::operators::service;
 use simulations::workloads::script::{Script, h};

@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 
 use membership::id::{ServiceId, TaskId};
 use membership::member::MemberState;
-use node::Settings;
 use serde_json::json;
+use shoal_core::Settings;
 use simulations::kernel::time::Span;
 use simulations::models::node_factory;
 use simulations::run::RunSpec;

@@ -1,7 +1,7 @@
 //! Lease enforcement: faults of cgroups, the status of a frozen task, and hosts that join.
 
-use node::slot::TaskState;
 use serde_json::json;
+use shoal_model::slot::TaskState;
 use simulations::kernel::time::Span;
 use simulations::models::links::{HostIx, NetPartition};
 use simulations::models::volumes::mount;

@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 
 use membership::id::TaskId;
 use membership::member::MemberState;
-use node::slot::TaskState;
 use serde_json::json;
+use shoal_model::slot::TaskState;
 use simulations::kernel::time::Span;
 use simulations::models::engine::{Engine, EngineBehavior};
 use simulations::models::links::{HostIx, Quality};

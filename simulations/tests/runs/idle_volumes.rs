@@ -1,8 +1,8 @@
 //! A volume that no task uses outlives the hosts that wrote and copied it.
 
 use membership::id::ServiceId;
-use node::io::command::{Command, CommandError, Maintenance, Reply};
 use serde_json::{Value, json};
+use shoal_model::io::command::{Command, CommandError, Maintenance, Reply};
 use simulations::checks::mutants::Mutation;
 use simulations::kernel::time::Span;
 use simulations::models::links::HostIx;

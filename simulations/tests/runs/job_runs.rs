@@ -3,9 +3,9 @@
 
 use membership::id::ServiceId;
 use membership::record::Kind;
-use node::io::answers::ServiceInfo;
-use node::slot::{Slot, TaskState};
 use serde_json::{Value, json};
+use shoal_model::io::answers::ServiceInfo;
+use shoal_model::slot::{Slot, TaskState};
 use simulations::workloads::script::{Script, h};
 
 fn job(image: &str, slots: u64, max_concurrent: u64) -> Value {

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use kubernetes::json::Json;
-use kubernetes::{Resource, view};
+use shoal_kubernetes::json::Json;
+use shoal_kubernetes::{Resource, view};
 use simulations::checks::mutants::Mutation;
 use simulations::kernel::time::Span;
 use simulations::models::volumes::NOTHING;

@@ -2,8 +2,8 @@
 #![allow(clippy::unwrap_used, reason = "tests panic on failure")]
 
 use membership::id::ServiceId;
-use node::io::volumes::VolumeMark;
 use serde_json::{Value, json};
+use shoal_model::io::volumes::VolumeMark;
 use simulations::kernel::time::Span;
 use simulations::models::disk::DiskBehavior;
 use simulations::models::links::HostIx;

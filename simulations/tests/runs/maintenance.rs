@@ -1,8 +1,8 @@
 //! Reboots, daemon restarts and engine restarts: no data is lost, no container is frozen, and no task is mistaken for
 //! finished.
 
-use node::io::command::Maintenance;
 use serde_json::{Value, json};
+use shoal_model::io::command::Maintenance;
 use simulations::checks::mutants::{Mutation, mutant};
 use simulations::kernel::time::{At, Span};
 use simulations::models::links::HostIx;

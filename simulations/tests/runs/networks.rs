@@ -1,8 +1,8 @@
 //! Cluster networks under faults: addresses stay unique, and every host's network config lists the running tasks.
 
 use membership::id::NetworkId;
-use node::io::command::{Command, Reply};
 use serde_json::{Value, json};
+use shoal_model::io::command::{Command, Reply};
 use simulations::checks::mutants::{Mutation, mutant};
 use simulations::kernel::time::Span;
 use simulations::models::links::HostIx;

@@ -3,8 +3,8 @@
 
 use membership::id::ServiceId;
 use membership::record::Kind;
-use node::slot::TaskState;
 use serde_json::{Value, json};
+use shoal_model::slot::TaskState;
 use simulations::models::links::NetPartition;
 use simulations::run::operators::{OperatorAction, service};
 use simulations::workloads::script::{Script, h};

@@ -2,7 +2,7 @@
 
 use membership::member::MemberState;
 use membership::time::Millis;
-use node::Settings;
+use shoal_core::Settings;
 use simulations::checks::mutants::Mutation;
 use simulations::kernel::time::{At, Span};
 use simulations::models::node_factory;

@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 
 use membership::id::ServiceId;
-use node::slot::REBALANCED;
 use serde_json::{Value, json};
+use shoal_model::slot::REBALANCED;
 use simulations::checks::mutants::Mutation;
 use simulations::models::disk::DiskBehavior;
 use simulations::models::links::HostIx;
@@ -118,7 +118,7 @@ fn a_migration_runs_on_the_replicated_volume_of_its_service() {
     spec["TaskTemplate"]["ContainerSpec"]["Mounts"][0]["Source"] = json!("app-1");
     spec["Labels"] = json!({ "shoal.predeploy": r#"["sim/job"]"# });
     let id = script.create(h(0), spec);
-    let job = node::desired::derived::Derived::Predeploy.id(id);
+    let job = shoal_core::desired::derived::Derived::Predeploy.id(id);
     for release in 0..3 {
         let host = wait_for_host(&mut script, job);
         let mut containers = script.run.world.hosts[host.i()].engine.containers();

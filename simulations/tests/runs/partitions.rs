@@ -1,8 +1,8 @@
 //! Network partitions: the behaviour of each side, and convergence after healing.
 
 use membership::id::ServiceId;
-use node::slot::Slot;
 use serde_json::json;
+use shoal_model::slot::Slot;
 use simulations::run::operators::service;
 use simulations::workloads::script::{Script, h};
 

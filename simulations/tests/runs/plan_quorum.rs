@@ -1,7 +1,7 @@
 //! A what-if plan predicts whether a service that needs a majority runs, over random sequences of crashes and joins.
 
-use node::what_if::PlanChange;
 use serde_json::json;
+use shoal_core::what_if::PlanChange;
 use simulations::kernel::rng::{SimRng, Stream};
 use simulations::run::RunSpec;
 use simulations::run::operators::service;

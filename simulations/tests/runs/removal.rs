@@ -1,8 +1,8 @@
 //! Member removal: of a running member, and of one that rejoins through a member that is unaware of the removal.
 
 use membership::member::MemberState;
-use node::io::command::Command;
-use node::spec::files::RedactedBytes;
+use shoal_model::io::command::Command;
+use shoal_model::spec::files::RedactedBytes;
 use simulations::run::RunSpec;
 use simulations::run::operators::ServiceParams;
 use simulations::workloads::script::{Script, h};

@@ -2,9 +2,9 @@
 //! undefined.
 
 use membership::id::ServiceId;
-use node::io::command::Reply;
-use node::spec::routes::PORTS_LABEL;
 use serde_json::{Value, json};
+use shoal_model::io::command::Reply;
+use shoal_model::spec::routes::PORTS_LABEL;
 use simulations::run::RunSpec;
 use simulations::run::operators::service;
 use simulations::workloads::script::{Script, h};

@@ -1,8 +1,8 @@
 //! Scheduled jobs: one execution per tick, whichever host fails. Runs begin at midnight UTC.
 
 use membership::id::ServiceId;
-use node::io::answers::JobInfo;
 use serde_json::{Value, json};
+use shoal_model::io::answers::JobInfo;
 use simulations::checks::mutants::Mutation;
 use simulations::kernel::time::{At, Span};
 use simulations::models::links::HostIx;

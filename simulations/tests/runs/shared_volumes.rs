@@ -5,10 +5,10 @@
 use std::collections::BTreeSet;
 
 use membership::id::{ServiceId, TaskId};
-use node::io::command::{Command, Reply};
-use node::slot::Slot;
-use node::what_if::PlanChange;
 use serde_json::{Value, json};
+use shoal_core::what_if::PlanChange;
+use shoal_model::io::command::{Command, Reply};
+use shoal_model::slot::Slot;
 use simulations::checks::mutants::Mutation;
 use simulations::kernel::time::Span;
 use simulations::models::links::HostIx;
@@ -231,7 +231,7 @@ fn a_job_runs_on_the_host_of_the_last_writer_with_and_without_an_owner() {
             let counts = script.counts(job).into_iter().enumerate();
             hosts.extend(counts.filter(|(_, count)| *count > 0).map(|(host, _)| host));
             let tasks = script.tasks(h(0)).into_iter().filter(|task| task.service == job);
-            tasks.filter(|task| task.state() == node::slot::TaskState::Complete).count() == 4
+            tasks.filter(|task| task.state() == shoal_model::slot::TaskState::Complete).count() == 4
         });
         assert_eq!(hosts, [writer].into(), "{name}");
     }

@@ -1,10 +1,10 @@
 //! Replica placement: balanced, within host capacity, subject to constraints, and off drained hosts.
 
-use node::io::command::{Command, Reply};
-use node::slot::TaskState;
-use node::spec::files::AssetKind;
-use node::spec::files::RedactedBytes;
 use serde_json::json;
+use shoal_model::io::command::{Command, Reply};
+use shoal_model::slot::TaskState;
+use shoal_model::spec::files::AssetKind;
+use shoal_model::spec::files::RedactedBytes;
 use simulations::run::RunSpec;
 use simulations::run::operators::assets::digest;
 use simulations::run::operators::service;

@@ -1,8 +1,8 @@
 //! Start order: `shoal.after` delays first starts without limit, and restarts for a minute at most.
 
 use membership::id::ServiceId;
-use node::io::command::Reply;
 use serde_json::{Value, json};
+use shoal_model::io::command::Reply;
 use simulations::checks::mutants::Mutation;
 use simulations::kernel::time::{At, Span};
 use simulations::models::links::HostIx;

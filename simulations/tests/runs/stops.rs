@@ -2,8 +2,8 @@
 //! README and that epochs only rise.
 
 use membership::member::MemberState;
-use node::slot::TaskState;
 use serde_json::json;
+use shoal_model::slot::TaskState;
 use simulations::kernel::time::Span;
 use simulations::models::engine::EngineBehavior;
 use simulations::run::RunSpec;
@@ -168,7 +168,7 @@ fn stopping_container_is_not_adopted_after_a_restart() {
     let id = script.id(here);
     for _ in 0..100 {
         script.run.pass(Span::ms(100));
-        let claimed = |task: &node::io::answers::TaskInfo| {
+        let claimed = |task: &shoal_model::io::answers::TaskInfo| {
             task.node == Some(id) && task.state() == TaskState::Running
         };
         let reported = script.tasks(there).into_iter().any(|task| claimed(&task));
@@ -224,7 +224,7 @@ fn late_container_is_inspected_before_its_slot_is_reclaimed() {
     let (here, there) = if script.counts(web)[0] == 1 { (h(0), h(1)) } else { (h(1), h(0)) };
     let id = script.id(there);
     let claims = |script: &Script| {
-        let held = |task: &node::io::answers::TaskInfo| task.state() != TaskState::Shutdown;
+        let held = |task: &shoal_model::io::answers::TaskInfo| task.state() != TaskState::Shutdown;
         script.tasks(there).iter().any(|task| task.node == Some(id) && held(task))
     };
     let partition = script.isolate(&[here]);

@@ -1,8 +1,8 @@
 //! A volume reaches a host that may run its task, even if that changes while no task runs.
 
 use membership::id::ServiceId;
-use node::io::volumes::{Position, VolumeMark};
 use serde_json::{Value, json};
+use shoal_model::io::volumes::{Position, VolumeMark};
 use simulations::run::operators::service;
 use simulations::workloads::script::{Script, h};
 use simulations::world::volumes::VolumeAct;

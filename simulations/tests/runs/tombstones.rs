@@ -3,7 +3,7 @@
 
 use membership::detector::Timing;
 use membership::time::Millis;
-use node::Settings;
+use shoal_core::Settings;
 use simulations::kernel::time::Span;
 use simulations::models::gossip::GossipTiming;
 use simulations::models::node_factory;

@@ -4,11 +4,11 @@ use std::collections::BTreeSet;
 
 use membership::id::{ServiceId, TaskId};
 use membership::member::MemberState;
-use node::io::command::{Command, Reply};
-use node::slot::TaskState;
-use node::spec::files::AssetKind;
-use node::spec::files::RedactedBytes;
 use serde_json::{Value, json};
+use shoal_model::io::command::{Command, Reply};
+use shoal_model::slot::TaskState;
+use shoal_model::spec::files::AssetKind;
+use shoal_model::spec::files::RedactedBytes;
 use simulations::kernel::time::Span;
 use simulations::models::links::HostIx;
 use simulations::run::operators::assets::digest;
@@ -37,7 +37,7 @@ fn update_to_a_missing_image_stops_nothing_in_either_order() {
         let (before, stops) = (running(&script), script.actions().1);
         script.update(h(0), web, image("sim/missing", order)).expect("accepted");
         script.wait("a rejected task", 30, |script| {
-            let failed = |task: &node::io::answers::TaskInfo| {
+            let failed = |task: &shoal_model::io::answers::TaskInfo| {
                 task.state() == TaskState::Rejected
                     && task.status.error.as_ref().is_some_and(|e| e.contains("No such image"))
             };
@@ -210,7 +210,7 @@ fn update_with_larger_reservations_moves_or_waits_for_capacity() {
     let before = running(&script);
     script.update(h(1), small, reserve_cores(7.5)).expect("accepted");
     script.wait("the pending reason", 60, |script| {
-        let has_reason = |task: &node::io::answers::TaskInfo| {
+        let has_reason = |task: &shoal_model::io::answers::TaskInfo| {
             task.status.error.as_ref().is_some_and(|error| error.contains("no host has capacity"))
         };
         script.tasks(h(0)).iter().any(has_reason)

@@ -5,9 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use membership::id::{NodeId, ServiceId};
 use membership::member::Resources;
-use node::slot::Slot;
-use node::what_if::{PlanChange, Snapshot, WhatIfPlan};
 use serde_json::json;
+use shoal_core::what_if::{PlanChange, Snapshot, WhatIfPlan};
+use shoal_model::slot::Slot;
 use simulations::kernel::rng::{SimRng, Stream};
 use simulations::models::links::HostIx;
 use simulations::run::RunSpec;

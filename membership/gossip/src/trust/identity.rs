@@ -96,7 +96,8 @@ impl NodeKey {
     /// [`KeyError::Write`].
     pub fn store(&self, data_dir: &Path) -> Result<(), KeyError> {
         let path = data_dir.join(KEY_FILE);
-        files::write_atomic(&path, self.pkcs8()).map_err(|source| KeyError::Write { path, source })
+        shoal_files::write_atomic(&path, self.pkcs8())
+            .map_err(|source| KeyError::Write { path, source })
     }
 
     /// Loads the key from `data_dir`. Returns `None` if there is no key file.

@@ -25,12 +25,12 @@ use std::str::FromStr;
 use std::sync::Mutex;
 use std::time::Duration;
 
-use files::since_boot;
 use membership::id::NodeId;
 use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, Nonce, UnboundKey};
 use ring::agreement::{EphemeralPrivateKey, UnparsedPublicKey, X25519, agree_ephemeral};
 use ring::rand::{SecureRandom, SystemRandom};
 use ring::{hkdf, hmac};
+use shoal_files::since_boot;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::sync::mpsc;

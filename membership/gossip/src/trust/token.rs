@@ -106,7 +106,7 @@ impl Token {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             Err(source) => return Err(TokenFileError::Read { path, source }),
         };
-        let text = files::decode(&bytes).map_err(|error| TokenFileError::Read {
+        let text = shoal_files::decode(&bytes).map_err(|error| TokenFileError::Read {
             path: path.clone(),
             source: io::Error::new(io::ErrorKind::InvalidData, error),
         })?;
@@ -119,7 +119,7 @@ impl Token {
     /// [`TokenFileError::Write`]; any existing file is unchanged.
     pub fn store(&self, data_dir: &Path) -> Result<(), TokenFileError> {
         let path = data_dir.join(TOKEN_FILE);
-        files::write_atomic(&path, format!("{}\n", self.reveal()).as_bytes())
+        shoal_files::write_atomic(&path, format!("{}\n", self.reveal()).as_bytes())
             .map_err(|source| TokenFileError::Write { path, source })
     }
 

@@ -4,11 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, SystemTime};
 
 use clap::Args;
-use daemon::api::v1::Audit;
-use daemon::audit::{AuditEntry, AuditQuery, MAX_ENTRIES};
 use membership::time::Millis;
-use node::desired::conflict_copies::parse_age;
 use serde_json::json;
+use shoal_api::audit::{AuditEntry, AuditQuery, MAX_ENTRIES};
+use shoal_api::v1::Audit;
+use shoal_core::desired::conflict_copies::parse_age;
 
 use crate::client::{Client, url_encode};
 use crate::exit::Outcome;

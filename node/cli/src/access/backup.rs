@@ -7,14 +7,14 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use clap::Args;
-use daemon::api::v1::Status;
-use daemon::backup::{self, BackupError, ClusterState};
-use daemon::secret_key::{BACKUP_PREFIX, SecretKey};
-use files::AtomicFile;
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::Method;
 use membership::record::Kind;
-use node::query::outages::OutageKind;
+use shoal_api::v1::Status;
+use shoal_core::query::outages::OutageKind;
+use shoal_files::AtomicFile;
+use shoal_secrets::secret_key::{BACKUP_PREFIX, SecretKey};
+use shoal_store::backup::{self, BackupError, ClusterState};
 use tokio::time::{sleep, timeout};
 
 use crate::client::{Client, ClientError};
@@ -55,7 +55,8 @@ fn read_key(file: &Path) -> Result<SecretKey, Failure> {
 }
 
 fn holds_key(file: &Path) -> bool {
-    files::read_text(file, 1024).is_ok_and(|text| text.trim_start().starts_with(BACKUP_PREFIX))
+    shoal_files::read_text(file, 1024)
+        .is_ok_and(|text| text.trim_start().starts_with(BACKUP_PREFIX))
 }
 
 fn is_same_file(one: &Path, other: &Path) -> bool {
@@ -210,7 +211,7 @@ pub(crate) async fn restore(client: &Client, flags: &RestoreFlags) -> Outcome {
     {
         note(format!("  {}", held.text));
     }
-    if state.records.iter().any(|record| record.key == node::access::AUTOLOCK) {
+    if state.records.iter().any(|record| record.key == shoal_model::access::AUTOLOCK) {
         note(
             "\nAutolock is on, with the old cluster's key. Save the output of `docker swarm unlock-key` before this host reboots.",
         );

@@ -6,11 +6,11 @@ use std::path::{Path, PathBuf};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use clap::Args;
-use daemon::api::v1::{KUBERNETES_PATH, User, WhoAmI};
-use files::AtomicFile;
 use membership::time::Millis;
-use node::desired::conflict_copies::parse_age;
 use serde_json::json;
+use shoal_api::v1::{KUBERNETES_PATH, User, WhoAmI};
+use shoal_core::desired::conflict_copies::parse_age;
+use shoal_files::AtomicFile;
 use zeroize::Zeroizing;
 
 use super::login::{DEFAULT_CONTEXT, WHOAMI};
@@ -54,7 +54,7 @@ impl Destination {
             let server = old["clusters"][0]["cluster"]["server"].as_str().unwrap_or_default();
             text.is_empty() || server.ends_with(KUBERNETES_PATH) && old["clusters"].get(1).is_none()
         };
-        if path.exists() && !files::read_text(path, 1 << 20).is_ok_and(is_own) {
+        if path.exists() && !shoal_files::read_text(path, 1 << 20).is_ok_and(is_own) {
             return Err(Failure::usage(format!(
                 "{} exists and was not written by shoal: choose another file, and add it to KUBECONFIG",
                 path.display()

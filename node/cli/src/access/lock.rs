@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use clap::Args;
-use daemon::secret_key::{SecretKey, UNLOCK_PREFIX};
 use serde_json::json;
+use shoal_secrets::secret_key::{SecretKey, UNLOCK_PREFIX};
 
 use crate::client::Client;
 use crate::exit::{Failure, Outcome};
@@ -100,9 +100,9 @@ fn install(key: &SecretKey) -> Result<(), String> {
     );
     let write = || {
         create_parent(CREDENTIAL_FILE.as_ref())?;
-        files::write_atomic(CREDENTIAL_FILE.as_ref(), &encrypted)?;
+        shoal_files::write_atomic(CREDENTIAL_FILE.as_ref(), &encrypted)?;
         std::fs::create_dir_all(Path::new(DROP_IN).parent().unwrap_or(Path::new("/")))?;
-        files::write_atomic(DROP_IN.as_ref(), unit.as_bytes())?;
+        shoal_files::write_atomic(DROP_IN.as_ref(), unit.as_bytes())?;
         std::fs::set_permissions(DROP_IN, std::fs::Permissions::from_mode(0o644))
     };
     write().map_err(|error| format!("cannot write {CREDENTIAL_FILE} and {DROP_IN}: {error}"))?;

@@ -3,9 +3,9 @@
 use std::path::PathBuf;
 
 use clap::Args;
-use daemon::api::v1::WhoAmI;
-use daemon::credentials::{Invitation, KeyWithCertificate, to_pem};
 use serde_json::json;
+use shoal_api::v1::WhoAmI;
+use shoal_secrets::credentials::{Invitation, KeyWithCertificate, to_pem};
 
 use super::kubeconfig::{self, Destination};
 use crate::client::{Client, decode};
@@ -80,10 +80,11 @@ async fn redeem(
     let invitation = Invitation::parse(&text).map_err(Failure::usage)?;
     // The invitation is spent even if the key cannot be saved afterwards.
     let key_file = tls.join("key.pem");
-    create_parent(&key_file).and_then(|()| files::AtomicFile::new(&key_file)).map_err(|error| {
-        Failure::failed(format!("cannot write {}: {error}", key_file.display()))
-    })?;
-    let failed = |error: daemon::credentials::CredentialError| Failure::failed(error.to_string());
+    create_parent(&key_file).and_then(|()| shoal_files::AtomicFile::new(&key_file)).map_err(
+        |error| Failure::failed(format!("cannot write {}: {error}", key_file.display())),
+    )?;
+    let failed =
+        |error: shoal_secrets::credentials::CredentialError| Failure::failed(error.to_string());
     let anchor = to_pem("CERTIFICATE", &invitation.trust_anchor().map_err(failed)?);
     let files = TlsFiles::new(anchor, &KeyWithCertificate::for_client().map_err(failed)?);
     let client = Client::Remote(Remote::new(&address, &files, Some(invitation.reveal()))?);

@@ -1,8 +1,8 @@
 //! `shoal namespace`: namespaces, and the allowances that relax their policy.
 
 use clap::{Args, Subcommand};
-use daemon::api::v1::{Namespace, NamespaceUpdate, NewNamespace, Warnings};
 use serde_json::json;
+use shoal_api::v1::{Namespace, NamespaceUpdate, NewNamespace, Warnings};
 
 use crate::client::{Client, decode, url_encode};
 use crate::exit::{Failure, Outcome};

@@ -4,14 +4,14 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
-use daemon::api::v1::{IssuedCredential, NewCredential, NewGrant, NewUser, Revocation, User};
-use daemon::credentials::{self, KeyWithCertificate};
-use files::AtomicFile;
 use membership::time::Millis;
-use node::access::role::Grant;
-use node::access::users::CredentialKind;
-use node::desired::conflict_copies::parse_age;
 use serde_json::json;
+use shoal_api::v1::{IssuedCredential, NewCredential, NewGrant, NewUser, Revocation, User};
+use shoal_core::desired::conflict_copies::parse_age;
+use shoal_files::AtomicFile;
+use shoal_model::access::role::Grant;
+use shoal_model::access::users::CredentialKind;
+use shoal_secrets::credentials::{self, KeyWithCertificate};
 
 use crate::client::{Client, decode, url_encode};
 use crate::exit::{Failure, Outcome};

@@ -5,7 +5,7 @@ use std::io::Write;
 use std::os::unix::fs::OpenOptionsExt;
 use std::time::{Duration, Instant};
 
-use daemon::api::v1::{self, JoinToken, Status};
+use shoal_api::v1::{self, JoinToken, Status};
 use tempfile::TempDir;
 
 use super::crash::Blackhole;
@@ -191,7 +191,7 @@ impl DemoCluster {
         // Exiting nodes delete their own files, which would race with `rm`.
         print_line(format!("  kill {} && sleep 3 && rm -r {}", pids.join(" "), dir.display()))?;
         if let (DemoRuntime::Docker { image, imported, .. }, Some(id)) = (&self.runtime, &self.id) {
-            let label = node::io::runtime::label::CLUSTER;
+            let label = shoal_model::io::runtime::label::CLUSTER;
             print_line(format!("  docker rm -f $(docker ps -aq --filter label={label}={id})"))?;
             if *imported {
                 print_line(format!("  docker rmi {image}"))?;

@@ -107,7 +107,7 @@ impl DemoRuntime {
     pub(super) async fn kill_tasks(&self, node: &str, data_dir: &Path) -> Result<usize, Failure> {
         match self {
             Self::Docker { docker, .. } => {
-                let label = format!("{}={node}", node::io::runtime::label::NODE);
+                let label = format!("{}={node}", shoal_model::io::runtime::label::NODE);
                 let ids = containers(docker, &label, false).await?;
                 for_each(&ids, async |id| {
                     // An error for a container that has already exited is harmless.
@@ -126,7 +126,7 @@ impl DemoRuntime {
         let Self::Docker { docker, image, imported, .. } = self else { return Ok(0) };
         let mut removed = 0;
         if let Some(cluster) = cluster {
-            let label = format!("{}={cluster}", node::io::runtime::label::CLUSTER);
+            let label = format!("{}={cluster}", shoal_model::io::runtime::label::CLUSTER);
             removed = remove_all(docker, &label).await?;
         }
         if *imported {

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use daemon::api::v1;
+use shoal_api::v1;
 
 use super::cluster::DemoCluster;
 use super::{Member, Replica, desired_tasks_path};

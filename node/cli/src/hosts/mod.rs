@@ -8,7 +8,7 @@ mod probe;
 mod ssh;
 
 use clap::{Args, Subcommand};
-use daemon::api::v1::{JoinToken, ProvisionedHost, Provisioning, Status};
+use shoal_api::v1::{JoinToken, ProvisionedHost, Provisioning, Status};
 
 use crate::age;
 use crate::client::Client;
@@ -84,7 +84,7 @@ async fn add(client: &Client, flags: &AddFlags) -> Outcome {
     let JoinToken { token, join, .. } = client.get_as("/shoal/v1/token").await?;
     let local = LocalInfo {
         machine: std::env::consts::ARCH.to_owned(),
-        version: daemon::daemon::SHOAL_VERSION.to_owned(),
+        version: shoal_daemon::SHOAL_VERSION.to_owned(),
         cluster: status.cluster.id,
     };
     let member = flags.join.clone().unwrap_or(join);

@@ -2,9 +2,9 @@
 //! then the command waits for the service to converge.
 
 use clap::Args;
-use node::spec::is_from_stack;
-use node::spec::scale::{KEEP_LABEL, SCALE_LABEL};
 use serde_json::{Value, json};
+use shoal_model::spec::is_from_stack;
+use shoal_model::spec::scale::{KEEP_LABEL, SCALE_LABEL};
 
 use super::flags::{ChangeFlags, CreateFlags, WaitFlags};
 use super::{assets, attach, converge, find, spec};

@@ -71,7 +71,7 @@ impl Operation<'_> {
     fn runs_job(self, service: &Value) -> bool {
         let forced =
             |service: &Value| service["Spec"]["TaskTemplate"]["ForceUpdate"].as_u64().unwrap_or(0);
-        text(&service["Spec"]["Labels"][node::spec::schedule::LABEL]).trim().is_empty()
+        text(&service["Spec"]["Labels"][shoal_model::spec::schedule::LABEL]).trim().is_empty()
             || matches!(self, Self::Change(before) if !before.is_null() && forced(service) > forced(before))
     }
 }
@@ -183,7 +183,7 @@ async fn watch(
                 display.print_line(&format!("rolling back: {message}"));
                 failed = Some(message.to_owned());
             }
-            "updating" if message.contains(node::AWAITS_PROMOTION) => {
+            "updating" if message.contains(shoal_core::AWAITS_PROMOTION) => {
                 display.print_line(message);
                 return Ok(());
             }
@@ -193,7 +193,8 @@ async fn watch(
             _ => {}
         }
         // A new service has no update that could pause.
-        if let Some(reason) = progress.reasons.keys().find(|it| it.ends_with(node::PREDEPLOY_RETRY))
+        if let Some(reason) =
+            progress.reasons.keys().find(|it| it.ends_with(shoal_core::PREDEPLOY_RETRY))
         {
             return Err(Failure::new(Code::NotConverged, reason.clone()));
         }

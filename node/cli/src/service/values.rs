@@ -3,9 +3,9 @@
 //!
 //! All results are in the API's units: nanoseconds, bytes, billionths of a core.
 
-pub(crate) use node::spec::duration::parse_nanos as duration;
-use node::spec::duration::scale_decimal;
 use serde_json::{Map, Value, json};
+pub(crate) use shoal_model::spec::duration::parse_nanos as duration;
+use shoal_model::spec::duration::scale_decimal;
 
 /// Parses a Go duration that limits how long a command waits.
 pub(crate) fn timeout(text: &str) -> Result<std::time::Duration, String> {

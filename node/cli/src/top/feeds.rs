@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::BytesMut;
-use daemon::api::v1::{Load, Member};
 use http_body_util::BodyExt;
+use shoal_api::v1::{Load, Member};
 use tokio::sync::mpsc::Sender;
 
 use super::state::LogLine;

@@ -5,9 +5,9 @@
 use std::collections::BTreeMap;
 
 use clap::ValueEnum;
-use daemon::api::v1::Load;
-use daemon::metrics::HostLoad;
 use serde_json::Value;
+use shoal_api::v1::Load;
+use shoal_metrics::HostLoad;
 
 use crate::json::{items, text};
 use crate::output::{self, bytes, cores};
@@ -243,7 +243,7 @@ mod tests {
             "requests": [{ "service": "web", "taken": taken, "errors": taken / 10 }],
             "failed": {},
         } }], "silent": [{ "name": "b", "why": "timed out" }] });
-        daemon::api::v1::add_aliases("/shoal/v1/load", &mut load);
+        shoal_api::v1::add_aliases("/shoal/v1/load", &mut load);
         crate::client::decode(load).unwrap()
     }
 

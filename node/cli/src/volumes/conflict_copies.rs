@@ -3,10 +3,10 @@
 use std::io::{self, IsTerminal, Write};
 use std::time::Duration;
 
-use daemon::api::v1::{ConflictCopy, Volume};
 use http_body_util::Empty;
 use hyper::Method;
 use membership::time::Millis;
+use shoal_api::v1::{ConflictCopy, Volume};
 use tokio::time::{Instant, sleep};
 
 use super::archive::restore_failure;

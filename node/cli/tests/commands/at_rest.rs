@@ -180,13 +180,10 @@ fn status_shows_the_audit_gap_of_another_member_and_says_when_it_is_silent() {
 #[test]
 fn a_backup_of_protocol_16_is_protected_and_restores() {
     let node = RealNode::new("new", "");
-    let backup = include_bytes!("../../../daemon/tests/released-16/cluster.backup");
+    let backup = include_bytes!("../../../store/tests/released-16/cluster.backup");
     std::fs::write(node.path("file"), backup).unwrap();
-    std::fs::write(
-        node.path("key"),
-        include_bytes!("../../../daemon/tests/released-16/backup.key"),
-    )
-    .unwrap();
+    std::fs::write(node.path("key"), include_bytes!("../../../store/tests/released-16/backup.key"))
+        .unwrap();
     node.refuses("backup file --key-file key", "holds a backup of cluster");
     // Without its key, the cluster of this format is unknown.
     node.ok("backup file");

@@ -3,8 +3,8 @@
 use membership::id::NodeId;
 use membership::member::MemberState;
 use membership::time::Wall;
-use node::io::answers::ConflictInfo;
 use serde_json::json;
+use shoal_model::io::answers::ConflictInfo;
 
 use crate::fake::START;
 use crate::run::{Server, output};

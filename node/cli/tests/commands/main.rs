@@ -2,7 +2,7 @@
 
 #![allow(clippy::unwrap_used, reason = "tests panic on failure")]
 
-#[path = "../../../daemon/tests/api/fake.rs"]
+#[path = "../../../api/tests/api/fake.rs"]
 mod fake;
 
 mod at_rest;

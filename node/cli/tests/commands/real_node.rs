@@ -121,7 +121,7 @@ impl RealNode {
     pub(crate) fn reboot(&mut self) {
         self.kill();
         let Ok(data) = self.path("data").canonicalize() else { return };
-        let name = daemon::credentials::hash(data.as_os_str().as_encoded_bytes()).0;
+        let name = shoal_secrets::credentials::hash(data.as_os_str().as_encoded_bytes()).0;
         for dir in
             ["/run/shoal-keys".into(), format!("/dev/shm/shoal-keys-{}", nix::unistd::geteuid())]
         {

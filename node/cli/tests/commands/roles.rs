@@ -1,8 +1,8 @@
 //! Every route with every role, and the separation of namespaces.
 
-use daemon::api::{Need, declared_routes};
-use node::access::role::Role;
 use serde_json::json;
+use shoal_api::{Need, declared_routes};
+use shoal_model::access::role::Role;
 
 use crate::real_node::{RealNode, wait_for};
 

@@ -5,8 +5,8 @@ use std::process::Stdio;
 use std::sync::Arc;
 use std::time::Duration;
 
-use daemon::api::listen::ApiSocket;
 use serde_json::Value;
+use shoal_api::listen::ApiSocket;
 use tokio::process::Command;
 use tokio_util::sync::CancellationToken;
 

@@ -1,7 +1,7 @@
 //! Checks that `shoal` and the docker CLI send the same spec for the same flags.
 
-use node::io::command::Command;
 use serde_json::{Value, json};
+use shoal_model::io::command::Command;
 
 use crate::run::Server;
 

@@ -1,8 +1,8 @@
 //! `shoal service …`
 
 use membership::id::NodeId;
-use node::slot::TaskState;
 use serde_json::json;
+use shoal_model::slot::TaskState;
 
 use crate::run::Server;
 

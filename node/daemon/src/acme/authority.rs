@@ -24,17 +24,16 @@ use instant_acme::{
     NewAccount, NewOrder, OrderStatus, RetryPolicy,
 };
 use membership::time::{Millis, Wall};
-use node::io::certificates::AcmeOrder;
-use node::spec::files::RedactedBytes;
 use rcgen::{CertificateParams, DistinguishedName, KeyPair};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivatePkcs8KeyDer};
+use shoal_model::io::certificates::AcmeOrder;
+use shoal_model::spec::files::RedactedBytes;
+use shoal_secrets::vault::VaultError;
+use shoal_secrets::x509::chain_validity;
+use shoal_settings::AcmeSettings;
+use shoal_system::error_chain::with_causes;
 use zeroize::Zeroizing;
-
-use crate::error_chain::with_causes;
-use crate::settings::AcmeSettings;
-use crate::vault::VaultError;
-use crate::x509::chain_validity;
 
 /// RFC 8555, section 6.1, requires it on every request.
 const AGENT: &str = concat!("shoal/", env!("CARGO_PKG_VERSION"));
@@ -132,7 +131,7 @@ pub(super) async fn renewal_window(
     let at = at.ok_or_else(|| AcmeError::new("the CA provides no renewal information"))?;
     let info = client.read(&format!("{at}/{cert_id}")).await?;
     let time = |name: &str| {
-        let nanos = crate::rfc3339::parse(info["suggestedWindow"][name].as_str()?)?;
+        let nanos = shoal_system::rfc3339::parse(info["suggestedWindow"][name].as_str()?)?;
         Some(Wall(u64::try_from(nanos / 1_000_000).ok()?))
     };
     let again = Millis::from_secs(client.retry_after.load(Ordering::Relaxed));
@@ -361,7 +360,7 @@ fn https_client(
 
 fn load_roots(path: &Path) -> Result<Vec<CertificateDer<'static>>, AcmeError> {
     let failed = |error: String| AcmeError::new(format!("cannot read {}: {error}", path.display()));
-    let text = files::read_bytes(path).map_err(|error| failed(error.to_string()))?;
+    let text = shoal_files::read_bytes(path).map_err(|error| failed(error.to_string()))?;
     CertificateDer::pem_slice_iter(&text)
         .collect::<Result<_, _>>()
         .map_err(|error| failed(error.to_string()))

@@ -1,4 +1,4 @@
-//! Runs the ACME actions that the core requests (`node::certificates`), one at a time.
+//! Runs the ACME actions that the core requests (`shoal_core::certificates`), one at a time.
 //!
 //! This module makes no decisions: the core chooses each action and its timing, and receives the result as a command.
 //! The result is therefore on two disks and visible to every node before the next step. The protocol client is in
@@ -10,16 +10,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use membership::time::Millis;
-use node::io::certificates::{AcmeAction, AcmeEvent, Certificates};
-use node::io::command::Command;
+use shoal_handle::CoreHandle;
+use shoal_model::io::certificates::{AcmeAction, AcmeEvent, Certificates};
+use shoal_model::io::command::Command;
+use shoal_secrets::vault::{Vault, certificate_key_name};
+use shoal_secrets::x509;
+use shoal_settings::AcmeSettings;
 use tokio::sync::watch;
 use tokio::time::timeout;
 use tracing::{debug, info, warn};
 
-use crate::core_handle::CoreHandle;
-use crate::settings::AcmeSettings;
-use crate::vault::{Vault, certificate_key_name};
-use crate::x509;
 use authority::{AcmeClient, AcmeError, OrderOutcome};
 
 /// Timeout for one action. A CA normally validates a name within seconds.
@@ -135,7 +135,7 @@ async fn run_action(
                     });
                 }
             };
-            let issued = node::io::certificates::IssuedCertificate {
+            let issued = shoal_model::io::certificates::IssuedCertificate {
                 directory: directory.clone(),
                 chain: certificate.chain,
                 key: order.key.clone(),

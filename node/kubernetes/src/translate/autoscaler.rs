@@ -1,9 +1,9 @@
 //! A HorizontalPodAutoscaler, as an autoscaler of the core.
 
 use membership::time::Millis;
-use node::spec::MAX_REPLICAS;
-use node::spec::document::{Autoscaler, TargetLoad};
 use serde_json::Value;
+use shoal_model::spec::MAX_REPLICAS;
+use shoal_model::spec::document::{Autoscaler, TargetLoad};
 
 use super::each;
 use crate::failure::Findings;

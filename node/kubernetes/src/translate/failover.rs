@@ -5,8 +5,8 @@
 
 use std::collections::BTreeMap;
 
-use node::spec::volume_policy::FAILOVER;
 use serde_json::Value;
+use shoal_model::spec::volume_policy::FAILOVER;
 
 use super::pod::Pod;
 use crate::failure::Findings;

@@ -1,7 +1,7 @@
 //! An Ingress, as HTTP routes to the endpoints of Services.
 
-use node::spec::document::{RouteTarget, Routes};
 use serde_json::Value;
+use shoal_model::spec::document::{RouteTarget, Routes};
 
 use super::each;
 use crate::failure::Findings;

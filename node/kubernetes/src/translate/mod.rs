@@ -17,8 +17,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use membership::id::NetworkId;
 use membership::time::Wall;
-use node::spec::document::Definition;
 use serde_json::Value;
+use shoal_model::spec::document::Definition;
 
 pub(crate) use container::key as container_key;
 pub(crate) use pod::hostname_stem;

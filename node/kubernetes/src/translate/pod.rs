@@ -2,9 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use node::spec::composition::{self, Composition};
-use node::spec::schema::StringMap;
 use serde_json::{Value, json};
+use shoal_model::spec::composition::{self, Composition};
+use shoal_model::spec::schema::StringMap;
 
 use super::container::{self, Container, amount};
 use super::volumes::Volumes;

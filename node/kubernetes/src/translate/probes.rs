@@ -2,8 +2,8 @@
 
 use std::fmt::Write;
 
-use node::spec::schema::StringMap;
 use serde_json::Value;
+use shoal_model::spec::schema::StringMap;
 
 use super::container::{Container, Role};
 use super::port_number;

@@ -2,8 +2,8 @@
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use node::spec::document::Content;
 use serde_json::{Value, json};
+use shoal_model::spec::document::Content;
 
 use crate::json::Json;
 

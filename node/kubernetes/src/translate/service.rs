@@ -2,10 +2,10 @@
 
 use std::collections::BTreeSet;
 
-use node::slot::Protocol;
-use node::spec::document::{Endpoint, EndpointPort, Target};
-use node::spec::networks::DYNAMIC_PORTS;
 use serde_json::Value;
+use shoal_model::slot::Protocol;
+use shoal_model::spec::document::{Endpoint, EndpointPort, Target};
+use shoal_model::spec::networks::DYNAMIC_PORTS;
 
 use super::{Context, each, port_number};
 use crate::failure::Findings;

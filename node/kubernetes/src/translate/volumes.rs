@@ -5,11 +5,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use node::spec::composition::{
+use serde_json::{Value, json};
+use shoal_model::spec::composition::{
     Composition, Directory, Entry, HIDDEN, Mount, MountSource, Source, is_relative,
 };
-use node::spec::volume_policy::FAILOVER;
-use serde_json::{Value, json};
+use shoal_model::spec::volume_policy::FAILOVER;
 
 use super::container::{Container, Role, downward, one_of, reference};
 use super::each;

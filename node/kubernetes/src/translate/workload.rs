@@ -2,11 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use node::spec::sharing::PRIORITY_LABEL;
-use node::spec::volume_policy::{FAILOVER, MAX_FREEZE, MAX_LAG};
-use node::spec::volumes::COPIES;
-use node::spec::{deployment, schedule, template_id};
 use serde_json::{Value, json};
+use shoal_model::spec::sharing::PRIORITY_LABEL;
+use shoal_model::spec::volume_policy::{FAILOVER, MAX_FREEZE, MAX_LAG};
+use shoal_model::spec::volumes::COPIES;
+use shoal_model::spec::{deployment, schedule, template_id};
 
 use super::pod::Pod;
 use super::{Context, each, failover, service, template_field, volumes};

@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 
 use membership::time::Wall;
-use node::spec::document::Definition;
-use node::spec::routes::PORTS_LABEL;
 use serde_json::{Value, json};
+use shoal_model::spec::document::Definition;
+use shoal_model::spec::routes::PORTS_LABEL;
 
 use super::{Document, State, computed, extend, nodes, set_metadata};
 use crate::json::Json;

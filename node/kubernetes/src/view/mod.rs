@@ -11,9 +11,9 @@ use std::collections::BTreeMap;
 
 use membership::id::NodeId;
 use membership::time::Wall;
-use node::io::answers::MemberInfo;
-use node::query::documents::{DocumentInfo, DocumentedService};
 use serde_json::{Value, json};
+use shoal_core::query::documents::{DocumentInfo, DocumentedService};
+use shoal_model::io::answers::MemberInfo;
 
 pub use documents::requests_address;
 pub use nodes::{Usage, node_spec};

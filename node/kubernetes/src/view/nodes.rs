@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use membership::member::{EngineState, MemberState};
-use node::io::answers::{Availability, MemberInfo};
 use serde_json::{Value, json};
+use shoal_model::io::answers::{Availability, MemberInfo};
 
 use super::{State, computed, condition, extend};
 use crate::failure::Failure;

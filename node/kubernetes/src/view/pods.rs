@@ -1,9 +1,9 @@
 //! Pods, with their events and metrics. The core reports a task as a whole, so the containers of a pod share their readiness.
 
 use membership::id::NodeId;
-use node::io::answers::Availability;
-use node::slot::{Slot, SlotId, TaskState, TaskStatus};
 use serde_json::{Value, json};
+use shoal_model::io::answers::Availability;
+use shoal_model::slot::{Slot, SlotId, TaskState, TaskStatus};
 
 use super::replicas::{Replica, Stage};
 use super::{State, Workload, computed, condition, extend, owner, workloads};

@@ -8,9 +8,9 @@ use std::net::Ipv4Addr;
 
 use membership::id::{NodeId, TaskId};
 use membership::time::Wall;
-use node::io::answers::{DesiredState, TaskInfo};
-use node::slot::{Slot, TaskState, TaskStatus};
-use node::view::networks::EndpointPhase;
+use shoal_core::view::networks::EndpointPhase;
+use shoal_model::io::answers::{DesiredState, TaskInfo};
+use shoal_model::slot::{Slot, TaskState, TaskStatus};
 
 use super::Workload;
 use crate::json::Json;

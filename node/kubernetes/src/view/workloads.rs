@@ -1,8 +1,8 @@
 //! Workloads with their status, and the ReplicaSets, revisions and Jobs that are computed from them.
 
 use membership::time::{Millis, Wall};
-use node::slot::TaskState;
 use serde_json::{Value, json};
+use shoal_model::slot::TaskState;
 
 use super::replicas::{Replica, Stage};
 use super::{Workload, computed, condition, extend, set_metadata};

@@ -1,10 +1,10 @@
 //! Mutations that let a rollback or a restored service bypass its checks.
 
 use membership::record::{Kind, Record};
-use node::Node;
-use node::io::command::Command;
-use node::spec::registry_auth::AuthChange;
 use serde_json::{Map, Value};
+use shoal_core::Node;
+use shoal_model::io::command::Command;
+use shoal_model::spec::registry_auth::AuthChange;
 
 /// Turns a rollback into an update whose labels admission does not see.
 pub(super) fn skip_rollback_checks(node: &Node, command: &mut Command) {

@@ -2,12 +2,12 @@
 
 use std::sync::Arc;
 
-use node::io::Input;
-use node::io::network::config::DesiredNetworkConfig;
-use node::io::runtime::StartTask;
-use node::spec::lifecycle::stored_label;
-use node::spec::template_id;
 use serde_json::{Map, Value};
+use shoal_model::io::Input;
+use shoal_model::io::network::config::DesiredNetworkConfig;
+use shoal_model::io::runtime::StartTask;
+use shoal_model::spec::lifecycle::stored_label;
+use shoal_model::spec::template_id;
 
 use super::Mutation;
 use crate::models::node_core::Core;

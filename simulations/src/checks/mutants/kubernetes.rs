@@ -1,10 +1,10 @@
 //! Mutations that affect the objects of the Kubernetes API.
 
-use kubernetes::commands::change_document;
 use membership::id::ServiceId;
-use node::Node;
-use node::io::command::{Command, DocumentChange};
-use node::spec::document::Definition;
+use shoal_core::Node;
+use shoal_kubernetes::commands::change_document;
+use shoal_model::io::command::{Command, DocumentChange};
+use shoal_model::spec::document::Definition;
 
 use super::Mutation;
 

@@ -2,9 +2,9 @@
 
 use membership::message::Message;
 use membership::record::{Key, Kind};
-use node::access::AccessChange;
-use node::io::command::Command;
-use node::{AdmissionBody, Effect, Input};
+use shoal_core::{AdmissionBody, Effect, Input};
+use shoal_model::access::AccessChange;
+use shoal_model::io::command::Command;
 
 use super::Mutation;
 use crate::models::node_core::Core;

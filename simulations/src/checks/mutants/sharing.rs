@@ -1,11 +1,11 @@
 //! Mutations that affect priorities, shares, dedicated hosts and drains in turn.
 
-use node::access::AccessChange;
-use node::io::command::Command;
-use node::spec::sharing::PRIORITY_LABEL;
-use node::view::drain_turns::DRAIN_LABEL;
 use placement::host::DEDICATED;
 use serde_json::Value;
+use shoal_core::view::drain_turns::DRAIN_LABEL;
+use shoal_model::access::AccessChange;
+use shoal_model::io::command::Command;
+use shoal_model::spec::sharing::PRIORITY_LABEL;
 
 use super::Mutation;
 

@@ -5,10 +5,10 @@ use std::collections::BTreeSet;
 use membership::id::TaskId;
 use membership::member::MemberState;
 use membership::time::{Millis, Now};
-use node::Effect;
-use node::io::answers::TaskInfo;
-use node::io::runtime::{ActionId, RuntimeAction};
-use node::slot::{SlotId, TaskState};
+use shoal_core::Effect;
+use shoal_model::io::answers::TaskInfo;
+use shoal_model::io::runtime::{ActionId, RuntimeAction};
+use shoal_model::slot::{SlotId, TaskState};
 
 use super::{Mutant, Mutation};
 

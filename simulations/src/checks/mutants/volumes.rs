@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
-use node::Effect;
-use node::io::command::{Command, Reply};
-use node::io::volumes::{VolumeAssignments, VolumeReport, VolumeRole};
-use node::io::{CommandId, Input};
+use shoal_core::Effect;
+use shoal_model::io::command::{Command, Reply};
+use shoal_model::io::volumes::{VolumeAssignments, VolumeReport, VolumeRole};
+use shoal_model::io::{CommandId, Input};
 
 use super::Mutation;
 

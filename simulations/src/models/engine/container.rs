@@ -5,10 +5,10 @@ use std::net::Ipv4Addr;
 
 use membership::id::{AssetId, NetworkId, ServiceId, TaskId};
 use membership::time::Wall;
-use node::io::runtime::{ContainerHealth, ContainerState, ObservedContainer, StartTask};
-use node::slot::{Epoch, PortStatus, Slot, SlotId, TemplateId};
-use node::spec::files::RedactedBytes;
 use serde_json::Value;
+use shoal_model::io::runtime::{ContainerHealth, ContainerState, ObservedContainer, StartTask};
+use shoal_model::slot::{Epoch, PortStatus, Slot, SlotId, TemplateId};
+use shoal_model::spec::files::RedactedBytes;
 
 use super::{Application, Change, EngineEvent, EngineOutput, Transition};
 use crate::kernel::rng::SimRng;

@@ -1,6 +1,6 @@
 //! A call from the driver to the engine.
 
-use node::io::runtime::{ActionId, ActionResult, RuntimeAction, StartFailure};
+use shoal_model::io::runtime::{ActionId, ActionResult, RuntimeAction, StartFailure};
 
 use super::{Boot, Engine, EngineBehavior, ImageBehavior, missing_image, no_such_image};
 use crate::kernel::rng::SimRng;

@@ -3,10 +3,10 @@
 use std::sync::Arc;
 
 use membership::time::Instant;
-use node::io::runtime::{ContainerHealth, ContainerState, RuntimeEvent, StartTask};
-use node::lifecycle::containers::{AuxiliaryState, AuxiliaryStates, Step, supervise};
-use node::lifecycle::probing::{Check, Outcome, Prober, Progress};
-use node::spec::lifecycle::{Lifecycle, stored_label};
+use shoal_core::lifecycle::containers::{AuxiliaryState, AuxiliaryStates, Step, supervise};
+use shoal_core::lifecycle::probing::{Check, Outcome, Prober, Progress};
+use shoal_model::io::runtime::{ContainerHealth, ContainerState, RuntimeEvent, StartTask};
+use shoal_model::spec::lifecycle::{Lifecycle, stored_label};
 
 use super::{Engine, EngineEvent, EngineOutput, EngineState, Transition};
 use crate::kernel::rng::SimRng;

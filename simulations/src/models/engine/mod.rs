@@ -21,13 +21,13 @@ pub use lifecycle::Application;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use membership::id::{NetworkId, ServiceId, TaskId};
-use node::io::Input;
-use node::io::network::engine::EngineNetwork;
-use node::io::runtime::{
+use shoal_model::io::Input;
+use shoal_model::io::network::engine::EngineNetwork;
+use shoal_model::io::runtime::{
     ActionId, ActionResult, ContainerHealth, ContainerState, RuntimeAction, RuntimeEvent,
     StartFailure,
 };
-use node::slot::SlotId;
+use shoal_model::slot::SlotId;
 
 use crate::kernel::rng::SimRng;
 use crate::kernel::time::Span;

@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 
 use membership::id::NetworkId;
-use node::io::network::engine::{EngineNetwork, ObservedNetwork};
-use node::io::runtime::{ActionResult, StartTask};
+use shoal_model::io::network::engine::{EngineNetwork, ObservedNetwork};
+use shoal_model::io::runtime::{ActionResult, StartTask};
 
 use super::Engine;
 

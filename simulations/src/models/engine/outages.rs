@@ -1,7 +1,7 @@
 //! Engine outages: hangs, restarts, and the host's loss of power or disk.
 
-use node::io::Input;
-use node::io::runtime::RuntimeEvent;
+use shoal_model::io::Input;
+use shoal_model::io::runtime::RuntimeEvent;
 
 use super::{
     Engine, EngineEvent, EngineOutput, EngineState, Transition, UNRESPONSIVE_AFTER, VERSION, job,

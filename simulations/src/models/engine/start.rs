@@ -1,7 +1,7 @@
 //! Creates and starts a task's container.
 
-use node::io::runtime::{ActionResult, RuntimeEvent, StartFailure, StartTask};
-use node::slot::SlotId;
+use shoal_model::io::runtime::{ActionResult, RuntimeEvent, StartFailure, StartTask};
+use shoal_model::slot::SlotId;
 
 use super::{
     Change, Container, Engine, EngineOutput, ImageBehavior, Job, Transition, missing_image,

@@ -2,8 +2,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use membership::time::{Millis, Wall};
-use node::io::runtime::{StartFailure, StartTask};
-use node::slot::{Epoch, Slot, TemplateId};
+use shoal_model::io::runtime::{StartFailure, StartTask};
+use shoal_model::slot::{Epoch, Slot, TemplateId};
 
 use super::*;
 use crate::kernel::queue::Queue;

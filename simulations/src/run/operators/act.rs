@@ -2,9 +2,9 @@
 
 use std::fmt;
 
-use node::access::namespace::ShareChange;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
+use shoal_model::access::namespace::ShareChange;
 
 use super::kubernetes::Kubectl;
 use super::{Features, SharingParams, service};

@@ -4,10 +4,10 @@
 //! of a secret. They must not be displayed any more than the plain bytes of a config, and are detected in the same way.
 
 use membership::record::Digest;
-use node::io::command::Command;
-use node::spec::files::AssetKind;
-use node::spec::files::RedactedBytes;
 use serde_json::{Value, json};
+use shoal_model::io::command::Command;
+use shoal_model::spec::files::AssetKind;
+use shoal_model::spec::files::RedactedBytes;
 
 use super::{CommandNo, Operators, PendingCommand};
 use crate::models::links::HostIx;

@@ -1,9 +1,9 @@
 //! The services of the deployment workload, and the operator's part in their releases.
 
 use membership::id::ServiceId;
-use node::io::command::Command;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
+use shoal_model::io::command::Command;
 
 use super::{CommandNo, Operators, read};
 use crate::models::links::HostIx;
@@ -103,10 +103,11 @@ impl Operators {
             .update_status
             .is_some_and(|it| it.state == "paused");
         let gate = core.snapshot().services.remove(&id)?.gate.unwrap_or_default();
-        if is_paused || gate.contains(node::PREDEPLOY_RETRY) {
+        if is_paused || gate.contains(shoal_core::PREDEPLOY_RETRY) {
             return self.update(world, on, id, |_| {});
         }
-        let (version, _) = read(world, on, id).filter(|_| gate.contains(node::AWAITS_PROMOTION))?;
+        let (version, _) =
+            read(world, on, id).filter(|_| gate.contains(shoal_core::AWAITS_PROMOTION))?;
         Some(self.command(world, on, Command::PromoteService { id, version, force: false }))
     }
 }

@@ -1,20 +1,20 @@
 //! An operator with kubectl. The objects go through the Kubernetes API's own admission, translation, deletion and views.
 
-use kubernetes::admit::{Change, Validation, admit};
-use kubernetes::commands::{self, change_document};
-use kubernetes::deletion::{self, Deletion};
-use kubernetes::json::Json;
-use kubernetes::resources::Target;
-use kubernetes::stored::Stored;
-use kubernetes::translate::{Context, Translation, translate};
-use kubernetes::view::{self, Document, State, Workload};
-use kubernetes::{Resource, claims, names};
-use node::Node;
-use node::io::command::{Command, DocumentChange};
-use node::spec::document::{Content, Definition, StoredContent};
-use node::spec::files::RedactedBytes;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
+use shoal_core::Node;
+use shoal_kubernetes::admit::{Change, Validation, admit};
+use shoal_kubernetes::commands::{self, change_document};
+use shoal_kubernetes::deletion::{self, Deletion};
+use shoal_kubernetes::json::Json;
+use shoal_kubernetes::resources::Target;
+use shoal_kubernetes::stored::Stored;
+use shoal_kubernetes::translate::{Context, Translation, translate};
+use shoal_kubernetes::view::{self, Document, State, Workload};
+use shoal_kubernetes::{Resource, claims, names};
+use shoal_model::io::command::{Command, DocumentChange};
+use shoal_model::spec::document::{Content, Definition, StoredContent};
+use shoal_model::spec::files::RedactedBytes;
 
 use super::{CommandNo, Operators};
 use crate::models::links::HostIx;

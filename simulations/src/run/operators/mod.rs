@@ -12,14 +12,14 @@ use std::collections::BTreeMap;
 
 use membership::id::{AssetId, NetworkId, NodeId, ServiceId};
 use membership::member::MemberState;
-use node::access::namespace::Share;
-use node::io::answers::{Availability, MemberInfo};
-use node::io::command::{Command, Reply};
-use node::spec::files::AssetKind;
-use node::spec::files::RedactedBytes;
-use node::spec::registry_auth::AuthChange;
-use node::view::drain_turns::DRAIN_LABEL;
 use serde_json::{Value, json};
+use shoal_core::view::drain_turns::DRAIN_LABEL;
+use shoal_model::access::namespace::Share;
+use shoal_model::io::answers::{Availability, MemberInfo};
+use shoal_model::io::command::{Command, Reply};
+use shoal_model::spec::files::AssetKind;
+use shoal_model::spec::files::RedactedBytes;
+use shoal_model::spec::registry_auth::AuthChange;
 
 pub use act::{ActionGenerator, OperatorAction, ServiceParams};
 pub use deployments::Features;

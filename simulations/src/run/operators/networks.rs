@@ -1,8 +1,8 @@
 //! Operator actions on cluster networks: create, attach services, publish ports and remove.
 
 use membership::id::{NetworkId, ServiceId};
-use node::io::command::Command;
 use serde_json::{Value, json};
+use shoal_model::io::command::Command;
 
 use super::{CommandNo, Operators, PendingCommand};
 use crate::models::links::HostIx;

@@ -2,12 +2,12 @@
 
 use std::collections::BTreeSet;
 
-use node::access::AccessChange;
-use node::access::namespace::{Share, ShareChange};
-use node::io::command::Command;
-use node::spec::sharing::PRIORITY_LABEL;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
+use shoal_model::access::AccessChange;
+use shoal_model::access::namespace::{Share, ShareChange};
+use shoal_model::io::command::Command;
+use shoal_model::spec::sharing::PRIORITY_LABEL;
 
 use super::{CommandNo, Operators};
 use crate::models::links::HostIx;

@@ -5,9 +5,9 @@
 //! and recovery times after an outage, and idle gossip traffic.
 
 use membership::fact::FactKey;
-use node::io::Input;
-use node::io::runtime::RuntimeEvent;
 use serde::{Deserialize, Serialize};
+use shoal_model::io::Input;
+use shoal_model::io::runtime::RuntimeEvent;
 
 use crate::kernel::time::{At, Span};
 use crate::models::gossip::GossipTiming;

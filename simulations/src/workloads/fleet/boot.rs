@@ -10,10 +10,10 @@ use membership::member::{Profile, Resources};
 use membership::record::{Key, Kind, Record};
 use membership::time::Wall;
 use membership::wire;
-use node::slot::{Epoch, Slot, SlotId, TemplateId};
-use node::spec::ServiceSpec;
 use placement::{Accepts, Cluster, Host, PLACEMENT_VERSION, Request};
 use serde_json::{Value, json};
+use shoal_model::slot::{Epoch, Slot, SlotId, TemplateId};
+use shoal_model::spec::ServiceSpec;
 
 use super::engine::Container;
 use super::{FleetSpec, WALL_START};

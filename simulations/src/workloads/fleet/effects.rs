@@ -4,9 +4,9 @@
 use membership::fact::SignedFact;
 use membership::id::{NodeId, TaskId};
 use membership::message::Message;
-use node::io::runtime::{ActionId, RuntimeAction};
-use node::io::{Effect, Input, Notice};
-use node::slot::{SlotId, TaskState};
+use shoal_model::io::runtime::{ActionId, RuntimeAction};
+use shoal_model::io::{Effect, Input, Notice};
+use shoal_model::slot::{SlotId, TaskState};
 
 use super::engine::Call;
 use super::shard::{Shard, ShardEvent, ShardOutput, SharedState, clock_at};

@@ -5,10 +5,10 @@ use std::collections::{BTreeMap, VecDeque};
 
 use membership::id::TaskId;
 use membership::time::Wall;
-use node::io::runtime::{
+use shoal_model::io::runtime::{
     ActionId, ActionResult, ContainerHealth, ContainerState, ObservedContainer, RuntimeAction,
 };
-use node::slot::{Epoch, SlotId, TemplateId};
+use shoal_model::slot::{Epoch, SlotId, TemplateId};
 
 use crate::kernel::rng::SimRng;
 use crate::kernel::time::Span;

@@ -9,8 +9,8 @@ use membership::fact::{FactKey, SignedFact};
 use membership::id::NodeId;
 use membership::message::Message;
 use membership::time::{Now, Wall};
-use node::Node;
-use node::io::{Effect, Input};
+use shoal_core::Node;
+use shoal_model::io::{Effect, Input};
 
 use crate::kernel::time::Span;
 use crate::models::node_core::{Core, CoreFactory};

@@ -1,8 +1,8 @@
 //! Very large clusters: ten thousand real cores sharing a few views.
 //!
-//! Every host runs the production [`node::Node`], which probes, suspends failover, ranks candidates, claims slots,
+//! Every host runs the production [`shoal_core::Node`], which probes, suspends failover, ranks candidates, claims slots,
 //! starts tasks and publishes facts. Ten thousand nodes fit on one machine because nodes that have received the same
-//! facts share one view ([`node::cohort`]). Hosts are divided among a few cohorts, and a fact reaches a cohort after a
+//! facts share one view ([`shoal_core::cohort`]). Hosts are divided among a few cohorts, and a fact reaches a cohort after a
 //! delay sampled from measurements of the regular simulation ([`propagation`]). Each cohort runs on its own thread,
 //! which does not affect the result. Every edge is probed, and live hosts reply within the link's round-trip time.
 //! Engines have the same latencies as in the regular simulation ([`engine`]) and never fail.

@@ -10,11 +10,11 @@ use membership::fact::SignedFact;
 use membership::id::{NodeId, ServiceId};
 use membership::member::MemberState;
 use membership::time::{Instant, Now, Wall};
-use node::Node;
-use node::cohort::Cohort;
-use node::io::Input;
-use node::io::runtime::ActionId;
-use node::slot::{Slot, SlotId};
+use shoal_core::Node;
+use shoal_core::cohort::Cohort;
+use shoal_model::io::Input;
+use shoal_model::io::runtime::ActionId;
+use shoal_model::slot::{Slot, SlotId};
 
 use super::boot::FleetLayout;
 use super::checks::SlotIx;

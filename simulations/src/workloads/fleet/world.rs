@@ -9,10 +9,10 @@ use membership::id::{CellId, ClusterId, Incarnation};
 use membership::member::MemberState;
 use membership::message::Message;
 use membership::time::Millis;
-use node::cohort::Cohort;
-use node::io::runtime::RuntimeAction;
-use node::io::{Effect, Input};
-use node::{Node, NodeInit, Settings};
+use shoal_core::cohort::Cohort;
+use shoal_core::{Node, NodeInit, Settings};
+use shoal_model::io::runtime::RuntimeAction;
+use shoal_model::io::{Effect, Input};
 
 use super::boot::{FleetLayout, REPLICA_RESOURCES};
 use super::checks::FleetChecks;
@@ -62,7 +62,7 @@ pub(super) struct Fleet {
 #[derive(Debug)]
 struct NoSignature;
 
-impl node::Sign for NoSignature {
+impl shoal_core::Sign for NoSignature {
     fn sign(&self, _: &mut SignedFact) {}
 }
 

@@ -14,9 +14,9 @@ use membership::id::{CellId, Incarnation, NodeId};
 use membership::member::{MemberState, Profile, Resources};
 use membership::time::{Instant, Now, Wall};
 use membership::wire;
-use node::io::runtime::{ActionResult, RuntimeEvent};
-use node::io::{Effect, Input, Notice};
-use node::{Node, NodeInit, Settings};
+use shoal_core::{Node, NodeInit, Settings};
+use shoal_model::io::runtime::{ActionResult, RuntimeEvent};
+use shoal_model::io::{Effect, Input, Notice};
 use tokio::sync::mpsc;
 
 use super::net::{Event, Ix, NetTransport, SharedNet};
@@ -55,7 +55,7 @@ impl Signer for BlankSignature {
     }
 }
 
-impl node::Sign for BlankSignature {
+impl shoal_core::Sign for BlankSignature {
     fn sign(&self, fact: &mut SignedFact) {
         Signer::sign(self, fact);
     }

@@ -14,8 +14,8 @@ use chitchat::{ChitchatMessage, Serializable};
 use membership::id::CellId;
 use membership::message::{Envelope, Message};
 use membership::wire;
-use node::io::Input;
 use serde::Serialize;
+use shoal_model::io::Input;
 use tokio::sync::{Notify, mpsc};
 use tokio::time::Instant;
 

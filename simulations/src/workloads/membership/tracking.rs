@@ -6,7 +6,7 @@ use membership::fact::{FactKey, SignedFact};
 use membership::id::{Incarnation, NodeId};
 use membership::member::MemberState;
 use membership::message::Message;
-use node::io::Input;
+use shoal_model::io::Input;
 
 use super::net::Ix;
 

@@ -19,8 +19,8 @@ pub mod step;
 pub mod target;
 mod undo;
 
-use node::access::namespace::{ShareChange, check_name};
 use serde_json::Value;
+use shoal_model::access::namespace::{ShareChange, check_name};
 
 use self::action::Action;
 use self::expect::Expect;
@@ -113,7 +113,10 @@ impl Scenario {
         }
         toml::from_str(text).map_err(|error: toml::de::Error| {
             let at = error.span().map(|at| at.start);
-            ScenarioError::one(name, files::with_hidden_char_hint(&error.to_string(), text, at))
+            ScenarioError::one(
+                name,
+                shoal_files::with_hidden_char_hint(&error.to_string(), text, at),
+            )
         })
     }
 

@@ -1,7 +1,7 @@
 //! Converts a scenario's service into the Docker spec that the simulated operators submit.
 
-use node::spec::ServiceSpec;
 use serde_json::{Value, json};
+use shoal_model::spec::ServiceSpec;
 
 use super::amount;
 use super::file::Service;
@@ -70,13 +70,13 @@ pub(super) fn spec(service: &Service, path: &str, problems: &mut Problems) -> Va
         task["Placement"]["MaxReplicas"] = json!(max);
     }
     if let Some(partition) = &service.partition {
-        spec["Labels"][node::spec::PARTITION_LABEL] = json!(partition);
+        spec["Labels"][shoal_model::spec::PARTITION_LABEL] = json!(partition);
     }
     if let Some(priority) = service.priority {
-        spec["Labels"][node::spec::sharing::PRIORITY_LABEL] = json!(priority.to_string());
+        spec["Labels"][shoal_model::spec::sharing::PRIORITY_LABEL] = json!(priority.to_string());
     }
     if let Some(range) = &service.scale {
-        spec["Labels"][node::spec::scale::SCALE_LABEL] = json!(range);
+        spec["Labels"][shoal_model::spec::scale::SCALE_LABEL] = json!(range);
     }
     if let Some(copies) = service.copies {
         mount(&mut spec, copies);
@@ -125,7 +125,9 @@ mod tests {
         assert_eq!((parsed.replicas, parsed.max_per_node), (3, 1));
         assert_eq!(parsed.reservation.cpu_milli, 500);
         assert_eq!(parsed.update.delay.0, 1_000);
-        assert!(parsed.update.start_first && parsed.partition == node::spec::Partition::Fenced);
+        assert!(
+            parsed.update.start_first && parsed.partition == shoal_model::spec::Partition::Fenced
+        );
         assert_eq!(parsed.spread, ["node.labels.rack"]);
     }
 

@@ -13,7 +13,7 @@ const MAX_HOSTS: u32 = 2_000;
 #[derive(Debug, thiserror::Error)]
 pub enum FileError {
     #[error("cannot read the schedule {path}: {error}")]
-    Read { path: PathBuf, error: files::TextError },
+    Read { path: PathBuf, error: shoal_files::TextError },
     #[error(
         "cannot write the schedule {path}: {error}; it was not saved, but can be regenerated from the run's seed"
     )]
@@ -53,7 +53,7 @@ impl Schedule {
     /// # Errors
     /// See [`FileError`].
     pub fn load(path: &Path) -> Result<Self, FileError> {
-        let text = files::read_text(path, MAX_FILE_BYTES)
+        let text = shoal_files::read_text(path, MAX_FILE_BYTES)
             .map_err(|error| FileError::Read { path: path.to_owned(), error })?;
         let schedule: Self = toml::from_str(&text)
             .map_err(|error| FileError::Parse { path: path.to_owned(), error: Box::new(error) })?;

@@ -15,8 +15,8 @@ pub mod shrink;
 
 use std::collections::BTreeMap;
 
-use node::spec::routes::PORTS_LABEL;
 use serde::{Deserialize, Serialize};
+use shoal_model::spec::routes::PORTS_LABEL;
 
 pub use file::FileError;
 pub use profile::{FaultDensity, Profile, Workload};

@@ -1,7 +1,7 @@
 //! The sharing workload of random runs: two weighted namespaces that fill the cluster, jobs under a quota, a database with a
 //! priority, a service that avoids it and one that follows it, and drains in turn.
 
-use node::access::namespace::ShareChange;
+use shoal_model::access::namespace::ShareChange;
 
 use super::draw::FIRST_SHARING;
 use super::{FAULT_FREE_MS, Schedule, Step, StepAction, UP_MS};

@@ -1,8 +1,8 @@
 //! What replication jobs cost on a host: time, the length of a freeze, and disk space.
 
 use membership::time::Millis;
-use node::io::volumes::VolumeRole;
-use node::replication::{Failure, Job, Snapshot};
+use shoal_model::io::volumes::VolumeRole;
+use shoal_replication::{Failure, Job, Snapshot};
 
 use super::World;
 use crate::kernel::time::Span;

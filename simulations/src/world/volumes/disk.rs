@@ -1,7 +1,7 @@
 //! The replication jobs on a simulated disk.
 
-use node::io::volumes::{VolumeMark, VolumeRole};
-use node::replication::{Failure, Inspection, Job, JobResult, Outcome, VolumeState};
+use shoal_model::io::volumes::{VolumeMark, VolumeRole};
+use shoal_replication::{Failure, Inspection, Job, JobResult, Outcome, VolumeState};
 
 use super::{VolumeBug, World};
 use crate::models::links::HostIx;

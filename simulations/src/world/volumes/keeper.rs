@@ -4,10 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use membership::id::TaskId;
 use membership::time::{Instant, Millis};
-use node::fencing::{CHECK_INTERVAL, CgroupState, Enforcer, FenceAction, write_leases};
-use node::io::Input;
-use node::io::runtime::RuntimeEvent;
-use node::io::volumes::Leases;
+use shoal_model::io::Input;
+use shoal_model::io::runtime::RuntimeEvent;
+use shoal_model::io::volumes::Leases;
+use shoal_replication::fencing::{
+    CHECK_INTERVAL, CgroupState, Enforcer, FenceAction, write_leases,
+};
 
 use super::{VolumeBug, World};
 use crate::kernel::time::{At, Span};

@@ -1,4 +1,4 @@
-//! The simulator's driver of the volume replication state machine ([`node::replication`]), which is the product's own.
+//! The simulator's driver of the volume replication state machine ([`shoal_replication`]), which is the product's own.
 //!
 //! It runs each job after a random delay, on the simulated [`disk`] or over a simulated call ([`transfer`]), and
 //! decides nothing. Its state ends with the process; the volumes ([`crate::models::volumes`]) stay. Containers
@@ -16,10 +16,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use membership::time::Millis;
-use node::io::command::{Command, CommandError, Reply};
-use node::io::volumes::{Loss, VolumeAssignments, VolumeMark, VolumeReport, VolumeRole};
-use node::io::{CommandId, Input};
-use node::replication::{Action, Failure, Job, JobId, JobResult, Outcome, Replicator, StreamId};
+use shoal_model::io::command::{Command, CommandError, Reply};
+use shoal_model::io::volumes::{Loss, VolumeAssignments, VolumeMark, VolumeReport, VolumeRole};
+use shoal_model::io::{CommandId, Input};
+use shoal_replication::{Action, Failure, Job, JobId, JobResult, Outcome, Replicator, StreamId};
 
 pub use self::keeper::CgroupFault;
 pub use self::tamper::{IN_FLIGHT, VolumeAct};

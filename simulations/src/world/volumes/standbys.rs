@@ -1,7 +1,7 @@
 //! Reports to the checks what standbys do and claim. Each event concerns the first volume of a group.
 
 use membership::id::NodeId;
-use node::io::volumes::{VolumeMark, VolumeRole};
+use shoal_model::io::volumes::{VolumeMark, VolumeRole};
 
 use super::World;
 use crate::models::links::HostIx;

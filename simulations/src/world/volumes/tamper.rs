@@ -1,8 +1,8 @@
 //! Changes that operators and disks make to volumes without shoal's involvement.
 
-use node::io::command::Command;
-use node::io::volumes::{VolumeMark, VolumeRole};
 use serde::{Deserialize, Serialize};
+use shoal_model::io::command::Command;
+use shoal_model::io::volumes::{VolumeMark, VolumeRole};
 
 use super::World;
 use crate::kernel::time::Span;

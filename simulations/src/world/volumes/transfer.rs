@@ -7,8 +7,8 @@ use std::collections::VecDeque;
 
 use membership::id::NodeId;
 use membership::time::Millis;
-use node::io::volumes::{Position, VolumeMark};
-use node::replication::{
+use shoal_model::io::volumes::{Position, VolumeMark};
+use shoal_replication::{
     Failure, Job, JobId, JobResult, Outcome, Request, Response, Snapshot, StreamId,
 };
 

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use membership::id::{ServiceId, TaskId};
 use membership::record::{Key, Kind};
-use node::spec::PARTITION_LABEL;
 use serde_json::Value;
+use shoal_model::spec::PARTITION_LABEL;
 
 use super::keeper::Keeper;
 use super::{VolumeBug, World};

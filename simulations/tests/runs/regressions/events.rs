@@ -5,9 +5,9 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 
 use membership::member::MemberState;
-use node::slot::Slot;
-use node::spec::Partition;
 use serde::Deserialize;
+use shoal_model::slot::Slot;
+use shoal_model::spec::Partition;
 use simulations::checks::{Check, Findings, GroundTruth};
 use simulations::kernel::time::At;
 use simulations::models::engine::Transition;

@@ -8,16 +8,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::Path;
 use std::sync::LazyLock;
 
-use daemon::backup::{self, ClusterState};
-use daemon::credentials::Invitation;
-use daemon::secret_key::SecretKey;
-use daemon::settings::{PartialSettings, Settings, SettingsFile};
 use gossip::{Ticket, Token};
-use kubernetes::admit::{Change, Current, Validation, admit};
-use kubernetes::json::Json;
-use kubernetes::patch::PatchKind;
-use kubernetes::resources::Target;
-use kubernetes::{Resource, body, translate, view};
 use membership::detector::EdgeReport;
 use membership::fact::SignedFact;
 use membership::id::{AssetId, NetworkId, NodeId};
@@ -25,22 +16,31 @@ use membership::member::{Health, Profile};
 use membership::message::Envelope;
 use membership::record::Record;
 use membership::wire::{self, Versioned};
-use node::access::allowance::Allowance;
-use node::access::fields;
-use node::access::namespace::{Namespace, Namespaces};
-use node::access::policy::{Checker, Names};
-use node::access::role::Grant;
-use node::images::ImageDigest;
-use node::io::network::config::{Subnet, Wireguard};
-use node::slot::{ClaimPart, History};
-use node::spec::files::AssetKind;
-use node::spec::proxy_protocol::ProxyProtocol;
-use node::spec::routes::path::Path as RequestPath;
-use node::spec::routes::rule::{Request, Rule};
-use node::spec::{ServiceSpec, scale, template};
-use node::view::networks::{Blocks, Containers, Endpoints};
 use placement::{Constraint, Preference};
 use serde_json::{Value, json};
+use shoal_core::images::ImageDigest;
+use shoal_core::view::networks::{Blocks, Containers, Endpoints};
+use shoal_kubernetes::admit::{Change, Current, Validation, admit};
+use shoal_kubernetes::json::Json;
+use shoal_kubernetes::patch::PatchKind;
+use shoal_kubernetes::resources::Target;
+use shoal_kubernetes::{Resource, body, translate, view};
+use shoal_model::access::allowance::Allowance;
+use shoal_model::access::fields;
+use shoal_model::access::namespace::{Namespace, Namespaces};
+use shoal_model::access::policy::{Checker, Names};
+use shoal_model::access::role::Grant;
+use shoal_model::io::network::config::{Subnet, Wireguard};
+use shoal_model::slot::{ClaimPart, History};
+use shoal_model::spec::files::AssetKind;
+use shoal_model::spec::proxy_protocol::ProxyProtocol;
+use shoal_model::spec::routes::path::Path as RequestPath;
+use shoal_model::spec::routes::rule::{Request, Rule};
+use shoal_model::spec::{ServiceSpec, scale, template};
+use shoal_secrets::credentials::Invitation;
+use shoal_secrets::secret_key::SecretKey;
+use shoal_settings::{PartialSettings, Settings, SettingsFile};
+use shoal_store::backup::{self, ClusterState};
 use simulations::workloads::scenario::Scenario;
 
 use super::samples;
@@ -234,15 +234,12 @@ pub fn specs(bytes: &[u8]) -> bool {
 /// Checks a spec as the API receives it. Normalization must be idempotent, because clients send stored specs back.
 pub fn requests(bytes: &[u8]) -> bool {
     let Ok(mut spec) = serde_json::from_slice::<Value>(bytes) else { return false };
-    if daemon::api::service_spec(&mut spec).is_err() {
+    if shoal_api::service_spec(&mut spec).is_err() {
         return false;
     }
     check_policy(&spec);
     let mut again = spec.clone();
-    assert!(
-        daemon::api::service_spec(&mut again).is_ok() && again == spec,
-        "{spec} became {again}"
-    );
+    assert!(shoal_api::service_spec(&mut again).is_ok() && again == spec, "{spec} became {again}");
     true
 }
 
@@ -313,11 +310,11 @@ pub fn words(bytes: &[u8]) -> bool {
 
 /// Checks that decoded text has normalized line endings and survives a round trip.
 pub fn texts(bytes: &[u8]) -> bool {
-    let Ok(text) = files::decode(bytes) else { return false };
+    let Ok(text) = shoal_files::decode(bytes) else { return false };
     assert!(!text.contains(['\r', '\0']));
     // A byte order mark is content in the middle of a text, but selects the encoding at the start.
     if !text.starts_with('\u{feff}') && !text.ends_with('\u{1a}') {
-        assert_eq!(files::decode(text.as_bytes()).ok(), Some(text));
+        assert_eq!(shoal_files::decode(text.as_bytes()).ok(), Some(text));
     }
     true
 }

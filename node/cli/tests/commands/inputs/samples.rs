@@ -8,11 +8,11 @@ use membership::message::{Envelope, Message, VolumeLeaseRequest};
 use membership::record::Record;
 use membership::time::Wall;
 use membership::wire;
-use node::slot::{ClaimPart, History, Slot};
-use node::view::networks::{
+use serde_json::{Value, json};
+use shoal_core::view::networks::{
     Block, Blocks, Containers, Endpoint, EndpointPhase, Endpoints, NamedContainer,
 };
-use serde_json::{Value, json};
+use shoal_model::slot::{ClaimPart, History, Slot};
 
 pub const TOKEN: &str = "SHOAL-1-0004kt6yh5gguqfu8e93hara9xtyf5l309wcar43f213wip34v-9ut92zcu";
 

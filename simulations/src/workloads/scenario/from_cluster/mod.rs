@@ -8,8 +8,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use membership::member::Resources;
-use node::spec::ServiceSpec;
 use serde_json::{Value, json};
+use shoal_model::spec::ServiceSpec;
 
 use crate::models::links::HostIx;
 use crate::workloads::scenario::layout::{Layout, MAX_HOSTS, RACK};

@@ -1,0 +1,197 @@
+//! The files of the audit log: numbered segments of JSON lines, of which the oldest are deleted.
+
+use std::fs::{self, DirBuilder, File, Metadata};
+use std::io::{self, Write};
+use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+
+use shoal_system::clock::wall_now;
+
+use super::entry::{AuditEntry, AuditQuery, MAX_ENTRIES};
+
+const SEGMENT_BYTES: u64 = 4 * 1024 * 1024;
+const MAX_TOTAL_BYTES: u64 = 256 * 1024 * 1024;
+const MAX_AGE_DAYS: u64 = 90;
+const DAY_MS: u64 = 24 * 3600 * 1000;
+
+#[derive(Debug)]
+pub(super) struct Segments {
+    dir: PathBuf,
+    /// `None` at first, and after an error.
+    current: Option<File>,
+    /// Whether lines were lost since the last fsync.
+    has_lost: bool,
+}
+
+impl Segments {
+    pub(super) fn new(dir: PathBuf) -> Self {
+        Self { dir, current: None, has_lost: false }
+    }
+
+    /// With `sync`, success means that all lines since the last such call are on disk.
+    pub(super) fn append(&mut self, lines: &[String], sync: bool) -> io::Result<()> {
+        let written = if lines.is_empty() { Ok(()) } else { self.write(lines) };
+        self.has_lost |= written.is_err();
+        if sync && std::mem::take(&mut self.has_lost) {
+            return written.and(Err(io::Error::other("an earlier write failed")));
+        }
+        written?;
+        self.current.iter().filter(|_| sync).try_for_each(File::sync_data)
+    }
+
+    fn write(&mut self, lines: &[String]) -> io::Result<()> {
+        let mut file = match self.current.take() {
+            Some(file) if has_room(&file.metadata()?) => file,
+            full => {
+                full.iter().try_for_each(File::sync_data)?;
+                self.open()?
+            }
+        };
+        file.write_all((lines.join("\n") + "\n").as_bytes())?;
+        self.current = Some(file);
+        Ok(())
+    }
+
+    /// Opens the last segment if it has room, or else the next one.
+    fn open(&self) -> io::Result<File> {
+        DirBuilder::new().recursive(true).mode(0o700).create(&self.dir)?;
+        let segments = list(&self.dir)?;
+        let mut total = SEGMENT_BYTES;
+        for (number, metadata) in &segments {
+            total += metadata.len();
+            if total > MAX_TOTAL_BYTES || day(metadata) + MAX_AGE_DAYS < wall_now().0 / DAY_MS {
+                fs::remove_file(path(&self.dir, *number))?;
+            }
+        }
+        let number = segments.first().map_or(1, |(last, it)| last + u64::from(!has_room(it)));
+        let mut options = File::options();
+        let mut file = options
+            .read(true)
+            .append(true)
+            .create(true)
+            .mode(0o600)
+            .open(path(&self.dir, number))?;
+        File::open(&self.dir)?.sync_all()?;
+        // A crash or a full disk may have left a partial line.
+        let mut last = [b'\n'];
+        if let Some(offset) = file.metadata()?.len().checked_sub(1) {
+            file.read_exact_at(&mut last, offset)?;
+        }
+        if last != [b'\n'] {
+            file.write_all(b"\n")?;
+        }
+        Ok(file)
+    }
+}
+
+fn path(dir: &Path, number: u64) -> PathBuf {
+    dir.join(format!("{number:08}.jsonl"))
+}
+
+/// The day of the last write, counted from the Unix epoch.
+fn day(segment: &Metadata) -> u64 {
+    u64::try_from(segment.mtime()).unwrap_or(0).saturating_mul(1000) / DAY_MS
+}
+
+/// Each day has its own segments, so that they can expire.
+fn has_room(segment: &Metadata) -> bool {
+    segment.len() < SEGMENT_BYTES && segment.nlink() > 0 && day(segment) == wall_now().0 / DAY_MS
+}
+
+/// The segments, newest first.
+fn list(dir: &Path) -> io::Result<Vec<(u64, Metadata)>> {
+    let entries = match fs::read_dir(dir) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
+        entries => entries?,
+    };
+    let segment = |entry: fs::DirEntry| {
+        let number: u32 = entry.file_name().to_str()?.strip_suffix(".jsonl")?.parse().ok()?;
+        Some((u64::from(number), entry.metadata().ok()?))
+    };
+    let mut segments: Vec<_> = entries.flatten().filter_map(segment).collect();
+    segments.sort_by_key(|(number, _)| std::cmp::Reverse(*number));
+    Ok(segments)
+}
+
+/// Skips lines that are damaged.
+pub(super) fn read(dir: &Path, query: &AuditQuery) -> io::Result<Vec<AuditEntry>> {
+    let mut found: Vec<AuditEntry> = Vec::new();
+    for (number, metadata) in list(dir)? {
+        let oldest = found.first().filter(|_| found.len() >= MAX_ENTRIES).map(AuditQuery::millis);
+        // A line is written after its time, but the clock of the member that sent it may be a few minutes ahead.
+        let latest =
+            u64::try_from(metadata.mtime()).unwrap_or(0).saturating_add(300).saturating_mul(1000);
+        if oldest.or(query.since).is_some_and(|oldest| latest < oldest) {
+            continue;
+        }
+        let bytes = match fs::read(path(dir, number)) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
+            bytes => bytes?,
+        };
+        let text = String::from_utf8_lossy(&bytes);
+        let lines = text.lines().filter(|line| query.may_match(line));
+        let entries = lines.filter_map(|line| serde_json::from_str(line).ok());
+        found = AuditQuery::merge(entries.filter(|entry| query.matches(entry)).chain(found));
+    }
+    Ok(found)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::{Duration, SystemTime};
+
+    use super::*;
+
+    fn line(id: &str, status: Option<u16>) -> String {
+        let time = shoal_system::rfc3339::with_nanos(wall_now());
+        AuditEntry { id: id.into(), time, status, ..AuditEntry::default() }.to_line()
+    }
+
+    fn results(dir: &Path) -> Vec<(String, Option<u16>)> {
+        let entries = read(dir, &AuditQuery::default()).expect("the log is readable");
+        entries.into_iter().map(|entry| (entry.id, entry.status)).collect()
+    }
+
+    #[test]
+    fn a_partial_line_does_not_swallow_the_next_one() -> io::Result<()> {
+        let dir = tempfile::tempdir()?;
+        fs::write(path(dir.path(), 1), format!("{}\n{{\"time\":\"20", line("a", None)))?;
+        Segments::new(dir.path().into()).append(&[line("b", None), line("b", Some(200))], true)?;
+        assert_eq!(results(dir.path()), [("a".into(), None), ("b".into(), Some(200))]);
+        Ok(())
+    }
+
+    #[test]
+    fn segments_are_deleted_by_age_and_by_total_size() -> io::Result<()> {
+        let dir = tempfile::tempdir()?;
+        let create = |number, bytes, days: u64| {
+            let file = File::create(path(dir.path(), number))?;
+            file.set_len(bytes)?;
+            file.set_modified(SystemTime::now() - Duration::from_millis(days * DAY_MS))
+        };
+        let numbers =
+            || Ok::<_, io::Error>(Vec::from_iter(list(dir.path())?.iter().map(|it| it.0)));
+        create(1, 1, MAX_AGE_DAYS + 2)?;
+        create(2, 1, MAX_AGE_DAYS - 2)?;
+        Segments::new(dir.path().into()).append(&[line("a", None)], false)?;
+        assert_eq!(numbers()?, [3, 2]);
+        create(4, MAX_TOTAL_BYTES - SEGMENT_BYTES, 0)?;
+        Segments::new(dir.path().into()).append(&[line("b", None)], false)?;
+        assert_eq!(numbers()?, [5, 4]);
+        Ok(())
+    }
+
+    #[test]
+    fn an_fsync_reports_an_earlier_failed_write() -> io::Result<()> {
+        let dir = tempfile::tempdir()?;
+        let blocked = dir.path().join("audit");
+        fs::write(&blocked, "")?;
+        let mut segments = Segments::new(blocked.clone());
+        assert!(segments.append(&[line("a", None)], false).is_err());
+        assert!(segments.append(&[], true).is_err());
+        fs::remove_file(&blocked)?;
+        segments.append(&[line("b", None)], true)?;
+        assert_eq!(results(&blocked), [("b".into(), None)]);
+        Ok(())
+    }
+}

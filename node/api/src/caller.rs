@@ -1,0 +1,153 @@
+//! The client that sent a request, and its permissions.
+
+use std::net::SocketAddr;
+
+use axum::http::StatusCode;
+use membership::record::Digest;
+use membership::time::Wall;
+use shoal_model::access::Access;
+use shoal_model::access::role::{Permissions, Role};
+use shoal_model::access::users::{Credential, CredentialKind, SecretHash};
+
+use crate::error::ApiError;
+
+#[derive(Clone, Debug)]
+pub(crate) struct Caller {
+    pub(crate) identity: Identity,
+    /// The client's address, or its user id on this host.
+    pub(crate) source: String,
+    pub(crate) permissions: Permissions,
+}
+
+#[derive(Clone, Debug)]
+pub(crate) enum Identity {
+    /// A client of the node's socket.
+    Local,
+    /// A client of the read-only socket.
+    Tool,
+    /// Another node, which has already authorised and audited its client.
+    Peer,
+    User {
+        name: String,
+        id: Digest,
+        credential: Credential,
+    },
+    /// A TLS client with a valid invitation, which may only register its certificate.
+    Invited {
+        name: String,
+        invitation: SecretHash,
+        certificate: Option<SecretHash>,
+    },
+    /// A TLS client without a valid credential.
+    Anonymous,
+}
+
+impl Caller {
+    /// A caller whose role follows from the socket that it used.
+    pub(crate) fn of_socket(identity: Identity, source: String, access: &Access) -> Self {
+        let role = if matches!(identity, Identity::Tool) { Role::Discovery } else { Role::Admin };
+        let permissions = Permissions::cluster_wide(role, access.namespaces.clone());
+        Self { identity, source, permissions }
+    }
+
+    /// Authenticates a TLS client by the hashes of its bearer token and its certificate. A token takes precedence.
+    pub(crate) fn of_tls(
+        token: Option<&SecretHash>,
+        certificate: Option<&SecretHash>,
+        address: SocketAddr,
+        access: &Access,
+        now: Wall,
+    ) -> Self {
+        let source = address.ip().to_canonical().to_string();
+        // A certificate is not a secret, so it must not be accepted as a token.
+        let found = token.or(certificate).and_then(|hash| access.authenticate(hash, now));
+        let found =
+            found.filter(|it| (it.credential.kind == CredentialKind::Key) == token.is_none());
+        let Some(found) = found else {
+            return Self {
+                identity: Identity::Anonymous,
+                source,
+                permissions: Permissions::default(),
+            };
+        };
+        let (name, credential) = (found.user.to_owned(), found.credential.clone());
+        if credential.kind == CredentialKind::Invitation {
+            let (invitation, certificate) = (credential.hash, certificate.cloned());
+            let identity = Identity::Invited { name, invitation, certificate };
+            return Self { identity, source, permissions: Permissions::default() };
+        }
+        let identity = Identity::User { name, id: found.id, credential };
+        Self { identity, source, permissions: found.permissions }
+    }
+
+    /// Whether the caller's credential is still valid, with at least the same permissions.
+    pub(crate) fn is_still_valid(&self, access: &Access, now: Wall) -> bool {
+        let Identity::User { credential, .. } = &self.identity else { return true };
+        let current = access.authenticate(&credential.hash, now);
+        current.is_some_and(|current| current.permissions.include(&self.permissions))
+    }
+
+    /// The name in the audit log. A user's name cannot begin with a parenthesis.
+    pub(crate) fn name(&self) -> &str {
+        match &self.identity {
+            Identity::User { name, .. } | Identity::Invited { name, .. } => name,
+            Identity::Local => "(socket)",
+            Identity::Tool => "(read socket)",
+            Identity::Peer => "(node)",
+            Identity::Anonymous => "(anonymous)",
+        }
+    }
+
+    /// The id of the caller's credential.
+    pub(crate) fn credential(&self) -> Option<Digest> {
+        match self.identity {
+            Identity::User { id, .. } => Some(id),
+            _ => None,
+        }
+    }
+
+    pub(crate) fn is_admin(&self) -> bool {
+        self.permissions.has_everywhere(Role::Admin)
+    }
+
+    pub(crate) fn is_peer(&self) -> bool {
+        matches!(self.identity, Identity::Peer)
+    }
+
+    /// Requires the role deployer for the object with this name.
+    pub(crate) fn require_deployer(&self, name: &str) -> Result<(), ApiError> {
+        if self.permissions.has_for(Role::Deployer, name) {
+            return Ok(());
+        }
+        if let Some(owner) = self.permissions.namespaces().owner(name) {
+            return Err(
+                self.lacks(&format!("deployer:{}", owner.name), &format!("access to {name}"))
+            );
+        }
+        let own =
+            self.permissions.namespaces_with(Role::Deployer).map(|it| format!("{}_", it.name));
+        let text = format!(
+            "'{}' is in no namespace, so it needs the role admin. Begin the name with {}, or ask an admin",
+            name.escape_debug(),
+            own.collect::<Vec<_>>().join(" or ")
+        );
+        Err(ApiError::new(StatusCode::FORBIDDEN, text))
+    }
+
+    /// The refusal of an operation that needs `grant`.
+    pub(crate) fn lacks(&self, grant: &str, operation: &str) -> ApiError {
+        let text = match &self.identity {
+            Identity::User { name, .. } => format!(
+                "permission denied: {operation} needs the role {grant}, which user {name} lacks. An admin can grant it with `shoal user grant {name} {grant}`"
+            ),
+            Identity::Anonymous | Identity::Invited { .. } => {
+                let text = "authentication required: the key or token is missing, unknown, expired or revoked. An admin can issue one with `shoal user invite`, `key` or `token`";
+                return ApiError::new(StatusCode::UNAUTHORIZED, text);
+            }
+            Identity::Local | Identity::Tool | Identity::Peer => format!(
+                "permission denied: {operation} needs the role {grant}, but this socket has the role discovery. An admin can add a user for the TLS API with `shoal user add`"
+            ),
+        };
+        ApiError::new(StatusCode::FORBIDDEN, text)
+    }
+}

@@ -1,0 +1,84 @@
+//! Serves HTTP on one connection of any listener.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::body::Body;
+use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
+use hyper::body::Incoming;
+use hyper::service::service_fn;
+use hyper_util::rt::{TokioIo, TokioTimer};
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio_util::sync::CancellationToken;
+
+use crate::caller::Caller;
+use crate::dispatch::Dispatcher;
+use crate::state::{ConnectionClosed, ConnectionPermit};
+
+/// Timeout for an idle connection, and for receiving a request's headers.
+const HEADER_TIMEOUT: Duration = Duration::from_secs(60);
+/// Docker's own clients send fewer than twenty headers.
+const MAX_HEADERS: usize = 100;
+/// Grace period for in-flight requests at shutdown.
+pub(super) const SHUTDOWN_GRACE: Duration = Duration::from_secs(1);
+/// Delay after a failed accept (such as too many open files), to avoid a busy loop.
+pub(super) const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
+
+pub(super) struct Connection {
+    pub(super) dispatcher: Dispatcher,
+    /// Held for as long as the connection lasts, also after an upgrade.
+    pub(super) permit: Option<ConnectionPermit>,
+    pub(super) closed: ConnectionClosed,
+    /// Limits the buffer, and with it the size of a request's headers.
+    pub(super) max_buffer_bytes: Option<usize>,
+    pub(super) stop: CancellationToken,
+}
+
+impl Connection {
+    /// `identify` is called for each request, before its body is read.
+    pub(super) async fn serve(
+        self,
+        stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
+        identify: impl Fn(&mut HeaderMap) -> Arc<Caller>,
+    ) {
+        let Self { dispatcher, permit, closed, max_buffer_bytes, stop } = self;
+        let service = service_fn(move |mut request: hyper::Request<Incoming>| {
+            request.extensions_mut().insert(closed.clone());
+            if let Some(permit) = &permit {
+                request.extensions_mut().insert(permit.clone());
+            }
+            let (dispatcher, caller) = (dispatcher.clone(), identify(request.headers_mut()));
+            let is_anonymous = caller.credential().is_none();
+            Box::pin(async move {
+                let mut response = dispatcher.handle(caller, request.map(Body::new)).await;
+                if is_anonymous && response.status() == StatusCode::UNAUTHORIZED {
+                    let headers = response.headers_mut();
+                    headers.insert(header::WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
+                    headers.insert(header::CONNECTION, HeaderValue::from_static("close"));
+                }
+                Ok::<_, Infallible>(response)
+            })
+        });
+        let mut builder = hyper::server::conn::http1::Builder::new();
+        builder
+            .timer(TokioTimer::new())
+            .header_read_timeout(HEADER_TIMEOUT)
+            .max_headers(MAX_HEADERS);
+        if let Some(bytes) = max_buffer_bytes {
+            builder.max_buf_size(bytes);
+        }
+        let connection = builder.serve_connection(TokioIo::new(stream), service).with_upgrades();
+        tokio::pin!(connection);
+        let ended = tokio::select! {
+            ended = connection.as_mut() => ended,
+            () = stop.cancelled() => {
+                connection.as_mut().graceful_shutdown();
+                tokio::time::timeout(SHUTDOWN_GRACE, connection).await.unwrap_or(Ok(()))
+            }
+        };
+        if let Err(error) = ended {
+            tracing::debug!(%error, "API connection failed");
+        }
+    }
+}

@@ -1,0 +1,90 @@
+//! The roles that requests need. A Kubernetes namespace belongs to the namespace of shoal's that owns its name.
+
+use axum::http::Method;
+use serde_json::{Value, json};
+use shoal_kubernetes::json::Json;
+use shoal_kubernetes::resources::{Storage, Target};
+use shoal_kubernetes::{Resource, view};
+use shoal_model::access::role::Role;
+
+use super::Call;
+use crate::caller::Caller;
+use crate::error::ApiError;
+
+/// A stream into a pod counts as a change.
+pub(super) fn is_change(method: &Method, target: &Target) -> bool {
+    let is_stream = matches!(target.subresource.as_str(), "exec" | "attach" | "portforward");
+    is_stream || method != Method::GET && target.resource.storage != Storage::Review
+}
+
+fn role_to_read(resource: &Resource) -> Role {
+    if resource.kind == "Secret" { Role::Deployer } else { Role::Viewer }
+}
+
+/// A list of all namespaces needs a role in any of them, because [`restrict`] removes the others' objects.
+pub(super) fn authorize(caller: &Caller, target: &Target, is_change: bool) -> Result<(), ApiError> {
+    let Target { resource, .. } = target;
+    let namespace = if resource.kind == "Namespace" { &target.name } else { &target.namespace };
+    let role = if is_change { Role::Deployer } else { role_to_read(resource) };
+    let is_allowed = match namespace.as_str() {
+        _ if resource.storage == Storage::Review => true,
+        "" if is_change => caller.is_admin(),
+        "" => caller.permissions.has_anywhere(role),
+        namespace => caller.permissions.has_for(role, namespace),
+    };
+    if is_allowed {
+        return Ok(());
+    }
+    let grant = match caller.permissions.namespaces().owner(namespace) {
+        Some(owner) => format!("{}:{}", role.name(), owner.name),
+        None if role == Role::Viewer => "viewer".to_owned(),
+        None => "admin".to_owned(),
+    };
+    let place = if target.namespace.is_empty() {
+        String::new()
+    } else {
+        format!(" in namespace {namespace}")
+    };
+    Err(caller.lacks(
+        &grant,
+        &format!("{} {resource}{place}", if is_change { "changing" } else { "reading" }),
+    ))
+}
+
+/// Removes the objects and the fields that the caller may not read.
+pub(super) fn restrict(caller: &Caller, resource: &Resource, objects: &mut Vec<Value>) {
+    objects.retain_mut(|object| {
+        let namespace =
+            if resource.kind == "Namespace" { object.name() } else { object.namespace() };
+        let is_visible =
+            namespace.is_empty() || caller.permissions.has_for(role_to_read(resource), namespace);
+        if is_visible && !caller.permissions.has_for(Role::Deployer, namespace) {
+            view::redact(object);
+        }
+        is_visible
+    });
+}
+
+/// Answers `kubectl auth can-i` and `kubectl auth whoami`.
+pub(super) fn review(Call { api, target, body, .. }: &Call) -> Value {
+    let (caller, asked) = (&api.caller, &body["spec"]["resourceAttributes"]);
+    let status = if target.resource.kind == "SelfSubjectReview" {
+        let groups = Vec::from_iter(caller.permissions.grants().iter().map(ToString::to_string));
+        json!({ "userInfo": { "username": caller.name(), "groups": groups } })
+    } else {
+        let is_allowed =
+            Resource::of_plural(asked["resource"].text()).map_or(caller.is_admin(), |resource| {
+                let namespace = if resource.is_namespaced { asked["namespace"].text() } else { "" };
+                let mut target = Target::new(resource, namespace, asked["name"].text());
+                asked["subresource"].text().clone_into(&mut target.subresource);
+                let method = if matches!(asked["verb"].text(), "get" | "list" | "watch") {
+                    Method::GET
+                } else {
+                    Method::POST
+                };
+                authorize(caller, &target, is_change(&method, &target)).is_ok()
+            });
+        json!({ "allowed": is_allowed })
+    };
+    json!({ "apiVersion": target.resource.api_version(), "kind": target.resource.kind, "metadata": {}, "status": status })
+}

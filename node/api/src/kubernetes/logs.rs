@@ -1,0 +1,121 @@
+//! The log of a pod's container, and the engine's framing of a container's output.
+
+use axum::body::Body;
+use axum::http::{Method, header};
+use axum::response::{IntoResponse, Response};
+use futures_util::{TryStreamExt, future};
+use shoal_kubernetes::Failure;
+use shoal_model::io::runtime::STOPPING_SUFFIX;
+use shoal_system::clock::wall_now;
+
+use super::Call;
+use super::pod_host::{self, Container};
+
+const HEADER_BYTES: usize = 8;
+pub(super) const STDOUT: u8 = 1;
+
+/// Separates standard output and standard error. The engine puts a header before each chunk, except with a terminal.
+#[derive(Debug, Default)]
+pub(super) struct Demultiplexer {
+    header: Vec<u8>,
+    stream: u8,
+    remaining: u64,
+}
+
+impl Demultiplexer {
+    pub(super) fn new(has_terminal: bool) -> Self {
+        Self {
+            header: Vec::new(),
+            stream: STDOUT,
+            remaining: if has_terminal { u64::MAX } else { 0 },
+        }
+    }
+
+    /// Returns the pieces of output in the next bytes, each with the number of its stream.
+    pub(super) fn split<'a>(&mut self, mut bytes: &'a [u8]) -> Vec<(u8, &'a [u8])> {
+        let mut pieces = Vec::new();
+        while let Some((first, rest)) = bytes.split_first() {
+            if self.remaining > 0 {
+                let (piece, rest) = bytes.split_at(
+                    usize::try_from(self.remaining).map_or(bytes.len(), |it| it.min(bytes.len())),
+                );
+                pieces.push((self.stream, piece));
+                (self.remaining, bytes) = (self.remaining - piece.len() as u64, rest);
+                continue;
+            }
+            self.header.push(*first);
+            bytes = rest;
+            if let Ok([stream, _, _, _, length @ ..]) =
+                <[u8; HEADER_BYTES]>::try_from(self.header.as_slice())
+            {
+                (self.stream, self.remaining) = (stream, u32::from_be_bytes(length).into());
+                self.header.clear();
+            }
+        }
+        pieces
+    }
+}
+
+pub(super) async fn serve(call: &Call) -> Result<Response, Failure> {
+    let number = |name: &str| {
+        let parsed = call.params.get(name).map(str::parse::<u64>).transpose();
+        parsed.map_err(|_| Failure::bad_request(format!("{name} must be a number of 0 or more")))
+    };
+    let since_ms = match call.params.get("sinceTime") {
+        Some(text) => {
+            shoal_kubernetes::time::parse(text)
+                .ok_or_else(|| Failure::bad_request("sinceTime must be a time in RFC 3339"))?
+                .0
+        }
+        None => number("sinceSeconds")?
+            .map_or(0, |it| wall_now().0.saturating_sub(it.saturating_mul(1000))),
+    };
+    let tail = number("tailLines")?.map_or("all".to_owned(), |it| it.to_string());
+    let mut allowed =
+        number("limitBytes")?.map_or(usize::MAX, |it| usize::try_from(it).unwrap_or(usize::MAX));
+    let container = Container::of(call).await?;
+    let [follow, timestamps] = ["follow", "timestamps"].map(|name| call.params.flag(name));
+    let query = format!(
+        "stdout=1&stderr=1&follow={follow}&timestamps={timestamps}&tail={tail}&since={}",
+        since_ms / 1000
+    );
+    let request = async |suffix: &str| {
+        let path = format!("/containers/{}{suffix}/logs?{query}", container.name);
+        pod_host::send(&call.api, container.node, Method::GET, &path, None).await
+    };
+    let response = match request("").await {
+        Err(failure) if failure.code == 400 => request(STOPPING_SUFFIX).await.map_err(|_| failure),
+        result => result,
+    }?;
+    let mut output = Demultiplexer::new(container.has_terminal);
+    let limited = response.into_body().into_data_stream().map_ok(move |bytes| {
+        let mut text = Vec::from_iter(output.split(&bytes).into_iter().map(|it| it.1)).concat();
+        let has_room = allowed > 0;
+        text.truncate(allowed);
+        allowed -= text.len();
+        (has_room, text)
+    });
+    let text = limited.try_take_while(|it| future::ok(it.0)).map_ok(|it| it.1);
+    let headers =
+        [(header::CONTENT_TYPE, "text/plain"), (header::X_CONTENT_TYPE_OPTIONS, "nosniff")];
+    Ok((headers, Body::from_stream(text)).into_response())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn output_is_the_same_wherever_the_input_is_split() {
+        let input = b"\x01\0\0\0\0\0\0\x02ab\x02\0\0\0\0\0\0\0\x02\0\0\0\0\0\0\x01c";
+        for size in 1..input.len() {
+            let mut output = Demultiplexer::new(false);
+            let pieces = input.chunks(size).flat_map(|it| output.split(it));
+            let bytes = Vec::from_iter(
+                pieces.flat_map(|(stream, piece)| piece.iter().map(move |it| (stream, *it))),
+            );
+            assert_eq!(bytes, [(1, b'a'), (1, b'b'), (2, b'c')]);
+        }
+        assert_eq!(Demultiplexer::new(true).split(input), [(STDOUT, &input[..])]);
+    }
+}

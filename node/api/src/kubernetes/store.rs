@@ -1,0 +1,202 @@
+//! Reads the part of the core's state that a request needs, and sends changes to the core.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use shoal_kubernetes::json::Json;
+use shoal_kubernetes::resources::{METRICS, Storage, Target};
+use shoal_kubernetes::stored::Stored;
+use shoal_kubernetes::view::{self, Document, State, Usage, Workload};
+use shoal_kubernetes::{Failure, Resource, names};
+use shoal_model::io::command::{Command, CommandErrorKind, DocumentChange, Reply};
+use shoal_model::spec::document::Definition;
+use shoal_system::clock::wall_now;
+
+use crate::backend::NameFilter;
+use crate::error::ApiError;
+use crate::state::Api;
+
+/// The time between the two samples that CPU usage is computed from.
+const USAGE_WINDOW: Duration = Duration::from_secs(1);
+
+/// The state for a target's objects. It may hold others too.
+pub(super) async fn load(api: &Api, target: &Target) -> Result<State, Failure> {
+    let Target { resource, namespace, name, .. } = target.clone();
+    let needs = view::needs(resource);
+    let mut state = State { now: wall_now(), ..State::default() };
+    if let Some(plural) = needs.documents {
+        let is_stored = resource.storage == Storage::Document;
+        state.documents =
+            documents(api, plural, &namespace, if is_stored { &name } else { "" }).await?;
+    }
+    if !needs.workloads.is_empty() {
+        // The name of a computed object begins with that of its workload.
+        let (is_derived, own) = (needs.documents.is_none() && !name.is_empty(), target.core_name());
+        let filter =
+            move |service: &str| !is_derived || service == own || names::may_own(service, &name);
+        state.workloads = workloads(api, &namespace, filter, true).await?;
+        state.workloads.retain(|it| needs.workloads.contains(&it.stored.kind()));
+    }
+    if needs.members {
+        state.members = api.node.members().await;
+    }
+    if resource.kind == "Namespace" {
+        state.namespaces = implied_namespaces(api, &target.name).await?;
+    }
+    if resource.group == METRICS {
+        measure_usage(api, &mut state).await;
+    }
+    Ok(state)
+}
+
+fn stopping() -> Failure {
+    Failure::new(503, "this node is stopping: use another node")
+}
+
+fn prefix(namespace: &str) -> String {
+    if namespace.is_empty() { String::new() } else { format!("{namespace}_") }
+}
+
+/// An empty plural, namespace or name selects all.
+pub(super) async fn documents(
+    api: &Api,
+    plural: &'static str,
+    namespace: &str,
+    name: &str,
+) -> Result<Vec<Document>, Failure> {
+    let name = name.to_owned();
+    let filter = move |document: &str| {
+        names::split_document(document).is_some_and(|it| {
+            (plural.is_empty() || it.1 == plural) && (name.is_empty() || it.2 == name)
+        })
+    };
+    let mut documents = Vec::new();
+    for info in
+        api.node.documents(prefix(namespace), Box::new(filter)).await.ok_or_else(stopping)?
+    {
+        let content = api.node.vault().open(&info.document.name, &info.document.content);
+        let stored = Stored::from_content(&content.map_err(|reason| Failure::new(500, reason))?);
+        documents.extend(stored.map(|stored| Document { info, stored }));
+    }
+    Ok(documents)
+}
+
+pub(super) async fn workloads(
+    api: &Api,
+    namespace: &str,
+    filter: impl Fn(&str) -> bool + Send + 'static,
+    with_tasks: bool,
+) -> Result<Vec<Workload>, Failure> {
+    let prefix = prefix(namespace);
+    let filter: NameFilter = Box::new(move |name| name.starts_with(&prefix) && filter(name));
+    let services = api.node.documented_services(filter, with_tasks).await.ok_or_else(stopping)?;
+    Ok(services.into_iter().filter_map(Workload::new).collect())
+}
+
+/// The namespaces of shoal's, and those that have an object. With a name, others may be missing.
+pub(super) async fn implied_namespaces(api: &Api, name: &str) -> Result<Vec<String>, Failure> {
+    let mut found = BTreeSet::from_iter(api.access().namespaces.iter().map(|it| it.name.clone()));
+    found.insert("default".to_owned());
+    let documents =
+        api.node.documents(prefix(name), Box::new(|_| true)).await.ok_or_else(stopping)?;
+    found.extend(
+        documents
+            .iter()
+            .filter_map(|it| Some(names::split_document(&it.document.name)?.0.to_owned())),
+    );
+    if !found.contains(name) || name.is_empty() {
+        let workloads = workloads(api, name, |_| true, false).await?;
+        found.extend(workloads.iter().map(|it| it.stored.object.namespace().to_owned()));
+    }
+    Ok(found.into_iter().filter(|it| !it.is_empty()).collect())
+}
+
+async fn measure_usage(api: &Api, state: &mut State) {
+    let first = api.node.loads(false).await;
+    tokio::time::sleep(USAGE_WINDOW).await;
+    for (node, load) in api.node.loads(false).await {
+        let earlier = first.iter().find(|it| it.0 == node).and_then(|it| it.1.as_ref().ok());
+        let Some((earlier, load)) = earlier.zip(load.ok()) else { continue };
+        let elapsed_ms = load.at_ms.saturating_sub(earlier.at_ms).max(1);
+        let usage = |from: u64, to: u64, memory_bytes| Usage {
+            cpu_milli: to.saturating_sub(from) / elapsed_ms,
+            memory_bytes,
+        };
+        state.node_usage.insert(node, usage(earlier.cpu_us, load.cpu_us, load.memory_bytes));
+        for task in load.tasks {
+            let before = earlier
+                .tasks
+                .iter()
+                .find(|it| (&it.service, &it.slot) == (&task.service, &task.slot));
+            let used =
+                usage(before.map_or(task.cpu_us, |it| it.cpu_us), task.cpu_us, task.memory_bytes);
+            state.task_usage.insert((task.service, task.slot), used);
+        }
+    }
+}
+
+/// Sends a command about the target after the audit entry is written, and returns the core's warnings. A command that
+/// lost against another change fails as [`Failure::outdated`].
+pub(super) async fn execute(
+    api: &Api,
+    target: &Target,
+    command: Command,
+) -> Result<Vec<String>, Failure> {
+    let Target { resource, name, .. } = target;
+    if !matches!(command, Command::Document { is_dry_run: true, .. }) {
+        api.begin_change().await?;
+    }
+    match api.node.command(command).await {
+        Ok(Reply::Done { warnings } | Reply::Created { warnings, .. }) => Ok(warnings),
+        Ok(_) => Ok(Vec::new()),
+        Err(error) => Err(match error.kind {
+            CommandErrorKind::OutOfSequence => Failure::outdated(resource, name),
+            CommandErrorKind::Invalid | CommandErrorKind::NotSupported => {
+                Failure::invalid(resource, name, "spec", error.message)
+            }
+            _ => ApiError::from(error).into(),
+        }),
+    }
+}
+
+/// The change that stores an object that is not a workload.
+pub(super) fn put(
+    api: &Api,
+    target: &Target,
+    current: Option<&Document>,
+    stored: &Stored,
+    definition: Option<Definition>,
+) -> Result<DocumentChange, Failure> {
+    let (name, version) = (target.core_name(), current.map(|it| it.info.document.version()));
+    let content =
+        api.node.vault().seal(&name, &stored.to_content(), target.resource.kind == "Secret");
+    let content = content
+        .map_err(|reason| Failure::invalid(target.resource, &target.name, "data", reason))?;
+    Ok(DocumentChange::Put { name, version, content, definition })
+}
+
+pub(super) fn target_of(stored: &Stored) -> Option<Target> {
+    Some(Target::new(
+        Resource::of_kind(stored.kind())?,
+        stored.object.namespace(),
+        stored.object.name(),
+    ))
+}
+
+/// Repeats an attempt while it loses against other changes. Each attempt must read the state again.
+pub(super) async fn retry<T, F: Future<Output = Result<T, Failure>>>(
+    target: &Target,
+    attempt: impl Fn() -> F,
+) -> Result<T, Failure> {
+    const RETRIES: u64 = 6;
+    let outdated = Failure::outdated(target.resource, &target.name);
+    for round in 0..RETRIES {
+        match attempt().await {
+            Err(failure) if failure == outdated => {
+                tokio::time::sleep(Duration::from_millis(rand::random_range(1..=5 << round))).await;
+            }
+            result => return result,
+        }
+    }
+    attempt().await
+}

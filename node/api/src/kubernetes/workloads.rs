@@ -1,0 +1,95 @@
+//! Gathers the facts that the translation of a workload needs, and checks its result like any other service.
+
+use std::time::Duration;
+
+use axum::extract::Path;
+use axum::http::{HeaderMap, HeaderValue};
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE;
+use serde_json::Value;
+use shoal_kubernetes::Failure;
+use shoal_kubernetes::admit::Admitted;
+use shoal_kubernetes::json::Json;
+use shoal_kubernetes::translate::{self, Context, Translation};
+use shoal_kubernetes::view::Workload;
+use shoal_model::access::fields;
+use shoal_model::io::command::DocumentChange;
+use shoal_model::spec::registry_auth::RegistryAuth;
+
+use super::{Call, store};
+use crate::endpoints::{distribution, user_images};
+use crate::read::{as_docker_spec, service_spec};
+use crate::state::{Api, read_body, read_json};
+
+/// After this time a tag stays unresolved, and each host pulls it.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
+
+pub(super) async fn put(
+    call: &Call,
+    current: Option<&Workload>,
+    admitted: &mut Admitted,
+    mut context: Context,
+) -> Result<DocumentChange, Failure> {
+    let Call { api, target, .. } = call;
+    let current = current.map(|it| &it.service);
+    let auth = credentials(api, admitted, current.and_then(|it| it.auth.clone())).await?;
+    let header =
+        auth.iter().filter_map(|it| HeaderValue::from_str(&URL_SAFE.encode(it.reveal())).ok());
+    let headers = HeaderMap::from_iter(
+        header.map(|it| (axum::http::HeaderName::from_static("x-registry-auth"), it)),
+    );
+    for image in translate::images_to_resolve(&admitted.stored) {
+        let digest = tokio::time::timeout(LOOKUP_TIMEOUT, digest(api, &image, &headers)).await;
+        context.digests.extend(digest.ok().flatten().map(|digest| (image, digest)));
+    }
+    for class in store::documents(api, "priorityclasses", "", "").await? {
+        let object = &class.stored.object;
+        context.priorities.insert(object.name().to_owned(), object["value"].as_i64().unwrap_or(0));
+    }
+    context.shared_volumes = api.node.volumes().await.into_iter().map(|it| it.name).collect();
+    context.current_spec = current.map(|it| Value::clone(&it.info.spec));
+    let Translation::Service(spec) = translate::translate(target.resource, admitted, &context)?
+    else {
+        return Err(Failure::no_such_path());
+    };
+    // The spec is stored as it was translated, because its revision has the id of that template.
+    service_spec(&mut as_docker_spec(&spec))
+        .map_err(|reason| Failure::invalid(target.resource, &target.name, "spec", reason))?;
+    user_images::check(api, &spec, current.map(|it| &it.info), &headers).await?;
+    if let Some((log, current)) = api.log.as_ref().zip(current) {
+        log.set_fields(fields::changed(&current.info.spec, &spec));
+    }
+    let current = current.map(|it| (it.info.id, it.info.version));
+    Ok(DocumentChange::PutService { current, spec, document: admitted.stored.to_json(), auth })
+}
+
+/// The credentials for the main image. Those that are stored outlast a missing Secret.
+async fn credentials(
+    api: &Api,
+    admitted: &mut Admitted,
+    stored: Option<RegistryAuth>,
+) -> Result<Option<RegistryAuth>, Failure> {
+    let ((image, secrets), mut fallback) = (translate::pull_secrets(&admitted.stored), None);
+    for name in secrets.into_iter().filter(|it| !it.is_empty()) {
+        let Some(secret) =
+            store::documents(api, "secrets", admitted.stored.object.namespace(), name).await?.pop()
+        else {
+            admitted.warnings.push(format!("imagePullSecrets: secret {name:?} not found: create it, and then run `kubectl rollout restart`"));
+            fallback.clone_from(&stored);
+            continue;
+        };
+        if let Some(found) = translate::registry_credentials(image, &secret.stored.to_content()) {
+            return Ok(RegistryAuth::new(found.to_string()));
+        }
+    }
+    Ok(fallback)
+}
+
+async fn digest(api: &Api, image: &str, headers: &HeaderMap) -> Option<String> {
+    let (request, mut api) = (user_images::lookup_request(image, headers).ok()?, api.clone());
+    // A lookup is no change, and must not write the request's audit entry.
+    api.log = None;
+    let response = distribution::inspect(api, Path(format!("{image}/json")), request).await.ok()?;
+    let found = read_json(&read_body(response.into_body()).await.ok()?).ok()?;
+    found["Descriptor"]["digest"].as_str().map(str::to_owned)
+}

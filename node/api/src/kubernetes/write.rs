@@ -1,0 +1,233 @@
+//! Creates, replaces, patches and scales objects.
+
+use axum::http::{Method, header};
+use axum::response::Response;
+use membership::id::NetworkId;
+use serde_json::Value;
+use shoal_kubernetes::admit::{self, Admitted, Change, Validation};
+use shoal_kubernetes::json::Json;
+use shoal_kubernetes::patch::PatchKind;
+use shoal_kubernetes::resources::{Storage, Target};
+use shoal_kubernetes::translate::{self, Context, Translation};
+use shoal_kubernetes::view::{self, State};
+use shoal_kubernetes::{Failure, Resource, commands, names};
+use shoal_model::io::command::{Command, DocumentChange};
+
+use super::{Call, claims, json, read, store, with_warnings, workloads};
+use crate::state::Api;
+
+pub(super) async fn serve(call: &Call) -> Result<Response, Failure> {
+    let change = change_of(call)?;
+    let validation = match call.param("fieldValidation") {
+        "Strict" => Validation::Strict,
+        "Ignore" => Validation::Ignore,
+        _ => Validation::Warn,
+    };
+    store::retry(&call.target, || attempt(call, &change, validation)).await
+}
+
+fn change_of(call: &Call) -> Result<Change, Failure> {
+    let body = call.body.clone();
+    let content_type = call.header(header::CONTENT_TYPE).split(';').next().unwrap_or_default();
+    Ok(match (&call.head.method, content_type.trim().trim_start_matches("application/")) {
+        (&Method::POST, _) => Change::Create(body),
+        (&Method::PUT, _) => Change::Replace(body),
+        (_, "json-patch+json") => Change::Patch(PatchKind::Json, body),
+        (_, "merge-patch+json") => Change::Patch(PatchKind::Merge, body),
+        (_, "strategic-merge-patch+json") => Change::Patch(PatchKind::Strategic, body),
+        (_, "apply-patch+yaml") => match call.param("fieldManager") {
+            manager if (1..=128).contains(&manager.len()) => Change::Apply {
+                object: body,
+                manager: manager.to_owned(),
+                is_forced: call.params.flag("force"),
+            },
+            _ => {
+                return Err(Failure::bad_request(
+                    "server-side apply needs a fieldManager of up to 128 bytes",
+                ));
+            }
+        },
+        _ => {
+            return Err(Failure::new(
+                415,
+                "a patch is a JSON patch, a merge patch, a strategic merge patch or an apply patch",
+            ));
+        }
+    })
+}
+
+async fn attempt(
+    call: &Call,
+    change: &Change,
+    validation: Validation,
+) -> Result<Response, Failure> {
+    let Call { api, target, .. } = call;
+    let Target { resource, name, .. } = target;
+    resource.require_writable(name)?;
+    let state = store::load(api, target).await?;
+    let current = state.current(resource, name);
+    if current.is_none() {
+        check_new(api, target, change, &state).await?;
+    }
+    let mut admitted = admit::admit(target, change, current.as_ref(), validation)?;
+    let mut is_stored = false;
+    if admitted.is_changed {
+        if let Some(command) = command(call, &state, &mut admitted).await? {
+            let warnings = store::execute(api, target, command).await?;
+            admitted.warnings.extend(warnings.into_iter().filter(|_| admitted.has_new_spec));
+        }
+        is_stored = !call.is_dry_run();
+    }
+    if resource.storage == Storage::Workload && !call.is_dry_run() {
+        claims::create_from_templates(api, &admitted.stored.object, admitted.replicas.unwrap_or(0))
+            .await?;
+        claims::sweep(api, &target.namespace).await?;
+    }
+    let read = if is_stored || !admitted.is_changed {
+        read::objects(api, target).await?.pop()
+    } else {
+        None
+    };
+    let object = read.unwrap_or_else(|| view::preview(&admitted, current.as_ref(), state.now));
+    Ok(with_warnings(json(if current.is_some() { 200 } else { 201 }, &object), &admitted.warnings))
+}
+
+async fn check_new(
+    api: &Api,
+    target: &Target,
+    change: &Change,
+    state: &State,
+) -> Result<(), Failure> {
+    let Target { resource, namespace, name, .. } = target;
+    if resource.storage == Storage::Members {
+        return Err(Failure::not_found(resource, name));
+    }
+    if let Some(computed) = view::list(resource, state).iter().find(|it| it.name() == name) {
+        let owner = &computed["metadata"]["ownerReferences"][0];
+        let text = format!(
+            "Forbidden: it is computed from {} {}: change that workload",
+            owner["kind"].text(),
+            owner["name"].text()
+        );
+        return Err(match change {
+            Change::Create(_) => Failure::already_exists(resource, name),
+            _ => Failure::invalid(resource, name, "metadata", text),
+        });
+    }
+    if resource.is_namespaced
+        && !store::implied_namespaces(api, namespace).await?.contains(namespace)
+    {
+        return Err(Failure::not_found(Resource::known("Namespace"), namespace));
+    }
+    Ok(())
+}
+
+/// `None` for a dry run that the core cannot check.
+async fn command(
+    call: &Call,
+    state: &State,
+    admitted: &mut Admitted,
+) -> Result<Option<Command>, Failure> {
+    let Call { api, target, .. } = call;
+    let Target { resource, name, .. } = target;
+    if let Some(member) =
+        state.members.iter().find(|it| resource.storage == Storage::Members && it.name == *name)
+    {
+        let spec = view::node_spec(member, &admitted.stored.object)?;
+        return Ok((!call.is_dry_run()).then_some(Command::UpdateNode {
+            id: member.id,
+            version: member.version,
+            spec,
+        }));
+    }
+    let network = if translate::needs_network(resource) {
+        network(call).await?
+    } else {
+        Some(NetworkId::default())
+    };
+    let context =
+        Context { network: network.unwrap_or_default(), now: state.now, ..Context::default() };
+    let change = if resource.storage == Storage::Workload {
+        workloads::put(call, state.workload(resource.kind, name), admitted, context).await?
+    } else {
+        let current = state.document(name);
+        let definition = match translate::translate(resource, admitted, &context)? {
+            Translation::Document(definition) => definition,
+            Translation::Service(_) => None,
+        };
+        if view::requests_address(definition.as_ref(), current) {
+            let text = "Forbidden: shoal chooses the address. Omit it, and use the Service's name";
+            return Err(Failure::invalid(resource, name, "spec.clusterIP", text));
+        }
+        store::put(api, target, current, &admitted.stored, definition)?
+    };
+    Ok(network.map(|_| commands::change_document(change, call.is_dry_run())))
+}
+
+/// The network of the target's namespace. It is created on first use, except in a dry run.
+async fn network(call: &Call) -> Result<Option<NetworkId>, Failure> {
+    let Call { api, target, .. } = call;
+    let name =
+        names::network(api.access().namespaces.owner(&target.namespace).map(|it| it.name.as_str()));
+    let existing = api.node.find_network(&name).await;
+    if existing.is_some() || call.is_dry_run() {
+        return Ok(existing);
+    }
+    let created = store::execute(api, target, commands::create_network(&name)).await;
+    // Another request may have created it.
+    match api.node.find_network(&name).await {
+        Some(id) => Ok(Some(id)),
+        None => {
+            Err(created.err().unwrap_or_else(|| Failure::outdated(target.resource, &target.name)))
+        }
+    }
+}
+
+/// The subresource `scale`. It changes nothing but the replica count, so it needs no translation.
+pub(super) async fn scale(call: &Call) -> Result<Response, Failure> {
+    let scale = store::retry(&call.target, || attempt_to_scale(call)).await?;
+    Ok(json(200, &scale))
+}
+
+async fn attempt_to_scale(call: &Call) -> Result<Value, Failure> {
+    let Call { api, target, .. } = call;
+    let state = store::load(api, target).await?;
+    let workload = state.workload(target.resource.kind, &target.name);
+    let workload = workload.ok_or_else(|| Failure::not_found(target.resource, &target.name))?;
+    let (mut scale, service) = (view::scale(workload), &workload.service);
+    if call.head.method == Method::GET {
+        return Ok(scale);
+    }
+    let replicas = admit::scale(target, &change_of(call)?, scale.clone())?;
+    let mut spec = Value::clone(&service.info.spec);
+    spec["Mode"]["Replicated"]["Replicas"] = replicas.into();
+    let (current, document, auth) = (
+        Some((service.info.id, service.info.version)),
+        service.document.clone(),
+        service.auth.clone(),
+    );
+    store::execute(
+        api,
+        target,
+        commands::change_document(
+            DocumentChange::PutService { current, spec, document, auth },
+            call.is_dry_run(),
+        ),
+    )
+    .await?;
+    scale["spec"]["replicas"] = replicas.into();
+    if !call.is_dry_run() {
+        claims::create_from_templates(
+            api,
+            &workload.stored.object,
+            replicas.max(service.info.desired),
+        )
+        .await?;
+        claims::sweep(api, &target.namespace).await?;
+        scale = store::load(api, target)
+            .await?
+            .workload(target.resource.kind, &target.name)
+            .map_or(scale, view::scale);
+    }
+    Ok(scale)
+}

@@ -1,0 +1,92 @@
+//! The API of a node whose key is locked. It responds to as much as `docker swarm unlock` needs.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::Json;
+use axum::body::Body;
+use axum::extract::Request;
+use axum::http::HeaderValue;
+use axum::response::{IntoResponse, Response};
+use hyper::body::Incoming;
+use hyper::service::service_fn;
+use hyper_util::rt::TokioIo;
+use serde_json::json;
+use shoal_secrets::secret_key::SecretKey;
+use tokio::sync::{Semaphore, mpsc};
+
+use crate::engine::EngineApiInfo;
+use crate::error::ApiError;
+use crate::listen::ApiSocket;
+use crate::read::version;
+use crate::state::{read_body, read_json};
+
+const MAX_CONNECTIONS: usize = 64;
+const CONNECTION_TIMEOUT: Duration = Duration::from_secs(10);
+/// Swarm's wording, which scripts search for.
+const LOCKED: &str = "Swarm is encrypted and needs to be unlocked before it can be used. Please use \"docker swarm unlock\" or \"shoal unlock\" to unlock it.";
+
+/// Serves the socket until `unlock` accepts a key, and returns its result. Later clients wait for the node to start.
+pub async fn serve<T: Send + 'static>(
+    socket: &ApiSocket,
+    unlock: impl Fn(&SecretKey) -> Option<T> + Send + Sync + 'static,
+) -> T {
+    let (unlock, permits) = (Arc::new(unlock), Arc::new(Semaphore::new(MAX_CONNECTIONS)));
+    let (unlocked, mut results) = mpsc::channel(1);
+    loop {
+        let stream = tokio::select! {
+            biased;
+            Some(result) = results.recv() => return result,
+            stream = socket.accept() => stream,
+        };
+        let Ok(permit) = Arc::clone(&permits).try_acquire_owned() else { continue };
+        let (unlock, unlocked) = (Arc::clone(&unlock), unlocked.clone());
+        let service = service_fn(move |request: Request<Incoming>| {
+            let (unlock, unlocked) = (Arc::clone(&unlock), unlocked.clone());
+            let try_key = move |key: &SecretKey| unlock(key).map(|it| drop(unlocked.try_send(it)));
+            async move {
+                let mut response = respond(request.map(Body::new), try_key).await.into_response();
+                let version =
+                    HeaderValue::from_str(&EngineApiInfo::default().api_version.to_string());
+                response.headers_mut().extend(version.ok().map(|it| (API_VERSION, it)));
+                response.headers_mut().insert("Swarm", HeaderValue::from_static("locked"));
+                Ok::<_, Infallible>(response)
+            }
+        });
+        tokio::spawn(async move {
+            let mut builder = hyper::server::conn::http1::Builder::new();
+            let connection =
+                builder.keep_alive(false).serve_connection(TokioIo::new(stream), service);
+            let _ = tokio::time::timeout(CONNECTION_TIMEOUT, connection).await;
+            drop(permit);
+        });
+    }
+}
+
+const API_VERSION: axum::http::HeaderName = axum::http::HeaderName::from_static("api-version");
+
+async fn respond(
+    request: Request,
+    try_key: impl FnOnce(&SecretKey) -> Option<()>,
+) -> Result<Response, ApiError> {
+    let (head, body) = request.into_parts();
+    let body = read_body(body).await?;
+    match (head.method.as_str(), version::split(head.uri.path()).1) {
+        ("GET" | "HEAD", "/_ping") => Ok("OK".into_response()),
+        ("GET", "/info") => {
+            Ok(Json(json!({ "Swarm": { "LocalNodeState": "locked", "Error": LOCKED } }))
+                .into_response())
+        }
+        ("POST", "/swarm/unlock") => {
+            let key = SecretKey::parse(read_json(&body)?["UnlockKey"].as_str().unwrap_or_default());
+            try_key(&key.map_err(ApiError::bad_request)?).map(IntoResponse::into_response).ok_or_else(|| {
+                tracing::warn!("an invalid unlock key was refused");
+                ApiError::bad_request(
+                    "invalid key: `docker swarm unlock-key` on another member prints it. If it was rotated while this host was down, use the previous key",
+                )
+            })
+        }
+        _ => Err(ApiError::unavailable(LOCKED)),
+    }
+}

@@ -1,0 +1,318 @@
+//! `/shoal/v1/…`: shoal's extensions to Docker's API. JSON with lower-case keys, on the same socket.
+
+pub(super) mod audit;
+pub(super) mod backup;
+pub(super) mod cluster_backup;
+pub(super) mod dashboard;
+pub(super) mod load_factor;
+mod lost_images;
+mod lost_volumes;
+pub(super) mod maintenance;
+pub(super) mod namespaces;
+mod peers;
+mod problems;
+pub(super) mod timeline;
+pub(super) mod trust;
+mod unprotected;
+pub(super) mod users;
+pub(super) mod volumes;
+pub(super) mod what_if;
+pub(super) mod what_if_json;
+
+use axum::Json;
+use axum::extract::{Path, Query, Request};
+use axum::http::StatusCode;
+use axum::middleware::Next;
+use axum::response::{IntoResponse, Response};
+use membership::id::NodeId;
+use membership::member::{EngineState, MemberState};
+use serde::Deserialize;
+use serde_json::{Value, json};
+use shoal_core::query::volumes::VolumeCatalog;
+use shoal_engine::plugins;
+use shoal_model::io::answers::{ConflictInfo, MemberInfo, ServiceInfo};
+use shoal_model::io::command::Command;
+use shoal_system::rfc3339::from_wall;
+
+use crate::error::ApiError;
+use crate::event_log;
+use crate::prometheus;
+use crate::read::lookup::{self, Named};
+use crate::show::node_json;
+use crate::state::Api;
+use crate::v1;
+
+/// Middleware that adds the released names of renamed keys to a response.
+pub(crate) async fn add_released_keys(request: Request, next: Next) -> Response {
+    let path = request.uri().path().to_owned();
+    let response = next.run(request).await;
+    if response.status() != StatusCode::OK || !v1::has_aliases(&path) {
+        return response;
+    }
+    let bytes = axum::body::to_bytes(response.into_body(), usize::MAX).await.unwrap_or_default();
+    let mut body = serde_json::from_slice(&bytes).unwrap_or_default();
+    v1::add_aliases(&path, &mut body);
+    Json(body).into_response()
+}
+
+pub(crate) async fn status(api: Api) -> Json<v1::Status> {
+    let (status, cluster, members, services, conflicts, replicated, catalog, mut outages, reports) = tokio::join!(
+        api.backend.status(),
+        api.backend.cluster(),
+        api.backend.members(),
+        api.backend.services(),
+        api.backend.conflicts(),
+        api.backend.replicated_volumes(),
+        api.backend.volume_catalog(),
+        api.backend.outages(),
+        api.backend.host_reports(),
+    );
+    outages.extend(unprotected::outages(&replicated));
+    let certificates = status.certificates.into_iter().map(|it| v1::Certificate {
+        name: it.name,
+        expires: it.until.map(from_wall),
+        ordered_by: name_of(&members, it.orderer),
+        in_progress: it.in_progress,
+        error: it.error,
+    });
+    Json(v1::Status {
+        cluster: v1::Cluster { id: cluster.id.to_string(), created: from_wall(cluster.created) },
+        node: v1::LocalNode {
+            id: cluster.me.to_string(),
+            name: status.name,
+            addr: cluster.my_addr,
+            shoal_version: status.shoal_version,
+            started: from_wall(status.started),
+            data_dir: status.data_dir.display().to_string(),
+            profile: status.profile,
+            runtime: status.runtime,
+            engine: engine(&status.engine),
+            engine_version: status.engine_version,
+            cpus: status.cpus,
+            memory_bytes: status.memory_bytes,
+            failover_suspension: status.failover_suspension.map(|it| v1::FailoverSuspension {
+                reason: it.reason,
+                at_most_ms: it.at_most.0,
+                since: from_wall(it.since),
+            }),
+        },
+        members: members.iter().map(member).collect(),
+        services: totals(&services),
+        conflicts: conflicts.iter().map(|it| conflict(it, &catalog)).collect(),
+        conflict_copies: volumes::conflict_copy_totals(&catalog),
+        volume_problems: volumes::problems(&replicated, &catalog),
+        certificates: certificates.collect(),
+        outages: Some(problems::outages(outages, &reports)),
+        warnings: problems::warnings(&status.warnings, &services, &reports),
+    })
+}
+
+fn name_of(members: &[MemberInfo], id: Option<NodeId>) -> Option<String> {
+    members.iter().find(|member| Some(member.id) == id).map(|member| member.name.clone())
+}
+
+/// Query of [`load`]. `hour` adds the last hour, minute by minute.
+#[derive(Debug, Default, Deserialize)]
+pub(crate) struct LoadQuery {
+    #[serde(default)]
+    hour: bool,
+}
+
+/// Resource usage of hosts and their tasks, as counters.
+pub(crate) async fn load(api: Api, Query(query): Query<LoadQuery>) -> Json<v1::Load> {
+    let (loads, members) = tokio::join!(api.backend.loads(query.hour), api.backend.members());
+    let mut response = v1::Load::default();
+    for (id, load) in loads {
+        let name = name_of(&members, Some(id));
+        match load {
+            Ok(load) => response.hosts.push(v1::NamedLoad { name, load }),
+            Err(reason) => response.unresponsive.push(v1::UnresponsiveHost { name, reason }),
+        }
+    }
+    Json(response)
+}
+
+/// A service's usage per minute over the last hour, summed over all hosts, oldest first.
+pub(crate) async fn hour(api: Api, Path(service): Path<String>) -> Json<Value> {
+    let hours = api.backend.service_hour(&service).await;
+    // Ignore usage by an earlier service with the same name.
+    let age_minutes = api.service(&service).await.map_or(usize::MAX, |view| {
+        let age_minutes = event_log::now_wall().since(view.created).0.div_ceil(60_000);
+        usize::try_from(age_minutes).unwrap_or(usize::MAX)
+    });
+    let longest = hours.iter().map(|hour| hour.0.len().min(age_minutes)).max().unwrap_or(0);
+    let minute = |ago: usize| {
+        let all = hours.iter().filter_map(|hour| hour.0.iter().rev().nth(ago));
+        all.fold((0, 0), |sum, minute| (sum.0 + minute.cpu_us, sum.1 + minute.requests))
+    };
+    let minutes = (0..longest).rev().map(minute);
+    let to_json = |(cpu_us, requests)| json!({ "cpu_us": cpu_us, "requests": requests });
+    Json(json!({ "minutes": minutes.map(to_json).collect::<Vec<Value>>() }))
+}
+
+/// Metrics in the Prometheus text format.
+pub(crate) async fn metrics(api: Api) -> Response {
+    prometheus::respond(&*api.backend).await
+}
+
+fn engine(engine: &EngineState) -> v1::Engine {
+    let (state, since, reason) = match engine.clone() {
+        EngineState::Ok => ("ok", None, None),
+        EngineState::Unavailable { since, reason } => ("unavailable", Some(since), Some(reason)),
+    };
+    v1::Engine { state: state.into(), since: since.map(from_wall), reason }
+}
+
+pub(crate) fn state_name(state: MemberState) -> &'static str {
+    match state {
+        MemberState::Alive => "alive",
+        MemberState::Unstable => "unstable",
+        MemberState::Down => "down",
+        MemberState::Draining => "draining",
+        MemberState::Left => "left",
+    }
+}
+
+fn member(member: &MemberInfo) -> v1::Member {
+    let (profile, health) = (member.profile.as_ref(), member.health.as_ref());
+    let host_labels = profile.map(|it| it.labels.clone().into_iter());
+    v1::Member {
+        id: member.id.to_string(),
+        name: member.name.clone(),
+        is_me: member.is_me,
+        state: if member.is_pending { "pending" } else { state_name(member.state) }.into(),
+        reason: member.reason.clone(),
+        since: from_wall(member.since),
+        addr: member.addr.clone(),
+        role: node_json::role(member).into(),
+        pool: member.pool.clone(),
+        availability: node_json::availability(member.availability).into(),
+        labels: member.labels.clone(),
+        replicas: member.replicas,
+        zone: profile.map(|it| it.zone.clone()),
+        host_labels: host_labels.map(|all| all.filter(|(key, _)| key != plugins::LABEL).collect()),
+        runtime: profile.map(|it| it.runtime.clone()),
+        engine_version: profile.map(|it| it.engine_version.clone()),
+        shoal_version: profile.map(|it| it.shoal_version.clone()),
+        protocol_version: profile.map(|it| it.protocol_version),
+        placement_version: profile.map(|it| it.placement_version),
+        platform: profile.map(|it| format!("{}/{}", it.os, it.arch)),
+        started: profile.map(|it| from_wall(it.started)),
+        capacity: profile.map(|it| it.capacity),
+        reserved: health.map(|it| it.reserved),
+        engine: health.map(|it| engine(&it.engine)),
+        leaving: health.is_some_and(|it| it.leaving),
+        initial_sync: health.is_some_and(|it| it.settling),
+    }
+}
+
+fn totals(services: &[ServiceInfo]) -> v1::ServiceTotals {
+    let shadowed = services.iter().filter_map(|it| {
+        let shadowed_by = it.shadowed_by?.to_string();
+        Some(v1::ShadowedService { id: it.id.to_string(), name: it.name.clone(), shadowed_by })
+    });
+    v1::ServiceTotals {
+        count: services.len(),
+        running: services.iter().map(|it| it.running).fold(0, u64::saturating_add),
+        // A job that is complete or waits for its schedule lacks nothing.
+        desired: services
+            .iter()
+            .map(|it| if it.job.is_some() { it.running } else { it.desired })
+            .fold(0, u64::saturating_add),
+        shadowed: shadowed.collect(),
+    }
+}
+
+pub(crate) async fn members(api: Api) -> Json<Vec<v1::Member>> {
+    Json(api.backend.members().await.iter().map(member).collect())
+}
+
+pub(crate) async fn inspect_member(
+    api: Api,
+    Path(reference): Path<String>,
+) -> Result<Json<v1::Member>, ApiError> {
+    Ok(Json(member(&api.member(&reference).await?)))
+}
+
+/// Returns the join token. An admin can already run anything on the cluster, so the token grants nothing more.
+pub(crate) async fn token(api: Api) -> Json<v1::JoinToken> {
+    let join = api.backend.cluster().await.my_addr;
+    Json(v1::JoinToken { token: api.backend.token(), join, minutes: None })
+}
+
+/// Rotates the join token and returns the new one.
+pub(crate) async fn rotate_token(api: Api) -> Result<Json<v1::JoinToken>, ApiError> {
+    crate::endpoints::swarm::rotate_token(&api).await?;
+    Ok(token(api).await)
+}
+
+/// Creates a single-use join token for one host.
+pub(crate) async fn single_use_token(api: Api) -> Result<Json<v1::JoinToken>, ApiError> {
+    issue_ticket(&api, None).await
+}
+
+/// Creates a single-use join token for one restricted host.
+pub(crate) async fn pool_token(
+    api: Api,
+    Path(pool): Path<String>,
+) -> Result<Json<v1::JoinToken>, ApiError> {
+    shoal_model::spec::pool::check_name(&pool).map_err(ApiError::bad_request)?;
+    issue_ticket(&api, Some(pool)).await
+}
+
+async fn issue_ticket(api: &Api, pool: Option<String>) -> Result<Json<v1::JoinToken>, ApiError> {
+    let token = api.backend.ticket(pool).map_err(ApiError::unavailable)?;
+    let minutes = Some(gossip::trust::ticket::TICKET_TTL.as_secs() / 60);
+    Ok(Json(v1::JoinToken { token, join: api.backend.cluster().await.my_addr, minutes }))
+}
+
+/// The automatically provisioned hosts.
+pub(crate) async fn hosts(api: Api) -> Json<v1::Provisioning> {
+    let (info, members) = tokio::join!(api.backend.provisioned_hosts(), api.backend.members());
+    let hosts = info.hosts.into_iter().map(|host| {
+        let (state, since) = (host.state.into(), from_wall(host.since));
+        v1::ProvisionedHost { name: host.name, state, since, reason: host.reason }
+    });
+    let (provisioner, hosts) = (name_of(&members, info.provisioner), hosts.collect());
+    Json(v1::Provisioning { provisioner, range: info.range, error: info.error, hosts })
+}
+
+fn conflict(conflict: &ConflictInfo, catalog: &VolumeCatalog) -> v1::Conflict {
+    v1::Conflict {
+        id: conflict.id_text(),
+        text: conflict.text.clone(),
+        service: conflict.service.map(|id| id.to_string()),
+        writer: conflict.writer.to_string(),
+        when: from_wall(conflict.when),
+        body: conflict.body.clone(),
+        conflict_copy: catalog.is_conflict_copy(conflict.id),
+    }
+}
+
+pub(crate) async fn conflicts(api: Api) -> Json<Vec<v1::Conflict>> {
+    let (conflicts, catalog) = tokio::join!(api.backend.conflicts(), api.backend.volume_catalog());
+    Json(conflicts.iter().map(|it| conflict(it, &catalog)).collect())
+}
+
+pub(crate) async fn inspect_conflict(
+    api: Api,
+    Path(reference): Path<String>,
+) -> Result<Json<v1::Conflict>, ApiError> {
+    let (conflicts, catalog) = tokio::join!(api.backend.conflicts(), api.backend.volume_catalog());
+    Ok(Json(conflict(lookup::find(&conflicts, &reference)?, &catalog)))
+}
+
+pub(crate) async fn dismiss_conflict(
+    api: Api,
+    Path(reference): Path<String>,
+) -> Result<StatusCode, ApiError> {
+    let id = lookup::find(&api.backend.conflicts().await, &reference)?.id;
+    api.command(Command::DismissConflict { id }).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+/// Tells this node to hand over its tasks and leave. The response is sent once its departure is recorded.
+pub(crate) async fn leave(api: Api) -> Result<StatusCode, ApiError> {
+    api.command(Command::Leave).await?;
+    Ok(StatusCode::ACCEPTED)
+}

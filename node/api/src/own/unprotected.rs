@@ -1,0 +1,50 @@
+//! The outage of a replicated volume that would not survive the loss of its writer's host.
+
+use shoal_core::query::outages::{Outage, OutageKind};
+
+use super::volumes::copy_status;
+use crate::backend::ReplicatedVolume;
+
+pub(super) fn outages(volumes: &[ReplicatedVolume]) -> impl Iterator<Item = Outage> {
+    volumes.iter().filter_map(|volume| {
+        let name = &volume.term.volume;
+        let text = format!("volume {name}: no standby copy could take over: {}", reason(volume)?);
+        Some(Outage { kind: OutageKind::Unprotected, subject: name.clone(), text })
+    })
+}
+
+/// Returns why no standby could take over, or `None` if one could.
+pub(super) fn reason(
+    ReplicatedVolume { term, writer, copies }: &ReplicatedVolume,
+) -> Option<String> {
+    let max_lag = term.policy.max_lag();
+    let is_ruled_out = |standby| {
+        let report = copies.iter().find(|(host, _)| term.copies.get(&standby) == Some(host));
+        let Some((_, Some(state))) = report else { return true };
+        // Without an age, the copy is damaged or its process has restarted. Only the former leaves a problem.
+        state.behind_ms.map_or(!state.reason.is_empty(), |behind| behind > max_lag.0)
+    };
+    if !term.is_unprotected(is_ruled_out) {
+        return None;
+    }
+    let mut reasons = Vec::new();
+    if let Some(writer) = writer.as_ref().filter(|state| !state.reason.is_empty()) {
+        reasons.push(format!("on {}, {}", term.writer, writer.reason));
+    }
+    for (host, state) in copies {
+        reasons.push(match state.as_ref().and_then(|state| state.behind_ms) {
+            Some(behind) if behind > max_lag.0 => {
+                format!(
+                    "the copy on {host} is {} s behind, and {} s are allowed",
+                    behind / 1_000,
+                    max_lag.0 / 1_000
+                )
+            }
+            _ => format!("the copy on {host}: {}", copy_status(state.as_ref(), max_lag)),
+        });
+    }
+    if copies.is_empty() {
+        reasons.push("no other host is eligible to keep one".to_owned());
+    }
+    Some(reasons.join("; "))
+}

@@ -1,0 +1,42 @@
+//! Parses, normalises and validates requests. Pure functions over JSON.
+
+pub(super) mod field_names;
+pub(super) mod filters;
+mod invalid_entries;
+pub(super) mod lookup;
+pub(super) mod no_effect;
+pub(super) mod normalise;
+pub(super) mod registry_auth;
+mod spellings;
+pub(super) mod task_names;
+pub(super) mod unsupported;
+pub(super) mod validate;
+pub(super) mod validate_container;
+pub(super) mod version;
+
+/// Normalises and validates a service spec as a create request does, except for the checks that need a cluster. Returns
+/// the warnings.
+///
+/// # Errors
+/// The error message that a client would get.
+pub fn service_spec(spec: &mut serde_json::Value) -> Result<Vec<String>, String> {
+    let mut warnings = normalise::normalise(spec);
+    validate::validate(spec).map_err(|error| error.message)?;
+    warnings.extend(no_effect::of_service(spec));
+    Ok(warnings)
+}
+
+/// A translated spec in Docker's terms: normalised, and without the values that only the core knows.
+pub(crate) fn as_docker_spec(translated: &serde_json::Value) -> serde_json::Value {
+    let mut spec = translated.clone();
+    if let Some(template) = spec["TaskTemplate"].as_object_mut() {
+        template.shift_remove(shoal_model::spec::composition::FIELD);
+    }
+    for pointer in ["/UpdateConfig/FailureAction", "/RollbackConfig/FailureAction"] {
+        if let Some(action) = spec.pointer_mut(pointer).filter(|it| **it == "wait") {
+            *action = "pause".into();
+        }
+    }
+    normalise::normalise(&mut spec);
+    spec
+}

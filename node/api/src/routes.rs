@@ -1,0 +1,258 @@
+//! All routes, each with the permission that it needs and its name in the audit log. A request without a route goes to the
+//! engine, and needs the role admin.
+
+use axum::Router;
+use axum::handler::Handler;
+use axum::http::Method;
+use axum::middleware::{from_fn, from_fn_with_state};
+use axum::routing::{MethodFilter, MethodRouter, on};
+use shoal_model::access::role::Role;
+
+use crate::endpoints::assets::{self, configs, secrets};
+use crate::endpoints::{
+    attach, container_requests, distribution, events, logs, networks, nodes, passthrough, prune,
+    services, swarm, system, tasks, user_containers, volumes,
+};
+use crate::error::ApiError;
+use crate::guard::{Need, Rule, guard};
+use crate::own;
+use crate::own::{audit, backup, cluster_backup, dashboard, namespaces, users, what_if};
+use crate::request_log::Audit;
+
+const DISCOVERY: Need = Need::Role(Role::Discovery);
+const VIEWER: Need = Need::Role(Role::Viewer);
+const DEPLOYER: Need = Need::Role(Role::Deployer);
+const CLUSTER_VIEWER: Need = Need::ClusterRole(Role::Viewer);
+const ADMIN: Need = Need::ClusterRole(Role::Admin);
+
+struct Route {
+    method: Method,
+    path: &'static str,
+    rule: Rule,
+    handler: MethodRouter,
+}
+
+impl Route {
+    fn new<T: 'static>(
+        method: Method,
+        path: &'static str,
+        rule: Rule,
+        handler: impl Handler<T, ()>,
+    ) -> Self {
+        let filter =
+            MethodFilter::try_from(method.clone()).expect("the routes use standard methods");
+        Self { method, path, rule, handler: on(filter, handler) }
+    }
+
+    fn audit(mut self, audit: Audit, action: &'static str) -> Self {
+        (self.rule.audit, self.rule.action) = (audit, action);
+        self
+    }
+
+    /// A change whose handler names the object.
+    fn named(self, action: &'static str) -> Self {
+        self.audit(Audit::NamedChange, action)
+    }
+
+    fn change(self, action: &'static str) -> Self {
+        self.audit(Audit::Change, action)
+    }
+
+    fn streaming(mut self) -> Self {
+        self.rule.streams = true;
+        self
+    }
+}
+
+fn get<T: 'static>(path: &'static str, need: Need, handler: impl Handler<T, ()>) -> Route {
+    Route::new(Method::GET, path, Rule { audit: Audit::Never, ..rule(need) }, handler)
+}
+
+fn post<T: 'static>(path: &'static str, need: Need, handler: impl Handler<T, ()>) -> Route {
+    Route::new(Method::POST, path, rule(need), handler)
+}
+
+fn delete<T: 'static>(path: &'static str, need: Need, handler: impl Handler<T, ()>) -> Route {
+    Route::new(Method::DELETE, path, rule(need), handler)
+}
+
+fn rule(need: Need) -> Rule {
+    Rule { need, audit: Audit::Change, action: "", streams: false }
+}
+
+#[rustfmt::skip]
+fn swarm_routes() -> Vec<Route> {
+    vec![
+        get("/_ping", Need::Credential, system::ping),
+        get("/version", Need::Credential, system::version),
+        get("/info", DISCOVERY, system::info),
+        get("/events", VIEWER, events::stream),
+        get("/services", DISCOVERY, services::list),
+        post("/services/create", DEPLOYER, services::create).named("service create"),
+        get("/services/{id}", DISCOVERY, services::inspect),
+        delete("/services/{id}", DEPLOYER, services::remove).named("service remove"),
+        post("/services/{id}/update", DEPLOYER, services::update).named("service update"),
+        post("/shoal/v1/services/{id}/promote", DEPLOYER, services::promote).named("service promote"),
+        post("/shoal/v1/services/{id}/resume", DEPLOYER, services::resume).named("service resume"),
+        get("/services/{id}/logs", VIEWER, logs::of_service).audit(Audit::Read, "service logs"),
+        get("/tasks", DISCOVERY, tasks::list),
+        get("/tasks/{id}", DISCOVERY, tasks::inspect),
+        get("/tasks/{id}/logs", VIEWER, logs::of_task).audit(Audit::Read, "task logs"),
+        get("/nodes", DISCOVERY, nodes::list),
+        get("/nodes/{id}", DISCOVERY, nodes::inspect),
+        delete("/nodes/{id}", ADMIN, nodes::remove).named("node remove"),
+        post("/nodes/{id}/update", ADMIN, nodes::update).named("node update"),
+        get("/swarm", ADMIN, swarm::inspect).audit(Audit::Read, "token read"),
+        post("/swarm/init", ADMIN, swarm::init).change("cluster init"),
+        post("/swarm/join", ADMIN, swarm::join).change("cluster join"),
+        post("/swarm/leave", ADMIN, swarm::leave).change("cluster leave"),
+        post("/swarm/update", ADMIN, swarm::update).change("cluster update"),
+        get("/swarm/unlockkey", ADMIN, swarm::unlock_key).audit(Audit::Read, "unlock key read"),
+        post("/swarm/unlock", ADMIN, swarm::unlock).change("unlock"),
+        get("/secrets", VIEWER, secrets::list),
+        post("/secrets/create", DEPLOYER, secrets::create).named("secret create"),
+        get("/secrets/{id}", VIEWER, secrets::inspect),
+        delete("/secrets/{id}", DEPLOYER, secrets::remove).named("secret remove"),
+        post("/secrets/{id}/update", DEPLOYER, secrets::update).named("secret update"),
+        get("/configs", VIEWER, configs::list),
+        post("/configs/create", DEPLOYER, configs::create).named("config create"),
+        get("/configs/{id}", VIEWER, configs::inspect),
+        delete("/configs/{id}", DEPLOYER, configs::remove).named("config remove"),
+        post("/configs/{id}/update", DEPLOYER, configs::update).named("config update"),
+        post("/shoal/v1/configs/{id}/data", DEPLOYER, assets::replace).named("config replace"),
+    ]
+}
+
+/// The routes that involve the local engine.
+#[rustfmt::skip]
+fn engine_routes() -> Vec<Route> {
+    let container = container_requests::serve;
+    vec![
+        get("/networks", DISCOVERY, networks::list),
+        post("/networks/create", DEPLOYER, networks::create).named("network create"),
+        post("/networks/prune", ADMIN, prune::networks).change("network prune"),
+        get("/networks/{id}", DISCOVERY, networks::inspect),
+        delete("/networks/{id}", DEPLOYER, networks::remove).named("network remove"),
+        post("/networks/{id}/connect", ADMIN, attach::connect).change("network connect"),
+        post("/networks/{id}/disconnect", ADMIN, attach::disconnect).change("network disconnect"),
+        post("/containers/create", ADMIN, attach::create_container),
+        get("/containers/json", DEPLOYER, user_containers::list),
+        get("/containers/{id}/json", DEPLOYER, container),
+        get("/containers/{id}/top", DEPLOYER, container),
+        get("/containers/{id}/stats", DEPLOYER, container),
+        get("/containers/{id}/logs", DEPLOYER, container).audit(Audit::Read, "container logs"),
+        post("/containers/{id}/exec", DEPLOYER, container).named("exec").streaming(),
+        get("/exec/{id}/json", DEPLOYER, container),
+        post("/exec/{id}/start", DEPLOYER, container).named("exec start").streaming(),
+        post("/exec/{id}/resize", DEPLOYER, container).audit(Audit::Never, ""),
+        get("/volumes", DEPLOYER, volumes::list),
+        post("/volumes/create", ADMIN, volumes::create).named("volume create"),
+        get("/volumes/{name}", DEPLOYER, volumes::inspect),
+        delete("/volumes/{name}", DEPLOYER, volumes::remove).named("volume remove"),
+        // `POST /volumes/prune`, and the update of a cluster volume.
+        post("/volumes/{name}", ADMIN, passthrough::forward_or_refuse),
+        Route::new(Method::PUT, "/volumes/{name}", rule(ADMIN), passthrough::forward_or_refuse),
+        get("/distribution/{*name}", DEPLOYER, distribution::inspect),
+    ]
+}
+
+#[rustfmt::skip]
+fn own_routes() -> Vec<Route> {
+    vec![
+        get("/metrics", Need::ClusterRole(Role::Discovery), own::metrics),
+        get("/shoal/v1/status", VIEWER, own::status),
+        get("/shoal/v1/load", VIEWER, own::load),
+        get("/shoal/v1/load/{service}", VIEWER, own::hour),
+        get("/shoal/v1/overview", VIEWER, dashboard::overview),
+        get("/shoal/v1/timeline", CLUSTER_VIEWER, own::timeline::of_cluster),
+        get(own::timeline::LOCAL_PATH, CLUSTER_VIEWER, own::timeline::of_this_node),
+        get("/shoal/v1/page/{file}", VIEWER, dashboard::file),
+        get("/shoal/v1/containers/{name}", DEPLOYER, crate::endpoints::containers::resolve),
+        get("/shoal/v1/token", ADMIN, own::token).audit(Audit::Read, "token read"),
+        post("/shoal/v1/token/rotate", ADMIN, own::rotate_token).change("token rotate"),
+        post("/shoal/v1/token/single-use", ADMIN, own::single_use_token).change("token create"),
+        post("/shoal/v1/token/pool/{pool}", ADMIN, own::pool_token).change("token create"),
+        get("/shoal/v1/trust", ADMIN, own::trust::status),
+        get(own::trust::LOCAL_PATH, ADMIN, own::trust::of_this_node),
+        post("/shoal/v1/members/{id}/approve", ADMIN, own::trust::approve).change("node approve"),
+        post("/shoal/v1/leave", ADMIN, own::leave).change("cluster leave"),
+        post("/shoal/v1/shutdown", ADMIN, own::maintenance::shutdown).audit(Audit::Polled, "node handover"),
+        post("/shoal/v1/restart", ADMIN, own::maintenance::restart).audit(Audit::Polled, "node restart"),
+        get("/shoal/v1/members/{id}/drain", ADMIN, own::maintenance::drain),
+        get("/shoal/v1/hosts", ADMIN, own::hosts),
+        get("/shoal/v1/volumes", VIEWER, own::volumes::list),
+        post("/shoal/v1/volumes/{name}/force-promote", ADMIN, backup::force_promote).change("volume force-promote"),
+        get("/shoal/v1/volumes/{name}/export", DEPLOYER, backup::export).audit(Audit::Read, "volume export"),
+        post("/shoal/v1/volumes/{name}/import", ADMIN, backup::import).change("volume import").streaming(),
+        get("/shoal/v1/conflict-copies", VIEWER, own::volumes::conflict_copies),
+        delete("/shoal/v1/conflict-copies/{id}", ADMIN, own::volumes::discard).change("conflict copy remove"),
+        post("/shoal/v1/conflict-copies/{id}/promote", ADMIN, backup::promote).change("conflict copy promote"),
+        post("/shoal/v1/plan", CLUSTER_VIEWER, what_if::plan).audit(Audit::Never, ""),
+        get("/shoal/v1/explain/{what}", VIEWER, what_if::explain),
+get("/shoal/v1/queue", VIEWER, what_if::queue),
+        get("/shoal/v1/members", DISCOVERY, own::members),
+        get("/shoal/v1/members/{id}", DISCOVERY, own::inspect_member),
+        get("/shoal/v1/conflicts", VIEWER, own::conflicts),
+        get("/shoal/v1/conflicts/{id}", VIEWER, own::inspect_conflict),
+        delete("/shoal/v1/conflicts/{id}", ADMIN, own::dismiss_conflict).change("conflict dismiss"),
+        // Released names. The CLI uses them, because older daemons have no others.
+        post("/shoal/v1/ticket", ADMIN, own::single_use_token).change("token create"),
+        post("/shoal/v1/volumes/{name}/take", ADMIN, backup::force_promote).change("volume force-promote"),
+    ]
+}
+
+#[rustfmt::skip]
+fn security_routes() -> Vec<Route> {
+    vec![
+        post("/shoal/v1/login", Need::Invitation, users::login).change("login"),
+        get("/shoal/v1/whoami", Need::Credential, users::whoami),
+        post("/shoal/v1/ca/rotate", ADMIN, users::rotate_authority).change("ca rotate"),
+        get("/shoal/v1/users", ADMIN, users::list),
+        post("/shoal/v1/users", ADMIN, users::add).named("user add"),
+        delete("/shoal/v1/users/{user}", ADMIN, users::remove).change("user remove"),
+        post("/shoal/v1/users/{user}/grants", ADMIN, users::grant).named("user grant"),
+        post("/shoal/v1/users/{user}/credentials", ADMIN, users::issue).named("credential issue"),
+        post("/shoal/v1/users/{user}/revoke", ADMIN, users::revoke).named("user revoke"),
+        get("/shoal/v1/namespaces", VIEWER, namespaces::list),
+get("/shoal/v1/shares", VIEWER, namespaces::shares),
+post("/shoal/v1/shares/{name}", ADMIN, namespaces::set_share).named("namespace share"),
+        post("/shoal/v1/namespaces", ADMIN, namespaces::add).named("namespace add"),
+        post("/shoal/v1/namespaces/{name}", ADMIN, namespaces::update).named("namespace update"),
+        delete("/shoal/v1/namespaces/{name}", ADMIN, namespaces::remove).change("namespace remove"),
+        get("/shoal/v1/audit", ADMIN, audit::of_cluster),
+        get(audit::LOCAL_PATH, ADMIN, audit::of_this_node),
+        post("/shoal/v1/backup", ADMIN, cluster_backup::create).change("backup"),
+        post("/shoal/v1/restore", ADMIN, cluster_backup::restore).change("restore").streaming(),
+    ]
+}
+
+fn all() -> impl Iterator<Item = Route> {
+    let with_released_keys = own_routes().into_iter().map(|route| Route {
+        handler: route.handler.route_layer(from_fn(own::add_released_keys)),
+        ..route
+    });
+    swarm_routes()
+        .into_iter()
+        .chain(engine_routes())
+        .chain(with_released_keys)
+        .chain(security_routes())
+}
+
+/// The method, the path pattern and the permission of each route.
+pub fn declared() -> Vec<(Method, &'static str, Need)> {
+    all().map(|route| (route.method, route.path, route.rule.need)).collect()
+}
+
+/// The router for requests without a version prefix.
+pub(crate) fn router() -> Router {
+    let add = |router: Router, Route { path, rule, handler, .. }| {
+        router.route(path, handler.route_layer(from_fn_with_state(rule, guard)))
+    };
+    let to_engine = Rule { streams: true, ..rule(ADMIN) };
+    let unknown = Rule { audit: Audit::Never, ..rule(Need::Credential) };
+    let not_found = async || ApiError::no_such_page();
+    all()
+        .fold(Router::new(), add)
+        .fallback(container_requests::serve.layer(from_fn_with_state(to_engine, guard)))
+        .method_not_allowed_fallback(not_found.layer(from_fn_with_state(unknown, guard)))
+}

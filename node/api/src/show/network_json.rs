@@ -1,0 +1,172 @@
+//! Renders cluster networks, and the network attachments of services and tasks, in Docker's format.
+
+use serde_json::{Map, Value, json};
+use shoal_core::network::kernel::wireguard::OverlayTransport;
+use shoal_core::query::networks::NetworkInfo;
+use shoal_model::io::answers::{ServiceInfo, TaskInfo};
+use shoal_system::rfc3339;
+
+/// The option that reports the transport between hosts, and its released name.
+const TRANSPORT_OPTIONS: [&str; 2] = ["shoal.network.transport", "shoal.network.way"];
+
+fn transport_name(view: &NetworkInfo) -> &'static str {
+    match view.transport {
+        OverlayTransport::Plain => "vxlan",
+        OverlayTransport::Quic => "vxlan over tun and quic",
+        OverlayTransport::Wireguard => "vxlan over wireguard",
+        OverlayTransport::Both => "vxlan over wireguard, to some hosts over tun and quic",
+    }
+}
+
+/// Swarm's option for a network's VXLAN id.
+pub(crate) const VXLAN_ID_OPTION: &str = "com.docker.network.driver.overlay.vxlanid_list";
+
+/// Echoes the requested IPAM config, including ignored fields. Clients compare it with their desired config and would
+/// otherwise recreate the network every time.
+fn address_config(view: &NetworkInfo) -> Vec<Value> {
+    let subnet = view.subnet.to_string();
+    let requested = view.spec["IPAM"]["Config"].as_array().cloned().unwrap_or_default();
+    let mut configs: Vec<Value> = requested.into_iter().filter(Value::is_object).collect();
+    let is_used = |config: &Value| {
+        let text = config["Subnet"].as_str().unwrap_or_default();
+        text.is_empty() || text.parse().ok() == Some(view.subnet)
+    };
+    let used = configs.iter().position(is_used).unwrap_or_else(|| {
+        configs.insert(0, json!({}));
+        0
+    });
+    let config = &mut configs[used];
+    config["Subnet"] = json!(subnet);
+    if config["Gateway"].as_str().unwrap_or_default().is_empty()
+        && let Some(gateway) = view.gateway
+    {
+        config["Gateway"] = json!(gateway.to_string());
+    }
+    configs
+}
+
+pub(crate) fn driver(view: &NetworkInfo) -> &str {
+    if view.is_engine_local() {
+        view.spec["Driver"].as_str().unwrap_or_default()
+    } else {
+        "overlay"
+    }
+}
+
+pub(crate) fn network(view: &NetworkInfo) -> Value {
+    let spec = &view.spec;
+    let mut options = spec["Options"].as_object().cloned().unwrap_or_default();
+    if view.is_engine_local() {
+        return render(view, &spec["IPAM"]["Config"], options);
+    }
+    // As with addresses, a requested VXLAN id is echoed even if a different one is in use.
+    options.entry(VXLAN_ID_OPTION).or_insert_with(|| json!(view.vni.to_string()));
+    if view.encrypted {
+        // Shown in the same form whether or not encryption was requested explicitly.
+        options.entry("encrypted").or_insert_with(|| json!(""));
+    }
+    options.extend(TRANSPORT_OPTIONS.map(|name| (name.to_owned(), json!(transport_name(view)))));
+    render(view, &json!(address_config(view)), options)
+}
+
+fn render(view: &NetworkInfo, config: &Value, options: Map<String, Value>) -> Value {
+    let spec = &view.spec;
+    let flag = |name: &str| spec[name].as_bool().unwrap_or(false);
+    json!({
+        "Name": view.name,
+        "Id": view.id.to_string(),
+        "Created": rfc3339::from_wall(view.created),
+        "Scope": "swarm",
+        "Driver": driver(view),
+        "EnableIPv4": true,
+        "EnableIPv6": flag("EnableIPv6"),
+        "IPAM": { "Driver": "default", "Options": null, "Config": config },
+        "Internal": flag("Internal"),
+        "Attachable": flag("Attachable"),
+        "Ingress": flag("Ingress"),
+        "ConfigFrom": { "Network": spec["ConfigFrom"]["Network"].as_str().unwrap_or_default() },
+        "ConfigOnly": false,
+        "Containers": null,
+        "Options": options,
+        // Swarm returns null if there are no labels.
+        "Labels": spec["Labels"].as_object().filter(|labels| !labels.is_empty()),
+    })
+}
+
+/// The services and tasks on a network, for `verbose=true`.
+pub(crate) fn services(
+    view: &NetworkInfo,
+    services: &[ServiceInfo],
+    tasks: &[TaskInfo],
+) -> Map<String, Value> {
+    let attached = services.iter().filter(|service| {
+        let own = tasks.iter().filter(|task| task.service == service.id);
+        view.services.contains_key(&service.id)
+            || own.into_iter().any(|task| view.tasks.contains_key(&task.id()))
+    });
+    let entries = attached.map(|service| {
+        let address = view.services.get(&service.id);
+        let own = tasks.iter().filter(|task| task.service == service.id);
+        let tasks: Vec<Value> = own
+            .filter_map(|task| {
+                let (node, address) = view.tasks.get(&task.id())?;
+                Some(json!({
+                    "Name": format!("{}.{}.{}", service.name, task.slot(), task.id()),
+                    "EndpointID": "",
+                    "EndpointIP": address.to_string(),
+                    "Info": { "Host": node.to_string() },
+                }))
+            })
+            .collect();
+        let entry = json!({
+            "VIP": address.map(ToString::to_string).unwrap_or_default(),
+            "Ports": [],
+            "LocalLBIndex": 0,
+            "Tasks": tasks,
+        });
+        (service.name.clone(), entry)
+    });
+    entries.collect()
+}
+
+/// A service's `Endpoint.VirtualIPs`.
+pub(crate) fn virtual_addresses(view: &ServiceInfo, networks: &[NetworkInfo]) -> Vec<Value> {
+    let own = networks.iter().filter_map(|network| {
+        let address = network.services.get(&view.id)?;
+        let addr = format!("{address}/{}", network.subnet.prefix);
+        Some(json!({ "NetworkID": network.id.to_string(), "Addr": addr }))
+    });
+    own.collect()
+}
+
+/// A task's `NetworksAttachments`.
+pub(crate) fn attachments(view: &TaskInfo, networks: &[NetworkInfo]) -> Vec<Value> {
+    let own = networks.iter().filter_map(|network| {
+        let (_, address) = network.tasks.get(&view.id())?;
+        let mut spec = json!({
+            "Name": network.name,
+            "Labels": network.spec["Labels"],
+            "DriverConfiguration": { "Name": "overlay" },
+            "Scope": "swarm",
+        });
+        if network.spec["Ingress"] == true {
+            spec["Ingress"] = json!(true);
+        }
+        Some(json!({
+            "Network": {
+                "ID": network.id.to_string(),
+                "Version": { "Index": network.version },
+                "CreatedAt": rfc3339::from_wall(network.created),
+                "UpdatedAt": rfc3339::from_wall(network.updated),
+                "Spec": spec,
+                "DriverState": { "Name": "overlay" },
+                "IPAMOptions": {
+                    "Driver": { "Name": "default" },
+                    "Configs": [{ "Subnet": network.subnet.to_string() }],
+                },
+            },
+            "Addresses": [format!("{address}/{}", network.subnet.prefix)],
+        }))
+    });
+    own.collect()
+}

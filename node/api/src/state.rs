@@ -1,0 +1,231 @@
+//! State and helpers shared by all endpoints.
+
+use std::ops::Deref;
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::body::Body;
+use axum::extract::FromRequestParts;
+use axum::http::request::Parts;
+use bytes::Bytes;
+use http_body_util::{BodyExt, LengthLimitError, Limited};
+use membership::id::ServiceId;
+use serde::de::DeserializeOwned;
+use serde_json::Value;
+use shoal_model::access::role::Role;
+use shoal_model::access::{Access, AccessChange};
+use shoal_model::io::answers::{MemberInfo, ServiceInfo};
+use shoal_model::io::command::{Command, Reply};
+use shoal_model::spec::files::AssetKind;
+use tokio::sync::{OwnedSemaphorePermit, watch};
+
+use crate::backend::Backend;
+use crate::caller::Caller;
+use crate::engine::Engine;
+use crate::engine_networks::NetworkIds;
+use crate::error::ApiError;
+use crate::event_log::EventLog;
+use crate::failed_lookups::FailedLookups;
+use crate::read::lookup;
+use crate::recent_lists::RecentLists;
+use crate::request_log::RequestLog;
+use crate::scope::ScopedBackend;
+use crate::timeline::Timeline;
+
+/// Maximum request body for shoal's own endpoints, in bytes. A spec is a few KB. Proxied bodies (images, build
+/// contexts) are streamed and have no limit.
+pub(crate) const MAX_BODY_BYTES: usize = 4 * 1024 * 1024;
+/// Timeout for receiving such a body.
+const BODY_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Shared by all requests to one node.
+pub(crate) struct ApiState {
+    /// The node without restrictions. Handlers use [`Api::backend`].
+    pub(super) node: Arc<dyn Backend>,
+    pub(crate) access: watch::Receiver<Arc<Access>>,
+    pub(crate) engine: Engine,
+    pub(crate) events: EventLog,
+    pub(crate) timeline: Timeline,
+    pub(crate) network_ids: NetworkIds,
+    pub(crate) failed_lookups: FailedLookups,
+    /// Names that resolved to a possibly outdated image of a host, because the registry failed.
+    pub(crate) doubtful_lookups: FailedLookups,
+    pub(crate) recent_lists: RecentLists,
+}
+
+impl ApiState {
+    /// The current users and namespaces.
+    pub(crate) fn access(&self) -> Arc<Access> {
+        Arc::clone(&self.access.borrow())
+    }
+}
+
+/// The node as the caller of one request may use it. Cheap to clone.
+#[derive(Clone)]
+pub(crate) struct Api {
+    state: Arc<ApiState>,
+    pub(crate) caller: Arc<Caller>,
+    /// For reads. It hides what the caller may not see.
+    pub(crate) backend: Arc<dyn Backend>,
+    pub(crate) log: Option<Arc<RequestLog>>,
+}
+
+impl Deref for Api {
+    type Target = ApiState;
+
+    fn deref(&self) -> &ApiState {
+        &self.state
+    }
+}
+
+impl<S: Sync> FromRequestParts<S> for Api {
+    type Rejection = ApiError;
+
+    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, ApiError> {
+        parts.extensions.get().cloned().ok_or_else(ApiError::no_such_page)
+    }
+}
+
+impl Api {
+    /// A caller who is not an admin sees no object until [`Self::scope`] is called.
+    pub(crate) fn new(state: Arc<ApiState>, caller: Arc<Caller>) -> Self {
+        let mut api = Self { backend: Arc::clone(&state.node), state, caller, log: None };
+        api.scope(Role::Admin);
+        api
+    }
+
+    /// Makes the objects visible for which the caller has this role.
+    pub(crate) fn scope(&mut self, role: Role) {
+        if !self.caller.is_admin() {
+            let (node, caller) = (Arc::clone(&self.node), Arc::clone(&self.caller));
+            self.backend = Arc::new(ScopedBackend { node, caller, role });
+        }
+    }
+
+    /// Names the object of the request in the audit log, and requires the role deployer for it.
+    pub(crate) fn claim(&self, name: &str) -> Result<(), ApiError> {
+        self.log.iter().for_each(|log| log.set_object(name));
+        self.caller.require_deployer(name)
+    }
+
+    /// Writes the request's audit entry. Call this before any effect other than a command.
+    pub(crate) async fn begin_change(&self) -> Result<(), ApiError> {
+        let Some(log) = &self.log else { return Ok(()) };
+        log.begin().await
+    }
+
+    /// Executes a command, if the caller may, after its audit entry is written.
+    pub(crate) async fn command(&self, command: Command) -> Result<Reply, ApiError> {
+        let is_local =
+            matches!(command, Command::Leave | Command::PrepareShutdown | Command::PrepareRestart);
+        if !is_local && self.access().is_removed {
+            let text = "this node was removed from the cluster: run the command on a member. Nothing was changed";
+            return Err(ApiError::unavailable(text));
+        }
+        let is_login = matches!(command, Command::Access(AccessChange::Redeem { .. }));
+        if !self.caller.is_admin() && !is_login {
+            let name = self.object_of(&command).await;
+            self.claim(&name.ok_or_else(|| self.caller.lacks("admin", "this change"))?)?;
+        }
+        self.begin_change().await?;
+        Ok(self.node.command(command).await?)
+    }
+
+    /// The name of the only object that a command changes. `None` for a command that is reserved to admins.
+    async fn object_of(&self, command: &Command) -> Option<String> {
+        match command {
+            Command::CreateService { spec, .. }
+            | Command::CreateAsset { spec, .. }
+            | Command::CreateNetwork { spec } => Some(spec["Name"].as_str()?.to_owned()),
+            Command::UpdateService { id, .. }
+            | Command::RollbackService { id, .. }
+            | Command::RemoveService { id } => Some(self.node.service(*id).await?.name),
+            Command::UpdateAsset { kind, id, .. } | Command::RemoveAsset { kind, id } => {
+                Some(self.node.assets(*kind).await.into_iter().find(|it| it.id == *id)?.name)
+            }
+            Command::ReplaceConfig { id, .. } => {
+                let configs = self.node.assets(AssetKind::Config).await;
+                Some(configs.into_iter().find(|it| it.id == *id)?.name)
+            }
+            Command::RemoveNetwork { id } => {
+                Some(self.node.networks().await.into_iter().find(|it| it.id == *id)?.name)
+            }
+            Command::RemoveVolume { name, .. } => Some(name.clone()),
+            _ => None,
+        }
+    }
+
+    pub(crate) async fn service(&self, reference: &str) -> Result<ServiceInfo, ApiError> {
+        if let Some(service) = self.backend.find_service(reference).await {
+            return Ok(service);
+        }
+        let services = self.backend.services().await;
+        lookup::find(&services, reference).cloned()
+    }
+
+    pub(crate) async fn member(&self, reference: &str) -> Result<MemberInfo, ApiError> {
+        lookup::member(&self.backend.members().await, reference).cloned()
+    }
+
+    /// The ids of all services that a filter's values name; an unknown one is a 404.
+    pub(crate) async fn services_named<'a>(
+        &self,
+        references: impl Iterator<Item = &'a str>,
+    ) -> Result<Vec<ServiceId>, ApiError> {
+        let mut ids = Vec::new();
+        for reference in references {
+            ids.push(self.service(reference).await?.id);
+        }
+        Ok(ids)
+    }
+}
+
+/// Reads a request body within the size and time limits.
+pub(crate) async fn read_body(body: Body) -> Result<Bytes, ApiError> {
+    let too_large = || {
+        let text = format!("the request body is larger than {MAX_BODY_BYTES} bytes");
+        ApiError::new(axum::http::StatusCode::PAYLOAD_TOO_LARGE, text)
+    };
+    // A client that is only slightly over the limit can finish sending and then read the response.
+    if hyper::body::Body::size_hint(&body).lower() > 2 * MAX_BODY_BYTES as u64 {
+        return Err(too_large());
+    }
+    let collected =
+        tokio::time::timeout(BODY_TIMEOUT, Limited::new(body, MAX_BODY_BYTES).collect())
+            .await
+            .map_err(|_| ApiError::bad_request("the request body did not arrive within 30 s"))?
+            .map_err(|error| {
+                if error.is::<LengthLimitError>() {
+                    too_large()
+                } else {
+                    ApiError::bad_request("the request body was truncated")
+                }
+            })?;
+    Ok(collected.to_bytes())
+}
+
+/// Parses a JSON body regardless of its `Content-Type`, which curl users often omit.
+pub(crate) fn read_json(bytes: &Bytes) -> Result<Value, ApiError> {
+    if bytes.is_empty() {
+        return Err(ApiError::bad_request("got EOF while reading request body"));
+    }
+    serde_json::from_slice(bytes).map_err(|error| {
+        ApiError::bad_request(format!("cannot read the request body as JSON: {error}"))
+    })
+}
+
+/// Parses the body of one of shoal's own requests.
+pub(crate) fn read_typed<T: DeserializeOwned>(bytes: &Bytes) -> Result<T, ApiError> {
+    serde_json::from_value(read_json(bytes)?)
+        .map_err(|error| ApiError::bad_request(format!("invalid request: {error}")))
+}
+
+/// Cancelled when this node closes the request's connection, such as after a revocation.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct ConnectionClosed(pub(crate) tokio_util::sync::CancellationToken);
+
+/// Held while a connection counts against the connection limit.
+#[derive(Clone, Debug)]
+pub(crate) struct ConnectionPermit(
+    #[allow(dead_code, reason = "held, not read")] pub(crate) Arc<OwnedSemaphorePermit>,
+);

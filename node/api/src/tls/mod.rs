@@ -1,0 +1,142 @@
+//! The API over TLS. A client authenticates with a registered certificate or a bearer token; see [`shoal_secrets::credentials`].
+
+mod clients;
+mod config;
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::http::{HeaderMap, header};
+use shoal_secrets::credentials;
+use shoal_system::clock::wall_now;
+use tokio::net::{TcpListener, TcpStream};
+use tokio::time::{Instant, sleep};
+use tokio_rustls::TlsAcceptor;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+
+use crate::caller::{Caller, Identity};
+use crate::connection::{ACCEPT_BACKOFF, Connection};
+use crate::dispatch::Dispatcher;
+use crate::own::trust::{self, CatchUp};
+use crate::state::Api;
+use clients::{Client, Clients};
+use config::ServerConfigs;
+
+/// Limits a request's headers, and so the memory of an anonymous client.
+const MAX_BUFFER_BYTES: usize = 64 * 1024;
+/// How long a starting node waits for any other member before it serves clients. The last survivor must serve them.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(4);
+const CATCH_UP_INTERVAL: Duration = Duration::from_millis(200);
+
+/// A TCP socket that is bound but not yet served.
+#[derive(Debug)]
+pub struct TlsListener {
+    listener: TcpListener,
+    /// The names in the server certificate, besides the node's address.
+    names: Vec<String>,
+}
+
+impl TlsListener {
+    pub async fn bind(address: SocketAddr, mut names: Vec<String>) -> std::io::Result<Self> {
+        names.extend(Some(address.ip()).filter(|ip| !ip.is_unspecified()).map(|ip| ip.to_string()));
+        names.extend(["localhost", "127.0.0.1", "::1"].map(str::to_owned));
+        Ok(Self { listener: TcpListener::bind(address).await?, names })
+    }
+
+    /// Never returns.
+    pub(super) async fn accept_all(
+        &self,
+        dispatcher: &Dispatcher,
+        tasks: &TaskTracker,
+        stop: &CancellationToken,
+    ) {
+        let state = &dispatcher.state;
+        catch_up(dispatcher).await;
+        let advertised = state.node.cluster().await.my_addr.parse::<SocketAddr>();
+        let names = self.names.iter().cloned().chain(advertised.map(|it| it.ip().to_string()));
+        let (mut configs, clients) = (ServerConfigs::new(names), Clients::default());
+        loop {
+            let (stream, address) = match self.listener.accept().await {
+                Ok(accepted) => accepted,
+                Err(error) => {
+                    tracing::warn!(%error, "cannot accept a TLS connection; retrying");
+                    sleep(ACCEPT_BACKOFF).await;
+                    continue;
+                }
+            };
+            let Some(config) = configs.current(&state.access(), state.node.vault()) else {
+                continue;
+            };
+            let client = clients.admit(address);
+            tasks.spawn(client.clone().watch(state.access.clone()));
+            let (dispatcher, stop) = (dispatcher.clone(), stop.clone());
+            let connection = Connection {
+                dispatcher,
+                permit: None,
+                closed: client.closed(),
+                max_buffer_bytes: Some(MAX_BUFFER_BYTES),
+                stop,
+            };
+            tasks.spawn(Box::pin(serve(connection, stream, config.into(), client)));
+            // Evicted connections free their memory only when their tasks run.
+            tokio::task::yield_now().await;
+        }
+    }
+}
+
+/// Waits until this node has the revocations that it missed while it was down.
+async fn catch_up(dispatcher: &Dispatcher) {
+    let state = Arc::clone(&dispatcher.state);
+    let caller = Caller::of_socket(Identity::Peer, String::new(), &state.access());
+    let (api, deadline) = (Api::new(state, Arc::new(caller)), Instant::now() + CATCH_UP_TIMEOUT);
+    loop {
+        match trust::compare_with_members(&api).await {
+            CatchUp::Complete => return,
+            CatchUp::NoResponse if Instant::now() >= deadline => return,
+            CatchUp::NoResponse | CatchUp::Behind => sleep(CATCH_UP_INTERVAL).await,
+        }
+    }
+}
+
+async fn serve(connection: Connection, stream: TcpStream, acceptor: TlsAcceptor, client: Client) {
+    // Keep-alives free the connections of clients that have vanished.
+    let keepalive = socket2::TcpKeepalive::new().with_time(Duration::from_secs(60));
+    let _ = socket2::SockRef::from(&stream).set_tcp_keepalive(&keepalive);
+    let _ = stream.set_nodelay(true);
+    let stream =
+        match connection.stop.run_until_cancelled(acceptor.accept(client.wrap(stream))).await {
+            Some(Ok(stream)) => stream,
+            Some(Err(error)) => return tracing::debug!(%error, "TLS handshake failed"),
+            None => return,
+        };
+    let certificate = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
+    let certificate = certificate.map(|der| credentials::hash(der));
+    let state = Arc::clone(&connection.dispatcher.state);
+    let authenticate = move |headers: &mut HeaderMap| {
+        // The header is removed, so that it never reaches the engine.
+        let token = headers.remove(header::AUTHORIZATION).map(|value| {
+            let (scheme, token) =
+                value.to_str().ok().and_then(|it| it.split_once(' ')).unwrap_or_default();
+            credentials::hash(if scheme.eq_ignore_ascii_case("Bearer") {
+                token.trim().as_bytes()
+            } else {
+                b""
+            })
+        });
+        let caller = Caller::of_tls(
+            token.as_ref(),
+            certificate.as_ref(),
+            client.address(),
+            &state.access(),
+            wall_now(),
+        );
+        let caller = Arc::new(caller);
+        client.set_caller(&caller);
+        caller
+    };
+    // A registered certificate counts from the handshake on, so an idle connection is not evicted.
+    authenticate(&mut HeaderMap::new());
+    connection.serve(stream, authenticate).await;
+}

@@ -1,0 +1,165 @@
+//! Admission: the rules that a service spec must pass before it is stored.
+//!
+//! Create, update, rollback, restore and the Kubernetes API all call [`admit`], and no command has rules of its own. The
+//! services that a spec [derives](crate::desired::derived) are checked along with it.
+
+use membership::feature::Feature;
+use membership::id::ServiceId;
+use membership::time::Wall;
+use serde_json::Value;
+use shoal_model::io::command::{CommandError, CommandErrorKind, refused};
+use shoal_model::spec::networks::EndpointAllocation;
+use shoal_model::spec::{ServiceSpec, labels, rebalance, scale};
+
+use crate::commands::autoscaled::{accept_count, check_autoscaling, keep_count};
+use crate::commands::groups::accept_volumes;
+use crate::commands::lifecycle::check_lifecycle;
+use crate::commands::namespaces::{ObjectKind, enforce_policy};
+use crate::commands::networks::allocate_endpoint;
+use crate::commands::pools::accept_pool;
+use crate::commands::predeploy::{check_predeploy_volumes, job_spec, runs_predeploy};
+use crate::commands::releases::check_deployment;
+use crate::commands::require_feature;
+use crate::commands::sharing::{check_raised_reservation, check_sharing};
+use crate::commands::start_conditions::check_start_conditions;
+use crate::desired::derived::{Derived, derived_spec};
+use crate::desired::services::Service;
+use crate::network::routed::route_warnings;
+use crate::slots::misplaced::unsatisfiable_constraints_warning;
+use crate::tasks::placeholders::check_templates;
+use crate::view::View;
+
+/// The operation that would store a spec.
+#[derive(Clone, Copy)]
+pub(super) enum Operation<'a> {
+    Create(ServiceId),
+    Update(&'a Service),
+    /// A rollback starts neither a predeploy job nor a canary. `is_abandoned`: the update has not passed those gates.
+    Rollback {
+        service: &'a Service,
+        is_abandoned: bool,
+    },
+}
+
+/// An accepted spec, with the choices that are stored beside it.
+pub(super) struct Admitted {
+    /// Has the replica count to store.
+    pub parsed: ServiceSpec,
+    pub chosen: EndpointAllocation,
+    pub partition: Option<String>,
+    pub warnings: Vec<String>,
+}
+
+/// # Errors
+/// Names the first rule that the spec breaks.
+pub(super) fn admit(
+    view: &mut View,
+    operation: Operation,
+    spec: &Value,
+    wall: Wall,
+) -> Result<Admitted, CommandError> {
+    let (id, old) = match operation {
+        Operation::Create(id) => (id, None),
+        Operation::Update(service) | Operation::Rollback { service, .. } => {
+            (service.id, Some(service))
+        }
+    };
+    let mut parsed = parse(spec)?;
+    enforce_policy(view, ObjectKind::Service, spec)?;
+    check_identity(view, old, &parsed)?;
+    check_references(view, &parsed, wall)?;
+    let allocated = old.map(|old| old.body.chosen.clone()).unwrap_or_default();
+    let chosen = allocate_endpoint(view, id, &mut parsed, &allocated)?;
+
+    let mut warnings = route_warnings(view, id, &parsed);
+    check_autoscaling(view, &parsed)?;
+    if let Operation::Rollback { service, is_abandoned } = operation {
+        check_deployment(view, None, &parsed)?;
+        keep_count(&mut parsed, service, is_abandoned);
+    } else {
+        warnings.extend(check_deployment(view, old, &parsed)?);
+        warnings.extend(accept_count(view, &mut parsed, old, spec)?);
+    }
+    parsed.check_single_writer()?;
+    if let Some(old) = old {
+        check_raised_reservation(view, old, &parsed)?;
+        warnings.extend(unsatisfiable_constraints_warning(
+            view,
+            id,
+            old.spec.as_ref().ok(),
+            &parsed,
+        ));
+    }
+    warnings.extend(accept_pool(view, old, &parsed)?);
+    let volumes = accept_volumes(view, id, &parsed, spec)?;
+    if !matches!(operation, Operation::Rollback { .. }) {
+        if runs_predeploy(old, &parsed) {
+            check_predeploy_volumes(view, old, &parsed, &volumes.replicated)?;
+            check_derived(view, Derived::Predeploy, &job_spec(view, &parsed, spec), &parsed, wall)?;
+        }
+        if parsed.canary().is_some() {
+            let canary = derived_spec(spec, &parsed, Derived::Canary);
+            check_derived(view, Derived::Canary, &canary, &parsed, wall)?;
+        }
+    }
+    warnings.extend(volumes.warnings);
+    warnings.extend(labels::warnings(&parsed.submitted));
+    warnings.extend(scale::warning(&parsed.submitted));
+    Ok(Admitted { parsed, chosen, partition: volumes.partition, warnings })
+}
+
+fn parse(spec: &Value) -> Result<ServiceSpec, CommandError> {
+    check_templates(spec).map_err(|error| refused(CommandErrorKind::Invalid, error.to_string()))?;
+    Ok(ServiceSpec::parse(spec)?)
+}
+
+/// A new service needs a free name, and an existing one keeps its name and its mode.
+fn check_identity(
+    view: &View,
+    old: Option<&Service>,
+    spec: &ServiceSpec,
+) -> Result<(), CommandError> {
+    match (old, view.services().named(&spec.name)) {
+        (None, Some(other)) => {
+            let text = format!(
+                "name conflicts with an existing object: service {} already exists ({})",
+                spec.name, other.id
+            );
+            Err(refused(CommandErrorKind::Conflict, text))
+        }
+        (Some(old), _) if old.name() != spec.name => {
+            Err(refused(CommandErrorKind::NotSupported, "renaming services is not supported"))
+        }
+        (Some(old), _) if old.spec.as_ref().is_ok_and(|old| old.mode != spec.mode) => {
+            Err(refused(CommandErrorKind::Invalid, "service mode change is not allowed"))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Checks the labels that parsing reads leniently, and the objects and features that they refer to.
+fn check_references(view: &View, spec: &ServiceSpec, wall: Wall) -> Result<(), CommandError> {
+    view.assets().check(spec)?;
+    check_start_conditions(view, spec, wall)?;
+    check_lifecycle(view, spec)?;
+    if rebalance::parse(&spec.submitted)? == Some(false) {
+        require_feature(view, Feature::VolumeProtection, &format!("{}=false", rebalance::LABEL))?;
+    }
+    check_sharing(view, spec)
+}
+
+/// A derived service has no ports, addresses or replica count of its own, so only the rules for its tasks apply. The
+/// namespace's policy has judged those through the origin, and would refuse the derived name.
+fn check_derived(
+    view: &View,
+    kind: Derived,
+    spec: &Value,
+    origin: &ServiceSpec,
+    wall: Wall,
+) -> Result<(), CommandError> {
+    let checked = parse(spec).and_then(|mut parsed| {
+        kind.inherit(&mut parsed, origin);
+        check_references(view, &parsed, wall)
+    });
+    checked.map_err(|error| refused(error.kind, format!("{}: {error}", kind.name(&origin.name))))
+}

@@ -1,0 +1,117 @@
+//! The replica count of an autoscaled service when an operator creates, updates or rolls it back.
+
+use membership::feature::Feature;
+use serde_json::Value;
+use shoal_model::io::command::CommandError;
+use shoal_model::io::command::{CommandErrorKind, refused};
+use shoal_model::spec::ServiceSpec;
+use shoal_model::spec::scale::{
+    DELAY_LABEL, KEEP_LABEL, LABELS, Metric, RELEASED_DELAY_LABEL, SCALE_LABEL,
+};
+
+use crate::commands::require_feature;
+use crate::desired::services::Service;
+use crate::view::View;
+
+/// Carries the autoscaling labels over to a spec that does not autoscale, if the current spec marks them to be kept. A
+/// deploy drops the mark along with the range. `--label-rm` drops only the range, and so ends autoscaling.
+pub(super) fn keep_range(spec: &mut Value, old: &ServiceSpec) {
+    let is_marked = old.submitted.label(KEEP_LABEL) == Some("true");
+    if !is_marked || ServiceSpec::parse(spec).is_ok_and(|new| new.scale.is_some()) {
+        return;
+    }
+    let Some(labels) = spec.get_mut("Labels").and_then(Value::as_object_mut) else { return };
+    if labels.remove(KEEP_LABEL).is_some() {
+        return;
+    }
+    for (name, value) in LABELS.iter().filter_map(|name| Some((name, old.submitted.label(name)?))) {
+        labels.entry(*name).or_insert_with(|| value.into());
+    }
+}
+
+/// # Errors
+/// The range does not suit the service, or an older member would ignore it, the metric or the scale-down delay.
+pub(super) fn check_autoscaling(view: &View, parsed: &ServiceSpec) -> Result<(), CommandError> {
+    let Some(range) = parsed.scale else { return Ok(()) };
+    if range.scales_to_zero {
+        require_feature(view, Feature::ScaleToZero, "scaling to zero")?;
+        if parsed.submitted.pool().is_some() {
+            let text = format!(
+                "label {SCALE_LABEL}: a service in a pool cannot scale to zero, because its hosts cannot wake it"
+            );
+            return Err(refused(CommandErrorKind::Invalid, text));
+        }
+    }
+    if range.metric != Metric::Cpu {
+        require_feature(view, Feature::ScalingMetrics, "autoscaling by a metric other than CPU")?;
+    }
+    let delay = parsed.submitted.label(DELAY_LABEL);
+    if delay.is_some() && delay != parsed.submitted.label(RELEASED_DELAY_LABEL) {
+        let label = format!("the label {DELAY_LABEL} without an equal {RELEASED_DELAY_LABEL}");
+        require_feature(view, Feature::ScaleDownDelayLabel, &label)?;
+    }
+    Ok(())
+}
+
+/// Sets the replica count to store, and returns a warning if there is one. An update can raise the autoscaler's
+/// count or stop the service with 0. It cannot otherwise lower the count, or every deploy would undo the
+/// autoscaler's work.
+///
+/// # Errors
+/// Fails if an older member would restart a stopped service.
+pub(super) fn accept_count(
+    view: &View,
+    parsed: &mut ServiceSpec,
+    service: Option<&Service>,
+    spec: &Value,
+) -> Result<Option<String>, CommandError> {
+    let old = service.and_then(|it| it.spec.as_ref().ok());
+    let is_asleep = service.is_some_and(Service::is_asleep);
+    if is_asleep && !parsed.scale.is_some_and(|it| it.scales_to_zero) {
+        // The client has sent back the count that it read, and no request would wake the service any more.
+        parsed.replicas = parsed.replicas.max(1);
+    }
+    let (requested, current) = (parsed.replicas, old.map_or(0, |old| old.replicas));
+    let Some(range) = parsed.scale else {
+        // A document may autoscale the service too, and still does.
+        let had_label = |old: &&ServiceSpec| {
+            service.is_some_and(|it| it.body.document.is_none())
+                || old.submitted.label(SCALE_LABEL).is_some()
+        };
+        return Ok(old.filter(had_label).and_then(|old| old.scale).map(|range| {
+            format!(
+                "service '{}' is no longer autoscaled and has {requested} replicas: the new spec lacks the label {SCALE_LABEL}={}..{}", parsed.name, range.range().0, range.max
+            )
+        }));
+    };
+    if requested == 0 && range.scales_to_zero {
+        // A stack file with no replicas must not stop the service whenever it is deployed.
+        parsed.replicas = current.min(range.max);
+        return Ok((current > 0).then(|| format!("service '{}' keeps its replicas until it is unused. To stop it now, raise its minimum to 1 and scale it to 0", parsed.name)));
+    }
+    if requested == 0 {
+        return require_feature(view, Feature::ScalingMetrics, "stopping an autoscaled service")
+            .map(|()| None);
+    }
+    parsed.replicas = range.clamp_replicas(requested.max(current));
+    let is_explicit = spec["Mode"]["Replicated"]["Replicas"].is_u64();
+    Ok((is_explicit && old.is_some() && requested < parsed.replicas && requested != current).then(|| {
+        format!(
+            "service '{}' is autoscaled, and keeps {} replicas until its load allows fewer. To have fewer now, lower the maximum ({}){}", parsed.name, parsed.replicas, range.max,
+if range.scales_to_zero { "" } else { "; to stop it, scale it to 0" }
+        )
+    }))
+}
+
+/// A rollback does not stop an autoscaled service, although its previous spec may date from a time when it was stopped.
+/// Abandoning a gated update changes no count.
+pub(super) fn keep_count(previous: &mut ServiceSpec, current: &Service, is_abandoned: bool) {
+    let now = current.spec.as_ref().map_or(0, |spec| spec.replicas).max(current.is_asleep().into());
+    if is_abandoned || previous.replicas == 0 && current.is_asleep() {
+        previous.replicas = now;
+    }
+    let count = previous.replicas.max(now);
+    if let Some(range) = previous.scale.filter(|_| count > 0) {
+        previous.replicas = range.clamp_replicas(count);
+    }
+}

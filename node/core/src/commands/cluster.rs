@@ -1,0 +1,108 @@
+//! Commands that change nodes and cluster-wide settings, or dismiss conflicts.
+
+use std::sync::Arc;
+
+use membership::id::NodeId;
+use membership::member::MemberState;
+use membership::record::{Key, Kind};
+use membership::time::Now;
+use serde_json::Value;
+use shoal_model::io::command::{CommandErrorKind, Outcome, Reply, done, refused};
+
+use crate::commands::drafter::Drafter;
+use crate::commands::sharing::check_node_labels;
+use crate::desired::conflict_copies::ConflictCopyRecord;
+use crate::records::json_body;
+use crate::view::View;
+use crate::view::members::{Admission, NodeSettings};
+use crate::view::quorum::Quorum;
+
+impl Drafter<'_> {
+    /// Dismisses a conflict, along with the conflicts about ancestors of its losing edit.
+    pub(super) fn dismiss_conflict(&mut self, id: u128, now: Now) -> Outcome {
+        if ConflictCopyRecord::all(self.env.view.registers()).any(|(copy_id, _)| copy_id == id) {
+            let record = self.draft(Kind::Volume, id, None, now)?;
+            return Ok((record.into_iter().collect(), done()));
+        }
+        let open = self.env.view.open_conflicts();
+        let Some(conflict) = open.into_iter().find(|c| c.id.id == id) else {
+            let text = "no such conflict: `shoal conflicts ls` lists them";
+            return Err(refused(CommandErrorKind::NotFound, text));
+        };
+        let mut records = Vec::new();
+        for key in std::iter::once(conflict.id).chain(conflict.covers) {
+            records.extend(self.draft(key.kind, key.id, None, now)?);
+        }
+        Ok((records, done()))
+    }
+
+    pub(super) fn update_node(
+        &mut self,
+        id: NodeId,
+        version: u64,
+        spec: &Value,
+        now: Now,
+    ) -> Outcome {
+        let Some(known) = self.env.view.members().get(id).filter(|k| k.belongs()) else {
+            return Err(refused(CommandErrorKind::NotFound, format!("node {id} not found")));
+        };
+        if version != crate::view::members::node_version(known) {
+            return Err(refused(CommandErrorKind::OutOfSequence, "update out of sequence"));
+        }
+        let settings = NodeSettings::parse(spec, known.settings.stamp)
+            .map_err(|text| refused(CommandErrorKind::Invalid, text))?;
+        check_node_labels(&self.env.view, known, &settings)?;
+        if let Some(pool) = known.pool.as_ref().filter(|_| spec["Role"] == "manager") {
+            let text = format!(
+                "{} is a restricted host of pool {pool}, and cannot be promoted: remove it, and join it with a member's token",
+                known.name()
+            );
+            return Err(refused(CommandErrorKind::Invalid, text));
+        }
+        let body = json_body(spec)?;
+        let record = self.draft(Kind::NodeSettings, id.0, body, now)?;
+        Ok((record.into_iter().collect(), done()))
+    }
+
+    pub(super) fn remove_node(&mut self, id: NodeId, force: bool, now: Now) -> Outcome {
+        let Some(known) = self.env.view.members().get(id) else {
+            return Err(refused(CommandErrorKind::NotFound, format!("node {id} not found")));
+        };
+        if id == self.env.me {
+            let text = format!("node {id} is this node: use `shoal leave` on it");
+            return Err(refused(CommandErrorKind::Invalid, text));
+        }
+        let is_running = !matches!(known.state, MemberState::Down | MemberState::Left);
+        if is_running && !force {
+            let text = format!(
+                "node {id} is not down and can't be removed: run `shoal leave` on it, or use --force"
+            );
+            return Err(refused(CommandErrorKind::Invalid, text));
+        }
+        let mut remaining = Quorum::default();
+        for (other, member) in self.env.view.members().iter().filter(|(other, _)| *other != id) {
+            remaining.add(member.suffrage(), member.counts_as_alive(other == self.env.me));
+        }
+        let warnings = Vec::from_iter(self.env.view.quorum_warning(remaining));
+        let record = self.store.write_admission(self.env, self.peers, id, Admission::Removed, now);
+        Ok((record.into_iter().collect(), Reply::Done { warnings }))
+    }
+
+    pub(super) fn update_cluster(&mut self, version: u64, spec: &Value, now: Now) -> Outcome {
+        let key = Key { kind: Kind::Cluster, id: 0 };
+        let current = self.env.view.registers().get(&key).map_or(0, |r| r.stamp.index());
+        if version != current {
+            return Err(refused(CommandErrorKind::OutOfSequence, "update out of sequence"));
+        }
+        let record = self.draft(Kind::Cluster, 0, json_body(spec)?, now)?;
+        Ok((record.into_iter().collect(), done()))
+    }
+}
+
+/// Returns the version and content of the stored cluster spec.
+pub(crate) fn cluster_spec(view: &View) -> (u64, Option<Arc<Value>>) {
+    let key = Key { kind: Kind::Cluster, id: 0 };
+    let record = view.registers().get(&key);
+    let spec = record.and_then(|r| r.body.as_deref()).and_then(|b| serde_json::from_slice(b).ok());
+    (record.map_or(0, |r| r.stamp.index()), spec.map(Arc::new))
+}

@@ -1,0 +1,80 @@
+//! Commands that maintain the records of conflict copies: an operator's removal, and the reports of the host that has the data.
+
+use membership::feature::Feature;
+use membership::record::Key;
+use membership::time::Now;
+use shoal_model::io::command::{
+    CommandError, CommandErrorKind, ConflictCopyChange, Outcome, done, refused,
+};
+
+use crate::commands::drafter::Drafter;
+use crate::desired::conflict_copies::{self, ConflictCopyRecord, Discard, Measurements};
+use crate::view::View;
+
+/// New record bodies; `None` deletes the record.
+type Writes = Vec<(Key, Option<Vec<u8>>)>;
+
+impl Drafter<'_> {
+    pub(crate) fn change_conflict_copy(&mut self, change: ConflictCopyChange, now: Now) -> Outcome {
+        let writes = match change {
+            ConflictCopyChange::Imported { volume, name } => {
+                let copy = ConflictCopyRecord {
+                    v: 1,
+                    volume,
+                    name,
+                    host: self.env.me,
+                    since_ms: now.wall.0,
+                };
+                let key = ConflictCopyRecord::key(self.env.me, &copy.name);
+                vec![(key, Some(copy.stored_with(Measurements::default())))]
+            }
+            ConflictCopyChange::Measured { id, bytes, expires } => {
+                let (copy, _) = conflict_copy(&self.env.view, id)?;
+                let measured = Measurements { bytes, expires_ms: expires.map(|wall| wall.0) };
+                vec![(
+                    ConflictCopyRecord::key(copy.host, &copy.name),
+                    Some(copy.stored_with(measured)),
+                )]
+            }
+            ConflictCopyChange::Discard { id } => discard_conflict_copy(&self.env.view, id)?,
+            ConflictCopyChange::Deleted { id } => forget_conflict_copy(&self.env.view, id)?,
+        };
+        let mut records = Vec::new();
+        for (key, body) in writes {
+            records.extend(self.draft(key.kind, key.id, body, now)?);
+        }
+        Ok((records, done()))
+    }
+}
+
+/// Returns the record, and whether the copy has been discarded.
+fn conflict_copy(view: &View, id: u128) -> Result<(ConflictCopyRecord, bool), CommandError> {
+    let found = conflict_copies::with_discarded(view.registers()).find(|it| it.0 == id);
+    let text = "no such conflict copy: `shoal volume ls --conflicts` lists them";
+    found.map(|it| (it.1, it.2)).ok_or_else(|| refused(CommandErrorKind::NotFound, text))
+}
+
+fn discard_conflict_copy(view: &View, id: u128) -> Result<Writes, CommandError> {
+    let (copy, _) = conflict_copy(view, id)?;
+    let Some(host) = view.members().get(copy.host).filter(|host| host.is_member()) else {
+        // A host that is no longer a member will never report the deletion.
+        return forget_conflict_copy(view, id);
+    };
+    if host.profile.as_ref().is_some_and(|profile| !profile.supports(Feature::ConflictCopyDiscard))
+    {
+        let text = format!(
+            "{} runs an older shoal: upgrade it, or run `docker volume rm {}` there and dismiss the conflict",
+            host.name(),
+            copy.name
+        );
+        return Err(refused(CommandErrorKind::Conflict, text));
+    }
+    Ok(vec![(Discard::key(&copy), Some(Discard { v: 1, discarded: copy }.stored()))])
+}
+
+fn forget_conflict_copy(view: &View, id: u128) -> Result<Writes, CommandError> {
+    let (copy, discarded) = conflict_copy(view, id)?;
+    let discard = discarded.then(|| Discard::key(&copy));
+    let keys = std::iter::once(ConflictCopyRecord::key(copy.host, &copy.name)).chain(discard);
+    Ok(keys.map(|key| (key, None)).collect())
+}

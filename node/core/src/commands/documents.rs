@@ -1,0 +1,155 @@
+//! Commands that store and remove documents, and the choice of their endpoints' addresses and ports.
+
+use std::collections::BTreeSet;
+
+use membership::feature::Feature;
+use membership::record::Digest;
+use membership::time::Now;
+use membership::wire;
+use rand::RngExt;
+use shoal_model::access::allowance::AllowanceKind;
+use shoal_model::io::command::{
+    CommandError, CommandErrorKind, DocumentChange, Outcome, done, refused,
+};
+use shoal_model::slot::Protocol;
+use shoal_model::spec::document::{Definition, Endpoint, StoredContent};
+use shoal_model::spec::networks::DYNAMIC_PORTS;
+use shoal_model::spec::registry_auth::AuthChange;
+
+use crate::commands::drafter::Drafter;
+use crate::commands::namespaces::enforce_definition;
+use crate::commands::require_feature;
+use crate::commands::services::service_at;
+use crate::desired::attached::endpoint_id;
+use crate::desired::documents::{self, Document, DocumentBody, parse_routes};
+use crate::view::View;
+
+fn invalid(text: impl Into<String>) -> CommandError {
+    refused(CommandErrorKind::Invalid, text)
+}
+
+impl Drafter<'_> {
+    pub(super) fn change_document(&mut self, change: DocumentChange, now: Now) -> Outcome {
+        if !matches!(change, DocumentChange::Remove { .. }) {
+            require_feature(&self.env.view, Feature::Documents, "this API")?;
+        }
+        match change {
+            DocumentChange::Put { name, version, content, definition } => {
+                self.put_document(name, version, &content, definition, now)
+            }
+            DocumentChange::Remove { name, version } => {
+                document_at(&self.env.view, &name, Some(version))?;
+                let key = documents::key(&name);
+                Ok((Vec::from_iter(self.draft(key.kind, key.id, None, now)?), done()))
+            }
+            DocumentChange::PutService { current: None, spec, document, auth } => {
+                self.create_service(spec, auth, Some(document), now)
+            }
+            DocumentChange::PutService { current: Some((id, version)), spec, document, auth } => {
+                let service = service_at(&self.env.view, id, version)?;
+                self.update_service(&service, spec, AuthChange::Set(auth), Some(document), now)
+            }
+        }
+    }
+
+    fn put_document(
+        &mut self,
+        name: String,
+        version: Option<u64>,
+        content: &StoredContent,
+        mut definition: Option<Definition>,
+        now: Now,
+    ) -> Outcome {
+        self.env.view.refresh_attached();
+        let view = &self.env.view;
+        let identity = document_at(view, &name, version)?.map(|it| (it.id, it.created));
+        match &mut definition {
+            Some(Definition::Endpoint(endpoint)) => {
+                choose_address(view, &name, endpoint)?;
+                choose_ports(view, &name, endpoint)?;
+            }
+            Some(Definition::Routes(routes)) => {
+                parse_routes(routes).1.first().map_or(Ok(()), |it| Err(invalid(it.to_string())))?;
+            }
+            Some(Definition::Autoscaler(_)) | None => {}
+        }
+        enforce_definition(view, &name, definition.as_ref())?;
+        let (id, created) = identity.unwrap_or_else(|| {
+            (self.env.rng.random(), self.store.stamp(self.env, self.peers, now))
+        });
+        let key = documents::key(&name);
+        let body = DocumentBody {
+            name,
+            id,
+            created,
+            definition: serde_json::to_string(&definition).map_err(|e| invalid(e.to_string()))?,
+            is_encrypted: content.is_encrypted,
+            content: content.bytes.bytes().to_vec(),
+        };
+        let body = wire::encode(&body).map_err(|error| invalid(error.to_string()))?;
+        Ok((Vec::from_iter(self.draft(key.kind, key.id, Some(body), now)?), done()))
+    }
+}
+
+/// Returns the document if it has this version, or if both are absent.
+fn document_at<'v>(
+    view: &'v View,
+    name: &str,
+    version: Option<u64>,
+) -> Result<Option<&'v Document>, CommandError> {
+    let found = view.documents().get(name);
+    if found.map(Document::version) != version {
+        return Err(refused(CommandErrorKind::OutOfSequence, "update out of sequence"));
+    }
+    Ok(found)
+}
+
+fn choose_address(view: &View, name: &str, endpoint: &mut Endpoint) -> Result<(), CommandError> {
+    let network = view.networks().get(endpoint.network).ok_or_else(|| {
+        refused(CommandErrorKind::NotFound, format!("network {} not found", endpoint.network))
+    })?;
+    let (attached, id) = (view.attached(), endpoint_id(name));
+    let address = attached.address(network.id, id).or_else(|| attached.free_address(network, id));
+    endpoint.address = address.filter(|_| endpoint.has_virtual_ip());
+    if endpoint.has_virtual_ip() && address.is_none() {
+        return Err(invalid(format!("network {} has no free virtual IP", network.name)));
+    }
+    Ok(())
+}
+
+/// Checks the published ports that the endpoint names, and chooses the others among those that its namespace allows.
+fn choose_ports(view: &View, name: &str, endpoint: &mut Endpoint) -> Result<(), CommandError> {
+    let user = |protocol: Protocol, port: u16| {
+        let services = view.services().index().publishing(protocol, port);
+        let mut services = services.filter_map(|id| Some(view.services().get(id)?.name()));
+        let document = view.attached().document_ports.get(&(protocol, port));
+        services.next().or(document.map(String::as_str).filter(|other| *other != name))
+    };
+    let mut own = BTreeSet::new();
+    for port in &endpoint.ports {
+        let Some(number) = port.published.filter(|it| *it != 0) else { continue };
+        let is_repeated = !own.insert((port.protocol, number));
+        if let Some(user) = user(port.protocol, number).or(is_repeated.then_some(name)) {
+            return Err(invalid(format!("port {number} is already in use by {user}")));
+        }
+    }
+    let namespace = view.access().namespaces.owner(name);
+    let is_allowed =
+        |port: &u16| namespace.is_none_or(|it| it.allows(AllowanceKind::Ports, &port.to_string()));
+    // Nodes that choose at the same time should choose differently.
+    let first = (Digest::of_bytes(name.as_bytes()).0 % DYNAMIC_PORTS.len() as u128) as usize;
+    for port in endpoint.ports.iter_mut().filter(|port| port.published == Some(0)) {
+        let all = DYNAMIC_PORTS.cycle().skip(first).take(DYNAMIC_PORTS.len());
+        let mut free = all.filter(|it| {
+            user(port.protocol, *it).is_none() && !own.contains(&(port.protocol, *it))
+        });
+        let chosen = free.find(is_allowed).ok_or_else(|| {
+            let (min, max) = DYNAMIC_PORTS.into_inner();
+            let allowed = namespace.map(|it| format!(" and allowed in namespace {}", it.name));
+            invalid(format!("no port from {min} to {max} is free{}", allowed.unwrap_or_default()))
+        })?;
+        own.insert((port.protocol, chosen));
+        port.published = Some(chosen);
+    }
+    Ok(())
+}

@@ -1,0 +1,168 @@
+//! Checks a new or updated service against the [replication groups](crate::desired::groups) that it would be part of.
+
+use std::collections::BTreeSet;
+
+use membership::clock::Stamp;
+use membership::feature::Feature;
+use membership::id::ServiceId;
+use serde_json::Value;
+use shoal_model::io::command::{CommandError, CommandErrorKind, refused};
+use shoal_model::spec::volume_policy::{self, VolumePolicy};
+use shoal_model::spec::{PARTITION_LABEL, Partition, ServiceSpec};
+
+use crate::commands::require_feature;
+use crate::desired::services::{Service, ServiceBody, Services};
+use crate::view::View;
+
+/// The result of accepting the volumes of a spec.
+#[derive(Default)]
+pub(super) struct Accepted {
+    /// The partition policy to store, where the spec has no label for it. It is stored once and does not change under written data.
+    pub partition: Option<String>,
+    /// The mount sources that are replicated.
+    pub replicated: Vec<String>,
+    pub warnings: Vec<String>,
+}
+
+/// # Errors
+/// Fails if the volumes cannot be replicated as specified, or if a member is too old to replicate them.
+pub(super) fn accept_volumes(
+    view: &View,
+    id: ServiceId,
+    parsed: &ServiceSpec,
+    spec: &Value,
+) -> Result<Accepted, CommandError> {
+    let old = view.services().get(id);
+    let stored = old.and_then(|old| old.body.partition.clone());
+    let mut accepted = Accepted { partition: stored, ..Accepted::default() };
+    if parsed.local_volumes.is_empty() {
+        return Ok(accepted);
+    }
+    if let Err(error) = parsed.check_volume_names().and_then(|()| parsed.check_mount_options()) {
+        // A service that an older release accepted can still be scaled.
+        let same = |old: &ServiceSpec| old.template == parsed.template && old.replication.is_some();
+        if !old.and_then(|old| old.declared.as_deref()).is_some_and(same) {
+            return Err(error.into());
+        }
+        accepted.warnings.push(error.to_string());
+    }
+    let policy = VolumePolicy::parse(&parsed.submitted);
+    if old.is_none_or(|old| VolumePolicy::parse(&old.submitted) != policy)
+        && policy? != VolumePolicy::default()
+    {
+        let labels =
+            format!("a volume with one of the labels {}", volume_policy::LABELS.join(", "));
+        require_feature(view, Feature::VolumeProtection, &labels)?;
+    }
+    let after = services_with(view, id, parsed, spec, accepted.partition.clone());
+    let Some(new) = after.get(id) else { return Ok(accepted) };
+    check_global_mounts(view.services(), &after)?;
+    let is_replicated =
+        |service: &Service| service.active().is_some_and(|spec| spec.replication.is_some());
+    accepted.warnings.extend(new.active().and_then(ServiceSpec::ended_replication_warning));
+    if old.is_none_or(|old| is_replicated(old) && !is_replicated(new)) {
+        accepted.warnings.extend(new.active().and_then(ServiceSpec::volume_warning));
+    }
+    let Some(follows) = new.active().and_then(|spec| spec.replication.as_ref()) else {
+        return Ok(accepted);
+    };
+    accepted.replicated.clone_from(&follows.names);
+    let volumes = follows.names.join(", ");
+    if parsed.replication.is_some() {
+        require_feature(view, Feature::Volumes, &format!("replication of volume {volumes}"))?;
+    }
+    if let Some(feature) = group_feature(new).filter(|_| old.and_then(group_feature).is_none()) {
+        require_feature(view, Feature::VolumeGroups, &format!("{feature} ({volumes})"))?;
+    }
+    if parsed.update.start_first || parsed.rollback.start_first {
+        accepted.warnings.push(format!(
+            "the order start-first is applied as stop-first: otherwise two tasks would use replicated volume {volumes} at the same time"
+        ));
+    }
+    let known = old.map(|old| partners(view.services(), old)).unwrap_or_default();
+    let partners = partners(&after, new);
+    if !partners.is_subset(&known) {
+        accepted.warnings.push(format!(
+            "replicated volume {volumes} is shared with {}: these services run on one host and move together",
+            Vec::from_iter(partners).join(", ")
+        ));
+    }
+    if accepted.partition.is_none() && parsed.submitted.label(PARTITION_LABEL).is_none() {
+        decide_partition(view, new, &volumes, &mut accepted);
+    }
+    Ok(accepted)
+}
+
+fn services_with(
+    view: &View,
+    id: ServiceId,
+    parsed: &ServiceSpec,
+    spec: &Value,
+    partition: Option<String>,
+) -> Services {
+    let services = view.services();
+    let newest = Stamp { ms: u64::MAX, counter: 0 };
+    let created = services.get(id).map_or(newest, |old| old.created);
+    let body = ServiceBody { partition, ..ServiceBody::new(created, spec.into()) };
+    services.with_draft(id, body, parsed.replicas, view.registers())
+}
+
+/// A service that joins a group inherits its policy, which then outlasts the other services. Otherwise the cluster's size decides.
+fn decide_partition(view: &View, new: &Service, volumes: &str, accepted: &mut Accepted) {
+    let Some(spec) = new.active() else { return };
+    let members = new.groups.values().flat_map(|group| &group.services);
+    let others = members.filter(|id| **id != new.id);
+    let mut others = others.filter_map(|id| view.services().get(*id));
+    let policy = if others.any(|other| other.groups.values().any(|group| group.copies > 0)) {
+        spec.partition
+    } else if spec.replication.as_ref().is_none_or(|follows| follows.copies == 0) {
+        return;
+    } else if view.members().count() >= 3 {
+        Partition::Fenced
+    } else {
+        accepted.warnings.push(format!(
+            "with fewer than three hosts, both sides of a network partition keep writing volume {volumes}: both states are kept, and you choose. With three, label {PARTITION_LABEL}=fenced allows only one writer"
+        ));
+        Partition::Available
+    };
+    let name = match policy {
+        Partition::Available => "available",
+        Partition::Majority => "majority",
+        Partition::Fenced => "fenced",
+    };
+    accepted.partition = Some(name.to_owned());
+}
+
+/// A use of replicated volumes that needs [`Feature::VolumeGroups`] on all members.
+fn group_feature(service: &Service) -> Option<&'static str> {
+    let declared = service.declared.as_deref().filter(|_| !service.groups.is_empty())?;
+    let groups = || service.groups.values();
+    if declared.mode.is_job() || groups().any(|group| group.is_shared) {
+        Some("sharing a replicated volume")
+    } else if groups().any(|group| group.volumes.len() > 1) {
+        Some("a group of replicated volumes")
+    } else {
+        let start_first = declared.update.start_first || declared.rollback.start_first;
+        start_first.then_some("start-first with a replicated volume")
+    }
+}
+
+/// The names of the other services in the groups of a service.
+fn partners<'s>(services: &'s Services, service: &Service) -> BTreeSet<&'s str> {
+    let ids = service.groups.values().flat_map(|group| &group.services);
+    let others = ids.filter(|id| **id != service.id).filter_map(|id| services.get(*id));
+    others.map(Service::name).collect()
+}
+
+/// Refuses a change after which a global service mounts a replicated volume that it did not mount as such before.
+fn check_global_mounts(before: &Services, after: &Services) -> Result<(), CommandError> {
+    let known = before.global_mounts();
+    let Some((service, volume)) = after.global_mounts().into_iter().find(|it| !known.contains(it))
+    else {
+        return Ok(());
+    };
+    let text = format!(
+        "global service {service} cannot mount replicated volume {volume}: on all hosts but the writer's it would find an empty directory or a standby copy. Use mode replicated or replicated-job, which runs on the writer's host. Nothing was changed"
+    );
+    Err(refused(CommandErrorKind::Invalid, text))
+}

@@ -1,0 +1,135 @@
+//! Token rotation, revocation and approval of hosts. [`crate::desired::trust`] has the rules.
+//!
+//! The driver encrypts a new token before it reaches this module, and enforces the resulting policy in the handshake.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use membership::feature::Feature;
+use membership::id::NodeId;
+use membership::record::{Kind, Record};
+use membership::time::Now;
+use shoal_model::io::command::{CommandErrorKind, Outcome, Reply, done, refused};
+use shoal_model::io::{Effect, JoinPolicy};
+use shoal_model::spec::files::RedactedBytes;
+
+use crate::commands::drafter::Drafter;
+use crate::commands::{CommandState, require_feature};
+use crate::desired::trust::{LATEST_ROTATION, Trust, TrustRecord};
+use crate::env::Env;
+use crate::records::json_body;
+use crate::records::queue::{Batch, Origin};
+use crate::view::members::{Admission, AdmissionBody};
+
+/// Derives the join policy from the records. Returns `None` if the token has never been rotated.
+pub fn join_policy_of<'r>(records: impl Iterator<Item = &'r Record> + Clone) -> Option<JoinPolicy> {
+    let admissions = records.clone().filter(|record| record.key.kind == Kind::Admission);
+    policy(&Trust::read(records), admissions)
+}
+
+fn policy<'r>(trust: &Trust, admissions: impl Iterator<Item = &'r Record>) -> Option<JoinPolicy> {
+    let (mut recorded, mut removed) = (BTreeMap::new(), BTreeSet::new());
+    for record in admissions {
+        let body = serde_json::from_slice(record.body.as_deref().unwrap_or_default());
+        let Ok(AdmissionBody { state, since_ms, .. }) = body else { continue };
+        recorded.insert(NodeId(record.key.id), (state == Admission::Left).then_some(since_ms));
+        removed.extend((state == Admission::Removed).then_some(NodeId(record.key.id)));
+    }
+    trust.join_policy(&recorded, &removed)
+}
+
+impl CommandState {
+    /// Sends the join policy to the driver if the token has been rotated and the policy has changed.
+    pub(crate) fn emit_join_policy(&mut self, env: &mut Env) {
+        if env.view.is_shared() || env.view.trust().rotations() == 0 {
+            return;
+        }
+        let admissions = env.view.registers().live(Kind::Admission).map(|(_, record)| record);
+        let entry = policy(env.view.trust(), admissions);
+        if entry != self.join_policy {
+            self.join_policy.clone_from(&entry);
+            env.out.push(Effect::JoinPolicy(entry));
+        }
+    }
+}
+
+impl Drafter<'_> {
+    /// Rotates the join token, and revokes a node in the same record. Other members are not affected.
+    pub(super) fn change_token(
+        &mut self,
+        secret: &RedactedBytes,
+        revokes: Option<NodeId>,
+        now: Now,
+    ) -> Outcome {
+        let view = &self.env.view;
+        require_feature(view, Feature::TokenRotation, "token rotation")?;
+        let staying =
+            || view.members().iter().filter(|(id, it)| it.belongs() && Some(*id) != revokes);
+        let older = staying().filter(|(_, member)| {
+            let profile = member.profile.as_ref().filter(|_| member.pool.is_none());
+            profile.is_some_and(|it| !it.supports(Feature::AccessControl))
+        });
+        let older: Vec<String> = older.map(|(_, member)| member.name()).collect();
+        let members = staying().map(|(id, _)| id).chain([self.env.me]);
+        let members = older.is_empty().then(|| members.collect());
+        let rotation =
+            view.trust().next_rotation(secret, now.wall.0, members, revokes.into_iter().collect());
+        let latest = self.draft(Kind::Entry, LATEST_ROTATION.id, json_body(&rotation)?, now)?;
+        let record = self.draft_immutable(&TrustRecord::Rotation(rotation))?;
+        let warning = (!older.is_empty()).then(|| {
+            format!(
+                "{} run an older shoal, so a member that misses this rotation can still admit hosts with the old token. Upgrade them, then run `shoal token rotate`",
+                older.join(", ")
+            )
+        });
+        let records = [record].into_iter().chain(latest).collect();
+        Ok((records, Reply::Done { warnings: Vec::from_iter(warning) }))
+    }
+
+    /// Removes a node, and rotates the token that it has.
+    pub(super) fn revoke_node(
+        &mut self,
+        id: NodeId,
+        force: bool,
+        secret: &RedactedBytes,
+        now: Now,
+    ) -> Outcome {
+        let (removal, removal_reply) = self.remove_node(id, force, now)?;
+        let (mut records, mut reply) = self.change_token(secret, Some(id), now)?;
+        records.extend(removal);
+        if let (Reply::Done { warnings }, Reply::Done { warnings: more }) =
+            (&mut reply, removal_reply)
+        {
+            warnings.extend(more);
+        }
+        Ok((records, reply))
+    }
+
+    /// Admits a node without the current token. The node need not be known here.
+    pub(super) fn approve_node(&mut self, id: NodeId) -> Outcome {
+        let view = &self.env.view;
+        if view.is_removed_member(id) || view.trust().revoked().contains(&id) {
+            let text = format!(
+                "node {id} was removed, which is final: join its host again with an empty data directory"
+            );
+            return Err(refused(CommandErrorKind::Conflict, text));
+        }
+        if view.trust().is_approved(id) {
+            let text =
+                format!("node {id} is not pending: `shoal trust status` lists those that are");
+            return Err(refused(CommandErrorKind::Conflict, text));
+        }
+        Ok((vec![self.draft_immutable(&view.trust().approval(id))?], done()))
+    }
+
+    /// Records that this node has the current token. Only an admitted node receives a rotation.
+    pub(crate) fn approve_self(&mut self) {
+        let (view, me) = (&self.env.view, self.env.me);
+        if view.trust().is_approved(me) || view.is_removed_member(me) {
+            return;
+        }
+        let Ok(record) = self.draft_immutable(&view.trust().approval(me)) else { return };
+        if !self.store.has_pending(Kind::Entry, &(record.key.id..=record.key.id)) {
+            self.store.push(Batch { records: vec![record], origin: Origin::Own });
+        }
+    }
+}

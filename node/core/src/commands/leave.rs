@@ -1,0 +1,233 @@
+//! Graceful leave: the node hands over its replicas, then announces its departure.
+//!
+//! A leaving node publishes its state. The other nodes treat it as draining and replace its replicas start-first, slot
+//! by slot. Once it has no tasks and other hosts have its replicated volumes, it records that it has left and exits.
+//! Otherwise the command fails and the node stays.
+
+use membership::message::Message;
+use membership::record::{Key, Kind};
+use membership::time::{Instant, Millis, Now};
+use shoal_model::access::AUTOLOCK;
+use shoal_model::io::command::{CommandError, CommandErrorKind, Outcome, Reply, done, refused};
+use shoal_model::io::{CommandId, Effect};
+
+use crate::commands::Executor;
+use crate::commands::drafter::Drafter;
+use crate::desired::networks::INGRESS;
+use crate::env::Env;
+use crate::peers::state::Peers;
+use crate::records::Records;
+use crate::records::queue::{Batch, Origin};
+use crate::tasks::Tasks;
+use crate::view::View;
+use crate::view::members::Admission;
+
+/// How often a leaving node checks whether it is drained.
+const POLL_INTERVAL: Millis = Millis(200);
+
+fn last_node_error(replicas: usize) -> String {
+    format!(
+        "this is the last live node and it runs {replicas} replicas: no other node can take them over, so nothing was changed; remove the services first, or stop shoal instead"
+    )
+}
+
+#[derive(Clone, Debug)]
+pub(crate) struct PendingLeave {
+    command: CommandId,
+    deadline: Instant,
+    pub(crate) poll_at: Instant,
+    /// Deadline for exiting. Set once the departure record has been queued.
+    exit_by: Option<Instant>,
+}
+
+impl Executor<'_> {
+    pub(crate) fn begin_leave(&mut self, id: CommandId, now: Now) {
+        if self.peers.is_leaving() {
+            let error =
+                CommandError::new(CommandErrorKind::Conflict, "this node is already leaving");
+            self.env.out.push(Effect::Reply { id, result: Err(error) });
+            return;
+        }
+        let replicas = self.tasks.occupied(&self.env.view).count();
+        if replicas > 0 && self.env.view.members().other_live(self.env.me).next().is_none() {
+            let error = CommandError::new(CommandErrorKind::Invalid, last_node_error(replicas));
+            self.env.out.push(Effect::Reply { id, result: Err(error) });
+            return;
+        }
+        self.peers.set_leaving(true);
+        self.commands.leave = Some(PendingLeave {
+            command: id,
+            deadline: now.at + self.env.settings.leave_timeout,
+            poll_at: now.at,
+            exit_by: None,
+        });
+        self.peers.publish_health(self.env, self.tasks, now);
+        self.tasks.mark_all_dirty(self.env);
+    }
+
+    pub(crate) fn advance_leave(&mut self, now: Now) {
+        let Some(leave) = &mut self.commands.leave else { return };
+        if now.at < leave.poll_at {
+            return;
+        }
+        leave.poll_at = now.at + POLL_INTERVAL;
+        let (command, deadline, exit_by) = (leave.command, leave.deadline, leave.exit_by);
+        match exit_by {
+            Some(at) if now.at >= at || !self.store.busy() => {
+                finish_leave(self.env, self.peers, command)
+            }
+            Some(_) => {}
+            None if self.tasks.slots().is_empty()
+                && self.tasks.stopping().is_empty()
+                && self.needed_volume().is_none() =>
+            {
+                self.record_departure(now);
+            }
+            None if now.at >= deadline => self.abort_leave(command, now),
+            None => {}
+        }
+    }
+
+    /// The last live node has no host to give its volumes to. They stay on its disk.
+    fn needed_volume(&self) -> Option<String> {
+        self.env.view.members().other_live(self.env.me).next()?;
+        self.volumes.volume_needed_here(self.env, self.tasks)
+    }
+
+    fn record_departure(&mut self, now: Now) {
+        // A restricted host is shown as down until an operator removes it.
+        if self.env.view.own_pool().is_none()
+            && let Some(record) =
+                self.store.write_admission(self.env, self.peers, self.env.me, Admission::Left, now)
+        {
+            self.store.push(Batch { records: vec![record], origin: Origin::Own });
+        }
+        if let Some(leave) = &mut self.commands.leave {
+            leave.exit_by = Some(now.at + POLL_INTERVAL * 10);
+        }
+    }
+
+    fn abort_leave(&mut self, command: CommandId, now: Now) {
+        self.peers.set_leaving(self.commands.shutdown.is_some());
+        self.commands.leave = None;
+        let remaining = self.tasks.slots().len();
+        let text = match self.needed_volume().filter(|_| remaining == 0) {
+            Some(volume) => format!(
+                "no other host has the latest data of volume {volume} yet, so this node remains a member. Check `shoal volume ls` and try again, or export the volume and remove it with `docker volume rm`"
+            ),
+            None => format!(
+                "{remaining} replicas could not be handed over within {}: this node remains a member and keeps running them; `shoal service ps` shows why no other node takes them",
+                self.env.settings.leave_timeout
+            ),
+        };
+        let error = CommandError::new(CommandErrorKind::NotStored, text);
+        self.env.out.push(Effect::Reply { id: command, result: Err(error) });
+        self.peers.publish_health(self.env, self.tasks, now);
+        self.tasks.mark_all_dirty(self.env);
+    }
+}
+
+impl Drafter<'_> {
+    /// Implements `docker swarm leave` for a node that has always been the only member. Deletes all user-created
+    /// objects, which stops their tasks and returns the node to its unused state.
+    ///
+    /// # Errors
+    /// Fails if the cluster has other members.
+    pub(crate) fn reset_cluster(&mut self, now: Now) -> Outcome {
+        if self.env.view.members().iter().any(|(id, _)| id != self.env.me) {
+            return Err(refused(
+                CommandErrorKind::Conflict,
+                "this node is not the only member: nothing was changed",
+            ));
+        }
+        let mut records = self.revoke_all_users()?;
+        let settings = Key { kind: Kind::NodeSettings, id: self.env.me.0 };
+        let node_settings =
+            self.env.view.registers().get(&settings).filter(|one| !one.is_tombstone());
+        for key in user_record_keys(&self.env.view)
+            .chain(node_settings.map(|_| settings))
+            .collect::<Vec<_>>()
+        {
+            records.extend(self.draft(key.kind, key.id, None, now)?);
+        }
+        Ok((records, done()))
+    }
+}
+
+/// Checks that this node can abandon its cluster and join another without losing anything: the cluster must have no
+/// other members and no user-created objects.
+pub(crate) fn check_can_switch_cluster(
+    env: &Env,
+    tasks: &Tasks,
+    peers: &Peers,
+    store: &Records,
+) -> Result<(), CommandError> {
+    let refuse = |kind, text: &str| Err(CommandError::new(kind, text));
+    if env.view.members().iter().any(|(id, known)| id != env.me && known.belongs()) {
+        let text = "this node is in a cluster with other nodes: leave it first, with docker swarm leave --force";
+        return refuse(CommandErrorKind::Conflict, text);
+    }
+    let is_object = |key: &Key| key.kind != Kind::Cluster || ![0, AUTOLOCK.id].contains(&key.id);
+    let mut user_keys = user_record_keys(&env.view).filter(is_object);
+    if user_keys.next().is_some() || has_users(&env.view) {
+        let text = "this node has services, networks, secrets, configs, users or namespaces, which would be lost: remove them first";
+        return refuse(CommandErrorKind::Conflict, text);
+    }
+    if peers.is_leaving() || store.busy() {
+        return refuse(
+            CommandErrorKind::Busy,
+            "this node is writing a change or leaving: try again",
+        );
+    }
+    if !tasks.slots().is_empty() || !tasks.stopping().is_empty() {
+        return refuse(
+            CommandErrorKind::Busy,
+            "tasks on this node are still stopping: try again in a moment",
+        );
+    }
+    Ok(())
+}
+
+/// Returns the keys of user-created records, excluding those that nodes write themselves.
+fn user_record_keys(view: &View) -> impl Iterator<Item = Key> {
+    let live = view.registers().iter().filter(|record| !record.is_tombstone());
+    live.map(|record| record.key).filter(|key| match key.kind {
+        Kind::Admission
+        | Kind::NodeSettings
+        | Kind::Conflict
+        | Kind::Completions
+        | Kind::Certificate
+        | Kind::Hosts
+        | Kind::Entry => false,
+        // The built-in ingress network is stored with the first service that publishes a port.
+        Kind::Network => key.id != INGRESS.0,
+        Kind::Service
+        | Kind::Scale
+        | Kind::Rollout
+        | Kind::Cluster
+        | Kind::Secret
+        | Kind::Config
+        | Kind::Volume => true,
+    })
+}
+
+/// Whether this node is unused: it has always been the only member and has no user-created records. Docker clients
+/// see such a node as not being part of a swarm.
+pub(crate) fn is_untouched(env: &Env) -> bool {
+    env.view.members().iter().all(|(id, _)| id == env.me)
+        && user_record_keys(&env.view).next().is_none()
+        && !has_users(&env.view)
+}
+
+fn has_users(view: &View) -> bool {
+    view.access().users.iter().next().is_some()
+}
+
+fn finish_leave(env: &mut Env, peers: &Peers, command: CommandId) {
+    for peer in peers.connected().clone() {
+        env.send(peer, Message::Leaving);
+    }
+    let reply = Reply::Done { warnings: Vec::new() };
+    env.out.push(Effect::Reply { id: command, result: Ok(reply) });
+    env.out.push(Effect::Exit);
+}

@@ -1,0 +1,79 @@
+//! Validates the probes, hooks, additional containers and variables of a submitted spec.
+
+use membership::feature::Feature;
+use shoal_model::io::command::{CommandError, CommandErrorKind, refused};
+use shoal_model::spec::ServiceSpec;
+use shoal_model::spec::files::KeyFormat;
+use shoal_model::spec::lifecycle::{self, AssetRef, Lifecycle, Source, TaskField};
+
+use crate::commands::require_feature;
+use crate::view::View;
+
+/// # Errors
+/// A label is invalid, a variable has no source, or an older member would start the task without its lifecycle.
+pub(super) fn check_lifecycle(view: &View, spec: &ServiceSpec) -> Result<(), CommandError> {
+    let mut labels = spec.submitted.container().labels.iter();
+    if let Some((name, _)) = labels.find(|(name, value)| lifecycle::is_extended(name, value)) {
+        require_feature(
+            view,
+            Feature::ExtendedSpecs,
+            &format!("the label {}", name.escape_debug()),
+        )?;
+    }
+    if let Some(it) = spec.constraints.iter().find(|it| it.is_set() || it.key().contains('/')) {
+        require_feature(view, Feature::ExtendedSpecs, &format!("the constraint {it}"))?;
+    }
+    if let Some(composition) = spec.submitted.task_template.composition()? {
+        require_feature(view, Feature::Documents, "a composition")?;
+        if spec.submitted.pool().is_some() && composition.documents().next().is_some() {
+            let text =
+                "the restricted hosts of a pool receive no documents, which this service needs";
+            return Err(refused(CommandErrorKind::Invalid, text));
+        }
+    }
+    let Some(lifecycle) = Lifecycle::parse(&spec.submitted.container().labels)? else {
+        return Ok(());
+    };
+    require_feature(
+        view,
+        Feature::TaskLifecycle,
+        "a probe, hook, init container, sidecar, group or variable from a label",
+    )?;
+    let invalid = |label: &str, reason| {
+        refused(CommandErrorKind::Invalid, format!("label shoal.{label}: {reason}"))
+    };
+    for asset in &lifecycle.env_from {
+        check_asset(view, spec, asset, true).map_err(|reason| invalid("env-from", reason))?;
+    }
+    for variable in &lifecycle.variables {
+        let checked = match &variable.source {
+            Source::Asset { asset, key } => check_asset(view, spec, asset, key.is_some()),
+            Source::Task(TaskField::Address) if spec.networks.is_empty() && !spec.uses_routing_mesh() => {
+                Err("a task's address is known before its start only on an overlay network: attach the service to one".to_owned())
+            }
+            Source::Task(_) => Ok(()),
+        };
+        checked.map_err(|reason| invalid(&format!("env.{}", variable.name), reason))?;
+    }
+    Ok(())
+}
+
+fn check_asset(
+    view: &View,
+    spec: &ServiceSpec,
+    asset: &AssetRef,
+    needs_keys: bool,
+) -> Result<(), String> {
+    let (kind, name) = (asset.kind.name(), asset.name.escape_debug());
+    let files = spec.submitted.task_template.files().unwrap_or_default();
+    let file = files.iter().find(|file| asset.matches(file.kind, &file.name, &file.target));
+    let stored = file.and_then(|file| view.assets().get(file.kind, file.id));
+    let stored =
+        stored.ok_or_else(|| format!("the service has no {kind} {name}: add it to its {kind}s"))?;
+    if needs_keys && KeyFormat::of(&stored.spec).unwrap_or_default().is_none() {
+        return Err(format!(
+            "the {kind} {name} has no keys: create it with the label shoal.keys=env or shoal.keys=json"
+        ));
+    }
+    Ok(())
+}

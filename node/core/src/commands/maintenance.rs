@@ -1,0 +1,160 @@
+//! Describes the steps still pending before a host can be rebooted or its daemon restarted. Callers poll until the list
+//! is empty.
+
+use membership::id::NodeId;
+use membership::member::MemberState;
+use shoal_model::io::answers::Availability;
+use shoal_model::io::command::Maintenance;
+use shoal_model::slot::{Phase, Slot, SlotId};
+use shoal_model::spec::{Partition, ServiceSpec};
+
+use crate::commands::CommandState;
+use crate::desired::writer_terms::WriterTerm;
+use crate::env::Env;
+use crate::peers::state::Peers;
+use crate::tasks::Tasks;
+use crate::view::View;
+use crate::view::occupancy::is_desired;
+use crate::view::quorum::Suffrage;
+use crate::volumes::Volumes;
+use crate::volumes::idle::{eligible_standbys, is_idle, last_copies_on};
+
+impl CommandState {
+    /// Returns the steps that the maintenance is still waiting for. Empty when it may go ahead.
+    pub(crate) fn pending_maintenance(
+        &self,
+        env: &Env,
+        tasks: &Tasks,
+        peers: &Peers,
+        volumes: &Volumes,
+        maintenance: Maintenance,
+    ) -> Vec<String> {
+        match maintenance {
+            Maintenance::Drain(host) => pending_for_drain(&env.view, peers, host),
+            Maintenance::Shutdown => self.pending_for_shutdown(env, tasks, volumes),
+            Maintenance::Restart => volumes.pending_for_restart(env),
+        }
+    }
+}
+
+/// `web.2`, or `agent` for a global service.
+pub(super) fn task_name(view: &View, slot_id: SlotId) -> String {
+    let service = view.services().get(slot_id.service);
+    let name = service.map_or("a task of a removed service", |service| service.name());
+    match slot_id.slot {
+        Slot::Index(index) if service.is_some() => format!("{name}.{index}"),
+        _ => name.to_owned(),
+    }
+}
+
+pub(super) fn volumes_at(view: &View, slot_id: SlotId) -> Vec<String> {
+    let service = view.services().get(slot_id.service);
+    service.map(|service| service.volumes_of(slot_id.slot)).unwrap_or_default()
+}
+
+fn pending_for_drain(view: &View, peers: &Peers, host: NodeId) -> Vec<String> {
+    let name = view.node_name(host);
+    let Some(known) = view.members().get(host) else { return Vec::new() };
+    if known.settings.availability != Availability::Drain {
+        return vec![format!("{name} is not drained: its availability was changed")];
+    }
+    if peers.in_initial_sync() || known.in_initial_sync() || known.state != MemberState::Draining {
+        return vec![format!("the tasks on {name} are unknown: {}", known.reason)];
+    }
+    let slot_ids = view.claims().slots_of(host);
+    let mut pending: Vec<String> =
+        slot_ids.filter_map(|it| describe_pending_task(view, it, host)).collect();
+    for term in last_copies_on(view, host) {
+        if is_idle(view, &term.volume) && !eligible_standbys(view, &term).is_empty() {
+            pending.push(format!("no active host has a copy of volume {} yet", term.volume));
+        }
+    }
+    let suffrage = view.members().get(host).map_or(Suffrage::None, |member| member.suffrage());
+    let remaining = view.members().tally().without(suffrage);
+    let (alive, all) = remaining.counts();
+    for service in view.services().iter() {
+        let Some(spec) = service.active() else { continue };
+        if spec.partition == Partition::Fenced && spec.replicas > 0 && !remaining.has_majority() {
+            pending.push(format!(
+                "{} is fenced and would stop: without {name}, only {alive} of {all} members are up",
+                service.name()
+            ));
+        }
+        for index in service.writer_terms.keys() {
+            let slot_id = SlotId { service: service.id, slot: Slot::Index(*index) };
+            if is_desired(spec, slot_id.slot) && !service.finished.contains(slot_id.slot) {
+                pending.extend(describe_pending_volume(view, slot_id, host));
+            }
+        }
+    }
+    pending
+}
+
+/// Describes a task that the host still has, with the reason if it cannot move.
+fn describe_pending_task(view: &View, slot_id: SlotId, host: NodeId) -> Option<String> {
+    let claims = view.claims().on(slot_id);
+    claims.iter().find(|(id, claim)| *id == host && claim.phase != Phase::Complete)?;
+    let task = task_name(view, slot_id);
+    let mut others = claims.iter().filter(|(id, _)| view.members().holds_claims(*id));
+    if let Some((other, claim)) = others.find(|(id, _)| *id != host) {
+        let reason =
+            claim.task.error.as_ref().map(|reason| format!(": {reason}")).unwrap_or_default();
+        return Some(format!("{task} is starting on {}{reason}", view.node_name(*other)));
+    }
+    let spec = view.services().get(slot_id.service).and_then(|service| service.active());
+    Some(match spec.and_then(|spec| why_unmovable(view, slot_id, spec)) {
+        Some(reason) => format!("{task} cannot move: {reason}"),
+        None => format!("{task} is still on {}", view.node_name(host)),
+    })
+}
+
+fn why_unmovable(view: &View, slot_id: SlotId, spec: &ServiceSpec) -> Option<String> {
+    let Slot::Index(index) = slot_id.slot else { return None };
+    let standing = view.occupancy(slot_id.service).filter(|_| !spec.runs_once())?;
+    let request = &standing.desired.request;
+    let plan = placement::plan_orphans(view.cluster(), request, standing.roster(), &[index]);
+    plan.pending.get(&index).map(ToString::to_string)
+}
+
+/// Describes a slot whose volumes the host wrote or keeps a copy of, until it runs elsewhere with its copies in sync.
+fn describe_pending_volume(view: &View, slot_id: SlotId, host: NodeId) -> Option<String> {
+    let claims = view.claims().on(slot_id);
+    if claims.iter().any(|(id, _)| *id == host) {
+        return None;
+    }
+    let describe = |volume: String| {
+        let term = view.writer_terms().get(&volume)?;
+        if term.writer == host {
+            return Some(format!("volume {volume} has not been handed over yet"));
+        }
+        let writer = view.node_name(term.writer);
+        let serves =
+            claims.iter().any(|(id, it)| *id == term.writer && it.phase != Phase::Starting);
+        if !serves && view.members().holds_claims(term.writer) {
+            return Some(format!("{} is not running on {writer} yet", task_name(view, slot_id)));
+        }
+        if !term.copies.contains(&host) {
+            return None;
+        }
+        // The writer replaces the copy of a drained host where it can, and drops that one when the new one is in sync.
+        let behind = term.copies.iter().find(|id| **id != host && !term.in_sync.contains(id));
+        let behind = behind.copied().or_else(|| replacement_for(view, slot_id, term))?;
+        Some(format!(
+            "the copy of volume {volume} on {} is not in sync yet",
+            view.node_name(behind)
+        ))
+    };
+    volumes_at(view, slot_id).into_iter().find_map(describe)
+}
+
+/// A host that could keep a standby copy, and has not been chosen for one yet.
+fn replacement_for(view: &View, slot_id: SlotId, term: &WriterTerm) -> Option<NodeId> {
+    let spec = view.services().get(slot_id.service)?.active()?;
+    let (cluster, request) = (view.cluster(), view.request_for_data(slot_id.service, spec));
+    cluster.hosts().map(|host| host.id).find(|id| {
+        *id != term.writer
+            && !term.copies.contains(id)
+            && view.members().holds_claims(*id)
+            && placement::misplaced(cluster, &request, *id).is_none()
+    })
+}

@@ -1,0 +1,256 @@
+//! Commands that add, update and remove namespaces, and the enforcement of their policy in other commands.
+
+use std::collections::BTreeSet;
+
+use membership::feature::Feature;
+use membership::id::{AssetId, NetworkId};
+use membership::time::Now;
+use serde_json::Value;
+use shoal_model::access::allowance::Allowance;
+use shoal_model::access::namespace::{self, Namespace, Namespaces, Share, ShareChange};
+use shoal_model::access::policy::{self, Checker, Names, Violation};
+use shoal_model::io::command::{CommandError, CommandErrorKind, Outcome, Reply, done, refused};
+use shoal_model::spec::document::Definition;
+use shoal_model::spec::files::AssetKind;
+use shoal_model::spec::sharing::PRIORITIES;
+
+use crate::commands::drafter::Drafter;
+use crate::commands::require_feature;
+use crate::records::json_body;
+use crate::view::View;
+
+/// Maximum number of allowances of one namespace.
+const MAX_ALLOWANCES: usize = 256;
+const MAX_WEIGHT: u32 = 1_000;
+/// How many objects an error message lists.
+const MAX_LISTED: usize = 10;
+
+/// The type of an object that a namespace can own.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum ObjectKind {
+    Service,
+    Asset(AssetKind),
+    Network,
+}
+
+impl Names for View {
+    fn network(&self, id: NetworkId) -> Option<&str> {
+        self.networks().name_of(id)
+    }
+
+    fn asset(&self, kind: AssetKind, id: AssetId) -> Option<&str> {
+        self.assets().get(kind, id).map(|asset| asset.name())
+    }
+}
+
+/// Returns the namespace that owns an object, a description of the object, and its violations if it has any.
+fn check<'n>(
+    view: &View,
+    namespaces: &'n Namespaces,
+    kind: ObjectKind,
+    spec: &Value,
+) -> Option<(&'n Namespace, String, Vec<Violation>)> {
+    let name = spec["Name"].as_str()?;
+    let namespace = namespaces.owner(name)?;
+    let checker = Checker::new(namespaces, namespace);
+    let (noun, violations) = match kind {
+        ObjectKind::Service => ("service", checker.service(spec, view)),
+        ObjectKind::Asset(kind) => (kind.name(), checker.asset(kind, spec)),
+        ObjectKind::Network => ("network", checker.network(spec)),
+    };
+    (!violations.is_empty()).then(|| (&**namespace, format!("{noun} {name}"), violations))
+}
+
+/// Refuses a spec that the policy of its namespace does not allow.
+pub(super) fn enforce_policy(
+    view: &View,
+    kind: ObjectKind,
+    spec: &Value,
+) -> Result<(), CommandError> {
+    check(view, &view.access().namespaces, kind, spec).map_or(Ok(()), |(namespace, object, all)| {
+        Err(refused(CommandErrorKind::Forbidden, policy::refusal(namespace, &object, &all)))
+    })
+}
+
+/// Like [`check`], for the definition of a document.
+fn check_definition<'n>(
+    view: &View,
+    namespaces: &'n Namespaces,
+    name: &str,
+    definition: Option<&Definition>,
+) -> Option<(&'n Namespace, String, Vec<Violation>)> {
+    let namespace = namespaces.owner(name)?;
+    let violations = Checker::new(namespaces, namespace).definition(definition?, view);
+    (!violations.is_empty()).then(|| (&**namespace, name.to_owned(), violations))
+}
+
+/// Refuses a definition that the policy of its document's namespace does not allow.
+pub(super) fn enforce_definition(
+    view: &View,
+    name: &str,
+    definition: Option<&Definition>,
+) -> Result<(), CommandError> {
+    check_definition(view, &view.access().namespaces, name, definition).map_or(
+        Ok(()),
+        |(namespace, object, all)| {
+            Err(refused(CommandErrorKind::Forbidden, policy::refusal(namespace, &object, &all)))
+        },
+    )
+}
+
+/// The objects of a namespace, with their specs.
+fn objects(view: &View, namespaces: &Namespaces, name: &str) -> Vec<(ObjectKind, Value)> {
+    let owns = |object: &str| namespaces.owner(object).is_some_and(|owner| owner.name == name);
+    let services =
+        view.services().iter().filter(|service| service.origin.is_none() && owns(service.name()));
+    let mut found: Vec<_> = services.map(|it| (ObjectKind::Service, it.api_spec.parse())).collect();
+    for kind in [AssetKind::Secret, AssetKind::Config] {
+        let assets = view.assets().of_kind(kind).filter(|it| owns(it.name()));
+        found.extend(assets.map(|it| (ObjectKind::Asset(kind), (*it.spec).clone())));
+    }
+    let overlays = view.networks().iter().map(|it| (&it.name, &it.spec));
+    let networks =
+        overlays.chain(view.networks().engine_local().values().map(|it| (&it.name, &it.spec)));
+    found
+        .extend(networks.filter(|it| owns(it.0)).map(|it| (ObjectKind::Network, (**it.1).clone())));
+    found
+}
+
+impl Drafter<'_> {
+    pub(super) fn add_namespace(
+        &mut self,
+        name: String,
+        allow: BTreeSet<Allowance>,
+        now: Now,
+    ) -> Outcome {
+        namespace::check_name(&name).map_err(|text| refused(CommandErrorKind::Invalid, text))?;
+        let (existing, added) = (
+            &self.env.view.access().namespaces,
+            Namespace { name, allow, share: Share::default() },
+        );
+        let alone = Namespaces::from_iter([added.clone()]);
+        let inner = existing.iter().find(|other| alone.owner(&other.name).is_some());
+        if let Some(other) = inner.or(existing.owner(&added.name).map(|it| &**it)) {
+            let text = if other.name == added.name {
+                format!("namespace {} already exists", other.name)
+            } else {
+                format!("namespace {} would overlap with namespace {}", added.name, other.name)
+            };
+            return Err(refused(CommandErrorKind::Conflict, text));
+        }
+        self.write_namespace(&added, &added.allow, true, now)
+    }
+
+    pub(super) fn update_namespace(
+        &mut self,
+        name: &str,
+        allow: BTreeSet<Allowance>,
+        deny: &BTreeSet<Allowance>,
+        now: Now,
+    ) -> Outcome {
+        let mut namespace = self.namespace(name)?.clone();
+        if let Some(missing) = deny.iter().find(|it| !namespace.allow.contains(it)) {
+            let text = format!(
+                "namespace {name} has no allowance {missing}: `shoal namespace ls` lists them"
+            );
+            return Err(refused(CommandErrorKind::NotFound, text));
+        }
+        namespace.allow.retain(|it| !deny.contains(it));
+        namespace.allow.extend(allow.iter().cloned());
+        self.write_namespace(&namespace, &allow, !deny.is_empty(), now)
+    }
+
+    pub(super) fn set_share(&mut self, name: &str, change: ShareChange, now: Now) -> Outcome {
+        require_feature(&self.env.view, Feature::Sharing, "a weight, a quota or a priority limit")?;
+        let mut namespace = self.namespace(name)?.clone();
+        namespace.share = namespace.share.with(change);
+        if !PRIORITIES.contains(&namespace.share.max_priority)
+            || namespace.share.weight > MAX_WEIGHT
+        {
+            let (min, max) = PRIORITIES.into_inner();
+            return Err(refused(
+                CommandErrorKind::Invalid,
+                format!("a weight is at most {MAX_WEIGHT}, and a priority is from {min} to {max}"),
+            ));
+        }
+        self.write_namespace(&namespace, &BTreeSet::new(), false, now)
+    }
+
+    pub(super) fn remove_namespace(&mut self, name: &str, now: Now) -> Outcome {
+        self.namespace(name)?;
+        let users = self.env.view.access().users.iter().map(|(_, user)| user);
+        let users =
+            users.filter(|it| it.grants.values().any(|it| it.namespace.as_deref() == Some(name)));
+        let users: Vec<&str> = users.map(|user| user.name.as_str()).take(MAX_LISTED).collect();
+        if !users.is_empty() {
+            let text = format!(
+                "namespace {name} is granted to {}: revoke those grants first with `shoal user revoke`",
+                users.join(", ")
+            );
+            return Err(refused(CommandErrorKind::Conflict, text));
+        }
+        let key = Namespace::key(name);
+        Ok((Vec::from_iter(self.draft(key.kind, key.id, None, now)?), done()))
+    }
+
+    fn namespace(&self, name: &str) -> Result<&Namespace, CommandError> {
+        let found = self.env.view.access().namespaces.get(name);
+        found.ok_or_else(|| {
+            refused(CommandErrorKind::NotFound, format!("namespace {name} not found"))
+        })
+    }
+
+    /// With `is_stricter`, the namespace is refused while one of its objects would be.
+    fn write_namespace(
+        &mut self,
+        namespace: &Namespace,
+        added: &BTreeSet<Allowance>,
+        is_stricter: bool,
+        now: Now,
+    ) -> Outcome {
+        let (view, name) = (&self.env.view, &namespace.name);
+        require_feature(view, Feature::Users, "a namespace")?;
+        if namespace.allow.len() > MAX_ALLOWANCES {
+            let text = format!("a namespace has at most {MAX_ALLOWANCES} allowances");
+            return Err(refused(CommandErrorKind::Invalid, text));
+        }
+        let namespaces = view.access().namespaces.with(namespace.clone());
+        let objects = if is_stricter { objects(view, &namespaces, name) } else { Vec::new() };
+        let found = objects.iter().filter_map(|(kind, spec)| check(view, &namespaces, *kind, spec));
+        let documents = view.documents().defining().filter(|_| is_stricter);
+        let documents = documents
+            .filter_map(|it| check_definition(view, &namespaces, &it.name, it.definition.as_ref()));
+        let found = found.chain(documents.filter(|(owner, ..)| owner.name == *name));
+        let lines = found.flat_map(|(_, object, all)| {
+            all.into_iter().map(move |it| format!("\n  {object}: {it}"))
+        });
+        let lines: String = lines.take(MAX_LISTED).collect();
+        if !lines.is_empty() {
+            let text = format!(
+                "nothing was changed, because namespace {name} would refuse existing objects:{lines}"
+            );
+            return Err(refused(CommandErrorKind::Conflict, text));
+        }
+        let risky = added.iter().filter(|it| it.may_give_root());
+        let warnings = risky
+            .map(|it| format!("with {it}, deployers of {name} may become root on the hosts"))
+            .collect();
+        let key = Namespace::key(name);
+        let record = self.draft(key.kind, key.id, json_body(&namespace.body())?, now)?;
+        Ok((Vec::from_iter(record), Reply::Done { warnings }))
+    }
+}
+
+/// Warns about objects that violate their namespace's policy. They were changed on a node that had not received it.
+pub(crate) fn violation_warnings(view: &View) -> Vec<String> {
+    let namespaces = &view.access().namespaces;
+    let services =
+        view.services().iter().filter(|it| it.namespace.is_some() && it.origin.is_none());
+    let found = services
+        .filter_map(|it| check(view, namespaces, ObjectKind::Service, &it.api_spec.parse()));
+    let describe = |(namespace, object, all): (&Namespace, String, Vec<Violation>)| {
+        let first = all.first().map(ToString::to_string).unwrap_or_default();
+        format!("{object} violates the policy of namespace {}: {first}", namespace.name)
+    };
+    found.map(describe).collect()
+}

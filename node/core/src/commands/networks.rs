@@ -1,0 +1,318 @@
+//! Network commands, and validation of the networks and ports of a new or updated service.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use membership::feature::Feature;
+use membership::id::{NetworkId, ServiceId};
+use membership::record::{Digest, Kind, Record};
+use membership::time::Now;
+use rand::RngExt;
+use serde_json::Value;
+use shoal_model::io::command::{CommandError, CommandErrorKind, Reply};
+use shoal_model::io::command::{Outcome, done, refused};
+use shoal_model::slot::Protocol;
+use shoal_model::spec::ServiceSpec;
+use shoal_model::spec::document::DOMAIN_LABEL;
+use shoal_model::spec::networks::EndpointAllocation;
+use shoal_model::subnet::BlockLayout;
+
+use crate::commands::drafter::Drafter;
+use crate::commands::namespaces::{ObjectKind, enforce_policy};
+use crate::commands::ranges::{choose_subnet, range_for_ingress};
+use crate::commands::require_feature;
+use crate::desired::attached::endpoint_id;
+use crate::desired::encryption;
+use crate::desired::local_networks::is_engine_local;
+use crate::desired::networks::{INGRESS, NetworkBody};
+use crate::network::networking::Networking;
+use crate::view::View;
+
+/// Maximum size of a network spec as JSON, in bytes.
+const MAX_SPEC_BYTES: usize = 64 * 1024;
+/// Maximum length of a network name, in bytes.
+const MAX_NAME_BYTES: usize = 63;
+/// Older members cannot read a service that is attached to more networks than this.
+const LEGACY_MAX_NETWORKS: usize = 12;
+
+impl Drafter<'_> {
+    pub(crate) fn create_network(&mut self, spec: Value, now: Now) -> Outcome {
+        let invalid = |text: String| refused(CommandErrorKind::Invalid, text);
+        let name = spec.get("Name").and_then(Value::as_str).unwrap_or_default();
+        check_name(name).map_err(invalid)?;
+        enforce_policy(&self.env.view, ObjectKind::Network, &spec)?;
+        let ingress = spec.get("Ingress").and_then(Value::as_bool).unwrap_or(false);
+        let named = self.env.view.networks().named(name);
+        let named = named.is_some_and(|known| !(ingress && known.id == INGRESS));
+        if named || self.env.view.networks().engine_local().values().any(|local| local.name == name)
+        {
+            return Err(refused(
+                CommandErrorKind::Conflict,
+                format!("network with name {name} already exists"),
+            ));
+        }
+        if ingress {
+            check_ingress_is_free(&self.env.view)?;
+        }
+        if spec.to_string().len() > MAX_SPEC_BYTES {
+            return Err(invalid(format!("the network spec exceeds {MAX_SPEC_BYTES} bytes")));
+        }
+        let id = NetworkId(match spec["Labels"].get(DOMAIN_LABEL) {
+            Some(_) => Digest::of_bytes(format!("network {name}").as_bytes()).0,
+            None => self.env.rng.random(),
+        });
+        if is_engine_local(&spec) {
+            let body = NetworkBody::engine_local(self.store.stamp(self.env, self.peers, now), spec);
+            let bytes = serde_json::to_vec(&body).map_err(|e| invalid(e.to_string()))?;
+            let record = self.draft(Kind::Network, id.0, Some(bytes), now)?;
+            let warnings = Vec::new();
+            return Ok((record.into_iter().collect(), Reply::NetworkCreated { id, warnings }));
+        }
+        self.env.view.refresh_attached();
+        let (subnet, mut warnings) = choose_subnet(self.env, id, &spec)?;
+        if let Some(driver) = spec["Driver"].as_str().filter(|it| !matches!(*it, "" | "overlay")) {
+            warnings
+                .push(format!("it is an overlay network (the plugin '{driver}' needs a manager)"));
+        }
+        if BlockLayout::of(subnet).is_some_and(BlockLayout::is_tiny) {
+            require_feature(
+                &self.env.view,
+                Feature::TinySubnets,
+                "a subnet that is smaller than a /26",
+            )?;
+        }
+        let created = self.store.stamp(self.env, self.peers, now);
+        let encrypted =
+            encryption::auto_enable(encryption::requested(&spec), member_ips(&self.env.view));
+        let body =
+            NetworkBody::new(created, spec, subnet, encrypted).with_remarks(warnings.clone());
+        let bytes = serde_json::to_vec(&body).map_err(|e| invalid(e.to_string()))?;
+        let mut records = Vec::new();
+        if !ingress {
+            records.extend(self.move_ingress_out_of(subnet, now)?);
+        }
+        records.extend(self.draft(Kind::Network, id.0, Some(bytes), now)?);
+        Ok((records, Reply::NetworkCreated { id, warnings }))
+    }
+
+    /// Fixes the subnet and encryption of the built-in ingress network when the first service uses it. The network
+    /// exists implicitly, and its record is written together with that service.
+    pub(crate) fn decide_ingress(
+        &mut self,
+        spec: &ServiceSpec,
+        now: Now,
+    ) -> Result<Option<Record>, CommandError> {
+        let (subnet, encrypted) = self.env.view.networks().builtin_ingress();
+        let is_first = spec.uses_routing_mesh() && !self.env.view.attached().uses_routing_mesh();
+        let own = self.env.view.networks().ingress().is_some_and(|one| one.id == INGRESS);
+        if !is_first || !own {
+            return Ok(None);
+        }
+        let range = range_for_ingress(self.env, subnet);
+        let encrypts = encrypted || encryption::auto_enable(None, member_ips(&self.env.view));
+        if (range, encrypts) == (subnet, encrypted) {
+            return Ok(None);
+        }
+        let bytes = serde_json::to_vec(&NetworkBody::builtin_ingress(range, encrypts))
+            .map_err(|e| refused(CommandErrorKind::Invalid, e.to_string()))?;
+        self.draft(Kind::Network, INGRESS.0, Some(bytes), now)
+    }
+
+    pub(crate) fn remove_network(&mut self, id: NetworkId, now: Now) -> Outcome {
+        self.env.view.refresh_attached();
+        let Some(name) = self.env.view.networks().name_of(id).map(str::to_owned) else {
+            return Err(refused(CommandErrorKind::NotFound, format!("network {id} not found")));
+        };
+        let on = self.env.view.attached().by_network.get(&id).into_iter().flatten().next();
+        if let Some(service) = on {
+            let text = format!("network {name} is in use by service {service}");
+            return Err(refused(CommandErrorKind::Invalid, text));
+        }
+        if let Some((document, _)) =
+            self.env.view.documents().endpoints().find(|it| it.1.network == id)
+        {
+            let text = format!("network {name} is in use by {}", document.name);
+            return Err(refused(CommandErrorKind::Invalid, text));
+        }
+        if id == INGRESS {
+            // The built-in network cannot be deleted. Report success, because Swarm users remove it before creating
+            // their own.
+            check_ingress_is_free(&self.env.view)?;
+            return Ok((Vec::new(), done()));
+        }
+        let record = self.draft(Kind::Network, id.0, None, now)?;
+        Ok((record.into_iter().collect(), done()))
+    }
+}
+
+/// Returns the known IP addresses of the members.
+pub(super) fn member_ips(view: &View) -> impl Iterator<Item = IpAddr> {
+    let members = view.members().iter().filter(|(_, known)| known.belongs());
+    members.filter_map(|(_, known)| Some(known.addr()?.ip()))
+}
+
+fn check_ingress_is_free(view: &View) -> Result<(), CommandError> {
+    if view.networks().ingress().is_some_and(|network| network.id != INGRESS) {
+        let text = "ingress network is already present: remove it first";
+        return Err(refused(CommandErrorKind::Conflict, text));
+    }
+    match view.attached().published.values().next() {
+        Some(service) => {
+            let name = view.services().get(*service).map(|s| s.name().to_owned());
+            let text = format!(
+                "the ingress network is in use by service {}, which publishes a port: remove its ports first",
+                name.unwrap_or_default()
+            );
+            Err(refused(CommandErrorKind::Invalid, text))
+        }
+        None => Ok(()),
+    }
+}
+
+/// Prepares a network for attaching a standalone container on this node.
+pub(crate) fn attach_here(
+    view: &View,
+    networking: &mut Networking,
+    id: NetworkId,
+    now: Now,
+) -> Outcome {
+    let (network, local) = (view.networks().get(id), view.networks().engine_local().get(&id));
+    let spec = network.map(|network| &network.spec).or(local.map(|local| &local.spec));
+    let (Some(spec), Some(name)) = (spec, view.networks().name_of(id)) else {
+        return Err(refused(CommandErrorKind::NotFound, format!("network {id} not found")));
+    };
+    if let Some(reason) = network.and_then(|network| network.unusable.as_ref()) {
+        return Err(refused(CommandErrorKind::Invalid, reason.clone()));
+    }
+    if spec.get("Attachable") != Some(&Value::Bool(true)) {
+        let text =
+            format!("Could not attach to network {name}: network {name} not manually attachable");
+        return Err(refused(CommandErrorKind::Forbidden, text));
+    }
+    if local.is_none() {
+        networking.announce_network(id, now.at);
+    }
+    Ok((Vec::new(), done()))
+}
+
+/// Checks that a spec's networks and ports are available, and allocates the addresses and ports that it leaves
+/// unspecified.
+pub(crate) fn allocate_endpoint(
+    view: &mut View,
+    id: ServiceId,
+    spec: &mut ServiceSpec,
+    before: &EndpointAllocation,
+) -> Result<EndpointAllocation, CommandError> {
+    if spec.ingress_ports.iter().any(|port| port.protocol == Protocol::Sctp) {
+        require_feature(view, Feature::SctpIngress, "an SCTP ingress port")?;
+    }
+    if spec.networks.len() > LEGACY_MAX_NETWORKS {
+        let feature = format!("a service on more than {LEGACY_MAX_NETWORKS} networks");
+        require_feature(view, Feature::ManyNetworks, &feature)?;
+    }
+    view.refresh_attached();
+    let mut addresses = BTreeMap::new();
+    let local = view.networks().engine_local();
+    for attachment in spec.networks.iter().filter(|one| !local.contains_key(&one.network)) {
+        let network = view.networks().get(attachment.network).ok_or_else(|| {
+            refused(CommandErrorKind::NotFound, format!("network {} not found", attachment.network))
+        })?;
+        if let Some(reason) = &network.unusable {
+            return Err(refused(CommandErrorKind::Invalid, reason.clone()));
+        }
+        let current = view.attached().address(network.id, id);
+        let chosen = before.address(network.id).or(current);
+        let chosen = chosen.or_else(|| view.attached().free_address(network, id));
+        if let Some(address) = chosen.filter(|_| !spec.dnsrr) {
+            addresses.insert(network.id.to_string(), address);
+        }
+        for endpoint in spec.endpoints().iter().filter(|it| !it.dnsrr) {
+            let (attached, id) = (view.attached(), endpoint_id(&endpoint.name));
+            let chosen = attached.address(network.id, id).or_else(|| {
+                attached.free_address_besides(network, id, addresses.values().copied())
+            });
+            let chosen = chosen.ok_or_else(|| {
+                let text = format!(
+                    "network {} has no free virtual IP for endpoint {}",
+                    network.name, endpoint.name
+                );
+                refused(CommandErrorKind::Invalid, text)
+            })?;
+            addresses.insert(format!("{}/{}", network.id, endpoint.name), chosen);
+        }
+    }
+    let mut chosen = EndpointAllocation { addresses, ports: before.ports.clone() };
+    chosen.fill(&mut spec.ingress_ports);
+    check_ports(view, id, spec)?;
+    if spec.ingress_ports.iter().all(|port| port.published != 0) {
+        return Ok(chosen);
+    }
+    let others = view.attached().published.iter().filter(|(_, service)| **service != id);
+    let of_documents = view.attached().document_ports.keys();
+    let taken: BTreeSet<(Protocol, u16)> =
+        others.map(|(port, _)| port).chain(of_documents).copied().collect();
+    chosen
+        .allocate(&mut spec.ingress_ports, taken)
+        .map_err(|text| refused(CommandErrorKind::Invalid, text))?;
+    Ok(chosen)
+}
+
+/// Checks for port conflicts. The error uses Swarm's wording.
+fn check_ports(view: &View, id: ServiceId, spec: &ServiceSpec) -> Result<(), CommandError> {
+    let ports =
+        spec.ingress_ports.iter().chain(&spec.host_ports).filter(|port| port.published != 0);
+    for port in ports.clone() {
+        if let Some(document) = view.attached().document_ports.get(&(port.protocol, port.published))
+        {
+            let text = format!("port '{}' is already in use by {document}", port.published);
+            return Err(refused(CommandErrorKind::Invalid, text));
+        }
+    }
+    let others =
+        ports.flat_map(|port| view.services().index().publishing(port.protocol, port.published));
+    let others: BTreeSet<ServiceId> = others.filter(|other| *other != id).collect();
+    for other in others.into_iter().filter_map(|other| view.services().get(other)) {
+        let Some(theirs) = other.active() else { continue };
+        let clash = |ours: &[shoal_model::slot::PortStatus],
+                     theirs: &[shoal_model::slot::PortStatus]| {
+            let open = ours.iter().filter(|port| port.published != 0);
+            let same = |p: &&shoal_model::slot::PortStatus| {
+                theirs.iter().any(|t| (t.protocol, t.published) == (p.protocol, p.published))
+            };
+            open.into_iter().find(same).map(|port| port.published)
+        };
+        let ingress = clash(&spec.ingress_ports, &theirs.ingress_ports)
+            .or_else(|| clash(&spec.host_ports, &theirs.ingress_ports))
+            .map(|port| (port, "an ingress port"));
+        let host = clash(&spec.ingress_ports, &theirs.host_ports)
+            .map(|port| (port, "a host-published port"));
+        if let Some((port, feature)) = ingress.or(host) {
+            let text = format!(
+                "port '{port}' is already in use by service '{}' ({}) as {feature}",
+                other.name(),
+                other.id
+            );
+            return Err(refused(CommandErrorKind::Invalid, text));
+        }
+    }
+    Ok(())
+}
+
+fn check_name(name: &str) -> Result<(), String> {
+    let inside = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'_' | b'.');
+    if name.is_empty() {
+        return Err("network name cannot be empty".to_owned());
+    }
+    if name.len() > MAX_NAME_BYTES {
+        return Err(format!("a network name may have at most {MAX_NAME_BYTES} characters"));
+    }
+    if matches!(name, "host" | "bridge" | "none" | "default" | "container") {
+        return Err(format!("operation is not permitted on predefined {name} network"));
+    }
+    if !name.as_bytes()[0].is_ascii_alphanumeric() || !name.bytes().all(inside) {
+        return Err(format!(
+            "invalid network name '{name}': letters, digits, '-', '_' and '.' are allowed, the first has to be a letter or a digit"
+        ));
+    }
+    Ok(())
+}

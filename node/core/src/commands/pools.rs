@@ -1,0 +1,100 @@
+//! Admits restricted hosts, and checks the services that run on them.
+
+use std::net::SocketAddr;
+
+use membership::feature::Feature;
+use membership::id::NodeId;
+use membership::record::Kind;
+use membership::time::Now;
+use shoal_model::io::command::{CommandError, CommandErrorKind, Outcome, done, refused};
+use shoal_model::spec::ServiceSpec;
+use shoal_model::spec::pool::{POOL_LABEL, check_name};
+
+use crate::commands::drafter::Drafter;
+use crate::commands::require_feature;
+use crate::desired::services::Service;
+use crate::records::json_body;
+use crate::view::View;
+use crate::view::members::{Admission, AdmissionBody};
+
+impl Drafter<'_> {
+    pub(super) fn admit_restricted(
+        &mut self,
+        id: NodeId,
+        name: String,
+        addr: SocketAddr,
+        pool: String,
+        now: Now,
+    ) -> Outcome {
+        let view = &self.env.view;
+        require_feature(view, Feature::Pools, "a restricted host")?;
+        check_name(&pool).map_err(|text| refused(CommandErrorKind::Invalid, text))?;
+        if let Some(known) = view.members().get(id) {
+            // The host may repeat a join that failed after its admission.
+            if known.belongs() && known.pool.as_ref() == Some(&pool) {
+                return Ok((Vec::new(), done()));
+            }
+            let text = format!(
+                "node {id} is already known to the cluster: join its host with an empty data directory"
+            );
+            return Err(refused(CommandErrorKind::Conflict, text));
+        }
+        let mut records = Vec::new();
+        if !view.trust().is_approved(id) {
+            records.push(self.draft_immutable(&view.trust().approval(id))?);
+        }
+        let body = AdmissionBody {
+            v: 1,
+            state: Admission::Admitted,
+            name,
+            addr,
+            since_ms: now.wall.0,
+            // A member that was downgraded must not count it as a voter.
+            learner: true,
+            moved_to: None,
+            pool: Some(pool),
+        };
+        records.extend(self.draft(Kind::Admission, id.0, json_body(&body)?, now)?);
+        Ok((records, done()))
+    }
+}
+
+/// Checks the pool of a new or updated service, and returns warnings.
+///
+/// # Errors
+/// Fails if the pool would change: its hosts keep the records that they have received, and would go on running the service.
+pub(super) fn accept_pool(
+    view: &View,
+    old: Option<&Service>,
+    new: &ServiceSpec,
+) -> Result<Vec<String>, CommandError> {
+    let pool = new.submitted.pool();
+    if old.is_some_and(|old| old.pool() != pool) {
+        let text = format!(
+            "the label {POOL_LABEL} of service {} cannot be changed: remove the service, and create it again",
+            new.name
+        );
+        return Err(refused(CommandErrorKind::Invalid, text));
+    }
+    let mut warnings = Vec::new();
+    if let Some(pool) = pool {
+        require_feature(view, Feature::Pools, &format!("the label {POOL_LABEL}"))?;
+        if !view.restricted_hosts().any(|(_, own)| own == pool) {
+            warnings.push(format!(
+                "pool {pool} has no hosts, so no task starts: `shoal token --pool {pool}` adds one"
+            ));
+        }
+    }
+    for network in new.networks.iter().map(|attachment| attachment.network) {
+        let users = view.attached().by_network.get(&network).into_iter().flatten();
+        let mut users = users.filter_map(|id| view.services().get(*id));
+        warnings.extend(users.find(|other| other.pool() != pool).map(|other| {
+            format!(
+                "service {} cannot be reached over network {}: networks do not span pools. Publish a port instead",
+                other.name(),
+                view.networks().name_of(network).unwrap_or_default()
+            )
+        }));
+    }
+    Ok(warnings)
+}

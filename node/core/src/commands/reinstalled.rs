@@ -1,0 +1,52 @@
+//! Retires the old member entry of a reinstalled host, which joins with a new key. The old entry would otherwise count
+//! as a down member and cost the cluster its majority at the next failure.
+
+use membership::member::MemberState;
+use membership::time::Now;
+use shoal_model::io::{Effect, Notice};
+
+use crate::commands::drafter::Drafter;
+use crate::records::queue::{Batch, Origin};
+use crate::view::members::Admission;
+
+impl Drafter<'_> {
+    /// Retires down members that had this node's name and address. They are marked as left rather than removed, so that
+    /// the old node can rejoin if its disk is restored.
+    pub(crate) fn retire_predecessors(&mut self, now: Now) {
+        if self.peers.in_initial_sync() || self.peers.is_leaving() || self.store.busy() {
+            return;
+        }
+        let profile = self.peers.profile();
+        // A clone of another member would remove a voter that its original's side of a partition can then do without.
+        let me = self.env.view.members().get(self.env.me);
+        if me.is_some_and(|me| !me.is_admitted_at(profile.addr)) {
+            return;
+        }
+        // After an interrupted join this node has no records, and cannot tell whether the old entry wrote a volume.
+        let mut others = self.env.view.members().iter().filter(|(id, _)| *id != self.env.me);
+        if others.all(|(_, member)| member.admission.is_none()) {
+            return;
+        }
+        let same_host = self.env.view.members().iter().filter(|(id, known)| {
+            // A clone may have run here while its original runs at the recorded address.
+            let is_recorded = known.admission.as_ref().is_none_or(|it| it.addr == profile.addr);
+            let is_same =
+                is_recorded && known.name() == profile.name && known.addr() == Some(profile.addr);
+            *id != self.env.me && known.is_member() && known.state == MemberState::Down && is_same
+        });
+        // Keep the entry of a volume's recorded writer: it shows operators where the newest data was.
+        let wrote_last = |id| self.env.view.writer_terms().iter().any(|it| it.writer == id);
+        let old: Vec<_> = same_host.map(|(id, _)| id).filter(|id| !wrote_last(*id)).collect();
+        for id in old {
+            let Some(record) =
+                self.store.write_admission(self.env, self.peers, id, Admission::Left, now)
+            else {
+                continue;
+            };
+            self.store.push(Batch { records: vec![record], origin: Origin::Own });
+            let text =
+                format!("this host was a member before, as node {id}: that entry is retired");
+            self.env.out.push(Effect::Notice(Notice::Warning { text }));
+        }
+    }
+}

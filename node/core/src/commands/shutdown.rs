@@ -1,0 +1,243 @@
+//! A host that is shutting down hands its replicated volumes over first, so that a reboot loses no write.
+//!
+//! The node reports itself as leaving, which other members treat like a drain. That is kept in memory only: the next
+//! process takes tasks again, and the availability that an operator has set is not touched. Tasks with replicated
+//! volumes are stopped at once, whether or not another host can take them. The caller repeats the command, reads
+//! [`crate::Node::pending`] after each reply, and bounds the whole wait. When nothing else is pending, the reply waits for
+//! a new inspection of all copies.
+
+use std::collections::BTreeSet;
+
+use membership::id::NodeId;
+use membership::member::MemberState;
+use membership::message::Message;
+use membership::time::{Instant, Millis, Now};
+use shoal_model::io::command::done;
+use shoal_model::io::{CommandId, Effect};
+use shoal_model::slot::{Slot, SlotId};
+use shoal_model::spec::Partition;
+
+use crate::commands::maintenance::{task_name, volumes_at};
+use crate::commands::{CommandState, Executor};
+use crate::env::Env;
+use crate::slots::reconcile::others_could_run;
+use crate::tasks::Tasks;
+use crate::tasks::containers::grace_of;
+use crate::view::View;
+use crate::view::occupancy::is_desired;
+use crate::volumes::Volumes;
+
+const REASON: &str = "its host is shutting down";
+/// How often peers are notified that this node no longer depends on them.
+const NOTIFY_INTERVAL: Millis = Millis(250);
+/// How long another host may take to start a replica. No data depends on it.
+const TAKEOVER_TIMEOUT: Millis = Millis(30_000);
+/// How long a reply waits for the inspections. After that, the periodic ones count.
+const RECHECK_TIMEOUT: Millis = Millis(10_000);
+
+#[derive(Debug)]
+pub(crate) struct Shutdown {
+    since: Instant,
+    /// When a container with a replicated volume was last seen here.
+    last_writer: Instant,
+    pub(super) notify_at: Instant,
+    /// The slots whose tasks were stopped for the shutdown.
+    stopped: BTreeSet<SlotId>,
+    /// Members that are shutting down too, and have finished with their volumes.
+    finished: BTreeSet<NodeId>,
+    /// The commands that await a reply.
+    callers: Vec<CommandId>,
+    /// The deadline of the recheck that they wait for.
+    recheck_until: Option<Instant>,
+}
+
+impl CommandState {
+    /// Notes that a member has finished its own handover.
+    pub(crate) fn member_finished(&mut self, member: NodeId) {
+        if let Some(shutdown) = &mut self.shutdown {
+            shutdown.finished.insert(member);
+        }
+    }
+
+    /// Returns the steps still pending before the host may go down.
+    pub(super) fn pending_for_shutdown(
+        &self,
+        env: &Env,
+        tasks: &Tasks,
+        volumes: &Volumes,
+    ) -> Vec<String> {
+        let Some(shutdown) = &self.shutdown else {
+            return vec!["the handover has not begun".to_owned()];
+        };
+        shutdown.pending(env, tasks, volumes)
+    }
+}
+
+impl Shutdown {
+    fn pending(&self, env: &Env, tasks: &Tasks, volumes: &Volumes) -> Vec<String> {
+        let mut pending = unsafe_volumes(env, tasks, volumes);
+        pending.extend(takeovers_under_way(env, tasks, self));
+        pending.extend(dependent_members(env, self));
+        pending
+    }
+}
+
+impl Executor<'_> {
+    /// Starts the shutdown handover. Idempotent.
+    pub(super) fn prepare_shutdown(&mut self, id: CommandId, now: Now) {
+        if let Some(shutdown) = &mut self.commands.shutdown {
+            return shutdown.callers.push(id);
+        }
+        self.commands.shutdown = Some(Shutdown {
+            since: now.at,
+            last_writer: now.at,
+            notify_at: now.at + NOTIFY_INTERVAL,
+            stopped: BTreeSet::new(),
+            finished: BTreeSet::new(),
+            callers: vec![id],
+            recheck_until: None,
+        });
+        self.peers.set_leaving(true);
+        self.peers.publish_health(self.env, self.tasks, now);
+        self.tasks.mark_all_dirty(self.env);
+    }
+
+    pub(crate) fn advance_shutdown(&mut self, now: Now) {
+        let Some(mut shutdown) = self.commands.shutdown.take() else { return };
+        for slot_id in slots_with_volumes(&self.env.view, self.tasks) {
+            // The claim is kept until the container is gone, so that the next host starts from its last write.
+            let grace = grace_of(self.env.view.services(), slot_id);
+            self.tasks.stop_next(slot_id, now, REASON, grace);
+            if self.tasks.run(slot_id).is_some() {
+                self.tasks.stop(slot_id, now, REASON, grace);
+            }
+            if !self.tasks.is_stopping(slot_id) {
+                self.tasks.release(slot_id, now, REASON, grace);
+            }
+            shutdown.stopped.insert(slot_id);
+        }
+        if stopping_writers(self.tasks, self.volumes).next().is_some() {
+            shutdown.last_writer = now.at;
+        }
+        if now.at >= shutdown.notify_at {
+            shutdown.notify_at = now.at + NOTIFY_INTERVAL;
+            if unsafe_volumes(self.env, self.tasks, self.volumes).is_empty() {
+                for peer in self.peers.connected().clone() {
+                    self.env.send(peer, Message::Leaving);
+                }
+            }
+        }
+        if !shutdown.callers.is_empty() && !self.awaits_recheck(&mut shutdown, now.at) {
+            shutdown.recheck_until = None;
+            let reply = |id| Effect::Reply { id, result: Ok(done()) };
+            self.env.out.extend(shutdown.callers.drain(..).map(reply));
+        }
+        self.commands.shutdown = Some(shutdown);
+    }
+
+    /// Starts a recheck once nothing else is pending. Returns whether it is still in progress.
+    fn awaits_recheck(&mut self, shutdown: &mut Shutdown, at: Instant) -> bool {
+        if !self.tasks.engine_ok()
+            || !shutdown.pending(self.env, self.tasks, self.volumes).is_empty()
+        {
+            return false;
+        }
+        let deadline = *shutdown.recheck_until.get_or_insert_with(|| {
+            self.volumes.begin_recheck();
+            at + RECHECK_TIMEOUT
+        });
+        self.volumes.is_rechecking() && at < deadline
+    }
+}
+
+/// The unfinished slots of this node that have replicated volumes.
+fn slots_with_volumes(view: &View, tasks: &Tasks) -> Vec<SlotId> {
+    let unfinished = tasks.slots().iter().filter(|(_, own)| own.outcome.is_none());
+    unfinished.map(|(slot_id, _)| *slot_id).filter(|it| !volumes_at(view, *it).is_empty()).collect()
+}
+
+fn stopping_writers(tasks: &Tasks, volumes: &Volumes) -> impl Iterator<Item = SlotId> {
+    // Without an engine nothing can be stopped, so there is nothing to wait for.
+    let stopping = tasks.stopping().iter().filter(|_| tasks.engine_ok());
+    stopping.filter(|(task, _)| volumes.has_replicated_volume(**task)).map(|(_, it)| it.slot_id)
+}
+
+/// Describes writes that a standby has yet to receive, and that would exist only here if the host went down now.
+fn unsafe_volumes(env: &Env, tasks: &Tasks, volumes: &Volumes) -> Vec<String> {
+    let stopping = stopping_writers(tasks, volumes)
+        .map(|it| format!("{} is stopping", task_name(&env.view, it)));
+    let mut pending: Vec<String> = stopping.collect();
+    if !pending.is_empty() || !tasks.engine_ok() {
+        return pending;
+    }
+    for term in env.view.writer_terms().iter().filter(|term| term.writer == env.me) {
+        let reachable = |hosts: &BTreeSet<NodeId>| -> BTreeSet<NodeId> {
+            hosts.iter().copied().filter(|id| env.view.members().holds_claims(*id)).collect()
+        };
+        // Wait for an initial copy only if no standby is in sync.
+        let standbys = Some(reachable(&term.in_sync)).filter(|in_sync| !in_sync.is_empty());
+        let standbys = standbys.unwrap_or_else(|| reachable(&term.copies));
+        let synced = volumes.standbys_with_final_changes(&env.view, tasks, &term.volume);
+        for standby in standbys.difference(&synced) {
+            let (volume, host) = (&term.volume, env.view.node_name(*standby));
+            pending.push(format!("the last changes of volume {volume} are not on {host} yet"));
+        }
+    }
+    pending
+}
+
+/// Describes replicas that another host is expected to take over shortly.
+fn takeovers_under_way(env: &Env, tasks: &Tasks, shutdown: &Shutdown) -> Vec<String> {
+    if env.handled >= shutdown.last_writer + TAKEOVER_TIMEOUT {
+        return Vec::new();
+    }
+    let is_written_here = |slot_id: &SlotId| {
+        let mut terms = volumes_at(&env.view, *slot_id)
+            .into_iter()
+            .filter_map(|volume| env.view.writer_terms().get(&volume));
+        terms.any(|term| term.writer == env.me)
+    };
+    let serving = tasks.slots().iter().filter(|(_, own)| own.is_ready());
+    let slot_ids = shutdown.stopped.iter().copied().filter(is_written_here);
+    let slot_ids = slot_ids.chain(serving.map(|(slot_id, _)| *slot_id));
+    let moving = slot_ids.filter(|slot_id| can_move(env, *slot_id));
+    moving
+        .map(|it| format!("{} has not started on another host yet", task_name(&env.view, it)))
+        .collect()
+}
+
+fn can_move(env: &Env, slot_id: SlotId) -> bool {
+    let service = env.view.services().get(slot_id.service);
+    let Some(spec) = service.and_then(|service| service.active()) else { return false };
+    let members = env.view.members();
+    let mut claims = env.view.claims().on(slot_id).iter();
+    let is_claimed =
+        claims.any(|(id, _)| *id != env.me && members.state(*id) == Some(MemberState::Alive));
+    matches!(slot_id.slot, Slot::Index(_))
+        && is_desired(spec, slot_id.slot)
+        && (spec.partition == Partition::Available || members.has_majority())
+        && (is_claimed || others_could_run(env, slot_id, spec))
+}
+
+/// Members that shut down at the same time need this one: for their leases while their databases stop, and as a standby.
+fn dependent_members(env: &Env, shutdown: &Shutdown) -> Vec<String> {
+    let terms = env.view.writer_terms().iter();
+    let writers: BTreeSet<NodeId> = terms.map(|term| term.writer).collect();
+    // The same signal may reach them a moment later.
+    let is_early = env.handled < shutdown.since + env.settings.takeover_delay * 2;
+    let others = writers.into_iter().filter(|id| *id != env.me && !shutdown.finished.contains(id));
+    let describe = |id: NodeId| {
+        let known = env.view.members().get(id)?;
+        let is_leaving = known.health.as_ref().is_some_and(|health| health.leaving);
+        if is_leaving && known.state == MemberState::Draining {
+            Some(format!(
+                "{} is shutting down too, and has not finished with its volumes",
+                known.name()
+            ))
+        } else {
+            let is_unknown = is_early && known.state.holds_claims();
+            is_unknown.then(|| format!("{} may be about to shut down too", known.name()))
+        }
+    };
+    others.filter_map(describe).collect()
+}

@@ -1,0 +1,85 @@
+//! Start order and schedules in service commands, and the execution that a job's spec change begins.
+
+use membership::feature::Feature;
+use membership::time::Wall;
+use shoal_model::io::command::{CommandError, CommandErrorKind, refused};
+use shoal_model::spec::{ServiceSpec, schedule, start_order};
+
+use crate::commands::require_feature;
+use crate::desired::services::{JobBody, Service};
+use crate::desired::start_order::Dependencies;
+use crate::view::View;
+
+/// Validates the start order and the schedule of a submitted spec.
+///
+/// # Errors
+/// A label is invalid, the dependencies form a cycle, or an older member would ignore the label.
+pub(super) fn check_start_conditions(
+    view: &View,
+    spec: &ServiceSpec,
+    wall: Wall,
+) -> Result<(), CommandError> {
+    if !start_order::parse(&spec.submitted)?.is_empty() {
+        require_feature(view, Feature::StartOrder, &format!("the label {}", start_order::LABEL))?;
+    }
+    let dependencies = Dependencies { services: view.services(), draft: Some(spec) };
+    if let Some(cycle) =
+        spec.after.iter().find_map(|it| dependencies.find_cycle(spec, it, |_| true))
+    {
+        let text =
+            format!("label {}: dependency cycle: {}", start_order::LABEL, cycle.join(" -> "));
+        return Err(refused(CommandErrorKind::Invalid, text));
+    }
+    let Some(schedule) = schedule::parse(&spec.submitted)? else { return Ok(()) };
+    if schedule.next_after(wall).is_none() {
+        let text = format!("label {}: no date in the next eight years matches", schedule::LABEL);
+        return Err(refused(CommandErrorKind::Invalid, text));
+    }
+    require_feature(view, Feature::Schedules, &format!("the label {}", schedule::LABEL))
+}
+
+/// Returns the execution of a new job. A scheduled job waits for its first tick.
+pub(super) fn first_execution(spec: &ServiceSpec, wall: Wall) -> Option<JobBody> {
+    spec.mode.is_job().then(|| JobBody {
+        iteration: 0,
+        executed_ms: wall.0,
+        scheduled_since_ms: spec.schedule.as_ref().map(|_| wall.0),
+        is_idle: spec.schedule.is_some(),
+    })
+}
+
+/// Explains why a new job does not run. The Docker CLI waits for its completion unless it is detached.
+pub(super) fn first_run_notice(spec: &ServiceSpec, wall: Wall) -> Option<String> {
+    let schedule = spec.schedule.as_ref()?;
+    let first = schedule.format(schedule.next_after(wall)?);
+    Some(format!("job {} is scheduled, and does not run before {first}", spec.name))
+}
+
+/// Whether an update is a `docker service update --force`.
+pub(super) fn is_forced(service: &Service, spec: &ServiceSpec) -> bool {
+    spec.submitted.task_template.force_update > service.task_template.force_update
+}
+
+/// Returns a job's execution after a change to its spec. As in Swarm, every change reruns a job without a schedule.
+pub(super) fn next_execution(
+    service: &Service,
+    spec: &ServiceSpec,
+    is_forced: bool,
+    wall: Wall,
+) -> Option<JobBody> {
+    let iteration = service.job.as_ref().map_or(0, |job| job.iteration).saturating_add(1);
+    let mut next = JobBody { iteration, ..first_execution(spec, wall)? };
+    next.is_idle &= !is_forced;
+    let scheduled = service.spec.as_ref().ok().zip(service.schedule());
+    let Some((old, state)) = scheduled.filter(|_| spec.schedule.is_some()) else {
+        return Some(next);
+    };
+    if old.schedule == spec.schedule {
+        next.scheduled_since_ms = state.execution.scheduled_since_ms;
+    }
+    // New slots would run at once, and the volumes of a running task are derived from the spec.
+    let continues =
+        !is_forced && old.replicas == spec.replicas && old.local_volumes == spec.local_volumes;
+    let current = JobBody { scheduled_since_ms: next.scheduled_since_ms, ..state.execution };
+    Some(if continues { current } else { next })
+}

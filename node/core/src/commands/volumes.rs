@@ -1,0 +1,80 @@
+//! Commands that define and remove cluster-wide shared volumes.
+
+use membership::feature::Feature;
+use membership::id::ServiceId;
+use membership::time::Now;
+use serde_json::Value;
+use shoal_model::io::command::{CommandErrorKind, Outcome, done, refused};
+
+use crate::commands::drafter::Drafter;
+use crate::desired::services::Service;
+use crate::desired::volumes::{self, SharedVolumeBody};
+use crate::desired::writer_terms::WriterTerm;
+use crate::records::json_body;
+
+impl Drafter<'_> {
+    pub(crate) fn create_volume(&mut self, spec: Value, now: Now) -> Outcome {
+        let name = spec["Name"].as_str().unwrap_or_default().to_owned();
+        if name.is_empty() {
+            let text = "a shared volume needs a name, which identifies it on every host";
+            return Err(refused(CommandErrorKind::Invalid, text));
+        }
+        let old = self.env.view.members().lacking(Feature::Volumes);
+        if !old.is_empty() {
+            let text = format!(
+                "no volume can be shared while members run an older shoal, which would start tasks with an empty volume: upgrade {}. Nothing was created",
+                old.join(", ")
+            );
+            return Err(refused(CommandErrorKind::Conflict, text));
+        }
+        match volumes::read(self.env.view.registers(), &name) {
+            Some(existing) if existing == spec => return Ok((Vec::new(), done())),
+            Some(_) => {
+                let text = format!(
+                    "volume {name} already exists with a different definition: remove it first. The data on the share is not deleted"
+                );
+                return Err(refused(CommandErrorKind::Conflict, text));
+            }
+            None => {}
+        }
+        let key = volumes::key(&name);
+        let record =
+            self.draft(key.kind, key.id, json_body(&SharedVolumeBody { v: 1, spec })?, now)?;
+        Ok((record.into_iter().collect(), done()))
+    }
+
+    pub(crate) fn remove_volume(
+        &mut self,
+        name: &str,
+        idle_users: &[ServiceId],
+        now: Now,
+    ) -> Outcome {
+        let key = volumes::key(name);
+        let term = self.env.view.writer_terms().get(name);
+        if volumes::read(self.env.view.registers(), name).is_none() && term.is_none() {
+            return Err(refused(CommandErrorKind::NotFound, format!("get {name}: no such volume")));
+        }
+        let is_idle = |service: &Service| {
+            idle_users.contains(&service.id) && service.active().is_some_and(|it| it.replicas == 0)
+        };
+        let mounts = |service: &&Service| {
+            service.task_template.volume_names().any(|mounted| mounted == name)
+                || service.groups.contains_key(name)
+        };
+        let users = self.env.view.services().iter().filter(mounts).filter(|it| !is_idle(it));
+        let users = Vec::from_iter(users.map(Service::name));
+        if !users.is_empty() {
+            let text = format!("remove {name}: volume is in use by services: {}", users.join(", "));
+            return Err(refused(CommandErrorKind::Conflict, text));
+        }
+        let (key, body) = match term {
+            Some(term) => {
+                let removed = WriterTerm { removed: true, ..term.clone() };
+                (WriterTerm::key(name), Some(removed.stored()))
+            }
+            None => (key, None),
+        };
+        let record = self.draft(key.kind, key.id, body, now)?;
+        Ok((record.into_iter().collect(), done()))
+    }
+}

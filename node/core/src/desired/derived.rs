@@ -1,0 +1,262 @@
+//! The services that an update derives from a service: `NAME.predeploy`, a job that runs the predeploy command, and
+//! `NAME.canary`, which runs the new template beside the old replicas.
+//!
+//! They have no records. Every node computes them from the records of their origin, so they cannot diverge from it, and
+//! placement, failover, capacity and logs treat them like any other service.
+
+use membership::clock::Stamp;
+use membership::id::ServiceId;
+use membership::record::{Key, Kind, Record};
+use membership::registers::Registers;
+use serde_json::{Value, json};
+use shoal_model::slot::TemplateId;
+use shoal_model::spec::{PARTITION_LABEL, RestartCondition, ServiceSpec, template_id};
+
+use crate::desired::rollout::{Rollout, RolloutState};
+use crate::desired::services::{Service, ServiceBody};
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Derived {
+    Predeploy,
+    Canary,
+}
+
+impl Derived {
+    pub const ALL: [Self; 2] = [Self::Predeploy, Self::Canary];
+
+    /// The id of the derived service. Applied to that id, it returns the origin's.
+    pub fn id(self, origin: ServiceId) -> ServiceId {
+        // Stored completions and container labels contain these ids, so the masks must not change.
+        ServiceId(
+            origin.0
+                ^ match self {
+                    Self::Predeploy => 0x9e37_79b9_7f4a_7c15_f39c_c060_5ced_c834,
+                    Self::Canary => 0x6a09_e667_f3bc_c908_b2fb_1366_ea95_7d3e,
+                },
+        )
+    }
+
+    /// Copies the settings that the derived service takes from its origin's labels and ports.
+    pub(crate) fn inherit(self, own: &mut ServiceSpec, origin: &ServiceSpec) {
+        own.after.clone_from(&origin.after);
+        own.priority = origin.priority;
+        own.rebalance = origin.rebalance;
+        own.joins_routing_mesh = self == Self::Canary && origin.uses_routing_mesh();
+        // The origin decides whether a volume is replicated. The job's spec may be that of an abandoned update.
+        own.replication = None;
+    }
+
+    pub fn name(self, origin: &str) -> String {
+        match self {
+            Self::Predeploy => format!("{origin}.predeploy"),
+            Self::Canary => format!("{origin}.canary"),
+        }
+    }
+}
+
+/// The key itself and, for a service, the keys that its derived services would have.
+pub(crate) fn with_derived(key: Key) -> impl Iterator<Item = Key> {
+    let kinds = Derived::ALL.into_iter().filter(move |_| key.kind == Kind::Service);
+    std::iter::once(key)
+        .chain(kinds.map(move |kind| Key { id: kind.id(ServiceId(key.id)).0, ..key }))
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum PredeployState {
+    Pending,
+    Failed(String),
+}
+
+impl Service {
+    /// The version that a task of this template belongs to: the fallback, or else the current one.
+    pub(crate) fn version_of(&self, template: TemplateId) -> &Self {
+        let has_template = |it: &&Self| it.active().is_some_and(|spec| spec.template == template);
+        self.fallback.as_deref().filter(has_template).unwrap_or(self)
+    }
+
+    /// Whether the service's current template has a canary that was not promoted yet.
+    pub(crate) fn awaits_promotion(&self) -> bool {
+        self.has_canary() && !self.rollout.as_ref().is_some_and(|it| it.is_promoted)
+    }
+
+    fn has_canary(&self) -> bool {
+        self.body.gates.is_some()
+            && self.fallback.is_some()
+            && self.active().is_some_and(|spec| spec.canary().is_some())
+    }
+
+    /// Reads the last fully rolled out version, if an update is in progress. `stored` is the stamp of the spec's record.
+    pub(super) fn load_fallback(&self, stored: Stamp, registers: &Registers) -> Option<Self> {
+        let is_updating = match &self.rollout {
+            Some(rollout) => rollout.is_pending_update(),
+            // The rollout's record may not have arrived yet, unless a later update has cleared it.
+            None => self.body.gates.is_some() && self.noop_update.is_none_or(|it| it < stored),
+        };
+        let spec = self.spec.as_ref().ok().filter(|spec| is_updating && !spec.mode.is_job())?;
+        let (stable, auth) = self.body.stable_spec()?;
+        let body = ServiceBody {
+            registry_auth: auth.clone(),
+            ..ServiceBody::new(self.created, stable.clone())
+        };
+        let mut fallback = Self {
+            namespace: self.namespace.clone(),
+            ..Self::of(self.id, body, None).with_volumes(registers).with_completions(registers)
+        };
+        fallback.spec.iter_mut().for_each(|old| old.priority = spec.priority);
+        // Volumes are replicated as the current spec says, and work that runs once must not be repeated.
+        let is_usable = |old: &ServiceSpec| {
+            old.template != spec.template
+                && (&old.local_volumes, &old.replication)
+                    == (&spec.local_volumes, &spec.replication)
+                && ![old, spec].iter().any(|it| it.restart.condition == RestartCondition::Never)
+        };
+        fallback.active().is_some_and(is_usable).then_some(fallback)
+    }
+
+    fn derived(
+        &self,
+        kind: Derived,
+        body: ServiceBody,
+        replicas: Option<u32>,
+        registers: &Registers,
+    ) -> Self {
+        let body = ServiceBody {
+            registry_auth: self.body.registry_auth.clone(),
+            hold: self.body.hold.clone(),
+            ..body
+        };
+        let mut service = Self::of(kind.id(self.id), body, replicas).with_volumes(registers);
+        if let (Ok(own), Ok(origin)) = (&mut service.spec, &self.spec) {
+            kind.inherit(own, origin);
+        }
+        Self { stamp: self.stamp, origin: Some((self.id, kind)), ..service }
+            .with_completions(registers)
+    }
+}
+
+/// Returns the services that are derived from `origin`, and sets its predeploy state.
+pub(super) fn derive(origin: &mut Service, registers: &Registers) -> Vec<Service> {
+    if origin.active().is_none() {
+        return Vec::new();
+    }
+    let job = origin.body.predeploy().map(|job| {
+        let body = ServiceBody {
+            job: Some(job.execution),
+            ..ServiceBody::new(origin.created, job.spec.clone())
+        };
+        origin.derived(Derived::Predeploy, body, None, registers)
+    });
+    let is_required = origin.body.predeploy().is_some_and(|job| job.is_required);
+    origin.predeploy = job.as_ref().filter(|_| is_required).and_then(predeploy_state);
+    job.into_iter().chain(canary(origin, registers)).collect()
+}
+
+/// `None` if the job has succeeded.
+fn predeploy_state(job: &Service) -> Option<PredeployState> {
+    let ended = job.ended();
+    if ended.done.slots().next().is_some() {
+        return None;
+    }
+    if ended.failed.slots().next().is_none() {
+        return Some(PredeployState::Pending);
+    }
+    let error = ended.tasks.iter().find_map(|task| task.status.error.as_deref());
+    Some(PredeployState::Failed(format!(
+        "{} failed: {}",
+        job.name(),
+        error.unwrap_or("no reason was recorded")
+    )))
+}
+
+/// The canary runs from the success of the predeploy job until all replicas are updated.
+fn canary(origin: &Service, registers: &Registers) -> Option<Service> {
+    let rollout =
+        origin.rollout.as_ref().filter(|_| origin.has_canary() && origin.predeploy.is_none())?;
+    let spec = origin.active()?;
+    let mut json = derived_spec(&origin.body.spec.parse(), spec, Derived::Canary);
+    // Its tasks must be replaced whenever the origin's would be, for example after a change of the ports.
+    json["TaskTemplate"]["ForceUpdate"] = json!(spec.template.0 >> 32);
+    let replicas = spec.canary()?.replicas(spec.replicas);
+    let mut canary = origin.derived(
+        Derived::Canary,
+        ServiceBody::new(origin.created, (&json).into()),
+        Some(replicas),
+        registers,
+    );
+    // A completed rollout permits all slots, so the tasks of a superseded release are replaced at once.
+    let template = canary.active()?.template.0;
+    canary.rollout = Some(Rollout {
+        template,
+        state: RolloutState::Completed,
+        message: String::new(),
+        permitted: Vec::new(),
+        ..rollout.clone()
+    });
+    Some(canary)
+}
+
+/// The origin's task template under another name, without ports, routes and virtual IPs.
+pub(crate) fn derived_spec(json: &Value, origin: &ServiceSpec, kind: Derived) -> Value {
+    let mut task = json["TaskTemplate"].clone();
+    let listed = [&task["Networks"], &json["Networks"]]
+        .into_iter()
+        .filter_map(Value::as_array)
+        .find(|it| !it.is_empty());
+    let attach = |network: &Value| {
+        let aliases = network["Aliases"].as_array().into_iter().flatten().filter_map(Value::as_str);
+        json!({ "Target": network["Target"], "Aliases": Vec::from_iter(aliases.map(|it| kind.name(it))) })
+    };
+    task["Networks"] = listed.into_iter().flatten().map(attach).collect();
+    let default = if kind == Derived::Predeploy { "majority" } else { "available" };
+    let partition =
+        origin.submitted.label(PARTITION_LABEL).filter(|it| !it.is_empty()).unwrap_or(default);
+    json!({
+        "Name": kind.name(&origin.name),
+        "Labels": { PARTITION_LABEL: partition },
+        "TaskTemplate": task,
+        "Mode": { "Replicated": {} },
+        "EndpointSpec": { "Mode": "dnsrr" },
+    })
+}
+
+/// The spec of the predeploy job. The volumes in `emptied` become anonymous, so that init containers still find their paths.
+pub(crate) fn predeploy_spec(json: &Value, origin: &ServiceSpec, emptied: &[&String]) -> Value {
+    let mut job = derived_spec(json, origin, Derived::Predeploy);
+    job["Mode"] = json!({ "ReplicatedJob": { "MaxConcurrent": 1, "TotalCompletions": 1 } });
+    job["TaskTemplate"]["RestartPolicy"] = json!({ "Condition": "none" });
+    let Some(container) = job["TaskTemplate"]["ContainerSpec"].as_object_mut() else { return job };
+    container.retain(|field, _| !matches!(field.as_str(), "Args" | "Hostname" | "HealthCheck"));
+    container.insert("Command".to_owned(), json!(origin.predeploy()));
+    container.insert("Healthcheck".to_owned(), json!({ "Test": ["NONE"] }));
+    if let Some(labels) = container.get_mut("Labels").and_then(Value::as_object_mut) {
+        labels.retain(|name, _| {
+            !name.starts_with("shoal.probe.") && !name.starts_with("shoal.hook.")
+        });
+    }
+    if let Some(mounts) = container.get_mut("Mounts").and_then(Value::as_array_mut) {
+        for mount in mounts {
+            if emptied.iter().any(|name| mount["Source"] == name.as_str()) {
+                *mount = json!({ "Type": "volume", "Target": mount["Target"] });
+            }
+        }
+    }
+    job
+}
+
+/// The template that a record releases to all replicas without a canary: that of a new service, of a promotion or of a
+/// rollback. Used by external invariant checks.
+pub fn released_template(record: &Record) -> Option<TemplateId> {
+    let body = record.body.as_deref()?;
+    match record.key.kind {
+        Kind::Service => {
+            let body: ServiceBody = serde_json::from_slice(body).ok()?;
+            body.stable_spec().is_none().then(|| template_id(&body.spec.parse()))
+        }
+        Kind::Rollout => {
+            let rollout: Rollout = serde_json::from_slice(body).ok()?;
+            (rollout.is_promoted || rollout.state.is_rollback())
+                .then_some(TemplateId(rollout.template))
+        }
+        _ => None,
+    }
+}

@@ -1,0 +1,203 @@
+//! [Documents](shoal_model::spec::document), decoded from their records.
+//!
+//! A document's key is derived from its name, so two nodes that create one name at the same time make concurrent edits, of
+//! which the loser is kept as a conflict. The records have the kind of configs, which members of every version store and
+//! forward, and a body that they do not read as a config.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use membership::clock::Stamp;
+use membership::record::{Digest, Key, Kind, MAX_BODY_BYTES, Record};
+use membership::wire::{self, Versioned};
+use serde::{Deserialize, Serialize};
+use shoal_model::spec::document::{Autoscaler, Definition, Endpoint, Routes, StoredContent};
+use shoal_model::spec::files::RedactedBytes;
+use shoal_model::spec::routes::{self, Route};
+
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct DocumentBody {
+    pub name: String,
+    /// Random. It tells a document from an earlier one of the same name.
+    pub id: u128,
+    pub created: Stamp,
+    /// A [`Definition`] as JSON, so that it can gain fields. `null` if there is none.
+    pub definition: String,
+    pub is_encrypted: bool,
+    pub content: Vec<u8>,
+}
+
+impl Versioned for DocumentBody {
+    const TAG: u8 = b'O';
+    const VERSION: u8 = 1;
+    const LIMIT: usize = MAX_BODY_BYTES;
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Document {
+    /// Like the name of any object, its beginning decides the namespace.
+    pub name: String,
+    pub id: u128,
+    pub created: Stamp,
+    pub stamp: Stamp,
+    pub definition: Option<Definition>,
+    pub content: StoredContent,
+    /// Hash of the content.
+    pub(crate) digest: u64,
+    /// The valid routes of its definition.
+    pub(crate) routes: Vec<Route>,
+}
+
+pub fn key(name: &str) -> Key {
+    Key { kind: Kind::Config, id: Digest::of_bytes(format!("document {name}").as_bytes()).0 }
+}
+
+impl Document {
+    pub fn read(record: &Record) -> Option<Self> {
+        let body: DocumentBody = wire::decode(record.body.as_deref()?).ok()?;
+        let definition = serde_json::from_str(&body.definition).unwrap_or_default();
+        let routes = match &definition {
+            Some(Definition::Routes(defined)) => parse_routes(defined).0,
+            _ => Vec::new(),
+        };
+        (record.key == key(&body.name)).then(|| Self {
+            digest: Digest::of_bytes(&body.content).0 as u64,
+            content: StoredContent {
+                bytes: RedactedBytes::new(body.content),
+                is_encrypted: body.is_encrypted,
+            },
+            name: body.name,
+            id: body.id,
+            created: body.created,
+            stamp: record.stamp,
+            definition,
+            routes,
+        })
+    }
+
+    pub fn version(&self) -> u64 {
+        self.stamp.index()
+    }
+
+    pub fn endpoint(&self) -> Option<&Endpoint> {
+        let Some(Definition::Endpoint(endpoint)) = &self.definition else { return None };
+        Some(endpoint)
+    }
+
+    pub(crate) fn routing(&self) -> Option<&Routes> {
+        let Some(Definition::Routes(routes)) = &self.definition else { return None };
+        Some(routes)
+    }
+}
+
+/// The routes have no port yet, because that follows from their endpoints.
+pub(crate) fn parse_routes(defined: &Routes) -> (Vec<Route>, Vec<routes::RouteError>) {
+    routes::routes(defined.labels.iter().map(|(name, value)| (&**name, &**value)), Some(0))
+}
+
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Documents {
+    by_name: BTreeMap<String, Arc<Document>>,
+    names: BTreeMap<u128, String>,
+    /// Those with a definition, oldest first. The older one wins a port, an address or a service.
+    defining: BTreeMap<(Stamp, u128), Arc<Document>>,
+}
+
+impl Documents {
+    /// Applies the current record of a config's key. Returns the document before and after.
+    pub(super) fn refresh(
+        &mut self,
+        id: u128,
+        record: Option<&Record>,
+    ) -> [Option<Arc<Document>>; 2] {
+        let before = self.names.remove(&id).and_then(|name| self.by_name.remove(&name));
+        before.iter().for_each(|it| _ = self.defining.remove(&(it.created, id)));
+        let after = record.and_then(Document::read).map(Arc::new);
+        if let Some(document) = &after {
+            self.names.insert(id, document.name.clone());
+            self.by_name.insert(document.name.clone(), Arc::clone(document));
+            if document.definition.is_some() {
+                self.defining.insert((document.created, id), Arc::clone(document));
+            }
+        }
+        [before, after]
+    }
+
+    pub(crate) fn get(&self, name: &str) -> Option<&Document> {
+        self.by_name.get(name).map(Arc::as_ref)
+    }
+
+    pub(crate) fn name_of(&self, key: &Key) -> Option<&str> {
+        self.names.get(&key.id).filter(|_| key.kind == Kind::Config).map(String::as_str)
+    }
+
+    pub(crate) fn with_prefix<'a>(
+        &'a self,
+        prefix: &'a str,
+    ) -> impl Iterator<Item = &'a Arc<Document>> {
+        let from = self.by_name.range(prefix.to_owned()..);
+        from.take_while(move |(name, _)| name.starts_with(prefix)).map(|(_, document)| document)
+    }
+
+    pub(crate) fn defining(&self) -> impl Iterator<Item = &Document> {
+        self.defining.values().map(Arc::as_ref)
+    }
+
+    pub(crate) fn endpoints(&self) -> impl Iterator<Item = (&Document, &Endpoint)> {
+        self.defining().filter_map(|document| Some((document, document.endpoint()?)))
+    }
+
+    pub(crate) fn routing(&self) -> impl Iterator<Item = (&Document, &Routes)> {
+        self.defining().filter_map(|document| Some((document, document.routing()?)))
+    }
+
+    /// By the name of the service.
+    pub(crate) fn autoscalers(&self) -> BTreeMap<String, Autoscaler> {
+        let mut all = BTreeMap::new();
+        for document in self.defining() {
+            if let Some(Definition::Autoscaler(it)) = &document.definition {
+                all.entry(it.service.clone()).or_insert_with(|| it.clone());
+            }
+        }
+        all
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use shoal_model::spec::document::Content;
+
+    use super::*;
+    use crate::desired::assets::AssetBody;
+
+    #[test]
+    fn encoding_is_stable_and_is_not_that_of_a_config() {
+        let content = Content { text: "t".to_owned(), keys: [("k".to_owned(), vec![255])].into() };
+        let content = content.encode().unwrap();
+        assert_eq!(content, [b'D', 1, 1, b't', 1, 1, b'k', 1, 255]);
+        let body = DocumentBody {
+            name: "n".to_owned(),
+            id: 7,
+            created: Stamp { ms: 3, counter: 2 },
+            definition: "{}".to_owned(),
+            is_encrypted: true,
+            content: vec![9],
+        };
+        let golden = [b'O', 1, 1, b'n', 7, 3, 2, 2, b'{', b'}', 1, 1, 9];
+        assert_eq!(wire::encode(&body).unwrap(), golden);
+        assert!(wire::decode::<AssetBody>(&golden).is_err());
+        assert_eq!(key("n").id, Digest::of_bytes(b"document n").0);
+    }
+
+    #[test]
+    fn stored_definitions_stay_readable() {
+        for text in [
+            r#"{"endpoint":{"network":340282366920938463463374607431768211455,"name":"a","selector":{"k":"v"},"hostname":null,"is_headless":false,"address":"10.1.0.2","alias_of":null,"includes_unready":false,"ports":[{"name":"","protocol":"Tcp","port":80,"target":"port.web","published":30000,"publishes_port":true}]}}"#,
+            r#"{"routes":{"labels":{},"targets":{"r":{"endpoint":"e","port":"80"}},"certificates":{"h":"d"}}}"#,
+            r#"{"autoscaler":{"service":"s","min":1,"max":2,"by_memory":false,"target":{"percent":80},"scale_down_delay":300000}}"#,
+        ] {
+            let definition: Definition = serde_json::from_str(text).unwrap();
+            assert_eq!(serde_json::to_string(&definition).unwrap(), text);
+        }
+    }
+}

@@ -1,0 +1,248 @@
+//! Replication groups: the replicated volumes that are on one host at a time, and the slots that mount them.
+//!
+//! A volume is replicated if any service labels it or if it has a writer record. Volumes that one slot mounts belong to one group,
+//! so two services that share a volume bring all their replicated volumes into it.
+//!
+//! One slot of a group is its *owner*: it is placed like a database, begins the writer term and chooses the standby hosts. The other
+//! slots are *companions* and run on the owner's host. Groups and owners follow from the records alone, so all nodes agree on them.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use membership::id::{NodeId, ServiceId};
+use membership::registers::Registers;
+use shoal_model::slot::{Slot, SlotId};
+use shoal_model::spec::volume_policy::VolumePolicy;
+use shoal_model::spec::volumes::{VolumeReplication, is_writable};
+use shoal_model::spec::{Mode, Partition, ServiceSpec};
+
+use crate::desired::services::Service;
+use crate::desired::writer_terms::{WriterTerm, WriterTerms};
+
+/// Volumes that are replicated and moved as one unit.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct ReplicationGroup {
+    /// Sorted, never empty.
+    pub volumes: Vec<String>,
+    /// `None` while only jobs, finished slots and services without replicas mount the volumes.
+    pub owner: Option<SlotId>,
+    /// Every service that mounts one of the volumes.
+    pub services: BTreeSet<ServiceId>,
+    /// More than one slot mounts the volumes.
+    pub is_shared: bool,
+    /// The writer records of those volumes that have one. They differ after volumes with different histories were joined.
+    pub terms: Vec<WriterTerm>,
+    /// The largest number of standby copies that a service asks for.
+    pub copies: u32,
+    /// The strictest partition policy of the services.
+    pub partition: Partition,
+    pub policy: VolumePolicy,
+}
+
+impl ReplicationGroup {
+    /// The record of the latest writer term.
+    pub(crate) fn term(&self) -> Option<&WriterTerm> {
+        self.terms.iter().max_by_key(|term| term.epoch)
+    }
+
+    /// The recorded writer, if all volumes that have a record name the same one.
+    pub(crate) fn writer(&self) -> Option<NodeId> {
+        let writer = self.terms.first()?.writer;
+        self.terms.iter().all(|term| term.writer == writer).then_some(writer)
+    }
+
+    pub(crate) fn is_written_by(&self, node: NodeId) -> bool {
+        self.writer() == Some(node)
+    }
+
+    /// The volume names, for messages.
+    pub(crate) fn name(&self) -> String {
+        self.volumes.join(", ")
+    }
+}
+
+/// The result of [`resolve`] for one service.
+#[derive(Debug)]
+pub(super) struct GroupMembership {
+    /// The spec with the settings of its groups applied.
+    pub spec: ServiceSpec,
+    /// The group of each replicated volume that the service mounts.
+    pub groups: BTreeMap<String, Arc<ReplicationGroup>>,
+}
+
+/// A service with named local volumes.
+struct VolumeUser<'a> {
+    service: &'a Service,
+    spec: &'a ServiceSpec,
+    /// The mount sources of its replicated volumes, and the slots that use them.
+    follows: VolumeReplication,
+    slots: Vec<u32>,
+}
+
+impl<'a> VolumeUser<'a> {
+    /// At first `follows` lists all named local volumes.
+    fn of(service: &'a Service) -> Option<Self> {
+        let spec = service.declared.as_deref().filter(|_| service.shadowed_by.is_none())?;
+        // A service without replicas keeps its volumes in the group, so that they are in place when it is scaled up.
+        let slots = match spec.mode {
+            Mode::Replicated => spec.gaps.slots(spec.replicas.max(1)).collect(),
+            Mode::ReplicatedJob => (0..spec.replicas.max(1)).collect(),
+            Mode::Global | Mode::GlobalJob => return None,
+        };
+        let copies = spec.replication.as_ref().map_or(0, |follows| follows.copies);
+        let follows = VolumeReplication::new(&spec.submitted, spec.local_volumes.clone(), copies);
+        Some(Self { service, spec, follows, slots })
+    }
+
+    /// The volume names that a mount source expands to, over all slots.
+    fn expansions<'s>(&'s self, source: &'s str) -> impl Iterator<Item = String> + 's {
+        let slots = if source.contains("{{") { self.slots.len() } else { 1 };
+        self.slots.iter().take(slots).map_while(|slot| self.follows.expand(source, *slot).ok())
+    }
+
+    fn labelled(&self) -> impl Iterator<Item = String> + '_ {
+        let sources = self.spec.replication.iter().flat_map(|follows| &follows.names);
+        sources.flat_map(|source| self.expansions(source))
+    }
+
+    /// The rank of a slot as an owner, lower is better; `None` if it cannot be one. An older service comes first, so that adding
+    /// a service does not change the owner.
+    fn rank(&self, index: u32) -> Option<impl Ord + use<>> {
+        let (spec, service) = (self.spec, self.service);
+        let runs = spec.mode == Mode::Replicated
+            && spec.gaps.has_slot(spec.replicas, index)
+            && !service.finished.contains(Slot::Index(index));
+        let writes =
+            self.follows.names.iter().any(|name| is_writable(&service.task_template, name));
+        runs.then_some((spec.runs_once(), !writes, service.created, service.id, index))
+    }
+}
+
+/// Disjoint sets of volume names (union-find). The smallest name is the root of its set.
+#[derive(Default)]
+struct DisjointSets(BTreeMap<String, String>);
+
+impl DisjointSets {
+    fn root<'s>(&'s self, mut name: &'s String) -> &'s String {
+        while let Some(parent) = self.0.get(name) {
+            name = parent;
+        }
+        name
+    }
+
+    fn join(&mut self, names: &[String]) {
+        let mut roots: BTreeSet<String> =
+            names.iter().map(|name| self.root(name).clone()).collect();
+        let Some(first) = roots.pop_first() else { return };
+        self.0.extend(roots.into_iter().map(|root| (root, first.clone())));
+    }
+}
+
+/// Computes the groups of all services that mount a replicated volume.
+pub(super) fn resolve<'a>(
+    services: impl Iterator<Item = &'a Service>,
+    registers: &Registers,
+) -> BTreeMap<ServiceId, GroupMembership> {
+    let mut users: Vec<VolumeUser> = services.filter_map(VolumeUser::of).collect();
+    if users.is_empty() {
+        return BTreeMap::new();
+    }
+    let terms: BTreeMap<String, WriterTerm> = WriterTerms::read(registers)
+        .iter()
+        .map(|term| (term.volume.clone(), term.clone()))
+        .collect();
+    let labelled: BTreeSet<String> = users.iter().flat_map(VolumeUser::labelled).collect();
+    if terms.is_empty() && labelled.is_empty() {
+        return BTreeMap::new();
+    }
+    let is_replicated = |name: String| labelled.contains(&name) || terms.contains_key(&name);
+    for user in &mut users {
+        let sources = user.follows.names.iter();
+        let replicated = sources.filter(|source| user.expansions(source).any(is_replicated));
+        user.follows.names = replicated.cloned().collect();
+    }
+    users.retain(|user| !user.follows.names.is_empty());
+    let by_volume = form_groups(&users, &terms);
+    users.iter().map(|user| (user.service.id, membership(user, &by_volume))).collect()
+}
+
+/// A slot of a service, with the replicated volumes that it mounts.
+type Mounts<'u> = (&'u VolumeUser<'u>, u32, Vec<String>);
+
+/// The group of each replicated volume.
+fn form_groups(
+    users: &[VolumeUser],
+    terms: &BTreeMap<String, WriterTerm>,
+) -> BTreeMap<String, Arc<ReplicationGroup>> {
+    let mut sets = DisjointSets::default();
+    let mut mounts: Vec<Mounts> = Vec::new();
+    for user in users {
+        for slot in &user.slots {
+            let volumes = user.follows.volumes(*slot).unwrap_or_default();
+            sets.join(&volumes);
+            mounts.push((user, *slot, volumes));
+        }
+    }
+    let mut by_root: BTreeMap<&String, Vec<&Mounts>> = BTreeMap::new();
+    for mount in &mounts {
+        if let Some(first) = mount.2.first() {
+            by_root.entry(sets.root(first)).or_default().push(mount);
+        }
+    }
+    let mut by_volume = BTreeMap::new();
+    for mounts in by_root.into_values() {
+        let volumes: BTreeSet<&String> = mounts.iter().flat_map(|(_, _, names)| names).collect();
+        let users = || mounts.iter().map(|(user, ..)| *user);
+        let candidates = mounts.iter().filter_map(|(user, index, _)| {
+            let slot_id = SlotId { service: user.service.id, slot: Slot::Index(*index) };
+            Some((user.rank(*index)?, slot_id))
+        });
+        let group = Arc::new(ReplicationGroup {
+            owner: candidates.min().map(|(_, slot_id)| slot_id),
+            services: users().map(|user| user.service.id).collect(),
+            is_shared: mounts.len() > 1,
+            terms: volumes.iter().filter_map(|name| terms.get(*name)).cloned().collect(),
+            copies: users().map(|user| user.follows.copies).max().unwrap_or_default(),
+            // A predeploy job needs a majority by default, which must not extend to its service.
+            partition: strictest(
+                users()
+                    .filter(|user| user.service.origin.is_none())
+                    .map(|user| user.spec.partition),
+            ),
+            policy: users()
+                .map(|user| user.follows.policy)
+                .fold(VolumePolicy::default(), VolumePolicy::strictest),
+            volumes: volumes.into_iter().cloned().collect(),
+        });
+        by_volume.extend(group.volumes.iter().map(|name| (name.clone(), Arc::clone(&group))));
+    }
+    by_volume
+}
+
+fn strictest(policies: impl Iterator<Item = Partition>) -> Partition {
+    let strictness = |policy: &Partition| match policy {
+        Partition::Available => 0,
+        Partition::Majority => 1,
+        Partition::Fenced => 2,
+    };
+    policies.max_by_key(strictness).unwrap_or_default()
+}
+
+fn membership(
+    user: &VolumeUser,
+    by_volume: &BTreeMap<String, Arc<ReplicationGroup>>,
+) -> GroupMembership {
+    let volumes = user.follows.names.iter().flat_map(|source| user.expansions(source));
+    let groups: BTreeMap<String, Arc<ReplicationGroup>> = volumes
+        .filter_map(|name| by_volume.get(&name).cloned().map(|group| (name, group)))
+        .collect();
+    let mut follows = user.follows.clone();
+    follows.copies = groups.values().map(|group| group.copies).fold(follows.copies, u32::max);
+    let mut spec = user.spec.clone();
+    spec.replication = Some(follows);
+    spec.partition =
+        strictest(groups.values().map(|group| group.partition).chain([spec.partition]));
+    // With start-first the old and the new task of a slot would both have the volume open.
+    (spec.update.start_first, spec.rollback.start_first) = (false, false);
+    GroupMembership { spec, groups }
+}

@@ -1,0 +1,99 @@
+//! Progress of a job's current iteration, derived from the records.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use membership::id::{NodeId, ServiceId};
+use membership::record::Kind;
+use membership::registers::Registers;
+use membership::time::Wall;
+use shoal_model::slot::{Slot, TemplateId};
+use shoal_model::spec::{Mode, ServiceSpec};
+
+use crate::desired::completions::{self, Completions, FinishedSlots};
+use crate::desired::schedule::ScheduleState;
+use crate::desired::services::JobBody;
+
+/// One iteration of a job, and its progress.
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) struct Job {
+    pub iteration: u64,
+    /// When the iteration was requested.
+    pub executed: Wall,
+    pub ended: FinishedSlots,
+    /// The numbered slots that should run now.
+    pub due: Arc<BTreeSet<u32>>,
+    /// This iteration runs nothing, because the job is waiting for a tick.
+    pub is_idle: bool,
+    pub schedule: Option<ScheduleState>,
+    /// For a job with local volumes: where each slot last ran, and so left its data.
+    pub last_runs: BTreeMap<u32, LastRun>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct LastRun {
+    pub node: NodeId,
+    pub template: TemplateId,
+}
+
+/// Reads the latest task of each slot that was started in any recorded iteration.
+pub(super) fn last_runs(
+    registers: &Registers,
+    service: ServiceId,
+    current: TemplateId,
+) -> BTreeMap<u32, LastRun> {
+    let records = registers.live_within(Kind::Completions, completions::ids(service));
+    let mut bodies: Vec<Completions> =
+        records.filter_map(Completions::read).filter(|body| body.service == service).collect();
+    bodies.sort_by_key(|body| current.executions_after(body.template));
+    let mut runs = BTreeMap::new();
+    for task in bodies.iter().flat_map(|body| &body.tasks) {
+        if let Slot::Index(index) = task.status.slot
+            && task.status.has_started()
+        {
+            runs.entry(index)
+                .or_insert(LastRun { node: task.node, template: task.status.template });
+        }
+    }
+    runs
+}
+
+impl Job {
+    pub(crate) fn new(
+        spec: &ServiceSpec,
+        body: JobBody,
+        ended: FinishedSlots,
+        schedule: Option<ScheduleState>,
+    ) -> Self {
+        let limit = usize::try_from(spec.max_concurrent).unwrap_or(usize::MAX);
+        let numbered =
+            if spec.mode == Mode::ReplicatedJob && !body.is_idle { spec.replicas } else { 0 };
+        let open = (0..numbered).filter(|index| !ended.contains(Slot::Index(*index)));
+        Self {
+            due: Arc::new(open.take(limit).collect()),
+            iteration: body.iteration,
+            executed: Wall(body.executed_ms),
+            ended,
+            is_idle: body.is_idle,
+            schedule,
+            last_runs: BTreeMap::new(),
+        }
+    }
+
+    /// Whether the records of this iteration are still needed to find the data of a slot.
+    pub(crate) fn has_last_run_in(&self, template: TemplateId) -> bool {
+        self.last_runs.values().any(|run| run.template == template)
+    }
+
+    /// Whether the slot should run now.
+    pub(crate) fn is_due(&self, slot: Slot) -> bool {
+        match slot {
+            Slot::Index(index) => self.due.contains(&index),
+            Slot::Node(_) => !self.is_idle && !self.ended.contains(slot),
+        }
+    }
+
+    pub(crate) fn iteration_of(&self, template: TemplateId) -> u64 {
+        template.iteration(self.iteration)
+    }
+}

@@ -1,0 +1,37 @@
+//! The desired state: read-only, typed views of the registers.
+
+pub mod assets;
+pub(crate) mod attached;
+pub(crate) mod completions;
+pub mod conflict_copies;
+pub mod derived;
+pub mod documents;
+pub mod encryption;
+pub(crate) mod groups;
+pub(crate) mod job;
+pub mod local_networks;
+pub mod networks;
+pub mod pools;
+pub(crate) mod rollout;
+pub mod schedule;
+pub(crate) mod service_index;
+pub(crate) mod service_records;
+mod service_volumes;
+pub(crate) mod services;
+pub(crate) mod start_order;
+pub(crate) mod trust;
+pub mod volumes;
+pub mod writer_terms;
+
+/// Returns a record without ancestors, written by node 1 at `ms`.
+#[cfg(test)]
+pub(crate) fn test_record(
+    key: membership::record::Key,
+    ms: u64,
+    body: Option<Vec<u8>>,
+) -> membership::record::Record {
+    use membership::id::{CellId, NodeId};
+    let stamp = membership::clock::Stamp { ms, counter: 0 };
+    let (cell, writer) = (CellId(0), NodeId(1));
+    membership::record::Record { cell, key, stamp, writer, ancestors: Vec::new(), body }
+}

@@ -1,0 +1,207 @@
+//! The state of a scheduled job: its current execution and its next tick.
+//!
+//! Ticks are recorded apart from the spec, so that they never conflict with a deploy. Two coordinators that handle the
+//! same tick from the same state write the same record, and the job's completions then make it one execution.
+
+use std::sync::Arc;
+
+use membership::id::ServiceId;
+use membership::record::{AUTOMATIC, Digest, Key, Kind, Record};
+use membership::time::{Millis, Wall};
+use serde::{Deserialize, Serialize};
+use shoal_model::slot::TemplateId;
+use shoal_model::spec::schedule::Schedule;
+
+use crate::desired::service_records::JobBody;
+
+/// As in Vixie cron, a clock that goes back by more has been corrected, and the ticks in between happen again.
+const MAX_CLOCK_STEP: Millis = Millis::from_secs(3 * 3_600);
+
+/// The ticks that were handled. It is stored in the `Kind::Scale` register, which jobs do not otherwise use. It lacks
+/// `replicas`, so older members ignore it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TickRecord {
+    pub v: u16,
+    /// The job iteration of the last tick that was executed.
+    pub iteration: u64,
+    /// The time of that tick; 0 if there was none.
+    pub executed_ms: u64,
+    /// The last tick that was skipped; 0 if there was none.
+    pub skipped_ms: u64,
+    /// No tick up to this time is executed any more.
+    pub handled_ms: u64,
+    /// When the schedule that this record follows was set.
+    pub since_ms: u64,
+}
+
+impl TickRecord {
+    pub(crate) fn key(service: ServiceId) -> Key {
+        Key { kind: Kind::Scale, id: service.0 }
+    }
+
+    /// Decodes a record. `None` if it is of another kind.
+    pub fn of(record: &Record) -> Option<Self> {
+        let body = record.body.as_deref().filter(|_| record.key.kind == Kind::Scale)?;
+        serde_json::from_slice(body).ok()
+    }
+
+    /// Returns the stored form. Of two concurrent records the later one wins, without a conflict record.
+    pub fn stored(&self) -> Vec<u8> {
+        let mut bytes = serde_json::to_vec(self).unwrap_or_default();
+        bytes.push(AUTOMATIC);
+        bytes
+    }
+}
+
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) struct ScheduleState {
+    schedule: Arc<Schedule>,
+    ticks: TickRecord,
+    /// The later of the last tick's execution and the one in the service record.
+    pub execution: JobBody,
+    pub next: Option<Wall>,
+}
+
+impl ScheduleState {
+    /// `None` if the service record was written by a node that does not know schedules.
+    pub(crate) fn new(
+        schedule: &Arc<Schedule>,
+        job: JobBody,
+        record: Option<&Record>,
+    ) -> Option<Self> {
+        let since_ms = job.scheduled_since_ms?;
+        let mut ticks = record.and_then(TickRecord::of).unwrap_or_default();
+        if ticks.since_ms != since_ms {
+            (ticks.since_ms, ticks.handled_ms) = (since_ms, ticks.handled_ms.max(since_ms));
+        }
+        let TickRecord { iteration, executed_ms, .. } = ticks;
+        let is_later = (iteration, executed_ms) > (job.iteration, job.executed_ms);
+        let of_tick = JobBody { iteration, executed_ms, is_idle: false, ..job };
+        Some(Self {
+            schedule: Arc::clone(schedule),
+            ticks,
+            execution: if is_later { of_tick } else { job },
+            next: schedule.next_after(Wall(ticks.handled_ms)),
+        })
+    }
+
+    /// Identifies the execution. It does not depend on the spec, so that a deploy neither repeats nor interrupts it.
+    pub(crate) fn template(&self) -> TemplateId {
+        TemplateId(Digest::of_bytes(&self.execution.executed_ms.to_be_bytes()).0 as u64)
+    }
+
+    /// Whether [`Self::advance`] has anything to record.
+    pub(crate) fn is_due(&self, now: Wall) -> bool {
+        self.next.is_some_and(|next| next <= now)
+            || Wall(self.ticks.handled_ms).since(now) > MAX_CLOCK_STEP
+    }
+
+    /// Handles the latest tick that is due, and drops the earlier ones. It is skipped if the job `is_running`.
+    pub(crate) fn advance(&self, now: Wall, is_running: bool) -> TickRecord {
+        let ticks = TickRecord { v: 1, ..self.ticks };
+        let Some(first) = self.next.filter(|next| *next <= now) else {
+            return TickRecord { handled_ms: now.0, ..ticks };
+        };
+        let tick = self.schedule.last_until(first, now).0;
+        if tick == ticks.executed_ms {
+            // The clock was far behind for a while, as after a boot without a hardware clock.
+            return TickRecord { handled_ms: tick, ..ticks };
+        }
+        if is_running {
+            return TickRecord { skipped_ms: tick, handled_ms: tick, ..ticks };
+        }
+        let iteration = self.execution.iteration.saturating_add(1);
+        TickRecord { iteration, executed_ms: tick, handled_ms: tick, ..ticks }
+    }
+
+    /// Says which tick the current execution has displaced, if any.
+    pub(crate) fn describe_skip(&self) -> Option<String> {
+        let skipped = Some(self.ticks.skipped_ms).filter(|at| *at > self.execution.executed_ms)?;
+        let [skipped, executed] =
+            [skipped, self.execution.executed_ms].map(|at| self.schedule.format(Wall(at)));
+        Some(format!(
+            "the run at {skipped} was skipped, because that of {executed} had not finished"
+        ))
+    }
+
+    /// Lists the last, the skipped and the next tick.
+    pub(crate) fn describe(&self) -> String {
+        let format = |at| self.schedule.format(at);
+        let last = (!self.execution.is_idle).then(|| format(Wall(self.execution.executed_ms)));
+        let last = last.map(|at| format!("last run at {at}"));
+        let next = self.next.map(|at| format!("next run at {}", format(at)));
+        Vec::from_iter([next, last, self.describe_skip()].into_iter().flatten()).join("; ")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use membership::id::{CellId, NodeId};
+    use serde_json::json;
+    use shoal_model::spec::schedule::{LABEL, parse};
+    use shoal_model::spec::schema::SubmittedSpec;
+
+    use super::*;
+    use crate::desired::service_records::ScaleBody;
+
+    const HOUR: u64 = 3_600_000;
+
+    /// An hourly job that was created at `created_ms`.
+    fn state(created_ms: u64, ticks: Option<TickRecord>) -> ScheduleState {
+        let spec = json!({ "Labels": { LABEL: "@hourly" }, "Mode": { "GlobalJob": {} } });
+        let schedule = Arc::new(parse(&SubmittedSpec::of(&spec)).unwrap().unwrap());
+        let job = JobBody {
+            iteration: 0,
+            executed_ms: created_ms,
+            scheduled_since_ms: Some(created_ms),
+            is_idle: true,
+        };
+        let record = ticks.map(|ticks| Record {
+            key: TickRecord::key(ServiceId(1)),
+            ..Record::immutable(CellId(0), NodeId(1), ticks.stored())
+        });
+        ScheduleState::new(&schedule, job, record.as_ref()).unwrap()
+    }
+
+    #[test]
+    fn format_is_stable_and_no_replica_count() {
+        let ticks = state(5, None).advance(Wall(HOUR), false).stored();
+        let json = r#"{"v":1,"iteration":1,"executed_ms":3600000,"skipped_ms":0,"handled_ms":3600000,"since_ms":5}"#;
+        assert_eq!(ticks, [json.as_bytes(), &[AUTOMATIC]].concat());
+        assert!(serde_json::from_slice::<ScaleBody>(&ticks).is_err());
+        let job = r#"{"iteration":0,"executed_ms":5,"scheduled_since_ms":5,"idle":true}"#;
+        assert_eq!(serde_json::to_string(&state(5, None).execution).unwrap(), job);
+        let unscheduled = serde_json::to_string(&JobBody::default()).unwrap();
+        assert_eq!(unscheduled, r#"{"iteration":0,"executed_ms":0}"#);
+    }
+
+    #[test]
+    fn coordinators_agree_on_the_latest_missed_tick() {
+        let created = state(5, None);
+        assert!(!created.is_due(Wall(HOUR - 1)) && created.is_due(Wall(HOUR)));
+        let ticks = created.advance(Wall(9 * HOUR), false);
+        assert_eq!(ticks, created.advance(Wall(10 * HOUR - 1), false));
+        let after = state(5, Some(ticks));
+        assert_eq!((after.execution.executed_ms, after.next), (9 * HOUR, Some(Wall(10 * HOUR))));
+    }
+
+    #[test]
+    fn a_clock_that_is_briefly_far_behind_repeats_no_tick() {
+        let executed = state(5, None).advance(Wall(900 * HOUR), false);
+        let behind = state(5, Some(executed)).advance(Wall(0), false);
+        assert_eq!(state(5, Some(behind)).advance(Wall(900 * HOUR + 1), false), executed);
+    }
+
+    #[test]
+    fn only_a_large_clock_correction_repeats_ticks() {
+        let ahead = state(5, Some(state(5, None).advance(Wall(900 * HOUR), false)));
+        assert!(!ahead.is_due(Wall(898 * HOUR)));
+        // The job may also have been created while the clock was wrong.
+        for (created_ms, wrong) in [(5, ahead), (900 * HOUR, state(900 * HOUR, None))] {
+            assert!(wrong.is_due(Wall(HOUR)));
+            let corrected = state(created_ms, Some(wrong.advance(Wall(HOUR), false)));
+            assert_eq!(corrected.next, Some(Wall(2 * HOUR)));
+            assert_eq!(corrected.execution, wrong.execution);
+        }
+    }
+}

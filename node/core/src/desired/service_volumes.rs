@@ -1,0 +1,69 @@
+//! The replicated volumes and replication groups of a service's slots.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use membership::id::NodeId;
+use shoal_model::slot::{Slot, SlotId};
+
+use crate::desired::groups::ReplicationGroup;
+use crate::desired::services::Service;
+
+impl Service {
+    /// The slots that wait for their volume's writer instead of failing over, with that writer.
+    pub(crate) fn awaited_writers(&self) -> impl Iterator<Item = (u32, NodeId)> {
+        let waiting = self.grouped_slots().filter(|(slot, group)| {
+            group.policy.waits_for_host && !self.is_companion_slot(Slot::Index(*slot))
+        });
+        waiting.filter_map(|(slot, group)| Some((slot, group.writer()?)))
+    }
+
+    /// The desired slots that mount a replicated volume, with their groups.
+    pub(crate) fn grouped_slots(&self) -> impl Iterator<Item = (u32, &Arc<ReplicationGroup>)> {
+        let replicas = self.active().filter(|_| !self.groups.is_empty()).map_or(0, |s| s.replicas);
+        let slots: Vec<u32> = match &self.job {
+            Some(job) if replicas > 0 => job.due.iter().copied().collect(),
+            _ => self.active().iter().flat_map(|spec| spec.gaps.slots(replicas)).collect(),
+        };
+        slots.into_iter().filter_map(|index| Some((index, self.group_of(Slot::Index(index))?)))
+    }
+
+    /// The replicated volumes that a slot mounts itself.
+    fn mounted_by(&self, slot: Slot) -> Vec<String> {
+        let Slot::Index(index) = slot else { return Vec::new() };
+        let follows = self.active().and_then(|spec| spec.replication.as_ref());
+        follows.and_then(|follows| follows.volumes(index).ok()).unwrap_or_default()
+    }
+
+    /// The replication group of a slot.
+    pub(crate) fn group_of(&self, slot: Slot) -> Option<&Arc<ReplicationGroup>> {
+        self.mounted_by(slot).iter().find_map(|volume| self.groups.get(volume))
+    }
+
+    /// The sorted names of all volumes in the replication group of a slot. A slot that was scaled away still has its own.
+    pub(crate) fn volumes_of(&self, slot: Slot) -> Vec<String> {
+        let mut volumes = BTreeSet::new();
+        for name in self.mounted_by(slot) {
+            volumes.extend(self.groups.get(&name).iter().flat_map(|group| group.volumes.clone()));
+            volumes.insert(name);
+        }
+        volumes.into_iter().collect()
+    }
+
+    /// Whether a slot mounts a replicated volume and is not the owner of its group.
+    pub(crate) fn is_companion_slot(&self, slot: Slot) -> bool {
+        let slot_id = SlotId { service: self.id, slot };
+        self.group_of(slot).is_some_and(|group| group.is_shared && group.owner != Some(slot_id))
+            || self.job.is_some() && !self.groups.is_empty()
+    }
+
+    /// Whether the service mounts replicated volumes and none of its slots owns them.
+    pub(crate) fn is_companion(&self) -> bool {
+        let owns = |group: &Arc<ReplicationGroup>| {
+            group.owner.is_some_and(|slot_id| slot_id.service == self.id)
+        };
+        let is_guest =
+            |group: &Arc<ReplicationGroup>| !owns(group) && (group.is_shared || self.job.is_some());
+        !self.groups.is_empty() && self.groups.values().all(is_guest)
+    }
+}

@@ -1,0 +1,373 @@
+//! Writer terms: the writer of a replicated volume and the members that hold copies of it.
+//!
+//! A term is one node's period as the writer. Its record is on two disks before a task writes to the volume. Every node
+//! therefore knows where the newest data is, even after a cluster-wide power loss, and no slot is claimed by a host
+//! whose data is missing or stale.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use membership::clock::Stamp;
+use membership::id::NodeId;
+use membership::record::{AUTOMATIC, Digest, Key, Kind, Record};
+use membership::registers::Registers;
+use membership::time::Wall;
+use serde::{Deserialize, Serialize};
+use shoal_model::io::volumes::{History, Origin};
+
+/// The record of a writer term. It shares `Kind::Volume` with shared volume definitions and conflict copies.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct WriterTerm {
+    pub v: u16,
+    pub volume: String,
+    pub writer: NodeId,
+    /// The epoch of the slot claim under which the volume is written.
+    pub epoch: u64,
+    pub since_ms: u64,
+    /// The hosts assigned to keep a standby copy.
+    pub copies: BTreeSet<NodeId>,
+    /// The standbys that have all writes of this term, except for the last few seconds.
+    #[serde(rename = "whole")]
+    pub in_sync: BTreeSet<NodeId>,
+    /// The writes of other terms that are missing from this history, by epoch.
+    #[serde(rename = "lacks", default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub gaps: BTreeMap<u64, HistoryGap>,
+    /// The epochs of the latest terms known when this term began, including its own. 0 precedes the first term. Empty
+    /// if an older release wrote the record.
+    #[serde(rename = "knows", default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub known_epochs: BTreeSet<u64>,
+    /// The sorted names of the volumes that are replicated together with this one, including it. Empty for a single volume.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub group: Vec<String>,
+    /// The epoch in which each of the others last joined this volume. Their histories were separate before it.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub joined: BTreeMap<String, u64>,
+    /// The writer has lost the data and no host with a copy may run the task, so the standbys fetch it themselves.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub missing: bool,
+    /// An operator has removed the volume, with all its copies.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub removed: bool,
+}
+
+/// A gap in a volume's history: the writes of a term after round `after` did not reach later writers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HistoryGap {
+    /// The writer of that term, which keeps the missing writes.
+    pub writer: NodeId,
+    /// `u64::MAX`: the next term continued on the same disk.
+    pub after: u64,
+}
+
+/// Maximum number of gaps, and of known epochs, in a record.
+const MAX_HISTORY: usize = 16;
+
+impl WriterTerm {
+    /// The record of `writer`'s term `epoch`: `before` itself if it is that term already, or else a new one that follows it.
+    pub(crate) fn begin(
+        before: Option<&Self>,
+        volume: &str,
+        writer: NodeId,
+        epoch: u64,
+        wall: Wall,
+    ) -> Self {
+        if let Some(same) = before.filter(|it| (it.writer, it.epoch) == (writer, epoch)) {
+            return same.clone();
+        }
+        let mut term = Self {
+            v: 1,
+            volume: volume.to_owned(),
+            writer,
+            epoch,
+            since_ms: wall.0,
+            copies: before.map(|it| &it.copies | &it.in_sync).unwrap_or_default(),
+            in_sync: before.map(|it| it.in_sync.clone()).unwrap_or_default(),
+            gaps: before.map(|it| it.gaps.clone()).unwrap_or_default(),
+            known_epochs: Self::known_after(before, epoch),
+            group: before.map(|it| it.group.clone()).unwrap_or_default(),
+            joined: before.map(|it| it.joined.clone()).unwrap_or_default(),
+            missing: false,
+            removed: false,
+        };
+        term.gaps.remove(&epoch);
+        term.copies.remove(&writer);
+        term.in_sync.remove(&writer);
+        term
+    }
+
+    /// Records which earlier data this term starts from. A host that has more keeps it as a conflict copy.
+    pub(crate) fn continue_from(&mut self, before: Option<&Self>, origin: Origin) {
+        let writer = before.map(|it| it.writer).or(origin.source).unwrap_or(self.writer);
+        let base = origin.base.unwrap_or_default();
+        let skipped: Vec<u64> = self
+            .known_epochs
+            .iter()
+            .copied()
+            .filter(|it| *it > base.epoch && *it != self.epoch)
+            .collect();
+        // The record of the base's term was overwritten, so it is unknown how much of the recorded term the base contains.
+        let unrelated =
+            before.map(|it| it.epoch).filter(|it| *it < base.epoch && *it != self.epoch);
+        for epoch in skipped.into_iter().chain(unrelated) {
+            let writer = self.gaps.get(&epoch).map_or(writer, |gap| gap.writer);
+            self.record_gap(epoch, HistoryGap { writer, after: 0 });
+        }
+        if let Some(base) = origin.base.filter(|base| base.epoch != self.epoch) {
+            self.record_gap(base.epoch, HistoryGap { writer, after: base.round });
+        }
+        self.copies.extend(origin.source);
+        self.in_sync.extend(origin.source);
+        if origin.replaced {
+            // The previous writer stays a standby, so that the data can reach a host that the service may run on.
+            self.copies.extend(Some(writer).filter(|writer| *writer != self.writer));
+            self.in_sync.clear();
+        }
+    }
+
+    /// No standby is in sync with a group that has grown.
+    pub(crate) fn set_group(&mut self, volumes: &[String]) {
+        for added in volumes.iter().filter(|it| **it != self.volume && !self.group.contains(it)) {
+            self.in_sync.clear();
+            self.joined.insert(added.clone(), self.epoch);
+        }
+        self.joined.retain(|volume, _| volumes.contains(volume));
+        self.group = if volumes.len() > 1 { volumes.to_vec() } else { Vec::new() };
+    }
+
+    /// The standbys that are in sync for all of these volumes.
+    pub(crate) fn in_sync_for_all<'a>(
+        group: impl IntoIterator<Item = &'a Self>,
+    ) -> BTreeSet<NodeId> {
+        let all = group.into_iter().map(|term| term.in_sync.clone());
+        all.reduce(|one, other| &one & &other).unwrap_or_default()
+    }
+
+    pub(crate) fn history(&self) -> History {
+        let last_rounds = self.gaps.iter().map(|(epoch, gap)| (*epoch, gap.after)).collect();
+        History { last_rounds, epochs: self.known_epochs.clone() }
+    }
+
+    pub(crate) fn record_gap(&mut self, epoch: u64, gap: HistoryGap) {
+        self.gaps.insert(epoch, gap);
+        while self.gaps.len() > MAX_HISTORY {
+            self.gaps.pop_first();
+        }
+    }
+
+    /// Returns the known epochs of a term that follows `current`.
+    pub(crate) fn known_after(current: Option<&Self>, epoch: u64) -> BTreeSet<u64> {
+        let mut known = current.map(|term| term.known_epochs.clone()).unwrap_or_default();
+        known.extend([current.map_or(0, |term| term.epoch), epoch]);
+        known.into_iter().rev().take(MAX_HISTORY).collect()
+    }
+
+    pub(crate) fn key(volume: &str) -> Key {
+        Key { kind: Kind::Volume, id: Digest::of_bytes(format!("tenure {volume}").as_bytes()).0 }
+    }
+
+    fn of(record: &Record) -> Option<Self> {
+        serde_json::from_slice(record.body.as_deref()?).ok()
+    }
+
+    /// Returns the stored form. Of two concurrent terms the later one wins, without a conflict record. The other term's
+    /// host keeps its writes and reports them.
+    pub(crate) fn stored(&self) -> Vec<u8> {
+        let mut bytes = serde_json::to_vec(self).unwrap_or_default();
+        bytes.push(AUTOMATIC);
+        bytes
+    }
+
+    /// Whether the two volumes list each other, and have shared a term since they last joined. Volumes that are only
+    /// joining a group have separate histories.
+    fn is_replicated_with(&self, other: &Self) -> bool {
+        let joined = self.joined.get(&other.volume).max(other.joined.get(&self.volume));
+        let mut shared = self.known_epochs.intersection(&other.known_epochs);
+        !self.removed
+            && !other.removed
+            && self.group.contains(&other.volume)
+            && other.group.contains(&self.volume)
+            && shared.any(|epoch| *epoch > 0 && Some(epoch) >= joined)
+    }
+
+    /// Whether `node` has the data, except possibly for the last few seconds, or must fetch it from a host that does.
+    pub(crate) fn has_data_on(&self, node: NodeId) -> bool {
+        self.writer == node
+            || self.in_sync.contains(&node)
+            || self.missing && self.copies.contains(&node)
+    }
+}
+
+/// The latest term of each volume, decoded once per change. Keyed by the id of its register.
+///
+/// The records of a group are written together, but may arrive one by one. The latest of them therefore stands for the whole
+/// group. Its volumes could otherwise be promoted separately, from different points in time.
+#[derive(Debug, Default)]
+pub(crate) struct WriterTerms {
+    stored: BTreeMap<u128, (Stamp, WriterTerm)>,
+    effective: BTreeMap<u128, WriterTerm>,
+}
+
+impl WriterTerms {
+    pub(crate) fn read(registers: &Registers) -> Self {
+        let mut terms = Self::default();
+        registers.live(Kind::Volume).for_each(|(id, _)| terms.refresh(id, registers));
+        terms
+    }
+
+    /// Decodes a `Kind::Volume` register again after it changed.
+    pub(crate) fn refresh(&mut self, id: u128, registers: &Registers) {
+        let record = registers.get(&Key { kind: Kind::Volume, id });
+        self.set(id, record.and_then(|it| Some((it.stamp, WriterTerm::of(it)?))));
+    }
+
+    fn set(&mut self, id: u128, stored: Option<(Stamp, WriterTerm)>) {
+        let before = self.stored.remove(&id);
+        let groups = before.iter().chain(&stored).flat_map(|(_, term)| &term.group);
+        let affected: BTreeSet<u128> =
+            groups.map(|it| WriterTerm::key(it).id).chain([id]).collect();
+        self.stored.extend(stored.map(|it| (id, it)));
+        for id in affected {
+            match self.effective_term(id) {
+                Some(term) => self.effective.insert(id, term),
+                None => self.effective.remove(&id),
+            };
+        }
+    }
+
+    fn effective_term(&self, id: u128) -> Option<WriterTerm> {
+        let (stamp, own) = self.stored.get(&id)?;
+        let group = own.group.iter().filter_map(|it| self.stored.get(&WriterTerm::key(it).id));
+        let later = group.filter(|(other, term)| other > stamp && own.is_replicated_with(term));
+        let latest = later.max_by_key(|(stamp, _)| *stamp).map(|(_, term)| term);
+        let other_term = latest.filter(|it| (it.writer, it.epoch) != (own.writer, own.epoch));
+        Some(WriterTerm { volume: own.volume.clone(), ..other_term.unwrap_or(own).clone() })
+    }
+
+    pub(crate) fn get(&self, volume: &str) -> Option<&WriterTerm> {
+        self.by_id(WriterTerm::key(volume).id)
+    }
+
+    pub(crate) fn by_id(&self, id: u128) -> Option<&WriterTerm> {
+        self.effective.get(&id).filter(|term| !term.removed)
+    }
+
+    pub(crate) fn iter(&self) -> impl Iterator<Item = &WriterTerm> {
+        self.with_removed().filter(|term| !term.removed)
+    }
+
+    pub(crate) fn with_removed(&self) -> impl Iterator<Item = &WriterTerm> {
+        self.effective.values()
+    }
+
+    /// Whether the record is a term that has lost against another term of its volume.
+    pub(crate) fn is_superseded(&self, record: &Record) -> bool {
+        let current =
+            self.effective.get(&record.key.id).filter(|_| record.key.kind == Kind::Volume);
+        let Some((current, term)) = current.and_then(|it| Some((it, WriterTerm::of(record)?)))
+        else {
+            return false;
+        };
+        !term.removed && (term.writer, term.epoch) != (current.writer, current.epoch)
+    }
+
+    /// The terms of a volume's group that agree with `term`, sorted by name. They disagree while volumes join or leave.
+    pub(crate) fn group_of<'a>(&'a self, term: &'a WriterTerm) -> Vec<&'a WriterTerm> {
+        if !term.group.contains(&term.volume) {
+            return vec![term];
+        }
+        let terms = term.group.iter().filter_map(|volume| self.get(volume));
+        let key = (term.writer, term.epoch, &term.group);
+        terms.filter(|other| (other.writer, other.epoch, &other.group) == key).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use shoal_model::io::volumes::Position;
+
+    use super::*;
+    use crate::desired::conflict_copies::ConflictCopyRecord;
+    use crate::desired::volumes;
+
+    #[test]
+    fn volume_record_types_are_not_confused() {
+        let term = WriterTerm {
+            v: 1,
+            volume: "db".to_owned(),
+            writer: NodeId(1),
+            epoch: 7,
+            since_ms: 9,
+            copies: [NodeId(u128::MAX)].into(),
+            in_sync: BTreeSet::new(),
+            gaps: [(5, HistoryGap { writer: NodeId(2), after: 3 })].into(),
+            known_epochs: [0, 7].into(),
+            group: vec!["db".to_owned(), "logs".to_owned()],
+            joined: [("logs".to_owned(), 7)].into(),
+            missing: false,
+            removed: false,
+        };
+        let stored = term.stored();
+        assert_eq!(serde_json::from_slice::<WriterTerm>(&stored).unwrap(), term);
+        assert!(serde_json::from_slice::<volumes::SharedVolumeBody>(&stored).is_err());
+        assert!(serde_json::from_slice::<ConflictCopyRecord>(&stored).is_err());
+        let shared = volumes::SharedVolumeBody { v: 1, spec: serde_json::json!({ "Name": "a" }) };
+        assert!(
+            serde_json::from_slice::<WriterTerm>(&serde_json::to_vec(&shared).unwrap()).is_err()
+        );
+        assert!(term.has_data_on(NodeId(1)) && !term.has_data_on(NodeId(u128::MAX)));
+    }
+
+    /// Without the gap, the recorded writer would take its data for an outdated copy and delete it.
+    #[test]
+    fn recorded_term_is_a_gap_if_the_base_is_from_an_unrecorded_one() {
+        let recorded = WriterTerm::begin(None, "db", NodeId(1), 10, Wall(0));
+        let mut term = WriterTerm::begin(Some(&recorded), "db", NodeId(3), 30, Wall(0));
+        let base = Some(Position { epoch: 20, round: 5 });
+        term.continue_from(Some(&recorded), Origin { base, ..Origin::default() });
+        assert!(term.history().excludes(Position { epoch: 10, round: 7 }, true, 30));
+    }
+
+    #[test]
+    fn latest_record_of_a_group_stands_for_all_its_volumes() {
+        let both = ["db".to_owned(), "log".to_owned()];
+        let term = |volume, before: Option<&WriterTerm>, epoch: u64| {
+            let mut term = WriterTerm::begin(before, volume, NodeId(epoch.into()), epoch, Wall(0));
+            term.set_group(&both);
+            term
+        };
+        let group_of_db = |records: [WriterTerm; 2]| {
+            let mut terms = WriterTerms::default();
+            for term in records {
+                let stamp = Stamp { ms: term.epoch, counter: 0 };
+                terms.set(WriterTerm::key(&term.volume).id, Some((stamp, term)));
+            }
+            let group = terms.group_of(terms.get("db").unwrap());
+            Vec::from_iter(group.iter().map(|term| (term.volume.clone(), term.epoch)))
+        };
+        let (db, log) = (term("db", None, 10), term("log", None, 10));
+        let next_log = term("log", Some(&log), 20);
+        let whole = both.clone().map(|volume| (volume, 20));
+        assert_eq!(group_of_db([db.clone(), next_log.clone()]), whole);
+        assert_eq!(group_of_db([next_log, db.clone()]), whole);
+        let mut alone = term("log", Some(&log), 20);
+        alone.set_group(&both[1..]);
+        let rejoining = term("log", Some(&alone), 30);
+        assert_eq!(group_of_db([db.clone(), rejoining]), [("db".to_owned(), 10)]);
+        let joining = term("log", None, 20);
+        assert_eq!(group_of_db([db, joining]), [("db".to_owned(), 10)]);
+    }
+
+    #[test]
+    fn term_remembers_the_latest_preceding_epochs() {
+        let released = r#"{"v":1,"volume":"db","writer":WRITER,"epoch":10,"since_ms":9,"copies":[],"whole":[]}"#;
+        let released = released.replace("WRITER", &serde_json::to_string(&NodeId(1)).unwrap());
+        let old: WriterTerm = serde_json::from_str(&released).unwrap();
+        let next = |term: WriterTerm, epoch| WriterTerm {
+            epoch,
+            known_epochs: WriterTerm::known_after(Some(&term), epoch),
+            ..term
+        };
+        assert_eq!(next(old.clone(), 20).known_epochs, [10, 20].into());
+        assert_eq!((100..120).fold(old, next).known_epochs, (104..120).collect());
+        assert_eq!(WriterTerm::known_after(None, 10), [0, 10].into());
+    }
+}

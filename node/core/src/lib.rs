@@ -1,0 +1,65 @@
+//! The sans-IO state machine of a node: `Node::handle(now, Input) -> Effects`.
+//!
+//! All of a node's behaviour is one function from inputs to effects. It reads no clock, opens no socket and uses no
+//! randomness other than its seed, so the daemon and the simulator drive the same code. Inputs mark services dirty. A
+//! reconciliation pass then plans each dirty service from scratch, from the cluster view, the desired state and the
+//! observed state. This is level-triggered: a lost event delays convergence but does not affect correctness.
+//!
+//! The modules are layered. Each one depends only on those listed below it:
+//!
+//! | module | responsibility |
+//! | --- | --- |
+//! | [`lifecycle`] | probes and the order of a task's containers, state machines that a runtime drives |
+//! | [`query`] | read-only queries |
+//! | `node` | input dispatch, timers and the wiring of the components |
+//! | [`what_if`] | what-if plans |
+//! | `commands` | validation and execution of operator commands |
+//! | [`hosts`] | host provisioning and deprovisioning |
+//! | `slots` | claiming, replacing and releasing slots |
+//! | `volumes` | volume writers, standby copies and leases |
+//! | [`certificates`] | ACME certificate ordering and renewal |
+//! | [`network`] | this host's desired network config |
+//! | [`traffic`] | a canary's error rates, and scaling to zero |
+//! | [`images`] | image name resolution and image sources |
+//! | [`scale`] | autoscaling |
+//! | `records` | persisting and replicating records |
+//! | `peers` | peer tracking and messaging |
+//! | `tasks` | lifecycle of the tasks on this host |
+//! | `env` | identity, settings, view and outbox, which are passed to the components above |
+//! | [`view`] | this node's view of the cluster |
+//! | [`desired`] | desired state, decoded from records |
+//! | `agenda` | queue of services to reconcile |
+
+pub(crate) mod agenda;
+pub mod certificates;
+pub(crate) mod commands;
+pub mod desired;
+mod env;
+pub mod hosts;
+pub mod images;
+pub mod lifecycle;
+pub mod network;
+pub(crate) mod node;
+pub(crate) mod peers;
+pub mod query;
+pub(crate) mod records;
+pub mod scale;
+pub(crate) mod slots;
+pub(crate) mod tasks;
+pub mod traffic;
+pub mod view;
+pub(crate) mod volumes;
+pub mod what_if;
+
+pub use commands::join_policy::join_policy_of;
+pub use commands::restore::restored_records;
+pub use desired::completions::recorded_completions;
+pub use desired::derived::released_template;
+pub use node::{Node, NodeInit, cohort};
+pub use records::pools::PoolCipher;
+pub use shoal_model::io::{Effect, Input, Notice};
+pub use shoal_model::settings::{HostPool, Settings};
+pub use slots::gates::{AWAITS_PROMOTION, PREDEPLOY_RETRY};
+pub use tasks::placeholders::check_templates;
+pub use view::facts::Sign;
+pub use view::members::{Admission, AdmissionBody, initial_availability_record};

@@ -1,0 +1,31 @@
+//! The decisions about a task's [lifecycle](shoal_model::spec::lifecycle) that a runtime executes beside the node.
+//!
+//! A host runs hundreds of probes a second, and few of them change anything. A runtime therefore drives these state machines
+//! itself, and reports a task to the core as one container whose state summarises all its containers and probes.
+
+pub mod containers;
+pub mod probing;
+
+use shoal_model::io::runtime::{ContainerHealth, ContainerState, ObservedContainer};
+
+/// Why a running task must not get traffic.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Problem {
+    /// The task keeps running.
+    Unready(String),
+    /// The task must be replaced.
+    Failed(String),
+}
+
+impl Problem {
+    /// Adds the problem to the report of a running container, unless that already shows an equal or worse one.
+    pub fn apply(self, found: &mut ObservedContainer) {
+        use ContainerHealth::{Unhealthy, Unready};
+        let ContainerState::Running { health } = &mut found.state else { return };
+        (*health, found.detail) = match (self, *health) {
+            (_, Unhealthy) | (Self::Unready(_), Unready) => return,
+            (Self::Unready(reason), _) => (Unready, Some(reason)),
+            (Self::Failed(reason), _) => (Unhealthy, Some(reason)),
+        };
+    }
+}

@@ -1,0 +1,310 @@
+//! Schedules the post-start hook and the probes of one task, and derives its readiness from their results.
+//!
+//! The hook runs first, then the startup probe until it passes, then the readiness and liveness probes. One check runs at a
+//! time.
+
+use std::sync::Arc;
+
+use membership::time::{Instant, Millis};
+use shoal_model::spec::lifecycle::{Action, Lifecycle, Probe};
+
+use super::Problem;
+
+/// Until a task is ready for the first time, it is probed after an eighth of its age, so that a long period does not delay
+/// its start. A command costs a process, so it is not repeated as quickly as a request.
+const EAGER_DIVISOR: u64 = 8;
+const MIN_REQUEST_INTERVAL: Millis = Millis(20);
+const MIN_COMMAND_INTERVAL: Millis = Millis(200);
+/// The probes of a host are aligned to a tenth of their period, so that many share one wakeup.
+const ALIGNMENT_DIVISOR: u64 = 10;
+const HOOK_TIMEOUT: Millis = Millis::from_secs(300);
+/// The delay after a check that could not be run.
+const SKIP_DELAY: Millis = Millis(500);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Check {
+    PostStart,
+    Startup,
+    Readiness,
+    Liveness,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Outcome {
+    Passed,
+    Failed(String),
+    /// The check says nothing about the task, because the engine did not respond or shoal had frozen the container.
+    Skipped,
+}
+
+/// The part of the state that a runtime keeps for the next shoal process, which must neither repeat the hook nor interrupt
+/// the traffic of a ready task.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Progress {
+    #[default]
+    Hook,
+    Startup,
+    NeverReady,
+    Ready,
+    Unready,
+}
+
+/// The state of one periodic probe.
+#[derive(Clone, Copy, Debug, Default)]
+struct Streak {
+    due: Instant,
+    failures: u32,
+    successes: u32,
+}
+
+#[derive(Clone, Debug)]
+pub struct Prober {
+    lifecycle: Arc<Lifecycle>,
+    progress: Progress,
+    /// When the current step began, not counting the time in which checks were skipped.
+    since: Instant,
+    /// The hook, the startup probe or the readiness probe, depending on `progress`.
+    gate: Streak,
+    liveness: Streak,
+    problem: Option<Problem>,
+}
+
+impl Prober {
+    /// Returns `None` if the task has nothing to check.
+    pub fn new(lifecycle: &Arc<Lifecycle>, progress: Progress, at: Instant) -> Option<Self> {
+        let probes = [&lifecycle.startup, &lifecycle.readiness, &lifecycle.liveness];
+        if lifecycle.post_start.is_none() && probes.iter().all(|probe| probe.is_none()) {
+            return None;
+        }
+        let (gate, liveness) = Default::default();
+        let mut prober = Self {
+            lifecycle: Arc::clone(lifecycle),
+            progress,
+            since: at,
+            gate,
+            liveness,
+            problem: None,
+        };
+        prober.enter(progress, at);
+        Some(prober)
+    }
+
+    pub fn progress(&self) -> Progress {
+        self.progress
+    }
+
+    /// `None` if the task is ready.
+    pub fn problem(&self) -> Option<&Problem> {
+        self.problem.as_ref()
+    }
+
+    /// Begins a step, or the first later one that the task has.
+    fn enter(&mut self, progress: Progress, at: Instant) {
+        let Lifecycle { post_start, startup, readiness, liveness, .. } = &*self.lifecycle;
+        let delay = |probe: &Option<Probe>| probe.as_ref().map_or(Millis::ZERO, |it| it.delay);
+        let (awaited, delay_before) = match progress {
+            Progress::Hook if post_start.is_none() => return self.enter(Progress::Startup, at),
+            Progress::Hook => (Some("post-start hook"), Millis::ZERO),
+            Progress::Startup if startup.is_none() => return self.enter(Progress::NeverReady, at),
+            Progress::Startup => (Some("startup probe"), delay(startup)),
+            Progress::NeverReady if readiness.is_none() => return self.enter(Progress::Ready, at),
+            Progress::NeverReady => (Some("readiness probe"), delay(readiness)),
+            Progress::Unready => (Some("readiness probe"), Millis::ZERO),
+            Progress::Ready => (None, Millis::ZERO),
+        };
+        let first_liveness = liveness.as_ref().map_or(Millis::ZERO, |it| it.delay.max(it.period));
+        self.liveness = Streak { due: at + first_liveness, ..Streak::default() };
+        self.gate = Streak { due: at + delay_before, ..Streak::default() };
+        self.problem = awaited.map(|name| Problem::Unready(format!("waiting for its {name}")));
+        (self.progress, self.since) = (progress, self.gate.due);
+    }
+
+    /// The next check and its time. `None` if there will be no other.
+    pub fn next(&self) -> Option<(Instant, Check)> {
+        match self.progress {
+            _ if matches!(self.problem, Some(Problem::Failed(_))) => None,
+            Progress::Hook => Some((self.gate.due, Check::PostStart)),
+            Progress::Startup => Some((self.gate.due, Check::Startup)),
+            _ => {
+                let readiness =
+                    self.lifecycle.readiness.as_ref().map(|_| (self.gate.due, Check::Readiness));
+                let liveness =
+                    self.lifecycle.liveness.as_ref().map(|_| (self.liveness.due, Check::Liveness));
+                readiness.into_iter().chain(liveness).min_by_key(|(due, _)| *due)
+            }
+        }
+    }
+
+    /// Applies the result of the check that [`Self::next`] returned.
+    pub fn record(&mut self, check: Check, outcome: Outcome, at: Instant) {
+        let lifecycle = Arc::clone(&self.lifecycle);
+        let streak = if check == Check::Liveness { &mut self.liveness } else { &mut self.gate };
+        let failure = match outcome {
+            Outcome::Skipped => {
+                self.since = self.since + at.since(streak.due) + SKIP_DELAY;
+                streak.due = at + SKIP_DELAY;
+                return;
+            }
+            Outcome::Passed => None,
+            Outcome::Failed(reason) => Some(reason),
+        };
+        let Some(probe) = check.probe(&lifecycle) else {
+            match failure {
+                None => self.enter(Progress::Startup, at),
+                Some(reason) => {
+                    self.problem =
+                        Some(Problem::Failed(format!("its post-start hook failed: {reason}")))
+                }
+            }
+            return;
+        };
+        let age = at.since(self.since);
+        let is_eager = check != Check::Liveness
+            && failure.is_some()
+            && matches!(self.progress, Progress::Startup | Progress::NeverReady);
+        *streak = Streak {
+            due: if is_eager { at + eager_interval(probe, age) } else { aligned(at, probe.period) },
+            failures: if failure.is_some() { streak.failures.saturating_add(1) } else { 0 },
+            successes: if failure.is_none() { streak.successes.saturating_add(1) } else { 0 },
+        };
+        let (has_failed, has_passed) =
+            (streak.failures >= probe.failures, streak.successes >= probe.successes);
+        let limit = probe.period * u64::from(probe.failures);
+        match (check, failure) {
+            (Check::Startup, None) if has_passed => self.enter(Progress::NeverReady, at),
+            (Check::Startup, Some(reason)) if age >= limit => {
+                self.problem = Some(Problem::Failed(format!(
+                    "its startup probe did not pass within {limit}: {reason}"
+                )));
+            }
+            (Check::Startup, Some(reason)) => {
+                self.problem =
+                    Some(Problem::Unready(format!("waiting for its startup probe: {reason}")));
+            }
+            (Check::Readiness, None) if has_passed => {
+                (self.progress, self.problem) = (Progress::Ready, None)
+            }
+            (Check::Readiness, Some(reason)) if self.progress == Progress::NeverReady => {
+                self.problem =
+                    Some(Problem::Unready(format!("waiting for its readiness probe: {reason}")));
+            }
+            (Check::Readiness, Some(reason)) if has_failed => {
+                self.progress = Progress::Unready;
+                self.problem =
+                    Some(Problem::Unready(format!("its readiness probe fails: {reason}")));
+            }
+            (Check::Liveness, Some(reason)) if has_failed => {
+                self.problem =
+                    Some(Problem::Failed(format!("its liveness probe failed: {reason}")));
+            }
+            _ => {}
+        }
+    }
+}
+
+impl Check {
+    fn probe(self, lifecycle: &Lifecycle) -> Option<&Probe> {
+        match self {
+            Self::PostStart => None,
+            Self::Startup => lifecycle.startup.as_ref(),
+            Self::Readiness => lifecycle.readiness.as_ref(),
+            Self::Liveness => lifecycle.liveness.as_ref(),
+        }
+    }
+
+    /// The action to run and its timeout.
+    pub fn action(self, lifecycle: &Lifecycle) -> Option<(&Action, Millis)> {
+        match self {
+            Self::PostStart => Some((lifecycle.post_start.as_ref()?, HOOK_TIMEOUT)),
+            _ => self.probe(lifecycle).map(|probe| (&probe.action, probe.timeout)),
+        }
+    }
+}
+
+fn eager_interval(probe: &Probe, age: Millis) -> Millis {
+    let min = if matches!(probe.action, Action::Exec(_)) {
+        MIN_COMMAND_INTERVAL
+    } else {
+        MIN_REQUEST_INTERVAL
+    };
+    Millis(age.0 / EAGER_DIVISOR).max(min).min(probe.period)
+}
+
+fn aligned(at: Instant, period: Millis) -> Instant {
+    let (due, step) = ((at + period).0, (period.0 / ALIGNMENT_DIVISOR).max(1));
+    Instant(due - due % step)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn prober(labels: &[(&str, &str)], progress: Progress) -> Prober {
+        let labels =
+            labels.iter().map(|(name, value)| (format!("shoal.{name}"), (*value).to_owned()));
+        let lifecycle = Lifecycle::parse(&labels.collect()).unwrap().unwrap();
+        Prober::new(&Arc::new(lifecycle), progress, Instant(0)).unwrap()
+    }
+
+    /// Runs all checks that are due before `until`, and returns them.
+    fn run(prober: &mut Prober, until: u64, outcome: impl Fn(Check) -> Outcome) -> Vec<Check> {
+        let mut checks = Vec::new();
+        while let Some((at, check)) = prober.next().filter(|(at, _)| at.0 < until) {
+            prober.record(check, outcome(check), at);
+            checks.push(check);
+        }
+        checks
+    }
+
+    fn failing(failed: Check) -> impl Fn(Check) -> Outcome {
+        move |check| if check == failed { Outcome::Failed("no".into()) } else { Outcome::Passed }
+    }
+
+    const ALL: [(&str, &str); 4] = [
+        ("hook.started", "true"),
+        ("probe.start", "tcp://:1"),
+        ("probe.ready", "tcp://:1"),
+        ("probe.live", "tcp://:1"),
+    ];
+
+    #[test]
+    fn the_hook_and_the_startup_probe_come_first_and_only_once() {
+        let mut prober = prober(&ALL, Progress::Hook);
+        let checks = run(&mut prober, 6_000, |_| Outcome::Passed);
+        use Check::*;
+        assert_eq!(checks, [PostStart, Startup, Readiness, Readiness, Liveness]);
+        let resumed = self::prober(&ALL, prober.progress());
+        assert_eq!((resumed.problem(), resumed.next()), (None, Some((Instant(0), Readiness))));
+    }
+
+    #[test]
+    fn failed_readiness_never_ends_a_task_and_failed_liveness_does() {
+        let mut prober = prober(&ALL, Progress::Ready);
+        run(&mut prober, 10_000, failing(Check::Readiness));
+        assert_eq!(prober.problem(), None);
+        run(&mut prober, 3_600_000, failing(Check::Readiness));
+        assert_eq!(
+            prober.problem(),
+            Some(&Problem::Unready("its readiness probe fails: no".into()))
+        );
+        run(&mut prober, 3_610_000, failing(Check::Liveness));
+        assert_eq!(prober.problem(), None);
+        run(&mut prober, u64::MAX, failing(Check::Liveness));
+        assert_eq!(
+            prober.problem(),
+            Some(&Problem::Failed("its liveness probe failed: no".into()))
+        );
+    }
+
+    #[test]
+    fn quick_retries_and_skipped_checks_do_not_shorten_the_time_to_start() {
+        let mut prober = prober(&ALL[1..], Progress::Hook);
+        assert_eq!(run(&mut prober, 100, failing(Check::Startup)).len(), 5);
+        run(&mut prober, 1_000_000, |_| Outcome::Skipped);
+        assert!(!run(&mut prober, 1_290_000, failing(Check::Startup)).contains(&Check::Liveness));
+        assert!(matches!(prober.problem(), Some(Problem::Unready(_))));
+        run(&mut prober, 1_310_000, failing(Check::Startup));
+        assert!(matches!(prober.problem(), Some(Problem::Failed(_))));
+    }
+}

@@ -1,0 +1,296 @@
+//! Builds the desired network config for this host's network driver and name server from the view.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use membership::feature::Feature;
+use membership::id::{NetworkId, NodeId, ServiceId};
+use membership::member::MemberState;
+use membership::time::{Millis, Now};
+use shoal_model::io::Effect;
+use shoal_model::io::network::config::{AttachedEndpoint, MappedPort};
+use shoal_model::io::network::config::{
+    AttachedService, Backend, DesiredNetworkConfig, Ingress, Network, Peer,
+};
+use shoal_model::slot::{Protocol, Slot, SlotId};
+use shoal_model::spec::document::DOMAIN_LABEL;
+use shoal_model::spec::template::expand;
+
+use crate::desired::attached::endpoint_id;
+use crate::desired::derived::Derived;
+use crate::desired::services::Service;
+use crate::env::Env;
+use crate::network::canaries::add_canaries;
+use crate::network::documents::add_documents;
+use crate::network::networking::Networking;
+use crate::network::routed::config_for_routes;
+use crate::tasks::placeholders::template_context;
+use crate::tasks::start::NodeContext;
+use crate::view::View;
+use crate::view::networks::{Endpoint, EndpointPhase};
+
+/// Minimum interval between rebuilds, so that a burst of changes produces one config.
+const MIN_REBUILD_INTERVAL: Millis = Millis(20);
+
+impl Networking {
+    /// Rebuilds the config if it is stale, and emits it if it changed.
+    pub(crate) fn emit_config(&mut self, env: &mut Env, now: Now) {
+        if !self.stale || !self.is_synced {
+            return;
+        }
+        let next = self.built_at + MIN_REBUILD_INTERVAL;
+        if now.at < next {
+            let wake = self.wake.map_or(next, |wake| wake.min(next));
+            self.wake = Some(wake);
+            return;
+        }
+        self.stale = false;
+        self.built_at = now.at;
+        let config = self.build_network_config(env);
+        if config != *self.config {
+            let config = Arc::new(config);
+            self.config = Arc::clone(&config);
+            env.out.push(Effect::Network(config));
+        }
+    }
+
+    /// The most recently emitted network config.
+    pub(crate) fn config(&self) -> Arc<DesiredNetworkConfig> {
+        Arc::clone(&self.config)
+    }
+
+    fn build_network_config(&self, env: &Env) -> DesiredNetworkConfig {
+        let here = self.own_blocks.keys();
+        let networks: BTreeMap<NetworkId, Network> =
+            here.filter_map(|id| Some((*id, self.config_for_network(env, *id)?))).collect();
+        let ingress = env.view.networks().ingress().map(|network| network.id);
+        let ingress = ingress.filter(|id| networks.contains_key(id));
+        let mut config = DesiredNetworkConfig {
+            is_synced: true,
+            ingress_network: ingress,
+            ingress: ingress.map(|id| config_for_ports(env, id)).unwrap_or_default(),
+            routes: config_for_routes(env, ingress),
+            standalone: self.config_for_containers(env, &networks),
+            networks,
+        };
+        add_documents(&env.view, &mut config);
+        config
+    }
+
+    fn config_for_network(&self, env: &Env, id: NetworkId) -> Option<Network> {
+        let network = env.view.networks().get(id)?;
+        let engine = self.engine_network(&env.view, id)?;
+        let is_ingress = network.flag("Ingress");
+        let on = env.view.attached().by_network.get(&id).filter(|_| !is_ingress);
+        let services = on.into_iter().flatten().filter_map(|service| {
+            let service = env.view.services().get(*service)?;
+            Some((service.id, config_for_service(env, id, service)?))
+        });
+        Some(Network {
+            name: network.name.clone(),
+            subnet: network.subnet,
+            vni: network.vni,
+            internal: engine.internal,
+            encrypted: network.encrypted,
+            encryption_disabled: network.encryption_disabled,
+            mtu: network.mtu,
+            virtual_range: network.layout.virtual_range(),
+            gateway: engine.gateway,
+            standalone_range: engine.standalone_range,
+            peers: config_for_peers(env, id),
+            services: services.collect(),
+            endpoints: config_for_endpoints(env, id),
+            domain: network.spec["Labels"][DOMAIN_LABEL].as_str().map(str::to_ascii_lowercase),
+        })
+    }
+}
+
+fn config_for_peers(env: &Env, id: NetworkId) -> BTreeMap<NodeId, Peer> {
+    let Some(network) = env.view.networks().get(id) else { return BTreeMap::new() };
+    let blocks_by_node = env.view.blocks().get(&id).into_iter().flatten();
+    blocks_by_node
+        .filter(|(node, _)| **node != env.me)
+        .filter_map(|(node, blocks)| {
+            let member = env.view.members().get(*node).filter(|member| member.belongs())?;
+            let address: IpAddr = member.addr()?.ip();
+            let first = blocks.first().filter(|block| block.since.is_some());
+            let gateway = first.and_then(|block| network.layout.gateway(block.index));
+            let wireguard = env.view.wireguards().get(node).copied();
+            let compact_packets =
+                member.profile.as_ref().is_some_and(|it| it.supports(Feature::CompactPackets));
+            Some((*node, Peer { address, gateway, wireguard, compact_packets }))
+        })
+        .collect()
+}
+
+fn config_for_service(env: &Env, id: NetworkId, service: &Service) -> Option<AttachedService> {
+    let spec = service.active()?;
+    let attachment = spec.networks.iter().find(|attachment| attachment.network == id)?;
+    let is_internal = |id| env.view.networks().get(id).is_some_and(|it| it.flag("Internal"));
+    let is_external = spec.networks.iter().any(|other| !is_internal(other.network));
+    let owner =
+        env.view.networks().name_of(id).and_then(|name| env.view.access().namespaces.owner(name));
+    let guest_of = service.namespace.as_ref().filter(|own| owner != Some(own));
+    Some(AttachedService {
+        guest_of: guest_of.map(|namespace| namespace.name.clone()),
+        name: service.name().to_owned(),
+        aliases: attachment.aliases.clone(),
+        address: env.view.attached().address(id, service.id),
+        backends: backends(env, id, service),
+        prefer_local: spec.prefer_local,
+        resolvers: spec.resolvers.clone(),
+        has_egress: is_external || spec.uses_routing_mesh(),
+    })
+}
+
+fn config_for_endpoints(env: &Env, network: NetworkId) -> Vec<AttachedEndpoint> {
+    let (attached, services) = (env.view.attached(), env.view.services());
+    let endpoint = |(name, definer): (&str, ServiceId)| {
+        let definer = services.get(definer)?;
+        let endpoint = definer.active()?.endpoints().iter().find(|it| it.name == name)?;
+        // A label must not let another team's service take the traffic.
+        let is_selected = |it: &&Service| {
+            it.origin.is_none()
+                && (&it.namespace, it.pool()) == (&definer.namespace, definer.pool())
+                && endpoint.selects(&it.submitted.labels)
+        };
+        let on = attached.by_network.get(&network)?.iter().filter_map(|id| services.get(*id));
+        let backends: Vec<_> =
+            on.filter(is_selected).flat_map(|it| backends(env, network, it)).collect();
+        let ports = endpoint.ports.iter().map(|it| MappedPort {
+            name: String::new(),
+            protocol: it.protocol,
+            port: it.published,
+            target: it.target,
+            backends: backends.clone(),
+        });
+        Some(AttachedEndpoint {
+            name: name.to_owned(),
+            address: attached.address(network, endpoint_id(name)),
+            ports: ports.collect(),
+            backends,
+            alias_of: None,
+        })
+    };
+    attached.endpoints_on(network).filter_map(endpoint).collect()
+}
+
+fn config_for_ports(env: &Env, ingress: NetworkId) -> Vec<Ingress> {
+    let published = env.view.attached().published.iter();
+    published
+        .filter_map(|((protocol, published), id)| {
+            let service = env.view.services().get(*id)?;
+            let spec = service.active()?;
+            let port = spec
+                .ingress_ports
+                .iter()
+                .find(|port| (port.protocol, port.published) == (*protocol, *published))?;
+            Some(Ingress {
+                service: *id,
+                protocol: *protocol,
+                published: *published,
+                target: port.target,
+                prefer_local: spec.prefer_local,
+                on_other_networks: !spec.networks.is_empty(),
+                proxy: spec.proxy.filter(|_| *protocol == Protocol::Tcp),
+                backends: backends(env, ingress, service),
+            })
+        })
+        .collect()
+}
+
+/// The tasks of `id`, which is the service or its canary, on live nodes. Sorted by slot and node.
+fn own_backends(env: &Env, network: NetworkId, id: ServiceId, service: &Service) -> Vec<Backend> {
+    let name = if id == service.id {
+        service.name().to_owned()
+    } else {
+        Derived::Canary.name(service.name())
+    };
+    let mut backends: Vec<(Slot, Backend)> = endpoints_of(&env.view, id)
+        .filter(|(node, _)| may_serve(env, *node))
+        .filter_map(|(node, endpoint)| {
+            let on = endpoint.addresses.iter().find(|(id, _)| *id == network)?;
+            let backend = Backend {
+                address: on.1,
+                node,
+                local: node == env.me,
+                task: endpoint.task,
+                slot_name: format!("{name}.{}", endpoint.slot),
+                hostname: (id == service.id)
+                    .then(|| hostname_of(env, service, endpoint, node))
+                    .flatten(),
+                ready: endpoint.phase == EndpointPhase::Ready,
+                draining: endpoint.phase == EndpointPhase::Draining,
+                is_canary: id != service.id,
+            };
+            Some((endpoint.slot, backend))
+        })
+        .collect();
+    backends.sort_by_key(|(slot, backend)| (*slot, backend.node, backend.task));
+    backends.into_iter().map(|(_, backend)| backend).collect()
+}
+
+/// The replicas that a service's name, ports and routes lead to: its own, and those of its canary.
+pub(super) fn backends(env: &Env, network: NetworkId, service: &Service) -> Vec<Backend> {
+    let mut backends = own_backends(env, network, service.id, service);
+    if service.origin.is_none() {
+        let canaries = own_backends(env, network, Derived::Canary.id(service.id), service);
+        add_canaries(&env.view, service, &mut backends, canaries);
+    }
+    // Replicas on a suspected host keep their connections, and get new ones only if there is no other replica.
+    if let Some(suspect) = env.view.suspect()
+        && backends.iter().any(|backend| backend.ready && backend.node != suspect)
+    {
+        for backend in backends.iter_mut().filter(|it| it.ready && it.node == suspect) {
+            (backend.ready, backend.draining) = (false, true);
+        }
+    }
+    backends
+}
+
+/// The hostname of a task's container. A template is expanded with the values of the node that runs the task.
+fn hostname_of(env: &Env, service: &Service, endpoint: &Endpoint, node: NodeId) -> Option<String> {
+    let text = service.task_template.container().hostname.as_str();
+    if !text.contains("{{") {
+        return (!text.is_empty()).then(|| text.to_owned());
+    }
+    // This runs for every task at every change, and most hostnames need no template engine.
+    let simple = text.replace("{{.Task.Slot}}", &endpoint.slot.to_string());
+    let simple = simple.replace("{{.Task.Index}}", &endpoint.slot.index().to_string());
+    if !simple.contains("{{") {
+        return Some(simple);
+    }
+    let profile = env.view.members().get(node)?.profile.as_ref()?;
+    let node_context = NodeContext {
+        cluster: env.cluster_id,
+        node,
+        hostname: profile.name.clone(),
+        address: profile.addr.ip(),
+        os: profile.os.clone(),
+        arch: profile.arch.clone(),
+    };
+    let slot_id = SlotId { service: service.id, slot: endpoint.slot };
+    let name = format!("{}.{}.{}", service.name(), endpoint.slot, endpoint.task);
+    let context =
+        template_context(&node_context, service, slot_id, &endpoint.task.to_string(), &name);
+    expand(text, &context).ok()
+}
+
+/// Whether the endpoints that `node` publishes can be assumed to be running.
+pub(crate) fn may_serve(env: &Env, node: NodeId) -> bool {
+    node == env.me
+        || env.view.members().get(node).is_some_and(|member| {
+            member.belongs() && !matches!(member.state, MemberState::Down | MemberState::Left)
+        })
+}
+
+/// The endpoints of a service's tasks on all nodes.
+pub(crate) fn endpoints_of(
+    view: &View,
+    service: ServiceId,
+) -> impl Iterator<Item = (NodeId, &Endpoint)> {
+    let all = (service, NodeId(0), 0)..=(service, NodeId(u128::MAX), u16::MAX);
+    let parts = view.endpoints().range(all);
+    parts.flat_map(|((_, node, _), endpoints)| endpoints.iter().map(move |e| (*node, e)))
+}

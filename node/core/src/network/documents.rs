@@ -1,0 +1,147 @@
+//! Adds the endpoints, published ports and HTTP routes that documents define to a host's network config.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+
+use membership::id::{ServiceId, TaskId};
+use shoal_model::io::network::config::{
+    AttachedEndpoint, Backend, DesiredNetworkConfig, Ingress, MappedPort, Network, ServiceRoute,
+};
+use shoal_model::slot::Protocol;
+use shoal_model::spec::document::{Endpoint, EndpointPort, Routes};
+use shoal_model::spec::routes::{Route, middlewares_of};
+
+use crate::desired::attached::endpoint_id;
+use crate::desired::documents::Document;
+use crate::desired::services::Service;
+use crate::network::routed::route_middlewares;
+use crate::view::View;
+
+/// A task behind an endpoint, with the version of its service that it runs.
+type Selected<'a> = (&'a Service, Backend);
+
+/// An endpoint on this host, and one of its services, under whose name requests are counted.
+type Resolved<'a> = (AttachedEndpoint, Option<&'a Service>);
+
+pub(super) fn add_documents(view: &View, config: &mut DesiredNetworkConfig) {
+    let mut resolved: BTreeMap<&str, Resolved> = BTreeMap::new();
+    for (document, endpoint) in view.documents().endpoints() {
+        let Some(network) = config.networks.get_mut(&endpoint.network) else { continue };
+        let selected = select(view, network, document, endpoint);
+        let attached = AttachedEndpoint {
+            name: endpoint.name.clone(),
+            address: view.attached().address(endpoint.network, endpoint_id(&document.name)),
+            ports: endpoint.ports.iter().map(|port| map_port(port, &selected)).collect(),
+            backends: selected.iter().map(|(_, backend)| backend.clone()).collect(),
+            alias_of: endpoint.alias_of.clone(),
+        };
+        for (port, mapped) in endpoint.ports.iter().zip(&attached.ports) {
+            let is_granted = |number: &u16| {
+                view.attached().document_ports.get(&(port.protocol, *number))
+                    == Some(&document.name)
+            };
+            config.ingress.extend(port.node_ports().filter(is_granted).map(|published| Ingress {
+                service: endpoint_id(&document.name),
+                protocol: port.protocol,
+                published,
+                target: mapped.target,
+                prefer_local: false,
+                proxy: None,
+                on_other_networks: false,
+                backends: mapped.backends.clone(),
+            }));
+        }
+        network.endpoints.push(attached.clone());
+        resolved.insert(&document.name, (attached, selected.first().map(|(service, _)| *service)));
+    }
+    for (document, routes) in view.documents().routing() {
+        config
+            .routes
+            .extend(document.routes.iter().map(|it| route(view, document, routes, it, &resolved)));
+    }
+}
+
+fn select<'a>(
+    view: &'a View,
+    network: &Network,
+    document: &Document,
+    endpoint: &Endpoint,
+) -> Vec<Selected<'a>> {
+    let namespace = view.access().namespaces.owner(&document.name);
+    let mut selected = Vec::new();
+    for (id, attached) in &network.services {
+        // A label must not let another team's service take the traffic.
+        let is_candidate = |it: &&Service| {
+            it.origin.is_none() && it.namespace.as_ref() == namespace && it.pool().is_none()
+        };
+        let Some(service) = view.services().get(*id).filter(is_candidate) else { continue };
+        let matches = |version: &Service| endpoint.selects(&version.submitted.labels);
+        if !matches(service) && !service.fallback.as_deref().is_some_and(matches) {
+            continue;
+        }
+        // During an update, the old tasks have the old labels and ports.
+        let claims = service.fallback.iter().flat_map(|_| view.claims().slots(*id));
+        let versions: BTreeMap<TaskId, &Service> = claims
+            .flat_map(|(_, holders)| holders)
+            .map(|(_, claim)| (claim.task.id, service.version_of(claim.task.template)))
+            .collect();
+        for backend in &attached.backends {
+            let version = versions.get(&backend.task).copied().unwrap_or(service);
+            if matches(version)
+                && (endpoint.hostname.is_none() || endpoint.hostname == backend.hostname)
+            {
+                let ready = backend.ready || endpoint.includes_unready && !backend.draining;
+                selected.push((version, Backend { ready, ..backend.clone() }));
+            }
+        }
+    }
+    selected
+}
+
+/// If the tasks have different numbers for the port, it leads to the number with the most ready tasks.
+fn map_port(port: &EndpointPort, selected: &[Selected]) -> MappedPort {
+    let mut by_target: BTreeMap<u16, Vec<Backend>> = BTreeMap::new();
+    for (service, backend) in selected {
+        if let Some(target) = port.target.resolve(&service.submitted.labels) {
+            by_target.entry(target).or_default().push(backend.clone());
+        }
+    }
+    let ready = |backends: &[Backend]| backends.iter().filter(|it| it.ready).count();
+    let largest = by_target.into_iter().min_by_key(|(_, backends)| Reverse(ready(backends)));
+    let (target, backends) = largest.unwrap_or((port.port, Vec::new()));
+    MappedPort {
+        name: port.name.clone(),
+        protocol: port.protocol,
+        port: port.port,
+        target,
+        backends,
+    }
+}
+
+/// A route whose endpoint or port is missing has no backends, so that clients get 503 instead of another route.
+fn route(
+    view: &View,
+    document: &Document,
+    routes: &Routes,
+    route: &Route,
+    endpoints: &BTreeMap<&str, Resolved>,
+) -> ServiceRoute {
+    let found = routes.targets.get(&route.name).and_then(|target| {
+        let (endpoint, service) = endpoints.get(target.endpoint.as_str())?;
+        let mut ports = endpoint.ports.iter().filter(|it| it.protocol == Protocol::Tcp);
+        Some((
+            ports.find(|it| it.name == target.port || it.port.to_string() == target.port)?,
+            (*service)?,
+        ))
+    });
+    let id: ServiceId = found.map_or_else(|| endpoint_id(&document.name), |(_, it)| it.id);
+    ServiceRoute {
+        service: id,
+        name: found.map_or(document.name.as_str(), |(_, service)| service.name()).to_owned(),
+        route: route.with_port(found.map_or(0, |(port, _)| port.target)),
+        middlewares: route_middlewares(view, id, &middlewares_of(&routes.labels), route),
+        backends: found.map(|(port, _)| port.backends.clone()).unwrap_or_default(),
+        canary: None,
+        holds_requests: false,
+    }
+}

@@ -1,0 +1,158 @@
+//! The packet rules that isolate networks from each other and from machines outside the cluster.
+//!
+//! - Containers are reached from outside their network through published ports only.
+//! - On the ingress network, only the target ports of published ports and HTTP routes are open.
+//! - The tunnel port accepts packets from members' kernels, but not from their containers.
+//! - The name server can trust a query's source address, because forged ones are dropped.
+//!
+//! These chains see every packet. Each rule tests the rare condition first and device names last, which are slow to compare.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Write;
+use std::net::IpAddr;
+
+use shoal_model::io::network::config::{Backend, DesiredNetworkConfig};
+use shoal_model::io::network::devices::{DNS_PORT, ENCRYPTED, WIREGUARD};
+use shoal_model::slot::Protocol;
+
+use crate::network::kernel::desired::{Host, Overlay};
+use crate::network::kernel::rules::{TABLE, chain, protocol_name, set};
+
+/// The bridge of the engine's default network.
+const DEFAULT_BRIDGE: &str = "docker0";
+
+/// The sets and chains that belong in the IPv4 table.
+pub(super) fn ipv4(
+    config: &DesiredNetworkConfig,
+    overlays: &BTreeMap<String, Overlay>,
+    host: &Host,
+) -> String {
+    let tunnel = TunnelRules::new(overlays, host, Family::V4);
+    let gateways = overlays.values().map(|overlay| overlay.gateway.to_string());
+    let mut prerouting = format!(
+        "\t\tmeta l4proto {{ tcp, udp }} th dport {DNS_PORT} ip daddr @gateways fib saddr . iif oif missing drop\n{}",
+        tunnel.prerouting
+    );
+    // The engine has similar rules, but they depend on its version and on the policy of its FORWARD chain.
+    let mut forward =
+        "\t\tct state established,related return\n\t\tct status dnat return\n".to_owned();
+    for (bridge, overlay) in overlays {
+        // `route_localnet` is set on the bridge for published ports at 127.0.0.1.
+        let _ = writeln!(prerouting, "\t\tip daddr 127.0.0.0/8 iifname \"{bridge}\" drop");
+        let _ = writeln!(forward, "\t\toifname \"{bridge}\" iifname != \"{bridge}\" drop");
+        if config.ingress_network == Some(overlay.network) {
+            // Connections that another host has translated arrive here as bridged packets.
+            let _ = writeln!(
+                forward,
+                "\t\toifname \"{bridge}\" ip daddr . meta l4proto . th dport @targets return\n\t\toifname \"{bridge}\" drop"
+            );
+        }
+    }
+    [
+        set("gateways", "ipv4_addr", gateways),
+        set("targets", "ipv4_addr . inet_proto . inet_service", targets(config).into_iter()),
+        tunnel.declarations,
+        chain("foreign", "filter hook prerouting priority -300", &prerouting),
+        chain("direct", "filter hook forward priority -5", &forward),
+    ]
+    .concat()
+}
+
+/// The complete IPv6 table. Containers have no IPv6 on overlay networks, so it only protects the tunnels.
+pub(super) fn ipv6(overlays: &BTreeMap<String, Overlay>, host: &Host) -> String {
+    let tunnel = TunnelRules::new(overlays, host, Family::V6);
+    // The receiver trusts every packet that comes out of an encrypted link.
+    let forward = format!("\t\toifname {} drop\n", encrypted_devices());
+    format!(
+        "table ip6 {TABLE} {{\n{}{}{}}}\n",
+        tunnel.declarations,
+        chain("foreign", "filter hook prerouting priority -300", &tunnel.prerouting),
+        chain("direct", "filter hook forward priority -5", &forward),
+    )
+}
+
+/// The address, protocol and port of each replica that a published port or an HTTP route leads to.
+fn targets(config: &DesiredNetworkConfig) -> BTreeSet<String> {
+    let ports = config.ingress.iter().map(|port| (&port.backends, port.protocol, port.target));
+    let routes = config.routes.iter().map(|it| (&it.backends, Protocol::Tcp, it.route.port));
+    let target = |backend: &Backend, protocol, port| {
+        format!("{} . {} . {port}", backend.address, protocol_name(protocol))
+    };
+    ports
+        .chain(routes)
+        .flat_map(|(all, protocol, port)| all.iter().map(move |it| target(it, protocol, port)))
+        .collect()
+}
+
+fn encrypted_devices() -> String {
+    format!("{{ \"{ENCRYPTED}\", \"{WIREGUARD}\" }}")
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Family {
+    V4,
+    V6,
+}
+
+impl Family {
+    fn has(self, address: IpAddr) -> bool {
+        address.is_ipv4() == (self == Self::V4)
+    }
+}
+
+/// The rules for the tunnel port in one address family. VXLAN has no authentication: a packet that reaches the port can put
+/// a frame into any unencrypted network.
+struct TunnelRules {
+    /// Sets and complete chains.
+    declarations: String,
+    /// Rules for the prerouting chain.
+    prerouting: String,
+}
+
+impl TunnelRules {
+    fn new(overlays: &BTreeMap<String, Overlay>, host: &Host, family: Family) -> Self {
+        let (ip, kind) =
+            if family == Family::V4 { ("ip", "ipv4_addr") } else { ("ip6", "ipv6_addr") };
+        let tunnels = || overlays.values().filter_map(|overlay| overlay.tunnel.as_ref());
+        let peers =
+            tunnels().filter(|tunnel| tunnel.lower_device.is_none()).flat_map(|it| &it.peers);
+        let peers: BTreeSet<&IpAddr> = peers.filter(|peer| family.has(**peer)).collect();
+        let (port, own) = (format!("\t\tudp dport {}", host.port), host.address);
+        let [mut prerouting, mut input, mut postrouting] = [const { String::new() }; 3];
+        if tunnels().next().is_some() {
+            if family == Family::V6 {
+                let _ = writeln!(input, "{port} iifname {} return", encrypted_devices());
+            }
+            if family == Family::V6 || family.has(own) {
+                let _ = writeln!(input, "{port} {ip} saddr != @senders drop");
+            }
+            if family.has(own) {
+                // Packets from a member's containers are dropped on that member's host, which knows only this address
+                // of ours.
+                let _ = writeln!(input, "{port} {ip} daddr != {own} drop");
+                // A container can forge a member's address, or get its host's by masquerading. Packets that this host
+                // merely routes between two other members pass.
+                let bridges = overlays.keys().map(String::as_str).chain([DEFAULT_BRIDGE]);
+                let bridges: Vec<String> = bridges.map(|name| format!("\"{name}\"")).collect();
+                for destination in ["@senders".to_owned(), own.to_string()] {
+                    let from = bridges.join(", ");
+                    let _ = writeln!(
+                        prerouting,
+                        "{port} {ip} daddr {destination} iifname {{ {from} }} drop"
+                    );
+                }
+                let _ = writeln!(
+                    postrouting,
+                    "{port} {ip} daddr @senders {ip} saddr {own} ct original {ip} saddr != {own} drop"
+                );
+            }
+        }
+        let declarations = [
+            set("senders", kind, peers.iter().map(ToString::to_string)),
+            chain("tunnel_in", "filter hook input priority -10", &input),
+            // After source translation (100).
+            chain("tunnel_out", "filter hook postrouting priority 105", &postrouting),
+        ];
+        Self { declarations: declarations.concat(), prerouting }
+    }
+}

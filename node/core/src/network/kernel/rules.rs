@@ -1,0 +1,397 @@
+//! Generates the `nft` script that load-balances connections across replicas.
+//!
+//! The script replaces shoal's tables in one transaction, and established connections keep their replica. The rules:
+//!
+//! - A new connection to a virtual address, or to a published port of this host, goes round-robin to one of the
+//!   service's ready replicas (see [`eligible`]). It is refused if there is none.
+//! - DNS queries from standalone containers to the host's resolvers are redirected to this host's name server.
+//! - Ports that a host process listens on are not redirected (see [`withheld`](super::withheld)).
+//! - Source addresses are preserved so that a replica sees the client, unless the reply would then bypass this host.
+//!   That applies to a replica on another host reached through a published port, to a container that is load-balanced
+//!   to itself, to a loopback client, and to external UDP and SCTP traffic for a replica that is also on other networks
+//!   and may reply from its address there.
+//! - Each host answers ARP requests for virtual addresses itself; these requests are not forwarded to other hosts.
+//! - A new connection that misses its translation during a [reload](super::reload) is dropped, so that the client
+//!   retransmits, instead of being refused.
+//!
+//! The isolation rules are in `isolation`.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Write;
+use std::net::Ipv4Addr;
+
+use shoal_model::io::network::config::{
+    AttachedEndpoint, Backend, DesiredNetworkConfig, Ingress, MappedPort, Subnet,
+};
+use shoal_model::slot::Protocol;
+
+use crate::network::eligible::eligible;
+use crate::network::kernel::desired::{Host, Overlay, within};
+use crate::network::kernel::isolation;
+use crate::network::kernel::withheld::WithheldPorts;
+
+/// The name of shoal's tables. There is one table for each of [`FAMILIES`].
+pub const TABLE: &str = "shoal";
+
+/// The nftables address families of shoal's tables.
+pub const FAMILIES: [&str; 3] = ["ip", "ip6", "bridge"];
+
+const SCTP: &str = "132";
+
+/// Returns the id of the service whose connections `chain` counts.
+pub fn service_of(chain: &str) -> Option<&str> {
+    let (kind, rest) = chain.split_once('_')?;
+    ["v", "p"].contains(&kind).then(|| rest.split('_').next())?
+}
+
+/// Returns a script that deletes all of shoal's tables, whether or not they exist.
+pub fn no_rules() -> String {
+    let mut text = String::new();
+    delete_tables(&mut text);
+    text
+}
+
+// Each table is declared first, because deleting a missing table is an error.
+fn delete_tables(text: &mut String) {
+    for family in FAMILIES {
+        text.push_str(&format!("table {family} {TABLE}\ndelete table {family} {TABLE}\n"));
+    }
+}
+
+pub(crate) fn script(
+    config: &DesiredNetworkConfig,
+    overlays: &BTreeMap<String, Overlay>,
+    host: &Host,
+    withheld: &WithheldPorts,
+) -> String {
+    let mut script = Script::default();
+    for overlay in overlays.values() {
+        script.network(config, overlay, host);
+    }
+    for ingress in &config.ingress {
+        if !withheld.has(ingress.protocol, ingress.published) {
+            script.published(ingress);
+        }
+    }
+    let per_address = withheld.per_address.iter().map(|(address, protocol, port)| {
+        format!("{address} . {} . {port}", protocol_name(*protocol))
+    });
+    script.sets.push_str(&map(
+        "asks",
+        "ipv4_addr . ipv4_addr : ipv4_addr",
+        dns_redirects(config, overlays),
+    ));
+    script.sets.push_str(&set("kept", "ipv4_addr . inet_proto . inet_service", per_address));
+    script.chains.push_str(&isolation::ipv4(config, overlays, host));
+    script.finish(overlays, host)
+}
+
+#[derive(Default)]
+struct Script {
+    /// Elements of the maps from a destination to a chain.
+    by_bridge: Vec<String>,
+    by_address: Vec<String>,
+    by_port: BTreeMap<String, String>,
+    /// Virtual addresses that have at least one eligible replica.
+    served: BTreeSet<Ipv4Addr>,
+    /// Containers that may be load-balanced to themselves (hairpin).
+    hairpin: BTreeSet<Ipv4Addr>,
+    /// Sets of this host's own replicas, by network.
+    sets: String,
+    chains: String,
+    snat_rules: String,
+}
+
+impl Script {
+    fn network(&mut self, config: &DesiredNetworkConfig, overlay: &Overlay, host: &Host) {
+        let Some(network) = config.networks.get(&overlay.network) else { return };
+        let bridge = &overlay.bridge;
+        let mut local = BTreeSet::new();
+        for (service, attached) in &network.services {
+            local.extend(attached.backends.iter().filter(|b| b.local).map(|b| b.address));
+            let Some(address) = attached.address else { continue };
+            let Some(target) = target(&attached.backends, attached.prefer_local) else { continue };
+            let chain = format!("v_{service}_{bridge}");
+            let _ = writeln!(self.chains, "\tchain {chain} {{\n\t\tcounter dnat to {target}\n\t}}");
+            self.serve(address, bridge, &chain);
+        }
+        for endpoint in &network.endpoints {
+            self.endpoint(endpoint, bridge);
+        }
+        for ingress in &config.ingress {
+            let is_local = |b: &&Backend| b.local && within(overlay.subnet, b.address);
+            local.extend(ingress.backends.iter().filter(is_local).map(|b| b.address));
+        }
+        let multihomed = config.ingress.iter().filter(|ingress| ingress.on_other_networks);
+        let multihomed = multihomed.filter(|ingress| ingress.protocol != Protocol::Tcp);
+        let multihomed: BTreeSet<Ipv4Addr> = multihomed
+            .flat_map(|ingress| &ingress.backends)
+            .filter(|backend| local.contains(&backend.address))
+            .map(|backend| backend.address)
+            .collect();
+        for (name, addresses) in [("here", &local), ("apart", &multihomed)] {
+            let addresses = addresses.iter().map(ToString::to_string);
+            self.sets.push_str(&set(&format!("{name}_{bridge}"), "ipv4_addr", addresses));
+        }
+        self.snat_rules.push_str(&snat_rules(overlay, host));
+        self.hairpin.extend(local);
+    }
+
+    fn endpoint(&mut self, endpoint: &AttachedEndpoint, bridge: &str) {
+        let Some((address, target)) = endpoint.address.zip(target(&endpoint.backends, false))
+        else {
+            return;
+        };
+        let chain = format!("e_{}_{bridge}", address.to_bits());
+        let _ = writeln!(self.chains, "\tchain {chain} {{");
+        for MappedPort { protocol, port: published, target: port, backends, .. } in &endpoint.ports
+        {
+            let Some(target) = self::target(backends, false) else { continue };
+            let protocol = protocol_name(*protocol);
+            let _ = writeln!(
+                self.chains,
+                "\t\tmeta l4proto {protocol} th dport {published} dnat to {target}:{port}"
+            );
+        }
+        let _ = writeln!(self.chains, "\t\tdnat to {target}\n\t}}");
+        self.serve(address, bridge, &chain);
+    }
+
+    /// Sends new connections to a virtual address through a chain.
+    fn serve(&mut self, address: Ipv4Addr, bridge: &str, chain: &str) {
+        self.by_bridge.push(format!("\"{bridge}\" . {address} : goto {chain}"));
+        self.served.insert(address);
+        self.by_address.push(format!("{address} : goto {chain}"));
+    }
+
+    fn published(&mut self, ingress: &Ingress) {
+        let protocol = protocol_name(ingress.protocol);
+        if ingress.proxy.is_some() {
+            // shoal's proxy accepts these connections and adds a PROXY protocol header.
+            return;
+        }
+        let Some(target) = target(&ingress.backends, ingress.prefer_local) else { return };
+        let (published, port) = (ingress.published, ingress.target);
+        let chain = format!("p_{}_{protocol}_{published}", ingress.service);
+        // Two services should never share a port. If the config has a duplicate anyway, the first service keeps it.
+        let key = format!("{protocol} . {published}");
+        if self.by_port.contains_key(&key) {
+            return;
+        }
+        self.by_port.insert(key, chain.clone());
+        let _ = writeln!(
+            self.chains,
+            "\tchain {chain} {{\n\t\tmeta l4proto {protocol} counter dnat to {target}:{port}\n\t}}"
+        );
+    }
+
+    fn finish(self, overlays: &BTreeMap<String, Overlay>, host: &Host) -> String {
+        let mut text = String::new();
+        delete_tables(&mut text);
+        let ports = self.by_port.iter().map(|(port, chain)| format!("{port} : goto {chain}"));
+        let hairpin = self.hairpin.iter().map(|address| format!("{address} . {address}"));
+        let ranges = overlays.values().map(|overlay| cidr(overlay.virtual_range));
+        let _ = writeln!(text, "table ip {TABLE} {{");
+        text.push_str(&map("virtual", "ifname . ipv4_addr : verdict", self.by_bridge.into_iter()));
+        text.push_str(&map("virtual_here", "ipv4_addr : verdict", self.by_address.into_iter()));
+        text.push_str(&map("published", "inet_proto . inet_service : verdict", ports));
+        text.push_str(&set("itself", "ipv4_addr . ipv4_addr", hairpin));
+        text.push_str(&set("ranges", "ipv4_addr; flags interval", ranges));
+        text.push_str(&self.sets);
+        text.push_str(&set("served", "ipv4_addr", self.served.iter().map(ToString::to_string)));
+        text.push_str(&set(
+            "served_ports",
+            "inet_proto . inet_service",
+            self.by_port.keys().cloned(),
+        ));
+        text.push_str(&self.chains);
+        text.push_str(TRANSLATE);
+        let _ = writeln!(
+            text,
+            "\tchain answers {{\n\t\ttype nat hook postrouting priority 95\n{}\t}}",
+            self.snat_rules
+        );
+        // After all destination translation (-100), and before the connection is tracked without any.
+        text.push_str(&chain("missed", "filter hook prerouting priority -95", UNTRANSLATED));
+        text.push_str(&chain("missed_here", "filter hook output priority -95", UNTRANSLATED));
+        text.push_str(&guards(overlays));
+        text.push_str("}\n");
+        text.push_str(&isolation::ipv6(overlays, host));
+        text.push_str(&arp_rules(overlays));
+        text
+    }
+}
+
+/// Runs before the engine's own translation (-100), so that shoal's published ports take precedence.
+const TRANSLATE: &str = "\
+\tchain arriving {
+\t\ttype nat hook prerouting priority -105
+\t\tmeta l4proto { tcp, udp } th dport 53 dnat to ip saddr . ip daddr map @asks
+\t\tiifname . ip daddr vmap @virtual
+\t\tip daddr @ranges return
+\t\tip daddr . meta l4proto . th dport @kept return
+\t\tfib daddr type local meta l4proto . th dport vmap @published
+\t}
+\tchain leaving {
+\t\ttype nat hook output priority -105
+\t\tip daddr vmap @virtual_here
+\t\tip daddr @ranges return
+\t\tip daddr . meta l4proto . th dport @kept return
+\t\tfib daddr type local meta l4proto . th dport vmap @published
+\t}
+";
+
+/// Drops a first packet that [`TRANSLATE`] should have translated. That happens when the maps change while it is looked up.
+const UNTRANSLATED: &str = "\
+\t\tct state != new return
+\t\tct status dnat return
+\t\tip daddr @served drop
+\t\tip daddr @ranges return
+\t\tip daddr . meta l4proto . th dport @kept return
+\t\tmeta l4proto . th dport @served_ports fib daddr type local drop
+";
+
+/// Containers that joined a network after they started, or without shoal, send DNS queries to their host's resolvers.
+/// These map elements redirect the queries to this host's name server, which resolves the network's names and forwards
+/// the rest.
+fn dns_redirects(
+    config: &DesiredNetworkConfig,
+    overlays: &BTreeMap<String, Overlay>,
+) -> impl Iterator<Item = String> {
+    let mut all = BTreeMap::new();
+    for plain in &config.standalone {
+        let overlay = overlays.values().find(|overlay| overlay.network == plain.network);
+        let Some(Overlay { gateway, .. }) = overlay else { continue };
+        for (from, server) in plain
+            .local_addresses
+            .iter()
+            .flat_map(|from| plain.dns_servers.iter().map(move |server| (from, server)))
+        {
+            all.entry(format!("{from} . {server}")).or_insert(gateway);
+        }
+    }
+    all.into_iter().map(|(query, gateway)| format!("{query} : {gateway}"))
+}
+
+/// SNAT rules that replace the client's address with this host's, so that replies return through this host.
+fn snat_rules(overlay: &Overlay, host: &Host) -> String {
+    let Overlay { bridge, gateway, subnet, .. } = overlay;
+    let subnet = cidr(*subnet);
+    let mut text = format!(
+        "\t\toifname \"{bridge}\" ct status dnat ip saddr . ip daddr @itself snat to {gateway}\n\
+         \t\toifname \"{bridge}\" ct status dnat ip saddr 127.0.0.0/8 snat to {gateway}\n\
+         \t\toifname \"{bridge}\" ct status dnat ip saddr != {subnet} ip daddr != @here_{bridge} snat to {gateway}\n\
+         \t\toifname \"{bridge}\" ct status dnat meta l4proto {{ udp, {SCTP} }} ip saddr != {subnet} ip daddr @apart_{bridge} snat to {gateway}\n"
+    );
+    if !host.br_netfilter {
+        // Otherwise a replica would reply directly to a client on the same bridge, and the reply would not be
+        // translated back.
+        let _ = writeln!(
+            text,
+            "\t\toifname \"{bridge}\" ct status dnat ip saddr {subnet} snat to {gateway}"
+        );
+    }
+    text
+}
+
+/// Refuses connections to virtual addresses without a replica, and suppresses ICMP redirects.
+fn guards(overlays: &BTreeMap<String, Overlay>) -> String {
+    let mut redirects = String::new();
+    for bridge in overlays.keys() {
+        // A host that forwards a packet out of its ingress interface sends an ICMP redirect, but there is no shorter
+        // route.
+        let _ = writeln!(redirects, "\t\ticmp type redirect oifname \"{bridge}\" drop");
+    }
+    // A packet that still has a virtual address after translation has no replica. Without these rules it would reach
+    // whichever process listens on the host.
+    let unserved = "\t\tip daddr @ranges meta l4proto tcp reject with tcp reset\n\
+                    \t\tip daddr @ranges reject with icmp port-unreachable\n";
+    chain("unserved", "filter hook input priority -5", unserved)
+        + &chain("redirects", "filter hook output priority -5", &redirects)
+}
+
+/// Rules that keep ARP traffic for virtual addresses from crossing between hosts.
+fn arp_rules(overlays: &BTreeMap<String, Overlay>) -> String {
+    let (mut crossing, mut own) = (String::new(), String::new());
+    for overlay in overlays.values() {
+        let Some(tunnel) = &overlay.tunnel else { continue };
+        let (name, range) = (&tunnel.name, cidr(overlay.virtual_range));
+        for (side, field) in
+            [("oifname", "daddr"), ("oifname", "saddr"), ("iifname", "daddr"), ("iifname", "saddr")]
+        {
+            let _ = writeln!(crossing, "\t\t{side} \"{name}\" arp {field} ip {range} drop");
+        }
+        for field in ["daddr", "saddr"] {
+            let _ = writeln!(own, "\t\toifname \"{name}\" arp {field} ip {range} drop");
+        }
+    }
+    format!(
+        "table bridge {TABLE} {{\n\
+         \tchain crossing {{\n\t\ttype filter hook forward priority 0\n\t\tether type != arp accept\n{crossing}\t}}\n\
+         \tchain own {{\n\t\ttype filter hook output priority 0\n\t\tether type != arp accept\n{own}\t}}\n}}\n"
+    )
+}
+
+/// Returns the nft DNAT target for new connections: round-robin over the eligible replicas.
+fn target(backends: &[Backend], prefer_local: bool) -> Option<String> {
+    let chosen = eligible(backends, prefer_local);
+    match chosen.as_slice() {
+        [] => None,
+        [only] => Some(only.address.to_string()),
+        all => {
+            let turns: Vec<String> = all
+                .iter()
+                .enumerate()
+                .map(|(turn, backend)| format!("{turn} : {}", backend.address))
+                .collect();
+            Some(format!("numgen inc mod {} map {{ {} }}", all.len(), turns.join(", ")))
+        }
+    }
+}
+
+/// A protocol name that every `nft` accepts. Some need `/etc/protocols` for `sctp`, and one unknown word fails the
+/// entire script.
+pub(super) fn protocol_name(protocol: Protocol) -> &'static str {
+    match protocol {
+        Protocol::Tcp => "tcp",
+        Protocol::Udp => "udp",
+        Protocol::Sctp => SCTP,
+    }
+}
+
+fn cidr(range: Subnet) -> String {
+    format!("{}/{}", range.first, range.prefix)
+}
+
+/// A chain that is hooked into the kernel. `rules` are complete lines.
+pub(super) fn chain(name: &str, hook: &str, rules: &str) -> String {
+    format!("\tchain {name} {{\n\t\ttype {hook}\n{rules}\t}}\n")
+}
+
+pub(super) fn set(name: &str, kind: &str, elements: impl Iterator<Item = String>) -> String {
+    declare("set", name, kind, elements)
+}
+
+fn map(name: &str, kind: &str, elements: impl Iterator<Item = String>) -> String {
+    declare("map", name, kind, elements)
+}
+
+fn declare(
+    keyword: &str,
+    name: &str,
+    kind: &str,
+    elements: impl Iterator<Item = String>,
+) -> String {
+    let elements: Vec<String> = elements.collect();
+    // nft rejects an empty element list.
+    let listed = if elements.is_empty() {
+        String::new()
+    } else {
+        format!("\t\telements = {{ {} }}\n", elements.join(", "))
+    };
+    format!("\t{keyword} {name} {{\n\t\ttype {kind}\n{listed}\t}}\n")
+}
+
+#[cfg(test)]
+#[path = "rules_tests.rs"]
+mod tests;

@@ -1,0 +1,240 @@
+use std::net::IpAddr;
+
+use super::*;
+use crate::network::kernel::desired::{DesiredKernelState, desired_state};
+use crate::network::kernel::withheld::Listener;
+use membership::id::{NetworkId, NodeId, ServiceId, TaskId};
+use shoal_model::io::network::config::{AttachedService, Network, StandaloneEndpoint};
+use shoal_model::spec::proxy_protocol::ProxyProtocol;
+
+fn backend(last: u8, local: bool, ready: bool, draining: bool) -> Backend {
+    Backend {
+        address: Ipv4Addr::new(10, 1, 9, last),
+        node: NodeId(1),
+        local,
+        task: TaskId(u128::from(last)),
+        slot_name: format!("web.{last}"),
+        hostname: None,
+        ready,
+        draining,
+        is_canary: false,
+    }
+}
+
+fn config(backends: Vec<Backend>, ingress: Vec<Ingress>) -> DesiredNetworkConfig {
+    let subnet = |third, prefix| Subnet { first: Ipv4Addr::new(10, 1, third, 0), prefix };
+    let web = AttachedService {
+        name: "web".to_owned(),
+        aliases: Vec::new(),
+        address: Some(Ipv4Addr::new(10, 1, 0, 5)),
+        backends,
+        ..AttachedService::default()
+    };
+    let network = Network {
+        domain: None,
+        name: "front".to_owned(),
+        subnet: subnet(0, 16),
+        vni: 7,
+        internal: false,
+        encrypted: false,
+        encryption_disabled: false,
+        mtu: None,
+        virtual_range: subnet(0, 22),
+        gateway: Ipv4Addr::new(10, 1, 8, 1),
+        standalone_range: subnet(8, 25),
+        peers: BTreeMap::new(),
+        services: BTreeMap::from([(ServiceId(3), web)]),
+        endpoints: Default::default(),
+    };
+    DesiredNetworkConfig {
+        networks: BTreeMap::from([(NetworkId(1), network)]),
+        ingress,
+        ..DesiredNetworkConfig::default()
+    }
+}
+
+fn desired_for(config: &DesiredNetworkConfig, br_netfilter: bool) -> DesiredKernelState {
+    desired_with_listeners(config, br_netfilter, Vec::new())
+}
+
+fn desired_with_listeners(
+    config: &DesiredNetworkConfig,
+    br_netfilter: bool,
+    listening: Vec<Listener>,
+) -> DesiredKernelState {
+    let address = IpAddr::from([192, 168, 2, 1]);
+    desired_state(
+        config,
+        &Host {
+            me: NodeId(1),
+            address,
+            path_mtu: 1500,
+            port: 4790,
+            br_netfilter,
+            can_encrypt: false,
+            wireguard: None,
+            listening,
+        },
+    )
+}
+
+fn script_of(backends: Vec<Backend>) -> String {
+    desired_for(&config(backends, Vec::new()), true).rules.unwrap()
+}
+
+fn ingress(protocol: Protocol, published: u16, backends: Vec<Backend>) -> Ingress {
+    Ingress {
+        service: ServiceId(3),
+        protocol,
+        published,
+        target: 80,
+        prefer_local: false,
+        on_other_networks: false,
+        proxy: None,
+        backends,
+    }
+}
+
+#[test]
+fn ready_replicas_are_balanced_round_robin() {
+    let script = script_of(vec![
+        backend(1, true, true, false),
+        backend(2, false, true, false),
+        backend(3, false, false, false),
+        backend(4, false, true, true),
+    ]);
+    assert!(
+        script.contains("dnat to numgen inc mod 2 map { 0 : 10.1.9.1, 1 : 10.1.9.2 }"),
+        "{script}"
+    );
+    assert!(script.contains("\"sh000000000000\" . 10.1.0.5 : goto v_"), "{script}");
+}
+
+#[test]
+fn draining_replica_is_used_only_if_no_other_is_ready() {
+    let script = script_of(vec![backend(3, true, false, false), backend(4, false, true, true)]);
+    assert!(script.contains("\t\tcounter dnat to 10.1.9.4\n"), "{script}");
+}
+
+#[test]
+fn a_service_without_a_ready_replica_is_refused() {
+    let script = script_of(vec![backend(3, true, false, false)]);
+    assert!(!script.contains("dnat to 10.1.9."), "{script}");
+    assert!(script.contains("ip daddr @ranges meta l4proto tcp reject with tcp reset"));
+}
+
+#[test]
+fn published_ports_lead_to_the_port_in_the_container() {
+    let backends = vec![backend(1, true, true, false), backend(2, false, true, false)];
+    let ports = vec![
+        ingress(Protocol::Tcp, 8080, backends.clone()),
+        ingress(Protocol::Udp, 8080, backends[..1].to_vec()),
+        ingress(Protocol::Tcp, 8080, Vec::new()),
+        ingress(Protocol::Sctp, 8081, backends.clone()),
+    ];
+    let desired = desired_for(&config(backends, ports), true);
+    let script = desired.rules.unwrap();
+    let id = ServiceId(3);
+    let ports = format!("tcp . 8080 : goto p_{id}_tcp_8080, udp . 8080 : goto p_{id}_udp_8080 }}");
+    assert!(script.contains(&ports));
+    assert!(script.contains("meta l4proto udp counter dnat to 10.1.9.1:80"), "{script}");
+    assert!(script.contains("10.1.9.2 }:80"), "{script}");
+    assert!(script.contains(&format!("132 . 8081 : goto p_{id}_132_8081")), "{script}");
+    // Clients of the replica on this host keep their address.
+    assert!(script.contains("elements = { 10.1.9.1 }"), "{script}");
+    assert_eq!(desired.published, BTreeSet::from(["sh000000000000".to_owned()]));
+    let outside =
+        "ct status dnat return\n\t\toifname \"sh000000000000\" iifname != \"sh000000000000\" drop";
+    assert!(script.contains(outside), "{script}");
+}
+
+#[test]
+fn local_replicas_are_preferred_if_requested() {
+    let backends = vec![backend(1, true, true, false), backend(2, false, true, false)];
+    let mut config = config(backends.clone(), vec![ingress(Protocol::Tcp, 8080, backends)]);
+    for network in config.networks.values_mut() {
+        network.services.values_mut().for_each(|service| service.prefer_local = true);
+    }
+    config.ingress[0].prefer_local = true;
+    let script = desired_for(&config, true).rules.unwrap();
+    assert!(script.contains("\t\tcounter dnat to 10.1.9.1\n"), "{script}");
+    assert!(script.contains("meta l4proto tcp counter dnat to 10.1.9.1:80"), "{script}");
+}
+
+#[test]
+fn datagrams_to_multihomed_replicas_are_source_translated() {
+    let backends = vec![backend(1, true, true, false), backend(2, false, true, false)];
+    let mut port = ingress(Protocol::Udp, 53, backends.clone());
+    let is_multihomed = |port: &Ingress| {
+        let script =
+            desired_for(&config(backends.clone(), vec![port.clone()]), true).rules.unwrap();
+        assert!(script.contains("{ udp, 132 } ip saddr != 10.1.0.0/16 ip daddr @apart_sh"));
+        script
+            .contains("set apart_sh000000000000 {\n\t\ttype ipv4_addr\n\t\telements = { 10.1.9.1 }")
+    };
+    // A replica that is on no other network sees the client's address.
+    assert!(!is_multihomed(&port));
+    port.on_other_networks = true;
+    assert!(is_multihomed(&port));
+}
+
+#[test]
+fn proxied_port_has_no_dnat_rule() {
+    let backends = vec![backend(1, true, true, false)];
+    let mut port = ingress(Protocol::Tcp, 8080, backends.clone());
+    port.proxy = Some(ProxyProtocol::V2);
+    let script = desired_for(&config(backends, vec![port]), true).rules.unwrap();
+    assert!(!script.contains("8080"), "{script}");
+    // Other hosts' proxies connect to the replica.
+    assert!(script.contains("elements = { 10.1.9.1 . tcp . 80 }"), "{script}");
+}
+
+#[test]
+fn dns_queries_of_standalone_containers_are_redirected() {
+    let mut config = config(vec![backend(1, true, true, false)], Vec::new());
+    let at = |text: &str| text.parse::<Ipv4Addr>().unwrap();
+    config.standalone = vec![StandaloneEndpoint {
+        network: NetworkId(1),
+        address: at("10.1.8.9"),
+        names: vec!["proxy".to_owned()],
+        local_addresses: vec![at("10.1.8.9"), at("172.17.0.2")],
+        dns_servers: vec![at("192.168.2.53")],
+    }];
+    let script = desired_for(&config, true).rules.unwrap();
+    let redirects = "10.1.8.9 . 192.168.2.53 : 10.1.8.1, 172.17.0.2 . 192.168.2.53 : 10.1.8.1";
+    assert!(script.contains(redirects), "{script}");
+}
+
+#[test]
+fn port_used_by_a_host_process_is_not_redirected() {
+    let backends = vec![backend(1, true, true, false)];
+    let ports = [22, 8080].map(|port| ingress(Protocol::Tcp, port, backends.clone()));
+    let config = config(backends, ports.to_vec());
+    let listener =
+        |port, address| Listener { protocol: Protocol::Tcp, port, address, program: None };
+    let host_address = Ipv4Addr::new(192, 168, 2, 1);
+    let desired = desired_with_listeners(
+        &config,
+        true,
+        vec![listener(22, None), listener(8080, Some(host_address))],
+    );
+    let script = desired.rules.unwrap();
+    let port = format!("elements = {{ tcp . 8080 : goto p_{}_tcp_8080 }}", ServiceId(3));
+    assert!(script.contains(&port), "{script}");
+    assert!(script.contains("elements = { 192.168.2.1 . tcp . 8080 }"), "{script}");
+    assert_eq!(desired.warnings.len(), 2, "{:?}", desired.warnings);
+}
+
+#[test]
+fn same_subnet_clients_are_source_translated_without_br_netfilter() {
+    let config = config(vec![backend(1, true, true, false)], Vec::new());
+    let snat_rule = "ct status dnat ip saddr 10.1.0.0/16 snat to 10.1.8.1";
+    assert!(desired_for(&config, false).rules.unwrap().contains(snat_rule));
+    assert!(!desired_for(&config, true).rules.unwrap().contains(snat_rule));
+}
+
+#[test]
+fn without_networks_there_are_no_rules() {
+    assert_eq!(desired_for(&DesiredNetworkConfig::default(), true), DesiredKernelState::default());
+    assert!(no_rules().contains("delete table bridge shoal"));
+}

@@ -1,0 +1,30 @@
+//! Determines which networks this host needs and manages their addresses and configuration.
+//!
+//! The desired state of each network is a record. A node's address blocks and its containers' addresses are facts of
+//! that node. From both, each node derives its own [desired network config](shoal_model::io::network::config), which is the
+//! only input of the network driver and the name server.
+//!
+//! | data | stored in |
+//! | --- | --- |
+//! | a network's name, range, options and encryption | its record |
+//! | a service's virtual addresses and assigned ports | the service's record, so that they are stable |
+//! | a node's blocks; its tasks' addresses and phases (starting, ready, draining) | facts of the node |
+//! | after a restart: the address of each container | a container label |
+//! | after a restart: the node's own address | the engine's network of the same name |
+//!
+//! Modules: `networking` reconciles the networks of this node's tasks, `blocks` allocates parts of a range to nodes,
+//! `addresses` provides addresses to tasks, `build` builds the config, `routed` adds its HTTP routes, `plain` covers
+//! standalone containers, [`names`] resolves DNS names, and [`kernel`] plans links and rules. The network records are
+//! interpreted in [`desired`](crate::desired).
+
+pub(crate) mod addresses;
+mod blocks;
+pub(crate) mod build;
+mod canaries;
+mod documents;
+pub mod eligible;
+pub mod kernel;
+pub mod names;
+pub(crate) mod networking;
+mod plain;
+pub(crate) mod routed;

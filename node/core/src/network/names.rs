@@ -1,0 +1,300 @@
+//! DNS resolution for containers: maps names such as `web`, `tasks.web` or `web.1` to addresses on their networks.
+//!
+//! As in Swarm, a service's name resolves to its virtual address and `tasks.NAME` to all of its replicas. The name of a
+//! service without a virtual address resolves to its replicas. The network config contains only replicas on live nodes,
+//! and only those that are ready and not draining are returned. Names unknown to all networks are forwarded to the
+//! host's resolvers. A known name without addresses gets an empty answer, so that it is not looked up on the internet.
+//!
+//! Only containers on cluster networks are answered, each with the names of its own networks. Queries of a container
+//! that has only internal networks are not forwarded: they would be a channel to the outside.
+
+use std::net::{IpAddr, Ipv4Addr};
+
+use membership::id::{NetworkId, TaskId};
+use shoal_model::io::network::config::{
+    AttachedEndpoint, AttachedService, Backend, DesiredNetworkConfig, Network,
+};
+
+/// Prefix of a query for all replicas of a service.
+const TASKS: &str = "tasks.";
+
+/// Resolves `name` for the container at `from` that sent its query on `network`. Addresses are in the order to try.
+///
+/// A container on several networks can resolve the names of all of them. A name may be qualified with its network
+/// (`web.backend`). `rotation` is an arbitrary number that selects the first address, so that clients that use only the
+/// first are spread over all. Returns `None` if none of the container's networks has the name.
+#[must_use]
+pub fn addresses(
+    config: &DesiredNetworkConfig,
+    network: NetworkId,
+    from: Ipv4Addr,
+    name: &str,
+    rotation: u64,
+) -> Option<Vec<Ipv4Addr>> {
+    let name = name.strip_suffix('.').unwrap_or(name).to_ascii_lowercase();
+    let task =
+        config.networks.get(&network).and_then(|it| local_task(it, |one| one.address == from));
+    let mut known = false;
+    let mut found = Vec::new();
+    for (id, net) in networks_of(config, network, from) {
+        let network_name = net.name.to_ascii_lowercase();
+        let short = name.strip_suffix(&network_name).and_then(|rest| rest.strip_suffix('.'));
+        for name in [Some(name.as_str()), short].into_iter().flatten() {
+            let found_here = on_network(net, name, task).or_else(|| container(config, id, name));
+            if let Some(addresses) = found_here {
+                known = true;
+                found.extend(addresses);
+            }
+        }
+    }
+    if !found.is_empty() {
+        let first = usize::try_from(rotation % found.len() as u64).unwrap_or_default();
+        found.rotate_left(first);
+    }
+    known.then_some(found)
+}
+
+/// The name that `name` is an alias of.
+#[must_use]
+pub fn alias_of<'a>(
+    config: &'a DesiredNetworkConfig,
+    network: NetworkId,
+    from: Ipv4Addr,
+    name: &str,
+) -> Option<&'a str> {
+    let name = name.strip_suffix('.').unwrap_or(name);
+    let mut endpoints = networks_of(config, network, from).flat_map(|(_, it)| &it.endpoints);
+    endpoints.find(|it| it.name.eq_ignore_ascii_case(name))?.alias_of.as_deref()
+}
+
+/// The names and ports in the SRV records of `_PORT._PROTOCOL.ENDPOINT`, or of all ports of `ENDPOINT`. Returns `None` if
+/// there is no such name.
+#[must_use]
+pub fn service_records(
+    config: &DesiredNetworkConfig,
+    network: NetworkId,
+    from: Ipv4Addr,
+    name: &str,
+) -> Option<Vec<(String, u16)>> {
+    let name = name.strip_suffix('.').unwrap_or(name).to_ascii_lowercase();
+    let mut endpoints = networks_of(config, network, from).flat_map(|(_, it)| &it.endpoints);
+    endpoints.find_map(|endpoint| {
+        let prefix = name.strip_suffix(&endpoint.name)?;
+        let ports = endpoint.ports.iter().filter(|it| {
+            prefix.is_empty() || prefix == format!("_{}._{}.", it.name, it.protocol.name())
+        });
+        let mut ports = ports.peekable();
+        ports.peek()?;
+        let records = ports.flat_map(|port| match endpoint.address {
+            Some(_) => vec![(endpoint.name.clone(), port.port)],
+            None => members(endpoint)
+                .map(|it| (format!("{}.{}", it.0, endpoint.name), port.target))
+                .collect(),
+        });
+        Some(records.collect())
+    })
+}
+
+/// Whether `name` is in the domain of one of the container's networks, and so must not be forwarded.
+#[must_use]
+pub fn is_in_domain(
+    config: &DesiredNetworkConfig,
+    network: NetworkId,
+    from: Ipv4Addr,
+    name: &str,
+) -> bool {
+    let name = name.strip_suffix('.').unwrap_or(name).to_ascii_lowercase();
+    let mut domains = networks_of(config, network, from).filter_map(|(_, it)| it.domain.as_ref());
+    domains.any(|domain| {
+        name.strip_suffix(domain).is_some_and(|it| it.is_empty() || it.ends_with('.'))
+    })
+}
+
+/// Reverse lookup on the querying container's networks. Returns `web.1.<task>.<network>` for a task and `web.<network>`
+/// for a virtual address.
+#[must_use]
+pub fn name_of(
+    config: &DesiredNetworkConfig,
+    network: NetworkId,
+    from: Ipv4Addr,
+    address: Ipv4Addr,
+) -> Option<String> {
+    for (id, net) in networks_of(config, network, from) {
+        // Members of a replicated database expect their addresses to have the names that they were configured with.
+        for endpoint in net.endpoints.iter().filter(|_| net.domain.is_some()) {
+            if endpoint.address == Some(address) {
+                return Some(endpoint.name.clone());
+            }
+            let mut members = members(endpoint).take_while(|_| endpoint.address.is_none());
+            if let Some((host, _)) = members.find(|it| it.1 == address) {
+                return Some(format!("{host}.{}", endpoint.name));
+            }
+        }
+        for service in net.services.values() {
+            if service.address == Some(address) {
+                return Some(format!("{}.{}", service.name, net.name));
+            }
+            if let Some(backend) = service.backends.iter().find(|one| one.address == address) {
+                return Some(format!("{}.{}", container_name(backend), net.name));
+            }
+        }
+        let plain =
+            config.standalone.iter().find(|plain| (plain.network, plain.address) == (id, address));
+        if let Some(name) = plain.and_then(|plain| plain.names.first()) {
+            return Some(format!("{name}.{}", net.name));
+        }
+    }
+    None
+}
+
+/// The upstream resolvers for the container at `from` on `network`. Empty means the host's resolvers.
+#[must_use]
+pub fn resolvers(config: &DesiredNetworkConfig, network: NetworkId, from: Ipv4Addr) -> &[IpAddr] {
+    let services = config.networks.get(&network).into_iter().flat_map(|one| one.services.values());
+    let mut clients =
+        services.filter(|service| service.backends.iter().any(|backend| backend.address == from));
+    clients.next().map(|service| service.resolvers.as_slice()).unwrap_or_default()
+}
+
+/// Whether the name server of `network` answers `from` at all.
+#[must_use]
+pub fn is_client(config: &DesiredNetworkConfig, network: NetworkId, from: Ipv4Addr) -> bool {
+    networks_of(config, network, from).next().is_some()
+}
+
+/// Whether queries of the container at `from` may be forwarded to upstream resolvers: it has a network that is not internal.
+#[must_use]
+pub fn may_forward(config: &DesiredNetworkConfig, network: NetworkId, from: Ipv4Addr) -> bool {
+    let is_internal = |address: &Ipv4Addr| {
+        config.networks.values().any(|it| it.internal && it.subnet.contains(*address))
+    };
+    let has_egress = |service: &AttachedService| {
+        service.has_egress && service.backends.iter().any(|backend| backend.address == from)
+    };
+    let mut plain = config.standalone.iter().filter(|plain| plain.local_addresses.contains(&from));
+    networks_of(config, network, from)
+        .any(|(_, it)| !it.internal || it.services.values().any(has_egress))
+        || plain.any(|plain| !plain.local_addresses.iter().all(is_internal))
+}
+
+/// The networks of the container at `from`, beginning with the one that it sent its query to.
+fn networks_of(
+    config: &DesiredNetworkConfig,
+    network: NetworkId,
+    from: Ipv4Addr,
+) -> impl Iterator<Item = (NetworkId, &Network)> {
+    let has_plain = move |id| {
+        config.standalone.iter().any(|one| one.network == id && one.local_addresses.contains(&from))
+    };
+    let queried = config.networks.get(&network);
+    let queried = queried.filter(|queried| queried.subnet.contains(from) || has_plain(network));
+    let task = queried.and_then(|queried| local_task(queried, |one| one.address == from));
+    let others = config.networks.iter().filter(move |(id, other)| {
+        **id != network
+            && (task.is_some_and(|task| local_task(other, |one| one.task == task).is_some())
+                || has_plain(**id))
+    });
+    queried
+        .map(|queried| (network, queried))
+        .into_iter()
+        .chain(others.map(|(id, other)| (*id, other)))
+}
+
+/// Resolves the name of a standalone container. Returns `None` if the name is unknown.
+fn container(
+    config: &DesiredNetworkConfig,
+    network: NetworkId,
+    name: &str,
+) -> Option<Vec<Ipv4Addr>> {
+    let attached = config.standalone.iter().filter(|plain| plain.network == network);
+    let matching =
+        attached.filter(|plain| plain.names.iter().any(|own| own.eq_ignore_ascii_case(name)));
+    Some(matching.map(|plain| plain.address).collect()).filter(|found: &Vec<_>| !found.is_empty())
+}
+
+fn local_task(network: &Network, predicate: impl Fn(&Backend) -> bool) -> Option<TaskId> {
+    let mut backends = network.services.values().flat_map(|service| &service.backends);
+    backends.find(|one| one.local && predicate(one)).map(|one| one.task)
+}
+
+/// Resolves a service or task name for the task `client`. Returns `None` if the name is unknown on this network.
+fn on_network(network: &Network, name: &str, client: Option<TaskId>) -> Option<Vec<Ipv4Addr>> {
+    let mut guests = network.services.values().filter(|service| service.guest_of.is_some());
+    let own = guests.find(|service| service.backends.iter().any(|it| Some(it.task) == client));
+    let namespace = own.and_then(|service| service.guest_of.as_ref());
+    let has_name = |service: &AttachedService, name: &str| {
+        let shows_aliases = service.guest_of.is_none() || service.guest_of.as_ref() == namespace;
+        service.name.eq_ignore_ascii_case(name)
+            || shows_aliases && service.aliases.iter().any(|alias| alias.eq_ignore_ascii_case(name))
+    };
+    let all = name.strip_prefix(TASKS);
+    let mut known = None;
+    for service in network.services.values() {
+        if all.is_some_and(|name| has_name(service, name)) {
+            known.get_or_insert_with(Vec::new).extend(serving(&service.backends));
+        } else if has_name(service, name) {
+            let found = known.get_or_insert_with(Vec::new);
+            match service.address {
+                Some(address) => found.push(address),
+                None => found.extend(serving(&service.backends)),
+            }
+        }
+    }
+    if known.is_some() {
+        return known;
+    }
+    if let Some(endpoint) = network.endpoints.iter().find(|it| it.name == all.unwrap_or(name)) {
+        let address = endpoint.address.filter(|_| all.is_none());
+        return Some(address.map_or_else(|| serving(&endpoint.backends).collect(), |it| vec![it]));
+    }
+    if let Some((host, domain)) = name.split_once('.')
+        && let Some(endpoint) = network.endpoints.iter().find(|it| it.name == domain)
+    {
+        let found = Vec::from_iter(members(endpoint).filter(|it| it.0 == host).map(|it| it.1));
+        if !found.is_empty() {
+            return Some(found);
+        }
+    }
+    // `2.db` is slot 2 of the service or alias `db`. Unlike `db.2`, it is a valid host name in a URL.
+    let by_slot =
+        name.split_once('.').filter(|(slot, _)| slot.bytes().all(|it| it.is_ascii_digit()));
+    // A single replica, by slot name, container name or hostname. It is returned even if it is not ready, because no
+    // other replica can take its place.
+    let replicas = network
+        .services
+        .values()
+        .flat_map(|service| service.backends.iter().map(move |it| (service, it)));
+    for (service, backend) in replicas.filter(|(_, backend)| !backend.is_canary) {
+        let own = backend.hostname.as_deref().is_some_and(|host| host.eq_ignore_ascii_case(name));
+        let has_slot = |(slot, name): (&str, &str)| {
+            backend.slot_name.rsplit('.').next() == Some(slot) && has_name(service, name)
+        };
+        if own
+            || by_slot.is_some_and(has_slot)
+            || backend.slot_name.eq_ignore_ascii_case(name)
+            || container_name(backend).eq_ignore_ascii_case(name)
+        {
+            known.get_or_insert_with(Vec::new).push(backend.address);
+        }
+    }
+    known
+}
+
+/// The serving replicas of an endpoint, each with its name below the endpoint's.
+fn members(endpoint: &AttachedEndpoint) -> impl Iterator<Item = (String, Ipv4Addr)> {
+    endpoint.backends.iter().filter(|it| it.ready && !it.draining).map(|it| {
+        let name = it.hostname.clone().unwrap_or_else(|| it.address.to_string().replace('.', "-"));
+        (name.to_ascii_lowercase(), it.address)
+    })
+}
+
+fn serving(backends: &[Backend]) -> impl Iterator<Item = Ipv4Addr> {
+    backends.iter().filter(|one| one.ready && !one.draining).map(|one| one.address)
+}
+
+fn container_name(backend: &Backend) -> String {
+    format!("{}.{}", backend.slot_name, backend.task)
+}
+
+#[cfg(test)]
+mod tests;

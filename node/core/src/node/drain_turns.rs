@@ -1,0 +1,71 @@
+//! Begins and ends this node's [turn to drain](crate::view::drain_turns).
+
+use membership::id::NodeId;
+use membership::record::{Key, Kind};
+use membership::time::{Now, Wall};
+use serde_json::{Value, json};
+use shoal_model::io::answers::Availability;
+
+use crate::node::Node;
+use crate::view::drain_turns::{DRAIN_LABEL, DrainTurn, WINDOW_LABEL};
+use crate::what_if::{PlanChange, snapshot};
+
+impl Node {
+    pub(super) fn advance_drain_turn(&mut self, now: Now) {
+        let (view, me) = (&self.env.view, self.env.me);
+        let Some(settings) = view.members().get(me).map(|it| &it.settings) else { return };
+        let Some(turn) =
+            DrainTurn::of(settings).filter(|_| !self.store.busy() && !self.peers.in_initial_sync())
+        else {
+            return;
+        };
+        let (turn, availability) = match (turn, settings.availability) {
+            (DrainTurn::Begun, Availability::Drain) if view.must_yield_turn(me) => {
+                (Some(DrainTurn::Queued), Availability::Active)
+            }
+            (DrainTurn::Begun, Availability::Drain) => return,
+            // An operator has ended the turn, or has drained the host out of turn.
+            (DrainTurn::Begun, other) | (DrainTurn::Queued, other @ Availability::Drain) => {
+                (None, other)
+            }
+            (DrainTurn::Queued, _) if self.drain_obstacle(me, now.wall).is_none() => {
+                (Some(DrainTurn::Begun), Availability::Drain)
+            }
+            (DrainTurn::Queued, _) => return,
+        };
+        let key = Key { kind: Kind::NodeSettings, id: me.0 };
+        let stored = view
+            .registers()
+            .get(&key)
+            .and_then(|it| serde_json::from_slice::<Value>(it.body.as_deref()?).ok());
+        let Some(mut spec) = stored else { return };
+        let Some(labels) = spec.get_mut("Labels").and_then(Value::as_object_mut) else { return };
+        match turn {
+            Some(turn) => _ = labels.insert(DRAIN_LABEL.to_owned(), turn.name().into()),
+            None => labels.retain(|name, _| name != DRAIN_LABEL && name != WINDOW_LABEL),
+        }
+        spec["Availability"] = json!(availability);
+        self.store.write_own_bytes(
+            &mut self.env,
+            &self.peers,
+            key,
+            spec.to_string().into_bytes(),
+            now,
+        );
+    }
+
+    /// Why a queued member may not begin its turn.
+    pub(crate) fn drain_obstacle(&self, id: NodeId, wall: Wall) -> Option<String> {
+        self.env.view.drain_obstacle(id, wall).or_else(|| {
+            let plan = match snapshot(&self.env, &self.peers, &self.store)
+                .what_if(&[PlanChange::Drain(id)])
+            {
+                Ok(plan) => plan,
+                Err(error) => return Some(error.to_string()),
+            };
+            let stuck =
+                plan.services.iter().find(|it| it.pending.iter().any(|slot| !slot.already))?;
+            Some(format!("the other hosts cannot take all replicas of {}", stuck.name))
+        })
+    }
+}

@@ -1,0 +1,77 @@
+//! Dispatches container engine events to the modules.
+
+use membership::time::Now;
+use placement::generic::RESOURCES;
+use placement::host::{DISK_FULL, PLUGINS};
+use shoal_model::io::runtime::RuntimeEvent;
+use shoal_model::io::{Effect, Notice};
+
+use crate::node::Node;
+
+/// The subject of notices about engine problems.
+const ENGINE: &str = "the container engine";
+
+impl Node {
+    pub(super) fn on_runtime(&mut self, event: RuntimeEvent, now: Now) {
+        match event {
+            RuntimeEvent::Container(found) => {
+                self.tasks.on_container(&found, self.env.view.services(), now)
+            }
+            RuntimeEvent::Removed { task, .. } => {
+                self.tasks.on_container_removed(task, self.env.view.services(), now)
+            }
+            RuntimeEvent::Standalone(containers) => self.networking.on_standalone_containers(
+                &mut self.env,
+                &mut self.peers,
+                containers,
+                now,
+            ),
+            RuntimeEvent::EngineLost { reason } => {
+                if self.tasks.engine_lost(&reason, now) {
+                    let text = format!(
+                        "the container engine is not responding: {reason}; no new tasks start on this node, and after {} its replicas are started elsewhere",
+                        self.env.settings.engine_grace
+                    );
+                    let about = ENGINE.to_owned();
+                    self.env
+                        .out
+                        .push(Effect::Notice(Notice::Problems { about, texts: vec![text] }));
+                }
+                self.peers.publish_health(&mut self.env, &self.tasks, now);
+            }
+            RuntimeEvent::EngineBack { version } => {
+                let about = ENGINE.to_owned();
+                self.env.out.push(Effect::Notice(Notice::Problems { about, texts: Vec::new() }));
+                self.networking.schedule_networks_request(now.at);
+                self.tasks.on_engine_available(now.at);
+                self.peers.set_engine_version(version);
+                self.peers.publish_profile(&mut self.env, now);
+                self.members_changed(now);
+                self.peers.publish_health(&mut self.env, &self.tasks, now);
+                self.tasks.mark_all_dirty(&mut self.env);
+            }
+            RuntimeEvent::Plugins(value) => self.publish_engine_label(PLUGINS, &value, now),
+            RuntimeEvent::Resources(value) => {
+                self.tasks.declare(&value);
+                self.publish_engine_label(RESOURCES, &value, now);
+            }
+            RuntimeEvent::DiskFull(is_full) => {
+                self.publish_engine_label(DISK_FULL, if is_full { "true" } else { "" }, now)
+            }
+            RuntimeEvent::Frozen(tasks) => self.tasks.on_frozen(&tasks),
+            RuntimeEvent::CannotFence { task, reason } => {
+                self.tasks.fail_unfenced(task, &reason, self.env.view.services(), now)
+            }
+            RuntimeEvent::Fetching { task, text } => self.tasks.on_pull_progress(task, &text, now),
+        }
+    }
+
+    /// Publishes a property of the engine as a profile label. An empty value removes the label.
+    fn publish_engine_label(&mut self, label: &str, value: &str, now: Now) {
+        if self.peers.set_label(label, value) {
+            self.peers.publish_profile(&mut self.env, now);
+            self.members_changed(now);
+            self.tasks.mark_all_dirty(&mut self.env);
+        }
+    }
+}

@@ -1,0 +1,147 @@
+//! Drives the failure detector: sends probes, publishes their results, and reports when failover is suspended because
+//! this node stalled or reaches few peers.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+
+use membership::detector::{PortStatus, ProbeAction};
+use membership::id::{Incarnation, NodeId};
+use membership::message::Message;
+use membership::time::{Millis, Now};
+use shoal_model::io::{Effect, Notice};
+
+use crate::env::Env;
+use crate::peers::Connection;
+use crate::peers::restricted::emit_pool_policy;
+use crate::peers::state::Peers;
+use crate::tasks::Tasks;
+use crate::view::losses::{THROTTLE_WINDOW, throttle_reason};
+
+impl Peers {
+    /// Emits a notice, with the reason, when failover is suspended or resumes.
+    pub(crate) fn report_failover_suspension(&mut self, env: &mut Env, tasks: &Tasks, now: Now) {
+        let suspension = if self.is_failover_suspended(now.at) {
+            let at_most = env.settings.timing.self_suspect_hold;
+            Some(("most peers are unreachable, so this node may be isolated".to_owned(), at_most))
+        } else if self.in_initial_sync() {
+            let reason = "it is syncing with its peers before taking over any replicas";
+            Some((reason.to_owned(), env.settings.initial_sync_timeout))
+        } else if env.view.losses().any(now.at) {
+            let members = env.view.members().count();
+            let spread = env.view.losses().throttle(members, now.at);
+            spread.map(|spread| (throttle_reason(members, spread), THROTTLE_WINDOW))
+        } else {
+            None
+        };
+        let reason = suspension.as_ref().map(|(reason, _)| reason);
+        if reason == self.suspension_reason.as_ref() {
+            return;
+        }
+        let before = std::mem::replace(&mut self.suspension_reason, reason.cloned());
+        let on = suspension.is_some();
+        let (reason, at_most) =
+            suspension.unwrap_or_else(|| (before.unwrap_or_default(), Millis::ZERO));
+        env.out.push(Effect::Notice(Notice::FailoverSuspended { on, reason, at_most }));
+        tasks.mark_all_dirty(env);
+    }
+
+    pub(crate) fn probe(&mut self, env: &mut Env, now: Now) {
+        let actions = self.detector.tick(env.view.aggregator_mut(), now.at, &mut env.rng);
+        for action in actions {
+            probe_action(env, action);
+        }
+        if let Some(report) = self.detector.take_changed_report() {
+            self.publish_report(env, &report);
+        }
+        if self.detector.refute_needed() {
+            self.raise_incarnation(env, self.facts.incarnation());
+        }
+        self.watch_silent_members(env, now);
+    }
+
+    /// Notes that a member or its host has responded. Returns whether that needs further work.
+    pub(crate) fn note_response(&mut self, member: NodeId, now: Now) -> bool {
+        self.silence.on_response(member, now.at)
+    }
+
+    /// Requests an incarnation higher than `above`. Only one request is in flight at a time, because each costs a disk
+    /// write.
+    pub(crate) fn raise_incarnation(&mut self, env: &mut Env, above: Incarnation) {
+        if !std::mem::replace(&mut self.raising, true) {
+            env.out.push(Effect::RaiseIncarnation { above });
+        }
+    }
+
+    /// Updates the sets of members to probe, to stay connected to and to refuse.
+    pub(crate) fn update_peer_lists(&mut self, env: &mut Env) {
+        env.view.update_aggregator_members();
+        self.detector.follow(env.view.aggregator_mut());
+        self.forget_clocks(&env.view);
+        emit_pool_policy(env);
+        let peers: BTreeMap<NodeId, SocketAddr> = env
+            .view
+            .members()
+            .iter()
+            .filter(|(id, k)| *id != env.me && k.belongs())
+            .filter_map(|(id, k)| Some((id, k.addr()?)))
+            .collect();
+        env.out.push(Effect::Peers(peers));
+        let refused: Vec<NodeId> = env
+            .view
+            .members()
+            .iter()
+            .filter(|(_, k)| {
+                k.admission
+                    .as_ref()
+                    .is_some_and(|a| a.state == crate::view::members::Admission::Removed)
+            })
+            .map(|(id, _)| id)
+            .collect();
+        env.out.push(Effect::Refuse(refused));
+    }
+
+    /// Handles a member that is back from down. Its earlier facts are treated as stale until it has had time to resend
+    /// them.
+    pub(crate) fn on_member_returned(&mut self, env: &mut Env, id: NodeId, now: Now) {
+        if !env.view.is_foreign(id) {
+            self.returned.insert(id, now.at + env.settings.initial_sync_timeout);
+        }
+        self.request_facts(env, id, Connection::Established);
+    }
+
+    /// Handles the result of probing the host of an unresponsive member.
+    pub(crate) fn on_port_checked(
+        &mut self,
+        env: &mut Env,
+        target: NodeId,
+        status: PortStatus,
+        now: Now,
+    ) {
+        // A reinstalled host responds at its old address, as another member.
+        let addr_of = |id| env.view.members().get(id).and_then(|member| member.addr());
+        let mut present = self.connected.iter().copied().chain([env.me]);
+        if !self.connected.contains(&target) && present.any(|id| addr_of(id) == addr_of(target)) {
+            return;
+        }
+        let aggregator = env.view.aggregator_mut();
+        match status {
+            PortStatus::Refused => self.detector.on_host_answer(aggregator, target, true, now.at),
+            PortStatus::Open => self.detector.on_port_open(aggregator, target, now.at),
+            PortStatus::Silent => return,
+        }
+        self.note_response(target, now);
+    }
+}
+
+pub(crate) fn probe_action(env: &mut Env, action: ProbeAction) {
+    let (to, message) = match action {
+        ProbeAction::Ping { to, seq } => (to, Message::Ping { seq }),
+        ProbeAction::PingFor { helper, seq, target } => (helper, Message::PingFor { seq, target }),
+        ProbeAction::IndirectAck { to, seq, target } => (to, Message::IndirectAck { seq, target }),
+        ProbeAction::AskHost { target } => {
+            env.out.push(Effect::ProbeHost { target });
+            return;
+        }
+    };
+    env.out.push(Effect::Send { to, message });
+}

@@ -1,0 +1,50 @@
+//! Drives early suspicion: sends the watch's pings and reports, and passes the suspected member to the view.
+
+use membership::detector::{WATCH_SEQ, WatchAction};
+use membership::feature::Feature;
+use membership::id::NodeId;
+use membership::message::Message;
+use membership::time::Now;
+use shoal_model::io::{Effect, Notice};
+
+use crate::env::Env;
+use crate::peers::state::Peers;
+use crate::peers::supports;
+use crate::view::plans::MAX_JOINT_PLAN_HOSTS;
+
+impl Peers {
+    pub(super) fn watch_silent_members(&mut self, env: &mut Env, now: Now) {
+        // Reports go to all members, and every node plans all replicas of the suspected member.
+        let is_small = env.view.members().count() <= MAX_JOINT_PLAN_HOSTS;
+        let is_enabled = env.settings.early_failover && is_small && !env.view.is_shared();
+        for action in self.silence.tick(&self.detector, env.view.aggregator(), is_enabled, now.at) {
+            match action {
+                WatchAction::Ping { target } => env.send(target, Message::Ping { seq: WATCH_SEQ }),
+                WatchAction::CheckPort { target } => env.out.push(Effect::ProbeHost { target }),
+                WatchAction::Alert { observer, target } => {
+                    send_if_supported(env, observer, Message::Watch { target });
+                }
+                WatchAction::Report { target, is_silent } => {
+                    for peer in self.connected.iter().filter(|peer| **peer != target) {
+                        send_if_supported(env, *peer, Message::Silent { target, is_silent });
+                    }
+                }
+            }
+        }
+        let suspect = self.silence.suspect();
+        if env.view.set_suspect(suspect)
+            && let Some(suspect) = suspect
+        {
+            let name = env.view.node_name(suspect);
+            let text =
+                format!("{name} went silent, so traffic was moved away from it as a precaution");
+            env.out.push(Effect::Notice(Notice::Warning { text }));
+        }
+    }
+}
+
+fn send_if_supported(env: &mut Env, peer: NodeId, message: Message) {
+    if supports(&env.view, peer, Feature::EarlySuspicion) {
+        env.send(peer, message);
+    }
+}

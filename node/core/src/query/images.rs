@@ -1,0 +1,95 @@
+//! The images that services name, for the driver that keeps backups of them.
+
+use std::collections::BTreeSet;
+
+use membership::id::NodeId;
+use membership::member::MemberState;
+use placement::Constraint;
+use shoal_model::slot::{Phase, Slot};
+
+use crate::desired::services::Service;
+use crate::images::backup::{ImageCatalog, catalog_key};
+use crate::images::{ImageDigest, ImagePeer};
+use crate::node::Node;
+
+/// The number of a service's hosts that are asked first for an image without a digest.
+const MAX_RUNNERS: usize = 3;
+
+impl Node {
+    /// Returns the members that can currently be asked for images.
+    pub fn image_peers(&self) -> Vec<ImagePeer> {
+        // Members serve no images to a restricted host.
+        let members = self.env.view.members().iter().filter(|_| self.env.view.own_pool().is_none());
+        members
+            .filter(|(id, known)| {
+                let engine = known.profile.as_ref().is_some_and(|p| p.runtime == "docker");
+                *id != self.env.me && engine && known.is_member() && known.state.holds_claims()
+            })
+            .map(|(id, known)| ImagePeer { id, name: known.name() })
+            .collect()
+    }
+
+    /// Returns the images of all services' current and previous specs.
+    pub fn needed_images(&self) -> BTreeSet<ImageDigest> {
+        let services = self.env.view.services().iter();
+        services.flat_map(all_images).filter_map(ImageDigest::pinned).collect()
+    }
+
+    /// `None` before the initial sync, when services may be missing from it.
+    pub fn image_catalog(&self) -> Option<ImageCatalog> {
+        if self.peers.in_initial_sync() {
+            return None;
+        }
+        let mut catalog = ImageCatalog::default();
+        let terms = Vec::from_iter(self.env.view.writer_terms().iter());
+        let mounts = if terms.is_empty() { Vec::new() } else { self.service_mounts() };
+        for service in self.env.view.services().iter() {
+            let mut standbys = BTreeSet::<NodeId>::new();
+            for mount in mounts.iter().filter(|mount| mount.service == service.name()) {
+                let mounted = terms.iter().filter(|term| mount.names(&term.volume));
+                standbys.extend(mounted.flat_map(|term| &term.copies));
+            }
+            let claims =
+                self.env.view.claims().slots(service.id).flat_map(|(_, holders)| holders.iter());
+            let ready = claims.filter(|(_, claim)| claim.phase == Phase::Ready);
+            let runners: Vec<NodeId> = ready.map(|(node, _)| *node).take(MAX_RUNNERS).collect();
+            for name in all_images(service) {
+                let image = catalog.images.entry(catalog_key(name)).or_default();
+                name.clone_into(&mut image.name);
+                image.lacks_credentials |= service.body.registry_auth.is_none();
+                if service.task_template.images().any(|current| current == name) {
+                    image.standbys.extend(&standbys);
+                    image.runners.extend(&runners);
+                    image
+                        .services
+                        .insert(service.id, (service.name().to_owned(), service.version()));
+                }
+            }
+            if self.has_movable_task(service) {
+                catalog.local_services.insert(service.id);
+            }
+        }
+        let hosts = self.image_peers().into_iter().map(|peer| peer.id).chain([self.env.me]);
+        let is_draining = |id| self.env.view.members().state(id) == Some(MemberState::Draining);
+        catalog.hosts = hosts.map(|id| (id, is_draining(id))).collect();
+        Some(catalog)
+    }
+
+    /// Whether this host runs a task of the service that would fail over.
+    fn has_movable_task(&self, service: &Service) -> bool {
+        let is_pinned = service
+            .active()
+            .is_none_or(|spec| spec.constraints.iter().any(Constraint::names_one_host));
+        !is_pinned
+            && self.tasks.slot_ids(service.id).into_iter().any(|slot_id| {
+                matches!(slot_id.slot, Slot::Index(_))
+                    && self.tasks.run(slot_id).is_some_and(|run| run.is_ready())
+            })
+    }
+}
+
+/// The images of all of a service's containers, and of the versions that it may return to.
+fn all_images(service: &Service) -> impl Iterator<Item = &str> {
+    let fallback = service.fallback.iter().flat_map(|it| it.task_template.images());
+    service.task_template.images().chain(fallback).chain(service.previous_image.as_deref())
+}

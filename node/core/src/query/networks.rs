@@ -1,0 +1,146 @@
+//! Read-only queries about networks.
+
+use std::collections::BTreeMap;
+use std::net::Ipv4Addr;
+use std::sync::Arc;
+
+use membership::id::{NetworkId, NodeId, ServiceId, TaskId};
+use membership::time::Wall;
+use serde_json::Value;
+use shoal_model::io::network::config::Subnet;
+
+use crate::desired::local_networks::{LocalNetwork, is_engine_local};
+use crate::desired::networks::Network;
+use crate::network::build::endpoints_of;
+use crate::network::kernel::wireguard::OverlayTransport;
+use crate::node::Node;
+
+/// A cluster network.
+#[derive(Clone, Debug, PartialEq)]
+pub struct NetworkInfo {
+    pub id: NetworkId,
+    pub version: u64,
+    pub created: Wall,
+    pub updated: Wall,
+    pub name: String,
+    /// The spec that the client sent at creation.
+    pub spec: Arc<Value>,
+    pub subnet: Subnet,
+    /// The VXLAN network identifier.
+    pub vni: u32,
+    /// Whether traffic between hosts is encrypted, by request or automatically.
+    pub encrypted: bool,
+    /// The transport that this node uses, or would use, to reach other nodes.
+    pub transport: OverlayTransport,
+    /// This node's address on the network, if it has one.
+    pub gateway: Option<Ipv4Addr>,
+    /// The reason why nothing can be attached to the network.
+    pub unusable: Option<String>,
+    pub shadowed_by: Option<NetworkId>,
+    /// The virtual IP of each service.
+    pub services: BTreeMap<ServiceId, Ipv4Addr>,
+    /// The node and address of each task.
+    pub tasks: BTreeMap<TaskId, (NodeId, Ipv4Addr)>,
+}
+
+/// Describes an engine-local network. The address and transport fields are placeholders.
+fn engine_local_view(local: &LocalNetwork) -> NetworkInfo {
+    NetworkInfo {
+        id: local.id,
+        version: local.stamp.index().max(1),
+        created: Wall(local.created.ms),
+        updated: Wall(local.stamp.ms),
+        name: local.name.clone(),
+        spec: Arc::clone(&local.spec),
+        subnet: Subnet { first: Ipv4Addr::UNSPECIFIED, prefix: 0 },
+        vni: 0,
+        encrypted: false,
+        transport: OverlayTransport::Plain,
+        gateway: None,
+        unusable: None,
+        shadowed_by: None,
+        services: BTreeMap::new(),
+        tasks: BTreeMap::new(),
+    }
+}
+
+impl NetworkInfo {
+    /// Whether each engine creates the network itself, in which case it has no cluster subnet.
+    pub fn is_engine_local(&self) -> bool {
+        is_engine_local(&self.spec)
+    }
+}
+
+impl Node {
+    /// All networks of the cluster.
+    pub fn networks(&self) -> Vec<NetworkInfo> {
+        let ours = self.env.view.networks().iter().map(|network| self.network_view(network));
+        ours.chain(self.env.view.networks().engine_local().values().map(engine_local_view))
+            .collect()
+    }
+
+    /// The overlay network with this id or name, unless the reference is ambiguous or names an ingress network.
+    pub fn find_network(&self, reference: &str) -> Option<NetworkId> {
+        let networks = self.env.view.networks();
+        let by_id = reference.parse().ok().and_then(|id| networks.get(id));
+        let by_id = by_id.filter(|network| network.id.to_string() == reference);
+        let is_ambiguous = networks.engine_local().values().any(|local| local.name == reference);
+        let network = by_id.or_else(|| networks.named(reference))?;
+        (!is_ambiguous && !network.flag("Ingress")).then_some(network.id)
+    }
+
+    /// Describes how stack networks deviate from their specs. `docker stack deploy` does not print network warnings.
+    pub fn network_remarks(&self) -> Vec<String> {
+        let of = |network: &Network| {
+            let describe = |remark| format!("network {}: {remark}", network.name);
+            network.remarks.iter().map(describe).collect::<Vec<_>>()
+        };
+        self.env.view.networks().iter().flat_map(of).collect()
+    }
+
+    fn network_view(&self, network: &Network) -> NetworkInfo {
+        // Replicas with HTTP routes are on the ingress network too, but that is an implementation detail. Hide these
+        // addresses, because clients such as Traefik would pick an arbitrary one of a task's addresses.
+        let is_shown = |service: &&ServiceId| {
+            let spec = self.env.view.services().get(**service).and_then(|service| service.active());
+            !network.flag("Ingress") || spec.is_some_and(|spec| !spec.ingress_ports.is_empty())
+        };
+        let on = self
+            .env
+            .view
+            .attached()
+            .by_network
+            .get(&network.id)
+            .into_iter()
+            .flatten()
+            .filter(is_shown);
+        let endpoints = on.flat_map(|service| endpoints_of(&self.env.view, *service));
+        let tasks = endpoints.filter_map(|(node, endpoint)| {
+            let on = endpoint.addresses.iter().find(|(id, _)| *id == network.id)?;
+            Some((endpoint.task, (node, on.1)))
+        });
+        NetworkInfo {
+            id: network.id,
+            version: network.stamp.index().max(1),
+            created: Wall(network.created.ms),
+            updated: Wall(network.stamp.ms),
+            name: network.name.clone(),
+            spec: Arc::clone(&network.spec),
+            subnet: network.subnet,
+            vni: network.vni,
+            encrypted: network.encrypted,
+            transport: OverlayTransport::expected(
+                network.encrypted,
+                self.peers.wireguard().is_some(),
+            ),
+            gateway: self
+                .networking
+                .engine_network(&self.env.view, network.id)
+                .map(|network| network.gateway),
+            unusable: network.unusable.clone(),
+            shadowed_by: network.shadowed_by,
+            services: self.env.view.attached().addresses_on(network, self.env.view.services()),
+            tasks: tasks.collect(),
+        }
+    }
+}

@@ -1,0 +1,246 @@
+//! Outages: hosts that are down, and services that are not running as specified.
+
+use membership::feature::Feature;
+use membership::member::{EngineState, MemberState};
+use membership::time::{Millis, Wall};
+use shoal_model::io::answers::{DesiredState, TaskInfo};
+use shoal_model::slot::{Phase, Slot, SlotId, TaskState};
+use shoal_model::spec::ServiceSpec;
+
+use crate::desired::services::Service;
+use crate::node::Node;
+use crate::slots::start_order::unmet_dependency;
+use crate::tasks::own_slot::{BLOCKED_UPDATE, UNREADY_REPLACEMENT};
+use crate::view::occupancy::is_desired;
+
+/// Grace period before reporting replicas that are starting without an error while others run.
+const STARTUP_GRACE: Millis = Millis::from_secs(60);
+
+/// The kind of an outage, most urgent first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum OutageKind {
+    /// No replica of a service runs.
+    ServiceDown,
+    /// A restore holds a service back until an operator resumes it.
+    Held,
+    /// A container is frozen. Only its own host detects this.
+    Frozen,
+    Host,
+    /// A service lacks replicas, or its tasks keep failing.
+    ServiceDegraded,
+    /// A replicated volume has no standby copy that could take over, or no other host could get a service's image.
+    Unprotected,
+    UpdatePaused,
+    /// A disk problem. Only the affected host detects this.
+    Disk,
+}
+
+impl OutageKind {
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::ServiceDown => "service-down",
+            Self::Held => "held",
+            Self::Frozen => "frozen",
+            Self::Host => "host",
+            Self::ServiceDegraded => "service-degraded",
+            Self::Unprotected => "unprotected",
+            Self::UpdatePaused => "update-paused",
+            Self::Disk => "disk",
+        }
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Outage {
+    pub kind: OutageKind,
+    /// The name of the service, task or host.
+    pub subject: String,
+    /// A sentence that names the subject.
+    pub text: String,
+}
+
+impl Node {
+    /// The outages that follow from this node's view, most urgent first.
+    pub fn outages(&self, now: Wall) -> Vec<Outage> {
+        let mut outages = self.host_outages(now);
+        for service in self.env.view.services().iter() {
+            let Some(spec) = service.active() else { continue };
+            let name = service.name();
+            let found = match &service.job {
+                _ if service.body.hold.is_some() => self.held(service),
+                // The failure of a predeploy job that was rolled back affects nothing.
+                Some(_) if self.is_abandoned_predeploy(service) => None,
+                Some(_) => self.job_outage(service).or_else(|| self.delayed_job(service)),
+                None => self.replica_outage(service, spec, now),
+            };
+            let update = paused_update(service).or_else(|| self.blocked_update(service, now));
+            outages.extend(found.into_iter().chain(update).map(|(kind, text)| Outage {
+                kind,
+                subject: name.to_owned(),
+                text: format!("service {name}: {text}"),
+            }));
+        }
+        outages.sort();
+        outages
+    }
+
+    fn host_outages(&self, now: Wall) -> Vec<Outage> {
+        let outage = |member: shoal_model::io::answers::MemberInfo| {
+            let engine = member.health.as_ref().map(|health| &health.engine);
+            let has_engine = !matches!(engine, Some(EngineState::Unavailable { .. }));
+            let state = match member.state {
+                MemberState::Down => "down",
+                MemberState::Left => return None,
+                // A node reports its own engine in more detail.
+                _ if !has_engine && member.is_me => return None,
+                _ if !has_engine => "without a container engine",
+                MemberState::Unstable => "unstable",
+                MemberState::Alive | MemberState::Draining => return None,
+            };
+            let age = duration(now.since(member.since));
+            let text = format!("host {}: {state} for {age}: {}", member.name, member.reason);
+            Some(Outage { kind: OutageKind::Host, subject: member.name, text })
+        };
+        self.members().into_iter().filter_map(outage).collect()
+    }
+
+    fn held(&self, service: &Service) -> Option<(OutageKind, String)> {
+        if service.origin.is_some() {
+            return None;
+        }
+        let mut text = service.describe_hold()?;
+        let older = self.env.view.members().lacking(Feature::VolumeProtection);
+        if !older.is_empty() {
+            text += &format!(". An older shoal ignores the hold: upgrade {}", older.join(", "));
+        }
+        Some((OutageKind::Held, text))
+    }
+
+    fn replica_outage(
+        &self,
+        service: &Service,
+        spec: &ServiceSpec,
+        now: Wall,
+    ) -> Option<(OutageKind, String)> {
+        let (running, ended, desired) = self.count(service);
+        let abandoned = self.abandoned_slots(service, spec);
+        let expected = desired.saturating_sub(ended.saturating_sub(abandoned));
+        let failures = self.tasks.repeated_failures(&self.env.view, service.id, spec, now);
+        if running >= expected && failures.is_none() || expected == 0 {
+            return None;
+        }
+        let mut tasks = Vec::new();
+        self.tasks_of(service.id, &mut tasks);
+        let is_waiting = |task: &&TaskInfo| {
+            task.desired == DesiredState::Running && task.state() != TaskState::Running
+        };
+        let waiting = || tasks.iter().filter(is_waiting);
+        let blocked = waiting().find(|task| task.status.error.is_some());
+        let failed = tasks.iter().filter(|task| has_failed(task.state()));
+        let failed = failed.max_by_key(|task| task.status.since);
+        let failed = failed.filter(|_| failures.is_some() || abandoned > 0);
+        let slowest = waiting().min_by_key(|task| task.status.since);
+        let is_slow = slowest.is_some_and(|task| now.since(task.status.since) > STARTUP_GRACE);
+        if running > 0 && blocked.is_none() && failed.is_none() && !is_slow {
+            return None;
+        }
+        let mut text = format!("{running} of {expected} replicas running");
+        if abandoned > 0 {
+            text += &format!(", {abandoned} failed and will not be restarted");
+        } else if let Some(failures) = failures {
+            text += &format!(", crash loop ({failures} recent failures)");
+        }
+        text.extend(blocked.or(failed).or(slowest).map(|task| self.cause(task)));
+        let kind = if running == 0 { OutageKind::ServiceDown } else { OutageKind::ServiceDegraded };
+        Some((kind, text))
+    }
+
+    /// Counts the slots whose last task failed and whose restart policy allows no other.
+    fn abandoned_slots(&self, service: &Service, spec: &ServiceSpec) -> u64 {
+        let is_abandoned = |slot: &Slot| {
+            let claims = self.env.view.claims().on(SlotId { service: service.id, slot: *slot });
+            let mut live =
+                claims.iter().filter(|(node, _)| self.env.view.members().holds_claims(*node));
+            live.any(|(_, claim)| claim.phase == Phase::Complete && has_failed(claim.task.state))
+        };
+        let claimed = self.env.view.claims().slots(service.id).map(|(slot, _)| slot);
+        claimed.filter(|slot| is_desired(spec, *slot)).filter(is_abandoned).count() as u64
+    }
+
+    /// An update that cannot proceed. The old tasks keep running, but a failed one cannot be replaced.
+    fn blocked_update(&self, service: &Service, now: Wall) -> Option<(OutageKind, String)> {
+        let claims =
+            self.env.view.claims().slots(service.id).flat_map(|(_, holders)| holders.iter());
+        let live = claims.filter(|(node, _)| self.env.view.members().holds_claims(*node));
+        let mut errors = live.filter_map(|(_, claim)| claim.task.error.as_deref());
+        let is_slow = service
+            .rollout
+            .as_ref()
+            .is_some_and(|it| now.since(Wall(it.started_ms)) > STARTUP_GRACE);
+        let reason = errors.find(|error| {
+            BLOCKED_UPDATE.contains(error) || is_slow && error.starts_with(UNREADY_REPLACEMENT)
+        })?;
+        Some((OutageKind::UpdatePaused, with_remedy(reason, service)))
+    }
+
+    fn is_abandoned_predeploy(&self, job: &Service) -> bool {
+        job.origin
+            .and_then(|(id, _)| self.env.view.services().get(id))
+            .is_some_and(|it| it.predeploy.is_none())
+    }
+
+    fn job_outage(&self, service: &Service) -> Option<(OutageKind, String)> {
+        let count = Some(service.ended().failed.slots().count()).filter(|count| *count > 0)?;
+        let mut tasks = Vec::new();
+        self.tasks_of(service.id, &mut tasks);
+        let failed = tasks.iter().filter(|task| has_failed(task.state()));
+        let latest = failed.max_by_key(|task| (task.status.error.is_some(), task.status.since));
+        let cause = latest.map(|task| self.cause(task)).unwrap_or_default();
+        Some((OutageKind::ServiceDegraded, format!("{count} of the job's tasks failed{cause}")))
+    }
+
+    /// A job that waits for another service, or whose execution has lasted beyond the next tick.
+    fn delayed_job(&self, service: &Service) -> Option<(OutageKind, String)> {
+        if !self.env.view.is_executing(service) {
+            return None;
+        }
+        let waits =
+            unmet_dependency(&self.env.view, service).filter(|_| self.count(service).0 == 0);
+        let text = waits.or_else(|| service.schedule()?.describe_skip())?;
+        Some((OutageKind::ServiceDegraded, text))
+    }
+
+    fn cause(&self, task: &TaskInfo) -> String {
+        let reason = task.status.error.as_ref().unwrap_or(&task.status.message);
+        match task.node {
+            Some(node) => format!("; on {}: {reason}", self.env.view.node_name(node)),
+            None => format!("; {reason}"),
+        }
+    }
+}
+
+fn has_failed(state: TaskState) -> bool {
+    matches!(state, TaskState::Failed | TaskState::Rejected)
+}
+
+fn paused_update(service: &Service) -> Option<(OutageKind, String)> {
+    let status = service.rollout.as_ref()?.status();
+    let text = with_remedy(&status.message, service);
+    status.state.ends_with("paused").then_some((OutageKind::UpdatePaused, text))
+}
+
+fn with_remedy(problem: &str, service: &Service) -> String {
+    format!(
+        "{problem}. Deploy a corrected spec, or run `shoal service rollback {}`",
+        service.name()
+    )
+}
+
+fn duration(span: Millis) -> String {
+    match span.0 / 1_000 {
+        seconds @ ..120 => format!("{seconds} s"),
+        seconds @ ..7_200 => format!("{} min", seconds / 60),
+        seconds @ ..172_800 => format!("{} h", seconds / 3_600),
+        seconds => format!("{} days", seconds / 86_400),
+    }
+}

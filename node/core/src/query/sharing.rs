@@ -1,0 +1,59 @@
+//! The use of a shared cluster: the reservations of namespaces, the hosts that wait to drain, and affinities without effect.
+
+use std::collections::BTreeMap;
+
+use membership::id::{NodeId, ServiceId};
+use membership::time::Wall;
+use shoal_model::slot::Slot;
+use shoal_model::spec::sharing::parse_priority;
+
+use crate::desired::services::Service;
+use crate::node::Node;
+use crate::view::drain_turns::DrainTurn;
+use crate::view::members::MemberEntry;
+use crate::view::preemption::preemption_reason;
+use crate::view::ranks::NamespaceUsage;
+
+impl Node {
+    /// Empty unless a namespace has a weight, a quota or a priority limit.
+    pub fn namespace_usage(&self) -> Vec<NamespaceUsage> {
+        self.env.view.namespace_usage()
+    }
+
+    /// The slots whose last ended task was preempted, with its host and the reason.
+    pub(super) fn preempted_slots(&self, id: ServiceId) -> BTreeMap<Slot, (NodeId, String)> {
+        let mut ended = Vec::from_iter(self.ended_tasks(id));
+        ended.sort_by_key(|(_, task)| task.created);
+        let last =
+            BTreeMap::from_iter(ended.into_iter().map(|(node, task)| (task.slot, (node, task))));
+        last.into_iter()
+            .filter_map(|(slot, (node, task))| {
+                Some((slot, (node, preemption_reason(task)?.to_owned())))
+            })
+            .collect()
+    }
+
+    pub(super) fn drain_turn_warnings(&self, wall: Wall) -> Vec<String> {
+        let members = self.env.view.members().iter().filter(|(_, it)| it.is_member());
+        let describe = |(id, member): (_, &MemberEntry)| {
+            let name = member.name();
+            Some(match DrainTurn::of(&member.settings)? {
+                DrainTurn::Queued => format!(
+                    "{name} waits for its turn to drain: {}",
+                    self.drain_obstacle(id, wall)?
+                ),
+                DrainTurn::Begun => format!(
+                    "it is the turn of {name}. End it with `shoal node update --availability active {name}`"
+                ),
+            })
+        };
+        members.filter_map(describe).collect()
+    }
+
+    pub(super) fn sharing_warnings(&self, service: &Service) -> Vec<String> {
+        let invalid =
+            parse_priority(&service.submitted).err().map(|error| format!("ignoring {error}"));
+        let unmatched = self.env.view.unmatched_affinities(service).map(|it| format!("the constraint {it} has no effect: it names no other service in its namespace, or closes a cycle"));
+        invalid.into_iter().chain(unmatched).collect()
+    }
+}

@@ -1,0 +1,141 @@
+//! Warnings about stored specs. `docker stack deploy` does not print them when it creates a service, so `shoal status` lists them for
+//! as long as they apply.
+
+use membership::time::Wall;
+use shoal_model::spec::deployment::Deployment;
+use shoal_model::spec::lifecycle::Lifecycle;
+use shoal_model::spec::volumes::{COPIES, is_writable};
+use shoal_model::spec::{ServiceSpec, labels, rebalance, scale, schedule, start_order};
+
+use std::collections::BTreeSet;
+
+use crate::commands::namespaces::violation_warnings;
+use crate::desired::services::{Service, Services};
+use crate::desired::start_order::Dependencies;
+use crate::desired::volumes;
+use crate::network::routed::route_errors;
+use crate::node::Node;
+use crate::slots::gates::describe_gate;
+use crate::tasks::refresh::STALE_FILES;
+use crate::view::View;
+
+impl Node {
+    pub fn spec_warnings(&self, wall: Wall) -> Vec<String> {
+        let mut services: Vec<&Service> =
+            self.env.view.services().iter().filter(|it| it.origin.is_none()).collect();
+        services.sort_by_key(|service| service.name());
+        let mut warnings = Vec::new();
+        for service in &services {
+            let spec = &service.submitted;
+            let found = labels::warnings(spec).into_iter().chain(scale::warning(spec));
+            let found = found.chain(route_errors(&self.env.view, spec));
+            let found = found.chain(start_condition_warnings(self.env.view.services(), service));
+            // An update that waits for an operator is easily forgotten.
+            let gate = describe_gate(&self.env.view, &self.traffic, service)
+                .filter(|_| service.predeploy.is_none());
+            let found = found.chain(gate).chain(endpoint_warnings(&self.env.view, service));
+            let found =
+                found.chain(service.active().and_then(ServiceSpec::ended_replication_warning));
+            let found = found.chain(stale_files_warning(&self.env.view, service));
+            let found = found.chain(self.sharing_warnings(service));
+            warnings.extend(found.map(|text| format!("service {}: {text}", service.name())));
+        }
+        warnings.extend(violation_warnings(&self.env.view));
+        warnings.extend(self.drain_turn_warnings(wall));
+        let exposed: Vec<String> = services.iter().filter_map(|it| self.local_data(it)).collect();
+        if !exposed.is_empty() && self.env.view.members().count() > 1 {
+            warnings.push(format!(
+                "these services find empty volumes if they move to another host: {}. Give each volume the label {COPIES}=1 in the stack file or --mount, or {COPIES}=0 to accept that",
+                exposed.join(", ")
+            ));
+        }
+        warnings
+    }
+
+    /// The service's name, with the volumes that it writes and would leave behind.
+    fn local_data(&self, service: &Service) -> Option<String> {
+        // Plain volumes beside replicated ones have a warning of their own.
+        let spec = service.active().filter(|spec| spec.replication.is_none())?;
+        spec.volume_warning()?;
+        let task = &service.submitted.task_template;
+        let mut names = spec.plain_volumes();
+        names.retain(|name| {
+            is_writable(task, name)
+                && !spec.has_copies_label(name)
+                && volumes::read(self.env.view.registers(), name).is_none()
+        });
+        (!names.is_empty()).then(|| format!("{} ({})", service.name(), names.join(", ")))
+    }
+}
+
+fn stale_files_warning(view: &View, service: &Service) -> Option<String> {
+    let claims = view.claims().slots(service.id).flat_map(|(_, holders)| holders);
+    claims.filter(|(node, _)| view.members().holds_claims(*node)).find_map(|(node, claim)| {
+        let error = claim.task.error.as_ref().filter(|error| error.starts_with(STALE_FILES))?;
+        Some(format!("on {}, {error}", view.node_name(*node)))
+    })
+}
+
+/// Labels that are ignored, because an older member stored them or concurrent edits made a cycle.
+fn start_condition_warnings(services: &Services, service: &Service) -> Vec<String> {
+    let Some(spec) = service.active() else { return Vec::new() };
+    let errors = [
+        start_order::parse(&spec.submitted).err(),
+        rebalance::parse(&spec.submitted).err(),
+        schedule::parse(&spec.submitted).err(),
+        Deployment::parse(&spec.submitted).err(),
+        Lifecycle::parse(&spec.submitted.container().labels).err(),
+    ];
+    let mut warnings = Vec::from_iter(errors.iter().flatten().map(|it| format!("ignoring {it}")));
+    for name in &spec.after {
+        let cycle = Dependencies::of(services).ignored_cycle(service, name);
+        warnings.extend(cycle.map(|cycle| {
+            format!(
+                "does not wait for {name}, because of the dependency cycle {}",
+                cycle.join(" -> ")
+            )
+        }));
+    }
+    if service.body.gates.is_none() && (spec.predeploy().is_some() || spec.canary().is_some()) {
+        warnings
+            .push("its predeploy command and canary take effect with its next update".to_owned());
+    }
+    if spec.schedule.is_some() && service.schedule().is_none() {
+        warnings.push(format!(
+            "its schedule has no effect, because an older shoal stored it. Run `shoal service update --force {}`, which also runs the job once",
+            spec.name
+        ));
+    }
+    warnings
+}
+
+/// Endpoints that lead nowhere, and definitions that an older service overrides.
+fn endpoint_warnings(view: &View, service: &Service) -> BTreeSet<String> {
+    let mut warnings = BTreeSet::new();
+    let Some(spec) = service.active() else { return warnings };
+    for (endpoint, network) in
+        spec.endpoints().iter().flat_map(|it| spec.networks.iter().map(move |on| (it, on.network)))
+    {
+        let name = &endpoint.name;
+        let definer = view.attached().endpoints_on(network).find(|(other, _)| other == name);
+        let definer = definer.and_then(|(_, id)| view.services().get(id)?.active());
+        if let Some(older) = definer.filter(|it| !it.endpoints().contains(endpoint)) {
+            warnings.insert(format!(
+                "endpoint {name} follows the different labels of the older service {}",
+                older.name
+            ));
+        }
+        let on = spec
+            .networks
+            .iter()
+            .filter_map(|it| view.attached().by_network.get(&it.network))
+            .flatten();
+        if !on
+            .filter_map(|id| view.services().get(*id))
+            .any(|it| endpoint.selects(&it.submitted.labels))
+        {
+            warnings.insert(format!("endpoint {name} selects no service on its networks"));
+        }
+    }
+    warnings
+}

@@ -1,0 +1,64 @@
+//! Writer term records that were acknowledged from this node's disk alone, because no other member was alive.
+//!
+//! The task may start some time later. If a member has come back by then, the record must first reach a second disk,
+//! just as if the member had been alive when it was written.
+
+use membership::id::ServiceId;
+use membership::record::Record;
+use membership::time::Instant;
+use shoal_model::io::command::Reply;
+
+use crate::desired::writer_terms::WriterTerm;
+use crate::env::Env;
+use crate::peers::state::Peers;
+use crate::records::Records;
+use crate::records::queue::{RESEND_INTERVAL, RecordName, Unconfirmed, name_of};
+
+#[derive(Debug, Default)]
+pub(super) struct SingleDiskRecords {
+    records: Vec<Record>,
+    resend_at: Instant,
+}
+
+impl SingleDiskRecords {
+    pub(super) fn note(&mut self, acknowledged: &[Unconfirmed]) {
+        let terms = acknowledged.iter().filter(|it| matches!(it.reply, Reply::WriterTerm { .. }));
+        for record in terms.flat_map(|it| &it.records) {
+            self.records.retain(|old| old.key != record.key);
+            self.records.push(record.clone());
+        }
+    }
+
+    pub(super) fn confirmed(&mut self, names: &[RecordName]) {
+        self.records.retain(|record| !names.contains(&name_of(record)));
+    }
+}
+
+impl Records {
+    /// The services that must not start tasks, because a member is alive but none has confirmed their record yet.
+    pub(crate) fn services_awaiting_second_disk(&self, env: &Env) -> Vec<ServiceId> {
+        let solo = &self.solo.records;
+        if solo.is_empty() || env.view.members().other_live(env.me).next().is_none() {
+            return Vec::new();
+        }
+        let is_solo =
+            |term: &WriterTerm| solo.iter().any(|it| it.key == WriterTerm::key(&term.volume));
+        let waiting =
+            env.view.services().volume_users().filter(|it| it.writer_terms.values().any(is_solo));
+        waiting.map(|service| service.id).collect()
+    }
+
+    /// Resends the current version of each unconfirmed record until a member confirms it.
+    pub(super) fn resend_single_disk_records(&mut self, env: &mut Env, peers: &Peers, at: Instant) {
+        let solo = &mut self.solo;
+        let is_due = !solo.records.is_empty() && solo.resend_at <= at;
+        if !is_due || env.view.members().other_live(env.me).next().is_none() {
+            return;
+        }
+        solo.resend_at = at + RESEND_INTERVAL;
+        let present = solo.records.iter().filter_map(|it| env.view.registers().get(&it.key));
+        let records: Vec<Record> = present.cloned().collect();
+        solo.records.clone_from(&records);
+        peers.push_records(env, &records, true, None);
+    }
+}

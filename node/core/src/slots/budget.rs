@@ -1,0 +1,55 @@
+//! Limits takeovers that are in doubt, so that false verdicts cannot multiply the replicas of an overloaded cluster.
+//!
+//! A verdict is in doubt if the member's kernel still responds, because its containers are then probably running, or if
+//! this node is itself badly overloaded. A node takes over as many such replicas as it ran before, and then one more at
+//! each interval. A healthy node never slows down failover after a crash.
+
+use membership::detector::MAX_HEALTH_SCORE;
+use membership::time::{Instant, Millis};
+use shoal_model::slot::SlotId;
+
+use crate::env::Env;
+use crate::peers::state::Peers;
+
+/// The budget of a node that runs fewer replicas than this.
+const MIN_BUDGET: usize = 4;
+/// The budget grows back by one replica in this time.
+const REFILL_INTERVAL: Millis = Millis(10_000);
+/// After this time, a responding kernel no longer casts doubt on a verdict. The member's replicas receive no traffic.
+const DOUBT_EXPIRES: Millis = Millis(120_000);
+
+/// A token bucket.
+#[derive(Debug, Default)]
+pub(super) struct TakeoverBudget {
+    size: usize,
+    /// When the bucket is full again.
+    full_at: Instant,
+}
+
+impl TakeoverBudget {
+    /// The earliest time for the next takeover.
+    pub(super) fn available_at(&self) -> Instant {
+        let spare = REFILL_INTERVAL * self.size.saturating_sub(1) as u64;
+        Instant(self.full_at.0.saturating_sub(spare.0))
+    }
+
+    /// Records a takeover by a node that had `owned` slots before it.
+    pub(super) fn spend(&mut self, owned: usize, at: Instant) {
+        if self.full_at <= at {
+            (self.size, self.full_at) = (owned.max(MIN_BUDGET), at);
+        }
+        self.full_at += REFILL_INTERVAL;
+    }
+}
+
+/// Whether the slot is open because of a verdict that is in doubt.
+pub(super) fn is_in_doubt(env: &Env, peers: &Peers, slot_id: SlotId, at: Instant) -> bool {
+    let is_overloaded = peers.health_score(at) > MAX_HEALTH_SCORE / 2;
+    env.view.claims().on(slot_id).iter().any(|(node, _)| {
+        let lost = env.view.members().get(*node).filter(|member| !member.state.holds_claims());
+        lost.filter(|member| member.belongs()).is_some_and(|member| {
+            let responds = env.view.aggregator().is_host_responding(*node);
+            is_overloaded || responds && at.since(member.since) < DOUBT_EXPIRES
+        })
+    })
+}

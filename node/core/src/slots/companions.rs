@@ -1,0 +1,291 @@
+//! Slots that share a replicated volume with another slot, and the owners that they follow.
+//!
+//! A companion claims its slot only on the recorded writer's host and starts only while the volume is open there. It keeps running
+//! when the owner's container restarts or is updated. It stops when the owner's slot leaves the host, so that the final replication
+//! round contains its last writes. A job needs no owner: without one it runs on the last writer's host.
+
+use membership::time::Millis;
+use placement::admits;
+use shoal_model::slot::{Slot, SlotId};
+
+use crate::desired::groups::ReplicationGroup;
+use crate::desired::services::Service;
+use crate::env::Env;
+use crate::slots::Reconciler;
+use crate::slots::context::{RECHECK_DELAY, ServicePass};
+use crate::slots::reconcile::others_could_run;
+use crate::slots::step::Step;
+use crate::tasks::Tasks;
+use crate::tasks::edit::SlotEdit;
+use crate::tasks::own_slot::{OwnSlot, TaskRun};
+use crate::view::View;
+use crate::view::affinity::{companion_wait_reason, suits};
+use crate::volumes::Volumes;
+
+/// A companion's first task waits this long. A renamed service can reach this host before the removal of its predecessor does, and
+/// must not be taken for a companion of it.
+const RENAME_WINDOW: Millis = Millis(2_000);
+
+/// The location of the owner's slot, seen from a host on which a companion has a slot.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Owner {
+    /// This host claims the slot. `has_container` is false between attempts and while the data is being fetched.
+    Here {
+        has_container: bool,
+    },
+    Leaving,
+    Elsewhere,
+    /// The group has no owner, or no live host claims its slot.
+    Nowhere,
+}
+
+/// Whether a companion must stop. `is_superseded`: the records name another host as the writer.
+pub(super) fn must_stop(owner: Owner, is_superseded: bool) -> bool {
+    match owner {
+        Owner::Leaving | Owner::Elsewhere => true,
+        // After a network partition two owners may run for a moment. Their claims decide, and the companions follow.
+        Owner::Here { has_container: true } => false,
+        Owner::Here { has_container: false } | Owner::Nowhere => is_superseded,
+    }
+}
+
+/// Permanently stops the slot's tasks on this host. The claim is released once they are gone.
+pub(super) fn depart(own: &OwnSlot, reason: &str) -> Vec<Step> {
+    if own.handing_over {
+        return Vec::new();
+    }
+    let stop = [Step::StopNext(reason.into()), Step::Stop(reason.into())];
+    stop.into_iter().chain([Step::Edit(SlotEdit::HandOver), Step::Requeue]).collect()
+}
+
+impl Reconciler<'_> {
+    /// Stops the slots of a service that may no longer use their replicated volumes on this host.
+    pub(super) fn review_groups(&mut self, pass: ServicePass) {
+        if pass.service.groups.is_empty() {
+            return;
+        }
+        for slot_id in self.tasks.slot_ids(pass.service.id) {
+            let Some(group) = pass.service.group_of(slot_id.slot) else { continue };
+            if pass.service.is_companion_slot(slot_id.slot) {
+                self.review_companion(pass, slot_id, group);
+            } else if group.owner == Some(slot_id) {
+                self.review_owner(pass, slot_id, group);
+            }
+        }
+    }
+
+    fn review_companion(&mut self, pass: ServicePass, slot_id: SlotId, group: &ReplicationGroup) {
+        let ServicePass { service, spec, now } = pass;
+        let owner = owner_of(self.env, self.tasks, group);
+        let is_superseded = group.terms.iter().any(|term| term.writer != self.env.me);
+        if !must_stop(owner, is_superseded) {
+            // This node is not woken by claims on a service in which it owns no slot.
+            if owner == Owner::Nowhere && group.owner.is_some() {
+                self.env.agenda.at(service.id, now.at + RECHECK_DELAY);
+            }
+            return;
+        }
+        let reason = format!("volume {} moves to another host", group.name());
+        self.decide_own(pass, slot_id, |cx, own| match &own.outcome {
+            None => depart(own, &reason),
+            // The claim is the only evidence of finished work until the record exists.
+            Some(_) if service.ended().contains(slot_id.slot) => vec![Step::Retire],
+            Some(end) if spec.mode.is_job() || spec.restart.is_final(end.state) => {
+                vec![cx.recheck_soon()]
+            }
+            Some(_) => vec![Step::Release(reason.clone())],
+        });
+    }
+
+    fn review_owner(&mut self, pass: ServicePass, slot_id: SlotId, group: &ReplicationGroup) {
+        let Some(own) = self.tasks.slots().get(&slot_id).filter(|own| !own.handing_over) else {
+            return;
+        };
+        if self.peers.in_initial_sync() {
+            return;
+        }
+        let container = own.run.as_ref().filter(|run| !run.is_unstarted());
+        if let Some(volume) =
+            container.and_then(|run| unfetched_volume(self.env, pass, slot_id, run, group))
+        {
+            let reason = format!("volume {volume} must be fetched from another host first");
+            return self.decide_own(pass, slot_id, |_, own| depart(own, &reason));
+        }
+        // A former companion may have an older claim than the last owner had, and writer terms must have rising epochs.
+        let Some(latest) = group.term() else { return };
+        let is_joined = group.writer().is_none();
+        if own.epoch.0 < latest.epoch && (latest.writer == self.env.me || is_joined) {
+            self.apply_step(Step::Claim { replaces: None }, pass, slot_id);
+        }
+        if should_join_companions(self.env, pass, slot_id, group) {
+            if self.volumes.prepare_move(self.env, self.tasks, slot_id, pass.now) {
+                let reason = "this node does not satisfy the constraints of a service that shares its volume";
+                self.decide_own(pass, slot_id, |_, own| depart(own, reason));
+            }
+            self.env.agenda.at(slot_id.service, pass.now.at + RECHECK_DELAY * 5);
+        }
+    }
+}
+
+fn owner_of(env: &Env, tasks: &Tasks, group: &ReplicationGroup) -> Owner {
+    let Some(slot_id) = group.owner else { return Owner::Nowhere };
+    if let Some(own) = tasks.slots().get(&slot_id) {
+        let has_container = own.is_taken();
+        return if own.handing_over { Owner::Leaving } else { Owner::Here { has_container } };
+    }
+    let holder = env.view.occupancy(slot_id.service).and_then(|it| it.best(slot_id.slot));
+    if holder.is_some_and(|node| node != env.me) { Owner::Elsewhere } else { Owner::Nowhere }
+}
+
+/// A volume that joined the group while the owner's container was running, and whose data is on another host.
+fn unfetched_volume(
+    env: &Env,
+    pass: ServicePass,
+    slot_id: SlotId,
+    run: &TaskRun,
+    group: &ReplicationGroup,
+) -> Option<String> {
+    let (Some(replication), Slot::Index(index)) = (&pass.spec.replication, slot_id.slot) else {
+        return None;
+    };
+    let sources = run.task_spec.task_template.volume_names();
+    let names: Vec<String> =
+        sources.filter_map(|source| replication.expand(source, index).ok()).collect();
+    let (own, others): (Vec<_>, Vec<_>) =
+        group.terms.iter().partition(|term| names.contains(&term.volume));
+    let foreign = others
+        .into_iter()
+        .find(|other| other.writer != env.me && own.iter().all(|term| term.epoch != other.epoch));
+    foreign.map(|term| term.volume.clone())
+}
+
+/// Whether a companion cannot run here, and another host that has the data could run the entire group.
+fn should_join_companions(
+    env: &Env,
+    pass: ServicePass,
+    slot_id: SlotId,
+    group: &ReplicationGroup,
+) -> bool {
+    let (Some(occupancy), Slot::Index(index)) = (env.view.occupancy(slot_id.service), slot_id.slot)
+    else {
+        return false;
+    };
+    let unsuited = |companion| !suits(env.view.cluster(), companion, env.me);
+    occupancy.desired.request.passed_over.contains(&(index, env.me))
+        && group.is_written_by(env.me)
+        && env.view.companion_requests(group).iter().any(unsuited)
+        && others_could_run(env, slot_id, pass.spec)
+}
+
+/// Whether `slot_id` is an owner whose companions still have slots on this host. It keeps its claim until they are
+/// gone.
+pub(super) fn has_companions_here(
+    view: &View,
+    tasks: &Tasks,
+    service: &Service,
+    slot_id: SlotId,
+) -> bool {
+    let group = service.group_of(slot_id.slot);
+    let Some(group) = group.filter(|it| it.is_shared && it.owner == Some(slot_id)) else {
+        return false;
+    };
+    let slot_ids = group.services.iter().flat_map(|id| tasks.slot_ids(*id));
+    slot_ids.filter(|other| *other != slot_id).any(|other| is_in(view, group, other))
+}
+
+fn is_in(view: &View, group: &ReplicationGroup, slot_id: SlotId) -> bool {
+    let service = view.services().get(slot_id.service);
+    let other_group = service.and_then(|service| service.group_of(slot_id.slot));
+    other_group.is_some_and(|other_group| other_group.volumes == group.volumes)
+}
+
+/// Whether this node may claim the open slot of a companion.
+pub(super) fn may_claim_companion(env: &Env, tasks: &Tasks, service: &Service, index: u32) -> bool {
+    let (Some(group), Some(occupancy)) =
+        (service.group_of(Slot::Index(index)), env.view.occupancy(service.id))
+    else {
+        return false;
+    };
+    let has_owner =
+        group.owner.is_none() || matches!(owner_of(env, tasks, group), Owner::Here { .. });
+    let owned_count = u32::try_from(tasks.slot_ids(service.id).len()).unwrap_or(u32::MAX);
+    has_owner
+        && admits(env.view.cluster(), &occupancy.desired.request, env.me, index, owned_count)
+            .is_ok()
+}
+
+/// Blocks the companions of a service until their volumes are open, and wakes the companions of its owners.
+pub(super) fn gate_companions(
+    env: &mut Env,
+    tasks: &mut Tasks,
+    volumes: &Volumes,
+    pass: ServicePass,
+) {
+    let ServicePass { service, now, .. } = pass;
+    if service.groups.is_empty() {
+        return;
+    }
+    for slot_id in tasks.slot_ids(service.id) {
+        let Some(group) = service.group_of(slot_id.slot) else { continue };
+        if !service.is_companion_slot(slot_id.slot) {
+            let others = group.services.iter().copied().filter(|id| *id != service.id);
+            env.agenda.mark_dirty(others);
+            continue;
+        }
+        let Some(own) = tasks.slots().get(&slot_id) else { continue };
+        let queued = own.run.as_ref().filter(|run| run.is_unstarted()).map(TaskRun::id);
+        let is_new = |run: &TaskRun| run.is_unstarted() && now.at < run.since + RENAME_WINDOW;
+        let may_be_renamed = own.last.is_none() && own.run.as_ref().is_some_and(is_new);
+        let blocked = own.outcome.is_some()
+            || may_be_renamed
+            || tasks.is_stopping(slot_id)
+            || !is_open(env, tasks, volumes, pass, group);
+        tasks.edit(slot_id, SlotEdit::Volume { pending: blocked, remark: None });
+        let Some(task) = queued else { continue };
+        if blocked {
+            let reason = format!("until volume {} is ready on this host", group.name());
+            tasks.wait_for(slot_id, task, "waiting for its data", &reason, now);
+        }
+        env.agenda.at(service.id, now.at + RECHECK_DELAY);
+    }
+}
+
+fn is_open(
+    env: &Env,
+    tasks: &Tasks,
+    volumes: &Volumes,
+    pass: ServicePass,
+    group: &ReplicationGroup,
+) -> bool {
+    // The volumes of a removed service are no longer known, so any of its tasks may have this group's open.
+    let is_predecessor = |slot_id: SlotId| match env.view.services().get(slot_id.service) {
+        None => true,
+        Some(_) => group.owner.is_none() && is_in(&env.view, group, slot_id),
+    };
+    if tasks.stopping().values().any(|task| is_predecessor(task.slot_id)) {
+        return false;
+    }
+    match group.owner {
+        Some(_) => group.volumes.iter().all(|volume| volumes.is_volume_open(env, tasks, volume)),
+        None => {
+            group.is_written_by(env.me) && volumes.is_leased(&env.view, group, pass.spec, pass.now)
+        }
+    }
+}
+
+/// Explains why the open slot of a companion is not claimed.
+pub(super) fn companion_pending_reason(
+    view: &View,
+    service: &Service,
+    index: u32,
+) -> Option<String> {
+    let group = service.group_of(Slot::Index(index))?;
+    let request = &view.occupancy(service.id)?.desired.request;
+    let owner = group.owner.and_then(|slot_id| view.services().get(slot_id.service));
+    let host = match group.owner {
+        Some(slot_id) => view.occupancy(slot_id.service).and_then(|it| it.best(slot_id.slot)),
+        None => group.writer(),
+    };
+    let owner = owner.map(Service::name);
+    Some(companion_wait_reason(view.cluster(), request, &group.name(), owner, host))
+}

@@ -1,0 +1,162 @@
+//! Resolves two claims on one slot. The node with the weaker claim releases it: immediately if its task is not ready,
+//! otherwise only once the winner's task is ready.
+
+use std::sync::Arc;
+
+use membership::id::NodeId;
+use membership::time::{Instant, Millis};
+use placement::misplaced;
+use shoal_model::slot::{Claim, Phase, REBALANCED, Slot, SlotId};
+
+use crate::env::Env;
+use crate::slots::Reconciler;
+use crate::slots::context::Condition::{
+    Forbidden, InInitialSync, MissingDependencies, MustRelease, NoAddress, OthersClaim,
+};
+use crate::slots::context::{ServicePass, SlotContext};
+use crate::slots::step::Step;
+use crate::tasks::Tasks;
+use crate::tasks::edit::SlotEdit;
+use crate::tasks::own_slot::{OwnSlot, REBALANCING, Stage};
+use crate::view::occupancy::{serves, strongest};
+
+/// How often a conflict is decided again while a restarted member has not confirmed its claims.
+const RECHECK_INTERVAL: Millis = Millis(1_000);
+
+/// Another live member whose claim beats this node's.
+#[derive(Clone, Debug)]
+pub(super) struct Rival {
+    pub node: NodeId,
+    /// The status message of this node's task if it yields.
+    pub reason: String,
+    pub serves: bool,
+    /// Whether its task has completed with a template other than the service's current one.
+    pub ended_outdated: bool,
+    /// If the member was recently down or has restarted: the time until which its claims may be stale.
+    pub stale_until: Option<Instant>,
+}
+
+pub(super) fn resolve_conflict(cx: &SlotContext, own: &OwnSlot, rival: Option<Rival>) -> Vec<Step> {
+    // A completed job slot takes precedence over any other attempt.
+    if cx.spec.mode.is_job() && own.outcome.is_some() {
+        return Vec::new();
+    }
+    // The verdict, or the end of the suspicion, decides a provisional claim.
+    if own.is_provisional {
+        return Vec::new();
+    }
+    let Some(rival) = rival else {
+        let replacement_done = own.replaces.is_some() && (own.is_ready() || !cx.is(OthersClaim));
+        let mut steps = Vec::new();
+        if replacement_done {
+            steps.push(Step::Edit(SlotEdit::ClearReplaces));
+        }
+        if own.rebalances && !cx.is(OthersClaim) {
+            steps.push(Step::Edit(SlotEdit::Rebalances(false)));
+        }
+        return steps;
+    };
+    // The rival's claim may predate this node's freeze or the rival's outage. Do not stop a ready task until the claim
+    // has been refreshed.
+    if own.is_ready() && (cx.is(InInitialSync) || rival.stale_until.is_some()) {
+        return Vec::from_iter(rival.stale_until.map(Step::RecheckAt));
+    }
+    // Nothing runs on the rival, and its claim will be the weaker one once it is updated.
+    let is_current = own.run.as_ref().is_some_and(|run| run.task_spec.template == cx.spec.template);
+    if rival.ended_outdated && own.is_ready() && is_current {
+        return Vec::new();
+    }
+    let mut steps = Vec::new();
+    if own.replaces == Some(rival.node)
+        && rival.serves
+        && !is_replacement_obsolete(cx, own, rival.node)
+    {
+        // A missing address counts as a failure: retry later with backoff.
+        let queued = own.run.as_ref().is_some_and(|run| run.stage == Stage::Queued);
+        if own.failures == 0 && !(queued && cx.is(NoAddress)) {
+            return steps;
+        }
+        steps.push(Step::GiveUp { failures: own.failures });
+    }
+    // Back off even if the task was never ready, because two nodes that keep taking the slot from each other may never
+    // get that far.
+    steps.extend([Step::Yield, Step::Release(rival.reason)]);
+    steps
+}
+
+/// Whether a start-first replacement that has not started yet should be abandoned: a dependency is gone, a constraint
+/// now excludes this node, or the other node may keep the slot (for example, its drain was cancelled).
+fn is_replacement_obsolete(cx: &SlotContext, own: &OwnSlot, other: NodeId) -> bool {
+    own.runs().all(|run| run.stage == Stage::Queued)
+        && (cx.any(&[MissingDependencies, Forbidden])
+            || own.evacuates && !cx.is(MustRelease(other)))
+}
+
+impl Reconciler<'_> {
+    pub(super) fn resolve_claim_conflicts(&mut self, pass: ServicePass) {
+        for slot_id in self.tasks.slot_ids(pass.service.id) {
+            // A companion stays on whichever host its owner stays on.
+            if pass.service.is_companion_slot(slot_id.slot) && !pass.spec.runs_once() {
+                continue;
+            }
+            let rival = better_claim(self.env, self.tasks, slot_id).map(|(node, claim)| Rival {
+                node,
+                reason: self.yield_reason(slot_id, node, &claim),
+                serves: serves(&claim),
+                ended_outdated: claim.phase == Phase::Complete
+                    && claim.task.template != pass.spec.template,
+                stale_until: self.claims_stale_until(node, pass),
+            });
+            self.decide_own(pass, slot_id, |cx, own| resolve_conflict(cx, own, rival));
+        }
+    }
+
+    fn yield_reason(&self, slot_id: SlotId, rival: NodeId, claim: &Claim) -> String {
+        let view = &self.env.view;
+        let name = view.node_name(rival);
+        let refusal = view.occupancy(slot_id.service).and_then(|occupancy| {
+            misplaced(view.cluster(), &occupancy.desired.request, self.env.me)
+        });
+        match refusal {
+            Some(refusal) => format!("moved to {name}, because this node {refusal}"),
+            None if claim.task.message == REBALANCING => REBALANCED.to_owned(),
+            None => format!("its slot is owned by {name}"),
+        }
+    }
+
+    /// A member that has restarted may have lost the tasks that its previous process claimed.
+    fn claims_stale_until(&self, node: NodeId, pass: ServicePass) -> Option<Instant> {
+        let (view, at) = (&self.env.view, pass.now.at);
+        let restarted = view.members().get(node).is_some_and(|member| {
+            view.facts().has_earlier_claims(node, pass.service.id, member.incarnation)
+        });
+        self.peers.stale_until(node, at).or(restarted.then_some(at + RECHECK_INTERVAL))
+    }
+}
+
+/// The claims of other live members on a slot.
+pub(super) fn other_claims(
+    env: &Env,
+    slot_id: SlotId,
+) -> impl Iterator<Item = &(NodeId, Arc<Claim>)> {
+    let holders = env.view.claims().on(slot_id).iter();
+    holders.filter(|(node, _)| *node != env.me && env.view.members().holds_claims(*node))
+}
+
+/// Returns another live member's claim that beats this node's claim on the slot. This node's claim is taken from
+/// its current state rather than from the view.
+pub(crate) fn better_claim(
+    env: &Env,
+    tasks: &Tasks,
+    slot_id: SlotId,
+) -> Option<(NodeId, Arc<Claim>)> {
+    let Slot::Index(index) = slot_id.slot else { return None };
+    let others = || other_claims(env, slot_id);
+    others().next()?;
+    let own_claim = tasks.slots().get(&slot_id).and_then(|own| own.claim(slot_id.slot));
+    let claims = others().map(|(node, claim)| (*node, claim.as_ref()));
+    let claims = claims.chain(own_claim.as_ref().map(|claim| (env.me, claim)));
+    let writer = env.view.occupancy(slot_id.service).and_then(|occupancy| occupancy.writer(index));
+    let (node, _) = strongest(slot_id.service, index, claims, env.view.cluster(), writer)?;
+    others().find(|(other, _)| *other == node).cloned()
+}

@@ -1,0 +1,211 @@
+//! The inputs of a decision about one slot.
+//!
+//! A decision is a function from a [`SlotContext`] to [steps](super::step). It has no access to the node and queries
+//! the host and the cluster through [`Condition`]s. These are evaluated lazily, because some require a placement plan
+//! and most decisions return early.
+
+use membership::id::NodeId;
+use membership::member::{MemberState, Resources};
+use membership::time::{Instant, Millis, Now};
+use shoal_model::settings::Settings;
+use shoal_model::slot::{Slot, SlotId, TemplateId};
+use shoal_model::spec::{Partition, ServiceSpec};
+
+use crate::desired::services::Service;
+use crate::slots::Reconciler;
+use crate::slots::capacity::{has_capacity, has_capacity_after_stops};
+use crate::slots::conflicts::other_claims;
+use crate::slots::fallback::has_finished_fallback;
+use crate::slots::misplaced::is_forbidden;
+use crate::slots::reconcile::{may_run_elsewhere, others_could_run};
+use crate::slots::start_order::unmet_dependency;
+use crate::slots::step::Step;
+use crate::slots::takeover::{has_dependencies, must_release, replacements_in_progress};
+use crate::tasks::own_slot::OwnSlot;
+
+/// Polling interval for a decision that waits for something without a known deadline.
+pub(super) const RECHECK_DELAY: Millis = Millis(200);
+
+/// A predicate about this node, the slot or its service.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Condition {
+    /// This node is in its initial sync.
+    InInitialSync,
+    Leaving,
+    Draining,
+    EngineUnavailable,
+    /// The service requires a majority of the members, and this node cannot reach one.
+    InMinority,
+    /// A constraint excludes this node.
+    Forbidden,
+    /// Placement would not assign a new replica of the service to this node.
+    Ineligible,
+    /// A secret, config or network of the service is unavailable on this node.
+    MissingDependencies,
+    /// A service that this one starts after is not available.
+    UnmetStartOrder,
+    /// No address is left for the queued attempt.
+    NoAddress,
+    /// This node has reached its limit of concurrent start-first replacements.
+    AtReplacementLimit,
+    /// This reservation does not fit next to the running and stopping tasks.
+    NoCapacity(Resources),
+    /// This reservation will not fit even after the stopping tasks are gone.
+    NoCapacityAfterStops(Resources),
+    ExceedsQuota,
+    OthersCouldRun,
+    /// Another live member also claims the slot.
+    OthersClaim,
+    /// The given node may no longer run its replicas of the service.
+    MustRelease(NodeId),
+    /// A pending stop of one of the slot's containers is being re-evaluated.
+    StopUndecided,
+    /// The slot was recovered after a restart, and some node has not reported its claims yet.
+    MayRunElsewhere,
+    /// Other nodes may know of completed slots that this node does not.
+    MayMissCompletions,
+    /// A record that this node had to reject marks the slot as completed.
+    RejectedCompletion,
+    /// The service's rollout permits replacing this slot.
+    Permitted,
+    RollingBack,
+    /// An update has not reached this slot, so a new task does not get the current template.
+    Held,
+    /// The slot has completed with the version that held slots restart with.
+    FallbackFinished,
+    /// This is the template of the version that held slots restart with.
+    IsFallback(TemplateId),
+}
+
+pub(super) struct SlotContext<'a> {
+    pub spec: &'a ServiceSpec,
+    pub settings: &'a Settings,
+    pub at: Instant,
+    pub evaluate: &'a dyn Fn(Condition) -> bool,
+}
+
+impl SlotContext<'_> {
+    pub(super) fn is(&self, condition: Condition) -> bool {
+        (self.evaluate)(condition)
+    }
+
+    pub(super) fn any(&self, conditions: &[Condition]) -> bool {
+        conditions.iter().any(|condition| self.is(*condition))
+    }
+
+    pub(super) fn lacks_capacity(&self) -> bool {
+        self.is(Condition::NoCapacity(self.spec.reservation))
+    }
+
+    pub(super) fn recheck_soon(&self) -> Step {
+        Step::RecheckAt(self.at + RECHECK_DELAY)
+    }
+}
+
+/// The reconciliation of one service in one pass.
+#[derive(Clone, Copy)]
+pub(super) struct ServicePass<'a> {
+    pub service: &'a Service,
+    pub spec: &'a ServiceSpec,
+    pub now: Now,
+}
+
+impl Reconciler<'_> {
+    /// Runs a decision for a slot and applies its steps. Returns whether there were any.
+    pub(super) fn decide(
+        &mut self,
+        pass: ServicePass,
+        slot_id: SlotId,
+        decision: impl FnOnce(&Self, &SlotContext) -> Vec<Step>,
+    ) -> bool {
+        let evaluate = |condition| self.evaluate_condition(condition, pass, slot_id);
+        let cx = SlotContext {
+            spec: pass.spec,
+            settings: &self.env.settings,
+            at: pass.now.at,
+            evaluate: &evaluate,
+        };
+        let steps = decision(self, &cx);
+        let any = !steps.is_empty();
+        for step in steps {
+            self.apply_step(step, pass, slot_id);
+        }
+        any
+    }
+
+    /// Like [`Self::decide`], for a slot that this node claims. Does nothing if the claim is gone.
+    pub(super) fn decide_own(
+        &mut self,
+        pass: ServicePass,
+        slot_id: SlotId,
+        decision: impl FnOnce(&SlotContext, &OwnSlot) -> Vec<Step>,
+    ) {
+        self.decide(pass, slot_id, |reconciler, cx| {
+            reconciler.tasks.slots().get(&slot_id).map(|own| decision(cx, own)).unwrap_or_default()
+        });
+    }
+
+    fn evaluate_condition(&self, condition: Condition, pass: ServicePass, slot_id: SlotId) -> bool {
+        let ServicePass { service, spec, now } = pass;
+        let (members, rollout) = (self.env.view.members(), service.rollout.as_ref());
+        match condition {
+            Condition::InInitialSync => self.peers.in_initial_sync(),
+            Condition::Leaving => self.peers.is_leaving(),
+            Condition::Draining => members.state(self.env.me) == Some(MemberState::Draining),
+            Condition::EngineUnavailable => !self.tasks.engine_ok(),
+            Condition::InMinority => {
+                spec.partition != Partition::Available && !members.has_majority()
+            }
+            Condition::Forbidden => is_forbidden(&self.env.view, service, self.env.me),
+            Condition::Ineligible => placement::eligible(
+                self.env.view.cluster(),
+                &self.env.view.request(service.id, spec),
+                self.env.me,
+            )
+            .is_err(),
+            Condition::MissingDependencies => {
+                !has_dependencies(&self.env.view, self.peers, service.id)
+            }
+            Condition::UnmetStartOrder => unmet_dependency(&self.env.view, service).is_some(),
+            Condition::NoAddress => self
+                .tasks
+                .run(slot_id)
+                .is_some_and(|run| self.networking.has_no_address_for(self.env, &run.task_spec)),
+            Condition::AtReplacementLimit => {
+                replacements_in_progress(self.tasks) >= self.env.settings.max_starting
+            }
+            Condition::NoCapacity(reservation) => {
+                !has_capacity(&self.env.view, self.tasks, self.peers, slot_id, spec, reservation)
+            }
+            Condition::NoCapacityAfterStops(reservation) => !has_capacity_after_stops(
+                &self.env.view,
+                self.tasks,
+                self.peers,
+                slot_id,
+                spec,
+                reservation,
+            ),
+            Condition::OthersCouldRun => others_could_run(self.env, slot_id, spec),
+            Condition::ExceedsQuota => {
+                matches!(slot_id.slot, Slot::Index(index) if index >= self.env.view.ranks().first_excess(service.id))
+            }
+            Condition::OthersClaim => other_claims(self.env, slot_id).next().is_some(),
+            Condition::MustRelease(node) => must_release(&self.env.view, service.id, node),
+            Condition::StopUndecided => self.tasks.has_undecided_stop(slot_id),
+            Condition::MayRunElsewhere => may_run_elsewhere(self.env, self.tasks, slot_id, now),
+            Condition::MayMissCompletions => self.store.may_miss_completions(self.env, now.at),
+            Condition::RejectedCompletion => {
+                self.store.has_rejected_completion(slot_id, spec.template, now.at)
+            }
+            Condition::Permitted => rollout.is_some_and(|r| r.permits(spec.template, slot_id.slot)),
+            Condition::Held => self.is_held(pass, slot_id),
+            Condition::FallbackFinished => has_finished_fallback(pass.service, slot_id),
+            Condition::IsFallback(template) => service
+                .fallback
+                .as_ref()
+                .and_then(|it| it.active())
+                .is_some_and(|it| it.template == template),
+            Condition::RollingBack => rollout.is_some_and(|r| r.state.is_rollback()),
+        }
+    }
+}

@@ -1,0 +1,60 @@
+//! Decides which version a slot restarts or fails over with while an update has not reached it.
+//!
+//! An update that is delayed, paused or behind a gate must not spread through crashes, so such a slot keeps the last version
+//! that was fully rolled out. Only a gate holds it unconditionally: otherwise the update may be the fix for the crashes.
+
+use membership::id::NodeId;
+use shoal_model::slot::{SlotId, TaskState, TaskStatus};
+
+use crate::desired::services::Service;
+use crate::slots::Reconciler;
+use crate::slots::context::ServicePass;
+use crate::slots::takeover::can_start;
+
+/// A slot whose old version has failed this often in a row gets the new one.
+const MAX_FAILURES: u32 = 2;
+
+/// Work that has completed with the old version must not be repeated.
+pub(super) fn has_finished_fallback(service: &Service, slot_id: SlotId) -> bool {
+    service.fallback.as_ref().is_some_and(|it| it.finished.contains(slot_id.slot))
+}
+
+impl Reconciler<'_> {
+    pub(super) fn is_held(&self, pass: ServicePass, slot_id: SlotId) -> bool {
+        let ServicePass { service, spec, .. } = pass;
+        let rollout = service.rollout.as_ref();
+        if rollout.is_some_and(|it| it.permits(spec.template, slot_id.slot)) {
+            return false;
+        }
+        if self.env.view.closed_gate(service).is_some() {
+            return true;
+        }
+        let Some((fallback, rollout)) = service.fallback.as_ref().zip(rollout) else {
+            return false;
+        };
+        let own = self.tasks.slots().get(&slot_id);
+        if own.is_some_and(|own| own.failures >= MAX_FAILURES)
+            || has_finished_fallback(service, slot_id)
+            || !can_start(&self.env.view, self.peers, fallback)
+        {
+            return false;
+        }
+        // A new slot has no old version, and one that has had the new version is never downgraded.
+        let started = || self.known_tasks(slot_id).filter(|task| task.has_started());
+        let is_old =
+            |task: &TaskStatus| task.template != spec.template && task.state != TaskState::Complete;
+        started().max_by_key(|task| task.created).is_some_and(is_old)
+            && !started().any(|task| rollout.has_created(task))
+    }
+
+    /// The tasks of a slot in any claim or history, including those of members that are down.
+    pub(super) fn known_tasks(&self, slot_id: SlotId) -> impl Iterator<Item = &TaskStatus> {
+        let (view, id) = (&self.env.view, slot_id.service);
+        let claimed = view.claims().on(slot_id).iter().map(|(_, claim)| &claim.task);
+        let last = self.tasks.slots().get(&slot_id).and_then(|own| own.last.as_ref());
+        let histories = view.histories().range((id, NodeId(0))..=(id, NodeId(u128::MAX)));
+        let ended =
+            histories.map(|(_, tasks)| tasks).chain(self.tasks.history().get(&id)).flatten();
+        claimed.chain(last).chain(ended.filter(move |task| task.slot == slot_id.slot))
+    }
+}

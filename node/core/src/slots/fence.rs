@@ -1,0 +1,87 @@
+//! The `fenced` policy: the minority side of a network partition stops its replicas after a timeout.
+//!
+//! The majority starts them when `fence_wait` has passed, so the stop must be over by then. A task's grace period is
+//! shortened to half of the time in between. After three quarters of it the lease keeper kills the containers that
+//! remain, which needs no engine.
+
+use membership::time::{Instant, Millis};
+use shoal_model::settings::Settings;
+use shoal_model::spec::Partition;
+
+use crate::slots::Reconciler;
+use crate::slots::context::{ServicePass, SlotContext};
+use crate::slots::step::Step;
+use crate::slots::takeover::has_confirmed_majority;
+
+/// The state of a node that reaches at most half of the members.
+#[derive(Clone, Copy)]
+pub(super) struct Minority {
+    pub since: Instant,
+    /// Whether this process has ever reached a majority.
+    pub had_majority: bool,
+    pub alive: usize,
+    pub all: usize,
+}
+
+impl Minority {
+    /// When fenced replicas are stopped.
+    fn stop_at(self, settings: &Settings) -> Instant {
+        // A process that starts in a minority cannot know when the partition began, and the majority may be about to
+        // take over. It gets little more time than it needs to discover the other members.
+        let timeout = settings.fence_after;
+        self.since + if self.had_majority { timeout } else { Millis(timeout.0 / 2) }
+    }
+}
+
+/// So many quarters of the time between the minority's stop and the majority's start.
+fn stop_window(settings: &Settings, quarters: u64) -> Millis {
+    Millis(settings.fence_wait.0.saturating_sub(settings.fence_after.0) * quarters / 4)
+}
+
+pub(super) fn fence(cx: &SlotContext, minority: Minority) -> Vec<Step> {
+    if cx.spec.partition != Partition::Fenced {
+        return Vec::new();
+    }
+    let Minority { alive, all, .. } = minority;
+    let due = minority.stop_at(cx.settings);
+    if cx.at < due {
+        return vec![Step::RecheckAt(due)];
+    }
+    vec![Step::ReleaseAll(format!(
+        "fenced: only {alive} of {all} members are reachable from this node"
+    ))]
+}
+
+impl Reconciler<'_> {
+    /// Starts the fencing timeout in a minority, and cancels it only when a majority responds. Otherwise a partition that
+    /// keeps changing could restart the timeout indefinitely.
+    pub(crate) fn track_minority(&mut self, at: Instant) {
+        let since = &mut self.slots.minority_since;
+        if let Some(latest) = self.env.view.minority_since() {
+            since.get_or_insert(latest);
+        } else if since.is_some() && has_confirmed_majority(self.env, self.peers, at) {
+            *since = None;
+        }
+        let settings = &self.env.settings;
+        let kill_at =
+            self.minority().map(|minority| minority.stop_at(settings) + stop_window(settings, 3));
+        self.volumes.set_stop_deadline(kill_at);
+    }
+
+    fn minority(&self) -> Option<Minority> {
+        let latest = self.env.view.minority_since()?;
+        let since = self.slots.minority_since.unwrap_or(latest);
+        let (alive, all) = self.env.view.members().quorum();
+        Some(Minority { since, had_majority: self.env.view.had_majority(), alive, all })
+    }
+
+    pub(super) fn apply_fencing(&mut self, pass: ServicePass) {
+        let Some(minority) = self.minority() else { return };
+        let Some(slot_id) = self.tasks.slot_ids(pass.service.id).first().copied() else { return };
+        let settings = &self.env.settings;
+        if pass.spec.partition == Partition::Fenced && pass.now.at >= minority.stop_at(settings) {
+            self.tasks.limit_grace(pass.service.id, pass.spec.stop_grace, stop_window(settings, 2));
+        }
+        self.decide(pass, slot_id, |_, cx| fence(cx, minority));
+    }
+}

@@ -1,0 +1,233 @@
+//! Replicas on a host that may no longer run them, because a node label was removed or the service's constraints
+//! changed.
+//!
+//! If another host can take such a slot, it does, and the old replica stops when the new one is ready. If none can and
+//! the node's labels are the cause, the replica is stopped anyway, as in Swarm, because a constraint defines where a
+//! task must not run. The slot then stays pending, with the reason. If the only cause is the service's last update, the
+//! replica keeps running and reports that; otherwise a typo in a label would stop the entire service. On a host that is
+//! merely draining, the replica runs until another host can take it.
+
+use membership::id::{NodeId, ServiceId};
+use membership::time::Instant;
+use placement::{Refusal, misplaced, plan_orphans};
+use shoal_model::slot::{Slot, SlotId};
+use shoal_model::spec::{Mode, ServiceSpec};
+
+use crate::desired::services::Service;
+use crate::env::Env;
+use crate::slots::companions::depart;
+use crate::slots::context::{RECHECK_DELAY, ServicePass, SlotContext};
+use crate::slots::reconcile::others_could_run;
+use crate::slots::step::Step;
+use crate::slots::{Reconciler, Slots};
+use crate::tasks::own_slot::{NO_HOST, OwnSlot};
+use crate::view::View;
+use crate::view::occupancy::OpenSlot;
+use crate::view::to_placement::request;
+
+/// The time, in takeover delays, that an operator has to put the label on another host before the replica is stopped.
+const LABEL_GRACE_DELAYS: u64 = 2;
+
+/// Whether a constraint excludes this node, so that no task of the service may start here.
+pub(crate) fn is_forbidden(view: &View, service: &Service, me: NodeId) -> bool {
+    let spec = service.active();
+    let refusal =
+        spec.and_then(|spec| misplaced(view.cluster(), &view.request(service.id, spec), me));
+    refusal.is_some_and(|refusal| !matches!(refusal, Refusal::Closed(_)))
+}
+
+/// Stops the task before releasing the slot, because two concurrent tasks would duplicate its work or write the same
+/// data.
+pub(super) fn stop_then_release(own: &OwnSlot, reason: &str) -> Vec<Step> {
+    stop_and_release_with(own, format!("this node {reason}"))
+}
+
+/// Like [`stop_then_release`], with the complete status message.
+pub(super) fn stop_and_release_with(own: &OwnSlot, message: String) -> Vec<Step> {
+    if own.run.as_ref().is_some_and(|run| !run.is_unstarted()) {
+        return vec![Step::Stop(message)];
+    }
+    Vec::from_iter(own.waits_for.is_none().then_some(Step::Release(message)))
+}
+
+/// Releases a misplaced slot of a global service, which no other node takes over. A permanently completed slot stays
+/// claimed.
+pub(super) fn release_misplaced_global(
+    cx: &SlotContext,
+    own: &OwnSlot,
+    refusal: Option<Refusal>,
+) -> Vec<Step> {
+    let is_final = own.outcome.as_ref().is_some_and(|end| cx.spec.restart.is_final(end.state));
+    Vec::from_iter(
+        refusal.filter(|_| !is_final).map(|refusal| Step::Release(format!("this node {refusal}"))),
+    )
+}
+
+/// Handles a replica that no other host can take, starting at `due`.
+pub(super) fn release_unplaceable(
+    cx: &SlotContext,
+    refusal: &Refusal,
+    due: Instant,
+    exempt: bool,
+) -> Step {
+    if cx.at < due {
+        Step::RecheckAt(due)
+    } else if exempt {
+        Step::Remark(NO_HOST, true)
+    } else {
+        Step::Release(format!("this node {refusal}, and no other node can take it"))
+    }
+}
+
+impl Slots {
+    /// Whether this node is excluded only by service updates made after its labels were set.
+    fn is_exempt_from_constraints(&mut self, env: &Env, service: &Service) -> bool {
+        let Some(member) = env.view.members().get(env.me) else { return false };
+        let labelled = member.settings.stamp;
+        if self.exempt.get(&service.id) == Some(&labelled) {
+            return true;
+        }
+        let allowed = |spec: &ServiceSpec| {
+            // Other services may have moved since. That is the update's doing only if it changed the affinities.
+            let request = match service.active().is_some_and(|it| it.affinities == spec.affinities)
+            {
+                true => env.view.request(service.id, spec),
+                false => request(service.id, spec),
+            };
+            misplaced(env.view.cluster(), &request, env.me).is_none()
+        };
+        let before = service.previous().and_then(|spec| ServiceSpec::parse(&spec).ok());
+        let exempt = labelled < service.stamp && before.as_ref().is_some_and(allowed);
+        if exempt {
+            self.exempt.insert(service.id, labelled);
+        }
+        exempt
+    }
+}
+
+impl Reconciler<'_> {
+    pub(super) fn release_misplaced(&mut self, pass: ServicePass) {
+        let ServicePass { service, spec, now } = pass;
+        let Some(occupancy) = self.env.view.occupancy(service.id) else { return };
+        let request = occupancy.desired.request.clone();
+        let Some(refusal) = misplaced(self.env.view.cluster(), &request, self.env.me) else {
+            if self.slots.exempt.remove(&service.id).is_some() {
+                for slot_id in self.tasks.slot_ids(service.id) {
+                    self.apply_step(Step::Remark(NO_HOST, false), pass, slot_id);
+                }
+            }
+            return;
+        };
+        if spec.runs_once() {
+            for slot_id in self.tasks.slot_ids(service.id) {
+                self.decide_own(pass, slot_id, |_, own| match own.outcome {
+                    None => stop_then_release(own, &refusal.to_string()),
+                    Some(_) => Vec::new(),
+                });
+            }
+            return;
+        }
+        if spec.replication.is_some() {
+            self.release_misplaced_stateful(pass, &refusal);
+            return;
+        }
+        // Wait for all members' claims before concluding that none can take the slots.
+        let unheard = self.env.view.members().unheard(self.env.me, now.at).next().is_some();
+        if matches!(refusal, Refusal::Closed(_)) || self.peers.in_initial_sync() || unheard {
+            return;
+        }
+        let (open, me) = (Vec::from_iter(occupancy.open()), self.env.me);
+        let is_own = |open: &&OpenSlot| open.replaces == Some(me);
+        // A slot that never had a task has no published claim, so it would occupy capacity that every plan takes to be free.
+        let mut unpublished = self.tasks.slot_ids(service.id);
+        unpublished.retain(|it| self.env.view.claims().on(*it).iter().all(|(node, _)| *node != me));
+        for slot_id in unpublished {
+            self.decide_own(pass, slot_id, |_, own| match own.run {
+                None => stop_then_release(own, &refusal.to_string()),
+                Some(_) => Vec::new(),
+            });
+        }
+        let occupancy = self.env.view.occupancy(service.id);
+        let Some(occupancy) = occupancy.filter(|_| open.iter().any(|open| is_own(&open))) else {
+            return;
+        };
+        let slots: Vec<u32> = open.iter().map(|open| open.index).collect();
+        let plan = plan_orphans(self.env.view.cluster(), &request, occupancy.roster(), &slots);
+        let stuck =
+            open.iter().filter(is_own).filter(|open| plan.pending.contains_key(&open.index));
+        let stuck: Vec<OpenSlot> = stuck.copied().collect();
+        for open in stuck {
+            let due = open.since + self.env.settings.takeover_delay * LABEL_GRACE_DELAYS;
+            let slot_id = SlotId { service: service.id, slot: Slot::Index(open.index) };
+            let exempt = now.at >= due && self.slots.is_exempt_from_constraints(self.env, service);
+            self.decide(pass, slot_id, |_, cx| {
+                vec![release_unplaceable(cx, &refusal, due, exempt)]
+            });
+        }
+    }
+
+    /// Moves misplaced slots with replicated volumes. The task must stop before its successor starts, since both write
+    /// the same data. It therefore keeps running until a host with the data can take it, or until it is certain that
+    /// none can. An update that no host satisfies does not stop it.
+    fn release_misplaced_stateful(&mut self, pass: ServicePass, refusal: &Refusal) {
+        let ServicePass { service, spec, now } = pass;
+        let Some(occupancy) = self.env.view.occupancy(service.id) else { return };
+        let request = occupancy.desired.request.clone();
+        let cluster = self.env.view.cluster();
+        let fits = |id| id != self.env.me && misplaced(cluster, &request, id).is_none();
+        // A host that is down may come back; a host that has left will not.
+        let belongs = |id| self.env.view.members().get(id).is_some_and(|member| member.belongs());
+        let some_fit = cluster.hosts().any(|host| fits(host.id) && belongs(host.id));
+        let copies = spec.replication.as_ref().is_some_and(|replication| replication.copies > 0);
+        let waits = matches!(refusal, Refusal::Closed(_)) || copies && some_fit;
+        let is_exempt = !matches!(refusal, Refusal::Closed(_))
+            && !some_fit
+            && self.slots.is_exempt_from_constraints(self.env, service);
+        for slot_id in self.tasks.slot_ids(service.id) {
+            let run = self.tasks.slots().get(&slot_id).and_then(|own| own.run.as_ref());
+            let keeps_running = is_exempt && run.is_some_and(|run| !run.is_unstarted());
+            self.apply_step(Step::Remark(NO_HOST, keeps_running), pass, slot_id);
+            if keeps_running {
+                continue;
+            }
+            if service.is_companion_slot(slot_id.slot) {
+                // On a drained host it leaves with its owner.
+                if !matches!(refusal, Refusal::Closed(_)) {
+                    let reason = format!("this node {refusal}");
+                    self.decide_own(pass, slot_id, |_, own| depart(own, &reason));
+                }
+                continue;
+            }
+            let stays = waits && !others_could_run(self.env, slot_id, spec);
+            let stays = stays || !self.volumes.prepare_move(self.env, self.tasks, slot_id, now);
+            let is_shared = service.group_of(slot_id.slot).is_some_and(|group| group.is_shared);
+            self.decide_own(pass, slot_id, |_, own| match stays {
+                true => vec![Step::RecheckAt(now.at + RECHECK_DELAY * 5)],
+                false if is_shared => depart(own, &format!("this node {refusal}")),
+                false => stop_then_release(own, &refusal.to_string()),
+            });
+        }
+    }
+}
+
+/// Returns a warning for an update whose constraints no node satisfies.
+pub(crate) fn unsatisfiable_constraints_warning(
+    view: &View,
+    id: ServiceId,
+    old: Option<&ServiceSpec>,
+    new: &ServiceSpec,
+) -> Option<String> {
+    // A stored spec also has the constraints of its namespace, and the one that keeps it off restricted hosts.
+    let constraints_changed = old.is_some_and(|old| !old.constraints.starts_with(&new.constraints));
+    if !constraints_changed || new.mode != Mode::Replicated || new.runs_once() {
+        return None;
+    }
+    let (cluster, request) = (view.cluster(), request(id, new));
+    let fits = |id| {
+        let refusal = misplaced(cluster, &request, id);
+        view.pool_of(id) == new.submitted.pool()
+            && refusal.is_none_or(|refusal| matches!(refusal, Refusal::Closed(_)))
+    };
+    (!cluster.hosts().any(|host| fits(host.id)))
+        .then(|| "no node satisfies the constraints: running tasks stay where they are, and no new tasks are started".to_owned())
+}

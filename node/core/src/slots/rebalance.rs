@@ -1,0 +1,251 @@
+//! Rebalancing: an underloaded node, such as one that came back empty, gradually takes replicas from overloaded nodes.
+//!
+//! It runs only after membership has been stable for a while, and only for converged services, so that failover takes
+//! priority. An overloaded node takes no part in it.
+//! [`shoal_model::spec::rebalance`] decides which services take part.
+//!
+//! A replica with a replicated volume must stop before it starts elsewhere. The target therefore does not take it; its
+//! current host hands it over to a host that has the data. All nodes compute the same next move and make the moves one
+//! at a time.
+
+use std::collections::BTreeMap;
+
+use membership::id::{NodeId, ServiceId};
+use membership::member::MemberState;
+use membership::time::{Instant, Millis, Now};
+use placement::{Holder, next_pull, plan};
+use shoal_model::slot::{REBALANCED, Slot, SlotId};
+
+use crate::slots::companions::has_companions_here;
+use crate::slots::context::Condition::{InMinority, StopUndecided};
+use crate::slots::context::{ServicePass, SlotContext};
+use crate::slots::misplaced::stop_and_release_with;
+use crate::slots::step::Step;
+use crate::slots::takeover::{has_dependencies, replacements_in_progress};
+use crate::slots::{Reconciler, Slots};
+use crate::tasks::edit::SlotEdit;
+use crate::tasks::own_slot::OwnSlot;
+use crate::view::occupancy::Occupancy;
+
+/// Maximum number of slots that one node takes over concurrently for rebalancing.
+const MAX_CONCURRENT_MOVES: usize = 2;
+/// A stateful replica is down while it moves, so it must first have run for this many times the rebalancing delay.
+const MIN_UPTIME_FACTOR: u64 = 4;
+
+/// Stops a slot that is being handed over, and releases it once it has stopped.
+pub(super) fn hand_over(own: &OwnSlot) -> Vec<Step> {
+    if own.handing_over {
+        // Other handovers stop the task themselves, with their own reason.
+        stop_and_release_with(own, REBALANCED.to_owned())
+    } else {
+        Vec::new()
+    }
+}
+
+/// Takes over the replica that placement would move here. Returns no steps if it cannot start yet, for lack of a
+/// majority or because running or stopping tasks use the capacity.
+pub(super) fn pull(cx: &SlotContext, from: NodeId) -> Vec<Step> {
+    if cx.any(&[StopUndecided, InMinority]) || cx.lacks_capacity() {
+        return Vec::new();
+    }
+    vec![
+        Step::Claim { replaces: Some(from) },
+        Step::Edit(SlotEdit::Rebalances(true)),
+        Step::Requeue,
+    ]
+}
+
+/// Whether a stateful replica may be handed over now. `since` is when it became this node's next move, and `before` is
+/// the number of other nodes' moves that precede it.
+pub(super) fn is_due(
+    own: &OwnSlot,
+    since: Instant,
+    before: u64,
+    quiet: Millis,
+    at: Instant,
+) -> bool {
+    let running = own.run.as_ref().and_then(|run| run.running_since);
+    running.is_some_and(|running| {
+        at >= (running + quiet * MIN_UPTIME_FACTOR).max(since + quiet * before)
+    })
+}
+
+impl Slots {
+    fn holders(&self, id: ServiceId, occupancy: &Occupancy, now: Now) -> BTreeMap<u32, Holder> {
+        let holders = occupancy.best_holders().filter_map(|(slot, node)| {
+            let Slot::Index(index) = slot else { return None };
+            if occupancy.is_finished(index) {
+                return None;
+            }
+            // Leave a slot that failed on this node where it is; another slot may move instead.
+            let slot_id = SlotId { service: id, slot };
+            let settled = self.takeovers.failures_before(slot_id, now.at).is_none();
+            Some((index, Holder { node, settled }))
+        });
+        holders.collect()
+    }
+}
+
+impl Reconciler<'_> {
+    pub(super) fn release_handed_over(&mut self, pass: ServicePass) {
+        for slot_id in self.tasks.slot_ids(pass.service.id) {
+            let has_companions =
+                has_companions_here(&self.env.view, self.tasks, pass.service, slot_id);
+            self.decide_own(pass, slot_id, |cx, own| match hand_over(own) {
+                steps if has_companions && matches!(steps[..], [Step::Release(_)]) => {
+                    vec![cx.recheck_soon()]
+                }
+                steps => steps,
+            });
+        }
+    }
+
+    /// A replica that started here after another one was given up, and is stable, shows that the cause is gone. The
+    /// service would otherwise stay unevenly spread for up to an hour.
+    fn end_recovered_backoffs(&mut self, at: Instant) {
+        self.slots.takeovers.end_recovered(at, |slot_id, given_up_at| {
+            let own = self.tasks.slot_ids(slot_id.service).into_iter();
+            let ready = own.filter_map(|it| self.tasks.run(it)).filter(|run| run.is_ready());
+            let mut starts = ready.filter_map(|run| run.running_since);
+            starts.any(|since| since > given_up_at && at >= since + self.env.settings.stable_after)
+        });
+    }
+
+    pub(crate) fn rebalance(&mut self, now: Now) {
+        self.end_recovered_backoffs(now.at);
+        // Nothing has changed since the last check found nothing to do.
+        if self.slots.balanced_at == Some(self.env.view.version())
+            && !self.slots.takeovers.has_failures()
+            && !self.scaling.allows_pulls()
+        {
+            return;
+        }
+        let quiet = now.at.since(self.env.view.member_state_changed_at())
+            >= self.env.settings.rebalance_after;
+        // Ignore members that are down: their last report, often "in initial sync", never changes.
+        let all_stable = self
+            .env
+            .view
+            .members()
+            .iter()
+            .filter(|(id, k)| k.state.holds_claims() && !self.env.view.is_foreign(*id))
+            .all(|(_, k)| k.state != MemberState::Unstable && !k.in_initial_sync());
+        let below_limit = replacements_in_progress(self.tasks) < MAX_CONCURRENT_MOVES;
+        if !quiet
+            || !all_stable
+            || !below_limit
+            // The view lacks provisional claims, so their slots would be claimed a second time.
+            || self.slots.early.is_some()
+            || self.peers.in_initial_sync()
+            || self.peers.is_leaving()
+            || self.peers.slowdown(now.at) > 1
+        {
+            return;
+        }
+        let mut pending = self.hand_over_next(now);
+        // The target of the next move may need a standby copy first.
+        let spreading = self.env.view.next_spreading_move(self.env.me);
+        self.env.agenda.mark_dirty(spreading.map(|(slot_id, _)| slot_id.service));
+        let ids: Vec<ServiceId> = self.env.view.services().ids().collect();
+        for id in ids {
+            let occupancy = self.env.view.occupancy(id).filter(|it| it.may_be_pulled());
+            let Some(occupancy) = occupancy else { continue };
+            let desired = &occupancy.desired;
+            let mut holders = self.slots.holders(id, occupancy, now);
+            for (slot, holder) in &mut holders {
+                holder.settled &= self.scaling.allows_pull(id, *slot);
+            }
+            let next =
+                placement::pull(self.env.view.cluster(), &desired.request, &holders, self.env.me);
+            let Some(next) = next.filter(|_| has_dependencies(&self.env.view, self.peers, id))
+            else {
+                continue;
+            };
+            let slot_id = SlotId { service: id, slot: Slot::Index(next.slot) };
+            if let Some(service) = self.env.view.services().snapshot(id)
+                && let Some(spec) = service.active()
+                && self.decide(ServicePass { service: &service, spec, now }, slot_id, |_, cx| {
+                    pull(cx, next.from)
+                })
+            {
+                return;
+            }
+            // Continue with the other services.
+            pending = true;
+        }
+        if !pending {
+            self.slots.balanced_at = Some(self.env.view.version());
+        }
+    }
+
+    /// Hands over a stateful replica if that is the cluster's next move. Returns `true` while a move of this node is
+    /// pending.
+    fn hand_over_next(&mut self, now: Now) -> bool {
+        // Without a majority, the target might not be allowed to start it.
+        if !self.env.view.members().has_majority() {
+            return false;
+        }
+        let changed_at = self.env.view.member_state_changed_at();
+        self.slots.handovers.retain(|_, (_, at)| *at >= changed_at);
+        let mut before = 0;
+        for id in Vec::from_iter(self.env.view.services().ids()) {
+            let Some(occupancy) = self.env.view.occupancy(id) else { continue };
+            let desired = &occupancy.desired;
+            // Companions have no volume of their own to place: they move with their owner.
+            if desired.request.volume.is_none() || !desired.movable || desired.rolling {
+                continue;
+            }
+            if !occupancy.is_converged() {
+                // The service may be in the middle of a move.
+                before += 1;
+                continue;
+            }
+            let mut holders = self.slots.holders(id, occupancy, now);
+            let next = next_pull(self.env.view.cluster(), &desired.request, &holders);
+            let Some((to, pull)) = next else { continue };
+            if pull.from != self.env.me {
+                before += 1;
+                continue;
+            }
+            let slot_id = SlotId { service: id, slot: Slot::Index(pull.slot) };
+            let since = match self.slots.next_handover {
+                Some((same, since)) if same == slot_id => since,
+                _ => now.at,
+            };
+            self.slots.next_handover = Some((slot_id, since));
+            let quiet = self.env.settings.rebalance_after;
+            let own = self.tasks.slots().get(&slot_id);
+            // The target has declined this move before, for a reason that only it knows. Every attempt means downtime.
+            let started = own.and_then(|own| own.run.as_ref()?.running_since);
+            let earlier = self.slots.handovers.get(&slot_id).zip(started);
+            if earlier.is_some_and(|((target, at), started)| {
+                *target == to && (*at..*at + quiet * MIN_UPTIME_FACTOR).contains(&started)
+            }) {
+                continue;
+            }
+            if !own.is_some_and(|own| is_due(own, since, before, quiet, now.at)) {
+                return true;
+            }
+            // Check that the released slot would go to the target rather than come back here.
+            let mut cluster = self.env.view.cluster_for_planning(id);
+            cluster.remove_load(self.env.me, &desired.request);
+            holders.remove(&pull.slot);
+            let planned = plan(&cluster, &desired.request, &holders, &[pull.slot]);
+            let first_candidate =
+                planned.choices.get(&pull.slot).and_then(|candidates| candidates.first());
+            if first_candidate != Some(&to) {
+                continue;
+            }
+            if !self.volumes.prepare_move(self.env, self.tasks, slot_id, now) {
+                return true;
+            }
+            self.tasks.edit(slot_id, SlotEdit::HandOver);
+            self.slots.handovers.insert(slot_id, (to, now.at));
+            self.slots.next_handover = None;
+            self.env.agenda.mark_dirty([id]);
+            return true;
+        }
+        self.slots.next_handover = None;
+        false
+    }
+}

@@ -1,0 +1,365 @@
+//! Rolling updates without a master.
+//!
+//! A record lists the slots that may be replaced with the new template. The service's coordinator (chosen by hash)
+//! writes it, every node reads it, and each owner replaces its own slots once they are permitted. If the coordinator
+//! dies midway, the next one resumes from the record and the claims. The only in-memory state is the timer of a delay,
+//! which then restarts.
+//!
+//! Parallelism, delay, order, monitor, failure action and failure ratio have the same meaning as in Swarm.
+
+use std::collections::BTreeMap;
+
+use membership::id::{NodeId, ServiceId};
+use membership::record::Kind;
+use membership::time::{Instant, Millis, Now};
+use shoal_model::slot::{Claim, Phase, Slot, SlotId, TaskState, TaskStatus};
+use shoal_model::spec::{FailureAction, ServiceSpec, UpdateConfig};
+
+use crate::desired::rollout::{Rollout, RolloutState, UPDATING};
+use crate::desired::services::Service;
+use crate::env::Env;
+use crate::slots::Reconciler;
+use crate::slots::context::ServicePass;
+use crate::slots::gates::GateTimer;
+use crate::tasks::Tasks;
+
+/// The coordinator's in-memory state for a rollout. Losing it only costs time.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct RolloutTimer {
+    /// Since when no permitted slot has been updating.
+    idle_since: Option<Instant>,
+    gates: GateTimer,
+}
+
+/// The coordinator's next action.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum RolloutAction {
+    /// Do nothing until the given time, if any.
+    Wait(Option<Instant>),
+    Write(Rollout),
+    /// Roll back to the previous spec. The text gives the cause, and continues "update rolled back" or "update paused".
+    RollBack(String),
+}
+
+/// Decides the next step of a rollout. `best` has the best claim on each desired slot that is claimed. `ended` returns
+/// the latest failed task of this rollout in a slot, as reported by the slot's owner.
+pub(crate) fn next_action(
+    spec: &ServiceSpec,
+    rollout: Option<&Rollout>,
+    best: &BTreeMap<Slot, (NodeId, &Claim)>,
+    ended: impl Fn(Slot, NodeId) -> Option<TaskStatus>,
+    timer: &mut RolloutTimer,
+    now: Now,
+) -> RolloutAction {
+    let outdated: Vec<Slot> = best
+        .iter()
+        .filter(|(_, (_, claim))| claim.task.template != spec.template)
+        .map(|(slot, _)| *slot)
+        .collect();
+    let Some(rollout) = rollout.filter(|r| r.template == spec.template.0) else {
+        if outdated.is_empty() {
+            return RolloutAction::Wait(None);
+        }
+        // The winning spec was written without its own rollout, most likely by a concurrent edit.
+        timer.idle_since = None;
+        // A replica that runs the template shows that it was promoted, and that a later update has cleared that record.
+        let has_run =
+            |claim: &Claim| claim.task.template == spec.template && claim.task.has_started();
+        let is_promoted = spec.canary().is_some() && best.values().any(|(_, claim)| has_run(claim));
+        return RolloutAction::Write(Rollout {
+            is_promoted,
+            ..Rollout::begin(spec.template, false, UPDATING, now.wall)
+        });
+    };
+    if !rollout.state.is_running() {
+        return RolloutAction::Wait(None);
+    }
+    let config = if rollout.state.is_rollback() { spec.rollback } else { spec.update };
+    let is_new = |claim: &Claim| claim.task.template == spec.template;
+    let waits = config.action == FailureAction::Wait;
+    let failed = if waits { BTreeMap::new() } else { failed_slots(rollout, best, ended) };
+    if let Some(step) = on_failures(rollout, config, best.len(), &failed) {
+        return step;
+    }
+    // Do not wait for a slot whose failure is tolerated: it may never become ready.
+    let updating: Vec<Slot> = rollout
+        .permitted
+        .iter()
+        .filter(|slot| best.get(slot).is_some_and(|(_, claim)| !(is_new(claim) && serves(claim))))
+        .filter(|slot| !failed.contains_key(slot))
+        .copied()
+        .collect();
+    if updating.is_empty() {
+        timer.idle_since.get_or_insert(now.at);
+    } else {
+        timer.idle_since = None;
+    }
+    let idle_since = timer.idle_since;
+    let mut waiting: Vec<Slot> =
+        outdated.into_iter().filter(|slot| !rollout.permitted.contains(slot)).collect();
+    if waits {
+        waiting.reverse();
+    }
+    if waiting.is_empty() {
+        return finish(rollout, config, updating.is_empty().then_some(idle_since).flatten(), now);
+    }
+    let started = !rollout.permitted.is_empty();
+    if started && config.delay > Millis::ZERO {
+        match idle_since {
+            None => return RolloutAction::Wait(None),
+            Some(since) if now.at < since + config.delay => {
+                return RolloutAction::Wait(Some(since + config.delay));
+            }
+            Some(_) => {}
+        }
+    }
+    let parallelism = usize::try_from(config.parallelism).unwrap_or(usize::MAX);
+    let available =
+        if parallelism == 0 { usize::MAX } else { parallelism.saturating_sub(updating.len()) };
+    if available == 0 {
+        return RolloutAction::Wait(None);
+    }
+    let mut next = rollout.clone();
+    next.permitted.extend(waiting.into_iter().take(available));
+    timer.idle_since = None;
+    RolloutAction::Write(next)
+}
+
+fn serves(claim: &Claim) -> bool {
+    matches!(claim.phase, Phase::Ready | Phase::Complete)
+}
+
+/// The slots whose new task failed, each with its latest failed task. A claim's failure count is not enough: it may
+/// refer to the old template, and while an old task is ready the claim describes that task.
+fn failed_slots(
+    rollout: &Rollout,
+    best: &BTreeMap<Slot, (NodeId, &Claim)>,
+    ended: impl Fn(Slot, NodeId) -> Option<TaskStatus>,
+) -> BTreeMap<Slot, TaskStatus> {
+    rollout
+        .permitted
+        .iter()
+        .filter_map(|slot| best.get(slot).map(|(node, claim)| (slot, node, claim)))
+        .filter(|(_, _, claim)| claim.failures > 0)
+        .filter_map(|(slot, node, claim)| {
+            let reported = (rollout.has_created(&claim.task) && claim.task.error.is_some())
+                .then(|| claim.task.clone());
+            reported.or_else(|| ended(*slot, *node)).map(|task| (*slot, task))
+        })
+        .collect()
+}
+
+/// Returns the spec's failure action if too many new tasks have failed.
+fn on_failures(
+    rollout: &Rollout,
+    config: UpdateConfig,
+    slots: usize,
+    failed: &BTreeMap<Slot, TaskStatus>,
+) -> Option<RolloutAction> {
+    let first = rollout.permitted.iter().find_map(|slot| failed.get(slot))?;
+    let total = slots.max(1) as u64;
+    if failed.len() as u64 * 1000 <= config.max_failures_per_mille * total {
+        return None;
+    }
+    let is_rollback = rollout.state.is_rollback();
+    let reason = first.error.clone().unwrap_or_else(|| "it did not become ready".to_owned());
+    let text = format!(
+        "{} paused due to failure or early termination of task {}: {reason}",
+        if is_rollback { "rollback" } else { "update" },
+        first.id,
+    );
+    match config.action {
+        FailureAction::Continue | FailureAction::Wait => None,
+        FailureAction::Rollback if !is_rollback => Some(RolloutAction::RollBack(format!(
+            " due to failure or early termination of task {}: {reason}",
+            first.id
+        ))),
+        FailureAction::Pause | FailureAction::Rollback => {
+            let mut paused = rollout.clone();
+            paused.state =
+                if is_rollback { RolloutState::RollbackPaused } else { RolloutState::Paused };
+            paused.message = text;
+            paused.completed_ms = None;
+            Some(RolloutAction::Write(paused))
+        }
+    }
+}
+
+/// Completes the rollout once all slots have been up to date for the monitoring period.
+fn finish(
+    rollout: &Rollout,
+    config: UpdateConfig,
+    idle: Option<Instant>,
+    now: Now,
+) -> RolloutAction {
+    let Some(since) = idle else { return RolloutAction::Wait(None) };
+    let done_at = since + if rollout.permitted.is_empty() { Millis::ZERO } else { config.monitor };
+    if now.at < done_at {
+        return RolloutAction::Wait(Some(done_at));
+    }
+    let mut done = rollout.clone();
+    let is_rollback = rollout.state.is_rollback();
+    done.state =
+        if is_rollback { RolloutState::RollbackCompleted } else { RolloutState::Completed };
+    done.message = if is_rollback { "rollback completed" } else { "update completed" }.to_owned();
+    done.completed_ms = Some(now.wall.0);
+    RolloutAction::Write(done)
+}
+
+impl Reconciler<'_> {
+    /// Advances the service's rollout if this node is its coordinator. Returns the reason if it must be rolled back.
+    pub(crate) fn coordinate_rollout(
+        &mut self,
+        service: &Service,
+        spec: &ServiceSpec,
+        now: Now,
+    ) -> Option<String> {
+        // Choosing the coordinator iterates over all members, so first check that there is something to decide.
+        let occupancy = self.env.view.occupancy(service.id)?;
+        let current = service.rollout.as_ref().filter(|r| r.template == spec.template.0);
+        if !current.map_or(occupancy.has_outdated(), Rollout::is_running) {
+            return None;
+        }
+        if self.env.view.members().coordinator(service.id, None) != Some(self.env.me)
+            || self.peers.in_initial_sync()
+        {
+            return None;
+        }
+        let mut timer = self.slots.rollouts.remove(&service.id).unwrap_or_default();
+        let pass = ServicePass { service, spec, now };
+        let held = current.and_then(|rollout| self.review_gates(pass, rollout, &mut timer.gates));
+        let step = held.unwrap_or_else(|| self.advance_rollout(pass, &mut timer));
+        self.slots.rollouts.insert(service.id, timer);
+        match step {
+            RolloutAction::Wait(None) => {}
+            RolloutAction::Wait(Some(at)) => self.env.agenda.at(service.id, at),
+            _ if self.store.busy() => {
+                self.env.agenda.at(service.id, now.at + self.env.settings.pass_interval)
+            }
+            RolloutAction::Write(rollout) => {
+                let rollout = Rollout { noop_update: service.noop_update, ..rollout };
+                self.store.write_own(
+                    self.env,
+                    self.peers,
+                    Kind::Rollout,
+                    service.id.0,
+                    &rollout,
+                    now,
+                );
+            }
+            RolloutAction::RollBack(reason) => return Some(reason),
+        }
+        None
+    }
+
+    fn advance_rollout(&self, pass: ServicePass, timer: &mut RolloutTimer) -> RolloutAction {
+        let ServicePass { service, spec, now } = pass;
+        let holders =
+            self.env.view.occupancy(service.id).into_iter().flat_map(|it| it.best_holders());
+        let best: BTreeMap<Slot, (NodeId, &Claim)> = holders
+            .filter_map(|(slot, node)| {
+                let holders = self.env.view.claims().on(SlotId { service: service.id, slot });
+                let (_, claim) = holders.iter().find(|(holder, _)| *holder == node)?;
+                Some((slot, (node, claim.as_ref())))
+            })
+            .collect();
+        let rollout = service.rollout.as_ref();
+        let ended = |slot, node| {
+            latest_failed_task(self.env, self.tasks, rollout?, service.id, slot, node).cloned()
+        };
+        next_action(spec, rollout, &best, ended, timer, now)
+    }
+}
+
+/// The latest task of a rollout that failed in a slot on a node, according to that node's task history.
+fn latest_failed_task<'a>(
+    env: &'a Env,
+    tasks: &'a Tasks,
+    rollout: &Rollout,
+    service: ServiceId,
+    slot: Slot,
+    node: NodeId,
+) -> Option<&'a TaskStatus> {
+    let reported = if node == env.me {
+        tasks.history().get(&service)
+    } else {
+        env.view.histories().get(&(service, node))
+    };
+    let failed = |t: &TaskStatus| matches!(t.state, TaskState::Failed | TaskState::Rejected);
+    reported?.iter().find(|t| t.slot == slot && failed(t) && rollout.has_created(t))
+}
+
+#[cfg(test)]
+mod tests {
+    use membership::time::Wall;
+    use shoal_model::slot::Epoch;
+    use shoal_model::slot::TemplateId;
+
+    use super::*;
+    use membership::id::TaskId;
+    use serde_json::json;
+
+    fn task(template: TemplateId, id: u128, error: Option<&str>) -> TaskStatus {
+        TaskStatus {
+            id: TaskId(id),
+            slot: Slot::Index(1),
+            template,
+            created: Wall(50),
+            state: if error.is_some() { TaskState::Failed } else { TaskState::Running },
+            since: Wall(50),
+            message: String::new(),
+            error: error.map(str::to_owned),
+            container: None,
+            pid: None,
+            exit_code: None,
+            ports: Vec::new(),
+        }
+    }
+
+    /// Returns the coordinator's next action for two slots, the first of which is permitted and failing.
+    fn after_a_failure(update: serde_json::Value) -> RolloutAction {
+        let spec = ServiceSpec::parse(&json!({
+            "Name": "w", "TaskTemplate": {"ContainerSpec": {"Image": "new"}}, "UpdateConfig": update,
+        }))
+        .unwrap();
+        let claim = |slot, template, failures, error| Claim {
+            slot: Slot::Index(slot),
+            epoch: Epoch(1),
+            phase: if failures > 0 { Phase::Starting } else { Phase::Ready },
+            failures,
+            task: task(template, u128::from(slot), error),
+        };
+        let failing = claim(1, spec.template, 1, Some("no such image"));
+        let old = claim(2, TemplateId(1), 0, None);
+        let best = BTreeMap::from([
+            (Slot::Index(1), (NodeId(1), &failing)),
+            (Slot::Index(2), (NodeId(2), &old)),
+        ]);
+        let mut rollout = Rollout::begin(spec.template, false, "update in progress", Wall(10));
+        rollout.permitted = vec![Slot::Index(1)];
+        let now = Now { at: Instant(1000), wall: Wall(1000) };
+        next_action(&spec, Some(&rollout), &best, |_, _| None, &mut RolloutTimer::default(), now)
+    }
+
+    #[test]
+    fn tolerated_failure_does_not_block_the_rollout() {
+        for update in [json!({"FailureAction": "continue"}), json!({"MaxFailureRatio": 0.5})] {
+            let RolloutAction::Write(next) = after_a_failure(update) else {
+                panic!("the rollout is stuck")
+            };
+            assert_eq!(next.permitted, [Slot::Index(1), Slot::Index(2)]);
+            assert_eq!(next.state, RolloutState::Updating);
+        }
+    }
+
+    #[test]
+    fn other_failures_pause_or_roll_back() {
+        let RolloutAction::Write(next) = after_a_failure(json!({})) else {
+            panic!("the rollout was not paused")
+        };
+        assert_eq!(next.state, RolloutState::Paused);
+        assert!(next.message.contains("no such image"), "{}", next.message);
+        let back = after_a_failure(json!({"FailureAction": "rollback"}));
+        assert!(matches!(back, RolloutAction::RollBack(_)), "{back:?}");
+    }
+}

@@ -1,0 +1,77 @@
+//! Starts the executions of scheduled jobs.
+//!
+//! Every node watches for a tick that is due and not recorded, and the job's coordinator records it. If the coordinator
+//! dies first, the tick stays due until the next coordinator handles it.
+
+use membership::id::ServiceId;
+use membership::time::{Instant, Millis, Now, Wall};
+use shoal_model::spec::Partition;
+
+use crate::desired::schedule::{ScheduleState, TickRecord};
+use crate::desired::services::Service;
+use crate::slots::takeover::may_take_over;
+use crate::slots::{Reconciler, Slots};
+
+/// The polling interval while a tick is due.
+const RETRY: Millis = Millis(250);
+/// The wall clock can jump, so it is read again after this long.
+const MAX_SLEEP: Millis = Millis(10_000);
+
+impl Slots {
+    /// Notes that a scheduled job was created or changed.
+    pub(crate) fn note_schedule_change(&mut self) {
+        self.schedules_due = Some(Instant::default());
+    }
+
+    pub(crate) fn next_wake(&self) -> Option<Instant> {
+        self.schedules_due
+    }
+}
+
+impl Reconciler<'_> {
+    pub(crate) fn advance_schedules(&mut self, now: Now) {
+        let (view, due) = (&self.env.view, &mut self.slots.schedules_due);
+        let scheduled = &view.services().index().scheduled;
+        if scheduled.is_empty() || view.is_shared() || view.own_pool().is_some() {
+            *due = None;
+            return;
+        }
+        if due.is_some_and(|due| now.at < due) {
+            return;
+        }
+        let ids: Vec<ServiceId> = scheduled.iter().copied().collect();
+        let (wall, mut sleep) = (self.peers.schedule_time(self.env, now), MAX_SLEEP);
+        for id in ids {
+            let Some(service) = self.env.view.services().snapshot(id) else { continue };
+            let Some(state) = service.active().and(service.schedule()) else { continue };
+            if service.body.hold.is_some() {
+                continue;
+            }
+            if state.is_due(wall) {
+                self.record_tick(&service, state, wall, now);
+                sleep = sleep.min(RETRY);
+            } else {
+                sleep = state.next.map_or(sleep, |next| sleep.min(next.since(wall)));
+            }
+        }
+        self.slots.schedules_due = Some(now.at + sleep);
+    }
+
+    fn record_tick(&mut self, service: &Service, state: &ScheduleState, wall: Wall, now: Now) {
+        let Some(spec) = service.active() else { return };
+        let key = TickRecord::key(service.id);
+        if self.env.view.members().coordinator(service.id, None) != Some(self.env.me)
+            || self.store.has_pending(key.kind, &(key.id..=key.id))
+        {
+            return;
+        }
+        // A minority that may not run the job must not record ticks either: its record could win after healing.
+        if may_take_over(self.env, self.peers, service, spec, now.at).is_err() {
+            self.slots.awaits_majority |= spec.partition != Partition::Available;
+            self.env.agenda.mark_dirty([service.id]);
+        } else if self.store.ensure_caught_up(self.env, self.peers, now) {
+            let ticks = state.advance(wall, self.env.view.is_executing(service));
+            self.store.write_own_bytes(self.env, self.peers, key, ticks.stored(), now);
+        }
+    }
+}

@@ -1,0 +1,181 @@
+//! Delays tasks until the services that `shoal.after` names are available, until the lower slots of an ordered service are
+//! ready, and until the predeploy job has succeeded. Each node decides from its own view.
+//!
+//! The slot is claimed as usual. Until some task of the template has started, the wait has no limit. Later the start order is
+//! limited, so that a broken dependency cannot block restarts and failover. Running tasks are never stopped.
+
+use std::collections::BTreeMap;
+
+use membership::id::{NodeId, ServiceId};
+use membership::time::Millis;
+use shoal_model::slot::{Phase, Slot, SlotId, TaskState, TaskStatus, TemplateId};
+
+use crate::desired::derived::Derived;
+use crate::desired::services::Service;
+use crate::desired::start_order::Dependencies;
+use crate::slots::Reconciler;
+use crate::slots::capacity::has_capacity;
+use crate::slots::context::{RECHECK_DELAY, ServicePass};
+use crate::slots::gates::describe_predeploy;
+use crate::slots::step::Step;
+use crate::tasks::Tasks;
+use crate::tasks::edit::SlotEdit;
+use crate::view::View;
+use crate::view::occupancy::{is_desired, serves};
+
+/// The longest wait of a task whose template has run before.
+const RESTART_WAIT: Millis = Millis(60_000);
+
+/// Returns the reason to wait, if a dependency of the service is not available.
+pub(crate) fn unmet_dependency(view: &View, service: &Service) -> Option<String> {
+    let service = service.origin.and_then(|(id, _)| view.services().get(id)).unwrap_or(service);
+    let (spec, dependencies) = (service.active()?, Dependencies::of(view.services()));
+    spec.after.iter().find_map(|name| {
+        let found = dependencies.resolve(spec, name).and_then(|it| view.services().named(&it.name));
+        let Some(dependency) = found else {
+            let scope = match (spec.submitted.pool(), &service.namespace) {
+                (Some(_), _) => " in this pool",
+                (None, Some(_)) => " in this namespace",
+                (None, None) => "",
+            };
+            return Some(format!("waiting for service {name}, which does not exist{scope}"));
+        };
+        let problem = unavailability(view, dependency)?;
+        let reason = format!("waiting for service {}, which {problem}", dependency.name());
+        dependencies.ignored_cycle(service, name).is_none().then_some(reason)
+    })
+}
+
+/// A job is available when it has completed, and any other service when a replica is ready or has completed.
+fn unavailability(view: &View, service: &Service) -> Option<&'static str> {
+    let (spec, ended) = (service.active()?, service.ended());
+    let has_completions = ended.done.slots().next().is_some();
+    if service.job.is_none() {
+        let slots = view.claims().slots(service.id).filter(|(slot, _)| is_desired(spec, *slot));
+        let is_ready = slots.flat_map(|(_, holders)| holders).any(|(node, claim)| {
+            let serves = claim.phase == Phase::Ready
+                || claim.task.state == TaskState::Complete && claim.phase == Phase::Complete;
+            serves && view.members().holds_claims(*node)
+        });
+        return (!is_ready && !has_completions).then_some("has no ready replica");
+    }
+    if ended.failed.slots().next().is_some() {
+        return Some("has failed");
+    }
+    let is_complete = has_completions
+        && !view.is_executing(service)
+        && view.unclaimed_job_nodes(service).is_empty();
+    (!is_complete).then_some("has not completed")
+}
+
+/// Whether a first task of the service would wait for another service, possibly for ever.
+pub(super) fn is_blocked(view: &View, service: &Service) -> bool {
+    service.fallback.is_none()
+        && (service.predeploy.is_some()
+            || !view.has_run_current_template(service) && unmet_dependency(view, service).is_some())
+}
+
+fn is_making_room(tasks: &Tasks) -> bool {
+    !tasks.stopping().is_empty() || tasks.slots().values().any(|own| own.handing_over)
+}
+
+/// The lowest slot that is not ready, if the service starts in order.
+fn first_unready_slot(view: &View, pass: ServicePass) -> Option<u32> {
+    let ServicePass { service, spec, .. } = pass;
+    let is_ready = |slot| {
+        let mut claims = view.claims().on(SlotId { service: service.id, slot }).iter();
+        service.finished.contains(slot)
+            || claims.any(|(node, claim)| serves(claim) && view.members().holds_claims(*node))
+    };
+    spec.gaps
+        .slots(if spec.is_ordered() { spec.replicas } else { 0 })
+        .find(|index| !is_ready(Slot::Index(*index)))
+}
+
+/// Returns the reason why a task of this template must wait for the predeploy job.
+fn unmet_predeploy(view: &View, pass: ServicePass, template: TemplateId) -> Option<String> {
+    let ServicePass { service, spec, .. } = pass;
+    service.body.predeploy()?;
+    if template != spec.template {
+        // The job of a superseded update may never have succeeded. Such a task is about to be replaced.
+        let is_fallback =
+            service.version_of(template).active().is_some_and(|it| it.template == template);
+        return (!is_fallback).then(|| "waiting to be replaced by the latest update".to_owned());
+    }
+    describe_predeploy(service).filter(|_| view.closed_gate(service) == Some(Derived::Predeploy))
+}
+
+impl Reconciler<'_> {
+    /// Whether any node is known to have started a task of this template.
+    fn has_started(&self, id: ServiceId, template: TemplateId) -> bool {
+        let view = &self.env.view;
+        let claimed = view.claims().slots(id).flat_map(|(_, holders)| holders);
+        let histories = view.histories().range((id, NodeId(0))..=(id, NodeId(u128::MAX)));
+        let ended = histories.map(|(_, tasks)| tasks).chain(self.tasks.history().get(&id));
+        let is_started = |task: &TaskStatus| task.template == template && task.has_started();
+        claimed.map(|(_, claim)| &claim.task).chain(ended.flatten()).any(is_started)
+    }
+
+    /// Lets the service's waiting tasks start, or tells them why they cannot.
+    pub(super) fn apply_start_order(&mut self, pass: ServicePass) {
+        let (id, now) = (pass.service.id, pass.now);
+        let mut waiting = self.tasks.slot_ids(id);
+        waiting.retain(|slot_id| self.tasks.run(*slot_id).is_some_and(|it| it.awaits_dependencies));
+        if waiting.is_empty() {
+            return;
+        }
+        let dependency = unmet_dependency(&self.env.view, pass.service);
+        let unready = first_unready_slot(&self.env.view, pass);
+        let mut has_started = BTreeMap::new();
+        for slot_id in waiting {
+            let Some(own) = self.tasks.slots().get(&slot_id) else { continue };
+            let Some(run) = &own.run else { continue };
+            let (task, template) = (run.id(), run.task_spec.template);
+            let is_overdue = now.at >= run.since + RESTART_WAIT;
+            let dependency = dependency.clone().filter(|_| {
+                !is_overdue
+                    || !*has_started
+                        .entry(template)
+                        .or_insert_with(|| self.has_started(id, template))
+            });
+            let predecessor = unready
+                .filter(|index| Slot::Index(*index) < slot_id.slot)
+                .filter(|_| !is_overdue || !self.known_tasks(slot_id).any(|it| it.has_started()));
+            let predecessor = predecessor.map(|index| {
+                format!("waiting for {}.{index}, which is not ready", pass.service.name())
+            });
+            let lacks_room = || {
+                !self.env.view.ranks().is_empty()
+                    && !has_capacity(
+                        &self.env.view,
+                        self.tasks,
+                        self.peers,
+                        slot_id,
+                        pass.spec,
+                        pass.spec.reservation,
+                    )
+            };
+            let reason =
+                unmet_predeploy(&self.env.view, pass, template).or(dependency).or(predecessor);
+            let lacks_room = reason.is_none() && lacks_room();
+            if lacks_room && !is_making_room(self.tasks) {
+                // The victims survived an outage of the engine, and were adopted again.
+                let reason = "this node has insufficient capacity for it".to_owned();
+                self.apply_step(Step::Stop(reason), pass, slot_id);
+                self.env.agenda.at(id, now.at + RECHECK_DELAY);
+                continue;
+            }
+            let for_room = lacks_room.then(|| "waiting for preempted tasks to stop".to_owned());
+            let Some(reason) = reason.or(for_room) else {
+                self.tasks.edit(slot_id, SlotEdit::EndDependencyWait);
+                self.volumes.repeat_promotion(task);
+                continue;
+            };
+            // A task shows one reason at a time.
+            if !own.awaits_volume {
+                self.tasks.wait_for(slot_id, task, "waiting for another service", &reason, now);
+            }
+            self.env.agenda.at(id, now.at + RECHECK_DELAY);
+        }
+    }
+}

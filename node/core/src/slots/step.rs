@@ -1,0 +1,123 @@
+//! The actions that a decision can take on a slot, and their execution.
+
+use membership::id::NodeId;
+use membership::time::{Instant, Millis, Now};
+use shoal_model::slot::{Epoch, SlotId};
+
+use crate::slots::Reconciler;
+use crate::slots::context::ServicePass;
+use crate::slots::reconcile::release_all;
+use crate::slots::takeover::must_release;
+use crate::tasks::edit::SlotEdit;
+
+/// An action on a slot. Strings are reasons that are shown in the task's status.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Step {
+    /// Claim the slot. `replaces` is the node that still runs it, if any.
+    Claim {
+        replaces: Option<NodeId>,
+    },
+    /// Delay the start until competing claims have had time to arrive. Two nodes may both consider a slot theirs. For a
+    /// service that means a brief duplicate, but run-once work would start twice.
+    AwaitCompetingClaims,
+    /// Create a task for the slot.
+    Attempt,
+    /// Create a task with the last fully rolled out template, if there is one.
+    AttemptFallback,
+    /// Create a task that will replace the running one.
+    AttemptNext,
+    /// Pull the image of the replacement task.
+    Prepare,
+    Edit(SlotEdit),
+    /// Set (`true`) or clear (`false`) a remark on the running task.
+    Remark(&'static str, bool),
+    /// Stop the current task. No other task starts until it is gone.
+    Stop(String),
+    /// Stop the replacement task.
+    StopNext(String),
+    /// Stop an outdated replacement task, unless it turns out to be the only running task of the slot.
+    SupersedeNext,
+    /// Stop all tasks of the slot and drop the claim.
+    Release(String),
+    /// Release every slot of the service.
+    ReleaseAll(String),
+    /// Drop the claim on a completed slot.
+    Retire,
+    /// Leave the slot to other nodes for a while.
+    GiveUp {
+        failures: u32,
+    },
+    /// Note that another node took the slot, and back off before retaking it.
+    Yield,
+    /// Request records from the peers while completions may be missing.
+    SyncCompletions,
+    /// Reconcile the service in the next pass.
+    Requeue,
+    RecheckAt(Instant),
+}
+
+impl Reconciler<'_> {
+    pub(super) fn apply_step(&mut self, step: Step, pass: ServicePass, slot_id: SlotId) {
+        let (service, grace, now) = (pass.service, pass.spec.stop_grace, pass.now);
+        match step {
+            Step::Claim { replaces } => self.claim(slot_id, replaces, now),
+            Step::AwaitCompetingClaims => {
+                if self.env.view.members().other_live(self.env.me).next().is_some() {
+                    let at = now.at + Millis(self.env.settings.takeover_delay.0 / 2);
+                    self.tasks.edit(slot_id, SlotEdit::AwaitClaimsUntil(at));
+                    self.env.agenda.at(service.id, at);
+                }
+            }
+            Step::Attempt => self.tasks.attempt(slot_id, service, now, &mut self.env.rng, false),
+            Step::AttemptFallback => {
+                let version = service.fallback.as_deref().unwrap_or(service);
+                self.tasks.attempt(slot_id, version, now, &mut self.env.rng, false)
+            }
+            Step::AttemptNext => self.tasks.attempt(slot_id, service, now, &mut self.env.rng, true),
+            Step::Prepare => self.tasks.prepare(slot_id, service, now),
+            Step::Edit(edit) => self.tasks.edit(slot_id, edit),
+            Step::Remark(text, enabled) => self.tasks.remark(slot_id, text, enabled),
+            Step::Stop(reason) => self.tasks.stop(slot_id, now, &reason, grace),
+            Step::StopNext(reason) => self.tasks.stop_next(slot_id, now, &reason, grace),
+            Step::SupersedeNext => self.tasks.supersede_next(slot_id, now, grace),
+            Step::Release(reason) => self.tasks.release(slot_id, now, &reason, grace),
+            Step::ReleaseAll(reason) => {
+                release_all(&self.env.view, self.tasks, service.id, now, &reason)
+            }
+            Step::Retire => self.tasks.retire(slot_id),
+            Step::GiveUp { failures } => {
+                self.slots.takeovers.give_up(slot_id, failures, &self.env.settings, now.at)
+            }
+            Step::Yield => self.slots.takeovers.record_yield(slot_id, now.at),
+            Step::SyncCompletions => {
+                self.store.ensure_caught_up(self.env, self.peers, now);
+            }
+            Step::Requeue => self.env.agenda.mark_dirty([service.id]),
+            Step::RecheckAt(at) => self.env.agenda.at(service.id, at),
+        }
+    }
+
+    fn claim(&mut self, slot_id: SlotId, replaces: Option<NodeId>, now: Now) {
+        let service = self.env.view.services().get(slot_id.service);
+        // The last writer term of a replication group may have been another slot's.
+        let group = service.and_then(|it| it.group_of(slot_id.slot));
+        let term = group.and_then(|group| group.term()).map_or(0, |term| term.epoch);
+        let seen =
+            self.env.view.claims().highest(slot_id).0.max(self.tasks.inherited_epoch(slot_id));
+        let epoch = Epoch(if service.is_some_and(|it| !it.volumes_of(slot_id.slot).is_empty()) {
+            self.store.next_term_epoch(self.env, self.peers, seen.max(term), now)
+        } else {
+            self.store.next_epoch(self.env, self.peers, seen, now)
+        });
+        let evacuates =
+            replaces.is_some_and(|node| must_release(&self.env.view, slot_id.service, node));
+        self.tasks.claim(slot_id, epoch, now.at, replaces);
+        self.tasks.edit(slot_id, SlotEdit::Evacuates(evacuates));
+        // Ignore earlier failures when replacing a live replica, or we would give up before the first attempt.
+        if replaces.is_none()
+            && let Some(failures) = self.slots.takeovers.failures_before(slot_id, now.at)
+        {
+            self.tasks.edit(slot_id, SlotEdit::Failures(failures));
+        }
+    }
+}

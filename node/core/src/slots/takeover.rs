@@ -1,0 +1,393 @@
+//! Takes over slots that have no owner, or whose owner must release them.
+//!
+//! Every node computes its own share of the plan from its view. The first candidate of a slot claims it immediately.
+//! Each further candidate waits one more takeover delay for a better claim. The reason why a slot is pending is
+//! computed on demand.
+
+use std::collections::BTreeMap;
+
+use membership::id::{NodeId, ServiceId};
+use membership::record::Kind;
+use membership::time::{Instant, Millis};
+use placement::{misplaced, plan_orphans};
+use shoal_model::slot::{Epoch, Slot, SlotId};
+use shoal_model::spec::{Partition, ServiceSpec};
+
+use crate::desired::services::Service;
+use crate::desired::writer_terms::WriterTerm;
+use crate::env::Env;
+use crate::peers::state::Peers;
+use crate::records::Records;
+use crate::slots::Reconciler;
+use crate::slots::budget::is_in_doubt;
+use crate::slots::companions::{companion_pending_reason, may_claim_companion};
+use crate::slots::context::Condition::{
+    AtReplacementLimit, InInitialSync, InMinority, Ineligible, Leaving, MayMissCompletions,
+    MissingDependencies, StopUndecided,
+};
+use crate::slots::context::{RECHECK_DELAY, ServicePass, SlotContext};
+use crate::slots::jobs::claimed_completion;
+use crate::slots::step::Step;
+use crate::tasks::Tasks;
+use crate::tasks::own_slot::OwnSlot;
+use crate::view::View;
+use crate::view::losses::throttle_reason;
+use crate::view::occupancy::OpenSlot;
+use crate::view::plans::SlotCandidates;
+use crate::view::ranks::quota_reason;
+
+/// Decides whether to claim an open slot that this node may take from `due` on. The node makes the final capacity
+/// check, because it knows its exact load.
+pub(super) fn take(cx: &SlotContext, replaces: Option<NodeId>, due: Instant) -> Vec<Step> {
+    if cx.at < due {
+        return vec![Step::RecheckAt(due)];
+    }
+    if replaces.is_some() && cx.any(&[AtReplacementLimit, MissingDependencies])
+        || cx.is(StopUndecided)
+        || cx.lacks_capacity()
+    {
+        return vec![cx.recheck_soon()];
+    }
+    let mut steps = vec![Step::Claim { replaces }];
+    steps.extend(cx.spec.runs_once().then_some(Step::AwaitCompetingClaims));
+    steps
+}
+
+/// Decides whether to claim this node's slot of a global service or job. An ineligible node has no slot, so nothing is
+/// pending there.
+pub(super) fn take_global(cx: &SlotContext) -> Vec<Step> {
+    if cx.any(&[InInitialSync, Leaving, InMinority, StopUndecided]) {
+        return vec![cx.recheck_soon()];
+    }
+    let is_job = cx.spec.mode.is_job();
+    let mut steps = Vec::from_iter(is_job.then_some(Step::SyncCompletions));
+    if is_job && cx.is(MayMissCompletions) {
+        steps.push(cx.recheck_soon());
+    } else if !cx.is(Ineligible) && !cx.lacks_capacity() {
+        steps.push(Step::Claim { replaces: None });
+    }
+    steps
+}
+
+impl Reconciler<'_> {
+    /// When this node may claim the slot, given its rank and the number of candidates.
+    pub(super) fn takeover_time(
+        &self,
+        pass: ServicePass,
+        slot_id: SlotId,
+        (rank, candidates): (usize, usize),
+        slot: OpenSlot,
+    ) -> Instant {
+        let (spec, at, env) = (pass.spec, pass.now.at, &self.env);
+        let given_up = self.slots.takeovers.failures_before(slot_id, at).is_some();
+        let rank = if given_up { rank + candidates } else { rank };
+        let opens = env.view.opens_at(slot_id, spec, slot, env.settings.fence_wait, at);
+        let caught_up = self
+            .store
+            .caught_up_at()
+            .filter(|_| spec.runs_once() || may_have_unknown_term(env, pass, slot_id.slot));
+        // A slot may have been pending for long. All its candidates would then be overdue at once. Capacity is also
+        // freed on several hosts at a time, and each hears of its own first.
+        let placeable = self.slots.candidate_since.get(&slot_id.service).copied().flatten();
+        let placeable = placeable.map(|since| since + Millis(env.settings.takeover_delay.0 / 5));
+        let first = [caught_up, placeable].into_iter().flatten().fold(opens, Instant::max);
+        // An overloaded node hears of a better claim late.
+        let due = first + env.settings.takeover_delay * (rank as u64 * self.peers.slowdown(at));
+        let backoff = slot.replaces.and_then(|_| self.slots.takeovers.may_replace_at(slot_id));
+        backoff.map_or(due, |until| due.max(until))
+    }
+
+    /// Claims an open slot if it is due, within the budget for takeovers that are in doubt.
+    fn take_when_due(&mut self, pass: ServicePass, slot_id: SlotId, slot: OpenSlot, due: Instant) {
+        let at = pass.now.at;
+        // A replicated volume has one writer, so its replicas cannot multiply.
+        let is_limited = slot.replaces.is_none()
+            && pass.spec.replication.is_none()
+            && is_in_doubt(self.env, self.peers, slot_id, at);
+        if is_limited && at < self.slots.budget.available_at() {
+            // The doubt may end sooner than the budget grows.
+            return self.env.agenda.at(slot_id.service, at + self.env.settings.takeover_delay);
+        }
+        let owned = self.tasks.slots().len();
+        self.decide(pass, slot_id, |_, cx| take(cx, slot.replaces, due));
+        if is_limited && self.tasks.slots().len() > owned {
+            self.slots.budget.spend(owned, at);
+        }
+    }
+
+    /// Claims the open slots for which this node is a candidate and its takeover delay has passed.
+    pub(super) fn take_open_slots(&mut self, pass: ServicePass) {
+        let ServicePass { service, spec, now } = pass;
+        let id = service.id;
+        let Some(occupancy) = self.env.view.occupancy(id) else { return };
+        let open: Vec<OpenSlot> = occupancy.open().collect();
+        if open.is_empty() {
+            self.slots.candidate_since.remove(&id);
+            return;
+        }
+        let unknown = spec.runs_once() && !self.store.ensure_caught_up(self.env, self.peers, now);
+        if unknown
+            || has_pending_service_write(self.store, id)
+            || may_take_over(self.env, self.peers, service, spec, now.at).is_err()
+        {
+            self.slots.awaits_majority |= spec.partition != Partition::Available;
+            self.env.agenda.at(id, now.at + RECHECK_DELAY);
+            return;
+        }
+        let own_share = self.env.view.plan_share(id, self.env.me, now.at);
+        if own_share.is_empty() {
+            self.slots.candidate_since.insert(id, None);
+        } else if let Some(since) = self.slots.candidate_since.get_mut(&id) {
+            since.get_or_insert(now.at);
+        }
+        let preemptions = self.own_preemptions(pass);
+        let mut ended = Vec::new();
+        for slot in open {
+            let slot_id = SlotId { service: id, slot: Slot::Index(slot.index) };
+            // Most slots of a long queue have no host yet.
+            let has_host =
+                own_share.contains_key(&slot.index) || preemptions.contains_key(&slot.index);
+            if !has_host
+                && service.groups.is_empty()
+                && self.env.view.claims().on(slot_id).is_empty()
+            {
+                continue;
+            }
+            if let Some(end) = service
+                .records_completions()
+                .then(|| claimed_completion(self.env, slot_id, spec))
+                .flatten()
+            {
+                ended.push(end);
+                continue;
+            }
+            if self.store.has_rejected_completion(slot_id, spec.template, now.at)
+                || self.store.has_unstored_removal(slot_id, self.env.view.registers(), now.at)
+                || has_pending_term(self.store, service, slot_id.slot)
+                || may_have_unknown_term(self.env, pass, slot_id.slot)
+                    && !self.store.ensure_caught_up(self.env, self.peers, now)
+            {
+                self.env.agenda.at(id, now.at + RECHECK_DELAY);
+                continue;
+            }
+            // Already claimed by this node, but not in the view yet.
+            if self.tasks.slots().contains_key(&slot_id) {
+                continue;
+            }
+            let Some(choices) = candidates(self.env, self.tasks, service, slot.index, &own_share)
+            else {
+                if let Some(candidates) = preemptions.get(&slot.index) {
+                    self.preempt_when_due(pass, slot_id, slot, candidates);
+                }
+                continue;
+            };
+            let Some(rank) = choices.iter().position(|node| *node == self.env.me) else { continue };
+            let due = self.takeover_time(pass, slot_id, (rank, choices.len()), slot);
+            self.take_when_due(pass, slot_id, slot, due);
+        }
+        if !ended.is_empty() {
+            self.record_completions(service, spec, ended, now);
+        }
+    }
+}
+
+/// The candidates of an open slot in rank order, if this node is among them. `planned` is this node's share of the plan.
+fn candidates(
+    env: &Env,
+    tasks: &Tasks,
+    service: &Service,
+    index: u32,
+    planned: &SlotCandidates,
+) -> Option<Vec<NodeId>> {
+    let slot = Slot::Index(index);
+    if service.is_companion_slot(slot) {
+        return may_claim_companion(env, tasks, service, index).then(|| vec![env.me]);
+    }
+    let mut choices = planned.get(&index)?.clone();
+    // A new owner goes to its running companions, so that they need not restart.
+    let group = service.group_of(slot).filter(|group| group.is_shared);
+    if let Some(host) = group.and_then(|group| env.view.host_of_companions(group)) {
+        choices.sort_by_key(|node| *node != host);
+    }
+    Some(choices)
+}
+
+/// Whether a record of the service is waiting for the disk. It may remove the slots, which would explain why they
+/// have no owner.
+fn has_pending_service_write(store: &Records, id: ServiceId) -> bool {
+    let is_pending = |kind| store.has_pending(kind, &(id.0..=id.0));
+    is_pending(Kind::Service) || is_pending(Kind::Scale)
+}
+
+/// Whether a writer term of the slot's volumes is waiting for the disk. The view's writer may then be outdated.
+fn has_pending_term(store: &Records, service: &Service, slot: Slot) -> bool {
+    let mut keys = service.volumes_of(slot).into_iter().map(|volume| WriterTerm::key(&volume));
+    keys.any(|key| store.has_pending(key.kind, &(key.id..=key.id)))
+}
+
+/// Whether a replicated volume of the slot has no writer term here, although its service is old enough to have begun one.
+/// Anti-entropy may deliver the service first, and a task that started then would get an empty volume.
+fn may_have_unknown_term(env: &Env, pass: ServicePass, slot: Slot) -> bool {
+    let age = Millis(pass.now.wall.0.saturating_sub(pass.service.created.ms));
+    let is_unknown = |volume: &String| env.view.registers().get(&WriterTerm::key(volume)).is_none();
+    pass.spec.replication.is_some()
+        && age > env.settings.initial_sync_timeout
+        && pass.service.volumes_of(slot).iter().any(is_unknown)
+}
+
+/// Whether a new task of the service could start here. It cannot if the runtime does not support networks, or if a
+/// secret, config or network is gone, which can happen after edits on both sides of a partition. Replicas elsewhere
+/// then keep running: a replacement would only wait, and block other replacements meanwhile.
+pub(crate) fn has_dependencies(view: &View, peers: &Peers, id: ServiceId) -> bool {
+    view.services().get(id).is_some_and(|service| can_start(view, peers, service))
+}
+
+/// Like [`has_dependencies`], for one version of a service.
+pub(super) fn can_start(view: &View, peers: &Peers, service: &Service) -> bool {
+    let Some(spec) = service.active() else { return false };
+    let files = service.task_template.files().unwrap_or_default();
+    let on_networks = !spec.networks.is_empty() || spec.uses_routing_mesh();
+    let networks = view.networks();
+    let usable = |id| {
+        networks.get(id).is_some_and(|found| found.unusable.is_none())
+            || networks.engine_local().contains_key(&id)
+    };
+    files.iter().all(|file| view.assets().get(file.kind, file.id).is_some())
+        && spec.networks.iter().all(|attachment| usable(attachment.network))
+        && (!on_networks || peers.profile().has_networks())
+}
+
+pub(crate) fn replacements_in_progress(tasks: &Tasks) -> usize {
+    // A task can wait for its probes indefinitely, and must not block the replacements of other services.
+    let is_starting = |own: &&OwnSlot| {
+        !own.is_ready() && own.run.as_ref().is_none_or(|run| run.unready.is_none())
+    };
+    tasks.slots().values().filter(|own| own.replaces.is_some()).filter(is_starting).count()
+}
+
+/// Whether `node` may no longer run its replicas of the service.
+pub(crate) fn must_release(view: &View, service: ServiceId, node: NodeId) -> bool {
+    let occupancy = view.occupancy(service);
+    occupancy.is_some_and(|occupancy| {
+        misplaced(view.cluster(), &occupancy.desired.request, node).is_some()
+    })
+}
+
+/// Checks whether this node may start slots that other nodes may be running. The error is the reason why not.
+pub(super) fn may_take_over(
+    env: &Env,
+    peers: &Peers,
+    service: &Service,
+    spec: &ServiceSpec,
+    at: Instant,
+) -> Result<(), String> {
+    if peers.in_initial_sync() {
+        return Err("this node has just started and is still syncing with its peers".to_owned());
+    }
+    if peers.is_leaving() {
+        return Err("this node is leaving".to_owned());
+    }
+    if peers.is_failover_suspended(at) {
+        return Err(
+            "most peers are unreachable; failover is briefly suspended in case this node is isolated".to_owned()
+        );
+    }
+    let older = service.created.ms <= env.started.wall.0;
+    if let Some(unheard) = env.view.members().unheard(env.me, at).next().filter(|_| older) {
+        let name = env.view.node_name(unheard);
+        return Err(format!("waiting for {name} to report its tasks"));
+    }
+    if spec.partition != Partition::Available && !env.view.members().has_majority() {
+        let (alive, all) = env.view.members().quorum();
+        return Err(format!(
+            "no majority: {alive} of {all} members are reachable from this node, and this service requires more than half"
+        ));
+    }
+    if spec.partition != Partition::Available && !has_confirmed_majority(env, peers, at) {
+        return Err("no majority: at most half of the members respond to this node".to_owned());
+    }
+    Ok(())
+}
+
+/// Whether a majority responds to this node. The member states alone do not show that: verdicts on several dead members
+/// arrive one by one, and old reports can revive members that this node cannot reach.
+pub(super) fn has_confirmed_majority(env: &Env, peers: &Peers, at: Instant) -> bool {
+    let members = env.view.members();
+    let counts = |id: &NodeId| members.holds_claims(*id) && peers.stale_until(*id, at).is_none();
+    env.view.is_shared() || members.is_majority(peers.confirmed(at).filter(counts).chain([env.me]))
+}
+
+/// The reasons why slots of a service are pending, for operators. Covers only the slots for which this node knows a
+/// reason.
+pub(crate) fn pending_reasons(
+    env: &Env,
+    peers: &Peers,
+    store: &Records,
+    service: &Service,
+) -> BTreeMap<u32, String> {
+    let single = |text: String| BTreeMap::from([(1, text)]);
+    if let Some(other) = service.shadowed_by {
+        return single(format!(
+            "its name is taken by service {other}, which was created first on the other side of a network partition: remove one of the two, or create this one again under another name"
+        ));
+    }
+    let spec = match &service.spec {
+        Ok(spec) => spec,
+        Err(reason) => return single(format!("this node cannot read its spec: {reason}")),
+    };
+    let Some(occupancy) = env.view.occupancy(service.id) else { return BTreeMap::new() };
+    let open: Vec<u32> =
+        occupancy.open().filter(|o| o.replaces.is_none()).map(|o| o.index).collect();
+    let excess = occupancy.excess().map(|index| {
+        (
+            index,
+            service.describe_hold().unwrap_or_else(|| quota_reason(service.namespace.as_deref())),
+        )
+    });
+    if open.is_empty() {
+        return excess.collect();
+    }
+    let syncing = "checking with the other nodes which tasks of this service have completed";
+    let caught_up = !spec.runs_once() || !store.may_miss_completions(env, env.handled);
+    let allowed = may_take_over(env, peers, service, spec, env.handled);
+    if let Err(reason) =
+        allowed.and_then(|()| caught_up.then_some(()).ok_or_else(|| syncing.to_owned()))
+    {
+        return open.into_iter().map(|index| (index, reason.clone())).collect();
+    }
+    let all: Vec<u32> = occupancy.open().map(|o| o.index).collect();
+    let request = &occupancy.desired.request;
+    let plan = plan_orphans(env.view.cluster(), request, occupancy.roster(), &all);
+    let mut reasons: BTreeMap<u32, String> = plan
+        .pending
+        .iter()
+        .map(|(index, reason)| (*index, reason.to_string()))
+        .chain(excess)
+        .collect();
+    for (index, host) in env.view.hosts_of_job_data(service) {
+        if let Some(reason) = reasons.get_mut(&index)
+            && open.contains(&index)
+        {
+            *reason = format!(
+                "its volumes are on {}, which cannot take it now. Drain that host to run it elsewhere with empty volumes",
+                env.view.node_name(host)
+            );
+        }
+    }
+    reasons.extend(env.view.writer_wait_reasons(service));
+    let companions = open.iter().filter(|index| service.is_companion_slot(Slot::Index(**index)));
+    reasons.extend(
+        companions.filter_map(|at| Some((*at, companion_pending_reason(&env.view, service, *at)?))),
+    );
+    let members = env.view.members().count();
+    if let Some(spread) = env.view.losses().throttle(members, env.handled) {
+        let was_claimed = |index: &u32| {
+            let slot_id = SlotId { service: service.id, slot: Slot::Index(*index) };
+            env.view.claims().highest(slot_id) > Epoch(0)
+        };
+        for index in open.into_iter().filter(was_claimed) {
+            reasons.entry(index).or_insert_with(|| throttle_reason(members, spread));
+        }
+    }
+    reasons
+}

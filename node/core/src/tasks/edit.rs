@@ -1,0 +1,194 @@
+//! The changes that other modules may make to an owned slot. They can read its fields, but write them only through this
+//! API.
+
+use membership::id::{ServiceId, TaskId};
+use membership::time::{Instant, Millis, Now};
+use shoal_model::slot::{SlotId, TaskState, short_text};
+
+use crate::tasks::Tasks;
+use crate::tasks::own_slot::{LingeringClaim, Stage, StoppingTask, TaskRun};
+
+/// A change to an owned slot that does not itself start or stop anything.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum SlotEdit {
+    /// Clears the outcome so that the slot runs again.
+    Reopen,
+    /// Makes the replacement attempt the current one.
+    PromoteNext,
+    /// Queues the replacement attempt to start next to the current one.
+    QueueNext,
+    /// Clears the failures of an earlier template. The next attempt may start at this time.
+    ForgetFailures(Instant),
+    Failures(u32),
+    WaitUntil(Instant),
+    AwaitClaimsUntil(Instant),
+    /// Lets the current attempt start as far as the start order is concerned.
+    EndDependencyWait,
+    /// Shortens the stop grace period of the attempts.
+    LimitGrace(Millis),
+    /// Shows in the claim why the slot is being handed over.
+    ExplainStop(String),
+    /// Holds the current attempt back until the tasks that it preempts have stopped.
+    AwaitRoom,
+    ClearReplaces,
+    Evacuates(bool),
+    Rebalances(bool),
+    Provisional(bool),
+    HandOver,
+    /// Marks the claim as made by this process rather than recovered from a container.
+    Reclaimed,
+    /// Sets the time since which a record marks the slot as completed.
+    Recorded(Instant),
+    /// Sets whether the slot is waiting for its volume, and a remark about the volume's data.
+    Volume {
+        pending: bool,
+        remark: Option<String>,
+    },
+}
+
+impl Tasks {
+    pub(crate) fn edit(&mut self, slot_id: SlotId, edit: SlotEdit) {
+        let Some(own) = self.slots.get_mut(&slot_id) else { return };
+        match edit {
+            SlotEdit::Reopen => (own.outcome, own.failures) = (None, 0),
+            SlotEdit::PromoteNext => {
+                own.run = own.next.take().map(queued);
+                self.changed.insert(slot_id.service);
+            }
+            SlotEdit::QueueNext => own.next = own.next.take().map(queued),
+            SlotEdit::ForgetFailures(at) => {
+                own.failures = 0;
+                own.failed_at.clear();
+                own.not_before = at;
+            }
+            SlotEdit::Failures(failures) => own.failures = failures,
+            SlotEdit::WaitUntil(at) => own.not_before = at,
+            SlotEdit::AwaitClaimsUntil(at) => own.await_claims_until = Some(at),
+            SlotEdit::EndDependencyWait => {
+                own.run.iter_mut().for_each(|run| run.awaits_dependencies = false)
+            }
+            SlotEdit::LimitGrace(max) => {
+                own.runs_mut().for_each(|run| run.stop_grace = run.stop_grace.map(|it| it.min(max)))
+            }
+            SlotEdit::ExplainStop(reason) => {
+                own.last.iter_mut().for_each(|last| last.error = Some(short_text(&reason)));
+                self.changed.insert(slot_id.service);
+            }
+            SlotEdit::AwaitRoom => {
+                own.run.iter_mut().for_each(|run| run.awaits_dependencies = true)
+            }
+            SlotEdit::ClearReplaces => own.replaces = None,
+            SlotEdit::Evacuates(evacuates) => own.evacuates = evacuates,
+            SlotEdit::Rebalances(rebalances) => {
+                own.rebalances = rebalances;
+                self.changed.insert(slot_id.service);
+            }
+            SlotEdit::Provisional(is_provisional) => {
+                own.is_provisional = is_provisional;
+                self.changed.insert(slot_id.service);
+            }
+            SlotEdit::HandOver => own.handing_over = true,
+            SlotEdit::Reclaimed => own.recovered = false,
+            SlotEdit::Recorded(at) => own.recorded = Some(at),
+            SlotEdit::Volume { pending, remark } => {
+                own.awaits_volume = pending;
+                for run in own.runs_mut().filter(|run| !run.has_blocked_update()) {
+                    run.remark.clone_from(&remark);
+                }
+            }
+        }
+    }
+
+    /// Stops the current attempt and keeps the claim. No other attempt starts until it is gone.
+    pub(crate) fn stop(&mut self, slot_id: SlotId, now: Now, reason: &str, grace: Millis) {
+        let Some(own) = self.slots.get_mut(&slot_id) else { return };
+        let Some(run) = own.run.take() else { return };
+        if run.may_have_container() {
+            own.waits_for = Some(run.id());
+            own.last = Some(run.status.clone());
+        }
+        self.stop_run(slot_id, run, now, reason, grace);
+    }
+
+    pub(crate) fn stop_next(&mut self, slot_id: SlotId, now: Now, reason: &str, grace: Millis) {
+        if let Some(next) = self.slots.get_mut(&slot_id).and_then(|own| own.next.take()) {
+            self.stop_run(slot_id, next, now, reason, grace);
+        }
+    }
+
+    /// Stops an outdated replacement. A running one is stopped only after a new listing: an engine that has just begun to
+    /// hang does not report that the current attempt has failed and the replacement is serving.
+    pub(crate) fn supersede_next(&mut self, slot_id: SlotId, now: Now, grace: Millis) {
+        let Some(next) = self.slots.get_mut(&slot_id).and_then(|own| own.next.take()) else {
+            return;
+        };
+        let is_running = matches!(next.stage, Stage::AwaitingHealth | Stage::Ready);
+        let reason = "superseded by a newer update";
+        if let Some(stopping) = self.shut_down_run(slot_id, next, now, reason, grace) {
+            self.enqueue_stop(StoppingTask { reevaluate: is_running, ..stopping }, now.at);
+        }
+        if is_running {
+            self.relist(now.at);
+        }
+    }
+
+    /// Sets the status of an attempt that has not started to say what it is waiting for.
+    pub(crate) fn wait_for(
+        &mut self,
+        slot_id: SlotId,
+        task: TaskId,
+        message: &str,
+        reason: &str,
+        now: Now,
+    ) {
+        let Some(run) = self.run_mut(slot_id, task) else { return };
+        if run.status.error.as_deref() != Some(reason) {
+            run.set_state(TaskState::Assigned, message, now.wall);
+            run.status.error = Some(short_text(reason));
+            self.changed.insert(slot_id.service);
+        }
+    }
+
+    /// Sets or clears a remark on the running task that explains why its update is waiting.
+    pub(crate) fn remark(&mut self, slot_id: SlotId, text: &str, waits: bool) {
+        let Some(run) = self.slots.get_mut(&slot_id).and_then(|own| own.run.as_mut()) else {
+            return;
+        };
+        if (run.remark.as_deref() == Some(text)) != waits {
+            run.remark = waits.then(|| text.to_owned());
+            run.status.error = run.note();
+            self.changed.insert(slot_id.service);
+        }
+    }
+
+    /// The current attempt of a slot.
+    pub(crate) fn run(&self, slot_id: SlotId) -> Option<&TaskRun> {
+        self.slots.get(&slot_id)?.run.as_ref()
+    }
+
+    /// Invalidates the state derived from the slots, because their service has changed.
+    pub(crate) fn mark_dirty(&mut self) {
+        self.slots.mark_dirty();
+    }
+
+    /// Sets or clears the lingering claim on a released slot.
+    pub(crate) fn set_lingering(&mut self, slot_id: SlotId, lingering: Option<LingeringClaim>) {
+        match lingering {
+            Some(lingering) => self.lingering.insert(slot_id, lingering),
+            None => self.lingering.remove(&slot_id),
+        };
+        self.changed.insert(slot_id.service);
+    }
+
+    /// Drops the task history of a removed service, so that other nodes drop it too.
+    pub(crate) fn forget_history(&mut self, service: ServiceId) {
+        if self.history.remove(&service).is_some() {
+            self.changed.insert(service);
+        }
+    }
+}
+
+/// Queues the attempt, unless it has already been started.
+fn queued(run: TaskRun) -> TaskRun {
+    TaskRun { stage: if run.is_unstarted() { Stage::Queued } else { run.stage }, ..run }
+}

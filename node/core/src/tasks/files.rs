@@ -1,0 +1,72 @@
+//! Collects a task's secret and config files with their current contents.
+
+use membership::id::AssetId;
+use shoal_model::spec::composition::Composition;
+use shoal_model::spec::files::KeyFormat;
+use shoal_model::spec::files::{AssetKind, FileReference, SecretDriver, TaskFile, TaskFiles};
+use shoal_model::spec::schema::TaskTemplate;
+
+use crate::desired::assets::Assets;
+
+impl Assets {
+    /// Returns the files and documents that the template references, with their current contents.
+    ///
+    /// # Errors
+    /// Names the secret or config that is not available on this node (yet).
+    pub(crate) fn task_files(&self, template: &TaskTemplate) -> Result<TaskFiles, String> {
+        let gather = |reference: FileReference| {
+            let found = self.get(reference.kind, reference.id);
+            let asset = found.ok_or_else(|| {
+                format!("waiting for the {} {}", reference.kind.name(), reference.name)
+            })?;
+            Ok(TaskFile {
+                path: reference.path(),
+                kind: reference.kind,
+                id: reference.id,
+                name: reference.name,
+                target: reference.target,
+                uid: reference.uid,
+                gid: reference.gid,
+                mode: reference.mode,
+                content: asset.content.clone(),
+                driver: SecretDriver::of(asset.kind, &asset.spec),
+                templated: asset.is_templated(),
+                keys: KeyFormat::of(&asset.spec).unwrap_or_default(),
+                signal: asset.signal.clone(),
+            })
+        };
+        let files = template.files().map_err(|e| e.to_string())?.iter().cloned().map(gather);
+        let mut gathered =
+            TaskFiles { files: files.collect::<Result<_, String>>()?, ..TaskFiles::default() };
+        let composition = template.composition().map_err(|e| e.to_string())?;
+        for (name, is_optional) in composition.into_iter().flat_map(Composition::documents) {
+            match self.documents().get(name) {
+                Some(it) => _ = gathered.documents.insert(name.to_owned(), it.content.clone()),
+                None if is_optional => {}
+                None => return Err(format!("waiting for the document {name}")),
+            }
+        }
+        Ok(gathered)
+    }
+}
+
+/// The content digests of a task's configs, compared to detect when the files must be replaced.
+pub(crate) type ConfigDigests = Vec<(AssetId, u64)>;
+
+/// The digests of the mounted documents, and of the referenced configs that have been replaced since their creation. A task
+/// without either needs no refresh.
+pub(crate) fn config_digests(template: &TaskTemplate, assets: &Assets) -> ConfigDigests {
+    let references = template.files().unwrap_or_default();
+    let composition = template.composition().unwrap_or_default();
+    let documents = composition.into_iter().flat_map(Composition::mounted_documents).map(|it| {
+        assets.documents().get(&it.name).map_or((AssetId(0), 0), |it| (AssetId(it.id), it.digest))
+    });
+    references
+        .iter()
+        .filter(|r| r.kind == AssetKind::Config)
+        .filter_map(|r| assets.get(r.kind, r.id))
+        .filter(|asset| asset.edition > 0)
+        .map(|asset| (asset.id, asset.digest))
+        .chain(documents)
+        .collect()
+}

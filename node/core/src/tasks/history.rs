@@ -1,0 +1,128 @@
+//! The task history per slot, limited cluster-wide by `docker swarm update --task-history-limit`.
+//!
+//! As in Swarm, the limit includes the slot's current task, and a negative limit means unlimited (here: as many as fit
+//! in the node's history fact). Each node keeps at least one ended task per slot regardless of the limit, because the
+//! coordinator uses it to detect a failing update.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use membership::id::{NodeId, ServiceId};
+use membership::record::{Key, Kind};
+use membership::registers::Registers;
+use membership::time::{Millis, Wall};
+use serde_json::Value;
+use shoal_model::slot::{Slot, TaskState, TaskStatus};
+use shoal_model::spec::ServiceSpec;
+
+use crate::env::Env;
+use crate::tasks::Tasks;
+use crate::view::View;
+
+/// Maximum number of ended tasks per service and node, so that the history fits in one fact.
+const HISTORY_PER_SERVICE: usize = 40;
+
+const CRASH_LOOP_WINDOW: Millis = Millis::from_secs(600);
+
+/// The cluster's limit, or `None` if it is not set.
+fn limit(registers: &Registers) -> Option<usize> {
+    let body = registers.get(&Key { kind: Kind::Cluster, id: 0 })?.body.as_deref()?;
+    let spec: Value = serde_json::from_slice(body).ok()?;
+    let configured = spec["Orchestration"]["TaskHistoryRetentionLimit"].as_i64()?;
+    Some(usize::try_from(configured).unwrap_or(usize::MAX))
+}
+
+impl Tasks {
+    /// Adds an ended task to the history, newest first, and drops the tasks that exceed the limit of their slot.
+    pub(super) fn add_to_history(&mut self, service: ServiceId, status: TaskStatus) {
+        let limit = self.retention;
+        let list = self.history.entry(service).or_default();
+        list.retain(|old| old.id != status.id);
+        list.insert(0, status);
+        keep_newest(list, limit);
+        list.truncate(HISTORY_PER_SERVICE);
+        self.changed.insert(service);
+    }
+
+    /// Sets the number of tasks kept per slot.
+    pub(crate) fn set_retention(&mut self, limit: usize) {
+        self.retention = limit;
+        for (service, list) in &mut self.history {
+            let before = list.len();
+            keep_newest(list, limit);
+            if list.len() != before {
+                self.changed.insert(*service);
+            }
+        }
+    }
+
+    /// The number of a service's tasks that failed recently, if that amounts to a crash loop: at least two, and at
+    /// least half the number of replicas. Tasks of earlier specs do not count.
+    pub(crate) fn repeated_failures(
+        &self,
+        view: &View,
+        id: ServiceId,
+        spec: &ServiceSpec,
+        now: Wall,
+    ) -> Option<usize> {
+        let others = view.histories().range((id, NodeId(0))..=(id, NodeId(u128::MAX)));
+        let ended = others.flat_map(|(_, ended)| ended.iter());
+        let ended = ended.chain(self.history().get(&id).into_iter().flatten());
+        let failed = ended.filter(|task| {
+            matches!(task.state, TaskState::Failed | TaskState::Rejected)
+                && task.template == spec.template
+                && now.since(task.since) <= CRASH_LOOP_WINDOW
+        });
+        let count = failed.map(|task| task.id).collect::<BTreeSet<_>>().len();
+        let slots = || view.claims().slots(id).count();
+        (count >= 2 && count * 2 >= slots()).then_some(count)
+    }
+
+    /// Applies the history limit from the cluster settings.
+    pub(crate) fn retention_changed(&mut self, env: &Env) {
+        let limit = limit(env.view.registers()).unwrap_or(env.settings.history);
+        if limit != self.retention {
+            self.set_retention(limit);
+        }
+    }
+}
+
+/// Drops the tasks that exceed the limit of their slot, but always keeps the newest.
+fn keep_newest(list: &mut Vec<TaskStatus>, limit: usize) {
+    let mut seen: BTreeMap<Slot, usize> = BTreeMap::new();
+    list.retain(|task| {
+        let seen = seen.entry(task.slot).or_default();
+        *seen += 1;
+        *seen <= limit.max(1)
+    });
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use membership::clock::Stamp;
+    use membership::id::{CellId, NodeId};
+    use membership::record::Record;
+    use serde_json::json;
+
+    fn limit_of(spec: &Value) -> Option<usize> {
+        let record = Record {
+            cell: CellId(0),
+            key: Key { kind: Kind::Cluster, id: 0 },
+            stamp: Stamp { ms: 1, counter: 0 },
+            writer: NodeId(1),
+            ancestors: Vec::new(),
+            body: Some(serde_json::to_vec(spec).unwrap()),
+        };
+        limit(&Registers::load(CellId(0), vec![record]))
+    }
+
+    #[test]
+    fn limit_comes_from_the_cluster_spec_and_negative_is_unlimited() {
+        let of = |limit: i64| json!({"Orchestration": {"TaskHistoryRetentionLimit": limit}});
+        assert_eq!(limit_of(&of(2)), Some(2));
+        assert_eq!(limit_of(&of(0)), Some(0));
+        assert_eq!(limit_of(&of(-1)), Some(usize::MAX));
+        assert_eq!(limit_of(&json!({"Name": "default"})), None);
+        assert_eq!(limit(&Registers::load(CellId(0), Vec::new())), None);
+    }
+}

@@ -1,0 +1,351 @@
+//! The state of each slot that this node claims: the current attempt, its replacement, and the results of earlier
+//! attempts. This file has the data and simple queries; the transitions are in `Tasks`.
+
+use std::net::Ipv4Addr;
+
+use membership::id::{NetworkId, NodeId, TaskId};
+use membership::member::Resources;
+use membership::time::{Instant, Millis, Now, Wall};
+use shoal_model::io::runtime::ActionId;
+use shoal_model::slot::{
+    Claim, Epoch, FROZEN_PREFIX, Phase, Slot, SlotId, TaskState, TaskStatus, TemplateId, short_text,
+};
+
+use crate::tasks::files::ConfigDigests;
+use crate::tasks::start::TaskSpec;
+
+/// The remark on a task whose update is blocked by capacity.
+pub(crate) const NO_CAPACITY: &str =
+    "its update is pending: no host has capacity for the updated reservations";
+/// The remark on a task whose update is blocked by constraints.
+pub(crate) const NO_HOST: &str = "no node satisfies the constraints of its update and has capacity: it keeps running on its current node";
+/// The remark on a task whose update is blocked by the start order.
+pub(crate) const NO_DEPENDENCY: &str =
+    "its update is pending: a service that shoal.after names is not available";
+/// Precedes the reason why the new task of a start-first update is not ready.
+pub(crate) const UNREADY_REPLACEMENT: &str = "its replacement is not ready";
+/// The status message with which a ready replacement tells the previous owner why it has taken the slot.
+pub(crate) const REBALANCING: &str = "started to rebalance the load";
+/// The remarks that mean that an update is blocked.
+pub(crate) const BLOCKED_UPDATE: [&str; 3] = [NO_CAPACITY, NO_HOST, NO_DEPENDENCY];
+
+/// The progress of an attempt.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Stage {
+    /// The runtime is pulling its image. Its predecessor keeps running.
+    Preparing(ActionId),
+    /// Its image is present, so its predecessor may be stopped.
+    Prepared,
+    /// Waiting to start, because concurrent starts are limited.
+    Queued,
+    /// The runtime is starting it.
+    Starting(ActionId),
+    /// Its container is running but not healthy yet.
+    AwaitingHealth,
+    /// It is ready to serve.
+    Ready,
+}
+
+/// One attempt to fill a slot.
+#[derive(Clone, Debug)]
+pub(crate) struct TaskRun {
+    pub status: TaskStatus,
+    pub task_spec: TaskSpec,
+    pub stage: Stage,
+    /// When it entered its current stage.
+    pub since: Instant,
+    /// When its container was first seen running.
+    pub running_since: Option<Instant>,
+    /// The contents of its replaced configs; `None` if an earlier process of this node started it.
+    pub config_digests: Option<ConfigDigests>,
+    /// Earliest time to retry replacing its files.
+    pub refresh_at: Instant,
+    /// Its addresses on cluster networks; empty until it is started.
+    pub addresses: Vec<(NetworkId, Ipv4Addr)>,
+    /// A note shown in its status while it runs.
+    pub remark: Option<String>,
+    /// Why it is not ready, while it waits for a probe, a hook or one of its other containers.
+    pub unready: Option<String>,
+    /// Its `stop_grace_period`, which outlives its service. Unknown for some adopted tasks of an older template.
+    pub stop_grace: Option<Millis>,
+    /// What its service reserved for it. This also outlives the service.
+    pub reservation: Resources,
+    /// A start got no response from the engine, which may still execute it.
+    pub start_unanswered: bool,
+    /// It may not start yet, because of its service's start order or predeploy job.
+    pub awaits_dependencies: bool,
+    /// It was observed to be frozen after its lease had expired.
+    pub is_fenced: bool,
+    /// The engine reports its container as paused.
+    pub is_paused: bool,
+}
+
+impl TaskRun {
+    /// Creates a queued attempt.
+    pub(crate) fn new(id: TaskId, slot: Slot, task_spec: TaskSpec, now: Now) -> Self {
+        let status = TaskStatus {
+            id,
+            slot,
+            template: task_spec.template,
+            created: now.wall,
+            state: TaskState::Assigned,
+            since: now.wall,
+            message: "queued to start".to_owned(),
+            error: None,
+            container: None,
+            pid: None,
+            exit_code: None,
+            ports: Vec::new(),
+        };
+        Self {
+            status,
+            task_spec,
+            stage: Stage::Queued,
+            since: now.at,
+            running_since: None,
+            config_digests: None,
+            refresh_at: now.at,
+            addresses: Vec::new(),
+            remark: None,
+            unready: None,
+            stop_grace: None,
+            reservation: Resources::default(),
+            start_unanswered: false,
+            awaits_dependencies: false,
+            is_fenced: false,
+            is_paused: false,
+        }
+    }
+
+    pub(crate) fn id(&self) -> TaskId {
+        self.status.id
+    }
+
+    pub(crate) fn is_ready(&self) -> bool {
+        self.stage == Stage::Ready
+    }
+
+    /// The text for the error field of a running task.
+    pub(crate) fn note(&self) -> Option<String> {
+        self.unready.clone().or_else(|| self.remark.clone())
+    }
+
+    /// Whether its update waits for capacity, for a host that satisfies the constraints, or for another service.
+    pub(crate) fn has_blocked_update(&self) -> bool {
+        self.remark.as_deref().is_some_and(|remark| BLOCKED_UPDATE.contains(&remark))
+    }
+
+    /// Whether it fails unless it becomes ready in time. Probes have their own limits.
+    pub(crate) fn has_start_timeout(&self) -> bool {
+        matches!(self.stage, Stage::AwaitingHealth | Stage::Starting(_)) && self.unready.is_none()
+    }
+
+    /// Whether no container has been requested for it yet.
+    pub(crate) fn is_unstarted(&self) -> bool {
+        matches!(self.stage, Stage::Preparing(_) | Stage::Prepared | Stage::Queued)
+    }
+
+    /// Whether it must be stopped through the engine before another attempt starts.
+    pub(crate) fn may_have_container(&self) -> bool {
+        self.start_unanswered || !self.is_unstarted()
+    }
+
+    pub(crate) fn set_state(&mut self, state: TaskState, message: &str, wall: Wall) {
+        if self.status.state != state {
+            self.status.since = wall;
+        }
+        self.status.state = state;
+        message.clone_into(&mut self.status.message);
+    }
+}
+
+/// A slot that this node claims.
+#[derive(Clone, Debug)]
+pub(crate) struct OwnSlot {
+    pub epoch: Epoch,
+    /// The current attempt; `None` during a restart delay or while its predecessor is stopping.
+    pub run: Option<TaskRun>,
+    /// The attempt that replaces `run` once it is ready (start-first) or once its image is on this host (stop-first).
+    pub next: Option<TaskRun>,
+    /// The attempt that must be gone before another may start (stop-first updates, host ports).
+    pub waits_for: Option<TaskId>,
+    /// Consecutive failed attempts.
+    pub failures: u32,
+    /// The times of failed attempts, for the spec's limit within a window.
+    pub failed_at: Vec<Instant>,
+    /// No attempt starts before this.
+    pub not_before: Instant,
+    /// The node that still serves the slot and that this claim replaces start-first.
+    pub replaces: Option<NodeId>,
+    /// Whether that node had to release the slot when the claim was made, because it was drained or excluded by a
+    /// constraint.
+    pub evacuates: bool,
+    /// Whether rebalancing has made the claim, and the previous owner has not released the slot yet.
+    pub rebalances: bool,
+    /// Whether the slot's owner is only suspected so far. The claim is not published until the verdict.
+    pub is_provisional: bool,
+    /// Whether the slot is released once its task has stopped, so that another host with its data can take it.
+    pub handing_over: bool,
+    /// The final status, once the slot has completed.
+    pub outcome: Option<TaskStatus>,
+    /// The last ended attempt, reported while there is no current one.
+    pub last: Option<TaskStatus>,
+    /// Whether the claim was recovered from a container that had already ended. An earlier process may have claimed the
+    /// slot again since, so the next attempt uses a new epoch.
+    pub recovered: bool,
+    /// Whether its replicated volume is not writable here yet, which blocks the start.
+    pub awaits_volume: bool,
+    /// For jobs: no task starts before this time, so that a better concurrent claim can arrive.
+    pub await_claims_until: Option<Instant>,
+    /// For jobs: when the slot's completion was first seen in the records.
+    pub recorded: Option<Instant>,
+}
+
+impl OwnSlot {
+    pub(crate) fn new(epoch: Epoch, at: Instant) -> Self {
+        Self {
+            epoch,
+            run: None,
+            next: None,
+            waits_for: None,
+            failures: 0,
+            failed_at: Vec::new(),
+            not_before: at,
+            replaces: None,
+            evacuates: false,
+            rebalances: false,
+            is_provisional: false,
+            handing_over: false,
+            outcome: None,
+            last: None,
+            recovered: false,
+            awaits_volume: false,
+            await_claims_until: None,
+            recorded: None,
+        }
+    }
+
+    pub(crate) fn phase(&self) -> Phase {
+        if self.outcome.is_some() {
+            Phase::Complete
+        } else if self.is_ready() {
+            Phase::Ready
+        } else {
+            Phase::Starting
+        }
+    }
+
+    /// Whether a task was started or the slot has completed. Any other container found for the slot is then a
+    /// duplicate.
+    pub(crate) fn is_taken(&self) -> bool {
+        self.outcome.is_some() || self.run.as_ref().is_some_and(|run| !run.is_unstarted())
+    }
+
+    pub(crate) fn is_ready(&self) -> bool {
+        self.run.as_ref().is_some_and(TaskRun::is_ready)
+    }
+
+    pub(crate) fn runs(&self) -> impl Iterator<Item = &TaskRun> {
+        self.run.iter().chain(self.next.iter())
+    }
+
+    pub(crate) fn runs_mut(&mut self) -> impl Iterator<Item = &mut TaskRun> {
+        self.run.iter_mut().chain(self.next.iter_mut())
+    }
+
+    /// The claim to publish.
+    pub(crate) fn claim(&self, slot: Slot) -> Option<Claim> {
+        let task = self
+            .outcome
+            .as_ref()
+            .or(self.run.as_ref().map(|r| &r.status))
+            .or(self.next.as_ref().map(|r| &r.status))
+            .or(self.last.as_ref())?;
+        let mut task = task.clone();
+        if self.rebalances && self.is_ready() {
+            task.message = REBALANCING.to_owned();
+        }
+        if let Some(reason) = self.run.as_ref().and_then(TaskRun::freeze_reason) {
+            task.error = Some(format!("{FROZEN_PREFIX}{reason}"));
+        }
+        // The replacement attempt is not published, but its pull progress explains why the update is waiting.
+        let progress = self.next.as_ref().and_then(|next| next.status.pull_progress());
+        if let Some(text) = progress.filter(|_| self.run.is_some() && task.error.is_none()) {
+            task.error = Some(short_text(&format!("its update is waiting for {text}")));
+        }
+        let unready = self.next.as_ref().and_then(|next| next.unready.as_ref());
+        if let Some(reason) = unready.filter(|_| self.run.is_some() && task.error.is_none()) {
+            task.error = Some(short_text(&format!("{UNREADY_REPLACEMENT}: {reason}")));
+        }
+        Some(Claim { slot, epoch: self.epoch, phase: self.phase(), failures: self.failures, task })
+    }
+}
+
+/// A container that is being stopped.
+#[derive(Clone, Debug)]
+pub(crate) struct StoppingTask {
+    pub slot_id: SlotId,
+    pub status: TaskStatus,
+    pub grace: Millis,
+    /// The stop action in flight; `None` while waiting for `retry_at`.
+    pub action: Option<ActionId>,
+    pub retry_at: Instant,
+    pub tries: u32,
+    /// Whether it was cancelled while starting. It is stopped as soon as the start returns.
+    pub starting: bool,
+    /// Whether the stop was decided on container states that may be stale. Its reason may no longer hold, so the container
+    /// is inspected and the decision re-evaluated first.
+    pub reevaluate: bool,
+    /// Whether the stopped container stays for its logs, which explain why it was not healthy.
+    pub retain: bool,
+    /// These addresses are not reused until the container is gone.
+    pub addresses: Vec<(NetworkId, Ipv4Addr)>,
+    /// The named volumes of a leftover container, whose service may no longer exist.
+    pub volumes: Vec<String>,
+    /// Stays reserved until the container is gone, even if its service is removed.
+    pub reservation: Resources,
+}
+
+impl StoppingTask {
+    /// Creates an entry that is due to be stopped at `at`.
+    pub(crate) fn new(slot_id: SlotId, status: TaskStatus, grace: Millis, at: Instant) -> Self {
+        Self {
+            slot_id,
+            status,
+            grace,
+            action: None,
+            retry_at: at,
+            tries: 0,
+            starting: false,
+            reevaluate: false,
+            retain: false,
+            addresses: Vec::new(),
+            volumes: Vec::new(),
+            reservation: Resources::default(),
+        }
+    }
+
+    /// Whether the stop may be issued once `retry_at` is reached.
+    pub(crate) fn is_waiting(&self) -> bool {
+        self.action.is_none() && !self.starting && !self.reevaluate
+    }
+}
+
+/// A claim that is still published for a slot that was released because no node should run it.
+#[derive(Clone, Debug)]
+pub(crate) struct LingeringClaim {
+    pub claim: Claim,
+    /// When the claim expires.
+    pub until: Instant,
+}
+
+/// The newest exited container of a slot. It is retained for its logs, and because its label is the only durable record
+/// of the epoch under which this node last owned the slot.
+#[derive(Clone, Debug)]
+pub(crate) struct RetainedContainer {
+    pub task: TaskId,
+    pub template: TemplateId,
+    pub container: String,
+    pub epoch: Epoch,
+    pub created: Wall,
+}

@@ -1,0 +1,72 @@
+//! Decides whether an ended attempt is restarted, and after which delay: the spec's restart policy with exponential
+//! backoff.
+
+use membership::time::{Millis, Now};
+use shoal_model::settings::Settings;
+use shoal_model::spec::{RestartCondition, RestartPolicy};
+
+use crate::tasks::own_slot::OwnSlot;
+use crate::tasks::{ExitCause, TaskExit};
+
+/// Returns whether another attempt follows, sets its earliest start and counts the failure. An interruption does not
+/// count as an attempt.
+pub(crate) fn decide_restart(
+    own: &mut OwnSlot,
+    end: &TaskExit,
+    restart: RestartPolicy,
+    settings: &Settings,
+    now: Now,
+) -> bool {
+    if end.cause == ExitCause::Interrupted {
+        own.not_before = now.at + settings.restart_delay;
+        return true;
+    }
+    let failed = end.cause == ExitCause::Failed;
+    if failed {
+        own.failures = own.failures.saturating_add(1);
+    }
+    let should_restart = match restart.condition {
+        RestartCondition::Any => true,
+        RestartCondition::OnFailure => failed,
+        RestartCondition::Never => false,
+    };
+    own.failed_at.push(now.at);
+    if let Some(window) = restart.window {
+        own.failed_at.retain(|at| now.at.since(*at) <= window);
+    }
+    // The first attempt is the initial start; each further one is a restart.
+    let restarts = u64::try_from(own.failed_at.len()).unwrap_or(u64::MAX);
+    if own.failed_at.len() > MAX_COUNTED {
+        own.failed_at.remove(0);
+    }
+    own.not_before = now.at + delay(own.failures, restart.delay, settings);
+    should_restart && (restart.max_attempts == 0 || restarts <= restart.max_attempts)
+}
+
+/// Maximum number of exits remembered for `MaxAttempts`.
+const MAX_COUNTED: usize = 1_000;
+
+/// The restart delay: the spec's (or this node's default) for the first failure, doubled for each further consecutive
+/// failure. It is capped at the node's limit, or at the spec's delay if that is longer. A clean exit waits the base
+/// delay.
+fn delay(failures: u32, configured: Option<Millis>, settings: &Settings) -> Millis {
+    let base = configured.unwrap_or(settings.restart_delay);
+    let max = base.max(settings.restart_delay_max);
+    let doubled = base * (1u64 << failures.saturating_sub(1).min(16));
+    doubled.min(max)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn delays_double_up_to_the_limit() {
+        let settings = Settings::lan();
+        let of = |n| delay(n, None, &settings);
+        assert_eq!([of(0), of(1), of(2), of(3)], [500, 500, 1000, 2000].map(Millis));
+        assert_eq!(of(40), settings.restart_delay_max);
+        let own = Some(Millis(90_000));
+        assert_eq!(delay(9, own, &settings), Millis(90_000));
+    }
+}

@@ -1,0 +1,157 @@
+//! Read accessors of the view, documented at the fields of [`View`]. Other modules change a view only through `intake`.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use membership::detector::ReportAggregator;
+use membership::id::{NetworkId, NodeId, ServiceId};
+use membership::registers::Registers;
+use membership::time::Instant;
+use placement::Cluster;
+use shoal_model::access::Access;
+use shoal_model::io::network::config::Wireguard;
+use shoal_model::slot::{SlotId, TaskStatus};
+
+use crate::desired::assets::Assets;
+use crate::desired::attached::AttachmentIndex;
+use crate::desired::documents::Documents;
+use crate::desired::networks::Networks;
+use crate::desired::services::Services;
+use crate::desired::trust::Trust;
+use crate::desired::writer_terms::WriterTerms;
+use crate::view::View;
+use crate::view::claims::ClaimTable;
+use crate::view::facts::Facts;
+use crate::view::losses::RecentLosses;
+use crate::view::members::Members;
+use crate::view::networks::{Block, Endpoint, NamedContainer};
+
+impl View {
+    pub(crate) fn access(&self) -> &Arc<Access> {
+        &self.access
+    }
+
+    pub(crate) fn trust(&self) -> &Trust {
+        &self.trust
+    }
+
+    pub(crate) fn node_name(&self, id: NodeId) -> String {
+        let name =
+            self.members().get(id).map(crate::view::members::MemberEntry::name).unwrap_or_default();
+        if name.is_empty() { id.to_string() } else { name }
+    }
+
+    pub(crate) fn registers(&self) -> &Registers {
+        &self.registers
+    }
+
+    pub(crate) fn services(&self) -> &Services {
+        &self.services
+    }
+
+    pub(crate) fn assets(&self) -> &Assets {
+        &self.assets
+    }
+
+    pub(crate) fn documents(&self) -> &Documents {
+        self.assets.documents()
+    }
+
+    pub(crate) fn networks(&self) -> &Networks {
+        &self.networks
+    }
+
+    pub(crate) fn writer_terms(&self) -> &WriterTerms {
+        &self.writer_terms
+    }
+
+    pub(crate) fn attached(&self) -> &AttachmentIndex {
+        &self.attached
+    }
+
+    pub(crate) fn blocks(&self) -> &BTreeMap<NetworkId, BTreeMap<NodeId, Vec<Block>>> {
+        &self.blocks
+    }
+
+    pub(crate) fn wireguards(&self) -> &BTreeMap<NodeId, Wireguard> {
+        &self.wireguards
+    }
+
+    pub(crate) fn containers(&self) -> &BTreeMap<(NetworkId, NodeId), Vec<NamedContainer>> {
+        &self.containers
+    }
+
+    pub(crate) fn endpoints(&self) -> &BTreeMap<(ServiceId, NodeId, u16), Vec<Endpoint>> {
+        &self.endpoints
+    }
+
+    pub(crate) fn members(&self) -> &Members {
+        &self.members
+    }
+
+    pub(crate) fn aggregator(&self) -> &ReportAggregator {
+        &self.aggregator
+    }
+
+    pub(crate) fn facts(&self) -> &Facts {
+        &self.facts
+    }
+
+    pub(crate) fn claims(&self) -> &ClaimTable {
+        &self.claims
+    }
+
+    pub(crate) fn histories(&self) -> &BTreeMap<(ServiceId, NodeId), Vec<TaskStatus>> {
+        &self.histories
+    }
+
+    pub(crate) fn cluster(&self) -> &Cluster {
+        &self.cluster
+    }
+
+    pub(crate) fn losses(&self) -> &RecentLosses {
+        &self.losses
+    }
+
+    pub(crate) fn version(&self) -> u64 {
+        self.version
+    }
+
+    pub(crate) fn member_state_changed_at(&self) -> Instant {
+        self.member_state_changed_at
+    }
+
+    /// When the state or the health of a member last changed.
+    pub(crate) fn member_changed_at(&self) -> Instant {
+        self.member_state_changed_at.max(self.member_health_changed_at)
+    }
+
+    pub(crate) fn suspect(&self) -> Option<NodeId> {
+        self.suspect
+    }
+
+    pub(crate) fn minority_since(&self) -> Option<Instant> {
+        self.minority_since
+    }
+
+    pub(crate) fn had_majority(&self) -> bool {
+        self.had_majority
+    }
+
+    pub(crate) fn has_member_list_changed(&self) -> bool {
+        self.member_list_changed
+    }
+
+    pub(crate) fn next_fact_expiry(&self) -> Option<Instant> {
+        self.fact_expiries.values().map(|(_, at)| *at).min()
+    }
+
+    /// Returns whether any network state has changed since the last call.
+    pub(crate) fn take_network_changed(&mut self) -> bool {
+        std::mem::take(&mut self.network_changed)
+    }
+
+    pub(crate) fn take_contested_slots(&mut self) -> BTreeSet<SlotId> {
+        std::mem::take(&mut self.contested_slots)
+    }
+}

@@ -1,0 +1,167 @@
+//! Drains in turn. A node label queues a host, and the host drains itself when no other member is drained or away.
+
+use membership::id::NodeId;
+use membership::member::MemberState;
+use membership::time::{Millis, Wall};
+use shoal_model::io::answers::Availability;
+
+use crate::view::View;
+use crate::view::members::NodeSettings;
+
+pub const DRAIN_LABEL: &str = "shoal.drain";
+pub const WINDOW_LABEL: &str = "shoal.drain.window";
+const DAYS: [&str; 7] = ["mon", "tue", "wed", "thu", "fri", "sat", "sun"];
+const MINUTES_PER_DAY: u64 = 24 * 60;
+/// 1 January 1970 was a Thursday.
+const FIRST_WEEKDAY: u64 = 3;
+/// Hosts that are queued by one command must have heard of each other before the first begins.
+const SETTLE: Millis = Millis(3_000);
+/// Turns that began within this time of each other began without knowledge of each other.
+const CONCURRENT: Millis = Millis(60_000);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum DrainTurn {
+    Queued,
+    Begun,
+}
+
+impl DrainTurn {
+    /// The value of [`DRAIN_LABEL`].
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Queued => "queued",
+            Self::Begun => "begun",
+        }
+    }
+
+    pub(crate) fn of(settings: &NodeSettings) -> Option<Self> {
+        let value = settings.labels.get(DRAIN_LABEL)?;
+        [Self::Queued, Self::Begun].into_iter().find(|it| it.name() == value)
+    }
+}
+
+/// The times in UTC at which a turn may begin.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Window {
+    /// The days on which it opens, from Monday. Empty for all.
+    days: Vec<u64>,
+    /// Minutes since midnight.
+    opens: u64,
+    closes: u64,
+}
+
+impl Window {
+    /// # Errors
+    /// The expected form.
+    pub fn parse(text: &str) -> Result<Self, String> {
+        let minute = |text: &str| {
+            let (hours, minutes) = text.split_once(':')?;
+            let (hours, minutes) = (hours.parse::<u8>().ok()?, minutes.parse::<u8>().ok()?);
+            Some(u64::from(hours) * 60 + u64::from(minutes))
+                .filter(|it| minutes < 60 && *it <= MINUTES_PER_DAY)
+        };
+        let day = |name: &str| {
+            (0..)
+                .zip(DAYS)
+                .find(|(_, day)| day.eq_ignore_ascii_case(name.trim()))
+                .map(|(number, _)| number)
+        };
+        let parse = || {
+            let (days, times) = text.trim().rsplit_once(' ').unwrap_or(("", text.trim()));
+            let (opens, closes) = times.split_once('-')?;
+            let days = days.split_terminator(',').map(day).collect::<Option<_>>()?;
+            Some(Self { days, opens: minute(opens)?, closes: minute(closes)? })
+                .filter(|it| it.opens != it.closes)
+        };
+        parse().ok_or_else(|| format!("expected a window in UTC such as 'Sat,Sun 22:00-04:00' or '02:00-04:00', got '{:.70}'", text.escape_debug().to_string()))
+    }
+
+    fn is_open(&self, wall: Wall) -> bool {
+        let since_opening =
+            (wall.0 / 60_000 + FIRST_WEEKDAY * MINUTES_PER_DAY).saturating_sub(self.opens);
+        let length = if self.closes > self.opens {
+            self.closes - self.opens
+        } else {
+            self.closes + MINUTES_PER_DAY - self.opens
+        };
+        let day = since_opening / MINUTES_PER_DAY % 7;
+        since_opening % MINUTES_PER_DAY < length
+            && (self.days.is_empty() || self.days.contains(&day))
+    }
+}
+
+fn is_window_open(settings: &NodeSettings, wall: Wall) -> bool {
+    settings
+        .labels
+        .get(WINDOW_LABEL)
+        .is_none_or(|text| Window::parse(text).is_ok_and(|it| it.is_open(wall)))
+}
+
+impl View {
+    /// Why a queued member may not begin its turn, apart from a lack of capacity.
+    pub(crate) fn drain_obstacle(&self, id: NodeId, wall: Wall) -> Option<String> {
+        let own = &self.members.get(id)?.settings;
+        if !is_window_open(own, wall) {
+            return Some(format!(
+                "its window is {} UTC",
+                own.labels.get(WINDOW_LABEL)?.escape_debug()
+            ));
+        }
+        if wall.since(Wall(own.stamp.ms)) < SETTLE && wall.0 >= own.stamp.ms {
+            return Some("it has just been queued".to_owned());
+        }
+        let members = || self.members.iter().filter(|(_, it)| it.is_member());
+        let away = members().find(|(_, it)| it.state != MemberState::Alive || it.in_initial_sync());
+        if let Some((_, member)) = away {
+            let state = if member.settings.availability == Availability::Drain {
+                "is drained"
+            } else {
+                "is not up"
+            };
+            return Some(format!("{} {state}", member.name()));
+        }
+        let is_due = |settings: &NodeSettings| {
+            DrainTurn::of(settings) == Some(DrainTurn::Queued) && is_window_open(settings, wall)
+        };
+        members()
+            .find(|(other, it)| *other < id && is_due(&it.settings))
+            .map(|(_, first)| format!("{} comes first", first.name()))
+    }
+
+    /// Whether a member with a lower id began its turn at the same time as this one.
+    pub(crate) fn must_yield_turn(&self, id: NodeId) -> bool {
+        let began = |settings: &NodeSettings| {
+            (DrainTurn::of(settings) == Some(DrainTurn::Begun)
+                && settings.availability == Availability::Drain)
+                .then_some(settings.stamp.ms)
+        };
+        let Some(own) = self.members.get(id).and_then(|it| began(&it.settings)) else {
+            return false;
+        };
+        let mut lower = self.members.iter().filter(|(other, it)| *other < id && it.is_member());
+        lower.any(|(_, it)| {
+            began(&it.settings).is_some_and(|other| other.abs_diff(own) < CONCURRENT.0)
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_window_that_crosses_midnight_belongs_to_its_first_day() {
+        // 3 January 1970 was a Saturday.
+        let at = |day: u64, hour: u64| Wall(((day - 1) * 24 + hour) * 3_600_000);
+        let window = Window::parse("Sat, sun 22:00-02:00").unwrap();
+        let open = [(3, 1), (3, 21), (3, 22), (4, 1), (4, 2), (5, 1), (5, 22)]
+            .map(|(day, hour)| window.is_open(at(day, hour)));
+        assert_eq!(open, [false, false, true, true, false, true, false]);
+        assert!(Window::parse("00:00-24:00").unwrap().is_open(at(9, 23)));
+        for text in
+            ["", "Sun", "Sunday 02:00-04:00", "02:00-02:00", "02:60-04:00", "2-4", "25:00-04:00"]
+        {
+            assert!(Window::parse(text).is_err(), "{text}");
+        }
+    }
+}

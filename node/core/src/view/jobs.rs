@@ -1,0 +1,83 @@
+//! The progress of a job's current execution, from its records and the claims.
+
+use membership::id::NodeId;
+use membership::member::MemberState;
+use shoal_model::io::answers::Availability;
+use shoal_model::slot::{Phase, Slot, SlotId};
+use shoal_model::spec::Mode;
+
+use crate::desired::services::Service;
+use crate::view::View;
+use crate::view::affinity::suits;
+
+impl View {
+    /// The slots of a job that must run where they last did, because their local volumes are there. Like a service's replica, a
+    /// slot leaves its data only if that host is lost, is drained or no longer satisfies the constraints.
+    pub(crate) fn hosts_of_job_data(&self, service: &Service) -> Vec<(u32, NodeId)> {
+        let Some((spec, job)) = service.active().zip(service.job.as_ref()) else {
+            return Vec::new();
+        };
+        if job.last_runs.is_empty() || !service.groups.is_empty() {
+            return Vec::new();
+        }
+        let request = self.request(service.id, spec);
+        let stays = |node| {
+            self.members.holds_claims(node)
+                && placement::misplaced(&self.cluster, &request, node).is_none()
+        };
+        job.last_runs
+            .iter()
+            .filter(|(_, run)| stays(run.node))
+            .map(|(slot, run)| (*slot, run.node))
+            .collect()
+    }
+
+    /// The nodes that should run a global job, but have not claimed their slot yet.
+    pub(crate) fn unclaimed_job_nodes(&self, service: &Service) -> Vec<NodeId> {
+        let spec = service.active().filter(|spec| spec.mode == Mode::GlobalJob);
+        let Some((spec, job)) = spec.zip(service.job.as_ref()) else { return Vec::new() };
+        let request = self.request(service.id, spec);
+        let pending = self.members.iter().filter(|(node, member)| {
+            let slot_id = SlotId { service: service.id, slot: Slot::Node(*node) };
+            member.state == MemberState::Alive
+                && member.admission.as_ref().is_some_and(|it| it.since_ms <= job.executed.0)
+                && member.settings.availability == Availability::Active
+                && job.is_due(slot_id.slot)
+                && self.claims.on(slot_id).is_empty()
+                && suits(&self.cluster, &request, *node)
+        });
+        pending.map(|(node, _)| node).collect()
+    }
+
+    /// The nodes that should run a task of a global service, but have no claim yet.
+    pub(crate) fn unclaimed_nodes(&self, service: &Service) -> Vec<NodeId> {
+        let Some(spec) = service.active().filter(|spec| spec.mode == Mode::Global) else {
+            return Vec::new();
+        };
+        let request = self.request(service.id, spec);
+        let pending = self.members.iter().filter(|(node, member)| {
+            member.state == MemberState::Alive
+                && member.settings.availability == Availability::Active
+                && self
+                    .claims
+                    .on(SlotId { service: service.id, slot: Slot::Node(*node) })
+                    .is_empty()
+                && suits(&self.cluster, &request, *node)
+        });
+        pending.map(|(node, _)| node).collect()
+    }
+
+    /// Whether a numbered slot of the job is unfinished, or a live node is working on its own slot.
+    pub(crate) fn is_executing(&self, service: &Service) -> bool {
+        let Some((spec, job)) = service.active().zip(service.job.as_ref()) else { return false };
+        let mut due = self.claims.slots(service.id).filter(|(slot, _)| job.is_due(*slot));
+        !job.due.is_empty()
+            || due.any(|(_, holders)| {
+                holders.iter().any(|(node, claim)| {
+                    let is_done =
+                        claim.phase == Phase::Complete && claim.task.template == spec.template;
+                    self.members.holds_claims(*node) && !claim.is_lingering() && !is_done
+                })
+            })
+    }
+}

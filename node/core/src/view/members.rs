@@ -1,0 +1,565 @@
+//! The state of each member as this node sees it, with the reason.
+//!
+//! The state is a pure function of four sources: admissions (records of cluster membership), profiles and health (facts
+//! that a member publishes about itself), verdicts (the failure detector's result from its observers' reports), and
+//! node settings (records written by operators). The reason is worded for operators.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+
+use membership::clock::Stamp;
+use membership::detector::Verdict;
+use membership::feature::Feature;
+use membership::id::{CellId, Incarnation, NodeId, ServiceId};
+use membership::member::{EngineState, Health, MemberState, Profile};
+use membership::record::{Key, Kind, Record};
+use membership::registers::Registers;
+use membership::time::{Instant, Millis, Now, Wall};
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+use shoal_model::io::answers::Availability;
+
+use crate::desired::trust::Trust;
+use crate::view::member_state::member_state;
+use crate::view::quorum::{Quorum, Suffrage};
+use crate::view::removals;
+
+/// The body of a `Kind::Admission` record: a node's membership state and last known address.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AdmissionBody {
+    pub v: u16,
+    pub state: Admission,
+    pub name: String,
+    pub addr: SocketAddr,
+    pub since_ms: u64,
+    /// A new member that cannot complete a majority yet, see [`Members::is_majority`].
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub learner: bool,
+    /// A new address that may be dialled, but not be recorded as `addr` yet; see [`Members::can_witness_move`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub moved_to: Option<SocketAddr>,
+    /// Set for a restricted host. A member writes its admission.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pool: Option<String>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Admission {
+    Admitted,
+    /// The node left voluntarily and may rejoin.
+    Left,
+    /// An operator removed it; its connections are refused.
+    Removed,
+}
+
+/// How long a member with unknown claims blocks the takeover of apparent orphans. Longer than both the grace period for
+/// a missing shoal process and the initial sync.
+pub(crate) const UNHEARD_TIMEOUT: Millis = Millis(45_000);
+
+/// The settings that operators apply to a node: Docker's NodeSpec.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(crate) struct NodeSettings {
+    pub name: Option<String>,
+    pub role: String,
+    pub availability: Availability,
+    pub labels: BTreeMap<String, String>,
+    pub stamp: Stamp,
+}
+
+impl NodeSettings {
+    /// Parses the JSON of a NodeSpec.
+    ///
+    /// # Errors
+    /// Returns Docker's error message for an invalid field.
+    pub(crate) fn parse(spec: &Value, stamp: Stamp) -> Result<Self, String> {
+        let text = |key: &str| spec.get(key).and_then(Value::as_str).unwrap_or_default();
+        let availability = match text("Availability") {
+            "" | "active" => Availability::Active,
+            "pause" => Availability::Pause,
+            "drain" => Availability::Drain,
+            other => return Err(format!("invalid Availability: \"{other}\"")),
+        };
+        let role = match text("Role") {
+            "" | "manager" => "manager",
+            "worker" => "worker",
+            other => return Err(format!("invalid Role: \"{other}\"")),
+        };
+        let labels = spec.get("Labels").and_then(Value::as_object);
+        Ok(Self {
+            name: Some(text("Name").to_owned()).filter(|n| !n.is_empty()),
+            role: role.to_owned(),
+            availability,
+            labels: labels
+                .into_iter()
+                .flatten()
+                .filter_map(|(k, v)| Some((k.clone(), v.as_str()?.to_owned())))
+                .collect(),
+            stamp,
+        })
+    }
+
+    fn unset() -> Self {
+        Self { role: "manager".to_owned(), ..Self::default() }
+    }
+}
+
+/// The initial record of a node that joins paused or drained, so that it never takes a slot, even briefly.
+pub fn initial_availability_record(
+    me: NodeId,
+    availability: Availability,
+    wall: Wall,
+) -> Option<Record> {
+    (availability != Availability::Active).then(|| Record {
+        cell: CellId(0),
+        key: Key { kind: Kind::NodeSettings, id: me.0 },
+        stamp: Stamp { ms: wall.0, counter: 0 },
+        writer: me,
+        ancestors: Vec::new(),
+        body: Some(json!({ "Availability": availability }).to_string().into_bytes()),
+    })
+}
+
+/// One member, as this node sees it.
+#[derive(Clone, Debug)]
+pub(crate) struct MemberEntry {
+    pub admission: Option<AdmissionBody>,
+    /// It has joined with a token that had already been replaced, and awaits an operator's approval.
+    pub is_pending: bool,
+    /// The pool of a restricted host. No later record clears it.
+    pub pool: Option<String>,
+    /// Since when this process has known it as a voter.
+    pub voter_since: Option<Instant>,
+    pub incarnation: Incarnation,
+    /// `None` until this process has received it.
+    pub profile: Option<Profile>,
+    pub health: Option<Health>,
+    pub settings: NodeSettings,
+    /// Newer settings that this node could not write to its disk. They apply anyway: a drain is the remedy for a full disk.
+    pub unstored_settings: Option<Box<Record>>,
+    pub state: MemberState,
+    pub reason: String,
+    pub since: Instant,
+    pub since_wall: Wall,
+    /// The address that the member announced in its latest handshake.
+    pub seen_at: Option<SocketAddr>,
+    /// Since when its engine has been unavailable, by this node's clock.
+    pub engine_down_since: Option<Instant>,
+    /// Since when its claims have been unknown or it has been in its initial sync.
+    pub unsynced_since: Option<Instant>,
+    /// When this node learned that its initial sync had completed.
+    pub synced_since: Option<Instant>,
+}
+
+impl MemberEntry {
+    fn new(now: Now) -> Self {
+        Self {
+            admission: None,
+            is_pending: false,
+            pool: None,
+            voter_since: None,
+            incarnation: Incarnation(0),
+            profile: None,
+            health: None,
+            settings: NodeSettings::unset(),
+            unstored_settings: None,
+            state: MemberState::Unstable,
+            reason: "no report received yet".to_owned(),
+            since: now.at,
+            since_wall: now.wall,
+            seen_at: None,
+            engine_down_since: None,
+            unsynced_since: Some(now.at),
+            synced_since: None,
+        }
+    }
+
+    pub(crate) fn name(&self) -> String {
+        let own = self.profile.as_ref().map(|p| p.name.clone());
+        own.or_else(|| self.admission.as_ref().map(|a| a.name.clone())).unwrap_or_default()
+    }
+
+    /// Docker's role. A restricted host is always a worker.
+    pub(crate) fn role(&self) -> &str {
+        if self.pool.is_some() { "worker" } else { &self.settings.role }
+    }
+
+    pub(crate) fn addr(&self) -> Option<SocketAddr> {
+        let admitted = self.admission.as_ref().map(|a| a.moved_to.unwrap_or(a.addr));
+        self.profile.as_ref().map(|p| p.addr).or(self.seen_at).or(admitted)
+    }
+
+    /// Whether it belongs to the cluster, that is, is not pending and has neither left nor been removed.
+    pub(crate) fn belongs(&self) -> bool {
+        !self.is_pending && self.admission.as_ref().is_none_or(|a| a.state == Admission::Admitted)
+    }
+
+    /// Whether it belongs to the cluster and is not a restricted host. Only such a member stores all records.
+    pub(crate) fn is_member(&self) -> bool {
+        self.belongs() && self.pool.is_none()
+    }
+
+    pub(crate) fn is_voter(&self) -> bool {
+        let votes = |a: &AdmissionBody| a.state == Admission::Admitted && !a.learner;
+        self.pool.is_none() && self.admission.as_ref().is_some_and(votes)
+    }
+
+    /// Pending voters can form a majority among themselves, so they count like members that are down.
+    pub(crate) fn suffrage(&self) -> Suffrage {
+        if self.is_voter() {
+            Suffrage::Voter
+        } else if self.is_member() {
+            Suffrage::Learner
+        } else {
+            Suffrage::None
+        }
+    }
+
+    pub(crate) fn counts_as_alive(&self, is_me: bool) -> bool {
+        (is_me || self.profile.is_some()) && self.state.holds_claims()
+    }
+
+    pub(crate) fn is_learner(&self) -> bool {
+        self.admission.as_ref().is_some_and(|a| a.learner)
+    }
+
+    /// Whether `addr` is the address in its admission record.
+    pub(crate) fn is_admitted_at(&self, addr: SocketAddr) -> bool {
+        self.admission.as_ref().is_none_or(|a| a.addr == addr || a.addr.ip().is_unspecified())
+    }
+
+    /// Whether it last connected from the address in its admission record.
+    pub(crate) fn is_at_admitted_addr(&self) -> bool {
+        self.seen_at.is_none_or(|addr| self.is_admitted_at(addr))
+    }
+
+    pub(crate) fn is_removed(&self) -> bool {
+        self.admission.as_ref().is_some_and(|a| a.state == Admission::Removed)
+    }
+
+    pub(crate) fn has_full_disk(&self) -> bool {
+        self.profile.as_ref().is_some_and(|p| p.labels.contains_key(placement::host::DISK_FULL))
+    }
+
+    /// Whether it reports being in its initial sync.
+    pub(crate) fn in_initial_sync(&self) -> bool {
+        self.health.as_ref().is_some_and(|h| h.settling)
+    }
+}
+
+/// A change of a member's state.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct StateChange {
+    pub id: NodeId,
+    pub name: String,
+    pub from: MemberState,
+    pub to: MemberState,
+    pub reason: String,
+}
+
+/// All members known to this node.
+#[derive(Clone, Debug)]
+pub(crate) struct Members {
+    /// The node that owns this view. A node never considers itself down.
+    owner: Option<NodeId>,
+    all: BTreeMap<NodeId, MemberEntry>,
+    engine_grace: Millis,
+    /// How long a member's claims may lag behind the report that its initial sync has completed.
+    claims_delay: Millis,
+    /// Computed together with the member states.
+    totals: MemberTotals,
+}
+
+/// Cached aggregates over all members.
+#[derive(Clone, Debug, Default)]
+struct MemberTotals {
+    quorum: Quorum,
+    /// Members that are not down and whose claims are not reliably known.
+    unsynced: BTreeSet<NodeId>,
+    engine_grace_runs: bool,
+}
+
+impl Members {
+    pub(crate) fn new(owner: Option<NodeId>, engine_grace: Millis, claims_delay: Millis) -> Self {
+        Self {
+            owner,
+            all: BTreeMap::new(),
+            engine_grace,
+            claims_delay,
+            totals: MemberTotals::default(),
+        }
+    }
+
+    pub(crate) fn get(&self, id: NodeId) -> Option<&MemberEntry> {
+        self.all.get(&id)
+    }
+
+    pub(crate) fn entry(&mut self, id: NodeId, now: Now) -> &mut MemberEntry {
+        let totals = &mut self.totals;
+        self.all.entry(id).or_insert_with(|| {
+            totals.quorum.total += 1;
+            totals.unsynced.insert(id);
+            MemberEntry::new(now)
+        })
+    }
+
+    pub(super) fn remove(&mut self, id: NodeId) {
+        self.all.remove(&id);
+        self.update_totals();
+    }
+
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (NodeId, &MemberEntry)> {
+        self.all.iter().map(|(id, member)| (*id, member))
+    }
+
+    pub(crate) fn state(&self, id: NodeId) -> Option<MemberState> {
+        self.all.get(&id).map(|k| k.state)
+    }
+
+    /// Whether the member's claims count.
+    pub(crate) fn holds_claims(&self, id: NodeId) -> bool {
+        self.state(id).is_some_and(MemberState::holds_claims)
+    }
+
+    /// Members other than `me` that could confirm a write now.
+    pub(crate) fn other_live(&self, me: NodeId) -> impl Iterator<Item = NodeId> + '_ {
+        self.iter()
+            .filter(move |(id, k)| *id != me && k.is_member() && k.profile.is_some())
+            .filter(|(_, k)| k.state.holds_claims())
+            .map(|(id, _)| id)
+    }
+
+    /// The coordinator of a service, chosen from the available members that support the required feature.
+    pub(crate) fn coordinator(
+        &self,
+        service: ServiceId,
+        required: Option<Feature>,
+    ) -> Option<NodeId> {
+        let eligible = self.iter().filter(|(_, k)| {
+            let supports = |p: &Profile| required.is_none_or(|feature| p.supports(feature));
+            k.is_member()
+                && k.profile.as_ref().is_some_and(supports)
+                && !k.in_initial_sync()
+                && matches!(k.state, MemberState::Alive | MemberState::Draining)
+        });
+        placement::coordinator_for(service, eligible.map(|(id, _)| id))
+    }
+
+    /// The names of the members whose protocol version lacks a feature.
+    pub(crate) fn lacking(&self, feature: Feature) -> Vec<String> {
+        let old = self.all.values().filter(|member| {
+            let profile = member.profile.as_ref();
+            member.is_member() && profile.is_some_and(|p| !p.supports(feature))
+        });
+        old.map(MemberEntry::name).collect()
+    }
+
+    /// The number of members that have neither left nor been removed.
+    pub(crate) fn count(&self) -> usize {
+        self.totals.quorum.total
+    }
+
+    /// The numbers of live members and of all members. Counts only voters if a majority would depend on learners.
+    pub(crate) fn quorum(&self) -> (usize, usize) {
+        self.totals.quorum.counts()
+    }
+
+    pub(crate) fn tally(&self) -> Quorum {
+        self.totals.quorum
+    }
+
+    /// Whether these distinct nodes are a [majority](crate::view::quorum).
+    pub(crate) fn is_majority(&self, nodes: impl Iterator<Item = NodeId>) -> bool {
+        let (mut members, mut voters) = (0, 0);
+        for id in nodes {
+            let member = self.get(id);
+            members +=
+                usize::from(Some(id) == self.owner || member.is_some_and(MemberEntry::is_member));
+            voters += usize::from(member.is_some_and(MemberEntry::is_voter));
+        }
+        Quorum { alive: members, alive_voters: voters, ..self.totals.quorum }.has_majority()
+    }
+
+    /// Whether the learner `me` has completed a handshake with a majority, and may therefore become a voter.
+    pub(crate) fn may_become_voter(&self, me: NodeId) -> bool {
+        let others = || self.iter().filter(|(id, member)| *id != me && member.is_member());
+        // A new cluster has no voters. Neither has a cluster whose records have not arrived here yet.
+        let is_founding = || self.count() > 1 && others().all(|(_, it)| it.admission.is_some());
+        let met = others().filter(|(_, member)| member.seen_at.is_some()).map(|(id, _)| id);
+        (self.totals.quorum.voters > 0 || is_founding()) && self.is_majority(met.chain([me]))
+    }
+
+    /// Whether these connected peers are enough for `me` to record a new address.
+    ///
+    /// A process at a new address may be a clone, and its original may be granting leases on the other side of a
+    /// partition. Only the recorded address grants leases, and a majority that has not moved must witness the change. If
+    /// every member is connected, there is no other side.
+    pub(crate) fn can_witness_move(&self, me: NodeId, connected: &BTreeSet<NodeId>) -> bool {
+        let others = || self.iter().filter(|(id, member)| *id != me && member.is_member());
+        // A connection outlives the start of a partition.
+        let is_reached = |(id, member): &(NodeId, &MemberEntry)| {
+            connected.contains(id)
+                && matches!(member.state, MemberState::Alive | MemberState::Draining)
+        };
+        let witnesses = others().filter(is_reached).filter(|(_, it)| it.is_at_admitted_addr());
+        others().all(|other| is_reached(&other)) || self.is_majority(witnesses.map(|(id, _)| id))
+    }
+
+    pub(crate) fn is_owner_removed(&self) -> bool {
+        self.owner.and_then(|me| self.get(me)).is_some_and(MemberEntry::is_removed)
+    }
+
+    pub(crate) fn has_majority(&self) -> bool {
+        self.totals.quorum.has_majority()
+    }
+
+    /// The members that are not down and whose claims are not known yet, so an apparent orphan may be theirs. A member
+    /// that stays silent for [`UNHEARD_TIMEOUT`] is no longer waited for.
+    ///
+    /// The end of a member's initial sync is reported quickly, while its claims may have been pushed before there was a
+    /// connection. The claims therefore get some extra time.
+    pub(crate) fn unheard(&self, me: NodeId, at: Instant) -> impl Iterator<Item = NodeId> + '_ {
+        let within = move |since: Option<Instant>, timeout: Millis| {
+            since.is_some_and(|since| at.since(since) < timeout)
+        };
+        let waits = move |id: &NodeId| {
+            *id != me
+                && self.all.get(id).is_some_and(|member| {
+                    within(member.unsynced_since, UNHEARD_TIMEOUT)
+                        || within(member.synced_since, self.claims_delay)
+                })
+        };
+        self.totals.unsynced.iter().copied().filter(waits)
+    }
+
+    /// Whether a member's engine is unavailable and within its grace period, so that states may change by time alone.
+    pub(crate) fn engine_grace_running(&self) -> bool {
+        self.totals.engine_grace_runs
+    }
+
+    fn update_totals(&mut self) {
+        let mut totals = MemberTotals::default();
+        let own_pool = self.owner.and_then(|me| self.all.get(&me)?.pool.as_ref());
+        for (id, member) in &self.all {
+            totals.engine_grace_runs |=
+                member.engine_down_since.is_some() && member.state != MemberState::Draining;
+            let uncertain = member.unsynced_since.is_some() || member.synced_since.is_some();
+            let shares_slots = member.belongs() && member.pool.as_ref() == own_pool;
+            if uncertain && member.state != MemberState::Down && shares_slots {
+                totals.unsynced.insert(*id);
+            }
+            totals.quorum.add(member.suffrage(), member.counts_as_alive(Some(*id) == self.owner));
+        }
+        self.totals = totals;
+    }
+
+    /// Keeps a member's settings in memory, until [`Self::read_records`] finds them stored. Returns whether they are new.
+    pub(super) fn keep_unstored_settings(&mut self, record: &Record) -> bool {
+        let Some(member) = self.all.get_mut(&NodeId(record.key.id)) else { return false };
+        let is_new =
+            member.unstored_settings.as_ref().is_none_or(|known| known.order() < record.order());
+        if is_new {
+            member.unstored_settings = Some(Box::new(record.clone()));
+        }
+        is_new
+    }
+
+    /// Reloads admissions and settings, and returns the members whose settings changed. With one entry per member, this
+    /// is cheap enough to do on every change.
+    pub(crate) fn read_records(
+        &mut self,
+        registers: &Registers,
+        trust: &Trust,
+        now: Now,
+    ) -> Vec<NodeId> {
+        let mut changed = Vec::new();
+        for (id, record) in registers.live(Kind::Admission) {
+            let body = record.body.as_deref().and_then(|b| serde_json::from_slice(b).ok());
+            if let Some(body @ AdmissionBody { .. }) = body {
+                let member = self.entry(NodeId(id), now);
+                member.pool = member.pool.take().or_else(|| body.pool.clone());
+                member.admission = Some(body);
+            }
+        }
+        for (id, removal) in removals::overwritten(registers) {
+            self.entry(id, now).admission = Some(removal);
+        }
+        for id in trust.revoked() {
+            let member = self.entry(*id, now);
+            member.admission = Some(removals::of_revoked(member));
+        }
+        for (id, member) in &mut self.all {
+            let has_joined =
+                member.admission.as_ref().is_none_or(|a| a.state == Admission::Admitted);
+            member.is_pending = has_joined && Some(*id) != self.owner && !trust.is_approved(*id);
+            member.voter_since = member.is_voter().then(|| member.voter_since.unwrap_or(now.at));
+            let key = Key { kind: Kind::NodeSettings, id: id.0 };
+            let stored = registers.get(&key);
+            member.unstored_settings.take_if(|unstored| {
+                stored.is_some_and(|stored| stored.order() >= unstored.order())
+            });
+            let record = member.unstored_settings.as_deref().or(stored);
+            let settings = record
+                .and_then(|r| Some((r.stamp, r.body.as_deref()?)))
+                .and_then(|(stamp, body)| {
+                    Some((stamp, serde_json::from_slice::<Value>(body).ok()?))
+                })
+                .and_then(|(stamp, spec)| NodeSettings::parse(&spec, stamp).ok())
+                .unwrap_or_else(NodeSettings::unset);
+            if member.settings != settings {
+                member.settings = settings;
+                changed.push(*id);
+            }
+        }
+        changed
+    }
+
+    /// Recomputes all member states and returns the changes.
+    pub(crate) fn update_states(
+        &mut self,
+        verdicts: &BTreeMap<NodeId, Verdict>,
+        now: Now,
+    ) -> Vec<StateChange> {
+        let mut changes = Vec::new();
+        let (owner, grace) = (self.owner, self.engine_grace);
+        for (id, member) in &mut self.all {
+            let engine_down = matches!(
+                member.health.as_ref().map(|h| &h.engine),
+                Some(EngineState::Unavailable { .. })
+            );
+            let unsynced =
+                member.profile.is_none() || member.health.as_ref().is_none_or(|h| h.settling);
+            member.synced_since = match member.synced_since {
+                _ if unsynced => None,
+                None if member.unsynced_since.is_some() => Some(now.at),
+                since => since.filter(|since| now.at.since(*since) < self.claims_delay),
+            };
+            member.unsynced_since = unsynced.then(|| member.unsynced_since.unwrap_or(now.at));
+            member.engine_down_since =
+                engine_down.then(|| member.engine_down_since.unwrap_or(now.at));
+            let is_me = Some(*id) == owner;
+            let verdict = if is_me { Some(&Verdict::Up) } else { verdicts.get(id) };
+            let (state, reason) = member_state(member, is_me, verdict, grace, now);
+            if state != member.state {
+                changes.push(StateChange {
+                    id: *id,
+                    name: member.name(),
+                    from: member.state,
+                    to: state,
+                    reason: reason.clone(),
+                });
+                member.state = state;
+                member.since = now.at;
+                member.since_wall = now.wall;
+            }
+            member.reason = reason;
+        }
+        self.update_totals();
+        changes
+    }
+}
+
+/// Docker's `Version.Index` of a node: 1 until an operator sets something.
+pub(crate) fn node_version(member: &MemberEntry) -> u64 {
+    member.settings.stamp.index().max(1)
+}

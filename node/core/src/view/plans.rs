@@ -1,0 +1,276 @@
+//! Cached placement plans, which are reused as long as the claims follow them.
+//!
+//! A plan stays valid while claims follow it (see [`placement::plan()`]): a claim by a slot's first candidate changes
+//! nothing for the other slots. It is recomputed when another node takes a slot, when a slot opens that it does not
+//! cover, when hosts start or stop accepting replicas, when a reservation is released, and when it expires, because
+//! loads change.
+//!
+//! A node with its own view plans all services with open slots together ([`placement::plan_together`]). The replicas of
+//! a lost host then go where every other node expects them and where [`crate::what_if`] predicted. In a cluster of
+//! more than [`MAX_JOINT_PLAN_HOSTS`] hosts, it computes only its own share of each service, at a cost that depends on
+//! the lost replicas rather than on the cluster size. A shared view keeps one plan per service for all its nodes.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use membership::id::{NodeId, ServiceId};
+use membership::time::{Instant, Millis};
+use placement::host::Closed;
+use placement::{Accepts, Cluster, Part, Plan, plan_my_orphans, plan_orphans, plan_together};
+use shoal_model::slot::{Epoch, Slot, SlotId};
+use shoal_model::spec::{Partition, ServiceSpec};
+
+use crate::view::View;
+use crate::view::occupancy::OpenSlot;
+
+/// The lifetime of a plan, in takeover delays.
+const PLAN_LIFETIME_DELAYS: u64 = 5;
+
+/// Services are planned together in clusters of up to this many hosts. At that size, one lost host costs each survivor
+/// a fraction of a millisecond (`benches/plan.rs` in placement), and the loss of a third of the hosts costs some
+/// milliseconds for each.
+pub(crate) const MAX_JOINT_PLAN_HOSTS: usize = 100;
+
+/// Candidates of open slots, in rank order.
+pub(crate) type SlotCandidates = BTreeMap<u32, Vec<NodeId>>;
+
+/// A plan with the versions of its inputs.
+#[derive(Clone, Debug)]
+pub(crate) struct CachedPlan {
+    choices: SlotCandidates,
+    /// The slots for which each node is a candidate.
+    by_node: BTreeMap<NodeId, Vec<u32>>,
+    /// Slots that no node can take.
+    pending: BTreeSet<u32>,
+    computed_at: Instant,
+    hosts: u64,
+    /// [`View::version`] when the plan was computed.
+    version: u64,
+    deviated: bool,
+}
+
+impl CachedPlan {
+    fn new(plan: Plan, view: &View, computed_at: Instant) -> Self {
+        let mut by_node: BTreeMap<NodeId, Vec<u32>> = BTreeMap::new();
+        for (slot, candidates) in &plan.choices {
+            candidates.iter().for_each(|node| by_node.entry(*node).or_default().push(*slot));
+        }
+        Self {
+            choices: plan.choices,
+            by_node,
+            pending: plan.pending.into_keys().collect(),
+            computed_at,
+            hosts: view.hosts_version,
+            version: view.version,
+            deviated: false,
+        }
+    }
+
+    /// The slots for which `me` is a candidate, with all their candidates.
+    fn share(&self, me: NodeId) -> SlotCandidates {
+        let own_slots = self.by_node.get(&me).into_iter().flatten();
+        own_slots.filter_map(|slot| Some((*slot, self.choices.get(slot)?.clone()))).collect()
+    }
+}
+
+impl View {
+    /// The open slots of a service for which `me` is a candidate, with all candidates in rank order.
+    pub(crate) fn plan_share(&mut self, id: ServiceId, me: NodeId, at: Instant) -> SlotCandidates {
+        if !self.is_shared() {
+            if self.cluster.hosts().len() > MAX_JOINT_PLAN_HOSTS {
+                return self.plan_own_share(id, me);
+            }
+            if !self.has_valid_plan(id, at) || self.may_place_pending(id) {
+                self.cache_joint_plans(at);
+            }
+        }
+        self.plans.get(&id).map(|cached| cached.share(me)).unwrap_or_default()
+    }
+
+    fn plan_own_share(&self, id: ServiceId, me: NodeId) -> SlotCandidates {
+        let Some(occupancy) = self.occupancy(id) else { return SlotCandidates::new() };
+        let open: Vec<u32> = occupancy.open().map(|open| open.index).collect();
+        let request = &occupancy.desired.request;
+        plan_my_orphans(&self.cluster, request, occupancy.roster(), &open, me)
+    }
+
+    /// Whether the service has a cached plan that is still valid.
+    fn has_valid_plan(&self, id: ServiceId, at: Instant) -> bool {
+        self.plans.get(&id).is_some_and(|cached| {
+            let expires_at = cached.computed_at + self.takeover_delay * PLAN_LIFETIME_DELAYS;
+            !cached.deviated && cached.hosts == self.hosts_version && at < expires_at
+        })
+    }
+
+    /// Whether pending slots may now find a host. This is not checked while planned claims are outstanding, because a
+    /// plan computed in between would differ.
+    fn may_place_pending(&self, id: ServiceId) -> bool {
+        let waits =
+            |cached: &CachedPlan| !cached.pending.is_empty() && cached.version != self.version;
+        self.plans.get(&id).is_some_and(waits)
+            && self.plans.values().all(|cached| cached.choices.is_empty())
+    }
+
+    /// Plans all services with open slots, taking the starting replicas of the other services into account.
+    fn cache_joint_plans(&mut self, at: Instant) {
+        let majority = self.members.has_majority();
+        let (ids, parts): (Vec<ServiceId>, Vec<Part<'_>>) = self
+            .planning_order(self.moving.iter().copied())
+            .iter()
+            .filter_map(|id| {
+                let occupancy = self.occupancies.get(id)?;
+                let spec = self.services.get(*id)?.active()?;
+                let part = Part {
+                    request: &occupancy.desired.request,
+                    roster: occupancy.roster(),
+                    orphans: occupancy.open().map(|open| open.index).collect(),
+                    starting: occupancy.starting().collect(),
+                    may_start: majority || spec.partition == Partition::Available,
+                };
+                Some((*id, part))
+            })
+            .unzip();
+        let plans = plan_together(&mut self.cluster, &parts);
+        let cached = ids.into_iter().zip(plans);
+        self.plans = cached.map(|(id, plan)| (id, CachedPlan::new(plan, self, at))).collect();
+    }
+
+    /// The slots of `lost` for which `heir` will be the first candidate once `lost` is down.
+    pub(crate) fn inherited_from(&self, lost: NodeId, heir: NodeId) -> Vec<SlotId> {
+        let mut cluster = self.cluster.clone();
+        cluster.set_accepts(lost, Accepts::No(Closed::Down));
+        let slots: BTreeSet<SlotId> = self.claims.slots_of(lost).collect();
+        let ids: BTreeSet<ServiceId> = slots
+            .iter()
+            .map(|slot_id| slot_id.service)
+            .chain(self.moving.iter().copied())
+            .collect();
+        let services: Vec<_> = self
+            .planning_order(ids.into_iter())
+            .into_iter()
+            .filter_map(|id| self.occupancies.get(&id))
+            .map(|occupancy| (occupancy, occupancy.without(lost)))
+            .collect();
+        let parts = services.iter().map(|(occupancy, (roster, orphans))| Part {
+            request: &occupancy.desired.request,
+            roster,
+            orphans: orphans.clone(),
+            starting: occupancy.starting().filter(|node| *node != lost).collect(),
+            may_start: true,
+        });
+        let parts: Vec<Part<'_>> = parts.collect();
+        let mut inherited = Vec::new();
+        for (part, plan) in parts.iter().zip(plan_together(&mut cluster, &parts)) {
+            let own = plan.choices.iter().filter(|(_, nodes)| nodes.first() == Some(&heir));
+            let service = part.request.service;
+            inherited.extend(own.map(|(index, _)| SlotId { service, slot: Slot::Index(*index) }));
+        }
+        inherited.retain(|slot_id| slots.contains(slot_id));
+        inherited
+    }
+
+    /// The loads with which a service's open slots are planned. The claims of services that are planned later
+    /// count only once they are ready.
+    pub(crate) fn cluster_for_planning(&self, id: ServiceId) -> Cluster {
+        let mut cluster = self.cluster.clone();
+        let order = self.planning_order(
+            BTreeSet::from_iter(self.moving.iter().copied().chain([id])).into_iter(),
+        );
+        let later = order.iter().skip_while(|other| **other != id).skip(1);
+        let later = later.filter(|_| self.cluster.hosts().len() <= MAX_JOINT_PLAN_HOSTS);
+        for occupancy in later.filter_map(|other| self.occupancies.get(other)) {
+            occupancy
+                .starting()
+                .for_each(|node| _ = cluster.remove_load(node, &occupancy.desired.request));
+        }
+        cluster
+    }
+
+    /// Updates a service's plan after its slots changed: drops the slots that were claimed and notes any deviation.
+    pub(crate) fn review_plan(&mut self, id: ServiceId) {
+        let Some(mut cached) = self.plans.remove(&id) else { return };
+        let Some(occupancy) = self.occupancy(id) else { return };
+        let open: BTreeSet<u32> = occupancy.open().map(|open| open.index).collect();
+        if open.is_empty() {
+            return;
+        }
+        let taken: Vec<u32> =
+            cached.choices.keys().copied().filter(|slot| !open.contains(slot)).collect();
+        for slot in taken {
+            let first = cached.choices.remove(&slot).and_then(|c| c.first().copied());
+            cached.deviated |= occupancy.planned_owner(slot) != first;
+        }
+        cached.deviated |= open
+            .iter()
+            .any(|slot| !cached.choices.contains_key(slot) && !cached.pending.contains(slot));
+        self.plans.insert(id, cached);
+    }
+
+    /// All candidates of the given open slots, from a valid plan.
+    pub(crate) fn candidates(
+        &mut self,
+        id: ServiceId,
+        slots: &[u32],
+        at: Instant,
+    ) -> BTreeSet<NodeId> {
+        if !self.has_valid_plan(id, at) {
+            self.cache_plan(id, at);
+        }
+        let Some(cached) = self.plans.get(&id) else { return BTreeSet::new() };
+        slots.iter().filter_map(|slot| cached.choices.get(slot)).flatten().copied().collect()
+    }
+
+    fn cache_plan(&mut self, id: ServiceId, at: Instant) {
+        self.plans.remove(&id);
+        let Some(occupancy) = self.occupancy(id) else { return };
+        let open: Vec<u32> = occupancy.open().map(|open| open.index).collect();
+        let request = &occupancy.desired.request;
+        let plan = plan_orphans(&self.cluster, request, occupancy.roster(), &open);
+        let cached = CachedPlan::new(plan, self, at);
+        self.plans.insert(id, cached);
+    }
+
+    /// Whether an unreachable member may be running the slot on the other side of a network partition.
+    fn may_run_partitioned(&self, slot_id: SlotId) -> bool {
+        let terms = self.services.get(slot_id.service).map(|service| &service.writer_terms);
+        let writer = match slot_id.slot {
+            Slot::Index(index) => terms.and_then(|all| Some(all.get(&index)?.writer)),
+            Slot::Node(_) => None,
+        };
+        // Only the recorded writer of a volume can be running the slot.
+        writer.map_or_else(
+            || {
+                self.members
+                    .iter()
+                    .any(|(_, member)| member.is_member() && !member.state.holds_claims())
+            },
+            |writer| !self.members.holds_claims(writer),
+        )
+    }
+
+    /// When the first candidate of an open slot may take it.
+    pub(crate) fn opens_at(
+        &self,
+        slot_id: SlotId,
+        spec: &ServiceSpec,
+        open: OpenSlot,
+        fence_wait: Millis,
+        at: Instant,
+    ) -> Instant {
+        let mut due = open.since;
+        let was_claimed = self.claims.highest(slot_id) > Epoch(0);
+        if open.replaces.is_none() && was_claimed {
+            // A slot with a replicated volume is protected by its lease, which takes less time.
+            let waits = spec.partition == Partition::Fenced && spec.replication.is_none();
+            if waits && self.may_run_partitioned(slot_id) {
+                due += fence_wait;
+            }
+            if let (Slot::Index(index), Some(spread)) =
+                (slot_id.slot, self.losses.throttle(self.members.count(), at))
+            {
+                let jitter = (slot_id.service.0 as u64) ^ (u64::from(index) * 0x9e37_79b9);
+                due += Millis(jitter % spread.0.max(1));
+            }
+        }
+        due
+    }
+}

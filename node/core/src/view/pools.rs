@@ -1,0 +1,241 @@
+//! The trust boundary around restricted hosts: the messages, facts and records that cross it.
+//!
+//! A restricted host runs the tasks of its pool. It sends no records, has no vote and observes no member. Its facts count
+//! only if they come from itself and concern its pool. It receives the records that its pool's services need, the facts of
+//! its pool, and the members' profiles, health and probe reports.
+
+use std::collections::BTreeSet;
+
+use membership::fact::{FactKey, SignedFact};
+use membership::id::{NodeId, ServiceId};
+use membership::message::Message;
+use membership::record::{Key, Kind, Record};
+use shoal_model::access::namespace::Namespace;
+
+use crate::desired::services::Service;
+use crate::desired::{completions, volumes};
+use crate::view::View;
+use crate::view::members::MemberEntry;
+
+/// The facts about a member that every restricted host receives.
+const PUBLIC_FACTS: [FactKey; 3] = [FactKey::Profile, FactKey::Health, FactKey::Edges];
+
+impl View {
+    pub(super) fn note_pools(&mut self) {
+        if !self.has_pools && self.members.iter().any(|(_, member)| member.pool.is_some()) {
+            self.has_pools = true;
+            let services = self.services.set_has_pools();
+            self.services_changed(&services);
+        }
+    }
+
+    pub(crate) fn has_pools(&self) -> bool {
+        self.has_pools
+    }
+
+    pub(crate) fn pool_of(&self, id: NodeId) -> Option<&str> {
+        self.has_pools.then(|| self.members.get(id)?.pool.as_deref())?
+    }
+
+    /// The pool of this node, if it is a restricted host.
+    pub(crate) fn own_pool(&self) -> Option<&str> {
+        self.pool_of(self.owner?)
+    }
+
+    /// Whether the node is a restricted host outside this node's pool. Its failures must delay nothing here.
+    pub(crate) fn is_foreign(&self, id: NodeId) -> bool {
+        self.pool_of(id).is_some_and(|pool| Some(pool) != self.own_pool())
+    }
+
+    /// The restricted hosts that belong to the cluster, with their pools.
+    pub(crate) fn restricted_hosts(&self) -> impl Iterator<Item = (NodeId, &str)> {
+        let members = self.has_pools.then(|| self.members.iter()).into_iter().flatten();
+        members
+            .filter(|(_, it)| it.belongs())
+            .filter_map(|(id, it)| Some((id, it.pool.as_deref()?)))
+    }
+
+    /// The other live nodes that should have the same records as `me`.
+    pub(crate) fn live_replicas(&self, me: NodeId) -> impl Iterator<Item = (NodeId, &MemberEntry)> {
+        let pool = self.pool_of(me);
+        self.members.iter().filter(move |(id, member)| {
+            *id != me && member.pool.as_deref() == pool && member.state.holds_claims()
+        })
+    }
+
+    fn runs_in(&self, service: ServiceId, pool: &str) -> bool {
+        self.services.get(service).is_some_and(|service| service.pool() == Some(pool))
+    }
+
+    /// Returns the part of a received message that its sender may send.
+    pub(crate) fn filter_received(&self, from: NodeId, mut message: Message) -> Option<Message> {
+        let Some(pool) = self.pool_of(from) else { return Some(message) };
+        match &mut message {
+            Message::Load(all) => all.retain(|it| self.runs_in(it.service, pool)),
+            Message::Activity(all) => all.retain(|it| self.runs_in(it.service, pool)),
+            _ => {}
+        }
+        is_open_to_restricted(&message).then_some(message)
+    }
+
+    /// Returns the part of a message that this node may send to `to`. Records for a pool take another path.
+    pub(crate) fn filter_sent(&self, to: NodeId, mut message: Message) -> Option<Message> {
+        if !self.has_pools {
+            return Some(message);
+        }
+        let is_allowed = match &mut message {
+            Message::Facts(facts) => {
+                facts.retain(|fact| self.may_send_fact(to, fact));
+                !facts.is_empty()
+            }
+            message if self.own_pool().is_some() => is_open_to_restricted(message),
+            Message::Hello { .. }
+            | Message::Resync(_)
+            | Message::Welcome { .. }
+            | Message::Time { .. }
+            | Message::Ack { .. } => true,
+            _ => self.pool_of(to).is_none(),
+        };
+        is_allowed.then_some(message)
+    }
+
+    /// A member never relays a restricted host's fact to another member, which may not have its admission yet and would
+    /// take the owner for a member.
+    pub(crate) fn may_send_fact(&self, to: NodeId, fact: &SignedFact) -> bool {
+        if self.own_pool().is_some() {
+            return Some(fact.owner) == self.owner;
+        }
+        match (self.pool_of(to), self.pool_of(fact.owner)) {
+            (Some(_), None) => {
+                let is_member = self.members.get(fact.owner).is_some_and(MemberEntry::is_member);
+                is_member && PUBLIC_FACTS.contains(&fact.key)
+            }
+            (receiver, owner) => receiver == owner,
+        }
+    }
+
+    /// The facts of other nodes that a restricted host may receive.
+    pub(crate) fn facts_for(&self, host: NodeId) -> impl Iterator<Item = &SignedFact> {
+        let all = self.members.iter().flat_map(move |(id, member)| {
+            // The public facts are the first in key order.
+            let limit = if member.pool.is_some() { usize::MAX } else { PUBLIC_FACTS.len() };
+            self.facts.of(id).take(limit)
+        });
+        all.filter(move |fact| self.may_send_fact(host, fact))
+    }
+
+    /// Whether a fact may come from this sender. `from` is `None` for gossip, in which only members take part.
+    pub(crate) fn accepts_fact(&self, from: Option<NodeId>, fact: &SignedFact) -> bool {
+        let Some(pool) = from.and_then(|from| self.pool_of(from)) else {
+            return !self.is_foreign(fact.owner);
+        };
+        let concerns_pool = fact.key.about().is_none_or(|key| match key.kind {
+            Kind::Service => self.runs_in(ServiceId(key.id), pool),
+            _ => self.registers.get(&key).is_some(),
+        });
+        // The second case is the end of a removed service's tasks.
+        from == Some(fact.owner)
+            && (concerns_pool || self.facts.get(fact.owner, fact.key).is_some())
+    }
+
+    /// Whether a stored fact affects this node. A member only relays a pool's network facts, so no traffic crosses over.
+    pub(super) fn takes_effect(&self, fact: &SignedFact) -> bool {
+        match fact.key {
+            FactKey::Profile
+            | FactKey::Health
+            | FactKey::Claims { .. }
+            | FactKey::History { .. } => true,
+            FactKey::Edges => self.pool_of(fact.owner).is_none(),
+            FactKey::Blocks { .. }
+            | FactKey::Endpoints { .. }
+            | FactKey::Wireguard
+            | FactKey::Containers { .. } => !self.is_foreign(fact.owner),
+        }
+    }
+
+    /// The keys of the records that the hosts of a pool need. Some may be absent.
+    pub(crate) fn keys_for_pool(&self, pool: &str) -> BTreeSet<Key> {
+        let mut keys = BTreeSet::new();
+        for service in self.services.iter().filter(|service| service.pool() == Some(pool)) {
+            self.add_keys_of(service, &mut keys);
+        }
+        for (id, member) in self.members.iter().filter(|(_, member)| !member.is_pending) {
+            let in_pool = member.pool.as_deref() == Some(pool);
+            if in_pool || member.pool.is_none() {
+                keys.insert(Key { kind: Kind::Admission, id: id.0 });
+            }
+            keys.extend(in_pool.then_some(Key { kind: Kind::NodeSettings, id: id.0 }));
+        }
+        let is_shared = |record: &&Record| match record.key.kind {
+            Kind::Network => true,
+            // A tombstone does not say which pool its record was for, and reveals only an id.
+            Kind::Service
+            | Kind::Scale
+            | Kind::Rollout
+            | Kind::Completions
+            | Kind::Secret
+            | Kind::Config
+            | Kind::Volume
+            | Kind::Cluster => record.is_tombstone(),
+            Kind::NodeSettings
+            | Kind::Admission
+            | Kind::Conflict
+            | Kind::Certificate
+            | Kind::Hosts
+            | Kind::Entry => false,
+        };
+        keys.extend(self.registers.iter().filter(is_shared).map(|record| record.key));
+        keys
+    }
+
+    fn add_keys_of(&self, service: &Service, keys: &mut BTreeSet<Key>) {
+        let own = [Kind::Service, Kind::Scale, Kind::Rollout];
+        keys.extend(own.map(|kind| Key { kind, id: service.id.0 }));
+        let ended = self.registers.live_within(Kind::Completions, completions::ids(service.id));
+        keys.extend(ended.map(|record| record.key));
+        let files = service.task_template.files().unwrap_or_default();
+        keys.extend(files.iter().map(|file| Key { kind: file.kind.record(), id: file.id.0 }));
+        keys.extend(service.task_template.volume_names().map(volumes::key));
+        keys.extend(service.namespace.iter().map(|namespace| Namespace::key(&namespace.name)));
+    }
+
+    /// On a restricted host, drops and returns the records that its pool no longer needs.
+    pub(crate) fn drop_unneeded_records(&mut self) -> Vec<Record> {
+        let Some(needed) = self.own_pool().map(|pool| self.keys_for_pool(pool)) else {
+            return Vec::new();
+        };
+        let stored: Vec<Key> = self.registers.iter().map(|record| record.key).collect();
+        let unneeded = stored.iter().filter(|key| !needed.contains(key));
+        unneeded.filter_map(|key| self.registers.remove(key)).collect()
+    }
+}
+
+/// Whether a restricted host may send this kind of message.
+fn is_open_to_restricted(message: &Message) -> bool {
+    match message {
+        Message::Ping { .. }
+        | Message::Ack { .. }
+        | Message::Facts(_)
+        | Message::Hello { .. }
+        | Message::Resync(_)
+        | Message::Sync(_)
+        | Message::Time { .. }
+        | Message::Load(_)
+        | Message::Activity(_) => true,
+        Message::PingFor { .. }
+        | Message::IndirectAck { .. }
+        | Message::Watch { .. }
+        | Message::Silent { .. }
+        | Message::Records { .. }
+        | Message::Stored(_)
+        | Message::Welcome { .. }
+        | Message::Leaving
+        | Message::Restarting
+        | Message::HostLoad(_)
+        | Message::InUse(_)
+        | Message::Canary(_)
+        | Message::Borrow { .. }
+        | Message::Lent { .. }
+        | Message::Extend { .. } => false,
+    }
+}

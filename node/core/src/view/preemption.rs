@@ -1,0 +1,181 @@
+//! Chooses the hosts on which pending slots can run by stopping replicas of a lower rank, and those replicas.
+//!
+//! Every node makes the same plan from the same view. Only the host that claims the slot acts, and it stops only its own tasks.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+
+use membership::id::NodeId;
+use placement::{CHOICES, Cluster, Request, admits, race};
+use shoal_model::slot::{Slot, SlotId, TaskStatus};
+
+use crate::view::ranks::Rank;
+use crate::view::relations::anchors;
+
+/// Starts the status message of a task that was preempted.
+pub const PREEMPTED: &str = "preempted by";
+
+/// A slot that waits for capacity, or a replica that may be stopped.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Contender<'a> {
+    pub request: &'a Request,
+    pub slot: u32,
+    pub rank: Rank,
+}
+
+impl Contender<'_> {
+    pub(crate) fn slot_id(&self) -> SlotId {
+        SlotId { service: self.request.service, slot: Slot::Index(self.slot) }
+    }
+}
+
+/// One way to make room for a slot.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Preemption {
+    pub node: NodeId,
+    pub victims: Vec<(SlotId, Rank)>,
+}
+
+/// The preemptible replicas of each host.
+#[derive(Debug, Default)]
+pub(crate) struct Residents<'a>(BTreeMap<NodeId, Vec<Contender<'a>>>);
+
+impl<'a> Residents<'a> {
+    pub(crate) fn new(all: impl Iterator<Item = (NodeId, Contender<'a>)>) -> Self {
+        let mut hosts: BTreeMap<NodeId, Vec<Contender<'a>>> = BTreeMap::new();
+        all.for_each(|(node, resident)| hosts.entry(node).or_default().push(resident));
+        for residents in hosts.values_mut() {
+            residents.sort_by_key(|it| (Reverse(it.rank), it.slot, it.request.service));
+        }
+        Self(hosts)
+    }
+
+    /// Makes room for up to `limit` pending slots of one service, in ascending order. `holds` counts its replicas on each host.
+    pub(crate) fn make_room_for_all<'b>(
+        &mut self,
+        cluster: &mut Cluster,
+        pending: impl Iterator<Item = Contender<'b>>,
+        mut holds: BTreeMap<NodeId, u32>,
+        limit: usize,
+    ) -> Vec<(SlotId, Vec<Preemption>)> {
+        let mut planned = Vec::new();
+        for mut waiting in pending {
+            let is_covered = self.transfer_share(&mut waiting);
+            let candidates = self.make_room(cluster, waiting, &mut holds);
+            if !candidates.is_empty() {
+                planned.push((waiting.slot_id(), candidates));
+            } else if !is_covered && waiting.request.passed_over.is_empty() {
+                // Higher slots rank no higher, and differ only in the hosts that have their data.
+                break;
+            }
+            if planned.len() >= limit {
+                break;
+            }
+        }
+        planned
+    }
+
+    /// Swaps the ranks of an owed slot and a borrowing replica of its own service, which already uses that part of the share.
+    /// Returns whether there is one.
+    fn transfer_share(&mut self, waiting: &mut Contender<'_>) -> bool {
+        let borrowing = self.0.values_mut().flatten();
+        let borrowing = borrowing
+            .filter(|it| it.request.service == waiting.request.service && it.rank < waiting.rank);
+        let lowest = borrowing.min_by_key(|it| it.slot);
+        lowest.map(|it| std::mem::swap(&mut it.rank, &mut waiting.rank)).is_some()
+    }
+
+    /// Returns the candidates for a slot, best first, and applies the first to `cluster`.
+    fn make_room(
+        &mut self,
+        cluster: &mut Cluster,
+        waiting: Contender<'_>,
+        holds: &mut BTreeMap<NodeId, u32>,
+    ) -> Vec<Preemption> {
+        let mut candidates = Vec::new();
+        for (node, residents) in &self.0 {
+            let count = holds.get(node).copied().unwrap_or(0);
+            let Some(victims) = choose_victims(cluster, waiting, *node, count, residents) else {
+                continue;
+            };
+            let weight = cluster.host(*node).map_or(1, placement::Host::weight);
+            let cost = (
+                victims.first().map(|it| it.rank),
+                victims.len(),
+                count,
+                race(waiting.request.service, waiting.slot, *node, weight),
+            );
+            candidates.push((cost, *node, victims));
+        }
+        candidates.sort_by_key(|(cost, node, _)| (*cost, *node));
+        candidates.truncate(CHOICES);
+        if let Some((_, node, victims)) = candidates.first() {
+            victims.iter().for_each(|victim| _ = cluster.remove_load(*node, victim.request));
+            cluster.add_load(*node, waiting.request);
+            *holds.entry(*node).or_default() += 1;
+            self.0
+                .entry(*node)
+                .or_default()
+                .retain(|it| victims.iter().all(|victim| victim.slot_id() != it.slot_id()));
+        }
+        let describe = |(_, node, victims): (_, NodeId, Vec<Contender<'_>>)| Preemption {
+            node,
+            victims: victims.iter().map(|it| (it.slot_id(), it.rank)).collect(),
+        };
+        candidates.into_iter().map(describe).collect()
+    }
+}
+
+/// Removes all replicas of a lower rank, then puts back as many as possible, highest rank and lowest slot first. Leaves
+/// `cluster` as it was.
+fn choose_victims<'a>(
+    cluster: &mut Cluster,
+    waiting: Contender<'_>,
+    node: NodeId,
+    holds: u32,
+    residents: &[Contender<'a>],
+) -> Option<Vec<Contender<'a>>> {
+    let Contender { request, slot, rank } = waiting;
+    let is_needed = |it: &Contender<'_>| {
+        it.request.service == request.service
+            || anchors(&request.constraints).any(|id| id == it.request.service)
+    };
+    let lower =
+        Vec::from_iter(residents.iter().copied().filter(|it| it.rank < rank && !is_needed(it)));
+    lower.iter().for_each(|it| _ = cluster.remove_load(node, it.request));
+    let fits = |cluster: &Cluster| admits(cluster, request, node, slot, holds).is_ok();
+    let is_possible = fits(cluster);
+    let mut victims = Vec::new();
+    for resident in lower {
+        cluster.add_load(node, resident.request);
+        if is_possible && !fits(cluster) {
+            cluster.remove_load(node, resident.request);
+            victims.push(resident);
+        }
+    }
+    victims.iter().for_each(|it| _ = cluster.add_load(node, it.request));
+    is_possible.then_some(victims)
+}
+
+/// The status message of a victim.
+pub(crate) fn describe_preemption(service: &str, slot: Slot, rank: Rank, victim: Rank) -> String {
+    if rank.priority > victim.priority {
+        format!(
+            "{PREEMPTED} {service}.{slot} (priority {} over {})",
+            rank.priority, victim.priority
+        )
+    } else {
+        format!(
+            "{PREEMPTED} {service}.{slot}, because it ran beyond the fair share of its namespace"
+        )
+    }
+}
+
+/// The message of a task, if it was preempted.
+pub(crate) fn preemption_reason(task: &TaskStatus) -> Option<&str> {
+    task.error
+        .iter()
+        .chain([&task.message])
+        .map(String::as_str)
+        .find(|text| text.starts_with(PREEMPTED))
+}

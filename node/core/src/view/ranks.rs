@@ -1,0 +1,377 @@
+//! The rank of each slot, from its service's priority and its namespace's quota and fair share.
+//!
+//! Ranks follow from the records and the capacity of the members, never from the running tasks. They therefore do not change
+//! while tasks are preempted, and since each preemption fills a slot at the cost of strictly lower ranks, preemption ends.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
+
+use membership::id::ServiceId;
+use membership::member::Resources;
+use placement::generic::{Stock, declared};
+use placement::{Accepts, Closed, Cluster, Host, Request};
+use shoal_model::access::namespace::{Namespace, Share};
+use shoal_model::spec::ServiceSpec;
+use shoal_model::spec::pool::RESTRICTED_LABEL;
+
+use crate::desired::derived::Derived;
+use crate::desired::services::Service;
+
+/// A slot may preempt only slots of a lower rank.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Rank {
+    pub priority: i32,
+    /// The slot is within its namespace's fair share. Otherwise it borrows idle capacity.
+    pub is_owed: bool,
+}
+
+/// The properties of a service that decide its ranks.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct Tenancy {
+    pub priority: i32,
+    pub has_priority: bool,
+    pub namespace: Option<Arc<Namespace>>,
+    /// When the service was created, or the job was last run.
+    pub since_ms: u64,
+    pub is_job: bool,
+    pub may_preempt: bool,
+    pub is_preemptible: bool,
+}
+
+impl Tenancy {
+    pub(crate) fn of(service: &Service, spec: &ServiceSpec) -> Self {
+        let derived = service.origin.map(|(_, kind)| kind);
+        Self {
+            priority: service.priority(),
+            has_priority: spec.priority.is_some(),
+            namespace: service.namespace.clone(),
+            since_ms: service.job.as_ref().map_or(service.created.ms, |job| job.executed.0),
+            is_job: spec.mode.is_job(),
+            may_preempt: derived != Some(Derived::Canary) && !service.is_companion(),
+            // Such a task would leave data behind, or a migration half done.
+            is_preemptible: spec.local_volumes.is_empty()
+                && spec.replication.is_none()
+                && derived != Some(Derived::Predeploy)
+                && !spec.mode.is_global(),
+        }
+    }
+}
+
+/// The desired replicas of a service and their reservations.
+#[derive(Debug)]
+pub(crate) struct Demand<'a> {
+    pub request: &'a Request,
+    pub tenancy: Tenancy,
+    /// The desired slots in ascending order. `None` for a global service, which counts once per host and is never limited.
+    pub slots: Option<Vec<u32>>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Standing {
+    priority: i32,
+    /// The position among services of equal rank. It is 0 for services that use neither priorities nor shares.
+    queued_ms: u64,
+    /// The dominant share of the largest replica in its namespace. Large replicas are the hardest to fit, so their owed slots go
+    /// first.
+    largest: u128,
+    /// The lowest slot beyond the fair share, and the lowest beyond the quota.
+    first_borrowed: u32,
+    first_excess: u32,
+}
+
+const DEFAULT: Standing = Standing {
+    priority: 0,
+    queued_ms: 0,
+    largest: u128::MAX,
+    first_borrowed: u32::MAX,
+    first_excess: u32::MAX,
+};
+
+/// The reservations of a namespace.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct NamespaceUsage {
+    pub name: String,
+    pub share: Share,
+    /// Of all desired replicas, of those within its quota and fair share, and of those that a host has claimed.
+    pub desired: Resources,
+    pub owed: Resources,
+    pub running: Resources,
+}
+
+pub(crate) fn add_to(sum: &mut Resources, each: Resources, count: u64) {
+    sum.cpu_milli = sum.cpu_milli.saturating_add(each.cpu_milli.saturating_mul(count));
+    sum.memory_bytes = sum.memory_bytes.saturating_add(each.memory_bytes.saturating_mul(count));
+}
+
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(crate) struct Ranks {
+    services: BTreeMap<ServiceId, Standing>,
+    /// Without `running`.
+    pub usage: BTreeMap<String, NamespaceUsage>,
+}
+
+/// One replica: the index of its demand, and its slot.
+type Replica = (usize, u32);
+
+impl Ranks {
+    pub(crate) fn compute(demands: &[Demand<'_>], cluster: &Cluster) -> Self {
+        let mut ranks = Self::default();
+        let mut members: BTreeMap<&str, (Share, Vec<usize>)> = BTreeMap::new();
+        for (index, Demand { request, tenancy, .. }) in demands.iter().enumerate() {
+            let share = tenancy.namespace.as_ref().map(|it| it.share).unwrap_or_default();
+            let queued_ms =
+                if tenancy.has_priority || !share.is_unset() { tenancy.since_ms } else { 0 };
+            let standing = Standing { priority: tenancy.priority, queued_ms, ..DEFAULT };
+            if standing != DEFAULT {
+                ranks.services.insert(request.service, standing);
+            }
+            if let Some(namespace) = &tenancy.namespace {
+                members.entry(&namespace.name).or_insert((share, Vec::new())).1.push(index);
+            }
+        }
+        if members.values().all(|(share, _)| share.is_unset()) {
+            return ranks;
+        }
+        let pool = Pool::new(demands, cluster);
+        let admit = |(name, (share, indexes)): (&str, (Share, Vec<usize>))| {
+            ranks.admit(demands, &pool, name, share, indexes)
+        };
+        let mut teams: Vec<Team> = members.into_iter().map(admit).collect();
+        if teams.iter().any(|team| team.usage.share.weight > 0) {
+            ranks.divide(demands, &pool, &mut teams);
+        }
+        for mut team in teams {
+            team.queue.iter().for_each(|(index, _)| {
+                add_to(&mut team.usage.owed, demands[*index].request.resources, 1)
+            });
+            ranks.usage.insert(team.usage.name.clone(), team.usage);
+        }
+        ranks
+    }
+
+    fn standing_mut(&mut self, demand: &Demand<'_>) -> &mut Standing {
+        self.services.entry(demand.request.service).or_insert(DEFAULT)
+    }
+
+    /// Applies a namespace's quota. Within a priority, services take turns, so that scaling one up takes no other's last
+    /// replicas. Jobs follow, oldest first.
+    fn admit(
+        &mut self,
+        demands: &[Demand<'_>],
+        pool: &Pool,
+        name: &str,
+        share: Share,
+        indexes: Vec<usize>,
+    ) -> Team {
+        let usage = NamespaceUsage { name: name.to_owned(), share, ..NamespaceUsage::default() };
+        let mut team = Team { usage, queue: VecDeque::new(), used: vec![0; pool.total.len()] };
+        let mut replicas = Vec::new();
+        for index in indexes {
+            let Demand { request, tenancy, slots } = &demands[index];
+            add_to(&mut team.usage.desired, request.resources, pool.count(&demands[index]));
+            if slots.is_none() {
+                team.take(&pool.each[index], request.resources, pool.hosts);
+            }
+            let reserving =
+                slots.iter().flatten().filter(|_| pool.each[index].iter().any(|it| *it > 0));
+            for (turn, slot) in reserving.enumerate() {
+                let turn = if tenancy.is_job { usize::MAX } else { turn };
+                replicas.push((
+                    (Reverse(tenancy.priority), turn, tenancy.since_ms, request.service),
+                    (index, *slot),
+                ));
+            }
+        }
+        replicas.sort_unstable();
+        let mut admitted = team.usage.owed;
+        for (_, (index, slot)) in replicas {
+            let (each, mut sum) = (demands[index].request.resources, admitted);
+            add_to(&mut sum, each, 1);
+            let exceeds = |each: u64, sum: u64, max: u64| each > 0 && max > 0 && sum > max;
+            if exceeds(each.cpu_milli, sum.cpu_milli, share.max_cpu_milli)
+                || exceeds(each.memory_bytes, sum.memory_bytes, share.max_memory_bytes)
+            {
+                let standing = self.standing_mut(&demands[index]);
+                standing.first_excess = standing.first_excess.min(slot);
+            } else {
+                admitted = sum;
+                team.queue.push_back((index, slot));
+            }
+        }
+        team
+    }
+
+    /// Dominant resource fairness: from the highest priority down, the next replica goes to the namespace with the smallest
+    /// dominant share for its weight. Services without a namespace come first.
+    fn divide(&mut self, demands: &[Demand<'_>], pool: &Pool, teams: &mut [Team]) {
+        let priority = |demand: &Demand<'_>| {
+            // A negative priority frees no capacity for others if the service cannot be preempted.
+            let is_kept = demand.tenancy.namespace.is_none() && !demand.tenancy.is_preemptible;
+            match demand.slots {
+                None => i32::MAX,
+                Some(_) if is_kept => demand.tenancy.priority.max(0),
+                Some(_) => demand.tenancy.priority,
+            }
+        };
+        let mut fixed = Vec::from_iter(
+            demands
+                .iter()
+                .enumerate()
+                .filter(|(_, it)| it.tenancy.namespace.is_none() || it.slots.is_none()),
+        );
+        fixed.sort_by_key(|(_, demand)| priority(demand));
+        let next = |team: &Team| {
+            Some((Reverse(priority(&demands[team.queue.front()?.0])), team.weighted_share(pool)))
+        };
+        let mut order = BTreeSet::from_iter(
+            teams.iter().enumerate().filter_map(|(number, team)| Some((next(team)?, number))),
+        );
+        for team in teams.iter() {
+            let indexes = BTreeSet::from_iter(team.queue.iter().map(|(index, _)| *index));
+            let largest = indexes.iter().map(|it| pool.dominant_share(&pool.each[*it])).max();
+            for index in indexes {
+                self.standing_mut(&demands[index]).largest = largest.unwrap_or(0);
+            }
+        }
+        let mut free = pool.total.clone();
+        while let Some(((Reverse(level), _), number)) = order.pop_first() {
+            while let Some((index, demand)) = fixed.pop_if(|(_, demand)| priority(demand) >= level)
+            {
+                subtract(&mut free, &pool.each[index], pool.count(demand));
+            }
+            let team = &mut teams[number];
+            let Some((index, slot)) = team.queue.pop_front() else { continue };
+            let each = &pool.each[index];
+            if each.iter().zip(&free).all(|(each, free)| each <= free) {
+                subtract(&mut free, each, 1);
+                team.take(each, demands[index].request.resources, 1);
+            } else {
+                let standing = self.standing_mut(&demands[index]);
+                standing.first_borrowed = standing.first_borrowed.min(slot);
+            }
+            order.extend(next(team).map(|key| (key, number)));
+        }
+    }
+
+    fn standing(&self, id: ServiceId) -> Standing {
+        self.services.get(&id).copied().unwrap_or(DEFAULT)
+    }
+
+    /// Whether all slots have the same rank and no place in a queue.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.services.is_empty()
+    }
+
+    pub(crate) fn of(&self, id: ServiceId, slot: u32) -> Rank {
+        let standing = self.standing(id);
+        Rank { priority: standing.priority, is_owed: slot < standing.first_borrowed }
+    }
+
+    /// The key by which a service is planned and queued, given its lowest open slot.
+    pub(crate) fn order(&self, id: ServiceId, slot: u32) -> impl Ord + Copy + use<> {
+        let (rank, standing) = (self.of(id, slot), self.standing(id));
+        (Reverse((rank, rank.is_owed.then_some(standing.largest))), standing.queued_ms, id)
+    }
+
+    /// The lowest slot of the service that exceeds its namespace's quota, or `u32::MAX`.
+    pub(crate) fn first_excess(&self, id: ServiceId) -> u32 {
+        self.standing(id).first_excess
+    }
+
+    /// The services whose standing differs.
+    pub(super) fn changes<'a>(&'a self, other: &'a Self) -> impl Iterator<Item = ServiceId> + 'a {
+        self.services
+            .keys()
+            .chain(other.services.keys())
+            .copied()
+            .filter(|id| self.standing(*id) != other.standing(*id))
+    }
+}
+
+/// Why a slot beyond the quota does not run.
+pub(crate) fn quota_reason(namespace: Option<&Namespace>) -> String {
+    format!("it exceeds the quota of namespace {}", namespace.map_or("", |it| &it.name))
+}
+
+fn subtract(free: &mut [u64], each: &[u64], count: u64) {
+    free.iter_mut()
+        .zip(each)
+        .for_each(|(free, each)| *free = free.saturating_sub(each.saturating_mul(count)));
+}
+
+/// The capacity to divide. Its dimensions are CPU, memory and each generic resource that a service reserves.
+struct Pool {
+    hosts: u64,
+    total: Vec<u64>,
+    /// The reservation of one replica of each demand.
+    each: Vec<Vec<u64>>,
+}
+
+impl Pool {
+    fn new(demands: &[Demand<'_>], cluster: &Cluster) -> Self {
+        let counts = |host: &&Host| {
+            !matches!(host.accepts, Accepts::No(Closed::Down | Closed::Left | Closed::Draining))
+        };
+        let hosts = Vec::from_iter(cluster.hosts().filter(counts));
+        let shared =
+            || hosts.iter().filter(|host| !host.engine_labels.contains_key(RESTRICTED_LABEL));
+        let kinds = BTreeSet::from_iter(demands.iter().flat_map(|it| it.request.generic.keys()));
+        let sum = |amount: &dyn Fn(&Host) -> u64| {
+            shared().map(|host| amount(host)).fold(0, u64::saturating_add)
+        };
+        // Hosts that report no capacity set no limit.
+        let mut total = [sum(&|it| it.capacity.cpu_milli), sum(&|it| it.capacity.memory_bytes)]
+            .map(|it| if it == 0 { u64::MAX } else { it })
+            .to_vec();
+        total.extend(
+            kinds
+                .iter()
+                .map(|kind| sum(&|host| Stock::of(declared(&host.engine_labels), kind).count())),
+        );
+        let each = |Demand { request, .. }: &Demand<'_>| {
+            let generic = kinds.iter().map(|kind| request.generic.get(*kind).copied().unwrap_or(0));
+            [request.resources.cpu_milli, request.resources.memory_bytes]
+                .into_iter()
+                .chain(generic)
+                .collect()
+        };
+        Self { hosts: shared().count() as u64, total, each: demands.iter().map(each).collect() }
+    }
+
+    /// The largest fraction of any resource, in units of 2^-48.
+    fn dominant_share(&self, used: &[u64]) -> u128 {
+        let share =
+            |(used, total): (&u64, &u64)| (u128::from(*used) << 48).checked_div(u128::from(*total));
+        used.iter().zip(&self.total).filter_map(share).max().unwrap_or(0)
+    }
+
+    fn count(&self, demand: &Demand<'_>) -> u64 {
+        demand.slots.as_ref().map_or(self.hosts, |slots| slots.len() as u64)
+    }
+}
+
+struct Team {
+    usage: NamespaceUsage,
+    /// The replicas within its quota that have not been considered yet, in order.
+    queue: VecDeque<Replica>,
+    used: Vec<u64>,
+}
+
+impl Team {
+    fn take(&mut self, each: &[u64], resources: Resources, count: u64) {
+        self.used
+            .iter_mut()
+            .zip(each)
+            .for_each(|(used, each)| *used = used.saturating_add(each.saturating_mul(count)));
+        add_to(&mut self.usage.owed, resources, count);
+    }
+
+    fn weighted_share(&self, pool: &Pool) -> u128 {
+        pool.dominant_share(&self.used) / u128::from(self.usage.share.weight.max(1))
+    }
+}
+
+#[cfg(test)]
+#[path = "ranks_tests.rs"]
+mod tests;

@@ -1,0 +1,235 @@
+//! Resolves constraints on other services to ids, and keeps services off dedicated hosts.
+//!
+//! A service refers only to services in its own namespace and pool, because anti-affinity is symmetric and could otherwise
+//! displace another team.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+
+use membership::id::{NodeId, ServiceId};
+use placement::host::DEDICATED;
+use placement::{Constraint, Host, MaxPerNode, Neighbors, Request};
+use shoal_model::slot::SlotId;
+use shoal_model::spec::ServiceSpec;
+use shoal_model::spec::sharing::refers_to;
+
+use crate::desired::services::{Service, Services};
+use crate::view::View;
+use crate::view::to_placement::request;
+
+/// The resolved affinities of a service, and those of others that concern it.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(super) struct Relations {
+    constraints: Vec<Constraint>,
+    avoids_itself: bool,
+}
+
+pub(crate) fn is_dedicated(host: &Host) -> bool {
+    host.node_labels.get(DEDICATED).is_some_and(|value| !value.is_empty())
+}
+
+/// Keeps a service off dedicated hosts, unless it asks for them.
+pub(crate) fn avoid_dedicated_hosts(request: &mut Request) {
+    let undedicated = Constraint::undedicated();
+    if !request
+        .constraints
+        .iter()
+        .any(|it| it.is_equality() && it.key().eq_ignore_ascii_case(undedicated.key()))
+    {
+        request.constraints.push(undedicated);
+    }
+}
+
+fn resolve(services: &Services) -> BTreeMap<ServiceId, Relations> {
+    // A canary or a predeploy job stands for its origin.
+    let origin = |it: &Service| it.origin.map_or(it.id, |(id, _)| id);
+    let original = |it: &Service| services.get(origin(it));
+    let seniority =
+        |id: &ServiceId| services.get(*id).map(|it| (it.priority(), Reverse((it.created, it.id))));
+    let mut all: BTreeMap<ServiceId, Relations> = BTreeMap::new();
+    let mut definers =
+        Vec::from_iter(services.index().with_affinity.iter().filter_map(|id| services.get(*id)));
+    definers.sort_by_key(|it| (it.created, it.id));
+    for service in definers {
+        let (Some(spec), Some(own)) = (service.active(), original(service)) else { continue };
+        for affinity in &spec.affinities {
+            let is_meant = |it: &Service| {
+                it.namespace == own.namespace
+                    && it.pool() == own.pool()
+                    && refers_to(affinity, &own.submitted, &it.submitted)
+            };
+            let others = services
+                .iter()
+                .filter(|it| origin(it) != own.id && original(it).is_some_and(is_meant));
+            let mut add = |id, constraint: &Constraint, neighbors| {
+                all.entry(id)
+                    .or_default()
+                    .constraints
+                    .push(constraint.clone().with_neighbors(neighbors))
+            };
+            if affinity.is_equality() {
+                let anchors: BTreeSet<ServiceId> =
+                    others.filter(|it| it.origin.is_none()).map(|it| it.id).collect();
+                // In a cycle the services would chase each other, so the youngest follows nobody.
+                if !follows(&all, &anchors, service.id) {
+                    let mut add = |id, neighbors| {
+                        all.entry(id)
+                            .or_default()
+                            .constraints
+                            .push(affinity.clone().with_neighbors(neighbors))
+                    };
+                    anchors.iter().for_each(|id| add(*id, Neighbors::Anchor));
+                    add(service.id, Neighbors::Near(anchors));
+                }
+                continue;
+            }
+            let (seniors, juniors): (BTreeSet<_>, BTreeSet<_>) =
+                others.map(|it| it.id).partition(|id| seniority(id) > seniority(&service.id));
+            let reverse = Constraint::parse(&format!("service.name!={}", service.name()))
+                .unwrap_or_else(|_| affinity.clone());
+            seniors
+                .iter()
+                .for_each(|id| add(*id, &reverse, Neighbors::Avoids([service.id].into())));
+            juniors
+                .iter()
+                .for_each(|id| add(*id, &reverse, Neighbors::YieldsTo([service.id].into())));
+            add(service.id, affinity, Neighbors::YieldsTo(seniors));
+            add(service.id, affinity, Neighbors::Avoids(juniors));
+            all.entry(service.id).or_default().avoids_itself |= is_meant(own);
+        }
+    }
+    all
+}
+
+/// The services that a request must run near.
+pub(crate) fn anchors(constraints: &[Constraint]) -> impl Iterator<Item = ServiceId> + '_ {
+    let near = constraints.iter().filter_map(|it| match it.neighbors() {
+        Some(Neighbors::Near(all)) => Some(all),
+        _ => None,
+    });
+    near.flatten().copied()
+}
+
+/// Whether other services follow this one. Rebalancing would make them move too.
+pub(crate) fn is_anchor(request: &Request) -> bool {
+    request.constraints.iter().any(|it| it.neighbors() == Some(&Neighbors::Anchor))
+}
+
+/// Whether one of `followers` runs near `anchor`, directly or not.
+fn follows(
+    all: &BTreeMap<ServiceId, Relations>,
+    followers: &BTreeSet<ServiceId>,
+    anchor: ServiceId,
+) -> bool {
+    let (mut pending, mut visited) = (Vec::from_iter(followers.iter().copied()), followers.clone());
+    while let Some(id) = pending.pop() {
+        let next = all.get(&id).into_iter().flat_map(|it| anchors(&it.constraints));
+        pending.extend(next.filter(|id| visited.insert(*id)));
+    }
+    visited.contains(&anchor)
+}
+
+impl View {
+    /// The placement request of a service, with its relations to other services and to dedicated hosts.
+    pub(crate) fn request(&self, id: ServiceId, spec: &ServiceSpec) -> Request {
+        let mut request = request(id, spec);
+        if let Some(relations) = self.relations.get(&id) {
+            request.constraints.extend_from_slice(&relations.constraints);
+            if relations.avoids_itself {
+                request.max_per_node = Some(MaxPerNode::Hard(1));
+            }
+        }
+        if self.has_dedicated_hosts && !spec.mode.is_global() {
+            avoid_dedicated_hosts(&mut request);
+        }
+        request
+    }
+
+    /// The request by which hosts are chosen for a service's data. A copy beside a service that it avoids would be of no use,
+    /// whichever of the two yields.
+    pub(crate) fn request_for_data(&self, id: ServiceId, spec: &ServiceSpec) -> Request {
+        let mut request = self.request(id, spec);
+        for constraint in &mut request.constraints {
+            if let Some(Neighbors::Avoids(all)) = constraint.neighbors() {
+                *constraint = constraint.clone().with_neighbors(Neighbors::YieldsTo(all.clone()));
+            }
+        }
+        request
+    }
+
+    /// Whether the two services must not share a host.
+    pub(crate) fn avoids(&self, id: ServiceId, other: ServiceId) -> bool {
+        self.relations.get(&id).is_some_and(|relations| {
+            relations.avoids_itself && id == other || relations.constraints.iter().any(|it| {
+                matches!(it.neighbors(), Some(Neighbors::Avoids(all) | Neighbors::YieldsTo(all)) if all.contains(&other))
+            })
+        })
+    }
+
+    /// The affinities of a service that restrict nothing, for example because of a misspelt name.
+    pub(crate) fn unmatched_affinities<'a>(
+        &'a self,
+        service: &'a Service,
+    ) -> impl Iterator<Item = &'a Constraint> {
+        let relations = self.relations.get(&service.id);
+        let restricts = |it: &&Constraint| match it.neighbors() {
+            Some(Neighbors::Avoids(all) | Neighbors::YieldsTo(all)) => !all.is_empty(),
+            other => matches!(other, Some(Neighbors::Near(_))),
+        };
+        let has_effect = move |affinity: &Constraint| {
+            relations.is_some_and(|all| {
+                all.avoids_itself
+                    || all
+                        .constraints
+                        .iter()
+                        .filter(restricts)
+                        .any(|it| it.to_string() == affinity.to_string())
+            })
+        };
+        service
+            .active()
+            .into_iter()
+            .flat_map(|spec| &spec.affinities)
+            .filter(move |it| !has_effect(it))
+    }
+
+    /// Call after hosts have changed. `labelled`: one of those is dedicated.
+    pub(super) fn refresh_dedicated_hosts(&mut self, labelled: bool) {
+        let has_any =
+            labelled || self.has_dedicated_hosts && self.cluster.hosts().any(is_dedicated);
+        if std::mem::replace(&mut self.has_dedicated_hosts, has_any) != has_any {
+            self.changed_services.extend(self.services.ids());
+            self.updated_services.extend(self.services.ids());
+        }
+    }
+
+    /// Call after services have changed.
+    pub(super) fn refresh_relations(&mut self) {
+        let before = std::mem::replace(&mut self.relations, resolve(&self.services));
+        for id in before
+            .keys()
+            .chain(self.relations.keys())
+            .filter(|id| before.get(id) != self.relations.get(id))
+        {
+            self.changed_services.insert(*id);
+            self.updated_services.insert(*id);
+        }
+    }
+
+    /// Call after slots of related services have changed. Marks the slots dirty whose neighbors have come or gone.
+    pub(super) fn refresh_neighbors(&mut self) {
+        let now: BTreeSet<(NodeId, ServiceId)> = self.cluster.neighbors().collect();
+        let hosts: BTreeSet<NodeId> =
+            now.symmetric_difference(&self.neighbors).map(|(node, _)| *node).collect();
+        self.neighbors = now;
+        if !hosts.is_empty() {
+            self.plans.clear();
+        }
+        let is_related = |it: &SlotId| self.relations.contains_key(&it.service);
+        self.dirty_slots.extend(
+            hosts.into_iter().flat_map(|node| self.claims.slots_of(node)).filter(is_related),
+        );
+        self.updated_services
+            .extend(self.relations.keys().filter(|id| self.unconverged.contains(id)));
+    }
+}

@@ -1,0 +1,196 @@
+//! Keeps the view's [ranks](super::ranks) current, and plans [preemption](super::preemption) from it.
+
+use std::collections::BTreeMap;
+
+use membership::id::{NodeId, ServiceId};
+use placement::plan_orphans;
+use shoal_model::slot::{Claim, Slot, SlotId};
+
+use crate::view::View;
+use crate::view::occupancy::Occupancy;
+use crate::view::preemption::{Contender, Preemption, Residents, preemption_reason};
+use crate::view::ranks::{Demand, NamespaceUsage, Ranks, Tenancy, add_to};
+use crate::view::to_placement::request;
+
+/// Bounds the cost of one plan. The remaining slots follow as these are claimed.
+const MAX_PREEMPTIONS: usize = 256;
+
+/// The candidates of each pending slot, and the version of the view that they were planned from.
+pub(super) type PreemptionPlan = (u64, BTreeMap<SlotId, Vec<Preemption>>);
+
+impl View {
+    pub(crate) fn ranks(&self) -> &Ranks {
+        &self.ranks
+    }
+
+    /// Call after hosts or services have changed.
+    pub(super) fn refresh_ranks(&mut self) {
+        let has_shares = self.access.namespaces.iter().any(|it| !it.share.is_unset());
+        let ranked = &self.services.index().with_priority;
+        if !has_shares && ranked.is_empty() && self.ranks == Ranks::default() {
+            return;
+        }
+        let services = self.services.iter().filter(|it| has_shares || ranked.contains(&it.id));
+        let services = Vec::from_iter(
+            services.filter_map(|it| Some((it, it.active()?, request(it.id, it.active()?)))),
+        );
+        let demands = Vec::from_iter(services.iter().map(|(service, spec, request)| {
+            let slots = (!spec.mode.is_global()).then(|| match &service.job {
+                _ if !has_shares => Vec::new(),
+                Some(job) => job.due.iter().copied().collect(),
+                None => spec
+                    .gaps
+                    .slots(spec.replicas)
+                    .filter(|it| !service.finished.contains(Slot::Index(*it)))
+                    .collect(),
+            });
+            Demand { request, tenancy: Tenancy::of(service, spec), slots }
+        }));
+        let ranks = Ranks::compute(&demands, &self.cluster);
+        let changed = Vec::from_iter(ranks.changes(&self.ranks));
+        self.ranks = ranks;
+        if !changed.is_empty() {
+            self.plans.clear();
+            self.updated_services.extend(changed.iter().chain(&self.unconverged));
+            self.changed_services.extend(changed);
+        }
+    }
+
+    /// The services with open or starting slots, in the order in which they are planned.
+    pub(crate) fn planning_order(&self, ids: impl Iterator<Item = ServiceId>) -> Vec<ServiceId> {
+        let mut ids = Vec::from_iter(ids);
+        if !self.ranks.is_empty() {
+            let first_open = |id: &ServiceId| {
+                self.occupancies.get(id).and_then(|it| it.open().next()).map_or(0, |it| it.index)
+            };
+            ids.sort_by_cached_key(|id| self.ranks.order(*id, first_open(id)));
+        }
+        ids
+    }
+
+    /// The ways to make room for each pending slot of a service, best first.
+    pub(crate) fn preemptions(&mut self, id: ServiceId) -> BTreeMap<u32, Vec<Preemption>> {
+        if self.ranks.is_empty() {
+            return BTreeMap::new();
+        }
+        if self.preemptions.0 != self.version {
+            self.preemptions = (self.version, self.plan_preemptions());
+        }
+        let slots = self.preemptions.1.iter().filter_map(|(slot_id, all)| match slot_id.slot {
+            Slot::Index(index) if slot_id.service == id => Some((index, all.clone())),
+            _ => None,
+        });
+        slots.collect()
+    }
+
+    fn tenancy(&self, id: ServiceId) -> Tenancy {
+        self.services.get(id).and_then(|it| Some(Tenancy::of(it, it.active()?))).unwrap_or_default()
+    }
+
+    /// The claims that load their hosts.
+    fn loading<'a>(
+        &'a self,
+        id: ServiceId,
+        occupancy: &'a Occupancy,
+    ) -> impl Iterator<Item = (Slot, NodeId, &'a Claim)> {
+        occupancy.loaded().filter_map(move |(slot, node)| {
+            let mut claims = self.claims.on(SlotId { service: id, slot }).iter();
+            Some((slot, node, &*claims.find(|(holder, _)| *holder == node)?.1))
+        })
+    }
+
+    fn plan_preemptions(&self) -> BTreeMap<SlotId, Vec<Preemption>> {
+        let mut planned = BTreeMap::new();
+        let preemptible = Vec::from_iter(
+            self.occupancies.iter().filter(|(id, _)| self.tenancy(**id).is_preemptible),
+        );
+        let lowest = preemptible.iter().filter_map(|(id, it)| match it.loaded().next_back()? {
+            (Slot::Index(index), _) => Some(self.ranks.of(**id, index)),
+            (Slot::Node(_), _) => None,
+        });
+        let Some(lowest) = lowest.min() else { return planned };
+        let outranks = |id: &ServiceId| {
+            self.occupancies
+                .get(id)
+                .and_then(|it| it.open().next())
+                .is_some_and(|it| self.ranks.of(*id, it.index) > lowest)
+        };
+        let waiting = self.planning_order(self.moving.iter().copied().filter(outranks));
+        if waiting.is_empty() {
+            return planned;
+        }
+        let (mut cluster, mut residents) = (self.cluster.clone(), Vec::new());
+        for (id, occupancy) in preemptible {
+            let request = &occupancy.desired.request;
+            for (slot, node, claim) in self.loading(*id, occupancy) {
+                match slot {
+                    // It is already making room for a claim that the loads include.
+                    _ if preemption_reason(&claim.task).is_some() => {
+                        _ = cluster.remove_load(node, request)
+                    }
+                    Slot::Index(slot) => residents
+                        .push((node, Contender { request, slot, rank: self.ranks.of(*id, slot) })),
+                    Slot::Node(_) => {}
+                }
+            }
+        }
+        let mut residents = Residents::new(residents.into_iter());
+        for (id, occupancy) in waiting.iter().filter_map(|id| self.occupancies.get_key_value(id)) {
+            let request = &occupancy.desired.request;
+            let open = Vec::from_iter(
+                occupancy.open().filter(|it| it.replaces.is_none()).map(|it| it.index),
+            );
+            let plan = plan_orphans(&cluster, request, occupancy.roster(), &open);
+            plan.owners().for_each(|node| _ = cluster.add_load(node, request));
+            let mut holds = BTreeMap::new();
+            occupancy
+                .loaded()
+                .map(|(_, node)| node)
+                .chain(plan.owners())
+                .for_each(|node| *holds.entry(node).or_default() += 1);
+            let pending = plan.pending.into_keys().filter(|_| self.tenancy(*id).may_preempt);
+            let pending =
+                pending.map(|slot| Contender { request, slot, rank: self.ranks.of(*id, slot) });
+            let limit = MAX_PREEMPTIONS - planned.len();
+            planned.extend(residents.make_room_for_all(&mut cluster, pending, holds, limit));
+            if planned.len() >= MAX_PREEMPTIONS {
+                break;
+            }
+        }
+        planned
+    }
+
+    /// The reservations of all namespaces, if any has a weight, a quota or a priority limit.
+    pub(crate) fn namespace_usage(&self) -> Vec<NamespaceUsage> {
+        let namespaces = &self.access.namespaces;
+        if namespaces.iter().all(|it| it.share.is_unset()) {
+            return Vec::new();
+        }
+        let unused = |name: &String, share| NamespaceUsage {
+            name: name.clone(),
+            share,
+            ..NamespaceUsage::default()
+        };
+        let mut all = BTreeMap::from_iter(namespaces.iter().map(|it| {
+            (
+                &it.name,
+                self.ranks
+                    .usage
+                    .get(&it.name)
+                    .cloned()
+                    .unwrap_or_else(|| unused(&it.name, it.share)),
+            )
+        }));
+        for (id, occupancy) in &self.occupancies {
+            let namespace = self.services.get(*id).and_then(|it| it.namespace.as_ref());
+            if let Some(usage) = namespace.and_then(|it| all.get_mut(&it.name)) {
+                add_to(
+                    &mut usage.running,
+                    occupancy.desired.request.resources,
+                    occupancy.loaded().count() as u64,
+                );
+            }
+        }
+        all.into_values().collect()
+    }
+}

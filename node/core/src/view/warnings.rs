@@ -1,0 +1,169 @@
+//! Persistent warnings about volumes, members and networks: cluster states that lose data or availability at the next
+//! failure.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use membership::member::{MemberState, Profile};
+use placement::Constraint;
+use shoal_model::spec::volumes::COPIES;
+use shoal_model::spec::{Mode, PARTITION_LABEL, Partition, ServiceSpec};
+
+use crate::desired::networks::Network;
+use crate::desired::services::Service;
+use crate::view::View;
+use crate::view::members::MemberEntry;
+use crate::view::quorum::{Quorum, Suffrage};
+
+impl View {
+    /// The warnings that `shoal status` lists for as long as their cause exists. Each says what to do.
+    pub(crate) fn persistent_warnings(&self) -> Vec<String> {
+        if self.owner.is_some_and(|me| self.is_removed_member(me)) {
+            return vec!["this node was removed from the cluster and runs no tasks. To join again as a new node, stop shoal and delete its data directory".to_owned()];
+        }
+        let mut warnings = self.replaced_members();
+        warnings.extend(self.pending_members());
+        warnings.extend(self.duplicate_names());
+        warnings.extend(self.quorum_warning(self.members().tally()));
+        warnings.extend(self.unfenced_warning());
+        warnings.extend(self.replicating().filter_map(|(_, spec)| plain_volume_warning(spec)));
+        let global = self.services().global_mounts().into_iter();
+        warnings.extend(global.map(|(service, volume)| {
+            format!(
+                "global service {service} mounts replicated volume {volume}: on all hosts but the writer's it finds an empty directory or a standby copy. Create it again with mode replicated"
+            )
+        }));
+        warnings.extend(self.networks().iter().filter_map(|network| self.blocks_warning(network)));
+        warnings
+    }
+
+    /// Warns if a network's address blocks have run out before every member has one.
+    fn blocks_warning(&self, network: &Network) -> Option<String> {
+        let owners = self.blocks().get(&network.id)?.iter();
+        let owners =
+            owners.filter(|(id, _)| self.members().get(**id).is_some_and(MemberEntry::is_member));
+        let taken: BTreeSet<u32> =
+            owners.clone().flat_map(|(_, blocks)| blocks).map(|it| it.index).collect();
+        let capable = self.members().iter().filter(|(_, member)| {
+            member.is_member() && member.profile.as_ref().is_none_or(Profile::has_networks)
+        });
+        let (all, blocks) = (capable.count(), network.layout.host_blocks());
+        let without = all.saturating_sub(owners.count());
+        if taken.len() < blocks as usize || without == 0 {
+            return None;
+        }
+        let (effect, remedy) = if network.flag("Ingress") {
+            (
+                "serve published ports or HTTP routes",
+                "Remove all published ports and routes, create a larger one with `docker network create -d overlay --ingress --subnet RANGE ingress`, and add them again",
+            )
+        } else {
+            ("run its tasks", "Create it again with a larger --subnet")
+        };
+        Some(format!(
+            "network {} has no free address block: all {blocks} of {} are taken, so {without} of {all} members cannot {effect}. {remedy}. A /14 has 1,008 blocks",
+            network.name, network.subnet
+        ))
+    }
+
+    /// The services with a volume that has standby copies.
+    fn replicating(&self) -> impl Iterator<Item = (&Service, &ServiceSpec)> {
+        let services = self.services().iter();
+        let active = services.filter_map(|service| Some((service, service.active()?)));
+        active.filter(|(_, spec)| spec.replication.as_ref().is_some_and(|it| it.copies > 0))
+    }
+
+    /// Warns if the loss of any one more member would stop the `fenced` services.
+    pub(crate) fn quorum_warning(&self, quorum: Quorum) -> Option<String> {
+        let (alive, all) = quorum.counts();
+        // A single host has nothing to fail over to, and without a majority the services already report why they are
+        // pending.
+        if all < 2 || !quorum.has_majority() || quorum.without(Suffrage::Voter).has_majority() {
+            return None;
+        }
+        let fenced = self.replicating().filter(|(_, spec)| spec.partition == Partition::Fenced);
+        let services = names(fenced)?;
+        let remedy = if alive < all {
+            "Bring the members that are down back, or replace them and remove them with `shoal node rm`".to_owned()
+        } else {
+            format!("Add a third host, or set the label {PARTITION_LABEL}=available on each")
+        };
+        Some(format!(
+            "the cluster tolerates no further failure: {alive} of {all} members are up, and the loss of any one stops the fenced services {services}. {remedy}"
+        ))
+    }
+
+    /// Warns of services that became `available` by default in a small cluster, which has grown since.
+    fn unfenced_warning(&self) -> Option<String> {
+        let is_chosen = |service: &Service| service.submitted.label(PARTITION_LABEL).is_some();
+        let by_default = |service: &Service| {
+            let members = service.groups.values().flat_map(|group| &group.services);
+            !members.filter_map(|id| self.services().get(*id)).any(is_chosen)
+        };
+        let unfenced = self.replicating().filter(|(service, spec)| {
+            spec.partition == Partition::Available && by_default(service)
+        });
+        let services = names(unfenced).filter(|_| self.members().count() >= 3)?;
+        Some(format!(
+            "services {services} were created with fewer than three hosts, so both sides of a network partition would write their volumes. Set the label {PARTITION_LABEL}=fenced on each to allow one writer, or {PARTITION_LABEL}=available to keep this"
+        ))
+    }
+
+    /// Members that are down and whose name and address belong to a member that is up: usually a reinstalled host.
+    fn replaced_members(&self) -> Vec<String> {
+        let members = || self.members().iter().filter(|(_, member)| member.is_member());
+        let up = members().filter(|(_, member)| member.state.holds_claims());
+        let up: BTreeSet<_> = up.map(|(_, member)| (member.name(), member.addr())).collect();
+        let down = members().filter(|(_, member)| member.state == MemberState::Down);
+        let replaced = down.filter(|(_, member)| up.contains(&(member.name(), member.addr())));
+        let warning = |(id, member): (_, &MemberEntry)| {
+            format!(
+                "member {id} is down, and a new member has its name {} and its address. It still counts for the majority: remove it with `shoal node rm {id}`",
+                member.name()
+            )
+        };
+        replaced.map(warning).collect()
+    }
+
+    fn pending_members(&self) -> impl Iterator<Item = String> {
+        self.members().iter().filter(|(_, member)| member.is_pending).map(|(id, member)| {
+            format!(
+                "host {} joined with a token that had already been replaced, and is refused. If you know the host, run `shoal node approve {id}`. Otherwise run `shoal node rm {id}`, and treat the secrets that it could read as leaked",
+                member.name()
+            )
+        })
+    }
+
+    /// Warns of live members with one name, as hosts made from one disk image often have.
+    fn duplicate_names(&self) -> impl Iterator<Item = String> {
+        let mut counts: BTreeMap<String, usize> = BTreeMap::new();
+        let is_up = |(id, member): &(_, &MemberEntry)| {
+            member.state.holds_claims() && (member.profile.is_some() || self.owner == Some(*id))
+        };
+        for (_, member) in self.members().iter().filter(is_up) {
+            *counts.entry(member.name()).or_default() += 1;
+        }
+        counts.into_iter().filter(|(name, count)| *count > 1 && !name.is_empty()).map(|(name, count)| {
+            format!(
+                "{count} members are named {name}, so a node.hostname constraint matches each of them. Give each its own `name` in its settings, and restart shoal there"
+            )
+        })
+    }
+}
+
+/// The sorted names of services as a list; `None` if there are none.
+fn names<'s>(services: impl Iterator<Item = (&'s Service, &'s ServiceSpec)>) -> Option<String> {
+    let names: BTreeSet<&str> = services.map(|(service, _)| service.name()).collect();
+    (!names.is_empty()).then(|| Vec::from_iter(names).join(", "))
+}
+
+/// Warns of a service that would move with its replicated volumes and leave other named volumes behind.
+fn plain_volume_warning(spec: &ServiceSpec) -> Option<String> {
+    let is_pinned = spec.constraints.iter().any(Constraint::names_one_host);
+    let plain = spec.plain_volumes().join(", ");
+    (spec.mode == Mode::Replicated && !is_pinned && !plain.is_empty()).then(|| {
+        format!(
+            "service {} moves with its replicated volumes, but volume {plain} is not replicated and is empty on another host. Give it the label {COPIES}=1, or make it an anonymous volume if its data is disposable",
+            spec.name
+        )
+    })
+}

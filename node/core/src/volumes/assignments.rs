@@ -1,0 +1,309 @@
+//! Derives this host's role for each replication group from the records and its own tasks.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use membership::feature::Feature;
+use membership::id::NodeId;
+use membership::member::MemberState;
+use membership::time::Millis;
+use shoal_model::io::Effect;
+use shoal_model::io::volumes::{
+    GroupVolume, History, Labels, PromotionRequest, VolumeAssignment, VolumeAssignments, VolumeRole,
+};
+use shoal_model::slot::SlotId;
+use shoal_model::spec::schema::TaskTemplate;
+use shoal_model::spec::volume_policy::VolumePolicy;
+
+use super::{groups_by_volume, may_mount, names, recorded_group};
+use crate::desired::writer_terms::WriterTerm;
+use crate::env::Env;
+use crate::records::Records;
+use crate::tasks::Tasks;
+use crate::view::View;
+use crate::volumes::copies::likely_former_standbys;
+use crate::volumes::{Volumes, holds_best_claim};
+
+/// A new process does not know the volumes of removed services. For this long, it assumes that their stopping tasks may
+/// mount any volume.
+const UNKNOWN_MOUNTS: Millis = Millis(120_000);
+
+impl Volumes {
+    /// Sends the assignments to the replication state machine if they have changed.
+    pub(crate) fn advance(&mut self, env: &mut Env, tasks: &Tasks, store: &Records) {
+        let outdated = store.outdated_volumes(env.view.registers(), env.handled);
+        self.stale |= outdated != self.outdated;
+        self.outdated = outdated;
+        let changed_at = Some(env.view.member_state_changed_at());
+        let stale = std::mem::take(&mut self.stale) || self.derived_for != changed_at;
+        if !stale || env.view.is_shared() {
+            return;
+        }
+        if self.derived_for != changed_at {
+            // A standby may have left permanently, and a new member may be able to keep a copy.
+            let own = tasks.slots().keys().map(|slot_id| slot_id.service);
+            let written = own.filter(|id| {
+                env.view.services().get(*id).is_some_and(|service| !service.writer_terms.is_empty())
+            });
+            env.agenda.mark_dirty(written);
+        }
+        self.derived_for = changed_at;
+        let is_local =
+            |slot_id: &SlotId| tasks.slots().contains_key(slot_id) || tasks.is_stopping(*slot_id);
+        self.mounted.retain(|slot_id, _| is_local(slot_id));
+        self.moves.retain(|slot_id, it| is_local(slot_id) && it.is_active(env.handled));
+        self.cancel_outdated_takeovers(env, tasks);
+        self.forget_ended_terms(env, tasks);
+        let assignments = self.volume_assignments(env, tasks);
+        let is_idle = |assignment: &VolumeAssignment| {
+            matches!(assignment.role, VolumeRole::Primary { running: false, .. })
+        };
+        self.flushed.retain(|volume, _| assignments.get(volume).is_some_and(is_idle));
+        let promoted = |assignment: &VolumeAssignment| match &assignment.role {
+            VolumeRole::Promoting(promotion) => promotion.task,
+            _ => None,
+        };
+        self.ready.retain(|task| assignments.values().any(|it| promoted(it) == Some(*task)));
+        if assignments != *self.assignments {
+            self.assignments = Arc::new(assignments);
+            env.out.push(Effect::Volumes(Arc::clone(&self.assignments)));
+        }
+    }
+
+    fn volume_assignments(&self, env: &Env, tasks: &Tasks) -> VolumeAssignments {
+        let mut assignments = VolumeAssignments::new();
+        let overwritten = self.overwritten_volumes(&env.view);
+        let mut written = self.written_volumes(&env.view, tasks);
+        written.extend(overwritten.iter().cloned());
+        for term in env.view.writer_terms().with_removed() {
+            if term.removed {
+                // A container that is still starting would create the volume again, and leave data in it.
+                let is_used = written.contains(&term.volume);
+                let role = if is_used { VolumeRole::InUse } else { VolumeRole::Removed };
+                let assignment = VolumeAssignment {
+                    removed: Some(term.epoch),
+                    ..new_assignment(&term.volume, role)
+                };
+                assignments.insert(term.volume.clone(), assignment);
+                continue;
+            }
+            let group = env.view.writer_terms().group_of(term);
+            if group.first().is_some_and(|first| first.volume == term.volume) {
+                assignments
+                    .insert(term.volume.clone(), self.recorded_assignment(env, &group, &written));
+            }
+        }
+        let for_tasks =
+            tasks.slots().keys().flat_map(|slot_id| self.promotions_for(env, tasks, *slot_id));
+        for (volume, promotion) in for_tasks.chain(self.takeovers(env)) {
+            if overwritten.contains(&volume) || self.outdated.contains(&WriterTerm::key(&volume)) {
+                continue;
+            }
+            let role = VolumeRole::Promoting(promotion);
+            let assignment = match assignments.remove(&volume) {
+                Some(recorded) => VolumeAssignment { role, ..recorded },
+                None => new_assignment(&volume, role),
+            };
+            assignments.insert(volume, assignment);
+        }
+        add_settings(&env.view, &mut assignments);
+        assignments
+    }
+
+    /// `group` is not empty, and its records agree on the writer and the term.
+    fn recorded_assignment(
+        &self,
+        env: &Env,
+        group: &[&WriterTerm],
+        written: &BTreeSet<String>,
+    ) -> VolumeAssignment {
+        let (first, in_sync) = (group[0], WriterTerm::in_sync_for_all(group.iter().copied()));
+        let running = group.iter().any(|term| written.contains(&term.volume));
+        let copied = in_sync.iter().any(|member| *member != first.writer);
+        let role = if first.writer == env.me && self.is_clone && !running {
+            // A handover would roll the standbys and the successor back to the time of cloning.
+            VolumeRole::InUse
+        } else if first.writer == env.me {
+            let moving = self.moves.values().any(|it| it.volume == first.volume);
+            let recheck = self.rechecking.contains(&first.volume).then_some(self.last_recheck);
+            VolumeRole::Primary { copies: first.copies.clone(), in_sync, running, moving, recheck }
+        } else if running {
+            VolumeRole::InUse
+        } else if first.copies.contains(&env.me) {
+            VolumeRole::Secondary { writer: first.writer }
+        } else {
+            // The record may name only hosts that are gone, such as this one before its data directory was wiped.
+            let is_live = |id: &NodeId| env.view.members().holds_claims(*id);
+            let has_standby = first.copies.is_empty() || in_sync.iter().any(is_live);
+            VolumeRole::Idle { redundant: is_live(&first.writer) && !first.missing && has_standby }
+        };
+        let member =
+            |term: &&WriterTerm| GroupVolume { name: term.volume.clone(), history: term.history() };
+        let volumes = group.iter().map(member).collect();
+        VolumeAssignment {
+            volumes,
+            epoch: first.epoch,
+            copied,
+            ..new_assignment(&first.volume, role)
+        }
+    }
+
+    /// The volumes that a container on this host mounts, or may mount at any moment.
+    pub(super) fn written_volumes(&self, view: &View, tasks: &Tasks) -> BTreeSet<String> {
+        let running = tasks.slots().iter().filter(|(_, own)| {
+            own.waits_for.is_some()
+                || own.runs().any(|run| !run.is_unstarted())
+                || !own.awaits_volume
+        });
+        let stopping = tasks.stopping().values().map(|task| task.slot_id);
+        let slot_ids = running.map(|(slot_id, _)| *slot_id).chain(stopping);
+        let volumes = |slot_id: SlotId| match view.services().get(slot_id.service) {
+            Some(service) => service.volumes_of(slot_id.slot),
+            None => self.mounted.get(&slot_id).cloned().unwrap_or_default(),
+        };
+        slot_ids.flat_map(volumes).collect()
+    }
+
+    /// Whether a task of a removed service that may mount the volume is still stopping here.
+    pub(super) fn is_used_by_removed_service(
+        &self,
+        env: &Env,
+        tasks: &Tasks,
+        volume: &str,
+    ) -> bool {
+        let unknown = env.handled < env.started.at + UNKNOWN_MOUNTS;
+        tasks.stopping().values().any(|task| {
+            let mounted = self.mounted.get(&task.slot_id);
+            env.view.services().get(task.slot_id.service).is_none()
+                && mounted.map_or(unknown, |volumes| volumes.iter().any(|it| it == volume))
+        })
+    }
+
+    /// The promotions that a slot's task needs, by the first volume of each recorded group. Volumes with different histories are
+    /// fetched separately.
+    fn promotions_for(
+        &self,
+        env: &Env,
+        tasks: &Tasks,
+        slot_id: SlotId,
+    ) -> BTreeMap<String, PromotionRequest> {
+        let mut promotions = BTreeMap::new();
+        let service = env.view.services().get(slot_id.service);
+        let Some(service) = service.filter(|it| !it.is_companion_slot(slot_id.slot)) else {
+            return promotions;
+        };
+        let (Some(spec), Some(own)) = (service.active(), tasks.slots().get(&slot_id)) else {
+            return promotions;
+        };
+        let stopping = own.waits_for.is_some() || tasks.is_stopping(slot_id);
+        let Some(run) = own.run.as_ref().filter(|_| !stopping) else { return promotions };
+        let (epoch, task) = (own.epoch.0, run.id());
+        for volume in service.volumes_of(slot_id.slot) {
+            let record = env.view.writer_terms().get(&volume);
+            let needed = if run.is_unstarted() {
+                self.confirmed_terms.get(&volume) != Some(&(epoch, Some(task)))
+            } else {
+                // A volume that has joined the group of a running task, for a companion or for the next task.
+                let is_mine = |it: &WriterTerm| (it.writer, it.epoch) == (env.me, epoch);
+                !record.is_some_and(is_mine)
+                    && !may_mount(run, &volume)
+                    && holds_best_claim(env, slot_id)
+            };
+            // With the lease, nothing newer can be written elsewhere.
+            if !needed
+                || !self.may_write(&env.view, &volume, spec, env.handled)
+                || record.is_some_and(|record| record.epoch > epoch)
+                || self.is_used_by_removed_service(env, tasks, &volume)
+            {
+                continue;
+            }
+            let group = recorded_group(&env.view, &volume);
+            let labels = mount_labels(&service.task_template, &volume);
+            let promotion = PromotionRequest {
+                task: Some(task),
+                labels,
+                ..promotion_params(env, &group, Some(slot_id), epoch)
+            };
+            promotions.insert(names(&group).into_iter().next().unwrap_or(volume), promotion);
+        }
+        promotions
+    }
+}
+
+/// Builds the parameters of a promotion. `group` is empty for a volume without a record, in which case any member
+/// may have data.
+pub(super) fn promotion_params(
+    env: &Env,
+    group: &[&WriterTerm],
+    slot_id: Option<SlotId>,
+    epoch: u64,
+) -> PromotionRequest {
+    let members = env.view.members();
+    let last = group.first().map(|term| term.writer);
+    let reached = |id: &NodeId| *id != env.me && members.holds_claims(*id);
+    let mut ask: BTreeSet<NodeId> = group.iter().flat_map(|it| &it.copies | &it.in_sync).collect();
+    let is_down = |id: &NodeId| {
+        *id != env.me && !reached(id) && members.get(*id).is_some_and(|it| it.is_member())
+    };
+    let suspects = ask.iter().copied().chain(last).filter(is_down).collect();
+    match slot_id.filter(|_| last.is_some()) {
+        Some(slot_id) => ask.extend(likely_former_standbys(env, slot_id, &ask)),
+        None => ask.extend(members.other_live(env.me)),
+    }
+    let has_engine = |id: &NodeId| {
+        let profile = members.get(*id).and_then(|member| member.profile.as_ref());
+        profile.is_some_and(|profile| profile.runtime == "docker")
+    };
+    ask.retain(|id| reached(id) && has_engine(id));
+    let reached = last.as_ref().is_some_and(reached);
+    PromotionRequest {
+        epoch,
+        task: None,
+        last,
+        writer_alive: reached,
+        writer_left: last.is_some_and(|id| members.state(id) == Some(MemberState::Left)),
+        peers: ask,
+        suspects,
+        in_sync: WriterTerm::in_sync_for_all(group.iter().copied()),
+        takeover: None,
+        labels: Labels::new(),
+    }
+}
+
+fn new_assignment(volume: &str, role: VolumeRole) -> VolumeAssignment {
+    let volumes = vec![GroupVolume { name: volume.to_owned(), history: History::default() }];
+    VolumeAssignment {
+        volumes,
+        epoch: 0,
+        role,
+        copied: false,
+        removed: None,
+        policy: VolumePolicy::default(),
+        older_members: BTreeSet::new(),
+    }
+}
+
+/// Adds the settings that do not depend on this host's role.
+fn add_settings(view: &View, assignments: &mut VolumeAssignments) {
+    if assignments.is_empty() {
+        return;
+    }
+    let groups = groups_by_volume(view);
+    let older = view.members().iter().filter(|(_, member)| {
+        member.profile.as_ref().is_some_and(|profile| !profile.supports(Feature::VolumeProtection))
+    });
+    let older: BTreeSet<NodeId> = older.map(|(id, _)| id).collect();
+    for assignment in assignments.values_mut() {
+        let group = assignment.volumes.iter().find_map(|volume| groups.get(&volume.name));
+        assignment.policy = group.map(|group| group.policy).unwrap_or_default();
+        assignment.older_members.clone_from(&older);
+    }
+}
+
+/// The labels that the engine would give the volume if the task created it.
+fn mount_labels(template: &TaskTemplate, volume: &str) -> Labels {
+    let mount =
+        template.container().mounts.iter().find(|it| super::may_expand_to(&it.source, volume));
+    [(volume.to_owned(), mount.map(|it| it.volume_options.labels.clone()).unwrap_or_default())]
+        .into()
+}

@@ -1,0 +1,297 @@
+//! Chooses the standby hosts of a replication group.
+//!
+//! A standby copy stays where it is, unless a host that suits the group's companions better is free or rebalancing needs the copy
+//! on its target. A new copy goes to another zone first, then to the host with the fewest standby copies, then by the slot's hash.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use membership::id::NodeId;
+use membership::member::MemberState;
+use membership::time::{Millis, Now};
+use placement::{Cluster, misplaced, race};
+use shoal_model::slot::{Slot, SlotId};
+use shoal_model::spec::ServiceSpec;
+
+use crate::desired::groups::ReplicationGroup;
+use crate::desired::services::Service;
+use crate::desired::writer_terms::WriterTerm;
+use crate::env::Env;
+use crate::view::View;
+use crate::view::affinity::suits;
+use crate::view::to_placement::weight_of;
+use crate::volumes::Volumes;
+
+/// How long a standby may be down before another member gets a full new copy.
+const STANDBY_DOWN_GRACE: Millis = Millis(600_000);
+/// Maximum number of members polled for a newer copy, in addition to the current standbys.
+const MAX_POLLED_MEMBERS: usize = 15;
+/// A member whose disk was full is considered again after this long.
+const DISK_FULL_RETRY: Millis = Millis(3_600_000);
+
+impl Volumes {
+    /// Whether this node holds the leases that tasks of `spec` need to write the group.
+    pub(crate) fn is_leased(
+        &self,
+        view: &View,
+        group: &ReplicationGroup,
+        spec: &ServiceSpec,
+        now: Now,
+    ) -> bool {
+        group.volumes.iter().all(|volume| self.may_write(view, volume, spec, now.at))
+    }
+
+    /// Chooses the standby hosts for the volumes that this node writes.
+    pub(super) fn choose_standbys(
+        &mut self,
+        env: &mut Env,
+        slot_id: SlotId,
+        service: &Service,
+        spec: &ServiceSpec,
+        term: &WriterTerm,
+        now: Now,
+    ) -> BTreeSet<NodeId> {
+        let (Some(replication), Slot::Index(index)) = (&spec.replication, slot_id.slot) else {
+            return BTreeSet::new();
+        };
+        self.full.retain(|_, since| now.at < *since + DISK_FULL_RETRY);
+        let request = env.view.request_for_data(service.id, spec);
+        let cluster = env.view.cluster();
+        let open: BTreeSet<NodeId> = cluster
+            .hosts()
+            .map(|host| host.id)
+            .filter(|id| *id != env.me && misplaced(cluster, &request, *id).is_none())
+            // `misplaced` does not reject a host that is down.
+            .filter(|id| env.view.members().holds_claims(*id))
+            .collect();
+        let away: BTreeMap<NodeId, _> = term
+            .copies
+            .iter()
+            .filter_map(|id| Some((*id, env.view.members().get(*id)?)))
+            .filter(|(_, member)| member.is_member() && member.state == MemberState::Down)
+            .map(|(id, member)| (id, member.since + STANDBY_DOWN_GRACE))
+            .filter(|(_, until)| now.at < *until)
+            .collect();
+        let full = self.full.keys().filter(|(volume, _)| *volume == term.volume);
+        let full = full.map(|(_, id)| *id).collect();
+        let order = |id: NodeId| race(service.id, index, id, weight_of(cluster, id));
+        let group = service.group_of(slot_id.slot);
+        let companions = group.map(|it| env.view.companion_requests(it)).unwrap_or_default();
+        let unsuited = |id: NodeId| companions.iter().filter(|it| !suits(cluster, it, id)).count();
+        let is_drained = |id: &NodeId| env.view.members().state(*id) == Some(MemberState::Draining);
+        let candidates = StandbyCandidates {
+            drained: term.copies.iter().copied().filter(is_drained).collect(),
+            unsuited: cluster.hosts().map(|host| (host.id, unsuited(host.id))).collect(),
+            standbys: standbys_beside(env, slot_id),
+            target: rebalancing_target(env, slot_id, now),
+            open,
+            full,
+            away: away.keys().copied().collect(),
+            writer: env.me,
+            term,
+        };
+        let chosen = choose(replication.copies as usize, &candidates, cluster, order);
+        let full = self.full.values().map(|since| *since + DISK_FULL_RETRY);
+        if let Some(until) = away.into_values().chain(full).min() {
+            env.agenda.at(service.id, until);
+        }
+        chosen
+    }
+}
+
+/// Reachable members outside `known` that may have been standbys. A recent standby still has its copy, which may be
+/// newer than those of the current ones. Former standbys are not recorded, but the hash ranks the likely ones
+/// first.
+pub(super) fn likely_former_standbys(
+    env: &Env,
+    slot_id: SlotId,
+    known: &BTreeSet<NodeId>,
+) -> Vec<NodeId> {
+    let Slot::Index(index) = slot_id.slot else { return Vec::new() };
+    let cluster = env.view.cluster();
+    let others = cluster
+        .hosts()
+        .map(|host| host.id)
+        .filter(|id| *id != env.me && !known.contains(id) && env.view.members().holds_claims(*id));
+    let mut others: Vec<NodeId> = others.filter(|id| !env.view.is_foreign(*id)).collect();
+    others.sort_by_key(|id| race(slot_id.service, index, *id, weight_of(cluster, *id)));
+    others.truncate(MAX_POLLED_MEMBERS);
+    others
+}
+
+/// For each host, the other groups that have a standby copy there: those written on this host, and all.
+fn standbys_beside(env: &Env, slot_id: SlotId) -> BTreeMap<NodeId, (usize, usize)> {
+    let mut counts: BTreeMap<NodeId, (usize, usize)> = BTreeMap::new();
+    for service in env.view.services().volume_users() {
+        let owned = service.writer_terms.iter().filter(|(index, _)| {
+            let slot = Slot::Index(**index);
+            !service.is_companion_slot(slot) && slot_id != SlotId { service: service.id, slot }
+        });
+        for (_, term) in owned {
+            for host in &term.copies {
+                let (of_this_host, all) = counts.entry(*host).or_default();
+                *of_this_host += usize::from(term.writer == env.me);
+                *all += 1;
+            }
+        }
+    }
+    counts
+}
+
+/// The host that rebalancing will move this slot to once it has a standby copy.
+fn rebalancing_target(env: &Env, slot_id: SlotId, now: Now) -> Option<NodeId> {
+    let is_quiet = now.at.since(env.view.member_state_changed_at()) >= env.settings.rebalance_after;
+    if !is_quiet || env.settings.rebalance_every == Millis::ZERO {
+        return None;
+    }
+    let next = env.view.next_spreading_move(env.me);
+    next.filter(|(moved, _)| *moved == slot_id).map(|(_, to)| to)
+}
+
+struct StandbyCandidates<'t> {
+    /// Hosts that can keep a copy.
+    open: BTreeSet<NodeId>,
+    /// Hosts that had no space for the copy. They are chosen only as a last resort, and then report the problem.
+    full: BTreeSet<NodeId>,
+    /// Current standbys that have been down for only a short time.
+    away: BTreeSet<NodeId>,
+    /// Drained hosts that have a copy, in sync or not.
+    drained: BTreeSet<NodeId>,
+    /// For each host, the number of companions whose constraints it does not satisfy.
+    unsuited: BTreeMap<NodeId, usize>,
+    /// See [`standbys_beside`].
+    standbys: BTreeMap<NodeId, (usize, usize)>,
+    /// See [`rebalancing_target`].
+    target: Option<NodeId>,
+    writer: NodeId,
+    term: &'t WriterTerm,
+}
+
+fn choose<O: Ord>(
+    count: usize,
+    candidates: &StandbyCandidates<'_>,
+    cluster: &Cluster,
+    order: impl Fn(NodeId) -> O,
+) -> BTreeSet<NodeId> {
+    let StandbyCandidates { open, full, away, drained, unsuited, standbys, target, writer, term } =
+        candidates;
+    let zone = |id: NodeId| cluster.host(id).map(|host| host.zone.clone()).unwrap_or_default();
+    let mut zones = BTreeSet::from([zone(*writer)]);
+    let mut chosen: Vec<NodeId> = Vec::new();
+    while chosen.len() < count {
+        let waited_for = away.iter().filter(|id| !full.contains(id));
+        let free = open.iter().chain(waited_for).copied().filter(|id| !chosen.contains(id));
+        let rank = |id: &NodeId| {
+            let has_copy = term.copies.contains(id) && !full.contains(id);
+            let fit = (full.contains(id), *target != Some(*id), unsuited.get(id));
+            let spread = (zones.contains(&zone(*id)), standbys.get(id));
+            let is_in_sync = has_copy && term.in_sync.contains(id);
+            (
+                fit,
+                !has_copy,
+                !is_in_sync,
+                away.contains(id),
+                (!has_copy).then_some(spread),
+                order(*id),
+            )
+        };
+        let Some(next) = free.min_by_key(rank) else { break };
+        zones.insert(zone(next));
+        chosen.push(next);
+    }
+    // Keep the in-sync copy on a drained host until enough other copies are in sync.
+    let in_sync = chosen.iter().filter(|id| term.in_sync.contains(id)).count();
+    let leaving = term.in_sync.iter().copied().filter(|id| !chosen.contains(id) && id != writer);
+    let spare: Vec<NodeId> = leaving.take(count - in_sync.min(count)).collect();
+    let mut chosen: BTreeSet<NodeId> = chosen.into_iter().chain(spare).collect();
+    // Without another host to take it, a copy on a drained host is rebuilt rather than given up.
+    let missing = count.saturating_sub(chosen.len());
+    chosen.extend((drained - &chosen).into_iter().take(missing));
+    chosen
+}
+
+#[cfg(test)]
+mod tests {
+    use membership::member::Resources;
+    use placement::{Accepts, Host};
+
+    use super::*;
+
+    fn cluster(zones: &[&str]) -> Cluster {
+        let host = |(id, zone): (usize, &&str)| Host {
+            id: NodeId(id as u128),
+            name: format!("h{id}"),
+            zone: (*zone).to_owned(),
+            node_labels: BTreeMap::new(),
+            engine_labels: BTreeMap::new(),
+            role: String::new(),
+            os: "linux".to_owned(),
+            arch: "x86_64".to_owned(),
+            ip: std::net::IpAddr::from([10, 0, 0, 1]),
+            capacity: Resources::default(),
+            accepts: Accepts::Yes,
+        };
+        Cluster::new(zones.iter().enumerate().map(host))
+    }
+
+    fn term(copies: &[u128], in_sync: &[u128]) -> WriterTerm {
+        let nodes = |ids: &[u128]| ids.iter().map(|id| NodeId(*id)).collect();
+        WriterTerm {
+            v: 1,
+            volume: "db".to_owned(),
+            writer: NodeId(0),
+            epoch: 1,
+            since_ms: 0,
+            copies: nodes(copies),
+            in_sync: nodes(in_sync),
+            gaps: BTreeMap::new(),
+            known_epochs: BTreeSet::new(),
+            group: Vec::new(),
+            joined: BTreeMap::new(),
+            missing: false,
+            removed: false,
+        }
+    }
+
+    #[test]
+    fn copies_prefer_other_zones_stay_put_and_are_retained_during_a_move() {
+        let cluster = cluster(&["a", "a", "b", "b", "c"]);
+        let pick =
+            |count, open: &[u128], full: &[u128], away: &[u128], term: &WriterTerm| -> Vec<u128> {
+                let nodes = |ids: &[u128]| ids.iter().map(|id| NodeId(*id)).collect();
+                let candidates = StandbyCandidates {
+                    open: nodes(open),
+                    full: nodes(full),
+                    away: nodes(away),
+                    drained: &term.copies - &(&nodes(open) | &nodes(away)),
+                    unsuited: BTreeMap::new(),
+                    standbys: BTreeMap::new(),
+                    target: None,
+                    writer: NodeId(0),
+                    term,
+                };
+                choose(count, &candidates, &cluster, |id| id).into_iter().map(|id| id.0).collect()
+            };
+        let none = term(&[], &[]);
+        assert_eq!(pick(1, &[1, 2, 3, 4], &[], &[], &none), [2]);
+        assert_eq!(pick(2, &[1, 2, 3, 4], &[], &[], &none), [2, 4], "one in each zone");
+        assert_eq!(pick(3, &[1], &[], &[], &none), [1], "no more than there are hosts");
+        let kept = term(&[3], &[3]);
+        assert_eq!(pick(1, &[1, 2, 3, 4], &[], &[], &kept), [3], "an existing copy stays");
+        assert_eq!(
+            pick(1, &[1, 2, 4], &[], &[3], &kept),
+            [3],
+            "even while its host is briefly down"
+        );
+        assert_eq!(pick(1, &[1, 2, 4], &[], &[], &kept), [2, 3], "until the new copy is in sync");
+        assert_eq!(pick(1, &[1, 2, 4], &[], &[], &term(&[2, 3], &[2, 3])), [2]);
+        let damaged = term(&[3], &[]);
+        assert_eq!(pick(1, &[], &[], &[], &damaged), [3], "a drained host is better than none");
+        assert_eq!(pick(1, &[2], &[], &[], &damaged), [2]);
+        assert_eq!(
+            pick(1, &[1, 2, 3], &[2, 3], &[], &term(&[2], &[])),
+            [1],
+            "a host with free space is preferred"
+        );
+        assert_eq!(pick(1, &[2, 3], &[2, 3], &[], &term(&[2], &[])), [2], "no host has free space");
+    }
+}

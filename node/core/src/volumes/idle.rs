@@ -1,0 +1,170 @@
+//! Keeps a volume replicated while no task uses it: its service is scaled down, has finished or was removed.
+//!
+//! Hosts are replaced over time, and the last one with the data would take it away. The writer therefore replaces
+//! standbys that have left, and a standby succeeds a writer that has left. A host that is only down is waited for, because
+//! it may have begun a later term.
+
+use std::collections::BTreeSet;
+
+use membership::id::NodeId;
+use membership::member::MemberState;
+use membership::time::{Millis, Now};
+use placement::misplaced;
+use shoal_model::slot::{Phase, Slot, SlotId};
+
+use crate::desired::writer_terms::WriterTerm;
+use crate::env::Env;
+use crate::records::queue::{Batch, Origin};
+use crate::tasks::Tasks;
+use crate::view::View;
+use crate::volumes::reports::draft_terms;
+use crate::volumes::takeover::slots_using;
+use crate::volumes::{VolumeReconciler, Volumes, may_expand_to, recorded_group};
+
+/// How long the member states must have been unchanged, so that the records of a returning member have arrived.
+const MIN_STABLE_TIME: Millis = Millis(5_000);
+
+impl VolumeReconciler<'_> {
+    pub(crate) fn maintain_idle_volumes(&mut self, now: Now) {
+        let (view, me) = (&self.env.view, self.env.me);
+        if now.at < view.member_state_changed_at() + MIN_STABLE_TIME
+            || !view.members().has_majority()
+            || self.peers.may_lack_records(now.at)
+            || self.store.busy()
+            || self.volumes.is_clone
+        {
+            return;
+        }
+        let written = self.volumes.written_volumes(view, self.tasks);
+        let held = groups_on(view, me).filter(|term| !written.contains(&term.volume));
+        for term in Vec::from_iter(held) {
+            let view = &self.env.view;
+            if !term.copies.iter().all(|id| is_reachable(view, *id) || has_left(view, *id)) {
+                continue;
+            }
+            if term.writer == me {
+                self.replace_standbys(&term, now);
+            } else if has_left(view, term.writer)
+                && term.in_sync.iter().find(|id| is_reachable(view, **id)) == Some(&me)
+                && is_idle(view, &term.volume)
+            {
+                self.fail_over_without_task(&term, now);
+            }
+        }
+    }
+
+    fn replace_standbys(&mut self, first: &WriterTerm, now: Now) {
+        let view = &self.env.view;
+        let mut copies = first.copies.clone();
+        copies.retain(|id| !has_left(view, *id));
+        let is_at_risk = copies.is_empty()
+            || !copies.iter().chain([&first.writer]).any(|id| is_staying(view, *id));
+        let needed = (first.copies.len() - copies.len()).max(usize::from(is_at_risk));
+        if needed == 0 || !is_idle(view, &first.volume) {
+            return;
+        }
+        let mut free = Vec::from_iter(&eligible_standbys(view, first) - &copies);
+        // Both ids are hashes, so this spreads the volumes over the hosts.
+        let key = WriterTerm::key(&first.volume).id;
+        free.sort_by_key(|id| id.0 ^ key);
+        copies.extend(free.into_iter().take(needed));
+        if copies == first.copies || !self.is_term_current(&first.volume, now) {
+            return;
+        }
+        let terms = Vec::from_iter(recorded_group(view, &first.volume).into_iter().map(|term| {
+            WriterTerm { in_sync: &first.in_sync & &copies, copies: copies.clone(), ..term.clone() }
+        }));
+        if let Ok(records) = draft_terms(self.env, self.peers, self.store, &terms, now) {
+            self.store.push(Batch { records, origin: Origin::Own });
+        }
+    }
+}
+
+impl Volumes {
+    /// A volume whose latest data the cluster would lose if this host left now.
+    pub(crate) fn volume_needed_here(&self, env: &Env, tasks: &Tasks) -> Option<String> {
+        let view = &env.view;
+        let is_needed = |term: &WriterTerm| {
+            if term.writer != env.me {
+                return !has_safe_holder(view, term, other_holders(term, env.me));
+            }
+            let flushed = self.standbys_with_final_changes(view, tasks, &term.volume);
+            // Without an engine no final round can be sent.
+            let holders =
+                if tasks.engine_ok() { &flushed & &term.in_sync } else { term.in_sync.clone() };
+            self.missing.get(&term.volume) != Some(&term.epoch)
+                && !has_safe_holder(view, term, holders)
+        };
+        groups_on(view, env.me).find(is_needed).map(|term| term.volume)
+    }
+}
+
+/// The groups whose data the cluster would lose with this host.
+pub(crate) fn last_copies_on(view: &View, host: NodeId) -> impl Iterator<Item = WriterTerm> {
+    groups_on(view, host)
+        .filter(move |term| !has_safe_holder(view, term, other_holders(term, host)))
+}
+
+/// The hosts that may get a new standby copy. The constraints of the volume's services apply even without replicas.
+pub(crate) fn eligible_standbys(view: &View, term: &WriterTerm) -> BTreeSet<NodeId> {
+    let members = view.members().iter().filter(|(id, member)| {
+        let has_engine = member.profile.as_ref().is_some_and(|it| it.runtime == "docker");
+        *id != term.writer && has_engine && member.is_member() && is_staying(view, *id)
+    });
+    let mut hosts: BTreeSet<NodeId> = members.map(|(id, _)| id).collect();
+    let mut copies = None;
+    for service in view.services().volume_users() {
+        let Some(spec) = service.active() else { continue };
+        let Some(replication) = &spec.replication else { continue };
+        if replication.names.iter().any(|name| may_expand_to(name, &term.volume)) {
+            let request = view.request_for_data(service.id, spec);
+            hosts.retain(|id| misplaced(view.cluster(), &request, *id).is_none());
+            copies = copies.max(Some(replication.copies));
+        }
+    }
+    if copies == Some(0) { BTreeSet::new() } else { hosts }
+}
+
+/// Whether no task runs on the volume, or is waiting to.
+pub(crate) fn is_idle(view: &View, volume: &str) -> bool {
+    !slots_using(view, volume).any(|(service, slot)| {
+        let mut open = view.occupancy(service.id).into_iter().flat_map(|it| it.open());
+        let mut claims = view.claims().on(SlotId { service: service.id, slot }).iter();
+        open.any(|open| Slot::Index(open.index) == slot)
+            || claims
+                .any(|(id, it)| it.phase != Phase::Complete && view.members().holds_claims(*id))
+    })
+}
+
+/// The first term of each group that the host has data of, with the standbys that are in sync for the whole group.
+fn groups_on(view: &View, host: NodeId) -> impl Iterator<Item = WriterTerm> {
+    let terms = view.writer_terms();
+    terms.iter().filter(move |term| term.has_data_on(host)).filter_map(|term| {
+        let group = terms.group_of(term);
+        let is_first = group.first()?.volume == term.volume;
+        is_first.then(|| WriterTerm { in_sync: WriterTerm::in_sync_for_all(group), ..term.clone() })
+    })
+}
+
+fn other_holders(term: &WriterTerm, host: NodeId) -> BTreeSet<NodeId> {
+    term.in_sync.iter().copied().chain([term.writer]).filter(|id| *id != host).collect()
+}
+
+/// A drained host may be about to go too, so it counts only if no other host can keep a copy.
+fn has_safe_holder(view: &View, term: &WriterTerm, holders: BTreeSet<NodeId>) -> bool {
+    holders.iter().any(|id| is_staying(view, *id))
+        || holders.iter().any(|id| is_reachable(view, *id))
+            && eligible_standbys(view, term).is_empty()
+}
+
+fn is_staying(view: &View, id: NodeId) -> bool {
+    view.members().state(id) == Some(MemberState::Alive)
+}
+
+fn is_reachable(view: &View, id: NodeId) -> bool {
+    matches!(view.members().state(id), Some(MemberState::Alive | MemberState::Draining))
+}
+
+fn has_left(view: &View, id: NodeId) -> bool {
+    view.members().state(id) == Some(MemberState::Left)
+}

@@ -1,0 +1,481 @@
+//! Determines which host writes a replicated volume and which hosts keep standby copies.
+//!
+//! A slot with replicated volumes is taken only by a host that has their data ([`WriterTerm`]). Before each of its tasks starts, the
+//! [replication state machine](shoal_replication) makes sure that the newest data is on the disk, and this node is recorded as
+//! the writer. A previous writer that is alive has stopped by then and sent its final round, so a planned move loses nothing.
+//!
+//! ```text
+//! claim -> lease -> promotion (fetch and verify) -> ready -> record on two disks -> task starts -> primary (rounds)
+//! ```
+
+mod assignments;
+mod copies;
+pub(crate) mod idle;
+mod leases;
+mod overwritten;
+mod reports;
+mod stranded;
+mod takeover;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use membership::id::{NodeId, TaskId};
+use membership::record::Key;
+use membership::time::{Instant, Millis, Now, Wall};
+use shoal_model::io::answers::WriterTermInfo;
+use shoal_model::io::volumes::VolumeAssignments;
+use shoal_model::slot::{Epoch, SlotId};
+use shoal_model::spec::{Partition, ServiceSpec};
+
+use crate::desired::groups::ReplicationGroup;
+use crate::desired::services::Service;
+use crate::desired::writer_terms::{HistoryGap, WriterTerm};
+use crate::env::Env;
+use crate::peers::state::Peers;
+use crate::records::Records;
+use crate::records::queue::{Batch, Origin};
+use crate::tasks::Tasks;
+use crate::tasks::edit::SlotEdit;
+use crate::tasks::own_slot::TaskRun;
+use crate::view::View;
+use crate::volumes::leases::LeaseState;
+use crate::volumes::reports::{draft_terms, warn_of_volume};
+
+pub(crate) use self::reports::report_keys;
+
+/// Minimum interval at which each of two concurrent writers overwrites the other's record.
+const ASSERT_INTERVAL: Millis = Millis(2_000);
+/// A planned move waits at most this long for the verification; the rest of it then happens after the stop.
+const VERIFICATION_TIMEOUT: Millis = Millis(3_600_000);
+/// A planned move that is not requested again within this time counts as cancelled.
+const MOVE_EXPIRY: Millis = Millis(20_000);
+
+/// State that is rebuilt after a restart.
+#[derive(Debug, Default)]
+pub(crate) struct Volumes {
+    /// The assignments that were last sent to the state machine.
+    assignments: Arc<VolumeAssignments>,
+    /// Whether an input of the assignments may have changed.
+    stale: bool,
+    /// The membership change that the assignments were last derived for.
+    derived_for: Option<Instant>,
+    /// The volumes whose latest record this node has failed to store. Another host may have become their writer.
+    outdated: BTreeSet<Key>,
+    /// The tasks whose data was reported as ready, in a promotion that has not been interrupted since.
+    ready: BTreeSet<TaskId>,
+    /// By volume: the term that is on two disks, and the task that may start in it.
+    confirmed_terms: BTreeMap<String, (u64, Option<TaskId>)>,
+    /// The records of each slot's term, once a task has started in it.
+    written_terms: BTreeMap<SlotId, Vec<WriterTerm>>,
+    /// By volume: a term that began with a failover, and a message about the data it may have lost.
+    lost: BTreeMap<String, (u64, String)>,
+    /// When this node last overwrote another writer's record.
+    asserted: BTreeMap<String, Instant>,
+    /// By the group's first volume.
+    takeovers: BTreeMap<String, takeover::PendingTakeover>,
+    moves: BTreeMap<SlotId, PlannedMove>,
+    /// The volumes of this node's slots, for the time after their service is removed.
+    mounted: BTreeMap<SlotId, Vec<String>>,
+    /// By the group's first volume: the standbys that have the final round.
+    flushed: BTreeMap<String, BTreeSet<NodeId>>,
+    /// The number of the latest recheck, and the first volumes of the groups that have not completed it.
+    last_recheck: u64,
+    rechecking: BTreeSet<String>,
+    /// By the group's first volume: the term whose data this host has lost.
+    missing: BTreeMap<String, u64>,
+    /// Members that had no space for a copy of a volume written here, and when they reported it.
+    full: BTreeMap<(String, NodeId), Instant>,
+    leases: LeaseState,
+    /// This process is a clone of the member, whose original may still be writing the member's volumes.
+    is_clone: bool,
+}
+
+/// A move that waits for the standby copies to be verified.
+#[derive(Debug)]
+struct PlannedMove {
+    /// The group's first volume.
+    volume: String,
+    since: Instant,
+    requested_at: Instant,
+    verified: bool,
+}
+
+impl PlannedMove {
+    fn is_active(&self, at: Instant) -> bool {
+        at < self.requested_at + MOVE_EXPIRY
+    }
+}
+
+impl Volumes {
+    pub(crate) fn at_start() -> Self {
+        Self { stale: true, ..Self::default() }
+    }
+
+    /// Notes that an input of the assignments or leases may have changed.
+    pub(crate) fn note_change(&mut self) {
+        self.stale = true;
+    }
+
+    /// Requires another promotion before a task that has been waiting starts. Its volume may have changed meanwhile.
+    pub(crate) fn repeat_promotion(&mut self, task: TaskId) {
+        for (_, confirmed) in self.confirmed_terms.values_mut() {
+            self.stale |= confirmed.take_if(|it| *it == task).is_some();
+        }
+    }
+
+    pub(crate) fn set_clone(&mut self, is_clone: bool) {
+        self.stale |= self.is_clone != is_clone;
+        self.is_clone = is_clone;
+    }
+
+    pub(crate) fn next_wake(&self) -> Option<Instant> {
+        self.leases.wake
+    }
+
+    /// Forgets confirmed terms that are already superseded: a later record may arrive after the confirmation, or
+    /// a member of an older version may have confirmed a record that had lost. Returns whether a record of one of the
+    /// volumes is still waiting for the disk.
+    fn forget_superseded_terms(&mut self, env: &Env, store: &Records, volumes: &[String]) -> bool {
+        for volume in volumes {
+            let term = env.view.writer_terms().get(volume).map(|it| (it.writer, it.epoch));
+            if self
+                .confirmed_terms
+                .get(volume)
+                .is_some_and(|(epoch, _)| term != Some((env.me, *epoch)))
+            {
+                self.confirmed_terms.remove(volume);
+            }
+        }
+        let mut keys = volumes.iter().map(|volume| WriterTerm::key(volume));
+        keys.any(|key| store.has_pending(key.kind, &(key.id..=key.id)))
+    }
+
+    /// Whether companions may use the volume on this host: the owner's slot here is the recorded writer, and is not leaving.
+    pub(crate) fn is_volume_open(&self, env: &Env, tasks: &Tasks, volume: &str) -> bool {
+        let term = env.view.writer_terms().get(volume);
+        let Some(term) = term.filter(|term| term.writer == env.me) else { return false };
+        let Some(slot_id) = slot_of_term(&env.view, tasks, volume, term.epoch) else {
+            return false;
+        };
+        let Some(own) = tasks.slots().get(&slot_id) else { return false };
+        let spec = env.view.services().get(slot_id.service).and_then(Service::active);
+        let leased = spec.is_some_and(|spec| self.may_write(&env.view, volume, spec, env.handled));
+        let begun = self.confirmed_terms.get(volume).is_some_and(|(epoch, _)| *epoch == term.epoch);
+        let usable =
+            (begun || own.is_taken()) && !self.is_used_by_removed_service(env, tasks, volume);
+        leased && usable && !own.handing_over
+    }
+
+    /// Whether the slot's task may be stopped for a planned move. The content of the standby copies is verified first,
+    /// so that this does not add to the downtime. The caller must repeat the call at least every few seconds.
+    pub(crate) fn prepare_move(
+        &mut self,
+        env: &mut Env,
+        tasks: &Tasks,
+        slot_id: SlotId,
+        now: Now,
+    ) -> bool {
+        let own = tasks.slots().get(&slot_id).filter(|own| own.is_taken());
+        let service = env.view.services().get(slot_id.service);
+        let volumes = service.map(|service| service.volumes_of(slot_id.slot)).unwrap_or_default();
+        let group =
+            volumes.first().map(|volume| recorded_group(&env.view, volume)).unwrap_or_default();
+        let writes =
+            |it: &&WriterTerm| it.writer == env.me && own.is_some() && !it.in_sync.is_empty();
+        let Some(first) = group.first().copied().filter(writes) else { return true };
+        let (volume, at) = (first.volume.clone(), now.at);
+        let new =
+            PlannedMove { volume: volume.clone(), since: at, requested_at: at, verified: false };
+        let planned = self.moves.entry(slot_id).or_insert(new);
+        (planned.volume, planned.requested_at) = (volume, at);
+        self.stale = true;
+        // Recheck at expiry, so that a cancelled move is dropped.
+        env.agenda.at(slot_id.service, at + MOVE_EXPIRY);
+        planned.verified || at >= planned.since + VERIFICATION_TIMEOUT
+    }
+
+    /// The standbys that have everything written on this host. Empty while a container may be writing.
+    pub(crate) fn standbys_with_final_changes(
+        &self,
+        view: &View,
+        tasks: &Tasks,
+        volume: &str,
+    ) -> BTreeSet<NodeId> {
+        let first = names(&recorded_group(view, volume)).into_iter().next();
+        let flushed = first.and_then(|first| self.flushed.get(&first));
+        flushed
+            .filter(|_| !self.written_volumes(view, tasks).contains(volume))
+            .cloned()
+            .unwrap_or_default()
+    }
+
+    /// Requests a new inspection of the copies that [`Self::standbys_with_final_changes`] relies on.
+    pub(crate) fn begin_recheck(&mut self) {
+        self.last_recheck += 1;
+        self.rechecking = self.flushed.keys().cloned().collect();
+        self.stale = true;
+    }
+
+    pub(crate) fn is_rechecking(&self) -> bool {
+        self.rechecking.iter().any(|volume| self.flushed.contains_key(volume))
+    }
+
+    /// Lists the replicated volumes.
+    pub(crate) fn replicated_volumes(&self, view: &View) -> Vec<WriterTermInfo> {
+        let is_restoring = |term: &WriterTerm| {
+            let mut group = term.group.iter().chain([&term.volume]);
+            group.any(|volume| self.takeovers.contains_key(volume))
+        };
+        let groups = groups_by_volume(view);
+        let is_up = |id: &NodeId| view.members().holds_claims(*id);
+        let info = |term: &WriterTerm| WriterTermInfo {
+            writer: view.node_name(term.writer),
+            since: Wall(term.since_ms),
+            copies: term.copies.iter().map(|id| (*id, view.node_name(*id))).collect(),
+            restoring: is_restoring(term),
+            in_sync: term.in_sync.clone(),
+            usable: term.in_sync.iter().copied().filter(is_up).collect(),
+            desired_copies: groups.get(&term.volume).map_or(0, |group| group.copies),
+            policy: groups.get(&term.volume).map(|group| group.policy).unwrap_or_default(),
+            volume: term.volume.clone(),
+        };
+        let mut all: Vec<WriterTermInfo> = view.writer_terms().iter().map(info).collect();
+        all.sort_by(|one, other| one.volume.cmp(&other.volume));
+        all
+    }
+}
+
+/// The replication group of each volume that a service mounts.
+fn groups_by_volume(view: &View) -> BTreeMap<&String, &Arc<ReplicationGroup>> {
+    view.services().volume_users().flat_map(|service| service.groups.iter()).collect()
+}
+
+fn names(group: &[&WriterTerm]) -> Vec<String> {
+    group.iter().map(|term| term.volume.clone()).collect()
+}
+
+/// Whether a mount's source, which may be a template, can expand to the volume's name.
+fn may_expand_to(source: &str, volume: &str) -> bool {
+    match source.split_once("{{").zip(source.rsplit_once("}}")) {
+        Some(((prefix, _), (_, suffix))) => volume.starts_with(prefix) && volume.ends_with(suffix),
+        None => source == volume,
+    }
+}
+
+fn may_mount(run: &TaskRun, volume: &str) -> bool {
+    run.task_spec.task_template.volume_names().any(|source| may_expand_to(source, volume))
+}
+
+/// The volume state with the lower components that recording a writer term needs.
+pub(crate) struct VolumeReconciler<'a> {
+    pub env: &'a mut Env,
+    pub tasks: &'a mut Tasks,
+    pub peers: &'a Peers,
+    pub store: &'a mut Records,
+    pub volumes: &'a mut Volumes,
+}
+
+impl VolumeReconciler<'_> {
+    /// Blocks tasks whose data is not here yet, and maintains the records of the volumes that running tasks write.
+    pub(crate) fn reconcile_volumes(&mut self, service: &Service, spec: &ServiceSpec, now: Now) {
+        if spec.replication.is_none() {
+            return;
+        }
+        self.volumes.stale = true;
+        for slot_id in self.tasks.slot_ids(service.id) {
+            let volumes = service.volumes_of(slot_id.slot);
+            self.volumes.mounted.insert(slot_id, volumes.clone());
+            if volumes.is_empty() || service.is_companion_slot(slot_id.slot) {
+                continue;
+            }
+            self.follow_later_term(slot_id, spec, &volumes, now);
+            let write_pending =
+                self.volumes.forget_superseded_terms(self.env, self.store, &volumes);
+            if write_pending {
+                self.env.agenda.at(service.id, now.at + Millis(100));
+            }
+            let stopping = self.tasks.is_stopping(slot_id);
+            let Some(own) = self.tasks.slots().get(&slot_id) else { continue };
+            let (epoch, run) = (own.epoch.0, own.run.as_ref());
+            let task = run.map(TaskRun::id);
+            let leased = |it: &String| self.volumes.may_write(&self.env.view, it, spec, now.at);
+            if run.is_some_and(|run| !run.may_have_container()) && !volumes.iter().all(leased) {
+                // Another host may write before the lease is granted again, so the promotion is repeated.
+                self.volumes.confirmed_terms.retain(|volume, _| !volumes.contains(volume));
+            }
+            let begun = |volume| {
+                task.is_some_and(|task| {
+                    self.volumes.confirmed_terms.get(volume) == Some(&(epoch, Some(task)))
+                })
+            };
+            let taken_over =
+                volumes.iter().any(|volume| self.volumes.takeovers.contains_key(volume));
+            let pending = stopping || write_pending || taken_over || !volumes.iter().all(begun);
+            let waiting =
+                run.filter(|run| pending && !stopping && run.is_unstarted()).map(TaskRun::id);
+            let writes = run.is_some_and(|run| !run.is_unstarted());
+            let mut lost = volumes.iter().filter_map(|volume| self.volumes.lost.get(volume));
+            let remark = lost.find(|(of, _)| *of == epoch).map(|(_, text)| text.clone());
+            self.tasks.edit(slot_id, SlotEdit::Volume { pending, remark });
+            let busy = volumes.iter().find(|volume| {
+                !self.volumes.may_write(&self.env.view, volume, spec, now.at)
+                    || self.volumes.is_used_by_removed_service(self.env, self.tasks, volume)
+            });
+            if let Some((task, volume)) = waiting.zip(busy) {
+                let reason =
+                    format!("until it is certain that no other task writes volume {volume}");
+                self.tasks.wait_for(slot_id, task, "waiting for its data", &reason, now);
+            }
+            let writes = writes || !pending && self.is_written_by_companion(&volumes, epoch);
+            if writes {
+                self.note_written_term(slot_id, &volumes, epoch);
+            } else {
+                self.restore_overwritten_term(slot_id, now);
+            }
+            if writes && holds_best_claim(self.env, slot_id) {
+                self.maintain_writer_term(slot_id, service, spec, &volumes, now);
+            }
+        }
+        self.replicate_stranded(service, spec, now);
+    }
+
+    /// Whether another local task uses the volumes in this node's term. It needs standbys even if the owner's task never
+    /// starts, for example because its network was removed.
+    fn is_written_by_companion(&self, volumes: &[String], epoch: u64) -> bool {
+        let view = &self.env.view;
+        let is_mine = |it: &WriterTerm| (it.writer, it.epoch) == (self.env.me, epoch);
+        let mut users = volumes.iter().flat_map(|volume| own_slots_using(view, self.tasks, volume));
+        volumes.iter().all(|volume| view.writer_terms().get(volume).is_some_and(is_mine))
+            && users.any(|slot_id| self.tasks.run(slot_id).is_some_and(|run| !run.is_unstarted()))
+    }
+
+    /// Handles a recorded term that is later than this slot's claim and has no matching claim: an operator took the
+    /// volume over, or the other writer's slot is gone. Epochs must not decrease, so the claim's epoch is raised.
+    fn follow_later_term(
+        &mut self,
+        slot_id: SlotId,
+        spec: &ServiceSpec,
+        volumes: &[String],
+        now: Now,
+    ) {
+        let records = volumes.iter().filter_map(|volume| self.env.view.writer_terms().get(volume));
+        let Some(latest) = records.max_by_key(|term| term.epoch) else { return };
+        let Some(own) = self.tasks.slots().get(&slot_id) else { return };
+        if latest.epoch <= own.epoch.0 || !holds_best_claim(self.env, slot_id) {
+            return;
+        }
+        if !own.is_taken() {
+            let epoch = Epoch(self.store.next_term_epoch(self.env, self.peers, latest.epoch, now));
+            self.tasks.claim(slot_id, epoch, now.at, None);
+        } else if spec.partition == Partition::Fenced && latest.writer != self.env.me {
+            // No member will grant the lease again, so the task would stay frozen.
+            self.tasks.stop(
+                slot_id,
+                now,
+                "another host has taken its volume over",
+                spec.stop_grace,
+            );
+        }
+    }
+
+    /// Records this node as the writer, along with the standby hosts, while a local task writes the volumes and has the
+    /// best claim. This overwrites any term recorded on the other side of a network partition.
+    fn maintain_writer_term(
+        &mut self,
+        slot_id: SlotId,
+        service: &Service,
+        spec: &ServiceSpec,
+        volumes: &[String],
+        now: Now,
+    ) {
+        let Some(own) = self.tasks.slots().get(&slot_id) else { return };
+        let (epoch, Some(run)) = (own.epoch.0, own.run.as_ref()) else { return };
+        let (mut before, mut group, mut asserts) = (Vec::new(), Vec::new(), false);
+        for volume in volumes {
+            let record = self.env.view.writer_terms().get(volume);
+            let is_mine = record.is_some_and(|it| (it.writer, it.epoch) == (self.env.me, epoch));
+            // A volume that the task does not mount joins the group by a promotion.
+            if !is_mine && !may_mount(run, volume) {
+                continue;
+            }
+            let mut term = WriterTerm::begin(record, volume, self.env.me, epoch, now.wall);
+            match record.filter(|_| !is_mine) {
+                Some(own) if own.writer == self.env.me => {
+                    term.record_gap(own.epoch, HistoryGap { writer: self.env.me, after: u64::MAX });
+                }
+                Some(other) => {
+                    term.record_gap(other.epoch, HistoryGap { writer: other.writer, after: 0 });
+                    term.in_sync.clear();
+                }
+                None => {}
+            }
+            term.set_group(volumes);
+            asserts |= !is_mine;
+            before.extend(record.cloned());
+            group.push(term);
+        }
+        let Some(mut first) = group.first().cloned() else { return };
+        // A partitioned host cannot know whether another host has started writing.
+        let leased = group
+            .iter()
+            .all(|term| self.volumes.may_write(&self.env.view, &term.volume, spec, now.at));
+        // The other writer asserts its term too, until each has received the other's claim.
+        let asserted = self.volumes.asserted.get(&first.volume);
+        let too_soon = asserts && asserted.is_some_and(|at| now.at < *at + ASSERT_INTERVAL);
+        if self.peers.in_initial_sync() || self.store.busy() || !leased || too_soon {
+            self.env.agenda.at(slot_id.service, now.at + Millis(1_000));
+            return;
+        }
+        first.in_sync = WriterTerm::in_sync_for_all(&group);
+        let copies = self.volumes.choose_standbys(self.env, slot_id, service, spec, &first, now);
+        for term in &mut group {
+            (term.in_sync, term.copies) = (&first.in_sync & &copies, copies.clone());
+        }
+        if group == before {
+            return;
+        }
+        if asserts {
+            self.volumes.asserted.insert(first.volume, now.at);
+        }
+        match draft_terms(self.env, self.peers, self.store, &group, now) {
+            Ok(records) => self.store.push(Batch { records, origin: Origin::Own }),
+            Err(error) => warn_of_volume(
+                self.env,
+                format!("the writer of a volume was not recorded: {error}"),
+            ),
+        }
+    }
+}
+
+fn holds_best_claim(env: &Env, slot_id: SlotId) -> bool {
+    let occupancy = env.view.occupancy(slot_id.service);
+    occupancy.and_then(|occupancy| occupancy.best(slot_id.slot)) == Some(env.me)
+}
+
+/// The records of the volumes that are replicated together with this one; empty if it has no record.
+fn recorded_group<'a>(view: &'a View, volume: &str) -> Vec<&'a WriterTerm> {
+    let terms = view.writer_terms();
+    terms.get(volume).map(|term| terms.group_of(term)).unwrap_or_default()
+}
+
+/// This node's slots whose replication group has the volume.
+fn own_slots_using<'a>(
+    view: &'a View,
+    tasks: &'a Tasks,
+    volume: &'a str,
+) -> impl Iterator<Item = SlotId> + 'a {
+    tasks.slots().keys().copied().filter(move |slot_id| {
+        let service = view.services().get(slot_id.service);
+        service.is_some_and(|it| it.volumes_of(slot_id.slot).iter().any(|name| name == volume))
+    })
+}
+
+/// This node's slot that owns the volume under this epoch.
+fn slot_of_term(view: &View, tasks: &Tasks, volume: &str, epoch: u64) -> Option<SlotId> {
+    own_slots_using(view, tasks, volume).find(|slot_id| {
+        let service = view.services().get(slot_id.service);
+        tasks.slots().get(slot_id).is_some_and(|own| own.epoch.0 == epoch)
+            && service.is_some_and(|service| !service.is_companion_slot(slot_id.slot))
+    })
+}

@@ -1,0 +1,267 @@
+//! Turns the reports of the replication state machine into records.
+
+use std::collections::BTreeSet;
+
+use membership::id::TaskId;
+use membership::record::{Key, Record};
+use membership::time::Now;
+use shoal_model::io::command::{CommandError, CommandErrorKind, Outcome, Reply, done, refused};
+use shoal_model::io::volumes::{Loss, Origin, Takeover, VolumeReport};
+use shoal_model::io::{Effect, Notice};
+use shoal_model::slot::short_text;
+
+use super::names;
+use crate::desired::conflict_copies::ConflictCopyRecord;
+use crate::desired::writer_terms::WriterTerm;
+use crate::env::Env;
+use crate::peers::state::Peers;
+use crate::records::{Records, json_body};
+use crate::tasks::Tasks;
+use crate::volumes::takeover::lacks_majority_for;
+use crate::volumes::{VolumeReconciler, Volumes, own_slots_using, recorded_group, slot_of_term};
+
+impl Volumes {
+    /// Notes that a task's data is ready when the report arrives. Its command may wait long for a slow disk, and a promotion
+    /// that is interrupted meanwhile must be repeated.
+    pub(crate) fn on_report_received(&mut self, report: &VolumeReport) {
+        if let VolumeReport::Ready { task, .. } = report {
+            self.ready.extend(*task);
+            self.stale = true;
+        }
+    }
+
+    /// Handles a term that is now on two disks, which allows the task to start.
+    ///
+    /// # Errors
+    /// Fails if the promotion was interrupted meanwhile. The volume was not in use then, and may have been changed.
+    pub(crate) fn on_term_confirmed(
+        &mut self,
+        env: &mut Env,
+        tasks: &Tasks,
+        volumes: &[String],
+        epoch: u64,
+        task: Option<TaskId>,
+    ) -> Result<(), CommandError> {
+        self.check_uninterrupted(tasks, task)?;
+        for volume in volumes {
+            self.confirmed_terms.extend(task.map(|task| (volume.clone(), (epoch, Some(task)))));
+            let users: BTreeSet<_> =
+                own_slots_using(&env.view, tasks, volume).map(|slot_id| slot_id.service).collect();
+            env.agenda.mark_dirty(users);
+        }
+        Ok(())
+    }
+
+    fn check_uninterrupted(&self, tasks: &Tasks, task: Option<TaskId>) -> Result<(), CommandError> {
+        let run = task.and_then(|task| tasks.run(tasks.slot_of(task)?));
+        if run.is_some_and(|run| run.is_unstarted() && !self.ready.contains(&run.id())) {
+            return Err(refused(CommandErrorKind::Conflict, "the promotion was interrupted"));
+        }
+        Ok(())
+    }
+}
+
+impl VolumeReconciler<'_> {
+    pub(crate) fn on_volume_report(&mut self, report: VolumeReport, now: Now) -> Outcome {
+        let mut records = Vec::new();
+        match report {
+            VolumeReport::Ready { volumes, epoch, task, after, origin } => {
+                return self.begin_term(&volumes, (epoch, after), task, origin, now);
+            }
+            VolumeReport::Waiting { volume, epoch, reason } => {
+                if let Some(slot_id) = slot_of_term(&self.env.view, self.tasks, &volume, epoch)
+                    && let Some(run) = self.tasks.run(slot_id).filter(|run| run.is_unstarted())
+                {
+                    self.tasks.wait_for(slot_id, run.id(), "waiting for its data", &reason, now);
+                }
+            }
+            VolumeReport::Copied { volume, epoch, to } => {
+                if !self.is_term_current(&volume, now) {
+                    let text =
+                        format!("another host may have become the writer of volume {volume}");
+                    return Err(refused(CommandErrorKind::Conflict, text));
+                }
+                let group: Vec<WriterTerm> = recorded_group(&self.env.view, &volume)
+                    .into_iter()
+                    .filter(|term| term.writer == self.env.me && term.epoch == epoch)
+                    .map(|term| WriterTerm { in_sync: &to & &term.copies, ..term.clone() })
+                    .collect();
+                records = draft_terms(self.env, self.peers, self.store, &group, now)?;
+            }
+            VolumeReport::Flushed { volume, to, .. } => {
+                self.volumes.flushed.insert(volume, to);
+                self.volumes.stale = true;
+            }
+            VolumeReport::Rechecked { volume, number } => {
+                if number == self.volumes.last_recheck {
+                    self.volumes.stale |= self.volumes.rechecking.remove(&volume);
+                }
+            }
+            VolumeReport::Verified { volume, .. } => {
+                for (slot_id, planned) in
+                    self.volumes.moves.iter_mut().filter(|it| it.1.volume == volume)
+                {
+                    planned.verified = true;
+                    self.env.agenda.mark_dirty([slot_id.service]);
+                }
+            }
+            VolumeReport::Missing { volume, epoch } => {
+                let users = self.env.view.services().volume_users();
+                let users = users.filter(|it| it.groups.contains_key(&volume)).map(|it| it.id);
+                self.env.agenda.mark_dirty(users);
+                self.volumes.missing.insert(volume, epoch);
+            }
+            VolumeReport::Full { volume, member } => {
+                self.volumes.full.insert((volume.clone(), member), now.at);
+                let term = self.env.view.writer_terms().get(&volume);
+                let slot_id =
+                    term.and_then(|it| slot_of_term(&self.env.view, self.tasks, &volume, it.epoch));
+                self.env.agenda.mark_dirty(slot_id.map(|slot_id| slot_id.service));
+            }
+            VolumeReport::ConflictCopy { volume, conflict } => {
+                let key = ConflictCopyRecord::key(self.env.me, &conflict);
+                if let Some(record) = self.env.view.registers().get(&key) {
+                    let reply = if record.is_tombstone() { Reply::Dismissed } else { done() };
+                    return Ok((records, reply));
+                }
+                let text = format!(
+                    "volume {volume} had data on {} that no other host has: it is kept there as the conflict copy {conflict} (shoal conflicts ls)",
+                    self.env.view.node_name(self.env.me)
+                );
+                self.env.out.push(Effect::Notice(Notice::Conflict { text }));
+                let conflict_copy = ConflictCopyRecord {
+                    v: 1,
+                    volume,
+                    name: conflict,
+                    host: self.env.me,
+                    since_ms: now.wall.0,
+                };
+                records.extend(self.store.draft(
+                    self.env,
+                    self.peers,
+                    key.kind,
+                    key.id,
+                    json_body(&conflict_copy)?,
+                    now,
+                )?);
+            }
+            VolumeReport::RestoreFailed { volume, reason } => {
+                self.volumes.takeovers.remove(&volume);
+                self.volumes.stale = true;
+                warn_of_volume(self.env, format!("volume {volume} was not restored: {reason}"));
+            }
+        }
+        Ok((records, done()))
+    }
+
+    /// Whether this node may update its term. The update would overwrite a later term that it has not received.
+    pub(super) fn is_term_current(&self, volume: &str, now: Now) -> bool {
+        let view = &self.env.view;
+        self.volumes.has_lease(view, volume, now.at).unwrap_or_else(|| {
+            !self.peers.may_lack_records(now.at) && !lacks_majority_for(view, volume)
+        })
+    }
+
+    /// Records this node as the writer of volumes whose data is here.
+    fn begin_term(
+        &mut self,
+        volumes: &[String],
+        (epoch, after): (u64, u64),
+        task: Option<TaskId>,
+        origin: Origin,
+        now: Now,
+    ) -> Outcome {
+        let first = volumes.first().cloned().unwrap_or_default();
+        let recorded = recorded_group(&self.env.view, &first);
+        let takeover = self.volumes.takeovers.get(&first).filter(|it| it.epoch == epoch);
+        let takeover = takeover.map(|pending| pending.takeover.clone());
+        let slot_id = volumes
+            .iter()
+            .find_map(|volume| slot_of_term(&self.env.view, self.tasks, volume, epoch));
+        let slot_id = slot_id.filter(|slot_id| {
+            task.is_some() && self.tasks.run(*slot_id).map(|run| run.id()) == task
+        });
+        let unchanged = recorded.first().map_or(0, |term| term.epoch) == after
+            && (recorded.is_empty() || names(&recorded) == volumes);
+        if !unchanged || slot_id.is_none() && takeover.is_none() {
+            let text = format!("this node is no longer to become the writer of volume {first}");
+            return Err(refused(CommandErrorKind::Conflict, text));
+        }
+        self.volumes.check_uninterrupted(self.tasks, task)?;
+        let service = slot_id.and_then(|slot_id| {
+            Some((self.env.view.services().get(slot_id.service)?, slot_id.slot))
+        });
+        let used =
+            service.map_or_else(|| volumes.to_vec(), |(service, slot)| service.volumes_of(slot));
+        let unused: Vec<String> = volumes.iter().filter(|it| !used.contains(it)).cloned().collect();
+        let term = |volume: &String| {
+            let before = recorded.iter().copied().find(|term| term.volume == *volume);
+            let mut term = WriterTerm::begin(before, volume, self.env.me, epoch, now.wall);
+            term.continue_from(before, origin);
+            term.set_group(if used.contains(volume) { &used } else { &unused });
+            // The record of a volume that was left behind still lists its former group.
+            let separate = term.group.iter().filter(|it| !volumes.contains(it));
+            term.joined.extend(separate.map(|it| (it.clone(), epoch)));
+            term
+        };
+        let terms: Vec<WriterTerm> = volumes.iter().map(term).collect();
+        let mut records = draft_terms(self.env, self.peers, self.store, &terms, now)?;
+        if let Some(Takeover::Restore { from, .. }) = takeover.flatten() {
+            let key = ConflictCopyRecord::key(self.env.me, &from);
+            if self.env.view.registers().get(&key).is_some_and(|record| !record.is_tombstone()) {
+                records
+                    .extend(self.store.draft(self.env, self.peers, key.kind, key.id, None, now)?);
+            }
+        }
+        if let (Some(loss), Some(before)) = (origin.lost, recorded.first()) {
+            let writer = self.env.view.node_name(before.writer);
+            let text = match (loss, self.env.view.members().holds_claims(before.writer)) {
+                (Loss::AtMost(span), true) => format!(
+                    "volume {first} was missing or outdated on {writer}: it continues from a copy that lacks up to {span}"
+                ),
+                (Loss::Unknown, true) => format!(
+                    "volume {first} was missing or outdated on {writer}: it continues from a copy of unknown age"
+                ),
+                (Loss::AtMost(span), false) => format!(
+                    "volume {first} continues as it was up to {span} before {writer} was lost"
+                ),
+                (Loss::Unknown, false) => format!(
+                    "volume {first} continues from a copy of unknown age, because {writer} was lost"
+                ),
+            };
+            self.volumes.lost.insert(first, (epoch, short_text(&text)));
+            warn_of_volume(self.env, text);
+        }
+        self.volumes.stale = true;
+        Ok((records, Reply::WriterTerm { volumes: volumes.to_vec(), epoch, task }))
+    }
+}
+
+pub(super) fn warn_of_volume(env: &mut Env, text: String) {
+    env.out.push(Effect::Notice(Notice::Warning { text }));
+}
+
+pub(super) fn draft_terms(
+    env: &Env,
+    peers: &Peers,
+    store: &mut Records,
+    terms: &[WriterTerm],
+    now: Now,
+) -> Result<Vec<Record>, CommandError> {
+    let mut records = Vec::new();
+    for term in terms {
+        let key = WriterTerm::key(&term.volume);
+        records.extend(store.draft(env, peers, key.kind, key.id, Some(term.stored()), now)?);
+    }
+    Ok(records)
+}
+
+/// The registers that a report may write.
+pub(crate) fn report_keys(report: &VolumeReport) -> Vec<Key> {
+    match report {
+        VolumeReport::Ready { volumes, .. } => {
+            volumes.iter().map(|volume| WriterTerm::key(volume)).collect()
+        }
+        _ => Vec::new(),
+    }
+}

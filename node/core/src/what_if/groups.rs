@@ -1,0 +1,302 @@
+//! Replication groups in a what-if plan: the owners are planned first, and their companions follow them.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use membership::id::{NodeId, ServiceId};
+use placement::{
+    Cluster, Holder, PlannedChanges, RebalanceMove, Refusal, ReplicaClaims, Request, ServiceLayout,
+    misplaced, next_stateful_move, plan_what_if,
+};
+use shoal_model::slot::{Slot, SlotId};
+
+use crate::desired::groups::ReplicationGroup;
+use crate::desired::services::Service;
+use crate::view::View;
+use crate::view::affinity::{companion_wait_reason, prefer, require, suits, wait_for_writer};
+use crate::view::ranks::Ranks;
+use crate::what_if::sharing::Victims;
+use crate::what_if::{DesiredService, Snapshot};
+
+type Works = BTreeMap<ServiceId, ServiceLayout>;
+/// The live claims on each slot, best first.
+type Claims = BTreeMap<u32, Vec<Holder>>;
+
+/// How a service shares replicated volumes with others.
+#[derive(Clone, Debug, Default)]
+pub struct VolumeSharing {
+    /// The slots that share a volume with another slot.
+    pub roles: BTreeMap<u32, GroupRole>,
+    /// A companion keeps the service from being rebalanced.
+    pub is_pinned: bool,
+    /// The slots that wait for their volume's writer instead of failing over.
+    pub awaited_writers: BTreeMap<u32, NodeId>,
+}
+
+/// The role of a slot in its replication group.
+#[derive(Clone, Debug)]
+pub enum GroupRole {
+    Owner {
+        companions: Vec<ServiceId>,
+    },
+    Companion {
+        volume: String,
+        owner: Option<SlotId>,
+        /// The recorded writer, on which a job runs if there is no owner.
+        writer: Option<NodeId>,
+    },
+}
+
+pub(super) fn snapshot_sharing(view: &View, service: &Service) -> VolumeSharing {
+    let role = |index: u32, group: &ReplicationGroup| {
+        if service.is_companion_slot(Slot::Index(index)) {
+            let (volume, owner) = (group.name(), group.owner);
+            return Some(GroupRole::Companion { volume, owner, writer: group.writer() });
+        }
+        let companions = view.companions_of(group).map(|(service, _)| service.id);
+        group.is_shared.then(|| GroupRole::Owner { companions: companions.collect() })
+    };
+    let slots = service.grouped_slots();
+    let roles: BTreeMap<u32, GroupRole> =
+        slots.filter_map(|(index, group)| Some((index, role(index, group)?))).collect();
+    let moves = view.occupancy(service.id).is_some_and(|it| it.desired.movable);
+    VolumeSharing {
+        is_pinned: !roles.is_empty() && !moves,
+        roles,
+        awaited_writers: service.awaited_writers().collect(),
+    }
+}
+
+/// The host that holds a slot in a planned state.
+fn holder(works: &Works, slot_id: SlotId) -> Option<NodeId> {
+    let (ReplicaClaims::Slots { held, .. }, Slot::Index(index)) =
+        (&works.get(&slot_id.service)?.seats, slot_id.slot)
+    else {
+        return None;
+    };
+    Some(held.get(&index)?.first()?.node)
+}
+
+/// Returns the desired slots of a non-global service, and their claims.
+fn slots_mut(work: &mut ServiceLayout) -> Option<(&mut BTreeSet<u32>, &mut Claims)> {
+    match &mut work.seats {
+        ReplicaClaims::Slots { wanted: desired_slots, held } => Some((desired_slots, held)),
+        ReplicaClaims::EachHost { .. } => None,
+    }
+}
+
+impl Snapshot {
+    /// Returns all desired slots that share a volume.
+    fn roles(&self) -> impl Iterator<Item = (ServiceId, u32, &GroupRole)> {
+        let desired = self.services.iter().filter_map(|(id, it)| Some((*id, it.desired.as_ref()?)));
+        desired.flat_map(|(id, desired)| {
+            let roles = desired.sharing.roles.iter();
+            let desired_slots = roles.filter(|(index, _)| desired.includes(Slot::Index(**index)));
+            desired_slots.map(move |(index, role)| (id, *index, role))
+        })
+    }
+
+    fn desired(&self, id: ServiceId) -> Option<&DesiredService> {
+        self.services.get(&id)?.desired.as_ref()
+    }
+
+    /// Restricts the owners' slots in `request` to the hosts that suit their companions where possible, and to a writer
+    /// that they wait for.
+    pub(super) fn prefer_companions(
+        &self,
+        cluster: &Cluster,
+        desired: &DesiredService,
+        request: &mut Request,
+    ) {
+        for (index, role) in &desired.sharing.roles {
+            let GroupRole::Owner { companions } = role else { continue };
+            let companions = companions.iter().filter_map(|id| self.desired(*id));
+            for companion in companions.filter(|companion| companion.replicas > 0) {
+                prefer(cluster, request, *index, |id| suits(cluster, &companion.request, id));
+            }
+        }
+        for (index, writer) in &desired.sharing.awaited_writers {
+            wait_for_writer(cluster, request, *index, *writer);
+        }
+    }
+
+    /// Returns the name of a companion's owner, if its slot is desired.
+    pub(super) fn owner_name(&self, owner: Option<SlotId>) -> Option<&str> {
+        let owner =
+            owner.filter(|it| self.desired(it.service).is_some_and(|w| w.includes(it.slot)))?;
+        Some(&self.services.get(&owner.service)?.name)
+    }
+
+    /// [`foresee`], with each companion on the host of its owner. Also returns why companions would wait.
+    pub(super) fn plan_groups(
+        &self,
+        cluster: &mut Cluster,
+        works: &mut Works,
+        ranks: &Ranks,
+        victims: &mut Victims,
+    ) -> (BTreeMap<ServiceId, PlannedChanges>, BTreeMap<(ServiceId, u32), String>) {
+        // Companions keep their load but stay out of the first round. Owners that should join their companions are released.
+        let mut claims: BTreeMap<(ServiceId, u32), Vec<Holder>> = BTreeMap::new();
+        let mut released = Vec::new();
+        for (id, index, role) in self.roles() {
+            let slot_id = SlotId { service: id, slot: Slot::Index(index) };
+            let host = holder(works, slot_id);
+            let Some(work) = works.get_mut(&id) else { continue };
+            let request = work.request.clone();
+            let Some((desired_slots, held)) = slots_mut(work) else { continue };
+            if let GroupRole::Companion { .. } = role {
+                desired_slots.remove(&index);
+                claims.insert((id, index), held.remove(&index).unwrap_or_default());
+            } else if let Some(host) = host.filter(|host| self.must_join(&request, index, *host)) {
+                for claim in held.remove(&index).unwrap_or_default() {
+                    cluster.remove_load(claim.node, &request);
+                }
+                released.push((id, index, host));
+            }
+        }
+        let mut outlooks = self.plan_ranked(cluster, works, ranks, victims);
+        for (id, index, host) in released {
+            outlooks.entry(id).or_default().leaving.insert(index, (host, Refusal::PassedOver));
+        }
+        let mut reasons = BTreeMap::new();
+        for (id, index, role) in self.roles() {
+            let GroupRole::Companion { volume, owner, writer } = role else { continue };
+            let name = self.owner_name(*owner);
+            let host = match owner.filter(|_| name.is_some()) {
+                Some(owner) => holder(works, owner).or_else(|| self.stays_on(&outlooks, owner)),
+                None => *writer,
+            };
+            let (Some(work), Some(claims)) = (works.get_mut(&id), claims.remove(&(id, index)))
+            else {
+                continue;
+            };
+            let outlook = outlooks.entry(id).or_default();
+            let is_job = self.desired(id).is_some_and(|desired| desired.job.is_some());
+            place_companion(cluster, work, (index, claims), (host, is_job), outlook);
+            if outlook.pending.contains_key(&index) {
+                let reason = companion_wait_reason(cluster, &work.request, volume, name, host);
+                reasons.insert((id, index), reason);
+            }
+        }
+        (outlooks, reasons)
+    }
+
+    /// Whether `request` excludes the owner's host only for the sake of its companions.
+    pub(super) fn must_join(&self, request: &Request, index: u32, host: NodeId) -> bool {
+        let near_data = self.desired(request.service).map(|desired| &desired.request);
+        request.passed_over.contains(&(index, host))
+            && near_data.is_some_and(|it| !it.passed_over.contains(&(index, host)))
+    }
+
+    /// The host on which an owner keeps running because no other host can take it.
+    fn stays_on(
+        &self,
+        outlooks: &BTreeMap<ServiceId, PlannedChanges>,
+        owner: SlotId,
+    ) -> Option<NodeId> {
+        let Slot::Index(index) = owner.slot else { return None };
+        let (node, refusal) = outlooks.get(&owner.service)?.leaving.get(&index)?;
+        self.desired(owner.service).filter(|desired| !desired.stops_anyway(refusal)).map(|_| *node)
+    }
+
+    /// Adds the rebalancing moves for which a standby copy is made first, and the moves of companions.
+    pub(super) fn rebalance_groups(
+        &self,
+        cluster: &mut Cluster,
+        works: &mut Works,
+        moves: &mut Vec<RebalanceMove>,
+    ) {
+        while let Some(next) = self.next_spreading_move(cluster, works) {
+            apply_move(cluster, works, next);
+            moves.push(next);
+        }
+        let moved: BTreeSet<SlotId> = moves
+            .iter()
+            .map(|it| SlotId { service: it.service, slot: Slot::Index(it.slot) })
+            .collect();
+        for (service, slot, role) in self.roles() {
+            let GroupRole::Companion { owner: Some(owner), .. } = role else { continue };
+            let slot_id = SlotId { service, slot: Slot::Index(slot) };
+            let hosts = holder(works, slot_id).zip(holder(works, *owner));
+            if let Some((from, to)) = hosts.filter(|(from, to)| from != to && moved.contains(owner))
+            {
+                let next = RebalanceMove { service, slot, from, to };
+                apply_move(cluster, works, next);
+                moves.push(next);
+            }
+        }
+    }
+
+    fn next_spreading_move(&self, cluster: &Cluster, works: &Works) -> Option<RebalanceMove> {
+        works.iter().filter(|(_, it)| it.may_pull && it.request.volume.is_some()).find_map(
+            |(id, work)| {
+                let (desired, mut request) = (self.desired(*id)?, work.request.clone());
+                let is_companion = |slot: &u32| {
+                    matches!(desired.sharing.roles.get(slot), Some(GroupRole::Companion { .. }))
+                };
+                request.passed_over.retain(|(slot, _)| is_companion(slot));
+                self.prefer_companions(cluster, desired, &mut request);
+                let settled = |index| {
+                    let node = holder(works, SlotId { service: *id, slot: Slot::Index(index) })?;
+                    Some((index, Holder { node, settled: true }))
+                };
+                let held: BTreeMap<u32, Holder> =
+                    desired.numbered().into_iter().map(settled).collect::<Option<_>>()?;
+                let hosts: BTreeSet<NodeId> = held.values().map(|it| it.node).collect();
+                let mut hosts = hosts.into_iter();
+                let (to, pull) =
+                    hosts.find_map(|from| next_stateful_move(cluster, &request, &held, from))?;
+                Some(RebalanceMove { service: *id, slot: pull.slot, from: pull.from, to })
+            },
+        )
+    }
+}
+
+fn apply_move(cluster: &mut Cluster, works: &mut Works, next: RebalanceMove) {
+    let Some(work) = works.get_mut(&next.service) else { return };
+    cluster.remove_load(next.from, &work.request);
+    cluster.add_load(next.to, &work.request);
+    if let Some((_, held)) = slots_mut(work) {
+        held.insert(next.slot, vec![Holder { node: next.to, settled: true }]);
+    }
+}
+
+/// Puts one companion, with its current claims, back into `work` on `host`, and notes the result in `outlook`.
+fn place_companion(
+    cluster: &mut Cluster,
+    work: &mut ServiceLayout,
+    (index, claims): (u32, Vec<Holder>),
+    (host, is_job): (Option<NodeId>, bool),
+    outlook: &mut PlannedChanges,
+) {
+    work.request.passed_over.retain(|(slot, _)| *slot != index);
+    require(cluster, &mut work.request, index, |id| Some(id) == host);
+    let refusal = |node| misplaced(cluster, &work.request, node);
+    // A drained host keeps a companion for as long as it keeps the owner, unless the companion is a job.
+    let stays = |claim: &&Holder| {
+        let may_stay = |reason: Refusal| matches!(reason, Refusal::Closed(_)) && !is_job;
+        Some(claim.node) == host && refusal(claim.node).is_none_or(may_stay)
+    };
+    let mut kept: Vec<Holder> = claims.iter().filter(stays).copied().collect();
+    if let Some(old) = claims.first().filter(|_| kept.is_empty()) {
+        outlook.leaving.insert(index, (old.node, refusal(old.node).unwrap_or(Refusal::PassedOver)));
+    }
+    for gone in claims.iter().filter(|claim| !kept.contains(claim)) {
+        cluster.remove_load(gone.node, &work.request);
+    }
+    if kept.is_empty() {
+        let seats = ReplicaClaims::Slots { wanted: [index].into(), held: BTreeMap::new() };
+        let mut alone =
+            Works::from([(work.request.service, ServiceLayout { seats, ..work.clone() })]);
+        for planned in plan_what_if(cluster, &mut alone).into_values() {
+            let chosen = planned.chosen.values().flatten();
+            kept.extend(chosen.map(|node| Holder { node: *node, settled: true }));
+            outlook.chosen.extend(planned.chosen);
+            outlook.pending.extend(planned.pending);
+            outlook.barred.extend(planned.barred);
+        }
+    }
+    if let Some((desired_slots, held)) = slots_mut(work) {
+        desired_slots.insert(index);
+        held.insert(index, kept);
+    }
+}

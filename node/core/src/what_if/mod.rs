@@ -1,0 +1,394 @@
+//! What-if plans and placement explanations, computed without changing the cluster.
+//!
+//! [`crate::Node::snapshot`] copies this node's view of members, services and claims. That is fast enough not to stall
+//! the core loop, and the rest is computed from the copy on any thread. Planning uses the same rules as reconciliation,
+//! so the result is what every node would plan if the change happened now. [`changes`] defines the hypothetical
+//! changes, [`forecast`] their consequences, and [`explanation`] explains the placement of a slot.
+
+mod capacity;
+pub mod changes;
+pub mod explanation;
+pub mod forecast;
+mod groups;
+pub mod jobs;
+mod layout;
+mod report;
+mod sharing;
+
+#[cfg(test)]
+mod tests;
+
+pub use capacity::ScaleOutEstimate;
+pub use changes::{ChangeError, NewHost, PlanChange};
+pub use forecast::{
+    HostForecast, MoveKind, PendingReplica, PredictedMove, PredictedStop, ServiceForecast,
+    WhatIfPlan,
+};
+pub use groups::{GroupRole, VolumeSharing};
+pub use jobs::JobSnapshot;
+pub use sharing::QueueEntry;
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+
+use membership::id::{NodeId, ServiceId, TaskId};
+use membership::member::MemberState;
+use membership::time::{Millis, Wall};
+use placement::{Cluster, Holder, Host, Request, race};
+use shoal_model::io::answers::Availability;
+use shoal_model::slot::{Claim, Epoch, Phase, Slot, SlotGaps};
+use shoal_model::spec::rebalance::Rebalancing;
+use shoal_model::spec::{Mode, Partition, ServiceSpec};
+
+use crate::desired::rollout::Rollout;
+use crate::desired::services::Service;
+use crate::env::Env;
+use crate::peers::state::Peers;
+use crate::records::Records;
+use crate::scale::explain_replica_count;
+use crate::slots::takeover::pending_reasons;
+use crate::view::View;
+use crate::view::claims::strength;
+use crate::view::quorum::{Quorum, Suffrage};
+use crate::view::ranks::Tenancy;
+use crate::view::to_placement::{host, weight_of};
+use crate::what_if::groups::snapshot_sharing;
+use crate::what_if::jobs::snapshot_job;
+
+/// A point-in-time copy of one node's view.
+#[derive(Clone, Debug)]
+pub struct Snapshot {
+    /// The node that took the snapshot.
+    pub me: NodeId,
+    pub members: BTreeMap<NodeId, MemberSnapshot>,
+    pub services: BTreeMap<ServiceId, ServiceSnapshot>,
+    /// Number of members lost within the failover throttling window before the snapshot was taken.
+    pub lost: usize,
+    pub timeouts: PlanTimeouts,
+    /// Reasons why this view may be incomplete, as messages for the operator.
+    pub caveats: Vec<String>,
+}
+
+/// The timing settings that a plan depends on.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct PlanTimeouts {
+    pub fence_after: Millis,
+    pub fence_wait: Millis,
+    /// Like `fence_wait`, for a service with replicated volumes.
+    pub lease_term: Millis,
+    /// How long membership must be stable before rebalancing starts. `None` if rebalancing is disabled.
+    pub rebalance_after: Option<Millis>,
+    pub takeover_delay: Millis,
+}
+
+#[derive(Clone, Debug)]
+pub struct MemberSnapshot {
+    pub name: String,
+    pub state: MemberState,
+    pub reason: String,
+    pub availability: Availability,
+    /// Whether the node is admitted and has neither left nor been removed.
+    pub belongs: bool,
+    pub is_restricted: bool,
+    pub suffrage: Suffrage,
+    /// Whether the node counts as alive for the quorum.
+    pub counted: bool,
+    pub syncing: bool,
+    /// `None` if this node has received no profile from the member since it started.
+    pub host: Option<Host>,
+}
+
+#[derive(Clone, Debug)]
+pub struct ServiceSnapshot {
+    pub name: String,
+    /// `None` if the service is shadowed or held, or its spec is unreadable. `idle` then gives the reason.
+    pub desired: Option<DesiredService>,
+    pub idle: Option<String>,
+    /// All claims on each slot: the best live claim, then the other live claims by node id, then those of down members.
+    pub claims: BTreeMap<Slot, Vec<ClaimSnapshot>>,
+    /// The reason for each unplaced slot, from this node's last plan.
+    pub pending: BTreeMap<Slot, String>,
+    /// The host and the reason of each slot whose last task was preempted.
+    pub preempted: BTreeMap<Slot, (NodeId, String)>,
+    /// For an autoscaled service: the reason for its replica count, and the time of the decision.
+    pub count: Option<(String, Option<Wall>)>,
+    /// The predeploy job or the canary that its current template is waiting for.
+    pub gate: Option<String>,
+}
+
+#[derive(Clone, Debug)]
+pub struct DesiredService {
+    /// Restricted to the hosts that have its data.
+    pub request: Request,
+    pub mode: Mode,
+    /// Replicated services and jobs only.
+    pub replicas: u32,
+    pub gaps: SlotGaps,
+    pub partition: Partition,
+    /// Whether a rolling update is in progress.
+    pub rolling: bool,
+    pub rebalancing: Rebalancing,
+    /// Whether a slot never runs twice at once: a task that must leave its host stops before its replacement starts.
+    pub stop_first: bool,
+    /// Named host-local volumes. A service is not rebalanced if any of them is unreplicated.
+    pub local_volumes: Vec<String>,
+    /// The replicated subset of `local_volumes`.
+    pub replicated_volumes: Vec<String>,
+    pub sharing: VolumeSharing,
+    /// For a service that is not a job: the slots that have finished permanently.
+    pub finished: BTreeSet<Slot>,
+    pub job: Option<JobSnapshot>,
+    pub tenancy: Tenancy,
+}
+
+/// One claim on a slot.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ClaimSnapshot {
+    pub node: NodeId,
+    /// Whether the claim counts, because its node is not down.
+    pub live: bool,
+    pub epoch: Epoch,
+    pub phase: Phase,
+    /// Number of consecutive failed attempts.
+    pub failures: u32,
+    pub task: TaskId,
+    /// When the task was created, by its node's clock. `since` is when it entered its current state.
+    pub created: Wall,
+    pub since: Wall,
+    /// The reported reason why the task is not running.
+    pub error: Option<String>,
+}
+
+impl ClaimSnapshot {
+    /// Whether the task is ready or has completed.
+    pub fn is_serving(&self) -> bool {
+        matches!(self.phase, Phase::Ready | Phase::Complete)
+    }
+}
+
+/// Copies the state needed for what-if plans. Takes time linear in the number of claims.
+pub(crate) fn snapshot(env: &Env, peers: &Peers, store: &Records) -> Snapshot {
+    let members: BTreeMap<NodeId, MemberSnapshot> = env
+        .view
+        .members()
+        .iter()
+        .map(|(id, known)| {
+            let member = MemberSnapshot {
+                name: known.settings.name.clone().unwrap_or_else(|| known.name()),
+                state: known.state,
+                reason: known.reason.clone(),
+                availability: known.settings.availability,
+                belongs: known.belongs(),
+                is_restricted: known.pool.is_some(),
+                suffrage: known.suffrage(),
+                counted: known.counts_as_alive(id == env.me),
+                syncing: known.in_initial_sync(),
+                host: host(id, known),
+            };
+            (id, member)
+        })
+        .collect();
+    let mut snapshot = Snapshot {
+        me: env.me,
+        members,
+        services: BTreeMap::new(),
+        lost: env.view.losses().recent_count(env.handled),
+        timeouts: PlanTimeouts {
+            fence_after: env.settings.fence_after,
+            fence_wait: env.settings.fence_wait,
+            lease_term: env.settings.lease_term,
+            rebalance_after: (env.settings.rebalance_every > Millis::ZERO)
+                .then_some(env.settings.rebalance_after),
+            takeover_delay: env.settings.takeover_delay,
+        },
+        caveats: caveats(env, peers),
+    };
+    let cluster = snapshot.empty_cluster();
+    snapshot.services = env
+        .view
+        .services()
+        .iter()
+        .map(|service| (service.id, snapshot_service(env, peers, store, service, &cluster)))
+        .collect();
+    snapshot
+}
+
+fn snapshot_service(
+    env: &Env,
+    peers: &Peers,
+    store: &Records,
+    service: &Service,
+    cluster: &Cluster,
+) -> ServiceSnapshot {
+    let spec = if service.body.hold.is_some() { None } else { service.active() };
+    let desired = spec.map(|spec| DesiredService {
+        request: env.view.request_near_data(service, spec),
+        mode: spec.mode,
+        replicas: spec.replicas,
+        gaps: spec.gaps.clone(),
+        partition: spec.partition,
+        rolling: service.rollout.as_ref().is_some_and(Rollout::is_running),
+        rebalancing: spec.rebalancing(),
+        stop_first: spec.runs_once() || spec.replication.is_some(),
+        local_volumes: spec.local_volumes.clone(),
+        replicated_volumes: spec
+            .replication
+            .as_ref()
+            .filter(|follows| follows.copies > 0)
+            .map(|follows| follows.names.clone())
+            .unwrap_or_default(),
+        sharing: snapshot_sharing(&env.view, service),
+        finished: finished_slots(&env.view, service, spec),
+        tenancy: Tenancy::of(service, spec),
+        job: None,
+    });
+    let idle = match (&service.spec, service.shadowed_by) {
+        (Err(reason), _) => Some(format!("this node cannot read its spec: {reason}")),
+        (Ok(_), Some(other)) => {
+            Some(format!("an older service has the same name ({other}): it runs nothing"))
+        }
+        (Ok(_), None) => service.describe_hold(),
+    };
+    let claims = env.view.claims().slots(service.id).map(|(slot, holders)| {
+        let mut all: Vec<(NodeId, &Claim)> = holders.iter().map(|(n, c)| (*n, &**c)).collect();
+        let live = |node: NodeId| env.view.members().holds_claims(node);
+        let index = if let Slot::Index(index) = slot { index } else { 0 };
+        let best = all.iter().filter(|(node, _)| live(*node)).max_by_key(|(node, claim)| {
+            strength(claim, *node, race(service.id, index, *node, weight_of(cluster, *node)))
+        });
+        let best = best.map(|(node, _)| *node);
+        all.sort_by_key(|(node, _)| (Reverse(Some(*node) == best), !live(*node), *node));
+        let to_snapshot = |(node, claim): (NodeId, &Claim)| claim_snapshot(node, live(node), claim);
+        (slot, all.into_iter().map(to_snapshot).collect())
+    });
+    let mut snapshot = ServiceSnapshot {
+        name: service.name().to_owned(),
+        desired,
+        idle,
+        claims: claims.collect(),
+        pending: pending_reasons(env, peers, store, service)
+            .into_iter()
+            .map(|(index, text)| (Slot::Index(index), text))
+            .collect(),
+        preempted: BTreeMap::new(),
+        count: spec.and_then(|spec| explain_replica_count(service, spec)),
+        gate: None,
+    };
+    let job = service.job.as_ref().zip(spec);
+    let job = job.map(|(job, spec)| snapshot_job(&env.view, job, spec, &snapshot));
+    if let Some(desired) = &mut snapshot.desired {
+        desired.job = job;
+    }
+    snapshot
+}
+
+/// Returns the finished slots, according to the records and the claims of live nodes.
+fn finished_slots(view: &View, service: &Service, spec: &ServiceSpec) -> BTreeSet<Slot> {
+    if spec.mode.is_job() || !spec.restart.can_finish() {
+        return BTreeSet::new();
+    }
+    let standing = view.occupancy(service.id);
+    let numbered = spec
+        .gaps
+        .slots(spec.replicas)
+        .filter(|index| standing.is_some_and(|standing| standing.is_finished(*index)));
+    let on_nodes = service.finished.done.slots().chain(service.finished.failed.slots());
+    numbered.map(Slot::Index).chain(on_nodes.filter(|slot| matches!(slot, Slot::Node(_)))).collect()
+}
+
+fn caveats(env: &Env, peers: &Peers) -> Vec<String> {
+    let mut caveats = Vec::new();
+    if peers.in_initial_sync() {
+        caveats.push("this node has just started and is still syncing with its peers".to_owned());
+    }
+    if peers.is_failover_suspended(env.handled) {
+        caveats.push("failover is suspended because this node may be isolated".to_owned());
+    }
+    for node in env.view.members().unheard(env.me, env.handled) {
+        caveats.push(format!("the tasks on {} are not known yet", env.view.node_name(node)));
+    }
+    caveats
+}
+
+fn claim_snapshot(node: NodeId, live: bool, claim: &Claim) -> ClaimSnapshot {
+    ClaimSnapshot {
+        node,
+        live,
+        epoch: claim.epoch,
+        phase: claim.phase,
+        failures: claim.failures,
+        task: claim.task.id,
+        created: claim.task.created,
+        since: claim.task.since,
+        error: claim.task.error.as_deref().or(claim.task.pull_progress()).map(str::to_owned),
+    }
+}
+
+impl Snapshot {
+    /// Returns a node's display name.
+    pub fn name(&self, node: NodeId) -> String {
+        match self.members.get(&node) {
+            Some(member) if !member.name.is_empty() => member.name.clone(),
+            _ => node.to_string(),
+        }
+    }
+
+    /// Returns the numbers of (alive, all) members, as the `majority` policy counts them.
+    pub fn quorum(&self) -> (usize, usize) {
+        self.tally().counts()
+    }
+
+    fn has_majority(&self) -> bool {
+        self.tally().has_majority()
+    }
+
+    fn tally(&self) -> Quorum {
+        let mut quorum = Quorum::default();
+        for member in self.members.values() {
+            quorum.add(member.suffrage, member.counted);
+        }
+        quorum
+    }
+
+    fn empty_cluster(&self) -> Cluster {
+        Cluster::new(self.members.values().filter_map(|member| member.host.clone()))
+    }
+
+    /// Returns the hosts, loaded with every live claim.
+    fn cluster(&self) -> Cluster {
+        let mut cluster = self.empty_cluster();
+        for service in self.services.values() {
+            let Some(desired) = &service.desired else { continue };
+            for claim in service.claims.values().flatten().filter(|claim| desired.runs(claim)) {
+                cluster.add_load(claim.node, &desired.request);
+            }
+        }
+        cluster
+    }
+}
+
+impl ServiceSnapshot {
+    /// The best live claim on a slot.
+    pub fn holder(&self, slot: Slot) -> Option<&ClaimSnapshot> {
+        self.claims.get(&slot)?.first().filter(|claim| claim.live)
+    }
+
+    /// The live claims on each numbered slot, best first.
+    fn claimants(&self) -> BTreeMap<u32, Vec<Holder>> {
+        let runs = |claim: &&ClaimSnapshot| {
+            self.desired.as_ref().is_some_and(|desired| desired.runs(claim))
+        };
+        let live = |claims: &[ClaimSnapshot]| -> Vec<Holder> {
+            let live = claims.iter().filter(runs);
+            live.map(|claim| Holder { node: claim.node, settled: claim.is_serving() }).collect()
+        };
+        self.claims
+            .iter()
+            .filter_map(|(slot, claims)| match slot {
+                Slot::Index(index) => Some((*index, live(claims))),
+                Slot::Node(_) => None,
+            })
+            .filter(|(_, claims)| !claims.is_empty())
+            .collect()
+    }
+}

@@ -1,0 +1,214 @@
+//! A single core with a fake disk and engine, which complete requests immediately or when the test decides.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use crate::harness::{SERVICE, core, now, records, started_container};
+use membership::record::{Key, Kind, Record};
+use serde_json::{Value, json};
+use shoal_core::{Effect, Input, Node, Settings};
+use shoal_model::io::answers::ServiceInfo;
+use shoal_model::io::command::{Command, Reply};
+use shoal_model::io::runtime::{
+    ActionId, ActionResult, ContainerState, ObservedContainer, RuntimeAction, RuntimeEvent,
+};
+use shoal_model::io::volumes::{Leases, VolumeReport, VolumeRole};
+use shoal_model::io::{CommandId, PersistId};
+use shoal_model::slot::Slot;
+use shoal_model::spec::registry_auth::AuthChange;
+
+pub(crate) struct Host {
+    pub(crate) node: Node,
+    pub(crate) incarnation: u64,
+    pub(crate) at: u64,
+    pub(crate) disk: BTreeMap<Key, Record>,
+    /// The running and exited containers.
+    pub(crate) engine: BTreeMap<String, ObservedContainer>,
+    pub(crate) starts: Vec<Slot>,
+    pub(crate) replies: Vec<String>,
+    /// The warnings of the accepted changes.
+    pub(crate) warnings: Vec<String>,
+    /// If set, writes are queued here instead of completing immediately.
+    pub(crate) slow_disk: Option<Vec<PersistId>>,
+    /// If set, starts and stops are queued here instead of completing immediately.
+    pub(crate) slow_engine: Option<Vec<(ActionId, RuntimeAction)>>,
+    /// If set, volume data is unavailable for this reason. Otherwise it is ready immediately.
+    pub(crate) no_data: Option<String>,
+    /// The leases that the core has last reported.
+    pub(crate) leases: Arc<Leases>,
+}
+
+impl Host {
+    pub(crate) fn new(spec: &Value) -> Self {
+        Self::with_index(0, spec)
+    }
+
+    pub(crate) fn with_index(index: usize, spec: &Value) -> Self {
+        let mut disk: BTreeMap<Key, Record> =
+            records(1, 1).into_iter().map(|record| (record.key, record)).collect();
+        let service = disk
+            .get_mut(&Key { kind: Kind::Service, id: SERVICE.0 })
+            .expect("the service is stored");
+        let body = json!({
+            "v": 1, "created_ms": 1, "created_counter": 0, "spec": spec,
+            "job": { "iteration": 0, "executed_ms": 1 },
+        });
+        service.body = Some(serde_json::to_vec(&body).expect("the body is serializable"));
+        Self::boot(index, disk, BTreeMap::new(), 0, 1)
+    }
+
+    pub(crate) fn boot(
+        index: usize,
+        disk: BTreeMap<Key, Record>,
+        engine: BTreeMap<String, ObservedContainer>,
+        at: u64,
+        incarnation: u64,
+    ) -> Self {
+        let (node, effects) =
+            core(index, incarnation, disk.values().cloned().collect(), &Settings::lan(), at);
+        let (starts, replies) = (Vec::new(), Vec::new());
+        let mut host = Self {
+            node,
+            incarnation,
+            at,
+            disk,
+            engine,
+            starts,
+            replies,
+            warnings: Vec::new(),
+            slow_disk: None,
+            slow_engine: None,
+            no_data: None,
+            leases: Arc::default(),
+        };
+        host.run_effects(effects);
+        host.advance(30_000);
+        host
+    }
+
+    /// Restarts the daemon, keeping the disk and the containers.
+    pub(crate) fn restart(self) -> Self {
+        Self::boot(0, self.disk, self.engine, self.at + 1_000, self.incarnation + 1)
+    }
+
+    pub(crate) fn feed(&mut self, input: Input) {
+        let effects = self.node.handle(now(self.at), input);
+        self.run_effects(effects);
+    }
+
+    pub(crate) fn advance(&mut self, ms: u64) {
+        for _ in 0..ms / 50 {
+            self.at += 50;
+            self.feed(Input::Tick);
+        }
+    }
+
+    fn run_effects(&mut self, effects: Vec<Effect>) {
+        for effect in effects {
+            match effect {
+                Effect::Persist { id, records } => {
+                    self.disk.extend(records.into_iter().map(|record| (record.key, record)));
+                    match &mut self.slow_disk {
+                        Some(queued) => queued.push(id),
+                        None => self.feed(Input::Persisted { id, result: Ok(()) }),
+                    }
+                }
+                Effect::Reply { result: Err(error), .. } => self.replies.push(error.message),
+                Effect::Reply { result: Ok(Reply::Done { warnings }), .. } => {
+                    self.warnings.extend(warnings);
+                    self.replies.push("done".to_owned());
+                }
+                Effect::Leases(leases) => self.leases = leases,
+                Effect::Volumes(assignments) => {
+                    for (volume, assignment) in assignments.iter() {
+                        let VolumeRole::Promoting(promotion) = &assignment.role else { continue };
+                        let (volume, epoch) = (volume.clone(), promotion.epoch);
+                        let command = Command::Volume(match self.no_data.clone() {
+                            Some(reason) => VolumeReport::Waiting { volume, epoch, reason },
+                            None => VolumeReport::Ready {
+                                volumes: assignment.names(),
+                                epoch,
+                                task: promotion.task,
+                                after: assignment.epoch,
+                                origin: shoal_model::io::volumes::Origin::default(),
+                            },
+                        });
+                        self.feed(Input::Command { id: CommandId(9), command });
+                    }
+                }
+                Effect::Runtime {
+                    id,
+                    action: action @ (RuntimeAction::Start(_) | RuntimeAction::Stop { .. }),
+                } if self.slow_engine.is_some() => {
+                    self.slow_engine
+                        .iter_mut()
+                        .for_each(|queued| queued.push((id, action.clone())));
+                }
+                Effect::Runtime { id, action } => {
+                    let result = match action {
+                        RuntimeAction::Start(request) => {
+                            self.starts.push(request.slot);
+                            let found = started_container(&request);
+                            self.engine.insert(found.container.clone(), found.clone());
+                            ActionResult::Started(Box::new(found))
+                        }
+                        RuntimeAction::Stop { container, .. }
+                        | RuntimeAction::Remove { container, .. } => {
+                            self.engine.remove(&container);
+                            ActionResult::Stopped
+                        }
+                        RuntimeAction::List => {
+                            ActionResult::Listed(self.engine.values().cloned().collect())
+                        }
+                        RuntimeAction::Networks { .. } => {
+                            ActionResult::Networks { found: Vec::new(), failed: Vec::new() }
+                        }
+                        RuntimeAction::Prepare { .. } => ActionResult::Prepared,
+                        RuntimeAction::Refresh { .. } => ActionResult::Refreshed,
+                    };
+                    self.feed(Input::Done { id, result });
+                }
+                _ => {}
+            }
+        }
+    }
+
+    pub(crate) fn running(&self) -> BTreeSet<Slot> {
+        let runs = |f: &&ObservedContainer| matches!(f.state, ContainerState::Running { .. });
+        self.engine.values().filter(runs).map(|found| found.slot).collect()
+    }
+
+    /// Makes the task in a slot exit with `code`.
+    pub(crate) fn exit_task(&mut self, slot: u32, code: i32) {
+        let runs = |f: &&mut ObservedContainer| {
+            f.slot == Slot::Index(slot) && matches!(f.state, ContainerState::Running { .. })
+        };
+        let found = self.engine.values_mut().find(runs).expect("the slot has a running task");
+        found.state = ContainerState::Exited { code, out_of_memory: false };
+        let event = RuntimeEvent::Container(Box::new(found.clone()));
+        self.feed(Input::Runtime(event));
+        self.advance(2_000);
+    }
+
+    pub(crate) fn view(&self) -> ServiceInfo {
+        self.node.service(SERVICE).expect("the service exists")
+    }
+
+    pub(crate) fn update(&mut self, change: impl FnOnce(&mut Value)) {
+        let view = self.view();
+        let mut spec = (*view.spec).clone();
+        change(&mut spec);
+        let command = Command::UpdateService {
+            id: SERVICE,
+            version: view.version,
+            spec,
+            auth: AuthChange::Keep,
+        };
+        self.command(command);
+    }
+
+    pub(crate) fn command(&mut self, command: Command) {
+        self.feed(Input::Command { id: CommandId(1), command });
+        self.advance(2_000);
+    }
+}

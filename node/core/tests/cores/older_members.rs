@@ -1,0 +1,82 @@
+//! Features that older members would misinterpret are rejected while such members exist, and the error names them.
+
+use crate::harness::{addr, core, fact, id, now, profile, records};
+use membership::fact::FactKey;
+use membership::member::Profile;
+use membership::message::Message;
+use serde_json::json;
+use shoal_core::{Effect, Input, Settings};
+use shoal_model::io::CommandId;
+use shoal_model::io::command::Command;
+use shoal_model::spec::files::{AssetKind, RedactedBytes};
+
+/// Runs a command on a node whose peer has this protocol version. Returns the error, or `None` if it is accepted.
+fn refusal(protocol_version: u16, command: Command) -> Option<String> {
+    let (mut node, _) = core(0, 1, records(2, 0), &Settings::lan(), 0);
+    let peer = Profile { protocol_version, ..profile(1) };
+    let facts = Message::Facts(vec![fact(1, FactKey::Profile, &peer)]);
+    node.handle(now(1), Input::Connected { peer: id(1), addr: addr(1) });
+    node.handle(now(2), Input::Message { from: id(1), message: facts });
+    let effects = node.handle(now(3), Input::Command { id: CommandId(1), command });
+    effects.into_iter().find_map(|effect| match effect {
+        Effect::Reply { result: Err(error), .. } => Some(error.to_string()),
+        _ => None,
+    })
+}
+
+#[test]
+fn shared_volumes_and_new_tokens_wait_for_the_last_upgrade() {
+    let volume = || Command::CreateVolume { spec: json!({ "Name": "data" }) };
+    let token = || Command::ChangeToken { secret: RedactedBytes::new(vec![1]) };
+    let replicated = || {
+        let options = json!({ "Labels": { "shoal.copies": "1" } });
+        let mount =
+            json!({ "Type": "volume", "Source": "a", "Target": "/a", "VolumeOptions": options });
+        let task = json!({ "ContainerSpec": { "Image": "x", "Mounts": [mount] } });
+        Command::CreateService { spec: json!({ "Name": "db", "TaskTemplate": task }), auth: None }
+    };
+    for command in [volume, token, replicated] as [fn() -> Command; 3] {
+        let reason = refusal(6, command()).unwrap_or_default();
+        assert!(reason.contains("upgrade host-1. Nothing was"), "{reason}");
+        assert_eq!(refusal(7, command()), None);
+    }
+}
+
+#[test]
+fn sctp_tiny_subnets_and_secret_drivers_wait_for_the_last_upgrade() {
+    let sctp = || {
+        let task = json!({ "ContainerSpec": { "Image": "x" } });
+        let ports = json!({ "Ports": [{ "Protocol": "sctp", "TargetPort": 38412 }] });
+        let spec = json!({ "Name": "core", "TaskTemplate": task, "EndpointSpec": ports });
+        Command::CreateService { spec, auth: None }
+    };
+    let tiny = || Command::CreateNetwork {
+        spec: json!({ "Name": "few", "IPAM": { "Config": [{ "Subnet": "10.77.0.0/27" }] } }),
+    };
+    let with_driver = || Command::CreateAsset {
+        kind: AssetKind::Secret,
+        spec: json!({ "Name": "key", "Driver": { "Name": "vault" } }),
+        content: RedactedBytes::default(),
+    };
+    for command in [sctp, tiny, with_driver] as [fn() -> Command; 3] {
+        let reason = refusal(7, command()).unwrap_or_default();
+        assert!(reason.contains("upgrade host-1. Nothing was"), "{reason}");
+        assert_eq!(refusal(8, command()), None);
+    }
+}
+
+#[test]
+fn the_scale_down_delay_needs_its_released_label_until_the_last_upgrade() {
+    let create = |released: &str| {
+        let labels = json!({
+            "shoal.scale": "1..2", "shoal.scale.down-delay": "9m", "shoal.scale.calm": released,
+        });
+        let task = json!({ "ContainerSpec": { "Image": "x" } });
+        let spec = json!({ "Name": "scaled", "Labels": labels, "TaskTemplate": task });
+        Command::CreateService { spec, auth: None }
+    };
+    let reason = refusal(10, create("")).unwrap_or_default();
+    assert!(reason.contains("shoal.scale.calm") && reason.contains("upgrade host-1"), "{reason}");
+    assert_eq!(refusal(10, create("9m")), None);
+    assert_eq!(refusal(11, create("")), None);
+}

@@ -1,0 +1,83 @@
+//! A restored service that could do harm before its data is back waits for the operator.
+
+use std::collections::BTreeMap;
+
+use serde_json::{Value, json};
+use shoal_core::query::outages::OutageKind;
+use shoal_model::io::command::Command;
+use shoal_model::spec::files::RedactedBytes;
+
+use crate::harness::{SERVICE, id, now};
+use crate::host::Host;
+
+const DAY: u64 = 86_400_000;
+
+fn spec(mode: &str, mounts: Value) -> Value {
+    json!({ "Name": "app", "Mode": { mode: {} }, "TaskTemplate": { "ContainerSpec": { "Image": "x", "Mounts": mounts } } })
+}
+
+/// Restores the host's records on another host, a day later.
+fn restore(old: Host) -> Host {
+    let records = old.disk.into_values().collect();
+    let records =
+        shoal_core::restored_records(records, id(1), &RedactedBytes::default(), now(DAY).wall)
+            .expect("the host is new");
+    Host::boot(
+        1,
+        records.into_iter().map(|record| (record.key, record)).collect(),
+        BTreeMap::new(),
+        DAY,
+        1,
+    )
+}
+
+fn hold(host: &Host) -> String {
+    let outages = host.node.outages(now(host.at).wall).into_iter();
+    outages.filter(|outage| outage.kind == OutageKind::Held).map(|outage| outage.text).collect()
+}
+
+#[test]
+fn a_hold_outlasts_updates_and_rollbacks_and_ends_with_a_resume() {
+    let volume = json!([{ "Type": "volume", "Source": "files", "Target": "/d" }]);
+    for (spec, reason) in [
+        (spec("Replicated", volume.clone()), "volume files may be empty"),
+        (spec("Global", volume.clone()), "volume files may be empty"),
+        (spec("GlobalJob", volume), "volume files may be empty"),
+        (spec("ReplicatedJob", Value::Null), "may have run since"),
+    ] {
+        let mut host = restore(Host::new(&spec));
+        host.update(|spec| spec["TaskTemplate"]["ContainerSpec"]["Image"] = json!("rebuilt"));
+        host.command(Command::RollbackService { id: SERVICE, version: host.view().version });
+        assert_eq!(host.replies, ["done", "done"]);
+        assert!(host.starts.is_empty() && hold(&host).contains(reason), "{spec}: {}", hold(&host));
+        host.command(Command::ResumeService { id: SERVICE });
+        assert_eq!((host.starts.len(), hold(&host).as_str()), (1, ""), "{spec}");
+    }
+}
+
+#[test]
+fn a_stateless_service_starts_unless_admission_refuses_it() {
+    let mut spec = spec("Replicated", Value::Null);
+    assert_eq!(restore(Host::new(&spec)).starts.len(), 1);
+    spec["Labels"] = json!({ "shoal.priority": "?" });
+    let host = restore(Host::new(&spec));
+    assert!(
+        host.starts.is_empty() && hold(&host).contains("label shoal.priority"),
+        "{}",
+        hold(&host)
+    );
+}
+
+#[test]
+fn a_resumed_schedule_drops_the_times_that_it_has_missed() {
+    let mut old = Host::new(&spec("ReplicatedJob", Value::Null));
+    old.update(|spec| spec["Labels"] = json!({ "shoal.schedule": "*/2 * * * *" }));
+    let mut host = restore(old);
+    host.advance(120_000);
+    assert!(hold(&host).contains("schedule"));
+    host.command(Command::ResumeService { id: SERVICE });
+    host.advance(30_000);
+    assert_eq!(host.starts.len(), 0);
+    host.advance(120_000);
+    assert_eq!(host.starts.len(), 1);
+}

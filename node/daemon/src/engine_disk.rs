@@ -1,0 +1,58 @@
+//! Tells the core when the engine's disk is full, so that placement avoids this host.
+
+use std::time::Duration;
+
+use nix::sys::statvfs::statvfs;
+use shoal_handle::CoreHandle;
+use shoal_model::io::runtime::RuntimeEvent;
+
+use super::host_report::Reporter;
+
+const POLL_INTERVAL: Duration = Duration::from_secs(5);
+/// A disk is full when less than a twentieth of it is free, and less than this.
+const MIN_BYTES: u64 = 100_000_000;
+/// Likewise for inodes.
+const MIN_INODES: u64 = 1_000;
+
+/// Polls the disk and reports every change. A disk that this process cannot see, as from inside a container, never
+/// counts as full.
+pub(super) async fn watch_disk(reporter: Reporter, core: CoreHandle) {
+    let mut was_full = false;
+    loop {
+        tokio::time::sleep(POLL_INTERVAL).await;
+        let Some(root) = reporter.engine_root().await else { continue };
+        let disk = tokio::task::spawn_blocking(move || statvfs(&root)).await;
+        let Ok(Ok(disk)) = disk else { continue };
+        // The engine runs as root, so it may use the blocks that the file system reserves.
+        let bytes = |blocks: u64| blocks.saturating_mul(disk.fragment_size());
+        let space = (bytes(disk.blocks_free()), bytes(disk.blocks()));
+        if is_full(space, (disk.files_free(), disk.files()), was_full) != was_full {
+            was_full = !was_full;
+            if !core.report(RuntimeEvent::DiskFull(was_full)).await {
+                return;
+            }
+        }
+    }
+}
+
+/// Both pairs are (free, total). A full disk must regain twice the minimum, so that the state does not flap.
+fn is_full(bytes: (u64, u64), inodes: (u64, u64), was_full: bool) -> bool {
+    let factor = if was_full { 2 } else { 1 };
+    let lacks = |(free, total): (u64, u64), min: u64| free < (total / 20).min(min) * factor;
+    lacks(bytes, MIN_BYTES) || lacks(inodes, MIN_INODES)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_full_disk_recovers_only_at_twice_the_minimum() {
+        let with_megabytes =
+            |free: u64, was_full| is_full((free * 1_000_000, 20_000_000_000), (0, 0), was_full);
+        assert_eq!([99, 101].map(|free| with_megabytes(free, false)), [true, false]);
+        assert_eq!([199, 201].map(|free| with_megabytes(free, true)), [true, false]);
+        assert!(is_full((1 << 40, 1 << 41), (999, 9_000_000), false));
+        assert!(!is_full((60_000_000, 64_000_000), (900, 1_000), false), "a small, empty disk");
+    }
+}

@@ -1,0 +1,148 @@
+//! The problems that only a host itself can see, for `shoal status` on any node: frozen containers, full disks, its own warnings.
+
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Duration;
+
+use hyper::Method;
+use membership::wire::Versioned;
+use nix::sys::statvfs::statvfs;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use shoal_api::audit::AuditLog;
+use shoal_engine::DockerClient;
+use shoal_handle::status::{HostReport, UnprotectedImage};
+use shoal_images::Images;
+use shoal_network::DriverStatus;
+use shoal_system::lock::locked;
+use shoal_volumes::admin::{VolumeAdmin, size_text};
+
+use super::local_status::LocalStatus;
+use super::supervisor;
+
+/// Shorter than the requesting node's timeout, so that a slow engine does not hide the rest of the report.
+const ENGINE_TIMEOUT: Duration = Duration::from_millis(1_500);
+const DISK_TIMEOUT: Duration = Duration::from_secs(1);
+/// A disk is reported when less than a twentieth of it is free, and less than this.
+const LOW_BYTES: u64 = 2_000_000_000;
+/// Likewise for inodes.
+const LOW_INODES: u64 = 10_000;
+/// Maximum number of entries in each list of a report.
+const MAX_ENTRIES: usize = 100;
+
+/// The frame that follows a [`HostReport`].
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(super) struct ImageReport(pub(super) Vec<UnprotectedImage>);
+
+impl Versioned for ImageReport {
+    const TAG: u8 = b'J';
+    const VERSION: u8 = 1;
+    const LIMIT: usize = gossip::calls::MAX_FRAME_BYTES;
+}
+
+/// Builds this host's report.
+#[derive(Clone, Debug)]
+pub(super) struct Reporter {
+    pub(super) engine: Option<DockerClient>,
+    pub(super) images: Option<Arc<Images>>,
+    pub(super) audit: AuditLog,
+    pub(super) lock_problem: Arc<Mutex<Option<String>>>,
+    pub(super) volume_admin: Option<Arc<VolumeAdmin>>,
+    pub(super) local_status: Arc<Mutex<LocalStatus>>,
+    pub(super) networks: tokio::sync::watch::Receiver<DriverStatus>,
+}
+
+impl Reporter {
+    /// Builds the report. `frozen` lists the tasks that the core knows to be frozen.
+    pub(super) async fn report(self, mut frozen: Vec<(String, String)>) -> HostReport {
+        frozen.truncate(MAX_ENTRIES);
+        let engine_root = self.engine_root().await;
+        let data_dir = self.local_status().settings.data_dir.clone();
+        let directories = [Some(data_dir), engine_root].into_iter().flatten();
+        // A hung file system must not block a runtime thread.
+        let disks =
+            tokio::task::spawn_blocking(|| directories.filter_map(|it| low_disk(&it)).collect());
+        let disks = tokio::time::timeout(DISK_TIMEOUT, disks).await.ok().and_then(Result::ok);
+        let disks = disks.unwrap_or_else(|| {
+            vec![format!("a disk did not report its free space within {DISK_TIMEOUT:?}")]
+        });
+        let mut warnings: Vec<String> = self.local_status().warnings.persistent().collect();
+        warnings.extend(self.driver_warnings());
+        warnings.truncate(MAX_ENTRIES);
+        let images =
+            self.images.iter().flat_map(|images| images.unprotected()).take(MAX_ENTRIES).collect();
+        HostReport { frozen, disks, warnings, images }
+    }
+
+    /// The warnings that components outside the core keep themselves.
+    pub(super) fn driver_warnings(&self) -> Vec<String> {
+        let mut warnings = self.networks.borrow().warnings.to_vec();
+        warnings.extend(self.audit.warning());
+        warnings.extend(locked(&self.lock_problem).clone());
+        warnings.extend(self.volume_admin.as_ref().and_then(|admin| admin.warning()));
+        warnings.extend(supervisor::panic_warning());
+        warnings
+    }
+
+    fn local_status(&self) -> MutexGuard<'_, LocalStatus> {
+        locked(&self.local_status)
+    }
+
+    async fn query_engine(&self, path: &str) -> Option<Value> {
+        let request = self.engine.as_ref()?.json(Method::GET, path, None);
+        Some(tokio::time::timeout(ENGINE_TIMEOUT, request).await.ok()?.ok()?.1)
+    }
+
+    /// The engine's data directory. Cached, because the engine spawns several processes to serve `/info`.
+    pub(super) async fn engine_root(&self) -> Option<PathBuf> {
+        let known = self.local_status().engine_root.clone();
+        if known.is_some() {
+            return known;
+        }
+        let root = PathBuf::from(self.query_engine("/info").await?["DockerRootDir"].as_str()?);
+        self.local_status().engine_root = Some(root.clone());
+        Some(root)
+    }
+}
+
+/// A directory that this process cannot see, as from inside a container, is not reported.
+fn low_disk(directory: &Path) -> Option<String> {
+    let disk = statvfs(directory).ok()?;
+    let bytes = |blocks: u64| blocks.saturating_mul(disk.fragment_size());
+    let space = (bytes(disk.blocks_available()), bytes(disk.blocks()));
+    let shortage = shortage(space, (disk.files_available(), disk.files()))?;
+    Some(format!("the disk of {} has {shortage}", directory.display()))
+}
+
+/// Both pairs are (free, total). File systems without a fixed number of inodes report a total of 0.
+fn shortage(bytes: (u64, u64), inodes: (u64, u64)) -> Option<String> {
+    let is_low = |(free, total): (u64, u64), low: u64| free < (total / 20).min(low);
+    if is_low(bytes, LOW_BYTES) {
+        return Some(format!("{} of {} free", size_text(bytes.0), size_text(bytes.1)));
+    }
+    is_low(inodes, LOW_INODES).then(|| format!("{} of {} inodes free", inodes.0, inodes.1))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_disk_is_low_in_both_relative_and_absolute_terms() {
+        const GB: u64 = 1_000_000_000;
+        assert!(shortage((GB / 2, 20 * GB), (0, 0)).is_some());
+        assert_eq!(shortage((GB, 5 * GB), (0, 0)), None);
+        assert_eq!(shortage((40 * GB, 4_000 * GB), (50_000, 9_000_000)), None);
+        assert_eq!(shortage((GB, 5 * GB), (3, 900)).unwrap(), "3 of 900 inodes free");
+    }
+
+    #[test]
+    fn the_layout_of_a_report_is_fixed() {
+        let frozen = vec![("a".to_owned(), "b".to_owned())];
+        let report = HostReport { frozen, disks: vec!["c".to_owned()], ..HostReport::default() };
+        let images =
+            ImageReport(vec![UnprotectedImage { service: "a".into(), reason: "b".into() }]);
+        assert_eq!(membership::wire::encode(&images).unwrap(), b"J\x01\x01\x01a\x01b");
+        assert_eq!(membership::wire::encode(&report).unwrap(), b"P\x01\x01\x01a\x01b\x01\x01c\x00");
+    }
+}

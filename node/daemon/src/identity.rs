@@ -1,0 +1,86 @@
+//! Loads the node's key, join token and records, and connects to the cluster with them.
+
+use std::sync::Arc;
+
+use gossip::{Config, GossipEvent, GossipHandle, NodeKey, PoolCertificate, Token, TokenRotation};
+use membership::id::{CellId, Incarnation};
+use membership::record::Record;
+use shoal_engine::owner::Owner;
+use shoal_secrets::vault::Vault;
+use shoal_system::clock::wall_now;
+use tokio::sync::mpsc;
+use tracing::warn;
+use zeroize::Zeroizing;
+
+use super::core_thread::CoreThread;
+use super::join_secrets::JoinSecrets;
+use super::profile::gossip_timing;
+use super::{Daemon, RunError, enrol, switch};
+
+/// The node's credentials for one run.
+pub(super) struct Identity {
+    pub(super) key: NodeKey,
+    pub(super) token: Token,
+    pub(super) pool: Option<PoolCertificate>,
+    pub(super) incarnation: Incarnation,
+    pub(super) vault: Arc<Vault>,
+    pub(super) join_secrets: JoinSecrets,
+    rotation: Option<TokenRotation>,
+}
+
+impl Identity {
+    /// Loads the identity and the stored records, and stores a new incarnation.
+    pub(super) async fn load(daemon: &Daemon) -> Result<(Self, Vec<Record>), RunError> {
+        let Daemon { settings, store, .. } = daemon;
+        let dir = &settings.data_dir;
+        let key = daemon.key.clone();
+        let read = |source| RunError::Read { dir: dir.clone(), source };
+        let (records, damaged) = store.load_records().await.map_err(read)?;
+        for record in &damaged {
+            warn!(key = ?record.key, reason = %record.reason, "a stored record is unusable; it will be replaced by a valid copy from another node");
+        }
+        let enrol::Credentials { token, entry: joined_with, pool } =
+            enrol::credentials(settings, store, &key, &records).await?;
+        let pool = pool.map(|certificate| *certificate);
+        let incarnation =
+            store.next_incarnation(wall_now()).await.map_err(RunError::Incarnation)?;
+        let vault = Arc::new(Vault::new(&Zeroizing::new(token.secrets_key())));
+        // Enforce the rotated token from the start: a holder of an old token may be waiting for a member to restart.
+        let join_secrets = JoinSecrets { vault: Arc::clone(&vault), joined_with };
+        let rotation = join_secrets.rotation(shoal_core::join_policy_of(records.iter()));
+        Ok((Self { key, token, pool, incarnation, vault, join_secrets, rotation }, records))
+    }
+
+    pub(super) fn owner(&self) -> Owner {
+        let cluster = self.pool.as_ref().map_or_else(|| self.token.cluster(), |it| it.cluster);
+        Owner { cluster, node: self.key.id() }
+    }
+
+    /// Starts gossip on the core's thread.
+    pub(super) async fn connect(
+        &self,
+        daemon: &Daemon,
+        thread: &CoreThread,
+        is_restart: bool,
+    ) -> Result<(GossipHandle, mpsc::Receiver<GossipEvent>), RunError> {
+        let Daemon { settings, store, .. } = daemon;
+        let seeds = switch::seeds(settings, store, &self.token).await;
+        let (key, token, rotation) = (self.key.clone(), self.token.clone(), self.rotation.clone());
+        let (listen, advertise, pool) = (settings.listen, settings.advertise, self.pool.clone());
+        let (incarnation, profile) = (self.incarnation, gossip_timing(settings.profile));
+        let config = move || Config {
+            key: key.clone(),
+            token: token.clone(),
+            incarnation,
+            cell: CellId(0),
+            listen,
+            advertise,
+            seeds: seeds.clone(),
+            profile,
+            rotation: rotation.clone(),
+            pool: pool.clone(),
+        };
+        let starting = thread.handle().spawn(switch::start_gossip(config, is_restart));
+        Ok(starting.await.map_err(|error| RunError::Core(error.to_string()))??)
+    }
+}

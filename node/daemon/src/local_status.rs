@@ -1,0 +1,120 @@
+//! Node status that is kept outside the core's views, mainly warnings for the operator.
+//!
+//! A persistent problem is shown until its source reports it resolved. A one-off warning is shown for a limited time.
+//! Conflicts are listed separately.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::path::PathBuf;
+
+use membership::member::Profile;
+use membership::time::{Millis, Wall};
+use shoal_handle::status::FailoverSuspension;
+use shoal_model::io::Notice;
+use shoal_settings::Settings;
+use shoal_system::problems::Problems;
+
+/// How long a one-off warning is shown.
+const WARNING_TTL: Millis = Millis(15 * 60 * 1000);
+/// Maximum number of one-off warnings; the newest are kept.
+const MAX_WARNINGS: usize = 50;
+
+#[derive(Debug)]
+pub(crate) struct LocalStatus {
+    pub(super) settings: Settings,
+    pub(super) profile: Profile,
+    pub(super) failover_suspension: Option<FailoverSuspension>,
+    pub(super) warnings: WarningLog,
+    /// The engine's data directory, once it is known.
+    pub(super) engine_root: Option<PathBuf>,
+}
+
+impl LocalStatus {
+    pub(crate) fn new(settings: &Settings, profile: &Profile, drivers: Problems) -> Self {
+        let mut warnings = WarningLog { drivers, ..WarningLog::default() };
+        warnings.persistent.insert("the token".to_owned(), settings.token_warnings.clone());
+        Self {
+            settings: settings.clone(),
+            profile: profile.clone(),
+            failover_suspension: None,
+            warnings,
+            engine_root: None,
+        }
+    }
+
+    pub(crate) fn record(&mut self, notice: &Notice, wall: Wall) {
+        if let Notice::FailoverSuspended { on, reason, at_most } = notice {
+            self.failover_suspension = on.then(|| FailoverSuspension {
+                reason: reason.clone(),
+                at_most: *at_most,
+                since: wall,
+            });
+        }
+        self.warnings.record(notice, wall);
+    }
+}
+
+/// The current warnings for the operator.
+#[derive(Debug, Default)]
+pub(super) struct WarningLog {
+    /// One-off warnings with the time of their last occurrence, oldest first.
+    recent: VecDeque<(Wall, String)>,
+    /// Persistent problems, by subject.
+    persistent: BTreeMap<String, Vec<String>>,
+    pub(super) drivers: Problems,
+}
+
+impl WarningLog {
+    fn record(&mut self, notice: &Notice, wall: Wall) {
+        match notice {
+            Notice::Warning { text } => {
+                self.recent.retain(|(_, known)| known != text);
+                self.recent.push_back((wall, text.clone()));
+                while self.recent.len() > MAX_WARNINGS {
+                    self.recent.pop_front();
+                }
+            }
+            Notice::Problems { about, texts } if texts.is_empty() => {
+                self.persistent.remove(about);
+            }
+            Notice::Problems { about, texts } => {
+                self.persistent.insert(about.clone(), texts.clone());
+            }
+            _ => {}
+        }
+    }
+
+    pub(super) fn persistent(&self) -> impl Iterator<Item = String> + '_ {
+        self.persistent.values().flatten().cloned().chain(self.drivers.list())
+    }
+
+    pub(super) fn at(&self, wall: Wall) -> impl Iterator<Item = String> + '_ {
+        let is_recent = move |at: Wall| wall.since(at) < WARNING_TTL;
+        let recent = self.recent.iter().filter(move |(at, _)| is_recent(*at));
+        self.persistent().chain(recent.map(|(_, text)| text.clone()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn problems_persist_until_resolved_and_warnings_expire() {
+        let mut log = WarningLog::default();
+        let trouble = |texts: &[&str]| Notice::Problems {
+            about: "networks".to_owned(),
+            texts: texts.iter().map(|text| (*text).to_owned()).collect(),
+        };
+        let visible = |log: &WarningLog, at| log.at(Wall(at)).collect::<Vec<_>>();
+        log.record(&trouble(&["a cannot be taken down", "b"]), Wall(0));
+        for at in [0, 5] {
+            log.record(&Notice::Warning { text: "once".to_owned() }, Wall(at));
+        }
+        log.record(&Notice::Conflict { text: "has a list of its own".to_owned() }, Wall(0));
+        assert_eq!(visible(&log, 10), ["a cannot be taken down", "b", "once"]);
+        log.record(&trouble(&["b"]), Wall(0));
+        assert_eq!(visible(&log, WARNING_TTL.0 + 5), ["b"]);
+        log.record(&trouble(&[]), Wall(0));
+        assert!(visible(&log, WARNING_TTL.0 + 5).is_empty());
+    }
+}

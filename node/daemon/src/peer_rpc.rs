@@ -1,0 +1,217 @@
+//! Peer RPCs that bypass the core: task logs, image availability, resource usage, volume state, host reports and audit
+//! lines.
+
+use futures_util::StreamExt;
+use gossip::{CallReader, CallWriter, GossipHandle};
+use membership::id::{NodeId, TaskId};
+use membership::wire::{self, Versioned};
+use serde::{Deserialize, Serialize};
+use shoal_api::audit::AuditLog;
+use shoal_engine::logs::{LogFrame, LogOptions, LogStream, LogsUnavailable, MAX_LOG_FRAME_BYTES};
+use shoal_handle::peer_request::PeerRequest;
+use shoal_handle::status::HostReport;
+use shoal_images::Images;
+use shoal_metrics::{HostLoad, ServiceHour, UsageHistory};
+use shoal_runtime::Runtime;
+use shoal_volumes::{HostVolumes, SharedStatus};
+use std::sync::Arc;
+use std::time::Duration;
+use tracing::debug;
+
+use super::host_report::ImageReport;
+
+/// Timeout for a peer's response.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// One frame of a log response.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+struct LogResponse(Result<LogFrame, LogsUnavailable>);
+
+impl Versioned for LogResponse {
+    const TAG: u8 = b'l';
+    const VERSION: u8 = 1;
+    const LIMIT: usize = MAX_LOG_FRAME_BYTES + 4096;
+}
+
+/// Fetches a member's resource usage.
+pub(super) async fn load(
+    gossip: &GossipHandle,
+    node: NodeId,
+    hour: bool,
+) -> Result<HostLoad, String> {
+    let request = wire::encode(&PeerRequest::Load { hour }).map_err(|error| error.to_string())?;
+    let mut reader = gossip.call(node, &request).await.map_err(|error| error.to_string())?;
+    let response = tokio::time::timeout(RESPONSE_TIMEOUT, reader.next()).await;
+    let bytes = response.map_err(|_| format!("no response within {RESPONSE_TIMEOUT:?}"))?;
+    // Older versions do not know this request and close the stream without a response.
+    let bytes =
+        bytes.ok_or("its version of shoal does not report usage")?.map_err(|e| e.to_string())?;
+    wire::decode(&bytes).map_err(|error| error.to_string())
+}
+
+/// Fetches the state of a member's replicated volumes; `None` if it does not respond.
+pub(super) async fn volumes(gossip: &GossipHandle, node: NodeId) -> Option<HostVolumes> {
+    let request = wire::encode(&PeerRequest::Volumes).ok()?;
+    let mut reader = gossip.call(node, &request).await.ok()?;
+    let bytes = tokio::time::timeout(RESPONSE_TIMEOUT, reader.next()).await.ok()??.ok()?;
+    let mut volumes: HostVolumes = wire::decode(&bytes).ok()?;
+    if let Ok(Some(Ok(details))) = tokio::time::timeout(RESPONSE_TIMEOUT, reader.next()).await {
+        volumes.add_details(wire::decode(&details).unwrap_or_default());
+    }
+    Some(volumes)
+}
+
+/// A member's report of its host; `None` if it does not respond or is too old.
+pub(super) async fn report(gossip: &GossipHandle, node: NodeId) -> Option<HostReport> {
+    let mut reader = gossip.call(node, &wire::encode(&PeerRequest::Report).ok()?).await.ok()?;
+    let bytes = tokio::time::timeout(RESPONSE_TIMEOUT, reader.next()).await.ok()??.ok()?;
+    let mut report: HostReport = wire::decode(&bytes).ok()?;
+    if let Some(frame) = tokio::time::timeout(RESPONSE_TIMEOUT, reader.next()).await.ok()? {
+        report.images = wire::decode::<ImageReport>(&frame.ok()?).ok()?.0;
+    }
+    Some(report)
+}
+
+/// Fetches a service's usage on a member; `None` if it does not respond.
+pub(super) async fn hour(
+    gossip: &GossipHandle,
+    node: NodeId,
+    service: &str,
+) -> Option<ServiceHour> {
+    let request = wire::encode(&PeerRequest::Hour { service: service.to_owned() }).ok()?;
+    let mut reader = gossip.call(node, &request).await.ok()?;
+    let bytes = tokio::time::timeout(RESPONSE_TIMEOUT, reader.next()).await.ok()??.ok()?;
+    wire::decode(&bytes).ok()
+}
+
+/// Opens the log of a task on another node.
+pub(super) async fn open(
+    gossip: &GossipHandle,
+    node: NodeId,
+    task: TaskId,
+    options: LogOptions,
+) -> Result<LogStream, LogsUnavailable> {
+    let request = wire::encode(&PeerRequest::Logs { task, options })
+        .map_err(|e| LogsUnavailable(e.to_string()))?;
+    let reader = gossip
+        .call(node, &request)
+        .await
+        .map_err(|e| LogsUnavailable(format!("cannot request the log from node {node}: {e}")))?;
+    Ok(Box::pin(futures_util::stream::unfold(Some(reader), move |reader| read(reader, node))))
+}
+
+async fn read(
+    reader: Option<CallReader>,
+    node: NodeId,
+) -> Option<(Result<LogFrame, LogsUnavailable>, Option<CallReader>)> {
+    let mut reader = reader?;
+    let broken = |error: &dyn std::fmt::Display| {
+        Err(LogsUnavailable(format!("the log from node {node} was interrupted: {error}")))
+    };
+    Some(match reader.next().await? {
+        Ok(bytes) => match wire::decode::<LogResponse>(&bytes) {
+            Ok(LogResponse(frame)) => (frame, Some(reader)),
+            Err(error) => (broken(&error), None),
+        },
+        Err(error) => (broken(&error), None),
+    })
+}
+
+#[expect(clippy::too_many_arguments, reason = "one argument per data source")]
+/// Serves a peer's request in a new task, until the response is complete or the peer disconnects. `load` measures this
+/// host's usage.
+pub(super) fn serve<
+    L: Future<Output = HostLoad> + Send + 'static,
+    R: Future<Output = HostReport> + Send + 'static,
+>(
+    runtime: &Arc<dyn Runtime>,
+    images: Option<&Arc<Images>>,
+    load: impl FnOnce(bool) -> L,
+    report: impl FnOnce() -> R,
+    hour: &Arc<UsageHistory>,
+    volumes: &SharedStatus,
+    audit: &AuditLog,
+    from: NodeId,
+    request: &[u8],
+    mut writer: CallWriter,
+) {
+    let (task, options) = match wire::decode(request) {
+        Ok(PeerRequest::Logs { task, options }) => (task, options),
+        Ok(PeerRequest::Image(query)) => {
+            let Some(images) = images.cloned() else { return };
+            tokio::spawn(async move {
+                if let Ok(stock) = wire::encode(&images.availability(&query, from).await) {
+                    // Fails only if the peer is gone.
+                    let _ = writer.send(&stock).await;
+                }
+            });
+            return;
+        }
+        Ok(PeerRequest::Load { hour }) => {
+            let load = load(hour);
+            tokio::spawn(async move {
+                if let Ok(load) = wire::encode(&load.await) {
+                    let _ = writer.send(&load).await;
+                }
+            });
+            return;
+        }
+        Ok(PeerRequest::Report) => {
+            let report = report();
+            tokio::spawn(async move {
+                let report = report.await;
+                let frames = [wire::encode(&report), wire::encode(&ImageReport(report.images))];
+                for frame in frames.into_iter().map_while(Result::ok) {
+                    let _ = writer.send(&frame).await;
+                }
+            });
+            return;
+        }
+        Ok(PeerRequest::Hour { service }) => {
+            let hour = hour.of(&service);
+            tokio::spawn(async move {
+                if let Ok(hour) = wire::encode(&hour) {
+                    let _ = writer.send(&hour).await;
+                }
+            });
+            return;
+        }
+        Ok(PeerRequest::Volumes) => {
+            let volumes = volumes.all();
+            tokio::spawn(async move {
+                for frame in [wire::encode(&volumes), wire::encode(&volumes.details())] {
+                    let Ok(frame) = frame else { return };
+                    let _ = writer.send(&frame).await;
+                }
+            });
+            return;
+        }
+        Ok(PeerRequest::Audit { lines, sync }) => {
+            let audit = audit.clone();
+            tokio::spawn(async move {
+                if audit.store(lines, sync).await {
+                    let _ = writer.send(&[]).await;
+                }
+            });
+            return;
+        }
+        Err(error) => {
+            debug!(%from, %error, "cannot decode a peer request");
+            return;
+        }
+    };
+    let mut log = runtime.logs(task, options);
+    tokio::spawn(async move {
+        loop {
+            let frame = tokio::select! {
+                frame = log.next() => frame,
+                () = writer.abandoned() => return,
+            };
+            let Some(frame) = frame else { return };
+            let Ok(bytes) = wire::encode(&LogResponse(frame)) else { return };
+            if writer.send(&bytes).await.is_err() {
+                return;
+            }
+        }
+    });
+}

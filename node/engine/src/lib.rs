@@ -1,0 +1,110 @@
+//! The daemon's only client for the Docker engine. It owns the socket, the API version, the timeouts and the errors.
+//!
+//! Typed calls go through bollard; [`http`] forwards bytes and fetches raw JSON; [`transfer`] pulls and pushes images.
+//! A dead engine refuses connections, but a hung engine accepts them and never responds, so every call that is not a
+//! stream has a timeout.
+
+mod error;
+pub mod generic;
+pub mod http;
+pub mod logs;
+pub mod owner;
+pub mod plugins;
+pub mod predefined;
+mod transfer;
+mod version;
+
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use bollard::Docker;
+use bollard::errors::Error as BollardError;
+use futures_util::FutureExt;
+use shoal_system::error_chain::root_cause;
+
+pub use self::error::CallError;
+use self::version::NegotiatedVersion;
+pub use self::version::common_version;
+
+/// Timeout for read-only calls.
+pub const READ_TIMEOUT: Duration = Duration::from_secs(15);
+/// Timeout for calls that change state. It is generous: fifty concurrent starts take eight seconds each on two cores,
+/// and longer on a slow disk.
+pub const WRITE_TIMEOUT: Duration = Duration::from_secs(120);
+/// Timeout for a heartbeat.
+const PING_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// bollard's own timeout, set above all of ours. It only bounds the wait for the response head.
+const BOLLARD_TIMEOUT_SECS: u64 = 24 * 3600;
+
+/// A client for one engine. It holds no connection, so the engine need not be running. Cheap to clone.
+#[derive(Clone, Debug)]
+pub struct DockerClient(Arc<Endpoint>);
+
+#[derive(Debug)]
+struct Endpoint {
+    socket: PathBuf,
+    version: NegotiatedVersion,
+    typed: OnceLock<Docker>,
+}
+
+impl DockerClient {
+    pub fn new(socket: impl Into<PathBuf>) -> Self {
+        let version = NegotiatedVersion::default();
+        Self(Arc::new(Endpoint { socket: socket.into(), version, typed: OnceLock::new() }))
+    }
+
+    pub fn socket(&self) -> &Path {
+        &self.0.socket
+    }
+
+    /// Returns the typed client, whose calls go through [`with_timeout`].
+    /// Creating it fails only while the socket is missing.
+    pub fn typed(&self) -> Result<Docker, CallError> {
+        if let Some(typed) = self.0.typed.get() {
+            return Ok(typed.clone());
+        }
+        let path = self.socket().to_string_lossy();
+        let typed =
+            Docker::connect_with_unix(&path, BOLLARD_TIMEOUT_SECS, bollard::API_DEFAULT_VERSION)
+                .map_err(|e| CallError::Unavailable(root_cause(&e)))?;
+        let version = self.0.version.clone();
+        let typed = typed.with_request_modifier(move |request| version.apply(request));
+        Ok(self.0.typed.get_or_init(|| typed).clone())
+    }
+
+    /// Whether the negotiated API version is known to be below `1.minor`.
+    pub fn is_older_than(&self, minor: u32) -> bool {
+        self.0.version.get().is_some_and(|negotiated| negotiated < minor)
+    }
+
+    pub async fn ping(&self) -> Result<(), CallError> {
+        with_timeout("respond to a ping", PING_TIMEOUT, self.typed()?.ping()).await.map(drop)
+    }
+
+    /// Negotiates the API version for all later requests, and returns the engine's own version.
+    pub async fn negotiate(&self) -> Result<String, CallError> {
+        let version =
+            with_timeout("report its version", READ_TIMEOUT, self.typed()?.version()).await?;
+        let minor = |text: Option<String>| text?.strip_prefix("1.")?.parse::<u32>().ok();
+        if let Some(newest) = minor(version.api_version) {
+            let oldest = minor(version.min_api_version).unwrap_or(0);
+            self.0.version.set(common_version(oldest, newest));
+        }
+        Ok(version.version.unwrap_or_else(|| "unknown".to_owned()))
+    }
+}
+
+/// Runs a typed call until it completes or times out. `operation` completes "the Docker engine did not ...".
+// An `async fn` would store the call twice, and some calls take several kilobytes.
+pub fn with_timeout<T>(
+    operation: &'static str,
+    deadline: Duration,
+    call: impl Future<Output = Result<T, BollardError>>,
+) -> impl Future<Output = Result<T, CallError>> {
+    tokio::time::timeout(deadline, call).map(move |response| match response {
+        Ok(response) => response.map_err(CallError::from_bollard),
+        Err(_) => Err(CallError::Timeout { operation, deadline }),
+    })
+}

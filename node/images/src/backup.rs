@@ -1,0 +1,233 @@
+//! Backups of images that no registry has, so that they survive `docker system prune` and the loss of a host.
+//!
+//! [`ImageCatalog::backup_hosts`] chooses the hosts. A chosen host takes the layers from its engine or from members, and stores them in
+//! its [`Archive`](super::archive::Archive) without unpacking them. A host that is no longer chosen deletes its backup only after
+//! all chosen hosts have theirs.
+//!
+//! A name without a digest is resolved again periodically, so that its backups follow a rebuild.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use shoal_core::images::ImageDigest;
+use shoal_core::images::backup::{ImageCatalog, NeededImage};
+use shoal_core::images::failover::preferred;
+use shoal_system::lock::locked;
+use tokio::task::spawn_blocking;
+use tokio::time::{Instant, sleep};
+use tracing::{debug, info, warn};
+
+use super::fetch_state::FetchState;
+use super::manifest::Manifest;
+use super::{Availability, FetchError, ImageQuery, Images};
+
+/// Minimum interval for reading the catalog from the core. The engine and members are not queried while all backups are
+/// in place.
+const INTERVAL: Duration = Duration::from_secs(3);
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(600);
+/// How soon a backup follows a name that has moved to another image, if no service changes.
+const RESOLVE_INTERVAL: Duration = Duration::from_secs(60);
+
+/// Why no backup was made.
+enum SkipReason {
+    InRegistry,
+    /// No reachable host has the image, possibly because it has not been pulled yet.
+    Absent,
+    Failed(String),
+}
+
+#[derive(Debug)]
+struct Retry {
+    at: Instant,
+    delay: Duration,
+}
+
+/// The result of reconciling one image.
+enum Progress {
+    Done,
+    /// Nothing is needed for this long, unless the catalog changes.
+    RecheckIn(Duration),
+    Failed,
+}
+
+impl Images {
+    /// Reconciles this host's backups with the catalog until the core stops.
+    pub async fn reconcile_backups(self: Arc<Self>, enabled: bool) {
+        let mut retries: BTreeMap<ImageDigest, Retry> = BTreeMap::new();
+        let mut catalog = ImageCatalog::default();
+        let mut changes = self.core.changes();
+        loop {
+            // A backup can be lost or wait for a retry without any change in the core.
+            if catalog.images.is_empty() && self.archive.keys().is_empty() {
+                changes.next(INTERVAL).await;
+            } else {
+                sleep(INTERVAL).await;
+            }
+            let Some(latest) = self.core.read(shoal_core::Node::image_catalog).await else {
+                return;
+            };
+            let Some(latest) = latest else { continue };
+            // A returning host may have a missing image, and an update may follow a rebuild.
+            retries.retain(|key, _| {
+                let is_unchanged = |image| catalog.images.get(key) == Some(image);
+                latest.hosts == catalog.hosts && latest.images.get(key).is_some_and(is_unchanged)
+            });
+            catalog = latest;
+            locked(&self.backup_errors).retain(|key, _| catalog.images.contains_key(key));
+            locked(&self.registry_lookups).retain(|key, _| catalog.images.contains_key(key));
+            let keys: BTreeSet<_> =
+                catalog.images.keys().copied().chain(self.archive.keys()).collect();
+            for key in keys {
+                if retries.get(&key).is_some_and(|retry| Instant::now() < retry.at) {
+                    continue;
+                }
+                let backoff = retries
+                    .remove(&key)
+                    .map_or(INTERVAL, |retry| MAX_RETRY_DELAY.min(retry.delay * 2));
+                let retry = match self.reconcile_backup(key, &catalog, enabled).await {
+                    Progress::Done => continue,
+                    Progress::RecheckIn(wait) => {
+                        Retry { at: Instant::now() + wait, delay: INTERVAL }
+                    }
+                    Progress::Failed => Retry { at: Instant::now() + backoff, delay: backoff },
+                };
+                retries.insert(key, retry);
+            }
+        }
+    }
+
+    async fn reconcile_backup(
+        self: &Arc<Self>,
+        key: ImageDigest,
+        catalog: &ImageCatalog,
+        enabled: bool,
+    ) -> Progress {
+        if !enabled {
+            locked(&self.backup_errors).insert(key, "backup_images is off".to_owned());
+        }
+        if !enabled || !catalog.backup_hosts(key).contains(&self.me) {
+            let is_released =
+                !self.archive.keys().contains(&key) || self.release(key, catalog, enabled).await;
+            return if is_released { Progress::Done } else { Progress::Failed };
+        }
+        let image = &catalog.images[&key];
+        let name = &image.name;
+        // A task that is fetching the image also fills the layer cache.
+        if self.archive.find(key).is_some() || self.registry_state.progress(name).is_some() {
+            return Progress::Done;
+        }
+        let result = match ImageDigest::pinned(name) {
+            Some(digest) => self.back_up(digest, name).await.map(|()| Progress::Done),
+            None => {
+                self.back_up_by_name(image).await.map(|()| Progress::RecheckIn(RESOLVE_INTERVAL))
+            }
+        };
+        locked(&self.backup_errors).remove(&key);
+        match result {
+            Ok(progress) => return progress,
+            Err(SkipReason::InRegistry) => return Progress::RecheckIn(MAX_RETRY_DELAY),
+            Err(SkipReason::Absent) => debug!(name, "no host has an image to back up"),
+            Err(SkipReason::Failed(reason)) => {
+                warn!(name, reason, "cannot back up an image");
+                locked(&self.backup_errors).insert(key, reason);
+            }
+        }
+        Progress::Failed
+    }
+
+    async fn back_up_by_name(self: &Arc<Self>, image: &NeededImage) -> Result<(), SkipReason> {
+        let mut copies = self.copies(&image.name, Some(&image.runners)).await;
+        if !copies.iter().any(|copy| copy.is_tagged) {
+            copies = self.copies(&image.name, None).await;
+        }
+        let digest = preferred(&copies, &image.runners).ok_or(SkipReason::Absent)?.image.content;
+        if self.archive.find(digest).is_none() {
+            if self.can_pull(image, &copies).await {
+                return Err(SkipReason::InRegistry);
+            }
+            self.back_up(digest, &image.name).await?;
+        }
+        let name = image.name.clone();
+        self.edit_archive(move |images| images.archive.set_name(&name, digest)).await
+    }
+
+    async fn edit_archive(
+        self: &Arc<Self>,
+        edit: impl FnOnce(&Self) -> std::io::Result<()> + Send + 'static,
+    ) -> Result<(), SkipReason> {
+        let images = Arc::clone(self);
+        let result =
+            spawn_blocking(move || edit(&images)).await.unwrap_or_else(|error| Err(error.into()));
+        result.map_err(|error| SkipReason::Failed(error.to_string()))
+    }
+
+    async fn back_up(self: &Arc<Self>, image: ImageDigest, name: &str) -> Result<(), SkipReason> {
+        let holders = self.holders(image).await;
+        if holders.is_empty() {
+            return Err(SkipReason::Absent);
+        }
+        // The classic image store identifies a pulled image by a different digest than its registry does.
+        let own = holders.into_iter().find(|(_, info)| info.content == image);
+        let Some((_, info)) = own else { return Err(SkipReason::InRegistry) };
+        if self.is_public(name).await {
+            return Err(SkipReason::InRegistry);
+        }
+        if let Err(local_error) = self.ensure_cached(image).await {
+            let (root, source) = self
+                .fetch_root_manifest(image, &mut BTreeSet::new())
+                .await
+                .map_err(|reason| match reason {
+                    FetchError::NotFound if local_error.is_empty() => SkipReason::Absent,
+                    FetchError::NotFound => SkipReason::Failed(local_error),
+                    FetchError::Failed(reason) => SkipReason::Failed(reason),
+                })?;
+            self.cache
+                .check_fits(root.size())
+                .map_err(|error| SkipReason::Failed(error.to_string()))?;
+            Arc::clone(self)
+                .cache_missing_layers(FetchState::new(image, name, &root, &source), root)
+                .await;
+        }
+        self.edit_archive(move |images| images.archive.store(&info, &images.cache)).await?;
+        info!(name, "stored a backup of an image");
+        Ok(())
+    }
+
+    /// Deletes this host's backup unless it is still needed. Returns whether it was deleted.
+    async fn release(
+        self: &Arc<Self>,
+        image: ImageDigest,
+        catalog: &ImageCatalog,
+        enabled: bool,
+    ) -> bool {
+        let query = match catalog.images.get(&image) {
+            Some(needed) if ImageDigest::pinned(&needed.name).is_none() => {
+                ImageQuery::BackupOf(needed.name.clone())
+            }
+            _ => ImageQuery::Backup(image),
+        };
+        let hosts = catalog.backup_hosts(image);
+        let queries = hosts.iter().filter(|_| enabled).map(|host| self.query(*host, &query));
+        if !join_all(queries)
+            .await
+            .iter()
+            .all(|answer| matches!(answer, Some(Availability::Has { .. })))
+        {
+            return false;
+        }
+        self.edit_archive(move |images| images.archive.release(image)).await.is_ok()
+    }
+
+    /// Loads this host's backup of an image into the layer cache, if it has an intact backup.
+    pub(super) async fn restore(self: &Arc<Self>, image: ImageDigest) -> Option<Arc<Manifest>> {
+        self.archive.find(image)?;
+        let images = Arc::clone(self);
+        let restored = spawn_blocking(move || images.archive.restore(image, &images.cache)).await;
+        restored
+            .ok()?
+            .inspect_err(|error| warn!(%image, %error, "cannot use the backup of an image"))
+            .ok()
+    }
+}

@@ -1,0 +1,238 @@
+//! Finds the services that could not fail over for lack of an image, by asking the hosts and the registry.
+//!
+//! Each host checks what its own loss would mean for the services that it runs. `shoal plan` makes the same check for
+//! any hosts. [`shoal_core::images::failover`] has the rules.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use membership::id::{NodeId, ServiceId};
+use shoal_core::Node;
+use shoal_core::images::backup::{ImageCatalog, NeededImage, catalog_key};
+use shoal_core::images::failover::{ImageCopy, obstacle};
+use shoal_core::images::resolve::HostImage;
+use shoal_core::images::{ImageDigest, ImagePeer};
+use shoal_handle::status::UnprotectedImage;
+use shoal_system::lock::locked;
+use tokio::time::{Instant, sleep};
+
+use super::engine::is_in_registry;
+use super::{Availability, ImageQuery, Images};
+
+/// Interval for reading the catalog, and for checking an image that has no backup.
+const INTERVAL: Duration = Duration::from_secs(5);
+/// Interval for checking an image that another host has, while the catalog does not change.
+const RECHECK_INTERVAL: Duration = Duration::from_secs(120);
+/// How long a backup may take before its absence is reported. A failed one is reported at once.
+const BACKUP_GRACE: Duration = Duration::from_secs(60);
+/// How long a registry's responses are cached. A successful lookup may count towards its rate limit.
+const FOUND_TTL: Duration = Duration::from_secs(6 * 3600);
+const NOT_FOUND_TTL: Duration = Duration::from_secs(300);
+/// The number of hosts, beside those chosen for backups, that are asked before all are.
+const SAMPLE_HOSTS: usize = 8;
+
+/// The hosts that a plan loses, and those on which it starts each service.
+#[derive(Clone, Debug, Default)]
+pub struct PlannedStarts {
+    pub lost: BTreeSet<NodeId>,
+    pub targets: BTreeMap<ServiceId, BTreeSet<NodeId>>,
+}
+
+impl Images {
+    /// This host and the reachable members, or those of them that are in `only`.
+    async fn hosts(&self, only: Option<&BTreeSet<NodeId>>) -> Vec<ImagePeer> {
+        let mut hosts = self.sources().await;
+        hosts.push(ImagePeer { id: self.me, name: self.host_name.clone() });
+        hosts.retain(|host| only.is_none_or(|only| only.contains(&host.id)));
+        hosts
+    }
+
+    async fn ask(self: &Arc<Self>, host: NodeId, query: ImageQuery) -> Option<Availability> {
+        if host == self.me {
+            Some(self.availability(&query, host).await)
+        } else {
+            self.query(host, &query).await
+        }
+    }
+
+    /// Returns the image that each host has for an image reference, in its engine or as a backup.
+    pub(super) async fn copies(
+        self: &Arc<Self>,
+        name: &str,
+        only: Option<&BTreeSet<NodeId>>,
+    ) -> Vec<ImageCopy> {
+        let queries = self.hosts(only).await.into_iter().map(|host| self.copy_on(host, name));
+        join_all(queries).await.into_iter().flatten().collect()
+    }
+
+    async fn copy_on(self: &Arc<Self>, host: ImagePeer, name: &str) -> Option<ImageCopy> {
+        let queries = match ImageDigest::pinned(name) {
+            Some(digest) => vec![ImageQuery::Image(digest)],
+            None => vec![ImageQuery::Name(name.to_owned()), ImageQuery::BackupOf(name.to_owned())],
+        };
+        for query in queries {
+            let is_tagged = matches!(query, ImageQuery::Name(_));
+            if let Some(Availability::Has { image, built, .. }) = self.ask(host.id, query).await {
+                let image = HostImage { host: host.name, content: image, built };
+                return Some(ImageCopy { node: host.id, image, is_tagged });
+            }
+        }
+        None
+    }
+
+    /// Whether the image's registry serves it without credentials.
+    pub(super) async fn is_public(&self, name: &str) -> bool {
+        let key = catalog_key(name);
+        let cached = locked(&self.registry_lookups).get(&key).copied();
+        if let Some((is_found, _)) = cached.filter(|(_, until)| Instant::now() < *until) {
+            return is_found;
+        }
+        let is_found = is_in_registry(&self.engine.client, name).await;
+        let ttl = if is_found { FOUND_TTL } else { NOT_FOUND_TTL };
+        locked(&self.registry_lookups).insert(key, (is_found, Instant::now() + ttl));
+        is_found
+    }
+
+    /// Whether a task could pull the image. A service's credentials are assumed to work, unless the image is a local build.
+    pub(super) async fn can_pull(
+        self: &Arc<Self>,
+        image: &NeededImage,
+        copies: &[ImageCopy],
+    ) -> bool {
+        let is_private = match (copies.first(), ImageDigest::pinned(&image.name)) {
+            _ if image.lacks_credentials => false,
+            (None, _) => true,
+            // The classic image store identifies a pulled image by a different digest than its registry does.
+            (Some(copy), Some(digest)) => copy.image.content != digest,
+            (Some(copy), None) => {
+                let pulled = self.ask(copy.node, ImageQuery::Pulled(image.name.clone())).await;
+                matches!(pulled, Some(Availability::Has { .. }))
+            }
+        };
+        is_private || self.is_public(&image.name).await
+    }
+
+    /// Returns why one of the `targets` could not get the image without the hosts in `lost`.
+    async fn find_obstacle(
+        self: &Arc<Self>,
+        image: &NeededImage,
+        only: Option<&BTreeSet<NodeId>>,
+        lost: &BTreeSet<NodeId>,
+        targets: &BTreeSet<NodeId>,
+    ) -> Option<String> {
+        let copies = self.copies(&image.name, only).await;
+        let reason = obstacle(&image.name, &copies, lost, targets)?;
+        if self.can_pull(image, &copies).await { None } else { Some(reason) }
+    }
+
+    /// Returns the services whose planned starts would lack an image, each with the reason.
+    pub async fn blocked_starts(
+        self: &Arc<Self>,
+        starts: &PlannedStarts,
+    ) -> BTreeMap<ServiceId, String> {
+        let catalog = self.core.read(Node::image_catalog).await.flatten().unwrap_or_default();
+        let mut checks = Vec::new();
+        for image in catalog.images.values() {
+            let targets = image.services.keys().filter_map(|id| starts.targets.get(id));
+            let targets: BTreeSet<NodeId> = targets.flatten().copied().collect();
+            // Restricted hosts and those without Docker cannot be asked for their images.
+            let is_known =
+                targets.union(&image.runners).any(|host| catalog.hosts.contains_key(host));
+            if is_known && !targets.is_empty() {
+                checks.push(async move {
+                    Some((image, self.find_obstacle(image, None, &starts.lost, &targets).await?))
+                });
+            }
+        }
+        let mut blocked = BTreeMap::new();
+        for (image, reason) in join_all(checks).await.into_iter().flatten() {
+            blocked.extend(image.services.keys().map(|id| (*id, reason.clone())));
+        }
+        blocked
+    }
+
+    /// The services on this host that could not fail over for lack of an image.
+    pub fn unprotected(&self) -> Vec<UnprotectedImage> {
+        locked(&self.unprotected).clone()
+    }
+
+    /// Keeps [`Self::unprotected`] up to date until the core stops.
+    pub async fn watch_failover(self: Arc<Self>) {
+        let mut catalog = ImageCatalog::default();
+        let mut changes = self.core.changes();
+        let mut confirmed_at: BTreeMap<ImageDigest, Instant> = BTreeMap::new();
+        let mut missing_since = BTreeMap::new();
+        loop {
+            if catalog.local_services.is_empty() {
+                changes.next(INTERVAL).await;
+            } else {
+                sleep(INTERVAL).await;
+            }
+            let Some(latest) = self.core.read(Node::image_catalog).await else { return };
+            let Some(latest) = latest else { continue };
+            confirmed_at
+                .retain(|_, at| latest.hosts == catalog.hosts && at.elapsed() < RECHECK_INTERVAL);
+            catalog = latest;
+            let was_missing = std::mem::take(&mut missing_since);
+            let mut unprotected = Vec::new();
+            for (key, image) in &catalog.images {
+                let mut services = image.services.clone();
+                services.retain(|id, _| catalog.local_services.contains(id));
+                if services.is_empty() || catalog.hosts.len() < 2 || confirmed_at.contains_key(key)
+                {
+                    continue;
+                }
+                let since = was_missing.get(key).copied().unwrap_or_else(Instant::now);
+                let Some(obstacle) = self.obstacle_without_this_host(*key, &catalog).await else {
+                    confirmed_at.insert(*key, Instant::now());
+                    continue;
+                };
+                missing_since.insert(*key, since);
+                let failure = self.backup_failure(*key, &catalog).await;
+                if failure.is_some() || since.elapsed() > BACKUP_GRACE {
+                    let reason = format!(
+                        "{obstacle}, and no registry serves it{}",
+                        failure.unwrap_or_default()
+                    );
+                    let describe =
+                        |(service, _)| UnprotectedImage { service, reason: reason.clone() };
+                    unprotected.extend(services.into_values().map(describe));
+                }
+            }
+            *locked(&self.unprotected) = unprotected;
+        }
+    }
+
+    async fn obstacle_without_this_host(
+        self: &Arc<Self>,
+        key: ImageDigest,
+        catalog: &ImageCatalog,
+    ) -> Option<String> {
+        let image = &catalog.images[&key];
+        let lost = BTreeSet::from([self.me]);
+        let others = &catalog.hosts.keys().copied().collect::<BTreeSet<_>>() - &lost;
+        let mut sample: BTreeSet<NodeId> = others.iter().copied().take(SAMPLE_HOSTS).collect();
+        sample.extend(catalog.backup_hosts(key));
+        sample.insert(self.me);
+        let reason = self.find_obstacle(image, Some(&sample), &lost, &others).await?;
+        if others.is_subset(&sample) {
+            return Some(reason);
+        }
+        self.find_obstacle(image, None, &lost, &others).await
+    }
+
+    /// Returns a clause that says why another host has failed to back the image up.
+    async fn backup_failure(&self, key: ImageDigest, catalog: &ImageCatalog) -> Option<String> {
+        let query = ImageQuery::BackupOf(catalog.images[&key].name.clone());
+        let mut chosen = BTreeSet::from_iter(catalog.backup_hosts(key));
+        chosen.remove(&self.me);
+        for host in self.hosts(Some(&chosen)).await {
+            if let Some(Availability::Failed(reason)) = self.query(host.id, &query).await {
+                return Some(format!("; {} has no backup: {reason}", host.name));
+            }
+        }
+        None
+    }
+}

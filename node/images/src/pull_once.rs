@@ -1,0 +1,124 @@
+//! Deduplicates registry pulls: one host pulls an image, and the others fetch it from that host.
+//!
+//! A host that is pulling responds to queries with "busy", so the others wait as they would for any source. If two
+//! hosts start at the same time, the image is simply pulled twice.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use membership::id::NodeId;
+use shoal_core::images::ImageDigest;
+use shoal_core::images::search::{preceding_pullers, pull_delay};
+use shoal_system::lock::locked;
+use tokio::time::{Instant, sleep};
+
+use super::{Availability, FetchError, ImageQuery, Images};
+
+/// How many times a host defers to other hosts. If all their pulls fail, it pulls from the registry itself.
+const MAX_ROUNDS: usize = 3;
+/// A fetch that took longer than this was waiting for a busy member, whose pull then failed.
+const BUSY_WAIT_THRESHOLD: Duration = Duration::from_millis(500);
+
+/// The local engine's registry pulls in progress, with a reference count per image.
+#[derive(Clone, Debug, Default)]
+pub(super) struct ActivePulls(Arc<Mutex<BTreeMap<ImageDigest, usize>>>);
+
+impl ActivePulls {
+    fn all(&self) -> MutexGuard<'_, BTreeMap<ImageDigest, usize>> {
+        // No code panics while holding this lock.
+        locked(&self.0)
+    }
+
+    pub(super) fn is_active(&self, image: ImageDigest) -> bool {
+        self.all().contains_key(&image)
+    }
+
+    fn begin(&self, image: ImageDigest) -> PullGuard {
+        *self.all().entry(image).or_default() += 1;
+        PullGuard { all: self.clone(), image }
+    }
+}
+
+/// Makes other hosts wait for this host's pull until dropped.
+#[derive(Debug)]
+pub struct PullGuard {
+    all: ActivePulls,
+    image: ImageDigest,
+}
+
+impl Drop for PullGuard {
+    fn drop(&mut self) {
+        let mut all = self.all.all();
+        if let Some(count) = all.get_mut(&self.image) {
+            *count -= 1;
+            if *count == 0 {
+                all.remove(&self.image);
+            }
+        }
+    }
+}
+
+/// Either an image fetched from a member, or permission to pull it from its registry.
+#[derive(Debug)]
+pub enum FetchOrPull {
+    /// The image's ID in the local engine.
+    FromMember(String),
+    /// This host should pull. Includes the reason why fetching from members failed.
+    Pull(PullGuard, FetchError),
+}
+
+impl Images {
+    /// Fetches an image from a member, waiting for a pull in progress there, or else claims the registry pull for this
+    /// host.
+    pub async fn fetch_or_pull(self: &Arc<Self>, image: ImageDigest, name: &str) -> FetchOrPull {
+        let mut reason = FetchError::NotFound;
+        for turn in 0..MAX_ROUNDS {
+            let began = Instant::now();
+            match self.fetch(image, name).await {
+                Ok(image_id) => return FetchOrPull::FromMember(image_id),
+                Err(refused) => reason = refused,
+            }
+            if reason != FetchError::NotFound {
+                break;
+            }
+            let sources = self.sources().await;
+            let members: Vec<NodeId> = sources.into_iter().map(|source| source.id).collect();
+            let before = preceding_pullers(self.me, image, &members);
+            let waited = began.elapsed() > BUSY_WAIT_THRESHOLD;
+            if turn == 0 || waited {
+                sleep(Duration::from_millis(pull_delay(before.len()).0)).await;
+            }
+            // Announce before checking, so that the later of two concurrent hosts sees the earlier.
+            let guard = self.pulls.begin(image);
+            if !self.is_available_from(&before, image).await {
+                return FetchOrPull::Pull(guard, reason);
+            }
+        }
+        FetchOrPull::Pull(self.pulls.begin(image), reason)
+    }
+
+    /// Returns whether any of `members` has the image by now or is pulling it.
+    async fn is_available_from(&self, members: &[NodeId], image: ImageDigest) -> bool {
+        let query = ImageQuery::Image(image);
+        let answers =
+            join_all(members.iter().map(|member| self.query_runnable(*member, &query))).await;
+        answers.into_iter().flatten().any(|answer| answer != Availability::Lacks)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn pull_is_active_until_the_last_guard_is_dropped() {
+        let (pulls, image) = (ActivePulls::default(), ImageDigest([1; 32]));
+        let (one, other) = (pulls.begin(image), pulls.begin(image));
+        drop(one);
+        assert!(pulls.is_active(image) && !pulls.is_active(ImageDigest([2; 32])));
+        drop(other);
+        assert!(!pulls.is_active(image));
+    }
+}

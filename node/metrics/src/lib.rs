@@ -1,0 +1,417 @@
+//! Prometheus metrics of a node: its view of the cluster, local tasks and their usage, HTTP requests, and the node's
+//! own performance.
+//!
+//! Values are collected at scrape time; nothing is sampled for Prometheus between scrapes.
+
+mod gauges;
+mod histogram;
+mod history;
+mod load;
+mod reported;
+mod requests;
+pub mod routes;
+mod shares;
+mod text;
+mod timings;
+mod usage;
+mod volumes;
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use futures_util::StreamExt;
+use gossip::{Stats, Traffic};
+use membership::member::{EngineState, MemberState};
+use shoal_core::view::ranks::NamespaceUsage;
+use shoal_engine::DockerClient;
+use shoal_handle::status::{StatusInfo, UnprotectedImage};
+use shoal_model::io::answers::{MemberInfo, ServiceInfo, TaskInfo, WriterTermInfo};
+use shoal_volumes::HostVolumes;
+
+pub use gauges::Gauges;
+pub use history::UsageHistory;
+pub use history::{HostSample, ServiceHour, ServiceMinute};
+pub use load::{HostLoad, RequestLoad, TaskLoad};
+pub use requests::{RequestStats, Requests};
+use text::{Kind, Page};
+pub use timings::LoopTimings;
+pub use timings::QueueLengths;
+use usage::Usage;
+
+/// Maximum number of concurrent container queries to the engine, and the timeout for all of them.
+const MAX_CONCURRENT_QUERIES: usize = 8;
+const ENGINE_TIMEOUT: Duration = Duration::from_secs(5);
+
+const STATES: [(MemberState, &str); 5] = [
+    (MemberState::Alive, "alive"),
+    (MemberState::Unstable, "unstable"),
+    (MemberState::Down, "down"),
+    (MemberState::Draining, "draining"),
+    (MemberState::Left, "left"),
+];
+
+/// The node's state at the time of one scrape.
+#[derive(Debug)]
+pub struct Scrape<'a> {
+    pub members: Vec<MemberInfo>,
+    pub services: Vec<ServiceInfo>,
+    pub namespaces: Vec<NamespaceUsage>,
+    pub volumes: (Vec<WriterTermInfo>, HostVolumes),
+    pub status: StatusInfo,
+    /// The tasks on this host.
+    pub tasks: Vec<TaskInfo>,
+    /// HTTP requests, by service name.
+    pub requests: BTreeMap<String, RequestStats>,
+    /// Routed connections, by service id.
+    pub connections: BTreeMap<String, u64>,
+    pub unprotected_images: Vec<UnprotectedImage>,
+    pub timings: Option<&'a LoopTimings>,
+    pub traffic: Option<Stats>,
+    pub engine: Option<DockerClient>,
+}
+
+impl Scrape<'_> {
+    /// Measures the tasks and renders all metrics in the Prometheus text format.
+    pub async fn render(self) -> String {
+        let Self {
+            members,
+            services,
+            namespaces,
+            volumes: (terms, local_volumes),
+            status,
+            tasks,
+            requests,
+            connections,
+            unprotected_images,
+            timings,
+            traffic,
+            engine,
+        } = self;
+        let mut page = Page::default();
+        write_cluster(&mut page, &members, &services);
+        shares::write(&mut page, &namespaces);
+        volumes::write(&mut page, &terms, &local_volumes);
+        // The process runtime has no cgroups to read.
+        let used = match engine {
+            Some(engine) => {
+                let running = tasks.iter().filter(|task| !task.state().is_terminal());
+                container_usage(
+                    engine,
+                    running.filter_map(|task| task.status.container.clone()).collect(),
+                )
+                .await
+            }
+            None => BTreeMap::new(),
+        };
+        write_tasks(&mut page, &tasks, &used);
+        write_images(&mut page, &unprotected_images);
+        write_requests(&mut page, &requests);
+        write_connections(&mut page, &connections, &services);
+        write_node(&mut page, &status);
+        if let Some(timings) = timings {
+            timings.render(&mut page);
+        }
+        if let Some(stats) = traffic {
+            write_peers(&mut page, &stats, &members);
+        }
+        write_process(&mut page);
+        page.finish()
+    }
+}
+
+fn write_cluster(page: &mut Page, members: &[MemberInfo], services: &[ServiceInfo]) {
+    let mut family = page.family(
+        Kind::Gauge,
+        "shoal_members",
+        "Number of members by state, as seen by this node.",
+    );
+    for (state, name) in STATES {
+        let count = members.iter().filter(|member| member.state == state).count();
+        family.sample(&[("state", name)], count);
+    }
+    let mut family = page.family(
+        Kind::Gauge,
+        "shoal_member_up",
+        "Whether this node considers the member alive (1) or not (0).",
+    );
+    for member in members.iter().filter(|member| member.state != MemberState::Left) {
+        let up = matches!(member.state, MemberState::Alive | MemberState::Draining);
+        family.sample(&[("node", &member.name)], u8::from(up));
+    }
+    let mut family = page.family(
+        Kind::Gauge,
+        "shoal_service_replicas_desired",
+        "Desired number of replicas of a service, excluding completed ones.",
+    );
+    for service in services {
+        family.sample(&[("service", &service.name)], outstanding_replicas(service));
+    }
+    let mut family = page.family(
+        Kind::Gauge,
+        "shoal_service_replicas_ready",
+        "Number of ready replicas of a service.",
+    );
+    for service in services {
+        family.sample(&[("service", &service.name)], service.running);
+    }
+    let mut family = page.family(
+        Kind::Gauge,
+        "shoal_service_update",
+        "State of a service's latest rolling update, in the state label. Always 1.",
+    );
+    for service in services {
+        if let Some(update) = &service.update_status {
+            family.sample(&[("service", &service.name), ("state", &update.state)], 1);
+        }
+    }
+}
+
+fn write_images(page: &mut Page, unprotected: &[UnprotectedImage]) {
+    let mut family = page.family(
+        Kind::Gauge,
+        "shoal_service_image_unprotected",
+        "A service that could not fail over from this host for lack of an image. Always 1.",
+    );
+    let services: std::collections::BTreeSet<&String> =
+        unprotected.iter().map(|image| &image.service).collect();
+    for service in services {
+        family.sample(&[("service", service)], 1);
+    }
+}
+
+/// The desired replicas minus the completed ones. For a job, `desired` already excludes them.
+fn outstanding_replicas(service: &ServiceInfo) -> u64 {
+    let done = if service.job.is_some() { 0 } else { service.completed };
+    service.desired.saturating_sub(done)
+}
+
+/// Usage by container id. Empty if the engine does not respond in time.
+async fn container_usage(engine: DockerClient, containers: Vec<String>) -> BTreeMap<String, Usage> {
+    let queries = futures_util::stream::iter(containers)
+        .map(move |container| {
+            let engine = engine.clone();
+            async move { Some((usage::of(&engine, &container).await?, container)) }
+        })
+        .buffered(MAX_CONCURRENT_QUERIES)
+        .filter_map(std::future::ready)
+        .map(|(usage, container)| (container, usage))
+        .collect();
+    tokio::time::timeout(ENGINE_TIMEOUT, queries).await.unwrap_or_default()
+}
+
+fn write_tasks(page: &mut Page, tasks: &[TaskInfo], used: &BTreeMap<String, Usage>) {
+    let mut states: BTreeMap<(&str, &str), usize> = BTreeMap::new();
+    for task in tasks {
+        *states.entry((&task.service_name, task.state().name())).or_default() += 1;
+    }
+    let mut family = page.family(
+        Kind::Gauge,
+        "shoal_tasks",
+        "Number of tasks on this host, including recently finished ones.",
+    );
+    for ((service, state), count) in states {
+        family.sample(&[("service", service), ("state", state)], count);
+    }
+    let used: Vec<(&TaskInfo, String, &Usage)> = tasks
+        .iter()
+        .filter_map(|task| {
+            Some((task, task.slot().to_string(), used.get(task.status.container.as_ref()?)?))
+        })
+        .collect();
+    let mut family = page.family(
+        Kind::Counter,
+        "shoal_task_cpu_seconds_total",
+        "Total CPU time used by a task's container, in seconds.",
+    );
+    for (task, slot, usage) in &used {
+        family.sample(&[("service", &task.service_name), ("slot", slot)], usage.cpu_seconds);
+    }
+    let mut family = page.family(
+        Kind::Gauge,
+        "shoal_task_memory_bytes",
+        "Memory used by a task's container in bytes, excluding inactive page cache.",
+    );
+    for (task, slot, usage) in &used {
+        family.sample(&[("service", &task.service_name), ("slot", slot)], usage.memory_bytes);
+    }
+}
+
+fn write_requests(page: &mut Page, by_service: &BTreeMap<String, RequestStats>) {
+    let mut family = page.family(
+        Kind::Counter,
+        "shoal_http_requests_total",
+        "HTTP requests that this node served for a service, by status class.",
+    );
+    for (service, stats) in by_service {
+        for (class, count) in stats.by_class.iter().enumerate().skip(1) {
+            family.sample(&[("service", service), ("code", &format!("{class}xx"))], count);
+        }
+    }
+    histogram::render(
+        page,
+        "shoal_http_request_duration_seconds",
+        "Time from receiving the request headers to the start of the response, in seconds.",
+        by_service
+            .iter()
+            .map(|(service, stats)| (vec![("service", service.as_str())], stats.latency)),
+    );
+}
+
+fn write_connections(page: &mut Page, routed: &BTreeMap<String, u64>, services: &[ServiceInfo]) {
+    let mut family = page.family(
+        Kind::Counter,
+        "shoal_service_connections_total",
+        "Connections that this host has routed to a service's replicas, from its virtual IPs and published ports.",
+    );
+    for service in services {
+        if let Some(count) = routed.get(&service.id.to_string()) {
+            family.sample(&[("service", &service.name)], count);
+        }
+    }
+}
+
+fn write_node(page: &mut Page, status: &StatusInfo) {
+    page.family(Kind::Gauge, "shoal_node_info", "Node name, runtime and versions, as labels.")
+        .sample(
+            &[
+                ("node", &status.name),
+                ("version", &status.shoal_version),
+                ("runtime", &status.runtime),
+                ("engine_version", &status.engine_version),
+            ],
+            1,
+        );
+    let up = u8::from(status.engine == EngineState::Ok);
+    page.family(Kind::Gauge, "shoal_engine_up", "Whether the container engine responds.")
+        .sample(&[], up);
+    page.family(
+        Kind::Gauge,
+        "shoal_failover_suspended",
+        "1 while failover is suspended, because this node may be isolated or has just started.",
+    )
+    .sample(&[], u8::from(status.failover_suspension.is_some()));
+    if let Some(busy) = load::busy_cpu_us() {
+        page.family(
+            Kind::Counter,
+            "shoal_host_cpu_seconds_total",
+            "Total busy CPU time of all cores of this host, in seconds.",
+        )
+        .sample(&[], busy as f64 / 1e6);
+    }
+    if let Some((used, total)) = load::memory() {
+        page.family(
+            Kind::Gauge,
+            "shoal_host_memory_used_bytes",
+            "Used memory of this host, in bytes.",
+        )
+        .sample(&[], used);
+        page.family(Kind::Gauge, "shoal_host_memory_bytes", "Total memory of this host, in bytes.")
+            .sample(&[], total);
+    }
+    page.family(Kind::Gauge, "shoal_warnings", "Number of this node's warnings in `shoal status`.")
+        .sample(&[], status.warnings.len());
+}
+
+fn write_peers(page: &mut Page, stats: &Stats, members: &[MemberInfo]) {
+    let classes = [
+        ("probes", stats.datagrams),
+        ("records", stats.streams),
+        ("gossip", stats.chitchat),
+        ("containers", stats.packets),
+    ];
+    let mut both_ways = |name, help, count: fn(&Traffic) -> [u64; 2]| {
+        let mut family = page.family(Kind::Counter, name, help);
+        for (class, traffic) in &classes {
+            for (direction, count) in ["in", "out"].into_iter().zip(count(traffic)) {
+                family.sample(&[("class", class), ("direction", direction)], count);
+            }
+        }
+    };
+    both_ways(
+        "shoal_peer_bytes_total",
+        "Bytes exchanged with peers, excluding QUIC overhead.",
+        |traffic| [traffic.bytes_in, traffic.bytes_out],
+    );
+    both_ways("shoal_peer_messages_total", "Messages exchanged with peers.", |traffic| {
+        [traffic.messages_in, traffic.messages_out]
+    });
+    let mut family = page.family(
+        Kind::Gauge,
+        "shoal_peer_round_trip_seconds",
+        "Round-trip time to a member, in seconds.",
+    );
+    for connection in &stats.connections {
+        let member = members.iter().find(|member| member.id == connection.peer);
+        let name = member.map_or_else(|| connection.peer.to_string(), |member| member.name.clone());
+        family.sample(&[("node", &name)], connection.rtt.as_secs_f64());
+    }
+    let drops = &stats.drops;
+    let causes = [
+        ("unconnected", drops.unconnected),
+        ("queue_full", drops.queue_full),
+        ("reports_full", drops.reports_full),
+        ("too_large", drops.too_large),
+        ("slow_stream", drops.slow_stream),
+        ("malformed", drops.malformed),
+        ("forged_facts", drops.forged_facts),
+        ("flooded", drops.flooded),
+        ("refused", drops.refused),
+        ("gossip_entries", drops.gossip_entries),
+        ("packets", drops.packets),
+    ];
+    let mut family = page.family(
+        Kind::Counter,
+        "shoal_peer_dropped_total",
+        "Peer messages, packets and connections that this node dropped or rejected, by cause.",
+    );
+    for (cause, count) in causes {
+        family.sample(&[("cause", cause)], count);
+    }
+}
+
+/// The standard process metrics, under their standard names.
+fn write_process(page: &mut Page) {
+    let Some(own) = usage::of_process(std::process::id()) else { return };
+    page.family(Kind::Counter, "process_cpu_seconds_total", "Total CPU time used, in seconds.")
+        .sample(&[], own.cpu_seconds);
+    page.family(Kind::Gauge, "process_resident_memory_bytes", "Resident memory size, in bytes.")
+        .sample(&[], own.memory_bytes);
+    if let Ok(open) = std::fs::read_dir("/proc/self/fd") {
+        page.family(Kind::Gauge, "process_open_fds", "Number of open file descriptors.")
+            .sample(&[], open.count());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+
+    use membership::id::ServiceId;
+    use membership::time::Wall;
+
+    use super::*;
+
+    #[test]
+    fn completed_replicas_are_not_counted_as_desired() {
+        let once = ServiceInfo {
+            id: ServiceId(1),
+            version: 1,
+            created: Wall(0),
+            updated: Wall(0),
+            name: "mail".to_owned(),
+            spec: Default::default(),
+            previous_spec: None,
+            gaps: Default::default(),
+            update_status: None,
+            running: 0,
+            desired: 2,
+            completed: 2,
+            job: None,
+            shadowed_by: None,
+            published: Vec::new(),
+        };
+        let mut page = Page::default();
+        write_cluster(&mut page, &[], &[once]);
+        let page = page.finish();
+        assert!(page.contains("shoal_service_replicas_wanted{service=\"mail\"} 0\n"), "{page}");
+    }
+}

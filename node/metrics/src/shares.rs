@@ -1,0 +1,32 @@
+//! The reservations of namespaces, against their quotas and fair shares.
+
+use membership::member::Resources;
+use shoal_core::view::ranks::NamespaceUsage;
+
+use super::text::{Kind, Page};
+
+pub(super) fn write(page: &mut Page, namespaces: &[NamespaceUsage]) {
+    let mut write = |name, help, amount: fn(Resources) -> f64| {
+        let mut family = page.family(Kind::Gauge, name, help);
+        for NamespaceUsage { name, share, desired, owed, running } in namespaces {
+            let quota =
+                Resources { cpu_milli: share.max_cpu_milli, memory_bytes: share.max_memory_bytes };
+            let quota = Some(("quota", quota)).filter(|_| amount(quota) > 0.0);
+            for (state, resources) in
+                [("desired", *desired), ("owed", *owed), ("running", *running)]
+                    .into_iter()
+                    .chain(quota)
+            {
+                family.sample(&[("namespace", name), ("state", state)], amount(resources));
+            }
+        }
+    };
+    write("shoal_namespace_cpu_cores", "CPU reservations of a namespace, and its quota.", |it| {
+        it.cpu_milli as f64 / 1_000.0
+    });
+    write(
+        "shoal_namespace_memory_bytes",
+        "Memory reservations of a namespace, and its quota.",
+        |it| it.memory_bytes as f64,
+    );
+}

@@ -1,0 +1,40 @@
+//! The standby copies of replicated volumes: their number according to the records, and the age of this host's.
+
+use shoal_model::io::answers::WriterTermInfo;
+use shoal_volumes::HostVolumes;
+
+use super::text::{Kind, Page};
+
+pub(super) fn write(page: &mut Page, terms: &[WriterTermInfo], local: &HostVolumes) {
+    let mut write = |name, help, value: &dyn Fn(&WriterTermInfo) -> Option<f64>| {
+        let mut family = page.family(Kind::Gauge, name, help);
+        for term in terms {
+            if let Some(value) = value(term) {
+                family.sample(&[("volume", &term.volume)], value);
+            }
+        }
+    };
+    write(
+        "shoal_volume_copies_desired",
+        "Number of standby copies that a volume's services ask for.",
+        &|term| Some(term.desired_copies.into()),
+    );
+    write(
+        "shoal_volume_copies_usable",
+        "Number of standby copies that are in sync, on hosts that are up.",
+        &|term| Some(term.usable.len() as f64),
+    );
+    write(
+        "shoal_volume_max_lag_seconds",
+        "Lag beyond which a standby copy does not take over.",
+        &|term| Some(term.policy.max_lag().0 as f64 / 1_000.0),
+    );
+    write("shoal_volume_lag_seconds", "Age of the standby copy on this host.", &|term| {
+        Some(local.0.get(&term.volume)?.behind_ms? as f64 / 1_000.0)
+    });
+    write(
+        "shoal_volume_replication_problem",
+        "Whether this host reports a problem with the volume (1) or not (0).",
+        &|term| Some((!local.0.get(&term.volume)?.reason.is_empty()).into()),
+    );
+}

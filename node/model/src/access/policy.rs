@@ -1,0 +1,387 @@
+//! The policy of a namespace: the settings that could reach a host or another namespace, and the allowance that each needs.
+//!
+//! The policy belongs to the namespace and not to the user, as in Kubernetes' Pod Security: a deployer who may change the
+//! image of a privileged service is root. It is checked on the complete resulting spec.
+
+use std::fmt;
+
+use membership::id::{AssetId, NetworkId};
+use serde_json::Value;
+
+use super::allowance::{Allowance, AllowanceKind, capability, is_default_capability};
+use super::fields::{self, Class, Fields};
+use super::namespace::{Namespace, Namespaces};
+use super::routing;
+use crate::spec::composition::Composition;
+use crate::spec::document::{Definition, EndpointPort};
+use crate::spec::files::{AssetKind, SecretDriver};
+use crate::spec::reader::is_empty;
+use crate::spec::schema::{
+    ContainerSpec, Driver, Mount, STACK_LABEL, StringMap, SubmittedSpec, TaskTemplate,
+};
+use crate::spec::volumes::COPIES;
+use crate::spec::{endpoints, lifecycle, volume_policy};
+
+/// How many violations an error message lists.
+const MAX_LISTED: usize = 5;
+
+/// A setting that the policy refuses.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Violation {
+    pub setting: String,
+    pub remedy: Remedy,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Remedy {
+    Allow(Allowance),
+    /// No allowance covers the setting. The text says how to change it.
+    Change(String),
+}
+
+impl fmt::Display for Violation {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let text = match &self.remedy {
+            Remedy::Allow(allowance) => format!("{} needs --allow {allowance}", self.setting),
+            Remedy::Change(advice) => format!("{}: {advice}", self.setting),
+        };
+        f.write_str(&crate::slot::truncate_middle(&text, 300))
+    }
+}
+
+/// The error message for the violations of one object, such as `service shop_web`.
+pub fn refusal(namespace: &Namespace, object: &str, violations: &[Violation]) -> String {
+    let listed: Vec<String> = violations.iter().take(MAX_LISTED).map(ToString::to_string).collect();
+    let mut text = format!("namespace {} refuses {object}: {}", namespace.name, listed.join("; "));
+    if violations.len() > MAX_LISTED {
+        text += &format!("; and {} more", violations.len() - MAX_LISTED);
+    }
+    if violations.iter().any(|it| matches!(it.remedy, Remedy::Allow(_))) {
+        let name = &namespace.name;
+        text += &format!(". An admin adds allowances with `shoal namespace update {name}`");
+    }
+    text + ". Nothing was changed"
+}
+
+/// Resolves the ids in a spec. The names that a client sends beside them are not trusted.
+pub trait Names {
+    fn network(&self, id: NetworkId) -> Option<&str>;
+    fn asset(&self, kind: AssetKind, id: AssetId) -> Option<&str>;
+}
+
+/// Collects the violations of one object.
+#[derive(Debug)]
+pub struct Checker<'a> {
+    namespaces: &'a Namespaces,
+    namespace: &'a Namespace,
+    violations: Vec<Violation>,
+}
+
+impl<'a> Checker<'a> {
+    pub fn new(namespaces: &'a Namespaces, namespace: &'a Namespace) -> Self {
+        Self { namespaces, namespace, violations: Vec::new() }
+    }
+
+    pub fn service(mut self, json: &Value, names: &impl Names) -> Vec<Violation> {
+        self.fields(fields::SERVICE, json);
+        let spec = SubmittedSpec::of(json);
+        let (task, container) = (&*spec.task_template, spec.container());
+        if spec.name.contains('.') {
+            self.refuse("the name", "remove the dots, or it could shadow a DNS name");
+        }
+        self.stack_label(spec.label(STACK_LABEL));
+        routing::check(&mut self, &spec.labels);
+        if let Some(pool) = spec.pool() {
+            self.need("a pool of restricted hosts", AllowanceKind::Pool, pool);
+        }
+        self.container(container);
+        self.log_driver(&task.log_driver);
+        container.mounts.iter().for_each(|mount| self.mount(mount));
+        task.composition().unwrap_or_default().iter().for_each(|it| self.composition(it));
+        for file in task.files().unwrap_or_default() {
+            let (kind, name) = (file.kind, names.asset(file.kind, file.id));
+            let needed = match kind {
+                AssetKind::Secret => AllowanceKind::Secret,
+                AssetKind::Config => AllowanceKind::Config,
+            };
+            name.iter().for_each(|name| self.use_object(kind.name(), needed, name));
+        }
+        for attachment in spec.networks.iter().chain(&task.networks) {
+            self.attachment(&attachment.target, &spec, names);
+        }
+        for port in json["EndpointSpec"]["Ports"].as_array().into_iter().flatten() {
+            match port["PublishedPort"].as_u64().filter(|port| *port != 0) {
+                Some(port) => {
+                    self.need(format!("port {port}"), AllowanceKind::Ports, &port.to_string())
+                }
+                None => self.refuse("a port without a published number", "choose an allowed one"),
+            }
+        }
+        self.violations
+    }
+
+    /// Checks the definition of a document.
+    pub fn definition(mut self, definition: &Definition, names: &impl Names) -> Vec<Violation> {
+        match definition {
+            Definition::Endpoint(endpoint) => {
+                let network = names.network(endpoint.network).unwrap_or_default();
+                if !self.owns(network) {
+                    self.refuse(
+                        format!("the network {network}"),
+                        "an endpoint's name could shadow others there",
+                    );
+                }
+                for port in endpoint.ports.iter().flat_map(EndpointPort::node_ports) {
+                    self.need(format!("port {port}"), AllowanceKind::Ports, &port.to_string());
+                }
+            }
+            Definition::Routes(routes) => {
+                routing::check(&mut self, &routes.labels);
+                routes.targets.values().for_each(|it| self.document(&it.endpoint));
+                for (host, document) in &routes.certificates {
+                    let name = host.replacen('*', "any", 1);
+                    self.need(format!("a certificate for {host}"), AllowanceKind::Domain, &name);
+                    self.document(document);
+                }
+            }
+            Definition::Autoscaler(autoscaler) => self.document(&autoscaler.service),
+        }
+        self.violations
+    }
+
+    fn composition(&mut self, composition: &Composition) {
+        composition.documents().for_each(|(name, _)| self.document(name));
+        for other in composition.others.values() {
+            self.fields(fields::TASK_TEMPLATE, &other.template);
+            let template = TaskTemplate::of(&other.template);
+            self.container(template.container());
+            template.container().mounts.iter().for_each(|mount| self.mount(mount));
+        }
+    }
+
+    fn document(&mut self, name: &str) {
+        if !self.owns(name) {
+            self.refuse_name(format!("the reference to {name}"));
+        }
+    }
+
+    /// Checks a secret or a config.
+    pub fn asset(mut self, kind: AssetKind, spec: &Value) -> Vec<Violation> {
+        self.fields(fields::ASSET, spec);
+        self.stack_label(spec["Labels"][STACK_LABEL].as_str());
+        if let Some(SecretDriver { plugin, .. }) = SecretDriver::of(kind, spec) {
+            self.need("a secret driver", AllowanceKind::SecretDriver, &plugin);
+        }
+        self.violations
+    }
+
+    pub fn network(mut self, spec: &Value) -> Vec<Violation> {
+        self.fields(fields::NETWORK, spec);
+        self.stack_label(spec["Labels"][STACK_LABEL].as_str());
+        if spec["Ingress"] == true {
+            self.refuse("an ingress network", "it serves all namespaces");
+        }
+        if spec["Name"].as_str().is_some_and(|name| name.contains('.')) {
+            self.refuse("the name", "remove the dots, or it could shadow a DNS name");
+        }
+        let is_other = |value: &Value, default: &str| !is_empty(value) && value != default;
+        let mut options = spec["Options"].as_object().into_iter().flatten();
+        let mut ipam = spec["IPAM"].as_object().into_iter().flatten();
+        let settings = [
+            ("a driver other than overlay", is_other(&spec["Driver"], "overlay")),
+            ("an option other than encrypted", options.any(|(name, _)| name != "encrypted")),
+            ("a subnet or IPAM setting", ipam.any(|(_, value)| is_other(value, "default"))),
+            ("a config network", !is_empty(&spec["ConfigOnly"]) || !is_empty(&spec["ConfigFrom"])),
+        ];
+        for (setting, _) in settings.into_iter().filter(|(_, is_set)| *is_set) {
+            self.need(setting, AllowanceKind::NetworkOptions, "");
+        }
+        self.violations
+    }
+
+    fn fields(&mut self, fields: Fields, spec: &Value) {
+        fields::walk(fields, "", spec, &mut |path, class, value| match class {
+            None => self.refuse(format!("the field {path}"), "this version does not know it"),
+            Some(Class::Privileged) if value != "default" => {
+                self.need(path, AllowanceKind::Privileged, "");
+            }
+            Some(_) => {}
+        });
+    }
+
+    fn container(&mut self, container: &ContainerSpec) {
+        for name in container.capability_add.iter().map(|name| capability(name)) {
+            if !is_default_capability(&name) {
+                self.need("an added capability", AllowanceKind::Capability, &name);
+            }
+        }
+        for name in container.sysctls.keys() {
+            self.need("a sysctl", AllowanceKind::Sysctl, name);
+        }
+        if container.oom_score_adj < 0 {
+            self.need("a negative OomScoreAdj", AllowanceKind::Privileged, "");
+        }
+        for (name, value) in &container.labels {
+            match (name.as_str(), value.as_str()) {
+                ("shoal.privileged", "false") | ("shoal.devices", "") => {}
+                ("shoal.privileged" | "shoal.devices", _) => {
+                    self.need(format!("the label {name}"), AllowanceKind::Privileged, "");
+                }
+                // Probes reach only the task, and its other containers get no more than its main one.
+                _ if lifecycle::is_label(name) => {}
+                _ => self.engine_label(name, value),
+            }
+        }
+        // A Traefik with the Docker provider reads these.
+        routing::check(self, &container.labels);
+    }
+
+    fn mount(&mut self, mount: &Mount) {
+        let source = mount.source.as_str();
+        match mount.kind.as_str() {
+            "tmpfs" => {}
+            "bind" if source.ends_with(":ro") => {
+                self.refuse(format!("the path {source}"), "rename it")
+            }
+            "bind" => {
+                // Only exact paths are allowed, because a tenant can create symbolic links below one.
+                let mode = if mount.read_only { ":ro" } else { "" };
+                self.need("a bind mount", AllowanceKind::Bind, &format!("{source}{mode}"));
+                if mount.bind_options.propagation.ends_with("shared") {
+                    self.need("shared propagation", AllowanceKind::Privileged, "");
+                }
+            }
+            "" | "volume" => {
+                if source.contains("{{") && !self.owns_template(source) {
+                    self.refuse_name(format!("the volume {source}"));
+                } else if !source.contains("{{") && !source.is_empty() {
+                    self.use_object("volume", AllowanceKind::Volume, source);
+                }
+                self.volume_options(
+                    &mount.volume_options.driver_config,
+                    &mount.volume_options.labels,
+                );
+            }
+            other => self.refuse(format!("the mount type {other}"), "use volume or tmpfs"),
+        }
+    }
+
+    fn volume_options(&mut self, driver: &Driver, labels: &StringMap) {
+        // With options, the local driver mounts any device or path of the host.
+        let name = if driver.name.is_empty() { "local" } else { &driver.name };
+        if name != "local" || !driver.options.is_empty() {
+            self.need("a volume driver or option", AllowanceKind::VolumeDriver, name);
+        }
+        let is_replication = |name: &str| name == COPIES || volume_policy::LABELS.contains(&name);
+        for (name, value) in labels.iter().filter(|(name, _)| !is_replication(name)) {
+            self.engine_label(name, value);
+        }
+    }
+
+    /// Log drivers run in the engine, with the host's network and files.
+    fn log_driver(&mut self, driver: &Driver) {
+        let is_local = matches!(driver.name.as_str(), "json-file" | "local" | "none");
+        let mut options = driver.options.keys();
+        if driver.name.is_empty() && options.any(|it| !matches!(&**it, "max-size" | "max-file")) {
+            self.refuse("a log option without a driver", "name the driver");
+        } else if !driver.name.is_empty() && !is_local {
+            self.need("a log driver", AllowanceKind::LogDriver, &driver.name);
+        }
+    }
+
+    fn attachment(&mut self, target: &str, spec: &SubmittedSpec, names: &impl Names) {
+        let hostname = &spec.container().hostname;
+        let known = target.parse().ok().and_then(|id| names.network(id));
+        // The id of a predefined network is its name, padded with zeros.
+        let name = known.unwrap_or(target.trim_end_matches('0'));
+        if name == "none" || known.is_some_and(|name| self.owns(name)) {
+            return;
+        }
+        self.need(format!("the network {name}"), AllowanceKind::Network, name);
+        // An engine resolves the hostnames of its containers for all their neighbours.
+        if !hostname.is_empty() && (!self.owns_template(hostname) || has_literal_dot(hostname)) {
+            self.refuse_name(format!("the hostname {hostname} on the shared network {name}"));
+        }
+        let defined = spec
+            .labels
+            .keys()
+            .filter_map(|label| label.strip_prefix(endpoints::PREFIX)?.split('.').next());
+        for endpoint in defined {
+            if !self.owns(&endpoint.to_ascii_lowercase()) {
+                self.refuse_name(format!("the endpoint {endpoint} on the shared network {name}"));
+            }
+        }
+    }
+
+    /// Checks a label that the engine stores. shoal recognises its own containers and volumes by such labels.
+    fn engine_label(&mut self, name: &str, value: &str) {
+        if name.starts_with("shoal.") || name.starts_with("com.docker.swarm.") {
+            self.refuse(format!("the label {name}"), "it is reserved, or in the wrong place");
+        }
+        self.stack_label(Some(value).filter(|_| name == STACK_LABEL));
+    }
+
+    /// `docker stack rm` and `docker stack deploy --prune` remove objects by this label.
+    fn stack_label(&mut self, stack: Option<&str>) {
+        if let Some(stack) = stack.filter(|stack| !self.owns(stack)) {
+            self.refuse_name(format!("the stack {stack}"));
+        }
+    }
+
+    fn use_object(&mut self, noun: &str, kind: AllowanceKind, name: &str) {
+        if !self.owns(name) {
+            self.need(format!("a {noun} outside the namespace"), kind, name);
+        }
+    }
+
+    pub(super) fn owns(&self, name: &str) -> bool {
+        self.namespaces.owner(name).is_some_and(|owner| owner.name == self.namespace.name)
+    }
+
+    /// Whether the namespace owns every name that a template can expand to.
+    fn owns_template(&self, text: &str) -> bool {
+        // A placeholder may trim the text before it, but only white space.
+        text.split_once("{{").map_or(self.owns(text), |(start, _)| self.owns(&format!("{start}.")))
+    }
+
+    pub(super) fn need(&mut self, setting: impl Into<String>, kind: AllowanceKind, value: &str) {
+        if !self.namespace.allows(kind, value) {
+            self.add(setting.into(), Remedy::Allow(Allowance::new(kind, value)));
+        }
+    }
+
+    pub(super) fn refuse(&mut self, setting: impl Into<String>, advice: &str) {
+        self.add(setting.into(), Remedy::Change(advice.to_owned()));
+    }
+
+    pub(super) fn refuse_name(&mut self, setting: String) {
+        let advice = format!("begin the name with {0}_ or {0}-", self.namespace.name);
+        self.add(setting, Remedy::Change(advice));
+    }
+
+    fn add(&mut self, setting: String, remedy: Remedy) {
+        let violation = Violation { setting, remedy };
+        if !self.violations.iter().take(MAX_LISTED).any(|known| *known == violation) {
+            self.violations.push(violation);
+        }
+    }
+}
+
+/// Whether a template has a dot outside its placeholders.
+fn has_literal_dot(template: &str) -> bool {
+    template.split("}}").any(|part| part.split("{{").next().is_some_and(|text| text.contains('.')))
+}
+
+/// Drops `NET_RAW` from a task template, unless the namespace allows it. With it a task could forge packets on a shared
+/// network.
+pub fn drop_raw_sockets(namespace: &Namespace, template: &mut Value) {
+    let container = template.get_mut("ContainerSpec").and_then(Value::as_object_mut);
+    let Some(container) = container else { return };
+    if namespace.allows(AllowanceKind::Capability, "NET_RAW") {
+        return;
+    }
+    let dropped = container.entry("CapabilityDrop").or_insert(Value::Null);
+    let mut names = dropped.as_array().cloned().unwrap_or_default();
+    names.push("CAP_NET_RAW".into());
+    *dropped = names.into();
+}

@@ -1,0 +1,311 @@
+//! Commands that operators send to a node through the API, and their replies.
+//!
+//! Any node accepts any command. A change is acknowledged once it is on the disks of two nodes, or of one if only one
+//! is alive.
+
+use std::net::SocketAddr;
+
+use membership::id::{AssetId, NetworkId, NodeId, ServiceId};
+use membership::time::Wall;
+use serde_json::Value;
+
+use crate::access::AccessChange;
+use crate::io::certificates::AcmeEvent;
+use crate::io::hosts::ProvisionResult;
+use crate::io::volumes::VolumeReport as VolumeEvent;
+use crate::slot::SlotId;
+use crate::spec::SpecError;
+use crate::spec::document::{Definition, StoredContent};
+use crate::spec::files::AssetKind;
+use crate::spec::files::RedactedBytes;
+use crate::spec::json::JsonText;
+use crate::spec::registry_auth::{AuthChange, RegistryAuth};
+
+#[derive(Clone, Debug, PartialEq)]
+pub enum Command {
+    /// `spec` is Docker's ServiceSpec as the client sent it.
+    CreateService {
+        spec: Value,
+        auth: Option<RegistryAuth>,
+    },
+    /// `version` is the version that the client read. The update is rejected if the service has changed since.
+    UpdateService {
+        id: ServiceId,
+        version: u64,
+        spec: Value,
+        auth: AuthChange,
+    },
+    /// Restore the previous spec.
+    RollbackService {
+        id: ServiceId,
+        version: u64,
+    },
+    /// Let the canary's version replace all replicas. With `force`, the canary need not be ready.
+    PromoteService {
+        id: ServiceId,
+        version: u64,
+        force: bool,
+    },
+    /// End the hold that a restore has put on the service.
+    ResumeService {
+        id: ServiceId,
+    },
+    RemoveService {
+        id: ServiceId,
+    },
+    /// Docker's NodeSpec: Labels, Role, Availability, Name.
+    UpdateNode {
+        id: NodeId,
+        version: u64,
+        spec: Value,
+    },
+    /// Remove a member permanently. Without `force` it must be down or have left.
+    RemoveNode {
+        id: NodeId,
+        force: bool,
+    },
+    /// Like `RemoveNode` and `ChangeToken` in one step, so that nothing on the node's disk readmits it.
+    RevokeNode {
+        id: NodeId,
+        force: bool,
+        secret: RedactedBytes,
+    },
+    /// Admit a host that has redeemed a pool's ticket.
+    AdmitRestricted {
+        id: NodeId,
+        name: String,
+        addr: SocketAddr,
+        pool: String,
+    },
+    /// Admit a node that joined with a token that had already been replaced.
+    ApproveNode {
+        id: NodeId,
+    },
+    /// Hand over all replicas and leave the cluster.
+    Leave,
+    /// This host is about to go down: hand its replicated volumes over, and take no tasks until the next start.
+    PrepareShutdown,
+    /// This process is about to be replaced: extend the leases of fenced containers to cover the restart.
+    PrepareRestart,
+    /// Delete all user-created objects on a node that has always been the only member.
+    ResetCluster,
+    /// Drop a conflict from the list.
+    DismissConflict {
+        id: u128,
+    },
+    /// `spec` is Docker's SecretSpec or ConfigSpec without `Data`. A secret's content is encrypted.
+    CreateAsset {
+        kind: AssetKind,
+        spec: Value,
+        content: RedactedBytes,
+    },
+    /// Only labels may change.
+    UpdateAsset {
+        kind: AssetKind,
+        id: AssetId,
+        version: u64,
+        spec: Value,
+    },
+    RemoveAsset {
+        kind: AssetKind,
+        id: AssetId,
+    },
+    /// Replace a config's content in place. Running tasks get the new file and then the signal.
+    ReplaceConfig {
+        id: AssetId,
+        version: u64,
+        content: RedactedBytes,
+        signal: Option<String>,
+    },
+    /// `spec` is the body of Docker's network create.
+    CreateNetwork {
+        spec: Value,
+    },
+    RemoveNetwork {
+        id: NetworkId,
+    },
+    /// Ensure that a network exists on this node, because a standalone container is about to be attached to it.
+    AttachStandalone {
+        id: NetworkId,
+    },
+    /// From the driver: the result of an ACME action.
+    Certificate(AcmeEvent),
+    /// From the driver: the result of a call to the provisioning hook.
+    ProvisionerResult(ProvisionResult),
+    /// Define a shared volume. `spec` is the body of Docker's volume create.
+    CreateVolume {
+        spec: Value,
+    },
+    /// Refused while a service mounts the volume, except for those of `idle_users` that have no replicas.
+    RemoveVolume {
+        name: String,
+        idle_users: Vec<ServiceId>,
+    },
+    /// From the driver: a report about a replicated volume.
+    Volume(VolumeEvent),
+    /// Promote this node's copy of a volume, although a newer one may exist elsewhere.
+    TakeVolume {
+        name: String,
+    },
+    /// Make the local volume `from`, a conflict copy or an unpacked archive, the content of the replicated volume `name`.
+    PromoteVolume {
+        name: String,
+        from: String,
+    },
+    ConflictCopy(ConflictCopyChange),
+    /// Rotate the join token. `secret` is the new token, encrypted.
+    ChangeToken {
+        secret: RedactedBytes,
+    },
+    /// `spec` is Docker's cluster Spec. Fields that shoal does not use are only stored and echoed.
+    UpdateCluster {
+        version: u64,
+        spec: Value,
+    },
+    Access(AccessChange),
+    /// With `is_dry_run`, the change is only validated.
+    Document {
+        change: Box<DocumentChange>,
+        is_dry_run: bool,
+    },
+    /// Stop this node's task in the slot, and start a new one.
+    RestartSlot {
+        slot: SlotId,
+    },
+}
+
+/// A change to a [document](crate::spec::document).
+#[derive(Clone, Debug, PartialEq)]
+pub enum DocumentChange {
+    /// `version` is the one that the client read, or `None` for a new document.
+    Put {
+        name: String,
+        version: Option<u64>,
+        content: StoredContent,
+        definition: Option<Definition>,
+    },
+    Remove {
+        name: String,
+        version: u64,
+    },
+    /// Creates or updates a service that is stored together with its document. `current` has the version that the client read.
+    PutService {
+        current: Option<(ServiceId, u64)>,
+        spec: Value,
+        document: JsonText,
+        auth: Option<RegistryAuth>,
+    },
+}
+
+/// A change to the record of a conflict copy. Only `Discard` comes from an operator; the others come from the copy's host.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum ConflictCopyChange {
+    /// An archive of `volume` has been unpacked into the local volume `name`.
+    Imported {
+        volume: String,
+        name: String,
+    },
+    Measured {
+        id: u128,
+        bytes: Option<u64>,
+        expires: Option<Wall>,
+    },
+    /// The host should delete the data, now or when it returns.
+    Discard {
+        id: u128,
+    },
+    /// The data no longer exists.
+    Deleted {
+        id: u128,
+    },
+}
+
+/// The operation that a caller of [`shoal_core::Node::pending`] waits for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Maintenance {
+    /// A drained member is safe to reboot.
+    Drain(NodeId),
+    /// [`Command::PrepareShutdown`] has completed.
+    Shutdown,
+    /// [`Command::PrepareRestart`] has completed.
+    Restart,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Reply {
+    Created {
+        id: ServiceId,
+        warnings: Vec<String>,
+    },
+    AssetCreated {
+        id: AssetId,
+    },
+    NetworkCreated {
+        id: NetworkId,
+        warnings: Vec<String>,
+    },
+    Done {
+        warnings: Vec<String>,
+    },
+    /// The record that makes this node the writer of these volumes is on two disks.
+    WriterTerm {
+        volumes: Vec<String>,
+        epoch: u64,
+        task: Option<membership::id::TaskId>,
+    },
+    /// The reported conflict copy was taken off the list by an operator.
+    Dismissed,
+}
+
+/// The category of a rejected command, from which the API chooses Docker's status code.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum CommandErrorKind {
+    /// 400
+    Invalid,
+    /// 403
+    Forbidden,
+    /// 404
+    NotFound,
+    /// 409
+    Conflict,
+    /// Docker answers 500; the text ends with "update out of sequence".
+    OutOfSequence,
+    /// 501: not applicable to shoal. The message names an alternative.
+    NotSupported,
+    /// 503: the change could not be made durable. The message describes the resulting state.
+    NotStored,
+    /// 503: too many commands are waiting.
+    Busy,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{message}")]
+pub struct CommandError {
+    pub kind: CommandErrorKind,
+    pub message: String,
+}
+
+impl CommandError {
+    pub fn new(kind: CommandErrorKind, message: impl Into<String>) -> Self {
+        Self { kind, message: message.into() }
+    }
+}
+
+pub type Outcome = Result<(Vec<membership::record::Record>, Reply), CommandError>;
+
+pub fn refused(kind: CommandErrorKind, message: impl Into<String>) -> CommandError {
+    CommandError::new(kind, message)
+}
+
+pub fn done() -> Reply {
+    Reply::Done { warnings: Vec::new() }
+}
+
+impl From<SpecError> for CommandError {
+    fn from(error: SpecError) -> Self {
+        match error {
+            SpecError::Invalid(text) => Self::new(CommandErrorKind::Invalid, text),
+            SpecError::Unsupported(text) => Self::new(CommandErrorKind::NotSupported, text),
+        }
+    }
+}

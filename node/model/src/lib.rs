@@ -1,0 +1,9 @@
+//! The types that all parts of a node share: service specs, users and their policies, and the core's inputs and effects.
+//! No IO.
+
+pub mod access;
+pub mod io;
+pub mod settings;
+pub mod slot;
+pub mod spec;
+pub mod subnet;

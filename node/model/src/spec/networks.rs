@@ -1,0 +1,313 @@
+//! The network settings of a service spec: attachments, aliases and published ports.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, Ipv4Addr};
+
+use membership::id::NetworkId;
+use serde::{Deserialize, Serialize};
+
+use crate::slot::{PortStatus, Protocol};
+use crate::spec::{SpecError, SubmittedSpec, invalid};
+
+/// Maximum number of networks per service. A task's addresses must fit into one fact.
+const MAX_NETWORKS: usize = 256;
+/// The range from which unspecified published ports are allocated, as in Swarm.
+pub const DYNAMIC_PORTS: std::ops::RangeInclusive<u16> = 30_000..=32_767;
+
+/// A service's attachment to a network.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Attachment {
+    pub network: NetworkId,
+    /// The service's DNS aliases on the network.
+    pub aliases: Vec<String>,
+}
+
+/// The ports in a service's `EndpointSpec`.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Ports {
+    /// Published on the hosts that run a replica.
+    pub host: Vec<PortStatus>,
+    /// Published on every node. `published` is 0 until a port has been allocated.
+    pub ingress: Vec<PortStatus>,
+}
+
+/// The addresses and ports allocated to a service. They are stored, so that other services cannot change them.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct EndpointAllocation {
+    /// Virtual IPs, by network. For a selector endpoint, the key is `NETWORK/NAME`.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub addresses: BTreeMap<String, Ipv4Addr>,
+    /// Published ingress ports, by protocol and target port, such as `tcp/80`.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub ports: BTreeMap<String, u16>,
+}
+
+impl EndpointAllocation {
+    pub fn is_empty(&self) -> bool {
+        self.addresses.is_empty() && self.ports.is_empty()
+    }
+
+    pub fn address(&self, network: NetworkId) -> Option<Ipv4Addr> {
+        self.addresses.get(&network.to_string()).copied()
+    }
+
+    pub fn endpoint_address(&self, network: NetworkId, name: &str) -> Option<Ipv4Addr> {
+        self.addresses.get(&format!("{network}/{name}")).copied()
+    }
+
+    /// Fills in the stored allocations for ports that the spec leaves unspecified.
+    pub fn fill(&self, ports: &mut [PortStatus]) {
+        for port in ports.iter_mut().filter(|port| port.published == 0) {
+            port.published = self.ports.get(&port_key(port)).copied().unwrap_or(0);
+        }
+    }
+
+    /// Allocates the ports that are still unspecified, avoiding those in `taken`.
+    pub fn allocate(
+        &mut self,
+        ports: &mut [PortStatus],
+        mut taken: BTreeSet<(Protocol, u16)>,
+    ) -> Result<(), String> {
+        taken.extend(ports.iter().map(|port| (port.protocol, port.published)));
+        for port in ports.iter_mut().filter(|port| port.published == 0) {
+            let free = DYNAMIC_PORTS.into_iter().find(|n| !taken.contains(&(port.protocol, *n)));
+            let free = free.ok_or_else(|| {
+                format!(
+                    "no port from {} to {} is free for {}: specify a free port",
+                    DYNAMIC_PORTS.start(),
+                    DYNAMIC_PORTS.end(),
+                    port_key(port)
+                )
+            })?;
+            port.published = free;
+            taken.insert((port.protocol, free));
+            self.ports.insert(port_key(port), free);
+        }
+        Ok(())
+    }
+}
+
+fn port_key(port: &PortStatus) -> String {
+    format!("{}/{}", port.protocol.name(), port.target)
+}
+
+/// Whether `target` is one of the engine's predefined networks, which are not cluster networks. Clients refer to them
+/// by name, or by the name padded to the length of an id.
+fn is_predefined(target: &str) -> bool {
+    ["host", "bridge", "none"]
+        .iter()
+        .any(|name| target == *name || target == format!("{name:0<25}"))
+}
+
+/// Parses the cluster networks that a spec attaches to.
+///
+/// # Errors
+/// Fails for an invalid or duplicate network, an incompatible combination, or too many networks.
+pub(crate) fn attachments(spec: &SubmittedSpec) -> Result<Vec<Attachment>, SpecError> {
+    // As in Swarm, the deprecated top-level field is ignored if both are set.
+    let of_task = &spec.task_template.networks;
+    let listed = if of_task.is_empty() { &spec.networks } else { of_task };
+    let mut attachments: Vec<Attachment> = Vec::new();
+    let mut predefined = None;
+    for network in listed {
+        let target = network.target.as_str();
+        if is_predefined(target) {
+            predefined = Some(target.trim_end_matches('0'));
+            continue;
+        }
+        let id = target.parse().map_err(|_| invalid(format!("network {target} not found")))?;
+        if attachments.iter().any(|known| known.network == id) {
+            return Err(invalid(format!("network {target} is named twice")));
+        }
+        attachments.push(Attachment { network: id, aliases: network.aliases.clone() });
+    }
+    match predefined {
+        Some(predefined @ ("host" | "none")) if !attachments.is_empty() => Err(invalid(format!(
+            "a service on the network {predefined} cannot be on another network too: leave one of them out"
+        ))),
+        _ if attachments.len() > MAX_NETWORKS => Err(invalid(format!(
+            "a service can be on at most {MAX_NETWORKS} networks, but this one has {}",
+            attachments.len()
+        ))),
+        _ => Ok(attachments),
+    }
+}
+
+/// Parses the name servers in a task template.
+///
+/// # Errors
+/// Fails if an entry is not an IP address.
+pub(crate) fn resolvers(servers: &[String]) -> Result<Vec<IpAddr>, SpecError> {
+    let read = |server: &String| {
+        server.parse().map_err(|_| {
+            invalid(format!("ContainerSpec.DNSConfig.Nameservers: {server:?} is not an IP address"))
+        })
+    };
+    servers.iter().map(read).collect()
+}
+
+impl SubmittedSpec {
+    /// Returns the target port of the first published port.
+    pub fn first_port(&self) -> Option<u16> {
+        self.endpoint_spec.ports.first()?.get("").ok()?.target_port?.try_into().ok()
+    }
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub(super) struct RawPort {
+    protocol: Option<String>,
+    target_port: Option<u32>,
+    published_port: Option<u32>,
+    publish_mode: Option<String>,
+}
+
+/// Parses the ports that a spec publishes.
+///
+/// # Errors
+/// Names the invalid field.
+pub(crate) fn ports(spec: &SubmittedSpec) -> Result<Ports, SpecError> {
+    let mut ports = Ports::default();
+    for port in &spec.endpoint_spec.ports {
+        let raw = port.get("EndpointSpec.Ports")?;
+        let number = |n: Option<u32>, field: &str| {
+            u16::try_from(n.unwrap_or(0))
+                .map_err(|_| invalid(format!("EndpointSpec.Ports: {field} is above 65535")))
+        };
+        let target = number(raw.target_port, "TargetPort")?;
+        if target == 0 {
+            return Err(invalid("EndpointSpec.Ports: TargetPort is missing"));
+        }
+        let protocol = match raw.protocol.as_deref() {
+            None | Some("" | "tcp") => Protocol::Tcp,
+            Some("udp") => Protocol::Udp,
+            Some("sctp") => Protocol::Sctp,
+            Some(other) => {
+                return Err(invalid(format!(
+                    "EndpointSpec.Ports: protocol '{other}' is not one of tcp, udp, sctp"
+                )));
+            }
+        };
+        let published = number(raw.published_port, "PublishedPort")?;
+        let port = PortStatus { protocol, target, published };
+        match raw.publish_mode.as_deref() {
+            Some("host") => ports.host.push(port),
+            None | Some("" | "ingress") => ports.ingress.push(port),
+            Some(other) => {
+                return Err(invalid(format!(
+                    "EndpointSpec.Ports: publish mode '{other}' is not one of ingress, host"
+                )));
+            }
+        }
+    }
+    if spec.endpoint_spec.mode == "dnsrr" && !ports.ingress.is_empty() {
+        return Err(invalid(
+            "EndpointSpec: port published with ingress mode can't be used with dnsrr mode",
+        ));
+    }
+    Ok(ports)
+}
+
+/// The service label that selects load balancing over all replicas, or a preference for local ones.
+pub const PREFER_LABEL: &str = "shoal.network.prefer";
+
+/// Reads [`PREFER_LABEL`].
+///
+/// # Errors
+/// Fails if the label has an unknown value.
+pub(crate) fn prefers_local(spec: &SubmittedSpec) -> Result<bool, SpecError> {
+    match spec.label(PREFER_LABEL) {
+        None | Some("" | "any") => Ok(false),
+        Some("local") => Ok(true),
+        Some(other) => {
+            Err(invalid(format!("label {PREFER_LABEL}: '{other}' is not one of any, local")))
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    #[test]
+    fn task_networks_override_the_deprecated_field() {
+        let id = NetworkId(77).to_string();
+        let of = |spec: Value| attachments(&SubmittedSpec::of(&spec));
+        let both = json!({
+            "Networks": [{"Target": NetworkId(5).to_string()}],
+            "TaskTemplate": {"Networks": [{"Target": id, "Aliases": ["db", "store"]}]},
+        });
+        let aliases = vec!["db".to_owned(), "store".to_owned()];
+        assert_eq!(of(both), Ok(vec![Attachment { network: NetworkId(77), aliases }]));
+        let older = of(json!({"Networks": [{"Target": id}], "TaskTemplate": {"Networks": []}}));
+        assert_eq!(older.unwrap()[0].network, NetworkId(77));
+        for predefined in ["host", "none", "bridge0000000000000000000"] {
+            assert_eq!(
+                of(json!({"Networks": [{"Target": predefined}]})),
+                Ok(Vec::new()),
+                "{predefined}"
+            );
+        }
+    }
+
+    #[test]
+    fn invalid_networks_and_ports_are_reported() {
+        let id = NetworkId(77).to_string();
+        let many: Vec<Value> =
+            (0..257).map(|n| json!({"Target": NetworkId(n).to_string()})).collect();
+        for (networks, expected) in [
+            (json!([{"Target": "web"}]), "network web not found"),
+            (json!([{"Target": id}, {"Target": id}]), "named twice"),
+            (json!([{"Target": id}, {"Target": "host"}]), "network host cannot"),
+            (json!(many), "256 networks"),
+        ] {
+            let spec = SubmittedSpec::of(&json!({"Networks": networks}));
+            let error = attachments(&spec).unwrap_err().to_string();
+            assert!(error.contains(expected), "{error}");
+        }
+        for (endpoint, expected) in [
+            (json!({"Ports": [{"TargetPort": 80}], "Mode": "dnsrr"}), "dnsrr"),
+            (json!({"Ports": [{"TargetPort": 80, "Protocol": "dccp"}]}), "tcp, udp, sctp"),
+            (json!({"Ports": [{"TargetPort": 80, "PublishMode": "some"}]}), "'some'"),
+            (json!({"Ports": [{"PublishedPort": 80}]}), "TargetPort"),
+        ] {
+            let spec = SubmittedSpec::of(&json!({"EndpointSpec": endpoint}));
+            let error = ports(&spec).unwrap_err().to_string();
+            assert!(error.contains(expected), "{error}");
+        }
+    }
+
+    #[test]
+    fn name_servers_are_addresses() {
+        assert_eq!(resolvers(&["9.9.9.9".into(), "fd00::1".into()]).unwrap().len(), 2);
+        let error = resolvers(&["dns.example".into()]).unwrap_err();
+        assert!(error.to_string().contains("\"dns.example\""));
+    }
+
+    #[test]
+    fn allocated_port_is_stable() {
+        let spec = SubmittedSpec::of(&json!({"EndpointSpec": {"Ports": [
+            {"TargetPort": 80}, {"TargetPort": 81, "PublishedPort": 30_001},
+        ]}}));
+        let mut open = ports(&spec).unwrap().ingress;
+        let mut chosen = EndpointAllocation::default();
+        chosen.allocate(&mut open, BTreeSet::from([(Protocol::Tcp, 30_000)])).unwrap();
+        assert_eq!(open[0].published, 30_002);
+        let mut again = ports(&spec).unwrap().ingress;
+        chosen.fill(&mut again);
+        assert_eq!(again, open);
+        assert_eq!(serde_json::to_string(&chosen).unwrap(), r#"{"ports":{"tcp/80":30002}}"#);
+    }
+
+    #[test]
+    fn the_label_has_two_values() {
+        let of = |value: &str| {
+            prefers_local(&SubmittedSpec::of(&json!({ "Labels": { PREFER_LABEL: value } })))
+        };
+        assert_eq!((of("local"), of("any"), of("")), (Ok(true), Ok(false), Ok(false)));
+        assert_eq!(prefers_local(&SubmittedSpec::default()), Ok(false));
+        assert!(of("near").unwrap_err().to_string().contains("'near' is not one of any, local"));
+    }
+}

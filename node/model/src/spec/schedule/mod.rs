@@ -1,0 +1,130 @@
+//! The schedule of a job: a cron expression in a time zone. Each time that it matches is a *tick*.
+//!
+//! The time zone database is compiled in, so that the ticks do not depend on a host's files.
+
+mod expression;
+#[cfg(test)]
+mod tests;
+
+use membership::time::Wall;
+use tz::TimeZoneRef;
+
+use self::expression::Expression;
+use super::schema::SubmittedSpec;
+use super::{SpecError, invalid};
+
+pub const LABEL: &str = "shoal.schedule";
+pub const ZONE_LABEL: &str = "shoal.schedule.zone";
+
+const MAX_LABEL_BYTES: usize = 500;
+const MINUTE_MS: u64 = 60_000;
+/// In minutes, like the constants below.
+const DAY: i64 = 24 * 60;
+/// Every zone's offset, and every change of it, falls on a multiple of this.
+const QUARTER_HOUR: i64 = 15;
+/// No zone sets its clocks back by more.
+const MAX_SHIFT: i64 = 3 * 60;
+/// The longest gap between two ticks is that between two leap days.
+const HORIZON: i64 = 8 * 366 * DAY;
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Schedule {
+    expression: Expression,
+    zone: &'static TimeZoneRef<'static>,
+}
+
+/// Returns the schedule in a spec's labels, if there is one.
+///
+/// # Errors
+/// Names the label and the cause.
+pub fn parse(spec: &SubmittedSpec) -> Result<Option<Schedule>, SpecError> {
+    let label = |name| spec.label(name).map(str::trim).filter(|value| !value.is_empty());
+    let Some(expression) = label(LABEL) else { return Ok(None) };
+    if !spec.mode.kind().is_job() {
+        return Err(invalid(format!(
+            "label {LABEL}: only a job can have a schedule; use the mode replicated-job or global-job"
+        )));
+    }
+    Schedule::new(expression, label(ZONE_LABEL).unwrap_or("UTC")).map(Some).map_err(invalid)
+}
+
+impl Schedule {
+    fn new(expression: &str, zone: &str) -> Result<Self, String> {
+        if expression.len().max(zone.len()) > MAX_LABEL_BYTES {
+            return Err(format!(
+                "labels {LABEL} and {ZONE_LABEL} can have at most {MAX_LABEL_BYTES} bytes"
+            ));
+        }
+        let expression =
+            Expression::parse(expression).map_err(|e| format!("label {LABEL}: {e}"))?;
+        let zone = tzdb_data::find_tz(zone.as_bytes()).ok_or_else(|| {
+            format!(
+                "label {ZONE_LABEL}: unknown time zone '{}'; expected a name such as Europe/Berlin",
+                zone.escape_debug()
+            )
+        })?;
+        Ok(Self { expression, zone })
+    }
+
+    /// The zone's offset from UTC, in minutes.
+    fn offset(&self, minute: i64) -> i64 {
+        let local = self.zone.find_local_time_type(minute.saturating_mul(60));
+        local.map_or(0, |local| i64::from(local.ut_offset()) / 60)
+    }
+
+    /// As in Vixie cron, a time that daylight saving skips is a tick when the clocks change, and a time that it repeats
+    /// is a tick only once. A schedule for every hour follows the clock instead.
+    fn is_tick(&self, minute: i64) -> bool {
+        let offset = self.offset(minute);
+        let matches = self.expression.matches(minute + offset);
+        if self.expression.matches_every_hour() {
+            return matches;
+        }
+        let earlier = self.offset(minute - MAX_SHIFT);
+        let is_repeated = earlier > offset && self.offset(minute - (earlier - offset)) == earlier;
+        let mut skipped = minute + self.offset(minute - 1)..minute + offset;
+        matches && !is_repeated || skipped.any(|time| self.expression.matches(time))
+    }
+
+    /// The first tick after `time`. `None` if the expression names no existing date.
+    pub fn next_after(&self, time: Wall) -> Option<Wall> {
+        let first = i64::try_from(time.0 / MINUTE_MS).ok()? + 1;
+        let mut minute = first;
+        while minute < first + HORIZON {
+            if self.is_tick(minute) {
+                return Some(Wall(u64::try_from(minute).ok()?.checked_mul(MINUTE_MS)?));
+            }
+            let local = minute + self.offset(minute);
+            let step = if self.expression.matches_hour(local) {
+                1
+            } else if [local, local + DAY].iter().any(|day| self.expression.matches_day(*day)) {
+                QUARTER_HOUR
+            } else {
+                DAY / 2
+            };
+            minute += step - minute % step;
+        }
+        None
+    }
+
+    /// The last tick up to `now`, given the tick `first`, which is not after `now`.
+    pub fn last_until(&self, first: Wall, now: Wall) -> Wall {
+        let next = |time| self.next_after(time).filter(|tick| *tick <= now);
+        // Search backwards in growing windows, so that the cost does not depend on the number of missed ticks.
+        let windows = std::iter::successors(Some(MINUTE_MS), |window| window.checked_mul(2));
+        let starts = windows.map(|window| Wall(now.0.saturating_sub(window)));
+        let recent = starts.take_while(|start| *start >= first).find_map(next).unwrap_or(first);
+        std::iter::successors(Some(recent), |tick| next(*tick)).last().unwrap_or(recent)
+    }
+
+    /// Formats a time in the schedule's zone, as in `2026-03-29 03:00 CEST`.
+    pub fn format(&self, time: Wall) -> String {
+        let seconds = i64::try_from(time.0 / 1_000).unwrap_or(i64::MAX);
+        let Ok(it) = tz::DateTime::from_timespec(seconds, 0, *self.zone) else {
+            return "an invalid time".to_owned();
+        };
+        let (year, month, day) = (it.year(), it.month(), it.month_day());
+        let zone = it.local_time_type().time_zone_designation();
+        format!("{year}-{month:02}-{day:02} {:02}:{:02} {zone}", it.hour(), it.minute())
+    }
+}

@@ -1,0 +1,243 @@
+//! Deletes the conntrack entries of connections to replicas that no longer exist.
+//!
+//! The kernel pins each connection to its replica, possibly for days. If the replica's host crashes, clients would keep
+//! sending until their own timeout. Once the entry is deleted, their next packet goes to a live replica, which resets
+//! an unknown TCP connection. Datagrams simply continue there.
+//!
+//! This uses `nfnetlink_conntrack` messages (linux/netfilter/nfnetlink_conntrack.h). An entry is deleted by sending the
+//! kernel's own attribute bytes back unchanged.
+
+use std::collections::BTreeSet;
+use std::net::Ipv4Addr;
+
+use rtnetlink::sys::{AsyncSocket, AsyncSocketExt, SocketAddr, TokioSocket};
+use shoal_model::io::network::config::{DesiredNetworkConfig, Subnet};
+
+use super::NetworkError;
+
+/// NETLINK_NETFILTER.
+const FAMILY: isize = 12;
+/// The two request types used from the conntrack subsystem.
+const GET: u16 = (1 << 8) | 1;
+const DELETE: u16 = (1 << 8) | 2;
+const ERROR: u16 = 2;
+const DONE: u16 = 3;
+const REQUEST: u16 = 1;
+const ACK: u16 = 4;
+const DUMP: u16 = 0x300;
+/// Header sizes: the netlink header alone, and with the netfilter header (family, version, resource).
+const HEADER: usize = 16;
+const HEADERS: usize = HEADER + 4;
+const INET: u8 = 2;
+
+/// Attributes.
+const TUPLE_REPLY: u16 = 2;
+const STATUS: u16 = 3;
+const ID: u16 = 12;
+const ZONE: u16 = 18;
+const TUPLE_IP: u16 = 1;
+const IP_SOURCE: u16 = 1;
+/// Status bit for destination NAT.
+const DST_NAT: u32 = 1 << 5;
+
+/// The addresses of live replicas, and the subnets that can contain replicas.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct LiveReplicas {
+    replicas: BTreeSet<Ipv4Addr>,
+    /// Each network's subnet, and the range within it that belongs to the engine, which publishes its own ports.
+    subnets: Vec<(Subnet, Subnet)>,
+}
+
+impl LiveReplicas {
+    pub(super) fn from_config(config: &DesiredNetworkConfig) -> Self {
+        let attached = config.networks.values().flat_map(|network| network.services.values());
+        let on_networks = attached.flat_map(|service| &service.backends);
+        let published = config.ingress.iter().flat_map(|ingress| &ingress.backends);
+        let replicas = on_networks.chain(published).map(|backend| backend.address).collect();
+        let networks = config.networks.values();
+        Self { replicas, subnets: networks.map(|n| (n.subnet, n.standalone_range)).collect() }
+    }
+
+    /// Returns whether any replica in `before` no longer exists.
+    pub(super) fn lost_since(&self, before: &Self) -> bool {
+        before.replicas.difference(&self.replicas).next().is_some()
+    }
+
+    fn is_gone(&self, address: Ipv4Addr) -> bool {
+        let ours = |(subnet, plain): &(Subnet, Subnet)| {
+            within(*subnet, address) && !within(*plain, address)
+        };
+        !self.replicas.contains(&address) && self.subnets.iter().any(ours)
+    }
+}
+
+fn within(range: Subnet, address: Ipv4Addr) -> bool {
+    let shift = 32 - u32::from(range.prefix.min(32));
+    let part = |address: Ipv4Addr| u32::from(address).checked_shr(shift).unwrap_or(0);
+    part(range.first) == part(address)
+}
+
+/// Deletes the conntrack entries of replicas that no longer exist, and returns their number.
+pub(super) async fn delete_stale(live: &LiveReplicas) -> Result<usize, NetworkError> {
+    let mut socket = TokioSocket::new(FAMILY).map_err(NetworkError::Netlink)?;
+    socket.socket_mut().bind_auto().map_err(NetworkError::Netlink)?;
+    let kernel = SocketAddr::new(0, 0);
+    socket
+        .send_to(&message(GET, REQUEST | DUMP, &[]), &kernel)
+        .await
+        .map_err(NetworkError::Netlink)?;
+    let mut gone = Vec::new();
+    'dump: loop {
+        let (bytes, _) = socket.recv_from_full().await.map_err(NetworkError::Netlink)?;
+        for (kind, body) in messages(&bytes) {
+            match kind {
+                DONE | ERROR => break 'dump,
+                _ => gone.extend(key_if_stale(body, live)),
+            }
+        }
+    }
+    let mut deleted = 0;
+    for key in gone {
+        let request = message(DELETE, REQUEST | ACK, &key);
+        socket.send_to(&request, &kernel).await.map_err(NetworkError::Netlink)?;
+        let (bytes, _) = socket.recv_from_full().await.map_err(NetworkError::Netlink)?;
+        // An entry that has already expired yields an error, which is harmless.
+        let code = messages(&bytes).next().and_then(|(_, body)| body.first_chunk::<4>());
+        deleted += usize::from(code == Some(&[0; 4]));
+    }
+    Ok(deleted)
+}
+
+fn message(kind: u16, flags: u16, attributes: &[u8]) -> Vec<u8> {
+    let length = u32::try_from(HEADERS + attributes.len()).unwrap_or(u32::MAX);
+    let mut bytes = Vec::with_capacity(HEADERS + attributes.len());
+    bytes.extend(length.to_ne_bytes());
+    bytes.extend(kind.to_ne_bytes());
+    bytes.extend(flags.to_ne_bytes());
+    // Sequence number and sender: requests are sequential, and the kernel fills in the sender.
+    bytes.extend([0; 8]);
+    bytes.extend([INET, 0, 0, 0]);
+    bytes.extend(attributes);
+    bytes
+}
+
+/// Splits a received buffer into messages: the type and the payload after the netlink header.
+fn messages(bytes: &[u8]) -> impl Iterator<Item = (u16, &[u8])> {
+    let mut rest = bytes;
+    std::iter::from_fn(move || {
+        let length = usize::try_from(u32::from_ne_bytes(*rest.first_chunk()?)).ok()?;
+        let kind = u16::from_ne_bytes(*rest.get(4..)?.first_chunk()?);
+        let body = rest.get(HEADER..length)?;
+        rest = rest.get(length.next_multiple_of(4)..).unwrap_or_default();
+        Some((kind, body))
+    })
+}
+
+/// Splits a buffer into attributes: the type, the value, and the padded bytes of the entire attribute.
+fn attributes(bytes: &[u8]) -> impl Iterator<Item = (u16, &[u8], &[u8])> {
+    let mut rest = bytes;
+    std::iter::from_fn(move || {
+        let length = usize::from(u16::from_ne_bytes(*rest.first_chunk()?));
+        // The top two bits are encoding flags.
+        let kind = u16::from_ne_bytes(*rest.get(2..)?.first_chunk()?) & 0x3fff;
+        let value = rest.get(4..length)?;
+        let padded = length.next_multiple_of(4).min(rest.len());
+        let (raw, after) = rest.split_at(padded);
+        rest = after;
+        Some((kind, value, raw))
+    })
+}
+
+/// Returns the attributes that identify a conntrack entry, if its replica no longer exists.
+///
+/// The entry is identified by its reply tuple, which contains the replica's address. By the time of the deletion, the
+/// client may have opened a connection from the same port to a live replica, and the kernel may reuse the ID for it.
+fn key_if_stale(body: &[u8], live: &LiveReplicas) -> Option<Vec<u8>> {
+    let (mut key, mut translated, mut replica) = (Vec::new(), false, None);
+    for (kind, value, raw) in attributes(body.get(HEADERS - HEADER..)?) {
+        match kind {
+            ID | ZONE => key.extend(raw),
+            TUPLE_REPLY => {
+                replica = source(value);
+                key.extend(raw);
+            }
+            STATUS => {
+                let status = value.first_chunk().map(|status| u32::from_be_bytes(*status));
+                translated = status.is_some_and(|status| status & DST_NAT != 0);
+            }
+            _ => {}
+        }
+    }
+    (translated && live.is_gone(replica?)).then_some(key)
+}
+
+fn source(tuple: &[u8]) -> Option<Ipv4Addr> {
+    let (_, ip, _) = attributes(tuple).find(|(kind, ..)| *kind == TUPLE_IP)?;
+    let (_, source, _) = attributes(ip).find(|(kind, ..)| *kind == IP_SOURCE)?;
+    source.first_chunk::<4>().map(|bytes| Ipv4Addr::from(*bytes))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const TUPLE_ORIG: u16 = 1;
+
+    fn attribute(kind: u16, value: &[u8]) -> Vec<u8> {
+        let mut bytes = u16::try_from(4 + value.len()).unwrap().to_ne_bytes().to_vec();
+        bytes.extend(kind.to_ne_bytes());
+        bytes.extend(value);
+        bytes.resize(bytes.len().next_multiple_of(4), 0);
+        bytes
+    }
+
+    fn connection(replica: [u8; 4], status: u32) -> Vec<u8> {
+        let nested = 1 << 15;
+        let ip = attribute(IP_SOURCE, &replica);
+        let reply = attribute(TUPLE_IP | nested, &ip);
+        let mut body = vec![INET, 0, 0, 0];
+        body.extend(attribute(TUPLE_ORIG | nested, b"who asked"));
+        body.extend(attribute(TUPLE_REPLY | nested, &reply));
+        body.extend(attribute(STATUS, &status.to_be_bytes()));
+        body.extend(attribute(ID, &[1, 2, 3, 4]));
+        body
+    }
+
+    fn live() -> LiveReplicas {
+        let range = |third, prefix| Subnet { first: Ipv4Addr::new(10, 1, third, 0), prefix };
+        let replicas = BTreeSet::from([Ipv4Addr::new(10, 1, 9, 2)]);
+        LiveReplicas { replicas, subnets: vec![(range(0, 16), range(8, 25))] }
+    }
+
+    #[test]
+    fn only_entries_of_removed_replicas_are_selected() {
+        let named = |replica, status| key_if_stale(&connection(replica, status), &live());
+        // The original tuple is omitted, because it would also match the client's next connection.
+        let replica = attribute(TUPLE_IP | (1 << 15), &attribute(IP_SOURCE, &[10, 1, 9, 3]));
+        let mut key = attribute(TUPLE_REPLY | (1 << 15), &replica);
+        key.extend(attribute(ID, &[1, 2, 3, 4]));
+        assert_eq!(named([10, 1, 9, 3], DST_NAT | 8), Some(key));
+        assert_eq!(named([10, 1, 9, 2], DST_NAT), None);
+        // No DNAT, the engine's own DNAT, and an unrelated subnet.
+        assert_eq!(named([10, 1, 9, 3], 8), None);
+        assert_eq!(named([10, 1, 8, 3], DST_NAT), None);
+        assert_eq!(named([10, 2, 9, 3], DST_NAT), None);
+    }
+
+    #[test]
+    fn truncated_messages_do_not_panic() {
+        let body = connection([10, 1, 9, 3], DST_NAT);
+        let mut raw = message(GET, 0, &body[4..]);
+        raw.extend(message(DONE, 0, &[]));
+        assert_eq!(messages(&raw).map(|(kind, _)| kind).collect::<Vec<_>>(), [GET, DONE]);
+        for end in 0..raw.len() {
+            for (_, body) in messages(&raw[..end]) {
+                let _ = key_if_stale(body, &live());
+            }
+            let _ = key_if_stale(&raw[..end], &live());
+        }
+        // A zero length must not cause an infinite loop.
+        assert_eq!(messages(&[0; 64]).count(), 0);
+        assert_eq!(attributes(&[0; 64]).count(), 0);
+    }
+}

@@ -1,0 +1,329 @@
+//! Forwards a request to a replica and returns the response.
+//!
+//! Headers are rewritten in `head.rs`, and middlewares run in `middleware.rs`. If a replica does not respond, a
+//! retryable request (idempotent and without a body) is retried on another replica, or on the same one if there is no
+//! other. Other requests are not retried, because they may already have taken effect.
+
+use std::net::Ipv4Addr;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use http_body_util::{BodyExt, Either, Empty};
+use hyper::body::{Body, Incoming};
+use hyper::header::{self, HeaderValue};
+use hyper::http::request::Parts;
+use hyper::{Request, Response, StatusCode, Version};
+use hyper_util::rt::TokioIo;
+use shoal_metrics::Requests;
+use shoal_metrics::routes::Counted;
+use shoal_model::io::network::config::{DesiredNetworkConfig, ServiceRoute};
+use shoal_model::spec::routes::path::Path;
+use tokio::sync::watch;
+use tokio::time::timeout_at;
+
+use super::body::{GuardedBody, ResponseBody, empty_body, error_response, text};
+use super::head::{Origin, authority, prepare, upgrade_of, without_hop_by_hop};
+use super::issued::AcmeCertificates;
+use super::middleware::{ClientInfo, MiddlewareState, ResponseEdits, set_path};
+use super::rates::InFlightGuard;
+use super::replicas::{ReplicaClient, UpstreamError, build_request};
+use super::routing::{self, LoadBalancer, ReplicaGuard, RequestView};
+use crate::limits::ConnectionPermit;
+
+/// Maximum number of attempts per request.
+const MAX_ATTEMPTS: usize = 3;
+/// How long a request for a service that scales to zero waits for a ready replica.
+const MAX_HOLD: Duration = Duration::from_secs(60);
+/// How long after the start requests wait for the node's first routes. Later requests fail at once.
+const STARTUP_HOLD: Duration = Duration::from_secs(10);
+
+pub(super) struct Forwarder {
+    configs: watch::Receiver<Arc<DesiredNetworkConfig>>,
+    acme: AcmeCertificates,
+    balancer: Arc<LoadBalancer>,
+    middlewares: Arc<MiddlewareState>,
+    replicas: ReplicaClient,
+    requests: Arc<Requests>,
+    started: Instant,
+}
+
+impl Forwarder {
+    pub(super) fn new(
+        configs: watch::Receiver<Arc<DesiredNetworkConfig>>,
+        acme: AcmeCertificates,
+        requests: Arc<Requests>,
+    ) -> Self {
+        let (balancer, middlewares) = (Arc::default(), Arc::default());
+        let replicas = ReplicaClient::new(configs.clone());
+        Self { configs, acme, balancer, middlewares, replicas, requests, started: Instant::now() }
+    }
+
+    /// Returns a forwarder that shares all state except the connections to replicas.
+    pub(super) fn with_own_pool(&self) -> Self {
+        Self {
+            balancer: self.balancer.clone(),
+            middlewares: self.middlewares.clone(),
+            started: self.started,
+            ..Self::new(self.configs.clone(), self.acme.clone(), self.requests.clone())
+        }
+    }
+
+    /// Handles a request. Failures become error responses.
+    pub(super) async fn handle(
+        &self,
+        request: Request<Incoming>,
+        origin: &Origin,
+        permit: &Arc<ConnectionPermit>,
+    ) -> Response<ResponseBody> {
+        let started = Instant::now();
+        let (mut head, body) = request.into_parts();
+        if let Some(key_authorization) = self.acme.challenge_response(head.uri.path()) {
+            return text(StatusCode::OK, key_authorization);
+        }
+        let Some(path) = Path::of(head.uri.path()) else {
+            let text =
+                "the request path is ambiguous: remove '..' and follow each % with two hex digits";
+            return error_response(StatusCode::BAD_REQUEST, text.to_owned());
+        };
+        let mut config = self.configs.borrow().clone();
+        if !config.is_synced {
+            // Boxed, so that other requests do not move its large future.
+            let Some(first) = Box::pin(self.wait_for_routes()).await else {
+                let text = "this node has not synced with its engine and its peers yet".to_owned();
+                return error_response(StatusCode::SERVICE_UNAVAILABLE, text);
+            };
+            config = first;
+        }
+        let authority = authority(&head);
+        let host = authority.as_ref().map_or("", |authority| authority.host());
+        let Origin { address, secure, .. } = *origin;
+        let view = RequestView { host, path: &path, client: address, parts: &head };
+        let Some(routed) = routing::route(&config, &view, secure) else {
+            let text = format!("no service of this cluster has a route for '{host}' and this path");
+            return error_response(StatusCode::NOT_FOUND, text);
+        };
+        prepare(&mut head.headers, authority.as_ref(), origin);
+        if path.as_str() != head.uri.path()
+            && let Err(refused) = set_path(&mut head, path.as_str())
+        {
+            return refused;
+        }
+        let authority = authority.as_ref().map_or("", |authority| authority.as_str());
+        let client = ClientInfo { address, secure, authority };
+        self.requests.record_request(&routed.name);
+        let mut response_edits = ResponseEdits::default();
+        let passed = match &routed.middlewares {
+            Ok(chain) if chain.is_empty() => Ok(()),
+            // Boxed, so that other requests do not move its large future.
+            Ok(chain) => {
+                let edits = &mut response_edits;
+                Box::pin(self.middlewares.run(routed, chain, &client, &mut head, edits)).await
+            }
+            Err(reason) => Err(route_disabled(routed, reason)),
+        };
+        let mut response = match (passed, &routed.route.blocked) {
+            (Err(response), _) => response,
+            (Ok(()), Some(reason)) => route_disabled(routed, reason),
+            (Ok(()), None) => {
+                self.forward(&config, routed, &mut head, body, permit, &mut response_edits).await
+            }
+        };
+        response_edits.apply(response.headers_mut());
+        self.requests.record_response(&routed.name, response.status().as_u16(), started.elapsed());
+        response
+    }
+
+    /// Waits for the first config. A 404 in the meantime would be wrong, and clients and caches do not retry it.
+    async fn wait_for_routes(&self) -> Option<Arc<DesiredNetworkConfig>> {
+        let mut configs = self.configs.clone();
+        let synced = configs.wait_for(|config| config.is_synced);
+        let config = timeout_at((self.started + STARTUP_HOLD).into(), synced).await.ok()?.ok()?;
+        Some(Arc::clone(&config))
+    }
+
+    /// Counts a request for a service that scales to zero, and holds it until a replica is ready. If the time is up or too many
+    /// requests wait, it proceeds and gets a 503.
+    async fn admit(&self, routed: &ServiceRoute) -> Counted {
+        let counted = self.requests.routes.admit(routed.service);
+        let may_proceed = |config: &Arc<DesiredNetworkConfig>| {
+            let mut routes =
+                config.routes.iter().filter(|it| it.service == routed.service && it.holds_requests);
+            routes.all(|it| it.backends.iter().any(|backend| backend.ready))
+        };
+        let mut configs = self.configs.clone();
+        if !may_proceed(&configs.borrow())
+            && let Some(_held) = self.requests.routes.hold(routed.service)
+        {
+            let _ =
+                timeout_at(tokio::time::Instant::now() + MAX_HOLD, configs.wait_for(may_proceed))
+                    .await;
+        }
+        counted
+    }
+
+    /// Counts an attempt during a canary release. `status` is `None` if the replica did not respond.
+    fn count_attempt(
+        &self,
+        routed: &ServiceRoute,
+        guard: &ReplicaGuard,
+        status: Option<StatusCode>,
+    ) {
+        let Some(split) = routed.canary else { return };
+        // The loss of a host says nothing about the version that ran on it.
+        let is_ready = |config: &DesiredNetworkConfig| {
+            let routes = config.routes.iter().filter(|it| it.service == routed.service);
+            routes
+                .flat_map(|it| &it.backends)
+                .any(|it| it.ready && it.address == *guard.replica.ip())
+        };
+        if status.is_some() || is_ready(&self.configs.borrow()) {
+            let has_failed = status.is_none_or(|status| status.is_server_error());
+            self.requests.routes.update(routed.service, |it| {
+                it.record_attempt(split.release, guard.is_canary, has_failed)
+            });
+        }
+    }
+
+    async fn forward(
+        &self,
+        routed_by: &Arc<DesiredNetworkConfig>,
+        routed: &ServiceRoute,
+        head: &mut Parts,
+        body: Incoming,
+        permit: &Arc<ConnectionPermit>,
+        response_edits: &mut ResponseEdits,
+    ) -> Response<ResponseBody> {
+        let retryable = head.method.is_idempotent() && body.is_end_stream();
+        let upgrade = head.headers.contains_key(header::UPGRADE);
+        let client_side = upgrade.then(|| head.extensions.remove::<hyper::upgrade::OnUpgrade>());
+        let client_side = client_side.flatten().map(|upgrade| (upgrade, permit.clone()));
+        let mut body = Some(body);
+        // Boxed, so that other requests do not move its large future.
+        let counted =
+            if routed.holds_requests { Some(Box::pin(self.admit(routed)).await) } else { None };
+        // Replicas that failed, and the subset that closed the connection and may be retried if there are no others.
+        let (mut tried, mut closed): (Vec<Ipv4Addr>, Vec<Ipv4Addr>) = (Vec::new(), Vec::new());
+        let (mut tries, mut fresh_connection) =
+            (if retryable && !upgrade { MAX_ATTEMPTS } else { 1 }, upgrade);
+        while tries > 0 {
+            // The replicas may have changed during the previous attempt.
+            let config = self.configs.borrow().clone();
+            let same = |one: &&ServiceRoute| {
+                one.service == routed.service && one.route.name == routed.route.name
+            };
+            let changed = !Arc::ptr_eq(&config, routed_by);
+            let latest = changed.then(|| config.routes.iter().find(same)).flatten();
+            let (config, latest) = latest.map_or((routed_by, routed), |latest| (&config, latest));
+            let Some(guard) = self.balancer.pick(latest, &tried) else {
+                if fresh_connection || closed.is_empty() {
+                    break;
+                }
+                fresh_connection = true;
+                tried.retain(|one| !closed.contains(one));
+                continue;
+            };
+            tries -= 1;
+            let outgoing = match body.take() {
+                Some(body) if !retryable => Either::Left(body),
+                _ => Either::Right(Empty::new()),
+            };
+            let headers =
+                if tries > 0 { head.headers.clone() } else { std::mem::take(&mut head.headers) };
+            let Some(request) =
+                build_request(head, headers, guard.replica, outgoing, routed.route.h2c)
+            else {
+                let text = "the request URI cannot be forwarded".to_owned();
+                return error_response(StatusCode::BAD_REQUEST, text);
+            };
+            let replica = *guard.replica.ip();
+            let mut gone =
+                Box::pin(self.replicas.wait_until_removed(routed.service, replica, config.clone()));
+            let sent = tokio::select! {
+                biased;
+                sent = self.replicas.send(guard.replica, request, fresh_connection) => sent,
+                () = &mut gone => Err(UpstreamError::unreachable("the replica exited or its host is down")),
+            };
+            self.count_attempt(latest, &guard, sent.as_ref().ok().map(Response::status));
+            match sent {
+                Ok(response) => {
+                    let guards = (guard, std::mem::take(&mut response_edits.in_flight), counted);
+                    return relay_response(response, guards, gone, client_side);
+                }
+                Err(failure) => {
+                    tracing::debug!(
+                        service = routed.name,
+                        replica = %guard.replica,
+                        error = failure.reason,
+                        "a replica did not respond to a request"
+                    );
+                    tried.push(replica);
+                    if failure.unreachable {
+                        self.balancer.mark_unreachable(guard.replica);
+                    } else {
+                        closed.push(replica);
+                    }
+                }
+            }
+        }
+        if tried.is_empty() {
+            let text = format!("service '{}' has no ready replica", routed.name);
+            return error_response(StatusCode::SERVICE_UNAVAILABLE, text);
+        }
+        tried.sort_unstable();
+        tried.dedup();
+        let text =
+            format!("{} of service '{}' did not respond", replicas(tried.len()), routed.name);
+        error_response(StatusCode::BAD_GATEWAY, text)
+    }
+}
+
+/// Relays a replica's response to the client. The request counts as in flight until the last byte is sent, and is
+/// aborted when `gone` completes. An upgraded connection keeps its permit.
+fn relay_response(
+    mut response: Response<Incoming>,
+    guards: (ReplicaGuard, Vec<InFlightGuard>, Option<Counted>),
+    gone: Pin<Box<dyn Future<Output = ()> + Send + Sync>>,
+    client: Option<(hyper::upgrade::OnUpgrade, Arc<ConnectionPermit>)>,
+) -> Response<ResponseBody> {
+    let upgrade = upgrade_of(response.headers());
+    without_hop_by_hop(response.headers_mut());
+    if response.status() != StatusCode::SWITCHING_PROTOCOLS {
+        *response.version_mut() = Version::default();
+        return response
+            .map(|body| GuardedBody { body, abort: Some(gone), _guard: guards }.boxed());
+    }
+    let (Some((client, permit)), Some(upgrade)) = (client, upgrade) else {
+        let text = "the replica switched protocols without an upgrade request".to_owned();
+        return error_response(StatusCode::BAD_GATEWAY, text);
+    };
+    response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("upgrade"));
+    response.headers_mut().insert(header::UPGRADE, upgrade);
+    let replica = hyper::upgrade::on(&mut response);
+    tokio::spawn(async move {
+        if let (Ok(client), Ok(replica)) = (client.await, replica.await) {
+            let (mut client, mut replica) = (TokioIo::new(client), TokioIo::new(replica));
+            // The tunnel closes when either side does.
+            tokio::select! {
+                _ = tokio::io::copy_bidirectional(&mut client, &mut replica) => {}
+                () = gone => {}
+            }
+        }
+        drop((guards, permit));
+    });
+    response.map(|_| empty_body())
+}
+
+/// Builds the 503 response for a disabled route. The reason is only logged.
+fn route_disabled(routed: &ServiceRoute, reason: &str) -> Response<ResponseBody> {
+    let (service, route) = (&routed.name, &routed.route.name);
+    tracing::debug!(%service, %route, reason, "rejected a request to a disabled route");
+    let text = format!(
+        "route '{route}' of service '{service}' is disabled: run shoal status on any node for the reason"
+    );
+    error_response(StatusCode::SERVICE_UNAVAILABLE, text)
+}
+
+fn replicas(count: usize) -> String {
+    if count == 1 { "a replica".to_owned() } else { format!("{count} replicas") }
+}

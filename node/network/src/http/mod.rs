@@ -1,0 +1,274 @@
+//! HTTP ingress: a reverse proxy that routes external requests to services by host and path.
+//!
+//! Every node accepts requests on its configured addresses and forwards them to a ready replica on any host. Routes
+//! come from service labels (`shoal_model::spec::routes`) and are part of the desired network config. hyper implements HTTP
+//! and rustls implements TLS. This module handles load balancing, request rewriting and retries.
+//!
+//! ```text
+//! accept (this file), limited by limits.rs and timeouts.rs -> workers.rs -> certificates.rs and issued.rs, for HTTPS
+//!     -> forward.rs -> routing.rs: route and replica -> head.rs and middleware.rs: rewriting -> replicas.rs, pool.rs
+//! ```
+
+mod body;
+mod certificates;
+mod forward;
+mod head;
+mod issued;
+mod middleware;
+mod passwords;
+mod pool;
+mod rates;
+mod replicas;
+mod routing;
+mod socket;
+mod timeouts;
+mod workers;
+
+use std::convert::Infallible;
+use std::io;
+use std::net::SocketAddr;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use http_body_util::BodyExt;
+use hyper::service::service_fn;
+use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use hyper_util::server::conn::auto;
+use shoal_metrics::Requests;
+use shoal_model::io::network::config::DesiredNetworkConfig;
+use shoal_settings::HttpSettings;
+use socket2::{SockRef, TcpKeepalive};
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tokio::time::timeout;
+use tokio_rustls::TlsAcceptor;
+
+use super::limits::{ConnectionLimiter, ConnectionPermit};
+use body::GuardedBody;
+pub use certificates::CertificateError;
+use certificates::CertificateStore;
+use forward::Forwarder;
+use head::Origin;
+pub use issued::AcmeCertificates;
+use socket::Socket;
+use timeouts::{ConnectionTimer, HEAD_TIMEOUT, TimedStream};
+use workers::Worker;
+
+/// Default timeout for idle connections, the same as Traefik's.
+pub const IDLE_TIMEOUT: Duration = Duration::from_secs(180);
+/// Grace period in which a timed-out client can still read data already sent.
+const SHUTDOWN_GRACE: Duration = Duration::from_secs(2);
+/// Idle time before TCP keepalive probes are sent to a client.
+const KEEPALIVE_TIME: Duration = Duration::from_secs(60);
+/// Maximum size of a request head, in bytes.
+const MAX_HEAD_BYTES: usize = 64 * 1024;
+/// Delay after a failed accept, which usually means that file descriptors have run out.
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(200);
+
+/// Why the HTTP ingress could not start.
+#[derive(Debug, thiserror::Error)]
+pub enum StartError {
+    #[error(
+        "cannot listen for HTTP requests on {addr} ({source}): free the address, or choose another with --http or --https"
+    )]
+    Listen { addr: SocketAddr, source: io::Error },
+    #[error(transparent)]
+    Certificates(#[from] CertificateError),
+    #[error(
+        "HTTPS needs certificates: specify their directory with --certificates, or a CA with --acme"
+    )]
+    NoCertificates,
+    #[error("cannot start the threads of the HTTP ingress ({0}): raise the process's limits")]
+    Threads(io::Error),
+}
+
+/// The HTTP ingress. Serves requests until dropped.
+#[derive(Debug)]
+pub struct HttpIngress {
+    tasks: JoinSet<()>,
+    plain: Option<SocketAddr>,
+    secure: Option<SocketAddr>,
+    requests: Arc<Requests>,
+}
+
+impl HttpIngress {
+    /// Starts listening, and routes requests by the latest desired network config.
+    ///
+    /// # Errors
+    /// [`StartError`]. No listener remains open in that case.
+    pub async fn start(
+        settings: &HttpSettings,
+        configs: watch::Receiver<Arc<DesiredNetworkConfig>>,
+        acme: AcmeCertificates,
+    ) -> Result<Self, StartError> {
+        let dir = settings.certificates.as_deref();
+        let certificates = match (&settings.secure, dir) {
+            (None, _) => None,
+            (Some(_), None) if !settings.acme => return Err(StartError::NoCertificates),
+            (Some(_), _) => Some(Arc::new(CertificateStore::load(dir, acme.clone())?)),
+        };
+        let (plain, secure) = (listen(settings.plain).await?, listen(settings.secure).await?);
+        let requests = Arc::new(Requests::default());
+        let limiter = Arc::new(ConnectionLimiter::new());
+        let mut workers = Arc::<[Worker]>::default();
+        if plain.is_some() || secure.is_some() {
+            let forwarder = Forwarder::new(configs, acme.clone(), Arc::clone(&requests));
+            workers = workers::start(&forwarder).await.map_err(StartError::Threads)?.into();
+            tracing::info!(connections = limiter.limit(), "accepting HTTP requests");
+        }
+        let idle = settings.idle.unwrap_or(IDLE_TIMEOUT);
+        let bound = |listener: &Option<TcpListener>| listener.as_ref()?.local_addr().ok();
+        let (plain_at, secure_at) = (bound(&plain), bound(&secure));
+        let mut http = Self { tasks: JoinSet::new(), plain: plain_at, secure: secure_at, requests };
+        if let Some(listener) = plain {
+            http.tasks.spawn(accept(listener, None, workers.clone(), limiter.clone(), idle));
+        }
+        if let (Some(listener), Some(certificates)) = (secure, certificates) {
+            let acceptor = TlsAcceptor::from(certificates.config());
+            let provider = certificates.config().crypto_provider().clone();
+            http.tasks.spawn(acme.watch_updates(provider));
+            http.tasks.spawn(accept(listener, Some(acceptor), workers, limiter, idle));
+            http.tasks.spawn(certificates::watch_directory(certificates));
+        }
+        Ok(http)
+    }
+
+    /// Returns the request metrics.
+    pub fn requests(&self) -> Arc<Requests> {
+        Arc::clone(&self.requests)
+    }
+
+    /// Stops serving. The listeners are closed before this returns.
+    pub async fn shutdown(mut self) {
+        self.tasks.shutdown().await;
+    }
+
+    /// Returns the bound HTTP address, including a port assigned by the system.
+    #[must_use]
+    pub fn plain(&self) -> Option<SocketAddr> {
+        self.plain
+    }
+
+    /// Returns the bound HTTPS address, including a port assigned by the system.
+    #[must_use]
+    pub fn secure(&self) -> Option<SocketAddr> {
+        self.secure
+    }
+}
+
+async fn listen(addr: Option<SocketAddr>) -> Result<Option<TcpListener>, StartError> {
+    match addr {
+        None => Ok(None),
+        Some(addr) => TcpListener::bind(addr)
+            .await
+            .map(Some)
+            .map_err(|source| StartError::Listen { addr, source }),
+    }
+}
+
+async fn accept(
+    listener: TcpListener,
+    tls: Option<TlsAcceptor>,
+    workers: Arc<[Worker]>,
+    limiter: Arc<ConnectionLimiter>,
+    idle: Duration,
+) {
+    loop {
+        let Some(reserved) = limiter.acquire().await else { return };
+        let (stream, client) = match listener.accept().await {
+            Ok(accepted) => accepted,
+            Err(error) => {
+                tracing::warn!(%error, "cannot accept an HTTP connection");
+                tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
+                continue;
+            }
+        };
+        let Some(permit) = limiter.assign(reserved, client.ip()) else {
+            tracing::debug!(%client, "client has reached the per-address connection limit");
+            continue;
+        };
+        let timer = Arc::new(ConnectionTimer::new(idle, limiter.clone()));
+        let conn = ClientConnection { client, permit: Arc::new(permit), timer };
+        let (Ok(stream), Some(worker)) = (stream.into_std(), workers::least_busy(&workers)) else {
+            continue;
+        };
+        worker.runtime.spawn(connection(stream, conn, tls.clone(), worker.forwarder.clone()));
+    }
+}
+
+/// State of one client connection.
+struct ClientConnection {
+    client: SocketAddr,
+    permit: Arc<ConnectionPermit>,
+    timer: Arc<ConnectionTimer>,
+}
+
+async fn connection(
+    stream: std::net::TcpStream,
+    conn: ClientConnection,
+    tls: Option<TlsAcceptor>,
+    forwarder: Arc<Forwarder>,
+) {
+    let Ok(stream) = TcpStream::from_std(stream) else { return };
+    // On failure the system defaults apply.
+    let _ = stream.set_nodelay(true);
+    let _ =
+        SockRef::from(&stream).set_tcp_keepalive(&TcpKeepalive::new().with_time(KEEPALIVE_TIME));
+    let (stream, client) = (Socket(stream), conn.client);
+    match tls {
+        None => serve(stream, conn, false, forwarder).await,
+        Some(tls) => match timeout(HEAD_TIMEOUT, tls.accept(stream)).await {
+            Ok(Ok(stream)) => serve(stream, conn, true, forwarder).await,
+            Ok(Err(error)) => tracing::debug!(%client, %error, "a TLS handshake failed"),
+            Err(_) => tracing::debug!(%client, "a TLS handshake timed out"),
+        },
+    }
+}
+
+async fn serve(
+    stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
+    conn: ClientConnection,
+    secure: bool,
+    forwarder: Arc<Forwarder>,
+) {
+    let ClientConnection { client, permit, timer } = conn;
+    let request_timer = timer.clone();
+    let shared = Arc::new((forwarder, Origin::new(client.ip(), secure), permit));
+    let service = service_fn(move |request| {
+        let (shared, in_flight) = (shared.clone(), request_timer.begin());
+        async move {
+            let (forwarder, origin, permit) = &*shared;
+            let response = forwarder.handle(request, origin, permit).await;
+            let guarded = |body| GuardedBody { body, abort: None, _guard: in_flight };
+            Ok::<_, Infallible>(response.map(|body| guarded(body).boxed()))
+        }
+    });
+    let mut server = auto::Builder::new(TokioExecutor::new());
+    server
+        .http1()
+        .timer(TokioTimer::new())
+        // `ConnectionTimer` enforces this, since it can distinguish a slow request head from an idle connection.
+        .header_read_timeout(None)
+        .max_buf_size(MAX_HEAD_BYTES)
+        .http2()
+        .timer(TokioTimer::new())
+        .max_header_list_size(MAX_HEAD_BYTES as u32)
+        .keep_alive_interval(Some(Duration::from_secs(30)));
+    let stream = TokioIo::new(TimedStream { stream, timer: timer.clone() });
+    let mut connection = pin!(server.serve_connection_with_upgrades(stream, service));
+    let ended = tokio::select! {
+        biased;
+        ended = connection.as_mut() => ended,
+        () = timer.expired() => {
+            connection.as_mut().graceful_shutdown();
+            timeout(SHUTDOWN_GRACE, connection).await.unwrap_or(Ok(()))
+        }
+    };
+    // Client disconnects are routine.
+    if let Err(error) = ended {
+        tracing::debug!(%client, error, "an HTTP connection closed prematurely");
+    }
+}

@@ -1,0 +1,225 @@
+//! Route matching and load balancing for HTTP requests.
+//!
+//! The matching route with the highest priority wins. The request goes to the ready replica with the fewest in-flight
+//! requests from this node. An unreachable replica is briefly avoided while there are others. That is rare, because a
+//! replica that is stopping or unhealthy is removed from the desired network config first.
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, Ipv4Addr, SocketAddrV4};
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Duration;
+
+use shoal_model::io::network::config::{DesiredNetworkConfig, ServiceRoute};
+use shoal_model::spec::routes::{path::Path, rule};
+use shoal_system::lock::locked;
+use tokio::time::Instant;
+
+/// How long an unreachable replica is avoided.
+const UNREACHABLE_PENALTY: Duration = Duration::from_secs(2);
+
+/// The parts of a request that routing rules match on.
+pub(super) struct RequestView<'a> {
+    pub(super) host: &'a str,
+    pub(super) path: &'a Path,
+    pub(super) client: IpAddr,
+    pub(super) parts: &'a hyper::http::request::Parts,
+}
+
+impl rule::Request for RequestView<'_> {
+    fn host(&self) -> &str {
+        self.host
+    }
+    fn paths(&self) -> &[String] {
+        self.path.readings()
+    }
+    fn query(&self) -> &str {
+        self.parts.uri.query().unwrap_or_default()
+    }
+    fn method(&self) -> &str {
+        self.parts.method.as_str()
+    }
+    fn has_header(&self, name: &str, fits: &dyn Fn(&str) -> bool) -> bool {
+        let mut values = self.parts.headers.get_all(name).iter();
+        values.any(|found| fits(&String::from_utf8_lossy(found.as_bytes())))
+    }
+    fn client(&self) -> IpAddr {
+        self.client
+    }
+}
+
+/// Selects the route for a request. Ties in priority are broken by service name and route name, so that all nodes
+/// agree.
+pub(super) fn route<'a>(
+    config: &'a DesiredNetworkConfig,
+    view: &RequestView<'_>,
+    secure: bool,
+) -> Option<&'a ServiceRoute> {
+    config
+        .routes
+        .iter()
+        .filter(|routed| if secure { routed.route.https } else { routed.route.http })
+        .filter(|routed| routed.route.rule.matches(view))
+        .min_by_key(|routed| {
+            (std::cmp::Reverse(routed.route.priority), &routed.name, &routed.route.name)
+        })
+}
+
+/// A least-requests load balancer that tracks this node's in-flight requests per replica.
+#[derive(Default)]
+pub(super) struct LoadBalancer {
+    counts: Mutex<Counts>,
+}
+
+#[derive(Default)]
+struct Counts {
+    requests: BTreeMap<SocketAddrV4, usize>,
+    unreachable: BTreeMap<SocketAddrV4, Instant>,
+    turn: usize,
+}
+
+/// Counts a request as in flight until dropped.
+pub(super) struct ReplicaGuard {
+    balancer: Arc<LoadBalancer>,
+    pub(super) replica: SocketAddrV4,
+    pub(super) is_canary: bool,
+}
+
+impl LoadBalancer {
+    fn counts(&self) -> MutexGuard<'_, Counts> {
+        // The counts are consistent after every statement, so poisoning is harmless.
+        locked(&self.counts)
+    }
+
+    /// Picks a ready replica that is not in `tried`, or returns `None` if there is none.
+    pub(super) fn pick(
+        self: &Arc<Self>,
+        routed: &ServiceRoute,
+        tried: &[Ipv4Addr],
+    ) -> Option<ReplicaGuard> {
+        let mut counts = self.counts();
+        counts.unreachable.retain(|_, until| *until > Instant::now());
+        let ready = routed
+            .backends
+            .iter()
+            .filter(|backend| backend.ready && !backend.draining)
+            .filter(|backend| !tried.contains(&backend.address))
+            .map(|backend| {
+                (SocketAddrV4::new(backend.address, routed.route.port), backend.is_canary)
+            });
+        counts.turn = counts.turn.wrapping_add(1);
+        let first = counts.turn % ready.clone().count().max(1);
+        let rotated = ready.clone().skip(first).chain(ready.take(first));
+        let to_canary = routed.canary.map(|split| split.selects_canary(counts.turn as u64));
+        let (replica, is_canary) = rotated.min_by_key(|(replica, is_canary)| {
+            let in_flight = counts.requests.get(replica).copied().unwrap_or_default();
+            (counts.unreachable.contains_key(replica), to_canary == Some(!is_canary), in_flight)
+        })?;
+        *counts.requests.entry(replica).or_default() += 1;
+        drop(counts);
+        Some(ReplicaGuard { balancer: self.clone(), replica, is_canary })
+    }
+
+    /// Marks a replica as unreachable for a short time.
+    pub(super) fn mark_unreachable(&self, replica: SocketAddrV4) {
+        self.counts().unreachable.insert(replica, Instant::now() + UNREACHABLE_PENALTY);
+    }
+}
+
+impl Drop for ReplicaGuard {
+    fn drop(&mut self) {
+        let mut counts = self.balancer.counts();
+        if let Some(count) = counts.requests.get_mut(&self.replica) {
+            *count -= 1;
+            if *count == 0 {
+                counts.requests.remove(&self.replica);
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use membership::id::{NodeId, ServiceId, TaskId};
+    use shoal_model::io::network::config::Backend;
+    use shoal_model::spec::routes::routes;
+
+    use super::*;
+
+    fn routed(name: &str, rule: &str, priority: i64, replicas: u8) -> ServiceRoute {
+        let label = format!("traefik.http.routers.{name}.rule");
+        let (mut found, _) = routes([("traefik.enable", "true"), (label.as_str(), rule)], Some(80));
+        let backends = (1..=replicas).map(|last| Backend {
+            address: Ipv4Addr::new(10, 0, 0, last),
+            node: NodeId(1),
+            local: true,
+            task: TaskId(u128::from(last)),
+            slot_name: format!("{name}.{last}"),
+            hostname: None,
+            ready: true,
+            draining: false,
+            is_canary: false,
+        });
+        let mut route = found.pop().unwrap();
+        route.priority = priority;
+        let (name, through, backends) = (name.to_owned(), Ok(Vec::new()), backends.collect());
+        ServiceRoute {
+            service: ServiceId(1),
+            name,
+            route,
+            middlewares: through,
+            backends,
+            canary: None,
+            holds_requests: false,
+        }
+    }
+
+    fn chosen(config: &DesiredNetworkConfig, path: &str) -> Option<String> {
+        let request = hyper::Request::get(path).body(()).unwrap();
+        let (parts, ()) = request.into_parts();
+        let (path, client) = (Path::of(path).unwrap(), Ipv4Addr::LOCALHOST.into());
+        let view = RequestView { host: "a", path: &path, client, parts: &parts };
+        route(config, &view, false).map(|one| one.name.clone())
+    }
+
+    #[test]
+    fn highest_priority_wins_and_names_break_ties() {
+        let all =
+            [("c", "Host(`a`)", 5), ("b", "PathPrefix(`/x`)", 7), ("d", "PathPrefix(`/x`)", 7)];
+        let routes = all.map(|(name, rule, priority)| routed(name, rule, priority, 1)).to_vec();
+        let mut config = DesiredNetworkConfig { routes, ..DesiredNetworkConfig::default() };
+        assert_eq!(chosen(&config, "/x").unwrap(), "b");
+        assert_eq!(chosen(&config, "/y").unwrap(), "c");
+        config.routes.reverse();
+        assert_eq!(chosen(&config, "/x").unwrap(), "b");
+        config.routes.retain(|one| one.name != "c");
+        assert_eq!(chosen(&config, "/y"), None);
+    }
+
+    #[test]
+    fn least_loaded_replica_is_picked() {
+        let balancer = Arc::new(LoadBalancer::default());
+        let mut routed = routed("web", "Host(`a`)", 1, 3);
+        let three: Vec<ReplicaGuard> =
+            (0..3).map(|_| balancer.pick(&routed, &[]).unwrap()).collect();
+        let mut taken: Vec<_> = three.iter().map(|guard| guard.replica).collect();
+        taken.sort();
+        taken.dedup();
+        assert_eq!(taken.len(), 3);
+        // The replica that becomes idle is picked next...
+        let free = three[1].replica;
+        let held: Vec<ReplicaGuard> =
+            three.into_iter().filter(|guard| guard.replica != free).collect();
+        assert_eq!(balancer.pick(&routed, &[]).unwrap().replica, free);
+        // ...unless it is unreachable, draining or already tried.
+        balancer.mark_unreachable(free);
+        assert_ne!(balancer.pick(&routed, &[]).unwrap().replica, free);
+        drop(held);
+        for backend in &mut routed.backends {
+            backend.draining = backend.address != *free.ip();
+        }
+        // An unreachable replica is still picked if it is the only one.
+        assert_eq!(balancer.pick(&routed, &[]).unwrap().replica, free);
+        assert!(balancer.pick(&routed, &[*free.ip()]).is_none());
+        assert!(balancer.counts().requests.is_empty());
+    }
+}

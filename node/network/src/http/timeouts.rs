@@ -1,0 +1,205 @@
+//! Header and idle timeouts for client connections.
+//!
+//! A request head must be complete soon after its first byte, and the first head soon after the connection opens. The
+//! idle timeout between requests is longer, because load balancers in front of shoal rely on that. There is no timeout
+//! while a request is in flight: the replica decides how long a client waits.
+
+use std::io;
+use std::pin::Pin;
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use shoal_system::lock::locked;
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::time::{Instant, sleep_until};
+
+use crate::limits::ConnectionLimiter;
+
+/// Timeout for a TLS handshake and for a request head.
+pub(super) const HEAD_TIMEOUT: Duration = Duration::from_secs(10);
+/// Lower bound for the interval between checks of a connection.
+const MIN_CHECK_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Tracks a client connection's activity to enforce its timeouts.
+#[derive(Debug)]
+pub(super) struct ConnectionTimer {
+    idle: Duration,
+    limiter: Arc<ConnectionLimiter>,
+    state: Mutex<State>,
+}
+
+#[derive(Debug)]
+struct State {
+    in_flight: usize,
+    /// When the current phase began.
+    since: Instant,
+    /// A request head is being received, or the first request has not arrived yet.
+    awaiting_head: bool,
+    /// The client uses HTTP/2, where incoming bytes do not imply the start of a request.
+    http2: bool,
+}
+
+impl ConnectionTimer {
+    pub(super) fn new(idle: Duration, limiter: Arc<ConnectionLimiter>) -> Self {
+        let state =
+            State { in_flight: 0, since: Instant::now(), awaiting_head: true, http2: false };
+        Self { idle, limiter, state: Mutex::new(state) }
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        // The state is consistent after every statement, so poisoning is harmless.
+        locked(&self.state)
+    }
+
+    fn on_bytes(&self, bytes: &[u8]) {
+        let mut state = self.state();
+        if state.in_flight > 0 || state.http2 {
+            return;
+        }
+        // The HTTP/2 connection preface. No HTTP/1 request starts with it.
+        state.http2 = bytes.starts_with(b"PRI ");
+        if !state.awaiting_head {
+            (state.awaiting_head, state.since) = (true, Instant::now());
+        }
+    }
+
+    /// Counts a request as in flight until the returned guard is dropped.
+    pub(super) fn begin(self: &Arc<Self>) -> RequestGuard {
+        self.state().in_flight += 1;
+        RequestGuard(self.clone())
+    }
+
+    /// Returns the current deadline, or `None` while a request is in flight.
+    fn deadline(&self) -> Option<Instant> {
+        let state = self.state();
+        let use_head_timeout = state.awaiting_head && !state.http2 || self.limiter.is_nearly_full();
+        let timeout = if use_head_timeout { HEAD_TIMEOUT.min(self.idle) } else { self.idle };
+        (state.in_flight == 0).then_some(state.since + timeout)
+    }
+
+    /// Waits until the connection times out.
+    pub(super) async fn expired(&self) {
+        // Requests do not reset a timer. No new deadline is nearer than this interval, so periodic checks miss none.
+        let interval = self.idle.clamp(MIN_CHECK_INTERVAL, HEAD_TIMEOUT);
+        loop {
+            let (now, deadline) = (Instant::now(), self.deadline());
+            if deadline.is_some_and(|deadline| deadline <= now) {
+                return;
+            }
+            let next_check = now + interval;
+            sleep_until(deadline.map_or(next_check, |deadline| deadline.min(next_check))).await;
+        }
+    }
+}
+
+#[derive(Debug)]
+pub(super) struct RequestGuard(Arc<ConnectionTimer>);
+
+impl Drop for RequestGuard {
+    fn drop(&mut self) {
+        let mut state = self.0.state();
+        state.in_flight -= 1;
+        (state.awaiting_head, state.since) = (false, Instant::now());
+    }
+}
+
+/// A stream that reports received bytes to its [`ConnectionTimer`].
+pub(super) struct TimedStream<S> {
+    pub(super) stream: S,
+    pub(super) timer: Arc<ConnectionTimer>,
+}
+
+impl<S: AsyncRead + Unpin> AsyncRead for TimedStream<S> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        into: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        let before = into.filled().len();
+        let read = Pin::new(&mut self.stream).poll_read(context, into);
+        if let Some(new) = into.filled().get(before..).filter(|new| !new.is_empty()) {
+            self.timer.on_bytes(new);
+        }
+        read
+    }
+}
+
+impl<S: AsyncWrite + Unpin> AsyncWrite for TimedStream<S> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.stream).poll_write(context, bytes)
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_flush(context)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_shutdown(context)
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        all: &[io::IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.stream).poll_write_vectored(context, all)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.stream.is_write_vectored()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::advance;
+
+    use super::*;
+
+    /// Returns whether the timer has expired, without advancing the paused clock.
+    async fn is_expired(timer: &ConnectionTimer) -> bool {
+        tokio::select! {
+            biased;
+            () = timer.expired() => true,
+            () = std::future::ready(()) => false,
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn slow_heads_time_out_sooner_than_idle_connections() {
+        let idle = Duration::from_secs(180);
+        let new = || Arc::new(ConnectionTimer::new(idle, Arc::new(ConnectionLimiter::new())));
+        let silent = new();
+        advance(HEAD_TIMEOUT - Duration::from_secs(1)).await;
+        // Trickling bytes does not extend the deadline.
+        silent.on_bytes(b"G");
+        assert!(!is_expired(&silent).await);
+        advance(Duration::from_secs(1)).await;
+        assert!(is_expired(&silent).await);
+
+        let active = new();
+        let first = active.begin();
+        advance(Duration::from_secs(3600)).await;
+        assert!(!is_expired(&active).await, "a request is in flight");
+        drop(first);
+        advance(idle - Duration::from_secs(1)).await;
+        assert!(!is_expired(&active).await);
+        active.on_bytes(b"GET /");
+        advance(HEAD_TIMEOUT - Duration::from_secs(1)).await;
+        assert!(!is_expired(&active).await);
+        advance(Duration::from_secs(1)).await;
+        assert!(is_expired(&active).await);
+
+        let http2 = new();
+        http2.on_bytes(b"PRI * HTTP/2.0\r\n");
+        advance(idle - Duration::from_secs(1)).await;
+        assert!(!is_expired(&http2).await);
+        advance(Duration::from_secs(1)).await;
+        assert!(is_expired(&http2).await);
+    }
+}

@@ -1,0 +1,56 @@
+//! The network driver: implements the cluster's networks on this host.
+//!
+//! This module makes no decisions. The kernel's desired state follows from the core's desired network config, and the
+//! required steps from comparing it with the actual state ([`shoal_core::network::kernel::repair`]). Reconciliation runs when
+//! the config or a device changes, and every few seconds. New, pre-existing and damaged networks are therefore all
+//! handled the same way.
+//!
+//! Overlay traffic does not depend on this process, except for encrypted traffic to hosts that WireGuard does not
+//! reach. If the process is killed, other traffic keeps flowing and the next process adopts the existing state. If
+//! several nodes share a host, the first manages its networks, and the others report that and wait.
+
+mod batch;
+mod compact;
+mod conntrack;
+mod driver;
+mod encrypted;
+mod engines;
+mod firewall;
+pub mod http;
+mod limits;
+mod links;
+mod listening;
+pub mod names;
+mod preflight;
+mod proxied;
+mod reconcile;
+pub mod resolvers;
+mod tables;
+mod tool;
+pub mod tun;
+mod wireguard;
+
+use std::path::PathBuf;
+
+pub use driver::{DriverOptions, DriverStatus, clear, drive};
+pub use links::underlay_mtu;
+pub use wireguard::WireguardIdentity;
+
+/// An error while reading or changing the kernel's network state.
+#[derive(Debug, thiserror::Error)]
+pub enum NetworkError {
+    #[error("cannot query the kernel over netlink: {0}")]
+    Netlink(std::io::Error),
+    #[error("{0}")]
+    Kernel(#[from] rtnetlink::Error),
+    #[error("WireGuard: {0}")]
+    Wireguard(String),
+    #[error("the device {0} no longer exists")]
+    Gone(String),
+    #[error("{path} cannot be written: {source}")]
+    Sysctl { path: String, source: std::io::Error },
+    #[error("'{tool} {arguments}' failed: {reason}")]
+    Tool { tool: &'static str, arguments: String, reason: String },
+    #[error("cannot list the networks of the engine at {}: {reason}", socket.display())]
+    Engine { socket: PathBuf, reason: String },
+}

@@ -1,0 +1,90 @@
+//! Startup checks for missing privileges, kernel features and tools. Each is probed directly, so that the cause of a
+//! later failure is known.
+
+use std::path::Path;
+
+use shoal_core::network::kernel::desired::Host;
+
+use super::links::Kernel;
+use super::tool::run;
+
+/// The sysctl that passes bridged packets through the IP packet rules.
+const BRIDGE_NF_SYSCTL: &str = "/proc/sys/net/bridge/bridge-nf-call-iptables";
+/// The bit of `CAP_NET_ADMIN` in a capability set.
+const NET_ADMIN: u32 = 12;
+
+const NO_WIREGUARD: &str = "this kernel has no WireGuard";
+
+/// Returns whether bridge netfilter is available, loading the module if necessary.
+pub(super) async fn has_bridge_netfilter() -> bool {
+    if !Path::new(BRIDGE_NF_SYSCTL).exists() {
+        // This fails if the feature is built in or unsupported.
+        let _ = run("modprobe", &["br_netfilter"], None).await;
+    }
+    Path::new(BRIDGE_NF_SYSCTL).exists()
+}
+
+/// Returns one warning per missing prerequisite.
+pub(super) async fn missing(
+    kernel: &Kernel,
+    host: &Host,
+    no_wireguard: Option<&String>,
+) -> Vec<String> {
+    let mut missing = Vec::new();
+    if !has_net_admin() {
+        missing.push(
+            "shoal may not change this host's network (it is not root and lacks CAP_NET_ADMIN): overlay networks \
+             and published service ports are unavailable on this host. Everything else works"
+                .to_owned(),
+        );
+        return missing;
+    }
+    if let Err(error) = kernel.probe_vxlan(host.port).await {
+        missing.push(format!(
+            "cannot create a VXLAN device ({error}): overlay networks connect only containers on this \
+             host. Load the module 'vxlan'"
+        ));
+    }
+    if let Err(error) = run("nft", &["--version"], None).await {
+        missing.push(format!(
+            "cannot create packet rules ({error}): service virtual IPs and published ports do not work \
+             here; containers reach each other by their own addresses and by tasks.NAME. Install the package \
+             'nftables'"
+        ));
+    }
+    if let Err(error) = run("iptables", &["--version"], None).await {
+        missing.push(format!(
+            "cannot open published ports in the engine's firewall ({error}): they are reachable from this host \
+             only. Install the package 'iptables'"
+        ));
+    }
+    if !host.br_netfilter {
+        missing.push(
+            "this kernel does not filter bridged packets (br_netfilter): replicas see this host's address \
+             instead of the client's on connections to a virtual IP, and services on the ingress \
+             network can reach all of each other's ports. Load the module 'br_netfilter'"
+                .to_owned(),
+        );
+    }
+    if let Some(reason) = no_wireguard {
+        missing.push(format!(
+            "{NO_WIREGUARD} ({reason}): shoal forwards the traffic of encrypted networks itself, which uses \
+             more CPU and stops while shoal is down. Load the module 'wireguard'"
+        ));
+    }
+    missing
+}
+
+/// Returns whether a warning from [`missing`] applies. WireGuard matters only while this host is on an encrypted
+/// network.
+pub(super) fn is_relevant(text: &str, encrypts: bool) -> bool {
+    encrypts || !text.starts_with(NO_WIREGUARD)
+}
+
+fn has_net_admin() -> bool {
+    let Ok(status) = std::fs::read_to_string("/proc/thread-self/status") else { return true };
+    let effective = status.lines().find_map(|line| line.strip_prefix("CapEff:"));
+    let bits = effective.and_then(|bits| u64::from_str_radix(bits.trim(), 16).ok());
+    // If the capabilities cannot be read, assume success and let the operations fail.
+    bits.is_none_or(|bits| bits & (1 << NET_ADMIN) != 0)
+}

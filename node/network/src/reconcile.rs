@@ -1,0 +1,319 @@
+//! One reconciliation of the kernel's network state with the desired state.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use gossip::GossipHandle;
+use shoal_core::network::kernel::desired::{DesiredKernelState, Host, desired_state};
+use shoal_core::network::kernel::repair::{KernelState, Step, repair};
+use shoal_core::network::kernel::wireguard::{ObservedDevice, transports};
+use shoal_engine::DockerClient;
+use shoal_model::io::network::config::DesiredNetworkConfig;
+use shoal_model::io::network::devices::{DEFAULT_MTU, ENCRYPTED};
+use tracing::{debug, info, warn};
+
+use super::conntrack::{LiveReplicas, delete_stale};
+use super::driver::DriverStatus;
+use super::encrypted::EncryptedDevice;
+use super::links::{Kernel, read_sysctls};
+use super::listening::SocketOwners;
+use super::tables::{LoadOutcome, Tables};
+use super::{NetworkError, engines, firewall, resolvers};
+
+/// Maximum passes per reconciliation. A newly created device needs another pass to be configured.
+const MAX_PASSES: usize = 4;
+
+/// Driver state between reconciliations. None of it needs to survive a restart.
+#[derive(Debug)]
+pub(super) struct NetworkDriver {
+    engine: DockerClient,
+    host: Host,
+    kernel: Kernel,
+    gossip: Option<GossipHandle>,
+    encrypted: Option<EncryptedDevice>,
+    tables: Tables,
+    socket_owners: SocketOwners,
+    /// Warnings about missing kernel features, tools or privileges.
+    missing: Vec<String>,
+    /// Warnings about parts of the latest config that cannot be applied.
+    config_warnings: Vec<String>,
+    /// Device and rule failures from the latest reconciliation, so that each is logged only once.
+    failed: BTreeSet<String>,
+    failed_rules: BTreeSet<String>,
+    /// The last config that was fully applied. Any later change for the same config is a repair.
+    applied: Option<Arc<DesiredNetworkConfig>>,
+    /// Bridges seen in the last scan. Configuring any other bridge is setup, not a repair.
+    bridges: BTreeSet<String>,
+    live_replicas: Option<LiveReplicas>,
+    /// The WireGuard device as of the last scan.
+    wireguard: ObservedDevice,
+    /// There are no networks and no leftovers, so reconciliation can be skipped.
+    idle: bool,
+}
+
+impl NetworkDriver {
+    pub(super) fn new(
+        engine: DockerClient,
+        host: Host,
+        kernel: Kernel,
+        gossip: Option<GossipHandle>,
+        encrypted: Option<EncryptedDevice>,
+        missing: Vec<String>,
+    ) -> Self {
+        Self {
+            engine,
+            host,
+            kernel,
+            gossip,
+            encrypted,
+            tables: Tables::default(),
+            socket_owners: SocketOwners::default(),
+            missing,
+            config_warnings: Vec::new(),
+            failed: BTreeSet::new(),
+            failed_rules: BTreeSet::new(),
+            applied: None,
+            bridges: BTreeSet::new(),
+            live_replicas: None,
+            wireguard: ObservedDevice::default(),
+            idle: false,
+        }
+    }
+
+    /// Returns the status to report to operators.
+    pub(super) fn status(&self, config: &DesiredNetworkConfig) -> DriverStatus {
+        let failed = self.failed.iter().chain(&self.failed_rules);
+        let encrypts = config.networks.values().any(|network| network.encrypted);
+        let missing =
+            self.missing.iter().filter(|text| super::preflight::is_relevant(text, encrypts));
+        let warnings = missing.chain(&self.config_warnings).chain(failed).cloned();
+        let warnings = warnings.chain(self.moved_peer_warnings(config)).collect();
+        DriverStatus {
+            warnings,
+            transports: transports(config, &self.host, &self.wireguard),
+            connections: self.tables.connections().clone(),
+        }
+    }
+
+    /// Returns a warning for each peer on these networks whose address has changed, so that its traffic is misrouted.
+    fn moved_peer_warnings(&self, config: &DesiredNetworkConfig) -> Vec<String> {
+        let stats = self.gossip.as_ref().map(GossipHandle::stats).unwrap_or_default();
+        let moved = stats.connections.iter().filter(|one| one.moved);
+        let concerned = moved.filter(|one| {
+            let networks = config.networks.values();
+            networks
+                .filter_map(|network| network.peers.get(&one.peer))
+                .any(|peer| peer.address == one.addr.ip())
+        });
+        let text = |one: &gossip::ConnectionStats| {
+            format!(
+                "the host of node {} is now at {} but still advertises {}: containers there cannot reach those \
+                 here. The node detects this within seconds, unless it was started with --advertise or with --listen on \
+                 a specific address: then restart it with the new address",
+                one.peer,
+                one.observed.ip(),
+                one.addr.ip()
+            )
+        };
+        concerned.map(text).collect()
+    }
+
+    /// Reconciles the devices, and also the packet rules if `all` is set.
+    pub(super) async fn reconcile(&mut self, config: &Arc<DesiredNetworkConfig>, all: bool) {
+        if self.idle && config.networks.is_empty() {
+            return;
+        }
+        let mut before = std::mem::take(&mut self.failed);
+        before.extend(self.failed_rules.iter().cloned());
+        self.reconcile_encryption(config).await;
+        self.host.listening = self.socket_owners.listeners_on_published_ports(config).await;
+        let new = self.applied.as_ref().is_none_or(|applied| !Arc::ptr_eq(applied, config));
+        let desired = self.reconcile_devices(config, !new).await;
+        let hidden = resolvers::shadowing_warnings(config, &resolvers::of_host());
+        self.set_config_warnings([desired.warnings.clone(), hidden].concat());
+        if all {
+            self.failed_rules.clear();
+            self.reconcile_rules(&desired, !new).await;
+            self.delete_stale_connections(config).await;
+        }
+        for failure in self.failed.union(&self.failed_rules).filter(|one| !before.contains(*one)) {
+            warn!("{failure}");
+        }
+        let succeeded = self.failed.is_empty() && self.failed_rules.is_empty();
+        if succeeded && all {
+            self.applied = Some(Arc::clone(config));
+        }
+        self.idle = succeeded && all && config.networks.is_empty();
+    }
+
+    async fn reconcile_encryption(&mut self, config: &DesiredNetworkConfig) {
+        let Some(encrypted) = &mut self.encrypted else { return };
+        let desired = config.networks.values().any(|network| network.encrypted);
+        let result = encrypted.ensure(desired).await;
+        self.host.can_encrypt = result.is_ok();
+        if let Err(error) = result {
+            self.failed.insert(format!(
+                "cannot forward traffic of encrypted networks: the TUN device {ENCRYPTED} cannot be created or used \
+                 ({error}). It requires CAP_NET_ADMIN and /dev/net/tun; retrying"
+            ));
+        }
+    }
+
+    fn set_config_warnings(&mut self, config_warnings: Vec<String>) {
+        for text in config_warnings.iter().filter(|text| !self.config_warnings.contains(text)) {
+            warn!("{text}");
+        }
+        self.config_warnings = config_warnings;
+    }
+
+    async fn reconcile_devices(
+        &mut self,
+        config: &DesiredNetworkConfig,
+        repairing: bool,
+    ) -> DesiredKernelState {
+        let mut latest = DesiredKernelState::default();
+        let mut applied = Vec::new();
+        let before = self.bridges.clone();
+        for _ in 0..MAX_PASSES {
+            match self.pass(config, &mut applied).await {
+                Ok((desired, more)) => {
+                    latest = desired;
+                    if !more {
+                        break;
+                    }
+                }
+                Err(error) => {
+                    self.failed.insert(format!(
+                        "the network devices of this host cannot be read: {error}. Existing devices are left unchanged"
+                    ));
+                    latest = desired_state(config, &self.host);
+                    break;
+                }
+            }
+        }
+        let (usual, rest): (Vec<Step>, Vec<Step>) = applied.into_iter().partition(Step::is_routine);
+        let text =
+            |steps: &[Step]| steps.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
+        if !usual.is_empty() {
+            debug!("networks: {}", text(&usual));
+        }
+        let known = self.bridges.is_subset(&before);
+        if !rest.is_empty() && repairing && known {
+            warn!("networks repaired after an external change: {}", text(&rest));
+        } else if !rest.is_empty() {
+            info!("networks: {}", text(&rest));
+        }
+        latest
+    }
+
+    /// Runs one pass over the devices. Also returns whether another pass may find more to do.
+    async fn pass(
+        &mut self,
+        config: &DesiredNetworkConfig,
+        applied: &mut Vec<Step>,
+    ) -> Result<(DesiredKernelState, bool), NetworkError> {
+        let scan = self.kernel.scan().await?;
+        self.host.path_mtu = scan.mtus.get(&self.host.address).copied().unwrap_or(DEFAULT_MTU);
+        let mut desired = desired_state(config, &self.host);
+        if !desired.overlays.is_empty() && !scan.mtus.contains_key(&self.host.address) {
+            desired.warnings.push(format!(
+                "no device of this host has the advertised address {} (--advertise): containers \
+                 here cannot reach those on other hosts. Start shoal with an address of this host",
+                self.host.address
+            ));
+        }
+        let present = desired.overlays.keys().filter(|name| scan.links.contains_key(*name));
+        self.bridges.extend(present.cloned());
+        self.bridges.retain(|name| desired.overlays.contains_key(name));
+        let lost = self.lost_bridges(&desired, |name| scan.links.contains_key(name)).await;
+        let switches = read_sysctls(desired.sysctls.keys());
+        let found = KernelState {
+            links: scan.links.clone(),
+            sysctls: switches,
+            missing_bridges: lost,
+            wireguard: scan.wireguard.clone(),
+        };
+        let steps = repair(&desired, &found);
+        self.wireguard = found.wireguard;
+        let (mut more, mut failures) = (!steps.is_empty(), 0);
+        for step in steps {
+            match self.kernel.apply(&step, &scan).await {
+                Ok(()) => applied.push(step),
+                // The device disappeared after the scan, which is normal when containers exit.
+                Err(NetworkError::Gone(_)) => {}
+                Err(error) => {
+                    failures += 1;
+                    self.failed.insert(format!("could not {step}: {error}; retrying"));
+                }
+            }
+        }
+        more &= failures == 0;
+        Ok((desired, more))
+    }
+
+    /// Returns the bridges that are missing although the engine has their networks.
+    async fn lost_bridges(
+        &mut self,
+        desired: &DesiredKernelState,
+        present: impl Fn(&str) -> bool,
+    ) -> BTreeSet<String> {
+        let missing: BTreeSet<String> =
+            desired.overlays.keys().filter(|bridge| !present(bridge)).cloned().collect();
+        if missing.is_empty() {
+            return missing;
+        }
+        match engines::bridges(&self.engine).await {
+            Ok(bridges) => missing.intersection(&bridges).cloned().collect(),
+            Err(error) => {
+                debug!(%error, "bridges are missing, and the engine cannot be queried");
+                BTreeSet::new()
+            }
+        }
+    }
+
+    async fn reconcile_rules(&mut self, desired: &DesiredKernelState, repairing: bool) {
+        match self.tables.ensure(desired.rules.as_deref()).await {
+            Ok(LoadOutcome::Unchanged) => {}
+            Ok(LoadOutcome::New) => debug!("packet rules loaded"),
+            Ok(LoadOutcome::Repaired) => {
+                warn!("packet rules repaired after an external change or deletion")
+            }
+            // Without networks there was probably nothing to remove.
+            Err(error) if desired.overlays.is_empty() => debug!(%error, "packet rules not removed"),
+            Err(error) => {
+                self.failed_rules.insert(format!(
+                    "virtual IPs and published ports may not work on this host: {error}"
+                ));
+            }
+        }
+        match firewall::ensure(&desired.published).await {
+            Ok(true) if repairing => {
+                warn!("repaired the rules for published ports in the engine's firewall")
+            }
+            Ok(_) => {}
+            Err(error) if desired.published.is_empty() => debug!(%error, "firewall not checked"),
+            Err(error) => {
+                self.failed_rules.insert(format!(
+                    "published ports may be unreachable from outside this host: {error}"
+                ));
+            }
+        }
+    }
+
+    async fn delete_stale_connections(&mut self, config: &DesiredNetworkConfig) {
+        let live_replicas = LiveReplicas::from_config(config);
+        // After startup it is unknown which replicas were removed in the meantime.
+        let needs_scan =
+            self.live_replicas.as_ref().is_none_or(|before| live_replicas.lost_since(before));
+        if needs_scan && !config.networks.is_empty() {
+            match delete_stale(&live_replicas).await {
+                Ok(0) => {}
+                Ok(many) => debug!(many, "deleted conntrack entries of removed replicas"),
+                Err(error) => {
+                    debug!(%error, "cannot delete conntrack entries of removed replicas; they will time out");
+                }
+            }
+        }
+        self.live_replicas = Some(live_replicas);
+    }
+}

@@ -1,0 +1,6 @@
+//! Tests of the HTTP ingress and the DNS server, on loopback.
+
+mod http_pool;
+mod http_routes;
+mod https;
+mod names;

@@ -1,0 +1,190 @@
+//! Turns data that is not part of a volume's history into conflict copies, and removes copies that are no longer
+//! needed.
+
+use membership::id::NodeId;
+use membership::time::{Instant, Millis};
+use shoal_model::io::volumes::{VolumeMark, VolumeReport, VolumeRole};
+
+use super::disk::{Inspection, Ticket, VolumeState};
+use super::group::Group;
+use super::job::{Job, JobResult, Outcome};
+use super::{Context, Owner, RETRY};
+
+/// A host that is no longer a standby keeps its copy this long.
+const RETENTION: Millis = Millis(60_000);
+/// Interval at which conflict copies are reported again, so that a dismissal is noticed long before its tombstone expires.
+const RELIST_INTERVAL: Millis = Millis(3_600_000);
+
+#[derive(Debug, Default)]
+pub(super) struct Cleanup {
+    /// When this host got its current role.
+    since: Instant,
+    /// The inspection that a removal waits for.
+    removing: Option<Ticket>,
+}
+
+impl Cleanup {
+    pub(super) fn new(since: Instant) -> Self {
+        Self { since, removing: None }
+    }
+}
+
+impl Group {
+    /// The next job that has to run before the local volumes may be overwritten or removed.
+    pub(super) fn next_conflict(&self, inspection: &Inspection, me: NodeId) -> Option<Job> {
+        let assignment = self.assignment.as_ref()?;
+        // An edited volume is of no use without the rest of its group. The rest goes first, while the edit still shows.
+        if inspection.any(|state| state.is_modified() && state.has_files) {
+            let mut members = inspection.volumes.iter().zip(&assignment.volumes);
+            let intact = members.find(|(state, _)| state.position().is_some() && state.has_files);
+            if let Some((_, member)) = intact {
+                return Some(Job::KeepAsConflict { volume: member.name.clone() });
+            }
+        }
+        // A standby has sealed its copy itself too if its promotion was undone.
+        let is_writer = assignment.has_writer() && assignment.is_writer(me);
+        inspection.volumes.iter().zip(&assignment.volumes).find_map(|(state, member)| {
+            let unique = match state.mark {
+                Some(VolumeMark::Copy(position)) => {
+                    // A writer that has lost another volume of the group fetches all of them, perhaps from an older copy.
+                    let is_own_term = state.own && is_writer && position.epoch == assignment.epoch;
+                    state.is_modified()
+                        || is_own_term
+                        || member.history.excludes(position, state.own, assignment.epoch)
+                }
+                Some(VolumeMark::Filling) => false,
+                Some(VolumeMark::Written { .. }) => true,
+                None => state.has_files,
+            };
+            let volume = (unique && !state.external).then(|| member.name.clone())?;
+            Some(if state.has_files {
+                Job::KeepAsConflict { volume }
+            } else {
+                Job::Unmark { volume }
+            })
+        })
+    }
+
+    /// Whether the data belongs to a volume that an operator has removed, as opposed to later data under the same name.
+    pub(super) fn is_removed(&self, volume: &VolumeState) -> bool {
+        let removed = self.assignment.as_ref().and_then(|assignment| assignment.removed);
+        let marked = |epoch| match volume.mark {
+            Some(VolumeMark::Filling) => true,
+            mark => mark.and_then(VolumeMark::epoch).is_some_and(|it| (1..=epoch).contains(&it)),
+        };
+        removed.is_some_and(marked) && !volume.is_modified()
+    }
+
+    pub(super) fn advance_cleanup(&mut self, context: &mut Context) {
+        let idle = match self.role() {
+            Some(VolumeRole::Idle { redundant, .. }) => Some(*redundant),
+            Some(VolumeRole::Removed) => None,
+            _ => return,
+        };
+        let Some(inspection) = self.disk.inspection(self.cleanup.removing.unwrap_or_default())
+        else {
+            return;
+        };
+        if inspection.any(|volume| volume.in_use) {
+            self.cleanup.removing = None;
+            if idle.is_none() && context.is_due(self.cleanup.since + RETRY) {
+                self.cleanup =
+                    Cleanup { since: context.now.at, removing: Some(self.disk.ticket()) };
+            }
+            return;
+        }
+        if let Some(job) = idle.and_then(|_| self.next_conflict(&inspection, context.me)) {
+            self.start_on_disk(job, context);
+            return;
+        }
+        let unneeded = match idle {
+            Some(redundant) => {
+                inspection.any(|volume| volume.mark.is_some())
+                    && !inspection.any(|volume| volume.external)
+                    && context.is_due(self.cleanup.since + RETENTION)
+                    && redundant
+            }
+            None => inspection.any(|volume| self.is_removed(volume)),
+        };
+        self.cleanup.removing = match self.cleanup.removing {
+            _ if !unneeded => None,
+            // The last inspection may be half a minute old.
+            None => Some(self.disk.ticket()),
+            ticket => {
+                let job = Job::Remove { fingerprints: inspection.fingerprints() };
+                ticket.filter(|_| !self.start_on_disk(job, context))
+            }
+        };
+    }
+}
+
+/// Keeps every conflict copy on the disk listed until an operator dismisses it. Each process reports all of them,
+/// because the records may have been lost or restored from a backup. Dismissals are recorded on disk.
+#[derive(Debug)]
+pub(super) struct ConflictListing {
+    /// When to search the disk.
+    search_at: Option<Instant>,
+    /// Pairs of a volume and a conflict copy that remain to be reported. The last one is in progress.
+    queue: Vec<(String, String)>,
+    step: Option<ListingStep>,
+}
+
+#[derive(Clone, Copy, Debug)]
+enum ListingStep {
+    Searching,
+    Reporting,
+    Marking,
+}
+
+impl ConflictListing {
+    pub(super) fn new(at: Instant) -> Self {
+        Self { search_at: Some(at), queue: Vec::new(), step: None }
+    }
+
+    pub(super) fn wake(&self) -> Option<Instant> {
+        self.search_at.filter(|_| self.step.is_none())
+    }
+
+    pub(super) fn request(&mut self, context: &mut Context) {
+        self.search_at = Some(context.now.at);
+        self.advance(context);
+    }
+
+    pub(super) fn advance(&mut self, context: &mut Context) {
+        if self.step.is_some() {
+            return;
+        }
+        let (step, job) = if let Some((volume, conflict)) = self.queue.last().cloned() {
+            (ListingStep::Reporting, Job::Report(VolumeReport::ConflictCopy { volume, conflict }))
+        } else if self.search_at.take_if(|at| *at <= context.now.at).is_some() {
+            (ListingStep::Searching, Job::FindConflicts)
+        } else {
+            return;
+        };
+        self.step = Some(step);
+        context.start(&[], Owner::Conflicts, job);
+    }
+
+    pub(super) fn finish(&mut self, result: JobResult, context: &mut Context) {
+        match (self.step.take(), result) {
+            (Some(ListingStep::Searching), Ok(Outcome::Conflicts(found))) => {
+                let again = (!found.is_empty()).then(|| context.now.at + RELIST_INTERVAL);
+                (self.search_at, self.queue) = (self.search_at.or(again), found);
+            }
+            (Some(ListingStep::Reporting), Ok(Outcome::Dismissed)) => {
+                if let Some((_, conflict)) = self.queue.pop() {
+                    self.step = Some(ListingStep::Marking);
+                    context.start(&[], Owner::Conflicts, Job::MarkDismissed { conflict });
+                }
+            }
+            (Some(ListingStep::Reporting), Ok(_)) => _ = self.queue.pop(),
+            // If marking failed, the next search retries it.
+            (Some(ListingStep::Marking), _) => {}
+            _ => {
+                self.queue.clear();
+                self.search_at = Some(context.now.at + RETRY);
+            }
+        }
+        self.advance(context);
+    }
+}

@@ -1,0 +1,335 @@
+//! Chooses the data that a task starts from. A pure function of the local data and the other hosts' descriptions of
+//! theirs.
+
+use std::collections::BTreeMap;
+
+use membership::id::NodeId;
+use membership::time::Millis;
+use shoal_model::io::volumes::{Loss, Origin, Position, PromotionRequest, Takeover};
+use shoal_model::spec::volume_policy::{self, VolumePolicy};
+
+use super::disk::Inspection;
+use super::message::Response;
+use super::primary::EXTERNAL;
+
+/// How long to wait for the last writer. After an outage of all hosts, the host with the newest data may come up last.
+const WRITER_TIMEOUT: Millis = Millis(300_000);
+/// How long to wait for a live member to describe its data.
+const MEMBER_TIMEOUT: Millis = Millis(8_000);
+/// How long to wait for the term of an apparent successor. It may instead be a standby whose copy was edited.
+const SUCCESSOR_TIMEOUT: Millis = Millis(15_000);
+/// A copy that is no older than this is as good as one that is recorded as in sync. It covers a round and a failover.
+const RECENT_AGE: Millis = Millis(15_000);
+
+/// `None`: the member did not respond.
+pub(super) type Responses = BTreeMap<NodeId, Option<Response>>;
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Choice {
+    /// Start from the local data. With `create`, missing volumes are created.
+    Start {
+        origin: Origin,
+        create: bool,
+    },
+    /// Ask the other hosts first.
+    Poll,
+    /// Fetch the data from the given host, then choose again.
+    Fetch(NodeId),
+    Wait(String),
+}
+
+/// The inputs of the choice.
+#[derive(Debug)]
+pub(super) struct Election<'a> {
+    pub(super) me: NodeId,
+    pub(super) volume: &'a str,
+    /// The epoch of the recorded term.
+    pub(super) epoch: u64,
+    pub(super) promotion: &'a PromotionRequest,
+    pub(super) inspection: &'a Inspection,
+    /// This host is the recorded writer and has that term's data.
+    pub(super) is_current: bool,
+    /// The local files were written on this host in an earlier term.
+    pub(super) is_superseded: bool,
+    /// The local files can be adopted.
+    pub(super) has_data: bool,
+    /// How long the writer may have continued after the local copy.
+    pub(super) lost: Option<Millis>,
+    /// How far the local copy was behind when the writer last responded.
+    pub(super) lag: Option<Millis>,
+    pub(super) policy: VolumePolicy,
+    /// The final round received on a stream that compared the content recently.
+    pub(super) received: Option<Position>,
+    pub(super) responses: Option<&'a Responses>,
+    pub(super) waited: Millis,
+    pub(super) uptime: Millis,
+}
+
+/// A valid copy on this host or another one.
+#[derive(Clone, Copy, Debug)]
+struct Candidate {
+    host: NodeId,
+    position: Position,
+    lost: Option<Millis>,
+}
+
+fn start(origin: Origin) -> Choice {
+    Choice::Start { origin, create: false }
+}
+
+impl Election<'_> {
+    pub(super) fn choose(&self) -> Choice {
+        let own = Position { epoch: self.epoch, round: u64::MAX };
+        let first_or_own = self.promotion.last.is_none_or(|last| last == self.me);
+        let forced = self.promotion.takeover.is_some();
+        if self.inspection.any(|volume| volume.external) {
+            // It has no copies, so it can only be used where it is.
+            return match first_or_own {
+                true => start(Origin { base: Some(own), ..Origin::default() }),
+                false => Choice::Wait(format!("volume {}: {EXTERNAL}", self.volume)),
+            };
+        }
+        if self.is_current {
+            let origin = Origin { base: Some(own), ..Origin::default() };
+            return self.check_for_successor().unwrap_or(start(origin));
+        }
+        if forced && self.inspection.any(|volume| volume.has_local_data()) {
+            let origin =
+                Origin { base: self.inspection.written(), replaced: true, ..Origin::default() };
+            return Choice::Start { origin, create: true };
+        }
+        let Some(responses) = self.responses else { return Choice::Poll };
+        let Some(last) = self.promotion.last else { return self.adopt(responses) };
+        let response = responses.get(&last).and_then(Option::as_ref);
+        let writer_has_nothing =
+            last == self.me || matches!(response, Some(Response::Missing { .. }));
+        let reached = self.promotion.writer_alive || response.is_some();
+        // A takeover that finds no copy anywhere would wait forever, although the writer offers its data.
+        let asks_writer = if forced {
+            response.is_some() && self.candidates(responses).is_empty()
+        } else {
+            reached
+        };
+        if asks_writer && !writer_has_nothing {
+            return self.hand_over(last, response);
+        }
+        self.fail_over(responses, writer_has_nothing)
+    }
+
+    /// A writer that claims its slot again may be too slow to have received a successor's term. The standbys show
+    /// whether there is one.
+    fn check_for_successor(&self) -> Option<Choice> {
+        let PromotionRequest { epoch, takeover, peers, .. } = self.promotion;
+        if *epoch == self.epoch || takeover.is_some() || peers.is_empty() {
+            return None;
+        }
+        let Some(responses) = self.responses else { return Some(Choice::Poll) };
+        let is_ahead = |response: &Response| match response {
+            Response::Data => true,
+            Response::Copy { position, .. } | Response::UndatedCopy { position } => {
+                position.epoch > self.epoch
+            }
+            _ => false,
+        };
+        self.wait_for_later_term().filter(|_| responses.values().flatten().any(is_ahead))
+    }
+
+    /// The wait is bounded, because the term's record may have been lost with its hosts.
+    fn wait_for_later_term(&self) -> Option<Choice> {
+        let reason = format!("another host may have taken volume {} over", self.volume);
+        (self.waited < SUCCESSOR_TIMEOUT).then_some(Choice::Wait(reason))
+    }
+
+    /// A copy from a later term than the recorded one shows a writer that this host does not know, and that may be running.
+    fn wait_for_term_of(&self, copy: Position) -> Option<Choice> {
+        let is_unknown = copy.epoch > self.epoch && self.promotion.takeover.is_none();
+        self.wait_for_later_term().filter(|_| is_unknown)
+    }
+
+    /// A planned move: the previous writer's final round is here, and its volumes have not changed since.
+    fn hand_over(&self, last: NodeId, response: Option<&Response>) -> Choice {
+        // The previous writer is already a standby of a successor whose term has not arrived here.
+        if let Some(Response::Copy { position, .. } | Response::UndatedCopy { position }) = response
+            && let Some(wait) = self.wait_for_term_of(*position)
+        {
+            return wait;
+        }
+        let received_position =
+            self.received.filter(|_| self.inspection.position() == self.received);
+        match (received_position, response) {
+            // Protocol 8 numbers each standby's final round separately, and keeps the lowest number.
+            (Some(received_position), Some(Response::Copy { position, .. }))
+                if position.epoch == received_position.epoch && *position <= received_position =>
+            {
+                start(Origin {
+                    base: Some(received_position),
+                    source: Some(last),
+                    ..Origin::default()
+                })
+            }
+            _ => Choice::Fetch(last),
+        }
+    }
+
+    fn candidates(&self, responses: &Responses) -> Vec<Candidate> {
+        let remote = responses.iter().filter_map(|(host, response)| {
+            let (position, lost) = match response.as_ref()? {
+                Response::Copy { position, lost_ms } => (*position, Some(Millis(*lost_ms))),
+                Response::UndatedCopy { position } => (*position, None),
+                Response::Missing { position } => ((*position)?, None),
+                _ => return None,
+            };
+            Some(Candidate { host: *host, position, lost })
+        });
+        let wrote = self.promotion.last == Some(self.me) || self.is_superseded;
+        let local = self.inspection.position().or(self.inspection.written().filter(|_| wrote));
+        // The local copy comes last, so that it wins a tie.
+        remote
+            .chain(local.map(|position| Candidate { host: self.me, position, lost: self.lost }))
+            .collect()
+    }
+
+    fn waits_for_members(&self, responses: &Responses) -> Option<Choice> {
+        let silent =
+            self.promotion.peers.iter().any(|host| !matches!(responses.get(host), Some(Some(_))));
+        // A response from a host that is believed to be down shows that this node's view is stale. Another host may
+        // have become the writer already.
+        let responds = |host| matches!(responses.get(host), Some(Some(_)));
+        let is_stale =
+            self.promotion.takeover.is_none() && self.promotion.suspects.iter().any(responds);
+        let reason = format!("asking the other hosts about their copies of volume {}", self.volume);
+        ((silent || is_stale) && self.waited < MEMBER_TIMEOUT).then_some(Choice::Wait(reason))
+    }
+
+    /// The copy of a former standby may be arbitrarily old. It is not used while a member with recent data may return.
+    fn wait_for_recent_copy(
+        &self,
+        candidates: &[Candidate],
+        responses: &Responses,
+        is_writer_gone: bool,
+    ) -> Option<Choice> {
+        let PromotionRequest { in_sync, peers, suspects, takeover, .. } = self.promotion;
+        let is_recent = |it: &Candidate| {
+            in_sync.contains(&it.host)
+                || it.position.epoch > self.epoch
+                || it.lost.is_some_and(|lost| lost <= RECENT_AGE)
+        };
+        if takeover.is_some() || candidates.is_empty() || candidates.iter().any(is_recent) {
+            return None;
+        }
+        let mut standbys = peers.union(suspects).filter(|host| in_sync.contains(host));
+        let may_return =
+            !is_writer_gone || standbys.any(|host| !matches!(responses.get(host), Some(Some(_))));
+        let volume = self.volume;
+        may_return.then(|| Choice::Wait(format!(
+            "only an outdated copy of volume {volume} is reachable: waiting for its writer or a standby. To use it anyway, run shoal volume force-promote {volume} on this host"
+        )))
+    }
+
+    /// The writer may return with its data, and the volume's labels do not allow a failover to the local copy.
+    fn wait_by_policy(&self) -> Option<Choice> {
+        let volume = self.volume;
+        let reason = if self.policy.waits_for_host {
+            format!("it has {}=wait", volume_policy::FAILOVER)
+        } else {
+            let lag = self.lag.filter(|lag| *lag > self.policy.max_lag())?;
+            format!("this copy was {lag} behind, which exceeds {}", volume_policy::MAX_LAG)
+        };
+        Some(Choice::Wait(format!(
+            "volume {volume} waits for the host that wrote it: {reason}. To use the copy, run shoal volume force-promote {volume} on this host"
+        )))
+    }
+
+    /// Chooses the newest valid copy, because the writer's data is unavailable.
+    fn fail_over(&self, responses: &Responses, writer_has_nothing: bool) -> Choice {
+        let candidates = self.candidates(responses);
+        let best = candidates.iter().max_by_key(|candidate| candidate.position);
+        let is_gone = writer_has_nothing || self.promotion.writer_left;
+        // An outdated copy is not even fetched, because it would then pass for this standby's own.
+        if let Some(wait) = self.wait_for_recent_copy(&candidates, responses, is_gone) {
+            return wait;
+        }
+        if let Some(best) = best.filter(|best| best.host != self.me) {
+            return Choice::Fetch(best.host);
+        }
+        if let Some(wait) = self.waits_for_members(responses) {
+            return wait;
+        }
+        let (volume, forced) = (self.volume, self.promotion.takeover.is_some());
+        let Some(best) = best else {
+            // A group that is lost with its hosts is restored volume by volume, so the others start empty.
+            let is_recovery = self.promotion.writer_left
+                && matches!(self.promotion.takeover, Some(Takeover::Restore { .. }));
+            return if forced && writer_has_nothing || is_recovery {
+                let origin = Origin { replaced: true, ..Origin::default() };
+                Choice::Start { origin, create: true }
+            } else if writer_has_nothing {
+                Choice::Wait(format!(
+                    "volume {volume} is missing on the host that wrote it, and no reachable host has a copy. Restore it with shoal volume import {volume}, or start empty with shoal volume force-promote {volume}"
+                ))
+            } else if self.inspection.any(|volume| volume.has_local_data()) {
+                Choice::Wait(format!(
+                    "the copy of volume {volume} was changed on this host, and its writer is unreachable. To use it anyway, run shoal volume force-promote {volume} on this host"
+                ))
+            } else {
+                Choice::Wait(format!(
+                    "no reachable host has a valid copy of volume {volume}: waiting for the host that wrote it"
+                ))
+            };
+        };
+        if let Some(wait) = self.wait_for_term_of(best.position) {
+            return wait;
+        }
+        if !forced
+            && !is_gone
+            && let Some(wait) = self.wait_by_policy()
+        {
+            return wait;
+        }
+        // The newest copy is missing no more writes than any older one.
+        let known = candidates.iter().filter_map(|candidate| candidate.lost).min();
+        let stops_waiting = forced || is_gone || self.uptime >= WRITER_TIMEOUT;
+        match known.map(Loss::AtMost).or(stops_waiting.then_some(Loss::Unknown)) {
+            Some(lost) => {
+                start(Origin { base: Some(best.position), lost: Some(lost), ..Origin::default() })
+            }
+            None => Choice::Wait(format!(
+                "this host's copy of volume {volume} may be stale: waiting up to five minutes for the host that wrote it. To use the copy now, run shoal volume force-promote {volume} on this host"
+            )),
+        }
+    }
+
+    /// Chooses the data for a volume that has no writer yet. Existing data is used if exactly one host has some.
+    fn adopt(&self, responses: &Responses) -> Choice {
+        let candidates = self.candidates(responses);
+        let candidates = candidates.iter().filter(|it| it.host != self.me || self.has_data);
+        // A copy at epoch 0 is the result of an adoption that is in progress, so its source takes precedence.
+        let (partial, old): (Vec<&Candidate>, Vec<_>) =
+            candidates.partition(|it| it.position.epoch == 0);
+        let others = responses.iter().filter(|(_, response)| **response == Some(Response::Data));
+        let local = (self.has_data && self.inspection.position().is_none()).then_some(self.me);
+        let sources: Vec<NodeId> = others.map(|(host, _)| *host).chain(local).collect();
+        let versions: BTreeMap<Position, NodeId> =
+            old.iter().map(|it| (it.position, it.host)).collect();
+        if sources.len() + versions.len() > 1 && self.promotion.takeover.is_none() {
+            return Choice::Wait(format!(
+                "{} hosts have different data in volume {1}. Run shoal volume force-promote {1} on the host with the right data; the others become conflict copies",
+                sources.len() + versions.len(),
+                self.volume
+            ));
+        }
+        let newest = partial.iter().max_by_key(|it| it.position).map(|it| it.host);
+        let chosen = self.promotion.takeover.as_ref().filter(|_| self.has_data).map(|_| self.me);
+        let host = chosen.or(sources.first().copied()).or(versions.into_values().next()).or(newest);
+        if let Some(host) = host.filter(|host| *host != self.me) {
+            return Choice::Fetch(host);
+        }
+        if let Some(wait) = self.waits_for_members(responses) {
+            return wait;
+        }
+        let base = self.inspection.position();
+        let source = partial.iter().find(|it| it.host != self.me && Some(it.position) == base);
+        let origin = Origin { base, source: source.map(|it| it.host), ..Origin::default() };
+        Choice::Start { origin, create: true }
+    }
+}

@@ -1,0 +1,185 @@
+//! The IO that the replication state machine asks of its driver, and the possible results.
+
+use membership::id::NodeId;
+use membership::time::Millis;
+use shoal_model::io::command::Reply;
+use shoal_model::io::volumes::{Labels, Position, VolumeReport};
+
+use super::disk::Inspection;
+use super::message::{Request, Response};
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct JobId(pub u64);
+
+/// One end of a call between two hosts: a request, followed by any number of responses in one direction.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct StreamId(pub u64);
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Action {
+    /// Run a job on a replication group and report its result.
+    Start { id: JobId, volumes: Vec<String>, job: Job },
+    /// Send a last response, then close the stream.
+    Respond { stream: StreamId, response: Response },
+    /// Close the stream. A job that uses it fails.
+    Close { stream: StreamId },
+}
+
+/// An IO operation for the driver. A volume has at most one disk job at a time (see [`Job::is_disk_job`]). A stream has
+/// one job, and may have a [`Job::Send`] beside one that sends nothing. A job succeeds with [`Outcome::Done`] unless
+/// another outcome is documented.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Job {
+    /// Inspect the volumes and the containers that use them: [`Outcome::Inspected`].
+    Inspect,
+    /// Mark the volumes as written in this term. Missing volumes are an error, unless `create` has labels to create them with.
+    MarkWritten { epoch: u64, create: Option<Labels> },
+    /// Sync the volumes and mark them as a copy at `position` that is valid while they have these fingerprints.
+    Seal { position: Position, fingerprints: Vec<u64> },
+    /// Remove the volume's mark.
+    Unmark { volume: String },
+    /// Move the volume's data into a new conflict copy, leaving it empty and unmarked.
+    KeepAsConflict { volume: String },
+    /// Replace the volume's data with that of the volume `from`, which is removed. Existing data becomes a conflict copy.
+    Restore { volume: String, from: String },
+    /// Remove the volumes from the engine. Fails unless they still have these fingerprints, because a later change is not
+    /// known to be expendable.
+    Remove { fingerprints: Vec<u64> },
+    /// Create missing volumes, then send the hashes of their content on the stream.
+    SendInventory { stream: StreamId },
+    /// Apply the difference that follows on the stream: atomically as the round at `position`, or else as a fill. With `reserve`,
+    /// fail with [`Failure::NoSpace`] before the disk is completely full.
+    Apply { stream: StreamId, position: Option<Position>, reserve: bool },
+    /// Store the catch-up that follows on the stream beside the copy, for the next round. `reserve` is as for `Apply`.
+    Spool { stream: StreamId, reserve: bool },
+
+    /// Send a request and keep the stream for its responses.
+    Open { stream: StreamId, to: NodeId, request: Request },
+    /// Wait for the next response: [`Outcome::Response`].
+    Receive { stream: StreamId, timeout: Millis },
+    /// Send a request and wait for a single response: [`Outcome::Response`].
+    Ask { to: NodeId, request: Request, timeout: Millis },
+    /// Send a request that has no response.
+    Notify { to: NodeId, request: Request },
+
+    /// Get the inventory of the member at the other end, as the base of all differences on this stream. With
+    /// `keep_allocation`, these tell the member which files own all their blocks.
+    FetchInventory { stream: StreamId, from: NodeId, keep_allocation: bool },
+    /// Send the difference without freezing anything, as [`Response::Fill`]: [`Outcome::Filled`].
+    Fill { stream: StreamId },
+    /// Send the changed pages without freezing anything, as [`Response::CatchUp`]: [`Outcome::Filled`].
+    CatchUp { stream: StreamId },
+    /// Compute a point-in-time difference and keep it for [`Job::SendRound`]: [`Outcome::Snapshot`]. With
+    /// `fingerprints`, no container may be writing and the volumes must match them. Otherwise writing containers are
+    /// frozen for at most `max_freeze`. `force` keeps an empty difference too.
+    Snapshot { stream: StreamId, force: bool, fingerprints: Option<Vec<u64>>, max_freeze: Millis },
+    /// Send the kept difference, after the response that announces it.
+    SendRound { stream: StreamId, header: Response },
+    /// Send a response and keep the stream open.
+    Send { stream: StreamId, response: Response },
+
+    /// Send a report to the core and wait for its reply, without a timeout: the core may act on it at any later time.
+    Report(VolumeReport),
+    /// Find the conflict copies that were not dismissed: [`Outcome::Conflicts`].
+    FindConflicts,
+    /// Record on disk that a conflict copy was dismissed.
+    MarkDismissed { conflict: String },
+}
+
+impl Job {
+    /// Whether the job needs exclusive access to the volumes' directories.
+    pub fn is_disk_job(&self) -> bool {
+        matches!(
+            self,
+            Self::Inspect
+                | Self::MarkWritten { .. }
+                | Self::Seal { .. }
+                | Self::Unmark { .. }
+                | Self::KeepAsConflict { .. }
+                | Self::Restore { .. }
+                | Self::Remove { .. }
+                | Self::SendInventory { .. }
+                | Self::Apply { .. }
+                | Self::Spool { .. }
+        )
+    }
+
+    /// The stream that the job uses.
+    pub fn stream(&self) -> Option<StreamId> {
+        match self {
+            Self::SendInventory { stream }
+            | Self::Apply { stream, .. }
+            | Self::Open { stream, .. }
+            | Self::Receive { stream, .. }
+            | Self::FetchInventory { stream, .. }
+            | Self::Fill { stream }
+            | Self::CatchUp { stream }
+            | Self::Spool { stream, .. }
+            | Self::Snapshot { stream, .. }
+            | Self::SendRound { stream, .. }
+            | Self::Send { stream, .. } => Some(*stream),
+            _ => None,
+        }
+    }
+}
+
+pub type JobResult = Result<Outcome, Failure>;
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Outcome {
+    Done,
+    Inspected(Inspection),
+    Response(Response),
+    /// `bytes` is the size of the difference.
+    Filled {
+        bytes: u64,
+    },
+    Snapshot(Snapshot),
+    /// Pairs of a volume and its conflict copy.
+    Conflicts(Vec<(String, String)>),
+    /// An operator has dismissed the reported conflict copy.
+    Dismissed,
+}
+
+impl From<&Reply> for Outcome {
+    fn from(reply: &Reply) -> Self {
+        if *reply == Reply::Dismissed { Self::Dismissed } else { Self::Done }
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Snapshot {
+    /// A difference is kept. Containers were frozen for this long.
+    Taken {
+        frozen: Millis,
+    },
+    Unchanged,
+    /// The volumes may have been written during the snapshot. Containers were frozen for this long.
+    Disturbed {
+        frozen: Millis,
+    },
+    /// The difference is too large to be read within the freeze.
+    TooLarge,
+    /// The cgroup of a writing container was not found.
+    NoCgroup,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Failure {
+    #[error("this host's disk has no space for a copy")]
+    NoSpace,
+    #[error("{0}")]
+    Other(String),
+}
+
+impl From<String> for Failure {
+    fn from(reason: String) -> Self {
+        Self::Other(reason)
+    }
+}
+
+impl From<&str> for Failure {
+    fn from(reason: &str) -> Self {
+        Self::Other(reason.to_owned())
+    }
+}

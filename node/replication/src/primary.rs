@@ -1,0 +1,527 @@
+//! The host that writes a group, or wrote it last: marks the volumes, decides which data may be offered to others, and reports
+//! which standbys are in sync.
+//!
+//! While no task runs, the volumes' current state gets a final position. It is sealed once another host has confirmed it. A later
+//! change on this host, such as a restore from a backup, breaks the seal, gets a new position and is replicated like any write.
+
+use std::collections::BTreeSet;
+
+use membership::id::NodeId;
+use membership::time::{Instant, Millis};
+use shoal_model::io::volumes::{
+    GroupVolume, Position, VolumeAssignment, VolumeMark, VolumeReport, VolumeRole,
+};
+
+use super::disk::{Inspection, Ticket, VolumeState};
+use super::group::Group;
+use super::in_sync::Followers;
+use super::job::Job;
+use super::message::Response;
+use super::recheck::Recheck;
+use super::{Context, Owner};
+
+/// Minimum interval between two reports to the core.
+const REPORT_INTERVAL: Millis = Millis(1_000);
+/// A planned move waits this long for a standby to reconnect for its verification.
+const RECONNECT_TIMEOUT: Millis = Millis(10_000);
+
+pub(super) const EXTERNAL: &str = "the volume has mount options or another driver, so its data is not in its own directory and cannot be replicated";
+const IN_USE: &str = "a container outside the service is writing the volume; replication continues when it has stopped";
+
+/// The data that this host can send at the moment.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Offer {
+    /// A task is writing: rounds are snapshots.
+    Live,
+    /// Nothing is writing, and the volumes have these fingerprints.
+    Final(Position, Vec<u64>),
+    /// Nothing yet. Streams stay open.
+    Later,
+    Refused(String),
+}
+
+/// The state of volumes that nothing writes, before it is sealed.
+#[derive(Clone, Debug)]
+struct FinalState {
+    position: Position,
+    fingerprints: Vec<u64>,
+    /// Another host has it.
+    confirmed: bool,
+    /// Sealing was attempted. An unwritable disk must not prevent a move away from it.
+    sealed: bool,
+}
+
+/// The verification of standby copies ahead of a planned move.
+#[derive(Debug)]
+struct Verification {
+    since: Instant,
+    pending: BTreeSet<NodeId>,
+    reported: bool,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Primary {
+    /// A task has run in this term and the volumes are not marked yet.
+    unmarked: Option<u64>,
+    final_state: Option<FinalState>,
+    pub(super) followers: Followers,
+    /// The members whose copies match the final round since a task last ran.
+    flushed: BTreeSet<NodeId>,
+    /// The position of that round, and an inspection that follows its latest confirmation.
+    flushed_round: (Position, Ticket),
+    /// The value of `flushed` that the core knows.
+    reported_flushed: BTreeSet<NodeId>,
+    verification: Option<Verification>,
+    pub(super) recheck: Recheck,
+    /// The member that was last told that this host has lost the term's data.
+    successor: Option<NodeId>,
+    /// The term whose data the core knows to be lost here.
+    reported_missing: Option<u64>,
+    /// The report in flight.
+    reporting: Option<VolumeReport>,
+    report_at: Instant,
+    /// Why the last attempt to read the changes failed.
+    pub(super) read_problem: Option<String>,
+    pub(super) problem: Option<String>,
+}
+
+impl Primary {
+    pub(super) fn has_final_state(&self) -> bool {
+        self.final_state.as_ref().is_some_and(|state| state.confirmed && !state.sealed)
+    }
+
+    pub(super) fn note_invalid_copy(&mut self, member: NodeId) {
+        self.followers.note_invalid_copy(member);
+        self.flushed.remove(&member);
+    }
+
+    pub(super) fn flushed(&self) -> &BTreeSet<NodeId> {
+        &self.flushed
+    }
+
+    /// Handles the result of a member's inspection: the position of its copy, if that is valid.
+    pub(super) fn note_position(&mut self, member: NodeId, position: Option<Position>) {
+        if position != Some(self.flushed_round.0) {
+            self.flushed.remove(&member);
+        }
+    }
+
+    /// The member has received a round on a stream that started with a comparison of the content.
+    pub(super) fn note_verified(&mut self, member: NodeId) {
+        self.verification.iter_mut().for_each(|it| _ = it.pending.remove(&member));
+    }
+
+    pub(super) fn finish_marking(&mut self, epoch: u64, succeeded: bool) {
+        self.final_state = None;
+        self.unmarked.take_if(|unmarked| succeeded && *unmarked == epoch);
+    }
+
+    pub(super) fn finish_sealing(&mut self, position: Position) {
+        let sealed = self.final_state.iter_mut().filter(|state| state.position == position);
+        sealed.for_each(|state| state.sealed = true);
+    }
+
+    pub(super) fn finish_report(&mut self, accepted: bool, at: Instant) {
+        match self.reporting.take().filter(|_| accepted) {
+            Some(VolumeReport::Verified { .. }) => {
+                self.verification.iter_mut().for_each(|it| it.reported = true)
+            }
+            Some(VolumeReport::Missing { epoch, .. }) => self.reported_missing = Some(epoch),
+            Some(VolumeReport::Flushed { to, .. }) => self.reported_flushed = to,
+            Some(VolumeReport::Rechecked { number, .. }) => self.recheck.reported = number,
+            _ => self.report_at = at + REPORT_INTERVAL,
+        }
+    }
+}
+
+/// Whether the volume holds the data of the term in which this host is the recorded writer.
+fn is_current(volume: &VolumeState, member: &GroupVolume, assignment: &VolumeAssignment) -> bool {
+    match volume.mark {
+        // A directory that was emptied is treated like one that was removed.
+        Some(mark) => {
+            mark.epoch() >= Some(assignment.epoch) && (volume.has_files || !volume.is_modified())
+        }
+        None => volume.has_files && assignment.adopts(member),
+    }
+}
+
+impl Group {
+    /// Whether the volumes hold the latest data, given that this host is the recorded writer.
+    pub(super) fn is_current(&self, inspection: &Inspection) -> bool {
+        let Some(assignment) = &self.assignment else { return false };
+        let mut volumes = inspection.volumes.iter().zip(&assignment.volumes);
+        volumes.all(|(volume, member)| is_current(volume, member, assignment))
+    }
+
+    /// Whether the volumes hold this host's writes of an earlier term. They are newer than any standby copy of that
+    /// term, and the best data left if all later terms are lost.
+    pub(super) fn is_superseded(&self, inspection: &Inspection) -> bool {
+        let Some((assignment, written)) = self.assignment.as_ref().zip(inspection.written()) else {
+            return false;
+        };
+        let is_known = |member: &GroupVolume| member.history.epochs.contains(&written.epoch);
+        written.epoch < assignment.epoch
+            && assignment.volumes.iter().all(is_known)
+            && inspection.any(|volume| volume.has_files)
+    }
+
+    /// Whether this host is the idle writer and has lost the term's data.
+    fn is_missing(&self) -> bool {
+        matches!(self.role(), Some(VolumeRole::Primary { running: false, .. }))
+            && self.disk.peek().is_some_and(|inspection| !self.is_current(inspection))
+    }
+
+    pub(super) fn update_primary(
+        &mut self,
+        before: Option<&VolumeAssignment>,
+        context: &mut Context,
+    ) {
+        let term = |assignment: Option<&VolumeAssignment>| {
+            Some(assignment.filter(|it| it.is_writer(context.me))?.epoch)
+        };
+        let (old_term, new_term) = (term(before), term(self.assignment.as_ref()));
+        let primary = &mut self.primary;
+        if old_term != new_term {
+            (primary.unmarked, primary.final_state, primary.read_problem) = (None, None, None);
+            primary.followers = Followers::new(context.now.at);
+        }
+        let running = |assignment: Option<&VolumeAssignment>| {
+            assignment.is_some_and(|assignment| {
+                matches!(assignment.role, VolumeRole::Primary { running: true, .. })
+            })
+        };
+        if running(self.assignment.as_ref()) && (!running(before) || old_term != new_term) {
+            (primary.unmarked, primary.final_state) = (new_term, None);
+        }
+        let role = self.assignment.as_ref().map(|assignment| &assignment.role);
+        if old_term != new_term || !matches!(role, Some(VolumeRole::Primary { running: false, .. }))
+        {
+            primary.flushed.clear();
+            primary.reported_flushed.clear();
+        }
+        match role {
+            Some(VolumeRole::Primary { moving: true, in_sync, .. }) => {
+                if primary.verification.is_none() {
+                    let (since, pending) = (context.now.at, in_sync.clone());
+                    primary.verification = Some(Verification { since, pending, reported: false });
+                    // Every new stream starts by comparing the content of both sides.
+                    self.close_senders(context);
+                }
+            }
+            _ => primary.verification = None,
+        }
+    }
+
+    pub(super) fn advance_primary(&mut self, context: &mut Context) {
+        self.mark_written(context);
+        if let Some(state) =
+            self.primary.final_state.clone().filter(|it| it.confirmed && !it.sealed)
+        {
+            let FinalState { position, fingerprints, .. } = state;
+            self.start_on_disk(Job::Seal { position, fingerprints }, context);
+        }
+        let Some(VolumeRole::Primary { copies, in_sync, .. }) = self.role().cloned() else {
+            return;
+        };
+        let offer = self.offer(false, context);
+        let in_use =
+            self.disk.peek().is_some_and(|inspection| inspection.any(|volume| volume.in_use));
+        self.primary.problem = match &offer {
+            Offer::Refused(reason) => Some(reason.clone()),
+            Offer::Later if in_use && self.primary.unmarked.is_none() => Some(IN_USE.to_owned()),
+            _ if copies.is_empty() => None,
+            _ => self.primary.read_problem.clone(),
+        };
+        if matches!(offer, Offer::Final(latest, _) if latest != self.primary.flushed_round.0) {
+            self.primary.flushed.clear();
+        }
+        if self.primary.reporting.is_some() || !context.is_due(self.primary.report_at) {
+            return;
+        }
+        let (volume, epoch) = (self.name(), self.epoch());
+        let external =
+            self.disk.peek().is_some_and(|inspection| inspection.any(|volume| volume.external));
+        // While this host's own data is unusable, the standbys that it refuses still have the best available data.
+        let to = match offer {
+            Offer::Live | Offer::Final(..) => self.standbys_in_sync(&copies, &in_sync, context),
+            _ if external => BTreeSet::new(),
+            _ => in_sync.clone(),
+        };
+        let Primary { flushed, reported_flushed, .. } = &self.primary;
+        // A shutdown relies on the last report, so its withdrawal comes first.
+        let report = if !reported_flushed.is_subset(flushed) {
+            VolumeReport::Flushed { volume, epoch, to: reported_flushed & flushed }
+        } else if to != in_sync {
+            VolumeReport::Copied { volume, epoch, to }
+        } else if self.primary.reported_missing != Some(epoch) && self.is_missing() {
+            VolumeReport::Missing { volume, epoch }
+        } else if self.is_verified(context) {
+            VolumeReport::Verified { volume, epoch }
+        } else if self.has_unreported_flush() {
+            VolumeReport::Flushed { volume, epoch, to: self.primary.flushed.clone() }
+        } else if let Some(number) = self.advance_recheck(context) {
+            VolumeReport::Rechecked { volume, number }
+        } else {
+            return;
+        };
+        self.primary.reporting = Some(report.clone());
+        context.start(&self.volumes, Owner::Primary, Job::Report(report));
+    }
+
+    /// A final round counts only if the volumes were not edited while it was in transit.
+    fn has_unreported_flush(&mut self) -> bool {
+        let (_, ticket) = self.primary.flushed_round;
+        self.primary.flushed != self.primary.reported_flushed
+            && (self.disk.inspection(ticket).is_some() || self.disk.error.is_some())
+    }
+
+    /// Marks the volumes that a task has started on. Unmarked volumes are accepted only if the term adopts them: otherwise the engine
+    /// has created them in place of missing ones, and they must not replace the standby copies.
+    fn mark_written(&mut self, context: &mut Context) {
+        let Some(epoch) = self.primary.unmarked else { return };
+        let Some((inspection, assignment)) = self.disk.current().zip(self.assignment.as_ref())
+        else {
+            return;
+        };
+        if !inspection
+            .any(|it| it.mark != Some(VolumeMark::Written { epoch }) || it.former.is_some())
+        {
+            self.primary.unmarked = None;
+        } else if inspection.volumes.iter().zip(&assignment.volumes).all(|(volume, member)| {
+            let known =
+                volume.mark.map_or(assignment.adopts(member), |mark| mark != VolumeMark::Filling);
+            volume.exists && !volume.external && known
+        }) {
+            self.start_on_disk(Job::MarkWritten { epoch, create: None }, context);
+        } else if !matches!(assignment.role, VolumeRole::Primary { running: true, .. }) {
+            self.primary.unmarked = None;
+        }
+    }
+
+    fn is_verified(&self, context: &mut Context) -> bool {
+        let Some(verification) = self.primary.verification.as_ref().filter(|it| !it.reported)
+        else {
+            return false;
+        };
+        let waits = !context.is_due(verification.since + RECONNECT_TIMEOUT);
+        !verification.pending.iter().any(|member| waits || self.is_sending_to(*member))
+    }
+
+    /// Records that a member has received everything up to `position`.
+    pub(super) fn confirm(
+        &mut self,
+        from: NodeId,
+        position: Position,
+        last: bool,
+        clock_ms: Option<u64>,
+        context: &mut Context,
+    ) {
+        let equal_at = self.confirm_sent(from, position, clock_ms, context.now.at);
+        if position.epoch == self.epoch() {
+            self.primary.followers.note_confirmation(from, equal_at, context.now.at);
+        }
+        if equal_at.is_some() {
+            self.primary.note_verified(from);
+            let idle = matches!(self.role(), Some(VolumeRole::Primary { running: false, .. }));
+            let current =
+                matches!(self.offer(false, context), Offer::Final(it, _) if it == position);
+            if last && idle && current {
+                if self.primary.flushed_round.0 != position {
+                    self.primary.flushed.clear();
+                }
+                if self.primary.flushed.insert(from) {
+                    self.primary.flushed_round = (position, self.disk.ticket());
+                }
+            }
+        }
+        if let Some(state) = self.primary.final_state.as_mut()
+            && last
+            && state.position == position
+        {
+            state.confirmed = true;
+            self.standby.note_handover(position, context.now.at);
+        }
+    }
+
+    /// Determines the data that this host can send. `adopting` means that the other host requests data that is not
+    /// replicated yet.
+    pub(super) fn offer(&mut self, adopting: bool, context: &mut Context) -> Offer {
+        let refuse = |reason: &str| Offer::Refused(reason.to_owned());
+        let replicated = self.assignment.as_ref().is_some_and(VolumeAssignment::has_writer);
+        if adopting == replicated {
+            return refuse("that host has a different record of the volume");
+        }
+        let running = matches!(self.role(), Some(VolumeRole::Primary { running: true, .. }));
+        match self.role() {
+            _ if running && self.primary.unmarked.is_none() => return Offer::Live,
+            Some(VolumeRole::InUse) => {
+                return refuse("a task on that host is still stopping, or that host is a clone");
+            }
+            Some(VolumeRole::Promoting(promotion)) if promotion.last == Some(context.me) => {
+                return Offer::Later;
+            }
+            _ => {}
+        }
+        let Some(inspection) = self.disk.current() else {
+            return self.disk.error.clone().map_or(Offer::Later, Offer::Refused);
+        };
+        if inspection.any(|volume| volume.external) {
+            return refuse(EXTERNAL);
+        }
+        let in_use = inspection.any(|volume| volume.in_use);
+        match self.role() {
+            _ if running && in_use => refuse(
+                "the task runs on a volume that the engine created in place of the missing one; the standby copies are kept unchanged, and the next task starts from them",
+            ),
+            _ if running => Offer::Later,
+            Some(VolumeRole::Primary { .. }) if !self.is_current(&inspection) => refuse(
+                "the volume is missing or outdated on the host that wrote it; the next task starts from a standby copy",
+            ),
+            Some(VolumeRole::Primary { .. }) if in_use || self.primary.unmarked.is_some() => {
+                Offer::Later
+            }
+            Some(VolumeRole::Primary { .. }) => {
+                self.offer_final_state(self.epoch(), &inspection, context)
+            }
+            _ if in_use => refuse("a container on that host is writing the volume"),
+            _ => match inspection.position() {
+                Some(position) => Offer::Final(position, inspection.fingerprints()),
+                None if adopting && self.has_adoptable_data(&inspection) => {
+                    self.offer_final_state(0, &inspection, context)
+                }
+                None => refuse("that host has no valid copy"),
+            },
+        }
+    }
+
+    /// Like [`Self::offer`]. A writer that has only older data left offers it to its successor, which may have found no
+    /// better copy.
+    pub(super) fn offer_to(
+        &mut self,
+        member: NodeId,
+        adopting: bool,
+        context: &mut Context,
+    ) -> Offer {
+        let offer = self.offer(adopting, context);
+        let is_idle = matches!(self.role(), Some(VolumeRole::Primary { running: false, .. }));
+        if matches!(offer, Offer::Refused(_))
+            && is_idle
+            && !adopting
+            && self.primary.successor == Some(member)
+            && let Some(inspection) = self.disk.current()
+            && let Some(position) = self.older_position(&inspection, context)
+        {
+            return Offer::Final(position, inspection.fingerprints());
+        }
+        offer
+    }
+
+    /// The position of the data that a writer has in place of its term's: a copy, or its own writes of an earlier term.
+    fn older_position(
+        &mut self,
+        inspection: &Inspection,
+        context: &mut Context,
+    ) -> Option<Position> {
+        if inspection.any(|volume| volume.in_use || volume.external) {
+            return None;
+        }
+        let Some(written) = inspection.written() else { return inspection.position() };
+        let has_files = inspection.any(|volume| volume.has_files);
+        has_files.then(|| self.final_position(written.epoch, inspection, context))
+    }
+
+    fn offer_final_state(
+        &mut self,
+        epoch: u64,
+        inspection: &Inspection,
+        context: &mut Context,
+    ) -> Offer {
+        Offer::Final(self.final_position(epoch, inspection, context), inspection.fingerprints())
+    }
+
+    fn final_position(
+        &mut self,
+        epoch: u64,
+        inspection: &Inspection,
+        context: &mut Context,
+    ) -> Position {
+        let fingerprints = inspection.fingerprints();
+        let sealed =
+            inspection.position().filter(|_| !inspection.any(|volume| volume.seal.is_none()));
+        if let Some(position) = sealed.filter(|position| position.epoch == epoch) {
+            return position;
+        }
+        let known = self.primary.final_state.take();
+        let known =
+            known.filter(|it| it.position.epoch == epoch && it.fingerprints == fingerprints);
+        let state = known.unwrap_or_else(|| {
+            for volume in &inspection.volumes {
+                if let Some(VolumeMark::Copy(position)) = volume.mark
+                    && position.epoch == epoch
+                {
+                    context.round = context.round.max(position.round);
+                }
+            }
+            let position = context.next_position(epoch);
+            FinalState { position, fingerprints, confirmed: false, sealed: false }
+        });
+        self.primary.final_state.insert(state).position
+    }
+
+    /// Whether the volume has files that a new service can start from. Leftovers of a removed volume do not count.
+    pub(super) fn has_adoptable_data(&self, inspection: &Inspection) -> bool {
+        inspection.any(|volume| {
+            volume.has_files && volume.mark != Some(VolumeMark::Filling) && !self.is_removed(volume)
+        })
+    }
+
+    /// The response to a `Describe` request.
+    pub(super) fn describe(
+        &mut self,
+        to: NodeId,
+        inspection: &Inspection,
+        context: &mut Context,
+    ) -> Response {
+        let writer =
+            self.assignment.as_ref().is_some_and(|assignment| assignment.is_writer(context.me));
+        if writer && !self.is_current(inspection) {
+            self.primary.successor = Some(to);
+            return Response::Missing { position: self.older_position(inspection, context) };
+        }
+        if writer {
+            let offer = self.offer(false, context);
+            return match offer {
+                Offer::Final(position, _) if self.is_sealed(position, inspection) => {
+                    Response::Copy { position, lost_ms: 0 }
+                }
+                _ => Response::Data,
+            };
+        }
+        let valid = inspection
+            .position()
+            .filter(|_| !inspection.any(|it| it.in_use || self.is_removed(it)));
+        let Some(position) = valid else {
+            return match self.has_adoptable_data(inspection) {
+                true => Response::Data,
+                false => Response::Refused("that host has no copy".to_owned()),
+            };
+        };
+        // A writer of protocol 8 ignores an undated copy, although it has no other host to wait for.
+        let asked_by_writer =
+            self.is_older(to) && self.role() == Some(&VolumeRole::Secondary { writer: to });
+        match self
+            .standby
+            .age(position, None, context.now.at)
+            .or(asked_by_writer.then(|| context.uptime()))
+        {
+            Some(lost) => Response::Copy { position, lost_ms: lost.0 },
+            None => Response::UndatedCopy { position },
+        }
+    }
+
+    fn is_sealed(&self, position: Position, inspection: &Inspection) -> bool {
+        let tried = |state: &FinalState| state.position == position && state.sealed;
+        inspection.position() == Some(position)
+            || self.primary.final_state.as_ref().is_some_and(tried)
+    }
+}

@@ -1,0 +1,414 @@
+//! Makes this host the writer: inspects the disk, polls the other hosts, fetches the data that the election chooses, marks the
+//! volumes as written, and reports that the task can start.
+
+use std::collections::BTreeSet;
+
+use membership::id::NodeId;
+use membership::time::{Instant, Millis};
+use shoal_model::io::volumes::{
+    GroupVolume, Loss, Origin, PromotionRequest, Takeover, VolumeMark, VolumeReport, VolumeRole,
+};
+
+use super::disk::{Inspection, Ticket, VolumeState};
+use super::election::{Choice, Election, Responses};
+use super::group::Group;
+use super::job::{Job, JobResult, Outcome};
+use super::message::Request;
+use super::{Context, Owner, QUICK_RETRY, RETRY};
+
+const POLL_TIMEOUT: Millis = Millis(5_000);
+/// Poll timeout for a host that is believed to be down. Every failover waits this long.
+const SUSPECT_TIMEOUT: Millis = Millis(400);
+/// Interval between elections while data is being fetched.
+const FETCH_INTERVAL: Millis = Millis(1_000);
+/// A planned move compares the content again unless that was done this recently.
+const VERIFICATION_LIFETIME: Millis = Millis(120_000);
+
+#[derive(Debug)]
+enum Step {
+    Waiting {
+        until: Instant,
+    },
+    Electing {
+        ticket: Ticket,
+        poll: Option<Poll>,
+    },
+    Restoring(Origin),
+    /// `started`: the job is in flight.
+    Marking {
+        origin: Origin,
+        create: bool,
+        started: bool,
+    },
+    Reporting,
+    /// Repeated at `retry_at` if the assignment is still there, because the core has discarded the result.
+    Done {
+        retry_at: Option<Instant>,
+    },
+}
+
+#[derive(Debug)]
+struct Poll {
+    number: u64,
+    pending: BTreeSet<NodeId>,
+    responses: Responses,
+}
+
+#[derive(Debug)]
+pub(super) struct Promotion {
+    number: u64,
+    /// The assignment and the recorded epoch that this promotion is for.
+    key: (PromotionRequest, u64),
+    since: Instant,
+    /// When the latest poll began. The ages of copies in an election count up to this time.
+    polled_at: Instant,
+    step: Step,
+    /// The host that data is fetched from.
+    pub(super) source: Option<NodeId>,
+    /// The operator's data is in place, with this origin.
+    restored: Option<Origin>,
+    /// Why the task waits, as last reported.
+    reason: Option<String>,
+}
+
+impl Promotion {
+    pub(super) fn reason(&self) -> Option<String> {
+        self.reason.clone()
+    }
+
+    /// Discards an election in progress, whose inputs have changed.
+    pub(super) fn retry_now(&mut self, at: Instant) {
+        if matches!(self.step, Step::Waiting { .. } | Step::Electing { .. }) {
+            self.step = Step::Waiting { until: at };
+        }
+    }
+
+    fn is_committing(&self) -> bool {
+        matches!(self.step, Step::Marking { .. } | Step::Reporting | Step::Done { .. })
+    }
+}
+
+impl Group {
+    pub(super) fn update_promotion(&mut self, context: &mut Context) {
+        let Some(VolumeRole::Promoting(params)) = self.role() else {
+            self.promotion = None;
+            return;
+        };
+        // The hosts to ask change whenever a member comes or goes, which is no reason to start again.
+        let key = (
+            PromotionRequest {
+                peers: BTreeSet::new(),
+                suspects: BTreeSet::new(),
+                in_sync: BTreeSet::new(),
+                ..params.clone()
+            },
+            self.epoch(),
+        );
+        if self.promotion.as_ref().is_some_and(|promotion| promotion.key == key) {
+            return;
+        }
+        let source = params.last.filter(|_| params.writer_alive && params.takeover.is_none());
+        let same_takeover = |old: &Promotion| old.key.0.epoch == params.epoch;
+        let restored =
+            self.promotion.as_ref().filter(|old| same_takeover(old)).and_then(|old| old.restored);
+        let at = context.now.at;
+        let (number, step) = (context.next_id(), Step::Waiting { until: at });
+        self.promotion = Some(Promotion {
+            number,
+            key,
+            since: at,
+            polled_at: at,
+            step,
+            source,
+            restored,
+            reason: None,
+        });
+        self.standby.require_verification(at - VERIFICATION_LIFETIME, context);
+    }
+
+    pub(super) fn advance_promotion(&mut self, context: &mut Context) {
+        let Some(VolumeRole::Promoting(params)) = self.role().cloned() else { return };
+        let Some(mut promotion) = self.promotion.take() else { return };
+        if matches!(promotion.step, Step::Waiting { until } | Step::Done { retry_at: Some(until) } if context.is_due(until))
+        {
+            if promotion.source.is_some()
+                && self.standby.is_connected()
+                && self.standby.final_position().is_none()
+            {
+                // The stream wakes the promotion when the final round is here.
+                self.wait(&mut promotion, None, FETCH_INTERVAL, context);
+            } else {
+                promotion.step = Step::Electing { ticket: self.disk.ticket(), poll: None };
+            }
+        }
+        if let Step::Electing { ticket, .. } = promotion.step {
+            match self.disk.inspection(ticket) {
+                Some(inspection) => self.elect(&mut promotion, &params, &inspection, context),
+                None if self.disk.error.is_some() => {
+                    self.wait(&mut promotion, self.disk.error.clone(), RETRY, context);
+                }
+                None => {}
+            }
+        }
+        if let Step::Marking { create, started: started @ false, .. } = &mut promotion.step {
+            let create = create.then(|| params.labels.clone());
+            *started =
+                self.start_on_disk(Job::MarkWritten { epoch: params.epoch, create }, context);
+        }
+        self.promotion = Some(promotion);
+    }
+
+    fn elect(
+        &mut self,
+        promotion: &mut Promotion,
+        params: &PromotionRequest,
+        inspection: &Inspection,
+        context: &mut Context,
+    ) {
+        let Step::Electing { poll, .. } = &mut promotion.step else { return };
+        if poll.as_ref().is_some_and(|poll| !poll.pending.is_empty()) {
+            return;
+        }
+        let (volume, at) = (self.name(), context.now.at);
+        // A volume that is used again soon after its removal, or on a host that missed that, must start empty.
+        if params.takeover.is_none() && inspection.any(|it| self.is_removed(it) && !it.external) {
+            if !inspection.any(|it| it.in_use) {
+                self.start_on_disk(
+                    Job::Remove { fingerprints: inspection.fingerprints() },
+                    context,
+                );
+            }
+            let reason =
+                format!("waiting until the removed volume {volume} is deleted from this host");
+            return self.wait(promotion, Some(reason), QUICK_RETRY, context);
+        }
+        let wrote_last = params.last == Some(context.me);
+        let copy = inspection.position().or(inspection.written());
+        // A writer that has lost its data and fetched a standby's lacks its own last writes, which is a failover.
+        let is_fetched = inspection.position().is_some_and(|copy| copy.epoch == self.epoch())
+            && inspection.any(|volume| !volume.own);
+        // The advice to restore a volume must not name an intact member of the group.
+        let missing = inspection.volumes.iter().position(|it| !it.exists);
+        let missing = missing.or(inspection.volumes.iter().position(|it| !it.has_files));
+        let election = Election {
+            me: context.me,
+            volume: missing.and_then(|index| self.volumes.get(index)).unwrap_or(&volume),
+            epoch: self.epoch(),
+            promotion: params,
+            inspection,
+            is_current: wrote_last && !is_fetched && self.is_current(inspection),
+            is_superseded: self.is_superseded(inspection),
+            has_data: self.has_adoptable_data(inspection),
+            lost: params
+                .last
+                .zip(copy)
+                .and_then(|(last, copy)| self.standby.age(copy, Some(last), promotion.polled_at)),
+            lag: copy.and_then(|copy| self.standby.lag(copy)),
+            policy: self.policy(),
+            received: self.standby.final_position(),
+            responses: poll.as_ref().map(|poll| &poll.responses),
+            waited: at.since(promotion.since),
+            uptime: context.uptime(),
+        };
+        let restore = match &params.takeover {
+            Some(Takeover::Restore { volume, from }) if promotion.restored.is_none() => {
+                Some(Job::Restore { volume: volume.clone(), from: from.clone() })
+            }
+            _ => None,
+        };
+        let choice = match promotion.restored {
+            Some(origin) => Choice::Start { origin, create: true },
+            // A single volume is replaced as a whole, so its previous data need not be here.
+            None if restore.is_some() && self.volumes.len() == 1 && !election.is_current => {
+                Choice::Start {
+                    origin: Origin { base: inspection.position(), ..Origin::default() },
+                    create: true,
+                }
+            }
+            None => election.choose(),
+        };
+        match choice {
+            Choice::Poll => {
+                let started = self.poll(params, context);
+                let finished = started.pending.is_empty();
+                *poll = Some(started);
+                promotion.polled_at = at;
+                if finished {
+                    self.elect(promotion, params, inspection, context);
+                }
+            }
+            Choice::Fetch(source) => {
+                promotion.source = Some(source);
+                let fetched = self.standby.final_position().is_some();
+                // The source needs a moment to seal its side. Poll less often the longer it takes.
+                let pause = if fetched {
+                    Millis(at.since(promotion.since).0 / 10).clamp(Millis(20), FETCH_INTERVAL)
+                } else {
+                    FETCH_INTERVAL
+                };
+                self.wait(promotion, None, pause, context);
+            }
+            Choice::Wait(reason) => {
+                promotion.source = None;
+                self.wait(promotion, Some(reason), FETCH_INTERVAL, context);
+            }
+            Choice::Start { .. }
+                if params.last != Some(context.me)
+                    && inspection.any(|it| it.in_use)
+                    && params.last.is_some() =>
+            {
+                let reason = format!("a container on this host is writing volume {volume}");
+                self.wait(promotion, Some(reason), FETCH_INTERVAL, context);
+            }
+            Choice::Start { origin, create } => {
+                promotion.source = None;
+                self.standby.disconnect(context);
+                let Some(job) = restore else {
+                    promotion.step = Step::Marking { origin, create, started: false };
+                    return;
+                };
+                self.close_senders(context);
+                if self.start_on_disk(job, context) {
+                    promotion.step =
+                        Step::Restoring(Origin { replaced: true, lost: None, ..origin });
+                }
+            }
+        }
+    }
+
+    fn poll(&self, params: &PromotionRequest, context: &mut Context) -> Poll {
+        let writer = params.last.filter(|_| params.writer_alive);
+        // With the writer's final round here, only the writer's confirmation is missing.
+        let handover = writer.is_some()
+            && params.takeover.is_none()
+            && self.standby.final_position().is_some()
+            && self.standby.is_from(writer);
+        let others = params.peers.iter().chain(&params.suspects).copied().filter(|_| !handover);
+        let pending: BTreeSet<NodeId> = others.chain(writer).collect();
+        let number = context.next_id();
+        for &to in &pending {
+            let request = Request::Describe { volume: self.name() };
+            let timeout =
+                if params.suspects.contains(&to) { SUSPECT_TIMEOUT } else { POLL_TIMEOUT };
+            let ask = Job::Ask { to, request, timeout };
+            context.start(&self.volumes, Owner::Poll(number, to), ask);
+        }
+        Poll { number, pending, responses: Responses::new() }
+    }
+
+    /// Delays the promotion and reports the reason. Without a reason, the task is waiting for data that is being
+    /// fetched.
+    fn wait(
+        &self,
+        promotion: &mut Promotion,
+        reason: Option<String>,
+        pause: Millis,
+        context: &mut Context,
+    ) {
+        let (volume, epoch) = (self.name(), promotion.key.0.epoch);
+        let reason = reason.unwrap_or_else(|| match &self.standby.problem {
+            Some(problem) => format!("fetching volume {volume} from another host: {problem}"),
+            None => {
+                format!("waiting for the last changes from the host that wrote volume {volume}")
+            }
+        });
+        promotion.step = Step::Waiting { until: context.now.at + pause };
+        context.is_due(context.now.at + pause);
+        if promotion.reason.as_ref() != Some(&reason) {
+            promotion.reason = Some(reason.clone());
+            let report = Job::Report(VolumeReport::Waiting { volume, epoch, reason });
+            context.start(&self.volumes, Owner::Detached, report);
+        }
+    }
+
+    pub(super) fn finish_poll_request(&mut self, number: u64, member: NodeId, result: JobResult) {
+        let step = self.promotion.as_mut().map(|promotion| &mut promotion.step);
+        let Some(Step::Electing { poll: Some(poll), .. }) = step else { return };
+        if poll.number == number && poll.pending.remove(&member) {
+            let response = if let Ok(Outcome::Response(it)) = result { Some(it) } else { None };
+            poll.responses.insert(member, response);
+        }
+    }
+
+    pub(super) fn finish_restoring(&mut self, result: JobResult, context: &mut Context) {
+        let volume = self.name();
+        let Some(promotion) = &mut self.promotion else { return };
+        let Step::Restoring(origin) = promotion.step else { return };
+        match result {
+            Ok(_) => {
+                promotion.restored = Some(origin);
+                promotion.step = Step::Marking { origin, create: true, started: false };
+            }
+            Err(failure) => {
+                promotion.step = Step::Done { retry_at: None };
+                let report = VolumeReport::RestoreFailed { volume, reason: failure.to_string() };
+                context.start(
+                    &self.volumes,
+                    Owner::Promotion(promotion.number),
+                    Job::Report(report),
+                );
+            }
+        }
+    }
+
+    pub(super) fn finish_marking(&mut self, epoch: u64, succeeded: bool, context: &mut Context) {
+        let (volumes, after) = (self.volumes.clone(), self.epoch());
+        let Some(promotion) = self.promotion.as_mut().filter(|it| it.key.0.epoch == epoch) else {
+            return;
+        };
+        let Step::Marking { mut origin, started: true, .. } = promotion.step else { return };
+        if !succeeded {
+            promotion.step = Step::Waiting { until: context.now.at + QUICK_RETRY };
+            return;
+        }
+        if let Some(Loss::AtMost(age)) = &mut origin.lost {
+            // Messages show tenths of a second, and a bound must not be rounded down.
+            let tenths = (*age + context.now.at.since(promotion.polled_at)).0.div_ceil(100);
+            *age = Millis(tenths) * 100;
+        }
+        (promotion.step, promotion.reason) = (Step::Reporting, None);
+        let report =
+            VolumeReport::Ready { volumes, epoch, task: promotion.key.0.task, after, origin };
+        self.is_reporting = true;
+        context.start(&self.volumes, Owner::Promotion(promotion.number), Job::Report(report));
+    }
+
+    pub(super) fn finish_ready_report(&mut self, number: u64, accepted: bool, context: &Context) {
+        self.is_reporting = false;
+        if let Some(promotion) = self.promotion.as_mut().filter(|it| it.number == number) {
+            promotion.step = match accepted {
+                true => Step::Done { retry_at: Some(context.now.at + POLL_TIMEOUT) },
+                false => Step::Waiting { until: context.now.at + FETCH_INTERVAL },
+            };
+        }
+    }
+
+    /// Reseals a copy that was marked for a term that was never recorded, so that it counts in a failover. The
+    /// promotion may have been cancelled, or the host may have crashed.
+    pub(super) fn undo_marking(&mut self, context: &mut Context) {
+        let (Some(inspection), Some(assignment)) = (self.disk.peek(), &self.assignment) else {
+            return;
+        };
+        let Some(position) = inspection.volumes.iter().find_map(|volume| volume.former) else {
+            return;
+        };
+        let is_intact = |(volume, member): (&VolumeState, &GroupVolume)| match volume.mark {
+            Some(VolumeMark::Written { epoch }) => {
+                let is_recorded =
+                    epoch == assignment.epoch || member.history.epochs.contains(&epoch);
+                volume.former == Some(position) && !is_recorded
+            }
+            _ => volume.position() == Some(position),
+        };
+        let is_busy = inspection.any(|volume| volume.in_use)
+            || matches!(
+                assignment.role,
+                VolumeRole::InUse | VolumeRole::Primary { running: true, .. }
+            )
+            || self.promotion.as_ref().is_some_and(Promotion::is_committing);
+        if !is_busy && inspection.volumes.iter().zip(&assignment.volumes).all(is_intact) {
+            let fingerprints = inspection.fingerprints();
+            self.start_on_disk(Job::Seal { position, fingerprints }, context);
+        }
+    }
+}

@@ -1,0 +1,435 @@
+//! One outgoing stream: compares the content of both sides, sends the bulk of the changes, then a round every few seconds.
+//!
+//! A round is read while the writing containers are frozen, so it is a point-in-time state. They are frozen only if
+//! something was written. When all writers have stopped, a round marked as final is sent.
+//!
+//! Bulk changes are read without a freeze. A member without a valid copy gets them as a fill, which overwrites its files.
+//! A valid copy must stay usable, so its member gets them as a catch-up, which takes effect with the next round.
+
+use membership::id::NodeId;
+use membership::time::{Instant, Millis};
+use shoal_model::io::volumes::Position;
+use shoal_model::spec::volume_policy::MAX_FREEZE;
+
+use super::disk::Ticket;
+use super::group::Group;
+use super::job::{Job, JobResult, Outcome, Snapshot, StreamId};
+use super::message::{DatedRound, Response};
+use super::pacing::Pacing;
+use super::primary::Offer;
+use super::{Context, HEARTBEAT, Owner, QUICK_RETRY};
+
+/// A fill or catch-up is repeated until fewer than this many bytes differ, at most [`MAX_PASSES`] times.
+const SMALL_DIFFERENCE: u64 = 32 * 1024 * 1024;
+const MAX_PASSES: u32 = 6;
+/// Failed freezes are reported after this many in a row. A few happen whenever a container exits.
+const MAX_FAILED_FREEZES: u32 = 20;
+const NO_CGROUP: &str = "the containers that write the volume cannot be frozen because their cgroups are not visible. If shoal runs in a container, start it with -v /sys/fs/cgroup:/sys/fs/cgroup";
+const NO_FREEZE: &str = "no changes are sent, because the containers that write the volume keep restarting or do not freeze in time";
+
+/// A member's request for a stream.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Subscription {
+    pub(super) has_valid_copy: bool,
+    pub(super) adopting: bool,
+    /// The member's clock when it asked. `None` before protocol 17.
+    pub(super) clock_ms: Option<u64>,
+}
+
+/// A time on this host's clock, and a lower bound for what the member's clock showed then.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct ClockPair {
+    local: Instant,
+    remote_ms: u64,
+}
+
+impl ClockPair {
+    fn advance_to(self, at: Instant) -> Self {
+        Self { local: at, remote_ms: self.remote_ms.saturating_add(at.since(self.local).0) }
+    }
+}
+
+/// A snapshot in progress.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Attempt {
+    since: ClockPair,
+    /// The position of a final round.
+    position: Option<Position>,
+    max_freeze: Millis,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Step {
+    /// Waits for an inspection that shows whether there is anything to offer.
+    Accepted(Ticket),
+    Comparing,
+    SendingBulk {
+        passes: u32,
+    },
+    Idle,
+    Snapshotting(Attempt),
+    Sending,
+}
+
+#[derive(Debug)]
+pub(super) struct Sender {
+    member: NodeId,
+    adopting: bool,
+    /// The member runs a protocol before 17.
+    is_older: bool,
+    has_valid_copy: bool,
+    step: Step,
+    /// The job of the step, until a heartbeat in flight has been sent.
+    queued: Option<Job>,
+    /// The latest round that was sent, and whether it was final.
+    sent: Option<(Position, bool)>,
+    /// That round is not confirmed yet. Further rounds would only grow stale in the queue of a slow member.
+    is_unconfirmed: bool,
+    needs_bulk: bool,
+    /// The latest reading of the member's clock.
+    clock: ClockPair,
+    /// When the latest round was last known to equal the volumes.
+    compared: ClockPair,
+    pacing: Pacing,
+    /// Earliest retry of a disturbed snapshot.
+    retry_at: Instant,
+    /// `None` while a heartbeat is in flight.
+    heartbeat_at: Option<Instant>,
+    failed_freezes: u32,
+}
+
+impl Sender {
+    fn begin(&mut self, step: Step, job: Job) {
+        self.step = step;
+        self.queued = Some(job);
+    }
+
+    /// An older member would overwrite its valid copy with the changes, so it gets rounds only.
+    fn send_bulk(&mut self, stream: StreamId, passes: u32) {
+        self.needs_bulk = false;
+        self.pacing.note_catch_up();
+        if !self.has_valid_copy {
+            self.begin(Step::SendingBulk { passes }, Job::Fill { stream });
+        } else if !self.is_older {
+            self.begin(Step::SendingBulk { passes }, Job::CatchUp { stream });
+        }
+    }
+
+    /// Begins the next round of an idle stream, if one is due.
+    fn begin_round(
+        &mut self,
+        stream: StreamId,
+        offer: &Offer,
+        group: &Group,
+        context: &mut Context,
+    ) {
+        // After a final round or a change of term the position has to change, even if the files have not.
+        let is_forced = self.sent.is_none_or(|(sent, last)| last || sent.epoch != group.epoch());
+        let (position, fingerprints) = match offer {
+            Offer::Live
+                if !self.is_unconfirmed && context.is_due(self.pacing.next_round(is_forced)) =>
+            {
+                (None, None)
+            }
+            Offer::Final(position, files) if !self.has_sent_final(offer) => {
+                (Some(*position), Some(files.clone()))
+            }
+            _ => return,
+        };
+        if self.needs_bulk {
+            self.send_bulk(stream, 1);
+        }
+        if self.step == Step::Idle && context.is_due(self.retry_at) {
+            let max_freeze = self.pacing.limit(group.policy().max_freeze());
+            let attempt =
+                Attempt { since: self.clock.advance_to(context.now.at), position, max_freeze };
+            let force = is_forced || position.is_some();
+            self.begin(
+                Step::Snapshotting(attempt),
+                Job::Snapshot { stream, force, fingerprints, max_freeze },
+            );
+        }
+    }
+
+    fn has_sent_final(&self, offer: &Offer) -> bool {
+        matches!(offer, Offer::Final(position, _) if self.sent == Some((*position, true)))
+    }
+
+    /// The heartbeat to send now, if any. `offer` is `None` while the stream waits for a job.
+    fn heartbeat(&mut self, offer: Option<&Offer>, context: &mut Context) -> Option<Response> {
+        let is_transmitting = matches!(self.step, Step::SendingBulk { .. } | Step::Sending);
+        // A member that has got nothing, and will get nothing for now, should time out and look for another source.
+        let is_silent = self.sent.is_none() && (self.is_older || offer == Some(&Offer::Later));
+        if is_transmitting || is_silent || !context.is_due(self.heartbeat_at?) {
+            return None;
+        }
+        self.heartbeat_at = None;
+        let Some((position, _)) = self.sent else { return Some(Response::Heartbeat(None)) };
+        let last = offer.is_some_and(|offer| self.has_sent_final(offer));
+        if last {
+            self.compared = self.clock.advance_to(context.now.at);
+        }
+        Some(if self.is_older {
+            Response::Unchanged {
+                position,
+                last,
+                compared_ms: context.now.at.since(self.compared.local).0,
+            }
+        } else {
+            Response::Heartbeat(Some(DatedRound {
+                position,
+                last,
+                as_of_ms: self.compared.remote_ms,
+            }))
+        })
+    }
+
+    fn send_round(&mut self, stream: StreamId, position: Position, last: bool) {
+        self.sent = Some((position, last));
+        self.has_valid_copy = true;
+        self.is_unconfirmed = true;
+        let header = if self.is_older {
+            Response::Round { position, last }
+        } else {
+            Response::DatedRound(DatedRound { position, last, as_of_ms: self.compared.remote_ms })
+        };
+        self.begin(Step::Sending, Job::SendRound { stream, header });
+    }
+}
+
+impl Group {
+    pub(super) fn accept_follower(
+        &mut self,
+        stream: StreamId,
+        member: NodeId,
+        volumes: &[String],
+        Subscription { has_valid_copy, adopting, clock_ms }: Subscription,
+        context: &mut Context,
+    ) {
+        if volumes != self.volumes {
+            return context.refuse(stream, "that host replicates another set of volumes together");
+        }
+        // Each member has one stream. The old stream may be broken without having failed yet.
+        self.senders.retain(|old, sender| {
+            if sender.member == member {
+                context.close(*old);
+            }
+            sender.member != member
+        });
+        let at = context.now.at;
+        if has_valid_copy {
+            self.primary.followers.note_contact(member, at);
+        } else {
+            self.primary.note_invalid_copy(member);
+        }
+        let clock = ClockPair { local: at, remote_ms: clock_ms.unwrap_or(0) };
+        let sender = Sender {
+            member,
+            adopting,
+            is_older: clock_ms.is_none(),
+            has_valid_copy,
+            step: Step::Accepted(self.disk.ticket()),
+            queued: None,
+            sent: None,
+            is_unconfirmed: false,
+            needs_bulk: false,
+            clock,
+            compared: clock,
+            pacing: Pacing::default(),
+            retry_at: at,
+            heartbeat_at: Some(at + HEARTBEAT),
+            failed_freezes: 0,
+        };
+        self.senders.insert(stream, sender);
+    }
+
+    pub(super) fn is_sending_to(&self, member: NodeId) -> bool {
+        self.senders.values().any(|sender| sender.member == member)
+    }
+
+    /// If `position` is the latest round that was sent to the member, returns when it was equal to the volumes.
+    pub(super) fn confirm_sent(
+        &mut self,
+        member: NodeId,
+        position: Position,
+        clock_ms: Option<u64>,
+        at: Instant,
+    ) -> Option<Instant> {
+        let sender = self.senders.values_mut().find(|sender| sender.member == member)?;
+        if sender.sent?.0 != position {
+            return None;
+        }
+        sender.is_unconfirmed = false;
+        if let Some(remote_ms) = clock_ms {
+            sender.clock = ClockPair { local: at, remote_ms };
+        }
+        Some(sender.compared.local)
+    }
+
+    pub(super) fn close_senders(&mut self, context: &mut Context) {
+        std::mem::take(&mut self.senders).into_keys().for_each(|stream| context.close(stream));
+    }
+
+    pub(super) fn advance_senders(&mut self, context: &mut Context) {
+        for (stream, mut sender) in std::mem::take(&mut self.senders) {
+            let ready = match sender.step {
+                Step::Accepted(ticket) => {
+                    self.disk.inspection(ticket).is_some() || self.disk.error.is_some()
+                }
+                Step::Idle => true,
+                _ => false,
+            };
+            // A heartbeat in flight must not be interleaved with other frames.
+            if sender.heartbeat_at.is_none() {
+                self.senders.insert(stream, sender);
+                continue;
+            }
+            let offer = ready.then(|| self.offer_to(sender.member, sender.adopting, context));
+            match &offer {
+                None | Some(Offer::Later) => {}
+                Some(Offer::Refused(reason)) => {
+                    context.refuse(stream, reason);
+                    continue;
+                }
+                Some(offer) if sender.step == Step::Idle => {
+                    sender.begin_round(stream, offer, self, context)
+                }
+                Some(_) => {
+                    let (from, keep_allocation) = (sender.member, !sender.is_older);
+                    sender.begin(
+                        Step::Comparing,
+                        Job::FetchInventory { stream, from, keep_allocation },
+                    );
+                }
+            }
+            if let Some(job) = sender.queued.take() {
+                context.start(&self.volumes, Owner::Sender(stream), job);
+            }
+            if let Some(response) = sender.heartbeat(offer.as_ref(), context) {
+                context.start(
+                    &self.volumes,
+                    Owner::Heartbeat(stream),
+                    Job::Send { stream, response },
+                );
+            }
+            self.senders.insert(stream, sender);
+        }
+    }
+
+    pub(super) fn finish_heartbeat(
+        &mut self,
+        stream: StreamId,
+        result: &JobResult,
+        context: &mut Context,
+    ) {
+        let Some(sender) = self.senders.get_mut(&stream) else { return };
+        sender.heartbeat_at = Some(context.now.at + HEARTBEAT);
+        if result.is_err() {
+            self.senders.remove(&stream);
+            context.close(stream);
+        }
+    }
+
+    pub(super) fn finish_sending(
+        &mut self,
+        stream: StreamId,
+        result: JobResult,
+        context: &mut Context,
+    ) {
+        let Some(mut sender) = self.senders.remove(&stream) else { return };
+        if sender.sent.is_none() {
+            self.primary.followers.note_contact(sender.member, context.now.at);
+        }
+        match (std::mem::replace(&mut sender.step, Step::Idle), result) {
+            (step, Err(failure)) => {
+                if matches!(step, Step::Snapshotting(_)) {
+                    self.primary.read_problem = Some(format!("no changes are sent: {failure}"));
+                }
+                return context.refuse(stream, &failure.to_string());
+            }
+            (Step::Comparing, _) => sender.send_bulk(stream, 1),
+            (Step::SendingBulk { passes }, Ok(Outcome::Filled { bytes }))
+                if bytes >= SMALL_DIFFERENCE && passes < MAX_PASSES =>
+            {
+                sender.send_bulk(stream, passes + 1);
+            }
+            (Step::Snapshotting(attempt), Ok(Outcome::Snapshot(snapshot))) => {
+                if let Err(reason) =
+                    self.finish_snapshot(stream, &mut sender, attempt, snapshot, context)
+                {
+                    return context.refuse(stream, reason);
+                }
+            }
+            _ => {}
+        }
+        self.senders.insert(stream, sender);
+    }
+
+    /// # Errors
+    /// The reason for ending the stream.
+    fn finish_snapshot(
+        &mut self,
+        stream: StreamId,
+        sender: &mut Sender,
+        Attempt { since, position, max_freeze }: Attempt,
+        snapshot: Snapshot,
+        context: &mut Context,
+    ) -> Result<(), &'static str> {
+        let at = context.now.at;
+        // The sender itself is not in the map at the moment.
+        let standbys = self.senders.len() as u64 + 1;
+        let failed_freezes = std::mem::take(&mut sender.failed_freezes);
+        if matches!(snapshot, Snapshot::Taken { .. } | Snapshot::Unchanged) {
+            sender.compared = since;
+            sender.pacing.note_comparison(at);
+            self.primary.read_problem = None;
+        }
+        match snapshot {
+            Snapshot::Taken { frozen } => {
+                // The role may have changed during the snapshot.
+                let is_writer = self
+                    .assignment
+                    .as_ref()
+                    .is_some_and(|assignment| assignment.is_writer(context.me));
+                if position.is_none() && !is_writer {
+                    return Err("that host is no longer the writer");
+                }
+                sender.pacing.note_freeze(frozen, standbys, at);
+                sender.pacing.note_round(frozen);
+                let next = position.unwrap_or_else(|| context.next_position(self.epoch()));
+                sender.send_round(stream, next, position.is_some());
+            }
+            Snapshot::Unchanged => {}
+            Snapshot::TooLarge => {
+                sender.pacing.note_freeze(max_freeze, standbys, at);
+                sender.needs_bulk = true;
+                if max_freeze >= self.policy().max_freeze() {
+                    self.primary.read_problem = Some(format!(
+                        "the changed files cannot be read within a freeze of {max_freeze}; allow a longer one with the label {MAX_FREEZE}"
+                    ));
+                    // The content has been compared, and a move ends with a round that needs no freeze.
+                    self.primary.note_verified(sender.member);
+                }
+            }
+            Snapshot::NoCgroup if failed_freezes >= MAX_FAILED_FREEZES => {
+                self.primary.read_problem = Some(NO_CGROUP.to_owned());
+                return Err(NO_CGROUP);
+            }
+            Snapshot::NoCgroup | Snapshot::Disturbed { .. } => {
+                sender.retry_at = at + QUICK_RETRY;
+                if position.is_some() {
+                    self.disk.invalidate();
+                    return Ok(());
+                }
+                sender.failed_freezes = failed_freezes.saturating_add(1);
+                if let Snapshot::Disturbed { frozen } = snapshot {
+                    sender.pacing.note_freeze(frozen, standbys, at);
+                }
+                if failed_freezes >= MAX_FAILED_FREEZES {
+                    self.primary.read_problem = Some(NO_FREEZE.to_owned());
+                }
+            }
+        }
+        Ok(())
+    }
+}

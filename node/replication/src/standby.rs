@@ -1,0 +1,443 @@
+//! The incoming stream: keeps a copy of the writer's data, or fetches the newest data before a promotion.
+//!
+//! A round is confirmed only while inspections find the copy intact. A copy that was removed or changed ends the stream; the next
+//! stream keeps any changed data as a conflict copy and rebuilds the standby copy.
+
+use membership::id::NodeId;
+use membership::time::{Instant, Millis};
+use shoal_model::io::volumes::{Position, VolumeAssignment, VolumeMark, VolumeRole};
+
+use super::disk::{Inspection, Ticket};
+use super::freshness::Freshness;
+use super::group::Group;
+use super::job::{Failure, Job, JobResult, Outcome, StreamId};
+use super::message::{DatedRound, Request, Response};
+use super::primary::EXTERNAL;
+use super::{Context, Owner, QUICK_RETRY, RETRY};
+
+/// A stream that is idle for this long is considered broken.
+const IDLE_TIMEOUT: Millis = Millis(20_000);
+/// A copy that ran out of space is retried after this time even if no space was freed, because the volume may have
+/// shrunk.
+const NO_SPACE_RETRY: Millis = Millis(3_600_000);
+
+const IN_USE: &str = "a container on this host is writing to the standby copy; when it has stopped, its changes become a conflict copy";
+const MODIFIED: &str = "the copy was changed on this host; the changes become a conflict copy, and the copy is rebuilt";
+const MISSING: &str = "the copy was removed on this host, and is being rebuilt";
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Step {
+    Opening,
+    Receiving,
+    /// Data has been announced, and waits for the disk.
+    Announced(Transfer),
+    Applying(Transfer),
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Transfer {
+    Fill,
+    CatchUp,
+    Round(DatedRound),
+}
+
+/// Gives a round of a protocol before 17 a time, on the assumption that it was not delayed.
+fn add_date(response: Response, at: Instant) -> Response {
+    match response {
+        Response::Round { position, last } => {
+            Response::DatedRound(DatedRound { position, last, as_of_ms: at.0 })
+        }
+        Response::Unchanged { position, last, compared_ms } => {
+            let as_of_ms = at.0.saturating_sub(compared_ms);
+            Response::Heartbeat(Some(DatedRound { position, last, as_of_ms }))
+        }
+        other => other,
+    }
+}
+
+#[derive(Debug)]
+struct Link {
+    stream: StreamId,
+    /// The stream was opened as to a member before protocol 17.
+    is_to_older: bool,
+    step: Step,
+    /// The position of the local copy.
+    position: Option<Position>,
+    /// The local copy has the source's final round.
+    complete: bool,
+    /// When the first round was applied, which ended the comparison of the content.
+    verified_at: Option<Instant>,
+    /// The source's request for the inventory, while it waits for the disk.
+    inventory: Option<(StreamId, Ticket)>,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Standby {
+    source: Option<NodeId>,
+    link: Option<Link>,
+    /// The inspection that the next connection waits for.
+    connecting: Option<Ticket>,
+    retry_at: Instant,
+    /// When the disk ran out of space, and how much was free after the partial copy was removed.
+    no_space: Option<(Instant, Option<u64>)>,
+    freshness: Option<Freshness>,
+    /// The position of the local copy when the last stream ended, unless it was damaged.
+    last_position: Option<Position>,
+    pub(super) problem: Option<String>,
+}
+
+impl Standby {
+    pub(super) fn disconnect(&mut self, context: &mut Context) {
+        let Some(link) = self.link.take() else { return };
+        self.last_position = link.position;
+        context.close(link.stream);
+        if let Some((inventory, _)) = link.inventory {
+            context.close(inventory);
+        }
+    }
+
+    fn fail(&mut self, reason: String, context: &mut Context) {
+        // A stream that worked was probably closed on purpose, for a verification or by a new writer.
+        let worked = self.link.as_ref().is_some_and(|link| link.verified_at.is_some());
+        self.retry_at = context.now.at + if worked { QUICK_RETRY } else { RETRY };
+        self.disconnect(context);
+        self.problem = Some(reason);
+    }
+
+    pub(super) fn is_connected(&self) -> bool {
+        self.link.is_some()
+    }
+
+    pub(super) fn is_from(&self, host: Option<NodeId>) -> bool {
+        self.source == host
+    }
+
+    /// The position of the source's final round, once it is here.
+    pub(super) fn final_position(&self) -> Option<Position> {
+        self.link.as_ref().filter(|link| link.complete)?.position
+    }
+
+    /// Prepares for a promotion: connects without delay, and again if the content was last compared before `limit`.
+    pub(super) fn require_verification(&mut self, limit: Instant, context: &mut Context) {
+        if self.link.as_ref().and_then(|link| link.verified_at).is_some_and(|at| at < limit) {
+            self.disconnect(context);
+        }
+        (self.retry_at, self.no_space) = (context.now.at, None);
+    }
+
+    /// Another host has confirmed this host's final round, so the local data is a fresh copy.
+    pub(super) fn note_handover(&mut self, position: Position, at: Instant) {
+        self.freshness = Some(Freshness { writer: None, position, heard_at: at, equal_at: at });
+    }
+
+    /// See [`Freshness::age`].
+    pub(super) fn age(
+        &self,
+        copy: Position,
+        writer: Option<NodeId>,
+        at: Instant,
+    ) -> Option<Millis> {
+        self.freshness?.age(copy, writer, at)
+    }
+
+    /// See [`Freshness::lag`].
+    pub(super) fn lag(&self, copy: Position) -> Option<Millis> {
+        self.freshness?.lag(copy)
+    }
+
+    /// How far a valid copy is behind its source, and how long ago its content was verified.
+    pub(super) fn ages(&self, at: Instant) -> (Option<Millis>, Option<Millis>) {
+        let position = self.link.as_ref().map_or(self.last_position, |link| link.position);
+        let known = self.freshness.filter(|known| {
+            self.source.is_some() && known.writer == self.source && Some(known.position) == position
+        });
+        let verified_at = self.link.as_ref().and_then(|link| link.verified_at);
+        (known.map(|known| at.since(known.equal_at)), verified_at.map(|since| at.since(since)))
+    }
+}
+
+/// Returns the reason why a previously valid copy is no longer valid.
+fn find_damage(inspection: &Inspection) -> Option<&'static str> {
+    if inspection.any(|volume| volume.in_use) {
+        Some(IN_USE)
+    } else if inspection.any(|volume| volume.is_modified() && volume.has_files) {
+        Some(MODIFIED)
+    } else {
+        inspection.position().is_none().then_some(MISSING)
+    }
+}
+
+impl Group {
+    pub(super) fn advance_standby(&mut self, context: &mut Context) {
+        let source = match self.role() {
+            Some(VolumeRole::Secondary { writer }) => Some(*writer),
+            Some(VolumeRole::Promoting(_)) => self.promotion.as_ref().and_then(|it| it.source),
+            _ => None,
+        };
+        // The stream to an upgraded writer may be opened before its new version is known here.
+        let was_older = self.standby.link.as_ref().is_some_and(|link| link.is_to_older);
+        let is_upgraded = was_older && source.is_some_and(|source| !self.is_older(source));
+        let standby = &mut self.standby;
+        if standby.source != source || is_upgraded {
+            standby.disconnect(context);
+            (standby.source, standby.connecting, standby.problem) = (source, None, None);
+            // The copy may be removed before this host is a standby again.
+            standby.last_position = None;
+            standby.retry_at = context.now.at;
+        }
+        let Some(source) = source else { return };
+        let Some(link) = &standby.link else { return self.connect(source, context) };
+        // Before the first round, local data is dealt with when the source asks for the inventory.
+        let watched = link.position.and(link.verified_at).and(self.disk.peek());
+        if let Some(damage) = watched.and_then(find_damage) {
+            standby.fail(damage.to_owned(), context);
+            standby.last_position = None;
+            return self.connect(source, context);
+        }
+        self.send_inventory(context);
+        self.apply(context);
+    }
+
+    fn connect(&mut self, source: NodeId, context: &mut Context) {
+        if !context.is_due(self.standby.retry_at) || self.waits_for_space(context) {
+            return;
+        }
+        let ticket = *self.standby.connecting.get_or_insert_with(|| self.disk.ticket());
+        let Some(inspection) = self.disk.inspection(ticket) else { return };
+        self.standby.connecting = None;
+        self.standby.last_position = inspection.position();
+        let obstacle = inspection.any(|volume| volume.external).then_some(EXTERNAL);
+        if let Some(reason) = obstacle.or(inspection.any(|volume| volume.in_use).then_some(IN_USE))
+        {
+            self.standby.fail(reason.to_owned(), context);
+            context.is_due(self.standby.retry_at);
+            return;
+        }
+        let position =
+            inspection.position().filter(|_| self.next_conflict(&inspection, context.me).is_none());
+        let (volume, has_valid_copy) = (self.name(), position.is_some());
+        let adopting = !self.assignment.as_ref().is_some_and(VolumeAssignment::has_writer);
+        let request = if !self.is_older(source) {
+            Request::Subscribe {
+                volumes: self.volumes.clone(),
+                has_valid_copy,
+                adopting,
+                clock_ms: context.now.at.0,
+            }
+        } else if adopting {
+            Request::Adopt { volume, whole: has_valid_copy }
+        } else if self.volumes.len() > 1 {
+            Request::FollowGroup { volumes: self.volumes.clone(), whole: has_valid_copy }
+        } else {
+            Request::Follow { volume, whole: has_valid_copy }
+        };
+        let stream = StreamId(context.next_id());
+        self.standby.link = Some(Link {
+            stream,
+            is_to_older: self.is_older(source),
+            step: Step::Opening,
+            position,
+            complete: false,
+            verified_at: None,
+            inventory: None,
+        });
+        context.start(
+            &self.volumes,
+            Owner::Standby(stream),
+            Job::Open { stream, to: source, request },
+        );
+    }
+
+    /// After a copy ran out of space, removes the useless partial copy and waits until 10% more space is free.
+    fn waits_for_space(&mut self, context: &mut Context) -> bool {
+        let Some((since, free)) = self.standby.no_space else { return false };
+        let Some(inspection) = self.disk.current() else { return true };
+        if !inspection.any(|volume| volume.mark != Some(VolumeMark::Filling)) {
+            self.start_on_disk(Job::Remove { fingerprints: inspection.fingerprints() }, context);
+            return true;
+        }
+        let free = free.unwrap_or(inspection.free);
+        self.standby.problem = Some(format!(
+            "{}: {} MB are free, and a standby copy must not fill the disk",
+            Failure::NoSpace,
+            inspection.free / 1_000_000
+        ));
+        // A valid copy needs little space to catch up.
+        let retry_delay = if inspection.position().is_some() { RETRY * 10 } else { NO_SPACE_RETRY };
+        let may_retry = inspection.free > free + free / 10 || context.is_due(since + retry_delay);
+        self.standby.no_space = (!may_retry).then_some((since, Some(free)));
+        !may_retry
+    }
+
+    pub(super) fn accept_inventory(
+        &mut self,
+        stream: StreamId,
+        from: NodeId,
+        context: &mut Context,
+    ) {
+        match &mut self.standby.link {
+            Some(link) if self.standby.source == Some(from) && link.verified_at.is_none() => {
+                if let Some((old, _)) = link.inventory.replace((stream, self.disk.ticket())) {
+                    context.close(old);
+                }
+            }
+            _ => context.close(stream),
+        }
+    }
+
+    /// The source has agreed to send its data, so local data that it would overwrite is moved out of the way first.
+    fn send_inventory(&mut self, context: &mut Context) {
+        let Some(link) = &self.standby.link else { return };
+        let Some((stream, ticket)) = link.inventory else { return };
+        let Some(inspection) = self.disk.inspection(ticket) else { return };
+        if inspection.any(|volume| volume.in_use) {
+            self.standby.fail(IN_USE.to_owned(), context);
+            context.is_due(self.standby.retry_at);
+        } else if let Some(job) = self.next_conflict(&inspection, context.me) {
+            self.start_on_disk(job, context);
+        } else if link.position.is_none() && inspection.position().is_some() {
+            // The copy has turned out to be part of the volume's history. On this stream a fill would overwrite it.
+            self.standby.disconnect(context);
+            context.is_due(context.now.at + QUICK_RETRY);
+        } else if self.start_on_disk(Job::SendInventory { stream }, context) {
+            self.standby.link.iter_mut().for_each(|link| link.inventory = None);
+        }
+    }
+
+    pub(super) fn fail_inventory(
+        &mut self,
+        stream: StreamId,
+        failure: &Failure,
+        context: &mut Context,
+    ) {
+        context.close(stream);
+        if self.standby.link.as_ref().is_some_and(|link| link.verified_at.is_none()) {
+            self.standby.fail(failure.to_string(), context);
+        }
+    }
+
+    fn apply(&mut self, context: &mut Context) {
+        // A host that is about to write the volume may use all available space.
+        let reserve = self.promotion.is_none();
+        let Some(link) = &mut self.standby.link else { return };
+        let Step::Announced(transfer) = link.step else { return };
+        let stream = link.stream;
+        let job = match transfer {
+            Transfer::Fill => Job::Apply { stream, position: None, reserve },
+            Transfer::CatchUp => Job::Spool { stream, reserve },
+            Transfer::Round(round) => {
+                Job::Apply { stream, position: Some(round.position), reserve }
+            }
+        };
+        if self.disk.start(&self.volumes, job, context) {
+            link.step = Step::Applying(transfer);
+        }
+    }
+
+    pub(super) fn finish_receiving(
+        &mut self,
+        stream: StreamId,
+        result: JobResult,
+        context: &mut Context,
+    ) {
+        let (at, epoch, volume) = (context.now.at, self.epoch(), self.name());
+        let standby = &mut self.standby;
+        let link = standby.link.as_mut().filter(|link| link.stream == stream);
+        let Some((link, source)) = link.zip(standby.source) else { return };
+        let response = match result {
+            Ok(Outcome::Response(response)) => Some(add_date(response, at)),
+            Ok(_) => None,
+            Err(failure) => {
+                if failure == Failure::NoSpace {
+                    standby.no_space = Some((at, None));
+                    let notify = Job::Notify { to: source, request: Request::NoSpace { volume } };
+                    context.start(&self.volumes, Owner::Detached, notify);
+                }
+                return standby.fail(failure.to_string(), context);
+            }
+        };
+        if let Some(freshness) = &mut standby.freshness
+            && freshness.writer == Some(source)
+            && response.is_some()
+        {
+            freshness.heard_at = at;
+        }
+        let confirmed = match (link.step, response) {
+            (Step::Applying(Transfer::Round(round)), _) => {
+                link.verified_at.get_or_insert(at);
+                Some(round)
+            }
+            (_, None | Some(Response::Heartbeat(None))) => None,
+            (_, Some(Response::Fill)) => {
+                (link.position, link.complete, standby.problem) = (None, false, None);
+                link.step = Step::Announced(Transfer::Fill);
+                return;
+            }
+            (_, Some(Response::CatchUp)) => {
+                (link.complete, standby.problem) = (false, None);
+                link.step = Step::Announced(Transfer::CatchUp);
+                return;
+            }
+            // Only the current term may roll a copy back, which happens after a takeover from older data.
+            (_, Some(Response::DatedRound(round)))
+                if round.position.epoch == epoch || Some(round.position) >= link.position =>
+            {
+                link.complete = false;
+                link.step = Step::Announced(Transfer::Round(round));
+                return;
+            }
+            (_, Some(Response::Heartbeat(Some(round))))
+                if link.position == Some(round.position) =>
+            {
+                Some(round)
+            }
+            (_, Some(Response::Refused(reason))) => return standby.fail(reason, context),
+            (_, Some(_)) => {
+                return standby.fail(
+                    "the other host offers data that is older than this copy".to_owned(),
+                    context,
+                );
+            }
+        };
+        link.step = Step::Receiving;
+        if let Some(round) = confirmed {
+            self.confirm_round(source, round, context);
+        }
+        context.start(
+            &self.volumes,
+            Owner::Standby(stream),
+            Job::Receive { stream, timeout: IDLE_TIMEOUT },
+        );
+    }
+
+    /// Records that the local copy is at this round, and tells the source.
+    fn confirm_round(&mut self, source: NodeId, round: DatedRound, context: &mut Context) {
+        let DatedRound { position, last, as_of_ms } = round;
+        let (at, volume) = (context.now.at, self.name());
+        let Some(link) = &mut self.standby.link else { return };
+        if last
+            && !link.complete
+            && let Some(promotion) = &mut self.promotion
+        {
+            promotion.retry_now(at);
+        }
+        (link.position, link.complete, self.standby.problem) = (Some(position), last, None);
+        // A copy fetched from another standby is as old as that one, whenever it arrives.
+        if self.assignment.as_ref().and_then(VolumeAssignment::writer) == Some(source) {
+            let freshness = Freshness {
+                writer: Some(source),
+                position,
+                heard_at: at,
+                equal_at: at.min(Instant(as_of_ms)),
+            };
+            // A writer that has lost its term's data offers older data, whose age it does not know.
+            self.standby.freshness = (position.epoch >= self.epoch()).then_some(freshness);
+        }
+        let request = if self.is_older(source) {
+            Request::Confirm { volume, position, last }
+        } else {
+            Request::Acknowledge { volume, position, last, clock_ms: at.0 }
+        };
+        context.start(&self.volumes, Owner::Detached, Job::Notify { to: source, request });
+    }
+}

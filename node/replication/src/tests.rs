@@ -1,0 +1,209 @@
+//! Orderings of events that random runs rarely produce.
+
+use membership::time::Wall;
+use shoal_model::io::volumes::{
+    GroupVolume, History, PromotionRequest, VolumeAssignment, VolumeMark, VolumeRole,
+};
+use shoal_model::spec::volume_policy::VolumePolicy;
+
+use super::election::{Choice, Election};
+use super::*;
+
+fn now(ms: u64) -> Now {
+    Now { at: Instant(ms), wall: Wall(ms) }
+}
+
+fn assign(role: VolumeRole) -> VolumeAssignments {
+    let volumes = vec![GroupVolume { name: "db".into(), history: History::default() }];
+    let assignment = VolumeAssignment {
+        volumes,
+        epoch: 0,
+        role,
+        copied: false,
+        removed: None,
+        policy: VolumePolicy::default(),
+        older_members: BTreeSet::new(),
+    };
+    [("db".into(), assignment)].into()
+}
+
+/// Completes the local jobs on an empty disk, and returns the reports and the streams that were opened.
+fn run_local_jobs(replicator: &mut Replicator, now: Now) -> Vec<(JobId, Job)> {
+    let mut others = Vec::new();
+    replicator.tick(now);
+    loop {
+        let actions = replicator.take_actions();
+        if actions.is_empty() {
+            return others;
+        }
+        for action in actions {
+            let Action::Start { id, job, .. } = action else { continue };
+            let outcome = match job {
+                Job::Report(_) | Job::Open { .. } => {
+                    others.push((id, job));
+                    continue;
+                }
+                Job::Inspect => Outcome::Inspected(Inspection {
+                    volumes: vec![VolumeState::default()],
+                    free: 1 << 30,
+                }),
+                Job::FindConflicts => Outcome::Conflicts(Vec::new()),
+                _ => Outcome::Done,
+            };
+            replicator.finish(now, id, Ok(outcome));
+        }
+    }
+}
+
+fn first_promotion() -> PromotionRequest {
+    PromotionRequest {
+        epoch: 1,
+        task: None,
+        last: None,
+        writer_alive: false,
+        writer_left: false,
+        peers: BTreeSet::new(),
+        suspects: BTreeSet::new(),
+        in_sync: BTreeSet::new(),
+        takeover: None,
+        labels: BTreeMap::new(),
+    }
+}
+
+#[test]
+fn former_writer_prefers_its_own_data_to_a_copy_of_the_same_term_only() {
+    let (me, standby, lost) = (NodeId(1), NodeId(2), NodeId(3));
+    let mark = Some(VolumeMark::Written { epoch: 5 });
+    let volume = VolumeState { exists: true, has_files: true, mark, ..VolumeState::default() };
+    let choose = |copy: Position| {
+        Election {
+            me,
+            volume: "db",
+            epoch: 6,
+            promotion: &PromotionRequest {
+                epoch: 7,
+                last: Some(lost),
+                writer_left: true,
+                ..first_promotion()
+            },
+            inspection: &Inspection { volumes: vec![volume], free: 0 },
+            is_current: false,
+            is_superseded: true,
+            has_data: true,
+            lost: None,
+            lag: None,
+            policy: VolumePolicy::default(),
+            received: None,
+            responses: Some(&[(standby, Some(Response::UndatedCopy { position: copy }))].into()),
+            waited: Millis::ZERO,
+            uptime: Millis::ZERO,
+        }
+        .choose()
+    };
+    let Choice::Start { origin, .. } = choose(Position { epoch: 5, round: 9 }) else {
+        panic!("the older copy was preferred");
+    };
+    assert_eq!(origin.base, Some(Position { epoch: 5, round: u64::MAX }));
+    assert_eq!(choose(Position { epoch: 6, round: 1 }), Choice::Fetch(standby));
+}
+
+#[test]
+fn reported_data_is_not_replaced_before_the_core_has_replied() {
+    let mut replicator = Replicator::new(NodeId(1), Incarnation(1), now(0));
+    replicator.set_assignments(now(0), &assign(VolumeRole::Promoting(first_promotion())));
+    let jobs = run_local_jobs(&mut replicator, now(0));
+    let [(report, Job::Report(_))] = jobs[..] else { panic!("{jobs:?}") };
+
+    replicator.set_assignments(now(1), &assign(VolumeRole::Secondary { writer: NodeId(2) }));
+    let jobs = run_local_jobs(&mut replicator, now(60_000));
+    assert!(jobs.is_empty(), "{jobs:?}");
+
+    replicator.finish(now(60_000), report, Err("refused".into()));
+    let jobs = run_local_jobs(&mut replicator, now(60_000));
+    assert!(matches!(jobs[..], [(_, Job::Open { .. })]), "{jobs:?}");
+}
+
+#[test]
+fn a_standby_asks_in_the_protocol_of_its_writer_and_again_after_an_upgrade() {
+    let mut replicator = Replicator::new(NodeId(1), Incarnation(1), now(0));
+    let mut request_with = |older_members: &[NodeId]| {
+        let mut assignments = assign(VolumeRole::Secondary { writer: NodeId(2) });
+        let db = assignments.get_mut("db").unwrap();
+        db.epoch = 1;
+        db.older_members.extend(older_members);
+        replicator.set_assignments(now(0), &assignments);
+        match &run_local_jobs(&mut replicator, now(0))[..] {
+            [(_, Job::Open { request, .. })] => request.clone(),
+            jobs => panic!("{jobs:?}"),
+        }
+    };
+    assert!(matches!(request_with(&[NodeId(2)]), Request::Follow { .. }));
+    assert!(matches!(request_with(&[]), Request::Subscribe { .. }));
+}
+
+#[test]
+fn a_failover_waits_for_the_term_of_a_later_copy_for_a_limited_time() {
+    let starts = |epoch, waited| {
+        let mark = Some(VolumeMark::Copy(Position { epoch, round: 1 }));
+        let volume = VolumeState { exists: true, has_files: true, mark, ..VolumeState::default() };
+        let election = Election {
+            me: NodeId(1),
+            volume: "db",
+            epoch: 5,
+            promotion: &PromotionRequest { epoch: 7, last: Some(NodeId(2)), ..first_promotion() },
+            inspection: &Inspection { volumes: vec![volume], free: 0 },
+            is_current: false,
+            is_superseded: false,
+            has_data: true,
+            lost: Some(Millis::ZERO),
+            lag: None,
+            policy: VolumePolicy::default(),
+            received: None,
+            responses: Some(&BTreeMap::new()),
+            waited: Millis(waited),
+            uptime: Millis::ZERO,
+        };
+        matches!(election.choose(), Choice::Start { .. })
+    };
+    assert_eq!([starts(5, 0), starts(6, 0), starts(6, 15_000)], [true, false, true]);
+}
+
+#[test]
+fn a_failover_does_not_start_from_the_copy_of_a_former_standby() {
+    let (me, other, unreachable) = (NodeId(1), NodeId(3), NodeId(4));
+    let starts = |in_sync, lost: Option<u64>, writer_left| {
+        let position = Position { epoch: 5, round: 1 };
+        let mark = Some(VolumeMark::Copy(position));
+        let volume = VolumeState { exists: true, has_files: true, mark, ..VolumeState::default() };
+        let (last, in_sync) = (Some(NodeId(2)), BTreeSet::from([in_sync]));
+        let election = Election {
+            me,
+            volume: "db",
+            epoch: 5,
+            promotion: &PromotionRequest {
+                epoch: 7,
+                last,
+                in_sync,
+                writer_left,
+                suspects: [unreachable].into(),
+                ..first_promotion()
+            },
+            inspection: &Inspection { volumes: vec![volume], free: 0 },
+            is_current: false,
+            is_superseded: false,
+            has_data: true,
+            lost: lost.map(Millis),
+            lag: None,
+            policy: VolumePolicy::default(),
+            received: None,
+            responses: Some(&[(other, Some(Response::UndatedCopy { position }))].into()),
+            waited: Millis(3_600_000),
+            uptime: Millis(3_600_000),
+        };
+        matches!(election.choose(), Choice::Start { .. })
+    };
+    assert_eq!([me, other, unreachable].map(|it| starts(it, None, false)), [true, true, false]);
+    assert_eq!([4_000, 60_000].map(|lost| starts(unreachable, Some(lost), false)), [true, false]);
+    let removed = NodeId(5);
+    assert_eq!([unreachable, removed].map(|it| starts(it, None, true)), [false, true]);
+}

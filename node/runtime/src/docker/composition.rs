@@ -1,0 +1,154 @@
+//! Applies a task's [composition](shoal_model::spec::composition) to the create requests of its containers.
+
+use std::sync::Arc;
+
+use bollard::models::{ContainerCreateBody, Mount as EngineMount, MountPoint, MountType};
+use nix::unistd::{SysconfVar, sysconf};
+use shoal_model::io::runtime::StartTask;
+use shoal_model::spec::composition::{
+    Composition, Container, Documents, Environment, HIDDEN, Mount, MountSource, is_relative,
+};
+
+use super::{RuntimeState, create, subpaths, volume_setup};
+
+pub(super) struct Composer<'a> {
+    pub shared: &'a RuntimeState,
+    pub task: &'a StartTask,
+    pub composition: &'a Composition,
+    pub documents: Documents,
+}
+
+impl Composer<'_> {
+    pub(super) fn main(&self, body: &mut ContainerCreateBody) -> Result<(), String> {
+        body.domainname = Some(self.composition.domain.clone()).filter(|it| !it.is_empty());
+        if !self.composition.others.is_empty() {
+            body.host_config.get_or_insert_default().ipc_mode = Some("shareable".to_owned());
+        }
+        let volumes = subpaths::mounts(body).clone();
+        self.apply(&self.composition.main, body, &volumes)
+    }
+
+    /// The request of another container, with the main container's network. `mounted` are the mounts of the created main
+    /// container, which name its anonymous volumes.
+    pub(super) fn other(
+        &self,
+        container: &Container,
+        main: &ContainerCreateBody,
+        mounted: &[MountPoint],
+    ) -> Result<ContainerCreateBody, String> {
+        let task =
+            StartTask { template_json: Arc::new(container.template.clone()), ..self.task.clone() };
+        let mut body =
+            create::request(self.shared.owner, &task, &[]).map_err(|bad| bad.to_string())?;
+        (body.hostname, body.domainname) = (main.hostname.clone(), main.domainname.clone());
+        let (own, of_main) = (
+            body.host_config.get_or_insert_default(),
+            main.host_config.clone().unwrap_or_default(),
+        );
+        (own.network_mode, own.extra_hosts, own.sysctls) =
+            (of_main.network_mode, of_main.extra_hosts, of_main.sysctls);
+        (own.dns, own.dns_search, own.dns_options) =
+            (of_main.dns, of_main.dns_search, of_main.dns_options);
+        own.log_config = of_main.log_config;
+        let mut volumes = of_main.mounts.unwrap_or_default();
+        for volume in &mut volumes {
+            let found =
+                volume_setup::mounted_at(mounted, volume.target.as_deref().unwrap_or_default());
+            volume.source = found.and_then(|it| it.name.clone());
+        }
+        self.apply(container, &mut body, &volumes)?;
+        Ok(body)
+    }
+
+    /// `volumes` are the mounts in the main container's spec.
+    fn apply(
+        &self,
+        container: &Container,
+        body: &mut ContainerCreateBody,
+        volumes: &[EngineMount],
+    ) -> Result<(), String> {
+        let env = Environment::of(container, &self.documents)?;
+        for word in body.entrypoint.iter_mut().chain(&mut body.cmd).flatten() {
+            *word = env.expand(word)?;
+        }
+        body.env.get_or_insert_default().extend(env.assignments());
+        body.stdin_once = Some(container.closes_stdin);
+        // The engine refuses a limit above the host's cores, which limits nothing.
+        let cores = sysconf(SysconfVar::_NPROCESSORS_ONLN).ok().flatten().unwrap_or(i64::MAX);
+        body.host_config
+            .get_or_insert_default()
+            .nano_cpus
+            .take_if(|it| *it > cores.saturating_mul(1_000_000_000));
+        for mount in &container.mounts {
+            let subpath = env.expand(&mount.subpath)?;
+            if !subpath.is_empty() && !is_relative(&subpath) {
+                return Err(format!(
+                    "the sub-path for {} must stay inside its volume",
+                    mount.target
+                ));
+            }
+            match &mount.source {
+                MountSource::Directory(index) => {
+                    let host = self.shared.files.directory(self.task.task, *index, &subpath);
+                    subpaths::mounts(body).push(EngineMount {
+                        typ: Some(MountType::BIND),
+                        source: Some(
+                            host.map_err(|it| it.to_string())?.to_string_lossy().into_owned(),
+                        ),
+                        target: Some(mount.target.clone()),
+                        read_only: Some(true),
+                        ..EngineMount::default()
+                    });
+                }
+                MountSource::Volume(whole) => {
+                    let is_it = |it: &&EngineMount| {
+                        it.typ == Some(MountType::VOLUME) && it.target.as_ref() == Some(whole)
+                    };
+                    let volume = volumes
+                        .iter()
+                        .find(is_it)
+                        .ok_or_else(|| format!("there is no volume at {whole}"))?;
+                    self.mount_volume(body, volume, mount, subpath);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn mount_volume(
+        &self,
+        body: &mut ContainerCreateBody,
+        volume: &EngineMount,
+        mount: &Mount,
+        subpath: String,
+    ) {
+        // A new volume of the main container has no name yet.
+        if volume.source.is_some() && (subpath.is_empty() || !subpaths::is_plain(volume)) {
+            let (target, read_only) = (Some(mount.target.clone()), Some(mount.read_only));
+            let mut direct = EngineMount { target, read_only, ..volume.clone() };
+            direct.volume_options.get_or_insert_default().subpath =
+                Some(subpath).filter(|it| !it.is_empty());
+            return subpaths::mounts(body).push(direct);
+        }
+        let all = subpaths::mounts(body);
+        let is_same = |it: &&EngineMount| {
+            *it == volume
+                || volume.source.is_some()
+                    && it.source == volume.source
+                    && it.read_only != Some(true)
+        };
+        let whole =
+            all.iter().find(is_same).and_then(|it| it.target.clone()).unwrap_or_else(|| {
+                let whole = format!("{HIDDEN}/part-{}", all.len());
+                all.push(EngineMount { target: Some(whole.clone()), ..volume.clone() });
+                whole
+            });
+        subpaths::add(self.task.task, body, (whole, subpath), &mount.target, mount.read_only);
+    }
+}
+
+/// Whether the user of a created container is root.
+pub(super) fn is_root(user: Option<&str>) -> bool {
+    let name = user.unwrap_or_default().split(':').next().unwrap_or_default();
+    matches!(name, "" | "root") || name.parse() == Ok(0_u32)
+}

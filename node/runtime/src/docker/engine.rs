@@ -1,0 +1,70 @@
+//! The runtime's view of the Docker engine: the client, with liveness tracking.
+//!
+//! Every call is aborted as soon as the heartbeat ([`super::watch`]) marks the engine as lost. Otherwise hung calls
+//! would hold all the permits that new calls need after the engine recovers.
+
+use std::time::Duration;
+
+use bollard::Docker;
+use bollard::errors::Error as BollardError;
+use shoal_engine::{CallError, DockerClient, with_timeout};
+use tokio::sync::watch;
+
+/// The engine's liveness according to the latest heartbeat.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Liveness {
+    /// Not checked yet.
+    Unknown,
+    Alive,
+    Lost(String),
+}
+
+#[derive(Debug)]
+pub(super) struct Engine {
+    pub(super) client: DockerClient,
+    liveness: watch::Sender<Liveness>,
+}
+
+impl Engine {
+    pub(super) fn new(client: DockerClient) -> Self {
+        Self { client, liveness: watch::Sender::new(Liveness::Unknown) }
+    }
+
+    /// Records the heartbeat result. Returns whether the liveness changed.
+    pub(super) fn set_liveness(&self, liveness: Liveness) -> bool {
+        self.liveness.send_if_modified(|before| {
+            let changed = std::mem::discriminant(before) != std::mem::discriminant(&liveness);
+            *before = liveness;
+            changed
+        })
+    }
+
+    /// Waits until the engine is lost and returns the reason.
+    pub(super) async fn lost(&self) -> CallError {
+        let mut liveness = self.liveness.subscribe();
+        let lost = liveness.wait_for(|liveness| matches!(liveness, Liveness::Lost(_))).await;
+        match lost.as_deref() {
+            Ok(Liveness::Lost(reason)) => CallError::Unavailable(reason.clone()),
+            // The sender lives as long as `self`, so this does not happen.
+            _ => CallError::Unavailable("shoal is shutting down".to_owned()),
+        }
+    }
+
+    /// Runs a call until it completes, times out or the engine is lost.
+    pub(super) async fn call<T, F>(
+        &self,
+        operation: &'static str,
+        deadline: Duration,
+        call: impl FnOnce(Docker) -> F,
+    ) -> Result<T, CallError>
+    where
+        F: Future<Output = Result<T, BollardError>>,
+    {
+        let typed = self.client.typed()?;
+        tokio::select! {
+            biased;
+            lost = self.lost() => Err(lost),
+            response = with_timeout(operation, deadline, call(typed)) => response,
+        }
+    }
+}

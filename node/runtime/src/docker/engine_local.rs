@@ -1,0 +1,208 @@
+//! Engine-local networks, mostly macvlan and ipvlan, on which the engine assigns the container addresses.
+//!
+//! Each engine has its own part of the address range, in a network that an operator created with `--config-only`. shoal
+//! copies that configuration into an engine network named after the cluster network. The engine could read it itself
+//! (`--config-from`), but would then not accept the labels that mark the network as shoal's. The network is created
+//! when a container needs it and removed when nothing is attached to it.
+
+use std::collections::HashMap;
+
+use bollard::models::{EndpointSettings, NetworkCreateRequest, NetworkInspect, NetworkingConfig};
+use bollard::query_parameters::ListNetworksOptionsBuilder;
+use serde_json::Value;
+use shoal_engine::{CallError, READ_TIMEOUT, WRITE_TIMEOUT};
+use shoal_model::io::network::engine::EngineLocalNetwork;
+use shoal_model::io::runtime::{StartTask, label};
+
+use super::RuntimeState;
+use super::networks::{EngineNetworkError, connect, inspect, remove};
+use super::observe::owner_filter;
+use crate::Owner;
+
+/// The label that marks an engine network as engine-local, for operators.
+const STANDARD_LABEL: &str = "shoal.network.local";
+/// The released name of that label. shoal sets both and looks for this one: labels are immutable, so networks that an
+/// older version created have no other.
+pub(super) const ENGINE_LOCAL_LABEL: &str = "shoal.network.apart";
+
+/// Ensures that a task's engine-local networks exist.
+pub(super) async fn ensure(
+    shared: &RuntimeState,
+    task: &StartTask,
+) -> Result<(), EngineNetworkError> {
+    for desired in &task.local_networks {
+        // Serialize, or two concurrent starts would both create the network.
+        let mut names = shared.networks.engine_local.lock().await;
+        names.insert(desired.name.clone());
+        if let Some(existing) = inspect(shared, &desired.name).await? {
+            let labels = existing.labels.unwrap_or_default();
+            if labels.get(label::NETWORK) == Some(&desired.id.to_string()) {
+                continue;
+            }
+            if !labels.contains_key(ENGINE_LOCAL_LABEL) {
+                return Err(EngineNetworkError::NameTaken(desired.name.clone()));
+            }
+            // An older network with the same name.
+            if !remove(shared, &desired.name).await? {
+                return Err(EngineNetworkError::Outdated(desired.name.clone()));
+            }
+        }
+        let from = config_name(&desired.spec);
+        let config = match from {
+            None => None,
+            Some(name) => match inspect(shared, name).await? {
+                Some(config) => Some(config),
+                None => {
+                    return Err(EngineNetworkError::NoConfig(
+                        desired.name.clone(),
+                        name.to_owned(),
+                    ));
+                }
+            },
+        };
+        let request = request(shared.owner, desired, config)
+            .map_err(|error| CallError::BadResponse(error.to_string()))?;
+        shared
+            .engine
+            .call("create a network", WRITE_TIMEOUT, |docker| async move {
+                docker.create_network(request).await
+            })
+            .await?;
+    }
+    Ok(())
+}
+
+/// Returns the name of the config-only network that a network spec refers to.
+pub fn config_name(spec: &Value) -> Option<&str> {
+    spec["ConfigFrom"]["Network"].as_str().filter(|name| !name.is_empty())
+}
+
+/// Builds the create request from the config-only network, or from the cluster network's spec if there is none.
+pub fn request(
+    owner: Owner,
+    desired: &EngineLocalNetwork,
+    config: Option<NetworkInspect>,
+) -> Result<NetworkCreateRequest, serde_json::Error> {
+    let from_spec: NetworkCreateRequest = serde_json::from_value((*desired.spec).clone())?;
+    let mut request = match config {
+        None => from_spec,
+        Some(config) => NetworkCreateRequest {
+            driver: from_spec.driver,
+            ipam: config.ipam,
+            options: config.options,
+            internal: config.internal,
+            enable_ipv6: config.enable_ipv6,
+            ..NetworkCreateRequest::default()
+        },
+    };
+    request.name.clone_from(&desired.name);
+    // The network is local to this engine. `Attachable` applies only to the cluster network.
+    (request.scope, request.attachable, request.config_from) = (None, None, None);
+    request.labels = Some(HashMap::from([
+        (label::NODE.to_owned(), owner.node.to_string()),
+        (label::CLUSTER.to_owned(), owner.cluster.to_string()),
+        (label::NETWORK.to_owned(), desired.id.to_string()),
+        (STANDARD_LABEL.to_owned(), String::new()),
+        (ENGINE_LOCAL_LABEL.to_owned(), String::new()),
+    ]));
+    Ok(request)
+}
+
+/// Returns the attachment to the first engine-local network, if the task has no overlay network.
+pub(super) fn first_attachment(task: &StartTask) -> Option<NetworkingConfig> {
+    let first = task.local_networks.first().filter(|_| task.networks.is_empty())?;
+    let endpoints = HashMap::from([(first.name.clone(), endpoint(task))]);
+    Some(NetworkingConfig { endpoints_config: Some(endpoints) })
+}
+
+/// Attaches a created container to its remaining engine-local networks.
+pub(super) async fn connect_others(
+    shared: &RuntimeState,
+    container: &str,
+    task: &StartTask,
+) -> Result<(), CallError> {
+    let already_attached = usize::from(task.networks.is_empty());
+    for network in task.local_networks.iter().skip(already_attached) {
+        connect(shared, container, &network.name, endpoint(task)).await?;
+    }
+    Ok(())
+}
+
+/// Adds the service name as an alias, which the engine's DNS resolves on this host only.
+fn endpoint(task: &StartTask) -> EndpointSettings {
+    EndpointSettings {
+        aliases: Some(vec![task.service_name.clone()]),
+        ..EndpointSettings::default()
+    }
+}
+
+/// Removes the engine-local networks that nothing is attached to.
+pub(super) async fn remove_unused(shared: &RuntimeState) {
+    let mut names = shared.networks.engine_local.lock().await;
+    if !shared.starting().is_empty() {
+        // A starting container may be about to attach. Its detach triggers another check.
+        return;
+    }
+    let mut labels = owner_filter(shared.owner);
+    labels.push(ENGINE_LOCAL_LABEL.to_owned());
+    let filters = HashMap::from([("label", labels)]);
+    let options = ListNetworksOptionsBuilder::default().filters(&filters).build();
+    let listed = shared
+        .engine
+        .call("list networks", READ_TIMEOUT, |docker| async move {
+            docker.list_networks(Some(options)).await
+        })
+        .await;
+    for name in listed.into_iter().flatten().filter_map(|network| network.name) {
+        let existing = inspect(shared, &name).await.ok().flatten();
+        let unused =
+            existing.is_some_and(|existing| existing.containers.is_none_or(|all| all.is_empty()));
+        if !unused {
+            names.insert(name);
+            continue;
+        }
+        match remove(shared, &name).await {
+            Ok(true) => drop(names.remove(&name)),
+            Ok(false) => drop(names.insert(name)),
+            Err(error) => {
+                tracing::debug!(name, %error, "cannot remove an unused network")
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use membership::id::{ClusterId, NetworkId, NodeId};
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn request_copies_the_config_only_network() {
+        let owner = Owner { cluster: ClusterId(7), node: NodeId(8) };
+        let spec = json!({
+            "Name": "lan", "Driver": "macvlan", "Scope": "swarm", "Attachable": true,
+            "ConfigFrom": {"Network": "part"}, "IPAM": {"Driver": "default", "Config": []},
+        });
+        let desired =
+            EngineLocalNetwork { id: NetworkId(5), name: "lan".to_owned(), spec: Arc::new(spec) };
+        assert_eq!(config_name(&desired.spec), Some("part"));
+        let config = json!({
+            "Name": "part", "Driver": "null", "ConfigOnly": true, "Options": {"parent": "eth0"},
+            "IPAM": {"Config": [{"Subnet": "10.0.0.0/24", "IPRange": "10.0.0.144/28"}]},
+        });
+        let created = request(owner, &desired, serde_json::from_value(config).unwrap()).unwrap();
+        let created = serde_json::to_value(created).unwrap();
+        assert_eq!((&created["Name"], &created["Driver"]), (&json!("lan"), &json!("macvlan")));
+        assert_eq!(created["Options"], json!({"parent": "eth0"}));
+        assert_eq!(created["IPAM"]["Config"][0]["IPRange"], "10.0.0.144/28");
+        assert_eq!(created["Labels"][label::NETWORK], NetworkId(5).to_string());
+        for label in ["shoal.network.local", "shoal.network.apart"] {
+            assert_eq!(created["Labels"][label], "", "{label}");
+        }
+        assert!(created["ConfigFrom"].is_null() && created["Scope"].is_null(), "{created}");
+    }
+}

@@ -1,0 +1,158 @@
+//! Streams a task's logs as frames for the API. The lines of an init container or a sidecar begin with its name.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bollard::container::LogOutput;
+use bollard::query_parameters::LogsOptionsBuilder;
+use futures_util::StreamExt;
+use futures_util::future::try_join_all;
+use membership::id::TaskId;
+use shoal_engine::CallError;
+use shoal_engine::logs::{LogOptions, LogSource, LogStream, LogsUnavailable};
+use shoal_system::rfc3339;
+
+use super::auxiliary::{self, Role};
+use super::{RuntimeState, observe};
+use crate::frames::{self, FrameSender};
+
+const START_POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+pub(super) fn logs(shared: Arc<RuntimeState>, task: TaskId, options: LogOptions) -> LogStream {
+    frames::stream(move |frames| async move {
+        if let Err(reason) = read(&shared, task, &options, &frames).await {
+            frames.send(Err(reason)).await;
+        }
+    })
+}
+
+fn unavailable(task: TaskId, error: &CallError) -> LogsUnavailable {
+    LogsUnavailable(format!("the logs of task {task} cannot be read: {error}"))
+}
+
+async fn read(
+    shared: &RuntimeState,
+    task: TaskId,
+    options: &LogOptions,
+    frames: &FrameSender,
+) -> Result<(), LogsUnavailable> {
+    let unavailable = |error| unavailable(task, &error);
+    let Some(container) = observe::of_task(shared, task).await.map_err(unavailable)? else {
+        return Err(LogsUnavailable(format!(
+            "the container of task {task} no longer exists: its logs were removed with it"
+        )));
+    };
+    let Some(lifecycle) = shared.lifecycles.get(task).filter(|it| it.has_auxiliaries()) else {
+        return read_container(shared, task, (&container, ""), options, frames).await;
+    };
+    let Some(found) = observe::inspect(shared, &container).await.map_err(unavailable)? else {
+        return Ok(());
+    };
+    let of_role = |role: Role| {
+        let all = role.of(&lifecycle).iter().enumerate();
+        Vec::from_iter(all.map(|(index, it)| {
+            (auxiliary::name_at(&found, &lifecycle, role, index), format!("[{}] ", it.name))
+        }))
+    };
+    let read_one = |(name, prefix): (String, String)| async move {
+        // A container that has not started has no log to follow yet, and one that was pruned has none any more.
+        loop {
+            match auxiliary::has_started(shared, &name).await {
+                Ok(true) => {
+                    return read_container(shared, task, (&name, &prefix), options, frames).await;
+                }
+                Ok(false) if options.follow => {}
+                Err(error) if !error.is_missing() => return Err(unavailable(error)),
+                _ => return Ok(()),
+            }
+            if tokio::time::timeout(START_POLL_INTERVAL, frames.closed()).await.is_ok() {
+                return Ok(());
+            }
+        }
+    };
+    for init in of_role(Role::Init) {
+        read_one(init).await?;
+    }
+    try_join_all(
+        [(container, String::new())].into_iter().chain(of_role(Role::Sidecar)).map(read_one),
+    )
+    .await
+    .map(drop)
+}
+
+/// Sends the log of one container, with a prefix before each line.
+async fn read_container(
+    shared: &RuntimeState,
+    task: TaskId,
+    (container, prefix): (&str, &str),
+    options: &LogOptions,
+    frames: &FrameSender,
+) -> Result<(), LogsUnavailable> {
+    let unavailable = |error| unavailable(task, &error);
+    // The engine filters by whole seconds. Lines outside the exact window are dropped below.
+    let seconds = |ms: u64| i32::try_from(ms / 1000).unwrap_or(i32::MAX);
+    let mut query = LogsOptionsBuilder::default()
+        .follow(options.follow)
+        .stdout(options.stdout)
+        .stderr(options.stderr)
+        .timestamps(true)
+        .tail(&options.tail.map_or_else(|| "all".to_owned(), |n| n.to_string()));
+    if let Some(since) = options.since {
+        query = query.since(seconds(since.0));
+    }
+    if let Some(until) = options.until {
+        query = query.until(seconds(until.0.saturating_add(999)));
+    }
+    let docker = shared.engine.client.typed().map_err(unavailable)?;
+    let mut lines = std::pin::pin!(docker.logs(container, Some(query.build())));
+    let mut lost = std::pin::pin!(shared.engine.lost());
+    let window = Window {
+        since: options.since.map(rfc3339::with_nanos),
+        until: options.until.map(rfc3339::with_nanos),
+    };
+    loop {
+        let output = tokio::select! {
+            error = &mut lost => return Err(unavailable(error)),
+            () = frames.closed() => return Ok(()),
+            line = lines.next() => match line {
+                None => return Ok(()),
+                Some(line) => line.map_err(|e| unavailable(CallError::from_bollard(e)))?,
+            },
+        };
+        let Some((source, timestamp, line)) = split(output) else { continue };
+        if !window.contains(&timestamp) {
+            continue;
+        }
+        let line =
+            if prefix.is_empty() { line } else { [prefix.as_bytes(), &line].concat().into() };
+        if !frames.line(source, &timestamp, &line).await {
+            return Ok(());
+        }
+    }
+}
+
+/// A time range as fixed-width timestamps, which sort chronologically.
+struct Window {
+    since: Option<String>,
+    until: Option<String>,
+}
+
+impl Window {
+    fn contains(&self, timestamp: &str) -> bool {
+        self.since.as_deref().is_none_or(|since| timestamp >= since)
+            && self.until.as_deref().is_none_or(|until| timestamp <= until)
+    }
+}
+
+fn split(output: LogOutput) -> Option<(LogSource, String, bytes::Bytes)> {
+    let (source, message) = match output {
+        LogOutput::StdOut { message } => (LogSource::Stdout, message),
+        LogOutput::StdErr { message } => (LogSource::Stderr, message),
+        LogOutput::Console { message } => (LogSource::Console, message),
+        LogOutput::StdIn { .. } => return None,
+    };
+    // The engine prefixes each line with a timestamp and a space.
+    let end = message.iter().take(64).position(|byte| *byte == b' ')?;
+    let timestamp = std::str::from_utf8(&message[..end]).ok()?.to_owned();
+    Some((source, timestamp, message.slice(end + 1..)))
+}

@@ -1,0 +1,232 @@
+//! The production runtime, which runs tasks as containers on the local Docker engine.
+//!
+//! Each action runs in its own Tokio task: [`create`] translates the spec into a request, [`start`] and [`stop`] make
+//! the calls, and [`image`] fetches missing images. A background task, [`watch`], follows the engine's events and
+//! heartbeat. Every report about a container is a fresh, complete inspection ([`observe`]) and never the event itself,
+//! so reports may be repeated or skipped and the latest is always correct. Only a container that was just started is
+//! reported without an inspection ([`started`]).
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex, OnceLock, Weak};
+
+use async_trait::async_trait;
+use membership::id::TaskId;
+use shoal_engine::logs::{LogOptions, LogStream};
+use shoal_engine::{CallError, DockerClient};
+use shoal_images::Images;
+use shoal_model::io::runtime::{ActionId, ActionResult, RuntimeAction};
+use shoal_system::lock::locked;
+use shoal_volumes::Fence;
+use tokio::sync::mpsc;
+
+use self::engine::Engine;
+use self::image::Pulls;
+use self::observe::{ContainerCache, ReportOrder};
+use self::started::HealthCheckCache;
+use super::admission::{self, ActionLimiter};
+use super::reports::Reports;
+use super::{HostError, HostInfo, MemoryFiles, Owner, Report, Runtime};
+
+mod auxiliary;
+mod composition;
+mod create;
+mod engine;
+pub mod engine_local;
+mod health;
+mod host;
+mod image;
+mod interruption;
+mod launch;
+mod lifecycle;
+mod logs;
+mod network_spec;
+mod networks;
+mod observe;
+mod priority;
+mod probes;
+mod refresh;
+mod secret_driver;
+mod standalone;
+mod start;
+mod started;
+mod stop;
+mod subpaths;
+mod volume_setup;
+mod watch;
+
+/// State shared by the runtime's Tokio tasks.
+#[derive(Debug)]
+struct RuntimeState {
+    /// For background work that a report starts.
+    this: Weak<Self>,
+    owner: Owner,
+    /// Whether services may run privileged or use this host's devices.
+    allow_privileged: bool,
+    engine: Engine,
+    reports: Reports,
+    limiter: ActionLimiter,
+    order: ReportOrder,
+    pulls: Pulls,
+    health_checks: HealthCheckCache,
+    cache: ContainerCache,
+    lifecycles: lifecycle::Lifecycles,
+    stop_signals: interruption::StopSignals,
+    /// Tasks that are being started. The start action reports their state, so the engine's `start` event needs no
+    /// inspection. The value is true if another event has arrived, in which case an inspection follows the start.
+    starting: Mutex<BTreeMap<TaskId, bool>>,
+    files: Arc<MemoryFiles>,
+    /// The socket that replaces the engine's socket in services' mounts, if any.
+    api_socket: OnceLock<PathBuf>,
+    networks: networks::Networks,
+    standalone: standalone::StandaloneWatcher,
+    /// Peer-to-peer image distribution, set once the node is in a cluster.
+    images: OnceLock<Arc<Images>>,
+    fence: OnceLock<Fence>,
+}
+
+impl RuntimeState {
+    fn starting(&self) -> std::sync::MutexGuard<'_, BTreeMap<TaskId, bool>> {
+        // No code panics while holding this lock.
+        locked(&self.starting)
+    }
+}
+
+/// A runtime backed by the Docker engine at a Unix socket.
+#[derive(Debug)]
+pub struct DockerRuntime {
+    shared: Arc<RuntimeState>,
+    watch: tokio::task::JoinHandle<()>,
+}
+
+impl DockerRuntime {
+    /// Starts watching the engine for the containers of `owner`. The engine need not be running yet: the
+    /// first report is `EngineBack` or `EngineLost`. Must be called inside a Tokio runtime.
+    pub fn start(
+        client: DockerClient,
+        owner: Owner,
+        allow_privileged: bool,
+        files: MemoryFiles,
+    ) -> (Self, mpsc::Receiver<Report>) {
+        let (reports, receiver) = Reports::new();
+        let shared = Arc::new_cyclic(|this| RuntimeState {
+            this: Weak::clone(this),
+            lifecycles: lifecycle::Lifecycles::default(),
+            owner,
+            allow_privileged,
+            engine: Engine::new(client),
+            reports,
+            limiter: ActionLimiter::new(),
+            order: ReportOrder::new(),
+            pulls: Pulls::new(),
+            health_checks: HealthCheckCache::default(),
+            cache: ContainerCache::default(),
+            stop_signals: interruption::StopSignals::default(),
+            files: Arc::new(files),
+            starting: Mutex::default(),
+            api_socket: OnceLock::new(),
+            networks: networks::Networks::default(),
+            standalone: standalone::StandaloneWatcher::default(),
+            images: OnceLock::new(),
+            fence: OnceLock::new(),
+        });
+        let watched = shared.clone();
+        let watch = tokio::spawn(async move {
+            tokio::join!(watch::run(&watched), standalone::run(&watched));
+        });
+        (Self { shared, watch }, receiver)
+    }
+
+    /// Enables lease enforcement. Must be called once, before the first action.
+    pub fn set_fence(&self, fence: Fence) {
+        let _ = self.shared.fence.set(fence);
+    }
+
+    /// Makes services that mount the engine's socket get the socket at `api` instead.
+    pub fn set_api_socket(&self, api: PathBuf) {
+        // The path does not change while the process runs.
+        let _ = self.shared.api_socket.set(api);
+    }
+}
+
+impl Drop for DockerRuntime {
+    fn drop(&mut self) {
+        self.watch.abort();
+    }
+}
+
+#[async_trait]
+impl Runtime for DockerRuntime {
+    fn act(&self, id: ActionId, action: RuntimeAction) {
+        let shared = self.shared.clone();
+        let Some(queue_permit) = shared.limiter.try_enqueue() else {
+            let result = admission::queue_full_result(&action);
+            tokio::spawn(async move { shared.reports.done(id, result).await });
+            return;
+        };
+        tokio::spawn(async move {
+            let permit = shared.limiter.acquire(&action).await;
+            match action {
+                RuntimeAction::Start(task) => start::start(&shared, id, &task, permit).await,
+                RuntimeAction::Prepare { task, template_json, registry_auth } => {
+                    let auth = registry_auth.as_ref();
+                    let result = start::prepare(&shared, task, &template_json, auth).await;
+                    shared.reports.done(id, result).await;
+                }
+                RuntimeAction::Stop { task, container, grace, retain } => {
+                    let result = stop::stop(&shared, task, &container, grace, retain).await;
+                    shared.reports.done(id, result).await;
+                }
+                RuntimeAction::Remove { task, container } => {
+                    let result = stop::remove(&shared, task, &container).await;
+                    shared.reports.done(id, result).await;
+                }
+                RuntimeAction::Refresh { task, container, files } => {
+                    let result = refresh::refresh(&shared, task, &container, &files).await;
+                    shared.reports.done(id, result).await;
+                }
+                RuntimeAction::List => observe::list(&shared, id).await,
+                RuntimeAction::Networks { desired } => {
+                    let result = networks::reconcile(&shared, desired.as_deref()).await;
+                    engine_local::remove_unused(&shared).await;
+                    shared.reports.done(id, result).await;
+                    shared.standalone.request_rescan();
+                }
+            }
+            drop(queue_permit);
+        });
+    }
+
+    async fn host(&self) -> Result<HostInfo, HostError> {
+        host::host(&self.shared.engine).await
+    }
+
+    fn logs(&self, task: TaskId, options: LogOptions) -> LogStream {
+        logs::logs(self.shared.clone(), task, options)
+    }
+
+    fn set_advertised_address(&self, address: IpAddr) {
+        // The address does not change while the process runs.
+        let _ = self.shared.networks.address.set(address);
+    }
+
+    fn share_images(&self, images: Arc<Images>) {
+        // Set only once: a node that moves to another cluster creates a new runtime.
+        let _ = self.shared.images.set(images);
+    }
+
+    async fn leave_networks(&self) -> Vec<String> {
+        networks::leave(&self.shared).await
+    }
+
+    fn name(&self) -> &'static str {
+        "docker"
+    }
+}
+
+/// Builds the result of a stop whose engine call failed.
+fn stop_failed(container: &str, error: &CallError) -> ActionResult {
+    let message = format!("{container} may still be running: {error}");
+    ActionResult::StopFailed { message }
+}

@@ -1,0 +1,429 @@
+//! Inspects containers, individually after an event or all at once for a resync.
+//!
+//! Reports about a container must arrive in the order of their inspections, or stale state would overwrite newer state.
+//! Each inspection and its report therefore happen under a lock ([`ReportOrder`]). A full listing takes a while, so
+//! containers that change during it are inspected again afterwards.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::hash::{DefaultHasher, Hash, Hasher};
+use std::sync::Mutex;
+
+use bollard::models::{
+    ContainerInspectResponse, ContainerStateStatusEnum, ContainerSummary,
+    ContainerSummaryStateEnum, HealthStatusEnum,
+};
+use bollard::query_parameters::ListContainersOptionsBuilder;
+use futures_util::{StreamExt, stream};
+use membership::id::TaskId;
+use membership::time::{Millis, Wall};
+use shoal_engine::{CallError, READ_TIMEOUT};
+use shoal_model::io::runtime::{
+    ActionId, ActionResult, ContainerHealth, ContainerState, ObservedContainer, RuntimeEvent,
+    STOPPING_SUFFIX, label,
+};
+use shoal_model::slot::{PortStatus, Protocol};
+use shoal_system::lock::locked;
+use shoal_volumes::Fence;
+
+use super::{RuntimeState, auxiliary, health, interruption, lifecycle};
+use crate::{Owner, ownership};
+
+/// Maximum number of concurrent inspections during a listing.
+const MAX_CONCURRENT_INSPECTS: usize = 8;
+
+/// Number of ordering locks. Containers share them by hash, and a collision only causes a short wait.
+const LOCKS: usize = 64;
+
+#[derive(Debug)]
+pub(super) struct ReportOrder {
+    locks: Vec<tokio::sync::Mutex<()>>,
+    /// Containers that changed during the current listing; `None` if no listing is in progress.
+    touched: Mutex<Option<BTreeMap<String, TaskId>>>,
+}
+
+impl ReportOrder {
+    pub(super) fn new() -> Self {
+        Self {
+            locks: (0..LOCKS).map(|_| tokio::sync::Mutex::new(())).collect(),
+            touched: Mutex::new(None),
+        }
+    }
+
+    /// Takes the lock that must be held from before inspecting `container` until after reporting it.
+    pub(super) async fn lock(
+        &self,
+        container: &str,
+        task: TaskId,
+    ) -> tokio::sync::MutexGuard<'_, ()> {
+        let mut hasher = DefaultHasher::new();
+        container.hash(&mut hasher);
+        // The remainder is below LOCKS.
+        let guard = self.locks[(hasher.finish() % LOCKS as u64) as usize].lock().await;
+        if let Some(touched) = self.touched().as_mut() {
+            touched.insert(container.to_owned(), task);
+        }
+        guard
+    }
+
+    fn touched(&self) -> std::sync::MutexGuard<'_, Option<BTreeMap<String, TaskId>>> {
+        // No code panics while holding this lock.
+        locked(&self.touched)
+    }
+}
+
+/// The latest inspection of each running container. A listing has enough detail to show that nothing changed, so the
+/// periodic resync costs one call instead of one per container.
+#[derive(Debug, Default)]
+pub(super) struct ContainerCache(Mutex<BTreeMap<String, CachedContainer>>);
+
+#[derive(Debug)]
+struct CachedContainer {
+    found: ObservedContainer,
+    /// The engine reports it as unhealthy, but the failures are attributed to freezing.
+    is_excused: bool,
+}
+
+impl ContainerCache {
+    fn running(&self) -> std::sync::MutexGuard<'_, BTreeMap<String, CachedContainer>> {
+        // No code panics while holding this lock.
+        locked(&self.0)
+    }
+
+    fn update(&self, container: &str, found: Option<&ObservedContainer>, is_excused: bool) {
+        let running = found.filter(|found| matches!(found.state, ContainerState::Running { .. }));
+        match running {
+            // Key by ID, even if the container was inspected by name.
+            Some(found) => {
+                let cached = CachedContainer { found: found.clone(), is_excused };
+                self.running().insert(found.container.clone(), cached);
+            }
+            None => drop(self.running().remove(container)),
+        }
+    }
+
+    /// Containers that have to be polled: the engine sends no event when an unhealthy container fails another check.
+    pub(super) fn excused(&self) -> Vec<(String, TaskId)> {
+        let running = self.running();
+        let excused = running.iter().filter(|(_, cached)| cached.is_excused);
+        excused.map(|(id, cached)| (id.clone(), cached.found.task)).collect()
+    }
+
+    fn retain_listed(&self, listed: &[ContainerSummary]) {
+        let ids: BTreeSet<&str> = listed.iter().filter_map(|one| one.id.as_deref()).collect();
+        self.running().retain(|id, _| ids.contains(id.as_str()));
+    }
+
+    /// Returns the cached inspection if the listing shows the container in the same state.
+    fn get_unchanged(&self, id: &str, listed: &ContainerSummary) -> Option<ObservedContainer> {
+        if listed.state != Some(ContainerSummaryStateEnum::RUNNING) {
+            return None;
+        }
+        let health = listed_health(listed.status.as_deref().unwrap_or_default());
+        let stopping = listed.names.iter().flatten().any(|name| name.ends_with(STOPPING_SUFFIX));
+        let state = ContainerState::Running { health };
+        let running = self.running();
+        let known = running.get(id).map(|cached| &cached.found);
+        known.filter(|known| known.state == state && known.stopping == stopping).cloned()
+    }
+}
+
+/// Parses the health from a status such as "Up 5 minutes (healthy)".
+fn listed_health(status: &str) -> ContainerHealth {
+    match status.rsplit_once('(').map(|(_, health)| health) {
+        Some("healthy)") => ContainerHealth::Healthy,
+        Some("unhealthy)") => ContainerHealth::Unhealthy,
+        Some("health: starting)") => ContainerHealth::Starting,
+        _ => ContainerHealth::None,
+    }
+}
+
+/// Inspects one container and reports its state or its removal.
+pub(super) async fn observe(shared: &RuntimeState, container: &str, task: TaskId) {
+    let _order = shared.order.lock(container, task).await;
+    let inspected = match inspect(shared, container).await {
+        Ok(Some(found)) => lifecycle::summarize_unless_starting(shared, found).await.map(Some),
+        other => other,
+    };
+    match inspected {
+        Ok(Some(found)) => {
+            if matches!(found.state, ContainerState::Exited { .. }) {
+                // The container is never restarted, so its secrets can be deleted now.
+                shared.files.remove(found.task).await;
+            }
+            shared.reports.event(RuntimeEvent::Container(Box::new(found))).await;
+        }
+        Ok(None) => {}
+        Err(error) if error.is_missing() => removed(shared, container, task).await,
+        // The next event or resync retries. A lost engine is reported separately.
+        Err(error) => tracing::debug!(container, %error, "cannot inspect a container"),
+    }
+}
+
+pub(super) async fn removed(shared: &RuntimeState, container: &str, task: TaskId) {
+    // The task has not ended while a sidecar runs. The next listing retries.
+    if lifecycle::remove_auxiliaries(shared, task, None).await.is_err() {
+        return;
+    }
+    shared.lifecycles.forget(task);
+    let container = container.to_owned();
+    shared.reports.event(RuntimeEvent::Removed { task, container }).await;
+}
+
+pub(super) async fn inspect_raw(
+    shared: &RuntimeState,
+    container: &str,
+) -> Result<ContainerInspectResponse, CallError> {
+    shared
+        .engine
+        .call("inspect a container", READ_TIMEOUT, |docker| async move {
+            docker.inspect_container(container, None).await
+        })
+        .await
+}
+
+/// Inspects a container. Returns `None` unless it is the main container of one of this node's tasks.
+pub(super) async fn inspect(
+    shared: &RuntimeState,
+    container: &str,
+) -> Result<Option<ObservedContainer>, CallError> {
+    let inspected = inspect_raw(shared, container).await?;
+    let mut found = parse_container(shared.owner, inspected.clone());
+    let mut is_excused = false;
+    if let Some(found) = &mut found {
+        shared.lifecycles.note(found.task, &inspected);
+        match &mut found.state {
+            ContainerState::Exited { .. } => {
+                found.interrupted = interruption::was_interrupted(shared, &inspected).await?;
+            }
+            ContainerState::Running { health } if *health == ContainerHealth::Unhealthy => {
+                is_excused = health::failed_by_freezing(&inspected, !found.volumes.is_empty());
+                if is_excused {
+                    *health = ContainerHealth::Starting;
+                }
+            }
+            _ => {}
+        }
+    }
+    shared.cache.update(container, found.as_ref(), is_excused);
+    Ok(found)
+}
+
+/// Handles [`shoal_model::io::runtime::RuntimeAction::List`].
+pub(super) async fn list(shared: &RuntimeState, id: ActionId) {
+    // Collect these before listing: a task that has files and is not starting is then either listed or gone.
+    let mut with_files = shared.files.tasks();
+    with_files.retain(|task| !shared.starting().contains_key(task));
+    let mut supervised = shared.lifecycles.tasks();
+    supervised.retain(|task| !shared.starting().contains_key(task));
+    *shared.order.touched() = Some(BTreeMap::new());
+    let result = match inspect_all(shared).await {
+        Ok(found) => {
+            let ended = |f: &ObservedContainer| matches!(f.state, ContainerState::Exited { .. });
+            let live: BTreeSet<TaskId> =
+                found.iter().filter(|f| !ended(f)).map(|f| f.task).collect();
+            for task in with_files.into_iter().filter(|task| !live.contains(task)) {
+                shared.files.remove(task).await;
+            }
+            let listed: BTreeSet<TaskId> = found.iter().map(|it| it.task).collect();
+            supervised
+                .into_iter()
+                .filter(|task| !listed.contains(task))
+                .for_each(|task| shared.lifecycles.forget(task));
+            ActionResult::Listed(found)
+        }
+        Err(error) => {
+            ActionResult::ListFailed { message: format!("cannot list containers: {error}") }
+        }
+    };
+    shared.reports.done(id, result).await;
+    let touched = shared.order.touched().take().unwrap_or_default();
+    for (container, task) in touched {
+        observe(shared, &container, task).await;
+    }
+}
+
+/// Returns the label filter for this node's and this cluster's ID.
+pub(super) fn owner_filter(owner: Owner) -> Vec<String> {
+    vec![format!("{}={}", label::NODE, owner.node), format!("{}={}", label::CLUSTER, owner.cluster)]
+}
+
+/// Finds a task's container by its labels.
+pub(super) async fn of_task(
+    shared: &RuntimeState,
+    task: TaskId,
+) -> Result<Option<String>, CallError> {
+    let mut labels = owner_filter(shared.owner);
+    labels.push(format!("{}={task}", label::SWARM_TASK_ID));
+    let filters = HashMap::from([("label", labels)]);
+    let options = ListContainersOptionsBuilder::default().all(true).filters(&filters).build();
+    let found = shared
+        .engine
+        .call("find a container", READ_TIMEOUT, |docker| async move {
+            docker.list_containers(Some(options)).await
+        })
+        .await?;
+    Ok(found
+        .into_iter()
+        .filter(|it| auxiliary::main_of(it.labels.as_ref()).is_none())
+        .find_map(|summary| summary.id))
+}
+
+/// Registers the listed containers for lease enforcement, and forgets those of the `known` tasks that have none.
+fn update_fence(fence: &Fence, mut known: BTreeSet<TaskId>, listed: &[ContainerSummary]) {
+    for container in listed {
+        let task = container.labels.as_ref().and_then(|labels| labels.get(label::SWARM_TASK_ID));
+        if let (Some(Ok(task)), Some(id)) = (task.map(|task| task.parse()), &container.id) {
+            fence.register(task, id);
+            known.remove(&task);
+        }
+    }
+    known.into_iter().for_each(|task| fence.forget(task));
+}
+
+async fn inspect_all(shared: &RuntimeState) -> Result<Vec<ObservedContainer>, CallError> {
+    // Tasks that are registered during the call may be missing from its result.
+    let registered = shared.fence.get().map(|fence| (fence, fence.tasks()));
+    let filters = HashMap::from([("label", owner_filter(shared.owner))]);
+    let options = ListContainersOptionsBuilder::default().all(true).filters(&filters).build();
+    let summaries = shared
+        .engine
+        .call("list containers", READ_TIMEOUT, |docker| async move {
+            docker.list_containers(Some(options)).await
+        })
+        .await?;
+    shared.cache.retain_listed(&summaries);
+    if let Some((fence, tasks)) = registered {
+        update_fence(fence, tasks, &summaries);
+    }
+    let (auxiliaries, summaries): (Vec<_>, Vec<_>) =
+        summaries.into_iter().partition(|it| auxiliary::main_of(it.labels.as_ref()).is_some());
+    // Their main container was removed while shoal was not running.
+    let mains: BTreeSet<&String> = summaries.iter().filter_map(|it| it.id.as_ref()).collect();
+    let is_orphan = |it: &&ContainerSummary| {
+        auxiliary::main_of(it.labels.as_ref()).is_some_and(|main| !mains.contains(main))
+    };
+    let orphans: Vec<String> =
+        auxiliaries.iter().filter(is_orphan).filter_map(|it| it.id.clone()).collect();
+    for id in orphans {
+        if let Err(error) = super::stop::delete(shared, &id).await {
+            tracing::warn!(container = id, %error, "cannot remove a container of a task that no longer exists");
+        }
+    }
+    let inspections = stream::iter(summaries.into_iter().filter_map(|summary| {
+        let id = summary.id.clone()?;
+        Some(async move {
+            let found = match shared.cache.get_unchanged(&id, &summary) {
+                Some(known) => Some(known),
+                None => inspect(shared, &id).await?,
+            };
+            match found {
+                Some(found) => lifecycle::summarize_unless_starting(shared, found).await.map(Some),
+                None => Ok(None),
+            }
+        })
+    }));
+    let inspections = inspections.buffered(MAX_CONCURRENT_INSPECTS);
+    let inspections = inspections.collect::<Vec<_>>().await;
+    let mut all = Vec::new();
+    for result in inspections {
+        match result {
+            Ok(found) => all.extend(found),
+            Err(error) if error.is_missing() => {}
+            // A partial list would imply that the other containers are gone.
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(all)
+}
+
+fn parse_container(owner: Owner, inspected: ContainerInspectResponse) -> Option<ObservedContainer> {
+    let id = inspected.id?;
+    let config = inspected.config.unwrap_or_default();
+    let labels = config.labels.unwrap_or_default();
+    if auxiliary::main_of(Some(&labels)).is_some() {
+        return None;
+    }
+    let mut found = match ownership::read(owner, &id, |name| labels.get(name).cloned()) {
+        Ok(found) => found,
+        Err(reason) => {
+            tracing::warn!(container = %id, %reason, "ignoring a container");
+            return None;
+        }
+    };
+    let state = inspected.state.unwrap_or_default();
+    found.stopping = inspected.name.is_some_and(|name| name.ends_with(STOPPING_SUFFIX));
+    found.started = state.started_at.as_deref().and_then(engine_time);
+    found.stop_grace = stop_grace(config.stop_timeout);
+    found.volumes = inspected.mounts.into_iter().flatten().filter_map(|it| it.name).collect();
+    found.pid = state.pid.and_then(|pid| u32::try_from(pid).ok()).filter(|pid| *pid != 0);
+    found.state = container_state(state);
+    let ports = inspected.network_settings.and_then(|network| network.ports).unwrap_or_default();
+    found.ports = ports
+        .into_iter()
+        .filter_map(|(port, bindings)| Some((port, bindings?)))
+        .flat_map(|(port, bindings)| {
+            let hosts = bindings.into_iter().filter_map(|b| b.host_port?.parse().ok());
+            hosts.filter_map(move |host| port_status(&port, host)).collect::<Vec<_>>()
+        })
+        .collect();
+    // Merge the IPv4 and IPv6 bindings of each port.
+    found.ports.sort();
+    found.ports.dedup();
+    Some(found)
+}
+
+/// Converts the engine's `StopTimeout`, which is in seconds.
+pub(super) fn stop_grace(timeout: Option<i64>) -> Option<Millis> {
+    u64::try_from(timeout?).ok().map(|secs| Millis(1_000) * secs)
+}
+
+/// Parses an engine timestamp. Returns `None` for year 1, which Docker reports for a container that never started.
+pub(super) fn engine_time(text: &str) -> Option<Wall> {
+    let nanos = shoal_system::rfc3339::parse(text)?;
+    u64::try_from(nanos / 1_000_000).ok().filter(|ms| *ms > 0).map(Wall)
+}
+
+fn container_state(state: bollard::models::ContainerState) -> ContainerState {
+    use ContainerStateStatusEnum as Status;
+    let health = match state.health.and_then(|health| health.status) {
+        Some(HealthStatusEnum::STARTING) => ContainerHealth::Starting,
+        Some(HealthStatusEnum::HEALTHY) => ContainerHealth::Healthy,
+        Some(HealthStatusEnum::UNHEALTHY) => ContainerHealth::Unhealthy,
+        Some(HealthStatusEnum::NONE | HealthStatusEnum::EMPTY) | None => ContainerHealth::None,
+    };
+    match state.status {
+        Some(Status::CREATED | Status::EMPTY) | None => ContainerState::Created,
+        Some(Status::PAUSED) => ContainerState::Paused,
+        Some(Status::RUNNING | Status::RESTARTING) => ContainerState::Running { health },
+        Some(_) => ContainerState::Exited {
+            code: state.exit_code.and_then(|code| i32::try_from(code).ok()).unwrap_or(-1),
+            out_of_memory: state.oom_killed.unwrap_or(false),
+        },
+    }
+}
+
+/// Builds a port status from a key such as `80/tcp` and the host port.
+fn port_status(port: &str, published: u16) -> Option<PortStatus> {
+    let (target, protocol) = port.split_once('/')?;
+    let protocol = match protocol {
+        "tcp" => Protocol::Tcp,
+        "udp" => Protocol::Udp,
+        "sctp" => Protocol::Sctp,
+        _ => return None,
+    };
+    Some(PortStatus { protocol, target: target.parse().ok()?, published })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn health_is_parsed_from_the_listing_status() {
+        let of = listed_health;
+        assert_eq!(of("Up 5 minutes"), ContainerHealth::None);
+        assert_eq!(of("Up 5 minutes (healthy)"), ContainerHealth::Healthy);
+        assert_eq!(of("Up About a minute (unhealthy)"), ContainerHealth::Unhealthy);
+        assert_eq!(of("Up 1 second (health: starting)"), ContainerHealth::Starting);
+    }
+}

@@ -1,0 +1,459 @@
+//! Creates and starts a container. An earlier attempt may already have done either step.
+//!
+//! The container name is unique on the host and acts as a lock. If the same task already holds the name, this attempt
+//! resumes from where the earlier attempt stopped.
+
+use std::time::Duration;
+
+use bollard::models::ContainerCreateBody;
+use bollard::query_parameters::CreateContainerOptionsBuilder;
+use membership::id::TaskId;
+use shoal_engine::{CallError, WRITE_TIMEOUT};
+use shoal_model::io::runtime::{
+    ActionId, ActionResult, ContainerState, ObservedContainer, RuntimeEvent, StartFailure,
+    StartTask,
+};
+use shoal_model::spec::lifecycle::Lifecycle;
+use shoal_model::spec::registry_auth::RegistryAuth;
+use shoal_model::spec::schema::TaskTemplate;
+use tokio::sync::OwnedSemaphorePermit;
+
+use super::composition::Composer;
+use super::image::ImageError;
+use super::networks::{self, EngineNetworkError};
+use super::started::CreateParams;
+use super::subpaths::Staged;
+use super::{RuntimeState, create, engine_local, launch, lifecycle, observe, secret_driver, stop};
+use crate::FilesError;
+use crate::ownership;
+
+/// Interval between progress reports for an image fetch.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
+/// A fetch that shows no progress for this long reports what it is waiting for.
+const WAIT_NOTICE_DELAY: Duration = Duration::from_secs(5);
+
+/// A failed start.
+pub(super) struct StartError {
+    reason: StartFailure,
+    message: String,
+}
+
+impl StartError {
+    pub(super) fn new(reason: StartFailure, message: impl Into<String>) -> Self {
+        Self { reason, message: message.into() }
+    }
+
+    /// Wraps an engine error from the step `step`. An error response or an unparsable response counts as `reason`; no
+    /// response counts as `EngineUnavailable`.
+    pub(super) fn from_call(step: &str, reason: StartFailure, error: CallError) -> Self {
+        let reason = match &error {
+            CallError::Refused { .. } | CallError::BadResponse(_) | CallError::CannotFence(_) => {
+                reason
+            }
+            CallError::Unavailable(_) | CallError::Timeout { .. } | CallError::NoLease => {
+                StartFailure::EngineUnavailable
+            }
+        };
+        Self::new(reason, format!("{step}: {error}"))
+    }
+}
+
+impl From<FilesError> for StartError {
+    fn from(error: FilesError) -> Self {
+        Self::new(error.start_failure(), error.to_string())
+    }
+}
+
+/// Handles [`shoal_model::io::runtime::RuntimeAction::Start`]. `permit` is this start's concurrency permit, which is released
+/// while an image is fetched.
+pub(super) async fn start(
+    shared: &RuntimeState,
+    id: ActionId,
+    task: &StartTask,
+    permit: Option<OwnedSemaphorePermit>,
+) {
+    shared.starting().insert(task.task, false);
+    let started = Box::pin(run(shared, task, permit)).await;
+    let result = match &started {
+        Ok(started) => {
+            let _order = shared.order.lock(&started.container, task.task).await;
+            let result = match started.inferred_state(shared, task).await {
+                Some(found) => ActionResult::Started(Box::new(found)),
+                None => inspect_started(shared, &started.container).await,
+            };
+            shared.reports.done(id, result).await;
+            Some(started.container.as_str())
+        }
+        Err(StartError { reason, message }) => {
+            // An engine that did not respond may still be starting the container.
+            if *reason != StartFailure::EngineUnavailable {
+                shared.files.remove(task.task).await;
+            }
+            let message = message.clone();
+            shared.reports.done(id, ActionResult::StartFailed { reason: *reason, message }).await;
+            None
+        }
+    };
+    // Events received during the start may be newer than the reported state.
+    let needs_inspect = shared.starting().remove(&task.task).unwrap_or_default();
+    if let (Some(container), true) = (result, needs_inspect) {
+        observe::observe(shared, container, task.task).await;
+    }
+}
+
+/// A container that was started.
+struct StartedContainer {
+    container: String,
+    /// The parameters that it was created with; `None` if they do not show its state.
+    params: Option<CreateParams>,
+}
+
+impl StartedContainer {
+    async fn inferred_state(
+        &self,
+        shared: &RuntimeState,
+        task: &StartTask,
+    ) -> Option<ObservedContainer> {
+        let params = self.params.as_ref()?;
+        params.container(&self.container, task, &shared.health_checks, &shared.engine).await
+    }
+}
+
+async fn inspect_started(shared: &RuntimeState, container: &str) -> ActionResult {
+    let inspected = match observe::inspect(shared, container).await {
+        Ok(Some(found)) => lifecycle::summarize(shared, found).await.map(Some),
+        other => other,
+    };
+    match inspected {
+        Ok(Some(found)) => ActionResult::Started(Box::new(found)),
+        Ok(None) => ActionResult::StartFailed {
+            reason: StartFailure::DidNotStart,
+            message: format!("the container {container} no longer belongs to this node"),
+        },
+        Err(error) if error.is_missing() => ActionResult::StartFailed {
+            reason: StartFailure::DidNotStart,
+            message: format!("the container {container} was removed while it started"),
+        },
+        Err(error) => ActionResult::StartFailed {
+            reason: StartFailure::EngineUnavailable,
+            message: format!("{container} was started but cannot be inspected: {error}"),
+        },
+    }
+}
+
+/// Fetches the secrets that come from driver plugins, once per task.
+async fn fetch_driver_secrets(shared: &RuntimeState, task: &StartTask) -> Result<(), StartError> {
+    for file in &task.files.files {
+        let Some(driver) = &file.driver else { continue };
+        if shared.files.is_provided(task.task, file) {
+            continue;
+        }
+        let request =
+            secret_driver::build_request(&file.name, driver, &task.files, &task.template_json);
+        let result = secret_driver::fetch_secret(&shared.engine.client, driver, &request).await;
+        let bytes = result.map_err(|error| {
+            let reason = match error {
+                secret_driver::Error::Engine(_) => StartFailure::EngineUnavailable,
+                _ => StartFailure::DidNotStart,
+            };
+            StartError::new(
+                reason,
+                format!("secret {}: the plugin {} {error}", file.name, driver.plugin),
+            )
+        })?;
+        shared.files.provide(task.task, file, bytes).await?;
+    }
+    Ok(())
+}
+
+/// Creates and starts the container, skipping steps that an earlier attempt completed.
+async fn run(
+    shared: &RuntimeState,
+    task: &StartTask,
+    permit: Option<OwnedSemaphorePermit>,
+) -> Result<StartedContainer, StartError> {
+    let permit = if task.files.files.iter().any(|file| file.driver.is_some()) {
+        // Release the permit so that a slow plugin does not block other starts.
+        drop(permit);
+        fetch_driver_secrets(shared, task).await?;
+        shared.limiter.acquire_start().await
+    } else {
+        permit
+    };
+    let files = shared.files.write(task.task, &task.files).await?;
+    let mut body = create::request(shared.owner, task, &files).map_err(bad_spec)?;
+    let composer = match &task.files.composition {
+        Some(composition) => {
+            let documents = shared.files.write_directories(task.task, &task.files).await?;
+            Some(Composer { shared, task, composition, documents })
+        }
+        None => None,
+    };
+    composer.iter().try_for_each(|it| it.main(&mut body)).map_err(bad_spec)?;
+    launch::adapt_to_host(shared, task, &mut body)?;
+    let lifecycle = ownership::lifecycle(task.task, |name| task.labels.get(name));
+    let permit = match &lifecycle {
+        Some(lifecycle) => apply_lifecycle(shared, task, lifecycle, &mut body, permit).await?,
+        None => permit,
+    };
+    let _pin = shared.networks.pin(&task.networks);
+    ensure_networks(shared, task).await?;
+    let created = match create(shared, task.task, &task.name, body.clone()).await {
+        Err(error) if is_network_missing(&error) => {
+            // The network was removed externally.
+            shared.networks.clear_cache().await;
+            ensure_networks(shared, task).await?;
+            create(shared, task.task, &task.name, body.clone()).await
+        }
+        created => created,
+    };
+    let (container, _permit) = match created {
+        Ok(container) => (container, permit),
+        Err(error) if is_name_taken(&error) => match inspect_earlier_attempt(shared, task).await? {
+            EarlierAttempt::Created(container) => (container, permit),
+            EarlierAttempt::AlreadyStarted(container) => {
+                return Ok(StartedContainer { container, params: None });
+            }
+        },
+        Err(error) if is_image_missing(&error) => {
+            drop(permit);
+            body = with_image(shared, task.task, body, task.registry_auth.as_ref()).await?;
+            let permit = shared.limiter.acquire_start().await;
+            let created = create(shared, task.task, &task.name, body.clone()).await;
+            (created.map_err(not_created)?, permit)
+        }
+        Err(error) => return Err(not_created(error)),
+    };
+    let launched =
+        launch::launch(shared, task, (&container, &body), lifecycle.as_deref(), composer.as_ref());
+    if let Err(error) = launched.await {
+        // After an error response the task will never start, so remove it. Without a response it may still be starting, and the
+        // next listing finds it.
+        if error.reason != StartFailure::EngineUnavailable {
+            discard(shared, task.task, &container).await;
+        }
+        return Err(error);
+    }
+    Ok(StartedContainer {
+        container,
+        params: lifecycle.is_none().then(|| CreateParams::of(&body, task)),
+    })
+}
+
+/// Adds the variables and the group to the request. Fetches the images of the other containers first, because a task's
+/// containers are created together.
+async fn apply_lifecycle(
+    shared: &RuntimeState,
+    task: &StartTask,
+    lifecycle: &Lifecycle,
+    body: &mut ContainerCreateBody,
+    permit: Option<OwnedSemaphorePermit>,
+) -> Result<Option<OwnedSemaphorePermit>, StartError> {
+    let env = body.env.take().unwrap_or_default();
+    body.env = Some(shared.files.environment(task.task, &task.files, lifecycle, &env)?);
+    let groups = &mut body.host_config.get_or_insert_default().group_add;
+    groups.get_or_insert_default().extend(lifecycle.group.map(|it| it.to_string()));
+    if !lifecycle.has_auxiliaries() {
+        return Ok(permit);
+    }
+    drop(permit);
+    fetch_all(shared, task.task, &task.template_json, task.registry_auth.as_ref())
+        .await
+        .map_err(not_fetched)?;
+    Ok(shared.limiter.acquire_start().await)
+}
+
+pub(super) async fn create(
+    shared: &RuntimeState,
+    task: TaskId,
+    name: &str,
+    body: ContainerCreateBody,
+) -> Result<String, CallError> {
+    let _placeholders = Staged::placeholders(task, &body)?;
+    let options = CreateContainerOptionsBuilder::default().name(name).build();
+    let created = shared
+        .engine
+        .call("create a container", WRITE_TIMEOUT, |docker| async move {
+            docker.create_container(Some(options), body).await
+        })
+        .await?;
+    for warning in &created.warnings {
+        tracing::warn!(container = name, warning, "warning from the engine");
+    }
+    if let Some(fence) = shared.fence.get() {
+        fence.register(task, &created.id);
+    }
+    Ok(created.id)
+}
+
+pub(super) fn bad_spec(reason: impl ToString) -> StartError {
+    StartError::new(StartFailure::BadSpec, reason.to_string())
+}
+
+pub(super) fn not_created(error: CallError) -> StartError {
+    // A server error (status 500) may be transient, but an invalid request will fail again.
+    match error {
+        CallError::Refused { status: ..500, message } => {
+            StartError::new(StartFailure::BadSpec, message)
+        }
+        error => {
+            StartError::from_call("creating container failed", StartFailure::DidNotStart, error)
+        }
+    }
+}
+
+/// Ensures that the task's cluster networks exist on the engine.
+async fn ensure_networks(shared: &RuntimeState, task: &StartTask) -> Result<(), StartError> {
+    let failed = |error| match error {
+        EngineNetworkError::Engine(error) => {
+            StartError::from_call("creating its network failed", StartFailure::DidNotStart, error)
+        }
+        other => StartError::new(StartFailure::DidNotStart, other.to_string()),
+    };
+    for on in &task.networks {
+        networks::ensure(shared, &on.network).await.map_err(failed)?;
+    }
+    engine_local::ensure(shared, task).await.map_err(failed)
+}
+
+fn is_network_missing(error: &CallError) -> bool {
+    let text = error.to_string().to_ascii_lowercase();
+    text.contains("network") && text.contains("not found")
+}
+
+pub(super) fn is_name_taken(error: &CallError) -> bool {
+    error.is_conflict() && error.to_string().contains("already in use by container")
+}
+
+fn is_image_missing(error: &CallError) -> bool {
+    let text = error.to_string().to_ascii_lowercase();
+    error.is_missing() && (text.contains("no such image") || text.contains("manifest"))
+}
+
+/// Handles [`shoal_model::io::runtime::RuntimeAction::Prepare`] by fetching the image if it is missing.
+pub(super) async fn prepare(
+    shared: &RuntimeState,
+    task: TaskId,
+    template_json: &serde_json::Value,
+    auth: Option<&RegistryAuth>,
+) -> ActionResult {
+    let failed = match fetch_all(shared, task, template_json, auth).await {
+        Ok(()) => return ActionResult::Prepared,
+        Err(error) => not_fetched(error),
+    };
+    ActionResult::StartFailed { reason: failed.reason, message: failed.message }
+}
+
+/// Fetches the images of all of a task's containers. The credentials are sent only to the main image's registry.
+async fn fetch_all(
+    shared: &RuntimeState,
+    task: TaskId,
+    template_json: &serde_json::Value,
+    auth: Option<&RegistryAuth>,
+) -> Result<(), ImageError> {
+    let images: Vec<String> = TaskTemplate::of(template_json).images().map(str::to_owned).collect();
+    for image in &images {
+        let is_same_registry =
+            images.first().map(|main| registry_of(main)) == Some(registry_of(image));
+        fetch(shared, task, image, auth.filter(|_| is_same_registry)).await?;
+    }
+    Ok(())
+}
+
+/// The host in an image's name, as Docker reads it.
+fn registry_of(image: &str) -> &str {
+    let first = image.split_once('/').map(|(first, _)| first);
+    first
+        .filter(|it| {
+            it.contains(['.', ':']) || *it == "localhost" || it.contains(char::is_uppercase)
+        })
+        .unwrap_or("docker.io")
+}
+
+pub(super) fn not_fetched(error: ImageError) -> StartError {
+    match error {
+        ImageError::Missing(message) => StartError::new(StartFailure::NoSuchImage, message),
+        ImageError::Engine(error) => {
+            StartError::from_call("fetching the image failed", StartFailure::NoSuchImage, error)
+        }
+    }
+}
+
+/// Fetches an image and reports the progress.
+pub(super) async fn fetch(
+    shared: &RuntimeState,
+    task: TaskId,
+    image: &str,
+    auth: Option<&RegistryAuth>,
+) -> Result<String, ImageError> {
+    let mut fetching = std::pin::pin!(shared.pulls.fetch(shared, image, auth));
+    let name = image.split('@').next().unwrap_or(image);
+    let (began, mut last_reported) = (tokio::time::Instant::now(), None);
+    loop {
+        tokio::select! {
+            fetched = &mut fetching => return fetched,
+            () = tokio::time::sleep(PROGRESS_INTERVAL) => {}
+        }
+        let progress = shared.images.get().and_then(|images| images.progress(image));
+        let progress = progress.map(|text| format!("{name} from {text}")).or_else(|| {
+            (last_reported.is_none() && began.elapsed() >= WAIT_NOTICE_DELAY).then(|| {
+                format!("waiting for {name}: a registry pull is running, or the hosts that have it are busy")
+            })
+        });
+        if let Some(text) = progress.clone().filter(|_| progress != last_reported) {
+            shared.reports.event(RuntimeEvent::Fetching { task, text }).await;
+            last_reported = progress;
+        }
+    }
+}
+
+async fn with_image(
+    shared: &RuntimeState,
+    task: TaskId,
+    body: ContainerCreateBody,
+    auth: Option<&RegistryAuth>,
+) -> Result<ContainerCreateBody, StartError> {
+    let image = body.image.clone().unwrap_or_default();
+    match fetch(shared, task, &image, auth).await {
+        Ok(image) => Ok(ContainerCreateBody { image: Some(image), ..body }),
+        Err(error) => Err(not_fetched(error)),
+    }
+}
+
+/// The progress of an earlier attempt of the same task.
+enum EarlierAttempt {
+    Created(String),
+    AlreadyStarted(String),
+}
+
+async fn inspect_earlier_attempt(
+    shared: &RuntimeState,
+    task: &StartTask,
+) -> Result<EarlierAttempt, StartError> {
+    let name = &task.name;
+    match observe::inspect(shared, name).await {
+        Ok(Some(found)) if found.task == task.task => Ok(match found.state {
+            ContainerState::Created => EarlierAttempt::Created(found.container),
+            _ => EarlierAttempt::AlreadyStarted(found.container),
+        }),
+        Ok(_) => Err(StartError::new(
+            StartFailure::DidNotStart,
+            format!(
+                "a container named {name} already exists on this host and does not belong to this task: shoal does not touch it. Remove it with 'docker rm {name}'"
+            ),
+        )),
+        Err(error) => Err(StartError::from_call(
+            "inspecting an earlier attempt failed",
+            StartFailure::DidNotStart,
+            error,
+        )),
+    }
+}
+
+async fn discard(shared: &RuntimeState, task: TaskId, container: &str) {
+    if let ActionResult::StopFailed { message } =
+        stop::delete_task(shared, task, container, None).await
+    {
+        tracing::warn!(message, "cannot remove a container that failed to start");
+    }
+}

@@ -1,0 +1,215 @@
+//! Stops and removes containers. Both inspect the container first and never touch one that this node does not own.
+
+use std::time::Duration;
+
+use bollard::query_parameters::{
+    RemoveContainerOptionsBuilder, RenameContainerOptionsBuilder, StopContainerOptionsBuilder,
+};
+use membership::id::TaskId;
+use membership::time::Millis;
+use shoal_engine::{CallError, READ_TIMEOUT, WRITE_TIMEOUT};
+use shoal_model::io::runtime::{ActionResult, ContainerState, ObservedContainer, STOPPING_SUFFIX};
+
+use super::{RuntimeState, lifecycle, observe, stop_failed};
+
+/// How long to wait for a concurrent removal of the same container.
+const REMOVAL_TIMEOUT: Duration = Duration::from_secs(60);
+const REMOVAL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// Sends the container its stop signal, kills it after `grace`, and removes its files. Without `retain`, the
+/// container is removed too.
+pub(super) async fn stop(
+    shared: &RuntimeState,
+    task: TaskId,
+    container: &str,
+    grace: Millis,
+    retain: bool,
+) -> ActionResult {
+    let result = stop_container(shared, task, container, grace, retain).await;
+    if result == ActionResult::Stopped {
+        shared.files.remove(task).await;
+    }
+    result
+}
+
+async fn stop_container(
+    shared: &RuntimeState,
+    task: TaskId,
+    container: &str,
+    grace: Millis,
+    mut retain: bool,
+) -> ActionResult {
+    // The start's response, and thus the container ID, was lost. Find the container by its labels.
+    let by_label = if container.is_empty() {
+        match observe::of_task(shared, task).await {
+            Ok(Some(container)) => container,
+            Ok(None) => return ActionResult::Stopped,
+            Err(error) => return stop_failed(container, &error),
+        }
+    } else {
+        container.to_owned()
+    };
+    let container = by_label.as_str();
+    let found = match inspect_owned(shared, task, container).await {
+        Ok(Some(found)) => found,
+        Ok(None) => return ActionResult::Stopped,
+        Err(failed) => return failed,
+    };
+    retain &= mark_stopping(shared, &found).await && found.state != ContainerState::Created;
+    if found.state == ContainerState::Paused {
+        // A frozen process does not handle signals. If unpausing fails, the removal below still kills it.
+        let name = container.to_owned();
+        let thawed =
+            shared.engine.call("unpause a container", WRITE_TIMEOUT, |docker| async move {
+                docker.unpause_container(&name).await
+            });
+        if let Err(error) = thawed.await {
+            tracing::warn!(container, %error, "a paused container could not be unpaused to stop it");
+        }
+    }
+    let mut grace = Duration::from_millis(grace.0);
+    if matches!(found.state, ContainerState::Running { .. } | ContainerState::Paused) {
+        grace = lifecycle::prepare_stop(shared, &found, grace).await;
+        let began = tokio::time::Instant::now();
+        match signal_and_wait(shared, container, grace).await {
+            Ok(()) => {}
+            Err(error) if error.is_missing() => retain = false,
+            // The removal kills the container.
+            Err(error @ CallError::Refused { .. }) => {
+                tracing::warn!(container, %error, "cannot stop a container; killing it");
+                retain = false;
+            }
+            Err(error) => return stop_failed(container, &error),
+        }
+        grace = grace.saturating_sub(began.elapsed());
+    }
+    if retain && lifecycle::stop_auxiliaries(shared, task, grace).await.is_ok() {
+        return ActionResult::Stopped;
+    }
+    delete_task(shared, task, container, Some(grace)).await
+}
+
+/// Sends a container its stop signal, and kills it after `grace`.
+pub(super) async fn signal_and_wait(
+    shared: &RuntimeState,
+    container: &str,
+    grace: Duration,
+) -> Result<(), CallError> {
+    let secs = i32::try_from(grace.as_millis().div_ceil(1000)).unwrap_or(i32::MAX);
+    let options = StopContainerOptionsBuilder::default().t(secs).build();
+    let deadline = grace.saturating_add(WRITE_TIMEOUT);
+    shared
+        .engine
+        .call("stop a container", deadline, |docker| async move {
+            docker.stop_container(container, Some(options)).await
+        })
+        .await
+}
+
+/// Removes all containers of a task. The main container goes last, because the others are found through it.
+pub(super) async fn delete_task(
+    shared: &RuntimeState,
+    task: TaskId,
+    container: &str,
+    grace: Option<Duration>,
+) -> ActionResult {
+    let deleted = async {
+        lifecycle::remove_auxiliaries(shared, task, grace).await?;
+        delete(shared, container).await
+    };
+    deleted.await.map_or_else(|error| stop_failed(container, &error), |()| ActionResult::Stopped)
+}
+
+/// Marks the container as stopping, so that a restarted shoal does not count it as serving. The mark goes into the name
+/// because labels are immutable. Returns whether the container has the mark.
+async fn mark_stopping(shared: &RuntimeState, found: &ObservedContainer) -> bool {
+    let initializes =
+        found.state == ContainerState::Created && shared.lifecycles.get(found.task).is_some();
+    let running = initializes
+        || matches!(found.state, ContainerState::Running { .. } | ContainerState::Paused);
+    if found.stopping || !running {
+        return found.stopping;
+    }
+    let name = format!("{}.{}.{}{STOPPING_SUFFIX}", found.service_name, found.slot, found.task);
+    let options = RenameContainerOptionsBuilder::default().name(&name).build();
+    let container = found.container.clone();
+    let renamed = shared.engine.call("rename a container", READ_TIMEOUT, |docker| async move {
+        docker.rename_container(&container, options).await
+    });
+    let renamed = renamed.await;
+    if let Err(error) = &renamed {
+        tracing::debug!(container = %found.container, %error, "cannot mark a container as stopping");
+    }
+    renamed.is_ok()
+}
+
+/// Removes a task's container and files, killing the container if it is still running.
+pub(super) async fn remove(shared: &RuntimeState, task: TaskId, container: &str) -> ActionResult {
+    let result = match inspect_owned(shared, task, container).await {
+        Ok(Some(_)) => delete_task(shared, task, container, None).await,
+        Ok(None) => ActionResult::Stopped,
+        Err(failed) => failed,
+    };
+    if result == ActionResult::Stopped {
+        shared.files.remove(task).await;
+    }
+    result
+}
+
+/// Inspects the container. Returns `None` if it does not exist, and fails if it is not this task's.
+async fn inspect_owned(
+    shared: &RuntimeState,
+    task: TaskId,
+    container: &str,
+) -> Result<Option<ObservedContainer>, ActionResult> {
+    match observe::inspect(shared, container).await {
+        Ok(Some(found)) if found.task == task => Ok(Some(found)),
+        Ok(_) => Err(ActionResult::StopFailed {
+            message: format!(
+                "{container} is not the container of task {task} of this node: it was not touched"
+            ),
+        }),
+        Err(error) if error.is_missing() => {
+            let removed = lifecycle::remove_auxiliaries(shared, task, None).await;
+            removed.map(|()| None).map_err(|error| stop_failed(container, &error))
+        }
+        Err(error) => Err(stop_failed(container, &error)),
+    }
+}
+
+/// Removes a container even if it is running. The caller must know that this node owns it.
+async fn force_remove(shared: &RuntimeState, container: &str) -> Result<(), CallError> {
+    // `v` removes anonymous volumes and keeps named volumes, as Swarm does.
+    let options = RemoveContainerOptionsBuilder::default().force(true).v(true).build();
+    let name = container.to_owned();
+    shared
+        .engine
+        .call("remove a container", WRITE_TIMEOUT, |docker| async move {
+            docker.remove_container(&name, Some(options)).await
+        })
+        .await
+}
+
+pub(super) async fn delete(shared: &RuntimeState, container: &str) -> Result<(), CallError> {
+    let _permit = shared.limiter.acquire_removal().await;
+    match force_remove(shared, container).await {
+        Err(error) if error.is_missing() => Ok(()),
+        // An operator or an earlier attempt is already removing it.
+        Err(error) if error.is_conflict() => {
+            let removed =
+                tokio::time::timeout(REMOVAL_TIMEOUT, wait_until_removed(shared, container));
+            removed.await.unwrap_or(Err(error))
+        }
+        other => other,
+    }
+}
+
+async fn wait_until_removed(shared: &RuntimeState, container: &str) -> Result<(), CallError> {
+    loop {
+        match observe::inspect_raw(shared, container).await {
+            Err(error) if error.is_missing() => return Ok(()),
+            Err(error) => return Err(error),
+            Ok(_) => tokio::time::sleep(REMOVAL_INTERVAL).await,
+        }
+    }
+}

@@ -1,0 +1,259 @@
+//! Watches the engine's events for this node's containers, and monitors its heartbeat.
+//!
+//! ```text
+//!         ping succeeds           stream ends, or two heartbeats in a row are missed
+//! probing ────────────> following ───────────────────────────────────────────────┐
+//!   ^  └─ no: EngineLost, wait, retry                                            │
+//!   └────────────────────────────────────────────────────────────────────────────┘
+//! ```
+//!
+//! Each subscription starts slightly in the past, so no event is missed between two streams as long as the engine
+//! retains it. Each new stream also emits `EngineBack`, which makes the core list all containers. Image and network
+//! events only signal that something changed.
+
+use std::collections::{BTreeSet, HashMap, VecDeque};
+use std::time::Duration;
+
+use bollard::errors::Error as BollardError;
+use bollard::models::{EventMessage, EventMessageTypeEnum};
+use bollard::query_parameters::EventsOptionsBuilder;
+use futures_util::stream::FuturesUnordered;
+use futures_util::{Stream, StreamExt};
+use membership::id::TaskId;
+use membership::time::Wall;
+use shoal_engine::CallError;
+use shoal_model::io::runtime::{RuntimeEvent, label};
+use shoal_system::clock::wall_now;
+use tokio::time::MissedTickBehavior;
+
+use super::engine::Liveness;
+use super::{RuntimeState, auxiliary, networks, observe};
+
+/// Interval between heartbeats.
+const HEARTBEAT: Duration = Duration::from_secs(2);
+/// Number of consecutive missed heartbeats after which the engine counts as lost. With the ping timeout of 3 s, a hung
+/// engine is detected within 10 s, usually within 8.
+const MAX_MISSES: u32 = 2;
+/// How far into the past a new subscription starts.
+const OVERLAP_MS: u64 = 2_000;
+/// Bounds of the exponential backoff for reconnecting to the engine.
+const MIN_BACKOFF: Duration = Duration::from_millis(250);
+const MAX_BACKOFF: Duration = Duration::from_secs(5);
+/// Maximum number of concurrent inspections triggered by events.
+const MAX_CONCURRENT_INSPECTS: usize = 8;
+/// The container events to subscribe to. Others would only waste work.
+const RELEVANT: [&str; 8] =
+    ["start", "kill", "die", "oom", "pause", "unpause", "destroy", "health_status"];
+
+pub(super) async fn run(shared: &RuntimeState) {
+    let mut since = wall_now();
+    let mut retry = MIN_BACKOFF;
+    while !shared.reports.is_closed() {
+        match probe(shared).await {
+            Ok(version) => {
+                retry = MIN_BACKOFF;
+                networks::detect_firewall(shared, &version).await;
+                let subscribed = wall_now();
+                match subscribe(shared, since) {
+                    Ok(events) => {
+                        shared.engine.set_liveness(Liveness::Alive);
+                        shared.reports.event(RuntimeEvent::EngineBack { version }).await;
+                        if let Some(missed) = follow(shared, events).await {
+                            report_lost(shared, missed).await;
+                        }
+                        since = subscribed.max(Wall(wall_now().0.saturating_sub(OVERLAP_MS)));
+                    }
+                    Err(error) => report_lost(shared, error).await,
+                }
+                // Avoid a busy loop if the stream keeps ending immediately.
+                tokio::time::sleep(MIN_BACKOFF).await;
+            }
+            Err(error) => {
+                report_lost(shared, error).await;
+                tokio::time::sleep(retry).await;
+                retry = (retry * 2).min(MAX_BACKOFF);
+            }
+        }
+    }
+}
+
+async fn probe(shared: &RuntimeState) -> Result<String, CallError> {
+    shared.engine.client.ping().await?;
+    shared.engine.client.negotiate().await
+}
+
+async fn report_lost(shared: &RuntimeState, error: CallError) {
+    let reason = match error {
+        CallError::Unavailable(reason) => reason,
+        other => other.to_string(),
+    };
+    if shared.engine.set_liveness(Liveness::Lost(reason.clone())) {
+        shared.reports.event(RuntimeEvent::EngineLost { reason }).await;
+    }
+}
+
+type Events = std::pin::Pin<Box<dyn Stream<Item = Result<EventMessage, BollardError>> + Send>>;
+
+fn subscribe(shared: &RuntimeState, since: Wall) -> Result<Events, CallError> {
+    let from = since.0.saturating_sub(OVERLAP_MS);
+    let open_stream = |filters: HashMap<&str, Vec<String>>| {
+        let since = format!("{}.{:03}000000", from / 1000, from % 1000);
+        let options = EventsOptionsBuilder::default().since(&since).filters(&filters).build();
+        shared.engine.client.typed().map(|client| client.events(Some(options)))
+    };
+    let containers = open_stream(HashMap::from([
+        ("type", vec!["container".to_owned()]),
+        ("event", RELEVANT.map(str::to_owned).to_vec()),
+        ("label", observe::owner_filter(shared.owner)),
+    ]))?;
+    // Images may have changed while there was no subscription.
+    shared.health_checks.invalidate();
+    let images = open_stream(HashMap::from([("type", vec!["image".to_owned()])]))?;
+    let attached = open_stream(HashMap::from([
+        ("type", vec!["network".to_owned()]),
+        ("event", ["connect", "disconnect"].map(str::to_owned).to_vec()),
+    ]))?;
+    let others = futures_util::stream::select(images, attached);
+    Ok(Box::pin(futures_util::stream::select(containers, others)))
+}
+
+/// Handles events until the stream ends (`None`) or the heartbeat fails (the last error).
+async fn follow(shared: &RuntimeState, mut events: Events) -> Option<CallError> {
+    let mut pending = InspectQueue::default();
+    let mut in_flight = FuturesUnordered::new();
+    // Ping concurrently, so that a slow response does not delay events.
+    let mut pings = FuturesUnordered::new();
+    let mut heartbeat = tokio::time::interval(HEARTBEAT);
+    heartbeat.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut misses = 0;
+    loop {
+        while in_flight.len() < MAX_CONCURRENT_INSPECTS {
+            let Some((container, task)) = pending.next() else { break };
+            in_flight.push(async move {
+                observe::observe(shared, &container, task).await;
+                container
+            });
+        }
+        tokio::select! {
+            event = events.next() => match event? {
+                Ok(event) => handle_event(shared, &mut pending, event),
+                Err(BollardError::JsonDataError { message, .. }) => {
+                    tracing::warn!(message, "cannot parse an engine event");
+                    return None;
+                }
+                // The next ping shows whether the engine or only this stream has failed.
+                Err(error) => {
+                    tracing::debug!(%error, "the engine's event stream failed");
+                    return None;
+                }
+            },
+            Some(container) = in_flight.next() => pending.done(&container),
+            _ = heartbeat.tick(), if pings.is_empty() => {
+                pings.push(shared.engine.client.ping());
+                for (container, task) in shared.cache.excused() {
+                    pending.push(container, task);
+                }
+            }
+            Some(response) = pings.next() => match response {
+                Ok(()) => misses = 0,
+                Err(error) => {
+                    misses += 1;
+                    if misses >= MAX_MISSES {
+                        return Some(error);
+                    }
+                }
+            },
+        }
+    }
+}
+
+fn handle_event(shared: &RuntimeState, pending: &mut InspectQueue, event: EventMessage) {
+    if event.typ == Some(EventMessageTypeEnum::IMAGE) {
+        return shared.health_checks.invalidate();
+    }
+    let (Some(action), Some(actor)) = (event.action, event.actor) else { return };
+    if event.typ == Some(EventMessageTypeEnum::NETWORK) {
+        // A container was attached to or detached from a network.
+        let name = actor.attributes.as_ref().and_then(|attributes| attributes.get("name"));
+        if name.is_some_and(|name| shared.networks.is_watched(name)) {
+            shared.standalone.request_rescan();
+        }
+        return;
+    }
+    // Health events are "health_status: healthy"; exec events carry the command.
+    let name = action.split(':').next().unwrap_or_default();
+    if !RELEVANT.contains(&name) {
+        return;
+    }
+    let task = actor.attributes.as_ref().and_then(|labels| labels.get(label::SWARM_TASK_ID));
+    let (Some(container), Some(task)) = (actor.id, task.and_then(|text| text.parse().ok())) else {
+        return;
+    };
+    if name == "kill" {
+        let signal = actor.attributes.as_ref().and_then(|attributes| attributes.get("signal"));
+        if let (Some(signal), Some(secs)) = (signal.and_then(|it| it.parse().ok()), event.time) {
+            shared.stop_signals.record(&container, signal, secs);
+        }
+        return;
+    }
+    if let Some(needs_inspect) = shared.starting().get_mut(&task) {
+        *needs_inspect |= name != "start";
+        return;
+    }
+    pending.push(auxiliary::main_of(actor.attributes.as_ref()).cloned().unwrap_or(container), task);
+}
+
+/// Containers to inspect. Each is queued at most once and never inspected concurrently with itself.
+#[derive(Debug, Default)]
+struct InspectQueue {
+    queue: VecDeque<(String, TaskId)>,
+    queued: BTreeSet<String>,
+    in_flight: BTreeSet<String>,
+}
+
+impl InspectQueue {
+    fn push(&mut self, container: String, task: TaskId) {
+        if self.queued.insert(container.clone()) {
+            self.queue.push_back((container, task));
+        }
+    }
+
+    /// Returns the next container that is not being inspected. A container with an inspection in progress stays queued,
+    /// because that inspection may predate the event.
+    fn next(&mut self) -> Option<(String, TaskId)> {
+        let at =
+            self.queue.iter().position(|(container, _)| !self.in_flight.contains(container))?;
+        let next = self.queue.remove(at)?;
+        self.queued.remove(&next.0);
+        self.in_flight.insert(next.0.clone());
+        Some(next)
+    }
+
+    fn done(&mut self, container: &str) {
+        self.in_flight.remove(container);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn events_coalesce_and_an_event_during_an_inspection_requeues() {
+        let mut pending = InspectQueue::default();
+        let (a, b) = (("a".to_owned(), TaskId(1)), ("b".to_owned(), TaskId(2)));
+        for _ in 0..5 {
+            pending.push(a.0.clone(), a.1);
+        }
+        pending.push(b.0.clone(), b.1);
+        assert_eq!(pending.next(), Some(a.clone()));
+        pending.push(a.0.clone(), a.1);
+        pending.push(a.0.clone(), a.1);
+        assert_eq!(pending.next(), Some(b));
+        assert_eq!(pending.next(), None, "'a' is being inspected");
+        pending.done("a");
+        assert_eq!(pending.next(), Some(a));
+        pending.done("a");
+        assert_eq!(pending.next(), None);
+    }
+}

@@ -1,0 +1,158 @@
+//! Runs the hooks and probes of a task, for both runtimes. [`shoal_core::lifecycle::probing`] decides what runs when.
+
+mod request;
+
+use std::net::IpAddr;
+use std::sync::{Arc, LazyLock, Mutex};
+use std::time::Duration;
+
+use async_trait::async_trait;
+use membership::id::TaskId;
+use membership::time::Instant;
+use shoal_core::lifecycle::Problem;
+use shoal_core::lifecycle::probing::{Outcome, Prober, Progress};
+use shoal_model::io::runtime::ObservedContainer;
+use shoal_model::spec::lifecycle::{Action, Lifecycle};
+use shoal_system::lock::locked;
+use tokio_util::task::AbortOnDropHandle;
+
+use super::MemoryFiles;
+
+/// The name under which a task's progress is saved.
+const PROGRESS: &str = "probes";
+/// All tasks share one clock, so that their probes can be aligned.
+static EPOCH: LazyLock<tokio::time::Instant> = LazyLock::new(tokio::time::Instant::now);
+
+/// The main container or process of a running task.
+#[async_trait]
+pub(super) trait Target: Send + Sync + 'static {
+    /// `None` if the task has no network that this host can reach.
+    fn address(&self) -> Option<IpAddr>;
+
+    /// Runs a command, and kills it after `timeout`.
+    async fn exec(&self, argv: &[String], timeout: Duration) -> Outcome;
+
+    /// Whether the task cannot respond for a reason that is not its own.
+    fn is_suspended(&self) -> bool;
+
+    /// Reports the task's state to the core.
+    async fn report(&self);
+}
+
+/// The probes of one task. They run until this is dropped.
+#[derive(Debug)]
+pub(super) struct Probing {
+    task: TaskId,
+    /// `None` for the main container.
+    sidecar: Option<String>,
+    problem: Arc<Mutex<Option<Problem>>>,
+    _running: AbortOnDropHandle<()>,
+}
+
+impl Probing {
+    /// Starts the probes, or continues those of an earlier shoal process. Returns `None` if the task has none.
+    pub(super) fn start(
+        task: TaskId,
+        sidecar: Option<&str>,
+        lifecycle: &Arc<Lifecycle>,
+        files: &Arc<MemoryFiles>,
+        target: impl Target,
+    ) -> Option<Self> {
+        let name = progress_name(sidecar);
+        let mut prober =
+            Prober::new(lifecycle, files.load(task, &name).unwrap_or_default(), now())?;
+        let problem = Arc::new(Mutex::new(prober.problem().cloned()));
+        let (shared, lifecycle, files) =
+            (Arc::clone(&problem), Arc::clone(lifecycle), Arc::clone(files));
+        let running = tokio::spawn(async move {
+            while let Some((due, check)) = prober.next() {
+                tokio::time::sleep_until(*EPOCH + Duration::from_millis(due.0)).await;
+                let Some((action, timeout)) = check.action(&lifecycle) else { return };
+                let outcome = match run(&target, action, Duration::from_millis(timeout.0)).await {
+                    Outcome::Failed(_) if target.is_suspended() => Outcome::Skipped,
+                    outcome => outcome,
+                };
+                let before = prober.progress();
+                prober.record(check, outcome, now());
+                if prober.progress() != before {
+                    files.save(task, &name, &prober.progress());
+                }
+                let previous = std::mem::replace(&mut *locked(&shared), prober.problem().cloned());
+                if previous.as_ref() != prober.problem() {
+                    target.report().await;
+                }
+            }
+        });
+        let sidecar = sidecar.map(str::to_owned);
+        Some(Self { task, sidecar, problem, _running: AbortOnDropHandle::new(running) })
+    }
+
+    /// Ends the probes of a container that will be started again.
+    pub(super) fn reset(self, files: &MemoryFiles) {
+        files.save(self.task, &progress_name(self.sidecar.as_deref()), &Progress::default());
+    }
+
+    /// Adds the latest verdict to the task's report.
+    pub(super) fn apply(&self, found: &mut ObservedContainer) {
+        let Some(mut problem) = locked(&self.problem).clone() else { return };
+        let (Problem::Unready(text) | Problem::Failed(text)) = &mut problem;
+        self.sidecar.iter().for_each(|name| *text = format!("sidecar {name}: {text}"));
+        problem.apply(found);
+    }
+}
+
+fn progress_name(sidecar: Option<&str>) -> String {
+    sidecar.map_or(PROGRESS.to_owned(), |name| format!("{PROGRESS}-{name}"))
+}
+
+fn now() -> Instant {
+    Instant(u64::try_from(EPOCH.elapsed().as_millis()).unwrap_or(u64::MAX))
+}
+
+pub(super) fn timed_out(timeout: Duration) -> Outcome {
+    Outcome::Failed(format!("no result within {timeout:?}"))
+}
+
+/// A command's output is left out: it may be secret, and every new text would be published to all nodes.
+pub(super) fn exited(code: i64) -> Outcome {
+    match code {
+        0 => Outcome::Passed,
+        126 | 127 => Outcome::Failed(format!("exit code {code}: the command cannot be run")),
+        _ => Outcome::Failed(format!("exit code {code}")),
+    }
+}
+
+async fn run(target: &impl Target, action: &Action, timeout: Duration) -> Outcome {
+    if let Action::Exec(argv) = action {
+        return target.exec(argv, timeout).await;
+    }
+    if let Action::Sleep(duration) = action {
+        tokio::time::sleep(timeout.min(Duration::from_millis(duration.0))).await;
+        return Outcome::Passed;
+    }
+    let Some(address) = target.address() else {
+        return Outcome::Failed("the task has no address that its host can reach".to_owned());
+    };
+    tokio::time::timeout(timeout, request::send(address, action))
+        .await
+        .unwrap_or_else(|_| timed_out(timeout))
+}
+
+/// Runs the pre-stop hook, if there is one, and returns the rest of the grace period. A failure does not prevent the stop.
+pub(super) async fn run_pre_stop(
+    task: TaskId,
+    lifecycle: &Lifecycle,
+    target: &impl Target,
+    grace: Duration,
+) -> Duration {
+    /// The time that a task has for its stop signal after a hook that used up the grace period.
+    const MIN_GRACE: Duration = Duration::from_secs(2);
+    let Some(action) = lifecycle.pre_stop.as_ref().filter(|_| !grace.is_zero()) else {
+        return grace;
+    };
+    let began = tokio::time::Instant::now();
+    if let Outcome::Failed(reason) = run(target, action, grace).await {
+        tracing::warn!(%task, reason, "the pre-stop hook failed");
+    }
+    grace.saturating_sub(began.elapsed()).max(MIN_GRACE.min(grace))
+}

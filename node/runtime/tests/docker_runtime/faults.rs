@@ -1,0 +1,101 @@
+//! Engine hangs, outages and recoveries, simulated by a relay in front of the real engine.
+
+use std::time::{Duration, Instant};
+
+use membership::id::{ClusterId, NodeId};
+use shoal_model::io::runtime::{
+    ActionResult, ContainerState, RuntimeAction, RuntimeEvent, StartFailure,
+};
+use shoal_runtime::{Owner, Runtime};
+
+use crate::harness::{Harness, TIMEOUT, docker, random, task};
+use crate::relay::Relay;
+
+fn is_back(event: &RuntimeEvent) -> bool {
+    matches!(event, RuntimeEvent::EngineBack { .. })
+}
+
+fn is_lost(event: &RuntimeEvent) -> bool {
+    matches!(event, RuntimeEvent::EngineLost { .. })
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn hung_engine_is_detected_and_blocks_no_action() {
+    let relay = Relay::new();
+    let mut harness = relay.harness().await;
+    let running = task(&["sleep", "1000"]);
+    let found = harness.start(&running).await;
+    relay.hung.send_replace(true);
+    let started = Instant::now();
+    let start = harness.act(RuntimeAction::Start(Box::new(task(&["sleep", "1000"]))));
+    let stop = harness.stop(running.task, &found.container, 1000).await;
+    assert!(matches!(stop, ActionResult::StopFailed { .. }), "{stop:?}");
+    let result = harness.done(start).await;
+    assert!(
+        matches!(result, ActionResult::StartFailed { reason: StartFailure::EngineUnavailable, .. }),
+        "{result:?}"
+    );
+    harness.event("loss", is_lost).await;
+    let noticed = started.elapsed();
+    assert!(noticed < Duration::from_secs(11), "noticed after {noticed:?}");
+    // While the engine is lost, actions fail immediately.
+    let again = Instant::now();
+    let (reason, _) = harness.start_fails(&task(&["sleep", "1000"])).await;
+    assert_eq!(reason, StartFailure::EngineUnavailable);
+    assert!(again.elapsed() < Duration::from_secs(1));
+    assert!(harness.runtime.host().await.is_err());
+    // Changes during the outage are found afterwards.
+    docker(&["kill", &found.container]);
+    relay.hung.send_replace(false);
+    harness.event("return", is_back).await;
+    let listed = harness.list().await;
+    let state = listed.iter().find(|f| f.task == running.task).unwrap().state;
+    assert_eq!(state, ContainerState::Exited { code: 137, out_of_memory: false });
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn dead_engine_and_its_recovery_are_detected_quickly() {
+    let mut relay = Relay::new();
+    let mut harness = relay.harness().await;
+    let started = Instant::now();
+    relay.close().await;
+    harness.event("loss", is_lost).await;
+    assert!(started.elapsed() < Duration::from_secs(2), "noticed after {:?}", started.elapsed());
+    std::fs::remove_file(relay.socket()).unwrap();
+    relay.open();
+    harness.event("return", is_back).await;
+    harness.start(&task(&["sleep", "1000"])).await;
+}
+
+/// dockerd need not be running when shoal starts, and its socket need not exist.
+#[tokio::test]
+async fn engine_may_start_after_the_runtime() {
+    let mut relay = Relay::new();
+    relay.close().await;
+    std::fs::remove_file(relay.socket()).unwrap();
+    let owner = Owner { cluster: ClusterId(random()), node: NodeId(random()) };
+    let mut harness = Harness::at(&relay.socket(), owner);
+    let event = harness.event("loss", is_lost).await;
+    let RuntimeEvent::EngineLost { reason } = event else { unreachable!() };
+    assert!(reason.contains("docker.sock"), "{reason}");
+    relay.open();
+    harness.event("engine", is_back).await;
+    harness.start(&task(&["sleep", "1000"])).await;
+}
+
+/// Only the event stream breaks while the engine stays healthy. No event is missed.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_broken_event_stream_misses_nothing() {
+    let mut relay = Relay::new();
+    let mut harness = relay.harness().await;
+    let victim = task(&["sleep", "1000"]);
+    let found = harness.start(&victim).await;
+    // The relay reopens before two heartbeats can fail.
+    relay.close().await;
+    docker(&["rm", "-f", &found.container]);
+    let _ = std::fs::remove_file(relay.socket());
+    relay.open();
+    let gone =
+        |e: &RuntimeEvent| matches!(e, RuntimeEvent::Removed { task, .. } if *task == victim.task);
+    tokio::time::timeout(TIMEOUT, harness.event("removal", gone)).await.unwrap();
+}

@@ -1,0 +1,7 @@
+//! Encryption of secrets at rest, the keys that operators handle, and the credentials of API clients.
+
+pub mod asset_keys;
+pub mod credentials;
+pub mod secret_key;
+pub mod vault;
+pub mod x509;

@@ -1,0 +1,215 @@
+//! Data directories written by earlier releases open without loss.
+//!
+//! `tests/released` is the data directory of a version 0.1.0 node (commit 8a4a8ba): a single node with the process
+//! runtime, services, a job, a removed service, a secret, a config and a node label. `tests/released-7` is from the
+//! first version with protocol 7: it has a second member, a rotated token, a shared volume and a provisioned host.
+//! `tests/released-8` has a plugin secret, a /28 network and a service with an SCTP port. `tests/released-16`
+//! (commit efc0cce) is encrypted. It has users, a namespace, Kubernetes objects, a completed migration and a waiting canary, and
+//! comes with a backup of that state. These fixtures are never regenerated.
+
+use std::collections::BTreeSet;
+
+use gossip::{NodeKey, Token};
+use membership::fact::SignedFact;
+use membership::member::{Profile, Resources};
+use membership::time::{Instant, Now};
+use shoal_core::{Node, NodeInit, Sign};
+use shoal_model::spec::files::AssetKind;
+use shoal_secrets::vault::Vault;
+
+use super::*;
+
+struct Unsigned;
+
+impl Sign for Unsigned {
+    fn sign(&self, _: &mut SignedFact) {}
+}
+
+fn profile(name: &str) -> Profile {
+    Profile {
+        name: name.to_owned(),
+        addr: "127.0.0.1:7946".parse().unwrap(),
+        zone: String::new(),
+        labels: std::collections::BTreeMap::new(),
+        capacity: Resources::default(),
+        os: "linux".to_owned(),
+        arch: "x86_64".to_owned(),
+        runtime: "process".to_owned(),
+        engine_version: String::new(),
+        shoal_version: "0.1.0".to_owned(),
+        protocol_version: membership::wire::PROTOCOL_VERSION,
+        placement_version: placement::PLACEMENT_VERSION,
+        started: Wall(0),
+    }
+}
+
+#[tokio::test]
+async fn data_directory_of_the_first_release_opens() {
+    let fixture = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/released");
+    let dir = tempfile::tempdir().unwrap();
+    for name in ["store.redb", "node.key", "cluster.token"] {
+        std::fs::copy(fixture.join(name), dir.path().join(name)).unwrap();
+    }
+    let me = NodeKey::load_or_create(dir.path()).unwrap().id();
+    assert_eq!(me.to_string(), "c7ws4kxj0hh9xj34f7m7r8meb");
+    let token = Token::load(dir.path()).unwrap().unwrap();
+    assert_eq!(token.cluster().to_string(), "0z8vtsyt1ybfnbgne5h8x8vxs");
+
+    let store = Store::open(dir.path()).unwrap();
+    let (records, damaged) = store.load_records().await.unwrap();
+    assert_eq!(damaged, []);
+    let kinds: BTreeSet<Kind> = records.iter().map(|record| record.key.kind).collect();
+    for kind in [
+        Kind::Service,
+        Kind::Scale,
+        Kind::NodeSettings,
+        Kind::Admission,
+        Kind::Secret,
+        Kind::Config,
+        Kind::Completions,
+    ] {
+        assert!(kinds.contains(&kind), "{kind:?} is not in {kinds:?}");
+    }
+    // The stored incarnation was derived from the wall clock when the fixture was written.
+    let incarnation = store.next_incarnation(Wall(0)).await.unwrap();
+    assert!(incarnation.0 > 1_797_000_000_000, "{incarnation:?}");
+
+    let start = NodeInit {
+        me,
+        cluster: token.cluster(),
+        cell: CellId(0),
+        incarnation,
+        profile: profile("host-a"),
+        wireguard: None,
+        settings: shoal_core::Settings::local(),
+        records,
+        seed: 1,
+        now: Now { at: Instant(0), wall: Wall(1_797_800_000_000) },
+    };
+    let (node, _) = Node::new(start, Box::new(Unsigned));
+    let mut services = node.services();
+    services.sort_by(|a, b| a.name.cmp(&b.name));
+    let names: Vec<&str> = services.iter().map(|service| service.name.as_str()).collect();
+    assert_eq!(names, ["once", "web"], "the removed service stays removed");
+    assert_eq!((services[0].completed, services[1].desired), (2, 3));
+    let spec = &services[1].spec;
+    assert_eq!(spec["Labels"]["team"], "a");
+    assert_eq!(spec["TaskTemplate"]["ContainerSpec"]["Env"][0], "GREETING=grüße");
+    assert_eq!(spec["TaskTemplate"]["ContainerSpec"]["Args"][0], "86401");
+
+    let secret = &node.assets(AssetKind::Secret)[0];
+    let decrypted =
+        Vault::new(&token.secrets_key()).decrypt(&secret.name, &secret.content).unwrap();
+    assert_eq!((secret.name.as_str(), decrypted.as_slice()), ("password", &b"hunter2"[..]));
+    let config = &node.assets(AssetKind::Config)[0];
+    assert_eq!((config.name.as_str(), config.content.bytes()), ("site", &b"listen 80"[..]));
+    let members = node.members();
+    assert_eq!(members[0].labels["disk"], "ssd");
+}
+
+/// Starts a node from a copy of a fixture directory. Also returns its token and records.
+async fn started_from(fixture_dir: &str, wall: Wall) -> (Node, Token, Vec<Record>) {
+    let fixture = Path::new(env!("CARGO_MANIFEST_DIR")).join(fixture_dir);
+    let dir = tempfile::tempdir().unwrap();
+    for name in ["store.redb", "node.key", "cluster.token"] {
+        std::fs::copy(fixture.join(name), dir.path().join(name)).unwrap();
+    }
+    let token = Token::load(dir.path()).unwrap().unwrap();
+    let key = NodeKey::load_or_create(dir.path()).unwrap();
+    let store =
+        Store::open_in(DataDirectory::lock(dir.path()).unwrap(), &key.derive("store")).unwrap();
+    let (records, damaged) = store.load_records().await.unwrap();
+    assert_eq!(damaged, []);
+    let start = NodeInit {
+        me: key.id(),
+        cluster: token.cluster(),
+        cell: CellId(0),
+        incarnation: store.next_incarnation(Wall(0)).await.unwrap(),
+        profile: profile("host-a"),
+        wireguard: None,
+        settings: shoal_core::Settings::local(),
+        records: records.clone(),
+        seed: 1,
+        now: Now { at: Instant(0), wall },
+    };
+    (Node::new(start, Box::new(Unsigned)).0, token, records)
+}
+
+#[tokio::test]
+async fn data_directory_of_protocol_7_opens() {
+    let (node, token, records) = started_from("tests/released-7", Wall(1_797_900_000_000)).await;
+    let entry = shoal_core::join_policy_of(records.iter()).unwrap();
+    let vault = Vault::new(&token.secrets_key());
+    let secret = vault.decrypt(shoal_secrets::vault::ENTRY, &entry.secrets[0]).unwrap();
+    assert_eq!((secret.len(), entry.members.len()), (32, 2));
+    let (hosts, volumes) = (node.provisioned_hosts().hosts, node.volumes());
+    assert_eq!((hosts[0].name.as_str(), hosts[0].state), ("shoal-nsg2bdhy", "ordered"));
+    assert_eq!((volumes[0].name.as_str(), &volumes[0].spec["Driver"]), ("data", &"local".into()));
+}
+
+#[tokio::test]
+async fn data_directory_of_protocol_8_opens() {
+    let (node, ..) = started_from("tests/released-8", Wall(1_798_200_000_000)).await;
+    let secret = &node.assets(AssetKind::Secret)[0];
+    assert_eq!(secret.spec["Driver"]["Name"], "vault");
+    assert_eq!(secret.spec["Labels"]["path"], "shop/db");
+    assert_eq!(node.services()[0].spec["EndpointSpec"]["Ports"][0]["Protocol"], "sctp");
+    let few = node.networks().into_iter().find(|network| network.name == "few").unwrap();
+    assert_eq!(few.subnet.to_string(), "10.77.0.16/28");
+    assert_eq!(
+        node.services()[0].spec["TaskTemplate"]["Networks"][0]["Target"],
+        few.id.to_string()
+    );
+}
+
+#[tokio::test]
+async fn data_directory_of_protocol_16_opens() {
+    let (node, token, _) = started_from("tests/released-16", Wall(1_798_677_700_000)).await;
+    let mut services = node.services();
+    services.sort_by(|one, other| one.name.cmp(&other.name));
+    let names: Vec<&str> = services.iter().map(|service| service.name.as_str()).collect();
+    assert_eq!(
+        names,
+        [
+            "default_api",
+            "default_pg_statefulset",
+            "default_report_cronjob",
+            "web",
+            "web.canary",
+            "wiki",
+            "wiki.predeploy"
+        ]
+    );
+    assert_eq!(services[1].desired, 2);
+    assert_eq!(services[6].completed, 1, "the migration does not run again");
+
+    let users: BTreeSet<&str> =
+        node.access().users.iter().map(|(_, user)| user.name.as_str()).collect();
+    assert_eq!(users, ["ann", "root"].into(), "the removed user stays removed");
+    assert_eq!(node.access().namespaces.get("shop").unwrap().share.max_cpu_milli, 2_000);
+
+    let documents = node.documents("", |_| true);
+    assert_eq!(documents.len(), 7);
+    assert_eq!(documents.iter().filter(|info| info.document.definition.is_some()).count(), 3);
+    let vault = Vault::new(&token.secrets_key());
+    let secret =
+        &documents.iter().find(|info| info.document.content.is_encrypted).unwrap().document;
+    assert_eq!(vault.open(&secret.name, &secret.content).unwrap().keys["password"], b"hunter2");
+}
+
+#[tokio::test]
+async fn migrated_store_is_unreadable_without_its_key() {
+    let fixture = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/released/store.redb");
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join(STORE_FILE);
+    std::fs::copy(fixture, &path).unwrap();
+    let shows_environment = || std::fs::read(&path).unwrap().windows(8).any(|it| it == b"GREETING");
+    assert!(shows_environment());
+    let migrated = Store::open(dir.path()).unwrap().load_records().await.unwrap();
+    assert!(!shows_environment());
+
+    let directory = DataDirectory::lock(dir.path()).unwrap();
+    assert!(matches!(directory.check_needs_no_key(), Err(OpenError::OtherKey { .. })));
+    assert!(matches!(Store::open_in(directory, &[8; 32]), Err(OpenError::OtherKey { .. })));
+    assert_eq!(Store::open(dir.path()).unwrap().load_records().await.unwrap(), migrated);
+}

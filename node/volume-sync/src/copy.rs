@@ -1,0 +1,297 @@
+//! The standby copy of one volume, which advances atomically from one position to the next.
+//!
+//! A difference is first written to a journal. Once the journal is committed, the copy is logically at the new
+//! position, and the journal is replayed after any crash. Before the commit, none of the difference is visible. The
+//! metadata directory holds:
+//!
+//! | name | contents |
+//! | --- | --- |
+//! | `mark` | the state of the directory, and which stream was applied last |
+//! | `seal` | its fingerprint when it last became a copy; see [`crate::seal`] |
+//! | `staged`, `committed`, `journal`, `applied` | a round in progress; see [`crate::journal::Stage`] |
+//! | `aside/` | hard links to files that the round moves |
+//! | `spool/` | pages that arrived ahead of the round; see [`crate::spool`] |
+
+mod recovery;
+mod round;
+
+use std::io::{self, Read, Write};
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use shoal_files::AtomicFile;
+
+pub(crate) use self::round::{catch_up, round};
+use crate::apply::{Applier, Stash};
+use crate::footprint::{Footprint, Watch};
+use crate::journal::{Journal, Stage};
+use crate::mark::StoredMark;
+use crate::received::StepReader;
+use crate::spool::Spool;
+use crate::tree::{Tree, TreeEntry};
+use crate::{Error, Mark, Position, crash, inventory, seal};
+
+/// The standby copy of one volume. Only one may be open for a directory. [`crate::Target`] is a group of these.
+#[derive(Debug)]
+pub struct Copy {
+    root: PathBuf,
+    meta_dir: PathBuf,
+    stash: Stash,
+    spool: Spool,
+    stored: Option<StoredMark>,
+    /// A round that is committed but not yet applied.
+    pending: Option<Position>,
+    /// The checksum of the last inventory; 0 if anything was applied since.
+    inventoried: AtomicU64,
+    /// The fingerprint at the last inventory or fill, which the next difference builds on; 0 if unknown.
+    basis: AtomicU64,
+    /// A sync has failed, and the mark on disk does not reflect that yet.
+    lost_writes: bool,
+}
+
+impl Copy {
+    /// Opens a copy, finishing a committed round that a crash interrupted and dropping an uncommitted one. `meta_dir`
+    /// must be on the same file system as `root`, and outside it. Both are created if missing.
+    ///
+    /// # Errors
+    /// When a disk fails or is full. A committed round is kept for the next attempt.
+    pub fn open(root: &Path, meta_dir: &Path) -> Result<Self, Error> {
+        for directory in [root, meta_dir] {
+            std::fs::create_dir_all(directory).map_err(Error::file("create", directory))?;
+        }
+        for stage in Stage::ALL {
+            AtomicFile::remove_stale(&stage.path(meta_dir))
+                .map_err(Error::file("remove", meta_dir))?;
+        }
+        let mut copy = Self {
+            root: root.into(),
+            meta_dir: meta_dir.into(),
+            stash: Stash::new(meta_dir),
+            spool: Spool::new(meta_dir),
+            stored: None,
+            pending: None,
+            inventoried: AtomicU64::new(0),
+            basis: AtomicU64::new(0),
+            lost_writes: false,
+        };
+        match copy.recover() {
+            // The journal was discarded, so the copy must be refilled.
+            Err(error) if error.is_stream_error() && copy.is_filling() => {}
+            recovered => recovered?,
+        }
+        copy.spool.clear()?;
+        Ok(copy)
+    }
+
+    /// The copy's position; None while it is being filled or written to, or if it has no mark.
+    ///
+    /// After an error from [`Copy::round`], this shows whether the round was committed.
+    pub fn position(&self) -> Option<Position> {
+        match (self.pending, self.stored.map(|stored| stored.mark)) {
+            (Some(position), _) | (None, Some(Mark::Copy(position))) => Some(position),
+            _ => None,
+        }
+    }
+
+    pub(crate) fn is_filling(&self) -> bool {
+        self.stored.is_some_and(|stored| stored.mark == Mark::Filling)
+    }
+
+    /// Reads every file and writes its hashes, for [`crate::Original::from_inventory`]. About 2 MiB per GiB of data.
+    ///
+    /// # Errors
+    /// When the directory cannot be read, or `out` fails, or a round waits for disk space.
+    pub fn inventory(&self, out: &mut dyn Write) -> Result<(), Error> {
+        let path = Stage::Applying.path(&self.meta_dir);
+        if let Some(position) = self.pending
+            && (path.exists() || Stage::Committed.path(&self.meta_dir).exists())
+        {
+            let cause = Error::file("apply", &path)(io::ErrorKind::ResourceBusy.into());
+            return Err(Error::Unapplied { position, cause: Box::new(cause) });
+        }
+        // Data that is not a copy may never have reached the disk. The page cache must not hide that.
+        let (fingerprint, checksum) = inventory::write(&self.root, out, self.position().is_none())?;
+        self.inventoried.store(checksum, Ordering::Relaxed);
+        self.basis.store(fingerprint, Ordering::Relaxed);
+        Ok(())
+    }
+
+    /// Applies a difference without a journal. The copy has no position from now on (also after a crash), until the next round.
+    /// `progress` receives the number of stream bytes read.
+    ///
+    /// # Errors
+    /// [`Error::Modified`] and an invalid stream header change nothing. After any other error the data that arrived stays, and
+    /// an inventory shows the missing parts.
+    pub fn fill(
+        &mut self,
+        from: &mut dyn Read,
+        progress: &mut dyn FnMut(u64),
+    ) -> Result<(), Error> {
+        self.recover()?;
+        let mut received = StepReader::new(from)?;
+        let before = self.check_seal()?;
+        self.check_basis(received.after(), &before)?;
+        self.store(Mark::Filling, None)?;
+        seal::remove(&self.meta_dir)?;
+        let mut watch = Watch::new(&before);
+        let mut footprint = Footprint::new(received.after().is_none());
+        let applier = Applier::new(&self.root, &self.stash, &self.spool, &mut watch)?;
+        applier.apply_all(&mut received, Some(&mut footprint), progress)?;
+        self.stash.clear()?;
+        let after = seal::settled_walk(&self.root)?;
+        if !footprint.expect(&before).0.is_met_by(&after) || !watch.is_met_by(&after) {
+            return Err(Error::BasisMismatch);
+        }
+        self.store(Mark::Filling, received.last())?;
+        self.basis.store(seal::fingerprint(&after), Ordering::Relaxed);
+        Ok(())
+    }
+
+    /// Stores pages for the next round ([`crate::Original::catch_up`]). The copy keeps its content and its position.
+    ///
+    /// # Errors
+    /// When the stream or the disk fails. All stored pages are dropped then.
+    pub fn catch_up(&mut self, from: &mut dyn Read) -> Result<(), Error> {
+        catch_up(std::slice::from_mut(self), from)
+    }
+
+    /// Applies a difference atomically. The whole difference is journaled and synced, which commits the copy to
+    /// `position` even across a crash. It is then applied and sealed. No part of a truncated or damaged stream becomes
+    /// visible.
+    ///
+    /// # Errors
+    /// After [`Error::Unapplied`] the round is committed, and the next call applies it first. [`Error::Modified`] is
+    /// returned before anything is changed, unless the external change happened during the round: then the copy has the
+    /// new position and a seal that does not match. After any other error the copy is unchanged.
+    pub fn round(&mut self, from: &mut dyn Read, position: Position) -> Result<(), Error> {
+        self.round_within(u64::MAX, from, position)
+    }
+
+    /// Like [`Copy::round`], but the copy may grow by at most `max_growth` bytes.
+    ///
+    /// # Errors
+    /// [`Error::Full`] if it needs more. The copy is then unchanged.
+    pub fn round_within(
+        &mut self,
+        max_growth: u64,
+        from: &mut dyn Read,
+        position: Position,
+    ) -> Result<(), Error> {
+        round(std::slice::from_mut(self), max_growth, from, position)
+    }
+
+    /// Lists the directory, and fails if it has a seal that does not match.
+    pub(crate) fn check_seal(&self) -> Result<Vec<TreeEntry>, Error> {
+        let entries = Tree::open(&self.root)?.walk(None)?;
+        match seal::read(&self.meta_dir, self.stored)? {
+            Some(seal) if seal != seal::fingerprint(&entries) => Err(Error::Modified),
+            _ => Ok(entries),
+        }
+    }
+
+    /// Fails unless a difference that follows the stream `after` was made against these entries.
+    fn check_basis(&self, after: Option<u64>, entries: &[TreeEntry]) -> Result<(), Error> {
+        let Some(after) = after else { return Ok(()) };
+        let follows = self.stored.and_then(|stored| stored.last) == Some(after)
+            || self.inventoried.load(Ordering::Relaxed) == after;
+        let basis = self.basis.load(Ordering::Relaxed);
+        if follows && (basis == 0 || basis == seal::fingerprint(entries)) {
+            return Ok(());
+        }
+        Err(Error::BasisMismatch)
+    }
+
+    fn store(&mut self, mark: Mark, last: Option<u64>) -> Result<(), Error> {
+        let stored = StoredMark { mark, last };
+        stored.write(&self.meta_dir)?;
+        self.stored = Some(stored);
+        self.inventoried.store(0, Ordering::Relaxed);
+        self.basis.store(0, Ordering::Relaxed);
+        Ok(())
+    }
+
+    /// Marks the directory as this host's own copy at `position`, and seals its current state.
+    ///
+    /// # Errors
+    /// See [`crate::Target::seal`].
+    pub fn mark(&mut self, position: Position) -> Result<(), Error> {
+        self.recover()?;
+        if self.is_filling() {
+            return Err(Error::Unfilled);
+        }
+        self.seal(position, seal::fingerprint(&seal::settled_walk(&self.root)?))
+    }
+
+    pub(crate) fn seal(&mut self, position: Position, fingerprint: u64) -> Result<(), Error> {
+        self.sync()?;
+        let mark = Mark::Copy(position);
+        seal::write(&self.meta_dir, self.stored, StoredMark { mark, last: None }, fingerprint)?;
+        crash::point();
+        self.store(mark, None)
+    }
+
+    pub(crate) fn adopt_seal(&mut self) -> Result<(), Error> {
+        let Some(stored @ StoredMark { mark: Mark::Copy(_), .. }) = self.stored else {
+            return Ok(());
+        };
+        if seal::read(&self.meta_dir, self.stored)?.is_some() {
+            return Ok(());
+        }
+        let fingerprint = seal::fingerprint(&seal::settled_walk(&self.root)?);
+        self.sync()?;
+        seal::write(&self.meta_dir, None, stored, fingerprint)
+    }
+
+    /// Syncs the data, which must be durable before a mark or seal refers to it. A failed sync loses writes and is
+    /// reported only once, so the directory stops being a copy.
+    fn sync(&mut self) -> Result<(), Error> {
+        let tree = Tree::open(&self.root)?;
+        let Err(error) = rustix::fs::syncfs(tree.root()) else { return Ok(()) };
+        // If the new mark cannot be written, remove the old one: an unmarked directory is not a copy either.
+        if self.store(Mark::Filling, None).is_err() {
+            self.lost_writes = true;
+            self.stored = Some(StoredMark { mark: Mark::Filling, last: None });
+            self.inventoried.store(0, Ordering::Relaxed);
+            StoredMark::remove(&self.meta_dir)?;
+        }
+        Err(Error::file("sync", &self.root)(error.into()))
+    }
+
+    /// Marks the directory as written by a task: it is not a copy until it is marked again. A copy keeps its seal until
+    /// the second call, so that it can be recognised if the task never starts.
+    ///
+    /// # Errors
+    /// When the disk fails, or a committed round cannot be applied.
+    pub fn begin_writing(&mut self, epoch: u64) -> Result<(), Error> {
+        self.recover()?;
+        let was_copy = matches!(self.stored, Some(StoredMark { mark: Mark::Copy(_), .. }));
+        self.store(Mark::Written { epoch }, None)?;
+        if was_copy { Ok(()) } else { seal::remove(&self.meta_dir) }
+    }
+
+    /// Reads the mark in `meta_dir` without opening the copy. Returns `None` if it was never marked.
+    ///
+    /// # Errors
+    /// When the mark cannot be read.
+    pub fn mark_of(meta_dir: &Path) -> Result<Option<Mark>, Error> {
+        // A round is committed before the mark is updated. Read the stages in the order in which a round passes them.
+        if let Ok(Some(journal)) = Journal::open(meta_dir, Stage::Committed)
+            && let Ok(Some(plan)) = journal.plan()
+            && plan.from == StoredMark::read(meta_dir)?
+        {
+            return Ok(Some(Mark::Copy(journal.position)));
+        }
+        if let Ok(Some(journal)) = Journal::open(meta_dir, Stage::Applying) {
+            return Ok(Some(Mark::Copy(journal.position)));
+        }
+        Ok(StoredMark::read(meta_dir)?.map(|stored| stored.mark))
+    }
+
+    /// Whether the directory is a copy that was written and then marked on this host, rather than received.
+    ///
+    /// # Errors
+    /// When the mark cannot be read.
+    pub fn was_marked_here(meta_dir: &Path) -> Result<bool, Error> {
+        Ok(StoredMark::read(meta_dir)?.is_some_and(StoredMark::is_own))
+    }
+}

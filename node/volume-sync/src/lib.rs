@@ -1,0 +1,97 @@
+//! Crash-consistent replication of a directory to another host.
+//!
+//! The writer has an [`Original`], which tracks the standby's contents and writes the differences to a stream. The
+//! standby has a [`Copy`], which applies each stream atomically, so that a database can recover from it as it would
+//! after a power loss. For a consistent point in time, the writing containers are frozen while the changes are read.
+//! [`Freezer`] does that, and guarantees that they are thawed even if processes are killed.
+//!
+//! One round, in which `frozen` is thawed as soon as all changes are read:
+//!
+//! ```no_run
+//! # use std::time::{Duration, Instant};
+//! # fn round(original: &mut crate::Original, freezer: &mut crate::Freezer, group: std::path::PathBuf,
+//! #     copy: &mut crate::Copy, position: crate::Position) -> Result<(), Box<dyn std::error::Error>> {
+//! if original.prescan()? {
+//!     let mut stream = Vec::new();
+//!     let until = Instant::now() + Duration::from_millis(500);
+//!     let frozen = freezer.freeze(&[group], Duration::from_millis(500))?;
+//!     let difference = original.frozen_difference(frozen, &mut stream, Some(until))?;
+//!     copy.round(&mut stream.as_slice(), position)?;
+//!     original.accept(difference);
+//! }
+//! # Ok(())
+//! # }
+//! ```
+//!
+//! All functions block on disk IO, so call them from threads that may block.
+//!
+//! # Terminology
+//!
+//! | term | meaning |
+//! | --- | --- |
+//! | original, copy | the directory that a container writes to; its replica on another host |
+//! | difference | the steps that turn the copy's contents into the original's |
+//! | round | a difference that the copy applies atomically, advancing from one point in time to the next |
+//! | position | a point in a volume's history: the epoch identifies the writer, and the round increases within it |
+//! | mark | a directory's state: a copy at a position, being filled, or written to since an epoch |
+//! | seal | the fingerprint of a copy's metadata, which reveals changes made by other processes |
+//! | group | volumes that are replicated as one unit, from a [`Source`] to a [`Target`] |
+//! | inventory | a copy's contents, as page hashes |
+//! | pre-scan | writeback of changed pages without a freeze ([`Original::prescan`]), so that later writes change timestamps |
+//! | settled | describes a timestamp that any later write is guaranteed to change |
+//! | catch-up, spool | changed pages that are sent without a freeze, ahead of a round; where the standby keeps them |
+//! | stash | temporary hard links that preserve moved files while their old names are reused |
+//! | guard | the process that thaws frozen containers if the process that froze them is killed |
+
+mod apply;
+mod archive;
+mod cgroups;
+mod confined;
+mod conflict_copy;
+mod copy;
+mod crash;
+mod error;
+mod footprint;
+mod freezer;
+mod frozen_list;
+mod growth;
+mod guard;
+mod inventory;
+mod journal;
+mod keeper;
+mod known;
+mod lease;
+mod mark;
+mod metadata;
+mod original;
+mod packing;
+mod pages;
+mod reading;
+mod received;
+mod rescan;
+mod scan;
+mod seal;
+mod snapshot;
+mod source;
+mod sources;
+mod spool;
+mod steps;
+mod target;
+mod tree;
+
+pub use archive::{export, import};
+pub use cgroups::{can_freeze, cgroup_of, container_group, has_freezer, is_frozen};
+pub use confined::ends_with_container;
+pub use conflict_copy::ConflictCopyDir;
+pub use copy::Copy;
+pub use error::Error;
+pub use freezer::{FreezeError, Freezer, Frozen};
+pub use frozen_list::reserve_list;
+pub use guard::guard_main;
+pub use keeper::keeper_main;
+pub use lease::LeaseKeeperClient;
+pub use mark::{Mark, Position};
+pub use original::{Difference, Original};
+pub use snapshot::{Writers, snapshot};
+pub use source::{GroupDifference, Source};
+pub use target::{Dirs, Inspection, Target, inspect, peek, unmark};

@@ -1,0 +1,269 @@
+//! Replaces a volume's data on this host with an archive or with a conflict copy.
+//!
+//! An archive is unpacked into a staging volume, which becomes a conflict copy once it is complete. From there both cases are a
+//! promotion: the core makes this host the writer, and the replication driver swaps the data in and keeps the previous data as a
+//! conflict copy.
+
+use std::io;
+use std::time::Duration;
+
+use serde_json::json;
+use shoal_core::Node;
+use shoal_model::io::command::{Command, CommandErrorKind, ConflictCopyChange};
+use shoal_model::io::runtime::label;
+use shoal_system::clock::wall_now;
+use shoal_system::lock::locked;
+use shoal_system::rfc3339;
+use tokio::time::{Instant, sleep};
+use tracing::{debug, info};
+
+use super::messages::{Failure, FailureKind};
+use super::transfers::Incoming;
+use super::{VolumeAdmin, blocking};
+use crate::engine::{Volume, VolumeDirs, check_name};
+use crate::{disk_space, pipe};
+
+/// The label of a staging volume. Its value is the node's id.
+const STAGING_LABEL: &str = "shoal.import";
+/// This file next to a staging volume's data shows that it has become a conflict copy.
+const COMPLETE_FILE: &str = "shoal-imported";
+/// How long the tasks of a service that was scaled to 0 may take to stop.
+const STOP_TIMEOUT: Duration = Duration::from_secs(60);
+const PROMOTION_TIMEOUT: Duration = Duration::from_secs(120);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Keeps housekeeping from deleting a volume while an import or a promotion uses it.
+struct Reservation<'a> {
+    admin: &'a VolumeAdmin,
+    name: String,
+}
+
+impl Drop for Reservation<'_> {
+    fn drop(&mut self) {
+        locked(&self.admin.reserved).remove(&self.name);
+        self.admin.wake();
+    }
+}
+
+impl VolumeAdmin {
+    pub(super) async fn import(&self, volume: &str, archive: Incoming) -> Result<(), Failure> {
+        self.check_idle(volume).await?;
+        let (reservation, staging) = self.create_staging(volume).await?;
+        let name = &reservation.name;
+        let failure = match self.unpack(volume, &staging, archive).await {
+            Err(failure) => {
+                failure.kind.because(format!("{failure}. Volume {volume} is unchanged"))
+            }
+            Ok(()) => match self.request_promotion(volume, name).await {
+                Ok(()) => return self.await_promotion(volume, name).await,
+                // The command may have taken effect, so the data must stay.
+                Err(failure) if failure.kind == FailureKind::Unavailable => {
+                    return Err(format!(
+                        "{failure}. The archive is unpacked as conflict copy {name}"
+                    )
+                    .into());
+                }
+                Err(failure) => failure,
+            },
+        };
+        if let Err(error) = self.anchor.remove_volume(name).await {
+            debug!(volume = name, %error, "cannot remove a staging volume yet");
+        }
+        Err(failure)
+    }
+
+    pub(super) async fn promote(&self, name: &str) -> Result<(), Failure> {
+        let _reservation = self.reserve(name).ok_or_else(|| {
+            FailureKind::Conflict.because(format!("{name} is already being promoted"))
+        })?;
+        let catalog = self.core.volume_catalog().await;
+        let copy = catalog.local_conflict_copy(name).filter(|copy| !copy.discarded);
+        let (Some(copy), Some(_)) = (copy, self.engine.volume(name).await?) else {
+            return Err(
+                FailureKind::NotFound.because(format!("conflict copy {name} has been removed"))
+            );
+        };
+        if !self.engine.writers(name).await?.is_empty() {
+            let text = format!("a running container can write to {name}: stop it first");
+            return Err(FailureKind::Conflict.because(text));
+        }
+        self.check_idle(&copy.volume).await?;
+        self.request_promotion(&copy.volume, name).await?;
+        self.await_promotion(&copy.volume, name).await
+    }
+
+    pub(super) async fn force_promote(&self, volume: &str) -> Result<(), Failure> {
+        self.core.command(Command::TakeVolume { name: volume.to_owned() }).await?;
+        if self.await_takeover(volume, None).await {
+            return Ok(());
+        }
+        Err(FailureKind::Pending.because(format!(
+            "{} has not become the writer of volume {volume} within {} s: it may be fetching the data, a container may be using the volume, or no reachable host has a copy. The promotion stays pending; check `shoal volume ls`",
+            self.host_name().await,
+            PROMOTION_TIMEOUT.as_secs()
+        )))
+    }
+
+    /// Fails if a container on this host can write to the volume. Tasks that are already stopping are waited for.
+    pub(super) async fn check_idle(&self, volume: &str) -> Result<(), Failure> {
+        let deadline = Instant::now() + STOP_TIMEOUT;
+        loop {
+            let writers = self.engine.writers(volume).await?;
+            let Some(writer) = writers.first() else { return Ok(()) };
+            let active = self.active_services(volume).await;
+            let is_task = writer.labels.as_ref().is_some_and(|it| it.contains_key(label::NODE));
+            let remedy = if is_task && !active.is_empty() {
+                format!(
+                    "stop the service first, with `docker service scale {}=0`",
+                    active.join("=0 ")
+                )
+            } else if is_task && Instant::now() < deadline {
+                sleep(POLL_INTERVAL).await;
+                continue;
+            } else {
+                format!("stop container {:.12} first", writer.id)
+            };
+            let host = self.host_name().await;
+            let text =
+                format!("volume {volume} is in use on {host}: {remedy}. Nothing was changed");
+            return Err(FailureKind::Conflict.because(text));
+        }
+    }
+
+    /// The services that mount the volume and are not scaled to 0.
+    async fn active_services(&self, volume: &str) -> Vec<String> {
+        let (catalog, mut services) =
+            tokio::join!(self.core.volume_catalog(), self.core.services());
+        let users = catalog.services_of(volume);
+        services.retain(|service| service.desired > 0 && users.contains(&service.name.as_str()));
+        services.into_iter().map(|service| service.name).collect()
+    }
+
+    fn reserve(&self, name: &str) -> Option<Reservation<'_>> {
+        let free = locked(&self.reserved).insert(name.to_owned());
+        free.then(|| Reservation { admin: self, name: name.to_owned() })
+    }
+
+    pub(super) fn is_reserved(&self, name: &str) -> bool {
+        locked(&self.reserved).contains(name)
+    }
+
+    /// Whether this is the staging volume of an import that failed or was interrupted by a crash.
+    pub(super) fn is_abandoned_import(&self, volume: &Volume) -> bool {
+        volume.label(STAGING_LABEL) == Some(&self.transfers.me().to_string())
+            && !self.is_reserved(&volume.name)
+            && volume.mountpoint.exists()
+            && matches!(volume.sibling(COMPLETE_FILE).try_exists(), Ok(false))
+    }
+
+    async fn create_staging(&self, volume: &str) -> Result<(Reservation<'_>, Volume), Failure> {
+        let time = rfc3339::from_wall(wall_now());
+        let digits: String = time.chars().filter(char::is_ascii_digit).take(14).collect();
+        loop {
+            // The suffix distinguishes it from the conflict copy of the previous data, which may be created in the same
+            // second.
+            let name = format!("{volume}.kept-{digits}-{:04x}", rand::random::<u16>());
+            check_name(&name).map_err(|text| FailureKind::Invalid.because(text))?;
+            if self.engine.volume(&name).await?.is_none()
+                && let Some(reservation) = self.reserve(&name)
+            {
+                let labels = json!({ STAGING_LABEL: self.transfers.me().to_string() });
+                return Ok((reservation, self.engine.create_volume(&name, labels).await?));
+            }
+        }
+    }
+
+    /// Fills the staging volume and records it as a conflict copy.
+    async fn unpack(
+        &self,
+        volume: &str,
+        staging: &Volume,
+        mut archive: Incoming,
+    ) -> Result<(), Failure> {
+        let dirs = VolumeDirs { data: staging.mountpoint.clone(), metadata: staging.metadata() };
+        let data = dirs.require_visible()?.data;
+        let (chunks, reader) = pipe::reader();
+        let unpacking = blocking(move || {
+            let mut reader = disk_space::SpaceCheckedReader::new(reader, &data);
+            let unpacked = shoal_volume_sync::import(&mut reader, &data, &mut |_| {});
+            // Padding may follow the end marker.
+            let drained = |_| {
+                io::copy(&mut reader, &mut io::sink()).map_err(shoal_volume_sync::Error::Stream)
+            };
+            Ok(unpacked.and_then(drained))
+        });
+        let receiving = async move {
+            loop {
+                let chunk = tokio::select! {
+                    chunk = archive.data() => chunk?,
+                    () = chunks.closed() => None,
+                };
+                let Some(chunk) = chunk else { return Ok::<(), Failure>(()) };
+                // If unpacking has stopped, it reports the reason.
+                let _ = chunks.send(Ok(chunk)).await;
+            }
+        };
+        let (received, unpacked) = tokio::join!(receiving, unpacking);
+        received?;
+        match unpacked? {
+            Ok(_) => {}
+            Err(error) if error.is_full() => {
+                let host = self.host_name().await;
+                return Err(
+                    format!("the disk of {host} has too little space for the archive").into()
+                );
+            }
+            Err(error @ shoal_volume_sync::Error::File { .. }) => return Err(error.into()),
+            Err(error) => return Err(FailureKind::Invalid.because(error.to_string())),
+        }
+        let (volume, name) = (volume.to_owned(), staging.name.clone());
+        self.report(ConflictCopyChange::Imported { volume, name }).await?;
+        let file = staging.sibling(COMPLETE_FILE);
+        Ok(blocking(move || shoal_files::write_atomic(&file, b"").map_err(|e| e.to_string()))
+            .await?)
+    }
+
+    async fn request_promotion(&self, volume: &str, from: &str) -> Result<(), Failure> {
+        let deadline = Instant::now() + STOP_TIMEOUT / 4;
+        loop {
+            let command = Command::PromoteVolume { name: volume.to_owned(), from: from.to_owned() };
+            let Err(error) = self.core.command(command).await else { return Ok(()) };
+            // The core learns a little later than the engine that the last task has stopped.
+            let is_transient =
+                error.kind == CommandErrorKind::Conflict && Instant::now() < deadline;
+            if !is_transient || !self.active_services(volume).await.is_empty() {
+                return Err(error.into());
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    async fn await_promotion(&self, volume: &str, from: &str) -> Result<(), Failure> {
+        if self.await_takeover(volume, Some(from)).await {
+            info!(volume, from, "replaced the data of a volume");
+            return Ok(());
+        }
+        Err(FailureKind::Pending.because(format!(
+            "{from} has not become the data of volume {volume} within {} s. Check `shoal status` and `shoal volume ls --conflicts` before you start the service",
+            PROMOTION_TIMEOUT.as_secs()
+        )))
+    }
+
+    /// Waits until this host is the writer and has consumed the conflict copy `from`. Returns false after the timeout.
+    async fn await_takeover(&self, volume: &str, from: Option<&str>) -> bool {
+        let deadline = Instant::now() + PROMOTION_TIMEOUT;
+        while Instant::now() < deadline {
+            let read =
+                self.core.read(|node| (Node::replicated_volumes(node), node.volume_catalog()));
+            let (terms, catalog) = read.await.unwrap_or_default();
+            if terms.iter().any(|it| it.volume == volume && !it.restoring)
+                && catalog.writers.get(volume).is_some_and(|writer| writer.is_me)
+                && from.is_none_or(|from| catalog.local_conflict_copy(from).is_none())
+            {
+                return true;
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+        false
+    }
+}

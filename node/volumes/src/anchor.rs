@@ -1,0 +1,245 @@
+//! Prune protection: one running container per host that mounts every volume which must not be deleted.
+//!
+//! The engine prunes volumes that no container references, and `docker system prune` removes stopped containers first. So only a
+//! running container protects a volume. The anchor mounts its volumes read-only and does nothing else. A container's mounts cannot
+//! be changed, so a new anchor is started before the old one is removed.
+
+use std::collections::BTreeSet;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use axum::body::Body;
+use http_body_util::BodyExt;
+use hyper::header::{CONTENT_TYPE, HOST};
+use hyper::{Method, Request};
+use serde_json::{Value, json};
+use shoal_engine::DockerClient;
+use shoal_engine::owner::Owner;
+use shoal_model::io::runtime::label;
+use shoal_system::lock::locked;
+use tokio::time::timeout;
+use tracing::{debug, warn};
+
+use super::anchor_image::{self, EXECUTABLE, REPOSITORY, TAG};
+use super::engine::{Container, Engine};
+
+/// The anchor's label, whose value is the node ID. The anchor lacks [`label::NODE`], so the runtime does not take it
+/// for a task.
+pub const LABEL: &str = "shoal.anchor";
+/// Set by the engine on a volume that it had to create for an anchor's mount. Its value is the anchor's name.
+const CREATED_FOR: &str = "shoal.anchor.created";
+const IMPORT_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// A handle on this node's anchor container.
+#[derive(Clone, Debug)]
+pub struct Anchor {
+    pub(crate) engine: Engine,
+    pub(crate) owner: Owner,
+    /// Serialises all changes.
+    update_lock: Arc<tokio::sync::Mutex<()>>,
+    warning: Arc<Mutex<Option<String>>>,
+}
+
+impl Anchor {
+    pub fn new(client: DockerClient, owner: Owner) -> Self {
+        Self {
+            engine: Engine { client },
+            owner,
+            update_lock: Arc::default(),
+            warning: Arc::default(),
+        }
+    }
+
+    /// Returns the reason why volumes are not fully protected, if any.
+    pub fn warning(&self) -> Option<String> {
+        locked(&self.warning).clone()
+    }
+
+    /// Makes the anchor mount exactly the volumes in `desired` that exist. With an empty set the anchor is removed.
+    pub(crate) async fn protect(&self, desired: &BTreeSet<String>) -> Result<(), String> {
+        let _guard = self.update_lock.lock().await;
+        let result = self.replace(desired.clone()).await;
+        let warning = result.as_ref().err().filter(|_| !desired.is_empty()).map(|error| {
+            format!("`docker system prune --volumes` can delete volumes on this host: {error}")
+        });
+        let previous = std::mem::replace(&mut *locked(&self.warning), warning.clone());
+        if let (None, Some(warning)) = (previous, warning) {
+            warn!("{warning}");
+        }
+        result
+    }
+
+    /// Releases a volume from the anchor and removes it. Succeeds if the volume does not exist.
+    ///
+    /// # Errors
+    /// Returns the engine's error, for example if another container uses the volume.
+    pub(crate) async fn remove_volume(&self, name: &str) -> Result<(), String> {
+        self.without(name, self.engine.remove_volume(name)).await?
+    }
+
+    /// Runs `action` while the anchor does not hold the volume. If the volume is still there afterwards, the next housekeeping
+    /// pass protects it again.
+    pub async fn without<T>(
+        &self,
+        name: &str,
+        action: impl Future<Output = T>,
+    ) -> Result<T, String> {
+        let _guard = self.update_lock.lock().await;
+        let users = self.engine.containers("volume", name).await?;
+        // While another container uses the volume, the engine refuses to remove it anyway.
+        if !users.is_empty() && users.iter().all(|user| self.is_own(user)) {
+            let held = users.iter().flat_map(Container::volumes).filter(|held| *held != name);
+            let replaced = self.replace(held.map(str::to_owned).collect()).await;
+            // The old anchor may have been replaced even if the new anchor failed to start.
+            if replaced.is_err() && !self.engine.containers("volume", name).await?.is_empty() {
+                replaced?;
+            }
+        }
+        Ok(action.await)
+    }
+
+    /// Removes the anchor and its image, when the node leaves the cluster.
+    pub async fn remove(&self) {
+        if let Err(error) = self.protect(&BTreeSet::new()).await {
+            warn!(%error, "cannot remove the anchor container: remove it with docker rm -f");
+        }
+    }
+
+    fn is_own(&self, container: &Container) -> bool {
+        let value = |key: &str| container.labels.as_ref()?.get(key).cloned();
+        value(LABEL) == Some(self.owner.node.to_string())
+            && value(label::CLUSTER) == Some(self.owner.cluster.to_string())
+    }
+
+    async fn replace(&self, mut desired: BTreeSet<String>) -> Result<(), String> {
+        let mut anchors = self.engine.containers("label", LABEL).await?;
+        anchors.retain(|container| self.is_own(container));
+        if !desired.is_empty() {
+            // The engine would create a missing volume, and cannot start a container with a volume whose directory is gone.
+            let mut usable = self.engine.local_volumes().await?;
+            usable.retain(|volume| volume.is_plain() && !volume.lacks_directory());
+            let usable: BTreeSet<String> = usable.into_iter().map(|volume| volume.name).collect();
+            desired.retain(|name| usable.contains(name));
+        }
+        if desired.is_empty() {
+            return self.remove_all(&anchors).await;
+        }
+        let desired: BTreeSet<&str> = desired.iter().map(String::as_str).collect();
+        anchors.sort_by_key(|anchor| !anchor.is_running());
+        let fitting = anchors.iter().position(|anchor| {
+            anchor.volumes().collect::<BTreeSet<_>>() == desired
+                && !matches!(anchor.state.as_str(), "removing" | "dead")
+        });
+        let current = match fitting {
+            Some(position) => anchors.remove(position),
+            None => self.create(&desired).await?,
+        };
+        let started = if current.is_running() { Ok(()) } else { self.start(&current).await };
+        for old in &anchors {
+            // A running anchor with some of the volumes protects better than a stopped one with all of them.
+            let helps = old.is_running() && old.volumes().all(|name| desired.contains(name));
+            if started.is_ok() || !helps {
+                self.remove_container(&old.id).await?;
+            }
+        }
+        started.map_err(|error| {
+            format!("the anchor container was created, which protects against `docker volume prune` only, but does not start: {error}")
+        })
+    }
+
+    async fn start(&self, anchor: &Container) -> Result<(), String> {
+        let path = format!("/containers/{}/start", anchor.id);
+        let started = self.engine.call(Method::POST, &path, None).await?;
+        started.map(drop).ok_or_else(|| "it has just been removed".to_owned())
+    }
+
+    async fn create(&self, volumes: &BTreeSet<&str>) -> Result<Container, String> {
+        let name = format!("{REPOSITORY}-{:08x}", rand::random::<u32>());
+        let (path, body) = (format!("/containers/create?name={name}"), self.spec(&name, volumes));
+        let mut created = self.engine.call(Method::POST, &path, Some(&body)).await?;
+        if created.is_none() {
+            let imported = timeout(IMPORT_TIMEOUT, self.import_image()).await;
+            imported
+                .unwrap_or_else(|_| Err("the engine does not respond".to_owned()))
+                .map_err(|error| format!("cannot import the anchor's image: {error}"))?;
+            created = self.engine.call(Method::POST, &path, Some(&body)).await?;
+        }
+        let id = created.as_ref().and_then(|created| created["Id"].as_str());
+        let id = id.ok_or("the anchor's image was removed right after its import")?.to_owned();
+        // The engine recreates, empty, any volume deleted since the listing. That must not be mistaken for the data.
+        let mut recreated = self.engine.local_volumes().await?;
+        recreated.retain(|volume| volume.label(CREATED_FOR) == Some(&name) && volume.is_empty());
+        if recreated.is_empty() {
+            return Ok(Container { id, ..Container::default() });
+        }
+        self.remove_container(&id).await?;
+        for volume in recreated.iter().filter(|volume| !volume.metadata().exists()) {
+            self.engine.remove_volume(&volume.name).await?;
+        }
+        Err("a volume was deleted while the anchor container was being created".to_owned())
+    }
+
+    fn spec(&self, name: &str, volumes: &BTreeSet<&str>) -> Value {
+        let mount = |volume: &&str| {
+            json!({
+                "Type": "volume", "Source": volume, "Target": format!("/volumes/{volume}"), "ReadOnly": true,
+                "VolumeOptions": { "NoCopy": true, "Labels": { CREATED_FOR: name } },
+            })
+        };
+        json!({
+            "Image": format!("{REPOSITORY}:{TAG}"),
+            "Entrypoint": [format!("/{EXECUTABLE}")],
+            "User": "65534:65534",
+            "Labels": { LABEL: self.owner.node.to_string(), label::CLUSTER: self.owner.cluster.to_string() },
+            // Process 1 ignores signals for which it has no handler, and the engine's shutdown would wait for it.
+            "StopSignal": "SIGKILL",
+            "NetworkDisabled": true,
+            "HostConfig": {
+                "Mounts": volumes.iter().map(mount).collect::<Vec<_>>(),
+                "NetworkMode": "none",
+                "CapDrop": ["ALL"],
+                "SecurityOpt": ["no-new-privileges"],
+                "ReadonlyRootfs": true,
+                "Init": false,
+                "LogConfig": { "Type": "none" },
+                "RestartPolicy": { "Name": "always" },
+            },
+        })
+    }
+
+    async fn import_image(&self) -> Result<(), String> {
+        let archive = anchor_image::archive().map_err(|error| error.to_string())?;
+        let request =
+            Request::post(format!("/images/create?fromSrc=-&repo={REPOSITORY}&tag={TAG}"))
+                .header(HOST, "docker")
+                .header(CONTENT_TYPE, "application/x-tar")
+                .body(Body::from(archive))
+                .map_err(|error| error.to_string())?;
+        let response = self.engine.client.send(request).await?;
+        let body = response.into_body().collect().await.map_err(|e| e.to_string())?.to_bytes();
+        // An error response has a `message`. A failure after the response has begun is a line with an `error`.
+        let lines = serde_json::Deserializer::from_slice(&body).into_iter::<Value>();
+        let failure = lines.map_while(Result::ok).find_map(|line| {
+            line.get("error").or(line.get("message"))?.as_str().map(str::to_owned)
+        });
+        failure.map_or(Ok(()), Err)
+    }
+
+    async fn remove_container(&self, id: &str) -> Result<(), String> {
+        self.engine.call(Method::DELETE, &format!("/containers/{id}?force=1"), None).await.map(drop)
+    }
+
+    async fn remove_all(&self, anchors: &[Container]) -> Result<(), String> {
+        for anchor in anchors {
+            self.remove_container(&anchor.id).await?;
+        }
+        if !anchors.is_empty() {
+            let image = format!("/images/{REPOSITORY}:{TAG}");
+            // The engine refuses while another node's anchor uses it.
+            if let Err(error) = self.engine.call(Method::DELETE, &image, None).await {
+                debug!(%error, "cannot remove the anchor's image");
+            }
+        }
+        Ok(())
+    }
+}

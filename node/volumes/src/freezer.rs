@@ -1,0 +1,64 @@
+//! The node's single cgroup freezer, shared by replication rounds and exports. With two freezers, each could thaw
+//! containers that the other relies on being frozen.
+
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
+
+use shoal_system::lock::locked;
+use shoal_volume_sync::Freezer;
+use tokio::sync::{OwnedRwLockReadGuard, RwLock};
+
+use super::GUARD;
+
+/// The file in the data directory that lists the frozen control groups.
+const LIST: &str = "frozen";
+
+#[derive(Clone, Debug)]
+pub struct SharedFreezer {
+    list: PathBuf,
+    freezer: Arc<Mutex<Option<Freezer>>>,
+    /// A freeze holds this exclusively. The lock is fair, so a stream of readers cannot starve replication.
+    gate: Arc<RwLock<()>>,
+    is_used: Arc<AtomicBool>,
+}
+
+impl SharedFreezer {
+    pub fn new(data_dir: &Path) -> Self {
+        shoal_volume_sync::reserve_list(&data_dir.join(LIST));
+        Self {
+            list: data_dir.join(LIST),
+            freezer: Arc::default(),
+            gate: Arc::default(),
+            is_used: Arc::default(),
+        }
+    }
+
+    /// Waits for the current freeze to end, and postpones the next until the result is dropped. Returns `None` on a host
+    /// that has never frozen anything.
+    pub async fn postpone(&self) -> Option<OwnedRwLockReadGuard<()>> {
+        let gate = self.is_used.load(Ordering::Relaxed).then(|| Arc::clone(&self.gate))?;
+        Some(gate.read_owned().await)
+    }
+
+    /// Blocks until the freezer is free, then runs `work` with it. The first call starts the guard process.
+    ///
+    /// # Errors
+    /// The guard process cannot be started.
+    pub(crate) fn with<T>(&self, work: impl FnOnce(&mut Freezer) -> T) -> Result<T, String> {
+        self.is_used.store(true, Ordering::Relaxed);
+        let _exclusive = self.gate.blocking_write();
+        let mut slot = locked(&self.freezer);
+        let freezer = match slot.take() {
+            Some(freezer) => freezer,
+            None => {
+                // This is the running binary, even after an upgrade has replaced its file.
+                let mut guard = Command::new("/proc/self/exe");
+                guard.arg(GUARD);
+                Freezer::start(guard, &self.list).map_err(|error| error.to_string())?
+            }
+        };
+        Ok(work(slot.insert(freezer)))
+    }
+}

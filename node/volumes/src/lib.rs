@@ -1,0 +1,259 @@
+//! The daemon's driver of the volume replication state machine ([`shoal_replication`]).
+//!
+//! It passes assignments, requests and job results to the [`Replicator`] and runs the resulting jobs: on the [`disk`],
+//! over the peer connections ([`transfer`]), and in the core. It makes no decisions. The `copies` crate compares and
+//! changes directories. The [`anchor`] protects volumes from `docker system prune`.
+
+pub mod admin;
+mod anchor;
+mod anchor_image;
+mod disk;
+pub(crate) mod disk_space;
+pub(crate) mod engine;
+mod fence;
+mod freezer;
+mod leases;
+pub(crate) mod pipe;
+mod status;
+mod transfer;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use gossip::{BlobCall, GossipHandle};
+use membership::id::Incarnation;
+use membership::wire;
+use shoal_handle::CoreHandle;
+use shoal_model::io::command::Command;
+use shoal_model::io::volumes::{VolumeAssignments, VolumeRole};
+use shoal_replication::{
+    Action, Failure, Job, JobId, JobResult, Outcome, Replicator, Request, StreamId,
+};
+use shoal_system::clock::Clocks;
+use shoal_system::rate::BandwidthLimiter;
+use tokio::sync::{mpsc, watch};
+use tokio::task::JoinSet;
+use tokio::time::{MissedTickBehavior, interval, sleep_until};
+use tracing::debug;
+
+use self::disk::Disks;
+use self::engine::Engine;
+use self::transfer::Stream;
+
+pub use self::anchor::{Anchor, LABEL as ANCHOR_LABEL};
+pub use self::fence::Fence;
+pub use self::freezer::SharedFreezer;
+pub use self::leases::{enforce_leases, verify_cgroups};
+pub use self::status::SharedStatus;
+pub use self::status::{HostVolumes, ReplicationState};
+pub use shoal_replication::TAG;
+
+/// The hidden command of the process that thaws frozen containers if the daemon dies.
+pub const GUARD: &str = "thaw-guard";
+/// The hidden command of the process that freezes containers whose lease has expired.
+pub const KEEPER: &str = "lease-keeper";
+/// How often the state of the volumes is published for `shoal volume ls`.
+const PUBLISH_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The resources that jobs use.
+pub struct JobContext {
+    gossip: GossipHandle,
+    core: CoreHandle,
+    engine: Engine,
+    anchor: Anchor,
+    freezer: SharedFreezer,
+    disks: Disks,
+    status: SharedStatus,
+    rate: BandwidthLimiter,
+}
+
+impl std::fmt::Debug for JobContext {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("JobContext").finish_non_exhaustive()
+    }
+}
+
+impl JobContext {
+    pub fn new(
+        gossip: GossipHandle,
+        core: CoreHandle,
+        anchor: Anchor,
+        freezer: SharedFreezer,
+        status: SharedStatus,
+        bytes_per_second: Option<u64>,
+    ) -> Self {
+        let (engine, rate) = (anchor.engine.clone(), BandwidthLimiter::new(bytes_per_second));
+        Self { gossip, core, engine, anchor, freezer, disks: Disks::default(), status, rate }
+    }
+
+    /// Runs one job. `stream` is the stream that the job refers to.
+    async fn run(
+        &self,
+        volumes: &[String],
+        job: Job,
+        stream: &Stream,
+        assignments: AssignmentWatch,
+    ) -> JobResult {
+        let done = |()| Outcome::Done;
+        match job {
+            Job::Inspect => self.inspect(volumes).await.map(Outcome::Inspected),
+            Job::MarkWritten { epoch, create } => {
+                self.mark_written(volumes, epoch, create).await.map(done)
+            }
+            Job::Seal { position, fingerprints } => {
+                self.seal(volumes, position, fingerprints).await.map(done)
+            }
+            Job::Unmark { volume } => self.unmark(volumes, &volume).await.map(done),
+            Job::KeepAsConflict { volume } => {
+                self.keep_as_conflict(volumes, &volume).await.map(done)
+            }
+            Job::Restore { volume, from } => self.restore(volumes, &volume, &from).await.map(done),
+            Job::Remove { fingerprints } => self.remove(volumes, &fingerprints).await.map(done),
+            Job::FindConflicts => self.find_conflicts().await.map(Outcome::Conflicts),
+            Job::MarkDismissed { conflict } => self.mark_dismissed(&conflict).await.map(done),
+            Job::SendInventory { .. } => self.send_inventory(volumes, stream).await.map(done),
+            Job::Apply { position, reserve, .. } => {
+                self.apply(volumes, stream, position, reserve).await.map(done)
+            }
+            Job::Spool { reserve, .. } => self.spool(volumes, stream, reserve).await.map(done),
+            Job::Open { to, request, .. } => self.open(stream, to, &request).await.map(done),
+            Job::Receive { timeout, .. } => stream.receive(timeout).await.map(Outcome::Response),
+            Job::Ask { to, request, timeout } => {
+                self.ask(to, &request, timeout).await.map(Outcome::Response)
+            }
+            Job::Notify { to, request } => self.open(stream, to, &request).await.map(done),
+            Job::FetchInventory { from, keep_allocation, .. } => {
+                let name = volumes.first().cloned().unwrap_or_default();
+                let is_running = move || {
+                    let role =
+                        assignments.borrow().get(&name).map(|assignment| assignment.role.clone());
+                    matches!(role, Some(VolumeRole::Primary { running: true, .. }))
+                };
+                self.fetch_inventory(volumes, stream, from, keep_allocation, is_running)
+                    .await
+                    .map(done)
+            }
+            Job::Fill { .. } => self.fill(stream).await.map(|bytes| Outcome::Filled { bytes }),
+            Job::CatchUp { .. } => {
+                self.catch_up(stream).await.map(|bytes| Outcome::Filled { bytes })
+            }
+            Job::Snapshot { force, fingerprints, max_freeze, .. } => self
+                .snapshot(volumes, stream, force, fingerprints, max_freeze)
+                .await
+                .map(Outcome::Snapshot),
+            Job::SendRound { header, .. } => self.send_round(stream, &header).await.map(done),
+            Job::Send { response, .. } => stream.send(&response).await.map(done),
+            Job::Report(report) => {
+                let reply = self.core.command_without_timeout(Command::Volume(report)).await;
+                reply.map(|reply| Outcome::from(&reply)).map_err(failure)
+            }
+        }
+    }
+}
+
+type AssignmentWatch = watch::Receiver<Arc<VolumeAssignments>>;
+
+fn failure(error: impl std::fmt::Display) -> Failure {
+    Failure::Other(error.to_string())
+}
+
+/// Runs disk work on a thread that may block.
+async fn blocking<T: Send + 'static, E: From<String> + Send + 'static>(
+    work: impl FnOnce() -> Result<T, E> + Send + 'static,
+) -> Result<T, E> {
+    tokio::task::spawn_blocking(work).await.map_err(|error| error.to_string())?
+}
+
+/// The open streams and the running jobs. Dropping it aborts the jobs.
+struct ReplicationDriver {
+    context: Arc<JobContext>,
+    assignments: AssignmentWatch,
+    streams: BTreeMap<StreamId, Arc<Stream>>,
+    jobs: JoinSet<Option<(JobId, JobResult)>>,
+}
+
+impl ReplicationDriver {
+    fn dispatch(&mut self, action: Action) {
+        match action {
+            Action::Start { id, volumes, job } => {
+                let stream = match job.stream() {
+                    Some(stream) => Arc::clone(self.streams.entry(stream).or_default()),
+                    None => Arc::default(),
+                };
+                let (context, assignments) = (Arc::clone(&self.context), self.assignments.clone());
+                self.jobs.spawn(async move {
+                    let run = Box::pin(context.run(&volumes, job, &stream, assignments));
+                    let result = stream.unless_closed(run).await;
+                    if let Err(error) = &result {
+                        debug!(?volumes, %error, "a replication job failed");
+                    }
+                    Some((id, result))
+                });
+            }
+            Action::Respond { stream, response } => {
+                let Some(stream) = self.streams.remove(&stream) else { return };
+                self.jobs.spawn(async move {
+                    // The peer may have disconnected.
+                    let _ = stream.send(&response).await;
+                    None
+                });
+            }
+            Action::Close { stream } => {
+                self.streams.remove(&stream).iter().for_each(|it| it.close())
+            }
+        }
+    }
+}
+
+/// Replicates volumes until the core or the peer connections end.
+pub async fn run(
+    context: JobContext,
+    incarnation: Incarnation,
+    clocks: Clocks,
+    mut assignments: AssignmentWatch,
+    mut calls: mpsc::Receiver<BlobCall>,
+) {
+    let mut replicator = Replicator::new(context.gossip.node(), incarnation, clocks.now());
+    let (context, streams, jobs) = (Arc::new(context), BTreeMap::new(), JoinSet::new());
+    let mut driver = ReplicationDriver { context, assignments: assignments.clone(), streams, jobs };
+    let mut publish = interval(PUBLISH_INTERVAL);
+    publish.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    assignments.mark_changed();
+    loop {
+        let wake = replicator.next_wake().map(|at| clocks.deadline(at));
+        let has_volumes = !assignments.borrow().is_empty();
+        tokio::select! {
+            changed = assignments.changed() => {
+                if changed.is_err() {
+                    return;
+                }
+                let latest = Arc::clone(&assignments.borrow_and_update());
+                replicator.set_assignments(clocks.now(), &latest);
+                driver.context.status.publish(replicator.status(clocks.now().at));
+            }
+            call = calls.recv() => {
+                let Some(BlobCall { from, request, response }) = call else { return };
+                match wire::decode::<Request>(&request) {
+                    Ok(request) => {
+                        let stream = replicator.accept(clocks.now(), from, request);
+                        driver.streams.insert(stream, Arc::new(Stream::for_response(response)));
+                    }
+                    Err(error) => debug!(%from, %error, "cannot decode a replication request"),
+                }
+            }
+            Some(ended) = driver.jobs.join_next() => {
+                // The state machine would wait forever for a job that panicked. The supervisor stops the node instead.
+                let Ok(ended) = ended else { return };
+                if let Some((id, result)) = ended {
+                    replicator.finish(clocks.now(), id, result);
+                }
+            }
+            () = sleep_until(wake.unwrap_or_else(tokio::time::Instant::now)), if wake.is_some() => replicator.tick(clocks.now()),
+            _ = publish.tick(), if has_volumes => {
+                driver.context.status.publish(replicator.status(clocks.now().at));
+            }
+        }
+        replicator.take_actions().into_iter().for_each(|action| driver.dispatch(action));
+    }
+}
