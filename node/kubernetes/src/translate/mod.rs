@@ -10,6 +10,8 @@ mod pod;
 mod probes;
 mod registry;
 mod service;
+#[cfg(test)]
+mod tests;
 mod volumes;
 mod workload;
 
