@@ -4,7 +4,7 @@ use membership::feature::Feature;
 use shoal_model::io::command::{CommandError, CommandErrorKind, refused};
 use shoal_model::spec::ServiceSpec;
 use shoal_model::spec::files::KeyFormat;
-use shoal_model::spec::lifecycle::{self, AssetRef, Lifecycle, Source, TaskField};
+use shoal_model::spec::lifecycle::{self, AssetRef, Lifecycle, Source, TaskField, Variable};
 
 use crate::commands::require_feature;
 use crate::view::View;
@@ -46,14 +46,15 @@ pub(super) fn check_lifecycle(view: &View, spec: &ServiceSpec) -> Result<(), Com
         check_asset(view, spec, asset, true).map_err(|reason| invalid("env-from", reason))?;
     }
     for variable in &lifecycle.variables {
-        let checked = match &variable.source {
+        let Variable::One { name, source } = variable else { continue };
+        let checked = match source {
             Source::Asset { asset, key } => check_asset(view, spec, asset, key.is_some()),
             Source::Task(TaskField::Address) if spec.networks.is_empty() && !spec.uses_routing_mesh() => {
                 Err("a task's address is known before its start only on an overlay network: attach the service to one".to_owned())
             }
-            Source::Task(_) => Ok(()),
+            _ => Ok(()),
         };
-        checked.map_err(|reason| invalid(&format!("env.{}", variable.name), reason))?;
+        checked.map_err(|reason| invalid(&format!("env.{name}"), reason))?;
     }
     Ok(())
 }

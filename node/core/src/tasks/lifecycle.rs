@@ -2,11 +2,10 @@
 
 use membership::id::TaskId;
 use serde_json::Value;
-use shoal_model::spec::lifecycle::{self, Source, TaskField};
-use shoal_model::spec::schema::StringMap;
+use shoal_model::spec::lifecycle::{self, Action, Source, TaskField, Variable};
+use shoal_model::spec::schema::{StringMap, TaskTemplate};
 
 use crate::desired::services::Service;
-use crate::tasks::addresses::TaskNetworking;
 use crate::tasks::start::TaskSpec;
 
 /// Returns the label from which runtimes read the task's lifecycle, if it has one.
@@ -30,38 +29,32 @@ pub(super) fn label(
     if let Some(route) =
         spec.and_then(|spec| spec.routes.iter().find(|route| route.blocked.is_none()))
     {
-        labels.insert(lifecycle::STARTUP.to_owned(), format!("tcp://:{}", route.port));
+        labels.extend(Action::Tcp { port: route.port }.to_labels(lifecycle::STARTUP));
     }
     let value = serde_json::to_string(&labels).ok().filter(|_| !labels.is_empty())?;
     Some((lifecycle::stored_label(task), value))
 }
 
-/// Appends the variables that describe the task. `context` has the values of its placeholders.
-pub(super) fn add_variables(
-    task_spec: &TaskSpec,
-    template: &mut Value,
-    context: &Value,
-    networking: &TaskNetworking,
-) {
-    let Some(lifecycle) = &task_spec.task_template.lifecycle else { return };
-    let Some(container) = template.get_mut("ContainerSpec").and_then(Value::as_object_mut) else {
-        return;
-    };
-    let mut env = container.get("Env").and_then(Value::as_array).cloned().unwrap_or_default();
-    let text = |object: &str, field: &str| context[object][field].as_str().map(str::to_owned);
-    for variable in &lifecycle.variables {
-        let value = match variable.source {
-            Source::Asset { .. } => continue,
-            Source::Task(TaskField::Address) => {
-                networking.networks.first().map(|it| it.address.to_string())
-            }
-            Source::Task(TaskField::Id) => text("Task", "ID"),
-            Source::Task(TaskField::Name) => text("Task", "Name"),
-            Source::Task(TaskField::Slot) => text("Task", "Slot"),
-            Source::Task(TaskField::Node) => text("Node", "Hostname"),
-            Source::Task(TaskField::Service) => text("Service", "Name"),
-        };
-        env.push(format!("{}={}", variable.name, value.unwrap_or_default()).into());
+/// The variables from labels that describe the task, as `NAME=VALUE`.
+pub(super) fn task_variables(
+    template: &TaskTemplate,
+    value: impl Fn(TaskField) -> String,
+) -> Vec<String> {
+    let mut assignments = Vec::new();
+    for variable in template.lifecycle.iter().flat_map(|lifecycle| &lifecycle.variables) {
+        if let Variable::One { name, source: Source::Task(field) } = variable {
+            assignments.push(format!("{name}={}", value(*field)));
+        }
     }
-    container.insert("Env".to_owned(), env.into());
+    assignments
+}
+
+pub(super) fn add_variables(template: &mut Value, variables: Vec<String>) {
+    if !variables.is_empty()
+        && let Some(container) = template.get_mut("ContainerSpec").and_then(Value::as_object_mut)
+    {
+        let mut env = container.get("Env").and_then(Value::as_array).cloned().unwrap_or_default();
+        env.extend(variables.into_iter().map(Value::from));
+        container.insert("Env".to_owned(), env.into());
+    }
 }

@@ -12,8 +12,8 @@ use serde_json::Value;
 use shoal_model::access::policy::drop_raw_sockets;
 use shoal_model::io::runtime::{StartTask, label};
 use shoal_model::slot::{Epoch, PortStatus, SlotId, TemplateId};
-use shoal_model::spec::composition::TaskField;
 use shoal_model::spec::files::TaskFiles;
+use shoal_model::spec::lifecycle::TaskField;
 use shoal_model::spec::schema::TaskTemplate;
 use shoal_model::spec::template::TemplateError;
 
@@ -67,6 +67,8 @@ pub(crate) struct ExpandedTemplate {
     pub template: Value,
     pub name: String,
     pub files: TaskFiles,
+    /// See [`lifecycle::task_variables`].
+    variables: Vec<String>,
 }
 
 /// Expands the placeholders that depend on the task.
@@ -78,14 +80,14 @@ pub(crate) fn expanded_template(
     service: &Service,
     (slot_id, task): (SlotId, TaskId),
     address: Option<Ipv4Addr>,
-    template: &TaskTemplate,
+    stored: &TaskTemplate,
     files: TaskFiles,
 ) -> Result<ExpandedTemplate, TemplateError> {
     let name = format!("{}.{}.{task}", service.name(), slot_id.slot);
     let words =
         placeholders::template_context(local_node, service, slot_id, &task.to_string(), &name);
-    let composition = template.composition().unwrap_or_default();
-    let mut template = template.json.parse();
+    let composition = stored.composition().unwrap_or_default();
+    let mut template = stored.json.parse();
     placeholders::expand_template(&mut template, &words)?;
     let env = template.pointer("/ContainerSpec/Env").and_then(Value::as_array);
     let env = env.into_iter().flatten().filter_map(Value::as_str).map(str::to_owned).collect();
@@ -100,10 +102,16 @@ pub(crate) fn expanded_template(
         TaskField::Slot => slot_id.slot.to_string(),
         TaskField::Node => local_node.hostname.clone(),
         TaskField::NodeAddress => local_node.address.to_string(),
+        TaskField::Name => name.clone(),
+        TaskField::Service => service.name().to_owned(),
     };
+    let variables = lifecycle::task_variables(stored, |field| match field {
+        TaskField::Address if address.is_none() => String::new(),
+        _ => value(field),
+    });
     let composition = composition.map(|it| it.resolved(value));
     let files = TaskFiles { context: words, env, endpoint, composition, ..files };
-    Ok(ExpandedTemplate { template, name, files })
+    Ok(ExpandedTemplate { template, name, files, variables })
 }
 
 /// Builds the start request for the runtime.
@@ -125,7 +133,7 @@ pub(crate) fn start_task(
 ) -> Result<StartTask, TemplateError> {
     let service_name = service.name().to_owned();
     let address = networking.networks.first().map(|on| on.address);
-    let ExpandedTemplate { mut template, name, mut files } = expanded_template(
+    let ExpandedTemplate { mut template, name, mut files, variables } = expanded_template(
         local_node,
         service,
         (slot_id, task),
@@ -134,7 +142,7 @@ pub(crate) fn start_task(
         files,
     )?;
     generic::add_to_env(&mut template, &resources);
-    lifecycle::add_variables(task_spec, &mut template, &files.context, &networking);
+    lifecycle::add_variables(&mut template, variables);
     // A plain process has no capabilities to drop.
     if let Some(namespace) = service.namespace.as_ref().filter(|it| it.constraint().is_some()) {
         let others = files.composition.iter_mut().flat_map(|it| it.others.values_mut());

@@ -1,7 +1,8 @@
 //! One container of a pod: its process, its limits, its privileges and its variables.
 
 use serde_json::{Value, json};
-use shoal_model::spec::composition::{self, Reference, Source, TaskField, Variable};
+use shoal_model::spec::composition;
+use shoal_model::spec::lifecycle::{Reference, Source, TaskField, Variable};
 
 use super::each;
 use super::pod::Pod;

@@ -7,8 +7,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Value, json};
 use shoal_model::spec::composition::{
-    Composition, Directory, Entry, HIDDEN, Mount, MountSource, Source, is_relative,
+    Composition, Directory, Entry, HIDDEN, Mount, MountSource, is_relative,
 };
+use shoal_model::spec::lifecycle::Source;
 use shoal_model::spec::volume_policy::FAILOVER;
 
 use super::container::{Container, Role, downward, one_of, reference};

@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+use super::lifecycle::{Reference, Source, TaskField, Variable};
 use super::{SpecError, invalid};
 
 /// The name of the field in a `TaskTemplate`.
@@ -47,56 +48,6 @@ pub struct Container {
     pub refuses_root: bool,
     /// Its standard input ends when the first attached client's does.
     pub closes_stdin: bool,
-}
-
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case", deny_unknown_fields)]
-pub enum Variable {
-    /// One variable for each key.
-    All {
-        document: Reference,
-        prefix: String,
-    },
-    One {
-        name: String,
-        source: Source,
-    },
-}
-
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct Reference {
-    pub name: String,
-    /// A missing document or key is skipped.
-    pub is_optional: bool,
-}
-
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case", deny_unknown_fields)]
-pub enum Source {
-    Literal(String),
-    /// `$(NAME)` is replaced with an earlier variable, and `$$` with `$`.
-    Expanded(String),
-    Key {
-        document: Reference,
-        key: String,
-    },
-    /// The core replaces this with a literal before the task starts.
-    Task(TaskField),
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum TaskField {
-    Id,
-    Hostname,
-    /// On its first network, or else its host's.
-    Address,
-    /// See [`crate::slot::Slot::index`].
-    Index,
-    Slot,
-    Node,
-    NodeAddress,
 }
 
 /// Read-only files in memory. They change together when one of their documents does.
@@ -173,7 +124,7 @@ impl Composition {
             Variable::One { .. } => None,
         });
         let all = self.mounted_documents().chain(of_variables);
-        all.map(|it| (it.name.as_str(), it.is_optional))
+        all.map(|document| (document.name.as_str(), document.is_optional))
             .chain(self.requires.iter().map(|name| (name.as_str(), false)))
     }
 
@@ -181,12 +132,13 @@ impl Composition {
     pub fn resolved(&self, value: impl Fn(TaskField) -> String) -> Self {
         let mut resolved = self.clone();
         let containers = resolved.others.values_mut().chain([&mut resolved.main]);
-        let variables = containers.flat_map(|it| &mut it.variables).filter_map(|it| match it {
+        let variables = containers.flat_map(|container| &mut container.variables);
+        let variables = variables.filter_map(|variable| match variable {
             Variable::One { source, .. } => Some(source),
             Variable::All { .. } => None,
         });
-        let entries = resolved.directories.iter_mut().flat_map(|it| &mut it.entries);
-        let entries = entries.filter_map(|it| match it {
+        let entries = resolved.directories.iter_mut().flat_map(|directory| &mut directory.entries);
+        let entries = entries.filter_map(|entry| match entry {
             Entry::One { source, .. } => Some(source),
             Entry::All { .. } => None,
         });
@@ -205,7 +157,7 @@ impl Source {
         Ok(Some(match self {
             Self::Literal(text) => text.clone().into_bytes(),
             Self::Expanded(text) => env.expand(text)?.into_bytes(),
-            Self::Task(_) => Vec::new(),
+            Self::Task(_) | Self::Asset { .. } => Vec::new(),
             Self::Key { document, key } => {
                 match documents.get(&document.name).and_then(|keys| keys.get(key)) {
                     Some(value) => value.clone(),
@@ -263,11 +215,14 @@ impl Environment {
             ));
         }
         // The engine quotes an invalid variable in its error, which would publish a secret.
-        let text = String::from_utf8(value).ok().filter(|text| !text.contains('\0'));
-        let text = text.filter(|_| !name.is_empty() && !name.contains(['=', '\0']));
-        let text = text.ok_or_else(|| {
-            format!("variable {} has an invalid name, or a binary value", name.escape_debug())
-        })?;
+        let is_name = !name.is_empty() && !name.contains(['=', '\0']);
+        let text = match String::from_utf8(value) {
+            Ok(text) if is_name && !text.contains('\0') => text,
+            _ => {
+                let name = name.escape_debug();
+                return Err(format!("variable {name} has an invalid name, or a binary value"));
+            }
+        };
         self.values.insert(name, text);
         Ok(())
     }
@@ -282,11 +237,12 @@ impl Environment {
     /// # Errors
     /// The result is too long for an argument or a variable.
     pub fn expand(&self, text: &str) -> Result<String, String> {
-        let (mut out, mut rest) = (String::new(), text);
+        let mut out = String::new();
+        let mut rest = text;
         while out.len() + rest.len() <= MAX_VALUE_BYTES {
             let Some((before, after)) = rest.split_once('$') else { return Ok(out + rest) };
             out.push_str(before);
-            let reference = after.strip_prefix('(').and_then(|it| it.split_once(')'));
+            let reference = after.strip_prefix('(').and_then(|inner| inner.split_once(')'));
             rest = match reference {
                 Some((name, after)) => {
                     match self.values.get(name) {
@@ -326,8 +282,10 @@ impl Directory {
         }
         // Set-user-id files would be owned by root.
         files.values_mut().for_each(|(_, mode)| *mode &= 0o777);
-        let parents: BTreeSet<&str> =
-            files.keys().flat_map(|it| it.match_indices('/').map(|(at, _)| &it[..at])).collect();
+        let parents: BTreeSet<&str> = files
+            .keys()
+            .flat_map(|path| path.match_indices('/').map(|(at, _)| &path[..at]))
+            .collect();
         let is_invalid = |path: &&String| {
             !is_relative(path) || path.starts_with("..") || parents.contains(path.as_str())
         };

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use membership::id::TaskId;
 use shoal_model::spec::files::{TaskFile, TaskFiles};
-use shoal_model::spec::lifecycle::{AssetRef, Lifecycle, Source};
+use shoal_model::spec::lifecycle::{AssetRef, Lifecycle, Source, Variable};
 
 use super::keys::{self, content_error};
 use super::{FilesError, MemoryFiles};
@@ -23,7 +23,8 @@ impl MemoryFiles {
         env: &[String],
     ) -> Result<Vec<String>, FilesError> {
         let read = |asset: &AssetRef| {
-            let file = files.files.iter().find(|it| asset.matches(it.kind, &it.name, &it.target));
+            let file =
+                files.files.iter().find(|file| asset.matches(file.kind, &file.name, &file.target));
             let file = file.ok_or_else(|| FilesError::Content {
                 kind: asset.kind.name(),
                 name: asset.name.clone(),
@@ -41,20 +42,22 @@ impl MemoryFiles {
         let name = |entry: &String| entry.split('=').next().unwrap_or_default().to_owned();
         all.extend(env.iter().map(|entry| (name(entry), entry.clone())));
         for variable in &lifecycle.variables {
-            let Source::Asset { asset, key } = &variable.source else { continue };
+            let Variable::One { name, source: Source::Asset { asset, key } } = variable else {
+                continue;
+            };
             let (file, content) = read(asset)?;
             let entry = match key {
                 // `echo` and editors end a file with a line break that is not part of the value.
-                None => assignment(file, &variable.name, without_line_break(&content))?,
+                None => assignment(file, name, without_line_break(&content))?,
                 Some(key) => {
                     let value = keys::of(file, &content)?.remove(key);
                     let value = value.ok_or_else(|| {
                         content_error(file, format!("it has no key {}", key.escape_debug()))
                     })?;
-                    assignment(file, &variable.name, value.as_bytes())?
+                    assignment(file, name, value.as_bytes())?
                 }
             };
-            all.insert(variable.name.clone(), entry);
+            all.insert(name.clone(), entry);
         }
         Ok(all.into_values().collect())
     }

@@ -1,5 +1,5 @@
 //! The parts of a task beyond its main container: probes, hooks, init containers, sidecars, variables and a group for
-//! volumes. A stack file sets them through container labels, so a change replaces the tasks.
+//! volumes. They are stored as container labels, so a change replaces the tasks. A stack file sets the labels itself.
 
 mod probe;
 #[cfg(test)]
@@ -10,9 +10,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use membership::id::TaskId;
+use serde_json::json;
 
 pub use probe::{Action, Probe};
-pub use variables::{AssetRef, Source, TaskField, Variable};
+pub use variables::{AssetRef, Reference, Source, TaskField, Variable};
 
 use super::schema::StringMap;
 use super::{SpecError, invalid};
@@ -26,6 +27,7 @@ const POST_START: &str = "shoal.hook.started";
 const PRE_STOP: &str = "shoal.hook.stop";
 const GROUP: &str = "shoal.group";
 const ENV_FROM: &str = "shoal.env-from";
+const INIT: &str = "shoal.init.";
 const SIDECAR: &str = "shoal.sidecar.";
 /// The first component of each family of labels, after `shoal.`.
 const FAMILIES: [&str; 7] = ["probe", "hook", "init", "sidecar", "env", "env-from", "group"];
@@ -100,7 +102,7 @@ impl Lifecycle {
             liveness: Probe::take(&mut unread, LIVENESS)?,
             post_start: Action::take_hook(&mut unread, POST_START)?,
             pre_stop: Action::take_hook(&mut unread, PRE_STOP)?,
-            init: Auxiliary::take_all(&mut unread, "shoal.init.")?,
+            init: Auxiliary::take_all(&mut unread, INIT)?,
             sidecars: Auxiliary::take_all(&mut unread, SIDECAR)?,
             env_from: unread.take(ENV_FROM, AssetRef::parse_list)?.unwrap_or_default(),
             variables: Variable::take_all(&mut unread)?,
@@ -120,6 +122,25 @@ impl Lifecycle {
     /// Parses the value of a container's [`stored_label`].
     pub fn from_stored(value: &str) -> Option<Self> {
         Self::parse(&serde_json::from_str(value).ok()?).ok()?
+    }
+
+    /// The labels that [`Self::parse`] reads back. Their spelling is part of the template id. Variables are not
+    /// written, because a [composition](super::composition) stores those of a translated workload.
+    pub fn to_labels(&self) -> StringMap {
+        debug_assert!(self.variables.is_empty() && self.env_from.is_empty());
+        let mut labels = StringMap::new();
+        let probes =
+            [(STARTUP, &self.startup), (READINESS, &self.readiness), (LIVENESS, &self.liveness)];
+        for (name, probe) in probes {
+            labels.extend(probe.iter().flat_map(|probe| probe.to_labels(name)));
+        }
+        for (name, hook) in [(POST_START, &self.post_start), (PRE_STOP, &self.pre_stop)] {
+            labels.extend(hook.iter().flat_map(|action| action.to_labels(name)));
+        }
+        labels.extend(self.init.iter().flat_map(|container| container.to_labels(INIT)));
+        labels.extend(self.sidecars.iter().flat_map(|container| container.to_labels(SIDECAR)));
+        labels.extend(self.group.map(|group| (GROUP.to_owned(), group.to_string())));
+        labels
     }
 
     pub fn has_auxiliaries(&self) -> bool {
@@ -153,6 +174,22 @@ fn expected_labels(name: &str) -> &'static str {
 }
 
 impl Auxiliary {
+    fn to_labels(&self, prefix: &str) -> StringMap {
+        let label = |field: &str| format!("{prefix}{}.{field}", self.name);
+        let mut labels = StringMap::new();
+        labels.extend(self.image.clone().map(|image| (label("image"), image)));
+        labels.extend(self.user.clone().map(|user| (label("user"), user)));
+        labels
+            .extend(self.command.as_ref().map(|argv| (label("command"), json!(argv).to_string())));
+        for (name, value) in self.env.iter().filter_map(|entry| entry.split_once('=')) {
+            labels.insert(label(&format!("env.{name}")), value.to_owned());
+        }
+        for (name, value) in self.probes.iter().flat_map(|probes| probes.to_labels()) {
+            labels.insert(label(name.trim_start_matches("shoal.")), value);
+        }
+        labels
+    }
+
     fn take_all(labels: &mut Labels<'_>, prefix: &str) -> Result<Vec<Self>, SpecError> {
         let mut all: BTreeMap<&str, Self> = BTreeMap::new();
         let mut probes: BTreeMap<&str, StringMap> = BTreeMap::new();
@@ -167,9 +204,11 @@ impl Auxiliary {
                 _ => Err(format!("expected one word, got {}", quoted(value))),
             };
             match (field, field.strip_prefix("env.")) {
-                ("image", _) => word().map(|it| container.image = Some(it)),
-                ("user", _) => word().map(|it| container.user = Some(it)),
-                ("command", _) => parse_command(value).map(|it| container.command = Some(it)),
+                ("image", _) => word().map(|image| container.image = Some(image)),
+                ("user", _) => word().map(|user| container.user = Some(user)),
+                ("command", _) => {
+                    parse_command(value).map(|command| container.command = Some(command))
+                }
                 (_, Some(variable)) => variables::check_name(variable)
                     .map(|()| container.env.push(format!("{variable}={value}"))),
                 _ if prefix == SIDECAR
@@ -190,7 +229,10 @@ impl Auxiliary {
             let parsed = parsed.map_err(|error| invalid(format!("sidecar {name}: {error}")))?;
             container.probes = parsed.map(Arc::new);
         }
-        match all.values().find(|it| it.image.is_none() && it.command.is_none()) {
+        match all
+            .values()
+            .find(|container| container.image.is_none() && container.command.is_none())
+        {
             Some(Self { name, .. }) => Err(invalid(format!(
                 "container {name} needs the label {prefix}{name}.image or {prefix}{name}.command"
             ))),

@@ -2,7 +2,7 @@
 
 use membership::time::Millis;
 
-use super::{Labels, STARTUP, label_error, parse_command, parse_number, quoted};
+use super::{Labels, STARTUP, StringMap, label_error, parse_command, parse_number, quoted};
 use crate::spec::SpecError;
 use crate::spec::scale::parse_duration;
 
@@ -55,6 +55,18 @@ pub struct Probe {
 }
 
 impl Probe {
+    pub(super) fn to_labels(&self, name: &str) -> StringMap {
+        let mut labels = self.action.to_labels(name);
+        if self.delay != Millis::ZERO {
+            labels.insert(format!("{name}.delay"), format_interval(self.delay));
+        }
+        labels.insert(format!("{name}.period"), format_interval(self.period));
+        labels.insert(format!("{name}.timeout"), format_interval(self.timeout));
+        labels.insert(format!("{name}.failures"), self.failures.to_string());
+        labels.insert(format!("{name}.successes"), self.successes.to_string());
+        labels
+    }
+
     pub(super) fn take(labels: &mut Labels<'_>, name: &str) -> Result<Option<Self>, SpecError> {
         let Some(mut action) = labels.take(name, Action::parse)? else { return Ok(None) };
         action.take_headers(labels, name)?;
@@ -68,8 +80,8 @@ impl Probe {
             labels.take(&format!("{name}.{field}"), |text| parse_number(text, 1..=MAX_THRESHOLD))
         };
         let default = if name == STARTUP { DEFAULT_STARTUP_FAILURES } else { DEFAULT_FAILURES };
-        let (failures, successes) =
-            (count("failures")?.unwrap_or(default), count("successes")?.unwrap_or(1));
+        let failures = count("failures")?.unwrap_or(default);
+        let successes = count("successes")?.unwrap_or(1);
         Ok(Some(Self { action, delay, period, timeout, failures, successes }))
     }
 }
@@ -84,7 +96,36 @@ fn parse_interval(text: &str, min: Millis) -> Result<Millis, String> {
         })
 }
 
+/// Never uses a unit above seconds, because the text is part of the template id.
+fn format_interval(Millis(millis): Millis) -> String {
+    if millis.is_multiple_of(1_000) {
+        format!("{}s", millis / 1_000)
+    } else {
+        format!("{millis}ms")
+    }
+}
+
 impl Action {
+    /// The label `name` with this action, and one for each of its headers.
+    pub fn to_labels(&self, name: &str) -> StringMap {
+        let mut labels = StringMap::new();
+        let text = match self {
+            Self::Http { is_tls, host, port, path, headers } => {
+                labels.extend(host.clone().map(|host| (format!("{name}.header.Host"), host)));
+                for (header, value) in headers {
+                    labels.insert(format!("{name}.header.{header}"), value.clone());
+                }
+                format!("{}://:{port}{path}", if *is_tls { "https" } else { "http" })
+            }
+            Self::Tcp { port } => format!("tcp://:{port}"),
+            Self::Grpc { port, service } => format!("grpc://:{port}/{service}"),
+            Self::Exec(argv) => format!("exec:{}", serde_json::json!(argv)),
+            Self::Sleep(duration) => format!("sleep:{}", format_interval(*duration)),
+        };
+        labels.insert(name.to_owned(), text);
+        labels
+    }
+
     fn parse(text: &str) -> Result<Self, String> {
         match text.strip_prefix("exec:") {
             Some(command) => parse_command(command).map(Self::Exec),
@@ -106,7 +147,7 @@ impl Action {
         let Self::Http { host, headers, .. } = self else { return Ok(()) };
         for (label, header, value) in labels.take_prefixed(&format!("{name}.header.")) {
             // Both go into a request unchanged.
-            let is_token = |it: u8| it.is_ascii_alphanumeric() || b"-_.".contains(&it);
+            let is_token = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
             if header.is_empty()
                 || !header.bytes().all(is_token)
                 || value.contains(char::is_control)
@@ -127,14 +168,17 @@ impl Action {
         if let Some(duration) = text.strip_prefix("sleep:") {
             return parse_interval(duration, Millis::ZERO).map(Self::Sleep);
         }
-        let has_scheme = ["exec:", "http://", "https://"].iter().any(|it| text.starts_with(it));
+        let has_scheme =
+            ["exec:", "http://", "https://"].iter().any(|scheme| text.starts_with(scheme));
         if has_scheme { Self::parse(text) } else { parse_command(text).map(Self::Exec) }
     }
 
     fn parse_url(text: &str) -> Option<Self> {
         // The text goes into a request unchanged.
-        let (scheme, rest) =
-            text.split_once("://").filter(|_| text.bytes().all(|it| it.is_ascii_graphic()))?;
+        if !text.bytes().all(|byte| byte.is_ascii_graphic()) {
+            return None;
+        }
+        let (scheme, rest) = text.split_once("://")?;
         let (authority, path) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
         let (host, port) = match (authority.split_once(':'), scheme) {
             (Some((host, port)), _) => (host, port.parse().ok().filter(|port| *port != 0)?),
@@ -144,7 +188,7 @@ impl Action {
             (None, "https") => (authority, 443),
             (None, _) => return None,
         };
-        if !host.bytes().all(|it| it.is_ascii_alphanumeric() || b"-_.".contains(&it)) {
+        if !host.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte)) {
             return None;
         }
         let is_local = matches!(host, "" | "localhost" | "127.0.0.1");

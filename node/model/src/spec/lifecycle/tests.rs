@@ -50,7 +50,9 @@ fn containers_are_ordered_by_name_and_variables_name_their_source() {
     ]);
     let Lifecycle { init, variables, .. } = parsed.unwrap().unwrap();
     assert_eq!([&init[0].name, &init[1].name, &init[0].env[0]], ["1-wait", "2-seed", "HOST=db"]);
-    let Source::Asset { asset, key } = &variables[0].source else { panic!("{variables:?}") };
+    let Variable::One { source: Source::Asset { asset, key }, .. } = &variables[0] else {
+        panic!("{variables:?}")
+    };
     assert_eq!(key.as_deref(), Some("password"));
     assert!(asset.matches(AssetKind::Secret, "shop_db", "/run/secrets/db"));
     assert!(!asset.matches(AssetKind::Config, "db", "db"));
@@ -83,4 +85,29 @@ fn errors_name_the_label_and_the_expected_form() {
     let error = parse(&[("probe.ready", "tcp://:1"), ("probe.ready.period", "10")]).unwrap_err();
     assert!(error.ends_with("from 100ms to 1h, such as 5s, got '10'"), "{error}");
     assert!(parse(&[("init.a.user", "root")]).unwrap_err().contains("needs the label"));
+}
+
+#[test]
+fn written_labels_parse_to_the_same_lifecycle() {
+    let parsed = parse(&[
+        ("probe.start", "tcp://:1"),
+        ("probe.start.delay", "2m"),
+        ("probe.ready", "https://shop/ok"),
+        ("probe.ready.header.Accept", "text/plain"),
+        ("probe.ready.period", "250ms"),
+        ("probe.ready.timeout", "7s"),
+        ("probe.ready.failures", "8"),
+        ("probe.ready.successes", "9"),
+        ("probe.live", "grpc://:2/shop.Cart"),
+        ("hook.started", "echo \"up\""),
+        ("hook.stop", "sleep:0s"),
+        ("init.seed.command", "seed"),
+        ("init.seed.user", "app"),
+        ("init.seed.env.A", "b=c"),
+        ("sidecar.proxy.image", "envoy"),
+        ("sidecar.proxy.probe.live", "http://:3"),
+        ("group", "4"),
+    ]);
+    let lifecycle = parsed.unwrap().unwrap();
+    assert_eq!(Lifecycle::parse(&lifecycle.to_labels()), Ok(Some(lifecycle)));
 }

@@ -1,4 +1,9 @@
-//! Environment variables whose values come from the task, or from a secret or config that the service mounts.
+//! Environment variables and the sources of their values.
+//!
+//! They are stored in container labels or in a [composition](crate::spec::composition). The variants that serde skips
+//! exist only as labels, because an older node could not read them in a composition.
+
+use serde::{Deserialize, Serialize};
 
 use super::{Labels, label_error, quoted};
 use crate::spec::SpecError;
@@ -7,32 +12,66 @@ use crate::spec::files::AssetKind;
 const FORMS: &str =
     "secret:NAME, config:NAME, either with /KEY, or task:address, id, name, slot, node or service";
 
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Variable {
-    pub name: String,
-    pub source: Source,
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case", deny_unknown_fields)]
+pub enum Variable {
+    /// One variable for each key.
+    All {
+        document: Reference,
+        prefix: String,
+    },
+    One {
+        name: String,
+        source: Source,
+    },
 }
 
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum Source {
-    /// The whole content, or one of its keys.
+    Literal(String),
+    /// `$(NAME)` is replaced with an earlier variable, and `$$` with `$`.
+    Expanded(String),
+    Key {
+        document: Reference,
+        key: String,
+    },
+    /// The core fills this in before the task starts.
+    Task(TaskField),
+    /// The whole content of a secret or config, or one of its keys.
+    #[serde(skip)]
     Asset {
         asset: AssetRef,
         key: Option<String>,
     },
-    Task(TaskField),
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
 pub enum TaskField {
-    /// The address on the task's first overlay network.
-    Address,
     Id,
-    Name,
+    Hostname,
+    /// On its first overlay network. Without one, a composition gets the host's address.
+    Address,
+    /// See [`crate::slot::Slot::index`].
+    Index,
     Slot,
     /// The name of the host.
     Node,
+    NodeAddress,
+    #[serde(skip)]
+    Name,
+    #[serde(skip)]
     Service,
+}
+
+/// Names a [document](crate::spec::document).
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Reference {
+    pub name: String,
+    /// A missing document or key is skipped.
+    pub is_optional: bool,
 }
 
 /// One of the secrets and configs that a service mounts. Those are already covered by the namespace's policy, and protected
@@ -46,8 +85,9 @@ pub struct AssetRef {
 impl AssetRef {
     fn parse(text: &str) -> Option<Self> {
         let (kind, name) = text.trim().split_once(':').filter(|(_, name)| !name.is_empty())?;
-        let kind =
-            [AssetKind::Secret, AssetKind::Config].into_iter().find(|it| it.name() == kind)?;
+        let kind = [AssetKind::Secret, AssetKind::Config]
+            .into_iter()
+            .find(|known| known.name() == kind)?;
         Some(Self { kind, name: name.to_owned() })
     }
 
@@ -72,7 +112,7 @@ impl Variable {
                 Source::parse(value.trim())
                     .ok_or_else(|| format!("expected {FORMS}, got {}", quoted(value)))
             });
-            Ok(Self {
+            Ok(Self::One {
                 name: name.to_owned(),
                 source: source.map_err(|reason| label_error(label, &reason))?,
             })
