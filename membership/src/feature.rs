@@ -86,39 +86,51 @@ pub enum Feature {
     /// Standby copies that stay usable while they catch up, and limits on a volume's failover. Older members overwrite
     /// the copy, and fail over to a copy of any age.
     VolumeProtection,
+    /// Durations such as `1m30s`, `1.5s` and `7d` in every label. Older members cannot parse them.
+    DurationSyntax,
 }
 
 impl Feature {
-    /// Returns the first protocol version with this feature.
+    /// Returns the protocol version of the first release with this feature.
     pub const fn since(self) -> u16 {
         match self {
-            Self::StandaloneContainers => 5,
-            Self::Autoscaling => 6,
-            Self::ScaleDownDelayLabel => 11,
-            Self::Volumes | Self::HostProvisioning | Self::TokenRotation => 7,
-            Self::SecretDrivers | Self::TinySubnets | Self::SctpIngress | Self::ManyNetworks => 8,
+            Self::StandaloneContainers
+            | Self::Autoscaling
+            | Self::Volumes
+            | Self::HostProvisioning
+            | Self::TokenRotation
+            | Self::SecretDrivers
+            | Self::TinySubnets
+            | Self::SctpIngress
+            | Self::ManyNetworks => 8,
             Self::VolumeGroups
             | Self::LeaseExtensions
             | Self::ConflictCopyDiscard
-            | Self::RemoteVolumeAdmin => 9,
-            Self::ScalingMetrics | Self::RemoteContainers => 10,
-            Self::GossipSummaries
+            | Self::RemoteVolumeAdmin
+            | Self::ScalingMetrics
+            | Self::ScaleDownDelayLabel
+            | Self::RemoteContainers
+            | Self::GossipSummaries
             | Self::KeepAliveFrames
             | Self::EarlySuspicion
             | Self::IncrementalSync
             | Self::SlotGaps
             | Self::CompactPackets
-            | Self::WideIngress => 11,
-            Self::AccessControl => 12,
-            Self::Users | Self::Autolock | Self::Pools => 13,
-            Self::StartOrder | Self::Schedules => 14,
-            Self::TaskLifecycle
+            | Self::WideIngress
+            | Self::AccessControl
+            | Self::Users
+            | Self::Autolock
+            | Self::Pools
+            | Self::StartOrder
+            | Self::Schedules
+            | Self::TaskLifecycle
             | Self::AssetKeys
             | Self::Deployments
             | Self::ScaleToZero
-            | Self::Sharing => 15,
-            Self::Documents | Self::ExtendedSpecs => 16,
-            Self::VolumeProtection => 17,
+            | Self::Sharing
+            | Self::Documents
+            | Self::ExtendedSpecs => 16,
+            Self::VolumeProtection | Self::DurationSyntax => 17,
         }
     }
 }

@@ -66,18 +66,18 @@ pub enum Message {
         wall: Wall,
         asks: bool,
     },
-    /// Per-service load on the sender's host, sent to the service coordinators. Since protocol 6.
+    /// Per-service load on the sender's host, sent to the service coordinators. Since protocol 8.
     Load(Vec<Reading>),
     /// The total CPU usage of all replicas on the sender's host in millicores, sent to the node that provisions hosts.
-    /// Since protocol 7.
+    /// Since protocol 8.
     HostLoad(u64),
-    /// Requests exclusive write leases for the volumes in `wishes`, and releases those in `back`. Since protocol 7.
+    /// Requests exclusive write leases for the volumes in `wishes`, and releases those in `back`. Since protocol 8.
     Borrow {
         seq: u64,
         wishes: Vec<VolumeLeaseRequest>,
         back: Vec<u128>,
     },
-    /// Grants leases: for a while, the sender grants these volumes to no other node. Since protocol 7.
+    /// Grants leases: for a while, the sender grants these volumes to no other node. Since protocol 8.
     Lent {
         seq: u64,
         volumes: Vec<u128>,
@@ -89,26 +89,26 @@ pub enum Message {
         wishes: Vec<VolumeLeaseRequest>,
         hold: Millis,
     },
-    /// The sender's process is about to restart and will not renew its leases meanwhile. Since protocol 9.
+    /// The sender's process is about to restart and will not renew its leases meanwhile. Since protocol 16.
     Restarting,
-    /// The load of the sender's autoscaled replicas, sent to their coordinators. Since protocol 10.
+    /// The load of the sender's autoscaled replicas, sent to their coordinators. Since protocol 16.
     Activity(Vec<Activity>),
     /// Like `Hello`, with a checksum of the facts that the sender has of each member. The receiver sends only the facts
-    /// of members whose checksum differs, and then `Welcome`. Since protocol 11.
+    /// of members whose checksum differs, and then `Welcome`. Since protocol 16.
     Resync(Vec<(NodeId, u64)>),
-    /// Asks another observer of `target` to watch it, because a probe is late. Since protocol 11.
+    /// Asks another observer of `target` to watch it, because a probe is late. Since protocol 16.
     Watch {
         target: NodeId,
     },
-    /// Neither `target` nor its host responds to the sender, or one of them has responded after all. Since protocol 11.
+    /// Neither `target` nor its host responds to the sender, or one of them has responded after all. Since protocol 16.
     Silent {
         target: NodeId,
         is_silent: bool,
     },
     /// The sender has served HTTP requests for these services, which scale to zero. Sent to their coordinators. Since
-    /// protocol 15.
+    /// protocol 16.
     InUse(Vec<ServiceId>),
-    /// The HTTP requests of a canary release. Since protocol 15.
+    /// The HTTP requests of a canary release. Since protocol 16.
     Canary(CanaryReport),
 }
 

@@ -9,7 +9,7 @@ pub(crate) const TAG_CORE: u8 = 1;
 /// Tag of a frame that carries a chitchat message.
 pub(crate) const TAG_CHITCHAT: u8 = 2;
 
-/// Tag of a keep-alive, a datagram without payload. Since protocol 11.
+/// Tag of a keep-alive, a datagram without payload. Since protocol 16.
 pub(crate) const TAG_KEEP_ALIVE: u8 = 3;
 
 /// The application close code sent to the peer. Append only.

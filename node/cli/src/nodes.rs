@@ -7,11 +7,12 @@ use clap::{Args, Subcommand, ValueEnum};
 use serde_json::{Value, json};
 use shoal_api::v1::Member;
 use shoal_core::view::drain_turns::{DRAIN_LABEL, DrainTurn, WINDOW_LABEL, Window};
+use shoal_model::units::format_size;
 
 use crate::client::{Client, filters, url_encode};
 use crate::exit::{Failure, Outcome};
 use crate::json::{items, text};
-use crate::output::{self, Colour, Palette, bytes, cores, print_line, short_id};
+use crate::output::{self, Colour, Palette, cores, print_line, short_id};
 use crate::service::{FormatFlag, label, print_tasks, timeout, try_each, value_name};
 use crate::{age, maintenance, trust};
 
@@ -226,7 +227,7 @@ fn row(member: &Member) -> Vec<String> {
         let cpu = cores(capacity.cpu_milli.saturating_sub(reserved.cpu_milli));
         format!(
             "{cpu} cores, {}",
-            bytes(capacity.memory_bytes.saturating_sub(reserved.memory_bytes))
+            format_size(capacity.memory_bytes.saturating_sub(reserved.memory_bytes))
         )
     });
     let engine =

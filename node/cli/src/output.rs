@@ -134,22 +134,6 @@ pub(crate) fn short_id(id: &str) -> String {
     id.chars().take(12).collect()
 }
 
-/// Formats a size, for example `1.5 GiB`.
-pub(crate) fn bytes(count: u64) -> String {
-    const UNITS: [&str; 5] = ["B", "KiB", "MiB", "GiB", "TiB"];
-    let mut unit = 0;
-    let mut tenths = u128::from(count) * 10;
-    while tenths >= 10_240 && unit + 1 < UNITS.len() {
-        tenths /= 1024;
-        unit += 1;
-    }
-    if tenths.is_multiple_of(10) {
-        format!("{} {}", tenths / 10, UNITS[unit])
-    } else {
-        format!("{}.{} {}", tenths / 10, tenths % 10, UNITS[unit])
-    }
-}
-
 /// Formats millicores as cores, for example 500 as `0.5`.
 pub(crate) fn cores(milli: u64) -> String {
     let text = format!("{}.{:03}", milli / 1000, milli % 1000);
@@ -175,11 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn sizes_and_cores_are_formatted() {
-        assert_eq!(bytes(0), "0 B");
-        assert_eq!(bytes(1536), "1.5 KiB");
-        assert_eq!(bytes(8 << 30), "8 GiB");
-        assert_eq!(bytes(u64::MAX), "16777215.9 TiB");
+    fn cores_are_formatted() {
         assert_eq!(cores(0), "0");
         assert_eq!(cores(500), "0.5");
         assert_eq!(cores(4000), "4");

@@ -5,9 +5,10 @@ use std::collections::BTreeMap;
 use membership::member::Resources;
 use serde_json::Value;
 use shoal_api::v1::{HostPlan, Move, Plan, ServicePlan, Spread};
+use shoal_model::units::format_size;
 
 use crate::exit::Outcome;
-use crate::output::{self, Colour, Palette, bytes, cores, print_line};
+use crate::output::{self, Colour, Palette, cores, print_line};
 
 /// Maximum number of reasons shown for pending replicas. Further reasons are only counted.
 const MAX_REASONS: usize = 8;
@@ -151,7 +152,7 @@ fn host_row(host: &HostPlan) -> Option<Vec<String>> {
             change(before, after),
             change(replicas.before, replicas.end),
             usage(|it| it.cpu_milli, cores),
-            usage(|it| it.memory_bytes, bytes),
+            usage(|it| it.memory_bytes, format_size),
             if host.nearly_full { "nearly full" } else { "" }.to_owned(),
         ]
     })

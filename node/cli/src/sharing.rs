@@ -5,6 +5,7 @@ use membership::member::Resources;
 use serde_json::json;
 use shoal_api::v1::{NamespaceShare, QueueEntry};
 use shoal_model::access::namespace::ShareChange;
+use shoal_model::units::format_size;
 
 use crate::client::{Client, url_encode};
 use crate::exit::{Failure, Outcome};
@@ -57,7 +58,7 @@ pub(crate) async fn share(client: &Client, flags: ShareFlags) -> Outcome {
 fn amounts(sum: Resources) -> String {
     let cpu = (sum.cpu_milli > 0).then(|| format!("{} cores", cores(sum.cpu_milli)));
     let parts = Vec::from_iter(
-        cpu.into_iter().chain((sum.memory_bytes > 0).then(|| output::bytes(sum.memory_bytes))),
+        cpu.into_iter().chain((sum.memory_bytes > 0).then(|| format_size(sum.memory_bytes))),
     );
     if parts.is_empty() { "-".to_owned() } else { parts.join(", ") }
 }

@@ -11,7 +11,7 @@ use http_body_util::Empty;
 use hyper::Method;
 use membership::time::Millis;
 use shoal_api::v1::{StandbyCopy, Volume};
-use shoal_core::desired::conflict_copies::parse_age;
+use shoal_model::units::{format_size, parse_duration};
 
 use self::archive::restore_failure;
 use crate::age;
@@ -98,7 +98,7 @@ pub(crate) enum VolumeCommand {
         /// Only the conflict copies of these volumes
         volumes: Vec<String>,
         /// Only those older than this, such as 30d or 12h
-        #[arg(long, value_name = "AGE", value_parser = parse_age)]
+        #[arg(long, value_name = "AGE", value_parser = parse_duration)]
         older_than: Option<Millis>,
         /// Do not ask for confirmation
         #[arg(short, long)]
@@ -164,5 +164,5 @@ fn row(volume: Volume) -> Vec<String> {
 }
 
 fn size(bytes: Option<u64>) -> String {
-    bytes.map_or_else(|| "unknown".to_owned(), output::bytes)
+    bytes.map_or_else(|| "unknown".to_owned(), format_size)
 }

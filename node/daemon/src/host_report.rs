@@ -13,9 +13,10 @@ use shoal_api::audit::AuditLog;
 use shoal_engine::DockerClient;
 use shoal_handle::status::{HostReport, UnprotectedImage};
 use shoal_images::Images;
+use shoal_model::units::format_size;
 use shoal_network::DriverStatus;
 use shoal_system::lock::locked;
-use shoal_volumes::admin::{VolumeAdmin, size_text};
+use shoal_volumes::admin::VolumeAdmin;
 
 use super::local_status::LocalStatus;
 use super::supervisor;
@@ -118,7 +119,7 @@ fn low_disk(directory: &Path) -> Option<String> {
 fn shortage(bytes: (u64, u64), inodes: (u64, u64)) -> Option<String> {
     let is_low = |(free, total): (u64, u64), low: u64| free < (total / 20).min(low);
     if is_low(bytes, LOW_BYTES) {
-        return Some(format!("{} of {} free", size_text(bytes.0), size_text(bytes.1)));
+        return Some(format!("{} of {} free", format_size(bytes.0), format_size(bytes.1)));
     }
     is_low(inodes, LOW_INODES).then(|| format!("{} of {} inodes free", inodes.0, inodes.1))
 }

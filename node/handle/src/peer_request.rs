@@ -24,9 +24,9 @@ pub enum PeerRequest {
     },
     /// The state of the host's replicated volumes.
     Volumes,
-    /// The problems that only the host itself can see. Since protocol 10.
+    /// The problems that only the host itself can see. Since protocol 16.
     Report,
-    /// Lines for the host's audit log, optionally with an fsync. An empty frame confirms them. Since protocol 13.
+    /// Lines for the host's audit log, optionally with an fsync. An empty frame confirms them. Since protocol 16.
     Audit {
         lines: Vec<String>,
         sync: bool,

@@ -31,7 +31,7 @@ pub mod schema;
 pub mod selector;
 pub mod stored;
 pub mod table;
-pub mod time;
+mod time;
 pub mod translate;
 pub mod view;
 

@@ -3,7 +3,9 @@
 
 pub mod access;
 pub mod io;
+pub mod rfc3339;
 pub mod settings;
 pub mod slot;
 pub mod spec;
 pub mod subnet;
+pub mod units;

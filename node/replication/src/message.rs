@@ -21,9 +21,9 @@ pub enum Request {
     Describe { volume: String },
     /// The sender's disk has no space for a copy. No response.
     NoSpace { volume: String },
-    /// `Follow` for a group of several volumes. Since protocol 9.
+    /// `Follow` for a group of several volumes. Since protocol 16.
     FollowGroup { volumes: Vec<String>, whole: bool },
-    /// `Follow` for existing data that is not replicated yet. Since protocol 9.
+    /// `Follow` for existing data that is not replicated yet. Since protocol 16.
     Adopt { volume: String, whole: bool },
     /// `Follow`, `FollowGroup` or `Adopt` from a member that understands catch-ups and dated rounds. `clock_ms` is a
     /// reading of its monotonic clock. Since protocol 17.
@@ -67,11 +67,11 @@ pub enum Response {
     Copy { position: Position, lost_ms: u64 },
     /// The request is refused, with the reason.
     Refused(String),
-    /// The host has a valid copy of unknown age. Since protocol 9.
+    /// The host has a valid copy of unknown age. Since protocol 16.
     UndatedCopy { position: Position },
-    /// The host has data that is not a valid copy, or that is being written. Since protocol 9.
+    /// The host has data that is not a valid copy, or that is being written. Since protocol 16.
     Data,
-    /// The host is the last writer, but its data is gone; `position` is older data that it has instead. Since protocol 9.
+    /// The host is the last writer, but its data is gone; `position` is older data that it has instead. Since protocol 16.
     Missing { position: Option<Position> },
     /// Pages for the next round follow, up to an empty frame. They leave the copy as it is. Since protocol 17.
     CatchUp,

@@ -4,6 +4,7 @@ use std::path::PathBuf;
 
 use membership::time::Millis;
 use shoal_model::settings::HostPool;
+use shoal_model::units::parse_duration;
 
 use super::layers::Layers;
 use super::{SettingsError, parse};
@@ -61,7 +62,7 @@ pub(super) fn hosts(layers: &Layers) -> Result<Option<ProvisioningSettings>, Set
     let scale_down_delay = match layers.scalar("hosts_scale_down_delay") {
         None => DEFAULT_SCALE_DOWN_DELAY,
         Some((text, from)) => {
-            let span = shoal_model::spec::scale::parse_duration(text.trim());
+            let span = parse_duration(&text).ok();
             let fits = |span: &Millis| {
                 (SCALE_DOWN_DELAY_BOUNDS.0..=SCALE_DOWN_DELAY_BOUNDS.1).contains(span)
             };

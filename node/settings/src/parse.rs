@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use membership::time::Millis;
-use shoal_core::desired::conflict_copies::parse_age;
+use shoal_model::units::{parse_duration, parse_size, scale_decimal};
 
 use super::layers::{Source, Sourced};
 use super::{
@@ -109,11 +109,11 @@ pub(super) fn rate(name: &'static str, value: Sourced<String>) -> Parsed<Option<
 }
 
 pub(super) fn conflict_expiry(value: Sourced<String>) -> Parsed<Option<Millis>> {
-    const VALID: &str = "never, or a whole number with a unit (s, m, h or d), such as '30d'";
+    const VALID: &str = "never, or a duration such as '30d'";
     let Some((text, from)) = value.filter(|(text, _)| text.trim() != "never") else {
         return Ok(None);
     };
-    let reason = match parse_age(&text) {
+    let reason = match parse_duration(&text) {
         // Many tools treat 0 as "never", but here it would delete every copy at once.
         Ok(Millis::ZERO) => "it is zero",
         Ok(age) => return Ok(Some(age)),
@@ -124,12 +124,18 @@ pub(super) fn conflict_expiry(value: Sourced<String>) -> Parsed<Option<Millis>> 
 
 /// Parses the idle timeout for client connections; `None` selects the default.
 pub(super) fn http_idle(value: Sourced<String>) -> Parsed<Option<Duration>> {
-    const VALID: &str = "whole seconds from 1 to 86400, such as '620'";
+    const VALID: &str = "seconds or a duration from 1s to 24h, such as '620' or '10m'";
     let Some((text, from)) = value else { return Ok(None) };
-    match text.strip_suffix('s').unwrap_or(&text).parse::<u64>() {
-        Ok(seconds @ 1..=86_400) => Ok(Some(Duration::from_secs(seconds))),
+    match text
+        .parse()
+        .map(|seconds: u64| Millis(1_000) * seconds)
+        .or_else(|_| parse_duration(&text))
+    {
+        Ok(Millis(millis @ 1_000..=86_400_000)) => Ok(Some(Duration::from_millis(millis))),
         Ok(_) => Err(invalid("http_idle", text, from, "it is out of range", VALID)),
-        Err(_) => Err(invalid("http_idle", text, from, "it is not a whole number", VALID)),
+        Err(_) => {
+            Err(invalid("http_idle", text, from, "it is not a whole number or a duration", VALID))
+        }
     }
 }
 
@@ -325,44 +331,19 @@ pub(super) fn labels(value: Sourced<Vec<String>>) -> Parsed<BTreeMap<String, Str
 pub(super) fn cores(value: Sourced<String>) -> Parsed<u64> {
     const VALID: &str = "a number of cores, such as '0.5' or '2'";
     let Some((text, from)) = value else { return Ok(0) };
-    let (whole, part) = text.split_once('.').unwrap_or((&text, ""));
-    let digits = |s: &str| s.bytes().all(|b| b.is_ascii_digit());
-    let milli = || -> Option<u64> {
-        if !digits(whole)
-            || !digits(part)
-            || part.len() > 3
-            || (whole.is_empty() && part.is_empty())
-        {
-            return None;
-        }
-        let whole: u64 = if whole.is_empty() { 0 } else { whole.parse().ok()? };
-        let part: u64 = format!("{part:0<3}").parse().ok()?;
-        whole.checked_mul(1000)?.checked_add(part)
-    };
-    milli().ok_or_else(|| {
-        invalid("reserve_cpu", text.clone(), from, "it is not a number of cores", VALID)
-    })
+    let decimals = text.split_once('.').map_or(0, |(_, fraction)| fraction.len());
+    match scale_decimal(&text, 1_000) {
+        Some(milli) if decimals <= 3 => Ok(milli),
+        _ => Err(invalid("reserve_cpu", text, from, "it is not a number of cores", VALID)),
+    }
 }
 
 /// Parses a size in bytes with an optional unit. Units are powers of 1024, as in Docker's own flags.
 pub(super) fn bytes(value: Sourced<String>) -> Parsed<u64> {
     const VALID: &str = "a size such as '536870912', '512M' or '2GiB'";
     let Some((text, from)) = value else { return Ok(0) };
-    let end = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
-    let unit = text[end..].trim().to_ascii_lowercase();
-    let factor = match unit.trim_end_matches('b').trim_end_matches('i') {
-        "" => Some(1),
-        "k" => Some(1 << 10),
-        "m" => Some(1 << 20),
-        "g" => Some(1u64 << 30),
-        "t" => Some(1u64 << 40),
-        _ => None,
-    };
-    let number = text[..end].parse::<u64>().ok();
-    number
-        .zip(factor)
-        .and_then(|(number, factor)| number.checked_mul(factor))
-        .ok_or_else(|| invalid("reserve_memory", text.clone(), from, "it is not a size", VALID))
+    parse_size(&text)
+        .ok_or_else(|| invalid("reserve_memory", text, from, "it is not a size", VALID))
 }
 
 pub(super) fn boolean(

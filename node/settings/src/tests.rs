@@ -92,6 +92,7 @@ fn http_settings_are_parsed_and_validated() {
     let text = "http = ':80'\nhttps = '[::1]:443'\ncertificates = '/c'\nhttp_idle = 620\n";
     let http = set(text).unwrap().http;
     assert_eq!(http.idle, Some(Duration::from_secs(620)));
+    assert_eq!(set("http_idle = '10m20s'").unwrap().http.idle, http.idle);
     assert_eq!(http.plain, Some("0.0.0.0:80".parse().unwrap()));
     assert_eq!(http.secure, Some("[::1]:443".parse().unwrap()));
     assert_eq!(http.certificates, Some("/c".into()));

@@ -6,4 +6,3 @@ pub mod error_chain;
 pub mod lock;
 pub mod problems;
 pub mod rate;
-pub mod rfc3339;

@@ -7,10 +7,10 @@ use std::sync::{Arc, Mutex};
 use membership::time::Wall;
 use serde_json::json;
 use shoal_model::io::volumes::{Labels, Position, VolumeMark};
+use shoal_model::rfc3339;
 use shoal_replication::{Failure, Inspection, VolumeState};
 use shoal_system::clock::wall_now;
 use shoal_system::lock::locked;
-use shoal_system::rfc3339;
 use shoal_volume_sync::{ConflictCopyDir, Dirs, Target};
 use tracing::{info, warn};
 

@@ -41,7 +41,7 @@ pub(crate) struct Hello {
     /// The sender's advertised address.
     pub(crate) addr: SocketAddr,
     /// Proof that the sender knows the current [rotation secret](crate::trust::rotation), if there is one. Since
-    /// protocol 7. Since protocol 12, proofs of earlier secrets follow.
+    /// protocol 8. Since protocol 16, proofs of earlier secrets follow.
     pub(crate) proofs: Vec<[u8; PROOF_BYTES]>,
 }
 

@@ -214,7 +214,7 @@ async fn idle_nodes_exchange_no_digests_and_forget_only_the_departed() {
 #[tokio::test(start_paused = true)]
 async fn one_older_member_makes_all_members_exchange_digests() {
     let net = Hub::default();
-    let _all = mesh(&net, &[PROTOCOL_VERSION, PROTOCOL_VERSION, 10]).await;
+    let _all = mesh(&net, &[PROTOCOL_VERSION, PROTOCOL_VERSION, 8]).await;
     // Thirty rounds, in which each of three nodes has an exchange with both others.
     assert!(net.exchanges_in(MINUTE).await >= 29 * 6);
 }

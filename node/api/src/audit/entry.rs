@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
+use shoal_model::rfc3339;
 use shoal_model::slot::truncate_middle;
-use shoal_system::rfc3339;
 
 /// Maximum number of entries in one response.
 pub const MAX_ENTRIES: usize = 1000;

@@ -143,7 +143,7 @@ mod tests {
     use super::*;
 
     fn line(id: &str, status: Option<u16>) -> String {
-        let time = shoal_system::rfc3339::with_nanos(wall_now());
+        let time = shoal_model::rfc3339::with_nanos(wall_now());
         AuditEntry { id: id.into(), time, status, ..AuditEntry::default() }.to_line()
     }
 

@@ -96,7 +96,7 @@ impl AuditLog {
     pub(crate) fn new_entry(&self, action: &str) -> AuditEntry {
         AuditEntry {
             id: format!("{:016x}", rand::random::<u64>()),
-            time: shoal_system::rfc3339::with_nanos(wall_now()),
+            time: shoal_model::rfc3339::with_nanos(wall_now()),
             node: self.node.to_string(),
             action: action.to_owned(),
             ..AuditEntry::default()
@@ -181,7 +181,7 @@ fn note_gap(gap: &Mutex<Option<Gap>>, lines: usize, reason: &str) {
         warn!(%reason, "cannot write the audit log");
         Gap {
             lines: 0,
-            since: shoal_system::rfc3339::from_wall(wall_now()),
+            since: shoal_model::rfc3339::from_wall(wall_now()),
             reason: reason.to_owned(),
         }
     });

@@ -14,12 +14,12 @@ use base64::engine::general_purpose::STANDARD;
 use serde_json::{Map, Value, json};
 use shoal_model::io::answers::AssetInfo;
 use shoal_model::io::command::{Command, Reply};
+use shoal_model::rfc3339;
 use shoal_model::spec::files::KeyFormat;
 use shoal_model::spec::files::{AssetKind, RedactedBytes, SecretDriver};
 use shoal_model::spec::is_from_stack;
 use shoal_model::spec::template::check_content;
 use shoal_secrets::asset_keys;
-use shoal_system::rfc3339;
 use zeroize::{Zeroize, Zeroizing};
 
 use crate::error::ApiError;

@@ -16,7 +16,7 @@ use http_body_util::BodyExt;
 use hyper::body::Incoming;
 use serde_json::Value;
 use shoal_model::access::role::Role;
-use shoal_system::rfc3339;
+use shoal_model::rfc3339;
 use tokio::sync::{broadcast, mpsc};
 use tokio_util::sync::CancellationToken;
 

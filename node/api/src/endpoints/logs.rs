@@ -18,9 +18,9 @@ use futures_util::StreamExt;
 use membership::id::{NodeId, TaskId};
 use membership::time::Wall;
 use shoal_model::io::answers::TaskInfo;
+use shoal_model::rfc3339;
 use shoal_model::slot::TaskState;
 use shoal_system::lock::locked;
-use shoal_system::rfc3339;
 use tokio::sync::{Semaphore, mpsc};
 use tokio::task::JoinSet;
 

@@ -17,8 +17,8 @@ use shoal_core::query::networks::NetworkInfo;
 use shoal_engine::predefined;
 use shoal_model::io::command::{Command, Reply};
 use shoal_model::io::runtime::{STOPPING_SUFFIX, label};
+use shoal_model::rfc3339;
 use shoal_model::spec::is_from_stack;
-use shoal_system::rfc3339;
 
 use crate::backend::{INGRESS_REMOVED, TaskQuery};
 use crate::endpoints::network_ids::find;

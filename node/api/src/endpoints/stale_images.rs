@@ -8,7 +8,7 @@
 use membership::time::Wall;
 use serde_json::Value;
 use shoal_core::images::ImageDigest;
-use shoal_system::rfc3339;
+use shoal_model::rfc3339;
 
 use crate::failed_lookups::FailedLookups;
 use crate::state::Api;

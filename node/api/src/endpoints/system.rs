@@ -5,7 +5,7 @@ use axum::Json;
 use axum::http::{HeaderMap, HeaderValue, header};
 use axum::response::{IntoResponse, Response};
 use serde_json::{Value, json};
-use shoal_system::rfc3339;
+use shoal_model::rfc3339;
 
 use crate::backend::StatusInfo;
 use crate::endpoints::swarm;

@@ -63,7 +63,7 @@ pub(super) async fn serve(call: &Call) -> Result<Response, Failure> {
     };
     let since_ms = match call.params.get("sinceTime") {
         Some(text) => {
-            shoal_kubernetes::time::parse(text)
+            shoal_model::rfc3339::to_wall(text)
                 .ok_or_else(|| Failure::bad_request("sinceTime must be a time in RFC 3339"))?
                 .0
         }

@@ -12,8 +12,8 @@ use membership::id::{NodeId, ServiceId};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use shoal_model::io::answers::{DesiredState, MemberInfo, ServiceInfo, TaskInfo};
+use shoal_model::rfc3339;
 use shoal_model::slot::TaskState;
-use shoal_system::rfc3339;
 
 use crate::backend::TaskQuery;
 use crate::error::ApiError;

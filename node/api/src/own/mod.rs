@@ -32,7 +32,7 @@ use shoal_core::query::volumes::VolumeCatalog;
 use shoal_engine::plugins;
 use shoal_model::io::answers::{ConflictInfo, MemberInfo, ServiceInfo};
 use shoal_model::io::command::Command;
-use shoal_system::rfc3339::from_wall;
+use shoal_model::rfc3339::from_wall;
 
 use crate::error::ApiError;
 use crate::event_log;

@@ -8,7 +8,7 @@ use membership::member::MemberState;
 use serde_json::{Value, json};
 use shoal_model::access::role::Role;
 use shoal_model::io::answers::MemberInfo;
-use shoal_system::rfc3339;
+use shoal_model::rfc3339;
 
 use crate::backend::TaskQuery;
 use crate::own::peers;

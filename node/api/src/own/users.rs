@@ -11,10 +11,10 @@ use shoal_model::access::AccessChange;
 use shoal_model::access::role::Grant;
 use shoal_model::access::users::{Credential, CredentialKind, SecretHash};
 use shoal_model::io::command::Command;
+use shoal_model::rfc3339::from_wall;
 use shoal_secrets::credentials::{self, Invitation, KeyWithCertificate, to_pem};
 use shoal_secrets::vault::AUTHORITY_KEY;
 use shoal_system::clock::wall_now;
-use shoal_system::rfc3339::from_wall;
 
 use crate::caller::Identity;
 use crate::error::ApiError;

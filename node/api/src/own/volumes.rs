@@ -6,9 +6,9 @@ use axum::http::StatusCode;
 use membership::time::Millis;
 use shoal_core::query::volumes::{ConflictCopyInfo, VolumeCatalog};
 use shoal_model::io::command::{Command, ConflictCopyChange};
-use shoal_system::rfc3339;
+use shoal_model::rfc3339;
+use shoal_model::units::format_size;
 use shoal_volumes::ReplicationState as CopyState;
-use shoal_volumes::admin::size_text;
 
 use crate::backend::{NOT_YET_RECORDED, ReplicatedVolume};
 use crate::error::ApiError;
@@ -97,7 +97,7 @@ pub(super) fn copy_status(copy: Option<&CopyState>, max_lag: Millis) -> String {
             let state = if is_lagging(*behind, max_lag) { "lagging" } else { "in sync" };
             format!("{state}, {} s behind at most", behind.div_ceil(1_000) + ROUND_SECONDS)
         }
-        Some(CopyState { arrived, .. }) => format!("syncing, {} received", size_text(*arrived)),
+        Some(CopyState { arrived, .. }) => format!("syncing, {} received", format_size(*arrived)),
     }
 }
 
@@ -173,7 +173,7 @@ pub(super) fn conflict_copy_totals(catalog: &VolumeCatalog) -> Option<v1::Confli
     let bound = if copies().all(|copy| copy.bytes.is_some()) { "" } else { "at least " };
     let text = format!(
         "{count} {noun} of volumes, {bound}{} (shoal volume ls --conflicts, shoal volume prune)",
-        size_text(bytes)
+        format_size(bytes)
     );
     Some(v1::ConflictCopyTotals { count, bytes, text })
 }

@@ -10,8 +10,8 @@ use shoal_core::what_if::{
     ClaimSnapshot, HostForecast, MoveKind, PredictedMove, ServiceForecast, Snapshot, WhatIfPlan,
 };
 use shoal_model::io::answers::TaskInfo;
+use shoal_model::rfc3339::from_wall;
 use shoal_model::slot::Slot;
-use shoal_system::rfc3339::from_wall;
 
 use crate::own::state_name;
 use crate::v1::{self, Change, Named, Stages};

@@ -4,7 +4,7 @@ use serde_json::{Map, Value, json};
 use shoal_core::network::kernel::wireguard::OverlayTransport;
 use shoal_core::query::networks::NetworkInfo;
 use shoal_model::io::answers::{ServiceInfo, TaskInfo};
-use shoal_system::rfc3339;
+use shoal_model::rfc3339;
 
 /// The option that reports the transport between hosts, and its released name.
 const TRANSPORT_OPTIONS: [&str; 2] = ["shoal.network.transport", "shoal.network.way"];

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use shoal_engine::generic;
 use shoal_engine::plugins;
 use shoal_model::io::answers::{Availability, MemberInfo};
-use shoal_system::rfc3339;
+use shoal_model::rfc3339;
 
 pub(crate) fn node(view: &MemberInfo) -> Value {
     let mut node = json!({

@@ -3,10 +3,10 @@
 use serde_json::{Map, Value, json};
 use shoal_core::query::networks::NetworkInfo;
 use shoal_model::io::answers::{ServiceInfo, UpdateStatus};
+use shoal_model::rfc3339;
 use shoal_model::slot::PortStatus;
 use shoal_model::spec::Mode;
 use shoal_model::spec::schema::SubmittedSpec;
-use shoal_system::rfc3339;
 
 use crate::show::defaults::insert_defaults;
 use crate::show::legacy_networks;

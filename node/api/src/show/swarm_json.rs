@@ -8,7 +8,7 @@ use axum::http::header::USER_AGENT;
 use serde_json::{Value, json};
 use shoal_core::desired::pools::{self, SubnetPools};
 use shoal_model::io::answers::MemberInfo;
-use shoal_system::rfc3339;
+use shoal_model::rfc3339;
 
 use crate::backend::{ClusterInfo, INGRESS_REMOVED};
 

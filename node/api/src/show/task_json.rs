@@ -3,8 +3,8 @@
 use serde_json::{Map, Value, json};
 use shoal_core::query::networks::NetworkInfo;
 use shoal_model::io::answers::TaskInfo;
+use shoal_model::rfc3339;
 use shoal_model::slot::{PortStatus, Slot};
-use shoal_system::rfc3339;
 
 use crate::show::network_json::attachments;
 

@@ -8,7 +8,7 @@ use membership::time::Millis;
 use serde_json::json;
 use shoal_api::audit::{AuditEntry, AuditQuery, MAX_ENTRIES};
 use shoal_api::v1::Audit;
-use shoal_core::desired::conflict_copies::parse_age;
+use shoal_model::units::parse_duration;
 
 use crate::client::{Client, url_encode};
 use crate::exit::Outcome;
@@ -22,7 +22,7 @@ const HEADERS: [&str; 7] = ["TIME (UTC)", "USER", "FROM", "NODE", "ACTION", "OBJ
 #[derive(Args, Clone, Debug)]
 pub(crate) struct AuditFlags {
     /// How far to look back, such as 30m or 90d
-    #[arg(long, value_name = "AGE", default_value = "24h", value_parser = parse_age)]
+    #[arg(long, value_name = "AGE", default_value = "24h", value_parser = parse_duration)]
     since: Millis,
     /// Show only this user's requests
     #[arg(long, value_name = "NAME")]

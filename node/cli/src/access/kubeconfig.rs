@@ -9,8 +9,8 @@ use clap::Args;
 use membership::time::Millis;
 use serde_json::json;
 use shoal_api::v1::{KUBERNETES_PATH, User, WhoAmI};
-use shoal_core::desired::conflict_copies::parse_age;
 use shoal_files::AtomicFile;
+use shoal_model::units::parse_duration;
 use zeroize::Zeroizing;
 
 use super::login::{DEFAULT_CONTEXT, WHOAMI};
@@ -33,7 +33,7 @@ pub(crate) struct KubeconfigFlags {
     #[arg(long, value_name = "NAME")]
     user: Option<String>,
     /// Lifetime of the new key, such as 12h or 90d [default: until it is revoked]
-    #[arg(long, value_name = "AGE", value_parser = parse_age, requires = "user")]
+    #[arg(long, value_name = "AGE", value_parser = parse_duration, requires = "user")]
     ttl: Option<Millis>,
     /// The node that clients connect to [default: that of the context, or a member that serves the TLS API]
     #[arg(long, value_name = "HOST[:PORT]")]

@@ -7,10 +7,10 @@ use clap::{Args, Subcommand};
 use membership::time::Millis;
 use serde_json::json;
 use shoal_api::v1::{IssuedCredential, NewCredential, NewGrant, NewUser, Revocation, User};
-use shoal_core::desired::conflict_copies::parse_age;
 use shoal_files::AtomicFile;
 use shoal_model::access::role::Grant;
 use shoal_model::access::users::CredentialKind;
+use shoal_model::units::parse_duration;
 use shoal_secrets::credentials::{self, KeyWithCertificate};
 
 use crate::client::{Client, decode, url_encode};
@@ -81,7 +81,7 @@ pub(crate) struct IssueFlags {
     /// The user's name
     name: String,
     /// Lifetime, such as 12h or 90d. Keys and tokens are otherwise valid until revoked
-    #[arg(long, value_name = "AGE", value_parser = parse_age)]
+    #[arg(long, value_name = "AGE", value_parser = parse_duration)]
     ttl: Option<Millis>,
 }
 

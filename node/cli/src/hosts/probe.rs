@@ -56,7 +56,7 @@ impl HostProbe {
     /// Returns the version of the installed binary, if it can be executed.
     pub(crate) fn installed_version(&self) -> Option<&str> {
         let output = self.facts.get("program")?;
-        // Since 0.2.0 the commit and protocol follow the version.
+        // Since 0.4.0 the commit and protocol follow the version.
         output.strip_prefix("shoal ").unwrap_or(output).split(' ').next()
     }
 

@@ -2,13 +2,14 @@
 
 use clap::Args;
 use serde_json::Value;
+use shoal_model::units::format_size;
 
 use super::mode;
 use crate::age;
 use crate::client::{Client, url_encode};
 use crate::exit::Outcome;
 use crate::json::{items, text};
-use crate::output::{self, Colour, Format, Palette, bytes, cores};
+use crate::output::{self, Colour, Format, Palette, cores};
 
 #[derive(Args, Clone, Debug)]
 pub(crate) struct InspectFlags {
@@ -126,7 +127,7 @@ fn amounts(value: &Value) -> String {
         texts.push(format!("{} cores", cores(nanos / 1_000_000)));
     }
     if let Some(count) = value["MemoryBytes"].as_u64() {
-        texts.push(bytes(count));
+        texts.push(format_size(count));
     }
     texts.join(", ")
 }

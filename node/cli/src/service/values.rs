@@ -4,8 +4,11 @@
 //! All results are in the API's units: nanoseconds, bytes, billionths of a core.
 
 use serde_json::{Map, Value, json};
-pub(crate) use shoal_model::spec::duration::parse_nanos as duration;
-use shoal_model::spec::duration::scale_decimal;
+use shoal_model::units::{parse_nanos, parse_size, scale_decimal};
+
+pub(crate) fn duration(text: &str) -> Result<i64, String> {
+    parse_nanos(text)
+}
 
 /// Parses a Go duration that limits how long a command waits.
 pub(crate) fn timeout(text: &str) -> Result<std::time::Duration, String> {
@@ -14,20 +17,8 @@ pub(crate) fn timeout(text: &str) -> Result<std::time::Duration, String> {
 
 /// Parses a size (`64m`, `1.5g`, `512MiB`, `1000`) into bytes. Units are powers of 1024, as in Docker.
 pub(crate) fn bytes(text: &str) -> Result<i64, String> {
-    let invalid = || format!("'{text}' is not an amount of memory: write it like 64m or 1.5g");
-    let lower = text.trim().to_ascii_lowercase();
-    let digits = lower.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(lower.len());
-    let (number, unit) = lower.split_at(digits);
-    let unit = match unit.trim() {
-        "" | "b" => 0,
-        "k" | "kb" | "kib" => 10,
-        "m" | "mb" | "mib" => 20,
-        "g" | "gb" | "gib" => 30,
-        "t" | "tb" | "tib" => 40,
-        "p" | "pb" | "pib" => 50,
-        _ => return Err(invalid()),
-    };
-    scale_decimal(number, 1 << unit).ok_or_else(invalid)
+    parse_size(text)
+        .ok_or_else(|| format!("'{text}' is not an amount of memory: write it like 64m or 1.5g"))
 }
 
 /// Parses a decimal number of cores into nano-CPUs.
@@ -312,23 +303,6 @@ pub(crate) fn split_words(text: &str) -> Result<Vec<String>, String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn durations_use_go_syntax() {
-        for (text, nanos) in [
-            ("0", 0),
-            ("1s", 1_000_000_000),
-            ("1.5s", 1_500_000_000),
-            ("1h30m", 5_400_000_000_000),
-            ("300ms", 300_000_000),
-            ("5ns", 5),
-        ] {
-            assert_eq!(duration(text), Ok(nanos), "{text}");
-        }
-        for bad in ["", "5", "s", "1x", "1..5s", "-1s", "9999999999999h"] {
-            assert!(duration(bad).is_err(), "{bad}");
-        }
-    }
 
     #[test]
     fn memory_and_cores() {

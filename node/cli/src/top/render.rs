@@ -1,9 +1,10 @@
 //! Lays out the interactive `shoal top` for a terminal size. The lines contain no control characters.
 
+use shoal_model::units::format_size;
+
 use super::state::{LogLine, LogView, State};
 use super::usage::{HostUsage, ServiceUsage, Sort, Usage, percent};
 use crate::escape;
-use crate::output::bytes;
 
 /// From this width on, the service table also has the columns BUSIEST and ERR/S.
 const WIDE: usize = 110;
@@ -141,8 +142,11 @@ fn host_lines(state: &State, usage: &Usage) -> Vec<Line> {
     };
     let host = |host: &HostUsage| {
         let cpu = format!("{} of {}", meter(host.used, host.cores * 1_000), host.cores);
-        let memory =
-            format!("{} of {}", meter(Some(host.memory.0), host.memory.1), bytes(host.memory.1));
+        let memory = format!(
+            "{} of {}",
+            meter(Some(host.memory.0), host.memory.1),
+            format_size(host.memory.1)
+        );
         (Style::Plain, row(&host.name, &cpu, &memory, &host.tasks.to_string()))
     };
     let mut lines = vec![(Style::Heading, row("NODE", "CPU (CORES)", "MEMORY", "TASKS"))];

@@ -8,9 +8,10 @@ use clap::ValueEnum;
 use serde_json::Value;
 use shoal_api::v1::Load;
 use shoal_metrics::HostLoad;
+use shoal_model::units::format_size;
 
 use crate::json::{items, text};
-use crate::output::{self, bytes, cores};
+use crate::output::{self, cores};
 
 /// Usage, in percent of the limit, at which a replica counts as being at its limit.
 const AT_LIMIT_PERCENT: u64 = 95;
@@ -175,7 +176,7 @@ impl HostUsage {
             self.used.map_or_else(|| "-".to_owned(), |used| percent(used, self.cores * 1_000)),
             format!("{} cores", self.cores),
             percent(self.memory.0, self.memory.1),
-            bytes(self.memory.1),
+            format_size(self.memory.1),
             self.tasks.to_string(),
         ]
     }
@@ -220,7 +221,7 @@ impl ServiceUsage {
                 Some(limit) => format!("{} of {}", cores(self.max_used), cores(limit)),
                 None => cores(self.max_used),
             },
-            bytes(self.memory),
+            format_size(self.memory),
             self.requests.map_or_else(|| "-".to_owned(), per_second),
             self.requests.map_or_else(|| "-".to_owned(), |_| per_second(self.errors)),
             self.remark(),

@@ -10,6 +10,7 @@ use http_body_util::{BodyExt, Empty, StreamBody};
 use hyper::body::Frame;
 use hyper::header::HeaderValue;
 use hyper::{Method, StatusCode};
+use shoal_model::units::format_size;
 use tempfile::TempPath;
 use tokio::io::AsyncWriteExt;
 use tokio::signal::unix::{SignalKind, signal};
@@ -20,7 +21,7 @@ use super::progress::Progress;
 use crate::client::{Client, ClientError};
 use crate::exit::{Code, Failure, Outcome};
 use crate::json::text;
-use crate::output::{self, note, print_line};
+use crate::output::{note, print_line};
 
 const CHUNK_BYTES: usize = 128 * 1024;
 /// Maximum number of chunks buffered for sending to the node.
@@ -109,7 +110,7 @@ pub(super) async fn export(
     let work = async { if has_temporary { until_interrupted(work).await } else { work.await } };
     let host = progress.show_during(quiet, work).await?;
     if !quiet {
-        note(format!("exported {volume} from {host}: {}", output::bytes(progress.bytes())));
+        note(format!("exported {volume} from {host}: {}", format_size(progress.bytes())));
     }
     Ok(())
 }
@@ -178,7 +179,7 @@ pub(super) async fn import(
     for warning in response["warnings"].as_array().into_iter().flatten() {
         note(format!("warning: {}", text(warning)));
     }
-    let (size, host) = (output::bytes(progress.bytes()), text(&response["host"]));
+    let (size, host) = (format_size(progress.bytes()), text(&response["host"]));
     print_line(format!("imported {volume} on {host}: {size}"))
 }
 

@@ -7,6 +7,7 @@ use http_body_util::Empty;
 use hyper::Method;
 use membership::time::Millis;
 use shoal_api::v1::{ConflictCopy, Volume};
+use shoal_model::units::format_size;
 use tokio::time::{Instant, sleep};
 
 use super::archive::restore_failure;
@@ -148,7 +149,7 @@ fn confirm(bytes: u64) -> Outcome {
             "nothing was deleted: add --force to delete these without a prompt",
         ));
     }
-    let question = format!("No other host has this data. Delete {}? [y/N] ", output::bytes(bytes));
+    let question = format!("No other host has this data. Delete {}? [y/N] ", format_size(bytes));
     let mut answer = String::new();
     let prompted = io::stderr()
         .write_all(question.as_bytes())

@@ -6,8 +6,9 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use indicatif::ProgressBar;
+use shoal_model::units::format_size;
 
-use crate::output::{self, note};
+use crate::output::note;
 
 const TERMINAL_INTERVAL: Duration = Duration::from_millis(200);
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
@@ -35,11 +36,11 @@ impl Progress {
     fn line(&self) -> String {
         let (description, total) =
             self.phase.lock().unwrap_or_else(PoisonError::into_inner).clone();
-        let done = output::bytes(self.bytes());
+        let done = format_size(self.bytes());
         match (self.bytes(), total) {
             (0, _) => description,
             (bytes, Some(total)) if bytes <= total => {
-                format!("{description}: {done} of about {}", output::bytes(total))
+                format!("{description}: {done} of about {}", format_size(total))
             }
             _ => format!("{description}: {done}"),
         }

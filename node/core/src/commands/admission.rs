@@ -12,6 +12,7 @@ use shoal_model::spec::networks::EndpointAllocation;
 use shoal_model::spec::{ServiceSpec, labels, rebalance, scale};
 
 use crate::commands::autoscaled::{accept_count, check_autoscaling, keep_count};
+use crate::commands::durations::check_durations;
 use crate::commands::groups::accept_volumes;
 use crate::commands::lifecycle::check_lifecycle;
 use crate::commands::namespaces::{ObjectKind, enforce_policy};
@@ -142,6 +143,7 @@ fn check_references(view: &View, spec: &ServiceSpec, wall: Wall) -> Result<(), C
     view.assets().check(spec)?;
     check_start_conditions(view, spec, wall)?;
     check_lifecycle(view, spec)?;
+    check_durations(view, spec)?;
     if rebalance::parse(&spec.submitted)? == Some(false) {
         require_feature(view, Feature::VolumeProtection, &format!("{}=false", rebalance::LABEL))?;
     }

@@ -4,7 +4,7 @@ use membership::feature::Feature;
 use shoal_model::io::command::{CommandError, CommandErrorKind, refused};
 use shoal_model::spec::ServiceSpec;
 use shoal_model::spec::files::KeyFormat;
-use shoal_model::spec::lifecycle::{self, AssetRef, Lifecycle, Source, TaskField, Variable};
+use shoal_model::spec::lifecycle::{AssetRef, Lifecycle, Source, TaskField, Variable};
 
 use crate::commands::require_feature;
 use crate::view::View;
@@ -12,14 +12,6 @@ use crate::view::View;
 /// # Errors
 /// A label is invalid, a variable has no source, or an older member would start the task without its lifecycle.
 pub(super) fn check_lifecycle(view: &View, spec: &ServiceSpec) -> Result<(), CommandError> {
-    let mut labels = spec.submitted.container().labels.iter();
-    if let Some((name, _)) = labels.find(|(name, value)| lifecycle::is_extended(name, value)) {
-        require_feature(
-            view,
-            Feature::ExtendedSpecs,
-            &format!("the label {}", name.escape_debug()),
-        )?;
-    }
     if let Some(it) = spec.constraints.iter().find(|it| it.is_set() || it.key().contains('/')) {
         require_feature(view, Feature::ExtendedSpecs, &format!("the constraint {it}"))?;
     }

@@ -8,6 +8,7 @@ pub(crate) mod cluster;
 mod conflict_copies;
 mod documents;
 pub(crate) mod drafter;
+mod durations;
 mod groups;
 mod holds;
 pub(crate) mod join_policy;

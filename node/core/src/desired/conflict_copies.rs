@@ -137,20 +137,6 @@ impl Expiry {
     }
 }
 
-/// Parses an age such as `30d`, `12h`, `15m` or `90s`.
-///
-/// # Errors
-/// A description of the expected form. The unit is required, since a wrong guess would delete data.
-pub fn parse_age(text: &str) -> Result<Millis, String> {
-    let units = [('s', 1), ('m', 60), ('h', 3_600), ('d', 86_400)];
-    let seconds = units.into_iter().find_map(|(unit, seconds)| {
-        let count: u32 = text.trim().strip_suffix(unit)?.trim_end().parse().ok()?;
-        Some(u64::from(count) * seconds)
-    });
-    let expected = "expected a whole number and a unit (s, m, h or d), such as 30d";
-    seconds.map(Millis::from_secs).ok_or_else(|| expected.to_owned())
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -194,14 +180,5 @@ mod tests {
         assert_eq!(Expiry::of(Some(day * 2), day, Wall(5_000), Some(at)), pending(at));
         let wrong_clock = Expiry::of(Some(day * 2), day, Wall(u64::MAX), Some(at));
         assert_eq!(wrong_clock, pending(Wall(u64::MAX)));
-    }
-
-    #[test]
-    fn an_age_needs_a_unit() {
-        assert_eq!(parse_age("30d"), Ok(Millis(2_592_000_000)));
-        assert_eq!(parse_age(" 90 s"), Ok(Millis(90_000)));
-        for text in ["30", "", "d", "-1d", "1.5h", "1M", "30 days", "99999999999d"] {
-            assert!(parse_age(text).is_err(), "{text}");
-        }
     }
 }

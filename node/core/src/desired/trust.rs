@@ -21,7 +21,7 @@ use serde::{Deserialize, Serialize};
 use shoal_model::io::JoinPolicy;
 use shoal_model::spec::files::RedactedBytes;
 
-/// A mutable copy of the latest rotation, which is all that members older than protocol 12 read and write.
+/// A mutable copy of the latest rotation, which is all that members older than protocol 16 read and write.
 pub(crate) const LATEST_ROTATION: Key = Key { kind: Kind::Entry, id: 0 };
 
 /// How many earlier rotations a rotation lists besides the heads. It matters only while records are missing.

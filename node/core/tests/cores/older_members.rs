@@ -36,9 +36,9 @@ fn shared_volumes_and_new_tokens_wait_for_the_last_upgrade() {
         Command::CreateService { spec: json!({ "Name": "db", "TaskTemplate": task }), auth: None }
     };
     for command in [volume, token, replicated] as [fn() -> Command; 3] {
-        let reason = refusal(6, command()).unwrap_or_default();
+        let reason = refusal(4, command()).unwrap_or_default();
         assert!(reason.contains("upgrade host-1. Nothing was"), "{reason}");
-        assert_eq!(refusal(7, command()), None);
+        assert_eq!(refusal(8, command()), None);
     }
 }
 
@@ -59,7 +59,7 @@ fn sctp_tiny_subnets_and_secret_drivers_wait_for_the_last_upgrade() {
         content: RedactedBytes::default(),
     };
     for command in [sctp, tiny, with_driver] as [fn() -> Command; 3] {
-        let reason = refusal(7, command()).unwrap_or_default();
+        let reason = refusal(4, command()).unwrap_or_default();
         assert!(reason.contains("upgrade host-1. Nothing was"), "{reason}");
         assert_eq!(refusal(8, command()), None);
     }
@@ -75,8 +75,41 @@ fn the_scale_down_delay_needs_its_released_label_until_the_last_upgrade() {
         let spec = json!({ "Name": "scaled", "Labels": labels, "TaskTemplate": task });
         Command::CreateService { spec, auth: None }
     };
-    let reason = refusal(10, create("")).unwrap_or_default();
+    let reason = refusal(8, create("")).unwrap_or_default();
     assert!(reason.contains("shoal.scale.calm") && reason.contains("upgrade host-1"), "{reason}");
-    assert_eq!(refusal(10, create("9m")), None);
-    assert_eq!(refusal(11, create("")), None);
+    assert_eq!(refusal(8, create("9m")), None);
+    assert_eq!(refusal(16, create("")), None);
+}
+
+#[test]
+fn durations_that_older_members_cannot_parse_wait_for_the_last_upgrade() {
+    let create = |label: &str, value: &str| {
+        let mut service = json!({ "shoal.scale": "1..2", "shoal.canary": "1" });
+        let mut container = json!({
+            "shoal.probe.ready": "tcp://:80",
+            "shoal.sidecar.log.image": "x",
+            "shoal.sidecar.log.probe.live": "tcp://:81",
+        });
+        let is_of_container = label.contains(".probe.") || label.contains(".hook.");
+        let labels = if is_of_container { &mut container } else { &mut service };
+        labels[label] = value.into();
+        let task = json!({ "ContainerSpec": { "Image": "x", "Labels": container } });
+        let spec = json!({ "Name": "timed", "Labels": service, "TaskTemplate": task });
+        Command::CreateService { spec, auth: None }
+    };
+    for (label, old, new) in [
+        ("shoal.scale.down-delay", "90s", "1m30s"),
+        ("shoal.scale.calm", "2 m", "120000ms"),
+        ("shoal.scale.warmup", "0s", "0"),
+        ("shoal.canary.watch", "24h", "1d"),
+        ("shoal.probe.ready.period", "1500ms", "1.5s"),
+        ("shoal.sidecar.log.probe.live.timeout", "90s", "1m30s"),
+        ("shoal.hook.stop", "sleep:500ms", "sleep:0.5s"),
+        ("traefik.http.middlewares.slow.rateLimit.period", "1m30s", "1.5m"),
+    ] {
+        let reason = refusal(16, create(label, new)).unwrap_or_default();
+        assert!(reason.contains(label) && reason.contains("upgrade host-1"), "{label}: {reason}");
+        assert_eq!(refusal(16, create(label, old)), None);
+        assert_eq!(refusal(17, create(label, new)), None);
+    }
 }

@@ -131,7 +131,7 @@ pub(super) async fn renewal_window(
     let at = at.ok_or_else(|| AcmeError::new("the CA provides no renewal information"))?;
     let info = client.read(&format!("{at}/{cert_id}")).await?;
     let time = |name: &str| {
-        let nanos = shoal_system::rfc3339::parse(info["suggestedWindow"][name].as_str()?)?;
+        let nanos = shoal_model::rfc3339::parse(info["suggestedWindow"][name].as_str()?)?;
         Some(Wall(u64::try_from(nanos / 1_000_000).ok()?))
     };
     let again = Millis::from_secs(client.retry_after.load(Ordering::Relaxed));

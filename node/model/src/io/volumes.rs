@@ -74,7 +74,7 @@ pub struct GroupVolume {
 pub struct History {
     /// For earlier terms: the last round that the current data contains.
     pub last_rounds: BTreeMap<u64, u64>,
-    /// The latest terms that were known when the current one began, including itself. Empty in a record of protocol 7.
+    /// The latest terms that were known when the current one began, including itself. Empty in the oldest records.
     pub epochs: BTreeSet<u64>,
 }
 

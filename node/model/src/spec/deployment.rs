@@ -5,9 +5,9 @@ use membership::time::Millis;
 
 use super::endpoints::{self, SelectorEndpoint};
 use super::lifecycle::{Labels, label_error, parse_command, parse_number, quoted};
-use super::scale::parse_duration;
 use super::schema::SubmittedSpec;
 use super::{Mode, ServiceSpec, SpecError};
+use crate::units::parse_duration;
 
 pub const PREDEPLOY_LABEL: &str = "shoal.predeploy";
 pub const PREDEPLOY_VOLUMES_LABEL: &str = "shoal.predeploy.volumes";
@@ -93,7 +93,7 @@ impl Canary {
             None => Err(format!("expected none or a percentage, got {}", quoted(text))),
         })?;
         let watch = labels.take(WATCH_LABEL, |text| {
-            parse_duration(text).filter(|span| *span <= MAX_WATCH).ok_or_else(|| {
+            parse_duration(text).ok().filter(|span| *span <= MAX_WATCH).ok_or_else(|| {
                 format!("expected a duration of up to 168h, such as 5m, got {}", quoted(text))
             })
         })?;

@@ -7,7 +7,6 @@
 pub mod composition;
 pub mod deployment;
 pub mod document;
-pub mod duration;
 pub mod endpoints;
 pub mod files;
 mod generic;

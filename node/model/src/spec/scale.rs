@@ -5,6 +5,7 @@
 use membership::time::Millis;
 
 use super::{MAX_REPLICAS, Mode, SpecError, SubmittedSpec, invalid};
+use crate::units::parse_duration;
 
 pub const SCALE_LABEL: &str = "shoal.scale";
 const TARGET_LABEL: &str = "shoal.scale.target";
@@ -119,6 +120,7 @@ pub(super) fn parse(spec: &SubmittedSpec, mode: Mode) -> Result<Option<Autoscale
     let scale_down_delay = match delay(DELAY_LABEL).or(delay(RELEASED_DELAY_LABEL)) {
         None => DEFAULT_SCALE_DOWN_DELAY,
         Some((name, text)) => parse_duration(text)
+            .ok()
             .filter(|span| (DELAY_BOUNDS.0..=DELAY_BOUNDS.1).contains(span))
             .ok_or_else(|| {
                 invalid(format!(
@@ -127,7 +129,7 @@ pub(super) fn parse(spec: &SubmittedSpec, mode: Mode) -> Result<Option<Autoscale
             })?,
     };
     let warmup = label(spec, WARMUP_LABEL).filter(|text| !text.is_empty()).map(|text| {
-        parse_duration(text).filter(|span| *span <= MAX_WARMUP).ok_or_else(|| {
+        parse_duration(text).ok().filter(|span| *span <= MAX_WARMUP).ok_or_else(|| {
             invalid(format!(
                 "label {WARMUP_LABEL}: expected a duration from 0s to 1h, such as 90s, got '{text}'"
             ))
@@ -203,19 +205,6 @@ fn range(text: &str) -> Result<(u32, u32), SpecError> {
         Some(range) => return Ok(range),
     };
     Err(invalid(format!("label {SCALE_LABEL}: {reason}, got '{text}'")))
-}
-
-/// Parses a duration such as `90s`, `5m` or `1h`.
-pub fn parse_duration(text: &str) -> Option<Millis> {
-    let unit = text.chars().last()?;
-    let number: u64 = text.strip_suffix(unit)?.trim().parse().ok()?;
-    let secs = match unit {
-        's' => number,
-        'm' => number.checked_mul(60)?,
-        'h' => number.checked_mul(3_600)?,
-        _ => return None,
-    };
-    secs.checked_mul(1_000).map(Millis)
 }
 
 /// The range, the target, and the metric unless it is CPU.

@@ -3,7 +3,8 @@
 use membership::time::Millis;
 
 use super::schema::SubmittedSpec;
-use super::{SpecError, duration, invalid};
+use super::{SpecError, invalid};
+use crate::units::parse_duration;
 
 pub const FAILOVER: &str = "shoal.copies.failover";
 pub const MAX_LAG: &str = "shoal.copies.max-lag";
@@ -52,8 +53,8 @@ impl VolumePolicy {
         let expected =
             |what: &str| invalid(format!("label {label}: expected {what}, got {value:?}"));
         let between = |min: &str, max: &str| {
-            let span = duration::parse_millis(value.trim());
-            if (duration::parse_millis(min)..=duration::parse_millis(max)).contains(&span) {
+            let span = parse_duration(value).ok();
+            if (parse_duration(min).ok()..=parse_duration(max).ok()).contains(&span) {
                 return Ok(span);
             }
             Err(expected(&format!("a duration from {min} to {max}")))

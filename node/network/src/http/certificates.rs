@@ -17,9 +17,9 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use rustls::server::{ClientHello, ParsedCertificate, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
 use shoal_model::io::certificates::is_near_expiry;
+use shoal_model::rfc3339::from_wall;
 use shoal_secrets::x509;
 use shoal_system::clock::wall_now;
-use shoal_system::rfc3339::from_wall;
 use zeroize::Zeroizing;
 
 use super::issued::AcmeCertificates;

@@ -10,7 +10,7 @@ use futures_util::future::try_join_all;
 use membership::id::TaskId;
 use shoal_engine::CallError;
 use shoal_engine::logs::{LogOptions, LogSource, LogStream, LogsUnavailable};
-use shoal_system::rfc3339;
+use shoal_model::rfc3339;
 
 use super::auxiliary::{self, Role};
 use super::{RuntimeState, observe};

@@ -379,8 +379,7 @@ pub(super) fn stop_grace(timeout: Option<i64>) -> Option<Millis> {
 
 /// Parses an engine timestamp. Returns `None` for year 1, which Docker reports for a container that never started.
 pub(super) fn engine_time(text: &str) -> Option<Wall> {
-    let nanos = shoal_system::rfc3339::parse(text)?;
-    u64::try_from(nanos / 1_000_000).ok().filter(|ms| *ms > 0).map(Wall)
+    shoal_model::rfc3339::to_wall(text).filter(|wall| wall.0 > 0)
 }
 
 fn container_state(state: bollard::models::ContainerState) -> ContainerState {

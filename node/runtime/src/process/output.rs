@@ -13,8 +13,8 @@ use bytes::{Buf, Bytes, BytesMut};
 use membership::id::TaskId;
 use membership::time::Wall;
 use shoal_engine::logs::{LogOptions, LogSource, LogStream, LogsUnavailable, MAX_LOG_FRAME_BYTES};
+use shoal_model::rfc3339;
 use shoal_system::clock::wall_now;
-use shoal_system::rfc3339;
 use tokio::io::{AsyncReadExt, AsyncSeekExt};
 
 use super::RuntimeState;

@@ -1,8 +1,7 @@
 //! Data directories written by earlier releases open without loss.
 //!
 //! `tests/released` is the data directory of a version 0.1.0 node (commit 8a4a8ba): a single node with the process
-//! runtime, services, a job, a removed service, a secret, a config and a node label. `tests/released-7` is from the
-//! first version with protocol 7: it has a second member, a rotated token, a shared volume and a provisioned host.
+//! runtime, services, a job, a removed service, a secret, a config and a node label.
 //! `tests/released-8` has a plugin secret, a /28 network and a service with an SCTP port. `tests/released-16`
 //! (commit efc0cce) is encrypted. It has users, a namespace, Kubernetes objects, a completed migration and a waiting canary, and
 //! comes with a backup of that state. These fixtures are never regenerated.
@@ -107,8 +106,8 @@ async fn data_directory_of_the_first_release_opens() {
     assert_eq!(members[0].labels["disk"], "ssd");
 }
 
-/// Starts a node from a copy of a fixture directory. Also returns its token and records.
-async fn started_from(fixture_dir: &str, wall: Wall) -> (Node, Token, Vec<Record>) {
+/// Starts a node from a copy of a fixture directory. Also returns its token.
+async fn started_from(fixture_dir: &str, wall: Wall) -> (Node, Token) {
     let fixture = Path::new(env!("CARGO_MANIFEST_DIR")).join(fixture_dir);
     let dir = tempfile::tempdir().unwrap();
     for name in ["store.redb", "node.key", "cluster.token"] {
@@ -128,28 +127,16 @@ async fn started_from(fixture_dir: &str, wall: Wall) -> (Node, Token, Vec<Record
         profile: profile("host-a"),
         wireguard: None,
         settings: shoal_core::Settings::local(),
-        records: records.clone(),
+        records,
         seed: 1,
         now: Now { at: Instant(0), wall },
     };
-    (Node::new(start, Box::new(Unsigned)).0, token, records)
-}
-
-#[tokio::test]
-async fn data_directory_of_protocol_7_opens() {
-    let (node, token, records) = started_from("tests/released-7", Wall(1_797_900_000_000)).await;
-    let entry = shoal_core::join_policy_of(records.iter()).unwrap();
-    let vault = Vault::new(&token.secrets_key());
-    let secret = vault.decrypt(shoal_secrets::vault::ENTRY, &entry.secrets[0]).unwrap();
-    assert_eq!((secret.len(), entry.members.len()), (32, 2));
-    let (hosts, volumes) = (node.provisioned_hosts().hosts, node.volumes());
-    assert_eq!((hosts[0].name.as_str(), hosts[0].state), ("shoal-nsg2bdhy", "ordered"));
-    assert_eq!((volumes[0].name.as_str(), &volumes[0].spec["Driver"]), ("data", &"local".into()));
+    (Node::new(start, Box::new(Unsigned)).0, token)
 }
 
 #[tokio::test]
 async fn data_directory_of_protocol_8_opens() {
-    let (node, ..) = started_from("tests/released-8", Wall(1_798_200_000_000)).await;
+    let (node, _) = started_from("tests/released-8", Wall(1_798_200_000_000)).await;
     let secret = &node.assets(AssetKind::Secret)[0];
     assert_eq!(secret.spec["Driver"]["Name"], "vault");
     assert_eq!(secret.spec["Labels"]["path"], "shop/db");
@@ -164,7 +151,7 @@ async fn data_directory_of_protocol_8_opens() {
 
 #[tokio::test]
 async fn data_directory_of_protocol_16_opens() {
-    let (node, token, _) = started_from("tests/released-16", Wall(1_798_677_700_000)).await;
+    let (node, token) = started_from("tests/released-16", Wall(1_798_677_700_000)).await;
     let mut services = node.services();
     services.sort_by(|one, other| one.name.cmp(&other.name));
     let names: Vec<&str> = services.iter().map(|service| service.name.as_str()).collect();

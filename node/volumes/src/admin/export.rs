@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 use shoal_core::Node;
+use shoal_model::units::format_size;
 use shoal_system::lock::locked;
 use shoal_volume_sync::{Dirs, FreezeError, Frozen, Inspection, Mark};
 use tokio::runtime::Handle;
@@ -18,7 +19,7 @@ use tracing::{info, warn};
 
 use super::messages::{Failure, FailureKind, Status};
 use super::transfers::{CHUNK_BYTES, Event};
-use super::{VolumeAdmin, blocking, size_text};
+use super::{VolumeAdmin, blocking};
 use crate::disk_space;
 use crate::engine::{Volume, VolumeDirs};
 
@@ -160,8 +161,8 @@ impl Export {
             return Err(format!(
                 "a snapshot of volume {} needs {}, and its disk has {} to spare. Free some space, export a standby copy with --from HOST, or stop the service: an idle volume needs no snapshot",
                 self.volume.name,
-                size_text(bytes),
-                size_text(available)
+                format_size(bytes),
+                format_size(available)
             )
             .into());
         }

@@ -104,16 +104,6 @@ impl VolumeAdmin {
     }
 }
 
-/// Formats a size as the command line does: `1.5 GiB`.
-pub fn size_text(bytes: u64) -> String {
-    const UNITS: [&str; 5] = ["B", "KiB", "MiB", "GiB", "TiB"];
-    let unit = (bytes.max(1).ilog(1024) as usize).min(UNITS.len() - 1);
-    match (u128::from(bytes) * 10) >> (10 * unit) {
-        tenths if tenths % 10 == 0 => format!("{} {}", tenths / 10, UNITS[unit]),
-        tenths => format!("{}.{} {}", tenths / 10, tenths % 10, UNITS[unit]),
-    }
-}
-
 /// Runs disk work on a thread that may block.
 async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, String> + Send + 'static,

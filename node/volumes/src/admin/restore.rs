@@ -11,9 +11,9 @@ use serde_json::json;
 use shoal_core::Node;
 use shoal_model::io::command::{Command, CommandErrorKind, ConflictCopyChange};
 use shoal_model::io::runtime::label;
+use shoal_model::rfc3339;
 use shoal_system::clock::wall_now;
 use shoal_system::lock::locked;
-use shoal_system::rfc3339;
 use tokio::time::{Instant, sleep};
 use tracing::{debug, info};
 

@@ -3,17 +3,11 @@
 //!
 //! All are parsed into integers, so that a run does not depend on floating-point rounding.
 
+use shoal_model::units::{parse_nanos, scale_decimal};
+
 use crate::kernel::time::Span;
 
-const UNITS: [(&str, u64); 6] = [
-    ("us", 1),
-    ("ms", 1_000),
-    ("s", 1_000_000),
-    ("m", 60_000_000),
-    ("h", 3_600_000_000),
-    ("d", 86_400_000_000),
-];
-
+/// Unlike in Docker's flags, a size needs a unit, and `MB` and `GB` are decimal.
 const BYTES: [(&str, u64); 7] = [
     ("KiB", 1 << 10),
     ("MiB", 1 << 20),
@@ -32,48 +26,10 @@ const LONGEST: Span = Span::secs(400 * 86_400);
 /// # Errors
 /// A message that explains the expected format.
 pub fn span(text: &str) -> Result<Span, String> {
-    let invalid = || {
-        format!(
-            "'{text}' is not a duration: expected a number and a unit, such as 500ms, 30s, 5m, 2h or 1h30m"
-        )
-    };
-    let mut rest = text.trim();
-    if rest == "0" {
-        return Ok(Span::ZERO);
+    match u64::try_from(parse_nanos::<u128>(text)? / 1_000).map(Span) {
+        Ok(span) if span <= LONGEST => Ok(span),
+        _ => Err(format!("'{text}' is longer than 400 days")),
     }
-    let mut total = 0u64;
-    if rest.is_empty() {
-        return Err(invalid());
-    }
-    while !rest.is_empty() {
-        let digits = rest.find(|c: char| c.is_ascii_alphabetic()).ok_or_else(invalid)?;
-        let (number, tail) = rest.split_at(digits);
-        let end = tail.find(|c: char| !c.is_ascii_alphabetic()).unwrap_or(tail.len());
-        let (unit, tail) = tail.split_at(end);
-        let (_, unit) = UNITS.iter().find(|(name, _)| *name == unit).ok_or_else(invalid)?;
-        let part = decimal(number, *unit).ok_or_else(invalid)?;
-        total = total.checked_add(part).ok_or_else(invalid)?;
-        rest = tail;
-    }
-    if Span(total) > LONGEST {
-        Err(format!("'{text}' is longer than 400 days"))
-    } else {
-        Ok(Span(total))
-    }
-}
-
-/// Parses a number with up to six decimal places and multiplies it by `unit`, rounding down.
-fn decimal(text: &str, unit: u64) -> Option<u64> {
-    let text = text.trim();
-    let (whole, part) = text.split_once('.').unwrap_or((text, ""));
-    let digits = |text: &str| !text.is_empty() && text.bytes().all(|b| b.is_ascii_digit());
-    if !digits(whole) || (text.contains('.') && !digits(part)) || part.len() > 6 {
-        return None;
-    }
-    let whole: u64 = whole.parse().ok()?;
-    let thousandths: u64 = format!("{part:0<6}").parse().ok()?;
-    let fraction = u64::try_from(u128::from(thousandths) * u128::from(unit) / 1_000_000).ok()?;
-    whole.checked_mul(unit)?.checked_add(fraction)
 }
 
 /// Parses a percentage such as `30%` or `0.5%` into thousandths.
@@ -81,7 +37,8 @@ fn decimal(text: &str, unit: u64) -> Option<u64> {
 /// # Errors
 /// A message that explains the expected format.
 pub fn share(text: &str) -> Result<u32, String> {
-    let number = text.trim().strip_suffix('%').and_then(|number| decimal(number, 10));
+    let number =
+        text.trim().strip_suffix('%').and_then(|number| scale_decimal::<u64>(number.trim(), 10));
     match number {
         Some(share) if share <= 1000 => Ok(share as u32),
         Some(_) => Err(format!("'{text}' is more than 100%")),
@@ -96,7 +53,7 @@ pub fn share(text: &str) -> Result<u32, String> {
 pub fn bytes(text: &str) -> Result<u64, String> {
     let text = text.trim();
     let found = BYTES.iter().find_map(|(unit, size)| Some((text.strip_suffix(unit)?, *size)));
-    found.and_then(|(number, size)| decimal(number, size)).ok_or_else(|| {
+    found.and_then(|(number, size)| scale_decimal(number.trim(), size)).ok_or_else(|| {
         format!("'{text}' is not a memory size: expected a value such as 512MiB or 2GiB")
     })
 }
@@ -108,7 +65,7 @@ pub fn bytes(text: &str) -> Result<u64, String> {
 pub fn cores(value: f64) -> Result<u64, String> {
     // Format with three decimal places, which is exact for realistic input, and parse that as an integer.
     (value.is_finite() && (0.0..=100_000.0).contains(&value))
-        .then(|| decimal(&format!("{value:.3}"), 1000))
+        .then(|| scale_decimal(&format!("{value:.3}"), 1000))
         .flatten()
         .ok_or_else(|| {
             format!("{value} is not a valid number of cores: expected a value such as 0.5 or 4")
@@ -142,7 +99,7 @@ mod tests {
         assert_eq!(span("100us"), Ok(Span::us(100)));
         assert_eq!(span("0"), Ok(Span::ZERO));
         for invalid in
-            ["", "30", "s", "soon", "-3s", "1.s", "3 parsecs", "99999999999h", "500d", "ä1s"]
+            ["", "30", "s", "soon", "-3s", "1..s", "3 parsecs", "99999999999h", "500d", "ä1s"]
         {
             assert!(span(invalid).is_err(), "{invalid}");
         }

@@ -148,16 +148,6 @@ impl Lifecycle {
     }
 }
 
-/// Whether a container label needs [`Feature::ExtendedSpecs`](membership::feature::Feature::ExtendedSpecs).
-pub fn is_extended(name: &str, value: &str) -> bool {
-    match name.split('.').collect::<Vec<_>>()[..] {
-        ["shoal", "sidecar", _, "probe" | "hook", ..]
-        | ["shoal", "probe" | "hook", _, "header", ..] => true,
-        ["shoal", "hook", _] => value.trim().starts_with("sleep:"),
-        _ => false,
-    }
-}
-
 /// A misspelt probe would go unnoticed until it is needed, so it is refused.
 fn expected_labels(name: &str) -> &'static str {
     match name.split('.').nth(1) {

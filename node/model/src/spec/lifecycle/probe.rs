@@ -4,7 +4,7 @@ use membership::time::Millis;
 
 use super::{Labels, STARTUP, StringMap, label_error, parse_command, parse_number, quoted};
 use crate::spec::SpecError;
-use crate::spec::scale::parse_duration;
+use crate::units::parse_duration;
 
 const DEFAULT_PERIOD: Millis = Millis(5_000);
 const DEFAULT_TIMEOUT: Millis = Millis(2_000);
@@ -87,13 +87,9 @@ impl Probe {
 }
 
 fn parse_interval(text: &str, min: Millis) -> Result<Millis, String> {
-    let millis = text.strip_suffix("ms").and_then(|number| number.parse().ok()).map(Millis);
-    millis
-        .or_else(|| parse_duration(text))
-        .filter(|it| (min..=MAX_INTERVAL).contains(it))
-        .ok_or_else(|| {
-            format!("expected a duration from {}ms to 1h, such as 5s, got {}", min.0, quoted(text))
-        })
+    parse_duration(text).ok().filter(|span| (min..=MAX_INTERVAL).contains(span)).ok_or_else(|| {
+        format!("expected a duration from {}ms to 1h, such as 5s, got {}", min.0, quoted(text))
+    })
 }
 
 /// Never uses a unit above seconds, because the text is part of the template id.

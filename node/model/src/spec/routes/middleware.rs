@@ -23,6 +23,7 @@ use std::collections::BTreeMap;
 use super::headers::{self, Headers};
 use super::pattern::Pattern;
 use super::range::IpRange;
+use crate::units::parse_duration;
 
 /// A parsed middleware.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -280,24 +281,11 @@ fn period_ms(text: &str) -> Result<u64, String> {
     if let Ok(seconds) = text.parse::<u64>() {
         return Ok(seconds.saturating_mul(1_000).max(1));
     }
-    let (mut rest, mut total) = (text, 0_u64);
-    while !rest.is_empty() {
-        let digits = rest.find(|c: char| !c.is_ascii_digit()).ok_or_else(invalid)?;
-        let (count, after) = rest.split_at(digits);
-        let length = after.find(|c: char| c.is_ascii_digit()).unwrap_or(after.len());
-        let (unit, next) = after.split_at(length);
-        let unit = match unit {
-            "ms" => 1,
-            "s" => 1_000,
-            "m" => 60_000,
-            "h" => 3_600_000,
-            _ => return Err(invalid()),
-        };
-        let count: u64 = count.parse().map_err(|_| invalid())?;
-        total = total.saturating_add(count.saturating_mul(unit));
-        rest = next;
-    }
-    if total == 0 { Err(invalid()) } else { Ok(total) }
+    parse_duration(text)
+        .ok()
+        .map(|period| period.0)
+        .filter(|millis| *millis > 0)
+        .ok_or_else(invalid)
 }
 
 #[cfg(test)]

@@ -1,31 +1,50 @@
-//! Formats and parses timestamps for Docker's API: RFC 3339 in UTC.
+//! Formats and parses timestamps for the Docker and Kubernetes APIs: RFC 3339 in UTC.
 
 use membership::time::Wall;
-use time::{Date, Duration, Month, OffsetDateTime};
+use tz::UtcDateTime;
 
 const NANOS: i64 = 1_000_000_000;
+/// RFC 3339 ends with the year 9999, but a peer may report any time.
+const LATEST: Wall = Wall(253_402_300_799_999);
 
-/// `2026-01-31T12:00:00.123`. A peer may report any time, so this saturates at the year 9999, where RFC 3339 ends.
-fn without_zone(wall: Wall) -> String {
-    let since_epoch = Duration::milliseconds(i64::try_from(wall.0).unwrap_or(i64::MAX));
-    let at = OffsetDateTime::UNIX_EPOCH.saturating_add(since_epoch);
-    let (hour, minute, second, milli) = at.to_hms_milli();
-    format!("{}T{hour:02}:{minute:02}:{second:02}.{milli:03}", at.date())
+/// Formats a time with up to nine fractional digits.
+fn format(wall: Wall, digits: usize) -> String {
+    let millis = wall.min(LATEST).0;
+    let at =
+        UtcDateTime::from_timespec((millis / 1_000) as i64, 0).expect("the year is at most 9999");
+    let date = format!("{}-{:02}-{:02}", at.year(), at.month(), at.month_day());
+    let time = format!("{:02}:{:02}:{:02}", at.hour(), at.minute(), at.second());
+    let nanos = format!("{:03}000000", millis % 1_000);
+    match digits {
+        0 => format!("{date}T{time}Z"),
+        _ => format!("{date}T{time}.{nanos:.digits$}Z"),
+    }
+}
+
+/// Formats a time as Kubernetes does: `2026-01-31T12:00:00Z`.
+pub fn with_seconds(wall: Wall) -> String {
+    format(wall, 0)
 }
 
 /// `2026-01-31T12:00:00.123Z`
 pub fn from_wall(wall: Wall) -> String {
-    format!("{}Z", without_zone(wall))
+    format(wall, 3)
 }
 
 /// Formats a time as Docker does in logs: always with nine fractional digits, so that the strings sort chronologically.
 pub fn with_nanos(wall: Wall) -> String {
-    format!("{}000000Z", without_zone(wall))
+    format(wall, 9)
 }
 
 /// Parses an RFC 3339 time into seconds since the Unix epoch.
 pub fn unix_seconds(text: &str) -> Option<i64> {
     parse_date(text).map(|(seconds, _)| seconds)
+}
+
+/// Parses an RFC 3339 time. Returns `None` for a time before 1970.
+pub fn to_wall(text: &str) -> Option<Wall> {
+    let (seconds, nanos) = parse_date(text)?;
+    u64::try_from(seconds * 1_000 + nanos / 1_000_000).ok().map(Wall)
 }
 
 /// Parses a `since` or `until` value (Unix seconds with an optional fraction, or RFC 3339) into Unix nanoseconds.
@@ -66,9 +85,8 @@ fn parse_date(text: &str) -> Option<(i64, i64)> {
     if !(1..=31).contains(&day) {
         return None;
     }
-    let month = Month::try_from(u8::try_from(month).ok()?).ok()?;
-    let first_day = Date::from_calendar_date(i32::try_from(year).ok()?, month, 1).ok()?;
-    let mut seconds = first_day.midnight().assume_utc().unix_timestamp() + (day - 1) * 86_400;
+    let first_day = UtcDateTime::new(year as i32, month as u8, 1, 0, 0, 0, 0).ok()?;
+    let mut seconds = first_day.unix_time() + (day - 1) * 86_400;
     let mut nanos = 0;
     if let Some(clock) = text.get(10..).filter(|rest| !rest.is_empty()) {
         if !clock.starts_with('T') || clock.get(3..4)? != ":" || clock.get(6..7)? != ":" {
