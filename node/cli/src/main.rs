@@ -28,6 +28,7 @@ mod import;
 mod join;
 mod json;
 mod leave;
+mod logging;
 mod maintenance;
 mod networks;
 mod nodes;

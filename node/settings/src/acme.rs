@@ -30,8 +30,8 @@ pub(super) fn parse_acme(
 ) -> Result<Option<AcmeSettings>, SettingsError> {
     const VALID: &str =
         "letsencrypt, letsencrypt-staging, or the https:// address of an ACME directory";
-    let agreed = parse::boolean("acme_agree", layers.scalar("acme_agree"), false)?;
-    let Some((text, from)) = layers.scalar("acme") else { return Ok(None) };
+    let agreed = parse::boolean("acme_agree", layers.acme_agree(), false)?;
+    let Some((text, from)) = layers.acme() else { return Ok(None) };
     let known = KNOWN_DIRECTORIES.iter().find(|(name, _)| *name == text);
     let directory = known.map_or(text.clone(), |(_, directory)| (*directory).to_owned());
     let address = directory.parse::<hyper::Uri>().ok();
@@ -45,19 +45,16 @@ pub(super) fn parse_acme(
             VALID,
         ));
     }
-    let missing = |setting, reason: String, flag, env| {
-        Err(SettingsError::Missing { setting, reason, flag, env })
-    };
     if !agreed {
         let reason =
             format!("{directory} links to terms of service: read them and confirm that you agree");
-        return missing("acme_agree", reason, "--acme-agree", "SHOAL_ACME_AGREE");
+        return Err(SettingsError::Missing { setting: "acme_agree", reason });
     }
     if http.is_none() {
         let reason = "the CA validates domain names over HTTP on port 80".to_owned();
-        return missing("http", reason, "--http", "SHOAL_HTTP");
+        return Err(SettingsError::Missing { setting: "http", reason });
     }
-    let mail = match layers.scalar("acme_mail") {
+    let mail = match layers.acme_mail() {
         Some((mail, from)) if !mail.contains('@') || mail.contains(char::is_whitespace) => {
             let valid = "an address such as 'ops@example.org'";
             return Err(parse::invalid(
@@ -70,6 +67,6 @@ pub(super) fn parse_acme(
         }
         mail => mail.map(|(mail, _)| mail),
     };
-    let ca = layers.scalar("acme_ca").map(|ca| parse::dir("acme_ca", Some(ca))).transpose()?;
+    let ca = layers.acme_ca().map(|ca| parse::dir("acme_ca", Some(ca))).transpose()?;
     Ok(Some(AcmeSettings { directory, mail, ca }))
 }

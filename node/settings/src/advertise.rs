@@ -47,12 +47,7 @@ fn derived(
     routed: Option<IpAddr>,
     candidates: &BTreeSet<IpAddr>,
 ) -> Result<SocketAddr, SettingsError> {
-    let missing = |reason: String| SettingsError::Missing {
-        setting: "advertise",
-        reason,
-        flag: "--advertise",
-        env: "SHOAL_ADVERTISE",
-    };
+    let missing = |reason: String| SettingsError::Missing { setting: "advertise", reason };
     if !listen.ip().is_unspecified() {
         return Ok(listen);
     }

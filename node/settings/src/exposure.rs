@@ -12,7 +12,7 @@ const HARM: &str = "and with it join and control the cluster";
 
 /// Returns a warning for each such place. A single-use token is worthless once the node has joined.
 pub(super) fn warnings(layers: &Layers) -> Vec<String> {
-    let token = layers.scalar("token").filter(|(text, _)| !Ticket::is_single_use(text));
+    let token = layers.token().filter(|(text, _)| !Ticket::is_single_use(text));
     let inline = token.and_then(|(_, source)| match source {
         Source::Flag(_) => Some(format!(
             "every user of this host can read the value of --token in the process list, {HARM}. Restart shoal without it: a member keeps the token in its data directory"
@@ -20,7 +20,7 @@ pub(super) fn warnings(layers: &Layers) -> Vec<String> {
         Source::File(path) => readable(&path),
         Source::Env(_) | Source::Default => None,
     });
-    let file = layers.scalar("token_file").and_then(|(path, _)| readable(Path::new(&path)));
+    let file = layers.token_file().and_then(|(path, _)| readable(Path::new(&path)));
     inline.into_iter().chain(file).collect()
 }
 

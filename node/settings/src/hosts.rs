@@ -25,9 +25,9 @@ pub struct ProvisioningSettings {
 pub(super) fn hosts(layers: &Layers) -> Result<Option<ProvisioningSettings>, SettingsError> {
     const RANGE: &str = "the minimum and maximum number of members, such as '3..12'";
     const SPAN: &str = "a duration from 1m to 24h, such as '10m'";
-    let dry_run = parse::boolean("hosts_dry_run", layers.scalar("hosts_dry_run"), false)?;
-    let hook = layers.scalar("hosts_hook");
-    let range = layers.scalar("hosts");
+    let dry_run = parse::boolean("hosts_dry_run", layers.hosts_dry_run(), false)?;
+    let hook = layers.hosts_hook();
+    let range = layers.hosts();
     let (hook, (text, from)) = match (hook, range) {
         (None, None) => return Ok(None),
         (Some(hook), Some(range)) => (parse::dir("hosts_hook", Some(hook))?, range),
@@ -35,16 +35,12 @@ pub(super) fn hosts(layers: &Layers) -> Result<Option<ProvisioningSettings>, Set
             return Err(SettingsError::Missing {
                 setting: "hosts_hook",
                 reason: "provisioning hosts requires a hook program".into(),
-                flag: "--hosts-hook",
-                env: "SHOAL_HOSTS_HOOK",
             });
         }
         (Some(_), None) => {
             return Err(SettingsError::Missing {
                 setting: "hosts",
                 reason: "provisioned hosts cost money, so their number must be limited".into(),
-                flag: "--hosts",
-                env: "SHOAL_HOSTS",
             });
         }
     };
@@ -59,7 +55,7 @@ pub(super) fn hosts(layers: &Layers) -> Result<Option<ProvisioningSettings>, Set
         let reason = format!("a cluster can have at most {MAX_HOSTS} members");
         return Err(parse::invalid("hosts", text, from, reason, RANGE));
     }
-    let scale_down_delay = match layers.scalar("hosts_scale_down_delay") {
+    let scale_down_delay = match layers.hosts_scale_down_delay() {
         None => DEFAULT_SCALE_DOWN_DELAY,
         Some((text, from)) => {
             let span = parse_duration(&text).ok();
@@ -78,7 +74,7 @@ pub(super) fn hosts(layers: &Layers) -> Result<Option<ProvisioningSettings>, Set
             span.filter(fits).ok_or_else(invalid)?
         }
     };
-    let like = layers.scalar("hosts_like").map(|(name, _)| name);
+    let like = layers.hosts_like().map(|(name, _)| name);
     Ok(Some(ProvisioningSettings {
         hook,
         pool: HostPool { min, max, scale_down_delay, like, dry_run },

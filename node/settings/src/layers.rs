@@ -6,81 +6,29 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Deserializer};
 
-use super::{DEFAULT_CONFIG, SettingsError};
+use super::{DEFAULT_CONFIG, PartialSettings, SettingsError};
 
 /// Maximum size of a configuration file.
 const MAX_FILE_BYTES: u64 = 1024 * 1024;
 
-/// Defines [`PartialSettings`] from one list of the single-valued settings, so that all of them are read in the same
-/// way from every layer. `NAME or "OLD"` also accepts a setting's released name.
-macro_rules! partial_settings {
-    ($($name:ident $(or $released:literal)?),* $(,)?) => {
-        /// One layer of settings as text, from the command line, the environment or the TOML file. Unknown keys are
-        /// rejected, so that a typo cannot go unnoticed.
-        #[derive(Clone, Default, PartialEq, Eq, Deserialize)]
-        #[serde(deny_unknown_fields, default)]
-        pub struct PartialSettings {
-            $(
-                #[serde(deserialize_with = "scalar_text" $(, alias = $released)?)]
-                pub $name: Option<String>,
-            )*
-            #[serde(deserialize_with = "one_or_more")]
-            pub join: Option<Vec<String>>,
-            /// `key=value` on the command line and in the environment; in the file also a table.
-            #[serde(deserialize_with = "labels")]
-            pub labels: Option<Vec<String>>,
-        }
-
-        pub(super) const SCALARS: &[&str] = &[$(stringify!($name)),*];
-        const RELEASED_NAMES: &[(&str, &str)] = &[$($((stringify!($name), $released),)?)*];
-
-        impl PartialSettings {
-            fn scalar(&self, name: &str) -> Option<&String> {
-                match name {
-                    $(stringify!($name) => self.$name.as_ref(),)*
-                    _ => None,
-                }
-            }
-
-            fn from_env(env: impl Fn(&str) -> Option<String>) -> Self {
-                let get = |name: &str| env(&env_name(name)).filter(|value| !value.is_empty());
-                let list = |name: &str| get(name).map(|text| split_list(&text));
-                Self {
-                    $($name: get(stringify!($name))$(.or_else(|| get($released)))?,)*
-                    join: list("join"),
-                    labels: list("labels"),
-                }
-            }
-        }
-    };
+/// A setting's value, as read from an environment variable.
+pub(super) trait FromEnv {
+    fn from_env(text: String) -> Self;
 }
 
-partial_settings! {
-    name, listen, advertise, token, token_file, data_dir, api, runtime, docker, zone, profile,
-    reserve_cpu, reserve_memory, rebalance, allow_privileged, offer_api,
-    api_read, api_tls, api_name, unlock_key_file,
-    image_rate, backup_images, volume_rate, protect_volumes, conflict_expiry,
-    metrics, http, https, http_idle, certificates, acme, acme_agree, acme_mail, acme_ca,
-    hosts, hosts_hook, hosts_like, hosts_scale_down_delay or "hosts_calm", hosts_dry_run, log,
-}
-
-impl fmt::Debug for PartialSettings {
-    // Implemented manually, because the token must not be printed.
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let mut out = f.debug_struct("PartialSettings");
-        for name in SCALARS.iter().filter(|name| **name != "token") {
-            out.field(name, &self.scalar(name));
-        }
-        out.field("token", &self.token.as_ref().map(|_| "hidden"));
-        out.field("join", &self.join).field("labels", &self.labels).finish()
+impl FromEnv for String {
+    fn from_env(text: String) -> Self {
+        text
     }
 }
 
-fn split_list(text: &str) -> Vec<String> {
-    text.split(',').map(str::trim).filter(|part| !part.is_empty()).map(str::to_owned).collect()
+impl FromEnv for Vec<String> {
+    fn from_env(text: String) -> Self {
+        text.split(',').map(str::trim).filter(|part| !part.is_empty()).map(str::to_owned).collect()
+    }
 }
 
-fn env_name(setting: &str) -> String {
+pub(super) fn env_name(setting: &str) -> String {
     format!("SHOAL_{}", setting.to_ascii_uppercase())
 }
 
@@ -157,55 +105,37 @@ impl SettingsFile {
 pub(super) type Sourced<T> = Option<(T, Source)>;
 
 /// The three layers, flags first.
-pub(super) struct Layers {
-    flags: PartialSettings,
-    env: PartialSettings,
-    /// The settings that the environment can have set only under their released names.
-    env_aliases: BTreeMap<&'static str, &'static str>,
-    file: Option<SettingsFile>,
+pub(super) struct Layers<'a> {
+    pub flags: PartialSettings,
+    pub env: &'a dyn Fn(&str) -> Option<String>,
+    pub file: Option<SettingsFile>,
 }
 
-impl Layers {
-    pub(super) fn new(
-        flags: PartialSettings,
-        env: impl Fn(&str) -> Option<String>,
-        file: Option<SettingsFile>,
-    ) -> Self {
-        let is_unset = |name: &str| env(&env_name(name)).is_none_or(|value| value.is_empty());
-        let env_aliases =
-            RELEASED_NAMES.iter().copied().filter(|(name, _)| is_unset(name)).collect();
-        Self { flags, env: PartialSettings::from_env(env), env_aliases, file }
-    }
-
-    fn first<T: Clone>(
+impl Layers<'_> {
+    /// Returns a setting from the first layer that has it. An empty variable counts as unset.
+    pub(super) fn first<T: FromEnv>(
         &self,
         name: &str,
-        get: impl Fn(&PartialSettings) -> Option<T>,
+        released_names: &[&str],
+        get: fn(&PartialSettings) -> Option<T>,
     ) -> Sourced<T> {
         let flag = || Some((get(&self.flags)?, Source::Flag(flag_name(name))));
-        let variable = env_name(self.env_aliases.get(name).copied().unwrap_or(name));
-        let env = || Some((get(&self.env)?, Source::Env(variable)));
+        let env = || {
+            [name].iter().chain(released_names).find_map(|name| {
+                let variable = env_name(name);
+                let text = (self.env)(&variable).filter(|text| !text.is_empty())?;
+                Some((T::from_env(text), Source::Env(variable)))
+            })
+        };
         let file = || {
             let file = self.file.as_ref()?;
             Some((get(&file.settings)?, Source::File(file.path.clone())))
         };
         flag().or_else(env).or_else(file)
     }
-
-    pub(super) fn scalar(&self, name: &'static str) -> Sourced<String> {
-        self.first(name, |layer| layer.scalar(name).cloned())
-    }
-
-    pub(super) fn join(&self) -> Sourced<Vec<String>> {
-        self.first("join", |layer| layer.join.clone())
-    }
-
-    pub(super) fn labels(&self) -> Sourced<Vec<String>> {
-        self.first("labels", |layer| layer.labels.clone())
-    }
 }
 
-fn flag_name(setting: &str) -> String {
+pub(super) fn flag_name(setting: &str) -> String {
     match setting {
         "labels" => "--label".to_owned(),
         _ => format!("--{}", setting.replace('_', "-")),
@@ -234,11 +164,13 @@ impl Scalar {
     }
 }
 
-fn scalar_text<'de, D: Deserializer<'de>>(from: D) -> Result<Option<String>, D::Error> {
+pub(super) fn scalar_text<'de, D: Deserializer<'de>>(from: D) -> Result<Option<String>, D::Error> {
     Ok(Some(Scalar::deserialize(from)?.text()))
 }
 
-fn one_or_more<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Vec<String>>, D::Error> {
+pub(super) fn one_or_more<'de, D: Deserializer<'de>>(
+    from: D,
+) -> Result<Option<Vec<String>>, D::Error> {
     #[derive(Deserialize)]
     #[serde(
         untagged,
@@ -254,7 +186,7 @@ fn one_or_more<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Vec<String>>
     }))
 }
 
-fn labels<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Vec<String>>, D::Error> {
+pub(super) fn labels<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Vec<String>>, D::Error> {
     #[derive(Deserialize)]
     #[serde(untagged, expecting = "expected labels, such as { disk = 'ssd' } or ['disk=ssd']")]
     enum Labels {

@@ -18,15 +18,17 @@ use shoal_secrets::secret_key::SecretKey;
 mod access;
 mod acme;
 pub mod advertise;
+mod declarations;
 mod exposure;
 mod hosts;
 mod layers;
 mod parse;
 
 pub use acme::AcmeSettings;
+pub use declarations::PartialSettings;
 pub use hosts::ProvisioningSettings;
-use layers::Layers;
-pub use layers::{PartialSettings, SettingsFile, Source};
+use layers::{Layers, env_name, flag_name};
+pub use layers::{SettingsFile, Source};
 
 /// The default address for peer connections.
 pub const DEFAULT_LISTEN: &str = "0.0.0.0:7946";
@@ -194,9 +196,11 @@ pub enum SettingsError {
         valid: &'static str,
     },
     #[error(
-        "{setting} has no value: {reason}. Set it with {flag}, {env} or in the configuration file"
+        "{setting} has no value: {reason}. Set it with {}, {} or in the configuration file",
+        flag_name(setting),
+        env_name(setting)
     )]
-    Missing { setting: &'static str, reason: String, flag: &'static str, env: &'static str },
+    Missing { setting: &'static str, reason: String },
     #[error("both token and token_file are set (from {0}): set only one of them")]
     TwoTokens(Source),
     #[error("cannot read the configuration file {}: {reason}", path.display())]
@@ -247,7 +251,7 @@ impl Settings {
         env: impl Fn(&str) -> Option<String>,
         file: Option<SettingsFile>,
     ) -> Result<Self, SettingsErrors> {
-        let layers = Layers::new(flags, env, file);
+        let layers = Layers { flags, env: &env, file };
         let mut problems = Problems(Vec::new());
         match Self::check(&layers, &mut problems) {
             Some(settings) if problems.0.is_empty() => Ok(settings),
@@ -257,65 +261,51 @@ impl Settings {
 
     // Every setting is parsed before the first `?`, so that all problems are found.
     fn check(layers: &Layers, problems: &mut Problems) -> Option<Self> {
-        let name = problems.collect(parse::name(layers.scalar("name")));
-        let listen = problems.collect(parse::listen(layers.scalar("listen")));
-        let auto_detected = layers.scalar("advertise").is_none();
-        let advertise = listen
-            .and_then(|l| problems.collect(advertise::advertise(layers.scalar("advertise"), l)));
+        let name = problems.collect(parse::name(layers.name()));
+        let listen = problems.collect(parse::listen(layers.listen()));
+        let auto_detected = layers.advertise().is_none();
+        let advertise =
+            listen.and_then(|l| problems.collect(advertise::advertise(layers.advertise(), l)));
         let join = problems.collect(parse::join(layers.join()));
-        let token =
-            problems.collect(parse::token(layers.scalar("token"), layers.scalar("token_file")));
-        let data_dir = problems.collect(parse::dir("data_dir", layers.scalar("data_dir")));
-        let api = problems.collect(parse::unix_socket("api", layers.scalar("api"), DEFAULT_API));
-        let runtime = problems.collect(parse::runtime(layers.scalar("runtime")));
+        let token = problems.collect(parse::token(layers.token(), layers.token_file()));
+        let data_dir = problems.collect(parse::dir("data_dir", layers.data_dir()));
+        let api = problems.collect(parse::unix_socket("api", layers.api(), DEFAULT_API));
+        let runtime = problems.collect(parse::runtime(layers.runtime()));
         let docker =
-            problems.collect(parse::unix_socket("docker", layers.scalar("docker"), DEFAULT_DOCKER));
-        let zone = problems.collect(parse::zone(layers.scalar("zone")));
+            problems.collect(parse::unix_socket("docker", layers.docker(), DEFAULT_DOCKER));
+        let zone = problems.collect(parse::zone(layers.zone()));
         let labels = problems.collect(parse::labels(layers.labels()));
-        let profile = problems.collect(parse::profile(layers.scalar("profile")));
-        let cpu_milli = problems.collect(parse::cores(layers.scalar("reserve_cpu")));
-        let memory_bytes = problems.collect(parse::bytes(layers.scalar("reserve_memory")));
-        let rebalance =
-            problems.collect(parse::boolean("rebalance", layers.scalar("rebalance"), true));
-        let allow_privileged = problems.collect(parse::boolean(
-            "allow_privileged",
-            layers.scalar("allow_privileged"),
-            false,
-        ));
-        let api_read =
-            problems.collect(access::read_socket(layers.scalar("api_read"), api.as_deref()));
-        let offered = access::offered_socket(
-            layers.scalar("offer_api"),
-            api.clone(),
-            api_read.clone().flatten(),
-        );
+        let profile = problems.collect(parse::profile(layers.profile()));
+        let cpu_milli = problems.collect(parse::cores(layers.reserve_cpu()));
+        let memory_bytes = problems.collect(parse::bytes(layers.reserve_memory()));
+        let rebalance = problems.collect(parse::boolean("rebalance", layers.rebalance(), true));
+        let allow_privileged =
+            problems.collect(parse::boolean("allow_privileged", layers.allow_privileged(), false));
+        let api_read = problems.collect(access::read_socket(layers.api_read(), api.as_deref()));
+        let offered =
+            access::offered_socket(layers.offer_api(), api.clone(), api_read.clone().flatten());
         let offered_api = problems.collect(offered);
-        let api_tls = problems.collect(parse::optional_listen("api_tls", layers.scalar("api_tls")));
-        let api_names = problems.collect(access::names(layers.scalar("api_name")));
-        let unlock_key = problems.collect(access::unlock_key(layers.scalar("unlock_key_file")));
-        let image_rate = problems.collect(parse::rate("image_rate", layers.scalar("image_rate")));
-        let volume_rate =
-            problems.collect(parse::rate("volume_rate", layers.scalar("volume_rate")));
+        let api_tls = problems.collect(parse::optional_listen("api_tls", layers.api_tls()));
+        let api_names = problems.collect(access::names(layers.api_name()));
+        let unlock_key = problems.collect(access::unlock_key(layers.unlock_key_file()));
+        let image_rate = problems.collect(parse::rate("image_rate", layers.image_rate()));
+        let volume_rate = problems.collect(parse::rate("volume_rate", layers.volume_rate()));
         let backup_images =
-            problems.collect(parse::boolean("backup_images", layers.scalar("backup_images"), true));
-        let protect_volumes = problems.collect(parse::boolean(
-            "protect_volumes",
-            layers.scalar("protect_volumes"),
-            true,
-        ));
-        let conflict_expiry =
-            problems.collect(parse::conflict_expiry(layers.scalar("conflict_expiry")));
-        let metrics = problems.collect(parse::optional_listen("metrics", layers.scalar("metrics")));
-        let plain = problems.collect(parse::optional_listen("http", layers.scalar("http")));
-        let secure = problems.collect(parse::optional_listen("https", layers.scalar("https")));
-        let idle = problems.collect(parse::http_idle(layers.scalar("http_idle")));
+            problems.collect(parse::boolean("backup_images", layers.backup_images(), true));
+        let protect_volumes =
+            problems.collect(parse::boolean("protect_volumes", layers.protect_volumes(), true));
+        let conflict_expiry = problems.collect(parse::conflict_expiry(layers.conflict_expiry()));
+        let metrics = problems.collect(parse::optional_listen("metrics", layers.metrics()));
+        let plain = problems.collect(parse::optional_listen("http", layers.http()));
+        let secure = problems.collect(parse::optional_listen("https", layers.https()));
+        let idle = problems.collect(parse::http_idle(layers.http_idle()));
         let acme = problems.collect(acme::parse_acme(layers, plain.flatten()));
-        let has_acme = layers.scalar("acme").is_some();
+        let has_acme = layers.acme().is_some();
         let https_without_acme = secure.flatten().filter(|_| !has_acme);
-        let certificates = problems
-            .collect(parse::certificates(layers.scalar("certificates"), https_without_acme));
+        let certificates =
+            problems.collect(parse::certificates(layers.certificates(), https_without_acme));
         let hosts = problems.collect(hosts::hosts(layers));
-        let log = problems.collect(parse::log(layers.scalar("log")));
+        let log = problems.collect(parse::log(layers.log()));
         Some(Self {
             name: name?,
             listen: listen?,

@@ -49,8 +49,6 @@ pub(super) fn name(value: Sourced<String>) -> Parsed<String> {
                     return Err(SettingsError::Missing {
                         setting: "name",
                         reason: "the hostname is not available".into(),
-                        flag: "--name",
-                        env: "SHOAL_NAME",
                     });
                 }
             }
@@ -153,8 +151,6 @@ pub(super) fn certificates(
             setting: "certificates",
             reason: "HTTPS needs a directory with NAME.crt and NAME.key, or an ACME CA (--acme)"
                 .into(),
-            flag: "--certificates",
-            env: "SHOAL_CERTIFICATES",
         }),
     }
 }

@@ -138,6 +138,7 @@ fn provisioning_requires_a_hook_and_a_valid_range() {
     assert_eq!(set("").unwrap().hosts, None);
     let error_of = |text: &str| set(text).unwrap_err().to_string();
     assert!(error_of("hosts = '3..12'").contains("hosts_hook has no value"));
+    assert!(error_of("hosts = '3..12'").contains("--hosts-hook, SHOAL_HOSTS_HOOK or"));
     assert!(error_of("hosts_hook = '/x'").contains("hosts has no value"));
     for error in ["12..3", "0..3", "3", "3..2000", "a..b"] {
         assert!(error_of(&text.replace("3..12", error)).contains(error), "{error}");
@@ -385,7 +386,9 @@ fn invalid_scale_down_delay_names_the_variable_that_is_set() {
 
 #[test]
 fn every_setting_may_be_written_without_quotes() {
-    for name in layers::SCALARS {
+    let command = <PartialSettings as clap::Args>::augment_args(clap::Command::new("up"));
+    let names = command.get_arguments().map(|flag| flag.get_id().as_str());
+    for name in names.filter(|name| !["join", "labels"].contains(name)) {
         for value in ["false", "5"] {
             let parsed = file(&format!("{name} = {value}"));
             assert_eq!(parsed, file(&format!("{name} = '{value}'")), "{name}");
