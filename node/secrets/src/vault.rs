@@ -214,6 +214,7 @@ mod tests {
     /// Known-answer test, with the ciphertext from another implementation: format and algorithm must not change.
     #[test]
     fn ciphertext_format_is_stable() {
+        assert_eq!(ENTRY, "the token for new hosts", "stored tokens are encrypted under this name");
         let vault = Vault::new(&[7; 32]);
         let encrypted = vault.encrypt_with("db", b"secret", [9; NONCE_LEN]).unwrap();
         let hex: String = encrypted.bytes().iter().map(|b| format!("{b:02x}")).collect();

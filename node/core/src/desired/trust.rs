@@ -229,6 +229,16 @@ mod tests {
     }
 
     #[test]
+    fn rotation_of_protocol_8_admits_the_recorded_members() {
+        let body = br#"{"v":1,"secret":[7],"since_ms":5}"#.to_vec();
+        let stored =
+            Record { key: LATEST_ROTATION, ..Record::immutable(CellId(0), NodeId(1), body) };
+        let read = policy(&[stored]);
+        assert_eq!(read.secrets, [RedactedBytes::new([7])]);
+        assert_eq!(read.members, ids(&[1, 2, 3, 4, 5]));
+    }
+
+    #[test]
     fn stored_format_is_stable() {
         let body = rotate(&[], 7, &[1], &[2]).body.unwrap();
         assert_eq!(

@@ -71,7 +71,7 @@ mod tests {
     fn mount_receives_the_shared_volume_definition() {
         let mut registers = Registers::new(CellId(0));
         let spec = json!({ "Name": "data", "DriverOpts": { "type": "nfs" }, "Labels": { SHARED: "true" } });
-        let body = serde_json::to_vec(&SharedVolumeBody { v: 1, spec }).unwrap();
+        let body = serde_json::to_vec(&json!({ "v": 1, "spec": spec })).unwrap();
         let record =
             registers.draft(key("data"), Some(body), NodeId(1), &mut Clock::default(), Wall(1));
         registers.merge(record.unwrap().unwrap());
