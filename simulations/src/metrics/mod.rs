@@ -27,7 +27,7 @@ pub use summary::{
     Balance, DurationStats, ReadyRatio, RunSummary, SUMMARY_VERSION, SimSpeed, TrafficStats,
     traffic_by_kind,
 };
-pub use table::{rows, seconds, table};
+pub use table::{percent, rows, seconds, table};
 pub use volumes::VolumeMetrics;
 
 use self::detection::DetectionTracker;

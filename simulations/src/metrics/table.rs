@@ -20,7 +20,8 @@ fn times(times: &DurationStats) -> String {
     }
 }
 
-fn per_mille(share: u64) -> String {
+/// Formats thousandths as a percentage with one decimal.
+pub fn percent(share: u64) -> String {
     format!("{}.{}%", share / 10, share % 10)
 }
 
@@ -39,7 +40,7 @@ pub fn rows(summary: &RunSummary) -> Vec<(String, String)> {
     row("convergence after healing", settled);
     row(
         "ready share of desired replicas",
-        format!("{} at least", per_mille(summary.running.least_per_mille)),
+        format!("{} at least", percent(summary.running.least_per_mille)),
     );
     row(
         "gap-seconds, duplicate-seconds",

@@ -13,15 +13,22 @@ use crate::models::node_core::{Core, CoreFactory, StartArgs};
 /// The cluster that every simulated node belongs to.
 pub const CLUSTER: ClusterId = ClusterId(0x5_10a1);
 
-#[derive(Debug)]
-struct NoSignature;
+/// Signs with this many zeros, which matter only where bytes are counted.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct BlankSignature(pub usize);
 
-impl shoal_core::Sign for NoSignature {
-    fn sign(&self, _: &mut SignedFact) {}
+impl shoal_core::Sign for BlankSignature {
+    fn sign(&self, fact: &mut SignedFact) {
+        fact.signature = vec![0; self.0];
+    }
 }
 
 /// Returns a factory for real nodes.
 pub fn real(settings: Settings) -> CoreFactory {
+    with_signature(settings, BlankSignature(0))
+}
+
+pub(crate) fn with_signature(settings: Settings, signature: BlankSignature) -> CoreFactory {
     Box::new(move |args: StartArgs| {
         let restricted_to = args.profile.labels.get(POOL_LABEL).cloned();
         let settings = Settings { pool: pool(&args), restricted_to, ..settings.clone() };
@@ -37,7 +44,7 @@ pub fn real(settings: Settings) -> CoreFactory {
             seed: args.seed,
             now: args.now,
         };
-        let (node, effects) = Node::new(start, Box::new(NoSignature));
+        let (node, effects) = Node::new(start, Box::new(signature));
         (Box::new(node) as Box<dyn Core>, effects)
     })
 }

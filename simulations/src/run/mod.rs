@@ -78,6 +78,18 @@ pub struct RunSpec {
 }
 
 impl RunSpec {
+    pub(crate) fn world(&self) -> WorldSpec {
+        WorldSpec {
+            seed: self.seed,
+            hosts: self.hosts.clone(),
+            spare: self.spare,
+            quality: self.quality,
+            engine: self.engine,
+            gossip: self.gossip,
+            verbose: self.verbose,
+        }
+    }
+
     /// Returns a spec with identical hosts, no zones, accurate clocks and a healthy network.
     pub fn plain(seed: u64, hosts: usize) -> Self {
         let capacity = Resources { cpu_milli: 8_000, memory_bytes: 32 << 30 };
@@ -128,19 +140,10 @@ const BOOT_SPREAD: Span = Span::secs(3);
 
 impl Run {
     pub fn new(spec: &RunSpec, factory: CoreFactory) -> Self {
-        let world = WorldSpec {
-            seed: spec.seed,
-            hosts: spec.hosts.clone(),
-            spare: spec.spare,
-            quality: spec.quality,
-            engine: spec.engine,
-            gossip: spec.gossip,
-            verbose: spec.verbose,
-        };
         let mut rng = SimRng::new(spec.seed, Stream::Workload);
         let operators = SimRng::new(spec.seed, Stream::Operators);
         let mut run = Self {
-            world: World::new(&world, factory),
+            world: World::new(&spec.world(), factory),
             checks: Checks::default(),
             metrics: RunMetrics::default(),
             operators: Operators::new(operators, spec.max_services, spec.max_replicas),

@@ -38,6 +38,7 @@ use membership::fact::{FactKey, SignedFact};
 use membership::id::{Incarnation, NodeId, ServiceId};
 use membership::message::Message;
 use shoal_model::io::Input;
+use shoal_model::io::runtime::RuntimeEvent;
 
 use crate::kernel::queue::Queue;
 use crate::kernel::rng::{SimRng, Stream};
@@ -241,6 +242,15 @@ pub struct WatchedFact {
 }
 
 impl WatchedFact {
+    /// Returns when each host first received the fact, by either route.
+    pub fn first_receipts(&self) -> BTreeMap<HostIx, At> {
+        let mut first = self.pushed.clone();
+        for (&host, &at) in &self.gossip {
+            first.entry(host).and_modify(|pushed| *pushed = at.min(*pushed)).or_insert(at);
+        }
+        first
+    }
+
     fn matches(&self, fact: &SignedFact) -> bool {
         let it = (fact.owner, fact.incarnation, fact.seq);
         fact.key == self.key && self.order.is_some_and(|order| it >= order && it.0 == order.0)
@@ -261,7 +271,7 @@ pub struct World {
     pub replies: Vec<CommandReply>,
     /// Nodes that operators removed from the cluster.
     pub removed_nodes: BTreeSet<NodeId>,
-    /// See [`World::watch_next`].
+    /// See [`World::publish_watched`].
     pub watched: Option<WatchedFact>,
     pub ca: SimCa,
     /// Hosts that corrupt messages, with their rates per thousand.
@@ -388,10 +398,17 @@ impl World {
         self.by_id.get(&id).copied()
     }
 
-    /// Starts measuring the propagation of the next fact that a host publishes under `key`.
-    pub fn watch_next(&mut self, owner: HostIx, key: FactKey) {
-        let (pushed, gossip) = (BTreeMap::new(), BTreeMap::new());
-        self.watched = Some(WatchedFact { owner, key, order: None, pushed, gossip });
+    /// Makes a host publish a changed profile, and starts measuring its propagation. Each call needs a new `number`.
+    pub fn publish_watched(&mut self, owner: HostIx, number: usize) {
+        self.watched = Some(WatchedFact {
+            owner,
+            key: FactKey::Profile,
+            order: None,
+            pushed: BTreeMap::new(),
+            gossip: BTreeMap::new(),
+        });
+        let version = format!("28.1.{number}");
+        self.feed(owner, Input::Runtime(RuntimeEvent::EngineBack { version }));
     }
 
     pub fn schedule(&mut self, at: At, agenda: u64) {

@@ -78,10 +78,6 @@ fn plus(a: Window, b: Window) -> Window {
     (a.0 + b.0, a.1 + b.1)
 }
 
-fn percent(per_mille: u64) -> String {
-    format!("{}.{}%", per_mille / 10, per_mille % 10)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -5,7 +5,8 @@
 //! period. After a leader change, every lease restarts at five minutes. The schedulers then replace the lost
 //! allocations.
 
-use super::{Forecast, Outage, percent, plus};
+use super::{Forecast, Outage, plus};
+use crate::metrics::percent;
 
 const MIN_TTL_MS: u64 = 10_000;
 const HEARTBEATS_PER_SECOND: u64 = 50;

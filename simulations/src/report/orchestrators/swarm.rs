@@ -4,7 +4,8 @@
 //! heartbeat. Its tasks are then replaced immediately, but each replacement waits for the 5 s restart delay. Nothing is
 //! replaced if a majority of the managers is lost.
 
-use super::{Forecast, Outage, percent, plus};
+use super::{Forecast, Outage, plus};
+use crate::metrics::percent;
 
 const PERIOD_MS: (u64, u64) = (4_500, 5_500);
 const GRACE_PERIODS: u64 = 3;

@@ -4,10 +4,7 @@
 //! until a fact reaches 50%, 99% and all of the nodes (by gossip alone, and by pushes and gossip together), detection
 //! and recovery times after an outage, and idle gossip traffic.
 
-use membership::fact::FactKey;
 use serde::{Deserialize, Serialize};
-use shoal_model::io::Input;
-use shoal_model::io::runtime::RuntimeEvent;
 
 use crate::kernel::time::{At, Span};
 use crate::models::gossip::GossipTiming;
@@ -124,20 +121,14 @@ fn measure(
     let mut spread = PropagationTimes::default();
     for n in 0..UPDATES {
         let owner = HostIx((n * hosts / UPDATES) as u32);
-        run.world.watch_next(owner, FactKey::Profile);
-        let version = format!("28.1.{n}");
-        run.world.feed(owner, Input::Runtime(RuntimeEvent::EngineBack { version }));
+        run.world.publish_watched(owner, n);
         let since = run.world.now;
         run.pass(OBSERVATION_TIME);
         let Some(watched) = run.world.watched.take() else { continue };
         let by_gossip =
             quantile_times(watched.gossip.values().copied().collect(), since, hosts - 1);
-        let mut first = watched.pushed;
-        for (host, at) in watched.gossip {
-            let known = first.entry(host).or_insert(at);
-            *known = at.min(*known);
-        }
-        let by_any = quantile_times(first.into_values().collect(), since, hosts - 1);
+        let by_any =
+            quantile_times(watched.first_receipts().into_values().collect(), since, hosts - 1);
         for n in 0..3 {
             spread.gossip[n].extend(by_gossip[n]);
             spread.any[n].extend(by_any[n]);

@@ -28,6 +28,7 @@ use crate::kernel::rng::{SimRng, Stream};
 use crate::kernel::time::{At, Span};
 use crate::kernel::trace::Trace;
 use crate::metrics::RunMetrics;
+use crate::models::node_factory::BlankSignature;
 use crate::run::snapshot::{
     ClusterEvent, ClusterSnapshot, EventKind, HostSnapshot, HostState, Sample, Watcher,
 };
@@ -57,13 +58,6 @@ pub(super) struct Fleet {
     pub(super) suspended: BTreeSet<usize>,
     desired: u64,
     pub(super) alive: u64,
-}
-
-#[derive(Debug)]
-struct NoSignature;
-
-impl shoal_core::Sign for NoSignature {
-    fn sign(&self, _: &mut SignedFact) {}
 }
 
 impl Fleet {
@@ -157,7 +151,7 @@ impl Fleet {
             let at = n % self.shards.len();
             let shard = &mut self.shards[at];
             let (mut node, mut effects) =
-                Node::joining(start, Box::new(NoSignature), &mut shard.cohort);
+                Node::joining(start, Box::new(BlankSignature(0)), &mut shard.cohort);
             // Complete the initial sync; the node then adopts its running containers.
             let welcome = Message::Welcome { facts: 0 };
             let peer = self.shared.layout.hosts[(n + 1) % spec.hosts].id;

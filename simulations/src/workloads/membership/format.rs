@@ -3,6 +3,7 @@
 use std::fmt::Write as _;
 
 use super::{NO_FALSE_VERDICT_UP_TO, PerClass, Report, TimeStats};
+use crate::metrics::percent;
 
 /// Renders the reports side by side, with explanatory notes.
 pub fn table(reports: &[Report]) -> String {
@@ -23,9 +24,7 @@ pub fn table(reports: &[Report]) -> String {
     row("messages lost", &|r| format!("{}%", r.loss_percent));
     row("start to full membership", &|r| r.joined_ms.map_or_else(|| "never".to_owned(), seconds));
     row("update reaches all (push, chitchat)", &|r| format_stats(r.convergence));
-    row("  reached by pushes", &|r| {
-        format!("{}.{}%", r.pushed_per_mille / 10, r.pushed_per_mille % 10)
-    });
+    row("  reached by pushes", &|r| percent(r.pushed_per_mille));
     row("update reaches all, chitchat alone", &|r| format_stats(r.convergence_chitchat));
     row("crash detected by the first node", &|r| format_stats(r.detected_first));
     row("crash detected by the median node", &|r| format_stats(r.detected_median));
@@ -60,7 +59,7 @@ const CLASSES: [Class; 4] = [
 ];
 
 const NOTES: &str = "\
-Messages are lost independently and never resent; in production, QUIC retransmits messages larger than
+Messages are lost independently and never resent, except for the core's messages that are larger than
 a packet. Byte counts include frame tags and signatures; QUIC, UDP and IP overhead is
 not counted. chitchat uses OS randomness, so results vary slightly between runs.";
 

@@ -3,14 +3,12 @@
 //!
 //! For each loss rate, one cluster goes through four phases: all nodes start and join; the cluster idles for some
 //! minutes (traffic and false verdicts); individual nodes publish updates (propagation delay); individual nodes crash
-//! (time until all agree). Each cluster runs on one thread with tokio's clock paused. Links, cores and phases use the
+//! (time until all agree). Each cluster is a simulated world on its own thread. Links, cores and phases use the
 //! seed, but chitchat and tokio's `select` use OS randomness, so results vary slightly between runs.
 
 mod cluster;
 mod format;
-mod net;
 mod probe_soak;
-mod tracking;
 
 use std::time::Instant;
 
@@ -18,17 +16,21 @@ use serde::Serialize;
 
 use self::cluster::Cluster;
 pub use self::format::table;
-pub use self::net::{SentCounts, Traffic};
 pub use self::probe_soak::{ProbeSoakReport, ProbeSoakSpec, run_probe_soak};
+use crate::kernel::time::{At, Span};
+use crate::world::net::PACKET_BYTES;
+use crate::world::{Sent, Traffic};
 
 /// Deadline for all nodes to see each other. The run continues even if it is missed.
-const JOIN_WITHIN_MS: u64 = 120_000;
+const JOIN_WITHIN: Span = Span::secs(120);
 /// Warm-up before idle traffic is measured.
-const WARM_UP_MS: u64 = 10_000;
+const WARM_UP: Span = Span::secs(10);
 /// Maximum observation time for one update or crash.
-const OBSERVE_MS: u64 = 120_000;
+const OBSERVE: Span = Span::secs(120);
 /// Pause between consecutive updates or crashes.
-const PAUSE_MS: u64 = 2_000;
+const PAUSE: Span = Span::secs(2);
+/// Size of the frame tag that precedes every message.
+const TAG_BYTES: u64 = 1;
 /// Up to this loss rate, in percent, a false verdict fails the run.
 pub const NO_FALSE_VERDICT_UP_TO: u32 = 5;
 
@@ -122,37 +124,32 @@ impl Report {
 /// Simulates one cluster per loss rate, each on its own thread. Returns the reports in the same order.
 ///
 /// # Errors
-/// Fails if a runtime cannot be created or a cluster's thread panics.
+/// Fails if a cluster's thread panics.
 pub fn run(args: &Args) -> anyhow::Result<Vec<Report>> {
     let results: Vec<anyhow::Result<Report>> = std::thread::scope(|scope| {
         let threads: Vec<_> =
             args.loss.iter().map(|loss| scope.spawn(move || run_one(args, *loss))).collect();
         let lost = || Err(anyhow::Error::msg("a cluster's thread panicked; its message is above"));
-        threads.into_iter().map(|thread| thread.join().unwrap_or_else(|_| lost())).collect()
+        threads.into_iter().map(|thread| thread.join().or_else(|_| lost())).collect()
     });
     results.into_iter().collect()
 }
 
-fn run_one(args: &Args, loss: u32) -> anyhow::Result<Report> {
-    let runtime =
-        tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build()?;
-    Ok(runtime.block_on(run_phases(args, loss)))
-}
-
-async fn run_phases(args: &Args, loss: u32) -> Report {
+fn run_one(args: &Args, loss: u32) -> Report {
     let started = Instant::now();
     let mut cluster = Cluster::new(args.nodes.into(), loss * 10, args.seed);
-    let joined_ms = join(&mut cluster, args.nodes.into()).await;
-    cluster.run(WARM_UP_MS, |_| false).await;
-    let quiet_ms = args.minutes.saturating_mul(60_000).max(1_000);
-    let (from, before) = (cluster.now(), cluster.net.lock().traffic);
-    cluster.run(quiet_ms, |_| false).await;
-    let sent = cluster.net.lock().traffic.since(&before);
-    let node_ms = (cluster.now() - from).max(1) * u64::from(args.nodes);
+    let joined_ms = join(&mut cluster);
+    cluster.pass(WARM_UP);
+    let idle = Span::secs(args.minutes.saturating_mul(60).max(1));
+    cluster.world.traffic = Traffic::default();
+    cluster.pass(idle);
+    let sent = cluster.world.traffic;
+    let node_ms = idle.as_ms() * u64::from(args.nodes);
+    let without_headers = |sent: Sent| sent.bytes - sent.messages * (PACKET_BYTES - TAG_BYTES);
     let (converged, converged_chitchat, pushed_per_mille) =
-        measure_propagation(&mut cluster, args.updates).await;
-    let [first, median, last] = measure_detection(&mut cluster, args.crashes).await;
-    let virtual_ms = cluster.now().max(1);
+        measure_propagation(&mut cluster, args.updates);
+    let [first, median, last] = measure_detection(&mut cluster, args.crashes);
+    let virtual_ms = cluster.world.now.since(At::ZERO).as_ms();
     let wall_us = u64::try_from(started.elapsed().as_micros()).unwrap_or(u64::MAX);
     Report {
         nodes: args.nodes,
@@ -166,7 +163,7 @@ async fn run_phases(args: &Args, loss: u32) -> Report {
         detected_first: time_stats(first),
         detected_median: time_stats(median),
         detected_last: time_stats(last),
-        bytes_per_node_second: per_class(&sent, node_ms, |sent| sent.bytes),
+        bytes_per_node_second: per_class(&sent, node_ms, without_headers),
         messages_per_node_second: per_class(&sent, node_ms, |sent| sent.messages),
         false_verdicts: cluster.verdicts.false_down,
         doubts: cluster.verdicts.false_unstable,
@@ -175,12 +172,12 @@ async fn run_phases(args: &Args, loss: u32) -> Report {
     }
 }
 
-async fn join(cluster: &mut Cluster, nodes: usize) -> Option<u64> {
-    while cluster.now() < JOIN_WITHIN_MS {
+fn join(cluster: &mut Cluster) -> Option<u64> {
+    while cluster.world.now < At::ZERO + JOIN_WITHIN {
         // Check only four times per second, because checking costs more than simulating.
-        cluster.run(250, |_| false).await;
-        if cluster.is_converged(nodes) {
-            return Some(cluster.now());
+        cluster.pass(Span::ms(250));
+        if cluster.is_converged() {
+            return Some(cluster.world.now.since(At::ZERO).as_ms());
         }
     }
     None
@@ -188,58 +185,64 @@ async fn join(cluster: &mut Cluster, nodes: usize) -> Option<u64> {
 
 /// Publishes `count` updates. Returns their convergence times by any route and by chitchat alone, and the per mille of
 /// nodes reached by pushes.
-async fn measure_propagation(cluster: &mut Cluster, count: usize) -> (Vec<u64>, Vec<u64>, u64) {
+fn measure_propagation(cluster: &mut Cluster, count: usize) -> (Vec<u64>, Vec<u64>, u64) {
     let (mut converged, mut gossiped, mut pushed, mut others_sum) = (Vec::new(), Vec::new(), 0, 0);
     for n in 0..count {
         let live = cluster.live_nodes();
         let Some(owner) = cluster.rng.pick(&live).copied() else { break };
         let others = live.len() - 1;
-        cluster.publish_update(owner, format!("28.1.{n}"));
-        let all_gossiped = |c: &Cluster| {
-            c.tracked.as_ref().is_some_and(|tracked| tracked.gossiped.len() == others)
-        };
-        let done = cluster.run(OBSERVE_MS, all_gossiped).await;
-        let Some(tracked) = cluster.tracked.take() else { continue };
+        let since = cluster.world.now;
+        cluster.world.publish_watched(owner, n);
+        cluster.wait(OBSERVE, |cluster| {
+            cluster.world.watched.as_ref().is_some_and(|watched| watched.gossip.len() >= others)
+        });
+        let Some(mut watched) = cluster.world.watched.take() else { continue };
+        // A push may return to the fact's owner.
+        watched.pushed.remove(&owner);
         others_sum += others as u64;
-        pushed += tracked.pushed.len() as u64;
-        let first_receipt = |ix| {
-            let receipts = tracked.pushed.get(ix).into_iter().chain(tracked.gossiped.get(ix));
-            receipts.min().map(|at| at - tracked.since)
-        };
-        let times: Option<Vec<u64>> =
-            live.iter().filter(|ix| **ix != owner).map(first_receipt).collect();
-        converged.extend(times.and_then(|times| times.into_iter().max()));
-        if done {
-            gossiped.extend(tracked.gossiped.values().max().map(|at| at - tracked.since));
+        pushed += watched.pushed.len() as u64;
+        for (times, receipts) in
+            [(&mut converged, watched.first_receipts()), (&mut gossiped, watched.gossip)]
+        {
+            if receipts.len() >= others {
+                times.extend(receipts.values().max().map(|at| at.since(since).as_ms()));
+            }
         }
-        cluster.run(PAUSE_MS, |_| false).await;
+        cluster.pass(PAUSE);
     }
     (converged, gossiped, pushed * 1000 / others_sum.max(1))
 }
 
 /// Crashes `count` nodes. For each crash that all survivors detected, returns the first, median and last detection
 /// time.
-async fn measure_detection(cluster: &mut Cluster, count: usize) -> [Vec<u64>; 3] {
+fn measure_detection(cluster: &mut Cluster, count: usize) -> [Vec<u64>; 3] {
     let mut times = [Vec::new(), Vec::new(), Vec::new()];
     for _ in 0..count {
         let live = cluster.live_nodes();
-        let Some(victim) = cluster.rng.pick(&live).copied().filter(|_| live.len() > 1) else {
+        if live.len() < 2 {
             break;
+        }
+        let victim = live[cluster.rng.index(live.len())];
+        let crashed_at = cluster.world.now;
+        cluster.world.power_off(victim);
+        let is_detected = |cluster: &Cluster| {
+            cluster
+                .verdicts
+                .detections
+                .get(&victim)
+                .is_some_and(|observers| observers.len() == live.len() - 1)
         };
-        let (at, others) = (cluster.now(), live.len() - 1);
-        cluster.crash(victim);
-        let all =
-            |c: &Cluster| c.verdicts.detections.get(&victim).is_some_and(|v| v.len() == others);
-        if cluster.run(OBSERVE_MS, all).await {
+        if cluster.wait(OBSERVE, is_detected) {
             let verdicts = cluster.verdicts.detections.get(&victim).into_iter().flatten();
-            let mut after: Vec<u64> = verdicts.map(|(_, when)| when - at).collect();
+            let mut after: Vec<u64> =
+                verdicts.map(|(_, when)| when.since(crashed_at).as_ms()).collect();
             after.sort_unstable();
             let middle = after.get(after.len() / 2).copied();
             times[0].extend(after.first());
             times[1].extend(middle);
             times[2].extend(after.last());
         }
-        cluster.run(PAUSE_MS, |_| false).await;
+        cluster.pass(PAUSE);
     }
     times
 }
@@ -250,12 +253,17 @@ fn time_stats(mut times: Vec<u64>) -> Option<TimeStats> {
     Some(TimeStats { median_ms, worst_ms: times.last().copied()? })
 }
 
-fn per_class(sent: &Traffic, node_ms: u64, of: impl Fn(SentCounts) -> u64) -> PerClass {
-    let rate = |sent| (of(sent) * 1000 + node_ms / 2) / node_ms;
+fn per_class(traffic: &Traffic, node_ms: u64, amount: impl Fn(Sent) -> u64) -> PerClass {
+    let rate = |kinds: &[&str]| {
+        let selected = traffic.kinds().into_iter().filter(|(kind, _)| kinds.contains(kind));
+        let total: u64 = selected.map(|(_, sent)| amount(sent)).sum();
+        (total * 1000 + node_ms / 2) / node_ms
+    };
     PerClass {
-        probes: rate(sent.probes),
-        facts: rate(sent.facts),
-        records: rate(sent.records),
-        chitchat: rate(sent.chitchat),
+        // In an idle cluster, the greetings are clock readings.
+        probes: rate(&["probes", "greetings"]),
+        facts: rate(&["facts"]),
+        records: rate(&["records", "sync"]),
+        chitchat: rate(&["gossip"]),
     }
 }

@@ -4,7 +4,7 @@ use super::amount;
 use super::file::Expect as Raw;
 use super::problem::Problems;
 use crate::kernel::time::Span;
-use crate::metrics::{RunSummary, ScalingMetrics, seconds};
+use crate::metrics::{RunSummary, ScalingMetrics, percent, seconds};
 
 /// Validated expectations. `None` means no expectation.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -139,7 +139,6 @@ impl Expect {
         at_most("gap_seconds_at_most", self.gap_seconds_at_most, sheet.gap_seconds);
         at_most("refused_at_most", self.refused_at_most, sheet.refused);
         at_most("turns_at_most", self.turns_at_most, end.followed.reversals);
-        let percent = |share: u64| format!("{}.{}%", share / 10, share % 10);
         let excess = u64::from(end.followed.overshoot);
         if let Some(limit) = self.excess_at_most.map(u64::from).filter(|limit| excess > *limit) {
             unmet.push(format!("excess_at_most = {}: it was {}", percent(limit), percent(excess)));
