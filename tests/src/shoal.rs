@@ -230,19 +230,19 @@ impl Host {
 
     fn binary(&self) -> Result<&Path> {
         self.shoal.binary.as_deref().context(
-            "no shoal binary: build one (cargo build --profile quick -p shoal), or name it with \
+            "no shoal binary: build one (cargo build -p shoal), or name it with \
              --shoal PATH or SHOAL_BIN",
         )
     }
 }
 
-/// Finds the binary under test: `SHOAL_BIN`, or the newest of `TARGET/{release,quick,debug}/shoal`.
+/// Finds the binary under test: `SHOAL_BIN`, or the newest of `TARGET/{release,debug}/shoal`.
 pub fn find_binary() -> Option<PathBuf> {
     if let Some(named) = std::env::var_os("SHOAL_BIN") {
         return Some(PathBuf::from(named));
     }
     let mut newest: Option<(std::time::SystemTime, PathBuf)> = None;
-    for profile in ["release", "quick", "debug"] {
+    for profile in ["release", "debug"] {
         let path = target_directory()?.join(profile).join("shoal");
         let Ok(modified) = path.metadata().and_then(|meta| meta.modified()) else { continue };
         if newest.as_ref().is_none_or(|(when, _)| modified > *when) {

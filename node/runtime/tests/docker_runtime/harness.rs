@@ -102,12 +102,13 @@ pub(crate) fn image() -> &'static str {
     static MADE: OnceLock<()> = OnceLock::new();
     MADE.get_or_init(|| {
         let script = format!(
-            "set -e; d=$(mktemp -d); mkdir -p $d/bin $d/tmp $d/etc $d/proc $d/sys $d/dev; \
+            "set -e; docker image inspect {IMAGE} && exit; \
+             d=$(mktemp -d); mkdir -p $d/bin $d/tmp $d/etc $d/proc $d/sys $d/dev; \
              cp $(command -v busybox) $d/bin/busybox; \
              for a in $($d/bin/busybox --list); do ln -s busybox $d/bin/$a 2>/dev/null || true; done; \
              tar -C $d -c . | docker import - {IMAGE} >/dev/null; rm -rf $d"
         );
-        let out = Command::new("sh").args(["-c", &script]).output().unwrap();
+        let out = Command::new("flock").args([env!("CARGO_TARGET_TMPDIR"), "sh", "-c", &script]).output().unwrap();
         let error = String::from_utf8_lossy(&out.stderr);
         assert!(out.status.success(), "the test image cannot be built (is busybox-static installed?): {error}");
     });

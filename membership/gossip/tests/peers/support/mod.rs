@@ -44,7 +44,9 @@ pub(crate) struct Setup {
 fn unique_address() -> [u8; 4] {
     static NEXT: AtomicU16 = AtomicU16::new(1);
     let [high, low] = NEXT.fetch_add(1, Ordering::Relaxed).to_be_bytes();
-    [127, 71, high, low]
+    // Tests may run in one process or in several.
+    let [.., process] = std::process::id().to_be_bytes();
+    [127, 32 + high, process, low]
 }
 
 pub(crate) fn setup(token: &Token) -> Setup {

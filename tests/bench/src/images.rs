@@ -1,9 +1,8 @@
-//! `cargo run --release -p tests --bin bench-images`: time and bandwidth needed to distribute a locally built image.
+//! `cargo run --release -p tests --bin bench images`: time and bandwidth needed to distribute a locally built image.
 //!
 //! Runs on real hosts with rate-limited links. The image has six layers, and half of its data compresses well. It is
 //! deployed to one host, then updated there with one small layer changed, then deployed to all hosts at once. Times run
 //! from the command to the running replica; bytes are counted on the hosts' links.
-#![allow(clippy::print_stdout, reason = "command-line tool")]
 
 use std::io::{BufWriter, Read, Write};
 use std::path::PathBuf;
@@ -25,8 +24,7 @@ const CHANGE: u64 = 2_000_000;
 
 /// Measure how fast a locally built image reaches the other hosts
 #[derive(Parser)]
-#[command(name = "bench-images", version)]
-struct Arguments {
+pub(crate) struct Arguments {
     /// Number of hosts
     #[arg(long, default_value_t = 3)]
     hosts: usize,
@@ -47,8 +45,7 @@ struct Arguments {
     json: Option<PathBuf>,
 }
 
-fn main() -> Result<()> {
-    let arguments = Arguments::parse();
+pub(crate) fn run(arguments: Arguments) -> Result<()> {
     let binary = arguments.shoal.clone().or_else(tests::shoal::find_binary);
     let profile = Some(arguments.profile.clone());
     let options = Options { shoal: binary, profile, ..Options::hosts(arguments.hosts) };

@@ -1,4 +1,4 @@
-//! `cargo run --release -p tests --bin bench-load`: client-visible errors and latency during service changes and host
+//! `cargo run --release -p tests --bin bench load`: client-visible errors and latency during service changes and host
 //! failures.
 //!
 //! Three real hosts run a service on an overlay network, with a port published on all of them. A load generator in a
@@ -6,7 +6,6 @@
 //! request. It records responses, errors and latency through a quiet period, scaling up and down, a rolling update and
 //! a host crash. `--swarm` measures Docker Swarm instead, if the kernel has the IPVS support that its virtual IPs and
 //! routing mesh need.
-#![allow(clippy::print_stdout, reason = "command-line tool")]
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -27,8 +26,7 @@ const SERVER: &str = "mkdir -p /www; hostname > /www/index.html; exec httpd -f -
 
 /// Measure client-visible errors and latency during service changes and host failures
 #[derive(Parser)]
-#[command(name = "bench-load", version)]
-struct Arguments {
+pub(crate) struct Arguments {
     /// Replicas; scaled up to twice as many
     #[arg(long, default_value_t = 6)]
     replicas: usize,
@@ -67,8 +65,7 @@ struct Row {
     first_error: Option<String>,
 }
 
-fn main() -> Result<()> {
-    let arguments = Arguments::parse();
+pub(crate) fn run(arguments: Arguments) -> Result<()> {
     let mut bench = Bench::up(&arguments)?;
     let all = arguments.replicas;
     if let Err(error) = bench.wait_for_targets() {

@@ -1,7 +1,6 @@
-//! `bench-hosts`: a large cluster, and failure detection on hosts without idle CPU time.
+//! `bench hosts`: a large cluster, and failure detection on hosts without idle CPU time.
 //!
 //! Both run on a [testbed](tests::Testbed), which needs root.
-#![allow(clippy::print_stdout, reason = "command-line tool")]
 
 mod busy;
 mod large;
@@ -16,8 +15,7 @@ use tests::{Options, Testbed, secs};
 
 /// Measure large clusters and busy hosts
 #[derive(Parser)]
-#[command(name = "bench-hosts", version)]
-struct Arguments {
+pub(crate) struct Arguments {
     #[command(subcommand)]
     benchmark: Benchmark,
     /// Timing profile [default: wan for large, lan for busy]
@@ -53,8 +51,8 @@ enum Benchmark {
     },
 }
 
-fn main() -> Result<()> {
-    let Arguments { benchmark, profile, shoal } = Arguments::parse();
+pub(crate) fn run(arguments: Arguments) -> Result<()> {
+    let Arguments { benchmark, profile, shoal } = arguments;
     let shoal = shoal.or_else(tests::shoal::find_binary);
     let shoal = shoal.context("no shoal binary found: build it with cargo build --release")?;
     let shoal = shoal.canonicalize().with_context(|| format!("{}", shoal.display()))?;

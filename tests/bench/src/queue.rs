@@ -1,5 +1,4 @@
-//! `cargo run --release -p tests --bin bench-queue`: the throughput of the batch queue on three real hosts.
-#![allow(clippy::print_stdout, reason = "command-line tool")]
+//! `cargo run --release -p tests --bin bench queue`: the throughput of the batch queue on three real hosts.
 
 use std::collections::HashMap;
 use std::path::PathBuf;
@@ -22,8 +21,7 @@ const WARM_UP: Duration = secs(10);
 
 /// Compare the rate at which queued one-second tasks complete with the bare engines' rate
 #[derive(Parser)]
-#[command(name = "bench-queue", version)]
-struct Arguments {
+pub(crate) struct Arguments {
     /// The number of queued jobs
     #[arg(long, default_value_t = 100)]
     jobs: usize,
@@ -41,8 +39,7 @@ struct Arguments {
     shoal: Option<PathBuf>,
 }
 
-fn main() -> Result<()> {
-    let arguments = Arguments::parse();
+pub(crate) fn run(arguments: Arguments) -> Result<()> {
     let bare = measure_bare(&arguments)?;
     let queued = measure_queue(&arguments)?;
     println!("tasks per second: bare {bare:.2}, shoal {queued:.2}, ratio {:.2}", queued / bare);
@@ -62,7 +59,7 @@ fn measure_bare(arguments: &Arguments) -> Result<f64> {
     let lanes = bed.hosts().iter().flat_map(|host| (0..arguments.room).map(|_| host.engine()));
     let lanes = Vec::from_iter(lanes);
     let rate = std::thread::scope(|scope| {
-        let workers = scope.spawn(|| block_on(try_join_all(lanes.iter().map(|it| run(it, until)))));
+        let workers = scope.spawn(|| block_on(try_join_all(lanes.iter().map(|it| run_one(it, until)))));
         std::thread::sleep(until - Instant::now());
         let rate = exit_rate(&events, arguments.seconds);
         workers.join().ok().context("a worker failed")?.map(|_| rate)
@@ -71,7 +68,7 @@ fn measure_bare(arguments: &Arguments) -> Result<f64> {
 }
 
 /// Runs containers one after another.
-async fn run(engine: &Engine, until: Instant) -> Result<()> {
+async fn run_one(engine: &Engine, until: Instant) -> Result<()> {
     let client = engine.client(secs(120))?;
     while Instant::now() < until {
         let body = ContainerCreateBody {

@@ -1,10 +1,9 @@
-//! `cargo run --release -p tests --bin bench-network`: throughput and latency between two hosts.
+//! `cargo run --release -p tests --bin bench network`: throughput and latency between two hosts.
 //!
 //! Runs the same TCP stream and ping-pong between two real hosts over three paths: directly, over an overlay network
 //! (VXLAN), and over an encrypted overlay network (TUN over QUIC, or WireGuard if the kernel has it; the output names
 //! which). The paths take turns, and only ratios within a run are meaningful: sender, receiver and shoal compete for
 //! one machine's cores, and no NIC is involved. `--wire` limits the link to a realistic speed.
-#![allow(clippy::print_stdout, reason = "command-line tool")]
 
 use std::collections::BTreeMap;
 use std::io::{ErrorKind, Read, Write};
@@ -32,8 +31,7 @@ const ENCRYPTED: &str = "encrypted";
 
 /// Measure throughput and latency between two hosts
 #[derive(Parser)]
-#[command(name = "bench-network", version)]
-struct Arguments {
+pub(crate) struct Arguments {
     /// Measurements per network path; use an odd number for medians
     #[arg(long, default_value_t = 5)]
     rounds: usize,
@@ -79,8 +77,7 @@ struct Metrics {
     megabytes_per_cpu_second: Option<f64>,
 }
 
-fn main() -> Result<()> {
-    let arguments = Arguments::parse();
+pub(crate) fn run(arguments: Arguments) -> Result<()> {
     let binary = arguments.shoal.clone().or_else(tests::shoal::find_binary);
     let mut bed = Testbed::with(Options { shoal: binary, ..Options::hosts(2) })?;
     bed.shoal_up_all()?;

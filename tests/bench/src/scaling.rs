@@ -1,9 +1,8 @@
-//! `cargo run --release -p tests --bin bench-scaling`: how fast autoscaling responds to a fivefold increase in load.
+//! `cargo run --release -p tests --bin bench scaling`: how fast autoscaling responds to a fivefold increase in load.
 //!
 //! Three real hosts run a service with CPU-bound requests. An open-loop generator sends requests at a fixed rate, then
 //! at five times that rate. There are enough replicas once the final total load, divided among them, is at most 10%
 //! above the per-replica target.
-#![allow(clippy::print_stdout, reason = "command-line tool")]
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -25,8 +24,7 @@ const OBSERVATION: Duration = secs(60);
 
 /// Measure how fast autoscaling responds to a fivefold increase in load
 #[derive(Parser)]
-#[command(name = "bench-scaling", version)]
-struct Arguments {
+pub(crate) struct Arguments {
     /// Requests per second before the load step
     #[arg(long, default_value_t = 3.0)]
     rate: f64,
@@ -38,8 +36,7 @@ struct Arguments {
     shoal: Option<PathBuf>,
 }
 
-fn main() -> Result<()> {
-    let arguments = Arguments::parse();
+pub(crate) fn run(arguments: Arguments) -> Result<()> {
     let shoal = arguments.shoal.clone().or_else(tests::shoal::find_binary);
     let mut bed = Testbed::with(Options { shoal, ..Options::hosts(3) })?;
     for index in 0..3 {

@@ -6,7 +6,7 @@ use std::fmt;
 use anyhow::Result;
 use serde::Serialize;
 
-use crate::measure::{LAST_TIMEOUT, Metrics};
+use super::measure::{LAST_TIMEOUT, Metrics};
 
 /// All results of a run.
 #[derive(Debug, Serialize)]

@@ -3,7 +3,7 @@
 use anyhow::Result;
 use tests::{Testbed, image};
 
-use crate::measure::{SERVICE, System};
+use super::measure::{SERVICE, System};
 
 pub(crate) struct Shoal;
 

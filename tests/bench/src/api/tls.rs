@@ -13,7 +13,7 @@ use rustls::pki_types::pem::PemObject;
 use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
 use tests::loopback::Node;
 
-use crate::Arguments;
+use super::Arguments;
 
 trait Stream: Read + Write {}
 

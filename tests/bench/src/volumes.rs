@@ -1,10 +1,9 @@
-//! `cargo run --release -p tests --bin bench-volumes`: the cost of volume replication.
+//! `cargo run --release -p tests --bin bench volumes`: the cost of volume replication.
 //!
 //! Runs on three real hosts with rate-limited links. First, 1% of the pages of a 1 GB volume are changed and its host
 //! is drained. Then PostgreSQL runs under `pgbench` on one host, alternately with and without a standby copy.
 //!
 //! With `--strikes N` it runs an endurance test instead: a database under load goes through N random operations and failures.
-#![allow(clippy::print_stdout, reason = "command-line tool")]
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -28,8 +27,7 @@ const PAGE: u64 = 8192;
 
 /// Measure the cost of volume replication
 #[derive(Parser)]
-#[command(name = "bench-volumes", version)]
-struct Arguments {
+pub(crate) struct Arguments {
     /// The volume's size in MiB
     #[arg(long, default_value_t = 1024)]
     mebibytes: u64,
@@ -62,11 +60,10 @@ struct Arguments {
     shoal: Option<PathBuf>,
 }
 
-fn main() -> Result<()> {
-    let arguments = Arguments::parse();
+pub(crate) fn run(arguments: Arguments) -> Result<()> {
     let binary = arguments.shoal.clone().or_else(tests::shoal::find_binary);
     let first = arguments.upgrade_from.clone().or_else(|| binary.clone());
-    let env = vec![("SHOAL_LOG".to_owned(), "info,daemon::volumes=debug".to_owned())];
+    let env = vec![("SHOAL_LOG".to_owned(), "info,shoal_volumes=debug".to_owned())];
     let mut bed = Testbed::with(Options { shoal: first, env, ..Options::hosts(3) })?;
     bed.shoal_up_all()?;
     if let Some(strikes) = arguments.strikes {

@@ -1,9 +1,8 @@
-//! `cargo run --release -p tests --bin bench-ingress`: shoal's HTTP ingress compared with nginx and HAProxy.
+//! `cargo run --release -p tests --bin bench ingress`: shoal's HTTP ingress compared with nginx and HAProxy.
 //!
 //! The three proxies run on one real host, in front of the same nginx container, and take turns serving `wrk` over HTTP
 //! and HTTPS with persistent connections. Only ratios within a run are meaningful, because client, proxy and replica
 //! compete for one machine's cores. Needs Debian's `nginx-light`, `haproxy` and `wrk`.
-#![allow(clippy::print_stdout, reason = "command-line tool")]
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -30,8 +29,7 @@ const HAPROXY_PORT: u16 = 8020;
 
 /// Compare the HTTP ingress with nginx and HAProxy
 #[derive(Parser)]
-#[command(name = "bench-ingress", version)]
-struct Arguments {
+pub(crate) struct Arguments {
     /// Measurements per proxy and scheme; use an odd number for medians
     #[arg(long, default_value_t = 3)]
     rounds: usize,
@@ -68,8 +66,7 @@ struct Sample {
     cpu_us: f64,
 }
 
-fn main() -> Result<()> {
-    let arguments = Arguments::parse();
+pub(crate) fn run(arguments: Arguments) -> Result<()> {
     for program in [NGINX, HAPROXY, WRK] {
         ensure!(
             Path::new(program).exists(),

@@ -3,7 +3,7 @@
 use anyhow::Result;
 use tests::{Testbed, image, words};
 
-use crate::measure::{SERVICE, System};
+use super::measure::{SERVICE, System};
 
 /// More managers than this make a Swarm slower, not safer.
 const MANAGERS: usize = 3;

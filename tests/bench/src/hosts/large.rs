@@ -1,7 +1,7 @@
 //! A large cluster with a published port, for which every node needs a block of the ingress network.
 //!
 //! The first and the last member are real hosts. The members in between are shoal processes with their own addresses
-//! and a [mock engine](crate::mock_engine) each, which share a third host. The replica runs on the first member and is
+//! and a [mock engine](super::mock_engine) each, which share a third host. The replica runs on the first member and is
 //! requested through the last, so the request depends on the block that is allocated after all others.
 
 use std::collections::BTreeSet;
@@ -16,8 +16,8 @@ use tests::shoal::PORT;
 use tests::{Engine, Host, Testbed, run, secs, wait_for, words};
 use tokio::runtime::{Builder, Runtime};
 
-use crate::count_verdicts;
-use crate::mock_engine::MockEngine;
+use super::count_verdicts;
+use super::mock_engine::MockEngine;
 
 pub(crate) const HOSTS: usize = 3;
 const FIRST: usize = 0;

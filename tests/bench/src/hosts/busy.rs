@@ -6,7 +6,7 @@ use anyhow::{Context, Result};
 use tests::image::BUSYBOX;
 use tests::{Testbed, secs, words};
 
-use crate::count_verdicts;
+use super::count_verdicts;
 
 const SERVICE: &str = "busy";
 

@@ -1,5 +1,4 @@
-//! `cargo run --release -p tests --bin bench-releases`: probes, releases and scaling to zero on three real hosts.
-#![allow(clippy::print_stdout, reason = "command-line tool")]
+//! `cargo run --release -p tests --bin bench releases`: probes, releases and scaling to zero on three real hosts.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -26,8 +25,7 @@ const PROBE: &str = "--container-label shoal.probe.ready=http://:80/ready";
 
 /// Measure probes, releases and scaling to zero
 #[derive(Parser)]
-#[command(name = "bench-releases", version)]
-struct Arguments {
+pub(crate) struct Arguments {
     /// The measurements to run: releases, readiness, rollback, wakeup, probes. All by default
     only: Vec<String>,
     /// The shoal binary; build it with --release
@@ -37,8 +35,7 @@ struct Arguments {
 
 type Measurement = fn(&Testbed) -> Result<()>;
 
-fn main() -> Result<()> {
-    let arguments = Arguments::parse();
+pub(crate) fn run(arguments: Arguments) -> Result<()> {
     let shoal = arguments.shoal.or_else(tests::shoal::find_binary);
     let mut bed = Testbed::with(Options { shoal, ..Options::hosts(3) })?;
     for index in 0..3 {

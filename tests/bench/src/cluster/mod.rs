@@ -1,9 +1,8 @@
-//! `bench-cluster`: shoal, Docker Swarm and the bare engine on the same three hosts, in one run.
+//! `bench cluster`: shoal, Docker Swarm and the bare engine on the same three hosts, in one run.
 //!
 //! Absolute times depend on the machine, so only ratios within a run are meaningful. The systems take turns (bare,
 //! swarm, shoal, bare, …) on fresh, identical hosts, and medians are compared. All times come from engine events, never
 //! from an orchestrator's own reports.
-#![allow(clippy::print_stdout, reason = "command-line tool")]
 
 mod bare;
 mod measure;
@@ -17,12 +16,11 @@ use anyhow::{Context, Result};
 use clap::{Parser, ValueEnum};
 use tests::{Options, Testbed};
 
-use crate::measure::{Plan, System};
+use self::measure::{Plan, System};
 
 /// Compare shoal with Swarm and the bare engine on real hosts of this machine.
 #[derive(Parser)]
-#[command(name = "bench-cluster", version)]
-struct Arguments {
+pub(crate) struct Arguments {
     /// Measurements per system; use an odd number for medians.
     #[arg(long, default_value_t = 3)]
     rounds: usize,
@@ -59,8 +57,7 @@ enum SystemName {
     Shoal,
 }
 
-fn main() -> Result<()> {
-    let arguments = Arguments::parse();
+pub(crate) fn run(arguments: Arguments) -> Result<()> {
     let binary = arguments.shoal.clone().or_else(tests::shoal::find_binary);
     let mut names = arguments.systems.clone();
     if names.is_empty() {

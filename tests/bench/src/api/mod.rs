@@ -1,10 +1,9 @@
-//! `cargo run --release -p tests --bin bench-api`: API latency of a node in a cluster with many tasks.
+//! `cargo run --release -p tests --bin bench api`: API latency of a node in a cluster with many tasks.
 //!
 //! Starts a few nodes on loopback with the built-in process runtime and creates services (by default 300, with ten
 //! sleeping processes each). It then repeatedly sends one node the requests that the docker CLI makes for `service ls`,
 //! `service ps` and `node ls`, and those of the dashboard. The last rounds run while other clients hold connections
 //! open, send garbage and flood the node with requests. Needs about 2 GB of memory, but neither root nor Docker.
-#![allow(clippy::print_stdout, reason = "command-line tool")]
 
 mod page;
 mod tls;
@@ -30,7 +29,7 @@ const FILL_TIMEOUT: Duration = secs(600);
 
 /// Measure API latency in a cluster with many tasks
 #[derive(Parser, Debug)]
-struct Arguments {
+pub(crate) struct Arguments {
     /// Number of services
     #[arg(long, default_value_t = 300)]
     services: usize,
@@ -59,8 +58,7 @@ struct Arguments {
 }
 
 #[tokio::main]
-async fn main() -> Result<()> {
-    let arguments = Arguments::parse();
+pub(crate) async fn run(arguments: Arguments) -> Result<()> {
     let shoal = arguments.shoal.clone().or_else(tests::shoal::find_binary);
     let shoal = shoal.context("no shoal binary found: build it with cargo build --release")?;
     let dir = tempfile::tempdir()?;

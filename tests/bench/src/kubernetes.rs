@@ -1,5 +1,4 @@
-//! `cargo run --release -p tests --bin bench-kubernetes`: the costs of the Kubernetes API on three real hosts.
-#![allow(clippy::print_stdout, reason = "command-line tool")]
+//! `cargo run --release -p tests --bin bench kubernetes`: the costs of the Kubernetes API on three real hosts.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -16,15 +15,14 @@ const DEPLOYMENTS: &str = "/kubernetes/apis/apps/v1/namespaces/default/deploymen
 
 /// Compare pods with Swarm services, and time kubectl. SHOAL_BIN names the binary, and kubectl must be on the PATH
 #[derive(Parser)]
-#[command(name = "bench-kubernetes", version)]
-struct Arguments {
+pub(crate) struct Arguments {
     /// The number of starts, failovers and requests
     #[arg(long, default_value_t = 6)]
     rounds: usize,
 }
 
-fn main() -> Result<()> {
-    let Arguments { rounds } = Arguments::parse();
+pub(crate) fn run(arguments: Arguments) -> Result<()> {
+    let Arguments { rounds } = arguments;
     let mut bed = Testbed::up(3)?;
     let workstation = Workstation::set_up(&mut bed)?;
     post(&bed, DEPLOYMENTS, &deployment("first", 3, &Value::Null))?;

@@ -1,8 +1,7 @@
-//! `bench-nodes`: the resource usage of real nodes, and their behaviour when they are short of CPU time.
+//! `bench nodes`: the resource usage of real nodes, and their behaviour when they are short of CPU time.
 //!
 //! The nodes run on loopback with the process runtime, so neither root nor Docker is needed. Replicas are counted in
 //! `/proc`, never through shoal.
-#![allow(clippy::print_stdout, reason = "command-line tool")]
 
 mod cluster;
 mod cost;
@@ -13,12 +12,11 @@ use std::path::PathBuf;
 use anyhow::{Context, Result, bail};
 use clap::{Parser, Subcommand};
 
-use crate::cluster::Cluster;
+use self::cluster::Cluster;
 
 /// Measure nodes with the process runtime
 #[derive(Parser)]
-#[command(name = "bench-nodes", version)]
-struct Arguments {
+pub(crate) struct Arguments {
     #[command(subcommand)]
     benchmark: Benchmark,
     /// Number of nodes [default: 24 for overload, 1 for services, otherwise 3]
@@ -53,16 +51,16 @@ enum Benchmark {
 }
 
 #[tokio::main(flavor = "current_thread")]
-async fn main() -> Result<()> {
+pub(crate) async fn run(arguments: Arguments) -> Result<()> {
     // Cancelling the benchmark drops its cluster, which kills the nodes and their tasks.
     tokio::select! {
         biased;
         _ = tokio::signal::ctrl_c() => bail!("interrupted"),
-        result = run(Arguments::parse()) => result,
+        result = measure(arguments) => result,
     }
 }
 
-async fn run(arguments: Arguments) -> Result<()> {
+async fn measure(arguments: Arguments) -> Result<()> {
     let shoal = arguments.shoal.or_else(tests::shoal::find_binary);
     let shoal = shoal.context("no shoal binary found: build it with cargo build --release")?;
     println!("shoal is {}", shoal.display());

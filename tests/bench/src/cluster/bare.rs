@@ -9,7 +9,7 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use tests::engine::{SERVICE_LABEL, block_on};
 use tests::{Engine, Testbed, image, secs};
 
-use crate::measure::{SERVICE, System};
+use super::measure::{SERVICE, System};
 
 pub(crate) struct Bare {
     /// Concurrent calls per engine.

@@ -7,7 +7,7 @@ use tests::process::Process;
 use tests::secs;
 use tokio::time::sleep;
 
-use crate::cluster::Cluster;
+use super::cluster::Cluster;
 
 const IDLE_SPAN: Duration = secs(20);
 /// Number of creations that are timed around each size.

@@ -8,7 +8,7 @@ use tests::process::Process;
 use tests::secs;
 use tokio::time::sleep;
 
-use crate::cluster::Cluster;
+use super::cluster::Cluster;
 
 const REPLICAS_PER_NODE: usize = 5;
 const REPLICAS_PER_SERVICE: usize = 4;

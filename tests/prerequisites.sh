@@ -1,0 +1,138 @@
+# shellcheck shell=bash
+# Functions of tests/run that install and start the programs that the tests need.
+
+cache="${XDG_CACHE_HOME:-$HOME/.cache}/shoal"
+
+# provide PROGRAM DIRECTORY PACKAGE...: installs packages with micromamba, and prints the program's path.
+provide() {
+    local program="$1" prefix="$cache/$2"
+    shift 2
+    [ -x "$prefix/bin/$program" ] || { command -v micromamba >/dev/null 2>&1 &&
+        micromamba create -q -y -p "$prefix" -c conda-forge "$@" >&2; } || return 1
+    echo "$prefix/bin/$program"
+}
+
+# Puts a cargo-nextest on the PATH that is as recent as .config/nextest.toml requires.
+find_nextest() {
+    cargo nextest show-config version >/dev/null 2>&1 && return
+    provide cargo-nextest nextest 'cargo-nextest>=0.9.132' >/dev/null ||
+        env -u CARGO_TARGET_DIR CARGO_PROFILE_DEV_DEBUG=0 \
+            cargo install --quiet --locked --debug --root "$cache/nextest" cargo-nextest@0.9.132
+    PATH="$cache/nextest/bin:$PATH"
+}
+
+install_missing() {
+    packages=
+    need() { command -v "$1" >/dev/null 2>&1 || packages="$packages $2"; }
+    need dockerd docker.io
+    need containerd containerd
+    need runc runc
+    need nft nftables
+    need ip iproute2
+    need iptables iptables
+    need nsenter util-linux
+    need mount mount
+    need mkfs.ext4 e2fsprogs
+    need tar tar
+    need curl curl
+    need openssl openssl
+    need promtool prometheus
+    need pebble pebble
+    # Also installs the browser.
+    need chromedriver chromium-driver
+    # Skews the clock of a process. The package has only a library.
+    ls /usr/lib/*/faketime/libfaketime.so.1 >/dev/null 2>&1 || packages="$packages libfaketime"
+    # The simulator's allocator, see tests/run.
+    ls /usr/lib/*/libjemalloc.so.2 >/dev/null 2>&1 || packages="$packages libjemalloc2"
+    # Its binaries are packed into a test image.
+    ls /usr/lib/postgresql/*/bin/postgres >/dev/null 2>&1 || packages="$packages postgresql"
+    need sqlite3 sqlite3
+    # The Python SDK is installed into an environment of the test's own.
+    python3 -c 'import ensurepip' >/dev/null 2>&1 || packages="$packages python3-venv"
+    # Runs the test plugins, which can see only /usr.
+    need /usr/bin/python3 python3
+    need ssh openssh-client
+    # An SSH server that installs no system service.
+    need dropbear dropbear-bin
+    # Test hosts boot with it, in namespaces of their own. This package does not change the machine's init.
+    [ -x /lib/systemd/systemd ] || packages="$packages systemd"
+    need cpio cpio
+    need strip binutils
+    need dpkg-shlibdeps dpkg-dev
+    # A debug build takes a minute. Without default features it compresses with external tools.
+    cargo deb --version >/dev/null 2>&1 ||
+        env -u CARGO_TARGET_DIR CARGO_PROFILE_DEV_DEBUG=0 cargo install --quiet --locked --debug --no-default-features cargo-deb
+    # The plain busybox package needs the C library, which the images lack.
+    busybox --list >/dev/null 2>&1 && ! grep -q /ld-linux "$(command -v busybox)" ||
+        packages="$packages busybox-static"
+    # Newer releases of Debian have the command in a package of its own.
+    if ! command -v docker >/dev/null 2>&1; then
+        if apt-cache show docker-cli >/dev/null 2>&1; then
+            packages="$packages docker-cli"
+        else
+            packages="$packages docker.io"
+        fi
+    fi
+    [ -z "$packages" ] && return 0
+    command -v apt-get >/dev/null 2>&1 || {
+        echo "tests/run: missing, and no apt-get to install them:$packages" >&2
+        exit 1
+    }
+    echo "tests/run: installing$packages"
+    apt-get update -qq
+    # shellcheck disable=SC2086
+    DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends $packages
+}
+
+# Finds kubectl, helm, kube-apiserver and etcd on the PATH, or installs them with micromamba. Sets `left_out` to a filterset of
+# the tests that lack a program.
+find_kubernetes() {
+    for wanted in kubectl:kubernetes-client=1.34 kube-apiserver:kubernetes-server=1.34 etcd:etcd; do
+        name="${wanted%%:*}"
+        if ! command -v "$name" >/dev/null 2>&1 && found="$(provide "$name" "$name" "${wanted#*:}")"; then
+            # A package's other programs must not hide the machine's.
+            mkdir -p "$cache/bin" && ln -sf "$found" "$cache/bin/" && PATH="$PATH:$cache/bin"
+        fi
+    done
+    SHOAL_HELM=
+    for major in 3 4; do
+        if helm version --short 2>/dev/null | grep -q "^v$major"; then
+            found="$(command -v helm)"
+        elif ! found="$(provide helm "helm$major" "kubernetes-helm=$major")"; then
+            echo "tests/run: left out, for lack of helm $major: its part of kubernetes::helm_"
+            continue
+        fi
+        SHOAL_HELM="${SHOAL_HELM:+$SHOAL_HELM:}$found"
+    done
+    export SHOAL_HELM
+    left_out='none()'
+    lacks() {
+        echo "tests/run: left out, for lack of $1: $2"
+        left_out="$left_out | test(/^$2/)"
+    }
+    command -v kubectl >/dev/null 2>&1 || lacks kubectl kubernetes::
+    [ -n "$SHOAL_HELM" ] || lacks helm kubernetes::helm_
+    { command -v kube-apiserver && command -v etcd; } >/dev/null 2>&1 ||
+        lacks "kube-apiserver or etcd" kubernetes::responses_
+}
+
+# Starts a local engine for the tests that need one.
+start_docker() {
+    if ! docker version >/dev/null 2>&1; then
+        echo "tests/run: starting dockerd, which is not running"
+        docker_log="$(mktemp)"
+        dockerd >"$docker_log" 2>&1 &
+        docker_pid=$!
+        tries=60
+        until docker version >/dev/null 2>&1; do
+            tries=$((tries - 1))
+            if [ "$tries" = 0 ] || ! kill -0 "$docker_pid" 2>/dev/null; then
+                tail -n 20 "$docker_log" >&2
+                echo "tests/run: dockerd does not start" >&2
+                exit 1
+            fi
+            sleep 0.5
+        done
+        rm -f "$docker_log"
+    fi
+}
