@@ -95,7 +95,8 @@ impl<'a> EnduranceTest<'a> {
     pub fn perform(&mut self, operation: Operation) -> Result<Outcome> {
         let standby = self.bed.wait_copied(VOLUME, 1, TIMEOUT)?[0];
         let writer = self.database().host()?;
-        let others: Vec<usize> = (0..self.bed.hosts().len()).filter(|it| *it != writer).collect();
+        let others: Vec<usize> =
+            (0..self.bed.hosts().len()).filter(|host| *host != writer).collect();
         let since = now() - CRASH_WINDOW;
         let earlier = self.missing_since(since)?;
         let started = self.wait_acknowledged(now())?;
@@ -276,7 +277,8 @@ impl<'a> EnduranceTest<'a> {
         ensure!(!self.missing_since(*last)?.contains(last), "the backup lacks earlier commits");
         self.scale(0)?;
         let listed = host.shoal_json(["volume", "ls", "--conflicts"])?;
-        let names = listed.as_array().into_iter().flatten().filter_map(|it| it["name"].as_str());
+        let names =
+            listed.as_array().into_iter().flatten().filter_map(|entry| entry["name"].as_str());
         let names: BTreeSet<&str> = names.collect();
         for (volume, _) in self.dbms.volumes {
             let prefix = format!("{volume}.kept-");

@@ -78,6 +78,11 @@ impl ServiceDeadlines {
     }
 
     pub(crate) fn next(&self) -> Option<Instant> {
+        debug_assert_eq!(
+            self.times.len(),
+            self.order.len(),
+            "the two indexes of the deadlines differ"
+        );
         self.order.first().map(|(at, _)| *at)
     }
 }

@@ -200,6 +200,7 @@ impl Node {
 
     /// Like [`Node::handle`], but applies a batch of inputs before acting on any of them.
     pub fn handle_all(&mut self, now: Now, inputs: impl IntoIterator<Item = Input>) -> Vec<Effect> {
+        debug_assert!(self.env.out.is_empty(), "an effect was emitted between two inputs");
         self.detect_stall(now);
         self.peers.check_clock_jump(&mut self.env, now);
         // A shared view changes without an input to this node.

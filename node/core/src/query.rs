@@ -121,7 +121,7 @@ impl Node {
                 iteration: job.iteration,
                 executed: job.executed,
                 is_idle: job.is_idle,
-                next: job.schedule.as_ref().and_then(|it| it.next),
+                next: job.schedule.as_ref().and_then(|schedule| schedule.next),
             }),
             gaps: service.active().map(|spec| spec.gaps.clone()).unwrap_or_default(),
             shadowed_by: service.shadowed_by,
@@ -390,8 +390,9 @@ impl Node {
             let mut others = self.env.view.members().iter().map(|(_, known)| known);
             !old.belongs()
                 && !old.is_pending
-                && others
-                    .any(|it| it.is_member() && it.addr() == old.addr() && it.name() == old.name())
+                && others.any(|other| {
+                    other.is_member() && other.addr() == old.addr() && other.name() == old.name()
+                })
         };
         let visible = all
             .filter(|(id, known)| *id == self.env.me || !known.is_removed() && !is_replaced(known));
@@ -414,7 +415,11 @@ impl Node {
             profile: known.profile.clone(),
             // Members do not publish every change of their reservations.
             health: known.health.clone().map(|health| {
-                let load = self.env.view.cluster().load(id).filter(|_| known.state.holds_claims());
+                let load = if known.state.holds_claims() {
+                    self.env.view.cluster().load(id)
+                } else {
+                    None
+                };
                 Health { reserved: load.map_or(health.reserved, |load| load.reserved), ..health }
             }),
             name: known.settings.name.clone().or(own).unwrap_or_else(|| known.name()),
@@ -457,7 +462,7 @@ impl Node {
         let body = body.map(without_secrets);
         let named =
             service.and_then(|id| self.env.view.services().get(id)).map(|s| s.name().to_owned());
-        let in_body = service.and(body.as_ref()).and_then(|it| it["spec"]["Name"].as_str());
+        let in_body = service.and(body.as_ref()).and_then(|body| body["spec"]["Name"].as_str());
         let asset =
             asset_of(&conflict.key).and_then(|(kind, id)| self.env.view.assets().get(kind, id));
         let asset = asset.map(|asset| format!("{} {}", asset.kind.name(), asset.name()));

@@ -472,7 +472,8 @@ impl Backend for LocalNode {
         let (views, writers) = read.await.unwrap_or_default();
         let me = self.gossip.node();
         let standbys = views.iter().flat_map(|view| view.copies.keys().copied());
-        let hosts: BTreeSet<NodeId> = standbys.chain(writers.values().map(|it| it.id)).collect();
+        let hosts: BTreeSet<NodeId> =
+            standbys.chain(writers.values().map(|writer| writer.id)).collect();
         let queries = hosts.into_iter().map(async |host| {
             if host == me {
                 return (host, Some(self.volume_status.all()));

@@ -244,7 +244,7 @@ impl CoreLoop {
                     .node
                     .members()
                     .iter()
-                    .any(|it| !it.is_me && it.addr == addr.to_string()) =>
+                    .any(|member| !member.is_me && member.addr == addr.to_string()) =>
             {
                 return None;
             }

@@ -166,14 +166,15 @@ async fn restore_token_file(
 ) -> Result<(), EnrolError> {
     let bytes = std::fs::read(settings.data_dir.join(TOKEN_FILE)).unwrap_or_default();
     let is_members = |text: &String| {
-        Ticket::has_ticket_prefix(text) && !text.parse::<Ticket>().is_ok_and(|it| it.is_for_pool())
+        Ticket::has_ticket_prefix(text)
+            && !text.parse::<Ticket>().is_ok_and(|ticket| ticket.is_for_pool())
     };
     let Some(text) = shoal_files::decode(&bytes).ok().filter(is_members) else {
         return Ok(());
     };
     let admissions = records.iter().filter(|record| record.key.kind == Kind::Admission);
     let recorded = admissions
-        .filter_map(|it| serde_json::from_slice::<AdmissionBody>(it.body.as_deref()?).ok())
+        .filter_map(|record| serde_json::from_slice::<AdmissionBody>(record.body.as_deref()?).ok())
         .filter(|admission| admission.state == Admission::Admitted)
         .map(|admission| admission.addr.to_string());
     let members: Vec<String> = settings.join.iter().cloned().chain(recorded).collect();

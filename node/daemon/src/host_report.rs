@@ -61,8 +61,9 @@ impl Reporter {
         let data_dir = self.local_status().settings.data_dir.clone();
         let directories = [Some(data_dir), engine_root].into_iter().flatten();
         // A hung file system must not block a runtime thread.
-        let disks =
-            tokio::task::spawn_blocking(|| directories.filter_map(|it| low_disk(&it)).collect());
+        let disks = tokio::task::spawn_blocking(|| {
+            directories.filter_map(|directory| low_disk(&directory)).collect()
+        });
         let disks = tokio::time::timeout(DISK_TIMEOUT, disks).await.ok().and_then(Result::ok);
         let disks = disks.unwrap_or_else(|| {
             vec![format!("a disk did not report its free space within {DISK_TIMEOUT:?}")]

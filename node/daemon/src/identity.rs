@@ -52,7 +52,7 @@ impl Identity {
     }
 
     pub(super) fn owner(&self) -> Owner {
-        let cluster = self.pool.as_ref().map_or_else(|| self.token.cluster(), |it| it.cluster);
+        let cluster = self.pool.as_ref().map_or_else(|| self.token.cluster(), |pool| pool.cluster);
         Owner { cluster, node: self.key.id() }
     }
 

@@ -61,8 +61,8 @@ impl LockedKey {
     }
 
     fn new(key: &NodeKey, unlock_keys: &[SecretKey]) -> Result<Self, Failure> {
-        let slot = |it: &SecretKey| {
-            Ok(STANDARD.encode(it.vault().encrypt(SLOT_NAME, key.pkcs8())?.bytes()))
+        let slot = |unlock_key: &SecretKey| {
+            Ok(STANDARD.encode(unlock_key.vault().encrypt(SLOT_NAME, key.pkcs8())?.bytes()))
         };
         let slots = unlock_keys.iter().map(slot).collect::<Result<_, Failure>>()?;
         Ok(Self { v: 1, node: key.id().to_string(), slots })
@@ -147,14 +147,14 @@ impl KeyLock {
             if applied.as_ref() != Some(&cluster_key) {
                 let result = self.apply(cluster_key.as_ref()).await;
                 applied = result.is_ok().then_some(cluster_key);
-                let problem = result.unwrap_or_else(|it| {
-                    Some(format!("cannot update the lock of this node's key: {it}"))
+                let problem = result.unwrap_or_else(|error| {
+                    Some(format!("cannot update the lock of this node's key: {error}"))
                 });
                 let before = std::mem::replace(&mut *locked(&self.problem), problem.clone());
                 problem
-                    .filter(|it| before.as_ref() != Some(it))
+                    .filter(|problem| before.as_ref() != Some(problem))
                     .iter()
-                    .for_each(|it| warn!("{it}"));
+                    .for_each(|problem| warn!("{problem}"));
             }
             if applied.is_none() {
                 tokio::time::sleep(RETRY_INTERVAL).await;
@@ -184,8 +184,8 @@ impl KeyLock {
             return Ok(None);
         }
         let is_cached = cache(dir, &self.key).is_some();
-        let opens = |it: &LockedKey| {
-            it.slots.len() == keys.len() && keys.iter().all(|key| it.unlock(key).is_some())
+        let opens = |locked: &LockedKey| {
+            locked.slots.len() == keys.len() && keys.iter().all(|key| locked.unlock(key).is_some())
         };
         let token = self.token.reveal().into_bytes();
         if self.store.meta(STORED_TOKEN).await?.as_ref() != Some(&token) {

@@ -70,7 +70,7 @@ pub(super) fn member_profile(
         let named = settings.api_names.iter().find(|name| name.parse::<IpAddr>().is_err());
         let address = named.map_or_else(
             || SocketAddr::new(ip, at.port()).to_string(),
-            |it| format!("{it}:{}", at.port()),
+            |host| format!("{host}:{}", at.port()),
         );
         labels.insert(TLS_API_LABEL.to_owned(), address);
     }

@@ -43,11 +43,12 @@ impl Images {
     pub(super) async fn remove_unneeded(&self, unneeded: &mut UnusedImages) {
         // Without the engine there is nothing to remove, and without the core the images in use are unknown.
         let Ok(names) = self.engine.fetched_tags().await else { return };
-        let Some(needed) =
-            self.core.read(shoal_core::Node::needed_images).await.filter(|_| !names.is_empty())
-        else {
+        let Some(needed) = self.core.read(shoal_core::Node::needed_images).await else {
             return;
         };
+        if names.is_empty() {
+            return;
+        }
         for name in unneeded.due(&names, &needed, Instant::now()) {
             match self.engine.remove(&name).await {
                 Ok(()) => info!(name, "removed an image that no service has used for a day"),

@@ -32,19 +32,21 @@ impl RouteTraffic {
     }
 
     pub fn admit(self: &Arc<Self>, service: ServiceId) -> Counted {
-        self.update(service, |it| {
-            (it.admitted, it.in_flight) = (it.admitted + 1, it.in_flight + 1)
+        self.update(service, |counters| {
+            (counters.admitted, counters.in_flight) =
+                (counters.admitted + 1, counters.in_flight + 1)
         });
-        Counted { traffic: Arc::clone(self), service, gauge: |it| &mut it.in_flight }
+        Counted { traffic: Arc::clone(self), service, gauge: |counters| &mut counters.in_flight }
     }
 
     /// Returns `None` if too many requests are held already.
     pub fn hold(self: &Arc<Self>, service: ServiceId) -> Option<Counted> {
-        let held = self.update(service, |it| {
-            it.held += 1;
-            it.held
+        let held = self.update(service, |counters| {
+            counters.held += 1;
+            counters.held
         });
-        let counted = Counted { traffic: Arc::clone(self), service, gauge: |it| &mut it.held };
+        let counted =
+            Counted { traffic: Arc::clone(self), service, gauge: |counters| &mut counters.held };
         if held == 1 {
             self.held.notify_one();
         }
@@ -59,8 +61,8 @@ impl RouteTraffic {
     /// Returns the counters, without those of services that no longer have a route.
     pub fn read(&self, config: &DesiredNetworkConfig) -> BTreeMap<ServiceId, RouteCounters> {
         let mut counters = locked(&self.counters);
-        counters.retain(|id, it| {
-            it.in_flight > 0 || config.routes.iter().any(|route| route.service == *id)
+        counters.retain(|id, counters| {
+            counters.in_flight > 0 || config.routes.iter().any(|route| route.service == *id)
         });
         counters.clone()
     }

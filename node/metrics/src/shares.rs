@@ -21,12 +21,14 @@ pub(super) fn write(page: &mut Page, namespaces: &[NamespaceUsage]) {
             }
         }
     };
-    write("shoal_namespace_cpu_cores", "CPU reservations of a namespace, and its quota.", |it| {
-        it.cpu_milli as f64 / 1_000.0
-    });
+    write(
+        "shoal_namespace_cpu_cores",
+        "CPU reservations of a namespace, and its quota.",
+        |resources| resources.cpu_milli as f64 / 1_000.0,
+    );
     write(
         "shoal_namespace_memory_bytes",
         "Memory reservations of a namespace, and its quota.",
-        |it| it.memory_bytes as f64,
+        |resources| resources.memory_bytes as f64,
     );
 }

@@ -35,7 +35,7 @@ pub(super) fn shadowing_warnings(
         } else {
             "Create the network again with another --subnet"
         };
-        warnings.extend(servers.iter().filter(|it| network.subnet.contains(**it)).map(|server| {
+        warnings.extend(servers.iter().filter(|server| network.subnet.contains(**server)).map(|server| {
             format!(
                 "this host cannot reach its name server {server}, which is in the range {} of network {}. {remedy}",
                 network.subnet, network.name

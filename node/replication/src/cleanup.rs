@@ -70,7 +70,9 @@ impl Group {
         let removed = self.assignment.as_ref().and_then(|assignment| assignment.removed);
         let marked = |epoch| match volume.mark {
             Some(VolumeMark::Filling) => true,
-            mark => mark.and_then(VolumeMark::epoch).is_some_and(|it| (1..=epoch).contains(&it)),
+            mark => {
+                mark.and_then(VolumeMark::epoch).is_some_and(|marked| (1..=epoch).contains(&marked))
+            }
         };
         removed.is_some_and(marked) && !volume.is_modified()
     }
@@ -142,7 +144,7 @@ impl ConflictListing {
     }
 
     pub(super) fn wake(&self) -> Option<Instant> {
-        self.search_at.filter(|_| self.step.is_none())
+        if self.step.is_none() { self.search_at } else { None }
     }
 
     pub(super) fn request(&mut self, context: &mut Context) {

@@ -131,7 +131,7 @@ impl Election<'_> {
             }
             _ => false,
         };
-        self.wait_for_later_term().filter(|_| responses.values().flatten().any(is_ahead))
+        if responses.values().flatten().any(is_ahead) { self.wait_for_later_term() } else { None }
     }
 
     /// The wait is bounded, because the term's record may have been lost with its hosts.
@@ -143,7 +143,7 @@ impl Election<'_> {
     /// A copy from a later term than the recorded one shows a writer that this host does not know, and that may be running.
     fn wait_for_term_of(&self, copy: Position) -> Option<Choice> {
         let is_unknown = copy.epoch > self.epoch && self.promotion.takeover.is_none();
-        self.wait_for_later_term().filter(|_| is_unknown)
+        if is_unknown { self.wait_for_later_term() } else { None }
     }
 
     /// A planned move: the previous writer's final round is here, and its volumes have not changed since.
@@ -155,7 +155,7 @@ impl Election<'_> {
             return wait;
         }
         let received_position =
-            self.received.filter(|_| self.inspection.position() == self.received);
+            if self.inspection.position() == self.received { self.received } else { None };
         match (received_position, response) {
             // Protocol 8 numbers each standby's final round separately, and keeps the lowest number.
             (Some(received_position), Some(Response::Copy { position, .. }))
@@ -302,15 +302,16 @@ impl Election<'_> {
     /// Chooses the data for a volume that has no writer yet. Existing data is used if exactly one host has some.
     fn adopt(&self, responses: &Responses) -> Choice {
         let candidates = self.candidates(responses);
-        let candidates = candidates.iter().filter(|it| it.host != self.me || self.has_data);
+        let candidates =
+            candidates.iter().filter(|candidate| candidate.host != self.me || self.has_data);
         // A copy at epoch 0 is the result of an adoption that is in progress, so its source takes precedence.
         let (partial, old): (Vec<&Candidate>, Vec<_>) =
-            candidates.partition(|it| it.position.epoch == 0);
+            candidates.partition(|candidate| candidate.position.epoch == 0);
         let others = responses.iter().filter(|(_, response)| **response == Some(Response::Data));
         let local = (self.has_data && self.inspection.position().is_none()).then_some(self.me);
         let sources: Vec<NodeId> = others.map(|(host, _)| *host).chain(local).collect();
         let versions: BTreeMap<Position, NodeId> =
-            old.iter().map(|it| (it.position, it.host)).collect();
+            old.iter().map(|candidate| (candidate.position, candidate.host)).collect();
         if sources.len() + versions.len() > 1 && self.promotion.takeover.is_none() {
             return Choice::Wait(format!(
                 "{} hosts have different data in volume {1}. Run shoal volume force-promote {1} on the host with the right data; the others become conflict copies",
@@ -318,7 +319,10 @@ impl Election<'_> {
                 self.volume
             ));
         }
-        let newest = partial.iter().max_by_key(|it| it.position).map(|it| it.host);
+        let newest = partial
+            .iter()
+            .max_by_key(|candidate| candidate.position)
+            .map(|candidate| candidate.host);
         let chosen = self.promotion.takeover.as_ref().filter(|_| self.has_data).map(|_| self.me);
         let host = chosen.or(sources.first().copied()).or(versions.into_values().next()).or(newest);
         if let Some(host) = host.filter(|host| *host != self.me) {
@@ -328,8 +332,11 @@ impl Election<'_> {
             return wait;
         }
         let base = self.inspection.position();
-        let source = partial.iter().find(|it| it.host != self.me && Some(it.position) == base);
-        let origin = Origin { base, source: source.map(|it| it.host), ..Origin::default() };
+        let source = partial
+            .iter()
+            .find(|candidate| candidate.host != self.me && Some(candidate.position) == base);
+        let origin =
+            Origin { base, source: source.map(|candidate| candidate.host), ..Origin::default() };
         Choice::Start { origin, create: true }
     }
 }

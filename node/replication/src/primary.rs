@@ -108,7 +108,9 @@ impl Primary {
 
     /// The member has received a round on a stream that started with a comparison of the content.
     pub(super) fn note_verified(&mut self, member: NodeId) {
-        self.verification.iter_mut().for_each(|it| _ = it.pending.remove(&member));
+        self.verification
+            .iter_mut()
+            .for_each(|verification| _ = verification.pending.remove(&member));
     }
 
     pub(super) fn finish_marking(&mut self, epoch: u64, succeeded: bool) {
@@ -124,7 +126,7 @@ impl Primary {
     pub(super) fn finish_report(&mut self, accepted: bool, at: Instant) {
         match self.reporting.take().filter(|_| accepted) {
             Some(VolumeReport::Verified { .. }) => {
-                self.verification.iter_mut().for_each(|it| it.reported = true)
+                self.verification.iter_mut().for_each(|verification| verification.reported = true)
             }
             Some(VolumeReport::Missing { epoch, .. }) => self.reported_missing = Some(epoch),
             Some(VolumeReport::Flushed { to, .. }) => self.reported_flushed = to,
@@ -177,7 +179,7 @@ impl Group {
         context: &mut Context,
     ) {
         let term = |assignment: Option<&VolumeAssignment>| {
-            Some(assignment.filter(|it| it.is_writer(context.me))?.epoch)
+            Some(assignment.filter(|assignment| assignment.is_writer(context.me))?.epoch)
         };
         let (old_term, new_term) = (term(before), term(self.assignment.as_ref()));
         let primary = &mut self.primary;
@@ -215,7 +217,7 @@ impl Group {
     pub(super) fn advance_primary(&mut self, context: &mut Context) {
         self.mark_written(context);
         if let Some(state) =
-            self.primary.final_state.clone().filter(|it| it.confirmed && !it.sealed)
+            self.primary.final_state.clone().filter(|state| state.confirmed && !state.sealed)
         {
             let FinalState { position, fingerprints, .. } = state;
             self.start_on_disk(Job::Seal { position, fingerprints }, context);
@@ -283,9 +285,9 @@ impl Group {
         else {
             return;
         };
-        if !inspection
-            .any(|it| it.mark != Some(VolumeMark::Written { epoch }) || it.former.is_some())
-        {
+        if !inspection.any(|volume| {
+            volume.mark != Some(VolumeMark::Written { epoch }) || volume.former.is_some()
+        }) {
             self.primary.unmarked = None;
         } else if inspection.volumes.iter().zip(&assignment.volumes).all(|(volume, member)| {
             let known =
@@ -299,7 +301,8 @@ impl Group {
     }
 
     fn is_verified(&self, context: &mut Context) -> bool {
-        let Some(verification) = self.primary.verification.as_ref().filter(|it| !it.reported)
+        let Some(verification) =
+            self.primary.verification.as_ref().filter(|verification| !verification.reported)
         else {
             return false;
         };
@@ -452,8 +455,8 @@ impl Group {
             return position;
         }
         let known = self.primary.final_state.take();
-        let known =
-            known.filter(|it| it.position.epoch == epoch && it.fingerprints == fingerprints);
+        let known = known
+            .filter(|known| known.position.epoch == epoch && known.fingerprints == fingerprints);
         let state = known.unwrap_or_else(|| {
             for volume in &inspection.volumes {
                 if let Some(VolumeMark::Copy(position)) = volume.mark
@@ -499,7 +502,7 @@ impl Group {
         }
         let valid = inspection
             .position()
-            .filter(|_| !inspection.any(|it| it.in_use || self.is_removed(it)));
+            .filter(|_| !inspection.any(|volume| volume.in_use || self.is_removed(volume)));
         let Some(position) = valid else {
             return match self.has_adoptable_data(inspection) {
                 true => Response::Data,

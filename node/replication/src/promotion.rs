@@ -107,7 +107,8 @@ impl Group {
         if self.promotion.as_ref().is_some_and(|promotion| promotion.key == key) {
             return;
         }
-        let source = params.last.filter(|_| params.writer_alive && params.takeover.is_none());
+        let source =
+            if params.writer_alive && params.takeover.is_none() { params.last } else { None };
         let same_takeover = |old: &Promotion| old.key.0.epoch == params.epoch;
         let restored =
             self.promotion.as_ref().filter(|old| same_takeover(old)).and_then(|old| old.restored);
@@ -171,8 +172,10 @@ impl Group {
         }
         let (volume, at) = (self.name(), context.now.at);
         // A volume that is used again soon after its removal, or on a host that missed that, must start empty.
-        if params.takeover.is_none() && inspection.any(|it| self.is_removed(it) && !it.external) {
-            if !inspection.any(|it| it.in_use) {
+        if params.takeover.is_none()
+            && inspection.any(|volume| self.is_removed(volume) && !volume.external)
+        {
+            if !inspection.any(|volume| volume.in_use) {
                 self.start_on_disk(
                     Job::Remove { fingerprints: inspection.fingerprints() },
                     context,
@@ -188,8 +191,8 @@ impl Group {
         let is_fetched = inspection.position().is_some_and(|copy| copy.epoch == self.epoch())
             && inspection.any(|volume| !volume.own);
         // The advice to restore a volume must not name an intact member of the group.
-        let missing = inspection.volumes.iter().position(|it| !it.exists);
-        let missing = missing.or(inspection.volumes.iter().position(|it| !it.has_files));
+        let missing = inspection.volumes.iter().position(|volume| !volume.exists);
+        let missing = missing.or(inspection.volumes.iter().position(|volume| !volume.has_files));
         let election = Election {
             me: context.me,
             volume: missing.and_then(|index| self.volumes.get(index)).unwrap_or(&volume),
@@ -254,7 +257,7 @@ impl Group {
             }
             Choice::Start { .. }
                 if params.last != Some(context.me)
-                    && inspection.any(|it| it.in_use)
+                    && inspection.any(|volume| volume.in_use)
                     && params.last.is_some() =>
             {
                 let reason = format!("a container on this host is writing volume {volume}");
@@ -277,7 +280,7 @@ impl Group {
     }
 
     fn poll(&self, params: &PromotionRequest, context: &mut Context) -> Poll {
-        let writer = params.last.filter(|_| params.writer_alive);
+        let writer = if params.writer_alive { params.last } else { None };
         // With the writer's final round here, only the writer's confirmation is missing.
         let handover = writer.is_some()
             && params.takeover.is_none()
@@ -353,7 +356,9 @@ impl Group {
 
     pub(super) fn finish_marking(&mut self, epoch: u64, succeeded: bool, context: &mut Context) {
         let (volumes, after) = (self.volumes.clone(), self.epoch());
-        let Some(promotion) = self.promotion.as_mut().filter(|it| it.key.0.epoch == epoch) else {
+        let Some(promotion) =
+            self.promotion.as_mut().filter(|promotion| promotion.key.0.epoch == epoch)
+        else {
             return;
         };
         let Step::Marking { mut origin, started: true, .. } = promotion.step else { return };
@@ -375,7 +380,9 @@ impl Group {
 
     pub(super) fn finish_ready_report(&mut self, number: u64, accepted: bool, context: &Context) {
         self.is_reporting = false;
-        if let Some(promotion) = self.promotion.as_mut().filter(|it| it.number == number) {
+        if let Some(promotion) =
+            self.promotion.as_mut().filter(|promotion| promotion.number == number)
+        {
             promotion.step = match accepted {
                 true => Step::Done { retry_at: Some(context.now.at + POLL_TIMEOUT) },
                 false => Step::Waiting { until: context.now.at + FETCH_INTERVAL },

@@ -171,7 +171,9 @@ impl Group {
     pub(super) fn advance_standby(&mut self, context: &mut Context) {
         let source = match self.role() {
             Some(VolumeRole::Secondary { writer }) => Some(*writer),
-            Some(VolumeRole::Promoting(_)) => self.promotion.as_ref().and_then(|it| it.source),
+            Some(VolumeRole::Promoting(_)) => {
+                self.promotion.as_ref().and_then(|promotion| promotion.source)
+            }
             _ => None,
         };
         // The stream to an upgraded writer may be opened before its new version is known here.
@@ -213,8 +215,11 @@ impl Group {
             context.is_due(self.standby.retry_at);
             return;
         }
-        let position =
-            inspection.position().filter(|_| self.next_conflict(&inspection, context.me).is_none());
+        let position = if self.next_conflict(&inspection, context.me).is_none() {
+            inspection.position()
+        } else {
+            None
+        };
         let (volume, has_valid_copy) = (self.name(), position.is_some());
         let adopting = !self.assignment.as_ref().is_some_and(VolumeAssignment::has_writer);
         let request = if !self.is_older(source) {

@@ -202,8 +202,8 @@ fn a_failover_does_not_start_from_the_copy_of_a_former_standby() {
         };
         matches!(election.choose(), Choice::Start { .. })
     };
-    assert_eq!([me, other, unreachable].map(|it| starts(it, None, false)), [true, true, false]);
+    assert_eq!([me, other, unreachable].map(|host| starts(host, None, false)), [true, true, false]);
     assert_eq!([4_000, 60_000].map(|lost| starts(unreachable, Some(lost), false)), [true, false]);
     let removed = NodeId(5);
-    assert_eq!([unreachable, removed].map(|it| starts(it, None, true)), [false, true]);
+    assert_eq!([unreachable, removed].map(|host| starts(host, None, true)), [false, true]);
 }

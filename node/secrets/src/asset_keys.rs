@@ -29,7 +29,7 @@ pub fn parse(format: KeyFormat, content: &[u8]) -> Result<Keys, String> {
 }
 
 fn is_key(key: &str) -> bool {
-    let is_plain = key.bytes().all(|it| it.is_ascii_alphanumeric() || b"-_.".contains(&it));
+    let is_plain = key.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte));
     is_plain && (1..=MAX_KEY_BYTES).contains(&key.len()) && key != "." && !key.starts_with("..")
 }
 

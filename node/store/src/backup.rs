@@ -81,7 +81,8 @@ impl ClusterState {
     pub fn encode(&self) -> Result<Vec<u8>, BackupError> {
         let mut bytes = [STATE_HEADER, self.token.reveal().as_bytes(), b"\n"].concat();
         for record in &self.records {
-            let record = wire::encode(record).map_err(|it| BackupError::Encode(it.to_string()))?;
+            let record =
+                wire::encode(record).map_err(|error| BackupError::Encode(error.to_string()))?;
             bytes.extend(u32::try_from(record.len()).unwrap_or(u32::MAX).to_be_bytes());
             bytes.extend(record);
         }
@@ -97,14 +98,15 @@ impl ClusterState {
         let damaged = |reason: &dyn std::fmt::Display| BackupError::Damaged(reason.to_string());
         let rest = bytes.strip_prefix(STATE_HEADER).ok_or(BackupError::NotABackup)?;
         let end = rest.iter().position(|byte| *byte == b'\n').ok_or(BackupError::NotABackup)?;
-        let token = String::from_utf8_lossy(&rest[..end]).parse().map_err(|it| damaged(&it))?;
+        let token =
+            String::from_utf8_lossy(&rest[..end]).parse().map_err(|error| damaged(&error))?;
         let (mut rest, mut records) = (&rest[end + 1..], Vec::new());
         while !rest.is_empty() {
             let split = rest.split_first_chunk().and_then(|(length, rest)| {
                 rest.split_at_checked(usize::try_from(u32::from_be_bytes(*length)).ok()?)
             });
             let (record, later) = split.ok_or_else(|| damaged(&"a record is truncated"))?;
-            records.push(wire::decode(record).map_err(|it| damaged(&it))?);
+            records.push(wire::decode(record).map_err(|error| damaged(&error))?);
             rest = later;
         }
         Ok(Self { token, records })

@@ -191,7 +191,9 @@ impl Original {
         let is_due = |found: &&TreeEntry| {
             found.kind == FileKind::File
                 && age(found.stamp.changed, now) > *longest_write
-                && known.get(&found.name).is_some_and(|it| it.is_recent() && it.is_unchanged(found))
+                && known
+                    .get(&found.name)
+                    .is_some_and(|entry| entry.is_recent() && entry.is_unchanged(found))
         };
         let due: Vec<&TreeEntry> = all.iter().filter(is_due).collect();
         let read = in_parallel(tree, &due, |tree, found| {

@@ -271,9 +271,9 @@ impl JobContext {
     pub(super) async fn find_conflicts(&self) -> Result<Vec<(String, String)>, Failure> {
         let all = self.engine.labelled(RELEASED_CONFLICT_LABEL).await?;
         blocking(move || {
-            let listed = all
-                .into_iter()
-                .filter(|(_, it)| ConflictCopyDir::at(&it.data, &it.metadata).is_listed());
+            let listed = all.into_iter().filter(|(_, volume)| {
+                ConflictCopyDir::at(&volume.data, &volume.metadata).is_listed()
+            });
             let pair = |(name, _): (String, _)| {
                 Some((name.rsplit_once(CONFLICT_INFIX)?.0.to_owned(), name))
             };

@@ -200,7 +200,7 @@ impl ReplicationDriver {
                 });
             }
             Action::Close { stream } => {
-                self.streams.remove(&stream).iter().for_each(|it| it.close())
+                self.streams.remove(&stream).iter().for_each(|stream| stream.close())
             }
         }
     }

@@ -49,7 +49,10 @@ impl Versioned for HostDetails {
 
 impl HostVolumes {
     pub fn details(&self) -> HostDetails {
-        let details = self.0.iter().map(|(name, it)| (name.clone(), (it.bytes, it.verified_ms)));
+        let details = self
+            .0
+            .iter()
+            .map(|(name, details)| (name.clone(), (details.bytes, details.verified_ms)));
         HostDetails(details.collect())
     }
 
@@ -96,7 +99,7 @@ impl SharedStatus {
         states
             .iter_mut()
             .filter(|(name, _)| volumes.contains(name))
-            .for_each(|(_, it)| it.arrived = arrived);
+            .for_each(|(_, details)| details.arrived = arrived);
     }
 }
 

@@ -70,7 +70,7 @@ impl Entries {
                     }
                     VolumeChange::Replaced { last } => {
                         let removed =
-                            self.last.insert(key, *last).filter(|it| self.is_removed(*it));
+                            self.last.insert(key, *last).filter(|entry| self.is_removed(*entry));
                         self.gone.extend(removed);
                     }
                     VolumeChange::ConflictCopy { conflict } => {
@@ -113,8 +113,8 @@ impl Entries {
 
     /// Whether the entry was written in a term that an operator has removed.
     pub fn is_removed(&self, entry: Entry) -> bool {
-        self.get(entry).is_some_and(|it| {
-            it.epoch.is_some() && it.epoch.as_ref() <= self.removed.get(&it.volume)
+        self.get(entry).is_some_and(|entry| {
+            entry.epoch.is_some() && entry.epoch.as_ref() <= self.removed.get(&entry.volume)
         })
     }
 

@@ -127,7 +127,8 @@ impl Check for MakeBeforeBreak {
         match observation {
             Observation::Released { task, view: Some(view), .. } if !view.global => {
                 let slot_id = truth.tasks.get(task).map(|task| task.slot_id);
-                let is_gone = |it: &SlotId| matches!(it.slot, Slot::Index(n) if !view.has_slot(n));
+                let is_gone =
+                    |slot_id: &SlotId| matches!(slot_id.slot, Slot::Index(n) if !view.has_slot(n));
                 self.scaled_away.extend(slot_id.filter(is_gone));
             }
             Observation::Sharing {

@@ -76,7 +76,7 @@ impl Minority {
             });
             let hosts: Vec<HostIx> = kept.map(|task| task.host).collect();
             let sides: BTreeSet<_> =
-                hosts.iter().filter_map(|it| truth.partition_of.get(it)).collect();
+                hosts.iter().filter_map(|host| truth.partition_of.get(host)).collect();
             if sides.len() > 1 && hosts.iter().any(|host| self.alone.get(host) == Some(&at)) {
                 let slot = ShortSlot(*slot_id);
                 let text = format!("{slot} (fenced) runs on both sides of a partition: {hosts:?}");

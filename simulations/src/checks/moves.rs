@@ -58,8 +58,8 @@ impl Moves {
         truth: &GroundTruth,
     ) -> bool {
         let running =
-            || truth.tasks.values().filter(|it| it.running && it.slot_id.service == service);
-        let count = |host| running().filter(|it| it.host == host).count();
+            || truth.tasks.values().filter(|task| task.running && task.slot_id.service == service);
+        let count = |host| running().filter(|task| task.host == host).count();
         self.marked_unrestricted_down.get(&to).is_none_or(|when| at.since(*when) > RECENT)
             && count(from) >= count(to) + 2
     }
@@ -102,8 +102,9 @@ impl Check for Moves {
                 self.beliefs.insert((*host, *about), *to);
                 if *to == MemberState::Down {
                     self.marked_down.insert(*host, at);
-                    self.marked_unrestricted_down
-                        .extend(self.unrestricted.contains(about).then_some((*host, at)));
+                    if self.unrestricted.contains(about) {
+                        self.marked_unrestricted_down.insert(*host, at);
+                    }
                 }
             }
             Observation::Claim { host, slot_id, epoch, .. } => {

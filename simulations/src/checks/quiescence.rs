@@ -31,7 +31,10 @@ impl Check for Quiescence {
         if let Observation::Converged { excluded } = observation {
             findings.applies(Invariant::Quiescence, !self.autoscaled && excluded.is_empty());
         }
-        let Some(converged) = truth.converged.filter(|_| !self.autoscaled) else { return };
+        let Some(converged) = truth.converged else { return };
+        if self.autoscaled {
+            return;
+        }
         match observation {
             // A slot that failed too often on a node is excluded from it for up to an hour, and rebalanced afterwards.
             Observation::Start { slot_id, .. } | Observation::Stop { slot_id, .. }

@@ -36,9 +36,12 @@ impl Check for Sharing {
             }
             SharingEvent::Avoids(services) => {
                 findings.judge(Invariant::Affinity);
-                let mut running =
-                    truth.tasks.values().filter(|it| it.host == *host && it.is_known_running(at));
-                if let Some(other) = running.find(|it| services.contains(&it.slot_id.service)) {
+                let mut running = truth
+                    .tasks
+                    .values()
+                    .filter(|other| other.host == *host && other.is_known_running(at));
+                if let Some(other) = running.find(|other| services.contains(&other.slot_id.service))
+                {
                     findings.push(
                         at,
                         Invariant::Affinity,

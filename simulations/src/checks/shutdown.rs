@@ -75,7 +75,7 @@ impl Shutdowns {
         let lossless = !self
             .lossy
             .iter()
-            .any(|(a, b)| [*a, *b].iter().any(|it| [writer, standby].contains(it)));
+            .any(|(a, b)| [*a, *b].iter().any(|host| [writer, standby].contains(host)));
         healthy(writer)
             && healthy(standby)
             && lossless
@@ -99,7 +99,9 @@ impl Shutdowns {
                     && !truth.has_clone(at, *other)
             });
             findings.applies(Invariant::GracefulShutdown, standby.is_some());
-            if let Some(((standby, _), _)) = standby.filter(|_| !is_copied) {
+            if let Some(((standby, _), _)) = standby
+                && !is_copied
+            {
                 let text = format!(
                     "{host} shuts down with the only copy of entry {newest} of {volume}, which {standby} could have received"
                 );
@@ -117,7 +119,8 @@ impl Check for Shutdowns {
         truth: &GroundTruth,
         findings: &mut Findings,
     ) {
-        let slot_of = |task: &TaskId| truth.tasks.get(task).map(|it| (it.slot_id, it.template));
+        let slot_of =
+            |task: &TaskId| truth.tasks.get(task).map(|task| (task.slot_id, task.template));
         match observation {
             Observation::ShutdownBegan { host } => drop(self.began.insert(*host, at)),
             Observation::ShutdownEnded { host } => {
@@ -207,10 +210,9 @@ impl Check for Shutdowns {
             }
             // Allowed if another task has completed the slot, which then is not run again.
             Observation::Completed { host, task }
-                if truth
-                    .tasks
-                    .get(task)
-                    .is_none_or(|it| !self.completed.contains(&(it.slot_id, it.template))) =>
+                if truth.tasks.get(task).is_none_or(|task| {
+                    !self.completed.contains(&(task.slot_id, task.template))
+                }) =>
             {
                 self.interrupted.remove(task);
                 let text = format!(

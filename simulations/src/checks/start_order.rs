@@ -27,7 +27,7 @@ impl Check for StartOrder {
     ) {
         match observation {
             Observation::Container { slot_id, task, .. }
-                if truth.tasks.get(task).is_some_and(|it| it.ready) =>
+                if truth.tasks.get(task).is_some_and(|task| task.ready) =>
             {
                 self.was_ready.insert(slot_id.service);
             }

@@ -128,7 +128,12 @@ impl Script {
             self.now += Span::ms(1);
             // A node publishes its claim before it requests the start.
             if let Observation::Start { host, slot_id, epoch, .. } = observed
-                && !self.checks.truth.claims.get(&slot_id).is_some_and(|it| it.contains_key(&host))
+                && !self
+                    .checks
+                    .truth
+                    .claims
+                    .get(&slot_id)
+                    .is_some_and(|claims| claims.contains_key(&host))
             {
                 let (id, phase) = (NodeId(u128::from(host.0) + 1), Phase::Starting);
                 self.checks

@@ -169,7 +169,9 @@ impl GroundTruth {
                     if stored.tombstone {
                         self.tombstones.insert(stored.name);
                     }
-                    self.tombstones.extend(stored.keeps.filter(|_| stored.keeps_tombstone));
+                    if stored.keeps_tombstone {
+                        self.tombstones.extend(stored.keeps);
+                    }
                     self.lost_edits.entry(*host).or_default().extend(stored.keeps);
                 }
             }

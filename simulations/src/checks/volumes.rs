@@ -103,11 +103,13 @@ impl Volumes {
     ) {
         let VolumeChange::Wrote { task, entry, after, .. } = change else { return };
         let key = (host, volume.to_owned());
-        self.by_clones.extend(truth.has_clone(at, host).then_some(*entry));
+        if truth.has_clone(at, host) {
+            self.by_clones.insert(*entry);
+        }
         let own = self.tasks.insert((*task, volume.to_owned()), *entry);
         let before = self.latest.replace((*task, volume.to_owned(), *after));
         if let Some((_, first, theirs)) =
-            before.filter(|it| it.0 == *task && it.1.as_str() < volume)
+            before.filter(|earlier| earlier.0 == *task && earlier.1.as_str() < volume)
         {
             self.paired.insert(*entry);
             // An operator may have replaced either volume, with data that no container wrote.
@@ -261,8 +263,10 @@ impl Volumes {
         // A service that shares the volume starts in its owner's term, which is the node's latest on this host. A clone
         // of the node has terms of its own, and a restored disk may have erased a term with a higher epoch.
         let shared = self.shared.get(&(host, volume.to_owned())) == Some(&at);
-        let latest = self.latest_terms.get(&(host, volume.to_owned(), *id)).filter(|_| shared);
-        let owners = latest.and_then(|it| self.stored_terms.get(&(volume.to_owned(), *id, *it)));
+        let latest =
+            if shared { self.latest_terms.get(&(host, volume.to_owned(), *id)) } else { None };
+        let owners =
+            latest.and_then(|latest| self.stored_terms.get(&(volume.to_owned(), *id, *latest)));
         let own = self.stored_terms.get(&(volume.to_owned(), *id, epoch));
         let disks = own.or(owners).map_or(0, BTreeSet::len);
         findings.judge(Invariant::WriterTerm);

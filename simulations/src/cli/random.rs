@@ -25,7 +25,9 @@ pub struct RandomFlags {
 }
 
 pub(super) fn run(flags: &RandomFlags, program: Program) -> CommandStatus {
-    if let Some(flag) = flags.play.single_run_flag().filter(|_| flags.count > 1) {
+    if let Some(flag) = flags.play.single_run_flag()
+        && flags.count > 1
+    {
         eprintln!(
             "{flag} applies to a single run, but --count is {}; nothing was run. \
              Omit either --count or {flag}",

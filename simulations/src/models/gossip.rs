@@ -222,7 +222,10 @@ impl GossipNode {
     /// Takes other members' heartbeats from a digest.
     fn on_digest(&mut self, at: At, digest: &Digest) {
         for (id, version) in digest {
-            let Some(owner) = self.owners.get_mut(id).filter(|_| *id != self.me) else { continue };
+            let Some(owner) = self.owners.get_mut(id) else { continue };
+            if *id == self.me {
+                continue;
+            }
             if owner.version.incarnation == version.incarnation
                 && owner.version.heartbeat < version.heartbeat
             {
@@ -234,7 +237,9 @@ impl GossipNode {
 
     fn summary(&self) -> Summary {
         Summary::of(
-            self.owners.iter().map(|(id, it)| (*id, it.version.incarnation, it.version.seq)),
+            self.owners
+                .iter()
+                .map(|(id, owner)| (*id, owner.version.incarnation, owner.version.seq)),
         )
     }
 
@@ -301,7 +306,7 @@ impl GossipNode {
                 // Another process uses this node's key with a higher incarnation. The core must learn of it.
                 let own = self.owners.get(&self.me).map(|owner| owner.version.incarnation);
                 let later = own.is_some_and(|own| delta.version.incarnation > own);
-                let fact = delta.facts.first().filter(|_| later);
+                let fact = if later { delta.facts.first() } else { None };
                 out.facts.extend(fact.map(|fact| (me, (**fact).clone())));
                 continue;
             }

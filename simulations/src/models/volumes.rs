@@ -88,9 +88,10 @@ pub struct Volumes {
 pub fn mounted(template: &Value) -> Vec<String> {
     let mounts = template["ContainerSpec"]["Mounts"].as_array().into_iter().flatten();
     // The label of a claim's volume is on the service.
-    let is_claim = |mount: &Value| mount["Source"].as_str().is_some_and(|it| it.contains("_pvc."));
-    let replicated =
-        mounts.filter(|it| is_claim(it) || !it["VolumeOptions"]["Labels"][COPIES].is_null());
+    let is_claim =
+        |mount: &Value| mount["Source"].as_str().is_some_and(|source| source.contains("_pvc."));
+    let replicated = mounts
+        .filter(|mount| is_claim(mount) || !mount["VolumeOptions"]["Labels"][COPIES].is_null());
     let sources: BTreeSet<&str> = replicated.filter_map(|mount| mount["Source"].as_str()).collect();
     sources.into_iter().map(str::to_owned).collect()
 }

@@ -21,7 +21,7 @@ impl Run {
     pub fn require_releases(&mut self) {
         let (began, mut last_waited) = (self.world.now, self.world.now);
         while self.world.now.since(last_waited) < SETTLED_AFTER {
-            let Some(host) = self.world.hosts.iter().find(|it| it.is_active()) else { return };
+            let Some(host) = self.world.hosts.iter().find(|host| host.is_active()) else { return };
             let (on, Some(process)) = (host.ix, &host.process) else { return };
             let services = self.services();
             let gates = process
@@ -29,11 +29,10 @@ impl Run {
                 .snapshot()
                 .services
                 .into_iter()
-                .filter_map(|(id, it)| Some((id, it.gate?)));
-            let canaries = services
-                .iter()
-                .filter(|it| it.name.ends_with(".canary"))
-                .map(|it| (Derived::Canary.id(it.id), format!("{} exists", it.name)));
+                .filter_map(|(id, service)| Some((id, service.gate?)));
+            let canaries = services.iter().filter(|service| service.name.ends_with(".canary")).map(
+                |service| (Derived::Canary.id(service.id), format!("{} exists", service.name)),
+            );
             for (id, gate) in gates.chain(canaries) {
                 if self.migration_waits_for_data(id) {
                     continue;
@@ -54,8 +53,8 @@ impl Run {
 
     /// Sends a request to each sleeping service, and waits until it sleeps again.
     pub fn require_sleep_and_wakeup(&mut self) {
-        let scales_to_zero = |it: &ServiceInfo| {
-            it.spec.fields().label("shoal.scale").is_some_and(|range| range.starts_with("0.."))
+        let scales_to_zero = |service: &ServiceInfo| {
+            service.spec.fields().label("shoal.scale").is_some_and(|range| range.starts_with("0.."))
         };
         for service in self.services().into_iter().filter(scales_to_zero) {
             let result = self.wake_once(service.id);
@@ -68,7 +67,8 @@ impl Run {
 
     fn wake_once(&mut self, id: ServiceId) -> Result<(), &'static str> {
         self.wait_for_sleep(id)?;
-        let Some(on) = self.world.hosts.iter().rfind(|it| it.is_active()).map(|it| it.ix) else {
+        let Some(on) = self.world.hosts.iter().rfind(|host| host.is_active()).map(|host| host.ix)
+        else {
             return Ok(());
         };
         let before = self.world.requests.served;

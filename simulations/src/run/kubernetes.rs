@@ -65,7 +65,7 @@ impl Run {
         self.wait_for(Self::check_objects)?;
         let before = self.pod_tasks();
         let runs_pod = |host: &&crate::world::host::Host| {
-            host.engine.containers().any(|it| before.contains(&it.task))
+            host.engine.containers().any(|container| before.contains(&container.task))
         };
         let on = self.world.hosts.iter().find(runs_pod).ok_or("no host runs a pod")?.ix;
         self.operators.kubectl(&mut self.world, on, Kubectl::DeletePod);
@@ -118,7 +118,7 @@ impl Run {
             for volume in pods.flat_map(|(volumes, ..)| volumes) {
                 let last = entries.last.get(&(host, volume.clone())).copied().unwrap_or(NOTHING);
                 let first = entries.beyond(NOTHING, last).and_then(|all| entries.get(*all.last()?));
-                if first.is_some_and(|it| it.at < since) {
+                if first.is_some_and(|first| first.at < since) {
                     return Err(format!(
                         "{host} writes {volume}, which has the data of a deleted claim"
                     ));
@@ -148,11 +148,11 @@ impl Run {
     }
 
     fn workload_ids(&self) -> Vec<ServiceId> {
-        let names = WORKLOADS.map(|it| it.target().core_name());
+        let names = WORKLOADS.map(|workload| workload.target().core_name());
         self.services()
             .into_iter()
-            .filter(|it| names.contains(&it.name) && it.shadowed_by.is_none())
-            .map(|it| it.id)
+            .filter(|service| names.contains(&service.name) && service.shadowed_by.is_none())
+            .map(|service| service.id)
             .collect()
     }
 
@@ -162,15 +162,15 @@ impl Run {
             self.world.hosts.iter().flat_map(|host| host.engine.containers()),
         );
         containers
-            .filter(|it| ids.contains(&it.service) && it.is_ready())
-            .map(|it| it.task)
+            .filter(|container| ids.contains(&container.service) && container.is_ready())
+            .map(|container| container.task)
             .collect()
     }
 
     fn check_objects(&self) -> Result<(), String> {
         let describe = |pod: Value| {
             [&pod["metadata"]["name"], &pod["metadata"]["uid"], &pod["status"]["phase"]]
-                .map(|it| it.text().to_owned())
+                .map(|field| field.text().to_owned())
         };
         let pods = self.agreed_on("pods", |core| {
             // The pods of the database belong to another workload.
@@ -184,12 +184,12 @@ impl Run {
         {
             return Err(format!("{running} of {expected} pods run, and the nodes show {pods:?}"));
         }
-        for kind in WORKLOADS.map(|it| it.target().resource.kind) {
+        for kind in WORKLOADS.map(|workload| workload.target().resource.kind) {
             let status = self.agreed_on("statuses", |core| {
                 list(core, kind).iter().find(|object| object["metadata"]["name"] != "db").map(
-                    |it| {
+                    |object| {
                         ["updatedReplicas", "readyReplicas"]
-                            .map(|field| it["status"][field].as_u64())
+                            .map(|field| object["status"][field].as_u64())
                     },
                 )
             })?;
@@ -198,11 +198,13 @@ impl Run {
             }
         }
         for host in self.world.hosts.iter().filter(|host| host.is_active()) {
-            let Some(config) = host.process.as_ref().map(|it| it.core.network_config()) else {
+            let Some(config) = host.process.as_ref().map(|process| process.core.network_config())
+            else {
                 continue;
             };
-            let network = config.networks.iter().find(|(_, it)| it.domain.is_some());
-            let port = config.ingress.iter().find(|it| it.target == 80 && it.published >= 30_000);
+            let network = config.networks.iter().find(|(_, network)| network.domain.is_some());
+            let port =
+                config.ingress.iter().find(|port| port.target == 80 && port.published >= 30_000);
             let ((network, _), port) =
                 network.zip(port).ok_or_else(|| format!("{} lacks the node port", host.ix))?;
             self.compare(host, *network, &self.workload_ids(), &port.backends)?;

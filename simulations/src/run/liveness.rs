@@ -171,14 +171,19 @@ impl Run {
         if !spec.contains(start_order::LABEL) {
             return false;
         }
-        let parsed = serde_json::from_str(spec).ok().and_then(|it| ServiceSpec::parse(&it).ok());
+        let parsed =
+            serde_json::from_str(spec).ok().and_then(|json| ServiceSpec::parse(&json).ok());
         let services = self.services();
         let mut names = parsed.map(|spec| spec.after).unwrap_or_default();
         let mut visited = BTreeSet::new();
         while let Some(name) = names.pop() {
-            let Some(service) = services.iter().find(|it| it.name == name) else { return true };
+            let Some(service) = services.iter().find(|service| service.name == name) else {
+                return true;
+            };
             if visited.insert(name) {
-                names.extend(ServiceSpec::parse(&service.spec).into_iter().flat_map(|it| it.after));
+                names.extend(
+                    ServiceSpec::parse(&service.spec).into_iter().flat_map(|spec| spec.after),
+                );
             }
         }
         false

@@ -164,10 +164,10 @@ impl Run {
             {
                 return Err(format!("the network config of {} lacks {service} on {id}", host.ix));
             }
-            let on = || desired.iter().filter(|(_, it)| it.networks.contains(id));
-            if on().any(|(_, it)| it.defines_endpoint) {
+            let on = || desired.iter().filter(|(_, service)| service.networks.contains(id));
+            if on().any(|(_, service)| service.defines_endpoint) {
                 let selected = Vec::from_iter(
-                    on().filter(|(_, it)| it.is_selected).map(|(service, _)| *service),
+                    on().filter(|(_, service)| service.is_selected).map(|(service, _)| *service),
                 );
                 let endpoint = network
                     .endpoints

@@ -23,7 +23,8 @@ const WORKERS: u64 = 4;
 impl Run {
     /// Removes a running host by force, which must then run nothing. Afterwards the host is reinstalled.
     pub fn expel(&mut self, target: HostIx) {
-        let mut active = self.world.hosts.iter().filter(|host| host.is_active()).map(|it| it.ix);
+        let mut active =
+            self.world.hosts.iter().filter(|host| host.is_active()).map(|host| host.ix);
         let is_running = active.clone().any(|ix| ix == target);
         let Some(by) = active.find(|ix| is_running && *ix != target) else { return };
         let id = self.world.hosts[target.i()].id;
@@ -34,7 +35,7 @@ impl Run {
             return;
         }
         let containers = self.world.hosts[target.i()].engine.containers();
-        let running = containers.filter(|it| it.is_running()).count();
+        let running = containers.filter(|container| container.is_running()).count();
         self.checks.findings.judge(Invariant::RemovedNodes);
         if running > 0 {
             let text = format!("{target} runs {running} tasks {EXPULSION} after its removal");
@@ -48,9 +49,9 @@ impl Run {
     /// Scales each service of queue workers up. Their startup load must add no replicas, and the scale-down must spare
     /// the busy one.
     pub fn require_autoscaling(&mut self) {
-        let is_worker = |it: &ServiceInfo| self.world.loads.workers.contains(&it.name);
+        let is_worker = |service: &ServiceInfo| self.world.loads.workers.contains(&service.name);
         let workers = self.services().into_iter().filter(is_worker);
-        let ids: Vec<ServiceId> = workers.map(|it| it.id).collect();
+        let ids: Vec<ServiceId> = workers.map(|service| service.id).collect();
         for id in ids {
             let result = self.scale_workers(id);
             self.verify(Invariant::Autoscaling, result);
@@ -59,7 +60,8 @@ impl Run {
 
     fn scale_workers(&mut self, id: ServiceId) -> Result<(), String> {
         self.wait_for_one_worker(id)?;
-        let Some(on) = self.world.hosts.iter().find(|it| it.is_active()).map(|it| it.ix) else {
+        let Some(on) = self.world.hosts.iter().find(|host| host.is_active()).map(|host| host.ix)
+        else {
             return Ok(());
         };
         self.operators.scale(&mut self.world, on, id, WORKERS);
@@ -82,8 +84,8 @@ impl Run {
     fn wait_for_one_worker(&mut self, id: ServiceId) -> Result<u64, String> {
         let mut max = 0;
         let settled = self.run_until(SCALE_DOWN_TIMEOUT, |run| {
-            let service = run.services().into_iter().find(|it| it.id == id);
-            let counts = service.map_or((0, 0), |it| (it.desired, it.running));
+            let service = run.services().into_iter().find(|service| service.id == id);
+            let counts = service.map_or((0, 0), |service| (service.desired, service.running));
             max = max.max(counts.0);
             counts == (1, 1) && run.agreed().is_ok()
         });
@@ -98,20 +100,22 @@ impl Run {
         active
             .flat_map(|host| &host.process)
             .next()
-            .map(|it| it.core.services())
+            .map(|process| process.core.services())
             .unwrap_or_default()
     }
 
     /// Checks that two hosts, each by its own view, back up every image of a current or previous spec.
     pub(super) fn require_image_backups(&mut self) {
         let services = self.services();
-        let specs = services.iter().flat_map(|it| it.previous_spec.iter().chain([&it.spec]));
+        let specs =
+            services.iter().flat_map(|service| service.previous_spec.iter().chain([&service.spec]));
         let names =
             specs.filter_map(|spec| spec["TaskTemplate"]["ContainerSpec"]["Image"].as_str());
         for image in names.map(catalog_key).collect::<BTreeSet<_>>() {
             let active = self.world.hosts.iter().filter(|host| host.is_active());
             let keeping = active.clone().filter(|host| {
-                let catalog = host.process.as_ref().and_then(|it| it.core.image_catalog());
+                let catalog =
+                    host.process.as_ref().and_then(|process| process.core.image_catalog());
                 catalog.is_some_and(|catalog| catalog.backup_hosts(image).contains(&host.id))
             });
             let backups = keeping.count();

@@ -173,7 +173,7 @@ impl PoolRun {
 
     /// Scales a pool's service while the host cannot hear of it.
     fn isolate(&mut self, host: HostIx) -> Option<()> {
-        let sides = self.run.world.hosts.iter().map(|it| u8::from(it.ix == host));
+        let sides = self.run.world.hosts.iter().map(|other| u8::from(other.ix == host));
         let partition = self.run.world.partition(NetPartition::Groups(sides.collect()));
         self.run.note(Observation::Disturbed);
         let (on, replicas) = (HostIx(u32::from(host.0 == 0)), self.rng.between(1, 6));
@@ -228,7 +228,9 @@ impl PoolRun {
             for check in [Invariant::PoolSecrets, Invariant::PoolRecords, Invariant::PoolTasks] {
                 self.run.checks.findings.judge(check);
             }
-            let Some(problem) = self.workloads.iter().find_map(|it| self.problem_of(it)) else {
+            let Some(problem) =
+                self.workloads.iter().find_map(|workload| self.problem_of(workload))
+            else {
                 return;
             };
             if self.run.world.now.since(began) > SETTLE_TIME {
@@ -242,7 +244,10 @@ impl PoolRun {
         let (pool, id) = (workload.pool, workload.id);
         let (mut slots, mut has_hosts) = (Vec::new(), false);
         for host in self.run.world.hosts.iter().filter(|host| host.powered) {
-            let running = host.engine.containers().filter(|it| it.service == id && it.is_running());
+            let running = host
+                .engine
+                .containers()
+                .filter(|container| container.service == id && container.is_running());
             let before = slots.len();
             slots.extend(running.map(|container| container.slot));
             has_hosts |= host.pool() == pool;
@@ -282,7 +287,7 @@ impl PoolRun {
                         format!("{} stores {:?}", host.ix, record.key),
                     ));
                 }
-                if hosts.iter().any(|it| it.id == record.writer && it.pool().is_some()) {
+                if hosts.iter().any(|host| host.id == record.writer && host.pool().is_some()) {
                     let text = format!("{} stores a restricted host's {:?}", host.ix, record.key);
                     findings.push((Invariant::PoolRecords, text));
                 }

@@ -16,7 +16,7 @@ const MERGE_TIME: Span = Span::secs(20);
 impl Run {
     /// Revokes a running host, which then joins as a new node with its old token. Afterwards the host is reinstalled.
     pub fn revoke(&mut self, target: HostIx) {
-        let active = self.world.hosts.iter().filter(|host| host.is_active()).map(|it| it.ix);
+        let active = self.world.hosts.iter().filter(|host| host.is_active()).map(|host| host.ix);
         let (found, others): (Vec<_>, Vec<_>) = active.partition(|ix| *ix == target);
         // The late member must be a seed, or the returning host could not find it.
         let (&[_], &[late, .., by]) = (found.as_slice(), others.as_slice()) else { return };
@@ -30,7 +30,7 @@ impl Run {
             self.report_return(format!("{target} has the token that its revocation created"));
         }
 
-        let sides = self.world.hosts.iter().map(|it| u8::from([late, target].contains(&it.ix)));
+        let sides = self.world.hosts.iter().map(|host| u8::from([late, target].contains(&host.ix)));
         let partition = self.world.partition(NetPartition::Groups(sides.collect()));
         self.reinstall(target);
         self.world.start_process(late);
@@ -62,9 +62,11 @@ impl Run {
         let host = &self.world.hosts[intruder.i()];
         let has_rotation = host.disk.content().records.keys().any(|key| key.kind == Kind::Entry);
         let admits = |member: &&HostIx| {
-            let known =
-                self.world.hosts[member.i()].process.iter().flat_map(|it| it.core.members());
-            known.filter(|it| it.id == host.id).any(|it| !it.is_pending)
+            let known = self.world.hosts[member.i()]
+                .process
+                .iter()
+                .flat_map(|process| process.core.members());
+            known.filter(|member| member.id == host.id).any(|member| !member.is_pending)
         };
         if has_rotation {
             self.report_return(format!("{intruder} has received the new token"));

@@ -35,7 +35,7 @@ impl Run {
                     && parse(&service)
                         .is_some_and(|spec| !spec.constraints.is_empty() || spec.max_per_node > 0)
                 || parse(&service)
-                    .is_some_and(|it| it.reservation.cpu_milli > 0 && it.priority.is_none())
+                    .is_some_and(|spec| spec.reservation.cpu_milli > 0 && spec.priority.is_none())
             {
                 self.operators.remove(&mut self.world, on, service.id);
             }
@@ -64,9 +64,13 @@ impl Run {
     }
 
     fn known_members(&self) -> Vec<MemberInfo> {
-        let process =
-            self.world.hosts.iter().filter(|it| it.is_active()).find_map(|it| it.process.as_ref());
-        process.map(|it| it.core.members()).unwrap_or_default()
+        let process = self
+            .world
+            .hosts
+            .iter()
+            .filter(|host| host.is_active())
+            .find_map(|host| host.process.as_ref());
+        process.map(|process| process.core.members()).unwrap_or_default()
     }
 
     fn hosts_of(&self, service: &ServiceInfo) -> BTreeSet<HostIx> {
@@ -81,23 +85,30 @@ impl Run {
 
     /// The namespaces that exist, with the shares that operators set. A fault may have undone that.
     fn shares(&self) -> BTreeMap<String, Share> {
-        let process =
-            self.world.hosts.iter().filter(|it| it.is_active()).find_map(|it| it.process.as_ref());
-        let known = process.map(|it| it.core.node().namespace_usage()).unwrap_or_default();
+        let process = self
+            .world
+            .hosts
+            .iter()
+            .filter(|host| host.is_active())
+            .find_map(|host| host.process.as_ref());
+        let known =
+            process.map(|process| process.core.node().namespace_usage()).unwrap_or_default();
         let intended = |name: &String| {
             self.operators.shares.get(name).copied().filter(|_| self.metrics.faults == 0)
         };
         known
             .into_iter()
-            .map(|it| (it.name.clone(), intended(&it.name).unwrap_or(it.share)))
+            .map(|usage| (usage.name.clone(), intended(&usage.name).unwrap_or(usage.share)))
             .collect()
     }
 
     fn dequeue_hosts(&mut self) {
         for _ in 0..2 {
             let Some(on) = self.active_hosts().next() else { return };
-            for member in
-                self.known_members().into_iter().filter(|it| it.labels.contains_key(DRAIN_LABEL))
+            for member in self
+                .known_members()
+                .into_iter()
+                .filter(|member| member.labels.contains_key(DRAIN_LABEL))
             {
                 let spec = serde_json::json!({ "Role": member.role, "Labels": BTreeMap::from_iter(member.labels.iter().filter(|(name, _)| *name != DRAIN_LABEL)) });
                 self.operators.update_node(&mut self.world, on, member.id, spec);
@@ -112,7 +123,9 @@ impl Run {
         self.agreed()?;
         let (services, shares) = (self.services(), self.shares());
         let mut teams = Vec::new();
-        for service in services.iter().filter(|it| it.job.is_none() && it.shadowed_by.is_none()) {
+        for service in
+            services.iter().filter(|service| service.job.is_none() && service.shadowed_by.is_none())
+        {
             let (name, running) = (&service.name, self.count_running(service));
             let outranks_all = parse(service).is_some_and(|spec| {
                 spec.priority.is_some() && spec.affinities.is_empty() && spec.replication.is_none()
@@ -136,8 +149,9 @@ impl Run {
                 running < service.desired.min(quota),
             ));
         }
-        for (name, weight, running, _) in
-            teams.iter().filter(|(.., waits)| *waits && shares.values().any(|it| it.weight > 0))
+        for (name, weight, running, _) in teams
+            .iter()
+            .filter(|(.., waits)| *waits && shares.values().any(|share| share.weight > 0))
         {
             if let Some((other, _, more, _)) = teams.iter().find(|(_, other_weight, more, _)| {
                 more.saturating_sub(1) * weight > (running + 1) * other_weight
@@ -168,7 +182,7 @@ impl Run {
             && !self
                 .services()
                 .iter()
-                .any(|it| spec.contains(&format!("service.name=={}\"", it.name)))
+                .any(|other| spec.contains(&format!("service.name=={}\"", other.name)))
     }
 
     fn require_dedication(&mut self, on: HostIx) {
@@ -176,12 +190,12 @@ impl Run {
             self.active_hosts().max_by_key(|ix| self.world.hosts[ix.i()].ready()).unwrap_or(on);
         self.operators.set_label(&mut self.world, on, busiest, (DEDICATED, Some("gpu")));
         self.require(Invariant::Affinity, |run| {
-            let is_left = |it: &ServiceInfo| {
-                parse(it).is_some_and(|it| !it.mode.is_global())
-                    && run.hosts_of(it).contains(&busiest)
+            let is_left = |service: &ServiceInfo| {
+                parse(service).is_some_and(|spec| !spec.mode.is_global())
+                    && run.hosts_of(service).contains(&busiest)
             };
-            run.services().into_iter().find(is_left).map_or(Ok(()), |it| {
-                Err(format!("{} runs on the dedicated host {busiest}", it.name))
+            run.services().into_iter().find(is_left).map_or(Ok(()), |service| {
+                Err(format!("{} runs on the dedicated host {busiest}", service.name))
             })
         });
         self.pass(Span::secs(1));
@@ -194,9 +208,9 @@ impl Run {
             self.operators.set_label(&mut self.world, on, host, (DRAIN_LABEL, Some("queued")));
         }
         let drained = |run: &Self| {
-            Vec::from_iter(run.known_members().into_iter().filter(|it| {
-                it.availability == Availability::Drain
-                    && run.world.hosts.iter().any(|host| host.id == it.id)
+            Vec::from_iter(run.known_members().into_iter().filter(|member| {
+                member.availability == Availability::Drain
+                    && run.world.hosts.iter().any(|host| host.id == member.id)
             }))
         };
         for _ in 0..2 {
@@ -215,8 +229,8 @@ impl Run {
                     format!("{} hosts are drained at once", all.len()),
                 );
             }
-            all.iter().for_each(|it| {
-                _ = self.operators.availability(&mut self.world, on, it.id, "active")
+            all.iter().for_each(|member| {
+                _ = self.operators.availability(&mut self.world, on, member.id, "active")
             });
             self.pass(Span::secs(1));
         }

@@ -25,7 +25,7 @@ fn hash(token: &str) -> SecretHash {
 impl Run {
     /// `isolated` misses the revocation at first, and issues a new token to the holder of the revoked one.
     pub fn revoke_user_token(&mut self, isolated: HostIx) {
-        let active = self.world.hosts.iter().filter(|host| host.is_active()).map(|it| it.ix);
+        let active = self.world.hosts.iter().filter(|host| host.is_active()).map(|host| host.ix);
         let (found, others): (Vec<_>, Vec<_>) = active.partition(|ix| *ix == isolated);
         let (&[_], &[by, ..]) = (found.as_slice(), others.as_slice()) else { return };
         self.change_access(
@@ -41,7 +41,7 @@ impl Run {
         self.pass(MERGE_TIME);
         self.require_policy(isolated);
 
-        let sides = self.world.hosts.iter().map(|it| u8::from(it.ix == isolated));
+        let sides = self.world.hosts.iter().map(|host| u8::from(host.ix == isolated));
         let partition = self.world.partition(NetPartition::Groups(sides.collect()));
         self.note(Observation::Disturbed);
         let target =
@@ -55,7 +55,7 @@ impl Run {
         for host in others.into_iter().chain([isolated]) {
             let valid = ["stolen", "descendant", "kept"]
                 .into_iter()
-                .filter(|it| self.token_id(host, it).is_some());
+                .filter(|name| self.token_id(host, name).is_some());
             let valid: Vec<&str> = valid.collect();
             self.checks.findings.judge(Invariant::UserAccess);
             if valid != ["kept"] {

@@ -42,16 +42,17 @@ impl Run {
         let hosts = || self.world.hosts.iter().filter(|host| host.is_active());
         let has_copy = |host: &&Host| {
             term.group.iter().chain([&term.volume]).all(|name| {
-                let is_recorded =
-                    |it: WriterTerm| it.epoch == term.epoch && it.in_sync.contains(&host.id);
+                let is_recorded = |recorded: WriterTerm| {
+                    recorded.epoch == term.epoch && recorded.in_sync.contains(&host.id)
+                };
                 let copy = host.volumes.local.get(name);
                 self.writer_term(name).is_some_and(is_recorded)
-                    && copy.is_some_and(|it| it.seal == Some(it.fingerprint))
+                    && copy.is_some_and(|copy| copy.seal == Some(copy.fingerprint))
             })
         };
         match hosts().find(has_copy) {
             Some(host)
-                if !term.removed && self.world.hosts.iter().all(|it| it.id != term.writer) =>
+                if !term.removed && self.world.hosts.iter().all(|host| host.id != term.writer) =>
             {
                 Err(format!(
                     "the writer of {} is gone, and {} has not succeeded it",
@@ -66,7 +67,8 @@ impl Run {
     pub(super) fn waits_for_data(&self, spec: &str, slot_id: SlotId) -> bool {
         let Slot::Index(slot) = slot_id.slot else { return false };
         let replicated = parsed(spec).and_then(|spec| spec.replication);
-        let volumes = replicated.and_then(|it| it.volumes(slot).ok()).unwrap_or_default();
+        let volumes =
+            replicated.and_then(|replicated| replicated.volumes(slot).ok()).unwrap_or_default();
         // Some of a group's records may have been lost with their disks.
         let Some(writer_term) = volumes.iter().find_map(|volume| self.writer_term(volume)) else {
             return false;
@@ -134,7 +136,7 @@ impl Run {
         let hosts = || self.world.hosts.iter().filter(|host| host.is_active());
         let writes = |host: &&Host| {
             let mut running = host.engine.containers().filter(|container| container.is_running());
-            running.any(|container| container.volumes.iter().any(|it| it == volume))
+            running.any(|container| container.volumes.iter().any(|mounted| mounted == volume))
         };
         let writers: Vec<&Host> = hosts().filter(writes).collect();
         let [writer] = writers[..] else {

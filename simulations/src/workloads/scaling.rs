@@ -235,7 +235,7 @@ pub fn table() -> String {
         ];
         for (n, (name, autoscaler)) in all.into_iter().enumerate() {
             let Outcome { enough, over, reversals, hours } = case.play(autoscaler);
-            let enough = enough.filter(|_| case.step < case.secs);
+            let enough = if case.step < case.secs { enough } else { None };
             let enough = enough.map_or_else(|| "-".to_owned(), |secs| format!("{secs} s"));
             let title = if n == 0 { case.name } else { "" };
             let over = if case.step < case.secs { format!("{over}%") } else { "-".to_owned() };

@@ -42,8 +42,9 @@ impl World {
         let Some(process) = &self.hosts[host.i()].process else { return };
         let ids = [start.service, Derived::Canary.id(start.service)];
         let services = process.core.services();
-        let Some(origin) =
-            services.iter().find(|it| ids.contains(&it.id) && !it.name.contains('.'))
+        let Some(origin) = services
+            .iter()
+            .find(|service| ids.contains(&service.id) && !service.name.contains('.'))
         else {
             return;
         };
@@ -84,8 +85,11 @@ impl World {
     }
 
     pub(super) fn observe_ready_claim(&mut self, host: HostIx, task: TaskId) {
-        let container = self.hosts[host.i()].engine.containers().find(|it| it.task == task);
-        let Some(container) = container.filter(|it| it.version.contains(APPLICATION_IMAGE)) else {
+        let container =
+            self.hosts[host.i()].engine.containers().find(|container| container.task == task);
+        let Some(container) =
+            container.filter(|container| container.version.contains(APPLICATION_IMAGE))
+        else {
             return;
         };
         let lacks = match &container.application {
@@ -99,13 +103,14 @@ impl World {
     }
 
     pub(super) fn observe_exit(&mut self, host: HostIx, slot_id: SlotId, task: TaskId) {
-        let container = self.hosts[host.i()].engine.containers().find(|it| it.task == task);
-        let succeeded = container.filter(|it| {
-            it.service_name.ends_with(".predeploy")
-                && !it.predates_engine
-                && matches!(it.state, ContainerState::Exited { code: 0, .. })
+        let container =
+            self.hosts[host.i()].engine.containers().find(|container| container.task == task);
+        let succeeded = container.filter(|container| {
+            container.service_name.ends_with(".predeploy")
+                && !container.predates_engine
+                && matches!(container.state, ContainerState::Exited { code: 0, .. })
         });
-        if let Some(version) = succeeded.map(|it| it.version.clone()) {
+        if let Some(version) = succeeded.map(|container| container.version.clone()) {
             self.note_deployment(
                 host,
                 DeploymentEvent::Migrated(Derived::Predeploy.id(slot_id.service), version),

@@ -79,11 +79,13 @@ impl World {
 
     /// A queue worker uses a whole core while it starts. Then only the highest running slot is busy, at half a core.
     fn worker_load(&self, ix: HostIx, task: TaskId, used_us: u64) -> Option<u64> {
-        let own = self.hosts[ix.i()].engine.containers().find(|it| it.task == task)?;
+        let own =
+            self.hosts[ix.i()].engine.containers().find(|container| container.task == task)?;
         self.loads.workers.get(&own.service_name)?;
         let mut all = self.hosts.iter().flat_map(|host| host.engine.containers());
-        let is_busy =
-            !all.any(|it| it.service == own.service && it.is_running() && it.slot > own.slot);
+        let is_busy = !all.any(|other| {
+            other.service == own.service && other.is_running() && other.slot > own.slot
+        });
         Some(if used_us < WORKER_STARTUP.0 { CORE } else { u64::from(is_busy) * CORE / 2 })
     }
 

@@ -48,7 +48,8 @@ impl World {
 
     fn begin_exit(&mut self, ix: HostIx, exit: Exit, timeout: Span) -> bool {
         let process = self.hosts[ix.i()].process.as_mut();
-        let Some(process) = process.filter(|it| !it.frozen && it.exit.is_none()) else {
+        let Some(process) = process.filter(|process| !process.frozen && process.exit.is_none())
+        else {
             return false;
         };
         process.exit = Some(exit);
@@ -74,8 +75,11 @@ impl World {
     }
 
     pub(super) fn advance_exit(&mut self, ix: HostIx, boot: Boot, step: ExitStep) {
-        let process = self.hosts[ix.i()].process.as_ref().filter(|it| it.boot == boot);
-        let Some((process, exit)) = process.and_then(|it| Some((it, it.exit?))) else { return };
+        let process = self.hosts[ix.i()].process.as_ref().filter(|process| process.boot == boot);
+        let Some((process, exit)) = process.and_then(|process| Some((process, process.exit?)))
+        else {
+            return;
+        };
         let is_waiting = match step {
             ExitStep::Timeout => false,
             _ if process.frozen => true,

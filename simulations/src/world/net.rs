@@ -360,7 +360,9 @@ impl World {
         }
         let hosts = self.hosts.iter().filter(|host| removed.contains(&host.id));
         for host in hosts.map(|host| host.ix).collect::<Vec<_>>() {
-            if let Some(conn) = self.usable(by, host).filter(|_| self.is_connected(by, host)) {
+            if let Some(conn) = self.usable(by, host)
+                && self.is_connected(by, host)
+            {
                 self.later(Span::ms(1), Event::Removed { host, by, conn });
             }
         }
@@ -392,7 +394,7 @@ impl World {
             if self.hosts[host.i()].runs(conn.boot_of(pair, host)) {
                 self.gossip_layer.disconnected(host, other);
                 // The transport has one connection per node, so the end of a replaced one to a clone is not reported.
-                let current = self.resolve_host(host, peer).filter(|it| *it != other);
+                let current = self.resolve_host(host, peer).filter(|resolved| *resolved != other);
                 if !current.is_some_and(|current| self.is_connected(host, current)) {
                     self.feed(host, Input::Disconnected { peer });
                 }

@@ -47,7 +47,8 @@ impl World {
         for effect in effects {
             match effect {
                 Effect::Send { message: Message::Records { records, confirm }, .. } => {
-                    for pending in self.commands.values_mut().filter(|it| *confirm && it.host == ix)
+                    for pending in
+                        self.commands.values_mut().filter(|pending| *confirm && pending.host == ix)
                     {
                         pending.offered.extend(records.iter().map(record_name));
                     }
@@ -302,7 +303,9 @@ impl World {
     fn observe_start_order(&mut self, host: HostIx, slot_id: SlotId) {
         let Some(process) = &self.hosts[host.i()].process else { return };
         let services = process.core.services();
-        let Some(own) = services.iter().find(|it| it.id == slot_id.service) else { return };
+        let Some(own) = services.iter().find(|service| service.id == slot_id.service) else {
+            return;
+        };
         let label = |name| own.spec.fields().label(name).unwrap_or_default();
         self.started_services.insert(own.name.clone(), (own.id, own.job.is_some()));
         let named = |name: &str| self.started_services.get(name).copied();
@@ -345,7 +348,7 @@ impl World {
     }
 
     fn own_views(&self, ix: HostIx, ids: &BTreeSet<ServiceId>) -> BTreeMap<ServiceId, OwnView> {
-        let process = self.hosts[ix.i()].process.as_ref().filter(|_| !ids.is_empty());
+        let process = if ids.is_empty() { None } else { self.hosts[ix.i()].process.as_ref() };
         let Some(process) = process else { return BTreeMap::new() };
         let services = process.core.services();
         let members = process.core.members();

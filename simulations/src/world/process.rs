@@ -375,7 +375,7 @@ impl World {
             self.observations.push(Observation::Authored { record: record_name(record), lineage });
         }
         self.observe_ticks(ix, records);
-        for term in records.iter().filter_map(writer_term).filter(|it| it.removed) {
+        for term in records.iter().filter_map(writer_term).filter(|term| term.removed) {
             let change = VolumeChange::Removed { epoch: term.epoch };
             self.observations.push(Observation::Volume { host: ix, volume: term.volume, change });
         }
@@ -440,7 +440,9 @@ impl World {
     pub(super) fn alive_as_seen_by(&self, ix: HostIx) -> usize {
         self.hosts[ix.i()].process.as_ref().map_or(0, |process| {
             let members = process.core.members().into_iter();
-            members.filter(|it| it.state == MemberState::Alive && it.pool.is_none()).count()
+            members
+                .filter(|member| member.state == MemberState::Alive && member.pool.is_none())
+                .count()
         })
     }
 
@@ -518,7 +520,7 @@ fn writer_term(record: &Record) -> Option<WriterTerm> {
 }
 
 pub(super) fn stored(record: &Record) -> StoredRecord {
-    let body = record.body.as_deref().filter(|_| record.key.kind == Kind::Conflict);
+    let body = if record.key.kind == Kind::Conflict { record.body.as_deref() } else { None };
     let loser = body.and_then(|body| wire::decode::<Record>(body).ok());
     let keeps = loser.as_ref().map(record_name);
     let ended = shoal_core::recorded_completions(record);

@@ -30,7 +30,9 @@ pub struct Requests {
 impl World {
     /// Sends one request to a host's ingress.
     pub fn request(&mut self, ix: HostIx, service: ServiceId) {
-        let Some(boot) = self.hosts[ix.i()].process.as_ref().map(|it| it.boot) else { return };
+        let Some(boot) = self.hosts[ix.i()].process.as_ref().map(|process| process.boot) else {
+            return;
+        };
         self.requests
             .ingresses
             .entry((ix, boot))
@@ -51,11 +53,13 @@ impl World {
             for _ in 0..CANARY_RATE {
                 self.requests.sequence += 1;
                 let is_canary = split.selects_canary(self.requests.sequence);
-                let backend =
-                    route.backends.iter().find(|it| it.ready && it.is_canary == is_canary);
+                let backend = route
+                    .backends
+                    .iter()
+                    .find(|backend| backend.ready && backend.is_canary == is_canary);
                 let mut containers = self.hosts.iter().flat_map(|host| host.engine.containers());
-                if let Some(container) =
-                    backend.and_then(|backend| containers.find(|it| it.task == backend.task))
+                if let Some(container) = backend
+                    .and_then(|backend| containers.find(|container| container.task == backend.task))
                 {
                     let has_failed = container.version.contains(BROKEN_IMAGE);
                     counters.entry(route.service).or_default().record_attempt(
@@ -79,10 +83,10 @@ impl World {
             if (*host, *of) != (ix, boot) {
                 return true;
             }
-            let Some(route) = config.routes.iter().find(|it| it.service == *service) else {
+            let Some(route) = config.routes.iter().find(|route| route.service == *service) else {
                 return false;
             };
-            let is_served = route.backends.iter().any(|it| it.ready);
+            let is_served = route.backends.iter().any(|backend| backend.ready);
             *served += u64::from(is_served);
             let waits = !is_served && route.holds_requests && self.now.since(*since) < MAX_HOLD;
             let counters = counters.entry(*service).or_default();

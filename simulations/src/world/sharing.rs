@@ -25,15 +25,15 @@ pub enum SharingEvent {
 }
 
 fn priority(service: &ServiceInfo) -> i32 {
-    service.spec.fields().label(PRIORITY_LABEL).and_then(|it| it.parse().ok()).unwrap_or(0)
+    service.spec.fields().label(PRIORITY_LABEL).and_then(|label| label.parse().ok()).unwrap_or(0)
 }
 
 /// Whether the service has the constraint `service.name==OTHER`, or with `!=`.
 pub fn has_affinity(service: &ServiceInfo, operator: &str, other: &ServiceInfo) -> bool {
     let constraints =
         service.spec["TaskTemplate"]["Placement"]["Constraints"].as_array().into_iter().flatten();
-    constraints.filter_map(|it| it.as_str()).any(|it| {
-        it.strip_prefix("service.name").and_then(|it| it.strip_prefix(operator))
+    constraints.filter_map(|constraint| constraint.as_str()).any(|constraint| {
+        constraint.strip_prefix("service.name").and_then(|rest| rest.strip_prefix(operator))
             == Some(&other.name)
     })
 }
@@ -49,12 +49,12 @@ impl World {
         let Some(process) = &self.hosts[host.i()].process else { return };
         let event = if let Some(rest) = reason.strip_prefix(PREEMPTED) {
             let services = process.core.services();
-            let own = services.iter().find(|it| it.id == service);
-            let other = services.iter().find(|it| rest.starts_with(&format!(" {}.", it.name)));
+            let own = services.iter().find(|info| info.id == service);
+            let other = services.iter().find(|info| rest.starts_with(&format!(" {}.", info.name)));
             let Some((own, other)) = own.zip(other) else { return };
             let namespaces = process.core.node().namespace_usage();
-            let is_in_team = namespaces.iter().any(|it| it.share.weight > 0)
-                && namespaces.iter().any(|it| own.name.starts_with(&it.name));
+            let is_in_team = namespaces.iter().any(|namespace| namespace.share.weight > 0)
+                && namespaces.iter().any(|namespace| own.name.starts_with(&namespace.name));
             SharingEvent::Preempted {
                 task,
                 priorities: (priority(own), priority(other)),
@@ -86,12 +86,12 @@ impl World {
     pub(super) fn observe_avoided(&mut self, host: HostIx, service: ServiceId) {
         let Some(process) = &self.hosts[host.i()].process else { return };
         let services = process.core.services();
-        let Some(own) = services.iter().find(|it| it.id == service) else { return };
+        let Some(own) = services.iter().find(|info| info.id == service) else { return };
         let avoided = Vec::from_iter(
             services
                 .iter()
-                .filter(|it| has_affinity(own, "!=", it) || has_affinity(it, "!=", own))
-                .map(|it| it.id),
+                .filter(|other| has_affinity(own, "!=", other) || has_affinity(other, "!=", own))
+                .map(|other| other.id),
         );
         if !avoided.is_empty() {
             self.observations

@@ -18,8 +18,10 @@ impl Host {
     }
 
     fn can_prove(&self, token: &[RedactedBytes]) -> bool {
-        let known =
-            self.join_policy().into_iter().flat_map(|it| it.secrets.iter().chain(&it.earlier));
+        let known = self
+            .join_policy()
+            .into_iter()
+            .flat_map(|policy| policy.secrets.iter().chain(&policy.earlier));
         token.is_empty()
             || token == self.token()
             || token == self.joined_with
@@ -51,7 +53,8 @@ impl World {
         process.join_policy = policy;
         let host = &self.hosts[ix.i()];
         // `close_to_removed` tells removed nodes the reason.
-        let is_removed = |id| host.process.as_ref().is_some_and(|it| it.refused.contains(id));
+        let is_removed =
+            |id| host.process.as_ref().is_some_and(|process| process.refused.contains(id));
         let excluded = self.hosts.iter().filter(|peer| !host.admits(peer) && !is_removed(&peer.id));
         let excluded: Vec<HostIx> = excluded.map(|peer| peer.ix).collect();
         self.close_to(ix, &excluded);

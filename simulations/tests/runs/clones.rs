@@ -2,6 +2,7 @@
 //! unnoticed clone causes little extra traffic. Only one of the two counts towards a lease.
 
 use membership::member::MemberState;
+use simulations::checks::Invariant;
 use simulations::kernel::time::Span;
 use simulations::run::faults::{Fault, Kind};
 use simulations::run::operators::{OperatorAction, ServiceParams};
@@ -82,7 +83,10 @@ fn clones_beyond_a_partition_do_not_give_a_fenced_volume_two_writers() {
         script.isolate(&[h(0), h(5), h(6)]);
         script.pass(90);
         let violations = script.run.finish().violations;
-        assert!(violations.iter().all(|it| it.check.name() != "fenced data"), "{violations:#?}");
+        assert!(
+            violations.iter().all(|violation| violation.check != Invariant::FencedData),
+            "{violations:#?}"
+        );
     }
 }
 

@@ -35,9 +35,10 @@ fn deploy(seed: u64, features: Features, replicas: u64) -> (Script, ServiceId) {
 /// The images of a service's ready containers, sorted.
 fn versions(script: &Script, name: &str) -> Vec<String> {
     let containers = script.run.world.hosts.iter().flat_map(|host| host.engine.containers());
-    let own = containers.filter(|it| it.service_name == name && it.is_ready());
-    let mut all =
-        Vec::from_iter(own.filter_map(|it| it.version.split('"').nth(1)).map(str::to_owned));
+    let own = containers.filter(|container| container.service_name == name && container.is_ready());
+    let mut all = Vec::from_iter(
+        own.filter_map(|container| container.version.split('"').nth(1)).map(str::to_owned),
+    );
     all.sort();
     all
 }
@@ -49,14 +50,18 @@ fn image(name: &str) -> impl FnOnce(&mut Value) {
 fn status(script: &Script, id: ServiceId) -> String {
     let process =
         script.run.world.hosts.iter().find_map(|host| host.process.as_ref()).expect("a host runs");
-    let service =
-        process.core.services().into_iter().find(|it| it.id == id).expect("the service exists");
-    service.update_status.map(|it| it.message).unwrap_or_default()
+    let service = process
+        .core
+        .services()
+        .into_iter()
+        .find(|service| service.id == id)
+        .expect("the service exists");
+    service.update_status.map(|status| status.message).unwrap_or_default()
 }
 
 fn kill_containers(script: &mut Script, host: u32) {
     script.engine(h(host), |engine, rng, out| {
-        for id in Vec::from_iter(engine.containers().map(|it| it.id.clone())) {
+        for id in Vec::from_iter(engine.containers().map(|container| container.id.clone())) {
             engine.kill(&id, rng, out);
         }
     });
@@ -66,7 +71,12 @@ fn kill_containers(script: &mut Script, host: u32) {
 fn routed(script: &Script) -> Vec<bool> {
     let config =
         script.run.world.hosts[2].process.as_ref().expect("the host runs").core.network_config();
-    config.routes[0].backends.iter().filter(|it| it.ready).map(|it| it.is_canary).collect()
+    config.routes[0]
+        .backends
+        .iter()
+        .filter(|backend| backend.ready)
+        .map(|backend| backend.is_canary)
+        .collect()
 }
 
 #[test]
@@ -187,7 +197,7 @@ fn blue_green_switches_all_traffic_at_the_promotion_and_back_at_a_rollback() {
         .core
         .services()
         .iter()
-        .find(|it| it.id == id)
+        .find(|service| service.id == id)
         .unwrap()
         .version;
     script.command(h(0), Command::RollbackService { id, version }).unwrap();
@@ -240,7 +250,7 @@ fn the_checks_of_the_random_workload_detect_its_mutants() {
         let violations = schedule.run(false, mutated(mutation)).violations;
         for text in texts {
             assert!(
-                violations.iter().any(|it| it.text.contains(text)),
+                violations.iter().any(|violation| violation.text.contains(text)),
                 "{mutation:?}, {text}: {violations:#?}"
             );
         }

@@ -154,7 +154,10 @@ fn traffic_avoids_a_suspected_host() {
     script.pass(90);
     let is_used = |script: &Script| {
         let config = script.run.world.hosts[0].process.as_ref().unwrap().core.network_config();
-        config.ingress[0].backends.iter().any(|it| it.ready && it.node == script.id(h(1)))
+        config.ingress[0]
+            .backends
+            .iter()
+            .any(|backend| backend.ready && backend.node == script.id(h(1)))
     };
     assert!(is_used(&script));
     script.crash(h(1));

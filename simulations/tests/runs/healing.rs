@@ -259,7 +259,7 @@ fn an_unhealthy_container_is_retained_and_its_exit_is_no_success() {
         let sick = script.create(h(0), spec);
         let exited = |script: &Script| {
             let all = script.run.world.hosts[0].engine.containers();
-            all.filter(|it| it.marked && !it.is_running()).count()
+            all.filter(|container| container.marked && !container.is_running()).count()
         };
         script.pass(90);
         script.run.world.hosts[0].engine.behavior.image_faults = false;
@@ -271,7 +271,7 @@ fn an_unhealthy_container_is_retained_and_its_exit_is_no_success() {
         let running = if condition == "none" { 6 - failed } else { 6 };
         assert_eq!((script.counts(sick)[0], exited(&script)), (running, failed), "{condition}");
         let tasks = script.tasks(h(0));
-        assert!(tasks.iter().all(|it| it.state() != TaskState::Complete), "{tasks:#?}");
+        assert!(tasks.iter().all(|task| task.state() != TaskState::Complete), "{tasks:#?}");
         script.remove(h(0), sick).unwrap();
         script.wait("its removal", 30, |script| exited(script) == 0);
         script.done();

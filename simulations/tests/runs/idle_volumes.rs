@@ -40,7 +40,8 @@ impl IdleDatabase {
         let id = script.create(h(0), spec(constraints));
         script.wait_converged(60);
         script.pass(30);
-        let writer = (0..HOSTS).map(h).find(|it| script.counts(id)[it.i()] == 1).expect("it runs");
+        let writer =
+            (0..HOSTS).map(h).find(|host| script.counts(id)[host.i()] == 1).expect("it runs");
         script.scale(h(0), id, 0).expect("the service exists");
         script.pass(30);
         let last = script.run.world.hosts[writer.i()].volumes.local["data"].last;
@@ -51,7 +52,8 @@ impl IdleDatabase {
     fn hosts(&self, has_data: bool) -> Vec<HostIx> {
         let active = self.script.run.world.hosts.iter().filter(|host| host.is_active());
         let found = active.filter(|host| {
-            host.volumes.local.get("data").is_some_and(|it| it.last == self.last) == has_data
+            host.volumes.local.get("data").is_some_and(|volume| volume.last == self.last)
+                == has_data
         });
         found.map(|host| host.ix).collect()
     }
@@ -135,7 +137,8 @@ fn a_shutdown_finds_changes_since_the_last_periodic_inspection() {
         assert!(db.script.run.world.shut_down(writer, Span::secs(60)));
         db.script.wait("the shutdown", 30, |script| !script.run.world.hosts[writer.i()].powered);
         let hosts = &db.script.run.world.hosts;
-        let last = |host: HostIx| hosts[host.i()].volumes.local.get("data").map(|it| it.last);
+        let last =
+            |host: HostIx| hosts[host.i()].volumes.local.get("data").map(|volume| volume.last);
         (0..HOSTS).map(h).any(|host| host != writer && last(host) == last(writer))
     };
     let changes = [(true, VolumeAct::Edit), (false, VolumeAct::Edit), (false, VolumeAct::Prune)];
@@ -183,7 +186,9 @@ fn a_volume_that_was_left_behind_rejoins_its_group_with_its_data() {
     }
     let run = &db.script.run;
     let last = run.world.hosts[target.i()].volumes.local["data"].last;
-    assert!(run.checks.truth.entries.beyond(db.last, last).is_some_and(|it| !it.is_empty()));
+    assert!(
+        run.checks.truth.entries.beyond(db.last, last).is_some_and(|entries| !entries.is_empty())
+    );
     assert!(run.world.hosts.iter().all(|host| host.volumes.conflict_copies.is_empty()));
 }
 
@@ -204,11 +209,11 @@ fn import_after_restore(factory: CoreFactory, importer_has_old_copy: bool) -> bo
     };
     run_and_stop(&mut script, h(0));
     let hosts = &script.run.world.hosts;
-    let backups = Vec::from_iter(hosts.iter().map(|it| it.disk.content().clone()));
+    let backups = Vec::from_iter(hosts.iter().map(|host| host.disk.content().clone()));
     let [mut importer, mut standby] = [None, Some(false)].map(|own| {
         hosts
             .iter()
-            .find(|it| it.volumes.local.get("data").map(|it| it.own) == own)
+            .find(|host| host.volumes.local.get("data").map(|volume| volume.own) == own)
             .expect("one of each")
             .ix
     });
@@ -230,7 +235,7 @@ fn import_after_restore(factory: CoreFactory, importer_has_old_copy: bool) -> bo
     run_and_stop(&mut script, importer);
     let volumes = &script.run.world.hosts[standby.i()].volumes;
     assert_ne!(volumes.local["data"].last, last, "the import has reached the standby");
-    volumes.conflict_copies.values().any(|it| it.last == last && it.listed)
+    volumes.conflict_copies.values().any(|copy| copy.last == last && copy.listed)
 }
 
 #[test]

@@ -27,7 +27,7 @@ fn deploy(script: &mut Script, kind: Kind, replicas: u64) -> membership::id::Ser
     }
     script.wait_converged(30);
     let mut tasks = script.tasks(h(0)).into_iter();
-    tasks.find(|it| it.service_name == kind.target().core_name()).expect("it has a pod").service
+    tasks.find(|task| task.service_name == kind.target().core_name()).expect("it has a pod").service
 }
 
 #[test]
@@ -70,7 +70,7 @@ fn the_checks_of_the_random_workload_detect_its_mutants() {
     ] {
         let violations = schedule.run(false, mutated(mutation)).violations;
         assert!(
-            violations.iter().any(|it| it.text.contains(text)),
+            violations.iter().any(|violation| violation.text.contains(text)),
             "{mutation:?}: {violations:#?}"
         );
     }
@@ -83,7 +83,7 @@ fn the_check_of_claims_detects_data_that_outlives_its_claim() {
     assert_eq!(schedule.run(false, real()).violations, []);
     let violations = schedule.run(false, mutated(Mutation::KeepsVolumesOfClaims)).violations;
     assert!(
-        violations.iter().any(|it| it.text.contains("data of a deleted claim")),
+        violations.iter().any(|violation| violation.text.contains("data of a deleted claim")),
         "{violations:#?}"
     );
 }
@@ -103,9 +103,9 @@ fn a_volume_is_removed_only_with_its_claim_and_once_no_pod_uses_it() {
         let claims = stored_claims(hosts[0].process.as_ref().unwrap().core.node());
         let copies = hosts.iter().flat_map(|host| &host.volumes.local);
         let volumes = BTreeSet::from_iter(
-            copies.filter(|(_, it)| it.last != NOTHING).map(|(name, _)| name.as_str()),
+            copies.filter(|(_, copy)| copy.last != NOTHING).map(|(name, _)| name.as_str()),
         );
-        let claims = Vec::from_iter(claims.iter().map(|it| it.stored.object.name()));
+        let claims = Vec::from_iter(claims.iter().map(|claim| claim.stored.object.name()));
         format!("{}; {}", claims.join(" "), Vec::from_iter(volumes).join(" "))
     };
     let both = "data-db-0 data-db-1; app_pvc.data-db-0 app_pvc.data-db-1";
@@ -136,7 +136,10 @@ fn a_deleted_claim_stays_while_its_pod_is_pending() {
         script.pass(5);
     }
     let claims = stored_claims(script.run.world.hosts[0].process.as_ref().unwrap().core.node());
-    assert_eq!(Vec::from_iter(claims.iter().map(|it| it.stored.deleted_ms.is_some())), [true]);
+    assert_eq!(
+        Vec::from_iter(claims.iter().map(|claim| claim.stored.deleted_ms.is_some())),
+        [true]
+    );
 }
 
 #[test]
@@ -150,8 +153,10 @@ fn a_pod_is_terminating_under_its_own_uid_until_its_container_has_stopped() {
     let pods = |script: &Script| {
         let node = script.run.world.hosts[0].process.as_ref().unwrap().core.node();
         let all = view::list(Resource::known("Pod"), &state(node, Resource::known("Pod")));
-        let all = all.iter().map(|it| &it["metadata"]);
-        Vec::from_iter(all.map(|it| (it["uid"].clone(), it["deletionTimestamp"].is_set())))
+        let all = all.iter().map(|pod| &pod["metadata"]);
+        Vec::from_iter(
+            all.map(|metadata| (metadata["uid"].clone(), metadata["deletionTimestamp"].is_set())),
+        )
     };
     for (request, remaining) in [(Kubectl::DeletePod, 1), (apply(Kind::StatefulSet, 0, 0), 0)] {
         let [(uid, false)] = &pods(&script)[..] else { panic!("{:?}", pods(&script)) };
@@ -161,7 +166,7 @@ fn a_pod_is_terminating_under_its_own_uid_until_its_container_has_stopped() {
             assert_eq!(pods(&script), [(uid.clone(), true)], "{request:?}");
         }
         script.pass(30);
-        assert_eq!(pods(&script).iter().filter(|it| it.0 != *uid).count(), remaining);
+        assert_eq!(pods(&script).iter().filter(|pod| pod.0 != *uid).count(), remaining);
         assert_eq!(pods(&script).len(), remaining);
     }
     script.done();

@@ -35,7 +35,9 @@ fn cluster(hosts: usize, maker: CoreFactory, spec: Value) -> Run {
 /// The hosts on which a container of the service runs.
 fn hosts_of(run: &Run, name: &str) -> Vec<HostIx> {
     let runs = |host: &&Host| {
-        host.engine.containers().any(|it| it.is_running() && it.service_name == name)
+        host.engine
+            .containers()
+            .any(|container| container.is_running() && container.service_name == name)
     };
     run.world.hosts.iter().filter(runs).map(|host| host.ix).collect()
 }
@@ -171,8 +173,8 @@ fn failures_use_no_attempt_while_the_stack_database_is_pending() {
     let survives_failures = |run: &mut Run| {
         for _ in 0..3 {
             let containers = run.world.hosts[other.i()].engine.containers();
-            let apps = containers.filter(|it| it.service_name == "app");
-            for id in apps.map(|it| it.id.clone()).collect::<Vec<_>>() {
+            let apps = containers.filter(|container| container.service_name == "app");
+            for id in apps.map(|container| container.id.clone()).collect::<Vec<_>>() {
                 run.world.with_engine(other, |engine, chance, out| engine.kill(&id, chance, out));
             }
             run.pass(Span::secs(15));

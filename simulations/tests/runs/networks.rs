@@ -443,8 +443,12 @@ fn random_run_detects_network_mutants() {
 }
 
 fn subnet_of(script: &Script, name: &str) -> String {
-    let networks = script.run.world.hosts[0].process.iter().flat_map(|it| it.core.networks());
-    networks.filter(|it| it.name == name).map(|it| it.subnet.to_string()).collect()
+    let networks =
+        script.run.world.hosts[0].process.iter().flat_map(|process| process.core.networks());
+    networks
+        .filter(|network| network.name == name)
+        .map(|network| network.subnet.to_string())
+        .collect()
 }
 
 #[test]

@@ -27,7 +27,7 @@ fn assert_detected(schedule: &Schedule, mutants: &[(Mutation, &str)]) {
     for (mutation, text) in mutants {
         let violations = schedule.run(false, mutated(*mutation)).violations;
         assert!(
-            violations.iter().any(|it| it.text.contains(text)),
+            violations.iter().any(|violation| violation.text.contains(text)),
             "{mutation:?}: {violations:#?}"
         );
     }

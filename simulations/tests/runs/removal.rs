@@ -78,7 +78,7 @@ fn a_host_that_joined_with_a_replaced_token_is_pending_until_it_is_approved() {
     script.pass(60);
     script.command(h(0), Command::ChangeToken { secret: token(1) }).expect("rotated");
     script.run.world.join(h(2));
-    script.wait("the join", 60, |it| it.state_of(h(1), h(2)) == Some(MemberState::Alive));
+    script.wait("the join", 60, |script| script.state_of(h(1), h(2)) == Some(MemberState::Alive));
     script.heal_partition(partition);
     let is_pending = |script: &mut Script| {
         [0, 1].into_iter().all(|on| script.members(h(on)).iter().any(|member| member.is_pending))
@@ -88,8 +88,8 @@ fn a_host_that_joined_with_a_replaced_token_is_pending_until_it_is_approved() {
     assert!(is_pending(&mut script) && script.run.world.hosts[2].token().is_empty());
 
     script.command(h(0), Command::ApproveNode { id: script.id(h(2)) }).expect("approved");
-    script.wait("its return", 60, |it| it.state_of(h(0), h(2)) == Some(MemberState::Alive));
-    script.wait("the token", 60, |it| it.run.world.hosts[2].token() == [token(1)]);
+    script.wait("its return", 60, |script| script.state_of(h(0), h(2)) == Some(MemberState::Alive));
+    script.wait("the token", 60, |script| script.run.world.hosts[2].token() == [token(1)]);
 }
 
 #[test]

@@ -78,7 +78,8 @@ fn a_tick_runs_once_whenever_its_coordinator_dies() {
         let lost = coordinator(&script, id);
         script.run.until(At::ZERO + Span::ms(crash_ms));
         // Only a task on the lost host is run again, unless it had completed.
-        let on_lost = script.run.checks.truth.tasks.values().filter(|it| it.host == lost).count();
+        let on_lost =
+            script.run.checks.truth.tasks.values().filter(|task| task.host == lost).count();
         script.crash(lost);
         let first = starts_at(&mut script, 130);
         assert!((1..=1 + on_lost as u64).contains(&first), "{first} starts, crash at {crash_ms}");
@@ -126,7 +127,7 @@ fn a_tick_is_skipped_and_reported_while_the_previous_execution_runs() {
     let node = script.run.world.hosts[2].process.as_ref().unwrap().core.node();
     let outages = node.outages(membership::time::Wall(WALL_ORIGIN_MS + 200_000));
     let text = "service report: the run at 2026-01-01 00:03 UTC was skipped, because that of 2026-01-01 00:01 UTC had not finished";
-    assert_eq!(Vec::from_iter(outages.iter().map(|it| it.text.as_str())), [text]);
+    assert_eq!(Vec::from_iter(outages.iter().map(|outage| outage.text.as_str())), [text]);
     script.done();
 }
 

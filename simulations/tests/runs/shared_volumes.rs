@@ -115,7 +115,7 @@ fn a_stack_moves_together_as_planned_through_a_drain_and_a_crash() {
                 stack.script.crash(from);
             }
             stack.settle(&[]);
-            let planned = plan.services.iter().flat_map(|it| &it.moves).map(|one| one.to);
+            let planned = plan.services.iter().flat_map(|service| &service.moves).map(|one| one.to);
             assert_eq!(Vec::from_iter(planned), [stack.script.id(stack.host()); 3], "{plan:#?}");
             assert_ne!(stack.host(), from);
             if drains {

@@ -17,6 +17,7 @@ use shoal_core::{Effect, Input, Node, Notice};
 use shoal_model::access::namespace::ShareChange;
 use shoal_model::io::answers::Availability;
 use shoal_model::slot::Slot;
+use simulations::checks::Invariant;
 use simulations::checks::mutants::Mutation;
 use simulations::kernel::rng::{SimRng, Stream};
 use simulations::kernel::time::Span;
@@ -35,7 +36,8 @@ fn sized(name: &str, replicas: u64, cores: u64, priority: Option<i32>) -> Value 
     let mut spec = service(name, "sim/web", replicas);
     spec["TaskTemplate"]["Resources"] =
         json!({ "Reservations": { "NanoCPUs": cores * 1_000_000_000 } });
-    spec["Labels"] = priority.map_or(json!({}), |it| json!({ "shoal.priority": it.to_string() }));
+    spec["Labels"] =
+        priority.map_or(json!({}), |priority| json!({ "shoal.priority": priority.to_string() }));
     spec
 }
 
@@ -62,7 +64,7 @@ fn snapshot(script: &Script) -> Snapshot {
         .world
         .hosts
         .iter()
-        .find_map(|it| it.process.as_ref())
+        .find_map(|host| host.process.as_ref())
         .expect("a host runs")
         .core
         .snapshot()
@@ -93,14 +95,14 @@ fn failover_into_a_full_cluster_costs_only_the_victims_stop_and_follows_the_plan
         let took = [0, 21].map(|replicas| {
             let (mut script, db, batch) = with_database(seed, replicas);
             let lost = host_of(&script, db);
-            let survivors = Vec::from_iter((0..3).map(h).filter(|it| *it != lost));
+            let survivors = Vec::from_iter((0..3).map(h).filter(|host| *host != lost));
             let before = script.slots(batch, &survivors);
             let plan = snapshot(&script).what_if(&[PlanChange::Kill(script.id(lost))]).unwrap();
             script.crash(lost);
             let took = script.wait("the database", 30, |script| ready(script, db) == 1);
             script.pass(30);
             let victims = &before - &script.slots(batch, &survivors);
-            assert_eq!(victims, plan.services[0].stops.iter().map(|it| it.slot).collect());
+            assert_eq!(victims, plan.services[0].stops.iter().map(|stop| stop.slot).collect());
             assert_eq!(script.id(host_of(&script, db)), plan.services[1].moves[0].to);
             assert_eq!(victims.len(), if replicas == 0 { 0 } else { 3 });
             for victim in victims {
@@ -155,13 +157,16 @@ fn jobs_run_by_priority_then_by_age() {
     script.pass(20);
     let expected = ["first", "second", "third", "fourth"];
     let queue = snapshot(&script).queue();
-    assert_eq!(Vec::from_iter(queue.iter().map(|it| &it.name)), expected);
+    assert_eq!(Vec::from_iter(queue.iter().map(|entry| &entry.name)), expected);
     assert!(queue[0].reason.contains("insufficient resources"), "{queue:?}");
     script.remove(h(0), blocker).unwrap();
     script.wait_converged(120);
     let mut containers = Vec::from_iter(script.run.world.hosts[0].engine.containers());
-    containers.sort_by_key(|it| it.generation);
-    assert_eq!(Vec::from_iter(containers.iter().map(|it| &it.service_name)), expected);
+    containers.sort_by_key(|container| container.generation);
+    assert_eq!(
+        Vec::from_iter(containers.iter().map(|container| &container.service_name)),
+        expected
+    );
     script.done();
 }
 
@@ -248,7 +253,11 @@ fn no_turn_begins_in_a_partition_or_without_capacity() {
     let id = script.create(h(0), sized("web", 17, 1, None));
     script.wait_converged(30);
     let drained = |script: &Script, on| {
-        script.members(on).iter().filter(|it| it.availability == Availability::Drain).count()
+        script
+            .members(on)
+            .iter()
+            .filter(|member| member.availability == Availability::Drain)
+            .count()
     };
     (0..3).for_each(|host| {
         _ = script.run.operators.set_label(
@@ -305,7 +314,9 @@ impl Core for StaleCore {
     fn handle(&mut self, now: Now, mut input: Input) -> Vec<Effect> {
         let mut delay = |fact: &SignedFact| {
             let is_late = matches!(fact.key, FactKey::Claims { .. }) && self.delay > Millis::ZERO;
-            self.late.extend(is_late.then(|| (now.at + self.delay, fact.clone())));
+            if is_late {
+                self.late.push((now.at + self.delay, fact.clone()));
+            }
             is_late
         };
         match &mut input {
@@ -319,7 +330,7 @@ impl Core for StaleCore {
         for (_, fact) in self.late.drain(..self.late.partition_point(|(due, _)| *due <= now.at)) {
             effects.extend(self.core.handle(now, Input::Fact(fact)));
         }
-        let preempted = effects.iter().filter(|it| matches!(it, Effect::Notice(Notice::Task { text, .. }) if text.starts_with(PREEMPTED)));
+        let preempted = effects.iter().filter(|effect| matches!(effect, Effect::Notice(Notice::Task { text, .. }) if text.starts_with(PREEMPTED)));
         self.preemptions.set(self.preemptions.get() + preempted.count() as u64);
         effects
     }
@@ -358,10 +369,10 @@ fn compete(seed: u64, delay: Millis) -> [u64; 3] {
     assert_eq!(script.actions(), settled, "{seed} does not settle");
     let teams =
         script.run.world.hosts[0].process.as_ref().expect("it runs").core.node().namespace_usage();
-    let poorest = teams.iter().map(|it| it.running.cpu_milli * 100 / it.owed.cpu_milli).min();
-    let cpu = teams.iter().map(|it| it.running.cpu_milli).sum::<u64>() * 100 / (11 * 16_000);
+    let poorest = teams.iter().map(|team| team.running.cpu_milli * 100 / team.owed.cpu_milli).min();
+    let cpu = teams.iter().map(|team| team.running.cpu_milli).sum::<u64>() * 100 / (11 * 16_000);
     let memory =
-        teams.iter().map(|it| it.running.memory_bytes >> 30).sum::<u64>() * 100 / (11 * 64);
+        teams.iter().map(|team| team.running.memory_bytes >> 30).sum::<u64>() * 100 / (11 * 64);
     [preemptions.get(), poorest.unwrap_or(0), cpu.max(memory)]
 }
 
@@ -369,14 +380,15 @@ fn compete(seed: u64, delay: Millis) -> [u64; 3] {
 #[allow(clippy::print_stderr, reason = "the manual quotes these figures")]
 fn teams_get_their_shares_and_stale_views_waste_few_preemptions() {
     // The mean of a few runs varies by several points, so the goal of 90% is checked only with `SHARING_RUNS=100`.
-    let count: u64 = std::env::var("SHARING_RUNS").map_or(6, |it| it.parse().unwrap());
+    let count: u64 = std::env::var("SHARING_RUNS").map_or(6, |runs| runs.parse().unwrap());
     let least = if count < 100 { 80 } else { 90 };
     let total = move |delay| {
         let runs = (4220..4220 + count).map(|seed| compete(seed, delay));
-        runs.fold([0; 3], |sum, run| [0, 1, 2].map(|it| sum[it] + run[it]))
+        runs.fold([0; 3], |sum, run| [0, 1, 2].map(|index| sum[index] + run[index]))
     };
-    let threads = [Millis::ZERO, Millis(5_000)].map(|it| std::thread::spawn(move || total(it)));
-    let [fresh, stale] = threads.map(|it| it.join().unwrap());
+    let threads =
+        [Millis::ZERO, Millis(5_000)].map(|delay| std::thread::spawn(move || total(delay)));
+    let [fresh, stale] = threads.map(|thread| thread.join().unwrap());
     eprintln!("preemptions, poorest team and utilisation in {count} runs: {fresh:?} {stale:?}");
     let is_fair = |[_, poorest, used]: [u64; 3]| poorest >= least * count && used >= 95 * count;
     assert!(
@@ -407,7 +419,7 @@ fn the_checks_of_the_random_workload_detect_its_mutants() {
         (Mutation::DrainsOutOfTurn, "drained at once"),
     ] {
         let violations = schedule.run(false, mutated(mutation)).violations;
-        let is_detected = violations.iter().any(|it| it.text.contains(text));
+        let is_detected = violations.iter().any(|violation| violation.text.contains(text));
         assert!(is_detected, "{mutation:?}: {violations:#?}");
     }
 }
@@ -421,7 +433,14 @@ fn the_check_detects_a_node_that_preempts_a_higher_priority() {
         script.create(h(0), sized(name, 1, 8, Some(priority)));
     }
     script.pass(20);
-    assert!(script.run.finish().violations.iter().any(|it| it.check.name() == "outranked"));
+    assert!(
+        script
+            .run
+            .finish()
+            .violations
+            .iter()
+            .any(|violation| violation.check == Invariant::PreemptionRank)
+    );
 }
 
 #[test]
@@ -433,5 +452,12 @@ fn the_check_detects_a_node_that_ignores_anti_affinity() {
     script.pass(10);
     script.create(h(0), constrained(service("web", "sim/web", 1), "service.name!=db"));
     script.pass(10);
-    assert!(script.run.finish().violations.iter().any(|it| it.check.name() == "affinity"));
+    assert!(
+        script
+            .run
+            .finish()
+            .violations
+            .iter()
+            .any(|violation| violation.check == Invariant::Affinity)
+    );
 }

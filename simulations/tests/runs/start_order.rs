@@ -141,7 +141,7 @@ fn cycles_are_refused_and_concurrent_ones_are_broken() {
     let c = script.create(h(0), after("c", 1, "d"));
     let d = script.create(h(2), after("d", 1, "a"));
     script.heal_partition(partition);
-    script.wait("all services", 60, |script| [a, b, c, d].map(|it| ready(script, it)) == [1; 4]);
+    script.wait("all services", 60, |script| [a, b, c, d].map(|id| ready(script, id)) == [1; 4]);
     let node = script.run.world.hosts[1].process.as_ref().unwrap().core.node();
     let warning =
         "service d: does not wait for a, because of the dependency cycle d -> a -> b -> c -> d";
@@ -149,7 +149,7 @@ fn cycles_are_refused_and_concurrent_ones_are_broken() {
     // Breaking a cycle takes a start out of order.
     let violations = script.run.finish().violations;
     assert!(
-        violations.iter().all(|it| it.text.contains("a was never available")),
+        violations.iter().all(|violation| violation.text.contains("a was never available")),
         "{violations:?}"
     );
 }

@@ -111,7 +111,9 @@ fn a_pending_replica_does_not_name_the_volume_of_another_slot() {
     script.pass(30);
     script.availability(h(1), h(1), "active");
     script.pass(30);
-    let reasons = Vec::from_iter(script.tasks(h(1)).into_iter().filter_map(|it| it.status.error));
-    let named = reasons.iter().filter(|it| it.contains("copy of volume data-{{.Task.Slot}} "));
+    let reasons =
+        Vec::from_iter(script.tasks(h(1)).into_iter().filter_map(|task| task.status.error));
+    let named =
+        reasons.iter().filter(|reason| reason.contains("copy of volume data-{{.Task.Slot}} "));
     assert_eq!(named.count(), 2, "{reasons:?}");
 }

@@ -488,7 +488,7 @@ fn a_takeover_on_a_host_without_data_fetches_it_from_the_writer() {
 fn a_conflict_copy_is_listed_again_after_all_stores_were_restored() {
     let mut run = start_database(real(), None, "fenced");
     let first = writer(&run).expect("running");
-    let backups: Vec<_> = run.world.hosts.iter().map(|it| it.disk.content().clone()).collect();
+    let backups: Vec<_> = run.world.hosts.iter().map(|host| host.disk.content().clone()).collect();
     for standby in (0..5).map(h).filter(|host| *host != first) {
         run.world.tamper(standby, "db-1", VolumeAct::Edit);
     }
@@ -510,7 +510,7 @@ fn a_standby_that_crashes_in_its_promotion_still_has_a_valid_copy() {
     run.note(Observation::Disturbed);
     let volume =
         |run: &Run, host: HostIx| run.world.hosts[host.i()].volumes.local.get("db-1").copied();
-    let is_marked = |it: Volume| matches!(it.mark, Some(VolumeMark::Written { .. }));
+    let is_marked = |volume: Volume| matches!(volume.mark, Some(VolumeMark::Written { .. }));
     let lost_at = run.world.now;
     let second = loop {
         assert!(run.world.now.since(lost_at) < Span::secs(60), "no standby is promoted");

@@ -115,8 +115,12 @@ fn start_and_fail_over(bed: &mut Testbed, name: &str, is_pod: bool) -> Result<[D
     };
     let started = when_running(&[0, 1, 2])?.saturating_sub(from);
     bed.wait_running(&service, 3, TIMEOUT)?;
-    let lost =
-        bed.running(&service).containers().map(|it| it.0).max().context("no replica runs")?;
+    let lost = bed
+        .running(&service)
+        .containers()
+        .map(|placed| placed.0)
+        .max()
+        .context("no replica runs")?;
     let from = watch::now();
     bed.crash(lost)?;
     let replaced = when_running(&bed.running_hosts())?.saturating_sub(from);

@@ -49,8 +49,8 @@ pub(crate) fn run(arguments: Arguments) -> Result<()> {
 /// The rate of exits during the last `seconds`.
 fn exit_rate(events: &Watch, seconds: u64) -> f64 {
     let from = watch::now() - secs(seconds);
-    let exits = events.events().into_iter().filter(|it| it.kind == EventKind::Died);
-    exits.filter(|it| it.at >= from).count() as f64 / seconds as f64
+    let exits = events.events().into_iter().filter(|event| event.kind == EventKind::Died);
+    exits.filter(|event| event.at >= from).count() as f64 / seconds as f64
 }
 
 fn measure_bare(arguments: &Arguments) -> Result<f64> {
@@ -59,7 +59,8 @@ fn measure_bare(arguments: &Arguments) -> Result<f64> {
     let lanes = bed.hosts().iter().flat_map(|host| (0..arguments.room).map(|_| host.engine()));
     let lanes = Vec::from_iter(lanes);
     let rate = std::thread::scope(|scope| {
-        let workers = scope.spawn(|| block_on(try_join_all(lanes.iter().map(|it| run_one(it, until)))));
+        let workers = scope
+            .spawn(|| block_on(try_join_all(lanes.iter().map(|engine| run_one(engine, until)))));
         std::thread::sleep(until - Instant::now());
         let rate = exit_rate(&events, arguments.seconds);
         workers.join().ok().context("a worker failed")?.map(|_| rate)

@@ -50,7 +50,7 @@ pub(crate) fn run(arguments: Arguments) -> Result<()> {
         ("probes", probes),
     ];
     for (name, measure) in all {
-        if arguments.only.is_empty() || arguments.only.iter().any(|it| it == name) {
+        if arguments.only.is_empty() || arguments.only.iter().any(|selected| selected == name) {
             measure(&bed)?;
             shoal_command(&bed, "service rm web")?;
             bed.wait_running("web", 0, TIMEOUT)?;
@@ -160,8 +160,10 @@ fn readiness(bed: &Testbed) -> Result<()> {
         ),
     )?;
     let running = bed.running("web");
-    let (host, first) =
-        running.containers().find(|(_, it)| it.slot == Some(1)).context("no replica")?;
+    let (host, first) = running
+        .containers()
+        .find(|(_, container)| container.slot == Some(1))
+        .context("no replica")?;
     let (mut removals, mut returns) = (Vec::new(), Vec::new());
     for round in 0..2 * ROUNDS {
         let (is_removal, mut changed) = (round % 2 == 0, Instant::now());
@@ -240,7 +242,7 @@ fn wakeup(bed: &Testbed) -> Result<()> {
         let total = watch::now() - sent;
         ensure!(status.contains("200"), "{status}: {body}");
         sleep(secs(1));
-        let at = |kind| events.of("web", kind).first().map(|it| it.at).context("no event");
+        let at = |kind| events.of("web", kind).first().map(|event| event.at).context("no event");
         totals.push(total);
         overheads.push(total.saturating_sub(at(EventKind::Started)? - at(EventKind::Created)?));
     }

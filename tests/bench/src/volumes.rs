@@ -99,7 +99,9 @@ fn run_endurance(
         println!("{round}: {outcome}");
         outcomes.entry(operation).or_default().push(outcome);
         let upgraded = (1..=3).position(|quarter| round == strikes * quarter / 4);
-        if let Some(host) = upgraded.filter(|_| arguments.upgrade_from.is_some()) {
+        if let Some(host) = upgraded
+            && arguments.upgrade_from.is_some()
+        {
             endurance.upgrade(host, binary.context("there is no shoal binary to upgrade to")?)?;
             println!("h{host} is upgraded");
         }
@@ -107,11 +109,13 @@ fn run_endurance(
     println!("operation: rounds; seconds of downtime (median, max); seconds lost (median, max)");
     for (operation, all) in outcomes {
         let summarise = |metric: fn(&Outcome) -> Duration| {
-            let mut values: Vec<f64> = all.iter().map(|it| metric(it).as_secs_f64()).collect();
+            let mut values: Vec<f64> =
+                all.iter().map(|outcome| metric(outcome).as_secs_f64()).collect();
             values.sort_by(f64::total_cmp);
             format!("{:.1}, {:.1}", values[values.len() / 2], values[values.len() - 1])
         };
-        let (downtime, lost) = (summarise(|it| it.downtime), summarise(|it| it.lost));
+        let (downtime, lost) =
+            (summarise(|outcome| outcome.downtime), summarise(|outcome| outcome.lost));
         println!("{operation:?}: {}; {downtime}; {lost}", all.len());
     }
     Ok(())

@@ -62,7 +62,7 @@ fn anchored(host: &Host) -> Result<Vec<String>> {
     Ok(host
         .docker(list)?
         .split([',', '\n'])
-        .filter(|it| !it.is_empty())
+        .filter(|name| !name.is_empty())
         .map(str::to_owned)
         .collect())
 }

@@ -86,7 +86,7 @@ fn services_on_different_networks_are_isolated() -> Result<()> {
     let (kept, forwarded) = (inner.look_up(&query)?, both.look_up(&query)?);
     ensure!(kept.contains("NXDOMAIN"), "{kept}");
     // The node may wait longer for that resolver than nslookup waits for the node.
-    ensure!(["SERVFAIL", "timed out"].iter().any(|it| forwarded.contains(it)), "{forwarded}");
+    ensure!(["SERVFAIL", "timed out"].iter().any(|error| forwarded.contains(error)), "{forwarded}");
     wait_for("names on an internal network", secs(60), || inner.fetch("both", 5432))?;
     bed.done()
 }

@@ -18,7 +18,8 @@ fn kubectl_runs_every_kind_through_any_node() -> Result<()> {
     workstation.play(&bed, include_str!("../../kubernetes/pods.txt"))?;
     workstation.play(&bed, include_str!("../../kubernetes/access.txt"))?;
 
-    let targets = bed.hosts().iter().map(|it| Ok(SocketAddr::new(it.address().parse()?, 30080)));
+    let targets =
+        bed.hosts().iter().map(|host| Ok(SocketAddr::new(host.address().parse()?, 30080)));
     let pid = bed.host(0).dockerd().context("the engine is not running")?.pid;
     let load = Load::start(pid, &targets.collect::<Result<Vec<_>>>()?, 2)?;
     workstation.play(&bed, include_str!("../../kubernetes/rollouts.txt"))?;
@@ -61,7 +62,8 @@ fn helm_releases_a_shop_that_survives_on_one_of_three_hosts() -> Result<()> {
             .next()
             .context("the database has stopped")?
             .0;
-        let others = Vec::from_iter(bed.running_hosts().into_iter().filter(|it| *it != database));
+        let others =
+            Vec::from_iter(bed.running_hosts().into_iter().filter(|host| *host != database));
         tests::wait_for("the order on the other hosts", TIMEOUT, || {
             let search = |host: &usize| {
                 let script = format!(

@@ -129,7 +129,7 @@ fn run_in(bed: &Testbed, service: &str, command: &str) -> Result<(usize, String)
     let running = bed.running(service);
     let (host, container) = running
         .containers()
-        .find(|(_, it)| it.slot == Some(1))
+        .find(|(_, container)| container.slot == Some(1))
         .context("the replica does not run")?;
     Ok((host, bed.host(host).docker(["exec", &container.id, "sh", "-c", command])?))
 }

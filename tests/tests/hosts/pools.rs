@@ -72,8 +72,10 @@ fn a_pool_runs_its_own_services_and_fails_over() -> Result<()> {
     bed.host_mut(1).start_shoal()?;
     let url = format!("http://{}:8080", bed.host(1).address());
     wait_for("the published port to respond", secs(60), || {
-        let page =
-            bed.host(1).tool(&["curl", "-sS", "-m", "2", &url]).map_err(|it| format!("{it:#}"))?;
+        let page = bed
+            .host(1)
+            .tool(&["curl", "-sS", "-m", "2", &url])
+            .map_err(|error| format!("{error:#}"))?;
         page.contains("from the pool").then_some(()).ok_or(page)
     })?;
     bed.wait_running_on(&[1], "web", 2, secs(10))?;

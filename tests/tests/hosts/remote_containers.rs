@@ -33,7 +33,8 @@ fn container_commands_reach_a_task_on_another_host() -> Result<()> {
     bed.host(0).shoal_with(&[&create[..], &flags, &[BUSYBOX, "sh", "-c", main]].concat())?;
     bed.wait_running("web", 2, secs(60))?;
     let running = bed.running("web");
-    let (_, second) = running.containers().find(|it| it.1.slot == Some(2)).context("no slot 2")?;
+    let (_, second) =
+        running.containers().find(|placed| placed.1.slot == Some(2)).context("no slot 2")?;
     let (id, name) = (&second.id[..12], second.name.trim_start_matches('/'));
     for replica in ["web.1", "web.2"] {
         wait_for("h0 to know the container", secs(60), || {

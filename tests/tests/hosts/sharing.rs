@@ -44,7 +44,7 @@ fn a_database_preempts_the_planned_victims_and_keeps_its_neighbors() -> Result<(
     ensure!(plan.status.code() == Some(3), "a victim stays pending: {}", plan.stdout);
     let plan: serde_json::Value = serde_json::from_str(&plan.stdout)?;
     let stops = plan["services"][0]["stops"].as_array().context("no stops")?;
-    let planned = BTreeSet::from_iter(stops.iter().filter_map(|it| it["slot"].as_u64()));
+    let planned = BTreeSet::from_iter(stops.iter().filter_map(|stop| stop["slot"].as_u64()));
     let slots = |bed: &Testbed| {
         BTreeSet::from_iter(
             bed.running_on(&[survivor, (lost + 2) % 3], "batch").per_slot().into_keys(),

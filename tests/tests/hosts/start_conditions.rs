@@ -76,8 +76,8 @@ fn stack_starts_in_order_and_its_schedule_outlives_the_coordinator() -> Result<(
     let later = || -> Vec<u64> {
         read("minutes")
             .lines()
-            .filter_map(|it| it.parse().ok())
-            .filter(|it| *it > crashed)
+            .filter_map(|line| line.parse().ok())
+            .filter(|minute| *minute > crashed)
             .collect()
     };
     wait_for("the next tick", secs(150), || {

@@ -87,7 +87,9 @@ fn adopted_data_survives_damaged_copies_and_a_restore_by_hand() -> Result<()> {
     bed.wait_running("wiki", 0, TIMEOUT)?;
     wait_content(&bed, writer, "pages", "restored")?;
     wait_for("the task's claim to end", TIMEOUT, || {
-        bed.host(2).shoal(["volume", "force-promote", "pages"]).map_err(|it| format!("{it:#}"))
+        bed.host(2)
+            .shoal(["volume", "force-promote", "pages"])
+            .map_err(|error| format!("{error:#}"))
     })?;
     let listed = bed.host(2).shoal(["volume", "ls"])?;
     let is_writer = |line: &str| line.split_whitespace().take(2).eq(["pages", "h2"]);
@@ -122,7 +124,7 @@ fn a_host_with_an_empty_data_directory_stops_its_old_tasks_and_keeps_their_write
     std::fs::remove_dir_all(host.shoal_data())?;
     host.start_shoal()?;
     wait_for("the old containers to be removed", TIMEOUT, || {
-        let all = host.docker(["ps", "--all", "--quiet"]).map_err(|it| format!("{it:#}"))?;
+        let all = host.docker(["ps", "--all", "--quiet"]).map_err(|error| format!("{error:#}"))?;
         if old.lines().any(|id| all.contains(id)) { Err(all) } else { Ok(()) }
     })?;
     host.docker(["rm", "bystander"])?;

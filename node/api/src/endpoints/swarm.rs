@@ -5,7 +5,7 @@ use axum::body::Bytes;
 use axum::http::{HeaderMap, StatusCode};
 use gossip::trust::token::MANAGER_SUFFIX;
 use serde_json::{Value, json};
-use shoal_core::desired::pools::{self, SubnetPools};
+use shoal_core::desired::address_pools::{self, SubnetPools};
 use shoal_model::access::AccessChange;
 use shoal_model::io::answers::Availability;
 use shoal_model::io::command::{Command, Reply};
@@ -61,7 +61,7 @@ pub(crate) async fn init(api: Api, body: Bytes) -> Result<Json<String>, ApiError
         let mut spec = swarm_json::updated_spec(&cluster, &request["Spec"]);
         if let Some(pools) = pools {
             let (ranges, size) = SubnetPools::to_api_fields(Some(&pools));
-            spec[pools::KEY] = json!({ "DefaultAddrPool": ranges, "SubnetSize": size });
+            spec[address_pools::KEY] = json!({ "DefaultAddrPool": ranges, "SubnetSize": size });
         }
         api.command(Command::UpdateCluster { version: cluster.version, spec }).await?;
     } else if pools.is_some() {

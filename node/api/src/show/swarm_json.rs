@@ -6,7 +6,7 @@
 use axum::http::HeaderMap;
 use axum::http::header::USER_AGENT;
 use serde_json::{Value, json};
-use shoal_core::desired::pools::{self, SubnetPools};
+use shoal_core::desired::address_pools::{self, SubnetPools};
 use shoal_model::io::answers::MemberInfo;
 use shoal_model::rfc3339;
 
@@ -23,7 +23,7 @@ pub(crate) fn cluster(view: &ClusterInfo) -> Value {
     let mut spec = spec(view);
     let pools = SubnetPools::of_cluster(&spec);
     if let Some(spec) = spec.as_object_mut() {
-        spec.shift_remove(pools::KEY);
+        spec.shift_remove(address_pools::KEY);
         spec.shift_remove(INGRESS_REMOVED);
     }
     let (ranges, size) = SubnetPools::to_api_fields(pools.as_ref());

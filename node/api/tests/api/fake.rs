@@ -239,7 +239,7 @@ impl World {
                 rolling: false,
                 local_volumes: Vec::new(),
                 replicated_volumes: Vec::new(),
-                sharing: shoal_core::what_if::VolumeSharing::default(),
+                volume_roles: shoal_core::what_if::VolumeRoles::default(),
                 stop_first: false,
                 finished: BTreeSet::new(),
                 job: spec.mode.is_job().then(|| self.job_snapshot(id, spec.max_concurrent)),

@@ -140,7 +140,9 @@ pub(super) fn due(
             renewed.map(|issued| hints.renewal_time(name, issued, received)).unwrap_or_default();
         let retry_at = progress.and_then(|progress| progress.failure.as_ref()).map(|t| t.retry_at);
         let from = from.max(retry_at.unwrap_or_default());
-        if let Some(issued) = renewed.filter(|_| from > wall) {
+        if let Some(issued) = renewed
+            && from > wall
+        {
             let hint = hints.renewals.get(*name).filter(|hint| hint.until == issued.until);
             match hint.filter(|hint| hint.retry_at > wall) {
                 Some(hint) => due.wake_at(hint.retry_at),

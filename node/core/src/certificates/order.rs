@@ -352,7 +352,8 @@ impl CertificateState {
 fn requested_certificate_names(view: &View) -> BTreeSet<String> {
     let routed = view.attached().routed.iter().filter_map(|id| view.services().get(*id));
     let routes = routed.filter_map(|service| service.active()).flat_map(|spec| &spec.routes);
-    let routes = routes.chain(view.documents().routing().flat_map(|(it, _)| &it.routes));
+    let routes =
+        routes.chain(view.documents().routing().flat_map(|(document, _)| &document.routes));
     routes.filter(|route| route.certificate).flat_map(|route| route.rule.names()).collect()
 }
 
@@ -398,7 +399,7 @@ pub(crate) fn list_certificates(view: &View, wall: Wall) -> Vec<CertificateInfo>
                 .issued
                 .get(&name)
                 .is_some_and(|issued| is_near_expiry(issued.from, issued.until, wall));
-        let failure = failure.or(account.filter(|_| until.is_none() || is_overdue));
+        let failure = if until.is_none() || is_overdue { failure.or(account) } else { failure };
         let error = match (failure, until) {
             (Some(failure), _) => Some(describe_failure(&name, failure, until, wall)),
             (None, Some(until)) if is_overdue => Some(format!(

@@ -65,9 +65,9 @@ pub(super) fn accept_count(
     service: Option<&Service>,
     spec: &Value,
 ) -> Result<Option<String>, CommandError> {
-    let old = service.and_then(|it| it.spec.as_ref().ok());
+    let old = service.and_then(|service| service.spec.as_ref().ok());
     let is_asleep = service.is_some_and(Service::is_asleep);
-    if is_asleep && !parsed.scale.is_some_and(|it| it.scales_to_zero) {
+    if is_asleep && !parsed.scale.is_some_and(|scale| scale.scales_to_zero) {
         // The client has sent back the count that it read, and no request would wake the service any more.
         parsed.replicas = parsed.replicas.max(1);
     }
@@ -75,7 +75,7 @@ pub(super) fn accept_count(
     let Some(range) = parsed.scale else {
         // A document may autoscale the service too, and still does.
         let had_label = |old: &&ServiceSpec| {
-            service.is_some_and(|it| it.body.document.is_none())
+            service.is_some_and(|service| service.body.document.is_none())
                 || old.submitted.label(SCALE_LABEL).is_some()
         };
         return Ok(old.filter(had_label).and_then(|old| old.scale).map(|range| {
@@ -111,7 +111,9 @@ pub(super) fn keep_count(previous: &mut ServiceSpec, current: &Service, is_aband
         previous.replicas = now;
     }
     let count = previous.replicas.max(now);
-    if let Some(range) = previous.scale.filter(|_| count > 0) {
+    if let Some(range) = previous.scale
+        && count > 0
+    {
         previous.replicas = range.clamp_replicas(count);
     }
 }

@@ -52,7 +52,9 @@ impl Drafter<'_> {
         let settings = NodeSettings::parse(spec, known.settings.stamp)
             .map_err(|text| refused(CommandErrorKind::Invalid, text))?;
         check_node_labels(&self.env.view, known, &settings)?;
-        if let Some(pool) = known.pool.as_ref().filter(|_| spec["Role"] == "manager") {
+        if let Some(pool) = known.pool.as_ref()
+            && spec["Role"] == "manager"
+        {
             let text = format!(
                 "{} is a restricted host of pool {pool}, and cannot be promoted: remove it, and join it with a member's token",
                 known.name()

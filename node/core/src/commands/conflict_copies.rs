@@ -49,9 +49,9 @@ impl Drafter<'_> {
 
 /// Returns the record, and whether the copy has been discarded.
 fn conflict_copy(view: &View, id: u128) -> Result<(ConflictCopyRecord, bool), CommandError> {
-    let found = conflict_copies::with_discarded(view.registers()).find(|it| it.0 == id);
+    let found = conflict_copies::with_discarded(view.registers()).find(|copy| copy.0 == id);
     let text = "no such conflict copy: `shoal volume ls --conflicts` lists them";
-    found.map(|it| (it.1, it.2)).ok_or_else(|| refused(CommandErrorKind::NotFound, text))
+    found.map(|copy| (copy.1, copy.2)).ok_or_else(|| refused(CommandErrorKind::NotFound, text))
 }
 
 fn discard_conflict_copy(view: &View, id: u128) -> Result<Writes, CommandError> {

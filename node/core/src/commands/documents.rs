@@ -62,14 +62,18 @@ impl Drafter<'_> {
     ) -> Outcome {
         self.env.view.refresh_attached();
         let view = &self.env.view;
-        let identity = document_at(view, &name, version)?.map(|it| (it.id, it.created));
+        let identity =
+            document_at(view, &name, version)?.map(|document| (document.id, document.created));
         match &mut definition {
             Some(Definition::Endpoint(endpoint)) => {
                 choose_address(view, &name, endpoint)?;
                 choose_ports(view, &name, endpoint)?;
             }
             Some(Definition::Routes(routes)) => {
-                parse_routes(routes).1.first().map_or(Ok(()), |it| Err(invalid(it.to_string())))?;
+                parse_routes(routes)
+                    .1
+                    .first()
+                    .map_or(Ok(()), |error| Err(invalid(error.to_string())))?;
             }
             Some(Definition::Autoscaler(_)) | None => {}
         }
@@ -110,7 +114,7 @@ fn choose_address(view: &View, name: &str, endpoint: &mut Endpoint) -> Result<()
     })?;
     let (attached, id) = (view.attached(), endpoint_id(name));
     let address = attached.address(network.id, id).or_else(|| attached.free_address(network, id));
-    endpoint.address = address.filter(|_| endpoint.has_virtual_ip());
+    endpoint.address = if endpoint.has_virtual_ip() { address } else { None };
     if endpoint.has_virtual_ip() && address.is_none() {
         return Err(invalid(format!("network {} has no free virtual IP", network.name)));
     }
@@ -127,25 +131,27 @@ fn choose_ports(view: &View, name: &str, endpoint: &mut Endpoint) -> Result<(), 
     };
     let mut own = BTreeSet::new();
     for port in &endpoint.ports {
-        let Some(number) = port.published.filter(|it| *it != 0) else { continue };
+        let Some(number) = port.published.filter(|number| *number != 0) else { continue };
         let is_repeated = !own.insert((port.protocol, number));
         if let Some(user) = user(port.protocol, number).or(is_repeated.then_some(name)) {
             return Err(invalid(format!("port {number} is already in use by {user}")));
         }
     }
     let namespace = view.access().namespaces.owner(name);
-    let is_allowed =
-        |port: &u16| namespace.is_none_or(|it| it.allows(AllowanceKind::Ports, &port.to_string()));
+    let is_allowed = |port: &u16| {
+        namespace.is_none_or(|namespace| namespace.allows(AllowanceKind::Ports, &port.to_string()))
+    };
     // Nodes that choose at the same time should choose differently.
     let first = (Digest::of_bytes(name.as_bytes()).0 % DYNAMIC_PORTS.len() as u128) as usize;
     for port in endpoint.ports.iter_mut().filter(|port| port.published == Some(0)) {
         let all = DYNAMIC_PORTS.cycle().skip(first).take(DYNAMIC_PORTS.len());
-        let mut free = all.filter(|it| {
-            user(port.protocol, *it).is_none() && !own.contains(&(port.protocol, *it))
+        let mut free = all.filter(|number| {
+            user(port.protocol, *number).is_none() && !own.contains(&(port.protocol, *number))
         });
         let chosen = free.find(is_allowed).ok_or_else(|| {
             let (min, max) = DYNAMIC_PORTS.into_inner();
-            let allowed = namespace.map(|it| format!(" and allowed in namespace {}", it.name));
+            let allowed =
+                namespace.map(|namespace| format!(" and allowed in namespace {}", namespace.name));
             invalid(format!("no port from {min} to {max} is free{}", allowed.unwrap_or_default()))
         })?;
         own.insert((port.protocol, chosen));

@@ -71,7 +71,9 @@ pub(super) fn accept_volumes(
     if parsed.replication.is_some() {
         require_feature(view, Feature::Volumes, &format!("replication of volume {volumes}"))?;
     }
-    if let Some(feature) = group_feature(new).filter(|_| old.and_then(group_feature).is_none()) {
+    if let Some(feature) = group_feature(new)
+        && old.and_then(group_feature).is_none()
+    {
         require_feature(view, Feature::VolumeGroups, &format!("{feature} ({volumes})"))?;
     }
     if parsed.update.start_first || parsed.rollback.start_first {
@@ -135,7 +137,10 @@ fn decide_partition(view: &View, new: &Service, volumes: &str, accepted: &mut Ac
 
 /// A use of replicated volumes that needs [`Feature::VolumeGroups`] on all members.
 fn group_feature(service: &Service) -> Option<&'static str> {
-    let declared = service.declared.as_deref().filter(|_| !service.groups.is_empty())?;
+    if service.groups.is_empty() {
+        return None;
+    }
+    let declared = service.declared.as_deref()?;
     let groups = || service.groups.values();
     if declared.mode.is_job() || groups().any(|group| group.is_shared) {
         Some("sharing a replicated volume")
@@ -157,7 +162,8 @@ fn partners<'s>(services: &'s Services, service: &Service) -> BTreeSet<&'s str> 
 /// Refuses a change after which a global service mounts a replicated volume that it did not mount as such before.
 fn check_global_mounts(before: &Services, after: &Services) -> Result<(), CommandError> {
     let known = before.global_mounts();
-    let Some((service, volume)) = after.global_mounts().into_iter().find(|it| !known.contains(it))
+    let Some((service, volume)) =
+        after.global_mounts().into_iter().find(|mount| !known.contains(mount))
     else {
         return Ok(());
     };

@@ -32,7 +32,9 @@ fn policy<'r>(trust: &Trust, admissions: impl Iterator<Item = &'r Record>) -> Op
         let body = serde_json::from_slice(record.body.as_deref().unwrap_or_default());
         let Ok(AdmissionBody { state, since_ms, .. }) = body else { continue };
         recorded.insert(NodeId(record.key.id), (state == Admission::Left).then_some(since_ms));
-        removed.extend((state == Admission::Removed).then_some(NodeId(record.key.id)));
+        if state == Admission::Removed {
+            removed.insert(NodeId(record.key.id));
+        }
     }
     trust.join_policy(&recorded, &removed)
 }
@@ -62,11 +64,12 @@ impl Drafter<'_> {
     ) -> Outcome {
         let view = &self.env.view;
         require_feature(view, Feature::TokenRotation, "token rotation")?;
-        let staying =
-            || view.members().iter().filter(|(id, it)| it.belongs() && Some(*id) != revokes);
+        let staying = || {
+            view.members().iter().filter(|(id, member)| member.belongs() && Some(*id) != revokes)
+        };
         let older = staying().filter(|(_, member)| {
-            let profile = member.profile.as_ref().filter(|_| member.pool.is_none());
-            profile.is_some_and(|it| !it.supports(Feature::AccessControl))
+            let profile = if member.pool.is_none() { member.profile.as_ref() } else { None };
+            profile.is_some_and(|profile| !profile.supports(Feature::AccessControl))
         });
         let older: Vec<String> = older.map(|(_, member)| member.name()).collect();
         let members = staying().map(|(id, _)| id).chain([self.env.me]);

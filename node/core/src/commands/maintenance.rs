@@ -63,7 +63,7 @@ fn pending_for_drain(view: &View, peers: &Peers, host: NodeId) -> Vec<String> {
     }
     let slot_ids = view.claims().slots_of(host);
     let mut pending: Vec<String> =
-        slot_ids.filter_map(|it| describe_pending_task(view, it, host)).collect();
+        slot_ids.filter_map(|slot_id| describe_pending_task(view, slot_id, host)).collect();
     for term in last_copies_on(view, host) {
         if is_idle(view, &term.volume) && !eligible_standbys(view, &term).is_empty() {
             pending.push(format!("no active host has a copy of volume {} yet", term.volume));
@@ -110,7 +110,10 @@ fn describe_pending_task(view: &View, slot_id: SlotId, host: NodeId) -> Option<S
 
 fn why_unmovable(view: &View, slot_id: SlotId, spec: &ServiceSpec) -> Option<String> {
     let Slot::Index(index) = slot_id.slot else { return None };
-    let standing = view.occupancy(slot_id.service).filter(|_| !spec.runs_once())?;
+    if spec.runs_once() {
+        return None;
+    }
+    let standing = view.occupancy(slot_id.service)?;
     let request = &standing.desired.request;
     let plan = placement::plan_orphans(view.cluster(), request, standing.roster(), &[index]);
     plan.pending.get(&index).map(ToString::to_string)
@@ -129,7 +132,7 @@ fn describe_pending_volume(view: &View, slot_id: SlotId, host: NodeId) -> Option
         }
         let writer = view.node_name(term.writer);
         let serves =
-            claims.iter().any(|(id, it)| *id == term.writer && it.phase != Phase::Starting);
+            claims.iter().any(|(id, claim)| *id == term.writer && claim.phase != Phase::Starting);
         if !serves && view.members().holds_claims(term.writer) {
             return Some(format!("{} is not running on {writer} yet", task_name(view, slot_id)));
         }

@@ -77,7 +77,7 @@ pub(crate) struct CommandState {
 impl CommandState {
     pub(crate) fn next_wake(&self) -> Option<Instant> {
         let leave = self.leave.as_ref().map(|leave| leave.poll_at);
-        leave.into_iter().chain(self.shutdown.as_ref().map(|it| it.notify_at)).min()
+        leave.into_iter().chain(self.shutdown.as_ref().map(|shutdown| shutdown.notify_at)).min()
     }
 
     /// Queues a command. Commands run one at a time, so that each is validated against the result of the previous one.
@@ -166,7 +166,7 @@ impl Executor<'_> {
     }
 
     fn restart_slot(&mut self, slot: SlotId, now: Now) -> Outcome {
-        let spec = self.env.view.services().get(slot.service).and_then(|it| it.active());
+        let spec = self.env.view.services().get(slot.service).and_then(|service| service.active());
         let Some(spec) = spec.filter(|_| self.tasks.slots().contains_key(&slot)) else {
             return Err(refused(CommandErrorKind::NotFound, "this node does not run that replica"));
         };

@@ -103,16 +103,21 @@ fn objects(view: &View, namespaces: &Namespaces, name: &str) -> Vec<(ObjectKind,
     let owns = |object: &str| namespaces.owner(object).is_some_and(|owner| owner.name == name);
     let services =
         view.services().iter().filter(|service| service.origin.is_none() && owns(service.name()));
-    let mut found: Vec<_> = services.map(|it| (ObjectKind::Service, it.api_spec.parse())).collect();
+    let mut found: Vec<_> =
+        services.map(|service| (ObjectKind::Service, service.api_spec.parse())).collect();
     for kind in [AssetKind::Secret, AssetKind::Config] {
-        let assets = view.assets().of_kind(kind).filter(|it| owns(it.name()));
-        found.extend(assets.map(|it| (ObjectKind::Asset(kind), (*it.spec).clone())));
+        let assets = view.assets().of_kind(kind).filter(|asset| owns(asset.name()));
+        found.extend(assets.map(|asset| (ObjectKind::Asset(kind), (*asset.spec).clone())));
     }
-    let overlays = view.networks().iter().map(|it| (&it.name, &it.spec));
-    let networks =
-        overlays.chain(view.networks().engine_local().values().map(|it| (&it.name, &it.spec)));
-    found
-        .extend(networks.filter(|it| owns(it.0)).map(|it| (ObjectKind::Network, (**it.1).clone())));
+    let overlays = view.networks().iter().map(|network| (&network.name, &network.spec));
+    let networks = overlays.chain(
+        view.networks().engine_local().values().map(|network| (&network.name, &network.spec)),
+    );
+    found.extend(
+        networks
+            .filter(|network| owns(network.0))
+            .map(|network| (ObjectKind::Network, (**network.1).clone())),
+    );
     found
 }
 
@@ -130,7 +135,7 @@ impl Drafter<'_> {
         );
         let alone = Namespaces::from_iter([added.clone()]);
         let inner = existing.iter().find(|other| alone.owner(&other.name).is_some());
-        if let Some(other) = inner.or(existing.owner(&added.name).map(|it| &**it)) {
+        if let Some(other) = inner.or(existing.owner(&added.name).map(|owner| &**owner)) {
             let text = if other.name == added.name {
                 format!("namespace {} already exists", other.name)
             } else {
@@ -149,13 +154,13 @@ impl Drafter<'_> {
         now: Now,
     ) -> Outcome {
         let mut namespace = self.namespace(name)?.clone();
-        if let Some(missing) = deny.iter().find(|it| !namespace.allow.contains(it)) {
+        if let Some(missing) = deny.iter().find(|allowance| !namespace.allow.contains(allowance)) {
             let text = format!(
                 "namespace {name} has no allowance {missing}: `shoal namespace ls` lists them"
             );
             return Err(refused(CommandErrorKind::NotFound, text));
         }
-        namespace.allow.retain(|it| !deny.contains(it));
+        namespace.allow.retain(|allowance| !deny.contains(allowance));
         namespace.allow.extend(allow.iter().cloned());
         self.write_namespace(&namespace, &allow, !deny.is_empty(), now)
     }
@@ -179,8 +184,9 @@ impl Drafter<'_> {
     pub(super) fn remove_namespace(&mut self, name: &str, now: Now) -> Outcome {
         self.namespace(name)?;
         let users = self.env.view.access().users.iter().map(|(_, user)| user);
-        let users =
-            users.filter(|it| it.grants.values().any(|it| it.namespace.as_deref() == Some(name)));
+        let users = users.filter(|user| {
+            user.grants.values().any(|grant| grant.namespace.as_deref() == Some(name))
+        });
         let users: Vec<&str> = users.map(|user| user.name.as_str()).take(MAX_LISTED).collect();
         if !users.is_empty() {
             let text = format!(
@@ -217,12 +223,14 @@ impl Drafter<'_> {
         let namespaces = view.access().namespaces.with(namespace.clone());
         let objects = if is_stricter { objects(view, &namespaces, name) } else { Vec::new() };
         let found = objects.iter().filter_map(|(kind, spec)| check(view, &namespaces, *kind, spec));
-        let documents = view.documents().defining().filter(|_| is_stricter);
-        let documents = documents
-            .filter_map(|it| check_definition(view, &namespaces, &it.name, it.definition.as_ref()));
+        let documents =
+            if is_stricter { view.documents().defining().collect() } else { Vec::new() };
+        let documents = documents.into_iter().filter_map(|document| {
+            check_definition(view, &namespaces, &document.name, document.definition.as_ref())
+        });
         let found = found.chain(documents.filter(|(owner, ..)| owner.name == *name));
         let lines = found.flat_map(|(_, object, all)| {
-            all.into_iter().map(move |it| format!("\n  {object}: {it}"))
+            all.into_iter().map(move |violation| format!("\n  {object}: {violation}"))
         });
         let lines: String = lines.take(MAX_LISTED).collect();
         if !lines.is_empty() {
@@ -231,9 +239,11 @@ impl Drafter<'_> {
             );
             return Err(refused(CommandErrorKind::Conflict, text));
         }
-        let risky = added.iter().filter(|it| it.may_give_root());
+        let risky = added.iter().filter(|allowance| allowance.may_give_root());
         let warnings = risky
-            .map(|it| format!("with {it}, deployers of {name} may become root on the hosts"))
+            .map(|allowance| {
+                format!("with {allowance}, deployers of {name} may become root on the hosts")
+            })
             .collect();
         let key = Namespace::key(name);
         let record = self.draft(key.kind, key.id, json_body(&namespace.body())?, now)?;
@@ -244,10 +254,13 @@ impl Drafter<'_> {
 /// Warns about objects that violate their namespace's policy. They were changed on a node that had not received it.
 pub(crate) fn violation_warnings(view: &View) -> Vec<String> {
     let namespaces = &view.access().namespaces;
-    let services =
-        view.services().iter().filter(|it| it.namespace.is_some() && it.origin.is_none());
-    let found = services
-        .filter_map(|it| check(view, namespaces, ObjectKind::Service, &it.api_spec.parse()));
+    let services = view
+        .services()
+        .iter()
+        .filter(|service| service.namespace.is_some() && service.origin.is_none());
+    let found = services.filter_map(|service| {
+        check(view, namespaces, ObjectKind::Service, &service.api_spec.parse())
+    });
     let describe = |(namespace, object, all): (&Namespace, String, Vec<Violation>)| {
         let first = all.first().map(ToString::to_string).unwrap_or_default();
         format!("{object} violates the policy of namespace {}: {first}", namespace.name)

@@ -70,7 +70,9 @@ impl Drafter<'_> {
         }
         self.env.view.refresh_attached();
         let (subnet, mut warnings) = choose_subnet(self.env, id, &spec)?;
-        if let Some(driver) = spec["Driver"].as_str().filter(|it| !matches!(*it, "" | "overlay")) {
+        if let Some(driver) =
+            spec["Driver"].as_str().filter(|driver| !matches!(*driver, "" | "overlay"))
+        {
             warnings
                 .push(format!("it is an overlay network (the plugin '{driver}' needs a manager)"));
         }
@@ -129,7 +131,7 @@ impl Drafter<'_> {
             return Err(refused(CommandErrorKind::Invalid, text));
         }
         if let Some((document, _)) =
-            self.env.view.documents().endpoints().find(|it| it.1.network == id)
+            self.env.view.documents().endpoints().find(|defined| defined.1.network == id)
         {
             let text = format!("network {name} is in use by {}", document.name);
             return Err(refused(CommandErrorKind::Invalid, text));
@@ -223,10 +225,12 @@ pub(crate) fn allocate_endpoint(
         let current = view.attached().address(network.id, id);
         let chosen = before.address(network.id).or(current);
         let chosen = chosen.or_else(|| view.attached().free_address(network, id));
-        if let Some(address) = chosen.filter(|_| !spec.dnsrr) {
+        if let Some(address) = chosen
+            && !spec.dnsrr
+        {
             addresses.insert(network.id.to_string(), address);
         }
-        for endpoint in spec.endpoints().iter().filter(|it| !it.dnsrr) {
+        for endpoint in spec.endpoints().iter().filter(|endpoint| !endpoint.dnsrr) {
             let (attached, id) = (view.attached(), endpoint_id(&endpoint.name));
             let chosen = attached.address(network.id, id).or_else(|| {
                 attached.free_address_besides(network, id, addresses.values().copied())

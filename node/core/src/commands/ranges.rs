@@ -19,9 +19,9 @@ use shoal_model::subnet::{BlockLayout, LARGEST_PREFIX, SMALLEST_PREFIX};
 use crate::commands::cluster::cluster_spec;
 use crate::commands::drafter::Drafter;
 use crate::commands::networks::member_ips;
+use crate::desired::address_pools::SubnetPools;
 use crate::desired::encryption;
 use crate::desired::networks::{INGRESS, INGRESS_SUBNET, NetworkBody, WIDE_INGRESS_SUBNET};
-use crate::desired::pools::SubnetPools;
 use crate::env::Env;
 use crate::records::json_body;
 use crate::view::View;
@@ -97,7 +97,7 @@ pub(super) fn choose_subnet(
 fn ingress_subnet_avoiding(env: &Env, subnet: Subnet) -> Option<Subnet> {
     let free =
         env.view.networks().free_range(INGRESS, needed_addresses(env), None, true, Some(subnet));
-    free.filter(|_| pools(&env.view).is_none())
+    if pools(&env.view).is_none() { free } else { None }
 }
 
 fn pools(view: &View) -> Option<SubnetPools> {

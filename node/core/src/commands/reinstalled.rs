@@ -29,13 +29,14 @@ impl Drafter<'_> {
         }
         let same_host = self.env.view.members().iter().filter(|(id, known)| {
             // A clone may have run here while its original runs at the recorded address.
-            let is_recorded = known.admission.as_ref().is_none_or(|it| it.addr == profile.addr);
+            let is_recorded =
+                known.admission.as_ref().is_none_or(|admission| admission.addr == profile.addr);
             let is_same =
                 is_recorded && known.name() == profile.name && known.addr() == Some(profile.addr);
             *id != self.env.me && known.is_member() && known.state == MemberState::Down && is_same
         });
         // Keep the entry of a volume's recorded writer: it shows operators where the newest data was.
-        let wrote_last = |id| self.env.view.writer_terms().iter().any(|it| it.writer == id);
+        let wrote_last = |id| self.env.view.writer_terms().iter().any(|term| term.writer == id);
         let old: Vec<_> = same_host.map(|(id, _)| id).filter(|id| !wrote_last(*id)).collect();
         for id in old {
             let Some(record) =

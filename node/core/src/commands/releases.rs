@@ -70,13 +70,15 @@ pub(super) fn check_deployment(
     }
     let warnings = Vec::from_iter(check_canary(view, old, spec)?);
     for endpoint in spec.endpoints() {
-        if !spec.networks.iter().any(|it| view.networks().get(it.network).is_some()) {
+        if !spec.networks.iter().any(|attachment| view.networks().get(attachment.network).is_some())
+        {
             return Err(invalid(format!(
                 "endpoint {} needs an overlay network: attach the service to one",
                 endpoint.name
             )));
         }
-        let mut aliases = spec.networks.iter().flat_map(|it| &it.aliases).chain([&spec.name]);
+        let mut aliases =
+            spec.networks.iter().flat_map(|attachment| &attachment.aliases).chain([&spec.name]);
         if aliases.any(|name| name.eq_ignore_ascii_case(&endpoint.name)) {
             return Err(invalid(format!(
                 "endpoint {} has a name of the service itself: choose another",
@@ -118,10 +120,14 @@ fn check_canary(
 /// Whether the service's current spec is a version that replicas can return to.
 fn is_stable(view: &View, service: &Service) -> bool {
     // A replica that was updated may have converted its data, which an older version must not open.
-    let has_written =
-        |it: &Rollout| !it.permitted.is_empty() && service.task_template.has_writable_mounts();
+    let has_written = |rollout: &Rollout| {
+        !rollout.permitted.is_empty() && service.task_template.has_writable_mounts()
+    };
     view.closed_gate(service).is_none()
-        && service.rollout.as_ref().is_none_or(|it| !it.is_pending_update() || has_written(it))
+        && service
+            .rollout
+            .as_ref()
+            .is_none_or(|rollout| !rollout.is_pending_update() || has_written(rollout))
 }
 
 /// Sets the stable version in the body that replaces a service's current spec.
@@ -187,7 +193,7 @@ pub(super) fn rolled_back(
     Ok(ServiceBody {
         previous: (!is_abandoned).then(|| service.api_spec.clone()),
         registry_auth: auth.clone(),
-        previous_registry_auth: current.registry_auth.clone().filter(|_| !is_abandoned),
+        previous_registry_auth: if is_abandoned { None } else { current.registry_auth.clone() },
         hold: current.hold.clone(),
         stable: current.gates.as_ref().map(|_| StableSpec { spec: None }),
         gates: current
@@ -201,7 +207,8 @@ pub(super) fn rolled_back(
 /// The rollout with which a gated update continues after a change that replaces no task. Clearing it would lose its promotion,
 /// or open its gate.
 pub(super) fn continued_rollout(view: &View, service: &Service, wall: Wall) -> Option<Rollout> {
-    let template = service.active().filter(|_| service.body.gates.is_some())?.template;
+    service.body.gates.as_ref()?;
+    let template = service.active()?.template;
     match &service.rollout {
         Some(rollout) => (rollout.state == RolloutState::Paused).then(|| rollout.resumed(wall)),
         None => (service.fallback.is_some() && view.closed_gate(service).is_some())

@@ -22,7 +22,7 @@ pub(super) fn check_sharing(view: &View, spec: &ServiceSpec) -> Result<(), Comma
         require_feature(view, Feature::Sharing, "a priority, or a constraint on other services,")?;
     }
     if let Some(affinity) =
-        spec.affinities.iter().find(|it| it.is_equality() && spec.replication.is_some())
+        spec.affinities.iter().find(|affinity| affinity.is_equality() && spec.replication.is_some())
     {
         let text = format!(
             "constraint {affinity}: a service with a replicated volume runs where its data is. Let the other service follow it"
@@ -31,7 +31,7 @@ pub(super) fn check_sharing(view: &View, spec: &ServiceSpec) -> Result<(), Comma
     }
     let Some(namespace) = view.access().namespaces.owner(&spec.name) else { return Ok(()) };
     let (name, share) = (&namespace.name, namespace.share);
-    let text = if let Some(priority) = priority.filter(|it| *it > share.max_priority) {
+    let text = if let Some(priority) = priority.filter(|priority| *priority > share.max_priority) {
         format!(
             "label {PRIORITY_LABEL}: namespace {name} allows at most {}. An admin can raise that with `shoal namespace share {name} --max-priority {priority}`",
             share.max_priority
@@ -65,9 +65,11 @@ pub(super) fn check_raised_reservation(
     let others = view
         .services()
         .iter()
-        .filter(|it| it.id != service.id && it.namespace == service.namespace);
+        .filter(|other| other.id != service.id && other.namespace == service.namespace);
     let mut total = Resources::default();
-    for spec in others.filter_map(|it| it.active()).chain([new]).filter(|it| !it.mode.is_job()) {
+    for spec in
+        others.filter_map(|other| other.active()).chain([new]).filter(|spec| !spec.mode.is_job())
+    {
         let count = if spec.mode.is_global() {
             view.cluster().hosts().count() as u64
         } else {
@@ -82,7 +84,10 @@ pub(super) fn check_raised_reservation(
     let exceeds = |of: fn(Resources) -> u64| {
         of(new.reservation) > of(old.reservation) && (1..of(total)).contains(&of(quota))
     };
-    let kind = match (exceeds(|it| it.cpu_milli), exceeds(|it| it.memory_bytes)) {
+    let kind = match (
+        exceeds(|resources| resources.cpu_milli),
+        exceeds(|resources| resources.memory_bytes),
+    ) {
         (true, _) => "CPU",
         (_, true) => "memory",
         _ => return Ok(()),

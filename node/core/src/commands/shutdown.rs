@@ -153,19 +153,24 @@ impl Executor<'_> {
 /// The unfinished slots of this node that have replicated volumes.
 fn slots_with_volumes(view: &View, tasks: &Tasks) -> Vec<SlotId> {
     let unfinished = tasks.slots().iter().filter(|(_, own)| own.outcome.is_none());
-    unfinished.map(|(slot_id, _)| *slot_id).filter(|it| !volumes_at(view, *it).is_empty()).collect()
+    unfinished
+        .map(|(slot_id, _)| *slot_id)
+        .filter(|slot_id| !volumes_at(view, *slot_id).is_empty())
+        .collect()
 }
 
 fn stopping_writers(tasks: &Tasks, volumes: &Volumes) -> impl Iterator<Item = SlotId> {
     // Without an engine nothing can be stopped, so there is nothing to wait for.
     let stopping = tasks.stopping().iter().filter(|_| tasks.engine_ok());
-    stopping.filter(|(task, _)| volumes.has_replicated_volume(**task)).map(|(_, it)| it.slot_id)
+    stopping
+        .filter(|(task, _)| volumes.has_replicated_volume(**task))
+        .map(|(_, stopping)| stopping.slot_id)
 }
 
 /// Describes writes that a standby has yet to receive, and that would exist only here if the host went down now.
 fn unsafe_volumes(env: &Env, tasks: &Tasks, volumes: &Volumes) -> Vec<String> {
     let stopping = stopping_writers(tasks, volumes)
-        .map(|it| format!("{} is stopping", task_name(&env.view, it)));
+        .map(|slot_id| format!("{} is stopping", task_name(&env.view, slot_id)));
     let mut pending: Vec<String> = stopping.collect();
     if !pending.is_empty() || !tasks.engine_ok() {
         return pending;
@@ -202,7 +207,9 @@ fn takeovers_under_way(env: &Env, tasks: &Tasks, shutdown: &Shutdown) -> Vec<Str
     let slot_ids = slot_ids.chain(serving.map(|(slot_id, _)| *slot_id));
     let moving = slot_ids.filter(|slot_id| can_move(env, *slot_id));
     moving
-        .map(|it| format!("{} has not started on another host yet", task_name(&env.view, it)))
+        .map(|slot_id| {
+            format!("{} has not started on another host yet", task_name(&env.view, slot_id))
+        })
         .collect()
 }
 

@@ -24,7 +24,7 @@ pub(super) fn check_start_conditions(
     }
     let dependencies = Dependencies { services: view.services(), draft: Some(spec) };
     if let Some(cycle) =
-        spec.after.iter().find_map(|it| dependencies.find_cycle(spec, it, |_| true))
+        spec.after.iter().find_map(|dependency| dependencies.find_cycle(spec, dependency, |_| true))
     {
         let text =
             format!("label {}: dependency cycle: {}", start_order::LABEL, cycle.join(" -> "));

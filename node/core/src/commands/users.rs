@@ -132,8 +132,10 @@ impl Drafter<'_> {
     /// The ids of a user's grants that are written as `target`, or of the one credential whose id begins with it.
     fn targets(&self, name: &str, target: &str) -> Result<BTreeSet<Digest>, CommandError> {
         let accounts = self.accounts(name)?;
-        let users = || self.users().iter().filter(|(id, _)| accounts.contains(id)).map(|it| it.1);
-        let grants = users().flat_map(|user| &user.grants).filter(|it| it.1.to_string() == target);
+        let users =
+            || self.users().iter().filter(|(id, _)| accounts.contains(id)).map(|account| account.1);
+        let grants =
+            users().flat_map(|user| &user.grants).filter(|grant| grant.1.to_string() == target);
         let grants: BTreeSet<Digest> = grants.map(|(id, _)| *id).collect();
         let credentials = users().flat_map(|user| user.credentials.keys().copied());
         let matches =
@@ -166,8 +168,9 @@ impl Drafter<'_> {
 
     fn redeem(&self, invitation: &SecretHash, certificate: SecretHash, now: Now) -> Drafted {
         let found = self.env.view.access().authenticate(invitation, now.wall);
-        let id =
-            found.filter(|it| it.credential.kind == CredentialKind::Invitation).map(|it| it.id);
+        let id = found
+            .filter(|issued| issued.credential.kind == CredentialKind::Invitation)
+            .map(|issued| issued.id);
         let Some((id, account)) = id.and_then(|id| Some((id, self.users().account_of(id)?))) else {
             let text =
                 "this invitation is used, revoked or expired: ask an admin for `shoal user invite`";
@@ -190,7 +193,7 @@ impl Drafter<'_> {
             return Ok(Vec::new());
         }
         require_feature(&self.env.view, Feature::Users, "the TLS API")?;
-        let serial = current.map_or(1, |it| it.serial.saturating_add(1));
+        let serial = current.map_or(1, |current| current.serial.saturating_add(1));
         let key = key.bytes().to_vec();
         Ok(vec![self.draft_immutable(&UserRecord::Authority { serial, certificate, key })?])
     }

@@ -55,13 +55,15 @@ impl Drafter<'_> {
             return Err(refused(CommandErrorKind::NotFound, format!("get {name}: no such volume")));
         }
         let is_idle = |service: &Service| {
-            idle_users.contains(&service.id) && service.active().is_some_and(|it| it.replicas == 0)
+            idle_users.contains(&service.id)
+                && service.active().is_some_and(|spec| spec.replicas == 0)
         };
         let mounts = |service: &&Service| {
             service.task_template.volume_names().any(|mounted| mounted == name)
                 || service.groups.contains_key(name)
         };
-        let users = self.env.view.services().iter().filter(mounts).filter(|it| !is_idle(it));
+        let users =
+            self.env.view.services().iter().filter(mounts).filter(|service| !is_idle(service));
         let users = Vec::from_iter(users.map(Service::name));
         if !users.is_empty() {
             let text = format!("remove {name}: volume is in use by services: {}", users.join(", "));

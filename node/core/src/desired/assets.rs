@@ -28,8 +28,9 @@ pub const ENCRYPTION_OVERHEAD: usize = 64;
 pub const MAX_SPEC_BYTES: usize = 64 * 1024;
 
 pub(crate) fn asset_of(key: &Key) -> Option<(AssetKind, AssetId)> {
-    let kind =
-        [AssetKind::Secret, AssetKind::Config].into_iter().find(|it| it.record() == key.kind)?;
+    let kind = [AssetKind::Secret, AssetKind::Config]
+        .into_iter()
+        .find(|kind| kind.record() == key.kind)?;
     Some((kind, AssetId(key.id)))
 }
 
@@ -250,7 +251,7 @@ pub(crate) fn users(
             };
             // An update that waits for a gate has no other version to restart its replicas with.
             let is_gated = service.body.gates.is_some() && service.rollout.is_some();
-            let fallback = service.fallback.as_deref().filter(|_| is_gated);
+            let fallback = if is_gated { service.fallback.as_deref() } else { None };
             service.origin.is_none() && (uses(service) || fallback.is_some_and(uses))
         })
         .map(|service| (service.id, service.name()))

@@ -59,8 +59,9 @@ impl Request {
         let spec = service.active()?;
         let attached = spec.networks.iter().map(|attachment| attachment.network);
         let ingress = spec.uses_routing_mesh().then(|| networks.ingress()).flatten();
-        let has_address =
-            |id: &NetworkId| !spec.dnsrr && networks.get(*id).is_some_and(|it| !it.flag("Ingress"));
+        let has_address = |id: &NetworkId| {
+            !spec.dnsrr && networks.get(*id).is_some_and(|network| !network.flag("Ingress"))
+        };
         let addresses = attached.clone().filter(has_address);
         let ports = spec.ingress_ports.iter().filter(|port| port.published != 0);
         let request = Self {
@@ -97,7 +98,8 @@ impl AttachmentIndex {
         }
         displaced.extend(attached.insert_documents(documents, networks));
         for (network, service) in displaced {
-            let address = networks.get(network).and_then(|it| attached.free_address(it, service));
+            let address =
+                networks.get(network).and_then(|network| attached.free_address(network, service));
             attached.taken.extend(address.map(|address| (network, address)));
             attached.virtual_ips.extend(address.map(|address| ((network, service), address)));
         }
@@ -133,12 +135,16 @@ impl AttachmentIndex {
             self.contested |= *self.published.entry(*port).or_insert(id) != id
                 || self.document_ports.contains_key(port);
         }
-        self.routed.extend(request.is_routed.then_some(id));
-        self.with_middlewares.extend(request.has_middlewares.then_some(id));
+        if request.is_routed {
+            self.routed.insert(id);
+        }
+        if request.has_middlewares {
+            self.with_middlewares.insert(id);
+        }
         let mut without = Vec::new();
         for (network, stored) in &request.addresses {
             let usable = |address: &Ipv4Addr| {
-                networks.get(*network).is_some_and(|it| is_usable(it, *address))
+                networks.get(*network).is_some_and(|network| is_usable(network, *address))
             };
             match stored.filter(usable).filter(|address| self.taken.insert((*network, *address))) {
                 Some(address) => drop(self.virtual_ips.insert((*network, id), address)),
@@ -160,7 +166,9 @@ impl AttachmentIndex {
         let mut without = Vec::new();
         let Some(spec) = service.active() else { return without };
         for endpoint in spec.endpoints() {
-            for network in spec.networks.iter().filter_map(|it| networks.get(it.network)) {
+            for network in
+                spec.networks.iter().filter_map(|attachment| networks.get(attachment.network))
+            {
                 let definer =
                     self.endpoints.entry(network.id).or_default().entry(endpoint.name.clone());
                 if *definer.or_insert(service.id) != service.id || endpoint.dnsrr {
@@ -168,9 +176,9 @@ impl AttachmentIndex {
                 }
                 let key = (network.id, endpoint_id(&endpoint.name));
                 let stored = service.body.chosen.endpoint_address(network.id, &endpoint.name);
-                match stored
-                    .filter(|it| is_usable(network, *it) && self.taken.insert((network.id, *it)))
-                {
+                match stored.filter(|address| {
+                    is_usable(network, *address) && self.taken.insert((network.id, *address))
+                }) {
                     Some(address) => drop(self.virtual_ips.insert(key, address)),
                     None => without.push(key),
                 }
@@ -190,8 +198,9 @@ impl AttachmentIndex {
             let Some(network) = networks.get(endpoint.network) else { continue };
             if endpoint.has_virtual_ip() {
                 let key = (network.id, endpoint_id(&document.name));
-                let is_granted =
-                    |it: &Ipv4Addr| is_usable(network, *it) && self.taken.insert((network.id, *it));
+                let is_granted = |address: &Ipv4Addr| {
+                    is_usable(network, *address) && self.taken.insert((network.id, *address))
+                };
                 match endpoint.address.filter(is_granted) {
                     Some(address) => drop(self.virtual_ips.insert(key, address)),
                     None => without.push(key),
@@ -396,7 +405,7 @@ mod tests {
                     let namesakes = services.iter().filter(|other| other.name() == service.name());
                     let oldest = namesakes.min_by_key(|other| other.created).map(|other| other.id);
                     prop_assert!(service.spec.is_ok());
-                    prop_assert_eq!(services.named(service.name()).map(|it| it.id), oldest);
+                    prop_assert_eq!(services.named(service.name()).map(|named| named.id), oldest);
                     prop_assert_eq!(service.shadowed_by, oldest.filter(|id| *id != service.id));
                 }
             }

@@ -62,7 +62,9 @@ pub(crate) struct Measurements {
 
 impl Measurements {
     pub(crate) fn read(registers: &Registers, id: u128) -> Self {
-        let body = registers.get(&Key { kind: Kind::Volume, id }).and_then(|it| it.body.as_deref());
+        let body = registers
+            .get(&Key { kind: Kind::Volume, id })
+            .and_then(|record| record.body.as_deref());
         body.and_then(|body| serde_json::from_slice(body).ok()).unwrap_or_default()
     }
 }

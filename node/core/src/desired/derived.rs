@@ -70,13 +70,14 @@ pub(crate) enum PredeployState {
 impl Service {
     /// The version that a task of this template belongs to: the fallback, or else the current one.
     pub(crate) fn version_of(&self, template: TemplateId) -> &Self {
-        let has_template = |it: &&Self| it.active().is_some_and(|spec| spec.template == template);
+        let has_template =
+            |version: &&Self| version.active().is_some_and(|spec| spec.template == template);
         self.fallback.as_deref().filter(has_template).unwrap_or(self)
     }
 
     /// Whether the service's current template has a canary that was not promoted yet.
     pub(crate) fn awaits_promotion(&self) -> bool {
-        self.has_canary() && !self.rollout.as_ref().is_some_and(|it| it.is_promoted)
+        self.has_canary() && !self.rollout.as_ref().is_some_and(|rollout| rollout.is_promoted)
     }
 
     fn has_canary(&self) -> bool {
@@ -90,7 +91,9 @@ impl Service {
         let is_updating = match &self.rollout {
             Some(rollout) => rollout.is_pending_update(),
             // The rollout's record may not have arrived yet, unless a later update has cleared it.
-            None => self.body.gates.is_some() && self.noop_update.is_none_or(|it| it < stored),
+            None => {
+                self.body.gates.is_some() && self.noop_update.is_none_or(|updated| updated < stored)
+            }
         };
         let spec = self.spec.as_ref().ok().filter(|spec| is_updating && !spec.mode.is_job())?;
         let (stable, auth) = self.body.stable_spec()?;
@@ -108,7 +111,9 @@ impl Service {
             old.template != spec.template
                 && (&old.local_volumes, &old.replication)
                     == (&spec.local_volumes, &spec.replication)
-                && ![old, spec].iter().any(|it| it.restart.condition == RestartCondition::Never)
+                && ![old, spec]
+                    .iter()
+                    .any(|version| version.restart.condition == RestartCondition::Never)
         };
         fallback.active().is_some_and(is_usable).then_some(fallback)
     }
@@ -201,15 +206,18 @@ pub(crate) fn derived_spec(json: &Value, origin: &ServiceSpec, kind: Derived) ->
     let listed = [&task["Networks"], &json["Networks"]]
         .into_iter()
         .filter_map(Value::as_array)
-        .find(|it| !it.is_empty());
+        .find(|networks| !networks.is_empty());
     let attach = |network: &Value| {
         let aliases = network["Aliases"].as_array().into_iter().flatten().filter_map(Value::as_str);
-        json!({ "Target": network["Target"], "Aliases": Vec::from_iter(aliases.map(|it| kind.name(it))) })
+        json!({ "Target": network["Target"], "Aliases": Vec::from_iter(aliases.map(|alias| kind.name(alias))) })
     };
     task["Networks"] = listed.into_iter().flatten().map(attach).collect();
     let default = if kind == Derived::Predeploy { "majority" } else { "available" };
-    let partition =
-        origin.submitted.label(PARTITION_LABEL).filter(|it| !it.is_empty()).unwrap_or(default);
+    let partition = origin
+        .submitted
+        .label(PARTITION_LABEL)
+        .filter(|value| !value.is_empty())
+        .unwrap_or(default);
     json!({
         "Name": kind.name(&origin.name),
         "Labels": { PARTITION_LABEL: partition },

@@ -111,7 +111,7 @@ impl Documents {
         record: Option<&Record>,
     ) -> [Option<Arc<Document>>; 2] {
         let before = self.names.remove(&id).and_then(|name| self.by_name.remove(&name));
-        before.iter().for_each(|it| _ = self.defining.remove(&(it.created, id)));
+        before.iter().for_each(|document| _ = self.defining.remove(&(document.created, id)));
         let after = record.and_then(Document::read).map(Arc::new);
         if let Some(document) = &after {
             self.names.insert(id, document.name.clone());

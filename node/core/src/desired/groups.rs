@@ -82,7 +82,10 @@ struct VolumeUser<'a> {
 impl<'a> VolumeUser<'a> {
     /// At first `follows` lists all named local volumes.
     fn of(service: &'a Service) -> Option<Self> {
-        let spec = service.declared.as_deref().filter(|_| service.shadowed_by.is_none())?;
+        if service.shadowed_by.is_some() {
+            return None;
+        }
+        let spec = service.declared.as_deref()?;
         // A service without replicas keeps its volumes in the group, so that they are in place when it is scaled up.
         let slots = match spec.mode {
             Mode::Replicated => spec.gaps.slots(spec.replicas.max(1)).collect(),

@@ -1,5 +1,6 @@
 //! The desired state: read-only, typed views of the registers.
 
+pub mod address_pools;
 pub mod assets;
 pub(crate) mod attached;
 pub(crate) mod completions;
@@ -11,7 +12,6 @@ pub(crate) mod groups;
 pub(crate) mod job;
 pub mod local_networks;
 pub mod networks;
-pub mod pools;
 pub(crate) mod rollout;
 pub mod schedule;
 pub(crate) mod service_index;

@@ -17,9 +17,9 @@ use serde_json::{Value, json};
 use shoal_model::io::network::config::Subnet;
 use shoal_model::subnet::BlockLayout;
 
+use crate::desired::address_pools::SubnetPools;
 use crate::desired::encryption;
 use crate::desired::local_networks::{LocalNetwork, is_engine_local};
-use crate::desired::pools::SubnetPools;
 
 /// The built-in ingress network, to which services with ingress ports are attached. It exists implicitly, until a
 /// user-defined ingress network replaces it.
@@ -303,7 +303,9 @@ impl Networks {
 
     /// Returns the subnet of the built-in ingress network, and whether it is encrypted.
     pub(crate) fn builtin_ingress(&self) -> (Subnet, bool) {
-        self.stored_ingress.as_ref().map_or((INGRESS_SUBNET, false), |it| (it.subnet, it.encrypted))
+        self.stored_ingress
+            .as_ref()
+            .map_or((INGRESS_SUBNET, false), |ingress| (ingress.subnet, ingress.encrypted))
     }
 
     /// Returns the networks that overlap a subnet.
@@ -326,7 +328,7 @@ impl Networks {
         let inside =
             |range: Subnet, ip: &IpAddr| matches!(ip, IpAddr::V4(ip) if range.contains(*ip));
         let candidates = SubnetPools::subnets(pools, wide, hash)
-            .filter(|range| !avoid.is_some_and(|it| it.overlaps(*range)));
+            .filter(|range| !avoid.is_some_and(|avoided| avoided.overlaps(*range)));
         let mut free = candidates.filter(|range| self.overlapping(*range).next().is_none());
         free.find(|range| !hosts.iter().any(|ip| inside(*range, ip)))
     }

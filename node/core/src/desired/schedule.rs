@@ -41,7 +41,10 @@ impl TickRecord {
 
     /// Decodes a record. `None` if it is of another kind.
     pub fn of(record: &Record) -> Option<Self> {
-        let body = record.body.as_deref().filter(|_| record.key.kind == Kind::Scale)?;
+        if record.key.kind != Kind::Scale {
+            return None;
+        }
+        let body = record.body.as_deref()?;
         serde_json::from_slice(body).ok()
     }
 

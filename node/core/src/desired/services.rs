@@ -85,7 +85,7 @@ impl Service {
         if let Ok(spec) = &mut spec {
             body.chosen.fill(&mut spec.ingress_ports);
             let is_explicit = submitted.label(PARTITION_LABEL).is_some();
-            let decided = body.partition.as_deref().filter(|_| !is_explicit);
+            let decided = if is_explicit { None } else { body.partition.as_deref() };
             spec.partition = decided.and_then(Partition::from_name).unwrap_or(spec.partition);
             spec.replicas = replicas.unwrap_or(spec.replicas);
         }
@@ -158,7 +158,8 @@ impl Service {
 
     /// The priority, within the limit of the service's namespace.
     pub(crate) fn priority(&self) -> i32 {
-        let max = self.namespace.as_ref().map_or(i32::MAX, |it| it.share.max_priority);
+        let max =
+            self.namespace.as_ref().map_or(i32::MAX, |namespace| namespace.share.max_priority);
         self.spec.as_ref().ok().and_then(|spec| spec.priority).unwrap_or(0).min(max)
     }
 
@@ -252,10 +253,13 @@ impl Service {
         if spec.mode.is_job() {
             let body = self.body.job.unwrap_or_default();
             let ticks = registers.get(&TickRecord::key(self.id));
-            let state = spec.schedule.as_ref().and_then(|it| ScheduleState::new(it, body, ticks));
+            let state = spec
+                .schedule
+                .as_ref()
+                .and_then(|schedule| ScheduleState::new(schedule, body, ticks));
             let unscheduled = (spec.template, JobBody { is_idle: false, ..body });
             let (template, body) =
-                state.as_ref().map_or(unscheduled, |it| (it.template(), it.execution));
+                state.as_ref().map_or(unscheduled, |state| (state.template(), state.execution));
             spec.template = template.of_iteration(body.iteration);
             let ended = FinishedSlots::of(registers, self.id, spec.template);
             let mut job = Job::new(spec, body, ended, state);
@@ -303,7 +307,7 @@ impl Services {
     ) -> BTreeSet<ServiceId> {
         let (mut had_volumes, mut names) = (false, BTreeSet::new());
         let origin = |id: &ServiceId| {
-            self.get(*id).and_then(|it| it.origin).map_or(*id, |(origin, _)| origin)
+            self.get(*id).and_then(|service| service.origin).map_or(*id, |(origin, _)| origin)
         };
         let mut changed: BTreeSet<ServiceId> = ids.iter().map(origin).collect();
         for id in &changed {
@@ -331,7 +335,9 @@ impl Services {
     /// Returns the services that must be read again.
     pub(crate) fn set_namespaces(&mut self, namespaces: Namespaces) -> Vec<ServiceId> {
         self.namespaces = namespaces;
-        let differs = |it: &&Service| it.namespace.as_ref() != self.namespaces.owner(it.name());
+        let differs = |service: &&Service| {
+            service.namespace.as_ref() != self.namespaces.owner(service.name())
+        };
         self.iter().filter(differs).map(|service| service.id).collect()
     }
 
@@ -376,7 +382,7 @@ impl Services {
     ) {
         let mut names = BTreeSet::new();
         for id in Derived::ALL.map(|kind| kind.id(id)) {
-            if self.get(id).is_some_and(|it| it.origin.is_some())
+            if self.get(id).is_some_and(|service| service.origin.is_some())
                 && let Some(old) = self.all.remove(&id)
             {
                 self.index.set(&old, false);
@@ -384,8 +390,10 @@ impl Services {
                 changed.insert(id);
             }
         }
-        let gated = self.all.get_mut(&id).filter(|it| it.body.gates.is_some());
-        let all = gated.map(|it| derived::derive(Arc::make_mut(it), registers)).unwrap_or_default();
+        let gated = self.all.get_mut(&id).filter(|service| service.body.gates.is_some());
+        let all = gated
+            .map(|service| derived::derive(Arc::make_mut(service), registers))
+            .unwrap_or_default();
         for service in all {
             names.insert(service.name().to_owned());
             changed.insert(service.id);
@@ -403,8 +411,9 @@ impl Services {
     /// Returns the services whose groups changed.
     fn resolve_groups(&mut self, registers: &Registers) -> Vec<ServiceId> {
         let mut memberships = groups::resolve(self.volume_users(), registers);
-        let changes =
-            |id: &ServiceId| self.all.get_mut(id).is_some_and(|it| it.join(memberships.remove(id)));
+        let changes = |id: &ServiceId| {
+            self.all.get_mut(id).is_some_and(|service| service.join(memberships.remove(id)))
+        };
         self.index.volume_users.iter().copied().filter(changes).collect()
     }
 
@@ -522,7 +531,7 @@ fn read_service(
         // display it and wait for it forever.
         .filter(|rollout| template == Some(rollout.template));
     // A job's ticks do not change its version, or they would make concurrent updates fail.
-    let scale = scale.filter(|_| service.body.job.is_none());
+    let scale = if service.body.job.is_none() { scale } else { None };
     let stamp = record
         .stamp
         .max(scale.map(|r| r.stamp).unwrap_or_default())

@@ -62,7 +62,7 @@ impl<'a> Dependencies<'a> {
     pub(crate) fn ignored_cycle(&self, service: &'a Service, name: &str) -> Option<Vec<&'a str>> {
         let is_older = |other: &str| {
             let other = self.services.named(other);
-            other.is_some_and(|it| (it.created, it.id) < (service.created, service.id))
+            other.is_some_and(|other| (other.created, other.id) < (service.created, service.id))
         };
         self.find_cycle(service.active()?, name, is_older)
     }

@@ -99,10 +99,10 @@ impl Trust {
             }
         }
         let superseded: BTreeSet<Digest> =
-            rotations.values().flat_map(|it| it.supersedes.iter().copied()).collect();
+            rotations.values().flat_map(|rotation| rotation.supersedes.iter().copied()).collect();
         (trust.superseded, trust.heads) =
-            rotations.into_values().partition(|it| superseded.contains(&it.id()));
-        trust.superseded.sort_by_key(|it| std::cmp::Reverse(it.generation));
+            rotations.into_values().partition(|rotation| superseded.contains(&rotation.id()));
+        trust.superseded.sort_by_key(|rotation| std::cmp::Reverse(rotation.generation));
         trust
     }
 
@@ -141,7 +141,10 @@ impl Trust {
             v: 1,
             secret: secret.bytes().to_vec(),
             since_ms,
-            generation: earlier().map(|it| it.generation.saturating_add(1)).max().unwrap_or(1),
+            generation: earlier()
+                .map(|rotation| rotation.generation.saturating_add(1))
+                .max()
+                .unwrap_or(1),
             supersedes: earlier().map(Rotation::id).collect(),
             members,
             revokes,

@@ -70,7 +70,7 @@ impl WriterTerm {
         epoch: u64,
         wall: Wall,
     ) -> Self {
-        if let Some(same) = before.filter(|it| (it.writer, it.epoch) == (writer, epoch)) {
+        if let Some(same) = before.filter(|term| (term.writer, term.epoch) == (writer, epoch)) {
             return same.clone();
         }
         let mut term = Self {
@@ -79,12 +79,12 @@ impl WriterTerm {
             writer,
             epoch,
             since_ms: wall.0,
-            copies: before.map(|it| &it.copies | &it.in_sync).unwrap_or_default(),
-            in_sync: before.map(|it| it.in_sync.clone()).unwrap_or_default(),
-            gaps: before.map(|it| it.gaps.clone()).unwrap_or_default(),
+            copies: before.map(|term| &term.copies | &term.in_sync).unwrap_or_default(),
+            in_sync: before.map(|term| term.in_sync.clone()).unwrap_or_default(),
+            gaps: before.map(|term| term.gaps.clone()).unwrap_or_default(),
             known_epochs: Self::known_after(before, epoch),
-            group: before.map(|it| it.group.clone()).unwrap_or_default(),
-            joined: before.map(|it| it.joined.clone()).unwrap_or_default(),
+            group: before.map(|term| term.group.clone()).unwrap_or_default(),
+            joined: before.map(|term| term.joined.clone()).unwrap_or_default(),
             missing: false,
             removed: false,
         };
@@ -96,17 +96,18 @@ impl WriterTerm {
 
     /// Records which earlier data this term starts from. A host that has more keeps it as a conflict copy.
     pub(crate) fn continue_from(&mut self, before: Option<&Self>, origin: Origin) {
-        let writer = before.map(|it| it.writer).or(origin.source).unwrap_or(self.writer);
+        let writer = before.map(|term| term.writer).or(origin.source).unwrap_or(self.writer);
         let base = origin.base.unwrap_or_default();
         let skipped: Vec<u64> = self
             .known_epochs
             .iter()
             .copied()
-            .filter(|it| *it > base.epoch && *it != self.epoch)
+            .filter(|known| *known > base.epoch && *known != self.epoch)
             .collect();
         // The record of the base's term was overwritten, so it is unknown how much of the recorded term the base contains.
-        let unrelated =
-            before.map(|it| it.epoch).filter(|it| *it < base.epoch && *it != self.epoch);
+        let unrelated = before
+            .map(|term| term.epoch)
+            .filter(|earlier| *earlier < base.epoch && *earlier != self.epoch);
         for epoch in skipped.into_iter().chain(unrelated) {
             let writer = self.gaps.get(&epoch).map_or(writer, |gap| gap.writer);
             self.record_gap(epoch, HistoryGap { writer, after: 0 });
@@ -125,7 +126,9 @@ impl WriterTerm {
 
     /// No standby is in sync with a group that has grown.
     pub(crate) fn set_group(&mut self, volumes: &[String]) {
-        for added in volumes.iter().filter(|it| **it != self.volume && !self.group.contains(it)) {
+        for added in
+            volumes.iter().filter(|other| **other != self.volume && !self.group.contains(other))
+        {
             self.in_sync.clear();
             self.joined.insert(added.clone(), self.epoch);
         }
@@ -216,15 +219,15 @@ impl WriterTerms {
     /// Decodes a `Kind::Volume` register again after it changed.
     pub(crate) fn refresh(&mut self, id: u128, registers: &Registers) {
         let record = registers.get(&Key { kind: Kind::Volume, id });
-        self.set(id, record.and_then(|it| Some((it.stamp, WriterTerm::of(it)?))));
+        self.set(id, record.and_then(|record| Some((record.stamp, WriterTerm::of(record)?))));
     }
 
     fn set(&mut self, id: u128, stored: Option<(Stamp, WriterTerm)>) {
         let before = self.stored.remove(&id);
         let groups = before.iter().chain(&stored).flat_map(|(_, term)| &term.group);
         let affected: BTreeSet<u128> =
-            groups.map(|it| WriterTerm::key(it).id).chain([id]).collect();
-        self.stored.extend(stored.map(|it| (id, it)));
+            groups.map(|volume| WriterTerm::key(volume).id).chain([id]).collect();
+        self.stored.extend(stored.map(|entry| (id, entry)));
         for id in affected {
             match self.effective_term(id) {
                 Some(term) => self.effective.insert(id, term),
@@ -235,10 +238,11 @@ impl WriterTerms {
 
     fn effective_term(&self, id: u128) -> Option<WriterTerm> {
         let (stamp, own) = self.stored.get(&id)?;
-        let group = own.group.iter().filter_map(|it| self.stored.get(&WriterTerm::key(it).id));
+        let group =
+            own.group.iter().filter_map(|volume| self.stored.get(&WriterTerm::key(volume).id));
         let later = group.filter(|(other, term)| other > stamp && own.is_replicated_with(term));
         let latest = later.max_by_key(|(stamp, _)| *stamp).map(|(_, term)| term);
-        let other_term = latest.filter(|it| (it.writer, it.epoch) != (own.writer, own.epoch));
+        let other_term = latest.filter(|term| (term.writer, term.epoch) != (own.writer, own.epoch));
         Some(WriterTerm { volume: own.volume.clone(), ..other_term.unwrap_or(own).clone() })
     }
 
@@ -261,8 +265,9 @@ impl WriterTerms {
     /// Whether the record is a term that has lost against another term of its volume.
     pub(crate) fn is_superseded(&self, record: &Record) -> bool {
         let current =
-            self.effective.get(&record.key.id).filter(|_| record.key.kind == Kind::Volume);
-        let Some((current, term)) = current.and_then(|it| Some((it, WriterTerm::of(record)?)))
+            if record.key.kind == Kind::Volume { self.effective.get(&record.key.id) } else { None };
+        let Some((current, term)) =
+            current.and_then(|current| Some((current, WriterTerm::of(record)?)))
         else {
             return false;
         };

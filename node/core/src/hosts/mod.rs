@@ -109,7 +109,7 @@ impl ProvisionerState {
         }
         self.members_changed_at = Some(env.view.member_state_changed_at());
         let all_support = env.view.members().lacking(Feature::HostProvisioning).is_empty();
-        let provisioner = provisioner(&env.view).filter(|_| all_support);
+        let provisioner = if all_support { provisioner(&env.view) } else { None };
         let Some(provisioner) = provisioner else {
             self.emit_host_lists(env, None);
             // Keep polling: a capable member may still be in its initial sync, or others may need an upgrade.

@@ -85,7 +85,9 @@ impl ProvisionPolicy {
         ];
         let largest =
             reasons.into_iter().filter(|(due, ..)| *due).max_by_key(|(_, hosts, _)| *hosts);
-        if let Some((_, hosts, reason)) = largest.filter(|_| headroom > 0) {
+        if let Some((_, hosts, reason)) = largest
+            && headroom > 0
+        {
             *self = Self::default();
             return Some(ProvisionDecision::Provision { hosts: hosts.min(headroom), reason });
         }
@@ -95,9 +97,12 @@ impl ProvisionPolicy {
         });
         let may_shrink =
             status.stable && status.incoming == 0 && status.existing > pool.min && light;
-        let spare = status.capacity.surplus.filter(|_| may_shrink && pending.is_none());
+        let spare = if may_shrink && pending.is_none() { status.capacity.surplus } else { None };
         let idle = track(&mut self.idle, spare.is_some(), at);
-        let host = spare.filter(|_| long(idle, pool.scale_down_delay))?;
+        if !long(idle, pool.scale_down_delay) {
+            return None;
+        }
+        let host = spare?;
         *self = Self::default();
         let reason = format!("one host has been surplus for {}", pool.scale_down_delay);
         Some(ProvisionDecision::Deprovision { host, reason })

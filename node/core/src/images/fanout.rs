@@ -171,8 +171,9 @@ mod tests {
             trackers[source].on_started(LAYER, to, now);
             trackers[source].on_finished(LAYER, to, true, now);
         }
-        let decisions =
-            Vec::from_iter(trackers.iter_mut().map(|it| it.decide(LAYER, NodeId(9), now)));
+        let decisions = Vec::from_iter(
+            trackers.iter_mut().map(|tracker| tracker.decide(LAYER, NodeId(9), now)),
+        );
         assert!(decisions.contains(&UploadDecision::Serve), "{decisions:?}");
     }
 

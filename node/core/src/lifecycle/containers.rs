@@ -70,7 +70,7 @@ pub fn supervise(
                 .sidecars
                 .iter()
                 .enumerate()
-                .filter(|(_, it)| **it == AuxiliaryState::Running);
+                .filter(|(_, state)| **state == AuxiliaryState::Running);
             let steps: Vec<Step> = running.map(|(index, _)| Step::StopSidecar(index)).collect();
             if !steps.is_empty() {
                 wait(

@@ -102,7 +102,8 @@ impl Prober {
     /// Begins a step, or the first later one that the task has.
     fn enter(&mut self, progress: Progress, at: Instant) {
         let Lifecycle { post_start, startup, readiness, liveness, .. } = &*self.lifecycle;
-        let delay = |probe: &Option<Probe>| probe.as_ref().map_or(Millis::ZERO, |it| it.delay);
+        let delay =
+            |probe: &Option<Probe>| probe.as_ref().map_or(Millis::ZERO, |probe| probe.delay);
         let (awaited, delay_before) = match progress {
             Progress::Hook if post_start.is_none() => return self.enter(Progress::Startup, at),
             Progress::Hook => (Some("post-start hook"), Millis::ZERO),
@@ -113,7 +114,8 @@ impl Prober {
             Progress::Unready => (Some("readiness probe"), Millis::ZERO),
             Progress::Ready => (None, Millis::ZERO),
         };
-        let first_liveness = liveness.as_ref().map_or(Millis::ZERO, |it| it.delay.max(it.period));
+        let first_liveness =
+            liveness.as_ref().map_or(Millis::ZERO, |probe| probe.delay.max(probe.period));
         self.liveness = Streak { due: at + first_liveness, ..Streak::default() };
         self.gate = Streak { due: at + delay_before, ..Streak::default() };
         self.problem = awaited.map(|name| Problem::Unready(format!("waiting for its {name}")));

@@ -70,7 +70,7 @@ impl Networking {
 
     /// Whether one of the task's networks has neither a free address on this node nor a block left to allocate.
     pub(crate) fn has_no_address_for(&self, env: &Env, task_spec: &TaskSpec) -> bool {
-        let ingress = env.view.networks().ingress().filter(|_| task_spec.published);
+        let ingress = if task_spec.published { env.view.networks().ingress() } else { None };
         let required = task_spec.networks.iter().copied().chain(ingress.map(|network| network.id));
         let mut full = required.filter(|id| self.exhausted.contains_key(id));
         full.any(|id| self.pool(env, id).map_or(true, |pool| pool.free.is_empty()))

@@ -82,7 +82,7 @@ impl Networking {
         let network = env.view.networks().get(id)?;
         let engine = self.engine_network(&env.view, id)?;
         let is_ingress = network.flag("Ingress");
-        let on = env.view.attached().by_network.get(&id).filter(|_| !is_ingress);
+        let on = if is_ingress { None } else { env.view.attached().by_network.get(&id) };
         let services = on.into_iter().flatten().filter_map(|service| {
             let service = env.view.services().get(*service)?;
             Some((service.id, config_for_service(env, id, service)?))
@@ -117,8 +117,10 @@ fn config_for_peers(env: &Env, id: NetworkId) -> BTreeMap<NodeId, Peer> {
             let first = blocks.first().filter(|block| block.since.is_some());
             let gateway = first.and_then(|block| network.layout.gateway(block.index));
             let wireguard = env.view.wireguards().get(node).copied();
-            let compact_packets =
-                member.profile.as_ref().is_some_and(|it| it.supports(Feature::CompactPackets));
+            let compact_packets = member
+                .profile
+                .as_ref()
+                .is_some_and(|profile| profile.supports(Feature::CompactPackets));
             Some((*node, Peer { address, gateway, wireguard, compact_packets }))
         })
         .collect()
@@ -127,7 +129,8 @@ fn config_for_peers(env: &Env, id: NetworkId) -> BTreeMap<NodeId, Peer> {
 fn config_for_service(env: &Env, id: NetworkId, service: &Service) -> Option<AttachedService> {
     let spec = service.active()?;
     let attachment = spec.networks.iter().find(|attachment| attachment.network == id)?;
-    let is_internal = |id| env.view.networks().get(id).is_some_and(|it| it.flag("Internal"));
+    let is_internal =
+        |id| env.view.networks().get(id).is_some_and(|network| network.flag("Internal"));
     let is_external = spec.networks.iter().any(|other| !is_internal(other.network));
     let owner =
         env.view.networks().name_of(id).and_then(|name| env.view.access().namespaces.owner(name));
@@ -148,21 +151,22 @@ fn config_for_endpoints(env: &Env, network: NetworkId) -> Vec<AttachedEndpoint> 
     let (attached, services) = (env.view.attached(), env.view.services());
     let endpoint = |(name, definer): (&str, ServiceId)| {
         let definer = services.get(definer)?;
-        let endpoint = definer.active()?.endpoints().iter().find(|it| it.name == name)?;
+        let endpoint =
+            definer.active()?.endpoints().iter().find(|endpoint| endpoint.name == name)?;
         // A label must not let another team's service take the traffic.
-        let is_selected = |it: &&Service| {
-            it.origin.is_none()
-                && (&it.namespace, it.pool()) == (&definer.namespace, definer.pool())
-                && endpoint.selects(&it.submitted.labels)
+        let is_selected = |service: &&Service| {
+            service.origin.is_none()
+                && (&service.namespace, service.pool()) == (&definer.namespace, definer.pool())
+                && endpoint.selects(&service.submitted.labels)
         };
         let on = attached.by_network.get(&network)?.iter().filter_map(|id| services.get(*id));
         let backends: Vec<_> =
-            on.filter(is_selected).flat_map(|it| backends(env, network, it)).collect();
-        let ports = endpoint.ports.iter().map(|it| MappedPort {
+            on.filter(is_selected).flat_map(|service| backends(env, network, service)).collect();
+        let ports = endpoint.ports.iter().map(|port| MappedPort {
             name: String::new(),
-            protocol: it.protocol,
-            port: it.published,
-            target: it.target,
+            protocol: port.protocol,
+            port: port.published,
+            target: port.target,
             backends: backends.clone(),
         });
         Some(AttachedEndpoint {
@@ -193,7 +197,7 @@ fn config_for_ports(env: &Env, ingress: NetworkId) -> Vec<Ingress> {
                 target: port.target,
                 prefer_local: spec.prefer_local,
                 on_other_networks: !spec.networks.is_empty(),
-                proxy: spec.proxy.filter(|_| *protocol == Protocol::Tcp),
+                proxy: if *protocol == Protocol::Tcp { spec.proxy } else { None },
                 backends: backends(env, ingress, service),
             })
         })
@@ -242,7 +246,9 @@ pub(super) fn backends(env: &Env, network: NetworkId, service: &Service) -> Vec<
     if let Some(suspect) = env.view.suspect()
         && backends.iter().any(|backend| backend.ready && backend.node != suspect)
     {
-        for backend in backends.iter_mut().filter(|it| it.ready && it.node == suspect) {
+        for backend in
+            backends.iter_mut().filter(|backend| backend.ready && backend.node == suspect)
+        {
             (backend.ready, backend.draining) = (false, true);
         }
     }

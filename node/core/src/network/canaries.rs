@@ -21,8 +21,9 @@ pub(super) fn add_canaries(
     let is_blue_green = service
         .active()
         .and_then(|spec| spec.canary())
-        .is_some_and(|it| it.traffic == CanaryTraffic::None);
-    let serving = view.canary_of(service).filter(|_| !is_blue_green || !service.awaits_promotion());
+        .is_some_and(|canary| canary.traffic == CanaryTraffic::None);
+    let serving =
+        if !is_blue_green || !service.awaits_promotion() { view.canary_of(service) } else { None };
     // The errors of a superseded release must not count against this one.
     let current: Vec<_> = serving
         .into_iter()
@@ -34,8 +35,8 @@ pub(super) fn add_canaries(
                 .map(|task| task.id)
         })
         .collect();
-    canaries.iter_mut().filter(|it| !current.contains(&it.task)).for_each(drain);
-    if is_blue_green && canaries.iter().any(|it| it.ready) {
+    canaries.iter_mut().filter(|backend| !current.contains(&backend.task)).for_each(drain);
+    if is_blue_green && canaries.iter().any(|backend| backend.ready) {
         backends.iter_mut().for_each(drain);
     }
     backends.append(&mut canaries);
@@ -43,9 +44,13 @@ pub(super) fn add_canaries(
 
 /// The canary's share of the HTTP requests, if it has a ready replica and is not promoted yet.
 pub(super) fn split(service: &Service, backends: &[Backend]) -> Option<CanarySplit> {
-    let traffic = service.active().filter(|_| service.awaits_promotion())?.canary()?.traffic;
-    let ready =
-        |is_canary| backends.iter().filter(|it| it.ready && it.is_canary == is_canary).count();
+    if !service.awaits_promotion() {
+        return None;
+    }
+    let traffic = service.active()?.canary()?.traffic;
+    let ready = |is_canary| {
+        backends.iter().filter(|backend| backend.ready && backend.is_canary == is_canary).count()
+    };
     let (stable, canary) = (ready(false), ready(true));
     let share = match traffic {
         _ if canary == 0 => return None,

@@ -55,9 +55,12 @@ pub(super) fn add_documents(view: &View, config: &mut DesiredNetworkConfig) {
         resolved.insert(&document.name, (attached, selected.first().map(|(service, _)| *service)));
     }
     for (document, routes) in view.documents().routing() {
-        config
-            .routes
-            .extend(document.routes.iter().map(|it| route(view, document, routes, it, &resolved)));
+        config.routes.extend(
+            document
+                .routes
+                .iter()
+                .map(|declared| route(view, document, routes, declared, &resolved)),
+        );
     }
 }
 
@@ -71,8 +74,10 @@ fn select<'a>(
     let mut selected = Vec::new();
     for (id, attached) in &network.services {
         // A label must not let another team's service take the traffic.
-        let is_candidate = |it: &&Service| {
-            it.origin.is_none() && it.namespace.as_ref() == namespace && it.pool().is_none()
+        let is_candidate = |service: &&Service| {
+            service.origin.is_none()
+                && service.namespace.as_ref() == namespace
+                && service.pool().is_none()
         };
         let Some(service) = view.services().get(*id).filter(is_candidate) else { continue };
         let matches = |version: &Service| endpoint.selects(&version.submitted.labels);
@@ -106,7 +111,7 @@ fn map_port(port: &EndpointPort, selected: &[Selected]) -> MappedPort {
             by_target.entry(target).or_default().push(backend.clone());
         }
     }
-    let ready = |backends: &[Backend]| backends.iter().filter(|it| it.ready).count();
+    let ready = |backends: &[Backend]| backends.iter().filter(|backend| backend.ready).count();
     let largest = by_target.into_iter().min_by_key(|(_, backends)| Reverse(ready(backends)));
     let (target, backends) = largest.unwrap_or((port.port, Vec::new()));
     MappedPort {
@@ -128,13 +133,14 @@ fn route(
 ) -> ServiceRoute {
     let found = routes.targets.get(&route.name).and_then(|target| {
         let (endpoint, service) = endpoints.get(target.endpoint.as_str())?;
-        let mut ports = endpoint.ports.iter().filter(|it| it.protocol == Protocol::Tcp);
+        let mut ports = endpoint.ports.iter().filter(|port| port.protocol == Protocol::Tcp);
         Some((
-            ports.find(|it| it.name == target.port || it.port.to_string() == target.port)?,
+            ports.find(|port| port.name == target.port || port.port.to_string() == target.port)?,
             (*service)?,
         ))
     });
-    let id: ServiceId = found.map_or_else(|| endpoint_id(&document.name), |(_, it)| it.id);
+    let id: ServiceId =
+        found.map_or_else(|| endpoint_id(&document.name), |(_, endpoint)| endpoint.id);
     ServiceRoute {
         service: id,
         name: found.map_or(document.name.as_str(), |(_, service)| service.name()).to_owned(),

@@ -32,8 +32,10 @@ pub fn addresses(
     rotation: u64,
 ) -> Option<Vec<Ipv4Addr>> {
     let name = name.strip_suffix('.').unwrap_or(name).to_ascii_lowercase();
-    let task =
-        config.networks.get(&network).and_then(|it| local_task(it, |one| one.address == from));
+    let task = config
+        .networks
+        .get(&network)
+        .and_then(|network| local_task(network, |one| one.address == from));
     let mut known = false;
     let mut found = Vec::new();
     for (id, net) in networks_of(config, network, from) {
@@ -63,8 +65,9 @@ pub fn alias_of<'a>(
     name: &str,
 ) -> Option<&'a str> {
     let name = name.strip_suffix('.').unwrap_or(name);
-    let mut endpoints = networks_of(config, network, from).flat_map(|(_, it)| &it.endpoints);
-    endpoints.find(|it| it.name.eq_ignore_ascii_case(name))?.alias_of.as_deref()
+    let mut endpoints =
+        networks_of(config, network, from).flat_map(|(_, network)| &network.endpoints);
+    endpoints.find(|endpoint| endpoint.name.eq_ignore_ascii_case(name))?.alias_of.as_deref()
 }
 
 /// The names and ports in the SRV records of `_PORT._PROTOCOL.ENDPOINT`, or of all ports of `ENDPOINT`. Returns `None` if
@@ -77,18 +80,19 @@ pub fn service_records(
     name: &str,
 ) -> Option<Vec<(String, u16)>> {
     let name = name.strip_suffix('.').unwrap_or(name).to_ascii_lowercase();
-    let mut endpoints = networks_of(config, network, from).flat_map(|(_, it)| &it.endpoints);
+    let mut endpoints =
+        networks_of(config, network, from).flat_map(|(_, network)| &network.endpoints);
     endpoints.find_map(|endpoint| {
         let prefix = name.strip_suffix(&endpoint.name)?;
-        let ports = endpoint.ports.iter().filter(|it| {
-            prefix.is_empty() || prefix == format!("_{}._{}.", it.name, it.protocol.name())
+        let ports = endpoint.ports.iter().filter(|port| {
+            prefix.is_empty() || prefix == format!("_{}._{}.", port.name, port.protocol.name())
         });
         let mut ports = ports.peekable();
         ports.peek()?;
         let records = ports.flat_map(|port| match endpoint.address {
             Some(_) => vec![(endpoint.name.clone(), port.port)],
             None => members(endpoint)
-                .map(|it| (format!("{}.{}", it.0, endpoint.name), port.target))
+                .map(|member| (format!("{}.{}", member.0, endpoint.name), port.target))
                 .collect(),
         });
         Some(records.collect())
@@ -104,9 +108,10 @@ pub fn is_in_domain(
     name: &str,
 ) -> bool {
     let name = name.strip_suffix('.').unwrap_or(name).to_ascii_lowercase();
-    let mut domains = networks_of(config, network, from).filter_map(|(_, it)| it.domain.as_ref());
+    let mut domains =
+        networks_of(config, network, from).filter_map(|(_, network)| network.domain.as_ref());
     domains.any(|domain| {
-        name.strip_suffix(domain).is_some_and(|it| it.is_empty() || it.ends_with('.'))
+        name.strip_suffix(domain).is_some_and(|prefix| prefix.is_empty() || prefix.ends_with('.'))
     })
 }
 
@@ -126,7 +131,7 @@ pub fn name_of(
                 return Some(endpoint.name.clone());
             }
             let mut members = members(endpoint).take_while(|_| endpoint.address.is_none());
-            if let Some((host, _)) = members.find(|it| it.1 == address) {
+            if let Some((host, _)) = members.find(|member| member.1 == address) {
                 return Some(format!("{host}.{}", endpoint.name));
             }
         }
@@ -166,14 +171,17 @@ pub fn is_client(config: &DesiredNetworkConfig, network: NetworkId, from: Ipv4Ad
 #[must_use]
 pub fn may_forward(config: &DesiredNetworkConfig, network: NetworkId, from: Ipv4Addr) -> bool {
     let is_internal = |address: &Ipv4Addr| {
-        config.networks.values().any(|it| it.internal && it.subnet.contains(*address))
+        config
+            .networks
+            .values()
+            .any(|network| network.internal && network.subnet.contains(*address))
     };
     let has_egress = |service: &AttachedService| {
         service.has_egress && service.backends.iter().any(|backend| backend.address == from)
     };
     let mut plain = config.standalone.iter().filter(|plain| plain.local_addresses.contains(&from));
     networks_of(config, network, from)
-        .any(|(_, it)| !it.internal || it.services.values().any(has_egress))
+        .any(|(_, network)| !network.internal || network.services.values().any(has_egress))
         || plain.any(|plain| !plain.local_addresses.iter().all(is_internal))
 }
 
@@ -220,7 +228,8 @@ fn local_task(network: &Network, predicate: impl Fn(&Backend) -> bool) -> Option
 /// Resolves a service or task name for the task `client`. Returns `None` if the name is unknown on this network.
 fn on_network(network: &Network, name: &str, client: Option<TaskId>) -> Option<Vec<Ipv4Addr>> {
     let mut guests = network.services.values().filter(|service| service.guest_of.is_some());
-    let own = guests.find(|service| service.backends.iter().any(|it| Some(it.task) == client));
+    let own =
+        guests.find(|service| service.backends.iter().any(|backend| Some(backend.task) == client));
     let namespace = own.and_then(|service| service.guest_of.as_ref());
     let has_name = |service: &AttachedService, name: &str| {
         let shows_aliases = service.guest_of.is_none() || service.guest_of.as_ref() == namespace;
@@ -243,27 +252,33 @@ fn on_network(network: &Network, name: &str, client: Option<TaskId>) -> Option<V
     if known.is_some() {
         return known;
     }
-    if let Some(endpoint) = network.endpoints.iter().find(|it| it.name == all.unwrap_or(name)) {
-        let address = endpoint.address.filter(|_| all.is_none());
-        return Some(address.map_or_else(|| serving(&endpoint.backends).collect(), |it| vec![it]));
+    if let Some(endpoint) =
+        network.endpoints.iter().find(|endpoint| endpoint.name == all.unwrap_or(name))
+    {
+        let address = if all.is_none() { endpoint.address } else { None };
+        return Some(
+            address.map_or_else(|| serving(&endpoint.backends).collect(), |address| vec![address]),
+        );
     }
     if let Some((host, domain)) = name.split_once('.')
-        && let Some(endpoint) = network.endpoints.iter().find(|it| it.name == domain)
+        && let Some(endpoint) = network.endpoints.iter().find(|endpoint| endpoint.name == domain)
     {
-        let found = Vec::from_iter(members(endpoint).filter(|it| it.0 == host).map(|it| it.1));
+        let found = Vec::from_iter(
+            members(endpoint).filter(|member| member.0 == host).map(|member| member.1),
+        );
         if !found.is_empty() {
             return Some(found);
         }
     }
     // `2.db` is slot 2 of the service or alias `db`. Unlike `db.2`, it is a valid host name in a URL.
     let by_slot =
-        name.split_once('.').filter(|(slot, _)| slot.bytes().all(|it| it.is_ascii_digit()));
+        name.split_once('.').filter(|(slot, _)| slot.bytes().all(|byte| byte.is_ascii_digit()));
     // A single replica, by slot name, container name or hostname. It is returned even if it is not ready, because no
     // other replica can take its place.
     let replicas = network
         .services
         .values()
-        .flat_map(|service| service.backends.iter().map(move |it| (service, it)));
+        .flat_map(|service| service.backends.iter().map(move |backend| (service, backend)));
     for (service, backend) in replicas.filter(|(_, backend)| !backend.is_canary) {
         let own = backend.hostname.as_deref().is_some_and(|host| host.eq_ignore_ascii_case(name));
         let has_slot = |(slot, name): (&str, &str)| {
@@ -282,9 +297,12 @@ fn on_network(network: &Network, name: &str, client: Option<TaskId>) -> Option<V
 
 /// The serving replicas of an endpoint, each with its name below the endpoint's.
 fn members(endpoint: &AttachedEndpoint) -> impl Iterator<Item = (String, Ipv4Addr)> {
-    endpoint.backends.iter().filter(|it| it.ready && !it.draining).map(|it| {
-        let name = it.hostname.clone().unwrap_or_else(|| it.address.to_string().replace('.', "-"));
-        (name.to_ascii_lowercase(), it.address)
+    endpoint.backends.iter().filter(|backend| backend.ready && !backend.draining).map(|backend| {
+        let name = backend
+            .hostname
+            .clone()
+            .unwrap_or_else(|| backend.address.to_string().replace('.', "-"));
+        (name.to_ascii_lowercase(), backend.address)
     })
 }
 

@@ -165,7 +165,7 @@ impl Networking {
             for task_spec in
                 own_slot.runs().filter(|run| run.is_unstarted()).map(|run| &run.task_spec)
             {
-                let ingress = view.networks().ingress().filter(|_| task_spec.published);
+                let ingress = if task_spec.published { view.networks().ingress() } else { None };
                 needed.extend(
                     task_spec.networks.iter().copied().chain(ingress.map(|network| network.id)),
                 );

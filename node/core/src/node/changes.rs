@@ -74,7 +74,9 @@ impl Node {
             let merge = self.env.view.merge(record.clone());
             // The conflict record is already on disk: it was written together with the record that caused it.
             // A restricted host has only some of a record's ancestors, so its conflicts are spurious.
-            if let Some(conflict) = merge.conflict.filter(|_| self.env.view.own_pool().is_none()) {
+            if let Some(conflict) = merge.conflict
+                && self.env.view.own_pool().is_none()
+            {
                 self.report_conflict(&conflict);
                 changed.push(conflict.key);
                 conflicts.push(conflict);
@@ -135,7 +137,8 @@ impl Node {
         // Tombstones expire without a change of the records.
         self.pool_records.mark_stale();
         // The coordinator may have changed.
-        let jobs = self.env.view.services().iter().filter(|it| has_restricted_completions(it));
+        let jobs =
+            self.env.view.services().iter().filter(|service| has_restricted_completions(service));
         self.env.agenda.mark_dirty(jobs.map(|service| service.id));
         if self.store.busy() || self.peers.in_initial_sync() {
             return;
@@ -296,10 +299,12 @@ impl Node {
         let Some(name) = self.env.view.read_document(key) else { return };
         let uses = |service: &Service| {
             let composition = service.task_template.composition().unwrap_or_default();
-            composition.is_some_and(|it| it.documents().any(|(used, _)| used == name))
+            composition
+                .is_some_and(|composition| composition.documents().any(|(used, _)| used == name))
         };
         let users = self.env.view.services().iter();
-        let users = users.filter(|it| uses(it) || it.fallback.as_deref().is_some_and(uses));
+        let users =
+            users.filter(|service| uses(service) || service.fallback.as_deref().is_some_and(uses));
         self.env.agenda.mark_dirty(users.map(|service| service.id));
         self.slots.note_change();
         self.issuing.note_change();

@@ -13,7 +13,7 @@ use crate::what_if::{PlanChange, snapshot};
 impl Node {
     pub(super) fn advance_drain_turn(&mut self, now: Now) {
         let (view, me) = (&self.env.view, self.env.me);
-        let Some(settings) = view.members().get(me).map(|it| &it.settings) else { return };
+        let Some(settings) = view.members().get(me).map(|member| &member.settings) else { return };
         let Some(turn) =
             DrainTurn::of(settings).filter(|_| !self.store.busy() && !self.peers.in_initial_sync())
         else {
@@ -37,7 +37,7 @@ impl Node {
         let stored = view
             .registers()
             .get(&key)
-            .and_then(|it| serde_json::from_slice::<Value>(it.body.as_deref()?).ok());
+            .and_then(|record| serde_json::from_slice::<Value>(record.body.as_deref()?).ok());
         let Some(mut spec) = stored else { return };
         let Some(labels) = spec.get_mut("Labels").and_then(Value::as_object_mut) else { return };
         match turn {
@@ -63,8 +63,10 @@ impl Node {
                 Ok(plan) => plan,
                 Err(error) => return Some(error.to_string()),
             };
-            let stuck =
-                plan.services.iter().find(|it| it.pending.iter().any(|slot| !slot.already))?;
+            let stuck = plan
+                .services
+                .iter()
+                .find(|service| service.pending.iter().any(|slot| !slot.already))?;
             Some(format!("the other hosts cannot take all replicas of {}", stuck.name))
         })
     }

@@ -120,7 +120,9 @@ impl Node {
                 "{} refuses this node as removed from the cluster. If an operator removed it, stop shoal and its containers here, or they duplicate the cluster's replicas",
                 self.env.view.node_name(by)
             );
-            self.env.out.extend(is_first.then_some(Effect::Notice(Notice::Warning { text })));
+            if is_first {
+                self.env.out.push(Effect::Notice(Notice::Warning { text }));
+            }
             return;
         }
         if let Some(record) =

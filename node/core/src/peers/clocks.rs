@@ -101,7 +101,7 @@ impl Peers {
         let median = self.clocks.median_offset(now, env.view.members().other_live(env.me));
         let is_wrong = (offset(now.wall, now) - median).abs() >= MAX_SKEW_MS;
         let time = u64::try_from(i128::from(now.at.0) + median).ok();
-        time.filter(|_| is_wrong).map_or(now.wall, Wall)
+        if is_wrong { time.map_or(now.wall, Wall) } else { now.wall }
     }
 
     /// Detects a jump of this host's clock and sends the new time to the connected peers.

@@ -92,8 +92,8 @@ impl Peers {
         let is_restricted = view.own_pool().is_none() && view.pool_of(peer).is_some();
         let own = self.facts.all().filter(move |fact| view.may_send_fact(peer, fact));
         let visible = is_restricted.then(|| view.facts_for(peer));
-        let all =
-            (!is_restricted).then(|| view.facts().all().filter(|it| !view.is_foreign(it.owner)));
+        let all = (!is_restricted)
+            .then(|| view.facts().all().filter(|fact| !view.is_foreign(fact.owner)));
         own.chain(visible.into_iter().flatten()).chain(all.into_iter().flatten())
     }
 
@@ -247,7 +247,10 @@ impl Peers {
             return false;
         }
         let is_relayed = env.view.own_pool().is_none() && !env.view.is_foreign(fact.owner);
-        if let Some(from) = from.filter(|_| is_relayed && forwards_updates(&env.view)) {
+        if let Some(from) = from
+            && is_relayed
+            && forwards_updates(&env.view)
+        {
             self.to_forward.push((from, fact.clone()));
         }
         if let Err(error) = env.view.apply_fact(&fact, now) {

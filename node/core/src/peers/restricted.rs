@@ -60,7 +60,8 @@ pub(super) fn emit_pool_policy(env: &mut Env) {
     }
     let members = env.view.members();
     let restricted = members.iter().filter(|(_, member)| member.pool.is_some());
-    let recorded = members.iter().filter(|(_, it)| it.is_member() && it.admission.is_some());
+    let recorded =
+        members.iter().filter(|(_, member)| member.is_member() && member.admission.is_some());
     let policy = PoolPolicy {
         restricted: restricted.map(|(id, _)| id).collect(),
         members: recorded.map(|(id, _)| id).collect(),

@@ -104,7 +104,8 @@ impl Node {
         let mut snapshot = snapshot(&self.env, &self.peers, &self.store);
         for (id, entry) in &mut snapshot.services {
             let service = self.env.view.services().get(*id);
-            entry.gate = service.and_then(|it| describe_gate(&self.env.view, &self.traffic, it));
+            entry.gate =
+                service.and_then(|service| describe_gate(&self.env.view, &self.traffic, service));
             entry.preempted = self.preempted_slots(*id);
         }
         snapshot

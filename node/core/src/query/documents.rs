@@ -57,13 +57,15 @@ impl Node {
         let attached = self.env.view.attached();
         let describe = |document: &Arc<Document>| {
             let (name, endpoint) = (&document.name, document.endpoint());
-            let ports = endpoint.into_iter().flat_map(|it| &it.ports);
-            let ports = ports.flat_map(|port| port.node_ports().map(|it| (port.protocol, it)));
+            let ports = endpoint.into_iter().flat_map(|endpoint| &endpoint.ports);
+            let ports =
+                ports.flat_map(|port| port.node_ports().map(|number| (port.protocol, number)));
             DocumentInfo {
-                address: endpoint
-                    .and_then(|it| attached.address(it.network, endpoint_id(name)).or(it.address)),
+                address: endpoint.and_then(|endpoint| {
+                    attached.address(endpoint.network, endpoint_id(name)).or(endpoint.address)
+                }),
                 published: ports
-                    .filter(|it| attached.document_ports.get(it) == Some(name))
+                    .filter(|port| attached.document_ports.get(port) == Some(name))
                     .collect(),
                 document: Arc::clone(document),
             }
@@ -72,7 +74,7 @@ impl Node {
             .view
             .documents()
             .with_prefix(prefix)
-            .filter(|it| filter(&it.name))
+            .filter(|document| filter(&document.name))
             .map(describe)
             .collect()
     }
@@ -88,19 +90,19 @@ impl Node {
             .view
             .services()
             .iter()
-            .filter(|it| it.body.document.is_some() && filter(it.name()));
+            .filter(|service| service.body.document.is_some() && filter(service.name()));
         all.filter_map(|service| self.documented(service, with_tasks)).collect()
     }
 
     fn documented(&self, service: &Service, with_tasks: bool) -> Option<DocumentedService> {
         let (view, id) = (&self.env.view, service.id);
-        let rollout = service.rollout.iter().filter(|it| it.is_running());
+        let rollout = service.rollout.iter().filter(|rollout| rollout.is_running());
         let mut found = DocumentedService {
             document: service.body.document.clone()?,
             info: self.service_view(service),
             auth: service.body.registry_auth.clone(),
             template: service.spec.as_ref().map(|spec| spec.template).unwrap_or_default(),
-            updating: rollout.flat_map(|it| it.permitted.iter().copied()).collect(),
+            updating: rollout.flat_map(|rollout| rollout.permitted.iter().copied()).collect(),
             unclaimed: view.unclaimed_nodes(service),
             failed: service.ended().failed.slots().count() as u64,
             missing: view.assets().task_files(&service.task_template).err(),
@@ -113,7 +115,8 @@ impl Node {
             let live = endpoints_of(view, id).filter(|(node, _)| may_serve(&self.env, *node));
             found.endpoints = live.map(|(node, endpoint)| (node, endpoint.clone())).collect();
             // A slot that was scaled away has no listed tasks, but keeps its history here while its last task stops.
-            let stopping = BTreeSet::from_iter(found.endpoints.iter().map(|(_, it)| it.slot));
+            let stopping =
+                BTreeSet::from_iter(found.endpoints.iter().map(|(_, endpoint)| endpoint.slot));
             let ended = self.ended_tasks(id).filter(|(_, task)| {
                 is_scaled_away(Some(service), task.slot) && stopping.contains(&task.slot)
             });

@@ -138,7 +138,7 @@ impl Node {
         let blocked = waiting().find(|task| task.status.error.is_some());
         let failed = tasks.iter().filter(|task| has_failed(task.state()));
         let failed = failed.max_by_key(|task| task.status.since);
-        let failed = failed.filter(|_| failures.is_some() || abandoned > 0);
+        let failed = if failures.is_some() || abandoned > 0 { failed } else { None };
         let slowest = waiting().min_by_key(|task| task.status.since);
         let is_slow = slowest.is_some_and(|task| now.since(task.status.since) > STARTUP_GRACE);
         if running > 0 && blocked.is_none() && failed.is_none() && !is_slow {
@@ -176,7 +176,7 @@ impl Node {
         let is_slow = service
             .rollout
             .as_ref()
-            .is_some_and(|it| now.since(Wall(it.started_ms)) > STARTUP_GRACE);
+            .is_some_and(|rollout| now.since(Wall(rollout.started_ms)) > STARTUP_GRACE);
         let reason = errors.find(|error| {
             BLOCKED_UPDATE.contains(error) || is_slow && error.starts_with(UNREADY_REPLACEMENT)
         })?;
@@ -186,7 +186,7 @@ impl Node {
     fn is_abandoned_predeploy(&self, job: &Service) -> bool {
         job.origin
             .and_then(|(id, _)| self.env.view.services().get(id))
-            .is_some_and(|it| it.predeploy.is_none())
+            .is_some_and(|origin| origin.predeploy.is_none())
     }
 
     fn job_outage(&self, service: &Service) -> Option<(OutageKind, String)> {

@@ -34,7 +34,7 @@ impl Node {
     }
 
     pub(super) fn drain_turn_warnings(&self, wall: Wall) -> Vec<String> {
-        let members = self.env.view.members().iter().filter(|(_, it)| it.is_member());
+        let members = self.env.view.members().iter().filter(|(_, member)| member.is_member());
         let describe = |(id, member): (_, &MemberEntry)| {
             let name = member.name();
             Some(match DrainTurn::of(&member.settings)? {
@@ -53,7 +53,7 @@ impl Node {
     pub(super) fn sharing_warnings(&self, service: &Service) -> Vec<String> {
         let invalid =
             parse_priority(&service.submitted).err().map(|error| format!("ignoring {error}"));
-        let unmatched = self.env.view.unmatched_affinities(service).map(|it| format!("the constraint {it} has no effect: it names no other service in its namespace, or closes a cycle"));
+        let unmatched = self.env.view.unmatched_affinities(service).map(|affinity| format!("the constraint {affinity} has no effect: it names no other service in its namespace, or closes a cycle"));
         invalid.into_iter().chain(unmatched).collect()
     }
 }

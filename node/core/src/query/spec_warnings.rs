@@ -22,7 +22,7 @@ use crate::view::View;
 impl Node {
     pub fn spec_warnings(&self, wall: Wall) -> Vec<String> {
         let mut services: Vec<&Service> =
-            self.env.view.services().iter().filter(|it| it.origin.is_none()).collect();
+            self.env.view.services().iter().filter(|service| service.origin.is_none()).collect();
         services.sort_by_key(|service| service.name());
         let mut warnings = Vec::new();
         for service in &services {
@@ -31,8 +31,11 @@ impl Node {
             let found = found.chain(route_errors(&self.env.view, spec));
             let found = found.chain(start_condition_warnings(self.env.view.services(), service));
             // An update that waits for an operator is easily forgotten.
-            let gate = describe_gate(&self.env.view, &self.traffic, service)
-                .filter(|_| service.predeploy.is_none());
+            let gate = if service.predeploy.is_none() {
+                describe_gate(&self.env.view, &self.traffic, service)
+            } else {
+                None
+            };
             let found = found.chain(gate).chain(endpoint_warnings(&self.env.view, service));
             let found =
                 found.chain(service.active().and_then(ServiceSpec::ended_replication_warning));
@@ -42,7 +45,8 @@ impl Node {
         }
         warnings.extend(violation_warnings(&self.env.view));
         warnings.extend(self.drain_turn_warnings(wall));
-        let exposed: Vec<String> = services.iter().filter_map(|it| self.local_data(it)).collect();
+        let exposed: Vec<String> =
+            services.iter().filter_map(|service| self.local_data(service)).collect();
         if !exposed.is_empty() && self.env.view.members().count() > 1 {
             warnings.push(format!(
                 "these services find empty volumes if they move to another host: {}. Give each volume the label {COPIES}=1 in the stack file or --mount, or {COPIES}=0 to accept that",
@@ -86,7 +90,8 @@ fn start_condition_warnings(services: &Services, service: &Service) -> Vec<Strin
         Deployment::parse(&spec.submitted).err(),
         Lifecycle::parse(&spec.submitted.container().labels).err(),
     ];
-    let mut warnings = Vec::from_iter(errors.iter().flatten().map(|it| format!("ignoring {it}")));
+    let mut warnings =
+        Vec::from_iter(errors.iter().flatten().map(|error| format!("ignoring {error}")));
     for name in &spec.after {
         let cycle = Dependencies::of(services).ignored_cycle(service, name);
         warnings.extend(cycle.map(|cycle| {
@@ -113,13 +118,15 @@ fn start_condition_warnings(services: &Services, service: &Service) -> Vec<Strin
 fn endpoint_warnings(view: &View, service: &Service) -> BTreeSet<String> {
     let mut warnings = BTreeSet::new();
     let Some(spec) = service.active() else { return warnings };
-    for (endpoint, network) in
-        spec.endpoints().iter().flat_map(|it| spec.networks.iter().map(move |on| (it, on.network)))
+    for (endpoint, network) in spec
+        .endpoints()
+        .iter()
+        .flat_map(|endpoint| spec.networks.iter().map(move |on| (endpoint, on.network)))
     {
         let name = &endpoint.name;
         let definer = view.attached().endpoints_on(network).find(|(other, _)| other == name);
         let definer = definer.and_then(|(_, id)| view.services().get(id)?.active());
-        if let Some(older) = definer.filter(|it| !it.endpoints().contains(endpoint)) {
+        if let Some(older) = definer.filter(|definer| !definer.endpoints().contains(endpoint)) {
             warnings.insert(format!(
                 "endpoint {name} follows the different labels of the older service {}",
                 older.name
@@ -128,11 +135,11 @@ fn endpoint_warnings(view: &View, service: &Service) -> BTreeSet<String> {
         let on = spec
             .networks
             .iter()
-            .filter_map(|it| view.attached().by_network.get(&it.network))
+            .filter_map(|attachment| view.attached().by_network.get(&attachment.network))
             .flatten();
         if !on
             .filter_map(|id| view.services().get(*id))
-            .any(|it| endpoint.selects(&it.submitted.labels))
+            .any(|other| endpoint.selects(&other.submitted.labels))
         {
             warnings.insert(format!("endpoint {name} selects no service on its networks"));
         }

@@ -125,7 +125,9 @@ impl Node {
         let mut copies: Vec<_> = conflict_copies::with_discarded(registers).map(copy).collect();
         copies.sort_by(|a, b| (&a.volume, a.created, a.id).cmp(&(&b.volume, b.created, b.id)));
         VolumeCatalog {
-            writers: terms.map(|it| (it.volume.clone(), self.volume_host(it.writer))).collect(),
+            writers: terms
+                .map(|term| (term.volume.clone(), self.volume_host(term.writer)))
+                .collect(),
             mounts: self.service_mounts(),
             shared: volumes::all(registers),
             conflict_copies: copies,

@@ -38,7 +38,7 @@ impl FutureRecords {
     ) -> Option<Wall> {
         let time = future_time(record.stamp, wall)?;
         // Later edits inherit the register's stamp, whatever their writers' clocks show.
-        let is_inherited = present.is_some_and(|it| record.stamp.ms <= it.stamp.ms + 1);
+        let is_inherited = present.is_some_and(|present| record.stamp.ms <= present.stamp.ms + 1);
         let digest = record.digest();
         if is_inherited || self.0.remove(&digest).is_some() {
             return Some(time);

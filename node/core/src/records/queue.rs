@@ -127,7 +127,10 @@ impl WriteQueue {
     }
 
     fn rewrite_at(&self) -> Option<Instant> {
-        let (soon, idle) = self.failed.filter(|_| self.in_flight.is_none())?;
+        if self.in_flight.is_some() {
+            return None;
+        }
+        let (soon, idle) = self.failed?;
         Some(if self.queue.is_empty() { idle } else { soon })
     }
 

@@ -22,8 +22,9 @@ pub(super) struct SingleDiskRecords {
 
 impl SingleDiskRecords {
     pub(super) fn note(&mut self, acknowledged: &[Unconfirmed]) {
-        let terms = acknowledged.iter().filter(|it| matches!(it.reply, Reply::WriterTerm { .. }));
-        for record in terms.flat_map(|it| &it.records) {
+        let terms =
+            acknowledged.iter().filter(|pending| matches!(pending.reply, Reply::WriterTerm { .. }));
+        for record in terms.flat_map(|pending| &pending.records) {
             self.records.retain(|old| old.key != record.key);
             self.records.push(record.clone());
         }
@@ -41,10 +42,14 @@ impl Records {
         if solo.is_empty() || env.view.members().other_live(env.me).next().is_none() {
             return Vec::new();
         }
-        let is_solo =
-            |term: &WriterTerm| solo.iter().any(|it| it.key == WriterTerm::key(&term.volume));
-        let waiting =
-            env.view.services().volume_users().filter(|it| it.writer_terms.values().any(is_solo));
+        let is_solo = |term: &WriterTerm| {
+            solo.iter().any(|record| record.key == WriterTerm::key(&term.volume))
+        };
+        let waiting = env
+            .view
+            .services()
+            .volume_users()
+            .filter(|service| service.writer_terms.values().any(is_solo));
         waiting.map(|service| service.id).collect()
     }
 
@@ -56,7 +61,8 @@ impl Records {
             return;
         }
         solo.resend_at = at + RESEND_INTERVAL;
-        let present = solo.records.iter().filter_map(|it| env.view.registers().get(&it.key));
+        let present =
+            solo.records.iter().filter_map(|record| env.view.registers().get(&record.key));
         let records: Vec<Record> = present.cloned().collect();
         solo.records.clone_from(&records);
         peers.push_records(env, &records, true, None);

@@ -31,9 +31,11 @@ pub(super) struct BusySlots<'a> {
 
 impl<'a> BusySlots<'a> {
     pub(super) fn of(view: &View, spec: &'a ServiceSpec, activity: &BTreeMap<u32, u64>) -> Self {
-        let mut members = view.members().iter().map(|(_, it)| it).filter(|it| it.is_member());
-        let is_supported =
-            members.all(|it| it.profile.as_ref().is_some_and(|it| it.supports(Feature::SlotGaps)));
+        let mut members =
+            view.members().iter().map(|(_, member)| member).filter(|member| member.is_member());
+        let is_supported = members.all(|member| {
+            member.profile.as_ref().is_some_and(|profile| profile.supports(Feature::SlotGaps))
+        });
         // A volume may be named after its slot, and a removed slot's data would be out of use.
         let has_data =
             !spec.local_volumes.is_empty() || spec.submitted.task_template.has_templated_mounts();
@@ -43,7 +45,8 @@ impl<'a> BusySlots<'a> {
     fn new(spec: &'a ServiceSpec, activity: &BTreeMap<u32, u64>, allows_gaps: bool) -> Self {
         let idlest = activity.values().min().copied().unwrap_or(0);
         // A replica with a small CPU limit could never reach the threshold.
-        let cpu_limit = spec.scale.filter(|it| it.metric == Metric::Cpu).and_then(|it| it.limit);
+        let cpu_limit =
+            spec.scale.filter(|scale| scale.metric == Metric::Cpu).and_then(|scale| scale.limit);
         let negligible = cpu_limit.map_or(NEGLIGIBLE, |limit| NEGLIGIBLE.min(limit / 2));
         let above = |limit: u64| -> BTreeSet<u32> {
             let found =
@@ -51,7 +54,7 @@ impl<'a> BusySlots<'a> {
             found.map(|(slot, _)| *slot).collect()
         };
         let busy = above(idlest.saturating_mul(CONTRAST));
-        let is_queue = spec.scale.is_some_and(|it| it.metric == Metric::Queue);
+        let is_queue = spec.scale.is_some_and(|scale| scale.metric == Metric::Queue);
         let pinned = if is_queue { above(0) } else { busy.clone() };
         // A scale-down removes a quarter of the replicas at most.
         let most_gaps = spec.gaps.len() + spec.replicas.div_ceil(4) as usize;
@@ -60,7 +63,7 @@ impl<'a> BusySlots<'a> {
 
     /// The node that would next take over an unpinned replica of the service to rebalance it.
     pub(super) fn rebalancing_target(&self, view: &View, id: ServiceId) -> Option<NodeId> {
-        let occupancy = view.occupancy(id).filter(|it| it.may_be_pulled())?;
+        let occupancy = view.occupancy(id).filter(|occupancy| occupancy.may_be_pulled())?;
         let holders = occupancy.best_holders().filter_map(|(slot, node)| {
             let Slot::Index(slot) = slot else { return None };
             Some((slot, Holder { node, settled: !self.pinned.contains(&slot) }))
@@ -72,7 +75,9 @@ impl<'a> BusySlots<'a> {
     pub(super) fn floor(&self) -> u32 {
         let slots = self.spec.gaps.slots(self.spec.replicas);
         let floor = match self.busy.last() {
-            Some(highest) if !self.may_leave_gaps => slots.take_while(|it| it <= highest).count(),
+            Some(highest) if !self.may_leave_gaps => {
+                slots.take_while(|slot| slot <= highest).count()
+            }
             _ => self.busy.len(),
         };
         u32::try_from(floor).unwrap_or(u32::MAX)

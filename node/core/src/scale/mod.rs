@@ -142,7 +142,11 @@ impl Scaling {
             ready.insert(run.id(), since);
             let (container, pid) = (run.status.container.clone(), run.status.pid);
             request.tasks.push((run.id(), container, pid));
-            let scale = env.view.services().get(slot_id.service).and_then(|it| it.active()?.scale);
+            let scale = env
+                .view
+                .services()
+                .get(slot_id.service)
+                .and_then(|service| service.active()?.scale);
             let metric = scale.map(|scale| scale.metric).filter(|metric| *metric != Metric::Cpu);
             request.gauges.extend(metric.map(|metric| (run.id(), metric)));
         }
@@ -150,7 +154,8 @@ impl Scaling {
         for id in &self.services {
             let service = env.view.services().get(*id);
             let by_requests = |spec: &ServiceSpec| {
-                !spec.routes.is_empty() && spec.scale.is_some_and(|it| it.metric == Metric::Cpu)
+                !spec.routes.is_empty()
+                    && spec.scale.is_some_and(|scale| scale.metric == Metric::Cpu)
             };
             let routed = service.filter(|service| service.active().is_some_and(by_requests));
             request.services.extend(routed.map(|service| (*id, service.name().to_owned())));
@@ -286,7 +291,7 @@ impl Scaling {
     }
 
     pub(crate) fn on_activity(&mut self, activity: &[Activity], now: Now) {
-        for replica in activity.iter().filter(|it| self.services.contains(&it.service)) {
+        for replica in activity.iter().filter(|replica| self.services.contains(&replica.service)) {
             let slots = self.activity.entry(replica.service).or_default();
             slots.insert(replica.slot, (now.at, replica.level));
         }
@@ -425,9 +430,10 @@ fn is_still_starting(
     ready_for: Millis,
 ) -> bool {
     let test =
-        service.task_template.container().healthcheck.as_ref().and_then(|it| it.test.first());
+        service.task_template.container().healthcheck.as_ref().and_then(|check| check.test.first());
     let lifecycle = service.task_template.lifecycle.as_ref();
-    let has_probe = lifecycle.is_some_and(|it| it.startup.is_some() || it.readiness.is_some());
+    let has_probe = lifecycle
+        .is_some_and(|lifecycle| lifecycle.startup.is_some() || lifecycle.readiness.is_some());
     let has_health_check = has_probe || test.is_some_and(|test| test != "NONE");
     let is_above_target = scale.metric == Metric::Cpu && load * 10 > scale.target_load * 11;
     is_above_target && ready_for < MAX_STARTUP && scale.warmup.is_none() && !has_health_check

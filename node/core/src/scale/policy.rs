@@ -114,7 +114,7 @@ impl ScalingPolicy {
         }
         self.count = load.count;
         self.record_sample(load, at);
-        let up = self.scale_up(scale, load, at).filter(|_| !load.failing);
+        let up = if load.failing { None } else { self.scale_up(scale, load, at) };
         let decision = up.or_else(|| self.scale_down(scale, load, at))?;
         let count = scale.clamp_replicas(decision.count);
         (count != load.count).then(|| {

@@ -43,7 +43,9 @@ pub(super) fn attempt(cx: &SlotContext, own: &OwnSlot) -> Vec<Step> {
     if own.waits_for.is_some() || !updated && cx.at < own.not_before {
         return steps;
     }
-    steps.extend(spec.runs_once().then_some(Step::SyncCompletions));
+    if spec.runs_once() {
+        steps.push(Step::SyncCompletions);
+    }
     let wait = Step::Edit(SlotEdit::WaitUntil(cx.at + RECHECK_DELAY));
     let failures = if updated { 0 } else { own.failures };
     // If this node is forbidden, either another node takes the slot or this node releases it.
@@ -91,5 +93,5 @@ fn give_up_reason(cx: &SlotContext, failures: u32) -> Option<&'static str> {
         true => Some("this node is draining"),
         false => failing.then_some("too many consecutive failures on this node"),
     };
-    reason.filter(|_| cx.is(OthersCouldRun))
+    if cx.is(OthersCouldRun) { reason } else { None }
 }

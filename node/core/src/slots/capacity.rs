@@ -26,8 +26,12 @@ pub(crate) fn has_capacity(
     let stopping = tasks.stopping().values().map(|task| task.slot_id);
     let others = tasks.occupied(view).chain(stopping).filter(|other| *other != slot_id);
     // A cancelled start may still succeed, beside the next task of its slot.
-    let cancelled = tasks.stopping().values().filter(|it| it.starting).map(|it| it.slot_id);
-    let doubled = cancelled.filter(|it| *it == slot_id || tasks.slots().contains_key(it));
+    let cancelled = tasks
+        .stopping()
+        .values()
+        .filter(|stopping| stopping.starting)
+        .map(|stopping| stopping.slot_id);
+    let doubled = cancelled.filter(|other| *other == slot_id || tasks.slots().contains_key(other));
     let others = BTreeSet::from_iter(others).into_iter().chain(doubled).collect();
     fits_beside(view, peers, others, slot_id, spec, add_removed(view, tasks, reservation))
 }

@@ -19,7 +19,7 @@ use crate::tasks::Tasks;
 use crate::tasks::edit::SlotEdit;
 use crate::tasks::own_slot::{OwnSlot, TaskRun};
 use crate::view::View;
-use crate::view::affinity::{companion_wait_reason, suits};
+use crate::view::volume_placement::{companion_wait_reason, suits};
 use crate::volumes::Volumes;
 
 /// A companion's first task waits this long. A renamed service can reach this host before the removal of its predecessor does, and
@@ -133,7 +133,8 @@ fn owner_of(env: &Env, tasks: &Tasks, group: &ReplicationGroup) -> Owner {
         let has_container = own.is_taken();
         return if own.handing_over { Owner::Leaving } else { Owner::Here { has_container } };
     }
-    let holder = env.view.occupancy(slot_id.service).and_then(|it| it.best(slot_id.slot));
+    let holder =
+        env.view.occupancy(slot_id.service).and_then(|occupancy| occupancy.best(slot_id.slot));
     if holder.is_some_and(|node| node != env.me) { Owner::Elsewhere } else { Owner::Nowhere }
 }
 
@@ -186,7 +187,7 @@ pub(super) fn has_companions_here(
     slot_id: SlotId,
 ) -> bool {
     let group = service.group_of(slot_id.slot);
-    let Some(group) = group.filter(|it| it.is_shared && it.owner == Some(slot_id)) else {
+    let Some(group) = group.filter(|group| group.is_shared && group.owner == Some(slot_id)) else {
         return false;
     };
     let slot_ids = group.services.iter().flat_map(|id| tasks.slot_ids(*id));
@@ -283,7 +284,9 @@ pub(super) fn companion_pending_reason(
     let request = &view.occupancy(service.id)?.desired.request;
     let owner = group.owner.and_then(|slot_id| view.services().get(slot_id.service));
     let host = match group.owner {
-        Some(slot_id) => view.occupancy(slot_id.service).and_then(|it| it.best(slot_id.slot)),
+        Some(slot_id) => {
+            view.occupancy(slot_id.service).and_then(|occupancy| occupancy.best(slot_id.slot))
+        }
         None => group.writer(),
     };
     let owner = owner.map(Service::name);

@@ -203,8 +203,8 @@ impl Reconciler<'_> {
             Condition::IsFallback(template) => service
                 .fallback
                 .as_ref()
-                .and_then(|it| it.active())
-                .is_some_and(|it| it.template == template),
+                .and_then(|fallback| fallback.active())
+                .is_some_and(|spec| spec.template == template),
             Condition::RollingBack => rollout.is_some_and(|r| r.state.is_rollback()),
         }
     }

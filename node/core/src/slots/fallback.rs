@@ -16,14 +16,14 @@ const MAX_FAILURES: u32 = 2;
 
 /// Work that has completed with the old version must not be repeated.
 pub(super) fn has_finished_fallback(service: &Service, slot_id: SlotId) -> bool {
-    service.fallback.as_ref().is_some_and(|it| it.finished.contains(slot_id.slot))
+    service.fallback.as_ref().is_some_and(|fallback| fallback.finished.contains(slot_id.slot))
 }
 
 impl Reconciler<'_> {
     pub(super) fn is_held(&self, pass: ServicePass, slot_id: SlotId) -> bool {
         let ServicePass { service, spec, .. } = pass;
         let rollout = service.rollout.as_ref();
-        if rollout.is_some_and(|it| it.permits(spec.template, slot_id.slot)) {
+        if rollout.is_some_and(|rollout| rollout.permits(spec.template, slot_id.slot)) {
             return false;
         }
         if self.env.view.closed_gate(service).is_some() {

@@ -52,7 +52,8 @@ impl Reconciler<'_> {
             }
             None => {}
         }
-        let canary = spec.canary().filter(|_| service.fallback.is_some())?;
+        service.fallback.as_ref()?;
+        let canary = spec.canary()?;
         if !rollout.is_promoted {
             return Some(self.review_canary(pass, rollout, canary, timer));
         }
@@ -73,7 +74,9 @@ impl Reconciler<'_> {
         let ServicePass { service, spec, now } = pass;
         let wait = RolloutAction::Wait(Some(now.at + POLL_INTERVAL));
         let rolls_back = canary.watch.is_some() || spec.update.action == FailureAction::Rollback;
-        if let Some(task) = self.failed_canary_task(service, rollout).filter(|_| rolls_back) {
+        if let Some(task) = self.failed_canary_task(service, rollout)
+            && rolls_back
+        {
             let reason = task.error.as_deref().unwrap_or("it exited");
             return RolloutAction::RollBack(format!(
                 ", because canary task {} failed: {reason}",
@@ -152,8 +155,8 @@ pub(crate) fn describe_gate(view: &View, traffic: &Traffic, service: &Service) -
     let (ready, desired) = view.canary_replicas(service)?;
     let totals = traffic.known_totals(service.id, service.rollout.as_ref()?.release());
     let mut parts = vec![format!("canary: {ready} of {desired} replicas ready")];
-    parts.extend(totals.filter(|it| it.canary.requests > 0).map(describe_errors));
-    let watched = totals.and_then(|it| it.watched).unwrap_or_default();
+    parts.extend(totals.filter(|totals| totals.canary.requests > 0).map(describe_errors));
+    let watched = totals.and_then(|totals| totals.watched).unwrap_or_default();
     parts.extend(match canary.watch {
         _ if ready < desired => None,
         None => Some(format!("{AWAITS_PROMOTION} {}`", service.name())),

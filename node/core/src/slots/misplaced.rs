@@ -89,11 +89,12 @@ impl Slots {
         }
         let allowed = |spec: &ServiceSpec| {
             // Other services may have moved since. That is the update's doing only if it changed the affinities.
-            let request = match service.active().is_some_and(|it| it.affinities == spec.affinities)
-            {
-                true => env.view.request(service.id, spec),
-                false => request(service.id, spec),
-            };
+            let request =
+                match service.active().is_some_and(|current| current.affinities == spec.affinities)
+                {
+                    true => env.view.request(service.id, spec),
+                    false => request(service.id, spec),
+                };
             misplaced(env.view.cluster(), &request, env.me).is_none()
         };
         let before = service.previous().and_then(|spec| ServiceSpec::parse(&spec).ok());
@@ -140,7 +141,9 @@ impl Reconciler<'_> {
         let is_own = |open: &&OpenSlot| open.replaces == Some(me);
         // A slot that never had a task has no published claim, so it would occupy capacity that every plan takes to be free.
         let mut unpublished = self.tasks.slot_ids(service.id);
-        unpublished.retain(|it| self.env.view.claims().on(*it).iter().all(|(node, _)| *node != me));
+        unpublished.retain(|slot_id| {
+            self.env.view.claims().on(*slot_id).iter().all(|(node, _)| *node != me)
+        });
         for slot_id in unpublished {
             self.decide_own(pass, slot_id, |_, own| match own.run {
                 None => stop_then_release(own, &refusal.to_string()),
@@ -148,9 +151,12 @@ impl Reconciler<'_> {
             });
         }
         let occupancy = self.env.view.occupancy(service.id);
-        let Some(occupancy) = occupancy.filter(|_| open.iter().any(|open| is_own(&open))) else {
+        let Some(occupancy) = occupancy else {
             return;
         };
+        if !open.iter().any(|open| is_own(&open)) {
+            return;
+        }
         let slots: Vec<u32> = open.iter().map(|open| open.index).collect();
         let plan = plan_orphans(self.env.view.cluster(), &request, occupancy.roster(), &slots);
         let stuck =

@@ -49,10 +49,12 @@ impl Reconciler<'_> {
     /// The pending slots of the service for which this node can make room, with all their candidates.
     pub(super) fn own_preemptions(&mut self, pass: ServicePass) -> BTreeMap<u32, Vec<Preemption>> {
         let mut all = self.env.view.preemptions(pass.service.id);
-        all.retain(|_, candidates| candidates.iter().any(|it| it.node == self.env.me));
-        let is_current = |it: &SlotId| {
-            it.service != pass.service.id
-                || matches!(it.slot, Slot::Index(index) if all.contains_key(&index))
+        all.retain(|_, candidates| {
+            candidates.iter().any(|candidate| candidate.node == self.env.me)
+        });
+        let is_current = |slot_id: &SlotId| {
+            slot_id.service != pass.service.id
+                || matches!(slot_id.slot, Slot::Index(index) if all.contains_key(&index))
         };
         self.slots.preempting_since.retain(|slot_id, _| is_current(slot_id));
         all
@@ -66,7 +68,8 @@ impl Reconciler<'_> {
         candidates: &[Preemption],
     ) {
         let (service, at) = (pass.service, pass.now.at);
-        let Some(position) = candidates.iter().position(|it| it.node == self.env.me) else {
+        let Some(position) = candidates.iter().position(|candidate| candidate.node == self.env.me)
+        else {
             return;
         };
         let victims = &candidates[position].victims;
@@ -114,8 +117,8 @@ impl Reconciler<'_> {
         let ServicePass { service, spec, now } = pass;
         let attempts = self
             .known_tasks(slot_id)
-            .filter(|it| it.has_started() || it.state > TaskState::Shutdown);
-        let has_failed = attempts.max_by_key(|it| it.created).is_some_and(|last| {
+            .filter(|task| task.has_started() || task.state > TaskState::Shutdown);
+        let has_failed = attempts.max_by_key(|task| task.created).is_some_and(|last| {
             matches!(last.state, TaskState::Failed | TaskState::Rejected)
                 && last.template == spec.template
                 && now.wall.since(last.since) < FAILURE_COOLDOWN
@@ -139,7 +142,8 @@ impl Reconciler<'_> {
     }
 
     fn evict(&mut self, victim: SlotId, reason: &str, now: Now) {
-        let Some(spec) = self.env.view.services().get(victim.service).and_then(|it| it.active())
+        let Some(spec) =
+            self.env.view.services().get(victim.service).and_then(|service| service.active())
         else {
             return;
         };

@@ -105,7 +105,8 @@ impl Reconciler<'_> {
     fn end_recovered_backoffs(&mut self, at: Instant) {
         self.slots.takeovers.end_recovered(at, |slot_id, given_up_at| {
             let own = self.tasks.slot_ids(slot_id.service).into_iter();
-            let ready = own.filter_map(|it| self.tasks.run(it)).filter(|run| run.is_ready());
+            let ready =
+                own.filter_map(|slot_id| self.tasks.run(slot_id)).filter(|run| run.is_ready());
             let mut starts = ready.filter_map(|run| run.running_since);
             starts.any(|since| since > given_up_at && at >= since + self.env.settings.stable_after)
         });
@@ -148,7 +149,8 @@ impl Reconciler<'_> {
         self.env.agenda.mark_dirty(spreading.map(|(slot_id, _)| slot_id.service));
         let ids: Vec<ServiceId> = self.env.view.services().ids().collect();
         for id in ids {
-            let occupancy = self.env.view.occupancy(id).filter(|it| it.may_be_pulled());
+            let occupancy =
+                self.env.view.occupancy(id).filter(|occupancy| occupancy.may_be_pulled());
             let Some(occupancy) = occupancy else { continue };
             let desired = &occupancy.desired;
             let mut holders = self.slots.holders(id, occupancy, now);
@@ -157,10 +159,12 @@ impl Reconciler<'_> {
             }
             let next =
                 placement::pull(self.env.view.cluster(), &desired.request, &holders, self.env.me);
-            let Some(next) = next.filter(|_| has_dependencies(&self.env.view, self.peers, id))
-            else {
+            let Some(next) = next else {
                 continue;
             };
+            if !has_dependencies(&self.env.view, self.peers, id) {
+                continue;
+            }
             let slot_id = SlotId { service: id, slot: Slot::Index(next.slot) };
             if let Some(service) = self.env.view.services().snapshot(id)
                 && let Some(spec) = service.active()

@@ -29,7 +29,10 @@ pub(super) fn replace(
     let delayed = run.stage == Stage::Queued && cx.at < own.not_before;
     let mut steps = Vec::from_iter(delayed.then_some(Step::RecheckAt(own.not_before)));
     // A job's task is not restarted because of an address conflict.
-    if let Some(conflict) = conflict.filter(|_| own.next.is_none() && !cx.spec.mode.is_job()) {
+    if let Some(conflict) = conflict
+        && own.next.is_none()
+        && !cx.spec.mode.is_job()
+    {
         steps.extend(readdress(cx, own, run, conflict));
         return steps;
     }
@@ -148,7 +151,9 @@ fn update(cx: &SlotContext, own: &OwnSlot, run: &TaskRun, next: Option<&TaskRun>
     let mut steps = Vec::from_iter(first.then_some(Step::Edit(SlotEdit::ForgetFailures(cx.at))));
     if (first || cx.at >= own.not_before) && (start_first || !cx.is(EngineUnavailable)) {
         steps.push(Step::AttemptNext);
-        steps.extend((!start_first).then_some(Step::Prepare));
+        if !start_first {
+            steps.push(Step::Prepare);
+        }
     }
     steps
 }

@@ -254,8 +254,12 @@ impl Reconciler<'_> {
 
     fn advance_rollout(&self, pass: ServicePass, timer: &mut RolloutTimer) -> RolloutAction {
         let ServicePass { service, spec, now } = pass;
-        let holders =
-            self.env.view.occupancy(service.id).into_iter().flat_map(|it| it.best_holders());
+        let holders = self
+            .env
+            .view
+            .occupancy(service.id)
+            .into_iter()
+            .flat_map(|occupancy| occupancy.best_holders());
         let best: BTreeMap<Slot, (NodeId, &Claim)> = holders
             .filter_map(|(slot, node)| {
                 let holders = self.env.view.claims().on(SlotId { service: service.id, slot });

@@ -31,7 +31,9 @@ pub(crate) fn unmet_dependency(view: &View, service: &Service) -> Option<String>
     let service = service.origin.and_then(|(id, _)| view.services().get(id)).unwrap_or(service);
     let (spec, dependencies) = (service.active()?, Dependencies::of(view.services()));
     spec.after.iter().find_map(|name| {
-        let found = dependencies.resolve(spec, name).and_then(|it| view.services().named(&it.name));
+        let found = dependencies
+            .resolve(spec, name)
+            .and_then(|dependency| view.services().named(&dependency.name));
         let Some(dependency) = found else {
             let scope = match (spec.submitted.pool(), &service.namespace) {
                 (Some(_), _) => " in this pool",
@@ -99,7 +101,7 @@ fn unmet_predeploy(view: &View, pass: ServicePass, template: TemplateId) -> Opti
     if template != spec.template {
         // The job of a superseded update may never have succeeded. Such a task is about to be replaced.
         let is_fallback =
-            service.version_of(template).active().is_some_and(|it| it.template == template);
+            service.version_of(template).active().is_some_and(|spec| spec.template == template);
         return (!is_fallback).then(|| "waiting to be replaced by the latest update".to_owned());
     }
     describe_predeploy(service).filter(|_| view.closed_gate(service) == Some(Derived::Predeploy))
@@ -120,7 +122,8 @@ impl Reconciler<'_> {
     pub(super) fn apply_start_order(&mut self, pass: ServicePass) {
         let (id, now) = (pass.service.id, pass.now);
         let mut waiting = self.tasks.slot_ids(id);
-        waiting.retain(|slot_id| self.tasks.run(*slot_id).is_some_and(|it| it.awaits_dependencies));
+        waiting
+            .retain(|slot_id| self.tasks.run(*slot_id).is_some_and(|run| run.awaits_dependencies));
         if waiting.is_empty() {
             return;
         }
@@ -138,9 +141,10 @@ impl Reconciler<'_> {
                         .entry(template)
                         .or_insert_with(|| self.has_started(id, template))
             });
-            let predecessor = unready
-                .filter(|index| Slot::Index(*index) < slot_id.slot)
-                .filter(|_| !is_overdue || !self.known_tasks(slot_id).any(|it| it.has_started()));
+            let predecessor =
+                unready.filter(|index| Slot::Index(*index) < slot_id.slot).filter(|_| {
+                    !is_overdue || !self.known_tasks(slot_id).any(|task| task.has_started())
+                });
             let predecessor = predecessor.map(|index| {
                 format!("waiting for {}.{index}, which is not ready", pass.service.name())
             });

@@ -100,15 +100,16 @@ impl Reconciler<'_> {
     fn claim(&mut self, slot_id: SlotId, replaces: Option<NodeId>, now: Now) {
         let service = self.env.view.services().get(slot_id.service);
         // The last writer term of a replication group may have been another slot's.
-        let group = service.and_then(|it| it.group_of(slot_id.slot));
+        let group = service.and_then(|service| service.group_of(slot_id.slot));
         let term = group.and_then(|group| group.term()).map_or(0, |term| term.epoch);
         let seen =
             self.env.view.claims().highest(slot_id).0.max(self.tasks.inherited_epoch(slot_id));
-        let epoch = Epoch(if service.is_some_and(|it| !it.volumes_of(slot_id.slot).is_empty()) {
-            self.store.next_term_epoch(self.env, self.peers, seen.max(term), now)
-        } else {
-            self.store.next_epoch(self.env, self.peers, seen, now)
-        });
+        let epoch =
+            Epoch(if service.is_some_and(|service| !service.volumes_of(slot_id.slot).is_empty()) {
+                self.store.next_term_epoch(self.env, self.peers, seen.max(term), now)
+            } else {
+                self.store.next_epoch(self.env, self.peers, seen, now)
+            });
         let evacuates =
             replaces.is_some_and(|node| must_release(&self.env.view, slot_id.service, node));
         self.tasks.claim(slot_id, epoch, now.at, replaces);

@@ -49,7 +49,9 @@ pub(super) fn take(cx: &SlotContext, replaces: Option<NodeId>, due: Instant) -> 
         return vec![cx.recheck_soon()];
     }
     let mut steps = vec![Step::Claim { replaces }];
-    steps.extend(cx.spec.runs_once().then_some(Step::AwaitCompetingClaims));
+    if cx.spec.runs_once() {
+        steps.push(Step::AwaitCompetingClaims);
+    }
     steps
 }
 
@@ -293,7 +295,9 @@ pub(super) fn may_take_over(
         );
     }
     let older = service.created.ms <= env.started.wall.0;
-    if let Some(unheard) = env.view.members().unheard(env.me, at).next().filter(|_| older) {
+    if let Some(unheard) = env.view.members().unheard(env.me, at).next()
+        && older
+    {
         let name = env.view.node_name(unheard);
         return Err(format!("waiting for {name} to report its tasks"));
     }

@@ -55,7 +55,7 @@ impl AddressAllocator {
         if let Some(reason) = &self.unsupported {
             return Err(reason.clone());
         }
-        let ingress = self.ingress.filter(|_| task_spec.published);
+        let ingress = if task_spec.published { self.ingress } else { None };
         let engine_local =
             task_spec.networks.iter().filter_map(|id| self.engine_local.get(id).cloned()).collect();
         let managed =

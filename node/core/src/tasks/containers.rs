@@ -187,7 +187,8 @@ impl Tasks {
                 self.changed.insert(slot_id.service);
             }
         }
-        let is_retained = self.retained.get(&stopping.slot_id).is_some_and(|it| it.task == task);
+        let is_retained =
+            self.retained.get(&stopping.slot_id).is_some_and(|retained| retained.task == task);
         if let Some(container) = stopping.status.container.clone()
             && stopping.retain
             && !is_retained
@@ -382,8 +383,9 @@ impl Tasks {
             run.running_since.get_or_insert(now.at);
         }
         // A completion that was recorded before the engine went down stays valid.
-        let finished =
-            services.get(slot_id.service).is_some_and(|it| it.finished.contains(slot_id.slot));
+        let finished = services
+            .get(slot_id.service)
+            .is_some_and(|service| service.finished.contains(slot_id.slot));
         let end = if (found.interrupted || found.stopping) && !finished {
             let text = "stopped externally, or by a shutdown of its engine or host".to_owned();
             let (state, cause) = (TaskState::Shutdown, ExitCause::Interrupted);

@@ -21,7 +21,7 @@ impl Tasks {
         for slot_id in std::mem::take(&mut self.charged) {
             let Some(service) = view.services().get(slot_id.service) else { continue };
             let condition = service.active().map(|spec| spec.restart.condition);
-            if condition.is_none_or(|it| it == RestartCondition::Never)
+            if condition.is_none_or(|condition| condition == RestartCondition::Never)
                 || !has_waiting_database(view, service)
             {
                 continue;

@@ -58,9 +58,13 @@ pub(crate) type ConfigDigests = Vec<(AssetId, u64)>;
 pub(crate) fn config_digests(template: &TaskTemplate, assets: &Assets) -> ConfigDigests {
     let references = template.files().unwrap_or_default();
     let composition = template.composition().unwrap_or_default();
-    let documents = composition.into_iter().flat_map(Composition::mounted_documents).map(|it| {
-        assets.documents().get(&it.name).map_or((AssetId(0), 0), |it| (AssetId(it.id), it.digest))
-    });
+    let documents =
+        composition.into_iter().flat_map(Composition::mounted_documents).map(|mounted| {
+            assets
+                .documents()
+                .get(&mounted.name)
+                .map_or((AssetId(0), 0), |document| (AssetId(document.id), document.digest))
+        });
     references
         .iter()
         .filter(|r| r.kind == AssetKind::Config)

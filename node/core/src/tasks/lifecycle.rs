@@ -24,14 +24,17 @@ pub(super) fn label(
     let has_probe = template
         .lifecycle
         .as_ref()
-        .is_some_and(|it| it.startup.is_some() || it.readiness.is_some());
-    let spec = service.active().filter(|_| service.scales_to_zero() && !has_probe);
+        .is_some_and(|lifecycle| lifecycle.startup.is_some() || lifecycle.readiness.is_some());
+    let spec = if service.scales_to_zero() && !has_probe { service.active() } else { None };
     if let Some(route) =
         spec.and_then(|spec| spec.routes.iter().find(|route| route.blocked.is_none()))
     {
         labels.extend(Action::Tcp { port: route.port }.to_labels(lifecycle::STARTUP));
     }
-    let value = serde_json::to_string(&labels).ok().filter(|_| !labels.is_empty())?;
+    if labels.is_empty() {
+        return None;
+    }
+    let value = serde_json::to_string(&labels).ok()?;
     Some((lifecycle::stored_label(task), value))
 }
 

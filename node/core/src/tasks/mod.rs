@@ -273,6 +273,7 @@ impl Tasks {
 
     /// Stops a container, now or as soon as the engine is available.
     pub(super) fn enqueue_stop(&mut self, stopping: StoppingTask, at: Instant) {
+        debug_assert!(stopping.action.is_none(), "a stop is queued while it is in flight");
         self.stopping.insert(stopping.status.id, stopping);
         self.issue_stops(at);
     }
@@ -410,12 +411,18 @@ impl Tasks {
     /// Recomputes the cached deadline if the state is dirty.
     pub(crate) fn update_deadline_cache(&mut self) {
         if !self.is_cache_valid() {
+            debug_assert!(self.has_unique_attempts(), "a task is the attempt of two slots");
             self.due = self.compute_deadline();
             self.queued =
                 self.slots.values().flat_map(OwnSlot::runs).any(|run| run.stage == Stage::Queued);
             self.slots.mark_clean();
             self.stopping.mark_clean();
         }
+    }
+
+    fn has_unique_attempts(&self) -> bool {
+        let mut seen = BTreeSet::new();
+        self.slots.values().flat_map(OwnSlot::runs).all(|run| seen.insert(run.id()))
     }
 
     /// The next deadline.

@@ -270,11 +270,17 @@ impl OwnSlot {
         }
         // The replacement attempt is not published, but its pull progress explains why the update is waiting.
         let progress = self.next.as_ref().and_then(|next| next.status.pull_progress());
-        if let Some(text) = progress.filter(|_| self.run.is_some() && task.error.is_none()) {
+        if let Some(text) = progress
+            && self.run.is_some()
+            && task.error.is_none()
+        {
             task.error = Some(short_text(&format!("its update is waiting for {text}")));
         }
         let unready = self.next.as_ref().and_then(|next| next.unready.as_ref());
-        if let Some(reason) = unready.filter(|_| self.run.is_some() && task.error.is_none()) {
+        if let Some(reason) = unready
+            && self.run.is_some()
+            && task.error.is_none()
+        {
             task.error = Some(short_text(&format!("{UNREADY_REPLACEMENT}: {reason}")));
         }
         Some(Claim { slot, epoch: self.epoch, phase: self.phase(), failures: self.failures, task })

@@ -31,14 +31,14 @@ type StartedTemplate = (TemplateId, Arc<TaskTemplate>);
 /// The fallback's template, and the previous one, which differs after two updates that both paused. The running tasks of a job
 /// always have the current one.
 fn earlier_templates(service: &Service) -> impl Iterator<Item = StartedTemplate> {
-    let fallback = service
-        .fallback
-        .iter()
-        .filter_map(|it| Some((it.active()?.template, Arc::clone(&it.task_template))));
+    let fallback = service.fallback.iter().filter_map(|fallback| {
+        Some((fallback.active()?.template, Arc::clone(&fallback.task_template)))
+    });
     let previous =
-        service.body.previous.iter().filter(|_| service.job.is_none()).map(|it| it.parse());
+        service.body.previous.iter().filter(|_| service.job.is_none()).map(|spec| spec.parse());
     fallback.chain(
-        previous.map(|it| (template_id(&it), Arc::new(TaskTemplate::of(&it["TaskTemplate"])))),
+        previous
+            .map(|spec| (template_id(&spec), Arc::new(TaskTemplate::of(&spec["TaskTemplate"])))),
     )
 }
 

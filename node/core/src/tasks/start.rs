@@ -144,8 +144,11 @@ pub(crate) fn start_task(
     generic::add_to_env(&mut template, &resources);
     lifecycle::add_variables(&mut template, variables);
     // A plain process has no capabilities to drop.
-    if let Some(namespace) = service.namespace.as_ref().filter(|it| it.constraint().is_some()) {
-        let others = files.composition.iter_mut().flat_map(|it| it.others.values_mut());
+    if let Some(namespace) =
+        service.namespace.as_ref().filter(|namespace| namespace.constraint().is_some())
+    {
+        let others =
+            files.composition.iter_mut().flat_map(|composition| composition.others.values_mut());
         others.for_each(|other| drop_raw_sockets(namespace, &mut other.template));
         drop_raw_sockets(namespace, &mut template);
     }

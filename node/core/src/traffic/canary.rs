@@ -75,7 +75,7 @@ mod tests {
                 rollbacks(1_000, rate, |_| [20; 2]),
                 rollbacks(1_000, rate, outage),
             ];
-            let counts = all.map(|it| it.len());
+            let counts = all.map(|replicas| replicas.len());
             assert!(counts.iter().all(|count| *count <= 5), "{rate} requests a second: {counts:?}");
         }
     }

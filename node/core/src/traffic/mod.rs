@@ -71,7 +71,8 @@ impl Traffic {
         at: Instant,
     ) {
         let mut used: BTreeMap<NodeId, Vec<ServiceId>> = BTreeMap::new();
-        self.awaited = counters.iter().filter(|(_, it)| it.held > 0).map(|(id, _)| *id).collect();
+        self.awaited =
+            counters.iter().filter(|(_, counters)| counters.held > 0).map(|(id, _)| *id).collect();
         self.admitted.retain(|id, _| counters.contains_key(id));
         for (id, route) in counters {
             let index = env.view.services().index();
@@ -130,19 +131,19 @@ impl Traffic {
     ) -> CanaryReport {
         let sum = |version: fn(&CanaryReport) -> Attempts| {
             let reports = self.reports.get(&service).into_iter().flat_map(BTreeMap::values);
-            reports.filter(|it| it.release == release).map(version).fold(
+            reports.filter(|report| report.release == release).map(version).fold(
                 Attempts::default(),
-                |sum, it| Attempts {
-                    requests: sum.requests.saturating_add(it.requests),
-                    errors: sum.errors.saturating_add(it.errors),
+                |sum, attempts| Attempts {
+                    requests: sum.requests.saturating_add(attempts.requests),
+                    errors: sum.errors.saturating_add(attempts.errors),
                 },
             )
         };
         let totals = CanaryReport {
             service,
             release,
-            stable: sum(|it| it.stable),
-            canary: sum(|it| it.canary),
+            stable: sum(|report| report.stable),
+            canary: sum(|report| report.canary),
             watched: Some(watched),
         };
         if self.totals.get(&service).is_none_or(|(_, shared)| at >= *shared + SHARE_INTERVAL) {
@@ -156,6 +157,9 @@ impl Traffic {
 
     /// The totals of a release that its coordinator has shared.
     pub(crate) fn known_totals(&self, service: ServiceId, release: u64) -> Option<&CanaryReport> {
-        self.totals.get(&service).map(|(totals, _)| totals).filter(|it| it.release == release)
+        self.totals
+            .get(&service)
+            .map(|(totals, _)| totals)
+            .filter(|totals| totals.release == release)
     }
 }

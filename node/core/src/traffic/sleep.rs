@@ -37,10 +37,12 @@ impl Traffic {
         let (mut pending, mut visited) =
             (Vec::from_iter(self.awaited.iter().copied()), BTreeSet::new());
         while let Some(id) = pending.pop() {
-            let Some(service) = env.view.services().snapshot(id).filter(|_| visited.insert(id))
-            else {
+            let Some(service) = env.view.services().snapshot(id) else {
                 continue;
             };
+            if !visited.insert(id) {
+                continue;
+            }
             pending.extend(dependencies(&env.view, &service));
             if service.is_asleep() {
                 write_count(env, peers, store, id, (1, "a request woke it".to_owned()), now);
@@ -66,17 +68,17 @@ impl Traffic {
         if own.is_empty() || store.busy() {
             return;
         }
-        let dependents = services.iter().filter(|it| {
-            it.active().is_some_and(|spec| {
+        let dependents = services.iter().filter(|service| {
+            service.active().is_some_and(|spec| {
                 !spec.after.is_empty()
-                    && match it.job {
-                        Some(_) => env.view.is_executing(it),
+                    && match service.job {
+                        Some(_) => env.view.is_executing(service),
                         None => spec.replicas > 0 || spec.mode.is_global(),
                     }
             })
         });
         let needed: BTreeSet<ServiceId> =
-            dependents.flat_map(|it| dependencies(&env.view, it)).collect();
+            dependents.flat_map(|service| dependencies(&env.view, service)).collect();
         // A member that is unreachable may be serving requests.
         let is_complete = members.has_majority();
         for id in own {
@@ -114,7 +116,10 @@ fn dependencies(view: &View, service: &Service) -> Vec<ServiceId> {
     let origin = service.origin.and_then(|(id, _)| services.get(id)).unwrap_or(service);
     let Some(spec) = origin.active() else { return Vec::new() };
     let named = spec.after.iter().filter_map(|name| Dependencies::of(services).resolve(spec, name));
-    named.filter_map(|it| services.named(&it.name)).map(|it| it.id).collect()
+    named
+        .filter_map(|dependency| services.named(&dependency.name))
+        .map(|service| service.id)
+        .collect()
 }
 
 fn write_count(

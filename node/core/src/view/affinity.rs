@@ -1,256 +1,236 @@
-//! How [replication groups](crate::desired::groups) restrict placement.
+//! Resolves constraints on other services to ids, and keeps services off dedicated hosts.
 //!
-//! An owner is placed on a host that has the group's data, and among those on one that satisfies its companions' constraints. That
-//! second rule is a preference: a sidecar with an impossible constraint must not stop a database or prevent its failover. A
-//! companion is placed only on the recorded writer's host.
+//! A service refers only to services in its own namespace and pool, because anti-affinity is symmetric and could otherwise
+//! displace another team.
 
-use std::collections::BTreeMap;
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
 
-use membership::id::NodeId;
-use placement::{
-    Accepts, Closed, Cluster, Holder, Request, eligible, misplaced, next_stateful_move,
-};
-use shoal_model::slot::{Phase, Slot, SlotId};
+use membership::id::{NodeId, ServiceId};
+use placement::host::DEDICATED;
+use placement::{Constraint, Host, MaxPerNode, Neighbors, Request};
+use shoal_model::slot::SlotId;
 use shoal_model::spec::ServiceSpec;
-use shoal_model::spec::volume_policy::FAILOVER;
+use shoal_model::spec::sharing::refers_to;
 
-use crate::desired::groups::ReplicationGroup;
-use crate::desired::services::Service;
+use crate::desired::services::{Service, Services};
 use crate::view::View;
-use crate::view::occupancy::DesiredSlots;
-use crate::view::relations::is_anchor;
+use crate::view::to_placement::request;
 
-/// Whether a host satisfies the constraints and platforms of a request, regardless of its availability.
-pub(crate) fn suits(cluster: &Cluster, request: &Request, node: NodeId) -> bool {
-    cluster.host(node).is_some_and(|host| {
-        let platforms = &request.platforms;
-        request.constraints.iter().all(|constraint| constraint.holds(host))
-            && (platforms.is_empty() || platforms.iter().any(|platform| platform.fits(host)))
-    })
+/// The resolved affinities of a service, and those of others that concern it.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(super) struct Relations {
+    constraints: Vec<Constraint>,
+    avoids_itself: bool,
 }
 
-/// The hosts that accept new replicas and could be given `slot`, ignoring load.
-fn usable<'c>(
-    cluster: &'c Cluster,
-    request: &'c Request,
-    slot: u32,
-) -> impl Iterator<Item = NodeId> + 'c {
-    let open = cluster.hosts().filter(|host| host.accepts == Accepts::Yes).map(|host| host.id);
-    open.filter(move |id| {
-        !request.passed_over.contains(&(slot, *id)) && suits(cluster, request, *id)
-    })
+pub(crate) fn is_dedicated(host: &Host) -> bool {
+    host.node_labels.get(DEDICATED).is_some_and(|value| !value.is_empty())
 }
 
-/// Excludes the hosts that `allowed` rejects for `slot`, unless no usable host would remain.
-pub(crate) fn prefer(
-    cluster: &Cluster,
-    request: &mut Request,
-    slot: u32,
-    allowed: impl Fn(NodeId) -> bool,
-) {
-    if usable(cluster, request, slot).any(&allowed) {
-        require(cluster, request, slot, allowed);
+/// Keeps a service off dedicated hosts, unless it asks for them.
+pub(crate) fn avoid_dedicated_hosts(request: &mut Request) {
+    let undedicated = Constraint::undedicated();
+    if !request.constraints.iter().any(|constraint| {
+        constraint.is_equality() && constraint.key().eq_ignore_ascii_case(undedicated.key())
+    }) {
+        request.constraints.push(undedicated);
     }
 }
 
-/// Excludes the hosts that `allowed` rejects for `slot`.
-pub(crate) fn require(
-    cluster: &Cluster,
-    request: &mut Request,
-    slot: u32,
-    allowed: impl Fn(NodeId) -> bool,
-) {
-    let others = cluster.hosts().map(|host| host.id).filter(|id| !allowed(*id));
-    request.passed_over.extend(others.map(|id| (slot, id)));
-}
-
-/// Keeps a slot on its volume's writer, unless an operator has closed that host to it. While the writer is away the slot
-/// waits, so that it neither loses writes nor ends up beside another replica after a reboot.
-pub(crate) fn wait_for_writer(cluster: &Cluster, request: &mut Request, slot: u32, writer: NodeId) {
-    if is_away(cluster, writer) {
-        require(cluster, request, slot, |id| id == writer);
-    } else if misplaced(cluster, request, writer).is_none() {
-        prefer(cluster, request, slot, |id| id == writer);
-    }
-}
-
-fn is_away(cluster: &Cluster, node: NodeId) -> bool {
-    cluster.host(node).is_some_and(|host| {
-        matches!(host.accepts, Accepts::No(Closed::Down | Closed::Unstable | Closed::Settling))
-    })
-}
-
-/// Explains why a companion is not running. `host` is the only host it may use, and `owner` the name of the owner's
-/// service.
-pub(crate) fn companion_wait_reason(
-    cluster: &Cluster,
-    request: &Request,
-    volume: &str,
-    owner: Option<&str>,
-    host: Option<NodeId>,
-) -> String {
-    let Some(host) = host.and_then(|id| cluster.host(id)) else {
-        return match owner {
-            Some(owner) => format!("it shares volume {volume} with {owner}, which is not running"),
-            None => format!(
-                "volume {volume} has no current writer: start a replicated service that mounts it first"
-            ),
-        };
+fn resolve(services: &Services) -> BTreeMap<ServiceId, Relations> {
+    // A canary or a predeploy job stands for its origin.
+    let origin = |service: &Service| service.origin.map_or(service.id, |(id, _)| id);
+    let original = |service: &Service| services.get(origin(service));
+    let seniority = |id: &ServiceId| {
+        services
+            .get(*id)
+            .map(|service| (service.priority(), Reverse((service.created, service.id))))
     };
-    let (name, with) = (&host.name, owner.map(|it| format!(" with {it}")).unwrap_or_default());
-    match eligible(cluster, request, host.id) {
-        Err(refusal) => {
-            format!("it must run{with} on {name}, where volume {volume} is, but {name} {refusal}")
+    let mut all: BTreeMap<ServiceId, Relations> = BTreeMap::new();
+    let mut definers =
+        Vec::from_iter(services.index().with_affinity.iter().filter_map(|id| services.get(*id)));
+    definers.sort_by_key(|service| (service.created, service.id));
+    for service in definers {
+        let (Some(spec), Some(own)) = (service.active(), original(service)) else { continue };
+        for affinity in &spec.affinities {
+            let is_meant = |other: &Service| {
+                other.namespace == own.namespace
+                    && other.pool() == own.pool()
+                    && refers_to(affinity, &own.submitted, &other.submitted)
+            };
+            let others = services
+                .iter()
+                .filter(|other| origin(other) != own.id && original(other).is_some_and(is_meant));
+            let mut add = |id, constraint: &Constraint, neighbors| {
+                all.entry(id)
+                    .or_default()
+                    .constraints
+                    .push(constraint.clone().with_neighbors(neighbors))
+            };
+            if affinity.is_equality() {
+                let anchors: BTreeSet<ServiceId> =
+                    others.filter(|other| other.origin.is_none()).map(|other| other.id).collect();
+                // In a cycle the services would chase each other, so the youngest follows nobody.
+                if !follows(&all, &anchors, service.id) {
+                    let mut add = |id, neighbors| {
+                        all.entry(id)
+                            .or_default()
+                            .constraints
+                            .push(affinity.clone().with_neighbors(neighbors))
+                    };
+                    anchors.iter().for_each(|id| add(*id, Neighbors::Anchor));
+                    add(service.id, Neighbors::Near(anchors));
+                }
+                continue;
+            }
+            let (seniors, juniors): (BTreeSet<_>, BTreeSet<_>) =
+                others.map(|other| other.id).partition(|id| seniority(id) > seniority(&service.id));
+            let reverse = Constraint::parse(&format!("service.name!={}", service.name()))
+                .unwrap_or_else(|_| affinity.clone());
+            seniors
+                .iter()
+                .for_each(|id| add(*id, &reverse, Neighbors::Avoids([service.id].into())));
+            juniors
+                .iter()
+                .for_each(|id| add(*id, &reverse, Neighbors::YieldsTo([service.id].into())));
+            add(service.id, affinity, Neighbors::YieldsTo(seniors));
+            add(service.id, affinity, Neighbors::Avoids(juniors));
+            all.entry(service.id).or_default().avoids_itself |= is_meant(own);
         }
-        Ok(()) => format!("it runs{with} on {name}, and waits for volume {volume} there"),
     }
+    all
+}
+
+/// The services that a request must run near.
+pub(crate) fn anchors(constraints: &[Constraint]) -> impl Iterator<Item = ServiceId> + '_ {
+    let near = constraints.iter().filter_map(|constraint| match constraint.neighbors() {
+        Some(Neighbors::Near(all)) => Some(all),
+        _ => None,
+    });
+    near.flatten().copied()
+}
+
+/// Whether other services follow this one. Rebalancing would make them move too.
+pub(crate) fn is_anchor(request: &Request) -> bool {
+    request.constraints.iter().any(|constraint| constraint.neighbors() == Some(&Neighbors::Anchor))
+}
+
+/// Whether one of `followers` runs near `anchor`, directly or not.
+fn follows(
+    all: &BTreeMap<ServiceId, Relations>,
+    followers: &BTreeSet<ServiceId>,
+    anchor: ServiceId,
+) -> bool {
+    let (mut pending, mut visited) = (Vec::from_iter(followers.iter().copied()), followers.clone());
+    while let Some(id) = pending.pop() {
+        let next = all.get(&id).into_iter().flat_map(|relations| anchors(&relations.constraints));
+        pending.extend(next.filter(|id| visited.insert(*id)));
+    }
+    visited.contains(&anchor)
 }
 
 impl View {
-    /// The desired slots of a service, with the restrictions of its replication groups.
-    pub(super) fn desired_slots(&self, service: &Service) -> Option<DesiredSlots> {
-        let mut desired = DesiredSlots::of(service)?;
-        desired.request = self.request_near_data(service, service.active()?);
-        desired.movable &= !is_anchor(&desired.request);
-        desired.first_excess =
-            if service.body.hold.is_some() { 0 } else { self.ranks.first_excess(service.id) };
-        for (slot, host) in self.hosts_of_job_data(service) {
-            require(&self.cluster, &mut desired.request, slot, |id| id == host);
+    /// The placement request of a service, with its relations to other services and to dedicated hosts.
+    pub(crate) fn request(&self, id: ServiceId, spec: &ServiceSpec) -> Request {
+        let mut request = request(id, spec);
+        if let Some(relations) = self.relations.get(&id) {
+            request.constraints.extend_from_slice(&relations.constraints);
+            if relations.avoids_itself {
+                request.max_per_node = Some(MaxPerNode::Hard(1));
+            }
         }
-        for (slot, group) in service.grouped_slots().filter(|(_, group)| group.is_shared) {
-            if service.is_companion_slot(Slot::Index(slot)) {
-                continue;
-            }
-            for companion in self.companion_requests(group) {
-                let suited = |id| suits(&self.cluster, &companion, id);
-                prefer(&self.cluster, &mut desired.request, slot, suited);
-            }
-            // Rebalancing counts a single replica. Its companions would move too and make the target the fullest host
-            // in turn.
-            desired.movable &= self.companions_of(group).next().is_none();
-        }
-        for (slot, writer) in service.awaited_writers() {
-            wait_for_writer(&self.cluster, &mut desired.request, slot, writer);
-        }
-        Some(desired)
-    }
-
-    /// Explains why each slot that waits for its volume's writer is pending.
-    pub(crate) fn writer_wait_reasons(
-        &self,
-        service: &Service,
-    ) -> impl Iterator<Item = (u32, String)> {
-        let away = service.awaited_writers().filter(|(_, writer)| is_away(&self.cluster, *writer));
-        away.filter_map(|(slot, writer)| {
-            let volume = service.group_of(Slot::Index(slot))?.volumes.first()?;
-            Some((slot, format!(
-                "volume {volume} waits for {}, because it has {FAILOVER}=wait. To use a standby copy, which lacks the latest writes, run shoal volume force-promote {volume} on its host",
-                self.node_name(writer)
-            )))
-        })
-    }
-
-    /// The placement request of a service, restricted to the hosts that have the data of each slot.
-    pub(crate) fn request_near_data(&self, service: &Service, spec: &ServiceSpec) -> Request {
-        let (cluster, mut request) = (&self.cluster, self.request(service.id, spec));
-        for (slot, group) in service.grouped_slots() {
-            if service.is_companion_slot(Slot::Index(slot)) {
-                require(cluster, &mut request, slot, |id| group.is_written_by(id));
-                continue;
-            }
-            // All slots share the request, so volumes that differ between them go by their template.
-            let differs = request.volume.take().is_some_and(|other| other != group.name());
-            let templates = spec.replication.as_ref().filter(|_| differs);
-            request.volume = Some(templates.map_or_else(|| group.name(), |it| it.names.join(", ")));
-            if group.terms.is_empty() {
-                continue;
-            }
-            // No host may have all volumes after different histories were joined. The driver then fetches the missing ones.
-            let terms = || group.terms.iter();
-            require(cluster, &mut request, slot, |id| terms().any(|it| it.has_data_on(id)));
-            prefer(cluster, &mut request, slot, |id| terms().all(|it| it.has_data_on(id)));
+        if self.has_dedicated_hosts && !spec.mode.is_global() {
+            avoid_dedicated_hosts(&mut request);
         }
         request
     }
 
-    /// The services in a group, other than the owner's, that have something to run.
-    pub(crate) fn companions_of<'v>(
-        &'v self,
-        group: &'v ReplicationGroup,
-    ) -> impl Iterator<Item = (&'v Service, &'v ServiceSpec)> {
-        let owner = group.owner.map(|slot_id| slot_id.service);
-        let others = group.services.iter().filter(move |id| Some(**id) != owner);
-        let services = others.filter_map(|id| self.services.get(*id));
-        let has_work = |service: &&Service| {
-            service.grouped_slots().any(|(slot, _)| !service.finished.contains(Slot::Index(slot)))
-        };
-        services.filter(has_work).filter_map(|service| Some((service, service.active()?)))
-    }
-
-    pub(crate) fn companion_requests(&self, group: &ReplicationGroup) -> Vec<Request> {
-        self.companions_of(group).map(|(service, spec)| self.request(service.id, spec)).collect()
-    }
-
-    /// A live host on which companions of the group still claim unfinished slots.
-    pub(crate) fn host_of_companions(&self, group: &ReplicationGroup) -> Option<NodeId> {
-        let services = group.services.iter().filter_map(|id| self.services.get(*id));
-        let claims = services.flat_map(|service| {
-            let is_member = |slot: Slot| {
-                service.is_companion_slot(slot)
-                    && service.group_of(slot).is_some_and(|other| other.volumes == group.volumes)
-            };
-            let slots = self.claims.slots(service.id).filter(move |(slot, _)| is_member(*slot));
-            slots.flat_map(|(_, holders)| holders)
-        });
-        let running = claims.filter(|(node, claim)| {
-            self.members.holds_claims(*node)
-                && claim.phase != Phase::Complete
-                && !claim.is_lingering()
-        });
-        running.map(|(node, _)| *node).min_by_key(|node| (!group.is_written_by(*node), *node))
-    }
-
-    /// The slot that `from` should hand over next to spread the replicated volumes, and its target. The target may have no
-    /// standby copy yet: it is then given one. A move whose target has the data comes first.
-    pub(crate) fn next_spreading_move(&self, from: NodeId) -> Option<(SlotId, NodeId)> {
-        if self.cluster.stateful(from) < 2 {
-            return None;
+    /// The request by which hosts are chosen for a service's data. A copy beside a service that it avoids would be of no use,
+    /// whichever of the two yields.
+    pub(crate) fn request_for_data(&self, id: ServiceId, spec: &ServiceSpec) -> Request {
+        let mut request = self.request(id, spec);
+        for constraint in &mut request.constraints {
+            if let Some(Neighbors::Avoids(all)) = constraint.neighbors() {
+                *constraint = constraint.clone().with_neighbors(Neighbors::YieldsTo(all.clone()));
+            }
         }
-        let next = |needs_data: bool| {
-            self.occupancies.iter().find_map(|(id, occupancy)| {
-                let desired = &occupancy.desired;
-                let moves = desired.request.volume.is_some() && desired.movable && !desired.rolling;
-                if !moves || !occupancy.is_converged() || occupancy.roster().on(from) == 0 {
-                    return None;
-                }
-                let service = self.services.get(*id)?;
-                let holder = |(slot, node)| match slot {
-                    Slot::Index(index) => Some((index, Holder { node, settled: true })),
-                    Slot::Node(_) => None,
-                };
-                let holders: BTreeMap<u32, Holder> =
-                    occupancy.best_holders().filter_map(holder).collect();
-                let mut request = desired.request.clone();
-                if !needs_data {
-                    self.ignore_data(service, &mut request);
-                }
-                let (to, pull) = next_stateful_move(&self.cluster, &request, &holders, from)?;
-                Some((SlotId { service: *id, slot: Slot::Index(pull.slot) }, to))
+        request
+    }
+
+    /// Whether the two services must not share a host.
+    pub(crate) fn avoids(&self, id: ServiceId, other: ServiceId) -> bool {
+        self.relations.get(&id).is_some_and(|relations| {
+            relations.avoids_itself && id == other || relations.constraints.iter().any(|constraint| {
+                matches!(constraint.neighbors(), Some(Neighbors::Avoids(all) | Neighbors::YieldsTo(all)) if all.contains(&other))
+            })
+        })
+    }
+
+    /// The affinities of a service that restrict nothing, for example because of a misspelt name.
+    pub(crate) fn unmatched_affinities<'a>(
+        &'a self,
+        service: &'a Service,
+    ) -> impl Iterator<Item = &'a Constraint> {
+        let relations = self.relations.get(&service.id);
+        let restricts = |constraint: &&Constraint| match constraint.neighbors() {
+            Some(Neighbors::Avoids(all) | Neighbors::YieldsTo(all)) => !all.is_empty(),
+            other => matches!(other, Some(Neighbors::Near(_))),
+        };
+        let has_effect = move |affinity: &Constraint| {
+            relations.is_some_and(|all| {
+                all.avoids_itself
+                    || all
+                        .constraints
+                        .iter()
+                        .filter(restricts)
+                        .any(|constraint| constraint.to_string() == affinity.to_string())
             })
         };
-        next(true).or_else(|| next(false))
+        service
+            .active()
+            .into_iter()
+            .flat_map(|spec| &spec.affinities)
+            .filter(move |affinity| !has_effect(affinity))
     }
 
-    /// Admits the hosts that an owner's slot could use if they had a standby copy.
-    fn ignore_data(&self, service: &Service, request: &mut Request) {
-        for (slot, group) in service.grouped_slots() {
-            if service.is_companion_slot(Slot::Index(slot)) {
-                continue;
-            }
-            request.passed_over.retain(|(other, _)| *other != slot);
-            for companion in self.companion_requests(group) {
-                prefer(&self.cluster, request, slot, |id| suits(&self.cluster, &companion, id));
-            }
+    /// Call after hosts have changed. `labelled`: one of those is dedicated.
+    pub(super) fn refresh_dedicated_hosts(&mut self, labelled: bool) {
+        let has_any =
+            labelled || self.has_dedicated_hosts && self.cluster.hosts().any(is_dedicated);
+        if std::mem::replace(&mut self.has_dedicated_hosts, has_any) != has_any {
+            self.changed_services.extend(self.services.ids());
+            self.updated_services.extend(self.services.ids());
         }
+    }
+
+    /// Call after services have changed.
+    pub(super) fn refresh_relations(&mut self) {
+        let before = std::mem::replace(&mut self.relations, resolve(&self.services));
+        for id in before
+            .keys()
+            .chain(self.relations.keys())
+            .filter(|id| before.get(id) != self.relations.get(id))
+        {
+            self.changed_services.insert(*id);
+            self.updated_services.insert(*id);
+        }
+    }
+
+    /// Call after slots of related services have changed. Marks the slots dirty whose neighbors have come or gone.
+    pub(super) fn refresh_neighbors(&mut self) {
+        let now: BTreeSet<(NodeId, ServiceId)> = self.cluster.neighbors().collect();
+        let hosts: BTreeSet<NodeId> =
+            now.symmetric_difference(&self.neighbors).map(|(node, _)| *node).collect();
+        self.neighbors = now;
+        if !hosts.is_empty() {
+            self.plans.clear();
+        }
+        let is_related = |slot_id: &SlotId| self.relations.contains_key(&slot_id.service);
+        self.dirty_slots.extend(
+            hosts.into_iter().flat_map(|node| self.claims.slots_of(node)).filter(is_related),
+        );
+        self.updated_services
+            .extend(self.relations.keys().filter(|id| self.unconverged.contains(id)));
     }
 }

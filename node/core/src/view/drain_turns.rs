@@ -36,7 +36,7 @@ impl DrainTurn {
 
     pub(crate) fn of(settings: &NodeSettings) -> Option<Self> {
         let value = settings.labels.get(DRAIN_LABEL)?;
-        [Self::Queued, Self::Begun].into_iter().find(|it| it.name() == value)
+        [Self::Queued, Self::Begun].into_iter().find(|turn| turn.name() == value)
     }
 }
 
@@ -58,7 +58,7 @@ impl Window {
             let (hours, minutes) = text.split_once(':')?;
             let (hours, minutes) = (hours.parse::<u8>().ok()?, minutes.parse::<u8>().ok()?);
             Some(u64::from(hours) * 60 + u64::from(minutes))
-                .filter(|it| minutes < 60 && *it <= MINUTES_PER_DAY)
+                .filter(|minute| minutes < 60 && *minute <= MINUTES_PER_DAY)
         };
         let day = |name: &str| {
             (0..)
@@ -71,7 +71,7 @@ impl Window {
             let (opens, closes) = times.split_once('-')?;
             let days = days.split_terminator(',').map(day).collect::<Option<_>>()?;
             Some(Self { days, opens: minute(opens)?, closes: minute(closes)? })
-                .filter(|it| it.opens != it.closes)
+                .filter(|window| window.opens != window.closes)
         };
         parse().ok_or_else(|| format!("expected a window in UTC such as 'Sat,Sun 22:00-04:00' or '02:00-04:00', got '{:.70}'", text.escape_debug().to_string()))
     }
@@ -94,7 +94,7 @@ fn is_window_open(settings: &NodeSettings, wall: Wall) -> bool {
     settings
         .labels
         .get(WINDOW_LABEL)
-        .is_none_or(|text| Window::parse(text).is_ok_and(|it| it.is_open(wall)))
+        .is_none_or(|text| Window::parse(text).is_ok_and(|window| window.is_open(wall)))
 }
 
 impl View {
@@ -110,8 +110,9 @@ impl View {
         if wall.since(Wall(own.stamp.ms)) < SETTLE && wall.0 >= own.stamp.ms {
             return Some("it has just been queued".to_owned());
         }
-        let members = || self.members.iter().filter(|(_, it)| it.is_member());
-        let away = members().find(|(_, it)| it.state != MemberState::Alive || it.in_initial_sync());
+        let members = || self.members.iter().filter(|(_, member)| member.is_member());
+        let away = members()
+            .find(|(_, member)| member.state != MemberState::Alive || member.in_initial_sync());
         if let Some((_, member)) = away {
             let state = if member.settings.availability == Availability::Drain {
                 "is drained"
@@ -124,7 +125,7 @@ impl View {
             DrainTurn::of(settings) == Some(DrainTurn::Queued) && is_window_open(settings, wall)
         };
         members()
-            .find(|(other, it)| *other < id && is_due(&it.settings))
+            .find(|(other, member)| *other < id && is_due(&member.settings))
             .map(|(_, first)| format!("{} comes first", first.name()))
     }
 
@@ -135,12 +136,13 @@ impl View {
                 && settings.availability == Availability::Drain)
                 .then_some(settings.stamp.ms)
         };
-        let Some(own) = self.members.get(id).and_then(|it| began(&it.settings)) else {
+        let Some(own) = self.members.get(id).and_then(|member| began(&member.settings)) else {
             return false;
         };
-        let mut lower = self.members.iter().filter(|(other, it)| *other < id && it.is_member());
-        lower.any(|(_, it)| {
-            began(&it.settings).is_some_and(|other| other.abs_diff(own) < CONCURRENT.0)
+        let mut lower =
+            self.members.iter().filter(|(other, member)| *other < id && member.is_member());
+        lower.any(|(_, member)| {
+            began(&member.settings).is_some_and(|other| other.abs_diff(own) < CONCURRENT.0)
         })
     }
 }

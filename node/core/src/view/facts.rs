@@ -218,7 +218,7 @@ impl Facts {
         let keys =
             FactKey::Claims { service, part: 0 }..=FactKey::Claims { service, part: u16::MAX };
         let mut claims =
-            self.by_owner.get(&owner).into_iter().flat_map(|it| it.range(keys.clone()));
+            self.by_owner.get(&owner).into_iter().flat_map(|facts| facts.range(keys.clone()));
         claims.any(|(_, fact)| fact.value.is_some() && fact.incarnation < incarnation)
     }
 

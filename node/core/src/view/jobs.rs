@@ -8,7 +8,7 @@ use shoal_model::spec::Mode;
 
 use crate::desired::services::Service;
 use crate::view::View;
-use crate::view::affinity::suits;
+use crate::view::volume_placement::suits;
 
 impl View {
     /// The slots of a job that must run where they last did, because their local volumes are there. Like a service's replica, a
@@ -40,7 +40,10 @@ impl View {
         let pending = self.members.iter().filter(|(node, member)| {
             let slot_id = SlotId { service: service.id, slot: Slot::Node(*node) };
             member.state == MemberState::Alive
-                && member.admission.as_ref().is_some_and(|it| it.since_ms <= job.executed.0)
+                && member
+                    .admission
+                    .as_ref()
+                    .is_some_and(|admission| admission.since_ms <= job.executed.0)
                 && member.settings.availability == Availability::Active
                 && job.is_due(slot_id.slot)
                 && self.claims.on(slot_id).is_empty()

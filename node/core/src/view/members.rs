@@ -384,7 +384,8 @@ impl Members {
     pub(crate) fn may_become_voter(&self, me: NodeId) -> bool {
         let others = || self.iter().filter(|(id, member)| *id != me && member.is_member());
         // A new cluster has no voters. Neither has a cluster whose records have not arrived here yet.
-        let is_founding = || self.count() > 1 && others().all(|(_, it)| it.admission.is_some());
+        let is_founding =
+            || self.count() > 1 && others().all(|(_, member)| member.admission.is_some());
         let met = others().filter(|(_, member)| member.seen_at.is_some()).map(|(id, _)| id);
         (self.totals.quorum.voters > 0 || is_founding()) && self.is_majority(met.chain([me]))
     }
@@ -401,7 +402,8 @@ impl Members {
             connected.contains(id)
                 && matches!(member.state, MemberState::Alive | MemberState::Draining)
         };
-        let witnesses = others().filter(is_reached).filter(|(_, it)| it.is_at_admitted_addr());
+        let witnesses =
+            others().filter(is_reached).filter(|(_, member)| member.is_at_admitted_addr());
         others().all(|other| is_reached(&other)) || self.is_majority(witnesses.map(|(id, _)| id))
     }
 

@@ -26,11 +26,11 @@ mod pools;
 pub mod preemption;
 pub mod quorum;
 pub mod ranks;
-pub(crate) mod relations;
 pub(crate) mod removals;
 pub(crate) mod removed;
 mod sharing;
 pub(crate) mod to_placement;
+pub(crate) mod volume_placement;
 mod warnings;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -53,6 +53,7 @@ use crate::desired::networks::Networks;
 use crate::desired::services::Services;
 use crate::desired::trust::Trust;
 use crate::desired::writer_terms::WriterTerms;
+use crate::view::affinity::{Relations, is_dedicated};
 use crate::view::claims::ClaimTable;
 use crate::view::facts::Facts;
 use crate::view::losses::RecentLosses;
@@ -61,7 +62,6 @@ use crate::view::networks::{Block, Endpoint, NamedContainer};
 use crate::view::occupancy::Occupancy;
 use crate::view::plans::CachedPlan;
 use crate::view::ranks::Ranks;
-use crate::view::relations::{Relations, is_dedicated};
 use crate::view::sharing::PreemptionPlan;
 use crate::view::to_placement::host;
 
@@ -271,7 +271,8 @@ impl View {
             }
         }
         // An owner is placed by the constraints of its companions.
-        let groups = ids.iter().filter_map(|id| self.services.get(*id)).map(|it| &it.groups);
+        let groups =
+            ids.iter().filter_map(|id| self.services.get(*id)).map(|service| &service.groups);
         changed.extend(groups.flat_map(|all| all.values()).flat_map(|group| &group.services));
         self.updated_services.extend(changed.iter().copied());
         self.changed_services.extend(changed);
@@ -309,7 +310,7 @@ impl View {
         for id in std::mem::take(&mut self.changed_services) {
             has_freed |= self.refresh_service(id, at);
         }
-        let is_related = |it: &SlotId| self.relations.contains_key(&it.service);
+        let is_related = |slot_id: &SlotId| self.relations.contains_key(&slot_id.service);
         let concerns_neighbors =
             !self.relations.is_empty() && (!unchanged || self.dirty_slots.iter().any(is_related));
         has_freed |= self.refresh_slots(at);

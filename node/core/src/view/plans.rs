@@ -176,11 +176,12 @@ impl View {
             BTreeSet::from_iter(self.moving.iter().copied().chain([id])).into_iter(),
         );
         let later = order.iter().skip_while(|other| **other != id).skip(1);
-        let later = later.filter(|_| self.cluster.hosts().len() <= MAX_JOINT_PLAN_HOSTS);
-        for occupancy in later.filter_map(|other| self.occupancies.get(other)) {
-            occupancy
-                .starting()
-                .for_each(|node| _ = cluster.remove_load(node, &occupancy.desired.request));
+        if self.cluster.hosts().len() <= MAX_JOINT_PLAN_HOSTS {
+            for occupancy in later.filter_map(|other| self.occupancies.get(other)) {
+                occupancy
+                    .starting()
+                    .for_each(|node| _ = cluster.remove_load(node, &occupancy.desired.request));
+            }
         }
         cluster
     }

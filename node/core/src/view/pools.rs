@@ -51,8 +51,8 @@ impl View {
     pub(crate) fn restricted_hosts(&self) -> impl Iterator<Item = (NodeId, &str)> {
         let members = self.has_pools.then(|| self.members.iter()).into_iter().flatten();
         members
-            .filter(|(_, it)| it.belongs())
-            .filter_map(|(id, it)| Some((id, it.pool.as_deref()?)))
+            .filter(|(_, member)| member.belongs())
+            .filter_map(|(id, member)| Some((id, member.pool.as_deref()?)))
     }
 
     /// The other live nodes that should have the same records as `me`.
@@ -71,8 +71,8 @@ impl View {
     pub(crate) fn filter_received(&self, from: NodeId, mut message: Message) -> Option<Message> {
         let Some(pool) = self.pool_of(from) else { return Some(message) };
         match &mut message {
-            Message::Load(all) => all.retain(|it| self.runs_in(it.service, pool)),
-            Message::Activity(all) => all.retain(|it| self.runs_in(it.service, pool)),
+            Message::Load(all) => all.retain(|report| self.runs_in(report.service, pool)),
+            Message::Activity(all) => all.retain(|report| self.runs_in(report.service, pool)),
             _ => {}
         }
         is_open_to_restricted(&message).then_some(message)
@@ -164,7 +164,9 @@ impl View {
             if in_pool || member.pool.is_none() {
                 keys.insert(Key { kind: Kind::Admission, id: id.0 });
             }
-            keys.extend(in_pool.then_some(Key { kind: Kind::NodeSettings, id: id.0 }));
+            if in_pool {
+                keys.insert(Key { kind: Kind::NodeSettings, id: id.0 });
+            }
         }
         let is_shared = |record: &&Record| match record.key.kind {
             Kind::Network => true,

@@ -9,8 +9,8 @@ use membership::id::NodeId;
 use placement::{CHOICES, Cluster, Request, admits, race};
 use shoal_model::slot::{Slot, SlotId, TaskStatus};
 
+use crate::view::affinity::anchors;
 use crate::view::ranks::Rank;
-use crate::view::relations::anchors;
 
 /// Starts the status message of a task that was preempted.
 pub const PREEMPTED: &str = "preempted by";
@@ -45,7 +45,9 @@ impl<'a> Residents<'a> {
         let mut hosts: BTreeMap<NodeId, Vec<Contender<'a>>> = BTreeMap::new();
         all.for_each(|(node, resident)| hosts.entry(node).or_default().push(resident));
         for residents in hosts.values_mut() {
-            residents.sort_by_key(|it| (Reverse(it.rank), it.slot, it.request.service));
+            residents.sort_by_key(|resident| {
+                (Reverse(resident.rank), resident.slot, resident.request.service)
+            });
         }
         Self(hosts)
     }
@@ -79,10 +81,11 @@ impl<'a> Residents<'a> {
     /// Returns whether there is one.
     fn transfer_share(&mut self, waiting: &mut Contender<'_>) -> bool {
         let borrowing = self.0.values_mut().flatten();
-        let borrowing = borrowing
-            .filter(|it| it.request.service == waiting.request.service && it.rank < waiting.rank);
-        let lowest = borrowing.min_by_key(|it| it.slot);
-        lowest.map(|it| std::mem::swap(&mut it.rank, &mut waiting.rank)).is_some()
+        let borrowing = borrowing.filter(|resident| {
+            resident.request.service == waiting.request.service && resident.rank < waiting.rank
+        });
+        let lowest = borrowing.min_by_key(|resident| resident.slot);
+        lowest.map(|resident| std::mem::swap(&mut resident.rank, &mut waiting.rank)).is_some()
     }
 
     /// Returns the candidates for a slot, best first, and applies the first to `cluster`.
@@ -100,7 +103,7 @@ impl<'a> Residents<'a> {
             };
             let weight = cluster.host(*node).map_or(1, placement::Host::weight);
             let cost = (
-                victims.first().map(|it| it.rank),
+                victims.first().map(|victim| victim.rank),
                 victims.len(),
                 count,
                 race(waiting.request.service, waiting.slot, *node, weight),
@@ -113,14 +116,13 @@ impl<'a> Residents<'a> {
             victims.iter().for_each(|victim| _ = cluster.remove_load(*node, victim.request));
             cluster.add_load(*node, waiting.request);
             *holds.entry(*node).or_default() += 1;
-            self.0
-                .entry(*node)
-                .or_default()
-                .retain(|it| victims.iter().all(|victim| victim.slot_id() != it.slot_id()));
+            self.0.entry(*node).or_default().retain(|resident| {
+                victims.iter().all(|victim| victim.slot_id() != resident.slot_id())
+            });
         }
         let describe = |(_, node, victims): (_, NodeId, Vec<Contender<'_>>)| Preemption {
             node,
-            victims: victims.iter().map(|it| (it.slot_id(), it.rank)).collect(),
+            victims: victims.iter().map(|victim| (victim.slot_id(), victim.rank)).collect(),
         };
         candidates.into_iter().map(describe).collect()
     }
@@ -136,13 +138,14 @@ fn choose_victims<'a>(
     residents: &[Contender<'a>],
 ) -> Option<Vec<Contender<'a>>> {
     let Contender { request, slot, rank } = waiting;
-    let is_needed = |it: &Contender<'_>| {
-        it.request.service == request.service
-            || anchors(&request.constraints).any(|id| id == it.request.service)
+    let is_needed = |resident: &Contender<'_>| {
+        resident.request.service == request.service
+            || anchors(&request.constraints).any(|id| id == resident.request.service)
     };
-    let lower =
-        Vec::from_iter(residents.iter().copied().filter(|it| it.rank < rank && !is_needed(it)));
-    lower.iter().for_each(|it| _ = cluster.remove_load(node, it.request));
+    let lower = Vec::from_iter(
+        residents.iter().copied().filter(|resident| resident.rank < rank && !is_needed(resident)),
+    );
+    lower.iter().for_each(|resident| _ = cluster.remove_load(node, resident.request));
     let fits = |cluster: &Cluster| admits(cluster, request, node, slot, holds).is_ok();
     let is_possible = fits(cluster);
     let mut victims = Vec::new();
@@ -153,7 +156,7 @@ fn choose_victims<'a>(
             victims.push(resident);
         }
     }
-    victims.iter().for_each(|it| _ = cluster.add_load(node, it.request));
+    victims.iter().for_each(|victim| _ = cluster.add_load(node, victim.request));
     is_possible.then_some(victims)
 }
 

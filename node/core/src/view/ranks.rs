@@ -119,7 +119,8 @@ impl Ranks {
         let mut ranks = Self::default();
         let mut members: BTreeMap<&str, (Share, Vec<usize>)> = BTreeMap::new();
         for (index, Demand { request, tenancy, .. }) in demands.iter().enumerate() {
-            let share = tenancy.namespace.as_ref().map(|it| it.share).unwrap_or_default();
+            let share =
+                tenancy.namespace.as_ref().map(|namespace| namespace.share).unwrap_or_default();
             let queued_ms =
                 if tenancy.has_priority || !share.is_unset() { tenancy.since_ms } else { 0 };
             let standing = Standing { priority: tenancy.priority, queued_ms, ..DEFAULT };
@@ -173,8 +174,10 @@ impl Ranks {
             if slots.is_none() {
                 team.take(&pool.each[index], request.resources, pool.hosts);
             }
-            let reserving =
-                slots.iter().flatten().filter(|_| pool.each[index].iter().any(|it| *it > 0));
+            let reserving = slots
+                .iter()
+                .flatten()
+                .filter(|_| pool.each[index].iter().any(|amount| *amount > 0));
             for (turn, slot) in reserving.enumerate() {
                 let turn = if tenancy.is_job { usize::MAX } else { turn };
                 replicas.push((
@@ -214,12 +217,10 @@ impl Ranks {
                 Some(_) => demand.tenancy.priority,
             }
         };
-        let mut fixed = Vec::from_iter(
-            demands
-                .iter()
-                .enumerate()
-                .filter(|(_, it)| it.tenancy.namespace.is_none() || it.slots.is_none()),
-        );
+        let mut fixed =
+            Vec::from_iter(demands.iter().enumerate().filter(|(_, demand)| {
+                demand.tenancy.namespace.is_none() || demand.slots.is_none()
+            }));
         fixed.sort_by_key(|(_, demand)| priority(demand));
         let next = |team: &Team| {
             Some((Reverse(priority(&demands[team.queue.front()?.0])), team.weighted_share(pool)))
@@ -229,7 +230,7 @@ impl Ranks {
         );
         for team in teams.iter() {
             let indexes = BTreeSet::from_iter(team.queue.iter().map(|(index, _)| *index));
-            let largest = indexes.iter().map(|it| pool.dominant_share(&pool.each[*it])).max();
+            let largest = indexes.iter().map(|index| pool.dominant_share(&pool.each[*index])).max();
             for index in indexes {
                 self.standing_mut(&demands[index]).largest = largest.unwrap_or(0);
             }
@@ -291,7 +292,10 @@ impl Ranks {
 
 /// Why a slot beyond the quota does not run.
 pub(crate) fn quota_reason(namespace: Option<&Namespace>) -> String {
-    format!("it exceeds the quota of namespace {}", namespace.map_or("", |it| &it.name))
+    format!(
+        "it exceeds the quota of namespace {}",
+        namespace.map_or("", |namespace| &namespace.name)
+    )
 }
 
 fn subtract(free: &mut [u64], each: &[u64], count: u64) {
@@ -316,14 +320,16 @@ impl Pool {
         let hosts = Vec::from_iter(cluster.hosts().filter(counts));
         let shared =
             || hosts.iter().filter(|host| !host.engine_labels.contains_key(RESTRICTED_LABEL));
-        let kinds = BTreeSet::from_iter(demands.iter().flat_map(|it| it.request.generic.keys()));
+        let kinds =
+            BTreeSet::from_iter(demands.iter().flat_map(|demand| demand.request.generic.keys()));
         let sum = |amount: &dyn Fn(&Host) -> u64| {
             shared().map(|host| amount(host)).fold(0, u64::saturating_add)
         };
         // Hosts that report no capacity set no limit.
-        let mut total = [sum(&|it| it.capacity.cpu_milli), sum(&|it| it.capacity.memory_bytes)]
-            .map(|it| if it == 0 { u64::MAX } else { it })
-            .to_vec();
+        let mut total =
+            [sum(&|host| host.capacity.cpu_milli), sum(&|host| host.capacity.memory_bytes)]
+                .map(|amount| if amount == 0 { u64::MAX } else { amount })
+                .to_vec();
         total.extend(
             kinds
                 .iter()

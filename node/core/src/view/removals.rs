@@ -21,7 +21,8 @@ fn removal(record: &Record) -> Option<AdmissionBody> {
 
 /// The removals that a concurrent admission has overwritten.
 pub(crate) fn overwritten(registers: &Registers) -> Vec<(NodeId, AdmissionBody)> {
-    let conflicts = registers.conflicts().into_iter().filter(|it| it.key.kind == Kind::Admission);
+    let conflicts =
+        registers.conflicts().into_iter().filter(|conflict| conflict.key.kind == Kind::Admission);
     conflicts
         .filter(|conflict| registers.get(&conflict.key).and_then(removal).is_none())
         .filter_map(|conflict| Some((NodeId(conflict.key.id), removal(&conflict.loser)?)))

@@ -25,15 +25,16 @@ impl View {
 
     /// Call after hosts or services have changed.
     pub(super) fn refresh_ranks(&mut self) {
-        let has_shares = self.access.namespaces.iter().any(|it| !it.share.is_unset());
+        let has_shares = self.access.namespaces.iter().any(|namespace| !namespace.share.is_unset());
         let ranked = &self.services.index().with_priority;
         if !has_shares && ranked.is_empty() && self.ranks == Ranks::default() {
             return;
         }
-        let services = self.services.iter().filter(|it| has_shares || ranked.contains(&it.id));
-        let services = Vec::from_iter(
-            services.filter_map(|it| Some((it, it.active()?, request(it.id, it.active()?)))),
-        );
+        let services =
+            self.services.iter().filter(|service| has_shares || ranked.contains(&service.id));
+        let services = Vec::from_iter(services.filter_map(|service| {
+            Some((service, service.active()?, request(service.id, service.active()?)))
+        }));
         let demands = Vec::from_iter(services.iter().map(|(service, spec, request)| {
             let slots = (!spec.mode.is_global()).then(|| match &service.job {
                 _ if !has_shares => Vec::new(),
@@ -41,7 +42,7 @@ impl View {
                 None => spec
                     .gaps
                     .slots(spec.replicas)
-                    .filter(|it| !service.finished.contains(Slot::Index(*it)))
+                    .filter(|index| !service.finished.contains(Slot::Index(*index)))
                     .collect(),
             });
             Demand { request, tenancy: Tenancy::of(service, spec), slots }
@@ -61,7 +62,10 @@ impl View {
         let mut ids = Vec::from_iter(ids);
         if !self.ranks.is_empty() {
             let first_open = |id: &ServiceId| {
-                self.occupancies.get(id).and_then(|it| it.open().next()).map_or(0, |it| it.index)
+                self.occupancies
+                    .get(id)
+                    .and_then(|occupancy| occupancy.open().next())
+                    .map_or(0, |open| open.index)
             };
             ids.sort_by_cached_key(|id| self.ranks.order(*id, first_open(id)));
         }
@@ -84,7 +88,10 @@ impl View {
     }
 
     fn tenancy(&self, id: ServiceId) -> Tenancy {
-        self.services.get(id).and_then(|it| Some(Tenancy::of(it, it.active()?))).unwrap_or_default()
+        self.services
+            .get(id)
+            .and_then(|service| Some(Tenancy::of(service, service.active()?)))
+            .unwrap_or_default()
     }
 
     /// The claims that load their hosts.
@@ -104,16 +111,18 @@ impl View {
         let preemptible = Vec::from_iter(
             self.occupancies.iter().filter(|(id, _)| self.tenancy(**id).is_preemptible),
         );
-        let lowest = preemptible.iter().filter_map(|(id, it)| match it.loaded().next_back()? {
-            (Slot::Index(index), _) => Some(self.ranks.of(**id, index)),
-            (Slot::Node(_), _) => None,
+        let lowest = preemptible.iter().filter_map(|(id, occupancy)| {
+            match occupancy.loaded().next_back()? {
+                (Slot::Index(index), _) => Some(self.ranks.of(**id, index)),
+                (Slot::Node(_), _) => None,
+            }
         });
         let Some(lowest) = lowest.min() else { return planned };
         let outranks = |id: &ServiceId| {
             self.occupancies
                 .get(id)
-                .and_then(|it| it.open().next())
-                .is_some_and(|it| self.ranks.of(*id, it.index) > lowest)
+                .and_then(|occupancy| occupancy.open().next())
+                .is_some_and(|open| self.ranks.of(*id, open.index) > lowest)
         };
         let waiting = self.planning_order(self.moving.iter().copied().filter(outranks));
         if waiting.is_empty() {
@@ -138,7 +147,7 @@ impl View {
         for (id, occupancy) in waiting.iter().filter_map(|id| self.occupancies.get_key_value(id)) {
             let request = &occupancy.desired.request;
             let open = Vec::from_iter(
-                occupancy.open().filter(|it| it.replaces.is_none()).map(|it| it.index),
+                occupancy.open().filter(|open| open.replaces.is_none()).map(|open| open.index),
             );
             let plan = plan_orphans(&cluster, request, occupancy.roster(), &open);
             plan.owners().for_each(|node| _ = cluster.add_load(node, request));
@@ -163,7 +172,7 @@ impl View {
     /// The reservations of all namespaces, if any has a weight, a quota or a priority limit.
     pub(crate) fn namespace_usage(&self) -> Vec<NamespaceUsage> {
         let namespaces = &self.access.namespaces;
-        if namespaces.iter().all(|it| it.share.is_unset()) {
+        if namespaces.iter().all(|namespace| namespace.share.is_unset()) {
             return Vec::new();
         }
         let unused = |name: &String, share| NamespaceUsage {
@@ -171,19 +180,19 @@ impl View {
             share,
             ..NamespaceUsage::default()
         };
-        let mut all = BTreeMap::from_iter(namespaces.iter().map(|it| {
+        let mut all = BTreeMap::from_iter(namespaces.iter().map(|namespace| {
             (
-                &it.name,
+                &namespace.name,
                 self.ranks
                     .usage
-                    .get(&it.name)
+                    .get(&namespace.name)
                     .cloned()
-                    .unwrap_or_else(|| unused(&it.name, it.share)),
+                    .unwrap_or_else(|| unused(&namespace.name, namespace.share)),
             )
         }));
         for (id, occupancy) in &self.occupancies {
-            let namespace = self.services.get(*id).and_then(|it| it.namespace.as_ref());
-            if let Some(usage) = namespace.and_then(|it| all.get_mut(&it.name)) {
+            let namespace = self.services.get(*id).and_then(|service| service.namespace.as_ref());
+            if let Some(usage) = namespace.and_then(|namespace| all.get_mut(&namespace.name)) {
                 add_to(
                     &mut usage.running,
                     occupancy.desired.request.resources,

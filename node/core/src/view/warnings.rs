@@ -42,7 +42,7 @@ impl View {
         let owners =
             owners.filter(|(id, _)| self.members().get(**id).is_some_and(MemberEntry::is_member));
         let taken: BTreeSet<u32> =
-            owners.clone().flat_map(|(_, blocks)| blocks).map(|it| it.index).collect();
+            owners.clone().flat_map(|(_, blocks)| blocks).map(|block| block.index).collect();
         let capable = self.members().iter().filter(|(_, member)| {
             member.is_member() && member.profile.as_ref().is_none_or(Profile::has_networks)
         });
@@ -69,7 +69,9 @@ impl View {
     fn replicating(&self) -> impl Iterator<Item = (&Service, &ServiceSpec)> {
         let services = self.services().iter();
         let active = services.filter_map(|service| Some((service, service.active()?)));
-        active.filter(|(_, spec)| spec.replication.as_ref().is_some_and(|it| it.copies > 0))
+        active.filter(|(_, spec)| {
+            spec.replication.as_ref().is_some_and(|replication| replication.copies > 0)
+        })
     }
 
     /// Warns if the loss of any one more member would stop the `fenced` services.
@@ -102,7 +104,10 @@ impl View {
         let unfenced = self.replicating().filter(|(service, spec)| {
             spec.partition == Partition::Available && by_default(service)
         });
-        let services = names(unfenced).filter(|_| self.members().count() >= 3)?;
+        if self.members().count() < 3 {
+            return None;
+        }
+        let services = names(unfenced)?;
         Some(format!(
             "services {services} were created with fewer than three hosts, so both sides of a network partition would write their volumes. Set the label {PARTITION_LABEL}=fenced on each to allow one writer, or {PARTITION_LABEL}=available to keep this"
         ))

@@ -51,7 +51,7 @@ impl Volumes {
         let is_local =
             |slot_id: &SlotId| tasks.slots().contains_key(slot_id) || tasks.is_stopping(*slot_id);
         self.mounted.retain(|slot_id, _| is_local(slot_id));
-        self.moves.retain(|slot_id, it| is_local(slot_id) && it.is_active(env.handled));
+        self.moves.retain(|slot_id, planned| is_local(slot_id) && planned.is_active(env.handled));
         self.cancel_outdated_takeovers(env, tasks);
         self.forget_ended_terms(env, tasks);
         let assignments = self.volume_assignments(env, tasks);
@@ -63,7 +63,9 @@ impl Volumes {
             VolumeRole::Promoting(promotion) => promotion.task,
             _ => None,
         };
-        self.ready.retain(|task| assignments.values().any(|it| promoted(it) == Some(*task)));
+        self.ready.retain(|task| {
+            assignments.values().any(|assignment| promoted(assignment) == Some(*task))
+        });
         if assignments != *self.assignments {
             self.assignments = Arc::new(assignments);
             env.out.push(Effect::Volumes(Arc::clone(&self.assignments)));
@@ -124,7 +126,7 @@ impl Volumes {
             // A handover would roll the standbys and the successor back to the time of cloning.
             VolumeRole::InUse
         } else if first.writer == env.me {
-            let moving = self.moves.values().any(|it| it.volume == first.volume);
+            let moving = self.moves.values().any(|planned| planned.volume == first.volume);
             let recheck = self.rechecking.contains(&first.volume).then_some(self.last_recheck);
             VolumeRole::Primary { copies: first.copies.clone(), in_sync, running, moving, recheck }
         } else if running {
@@ -175,7 +177,8 @@ impl Volumes {
         tasks.stopping().values().any(|task| {
             let mounted = self.mounted.get(&task.slot_id);
             env.view.services().get(task.slot_id.service).is_none()
-                && mounted.map_or(unknown, |volumes| volumes.iter().any(|it| it == volume))
+                && mounted
+                    .map_or(unknown, |volumes| volumes.iter().any(|mounted| mounted == volume))
         })
     }
 
@@ -189,7 +192,8 @@ impl Volumes {
     ) -> BTreeMap<String, PromotionRequest> {
         let mut promotions = BTreeMap::new();
         let service = env.view.services().get(slot_id.service);
-        let Some(service) = service.filter(|it| !it.is_companion_slot(slot_id.slot)) else {
+        let Some(service) = service.filter(|service| !service.is_companion_slot(slot_id.slot))
+        else {
             return promotions;
         };
         let (Some(spec), Some(own)) = (service.active(), tasks.slots().get(&slot_id)) else {
@@ -204,7 +208,7 @@ impl Volumes {
                 self.confirmed_terms.get(&volume) != Some(&(epoch, Some(task)))
             } else {
                 // A volume that has joined the group of a running task, for a companion or for the next task.
-                let is_mine = |it: &WriterTerm| (it.writer, it.epoch) == (env.me, epoch);
+                let is_mine = |term: &WriterTerm| (term.writer, term.epoch) == (env.me, epoch);
                 !record.is_some_and(is_mine)
                     && !may_mount(run, &volume)
                     && holds_best_claim(env, slot_id)
@@ -241,9 +245,10 @@ pub(super) fn promotion_params(
     let members = env.view.members();
     let last = group.first().map(|term| term.writer);
     let reached = |id: &NodeId| *id != env.me && members.holds_claims(*id);
-    let mut ask: BTreeSet<NodeId> = group.iter().flat_map(|it| &it.copies | &it.in_sync).collect();
+    let mut ask: BTreeSet<NodeId> =
+        group.iter().flat_map(|term| &term.copies | &term.in_sync).collect();
     let is_down = |id: &NodeId| {
-        *id != env.me && !reached(id) && members.get(*id).is_some_and(|it| it.is_member())
+        *id != env.me && !reached(id) && members.get(*id).is_some_and(|member| member.is_member())
     };
     let suspects = ask.iter().copied().chain(last).filter(is_down).collect();
     match slot_id.filter(|_| last.is_some()) {
@@ -302,8 +307,14 @@ fn add_settings(view: &View, assignments: &mut VolumeAssignments) {
 
 /// The labels that the engine would give the volume if the task created it.
 fn mount_labels(template: &TaskTemplate, volume: &str) -> Labels {
-    let mount =
-        template.container().mounts.iter().find(|it| super::may_expand_to(&it.source, volume));
-    [(volume.to_owned(), mount.map(|it| it.volume_options.labels.clone()).unwrap_or_default())]
-        .into()
+    let mount = template
+        .container()
+        .mounts
+        .iter()
+        .find(|mount| super::may_expand_to(&mount.source, volume));
+    [(
+        volume.to_owned(),
+        mount.map(|mount| mount.volume_options.labels.clone()).unwrap_or_default(),
+    )]
+    .into()
 }

@@ -17,8 +17,8 @@ use crate::desired::services::Service;
 use crate::desired::writer_terms::WriterTerm;
 use crate::env::Env;
 use crate::view::View;
-use crate::view::affinity::suits;
 use crate::view::to_placement::weight_of;
+use crate::view::volume_placement::suits;
 use crate::volumes::Volumes;
 
 /// How long a standby may be down before another member gets a full new copy.
@@ -75,8 +75,9 @@ impl Volumes {
         let full = full.map(|(_, id)| *id).collect();
         let order = |id: NodeId| race(service.id, index, id, weight_of(cluster, id));
         let group = service.group_of(slot_id.slot);
-        let companions = group.map(|it| env.view.companion_requests(it)).unwrap_or_default();
-        let unsuited = |id: NodeId| companions.iter().filter(|it| !suits(cluster, it, id)).count();
+        let companions = group.map(|group| env.view.companion_requests(group)).unwrap_or_default();
+        let unsuited =
+            |id: NodeId| companions.iter().filter(|request| !suits(cluster, request, id)).count();
         let is_drained = |id: &NodeId| env.view.members().state(*id) == Some(MemberState::Draining);
         let candidates = StandbyCandidates {
             drained: term.copies.iter().copied().filter(is_drained).collect(),

@@ -108,7 +108,7 @@ pub(crate) fn last_copies_on(view: &View, host: NodeId) -> impl Iterator<Item = 
 /// The hosts that may get a new standby copy. The constraints of the volume's services apply even without replicas.
 pub(crate) fn eligible_standbys(view: &View, term: &WriterTerm) -> BTreeSet<NodeId> {
     let members = view.members().iter().filter(|(id, member)| {
-        let has_engine = member.profile.as_ref().is_some_and(|it| it.runtime == "docker");
+        let has_engine = member.profile.as_ref().is_some_and(|profile| profile.runtime == "docker");
         *id != term.writer && has_engine && member.is_member() && is_staying(view, *id)
     });
     let mut hosts: BTreeSet<NodeId> = members.map(|(id, _)| id).collect();
@@ -128,11 +128,13 @@ pub(crate) fn eligible_standbys(view: &View, term: &WriterTerm) -> BTreeSet<Node
 /// Whether no task runs on the volume, or is waiting to.
 pub(crate) fn is_idle(view: &View, volume: &str) -> bool {
     !slots_using(view, volume).any(|(service, slot)| {
-        let mut open = view.occupancy(service.id).into_iter().flat_map(|it| it.open());
+        let mut open =
+            view.occupancy(service.id).into_iter().flat_map(|occupancy| occupancy.open());
         let mut claims = view.claims().on(SlotId { service: service.id, slot }).iter();
         open.any(|open| Slot::Index(open.index) == slot)
-            || claims
-                .any(|(id, it)| it.phase != Phase::Complete && view.members().holds_claims(*id))
+            || claims.any(|(id, claim)| {
+                claim.phase != Phase::Complete && view.members().holds_claims(*id)
+            })
     })
 }
 

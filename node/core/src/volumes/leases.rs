@@ -97,7 +97,7 @@ impl Volumes {
             return false;
         }
         let promise = self.leases.promises.get(&request.volume);
-        if promise.is_some_and(|it| it.holder != to && it.epoch > request.epoch) {
+        if promise.is_some_and(|promise| promise.holder != to && promise.epoch > request.epoch) {
             return false;
         }
         // Unless the requester holds the lease, another node may: from an earlier process of this node, or from a majority
@@ -247,12 +247,14 @@ impl Volumes {
             let found = stopping.volumes.iter().filter(|volume| writer_term(volume).is_some());
             let found =
                 found.filter(|_| env.view.services().get(stopping.slot_id.service).is_none());
-            let mut volumes: BTreeMap<String, bool> = found.map(|it| (it.clone(), true)).collect();
+            let mut volumes: BTreeMap<String, bool> =
+                found.map(|volume| (volume.clone(), true)).collect();
             volumes.extend(before.remove(task).unwrap_or_default());
             volumes.extend(named_volumes(&env.view, stopping.slot_id));
             for (volume, is_fenced) in &volumes {
-                let epoch =
-                    writer_term(volume).filter(|it| it.writer == env.me).map_or(0, |it| it.epoch);
+                let epoch = writer_term(volume)
+                    .filter(|term| term.writer == env.me)
+                    .map_or(0, |term| term.epoch);
                 let entry = uses.entry(volume.clone()).or_default();
                 entry.is_fenced |= is_fenced;
                 entry.epoch = epoch;

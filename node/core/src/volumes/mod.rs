@@ -120,7 +120,7 @@ impl Volumes {
     /// Requires another promotion before a task that has been waiting starts. Its volume may have changed meanwhile.
     pub(crate) fn repeat_promotion(&mut self, task: TaskId) {
         for (_, confirmed) in self.confirmed_terms.values_mut() {
-            self.stale |= confirmed.take_if(|it| *it == task).is_some();
+            self.stale |= confirmed.take_if(|confirmed| *confirmed == task).is_some();
         }
     }
 
@@ -138,7 +138,7 @@ impl Volumes {
     /// volumes is still waiting for the disk.
     fn forget_superseded_terms(&mut self, env: &Env, store: &Records, volumes: &[String]) -> bool {
         for volume in volumes {
-            let term = env.view.writer_terms().get(volume).map(|it| (it.writer, it.epoch));
+            let term = env.view.writer_terms().get(volume).map(|term| (term.writer, term.epoch));
             if self
                 .confirmed_terms
                 .get(volume)
@@ -182,7 +182,7 @@ impl Volumes {
         let group =
             volumes.first().map(|volume| recorded_group(&env.view, volume)).unwrap_or_default();
         let writes =
-            |it: &&WriterTerm| it.writer == env.me && own.is_some() && !it.in_sync.is_empty();
+            |term: &&WriterTerm| term.writer == env.me && own.is_some() && !term.in_sync.is_empty();
         let Some(first) = group.first().copied().filter(writes) else { return true };
         let (volume, at) = (first.volume.clone(), now.at);
         let new =
@@ -299,7 +299,8 @@ impl VolumeReconciler<'_> {
             let Some(own) = self.tasks.slots().get(&slot_id) else { continue };
             let (epoch, run) = (own.epoch.0, own.run.as_ref());
             let task = run.map(TaskRun::id);
-            let leased = |it: &String| self.volumes.may_write(&self.env.view, it, spec, now.at);
+            let leased =
+                |volume: &String| self.volumes.may_write(&self.env.view, volume, spec, now.at);
             if run.is_some_and(|run| !run.may_have_container()) && !volumes.iter().all(leased) {
                 // Another host may write before the lease is granted again, so the promotion is repeated.
                 self.volumes.confirmed_terms.retain(|volume, _| !volumes.contains(volume));
@@ -344,7 +345,7 @@ impl VolumeReconciler<'_> {
     /// starts, for example because its network was removed.
     fn is_written_by_companion(&self, volumes: &[String], epoch: u64) -> bool {
         let view = &self.env.view;
-        let is_mine = |it: &WriterTerm| (it.writer, it.epoch) == (self.env.me, epoch);
+        let is_mine = |term: &WriterTerm| (term.writer, term.epoch) == (self.env.me, epoch);
         let mut users = volumes.iter().flat_map(|volume| own_slots_using(view, self.tasks, volume));
         volumes.iter().all(|volume| view.writer_terms().get(volume).is_some_and(is_mine))
             && users.any(|slot_id| self.tasks.run(slot_id).is_some_and(|run| !run.is_unstarted()))
@@ -394,7 +395,8 @@ impl VolumeReconciler<'_> {
         let (mut before, mut group, mut asserts) = (Vec::new(), Vec::new(), false);
         for volume in volumes {
             let record = self.env.view.writer_terms().get(volume);
-            let is_mine = record.is_some_and(|it| (it.writer, it.epoch) == (self.env.me, epoch));
+            let is_mine =
+                record.is_some_and(|term| (term.writer, term.epoch) == (self.env.me, epoch));
             // A volume that the task does not mount joins the group by a promotion.
             if !is_mine && !may_mount(run, volume) {
                 continue;
@@ -467,7 +469,9 @@ fn own_slots_using<'a>(
 ) -> impl Iterator<Item = SlotId> + 'a {
     tasks.slots().keys().copied().filter(move |slot_id| {
         let service = view.services().get(slot_id.service);
-        service.is_some_and(|it| it.volumes_of(slot_id.slot).iter().any(|name| name == volume))
+        service.is_some_and(|service| {
+            service.volumes_of(slot_id.slot).iter().any(|name| name == volume)
+        })
     })
 }
 

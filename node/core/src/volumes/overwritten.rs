@@ -18,7 +18,7 @@ const RETRY_INTERVAL: Millis = Millis(250);
 
 fn is_recorded(view: &View, term: &WriterTerm) -> bool {
     let record = view.writer_terms().get(&term.volume);
-    record.is_some_and(|it| (it.writer, it.epoch) == (term.writer, term.epoch))
+    record.is_some_and(|recorded| (recorded.writer, recorded.epoch) == (term.writer, term.epoch))
 }
 
 /// Whether the record is that of a predecessor which has not heard of `term`.
@@ -62,7 +62,9 @@ impl VolumeReconciler<'_> {
     pub(super) fn note_written_term(&mut self, slot_id: SlotId, volumes: &[String], epoch: u64) {
         let own_term = |volume: &String| {
             let record = self.env.view.writer_terms().get(volume);
-            record.filter(|it| (it.writer, it.epoch) == (self.env.me, epoch)).cloned()
+            record
+                .filter(|recorded| (recorded.writer, recorded.epoch) == (self.env.me, epoch))
+                .cloned()
         };
         if let Some(group) = volumes.iter().map(own_term).collect() {
             self.volumes.written_terms.insert(slot_id, group);

@@ -99,7 +99,7 @@ impl VolumeReconciler<'_> {
             }
             VolumeReport::Verified { volume, .. } => {
                 for (slot_id, planned) in
-                    self.volumes.moves.iter_mut().filter(|it| it.1.volume == volume)
+                    self.volumes.moves.iter_mut().filter(|entry| entry.1.volume == volume)
                 {
                     planned.verified = true;
                     self.env.agenda.mark_dirty([slot_id.service]);
@@ -107,15 +107,17 @@ impl VolumeReconciler<'_> {
             }
             VolumeReport::Missing { volume, epoch } => {
                 let users = self.env.view.services().volume_users();
-                let users = users.filter(|it| it.groups.contains_key(&volume)).map(|it| it.id);
+                let users = users
+                    .filter(|service| service.groups.contains_key(&volume))
+                    .map(|service| service.id);
                 self.env.agenda.mark_dirty(users);
                 self.volumes.missing.insert(volume, epoch);
             }
             VolumeReport::Full { volume, member } => {
                 self.volumes.full.insert((volume.clone(), member), now.at);
                 let term = self.env.view.writer_terms().get(&volume);
-                let slot_id =
-                    term.and_then(|it| slot_of_term(&self.env.view, self.tasks, &volume, it.epoch));
+                let slot_id = term
+                    .and_then(|term| slot_of_term(&self.env.view, self.tasks, &volume, term.epoch));
                 self.env.agenda.mark_dirty(slot_id.map(|slot_id| slot_id.service));
             }
             VolumeReport::ConflictCopy { volume, conflict } => {
@@ -173,7 +175,8 @@ impl VolumeReconciler<'_> {
     ) -> Outcome {
         let first = volumes.first().cloned().unwrap_or_default();
         let recorded = recorded_group(&self.env.view, &first);
-        let takeover = self.volumes.takeovers.get(&first).filter(|it| it.epoch == epoch);
+        let takeover =
+            self.volumes.takeovers.get(&first).filter(|takeover| takeover.epoch == epoch);
         let takeover = takeover.map(|pending| pending.takeover.clone());
         let slot_id = volumes
             .iter()
@@ -193,15 +196,16 @@ impl VolumeReconciler<'_> {
         });
         let used =
             service.map_or_else(|| volumes.to_vec(), |(service, slot)| service.volumes_of(slot));
-        let unused: Vec<String> = volumes.iter().filter(|it| !used.contains(it)).cloned().collect();
+        let unused: Vec<String> =
+            volumes.iter().filter(|volume| !used.contains(volume)).cloned().collect();
         let term = |volume: &String| {
             let before = recorded.iter().copied().find(|term| term.volume == *volume);
             let mut term = WriterTerm::begin(before, volume, self.env.me, epoch, now.wall);
             term.continue_from(before, origin);
             term.set_group(if used.contains(volume) { &used } else { &unused });
             // The record of a volume that was left behind still lists its former group.
-            let separate = term.group.iter().filter(|it| !volumes.contains(it));
-            term.joined.extend(separate.map(|it| (it.clone(), epoch)));
+            let separate = term.group.iter().filter(|volume| !volumes.contains(volume));
+            term.joined.extend(separate.map(|volume| (volume.clone(), epoch)));
             term
         };
         let terms: Vec<WriterTerm> = volumes.iter().map(term).collect();

@@ -56,7 +56,7 @@ impl Volumes {
     /// Cancels takeovers whose preconditions no longer hold.
     pub(super) fn cancel_outdated_takeovers(&mut self, env: &mut Env, tasks: &Tasks) {
         for (volume, pending) in std::mem::take(&mut self.takeovers) {
-            let epoch = env.view.writer_terms().get(&volume).map_or(0, |it| it.epoch);
+            let epoch = env.view.writer_terms().get(&volume).map_or(0, |term| term.epoch);
             if epoch == pending.after && self.takeover_obstacle(env, tasks, &volume).is_none() {
                 self.takeovers.insert(volume, pending);
             } else if epoch != pending.epoch && pending.takeover.is_some() {
@@ -132,7 +132,9 @@ fn group_obstacle(view: &View, volume: &str, is_restore: bool) -> Option<String>
     let group = &view.writer_terms().get(volume)?.group;
     let is_unknown = |name: &&String| view.registers().get(&WriterTerm::key(name)).is_none();
     let (alive, members) = view.members().quorum();
-    if let Some(other) = group.iter().find(is_unknown).filter(|_| alive < members) {
+    if let Some(other) = group.iter().find(is_unknown)
+        && alive < members
+    {
         return Some(format!(
             "volume {volume} is replicated together with {other}, whose record has not reached this node: wait for the unreachable members, or remove them with docker node rm"
         ));
@@ -156,9 +158,12 @@ pub(super) fn slots_using<'a>(
 ) -> impl Iterator<Item = (&'a Service, Slot)> {
     view.services().volume_users().flat_map(move |service| {
         let spec = service.active().filter(|spec| spec.replication.is_some());
-        let slots =
-            spec.into_iter().flat_map(|it| it.gaps.slots(it.replicas.max(1))).map(Slot::Index);
-        let uses = move |slot: &Slot| service.volumes_of(*slot).iter().any(|it| it == volume);
+        let slots = spec
+            .into_iter()
+            .flat_map(|spec| spec.gaps.slots(spec.replicas.max(1)))
+            .map(Slot::Index);
+        let uses =
+            move |slot: &Slot| service.volumes_of(*slot).iter().any(|mounted| mounted == volume);
         slots.filter(uses).map(move |slot| (service, slot))
     })
 }

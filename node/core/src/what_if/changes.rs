@@ -220,7 +220,7 @@ impl Snapshot {
             }
             return Ok(());
         }
-        match u32::try_from(replicas).ok().filter(|_| replicas <= MAX_REPLICAS) {
+        match u32::try_from(replicas).ok().filter(|count| u64::from(*count) <= MAX_REPLICAS) {
             Some(replicas) => {
                 desired.gaps = desired.gaps.resized(desired.replicas, replicas);
                 desired.replicas = replicas;

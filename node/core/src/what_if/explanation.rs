@@ -236,7 +236,9 @@ impl ExplainContext<'_> {
             explanation.text += &format!("; its last task on {} was {reason}", self.name(*node));
         }
         let unreplicated = self.desired.unreplicated_volumes();
-        if let Some(holder) = holder.filter(|_| !unreplicated.is_empty()) {
+        if let Some(holder) = holder
+            && !unreplicated.is_empty()
+        {
             let (volumes, here) = (unreplicated.join(", "), self.name(holder.node));
             explanation.text += &format!(
                 "; the data of volume {volumes} stays on {here}, even if the replica moves"
@@ -290,15 +292,21 @@ impl ExplainContext<'_> {
         first: Option<NodeId>,
     ) -> Option<(SlotOutcome, String)> {
         let here = self.name(holder.node);
-        let GroupRole::Companion { volume, owner, .. } = self.desired.sharing.roles.get(&index)?
+        let GroupRole::Companion { volume, owner, .. } =
+            self.desired.volume_roles.roles.get(&index)?
         else {
             let joins = self.snapshot.must_join(&self.desired.request, index, holder.node);
-            let to = first.filter(|_| joins)?;
+            if !joins {
+                return None;
+            }
+            let to = first?;
             let text = format!("{here} {UNSUITED}, so it moves to {}", self.name(to));
             return Some((SlotOutcome::Leaves { to }, text));
         };
         let refusal = misplaced(self.cluster, &self.desired.request, holder.node);
-        if !holder.is_serving() || refusal.is_some_and(|it| self.desired.stops_anyway(&it)) {
+        if !holder.is_serving()
+            || refusal.is_some_and(|refusal| self.desired.stops_anyway(&refusal))
+        {
             return None;
         }
         let text = match self.snapshot.owner_name(*owner) {
@@ -320,7 +328,7 @@ impl ExplainContext<'_> {
         before: Option<&HostVerdict>,
     ) -> Option<String> {
         let request = &self.desired.request;
-        match (&host.verdict, self.desired.sharing.roles.get(&index)) {
+        match (&host.verdict, self.desired.volume_roles.roles.get(&index)) {
             (Verdict::Refused(Refusal::PassedOver | Refusal::Data(_)), Some(role)) => match role {
                 GroupRole::Companion { volume, .. } => {
                     Some(format!("does not write volume {volume}"))
@@ -454,12 +462,13 @@ impl ExplainContext<'_> {
             held.len() == self.desired.replicas as usize && held.values().all(|h| h.settled);
         if !self.desired.replicated_volumes.is_empty() {
             let plan = self.plan.get_or_init(|| self.snapshot.what_if(&[]).ok()).as_ref()?;
-            let service = plan.services.iter().find(|it| it.id == self.desired.request.service)?;
+            let service =
+                plan.services.iter().find(|service| service.id == self.desired.request.service)?;
             return service
                 .rebalancing
                 .iter()
-                .rfind(|it| it.slot == Slot::Index(index))
-                .map(|it| it.to);
+                .rfind(|planned| planned.slot == Slot::Index(index))
+                .map(|planned| planned.to);
         }
         if !self.desired.may_rebalance()
             || !all_settled

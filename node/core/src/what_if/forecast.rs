@@ -120,7 +120,7 @@ impl ServiceForecast {
         self.rebalancing.clear();
         let [_, immediate, end] = &mut self.spread;
         for blocked in std::mem::take(&mut self.moves) {
-            let stays_on = blocked.from.filter(|_| blocked.kind == MoveKind::StartFirst);
+            let stays_on = if blocked.kind == MoveKind::StartFirst { blocked.from } else { None };
             immediate.entry(blocked.to).and_modify(|count| *count = count.saturating_sub(1));
             if let Some(host) = stays_on {
                 *immediate.entry(host).or_default() += 1;

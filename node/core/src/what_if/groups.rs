@@ -12,18 +12,20 @@ use shoal_model::slot::{Slot, SlotId};
 use crate::desired::groups::ReplicationGroup;
 use crate::desired::services::Service;
 use crate::view::View;
-use crate::view::affinity::{companion_wait_reason, prefer, require, suits, wait_for_writer};
 use crate::view::ranks::Ranks;
+use crate::view::volume_placement::{
+    companion_wait_reason, prefer, require, suits, wait_for_writer,
+};
 use crate::what_if::sharing::Victims;
 use crate::what_if::{DesiredService, Snapshot};
 
-type Works = BTreeMap<ServiceId, ServiceLayout>;
+type Layouts = BTreeMap<ServiceId, ServiceLayout>;
 /// The live claims on each slot, best first.
 type Claims = BTreeMap<u32, Vec<Holder>>;
 
 /// How a service shares replicated volumes with others.
 #[derive(Clone, Debug, Default)]
-pub struct VolumeSharing {
+pub struct VolumeRoles {
     /// The slots that share a volume with another slot.
     pub roles: BTreeMap<u32, GroupRole>,
     /// A companion keeps the service from being rebalanced.
@@ -46,7 +48,7 @@ pub enum GroupRole {
     },
 }
 
-pub(super) fn snapshot_sharing(view: &View, service: &Service) -> VolumeSharing {
+pub(super) fn snapshot_volume_roles(view: &View, service: &Service) -> VolumeRoles {
     let role = |index: u32, group: &ReplicationGroup| {
         if service.is_companion_slot(Slot::Index(index)) {
             let (volume, owner) = (group.name(), group.owner);
@@ -58,8 +60,8 @@ pub(super) fn snapshot_sharing(view: &View, service: &Service) -> VolumeSharing 
     let slots = service.grouped_slots();
     let roles: BTreeMap<u32, GroupRole> =
         slots.filter_map(|(index, group)| Some((index, role(index, group)?))).collect();
-    let moves = view.occupancy(service.id).is_some_and(|it| it.desired.movable);
-    VolumeSharing {
+    let moves = view.occupancy(service.id).is_some_and(|occupancy| occupancy.desired.movable);
+    VolumeRoles {
         is_pinned: !roles.is_empty() && !moves,
         roles,
         awaited_writers: service.awaited_writers().collect(),
@@ -67,9 +69,9 @@ pub(super) fn snapshot_sharing(view: &View, service: &Service) -> VolumeSharing 
 }
 
 /// The host that holds a slot in a planned state.
-fn holder(works: &Works, slot_id: SlotId) -> Option<NodeId> {
+fn holder(layouts: &Layouts, slot_id: SlotId) -> Option<NodeId> {
     let (ReplicaClaims::Slots { held, .. }, Slot::Index(index)) =
-        (&works.get(&slot_id.service)?.seats, slot_id.slot)
+        (&layouts.get(&slot_id.service)?.seats, slot_id.slot)
     else {
         return None;
     };
@@ -87,9 +89,10 @@ fn slots_mut(work: &mut ServiceLayout) -> Option<(&mut BTreeSet<u32>, &mut Claim
 impl Snapshot {
     /// Returns all desired slots that share a volume.
     fn roles(&self) -> impl Iterator<Item = (ServiceId, u32, &GroupRole)> {
-        let desired = self.services.iter().filter_map(|(id, it)| Some((*id, it.desired.as_ref()?)));
+        let desired =
+            self.services.iter().filter_map(|(id, service)| Some((*id, service.desired.as_ref()?)));
         desired.flat_map(|(id, desired)| {
-            let roles = desired.sharing.roles.iter();
+            let roles = desired.volume_roles.roles.iter();
             let desired_slots = roles.filter(|(index, _)| desired.includes(Slot::Index(**index)));
             desired_slots.map(move |(index, role)| (id, *index, role))
         })
@@ -107,22 +110,22 @@ impl Snapshot {
         desired: &DesiredService,
         request: &mut Request,
     ) {
-        for (index, role) in &desired.sharing.roles {
+        for (index, role) in &desired.volume_roles.roles {
             let GroupRole::Owner { companions } = role else { continue };
             let companions = companions.iter().filter_map(|id| self.desired(*id));
             for companion in companions.filter(|companion| companion.replicas > 0) {
                 prefer(cluster, request, *index, |id| suits(cluster, &companion.request, id));
             }
         }
-        for (index, writer) in &desired.sharing.awaited_writers {
+        for (index, writer) in &desired.volume_roles.awaited_writers {
             wait_for_writer(cluster, request, *index, *writer);
         }
     }
 
     /// Returns the name of a companion's owner, if its slot is desired.
     pub(super) fn owner_name(&self, owner: Option<SlotId>) -> Option<&str> {
-        let owner =
-            owner.filter(|it| self.desired(it.service).is_some_and(|w| w.includes(it.slot)))?;
+        let owner = owner
+            .filter(|owner| self.desired(owner.service).is_some_and(|w| w.includes(owner.slot)))?;
         Some(&self.services.get(&owner.service)?.name)
     }
 
@@ -130,7 +133,7 @@ impl Snapshot {
     pub(super) fn plan_groups(
         &self,
         cluster: &mut Cluster,
-        works: &mut Works,
+        layouts: &mut Layouts,
         ranks: &Ranks,
         victims: &mut Victims,
     ) -> (BTreeMap<ServiceId, PlannedChanges>, BTreeMap<(ServiceId, u32), String>) {
@@ -139,8 +142,8 @@ impl Snapshot {
         let mut released = Vec::new();
         for (id, index, role) in self.roles() {
             let slot_id = SlotId { service: id, slot: Slot::Index(index) };
-            let host = holder(works, slot_id);
-            let Some(work) = works.get_mut(&id) else { continue };
+            let host = holder(layouts, slot_id);
+            let Some(work) = layouts.get_mut(&id) else { continue };
             let request = work.request.clone();
             let Some((desired_slots, held)) = slots_mut(work) else { continue };
             if let GroupRole::Companion { .. } = role {
@@ -153,48 +156,50 @@ impl Snapshot {
                 released.push((id, index, host));
             }
         }
-        let mut outlooks = self.plan_ranked(cluster, works, ranks, victims);
+        let mut all_changes = self.plan_ranked(cluster, layouts, ranks, victims);
         for (id, index, host) in released {
-            outlooks.entry(id).or_default().leaving.insert(index, (host, Refusal::PassedOver));
+            all_changes.entry(id).or_default().leaving.insert(index, (host, Refusal::PassedOver));
         }
         let mut reasons = BTreeMap::new();
         for (id, index, role) in self.roles() {
             let GroupRole::Companion { volume, owner, writer } = role else { continue };
             let name = self.owner_name(*owner);
-            let host = match owner.filter(|_| name.is_some()) {
-                Some(owner) => holder(works, owner).or_else(|| self.stays_on(&outlooks, owner)),
-                None => *writer,
+            let host = match *owner {
+                Some(owner) if name.is_some() => {
+                    holder(layouts, owner).or_else(|| self.stays_on(&all_changes, owner))
+                }
+                _ => *writer,
             };
-            let (Some(work), Some(claims)) = (works.get_mut(&id), claims.remove(&(id, index)))
+            let (Some(work), Some(claims)) = (layouts.get_mut(&id), claims.remove(&(id, index)))
             else {
                 continue;
             };
-            let outlook = outlooks.entry(id).or_default();
+            let changes = all_changes.entry(id).or_default();
             let is_job = self.desired(id).is_some_and(|desired| desired.job.is_some());
-            place_companion(cluster, work, (index, claims), (host, is_job), outlook);
-            if outlook.pending.contains_key(&index) {
+            place_companion(cluster, work, (index, claims), (host, is_job), changes);
+            if changes.pending.contains_key(&index) {
                 let reason = companion_wait_reason(cluster, &work.request, volume, name, host);
                 reasons.insert((id, index), reason);
             }
         }
-        (outlooks, reasons)
+        (all_changes, reasons)
     }
 
     /// Whether `request` excludes the owner's host only for the sake of its companions.
     pub(super) fn must_join(&self, request: &Request, index: u32, host: NodeId) -> bool {
         let near_data = self.desired(request.service).map(|desired| &desired.request);
         request.passed_over.contains(&(index, host))
-            && near_data.is_some_and(|it| !it.passed_over.contains(&(index, host)))
+            && near_data.is_some_and(|request| !request.passed_over.contains(&(index, host)))
     }
 
     /// The host on which an owner keeps running because no other host can take it.
     fn stays_on(
         &self,
-        outlooks: &BTreeMap<ServiceId, PlannedChanges>,
+        all_changes: &BTreeMap<ServiceId, PlannedChanges>,
         owner: SlotId,
     ) -> Option<NodeId> {
         let Slot::Index(index) = owner.slot else { return None };
-        let (node, refusal) = outlooks.get(&owner.service)?.leaving.get(&index)?;
+        let (node, refusal) = all_changes.get(&owner.service)?.leaving.get(&index)?;
         self.desired(owner.service).filter(|desired| !desired.stops_anyway(refusal)).map(|_| *node)
     }
 
@@ -202,57 +207,61 @@ impl Snapshot {
     pub(super) fn rebalance_groups(
         &self,
         cluster: &mut Cluster,
-        works: &mut Works,
+        layouts: &mut Layouts,
         moves: &mut Vec<RebalanceMove>,
     ) {
-        while let Some(next) = self.next_spreading_move(cluster, works) {
-            apply_move(cluster, works, next);
+        while let Some(next) = self.next_spreading_move(cluster, layouts) {
+            apply_move(cluster, layouts, next);
             moves.push(next);
         }
         let moved: BTreeSet<SlotId> = moves
             .iter()
-            .map(|it| SlotId { service: it.service, slot: Slot::Index(it.slot) })
+            .map(|planned| SlotId { service: planned.service, slot: Slot::Index(planned.slot) })
             .collect();
         for (service, slot, role) in self.roles() {
             let GroupRole::Companion { owner: Some(owner), .. } = role else { continue };
             let slot_id = SlotId { service, slot: Slot::Index(slot) };
-            let hosts = holder(works, slot_id).zip(holder(works, *owner));
+            let hosts = holder(layouts, slot_id).zip(holder(layouts, *owner));
             if let Some((from, to)) = hosts.filter(|(from, to)| from != to && moved.contains(owner))
             {
                 let next = RebalanceMove { service, slot, from, to };
-                apply_move(cluster, works, next);
+                apply_move(cluster, layouts, next);
                 moves.push(next);
             }
         }
     }
 
-    fn next_spreading_move(&self, cluster: &Cluster, works: &Works) -> Option<RebalanceMove> {
-        works.iter().filter(|(_, it)| it.may_pull && it.request.volume.is_some()).find_map(
-            |(id, work)| {
+    fn next_spreading_move(&self, cluster: &Cluster, layouts: &Layouts) -> Option<RebalanceMove> {
+        layouts
+            .iter()
+            .filter(|(_, layout)| layout.may_pull && layout.request.volume.is_some())
+            .find_map(|(id, work)| {
                 let (desired, mut request) = (self.desired(*id)?, work.request.clone());
                 let is_companion = |slot: &u32| {
-                    matches!(desired.sharing.roles.get(slot), Some(GroupRole::Companion { .. }))
+                    matches!(
+                        desired.volume_roles.roles.get(slot),
+                        Some(GroupRole::Companion { .. })
+                    )
                 };
                 request.passed_over.retain(|(slot, _)| is_companion(slot));
                 self.prefer_companions(cluster, desired, &mut request);
                 let settled = |index| {
-                    let node = holder(works, SlotId { service: *id, slot: Slot::Index(index) })?;
+                    let node = holder(layouts, SlotId { service: *id, slot: Slot::Index(index) })?;
                     Some((index, Holder { node, settled: true }))
                 };
                 let held: BTreeMap<u32, Holder> =
                     desired.numbered().into_iter().map(settled).collect::<Option<_>>()?;
-                let hosts: BTreeSet<NodeId> = held.values().map(|it| it.node).collect();
+                let hosts: BTreeSet<NodeId> = held.values().map(|holder| holder.node).collect();
                 let mut hosts = hosts.into_iter();
                 let (to, pull) =
                     hosts.find_map(|from| next_stateful_move(cluster, &request, &held, from))?;
                 Some(RebalanceMove { service: *id, slot: pull.slot, from: pull.from, to })
-            },
-        )
+            })
     }
 }
 
-fn apply_move(cluster: &mut Cluster, works: &mut Works, next: RebalanceMove) {
-    let Some(work) = works.get_mut(&next.service) else { return };
+fn apply_move(cluster: &mut Cluster, layouts: &mut Layouts, next: RebalanceMove) {
+    let Some(work) = layouts.get_mut(&next.service) else { return };
     cluster.remove_load(next.from, &work.request);
     cluster.add_load(next.to, &work.request);
     if let Some((_, held)) = slots_mut(work) {
@@ -266,7 +275,7 @@ fn place_companion(
     work: &mut ServiceLayout,
     (index, claims): (u32, Vec<Holder>),
     (host, is_job): (Option<NodeId>, bool),
-    outlook: &mut PlannedChanges,
+    changes: &mut PlannedChanges,
 ) {
     work.request.passed_over.retain(|(slot, _)| *slot != index);
     require(cluster, &mut work.request, index, |id| Some(id) == host);
@@ -277,8 +286,10 @@ fn place_companion(
         Some(claim.node) == host && refusal(claim.node).is_none_or(may_stay)
     };
     let mut kept: Vec<Holder> = claims.iter().filter(stays).copied().collect();
-    if let Some(old) = claims.first().filter(|_| kept.is_empty()) {
-        outlook.leaving.insert(index, (old.node, refusal(old.node).unwrap_or(Refusal::PassedOver)));
+    if let Some(old) = claims.first()
+        && kept.is_empty()
+    {
+        changes.leaving.insert(index, (old.node, refusal(old.node).unwrap_or(Refusal::PassedOver)));
     }
     for gone in claims.iter().filter(|claim| !kept.contains(claim)) {
         cluster.remove_load(gone.node, &work.request);
@@ -286,13 +297,13 @@ fn place_companion(
     if kept.is_empty() {
         let seats = ReplicaClaims::Slots { wanted: [index].into(), held: BTreeMap::new() };
         let mut alone =
-            Works::from([(work.request.service, ServiceLayout { seats, ..work.clone() })]);
+            Layouts::from([(work.request.service, ServiceLayout { seats, ..work.clone() })]);
         for planned in plan_what_if(cluster, &mut alone).into_values() {
             let chosen = planned.chosen.values().flatten();
             kept.extend(chosen.map(|node| Holder { node: *node, settled: true }));
-            outlook.chosen.extend(planned.chosen);
-            outlook.pending.extend(planned.pending);
-            outlook.barred.extend(planned.barred);
+            changes.chosen.extend(planned.chosen);
+            changes.pending.extend(planned.pending);
+            changes.barred.extend(planned.barred);
         }
     }
     if let Some((desired_slots, held)) = slots_mut(work) {

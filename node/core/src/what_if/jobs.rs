@@ -82,7 +82,8 @@ impl JobSnapshot {
     pub(super) fn rerun(&mut self, slots: u32) {
         let (max_concurrent, schedule) = (self.max_concurrent, self.schedule.take());
         let is_idle = schedule.is_some();
-        let due = (0..slots.min(max_concurrent)).filter(|_| !is_idle).map(Slot::Index).collect();
+        let running = if is_idle { 0 } else { slots.min(max_concurrent) };
+        let due = (0..running).map(Slot::Index).collect();
         *self = Self { due, max_concurrent, is_rerun: true, is_idle, schedule, ..Self::default() };
     }
 

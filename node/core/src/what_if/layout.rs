@@ -7,8 +7,8 @@ use placement::{Cluster, Refusal, ReplicaClaims, ServiceLayout};
 use shoal_model::slot::{Phase, Slot};
 use shoal_model::spec::{Mode, Partition};
 
+use crate::view::affinity::{avoid_dedicated_hosts, is_anchor, is_dedicated};
 use crate::view::ranks::Ranks;
-use crate::view::relations::{avoid_dedicated_hosts, is_anchor, is_dedicated};
 use crate::what_if::{ClaimSnapshot, DesiredService, JobSnapshot, ServiceSnapshot, Snapshot};
 
 impl DesiredService {
@@ -22,7 +22,7 @@ impl DesiredService {
     pub(super) fn may_rebalance(&self) -> bool {
         self.rebalancing.allows(self.replicas)
             && !self.rolling
-            && !self.sharing.is_pinned
+            && !self.volume_roles.is_pinned
             && !is_anchor(&self.request)
     }
 
@@ -100,7 +100,7 @@ impl Snapshot {
                 breaks_first: desired.stop_first,
             })
         };
-        let works = self.services.iter();
-        works.filter_map(|(id, service)| Some((*id, work(service)?))).collect()
+        let layouts = self.services.iter();
+        layouts.filter_map(|(id, service)| Some((*id, work(service)?))).collect()
     }
 }

@@ -24,7 +24,7 @@ pub use forecast::{
     HostForecast, MoveKind, PendingReplica, PredictedMove, PredictedStop, ServiceForecast,
     WhatIfPlan,
 };
-pub use groups::{GroupRole, VolumeSharing};
+pub use groups::{GroupRole, VolumeRoles};
 pub use jobs::JobSnapshot;
 pub use sharing::QueueEntry;
 
@@ -52,7 +52,7 @@ use crate::view::claims::strength;
 use crate::view::quorum::{Quorum, Suffrage};
 use crate::view::ranks::Tenancy;
 use crate::view::to_placement::{host, weight_of};
-use crate::what_if::groups::snapshot_sharing;
+use crate::what_if::groups::snapshot_volume_roles;
 use crate::what_if::jobs::snapshot_job;
 
 /// A point-in-time copy of one node's view.
@@ -134,7 +134,7 @@ pub struct DesiredService {
     pub local_volumes: Vec<String>,
     /// The replicated subset of `local_volumes`.
     pub replicated_volumes: Vec<String>,
-    pub sharing: VolumeSharing,
+    pub volume_roles: VolumeRoles,
     /// For a service that is not a job: the slots that have finished permanently.
     pub finished: BTreeSet<Slot>,
     pub job: Option<JobSnapshot>,
@@ -237,7 +237,7 @@ fn snapshot_service(
             .filter(|follows| follows.copies > 0)
             .map(|follows| follows.names.clone())
             .unwrap_or_default(),
-        sharing: snapshot_sharing(&env.view, service),
+        volume_roles: snapshot_volume_roles(&env.view, service),
         finished: finished_slots(&env.view, service, spec),
         tenancy: Tenancy::of(service, spec),
         job: None,

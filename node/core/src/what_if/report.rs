@@ -38,27 +38,28 @@ pub(super) fn compare(before: &Snapshot, after: Snapshot, changes: &[PlanChange]
     let majority = after.has_majority();
     let mut cluster = after.cluster();
     let (ranks, mut victims) = (after.ranks(), Victims::new());
-    let mut works = after.placement_input(&cluster, majority, &ranks);
-    let (outlooks, companions) = after.plan_groups(&mut cluster, &mut works, &ranks, &mut victims);
+    let mut layouts = after.placement_input(&cluster, majority, &ranks);
+    let (all_changes, companions) =
+        after.plan_groups(&mut cluster, &mut layouts, &ranks, &mut victims);
     let this = Comparison { before, after: &after, majority, companions };
-    this.stop_fenced(&mut cluster, &mut works);
-    let immediate = (cluster.clone(), works.clone());
+    this.stop_fenced(&mut cluster, &mut layouts);
+    let immediate = (cluster.clone(), layouts.clone());
     let rebalancing = this.check_rebalancing();
     let mut rebalance_moves = Vec::new();
     if rebalancing.is_ok() {
-        rebalance_moves = plan_rebalance(&mut cluster, &mut works, MAX_REBALANCE_MOVES);
-        after.rebalance_groups(&mut cluster, &mut works, &mut rebalance_moves);
+        rebalance_moves = plan_rebalance(&mut cluster, &mut layouts, MAX_REBALANCE_MOVES);
+        after.rebalance_groups(&mut cluster, &mut layouts, &mut rebalance_moves);
     }
     let none = PlannedChanges::default();
     let mut services: Vec<ServiceForecast> = after
         .services
         .iter()
         .map(|(id, service)| {
-            let outlook = outlooks.get(id).unwrap_or(&none);
-            let mut forecast = this.service(*id, service, outlook);
+            let planned_changes = all_changes.get(id).unwrap_or(&none);
+            let mut forecast = this.service(*id, service, planned_changes);
             add_displaced(service, &ranks, &victims, &mut forecast);
             forecast.rebalancing = rebalancing_of(*id, &rebalance_moves);
-            let seats = [immediate.1.get(id), works.get(id)];
+            let seats = [immediate.1.get(id), layouts.get(id)];
             let [immediate, end] = seats.map(|work| work.map(spread).unwrap_or_default());
             forecast.spread =
                 [before.services.get(id).map(spread_now).unwrap_or_default(), immediate, end];
@@ -122,8 +123,8 @@ impl Comparison<'_> {
     }
 
     /// Removes the replicas of fenced services, which stop when there is no majority.
-    fn stop_fenced(&self, cluster: &mut Cluster, works: &mut BTreeMap<ServiceId, ServiceLayout>) {
-        for (id, work) in works.iter_mut() {
+    fn stop_fenced(&self, cluster: &mut Cluster, layouts: &mut BTreeMap<ServiceId, ServiceLayout>) {
+        for (id, work) in layouts.iter_mut() {
             if !self.after.services.get(id).is_some_and(|service| self.is_fenced_off(service)) {
                 continue;
             }
@@ -141,7 +142,7 @@ impl Comparison<'_> {
         &self,
         id: ServiceId,
         service: &ServiceSnapshot,
-        outlook: &PlannedChanges,
+        planned_changes: &PlannedChanges,
     ) -> ServiceForecast {
         let was = self.before.services.get(&id).unwrap_or(service);
         let mut forecast = ServiceForecast {
@@ -163,14 +164,14 @@ impl Comparison<'_> {
             None => desired.numbered().len() as u64,
         };
         if forecast.global {
-            self.global(service, outlook, &mut forecast);
+            self.global(service, planned_changes, &mut forecast);
             let ends = forecast.stops.len() as u64;
             let here = forecast.running.0;
             forecast.desired = (here, (here + forecast.moves.len() as u64).saturating_sub(ends));
         } else {
             forecast.desired = (was.desired.as_ref().map_or(0, count), count(desired));
-            self.moves(was, service, outlook, &mut forecast);
-            self.waiting(was, service, outlook, &mut forecast);
+            self.moves(was, service, planned_changes, &mut forecast);
+            self.waiting(was, service, planned_changes, &mut forecast);
         }
         self.stops(was, service, desired, &mut forecast);
         self.remarks(desired, &mut forecast);
@@ -181,17 +182,17 @@ impl Comparison<'_> {
         &self,
         was: &ServiceSnapshot,
         service: &ServiceSnapshot,
-        outlook: &PlannedChanges,
+        planned_changes: &PlannedChanges,
         forecast: &mut ServiceForecast,
     ) {
         let once = service.desired.as_ref().is_some_and(|desired| desired.stop_first);
         let job = service.desired.as_ref().and_then(|desired| desired.job.as_ref());
         let is_rerun = job.is_some_and(|job| job.is_rerun);
-        for (slot, candidates) in &outlook.chosen {
+        for (slot, candidates) in &planned_changes.chosen {
             let Some((to, backups)) = candidates.split_first() else { continue };
             let slot_name = Slot::Index(*slot);
             let lost = || was.holder(slot_name).map(|claim| claim.node);
-            let (kind, from) = match outlook.leaving.get(slot) {
+            let (kind, from) = match planned_changes.leaving.get(slot) {
                 Some((from, _)) if once => (MoveKind::StopFirst, Some(*from)),
                 Some((from, _)) => (MoveKind::StartFirst, Some(*from)),
                 None if !is_rerun && lost().is_some() && service.holder(slot_name).is_none() => {
@@ -202,7 +203,7 @@ impl Comparison<'_> {
             let backups = backups.to_vec();
             forecast.moves.push(PredictedMove { slot: slot_name, kind, from, to: *to, backups });
         }
-        for (slot, (from, to)) in &outlook.relieving {
+        for (slot, (from, to)) in &planned_changes.relieving {
             forecast.moves.push(PredictedMove {
                 slot: Slot::Index(*slot),
                 kind: MoveKind::StartFirst,
@@ -218,19 +219,21 @@ impl Comparison<'_> {
         &self,
         was: &ServiceSnapshot,
         service: &ServiceSnapshot,
-        outlook: &PlannedChanges,
+        planned_changes: &PlannedChanges,
         forecast: &mut ServiceForecast,
     ) {
         let (alive, all) = self.after.quorum();
         let barred = format!(
             "no majority: {alive} of {all} members would be reachable, and this service starts replicas only if more than half are"
         );
-        let slots: BTreeSet<u32> = outlook.pending.keys().chain(&outlook.barred).copied().collect();
+        let slots: BTreeSet<u32> =
+            planned_changes.pending.keys().chain(&planned_changes.barred).copied().collect();
         for slot in slots {
-            let reason = outlook.pending.get(&slot).map_or(barred.clone(), ToString::to_string);
+            let reason =
+                planned_changes.pending.get(&slot).map_or(barred.clone(), ToString::to_string);
             let slot_name = Slot::Index(slot);
             let companion = self.companions.get(&(forecast.id, slot));
-            let (stays_on, reason) = match outlook.leaving.get(&slot) {
+            let (stays_on, reason) = match planned_changes.leaving.get(&slot) {
                 _ if companion.is_some() => (None, companion.cloned().unwrap_or_default()),
                 Some((node, refusal)) => (
                     service
@@ -270,10 +273,10 @@ impl Comparison<'_> {
     fn global(
         &self,
         service: &ServiceSnapshot,
-        outlook: &PlannedChanges,
+        planned_changes: &PlannedChanges,
         forecast: &mut ServiceForecast,
     ) {
-        forecast.moves.extend(outlook.starts_on.iter().map(|node| PredictedMove {
+        forecast.moves.extend(planned_changes.starts_on.iter().map(|node| PredictedMove {
             slot: Slot::Node(*node),
             kind: MoveKind::Start,
             from: None,
@@ -293,10 +296,12 @@ impl Comparison<'_> {
             let reason = "lost with its host; a global service is not moved".to_owned();
             forecast.stops.push(PredictedStop { slot: *slot, node, reason });
         }
-        forecast.stops.extend(outlook.ends_on.iter().map(|(node, refusal)| PredictedStop {
-            slot: Slot::Node(*node),
-            node: *node,
-            reason: format!("{} {refusal}", self.after.name(*node)),
+        forecast.stops.extend(planned_changes.ends_on.iter().map(|(node, refusal)| {
+            PredictedStop {
+                slot: Slot::Node(*node),
+                node: *node,
+                reason: format!("{} {refusal}", self.after.name(*node)),
+            }
         }));
     }
 
@@ -381,7 +386,7 @@ impl Comparison<'_> {
             );
         }
         forecast.remarks.extend(self.describe_stranded_data(desired, &forecast.moves));
-        let owners = desired.sharing.roles.values().filter_map(|role| match role {
+        let owners = desired.volume_roles.roles.values().filter_map(|role| match role {
             GroupRole::Companion { owner, .. } => self.after.owner_name(*owner),
             GroupRole::Owner { .. } => None,
         });
@@ -470,7 +475,9 @@ impl Comparison<'_> {
             ));
         }
         let lost = self.before.lost + killed.len();
-        if let Some(spread) = throttle_spread(all, lost).filter(|_| !killed.is_empty()) {
+        if let Some(spread) = throttle_spread(all, lost)
+            && !killed.is_empty()
+        {
             notes.push(format!(
                 "{lost} of {all} members lost may be a network failure, so their replicas would be started gradually, over {spread}"
             ));

@@ -13,7 +13,7 @@ use crate::view::ranks::{Demand, Ranks, quota_reason};
 use crate::what_if::{PendingReplica, PredictedStop, ServiceForecast, ServiceSnapshot, Snapshot};
 
 type Layouts = BTreeMap<ServiceId, ServiceLayout>;
-type Outlooks = BTreeMap<ServiceId, PlannedChanges>;
+type ChangesByService = BTreeMap<ServiceId, PlannedChanges>;
 /// The host of each replica that would be preempted, and the reason.
 pub(super) type Victims = BTreeMap<SlotId, (NodeId, String)>;
 
@@ -32,7 +32,7 @@ pub struct QueueEntry {
 }
 
 fn open_slots(service: &ServiceSnapshot) -> Vec<u32> {
-    let desired = service.desired.iter().flat_map(|it| it.numbered());
+    let desired = service.desired.iter().flat_map(|desired| desired.numbered());
     desired.filter(|index| service.holder(Slot::Index(*index)).is_none()).collect()
 }
 
@@ -41,12 +41,12 @@ fn held(layout: &ServiceLayout) -> impl Iterator<Item = (u32, NodeId)> + '_ {
         ReplicaClaims::Slots { held, .. } => Some(held),
         ReplicaClaims::EachHost { .. } => None,
     };
-    held.into_iter().flatten().flat_map(|(slot, all)| all.iter().map(|it| (*slot, it.node)))
+    held.into_iter().flatten().flat_map(|(slot, all)| all.iter().map(|holder| (*slot, holder.node)))
 }
 
 fn set_holder(layouts: &mut Layouts, slot_id: SlotId, node: Option<NodeId>) {
     if let (Some(ReplicaClaims::Slots { held, .. }), Slot::Index(index)) =
-        (layouts.get_mut(&slot_id.service).map(|it| &mut it.seats), slot_id.slot)
+        (layouts.get_mut(&slot_id.service).map(|layout| &mut layout.seats), slot_id.slot)
     {
         held.insert(index, node.map(|node| Holder { node, settled: true }).into_iter().collect());
     }
@@ -54,11 +54,11 @@ fn set_holder(layouts: &mut Layouts, slot_id: SlotId, node: Option<NodeId>) {
 
 impl Snapshot {
     pub(super) fn ranks(&self) -> Ranks {
-        let desired = self.services.values().filter_map(|it| it.desired.as_ref());
-        let demands = Vec::from_iter(desired.map(|it| Demand {
-            request: &it.request,
-            tenancy: it.tenancy.clone(),
-            slots: (!it.mode.is_global()).then(|| it.numbered().into_iter().collect()),
+        let desired = self.services.values().filter_map(|service| service.desired.as_ref());
+        let demands = Vec::from_iter(desired.map(|desired| Demand {
+            request: &desired.request,
+            tenancy: desired.tenancy.clone(),
+            slots: (!desired.mode.is_global()).then(|| desired.numbered().into_iter().collect()),
         }));
         Ranks::compute(&demands, &self.empty_cluster())
     }
@@ -101,29 +101,32 @@ impl Snapshot {
         layouts: &mut Layouts,
         ranks: &Ranks,
         victims: &mut Victims,
-    ) -> Outlooks {
+    ) -> ChangesByService {
         let first_open = |id| {
             if ranks.is_empty() {
                 0
             } else {
-                self.services.get(&id).and_then(|it| open_slots(it).first().copied()).unwrap_or(0)
+                self.services
+                    .get(&id)
+                    .and_then(|service| open_slots(service).first().copied())
+                    .unwrap_or(0)
             }
         };
         let order = |id| ranks.order(id, first_open(id));
-        let mut outlooks = plan_what_if_in_order(cluster, layouts, order);
+        let mut all_changes = plan_what_if_in_order(cluster, layouts, order);
         loop {
-            let preemptions = self.plan_preemptions(cluster, layouts, &outlooks, ranks);
+            let preemptions = self.plan_preemptions(cluster, layouts, &all_changes, ranks);
             if preemptions.is_empty() {
-                return outlooks;
+                return all_changes;
             }
             for (slot_id, candidates) in preemptions {
                 let (Slot::Index(index), Some(first)) = (slot_id.slot, candidates.first()) else {
                     continue;
                 };
-                let name = self.services.get(&slot_id.service).map_or("", |it| &it.name);
+                let name = self.services.get(&slot_id.service).map_or("", |service| &service.name);
                 for (victim, rank) in &first.victims {
                     set_holder(layouts, *victim, None);
-                    let planned = outlooks.entry(victim.service).or_default();
+                    let planned = all_changes.entry(victim.service).or_default();
                     // A replica that the plan itself has placed there would never start.
                     if !matches!(victim.slot, Slot::Index(index) if planned.chosen.remove(&index).is_some())
                     {
@@ -137,16 +140,16 @@ impl Snapshot {
                     }
                 }
                 set_holder(layouts, slot_id, Some(first.node));
-                outlooks
+                all_changes
                     .entry(slot_id.service)
                     .or_default()
                     .chosen
-                    .insert(index, candidates.iter().map(|it| it.node).collect());
+                    .insert(index, candidates.iter().map(|candidate| candidate.node).collect());
             }
             for (id, again) in plan_what_if_in_order(cluster, layouts, order) {
-                let outlook = outlooks.entry(id).or_default();
-                outlook.chosen.extend(again.chosen);
-                outlook.pending = again.pending;
+                let changes = all_changes.entry(id).or_default();
+                changes.chosen.extend(again.chosen);
+                changes.pending = again.pending;
             }
         }
     }
@@ -156,7 +159,7 @@ impl Snapshot {
         &self,
         cluster: &mut Cluster,
         layouts: &Layouts,
-        outlooks: &Outlooks,
+        all_changes: &ChangesByService,
         ranks: &Ranks,
     ) -> Vec<(SlotId, Vec<Preemption>)> {
         let mut planned = Vec::new();
@@ -164,24 +167,26 @@ impl Snapshot {
             return planned;
         }
         let tenancy = |id: &ServiceId| Some(&self.services.get(id)?.desired.as_ref()?.tenancy);
-        let preemptible =
-            layouts.iter().filter(|(id, _)| tenancy(id).is_some_and(|it| it.is_preemptible));
+        let preemptible = layouts
+            .iter()
+            .filter(|(id, _)| tenancy(id).is_some_and(|tenancy| tenancy.is_preemptible));
         let mut residents = Residents::new(preemptible.flat_map(|(id, layout)| {
             held(layout).map(|(slot, node)| {
                 (node, Contender { request: &layout.request, slot, rank: ranks.of(*id, slot) })
             })
         }));
-        let waiting =
-            outlooks.iter().filter(|(id, _)| tenancy(id).is_some_and(|it| it.may_preempt));
-        let mut waiting = Vec::from_iter(waiting.filter_map(|(id, it)| {
-            Some((ranks.order(*id, *it.pending.keys().next()?), layouts.get(id)?, it))
+        let waiting = all_changes
+            .iter()
+            .filter(|(id, _)| tenancy(id).is_some_and(|tenancy| tenancy.may_preempt));
+        let mut waiting = Vec::from_iter(waiting.filter_map(|(id, forecast)| {
+            Some((ranks.order(*id, *forecast.pending.keys().next()?), layouts.get(id)?, forecast))
         }));
         waiting.sort_by_key(|(order, ..)| *order);
-        for (_, layout, outlook) in waiting {
+        for (_, layout, changes) in waiting {
             let (request, mut holds) = (&layout.request, BTreeMap::new());
             held(layout).for_each(|(_, node)| *holds.entry(node).or_default() += 1);
             let serving = BTreeSet::from_iter(held(layout).map(|(slot, _)| slot));
-            let pending = outlook.pending.keys().copied().filter(|slot| !serving.contains(slot));
+            let pending = changes.pending.keys().copied().filter(|slot| !serving.contains(slot));
             let pending = pending.map(|slot| Contender {
                 request,
                 slot,
@@ -207,15 +212,18 @@ pub(super) fn add_displaced(
         reason: reason.clone(),
     }));
     let first_excess = ranks.first_excess(forecast.id);
-    let Some(desired) = service.desired.as_ref().filter(|_| first_excess < u32::MAX) else {
+    let Some(desired) = service.desired.as_ref() else {
         return;
     };
+    if first_excess == u32::MAX {
+        return;
+    }
     let reason = quota_reason(desired.tenancy.namespace.as_deref());
     for slot in desired.numbered().split_off(&first_excess).into_iter().map(Slot::Index) {
         let holder = service.holder(slot);
-        forecast.stops.extend(holder.map(|it| PredictedStop {
+        forecast.stops.extend(holder.map(|holder| PredictedStop {
             slot,
-            node: it.node,
+            node: holder.node,
             reason: reason.clone(),
         }));
         forecast.pending.push(PendingReplica {

@@ -93,7 +93,7 @@ pub(super) fn wants(id: u128, replicas: u32) -> DesiredService {
         stop_first: false,
         local_volumes: Vec::new(),
         replicated_volumes: Vec::new(),
-        sharing: VolumeSharing::default(),
+        volume_roles: VolumeRoles::default(),
         finished: BTreeSet::new(),
         job: None,
         tenancy: Default::default(),

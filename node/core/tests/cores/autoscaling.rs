@@ -207,7 +207,8 @@ fn rebalancing_moves_only_idle_replicas() {
     let by_queue = json!({ "shoal.scale": "4..4", "shoal.scale.metric": "queue", "shoal.scale.per-replica": "9" });
     let cases = [(&by_cpu, &[1, 2, 4][..], &[3][..]), (&by_queue, &[1, 2, 3, 4], &[])];
     // The empty host is the service's coordinator in one of the two runs.
-    for ((labels, busy, moved), empty) in cases.into_iter().flat_map(|it| [(it, 0), (it, 1)]) {
+    for ((labels, busy, moved), empty) in cases.into_iter().flat_map(|case| [(case, 0), (case, 1)])
+    {
         let mut engines = vec![Vec::new(), Vec::new()];
         engines[1 - empty] = (1..=4).map(|n| container(n, Epoch(1), TaskId(n.into()))).collect();
         let links = Links { partitions: vec![0, 0], delay: (1, 5), duplicated: 0 };

@@ -65,7 +65,8 @@ fn dismissing_a_copy_unprotects_it_without_deleting_it() {
 fn discarding_a_copy_on_a_non_member_deletes_its_record() {
     let mut stranger = host(5);
     change(&mut stranger, Change::Imported { volume: "data".into(), name: "data.kept-1".into() });
-    let records = stranger.disk.into_values().filter(|it| it.key.kind == Kind::Volume).collect();
+    let records =
+        stranger.disk.into_values().filter(|record| record.key.kind == Kind::Volume).collect();
     let mut host = host(0);
     host.feed(Input::Message {
         from: id(1),

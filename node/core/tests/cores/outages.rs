@@ -16,7 +16,11 @@ fn web(replicas: u32, restart: Value) -> Value {
 }
 
 fn outages(host: &Host) -> Vec<(OutageKind, String)> {
-    host.node.outages(now(host.at).wall).into_iter().map(|it| (it.kind, it.text)).collect()
+    host.node
+        .outages(now(host.at).wall)
+        .into_iter()
+        .map(|outage| (outage.kind, outage.text))
+        .collect()
 }
 
 fn reports(host: &Host, kind: OutageKind, words: &[&str]) {
@@ -114,7 +118,8 @@ fn a_host_with_a_full_disk_keeps_its_replicas_and_gets_no_new_ones() {
     host.update(|spec| spec["Mode"] = json!({ "Replicated": { "Replicas": 2 } }));
     host.advance(10_000);
     assert_eq!(host.running().len(), 1);
-    let errors: Vec<_> = host.node.tasks().into_iter().filter_map(|it| it.status.error).collect();
+    let errors: Vec<_> =
+        host.node.tasks().into_iter().filter_map(|task| task.status.error).collect();
     assert!(matches!(&errors[..], [error] if error.contains("full disk")), "{errors:?}");
     assert!(host.node.members()[0].reason.contains("disk is full"));
     host.feed(Input::Runtime(RuntimeEvent::DiskFull(false)));

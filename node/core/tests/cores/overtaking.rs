@@ -148,7 +148,8 @@ fn release_is_pushed_with_the_claim_of_the_successor() {
     let claim = fact(2, key, &ready(Slot::Index(1), Epoch(2)));
     member.feed(Input::Fact(claim.clone()));
     member.advance(20_000);
-    let is_release = |it: &SignedFact| it.owner == id(0) && it.key == key && it.value.is_none();
+    let is_release =
+        |fact: &SignedFact| fact.owner == id(0) && fact.key == key && fact.value.is_none();
     let release = member.pushed.iter().find(|facts| facts.iter().any(is_release));
     assert!(release.expect("the slot is released").contains(&claim));
 }

@@ -34,7 +34,7 @@ fn range_among(hosts: usize, command: Command, name_servers: Vec<Ipv4Addr>) -> O
     let network = written
         .expect("the command is accepted")
         .into_iter()
-        .find(|it| it.key.kind == Kind::Network)?;
+        .find(|record| record.key.kind == Kind::Network)?;
     let body: Value = serde_json::from_slice(&network.body?).ok()?;
     body["subnet"].as_str()?.parse().ok()
 }
@@ -59,7 +59,10 @@ fn the_ingress_network_is_widened_or_moved_away_from_a_name_server_at_its_first_
 fn a_new_network_is_wide_only_in_a_large_cluster() {
     for (hosts, prefix) in [(126, 16), (127, 14)] {
         let create = Command::CreateNetwork { spec: json!({ "Name": "back" }) };
-        assert_eq!(range_among(hosts, create, Vec::new()).map(|it| it.prefix), Some(prefix));
+        assert_eq!(
+            range_among(hosts, create, Vec::new()).map(|subnet| subnet.prefix),
+            Some(prefix)
+        );
     }
 }
 

@@ -102,7 +102,9 @@ fn a_member_that_is_not_alive_cannot_declare_this_node_removed() {
     host.feed(Input::Removed { by: id(1) });
     host.advance(10_000);
     assert_eq!(host.running(), running);
-    assert!(host.node.members().iter().any(|it| it.is_me && it.state == MemberState::Alive));
+    assert!(
+        host.node.members().iter().any(|member| member.is_me && member.state == MemberState::Alive)
+    );
 }
 
 #[test]

@@ -135,7 +135,9 @@ fn term_that_has_lost_is_not_confirmed() {
     let mut confirms = |record: Record| {
         let message = Message::Records { records: vec![record], confirm: true };
         let effects = node.handle(now(100_000), Input::Message { from: id(0), message });
-        effects.iter().any(|it| matches!(it, Effect::Send { message: Message::Stored(_), .. }))
+        effects
+            .iter()
+            .any(|effect| matches!(effect, Effect::Send { message: Message::Stored(_), .. }))
     };
     assert!(!confirms(earlier));
     assert!(confirms(later));
@@ -200,7 +202,7 @@ fn promotion_is_repeated_if_the_lease_expires_before_the_term_is_stored() {
     }
     host.advance(10_000);
     assert_eq!(host.starts, []);
-    assert!(host.replies.iter().any(|it| it.contains("interrupted")), "{:?}", host.replies);
+    assert!(host.replies.iter().any(|reply| reply.contains("interrupted")), "{:?}", host.replies);
 }
 
 /// Returns whether the lease is granted.

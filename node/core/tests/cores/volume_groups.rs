@@ -107,14 +107,16 @@ fn a_crash_of_the_owner_does_not_restart_its_companion() {
     host.advance(5_000);
     let running = |host: &Host| -> Vec<(ServiceId, Wall)> {
         let found = host.engine.values();
-        let running = found.filter(|it| matches!(it.state, ContainerState::Running { .. }));
-        let mut all: Vec<_> = running.map(|it| (it.service, it.created)).collect();
+        let running =
+            found.filter(|container| matches!(container.state, ContainerState::Running { .. }));
+        let mut all: Vec<_> =
+            running.map(|container| (container.service, container.created)).collect();
         all.sort_by_key(|(service, _)| *service != SERVICE);
         all
     };
     let before = running(&host);
     assert_eq!(before.len(), 2);
-    let owner = host.engine.values_mut().find(|it| it.service == SERVICE).unwrap();
+    let owner = host.engine.values_mut().find(|container| container.service == SERVICE).unwrap();
     owner.state = ContainerState::Exited { code: 1, out_of_memory: false };
     let event = shoal_model::io::runtime::RuntimeEvent::Container(Box::new(owner.clone()));
     host.feed(Input::Runtime(event));

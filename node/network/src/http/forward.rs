@@ -147,9 +147,11 @@ impl Forwarder {
     async fn admit(&self, routed: &ServiceRoute) -> Counted {
         let counted = self.requests.routes.admit(routed.service);
         let may_proceed = |config: &Arc<DesiredNetworkConfig>| {
-            let mut routes =
-                config.routes.iter().filter(|it| it.service == routed.service && it.holds_requests);
-            routes.all(|it| it.backends.iter().any(|backend| backend.ready))
+            let mut routes = config
+                .routes
+                .iter()
+                .filter(|other| other.service == routed.service && other.holds_requests);
+            routes.all(|other| other.backends.iter().any(|backend| backend.ready))
         };
         let mut configs = self.configs.clone();
         if !may_proceed(&configs.borrow())
@@ -172,15 +174,15 @@ impl Forwarder {
         let Some(split) = routed.canary else { return };
         // The loss of a host says nothing about the version that ran on it.
         let is_ready = |config: &DesiredNetworkConfig| {
-            let routes = config.routes.iter().filter(|it| it.service == routed.service);
+            let routes = config.routes.iter().filter(|other| other.service == routed.service);
             routes
-                .flat_map(|it| &it.backends)
-                .any(|it| it.ready && it.address == *guard.replica.ip())
+                .flat_map(|other| &other.backends)
+                .any(|backend| backend.ready && backend.address == *guard.replica.ip())
         };
         if status.is_some() || is_ready(&self.configs.borrow()) {
             let has_failed = status.is_none_or(|status| status.is_server_error());
-            self.requests.routes.update(routed.service, |it| {
-                it.record_attempt(split.release, guard.is_canary, has_failed)
+            self.requests.routes.update(routed.service, |counters| {
+                counters.record_attempt(split.release, guard.is_canary, has_failed)
             });
         }
     }

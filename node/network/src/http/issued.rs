@@ -103,7 +103,7 @@ impl AcmeCertificates {
         let known = self.provided();
         let mut problems = Vec::new();
         let usable = latest.provided.iter().filter_map(|(host, (document, content))| {
-            let key = self.vault.open(document, content).and_then(|it| read_pair(&it, provider));
+            let key = self.vault.open(document, content).and_then(|pem| read_pair(&pem, provider));
             let key = key.inspect_err(|error| {
                 problems.push(format!(
                     "the certificate in {document} cannot be used for {host}: {error}"

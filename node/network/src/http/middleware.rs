@@ -305,7 +305,9 @@ fn apply_cors(
     let header_value =
         |name: HeaderName| head.headers.get(name).and_then(|value| value.to_str().ok());
     let origin = header_value(header::ORIGIN).unwrap_or_default();
-    if let Some(allowed) = sites.allows(origin).filter(|_| !origin.is_empty()) {
+    if let Some(allowed) = sites.allows(origin)
+        && !origin.is_empty()
+    {
         edits.set("access-control-allow-origin", &allowed);
     }
     if sites.credentials {

@@ -168,7 +168,8 @@ impl Pool {
             let pool = Arc::downgrade(self);
             tokio::spawn(async move {
                 if connection.finish().await
-                    && let Some(pool) = pool.upgrade().filter(|_| reuse)
+                    && let Some(pool) = pool.upgrade()
+                    && reuse
                 {
                     pool.insert(replica, connection);
                 }

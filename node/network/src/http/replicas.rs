@@ -132,7 +132,9 @@ impl ReplicaClient {
         fresh: bool,
     ) -> Result<http2::SendRequest<Outgoing>, UpstreamError> {
         let known = self.senders().get(&replica).filter(|one| !one.is_closed()).cloned();
-        if let Some(known) = known.filter(|_| !fresh) {
+        if let Some(known) = known
+            && !fresh
+        {
             return Ok(known);
         }
         let stream = connect(replica).await?;

@@ -190,7 +190,8 @@ async fn migrated_store_is_unreadable_without_its_key() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join(STORE_FILE);
     std::fs::copy(fixture, &path).unwrap();
-    let shows_environment = || std::fs::read(&path).unwrap().windows(8).any(|it| it == b"GREETING");
+    let shows_environment =
+        || std::fs::read(&path).unwrap().windows(8).any(|window| window == b"GREETING");
     assert!(shows_environment());
     let migrated = Store::open(dir.path()).unwrap().load_records().await.unwrap();
     assert!(!shows_environment());

@@ -38,7 +38,7 @@ pub(super) fn from_text(text: &[u8]) -> Option<Vec<u8>> {
     let lines = str::from_utf8(text).ok()?.split([',', '\n']);
     let lines = lines.filter_map(|line| line.split('#').next()).map(str::trim);
     let mut entries: Vec<_> =
-        lines.filter(|it| !it.is_empty()).map(entry).collect::<Option<_>>()?;
+        lines.filter(|line| !line.is_empty()).map(entry).collect::<Option<_>>()?;
     entries.sort_unstable();
     let mut attribute = VERSION.to_vec();
     for (tag, id, bits) in entries {
@@ -52,7 +52,7 @@ pub(super) fn from_text(text: &[u8]) -> Option<Vec<u8>> {
 fn entry(line: &str) -> Option<(u16, u32, u16)> {
     let mut fields = line.split(':');
     let (word, name, letters) = (fields.next()?, fields.next()?, fields.next()?);
-    let (tag, ..) = TAGS.into_iter().find(|it| (it.1, it.2) == (word, !name.is_empty()))?;
+    let (tag, ..) = TAGS.into_iter().find(|tag| (tag.1, tag.2) == (word, !name.is_empty()))?;
     let id = match fields.next().unwrap_or(name).parse() {
         _ if name.is_empty() => NO_ID,
         Ok(id) => id,

@@ -155,8 +155,9 @@ impl Unpacker<'_> {
                 meta.apply_to(&file).map_err(failed)
             }
             Body::HardLink(target) => {
-                let is_file =
-                    |to: &RelPath| tree.lookup(to).is_ok_and(|it| it.kind != FileKind::Directory);
+                let is_file = |to: &RelPath| {
+                    tree.lookup(to).is_ok_and(|entry| entry.kind != FileKind::Directory)
+                };
                 let to = contained(&target).filter(is_file).ok_or_else(|| {
                     let target = quoted(&target);
                     refused(&format!("is a hard link to {target}, which is not in the archive"))

@@ -77,7 +77,8 @@ impl Records {
             .collect();
         all.remove(SELINUX_XATTR);
         for (key, name) in acl::KINDS {
-            if let Some(text) = self.get(key).filter(|it| !it.is_empty() && !all.contains_key(name))
+            if let Some(text) =
+                self.get(key).filter(|text| !text.is_empty() && !all.contains_key(name))
             {
                 all.insert(name.to_vec(), acl::from_text(text)?);
             }
@@ -274,7 +275,8 @@ fn checked_file(len: Option<u64>, map: Option<Vec<u64>>, stored: Option<u64>) ->
         at.checked_add(*count).filter(|end| *end <= len)?;
         left = left.checked_sub(*count)?;
     }
-    (left == 0).then(|| Body::File { len, extents: pairs.iter().map(|it| (*it).into()).collect() })
+    (left == 0)
+        .then(|| Body::File { len, extents: pairs.iter().map(|pair| (*pair).into()).collect() })
 }
 
 /// Returns the error for non-tar input that begins with these bytes.

@@ -86,8 +86,9 @@ fn assert_equal(one: &Path, other: &Path, context: &str) {
     assert_eq!(Vec::from_iter(one.keys()), Vec::from_iter(other.keys()), "{context}");
     for (name, seen) in &one {
         let actual = &other[name];
-        let metadata =
-            |it: &crate::pair::EntryState| (it.0, it.1, it.2, it.3.clone(), it.5.clone());
+        let metadata = |entry: &crate::pair::EntryState| {
+            (entry.0, entry.1, entry.2, entry.3.clone(), entry.5.clone())
+        };
         assert_eq!(metadata(seen), metadata(actual), "{context}: {name:?}");
         assert!(seen.4 == actual.4, "{context}: the content of {name:?}");
     }
@@ -118,7 +119,9 @@ fn archives_of_gnu_tar_are_imported() {
     let restored = imported(&shell(volume.path(), "tar -cS --format=gnu ."));
     let plain = |root: &Path| {
         let entries = read_tree(root).into_iter();
-        Vec::from_iter(entries.map(|(name, it)| (name, it.0, it.1, it.2.0, it.4, it.5)))
+        Vec::from_iter(
+            entries.map(|(name, entry)| (name, entry.0, entry.1, entry.2.0, entry.4, entry.5)),
+        )
     };
     assert!(plain(volume.path()) == plain(restored.path()));
 

@@ -94,7 +94,7 @@ impl VolumeGroup {
     /// Whether each seal matches.
     pub(crate) fn intact(&self) -> Vec<Option<bool>> {
         let found = inspect(&self.remote).unwrap();
-        found.iter().map(|it| it.seal.map(|seal| seal == it.fingerprint)).collect()
+        found.iter().map(|volume| volume.seal.map(|seal| seal == volume.fingerprint)).collect()
     }
 }
 
@@ -243,7 +243,7 @@ fn a_copy_that_is_marked_for_a_task_is_recognised_until_it_changes_or_is_marked_
     let mut group = VolumeGroup::in_sync(2);
     let Some(Mark::Copy(position)) = inspect(&group.remote).unwrap()[0].mark else { panic!() };
     let former = |group: &VolumeGroup| -> Vec<_> {
-        inspect(&group.remote).unwrap().iter().map(|it| it.former).collect()
+        inspect(&group.remote).unwrap().iter().map(|volume| volume.former).collect()
     };
     assert_eq!(former(&group), [None, None]);
     group.target.begin_writing(2).unwrap();
@@ -267,7 +267,7 @@ fn a_writer_seals_the_state_that_it_inspected() {
     group.target.seal(position, &[found[0].fingerprint, found[1].fingerprint]).unwrap();
     assert_eq!(group.intact(), [Some(true), Some(false)]);
     let found = inspect(&group.remote).unwrap();
-    assert!(found.iter().all(|it| it.own && it.mark == Some(Mark::Copy(position))));
+    assert!(found.iter().all(|volume| volume.own && volume.mark == Some(Mark::Copy(position))));
 }
 
 #[test]

@@ -112,7 +112,7 @@ impl VolumeAdmin {
     async fn delete(&self, copy: &ConflictCopyInfo) -> Result<(), String> {
         let volumes =
             self.core.read(Node::replicated_volumes).await.ok_or("the node is stopping")?;
-        let restoring = volumes.iter().any(|it| it.volume == copy.volume && it.restoring);
+        let restoring = volumes.iter().any(|term| term.volume == copy.volume && term.restoring);
         if restoring || self.is_reserved(&copy.name) {
             return Err("it may be the source of a pending promotion".to_owned());
         }

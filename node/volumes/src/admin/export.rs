@@ -49,7 +49,8 @@ impl VolumeAdmin {
         name: &str,
         events: &mpsc::Sender<Event>,
     ) -> Result<u64, Failure> {
-        let is_writer = self.core.volume_catalog().await.writers.get(name).map(|it| it.is_me);
+        let is_writer =
+            self.core.volume_catalog().await.writers.get(name).map(|writer| writer.is_me);
         let host = self.host_name().await;
         let standby_hint = "`shoal volume ls` lists the standby copies that --from HOST can export";
         let Some(volume) = self.engine.volume(name).await? else {
@@ -68,7 +69,7 @@ impl VolumeAdmin {
         if is_writer == Some(true) && !in_use {
             let terms = self.core.read(Node::replicated_volumes).await.unwrap_or_default();
             let mark = shoal_volume_sync::Copy::mark_of(&volume.metadata())?;
-            if terms.iter().any(|it| it.volume == name && it.restoring)
+            if terms.iter().any(|term| term.volume == name && term.restoring)
                 || mark == Some(Mark::Filling)
                 || mark.is_none() && volume.is_empty()
             {
@@ -102,7 +103,7 @@ impl VolumeAdmin {
         let current = format!("{prefix}{:08x}-", self.run);
         blocking(move || {
             let parents = volumes.iter().filter_map(|volume| volume.mountpoint.parent());
-            for entry in parents.filter_map(|it| it.read_dir().ok()).flatten().flatten() {
+            for entry in parents.filter_map(|parent| parent.read_dir().ok()).flatten().flatten() {
                 let name = entry.file_name().to_string_lossy().into_owned();
                 if name.starts_with(&prefix) && !name.starts_with(&current) {
                     drop(Snapshot(entry.path()));

@@ -98,7 +98,7 @@ impl VolumeAdmin {
         for volume in self.engine.volumes("label", SHARED).await? {
             let name = volume.name.clone();
             let removed = self.core.read(move |node| node.shared_volume_was_removed(&name)).await;
-            let definition = defined.iter().find(|it| it.name == volume.name);
+            let definition = defined.iter().find(|definition| definition.name == volume.name);
             if is_stale(&volume, definition, removed.unwrap_or(false)) {
                 match self.anchor.remove_volume(&volume.name).await {
                     Ok(()) => info!(volume = volume.name, "removed a stale shared volume"),

@@ -32,7 +32,8 @@ impl VolumeAdmin {
         if !host.state.holds_claims() {
             return Err(format!("{} is unreachable", host.name).into());
         }
-        if host.profile.as_ref().is_none_or(|it| !it.supports(Feature::RemoteVolumeAdmin)) {
+        if host.profile.as_ref().is_none_or(|profile| !profile.supports(Feature::RemoteVolumeAdmin))
+        {
             let text = format!("{} runs an older shoal: upgrade it first", host.name);
             return Err(FailureKind::Conflict.because(text));
         }

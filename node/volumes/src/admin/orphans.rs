@@ -56,9 +56,13 @@ impl ListedObject {
 /// Whether `owner` no longer runs on this engine. Several nodes may share an engine, but not an address.
 fn is_gone(owner: NodeId, members: &[MemberInfo]) -> bool {
     let has_joined = |me: &&MemberInfo| me.state != MemberState::Left && !me.addr.is_empty();
-    let Some(me) = members.iter().find(|it| it.is_me).filter(has_joined) else { return false };
-    let member = members.iter().find(|it| it.id == owner);
-    member.is_none_or(|it| it.addr == me.addr || it.state == MemberState::Left && !it.is_pending)
+    let Some(me) = members.iter().find(|member| member.is_me).filter(has_joined) else {
+        return false;
+    };
+    let member = members.iter().find(|member| member.id == owner);
+    member.is_none_or(|member| {
+        member.addr == me.addr || member.state == MemberState::Left && !member.is_pending
+    })
 }
 
 impl VolumeAdmin {
@@ -76,9 +80,10 @@ impl VolumeAdmin {
             let members = members.await.flatten().unwrap_or_default();
             // A network can be removed only after its tasks.
             for kind in [Kind::Task, Kind::Network, Kind::Anchor] {
-                let orphans =
-                    objects.extract_if(.., |it| it.kind == kind && is_gone(it.owner, &members));
-                let removals = Vec::from_iter(orphans.map(|it| self.remove_or_return(it)));
+                let orphans = objects.extract_if(.., |object| {
+                    object.kind == kind && is_gone(object.owner, &members)
+                });
+                let removals = Vec::from_iter(orphans.map(|object| self.remove_or_return(object)));
                 objects.extend(join_all(removals).await.into_iter().flatten());
             }
             sleep(if members.is_empty() { RETRY_DELAY / 10 } else { RETRY_DELAY }).await;

@@ -111,7 +111,8 @@ impl VolumeAdmin {
             let writers = self.engine.writers(volume).await?;
             let Some(writer) = writers.first() else { return Ok(()) };
             let active = self.active_services(volume).await;
-            let is_task = writer.labels.as_ref().is_some_and(|it| it.contains_key(label::NODE));
+            let is_task =
+                writer.labels.as_ref().is_some_and(|labels| labels.contains_key(label::NODE));
             let remedy = if is_task && !active.is_empty() {
                 format!(
                     "stop the service first, with `docker service scale {}=0`",
@@ -256,7 +257,7 @@ impl VolumeAdmin {
             let read =
                 self.core.read(|node| (Node::replicated_volumes(node), node.volume_catalog()));
             let (terms, catalog) = read.await.unwrap_or_default();
-            if terms.iter().any(|it| it.volume == volume && !it.restoring)
+            if terms.iter().any(|term| term.volume == volume && !term.restoring)
                 && catalog.writers.get(volume).is_some_and(|writer| writer.is_me)
                 && from.is_none_or(|from| catalog.local_conflict_copy(from).is_none())
             {

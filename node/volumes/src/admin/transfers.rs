@@ -200,7 +200,7 @@ impl Transfers {
         response: &mut CallWriter,
     ) -> Result<(), String> {
         let transfer = locked(&self.outgoing).remove(&(receiver, id));
-        let (mut open, mut wait) = (transfer.map(|it| it.events), FIRST_EVENT_WAIT);
+        let (mut open, mut wait) = (transfer.map(|transfer| transfer.events), FIRST_EVENT_WAIT);
         for _ in 0..BATCH {
             let event = match &mut open {
                 Some(events) => match timeout(wait, events.recv()).await {

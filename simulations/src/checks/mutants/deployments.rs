@@ -42,7 +42,7 @@ pub(super) fn truncate_endpoints(
 }
 
 pub(super) fn use_latest_template(core: &dyn Core, start: &mut StartTask) {
-    if let Some(service) = core.services().iter().find(|it| it.id == start.service) {
+    if let Some(service) = core.services().iter().find(|service| service.id == start.service) {
         start.template = template_id(&service.spec);
     }
 }

@@ -50,9 +50,11 @@ pub(super) fn mutate_access(mutation: Mutation, command: &mut Command) {
 pub(super) fn launder(core: &dyn Core, mut input: Input) -> Input {
     if let Input::Message { from, message: Message::Records { .. } } = &mut input {
         let members = core.members();
-        if members.iter().any(|it| it.id == *from && it.pool.is_some()) {
-            *from =
-                members.iter().find(|it| it.pool.is_none() && !it.is_me).map_or(*from, |it| it.id);
+        if members.iter().any(|member| member.id == *from && member.pool.is_some()) {
+            *from = members
+                .iter()
+                .find(|member| member.pool.is_none() && !member.is_me)
+                .map_or(*from, |member| member.id);
         }
     }
     input

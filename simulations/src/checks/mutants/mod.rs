@@ -75,12 +75,12 @@ pub fn mutant(mutation: Mutation, mut settings: Settings) -> CoreFactory {
             Mutation::ResetsIncarnation => args.incarnation = Incarnation(1),
             Mutation::ForgetsTicks => {
                 for record in &mut args.records {
-                    let ticks = TickRecord::of(record).map(|it| TickRecord {
+                    let ticks = TickRecord::of(record).map(|ticks| TickRecord {
                         executed_ms: 0,
-                        handled_ms: it.since_ms,
-                        ..it
+                        handled_ms: ticks.since_ms,
+                        ..ticks
                     });
-                    record.body = ticks.map(|it| it.stored()).or(record.body.take());
+                    record.body = ticks.map(|ticks| ticks.stored()).or(record.body.take());
                 }
             }
             Mutation::IgnoresHolds => admission::drop_holds(&mut args.records),

@@ -12,7 +12,9 @@ use super::Mutation;
 /// Returns the original labels.
 pub(super) fn invert_priority(spec: &mut Value) -> Value {
     let labels = spec["Labels"].clone();
-    if let Some(priority) = labels[PRIORITY_LABEL].as_str().and_then(|it| it.parse::<i32>().ok()) {
+    if let Some(priority) =
+        labels[PRIORITY_LABEL].as_str().and_then(|label| label.parse::<i32>().ok())
+    {
         spec["Labels"][PRIORITY_LABEL] = (-priority).to_string().into();
     }
     labels

@@ -14,8 +14,10 @@ pub(super) const FAKE_REPORT: CommandId = CommandId(u64::MAX - 99);
 /// Returns the reports of rechecks that the mutant only pretends to make.
 pub(super) fn fake_rechecks(mutation: Mutation, assignments: &VolumeAssignments) -> Vec<Input> {
     let mut inputs = Vec::new();
-    for (volume, assignment) in assignments.iter().filter(|_| mutation == Mutation::SkipsRecheck) {
-        if let VolumeRole::Primary { recheck: Some(number), .. } = assignment.role {
+    for (volume, assignment) in assignments.iter() {
+        if mutation == Mutation::SkipsRecheck
+            && let VolumeRole::Primary { recheck: Some(number), .. } = assignment.role
+        {
             let report = VolumeReport::Rechecked { volume: volume.clone(), number };
             inputs.push(Input::Command { id: FAKE_REPORT, command: Command::Volume(report) });
         }

@@ -40,7 +40,8 @@ impl ImageBehavior {
     pub fn of(template: &Value) -> Self {
         // The command of a predeploy job names its behaviour in the same way.
         let container = &template["ContainerSpec"];
-        let command = container["Command"][0].as_str().filter(|it| it.starts_with("sim/"));
+        let command =
+            container["Command"][0].as_str().filter(|command| command.starts_with("sim/"));
         let image = command.or(container["Image"].as_str()).unwrap_or_default();
         match image.split(':').next().unwrap_or_default() {
             "sim/crash" => Self::Crash,

@@ -82,7 +82,7 @@ impl Application {
     fn advance(&mut self, has_faults: bool, rng: &mut SimRng) {
         self.age = Instant(self.age.0 + STEP.as_ms());
         let mut exit = |states: &mut [AuxiliaryState], chance, failure| {
-            for state in states.iter_mut().filter(|it| **it == AuxiliaryState::Running) {
+            for state in states.iter_mut().filter(|state| **state == AuxiliaryState::Running) {
                 if rng.per_mille(chance) {
                     *state = AuxiliaryState::Exited {
                         code: i32::from(has_faults && rng.per_mille(failure)),
@@ -142,7 +142,9 @@ impl Engine {
         rng: &mut SimRng,
         out: &mut EngineOutput,
     ) {
-        let Some(target) = self.containers.get_mut(&container).filter(|it| it.is_running()) else {
+        let Some(target) =
+            self.containers.get_mut(&container).filter(|container| container.is_running())
+        else {
             return;
         };
         let Some(application) = &mut target.application else { return };

@@ -22,7 +22,7 @@ impl Engine {
             return ActionResult::Stopped;
         }
         if let Err((reason, message)) = self.may_start(start, &self.behavior_of(start), rng) {
-            self.containers.extend(created.map(|it| (it.id.clone(), it)));
+            self.containers.extend(created.map(|container| (container.id.clone(), container)));
             if reason == StartFailure::NoSuchImage {
                 let slot_id = SlotId { service: start.service, slot: start.slot };
                 out.changes.push(Change {

@@ -126,12 +126,13 @@ fn interrupted_start_runs_only_a_container_that_was_listed() {
     let mut bench = Bench::new();
     (0..8).for_each(|n| bench.start(n, "sim/web"));
     bench.with(|engine, rng, _| engine.detach(rng));
-    let listed: Vec<String> = bench.engine.containers().map(|it| it.id.clone()).collect();
+    let listed: Vec<String> =
+        bench.engine.containers().map(|container| container.id.clone()).collect();
     assert!(listed.len() > 1 && bench.engine.running_of(ServiceId(1)) == 0);
     bench.with(|engine, rng, out| engine.remove_externally(&listed[0], rng, out));
     bench.run_for(Span::secs(5));
-    let running = bench.engine.containers().filter(|it| it.is_running());
-    assert!(running.map(|it| &it.id).eq(&listed[1..]));
+    let running = bench.engine.containers().filter(|container| container.is_running());
+    assert!(running.map(|container| &container.id).eq(&listed[1..]));
 }
 
 #[test]

@@ -99,15 +99,17 @@ impl Operators {
         let is_paused = core
             .services()
             .into_iter()
-            .find(|it| it.id == id)?
+            .find(|service| service.id == id)?
             .update_status
-            .is_some_and(|it| it.state == "paused");
+            .is_some_and(|status| status.state == "paused");
         let gate = core.snapshot().services.remove(&id)?.gate.unwrap_or_default();
         if is_paused || gate.contains(shoal_core::PREDEPLOY_RETRY) {
             return self.update(world, on, id, |_| {});
         }
-        let (version, _) =
-            read(world, on, id).filter(|_| gate.contains(shoal_core::AWAITS_PROMOTION))?;
+        if !gate.contains(shoal_core::AWAITS_PROMOTION) {
+            return None;
+        }
+        let (version, _) = read(world, on, id)?;
         Some(self.command(world, on, Command::PromoteService { id, version, force: false }))
     }
 }

@@ -103,15 +103,17 @@ impl Kind {
 /// A node's state for the objects of one resource.
 pub fn state(node: &Node, resource: &'static Resource) -> State {
     let needs = view::needs(resource);
-    let is_needed =
-        |name: &str| names::split_document(name).is_some_and(|it| Some(it.1) == needs.documents);
+    let is_needed = |name: &str| {
+        names::split_document(name).is_some_and(|parts| Some(parts.1) == needs.documents)
+    };
     let documents = node.documents("", is_needed).into_iter().filter_map(|info| {
         let stored =
             Stored::from_content(&Content::decode(info.document.content.bytes.bytes()).ok()?)?;
         Some(Document { info, stored })
     });
     let workloads = node.documented_services(|_| true, true).into_iter().filter_map(Workload::new);
-    let workloads = workloads.filter(|it| needs.workloads.contains(&it.stored.kind())).collect();
+    let workloads =
+        workloads.filter(|workload| needs.workloads.contains(&workload.stored.kind())).collect();
     State { documents: documents.collect(), workloads, members: node.members(), ..State::default() }
 }
 
@@ -124,7 +126,7 @@ fn put(
     let bytes = RedactedBytes::new(stored.to_content().encode().ok()?);
     let (content, version) = (
         StoredContent { bytes, is_encrypted: false },
-        current.map(|it| it.info.document.version()),
+        current.map(|current| current.info.document.version()),
     );
     Some(change_document(
         DocumentChange::Put { name: target.core_name(), version, content, definition },
@@ -141,19 +143,19 @@ fn apply(node: &Node, kind: Kind, object: Value) -> Option<Vec<Command>> {
     let state = state(node, target.resource);
     let (current, service) = (
         state.current(target.resource, &target.name),
-        state.workload(target.resource.kind, &target.name).map(|it| &it.service.info),
+        state.workload(target.resource.kind, &target.name).map(|workload| &workload.service.info),
     );
     let change = if current.is_some() { Change::Replace(object) } else { Change::Create(object) };
     let mut admitted = admit(&target, &change, current.as_ref(), Validation::Strict).ok()?;
     let context = Context {
         network,
-        current_spec: service.map(|it| Value::clone(&it.spec)),
+        current_spec: service.map(|service| Value::clone(&service.spec)),
         ..Context::default()
     };
     let command = match translate(target.resource, &mut admitted, &context).ok()? {
         Translation::Service(spec) => {
             let (current, document) =
-                (service.map(|it| (it.id, it.version)), admitted.stored.to_json());
+                (service.map(|service| (service.id, service.version)), admitted.stored.to_json());
             change_document(
                 DocumentChange::PutService { current, spec, document, auth: None },
                 false,
@@ -185,9 +187,9 @@ fn delete(node: &Node, target: &Target) -> Option<Vec<Command>> {
     let state = state(node, target.resource);
     Some(match deletion::plan(target, &Value::Null, &state).ok()?.0 {
         Deletion::Workloads(workloads) => {
-            let remove = |it: &Workload| {
-                let claims = create_claims(node, &it.stored, it.service.info.desired);
-                claims.into_iter().chain([Command::RemoveService { id: it.service.info.id }])
+            let remove = |workload: &Workload| {
+                let claims = create_claims(node, &workload.stored, workload.service.info.desired);
+                claims.into_iter().chain([Command::RemoveService { id: workload.service.info.id }])
             };
             workloads.into_iter().flat_map(remove).collect()
         }
@@ -207,7 +209,7 @@ fn delete(node: &Node, target: &Target) -> Option<Vec<Command>> {
 fn delete_pod(node: &Node) -> Option<Vec<Command>> {
     let pods = Resource::known("Pod");
     let all = view::list(pods, &state(node, pods));
-    all.iter().find_map(|it| delete(node, &Target::new(pods, NAME, it.name())))
+    all.iter().find_map(|pod| delete(node, &Target::new(pods, NAME, pod.name())))
 }
 
 fn sweep(node: &Node) -> Vec<Command> {

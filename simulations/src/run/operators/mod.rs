@@ -256,7 +256,9 @@ impl Operators {
         let number = match act {
             OperatorAction::Create { service, draft } => {
                 let name = name_of(*service);
-                world.loads.workers.extend(draft.workers.then(|| name.clone()));
+                if draft.workers {
+                    world.loads.workers.insert(name.clone());
+                }
                 let spec = self.with_files(draft.spec(&name), &draft.files);
                 let spec = spec.and_then(|spec| self.attached(spec, &draft.networks, draft.port));
                 spec.map(|spec| self.create(world, on, spec))

@@ -43,7 +43,7 @@ impl Operators {
     ) -> CommandNo {
         self.shares
             .entry(name.to_owned())
-            .and_modify(|it| *it = it.with(change))
+            .and_modify(|share| *share = share.with(change))
             .or_insert(Share::default().with(change));
         self.command(
             world,

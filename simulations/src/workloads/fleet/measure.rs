@@ -43,7 +43,10 @@ fn fact_id(fact: &SignedFact) -> Option<FactId> {
 
 impl DelayLog {
     fn on_fact(&mut self, me: NodeId, fact: &SignedFact, wall: Wall) {
-        let Some(fact_id) = fact_id(fact).filter(|_| fact.owner != me) else { return };
+        let Some(fact_id) = fact_id(fact) else { return };
+        if fact.owner == me {
+            return;
+        }
         if let Some(published) = self.published.get(&fact_id).copied()
             && self.received.insert((me, fact_id))
         {

@@ -339,7 +339,8 @@ impl Schedule {
                 Fault { kind: Kind::JoinStorm, hosts: vec![], lasts_ms: 0, amount: 0 },
             ),
         ];
-        self.steps.extend(faults.map(|(at_ms, it)| Step { at_ms, action: StepAction::Fault(it) }));
+        self.steps
+            .extend(faults.map(|(at_ms, fault)| Step { at_ms, action: StepAction::Fault(fault) }));
         self.heal_ms = self.heal_ms.max(at_ms + lasts_ms);
     }
 

@@ -213,7 +213,9 @@ impl Schedule {
             }
             let disk = if n % 2 == 0 { "ssd" } else { "hdd" };
             host.labels.insert("disk".to_owned(), disk.to_owned());
-            host.labels.extend(self.deployments.then(|| (PORTS_LABEL.to_owned(), "80".to_owned())));
+            if self.deployments {
+                host.labels.insert(PORTS_LABEL.to_owned(), "80".to_owned());
+            }
         }
         spec.engine.events_lost = self.events_lost;
         spec.engine.start_fails = self.start_fails;

@@ -54,7 +54,7 @@ impl World {
                         .volumes
                         .local
                         .remove(name)
-                        .is_some_and(|it| it.last != NOTHING)
+                        .is_some_and(|volume| volume.last != NOTHING)
                     {
                         self.report_replaced(ix, name, NOTHING);
                     }
@@ -88,7 +88,10 @@ impl World {
                 own: volume.own,
                 fingerprint: volume.fingerprint,
                 seal: volume.seal,
-                former: volume.former.filter(|it| it.1 == volume.fingerprint).map(|it| it.0),
+                former: volume
+                    .former
+                    .filter(|former| former.1 == volume.fingerprint)
+                    .map(|former| former.0),
                 in_use: self.is_used(ix, name),
                 bytes: 0,
             });
@@ -159,7 +162,7 @@ impl World {
         let host = &self.hosts[ix.i()];
         let forgets = self.volume_bug == Some(VolumeBug::LosesConflictCopies);
         let is_new = |name: &String| {
-            host.process.as_ref().is_some_and(|it| it.volumes.conflicts.contains(name))
+            host.process.as_ref().is_some_and(|process| process.volumes.conflicts.contains(name))
         };
         let copies = host
             .volumes
@@ -181,7 +184,9 @@ impl World {
     /// content.
     pub(super) fn note_corruption(&mut self, ix: HostIx, name: &str, planned: bool) {
         let since = self.volume(ix, name).ok().and_then(|volume| volume.corrupt_since.take());
-        if let Some(since) = since.filter(|_| planned) {
+        if let Some(since) = since
+            && planned
+        {
             let change = VolumeChange::StartsCorrupt { since };
             self.observations.push(Observation::Volume {
                 host: ix,

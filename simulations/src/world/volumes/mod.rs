@@ -140,8 +140,9 @@ impl World {
         let Some(driver) = self.driver(ix) else { return };
         let before = std::mem::replace(&mut driver.assignments, Arc::clone(&assignments));
         for (name, assignment) in assignments.iter() {
-            let was_standby =
-                before.get(name).is_some_and(|it| matches!(it.role, VolumeRole::Secondary { .. }));
+            let was_standby = before
+                .get(name)
+                .is_some_and(|assignment| matches!(assignment.role, VolumeRole::Secondary { .. }));
             if was_standby && matches!(assignment.role, VolumeRole::Idle { .. }) {
                 let change = VolumeChange::StandbyEnded;
                 let ended =
@@ -200,7 +201,7 @@ impl World {
                     let running = Running { volumes, job, started: due, due, sent: false };
                     self.driver(ix)
                         .into_iter()
-                        .for_each(|it| _ = it.jobs.insert(id, running.clone()));
+                        .for_each(|driver| _ = driver.jobs.insert(id, running.clone()));
                 }
                 Action::Respond { stream, response } => {
                     self.close_stream(ix, stream, Some(response))
@@ -265,12 +266,15 @@ impl World {
             let others = self.hosts.iter().map(|host| host.ix).filter(|other| *other != ix);
             // A first transfer is read while the container writes, and a group is usable only as a whole.
             let is_incomplete = |other: &HostIx| {
-                let is_modified =
-                    |it: &Volume| !it.own && it.seal.is_some_and(|seal| seal != it.fingerprint);
+                let is_modified = |volume: &Volume| {
+                    !volume.own && volume.seal.is_some_and(|seal| seal != volume.fingerprint)
+                };
                 let mut copies =
-                    volumes.iter().map(|it| self.hosts[other.i()].volumes.local.get(it));
+                    volumes.iter().map(|name| self.hosts[other.i()].volumes.local.get(name));
                 copies.any(|copy| {
-                    copy.is_none_or(|it| it.mark == Some(VolumeMark::Filling) || is_modified(it))
+                    copy.is_none_or(|volume| {
+                        volume.mark == Some(VolumeMark::Filling) || is_modified(volume)
+                    })
                 })
             };
             let reaches = |other: &HostIx| {

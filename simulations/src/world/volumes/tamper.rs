@@ -64,7 +64,7 @@ impl World {
                 self.observations.push(observed(VolumeChange::Deleted));
             }
             VolumeAct::Corrupt => {
-                let copy = self.volume(ix, name).ok().filter(|it| it.seal.is_some())?;
+                let copy = self.volume(ix, name).ok().filter(|volume| volume.seal.is_some())?;
                 copy.corrupt_since =
                     copy.corrupt_since
                         .or(matches!(role, VolumeRole::Secondary { .. }).then_some(now));
@@ -73,7 +73,7 @@ impl World {
                 let original = *self
                     .volume(ix, name)
                     .ok()
-                    .filter(|it| it.mark != Some(VolumeMark::Filling))?;
+                    .filter(|volume| volume.mark != Some(VolumeMark::Filling))?;
                 let continues =
                     matches!(role, VolumeRole::Primary { .. }) && !self.is_being_taken(name);
                 if !continues {
@@ -103,8 +103,9 @@ impl World {
     /// Whether some host is being promoted to the volume's writer.
     fn is_being_taken(&self, name: &str) -> bool {
         let mut processes = self.hosts.iter().filter_map(|host| host.process.as_ref());
-        processes.any(|it| {
-            it.volumes
+        processes.any(|process| {
+            process
+                .volumes
                 .assignments
                 .get(name)
                 .is_some_and(|assignment| matches!(assignment.role, VolumeRole::Promoting(_)))

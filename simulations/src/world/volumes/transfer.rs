@@ -158,7 +158,7 @@ impl World {
                 self.endpoint(ix, *stream)?;
                 let here = &mut self.hosts[ix.i()].volumes.local;
                 let mut all: Vec<Volume> =
-                    volumes.iter().map(|it| *here.entry(it.clone()).or_default()).collect();
+                    volumes.iter().map(|name| *here.entry(name.clone()).or_default()).collect();
                 if all.iter().any(|volume| volume.mark.is_none() && volume.last != NOTHING) {
                     return Err("files have appeared in the volume".into());
                 }
@@ -326,8 +326,9 @@ impl World {
                 .skip(1)
                 .for_each(|volume| volume.last = volume.last.saturating_sub(2));
         }
-        let fingerprints =
-            |volumes: &[Volume]| volumes.iter().map(|it| it.fingerprint).collect::<Vec<_>>();
+        let fingerprints = |volumes: &[Volume]| {
+            volumes.iter().map(|volume| volume.fingerprint).collect::<Vec<_>>()
+        };
         let in_use = volumes.iter().any(|name| self.is_used(ix, name));
         if expected.is_some_and(|expected| in_use || fingerprints(&current) != expected) {
             return Ok(Snapshot::Disturbed { frozen: Millis::ZERO });
@@ -354,7 +355,8 @@ impl World {
 
     fn send_difference(&mut self, ix: HostIx, stream: StreamId, response: Response) -> Progress {
         let endpoint = self.endpoint(ix, stream)?;
-        let entries = endpoint.snapshot.iter().flat_map(|(all, _)| all).map(|it| it.last).collect();
+        let entries =
+            endpoint.snapshot.iter().flat_map(|(all, _)| all).map(|volume| volume.last).collect();
         let difference = Frame::Difference { entries, base: endpoint.inventory.clone() };
         let sent = self.send_frames(ix, stream, vec![Frame::Response(response), difference])?;
         if sent.is_some() {
@@ -380,10 +382,13 @@ impl World {
             return Err("the copy was modified by another program".into());
         }
         let follows = match &base {
-            Some(base) => {
-                base.iter().map(|it| it.fingerprint).eq(current.iter().map(|it| it.fingerprint))
-            }
-            None => current.iter().all(|it| it.seal.is_some() || it.filled == Some(it.fingerprint)),
+            Some(base) => base
+                .iter()
+                .map(|volume| volume.fingerprint)
+                .eq(current.iter().map(|volume| volume.fingerprint)),
+            None => current
+                .iter()
+                .all(|volume| volume.seal.is_some() || volume.filled == Some(volume.fingerprint)),
         };
         if !follows || entries.len() != volumes.len() {
             return Err("the difference does not follow the local content".into());
@@ -394,7 +399,7 @@ impl World {
             // Only a difference from an inventory repairs content that has changed without a trace.
             volume
                 .corrupt_since
-                .take_if(|_| base.as_ref().is_some_and(|it| it[index].corrupt_since.is_some()));
+                .take_if(|_| base.as_ref().is_some_and(|base| base[index].corrupt_since.is_some()));
             (volume.last, volume.fingerprint) = (entry, fingerprint);
             volume.set_mark(Some(position.map_or(VolumeMark::Filling, VolumeMark::Copy)));
             (volume.seal, volume.filled) = (position.map(|_| fingerprint), Some(fingerprint));

@@ -52,14 +52,21 @@ impl World {
         let running =
             self.hosts[ix.i()].engine.containers().filter(|container| container.is_running());
         let writing = running.filter(|container| !container.volumes.is_empty());
-        writing.map(|it| (it.id.clone(), (it.volumes.clone(), it.task, it.service))).collect()
+        writing
+            .map(|container| {
+                (
+                    container.id.clone(),
+                    (container.volumes.clone(), container.task, container.service),
+                )
+            })
+            .collect()
     }
 
     /// Whether a running container on this host uses the volume.
     pub(super) fn is_used(&self, ix: HostIx, name: &str) -> bool {
         let mut containers = self.hosts[ix.i()].engine.containers();
         containers.any(|container| {
-            container.is_running() && container.volumes.iter().any(|it| it == name)
+            container.is_running() && container.volumes.iter().any(|mounted| mounted == name)
         })
     }
 
@@ -67,9 +74,10 @@ impl World {
     pub(in crate::world) fn is_shared(&self, ix: HostIx, service: ServiceId) -> bool {
         let process = self.hosts[ix.i()].process.as_ref();
         let services = process.map(|process| process.core.services()).unwrap_or_default();
-        let (own, others): (Vec<_>, Vec<_>) = services.iter().partition(|it| it.id == service);
-        let sources = own.first().map(|it| mounted(&it.spec["TaskTemplate"])).unwrap_or_default();
-        let mut theirs = others.iter().flat_map(|it| mounted(&it.spec["TaskTemplate"]));
+        let (own, others): (Vec<_>, Vec<_>) = services.iter().partition(|info| info.id == service);
+        let sources =
+            own.first().map(|info| mounted(&info.spec["TaskTemplate"])).unwrap_or_default();
+        let mut theirs = others.iter().flat_map(|info| mounted(&info.spec["TaskTemplate"]));
         theirs.any(|source| sources.contains(&source))
     }
 

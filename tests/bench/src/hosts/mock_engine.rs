@@ -65,7 +65,7 @@ async fn respond(engine: State<MockEngine>, method: Method, uri: Uri, body: Byte
         ("GET", ["containers" | "images", "json"]) => Some(json!([])),
         ("GET", ["volumes"]) => Some(json!({ "Volumes": [] })),
         ("GET", ["networks"]) => {
-            Some(networks.values().filter(|it| has_labels(it, &uri)).cloned().collect())
+            Some(networks.values().filter(|network| has_labels(network, &uri)).cloned().collect())
         }
         ("GET", ["networks", name]) => networks.get(*name).cloned(),
         ("DELETE", ["networks", name]) => networks.remove(*name),

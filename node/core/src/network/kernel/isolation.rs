@@ -74,13 +74,16 @@ pub(super) fn ipv6(overlays: &BTreeMap<String, Overlay>, host: &Host) -> String 
 /// The address, protocol and port of each replica that a published port or an HTTP route leads to.
 fn targets(config: &DesiredNetworkConfig) -> BTreeSet<String> {
     let ports = config.ingress.iter().map(|port| (&port.backends, port.protocol, port.target));
-    let routes = config.routes.iter().map(|it| (&it.backends, Protocol::Tcp, it.route.port));
+    let routes =
+        config.routes.iter().map(|routed| (&routed.backends, Protocol::Tcp, routed.route.port));
     let target = |backend: &Backend, protocol, port| {
         format!("{} . {} . {port}", backend.address, protocol_name(protocol))
     };
     ports
         .chain(routes)
-        .flat_map(|(all, protocol, port)| all.iter().map(move |it| target(it, protocol, port)))
+        .flat_map(|(all, protocol, port)| {
+            all.iter().map(move |backend| target(backend, protocol, port))
+        })
         .collect()
 }
 
@@ -114,8 +117,9 @@ impl TunnelRules {
         let (ip, kind) =
             if family == Family::V4 { ("ip", "ipv4_addr") } else { ("ip6", "ipv6_addr") };
         let tunnels = || overlays.values().filter_map(|overlay| overlay.tunnel.as_ref());
-        let peers =
-            tunnels().filter(|tunnel| tunnel.lower_device.is_none()).flat_map(|it| &it.peers);
+        let peers = tunnels()
+            .filter(|tunnel| tunnel.lower_device.is_none())
+            .flat_map(|tunnel| &tunnel.peers);
         let peers: BTreeSet<&IpAddr> = peers.filter(|peer| family.has(**peer)).collect();
         let (port, own) = (format!("\t\tudp dport {}", host.port), host.address);
         let [mut prerouting, mut input, mut postrouting] = [const { String::new() }; 3];

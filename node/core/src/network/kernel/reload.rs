@@ -17,7 +17,8 @@ pub fn in_place(loaded: &str, desired: &str) -> String {
     let mut table = "";
     let mut lines = loaded.lines().peekable();
     while let Some(line) = lines.next() {
-        let Some((kind, name)) = line.strip_suffix(" {").and_then(|it| it.trim().split_once(' '))
+        let Some((kind, name)) =
+            line.strip_suffix(" {").and_then(|header| header.trim().split_once(' '))
         else {
             continue;
         };

@@ -59,7 +59,10 @@ pub(super) fn round_until_each_point(
         // Each volume recovers by itself, in any order.
         let order = [0, 1, 2].map(|n| (n + point as usize) % 3);
         let found = order.map(|at| inspect(&group[at..=at]).unwrap()[0]);
-        assert!(found.iter().all(|it| is_intact(it) && it.mark == found[0].mark), "{point}");
+        assert!(
+            found.iter().all(|volume| is_intact(volume) && volume.mark == found[0].mark),
+            "{point}"
+        );
         let is_new = found[0].mark == Some(Mark::Copy(NEW));
         assert!(is_new || !finished && found[0].mark == Some(Mark::Copy(OLD)), "{point}");
         for ((dirs, name), old) in group.iter().zip(VOLUMES).zip(old) {
@@ -100,7 +103,8 @@ fn external_change_after_a_crash_breaks_the_seal() {
 fn seal_and_crash() {
     let Some(dir) = child_directory() else { return };
     let group = group(&dir);
-    let fingerprints = Vec::from_iter(inspect(&group).unwrap().iter().map(|it| it.fingerprint));
+    let fingerprints =
+        Vec::from_iter(inspect(&group).unwrap().iter().map(|volume| volume.fingerprint));
     Target::open(&group).unwrap().seal(NEW, &fingerprints).unwrap();
 }
 

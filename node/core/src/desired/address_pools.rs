@@ -145,7 +145,8 @@ mod tests {
             (251, "10.1.0.0/16", "10.251.0.0/16")
         );
         assert_eq!(texts(None, 250)[..2], ["10.251.0.0/16", "10.1.0.0/16"]);
-        let wide = Vec::from_iter(SubnetPools::subnets(None, true, 0).map(|it| it.to_string()));
+        let wide =
+            Vec::from_iter(SubnetPools::subnets(None, true, 0).map(|subnet| subnet.to_string()));
         assert_eq!(
             [&wide[0], &wide[61], &wide[62]],
             ["10.4.0.0/14", "10.248.0.0/14", "10.1.0.0/16"]

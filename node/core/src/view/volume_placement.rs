@@ -1,0 +1,259 @@
+//! How [replication groups](crate::desired::groups) restrict placement.
+//!
+//! An owner is placed on a host that has the group's data, and among those on one that satisfies its companions' constraints. That
+//! second rule is a preference: a sidecar with an impossible constraint must not stop a database or prevent its failover. A
+//! companion is placed only on the recorded writer's host.
+
+use std::collections::BTreeMap;
+
+use membership::id::NodeId;
+use placement::{
+    Accepts, Closed, Cluster, Holder, Request, eligible, misplaced, next_stateful_move,
+};
+use shoal_model::slot::{Phase, Slot, SlotId};
+use shoal_model::spec::ServiceSpec;
+use shoal_model::spec::volume_policy::FAILOVER;
+
+use crate::desired::groups::ReplicationGroup;
+use crate::desired::services::Service;
+use crate::view::View;
+use crate::view::affinity::is_anchor;
+use crate::view::occupancy::DesiredSlots;
+
+/// Whether a host satisfies the constraints and platforms of a request, regardless of its availability.
+pub(crate) fn suits(cluster: &Cluster, request: &Request, node: NodeId) -> bool {
+    cluster.host(node).is_some_and(|host| {
+        let platforms = &request.platforms;
+        request.constraints.iter().all(|constraint| constraint.holds(host))
+            && (platforms.is_empty() || platforms.iter().any(|platform| platform.fits(host)))
+    })
+}
+
+/// The hosts that accept new replicas and could be given `slot`, ignoring load.
+fn usable<'c>(
+    cluster: &'c Cluster,
+    request: &'c Request,
+    slot: u32,
+) -> impl Iterator<Item = NodeId> + 'c {
+    let open = cluster.hosts().filter(|host| host.accepts == Accepts::Yes).map(|host| host.id);
+    open.filter(move |id| {
+        !request.passed_over.contains(&(slot, *id)) && suits(cluster, request, *id)
+    })
+}
+
+/// Excludes the hosts that `allowed` rejects for `slot`, unless no usable host would remain.
+pub(crate) fn prefer(
+    cluster: &Cluster,
+    request: &mut Request,
+    slot: u32,
+    allowed: impl Fn(NodeId) -> bool,
+) {
+    if usable(cluster, request, slot).any(&allowed) {
+        require(cluster, request, slot, allowed);
+    }
+}
+
+/// Excludes the hosts that `allowed` rejects for `slot`.
+pub(crate) fn require(
+    cluster: &Cluster,
+    request: &mut Request,
+    slot: u32,
+    allowed: impl Fn(NodeId) -> bool,
+) {
+    let others = cluster.hosts().map(|host| host.id).filter(|id| !allowed(*id));
+    request.passed_over.extend(others.map(|id| (slot, id)));
+}
+
+/// Keeps a slot on its volume's writer, unless an operator has closed that host to it. While the writer is away the slot
+/// waits, so that it neither loses writes nor ends up beside another replica after a reboot.
+pub(crate) fn wait_for_writer(cluster: &Cluster, request: &mut Request, slot: u32, writer: NodeId) {
+    if is_away(cluster, writer) {
+        require(cluster, request, slot, |id| id == writer);
+    } else if misplaced(cluster, request, writer).is_none() {
+        prefer(cluster, request, slot, |id| id == writer);
+    }
+}
+
+fn is_away(cluster: &Cluster, node: NodeId) -> bool {
+    cluster.host(node).is_some_and(|host| {
+        matches!(host.accepts, Accepts::No(Closed::Down | Closed::Unstable | Closed::Settling))
+    })
+}
+
+/// Explains why a companion is not running. `host` is the only host it may use, and `owner` the name of the owner's
+/// service.
+pub(crate) fn companion_wait_reason(
+    cluster: &Cluster,
+    request: &Request,
+    volume: &str,
+    owner: Option<&str>,
+    host: Option<NodeId>,
+) -> String {
+    let Some(host) = host.and_then(|id| cluster.host(id)) else {
+        return match owner {
+            Some(owner) => format!("it shares volume {volume} with {owner}, which is not running"),
+            None => format!(
+                "volume {volume} has no current writer: start a replicated service that mounts it first"
+            ),
+        };
+    };
+    let (name, with) =
+        (&host.name, owner.map(|owner| format!(" with {owner}")).unwrap_or_default());
+    match eligible(cluster, request, host.id) {
+        Err(refusal) => {
+            format!("it must run{with} on {name}, where volume {volume} is, but {name} {refusal}")
+        }
+        Ok(()) => format!("it runs{with} on {name}, and waits for volume {volume} there"),
+    }
+}
+
+impl View {
+    /// The desired slots of a service, with the restrictions of its replication groups.
+    pub(super) fn desired_slots(&self, service: &Service) -> Option<DesiredSlots> {
+        let mut desired = DesiredSlots::of(service)?;
+        desired.request = self.request_near_data(service, service.active()?);
+        desired.movable &= !is_anchor(&desired.request);
+        desired.first_excess =
+            if service.body.hold.is_some() { 0 } else { self.ranks.first_excess(service.id) };
+        for (slot, host) in self.hosts_of_job_data(service) {
+            require(&self.cluster, &mut desired.request, slot, |id| id == host);
+        }
+        for (slot, group) in service.grouped_slots().filter(|(_, group)| group.is_shared) {
+            if service.is_companion_slot(Slot::Index(slot)) {
+                continue;
+            }
+            for companion in self.companion_requests(group) {
+                let suited = |id| suits(&self.cluster, &companion, id);
+                prefer(&self.cluster, &mut desired.request, slot, suited);
+            }
+            // Rebalancing counts a single replica. Its companions would move too and make the target the fullest host
+            // in turn.
+            desired.movable &= self.companions_of(group).next().is_none();
+        }
+        for (slot, writer) in service.awaited_writers() {
+            wait_for_writer(&self.cluster, &mut desired.request, slot, writer);
+        }
+        Some(desired)
+    }
+
+    /// Explains why each slot that waits for its volume's writer is pending.
+    pub(crate) fn writer_wait_reasons(
+        &self,
+        service: &Service,
+    ) -> impl Iterator<Item = (u32, String)> {
+        let away = service.awaited_writers().filter(|(_, writer)| is_away(&self.cluster, *writer));
+        away.filter_map(|(slot, writer)| {
+            let volume = service.group_of(Slot::Index(slot))?.volumes.first()?;
+            Some((slot, format!(
+                "volume {volume} waits for {}, because it has {FAILOVER}=wait. To use a standby copy, which lacks the latest writes, run shoal volume force-promote {volume} on its host",
+                self.node_name(writer)
+            )))
+        })
+    }
+
+    /// The placement request of a service, restricted to the hosts that have the data of each slot.
+    pub(crate) fn request_near_data(&self, service: &Service, spec: &ServiceSpec) -> Request {
+        let (cluster, mut request) = (&self.cluster, self.request(service.id, spec));
+        for (slot, group) in service.grouped_slots() {
+            if service.is_companion_slot(Slot::Index(slot)) {
+                require(cluster, &mut request, slot, |id| group.is_written_by(id));
+                continue;
+            }
+            // All slots share the request, so volumes that differ between them go by their template.
+            let differs = request.volume.take().is_some_and(|other| other != group.name());
+            let templates = if differs { spec.replication.as_ref() } else { None };
+            request.volume = Some(
+                templates.map_or_else(|| group.name(), |templates| templates.names.join(", ")),
+            );
+            if group.terms.is_empty() {
+                continue;
+            }
+            // No host may have all volumes after different histories were joined. The driver then fetches the missing ones.
+            let terms = || group.terms.iter();
+            require(cluster, &mut request, slot, |id| terms().any(|term| term.has_data_on(id)));
+            prefer(cluster, &mut request, slot, |id| terms().all(|term| term.has_data_on(id)));
+        }
+        request
+    }
+
+    /// The services in a group, other than the owner's, that have something to run.
+    pub(crate) fn companions_of<'v>(
+        &'v self,
+        group: &'v ReplicationGroup,
+    ) -> impl Iterator<Item = (&'v Service, &'v ServiceSpec)> {
+        let owner = group.owner.map(|slot_id| slot_id.service);
+        let others = group.services.iter().filter(move |id| Some(**id) != owner);
+        let services = others.filter_map(|id| self.services.get(*id));
+        let has_work = |service: &&Service| {
+            service.grouped_slots().any(|(slot, _)| !service.finished.contains(Slot::Index(slot)))
+        };
+        services.filter(has_work).filter_map(|service| Some((service, service.active()?)))
+    }
+
+    pub(crate) fn companion_requests(&self, group: &ReplicationGroup) -> Vec<Request> {
+        self.companions_of(group).map(|(service, spec)| self.request(service.id, spec)).collect()
+    }
+
+    /// A live host on which companions of the group still claim unfinished slots.
+    pub(crate) fn host_of_companions(&self, group: &ReplicationGroup) -> Option<NodeId> {
+        let services = group.services.iter().filter_map(|id| self.services.get(*id));
+        let claims = services.flat_map(|service| {
+            let is_member = |slot: Slot| {
+                service.is_companion_slot(slot)
+                    && service.group_of(slot).is_some_and(|other| other.volumes == group.volumes)
+            };
+            let slots = self.claims.slots(service.id).filter(move |(slot, _)| is_member(*slot));
+            slots.flat_map(|(_, holders)| holders)
+        });
+        let running = claims.filter(|(node, claim)| {
+            self.members.holds_claims(*node)
+                && claim.phase != Phase::Complete
+                && !claim.is_lingering()
+        });
+        running.map(|(node, _)| *node).min_by_key(|node| (!group.is_written_by(*node), *node))
+    }
+
+    /// The slot that `from` should hand over next to spread the replicated volumes, and its target. The target may have no
+    /// standby copy yet: it is then given one. A move whose target has the data comes first.
+    pub(crate) fn next_spreading_move(&self, from: NodeId) -> Option<(SlotId, NodeId)> {
+        if self.cluster.stateful(from) < 2 {
+            return None;
+        }
+        let next = |needs_data: bool| {
+            self.occupancies.iter().find_map(|(id, occupancy)| {
+                let desired = &occupancy.desired;
+                let moves = desired.request.volume.is_some() && desired.movable && !desired.rolling;
+                if !moves || !occupancy.is_converged() || occupancy.roster().on(from) == 0 {
+                    return None;
+                }
+                let service = self.services.get(*id)?;
+                let holder = |(slot, node)| match slot {
+                    Slot::Index(index) => Some((index, Holder { node, settled: true })),
+                    Slot::Node(_) => None,
+                };
+                let holders: BTreeMap<u32, Holder> =
+                    occupancy.best_holders().filter_map(holder).collect();
+                let mut request = desired.request.clone();
+                if !needs_data {
+                    self.ignore_data(service, &mut request);
+                }
+                let (to, pull) = next_stateful_move(&self.cluster, &request, &holders, from)?;
+                Some((SlotId { service: *id, slot: Slot::Index(pull.slot) }, to))
+            })
+        };
+        next(true).or_else(|| next(false))
+    }
+
+    /// Admits the hosts that an owner's slot could use if they had a standby copy.
+    fn ignore_data(&self, service: &Service, request: &mut Request) {
+        for (slot, group) in service.grouped_slots() {
+            if service.is_companion_slot(Slot::Index(slot)) {
+                continue;
+            }
+            request.passed_over.retain(|(other, _)| *other != slot);
+            for companion in self.companion_requests(group) {
+                prefer(&self.cluster, request, slot, |id| suits(&self.cluster, &companion, id));
+            }
+        }
+    }
+}
