@@ -140,7 +140,7 @@ impl Backend for ScopedBackend {
         assets.retain(|asset| self.shows_shared(shared, &asset.name));
         for asset in assets.iter_mut().filter(|asset| !self.shows_private(&asset.name)) {
             asset.content = RedactedBytes::default();
-            asset.spec = Arc::new(redacted(fields::ASSET, (*asset.spec).clone()));
+            asset.spec = Arc::new(redacted(fields::ASSET, Value::clone(&asset.spec)).into());
         }
         assets
     }
@@ -149,7 +149,7 @@ impl Backend for ScopedBackend {
         let mut networks = self.node.networks().await;
         networks.retain(|it| {
             it.id == INGRESS
-                || it.spec["Ingress"] == true
+                || it.spec.fields().ingress
                 || self.shows_shared(AllowanceKind::Network, &it.name)
         });
         networks

@@ -17,6 +17,7 @@ use shoal_model::access::{Access, AccessChange};
 use shoal_model::io::answers::{MemberInfo, ServiceInfo};
 use shoal_model::io::command::{Command, Reply};
 use shoal_model::spec::files::AssetKind;
+use shoal_model::spec::json::name_of;
 use tokio::sync::{OwnedSemaphorePermit, watch};
 
 use crate::backend::Backend;
@@ -136,7 +137,7 @@ impl Api {
         match command {
             Command::CreateService { spec, .. }
             | Command::CreateAsset { spec, .. }
-            | Command::CreateNetwork { spec } => Some(spec["Name"].as_str()?.to_owned()),
+            | Command::CreateNetwork { spec } => Some(name_of(spec)?.to_owned()),
             Command::UpdateService { id, .. }
             | Command::RollbackService { id, .. }
             | Command::RemoveService { id } => Some(self.node.service(*id).await?.name),

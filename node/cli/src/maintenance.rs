@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 use shoal_api::v1::{PendingSteps, Status};
+use shoal_model::spec::objects::NodeSpec;
 use tokio::process::Command;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{info, warn};
@@ -68,7 +69,8 @@ pub(crate) async fn wait_for_turn(
     print_pending(&format!("the turn of {name}. `shoal status` gives the reason"));
     while last_waited.elapsed() < TURN_CONFIRMATION {
         let nodes = client.get("/nodes").await?;
-        let drained = items(&nodes).filter(|node| node["Spec"]["Availability"] == "drain");
+        let drained =
+            items(&nodes).filter(|node| NodeSpec::from(&node["Spec"]).availability == "drain");
         if !drained.map(|node| text(&node["ID"])).eq([id]) {
             last_waited = Instant::now();
             if started.elapsed() >= limit {

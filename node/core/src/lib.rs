@@ -60,6 +60,5 @@ pub use records::pools::PoolCipher;
 pub use shoal_model::io::{Effect, Input, Notice};
 pub use shoal_model::settings::{HostPool, Settings};
 pub use slots::gates::{AWAITS_PROMOTION, PREDEPLOY_RETRY};
-pub use tasks::placeholders::check_templates;
 pub use view::facts::Sign;
 pub use view::members::{Admission, AdmissionBody, initial_availability_record};

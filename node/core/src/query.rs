@@ -25,7 +25,7 @@ use shoal_model::io::answers::{
 };
 use shoal_model::slot::{Claim, Phase, Slot, SlotId, TaskState, TaskStatus};
 use shoal_model::spec::Mode;
-use shoal_model::spec::json::LazySpec;
+use shoal_model::spec::json::{LazySpec, name_of};
 
 use crate::desired::assets::asset_of;
 use crate::desired::conflict_copies::{self, ConflictCopyRecord};
@@ -462,7 +462,7 @@ impl Node {
         let body = body.map(without_secrets);
         let named =
             service.and_then(|id| self.env.view.services().get(id)).map(|s| s.name().to_owned());
-        let in_body = service.and(body.as_ref()).and_then(|body| body["spec"]["Name"].as_str());
+        let in_body = service.and(body.as_ref()).and_then(|body| name_of(&body["spec"]));
         let asset =
             asset_of(&conflict.key).and_then(|(kind, id)| self.env.view.assets().get(kind, id));
         let asset = asset.map(|asset| format!("{} {}", asset.kind.name(), asset.name()));

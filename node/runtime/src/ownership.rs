@@ -152,7 +152,7 @@ mod tests {
             name: "web.1.x".into(),
             labels: [(label::NODE.to_owned(), "forged".to_owned()), ("a".into(), "b".into())]
                 .into(),
-            template_json: Arc::new(serde_json::json!({})),
+            task_template: Arc::default(),
             registry_auth: None,
             ports: Vec::new(),
             files: Arc::default(),

@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde_json::Value;
 use shoal_model::io::volumes::Position;
 pub use shoal_model::io::volumes::VolumeMark;
+use shoal_model::spec::schema::{Mount, TaskTemplate};
 use shoal_model::spec::volumes::COPIES;
 
 use crate::kernel::time::{At, Span};
@@ -85,14 +86,13 @@ pub struct Volumes {
 }
 
 /// The sorted sources of a task template's replicated mounts.
-pub fn mounted(template: &Value) -> Vec<String> {
-    let mounts = template["ContainerSpec"]["Mounts"].as_array().into_iter().flatten();
+pub fn mounted(template: &TaskTemplate) -> Vec<String> {
     // The label of a claim's volume is on the service.
-    let is_claim =
-        |mount: &Value| mount["Source"].as_str().is_some_and(|source| source.contains("_pvc."));
-    let replicated = mounts
-        .filter(|mount| is_claim(mount) || !mount["VolumeOptions"]["Labels"][COPIES].is_null());
-    let sources: BTreeSet<&str> = replicated.filter_map(|mount| mount["Source"].as_str()).collect();
+    let is_replicated = |mount: &&Mount| {
+        mount.source.contains("_pvc.") || mount.volume_options.labels.contains_key(COPIES)
+    };
+    let replicated = template.container().mounts.iter().filter(is_replicated);
+    let sources: BTreeSet<&str> = replicated.map(|mount| mount.source.as_str()).collect();
     sources.into_iter().map(str::to_owned).collect()
 }
 

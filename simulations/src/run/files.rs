@@ -8,6 +8,7 @@ use membership::record::Digest;
 use serde_json::Value;
 use shoal_model::slot::TemplateId;
 use shoal_model::spec::files::AssetKind;
+use shoal_model::spec::schema::TaskTemplate;
 use shoal_model::spec::{ServiceSpec, template_id};
 
 use super::Run;
@@ -30,7 +31,9 @@ impl Run {
     /// unstarted tasks unavoidably wait for the file.
     pub(super) fn waits_for_files(spec: &str, assets: &Assets) -> bool {
         let spec: Value = serde_json::from_str(spec).unwrap_or_default();
-        assets_in(&spec["TaskTemplate"]).iter().any(|asset| !assets.contains_key(asset))
+        assets_in(&TaskTemplate::of(&spec["TaskTemplate"]))
+            .iter()
+            .any(|asset| !assets.contains_key(asset))
     }
 
     /// Returns the templates whose tasks receive config updates: the current one, and the previous one, which still

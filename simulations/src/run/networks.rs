@@ -9,6 +9,7 @@ use serde_json::Value;
 use shoal_core::desired::networks::INGRESS;
 use shoal_model::io::network::config::{Backend, DesiredNetworkConfig};
 use shoal_model::slot::TemplateId;
+use shoal_model::spec::schema::TaskTemplate;
 use shoal_model::spec::template_id;
 
 use super::Run;
@@ -55,7 +56,9 @@ impl Run {
     /// partition. Its unstarted tasks unavoidably wait.
     pub(super) fn waits_for_networks(spec: &str, networks: &Networks) -> bool {
         let spec: Value = serde_json::from_str(spec).unwrap_or_default();
-        networks_in(&spec["TaskTemplate"]).iter().any(|id| !networks.contains_key(id))
+        networks_in(&TaskTemplate::of(&spec["TaskTemplate"]))
+            .iter()
+            .any(|id| !networks.contains_key(id))
     }
 
     /// Returns the addresses used by containers on more than one host of the same partition.
@@ -107,7 +110,8 @@ impl Run {
             .map(|(service, (_, _, text))| {
                 let spec: Value = serde_json::from_str(&text).unwrap_or_default();
                 let waits = Self::waits_for_networks(&text, &networks);
-                let (networks, ports) = (networks_in(&spec["TaskTemplate"]), published_in(&spec));
+                let (networks, ports) =
+                    (networks_in(&TaskTemplate::of(&spec["TaskTemplate"])), published_in(&spec));
                 let routed = spec["Labels"]["traefik.enable"] == "true";
                 let template = template_id(&spec);
                 let defines_endpoint = spec["Labels"]["shoal.endpoint.web.selector"].is_string();

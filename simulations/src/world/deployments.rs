@@ -49,7 +49,7 @@ impl World {
             return;
         };
         let has = |label| origin.spec.fields().label(label).is_some();
-        let (service, version) = (origin.id, version_of(&start.template_json));
+        let (service, version) = (origin.id, version_of(&start.task_template));
         if has(PREDEPLOY_LABEL) {
             self.note_deployment(host, DeploymentEvent::NeedsMigration(service, version.clone()));
         }

@@ -2,6 +2,7 @@
 
 use membership::id::{AssetId, NetworkId};
 use serde_json::Value;
+use shoal_model::spec::schema::TaskTemplate;
 
 /// The marker at the start of every simulated secret and config.
 pub const MARK: &str = "CONTENT-";
@@ -14,19 +15,15 @@ pub fn leaks_content(text: &str) -> bool {
 }
 
 /// The secrets and configs that a template names.
-pub fn assets_in(template: &Value) -> Vec<AssetId> {
-    let container = &template["ContainerSpec"];
-    let of = |list: &str, id: &str| -> Vec<AssetId> {
-        let all = container[list].as_array().into_iter().flatten();
-        all.filter_map(|one| one[id].as_str()?.parse().ok()).collect()
-    };
-    [of("Secrets", "SecretID"), of("Configs", "ConfigID")].concat()
+pub fn assets_in(template: &TaskTemplate) -> Vec<AssetId> {
+    let secrets = template.container().secrets.iter().map(|secret| &secret.secret_id);
+    let configs = template.container().configs.iter().map(|config| &config.config_id);
+    secrets.chain(configs).filter_map(|id| id.parse().ok()).collect()
 }
 
 /// The networks that a template names.
-pub fn networks_in(template: &Value) -> Vec<NetworkId> {
-    let all = template["Networks"].as_array().into_iter().flatten();
-    all.filter_map(|one| one["Target"].as_str()?.parse().ok()).collect()
+pub fn networks_in(template: &TaskTemplate) -> Vec<NetworkId> {
+    template.networks.iter().filter_map(|network| network.target.parse().ok()).collect()
 }
 
 /// Returns the ports that the spec publishes on every node.

@@ -235,7 +235,7 @@ impl World {
                 self.observe_start_order(ix, slot_id);
                 self.observe_gated_start(ix, start);
                 self.observe_avoided(ix, start.service);
-                for volume in mounted(&start.template_json) {
+                for volume in mounted(&start.task_template) {
                     self.writes.any = true;
                     if self.is_shared(ix, start.service) {
                         let (volume, change) = (volume.clone(), VolumeChange::Shared);
@@ -253,7 +253,7 @@ impl World {
                 if !named.is_empty() {
                     self.observations.push(Observation::NamedResources { host: ix, task, named });
                 }
-                let required = assets_in(&start.template_json);
+                let required = assets_in(&start.task_template);
                 if !required.is_empty() {
                     let files = start.files.files.iter();
                     let has = files.map(|f| (f.id, Digest::of_bytes(f.content.bytes()))).collect();
@@ -265,7 +265,7 @@ impl World {
                         has,
                     });
                 }
-                let required = networks_in(&start.template_json);
+                let required = networks_in(&start.task_template);
                 if !required.is_empty() || !start.networks.is_empty() {
                     let has = start.networks.iter().map(|on| {
                         let block = on.network.subnet.block_of(on.address);

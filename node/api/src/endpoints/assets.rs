@@ -3,29 +3,28 @@
 //!
 //! A secret's data is encrypted here, before any other component sees it, and is never returned.
 
-use std::sync::Arc;
-
 use axum::Json;
 use axum::body::Bytes;
 use axum::extract::Path;
 use axum::http::StatusCode;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 use shoal_model::io::answers::AssetInfo;
 use shoal_model::io::command::{Command, Reply};
 use shoal_model::rfc3339;
 use shoal_model::spec::files::KeyFormat;
 use shoal_model::spec::files::{AssetKind, RedactedBytes, SecretDriver};
 use shoal_model::spec::is_from_stack;
+use shoal_model::spec::objects::AssetSpec;
 use shoal_model::spec::template::check_content;
 use shoal_secrets::asset_keys;
-use zeroize::{Zeroize, Zeroizing};
 
 use crate::error::ApiError;
-use crate::read::field_names::canonicalize;
-use crate::read::filters::{Params, json_label};
+use crate::read::asset::{self, SubmittedAsset};
+use crate::read::filters::Params;
 use crate::read::lookup;
+use crate::show::defaults::set_default;
 use crate::state::{Api, read_json};
 
 const FILTERS: &[&str] = &["id", "label", "name", "names"];
@@ -62,11 +61,9 @@ async fn find(api: &Api, kind: AssetKind, reference: &str) -> Result<AssetInfo, 
 }
 
 fn to_json(view: &AssetInfo) -> Value {
-    let mut spec = (*view.spec).clone();
+    let mut spec = Value::clone(&view.spec);
     if let Some(map) = spec.as_object_mut() {
-        if map.get("Labels").is_none_or(Value::is_null) {
-            map.insert("Labels".to_owned(), json!({}));
-        }
+        set_default(map, "Labels", json!({}));
         if view.kind == AssetKind::Config {
             map.insert("Data".to_owned(), json!(STANDARD.encode(view.content.bytes())));
         }
@@ -84,11 +81,11 @@ async fn list_of(api: &Api, kind: AssetKind, params: Params) -> Result<Json<Vec<
     let filters = params.filters(FILTERS)?;
     let mut assets = api.backend.assets(kind).await;
     assets.retain(|view| {
-        let labels = view.spec.get("Labels");
+        let labels = &view.spec.fields().labels;
         filters.any("id", |id| view.id.to_string().starts_with(id))
             && filters.any("name", |name| view.name.starts_with(name))
             && filters.any("names", |name| view.name == name)
-            && filters.labels("label", |name| json_label(labels, name))
+            && filters.labels("label", |name| labels.get(name).map(String::as_str))
     });
     assets.sort_by_key(|view| view.id);
     Ok(Json(assets.iter().map(to_json).collect()))
@@ -102,68 +99,16 @@ async fn inspect_one(
     find(api, kind, &reference).await.map(|view| Json(to_json(&view)))
 }
 
-/// A submitted spec, with its data split off.
-struct SubmittedAsset {
-    spec: Value,
-    data: Option<Zeroizing<Vec<u8>>>,
-}
-
-fn parse_body(kind: AssetKind, body: &Bytes) -> Result<SubmittedAsset, ApiError> {
-    let mut spec = read_json(body)?;
-    canonicalize(&mut spec);
-    let Some(map) = spec.as_object_mut() else {
-        return Err(ApiError::bad_request(format!(
-            "the {} spec must be a JSON object",
-            kind.name()
-        )));
-    };
-    let data = match map.shift_remove("Data") {
-        None | Some(Value::Null) => None,
-        Some(Value::String(mut text)) => {
-            let bytes = STANDARD.decode(&text).map(Zeroizing::new);
-            text.zeroize();
-            Some(bytes.map_err(|_| ApiError::bad_request("Data is not base64"))?)
-        }
-        Some(_) => return Err(ApiError::bad_request("Data must be base64 in a string")),
-    };
-    check_labels(map)?;
-    let templating = spec["Templating"]["Name"].as_str().unwrap_or_default();
-    if !matches!(templating, "" | "golang") && !is_from_stack(&spec) {
-        return Err(ApiError::bad_request(format!(
-            "unknown template driver '{templating}': only golang is supported"
-        )));
-    }
-    if let Some(driver) = SecretDriver::of(kind, &spec) {
-        if !driver.has_valid_name() {
-            return Err(ApiError::bad_request(format!(
-                "invalid secret driver '{}': use a plugin name as shown by docker plugin ls",
-                driver.plugin.escape_debug()
-            )));
-        }
-        // Swarm accepts data together with a driver, but never passes it to a task.
-        return Ok(SubmittedAsset { spec, data: None });
-    }
-    Ok(SubmittedAsset { spec, data })
-}
-
-fn check_labels(spec: &Map<String, Value>) -> Result<(), ApiError> {
-    match spec.get("Labels") {
-        None | Some(Value::Null) => Ok(()),
-        Some(Value::Object(labels)) if labels.values().all(Value::is_string) => Ok(()),
-        Some(_) => Err(ApiError::bad_request("Labels must be an object of strings")),
-    }
-}
-
 async fn create_one(
     api: &Api,
     kind: AssetKind,
     body: Bytes,
 ) -> Result<(StatusCode, Json<Value>), ApiError> {
-    let SubmittedAsset { spec, data } = parse_body(kind, &body)?;
-    api.claim(spec["Name"].as_str().unwrap_or_default())?;
-    let content = match SecretDriver::of(kind, &spec) {
+    let SubmittedAsset { spec, fields, data } = asset::parse(kind, read_json(&body)?)?;
+    api.claim(&fields.name)?;
+    let content = match SecretDriver::of(kind, &fields) {
         Some(_) => RedactedBytes::default(),
-        None => content(api, kind, &spec, &data.unwrap_or_default())?,
+        None => content(api, kind, &fields, &data.unwrap_or_default())?,
     };
     match api.command(Command::CreateAsset { kind, spec, content }).await? {
         Reply::AssetCreated { id } => {
@@ -180,21 +125,20 @@ async fn create_one(
 fn content(
     api: &Api,
     kind: AssetKind,
-    spec: &Value,
+    spec: &AssetSpec,
     data: &[u8],
 ) -> Result<RedactedBytes, ApiError> {
     check_size(kind, data)?;
     check_keys(kind, spec, data)?;
     // In a stack, an invalid template fails only the tasks that use it, and there may be none.
-    if spec["Templating"]["Name"] == "golang" && !is_from_stack(spec) {
+    if spec.templating.name == "golang" && !is_from_stack(&spec.labels) {
         check_content(data).map_err(|reason| {
             ApiError::bad_request(format!("the {} is not a valid template: {reason}", kind.name()))
         })?;
     }
     match kind {
         AssetKind::Secret => {
-            let encrypted =
-                api.backend.vault().encrypt(spec["Name"].as_str().unwrap_or_default(), data);
+            let encrypted = api.backend.vault().encrypt(&spec.name, data);
             encrypted.map_err(|error| ApiError::unavailable(error.to_string()))
         }
         AssetKind::Config => Ok(RedactedBytes::new(data)),
@@ -202,9 +146,11 @@ fn content(
 }
 
 /// A template has its keys only once it is expanded.
-fn check_keys(kind: AssetKind, spec: &Value, data: &[u8]) -> Result<(), ApiError> {
-    let format =
-        KeyFormat::of(spec).unwrap_or_default().filter(|_| spec["Templating"]["Name"] != "golang");
+fn check_keys(kind: AssetKind, spec: &AssetSpec, data: &[u8]) -> Result<(), ApiError> {
+    if spec.templating.name == "golang" {
+        return Ok(());
+    }
+    let format = KeyFormat::of(spec).unwrap_or_default();
     format.map_or(Ok(()), |format| asset_keys::parse(format, data).map(drop)).map_err(|reason| {
         ApiError::bad_request(format!("the keys of the {} cannot be read: {reason}", kind.name()))
     })
@@ -232,7 +178,7 @@ async fn update_one(
     let version = params.version(kind.name())?;
     let view = find(api, kind, &reference).await?;
     api.claim(&view.name)?;
-    let SubmittedAsset { spec, data } = parse_body(kind, &body)?;
+    let SubmittedAsset { spec, data, .. } = asset::parse(kind, read_json(&body)?)?;
     if data.is_some_and(|data| !data.is_empty() && !has_content(api, &view, &data)) {
         return Err(ApiError::bad_request("only updates to Labels are allowed"));
     }
@@ -276,10 +222,10 @@ pub(crate) async fn replace(
         Some(_) => params.version(kind.name())?,
         None => view.version,
     };
-    let data = parse_body(kind, &body)?.data.unwrap_or_default();
+    let data = asset::parse(kind, read_json(&body)?)?.data.unwrap_or_default();
     check_size(kind, &data)?;
-    check_keys(kind, &view.spec, &data)?;
-    if view.spec["Templating"]["Name"] == "golang" {
+    check_keys(kind, view.spec.fields(), &data)?;
+    if view.spec.fields().templating.name == "golang" {
         check_content(&data).map_err(|reason| {
             ApiError::bad_request(format!("the config is not a valid template: {reason}"))
         })?;
@@ -288,13 +234,12 @@ pub(crate) async fn replace(
     let signal = params.get("signal").filter(|signal| !signal.is_empty()).map(str::to_owned);
     let id = view.id;
     api.command(Command::ReplaceConfig { id, version, content, signal }).await?;
-    let users = Arc::new(api.backend.services().await);
+    let users = api.backend.services().await;
     let text = id.to_string();
     let names: Vec<&str> = users
         .iter()
         .filter(|service| {
-            let configs = &service.spec["TaskTemplate"]["ContainerSpec"]["Configs"];
-            configs.as_array().into_iter().flatten().any(|config| config["ConfigID"] == text)
+            service.spec.fields().container().configs.iter().any(|config| config.config_id == text)
         })
         .map(|service| service.name.as_str())
         .collect();

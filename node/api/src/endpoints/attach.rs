@@ -125,7 +125,7 @@ async fn ensure_node_local(api: &Api, view: &NetworkInfo) -> Result<(), ApiError
     let owner = Owner { cluster: cluster.id, node: cluster.me };
     let desired =
         EngineLocalNetwork { id: view.id, name: view.name.clone(), spec: Arc::clone(&view.spec) };
-    let config = match engine_local::config_name(&view.spec) {
+    let config = match view.spec.fields().config_name() {
         None => None,
         Some(name) => {
             let config = api.engine.get_json(&format!("/networks/{name}")).await;

@@ -11,7 +11,6 @@ use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use http_body_util::BodyExt;
 use serde_json::{Value, json};
-use shoal_core::desired::local_networks::{DRIVERS, is_engine_local};
 use shoal_core::desired::networks::INGRESS;
 use shoal_core::query::networks::NetworkInfo;
 use shoal_engine::predefined;
@@ -19,6 +18,7 @@ use shoal_model::io::command::{Command, Reply};
 use shoal_model::io::runtime::{STOPPING_SUFFIX, label};
 use shoal_model::rfc3339;
 use shoal_model::spec::is_from_stack;
+use shoal_model::spec::objects::NetworkSpec;
 
 use crate::backend::{INGRESS_REMOVED, TaskQuery};
 use crate::endpoints::network_ids::find;
@@ -28,7 +28,8 @@ use crate::error::ApiError;
 use crate::read::field_names::canonicalize;
 use crate::read::filters::{Filters, Params, json_label};
 use crate::read::lookup::{self, Named};
-use crate::read::no_effect;
+use crate::read::normalise::network_targets;
+use crate::read::{no_effect, typed};
 use crate::show::network_json;
 use crate::show::swarm_json::updated_spec;
 use crate::state::{Api, read_json};
@@ -70,7 +71,9 @@ pub(crate) async fn list(
     let mut matched_by_engine_id = Vec::new();
     response.retain(|network| {
         let cluster_id = json_label(network.get("Labels"), label::NETWORK);
-        matched_by_engine_id.extend(cluster_id.filter(|_| filters.has("id")).map(str::to_owned));
+        if filters.has("id") {
+            matched_by_engine_id.extend(cluster_id.map(str::to_owned));
+        }
         cluster_id.is_none()
     });
     let mut networks = api.backend.networks().await;
@@ -83,7 +86,7 @@ pub(crate) async fn list(
 }
 
 fn matches(filters: &Filters, view: &NetworkInfo) -> bool {
-    let labels = view.spec.get("Labels");
+    let labels = &view.spec.fields().labels;
     let used = !view.services.is_empty() || !view.tasks.is_empty();
     filters.any("id", |id| view.id.to_string().starts_with(id))
         && filters.any("name", |name| view.name.contains(name))
@@ -91,7 +94,7 @@ fn matches(filters: &Filters, view: &NetworkInfo) -> bool {
         && filters.any("scope", |scope| matches!(scope, "swarm" | "global"))
         && filters.any("type", |kind| kind == "custom")
         && filters.any("dangling", |dangling| matches!(dangling, "true" | "1") != used)
-        && filters.labels("label", |name| json_label(labels, name))
+        && filters.labels("label", |name| labels.get(name).map(String::as_str))
 }
 
 pub(crate) async fn inspect(
@@ -182,16 +185,16 @@ fn predefined_network(name: &str, created: &str) -> Value {
 
 pub(crate) async fn create(api: Api, request: Request) -> Result<Response, ApiError> {
     let (request, bytes) = with_body(request).await;
-    let mut spec = read_json(&bytes)?;
-    canonicalize(&mut spec);
-    let name = spec["Name"].as_str().unwrap_or_default().to_owned();
-    api.claim(&name)?;
+    let mut json = read_json(&bytes)?;
+    canonicalize(&mut json);
+    let spec = NetworkSpec::from(&json);
+    let name = spec.name.as_str();
+    api.claim(name)?;
     let name_conflict = || {
         let text = format!("network with name {name} already exists");
         ApiError::new(StatusCode::CONFLICT, text)
     };
-    let swarm_wide =
-        spec["Driver"] == "overlay" || spec["Scope"] == "swarm" || spec["Ingress"] == true;
+    let swarm_wide = spec.driver == "overlay" || spec.scope == "swarm" || spec.ingress;
     if !swarm_wide && !is_stack_plugin_network(&spec) {
         if !api.caller.is_admin() {
             return Err(api.caller.lacks("admin", "a network without --driver overlay"));
@@ -202,6 +205,7 @@ pub(crate) async fn create(api: Api, request: Request) -> Result<Response, ApiEr
         }
         return Ok(passthrough::forward_or_refuse(api, request).await);
     }
+    typed::<NetworkSpec>("network", &json)?;
     if !api.engine.exists() {
         return Err(ApiError::unsupported(
             "an overlay network",
@@ -219,7 +223,7 @@ pub(crate) async fn create(api: Api, request: Request) -> Result<Response, ApiEr
         }
     }
     let mut notes = no_effect::of_network(&spec);
-    match api.command(Command::CreateNetwork { spec }).await? {
+    match api.command(Command::CreateNetwork { spec: json }).await? {
         Reply::NetworkCreated { id, warnings } => {
             notes.extend(warnings);
             let created = json!({ "Id": id.to_string(), "Warning": notes.join("; ") });
@@ -234,18 +238,20 @@ pub(crate) async fn create(api: Api, request: Request) -> Result<Response, ApiEr
 
 /// Whether a stack requests a plugin driver. Its services need a cluster-wide network, which a plugin cannot create
 /// without a swarm, so they get an overlay network.
-fn is_stack_plugin_network(spec: &Value) -> bool {
-    let driver = spec["Driver"].as_str().unwrap_or_default();
-    is_from_stack(spec) && !is_engine_local(spec) && !matches!(driver, "" | "host" | "null")
+fn is_stack_plugin_network(spec: &NetworkSpec) -> bool {
+    let driver = spec.driver.as_str();
+    is_from_stack(&spec.labels)
+        && !spec.is_engine_local()
+        && !matches!(driver, "" | "host" | "null")
 }
 
 /// Rejects unsupported options in a network spec.
-fn check_create(spec: &Value) -> Result<(), ApiError> {
-    if spec["EnableIPv4"] == false {
+fn check_create(spec: &NetworkSpec) -> Result<(), ApiError> {
+    if spec.enable_ipv4 == Some(false) {
         return Err(ApiError::bad_request("IPv4 cannot be disabled in a Swarm scoped network"));
     }
-    let driver = spec["Driver"].as_str().unwrap_or_default();
-    if is_engine_local(spec) && spec["ConfigOnly"] != true && spec["Ingress"] != true {
+    let driver = spec.driver.as_str();
+    if spec.is_engine_local() && !spec.config_only && !spec.ingress {
         // Each engine creates the network itself, from a local config network if one is named.
         return Ok(());
     }
@@ -254,13 +260,11 @@ fn check_create(spec: &Value) -> Result<(), ApiError> {
             StatusCode::NOT_FOUND,
             format!(
                 "plugin \"{driver}\" not found: cluster-wide networks are created with -d overlay, or with {}",
-                DRIVERS.join(", ")
+                NetworkSpec::LOCAL_DRIVERS.join(", ")
             ),
         ));
     }
-    if spec["ConfigOnly"] == true
-        || !spec["ConfigFrom"]["Network"].as_str().unwrap_or_default().is_empty()
-    {
+    if spec.config_only || spec.config_name().is_some() {
         return Err(ApiError::unsupported(
             "creating a network from a local configuration",
             "pass its options to docker network create -d overlay",
@@ -335,23 +339,19 @@ pub(crate) fn replace_body(head: axum::http::request::Parts, bytes: Bytes) -> Re
 /// networks.
 pub(crate) async fn resolve(api: &Api, spec: &mut Value) -> Result<(), ApiError> {
     let mut known: Option<Vec<NetworkInfo>> = None;
-    for pointer in ["/Networks", "/TaskTemplate/Networks"] {
-        let list = spec.pointer_mut(pointer).and_then(Value::as_array_mut);
-        for network in list.into_iter().flatten() {
-            let Some(Value::String(target)) = network.get_mut("Target") else { continue };
-            if predefined::resolve(target).is_some() {
-                continue;
-            }
-            if let Some(id) = api.backend.find_network(target).await {
-                *target = id.to_string();
-                continue;
-            }
-            if known.is_none() {
-                known = Some(api.backend.networks().await);
-            }
-            let found = lookup::find(known.as_deref().unwrap_or_default(), target)?;
-            *target = found.id.to_string();
+    for target in network_targets(spec) {
+        if predefined::resolve(target).is_some() {
+            continue;
         }
+        if let Some(id) = api.backend.find_network(target).await {
+            *target = id.to_string();
+            continue;
+        }
+        if known.is_none() {
+            known = Some(api.backend.networks().await);
+        }
+        let found = lookup::find(known.as_deref().unwrap_or_default(), target)?;
+        *target = found.id.to_string();
     }
     Ok(())
 }

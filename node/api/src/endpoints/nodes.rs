@@ -8,11 +8,14 @@ use axum::response::{IntoResponse, Response};
 use serde_json::{Value, json};
 use shoal_model::io::answers::MemberInfo;
 use shoal_model::io::command::{Command, Reply};
+use shoal_model::spec::objects::NodeSpec;
 
 use crate::endpoints::swarm;
 use crate::error::ApiError;
 use crate::read::field_names::canonicalize;
 use crate::read::filters::Params;
+use crate::read::typed;
+use crate::show::defaults::set_default;
 use crate::show::node_json::{node, role};
 use crate::state::{Api, read_json};
 
@@ -57,8 +60,7 @@ pub(crate) async fn update(
     api.log.iter().for_each(|log| log.set_subject(&view.name));
     let mut spec = read_json(&body)?;
     canonicalize(&mut spec);
-    check(&mut spec)?;
-    let demoted = spec["Role"] == "worker" && role(&view) == "manager";
+    let demoted = check(&mut spec)?.role == "worker" && role(&view) == "manager";
     if demoted
         && api.backend.members().await.iter().filter(|member| role(member) == "manager").count()
             == 1
@@ -71,29 +73,22 @@ pub(crate) async fn update(
 }
 
 /// Validates a node spec, which replaces the stored one completely. Labels are optional.
-fn check(spec: &mut Value) -> Result<(), ApiError> {
-    let Some(map) = spec.as_object_mut() else {
-        return Err(ApiError::bad_request("the node spec must be a JSON object"));
-    };
-    let text = |key: &str| map.get(key).and_then(Value::as_str).unwrap_or_default().to_owned();
-    let (role, availability) = (text("Role"), text("Availability"));
+fn check(json: &mut Value) -> Result<NodeSpec, ApiError> {
+    let spec: NodeSpec = typed("node", json)?;
+    let NodeSpec { role, availability, labels, .. } = &spec;
     if !matches!(role.as_str(), "worker" | "manager") {
         return Err(ApiError::bad_request(format!("invalid Role: {role:?}")));
     }
     if !matches!(availability.as_str(), "active" | "pause" | "drain") {
         return Err(ApiError::bad_request(format!("invalid Availability: {availability:?}")));
     }
-    if map.get("Labels").is_none_or(Value::is_null) {
-        map.insert("Labels".to_owned(), json!({}));
+    if labels.contains_key("") {
+        return Err(ApiError::bad_request("invalid Labels: expected non-empty keys"));
     }
-    let labels_ok = map.get("Labels").and_then(Value::as_object).is_some_and(|labels| {
-        labels.iter().all(|(key, value)| !key.is_empty() && value.is_string())
-    });
-    if labels_ok {
-        Ok(())
-    } else {
-        Err(ApiError::bad_request("invalid Labels: expected non-empty keys with string values"))
+    if let Some(fields) = json.as_object_mut() {
+        set_default(fields, "Labels", json!({}));
     }
+    Ok(spec)
 }
 
 /// With `force`, a running node other than this one is removed too. That rotates the join token, as does `revoke`.
@@ -135,7 +130,7 @@ mod tests {
     #[test]
     fn invalid_node_specs_get_dockers_error_messages() {
         let mut valid = json!({"Role": "manager", "Availability": "drain"});
-        assert_eq!(check(&mut valid), Ok(()));
+        assert_eq!(check(&mut valid).map(drop), Ok(()));
         assert_eq!(valid["Labels"], json!({}));
         for (mut spec, words) in [
             (json!({"Role": "zz", "Availability": "active"}), "invalid Role: \"zz\""),

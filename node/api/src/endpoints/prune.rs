@@ -15,7 +15,7 @@ use shoal_model::io::runtime::label;
 
 use crate::engine::EngineError;
 use crate::error::ApiError;
-use crate::read::filters::{Filters, Params, json_label};
+use crate::read::filters::{Filters, Params};
 use crate::state::Api;
 
 const FILTERS: &[&str] = &["label", "label!", "until"];
@@ -43,12 +43,12 @@ pub(crate) async fn networks(
 }
 
 fn is_unused(view: &NetworkInfo, filters: &Filters) -> bool {
-    let labels = view.spec.get("Labels");
-    let label = |name: &str| json_label(labels, name);
+    let labels = &view.spec.fields().labels;
+    let label = |name: &str| labels.get(name).map(String::as_str);
     view.id != INGRESS
         && view.services.is_empty()
         && view.tasks.is_empty()
-        && view.spec["Attachable"] != true
+        && !view.spec.fields().attachable
         && !filters.has("until")
         && filters.labels("label", label)
         && !(filters.has("label!") && filters.labels("label!", label))

@@ -6,25 +6,25 @@ use axum::http::{HeaderMap, StatusCode};
 use axum::{Extension, Json};
 use serde_json::{Value, json};
 use shoal_core::query::networks::NetworkInfo;
-use shoal_kubernetes::names::OBJECT_LABEL;
 use shoal_model::access::fields;
 use shoal_model::io::answers::ServiceInfo;
 use shoal_model::io::command::{Command, Reply};
+use shoal_model::spec::json::name_of;
 use shoal_model::spec::registry_auth::AuthChange;
 use shoal_model::spec::schema::SubmittedSpec;
-use shoal_model::spec::{composition, is_equivalent};
 
 use crate::endpoints::passthrough::OriginalRequestUri;
 use crate::endpoints::{distribution, networks, stale_images, user_images};
 use crate::error::ApiError;
 use crate::read::filters::Params;
-use crate::read::normalise::{normalise, random_name};
+use crate::read::normalise::{fill_name, normalise, random_name};
 use crate::read::unsupported::refuse_networks;
+use crate::read::updates::{keep_legacy_networks, scale_translated};
 use crate::read::validate::validate;
 use crate::read::version::{self, ApiVersion};
-use crate::read::{as_docker_spec, no_effect, registry_auth};
+use crate::read::{no_effect, registry_auth};
 use crate::show::legacy_networks;
-use crate::show::service_json::{RenderOptions, mode_name, service};
+use crate::show::service_json::{RenderOptions, service};
 use crate::state::{Api, read_json};
 
 const FILTERS: &[&str] = &["id", "label", "mode", "name", "runtime"];
@@ -44,7 +44,7 @@ pub(crate) async fn list(
     services.retain(|view| {
         filters.any("id", |id| view.id.to_string().starts_with(id))
             && filters.any("name", |name| view.name.starts_with(name))
-            && filters.any("mode", |mode| mode == mode_name(view.spec.fields()))
+            && filters.any("mode", |mode| mode == view.spec.fields().mode.kind().name())
             && filters.any("runtime", |runtime| runtime == "container")
             && filters.labels("label", |name| view.spec.fields().label(name))
     });
@@ -78,12 +78,9 @@ fn is_old_client(api: &Api, OriginalRequestUri(uri): &OriginalRequestUri) -> boo
 /// The networks needed to render the services' addresses. Most services have none, so the lookup is often skipped.
 async fn networks_of(api: &Api, services: &[ServiceInfo]) -> Vec<NetworkInfo> {
     let uses_networks = |view: &ServiceInfo| {
-        // The tree is rendered anyway, whereas a redacted spec has no typed fields yet.
-        let spec = &view.spec;
+        let spec = view.spec.fields();
         // A published port implies the ingress network.
-        [&spec["EndpointSpec"]["Ports"], &spec["Networks"], &spec["TaskTemplate"]["Networks"]]
-            .iter()
-            .any(|list| list.get(0).is_some())
+        !spec.endpoint_spec.ports.is_empty() || spec.all_networks().next().is_some()
     };
     if services.iter().any(uses_networks) { api.backend.networks().await } else { Vec::new() }
 }
@@ -97,26 +94,25 @@ pub(crate) async fn create(
     let mut spec = read_json(&body)?;
     let is_legacy = legacy_networks::is_used(&spec);
     let mut notes = normalise(&mut spec);
-    if let Some(map) = spec.as_object_mut()
-        && map.get("Name").is_none_or(|name| name.is_null() || name == "")
-    {
-        map.insert("Name".to_owned(), json!(unused_name(&api).await));
+    if name_of(&spec).is_none_or(str::is_empty) {
+        fill_name(&mut spec, &unused_name(&api).await);
     }
-    api.claim(spec["Name"].as_str().unwrap_or_default())?;
-    notes.extend(check(&api, &mut spec).await?);
-    user_images::check(&api, &spec, None, &headers).await?;
+    api.claim(name_of(&spec).unwrap_or_default())?;
+    let submitted = check(&api, &mut spec).await?;
+    notes.extend(no_effect::of_service(&submitted));
+    user_images::check(&api, &submitted, None, &headers).await?;
     legacy_networks::mark(&mut spec, is_legacy);
-    let name = spec["Name"].as_str().unwrap_or_default();
+    let name = submitted.name.as_str();
     if api.backend.find_service(name).await.is_some_and(|view| view.name == name) {
         return Err(ApiError::new(
             StatusCode::CONFLICT,
             format!("name conflicts with an existing object: service {name} already exists"),
         ));
     }
-    let image = stale_images::image_of(&spec).to_owned();
-    api.failed_lookups.take(&image);
+    let image = &submitted.container().image;
+    api.failed_lookups.take(image);
     let creating = api.command(Command::CreateService { spec, auth });
-    let (reply, image_warning) = tokio::join!(creating, distribution::warning(&api, &image));
+    let (reply, image_warning) = tokio::join!(creating, distribution::warning(&api, image));
     let Reply::Created { id, warnings } = reply? else {
         return Err(ApiError::new(
             StatusCode::INTERNAL_SERVER_ERROR,
@@ -128,14 +124,14 @@ pub(crate) async fn create(
     Ok((StatusCode::CREATED, Json(json!({ "ID": id.to_string(), "Warnings": notes }))))
 }
 
-/// Validates the spec and resolves network names to ids. Returns warnings about options that have no effect.
-async fn check(api: &Api, spec: &mut Value) -> Result<Vec<String>, ApiError> {
+/// Validates the spec and resolves network names to ids.
+async fn check(api: &Api, spec: &mut Value) -> Result<SubmittedSpec, ApiError> {
     validate(spec)?;
     if !api.engine.exists() {
-        refuse_networks(spec)?;
+        refuse_networks(&SubmittedSpec::of(spec))?;
     }
     networks::resolve(api, spec).await?;
-    Ok(no_effect::of_service(spec))
+    Ok(SubmittedSpec::of(spec))
 }
 
 async fn unused_name(api: &Api) -> String {
@@ -176,22 +172,24 @@ pub(crate) async fn update(
             }
             let is_legacy = legacy_networks::is_used(&spec);
             notes = normalise(&mut spec);
-            keep_name(&mut spec, &view);
-            notes.extend(check(&api, &mut spec).await?);
+            // docker-py leaves the name out of an update that does not change it.
+            fill_name(&mut spec, &view.name);
+            let submitted = check(&api, &mut spec).await?;
+            notes.extend(no_effect::of_service(&submitted));
             keep_legacy_networks(&mut spec, &view.spec);
             legacy_networks::mark(&mut spec, is_legacy);
-            check_immutable_fields(&spec, &view)?;
+            check_immutable_fields(&submitted, &view)?;
             notes.extend(stale_images::keep_digest(&api.failed_lookups, &mut spec, &view.spec));
             notes.extend(stale_images::check_age(&api, &mut spec, &view.spec).await);
-            user_images::check(&api, &spec, Some(&view), &headers).await?;
+            // The service may have kept its current image.
+            let submitted = SubmittedSpec::of(&spec);
+            user_images::check(&api, &submitted, Some(&view), &headers).await?;
             api.log.iter().for_each(|log| log.set_fields(fields::changed(&view.spec, &spec)));
-            let template = &spec["TaskTemplate"];
-            let requested = &template["ContainerSpec"]["Image"];
-            let current = &view.spec["TaskTemplate"];
-            if *requested != current["ContainerSpec"]["Image"]
-                || template["ForceUpdate"] != current["ForceUpdate"]
+            let current = view.spec.fields();
+            if submitted.container().image != current.container().image
+                || submitted.task_template.force_update != current.task_template.force_update
             {
-                image = requested.as_str().unwrap_or_default().to_owned();
+                image.clone_from(&submitted.container().image);
             }
             let auth = registry_auth::change(&headers, params.get("registryAuthFrom"))?;
             Command::UpdateService { id: view.id, version, spec, auth }
@@ -226,61 +224,14 @@ pub(crate) async fn update(
     Ok(Json(json!({ "Warnings": (!notes.is_empty()).then_some(notes) })))
 }
 
-/// Keeps unchanged networks in the legacy `Spec.Networks` field if they were stored there. Moving them would change the
-/// template and replace all tasks.
-fn keep_legacy_networks(spec: &mut Value, stored: &Value) {
-    let older = &stored["Networks"];
-    let in_task = |spec: &Value| spec["TaskTemplate"]["Networks"].clone();
-    let kept = older.is_array() && in_task(spec) == *older && in_task(stored) != *older;
-    if kept && let Some(template) = spec["TaskTemplate"].as_object_mut() {
-        template.shift_remove("Networks");
-        spec["Networks"] = older.clone();
-    }
-}
-
-/// A service of the Kubernetes API can only be scaled here. Docker's clients drop the fields that they do not know, so the
-/// stored spec gets the requested replica count.
-fn scale_translated(requested: &Value, view: &ServiceInfo) -> Result<Option<Value>, ApiError> {
-    let is_translated = view.spec["TaskTemplate"].get(composition::FIELD).is_some();
-    let Some(object) = view.spec.fields().label(OBJECT_LABEL).filter(|_| is_translated) else {
-        return Ok(None);
-    };
-    if !requested["TaskTemplate"].is_object() {
-        return Err(ApiError::bad_request(
-            "the service spec must be a JSON object with a TaskTemplate",
-        ));
-    }
-    let mut scaled = Value::clone(&view.spec);
-    if let Some(replicas) = scaled.pointer_mut("/Mode/Replicated/Replicas") {
-        *replicas = requested["Mode"]["Replicated"]["Replicas"].clone();
-    }
-    if !is_equivalent(&as_docker_spec(requested), &as_docker_spec(&scaled)) {
-        let text = format!(
-            "service {} belongs to the Kubernetes object {object}: it can be scaled here, and changed only with kubectl or helm",
-            view.name
-        );
-        return Err(ApiError::new(StatusCode::CONFLICT, text));
-    }
-    Ok(Some(scaled))
-}
-
-/// docker-py leaves the name out of an update that does not change it.
-fn keep_name(spec: &mut Value, view: &ServiceInfo) {
-    if let Some(map) = spec.as_object_mut()
-        && map.get("Name").is_none_or(|name| name.is_null() || name == "")
-    {
-        map.insert("Name".to_owned(), json!(view.name));
-    }
-}
-
-fn check_immutable_fields(spec: &Value, view: &ServiceInfo) -> Result<(), ApiError> {
+fn check_immutable_fields(spec: &SubmittedSpec, view: &ServiceInfo) -> Result<(), ApiError> {
     let refuse = |message: &str| Err(ApiError::new(StatusCode::NOT_IMPLEMENTED, message));
-    if spec["Name"].as_str() != Some(&view.name) {
+    if spec.name != view.name {
         return refuse(
             "renaming services is not supported: create one with the new name and remove the old one",
         );
     }
-    if SubmittedSpec::of(spec).mode.kind() != view.spec.fields().mode.kind() {
+    if spec.mode.kind() != view.spec.fields().mode.kind() {
         return refuse(
             "service mode change is not allowed: going from one mode to another is not supported, \
              remove the service and create it again",

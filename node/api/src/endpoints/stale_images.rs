@@ -11,11 +11,8 @@ use shoal_core::images::ImageDigest;
 use shoal_model::rfc3339;
 
 use crate::failed_lookups::FailedLookups;
+use crate::read::updates::{image_of, restore_image};
 use crate::state::Api;
-
-pub(crate) fn image_of(spec: &Value) -> &str {
-    spec["TaskTemplate"]["ContainerSpec"]["Image"].as_str().unwrap_or_default()
-}
 
 /// Gives `spec` the digest and the platforms of `current`, if both name the same tag and its lookup has just failed. Returns the warning.
 pub(super) fn keep_digest(
@@ -33,14 +30,6 @@ pub(super) fn keep_digest(
         "the image was not updated: {name} could not be resolved, so the service keeps {}. Repeat the command when the registry responds, or name a digest",
         running?.1
     ))
-}
-
-fn restore_image(spec: &mut Value, current: &Value) {
-    let (template, current) = (&mut spec["TaskTemplate"], &current["TaskTemplate"]);
-    template["ContainerSpec"]["Image"] = current["ContainerSpec"]["Image"].clone();
-    if let Some(platforms) = current.pointer("/Placement/Platforms") {
-        template["Placement"]["Platforms"] = platforms.clone();
-    }
 }
 
 /// Checks an update that gives the tag of `current` another digest. Returns the warning, see [`judge_builds`].

@@ -10,12 +10,14 @@ use shoal_model::access::AccessChange;
 use shoal_model::io::answers::Availability;
 use shoal_model::io::command::{Command, Reply};
 use shoal_model::spec::files::RedactedBytes;
+use shoal_model::spec::objects::ClusterSpec;
 use shoal_secrets::credentials::to_pem;
 use shoal_secrets::secret_key::{SecretKey, UNLOCK_PREFIX};
 use shoal_secrets::vault::{ENTRY, UNLOCK_KEY};
 
 use crate::error::ApiError;
 use crate::read::filters::Params;
+use crate::read::typed;
 use crate::show::node_json;
 use crate::show::node_json::host_part;
 use crate::show::swarm_json::{self, ClientKind, cluster};
@@ -55,6 +57,10 @@ pub(crate) async fn init(api: Api, body: Bytes) -> Result<Json<String>, ApiError
         return Err(ApiError::unavailable(ALREADY_IN_SWARM));
     }
     let availability = availability(&request)?;
+    let fields: ClusterSpec = match &request["Spec"] {
+        Value::Null => ClusterSpec::default(),
+        spec => typed("swarm", spec)?,
+    };
     let pools = SubnetPools::from_request(&request).map_err(ApiError::bad_request)?;
     let cluster = api.backend.cluster().await;
     if cluster.pristine {
@@ -70,12 +76,11 @@ pub(crate) async fn init(api: Api, body: Bytes) -> Result<Json<String>, ApiError
     }
     if availability != Availability::Active {
         let me = api.member(&cluster.me.to_string()).await?;
-        let mut spec = node_json::node(&me)["Spec"].take();
-        spec["Availability"] = json!(availability);
+        let spec = node_json::spec_with_availability(&me, availability);
         api.command(Command::UpdateNode { id: me.id, version: me.version, spec }).await?;
     }
     if request["AutoLockManagers"] == true
-        || request["Spec"]["EncryptionConfig"]["AutoLockManagers"] == true
+        || fields.encryption_config.auto_lock_managers == Some(true)
     {
         set_autolock(&api, true, false).await?;
     }
@@ -157,18 +162,16 @@ pub(crate) async fn update(api: Api, params: Params, body: Bytes) -> Result<Stat
         rotate_token(&api).await?;
     }
     let spec = read_json(&body)?;
-    if !spec.is_object() {
-        return Err(ApiError::bad_request("the swarm spec must be a JSON object"));
-    }
+    let fields: ClusterSpec = typed("swarm", &spec)?;
     let is_locked = api.access().unlock_key.is_some();
-    let locks = spec["EncryptionConfig"]["AutoLockManagers"].as_bool().unwrap_or(is_locked);
-    if spec["CAConfig"]["ExternalCAs"].as_array().is_some_and(|list| !list.is_empty()) {
+    let locks = fields.encryption_config.auto_lock_managers.unwrap_or(is_locked);
+    if !fields.ca_config.external_cas.is_empty() {
         return Err(ApiError::unsupported(
             "an external CA",
             "nodes are admitted by the token alone",
         ));
     }
-    if spec["CAConfig"]["ForceRotate"].as_u64().is_some_and(|n| n > 0) {
+    if fields.ca_config.force_rotate > 0 {
         return Err(ApiError::unsupported(
             "rotating the CA",
             "nodes do not use a CA. `shoal trust rotate-ca` rotates the CA of the TLS API",
@@ -195,8 +198,7 @@ pub(crate) fn new_token(api: &Api) -> Result<RedactedBytes, ApiError> {
 /// Adds the state of autolock and the certificate of the API's CA to a Cluster object.
 pub(crate) fn add_security(api: &Api, cluster: &mut Value) {
     let access = api.access();
-    cluster["Spec"]["EncryptionConfig"] =
-        json!({ "AutoLockManagers": access.unlock_key.is_some() });
+    swarm_json::set_autolock(cluster, access.unlock_key.is_some());
     if let Some(authority) = access.users.authorities().last() {
         cluster["TLSInfo"]["TrustRoot"] = json!(to_pem("CERTIFICATE", &authority.certificate));
     }

@@ -13,7 +13,7 @@ use serde_json::Value;
 use shoal_images::is_valid_name;
 use shoal_model::access::allowance::AllowanceKind;
 use shoal_model::io::answers::ServiceInfo;
-use shoal_model::spec::schema::TaskTemplate;
+use shoal_model::spec::schema::SubmittedSpec;
 
 use crate::endpoints::{distribution, passthrough};
 use crate::error::ApiError;
@@ -43,14 +43,12 @@ pub(crate) fn lookup_request(image: &str, headers: &HeaderMap) -> Result<Request
 /// Checks the images of all containers of a new spec.
 pub(crate) async fn check(
     api: &Api,
-    spec: &Value,
+    spec: &SubmittedSpec,
     current: Option<&ServiceInfo>,
     headers: &HeaderMap,
 ) -> Result<(), ApiError> {
-    for image in
-        TaskTemplate::of(&spec["TaskTemplate"]).images().map(str::to_owned).collect::<BTreeSet<_>>()
-    {
-        check_image(api, spec, &image, current, headers).await?;
+    for image in spec.task_template.images().collect::<BTreeSet<_>>() {
+        check_image(api, spec, image, current, headers).await?;
     }
     Ok(())
 }
@@ -58,20 +56,19 @@ pub(crate) async fn check(
 /// Accepts an image that `current` has, or had before its last update.
 async fn check_image(
     api: &Api,
-    spec: &Value,
+    spec: &SubmittedSpec,
     image: &str,
     current: Option<&ServiceInfo>,
     headers: &HeaderMap,
 ) -> Result<(), ApiError> {
     let is_known = current.is_some_and(|service| {
         let mut specs = service.previous_spec.iter().chain([&service.spec]);
-        specs.any(|spec| spec.fields().task_template.images().any(|it| it == image))
+        specs.any(|spec| spec.fields().task_template.images().any(|known| known == image))
     });
     if api.caller.is_admin() || is_known {
         return Ok(());
     }
-    let name = spec["Name"].as_str().unwrap_or_default();
-    let owner = api.caller.permissions.namespaces().owner(name);
+    let owner = api.caller.permissions.namespaces().owner(&spec.name);
     let namespace = owner.ok_or_else(|| api.caller.lacks("admin", "this service"))?;
     let is_own = namespace.owns_image(repository(image));
     // A plain process has no image, and can read all of its host.
@@ -84,7 +81,9 @@ async fn check_image(
         Some((tagged, digest)) if is_own && resolves_to(api, tagged, digest, headers).await? => {
             true
         }
-        _ => ask_registry(api, image, headers).await?.is_some_and(|it| it.status().is_success()),
+        _ => ask_registry(api, image, headers)
+            .await?
+            .is_some_and(|response| response.status().is_success()),
     };
     if is_allowed {
         return Ok(());

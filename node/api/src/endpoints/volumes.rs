@@ -14,6 +14,7 @@ use shoal_engine::http::filters;
 use shoal_model::access::role::Role;
 use shoal_model::io::command::Command;
 use shoal_model::spec::labels;
+use shoal_model::spec::objects::VolumeSpec;
 use shoal_volumes::ANCHOR_LABEL;
 use shoal_volumes::admin::check_name;
 
@@ -21,36 +22,38 @@ use crate::endpoints::networks::with_body;
 use crate::endpoints::passthrough;
 use crate::error::ApiError;
 use crate::read::filters::Params;
+use crate::read::typed;
 use crate::state::Api;
 
-fn is_shared(spec: &Value) -> bool {
-    spec["Labels"][SHARED].as_str().is_some_and(|text| text.trim().eq_ignore_ascii_case("true"))
+fn is_shared(spec: &VolumeSpec) -> bool {
+    spec.labels.get(SHARED).is_some_and(|text| text.trim().eq_ignore_ascii_case("true"))
 }
 
 pub(crate) async fn create(api: Api, request: Request) -> Result<Response, ApiError> {
     let (request, bytes) = with_body(request).await;
-    let spec = serde_json::from_slice::<Value>(&bytes).unwrap_or_default();
-    api.claim(spec["Name"].as_str().unwrap_or_default())?;
+    let json = serde_json::from_slice::<Value>(&bytes).unwrap_or_default();
+    let spec = VolumeSpec::from(&json);
+    api.claim(&spec.name)?;
     check_labels(&api, &spec).await?;
     if is_shared(&spec) {
-        api.command(Command::CreateVolume { spec }).await?;
+        typed::<VolumeSpec>("volume", &json)?;
+        api.command(Command::CreateVolume { spec: json }).await?;
     }
     Ok(passthrough::forward_or_refuse(api, request).await)
 }
 
 /// Refuses a `shoal.*` label that has no effect, because the response cannot carry a warning. Compose is exempt: its file
 /// may also be a stack file, where the label is right.
-async fn check_labels(api: &Api, spec: &Value) -> Result<(), ApiError> {
-    let volume = spec["Name"].as_str().filter(|name| !name.is_empty()).unwrap_or("NAME");
-    let problem = spec["Labels"].as_object().into_iter().flatten().find_map(|(name, value)| {
-        labels::problem_on_volume(volume, name, value.as_str().unwrap_or_default())
-    });
+async fn check_labels(api: &Api, spec: &VolumeSpec) -> Result<(), ApiError> {
+    let volume = if spec.name.is_empty() { "NAME" } else { &spec.name };
+    let problem =
+        spec.labels.iter().find_map(|(name, value)| labels::problem_on_volume(volume, name, value));
     let Some(problem) = problem else { return Ok(()) };
     // Backup tools recreate a replicated volume with the labels that it had.
     if api.backend.volume_catalog().await.writers.contains_key(volume) {
         return Ok(());
     }
-    if spec["Labels"]["com.docker.compose.project"].is_string() {
+    if spec.labels.contains_key("com.docker.compose.project") {
         tracing::warn!(volume, "{problem}");
         return Ok(());
     }
@@ -64,7 +67,8 @@ pub(crate) async fn list(api: Api, params: Params, request: Request) -> Result<R
     }
     let filters = Vec::from_iter(params.get("filters").map(|filters| ("filters", filters)));
     let path = format!("/volumes?{}", serde_urlencoded::to_string(filters).unwrap_or_default());
-    let mut all = api.engine.get_json(&path).await.map_err(|it| passthrough::to_api_error(&it))?;
+    let mut all =
+        api.engine.get_json(&path).await.map_err(|error| passthrough::to_api_error(&error))?;
     let is_own = |volume: &Value| {
         api.caller.permissions.has_for(Role::Deployer, volume["Name"].as_str().unwrap_or_default())
     };
@@ -131,8 +135,9 @@ pub(crate) async fn remove(
         None => Ok(forward.await),
     };
     // The removal is stored, and each host completes it. An error would tell the client that the data is still there.
-    let is_absent_or_busy =
-        |it: &Response| matches!(it.status(), StatusCode::NOT_FOUND | StatusCode::CONFLICT);
+    let is_absent_or_busy = |response: &Response| {
+        matches!(response.status(), StatusCode::NOT_FOUND | StatusCode::CONFLICT)
+    };
     if is_replicated || known && response.as_ref().is_ok_and(is_absent_or_busy) {
         return Ok(StatusCode::NO_CONTENT.into_response());
     }
@@ -147,8 +152,8 @@ async fn check_unused(api: &Api, name: &str) -> Result<(), ApiError> {
         .as_array()
         .into_iter()
         .flatten()
-        .filter(|it| it["Labels"][ANCHOR_LABEL].is_null());
-    let ids = Vec::from_iter(users.filter_map(|it| it["Id"].as_str()));
+        .filter(|container| container["Labels"][ANCHOR_LABEL].is_null());
+    let ids = Vec::from_iter(users.filter_map(|container| container["Id"].as_str()));
     if ids.is_empty() {
         return Ok(());
     }

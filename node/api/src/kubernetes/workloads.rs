@@ -55,7 +55,7 @@ pub(super) async fn put(
     // The spec is stored as it was translated, because its revision has the id of that template.
     service_spec(&mut as_docker_spec(&spec))
         .map_err(|reason| Failure::invalid(target.resource, &target.name, "spec", reason))?;
-    user_images::check(api, &spec, current.map(|it| &it.info), &headers).await?;
+    user_images::check(api, &(&spec).into(), current.map(|it| &it.info), &headers).await?;
     if let Some((log, current)) = api.log.as_ref().zip(current) {
         log.set_fields(fields::changed(&current.info.spec, &spec));
     }

@@ -12,6 +12,7 @@ use shoal_kubernetes::translate::{self, Context, Translation};
 use shoal_kubernetes::view::{self, State};
 use shoal_kubernetes::{Failure, Resource, commands, names};
 use shoal_model::io::command::{Command, DocumentChange};
+use shoal_model::spec::with_replicas;
 
 use super::{Call, claims, json, read, store, with_warnings, workloads};
 use crate::state::Api;
@@ -199,8 +200,7 @@ async fn attempt_to_scale(call: &Call) -> Result<Value, Failure> {
         return Ok(scale);
     }
     let replicas = admit::scale(target, &change_of(call)?, scale.clone())?;
-    let mut spec = Value::clone(&service.info.spec);
-    spec["Mode"]["Replicated"]["Replicas"] = replicas.into();
+    let spec = with_replicas(&service.info.spec, replicas);
     let (current, document, auth) = (
         Some((service.info.id, service.info.version)),
         service.document.clone(),

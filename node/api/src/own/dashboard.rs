@@ -14,6 +14,7 @@ use serde_json::{Value, json};
 use shoal_model::io::answers::{DesiredState, MemberInfo, ServiceInfo, TaskInfo};
 use shoal_model::rfc3339;
 use shoal_model::slot::TaskState;
+use shoal_model::spec::schema::ResourceRequirements;
 
 use crate::backend::TaskQuery;
 use crate::error::ApiError;
@@ -94,7 +95,7 @@ pub(crate) async fn overview(api: Api, Query(query): Query<OverviewQuery>) -> Js
         api.backend.volume_catalog(),
     );
     let edits = conflicts.iter().filter(|conflict| !catalog.is_conflict_copy(conflict.id));
-    let copies = volumes::conflict_copy_totals(&catalog).map(|it| it.text);
+    let copies = volumes::conflict_copy_totals(&catalog).map(|total| total.text);
     let conflicts: Vec<String> =
         edits.map(|conflict| conflict.text.clone()).chain(copies).collect();
     let mut members: Vec<_> = members
@@ -150,7 +151,7 @@ pub(crate) async fn overview(api: Api, Query(query): Query<OverviewQuery>) -> Js
     if let Some(id) = query.service {
         let id = services.iter().map(|service| service.id).find(|known| known.to_string() == id);
         let tasks = tasks.iter().filter(|task| Some(task.service) == id);
-        overview["service_tasks"] = tasks.map(|it| task(it, &members)).collect();
+        overview["service_tasks"] = tasks.map(|info| task(info, &members)).collect();
     }
     Json(overview)
 }
@@ -198,11 +199,12 @@ fn service(
     errors: &BTreeMap<ServiceId, String>,
     updated: &BTreeMap<ServiceId, u64>,
 ) -> Value {
-    let resources = &service.spec["TaskTemplate"]["Resources"];
-    let amount = |kind: &str| {
+    let ResourceRequirements { limits, reservations, .. } =
+        &service.spec.fields().task_template.resources;
+    let amount = |nano_cpus: i64, memory_bytes: i64| {
         json!({
-            "cpu_milli": resources[kind]["NanoCPUs"].as_u64().map(|nano| nano / 1_000_000),
-            "memory_bytes": resources[kind]["MemoryBytes"].as_u64(),
+            "cpu_milli": (nano_cpus > 0).then_some(nano_cpus / 1_000_000),
+            "memory_bytes": (memory_bytes > 0).then_some(memory_bytes),
         })
     };
     let port = |port: &Value| {
@@ -223,13 +225,13 @@ fn service(
         "desired": service.desired,
         "completed": service.completed,
         "update": update.map(|update| &update.message),
-        "why": errors.get(&service.id).filter(|_| !converged),
+        "why": if converged { None } else { errors.get(&service.id) },
         "stack": service.spec.fields().label("com.docker.stack.namespace"),
-        "mode": service_json::mode_name(service.spec.fields()),
+        "mode": service.spec.fields().mode.kind().name(),
         "image": image_name(&service.spec),
         "ports": service_json::ports(service).iter().map(port).collect::<Vec<_>>(),
-        "limits": amount("Limits"),
-        "reservations": amount("Reservations"),
+        "limits": amount(limits.nano_cpus, limits.memory_bytes),
+        "reservations": amount(reservations.nano_cpus, reservations.memory_bytes),
         "rollout": update.map(|update| json!({
             "state": update.state,
             "updated": updated.get(&service.id).unwrap_or(&0),

@@ -63,7 +63,7 @@ pub(super) fn warnings(
         lines.push(shared.map_or_else(|| text.clone(), |hosts| with_hosts(text, hosts)));
     }
     for service in services {
-        let found = no_effect::of_service(&service.spec).into_iter();
+        let found = no_effect::of_service(service.spec.fields()).into_iter();
         lines.extend(found.map(|text| format!("service {}: {text}", service.name)));
     }
     lines.extend(hosts.into_iter().map(|(text, hosts)| with_hosts(text, hosts)));

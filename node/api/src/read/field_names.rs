@@ -2,132 +2,33 @@
 //! `"replicated"` for `"Replicated"`. Known names are converted to the API's spelling before any other code reads a
 //! spec; unknown names are kept.
 
-use serde_json::{Map, Value};
+use std::collections::BTreeSet;
+use std::sync::LazyLock;
 
-/// The struct fields of specs (not the keys of maps such as labels).
-const NAMES: &[&str] = &[
-    "Name",
-    "Labels",
-    "TaskTemplate",
-    "Mode",
-    "UpdateConfig",
-    "RollbackConfig",
-    "Networks",
-    "EndpointSpec",
-    "ContainerSpec",
-    "PluginSpec",
-    "NetworkAttachmentSpec",
-    "Resources",
-    "RestartPolicy",
-    "Placement",
-    "ForceUpdate",
-    "Runtime",
-    "LogDriver",
-    "Image",
-    "Command",
-    "Args",
-    "Hostname",
-    "Env",
-    "Dir",
-    "User",
-    "Groups",
-    "Privileges",
-    "TTY",
-    "OpenStdin",
-    "ReadOnly",
-    "Mounts",
-    "StopSignal",
-    "StopGracePeriod",
-    "Healthcheck",
-    "Hosts",
-    "DNSConfig",
-    "Secrets",
-    "Configs",
-    "Isolation",
-    "Init",
-    "Sysctls",
-    "CapabilityAdd",
-    "CapabilityDrop",
-    "Ulimits",
-    "OomScoreAdj",
-    "Replicated",
-    "Global",
-    "ReplicatedJob",
-    "GlobalJob",
-    "Replicas",
-    "MaxConcurrent",
-    "TotalCompletions",
-    "Parallelism",
-    "Delay",
-    "FailureAction",
-    "Monitor",
-    "MaxFailureRatio",
-    "Order",
-    "Limits",
-    "Reservations",
-    "NanoCPUs",
-    "MemoryBytes",
-    "Pids",
-    "GenericResources",
-    "Condition",
-    "MaxAttempts",
-    "Window",
-    "Constraints",
-    "Preferences",
-    "Spread",
-    "SpreadDescriptor",
-    "MaxReplicas",
-    "Platforms",
-    "OS",
-    "Architecture",
-    "Options",
-    "Ports",
-    "Protocol",
-    "TargetPort",
-    "PublishedPort",
-    "PublishMode",
-    "Type",
-    "Source",
-    "Target",
-    "Consistency",
-    "BindOptions",
-    "VolumeOptions",
-    "TmpfsOptions",
-    "Propagation",
-    "NoCopy",
-    "DriverConfig",
-    "Subpath",
-    "SizeBytes",
-    "Test",
-    "Interval",
-    "Timeout",
-    "Retries",
-    "StartPeriod",
-    "StartInterval",
-    "CredentialSpec",
-    "SELinuxContext",
-    "Nameservers",
-    "Search",
-    "Role",
-    "Availability",
-    "Templating",
-    "Driver",
-    "Data",
-    "EnableIPv4",
-    "EnableIPv6",
-    "Internal",
-    "Attachable",
-    "Ingress",
-    "Scope",
-    "ConfigOnly",
-    "ConfigFrom",
-    "IPAM",
-    "Config",
-    "Subnet",
-    "IPRange",
-    "Gateway",
-    "AuxiliaryAddresses",
+use serde_json::{Map, Value};
+use shoal_model::spec::{objects, schema};
+
+/// The names that released versions store as written. Converting one would change the template id of a stack that spells it
+/// differently, and so replace its tasks at the next deploy.
+const KEPT_AS_WRITTEN: &[&[&str]] = &[
+    &["Aliases", "DriverOpts", "Composition", "ShoalLegacyNetworks"],
+    &["SwapBytes", "MemorySwappiness", "Soft", "Hard"],
+    &["DiscreteResourceSpec", "NamedResourceSpec", "Kind", "Value"],
+    &["SecretID", "SecretName", "ConfigID", "ConfigName", "File", "UID", "GID"],
+    &["NonRecursive", "CreateMountpoint", "ReadOnlyNonRecursive", "ReadOnlyForceRecursive"],
+    &["ImageOptions", "ClusterOptions"],
+    &["Seccomp", "Profile", "AppArmor", "NoNewPrivileges", "Disable", "Level", "Registry"],
+    &["CheckDuplicate", "Network", "AuxAddress", "DefaultAddrPool", "SubnetSize"],
+    &["Orchestration", "TaskHistoryRetentionLimit", "EncryptionConfig", "AutoLockManagers"],
+    &["CAConfig", "ExternalCAs", "ForceRotate"],
 ];
+
+/// The struct fields of specs (not the keys of maps such as labels) that are converted.
+static NAMES: LazyLock<BTreeSet<&str>> = LazyLock::new(|| {
+    let kept = KEPT_AS_WRITTEN.concat();
+    let fields = [schema::ALL_FIELDS, objects::ALL_FIELDS].concat().concat();
+    fields.into_iter().map(|(name, _)| name).filter(|name| !kept.contains(name)).collect()
+});
 
 /// Fields whose keys are user-defined.
 const MAPS: &[&str] = &["Labels", "Options", "Sysctls", "DriverOpts", "AuxiliaryAddresses"];
@@ -193,6 +94,11 @@ mod tests {
                 "FromTheFuture": {"Image": "?"},
             })
         );
+    }
+
+    #[test]
+    fn only_the_released_names_are_converted() {
+        assert_eq!(NAMES.len(), 121, "add new fields to KEPT_AS_WRITTEN");
     }
 
     #[test]

@@ -4,41 +4,38 @@
 //! This covers only options that are harmless to ignore. Options that a user may depend on are rejected in
 //! `unsupported`.
 
-use serde_json::Value;
-use shoal_model::spec::schema::{ContainerSpec, Mount, TaskTemplate};
+use shoal_model::spec::objects::{IpamConfig, NetworkSpec};
+use shoal_model::spec::schema::{Mount, SubmittedSpec, TaskTemplate};
 use shoal_runtime::spec::Template;
 
 use crate::show::network_json::VXLAN_ID_OPTION;
 
 /// Returns the warnings for a stored service spec.
-pub(crate) fn of_service(spec: &Value) -> Vec<String> {
+pub(crate) fn of_service(spec: &SubmittedSpec) -> Vec<String> {
     let mut warnings = Vec::new();
-    let lists = [&spec["Networks"], &spec["TaskTemplate"]["Networks"]];
-    let mut networks = lists.into_iter().filter_map(Value::as_array).flatten();
-    if networks.any(|network| is_set(&network["DriverOpts"])) {
+    if spec.all_networks().any(|network| !network.driver_opts.is_empty()) {
         warnings.push("network attachment options (driver-opt) have no effect".to_owned());
     }
-    let task = TaskTemplate::of(&spec["TaskTemplate"]);
-    let check = task.container().healthcheck.as_ref();
-    if check.is_some_and(|it| it.test.len() > 2 && it.test[0] == "CMD-SHELL") {
+    let check = spec.container().healthcheck.as_ref();
+    if check.is_some_and(|check| check.test.len() > 2 && check.test[0] == "CMD-SHELL") {
         warnings.push("the health check runs only the first string after CMD-SHELL, and the others have no effect: use a single string, or CMD".to_owned());
     }
-    let errors = start_errors(&spec["TaskTemplate"], task.container());
+    let errors = start_errors(&spec.task_template);
     warnings.extend(errors.iter().map(|reason| format!("no task can start: {reason}")));
     warnings
 }
 
-fn start_errors(task: &Value, container: &ContainerSpec) -> Vec<String> {
+fn start_errors(task: &TaskTemplate) -> Vec<String> {
+    let container = task.container();
     let mut reasons: Vec<String> = container.mounts.iter().filter_map(mount_error).collect();
-    if container.privileges.credential_spec {
+    if container.privileges.credential_spec != Default::default() {
         reasons.push("a credential spec requires a Windows host".to_owned());
     }
     if let isolation @ ("process" | "hyperv") = container.isolation.as_str() {
         reasons.push(format!("the isolation '{isolation}' requires a Windows host"));
     }
-    let mut generic =
-        task["Resources"]["Reservations"]["GenericResources"].as_array().into_iter().flatten();
-    if generic.any(|resource| is_set(&resource["NamedResourceSpec"])) {
+    let mut generic = task.resources.reservations.generic_resources.iter();
+    if generic.any(|resource| resource.named_resource_spec.is_some()) {
         reasons.push(
             "a generic resource must be reserved by count, as in gpu=1, not by name".to_owned(),
         );
@@ -48,7 +45,7 @@ fn start_errors(task: &Value, container: &ContainerSpec) -> Vec<String> {
     }
     if reasons.is_empty() {
         // Any other error that the runtime would report for every task.
-        reasons.extend(Template::parse(task).err().map(|bad| bad.to_string()));
+        reasons.extend(Template::check(task).err().map(|bad| bad.to_string()));
     }
     reasons
 }
@@ -73,44 +70,36 @@ fn mount_error(Mount { kind, source, target, .. }: &Mount) -> Option<String> {
 }
 
 /// Returns the warnings for a network spec.
-pub(crate) fn of_network(spec: &Value) -> Vec<String> {
+pub(crate) fn of_network(spec: &NetworkSpec) -> Vec<String> {
     let mut warnings = Vec::new();
-    let configs = spec["IPAM"]["Config"].as_array().map(Vec::as_slice).unwrap_or_default();
-    let any = |field: &str| configs.iter().any(|config| is_set(&config[field]));
-    if any("Gateway") {
+    let configs = &spec.ipam.config;
+    if configs.iter().any(|config| !config.gateway.is_empty()) {
         warnings.push(
             "the gateway is ignored: each host uses its own address as the gateway".to_owned(),
         );
     }
-    if any("IPRange") || any("AuxiliaryAddresses") || any("AuxAddress") {
+    let has_addresses = |config: &IpamConfig| {
+        !config.auxiliary_addresses.is_empty() || !config.aux_address.is_empty()
+    };
+    if configs.iter().any(|config| !config.ip_range.is_empty() || has_addresses(config)) {
         warnings.push(
             "the IP range and auxiliary addresses are ignored: each host allocates its own block of the subnet"
                 .to_owned(),
         );
     }
-    if spec["EnableIPv6"] == true {
+    if spec.enable_ipv6 {
         warnings.push("containers get IPv4 addresses only".to_owned());
     }
-    if configs.iter().filter(|config| is_set(&config["Subnet"])).count() > 1 {
+    if configs.iter().filter(|config| !config.subnet.is_empty()).count() > 1 {
         warnings.push("only the first IPv4 subnet is used".to_owned());
     }
-    if is_set(&spec["Options"][VXLAN_ID_OPTION]) {
+    if spec.options.get(VXLAN_ID_OPTION).is_some_and(|id| !id.is_empty()) {
         warnings.push("the VXLAN id is ignored: the cluster assigns one automatically".to_owned());
     }
-    if is_set(&spec["IPAM"]["Options"]) {
+    if !spec.ipam.options.is_empty() {
         warnings.push("IPAM driver options have no effect".to_owned());
     }
     warnings
-}
-
-fn is_set(value: &Value) -> bool {
-    match value {
-        Value::Null => false,
-        Value::String(text) => !text.is_empty(),
-        Value::Object(map) => !map.is_empty(),
-        Value::Array(list) => !list.is_empty(),
-        Value::Bool(_) | Value::Number(_) => true,
-    }
 }
 
 #[cfg(test)]
@@ -122,21 +111,21 @@ mod tests {
     fn only_ineffective_options_cause_warnings() {
         let on = |options| json!([{"Target": "host", "DriverOpts": options}]);
         let plain = json!({"TaskTemplate": {"Networks": on(json!({})), "ContainerSpec": {}}});
-        assert_eq!(of_service(&plain), Vec::<String>::new());
+        assert_eq!(of_service(&SubmittedSpec::of(&plain)), Vec::<String>::new());
         let bind = |source: &str| json!({"Type": "bind", "Source": source, "Target": "/x"});
         let container = json!({
             "Mounts": [bind("/a"), bind("{{.Node.Hostname}}"), bind("a")],
             "Healthcheck": {"Test": ["CMD-SHELL", "pg_isready", "-U", "shop"]},
         });
         let odd = json!({"TaskTemplate": {"Networks": on(json!({"a": "b"})), "ContainerSpec": container}});
-        let warnings = of_service(&odd);
+        let warnings = of_service(&SubmittedSpec::of(&odd));
         assert!(warnings.len() == 3 && warnings[2].ends_with("not 'a'"), "{warnings:?}");
         let plain = json!({"IPAM": {"Driver": "default", "Options": null, "Config": [{"Subnet": "10.4.0.0/16", "Gateway": ""}]}});
-        assert_eq!(of_network(&plain), Vec::<String>::new());
+        assert_eq!(of_network(&NetworkSpec::from(&plain)), Vec::<String>::new());
         let odd = json!({"EnableIPv6": true, "Options": {VXLAN_ID_OPTION: "257"}, "IPAM": {"Options": {"a": "b"}, "Config": [
             {"Subnet": "10.4.0.0/16", "Gateway": "10.4.0.1", "IPRange": "10.4.1.0/24"}, {"Subnet": "fd00::/64"},
         ]}});
-        assert_eq!(of_network(&odd).len(), 6);
+        assert_eq!(of_network(&NetworkSpec::from(&odd)).len(), 6);
     }
 
     #[test]
@@ -155,7 +144,9 @@ mod tests {
             (json!({"Healthcheck": {"Test": ["curl", "localhost"]}}), "Healthcheck.Test"),
             (json!({"Privileges": {"CredentialSpec": {"File": "x"}}}), "credential"),
         ] {
-            let warnings = of_service(&json!({"TaskTemplate": {"ContainerSpec": container}}));
+            let warnings = of_service(&SubmittedSpec::of(
+                &json!({"TaskTemplate": {"ContainerSpec": container}}),
+            ));
             assert!(warnings.len() == 1 && warnings[0].contains(words), "{warnings:?}");
         }
     }

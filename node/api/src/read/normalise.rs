@@ -9,7 +9,8 @@ use shoal_engine::predefined;
 
 use crate::read::field_names::canonicalize;
 use crate::read::invalid_entries::drop_invalid;
-use crate::read::spellings::canonicalize_values;
+use crate::read::spellings::{canonicalize_values, list};
+use crate::show::defaults::set_default;
 
 /// Converts a spec to its stored form and returns warnings about replaced or dropped values. Values of the wrong type
 /// are left for `validate` to reject.
@@ -18,15 +19,15 @@ pub(crate) fn normalise(spec: &mut Value) -> Vec<String> {
     move_legacy_networks(spec);
     let mut warnings = canonicalize_values(spec);
     fill_defaults(spec);
+    resolve_predefined_networks(spec);
     warnings.extend(drop_invalid(spec));
     warnings
 }
 
 fn fill_defaults(spec: &mut Value) {
     let Some(spec) = spec.as_object_mut() else { return };
-    network_ids(spec);
-    fill(spec, "Labels", json!({}));
-    fill(spec, "Mode", json!({ "Replicated": {} }));
+    set_default(spec, "Labels", json!({}));
+    set_default(spec, "Mode", json!({ "Replicated": {} }));
     if let Some(Value::Object(mode)) = spec.get_mut("Mode") {
         let modes = ["Replicated", "Global", "ReplicatedJob", "GlobalJob"];
         if !modes.iter().any(|name| has_value(mode, name)) {
@@ -34,13 +35,13 @@ fn fill_defaults(spec: &mut Value) {
         }
         // Without a replica count the CLI fails with "unrecognized service mode".
         if let Some(Value::Object(replicated)) = mode.get_mut("Replicated") {
-            fill(replicated, "Replicas", json!(1));
+            set_default(replicated, "Replicas", json!(1));
         }
         // The CLI crashes without these fields.
         if let Some(Value::Object(job)) = mode.get_mut("ReplicatedJob") {
-            fill(job, "MaxConcurrent", json!(1));
+            set_default(job, "MaxConcurrent", json!(1));
             let max = job.get("MaxConcurrent").cloned().unwrap_or_default();
-            fill(job, "TotalCompletions", max);
+            set_default(job, "TotalCompletions", max);
         }
     }
     for config in ["UpdateConfig", "RollbackConfig"] {
@@ -53,11 +54,10 @@ fn fill_defaults(spec: &mut Value) {
     if let Some(Value::Object(endpoint)) = spec.get_mut("EndpointSpec") {
         fill_text(endpoint, "Mode", "vip");
     }
-    fill(spec, "TaskTemplate", json!({}));
+    set_default(spec, "TaskTemplate", json!({}));
     if let Some(Value::Object(template)) = spec.get_mut("TaskTemplate") {
         fill_text(template, "Runtime", "container");
-        fill(template, "ForceUpdate", json!(0));
-        network_ids(template);
+        set_default(template, "ForceUpdate", json!(0));
         if let Some(Value::Object(container)) = template.get_mut("ContainerSpec") {
             fill_text(container, "Isolation", "default");
             if let Some(Value::String(image)) = container.get_mut("Image") {
@@ -77,31 +77,41 @@ fn move_legacy_networks(spec: &mut Value) {
     }
     let in_both = is_list(&template["Networks"]);
     let networks = spec.as_object_mut().and_then(|map| map.shift_remove("Networks"));
-    if let Some(networks) = networks.filter(|_| !in_both) {
+    if let Some(networks) = networks
+        && !in_both
+    {
         spec["TaskTemplate"]["Networks"] = networks;
     }
 }
 
 /// Replaces the names of predefined networks, which stack files use, with their ids.
-fn network_ids(attached: &mut Map<String, Value>) {
-    for network in attached.get_mut("Networks").and_then(Value::as_array_mut).into_iter().flatten()
-    {
-        if let Some(Value::String(target)) = network.get_mut("Target")
-            && let Some(name) = predefined::resolve_listed(target)
-        {
+fn resolve_predefined_networks(spec: &mut Value) {
+    for target in network_targets(spec) {
+        if let Some(name) = predefined::resolve_listed(target) {
             *target = predefined::id(name);
         }
     }
 }
 
-fn has_value(map: &Map<String, Value>, key: &str) -> bool {
-    map.get(key).is_some_and(|value| !value.is_null())
+/// The references to networks in a spec whose legacy list has been moved.
+pub(crate) fn network_targets(spec: &mut Value) -> Vec<&mut String> {
+    let networks = list(spec, "/TaskTemplate/Networks").iter_mut();
+    let targets = networks.filter_map(|network| match network.get_mut("Target") {
+        Some(Value::String(target)) => Some(target),
+        _ => None,
+    });
+    targets.collect()
 }
 
-fn fill(map: &mut Map<String, Value>, key: &str, value: Value) {
-    if !has_value(map, key) {
-        map.insert(key.to_owned(), value);
+/// Names a spec that has no name.
+pub(crate) fn fill_name(spec: &mut Value, name: &str) {
+    if let Some(fields) = spec.as_object_mut() {
+        fill_text(fields, "Name", name);
     }
+}
+
+fn has_value(map: &Map<String, Value>, key: &str) -> bool {
+    map.get(key).is_some_and(|value| !value.is_null())
 }
 
 /// Sets a string that is absent, null or empty. Other types are left for `validate` to reject.
@@ -166,6 +176,17 @@ mod tests {
                     "ForceUpdate": 0,
                 },
             })
+        );
+    }
+
+    #[test]
+    fn stored_bytes_match_the_released_ones() {
+        let container = json!({"image": "x", "ulimits": [{"name": "nofile", "soft": 1}]});
+        let spec =
+            json!({"networks": [{"target": "host"}], "taskTemplate": {"containerSpec": container}});
+        assert_eq!(
+            normalised(spec).to_string(),
+            r#"{"TaskTemplate":{"ContainerSpec":{"Image":"x:latest","Ulimits":[{"Name":"nofile","soft":1}],"Isolation":"default"},"Networks":[{"Target":"host000000000000000000000"}],"Runtime":"container","ForceUpdate":0},"Labels":{},"Mode":{"Replicated":{"Replicas":1}}}"#
         );
     }
 

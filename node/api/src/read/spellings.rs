@@ -33,8 +33,9 @@ pub(super) fn canonicalize_values(spec: &mut Value) -> Vec<String> {
 fn fix_container(container: &mut Value) -> Vec<String> {
     let mut warnings = Vec::new();
     let isolations = ["default", "process", "hyperv"];
-    warnings
-        .extend(container.get_mut("Isolation").and_then(|it| one_of(it, &isolations, "isolation")));
+    warnings.extend(
+        container.get_mut("Isolation").and_then(|word| one_of(word, &isolations, "isolation")),
+    );
     if let Some(period) = container.get_mut("StopGracePeriod").filter(|period| is_negative(period))
     {
         *period = json!(DAY_NANOS);
@@ -99,7 +100,9 @@ fn fix_rollback(config: &mut Value) -> Vec<String> {
             warnings.push(format!("a negative rollback {field} is treated as 0"));
         }
     }
-    if let Some(ratio) = config["MaxFailureRatio"].as_f64().filter(|it| !(0.0..=1.0).contains(it)) {
+    if let Some(ratio) =
+        config["MaxFailureRatio"].as_f64().filter(|ratio| !(0.0..=1.0).contains(ratio))
+    {
         let nearest = u8::from(ratio > 1.0);
         config["MaxFailureRatio"] = json!(nearest);
         warnings.push(format!("the rollback MaxFailureRatio {ratio} is treated as {nearest}"));
@@ -122,7 +125,7 @@ fn one_of(word: &mut Value, allowed: &[&str], subject: &str) -> Option<String> {
     })
 }
 
-fn list<'a>(spec: &'a mut Value, pointer: &str) -> &'a mut [Value] {
+pub(super) fn list<'a>(spec: &'a mut Value, pointer: &str) -> &'a mut [Value] {
     spec.pointer_mut(pointer)
         .and_then(Value::as_array_mut)
         .map(Vec::as_mut_slice)

@@ -1,16 +1,19 @@
 //! Validates a service spec, using Docker's error messages where they exist.
 //!
-//! Types are checked by deserializing the spec into bollard's models, which are generated from Docker's API
-//! description. Semantics are checked here. Valid features that shoal lacks are rejected by [`unsupported`].
+//! Reading the spec into the model's types checks the types of its values, and their meaning is checked here. Valid
+//! features that shoal lacks are rejected by [`unsupported`].
 
-use bollard::models::{EndpointSpec, ServiceSpec, TaskSpec, TaskSpecResources};
 use placement::Constraint;
 use serde_json::Value;
-use shoal_model::spec::MAX_JOB_SLOTS;
-use shoal_model::spec::{MAX_REPLICAS, PARTITION_LABEL};
+use shoal_model::spec::reader::{Mode, read};
+use shoal_model::spec::schema::{
+    EndpointSpec, Placement, RawRestart, RawUpdate, SubmittedSpec, TaskTemplate,
+};
+use shoal_model::spec::{MAX_JOB_SLOTS, MAX_REPLICAS, PARTITION_LABEL};
 
 use crate::error::ApiError;
-use crate::read::{unsupported, validate_container};
+use crate::read::validate_container::one_of;
+use crate::read::{mistyped, typed, unsupported, validate_container};
 
 /// Swarm's limit: a service name is one DNS label.
 const MAX_NAME_BYTES: usize = 63;
@@ -19,62 +22,26 @@ const MIN_NANO_CPUS: i64 = 1_000_000;
 const MIN_MEMORY_BYTES: i64 = 4 * 1024 * 1024;
 
 /// Checks a spec that went through `normalise`.
-pub(crate) fn validate(spec: &Value) -> Result<(), ApiError> {
-    if !spec.is_object() {
-        return Err(ApiError::bad_request("the service spec must be a JSON object"));
-    }
-    unsupported::refuse(spec)?;
-    check_enums(spec)?;
-    let typed: ServiceSpec = parse_typed(spec)?;
-    name(typed.name.as_deref().unwrap_or_default())?;
-    partition(spec)?;
-    mode(spec)?;
-    let template = typed.task_template.unwrap_or_default();
-    match &template.container_spec {
-        Some(container) => {
-            validate_container::validate(container)?;
-            // The models spell this field differently from clients, so they miss it.
-            validate_container::health(&spec["TaskTemplate"]["ContainerSpec"]["Healthcheck"])?;
-        }
+pub(crate) fn validate(json: &Value) -> Result<(), ApiError> {
+    let spec: SubmittedSpec = typed("service", json)?;
+    let task: TaskTemplate = read(&json["TaskTemplate"], Mode::Request)
+        .map_err(|bad| mistyped("service", &bad.within("TaskTemplate")))?;
+    unsupported::refuse(&task)?;
+    name(&spec.name)?;
+    partition(&spec)?;
+    mode(&spec)?;
+    let Some(container) = &task.container_spec else {
         // Docker's message for a template that specifies no task type.
-        None => return Err(ApiError::bad_request("mismatched Runtime and *Spec fields")),
-    }
-    resources(template.resources.as_ref())?;
-    restart(&template)?;
-    placement(&template)?;
-    rollout("update", &spec["UpdateConfig"])?;
-    rollout("rollback", &spec["RollbackConfig"])?;
-    endpoint(typed.endpoint_spec.as_ref())
-}
-
-/// Checks the enumerated fields first, because Docker's messages for them are clearer than serde's.
-fn check_enums(spec: &Value) -> Result<(), ApiError> {
-    let orders = ["", "stop-first", "start-first"];
-    let actions = ["", "pause", "continue", "rollback"];
-    for (kind, config) in [("update", "UpdateConfig"), ("rollback", "RollbackConfig")] {
-        let text = |field: &str| spec[config][field].as_str().unwrap_or_default();
-        let (order, action) = (text("Order"), text("FailureAction"));
-        if !orders.contains(&order) {
-            return Err(ApiError::bad_request(format!("unrecognized {kind} order {order}")));
-        }
-        if !actions.contains(&action) {
-            return Err(ApiError::bad_request(format!(
-                "unrecognized {kind} failure action {action}"
-            )));
-        }
-    }
-    let condition = spec["TaskTemplate"]["RestartPolicy"]["Condition"].as_str().unwrap_or_default();
-    if ["", "none", "on-failure", "any"].contains(&condition) {
-        Ok(())
-    } else {
-        Err(ApiError::bad_request(format!("invalid RestartCondition: \"{condition}\"")))
-    }
-}
-
-fn parse_typed(spec: &Value) -> Result<ServiceSpec, ApiError> {
-    use serde::Deserialize;
-    ServiceSpec::deserialize(spec)
-        .map_err(|error| ApiError::bad_request(format!("cannot read the service spec: {error}")))
+        return Err(ApiError::bad_request("mismatched Runtime and *Spec fields"));
+    };
+    validate_container::validate(container)?;
+    amounts(task.resources.limits.nano_cpus, task.resources.limits.memory_bytes)?;
+    amounts(task.resources.reservations.nano_cpus, task.resources.reservations.memory_bytes)?;
+    restart(&task.restart_policy)?;
+    placement(&task.placement)?;
+    spec.update_config.iter().try_for_each(|config| rollout("update", config))?;
+    rollout("rollback", &spec.rollback_config)?;
+    endpoint(&spec.endpoint_spec)
 }
 
 fn name(name: &str) -> Result<(), ApiError> {
@@ -91,8 +58,8 @@ fn name(name: &str) -> Result<(), ApiError> {
     }
 }
 
-fn partition(spec: &Value) -> Result<(), ApiError> {
-    match spec["Labels"][PARTITION_LABEL].as_str() {
+fn partition(spec: &SubmittedSpec) -> Result<(), ApiError> {
+    match spec.label(PARTITION_LABEL) {
         None | Some("available" | "majority" | "fenced") => Ok(()),
         Some(other) => Err(ApiError::bad_request(format!(
             "invalid label {PARTITION_LABEL}='{other}': expected available, majority or fenced"
@@ -100,100 +67,80 @@ fn partition(spec: &Value) -> Result<(), ApiError> {
     }
 }
 
-fn mode(spec: &Value) -> Result<(), ApiError> {
-    let mode = &spec["Mode"];
-    let modes = ["Replicated", "Global", "ReplicatedJob", "GlobalJob"];
-    let set: Vec<&str> = modes.into_iter().filter(|name| !mode[name].is_null()).collect();
-    let [set] = set[..] else {
-        return Err(ApiError::bad_request(match set[..] {
-            [] => "must specify service mode: Replicated, Global, ReplicatedJob or GlobalJob",
-            _ => "must specify only one service mode",
-        }));
-    };
-    let amounts: &[(&str, u64)] = match set {
-        "Replicated" => &[("Replicas", MAX_REPLICAS)],
-        "ReplicatedJob" => &[("MaxConcurrent", MAX_JOB_SLOTS), ("TotalCompletions", MAX_JOB_SLOTS)],
-        _ => &[],
-    };
-    for (field, max) in amounts {
-        let value = &mode[set][field];
-        if value.as_u64().is_none_or(|amount| amount > *max) {
-            return Err(ApiError::bad_request(format!(
-                "invalid {field} {value}: expected a number from 0 to {max}"
-            )));
+fn mode(spec: &SubmittedSpec) -> Result<(), ApiError> {
+    let mode = &spec.mode;
+    match (&mode.replicated, &mode.replicated_job, &mode.global, &mode.global_job) {
+        (Some(counts), None, None, None) => count("Replicas", &counts.replicas, MAX_REPLICAS)?,
+        (None, Some(counts), None, None) => {
+            count("MaxConcurrent", &counts.max_concurrent, MAX_JOB_SLOTS)?;
+            count("TotalCompletions", &counts.total_completions, MAX_JOB_SLOTS)?;
         }
+        (None, None, _, None) | (None, None, None, _) => {}
+        _ => return Err(ApiError::bad_request("must specify only one service mode")),
     }
-    if set.ends_with("Job") && !spec["UpdateConfig"].is_null() {
+    if mode.kind().is_job() && spec.update_config.is_some() {
         return Err(ApiError::bad_request("Jobs may not have an update config"));
     }
     Ok(())
 }
 
-fn resources(resources: Option<&TaskSpecResources>) -> Result<(), ApiError> {
-    let limits = resources.and_then(|r| r.limits.as_ref());
-    let reserved = resources.and_then(|r| r.reservations.as_ref());
-    amounts(limits.and_then(|l| l.nano_cpus), limits.and_then(|l| l.memory_bytes))?;
-    amounts(reserved.and_then(|r| r.nano_cpus), reserved.and_then(|r| r.memory_bytes))
+fn count(field: &str, value: &Value, max: u64) -> Result<(), ApiError> {
+    if value.as_u64().is_some_and(|count| count <= max) {
+        return Ok(());
+    }
+    Err(ApiError::bad_request(format!(
+        "invalid {field} {value}: expected a number from 0 to {max}"
+    )))
 }
 
-fn amounts(nano_cpus: Option<i64>, memory: Option<i64>) -> Result<(), ApiError> {
-    match nano_cpus {
-        None | Some(0 | MIN_NANO_CPUS..) => {}
-        Some(nanos) => {
-            let (whole, rest) = (nanos / 1_000_000_000, (nanos % 1_000_000_000).abs());
-            let cpus = format!("{whole}.{rest:09}");
-            let cpus = cpus.trim_end_matches('0').trim_end_matches('.');
-            return Err(ApiError::bad_request(format!(
-                "invalid cpu value {cpus}: Must be at least 0.001"
-            )));
-        }
-    }
-    match memory {
-        None | Some(0 | MIN_MEMORY_BYTES..) => Ok(()),
-        Some(bytes) => Err(ApiError::bad_request(format!(
-            "invalid memory value {bytes}: Must be at least 4MiB"
-        ))),
-    }
+fn amounts(nano_cpus: i64, memory: i64) -> Result<(), ApiError> {
+    let message = if !matches!(nano_cpus, 0 | MIN_NANO_CPUS..) {
+        format!("invalid cpu value {}: Must be at least 0.001", nano_cpus as f64 / 1e9)
+    } else if !matches!(memory, 0 | MIN_MEMORY_BYTES..) {
+        format!("invalid memory value {memory}: Must be at least 4MiB")
+    } else {
+        return Ok(());
+    };
+    Err(ApiError::bad_request(message))
 }
 
-fn restart(template: &TaskSpec) -> Result<(), ApiError> {
-    let Some(policy) = &template.restart_policy else { return Ok(()) };
-    for (name, value) in [
-        ("restart-delay", policy.delay),
-        ("restart-window", policy.window),
-        ("restart-max-attempts", policy.max_attempts),
-    ] {
-        if value.is_some_and(|v| v < 0) {
-            return Err(ApiError::bad_request(format!("TaskSpec: {name} cannot be negative")));
-        }
+fn not_negative(kind: &str, name: &str, value: i64) -> Result<(), ApiError> {
+    if value < 0 {
+        return Err(ApiError::bad_request(format!("TaskSpec: {kind}-{name} cannot be negative")));
     }
     Ok(())
 }
 
-fn placement(template: &TaskSpec) -> Result<(), ApiError> {
-    let Some(placement) = &template.placement else { return Ok(()) };
-    for text in placement.constraints.iter().flatten() {
+fn restart(policy: &RawRestart) -> Result<(), ApiError> {
+    let condition = policy.condition.as_str();
+    if !matches!(condition, "" | "none" | "on-failure" | "any") {
+        return Err(ApiError::bad_request(format!("invalid RestartCondition: \"{condition}\"")));
+    }
+    not_negative("restart", "delay", policy.delay.unwrap_or(0))?;
+    not_negative("restart", "window", policy.window)?;
+    not_negative("restart", "max-attempts", policy.max_attempts)
+}
+
+fn placement(placement: &Placement) -> Result<(), ApiError> {
+    for text in &placement.constraints {
         Constraint::parse(text).map_err(|error| {
             ApiError::bad_request(format!("{error} (in the constraint '{text}')"))
         })?;
     }
-    if placement.max_replicas.is_some_and(|max| max < 0) {
+    if placement.max_replicas < 0 {
         return Err(ApiError::bad_request("invalid MaxReplicas: must not be negative"));
     }
     Ok(())
 }
 
-fn rollout(kind: &str, config: &Value) -> Result<(), ApiError> {
-    for (name, field) in
-        [("parallelism", "Parallelism"), ("delay", "Delay"), ("monitor", "Monitor")]
-    {
-        if config[field].as_i64().is_some_and(|v| v < 0) {
-            return Err(ApiError::bad_request(format!(
-                "TaskSpec: {kind}-{name} cannot be negative"
-            )));
-        }
-    }
-    if config["MaxFailureRatio"].as_f64().is_some_and(|ratio| !(0.0..=1.0).contains(&ratio)) {
+fn rollout(kind: &str, config: &RawUpdate) -> Result<(), ApiError> {
+    one_of(&format!("{kind} order"), &config.order, &["stop-first", "start-first"])?;
+    let actions = ["pause", "continue", "rollback"];
+    one_of(&format!("{kind} failure action"), &config.failure_action, &actions)?;
+    not_negative(kind, "parallelism", config.parallelism.unwrap_or(0))?;
+    not_negative(kind, "delay", config.delay)?;
+    not_negative(kind, "monitor", config.monitor)?;
+    if !(0.0..=1.0).contains(&config.max_failure_ratio) {
         return Err(ApiError::bad_request(format!(
             "TaskSpec: {kind}-maxfailureratio cannot be less than 0 or bigger than 1"
         )));
@@ -201,19 +148,18 @@ fn rollout(kind: &str, config: &Value) -> Result<(), ApiError> {
     Ok(())
 }
 
-fn endpoint(endpoint: Option<&EndpointSpec>) -> Result<(), ApiError> {
-    let ports = endpoint.and_then(|e| e.ports.as_deref()).unwrap_or_default();
+fn endpoint(endpoint: &EndpointSpec) -> Result<(), ApiError> {
+    one_of("endpoint mode", &endpoint.mode, &["vip", "dnsrr"])?;
     let mut seen = std::collections::BTreeSet::new();
-    for port in ports {
-        let target = port.target_port.unwrap_or_default();
-        let published = port.published_port.unwrap_or_default();
+    for port in &endpoint.ports {
+        let target = port.target_port;
+        let published = port.published_port;
         if !(1..=65_535).contains(&target) || !(0..=65_535).contains(&published) {
             return Err(ApiError::bad_request(format!(
                 "invalid port: target {target} must be 1 to 65535, published {published} 0 to 65535"
             )));
         }
-        let protocol = port.protocol.map(|p| p.to_string()).unwrap_or_default();
-        let protocol = if protocol.is_empty() { "tcp".to_owned() } else { protocol };
+        let protocol = if port.protocol.is_empty() { "tcp" } else { &port.protocol };
         if published != 0 && !seen.insert((published, protocol)) {
             return Err(ApiError::bad_request("EndpointSpec: duplicate published ports provided"));
         }
@@ -288,6 +234,10 @@ mod tests {
                 json!({"FailureAction": "explode"}),
                 "unrecognized rollback failure action explode",
             ),
+            ("/EndpointSpec", json!({"Mode": "any"}), "unrecognized endpoint mode any"),
+            ("/TaskTemplate/ContainerSpec/Mounts", json!([{"Type": "nfs"}]), "mount type nfs"),
+            ("/TaskTemplate/Placement", json!({"MaxReplicas": 1.0}), "1.0 is not an integer"),
+            ("/TaskTemplate/ContainerSpec/Ulimits", json!([{"Soft": "1", "soft": 1}]), "[0].Soft"),
             ("/UpdateConfig", json!({"Delay": -5}), "update-delay cannot be negative"),
             ("/Mode", json!({"Replicated": {"Replicas": 2_000_000}}), "invalid Replicas"),
             ("/Mode", json!({"Replicated": {"Replicas": -1}}), "invalid Replicas"),

@@ -2,23 +2,33 @@
 
 use std::collections::BTreeSet;
 
-use bollard::models::{HealthConfig, Mount, TaskSpecContainerSpec};
-use shoal_runtime::spec::Hardware;
-
-use serde::Deserialize;
-use serde_json::Value;
+use shoal_model::spec::schema::{ContainerSpec, HealthCheck, Mount};
+use shoal_runtime::spec::{Hardware, PROPAGATIONS};
 
 use crate::error::ApiError;
 
 /// Docker's minimum for health check durations: one millisecond.
 const MIN_HEALTH_NANOS: i64 = 1_000_000;
 
-pub(crate) fn validate(container: &TaskSpecContainerSpec) -> Result<(), ApiError> {
-    image(container.image.as_deref().unwrap_or_default())?;
-    mounts(container.mounts.as_deref().unwrap_or_default())?;
-    let labels = container.labels.clone().unwrap_or_default().into_iter().collect();
-    Hardware::of(&labels).map_err(|bad| ApiError::bad_request(bad.to_string()))?;
-    Ok(())
+pub(crate) fn validate(container: &ContainerSpec) -> Result<(), ApiError> {
+    image(&container.image)?;
+    mounts(&container.mounts)?;
+    let privileges = &container.privileges;
+    one_of("seccomp mode", &privileges.seccomp.mode, &["default", "unconfined", "custom"])?;
+    one_of("AppArmor mode", &privileges.app_armor.mode, &["default", "disabled"])?;
+    Hardware::of(&container.labels).map_err(|bad| ApiError::bad_request(bad.to_string()))?;
+    container.healthcheck.iter().try_for_each(health)
+}
+
+/// Checks an enumerated field, which may be unset.
+pub(super) fn one_of(field: &str, value: &str, allowed: &[&str]) -> Result<(), ApiError> {
+    if value.is_empty() || allowed.contains(&value) {
+        return Ok(());
+    }
+    Err(ApiError::bad_request(format!(
+        "unrecognized {field} {value}: expected one of {}",
+        allowed.join(", ")
+    )))
 }
 
 /// Checks Docker's reference grammar closely enough to catch typos.
@@ -72,7 +82,9 @@ fn image(image: &str) -> Result<(), ApiError> {
 fn mounts(mounts: &[Mount]) -> Result<(), ApiError> {
     let mut targets = BTreeSet::new();
     for mount in mounts {
-        let target = mount.target.as_deref().unwrap_or_default();
+        one_of("mount type", &mount.kind, &["bind", "volume", "tmpfs", "npipe", "cluster"])?;
+        one_of("mount propagation", &mount.bind_options.propagation, &PROPAGATIONS)?;
+        let target = &mount.target;
         if !targets.insert(target) {
             return Err(ApiError::bad_request(format!(
                 "ContainerSpec: duplicate mount point: {target}"
@@ -82,26 +94,20 @@ fn mounts(mounts: &[Mount]) -> Result<(), ApiError> {
     Ok(())
 }
 
-/// Checks the `Healthcheck` of a container's spec.
-pub(crate) fn health(check: &Value) -> Result<(), ApiError> {
-    let check = Option::<HealthConfig>::deserialize(check)
-        .map_err(|error| {
-            ApiError::bad_request(format!("cannot read the service spec: Healthcheck: {error}"))
-        })?
-        .unwrap_or_default();
+fn health(check: &HealthCheck) -> Result<(), ApiError> {
     for (name, nanos) in [
         ("Interval", check.interval),
         ("Timeout", check.timeout),
         ("StartPeriod", check.start_period),
         ("StartInterval", check.start_interval),
     ] {
-        if nanos.is_some_and(|nanos| nanos != 0 && nanos < MIN_HEALTH_NANOS) {
+        if nanos != 0 && nanos < MIN_HEALTH_NANOS {
             return Err(ApiError::bad_request(format!(
                 "ContainerSpec: {name} in Healthcheck cannot be less than 1ms"
             )));
         }
     }
-    if check.retries.is_some_and(|retries| retries < 0) {
+    if check.retries < 0 {
         return Err(ApiError::bad_request(
             "ContainerSpec: Retries in Healthcheck cannot be negative",
         ));
@@ -112,7 +118,6 @@ pub(crate) fn health(check: &Value) -> Result<(), ApiError> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use bollard::models::MountType;
 
     #[test]
     fn image_references_are_validated() {
@@ -133,18 +138,14 @@ mod tests {
 
     #[test]
     fn duplicate_mount_targets_are_rejected() {
-        let mount = |typ, source: &str, target: &str| Mount {
-            typ,
-            source: Some(source.to_owned()),
-            target: Some(target.to_owned()),
+        let mount = |kind: &str, source: &str, target: &str| Mount {
+            kind: kind.into(),
+            source: source.into(),
+            target: target.into(),
             ..Mount::default()
         };
-        let bind = Some(MountType::BIND);
-        assert_eq!(
-            mounts(&[mount(bind, "/a", "/b"), mount(Some(MountType::VOLUME), "v", "/c")]),
-            Ok(())
-        );
-        let twice = mounts(&[mount(bind, "/a", "/b"), mount(bind, "/c", "/b")]);
+        assert_eq!(mounts(&[mount("bind", "/a", "/b"), mount("volume", "v", "/c")]), Ok(()));
+        let twice = mounts(&[mount("bind", "/a", "/b"), mount("bind", "/c", "/b")]);
         assert!(twice.unwrap_err().message.contains("duplicate mount point: /b"));
     }
 }

@@ -32,7 +32,7 @@ pub(crate) fn insert_defaults(spec: &mut Value) {
     merge(spec, "RollbackConfig", &rollout);
 }
 
-fn set_default(map: &mut Map<String, Value>, key: &str, value: Value) {
+pub(crate) fn set_default(map: &mut Map<String, Value>, key: &str, value: Value) {
     if map.get(key).is_none_or(Value::is_null) {
         map.insert(key.to_owned(), value);
     }

@@ -46,11 +46,7 @@ fn address_config(view: &NetworkInfo) -> Vec<Value> {
 }
 
 pub(crate) fn driver(view: &NetworkInfo) -> &str {
-    if view.is_engine_local() {
-        view.spec["Driver"].as_str().unwrap_or_default()
-    } else {
-        "overlay"
-    }
+    if view.is_engine_local() { &view.spec.fields().driver } else { "overlay" }
 }
 
 pub(crate) fn network(view: &NetworkInfo) -> Value {
@@ -71,7 +67,7 @@ pub(crate) fn network(view: &NetworkInfo) -> Value {
 
 fn render(view: &NetworkInfo, config: &Value, options: Map<String, Value>) -> Value {
     let spec = &view.spec;
-    let flag = |name: &str| spec[name].as_bool().unwrap_or(false);
+    let fields = spec.fields();
     json!({
         "Name": view.name,
         "Id": view.id.to_string(),
@@ -79,12 +75,12 @@ fn render(view: &NetworkInfo, config: &Value, options: Map<String, Value>) -> Va
         "Scope": "swarm",
         "Driver": driver(view),
         "EnableIPv4": true,
-        "EnableIPv6": flag("EnableIPv6"),
+        "EnableIPv6": fields.enable_ipv6,
         "IPAM": { "Driver": "default", "Options": null, "Config": config },
-        "Internal": flag("Internal"),
-        "Attachable": flag("Attachable"),
-        "Ingress": flag("Ingress"),
-        "ConfigFrom": { "Network": spec["ConfigFrom"]["Network"].as_str().unwrap_or_default() },
+        "Internal": fields.internal,
+        "Attachable": fields.attachable,
+        "Ingress": fields.ingress,
+        "ConfigFrom": { "Network": fields.config_from.network },
         "ConfigOnly": false,
         "Containers": null,
         "Options": options,
@@ -149,7 +145,7 @@ pub(crate) fn attachments(view: &TaskInfo, networks: &[NetworkInfo]) -> Vec<Valu
             "DriverConfiguration": { "Name": "overlay" },
             "Scope": "swarm",
         });
-        if network.spec["Ingress"] == true {
+        if network.spec.fields().ingress {
             spec["Ingress"] = json!(true);
         }
         Some(json!({

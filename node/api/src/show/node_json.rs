@@ -107,6 +107,12 @@ fn description(view: &MemberInfo) -> Value {
     })
 }
 
+pub(crate) fn spec_with_availability(view: &MemberInfo, availability: Availability) -> Value {
+    let mut spec = node(view)["Spec"].take();
+    spec["Availability"] = json!(availability);
+    spec
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

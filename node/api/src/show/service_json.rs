@@ -5,8 +5,6 @@ use shoal_core::query::networks::NetworkInfo;
 use shoal_model::io::answers::{ServiceInfo, UpdateStatus};
 use shoal_model::rfc3339;
 use shoal_model::slot::PortStatus;
-use shoal_model::spec::Mode;
-use shoal_model::spec::schema::SubmittedSpec;
 
 use crate::show::defaults::insert_defaults;
 use crate::show::legacy_networks;
@@ -122,14 +120,4 @@ fn update_status(status: &UpdateStatus) -> Value {
         out["CompletedAt"] = json!(rfc3339::from_wall(completed));
     }
     out
-}
-
-/// The mode's name in the `mode` filter and the CLI.
-pub(crate) fn mode_name(spec: &SubmittedSpec) -> &'static str {
-    match spec.mode.kind() {
-        Mode::Replicated => "replicated",
-        Mode::Global => "global",
-        Mode::ReplicatedJob => "replicated-job",
-        Mode::GlobalJob => "global-job",
-    }
 }

@@ -41,6 +41,10 @@ pub(crate) fn cluster(view: &ClusterInfo) -> Value {
     })
 }
 
+pub(crate) fn set_autolock(cluster: &mut Value, is_locked: bool) {
+    cluster["Spec"]["EncryptionConfig"] = json!({ "AutoLockManagers": is_locked });
+}
+
 /// The complete spec: the stored values merged over the defaults.
 fn spec(view: &ClusterInfo) -> Value {
     let mut spec = default_spec();

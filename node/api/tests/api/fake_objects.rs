@@ -44,7 +44,7 @@ impl World {
                 }
                 let now = self.tick();
                 let id = AssetId((u128::try_from(self.assets.len()).unwrap() + 1) << 90);
-                let spec = Arc::new(spec);
+                let spec = Arc::new(spec.into());
                 self.assets.push(AssetInfo {
                     kind,
                     id,
@@ -59,7 +59,7 @@ impl World {
                 Ok(Reply::AssetCreated { id })
             }
             Command::UpdateAsset { id, version, spec, .. } => {
-                self.change_asset(id, version, |asset| asset.spec = Arc::new(spec))
+                self.change_asset(id, version, |asset| asset.spec = Arc::new(spec.into()))
             }
             Command::ReplaceConfig { id, version, content, .. } => {
                 self.change_asset(id, version, |asset| asset.content = content)
@@ -93,7 +93,7 @@ impl World {
             created: now,
             updated: now,
             name: spec["Name"].as_str().unwrap().to_owned(),
-            spec: Arc::new(spec),
+            spec: Arc::new(spec.into()),
             subnet: "10.9.0.0/16".parse().unwrap(),
             vni: 4097,
             encrypted: false,

@@ -21,6 +21,7 @@ mod streams;
 mod tasks;
 mod volumes;
 mod what_if;
+mod wrong_types;
 
 #[cfg(feature = "docker-cli")]
 mod docker_cli;

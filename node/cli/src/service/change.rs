@@ -5,12 +5,13 @@ use clap::Args;
 use serde_json::{Value, json};
 use shoal_model::spec::is_from_stack;
 use shoal_model::spec::scale::{KEEP_LABEL, SCALE_LABEL};
+use shoal_model::spec::schema::SubmittedSpec;
 
 use super::flags::{ChangeFlags, CreateFlags, WaitFlags};
 use super::{assets, attach, converge, find, spec};
 use crate::client::Client;
 use crate::exit::{Failure, Outcome};
-use crate::json::{items, text};
+use crate::json::{items, service_name, text};
 use crate::output::{note, print_line};
 
 /// Maximum attempts of an update that conflicts with concurrent updates.
@@ -33,7 +34,7 @@ pub(super) async fn create(client: &Client, flags: &CreateFlags) -> Outcome {
     print_line(&id)?;
     let name = match &flags.name {
         Some(name) => name.clone(),
-        None => text(&find(client, &id).await?["Spec"]["Name"]).to_owned(),
+        None => service_name(&find(client, &id).await?).to_owned(),
     };
     converge::wait(client, &id, &name, &Value::Null, &flags.shared.wait).await
 }
@@ -67,10 +68,6 @@ async fn edit(
     }
 }
 
-fn name_of(service: &Value) -> String {
-    text(&service["Spec"]["Name"]).to_owned()
-}
-
 pub(super) async fn update(client: &Client, flags: &ChangeFlags) -> Outcome {
     if flags.rollback {
         let rollback_flags =
@@ -91,8 +88,8 @@ pub(super) async fn update(client: &Client, flags: &ChangeFlags) -> Outcome {
     })
     .await?;
     print_line(&flags.service)?;
-    let (id, name) = (text(&before["ID"]), name_of(&before));
-    converge::wait(client, id, &name, &before, &flags.shared.wait).await
+    converge::wait(client, text(&before["ID"]), service_name(&before), &before, &flags.shared.wait)
+        .await
 }
 
 #[derive(Args, Clone, Debug)]
@@ -120,7 +117,8 @@ pub(super) async fn rollback(client: &Client, flags: &RollbackFlags) -> Outcome 
         }
     };
     print_line(&flags.service)?;
-    converge::wait_for_rollback(client, text(&service["ID"]), &name_of(&service), &flags.wait).await
+    converge::wait_for_rollback(client, text(&service["ID"]), service_name(&service), &flags.wait)
+        .await
 }
 
 #[derive(Args, Clone, Debug)]
@@ -142,7 +140,7 @@ pub(super) async fn promote(client: &Client, flags: &PromoteFlags) -> Outcome {
         .post(&format!("/shoal/v1/services/{id}/promote?force={}", flags.force), &Value::Null)
         .await?;
     print_line(&flags.service)?;
-    converge::wait(client, id, &name_of(&service), &service, &flags.wait).await
+    converge::wait(client, id, service_name(&service), &service, &flags.wait).await
 }
 
 #[derive(Args, Clone, Debug)]
@@ -197,7 +195,8 @@ pub(super) async fn scale(client: &Client, flags: &ScaleFlags) -> Outcome {
                         spec["Labels"] = json!({});
                     }
                     // A range that is in the stack file stays under the file's control.
-                    if is_from_stack(spec) && spec["Labels"][SCALE_LABEL].is_null() {
+                    let labels = SubmittedSpec::of(spec).labels;
+if is_from_stack(&labels) && !labels.contains_key(SCALE_LABEL) {
                         spec["Labels"][KEEP_LABEL] = json!("true");
                     }
                     spec["Labels"][SCALE_LABEL] = json!(range);
@@ -219,8 +218,8 @@ pub(super) async fn scale(client: &Client, flags: &ScaleFlags) -> Outcome {
         changed.push(before);
     }
     for service in &changed {
-        let (id, name) = (text(&service["ID"]), name_of(service));
-        converge::wait(client, id, &name, service, &flags.wait).await?;
+        converge::wait(client, text(&service["ID"]), service_name(service), service, &flags.wait)
+            .await?;
     }
     Ok(())
 }

@@ -7,13 +7,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
+use shoal_model::spec::{Mode, schedule};
 
 use super::display::ProgressDisplay;
 use super::flags::WaitFlags;
-use super::spec::mode_key;
 use crate::client::{Client, filters};
 use crate::exit::{Code, Failure, Outcome};
-use crate::json::{items, text};
+use crate::json::{items, service_spec, text};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const DEFAULT_STABLE_TIME: Duration = Duration::from_secs(1);
@@ -69,9 +69,8 @@ impl Operation<'_> {
 
     /// Whether the operation runs a job now. A scheduled job runs only if it is forced to.
     fn runs_job(self, service: &Value) -> bool {
-        let forced =
-            |service: &Value| service["Spec"]["TaskTemplate"]["ForceUpdate"].as_u64().unwrap_or(0);
-        text(&service["Spec"]["Labels"][shoal_model::spec::schedule::LABEL]).trim().is_empty()
+        let forced = |service: &Value| service_spec(service).task_template.force_update;
+        service_spec(service).label(schedule::LABEL).unwrap_or_default().trim().is_empty()
             || matches!(self, Self::Change(before) if !before.is_null() && forced(service) > forced(before))
     }
 }
@@ -147,7 +146,7 @@ async fn watch(
             ))
             .await?;
         let nodes = client.get("/nodes").await?;
-        let global = !service["Spec"]["Mode"]["Global"].is_null();
+        let global = service_spec(&service).mode.kind() == Mode::Global;
         if !service["JobStatus"].is_null() {
             if !operation.runs_job(&service) {
                 return Ok(());
@@ -194,11 +193,11 @@ async fn watch(
         }
         // A new service has no update that could pause.
         if let Some(reason) =
-            progress.reasons.keys().find(|it| it.ends_with(shoal_core::PREDEPLOY_RETRY))
+            progress.reasons.keys().find(|reason| reason.ends_with(shoal_core::PREDEPLOY_RETRY))
         {
             return Err(Failure::new(Code::NotConverged, reason.clone()));
         }
-        let stable = stable_time(&service["Spec"]);
+        let stable = stable_time(&service);
         let remaining = match (converged, since) {
             (false, _) => {
                 since = None;
@@ -227,9 +226,10 @@ async fn watch(
     }
 }
 
-fn stable_time(spec: &Value) -> Duration {
-    spec["UpdateConfig"]["Monitor"]
-        .as_u64()
+fn stable_time(service: &Value) -> Duration {
+    service_spec(service)
+        .update_config
+        .and_then(|config| u64::try_from(config.monitor).ok())
         .filter(|nanos| *nanos > 0)
         .map_or(DEFAULT_STABLE_TIME, Duration::from_nanos)
 }
@@ -262,7 +262,8 @@ fn progress(service: &Value, tasks: &Value, nodes: &Value) -> Progress {
         .filter(|node| node["Status"]["State"] == "down")
         .map(|node| text(&node["ID"]))
         .collect();
-    let global = !service["Spec"]["Mode"]["Global"].is_null();
+    let mode = service_spec(service).mode;
+    let global = mode.kind() == Mode::Global;
     // Pick each slot's current task: lowest desired state first, then lowest observed state.
     let mut slots: BTreeMap<String, ((u8, u8), &Value)> = BTreeMap::new();
     for task in items(tasks) {
@@ -284,7 +285,7 @@ fn progress(service: &Value, tasks: &Value, nodes: &Value) -> Progress {
         desired: if global {
             slots.len()
         } else {
-            let replicas = service["Spec"]["Mode"]["Replicated"]["Replicas"].as_u64().unwrap_or(1);
+            let replicas = mode.count().unwrap_or(1);
             usize::try_from(replicas).unwrap_or(usize::MAX)
         },
         ..Progress::default()
@@ -302,7 +303,8 @@ fn progress(service: &Value, tasks: &Value, nodes: &Value) -> Progress {
 /// Returns the progress of a job's current iteration. A global job's total is the number of nodes that have a task.
 fn job_progress(service: &Value, tasks: &Value) -> Progress {
     let iteration = &service["JobStatus"]["JobIteration"]["Index"];
-    let global = mode_key(&service["Spec"]) == "GlobalJob";
+    let mode = service_spec(service).mode;
+    let global = mode.kind() == Mode::GlobalJob;
     let complete = rank("complete");
     // Per slot, a completed task takes precedence over an active one, and that over a failed one.
     let mut slots: BTreeMap<String, (u8, &Value)> = BTreeMap::new();
@@ -326,7 +328,7 @@ fn job_progress(service: &Value, tasks: &Value) -> Progress {
         }
     }
     let count = |expected: u8| slots.values().filter(|(order, _)| *order == expected).count();
-    let total = service["Spec"]["Mode"]["ReplicatedJob"]["TotalCompletions"].as_u64();
+    let total = mode.count();
     let mut out = Progress {
         // A global job that has not been scheduled yet is not complete.
         desired: match total {

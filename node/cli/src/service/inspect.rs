@@ -2,13 +2,13 @@
 
 use clap::Args;
 use serde_json::Value;
+use shoal_model::spec::schema::{Mount, RawUpdate, ResourceRequirements, StringMap};
 use shoal_model::units::format_size;
 
-use super::mode;
 use crate::age;
 use crate::client::{Client, url_encode};
 use crate::exit::Outcome;
-use crate::json::{items, text};
+use crate::json::{service_spec, text};
 use crate::output::{self, Colour, Format, Palette, cores};
 
 #[derive(Args, Clone, Debug)]
@@ -38,29 +38,25 @@ pub(super) async fn run(client: &Client, flags: &InspectFlags) -> Outcome {
 
 fn pretty(service: &Value) -> Outcome {
     let palette = Palette::stdout();
-    let spec = &service["Spec"];
-    let template = &spec["TaskTemplate"];
-    let container = &template["ContainerSpec"];
+    let spec = service_spec(service);
+    let template = &spec.task_template;
+    let container = spec.container();
+    let ResourceRequirements { limits, reservations, .. } = &template.resources;
     let mut lines = Vec::new();
     let mut line = |name: &str, value: String| {
         if !value.is_empty() {
             lines.push(format!("{} {value}", palette.paint(Colour::Bold, &format!("{name}:"))));
         }
     };
-    line("Name", text(&spec["Name"]).to_owned());
+    line("Name", spec.name.clone());
     line("ID", text(&service["ID"]).to_owned());
-    line("Labels", pairs(&spec["Labels"]));
-    line(
-        "Mode",
-        match mode(spec) {
-            (name @ "replicated-job", Some(total)) => {
-                let max_concurrent = &spec["Mode"]["ReplicatedJob"]["MaxConcurrent"];
-                format!("{name}, {total} slots, {max_concurrent} at once")
-            }
-            (name, Some(replicas)) => format!("{name}, {replicas} replicas"),
-            (name, None) => name.to_owned(),
-        },
-    );
+    line("Labels", pairs(&spec.labels));
+    let counts = match (spec.mode.count(), &spec.mode.replicated_job) {
+        (Some(total), Some(job)) => format!(", {total} slots, {} at once", job.max_concurrent),
+        (Some(replicas), None) => format!(", {replicas} replicas"),
+        (None, _) => String::new(),
+    };
+    line("Mode", format!("{}{counts}", spec.mode.kind().name()));
     line("Created", age::ago(text(&service["CreatedAt"])));
     line("Updated", age::ago(text(&service["UpdatedAt"])));
     let status = &service["UpdateStatus"];
@@ -72,74 +68,56 @@ fn pretty(service: &Value) -> Outcome {
         let (number, at) = (&job["JobIteration"]["Index"], age::ago(text(&job["LastExecution"])));
         line("Execution", format!("{number}, requested {at}"));
     }
-    line("Image", text(&container["Image"]).to_owned());
-    line("Entrypoint", list(&container["Command"], " "));
-    line("Arguments", list(&container["Args"], " "));
-    line("Environment", list(&container["Env"], " "));
-    line("User", text(&container["User"]).to_owned());
-    line("Directory", text(&container["Dir"]).to_owned());
-    line("Container labels", pairs(&container["Labels"]));
-    line("Mounts", mounts(&container["Mounts"]));
-    line("Constraints", list(&template["Placement"]["Constraints"], ", "));
-    line("Reserved", amounts(&template["Resources"]["Reservations"]));
-    line("Limits", amounts(&template["Resources"]["Limits"]));
-    line("Restart", text(&template["RestartPolicy"]["Condition"]).to_owned());
+    line("Image", container.image.clone());
+    line("Entrypoint", container.command.join(" "));
+    line("Arguments", container.args.join(" "));
+    line("Environment", container.env.join(" "));
+    line("User", container.user.clone());
+    line("Directory", container.dir.clone());
+    line("Container labels", pairs(&container.labels));
+    line("Mounts", mounts(&container.mounts));
+    line("Constraints", template.placement.constraints.join(", "));
+    line("Reserved", amounts(reservations.nano_cpus, reservations.memory_bytes));
+    line("Limits", amounts(limits.nano_cpus, limits.memory_bytes));
+    line("Restart", template.restart_policy.condition.clone());
     if job.is_null() {
-        line("Update policy", rollout(&spec["UpdateConfig"]));
-        line("Rollback policy", rollout(&spec["RollbackConfig"]));
+        line("Update policy", rollout(&spec.update_config.clone().unwrap_or_default()));
+        line("Rollback policy", rollout(&spec.rollback_config));
     }
     line("Ports", super::ls::ports(&service["Endpoint"]["Ports"]));
     output::print_line(lines.join("\n"))
 }
 
-fn list(value: &Value, separator: &str) -> String {
-    let texts: Vec<&str> = items(value).filter_map(Value::as_str).collect();
-    texts.join(separator)
+fn pairs(labels: &StringMap) -> String {
+    Vec::from_iter(labels.iter().map(|(key, value)| format!("{key}={value}"))).join(", ")
 }
 
-fn pairs(value: &Value) -> String {
-    let texts: Vec<String> = value
-        .as_object()
-        .into_iter()
-        .flatten()
-        .map(|(key, value)| format!("{key}={}", text(value)))
-        .collect();
-    texts.join(", ")
-}
-
-fn mounts(value: &Value) -> String {
-    let format_mount = |mount: &Value| {
-        let read_only = if mount["ReadOnly"] == true { " (read only)" } else { "" };
-        format!(
-            "{} {} -> {}{read_only}",
-            text(&mount["Type"]),
-            text(&mount["Source"]),
-            text(&mount["Target"])
-        )
+fn mounts(mounts: &[Mount]) -> String {
+    let format_mount = |Mount { kind, source, target, read_only, .. }: &Mount| {
+        format!("{kind} {source} -> {target}{}", if *read_only { " (read only)" } else { "" })
     };
-    let texts: Vec<String> = items(value).map(format_mount).collect();
-    texts.join(", ")
+    Vec::from_iter(mounts.iter().map(format_mount)).join(", ")
 }
 
-fn amounts(value: &Value) -> String {
+fn amounts(nano_cpus: i64, memory_bytes: i64) -> String {
     let mut texts = Vec::new();
-    if let Some(nanos) = value["NanoCPUs"].as_u64() {
+    if let Ok(nanos @ 1..) = u64::try_from(nano_cpus) {
         texts.push(format!("{} cores", cores(nanos / 1_000_000)));
     }
-    if let Some(count) = value["MemoryBytes"].as_u64() {
+    if let Ok(count @ 1..) = u64::try_from(memory_bytes) {
         texts.push(format_size(count));
     }
     texts.join(", ")
 }
 
-fn rollout(config: &Value) -> String {
-    let seconds = |key: &str| config[key].as_f64().unwrap_or_default() / 1e9;
+fn rollout(config: &RawUpdate) -> String {
+    let seconds = |nanos: i64| nanos as f64 / 1e9;
     format!(
         "{} at once, {}, {} s delay, monitored for {} s, on failure {}",
-        config["Parallelism"],
-        text(&config["Order"]),
-        seconds("Delay"),
-        seconds("Monitor"),
-        text(&config["FailureAction"]),
+        config.parallelism.unwrap_or(1),
+        config.order,
+        seconds(config.delay),
+        seconds(config.monitor),
+        config.failure_action,
     )
 }

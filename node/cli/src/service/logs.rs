@@ -10,7 +10,7 @@ use http_body_util::BodyExt;
 use super::values;
 use crate::client::{Client, url_encode};
 use crate::exit::{Failure, Outcome};
-use crate::json::text;
+use crate::json::{service_name, service_spec, task_template, text};
 use crate::output::{Colour, Palette, short_id};
 
 /// Maximum frame size. A node sends lines of at most 64 KiB, including their tags.
@@ -42,19 +42,18 @@ pub(crate) struct LogFlags {
 }
 
 pub(super) async fn run(client: &Client, flags: &LogFlags) -> Outcome {
-    let (scope, template) =
-        match client.get(&format!("/services/{}", url_encode(&flags.service))).await {
-            Ok(service) => ("services", service["Spec"]["TaskTemplate"].clone()),
-            Err(error) if error.is_not_found() => {
-                match client.get(&format!("/tasks/{}", url_encode(&flags.service))).await {
-                    Ok(task) => ("tasks", task["Spec"].clone()),
-                    Err(other) if other.is_not_found() => return Err(error.into()),
-                    Err(other) => return Err(other.into()),
-                }
+    let (scope, tty) = match client.get(&format!("/services/{}", url_encode(&flags.service))).await
+    {
+        Ok(service) => ("services", service_spec(&service).container().tty),
+        Err(error) if error.is_not_found() => {
+            match client.get(&format!("/tasks/{}", url_encode(&flags.service))).await {
+                Ok(task) => ("tasks", task_template(&task).container().tty),
+                Err(other) if other.is_not_found() => return Err(error.into()),
+                Err(other) => return Err(other.into()),
             }
-            Err(error) => return Err(error.into()),
-        };
-    let tty = template["ContainerSpec"]["TTY"] == true;
+        }
+        Err(error) => return Err(error.into()),
+    };
     if tty && !flags.raw {
         return Err(Failure::failed(
             "this service uses a TTY, so its output cannot be prefixed line by line: use --raw",
@@ -226,7 +225,7 @@ impl<'a> LinePrefixer<'a> {
         let task = self.client.get(&format!("/tasks/{}", url_encode(id))).await.ok()?;
         let service = text(&task["ServiceID"]).to_owned();
         let service = self.client.get(&format!("/services/{service}")).await.ok()?;
-        let name = text(&service["Spec"]["Name"]).to_owned();
+        let name = service_name(&service).to_owned();
         Some(match task["Slot"].as_u64() {
             Some(slot) => (format!("{name}.{slot}"), usize::try_from(slot).unwrap_or_default()),
             None => (name, 0),

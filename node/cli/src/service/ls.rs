@@ -3,10 +3,10 @@
 use clap::Args;
 use serde_json::{Value, json};
 
-use super::{FormatFlag, mode};
+use super::FormatFlag;
 use crate::client::Client;
 use crate::exit::Outcome;
-use crate::json::{items, text};
+use crate::json::{items, service_name, service_spec, text};
 use crate::output::{self, Colour, Format, Palette, short_id};
 
 #[derive(Args, Clone, Debug)]
@@ -21,7 +21,7 @@ pub(crate) struct LsFlags {
 pub(super) async fn run(client: &Client, flags: &LsFlags) -> Outcome {
     let mut services =
         client.get("/services?status=true").await?.as_array().cloned().unwrap_or_default();
-    services.sort_by(|a, b| text(&a["Spec"]["Name"]).cmp(text(&b["Spec"]["Name"])));
+    services.sort_by(|a, b| service_name(a).cmp(service_name(b)));
     if flags.quiet {
         return services
             .iter()
@@ -51,7 +51,7 @@ fn is_job(service: &Value) -> bool {
 fn job_counts(service: &Value) -> (u64, u64) {
     let status = &service["ServiceStatus"];
     let done = status["CompletedTasks"].as_u64().unwrap_or_default();
-    (done, mode(&service["Spec"]).1.unwrap_or(done + counts(service).1))
+    (done, service_spec(service).mode.count().unwrap_or(done + counts(service).1))
 }
 
 fn completed(service: &Value) -> String {
@@ -65,11 +65,8 @@ pub(super) fn without_digest(image: &str) -> &str {
     image.split('@').next().filter(has_tag).unwrap_or(image)
 }
 
-fn image(service: &Value) -> &str {
-    text(&service["Spec"]["TaskTemplate"]["ContainerSpec"]["Image"])
-}
-
 fn row(service: &Value, palette: Palette) -> Vec<String> {
+    let spec = service_spec(service);
     let (running, desired) = counts(service);
     let is_complete = match (is_job(service), job_counts(service)) {
         (true, (done, all)) => done == all,
@@ -78,10 +75,10 @@ fn row(service: &Value, palette: Palette) -> Vec<String> {
     let colour = if is_complete { Colour::Green } else { Colour::Yellow };
     vec![
         short_id(text(&service["ID"])),
-        text(&service["Spec"]["Name"]).to_owned(),
-        mode(&service["Spec"]).0.to_owned(),
+        service_name(service).to_owned(),
+        spec.mode.kind().name().to_owned(),
         palette.paint(colour, &format!("{running}/{desired}{}", completed(service))),
-        without_digest(image(service)).to_owned(),
+        without_digest(&spec.container().image).to_owned(),
         ports(&service["Endpoint"]["Ports"]),
     ]
 }
@@ -101,15 +98,16 @@ pub(super) fn ports(ports: &Value) -> String {
 }
 
 fn as_json(service: &Value) -> Value {
+    let spec = service_spec(service);
     let (running, desired) = counts(service);
     json!({
         "id": service["ID"],
-        "name": service["Spec"]["Name"],
-        "mode": mode(&service["Spec"]).0,
+        "name": spec.name,
+        "mode": spec.mode.kind().name(),
         "running": running,
         "desired": desired,
         "completed": is_job(service).then(|| job_counts(service).0),
-        "image": image(service),
+        "image": spec.container().image,
         "ports": service["Endpoint"]["Ports"].as_array().cloned().unwrap_or_default(),
         "update": service["UpdateStatus"],
     })

@@ -120,17 +120,6 @@ pub(crate) async fn try_each<T>(items: &[T], act: impl AsyncFn(&T) -> Outcome) -
     failed.map_or(Ok(()), Err)
 }
 
-/// Returns the mode's display name, and the number of replicas or slots if the mode has one.
-fn mode(spec: &Value) -> (&'static str, Option<u64>) {
-    let mode = &spec["Mode"];
-    match spec::mode_key(spec) {
-        "Global" => ("global", None),
-        "GlobalJob" => ("global-job", None),
-        "ReplicatedJob" => ("replicated-job", mode["ReplicatedJob"]["TotalCompletions"].as_u64()),
-        _ => ("replicated", mode["Replicated"]["Replicas"].as_u64()),
-    }
-}
-
 #[derive(clap::Args, Clone, Copy, Debug, Default)]
 pub(crate) struct FormatFlag {
     /// Output format

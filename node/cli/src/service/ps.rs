@@ -9,7 +9,7 @@ use super::{FormatFlag, find};
 use crate::age;
 use crate::client::{Client, filters};
 use crate::exit::{Failure, Outcome};
-use crate::json::{items, text};
+use crate::json::{items, service_name, task_template, text};
 use crate::output::{self, Colour, Format, Palette, short_id};
 
 /// Longer errors are truncated in the table, unless `--no-trunc` is given.
@@ -62,8 +62,8 @@ pub(crate) async fn print_tasks(
     quiet: bool,
 ) -> Outcome {
     let (services, nodes) = tokio::try_join!(client.get("/services"), client.get("/nodes"))?;
-    let services = names(&services, |s| &s["Spec"]["Name"]);
-    let nodes = names(&nodes, |n| &n["Description"]["Hostname"]);
+    let services = names(&services, service_name);
+    let nodes = names(&nodes, |node| text(&node["Description"]["Hostname"]));
     let mut rows: Vec<TaskRow> =
         items(&tasks).map(|task| TaskRow::new(task, &services, &nodes)).collect();
     rows.sort_by(|a, b| a.order().cmp(&b.order()));
@@ -85,8 +85,8 @@ pub(crate) async fn print_tasks(
     output::table(&headers, &lines)
 }
 
-fn names(list: &Value, name: impl Fn(&Value) -> &Value) -> BTreeMap<String, String> {
-    items(list).map(|item| (text(&item["ID"]).to_owned(), text(name(item)).to_owned())).collect()
+fn names(list: &Value, name: impl Fn(&Value) -> &str) -> BTreeMap<String, String> {
+    items(list).map(|item| (text(&item["ID"]).to_owned(), name(item).to_owned())).collect()
 }
 
 struct TaskRow {
@@ -155,7 +155,8 @@ impl TaskRow {
             "shutdown" | "remove" => Colour::Blue,
             _ => Colour::Yellow,
         };
-        let image = text(&self.task["Spec"]["ContainerSpec"]["Image"]);
+        let template = task_template(&self.task);
+        let image = &template.container().image;
         let current =
             format!("{} {}", capitalize(self.state()), age::ago(text(&status["Timestamp"])));
         vec![
@@ -177,7 +178,7 @@ impl TaskRow {
             "service": self.service,
             "name": self.name,
             "slot": self.task["Slot"],
-            "image": self.task["Spec"]["ContainerSpec"]["Image"],
+            "image": task_template(&self.task).container().image,
             "node": self.node,
             "node_id": self.task["NodeID"],
             "desired_state": self.task["DesiredState"],

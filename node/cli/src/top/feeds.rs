@@ -12,6 +12,7 @@ use super::state::LogLine;
 use super::usage::Usage;
 use crate::client::{Client, url_encode};
 use crate::exit::Failure;
+use crate::json::service_spec;
 use crate::output::short_id;
 use crate::service::logs::next_frame;
 
@@ -62,7 +63,7 @@ pub(super) async fn follow_logs(client: Client, service: String, lines: Sender<L
 
 async fn read_logs(client: &Client, service: &str, lines: &Sender<LogLine>) -> Result<(), Failure> {
     let path = format!("/services/{}", url_encode(service));
-    let tty = client.get(&path).await?["Spec"]["TaskTemplate"]["ContainerSpec"]["TTY"] == true;
+    let tty = service_spec(&client.get(&path).await?).container().tty;
     let query = format!("stdout=1&stderr=1&follow=1&timestamps=1&details=1&tail={TAIL}");
     let mut stream = client.stream(&format!("{path}/logs?{query}")).await?;
     let mut replicas: BTreeMap<String, String> = BTreeMap::new();

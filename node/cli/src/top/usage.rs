@@ -10,7 +10,7 @@ use shoal_api::v1::Load;
 use shoal_metrics::HostLoad;
 use shoal_model::units::format_size;
 
-use crate::json::{items, text};
+use crate::json::{items, service_spec};
 use crate::output::{self, cores};
 
 /// Usage, in percent of the limit, at which a replica counts as being at its limit.
@@ -77,20 +77,21 @@ impl Usage {
     pub(super) fn from_samples(before: &Load, now: &Load, services: &Value) -> Self {
         let mut usage = Self::default();
         for service in items(services) {
-            let spec = &service["Spec"];
-            let limits = &spec["TaskTemplate"]["Resources"]["Limits"];
-            let limit = |name: &str| limits[name].as_u64().filter(|limit| *limit > 0);
+            let spec = service_spec(service);
+            let limits = &spec.task_template.resources.limits;
+            let positive = |limit: i64| u64::try_from(limit).ok().filter(|limit| *limit > 0);
             let known = ServiceUsage {
                 running: service["ServiceStatus"]["RunningTasks"].as_u64().unwrap_or(0),
                 desired: service["ServiceStatus"]["DesiredTasks"].as_u64().unwrap_or(0),
-                limit: limit("NanoCPUs").map(|nano| nano / 1_000_000).filter(|milli| *milli > 0),
-                memory_limit: limit("MemoryBytes"),
+                limit: positive(limits.nano_cpus / 1_000_000),
+                memory_limit: positive(limits.memory_bytes),
                 ..ServiceUsage::default()
             };
-            usage.services.insert(text(&spec["Name"]).to_owned(), known);
+            usage.services.insert(spec.name, known);
         }
         for host in &now.hosts {
-            let earlier = before.hosts.iter().find(|it| it.name == host.name).map(|it| &it.load);
+            let earlier =
+                before.hosts.iter().find(|old| old.name == host.name).map(|old| &old.load);
             usage.add_host(host.name.clone().unwrap_or_default(), earlier, &host.load);
         }
         for host in &now.unresponsive {
@@ -114,8 +115,10 @@ impl Usage {
         });
         for task in &now.tasks {
             let Some(service) = self.services.get_mut(&task.service) else { continue };
-            let same =
-                before.tasks.iter().find(|it| it.service == task.service && it.slot == task.slot);
+            let same = before
+                .tasks
+                .iter()
+                .find(|old| old.service == task.service && old.slot == task.slot);
             let used = same.map_or(0, |earlier| millicores(earlier.cpu_us, task.cpu_us));
             service.used += used;
             service.max_used = service.max_used.max(used);
@@ -125,14 +128,16 @@ impl Usage {
         }
         for requests in &now.requests {
             let Some(service) = self.services.get_mut(&requests.service) else { continue };
-            let same = before.requests.iter().find(|it| it.service == requests.service);
-            let (received, errors) = same.map_or((0, 0), |it| (it.received, it.errors));
+            let same = before.requests.iter().find(|old| old.service == requests.service);
+            let (received, errors) = same.map_or((0, 0), |old| (old.received, old.errors));
             *service.requests.get_or_insert(0) +=
                 rate(received, requests.received, ms.div_ceil(100));
             service.errors += rate(errors, requests.errors, ms.div_ceil(100));
         }
         for (name, failed) in &now.failed {
-            self.services.entry(name.clone()).and_modify(|it| it.failed += u64::from(*failed));
+            self.services
+                .entry(name.clone())
+                .and_modify(|service| service.failed += u64::from(*failed));
         }
     }
 

@@ -9,6 +9,7 @@ use membership::time::Wall;
 use serde_json::Value;
 use shoal_model::io::command::{CommandError, CommandErrorKind, refused};
 use shoal_model::spec::networks::EndpointAllocation;
+use shoal_model::spec::schema::SubmittedSpec;
 use shoal_model::spec::{ServiceSpec, labels, rebalance, scale};
 
 use crate::commands::autoscaled::{accept_count, check_autoscaling, keep_count};
@@ -23,7 +24,8 @@ use crate::commands::releases::check_deployment;
 use crate::commands::require_feature;
 use crate::commands::sharing::{check_raised_reservation, check_sharing};
 use crate::commands::start_conditions::check_start_conditions;
-use crate::desired::derived::{Derived, derived_spec};
+use crate::desired::derived::Derived;
+use crate::desired::edits::canary_spec;
 use crate::desired::services::Service;
 use crate::network::routed::route_warnings;
 use crate::slots::misplaced::unsatisfiable_constraints_warning;
@@ -79,7 +81,7 @@ pub(super) fn admit(
         keep_count(&mut parsed, service, is_abandoned);
     } else {
         warnings.extend(check_deployment(view, old, &parsed)?);
-        warnings.extend(accept_count(view, &mut parsed, old, spec)?);
+        warnings.extend(accept_count(view, &mut parsed, old)?);
     }
     parsed.check_single_writer()?;
     if let Some(old) = old {
@@ -99,7 +101,7 @@ pub(super) fn admit(
             check_derived(view, Derived::Predeploy, &job_spec(view, &parsed, spec), &parsed, wall)?;
         }
         if parsed.canary().is_some() {
-            let canary = derived_spec(spec, &parsed, Derived::Canary);
+            let canary = canary_spec(spec, &parsed);
             check_derived(view, Derived::Canary, &canary, &parsed, wall)?;
         }
     }
@@ -110,8 +112,10 @@ pub(super) fn admit(
 }
 
 fn parse(spec: &Value) -> Result<ServiceSpec, CommandError> {
-    check_templates(spec).map_err(|error| refused(CommandErrorKind::Invalid, error.to_string()))?;
-    Ok(ServiceSpec::parse(spec)?)
+    let submitted = SubmittedSpec::of(spec);
+    check_templates(&submitted)
+        .map_err(|error| refused(CommandErrorKind::Invalid, error.to_string()))?;
+    Ok(ServiceSpec::interpret(submitted.into(), spec)?)
 }
 
 /// A new service needs a free name, and an existing one keeps its name and its mode.

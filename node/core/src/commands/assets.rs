@@ -13,14 +13,15 @@ use shoal_model::io::command::{CommandError, CommandErrorKind, Reply};
 use shoal_model::io::command::{Outcome, done, refused};
 use shoal_model::spec::files::{AssetKind, RedactedBytes, SecretDriver};
 use shoal_model::spec::files::{KEYS_LABEL, KeyFormat};
+use shoal_model::spec::objects::AssetSpec;
 
 use crate::commands::drafter::Drafter;
 use crate::commands::namespaces::{ObjectKind, enforce_policy};
 use crate::commands::require_feature;
-use crate::desired::assets;
 use crate::desired::assets::{
     Asset, AssetBody, ENCRYPTION_OVERHEAD, MAX_SPEC_BYTES, changed_fields, users,
 };
+use crate::desired::{assets, edits};
 use crate::view::View;
 
 /// Maximum length of a signal name.
@@ -34,17 +35,18 @@ impl Drafter<'_> {
         content: &RedactedBytes,
         now: Now,
     ) -> Outcome {
-        let name = spec.get("Name").and_then(Value::as_str).unwrap_or_default();
+        let fields = AssetSpec::from(spec);
+        let name = &fields.name;
         assets::check_name(name).map_err(|reason| refused(CommandErrorKind::Invalid, reason))?;
         enforce_policy(&self.env.view, ObjectKind::Asset(kind), spec)?;
-        if KeyFormat::of(spec)?.is_some() {
+        if KeyFormat::of(&fields)?.is_some() {
             require_feature(
                 &self.env.view,
                 Feature::AssetKeys,
                 &format!("the label {KEYS_LABEL}"),
             )?;
         }
-        match SecretDriver::of(kind, spec) {
+        match SecretDriver::of(kind, &fields) {
             Some(_) => {
                 require_feature(&self.env.view, Feature::SecretDrivers, "a secret with a driver")?
             }
@@ -79,8 +81,8 @@ impl Drafter<'_> {
         if !changed_fields(&asset.spec, spec).is_empty() {
             return Err(refused(CommandErrorKind::Invalid, "only updates to Labels are allowed"));
         }
-        if KeyFormat::of(spec).unwrap_or_default() != KeyFormat::of(&asset.spec).unwrap_or_default()
-        {
+        let keys = |spec: &AssetSpec| KeyFormat::of(spec).unwrap_or_default();
+        if keys(&spec.into()) != keys(asset.spec.fields()) {
             let text = format!(
                 "the label {KEYS_LABEL} cannot be changed, because it decides how tasks see the {}: create one with another name",
                 kind.name()
@@ -178,13 +180,8 @@ fn check_size(kind: AssetKind, content: &RedactedBytes) -> Result<(), CommandErr
     Ok(())
 }
 
-/// Serializes a spec without its data, which is stored separately.
 fn spec_text(spec: &Value) -> Result<String, CommandError> {
-    let mut spec = spec.clone();
-    if let Some(map) = spec.as_object_mut() {
-        map.shift_remove("Data");
-    }
-    let text = spec.to_string();
+    let text = edits::without_data(spec).to_string();
     if text.len() > MAX_SPEC_BYTES {
         let text = format!(
             "the name, labels and options total {} bytes; the limit is {MAX_SPEC_BYTES}",

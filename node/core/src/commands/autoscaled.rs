@@ -10,6 +10,7 @@ use shoal_model::spec::scale::{
 };
 
 use crate::commands::require_feature;
+use crate::desired::edits;
 use crate::desired::services::Service;
 use crate::view::View;
 
@@ -20,7 +21,7 @@ pub(super) fn keep_range(spec: &mut Value, old: &ServiceSpec) {
     if !is_marked || ServiceSpec::parse(spec).is_ok_and(|new| new.scale.is_some()) {
         return;
     }
-    let Some(labels) = spec.get_mut("Labels").and_then(Value::as_object_mut) else { return };
+    let Some(labels) = edits::labels_mut(spec) else { return };
     if labels.remove(KEEP_LABEL).is_some() {
         return;
     }
@@ -63,15 +64,15 @@ pub(super) fn accept_count(
     view: &View,
     parsed: &mut ServiceSpec,
     service: Option<&Service>,
-    spec: &Value,
 ) -> Result<Option<String>, CommandError> {
     let old = service.and_then(|service| service.spec.as_ref().ok());
     let is_asleep = service.is_some_and(Service::is_asleep);
-    if is_asleep && !parsed.scale.is_some_and(|scale| scale.scales_to_zero) {
+    if is_asleep && !parsed.scale.is_some_and(|range| range.scales_to_zero) {
         // The client has sent back the count that it read, and no request would wake the service any more.
         parsed.replicas = parsed.replicas.max(1);
     }
-    let (requested, current) = (parsed.replicas, old.map_or(0, |old| old.replicas));
+    let requested = parsed.replicas;
+    let current = old.map_or(0, |old| old.replicas);
     let Some(range) = parsed.scale else {
         // A document may autoscale the service too, and still does.
         let had_label = |old: &&ServiceSpec| {
@@ -94,7 +95,7 @@ pub(super) fn accept_count(
             .map(|()| None);
     }
     parsed.replicas = range.clamp_replicas(requested.max(current));
-    let is_explicit = spec["Mode"]["Replicated"]["Replicas"].is_u64();
+    let is_explicit = parsed.submitted.mode.count().is_some();
     Ok((is_explicit && old.is_some() && requested < parsed.replicas && requested != current).then(|| {
         format!(
             "service '{}' is autoscaled, and keeps {} replicas until its load allows fewer. To have fewer now, lower the maximum ({}){}", parsed.name, parsed.replicas, range.max,

@@ -8,6 +8,7 @@ use membership::record::{Key, Kind};
 use membership::time::Now;
 use serde_json::Value;
 use shoal_model::io::command::{CommandErrorKind, Outcome, Reply, done, refused};
+use shoal_model::spec::objects::NodeSpec;
 
 use crate::commands::drafter::Drafter;
 use crate::commands::sharing::check_node_labels;
@@ -52,8 +53,8 @@ impl Drafter<'_> {
         let settings = NodeSettings::parse(spec, known.settings.stamp)
             .map_err(|text| refused(CommandErrorKind::Invalid, text))?;
         check_node_labels(&self.env.view, known, &settings)?;
-        if let Some(pool) = known.pool.as_ref()
-            && spec["Role"] == "manager"
+        if let Some(pool) = &known.pool
+            && NodeSpec::from(spec).role == "manager"
         {
             let text = format!(
                 "{} is a restricted host of pool {pool}, and cannot be promoted: remove it, and join it with a member's token",

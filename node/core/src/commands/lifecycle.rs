@@ -63,7 +63,7 @@ fn check_asset(
     let stored = file.and_then(|file| view.assets().get(file.kind, file.id));
     let stored =
         stored.ok_or_else(|| format!("the service has no {kind} {name}: add it to its {kind}s"))?;
-    if needs_keys && KeyFormat::of(&stored.spec).unwrap_or_default().is_none() {
+    if needs_keys && KeyFormat::of(stored.spec.fields()).unwrap_or_default().is_none() {
         return Err(format!(
             "the {kind} {name} has no keys: create it with the label shoal.keys=env or shoal.keys=json"
         ));

@@ -44,6 +44,7 @@ use shoal_model::io::command::{
 use shoal_model::io::{CommandId, Effect, JoinPolicy};
 use shoal_model::slot::SlotId;
 use shoal_model::spec::files::AssetKind;
+use shoal_model::spec::json::name_of;
 
 use crate::certificates::CertificateState;
 use crate::commands::drafter::Drafter;
@@ -293,7 +294,7 @@ fn affected_keys(command: &Command) -> Vec<Key> {
         Command::ReplaceConfig { id, .. } => (id.0, &[Kind::Config]),
         Command::RemoveNetwork { id } => (id.0, &[Kind::Network]),
         Command::CreateVolume { spec } => {
-            return vec![crate::desired::volumes::key(spec["Name"].as_str().unwrap_or_default())];
+            return vec![crate::desired::volumes::key(name_of(spec).unwrap_or_default())];
         }
         Command::RemoveVolume { name, .. } => {
             return vec![crate::desired::volumes::key(name), WriterTerm::key(name)];

@@ -12,6 +12,7 @@ use shoal_model::access::policy::{self, Checker, Names, Violation};
 use shoal_model::io::command::{CommandError, CommandErrorKind, Outcome, Reply, done, refused};
 use shoal_model::spec::document::Definition;
 use shoal_model::spec::files::AssetKind;
+use shoal_model::spec::json::name_of;
 use shoal_model::spec::sharing::PRIORITIES;
 
 use crate::commands::drafter::Drafter;
@@ -50,7 +51,7 @@ fn check<'n>(
     kind: ObjectKind,
     spec: &Value,
 ) -> Option<(&'n Namespace, String, Vec<Violation>)> {
-    let name = spec["Name"].as_str()?;
+    let name = name_of(spec)?;
     let namespace = namespaces.owner(name)?;
     let checker = Checker::new(namespaces, namespace);
     let (noun, violations) = match kind {
@@ -107,17 +108,12 @@ fn objects(view: &View, namespaces: &Namespaces, name: &str) -> Vec<(ObjectKind,
         services.map(|service| (ObjectKind::Service, service.api_spec.parse())).collect();
     for kind in [AssetKind::Secret, AssetKind::Config] {
         let assets = view.assets().of_kind(kind).filter(|asset| owns(asset.name()));
-        found.extend(assets.map(|asset| (ObjectKind::Asset(kind), (*asset.spec).clone())));
+        found.extend(assets.map(|asset| (ObjectKind::Asset(kind), Value::clone(&asset.spec))));
     }
-    let overlays = view.networks().iter().map(|network| (&network.name, &network.spec));
-    let networks = overlays.chain(
-        view.networks().engine_local().values().map(|network| (&network.name, &network.spec)),
-    );
-    found.extend(
-        networks
-            .filter(|network| owns(network.0))
-            .map(|network| (ObjectKind::Network, (**network.1).clone())),
-    );
+    let overlays = view.networks().iter().map(|network| &network.spec);
+    let local = view.networks().engine_local().values().map(|network| &network.spec);
+    let networks = overlays.chain(local).filter(|spec| owns(&spec.fields().name));
+    found.extend(networks.map(|spec| (ObjectKind::Network, Value::clone(spec))));
     found
 }
 

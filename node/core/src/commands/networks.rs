@@ -15,6 +15,7 @@ use shoal_model::slot::Protocol;
 use shoal_model::spec::ServiceSpec;
 use shoal_model::spec::document::DOMAIN_LABEL;
 use shoal_model::spec::networks::EndpointAllocation;
+use shoal_model::spec::objects::NetworkSpec;
 use shoal_model::subnet::BlockLayout;
 
 use crate::commands::drafter::Drafter;
@@ -23,7 +24,6 @@ use crate::commands::ranges::{choose_subnet, range_for_ingress};
 use crate::commands::require_feature;
 use crate::desired::attached::endpoint_id;
 use crate::desired::encryption;
-use crate::desired::local_networks::is_engine_local;
 use crate::desired::networks::{INGRESS, NetworkBody};
 use crate::network::networking::Networking;
 use crate::view::View;
@@ -38,10 +38,11 @@ const LEGACY_MAX_NETWORKS: usize = 12;
 impl Drafter<'_> {
     pub(crate) fn create_network(&mut self, spec: Value, now: Now) -> Outcome {
         let invalid = |text: String| refused(CommandErrorKind::Invalid, text);
-        let name = spec.get("Name").and_then(Value::as_str).unwrap_or_default();
+        let fields = NetworkSpec::from(&spec);
+        let name = fields.name.as_str();
         check_name(name).map_err(invalid)?;
         enforce_policy(&self.env.view, ObjectKind::Network, &spec)?;
-        let ingress = spec.get("Ingress").and_then(Value::as_bool).unwrap_or(false);
+        let ingress = fields.ingress;
         let named = self.env.view.networks().named(name);
         let named = named.is_some_and(|known| !(ingress && known.id == INGRESS));
         if named || self.env.view.networks().engine_local().values().any(|local| local.name == name)
@@ -57,11 +58,11 @@ impl Drafter<'_> {
         if spec.to_string().len() > MAX_SPEC_BYTES {
             return Err(invalid(format!("the network spec exceeds {MAX_SPEC_BYTES} bytes")));
         }
-        let id = NetworkId(match spec["Labels"].get(DOMAIN_LABEL) {
+        let id = NetworkId(match fields.labels.get(DOMAIN_LABEL) {
             Some(_) => Digest::of_bytes(format!("network {name}").as_bytes()).0,
             None => self.env.rng.random(),
         });
-        if is_engine_local(&spec) {
+        if fields.is_engine_local() {
             let body = NetworkBody::engine_local(self.store.stamp(self.env, self.peers, now), spec);
             let bytes = serde_json::to_vec(&body).map_err(|e| invalid(e.to_string()))?;
             let record = self.draft(Kind::Network, id.0, Some(bytes), now)?;
@@ -69,10 +70,9 @@ impl Drafter<'_> {
             return Ok((record.into_iter().collect(), Reply::NetworkCreated { id, warnings }));
         }
         self.env.view.refresh_attached();
-        let (subnet, mut warnings) = choose_subnet(self.env, id, &spec)?;
-        if let Some(driver) =
-            spec["Driver"].as_str().filter(|driver| !matches!(*driver, "" | "overlay"))
-        {
+        let (subnet, mut warnings) = choose_subnet(self.env, id, &fields)?;
+        let driver = fields.driver.as_str();
+        if !matches!(driver, "" | "overlay") {
             warnings
                 .push(format!("it is an overlay network (the plugin '{driver}' needs a manager)"));
         }
@@ -85,7 +85,7 @@ impl Drafter<'_> {
         }
         let created = self.store.stamp(self.env, self.peers, now);
         let encrypted =
-            encryption::auto_enable(encryption::requested(&spec), member_ips(&self.env.view));
+            encryption::auto_enable(encryption::requested(&fields), member_ips(&self.env.view));
         let body =
             NetworkBody::new(created, spec, subnet, encrypted).with_remarks(warnings.clone());
         let bytes = serde_json::to_vec(&body).map_err(|e| invalid(e.to_string()))?;
@@ -131,7 +131,7 @@ impl Drafter<'_> {
             return Err(refused(CommandErrorKind::Invalid, text));
         }
         if let Some((document, _)) =
-            self.env.view.documents().endpoints().find(|defined| defined.1.network == id)
+            self.env.view.documents().endpoints().find(|(_, endpoint)| endpoint.network == id)
         {
             let text = format!("network {name} is in use by {}", document.name);
             return Err(refused(CommandErrorKind::Invalid, text));
@@ -178,7 +178,8 @@ pub(crate) fn attach_here(
     id: NetworkId,
     now: Now,
 ) -> Outcome {
-    let (network, local) = (view.networks().get(id), view.networks().engine_local().get(&id));
+    let network = view.networks().get(id);
+    let local = view.networks().engine_local().get(&id);
     let spec = network.map(|network| &network.spec).or(local.map(|local| &local.spec));
     let (Some(spec), Some(name)) = (spec, view.networks().name_of(id)) else {
         return Err(refused(CommandErrorKind::NotFound, format!("network {id} not found")));
@@ -186,7 +187,7 @@ pub(crate) fn attach_here(
     if let Some(reason) = network.and_then(|network| network.unusable.as_ref()) {
         return Err(refused(CommandErrorKind::Invalid, reason.clone()));
     }
-    if spec.get("Attachable") != Some(&Value::Bool(true)) {
+    if !spec.fields().attachable {
         let text =
             format!("Could not attach to network {name}: network {name} not manually attachable");
         return Err(refused(CommandErrorKind::Forbidden, text));

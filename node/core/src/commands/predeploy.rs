@@ -14,7 +14,7 @@ use shoal_model::spec::volumes::COPIES;
 
 use crate::commands::releases::{has_failed_predeploy, local_volumes, next_execution};
 use crate::commands::require_feature;
-use crate::desired::derived::predeploy_spec;
+use crate::desired::edits::{copy_template, predeploy_spec};
 use crate::desired::service_records::PredeployJob;
 use crate::desired::services::Service;
 use crate::view::View;
@@ -53,8 +53,7 @@ pub(super) fn next_job(
     match old.and_then(|old| old.body.predeploy()) {
         Some(last) if !runs_predeploy(old, spec) => {
             // Only the labels may change. Another template would run the job again.
-            job["TaskTemplate"] =
-                last.spec.parse().get("TaskTemplate").cloned().unwrap_or_default();
+            copy_template(&mut job, &last.spec.parse());
             Some(PredeployJob { spec: (&job).into(), ..last.clone() })
         }
         last => Some(PredeployJob {

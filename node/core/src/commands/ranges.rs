@@ -10,10 +10,10 @@ use membership::feature::Feature;
 use membership::id::NetworkId;
 use membership::record::{Kind, Record};
 use membership::time::Now;
-use serde_json::Value;
 use shoal_model::io::command::{CommandError, CommandErrorKind, refused};
 use shoal_model::io::network::config::Subnet;
 use shoal_model::spec::is_from_stack;
+use shoal_model::spec::objects::NetworkSpec;
 use shoal_model::subnet::{BlockLayout, LARGEST_PREFIX, SMALLEST_PREFIX};
 
 use crate::commands::cluster::cluster_spec;
@@ -55,24 +55,24 @@ impl Drafter<'_> {
 pub(super) fn choose_subnet(
     env: &Env,
     id: NetworkId,
-    spec: &Value,
+    spec: &NetworkSpec,
 ) -> Result<(Subnet, Vec<String>), CommandError> {
     let mut warnings = Vec::new();
     let mut reject_or_warn = |problem: String, remedy: &str, fallback: String| {
-        if !is_from_stack(spec) {
+        if !is_from_stack(&spec.labels) {
             return Err(refused(CommandErrorKind::Invalid, format!("{problem}{remedy}")));
         }
         warnings.push(format!("{fallback} ({problem})"));
         Ok(())
     };
-    let driver = spec["IPAM"]["Driver"].as_str().unwrap_or_default();
+    let driver = &spec.ipam.driver;
     if !driver.is_empty() && !driver.eq_ignore_ascii_case("default") {
         let problem = format!("the IPAM driver '{driver}' is not supported");
         reject_or_warn(problem, ": leave it out", "the hosts allocate its addresses".to_owned())?;
     }
     let requested =
         requested_subnet(spec).map_err(|text| refused(CommandErrorKind::Invalid, text))?;
-    let ingress = spec["Ingress"] == true;
+    let ingress = spec.ingress;
     let wide = ingress || env.view.members().count() > WIDE_ABOVE_MEMBERS;
     let subnet =
         match requested.map(|requested| (requested, subnet_conflict(env, requested, ingress))) {
@@ -95,9 +95,10 @@ pub(super) fn choose_subnet(
 /// Returns a subnet for the ingress network that avoids `subnet`. Returns `None` if the operator has configured
 /// address pools, because the rest of 10.0.0.0/8 may then be in use elsewhere.
 fn ingress_subnet_avoiding(env: &Env, subnet: Subnet) -> Option<Subnet> {
-    let free =
-        env.view.networks().free_range(INGRESS, needed_addresses(env), None, true, Some(subnet));
-    if pools(&env.view).is_none() { free } else { None }
+    if pools(&env.view).is_some() {
+        return None;
+    }
+    env.view.networks().free_range(INGRESS, needed_addresses(env), None, true, Some(subnet))
 }
 
 fn pools(view: &View) -> Option<SubnetPools> {
@@ -175,9 +176,8 @@ fn subnet_conflict(env: &Env, subnet: Subnet, ingress: bool) -> Option<(String, 
 ///
 /// # Errors
 /// Fails if the subnet is not valid CIDR notation.
-fn requested_subnet(spec: &Value) -> Result<Option<Subnet>, String> {
-    let configs = spec["IPAM"]["Config"].as_array();
-    let subnets = configs.into_iter().flatten().filter_map(|one| one.get("Subnet")?.as_str());
+fn requested_subnet(spec: &NetworkSpec) -> Result<Option<Subnet>, String> {
+    let subnets = spec.ipam.config.iter().map(|config| &config.subnet);
     let mut named = subnets.filter(|text| !text.is_empty() && !is_ipv6(text));
     named.next().map(|text| text.parse().map_err(|error| format!("{error}"))).transpose()
 }

@@ -5,6 +5,7 @@ use membership::id::ServiceId;
 use membership::time::Now;
 use serde_json::Value;
 use shoal_model::io::command::{CommandErrorKind, Outcome, done, refused};
+use shoal_model::spec::json::name_of;
 
 use crate::commands::drafter::Drafter;
 use crate::desired::services::Service;
@@ -14,7 +15,7 @@ use crate::records::json_body;
 
 impl Drafter<'_> {
     pub(crate) fn create_volume(&mut self, spec: Value, now: Now) -> Outcome {
-        let name = spec["Name"].as_str().unwrap_or_default().to_owned();
+        let name = name_of(&spec).unwrap_or_default().to_owned();
         if name.is_empty() {
             let text = "a shared volume needs a name, which identifies it on every host";
             return Err(refused(CommandErrorKind::Invalid, text));

@@ -5,6 +5,7 @@ use std::net::Ipv4Addr;
 
 use serde_json::{Value, json};
 use shoal_model::io::network::config::Subnet;
+use shoal_model::spec::objects::AddressPools;
 use shoal_model::subnet::{LARGEST_PREFIX, SMALLEST_PREFIX};
 
 /// The key of the pools in the cluster spec.
@@ -30,15 +31,11 @@ impl SubnetPools {
     /// # Errors
     /// Returns a message if a pool or the mask length is invalid.
     pub fn from_request(body: &Value) -> Result<Option<Self>, String> {
-        let requested: Vec<&str> = body["DefaultAddrPool"]
-            .as_array()
-            .into_iter()
-            .flatten()
-            .filter_map(Value::as_str)
-            .collect();
-        let size = match body["SubnetSize"].as_u64() {
-            None | Some(0) => SWARM_DEFAULT_SIZE,
-            Some(size) => u8::try_from(size).unwrap_or(u8::MAX),
+        let pools = AddressPools::from(body);
+        let requested: Vec<&str> = pools.default_addr_pool.iter().map(String::as_str).collect();
+        let size = match pools.subnet_size {
+            0 => SWARM_DEFAULT_SIZE,
+            size => u8::try_from(size).unwrap_or(u8::MAX),
         };
         if requested.is_empty() && size == SWARM_DEFAULT_SIZE {
             return Ok(None);

@@ -17,6 +17,8 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use shoal_model::io::answers::AssetInfo;
 use shoal_model::spec::files::{AssetKind, RedactedBytes};
+use shoal_model::spec::json::LazySpec;
+use shoal_model::spec::objects::AssetSpec;
 use shoal_model::spec::{ServiceSpec, SpecError, invalid};
 
 use crate::desired::documents::{Document, Documents};
@@ -62,7 +64,7 @@ pub(crate) struct Asset {
     pub id: AssetId,
     pub created: Stamp,
     pub stamp: Stamp,
-    pub spec: Arc<Value>,
+    pub spec: Arc<LazySpec<AssetSpec>>,
     pub edition: u64,
     pub signal: Option<String>,
     pub content: RedactedBytes,
@@ -81,7 +83,7 @@ impl Asset {
             id: AssetId(record.key.id),
             created: body.created,
             stamp: record.stamp,
-            spec: Arc::new(serde_json::from_str(&body.spec).unwrap_or_default()),
+            spec: Arc::new(body.spec.parse::<Value>().unwrap_or_default().into()),
             edition: body.edition,
             signal: body.signal,
             content: RedactedBytes::new(body.data),
@@ -91,7 +93,7 @@ impl Asset {
     }
 
     pub(crate) fn name(&self) -> &str {
-        self.spec.get("Name").and_then(Value::as_str).unwrap_or_default()
+        &self.spec.fields().name
     }
 
     pub(crate) fn version(&self) -> u64 {
@@ -100,8 +102,7 @@ impl Asset {
 
     /// Whether its content is a template, to be expanded for each task.
     pub(crate) fn is_templated(&self) -> bool {
-        let driver = self.spec.get("Templating").and_then(|t| t.get("Name"));
-        driver.and_then(Value::as_str).is_some_and(|name| !name.is_empty())
+        !self.spec.fields().templating.name.is_empty()
     }
 
     /// Returns the record body, as a basis for updating the spec or content.

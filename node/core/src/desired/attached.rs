@@ -60,7 +60,7 @@ impl Request {
         let attached = spec.networks.iter().map(|attachment| attachment.network);
         let ingress = spec.uses_routing_mesh().then(|| networks.ingress()).flatten();
         let has_address = |id: &NetworkId| {
-            !spec.dnsrr && networks.get(*id).is_some_and(|network| !network.flag("Ingress"))
+            !spec.dnsrr && networks.get(*id).is_some_and(|network| !network.is_ingress())
         };
         let addresses = attached.clone().filter(has_address);
         let ports = spec.ingress_ports.iter().filter(|port| port.published != 0);
@@ -295,7 +295,7 @@ impl AttachmentIndex {
         services: &Services,
     ) -> BTreeMap<ServiceId, Ipv4Addr> {
         let on = self.by_network.get(&network.id).into_iter().flatten();
-        if !network.flag("Ingress") {
+        if !network.is_ingress() {
             return on.filter_map(|id| Some((*id, self.address(network.id, *id)?))).collect();
         }
         let publishes = |service: &&Service| {

@@ -8,10 +8,10 @@ use membership::clock::Stamp;
 use membership::id::ServiceId;
 use membership::record::{Key, Kind, Record};
 use membership::registers::Registers;
-use serde_json::{Value, json};
 use shoal_model::slot::TemplateId;
-use shoal_model::spec::{PARTITION_LABEL, RestartCondition, ServiceSpec, template_id};
+use shoal_model::spec::{RestartCondition, ServiceSpec, template_id};
 
+use crate::desired::edits::canary_spec;
 use crate::desired::rollout::{Rollout, RolloutState};
 use crate::desired::services::{Service, ServiceBody};
 
@@ -56,9 +56,9 @@ impl Derived {
 
 /// The key itself and, for a service, the keys that its derived services would have.
 pub(crate) fn with_derived(key: Key) -> impl Iterator<Item = Key> {
-    let kinds = Derived::ALL.into_iter().filter(move |_| key.kind == Kind::Service);
+    let kinds: &[Derived] = if key.kind == Kind::Service { &Derived::ALL } else { &[] };
     std::iter::once(key)
-        .chain(kinds.map(move |kind| Key { id: kind.id(ServiceId(key.id)).0, ..key }))
+        .chain(kinds.iter().map(move |kind| Key { id: kind.id(ServiceId(key.id)).0, ..key }))
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -91,9 +91,7 @@ impl Service {
         let is_updating = match &self.rollout {
             Some(rollout) => rollout.is_pending_update(),
             // The rollout's record may not have arrived yet, unless a later update has cleared it.
-            None => {
-                self.body.gates.is_some() && self.noop_update.is_none_or(|updated| updated < stored)
-            }
+            None => self.body.gates.is_some() && self.noop_update.is_none_or(|noop| noop < stored),
         };
         let spec = self.spec.as_ref().ok().filter(|spec| is_updating && !spec.mode.is_job())?;
         let (stable, auth) = self.body.stable_spec()?;
@@ -152,7 +150,7 @@ pub(super) fn derive(origin: &mut Service, registers: &Registers) -> Vec<Service
         origin.derived(Derived::Predeploy, body, None, registers)
     });
     let is_required = origin.body.predeploy().is_some_and(|job| job.is_required);
-    origin.predeploy = job.as_ref().filter(|_| is_required).and_then(predeploy_state);
+    origin.predeploy = if is_required { job.as_ref().and_then(predeploy_state) } else { None };
     job.into_iter().chain(canary(origin, registers)).collect()
 }
 
@@ -175,12 +173,12 @@ fn predeploy_state(job: &Service) -> Option<PredeployState> {
 
 /// The canary runs from the success of the predeploy job until all replicas are updated.
 fn canary(origin: &Service, registers: &Registers) -> Option<Service> {
-    let rollout =
-        origin.rollout.as_ref().filter(|_| origin.has_canary() && origin.predeploy.is_none())?;
+    if !origin.has_canary() || origin.predeploy.is_some() {
+        return None;
+    }
+    let rollout = origin.rollout.as_ref()?;
     let spec = origin.active()?;
-    let mut json = derived_spec(&origin.body.spec.parse(), spec, Derived::Canary);
-    // Its tasks must be replaced whenever the origin's would be, for example after a change of the ports.
-    json["TaskTemplate"]["ForceUpdate"] = json!(spec.template.0 >> 32);
+    let json = canary_spec(&origin.body.spec.parse(), spec);
     let replicas = spec.canary()?.replicas(spec.replicas);
     let mut canary = origin.derived(
         Derived::Canary,
@@ -200,57 +198,6 @@ fn canary(origin: &Service, registers: &Registers) -> Option<Service> {
     Some(canary)
 }
 
-/// The origin's task template under another name, without ports, routes and virtual IPs.
-pub(crate) fn derived_spec(json: &Value, origin: &ServiceSpec, kind: Derived) -> Value {
-    let mut task = json["TaskTemplate"].clone();
-    let listed = [&task["Networks"], &json["Networks"]]
-        .into_iter()
-        .filter_map(Value::as_array)
-        .find(|networks| !networks.is_empty());
-    let attach = |network: &Value| {
-        let aliases = network["Aliases"].as_array().into_iter().flatten().filter_map(Value::as_str);
-        json!({ "Target": network["Target"], "Aliases": Vec::from_iter(aliases.map(|alias| kind.name(alias))) })
-    };
-    task["Networks"] = listed.into_iter().flatten().map(attach).collect();
-    let default = if kind == Derived::Predeploy { "majority" } else { "available" };
-    let partition = origin
-        .submitted
-        .label(PARTITION_LABEL)
-        .filter(|value| !value.is_empty())
-        .unwrap_or(default);
-    json!({
-        "Name": kind.name(&origin.name),
-        "Labels": { PARTITION_LABEL: partition },
-        "TaskTemplate": task,
-        "Mode": { "Replicated": {} },
-        "EndpointSpec": { "Mode": "dnsrr" },
-    })
-}
-
-/// The spec of the predeploy job. The volumes in `emptied` become anonymous, so that init containers still find their paths.
-pub(crate) fn predeploy_spec(json: &Value, origin: &ServiceSpec, emptied: &[&String]) -> Value {
-    let mut job = derived_spec(json, origin, Derived::Predeploy);
-    job["Mode"] = json!({ "ReplicatedJob": { "MaxConcurrent": 1, "TotalCompletions": 1 } });
-    job["TaskTemplate"]["RestartPolicy"] = json!({ "Condition": "none" });
-    let Some(container) = job["TaskTemplate"]["ContainerSpec"].as_object_mut() else { return job };
-    container.retain(|field, _| !matches!(field.as_str(), "Args" | "Hostname" | "HealthCheck"));
-    container.insert("Command".to_owned(), json!(origin.predeploy()));
-    container.insert("Healthcheck".to_owned(), json!({ "Test": ["NONE"] }));
-    if let Some(labels) = container.get_mut("Labels").and_then(Value::as_object_mut) {
-        labels.retain(|name, _| {
-            !name.starts_with("shoal.probe.") && !name.starts_with("shoal.hook.")
-        });
-    }
-    if let Some(mounts) = container.get_mut("Mounts").and_then(Value::as_array_mut) {
-        for mount in mounts {
-            if emptied.iter().any(|name| mount["Source"] == name.as_str()) {
-                *mount = json!({ "Type": "volume", "Target": mount["Target"] });
-            }
-        }
-    }
-    job
-}
-
 /// The template that a record releases to all replicas without a canary: that of a new service, of a promotion or of a
 /// rollback. Used by external invariant checks.
 pub fn released_template(record: &Record) -> Option<TemplateId> {
@@ -266,5 +213,36 @@ pub fn released_template(record: &Record) -> Option<TemplateId> {
                 .then_some(TemplateId(rollout.template))
         }
         _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use membership::id::CellId;
+    use membership::time::Wall;
+
+    use super::*;
+    use crate::desired::edits::predeploy_spec;
+    use crate::desired::service_records::Gates;
+
+    /// Members of all versions must derive the same specs and template ids, or they would replace each other's tasks.
+    #[test]
+    fn specs_and_template_ids_match_the_released_ones() {
+        let mut golden = include_str!("derived_specs.txt").lines();
+        let json: serde_json::Value = golden.next().unwrap().parse().unwrap();
+        let service = |json: &serde_json::Value| {
+            Service::of(ServiceId(1), ServiceBody::new(Stamp::default(), json.into()), Some(4))
+        };
+        let mut origin = service(&json);
+        let spec = origin.spec.clone().unwrap();
+        origin.body.gates = Some(Gates { predeploy: None });
+        origin.fallback = Some(service(&json).into());
+        origin.rollout = Some(Rollout::begin(spec.template, false, "", Wall(0)));
+        let canary = canary(&origin, &Registers::new(CellId(0))).unwrap();
+        let job = service(&predeploy_spec(&json, &spec, &[&"data".to_owned()]));
+        let found = [origin, canary, job].map(|service| {
+            format!("{} {}", service.spec.unwrap().template, service.api_spec.parse())
+        });
+        assert!(golden.eq(&found), "found:\n{}", found.join("\n"));
     }
 }

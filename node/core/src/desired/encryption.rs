@@ -13,7 +13,7 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use membership::id::NodeId;
-use serde_json::Value;
+use shoal_model::spec::objects::NetworkSpec;
 
 /// The 48-bit prefix of all tunnel addresses: a unique local range (RFC 4193) whose global id spells `shoal`.
 const RANGE: u128 = 0xfd73_686f_616c << 80;
@@ -35,9 +35,9 @@ pub fn address(node: NodeId) -> Ipv6Addr {
 const OPTION: &str = "encrypted";
 
 /// Returns the operator's explicit choice in a network spec, if there is one.
-pub(crate) fn requested(spec: &Value) -> Option<bool> {
-    let value = spec.get("Options")?.get(OPTION)?;
-    Some(!matches!(value.as_str(), Some("false" | "0" | "no")))
+pub(crate) fn requested(spec: &NetworkSpec) -> Option<bool> {
+    let value = spec.options.get(OPTION)?;
+    Some(!matches!(value.as_str(), "false" | "0" | "no"))
 }
 
 /// Whether an address is not publicly routable. This includes the shared address space of RFC 6598, which providers and
@@ -68,7 +68,7 @@ pub(crate) fn auto_enable(choice: Option<bool>, mut members: impl Iterator<Item 
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use serde_json::{Value, json};
 
     use super::*;
 
@@ -92,12 +92,13 @@ mod tests {
 
     #[test]
     fn empty_option_value_enables_encryption() {
-        let parse = |options: Value| requested(&json!({ "Options": options }));
+        let parse = |options: Value| requested(&NetworkSpec::from(&json!({ "Options": options })));
         assert_eq!(parse(json!({ "encrypted": "" })), Some(true));
         assert_eq!(parse(json!({ "encrypted": "true" })), Some(true));
         assert_eq!(parse(json!({ "encrypted": "false" })), Some(false));
         assert_eq!(parse(json!({})), None);
-        assert_eq!(requested(&json!({})), None);
+        assert_eq!(requested(&NetworkSpec::default()), None);
+        assert_eq!(parse(json!({ "encrypted": true })), Some(true), "stored by an older version");
     }
 
     #[test]

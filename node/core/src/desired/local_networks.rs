@@ -10,12 +10,10 @@ use std::sync::Arc;
 use membership::clock::Stamp;
 use membership::id::NetworkId;
 use membership::record::Record;
-use serde_json::Value;
+use shoal_model::spec::json::LazySpec;
+use shoal_model::spec::objects::NetworkSpec;
 
 use crate::desired::networks::NetworkBody;
-
-/// The built-in engine drivers that make a network engine-local.
-pub const DRIVERS: [&str; 3] = ["macvlan", "ipvlan", "bridge"];
 
 /// An engine-local network, decoded from its record.
 #[derive(Clone, Debug, PartialEq)]
@@ -24,13 +22,7 @@ pub(crate) struct LocalNetwork {
     pub created: Stamp,
     pub stamp: Stamp,
     pub name: String,
-    pub spec: Arc<Value>,
-}
-
-/// Whether a network spec describes an engine-local network.
-pub fn is_engine_local(spec: &Value) -> bool {
-    let driver = spec.get("Driver").and_then(Value::as_str).unwrap_or_default();
-    DRIVERS.contains(&driver)
+    pub spec: Arc<LazySpec<NetworkSpec>>,
 }
 
 impl LocalNetwork {
@@ -41,7 +33,7 @@ impl LocalNetwork {
             id: NetworkId(record.key.id),
             created,
             stamp: record.stamp,
-            name: spec.get("Name").and_then(Value::as_str).unwrap_or_default().to_owned(),
+            name: spec.fields().name.clone(),
             spec: Arc::new(spec),
         })
     }

@@ -15,11 +15,13 @@ use membership::registers::Registers;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use shoal_model::io::network::config::Subnet;
+use shoal_model::spec::json::LazySpec;
+use shoal_model::spec::objects::NetworkSpec;
 use shoal_model::subnet::BlockLayout;
 
 use crate::desired::address_pools::SubnetPools;
 use crate::desired::encryption;
-use crate::desired::local_networks::{LocalNetwork, is_engine_local};
+use crate::desired::local_networks::LocalNetwork;
 
 /// The built-in ingress network, to which services with ingress ports are attached. It exists implicitly, until a
 /// user-defined ingress network replaces it.
@@ -66,14 +68,12 @@ fn is_false(value: &bool) -> bool {
 
 impl NetworkBody {
     pub(crate) fn new(created: Stamp, spec: Value, subnet: Subnet, encrypted: bool) -> Self {
-        let (created_ms, created_counter, subnet) =
-            (created.ms, created.counter, subnet.to_string());
         Self {
             v: BODY_VERSION,
-            created_ms,
-            created_counter,
+            created_ms: created.ms,
+            created_counter: created.counter,
             spec,
-            subnet,
+            subnet: subnet.to_string(),
             encrypted,
             remarks: Vec::new(),
         }
@@ -90,9 +90,10 @@ impl NetworkBody {
     }
 
     /// Returns the creation stamp and spec if this is an engine-local network.
-    pub(crate) fn into_engine_local(self) -> Option<(Stamp, Value)> {
+    pub(crate) fn into_engine_local(self) -> Option<(Stamp, LazySpec<NetworkSpec>)> {
         let created = Stamp { ms: self.created_ms, counter: self.created_counter };
-        (self.subnet.is_empty() && is_engine_local(&self.spec)).then_some((created, self.spec))
+        let spec = LazySpec::<NetworkSpec>::from(self.spec);
+        (self.subnet.is_empty() && spec.fields().is_engine_local()).then_some((created, spec))
     }
 
     /// Returns the body of the built-in ingress network once it is widened, encrypted or moved. The body does not depend on the
@@ -108,7 +109,7 @@ pub(crate) struct Network {
     pub id: NetworkId,
     pub created: Stamp,
     pub stamp: Stamp,
-    pub spec: Arc<Value>,
+    pub spec: Arc<LazySpec<NetworkSpec>>,
     pub name: String,
     pub subnet: Subnet,
     pub layout: BlockLayout,
@@ -151,17 +152,17 @@ impl Network {
         subnet: Subnet,
         auto_encrypted: bool,
     ) -> Option<Self> {
-        let requested = encryption::requested(&spec);
-        let mtu = spec.get("Options").and_then(|options| options.get(MTU_OPTION));
+        let spec = LazySpec::<NetworkSpec>::from(spec);
+        let requested = encryption::requested(spec.fields());
         Some(Self {
             id,
             created,
             stamp,
-            name: spec.get("Name").and_then(Value::as_str).unwrap_or_default().to_owned(),
+            name: spec.fields().name.clone(),
             subnet,
-            layout: BlockLayout::of(subnet)?.attachable(spec["Attachable"] == true),
+            layout: BlockLayout::of(subnet)?.attachable(spec.fields().attachable),
             vni: 0,
-            mtu: mtu.and_then(Value::as_str).and_then(|text| text.parse().ok()),
+            mtu: spec.fields().options.get(MTU_OPTION).and_then(|text| text.parse().ok()),
             encrypted: requested.unwrap_or(auto_encrypted),
             encryption_disabled: requested == Some(false),
             spec: Arc::new(spec),
@@ -176,8 +177,8 @@ impl Network {
         Self::of(INGRESS, none, none, ingress_spec(), INGRESS_SUBNET, false)
     }
 
-    pub(crate) fn flag(&self, name: &str) -> bool {
-        self.spec.get(name).and_then(Value::as_bool).unwrap_or(false)
+    pub(crate) fn is_ingress(&self) -> bool {
+        self.spec.fields().ingress
     }
 
     fn order(&self) -> (Stamp, NetworkId) {
@@ -246,7 +247,7 @@ impl Networks {
     /// Resolves name and subnet conflicts, and assigns VNIs.
     fn resolve_conflicts(&mut self) {
         self.all.remove(&INGRESS);
-        if !self.all.values().any(|network| network.flag("Ingress")) {
+        if !self.all.values().any(|network| network.is_ingress()) {
             let network = self.stored_ingress.clone().or_else(Network::ingress);
             self.all.extend(network.map(|network| (INGRESS, network)));
         }
@@ -298,14 +299,14 @@ impl Networks {
 
     /// Returns the ingress network, which carries traffic to published ports.
     pub(crate) fn ingress(&self) -> Option<&Network> {
-        self.all.values().filter(|n| n.flag("Ingress")).min_by_key(|n| n.order())
+        self.all.values().filter(|n| n.is_ingress()).min_by_key(|n| n.order())
     }
 
     /// Returns the subnet of the built-in ingress network, and whether it is encrypted.
     pub(crate) fn builtin_ingress(&self) -> (Subnet, bool) {
         self.stored_ingress
             .as_ref()
-            .map_or((INGRESS_SUBNET, false), |ingress| (ingress.subnet, ingress.encrypted))
+            .map_or((INGRESS_SUBNET, false), |stored| (stored.subnet, stored.encrypted))
     }
 
     /// Returns the networks that overlap a subnet.

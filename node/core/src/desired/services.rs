@@ -29,8 +29,8 @@ use crate::desired::service_index::ServiceIndex;
 pub(crate) use crate::desired::service_records::{
     JobBody, ScaleBody, ServiceBody, without_secrets,
 };
-use crate::desired::volumes;
 use crate::desired::writer_terms::WriterTerm;
+use crate::desired::{edits, volumes};
 
 /// One service, ready to be planned.
 #[derive(Clone, Debug)]
@@ -194,7 +194,7 @@ impl Service {
             return self;
         }
         let mut template = self.task_template.json.parse();
-        let shared = volumes::apply_definitions(&mut template, registers);
+        let shared = edits::apply_definitions(&mut template, registers);
         self.task_template = Arc::new(TaskTemplate::of(&template));
         if let Ok(spec) = &mut self.spec {
             spec.local_volumes.retain(|name| !shared.contains(name));

@@ -3,13 +3,12 @@
 //! The definition gives the data's location: a server that the hosts mount, or a volume plugin. It is copied into each
 //! task's mount, so every engine creates the volume on first use.
 
-use std::collections::BTreeSet;
-
 use membership::record::{Digest, Key, Kind};
 use membership::registers::Registers;
 use serde::{Deserialize, Serialize};
-use serde_json::{Value, json};
+use serde_json::Value;
 use shoal_model::io::answers::VolumeInfo;
+use shoal_model::spec::json::name_of;
 
 /// The label that marks a volume as shared across the cluster.
 pub const SHARED: &str = "shoal.shared";
@@ -36,27 +35,10 @@ pub(crate) fn all(registers: &Registers) -> Vec<VolumeInfo> {
     let records = registers.live(Kind::Volume).filter_map(|(_, record)| record.body.as_deref());
     let specs = records.filter_map(|body| serde_json::from_slice::<SharedVolumeBody>(body).ok());
     let view = |spec: Value| {
-        let name = spec["Name"].as_str().unwrap_or_default().to_owned();
-        VolumeInfo { name, spec }
+        let name = name_of(&spec).unwrap_or_default().to_owned();
+        VolumeInfo { name, spec: spec.into() }
     };
     specs.map(|body| view(body.spec)).collect()
-}
-
-/// Adds the driver config and labels to mounts of shared volumes, and returns the names of those volumes.
-pub(crate) fn apply_definitions(task: &mut Value, registers: &Registers) -> BTreeSet<String> {
-    let mut shared = BTreeSet::new();
-    let mounts = task["ContainerSpec"]["Mounts"].as_array_mut().into_iter().flatten();
-    for mount in mounts.filter(|mount| mount["Type"] == "volume") {
-        let Some(name) = mount["Source"].as_str().map(str::to_owned) else { continue };
-        let Some(spec) = read(registers, &name) else { continue };
-        let text =
-            |key: &str| spec[key].as_str().filter(|text| !text.is_empty()).unwrap_or("local");
-        mount["VolumeOptions"]["DriverConfig"] =
-            json!({ "Name": text("Driver"), "Options": spec["DriverOpts"] });
-        mount["VolumeOptions"]["Labels"] = spec["Labels"].clone();
-        shared.insert(name);
-    }
-    shared
 }
 
 #[cfg(test)]
@@ -64,8 +46,10 @@ mod tests {
     use membership::clock::Clock;
     use membership::id::{CellId, NodeId};
     use membership::time::Wall;
+    use serde_json::json;
 
     use super::*;
+    use crate::desired::edits::apply_definitions;
 
     #[test]
     fn mount_receives_the_shared_volume_definition() {

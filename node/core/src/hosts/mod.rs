@@ -32,6 +32,7 @@ use shoal_model::io::{Effect, HostChange, MeasureRequest, Measured, Notice};
 use shoal_model::settings::HostPool;
 use shoal_model::slot::Phase;
 
+use crate::desired::edits;
 use crate::env::Env;
 use crate::peers::state::Peers;
 use crate::records::Records;
@@ -496,7 +497,7 @@ fn set_availability(
         .and_then(|body| serde_json::from_slice::<serde_json::Value>(body).ok())
         .filter(serde_json::Value::is_object)
         .unwrap_or_else(|| serde_json::json!({ "Role": "manager" }));
-    spec["Availability"] = to.into();
+    edits::set_availability(&mut spec, to);
     store.draft(env, peers, key.kind, key.id, serde_json::to_vec(&spec).ok(), now).ok().flatten()
 }
 

@@ -81,7 +81,7 @@ impl Networking {
     fn config_for_network(&self, env: &Env, id: NetworkId) -> Option<Network> {
         let network = env.view.networks().get(id)?;
         let engine = self.engine_network(&env.view, id)?;
-        let is_ingress = network.flag("Ingress");
+        let is_ingress = network.is_ingress();
         let on = if is_ingress { None } else { env.view.attached().by_network.get(&id) };
         let services = on.into_iter().flatten().filter_map(|service| {
             let service = env.view.services().get(*service)?;
@@ -101,7 +101,12 @@ impl Networking {
             peers: config_for_peers(env, id),
             services: services.collect(),
             endpoints: config_for_endpoints(env, id),
-            domain: network.spec["Labels"][DOMAIN_LABEL].as_str().map(str::to_ascii_lowercase),
+            domain: network
+                .spec
+                .fields()
+                .labels
+                .get(DOMAIN_LABEL)
+                .map(|name| name.to_ascii_lowercase()),
         })
     }
 }
@@ -130,7 +135,7 @@ fn config_for_service(env: &Env, id: NetworkId, service: &Service) -> Option<Att
     let spec = service.active()?;
     let attachment = spec.networks.iter().find(|attachment| attachment.network == id)?;
     let is_internal =
-        |id| env.view.networks().get(id).is_some_and(|network| network.flag("Internal"));
+        |id| env.view.networks().get(id).is_some_and(|network| network.spec.fields().internal);
     let is_external = spec.networks.iter().any(|other| !is_internal(other.network));
     let owner =
         env.view.networks().name_of(id).and_then(|name| env.view.access().namespaces.owner(name));

@@ -391,9 +391,9 @@ impl Networking {
             subnet: network.subnet,
             gateway: network.layout.gateway(first.index)?,
             standalone_range: network.layout.engine_range(first.index)?,
-            internal: network.flag("Internal"),
-            attachable: network.flag("Attachable"),
-            ingress: network.flag("Ingress"),
+            internal: network.spec.fields().internal,
+            attachable: network.spec.fields().attachable,
+            ingress: network.is_ingress(),
             encrypted: network.encrypted,
             mtu: network.mtu,
         })

@@ -3,22 +3,23 @@
 use membership::id::NodeId;
 use membership::record::{Key, Kind};
 use membership::time::{Now, Wall};
-use serde_json::{Value, json};
+use serde_json::Value;
 use shoal_model::io::answers::Availability;
 
+use crate::desired::edits;
 use crate::node::Node;
 use crate::view::drain_turns::{DRAIN_LABEL, DrainTurn, WINDOW_LABEL};
 use crate::what_if::{PlanChange, snapshot};
 
 impl Node {
     pub(super) fn advance_drain_turn(&mut self, now: Now) {
-        let (view, me) = (&self.env.view, self.env.me);
+        let view = &self.env.view;
+        let me = self.env.me;
         let Some(settings) = view.members().get(me).map(|member| &member.settings) else { return };
-        let Some(turn) =
-            DrainTurn::of(settings).filter(|_| !self.store.busy() && !self.peers.in_initial_sync())
-        else {
+        if self.store.busy() || self.peers.in_initial_sync() {
             return;
-        };
+        }
+        let Some(turn) = DrainTurn::of(settings) else { return };
         let (turn, availability) = match (turn, settings.availability) {
             (DrainTurn::Begun, Availability::Drain) if view.must_yield_turn(me) => {
                 (Some(DrainTurn::Queued), Availability::Active)
@@ -39,12 +40,12 @@ impl Node {
             .get(&key)
             .and_then(|record| serde_json::from_slice::<Value>(record.body.as_deref()?).ok());
         let Some(mut spec) = stored else { return };
-        let Some(labels) = spec.get_mut("Labels").and_then(Value::as_object_mut) else { return };
+        let Some(labels) = edits::labels_mut(&mut spec) else { return };
         match turn {
             Some(turn) => _ = labels.insert(DRAIN_LABEL.to_owned(), turn.name().into()),
             None => labels.retain(|name, _| name != DRAIN_LABEL && name != WINDOW_LABEL),
         }
-        spec["Availability"] = json!(availability);
+        edits::set_availability(&mut spec, availability);
         self.store.write_own_bytes(
             &mut self.env,
             &self.peers,

@@ -6,10 +6,11 @@ use std::sync::Arc;
 
 use membership::id::{NetworkId, NodeId, ServiceId, TaskId};
 use membership::time::Wall;
-use serde_json::Value;
 use shoal_model::io::network::config::Subnet;
+use shoal_model::spec::json::LazySpec;
+use shoal_model::spec::objects::NetworkSpec;
 
-use crate::desired::local_networks::{LocalNetwork, is_engine_local};
+use crate::desired::local_networks::LocalNetwork;
 use crate::desired::networks::Network;
 use crate::network::build::endpoints_of;
 use crate::network::kernel::wireguard::OverlayTransport;
@@ -24,7 +25,7 @@ pub struct NetworkInfo {
     pub updated: Wall,
     pub name: String,
     /// The spec that the client sent at creation.
-    pub spec: Arc<Value>,
+    pub spec: Arc<LazySpec<NetworkSpec>>,
     pub subnet: Subnet,
     /// The VXLAN network identifier.
     pub vni: u32,
@@ -67,7 +68,7 @@ fn engine_local_view(local: &LocalNetwork) -> NetworkInfo {
 impl NetworkInfo {
     /// Whether each engine creates the network itself, in which case it has no cluster subnet.
     pub fn is_engine_local(&self) -> bool {
-        is_engine_local(&self.spec)
+        self.spec.fields().is_engine_local()
     }
 }
 
@@ -86,7 +87,7 @@ impl Node {
         let by_id = by_id.filter(|network| network.id.to_string() == reference);
         let is_ambiguous = networks.engine_local().values().any(|local| local.name == reference);
         let network = by_id.or_else(|| networks.named(reference))?;
-        (!is_ambiguous && !network.flag("Ingress")).then_some(network.id)
+        (!is_ambiguous && !network.is_ingress()).then_some(network.id)
     }
 
     /// Describes how stack networks deviate from their specs. `docker stack deploy` does not print network warnings.
@@ -103,7 +104,7 @@ impl Node {
         // addresses, because clients such as Traefik would pick an arbitrary one of a task's addresses.
         let is_shown = |service: &&ServiceId| {
             let spec = self.env.view.services().get(**service).and_then(|service| service.active());
-            !network.flag("Ingress") || spec.is_some_and(|spec| !spec.ingress_ports.is_empty())
+            !network.is_ingress() || spec.is_some_and(|spec| !spec.ingress_ports.is_empty())
         };
         let on = self
             .env

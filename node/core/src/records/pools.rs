@@ -12,6 +12,7 @@ use membership::time::Wall;
 use membership::wire;
 use shoal_model::io::Effect;
 use shoal_model::io::command::{CommandError, CommandErrorKind, refused};
+use shoal_model::spec::json::name_of;
 
 use crate::desired::assets::AssetBody;
 use crate::env::Env;
@@ -104,7 +105,7 @@ fn convert(record: &Record, pool: &str, cipher: Option<&dyn PoolCipher>) -> Opti
     // A secret from a driver has no content.
     if !body.data.is_empty() {
         let spec: serde_json::Value = serde_json::from_str(&body.spec).ok()?;
-        body.data = cipher.reencrypt(pool, spec["Name"].as_str()?, &body.data)?;
+        body.data = cipher.reencrypt(pool, name_of(&spec)?, &body.data)?;
     }
     Some(Record { body: Some(wire::encode(&body).ok()?), ..record.clone() })
 }

@@ -29,9 +29,9 @@ impl Assets {
                 gid: reference.gid,
                 mode: reference.mode,
                 content: asset.content.clone(),
-                driver: SecretDriver::of(asset.kind, &asset.spec),
+                driver: SecretDriver::of(asset.kind, asset.spec.fields()),
                 templated: asset.is_templated(),
-                keys: KeyFormat::of(&asset.spec).unwrap_or_default(),
+                keys: KeyFormat::of(asset.spec.fields()).unwrap_or_default(),
                 signal: asset.signal.clone(),
             })
         };

@@ -6,7 +6,6 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use membership::id::TaskId;
 use placement::generic::{Amounts, Stock, pairs};
-use serde_json::Value;
 
 use crate::tasks::Tasks;
 use crate::tasks::own_slot::{OwnSlot, TaskRun};
@@ -92,18 +91,13 @@ impl Tasks {
 
 /// Passes the allocation to the task in the environment, as Swarm does and NVIDIA's runtime expects:
 /// `DOCKER_RESOURCE_GPU=GPU-a,GPU-b`.
-pub(super) fn add_to_env(template: &mut Value, resources: &str) {
+pub(super) fn add_to_env(env: &mut Vec<String>, resources: &str) {
     let mut kinds: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
     for (kind, value) in pairs(resources) {
         kinds.entry(kind).or_default().push(value);
     }
-    let Some(container) = template.get_mut("ContainerSpec").and_then(Value::as_object_mut) else {
-        return;
-    };
     for (kind, values) in kinds {
-        let mut env = container.get("Env").and_then(Value::as_array).cloned().unwrap_or_default();
-        env.push(format!("DOCKER_RESOURCE_{}={}", kind.to_uppercase(), values.join(",")).into());
-        container.insert("Env".to_owned(), env.into());
+        env.push(format!("DOCKER_RESOURCE_{}={}", kind.to_uppercase(), values.join(",")));
     }
 }
 

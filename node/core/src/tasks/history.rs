@@ -13,6 +13,7 @@ use membership::time::{Millis, Wall};
 use serde_json::Value;
 use shoal_model::slot::{Slot, TaskState, TaskStatus};
 use shoal_model::spec::ServiceSpec;
+use shoal_model::spec::objects::ClusterSpec;
 
 use crate::env::Env;
 use crate::tasks::Tasks;
@@ -27,7 +28,7 @@ const CRASH_LOOP_WINDOW: Millis = Millis::from_secs(600);
 fn limit(registers: &Registers) -> Option<usize> {
     let body = registers.get(&Key { kind: Kind::Cluster, id: 0 })?.body.as_deref()?;
     let spec: Value = serde_json::from_slice(body).ok()?;
-    let configured = spec["Orchestration"]["TaskHistoryRetentionLimit"].as_i64()?;
+    let configured = ClusterSpec::from(&spec).orchestration.task_history_retention_limit?;
     Some(usize::try_from(configured).unwrap_or(usize::MAX))
 }
 

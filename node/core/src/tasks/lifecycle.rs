@@ -1,7 +1,6 @@
 //! Adds a task's lifecycle to its start request. The runtime resolves the variables that come from secrets and configs.
 
 use membership::id::TaskId;
-use serde_json::Value;
 use shoal_model::spec::lifecycle::{self, Action, Source, TaskField, Variable};
 use shoal_model::spec::schema::{StringMap, TaskTemplate};
 
@@ -50,14 +49,4 @@ pub(super) fn task_variables(
         }
     }
     assignments
-}
-
-pub(super) fn add_variables(template: &mut Value, variables: Vec<String>) {
-    if !variables.is_empty()
-        && let Some(container) = template.get_mut("ContainerSpec").and_then(Value::as_object_mut)
-    {
-        let mut env = container.get("Env").and_then(Value::as_array).cloned().unwrap_or_default();
-        env.extend(variables.into_iter().map(Value::from));
-        container.insert("Env".to_owned(), env.into());
-    }
 }

@@ -6,7 +6,7 @@
 
 use serde_json::{Value, json};
 use shoal_model::slot::SlotId;
-use shoal_model::spec::schema::SubmittedSpec;
+use shoal_model::spec::schema::{ContainerSpec, Mount, SubmittedSpec};
 use shoal_model::spec::template::{TemplateError, expand};
 
 use crate::desired::services::Service;
@@ -38,76 +38,68 @@ pub(crate) fn template_context(
     })
 }
 
-/// Validates the templates in a service spec in Docker's API format.
+/// Validates the templates in a service spec.
 ///
 /// # Errors
 /// Names the invalid field and the problem.
-pub fn check_templates(spec: &Value) -> Result<(), TemplateError> {
-    let fields = SubmittedSpec::of(spec);
+pub(crate) fn check_templates(spec: &SubmittedSpec) -> Result<(), TemplateError> {
     let context = json!({
-        "Service": { "ID": "service", "Name": fields.name, "Labels": fields.labels },
+        "Service": { "ID": "service", "Name": spec.name, "Labels": spec.labels },
         "Node": {
             "ID": "node", "Hostname": "host",
             "Platform": { "OS": "linux", "Architecture": "x86_64" },
         },
         "Task": { "ID": "task", "Name": "task", "Slot": "1", "Index": "0" },
     });
-    expand_template(&mut spec["TaskTemplate"].clone(), &context)
+    expand_container(&mut spec.container().clone(), &context)
 }
 
-/// Expands the templates in a `TaskTemplate`.
+/// Expands the templates in a container spec.
 ///
 /// # Errors
 /// Names the invalid field and the problem.
-pub(crate) fn expand_template(template: &mut Value, context: &Value) -> Result<(), TemplateError> {
-    let Some(container) = template.get_mut("ContainerSpec").and_then(Value::as_object_mut) else {
-        return Ok(());
-    };
-    if let Some(hostname) = container.get_mut("Hostname") {
-        expand_field("ContainerSpec.Hostname", hostname, context)?;
+pub(crate) fn expand_container(
+    container: &mut ContainerSpec,
+    context: &Value,
+) -> Result<(), TemplateError> {
+    expand_field("ContainerSpec.Hostname", &mut container.hostname, context)?;
+    for (index, entry) in container.env.iter_mut().enumerate() {
+        expand_env_entry(&format!("ContainerSpec.Env[{index}]"), entry, context)?;
     }
-    for (n, env) in list(container.get_mut("Env")).enumerate() {
-        expand_env_entry(&format!("ContainerSpec.Env[{n}]"), env, context)?;
-    }
-    for (n, mount) in list(container.get_mut("Mounts")).enumerate() {
-        expand_mount(&format!("ContainerSpec.Mounts[{n}]"), mount, context)?;
+    for (index, mount) in container.mounts.iter_mut().enumerate() {
+        expand_mount(&format!("ContainerSpec.Mounts[{index}]"), mount, context)?;
     }
     Ok(())
 }
 
-fn list(value: Option<&mut Value>) -> impl Iterator<Item = &mut Value> {
-    value.and_then(Value::as_array_mut).into_iter().flatten()
-}
-
-fn expand_mount(field: &str, mount: &mut Value, context: &Value) -> Result<(), TemplateError> {
-    for name in ["Source", "Target"] {
-        if let Some(text) = mount.get_mut(name) {
-            expand_field(&format!("{field}.{name}"), text, context)?;
-        }
+fn expand_mount(field: &str, mount: &mut Mount, context: &Value) -> Result<(), TemplateError> {
+    expand_field(&format!("{field}.Source"), &mut mount.source, context)?;
+    expand_field(&format!("{field}.Target"), &mut mount.target, context)?;
+    for (name, value) in &mut mount.volume_options.labels {
+        expand_field(&format!("{field}.VolumeOptions.Labels.{name}"), value, context)?;
     }
-    for path in ["/VolumeOptions/Labels", "/VolumeOptions/DriverConfig/Options"] {
-        let values = mount.pointer_mut(path).and_then(Value::as_object_mut);
-        for (name, value) in values.into_iter().flatten() {
-            expand_field(&format!("{field}{}.{name}", path.replace('/', ".")), value, context)?;
-        }
+    for (name, value) in &mut mount.volume_options.driver_config.options {
+        expand_field(
+            &format!("{field}.VolumeOptions.DriverConfig.Options.{name}"),
+            value,
+            context,
+        )?;
     }
     Ok(())
 }
 
 /// Expands an environment entry. Swarm expands only the value, so braces in the name need not form a valid template.
-fn expand_env_entry(field: &str, entry: &mut Value, context: &Value) -> Result<(), TemplateError> {
+fn expand_env_entry(field: &str, entry: &mut String, context: &Value) -> Result<(), TemplateError> {
     let Err(error) = expand_field(field, entry, context) else { return Ok(()) };
-    if let Some((name, value)) = entry.as_str().and_then(|text| text.split_once('=')) {
+    if let Some((name, value)) = entry.split_once('=') {
         let value = expand(value, context).map_err(|_| error)?;
-        *entry = json!(format!("{name}={value}"));
+        *entry = format!("{name}={value}");
     }
     Ok(())
 }
 
-fn expand_field(field: &str, value: &mut Value, context: &Value) -> Result<(), TemplateError> {
-    let Some(text) = value.as_str() else { return Ok(()) };
-    let filled = expand(text, context).map_err(|e| TemplateError(format!("{field}: {e}")))?;
-    *value = Value::String(filled);
+fn expand_field(field: &str, text: &mut String, context: &Value) -> Result<(), TemplateError> {
+    *text = expand(text, context).map_err(|error| TemplateError(format!("{field}: {error}")))?;
     Ok(())
 }
 
@@ -122,9 +114,13 @@ mod tests {
         })
     }
 
+    fn container(json: Value) -> ContainerSpec {
+        SubmittedSpec::of(&spec(json)).container().clone()
+    }
+
     #[test]
     fn the_fields_that_swarm_expands_are_expanded() {
-        let mut template = json!({"ContainerSpec": {
+        let mut container = container(json!({
             "Hostname": "{{.Task.Slot}}",
             "Env": ["A={{.Task.Slot}}", "B=plain"],
             "Dir": "{{.Task.Slot}}",
@@ -135,40 +131,40 @@ mod tests {
                     "DriverConfig": {"Name": "local", "Options": {"o": "x{{.Task.Slot}}"}},
                 },
             }],
-        }});
-        expand_template(&mut template, &json!({"Task": {"Slot": "7"}})).unwrap();
-        let container = &template["ContainerSpec"];
-        assert_eq!(container["Hostname"], "7");
-        assert_eq!(container["Env"], json!(["A=7", "B=plain"]));
-        assert_eq!(container["Dir"], "{{.Task.Slot}}", "Swarm does not expand this field");
-        let mount = &container["Mounts"][0];
-        assert_eq!((&mount["Source"], &mount["Target"]), (&json!("v7"), &json!("/7")));
-        assert_eq!(mount["VolumeOptions"]["Labels"]["l"], "7");
-        assert_eq!(mount["VolumeOptions"]["DriverConfig"]["Options"]["o"], "x7");
+        }));
+        expand_container(&mut container, &json!({"Task": {"Slot": "7"}})).unwrap();
+        assert_eq!(container.hostname, "7");
+        assert_eq!(container.env, ["A=7", "B=plain"]);
+        assert_eq!(container.dir, "{{.Task.Slot}}", "Swarm does not expand this field");
+        let mount = &container.mounts[0];
+        assert_eq!([&mount.source, &mount.target], ["v7", "/7"]);
+        assert_eq!(mount.volume_options.labels["l"], "7");
+        assert_eq!(mount.volume_options.driver_config.options["o"], "x7");
     }
 
     #[test]
     fn a_bad_template_is_refused_with_its_field() {
+        let check = |spec: &Value| check_templates(&spec.into());
         for (container, field) in [
             (json!({"Hostname": "{{.Task.Slto}}"}), "ContainerSpec.Hostname"),
             (json!({"Env": ["A=1", "B={{.Service.Labels.none}}"]}), "ContainerSpec.Env[1]"),
             (json!({"Mounts": [{"Source": "{{x"}]}), "ContainerSpec.Mounts[0].Source"),
         ] {
-            let error = check_templates(&spec(container)).unwrap_err().to_string();
+            let error = check(&spec(container)).unwrap_err().to_string();
             assert!(error.starts_with(field), "{error}");
         }
-        assert_eq!(check_templates(&spec(json!({"Env": ["A={{.Service.Labels.tier}}"]}))), Ok(()));
+        assert_eq!(check(&spec(json!({"Env": ["A={{.Service.Labels.tier}}"]}))), Ok(()));
         for odd in [json!(null), json!([]), json!({"TaskTemplate": 1}), spec(json!({"Env": [1]}))] {
-            assert_eq!(check_templates(&odd), Ok(()));
+            assert_eq!(check(&odd), Ok(()));
         }
     }
 
     #[test]
     fn braces_in_the_name_of_a_variable_are_kept() {
-        let with = |env: Value| json!({ "ContainerSpec": { "Env": env } });
+        let with = |env: Value| container(json!({ "Env": env }));
         let mut template = with(json!(["{{ left }}", "{{ a }}={{.N}}", "B{{.N}}=1"]));
-        expand_template(&mut template, &json!({ "N": "2" })).unwrap();
+        expand_container(&mut template, &json!({ "N": "2" })).unwrap();
         assert_eq!(template, with(json!(["{{ left }}", "{{ a }}=2", "B2=1"])));
-        assert!(expand_template(&mut with(json!(["A={{ left }}"])), &json!({})).is_err());
+        assert!(expand_container(&mut with(json!(["A={{ left }}"])), &json!({})).is_err());
     }
 }

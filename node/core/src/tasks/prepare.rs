@@ -16,9 +16,10 @@ impl Tasks {
     /// Asks the runtime to pull the image of a slot's replacement attempt.
     pub(crate) fn prepare(&mut self, slot_id: SlotId, service: &Service, now: Now) {
         let Some(next) = self.slots.get(&slot_id).and_then(|own| own.next.as_ref()) else { return };
-        let (task, template_json) = (next.id(), next.task_spec.task_template.json.parse().into());
+        let task = next.id();
+        let task_template = next.task_spec.task_template.clone();
         let registry_auth = service.body.registry_auth.clone();
-        let action = RuntimeAction::Prepare { task, template_json, registry_auth };
+        let action = RuntimeAction::Prepare { task, task_template, registry_auth };
         let id = self.send_action(PendingAction::Prepare(slot_id, task), action);
         if let Some(run) = self.run_mut(slot_id, task) {
             run.stage = Stage::Preparing(id);

@@ -9,7 +9,7 @@ use membership::id::TaskId;
 use membership::time::{Millis, Now};
 use shoal_model::io::runtime::RuntimeAction;
 use shoal_model::slot::{SlotId, TemplateId};
-use shoal_model::spec::schema::TaskTemplate;
+use shoal_model::spec::schema::{SubmittedSpec, TaskTemplate};
 use shoal_model::spec::{ServiceSpec, template_id};
 
 use crate::desired::services::Service;
@@ -31,15 +31,14 @@ type StartedTemplate = (TemplateId, Arc<TaskTemplate>);
 /// The fallback's template, and the previous one, which differs after two updates that both paused. The running tasks of a job
 /// always have the current one.
 fn earlier_templates(service: &Service) -> impl Iterator<Item = StartedTemplate> {
-    let fallback = service.fallback.iter().filter_map(|fallback| {
-        Some((fallback.active()?.template, Arc::clone(&fallback.task_template)))
-    });
-    let previous =
-        service.body.previous.iter().filter(|_| service.job.is_none()).map(|spec| spec.parse());
-    fallback.chain(
-        previous
-            .map(|spec| (template_id(&spec), Arc::new(TaskTemplate::of(&spec["TaskTemplate"])))),
-    )
+    let fallback = service
+        .fallback
+        .iter()
+        .filter_map(|old| Some((old.active()?.template, Arc::clone(&old.task_template))));
+    let previous = if service.job.is_none() { service.body.previous.as_ref() } else { None };
+    let previous = previous.map(|text| text.parse());
+    fallback
+        .chain(previous.map(|json| (template_id(&json), SubmittedSpec::of(&json).task_template)))
 }
 
 impl Tasks {

@@ -8,7 +8,6 @@ use std::sync::Arc;
 use membership::id::{ClusterId, NetworkId, NodeId, TaskId};
 use membership::time::Wall;
 use placement::generic::Amounts;
-use serde_json::Value;
 use shoal_model::access::policy::drop_raw_sockets;
 use shoal_model::io::runtime::{StartTask, label};
 use shoal_model::slot::{Epoch, PortStatus, SlotId, TemplateId};
@@ -64,7 +63,7 @@ impl TaskSpec {
 
 /// An expanded task template, with the context for templates in the contents of its files.
 pub(crate) struct ExpandedTemplate {
-    pub template: Value,
+    pub template: TaskTemplate,
     pub name: String,
     pub files: TaskFiles,
     /// See [`lifecycle::task_variables`].
@@ -87,16 +86,15 @@ pub(crate) fn expanded_template(
     let words =
         placeholders::template_context(local_node, service, slot_id, &task.to_string(), &name);
     let composition = stored.composition().unwrap_or_default();
-    let mut template = stored.json.parse();
-    placeholders::expand_template(&mut template, &words)?;
-    let env = template.pointer("/ContainerSpec/Env").and_then(Value::as_array);
-    let env = env.into_iter().flatten().filter_map(Value::as_str).map(str::to_owned).collect();
-    let endpoint = service.api_spec.parse()["EndpointSpec"].clone();
+    let mut template = stored.clone();
+    if let Some(container) = &mut template.container_spec {
+        placeholders::expand_container(container, &words)?;
+    }
+    let env = template.container().env.clone();
+    let endpoint = service.submitted.endpoint_spec.clone();
     let value = |field| match field {
         TaskField::Id => task.to_string(),
-        TaskField::Hostname => {
-            template["ContainerSpec"]["Hostname"].as_str().unwrap_or_default().to_owned()
-        }
+        TaskField::Hostname => template.container().hostname.clone(),
         TaskField::Address => address.map_or(local_node.address, IpAddr::V4).to_string(),
         TaskField::Index => slot_id.slot.index().to_string(),
         TaskField::Slot => slot_id.slot.to_string(),
@@ -109,7 +107,7 @@ pub(crate) fn expanded_template(
         TaskField::Address if address.is_none() => String::new(),
         _ => value(field),
     });
-    let composition = composition.map(|it| it.resolved(value));
+    let composition = composition.map(|composition| composition.resolved(value));
     let files = TaskFiles { context: words, env, endpoint, composition, ..files };
     Ok(ExpandedTemplate { template, name, files, variables })
 }
@@ -141,16 +139,21 @@ pub(crate) fn start_task(
         &task_spec.task_template,
         files,
     )?;
-    generic::add_to_env(&mut template, &resources);
-    lifecycle::add_variables(&mut template, variables);
-    // A plain process has no capabilities to drop.
-    if let Some(namespace) =
-        service.namespace.as_ref().filter(|namespace| namespace.constraint().is_some())
-    {
-        let others =
-            files.composition.iter_mut().flat_map(|composition| composition.others.values_mut());
-        others.for_each(|other| drop_raw_sockets(namespace, &mut other.template));
-        drop_raw_sockets(namespace, &mut template);
+    if let Some(container) = &mut template.container_spec {
+        generic::add_to_env(&mut container.env, &resources);
+        container.env.extend(variables);
+    }
+    let restrict = |mut template: TaskTemplate| {
+        // A plain process has no capabilities to drop.
+        if let Some(namespace) = &service.namespace
+            && namespace.constraint().is_some()
+        {
+            drop_raw_sockets(namespace, &mut template);
+        }
+        Arc::new(template)
+    };
+    for (name, other) in files.composition.iter().flat_map(|composition| &composition.others) {
+        files.other_templates.insert(name.clone(), restrict(TaskTemplate::of(&other.template)));
     }
     let mut labels =
         labels(local_node, service, slot_id, epoch, task, created, task_spec, &name, &networking);
@@ -170,7 +173,7 @@ pub(crate) fn start_task(
         priority: service.priority(),
         created,
         name,
-        template_json: Arc::new(template),
+        task_template: restrict(template),
         registry_auth: service.body.registry_auth.clone(),
         ports: task_spec.ports.clone(),
         files: Arc::new(files),

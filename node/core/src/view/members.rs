@@ -18,6 +18,7 @@ use membership::time::{Instant, Millis, Now, Wall};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use shoal_model::io::answers::Availability;
+use shoal_model::spec::objects::NodeSpec;
 
 use crate::desired::trust::Trust;
 use crate::view::member_state::member_state;
@@ -73,28 +74,23 @@ impl NodeSettings {
     /// # Errors
     /// Returns Docker's error message for an invalid field.
     pub(crate) fn parse(spec: &Value, stamp: Stamp) -> Result<Self, String> {
-        let text = |key: &str| spec.get(key).and_then(Value::as_str).unwrap_or_default();
-        let availability = match text("Availability") {
+        let spec = NodeSpec::from(spec);
+        let availability = match spec.availability.as_str() {
             "" | "active" => Availability::Active,
             "pause" => Availability::Pause,
             "drain" => Availability::Drain,
             other => return Err(format!("invalid Availability: \"{other}\"")),
         };
-        let role = match text("Role") {
+        let role = match spec.role.as_str() {
             "" | "manager" => "manager",
             "worker" => "worker",
             other => return Err(format!("invalid Role: \"{other}\"")),
         };
-        let labels = spec.get("Labels").and_then(Value::as_object);
         Ok(Self {
-            name: Some(text("Name").to_owned()).filter(|n| !n.is_empty()),
+            name: Some(spec.name).filter(|name| !name.is_empty()),
             role: role.to_owned(),
             availability,
-            labels: labels
-                .into_iter()
-                .flatten()
-                .filter_map(|(k, v)| Some((k.clone(), v.as_str()?.to_owned())))
-                .collect(),
+            labels: spec.labels,
             stamp,
         })
     }

@@ -51,7 +51,7 @@ impl View {
         if taken.len() < blocks as usize || without == 0 {
             return None;
         }
-        let (effect, remedy) = if network.flag("Ingress") {
+        let (effect, remedy) = if network.is_ingress() {
             (
                 "serve published ports or HTTP routes",
                 "Remove all published ports and routes, create a larger one with `docker network create -d overlay --ingress --subnet RANGE ingress`, and add them again",

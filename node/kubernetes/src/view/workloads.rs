@@ -192,7 +192,7 @@ pub(super) fn job(workload: &Workload, now: Wall) -> Option<Value> {
 }
 
 fn completions(workload: &Workload) -> u64 {
-    workload.service.info.spec["Mode"]["ReplicatedJob"]["TotalCompletions"].as_u64().unwrap_or(0)
+    workload.service.info.spec.fields().mode.count().unwrap_or(0)
 }
 
 fn job_status(workload: &Workload, now: Wall) -> Value {

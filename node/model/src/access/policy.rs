@@ -15,7 +15,7 @@ use super::routing;
 use crate::spec::composition::Composition;
 use crate::spec::document::{Definition, EndpointPort};
 use crate::spec::files::{AssetKind, SecretDriver};
-use crate::spec::reader::is_empty;
+use crate::spec::objects::{AssetSpec, NetworkSpec};
 use crate::spec::schema::{
     ContainerSpec, Driver, Mount, STACK_LABEL, StringMap, SubmittedSpec, TaskTemplate,
 };
@@ -56,7 +56,7 @@ pub fn refusal(namespace: &Namespace, object: &str, violations: &[Violation]) ->
     if violations.len() > MAX_LISTED {
         text += &format!("; and {} more", violations.len() - MAX_LISTED);
     }
-    if violations.iter().any(|it| matches!(it.remedy, Remedy::Allow(_))) {
+    if violations.iter().any(|violation| matches!(violation.remedy, Remedy::Allow(_))) {
         let name = &namespace.name;
         text += &format!(". An admin adds allowances with `shoal namespace update {name}`");
     }
@@ -85,7 +85,8 @@ impl<'a> Checker<'a> {
     pub fn service(mut self, json: &Value, names: &impl Names) -> Vec<Violation> {
         self.fields(fields::SERVICE, json);
         let spec = SubmittedSpec::of(json);
-        let (task, container) = (&*spec.task_template, spec.container());
+        let task = &spec.task_template;
+        let container = spec.container();
         if spec.name.contains('.') {
             self.refuse("the name", "remove the dots, or it could shadow a DNS name");
         }
@@ -97,24 +98,26 @@ impl<'a> Checker<'a> {
         self.container(container);
         self.log_driver(&task.log_driver);
         container.mounts.iter().for_each(|mount| self.mount(mount));
-        task.composition().unwrap_or_default().iter().for_each(|it| self.composition(it));
+        task.composition()
+            .unwrap_or_default()
+            .iter()
+            .for_each(|composition| self.composition(composition));
         for file in task.files().unwrap_or_default() {
-            let (kind, name) = (file.kind, names.asset(file.kind, file.id));
-            let needed = match kind {
+            let needed = match file.kind {
                 AssetKind::Secret => AllowanceKind::Secret,
                 AssetKind::Config => AllowanceKind::Config,
             };
-            name.iter().for_each(|name| self.use_object(kind.name(), needed, name));
+            if let Some(name) = names.asset(file.kind, file.id) {
+                self.use_object(file.kind.name(), needed, name);
+            }
         }
-        for attachment in spec.networks.iter().chain(&task.networks) {
+        for attachment in spec.all_networks() {
             self.attachment(&attachment.target, &spec, names);
         }
-        for port in json["EndpointSpec"]["Ports"].as_array().into_iter().flatten() {
-            match port["PublishedPort"].as_u64().filter(|port| *port != 0) {
-                Some(port) => {
-                    self.need(format!("port {port}"), AllowanceKind::Ports, &port.to_string())
-                }
-                None => self.refuse("a port without a published number", "choose an allowed one"),
+        for port in &spec.endpoint_spec.ports {
+            match port.published_port {
+                ..=0 => self.refuse("a port without a published number", "choose an allowed one"),
+                port => self.need(format!("port {port}"), AllowanceKind::Ports, &port.to_string()),
             }
         }
         self.violations
@@ -137,7 +140,7 @@ impl<'a> Checker<'a> {
             }
             Definition::Routes(routes) => {
                 routing::check(&mut self, &routes.labels);
-                routes.targets.values().for_each(|it| self.document(&it.endpoint));
+                routes.targets.values().for_each(|target| self.document(&target.endpoint));
                 for (host, document) in &routes.certificates {
                     let name = host.replacen('*', "any", 1);
                     self.need(format!("a certificate for {host}"), AllowanceKind::Domain, &name);
@@ -168,30 +171,32 @@ impl<'a> Checker<'a> {
     /// Checks a secret or a config.
     pub fn asset(mut self, kind: AssetKind, spec: &Value) -> Vec<Violation> {
         self.fields(fields::ASSET, spec);
-        self.stack_label(spec["Labels"][STACK_LABEL].as_str());
-        if let Some(SecretDriver { plugin, .. }) = SecretDriver::of(kind, spec) {
+        let spec = AssetSpec::from(spec);
+        self.stack_label(spec.labels.get(STACK_LABEL).map(String::as_str));
+        if let Some(SecretDriver { plugin, .. }) = SecretDriver::of(kind, &spec) {
             self.need("a secret driver", AllowanceKind::SecretDriver, &plugin);
         }
         self.violations
     }
 
     pub fn network(mut self, spec: &Value) -> Vec<Violation> {
-        self.fields(fields::NETWORK, spec);
-        self.stack_label(spec["Labels"][STACK_LABEL].as_str());
-        if spec["Ingress"] == true {
+        self.fields(NetworkSpec::FIELDS, spec);
+        let spec = NetworkSpec::from(spec);
+        self.stack_label(spec.labels.get(STACK_LABEL).map(String::as_str));
+        if spec.ingress {
             self.refuse("an ingress network", "it serves all namespaces");
         }
-        if spec["Name"].as_str().is_some_and(|name| name.contains('.')) {
+        if spec.name.contains('.') {
             self.refuse("the name", "remove the dots, or it could shadow a DNS name");
         }
-        let is_other = |value: &Value, default: &str| !is_empty(value) && value != default;
-        let mut options = spec["Options"].as_object().into_iter().flatten();
-        let mut ipam = spec["IPAM"].as_object().into_iter().flatten();
+        let has_ipam = !matches!(spec.ipam.driver.as_str(), "" | "default")
+            || !spec.ipam.config.is_empty()
+            || spec.ipam.options.values().any(|value| !value.is_empty());
         let settings = [
-            ("a driver other than overlay", is_other(&spec["Driver"], "overlay")),
-            ("an option other than encrypted", options.any(|(name, _)| name != "encrypted")),
-            ("a subnet or IPAM setting", ipam.any(|(_, value)| is_other(value, "default"))),
-            ("a config network", !is_empty(&spec["ConfigOnly"]) || !is_empty(&spec["ConfigFrom"])),
+            ("a driver other than overlay", !matches!(spec.driver.as_str(), "" | "overlay")),
+            ("an option other than encrypted", spec.options.keys().any(|name| name != "encrypted")),
+            ("a subnet or IPAM setting", has_ipam),
+            ("a config network", spec.config_only || spec.config_name().is_some()),
         ];
         for (setting, _) in settings.into_iter().filter(|(_, is_set)| *is_set) {
             self.need(setting, AllowanceKind::NetworkOptions, "");
@@ -282,7 +287,9 @@ impl<'a> Checker<'a> {
     fn log_driver(&mut self, driver: &Driver) {
         let is_local = matches!(driver.name.as_str(), "json-file" | "local" | "none");
         let mut options = driver.options.keys();
-        if driver.name.is_empty() && options.any(|it| !matches!(&**it, "max-size" | "max-file")) {
+        if driver.name.is_empty()
+            && options.any(|option| !matches!(&**option, "max-size" | "max-file"))
+        {
             self.refuse("a log option without a driver", "name the driver");
         } else if !driver.name.is_empty() && !is_local {
             self.need("a log driver", AllowanceKind::LogDriver, &driver.name);
@@ -318,7 +325,9 @@ impl<'a> Checker<'a> {
         if name.starts_with("shoal.") || name.starts_with("com.docker.swarm.") {
             self.refuse(format!("the label {name}"), "it is reserved, or in the wrong place");
         }
-        self.stack_label(Some(value).filter(|_| name == STACK_LABEL));
+        if name == STACK_LABEL {
+            self.stack_label(Some(value));
+        }
     }
 
     /// `docker stack rm` and `docker stack deploy --prune` remove objects by this label.
@@ -374,14 +383,10 @@ fn has_literal_dot(template: &str) -> bool {
 
 /// Drops `NET_RAW` from a task template, unless the namespace allows it. With it a task could forge packets on a shared
 /// network.
-pub fn drop_raw_sockets(namespace: &Namespace, template: &mut Value) {
-    let container = template.get_mut("ContainerSpec").and_then(Value::as_object_mut);
-    let Some(container) = container else { return };
-    if namespace.allows(AllowanceKind::Capability, "NET_RAW") {
-        return;
+pub fn drop_raw_sockets(namespace: &Namespace, template: &mut TaskTemplate) {
+    if let Some(container) = &mut template.container_spec
+        && !namespace.allows(AllowanceKind::Capability, "NET_RAW")
+    {
+        container.capability_drop.push("CAP_NET_RAW".to_owned());
     }
-    let dropped = container.entry("CapabilityDrop").or_insert(Value::Null);
-    let mut names = dropped.as_array().cloned().unwrap_or_default();
-    names.push("CAP_NET_RAW".into());
-    *dropped = names.into();
 }

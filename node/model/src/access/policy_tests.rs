@@ -1,11 +1,6 @@
 //! Tests of namespaces and their policy.
 
-use std::cell::RefCell;
-
 use membership::id::{AssetId, NetworkId};
-use serde::de::value::{Error, MapDeserializer, SeqDeserializer};
-use serde::de::{IntoDeserializer, Visitor};
-use serde::{Deserialize, Deserializer, forward_to_deserialize_any};
 use serde_json::{Value, json};
 
 use super::allowance::Allowance;
@@ -13,7 +8,7 @@ use super::fields::{self, Class, Fields};
 use super::namespace::{Namespace, Namespaces};
 use super::policy::{Checker, Names, Remedy};
 use crate::spec::files::AssetKind;
-use crate::spec::schema::{SubmittedSpec, TaskTemplate};
+use crate::spec::objects::NetworkSpec;
 
 /// Id 1 belongs to `shop`, and id 2 to `bank`.
 struct Objects;
@@ -115,7 +110,7 @@ fn each_refusal_names_the_allowance_that_lifts_it() {
 fn no_allowance_covers_foreign_names_or_unknown_fields() {
     let specs = [
         container(json!({ "Privileged": true })),
-        container(json!({ "capabilityadd": ["SYS_ADMIN"] })),
+        container(json!({ "capabilityadd": ["CHOWN"] })),
         container(json!({ "Labels": { "com.docker.swarm.service.name": "bank_db" } })),
         mount(json!({ "Type": "volume", "Source": "{{.Service.Labels.a}}" })),
         mount(json!({ "Type": "volume", "Source": "shop{{.Service.Labels.a}}" })),
@@ -135,6 +130,8 @@ fn no_allowance_covers_foreign_names_or_unknown_fields() {
             "{spec}"
         );
     }
+    let misspelt = container(json!({ "capabilityadd": ["SYS_ADMIN"] }));
+    assert_eq!(missing(misspelt, &["cap=SYS_ADMIN"]), ["-"]);
 }
 
 #[test]
@@ -192,72 +189,19 @@ fn redaction_removes_private_and_unknown_fields() {
     assert_eq!(spec, container(json!({ "Image": "a" })));
 }
 
-/// Visits every field of a type, and collects those that the table does not classify.
-#[derive(Clone)]
-struct Probe<'a> {
-    table: Fields,
-    unclassified: &'a RefCell<Vec<&'static str>>,
-}
-
-impl IntoDeserializer<'_> for Probe<'_> {
-    type Deserializer = Self;
-
-    fn into_deserializer(self) -> Self {
-        self
-    }
-}
-
-impl<'de> Deserializer<'de> for Probe<'_> {
-    type Error = Error;
-
-    fn deserialize_struct<V: Visitor<'de>>(
-        self,
-        _: &'static str,
-        names: &'static [&'static str],
-        visitor: V,
-    ) -> Result<V::Value, Error> {
-        let nested = names.iter().filter_map(|&name| {
-            match self.table.iter().find(|(known, _)| *known == name) {
-                Some((_, Class::Object(inner))) => {
-                    return Some((name, Self { table: inner, ..self }));
-                }
-                Some(_) => {}
-                None => self.unclassified.borrow_mut().push(name),
-            }
-            None
-        });
-        visitor.visit_map(MapDeserializer::new(nested))
-    }
-
-    fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
-        visitor.visit_some(self)
-    }
-
-    fn deserialize_seq<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
-        visitor.visit_seq(SeqDeserializer::new(std::iter::once(self)))
-    }
-
-    fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
-        visitor.visit_unit()
-    }
-
-    forward_to_deserialize_any! {
-        bool i8 i16 i32 i64 u8 u16 u32 u64 f32 f64 char str string bytes byte_buf unit unit_struct newtype_struct tuple
-        tuple_struct map enum identifier ignored_any
-    }
+fn unclassified(fields: Fields) -> Vec<&'static str> {
+    let names = fields.iter().flat_map(|(name, class)| match class {
+        None => vec![*name],
+        Some(Class::Object(inner)) => unclassified(inner),
+        Some(_) => Vec::new(),
+    });
+    names.collect()
 }
 
 #[test]
-fn every_field_of_a_spec_is_classified() -> Result<(), Error> {
-    let unclassified = &RefCell::default();
-    SubmittedSpec::deserialize(Probe { table: fields::SERVICE, unclassified })?;
-    TaskTemplate::deserialize(Probe { table: fields::TASK_TEMPLATE, unclassified })?;
-    assert_eq!(unclassified.take(), [""; 0], "add these to the tables in fields.rs");
-
-    TaskTemplate::deserialize(Probe {
-        table: &[("ContainerSpec", Class::Object(&[]))],
-        unclassified,
-    })?;
-    assert!(unclassified.take().contains(&"CapabilityAdd"), "the probe misses nested fields");
-    Ok(())
+fn every_field_of_a_spec_is_classified() {
+    for fields in [fields::SERVICE, fields::ASSET, NetworkSpec::FIELDS] {
+        assert_eq!(unclassified(fields), [""; 0]);
+    }
+    assert_eq!(unclassified(&[("Outer", Some(Class::Object(&[("Inner", None)])))]), ["Inner"]);
 }

@@ -13,6 +13,7 @@ use crate::slot::{PortStatus, Slot, TaskState, TaskStatus};
 use crate::spec::files::AssetKind;
 use crate::spec::files::RedactedBytes;
 use crate::spec::json::LazySpec;
+use crate::spec::objects::{AssetSpec, VolumeSpec};
 use crate::spec::schema::TaskTemplate;
 use crate::spec::volume_policy::VolumePolicy;
 
@@ -164,7 +165,7 @@ pub struct AssetInfo {
     pub updated: Wall,
     pub name: String,
     /// The stored spec, without `Data`.
-    pub spec: Arc<Value>,
+    pub spec: Arc<LazySpec<AssetSpec>>,
     /// Encrypted for a secret.
     pub content: RedactedBytes,
     /// Set if an older asset owns the same name.
@@ -217,5 +218,5 @@ impl WriterTermInfo {
 pub struct VolumeInfo {
     pub name: String,
     /// The spec that it was created with.
-    pub spec: Value,
+    pub spec: LazySpec<VolumeSpec>,
 }

@@ -10,12 +10,12 @@ use std::sync::Arc;
 
 use membership::id::{NetworkId, ServiceId, TaskId};
 use membership::time::{Millis, Wall};
-use serde_json::Value;
 
 use crate::io::network::engine::{EngineLocalNetwork, EngineNetwork, ObservedNetwork, TaskNetwork};
 use crate::slot::{Epoch, PortStatus, Slot, TemplateId};
 use crate::spec::files::TaskFiles;
 use crate::spec::registry_auth::RegistryAuth;
+use crate::spec::schema::TaskTemplate;
 
 /// Correlates a result with its action. Never reused within one process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -83,9 +83,8 @@ pub struct StartTask {
     pub name: String,
     /// All container labels: shoal's, Swarm's and those from the container spec.
     pub labels: BTreeMap<String, String>,
-    /// The service's `TaskTemplate` as the client sent it, with Go templates in hostname, env and
-    /// mounts already expanded.
-    pub template_json: Arc<Value>,
+    /// The service's template, with the placeholders in hostname, environment and mounts expanded.
+    pub task_template: Arc<TaskTemplate>,
     /// Registry credentials, in case the image must be pulled.
     pub registry_auth: Option<RegistryAuth>,
     /// `--publish mode=host`: ports to open on this host. `published` 0 lets the engine choose.
@@ -104,7 +103,7 @@ pub struct StartTask {
 pub enum RuntimeAction {
     /// Fetch the task's image ahead of its start. Answered by [`ActionResult::Prepared`], or by the
     /// [`ActionResult::StartFailed`] that a start would return.
-    Prepare { task: TaskId, template_json: Arc<Value>, registry_auth: Option<RegistryAuth> },
+    Prepare { task: TaskId, task_template: Arc<TaskTemplate>, registry_auth: Option<RegistryAuth> },
     /// Create and start. Answered by [`ActionResult::Started`] as soon as the container runs; its
     /// health comes later, as [`RuntimeEvent::Container`].
     Start(Box<StartTask>),

@@ -16,6 +16,8 @@ use serde_json::Value;
 use crate::spec::composition::Composition;
 use crate::spec::document::StoredContent;
 use crate::spec::lifecycle::{label_error, quoted};
+use crate::spec::objects::AssetSpec;
+use crate::spec::schema::{ContainerSpec, EndpointSpec, FileTarget, StringMap, TaskTemplate};
 use crate::spec::{SpecError, invalid};
 
 /// Exclusive upper bound on the size of a secret, in bytes. The same as Swarm's.
@@ -92,31 +94,32 @@ pub struct FileReference {
 const DEFAULT_MODE: u32 = 0o444;
 
 impl FileReference {
-    /// Parses all references in a `TaskTemplate`.
+    /// Parses all references of a container.
     ///
     /// # Errors
     /// Describes the first invalid reference, in Swarm's wording where possible.
-    pub(crate) fn all(template: &Value) -> Result<Vec<Self>, SpecError> {
-        let container = template.get("ContainerSpec").unwrap_or(&Value::Null);
+    pub(crate) fn all(container: &ContainerSpec) -> Result<Vec<Self>, SpecError> {
         let mut all = Vec::new();
         let mut paths: BTreeMap<String, String> = BTreeMap::new();
-        for (kind, list, id, name) in [
-            (AssetKind::Secret, "Secrets", "SecretID", "SecretName"),
-            (AssetKind::Config, "Configs", "ConfigID", "ConfigName"),
-        ] {
-            for item in container.get(list).and_then(Value::as_array).into_iter().flatten() {
-                if !item["Runtime"].is_null() {
+        for (kind, list) in
+            [(AssetKind::Secret, &container.secrets), (AssetKind::Config, &container.configs)]
+        {
+            for item in list {
+                let (id, name) = match kind {
+                    AssetKind::Secret => (&item.secret_id, &item.secret_name),
+                    AssetKind::Config => (&item.config_id, &item.config_name),
+                };
+                if item.runtime.is_some() {
                     // The config of a credential spec is not a file, and shoal starts no task with one.
-                    if container["Privileges"]["CredentialSpec"]["Config"] == item[id] {
+                    if container.privileges.credential_spec.config == *id {
                         continue;
                     }
                     return Err(SpecError::Unsupported(format!(
-                        "{} {}: a runtime target is not supported: it exists for credential specs on Windows hosts; give it a File target",
+                        "{} {name}: a runtime target is not supported: it exists for credential specs on Windows hosts; give it a File target",
                         kind.name(),
-                        item[name].as_str().unwrap_or_default()
                     )));
                 }
-                let reference = Self::read(kind, item, id, name).map_err(invalid)?;
+                let reference = Self::read(kind, item.file.as_ref(), id, name).map_err(invalid)?;
                 let path = reference.path();
                 if let Some(other) = paths.insert(path, reference.name.clone()) {
                     return Err(invalid(format!(
@@ -132,39 +135,37 @@ impl FileReference {
         Ok(all)
     }
 
-    fn read(kind: AssetKind, item: &Value, id: &str, name: &str) -> Result<Self, String> {
+    fn read(
+        kind: AssetKind,
+        file: Option<&FileTarget>,
+        id: &str,
+        name: &str,
+    ) -> Result<Self, String> {
         let kind_name = kind.name();
-        let text = |field: &str| item.get(field).and_then(Value::as_str).unwrap_or_default();
-        let name = text(name).to_owned();
-        let id = text(id).parse().map_err(|_| {
+        let id = id.parse().map_err(|_| {
             format!("malformed {kind_name} reference: {kind_name} '{name}' has no id")
         })?;
-        let file = item.get("File").filter(|file| file.is_object());
         let file =
             file.ok_or_else(|| format!("malformed {kind_name} reference: '{name}' has no File"))?;
-        let target = file.get("Name").and_then(Value::as_str).unwrap_or_default().to_owned();
+        let target = file.name.clone();
         check_target(&target)
             .map_err(|reason| format!("malformed file {kind_name} reference: {reason}"))?;
-        let owner = |field: &str| match file.get(field) {
-            None | Some(Value::Null) => Ok(0),
-            Some(Value::String(text)) if text.is_empty() => Ok(0),
-            Some(Value::String(text)) => text
+        let owner = |field: &str, text: &str| match text {
+            "" => Ok(0),
+            _ => text
                 .parse()
                 .map_err(|_| format!("{kind_name} {name}: {field} '{text}' is not a number")),
-            Some(other) => {
-                Err(format!("{kind_name} {name}: {field} {other} is not a numeric string"))
+        };
+        let mode = match file.mode {
+            None => DEFAULT_MODE,
+            Some(mode @ 0..=0o7777) => mode as u32,
+            Some(mode) => {
+                return Err(format!("{kind_name} {name}: Mode {mode} is not a file mode"));
             }
         };
-        let mode = match file.get("Mode") {
-            None | Some(Value::Null) => DEFAULT_MODE,
-            Some(mode) => mode
-                .as_u64()
-                .and_then(|mode| u32::try_from(mode).ok())
-                .filter(|mode| *mode <= 0o7777)
-                .ok_or_else(|| format!("{kind_name} {name}: Mode {mode} is not a file mode"))?,
-        };
-        let (uid, gid) = (owner("UID")?, owner("GID")?);
-        Ok(Self { kind, id, name, target, uid, gid, mode })
+        let uid = owner("UID", &file.uid)?;
+        let gid = owner("GID", &file.gid)?;
+        Ok(Self { kind, id, name: name.to_owned(), target, uid, gid, mode })
     }
 
     /// Returns the absolute path in the container.
@@ -212,8 +213,8 @@ impl KeyFormat {
     ///
     /// # Errors
     /// The label has an unknown value.
-    pub fn of(spec: &Value) -> Result<Option<Self>, SpecError> {
-        match spec["Labels"][KEYS_LABEL].as_str().unwrap_or_default() {
+    pub fn of(spec: &AssetSpec) -> Result<Option<Self>, SpecError> {
+        match spec.labels.get(KEYS_LABEL).map_or("", String::as_str) {
             "" => Ok(None),
             "env" => Ok(Some(Self::Env)),
             "json" => Ok(Some(Self::Json)),
@@ -230,15 +231,14 @@ impl KeyFormat {
 pub struct SecretDriver {
     pub plugin: String,
     /// The secret's labels, which tell the plugin where to find it.
-    pub labels: Value,
+    pub labels: StringMap,
 }
 
 impl SecretDriver {
     /// Returns the driver named in a secret's spec. Configs never have one.
-    pub fn of(kind: AssetKind, spec: &Value) -> Option<Self> {
-        let plugin = spec["Driver"]["Name"].as_str().filter(|name| !name.is_empty())?;
-        (kind == AssetKind::Secret)
-            .then(|| Self { plugin: plugin.to_owned(), labels: spec["Labels"].clone() })
+    pub fn of(kind: AssetKind, spec: &AssetSpec) -> Option<Self> {
+        (kind == AssetKind::Secret && !spec.driver.name.is_empty())
+            .then(|| Self { plugin: spec.driver.name.clone(), labels: spec.labels.clone() })
     }
 
     /// Whether the plugin name is valid. It is used in file paths.
@@ -284,9 +284,11 @@ pub struct TaskFiles {
     /// The task's own environment, `NAME=VALUE`, with its templates expanded.
     pub env: Vec<String>,
     /// The service's `EndpointSpec`, which is passed to secret drivers.
-    pub endpoint: Value,
+    pub endpoint: EndpointSpec,
     /// The task's composition, with its own values filled in.
     pub composition: Option<Composition>,
+    /// The templates of the composition's other containers, by name.
+    pub other_templates: BTreeMap<String, Arc<TaskTemplate>>,
     /// The documents that the composition uses, as far as they exist.
     pub documents: BTreeMap<String, StoredContent>,
 }
@@ -294,16 +296,13 @@ pub struct TaskFiles {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::spec::reader::read_lenient;
     use serde_json::json;
-
-    fn template(container: Value) -> Value {
-        json!({ "ContainerSpec": container })
-    }
 
     #[test]
     fn references_are_read_with_swarms_defaults() {
         let id = AssetId(7).to_string();
-        let all = FileReference::all(&template(json!({
+        let all = FileReference::all(&read_lenient(&json!({
             "Secrets": [{"SecretID": id, "SecretName": "key", "File": {"Name": "key", "UID": "5", "GID": "", "Mode": 0o400}}],
             "Configs": [
                 {"ConfigID": id, "ConfigName": "site", "File": {"Name": "etc//./site.conf"}},
@@ -315,7 +314,7 @@ mod tests {
         assert_eq!(paths, ["/run/secrets/key", "/etc/site.conf", "/etc/other"]);
         assert_eq!((all[0].uid, all[0].gid, all[0].mode), (5, 0, 0o400));
         assert_eq!((all[1].uid, all[1].mode), (0, 0o444));
-        assert_eq!(FileReference::all(&json!(null)), Ok(Vec::new()));
+        assert_eq!(FileReference::all(&ContainerSpec::default()), Ok(Vec::new()));
     }
 
     #[test]
@@ -343,7 +342,7 @@ mod tests {
                 "config references 'a' and 'b' have a conflicting target: 'x'",
             ),
         ] {
-            let error = FileReference::all(&template(container)).unwrap_err().to_string();
+            let error = FileReference::all(&read_lenient(&container)).unwrap_err().to_string();
             assert!(error.contains(expected), "{error}");
         }
     }
@@ -354,6 +353,6 @@ mod tests {
             "Privileges": {"CredentialSpec": {"Config": "a"}},
             "Configs": [{"ConfigID": "a", "Runtime": {}}],
         });
-        assert!(FileReference::all(&json!({ "ContainerSpec": container })).unwrap().is_empty());
+        assert!(FileReference::all(&read_lenient(&container)).unwrap().is_empty());
     }
 }

@@ -17,7 +17,7 @@ pub fn template_id(spec: &Value) -> TemplateId {
     let mut text = String::new();
     canonical(&template, &mut text);
     canonical(&spec["EndpointSpec"]["Ports"], &mut text);
-    if routes::has_baseline_routes(spec) {
+    if routes::has_baseline_routes(&spec["Labels"]) {
         // Routes give the tasks an additional address, so they must be replaced.
         text.push_str("routes");
     }

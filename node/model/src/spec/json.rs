@@ -1,4 +1,4 @@
-//! Specs as JSON text, for storage and for returning them to clients.
+//! Specs as JSON, for storage and for returning them to clients, and the conversions between JSON and types.
 //!
 //! A `serde_json::Value` takes about ten times the memory of its text, and every node holds every service. The core
 //! therefore keeps only the text and the [typed fields](super::schema).
@@ -7,10 +7,13 @@ use std::ops::Deref;
 use std::sync::{Arc, OnceLock};
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
-use serde_json::Value;
 use serde_json::value::{RawValue, to_raw_value};
+use serde_json::{Number, Value, json};
 
-use super::schema::SubmittedSpec;
+use super::Mode;
+use super::objects::NetworkSpec;
+use super::reader::read_lenient;
+use super::schema::{ServiceMode, SubmittedSpec, TaskTemplate};
 
 /// Valid JSON text, shared between clones.
 #[derive(Clone, Debug)]
@@ -52,24 +55,27 @@ impl<'de> Deserialize<'de> for JsonText {
     }
 }
 
-/// A service spec in a query result. It is parsed on first use, so listing services costs the core's thread little.
+/// A spec's JSON and its typed fields. Each is parsed on first use, so listing costs the core's thread little.
 #[derive(Clone, Debug, Default)]
-pub struct LazySpec {
+pub struct LazySpec<T = SubmittedSpec> {
     /// `None` if the spec was given as a tree.
     text: Option<JsonText>,
     tree: OnceLock<Value>,
-    fields: OnceLock<Arc<SubmittedSpec>>,
+    fields: OnceLock<Arc<T>>,
 }
 
-impl LazySpec {
-    pub fn new(text: &JsonText, fields: Option<&Arc<SubmittedSpec>>) -> Self {
+impl<T> LazySpec<T> {
+    pub fn new(text: &JsonText, fields: Option<&Arc<T>>) -> Self {
         let fields = fields.cloned().map(OnceLock::from).unwrap_or_default();
         Self { text: Some(text.clone()), tree: OnceLock::new(), fields }
     }
 
     /// The typed fields. For a service's current spec this needs no parsing.
-    pub fn fields(&self) -> &SubmittedSpec {
-        self.fields.get_or_init(|| Arc::new(SubmittedSpec::of(self)))
+    pub fn fields(&self) -> &T
+    where
+        T: for<'a> From<&'a Value>,
+    {
+        self.fields.get_or_init(|| Arc::new(T::from(&**self)))
     }
 
     /// Changes the tree in place. The typed fields are derived from it again.
@@ -84,13 +90,13 @@ impl LazySpec {
     }
 }
 
-impl From<Value> for LazySpec {
+impl<T> From<Value> for LazySpec<T> {
     fn from(tree: Value) -> Self {
         Self { text: None, tree: tree.into(), fields: OnceLock::new() }
     }
 }
 
-impl Deref for LazySpec {
+impl<T> Deref for LazySpec<T> {
     type Target = Value;
 
     fn deref(&self) -> &Value {
@@ -98,8 +104,66 @@ impl Deref for LazySpec {
     }
 }
 
-impl PartialEq for LazySpec {
+impl<T> PartialEq for LazySpec<T> {
     fn eq(&self, other: &Self) -> bool {
         **self == **other
     }
+}
+
+impl From<&Value> for SubmittedSpec {
+    fn from(json: &Value) -> Self {
+        Self {
+            task_template: Arc::new(TaskTemplate::of(&json["TaskTemplate"])),
+            ..read_lenient(json)
+        }
+    }
+}
+
+impl From<&Value> for NetworkSpec {
+    fn from(json: &Value) -> Self {
+        let mut spec: Self = read_lenient(json);
+        // Older versions stored options of any type. A network with `"encrypted": true` must stay encrypted.
+        for (name, _) in json["Options"].as_object().into_iter().flatten() {
+            spec.options.entry(name.clone()).or_default();
+        }
+        spec
+    }
+}
+
+impl TaskTemplate {
+    /// The JSON with the hostname and the environment of the typed fields, which differ once they are expanded.
+    pub fn expanded_json(&self) -> Value {
+        let mut json = self.json.parse();
+        if let Some(Value::Object(container)) = json.get_mut("ContainerSpec") {
+            if let Some(Value::String(hostname)) = container.get_mut("Hostname") {
+                hostname.clone_from(&self.container().hostname);
+            }
+            if !self.container().env.is_empty() {
+                container.insert("Env".to_owned(), json!(self.container().env));
+            }
+        }
+        json
+    }
+}
+
+/// The name in a spec of any kind.
+pub fn name_of(spec: &Value) -> Option<&str> {
+    spec["Name"].as_str()
+}
+
+/// Returns the spec with the given replica count, for display to clients.
+pub fn with_replicas(spec: &Value, replicas: impl Into<Number>) -> Value {
+    let mut spec = spec.clone();
+    let mode = read_lenient::<ServiceMode>(&spec["Mode"]).kind();
+    if spec.is_object() && mode == Mode::Replicated {
+        let mut parent = &mut spec;
+        for key in ["Mode", "Replicated"] {
+            parent = &mut parent[key];
+            if !parent.is_object() {
+                *parent = json!({});
+            }
+        }
+        parent["Replicas"] = Value::Number(replicas.into());
+    }
+    spec
 }

@@ -5,6 +5,7 @@
 //! spec that it cannot honour, naming the field.
 
 pub mod composition;
+pub mod declare;
 pub mod deployment;
 pub mod document;
 pub mod endpoints;
@@ -15,6 +16,7 @@ pub mod json;
 pub mod labels;
 pub mod lifecycle;
 pub mod networks;
+pub mod objects;
 mod partition;
 pub mod pool;
 pub mod proxy_protocol;
@@ -39,19 +41,21 @@ use membership::member::Resources;
 use membership::time::Millis;
 use placement::Constraint;
 use placement::generic::Amounts;
-use serde::Deserialize;
-use serde_json::{Map, Value};
+use serde_json::Value;
 
 use crate::slot::{PortStatus, SlotGaps, TaskState, TemplateId};
 use crate::spec::deployment::Deployment;
 pub use crate::spec::identity::{is_equivalent, template_id};
+pub use crate::spec::json::with_replicas;
 use crate::spec::networks::Attachment;
 pub use crate::spec::partition::{PARTITION_LABEL, Partition};
 use crate::spec::proxy_protocol::ProxyProtocol;
 use crate::spec::routes::Route;
 use crate::spec::routes::middleware::MiddlewareMap;
 use crate::spec::scale::AutoscaleSpec;
-use crate::spec::schema::{Checked, ServiceMode, SubmittedSpec, TaskTemplate};
+use crate::spec::schema::{
+    RawRestart, RawUpdate, ServiceMode, StringMap, SubmittedSpec, TaskTemplate,
+};
 
 /// Maximum number of replicas of one service.
 pub const MAX_REPLICAS: u64 = 1_000_000;
@@ -84,6 +88,16 @@ pub enum Mode {
 }
 
 impl Mode {
+    /// The name in Docker's filters and tables.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Replicated => "replicated",
+            Self::Global => "global",
+            Self::ReplicatedJob => "replicated-job",
+            Self::GlobalJob => "global-job",
+        }
+    }
+
     /// Whether tasks run to completion.
     pub fn is_job(self) -> bool {
         matches!(self, Self::ReplicatedJob | Self::GlobalJob)
@@ -219,26 +233,6 @@ pub struct ServiceSpec {
     pub submitted: Arc<SubmittedSpec>,
 }
 
-#[derive(Clone, Debug, Default, PartialEq, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-struct RawRestart {
-    condition: Option<String>,
-    delay: Option<i64>,
-    max_attempts: Option<u64>,
-    window: Option<i64>,
-}
-
-#[derive(Clone, Debug, Default, PartialEq, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-struct RawUpdate {
-    parallelism: Option<u64>,
-    delay: Option<i64>,
-    failure_action: Option<String>,
-    monitor: Option<i64>,
-    max_failure_ratio: Option<f64>,
-    order: Option<String>,
-}
-
 impl ServiceSpec {
     /// Whether a slot must never have two tasks at once, because they would duplicate the work. Such a task stops
     /// before it moves, and is not moved for rebalancing.
@@ -271,10 +265,13 @@ impl ServiceSpec {
             constraints.collect::<Result<_, _>>().map_err(|e| invalid(e.to_string()))?;
         let (affinities, constraints): (Vec<_>, _) =
             constraints.into_iter().partition(sharing::is_affinity);
-        if let Some(set) = affinities.iter().find(|it| it.is_set()) {
+        if let Some(set) = affinities.iter().find(|affinity| affinity.is_set()) {
             return Err(invalid(format!("constraint {set}: use == or != for other services")));
         }
-        let spread = placement.preferences.iter().map(|it| it.spread.spread_descriptor.clone());
+        let spread = placement
+            .preferences
+            .iter()
+            .map(|preference| preference.spread.spread_descriptor.clone());
         let platforms = placement.platforms.iter().map(|p| (p.os.clone(), p.architecture.clone()));
         let ports = networks::ports(&spec)?;
         let mut parsed = Self {
@@ -308,7 +305,7 @@ impl ServiceSpec {
             prefer_local: networks::prefers_local(&spec)?,
             proxy: proxy_protocol::parse(&spec)?,
             resolvers: networks::resolvers(&container.dns.nameservers)?,
-            restart: parse_restart(task, mode)?,
+            restart: parse_restart(&task.restart_policy, mode)?,
             update: parse_update(&spec.update_config.clone().unwrap_or_default(), "UpdateConfig")?,
             rollback: parse_update(&spec.rollback_config, "RollbackConfig")?,
             stop_grace: container.stop_grace_period.map_or(Millis(10_000), Millis::from_nanos),
@@ -330,10 +327,10 @@ impl ServiceSpec {
     }
 }
 
-/// Whether the spec comes from `docker stack deploy`. A rejection would leave the stack half deployed, so such specs
+/// Whether labels come from `docker stack deploy`. A rejection would leave the stack half deployed, so such specs
 /// are accepted wherever Swarm accepts them, even if a single command would be rejected.
-pub fn is_from_stack(spec: &Value) -> bool {
-    spec["Labels"][schema::STACK_LABEL].is_string()
+pub fn is_from_stack(labels: &StringMap) -> bool {
+    labels.contains_key(schema::STACK_LABEL)
 }
 
 /// Docker's rule: letters, digits, `-`, `_` and `.`, starting and ending with a letter or a digit, at
@@ -365,8 +362,8 @@ fn parse_mode(mode: &ServiceMode) -> Result<(Mode, u32, u32), SpecError> {
             (kind, count(&job.total_completions, field, max, MAX_JOB_SLOTS)?, max)
         }
         (kind, None) => {
-            let replicas =
-                count(&mode.replicated.replicas, "Replicated.Replicas", 1, MAX_REPLICAS)?;
+            let given = mode.replicated.as_ref().map_or(&Value::Null, |counts| &counts.replicas);
+            let replicas = count(given, "Replicated.Replicas", 1, MAX_REPLICAS)?;
             (kind, replicas, replicas)
         }
     })
@@ -380,6 +377,15 @@ fn count(value: &Value, field: &str, default: u32, max: u64) -> Result<u32, Spec
 }
 
 impl ServiceMode {
+    /// The number of replicas, or of a job's completions, if the spec gives one.
+    pub fn count(&self) -> Option<u64> {
+        match self.kind() {
+            Mode::Replicated => self.replicated.as_ref()?.replicas.as_u64(),
+            Mode::ReplicatedJob => self.replicated_job.as_ref()?.total_completions.as_u64(),
+            Mode::Global | Mode::GlobalJob => None,
+        }
+    }
+
     pub fn kind(&self) -> Mode {
         match self {
             Self { global: Some(_), .. } => Mode::Global,
@@ -392,28 +398,27 @@ impl ServiceMode {
 
 impl TaskTemplate {
     pub fn reservation(&self) -> Result<Resources, SpecError> {
-        let amount = |name: &str, amount: i64| {
-            u64::try_from(amount).map_err(|_| {
-                invalid(format!("Resources.Reservations.{name}: expected a number of 0 or more"))
-            })
-        };
         let reserved = &self.resources.reservations;
         Ok(Resources {
-            cpu_milli: amount("NanoCPUs", reserved.nano_cpus)?.div_ceil(1_000_000),
-            memory_bytes: amount("MemoryBytes", reserved.memory_bytes)?,
+            cpu_milli: unsigned("Resources.Reservations.NanoCPUs", reserved.nano_cpus)?
+                .div_ceil(1_000_000),
+            memory_bytes: unsigned("Resources.Reservations.MemoryBytes", reserved.memory_bytes)?,
         })
     }
 }
 
-fn parse_restart(task: &TaskTemplate, mode: Mode) -> Result<RestartPolicy, SpecError> {
-    let raw = task.restart_policy.get("RestartPolicy")?;
-    let condition = match raw.condition.as_deref() {
+fn unsigned(field: &str, number: i64) -> Result<u64, SpecError> {
+    number.try_into().map_err(|_| invalid(format!("{field}: expected a number of 0 or more")))
+}
+
+fn parse_restart(raw: &RawRestart, mode: Mode) -> Result<RestartPolicy, SpecError> {
+    let condition = match raw.condition.as_str() {
         // A job's task is not restarted after it completes.
-        None | Some("" | "any") if mode.is_job() => RestartCondition::OnFailure,
-        None | Some("" | "any") => RestartCondition::Any,
-        Some("on-failure") => RestartCondition::OnFailure,
-        Some("none") => RestartCondition::Never,
-        Some(other) => {
+        "" | "any" if mode.is_job() => RestartCondition::OnFailure,
+        "" | "any" => RestartCondition::Any,
+        "on-failure" => RestartCondition::OnFailure,
+        "none" => RestartCondition::Never,
+        other => {
             return Err(invalid(format!(
                 "RestartPolicy.Condition: '{other}' is not one of none, on-failure, any"
             )));
@@ -422,61 +427,43 @@ fn parse_restart(task: &TaskTemplate, mode: Mode) -> Result<RestartPolicy, SpecE
     Ok(RestartPolicy {
         condition,
         delay: raw.delay.map(Millis::from_nanos),
-        max_attempts: raw.max_attempts.unwrap_or(0),
-        window: raw.window.filter(|w| *w > 0).map(Millis::from_nanos),
+        max_attempts: unsigned("RestartPolicy.MaxAttempts", raw.max_attempts)?,
+        window: (raw.window > 0).then(|| Millis::from_nanos(raw.window)),
     })
 }
 
-fn parse_update(config: &Checked<RawUpdate>, field: &str) -> Result<UpdateConfig, SpecError> {
-    let raw = config.get(field)?;
-    let action = match raw.failure_action.as_deref() {
-        None | Some("" | "pause") => FailureAction::Pause,
-        Some("continue") => FailureAction::Continue,
-        Some("wait") => FailureAction::Wait,
-        Some("rollback") if field == "UpdateConfig" => FailureAction::Rollback,
-        Some(other) => {
+fn parse_update(raw: &RawUpdate, field: &str) -> Result<UpdateConfig, SpecError> {
+    let action = match raw.failure_action.as_str() {
+        "" | "pause" => FailureAction::Pause,
+        "continue" => FailureAction::Continue,
+        "wait" => FailureAction::Wait,
+        "rollback" if field == "UpdateConfig" => FailureAction::Rollback,
+        other => {
             return Err(invalid(format!("{field}.FailureAction: '{other}' cannot be used here")));
         }
     };
-    let start_first = match raw.order.as_deref() {
-        None | Some("" | "stop-first") => false,
-        Some("start-first") => true,
-        Some(other) => {
+    let start_first = match raw.order.as_str() {
+        "" | "stop-first" => false,
+        "start-first" => true,
+        other => {
             return Err(invalid(format!(
                 "{field}.Order: '{other}' is not one of stop-first, start-first"
             )));
         }
     };
-    let ratio = raw.max_failure_ratio.unwrap_or(0.0);
+    let ratio = raw.max_failure_ratio;
     if !(0.0..=1.0).contains(&ratio) {
         return Err(invalid(format!("{field}.MaxFailureRatio: expected 0 to 1, got {ratio}")));
     }
     Ok(UpdateConfig {
-        parallelism: raw.parallelism.unwrap_or(1),
-        delay: raw.delay.map_or(Millis::ZERO, Millis::from_nanos),
+        parallelism: unsigned(field, raw.parallelism.unwrap_or(1))?,
+        delay: Millis::from_nanos(raw.delay),
         action,
-        monitor: raw.monitor.filter(|m| *m > 0).map_or(Millis(5_000), Millis::from_nanos),
+        monitor: if raw.monitor > 0 { Millis::from_nanos(raw.monitor) } else { Millis(5_000) },
         // Between 0 and 1000 by the check above. Rounded once, here, so that all nodes compare integers.
         max_failures_per_mille: (ratio * 1000.0).round() as u64,
         start_first,
     })
-}
-
-/// Returns the spec with the given replica count, for display to clients.
-pub fn with_replicas(spec: &Value, replicas: u32) -> Value {
-    let mut spec = spec.clone();
-    let mode = reader::read_lenient::<ServiceMode>(&spec["Mode"]).kind();
-    if spec.is_object() && mode == Mode::Replicated {
-        let mut parent = &mut spec;
-        for key in ["Mode", "Replicated"] {
-            parent = &mut parent[key];
-            if !parent.is_object() {
-                *parent = Value::Object(Map::new());
-            }
-        }
-        parent["Replicas"] = replicas.into();
-    }
-    spec
 }
 
 #[cfg(test)]

@@ -149,17 +149,8 @@ pub(crate) fn resolvers(servers: &[String]) -> Result<Vec<IpAddr>, SpecError> {
 impl SubmittedSpec {
     /// Returns the target port of the first published port.
     pub fn first_port(&self) -> Option<u16> {
-        self.endpoint_spec.ports.first()?.get("").ok()?.target_port?.try_into().ok()
+        self.endpoint_spec.ports.first()?.target_port.try_into().ok()
     }
-}
-
-#[derive(Clone, Debug, Default, PartialEq, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub(super) struct RawPort {
-    protocol: Option<String>,
-    target_port: Option<u32>,
-    published_port: Option<u32>,
-    publish_mode: Option<String>,
 }
 
 /// Parses the ports that a spec publishes.
@@ -168,21 +159,20 @@ pub(super) struct RawPort {
 /// Names the invalid field.
 pub(crate) fn ports(spec: &SubmittedSpec) -> Result<Ports, SpecError> {
     let mut ports = Ports::default();
-    for port in &spec.endpoint_spec.ports {
-        let raw = port.get("EndpointSpec.Ports")?;
-        let number = |n: Option<u32>, field: &str| {
-            u16::try_from(n.unwrap_or(0))
+    for raw in &spec.endpoint_spec.ports {
+        let number = |number: i64, field: &str| {
+            u16::try_from(number)
                 .map_err(|_| invalid(format!("EndpointSpec.Ports: {field} is above 65535")))
         };
         let target = number(raw.target_port, "TargetPort")?;
         if target == 0 {
             return Err(invalid("EndpointSpec.Ports: TargetPort is missing"));
         }
-        let protocol = match raw.protocol.as_deref() {
-            None | Some("" | "tcp") => Protocol::Tcp,
-            Some("udp") => Protocol::Udp,
-            Some("sctp") => Protocol::Sctp,
-            Some(other) => {
+        let protocol = match raw.protocol.as_str() {
+            "" | "tcp" => Protocol::Tcp,
+            "udp" => Protocol::Udp,
+            "sctp" => Protocol::Sctp,
+            other => {
                 return Err(invalid(format!(
                     "EndpointSpec.Ports: protocol '{other}' is not one of tcp, udp, sctp"
                 )));
@@ -190,10 +180,10 @@ pub(crate) fn ports(spec: &SubmittedSpec) -> Result<Ports, SpecError> {
         };
         let published = number(raw.published_port, "PublishedPort")?;
         let port = PortStatus { protocol, target, published };
-        match raw.publish_mode.as_deref() {
-            Some("host") => ports.host.push(port),
-            None | Some("" | "ingress") => ports.ingress.push(port),
-            Some(other) => {
+        match raw.publish_mode.as_str() {
+            "host" => ports.host.push(port),
+            "" | "ingress" => ports.ingress.push(port),
+            other => {
                 return Err(invalid(format!(
                     "EndpointSpec.Ports: publish mode '{other}' is not one of ingress, host"
                 )));

@@ -1,15 +1,17 @@
-//! A serde deserializer for the [spec types](super::schema), with a lenient and a strict mode.
+//! A serde deserializer for the [spec types](super::schema), with three modes.
 //!
-//! In both modes `null` is the same as a missing field. The lenient mode never fails: it ignores unknown fields and
-//! reads a value of the wrong type as zero, so that a spec of any version can be listed and removed.
+//! | Mode | Used for | A value of the wrong type | An unknown field |
+//! | --- | --- | --- | --- |
+//! | Lenient | Stored specs of any version, which must stay listable and removable | Reads as zero | Is ignored |
+//! | Request | Specs from clients | Is refused | Is ignored |
+//! | Strict | Task templates | Is refused | Is refused unless empty: it might be a security restriction |
 //!
-//! The strict mode is for starting a task. Errors name the field by its full path. Names match case-insensitively, as in
-//! Docker's server (its clients send `Healthcheck`, while the reference has `HealthCheck`). Unknown fields are rejected
-//! unless they are empty, because they might be security restrictions.
+//! `null` is the same as a missing field. Errors name the field by its full path. Except in the lenient mode, names match
+//! case-insensitively, as in Docker's server (its clients send `Healthcheck`, while the reference has `HealthCheck`).
 
 use serde::de::value::{MapDeserializer, SeqDeserializer};
 use serde::de::{DeserializeOwned, IntoDeserializer, Visitor};
-use serde::{Deserializer, forward_to_deserialize_any};
+use serde::{Deserialize, Deserializer, forward_to_deserialize_any};
 use serde_json::Value;
 
 /// A spec that cannot be run as written.
@@ -30,6 +32,13 @@ impl BadSpec {
         let reason = "this version of shoal does not know the field and will not run a spec that sets it; remove it, or upgrade shoal";
         Self::new(field, reason)
     }
+
+    /// Prefixes the path with the object or the list that contains the field.
+    pub fn within(self, parent: &str) -> Self {
+        let needs_dot =
+            !parent.is_empty() && !self.field.is_empty() && !self.field.starts_with('[');
+        Self::new([parent, &self.field].join(if needs_dot { "." } else { "" }), self.reason)
+    }
 }
 
 impl serde::de::Error for BadSpec {
@@ -39,35 +48,65 @@ impl serde::de::Error for BadSpec {
 }
 
 pub(super) fn read_lenient<T: DeserializeOwned + Default>(value: &Value) -> T {
-    T::deserialize(Reader { value, path: None }).unwrap_or_default()
+    read(value, Mode::Lenient).unwrap_or_default()
 }
 
 /// # Errors
-/// Names the first field that is malformed or unknown.
-pub fn read_strict<T: DeserializeOwned>(value: &Value) -> Result<T, BadSpec> {
-    T::deserialize(Reader { value, path: Some(String::new()) })
+/// Names the first field that the mode refuses.
+pub fn read<T: DeserializeOwned>(value: &Value, mode: Mode) -> Result<T, BadSpec> {
+    T::deserialize(Reader { value, mode, position: Position::Field("") })
+}
+
+/// Exempts a field from the strict mode, because the runtimes do not use it.
+pub(super) fn never_strict<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
+    from: D,
+) -> Result<T, D::Error> {
+    /// The reader changes its mode when it enters a newtype.
+    #[derive(Deserialize)]
+    struct Exempt<T>(T);
+    Ok(Exempt::<T>::deserialize(from)?.0)
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Mode {
+    Lenient,
+    Request,
+    Strict,
+}
+
+/// The position of a value in its parent.
+enum Position<'a> {
+    Field(&'a str),
+    Index(usize),
 }
 
 struct Reader<'a> {
     value: &'a Value,
-    /// The path of the value. `None` in the lenient mode.
-    path: Option<String>,
+    mode: Mode,
+    position: Position<'a>,
 }
 
 impl<'a> Reader<'a> {
-    fn field(&self, name: &str, value: &'a Value) -> Self {
-        let join =
-            |path: &str| if path.is_empty() { name.into() } else { format!("{path}.{name}") };
-        Self { value, path: self.path.as_deref().map(join) }
+    fn field(&self, name: &'a str, value: &'a Value) -> (&'a str, Self) {
+        (name, Self { value, mode: self.mode, position: Position::Field(name) })
     }
 
-    /// Converts the value to `kind`. If it has another type, the strict mode fails and the lenient mode returns `None`.
+    /// Adds this value's position to the path of an error.
+    fn locate(&self, error: BadSpec) -> BadSpec {
+        match self.position {
+            Position::Field(name) => error.within(name),
+            Position::Index(index) => error.within(&format!("[{index}]")),
+        }
+    }
+
+    /// Converts the value to `kind`. If it has another type, the lenient mode returns `None` and the others fail.
     fn convert<T>(&self, kind: &str, to: fn(&'a Value) -> Option<T>) -> Result<Option<T>, BadSpec> {
-        match (to(self.value), &self.path) {
-            (None, Some(path)) => {
-                Err(BadSpec::new(path, format!("{} is not {kind}", describe(self.value))))
+        match to(self.value) {
+            None if self.mode != Mode::Lenient => {
+                Err(self
+                    .locate(BadSpec::new("", format!("{} is not {kind}", describe(self.value)))))
             }
-            (converted, _) => Ok(converted),
+            converted => Ok(converted),
         }
     }
 }
@@ -84,9 +123,7 @@ impl<'a> Deserializer<'a> for Reader<'a> {
     type Error = BadSpec;
 
     fn deserialize_any<V: Visitor<'a>>(self, visitor: V) -> Result<V::Value, BadSpec> {
-        let bad = |error: serde_json::Error| {
-            BadSpec::new(self.path.unwrap_or_default(), error.to_string())
-        };
+        let bad = |error| self.locate(serde::de::Error::custom(error));
         self.value.deserialize_any(visitor).map_err(bad)
     }
 
@@ -95,7 +132,32 @@ impl<'a> Deserializer<'a> for Reader<'a> {
     }
 
     fn deserialize_i64<V: Visitor<'a>>(self, visitor: V) -> Result<V::Value, BadSpec> {
-        visitor.visit_i64(self.convert("an integer", as_integer)?.unwrap_or_default())
+        // Go clients could not read `1.0` back.
+        let to = if self.mode == Mode::Request { Value::as_i64 } else { as_integer };
+        visitor.visit_i64(self.convert("an integer", to)?.unwrap_or_default())
+    }
+
+    fn deserialize_u32<V: Visitor<'a>>(self, visitor: V) -> Result<V::Value, BadSpec> {
+        let number =
+            self.convert("an unsigned 32-bit integer", |value| value.as_u64()?.try_into().ok())?;
+        visitor.visit_u32(number.unwrap_or_default())
+    }
+
+    fn deserialize_u64<V: Visitor<'a>>(self, visitor: V) -> Result<V::Value, BadSpec> {
+        visitor.visit_u64(self.convert("an unsigned integer", Value::as_u64)?.unwrap_or_default())
+    }
+
+    fn deserialize_f64<V: Visitor<'a>>(self, visitor: V) -> Result<V::Value, BadSpec> {
+        visitor.visit_f64(self.convert("a number", Value::as_f64)?.unwrap_or_default())
+    }
+
+    fn deserialize_newtype_struct<V: Visitor<'a>>(
+        self,
+        _: &'static str,
+        visitor: V,
+    ) -> Result<V::Value, BadSpec> {
+        let mode = if self.mode == Mode::Strict { Mode::Lenient } else { self.mode };
+        visitor.visit_newtype_struct(Self { mode, ..self })
     }
 
     fn deserialize_string<V: Visitor<'a>>(self, visitor: V) -> Result<V::Value, BadSpec> {
@@ -108,18 +170,20 @@ impl<'a> Deserializer<'a> for Reader<'a> {
 
     fn deserialize_seq<V: Visitor<'a>>(self, visitor: V) -> Result<V::Value, BadSpec> {
         let items = self.convert("a list", Value::as_array)?.into_iter().flatten().enumerate();
-        visitor.visit_seq(SeqDeserializer::new(items.map(|(n, value)| Self {
+        let items = items.map(|(index, value)| Self {
             value,
-            path: self.path.as_ref().map(|path| format!("{path}[{n}]")),
-        })))
+            mode: self.mode,
+            position: Position::Index(index),
+        });
+        visitor.visit_seq(SeqDeserializer::new(items)).map_err(|error| self.locate(error))
     }
 
     fn deserialize_map<V: Visitor<'a>>(self, visitor: V) -> Result<V::Value, BadSpec> {
         let entries = self.convert("an object", Value::as_object)?.into_iter().flatten();
         // All maps of a spec hold strings. A label with another value must not count as set.
-        let entries = entries.filter(|(_, value)| self.path.is_some() || value.is_string());
-        let entries = entries.map(|(key, value)| (key.as_str(), self.field(key, value)));
-        visitor.visit_map(MapDeserializer::new(entries))
+        let entries = entries.filter(|(_, value)| self.mode != Mode::Lenient || value.is_string());
+        let entries = entries.map(|(key, value)| self.field(key, value));
+        visitor.visit_map(MapDeserializer::new(entries)).map_err(|error| self.locate(error))
     }
 
     fn deserialize_struct<V: Visitor<'a>>(
@@ -128,29 +192,36 @@ impl<'a> Deserializer<'a> for Reader<'a> {
         names: &'static [&'static str],
         visitor: V,
     ) -> Result<V::Value, BadSpec> {
-        let is_null = self.value.is_null();
-        let object = if is_null { None } else { self.convert("an object", Value::as_object)? };
-        let entries = || object.into_iter().flatten();
-        let is_strict = self.path.is_some();
-        let same =
-            |key: &str, name: &str| key == name || is_strict && key.eq_ignore_ascii_case(name);
-        // If a field occurs in two spellings the last one wins, as in Go.
-        let known = names.iter().filter_map(|name| {
-            let (_, value) = entries().rfind(|(key, _)| same(key, name))?;
-            (!value.is_null()).then(|| (*name, self.field(name, value)))
-        });
-        let parsed = visitor.visit_map(MapDeserializer::new(known))?;
-        let is_unknown = |key: &str| !names.iter().any(|name| same(key, name));
-        let unknown =
-            entries().find(|(key, value)| is_strict && is_unknown(key) && !is_empty(value));
-        let path = unknown.and_then(|(key, value)| self.field(key, value).path);
-        path.map_or(Ok(parsed), |path| Err(BadSpec::unknown(path)))
+        let is_absent = self.value.is_null() && self.mode != Mode::Request;
+        let object = if is_absent { None } else { self.convert("an object", Value::as_object)? };
+        let mut known: Vec<(&str, Self)> = Vec::new();
+        for (key, value) in object.into_iter().flatten() {
+            let is_same = |name: &&str| {
+                key == name || self.mode != Mode::Lenient && key.eq_ignore_ascii_case(name)
+            };
+            let Some(name) = names.iter().copied().find(is_same) else {
+                if self.mode == Mode::Strict && !is_empty(value) {
+                    return Err(self.locate(BadSpec::unknown(key)));
+                }
+                continue;
+            };
+            // Of two spellings the last one wins, as in Go. A request with both is refused as a duplicate, because the
+            // first one would be stored unchecked.
+            if self.mode == Mode::Strict {
+                known.retain(|(earlier, _)| *earlier != name);
+            }
+            if !value.is_null() {
+                known.push(self.field(name, value));
+            }
+        }
+        visitor
+            .visit_map(MapDeserializer::new(known.into_iter()))
+            .map_err(|error| self.locate(error))
     }
 
     forward_to_deserialize_any! {
         <V: Visitor<'a>>
-        i8 i16 i32 u8 u16 u32 u64 f32 f64 char str bytes byte_buf unit unit_struct newtype_struct tuple tuple_struct enum
-        identifier ignored_any
+        i8 i16 i32 u8 u16 f32 char str bytes byte_buf unit unit_struct tuple tuple_struct enum identifier ignored_any
     }
 }
 

@@ -6,260 +6,326 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, LazyLock};
 
-use serde::de::{DeserializeOwned, IgnoredAny};
-use serde::{Deserialize, Deserializer};
+use serde::de::IgnoredAny;
 use serde_json::Value;
 
+use super::SpecError;
 use super::composition::Composition;
+use super::declare::Class::{Checked, CheckedPrivate, Object, Open, Private, Privileged};
+use super::declare::{Fields, objects};
 use super::files::FileReference;
 use super::json::JsonText;
 use super::lifecycle::Lifecycle;
-use super::networks::RawPort;
-use super::reader::{is_empty, read_lenient};
-use super::{RawRestart, RawUpdate, SpecError, invalid};
+use super::reader::{BadSpec, Mode, never_strict, read, read_lenient};
 
 /// The label with which `docker stack deploy` names the stack.
 pub(crate) const STACK_LABEL: &str = "com.docker.stack.namespace";
 
 pub type StringMap = BTreeMap<String, String>;
-
-/// Declares structs with Docker's field names, in which every field is optional.
-macro_rules! objects {
-    ($($object:item)*) => {$(
-        #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
-        #[serde(rename_all = "PascalCase", default)]
-        $object
-    )*};
-}
+/// An object of which only the presence of its fields matters.
+pub type Opaque = BTreeMap<String, Option<IgnoredAny>>;
 
 objects! {
     /// The fields of a spec as the client sent them. [`ServiceSpec`](super::ServiceSpec) validates and interprets them.
     pub struct SubmittedSpec {
-        pub name: String,
-        pub labels: StringMap,
+        pub name: String => "Name" as Checked,
+        pub labels: StringMap => "Labels" as Checked,
         #[serde(skip)]
-        pub task_template: Arc<TaskTemplate>,
-        pub mode: ServiceMode,
-        pub(super) update_config: Option<Checked<RawUpdate>>,
-        pub(super) rollback_config: Checked<RawUpdate>,
+        pub task_template: Arc<TaskTemplate> => "TaskTemplate" as Object(TaskTemplate::FIELDS),
+        pub mode: ServiceMode => "Mode" as Open,
+        pub update_config: Option<RawUpdate> => "UpdateConfig" as Open,
+        pub rollback_config: RawUpdate => "RollbackConfig" as Open,
         /// Deprecated in favour of the task template's list.
-        pub networks: Vec<NetworkAttachment>,
-        pub endpoint_spec: EndpointSpec,
+        pub networks: Vec<NetworkAttachment> => "Networks" as Object(NetworkAttachment::FIELDS),
+        pub endpoint_spec: EndpointSpec => "EndpointSpec" as Object(EndpointSpec::FIELDS),
+        /// The API adds this mark if the client used `Networks`.
+        pub(super) legacy_networks: IgnoredAny => "ShoalLegacyNetworks" as Open,
     }
 
     pub struct ServiceMode {
-        pub(super) replicated: Counts,
-        pub(super) replicated_job: Option<Counts>,
-        pub(super) global: Option<IgnoredAny>,
-        pub(super) global_job: Option<IgnoredAny>,
+        pub replicated: Option<Counts> => "Replicated",
+        pub replicated_job: Option<Counts> => "ReplicatedJob",
+        pub global: Option<Empty> => "Global",
+        pub global_job: Option<Empty> => "GlobalJob",
     }
 
     /// The counts are JSON values, because error messages quote them.
-    pub(super) struct Counts {
-        pub replicas: Value,
-        pub max_concurrent: Value,
-        pub total_completions: Value,
+    pub struct Counts {
+        pub replicas: Value => "Replicas",
+        pub max_concurrent: Value => "MaxConcurrent",
+        pub total_completions: Value => "TotalCompletions",
+    }
+
+    pub struct Empty {}
+
+    pub struct RawUpdate {
+        pub parallelism: Option<i64> => "Parallelism",
+        pub delay: i64 => "Delay",
+        pub failure_action: String => "FailureAction",
+        pub monitor: i64 => "Monitor",
+        pub max_failure_ratio: f64 => "MaxFailureRatio",
+        pub order: String => "Order",
+    }
+
+    pub struct RawRestart {
+        pub condition: String => "Condition",
+        pub delay: Option<i64> => "Delay",
+        pub max_attempts: i64 => "MaxAttempts",
+        pub window: i64 => "Window",
     }
 
     pub struct EndpointSpec {
-        pub mode: String,
-        pub(super) ports: Vec<Checked<RawPort>>,
+        pub mode: String => "Mode" as Open,
+        pub ports: Vec<Port> => "Ports" as Object(Port::FIELDS),
+    }
+
+    pub struct Port {
+        pub name: String => "Name" as Open,
+        pub protocol: String => "Protocol" as Open,
+        pub target_port: i64 => "TargetPort" as Open,
+        pub published_port: i64 => "PublishedPort" as Checked,
+        pub publish_mode: String => "PublishMode" as Open,
     }
 
     pub struct NetworkAttachment {
-        pub target: String,
-        #[serde(deserialize_with = "lenient")]
-        pub aliases: Vec<String>,
+        pub target: String => "Target" as Checked,
+        #[serde(deserialize_with = "never_strict")]
+        pub aliases: Vec<String> => "Aliases" as Open,
         /// No driver used here takes per-attachment options.
-        driver_opts: IgnoredAny,
+        #[serde(deserialize_with = "never_strict")]
+        pub driver_opts: StringMap => "DriverOpts" as Private,
     }
 
     pub struct TaskTemplate {
-        #[serde(deserialize_with = "is_set")]
-        pub plugin_spec: bool,
-        #[serde(deserialize_with = "is_set")]
-        pub network_attachment_spec: bool,
-        pub runtime: String,
-        pub container_spec: Option<ContainerSpec>,
-        pub resources: ResourceRequirements,
-        pub networks: Vec<NetworkAttachment>,
-        pub log_driver: Driver,
-        pub(super) restart_policy: Checked<RawRestart>,
-        #[serde(deserialize_with = "lenient")]
-        pub(super) placement: Placement,
-        #[serde(deserialize_with = "lenient")]
-        pub force_update: u64,
-        /// The complete template.
+        pub plugin_spec: Opaque => "PluginSpec" as Privileged,
+        pub network_attachment_spec: Opaque => "NetworkAttachmentSpec" as Privileged,
+        /// The runtimes refuse any value other than `container`.
+        pub runtime: String => "Runtime" as Open,
+        pub container_spec: Option<ContainerSpec> => "ContainerSpec" as Object(ContainerSpec::FIELDS),
+        pub resources: ResourceRequirements => "Resources" as Open,
+        pub networks: Vec<NetworkAttachment> => "Networks" as Object(NetworkAttachment::FIELDS),
+        pub log_driver: Driver => "LogDriver" as Object(Driver::FIELDS),
+        #[serde(deserialize_with = "never_strict")]
+        pub restart_policy: RawRestart => "RestartPolicy" as Open,
+        #[serde(deserialize_with = "never_strict")]
+        pub placement: Placement => "Placement" as Open,
+        #[serde(deserialize_with = "never_strict")]
+        pub force_update: u64 => "ForceUpdate" as Open,
+        /// The first field that is malformed or unknown. A runtime refuses to start a task from such a template.
+        #[serde(skip)]
+        pub unreadable: Option<BadSpec>,
+        /// The complete template as it was read. Changes to the typed fields do not affect it.
         #[serde(skip)]
         pub json: JsonText,
         /// `None` if the task has a single container without probes, or if an older version stored invalid labels.
         #[serde(skip)]
         pub lifecycle: Option<Arc<Lifecycle>>,
         #[serde(skip)]
-        files: Checked<Vec<FileReference>>,
+        files: Deferred<Vec<FileReference>>,
         /// See [`TaskTemplate::composition`].
-        composition: IgnoredAny,
+        composition: IgnoredAny => "Composition" as CheckedPrivate,
         #[serde(skip)]
-        composed: Checked<Option<Arc<Composition>>>,
+        composed: Deferred<Option<Arc<Composition>>>,
     }
 
-    pub(super) struct Placement {
-        pub constraints: Vec<String>,
-        pub preferences: Vec<Preference>,
-        pub max_replicas: i64,
-        pub platforms: Vec<Platform>,
+    pub struct Placement {
+        pub constraints: Vec<String> => "Constraints",
+        pub preferences: Vec<Preference> => "Preferences",
+        pub max_replicas: i64 => "MaxReplicas",
+        pub platforms: Vec<Platform> => "Platforms",
     }
 
-    pub(super) struct Preference { pub spread: Spread }
-    pub(super) struct Spread { pub spread_descriptor: Option<String> }
+    pub struct Preference { pub spread: Spread => "Spread" }
+    pub struct Spread { pub spread_descriptor: Option<String> => "SpreadDescriptor" }
 
-    pub(super) struct Platform {
-        #[serde(rename = "OS")]
-        pub os: String,
-        pub architecture: String,
-    }
+    pub struct Platform { pub os: String => "OS", pub architecture: String => "Architecture" }
 
     pub struct ResourceRequirements {
         /// Swap in addition to the memory limit; -1 means unlimited.
-        pub swap_bytes: Option<i64>,
-        pub memory_swappiness: Option<i64>,
-        pub limits: Limits,
-        pub reservations: Reservations,
+        pub swap_bytes: Option<i64> => "SwapBytes",
+        pub memory_swappiness: Option<i64> => "MemorySwappiness",
+        pub limits: Limits => "Limits",
+        pub reservations: Reservations => "Reservations",
     }
 
     pub struct Limits {
-        #[serde(rename = "NanoCPUs")]
-        pub nano_cpus: i64,
-        pub memory_bytes: i64,
+        pub nano_cpus: i64 => "NanoCPUs",
+        pub memory_bytes: i64 => "MemoryBytes",
         /// -1 means unlimited.
-        pub pids: i64,
+        pub pids: i64 => "Pids",
     }
 
     pub struct Reservations {
-        #[serde(rename = "NanoCPUs")]
-        pub nano_cpus: i64,
-        pub memory_bytes: i64,
-        #[serde(deserialize_with = "lenient")]
-        pub(super) generic_resources: Vec<Value>,
+        pub nano_cpus: i64 => "NanoCPUs",
+        pub memory_bytes: i64 => "MemoryBytes",
+        #[serde(deserialize_with = "never_strict")]
+        pub generic_resources: Vec<GenericResource> => "GenericResources",
     }
+
+    pub struct GenericResource {
+        pub discrete_resource_spec: Option<DiscreteResource> => "DiscreteResourceSpec",
+        pub named_resource_spec: Option<NamedResource> => "NamedResourceSpec",
+    }
+
+    pub struct DiscreteResource { pub kind: String => "Kind", pub value: i64 => "Value" }
+    pub struct NamedResource { pub kind: String => "Kind", pub value: String => "Value" }
 
     /// Unset fields mean the image's or the engine's default. Durations are in nanoseconds.
     pub struct ContainerSpec {
-        pub labels: StringMap,
-        pub image: String,
+        pub labels: StringMap => "Labels" as Checked,
+        /// The API checks a deployer's image, because that needs the registry.
+        pub image: String => "Image" as Open,
         /// Replaces the image's entrypoint.
-        pub command: Vec<String>,
+        pub command: Vec<String> => "Command" as Private,
         /// Replaces the image's command.
-        pub args: Vec<String>,
-        pub env: Vec<String>,
-        pub dir: String,
-        pub user: String,
-        pub groups: Vec<String>,
-        pub hostname: String,
-        #[serde(rename = "TTY")]
-        pub tty: bool,
-        pub open_stdin: bool,
-        pub read_only: bool,
-        pub init: Option<bool>,
-        pub stop_signal: String,
-        pub stop_grace_period: Option<i64>,
-        pub healthcheck: Option<HealthCheck>,
-        pub mounts: Vec<Mount>,
+        pub args: Vec<String> => "Args" as Private,
+        pub env: Vec<String> => "Env" as Private,
+        pub dir: String => "Dir" as Open,
+        pub user: String => "User" as Open,
+        pub groups: Vec<String> => "Groups" as Open,
+        pub hostname: String => "Hostname" as Checked,
+        pub tty: bool => "TTY" as Open,
+        pub open_stdin: bool => "OpenStdin" as Open,
+        pub read_only: bool => "ReadOnly" as Open,
+        pub init: Option<bool> => "Init" as Open,
+        pub stop_signal: String => "StopSignal" as Open,
+        pub stop_grace_period: Option<i64> => "StopGracePeriod" as Open,
+        pub healthcheck: Option<HealthCheck> => "Healthcheck" as Private,
+        pub mounts: Vec<Mount> => "Mounts" as Object(Mount::FIELDS),
         /// Lines of `hosts(5)`: an address, then names.
-        pub hosts: Vec<String>,
-        #[serde(rename = "DNSConfig")]
-        pub dns: Dns,
-        pub sysctls: StringMap,
-        pub capability_add: Vec<String>,
-        pub capability_drop: Vec<String>,
-        pub ulimits: Vec<Ulimit>,
-        pub oom_score_adj: i64,
-        pub privileges: Privileges,
-        pub isolation: String,
+        pub hosts: Vec<String> => "Hosts" as Open,
+        pub dns: Dns => "DNSConfig" as Open,
+        pub sysctls: StringMap => "Sysctls" as Checked,
+        pub capability_add: Vec<String> => "CapabilityAdd" as Checked,
+        pub capability_drop: Vec<String> => "CapabilityDrop" as Open,
+        pub ulimits: Vec<Ulimit> => "Ulimits" as Open,
+        pub oom_score_adj: i64 => "OomScoreAdj" as Checked,
+        pub privileges: Privileges => "Privileges" as Object(Privileges::FIELDS),
+        pub isolation: String => "Isolation" as Open,
         /// See [`TaskTemplate::files`].
-        secrets: IgnoredAny,
-        configs: IgnoredAny,
+        #[serde(deserialize_with = "never_strict")]
+        pub secrets: Vec<AssetReference> => "Secrets" as Checked,
+        #[serde(deserialize_with = "never_strict")]
+        pub configs: Vec<AssetReference> => "Configs" as Checked,
+    }
+
+    /// A reference has the id and the name of either a secret or a config.
+    pub struct AssetReference {
+        pub secret_id: String => "SecretID",
+        pub secret_name: String => "SecretName",
+        pub config_id: String => "ConfigID",
+        pub config_name: String => "ConfigName",
+        pub file: Option<FileTarget> => "File",
+        pub runtime: Option<Empty> => "Runtime",
+    }
+
+    pub struct FileTarget {
+        pub name: String => "Name",
+        pub uid: String => "UID",
+        pub gid: String => "GID",
+        pub mode: Option<i64> => "Mode",
     }
 
     pub struct HealthCheck {
         /// Empty (inherit from the image), `["NONE"]`, `["CMD", ...]` or `["CMD-SHELL", line]`.
-        pub test: Vec<String>,
-        pub interval: i64,
-        pub timeout: i64,
-        pub retries: i64,
-        pub start_period: i64,
-        pub start_interval: i64,
+        pub test: Vec<String> => "Test",
+        pub interval: i64 => "Interval",
+        pub timeout: i64 => "Timeout",
+        pub retries: i64 => "Retries",
+        pub start_period: i64 => "StartPeriod",
+        pub start_interval: i64 => "StartInterval",
     }
 
     pub struct Mount {
-        pub target: String,
+        pub target: String => "Target" as Open,
         /// Empty for an anonymous volume, which is removed with its container.
-        pub source: String,
-        pub read_only: bool,
-        #[serde(rename = "Type")]
-        pub kind: String,
-        pub bind_options: BindOptions,
-        pub volume_options: VolumeOptions,
-        pub tmpfs_options: TmpfsOptions,
+        pub source: String => "Source" as Checked,
+        pub read_only: bool => "ReadOnly" as Checked,
+        pub kind: String => "Type" as Checked,
+        pub bind_options: BindOptions => "BindOptions" as Object(BindOptions::FIELDS),
+        pub volume_options: VolumeOptions => "VolumeOptions" as Object(VolumeOptions::FIELDS),
+        pub tmpfs_options: TmpfsOptions => "TmpfsOptions" as Open,
+        pub image_options: ImageOptions => "ImageOptions" as Privileged,
+        pub cluster_options: Empty => "ClusterOptions" as Object(Empty::FIELDS),
         /// Only relevant on macOS.
-        consistency: IgnoredAny,
+        pub consistency: String => "Consistency" as Open,
     }
 
     pub struct BindOptions {
-        pub propagation: String,
-        pub non_recursive: bool,
-        pub create_mountpoint: bool,
-        pub read_only_non_recursive: bool,
-        pub read_only_force_recursive: bool,
+        pub propagation: String => "Propagation" as Checked,
+        pub non_recursive: bool => "NonRecursive" as Open,
+        pub create_mountpoint: bool => "CreateMountpoint" as Open,
+        /// It leaves the mounts below a read-only bind mount writable.
+        pub read_only_non_recursive: bool => "ReadOnlyNonRecursive" as Privileged,
+        pub read_only_force_recursive: bool => "ReadOnlyForceRecursive" as Open,
     }
 
     pub struct VolumeOptions {
-        pub no_copy: bool,
-        pub labels: StringMap,
-        pub driver_config: Driver,
-        pub subpath: String,
+        pub no_copy: bool => "NoCopy" as Open,
+        pub labels: StringMap => "Labels" as Checked,
+        pub driver_config: Driver => "DriverConfig" as Object(Driver::FIELDS),
+        pub subpath: String => "Subpath" as Open,
     }
 
     pub struct TmpfsOptions {
         /// Each is a flag such as `exec`, or a name and a value.
-        pub options: Vec<Vec<String>>,
-        pub size_bytes: i64,
-        pub mode: i64,
+        pub options: Vec<Vec<String>> => "Options",
+        pub size_bytes: i64 => "SizeBytes",
+        pub mode: u32 => "Mode",
     }
 
-    /// A log or volume driver of the engine.
-    pub struct Driver { pub name: String, pub options: StringMap }
-    pub struct Dns { pub nameservers: Vec<String>, pub search: Vec<String>, pub options: Vec<String> }
-    pub struct Ulimit { pub name: String, pub soft: i64, pub hard: i64 }
+    pub struct ImageOptions { pub subpath: String => "Subpath" }
+
+    /// A driver for logs, volumes, secrets or templates.
+    pub struct Driver { pub name: String => "Name" as Checked, pub options: StringMap => "Options" as CheckedPrivate }
+
+    pub struct Dns {
+        pub nameservers: Vec<String> => "Nameservers",
+        pub search: Vec<String> => "Search",
+        pub options: Vec<String> => "Options",
+    }
+
+    pub struct Ulimit {
+        pub name: String => "Name",
+        pub soft: i64 => "Soft",
+        pub hard: i64 => "Hard",
+    }
 
     pub struct Privileges {
-        #[serde(deserialize_with = "is_set")]
-        pub credential_spec: bool,
-        #[serde(rename = "SELinuxContext")]
-        pub selinux: SeLinux,
-        pub seccomp: Seccomp,
-        pub app_armor: AppArmor,
-        pub no_new_privileges: bool,
+        pub credential_spec: CredentialSpec => "CredentialSpec" as Privileged,
+        pub selinux: SeLinux => "SELinuxContext" as Privileged,
+        pub seccomp: Seccomp => "Seccomp" as Object(Seccomp::FIELDS),
+        pub app_armor: AppArmor => "AppArmor" as Object(AppArmor::FIELDS),
+        pub no_new_privileges: bool => "NoNewPrivileges" as Open,
+    }
+
+    pub struct CredentialSpec {
+        pub config: String => "Config",
+        pub file: String => "File",
+        pub registry: String => "Registry",
     }
 
     pub struct SeLinux {
-        pub disable: bool,
-        pub user: String,
-        pub role: String,
-        #[serde(rename = "Type")]
-        pub kind: String,
-        pub level: String,
+        pub disable: bool => "Disable",
+        pub user: String => "User",
+        pub role: String => "Role",
+        pub kind: String => "Type",
+        pub level: String => "Level",
     }
 
     /// The profile is base64-encoded.
-    pub struct Seccomp { pub mode: String, pub profile: String }
-    pub struct AppArmor { pub mode: String }
+    pub struct Seccomp { pub mode: String => "Mode" as Privileged, pub profile: String => "Profile" as Privileged }
+    pub struct AppArmor { pub mode: String => "Mode" as Privileged }
 }
 
 impl SubmittedSpec {
     pub fn of(spec: &Value) -> Self {
-        let task_template = Arc::new(TaskTemplate::of(&spec["TaskTemplate"]));
-        Self { task_template, ..read_lenient(spec) }
+        spec.into()
+    }
+
+    /// The attachments in the deprecated list and in the task template.
+    pub fn all_networks(&self) -> impl Iterator<Item = &NetworkAttachment> {
+        self.networks.iter().chain(&self.task_template.networks)
     }
 
     pub fn label(&self, name: &str) -> Option<&str> {
@@ -277,11 +343,12 @@ impl SubmittedSpec {
 
 impl TaskTemplate {
     pub fn of(task: &Value) -> Self {
-        let read: Self = read_lenient(task);
+        let read = read(task, Mode::Strict)
+            .unwrap_or_else(|bad| Self { unreadable: Some(bad), ..read_lenient(task) });
         let lifecycle =
             Lifecycle::parse(&read.container().labels).unwrap_or_default().map(Arc::new);
-        let (files, composed) = (FileReference::all(task), Composition::parse(task));
-        let (files, composed) = (Checked(files), Checked(composed.map(|it| it.map(Arc::new))));
+        let files = Deferred(FileReference::all(read.container()));
+        let composed = Deferred(Composition::parse(task).map(|parsed| parsed.map(Arc::new)));
         Self { json: task.into(), files, composed, lifecycle, ..read }
     }
 
@@ -299,9 +366,10 @@ impl TaskTemplate {
 
     /// The images of all its containers, beginning with the main one.
     pub fn images(&self) -> impl Iterator<Item = &str> {
-        let others = self.lifecycle.iter().flat_map(|it| it.init.iter().chain(&it.sidecars));
+        let others =
+            self.lifecycle.iter().flat_map(|parts| parts.init.iter().chain(&parts.sidecars));
         std::iter::once(self.container().image.as_str())
-            .chain(others.filter_map(|it| it.image.as_deref()))
+            .chain(others.filter_map(|other| other.image.as_deref()))
     }
 
     /// The references to secrets and configs, or the first invalid one.
@@ -329,36 +397,12 @@ impl TaskTemplate {
     }
 }
 
-/// A field whose types are checked in either mode. An error is kept until the field is used.
+/// A derived value. An error is kept until the value is used.
 #[derive(Clone, Debug, PartialEq)]
-pub(super) struct Checked<T>(Result<T, SpecError>);
+struct Deferred<T>(Result<T, SpecError>);
 
-impl<T> Checked<T> {
-    pub(super) fn get(&self, field: &str) -> Result<&T, SpecError> {
-        self.0.as_ref().map_err(|error| invalid(format!("{field}: {error}")))
-    }
-}
-
-impl<T: Default> Default for Checked<T> {
+impl<T: Default> Default for Deferred<T> {
     fn default() -> Self {
         Self(Ok(T::default()))
     }
-}
-
-impl<'de, T: DeserializeOwned + Default> Deserialize<'de> for Checked<T> {
-    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
-        let parsed = Option::<T>::deserialize(Value::deserialize(from)?);
-        Ok(Self(parsed.map(Option::unwrap_or_default).map_err(|e| invalid(e.to_string()))))
-    }
-}
-
-/// Reads a field leniently in either mode, because the runtimes do not use it.
-fn lenient<'de, D: Deserializer<'de>, T: DeserializeOwned + Default>(
-    from: D,
-) -> Result<T, D::Error> {
-    Ok(read_lenient(&Value::deserialize(from)?))
-}
-
-fn is_set<'de, D: Deserializer<'de>>(from: D) -> Result<bool, D::Error> {
-    Ok(!is_empty(&Value::deserialize(from)?))
 }

@@ -1,7 +1,5 @@
 //! Applies a task's [composition](shoal_model::spec::composition) to the create requests of its containers.
 
-use std::sync::Arc;
-
 use bollard::models::{ContainerCreateBody, Mount as EngineMount, MountPoint, MountType};
 use nix::unistd::{SysconfVar, sysconf};
 use shoal_model::io::runtime::StartTask;
@@ -32,12 +30,13 @@ impl Composer<'_> {
     /// container, which name its anonymous volumes.
     pub(super) fn other(
         &self,
+        name: &str,
         container: &Container,
         main: &ContainerCreateBody,
         mounted: &[MountPoint],
     ) -> Result<ContainerCreateBody, String> {
-        let task =
-            StartTask { template_json: Arc::new(container.template.clone()), ..self.task.clone() };
+        let task_template = self.task.files.other_templates.get(name).cloned().unwrap_or_default();
+        let task = StartTask { task_template, ..self.task.clone() };
         let mut body =
             create::request(self.shared.owner, &task, &[]).map_err(|bad| bad.to_string())?;
         (body.hostname, body.domainname) = (main.hostname.clone(), main.domainname.clone());

@@ -32,7 +32,7 @@ pub(super) fn request(
     task: &StartTask,
     files: &[PlacedFile],
 ) -> Result<ContainerCreateBody, BadSpec> {
-    let template = Template::parse(&task.template_json)?;
+    let template = Template::check(&task.task_template)?;
     if template.container.image.is_empty() {
         return Err(BadSpec::new("ContainerSpec.Image", "it is missing"));
     }
@@ -263,7 +263,7 @@ fn engine_mount(mount: &Mount) -> Result<EngineMount, String> {
         }),
         tmpfs_options: if_set(MountTmpfsOptions {
             size_bytes: if_set(tmpfs.size_bytes),
-            mode: if_set(tmpfs.mode),
+            mode: if_set(tmpfs.mode.into()),
             options: if_set(tmpfs.options.clone()),
         }),
         ..EngineMount::default()

@@ -47,7 +47,7 @@ pub(super) async fn ensure(
                 return Err(EngineNetworkError::Outdated(desired.name.clone()));
             }
         }
-        let from = config_name(&desired.spec);
+        let from = desired.spec.fields().config_name();
         let config = match from {
             None => None,
             Some(name) => match inspect(shared, name).await? {
@@ -72,18 +72,13 @@ pub(super) async fn ensure(
     Ok(())
 }
 
-/// Returns the name of the config-only network that a network spec refers to.
-pub fn config_name(spec: &Value) -> Option<&str> {
-    spec["ConfigFrom"]["Network"].as_str().filter(|name| !name.is_empty())
-}
-
 /// Builds the create request from the config-only network, or from the cluster network's spec if there is none.
 pub fn request(
     owner: Owner,
     desired: &EngineLocalNetwork,
     config: Option<NetworkInspect>,
 ) -> Result<NetworkCreateRequest, serde_json::Error> {
-    let from_spec: NetworkCreateRequest = serde_json::from_value((*desired.spec).clone())?;
+    let from_spec: NetworkCreateRequest = serde_json::from_value(Value::clone(&desired.spec))?;
     let mut request = match config {
         None => from_spec,
         Some(config) => NetworkCreateRequest {
@@ -110,7 +105,10 @@ pub fn request(
 
 /// Returns the attachment to the first engine-local network, if the task has no overlay network.
 pub(super) fn first_attachment(task: &StartTask) -> Option<NetworkingConfig> {
-    let first = task.local_networks.first().filter(|_| task.networks.is_empty())?;
+    if !task.networks.is_empty() {
+        return None;
+    }
+    let first = task.local_networks.first()?;
     let endpoints = HashMap::from([(first.name.clone(), endpoint(task))]);
     Some(NetworkingConfig { endpoints_config: Some(endpoints) })
 }
@@ -187,9 +185,12 @@ mod tests {
             "Name": "lan", "Driver": "macvlan", "Scope": "swarm", "Attachable": true,
             "ConfigFrom": {"Network": "part"}, "IPAM": {"Driver": "default", "Config": []},
         });
-        let desired =
-            EngineLocalNetwork { id: NetworkId(5), name: "lan".to_owned(), spec: Arc::new(spec) };
-        assert_eq!(config_name(&desired.spec), Some("part"));
+        let desired = EngineLocalNetwork {
+            id: NetworkId(5),
+            name: "lan".to_owned(),
+            spec: Arc::new(spec.into()),
+        };
+        assert_eq!(desired.spec.fields().config_name(), Some("part"));
         let config = json!({
             "Name": "part", "Driver": "null", "ConfigOnly": true, "Options": {"parent": "eth0"},
             "IPAM": {"Config": [{"Subnet": "10.0.0.0/24", "IPRange": "10.0.0.144/28"}]},

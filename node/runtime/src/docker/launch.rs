@@ -105,7 +105,8 @@ async fn create_other(
     let composed = composer.and_then(|it| Some((it, it.composition.others.get(&other.name)?)));
     let mut body = match composed {
         Some((composer, container)) => {
-            let mut body = composer.other(container, main, mounted).map_err(bad_spec)?;
+            let mut body =
+                composer.other(&other.name, container, main, mounted).map_err(bad_spec)?;
             adapt_to_host(shared, task, &mut body)?;
             body
         }

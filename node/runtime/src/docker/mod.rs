@@ -169,9 +169,9 @@ impl Runtime for DockerRuntime {
             let permit = shared.limiter.acquire(&action).await;
             match action {
                 RuntimeAction::Start(task) => start::start(&shared, id, &task, permit).await,
-                RuntimeAction::Prepare { task, template_json, registry_auth } => {
+                RuntimeAction::Prepare { task, task_template, registry_auth } => {
                     let auth = registry_auth.as_ref();
-                    let result = start::prepare(&shared, task, &template_json, auth).await;
+                    let result = start::prepare(&shared, task, &task_template, auth).await;
                     shared.reports.done(id, result).await;
                 }
                 RuntimeAction::Stop { task, container, grace, retain } => {

@@ -15,7 +15,10 @@ use hyper::{Method, Request, StatusCode};
 use serde_json::{Value, json};
 use shoal_engine::{DockerClient, http};
 use shoal_model::spec::files::{SECRET_LIMIT, SecretDriver, TaskFiles};
+use shoal_model::spec::schema::ContainerSpec;
 use zeroize::Zeroizing;
+
+use crate::spec::if_set;
 
 /// The directory of plugin sockets, regardless of the engine's directory settings.
 const SOCKET_DIR: &str = "/run/docker/plugins";
@@ -47,34 +50,34 @@ pub(super) fn build_request(
     name: &str,
     driver: &SecretDriver,
     files: &TaskFiles,
-    template: &Value,
+    container: &ContainerSpec,
 ) -> Value {
-    let (context, container) = (&files.context, &template["ContainerSpec"]);
-    let number = |value: &Value, all: &[&str]| all.iter().position(|one| value == one).unwrap_or(0);
-    let ports = files.endpoint["Ports"].as_array().into_iter().flatten().map(|port| {
+    let context = &files.context;
+    let number = |value: &str, all: &[&str]| all.iter().position(|one| value == *one).unwrap_or(0);
+    let ports = files.endpoint.ports.iter().map(|port| {
         json!({
-            "Name": port["Name"],
-            "Protocol": number(&port["Protocol"], &["tcp", "udp", "sctp"]),
-            "TargetPort": port["TargetPort"],
-            "PublishedPort": port["PublishedPort"],
-            "PublishMode": number(&port["PublishMode"], &["ingress", "host"]),
+            "Name": if_set(port.name.as_str()),
+            "Protocol": number(&port.protocol, &["tcp", "udp", "sctp"]),
+            "TargetPort": port.target_port,
+            "PublishedPort": if_set(port.published_port),
+            "PublishMode": number(&port.publish_mode, &["ingress", "host"]),
         })
     });
     let endpoint = json!({
-        "Mode": number(&files.endpoint["Mode"], &["vip", "dnsrr"]),
+        "Mode": number(&files.endpoint.mode, &["vip", "dnsrr"]),
         "Ports": ports.map(without_nulls).collect::<Vec<_>>(),
     });
     without_nulls(json!({
         "SecretName": name,
         "SecretLabels": driver.labels,
-        "ServiceHostname": container["Hostname"],
+        "ServiceHostname": if_set(container.hostname.as_str()),
         "ServiceID": context["Service"]["ID"],
         "ServiceName": context["Service"]["Name"],
         "ServiceLabels": context["Service"]["Labels"],
         "ServiceEndpointSpec": endpoint,
         "TaskID": context["Task"]["ID"],
         "TaskName": context["Task"]["Name"],
-        "TaskImage": container["Image"],
+        "TaskImage": container.image,
         "NodeID": context["Node"]["ID"],
     }))
 }

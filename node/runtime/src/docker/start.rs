@@ -148,8 +148,12 @@ async fn fetch_driver_secrets(shared: &RuntimeState, task: &StartTask) -> Result
         if shared.files.is_provided(task.task, file) {
             continue;
         }
-        let request =
-            secret_driver::build_request(&file.name, driver, &task.files, &task.template_json);
+        let request = secret_driver::build_request(
+            &file.name,
+            driver,
+            &task.files,
+            task.task_template.container(),
+        );
         let result = secret_driver::fetch_secret(&shared.engine.client, driver, &request).await;
         let bytes = result.map_err(|error| {
             let reason = match error {
@@ -252,12 +256,12 @@ async fn apply_lifecycle(
     let env = body.env.take().unwrap_or_default();
     body.env = Some(shared.files.environment(task.task, &task.files, lifecycle, &env)?);
     let groups = &mut body.host_config.get_or_insert_default().group_add;
-    groups.get_or_insert_default().extend(lifecycle.group.map(|it| it.to_string()));
+    groups.get_or_insert_default().extend(lifecycle.group.map(|group| group.to_string()));
     if !lifecycle.has_auxiliaries() {
         return Ok(permit);
     }
     drop(permit);
-    fetch_all(shared, task.task, &task.template_json, task.registry_auth.as_ref())
+    fetch_all(shared, task.task, &task.task_template, task.registry_auth.as_ref())
         .await
         .map_err(not_fetched)?;
     Ok(shared.limiter.acquire_start().await)
@@ -334,10 +338,10 @@ fn is_image_missing(error: &CallError) -> bool {
 pub(super) async fn prepare(
     shared: &RuntimeState,
     task: TaskId,
-    template_json: &serde_json::Value,
+    task_template: &TaskTemplate,
     auth: Option<&RegistryAuth>,
 ) -> ActionResult {
-    let failed = match fetch_all(shared, task, template_json, auth).await {
+    let failed = match fetch_all(shared, task, task_template, auth).await {
         Ok(()) => return ActionResult::Prepared,
         Err(error) => not_fetched(error),
     };
@@ -348,14 +352,14 @@ pub(super) async fn prepare(
 async fn fetch_all(
     shared: &RuntimeState,
     task: TaskId,
-    template_json: &serde_json::Value,
+    task_template: &TaskTemplate,
     auth: Option<&RegistryAuth>,
 ) -> Result<(), ImageError> {
-    let images: Vec<String> = TaskTemplate::of(template_json).images().map(str::to_owned).collect();
+    let images: Vec<&str> = task_template.images().collect();
     for image in &images {
         let is_same_registry =
             images.first().map(|main| registry_of(main)) == Some(registry_of(image));
-        fetch(shared, task, image, auth.filter(|_| is_same_registry)).await?;
+        fetch(shared, task, image, if is_same_registry { auth } else { None }).await?;
     }
     Ok(())
 }
@@ -364,8 +368,8 @@ async fn fetch_all(
 fn registry_of(image: &str) -> &str {
     let first = image.split_once('/').map(|(first, _)| first);
     first
-        .filter(|it| {
-            it.contains(['.', ':']) || *it == "localhost" || it.contains(char::is_uppercase)
+        .filter(|host| {
+            host.contains(['.', ':']) || *host == "localhost" || host.contains(char::is_uppercase)
         })
         .unwrap_or("docker.io")
 }
@@ -400,7 +404,9 @@ pub(super) async fn fetch(
                 format!("waiting for {name}: a registry pull is running, or the hosts that have it are busy")
             })
         });
-        if let Some(text) = progress.clone().filter(|_| progress != last_reported) {
+        if let Some(text) = progress.clone()
+            && progress != last_reported
+        {
             shared.reports.event(RuntimeEvent::Fetching { task, text }).await;
             last_reported = progress;
         }

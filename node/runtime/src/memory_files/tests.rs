@@ -89,7 +89,7 @@ async fn driver_secret_is_kept_for_the_lifetime_of_the_task() {
     let (memory, _dir) = memory(Layout::Flat);
     let driven = |config: &str| {
         let mut files = TaskFiles::clone(&files(&memory, config, true));
-        files.files[0].driver = Some(SecretDriver { plugin: "vault".into(), labels: json!({}) });
+        files.files[0].driver = Some(SecretDriver { plugin: "vault".into(), labels: [].into() });
         Arc::new(files)
     };
     let first = driven("a {{secret \"key\"}}");

@@ -1,5 +1,6 @@
 //! Adopts the processes that a previous shoal process started on this host.
 
+use shoal_model::spec::schema::TaskTemplate;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -49,7 +50,9 @@ pub(super) fn adopt_all(shared: &Arc<RuntimeState>) {
         if let Err(error) = record::save(&dir, &record) {
             tracing::warn!(task = %id, %error, "cannot save the record of an adopted task");
         }
-        let mut launch = Template::parse(&record.template).and_then(|t| Launch::new(&t)).ok();
+        let mut launch = Template::check(&TaskTemplate::of(&record.template))
+            .and_then(|template| Launch::new(&template))
+            .ok();
         if let Some(launch) = &mut launch {
             launch.files = shared.files.dir(id).ok().filter(|dir| dir.is_dir());
             if let Some(env) = shared.files.load::<Vec<String>>(id, start::ENVIRONMENT) {

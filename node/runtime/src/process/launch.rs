@@ -214,11 +214,12 @@ fn health_plan(check: &HealthCheck) -> Option<HealthPlan> {
 #[cfg(test)]
 mod tests {
     use serde_json::{Value, json};
+    use shoal_model::spec::schema::TaskTemplate;
 
     use super::*;
 
     fn launch(spec: Value) -> Result<Launch, BadSpec> {
-        Launch::new(&Template::parse(&json!({ "ContainerSpec": spec })).unwrap())
+        Launch::new(&Template::check(&TaskTemplate::of(&json!({ "ContainerSpec": spec }))).unwrap())
     }
 
     #[test]

@@ -57,7 +57,7 @@ async fn run(
         return Err((StartFailure::BadSpec, "a composition needs a node with Docker".to_owned()));
     }
     let bad = |e: crate::spec::BadSpec| (StartFailure::BadSpec, e.to_string());
-    let template = Template::parse(&start.template_json).map_err(bad)?;
+    let template = Template::check(&start.task_template).map_err(bad)?;
     let mut launch = Launch::new(&template).map_err(bad)?;
     let placed = shared.files.write(start.task, &start.files).await;
     let placed = placed.map_err(|error| (error.start_failure(), error.to_string()))?;
@@ -86,7 +86,7 @@ async fn run(
     let dir = shared.dir.of(start.task);
     let record = Record::new(
         ownership::labels(shared.owner, start),
-        start.template_json.as_ref().clone(),
+        start.task_template.expanded_json(),
         own_ports(start),
         boot_id(),
     );

@@ -1,17 +1,15 @@
 //! Checks a service's `TaskTemplate` before a runtime starts a task.
 //!
-//! The template is read strictly, on the node that starts the task. A field that this version cannot honour is rejected
-//! by name ([`BadSpec`]) instead of being ignored, because it might be a security restriction.
+//! A field that this version does not know or cannot honour is rejected by name ([`BadSpec`]) instead of being ignored,
+//! because it might be a security restriction.
 
 mod hardware;
 #[cfg(test)]
 mod tests;
 
 use base64::Engine as _;
-use serde_json::Value;
 use shoal_engine::predefined;
 pub use shoal_model::spec::reader::BadSpec;
-use shoal_model::spec::reader::read_strict;
 use shoal_model::spec::schema::{
     ContainerSpec, Driver, HealthCheck, Mount, NetworkAttachment, Privileges, ResourceRequirements,
     Seccomp, TaskTemplate,
@@ -36,43 +34,43 @@ pub struct Template {
 impl Template {
     /// # Errors
     /// [`BadSpec`] names the field that is malformed, unknown or cannot be honoured.
-    pub fn parse(json: &Value) -> Result<Self, BadSpec> {
-        let task: TaskTemplate = read_strict(json)?;
+    pub fn check(task: &TaskTemplate) -> Result<Self, BadSpec> {
+        if let Some(bad) = &task.unreadable {
+            return Err(bad.clone());
+        }
         let only =
             |field, other: &str| refuse(field, format!("shoal runs containers, not {other}"));
         match task.runtime.as_str() {
-            _ if task.plugin_spec => only("PluginSpec", "plugins"),
-            _ if task.network_attachment_spec => {
+            _ if task.plugin_spec.values().any(Option::is_some) => only("PluginSpec", "plugins"),
+            _ if task.network_attachment_spec.values().any(Option::is_some) => {
                 only("NetworkAttachmentSpec", "network attachments")
             }
             "" | "container" => Ok(()),
             other => only("Runtime", &format!("'{other}'")),
         }?;
-        let container = task.container_spec.ok_or(BadSpec::new("ContainerSpec", MISSING))?;
+        let container =
+            task.container_spec.clone().ok_or(BadSpec::new("ContainerSpec", MISSING))?;
         Ok(Self {
             hardware: Hardware::of(&container.labels)?,
             security_options: check_container(&container)
                 .and_then(|()| {
-                    security_options(&container.privileges).map_err(within("Privileges"))
+                    security_options(&container.privileges).map_err(|bad| bad.within("Privileges"))
                 })
-                .map_err(within("ContainerSpec"))?,
+                .map_err(|bad| bad.within("ContainerSpec"))?,
             network: network(&task.networks)?,
             container,
-            resources: task.resources,
-            log_driver: task.log_driver,
+            resources: task.resources.clone(),
+            log_driver: task.log_driver.clone(),
         })
     }
 }
 
+/// The propagation modes of a bind mount.
+pub const PROPAGATIONS: [&str; 6] = ["private", "rprivate", "shared", "rshared", "slave", "rslave"];
 const MISSING: &str = "it is missing";
 
 fn refuse<T>(field: &str, reason: impl Into<String>) -> Result<T, BadSpec> {
     Err(BadSpec::new(field, reason))
-}
-
-/// Prefixes the path of an error with its parent object.
-fn within(parent: &str) -> impl Fn(BadSpec) -> BadSpec {
-    move |bad| BadSpec::new(format!("{parent}.{}", bad.field), bad.reason)
 }
 
 /// Maps Go's zero value to `None`, so that the image's or the engine's default applies.
@@ -81,9 +79,9 @@ pub(super) fn if_set<T: Default + PartialEq>(value: T) -> Option<T> {
 }
 
 fn check_container(spec: &ContainerSpec) -> Result<(), BadSpec> {
-    spec.healthcheck.iter().try_for_each(check_health).map_err(within("Healthcheck"))?;
+    spec.healthcheck.iter().try_for_each(check_health).map_err(|bad| bad.within("Healthcheck"))?;
     for (n, mount) in spec.mounts.iter().enumerate() {
-        check_mount(mount).map_err(within(&format!("Mounts[{n}]")))?;
+        check_mount(mount).map_err(|bad| bad.within(&format!("Mounts[{n}]")))?;
     }
     let mut hosts = spec.hosts.iter().enumerate();
     if let Some((n, line)) = hosts.find(|(_, line)| line.split_whitespace().count() < 2) {
@@ -124,7 +122,6 @@ fn check_health(check: &HealthCheck) -> Result<(), BadSpec> {
 }
 
 fn check_mount(mount: &Mount) -> Result<(), BadSpec> {
-    const PROPAGATIONS: [&str; 6] = ["private", "rprivate", "shared", "rshared", "slave", "rslave"];
     let propagation = mount.bind_options.propagation.as_str();
     let own_options = match mount.kind.as_str() {
         _ if mount.target.is_empty() => refuse("Target", MISSING),
@@ -142,6 +139,7 @@ fn check_mount(mount: &Mount) -> Result<(), BadSpec> {
     // Like Docker, reject non-empty options of another mount type.
     let options = [
         ("BindOptions", mount.bind_options != Default::default()),
+        ("ImageOptions", mount.image_options != Default::default()),
         ("TmpfsOptions", mount.tmpfs_options != Default::default()),
         ("VolumeOptions", mount.volume_options != Default::default()),
     ];
@@ -150,16 +148,21 @@ fn check_mount(mount: &Mount) -> Result<(), BadSpec> {
 }
 
 fn security_options(spec: &Privileges) -> Result<Vec<String>, BadSpec> {
-    if spec.credential_spec {
+    if spec.credential_spec != Default::default() {
         return refuse("CredentialSpec", "credential specs are for Windows containers");
     }
     let selinux = &spec.selinux;
-    let mut options = Vec::from_iter(selinux.disable.then(|| "label=disable".to_owned()));
+    let mut options = Vec::new();
+    if selinux.disable {
+        options.push("label=disable".to_owned());
+    }
     let values = [&selinux.user, &selinux.role, &selinux.kind, &selinux.level];
     for (label, value) in ["user", "role", "type", "level"].into_iter().zip(values) {
-        options.extend((!value.is_empty()).then(|| format!("label={label}:{value}")));
+        if !value.is_empty() {
+            options.push(format!("label={label}:{value}"));
+        }
     }
-    options.extend(seccomp_option(&spec.seccomp).map_err(within("Seccomp"))?);
+    options.extend(seccomp_option(&spec.seccomp).map_err(|bad| bad.within("Seccomp"))?);
     match spec.app_armor.mode.as_str() {
         "" | "default" => {}
         "disabled" => options.push("apparmor=unconfined".to_owned()),
@@ -170,7 +173,9 @@ fn security_options(spec: &Privileges) -> Result<Vec<String>, BadSpec> {
             );
         }
     }
-    options.extend(spec.no_new_privileges.then(|| "no-new-privileges=true".to_owned()));
+    if spec.no_new_privileges {
+        options.push("no-new-privileges=true".to_owned());
+    }
     Ok(options)
 }
 

@@ -3,7 +3,7 @@ use serde_json::{Value, json};
 use super::*;
 
 fn parse(container: Value) -> Result<Template, BadSpec> {
-    Template::parse(&json!({ "ContainerSpec": container }))
+    Template::check(&TaskTemplate::of(&json!({ "ContainerSpec": container })))
 }
 
 /// Uses the request that the Docker CLI sends for `docker service create nginx`.
@@ -39,7 +39,7 @@ fn docker_cli_request_is_parsed() {
         "Networks": [{"Target": "host"}],
         "LogDriver": {"Name": "json-file", "Options": {"max-size": "1m"}}
     });
-    let template = Template::parse(&sent).unwrap();
+    let template = Template::check(&TaskTemplate::of(&sent)).unwrap();
     assert_eq!(template.container.args, ["-x"]);
     assert_eq!(template.container.init, Some(false));
     assert_eq!(template.container.healthcheck.as_ref().unwrap().retries, 2);
@@ -127,9 +127,15 @@ fn empty_unknown_fields_are_accepted() {
 }
 
 #[test]
+fn unknown_fields_of_the_orchestrator_are_accepted() {
+    let json = json!({"ContainerSpec": {}, "Placement": {"New": 1}, "RestartPolicy": {"New": 1}});
+    assert!(Template::check(&TaskTemplate::of(&json)).is_ok());
+}
+
+#[test]
 fn non_container_templates_are_rejected() {
     let refused = |json: Value, field: &str| {
-        assert_eq!(Template::parse(&json).unwrap_err().field, field, "{json}");
+        assert_eq!(Template::check(&TaskTemplate::of(&json)).unwrap_err().field, field, "{json}");
     };
     refused(json!([]), "");
     refused(json!({}), "ContainerSpec");

@@ -14,6 +14,7 @@ use serde_json::{Value, json};
 use shoal_engine::DockerClient;
 use shoal_model::io::runtime::{ActionResult, RuntimeAction, StartTask, label};
 use shoal_model::slot::{Epoch, PortStatus, Slot, TemplateId};
+use shoal_model::spec::schema::TaskTemplate;
 use shoal_runtime::docker::DockerRuntime;
 use shoal_runtime::{Layout, MemoryFiles, Owner, Report};
 use shoal_secrets::vault::Vault;
@@ -132,7 +133,7 @@ pub(crate) fn task_of(template: Value) -> StartTask {
         created: Wall(1_700_000_000_000),
         name: format!("web.1.{task}"),
         labels: [("team".to_owned(), "a".to_owned())].into(),
-        template_json: Arc::new(template),
+        task_template: Arc::new(TaskTemplate::of(&template)),
         registry_auth: None,
         ports: Vec::<PortStatus>::new(),
         files: Arc::default(),

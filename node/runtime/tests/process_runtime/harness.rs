@@ -16,6 +16,7 @@ use shoal_model::io::runtime::{
     ActionResult, ContainerState, ObservedContainer, RuntimeAction, StartTask,
 };
 use shoal_model::slot::{Epoch, Slot, TemplateId};
+use shoal_model::spec::schema::TaskTemplate;
 use shoal_runtime::process::ProcessRuntime;
 use shoal_runtime::{Layout, MemoryFiles, Owner, Report, Runtime};
 use shoal_secrets::vault::Vault;
@@ -100,7 +101,7 @@ pub(crate) fn task(spec: Value) -> StartTask {
         created: Wall(9),
         name: format!("web.1.{task}"),
         labels: Default::default(),
-        template_json: Arc::new(json!({ "ContainerSpec": spec })),
+        task_template: Arc::new(TaskTemplate::of(&json!({ "ContainerSpec": spec }))),
         registry_auth: None,
         ports: Vec::new(),
         files: Arc::default(),

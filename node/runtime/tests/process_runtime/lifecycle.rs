@@ -261,7 +261,7 @@ async fn secret_that_this_host_cannot_provide_does_not_blame_the_spec() {
         gid: 0,
         mode: 0o400,
         content: RedactedBytes::default(),
-        driver: Some(SecretDriver { plugin: "vault".to_owned(), labels: json!({}) }),
+        driver: Some(SecretDriver { plugin: "vault".to_owned(), labels: [].into() }),
         templated: false,
         signal: None,
         keys: None,

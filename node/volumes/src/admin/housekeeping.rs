@@ -2,7 +2,7 @@
 //!
 //! A pass runs when the catalog changes, when the engine reports a volume event, and once a minute to repair what was missed.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use http_body_util::BodyExt;
@@ -138,8 +138,8 @@ fn is_stale(volume: &Volume, definition: Option<&VolumeInfo>, removed: bool) -> 
     let Some(definition) = definition else { return removed };
     // The definition was removed and created again while this host was down. Removing a local volume with options only drops
     // the options, whereas a plugin might delete data.
-    let options = serde_json::from_value::<BTreeMap<_, _>>(definition.spec["DriverOpts"].clone());
-    volume.driver == "local" && options.is_ok_and(|options| Some(options) != volume.options)
+    let options = &definition.spec.fields().driver_opts;
+    volume.driver == "local" && options.is_some() && *options != volume.options
 }
 
 #[cfg(test)]
@@ -157,7 +157,7 @@ mod tests {
         };
         let defined = |device: &str| VolumeInfo {
             name: String::new(),
-            spec: json!({ "DriverOpts": { "device": device } }),
+            spec: json!({ "DriverOpts": { "device": device } }).into(),
         };
         assert!(is_stale(&share, None, true));
         assert!(!is_stale(&share, None, false), "this node may just lack the definition");

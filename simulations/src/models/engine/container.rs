@@ -5,10 +5,10 @@ use std::net::Ipv4Addr;
 
 use membership::id::{AssetId, NetworkId, ServiceId, TaskId};
 use membership::time::Wall;
-use serde_json::Value;
 use shoal_model::io::runtime::{ContainerHealth, ContainerState, ObservedContainer, StartTask};
 use shoal_model::slot::{Epoch, PortStatus, Slot, SlotId, TemplateId};
 use shoal_model::spec::files::RedactedBytes;
+use shoal_model::spec::schema::TaskTemplate;
 
 use super::{Application, Change, EngineEvent, EngineOutput, Transition};
 use crate::kernel::rng::SimRng;
@@ -37,12 +37,11 @@ pub enum ImageBehavior {
 }
 
 impl ImageBehavior {
-    pub fn of(template: &Value) -> Self {
+    pub fn of(template: &TaskTemplate) -> Self {
         // The command of a predeploy job names its behaviour in the same way.
-        let container = &template["ContainerSpec"];
-        let command =
-            container["Command"][0].as_str().filter(|command| command.starts_with("sim/"));
-        let image = command.or(container["Image"].as_str()).unwrap_or_default();
+        let container = template.container();
+        let command = container.command.first().filter(|program| program.starts_with("sim/"));
+        let image = command.unwrap_or(&container.image);
         match image.split(':').next().unwrap_or_default() {
             "sim/crash" => Self::Crash,
             "sim/flaky" => Self::Flaky,
@@ -65,12 +64,13 @@ impl ImageBehavior {
 }
 
 /// The image and the environment of a template, which a service shares with its canary and its predeploy job.
-pub fn version_of(template: &Value) -> String {
-    format!("{} {}", template["ContainerSpec"]["Image"], template["ContainerSpec"]["Env"])
+pub fn version_of(template: &TaskTemplate) -> String {
+    format!("{:?} {:?}", template.container().image, template.container().env)
 }
 
-fn has_health_check(template: &Value) -> bool {
-    template["ContainerSpec"]["Healthcheck"]["Test"][0].as_str().is_some_and(|kind| kind != "NONE")
+fn has_health_check(template: &TaskTemplate) -> bool {
+    let check = template.container().healthcheck.as_ref();
+    check.and_then(|check| check.test.first()).is_some_and(|kind| kind != "NONE")
 }
 
 #[derive(Clone, Debug)]
@@ -142,16 +142,16 @@ impl Container {
             named_resources: start.generic_resources(),
             addresses: start.networks.iter().map(|on| (on.network.id, on.address)).collect(),
             configs: start.files.files.iter().map(|f| (f.id, f.content.clone())).collect(),
-            volumes: mounted(&start.template_json),
+            volumes: mounted(&start.task_template),
             stopping: false,
             marked: false,
             predates_engine: false,
             generation,
             behavior,
-            version: version_of(&start.template_json),
+            version: version_of(&start.task_template),
             application: Application::of(start),
             detail: None,
-            health_check: has_health_check(&start.template_json),
+            health_check: has_health_check(&start.task_template),
             was_counted: false,
             was_ready: false,
         }

@@ -1,6 +1,7 @@
 //! A call from the driver to the engine.
 
 use shoal_model::io::runtime::{ActionId, ActionResult, RuntimeAction, StartFailure};
+use shoal_model::spec::schema::TaskTemplate;
 
 use super::{Boot, Engine, EngineBehavior, ImageBehavior, missing_image, no_such_image};
 use crate::kernel::rng::SimRng;
@@ -26,10 +27,10 @@ pub struct Job {
 
 impl Job {
     /// Returns the template of a start, or of the pull that precedes it.
-    pub(super) fn template(&self) -> Option<&serde_json::Value> {
+    pub(super) fn template(&self) -> Option<&TaskTemplate> {
         match &self.action {
-            RuntimeAction::Start(start) => Some(&start.template_json),
-            RuntimeAction::Prepare { template_json, .. } => Some(template_json),
+            RuntimeAction::Start(start) => Some(&start.task_template),
+            RuntimeAction::Prepare { task_template, .. } => Some(task_template),
             _ => None,
         }
     }
@@ -47,11 +48,11 @@ impl Job {
             _ => Span::ZERO,
         };
         match &self.action {
-            RuntimeAction::Prepare { template_json, .. } => {
-                pull(template_json) + rng.long_tailed(Span::ms(2), Span::ms(50))
+            RuntimeAction::Prepare { task_template, .. } => {
+                pull(task_template) + rng.long_tailed(Span::ms(2), Span::ms(50))
             }
             RuntimeAction::Start(start) => {
-                let pull = pull(&start.template_json);
+                let pull = pull(&start.task_template);
                 pull + rng.long_tailed(behavior.start.0, behavior.start.1)
             }
             RuntimeAction::Stop { grace, .. } => {
@@ -85,7 +86,7 @@ pub(super) fn failure(action: &RuntimeAction, message: &str) -> ActionResult {
 }
 
 impl Engine {
-    pub(super) fn fetched(&mut self, template: &serde_json::Value) -> ActionResult {
+    pub(super) fn fetched(&mut self, template: &TaskTemplate) -> ActionResult {
         let behavior = ImageBehavior::of(template);
         let missing = behavior == ImageBehavior::Missing && self.behavior.image_faults;
         if missing || missing_image(self.behavior, &self.images, template).is_some() {

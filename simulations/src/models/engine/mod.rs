@@ -28,6 +28,7 @@ use shoal_model::io::runtime::{
     StartFailure,
 };
 use shoal_model::slot::SlotId;
+use shoal_model::spec::schema::TaskTemplate;
 
 use crate::kernel::rng::SimRng;
 use crate::kernel::time::Span;
@@ -222,7 +223,7 @@ impl Engine {
             if job.created.is_none() && !job.create_only {
                 let exists = self.containers.values().any(|other| other.name == start.name);
                 job.create_only = exists
-                    || missing_image(self.behavior, &self.images, &start.template_json).is_some();
+                    || missing_image(self.behavior, &self.images, &start.task_template).is_some();
                 job.created = (!job.create_only).then(|| self.create(start));
             }
         }
@@ -388,7 +389,7 @@ impl Engine {
         self.running = self.running.saturating_sub(1);
         let result = match &job.action {
             RuntimeAction::Start(start) => self.start(start, &job, rng, out),
-            RuntimeAction::Prepare { template_json, .. } => self.fetched(template_json),
+            RuntimeAction::Prepare { task_template, .. } => self.fetched(task_template),
             RuntimeAction::Stop { task, container, .. }
             | RuntimeAction::Remove { task, container } => {
                 let retain = matches!(job.action, RuntimeAction::Stop { retain: true, .. });
@@ -520,9 +521,9 @@ impl Engine {
 fn missing_image(
     behavior: EngineBehavior,
     here: &BTreeSet<String>,
-    template: &serde_json::Value,
+    template: &TaskTemplate,
 ) -> Option<String> {
-    let image = template["ContainerSpec"]["Image"].as_str()?;
+    let image = &template.container_spec.as_ref()?.image;
     let built =
         !matches!(ImageBehavior::of(template), ImageBehavior::Missing | ImageBehavior::SlowPull);
     (!behavior.registry && built && !here.contains(image)).then(|| image.to_owned())

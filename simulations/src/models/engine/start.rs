@@ -50,7 +50,7 @@ impl Engine {
     }
 
     fn behavior_of(&self, start: &StartTask) -> ImageBehavior {
-        let behavior = ImageBehavior::of(&start.template_json);
+        let behavior = ImageBehavior::of(&start.task_template);
         if self.behavior.all_crash { behavior.crashing() } else { behavior }
     }
 
@@ -82,7 +82,7 @@ impl Engine {
             ));
         }
         let missing = matches!(behavior, ImageBehavior::Missing) && self.behavior.image_faults;
-        if missing || missing_image(self.behavior, &self.images, &start.template_json).is_some() {
+        if missing || missing_image(self.behavior, &self.images, &start.task_template).is_some() {
             return Err(no_such_image());
         }
         if rng.per_mille(self.behavior.start_fails) {

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use membership::time::{Millis, Wall};
 use shoal_model::io::runtime::{StartFailure, StartTask};
 use shoal_model::slot::{Epoch, Slot, TemplateId};
+use shoal_model::spec::schema::TaskTemplate;
 
 use super::*;
 use crate::kernel::queue::Queue;
@@ -57,7 +58,9 @@ impl Bench {
             created: Wall(0),
             name: format!("web.{n}"),
             labels: BTreeMap::new(),
-            template_json: Arc::new(serde_json::json!({ "ContainerSpec": { "Image": image } })),
+            task_template: Arc::new(TaskTemplate::of(
+                &serde_json::json!({ "ContainerSpec": { "Image": image } }),
+            )),
             registry_auth: None,
             ports: Vec::new(),
             files: Arc::default(),

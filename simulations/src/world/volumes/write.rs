@@ -75,9 +75,12 @@ impl World {
         let process = self.hosts[ix.i()].process.as_ref();
         let services = process.map(|process| process.core.services()).unwrap_or_default();
         let (own, others): (Vec<_>, Vec<_>) = services.iter().partition(|info| info.id == service);
-        let sources =
-            own.first().map(|info| mounted(&info.spec["TaskTemplate"])).unwrap_or_default();
-        let mut theirs = others.iter().flat_map(|info| mounted(&info.spec["TaskTemplate"]));
+        let sources = own
+            .first()
+            .map(|service| mounted(&service.spec.fields().task_template))
+            .unwrap_or_default();
+        let mut theirs =
+            others.iter().flat_map(|service| mounted(&service.spec.fields().task_template));
         theirs.any(|source| sources.contains(&source))
     }
 

@@ -5,10 +5,11 @@ use std::net::Ipv4Addr;
 use std::sync::Arc;
 
 use membership::id::NetworkId;
-use serde_json::Value;
 
 use crate::io::network::config::Subnet;
 use crate::io::network::devices::bridge_name;
+use crate::spec::json::LazySpec;
+use crate::spec::objects::NetworkSpec;
 
 /// The engine network that represents an overlay network on one host.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -55,7 +56,7 @@ pub struct EngineLocalNetwork {
     /// The network's name, which the engine network shares.
     pub name: String,
     /// The client's spec, with the driver and the name of the engine's config-only network.
-    pub spec: Arc<Value>,
+    pub spec: Arc<LazySpec<NetworkSpec>>,
 }
 
 /// A task's attachment to one network.

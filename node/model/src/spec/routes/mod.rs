@@ -95,10 +95,10 @@ pub fn of_spec(spec: &SubmittedSpec) -> (Vec<Route>, Vec<RouteError>) {
     routes(pairs(&spec.labels), spec.first_port())
 }
 
-/// Whether a spec has routes that all versions understand. The result is part of the template id: if two versions
+/// Whether labels have routes that all versions understand. The result is part of the template id: if two versions
 /// disagreed, each would replace the other's tasks. Like the rest of that hash, it therefore reads the stored JSON.
-pub(crate) fn has_baseline_routes(spec: &Value) -> bool {
-    let labels = spec["Labels"].as_object().into_iter().flatten();
+pub(crate) fn has_baseline_routes(labels: &Value) -> bool {
+    let labels = labels.as_object().into_iter().flatten();
     let labels = labels.filter_map(|(label, value)| Some((label.as_str(), value.as_str()?)));
     routes(labels, Some(80)).0.iter().any(|route| !route.uses_new_syntax)
 }
@@ -361,7 +361,7 @@ mod tests {
                 "traefik.http.routers.a.rule": "Path(`/`)",
                 label: value,
             });
-            has_baseline_routes(&serde_json::json!({ "Labels": labels }))
+            has_baseline_routes(&serde_json::json!(labels))
         };
         assert!(has_routes("unrelated", ""));
         assert!(has_routes("traefik.http.routers.a.middlewares", "auth"));

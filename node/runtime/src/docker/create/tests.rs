@@ -6,6 +6,7 @@ use serde_json::{Value, json};
 use shoal_model::io::runtime::label;
 use shoal_model::slot::Protocol;
 use shoal_model::slot::{Epoch, Slot, TemplateId};
+use shoal_model::spec::schema::TaskTemplate;
 
 use super::*;
 
@@ -20,7 +21,7 @@ fn task(template: Value, ports: Vec<PortStatus>) -> StartTask {
         created: Wall(5),
         name: "web.1.x".into(),
         labels: [("team".to_owned(), "a".to_owned())].into(),
-        template_json: Arc::new(template),
+        task_template: Arc::new(TaskTemplate::of(&template)),
         registry_auth: None,
         ports,
         files: Arc::default(),
