@@ -62,7 +62,7 @@ pub fn plan_removals(
     let used = workloads
         .iter()
         .filter(|it| !is_idle(it))
-        .flat_map(|it| translate::claims_in_use(&it.stored.object, it.service.info.desired));
+        .flat_map(|it| translate::claims_in_use(&it.manifest, it.service.info.desired));
     let used = BTreeSet::from_iter(used);
     let is_due =
         |it: &&Document| it.stored.deleted_ms.is_some() && !used.contains(it.stored.object.name());

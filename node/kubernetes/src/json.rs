@@ -12,6 +12,8 @@ pub trait Json {
     fn name(&self) -> &str;
     fn namespace(&self) -> &str;
     fn take_field(&mut self, name: &str) -> Option<Value>;
+    /// Adds the fields of another object after its own.
+    fn append(&mut self, fields: Value);
     /// The object at this path, which is created if it is missing or is no object.
     fn object_at(&mut self, path: &[&str]) -> &mut Map<String, Value>;
 }
@@ -43,6 +45,10 @@ impl Json for Value {
 
     fn take_field(&mut self, name: &str) -> Option<Value> {
         self.as_object_mut()?.shift_remove(name)
+    }
+
+    fn append(&mut self, mut fields: Value) {
+        self.object_at(&[]).append(fields.object_at(&[]));
     }
 
     fn object_at(&mut self, path: &[&str]) -> &mut Map<String, Value> {

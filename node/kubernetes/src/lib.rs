@@ -12,6 +12,7 @@
 //! | [`translate`] | specs and definitions, from objects |
 //! | [`admit`] | turns a request into a complete and valid object |
 //! | [`body`], [`patch`], [`selector`] | request bodies, patches and selectors |
+//! | [`manifest`] | the fields of a workload, as types |
 //! | [`discovery`], [`resources`], [`schema`] | the resources and their fields |
 //! | [`stored`], [`names`] | the stored form of objects, and their names in the core |
 
@@ -23,6 +24,7 @@ pub mod deletion;
 pub mod discovery;
 pub mod failure;
 pub mod json;
+pub mod manifest;
 pub mod names;
 pub mod patch;
 mod quantity;

@@ -1,9 +1,11 @@
 //! Label selectors and field selectors.
 
+use serde::Deserialize;
 use serde_json::Value;
 
 use crate::failure::Failure;
 use crate::json::{Json, plain};
+use crate::manifest::LabelSelector;
 
 const FIELDS: [&str; 16] = [
     "metadata.name",
@@ -71,18 +73,19 @@ impl Selector {
 
     /// Reads a `LabelSelector` object.
     pub(crate) fn of(selector: &Value) -> Self {
-        let labels = selector["matchLabels"].entries().map(|(key, value)| Requirement {
+        Self::new(&LabelSelector::deserialize(selector).unwrap_or_default())
+    }
+
+    pub(crate) fn new(selector: &LabelSelector) -> Self {
+        let labels = selector.match_labels.entries().map(|(key, value)| Requirement {
             key: key.clone(),
             values: Some(vec![plain(value)]),
             is_negated: false,
         });
-        let expressions = selector["matchExpressions"].items().iter().map(|it| Requirement {
-            key: plain(&it["key"]),
-            values: it["operator"]
-                .text()
-                .ends_with("In")
-                .then(|| it["values"].items().iter().map(plain).collect()),
-            is_negated: matches!(it["operator"].text(), "NotIn" | "DoesNotExist"),
+        let expressions = selector.match_expressions.iter().map(|expression| Requirement {
+            key: expression.key.clone(),
+            values: expression.operator.ends_with("In").then(|| expression.values.clone()),
+            is_negated: matches!(expression.operator.as_str(), "NotIn" | "DoesNotExist"),
         });
         Self(labels.chain(expressions).collect())
     }

@@ -89,6 +89,14 @@ impl Stored {
         serde_json::from_value(text.parse()).ok().filter(|it: &Self| it.object.is_object())
     }
 
+    /// The template that the pods run. A paused Deployment keeps its last one.
+    pub(crate) fn running_template(&self) -> &Value {
+        match self.revisions.last() {
+            Some(last) if self.object["spec"]["paused"] == true => &last.template,
+            _ => template_of(&self.object),
+        }
+    }
+
     pub fn kind(&self) -> &str {
         self.object["kind"].text()
     }

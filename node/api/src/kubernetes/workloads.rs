@@ -38,7 +38,7 @@ pub(super) async fn put(
     let headers = HeaderMap::from_iter(
         header.map(|it| (axum::http::HeaderName::from_static("x-registry-auth"), it)),
     );
-    for image in translate::images_to_resolve(&admitted.stored) {
+    for image in translate::images_to_resolve(admitted) {
         let digest = tokio::time::timeout(LOOKUP_TIMEOUT, digest(api, &image, &headers)).await;
         context.digests.extend(digest.ok().flatten().map(|digest| (image, digest)));
     }
@@ -69,8 +69,9 @@ async fn credentials(
     admitted: &mut Admitted,
     stored: Option<RegistryAuth>,
 ) -> Result<Option<RegistryAuth>, Failure> {
-    let ((image, secrets), mut fallback) = (translate::pull_secrets(&admitted.stored), None);
-    for name in secrets.into_iter().filter(|it| !it.is_empty()) {
+    let Some((image, secrets)) = translate::pull_secrets(admitted) else { return Ok(None) };
+    let mut fallback = None;
+    for name in secrets.iter().filter(|name| !name.is_empty()) {
         let Some(secret) =
             store::documents(api, "secrets", admitted.stored.object.namespace(), name).await?.pop()
         else {
@@ -78,7 +79,7 @@ async fn credentials(
             fallback.clone_from(&stored);
             continue;
         };
-        if let Some(found) = translate::registry_credentials(image, &secret.stored.to_content()) {
+        if let Some(found) = translate::registry_credentials(&image, &secret.stored.to_content()) {
             return Ok(RegistryAuth::new(found.to_string()));
         }
     }

@@ -9,6 +9,7 @@ pub(crate) use defaults::{JOB_NAME, convert};
 
 use crate::failure::{Failure, Findings};
 use crate::json::{Json, plain};
+use crate::manifest::Manifest;
 use crate::names;
 use crate::patch::{self, Applied, Managers, PatchKind};
 use crate::resources::{Resource, Target};
@@ -48,6 +49,8 @@ pub struct Current {
 #[derive(Clone, Debug)]
 pub struct Admitted {
     pub stored: Stored,
+    /// For a workload: its fields, with the template that its pods will run.
+    pub(crate) manifest: Option<Box<Manifest>>,
     /// For a Deployment or a StatefulSet.
     pub replicas: Option<u64>,
     /// Whether it differs from the current object.
@@ -121,7 +124,8 @@ pub fn admit(
     let generation = old.generation + u64::from(has_new_spec);
     let stored =
         Stored { object, generation, managers, revisions: old.revisions, deleted_ms: None };
-    Ok(Admitted { stored, replicas, is_changed, has_new_spec, warnings })
+    let manifest = Manifest::parse(&stored.object, stored.running_template()).map(Box::new);
+    Ok(Admitted { stored, manifest, replicas, is_changed, has_new_spec, warnings })
 }
 
 fn undecodable(resource: &Resource, reason: &str) -> Failure {
@@ -228,7 +232,7 @@ fn complete(
     defaults::fill(resource.kind, &mut object, current.map_or(&Value::Null, |it| &it.shown));
     // The defaults of one kind have defaults of their own.
     let mut completed = json!({ "apiVersion": resource.api_version(), "kind": resource.kind });
-    completed.object_at(&[]).append(complete(object)?.object_at(&[]));
+    completed.append(complete(object)?);
     Ok(completed)
 }
 

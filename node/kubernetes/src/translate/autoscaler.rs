@@ -29,7 +29,7 @@ pub(super) fn autoscaler(object: &Value, findings: &mut Findings) -> Autoscaler 
             "minReplicas must be at least 1, and maxReplicas at least that",
         );
     }
-    let mut metrics = Vec::from_iter(each("spec", spec, "metrics"));
+    let mut metrics = each("spec", "metrics", spec["metrics"].items());
     metrics.sort_by_key(|(_, it)| it["resource"]["name"] != "cpu");
     metrics.iter().skip(1).for_each(|(path, _)| {
         findings.ignore(path, "a workload scales by one metric, preferably cpu")

@@ -8,6 +8,9 @@ use super::each;
 use super::pod::Pod;
 use crate::failure::Findings;
 use crate::json::{Json, plain};
+use crate::manifest::{
+    self, DocumentSource, OrderedMap, Profile, ResourceRef, Resources, ValueSource, unsigned,
+};
 use crate::names;
 use crate::quantity::Quantity;
 
@@ -23,12 +26,12 @@ pub(super) enum Role {
 }
 
 pub(super) struct Container<'a> {
-    pub spec: &'a Value,
+    pub spec: &'a manifest::Container,
     pub path: String,
     pub role: Role,
     pub is_listed_as_init: bool,
     /// Its position among all containers of the pod.
-    index: usize,
+    pub index: usize,
 }
 
 /// The name of an init container or a sidecar in the core, which starts init containers in the order of their names.
@@ -37,8 +40,8 @@ pub(crate) fn key(index: usize, name: &str) -> String {
 }
 
 /// A container's request or limit, in the engine's unit: billionths of a core for the CPU.
-pub(super) fn amount(container: &Value, list: &str, name: &str) -> Option<i64> {
-    let quantity = Quantity::parse(&container["resources"][list][name])?;
+pub(super) fn amount(list: &OrderedMap, name: &str) -> Option<i64> {
+    let quantity = Quantity::parse(&list[name])?;
     Some(if name == "cpu" {
         quantity.milli().cast_signed().saturating_mul(1_000_000)
     } else {
@@ -46,173 +49,153 @@ pub(super) fn amount(container: &Value, list: &str, name: &str) -> Option<i64> {
     })
 }
 
-pub(super) fn reference(kind: &str, namespace: &str, name: &Value, holder: &Value) -> Reference {
-    Reference {
-        name: names::document_of(kind, namespace, name.text()),
-        is_optional: holder["optional"] == true,
-    }
+/// The reference that is set: to a ConfigMap, or to a Secret.
+pub(super) fn reference<'a>(
+    pod: &Pod,
+    config_map: &'a Option<DocumentSource>,
+    secret: &'a Option<DocumentSource>,
+) -> Option<(Reference, &'a DocumentSource)> {
+    let kind = if config_map.is_some() { "ConfigMap" } else { "Secret" };
+    let source = config_map.as_ref().or(secret.as_ref())?;
+    let name = source.secret_name.as_ref().unwrap_or(&source.name);
+    let name = names::document_of(kind, pod.namespace, name);
+    Some((Reference { name, is_optional: source.optional }, source))
 }
 
 impl<'a> Container<'a> {
     /// The main container comes first.
     pub(super) fn all(pod: &'a Pod) -> Vec<Self> {
-        let regular = each(&pod.path, pod.spec(), "containers").map(|it| (it, false));
-        let all = regular.chain(each(&pod.path, pod.spec(), "initContainers").map(|it| (it, true)));
-        let describe =
-            |(index, ((path, spec), is_listed_as_init)): (usize, ((String, &'a Value), bool))| {
-                let role = match index {
-                    0 => Role::Main,
-                    _ if is_listed_as_init && spec["restartPolicy"] != "Always" => Role::Init,
-                    _ => Role::Sidecar,
-                };
-                Self { spec, path, role, is_listed_as_init, index }
+        let mut listed = each(&pod.path, "containers", &pod.spec.containers);
+        listed.extend(each(&pod.path, "initContainers", &pod.spec.init_containers));
+        let containers = listed.into_iter().enumerate().map(|(index, (path, spec))| {
+            let is_listed_as_init = index >= pod.spec.containers.len();
+            let role = match index {
+                0 => Role::Main,
+                _ if is_listed_as_init && spec.restart_policy != "Always" => Role::Init,
+                _ => Role::Sidecar,
             };
-        all.enumerate().map(describe).collect()
+            Self { spec, path, role, is_listed_as_init, index }
+        });
+        containers.collect()
     }
 
-    /// `None` for the main container.
-    pub(super) fn key(&self) -> Option<String> {
-        (self.role != Role::Main).then(|| key(self.index, self.spec["name"].text()))
+    /// With its digest, if that has been looked up.
+    pub(super) fn image(&self, pod: &Pod) -> String {
+        let image = &self.spec.image;
+        pod.context.digests.get(image).map_or(image.clone(), |digest| format!("{image}@{digest}"))
     }
 
-    pub(super) fn label_prefix(&self) -> String {
-        let role = if self.role == Role::Init { "init" } else { "sidecar" };
-        self.key().map_or("shoal.".to_owned(), |key| format!("shoal.{role}.{key}."))
-    }
-
-    /// Returns a task template with its `ContainerSpec` and limits, and its part of the composition, both without mounts.
-    pub(super) fn translate(
-        &self,
-        pod: &Pod,
-        findings: &mut Findings,
-    ) -> (Value, composition::Container) {
-        let (spec, image) = (self.spec, self.spec["image"].text());
-        if image.contains(char::is_whitespace) {
-            findings.invalid(
-                &format!("{}.image", self.path),
-                image,
-                "must not contain white space",
-            );
+    /// Returns Docker's `ContainerSpec`, without mounts.
+    pub(super) fn docker_spec(&self, pod: &Pod, findings: &mut Findings) -> Value {
+        let spec = self.spec;
+        if spec.image.contains(char::is_whitespace) {
+            let path = format!("{}.image", self.path);
+            findings.invalid(&path, spec.image.as_str(), "must not contain white space");
         }
-        let mut container = json!({
-            "Image": pod.context.digests.get(image).map_or(image.to_owned(), |digest| format!("{image}@{digest}")),
-            "Command": spec["command"], "Args": spec["args"], "Dir": spec["workingDir"],
-            "TTY": spec["tty"], "OpenStdin": spec["stdin"], "StopSignal": spec["lifecycle"]["stopSignal"],
+        let (user, groups) = self.user_and_groups(pod, findings);
+        let own = &spec.security_context;
+        let of_pod = &pod.spec.security_context;
+        if own.privileged {
+            let path = format!("{}.securityContext.privileged", self.path);
+            findings.note(&path, "the pod starts only on nodes with --allow-privileged");
+        }
+        let is_unconfined = |profile: &&Profile| profile.r#type == "Unconfined";
+        let seccomp = own.seccomp_profile.as_ref().or(of_pod.seccomp_profile.as_ref());
+        let app_armor = own.app_armor_profile.as_ref().or(of_pod.app_armor_profile.as_ref());
+        let selinux =
+            own.se_linux_options.clone().or(of_pod.se_linux_options.clone()).unwrap_or_default();
+        json!({
+            "Image": self.image(pod), "Command": spec.command, "Args": spec.args, "Dir": spec.working_dir,
+            "TTY": spec.tty, "OpenStdin": spec.stdin, "StopSignal": spec.lifecycle.stop_signal,
             // Only probes decide the health of a pod.
             "Healthcheck": { "Test": ["NONE"] },
-        });
-        let refuses_root = self.add_privileges(pod, &mut container, findings);
-        let limit = |name, min: i64| {
-            amount(spec, "limits", name).filter(|it| *it > 0).map(|it| it.max(min))
-        };
-        for name in ["cpu", "memory"].into_iter().filter(|it| {
-            limit(it, 0).is_some_and(|limit| amount(spec, "requests", it) > Some(limit))
-        }) {
-            findings.invalid(
-                &format!("{}.resources.requests", self.path),
-                spec["resources"]["requests"][name].clone(),
-                &format!("must be less than or equal to the {name} limit"),
-            );
-        }
-        let limits = json!({ "NanoCPUs": limit("cpu", MIN_NANO_CPUS), "MemoryBytes": limit("memory", MIN_MEMORY_BYTES) });
-        let composed = composition::Container {
-            variables: self.variables(pod, findings),
-            refuses_root,
-            closes_stdin: spec["stdinOnce"] == true,
-            ..Default::default()
-        };
-        (json!({ "ContainerSpec": container, "Resources": { "Limits": limits } }), composed)
+            "User": user, "Groups": groups, "ReadOnly": own.read_only_root_filesystem,
+            "CapabilityAdd": own.capabilities.add, "CapabilityDrop": own.capabilities.drop,
+            "Labels": { "shoal.privileged": own.privileged.then_some("true") },
+            "Privileges": {
+                "NoNewPrivileges": own.allow_privilege_escalation == Some(false),
+                "Seccomp": seccomp.filter(is_unconfined).map(|_| json!({ "Mode": "unconfined" })),
+                "AppArmor": app_armor.filter(is_unconfined).map(|_| json!({ "Mode": "disabled" })),
+                "SELinuxContext": { "User": selinux.user, "Role": selinux.role, "Type": selinux.r#type, "Level": selinux.level },
+            },
+        })
     }
 
-    /// Returns whether the runtime must check that the image's user is not root.
-    fn add_privileges(&self, pod: &Pod, container: &mut Value, findings: &mut Findings) -> bool {
-        let (own, of_pod) = (&self.spec["securityContext"], &pod.spec()["securityContext"]);
-        let get = |field: &str| if own[field].is_set() { &own[field] } else { &of_pod[field] };
-        let (user, group, path) =
-            (get("runAsUser"), get("runAsGroup"), format!("{}.securityContext", self.path));
-        let mut groups = Vec::from_iter(of_pod["supplementalGroups"].items().iter().map(plain));
-        groups.extend(
-            Some(&of_pod["fsGroup"]).filter(|it| it.is_set() && self.role != Role::Main).map(plain),
-        );
-        match (user.is_set(), group.is_set()) {
-            (true, true) => container["User"] = format!("{user}:{group}").into(),
-            (true, false) => container["User"] = plain(user).into(),
+    fn user_and_groups(&self, pod: &Pod, findings: &mut Findings) -> (Option<String>, Vec<String>) {
+        let own = &self.spec.security_context;
+        let of_pod = &pod.spec.security_context;
+        let mut groups = of_pod.supplemental_groups.clone();
+        if self.role != Role::Main {
+            groups.extend(of_pod.fs_group);
+        }
+        let group = own.run_as_group.or(of_pod.run_as_group);
+        let user = match (own.run_as_user.or(of_pod.run_as_user), group) {
+            (Some(user), Some(group)) => Some(format!("{user}:{group}")),
+            (user, None) => user.as_ref().map(i64::to_string),
             // The engine would replace the image's user with root.
-            (false, true) => {
-                groups.push(plain(group));
-                findings.note(
-                    &format!("{path}.runAsGroup"),
-                    "without runAsUser, it is only a supplementary group",
-                );
+            (None, Some(group)) => {
+                groups.push(group);
+                let path = format!("{}.securityContext.runAsGroup", self.path);
+                findings.note(&path, "without runAsUser, it is only a supplementary group");
+                None
             }
-            (false, false) => {}
+        };
+        (user, groups.iter().map(i64::to_string).collect())
+    }
+
+    pub(super) fn limits(&self, findings: &mut Findings) -> Value {
+        let Resources { requests, limits } = &self.spec.resources;
+        let mut limit = |name: &str, min: i64| {
+            let limit = amount(limits, name).filter(|limit| *limit > 0)?;
+            if amount(requests, name) > Some(limit) {
+                let path = format!("{}.resources.requests", self.path);
+                let reason = format!("must be less than or equal to the {name} limit");
+                findings.invalid(&path, requests[name].clone(), &reason);
+            }
+            Some(limit.max(min))
+        };
+        json!({ "NanoCPUs": limit("cpu", MIN_NANO_CPUS), "MemoryBytes": limit("memory", MIN_MEMORY_BYTES) })
+    }
+
+    /// Returns its part of the composition, without the template and the mounts.
+    pub(super) fn compose(&self, pod: &Pod, findings: &mut Findings) -> composition::Container {
+        let own = &self.spec.security_context;
+        let of_pod = &pod.spec.security_context;
+        let may_be_root = unsigned(own.run_as_user.or(of_pod.run_as_user)).unwrap_or(0) == 0;
+        composition::Container {
+            variables: self.variables(pod, findings),
+            refuses_root: may_be_root
+                && own.run_as_non_root.or(of_pod.run_as_non_root) == Some(true),
+            closes_stdin: self.spec.stdin_once,
+            ..Default::default()
         }
-        let is_unconfined = |field: &str| get(field)["type"] == "Unconfined";
-        let selinux = get("seLinuxOptions");
-        container["Groups"] = groups.into();
-        container["ReadOnly"] = own["readOnlyRootFilesystem"].clone();
-        container["CapabilityAdd"] = own["capabilities"]["add"].clone();
-        container["CapabilityDrop"] = own["capabilities"]["drop"].clone();
-        container["Labels"] =
-            json!({ "shoal.privileged": (own["privileged"] == true).then_some("true") });
-        container["Privileges"] = json!({
-            "NoNewPrivileges": own["allowPrivilegeEscalation"] == false,
-            "Seccomp": is_unconfined("seccompProfile").then(|| json!({ "Mode": "unconfined" })),
-            "AppArmor": is_unconfined("appArmorProfile").then(|| json!({ "Mode": "disabled" })),
-            "SELinuxContext": { "User": selinux["user"], "Role": selinux["role"], "Type": selinux["type"], "Level": selinux["level"] },
-        });
-        if own["privileged"] == true {
-            findings.note(
-                &format!("{path}.privileged"),
-                "the pod starts only on nodes with --allow-privileged",
-            );
-        }
-        *get("runAsNonRoot") == true && user.as_u64().is_none_or(|it| it == 0)
     }
 
     fn variables(&self, pod: &Pod, findings: &mut Findings) -> Vec<Variable> {
-        let (mut variables, namespace) = (Vec::new(), pod.workload.namespace());
-        if pod.workload.pointer("/spec/jobTemplate").unwrap_or(pod.workload)["spec"]["completionMode"]
-            == "Indexed"
-        {
-            variables.push(Variable::One {
-                name: "JOB_COMPLETION_INDEX".to_owned(),
-                source: Source::Task(TaskField::Slot),
-            });
+        let mut variables = Vec::new();
+        if pod.workload.job.completion_mode == "Indexed" {
+            let name = "JOB_COMPLETION_INDEX".to_owned();
+            variables.push(Variable::One { name, source: Source::Task(TaskField::Slot) });
         }
-        for (path, from) in each(&self.path, self.spec, "envFrom") {
-            let Some((kind, holder)) = one_of(from, ["configMapRef", "secretRef"]) else {
-                findings.require(&format!("{path}.configMapRef"));
-                continue;
-            };
-            variables.push(Variable::All {
-                document: reference(kind, namespace, &holder["name"], holder),
-                prefix: plain(&from["prefix"]),
-            });
-        }
-        for (path, variable) in each(&self.path, self.spec, "env") {
-            let (from, name) = (&variable["valueFrom"], variable["name"].text());
-            if name.contains('=') || name.contains(char::is_control) {
-                findings.invalid(
-                    &format!("{path}.name"),
-                    name,
-                    "must consist of printable characters other than '='",
-                );
-            } else if from.is_set() && variable["value"].is_set() {
-                findings.refuse(
-                    &format!("{path}.valueFrom"),
-                    "may not be specified when `value` is not empty",
-                );
+        for (path, from) in each(&self.path, "envFrom", &self.spec.env_from) {
+            let prefix = from.prefix.clone();
+            match reference(pod, &from.config_map_ref, &from.secret_ref) {
+                Some((document, _)) => variables.push(Variable::All { document, prefix }),
+                None => findings.require(&format!("{path}.configMapRef")),
             }
-            let source = match one_of(from, ["configMapKeyRef", "secretKeyRef"]) {
-                Some((kind, holder)) => Source::Key {
-                    document: reference(kind, namespace, &holder["name"], holder),
-                    key: plain(&holder["key"]),
-                },
-                None if from.is_set() => {
-                    downward(pod, &format!("{path}.valueFrom"), from, self.spec, findings)
-                }
-                None => Source::Expanded(plain(&variable["value"])),
+        }
+        for (path, variable) in each(&self.path, "env", &self.spec.env) {
+            let name = variable.name.as_str();
+            let source_path = format!("{path}.valueFrom");
+            if name.contains('=') || name.contains(char::is_control) {
+                let reason = "must consist of printable characters other than '='";
+                findings.invalid(&format!("{path}.name"), name, reason);
+            } else if variable.value_from.is_some() && !variable.value.is_empty() {
+                findings.refuse(&source_path, "may not be specified when `value` is not empty");
+            }
+            let source = match &variable.value_from {
+                Some(from) => source(pod, &source_path, from, &self.spec.resources, findings),
+                None => Source::Expanded(variable.value.clone()),
             };
             variables.push(Variable::One { name: name.to_owned(), source });
         }
@@ -220,41 +203,30 @@ impl<'a> Container<'a> {
     }
 }
 
-/// The kind and the value of the field that is set: a ConfigMap's, or a Secret's.
-pub(super) fn one_of<'a>(
-    object: &'a Value,
-    fields: [&str; 2],
-) -> Option<(&'static str, &'a Value)> {
-    ["ConfigMap", "Secret"]
-        .into_iter()
-        .zip(fields.map(|it| &object[it]))
-        .find(|(_, it)| it.is_set())
-}
-
-/// The value of a `fieldRef` or a `resourceFieldRef`. `container` is the one that the latter means by default.
-pub(super) fn downward(
+/// The source of a variable or a file. A `resourceFieldRef` that names no container refers to `resources`.
+pub(super) fn source(
     pod: &Pod,
     path: &str,
-    from: &Value,
-    container: &Value,
+    from: &ValueSource,
+    resources: &Resources,
     findings: &mut Findings,
 ) -> Source {
-    let (field, resource) = (&from["fieldRef"]["fieldPath"], &from["resourceFieldRef"]);
-    if resource.is_set() {
-        return Source::Literal(resource_value(
-            pod,
-            &format!("{path}.resourceFieldRef"),
-            resource,
-            container,
-            findings,
-        ));
+    if let Some((document, from)) = reference(pod, &from.config_map_key_ref, &from.secret_key_ref) {
+        return Source::Key { document, key: from.key.clone() };
     }
-    let metadata = &pod.template["metadata"];
-    let lines = |map: &Value| {
+    if let Some(selector) = &from.resource_field_ref {
+        let named = pod.spec.all_containers().find(|other| other.name == selector.container_name);
+        let resources = named.map_or(resources, |container| &container.resources);
+        let path = format!("{path}.resourceFieldRef");
+        return Source::Literal(resource_value(&path, selector, resources, findings));
+    }
+    let metadata = &pod.workload.template.metadata;
+    let lines = |map: &OrderedMap| {
         Vec::from_iter(map.entries().map(|(key, value)| format!("{key}={value}"))).join("\n")
     };
-    let subscript = field.text().strip_suffix("']").and_then(|it| it.split_once("['"));
-    Source::Literal(match subscript.unwrap_or((field.text(), "")) {
+    let field = from.field_ref.field_path.as_deref();
+    let subscript = field.and_then(|field| field.strip_suffix("']")?.split_once("['"));
+    Source::Literal(match subscript.unwrap_or((field.unwrap_or_default(), "")) {
         ("metadata.name", "") | ("metadata.labels", "statefulset.kubernetes.io/pod-name") => {
             return Source::Task(TaskField::Hostname);
         }
@@ -269,51 +241,49 @@ pub(super) fn downward(
         ("spec.nodeName", "") => return Source::Task(TaskField::Node),
         ("status.podIP" | "status.podIPs", "") => return Source::Task(TaskField::Address),
         ("status.hostIP" | "status.hostIPs", "") => return Source::Task(TaskField::NodeAddress),
-        ("metadata.namespace", "") => pod.workload.namespace().to_owned(),
+        ("metadata.namespace", "") => pod.namespace.to_owned(),
         ("spec.serviceAccountName", "") => {
-            pod.spec()["serviceAccountName"].as_str().unwrap_or("default").to_owned()
+            pod.spec.service_account_name.as_deref().unwrap_or("default").to_owned()
         }
-        ("metadata.labels", "") => lines(&metadata["labels"]),
-        ("metadata.annotations", "") => lines(&metadata["annotations"]),
-        ("metadata.labels", key) => plain(&metadata["labels"][key]),
-        ("metadata.annotations", key) => plain(&metadata["annotations"][key]),
+        ("metadata.labels", "") => lines(&metadata.labels),
+        ("metadata.annotations", "") => lines(&metadata.annotations),
+        ("metadata.labels", key) => plain(&metadata.labels[key]),
+        ("metadata.annotations", key) => plain(&metadata.annotations[key]),
         _ => {
-            findings.invalid(
-                &format!("{path}.fieldRef.fieldPath"),
-                field.clone(),
-                "this is not a field of a pod",
-            );
+            let path = format!("{path}.fieldRef.fieldPath");
+            findings.invalid(&path, field, "this is not a field of a pod");
             String::new()
         }
     })
 }
 
 fn resource_value(
-    pod: &Pod,
     path: &str,
-    selector: &Value,
-    container: &Value,
+    selector: &ResourceRef,
+    resources: &Resources,
     findings: &mut Findings,
 ) -> String {
-    let mut all =
-        ["containers", "initContainers"].into_iter().flat_map(|field| pod.spec()[field].items());
-    let container = all.find(|it| it["name"] == selector["containerName"]).unwrap_or(container);
-    let Some((list @ ("limits" | "requests"), name)) = selector["resource"].text().split_once('.')
-    else {
-        findings.invalid(
-            &format!("{path}.resource"),
-            selector["resource"].clone(),
-            "must be a limit or a request, such as limits.cpu",
+    let resource = selector.resource.as_deref();
+    let (is_limit, name) = match resource.and_then(|text| text.split_once('.')) {
+        Some(("limits", name)) => (true, name),
+        Some(("requests", name)) => (false, name),
+        _ => {
+            let reason = "must be a limit or a request, such as limits.cpu";
+            findings.invalid(&format!("{path}.resource"), resource, reason);
+            return String::new();
+        }
+    };
+    let limit = Quantity::parse(&resources.limits[name]);
+    if is_limit && limit.is_none() {
+        findings.note(
+            path,
+            "the container has no such limit, so the value is empty instead of the node's capacity",
         );
         return String::new();
-    };
-    let of = |list: &str| Quantity::parse(&container["resources"][list][name]);
-    let Some(quantity) = of(list).or_else(|| of("limits")) else {
-        if list == "limits" {
-            findings.note(path, "the container has no such limit, so the value is empty instead of the node's capacity");
-        }
-        return if list == "limits" { "" } else { "0" }.to_owned();
-    };
-    let divisor = Quantity::parse(&selector["divisor"]).map(Quantity::milli).filter(|it| *it > 0);
-    quantity.milli().div_ceil(divisor.unwrap_or(1_000)).to_string()
+    }
+    let quantity =
+        if is_limit { limit } else { Quantity::parse(&resources.requests[name]).or(limit) };
+    let divisor =
+        Quantity::parse(&selector.divisor).map(Quantity::milli).filter(|milli| *milli > 0);
+    quantity.map_or(0, Quantity::milli).div_ceil(divisor.unwrap_or(1_000)).to_string()
 }

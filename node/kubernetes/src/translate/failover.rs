@@ -10,7 +10,6 @@ use shoal_model::spec::volume_policy::FAILOVER;
 
 use super::pod::Pod;
 use crate::failure::Findings;
-use crate::json::Json;
 
 const WAIT: &str = "wait";
 
@@ -21,10 +20,11 @@ pub(super) fn decide(
     labels: &mut BTreeMap<String, String>,
     findings: &mut Findings,
 ) {
-    let templates = pod.workload["spec"]["volumeClaimTemplates"].items();
+    let templates = &pod.workload.spec.volume_claim_templates;
     let current = pod.context.current_spec.as_ref();
     let mut requests = Vec::from_iter(labels.remove(FAILOVER));
-    requests.extend(templates.iter().filter_map(annotation).map(str::to_owned));
+    let annotations = templates.iter().map(|claim| &claim.metadata.annotations[FAILOVER]);
+    requests.extend(annotations.filter_map(Value::as_str).map(str::to_owned));
     // An invalid value comes first, so that admission refuses it.
     let requested = requests.into_iter().min_by_key(|value| (value == "auto", value == WAIT));
     let stored = current.and_then(|spec| spec["Labels"][FAILOVER].as_str());
@@ -48,14 +48,10 @@ pub(super) fn decide(
 
 /// A workload is translated without reading its claims, so a setting on a claim would be ignored.
 pub(super) fn check_claim(claim: &Value, findings: &mut Findings) {
-    if annotation(claim).is_some() {
+    if claim["metadata"]["annotations"][FAILOVER].is_string() {
         findings.refuse(
             &format!("metadata.annotations[{FAILOVER}]"),
             "set it on the workload that mounts the claim, or in volumeClaimTemplates",
         );
     }
-}
-
-fn annotation(claim: &Value) -> Option<&str> {
-    claim["metadata"]["annotations"][FAILOVER].as_str()
 }

@@ -41,10 +41,13 @@ struct Builder<'a> {
 pub(super) fn routes(object: &Value, findings: &mut Findings) -> Routes {
     check_annotations(object, findings);
     let spec = &object["spec"];
+    let default_backend = ("spec.defaultBackend", &spec["defaultBackend"]);
     let mut builder = Builder { object, routes: Routes::default(), ordered: Vec::new() };
     builder.routes.labels.insert("traefik.enable".to_owned(), "true".to_owned());
-    each("spec", spec, "tls").for_each(|(path, tls)| builder.tls(&path, tls, findings));
-    for (path, rule) in each("spec", spec, "rules") {
+    for (path, tls) in each("spec", "tls", spec["tls"].items()) {
+        builder.tls(&path, tls, findings);
+    }
+    for (path, rule) in each("spec", "rules", spec["rules"].items()) {
         let host = rule["host"].text();
         if !host.is_empty() && !is_host(host) {
             findings.invalid(
@@ -53,7 +56,7 @@ pub(super) fn routes(object: &Value, findings: &mut Findings) -> Routes {
                 "must be a DNS name, which may begin with *.",
             );
         }
-        for (path, entry) in each(&format!("{path}.http"), &rule["http"], "paths") {
+        for (path, entry) in each(&path, "http.paths", rule["http"]["paths"].items()) {
             let (matcher, priority) = path_matcher(&path, entry, findings);
             builder.add(
                 host,
@@ -64,23 +67,11 @@ pub(super) fn routes(object: &Value, findings: &mut Findings) -> Routes {
             );
         }
         if rule["http"].is_null() && spec["defaultBackend"].is_set() {
-            builder.add(
-                host,
-                "PathPrefix(`/`)",
-                1,
-                ("spec.defaultBackend", &spec["defaultBackend"]),
-                findings,
-            );
+            builder.add(host, "PathPrefix(`/`)", 1, default_backend, findings);
         }
     }
     if spec["defaultBackend"].is_set() {
-        builder.add(
-            "",
-            "PathPrefix(`/`)",
-            1,
-            ("spec.defaultBackend", &spec["defaultBackend"]),
-            findings,
-        );
+        builder.add("", "PathPrefix(`/`)", 1, default_backend, findings);
     } else if spec["rules"].is_null() {
         findings.require("spec.rules");
     }
@@ -139,10 +130,12 @@ impl<'a> Builder<'a> {
         let annotations = &self.object["metadata"]["annotations"];
         let is_ordered =
             ISSUERS.iter().any(|key| annotations[key].is_set() && annotations[key] != "false");
-        let of_rules =
-            self.object["spec"]["rules"].items().iter().filter_map(|it| it["host"].as_str());
-        let listed = tls["hosts"].items().iter().map(Json::text);
-        for host in listed.chain(of_rules.take_while(|_| tls["hosts"].is_null())) {
+        let rules = self.object["spec"]["rules"].items();
+        let hosts: Vec<&str> = match tls["hosts"].items() {
+            [] => rules.iter().filter_map(|rule| rule["host"].as_str()).collect(),
+            listed => listed.iter().map(Json::text).collect(),
+        };
+        for host in hosts {
             if !is_host(host) {
                 findings.invalid(
                     &format!("{path}.hosts"),

@@ -71,7 +71,7 @@ pub fn translate(
     context: &Context,
 ) -> Result<Translation, Failure> {
     let (mut findings, object) = (Findings::default(), &admitted.stored.object);
-    let definition = |it| Translation::Document(Some(it));
+    let definition = |definition| Translation::Document(Some(definition));
     let translation = match resource.kind {
         "Service" => {
             definition(Definition::Endpoint(service::endpoint(object, context, &mut findings)))
@@ -85,16 +85,25 @@ pub fn translate(
             failover::check_claim(object, &mut findings);
             Translation::Document(None)
         }
-        _ if resource.storage == Storage::Workload => Translation::Service(workload::service(
-            &mut admitted.stored,
-            admitted.replicas,
-            context,
-            &mut findings,
-        )),
+        _ if resource.storage == Storage::Workload => {
+            let Admitted { stored, manifest: Some(manifest), replicas, .. } = admitted else {
+                return Err(Failure::new(500, "the workload does not match the table of fields"));
+            };
+            let replicas = replicas.unwrap_or(1);
+            Translation::Service(workload::service(
+                stored,
+                manifest,
+                replicas,
+                context,
+                &mut findings,
+            ))
+        }
         _ => Translation::Document(None),
     };
     let warnings = findings.finish(resource, admitted.stored.object.name())?;
-    admitted.warnings.extend(warnings.into_iter().filter(|_| admitted.has_new_spec));
+    if admitted.has_new_spec {
+        admitted.warnings.extend(warnings);
+    }
     Ok(translation)
 }
 
@@ -104,24 +113,16 @@ pub(crate) fn template_field(kind: &str) -> String {
 }
 
 /// Reports a value that is not a port, and returns 0 for it.
-fn port_number(path: &str, value: &Value, findings: &mut Findings) -> u16 {
-    let port = value.as_u64().and_then(|it| u16::try_from(it).ok()).unwrap_or(0);
+fn port_number(path: &str, value: i64, findings: &mut Findings) -> u16 {
+    let port = u16::try_from(value).unwrap_or(0);
     if port == 0 {
-        findings.invalid(path, value.clone(), "must be between 1 and 65535, inclusive");
+        findings.invalid(path, value, "must be between 1 and 65535, inclusive");
     }
     port
 }
 
 /// The items of a list, each with its path.
-fn each<'a>(
-    path: &str,
-    object: &'a Value,
-    field: &str,
-) -> impl Iterator<Item = (String, &'a Value)> + use<'a> {
-    let path = format!("{path}.{field}");
-    object[field]
-        .items()
-        .iter()
-        .enumerate()
-        .map(move |(index, item)| (format!("{path}[{index}]"), item))
+fn each<'a, T>(path: &str, field: &str, items: &'a [T]) -> Vec<(String, &'a T)> {
+    let with_path = |(index, item)| (format!("{path}.{field}[{index}]"), item);
+    items.iter().enumerate().map(with_path).collect()
 }

@@ -12,51 +12,46 @@ use crate::selector::Selector;
 const REQUIRED: &str = "requiredDuringSchedulingIgnoredDuringExecution";
 
 pub(super) fn placement(pod: &Pod, findings: &mut Findings) -> Value {
-    let (spec, path) = (pod.spec(), format!("{}.affinity", pod.path));
-    let mut constraints = Vec::from_iter(
-        spec["nodeName"].as_str().map(|name| on_nodes("metadata.name", true, &[name])),
-    );
-    constraints.extend(
-        spec["nodeSelector"].entries().map(|(key, value)| on_nodes(key, true, &[value.text()])),
-    );
-    let terms = each(
-        &format!("{path}.nodeAffinity.{REQUIRED}"),
-        &spec["affinity"]["nodeAffinity"][REQUIRED],
-        "nodeSelectorTerms",
-    );
-    for (index, (path, term)) in terms.enumerate() {
+    let affinity = &pod.spec.affinity;
+    let path = format!("{}.affinity", pod.path);
+    let mut constraints = Vec::new();
+    if let Some(name) = &pod.spec.node_name {
+        constraints.push(on_nodes("metadata.name", true, &[name]));
+    }
+    for (key, value) in pod.spec.node_selector.entries() {
+        constraints.push(on_nodes(key, true, &[value.text()]));
+    }
+    let field = format!("nodeAffinity.{REQUIRED}.nodeSelectorTerms");
+    let terms = each(&path, &field, &affinity.node_affinity.required.node_selector_terms);
+    for (index, (path, term)) in terms.into_iter().enumerate() {
         if index > 0 {
             findings.refuse(&path, "alternative terms are not supported. List the alternatives as the values of one label");
         }
-        for it in term["matchExpressions"].items().iter().chain(term["matchFields"].items()) {
+        for expression in term.match_expressions.iter().chain(&term.match_fields) {
             // A missing label equals the empty value.
-            let values = Vec::from_iter(it["values"].items().iter().map(Json::text));
-            constraints.push(on_nodes(
-                it["key"].text(),
-                matches!(it["operator"].text(), "In" | "DoesNotExist"),
-                &values,
-            ));
+            let is_wanted = matches!(expression.operator.as_str(), "In" | "DoesNotExist");
+            constraints.push(on_nodes(&expression.key, is_wanted, &expression.values));
         }
     }
     let mut max_per_node = 0;
-    for (field, operator) in [("podAffinity", "=="), ("podAntiAffinity", "!=")] {
-        for (path, term) in each(&format!("{path}.{field}"), &spec["affinity"][field], REQUIRED) {
-            let (selector, namespace) =
-                (Selector::of(&term["labelSelector"]), pod.workload.namespace());
-            if term["namespaces"].items().iter().any(|it| it != namespace) {
+    for (field, rules, operator) in [
+        ("podAffinity", &affinity.pod_affinity, "=="),
+        ("podAntiAffinity", &affinity.pod_anti_affinity, "!="),
+    ] {
+        for (path, term) in each(&format!("{path}.{field}"), REQUIRED, &rules.required) {
+            let selector = Selector::new(&term.label_selector);
+            if term.namespaces.iter().any(|namespace| namespace != pod.namespace) {
                 findings.refuse(
                     &format!("{path}.namespaces"),
                     "affinity applies within the pod's own namespace",
                 );
             }
             let matches_itself = !selector.is_empty()
-                && selector.matches_labels(&pod.template["metadata"]["labels"]);
+                && selector.matches_labels(&pod.workload.template.metadata.labels);
             match selector.single_label().filter(|(_, value)| !value.is_empty()) {
                 Some((key, value)) if operator == "!=" || !matches_itself => {
-                    constraints.push(format!(
-                        "service.labels.{}{operator}{value}",
-                        names::pod_label(namespace, key)
-                    ));
+                    let label = names::pod_label(pod.namespace, key);
+                    constraints.push(format!("service.labels.{label}{operator}{value}"));
                 }
                 None if operator == "!=" && matches_itself => max_per_node = 1,
                 _ => findings.refuse(
@@ -69,7 +64,7 @@ pub(super) fn placement(pod: &Pod, findings: &mut Findings) -> Value {
     json!({ "Constraints": constraints, "MaxReplicas": max_per_node })
 }
 
-fn on_nodes(label: &str, is_wanted: bool, values: &[&str]) -> String {
+fn on_nodes(label: &str, is_wanted: bool, values: &[impl AsRef<str>]) -> String {
     let key = match label.trim_start_matches("beta.") {
         "metadata.name" | "kubernetes.io/hostname" => "node.hostname".to_owned(),
         "kubernetes.io/os" => "node.platform.os".to_owned(),
@@ -77,7 +72,7 @@ fn on_nodes(label: &str, is_wanted: bool, values: &[&str]) -> String {
         "topology.kubernetes.io/zone" => "node.zone".to_owned(),
         _ => format!("node.labels.{label}"),
     };
-    let values = values.iter().map(|value| match (key.as_str(), *value) {
+    let values = values.iter().map(|value| match (key.as_str(), value.as_ref()) {
         ("node.platform.arch", "amd64") => "x86_64",
         ("node.platform.arch", "arm64") => "aarch64",
         (_, value) => value,

@@ -4,13 +4,14 @@ use std::collections::BTreeSet;
 
 use serde_json::{Value, json};
 use shoal_model::spec::composition::{self, Composition};
-use shoal_model::spec::schema::StringMap;
+use shoal_model::spec::lifecycle::{Auxiliary, Lifecycle};
 
-use super::container::{self, Container, amount};
+use super::container::{self, Container, Role, amount};
 use super::volumes::Volumes;
-use super::{Context, each, placement, port_number, probes, service};
+use super::{Context, each, placement, port_number, service};
 use crate::failure::Findings;
-use crate::json::{Json, plain, without_nulls};
+use crate::json::{Json, without_nulls};
+use crate::manifest::{Kind, Manifest, PodSpec, Resources, unsigned};
 use crate::names::{self, DOMAIN};
 
 /// The container label that makes every change of a pod template replace the tasks.
@@ -19,8 +20,9 @@ const HASH_LABEL: &str = "kubernetes.template-hash";
 const MIN_RESERVED_BYTES: i64 = 4 * 1024 * 1024;
 
 pub(super) struct Pod<'a> {
-    pub workload: &'a Value,
-    pub template: &'a Value,
+    pub workload: &'a Manifest,
+    pub namespace: &'a str,
+    pub spec: &'a PodSpec,
     pub hash: &'a str,
     /// Of the pod's spec.
     pub path: String,
@@ -28,75 +30,79 @@ pub(super) struct Pod<'a> {
 }
 
 /// The beginning of the names of a workload's pods. It leaves room for the slot in a hostname.
-pub(crate) fn hostname_stem(kind: &str, name: &str, hash: &str) -> String {
+pub(crate) fn hostname_stem(kind: Kind, name: &str, hash: &str) -> String {
     let cut = |length: usize| {
         format!("{:.length$}", name.replace('.', "-")).trim_end_matches('-').to_owned()
     };
     match kind {
-        "Deployment" => format!("{}-{hash}", cut(44)),
-        "Job" | "CronJob" => format!("{}-{hash:.5}", cut(50)),
-        "DaemonSet" => cut(54),
+        Kind::Deployment => format!("{}-{hash}", cut(44)),
+        Kind::Job | Kind::CronJob => format!("{}-{hash:.5}", cut(50)),
+        Kind::DaemonSet => cut(54),
         _ => cut(63),
     }
 }
 
 impl Pod<'_> {
-    pub(super) fn spec(&self) -> &Value {
-        &self.template["spec"]
-    }
-
-    pub(super) fn kind(&self) -> &str {
-        self.workload["kind"].text()
-    }
-
     /// Returns the task template, and the ports that it opens on its host.
     pub(super) fn task_template(&self, findings: &mut Findings) -> (Value, Vec<Value>) {
-        let spec = self.spec();
-        let (mut volumes, containers) = (Volumes::of(self, findings), Container::all(self));
+        let mut volumes = Volumes::of(self, findings);
+        let containers = Container::all(self);
         let mut composition = Composition {
             domain: self.domain(),
-            shares_processes: spec["shareProcessNamespace"] == true,
+            shares_processes: self.spec.share_process_namespace,
             ..Composition::default()
         };
-        let mut labels = StringMap::from([(HASH_LABEL.to_owned(), self.hash.to_owned())]);
-        labels.extend(
-            spec["securityContext"]["fsGroup"]
-                .as_u64()
-                .map(|it| ("shoal.group".to_owned(), it.to_string())),
-        );
-        let (mut task, mut seen) = (Value::Null, BTreeSet::new());
+        let mut lifecycle = Lifecycle::default();
+        let mut main = None;
+        let mut seen = BTreeSet::new();
         for container in &containers {
             self.check(container, &mut seen, findings);
-            let (mut template, mut composed) = container.translate(self, findings);
-            template["ContainerSpec"]["Mounts"] =
-                volumes.mount(container, &mut composed.mounts, findings).into();
-            probes::add_labels(container, &mut labels, findings);
-            match container.key() {
-                Some(key) => {
-                    labels.insert(
-                        format!("{}image", container.label_prefix()),
-                        plain(&template["ContainerSpec"]["Image"]),
-                    );
-                    composed.template = without_nulls(template);
-                    composition.others.insert(key, composed);
+            let mut spec = container.docker_spec(self, findings);
+            let limits = container.limits(findings);
+            let mut composed = container.compose(self, findings);
+            let mounts = volumes.mount(container, &mut composed.mounts, findings);
+            let probes = container.probes_and_hooks(findings);
+            let auxiliaries = match container.role {
+                Role::Init => &mut lifecycle.init,
+                Role::Sidecar => &mut lifecycle.sidecars,
+                Role::Main => {
+                    lifecycle = Lifecycle { group: self.group(), ..probes };
+                    composition.main = composed;
+                    main = Some((spec, limits, mounts));
+                    continue;
                 }
-                None => (task, composition.main) = (template, composed),
-            }
+            };
+            let name = container::key(container.index, &container.spec.name);
+            spec.append(json!({ "Mounts": mounts }));
+            let template = json!({ "ContainerSpec": spec, "Resources": { "Limits": limits } });
+            composed.template = without_nulls(template);
+            composition.others.insert(name.clone(), composed);
+            let image = Some(container.image(self));
+            let probes = Some(probes.into());
+            auxiliaries.push(Auxiliary { name, image, probes, ..Auxiliary::default() });
         }
-        volumes.finish(&mut task["ContainerSpec"]["Mounts"], &mut composition);
-        task.object_at(&["ContainerSpec", "Labels"])
-            .extend(labels.into_iter().map(|(name, value)| (name, value.into())));
-        task.object_at(&["ContainerSpec"]).append(self.shared_settings(findings).object_at(&[]));
-        task["Resources"]["Reservations"] = reservations(&containers, findings);
-        task["Placement"] = placement::placement(self, findings);
-        let network = if spec["hostNetwork"] == true {
-            "host".to_owned()
-        } else {
-            self.context.network.to_string()
-        };
-        task["Networks"] = json!([{ "Target": network }]);
-        task[composition::FIELD] = json!(composition);
+        let (mut spec, limits, mut mounts) = main.unwrap_or_default();
+        volumes.finish(&mut mounts, &mut composition);
+        let mut labels = lifecycle.to_labels();
+        labels.insert(HASH_LABEL.to_owned(), self.hash.to_owned());
+        spec["Labels"].append(json!(labels));
+        spec.append(json!({ "Mounts": mounts }));
+        spec.append(self.shared_settings(findings));
+        let network =
+            if self.spec.host_network { "host" } else { &self.context.network.to_string() };
+        let task = json!({
+            "ContainerSpec": spec,
+            "Resources": { "Limits": limits, "Reservations": reservations(&containers, findings) },
+            "Placement": placement::placement(self, findings),
+            "Networks": [{ "Target": network }],
+            composition::FIELD: composition,
+        });
         (task, self.host_ports(&containers, findings))
+    }
+
+    /// The group that owns the volumes. The core refuses one that is too large.
+    pub(super) fn group(&self) -> Option<u32> {
+        Some(unsigned(self.spec.security_context.fs_group)?.try_into().unwrap_or(u32::MAX))
     }
 
     fn check<'c>(
@@ -105,18 +111,17 @@ impl Pod<'_> {
         seen: &mut BTreeSet<&'c str>,
         findings: &mut Findings,
     ) {
-        let (name, path) = (container.spec["name"].text(), &container.path);
+        let (name, path) = (container.spec.name.as_str(), &container.path);
         if !names::is_dns_label(name) || !seen.insert(name) {
             findings.invalid(&format!("{path}.name"), name, "must be a unique DNS label");
         }
-        let ends =
-            matches!(self.kind(), "Job" | "CronJob") || self.spec()["restartPolicy"] != "Always";
-        if container.is_listed_as_init && container.role == container::Role::Sidecar {
+        let ends = self.workload.kind.is_job() || self.spec.restart_policy != "Always";
+        if container.is_listed_as_init && container.role == Role::Sidecar {
             findings.note(
                 &format!("{path}.restartPolicy"),
                 "this sidecar starts after the first container, not before it",
             );
-        } else if ends && container.role == container::Role::Sidecar {
+        } else if ends && container.role == Role::Sidecar {
             findings.note(
                 path,
                 "it is restarted when it exits, and stopped when the first container has finished",
@@ -125,98 +130,82 @@ impl Pod<'_> {
     }
 
     fn hostname(&self) -> String {
-        let stem = hostname_stem(self.kind(), self.workload.name(), self.hash);
-        match (self.kind(), self.spec()["hostname"].as_str()) {
-            ("StatefulSet", _) => format!("{stem}-{{{{.Task.Index}}}}"),
+        let stem = hostname_stem(self.workload.kind, &self.workload.metadata.name, self.hash);
+        match (self.workload.kind, &self.spec.hostname) {
+            (Kind::StatefulSet, _) => format!("{stem}-{{{{.Task.Index}}}}"),
             (_, Some(hostname)) => hostname.to_owned(),
-            ("Pod", None) => stem,
-            ("DaemonSet", None) => format!("{stem}-{{{{printf \"%.8s\" .Task.Slot}}}}"),
+            (Kind::Pod, None) => stem,
+            (Kind::DaemonSet, None) => format!("{stem}-{{{{printf \"%.8s\" .Task.Slot}}}}"),
             _ => format!("{stem}-{{{{.Task.Slot}}}}"),
         }
     }
 
     fn domain(&self) -> String {
-        let subdomain = if self.kind() == "StatefulSet" {
-            &self.workload["spec"]["serviceName"]
-        } else {
-            &self.spec()["subdomain"]
+        let subdomain = match self.workload.kind {
+            Kind::StatefulSet => Some(&self.workload.spec.service_name),
+            _ => self.spec.subdomain.as_ref(),
         };
-        let subdomain = subdomain.as_str().filter(|it| names::is_dns_label(it));
-        subdomain
-            .map_or(String::new(), |it| format!("{it}.{}.svc.{DOMAIN}", self.workload.namespace()))
+        let subdomain = subdomain.filter(|name| names::is_dns_label(name));
+        subdomain.map_or(String::new(), |name| format!("{name}.{}.svc.{DOMAIN}", self.namespace))
     }
 
     /// The fields of the main container's spec that hold for the whole pod.
     fn shared_settings(&self, findings: &mut Findings) -> Value {
-        let spec = self.spec();
-        for field in ["hostname", "subdomain"]
-            .into_iter()
-            .filter(|it| spec[it].as_str().is_some_and(|it| !names::is_dns_label(it)))
-        {
-            findings.invalid(
-                &format!("{}.{field}", self.path),
-                spec[field].clone(),
-                "must be a DNS label",
-            );
+        let Self { spec, path, .. } = self;
+        for (field, name) in [("hostname", &spec.hostname), ("subdomain", &spec.subdomain)] {
+            if let Some(name) = name.as_deref().filter(|name| !names::is_dns_label(name)) {
+                findings.invalid(&format!("{path}.{field}"), name, "must be a DNS label");
+            }
         }
-        let aliases = spec["hostAliases"].items().iter().filter(|it| it["hostnames"].is_set());
-        let hosts = aliases.map(|it| {
-            Vec::from_iter([&it["ip"]].into_iter().chain(it["hostnames"].items()).map(Json::text))
-                .join(" ")
-        });
-        let sysctls = spec["securityContext"]["sysctls"]
-            .items()
-            .iter()
-            .map(|it| (plain(&it["name"]), json!(plain(&it["value"]))));
+        let aliases = spec.host_aliases.iter().filter(|alias| !alias.hostnames.is_empty());
+        let hosts = aliases.map(|alias| format!("{} {}", alias.ip, alias.hostnames.join(" ")));
+        let sysctls = spec.security_context.sysctls.iter();
         json!({
             "Hostname": self.hostname(),
             "Hosts": Vec::from_iter(hosts),
-            "Sysctls": serde_json::Map::from_iter(sysctls),
+            "Sysctls": Value::from_iter(sysctls.map(|sysctl| (&sysctl.name, sysctl.value.as_str()))),
             "DNSConfig": self.dns(findings),
-            "StopGracePeriod": spec["terminationGracePeriodSeconds"].as_i64().unwrap_or(0).clamp(0, 86_400) * 1_000_000_000,
+            "StopGracePeriod": spec.termination_grace_period_seconds.clamp(0, 86_400) * 1_000_000_000,
         })
     }
 
     fn dns(&self, findings: &mut Findings) -> Value {
-        let (config, uses_host) = (&self.spec()["dnsConfig"], self.spec()["hostNetwork"] == true);
-        if uses_host {
+        let config = &self.spec.dns_config;
+        let mut options = Vec::from_iter(config.options.iter().map(|option| {
+            format!("{}:{}", option.name, option.value).trim_end_matches(':').to_owned()
+        }));
+        let mut search = Vec::new();
+        if self.spec.host_network {
             findings.note(
                 &format!("{}.hostNetwork", self.path),
                 "such a pod cannot resolve or reach Services, and no Service leads to it",
             );
+        } else if self.spec.dns_policy.starts_with("ClusterFirst") {
+            let services = format!("svc.{DOMAIN}");
+            search = vec![format!("{}.{services}", self.namespace), services, DOMAIN.to_owned()];
+            if !config.options.iter().any(|option| option.name == "ndots") {
+                options.push("ndots:5".to_owned());
+            }
         }
-        let is_in_cluster =
-            self.spec()["dnsPolicy"].text().starts_with("ClusterFirst") && !uses_host;
-        let domains = [
-            format!("{}.svc.{DOMAIN}", self.workload.namespace()),
-            format!("svc.{DOMAIN}"),
-            DOMAIN.to_owned(),
-        ];
-        let search = domains
-            .into_iter()
-            .filter(|_| is_in_cluster)
-            .chain(config["searches"].items().iter().map(plain));
-        let given = config["options"].items();
-        let options = given.iter().map(|it| {
-            format!("{}:{}", it["name"].text(), it["value"].text()).trim_end_matches(':').to_owned()
-        });
-        let dots = (is_in_cluster && !given.iter().any(|it| it["name"] == "ndots"))
-            .then(|| "ndots:5".to_owned());
-        json!({ "Nameservers": config["nameservers"], "Search": Vec::from_iter(search), "Options": Vec::from_iter(options.chain(dots)) })
+        search.extend_from_slice(&config.searches);
+        json!({ "Nameservers": config.nameservers, "Search": search, "Options": options })
     }
 
     fn host_ports(&self, containers: &[Container], findings: &mut Findings) -> Vec<Value> {
-        let (mut ports, uses_host) = (Vec::new(), self.spec()["hostNetwork"] == true);
-        for (path, port) in containers.iter().flat_map(|it| each(&it.path, it.spec, "ports")) {
+        let mut ports = Vec::new();
+        let declared =
+            containers.iter().flat_map(|owner| each(&owner.path, "ports", &owner.spec.ports));
+        for (path, port) in declared {
             let target =
-                port_number(&format!("{path}.containerPort"), &port["containerPort"], findings);
-            let given = port["hostPort"]
-                .is_set()
-                .then(|| port_number(&format!("{path}.hostPort"), &port["hostPort"], findings));
-            // On the host's network, the port keeps two such pods apart.
-            ports.extend(given.or(uses_host.then_some(target)).map(|published| {
-                json!({ "Protocol": service::protocol(port).name(), "TargetPort": target, "PublishedPort": published, "PublishMode": "host" })
-            }));
+                port_number(&format!("{path}.containerPort"), port.container_port, findings);
+            let published = match port.host_port {
+                Some(number) => port_number(&format!("{path}.hostPort"), number, findings),
+                // On the host's network, the port keeps two such pods apart.
+                None if self.spec.host_network => target,
+                None => continue,
+            };
+            let protocol = service::protocol(&port.protocol).name();
+            ports.push(json!({ "Protocol": protocol, "TargetPort": target, "PublishedPort": published, "PublishMode": "host" }));
         }
         ports
     }
@@ -225,14 +214,15 @@ impl Pod<'_> {
 /// The larger of what the running containers request together, and of what any init container does.
 fn reservations(containers: &[Container], findings: &mut Findings) -> Value {
     let mut names = BTreeSet::new();
-    for (container, list) in containers.iter().flat_map(|it| [(it, "requests"), (it, "limits")]) {
-        for (name, _) in container.spec["resources"][list]
-            .entries()
-            .filter(|(name, _)| *name != "cpu" && *name != "memory")
-        {
+    for container in containers {
+        let requests =
+            container.spec.resources.requests.entries().map(|(name, _)| ("requests", name));
+        let limits = container.spec.resources.limits.entries().map(|(name, _)| ("limits", name));
+        for (list, name) in requests.chain(limits) {
             let path = format!("{}.resources.{list}[{name}]", container.path);
             match name.split_once('/') {
                 Some(_) => drop(names.insert(name.as_str())),
+                None if name == "cpu" || name == "memory" => {}
                 None if name == "ephemeral-storage" => findings
                     .ignore(&path, "the disk space of a container is neither reserved nor limited"),
                 None => findings.refuse(
@@ -243,17 +233,17 @@ fn reservations(containers: &[Container], findings: &mut Findings) -> Value {
         }
     }
     let total = |name: &str| {
-        let requested = |it: &Container| {
-            amount(it.spec, "requests", name).or(amount(it.spec, "limits", name)).unwrap_or(0)
+        let requested = |container: &Container| {
+            let Resources { requests, limits } = &container.spec.resources;
+            amount(requests, name).or(amount(limits, name)).unwrap_or(0)
         };
         let (init, running): (Vec<_>, Vec<_>) =
-            containers.iter().partition(|it| it.role == container::Role::Init);
+            containers.iter().partition(|container| container.role == Role::Init);
         let sum = running.into_iter().map(requested).fold(0, i64::saturating_add);
         init.into_iter().map(requested).fold(sum, i64::max)
     };
     let generic = names.into_iter().filter(|name| total(name) > 0);
     let generic = generic.map(|name| json!({ "DiscreteResourceSpec": { "Kind": name.rsplit('/').next(), "Value": total(name) } }));
-    let memory =
-        Some(total("memory")).filter(|it| *it > 0).map_or(0, |it| it.max(MIN_RESERVED_BYTES));
+    let memory = if total("memory") > 0 { total("memory").max(MIN_RESERVED_BYTES) } else { 0 };
     json!({ "NanoCPUs": total("cpu"), "MemoryBytes": memory, "GenericResources": Vec::from_iter(generic) })
 }

@@ -1,103 +1,103 @@
-//! The probes and hooks of a container, as container labels.
+//! The probes and hooks of a container.
 
 use std::fmt::Write;
 
-use serde_json::Value;
-use shoal_model::spec::schema::StringMap;
+use membership::time::Millis;
+use shoal_model::spec::lifecycle::{Action, Lifecycle, Probe};
 
 use super::container::{Container, Role};
 use super::port_number;
 use crate::failure::Findings;
-use crate::json::{Json, plain};
+use crate::manifest::{Handler, IntOrString, Request, unsigned};
 
 /// The core's limit on each duration.
-const MAX_SECONDS: u64 = 3_600;
-const MAX_THRESHOLD: u64 = 100_000;
+const MAX_SECONDS: u32 = 3_600;
+const MAX_THRESHOLD: u32 = 100_000;
 
-pub(super) fn add_labels(container: &Container, labels: &mut StringMap, findings: &mut Findings) {
-    let (spec, hooks) = (container.spec, &container.spec["lifecycle"]);
-    for (field, label, check) in [
-        ("startupProbe", "probe.start", &spec["startupProbe"]),
-        ("readinessProbe", "probe.ready", &spec["readinessProbe"]),
-        ("livenessProbe", "probe.live", &spec["livenessProbe"]),
-        ("lifecycle.postStart", "hook.started", &hooks["postStart"]),
-        ("lifecycle.preStop", "hook.stop", &hooks["preStop"]),
-    ] {
-        if check.is_null() {
-            continue;
-        }
-        let (path, label) =
-            (format!("{}.{field}", container.path), format!("{}{label}", container.label_prefix()));
-        if container.role == Role::Init {
-            findings
-                .refuse(&path, "may not be set for init containers without restartPolicy=Always");
-        }
-        labels.insert(label.clone(), action(&path, check, spec, findings));
-        for header in check["httpGet"]["httpHeaders"].items() {
-            labels.insert(
-                format!("{label}.header.{}", header["name"].text()),
-                plain(&header["value"]),
-            );
-        }
-        for (field, suffix, max, unit) in [
-            ("initialDelaySeconds", "delay", MAX_SECONDS, "s"),
-            ("periodSeconds", "period", MAX_SECONDS, "s"),
-            ("timeoutSeconds", "timeout", MAX_SECONDS, "s"),
-            ("failureThreshold", "failures", MAX_THRESHOLD, ""),
-            ("successThreshold", "successes", MAX_THRESHOLD, ""),
-        ] {
-            match check[field].as_u64().filter(|it| *it <= max) {
-                Some(number) => {
-                    drop(labels.insert(format!("{label}.{suffix}"), format!("{number}{unit}")))
-                }
-                None if check[field].is_null() => {}
-                None => findings.invalid(
-                    &format!("{path}.{field}"),
-                    check[field].clone(),
-                    &format!("must be from 0 to {max}"),
-                ),
-            }
+impl Container<'_> {
+    pub(super) fn probes_and_hooks(&self, findings: &mut Findings) -> Lifecycle {
+        let mut translate = |field: &str, handler: &Option<Handler>| {
+            self.probe(&format!("{}.{field}", self.path), handler.as_ref()?, findings)
+        };
+        let hooks = &self.spec.lifecycle;
+        Lifecycle {
+            startup: translate("startupProbe", &self.spec.startup_probe),
+            readiness: translate("readinessProbe", &self.spec.readiness_probe),
+            liveness: translate("livenessProbe", &self.spec.liveness_probe),
+            post_start: translate("lifecycle.postStart", &hooks.post_start).map(|hook| hook.action),
+            pre_stop: translate("lifecycle.preStop", &hooks.pre_stop).map(|hook| hook.action),
+            ..Lifecycle::default()
         }
     }
-}
 
-fn action(path: &str, check: &Value, container: &Value, findings: &mut Findings) -> String {
-    let mut given = ["exec", "httpGet", "tcpSocket", "grpc", "sleep"]
-        .into_iter()
-        .filter(|it| check[it].is_set());
-    let (Some(kind), None) = (given.next(), given.next()) else {
-        findings.refuse(path, "must specify exactly one handler type");
-        return String::new();
-    };
-    let action = &check[kind];
-    let mut port = || {
-        let named = container["ports"].items().iter().find(|it| it["name"] == action["port"]);
-        let path = format!("{path}.{kind}.port");
-        match (named, action["port"].as_str().map(str::parse::<u16>)) {
-            (Some(named), _) => port_number(&path, &named["containerPort"], findings),
-            (None, Some(Ok(number))) => port_number(&path, &number.into(), findings),
-            (None, Some(Err(_))) => {
-                findings.invalid(
-                    &path,
-                    action["port"].clone(),
-                    "the container has no port of this name",
-                );
-                0
-            }
-            (None, None) => port_number(&path, &action["port"], findings),
+    fn probe(&self, path: &str, handler: &Handler, findings: &mut Findings) -> Option<Probe> {
+        if self.role == Role::Init {
+            findings
+                .refuse(path, "may not be set for init containers without restartPolicy=Always");
         }
-    };
-    match kind {
-        "exec" => format!("exec:{}", action["command"]),
-        "tcpSocket" => format!("tcp://:{}", port()),
-        "grpc" => format!("grpc://:{}/{}", port(), action["service"].text()),
-        "sleep" => format!("sleep:{}s", action["seconds"].as_u64().unwrap_or(0).min(MAX_SECONDS)),
-        _ => format!(
-            "{}://:{}/{}",
-            action["scheme"].text().to_lowercase(),
-            port(),
-            escape(action["path"].text())
-        ),
+        let action = self.action(path, handler, findings);
+        let mut bounded = |field: &str, value: i64, max: u32| {
+            if !(0..=max.into()).contains(&value) {
+                let reason = format!("must be from 0 to {max}");
+                findings.invalid(&format!("{path}.{field}"), value, &reason);
+            }
+            u32::try_from(value).unwrap_or(0)
+        };
+        let mut seconds =
+            |field, value| Millis::from_secs(bounded(field, value, MAX_SECONDS).into());
+        Some(Probe {
+            delay: seconds("initialDelaySeconds", handler.initial_delay_seconds),
+            period: seconds("periodSeconds", handler.period_seconds),
+            timeout: seconds("timeoutSeconds", handler.timeout_seconds),
+            failures: bounded("failureThreshold", handler.failure_threshold, MAX_THRESHOLD),
+            successes: bounded("successThreshold", handler.success_threshold, MAX_THRESHOLD),
+            action: action?,
+        })
+    }
+
+    fn action(&self, path: &str, handler: &Handler, findings: &mut Findings) -> Option<Action> {
+        let mut port = |kind, request| self.port(&format!("{path}.{kind}.port"), request, findings);
+        let Handler { exec, http_get, tcp_socket, grpc, sleep, .. } = handler;
+        Some(match (exec, http_get, tcp_socket, grpc, sleep) {
+            (Some(exec), None, None, None, None) => Action::Exec(exec.command.clone()),
+            (None, Some(http), None, None, None) => {
+                let headers = http.http_headers.iter().cloned();
+                Action::Http {
+                    is_tls: http.scheme == "HTTPS",
+                    // A `Host` header stays among the others, because its spelling is stored.
+                    host: None,
+                    port: port("httpGet", http)?,
+                    path: format!("/{}", escape(&http.path)),
+                    headers: headers.map(|header| (header.name, header.value)).collect(),
+                }
+            }
+            (None, None, Some(tcp), None, None) => Action::Tcp { port: port("tcpSocket", tcp)? },
+            (None, None, None, Some(grpc), None) => {
+                Action::Grpc { port: port("grpc", grpc)?, service: grpc.service.clone() }
+            }
+            (None, None, None, None, Some(sleep)) => {
+                let seconds = unsigned(sleep.seconds).unwrap_or(0).min(MAX_SECONDS.into());
+                Action::Sleep(Millis::from_secs(seconds))
+            }
+            _ => {
+                findings.refuse(path, "must specify exactly one handler type");
+                return None;
+            }
+        })
+    }
+
+    fn port(&self, path: &str, request: &Request, findings: &mut Findings) -> Option<u16> {
+        let name = match request.port.as_ref()? {
+            IntOrString::Int(number) => return Some(port_number(path, *number, findings)),
+            IntOrString::String(name) => name,
+        };
+        let named = self.spec.ports.iter().find(|port| port.name.as_ref() == Some(name));
+        let number =
+            named.map(|port| port.container_port).or(name.parse::<u16>().ok().map(i64::from));
+        if number.is_none() {
+            findings.invalid(path, name.as_str(), "the container has no port of this name");
+        }
+        Some(port_number(path, number?, findings))
     }
 }
 

@@ -29,7 +29,8 @@ pub(super) fn endpoint(object: &Value, context: &Context, findings: &mut Finding
         address: spec["clusterIP"].text().parse().ok(),
         alias_of: (kind == "ExternalName").then(|| spec["externalName"].text().to_owned()),
         includes_unready: spec["publishNotReadyAddresses"] == true,
-        ports: each("spec", spec, "ports")
+        ports: each("spec", "ports", spec["ports"].items())
+            .into_iter()
             .map(|(path, it)| port(&path, it, spec, findings))
             .collect(),
     };
@@ -65,7 +66,7 @@ fn port(path: &str, port: &Value, spec: &Value, findings: &mut Findings) -> Endp
     let allocates =
         spec["type"] == "NodePort" || is_balanced && spec["allocateLoadBalancerNodePorts"] != false;
     let (given, node_path) = (&port["nodePort"], format!("{path}.nodePort"));
-    let published = given.is_set().then(|| port_number(&node_path, given, findings));
+    let published = given.as_i64().map(|number| port_number(&node_path, number, findings));
     if published.is_some_and(|it| !DYNAMIC_PORTS.contains(&it)) {
         findings.invalid(
             &node_path,
@@ -77,19 +78,23 @@ fn port(path: &str, port: &Value, spec: &Value, findings: &mut Findings) -> Endp
     }
     EndpointPort {
         name: port["name"].text().to_owned(),
-        protocol: protocol(port),
-        port: port_number(&format!("{path}.port"), &port["port"], findings),
+        protocol: protocol(port["protocol"].text()),
+        port: port_number(&format!("{path}.port"), port["port"].as_i64().unwrap_or(0), findings),
         target: match &port["targetPort"] {
             Value::String(name) => Target::Label(names::port_label(name)),
-            number => Target::Number(port_number(&format!("{path}.targetPort"), number, findings)),
+            number => Target::Number(port_number(
+                &format!("{path}.targetPort"),
+                number.as_i64().unwrap_or(0),
+                findings,
+            )),
         },
         published: published.or(allocates.then_some(0)),
         publishes_port: is_balanced,
     }
 }
 
-pub(super) fn protocol(port: &Value) -> Protocol {
-    match port["protocol"].text() {
+pub(super) fn protocol(name: &str) -> Protocol {
+    match name {
         "UDP" => Protocol::Udp,
         "SCTP" => Protocol::Sctp,
         _ => Protocol::Tcp,

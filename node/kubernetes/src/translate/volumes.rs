@@ -12,29 +12,32 @@ use shoal_model::spec::composition::{
 use shoal_model::spec::lifecycle::Source;
 use shoal_model::spec::volume_policy::FAILOVER;
 
-use super::container::{Container, Role, downward, one_of, reference};
+use super::container::{Container, Role, reference, source};
 use super::each;
 use super::pod::Pod;
 use crate::failure::Findings;
-use crate::json::{Json, plain};
+use crate::json::{Json, hash};
+use crate::manifest::{
+    self, File, HostPath, Kind, Manifest, Nfs, Resources, VolumeMount, unsigned,
+};
 use crate::names;
 use crate::quantity::Quantity;
-use crate::stored::template_of;
 
 const INDEX: &str = "{{.Task.Index}}";
 /// Claims are created for this many pods of a StatefulSet. Further pods get volumes without them.
 const MAX_TEMPLATE_CLAIMS: u64 = 1_000;
 
 enum Volume<'a> {
-    /// A mount of the engine, and its path in the main container once that is known.
+    /// A volume of the engine, and its path in the main container once that is known.
     Engine {
-        mount: Value,
+        name: Option<String>,
         whole: Option<String>,
         is_written: bool,
     },
-    /// A mount that each container makes by itself.
-    Direct(Value),
-    HostPath(&'a Value),
+    /// Each container mounts this and the next two kinds by itself.
+    Tmpfs(Option<Quantity>),
+    Nfs(&'a Nfs),
+    HostPath(&'a HostPath),
     Directory(usize),
 }
 
@@ -45,56 +48,35 @@ pub(super) struct Volumes<'a> {
     claims: Vec<String>,
 }
 
-fn mounts_of<'a>(template: &'a Value, volume: &'a str) -> impl Iterator<Item = &'a Value> {
-    let containers = ["containers", "initContainers"]
-        .into_iter()
-        .flat_map(|field| template["spec"][field].items());
-    containers.flat_map(|it| it["volumeMounts"].items()).filter(move |it| it["name"] == volume)
+/// The name and the claim of each volume that has one. [`INDEX`] stands for the ordinal of a StatefulSet's pod.
+fn claims(workload: &Manifest) -> impl Iterator<Item = (&str, String)> {
+    let templates =
+        || workload.spec.volume_claim_templates.iter().map(|claim| claim.metadata.name.as_str());
+    let volumes = workload.template.spec.volumes.iter();
+    let own = volumes.filter(move |volume| !templates().any(|name| name == volume.name));
+    let own = own.filter_map(|volume| {
+        Some((volume.name.as_str(), volume.persistent_volume_claim.as_ref()?.claim_name.clone()))
+    });
+    own.chain(templates().map(|name| (name, format!("{name}-{}-{INDEX}", workload.metadata.name))))
 }
 
-/// The name and the claim of each volume that has one. `index` stands for the ordinal of a StatefulSet's pod.
-fn claims<'a>(
-    workload: &'a Value,
-    template: &'a Value,
-    index: &'a str,
-) -> impl Iterator<Item = (&'a str, String)> {
-    let templates = workload["spec"]["volumeClaimTemplates"].items();
-    let own = template["spec"]["volumes"]
-        .items()
-        .iter()
-        .filter(|it| !templates.iter().any(|other| other.name() == it["name"]));
-    let own = own.filter_map(|it| {
-        Some((it["name"].text(), it["persistentVolumeClaim"]["claimName"].as_str()?.to_owned()))
-    });
-    own.chain(
-        templates
-            .iter()
-            .map(move |it| (it.name(), format!("{}-{}-{index}", it.name(), workload.name()))),
-    )
+fn mounted_claims(workload: &Manifest) -> impl Iterator<Item = (&str, String)> {
+    claims(workload).filter(|(name, _)| !workload.template.spec.mounts_of(name).is_empty())
 }
 
 /// The sources of a workload's mounts of claims.
-pub(super) fn claim_volumes<'a>(
-    workload: &'a Value,
-    template: &'a Value,
-) -> impl Iterator<Item = String> {
-    let mounted = claims(workload, template, INDEX)
-        .filter(|(name, _)| mounts_of(template, name).next().is_some());
-    mounted.map(|(_, claim)| names::volume(workload.namespace(), &claim))
+pub(super) fn claim_volumes(workload: &Manifest) -> impl Iterator<Item = String> {
+    mounted_claims(workload).map(|(_, claim)| names::volume(&workload.metadata.namespace, &claim))
 }
 
 /// The claims that a workload with this many replicas uses.
-pub fn claims_in_use(workload: &Value, replicas: u64) -> BTreeSet<String> {
-    let ordinals = if workload["spec"]["volumeClaimTemplates"].is_set() {
-        replicas.min(MAX_TEMPLATE_CLAIMS)
-    } else {
-        0
-    };
-    let of = |index: &str| {
-        Vec::from_iter(claims(workload, template_of(workload), index).map(|(_, claim)| claim))
-    };
-    let fixed = of(INDEX).into_iter().filter(|claim| !claim.ends_with(INDEX));
-    fixed.chain((0..ordinals).flat_map(|index| of(&index.to_string()))).collect()
+pub fn claims_in_use(workload: &Manifest, replicas: u64) -> BTreeSet<String> {
+    let ordinals = 0..replicas.min(MAX_TEMPLATE_CLAIMS);
+    let expanded = claims(workload).flat_map(|(_, claim)| match claim.strip_suffix(INDEX) {
+        Some(stem) => ordinals.clone().map(|index| format!("{stem}{index}")).collect(),
+        None => vec![claim],
+    });
+    expanded.collect()
 }
 
 /// The claims that a StatefulSet's templates give to its pods. They are objects of their own, because they outlive it.
@@ -117,58 +99,40 @@ pub fn template_claims(workload: &Value, replicas: u64) -> impl Iterator<Item = 
     })
 }
 
-fn engine_volume<'a>(source: Option<String>, options: Value, is_written: bool) -> Volume<'a> {
-    let mount = json!({ "Type": "volume", "Source": source, "VolumeOptions": { "NoCopy": true, "DriverConfig": options } });
-    Volume::Engine { mount, whole: None, is_written }
-}
-
 impl<'a> Volumes<'a> {
     pub(super) fn of(pod: &Pod<'a>, findings: &mut Findings) -> Self {
-        let (mut volumes, mut seen, namespace) =
-            (Self::default(), BTreeSet::new(), pod.workload.namespace());
-        for (path, volume) in each(&pod.path, &pod.template["spec"], "volumes") {
-            let name = volume["name"].text();
-            if !seen.insert(name) || volume.entries().count() > 2 {
-                findings.invalid(
-                    &format!("{path}.name"),
-                    name,
-                    "a volume has a unique name and one source",
-                );
+        let mut volumes = Self::default();
+        let mut seen = BTreeSet::new();
+        for (path, volume) in each(&pod.path, "volumes", &pod.spec.volumes) {
+            let name = volume.name.as_str();
+            if !seen.insert(name) || volume.count_sources() > 1 {
+                let reason = "a volume has a unique name and one source";
+                findings.invalid(&format!("{path}.name"), name, reason);
             }
             // A volume that no container mounts does not delay the pod.
-            if mounts_of(pod.template, name).next().is_some()
-                && volume["persistentVolumeClaim"].is_null()
-            {
+            if !pod.spec.mounts_of(name).is_empty() && volume.persistent_volume_claim.is_none() {
                 let found = volumes.describe(pod, &path, volume, findings);
                 volumes.by_name.insert(name, found);
             }
         }
-        for (name, claim) in claims(pod.workload, pod.template, INDEX)
-            .filter(|it| mounts_of(pod.template, it.0).next().is_some())
-        {
+        for (name, claim) in mounted_claims(pod.workload) {
+            let has_ordinals = pod.workload.kind == Kind::StatefulSet;
             if !names::is_dns_name(&claim.replace(INDEX, "0"))
-                || claim.matches(INDEX).count() > usize::from(pod.kind() == "StatefulSet")
+                || claim.matches(INDEX).count() > usize::from(has_ordinals)
             {
-                findings.invalid(
-                    &format!("{}.volumes", pod.path),
-                    claim.as_str(),
-                    "this is not the name of a claim",
-                );
+                let path = format!("{}.volumes", pod.path);
+                findings.invalid(&path, claim.as_str(), "this is not the name of a claim");
             }
-            let listed =
-                pod.template["spec"]["volumes"].items().iter().find(|it| it["name"] == name);
-            let is_read_only =
-                listed.is_some_and(|it| it["persistentVolumeClaim"]["readOnly"] == true);
-            let is_written =
-                !is_read_only && mounts_of(pod.template, name).any(|it| it["readOnly"] != true);
-            volumes.by_name.insert(
-                name,
-                engine_volume(Some(names::volume(namespace, &claim)), Value::Null, is_written),
-            );
-            volumes.claims.extend(
-                (!claim.contains(INDEX))
-                    .then(|| names::document_of("PersistentVolumeClaim", namespace, &claim)),
-            );
+            let listed = pod.spec.volumes.iter().find(|volume| volume.name == name);
+            let listed = listed.and_then(|volume| volume.persistent_volume_claim.as_ref());
+            let is_written = listed.is_none_or(|claim| !claim.read_only)
+                && pod.spec.mounts_of(name).iter().any(|mount| !mount.read_only);
+            let source = Some(names::volume(pod.namespace, &claim));
+            volumes.by_name.insert(name, Volume::Engine { name: source, whole: None, is_written });
+            if !claim.contains(INDEX) {
+                let document = names::document_of("PersistentVolumeClaim", pod.namespace, &claim);
+                volumes.claims.push(document);
+            }
         }
         volumes
     }
@@ -177,41 +141,29 @@ impl<'a> Volumes<'a> {
         &mut self,
         pod: &Pod,
         path: &str,
-        volume: &'a Value,
+        volume: &'a manifest::Volume,
         findings: &mut Findings,
     ) -> Volume<'a> {
-        let (scratch, nfs) = (&volume["emptyDir"], &volume["nfs"]);
-        let mounts = Vec::from_iter(mounts_of(pod.template, volume["name"].text()));
-        if scratch["medium"] == "Memory"
-            && matches!(mounts[..], [only] if only["subPath"].is_null() && only["subPathExpr"].is_null())
-        {
-            let bytes = Quantity::parse(&scratch["sizeLimit"]).map(Quantity::whole);
-            return Volume::Direct(
-                json!({ "Type": "tmpfs", "TmpfsOptions": { "SizeBytes": bytes, "Mode": 0o1777 } }),
-            );
-        }
-        if scratch["medium"] == "Memory" {
-            findings.ignore(
-                &format!("{path}.emptyDir.medium"),
-                "an emptyDir with several mounts or a subPath is on disk",
-            );
-        }
-        if scratch["sizeLimit"].is_set() {
-            findings.ignore(
-                &format!("{path}.emptyDir.sizeLimit"),
-                "the disk space of a container is neither reserved nor limited",
-            );
-        }
-        if scratch.is_set() {
-            engine_volume(None, Value::Null, true)
-        } else if nfs.is_set() {
-            let options = json!({ "type": "nfs", "o": format!("addr={}", nfs["server"].text()), "device": format!(":{}", nfs["path"].text()) });
-            let driver = json!({ "Name": "local", "Options": options });
-            Volume::Direct(
-                json!({ "Type": "volume", "ReadOnly": nfs["readOnly"], "VolumeOptions": { "NoCopy": true, "DriverConfig": driver } }),
-            )
-        } else if volume["hostPath"].is_set() {
-            Volume::HostPath(&volume["hostPath"])
+        if let Some(scratch) = &volume.empty_dir {
+            if scratch.medium == "Memory" {
+                if let [only] = pod.spec.mounts_of(&volume.name)[..]
+                    && only.sub_path.is_empty()
+                    && only.sub_path_expr.is_none()
+                {
+                    return Volume::Tmpfs(scratch.size_limit.as_ref().and_then(Quantity::parse));
+                }
+                let reason = "an emptyDir with several mounts or a subPath is on disk";
+                findings.ignore(&format!("{path}.emptyDir.medium"), reason);
+            }
+            if scratch.size_limit.is_some() {
+                let reason = "the disk space of a container is neither reserved nor limited";
+                findings.ignore(&format!("{path}.emptyDir.sizeLimit"), reason);
+            }
+            Volume::Engine { name: None, whole: None, is_written: true }
+        } else if let Some(nfs) = &volume.nfs {
+            Volume::Nfs(nfs)
+        } else if let Some(host) = &volume.host_path {
+            Volume::HostPath(host)
         } else {
             self.directories.push(directory(pod, path, volume, findings));
             Volume::Directory(self.directories.len() - 1)
@@ -225,107 +177,70 @@ impl<'a> Volumes<'a> {
         composed: &mut Vec<Mount>,
         findings: &mut Findings,
     ) -> Vec<Value> {
-        let (mut direct, mut targets) = (Vec::new(), BTreeSet::new());
-        for (path, mount) in each(&container.path, container.spec, "volumeMounts") {
-            let (target, subpath) =
-                (format!("/{}", clean(mount["mountPath"].text())), clean(mount["subPath"].text()));
-            let (name, read_only, expression) =
-                (mount["name"].text(), mount["readOnly"] == true, mount["subPathExpr"].as_str());
+        let mut direct = Vec::new();
+        let mut targets = BTreeSet::new();
+        for (path, mount) in each(&container.path, "volumeMounts", &container.spec.volume_mounts) {
+            let name = mount.name.as_str();
+            let target = format!("/{}", clean(&mount.mount_path));
+            let subpath = clean(&mount.sub_path);
+            let expression = mount.sub_path_expr.as_deref();
             if !is_relative(&target[1..])
                 || target.contains("{{")
                 || target.starts_with(HIDDEN)
                 || !targets.insert(target.clone())
             {
-                findings.invalid(
-                    &format!("{path}.mountPath"),
-                    target.as_str(),
-                    "must be a unique path below the root",
-                );
+                let reason = "must be a unique path below the root";
+                findings.invalid(&format!("{path}.mountPath"), target.as_str(), reason);
             }
             if !subpath.is_empty() && (!is_relative(&subpath) || expression.is_some()) {
-                findings.invalid(
-                    &format!("{path}.subPath"),
-                    subpath.as_str(),
-                    "must stay inside the volume, and excludes subPathExpr",
-                );
+                let reason = "must stay inside the volume, and excludes subPathExpr";
+                findings.invalid(&format!("{path}.subPath"), subpath.as_str(), reason);
             }
             let part = expression.map_or(subpath.replace('$', "$$"), clean);
-            let mut add = |source, read_only| {
-                composed.push(Mount {
-                    source,
-                    target: target.clone(),
-                    subpath: part.clone(),
-                    read_only,
-                })
+            let is_whole_in_main = container.role == Role::Main && part.is_empty();
+            let add = |source, read_only| {
+                composed.push(Mount { source, target: target.clone(), subpath: part, read_only })
             };
             match self.by_name.get_mut(name) {
-                None => findings.invalid(
-                    &format!("{path}.name"),
-                    name,
-                    "there is no volume of this name",
-                ),
+                None => findings.invalid(&format!("{path}.name"), name, "there is no volume of this name"),
                 Some(Volume::Directory(index)) => add(MountSource::Directory(*index), true),
-                Some(Volume::Engine { whole: whole @ None, is_written, .. })
-                    if container.role == Role::Main
-                        && part.is_empty()
-                        && read_only != *is_written =>
-                {
+                Some(Volume::Engine { whole: whole @ None, is_written, .. }) if is_whole_in_main && mount.read_only != *is_written => {
                     *whole = Some(target.clone());
                 }
                 Some(Volume::Engine { whole, is_written, .. }) => {
-                    add(
-                        MountSource::Volume(
-                            whole
-                                .get_or_insert_with(|| {
-                                    format!(
-                                        "{HIDDEN}/{}",
-                                        names::token(crate::json::hash(&mount["name"]), 10)
-                                    )
-                                })
-                                .clone(),
-                        ),
-                        read_only || !*is_written,
-                    );
+                    let hidden = format!("{HIDDEN}/{}", names::token(hash(&name.into()), 10));
+                    let source = MountSource::Volume(whole.get_or_insert(hidden).clone());
+                    add(source, mount.read_only || !*is_written);
                 }
-                Some(_) if expression.is_some() => findings
-                    .refuse(&format!("{path}.subPathExpr"), "use subPath for this kind of volume"),
+                Some(_) if expression.is_some() => findings.refuse(&format!("{path}.subPathExpr"), "use subPath for this kind of volume"),
                 Some(Volume::HostPath(host)) => direct.push(bind(host, mount, &subpath, &target)),
-                Some(Volume::Direct(spec)) => {
-                    let mut spec = spec.clone();
-                    if let Some(Value::String(device)) =
-                        spec.pointer_mut("/VolumeOptions/DriverConfig/Options/device")
-                    {
-                        device.extend((!subpath.is_empty()).then(|| format!("/{subpath}")));
-                    }
-                    (spec["ReadOnly"], spec["Target"]) =
-                        ((read_only || spec["ReadOnly"] == true).into(), target.as_str().into());
-                    direct.push(spec);
-                }
+                Some(Volume::Nfs(nfs)) => direct.push(mount_nfs(nfs, mount, &subpath, &target)),
+                Some(Volume::Tmpfs(size)) => direct.push(json!({
+                    "Type": "tmpfs", "TmpfsOptions": { "SizeBytes": size.map(Quantity::whole), "Mode": 0o1777 },
+                    "ReadOnly": mount.read_only, "Target": target,
+                })),
             }
-            if mount["mountPropagation"].is_set()
-                && mount["mountPropagation"] != "None"
-                && !matches!(self.by_name.get(name), Some(Volume::HostPath(_)))
-            {
-                findings.ignore(
-                    &format!("{path}.mountPropagation"),
-                    "mounts propagate only in a hostPath",
-                );
+            let is_host_path = matches!(self.by_name.get(name), Some(Volume::HostPath(_)));
+            if mount.mount_propagation.as_deref().unwrap_or("None") != "None" && !is_host_path {
+                let reason = "mounts propagate only in a hostPath";
+                findings.ignore(&format!("{path}.mountPropagation"), reason);
             }
         }
         direct
     }
 
     /// Adds the engine's volumes to the main container's mounts.
-    pub(super) fn finish(self, mounts: &mut Value, composition: &mut Composition) {
+    pub(super) fn finish(self, mounts: &mut Vec<Value>, composition: &mut Composition) {
         for volume in self.by_name.into_values() {
-            if let (Volume::Engine { mut mount, whole: Some(whole), is_written }, Some(mounts)) =
-                (volume, mounts.as_array_mut())
-            {
-                (mount["Target"], mount["ReadOnly"]) = (whole.into(), (!is_written).into());
-                mounts.push(mount);
+            if let Volume::Engine { name, whole: Some(whole), is_written } = volume {
+                mounts.push(json!({
+                    "Type": "volume", "Source": name, "VolumeOptions": { "NoCopy": true },
+                    "Target": whole, "ReadOnly": !is_written,
+                }));
             }
         }
-        (composition.directories, composition.requires) = (self.directories, self.claims);
+        composition.directories = self.directories;
+        composition.requires = self.claims;
     }
 }
 
@@ -334,63 +249,79 @@ fn clean(path: &str) -> String {
     Vec::from_iter(path.split('/').filter(|part| !matches!(*part, "" | "."))).join("/")
 }
 
-fn bind(host: &Value, mount: &Value, subpath: &str, target: &str) -> Value {
-    let propagation = match mount["mountPropagation"].text() {
+fn propagation(mount: &VolumeMount) -> Option<&'static str> {
+    match mount.mount_propagation.as_deref()? {
         "HostToContainer" => Some("rslave"),
         "Bidirectional" => Some("rshared"),
         _ => None,
-    };
-    let creates = matches!(host["type"].text(), "" | "DirectoryOrCreate");
+    }
+}
+
+fn bind(host: &HostPath, mount: &VolumeMount, subpath: &str, target: &str) -> Value {
+    let source = format!("/{}", clean(&format!("{}/{subpath}", host.path)));
+    let creates = matches!(host.r#type.as_str(), "" | "DirectoryOrCreate");
     json!({
-        "Type": "bind", "Source": format!("/{}", clean(&format!("{}/{subpath}", host["path"].text()))), "Target": target,
-        "ReadOnly": mount["readOnly"], "BindOptions": { "Propagation": propagation, "CreateMountpoint": creates },
+        "Type": "bind", "Source": source, "Target": target, "ReadOnly": mount.read_only.then_some(true),
+        "BindOptions": { "Propagation": propagation(mount), "CreateMountpoint": creates },
+    })
+}
+
+fn mount_nfs(nfs: &Nfs, mount: &VolumeMount, subpath: &str, target: &str) -> Value {
+    let separator = if subpath.is_empty() { "" } else { "/" };
+    let device = format!(":{}{separator}{subpath}", nfs.path);
+    let options = json!({ "type": "nfs", "o": format!("addr={}", nfs.server), "device": device });
+    json!({
+        "Type": "volume", "ReadOnly": mount.read_only || nfs.read_only,
+        "VolumeOptions": { "NoCopy": true, "DriverConfig": { "Name": "local", "Options": options } }, "Target": target,
     })
 }
 
 /// A ConfigMap, a Secret, the downward API, or a projection of several.
-fn directory(pod: &Pod, path: &str, volume: &Value, findings: &mut Findings) -> Directory {
-    let group =
-        pod.spec()["securityContext"]["fsGroup"].as_u64().and_then(|it| u32::try_from(it).ok());
-    let default =
-        volume.entries().find_map(|(_, source)| source["defaultMode"].as_u64()).unwrap_or(0o644);
-    let mode = |item: &Value| {
-        (item["mode"].as_u64().unwrap_or(default) & 0o777) as u32 | group.map_or(0, |_| 0o440)
+fn directory(
+    pod: &Pod,
+    path: &str,
+    volume: &manifest::Volume,
+    findings: &mut Findings,
+) -> Directory {
+    let mut parts = Vec::new();
+    let default_mode = if let Some(projected) = &volume.projected {
+        parts = each(path, "projected.sources", &projected.sources);
+        projected.default_mode
+    } else if let Some(downward) = &volume.downward_api {
+        downward.default_mode
+    } else {
+        volume.config_map.as_ref().or(volume.secret.as_ref()).and_then(|from| from.default_mode)
     };
-    let projected = each(&format!("{path}.projected"), &volume["projected"], "sources");
+    parts.push((path.to_owned(), volume));
+    let mode = |own: Option<i64>| {
+        let mode = (unsigned(own).or(unsigned(default_mode)).unwrap_or(0o644) & 0o777) as u32;
+        if pod.group().is_some() { mode | 0o440 } else { mode }
+    };
+    let entry = |path: &str, item: &File, source, findings: &mut Findings| {
+        let file = clean(&item.path);
+        if !is_relative(&file) || file.starts_with("..") {
+            let reason = "must be a relative path that stays inside the volume";
+            findings.invalid(path, item.path.as_str(), reason);
+        }
+        Entry::One { path: file, source, mode: mode(item.mode) }
+    };
     let mut entries = Vec::new();
-    for (path, source) in projected.chain([(path.to_owned(), volume)]) {
-        let mut add = |path: &str, item: &Value, source, findings: &mut Findings| {
-            let file = clean(item["path"].text());
-            if !is_relative(&file) || file.starts_with("..") {
-                findings.invalid(
-                    path,
-                    item["path"].clone(),
-                    "must be a relative path that stays inside the volume",
-                );
+    for (path, part) in parts {
+        if let Some(downward) = &part.downward_api {
+            for (path, item) in each(&path, "downwardAPI.items", &downward.items) {
+                let source = source(pod, &path, &item.source, &Resources::default(), findings);
+                entries.push(entry(&path, item, source, findings));
             }
-            entries.push(Entry::One { path: file, source, mode: mode(item) });
-        };
-        for (path, item) in each(&format!("{path}.downwardAPI"), &source["downwardAPI"], "items") {
-            add(&path, item, downward(pod, &path, item, &Value::Null, findings), findings);
         }
-        let Some((kind, holder)) = one_of(source, ["configMap", "secret"]) else { continue };
-        let document = reference(
-            kind,
-            pod.workload.namespace(),
-            holder.get("secretName").unwrap_or(&holder["name"]),
-            holder,
-        );
-        for item in holder["items"].items() {
-            add(
-                &path,
-                item,
-                Source::Key { document: document.clone(), key: plain(&item["key"]) },
-                findings,
-            );
-        }
-        if holder["items"].is_null() {
-            entries.push(Entry::All { document, mode: mode(&Value::Null) });
+        if let Some((document, from)) = reference(pod, &part.config_map, &part.secret) {
+            for item in &from.items {
+                let source = Source::Key { document: document.clone(), key: item.key.clone() };
+                entries.push(entry(&path, item, source, findings));
+            }
+            if from.items.is_empty() {
+                entries.push(Entry::All { document, mode: mode(None) });
+            }
         }
     }
-    Directory { entries, gid: group.unwrap_or(0) }
+    Directory { entries, gid: pod.group().unwrap_or(0) }
 }

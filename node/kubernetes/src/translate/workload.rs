@@ -3,17 +3,20 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Value, json};
+use shoal_model::spec::schema::StringMap;
 use shoal_model::spec::sharing::PRIORITY_LABEL;
 use shoal_model::spec::volume_policy::{FAILOVER, MAX_FREEZE, MAX_LAG};
 use shoal_model::spec::volumes::COPIES;
 use shoal_model::spec::{deployment, schedule, template_id};
 
 use super::pod::Pod;
-use super::{Context, each, failover, service, template_field, volumes};
+use super::{Context, failover, service, template_field, volumes};
+use crate::admit::Admitted;
 use crate::failure::Findings;
 use crate::json::{Json, hash, without_nulls};
+use crate::manifest::{IntOrString, Kind, Manifest, unsigned};
 use crate::names;
-use crate::stored::{Revision, Stored, template_of};
+use crate::stored::{Revision, Stored};
 
 const NANOS_PER_SECOND: u64 = 1_000_000_000;
 const MAX_REVISIONS: u64 = 10;
@@ -32,107 +35,90 @@ const SETTINGS: [&str; 9] = [
     MAX_FREEZE,
 ];
 
-/// The template that the pods run. A paused Deployment keeps its last one.
-fn running_template(stored: &Stored) -> &Value {
-    let last = stored.revisions.last().filter(|_| stored.object["spec"]["paused"] == true);
-    last.map_or(template_of(&stored.object), |revision| &revision.template)
-}
-
 /// A change of a Pod's labels does not restart it.
 fn template_hash(stored: &Stored) -> String {
-    let template = running_template(stored);
+    let template = stored.running_template();
     let relevant = if stored.kind() == "Pod" { &template["spec"] } else { template };
     names::token(hash(&json!([stored.kind(), stored.object.name(), relevant])), 10)
 }
 
-fn containers(template: &Value) -> impl Iterator<Item = &Value> {
-    ["initContainers", "containers"].into_iter().flat_map(|field| template["spec"][field].items())
-}
-
 /// The images whose tags are looked up now, because the template is new and they are pulled `Always`.
-pub fn images_to_resolve(stored: &Stored) -> BTreeSet<String> {
-    let is_new = stored.revisions.last().is_none_or(|last| last.hash != template_hash(stored));
-    let always = containers(running_template(stored))
-        .filter(|it| is_new && it["imagePullPolicy"] == "Always");
-    always.map(|it| it["image"].text().to_owned()).filter(|image| !image.contains('@')).collect()
+pub fn images_to_resolve(admitted: &Admitted) -> BTreeSet<String> {
+    let Admitted { stored, manifest, .. } = admitted;
+    if stored.revisions.last().is_some_and(|last| last.hash == template_hash(stored)) {
+        return BTreeSet::new();
+    }
+    let containers = manifest.iter().flat_map(|workload| workload.template.spec.all_containers());
+    let always = containers.filter(|container| container.image_pull_policy == "Always");
+    always.map(|container| container.image.clone()).filter(|image| !image.contains('@')).collect()
 }
 
-/// The image of the main container, and the names of the Secrets that may have credentials for it.
-pub fn pull_secrets(stored: &Stored) -> (&str, Vec<&str>) {
-    let spec = &running_template(stored)["spec"];
-    (
-        spec["containers"][0]["image"].text(),
-        spec["imagePullSecrets"].items().iter().filter_map(|it| it["name"].as_str()).collect(),
-    )
+/// The image of a workload's main container, and the names of the Secrets that may have credentials for it.
+pub fn pull_secrets(admitted: &Admitted) -> Option<(String, Vec<String>)> {
+    let spec = &admitted.manifest.as_ref()?.template.spec;
+    let secrets = spec.image_pull_secrets.iter().map(|secret| secret.name.clone());
+    Some((spec.containers.first()?.image.clone(), secrets.collect()))
 }
 
 pub(super) fn service(
     stored: &mut Stored,
-    replicas: Option<u64>,
+    workload: &Manifest,
+    replicas: u64,
     context: &Context,
     findings: &mut Findings,
 ) -> Value {
-    let (object, template, hash) =
-        (&stored.object, running_template(stored), template_hash(stored));
-    let kind = stored.kind();
+    let hash = template_hash(stored);
     let pod = Pod {
-        workload: object,
-        template,
+        workload,
+        namespace: &workload.metadata.namespace,
+        spec: &workload.template.spec,
         hash: &hash,
-        path: format!("{}spec", template_field(kind)),
+        path: format!("{}spec", template_field(stored.kind())),
         context,
     };
     let (mut task, ports) = pod.task_template(findings);
     // Whatever a newer shoal would translate differently, an unchanged template restarts nothing.
-    if let Some(current) = context
-        .current_spec
-        .as_ref()
-        .filter(|_| stored.revisions.last().is_some_and(|it| it.hash == hash))
+    if let Some(current) = &context.current_spec
+        && stored.revisions.last().is_some_and(|last| last.hash == hash)
     {
         task = current["TaskTemplate"].clone();
     }
-    let job =
-        if kind == "CronJob" { &object["spec"]["jobTemplate"]["spec"] } else { &object["spec"] };
-    task["RestartPolicy"] = restart_policy(kind, job, template);
-    let mode = match kind {
-        "DaemonSet" => json!({ "Global": {} }),
-        "Job" | "CronJob" => {
-            job_mode(job, object["spec"]["suspend"] == true || job["suspend"] == true)
-        }
-        _ => json!({ "Replicated": { "Replicas": replicas.unwrap_or(1) } }),
+    task["RestartPolicy"] = restart_policy(workload);
+    let mode = match workload.kind {
+        Kind::DaemonSet => json!({ "Global": {} }),
+        Kind::Job | Kind::CronJob => job_mode(workload),
+        _ => json!({ "Replicated": { "Replicas": replicas } }),
     };
-    let has_claims = volumes::claim_volumes(object, template).next().is_some();
-    let spec = without_nulls(json!({
-        "Name": names::service(kind, object.namespace(), object.name()),
-        "Labels": labels(&pod, replicas.unwrap_or(1), findings),
+    let mut spec = without_nulls(json!({
+        "Name": names::service(stored.kind(), pod.namespace, &workload.metadata.name),
+        "Labels": labels(&pod, stored.kind(), replicas, findings),
         "TaskTemplate": task,
         "Mode": mode,
-        "UpdateConfig": update_config(object, replicas.unwrap_or(1), has_claims, findings),
+        "UpdateConfig": update_config(workload, replicas, findings),
         "EndpointSpec": { "Mode": "dnsrr", "Ports": ports },
     }));
-    // Any change of its service would run a Job again.
-    let has_begun =
-        |it: &&Value| kind == "Job" && it["Mode"]["ReplicatedJob"]["TotalCompletions"] != 0;
-    let spec = context.current_spec.as_ref().filter(has_begun).cloned().unwrap_or(spec);
+    // Once a Job has begun, any change of its service would run it again.
+    if let (Kind::Job, Some(current)) = (workload.kind, &context.current_spec)
+        && current["Mode"]["ReplicatedJob"]["TotalCompletions"] != 0
+    {
+        spec = current.clone();
+    }
+    let rolls_back =
+        matches!(workload.kind, Kind::Deployment | Kind::StatefulSet | Kind::DaemonSet);
+    let cause = workload.metadata.annotations["kubernetes.io/change-cause"].as_str();
     let revision = Revision {
         number: stored.revisions.last().map_or(1, |last| last.number + 1),
-        hash: hash.clone(),
+        hash,
         created_ms: context.now.0,
         id: template_id(&spec).0,
-        template: if matches!(kind, "Deployment" | "StatefulSet" | "DaemonSet") {
-            template.clone()
-        } else {
-            Value::Null
-        },
-        cause: object["metadata"]["annotations"]["kubernetes.io/change-cause"]
-            .as_str()
-            .map(str::to_owned),
+        template: if rolls_back { stored.running_template().clone() } else { Value::Null },
+        cause: cause.map(str::to_owned),
     };
-    add_revision(stored, revision);
+    add_revision(stored, revision, unsigned(workload.spec.revision_history_limit).unwrap_or(0));
     spec
 }
 
-fn add_revision(stored: &mut Stored, revision: Revision) {
+fn add_revision(stored: &mut Stored, revision: Revision, history_limit: u64) {
     let revisions = &mut stored.revisions;
     match revisions.last_mut().filter(|last| last.hash == revision.hash) {
         Some(last) => last.cause = revision.cause,
@@ -142,74 +128,56 @@ fn add_revision(stored: &mut Stored, revision: Revision) {
         }
     }
     // The previous revision names the pods that an update has not reached.
-    let limit = (stored.object["spec"]["revisionHistoryLimit"].as_u64().unwrap_or(0) + 1)
-        .clamp(2, MAX_REVISIONS) as usize;
+    let limit = (history_limit + 1).clamp(2, MAX_REVISIONS) as usize;
     let bytes =
-        |all: &[Revision]| all.iter().map(|it| it.template.to_string().len()).sum::<usize>();
+        |all: &[Revision]| all.iter().map(|old| old.template.to_string().len()).sum::<usize>();
     while revisions.len() > limit || revisions.len() > 2 && bytes(revisions) > MAX_HISTORY_BYTES {
         revisions.remove(0);
     }
 }
 
-fn restart_policy(kind: &str, job: &Value, template: &Value) -> Value {
+fn restart_policy(workload: &Manifest) -> Value {
+    let job = &workload.job;
     let retries =
-        job["backoffLimitPerIndex"].as_u64().or(job["backoffLimit"].as_u64()).unwrap_or(6);
-    match (kind, template["spec"]["restartPolicy"].text()) {
-        ("Job" | "CronJob", _) if retries > 0 => {
-            json!({ "Condition": "on-failure", "MaxAttempts": retries })
-        }
-        ("Job" | "CronJob", _) | (_, "Never") => json!({ "Condition": "none" }),
+        unsigned(job.backoff_limit_per_index).or(unsigned(job.backoff_limit)).unwrap_or(6);
+    match (workload.kind.is_job(), workload.template.spec.restart_policy.as_str()) {
+        (true, _) if retries > 0 => json!({ "Condition": "on-failure", "MaxAttempts": retries }),
+        (true, _) | (_, "Never") => json!({ "Condition": "none" }),
         (_, "OnFailure") => json!({ "Condition": "on-failure" }),
         _ => json!({ "Condition": "any" }),
     }
 }
 
-fn job_mode(job: &Value, is_suspended: bool) -> Value {
-    let parallelism = job["parallelism"].as_u64().unwrap_or(1);
+fn job_mode(workload: &Manifest) -> Value {
+    let is_suspended = workload.spec.suspend || workload.job.suspend;
+    let parallelism = unsigned(workload.job.parallelism).unwrap_or(1);
     let completions =
-        if is_suspended { 0 } else { job["completions"].as_u64().unwrap_or(parallelism) };
+        if is_suspended { 0 } else { unsigned(workload.job.completions).unwrap_or(parallelism) };
     json!({ "ReplicatedJob": { "MaxConcurrent": parallelism.min(completions.max(1)), "TotalCompletions": completions } })
 }
 
-/// A number, or a percentage of `total`.
-fn scaled(path: &str, value: &Value, total: u64, rounds_up: bool, findings: &mut Findings) -> u64 {
-    let percent = value
-        .text()
-        .strip_suffix('%')
-        .and_then(|it| it.parse::<u16>().ok())
-        .map(|it| total * u64::from(it));
-    let count =
-        percent.map(|it| if rounds_up { it.div_ceil(100) } else { it / 100 }).or(value.as_u64());
-    if count.is_none() && value.is_set() {
-        findings.invalid(path, value.clone(), "must be a number of 0 or more, or a percentage");
-    }
-    count.unwrap_or(0)
-}
-
-fn update_config(
-    object: &Value,
-    replicas: u64,
-    has_claims: bool,
-    findings: &mut Findings,
-) -> Value {
-    let (spec, kind) = (&object["spec"], object["kind"].text());
-    let field = if kind == "Deployment" { "strategy" } else { "updateStrategy" };
-    let mut count = |name: &str, rounds_up| {
-        scaled(
-            &format!("spec.{field}.rollingUpdate.{name}"),
-            &spec[field]["rollingUpdate"][name],
-            replicas.max(1),
-            rounds_up,
-            findings,
-        )
+fn update_config(workload: &Manifest, replicas: u64, findings: &mut Findings) -> Value {
+    let (field, strategy) = match workload.kind {
+        Kind::Job | Kind::CronJob => return Value::Null,
+        Kind::Deployment => ("strategy", &workload.spec.strategy),
+        _ => ("updateStrategy", &workload.spec.update_strategy),
     };
-    let (surge, unavailable) = (count("maxSurge", true), count("maxUnavailable", false).max(1));
-    let (parallelism, order) = match kind {
-        "Job" | "CronJob" => return Value::Null,
-        _ if spec[field]["type"] == "Recreate" => (0, "stop-first"),
+    let mut count = |name: &str, value: &Option<IntOrString>, rounds_up| {
+        let Some(value) = value else { return 0 };
+        value.scale(replicas.max(1), rounds_up).unwrap_or_else(|| {
+            let path = format!("spec.{field}.rollingUpdate.{name}");
+            findings.invalid(&path, json!(value), "must be a number of 0 or more, or a percentage");
+            0
+        })
+    };
+    let surge = count("maxSurge", &strategy.rolling_update.max_surge, true);
+    let unavailable = count("maxUnavailable", &strategy.rolling_update.max_unavailable, false);
+    let has_claims = volumes::claim_volumes(workload).next().is_some();
+    let (parallelism, order) = match strategy.r#type.as_str() {
+        "Recreate" => (0, "stop-first"),
         // Two pods must not write one claim.
         _ if surge > 0 && !has_claims => (surge, "start-first"),
-        _ => (unavailable, "stop-first"),
+        _ => (unavailable.max(1), "stop-first"),
     };
     if parallelism == 0 && replicas > 1 {
         findings.note(
@@ -217,43 +185,40 @@ fn update_config(
             "all pods are replaced at once, but a new one may start while another old one stops",
         );
     }
-    let delay = spec["minReadySeconds"].as_u64().unwrap_or(0) * NANOS_PER_SECOND;
+    let delay = unsigned(workload.spec.min_ready_seconds).unwrap_or(0) * NANOS_PER_SECOND;
     json!({ "Parallelism": parallelism, "Order": order, "Delay": delay, "FailureAction": "wait" })
 }
 
-fn labels(pod: &Pod, replicas: u64, findings: &mut Findings) -> BTreeMap<String, String> {
-    let (object, template, context) = (pod.workload, pod.template, pod.context);
-    let (spec, kind, namespace) = (&object["spec"], object["kind"].text(), object.namespace());
-    let of_pods = template["metadata"]["labels"].entries();
+fn labels(pod: &Pod, kind: &str, replicas: u64, findings: &mut Findings) -> StringMap {
+    let Pod { workload, namespace, context, .. } = pod;
+    let Manifest { metadata, spec, template, .. } = workload;
+    let of_pods = template.metadata.labels.entries();
     let mut labels = BTreeMap::from_iter(
         of_pods.map(|(key, value)| (names::pod_label(namespace, key), value.text().to_owned())),
     );
     let mut set = |name: &str, value: &str| drop(labels.insert(name.to_owned(), value.to_owned()));
-    set(names::OBJECT_LABEL, &format!("{}/{}", kind.to_lowercase(), object.name()));
-    for (_, port) in containers(template).flat_map(|it| each("", it, "ports")) {
-        port["name"]
-            .as_str()
-            .into_iter()
-            .for_each(|name| set(&names::port_label(name), &port["containerPort"].to_string()));
+    set(names::OBJECT_LABEL, &format!("{}/{}", kind.to_lowercase(), metadata.name));
+    let containers = pod.spec.init_containers.iter().chain(&pod.spec.containers);
+    for port in containers.flat_map(|container| &container.ports) {
+        if let Some(name) = &port.name {
+            set(&names::port_label(name), &port.container_port.to_string());
+        }
     }
-    if kind == "StatefulSet" {
-        set(&service::single_pod_label(namespace), object.name());
+    if workload.kind == Kind::StatefulSet {
+        set(&service::single_pod_label(namespace), &metadata.name);
     }
-    if spec["podManagementPolicy"] == "OrderedReady" {
+    if spec.pod_management_policy == "OrderedReady" {
         set(deployment::START_LABEL, "ordered");
     }
-    if kind == "CronJob" {
-        set(schedule::LABEL, spec["schedule"].text());
-        spec["timeZone"].as_str().into_iter().for_each(|zone| set(schedule::ZONE_LABEL, zone));
+    if workload.kind == Kind::CronJob {
+        set(schedule::LABEL, &spec.schedule);
     }
-    if let Some(class) = template["spec"]["priorityClassName"].as_str().filter(|it| !it.is_empty())
-    {
-        match context
-            .priorities
-            .get(class)
-            .copied()
-            .or(class.starts_with("system-").then_some(2_000_000_000))
-        {
+    if let Some(zone) = &spec.time_zone {
+        set(schedule::ZONE_LABEL, zone);
+    }
+    if let Some(class) = &pod.spec.priority_class_name {
+        let built_in = class.starts_with("system-").then_some(2_000_000_000);
+        match context.priorities.get(class).copied().or(built_in) {
             Some(value) => set(PRIORITY_LABEL, &priority(value).to_string()),
             None => findings.ignore(
                 &format!("{}.priorityClassName", pod.path),
@@ -261,12 +226,9 @@ fn labels(pod: &Pod, replicas: u64, findings: &mut Findings) -> BTreeMap<String,
             ),
         }
     }
-    let metadata = [&template["metadata"], &object["metadata"]]
-        .into_iter()
-        .flat_map(|it| [&it["labels"], &it["annotations"]]);
-    for (key, value) in
-        metadata.flat_map(Json::entries).filter(|(key, _)| key.starts_with("shoal."))
-    {
+    let maps =
+        [&template.metadata, metadata].into_iter().flat_map(|of| [&of.labels, &of.annotations]);
+    for (key, value) in maps.flat_map(Json::entries).filter(|(key, _)| key.starts_with("shoal.")) {
         match SETTINGS.contains(&key.as_str()) {
             true => set(key, value.text()),
             false => findings.refuse(
@@ -276,14 +238,14 @@ fn labels(pod: &Pod, replicas: u64, findings: &mut Findings) -> BTreeMap<String,
         }
     }
     let copies = labels.remove(COPIES).unwrap_or("1".to_owned());
-    if copies.parse::<u8>().is_ok_and(|it| it == 0) {
+    if copies.parse::<u8>() == Ok(0) {
         findings.refuse(
             &format!("metadata.annotations[{COPIES}]"),
             "without a copy, a pod that moves would find an empty volume",
         );
     }
     let replicated =
-        volumes::claim_volumes(object, template).filter(|it| !context.shared_volumes.contains(it));
+        volumes::claim_volumes(workload).filter(|volume| !context.shared_volumes.contains(volume));
     let mut replicated = replicated.peekable();
     if replicated.peek().is_some() {
         failover::decide(pod, replicas, &mut labels, findings);
@@ -296,7 +258,7 @@ fn labels(pod: &Pod, replicas: u64, findings: &mut Findings) -> BTreeMap<String,
 fn priority(value: i64) -> i64 {
     const LINEAR: u64 = 500;
     let size = value.unsigned_abs().min(u32::MAX.into());
-    let steps = |it: u64| u64::from(it.ilog2() - 4) * 16 + (it >> (it.ilog2() - 4));
+    let steps = |size: u64| u64::from(size.ilog2() - 4) * 16 + (size >> (size.ilog2() - 4));
     let mapped = if size <= LINEAR { size } else { LINEAR + steps(size) - steps(LINEAR) };
     value.signum() * mapped.cast_signed()
 }

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use shoal_model::spec::document::Definition;
 use shoal_model::spec::routes::PORTS_LABEL;
 
-use super::{Document, State, computed, extend, nodes, set_metadata};
+use super::{Document, State, computed, nodes, set_metadata};
 use crate::json::Json;
 use crate::{names, time};
 
@@ -45,7 +45,7 @@ pub(super) fn object(document: &Document, state: &State) -> Value {
 fn service(spec: &mut Value, document: &Document, state: &State) -> Value {
     let Some(endpoint) = document.info.document.endpoint() else { return Value::Null };
     if let Some(address) = document.info.address {
-        extend(spec, json!({ "clusterIP": address, "clusterIPs": [address] }));
+        spec.append(json!({ "clusterIP": address, "clusterIPs": [address] }));
     }
     for (shown, port) in spec
         .get_mut("ports")

@@ -3,7 +3,7 @@
 use membership::time::Wall;
 use serde_json::{Value, json};
 
-use super::{Document, State, computed, extend, owner, pods};
+use super::{Document, State, computed, owner, pods};
 use crate::json::{Json, hash};
 use crate::names;
 use crate::selector::Selector;
@@ -68,6 +68,6 @@ fn of_service(kind: &str, document: &Document, pods: &[Value]) -> Value {
     object["metadata"]["labels"]["kubernetes.io/service-name"] = service.name().into();
     object["metadata"]["ownerReferences"] =
         owner("v1", "Service", service.name(), &names::uid(record.id));
-    extend(&mut object, fields);
+    object.append(fields);
     object
 }

@@ -22,8 +22,9 @@ pub use workloads::scale;
 
 use crate::admit::{Current, LAST_APPLIED, convert};
 use crate::json::{Json, without_nulls};
+use crate::manifest::Manifest;
 use crate::resources::{Resource, Storage};
-use crate::stored::Stored;
+use crate::stored::{Stored, template_of};
 use crate::{names, time};
 
 /// A document that holds an object.
@@ -38,11 +39,14 @@ pub struct Document {
 pub struct Workload {
     pub service: DocumentedService,
     pub stored: Stored,
+    pub(crate) manifest: Box<Manifest>,
 }
 
 impl Workload {
     pub fn new(service: DocumentedService) -> Option<Self> {
-        Some(Self { stored: Stored::from_json(&service.document)?, service })
+        let stored = Stored::from_json(&service.document)?;
+        let manifest = Manifest::parse(&stored.object, template_of(&stored.object))?.into();
+        Some(Self { service, stored, manifest })
     }
 
     pub fn name(&self) -> &str {
@@ -229,10 +233,6 @@ fn computed(
     let mut object = json!({ "apiVersion": Resource::known(kind).api_version(), "kind": kind, "metadata": metadata });
     set_metadata(&mut object, uid, version, created);
     object
-}
-
-fn extend(object: &mut Value, mut fields: Value) {
-    object.object_at(&[]).append(fields.object_at(&[]));
 }
 
 fn owner(api_version: &str, kind: &str, name: &str, uid: &str) -> Value {

@@ -6,7 +6,7 @@ use membership::member::{EngineState, MemberState};
 use serde_json::{Value, json};
 use shoal_model::io::answers::{Availability, MemberInfo};
 
-use super::{State, computed, condition, extend};
+use super::{State, computed, condition};
 use crate::failure::Failure;
 use crate::json::Json;
 use crate::resources::Resource;
@@ -58,7 +58,7 @@ pub(super) fn node(member: &MemberInfo) -> Value {
     );
     let (fixed, profile) = (fixed_labels(member), member.profile.as_ref());
     node["metadata"]["labels"] = json!(member.labels);
-    extend(&mut node["metadata"]["labels"], json!(fixed));
+    node["metadata"]["labels"].append(json!(fixed));
     let has_engine = member.health.as_ref().is_none_or(|it| it.engine == EngineState::Ok);
     let mut ready =
         condition("Ready", member.state.holds_claims() && has_engine, None, member.since);
@@ -89,8 +89,7 @@ pub(super) fn metrics(member: &MemberInfo, state: &State) -> Option<Value> {
         state.now.0,
         state.now,
     );
-    extend(
-        &mut metrics,
+    metrics.append(
         json!({ "timestamp": time::format(state.now), "window": "1s", "usage": usage.to_json() }),
     );
     Some(metrics)

@@ -6,7 +6,7 @@ use shoal_model::io::answers::Availability;
 use shoal_model::slot::{Slot, SlotId, TaskState, TaskStatus};
 
 use super::replicas::{Replica, Stage};
-use super::{State, Workload, computed, condition, extend, owner, workloads};
+use super::{State, Workload, computed, condition, owner, workloads};
 use crate::admit::JOB_NAME;
 use crate::failure::Failure;
 use crate::json::{Json, hash};
@@ -126,10 +126,8 @@ fn owned(workload: &Workload, replica: &Replica) -> Value {
         }
         "StatefulSet" => {
             let (spec, index) = (&workload.stored.object["spec"], slot.index().to_string());
-            extend(
-                &mut pod["spec"],
-                json!({ "hostname": replica.name, "subdomain": spec["serviceName"] }),
-            );
+            pod["spec"]
+                .append(json!({ "hostname": replica.name, "subdomain": spec["serviceName"] }));
             let claims = spec["volumeClaimTemplates"].items().iter();
             let claims = claims.map(|it| json!({ "name": it.name(), "persistentVolumeClaim": { "claimName": format!("{}-{}", it.name(), replica.name) } }));
             pod["spec"]["volumes"] =
@@ -142,7 +140,7 @@ fn owned(workload: &Workload, replica: &Replica) -> Value {
             json!({ JOB_NAME: run, "job-name": run })
         }),
     };
-    extend(&mut pod["metadata"]["labels"], labels);
+    pod["metadata"]["labels"].append(labels);
     pod["metadata"]["ownerReferences"] = owners;
     pod
 }
@@ -273,13 +271,10 @@ pub(super) fn events(workload: &Workload, state: &State) -> Vec<Value> {
             replica.since,
         );
         let pod = json!({ "apiVersion": "v1", "kind": "Pod", "namespace": workload.namespace(), "name": replica.name, "uid": replica.uid });
-        extend(
-            &mut event,
-            json!({
-                "involvedObject": pod, "type": kind, "reason": reason, "message": message, "count": 1,
-                "source": { "component": "shoal" }, "firstTimestamp": time, "lastTimestamp": time,
-            }),
-        );
+        event.append(json!({
+            "involvedObject": pod, "type": kind, "reason": reason, "message": message, "count": 1,
+            "source": { "component": "shoal" }, "firstTimestamp": time, "lastTimestamp": time,
+        }));
         Some(event)
     };
     workload.replicas().iter().filter_map(event).collect()
@@ -296,9 +291,7 @@ pub(super) fn metrics(workload: &Workload, state: &State) -> Vec<Value> {
         let mut metrics = computed("PodMetrics", names, &replica.uid, state.now.0, state.now);
         metrics["metadata"]["labels"] = template["metadata"]["labels"].clone();
         let containers = json!([{ "name": template["spec"]["containers"][0]["name"], "usage": usage.to_json() }]);
-        extend(
-            &mut metrics,
-            json!({ "timestamp": time::format(state.now), "window": "1s", "containers": containers }),
+        metrics.append(json!({ "timestamp": time::format(state.now), "window": "1s", "containers": containers }),
         );
         matches!(replica.stage, Stage::Running { .. }).then_some(metrics)
     };

@@ -13,7 +13,7 @@ use shoal_model::io::answers::{DesiredState, TaskInfo};
 use shoal_model::slot::{Slot, TaskState, TaskStatus};
 
 use super::Workload;
-use crate::json::Json;
+use crate::manifest::Kind;
 use crate::names;
 use crate::stored::Revision;
 use crate::translate::hostname_stem;
@@ -75,20 +75,19 @@ impl Workload {
     /// The name of the Job that a CronJob shows for its latest run.
     pub(super) fn run_name(&self) -> Option<String> {
         // The ticks of a suspended one run nothing.
-        let is_scheduled =
-            self.stored.kind() == "CronJob" && self.stored.object["spec"]["suspend"] != true;
+        let is_scheduled = self.manifest.kind == Kind::CronJob && !self.manifest.spec.suspend;
         let run = self.service.info.job.filter(|job| is_scheduled && !job.is_idle)?;
         Some(format!("{}-{}", self.name(), run.executed.0 / 60_000))
     }
 
     fn pod_name(&self, revision: &Revision, slot: Slot) -> String {
-        let (kind, slot_text) = (self.stored.kind(), slot.to_string());
+        let (kind, slot_text) = (self.manifest.kind, slot.to_string());
         let stem =
             self.run_name().unwrap_or_else(|| hostname_stem(kind, self.name(), &revision.hash));
         match kind {
-            "Pod" => self.name().to_owned(),
-            "StatefulSet" => format!("{stem}-{}", slot.index()),
-            "DaemonSet" => format!("{stem}-{slot_text:.8}"),
+            Kind::Pod => self.name().to_owned(),
+            Kind::StatefulSet => format!("{stem}-{}", slot.index()),
+            Kind::DaemonSet => format!("{stem}-{slot_text:.8}"),
             _ => format!("{stem}-{slot_text}"),
         }
     }
@@ -104,7 +103,7 @@ impl Workload {
         for (slot, mut tasks) in by_slot {
             tasks.sort_by_key(|task| (task.status.created, task.id()));
             let desired = tasks.iter().filter(|it| it.desired <= DesiredState::Complete);
-            let may_end = self.is_job() || self.stored.kind() == "Pod";
+            let may_end = self.is_job() || self.manifest.kind == Kind::Pod;
             let finished = || tasks.iter().rfind(|it| may_end && it.up_to_date && has_ended(it));
             let Some(task) =
                 desired.max_by_key(|it| it.state() == TaskState::Running).or_else(finished)
@@ -114,7 +113,7 @@ impl Workload {
             let mut replica = self.of_task(task, &tasks, current);
             let is_replaced = !task.up_to_date && self.service.updating.contains(&slot);
             match is_replaced.then(|| self.replacement(task, &tasks, current)) {
-                Some(next) if self.stored.kind() == "Deployment" => replicas.push(next),
+                Some(next) if self.manifest.kind == Kind::Deployment => replicas.push(next),
                 // It would have the same name, so the old pod reports why it cannot start.
                 next => replica.problem = replica.problem.or(next.and_then(|it| it.problem)),
             }
@@ -180,8 +179,8 @@ impl Workload {
         let first = own.iter().rposition(was_stopped).map_or(0, |at| at + 1);
         let predecessor = first.checked_sub(1).map(|at| own[at].id());
         let name = self.pod_name(revision, slot);
-        let uid = match self.stored.kind() {
-            "Pod" => self.uid(),
+        let uid = match self.manifest.kind {
+            Kind::Pod => self.uid(),
             _ => names::derived_uid(&format!(
                 "{} {name} {} {predecessor:?}",
                 self.uid(),
@@ -289,7 +288,7 @@ impl Workload {
     /// Whether it is a paused Deployment whose template has changed since.
     fn is_paused_behind(&self) -> bool {
         let spec = &self.stored.object["spec"];
-        spec["paused"].is_set()
+        self.manifest.spec.paused
             && self.stored.revisions.last().is_some_and(|it| it.template != spec["template"])
     }
 }

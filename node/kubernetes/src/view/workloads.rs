@@ -5,9 +5,10 @@ use serde_json::{Value, json};
 use shoal_model::slot::TaskState;
 
 use super::replicas::{Replica, Stage};
-use super::{Workload, computed, condition, extend, set_metadata};
+use super::{Workload, computed, condition, set_metadata};
 use crate::admit::{JOB_NAME, REVISION};
 use crate::json::Json;
+use crate::manifest::{Kind, unsigned};
 use crate::selector::Selector;
 use crate::stored::Revision;
 use crate::{names, time};
@@ -24,10 +25,10 @@ pub(super) fn specification(workload: &Workload) -> Value {
     let mut object = stored.object.clone();
     set_metadata(&mut object, &workload.uid(), info.version, info.created);
     object["metadata"]["generation"] = stored.generation.into();
-    if matches!(stored.kind(), "Deployment" | "StatefulSet") {
+    if matches!(workload.manifest.kind, Kind::Deployment | Kind::StatefulSet) {
         object["spec"]["replicas"] = info.desired.into();
     }
-    if let (Some(last), "Deployment") = (stored.revisions.last(), stored.kind()) {
+    if let (Some(last), Kind::Deployment) = (stored.revisions.last(), workload.manifest.kind) {
         object["metadata"]["annotations"][REVISION] = last.number.to_string().into();
     }
     object
@@ -36,7 +37,7 @@ pub(super) fn specification(workload: &Workload) -> Value {
 /// The subresource `scale`.
 pub fn scale(workload: &Workload) -> Value {
     let (info, selector) =
-        (&workload.service.info, Selector::of(&workload.stored.object["spec"]["selector"]));
+        (&workload.service.info, Selector::new(&workload.manifest.spec.selector));
     let metadata = json!({ "name": workload.name(), "namespace": workload.namespace() });
     let mut scale = json!({ "apiVersion": "autoscaling/v1", "kind": "Scale", "metadata": metadata, "spec": { "replicas": info.desired } });
     set_metadata(&mut scale, &workload.uid(), info.version, info.created);
@@ -51,12 +52,12 @@ pub(super) fn with_status(workload: &Workload, now: Wall) -> Value {
     let (all, ready, updated) =
         (pods.len() as u64, count(|it| it.is_ready()), count(|it| it.is_updated));
     let revision = |it: Option<&Revision>| it.map(|it| format!("{}-{}", workload.name(), it.hash));
-    object["status"] = match workload.stored.kind() {
-        "Deployment" => json!({
+    object["status"] = match workload.manifest.kind {
+        Kind::Deployment => json!({
             "replicas": all, "updatedReplicas": updated, "readyReplicas": ready, "availableReplicas": ready,
             "unavailableReplicas": Some(all - ready).filter(|it| *it > 0), "conditions": deployment_conditions(workload, &pods, now),
         }),
-        "StatefulSet" => {
+        Kind::StatefulSet => {
             let (last, outdated) =
                 (workload.stored.revisions.last(), pods.iter().find(|it| !it.is_updated));
             json!({
@@ -65,34 +66,32 @@ pub(super) fn with_status(workload: &Workload, now: Wall) -> Value {
                 "currentRevision": revision(outdated.map(|it| it.revision).or(last)), "updateRevision": revision(last),
             })
         }
-        "DaemonSet" => json!({
+        Kind::DaemonSet => json!({
             "desiredNumberScheduled": all, "currentNumberScheduled": all, "numberMisscheduled": 0, "updatedNumberScheduled": updated,
             "numberReady": ready, "numberAvailable": ready, "numberUnavailable": Some(all - ready).filter(|it| *it > 0),
         }),
         _ => cron_status(workload, now),
     };
-    if workload.stored.kind() != "CronJob" {
+    if workload.manifest.kind != Kind::CronJob {
         object["status"]["observedGeneration"] = workload.stored.generation.into();
     }
     object
 }
 
 fn deployment_conditions(workload: &Workload, pods: &[Replica], now: Wall) -> [Value; 2] {
-    let (info, spec) = (&workload.service.info, &workload.stored.object["spec"]);
+    let (info, spec) = (&workload.service.info, &workload.manifest.spec);
     let ready = pods.iter().filter(|it| it.is_ready());
-    let tolerated = &spec["strategy"]["rollingUpdate"]["maxUnavailable"];
-    let percent = tolerated.text().trim_end_matches('%').parse::<u16>().ok();
-    let tolerated =
-        tolerated.as_u64().or(percent.map(|it| info.desired * u64::from(it) / 100)).unwrap_or(0);
+    let tolerated = spec.strategy.rolling_update.max_unavailable.as_ref();
+    let tolerated = tolerated.and_then(|limit| limit.scale(info.desired, false)).unwrap_or(0);
     let is_available = ready.clone().count() as u64
         >= info.desired.saturating_sub(tolerated).max(info.desired.min(1));
     let began = workload.stored.revisions.last().map_or(info.created, |it| Wall(it.created_ms));
     let progress = ready.filter(|it| it.is_updated).map(|it| it.since).fold(began, Wall::max);
-    let deadline = Millis::from_secs(spec["progressDeadlineSeconds"].as_u64().unwrap_or(600));
+    let deadline = Millis::from_secs(unsigned(spec.progress_deadline_seconds).unwrap_or(600));
     let is_updating = info.update_status.as_ref().is_some_and(|it| it.completed.is_none());
     let has_run = pods.iter().any(|it| it.is_updated && it.is_ready());
     let reason = match pods.iter().all(|it| it.is_updated && it.is_ready()) {
-        _ if spec["paused"] == true => "DeploymentPaused",
+        _ if spec.paused => "DeploymentPaused",
         true => "NewReplicaSetAvailable",
         false if (is_updating || !has_run) && now.since(progress.max(info.updated)) > deadline => {
             "ProgressDeadlineExceeded"
@@ -113,9 +112,7 @@ fn child(kind: &str, workload: &Workload, revision: &Revision) -> Value {
     let mut object =
         computed(kind, (workload.namespace(), &name), &uid, workload.service.info.version, created);
     let labels = &revision.template["metadata"]["labels"];
-    extend(
-        &mut object["metadata"],
-        json!({ "labels": labels, "annotations": { CAUSE: revision.cause }, "ownerReferences": workload.as_owner() }),
+    object["metadata"].append(json!({ "labels": labels, "annotations": { CAUSE: revision.cause }, "ownerReferences": workload.as_owner() }),
     );
     object
 }
@@ -154,8 +151,7 @@ pub(super) fn controller_revisions(workload: &Workload) -> Vec<Value> {
             (child("ControllerRevision", workload, revision), revision.template.clone());
         template["$patch"] = "replace".into();
         object["metadata"]["labels"]["controller-revision-hash"] = revision.hash.as_str().into();
-        extend(
-            &mut object,
+        object.append(
             json!({ "revision": revision.number, "data": { "spec": { "template": template } } }),
         );
         object
@@ -167,7 +163,7 @@ pub(super) fn controller_revisions(workload: &Workload) -> Vec<Value> {
 pub(super) fn job(workload: &Workload, now: Wall) -> Option<Value> {
     let (info, spec) = (&workload.service.info, &workload.stored.object["spec"]);
     let mut job = match workload.run_name() {
-        None => (workload.stored.kind() == "Job").then(|| specification(workload))?,
+        None => (workload.manifest.kind == Kind::Job).then(|| specification(workload))?,
         Some(name) => {
             let mut job = computed(
                 "Job",
@@ -178,12 +174,10 @@ pub(super) fn job(workload: &Workload, now: Wall) -> Option<Value> {
             );
             let (template, labels) =
                 (&spec["jobTemplate"], &spec["jobTemplate"]["metadata"]["labels"]);
-            extend(
-                &mut job["metadata"],
-                json!({ "labels": labels, "ownerReferences": workload.as_owner() }),
-            );
+            job["metadata"]
+                .append(json!({ "labels": labels, "ownerReferences": workload.as_owner() }));
             job["spec"] = json!({ "parallelism": 1, "completions": completions(workload), "selector": { "matchLabels": { JOB_NAME: name } } });
-            extend(&mut job["spec"], template["spec"].clone());
+            job["spec"].append(template["spec"].clone());
             job
         }
     };
@@ -201,8 +195,7 @@ fn job_status(workload: &Workload, now: Wall) -> Value {
     let ended =
         service.tasks.iter().filter(|it| it.up_to_date && it.state() >= TaskState::Complete);
     let finished = ended.map(|it| it.status.since).fold(started, Wall::max);
-    let is_suspended =
-        workload.stored.kind() == "Job" && workload.stored.object["spec"]["suspend"] == true;
+    let is_suspended = workload.manifest.kind == Kind::Job && workload.manifest.spec.suspend;
     let is_complete = !is_suspended && service.info.completed >= completions(workload);
     let outcome = [
         (is_suspended, "Suspended", "JobSuspended"),
