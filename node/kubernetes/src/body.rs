@@ -50,7 +50,9 @@ pub fn decode(content_type: &str, bytes: &[u8]) -> Result<Value, Failure> {
 }
 
 fn count_values(json: &[u8]) -> usize {
-    let (mut count, mut is_quoted, mut bytes) = (0, false, json.iter());
+    let mut count = 0;
+    let mut is_quoted = false;
+    let mut bytes = json.iter();
     while let Some(byte) = bytes.next() {
         match byte {
             b'\\' => drop(bytes.next()),
@@ -121,17 +123,17 @@ impl Decoder {
     /// The first three fields of a message.
     fn parts<'a>(&mut self, bytes: &'a [u8]) -> Option<[Option<Wire<'a>>; 3]> {
         let fields = self.fields(bytes)?;
-        Some(
-            [1, 2, 3]
-                .map(|wanted| fields.iter().rfind(|(number, _)| *number == wanted).map(|it| it.1)),
-        )
+        Some([1, 2, 3].map(|wanted| {
+            fields.iter().rfind(|(number, _)| *number == wanted).map(|(_, value)| *value)
+        }))
     }
 
     fn envelope(&mut self, bytes: &[u8]) -> Option<Value> {
         let [names, raw, _] = self.parts(bytes.strip_prefix(MAGIC)?)?;
         let [version, kind, _] = self.parts(names?.bytes()?)?;
-        let (version, kind) = (version.and_then(Wire::text).unwrap_or_default(), kind?.text()?);
-        let name = Resource::find(version, kind).map_or(kind, |it| it.type_name());
+        let version = version.and_then(Wire::text).unwrap_or_default();
+        let kind = kind?.text()?;
+        let name = Resource::find(version, kind).map_or(kind, |resource| resource.type_name());
         // Of a kind that is refused, only the name is needed.
         let of = schema::find(name).or(schema::find("SelfSubjectReview"))?;
         let mut object = self.message(of, raw.map_or(Some(&[][..]), Wire::bytes)?)?;
@@ -143,7 +145,7 @@ impl Decoder {
     fn message(&mut self, of: &Type, bytes: &[u8]) -> Option<Map<String, Value>> {
         let mut object = Map::new();
         for (number, wire) in self.fields(bytes)? {
-            let Some(field) = of.fields.iter().find(|it| it.number == number) else {
+            let Some(field) = of.fields.iter().find(|field| field.number == number) else {
                 // It is reported like an unknown field in JSON, unless it is a zero that the client's version always sends.
                 if !matches!(wire, Wire::Number(0) | Wire::Bytes([])) {
                     object.insert(format!("protobuf field {number}"), true.into());

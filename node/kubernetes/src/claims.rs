@@ -29,9 +29,9 @@ pub fn find_missing(
     replicas: u64,
     existing: &[Document],
 ) -> Result<Vec<(Target, Stored)>, Failure> {
-    let existing = BTreeSet::from_iter(existing.iter().map(|it| it.stored.object.name()));
-    let missing =
-        translate::template_claims(workload, replicas).filter(|it| !existing.contains(it.name()));
+    let existing = BTreeSet::from_iter(existing.iter().map(|claim| claim.stored.object.name()));
+    let missing = translate::template_claims(workload, replicas)
+        .filter(|claim| !existing.contains(claim.name()));
     let create = |claim: Value| {
         let target = target(workload.namespace(), claim.name());
         let admitted = admit(&target, &Change::Create(claim), None, Validation::Ignore)?;
@@ -55,17 +55,19 @@ pub fn plan_removals(
     volumes: &VolumeCatalog,
 ) -> Vec<(Target, Command)> {
     // Scaling to 0 releases the claims, so that a database can be reset. A job keeps them for its next run.
-    let is_idle = |it: &&Workload| {
-        matches!(it.stored.kind(), "Deployment" | "StatefulSet") && it.service.info.desired == 0
+    let is_idle = |workload: &&Workload| {
+        matches!(workload.stored.kind(), "Deployment" | "StatefulSet")
+            && workload.service.info.desired == 0
     };
-    let idle_users = Vec::from_iter(workloads.iter().filter(is_idle).map(|it| it.service.info.id));
-    let used = workloads
-        .iter()
-        .filter(|it| !is_idle(it))
-        .flat_map(|it| translate::claims_in_use(&it.manifest, it.service.info.desired));
+    let idle_users =
+        Vec::from_iter(workloads.iter().filter(is_idle).map(|workload| workload.service.info.id));
+    let used = workloads.iter().filter(|workload| !is_idle(workload)).flat_map(|workload| {
+        translate::claims_in_use(&workload.manifest, workload.service.info.desired)
+    });
     let used = BTreeSet::from_iter(used);
-    let is_due =
-        |it: &&Document| it.stored.deleted_ms.is_some() && !used.contains(it.stored.object.name());
+    let is_due = |claim: &&Document| {
+        claim.stored.deleted_ms.is_some() && !used.contains(claim.stored.object.name())
+    };
     let plan = |claim: &Document| {
         let target = target(claim.stored.object.namespace(), claim.stored.object.name());
         let name = names::volume(&target.namespace, &target.name);

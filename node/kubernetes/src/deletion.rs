@@ -38,7 +38,7 @@ pub fn plan<'a>(
     let not_found = || Failure::not_found(resource, name);
     let object = view::list(resource, state)
         .into_iter()
-        .find(|it| it.name() == name)
+        .find(|object| object.name() == name)
         .ok_or_else(not_found)?;
     let metadata = &object["metadata"];
     let mut preconditions = options["preconditions"].entries();
@@ -53,7 +53,8 @@ pub fn plan<'a>(
     let refuse = |text: &str| {
         Err(Failure::invalid(resource, name, "metadata", format!("Forbidden: {text}")))
     };
-    let is_named = |it: &&Workload| it.stored.kind() == resource.kind && it.name() == name;
+    let is_named =
+        |workload: &&Workload| workload.stored.kind() == resource.kind && workload.name() == name;
     let workloads = Vec::from_iter(state.workloads.iter().filter(is_named));
     let deletion = match (resource.kind, resource.storage) {
         ("Node", _) => return refuse("remove a node with `shoal leave` or `shoal node rm`"),
@@ -67,7 +68,8 @@ pub fn plan<'a>(
         ("Namespace", _) => Deletion::Namespace,
         ("Pod", _) if workloads.is_empty() => {
             let location = view::locate(state, name).ok_or_else(not_found)?;
-            let Some(host) = state.members.iter().find(|it| Some(it.id) == location.node) else {
+            let Some(host) = state.members.iter().find(|member| Some(member.id) == location.node)
+            else {
                 // A pod without a container stays.
                 return Ok((Deletion::Nothing, names::uid(0)));
             };

@@ -18,7 +18,7 @@ pub fn document(path: &[&str]) -> Option<Value> {
             json!({ "kind": "APIVersions", "versions": ["v1"], "serverAddressByClientCIDRs": [] }),
         ),
         ["apis"] => {
-            let mut names = Vec::from_iter(ALL.iter().map(|it| it.group));
+            let mut names = Vec::from_iter(ALL.iter().map(|resource| resource.group));
             names.dedup();
             let groups = Vec::from_iter(names.into_iter().filter_map(group));
             Some(json!({ "kind": "APIGroupList", "apiVersion": "v1", "groups": groups }))
@@ -40,15 +40,16 @@ fn root(resource: &Resource) -> String {
 }
 
 fn resources_at(path: &[&str]) -> Option<Vec<&'static Resource>> {
-    let path = Some(path).filter(|it| it.len() <= 3)?.join("/");
-    Some(Vec::from_iter(ALL.iter().filter(|it| root(it) == path))).filter(|all| !all.is_empty())
+    let path = Some(path).filter(|path| path.len() <= 3)?.join("/");
+    Some(Vec::from_iter(ALL.iter().filter(|resource| root(resource) == path)))
+        .filter(|all| !all.is_empty())
 }
 
 fn group(name: &str) -> Option<Value> {
-    let members = ALL.iter().filter(|it| it.group == name && !name.is_empty());
-    let mut versions = Vec::from_iter(
-        members.map(|it| json!({ "groupVersion": it.api_version(), "version": it.version })),
-    );
+    let members = ALL.iter().filter(|resource| resource.group == name && !name.is_empty());
+    let mut versions = Vec::from_iter(members.map(
+        |resource| json!({ "groupVersion": resource.api_version(), "version": resource.version }),
+    ));
     versions.dedup();
     Some(
         json!({ "kind": "APIGroup", "apiVersion": "v1", "name": name, "preferredVersion": versions.first()?, "versions": versions }),
@@ -85,14 +86,15 @@ fn resource_list(resources: &[&Resource]) -> Value {
             }));
         }
     }
-    let version = resources.first().map(|it| it.api_version());
+    let version = resources.first().map(|resource| resource.api_version());
     json!({ "kind": "APIResourceList", "apiVersion": "v1", "groupVersion": version, "resources": listed })
 }
 
 /// Clients leave validation to the server if a kind's PATCH has the parameter `fieldValidation`. They compute patches from the
 /// merge keys, and `kubectl explain` prints the descriptions.
 fn open_api(resources: &[&Resource]) -> Value {
-    let (mut paths, mut schemas) = (Map::new(), Map::new());
+    let mut paths = Map::new();
+    let mut schemas = Map::new();
     for resource in resources {
         let kind =
             json!({ "group": resource.group, "version": resource.version, "kind": resource.kind });
@@ -112,7 +114,7 @@ fn open_api(resources: &[&Resource]) -> Value {
             let described = &mut schemas[root.name];
             described["x-kubernetes-group-version-kind"] = json!([kind]);
             described.object_at(&["properties"]).extend(
-                ["apiVersion", "kind"].map(|it| (it.to_owned(), json!({ "type": "string" }))),
+                ["apiVersion", "kind"].map(|name| (name.to_owned(), json!({ "type": "string" }))),
             );
         }
     }
@@ -123,8 +125,10 @@ fn add_schema(of: &'static Type, schemas: &mut Map<String, Value>) {
     if schemas.contains_key(of.name) {
         return;
     }
-    let properties = Map::from_iter(of.named_fields().map(|it| (it.name.to_owned(), property(it))));
-    let required = Vec::from_iter(of.named_fields().filter(|it| it.is_required).map(|it| it.name));
+    let properties =
+        Map::from_iter(of.named_fields().map(|field| (field.name.to_owned(), property(field))));
+    let required =
+        Vec::from_iter(of.named_fields().filter(|field| field.is_required).map(|field| field.name));
     schemas.insert(
         of.name.to_owned(),
         json!({ "type": "object", "properties": properties, "required": required }),

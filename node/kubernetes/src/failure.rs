@@ -95,7 +95,8 @@ pub struct Findings {
 impl Findings {
     fn add(&mut self, path: &str, reason: &'static str, message: String) {
         if self.problems.len() < MAX_LISTED {
-            let [path, message] = [path, &message].map(|it| truncate_middle(it, MAX_MESSAGE_BYTES));
+            let [path, message] =
+                [path, &message].map(|text| truncate_middle(text, MAX_MESSAGE_BYTES));
             self.problems.push((path, reason, message));
         }
     }
@@ -159,7 +160,8 @@ impl Findings {
     fn failure(&self, resource: &Resource, name: &str) -> Failure {
         let name = truncate_middle(name, MAX_MESSAGE_BYTES);
         let lines = self.problems.iter().map(|(path, _, message)| format!("{path}: {message}"));
-        let (lines, kind) = (Vec::from_iter(lines).join(", "), resource.kind);
+        let lines = Vec::from_iter(lines).join(", ");
+        let kind = resource.kind;
         let list = if self.problems.len() == 1 { lines } else { format!("[{lines}]") };
         let group =
             if resource.group.is_empty() { String::new() } else { format!(".{}", resource.group) };

@@ -88,7 +88,7 @@ pub(crate) fn derived_uid(description: &str) -> String {
 }
 
 fn is_word(text: &str, is_inner: impl Fn(char) -> bool) -> bool {
-    let is_edge = |it: char| it.is_ascii_alphanumeric();
+    let is_edge = |character: char| character.is_ascii_alphanumeric();
     text.starts_with(is_edge) && text.ends_with(is_edge) && text.chars().all(is_inner)
 }
 
@@ -97,13 +97,18 @@ pub(crate) fn is_dns_label(text: &str) -> bool {
 }
 
 pub(crate) fn is_dns_name(text: &str) -> bool {
-    let is_inner = |it: char| it.is_ascii_lowercase() || it.is_ascii_digit() || it == '-';
+    let is_inner = |character: char| {
+        character.is_ascii_lowercase() || character.is_ascii_digit() || character == '-'
+    };
     text.len() <= 253 && text.split('.').all(|part| is_word(part, is_inner))
 }
 
 pub(crate) fn is_label_value(text: &str) -> bool {
     text.is_empty()
-        || text.len() <= 63 && is_word(text, |it| it.is_ascii_alphanumeric() || "-_.".contains(it))
+        || text.len() <= 63
+            && is_word(text, |character| {
+                character.is_ascii_alphanumeric() || "-_.".contains(character)
+            })
 }
 
 pub(crate) fn is_label_key(text: &str) -> bool {
@@ -128,7 +133,8 @@ mod tests {
 
     #[test]
     fn shortened_service_names_stay_distinct_and_in_their_namespace() {
-        let (namespace, long) = ("n".repeat(MAX_NAMESPACE_BYTES), "x".repeat(200));
+        let namespace = "n".repeat(MAX_NAMESPACE_BYTES);
+        let long = "x".repeat(200);
         let all =
             [("Job", long.as_str()), ("Pod", &long), ("Deployment", "a.b"), ("Deployment", "a-b")];
         let found = all.map(|(kind, name)| service(kind, &namespace, name));

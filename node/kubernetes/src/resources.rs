@@ -139,16 +139,16 @@ pub static ALL: [Resource; 43] = [
 impl Resource {
     /// The preferred version of a kind.
     pub fn of_kind(kind: &str) -> Option<&'static Self> {
-        ALL.iter().find(|it| it.kind == kind)
+        ALL.iter().find(|resource| resource.kind == kind)
     }
 
     pub fn find(api_version: &str, kind: &str) -> Option<&'static Self> {
-        ALL.iter().find(|it| it.kind == kind && it.api_version() == api_version)
+        ALL.iter().find(|resource| resource.kind == kind && resource.api_version() == api_version)
     }
 
     /// The resource that a [document's name](names::document) refers to.
     pub fn of_plural(plural: &str) -> Option<&'static Self> {
-        ALL.iter().find(|it| it.plural == plural)
+        ALL.iter().find(|resource| resource.plural == plural)
     }
 
     /// Like [`Self::of_kind`], for a kind that the code names.
@@ -233,15 +233,16 @@ impl Target {
             [plural, name, subresource] => (plural, name, subresource),
             _ => return None,
         };
-        let resource =
-            ALL.iter().find(|it| (it.group, it.version, it.plural) == (group, *version, plural))?;
+        let resource = ALL.iter().find(|resource| {
+            (resource.group, resource.version, resource.plural) == (group, *version, plural)
+        })?;
         // A name in the core begins with the namespace, and an underscore there would lead into another one.
         let is_in_scope = match namespace {
             "" => !resource.is_namespaced || name.is_empty(),
             namespace => resource.is_namespaced && names::is_dns_label(namespace),
         };
-        let is_known =
-            subresource.is_empty() || resource.subresources.split(' ').any(|it| it == subresource);
+        let is_known = subresource.is_empty()
+            || resource.subresources.split(' ').any(|known| known == subresource);
         (is_in_scope && is_known).then(|| Self {
             subresource: subresource.to_owned(),
             ..Self::new(resource, namespace, name)

@@ -44,9 +44,9 @@ impl Selector {
     /// Quotes the term that is invalid.
     pub fn parse(text: &str) -> Result<Self, Failure> {
         let mut is_in_set = false;
-        let terms = text.split(|it| {
-            is_in_set = it == '(' || is_in_set && it != ')';
-            it == ',' && !is_in_set
+        let terms = text.split(|character| {
+            is_in_set = character == '(' || is_in_set && character != ')';
+            character == ',' && !is_in_set
         });
         let parse = |term| {
             Requirement::parse(term).ok_or_else(|| {
@@ -65,8 +65,10 @@ impl Selector {
     /// The selector is invalid, or names a field that cannot be selected.
     pub fn parse_fields(text: &str) -> Result<Self, Failure> {
         let selector = Self::parse(text)?;
-        match selector.0.iter().find(|it| !FIELDS.contains(&it.key.as_str())) {
-            Some(it) => Err(Failure::bad_request(format!("field label not supported: {}", it.key))),
+        match selector.0.iter().find(|term| !FIELDS.contains(&term.key.as_str())) {
+            Some(term) => {
+                Err(Failure::bad_request(format!("field label not supported: {}", term.key)))
+            }
             None => Ok(selector),
         }
     }
@@ -96,8 +98,8 @@ impl Selector {
 
     /// The only value of a key that the selector accepts.
     pub fn required_value(&self, key: &str) -> Option<&str> {
-        self.0.iter().find_map(|it| match it.values.as_deref()? {
-            [value] if it.key == key && !it.is_negated => Some(value.as_str()),
+        self.0.iter().find_map(|term| match term.values.as_deref()? {
+            [value] if term.key == key && !term.is_negated => Some(value.as_str()),
             _ => None,
         })
     }
@@ -109,12 +111,12 @@ impl Selector {
     }
 
     pub fn matches_labels(&self, labels: &Value) -> bool {
-        self.0.iter().all(|it| it.accepts(labels[&it.key].as_str()))
+        self.0.iter().all(|term| term.accepts(labels[&term.key].as_str()))
     }
 
     pub fn matches_fields(&self, object: &Value) -> bool {
-        self.0.iter().all(|it| {
-            it.accepts(Some(&plain(it.key.split('.').fold(object, |value, name| &value[name]))))
+        self.0.iter().all(|term| {
+            term.accepts(Some(&plain(term.key.split('.').fold(object, |value, name| &value[name]))))
         })
     }
 }
@@ -136,8 +138,10 @@ impl std::fmt::Display for Selector {
 impl Requirement {
     fn parse(term: &str) -> Option<Self> {
         let (key, values, is_negated) = if let Some((start, set)) = term.split_once('(') {
-            let (key, operator) =
-                start.trim().rsplit_once(' ').filter(|it| matches!(it.1, "in" | "notin"))?;
+            let (key, operator) = start
+                .trim()
+                .rsplit_once(' ')
+                .filter(|(_, operator)| matches!(*operator, "in" | "notin"))?;
             (key, Some(set.strip_suffix(')')?.split(',').collect()), operator == "notin")
         } else if let Some((key, value)) = term.split_once('=') {
             let value = value.strip_prefix('=').unwrap_or(value);
@@ -147,18 +151,18 @@ impl Requirement {
         };
         let word = |text: &str| {
             Some(text.trim().to_owned())
-                .filter(|it| !it.contains([' ', '=', '!', '(', ')', '<', '>']))
+                .filter(|word| !word.contains([' ', '=', '!', '(', ')', '<', '>']))
         };
         let values = match values {
             Some(values) => Some(Vec::into_iter(values).map(word).collect::<Option<_>>()?),
             None => None,
         };
-        Some(Self { key: word(key).filter(|it| !it.is_empty())?, values, is_negated })
+        Some(Self { key: word(key).filter(|key| !key.is_empty())?, values, is_negated })
     }
 
     fn accepts(&self, value: Option<&str>) -> bool {
         let is_listed =
-            |value| self.values.as_ref().is_none_or(|all| all.iter().any(|it| it == value));
+            |value| self.values.as_ref().is_none_or(|all| all.iter().any(|listed| listed == value));
         value.is_some_and(is_listed) != self.is_negated
     }
 }

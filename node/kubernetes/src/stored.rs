@@ -52,7 +52,8 @@ impl Stored {
 
     /// Moves the values of a ConfigMap or a Secret to the keys, where tasks read them.
     pub fn to_content(&self) -> Content {
-        let (mut stored, mut content) = (self.clone(), Content::default());
+        let mut stored = self.clone();
+        let mut content = Content::default();
         for (field, is_base64) in self.key_fields() {
             let entries = stored.object.get_mut(field).and_then(Value::as_object_mut);
             for (key, value) in entries.into_iter().flatten() {
@@ -86,7 +87,7 @@ impl Stored {
     }
 
     pub fn from_json(text: &JsonText) -> Option<Self> {
-        serde_json::from_value(text.parse()).ok().filter(|it: &Self| it.object.is_object())
+        serde_json::from_value(text.parse()).ok().filter(|stored: &Self| stored.object.is_object())
     }
 
     /// The template that the pods run. A paused Deployment keeps its last one.

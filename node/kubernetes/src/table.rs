@@ -10,15 +10,17 @@ use crate::time;
 /// A column's name, and its cell. A name that ends with `+` is shown only by `-o wide`.
 type Column = (&'static str, fn(&Value, Wall) -> Value);
 
-const NAME: Column = ("Name", |it, _| it.name().into());
-const AGE: Column = ("Age", |it, now| age(&it["metadata"]["creationTimestamp"], now));
-const CONTAINERS: Column =
-    ("Containers+", |it, _| join(containers(it).map(|it| plain(&it["name"]))));
-const IMAGES: Column = ("Images+", |it, _| join(containers(it).map(|it| plain(&it["image"]))));
+const NAME: Column = ("Name", |object, _| object.name().into());
+const AGE: Column = ("Age", |object, now| age(&object["metadata"]["creationTimestamp"], now));
+const CONTAINERS: Column = ("Containers+", |object, _| {
+    join(containers(object).map(|container| plain(&container["name"])))
+});
+const IMAGES: Column =
+    ("Images+", |object, _| join(containers(object).map(|container| plain(&container["image"]))));
 const SELECTOR: Column =
-    ("Selector+", |it, _| Selector::of(&it["spec"]["selector"]).to_string().into());
-const READY: Column = ("Ready", |it, _| {
-    format!("{}/{}", it["status"]["readyReplicas"], it["spec"]["replicas"]).into()
+    ("Selector+", |object, _| Selector::of(&object["spec"]["selector"]).to_string().into());
+const READY: Column = ("Ready", |object, _| {
+    format!("{}/{}", object["status"]["readyReplicas"], object["spec"]["replicas"]).into()
 });
 
 #[rustfmt::skip]
@@ -26,134 +28,134 @@ fn columns(kind: &str) -> &'static [Column] {
     match kind {
         "Pod" => &[
             NAME,
-            ("Ready", |it, _| {
-                let ready = it["status"]["containerStatuses"].items().iter().filter(|it| it["ready"] == true).count();
-                format!("{ready}/{}", it["spec"]["containers"].items().len()).into()
+            ("Ready", |pod, _| {
+                let ready = pod["status"]["containerStatuses"].items().iter().filter(|status| status["ready"] == true).count();
+                format!("{ready}/{}", pod["spec"]["containers"].items().len()).into()
             }),
-            ("Status", |it, _| pod_status(it).into()),
-            ("Restarts", |it, _| it["status"]["containerStatuses"][0]["restartCount"].as_u64().unwrap_or(0).to_string().into()),
+            ("Status", |pod, _| pod_status(pod).into()),
+            ("Restarts", |pod, _| pod["status"]["containerStatuses"][0]["restartCount"].as_u64().unwrap_or(0).to_string().into()),
             AGE,
-            ("IP+", |it, _| or_none(&it["status"]["podIP"])),
-            ("Node+", |it, _| or_none(&it["spec"]["nodeName"])),
+            ("IP+", |pod, _| or_none(&pod["status"]["podIP"])),
+            ("Node+", |pod, _| or_none(&pod["spec"]["nodeName"])),
         ],
         "Deployment" => &[
             NAME, READY,
-            ("Up-to-date", |it, _| it["status"]["updatedReplicas"].clone()),
-            ("Available", |it, _| it["status"]["availableReplicas"].clone()),
+            ("Up-to-date", |object, _| object["status"]["updatedReplicas"].clone()),
+            ("Available", |object, _| object["status"]["availableReplicas"].clone()),
             AGE, CONTAINERS, IMAGES, SELECTOR,
         ],
         "StatefulSet" => &[NAME, READY, AGE, CONTAINERS, IMAGES],
         "ReplicaSet" => &[
             NAME,
-            ("Desired", |it, _| it["spec"]["replicas"].clone()),
-            ("Current", |it, _| it["status"]["replicas"].clone()),
-            ("Ready", |it, _| it["status"]["readyReplicas"].clone()),
+            ("Desired", |set, _| set["spec"]["replicas"].clone()),
+            ("Current", |set, _| set["status"]["replicas"].clone()),
+            ("Ready", |set, _| set["status"]["readyReplicas"].clone()),
             AGE, CONTAINERS, IMAGES, SELECTOR,
         ],
         "DaemonSet" => &[
             NAME,
-            ("Desired", |it, _| it["status"]["desiredNumberScheduled"].clone()),
-            ("Current", |it, _| it["status"]["currentNumberScheduled"].clone()),
-            ("Ready", |it, _| it["status"]["numberReady"].clone()),
-            ("Up-to-date", |it, _| it["status"]["updatedNumberScheduled"].clone()),
-            ("Available", |it, _| it["status"]["numberAvailable"].clone()),
-            ("Node Selector", |it, _| pairs(&it["spec"]["template"]["spec"]["nodeSelector"])),
+            ("Desired", |set, _| set["status"]["desiredNumberScheduled"].clone()),
+            ("Current", |set, _| set["status"]["currentNumberScheduled"].clone()),
+            ("Ready", |set, _| set["status"]["numberReady"].clone()),
+            ("Up-to-date", |set, _| set["status"]["updatedNumberScheduled"].clone()),
+            ("Available", |set, _| set["status"]["numberAvailable"].clone()),
+            ("Node Selector", |set, _| pairs(&set["spec"]["template"]["spec"]["nodeSelector"])),
             AGE, CONTAINERS, IMAGES, SELECTOR,
         ],
         "Job" => &[
             NAME,
-            ("Status", |it, _| it["status"]["conditions"][0]["type"].as_str().unwrap_or("Running").into()),
-            ("Completions", |it, _| {
-                let total = it["spec"]["completions"].as_u64().or(it["spec"]["parallelism"].as_u64());
-                format!("{}/{}", it["status"]["succeeded"].as_u64().unwrap_or(0), total.unwrap_or(1)).into()
+            ("Status", |job, _| job["status"]["conditions"][0]["type"].as_str().unwrap_or("Running").into()),
+            ("Completions", |job, _| {
+                let total = job["spec"]["completions"].as_u64().or(job["spec"]["parallelism"].as_u64());
+                format!("{}/{}", job["status"]["succeeded"].as_u64().unwrap_or(0), total.unwrap_or(1)).into()
             }),
-            ("Duration", |it, now| age(&it["status"]["startTime"], time::parse(it["status"]["conditions"][0]["lastTransitionTime"].text()).unwrap_or(now))),
+            ("Duration", |job, now| age(&job["status"]["startTime"], time::parse(job["status"]["conditions"][0]["lastTransitionTime"].text()).unwrap_or(now))),
             AGE, CONTAINERS, IMAGES,
         ],
         "CronJob" => &[
             NAME,
-            ("Schedule", |it, _| it["spec"]["schedule"].clone()),
-            ("Timezone", |it, _| or_none(&it["spec"]["timeZone"])),
-            ("Suspend", |it, _| if it["spec"]["suspend"] == true { "True" } else { "False" }.into()),
-            ("Active", |it, _| it["status"]["active"].items().len().into()),
-            ("Last Schedule", |it, now| age(&it["status"]["lastScheduleTime"], now)),
+            ("Schedule", |job, _| job["spec"]["schedule"].clone()),
+            ("Timezone", |job, _| or_none(&job["spec"]["timeZone"])),
+            ("Suspend", |job, _| if job["spec"]["suspend"] == true { "True" } else { "False" }.into()),
+            ("Active", |job, _| job["status"]["active"].items().len().into()),
+            ("Last Schedule", |job, now| age(&job["status"]["lastScheduleTime"], now)),
             AGE, CONTAINERS, IMAGES,
         ],
         "Service" => &[
             NAME,
-            ("Type", |it, _| it["spec"]["type"].clone()),
-            ("Cluster-IP", |it, _| or_none(&it["spec"]["clusterIP"])),
-            ("External-IP", |it, _| match (it["spec"]["type"].text(), addresses(it)) {
+            ("Type", |service, _| service["spec"]["type"].clone()),
+            ("Cluster-IP", |service, _| or_none(&service["spec"]["clusterIP"])),
+            ("External-IP", |service, _| match (service["spec"]["type"].text(), addresses(service)) {
                 ("LoadBalancer", none) if none == NONE => "<pending>".into(),
-                ("ExternalName", _) => it["spec"]["externalName"].clone(),
+                ("ExternalName", _) => service["spec"]["externalName"].clone(),
                 (_, addresses) => addresses,
             }),
-            ("Port(s)", |it, _| join(it["spec"]["ports"].items().iter().map(|port| {
-                let published = port.get("nodePort").map(|it| format!(":{it}")).unwrap_or_default();
+            ("Port(s)", |service, _| join(service["spec"]["ports"].items().iter().map(|port| {
+                let published = port.get("nodePort").map(|number| format!(":{number}")).unwrap_or_default();
                 format!("{}{published}/{}", port["port"], port["protocol"].text())
             }))),
             AGE,
-            ("Selector+", |it, _| pairs(&it["spec"]["selector"])),
+            ("Selector+", |service, _| pairs(&service["spec"]["selector"])),
         ],
         "Endpoints" => &[
             NAME,
-            ("Endpoints", |it, _| join(it["subsets"][0]["addresses"].items().iter().flat_map(|address| {
-                it["subsets"][0]["ports"].items().iter().map(|port| format!("{}:{}", address["ip"].text(), port["port"]))
+            ("Endpoints", |object, _| join(object["subsets"][0]["addresses"].items().iter().flat_map(|address| {
+                object["subsets"][0]["ports"].items().iter().map(|port| format!("{}:{}", address["ip"].text(), port["port"]))
             }))),
             AGE,
         ],
         "EndpointSlice" => &[
             NAME,
-            ("AddressType", |it, _| it["addressType"].clone()),
-            ("Ports", |it, _| join(it["ports"].items().iter().map(|it| plain(&it["port"])))),
-            ("Endpoints", |it, _| join(it["endpoints"].items().iter().map(|it| plain(&it["addresses"][0])))),
+            ("AddressType", |slice, _| slice["addressType"].clone()),
+            ("Ports", |slice, _| join(slice["ports"].items().iter().map(|port| plain(&port["port"])))),
+            ("Endpoints", |slice, _| join(slice["endpoints"].items().iter().map(|endpoint| plain(&endpoint["addresses"][0])))),
             AGE,
         ],
         "Ingress" => &[
             NAME,
-            ("Class", |it, _| or_none(&it["spec"]["ingressClassName"])),
-            ("Hosts", |it, _| join(it["spec"]["rules"].items().iter().map(|it| it["host"].as_str().unwrap_or("*").to_owned()))),
-            ("Address", |it, _| addresses(it)),
-            ("Ports", |it, _| if it["spec"]["tls"].is_set() { "80, 443" } else { "80" }.into()),
+            ("Class", |ingress, _| or_none(&ingress["spec"]["ingressClassName"])),
+            ("Hosts", |ingress, _| join(ingress["spec"]["rules"].items().iter().map(|rule| rule["host"].as_str().unwrap_or("*").to_owned()))),
+            ("Address", |ingress, _| addresses(ingress)),
+            ("Ports", |ingress, _| if ingress["spec"]["tls"].is_set() { "80, 443" } else { "80" }.into()),
             AGE,
         ],
-        "ConfigMap" => &[NAME, ("Data", |it, _| it["data"].entries().chain(it["binaryData"].entries()).count().into()), AGE],
-        "Secret" => &[NAME, ("Type", |it, _| it["type"].clone()), ("Data", |it, _| it["data"].entries().count().into()), AGE],
-        "Namespace" => &[NAME, ("Status", |it, _| it["status"]["phase"].clone()), AGE],
+        "ConfigMap" => &[NAME, ("Data", |object, _| object["data"].entries().chain(object["binaryData"].entries()).count().into()), AGE],
+        "Secret" => &[NAME, ("Type", |secret, _| secret["type"].clone()), ("Data", |secret, _| secret["data"].entries().count().into()), AGE],
+        "Namespace" => &[NAME, ("Status", |object, _| object["status"]["phase"].clone()), AGE],
         "PersistentVolumeClaim" => &[
             NAME,
-            ("Status", |it, _| if it["metadata"]["deletionTimestamp"].is_set() { "Terminating" } else { "Bound" }.into()),
-            ("Volume", |it, _| crate::names::volume(it.namespace(), it.name()).into()),
-            ("Capacity", |it, _| or_none(&it["status"]["capacity"]["storage"])),
-            ("Access Modes", |it, _| join(it["spec"]["accessModes"].items().iter().map(|it| it.text().replace(char::is_lowercase, "").replace('M', "X")))),
+            ("Status", |claim, _| if claim["metadata"]["deletionTimestamp"].is_set() { "Terminating" } else { "Bound" }.into()),
+            ("Volume", |claim, _| crate::names::volume(claim.namespace(), claim.name()).into()),
+            ("Capacity", |claim, _| or_none(&claim["status"]["capacity"]["storage"])),
+            ("Access Modes", |claim, _| join(claim["spec"]["accessModes"].items().iter().map(|mode| mode.text().replace(char::is_lowercase, "").replace('M', "X")))),
             AGE,
         ],
         "HorizontalPodAutoscaler" => &[
             NAME,
-            ("Reference", |it, _| format!("{}/{}", it["spec"]["scaleTargetRef"]["kind"].text(), it["spec"]["scaleTargetRef"]["name"].text()).into()),
-            ("MinPods", |it, _| it["spec"]["minReplicas"].clone()),
-            ("MaxPods", |it, _| it["spec"]["maxReplicas"].clone()),
-            ("Replicas", |it, _| it["status"]["currentReplicas"].clone()),
+            ("Reference", |object, _| format!("{}/{}", object["spec"]["scaleTargetRef"]["kind"].text(), object["spec"]["scaleTargetRef"]["name"].text()).into()),
+            ("MinPods", |object, _| object["spec"]["minReplicas"].clone()),
+            ("MaxPods", |object, _| object["spec"]["maxReplicas"].clone()),
+            ("Replicas", |object, _| object["status"]["currentReplicas"].clone()),
             AGE,
         ],
         "Node" => &[
             NAME,
-            ("Status", |it, _| {
-                let ready = if it["status"]["conditions"][0]["status"] == "True" { "Ready" } else { "NotReady" };
-                format!("{ready}{}", if it["spec"]["unschedulable"] == true { ",SchedulingDisabled" } else { "" }).into()
+            ("Status", |node, _| {
+                let ready = if node["status"]["conditions"][0]["status"] == "True" { "Ready" } else { "NotReady" };
+                format!("{ready}{}", if node["spec"]["unschedulable"] == true { ",SchedulingDisabled" } else { "" }).into()
             }),
             ("Roles", |_, _| NONE.into()),
             AGE,
-            ("Version", |it, _| or_none(&it["status"]["nodeInfo"]["kubeletVersion"])),
-            ("Internal-IP+", |it, _| or_none(&it["status"]["addresses"][0]["address"])),
-            ("Container-Runtime+", |it, _| or_none(&it["status"]["nodeInfo"]["containerRuntimeVersion"])),
+            ("Version", |node, _| or_none(&node["status"]["nodeInfo"]["kubeletVersion"])),
+            ("Internal-IP+", |node, _| or_none(&node["status"]["addresses"][0]["address"])),
+            ("Container-Runtime+", |node, _| or_none(&node["status"]["nodeInfo"]["containerRuntimeVersion"])),
         ],
         "Event" => &[
-            ("Last Seen", |it, now| age(&it["lastTimestamp"], now)),
-            ("Type", |it, _| it["type"].clone()),
-            ("Reason", |it, _| it["reason"].clone()),
-            ("Object", |it, _| format!("pod/{}", it["involvedObject"]["name"].text()).into()),
-            ("Message", |it, _| it["message"].clone()),
+            ("Last Seen", |event, now| age(&event["lastTimestamp"], now)),
+            ("Type", |event, _| event["type"].clone()),
+            ("Reason", |event, _| event["reason"].clone()),
+            ("Object", |event, _| format!("pod/{}", event["involvedObject"]["name"].text()).into()),
+            ("Message", |event, _| event["message"].clone()),
         ],
         _ => &[NAME, AGE],
     }
@@ -167,7 +169,7 @@ fn or_none(value: &Value) -> Value {
 
 fn join(parts: impl Iterator<Item = String>) -> Value {
     Some(Vec::from_iter(parts).join(","))
-        .filter(|it| !it.is_empty())
+        .filter(|text| !text.is_empty())
         .unwrap_or(NONE.to_owned())
         .into()
 }
@@ -177,7 +179,12 @@ fn pairs(map: &Value) -> Value {
 }
 
 fn addresses(object: &Value) -> Value {
-    join(object["status"]["loadBalancer"]["ingress"].items().iter().map(|it| plain(&it["ip"])))
+    join(
+        object["status"]["loadBalancer"]["ingress"]
+            .items()
+            .iter()
+            .map(|ingress| plain(&ingress["ip"])),
+    )
 }
 
 fn age(since: &Value, now: Wall) -> Value {
@@ -194,13 +201,16 @@ fn pod_status(pod: &Value) -> String {
     }
     let status = &pod["status"];
     let reason = |container: &Value| {
-        container["state"].entries().find_map(|(_, it)| it["reason"].as_str()).map(str::to_owned)
+        container["state"]
+            .entries()
+            .find_map(|(_, state)| state["reason"].as_str())
+            .map(str::to_owned)
     };
     let init = status["initContainerStatuses"].items();
-    let unfinished = init
-        .iter()
-        .position(|it| it["ready"] != true)
-        .filter(|_| status["phase"] == "Pending" || status["phase"] == "Failed");
+    let unfinished = match status["phase"].text() {
+        "Pending" | "Failed" => init.iter().position(|container| container["ready"] != true),
+        _ => None,
+    };
     match unfinished.map(|at| (at, reason(&init[at]))) {
         Some((at, None)) => format!("Init:{at}/{}", init.len()),
         Some((_, Some(reason))) => format!("Init:{reason}"),
@@ -223,6 +233,7 @@ pub fn table(kind: &str, objects: &[Value], version: &str, include: &str, now: W
         }
     });
     let mut table = json!({ "kind": "Table", "apiVersion": "meta.k8s.io/v1", "metadata": { "resourceVersion": version } });
-    (table["columnDefinitions"], table["rows"]) = (definitions.collect(), rows.collect());
+    table["columnDefinitions"] = definitions.collect();
+    table["rows"] = rows.collect();
     table
 }

@@ -28,9 +28,9 @@ fn write(
     current: Option<&Admitted>,
 ) -> Result<(Admitted, Translation), Failure> {
     let target = Target::new(Resource::known(kind), "shop", "web");
-    let current = current.map(|it| Current {
-        stored: it.stored.clone(),
-        shown: view::preview(it, None, Default::default()),
+    let current = current.map(|admitted| Current {
+        stored: admitted.stored.clone(),
+        shown: view::preview(admitted, None, Default::default()),
     });
     let mut admitted = admit(&target, change, current.as_ref(), Validation::Strict)?;
     let translation = translate(target.resource, &mut admitted, &Context::default())?;
@@ -50,7 +50,7 @@ fn walk(
     for field in of.named_fields() {
         parents.push(field);
         visit(parents);
-        if let Some(inner) = field.object_type().filter(|_| field.verdict == Verdict::Honoured) {
+        if let (Verdict::Honoured, Some(inner)) = (field.verdict, field.object_type()) {
             walk(inner, parents, visit);
         }
         parents.pop();
@@ -58,8 +58,9 @@ fn walk(
 }
 
 fn walk_all(mut visit: impl FnMut(&'static Resource, &[&'static Field])) {
-    for resource in
-        ALL.iter().filter(|it| matches!(it.storage, Storage::Document | Storage::Workload))
+    for resource in ALL
+        .iter()
+        .filter(|resource| matches!(resource.storage, Storage::Document | Storage::Workload))
     {
         walk(schema::find(resource.type_name()).unwrap(), &mut Vec::new(), &mut |path| {
             visit(resource, path)
@@ -75,9 +76,10 @@ fn each_field_that_is_not_honoured_is_reported_with_its_path() {
         if field.verdict == Verdict::Honoured {
             return;
         }
-        let is_unusual = |it: &&&str| !field.allowed.contains(it) && field.default != Some(**it);
+        let is_unusual =
+            |value: &&&str| !field.allowed.contains(value) && field.default != Some(**value);
         let value = json!(field.one_of.iter().find(is_unusual).unwrap_or(&"unusual"));
-        let nest = |inner, it: &&Field| json!({ it.name: if it.form == Form::List { json!([inner]) } else { inner } });
+        let nest = |inner, field: &&Field| json!({ field.name: if field.form == Form::List { json!([inner]) } else { inner } });
         let mut findings = Findings::default();
         schema::judge(
             schema::find(resource.type_name()).unwrap(),
@@ -85,10 +87,11 @@ fn each_field_that_is_not_honoured_is_reported_with_its_path() {
             &path.iter().rev().fold(value, nest),
             &mut findings,
         );
-        let names = path
-            .iter()
-            .map(|it| format!("{}{}", it.name, if it.form == Form::List { "[0]" } else { "" }));
-        let (expected, found) = (Vec::from_iter(names).join("."), format!("{findings:?}"));
+        let names = path.iter().map(|field| {
+            format!("{}{}", field.name, if field.form == Form::List { "[0]" } else { "" })
+        });
+        let expected = Vec::from_iter(names).join(".");
+        let found = format!("{findings:?}");
         assert!(
             found.contains(&format!("\"{}\"", expected.trim_end_matches("[0]"))),
             "{resource} {expected}: {found}"
@@ -248,7 +251,7 @@ fn apply(manager: &str, data: &Value, current: Option<&Admitted>) -> Result<Admi
         &Change::Apply { object, manager: manager.to_owned(), is_forced: false },
         current,
     )
-    .map(|it| it.0)
+    .map(|(admitted, _)| admitted)
 }
 
 proptest! {

@@ -67,7 +67,8 @@ pub(super) fn restrict(caller: &Caller, resource: &Resource, objects: &mut Vec<V
 
 /// Answers `kubectl auth can-i` and `kubectl auth whoami`.
 pub(super) fn review(Call { api, target, body, .. }: &Call) -> Value {
-    let (caller, asked) = (&api.caller, &body["spec"]["resourceAttributes"]);
+    let caller = &api.caller;
+    let asked = &body["spec"]["resourceAttributes"];
     let status = if target.resource.kind == "SelfSubjectReview" {
         let groups = Vec::from_iter(caller.permissions.grants().iter().map(ToString::to_string));
         json!({ "userInfo": { "username": caller.name(), "groups": groups } })

@@ -62,7 +62,7 @@ pub(super) async fn sweep(api: &Api, namespace: &str) -> Result<(), Failure> {
     // The first round removes the volumes, and the second their claims.
     for _ in 0..2 {
         let all = load(api, namespace).await?;
-        if all.iter().all(|it| it.stored.deleted_ms.is_none()) {
+        if all.iter().all(|claim| claim.stored.deleted_ms.is_none()) {
             break;
         }
         let workloads = store::workloads(api, namespace, |_| true, false).await?;

@@ -43,7 +43,8 @@ pub(super) async fn serve(call: &Call) -> Result<Response, Failure> {
 
 /// Returns the uid whose disappearance the client may wait for.
 async fn delete(call: &Call, target: &Target, options: &Value) -> Result<String, Failure> {
-    let (api, Target { namespace, name, .. }) = (&call.api, target);
+    let api = &call.api;
+    let Target { namespace, name, .. } = target;
     let state = store::load(api, target).await?;
     let (deletion, uid) = deletion::plan(target, options, &state)?;
     let mut stays = false;
@@ -77,7 +78,8 @@ async fn delete(call: &Call, target: &Target, options: &Value) -> Result<String,
 }
 
 async fn remove_workload(api: &Api, workload: &Workload) -> Result<(), Failure> {
-    let (info, Some(target)) = (&workload.service.info, store::target_of(&workload.stored)) else {
+    let info = &workload.service.info;
+    let Some(target) = store::target_of(&workload.stored) else {
         return Ok(());
     };
     // Replicas that an autoscaler has added have volumes, but no claims yet.

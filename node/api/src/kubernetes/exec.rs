@@ -53,7 +53,7 @@ pub(super) async fn serve(mut call: Call) -> Result<Response, Failure> {
                 finish(&mut sink, &failure.status()).await;
                 let _ = timeout(
                     END_TIMEOUT,
-                    messages.take_while(|it| std::future::ready(it.is_ok())).count(),
+                    messages.take_while(|message| std::future::ready(message.is_ok())).count(),
                 )
                 .await;
             }
@@ -87,8 +87,9 @@ async fn start(call: &Call, container: Container) -> Result<(Session, Box<dyn Du
         let params: Vec<(String, String)> =
             serde_urlencoded::from_str(call.head.uri.query().unwrap_or_default())
                 .unwrap_or_default();
-        let command =
-            Vec::from_iter(params.into_iter().filter(|it| it.0 == "command").map(|it| it.1));
+        let command = Vec::from_iter(
+            params.into_iter().filter(|(name, _)| name == "command").map(|(_, value)| value),
+        );
         let exec = json!({ "Cmd": command, "Tty": tty, "AttachStdin": stdin, "AttachStdout": stdout, "AttachStderr": stderr });
         let created =
             pod_host::read(post(format!("{of_container}/exec"), Some(exec)).await?).await?;
@@ -110,7 +111,8 @@ impl Session {
     }
 
     async fn run(self, socket: Socket, process: Box<dyn Duplex>) {
-        let ((sink, messages), (output, input)) = (socket.split(), tokio::io::split(process));
+        let (sink, messages) = socket.split();
+        let (output, input) = tokio::io::split(process);
         let mut receiving = std::pin::pin!(self.receive(messages, input));
         tokio::select! {
             () = &mut receiving => return,
@@ -137,7 +139,7 @@ impl Session {
                 [RESIZE, size @ ..] => {
                     let size: Value = serde_json::from_slice(size).unwrap_or_default();
                     let [width, height] =
-                        ["Width", "Height"].map(|it| size[it].as_u64().unwrap_or(0));
+                        ["Width", "Height"].map(|field| size[field].as_u64().unwrap_or(0));
                     let _ =
                         self.request(Method::POST, &format!("resize?w={width}&h={height}")).await;
                 }
@@ -151,7 +153,8 @@ impl Session {
         mut output: impl AsyncRead + Unpin,
         mut sink: SplitSink<Socket, Message>,
     ) -> Option<()> {
-        let (mut buffer, mut streams) = (vec![0; 32 * 1024], Demultiplexer::new(self.has_terminal));
+        let mut buffer = vec![0; 32 * 1024];
+        let mut streams = Demultiplexer::new(self.has_terminal);
         while let Ok(count @ 1..) = output.read(&mut buffer).await {
             for (channel, bytes) in streams.split(&buffer[..count]) {
                 sink.send(message(channel, bytes)).await.ok()?;
@@ -174,7 +177,9 @@ impl Session {
     async fn exit_code(&self) -> Result<i64, Failure> {
         while self.is_exec() {
             let exec = pod_host::read(self.request(Method::GET, "json").await?).await?;
-            if let Some(code) = exec["ExitCode"].as_i64().filter(|_| exec["Running"] == false) {
+            if let Some(code) = exec["ExitCode"].as_i64()
+                && exec["Running"] == false
+            {
                 return Ok(code);
             }
             sleep(POLL_INTERVAL).await;

@@ -37,10 +37,12 @@ impl Demultiplexer {
         while let Some((first, rest)) = bytes.split_first() {
             if self.remaining > 0 {
                 let (piece, rest) = bytes.split_at(
-                    usize::try_from(self.remaining).map_or(bytes.len(), |it| it.min(bytes.len())),
+                    usize::try_from(self.remaining)
+                        .map_or(bytes.len(), |remaining| remaining.min(bytes.len())),
                 );
                 pieces.push((self.stream, piece));
-                (self.remaining, bytes) = (self.remaining - piece.len() as u64, rest);
+                self.remaining = self.remaining - piece.len() as u64;
+                bytes = rest;
                 continue;
             }
             self.header.push(*first);
@@ -48,7 +50,8 @@ impl Demultiplexer {
             if let Ok([stream, _, _, _, length @ ..]) =
                 <[u8; HEADER_BYTES]>::try_from(self.header.as_slice())
             {
-                (self.stream, self.remaining) = (stream, u32::from_be_bytes(length).into());
+                self.stream = stream;
+                self.remaining = u32::from_be_bytes(length).into();
                 self.header.clear();
             }
         }
@@ -68,11 +71,11 @@ pub(super) async fn serve(call: &Call) -> Result<Response, Failure> {
                 .0
         }
         None => number("sinceSeconds")?
-            .map_or(0, |it| wall_now().0.saturating_sub(it.saturating_mul(1000))),
+            .map_or(0, |seconds| wall_now().0.saturating_sub(seconds.saturating_mul(1000))),
     };
-    let tail = number("tailLines")?.map_or("all".to_owned(), |it| it.to_string());
-    let mut allowed =
-        number("limitBytes")?.map_or(usize::MAX, |it| usize::try_from(it).unwrap_or(usize::MAX));
+    let tail = number("tailLines")?.map_or("all".to_owned(), |lines| lines.to_string());
+    let mut allowed = number("limitBytes")?
+        .map_or(usize::MAX, |limit| usize::try_from(limit).unwrap_or(usize::MAX));
     let container = Container::of(call).await?;
     let [follow, timestamps] = ["follow", "timestamps"].map(|name| call.params.flag(name));
     let query = format!(
@@ -89,13 +92,15 @@ pub(super) async fn serve(call: &Call) -> Result<Response, Failure> {
     }?;
     let mut output = Demultiplexer::new(container.has_terminal);
     let limited = response.into_body().into_data_stream().map_ok(move |bytes| {
-        let mut text = Vec::from_iter(output.split(&bytes).into_iter().map(|it| it.1)).concat();
+        let mut text =
+            Vec::from_iter(output.split(&bytes).into_iter().map(|(_, piece)| piece)).concat();
         let has_room = allowed > 0;
         text.truncate(allowed);
         allowed -= text.len();
         (has_room, text)
     });
-    let text = limited.try_take_while(|it| future::ok(it.0)).map_ok(|it| it.1);
+    let text =
+        limited.try_take_while(|(is_open, _)| future::ok(*is_open)).map_ok(|(_, piece)| piece);
     let headers =
         [(header::CONTENT_TYPE, "text/plain"), (header::X_CONTENT_TYPE_OPTIONS, "nosniff")];
     Ok((headers, Body::from_stream(text)).into_response())
@@ -110,9 +115,9 @@ mod tests {
         let input = b"\x01\0\0\0\0\0\0\x02ab\x02\0\0\0\0\0\0\0\x02\0\0\0\0\0\0\x01c";
         for size in 1..input.len() {
             let mut output = Demultiplexer::new(false);
-            let pieces = input.chunks(size).flat_map(|it| output.split(it));
+            let pieces = input.chunks(size).flat_map(|chunk| output.split(chunk));
             let bytes = Vec::from_iter(
-                pieces.flat_map(|(stream, piece)| piece.iter().map(move |it| (stream, *it))),
+                pieces.flat_map(|(stream, piece)| piece.iter().map(move |byte| (stream, *byte))),
             );
             assert_eq!(bytes, [(1, b'a'), (1, b'b'), (2, b'c')]);
         }

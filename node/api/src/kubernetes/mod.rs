@@ -48,7 +48,7 @@ struct Call {
 
 impl Call {
     fn header(&self, name: header::HeaderName) -> &str {
-        self.head.headers.get(name).and_then(|it| it.to_str().ok()).unwrap_or_default()
+        self.head.headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default()
     }
 
     fn param(&self, name: &str) -> &str {
@@ -60,7 +60,7 @@ impl Call {
         let is_deletion =
             self.head.method == Method::DELETE || self.target.subresource == "eviction";
         !self.param("dryRun").is_empty()
-            || is_deletion && in_body.iter().any(|it| it.get(0).is_some())
+            || is_deletion && in_body.iter().any(|list| list.get(0).is_some())
     }
 }
 
@@ -74,7 +74,7 @@ pub(super) async fn serve(mut api: Api, request: Request) -> Response {
     }
     api.scope(Role::Viewer);
     let path = request.uri().path()[KUBERNETES_PATH.len()..].to_owned();
-    let path = Vec::from_iter(path.split('/').filter(|it| !it.is_empty()));
+    let path = Vec::from_iter(path.split('/').filter(|part| !part.is_empty()));
     let target = Target::parse(&path);
     api.log = open_log(&api, request.method(), target.as_ref());
     let log = api.log.clone();
@@ -93,7 +93,8 @@ pub(super) async fn serve(mut api: Api, request: Request) -> Response {
 }
 
 fn open_log(api: &Api, method: &Method, target: Option<&Target>) -> Option<Arc<RequestLog>> {
-    let (kind, subresource) = target.map_or(("", ""), |it| (it.resource.kind, &it.subresource));
+    let (kind, subresource) =
+        target.map_or(("", ""), |target| (target.resource.kind, &target.subresource));
     let verb = match *method {
         _ if !subresource.is_empty() => subresource,
         Method::GET => "read",
@@ -108,7 +109,7 @@ fn open_log(api: &Api, method: &Method, target: Option<&Target>) -> Option<Arc<R
     };
     let action = ["kubernetes", &kind.to_lowercase(), verb].join(" ").replace("  ", " ");
     let log = RequestLog::new(api.node.audit()?, &api.caller, audit, &action);
-    target.iter().for_each(|it| log.set_object(&it.core_name()));
+    target.iter().for_each(|target| log.set_object(&target.core_name()));
     Some(Arc::new(log))
 }
 
@@ -136,7 +137,7 @@ async fn route(
             format!("this is a restricted host of pool {pool}: use the address of a member"),
         ));
     }
-    let content_type = head.headers.get(header::CONTENT_TYPE).and_then(|it| it.to_str().ok());
+    let content_type = head.headers.get(header::CONTENT_TYPE).and_then(|value| value.to_str().ok());
     let body = body::decode(content_type.unwrap_or_default(), &bytes)?;
     let is_collection = target.name.is_empty();
     if head.method == Method::POST && is_collection && target.resource.storage != Storage::Review {
@@ -152,7 +153,8 @@ async fn route(
         ));
     }
     let params = Params::from_request_parts(&mut head, &()).await?;
-    let (method, subresource) = (head.method.clone(), target.subresource.clone());
+    let method = head.method.clone();
+    let subresource = target.subresource.clone();
     let call = Call { api, target, params, head, body };
     match (method.as_str(), subresource.as_str(), is_collection) {
         ("POST", "", true) if call.target.resource.storage == Storage::Review => {

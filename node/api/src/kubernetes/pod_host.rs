@@ -80,11 +80,11 @@ pub(super) async fn send(
     let mut head = Request::new(()).into_parts().0;
     head.method = method;
     let mut request = passthrough::rebuild(head, path, body)?;
-    let exec_id = path.strip_prefix("/exec/").and_then(|it| it.strip_suffix("/start"));
+    let exec_id = path.strip_prefix("/exec/").and_then(|rest| rest.strip_suffix("/start"));
     if exec_id.is_some() || path == CONNECT_PATH || path.contains("/attach?") {
         request.headers_mut().extend(upgrade_headers());
     }
-    let host = api.node.members().await.into_iter().find(|it| it.id == node);
+    let host = api.node.members().await.into_iter().find(|member| member.id == node);
     let response = match (
         host.ok_or_else(|| Failure::new(503, "the pod's host has left the cluster"))?,
         exec_id,
@@ -97,10 +97,11 @@ pub(super) async fn send(
     if status.as_u16() < 400 {
         return Ok(response);
     }
-    let message = read(response).await.ok().and_then(|it| Some(it["message"].as_str()?.to_owned()));
-    let gone = "the container no longer exists: it was replaced or pruned";
     let message =
-        message.map(|it| if it.starts_with("No such container") { gone.to_owned() } else { it });
+        read(response).await.ok().and_then(|body| Some(body["message"].as_str()?.to_owned()));
+    let gone = "the container no longer exists: it was replaced or pruned";
+    let message = message
+        .map(|text| if text.starts_with("No such container") { gone.to_owned() } else { text });
     // Clients take a 404 to be about the pod.
     let code = if status.is_client_error() { 400 } else { status.as_u16() };
     Err(Failure::new(
@@ -128,7 +129,7 @@ pub(super) async fn upgraded(response: Response) -> Result<Box<dyn Duplex>, Fail
 }
 
 async fn is_local(api: &Api, node: NodeId) -> bool {
-    api.node.members().await.iter().any(|it| it.id == node && it.is_me)
+    api.node.members().await.iter().any(|member| member.id == node && member.is_me)
 }
 
 /// Replaces the task of a slot. Returns false if the node has none.
@@ -170,7 +171,7 @@ async fn connect_here(api: &Api, container: &str, port: u16) -> Result<TcpStream
     containers::authorize(api, lookup).await?;
     let found =
         api.engine.get_json(&path).await.map_err(|error| passthrough::to_api_error(&error))?;
-    let pid = found["State"]["Pid"].as_u64().filter(|it| *it > 0);
+    let pid = found["State"]["Pid"].as_u64().filter(|pid| *pid > 0);
     let pid = pid.ok_or_else(|| ApiError::bad_request("the container is not running"))?;
     let (sender, result) = tokio::sync::oneshot::channel();
     // The thread ends afterwards, so nothing else runs in the container's network namespace.
@@ -196,7 +197,8 @@ fn connect_in_namespace(pid: u64, port: u16) -> io::Result<std::net::TcpStream> 
 
 /// Serves another member, which has authorised its client.
 pub(super) async fn serve_peer(api: Api, mut request: Request) -> Result<Response, ApiError> {
-    let (path, upgrade) = (request.uri().path().to_owned(), hyper::upgrade::on(&mut request));
+    let path = request.uri().path().to_owned();
+    let upgrade = hyper::upgrade::on(&mut request);
     let body = read_body(request.into_body()).await?;
     match path.as_str() {
         RESTART_PATH => {

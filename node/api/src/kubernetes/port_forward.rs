@@ -28,8 +28,8 @@ pub(super) async fn serve(mut call: Call) -> Result<Response, Failure> {
     let handshake = Handshake::new(&mut call, &[PROTOCOL])?;
     call.api.begin_change().await?;
     Ok(handshake.accept(move |socket| async move {
-        let ((mut sink, messages), (frames, mut queued)) =
-            (socket.split(), mpsc::channel(QUEUED_FRAMES));
+        let (mut sink, messages) = socket.split();
+        let (frames, mut queued) = mpsc::channel(QUEUED_FRAMES);
         let sending = async {
             while let Some(frame) = queued.recv().await {
                 sink.send(Message::binary(frame)).await.ok()?;
@@ -53,7 +53,8 @@ struct Tunnel {
 
 /// Runs until the client closes the tunnel, breaks the protocol or exceeds a limit.
 async fn receive(tunnel: Tunnel, mut messages: SplitStream<Socket>) -> Option<()> {
-    let (mut codec, mut tasks) = (Codec::new(), JoinSet::new());
+    let mut codec = Codec::new();
+    let mut tasks = JoinSet::new();
     let mut error_streams = BTreeMap::new();
     let mut connections: BTreeMap<u32, (Option<mpsc::Sender<Bytes>>, AbortHandle)> =
         BTreeMap::new();
@@ -66,16 +67,18 @@ async fn receive(tunnel: Tunnel, mut messages: SplitStream<Socket>) -> Option<()
             }
             Some(Frame::Open { stream, mut headers }) => {
                 while tasks.try_join_next().is_some() {}
-                connections.retain(|_, it| !it.1.is_finished());
-                (tasks.len() + error_streams.len() <= MAX_CONNECTIONS).then_some(())?;
+                connections.retain(|_, (_, task)| !task.is_finished());
+                if tasks.len() + error_streams.len() > MAX_CONNECTIONS {
+                    return None;
+                }
                 tunnel.frames.send(codec.accept(stream)).await.ok()?;
                 let request = headers.remove("requestid")?;
                 if headers.get("streamtype")? == "error" {
                     error_streams.insert(request, stream);
                     continue;
                 }
-                let (streams, port) =
-                    ([stream, error_streams.remove(&request)?], headers.get("port")?.parse().ok()?);
+                let streams = [stream, error_streams.remove(&request)?];
+                let port = headers.get("port")?.parse().ok()?;
                 let (sender, input) = mpsc::channel(QUEUED_FRAMES);
                 connections.insert(
                     stream,
@@ -88,11 +91,15 @@ async fn receive(tunnel: Tunnel, mut messages: SplitStream<Socket>) -> Option<()
                     // Fails if the pod has closed the connection.
                     let _ = sender.send(bytes).await;
                 }
-                sender.take_if(|_| is_last);
+                if is_last {
+                    *sender = None;
+                }
             }
             // The client then waits for the end of the error stream, so the connection ends in order.
             Some(Frame::Reset { stream }) => {
-                connections.get_mut(&stream).into_iter().for_each(|it| it.0 = None)
+                if let Some((sender, _)) = connections.get_mut(&stream) {
+                    *sender = None;
+                }
             }
             Some(Frame::Ping(response)) => tunnel.frames.send(response).await.ok()?,
             Some(Frame::Other) => {}
@@ -102,8 +109,12 @@ async fn receive(tunnel: Tunnel, mut messages: SplitStream<Socket>) -> Option<()
 
 impl Tunnel {
     async fn forward(self, [data, errors]: [u32; 2], port: u16, input: mpsc::Receiver<Bytes>) {
-        let message =
-            self.copy(data, port, input).await.err().map(|it| it.message).unwrap_or_default();
+        let message = self
+            .copy(data, port, input)
+            .await
+            .err()
+            .map(|failure| failure.message)
+            .unwrap_or_default();
         let _ = self
             .frames
             .send(

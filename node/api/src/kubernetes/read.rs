@@ -35,19 +35,22 @@ pub(super) async fn select(call: &Call) -> Result<Vec<Value>, Failure> {
     let labels = Selector::parse(call.param("labelSelector"))?;
     let fields = Selector::parse_fields(call.param("fieldSelector"))?;
     let mut target = call.target.clone();
-    if let Some(name) = fields.required_value("metadata.name").filter(|_| target.name.is_empty()) {
+    if let Some(name) = fields.required_value("metadata.name")
+        && target.name.is_empty()
+    {
         name.clone_into(&mut target.name);
     }
     let mut objects = objects(&call.api, &target).await?;
     access::restrict(&call.api.caller, target.resource, &mut objects);
-    objects
-        .retain(|it| labels.matches_labels(&it["metadata"]["labels"]) && fields.matches_fields(it));
+    objects.retain(|object| {
+        labels.matches_labels(&object["metadata"]["labels"]) && fields.matches_fields(object)
+    });
     Ok(objects)
 }
 
 pub(super) async fn objects(api: &Api, target: &Target) -> Result<Vec<Value>, Failure> {
     let mut objects = view::list(target.resource, &store::load(api, target).await?);
-    objects.retain(|it| target.name.is_empty() || it.name() == target.name);
+    objects.retain(|object| target.name.is_empty() || object.name() == target.name);
     Ok(objects)
 }
 

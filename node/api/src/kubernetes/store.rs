@@ -31,11 +31,12 @@ pub(super) async fn load(api: &Api, target: &Target) -> Result<State, Failure> {
     }
     if !needs.workloads.is_empty() {
         // The name of a computed object begins with that of its workload.
-        let (is_derived, own) = (needs.documents.is_none() && !name.is_empty(), target.core_name());
+        let is_derived = needs.documents.is_none() && !name.is_empty();
+        let own = target.core_name();
         let filter =
             move |service: &str| !is_derived || service == own || names::may_own(service, &name);
         state.workloads = workloads(api, &namespace, filter, true).await?;
-        state.workloads.retain(|it| needs.workloads.contains(&it.stored.kind()));
+        state.workloads.retain(|workload| needs.workloads.contains(&workload.stored.kind()));
     }
     if needs.members {
         state.members = api.node.members().await;
@@ -66,8 +67,8 @@ pub(super) async fn documents(
 ) -> Result<Vec<Document>, Failure> {
     let name = name.to_owned();
     let filter = move |document: &str| {
-        names::split_document(document).is_some_and(|it| {
-            (plural.is_empty() || it.1 == plural) && (name.is_empty() || it.2 == name)
+        names::split_document(document).is_some_and(|(_, own_plural, own_name)| {
+            (plural.is_empty() || own_plural == plural) && (name.is_empty() || own_name == name)
         })
     };
     let mut documents = Vec::new();
@@ -95,27 +96,30 @@ pub(super) async fn workloads(
 
 /// The namespaces of shoal's, and those that have an object. With a name, others may be missing.
 pub(super) async fn implied_namespaces(api: &Api, name: &str) -> Result<Vec<String>, Failure> {
-    let mut found = BTreeSet::from_iter(api.access().namespaces.iter().map(|it| it.name.clone()));
+    let mut found =
+        BTreeSet::from_iter(api.access().namespaces.iter().map(|namespace| namespace.name.clone()));
     found.insert("default".to_owned());
     let documents =
         api.node.documents(prefix(name), Box::new(|_| true)).await.ok_or_else(stopping)?;
     found.extend(
         documents
             .iter()
-            .filter_map(|it| Some(names::split_document(&it.document.name)?.0.to_owned())),
+            .filter_map(|info| Some(names::split_document(&info.document.name)?.0.to_owned())),
     );
     if !found.contains(name) || name.is_empty() {
         let workloads = workloads(api, name, |_| true, false).await?;
-        found.extend(workloads.iter().map(|it| it.stored.object.namespace().to_owned()));
+        found
+            .extend(workloads.iter().map(|workload| workload.stored.object.namespace().to_owned()));
     }
-    Ok(found.into_iter().filter(|it| !it.is_empty()).collect())
+    Ok(found.into_iter().filter(|namespace| !namespace.is_empty()).collect())
 }
 
 async fn measure_usage(api: &Api, state: &mut State) {
     let first = api.node.loads(false).await;
     tokio::time::sleep(USAGE_WINDOW).await;
     for (node, load) in api.node.loads(false).await {
-        let earlier = first.iter().find(|it| it.0 == node).and_then(|it| it.1.as_ref().ok());
+        let earlier =
+            first.iter().find(|(id, _)| *id == node).and_then(|(_, load)| load.as_ref().ok());
         let Some((earlier, load)) = earlier.zip(load.ok()) else { continue };
         let elapsed_ms = load.at_ms.saturating_sub(earlier.at_ms).max(1);
         let usage = |from: u64, to: u64, memory_bytes| Usage {
@@ -127,9 +131,9 @@ async fn measure_usage(api: &Api, state: &mut State) {
             let before = earlier
                 .tasks
                 .iter()
-                .find(|it| (&it.service, &it.slot) == (&task.service, &task.slot));
+                .find(|old| (&old.service, &old.slot) == (&task.service, &task.slot));
             let used =
-                usage(before.map_or(task.cpu_us, |it| it.cpu_us), task.cpu_us, task.memory_bytes);
+                usage(before.map_or(task.cpu_us, |old| old.cpu_us), task.cpu_us, task.memory_bytes);
             state.task_usage.insert((task.service, task.slot), used);
         }
     }
@@ -167,7 +171,8 @@ pub(super) fn put(
     stored: &Stored,
     definition: Option<Definition>,
 ) -> Result<DocumentChange, Failure> {
-    let (name, version) = (target.core_name(), current.map(|it| it.info.document.version()));
+    let name = target.core_name();
+    let version = current.map(|document| document.info.document.version());
     let content =
         api.node.vault().seal(&name, &stored.to_content(), target.resource.kind == "Secret");
     let content = content

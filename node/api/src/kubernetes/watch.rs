@@ -39,9 +39,10 @@ fn query(call: &Call) -> String {
 
 /// Returns the version of a list, from which a watch can start.
 pub(super) fn remember<'a>(call: &Call, objects: impl IntoIterator<Item = &'a Value>) -> String {
-    call.api
-        .recent_lists
-        .add(query(call), objects.into_iter().map(|it| (identity(it), hash(it))).collect())
+    call.api.recent_lists.add(
+        query(call),
+        objects.into_iter().map(|object| (identity(object), hash(object))).collect(),
+    )
 }
 
 /// The objects that the client knows, each with its hash.
@@ -90,7 +91,7 @@ pub(super) async fn serve(call: Call) -> Result<Response, Failure> {
         let _ = sender.send(last).await;
     });
     let body = Body::from_stream(stream::poll_fn(move |context| {
-        lines.poll_recv(context).map(|it| it.map(Ok::<_, Infallible>))
+        lines.poll_recv(context).map(|line| line.map(Ok::<_, Infallible>))
     }));
     Ok(([(header::CONTENT_TYPE, "application/json")], body).into_response())
 }
@@ -106,10 +107,11 @@ async fn follow(
     mut objects: Vec<Value>,
     sender: &mpsc::Sender<String>,
 ) -> Result<String, Failure> {
-    let seconds = call.param("timeoutSeconds").parse().ok().filter(|it| *it > 0);
+    let seconds = call.param("timeoutSeconds").parse().ok().filter(|seconds| *seconds > 0);
     let deadline =
         Instant::now() + seconds.map_or(MAX_DURATION, Duration::from_secs).min(MAX_DURATION);
-    let (mut changes, mut started) = (call.api.node.changes(), Instant::now());
+    let mut changes = call.api.node.changes();
+    let mut started = Instant::now();
     loop {
         let events = update(&mut known, objects);
         let rest = MIN_REST.max(started.elapsed() * REST_FACTOR);
@@ -129,17 +131,20 @@ async fn follow(
     if !call.params.flag("allowWatchBookmarks") {
         return Ok(String::new());
     }
-    let version = remember(call, known.values().map(|it| &it.1));
-    let (api_version, kind) = (call.target.resource.api_version(), call.target.resource.kind);
+    let version = remember(call, known.values().map(|(_, object)| object));
+    let api_version = call.target.resource.api_version();
+    let kind = call.target.resource.kind;
     let bookmark = json!({ "apiVersion": api_version, "kind": kind, "metadata": { "resourceVersion": version } });
     Ok(event("BOOKMARK", &read::present(call, bookmark)))
 }
 
 /// Returns the events, deletions first, because a new object may have the name of a deleted one.
 fn update(known: &mut Known, objects: Vec<Value>) -> Vec<(&'static str, Value)> {
-    let (mut before, mut events) = (std::mem::take(known), Vec::new());
+    let mut before = std::mem::take(known);
+    let mut events = Vec::new();
     for object in objects {
-        let (identity, hash) = (identity(&object), hash(&object));
+        let identity = identity(&object);
+        let hash = hash(&object);
         match before.remove(&identity) {
             Some((old, _)) if old == hash => {}
             Some(_) => events.push(("MODIFIED", object.clone())),
@@ -176,7 +181,9 @@ mod tests {
             ],
         );
         let events = Vec::from_iter(
-            events.iter().map(|(kind, it)| format!("{kind} {}", it["metadata"]["uid"].text())),
+            events
+                .iter()
+                .map(|(kind, object)| format!("{kind} {}", object["metadata"]["uid"].text())),
         );
         assert_eq!(events, ["DELETED 1", "ADDED 0", "MODIFIED 2"]);
     }

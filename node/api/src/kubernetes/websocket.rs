@@ -33,9 +33,12 @@ impl Handshake {
     pub(super) fn new(call: &mut Call, protocols: &[&'static str]) -> Result<Self, Failure> {
         let offered = call.head.headers.get_all(header::SEC_WEBSOCKET_PROTOCOL).iter();
         let offered = Vec::from_iter(
-            offered.filter_map(|it| it.to_str().ok()).flat_map(|it| it.split(',')).map(str::trim),
+            offered
+                .filter_map(|header| header.to_str().ok())
+                .flat_map(|list| list.split(','))
+                .map(str::trim),
         );
-        let protocol = protocols.iter().find(|it| offered.contains(it));
+        let protocol = protocols.iter().find(|protocol| offered.contains(protocol));
         let accept = STANDARD.encode(digest(
             &SHA1_FOR_LEGACY_USE_ONLY,
             [call.header(header::SEC_WEBSOCKET_KEY), KEY_SUFFIX].concat().as_bytes(),

@@ -31,12 +31,12 @@ pub(super) async fn put(
     mut context: Context,
 ) -> Result<DocumentChange, Failure> {
     let Call { api, target, .. } = call;
-    let current = current.map(|it| &it.service);
-    let auth = credentials(api, admitted, current.and_then(|it| it.auth.clone())).await?;
+    let current = current.map(|workload| &workload.service);
+    let auth = credentials(api, admitted, current.and_then(|service| service.auth.clone())).await?;
     let header =
-        auth.iter().filter_map(|it| HeaderValue::from_str(&URL_SAFE.encode(it.reveal())).ok());
+        auth.iter().filter_map(|auth| HeaderValue::from_str(&URL_SAFE.encode(auth.reveal())).ok());
     let headers = HeaderMap::from_iter(
-        header.map(|it| (axum::http::HeaderName::from_static("x-registry-auth"), it)),
+        header.map(|value| (axum::http::HeaderName::from_static("x-registry-auth"), value)),
     );
     for image in translate::images_to_resolve(admitted) {
         let digest = tokio::time::timeout(LOOKUP_TIMEOUT, digest(api, &image, &headers)).await;
@@ -46,8 +46,9 @@ pub(super) async fn put(
         let object = &class.stored.object;
         context.priorities.insert(object.name().to_owned(), object["value"].as_i64().unwrap_or(0));
     }
-    context.shared_volumes = api.node.volumes().await.into_iter().map(|it| it.name).collect();
-    context.current_spec = current.map(|it| Value::clone(&it.info.spec));
+    context.shared_volumes =
+        api.node.volumes().await.into_iter().map(|volume| volume.name).collect();
+    context.current_spec = current.map(|service| Value::clone(&service.info.spec));
     let Translation::Service(spec) = translate::translate(target.resource, admitted, &context)?
     else {
         return Err(Failure::no_such_path());
@@ -55,11 +56,12 @@ pub(super) async fn put(
     // The spec is stored as it was translated, because its revision has the id of that template.
     service_spec(&mut as_docker_spec(&spec))
         .map_err(|reason| Failure::invalid(target.resource, &target.name, "spec", reason))?;
-    user_images::check(api, &(&spec).into(), current.map(|it| &it.info), &headers).await?;
+    user_images::check(api, &(&spec).into(), current.map(|service| &service.info), &headers)
+        .await?;
     if let Some((log, current)) = api.log.as_ref().zip(current) {
         log.set_fields(fields::changed(&current.info.spec, &spec));
     }
-    let current = current.map(|it| (it.info.id, it.info.version));
+    let current = current.map(|service| (service.info.id, service.info.version));
     Ok(DocumentChange::PutService { current, spec, document: admitted.stored.to_json(), auth })
 }
 
@@ -87,7 +89,8 @@ async fn credentials(
 }
 
 async fn digest(api: &Api, image: &str, headers: &HeaderMap) -> Option<String> {
-    let (request, mut api) = (user_images::lookup_request(image, headers).ok()?, api.clone());
+    let request = user_images::lookup_request(image, headers).ok()?;
+    let mut api = api.clone();
     // A lookup is no change, and must not write the request's audit entry.
     api.log = None;
     let response = distribution::inspect(api, Path(format!("{image}/json")), request).await.ok()?;

@@ -75,7 +75,9 @@ async fn attempt(
     if admitted.is_changed {
         if let Some(command) = command(call, &state, &mut admitted).await? {
             let warnings = store::execute(api, target, command).await?;
-            admitted.warnings.extend(warnings.into_iter().filter(|_| admitted.has_new_spec));
+            if admitted.has_new_spec {
+                admitted.warnings.extend(warnings);
+            }
         }
         is_stored = !call.is_dry_run();
     }
@@ -103,7 +105,8 @@ async fn check_new(
     if resource.storage == Storage::Members {
         return Err(Failure::not_found(resource, name));
     }
-    if let Some(computed) = view::list(resource, state).iter().find(|it| it.name() == name) {
+    if let Some(computed) = view::list(resource, state).iter().find(|object| object.name() == name)
+    {
         let owner = &computed["metadata"]["ownerReferences"][0];
         let text = format!(
             "Forbidden: it is computed from {} {}: change that workload",
@@ -131,8 +134,10 @@ async fn command(
 ) -> Result<Option<Command>, Failure> {
     let Call { api, target, .. } = call;
     let Target { resource, name, .. } = target;
-    if let Some(member) =
-        state.members.iter().find(|it| resource.storage == Storage::Members && it.name == *name)
+    if let Some(member) = state
+        .members
+        .iter()
+        .find(|member| resource.storage == Storage::Members && member.name == *name)
     {
         let spec = view::node_spec(member, &admitted.stored.object)?;
         return Ok((!call.is_dry_run()).then_some(Command::UpdateNode {
@@ -168,8 +173,9 @@ async fn command(
 /// The network of the target's namespace. It is created on first use, except in a dry run.
 async fn network(call: &Call) -> Result<Option<NetworkId>, Failure> {
     let Call { api, target, .. } = call;
-    let name =
-        names::network(api.access().namespaces.owner(&target.namespace).map(|it| it.name.as_str()));
+    let name = names::network(
+        api.access().namespaces.owner(&target.namespace).map(|owner| owner.name.as_str()),
+    );
     let existing = api.node.find_network(&name).await;
     if existing.is_some() || call.is_dry_run() {
         return Ok(existing);
@@ -195,17 +201,16 @@ async fn attempt_to_scale(call: &Call) -> Result<Value, Failure> {
     let state = store::load(api, target).await?;
     let workload = state.workload(target.resource.kind, &target.name);
     let workload = workload.ok_or_else(|| Failure::not_found(target.resource, &target.name))?;
-    let (mut scale, service) = (view::scale(workload), &workload.service);
+    let mut scale = view::scale(workload);
+    let service = &workload.service;
     if call.head.method == Method::GET {
         return Ok(scale);
     }
     let replicas = admit::scale(target, &change_of(call)?, scale.clone())?;
     let spec = with_replicas(&service.info.spec, replicas);
-    let (current, document, auth) = (
-        Some((service.info.id, service.info.version)),
-        service.document.clone(),
-        service.auth.clone(),
-    );
+    let current = Some((service.info.id, service.info.version));
+    let document = service.document.clone();
+    let auth = service.auth.clone();
     store::execute(
         api,
         target,

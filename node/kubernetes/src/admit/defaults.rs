@@ -30,12 +30,9 @@ pub(super) fn fill(kind: &str, object: &mut Value, current: &Value) {
         "Service" => service(&mut object["spec"], &current["spec"]),
         "PersistentVolumeClaim" => set_default(object, "spec", json!({})),
         "NetworkPolicy" => {
-            let egress = object["spec"]["egress"].is_set().then_some("Egress");
-            set_default(
-                &mut object["spec"],
-                "policyTypes",
-                Vec::from_iter(["Ingress"].into_iter().chain(egress)),
-            );
+            let has_egress = object["spec"]["egress"].is_set();
+            let types = if has_egress { json!(["Ingress", "Egress"]) } else { json!(["Ingress"]) };
+            set_default(&mut object["spec"], "policyTypes", types);
         }
         "HorizontalPodAutoscaler" => set_default(object, "spec", json!({})),
         "Deployment" => rolling_update(&mut object["spec"]["strategy"]),
@@ -55,8 +52,9 @@ pub(super) fn fill(kind: &str, object: &mut Value, current: &Value) {
 
 /// `stringData` is only another way to write `data`.
 pub(super) fn merge_string_data(secret: &mut Value) {
-    let is_valid = |it: &Value| {
-        it.as_object().is_some_and(|all| all.values().all(|it| it.is_string() || it.is_null()))
+    let is_valid = |data: &Value| {
+        data.as_object()
+            .is_some_and(|all| all.values().all(|value| value.is_string() || value.is_null()))
     };
     if is_valid(&secret["stringData"]) && (secret["data"].is_object() || secret["data"].is_null()) {
         let given = secret.take_field("stringData").unwrap_or_default();
@@ -148,8 +146,8 @@ fn pod(spec: &mut Value) {
         }
     }
     list(spec, "volumes")
-        .filter(|it| it.entries().count() == 1)
-        .for_each(|it| set_default(it, "emptyDir", json!({})));
+        .filter(|volume| volume.entries().count() == 1)
+        .for_each(|volume| set_default(volume, "emptyDir", json!({})));
 }
 
 /// Converts a HorizontalPodAutoscaler between its two versions.
@@ -162,8 +160,12 @@ pub(crate) fn convert(mut object: Value, api_version: &str) -> Value {
     let spec = &mut object["spec"];
     if api_version.ends_with("v1") {
         let metrics = spec.take_field("metrics").unwrap_or_default();
-        let cpu = metrics.items().iter().map(|it| &it["resource"]).find(|it| it["name"] == "cpu");
-        spec[TARGET] = cpu.map(|it| it["target"]["averageUtilization"].clone()).into();
+        let cpu = metrics
+            .items()
+            .iter()
+            .map(|metric| &metric["resource"])
+            .find(|resource| resource["name"] == "cpu");
+        spec[TARGET] = cpu.map(|resource| resource["target"]["averageUtilization"].clone()).into();
         spec.take_field("behavior");
     } else if let Some(percent) = spec.take_field(TARGET) {
         let target = json!({ "type": "Utilization", "averageUtilization": percent });

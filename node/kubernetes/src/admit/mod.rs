@@ -88,14 +88,15 @@ pub fn admit(
     let Target { resource, name, .. } = target;
     resource.require_writable(name)?;
     let of = schema::find(resource.type_name()).ok_or_else(Failure::no_such_path)?;
-    let mut managers = current.map(|it| it.stored.managers.clone()).unwrap_or_default();
+    let mut managers = current.map(|current| current.stored.managers.clone()).unwrap_or_default();
     let requested = requested_object(target, of, change, current, &mut managers)?;
     check_identity(target, &requested, current)?;
     let mut unknown = Vec::new();
     let object = complete(target, of, requested, current, &mut unknown)?;
     let unknown =
         unknown.iter().take(MAX_UNKNOWN).map(|path| format!("unknown field {path:.300?}"));
-    let mut warnings = Vec::from_iter(unknown.filter(|_| validation != Validation::Ignore));
+    let mut warnings =
+        if validation == Validation::Ignore { Vec::new() } else { unknown.collect() };
     if validation == Validation::Strict && !warnings.is_empty() {
         return Err(undecodable(
             resource,
@@ -103,24 +104,33 @@ pub fn admit(
         ));
     }
     let before = current
-        .map(|it| complete(target, of, it.shown.clone(), current, &mut Vec::new()))
+        .map(|old| complete(target, of, old.shown.clone(), current, &mut Vec::new()))
         .transpose()?;
     let mut findings = Findings::default();
     schema::judge(of, "", &object, &mut findings);
     rules::check(resource, &object, before.as_ref(), &mut findings);
     let is_changed = before.as_ref() != Some(&object)
-        || current
-            .is_some_and(|it| it.stored.managers != managers || it.stored.deleted_ms.is_some());
+        || current.is_some_and(|current| {
+            current.stored.managers != managers || current.stored.deleted_ms.is_some()
+        });
     let [(object, replicas), (before, _)] =
-        [object, before.unwrap_or_default()].map(|it| split_replicas(resource, it));
+        [object, before.unwrap_or_default()].map(|object| split_replicas(resource, object));
     let content = |object: &Value| {
-        Vec::from_iter(object.entries().filter(|it| it.0 != "metadata").map(|it| it.1.clone()))
+        Vec::from_iter(
+            object
+                .entries()
+                .filter(|(name, _)| *name != "metadata")
+                .map(|(_, value)| value.clone()),
+        )
     };
     let has_new_spec = current.is_none()
         || object["spec"] != before["spec"]
         || object["spec"].is_null() && content(&object) != content(&before);
-    warnings.extend(findings.finish(resource, name)?.into_iter().filter(|_| has_new_spec));
-    let old = current.map(|it| it.stored.clone()).unwrap_or_default();
+    let about_spec = findings.finish(resource, name)?;
+    if has_new_spec {
+        warnings.extend(about_spec);
+    }
+    let old = current.map(|current| current.stored.clone()).unwrap_or_default();
     let generation = old.generation + u64::from(has_new_spec);
     let stored =
         Stored { object, generation, managers, revisions: old.revisions, deleted_ms: None };
@@ -157,7 +167,7 @@ fn requested_object(
             let mut object = object.clone();
             object.take_field("status");
             defaults::merge_string_data(&mut object);
-            let live = current.map_or(&Value::Null, |it| &it.shown);
+            let live = current.map_or(&Value::Null, |current| &current.shown);
             let inherited =
                 serde_json::from_str(live["metadata"]["annotations"][LAST_APPLIED].text())
                     .unwrap_or_default();
@@ -202,10 +212,10 @@ fn check_identity(
             )));
         }
     }
-    let is_outdated = |it: &Current| {
+    let is_outdated = |current: &Current| {
         ["resourceVersion", "uid"]
             .iter()
-            .any(|field| differs(&metadata[field], it.shown["metadata"][field].text()))
+            .any(|field| differs(&metadata[field], current.shown["metadata"][field].text()))
     };
     if current.is_some_and(is_outdated) { Err(Failure::outdated(resource, name)) } else { Ok(()) }
 }
@@ -229,7 +239,11 @@ fn complete(
     if let (Some(annotations), "Deployment") = (metadata.get_mut("annotations"), resource.kind) {
         annotations.take_field(REVISION);
     }
-    defaults::fill(resource.kind, &mut object, current.map_or(&Value::Null, |it| &it.shown));
+    defaults::fill(
+        resource.kind,
+        &mut object,
+        current.map_or(&Value::Null, |current| &current.shown),
+    );
     // The defaults of one kind have defaults of their own.
     let mut completed = json!({ "apiVersion": resource.api_version(), "kind": resource.kind });
     completed.append(complete(object)?);
@@ -237,7 +251,7 @@ fn complete(
 }
 
 fn split_replicas(resource: &Resource, mut object: Value) -> (Value, Option<u64>) {
-    let spec = object.get_mut("spec").filter(|_| resource.subresources == "scale");
+    let spec = if resource.subresources == "scale" { object.get_mut("spec") } else { None };
     let replicas = spec.and_then(|spec| spec.take_field("replicas")?.as_u64());
     (object, replicas)
 }

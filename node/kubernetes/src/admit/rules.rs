@@ -31,8 +31,9 @@ pub(super) fn check(
             findings.refuse("spec.ports", &format!("a Service has at most {MAX_PORTS} ports"));
         }
         "NetworkPolicy" => {
-            let denies_all = |it: &&Value| object["spec"][it.text().to_lowercase()].is_null();
-            if object["spec"]["policyTypes"].items().iter().any(|it| denies_all(&it)) {
+            let denies_all =
+                |direction: &Value| object["spec"][direction.text().to_lowercase()].is_null();
+            if object["spec"]["policyTypes"].items().iter().any(denies_all) {
                 findings.refuse("spec.policyTypes", "shoal does not enforce network policies, and this one would deny nothing. `shoal namespace add` isolates a namespace");
             }
         }
@@ -75,14 +76,11 @@ fn check_name(resource: &Resource, name: &str, findings: &mut Findings) {
 fn check_metadata(path: &str, metadata: &Value, findings: &mut Findings) {
     const RULE: &str = "must be at most 63 alphanumeric characters, '-', '_' or '.', and must start and end with an alphanumeric character";
     for (key, value) in metadata["labels"].entries() {
-        for text in [
-            Some(key.as_str()).filter(|it| !names::is_label_key(it)),
-            Some(value.text()).filter(|it| !names::is_label_value(it)),
-        ]
-        .into_iter()
-        .flatten()
-        {
-            findings.invalid(&format!("{path}.labels"), text, RULE);
+        if !names::is_label_key(key) {
+            findings.invalid(&format!("{path}.labels"), key.as_str(), RULE);
+        }
+        if !names::is_label_value(value.text()) {
+            findings.invalid(&format!("{path}.labels"), value.text(), RULE);
         }
     }
     let path = format!("{path}.annotations");
@@ -103,10 +101,12 @@ fn check_metadata(path: &str, metadata: &Value, findings: &mut Findings) {
 }
 
 fn check_keys(object: &Value, findings: &mut Findings) {
-    let (mut seen, mut bytes) = (BTreeSet::new(), 0);
+    let mut seen = BTreeSet::new();
+    let mut bytes = 0;
     for field in ["data", "binaryData"] {
         for (key, value) in object[field].entries() {
-            let is_plain = key.bytes().all(|it| it.is_ascii_alphanumeric() || b"-_.".contains(&it));
+            let is_plain =
+                key.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte));
             if !is_plain
                 || !(1..=253).contains(&key.len())
                 || key == "."
@@ -146,7 +146,8 @@ fn check_keys(object: &Value, findings: &mut Findings) {
 }
 
 fn check_workload(kind: &str, object: &Value, findings: &mut Findings) {
-    let (spec, template) = (&object["spec"], template_of(object));
+    let spec = &object["spec"];
+    let template = template_of(object);
     let path = crate::translate::template_field(kind);
     if template["spec"].is_null() {
         return findings.require(&format!("{path}spec"));
@@ -154,7 +155,7 @@ fn check_workload(kind: &str, object: &Value, findings: &mut Findings) {
     if kind != "Pod" {
         check_metadata(&format!("{path}metadata"), &template["metadata"], findings);
     }
-    if spec["replicas"].as_i64().is_some_and(|it| it < 0) {
+    if spec["replicas"].as_i64().is_some_and(|count| count < 0) {
         findings.invalid(
             "spec.replicas",
             spec["replicas"].clone(),
@@ -173,7 +174,8 @@ fn check_workload(kind: &str, object: &Value, findings: &mut Findings) {
             policies,
         );
     }
-    let (selector, labels) = (Selector::of(&spec["selector"]), &template["metadata"]["labels"]);
+    let selector = Selector::of(&spec["selector"]);
+    let labels = &template["metadata"]["labels"];
     if spec["selector"].is_set() && (selector.is_empty() || !selector.matches_labels(labels)) {
         findings.invalid(
             "spec.template.metadata.labels",
@@ -202,19 +204,23 @@ fn check_update(kind: &str, object: &Value, before: &Value, findings: &mut Findi
             "/spec/backoffLimitPerIndex",
             "/spec/suspend",
         ],
-        "Service" if [before, object].iter().all(|it| it["spec"]["clusterIP"].is_set()) => {
+        "Service"
+            if [before, object].iter().all(|service| service["spec"]["clusterIP"].is_set()) =>
+        {
             &["/spec/clusterIP"]
         }
         _ => &[],
     };
-    for pointer in fixed.iter().filter(|it| {
-        object.pointer(it).map(crate::json::hash) != before.pointer(it).map(crate::json::hash)
+    for pointer in fixed.iter().filter(|pointer| {
+        object.pointer(pointer).map(crate::json::hash)
+            != before.pointer(pointer).map(crate::json::hash)
     }) {
         findings.refuse(&pointer[1..].replace('/', "."), "field is immutable");
     }
-    let settings = |it: &Value| {
-        let all =
-            ["labels", "annotations"].into_iter().flat_map(|field| it["metadata"][field].entries());
+    let settings = |object: &Value| {
+        let all = ["labels", "annotations"]
+            .into_iter()
+            .flat_map(|field| object["metadata"][field].entries());
         BTreeSet::from_iter(
             all.filter(|(key, _)| key.starts_with("shoal."))
                 .map(|(key, value)| format!("{key}={value}")),
@@ -229,7 +235,7 @@ fn check_update(kind: &str, object: &Value, before: &Value, findings: &mut Findi
     let without_images = |pod: &Value| {
         let mut spec = pod["spec"].clone();
         let containers = spec.get_mut("containers").and_then(Value::as_array_mut);
-        containers.into_iter().flatten().for_each(|it| drop(it.take_field("image")));
+        containers.into_iter().flatten().for_each(|container| drop(container.take_field("image")));
         spec
     };
     if kind == "Pod" && without_images(object) != without_images(before) {

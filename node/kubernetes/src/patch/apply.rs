@@ -56,7 +56,7 @@ impl Place {
     fn parts(self, value: &Value) -> Option<Vec<(String, &Value)>> {
         match (self, value) {
             (Self::Object(_) | Self::Map, Value::Object(fields)) => {
-                Some(fields.iter().map(|(name, it)| (name.clone(), it)).collect())
+                Some(fields.iter().map(|(name, value)| (name.clone(), value)).collect())
             }
             (Self::KeyedList(field), Value::Array(items)) => {
                 let keys = Vec::from_iter(items.iter().map(|item| key_of(item, &field.keys)));
@@ -67,13 +67,10 @@ impl Place {
     }
 
     fn fields(self, value: &Value) -> FieldSet {
-        let parts = self.parts(value).unwrap_or_default().into_iter().filter(|(_, it)| it.is_set());
-        FieldSet(
-            parts
-                .map(|(name, it)| (self.child(&name).fields(it), name))
-                .map(|(set, name)| (name, set))
-                .collect(),
-        )
+        let parts =
+            self.parts(value).unwrap_or_default().into_iter().filter(|(_, value)| value.is_set());
+        let sets = parts.map(|(name, value)| (name.clone(), self.child(&name).fields(value)));
+        FieldSet(sets.collect())
     }
 
     /// Returns `live` with the applied fields, and without those in `old` that no manager names any more.
@@ -88,17 +85,17 @@ impl Place {
         let (Some(new), Some(kept)) = (new, self.parts(live)) else {
             return if applied.is_null() { live.clone() } else { applied.clone() };
         };
-        let (order, before): (Vec<_>, Vec<_>) = (
-            new.iter().map(|it| it.0.clone()).collect(),
-            kept.iter().map(|it| it.0.clone()).collect(),
-        );
-        let (mut named, mut merged) = (BTreeMap::from_iter(new), Vec::new());
+        let order: Vec<_> = new.iter().map(|(name, _)| name.clone()).collect();
+        let before: Vec<_> = kept.iter().map(|(name, _)| name.clone()).collect();
+        let mut named = BTreeMap::from_iter(new);
+        let mut merged = Vec::new();
         for (name, value) in kept {
-            let (place, old) = (self.child(&name), old.and_then(|it| it.0.get(&name)));
-            let others = Vec::from_iter(others.iter().filter_map(|it| it.0.get(&name)));
+            let place = self.child(&name);
+            let old = old.and_then(|set| set.0.get(&name));
+            let others = Vec::from_iter(others.iter().filter_map(|set| set.0.get(&name)));
             let applied = named.remove(&name).unwrap_or(&Value::Null);
             // Maps and keyed lists also have the entries of other writes.
-            let is_whole = old.is_some_and(|it| it.0.is_empty())
+            let is_whole = old.is_some_and(|set| set.0.is_empty())
                 || !matches!(place, Self::Map | Self::KeyedList(_));
             let is_dropped = applied.is_null() && old.is_some() && others.is_empty();
             if !(is_dropped && is_whole && name != "metadata") {
@@ -108,8 +105,8 @@ impl Place {
         merged.extend(named.into_iter().map(|(name, value)| (name, value.clone())));
         match self {
             Self::KeyedList(field) => {
-                arrange(merged.into_iter().map(|it| it.1).collect(), &field.keys, &order, &before)
-                    .into()
+                let items = merged.into_iter().map(|(_, value)| value).collect();
+                arrange(items, &field.keys, &order, &before).into()
             }
             _ => Value::Object(merged.into_iter().collect()),
         }
@@ -128,7 +125,8 @@ impl Place {
             let (Some(inner), Some(current)) = (owned.0.get_mut(&name), live.get(&name)) else {
                 continue;
             };
-            let (place, path) = (self.child(&name), format!("{path}.{name}"));
+            let place = self.child(&name);
+            let path = format!("{path}.{name}");
             if place.parts(value).is_some() {
                 place.take_changed(&path, (current, value), inner, changed);
             } else if value.is_set() && *current != value {
@@ -164,7 +162,8 @@ pub(crate) fn apply(
         let mut changed = Vec::new();
         root.take_changed("", (live, applied.object), owned, &mut changed);
         if !changed.is_empty() && !applied.is_forced {
-            let (count, plural) = (changed.len(), if changed.len() == 1 { "" } else { "s" });
+            let count = changed.len();
+            let plural = if count == 1 { "" } else { "s" };
             let text = format!(
                 "Apply failed with {count} conflict{plural}: conflict{plural} with {manager:?}: {:.2000}",
                 changed.join(", ")

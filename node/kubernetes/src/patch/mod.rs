@@ -51,8 +51,9 @@ pub fn patch(
 fn apply_operations(object: &mut Value, patch: &Value) -> Result<(), Failure> {
     let Patch(operations) = serde::Deserialize::deserialize(patch)
         .map_err(|error| Failure::bad_request(format!("invalid JSON patch: {error}")))?;
-    let copies =
-        |it: &&PatchOperation| matches!(it, PatchOperation::Copy(_) | PatchOperation::Move(_));
+    let copies = |operation: &&PatchOperation| {
+        matches!(operation, PatchOperation::Copy(_) | PatchOperation::Move(_))
+    };
     let too_large = || {
         Failure::new(
             413,
@@ -99,11 +100,13 @@ fn arrange(items: Vec<Value>, keys: &[&str], order: &[String], before: &[String]
     let positions = |list: &[String]| -> BTreeMap<String, usize> {
         list.iter().cloned().zip(0..list.len()).rev().collect()
     };
-    let (order, before) = (positions(order), positions(before));
+    let order = positions(order);
+    let before = positions(before);
     let keyed = items.into_iter().map(|item| (key_of(&item, keys), item));
     let (mut named, others): (Vec<_>, Vec<_>) = keyed.partition(|(key, _)| order.contains_key(key));
     named.sort_by_key(|(key, _)| order.get(key).copied());
-    let (mut others, mut arranged) = (others.into_iter().peekable(), Vec::new());
+    let mut others = others.into_iter().peekable();
+    let mut arranged = Vec::new();
     for (key, item) in named {
         let precedes = |(other, _): &(String, Value)| {
             before.get(other).zip(before.get(&key)).is_some_and(|(a, b)| a < b)

@@ -31,7 +31,7 @@ pub(super) fn merge(
     }
     for (name, change) in changes {
         if let Some(Value::Array(items)) =
-            name.strip_prefix(DELETIONS).and_then(|it| fields.get_mut(it))
+            name.strip_prefix(DELETIONS).and_then(|list| fields.get_mut(list))
         {
             let deleted = BTreeSet::from_iter(change.items().iter().map(plain));
             items.retain(|item| !deleted.contains(&plain(item)));
@@ -46,8 +46,9 @@ pub(super) fn merge(
             _ => name,
         };
         let field = of.and_then(|of| of.field(name));
-        let keyed =
-            field.filter(|it| !it.keys.is_empty() && changes.get(name).is_none_or(Value::is_array));
+        let keyed = field.filter(|field| {
+            !field.keys.is_empty() && changes.get(name).is_none_or(Value::is_array)
+        });
         let merged = match (keyed, changes.get(name)) {
             (None, None) => continue,
             (None, Some(change)) => {
@@ -74,16 +75,17 @@ fn merge_list(
     let keys = &field.keys[..1];
     let replaces = |item: &&Value| item[DIRECTIVE] == "replace" && item[keys[0]].is_null();
     let mut items = match list {
-        Value::Array(items) if !changes.iter().any(|it| replaces(&it)) => items,
+        Value::Array(items) if !changes.iter().any(|change| replaces(&change)) => items,
         _ => Vec::new(),
     };
     let before = Vec::from_iter(items.iter().map(|item| key_of(item, keys)));
-    let changes = Vec::from_iter(changes.iter().filter(|it| !replaces(it)));
+    let changes = Vec::from_iter(changes.iter().filter(|change| !replaces(change)));
     // One port number may be listed for two protocols. An item is found by all its keys first.
     let index = |keys: &[&str]| -> BTreeMap<String, usize> {
-        items.iter().enumerate().map(|(at, it)| (key_of(it, keys), at)).rev().collect()
+        items.iter().enumerate().map(|(at, item)| (key_of(item, keys), at)).rev().collect()
     };
-    let (exact, mut first) = (index(&field.keys), index(keys));
+    let exact = index(&field.keys);
+    let mut first = index(keys);
     let mut deleted = BTreeSet::new();
     for change in &changes {
         if change[keys[0]].is_null() {
@@ -107,6 +109,11 @@ fn merge_list(
     }
     items.retain(|item| !deleted.contains(&key_of(item, keys)));
     let order = if order.is_array() { order.items().iter().collect() } else { changes };
-    Ok(arrange(items, keys, &Vec::from_iter(order.into_iter().map(|it| key_of(it, keys))), &before)
-        .into())
+    Ok(arrange(
+        items,
+        keys,
+        &Vec::from_iter(order.into_iter().map(|item| key_of(item, keys))),
+        &before,
+    )
+    .into())
 }

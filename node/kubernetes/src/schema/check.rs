@@ -36,12 +36,16 @@ pub(crate) fn complete(
             Some(field) if field.shape == Shape::Server || value.is_null() => {}
             Some(field) => {
                 let value = complete_field(field, &join(path, &name), value, unknown)?;
-                fields.extend((!is_unset(field, &value)).then_some((name, value)));
+                if !is_unset(field, &value) {
+                    fields.insert(name, value);
+                }
             }
         }
     }
     for field in of.named_fields() {
-        if let Some(default) = field.default.filter(|_| !fields.contains_key(field.name)) {
+        if let Some(default) = field.default
+            && !fields.contains_key(field.name)
+        {
             let value = complete_field(field, path, field.value_of(default), unknown)?;
             fields.insert(field.name.to_owned(), value);
         }
@@ -66,9 +70,8 @@ fn complete_field(
 ) -> Result<Value, String> {
     let mut item = |path: &str, value: Value| match (field.shape, field.object_type()) {
         (_, Some(of)) => complete(of, path, value, unknown),
-        (Shape::Scalar(scalar), _) => {
-            complete_scalar(scalar, value).map_err(|it| format!("{path}: expected {it}"))
-        }
+        (Shape::Scalar(scalar), _) => complete_scalar(scalar, value)
+            .map_err(|expected| format!("{path}: expected {expected}")),
         _ => Ok(value),
     };
     match (field.form, value) {
@@ -76,10 +79,11 @@ fn complete_field(
         (Form::List, Value::Array(items)) => items
             .into_iter()
             .enumerate()
-            .map(|(index, it)| item(&format!("{path}[{index}]"), it))
+            .map(|(index, value)| item(&format!("{path}[{index}]"), value))
             .collect(),
         (Form::Map, Value::Object(entries)) => {
-            let entry = |(key, it)| item(&format!("{path}[{key}]"), it).map(|value| (key, value));
+            let entry =
+                |(key, value)| item(&format!("{path}[{key}]"), value).map(|value| (key, value));
             entries.into_iter().map(entry).collect::<Result<Map<_, _>, _>>().map(Value::from)
         }
         (Form::List, _) => Err(format!("{path}: expected a list")),
@@ -89,7 +93,7 @@ fn complete_field(
 
 /// The error describes the expected value.
 fn complete_scalar(scalar: Scalar, value: Value) -> Result<Value, &'static str> {
-    let is_int = value.as_i64().is_some_and(|it| i32::try_from(it).is_ok());
+    let is_int = value.as_i64().is_some_and(|number| i32::try_from(number).is_ok());
     let (is_valid, expected) = match scalar {
         Scalar::Text | Scalar::Bytes if value.is_null() => return Ok("".into()),
         Scalar::Text => {
@@ -101,14 +105,15 @@ fn complete_scalar(scalar: Scalar, value: Value) -> Result<Value, &'static str> 
         Scalar::IntOrText => (is_int || value.is_string(), "a whole number or a string"),
         Scalar::Bytes => {
             // `base64` wraps its output, and Go reads that.
-            let bytes =
-                value.as_str().and_then(|it| STANDARD.decode(it.replace(['\r', '\n'], "")).ok());
-            return bytes.map(|it| STANDARD.encode(it).into()).ok_or("base64");
+            let bytes = value
+                .as_str()
+                .and_then(|text| STANDARD.decode(text.replace(['\r', '\n'], "")).ok());
+            return bytes.map(|bytes| STANDARD.encode(bytes).into()).ok_or("base64");
         }
         Scalar::Quantity if value.is_null() => return Ok("0".into()),
         Scalar::Quantity => {
             return Quantity::parse(&value)
-                .map(|it| it.to_string().into())
+                .map(|quantity| quantity.to_string().into())
                 .ok_or("an amount such as 500m or 2Gi");
         }
     };
@@ -118,7 +123,8 @@ fn complete_scalar(scalar: Scalar, value: Value) -> Result<Value, &'static str> 
 /// Reports the fields of a completed object that are missing, invalid, refused or without effect.
 pub(crate) fn judge(of: &'static Type, path: &str, object: &Value, findings: &mut Findings) {
     for field in of.named_fields() {
-        let (value, path) = (&object[field.name], || join(path, field.name));
+        let value = &object[field.name];
+        let path = || join(path, field.name);
         if value.is_null() || *value == "" {
             if field.is_required {
                 findings.require(&path());
@@ -131,9 +137,9 @@ pub(crate) fn judge(of: &'static Type, path: &str, object: &Value, findings: &mu
         }
         let values =
             if field.form == Form::List { value.items() } else { std::slice::from_ref(value) };
-        let is_honoured = |it: &Value| {
-            it.as_object().map_or_else(
-                || field.honoured_values().contains(&plain(it).as_str()),
+        let is_honoured = |value: &Value| {
+            value.as_object().map_or_else(
+                || field.honoured_values().contains(&plain(value).as_str()),
                 |fields| fields.is_empty() && matches!(field.verdict, Verdict::Ignored(_)),
             )
         };
@@ -143,8 +149,8 @@ pub(crate) fn judge(of: &'static Type, path: &str, object: &Value, findings: &mu
             }
             (Verdict::Honoured, Some(inner)) => {
                 let path = path();
-                values.iter().enumerate().for_each(|(index, it)| {
-                    judge(inner, &format!("{path}[{index}]"), it, findings)
+                values.iter().enumerate().for_each(|(index, value)| {
+                    judge(inner, &format!("{path}[{index}]"), value, findings)
                 });
             }
             (Verdict::Honoured, None) => {}

@@ -84,11 +84,9 @@ pub fn find(name: &str) -> Option<&'static Type> {
 impl Type {
     /// Its fields as JSON has them, with those of embedded types.
     pub fn named_fields(&'static self) -> impl Iterator<Item = &'static Field> {
-        self.fields.iter().flat_map(|field| {
-            match field.object_type().filter(|_| field.is_embedded()) {
-                Some(embedded) => embedded.fields.as_slice(),
-                None => std::slice::from_ref(field),
-            }
+        self.fields.iter().flat_map(|field| match field.object_type() {
+            Some(embedded) if field.is_embedded() => embedded.fields.as_slice(),
+            _ => std::slice::from_ref(field),
         })
     }
 
@@ -105,7 +103,9 @@ impl Field {
             (None, None) => (line, Verdict::Honoured),
         };
         let mut words = line.split_whitespace();
-        let (name, number, kind) = (words.next()?, words.next()?.parse().ok()?, words.next()?);
+        let name = words.next()?;
+        let number = words.next()?.parse().ok()?;
+        let kind = words.next()?;
         let form = match kind.get(..2) {
             Some("[]") => Form::List,
             Some("{}") => Form::Map,
@@ -124,15 +124,16 @@ impl Field {
             other => Shape::Object(other),
         };
         let option =
-            |name: &str| words.clone().find_map(|it| it.strip_prefix(name)?.strip_prefix('='));
-        let list = |name| option(name).map_or(Vec::new(), |it| it.split([',', '+']).collect());
+            |name: &str| words.clone().find_map(|word| word.strip_prefix(name)?.strip_prefix('='));
+        let list =
+            |name| option(name).map_or(Vec::new(), |values| values.split([',', '+']).collect());
         Some(Self {
             name,
             number,
             form,
             shape,
             keeps_zero: kind.ends_with('?'),
-            is_required: words.clone().any(|it| it == "required"),
+            is_required: words.clone().any(|word| word == "required"),
             default: option("default"),
             one_of: list("one-of"),
             keys: list("key"),
@@ -152,10 +153,10 @@ impl Field {
 
     /// Reads a value as the table spells it.
     pub fn value_of(&self, text: &str) -> Value {
-        serde_json::from_str(text)
-            .ok()
-            .filter(|_| self.shape != Shape::Scalar(Scalar::Text))
-            .unwrap_or_else(|| text.into())
+        match self.shape {
+            Shape::Scalar(Scalar::Text) => text.into(),
+            _ => serde_json::from_str(text).unwrap_or_else(|_| text.into()),
+        }
     }
 
     fn honoured_values(&self) -> &[&'static str] {
@@ -181,7 +182,7 @@ pub fn support_matrix() -> String {
     let mut rows = String::new();
     for of in TYPES.values() {
         let mut by_verdict: Vec<(String, Vec<&str>)> = Vec::new();
-        for field in of.fields.iter().filter(|it| it.verdict != Verdict::Honoured) {
+        for field in of.fields.iter().filter(|field| field.verdict != Verdict::Honoured) {
             match by_verdict.iter_mut().find(|(text, _)| *text == field.describe()) {
                 Some((_, names)) => names.push(field.name),
                 None => by_verdict.push((field.describe(), vec![field.name])),
@@ -201,15 +202,16 @@ mod tests {
 
     #[test]
     fn the_table_has_every_type_that_it_or_a_resource_names() {
-        for field in TYPES.values().flat_map(|it| &it.fields) {
+        for field in TYPES.values().flat_map(|of| &of.fields) {
             assert_eq!(
                 matches!(field.shape, Shape::Object(_)),
                 field.object_type().is_some(),
                 "{field:?}"
             );
         }
-        for resource in
-            ALL.iter().filter(|it| !matches!(it.storage, Storage::View | Storage::Refused(_)))
+        for resource in ALL
+            .iter()
+            .filter(|resource| !matches!(resource.storage, Storage::View | Storage::Refused(_)))
         {
             assert!(find(resource.type_name()).is_some(), "{resource}");
         }

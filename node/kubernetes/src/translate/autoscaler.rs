@@ -18,10 +18,12 @@ const MIN_DELAY_SECONDS: u64 = 60;
 
 pub(super) fn autoscaler(object: &Value, findings: &mut Findings) -> Autoscaler {
     let spec = &object["spec"];
-    let count =
-        |field: &str| spec[field].as_u64().filter(|it| *it <= MAX_REPLICAS).unwrap_or(0) as u32;
-    let (min, max, reference) =
-        (count("minReplicas"), count("maxReplicas"), &spec["scaleTargetRef"]);
+    let count = |field: &str| {
+        spec[field].as_u64().filter(|count| *count <= MAX_REPLICAS).unwrap_or(0) as u32
+    };
+    let min = count("minReplicas");
+    let max = count("maxReplicas");
+    let reference = &spec["scaleTargetRef"];
     if min == 0 || max < min {
         findings.invalid(
             "spec.maxReplicas",
@@ -30,17 +32,20 @@ pub(super) fn autoscaler(object: &Value, findings: &mut Findings) -> Autoscaler 
         );
     }
     let mut metrics = each("spec", "metrics", spec["metrics"].items());
-    metrics.sort_by_key(|(_, it)| it["resource"]["name"] != "cpu");
+    metrics.sort_by_key(|(_, metric)| metric["resource"]["name"] != "cpu");
     metrics.iter().skip(1).for_each(|(path, _)| {
         findings.ignore(path, "a workload scales by one metric, preferably cpu")
     });
-    let by_memory = metrics.first().is_some_and(|(_, it)| it["resource"]["name"] == "memory");
+    let by_memory =
+        metrics.first().is_some_and(|(_, metric)| metric["resource"]["name"] == "memory");
     let target = metrics.first().map_or(TargetLoad::Percent(DEFAULT_PERCENT), |(path, metric)| {
         let target = &metric["resource"]["target"];
         let absolute = Quantity::parse(&target["averageValue"])
-            .map(|it| if by_memory { it.whole() >> 10 } else { it.milli() });
-        let percent =
-            target["averageUtilization"].as_u64().filter(|it| *it > 0).map(TargetLoad::Percent);
+            .map(|amount| if by_memory { amount.whole() >> 10 } else { amount.milli() });
+        let percent = target["averageUtilization"]
+            .as_u64()
+            .filter(|percent| *percent > 0)
+            .map(TargetLoad::Percent);
         percent.or(absolute.map(TargetLoad::Absolute)).unwrap_or_else(|| {
             findings.require(&format!("{path}.resource.target.averageUtilization"));
             TargetLoad::Percent(DEFAULT_PERCENT)

@@ -84,12 +84,13 @@ fn is_host(host: &str) -> bool {
 
 fn check_annotations(object: &Value, findings: &mut Findings) {
     for (key, _) in object["metadata"]["annotations"].entries() {
-        let (lowercase, path) = (key.to_lowercase(), format!("metadata.annotations[{key}]"));
+        let lowercase = key.to_lowercase();
+        let path = format!("metadata.annotations[{key}]");
         let (domain, name) = lowercase.split_once('/').unwrap_or_default();
-        if !CONTROLLERS.iter().any(|it| domain.contains(it)) {
+        if !CONTROLLERS.iter().any(|controller| domain.contains(controller)) {
             continue;
         }
-        if RESTRICTIONS.iter().any(|it| name.contains(it)) {
+        if RESTRICTIONS.iter().any(|word| name.contains(word)) {
             findings.refuse(&path, "shoal does not read the annotations of other ingress controllers, so the route would be open to all");
         } else {
             findings
@@ -100,7 +101,8 @@ fn check_annotations(object: &Value, findings: &mut Findings) {
 
 /// The longest path wins, and then an exact one.
 fn path_matcher(field: &str, entry: &Value, findings: &mut Findings) -> (String, usize) {
-    let (kind, path) = (entry["pathType"].text(), entry["path"].as_str().unwrap_or("/"));
+    let kind = entry["pathType"].text();
+    let path = entry["path"].as_str().unwrap_or("/");
     let is_loose = kind == "ImplementationSpecific";
     let path = if is_loose { path.trim_end_matches('*').trim_end_matches('.') } else { path };
     let is_pattern = is_loose && path.contains(['(', '[', '*', '$', '|', '?', '+']);
@@ -161,10 +163,11 @@ impl<'a> Builder<'a> {
         (path, backend): (&str, &Value),
         findings: &mut Findings,
     ) {
-        let (service, namespace) = (&backend["service"], self.object.namespace());
+        let service = &backend["service"];
+        let namespace = self.object.namespace();
         let port = [&service["port"]["number"], &service["port"]["name"]]
             .into_iter()
-            .find(|it| it.is_set());
+            .find(|port| port.is_set());
         let Some(port) = port else { return findings.require(&format!("{path}.service.port")) };
         let target = RouteTarget {
             endpoint: names::document_of("Service", namespace, service["name"].text()),

@@ -70,7 +70,8 @@ pub fn translate(
     admitted: &mut Admitted,
     context: &Context,
 ) -> Result<Translation, Failure> {
-    let (mut findings, object) = (Findings::default(), &admitted.stored.object);
+    let mut findings = Findings::default();
+    let object = &admitted.stored.object;
     let definition = |definition| Translation::Document(Some(definition));
     let translation = match resource.kind {
         "Service" => {

@@ -111,7 +111,8 @@ impl Pod<'_> {
         seen: &mut BTreeSet<&'c str>,
         findings: &mut Findings,
     ) {
-        let (name, path) = (container.spec.name.as_str(), &container.path);
+        let name = container.spec.name.as_str();
+        let path = &container.path;
         if !names::is_dns_label(name) || !seen.insert(name) {
             findings.invalid(&format!("{path}.name"), name, "must be a unique DNS label");
         }

@@ -20,7 +20,7 @@ fn split(reference: &str) -> (&str, &str) {
 pub fn registry_credentials(image: &str, secret: &Content) -> Option<Value> {
     let read = |key: &str| serde_json::from_slice::<Value>(secret.keys.get(key)?).ok();
     let entries = read(".dockerconfigjson")
-        .and_then(|mut it| it.take_field("auths"))
+        .and_then(|mut config| config.take_field("auths"))
         .or_else(|| read(".dockercfg"))?;
     let has_host = image
         .split_once('/')
@@ -29,15 +29,15 @@ pub fn registry_credentials(image: &str, secret: &Content) -> Option<Value> {
     let covering = entries.entries().filter_map(|(key, entry)| {
         let (own_host, prefix) = split(key.rsplit("://").next()?);
         let prefix = Some(prefix.trim_end_matches('/'))
-            .filter(|it| !matches!(*it, "v1" | "v2"))
+            .filter(|prefix| !matches!(*prefix, "v1" | "v2"))
             .unwrap_or_default();
         (own_host == host && path.starts_with(prefix)).then_some((prefix.len(), entry))
     });
-    let (_, entry) = covering.max_by_key(|it| it.0)?;
+    let (_, entry) = covering.max_by_key(|(length, _)| *length)?;
     let joined = STANDARD
         .decode(entry["auth"].text())
         .ok()
-        .and_then(|it| String::from_utf8(it).ok())
+        .and_then(|bytes| String::from_utf8(bytes).ok())
         .unwrap_or_default();
     let (user, password) =
         joined.split_once(':').unwrap_or((entry["username"].text(), entry["password"].text()));
@@ -59,8 +59,9 @@ mod tests {
             text: String::new(),
             keys: [(".dockerconfigjson".to_owned(), auths.to_string().into())].into(),
         };
-        let user =
-            |image| registry_credentials(image, &secret).map(|it| it["username"].text().to_owned());
+        let user = |image| {
+            registry_credentials(image, &secret).map(|auth| auth["username"].text().to_owned())
+        };
         assert_eq!(registry_credentials("web:1", &secret).unwrap()["password"], "a:b");
         assert_eq!(user("docker.io/shop/web").unwrap(), "hub");
         assert_eq!(user("registry.example:5000/web").unwrap(), "all");

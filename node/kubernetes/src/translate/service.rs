@@ -15,8 +15,10 @@ use crate::names::{self, DOMAIN};
 const POD_NAME: &str = "statefulset.kubernetes.io/pod-name";
 
 pub(super) fn endpoint(object: &Value, context: &Context, findings: &mut Findings) -> Endpoint {
-    let (spec, namespace) = (&object["spec"], object.namespace());
-    let (kind, is_headless) = (spec["type"].text(), spec["clusterIP"] == "None");
+    let spec = &object["spec"];
+    let namespace = object.namespace();
+    let kind = spec["type"].text();
+    let is_headless = spec["clusterIP"] == "None";
     let labels = spec["selector"].entries().filter(|(key, _)| *key != POD_NAME);
     let mut endpoint = Endpoint {
         network: context.network,
@@ -31,14 +33,15 @@ pub(super) fn endpoint(object: &Value, context: &Context, findings: &mut Finding
         includes_unready: spec["publishNotReadyAddresses"] == true,
         ports: each("spec", "ports", spec["ports"].items())
             .into_iter()
-            .map(|(path, it)| port(&path, it, spec, findings))
+            .map(|(path, entry)| port(&path, entry, spec, findings))
             .collect(),
     };
-    if let Some((workload, _)) = endpoint.hostname.as_ref().and_then(|it| it.rsplit_once('-')) {
+    if let Some((workload, _)) = endpoint.hostname.as_ref().and_then(|name| name.rsplit_once('-')) {
         endpoint.selector.insert(names::pod_label(namespace, POD_NAME), workload.to_owned());
     }
     let mut seen = BTreeSet::new();
-    if let Some(port) = endpoint.ports.iter().find(|it| !seen.insert((it.protocol, it.port))) {
+    if let Some(port) = endpoint.ports.iter().find(|port| !seen.insert((port.protocol, port.port)))
+    {
         findings.invalid("spec.ports", port.port, "the port is listed twice");
     }
     match &endpoint.alias_of {
@@ -65,9 +68,10 @@ fn port(path: &str, port: &Value, spec: &Value, findings: &mut Findings) -> Endp
     let is_balanced = spec["type"] == "LoadBalancer";
     let allocates =
         spec["type"] == "NodePort" || is_balanced && spec["allocateLoadBalancerNodePorts"] != false;
-    let (given, node_path) = (&port["nodePort"], format!("{path}.nodePort"));
+    let given = &port["nodePort"];
+    let node_path = format!("{path}.nodePort");
     let published = given.as_i64().map(|number| port_number(&node_path, number, findings));
-    if published.is_some_and(|it| !DYNAMIC_PORTS.contains(&it)) {
+    if published.is_some_and(|port| !DYNAMIC_PORTS.contains(&port)) {
         findings.invalid(
             &node_path,
             given.clone(),

@@ -12,14 +12,15 @@ use crate::json::Json;
 use crate::{names, time};
 
 pub(super) fn object(document: &Document, state: &State) -> Value {
-    let (stored, record) = (&document.stored, &document.info.document);
+    let stored = &document.stored;
+    let record = &document.info.document;
     let mut object = stored.object.clone();
     set_metadata(&mut object, &names::uid(record.id), record.version(), Wall(record.created.ms));
     if object["spec"].is_set() {
         object["metadata"]["generation"] = stored.generation.into();
     }
     object["metadata"]["deletionTimestamp"] =
-        stored.deleted_ms.map(|it| time::format(Wall(it))).into();
+        stored.deleted_ms.map(|millis| time::format(Wall(millis))).into();
     let spec = &stored.object["spec"];
     object["status"] = match stored.kind() {
         "Service" => service(&mut object["spec"], document, state),
@@ -29,8 +30,9 @@ pub(super) fn object(document: &Document, state: &State) -> Value {
             json!({ "phase": "Bound", "accessModes": spec["accessModes"], "capacity": spec["resources"]["requests"] })
         }
         "HorizontalPodAutoscaler" => {
-            let is_target = |it: &&super::Workload| matches!(&record.definition, Some(Definition::Autoscaler(own)) if own.service == it.service.info.name);
-            let count = state.active().find(is_target).map_or(0, |it| it.service.info.desired);
+            let is_target = |workload: &&super::Workload| matches!(&record.definition, Some(Definition::Autoscaler(own)) if own.service == workload.service.info.name);
+            let count =
+                state.active().find(is_target).map_or(0, |workload| workload.service.info.desired);
             json!({ "currentReplicas": count, "desiredReplicas": count })
         }
         "PodDisruptionBudget" => {
@@ -56,8 +58,10 @@ fn service(spec: &mut Value, document: &Document, state: &State) -> Value {
     {
         shown["nodePort"] = port.published.into();
     }
-    let is_published =
-        endpoint.ports.iter().all(|it| document.info.published.contains(&(it.protocol, it.port)));
+    let is_published = endpoint
+        .ports
+        .iter()
+        .all(|port| document.info.published.contains(&(port.protocol, port.port)));
     if spec["type"] == "LoadBalancer" && is_published {
         balancer(state, None)
     } else {
@@ -68,30 +72,34 @@ fn service(spec: &mut Value, document: &Document, state: &State) -> Value {
 /// The addresses of the live nodes, or of those with this label.
 fn balancer(state: &State, label: Option<&str>) -> Value {
     let live = nodes::members(state)
-        .filter(|it| it.state.holds_claims())
-        .filter_map(|it| it.profile.as_ref());
-    let serving = live
-        .filter(|it| it.has_networks() && label.is_none_or(|label| it.labels.contains_key(label)));
-    let mut addresses = Vec::from_iter(serving.map(|it| it.addr.ip()));
+        .filter(|member| member.state.holds_claims())
+        .filter_map(|member| member.profile.as_ref());
+    let serving = live.filter(|profile| {
+        profile.has_networks() && label.is_none_or(|label| profile.labels.contains_key(label))
+    });
+    let mut addresses = Vec::from_iter(serving.map(|profile| profile.addr.ip()));
     addresses.sort_unstable();
     json!({ "loadBalancer": { "ingress": Vec::from_iter(addresses.into_iter().map(|ip| json!({ "ip": ip }))) } })
 }
 
 pub(super) fn namespaces(state: &State) -> Vec<Value> {
     let implicit = state.namespaces.iter().map(String::as_str).chain(["default"]).map(|name| {
-        let created = state.members.iter().map(|it| it.created).min().unwrap_or_default();
+        let created = state.members.iter().map(|member| member.created).min().unwrap_or_default();
         let mut namespace =
             computed("Namespace", ("", name), &names::derived_uid(name), 1, created);
         namespace["metadata"]["labels"] = json!({ "kubernetes.io/metadata.name": name });
         namespace["status"] = json!({ "phase": "Active" });
         namespace
     });
-    let all = implicit.chain(state.documents.iter().map(|it| object(it, state)));
-    BTreeMap::from_iter(all.map(|it| (it.name().to_owned(), it))).into_values().collect()
+    let all = implicit.chain(state.documents.iter().map(|document| object(document, state)));
+    BTreeMap::from_iter(all.map(|object| (object.name().to_owned(), object)))
+        .into_values()
+        .collect()
 }
 
 /// Whether a Service asks for another address than it has. The core chooses addresses itself.
 pub fn requests_address(definition: Option<&Definition>, current: Option<&Document>) -> bool {
     let Some(Definition::Endpoint(endpoint)) = definition else { return false };
-    endpoint.address.is_some() && endpoint.address != current.and_then(|it| it.info.address)
+    endpoint.address.is_some()
+        && endpoint.address != current.and_then(|document| document.info.address)
 }

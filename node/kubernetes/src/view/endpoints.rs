@@ -9,25 +9,27 @@ use crate::names;
 use crate::selector::Selector;
 
 pub(super) fn all(kind: &str, state: &State) -> Vec<Value> {
-    let pods = state.active().flat_map(|it| pods::all(it, state));
-    let pods = pods.filter(|it| !it["metadata"]["deletionTimestamp"].is_set());
+    let pods = state.active().flat_map(|workload| pods::all(workload, state));
+    let pods = pods.filter(|pod| !pod["metadata"]["deletionTimestamp"].is_set());
     let pods = Vec::from_iter(
-        pods.filter(|it| it["status"]["podIP"].is_set() && it["spec"]["hostNetwork"] != true),
+        pods.filter(|pod| pod["status"]["podIP"].is_set() && pod["spec"]["hostNetwork"] != true),
     );
     state
         .documents
         .iter()
-        .filter(|it| it.stored.object["spec"]["selector"].is_set())
-        .map(|it| of_service(kind, it, &pods))
+        .filter(|service| service.stored.object["spec"]["selector"].is_set())
+        .map(|service| of_service(kind, service, &pods))
         .collect()
 }
 
 fn of_service(kind: &str, document: &Document, pods: &[Value]) -> Value {
-    let (service, record) = (&document.stored.object, &document.info.document);
-    let (spec, selector) =
-        (&service["spec"], Selector::of(&json!({ "matchLabels": service["spec"]["selector"] })));
-    let selected = pods.iter().filter(|it| {
-        it.namespace() == service.namespace() && selector.matches_labels(&it["metadata"]["labels"])
+    let service = &document.stored.object;
+    let record = &document.info.document;
+    let spec = &service["spec"];
+    let selector = Selector::of(&json!({ "matchLabels": service["spec"]["selector"] }));
+    let selected = pods.iter().filter(|pod| {
+        pod.namespace() == service.namespace()
+            && selector.matches_labels(&pod["metadata"]["labels"])
     });
     let selected = Vec::from_iter(selected);
     let is_ready = |pod: &Value| {
@@ -38,22 +40,23 @@ fn of_service(kind: &str, document: &Document, pods: &[Value]) -> Value {
     let ports = spec["ports"].items().iter().filter_map(|port| {
         let declared = selected
             .iter()
-            .flat_map(|it| it["spec"]["containers"].items())
-            .flat_map(|it| it["ports"].items());
-        let named =
-            declared.filter(|it| it["name"] == port["targetPort"]).map(|it| &it["containerPort"]);
-        let number = named.chain([&port["targetPort"]]).find(|it| it.is_number())?;
+            .flat_map(|pod| pod["spec"]["containers"].items())
+            .flat_map(|container| container["ports"].items());
+        let named = declared
+            .filter(|own| own["name"] == port["targetPort"])
+            .map(|own| &own["containerPort"]);
+        let number = named.chain([&port["targetPort"]]).find(|port| port.is_number())?;
         Some(json!({ "name": port["name"].text(), "protocol": port["protocol"], "port": number }))
     });
     let ports = Vec::from_iter(ports);
     let fields = if kind == "Endpoints" {
         let addresses = |ready| {
-            let pods = selected.iter().filter(|it| is_ready(it) == ready);
-            Vec::from_iter(pods.map(|it| json!({ "ip": it["status"]["podIP"], "nodeName": it["spec"]["nodeName"], "targetRef": reference(it) })))
+            let pods = selected.iter().filter(|pod| is_ready(pod) == ready);
+            Vec::from_iter(pods.map(|pod| json!({ "ip": pod["status"]["podIP"], "nodeName": pod["spec"]["nodeName"], "targetRef": reference(pod) })))
         };
         json!({ "subsets": (!selected.is_empty()).then(|| [json!({ "addresses": addresses(true), "notReadyAddresses": addresses(false), "ports": ports })]) })
     } else {
-        let describe = |it: &&Value| json!({ "addresses": [it["status"]["podIP"]], "conditions": { "ready": is_ready(it) }, "nodeName": it["spec"]["nodeName"], "targetRef": reference(it) });
+        let describe = |pod: &&Value| json!({ "addresses": [pod["status"]["podIP"]], "conditions": { "ready": is_ready(pod) }, "nodeName": pod["spec"]["nodeName"], "targetRef": reference(pod) });
         json!({ "addressType": "IPv4", "ports": ports, "endpoints": Vec::from_iter(selected.iter().map(describe)) })
     };
     let uid = names::derived_uid(&format!("{kind} {}", record.id));

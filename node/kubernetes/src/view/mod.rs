@@ -115,7 +115,7 @@ pub fn needs(resource: &'static Resource) -> Needs {
 impl State {
     /// Of two workloads that were created with one name, the older one has it.
     fn active(&self) -> impl Iterator<Item = &Workload> {
-        self.workloads.iter().filter(|it| it.service.info.shadowed_by.is_none())
+        self.workloads.iter().filter(|workload| workload.service.info.shadowed_by.is_none())
     }
 
     fn member(&self, id: Option<NodeId>) -> Option<&MemberInfo> {
@@ -123,11 +123,11 @@ impl State {
     }
 
     pub fn workload(&self, kind: &str, name: &str) -> Option<&Workload> {
-        self.active().find(|it| it.stored.kind() == kind && it.name() == name)
+        self.active().find(|workload| workload.stored.kind() == kind && workload.name() == name)
     }
 
     pub fn document(&self, name: &str) -> Option<&Document> {
-        self.documents.iter().find(|it| it.stored.object.name() == name)
+        self.documents.iter().find(|document| document.stored.object.name() == name)
     }
 
     /// The object of this name as the basis of a change. The state must be that of one namespace.
@@ -135,10 +135,14 @@ impl State {
         let (stored, shown) = match resource.storage {
             Storage::Workload => self
                 .workload(resource.kind, name)
-                .map(|it| (it.stored.clone(), workloads::specification(it)))?,
+                .map(|workload| (workload.stored.clone(), workloads::specification(workload)))?,
             _ => {
-                let shown = list(resource, self).into_iter().find(|it| it.name() == name)?;
-                (self.document(name).map(|it| it.stored.clone()).unwrap_or_default(), shown)
+                let shown =
+                    list(resource, self).into_iter().find(|object| object.name() == name)?;
+                (
+                    self.document(name).map(|document| document.stored.clone()).unwrap_or_default(),
+                    shown,
+                )
             }
         };
         Some(Current { stored, shown })
@@ -149,23 +153,25 @@ impl State {
 pub fn list(resource: &Resource, state: &State) -> Vec<Value> {
     let workloads = || state.active();
     let mut objects: Vec<Value> = match resource.kind {
-        "Pod" => workloads().flat_map(|it| pods::all(it, state)).collect(),
-        "Event" => workloads().flat_map(|it| pods::events(it, state)).collect(),
-        "PodMetrics" => workloads().flat_map(|it| pods::metrics(it, state)).collect(),
+        "Pod" => workloads().flat_map(|workload| pods::all(workload, state)).collect(),
+        "Event" => workloads().flat_map(|workload| pods::events(workload, state)).collect(),
+        "PodMetrics" => workloads().flat_map(|workload| pods::metrics(workload, state)).collect(),
         "ReplicaSet" => workloads().flat_map(workloads::replica_sets).collect(),
         "ControllerRevision" => workloads().flat_map(workloads::controller_revisions).collect(),
-        "Job" => workloads().filter_map(|it| workloads::job(it, state.now)).collect(),
+        "Job" => workloads().filter_map(|workload| workloads::job(workload, state.now)).collect(),
         "Node" => nodes::members(state).map(nodes::node).collect(),
-        "NodeMetrics" => nodes::members(state).filter_map(|it| nodes::metrics(it, state)).collect(),
+        "NodeMetrics" => {
+            nodes::members(state).filter_map(|member| nodes::metrics(member, state)).collect()
+        }
         "Endpoints" | "EndpointSlice" => endpoints::all(resource.kind, state),
         "Namespace" => documents::namespaces(state),
         _ if resource.storage == Storage::Workload => {
-            workloads().map(|it| workloads::with_status(it, state.now)).collect()
+            workloads().map(|workload| workloads::with_status(workload, state.now)).collect()
         }
         _ => state
             .documents
             .iter()
-            .map(|it| convert(documents::object(it, state), &resource.api_version()))
+            .map(|document| convert(documents::object(document, state), &resource.api_version()))
             .collect(),
     };
     objects.sort_by(|a, b| (a.namespace(), a.name()).cmp(&(b.namespace(), b.name())));
@@ -180,7 +186,7 @@ pub fn preview(admitted: &crate::admit::Admitted, current: Option<&Current>, now
     if object["spec"].is_set() {
         object["metadata"]["generation"] = admitted.stored.generation.into();
     }
-    if let Some(shown) = current.map(|it| &it.shown) {
+    if let Some(shown) = current.map(|current| &current.shown) {
         for field in ["uid", "resourceVersion", "creationTimestamp"] {
             object["metadata"][field] = shown["metadata"][field].clone();
         }
@@ -202,7 +208,7 @@ pub fn redact(object: &mut Value) {
             fields
                 .iter_mut()
                 .filter(|(name, _)| !matches!(name.as_str(), "labels" | "selector"))
-                .for_each(|(_, it)| redact(it));
+                .for_each(|(_, value)| redact(value));
         }
         Value::Array(items) => items.iter_mut().for_each(redact),
         _ => {}
@@ -229,7 +235,7 @@ fn computed(
     created: Wall,
 ) -> Value {
     let metadata =
-        json!({ "name": name, "namespace": Some(namespace).filter(|it| !it.is_empty()) });
+        json!({ "name": name, "namespace": Some(namespace).filter(|name| !name.is_empty()) });
     let mut object = json!({ "apiVersion": Resource::known(kind).api_version(), "kind": kind, "metadata": metadata });
     set_metadata(&mut object, uid, version, created);
     object

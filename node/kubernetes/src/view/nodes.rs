@@ -27,7 +27,7 @@ impl Usage {
 
 /// A restricted host runs no pods.
 pub(super) fn members(state: &State) -> impl Iterator<Item = &MemberInfo> {
-    state.members.iter().filter(|it| it.state != MemberState::Left && it.pool.is_none())
+    state.members.iter().filter(|member| member.state != MemberState::Left && member.pool.is_none())
 }
 
 /// The labels that follow from a node's profile.
@@ -40,10 +40,9 @@ fn fixed_labels(member: &MemberInfo) -> BTreeMap<&'static str, &str> {
             other => other,
         };
         labels.extend([("kubernetes.io/os", profile.os.as_str()), ("kubernetes.io/arch", arch)]);
-        labels.extend(
-            (!profile.zone.is_empty())
-                .then_some(("topology.kubernetes.io/zone", profile.zone.as_str())),
-        );
+        if !profile.zone.is_empty() {
+            labels.insert("topology.kubernetes.io/zone", &profile.zone);
+        }
     }
     labels
 }
@@ -56,20 +55,23 @@ pub(super) fn node(member: &MemberInfo) -> Value {
         member.version,
         member.created,
     );
-    let (fixed, profile) = (fixed_labels(member), member.profile.as_ref());
+    let fixed = fixed_labels(member);
+    let profile = member.profile.as_ref();
     node["metadata"]["labels"] = json!(member.labels);
     node["metadata"]["labels"].append(json!(fixed));
-    let has_engine = member.health.as_ref().is_none_or(|it| it.engine == EngineState::Ok);
+    let has_engine = member.health.as_ref().is_none_or(|health| health.engine == EngineState::Ok);
     let mut ready =
         condition("Ready", member.state.holds_claims() && has_engine, None, member.since);
     ready["message"] = member.reason.as_str().into();
-    let capacity = profile.map(|it| {
-        Usage { cpu_milli: it.capacity.cpu_milli, memory_bytes: it.capacity.memory_bytes }.to_json()
+    let capacity = profile.map(|profile| {
+        Usage { cpu_milli: profile.capacity.cpu_milli, memory_bytes: profile.capacity.memory_bytes }
+            .to_json()
     });
-    let address = profile.map(|it| json!({ "type": "InternalIP", "address": it.addr.ip() }));
-    let info = profile.map(|it| json!({
-        "kubeletVersion": format!("shoal-{}", it.shoal_version), "containerRuntimeVersion": format!("{}://{}", it.runtime, it.engine_version),
-        "operatingSystem": it.os, "architecture": fixed.get("kubernetes.io/arch"),
+    let address =
+        profile.map(|profile| json!({ "type": "InternalIP", "address": profile.addr.ip() }));
+    let info = profile.map(|profile| json!({
+        "kubeletVersion": format!("shoal-{}", profile.shoal_version), "containerRuntimeVersion": format!("{}://{}", profile.runtime, profile.engine_version),
+        "operatingSystem": profile.os, "architecture": fixed.get("kubernetes.io/arch"),
     }));
     let addresses = Vec::from_iter(
         address.into_iter().chain([json!({ "type": "Hostname", "address": member.name })]),
@@ -110,7 +112,7 @@ pub fn node_spec(member: &MemberInfo, changed: &Value) -> Result<Value, Failure>
     };
     let mut labels = changed["metadata"]["labels"].clone();
     for (key, value) in fixed_labels(member) {
-        if labels.take_field(key).is_none_or(|it| it != value) {
+        if labels.take_field(key).is_none_or(|given| given != value) {
             return refuse(
                 &format!("metadata.labels[{key}]"),
                 "it follows from the node's own settings",

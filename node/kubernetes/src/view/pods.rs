@@ -17,7 +17,7 @@ use crate::{names, time};
 
 fn template<'a>(workload: &'a Workload, replica: &Replica<'a>) -> &'a Value {
     Some(&replica.revision.template)
-        .filter(|it| it.is_set())
+        .filter(|template| template.is_set())
         .unwrap_or(template_of(&workload.stored.object))
 }
 
@@ -26,23 +26,25 @@ pub(super) fn all(workload: &Workload, state: &State) -> Vec<Value> {
 }
 
 fn pod(workload: &Workload, replica: &Replica, state: &State) -> Value {
-    let (kind, host, template) =
-        (workload.stored.kind(), state.member(replica.node), template(workload, replica));
+    let kind = workload.stored.kind();
+    let host = state.member(replica.node);
+    let template = template(workload, replica);
     let mut pod =
         if kind == "Pod" { workloads::specification(workload) } else { owned(workload, replica) };
     if pod["spec"]["nodeName"].is_null() {
         // `kubectl drain` would wait for a finished pod to disappear, and it stays as long as its job.
-        let has_ended = matches!(replica.stage, Stage::Succeeded | Stage::Failed);
-        let shown = host.filter(|it| !has_ended || it.availability == Availability::Active);
-        pod["spec"]["nodeName"] = shown.map(|it| it.name.as_str()).into();
+        let shown =
+            host.filter(|host| !replica.has_ended() || host.availability == Availability::Active);
+        pod["spec"]["nodeName"] = shown.map(|host| host.name.as_str()).into();
     }
-    let host_ip = host.and_then(|it| Some(it.profile.as_ref()?.addr.ip()));
+    let host_ip = host.and_then(|host| Some(host.profile.as_ref()?.addr.ip()));
     let pod_ip = if template["spec"]["hostNetwork"] == true {
         host_ip
     } else {
         replica.address.map(Into::into)
     };
-    let (waiting, message) = (waiting_reason(replica), replica.problem.map(reword));
+    let waiting = waiting_reason(replica);
+    let message = replica.problem.map(reword);
     let init = template["spec"]["initContainers"].items();
     let blocking = blocking_init(template, replica);
     let phase = match replica.stage {
@@ -62,7 +64,7 @@ fn pod(workload: &Workload, replica: &Replica, state: &State) -> Value {
         replica.node.is_none().then_some("Unschedulable"),
         replica.created,
     );
-    scheduled["message"] = message.clone().filter(|_| replica.node.is_none()).into();
+    scheduled["message"] = if replica.node.is_none() { json!(message) } else { Value::Null };
     let ready = ["Ready", "ContainersReady"].map(|kind| {
         let unready =
             if replica.stage == Stage::Succeeded { "PodCompleted" } else { "ContainersNotReady" };
@@ -72,18 +74,25 @@ fn pod(workload: &Workload, replica: &Replica, state: &State) -> Value {
             (!replica.is_ready()).then_some(unready),
             replica.since,
         );
-        ready["message"] = message.clone().filter(|_| !replica.is_ready()).into();
+        ready["message"] = if replica.is_ready() { Value::Null } else { json!(message) };
         ready
     });
     let initialized =
         condition("Initialized", init.is_empty() || phase != "Pending", None, replica.created);
     let statuses = |field: &str| {
-        let containers =
-            template["spec"][field].items().iter().enumerate().filter(|_| replica.node.is_some());
-        let status = |(index, it)| {
-            container_status(it, replica, (field == "initContainers").then_some(index), blocking)
+        let containers = template["spec"][field].items();
+        if replica.node.is_none() || containers.is_empty() {
+            return None;
+        }
+        let status = |(index, container)| {
+            container_status(
+                container,
+                replica,
+                (field == "initContainers").then_some(index),
+                blocking,
+            )
         };
-        Some(Vec::from_iter(containers.map(status))).filter(|all| !all.is_empty())
+        Some(Vec::from_iter(containers.iter().enumerate().map(status)))
     };
     pod["status"] = json!({
         "phase": phase, "conditions": [initialized, ready[0], ready[1], scheduled], "startTime": time::format(replica.created),
@@ -106,14 +115,16 @@ fn pod(workload: &Workload, replica: &Replica, state: &State) -> Value {
 
 /// The metadata and the spec of a workload's pod.
 fn owned(workload: &Workload, replica: &Replica) -> Value {
-    let (template, hash, slot) =
-        (template(workload, replica), &replica.revision.hash, replica.slot);
+    let template = template(workload, replica);
+    let hash = &replica.revision.hash;
+    let slot = replica.slot;
     let mut pod =
         computed("Pod", (workload.namespace(), &replica.name), &replica.uid, 0, replica.created);
-    (pod["metadata"]["labels"], pod["metadata"]["annotations"]) =
-        (template["metadata"]["labels"].clone(), template["metadata"]["annotations"].clone());
+    pod["metadata"]["labels"] = template["metadata"]["labels"].clone();
+    pod["metadata"]["annotations"] = template["metadata"]["annotations"].clone();
     pod["spec"] = template["spec"].clone();
-    let (mut owners, revision) = (workload.as_owner(), format!("{}-{hash}", workload.name()));
+    let mut owners = workload.as_owner();
+    let revision = format!("{}-{hash}", workload.name());
     let labels = match workload.stored.kind() {
         "Deployment" => {
             owners = owner(
@@ -125,11 +136,12 @@ fn owned(workload: &Workload, replica: &Replica) -> Value {
             json!({ "pod-template-hash": hash })
         }
         "StatefulSet" => {
-            let (spec, index) = (&workload.stored.object["spec"], slot.index().to_string());
+            let spec = &workload.stored.object["spec"];
+            let index = slot.index().to_string();
             pod["spec"]
                 .append(json!({ "hostname": replica.name, "subdomain": spec["serviceName"] }));
             let claims = spec["volumeClaimTemplates"].items().iter();
-            let claims = claims.map(|it| json!({ "name": it.name(), "persistentVolumeClaim": { "claimName": format!("{}-{}", it.name(), replica.name) } }));
+            let claims = claims.map(|claim| json!({ "name": claim.name(), "persistentVolumeClaim": { "claimName": format!("{}-{}", claim.name(), replica.name) } }));
             pod["spec"]["volumes"] =
                 claims.chain(template["spec"]["volumes"].items().iter().cloned()).collect();
             json!({ "controller-revision-hash": revision, "statefulset.kubernetes.io/pod-name": replica.name, "apps.kubernetes.io/pod-index": index })
@@ -147,10 +159,11 @@ fn owned(workload: &Workload, replica: &Replica) -> Value {
 
 /// The position of the init container that the pod waits for, or that has failed.
 fn blocking_init(template: &Value, replica: &Replica) -> Option<usize> {
-    let (spec, problem) = (&template["spec"], replica.problem?);
+    let spec = &template["spec"];
+    let problem = replica.problem?;
     let mut keys = (spec["containers"].items().len()..).zip(spec["initContainers"].items());
-    keys.position(|(index, it)| {
-        let named = format!("init container {}", container_key(index, it["name"].text()));
+    keys.position(|(index, container)| {
+        let named = format!("init container {}", container_key(index, container["name"].text()));
         problem.ends_with(&named) || problem.contains(&format!("{named} "))
     })
 }
@@ -158,8 +171,9 @@ fn blocking_init(template: &Value, replica: &Replica) -> Option<usize> {
 /// `None` if the containers are running or have ended for good.
 fn waiting_reason(replica: &Replica) -> Option<&'static str> {
     let problem = replica.problem.unwrap_or_default().to_lowercase();
-    let never_ran =
-        replica.status.is_none_or(|it| it.container.is_none() && it.exit_code.is_none());
+    let never_ran = replica
+        .status
+        .is_none_or(|status| status.container.is_none() && status.exit_code.is_none());
     match replica.stage {
         Stage::Creating if problem.contains("the document") => Some("CreateContainerConfigError"),
         Stage::Unscheduled | Stage::Creating => Some("ContainerCreating"),
@@ -169,7 +183,9 @@ fn waiting_reason(replica: &Replica) -> Option<&'static str> {
         Stage::BackingOff if problem.contains("no such image") || problem.contains("pull") => {
             Some("ImagePullBackOff")
         }
-        Stage::BackingOff if replica.status.is_some_and(|it| it.state == TaskState::Rejected) => {
+        Stage::BackingOff
+            if replica.status.is_some_and(|status| status.state == TaskState::Rejected) =>
+        {
             Some("CreateContainerConfigError")
         }
         Stage::BackingOff => Some("RunContainerError"),
@@ -192,12 +208,14 @@ fn reword(problem: &str) -> String {
 
 fn terminated(status: &TaskStatus) -> Value {
     let is_complete = status.state == TaskState::Complete;
-    let is_killed = status.error.as_ref().is_some_and(|it| it.contains("out of memory"));
-    let reason = [(is_complete, "Completed"), (is_killed, "OOMKilled"), (true, "Error")]
-        .into_iter()
-        .find(|it| it.0)
-        .map(|it| it.1);
-    let (started, finished) = (time::format(status.created), time::format(status.since));
+    let is_killed = status.error.as_ref().is_some_and(|error| error.contains("out of memory"));
+    let reason = match status.state {
+        TaskState::Complete => "Completed",
+        _ if is_killed => "OOMKilled",
+        _ => "Error",
+    };
+    let started = time::format(status.created);
+    let finished = time::format(status.since);
     let code = status.exit_code.unwrap_or(if is_complete { 0 } else { 128 });
     json!({ "terminated": { "exitCode": code, "reason": reason, "message": status.error, "startedAt": started, "finishedAt": finished } })
 }
@@ -209,7 +227,7 @@ fn container_status(
     init: Option<usize>,
     blocking: Option<usize>,
 ) -> Value {
-    let init = init.filter(|_| container["restartPolicy"] != "Always");
+    let init = if container["restartPolicy"] == "Always" { None } else { init };
     let waiting = waiting_reason(replica);
     let has_started = matches!(waiting, None | Some("CrashLoopBackOff"));
     let is_done =
@@ -224,23 +242,23 @@ fn container_status(
         }
         (Stage::Succeeded | Stage::Failed, Some(status), None) => terminated(status),
         _ => {
-            json!({ "running": { "startedAt": time::format(replica.status.map_or(replica.since, |it| it.created)) } })
+            json!({ "running": { "startedAt": time::format(replica.status.map_or(replica.since, |status| status.created)) } })
         }
     };
-    let previous = replica.previous.filter(|it| {
-        !is_done && (replica.stage == Stage::BackingOff || Some(it.id()) != replica.task)
+    let previous = replica.previous.filter(|task| {
+        !is_done && (replica.stage == Stage::BackingOff || Some(task.id()) != replica.task)
     });
     json!({
         "name": container["name"], "image": container["image"], "imageID": "", "started": state["running"].is_set(),
         "ready": is_done || replica.is_ready(), "restartCount": if is_done { 0 } else { replica.restarts },
-        "state": state, "lastState": previous.map_or(json!({}), |it| terminated(&it.status)),
+        "state": state, "lastState": previous.map_or(json!({}), |task| terminated(&task.status)),
     })
 }
 
 /// One event for each pod: its problem, or else its start.
 pub(super) fn events(workload: &Workload, state: &State) -> Vec<Value> {
     let event = |replica: &Replica| {
-        let host = state.member(replica.node).map(|it| it.name.as_str()).unwrap_or_default();
+        let host = state.member(replica.node).map(|host| host.name.as_str()).unwrap_or_default();
         let (kind, reason, message) = match (replica.problem.map(reword), replica.stage) {
             (Some(text), Stage::Unscheduled) => ("Warning", "FailedScheduling", text),
             (Some(text), Stage::Running { .. }) if text.contains("probe") => {
@@ -249,9 +267,9 @@ pub(super) fn events(workload: &Workload, state: &State) -> Vec<Value> {
             (Some(text), Stage::Running { is_ready: false }) => ("Normal", "Waiting", text),
             (Some(text), Stage::BackingOff) => ("Warning", "BackOff", text),
             (Some(text), _)
-                if replica
-                    .problem
-                    .is_some_and(|it| it.starts_with("waiting for") && it == text) =>
+                if replica.problem.is_some_and(|problem| {
+                    problem.starts_with("waiting for") && problem == text
+                }) =>
             {
                 ("Normal", "Waiting", text)
             }
@@ -261,8 +279,8 @@ pub(super) fn events(workload: &Workload, state: &State) -> Vec<Value> {
             (None, Stage::Creating) => ("Normal", "Scheduled", format!("Assigned to {host}")),
             (None, _) => ("Normal", "Started", format!("Started on {host}")),
         };
-        let (name, time) =
-            (format!("{}.{}", replica.name, reason.to_lowercase()), time::format(replica.since));
+        let name = format!("{}.{}", replica.name, reason.to_lowercase());
+        let time = time::format(replica.since);
         let mut event = computed(
             "Event",
             (workload.namespace(), &name),
@@ -286,8 +304,8 @@ pub(super) fn metrics(workload: &Workload, state: &State) -> Vec<Value> {
         let usage = state
             .task_usage
             .get(&(workload.service.info.name.clone(), replica.slot.to_string()))?;
-        let (template, names) =
-            (template(workload, replica), (workload.namespace(), replica.name.as_str()));
+        let template = template(workload, replica);
+        let names = (workload.namespace(), replica.name.as_str());
         let mut metrics = computed("PodMetrics", names, &replica.uid, state.now.0, state.now);
         metrics["metadata"]["labels"] = template["metadata"]["labels"].clone();
         let containers = json!([{ "name": template["spec"]["containers"][0]["name"], "usage": usage.to_json() }]);
@@ -312,23 +330,20 @@ pub struct Location {
 
 pub fn locate(state: &State, name: &str) -> Option<Location> {
     state.active().find_map(|workload| {
-        let replica = workload.pods().into_iter().find(|it| it.name == name)?;
+        let replica = workload.pods().into_iter().find(|pod| pod.name == name)?;
         let service = &workload.service.info;
         let container = |slot: Slot, task| format!("{}.{slot}.{task}", service.name);
         let previous =
-            replica.previous.and_then(|it| Some((it.node?, container(it.slot(), it.id()))));
+            replica.previous.and_then(|task| Some((task.node?, container(task.slot(), task.id()))));
         let has_started = matches!(waiting_reason(&replica), None | Some("CrashLoopBackOff"));
-        let own = replica
-            .node
-            .zip(replica.task.filter(|_| has_started).map(|task| container(replica.slot, task)));
+        let task = if has_started { replica.task } else { None };
+        let own = replica.node.zip(task.map(|task| container(replica.slot, task)));
         Some(Location {
             pod: crate::json::without_nulls(pod(workload, &replica, state)),
             slot: SlotId { service: service.id, slot: replica.slot },
             current: own.or(previous.clone()),
             previous,
-            node: replica
-                .node
-                .filter(|_| !matches!(replica.stage, Stage::Succeeded | Stage::Failed)),
+            node: if replica.has_ended() { None } else { replica.node },
         })
     })
 }
@@ -339,9 +354,10 @@ impl Location {
     /// # Errors
     /// The pod has no such container.
     pub fn container(&self, name: &str) -> Result<(&Value, String), Failure> {
-        let (spec, regular) = (&self.pod["spec"], self.pod["spec"]["containers"].items());
+        let spec = &self.pod["spec"];
+        let regular = self.pod["spec"]["containers"].items();
         let mut all = regular.iter().chain(spec["initContainers"].items()).enumerate();
-        let found = all.find(|(_, it)| name.is_empty() || it["name"] == name);
+        let found = all.find(|(_, container)| name.is_empty() || container["name"] == name);
         let (index, container) = found.ok_or_else(|| {
             Failure::bad_request(format!(
                 "container {name} is not valid for pod {}",
@@ -353,13 +369,7 @@ impl Location {
         } else {
             "init"
         };
-        Ok((
-            container,
-            if index == 0 {
-                String::new()
-            } else {
-                format!(".{role}.{}", container_key(index, name))
-            },
-        ))
+        let suffix = format!(".{role}.{}", container_key(index, name));
+        Ok((container, if index == 0 { String::new() } else { suffix }))
     }
 }

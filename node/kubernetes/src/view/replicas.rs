@@ -58,6 +58,10 @@ pub(super) struct Replica<'a> {
 }
 
 impl Replica<'_> {
+    pub(super) fn has_ended(&self) -> bool {
+        matches!(self.stage, Stage::Succeeded | Stage::Failed)
+    }
+
     pub(super) fn is_ready(&self) -> bool {
         self.stage == Stage::Running { is_ready: true }
     }
@@ -81,7 +85,8 @@ impl Workload {
     }
 
     fn pod_name(&self, revision: &Revision, slot: Slot) -> String {
-        let (kind, slot_text) = (self.manifest.kind, slot.to_string());
+        let kind = self.manifest.kind;
+        let slot_text = slot.to_string();
         let stem =
             self.run_name().unwrap_or_else(|| hostname_stem(kind, self.name(), &revision.hash));
         match kind {
@@ -97,16 +102,18 @@ impl Workload {
         let mut by_slot: BTreeMap<Slot, Vec<&TaskInfo>> = BTreeMap::new();
         let tasks = self.service.tasks.iter().filter(|task| !self.is_job() || task.up_to_date);
         tasks.for_each(|task| by_slot.entry(task.slot()).or_default().push(task));
-        let endpoints =
-            BTreeMap::from_iter(self.service.endpoints.iter().map(|(_, it)| (it.task, it)));
+        let endpoints = BTreeMap::from_iter(
+            self.service.endpoints.iter().map(|(_, endpoint)| (endpoint.task, endpoint)),
+        );
         let mut replicas = Vec::new();
         for (slot, mut tasks) in by_slot {
             tasks.sort_by_key(|task| (task.status.created, task.id()));
-            let desired = tasks.iter().filter(|it| it.desired <= DesiredState::Complete);
+            let desired = tasks.iter().filter(|task| task.desired <= DesiredState::Complete);
             let may_end = self.is_job() || self.manifest.kind == Kind::Pod;
-            let finished = || tasks.iter().rfind(|it| may_end && it.up_to_date && has_ended(it));
+            let finished =
+                || tasks.iter().rfind(|task| may_end && task.up_to_date && has_ended(task));
             let Some(task) =
-                desired.max_by_key(|it| it.state() == TaskState::Running).or_else(finished)
+                desired.max_by_key(|task| task.state() == TaskState::Running).or_else(finished)
             else {
                 continue;
             };
@@ -115,7 +122,7 @@ impl Workload {
             match is_replaced.then(|| self.replacement(task, &tasks, current)) {
                 Some(next) if self.manifest.kind == Kind::Deployment => replicas.push(next),
                 // It would have the same name, so the old pod reports why it cannot start.
-                next => replica.problem = replica.problem.or(next.and_then(|it| it.problem)),
+                next => replica.problem = replica.problem.or(next.and_then(|next| next.problem)),
             }
             replicas.push(replica);
         }
@@ -129,7 +136,7 @@ impl Workload {
             let Some(endpoint) = replica.task.and_then(|task| endpoints.get(&task)) else {
                 continue;
             };
-            replica.address = endpoint.addresses.first().map(|it| it.1);
+            replica.address = endpoint.addresses.first().map(|(_, address)| *address);
             let is_running = matches!(replica.stage, Stage::Running { .. });
             if is_running && endpoint.phase == EndpointPhase::Draining {
                 replica.stage = Stage::Terminating;
@@ -142,22 +149,24 @@ impl Workload {
     pub(super) fn pods(&self) -> Vec<Replica<'_>> {
         let mut pods = self.replicas();
         // An address does not tell its template, which during an update may be an older one.
-        let is_known = !self.is_job() && self.service.updating.is_empty();
-        let Some(current) = self.stored.revisions.last().filter(|_| is_known) else { return pods };
-        let mut slots = BTreeSet::from_iter(pods.iter().map(|it| it.slot));
+        if self.is_job() || !self.service.updating.is_empty() {
+            return pods;
+        }
+        let Some(current) = self.stored.revisions.last() else { return pods };
+        let mut slots = BTreeSet::from_iter(pods.iter().map(|pod| pod.slot));
         let mut earlier: BTreeMap<Slot, Vec<&TaskInfo>> = BTreeMap::new();
-        let ended = self.service.tasks.iter().filter(|it| it.state().is_terminal());
+        let ended = self.service.tasks.iter().filter(|task| task.state().is_terminal());
         ended.for_each(|task| earlier.entry(task.slot()).or_default().push(task));
         for (node, endpoint) in &self.service.endpoints {
             if endpoint.phase == EndpointPhase::Starting || !slots.insert(endpoint.slot) {
                 continue;
             }
             let mut tasks = earlier.remove(&endpoint.slot).unwrap_or_default();
-            tasks.retain(|it| it.id() != endpoint.task);
+            tasks.retain(|task| task.id() != endpoint.task);
             tasks.sort_by_key(|task| (task.status.created, task.id()));
             pods.push(Replica {
                 node: Some(*node),
-                address: endpoint.addresses.first().map(|it| it.1),
+                address: endpoint.addresses.first().map(|(_, address)| *address),
                 stage: Stage::Terminating,
                 task: Some(endpoint.task),
                 ..self.pending(endpoint.slot, current, &tasks)
@@ -173,9 +182,10 @@ impl Workload {
         revision: &'a Revision,
         tasks: &[&'a TaskInfo],
     ) -> Replica<'a> {
-        let is_own = |it: &&&TaskInfo| self.is_job() || it.status.template.0 == revision.id;
+        let is_own = |task: &&&TaskInfo| self.is_job() || task.status.template.0 == revision.id;
         let own = Vec::from_iter(tasks.iter().filter(is_own).copied());
-        let was_stopped = |it: &&TaskInfo| it.desired > DesiredState::Complete && !has_ended(it);
+        let was_stopped =
+            |task: &&TaskInfo| task.desired > DesiredState::Complete && !has_ended(task);
         let first = own.iter().rposition(was_stopped).map_or(0, |at| at + 1);
         let predecessor = first.checked_sub(1).map(|at| own[at].id());
         let name = self.pod_name(revision, slot);
@@ -187,9 +197,10 @@ impl Workload {
                 revision.hash
             )),
         };
-        let created = own.get(first).map_or(Wall(revision.created_ms), |it| it.status.created);
-        let ended =
-            || own[first..].iter().filter(|it| has_ended(it) && it.status.container.is_some());
+        let created = own.get(first).map_or(Wall(revision.created_ms), |task| task.status.created);
+        let ended = || {
+            own[first..].iter().filter(|task| has_ended(task) && task.status.container.is_some())
+        };
         Replica {
             name,
             uid,
@@ -215,7 +226,8 @@ impl Workload {
         tasks: &[&'a TaskInfo],
         current: &'a Revision,
     ) -> Replica<'a> {
-        let known = self.stored.revisions.iter().rfind(|it| it.id == task.status.template.0);
+        let known =
+            self.stored.revisions.iter().rfind(|revision| revision.id == task.status.template.0);
         let revision = if task.up_to_date {
             current
         } else {
@@ -234,9 +246,11 @@ impl Workload {
         };
         let base = self.pending(task.slot(), revision, tasks);
         // The history is short, and the claim counts all consecutive failures.
-        let failures =
-            self.service.failures.get(&task.id()).filter(|_| task.up_to_date && base.restarts > 0);
-        let attempts = base.restarts.max(failures.copied().unwrap_or(0));
+        let failures = self.service.failures.get(&task.id());
+        let attempts = match failures {
+            Some(failures) if task.up_to_date && base.restarts > 0 => base.restarts.max(*failures),
+            _ => base.restarts,
+        };
         Replica {
             is_updated: base.is_updated && task.up_to_date,
             node: task.node,
@@ -262,17 +276,21 @@ impl Workload {
             problem: self.service.missing.as_deref().or(old.status.error.as_deref()),
             ..self.pending(old.slot(), current, tasks)
         };
-        let listed = BTreeSet::from_iter(tasks.iter().map(|it| it.id()));
+        let listed = BTreeSet::from_iter(tasks.iter().map(|task| task.id()));
         let mut starting = self
             .service
             .endpoints
             .iter()
-            .map(|(_, it)| it)
-            .filter(|it| it.phase == EndpointPhase::Starting);
-        let failed = tasks.iter().rfind(|it| {
-            it.up_to_date && has_ended(it) && it.status.created.0 >= current.created_ms
+            .map(|(_, endpoint)| endpoint)
+            .filter(|endpoint| endpoint.phase == EndpointPhase::Starting);
+        let failed = tasks.iter().rfind(|task| {
+            task.up_to_date && has_ended(task) && task.status.created.0 >= current.created_ms
         });
-        match (starting.find(|it| it.slot == old.slot() && !listed.contains(&it.task)), failed) {
+        match (
+            starting
+                .find(|endpoint| endpoint.slot == old.slot() && !listed.contains(&endpoint.task)),
+            failed,
+        ) {
             (Some(endpoint), _) => Replica {
                 task: Some(endpoint.task),
                 stage: Stage::Running { is_ready: false },
@@ -289,6 +307,6 @@ impl Workload {
     fn is_paused_behind(&self) -> bool {
         let spec = &self.stored.object["spec"];
         self.manifest.spec.paused
-            && self.stored.revisions.last().is_some_and(|it| it.template != spec["template"])
+            && self.stored.revisions.last().is_some_and(|last| last.template != spec["template"])
     }
 }

@@ -4,7 +4,7 @@ use membership::time::{Millis, Wall};
 use serde_json::{Value, json};
 use shoal_model::slot::TaskState;
 
-use super::replicas::{Replica, Stage};
+use super::replicas::Replica;
 use super::{Workload, computed, condition, set_metadata};
 use crate::admit::{JOB_NAME, REVISION};
 use crate::json::Json;
@@ -21,7 +21,8 @@ pub(super) fn child_uid(workload: &Workload, name: &str) -> String {
 
 /// The object without its status.
 pub(super) fn specification(workload: &Workload) -> Value {
-    let (info, stored) = (&workload.service.info, &workload.stored);
+    let info = &workload.service.info;
+    let stored = &workload.stored;
     let mut object = stored.object.clone();
     set_metadata(&mut object, &workload.uid(), info.version, info.created);
     object["metadata"]["generation"] = stored.generation.into();
@@ -36,8 +37,8 @@ pub(super) fn specification(workload: &Workload) -> Value {
 
 /// The subresource `scale`.
 pub fn scale(workload: &Workload) -> Value {
-    let (info, selector) =
-        (&workload.service.info, Selector::new(&workload.manifest.spec.selector));
+    let info = &workload.service.info;
+    let selector = Selector::new(&workload.manifest.spec.selector);
     let metadata = json!({ "name": workload.name(), "namespace": workload.namespace() });
     let mut scale = json!({ "apiVersion": "autoscaling/v1", "kind": "Scale", "metadata": metadata, "spec": { "replicas": info.desired } });
     set_metadata(&mut scale, &workload.uid(), info.version, info.created);
@@ -47,28 +48,32 @@ pub fn scale(workload: &Workload) -> Value {
 }
 
 pub(super) fn with_status(workload: &Workload, now: Wall) -> Value {
-    let (mut object, pods) = (specification(workload), workload.replicas());
-    let count = |test: fn(&Replica) -> bool| pods.iter().filter(|it| test(it)).count() as u64;
-    let (all, ready, updated) =
-        (pods.len() as u64, count(|it| it.is_ready()), count(|it| it.is_updated));
-    let revision = |it: Option<&Revision>| it.map(|it| format!("{}-{}", workload.name(), it.hash));
+    let mut object = specification(workload);
+    let pods = workload.replicas();
+    let count = |test: fn(&Replica) -> bool| pods.iter().filter(|pod| test(pod)).count() as u64;
+    let all = pods.len() as u64;
+    let ready = count(|pod| pod.is_ready());
+    let updated = count(|pod| pod.is_updated);
+    let revision = |revision: Option<&Revision>| {
+        revision.map(|revision| format!("{}-{}", workload.name(), revision.hash))
+    };
     object["status"] = match workload.manifest.kind {
         Kind::Deployment => json!({
             "replicas": all, "updatedReplicas": updated, "readyReplicas": ready, "availableReplicas": ready,
-            "unavailableReplicas": Some(all - ready).filter(|it| *it > 0), "conditions": deployment_conditions(workload, &pods, now),
+            "unavailableReplicas": Some(all - ready).filter(|count| *count > 0), "conditions": deployment_conditions(workload, &pods, now),
         }),
         Kind::StatefulSet => {
-            let (last, outdated) =
-                (workload.stored.revisions.last(), pods.iter().find(|it| !it.is_updated));
+            let last = workload.stored.revisions.last();
+            let outdated = pods.iter().find(|pod| !pod.is_updated);
             json!({
                 "replicas": all, "readyReplicas": ready, "availableReplicas": ready, "updatedReplicas": updated,
                 "currentReplicas": if outdated.is_some() { all - updated } else { all },
-                "currentRevision": revision(outdated.map(|it| it.revision).or(last)), "updateRevision": revision(last),
+                "currentRevision": revision(outdated.map(|pod| pod.revision).or(last)), "updateRevision": revision(last),
             })
         }
         Kind::DaemonSet => json!({
             "desiredNumberScheduled": all, "currentNumberScheduled": all, "numberMisscheduled": 0, "updatedNumberScheduled": updated,
-            "numberReady": ready, "numberAvailable": ready, "numberUnavailable": Some(all - ready).filter(|it| *it > 0),
+            "numberReady": ready, "numberAvailable": ready, "numberUnavailable": Some(all - ready).filter(|count| *count > 0),
         }),
         _ => cron_status(workload, now),
     };
@@ -79,18 +84,19 @@ pub(super) fn with_status(workload: &Workload, now: Wall) -> Value {
 }
 
 fn deployment_conditions(workload: &Workload, pods: &[Replica], now: Wall) -> [Value; 2] {
-    let (info, spec) = (&workload.service.info, &workload.manifest.spec);
-    let ready = pods.iter().filter(|it| it.is_ready());
+    let info = &workload.service.info;
+    let spec = &workload.manifest.spec;
+    let ready = pods.iter().filter(|pod| pod.is_ready());
     let tolerated = spec.strategy.rolling_update.max_unavailable.as_ref();
     let tolerated = tolerated.and_then(|limit| limit.scale(info.desired, false)).unwrap_or(0);
     let is_available = ready.clone().count() as u64
         >= info.desired.saturating_sub(tolerated).max(info.desired.min(1));
-    let began = workload.stored.revisions.last().map_or(info.created, |it| Wall(it.created_ms));
-    let progress = ready.filter(|it| it.is_updated).map(|it| it.since).fold(began, Wall::max);
+    let began = workload.stored.revisions.last().map_or(info.created, |last| Wall(last.created_ms));
+    let progress = ready.filter(|pod| pod.is_updated).map(|pod| pod.since).fold(began, Wall::max);
     let deadline = Millis::from_secs(unsigned(spec.progress_deadline_seconds).unwrap_or(600));
-    let is_updating = info.update_status.as_ref().is_some_and(|it| it.completed.is_none());
-    let has_run = pods.iter().any(|it| it.is_updated && it.is_ready());
-    let reason = match pods.iter().all(|it| it.is_updated && it.is_ready()) {
+    let is_updating = info.update_status.as_ref().is_some_and(|update| update.completed.is_none());
+    let has_run = pods.iter().any(|pod| pod.is_updated && pod.is_ready());
+    let reason = match pods.iter().all(|pod| pod.is_updated && pod.is_ready()) {
         _ if spec.paused => "DeploymentPaused",
         true => "NewReplicaSetAvailable",
         false if (is_updating || !has_run) && now.since(progress.max(info.updated)) > deadline => {
@@ -108,7 +114,8 @@ fn deployment_conditions(workload: &Workload, pods: &[Replica], now: Wall) -> [V
 
 fn child(kind: &str, workload: &Workload, revision: &Revision) -> Value {
     let name = format!("{}-{}", workload.name(), revision.hash);
-    let (uid, created) = (child_uid(workload, &name), Wall(revision.created_ms));
+    let uid = child_uid(workload, &name);
+    let created = Wall(revision.created_ms);
     let mut object =
         computed(kind, (workload.namespace(), &name), &uid, workload.service.info.version, created);
     let labels = &revision.template["metadata"]["labels"];
@@ -120,11 +127,9 @@ fn child(kind: &str, workload: &Workload, revision: &Revision) -> Value {
 pub(super) fn replica_sets(workload: &Workload) -> Vec<Value> {
     let pods = workload.replicas();
     let replica_set = |revision: &Revision| {
-        let own = Vec::from_iter(pods.iter().filter(|it| it.revision.number == revision.number));
-        let (mut object, ready) = (
-            child("ReplicaSet", workload, revision),
-            own.iter().filter(|it| it.is_ready()).count(),
-        );
+        let own = Vec::from_iter(pods.iter().filter(|pod| pod.revision.number == revision.number));
+        let mut object = child("ReplicaSet", workload, revision);
+        let ready = own.iter().filter(|pod| pod.is_ready()).count();
         // Clients compare the newest one's count with the Deployment's to see whether a rollout has finished.
         object["spec"] = json!({ "replicas": own.len(), "selector": workload.stored.object["spec"]["selector"], "template": revision.template });
         for labels in [
@@ -147,8 +152,8 @@ pub(super) fn replica_sets(workload: &Workload) -> Vec<Value> {
 /// `kubectl rollout undo` sends the data of a revision back as a patch.
 pub(super) fn controller_revisions(workload: &Workload) -> Vec<Value> {
     let describe = |revision: &Revision| {
-        let (mut object, mut template) =
-            (child("ControllerRevision", workload, revision), revision.template.clone());
+        let mut object = child("ControllerRevision", workload, revision);
+        let mut template = revision.template.clone();
         template["$patch"] = "replace".into();
         object["metadata"]["labels"]["controller-revision-hash"] = revision.hash.as_str().into();
         object.append(
@@ -161,7 +166,8 @@ pub(super) fn controller_revisions(workload: &Workload) -> Vec<Value> {
 
 /// A Job, or the latest run of a CronJob.
 pub(super) fn job(workload: &Workload, now: Wall) -> Option<Value> {
-    let (info, spec) = (&workload.service.info, &workload.stored.object["spec"]);
+    let info = &workload.service.info;
+    let spec = &workload.stored.object["spec"];
     let mut job = match workload.run_name() {
         None => (workload.manifest.kind == Kind::Job).then(|| specification(workload))?,
         Some(name) => {
@@ -172,8 +178,8 @@ pub(super) fn job(workload: &Workload, now: Wall) -> Option<Value> {
                 info.version,
                 info.job?.executed,
             );
-            let (template, labels) =
-                (&spec["jobTemplate"], &spec["jobTemplate"]["metadata"]["labels"]);
+            let template = &spec["jobTemplate"];
+            let labels = &spec["jobTemplate"]["metadata"]["labels"];
             job["metadata"]
                 .append(json!({ "labels": labels, "ownerReferences": workload.as_owner() }));
             job["spec"] = json!({ "parallelism": 1, "completions": completions(workload), "selector": { "matchLabels": { JOB_NAME: name } } });
@@ -190,11 +196,12 @@ fn completions(workload: &Workload) -> u64 {
 }
 
 fn job_status(workload: &Workload, now: Wall) -> Value {
-    let (service, pods) = (&workload.service, workload.replicas());
+    let service = &workload.service;
+    let pods = workload.replicas();
     let started = service.info.job.map_or(now, |job| job.executed);
     let ended =
-        service.tasks.iter().filter(|it| it.up_to_date && it.state() >= TaskState::Complete);
-    let finished = ended.map(|it| it.status.since).fold(started, Wall::max);
+        service.tasks.iter().filter(|task| task.up_to_date && task.state() >= TaskState::Complete);
+    let finished = ended.map(|task| task.status.since).fold(started, Wall::max);
     let is_suspended = workload.manifest.kind == Kind::Job && workload.manifest.spec.suspend;
     let is_complete = !is_suspended && service.info.completed >= completions(workload);
     let outcome = [
@@ -204,14 +211,13 @@ fn job_status(workload: &Workload, now: Wall) -> Value {
     ];
     let outcome = outcome
         .into_iter()
-        .find(|it| it.0)
+        .find(|(applies, _, _)| *applies)
         .map(|(_, kind, reason)| [condition(kind, true, Some(reason), finished)]);
-    let positive = |count: u64| Some(count).filter(|it| *it > 0);
-    let active =
-        pods.iter().filter(|it| !matches!(it.stage, Stage::Succeeded | Stage::Failed)).count();
+    let positive = |count: u64| Some(count).filter(|count| *count > 0);
+    let active = pods.iter().filter(|pod| !pod.has_ended()).count();
     json!({
         "startTime": (!is_suspended).then(|| time::format(started)), "completionTime": is_complete.then(|| time::format(finished)),
-        "active": positive(active as u64), "ready": pods.iter().filter(|it| it.is_ready()).count(),
+        "active": positive(active as u64), "ready": pods.iter().filter(|pod| pod.is_ready()).count(),
         "succeeded": positive(service.info.completed), "failed": positive(service.failed), "conditions": outcome,
     })
 }
@@ -219,6 +225,7 @@ fn job_status(workload: &Workload, now: Wall) -> Value {
 fn cron_status(workload: &Workload, now: Wall) -> Value {
     let Some(job) = job(workload, now) else { return json!({}) };
     let reference = json!({ "apiVersion": "batch/v1", "kind": "Job", "namespace": job.namespace(), "name": job.name(), "uid": job["metadata"]["uid"] });
-    let (status, is_active) = (&job["status"], job["status"]["active"].is_set());
+    let status = &job["status"];
+    let is_active = job["status"]["active"].is_set();
     json!({ "active": is_active.then_some([reference]), "lastScheduleTime": status["startTime"], "lastSuccessfulTime": status["completionTime"] })
 }

@@ -204,7 +204,7 @@ impl Autoscaler {
             scales_to_zero: false,
             metric,
             target_load: target_load.clamp(1, u32::MAX.into()),
-            limit: u64::try_from(limit).ok().filter(|it| *it > 0 && !self.by_memory),
+            limit: u64::try_from(limit).ok().filter(|limit| *limit > 0 && !self.by_memory),
             scale_down_delay: self.scale_down_delay,
             warmup: None,
         });

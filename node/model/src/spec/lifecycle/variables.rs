@@ -144,7 +144,7 @@ impl Source {
 }
 
 pub(super) fn check_name(name: &str) -> Result<(), String> {
-    if name.is_empty() || !name.bytes().all(|it| it.is_ascii_graphic() && it != b'=') {
+    if name.is_empty() || !name.bytes().all(|byte| byte.is_ascii_graphic() && byte != b'=') {
         return Err(format!("{} is not the name of a variable", quoted(name)));
     }
     Ok(())
