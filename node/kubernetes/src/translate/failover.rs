@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 
 use serde_json::Value;
+use shoal_model::spec::schema::SubmittedSpec;
 use shoal_model::spec::volume_policy::FAILOVER;
 
 use super::pod::Pod;
@@ -21,15 +22,15 @@ pub(super) fn decide(
     findings: &mut Findings,
 ) {
     let templates = &pod.workload.spec.volume_claim_templates;
-    let current = pod.context.current_spec.as_ref();
+    let current = pod.context.current_spec.as_ref().map(SubmittedSpec::of).unwrap_or_default();
     let mut requests = Vec::from_iter(labels.remove(FAILOVER));
     let annotations = templates.iter().map(|claim| &claim.metadata.annotations[FAILOVER]);
     requests.extend(annotations.filter_map(Value::as_str).map(str::to_owned));
     // An invalid value comes first, so that admission refuses it.
     let requested = requests.into_iter().min_by_key(|value| (value == "auto", value == WAIT));
-    let stored = current.and_then(|spec| spec["Labels"][FAILOVER].as_str());
+    let stored = current.label(FAILOVER);
     let had_several =
-        current.is_some_and(|spec| spec["Mode"]["Replicated"]["Replicas"].as_u64() > Some(1));
+        current.mode.replicated.as_ref().is_some_and(|counts| counts.replicas.as_u64() > Some(1));
     let waits_by_default =
         !templates.is_empty() && (stored == Some(WAIT) || replicas > 1 && !had_several);
     if let Some(requested) = requested {

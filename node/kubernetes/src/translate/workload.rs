@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Value, json};
-use shoal_model::spec::schema::StringMap;
+use shoal_model::spec::schema::{StringMap, SubmittedSpec};
 use shoal_model::spec::sharing::PRIORITY_LABEL;
 use shoal_model::spec::volume_policy::{FAILOVER, MAX_FREEZE, MAX_LAG};
 use shoal_model::spec::volumes::COPIES;
@@ -99,7 +99,10 @@ pub(super) fn service(
     }));
     // Once a Job has begun, any change of its service would run it again.
     if let (Kind::Job, Some(current)) = (workload.kind, &context.current_spec)
-        && current["Mode"]["ReplicatedJob"]["TotalCompletions"] != 0
+        && SubmittedSpec::of(current)
+            .mode
+            .replicated_job
+            .is_none_or(|job| job.total_completions != 0)
     {
         spec = current.clone();
     }
