@@ -296,7 +296,9 @@ impl View {
 
     /// Updates the derived state.
     pub(crate) fn refresh(&mut self, at: Instant) {
-        let unchanged = self.changed_hosts.is_empty() && self.changed_services.is_empty();
+        let unchanged = self.changed_hosts.is_empty()
+            && self.changed_services.is_empty()
+            && !self.has_changed_kept_slots();
         if unchanged && self.dirty_slots.is_empty() {
             return;
         }

@@ -1,13 +1,13 @@
 //! The rank of each slot, from its service's priority and its namespace's quota and fair share.
 //!
-//! Ranks follow from the records and the capacity of the members, never from the running tasks. They therefore do not change
-//! while tasks are preempted, and since each preemption fills a slot at the cost of strictly lower ranks, preemption ends.
+//! Ranks follow from the records, the capacity of the members and the replicas that cannot be preempted. They therefore do
+//! not change when a task is preempted, and since each preemption fills a slot at the cost of strictly lower ranks, it ends.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
-use membership::id::ServiceId;
+use membership::id::{NodeId, ServiceId};
 use membership::member::Resources;
 use placement::generic::{Stock, declared};
 use placement::{Accepts, Closed, Cluster, Host, Request};
@@ -65,6 +65,26 @@ pub(crate) struct Demand<'a> {
     pub tenancy: Tenancy,
     /// The desired slots in ascending order. `None` for a global service, which counts once per host and is never limited.
     pub slots: Option<Vec<u32>>,
+    /// The hosts that have claimed these slots. Needed only for a service that cannot be preempted.
+    pub holders: Vec<(u32, NodeId)>,
+}
+
+impl Demand<'_> {
+    /// The slots whose capacity cannot be reclaimed.
+    fn kept_slots(&self, cluster: &Cluster) -> BTreeSet<u32> {
+        if self.tenancy.is_preemptible {
+            return BTreeSet::new();
+        }
+        let kept =
+            self.holders.iter().filter(|(_, node)| cluster.host(*node).is_some_and(is_shared));
+        kept.map(|(slot, _)| *slot).collect()
+    }
+}
+
+/// Whether the host's capacity is divided among the namespaces.
+fn is_shared(host: &Host) -> bool {
+    !matches!(host.accepts, Accepts::No(Closed::Down | Closed::Left | Closed::Draining))
+        && !host.engine_labels.contains_key(RESTRICTED_LABEL)
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -169,7 +189,7 @@ impl Ranks {
         let mut team = Team { usage, queue: VecDeque::new(), used: vec![0; pool.total.len()] };
         let mut replicas = Vec::new();
         for index in indexes {
-            let Demand { request, tenancy, slots } = &demands[index];
+            let Demand { request, tenancy, slots, .. } = &demands[index];
             add_to(&mut team.usage.desired, request.resources, pool.count(&demands[index]));
             if slots.is_none() {
                 team.take(&pool.each[index], request.resources, pool.hosts);
@@ -206,16 +226,24 @@ impl Ranks {
     }
 
     /// Dominant resource fairness: from the highest priority down, the next replica goes to the namespace with the smallest
-    /// dominant share for its weight. Services without a namespace come first.
+    /// dominant share for its weight. Replicas that cannot be preempted keep their capacity, and within a priority,
+    /// services without a namespace come first.
     fn divide(&mut self, demands: &[Demand<'_>], pool: &Pool, teams: &mut [Team]) {
-        let priority = |demand: &Demand<'_>| {
-            // A negative priority frees no capacity for others if the service cannot be preempted.
-            let is_kept = demand.tenancy.namespace.is_none() && !demand.tenancy.is_preemptible;
-            match demand.slots {
-                None => i32::MAX,
-                Some(_) if is_kept => demand.tenancy.priority.max(0),
-                Some(_) => demand.tenancy.priority,
+        let mut free = pool.total.clone();
+        for (each, kept) in pool.each.iter().zip(&pool.kept) {
+            subtract(&mut free, each, kept.len() as u64);
+        }
+        for team in teams.iter_mut() {
+            for (index, slot) in std::mem::take(&mut team.queue) {
+                if pool.kept[index].contains(&slot) {
+                    team.take(&pool.each[index], demands[index].request.resources, 1);
+                } else {
+                    team.queue.push_back((index, slot));
+                }
             }
+        }
+        let priority = |demand: &Demand<'_>| {
+            if demand.slots.is_some() { demand.tenancy.priority } else { i32::MAX }
         };
         let mut fixed =
             Vec::from_iter(demands.iter().enumerate().filter(|(_, demand)| {
@@ -235,11 +263,11 @@ impl Ranks {
                 self.standing_mut(&demands[index]).largest = largest.unwrap_or(0);
             }
         }
-        let mut free = pool.total.clone();
         while let Some(((Reverse(level), _), number)) = order.pop_first() {
             while let Some((index, demand)) = fixed.pop_if(|(_, demand)| priority(demand) >= level)
             {
-                subtract(&mut free, &pool.each[index], pool.count(demand));
+                let remaining = pool.count(demand) - pool.kept[index].len() as u64;
+                subtract(&mut free, &pool.each[index], remaining);
             }
             let team = &mut teams[number];
             let Some((index, slot)) = team.queue.pop_front() else { continue };
@@ -310,21 +338,16 @@ struct Pool {
     total: Vec<u64>,
     /// The reservation of one replica of each demand.
     each: Vec<Vec<u64>>,
+    /// The slots of each demand whose capacity cannot be reclaimed.
+    kept: Vec<BTreeSet<u32>>,
 }
 
 impl Pool {
     fn new(demands: &[Demand<'_>], cluster: &Cluster) -> Self {
-        let counts = |host: &&Host| {
-            !matches!(host.accepts, Accepts::No(Closed::Down | Closed::Left | Closed::Draining))
-        };
-        let hosts = Vec::from_iter(cluster.hosts().filter(counts));
-        let shared =
-            || hosts.iter().filter(|host| !host.engine_labels.contains_key(RESTRICTED_LABEL));
+        let shared = || cluster.hosts().filter(|host| is_shared(host));
         let kinds =
             BTreeSet::from_iter(demands.iter().flat_map(|demand| demand.request.generic.keys()));
-        let sum = |amount: &dyn Fn(&Host) -> u64| {
-            shared().map(|host| amount(host)).fold(0, u64::saturating_add)
-        };
+        let sum = |amount: &dyn Fn(&Host) -> u64| shared().map(amount).fold(0, u64::saturating_add);
         // Hosts that report no capacity set no limit.
         let mut total =
             [sum(&|host| host.capacity.cpu_milli), sum(&|host| host.capacity.memory_bytes)]
@@ -342,7 +365,12 @@ impl Pool {
                 .chain(generic)
                 .collect()
         };
-        Self { hosts: shared().count() as u64, total, each: demands.iter().map(each).collect() }
+        Self {
+            hosts: shared().count() as u64,
+            total,
+            each: demands.iter().map(each).collect(),
+            kept: demands.iter().map(|demand| demand.kept_slots(cluster)).collect(),
+        }
     }
 
     /// The largest fraction of any resource, in units of 2^-48.

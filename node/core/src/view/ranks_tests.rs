@@ -1,5 +1,3 @@
-use membership::id::NodeId;
-
 use super::*;
 
 /// For each service: its namespace's name and share, its priority, its replicas, and their cores and GiB.
@@ -10,7 +8,12 @@ fn weight(weight: u32) -> Share {
 }
 
 /// The owed and the admitted replicas of each service, on one host of this size.
-fn divide((cores, gib): (u64, u64), rows: &[Row]) -> Vec<(usize, usize)> {
+fn divide(size: (u64, u64), rows: &[Row]) -> Vec<(usize, usize)> {
+    divide_with_kept(size, rows, 0)
+}
+
+/// The same while `kept` replicas of the first service run and cannot be preempted.
+fn divide_with_kept((cores, gib): (u64, u64), rows: &[Row], kept: u32) -> Vec<(usize, usize)> {
     let resources =
         |(cores, gib): (u64, u64)| Resources { cpu_milli: cores * 1_000, memory_bytes: gib << 30 };
     let host = Host {
@@ -31,7 +34,7 @@ fn divide((cores, gib): (u64, u64), rows: &[Row]) -> Vec<(usize, usize)> {
         resources: resources(row.4),
         ..Request::default()
     }));
-    let demands = Vec::from_iter(requests.iter().zip(rows).map(
+    let mut demands = Vec::from_iter(requests.iter().zip(rows).map(
         |(request, (name, share, priority, replicas, _))| {
             let namespace = (!name.is_empty()).then(|| {
                 Arc::new(Namespace {
@@ -44,9 +47,11 @@ fn divide((cores, gib): (u64, u64), rows: &[Row]) -> Vec<(usize, usize)> {
                 request,
                 tenancy: Tenancy { priority: *priority, namespace, ..Tenancy::default() },
                 slots: Some((1..=*replicas).collect()),
+                holders: Vec::new(),
             }
         },
     ));
+    demands[0].holders = (1..=kept).map(|slot| (slot, host.id)).collect();
     let ranks = Ranks::compute(&demands, &Cluster::new([host]));
     let count = |Demand { request, slots, .. }: &Demand<'_>| {
         let admitted =
@@ -103,11 +108,19 @@ fn scaling_up_takes_no_last_replica_within_a_quota() {
 }
 
 #[test]
-fn a_negative_priority_that_cannot_be_preempted_keeps_its_capacity() {
+fn a_negative_priority_that_cannot_be_preempted_keeps_only_the_capacity_that_it_has() {
     let rows = [
         ("", weight(0), -10, 3, (1, 0)),
         ("a", weight(1), 0, 99, (1, 0)),
         ("b", weight(1), 0, 2, (1, 0)),
     ];
-    assert_eq!(divide((10, 1), &rows), [(3, 3), (5, 99), (2, 2)]);
+    for (kept, owed) in [(0, 8), (1, 7), (3, 5)] {
+        assert_eq!(divide_with_kept((10, 1), &rows, kept), [(3, 3), (owed, 99), (2, 2)]);
+    }
+}
+
+#[test]
+fn the_others_share_what_a_namespace_that_cannot_be_preempted_leaves() {
+    let rows = ["a", "b", "c"].map(|name| (name, weight(1), 0, 99, (1, 0)));
+    assert_eq!(divide_with_kept((12, 1), &rows, 8), [(8, 99), (2, 99), (2, 99)]);
 }

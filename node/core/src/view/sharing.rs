@@ -23,7 +23,19 @@ impl View {
         &self.ranks
     }
 
-    /// Call after hosts or services have changed.
+    /// Whether a claim has changed on which the fair shares depend.
+    pub(super) fn has_changed_kept_slots(&self) -> bool {
+        let keeps_capacity = |slot_id: &SlotId| {
+            let occupancy = self.occupancies.get(&slot_id.service);
+            matches!(slot_id.slot, Slot::Index(_))
+                && occupancy.is_some_and(|occupancy| occupancy.desired.reserves_anything())
+                && !self.tenancy(slot_id.service).is_preemptible
+        };
+        self.ranks.usage.values().any(|usage| usage.share.weight > 0)
+            && self.dirty_slots.iter().any(keeps_capacity)
+    }
+
+    /// Call after hosts, services or such claims have changed.
     pub(super) fn refresh_ranks(&mut self) {
         let has_shares = self.access.namespaces.iter().any(|namespace| !namespace.share.is_unset());
         let ranked = &self.services.index().with_priority;
@@ -45,7 +57,16 @@ impl View {
                     .filter(|index| !service.finished.contains(Slot::Index(*index)))
                     .collect(),
             });
-            Demand { request, tenancy: Tenancy::of(service, spec), slots }
+            let tenancy = Tenancy::of(service, spec);
+            let mut holders = Vec::new();
+            if !tenancy.is_preemptible {
+                for index in slots.iter().flatten() {
+                    let claims =
+                        self.claims.on(SlotId { service: service.id, slot: Slot::Index(*index) });
+                    holders.extend(claims.iter().map(|(node, _)| (*index, *node)));
+                }
+            }
+            Demand { request, tenancy, slots, holders }
         }));
         let ranks = Ranks::compute(&demands, &self.cluster);
         let changed = Vec::from_iter(ranks.changes(&self.ranks));

@@ -54,11 +54,17 @@ fn set_holder(layouts: &mut Layouts, slot_id: SlotId, node: Option<NodeId>) {
 
 impl Snapshot {
     pub(super) fn ranks(&self) -> Ranks {
-        let desired = self.services.values().filter_map(|service| service.desired.as_ref());
-        let demands = Vec::from_iter(desired.map(|desired| Demand {
-            request: &desired.request,
-            tenancy: desired.tenancy.clone(),
-            slots: (!desired.mode.is_global()).then(|| desired.numbered().into_iter().collect()),
+        let demands = Vec::from_iter(self.services.values().filter_map(|service| {
+            let desired = service.desired.as_ref()?;
+            let slots = (!desired.mode.is_global()).then(|| Vec::from_iter(desired.numbered()));
+            let holder = |index: &u32| Some((*index, service.holder(Slot::Index(*index))?.node));
+            let holders = slots.iter().flatten().filter_map(holder).collect();
+            Some(Demand {
+                request: &desired.request,
+                tenancy: desired.tenancy.clone(),
+                slots,
+                holders,
+            })
         }));
         Ranks::compute(&demands, &self.empty_cluster())
     }
