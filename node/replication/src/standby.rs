@@ -299,6 +299,8 @@ impl Group {
             self.standby.fail(IN_USE.to_owned(), context);
             context.is_due(self.standby.retry_at);
         } else if let Some(job) = self.next_conflict(&inspection, context.me) {
+            // The copy is about to be moved aside, so its age no longer says what a failover would lose.
+            self.standby.freshness = None;
             self.start_on_disk(job, context);
         } else if link.position.is_none() && inspection.position().is_some() {
             // The copy has turned out to be part of the volume's history. On this stream a fill would overwrite it.
