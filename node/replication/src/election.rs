@@ -209,10 +209,10 @@ impl Election<'_> {
         is_writer_gone: bool,
     ) -> Option<Choice> {
         let PromotionRequest { in_sync, peers, suspects, takeover, .. } = self.promotion;
-        let is_recent = |it: &Candidate| {
-            in_sync.contains(&it.host)
-                || it.position.epoch > self.epoch
-                || it.lost.is_some_and(|lost| lost <= RECENT_AGE)
+        let is_recent = |copy: &Candidate| {
+            in_sync.contains(&copy.host)
+                || copy.position.epoch > self.epoch
+                || copy.lost.is_some_and(|lost| lost <= RECENT_AGE)
         };
         if takeover.is_some() || candidates.is_empty() || candidates.iter().any(is_recent) {
             return None;

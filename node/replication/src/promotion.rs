@@ -188,7 +188,10 @@ impl Group {
         let wrote_last = params.last == Some(context.me);
         let copy = inspection.position().or(inspection.written());
         // A writer that has lost its data and fetched a standby's lacks its own last writes, which is a failover.
-        let is_fetched = inspection.position().is_some_and(|copy| copy.epoch == self.epoch())
+        // So is a start from a successor's copy, if the records were restored to a time when this host was the writer.
+        let lacks_writes =
+            |epoch| epoch == self.epoch() || epoch > self.epoch() && params.takeover.is_none();
+        let is_fetched = inspection.position().is_some_and(|copy| lacks_writes(copy.epoch))
             && inspection.any(|volume| !volume.own);
         // The advice to restore a volume must not name an intact member of the group.
         let missing = inspection.volumes.iter().position(|volume| !volume.exists);
