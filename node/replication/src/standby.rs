@@ -174,7 +174,11 @@ impl Group {
             Some(VolumeRole::Promoting(_)) => {
                 self.promotion.as_ref().and_then(|promotion| promotion.source)
             }
-            _ => None,
+            _ => {
+                // When this host is a standby again, the volume may be another one, and the disk emptier.
+                self.standby.no_space = None;
+                None
+            }
         };
         // The stream to an upgraded writer may be opened before its new version is known here.
         let was_older = self.standby.link.as_ref().is_some_and(|link| link.is_to_older);
