@@ -75,9 +75,7 @@ impl AcmeCa {
         host.spawn("pebble", &args(pebble), &env)?;
         let pid = host.namespaces()?.pid();
         let acme_ca = AcmeCa { pid, address, ca: file("ca.pem"), log: host.log("pebble") };
-        wait_for("the CA to respond", secs(60), || {
-            acme_ca.root().map_err(|error| format!("{error:#}"))
-        })?;
+        wait_for("the CA to respond", secs(60), || acme_ca.root())?;
         Ok(acme_ca)
     }
 

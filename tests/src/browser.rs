@@ -47,7 +47,7 @@ impl Browser {
         let at = SocketAddr::from((Ipv4Addr::LOCALHOST, port));
         let mut browser = Browser { driver, at, session: String::new() };
         wait_for("chromedriver to respond", START_TIMEOUT, || {
-            exchange(at, "GET", "/status", None).map(drop).map_err(|error| format!("{error:#}"))
+            exchange(at, "GET", "/status", None).map(drop)
         })?;
         let profile = format!("--user-data-dir={}", dir.join("browser").display());
         // The tests run as root, which Chromium's sandbox does not support.

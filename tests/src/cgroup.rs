@@ -18,7 +18,7 @@ use nix::sys::signal::Signal;
 use serde::{Deserialize, Serialize};
 
 use crate::process::Process;
-use crate::wait::wait_for;
+use crate::wait::{require, wait_for};
 
 const MOUNT: &str = "/sys/fs/cgroup";
 
@@ -92,8 +92,7 @@ impl Cgroup {
         let description = format!("all processes of {} to exit", self.path);
         wait_for(&description, timeout, || {
             self.signal_pending(Signal::SIGKILL, |process| !process.is_alive())
-        })?;
-        Ok(())
+        })
     }
 
     /// SIGSTOPs everything until all are stopped.
@@ -101,8 +100,7 @@ impl Cgroup {
         let description = format!("all processes of {} to be stopped", self.path);
         wait_for(&description, timeout, || {
             self.signal_pending(Signal::SIGSTOP, Process::is_stopped)
-        })?;
-        Ok(())
+        })
     }
 
     /// SIGCONTs everything.
@@ -110,8 +108,7 @@ impl Cgroup {
         let description = format!("all processes of {} to resume", self.path);
         wait_for(&description, timeout, || {
             self.signal_pending(Signal::SIGCONT, |process| !process.is_stopped())
-        })?;
-        Ok(())
+        })
     }
 
     /// Removes the group from all hierarchies. Its processes must have exited.
@@ -123,10 +120,9 @@ impl Cgroup {
             }
             match self.existing_dirs().first() {
                 None => Ok(()),
-                Some(left) => Err(format!("{} still exists", left.display())),
+                Some(left) => bail!("{} still exists", left.display()),
             }
-        })?;
-        Ok(())
+        })
     }
 
     /// The directories of this group that exist, in all hierarchies.
@@ -149,27 +145,23 @@ impl Cgroup {
         if freeze && v1.exists() {
             let frozen = || match fs::read_to_string(&v1).unwrap_or_default().trim() {
                 "FROZEN" => Ok(()),
-                other => Err(other.to_string()),
+                other => bail!(other.to_string()),
             };
             // A process in the middle of a disk write may take longer to freeze; it then dies slightly later.
             let _ = wait_for("the group to freeze", Duration::from_millis(300), frozen);
         }
     }
 
-    fn signal_pending(
-        &self,
-        signal: Signal,
-        done: impl Fn(&Process) -> bool,
-    ) -> Result<(), String> {
+    fn signal_pending(&self, signal: Signal, done: impl Fn(&Process) -> bool) -> Result<()> {
         let waiting: Vec<Process> =
             self.processes().into_iter().filter(|process| !done(process)).collect();
         for process in &waiting {
-            process.signal(signal).map_err(|error| error.to_string())?;
+            process.signal(signal)?;
         }
         // Signals almost always take effect immediately, so check again before the caller sleeps.
         let left: Vec<i32> =
             self.processes().iter().filter(|process| !done(process)).map(|p| p.pid).collect();
-        if left.is_empty() { Ok(()) } else { Err(format!("pids {left:?}")) }
+        require(left.is_empty(), format!("pids {left:?}"))
     }
 
     fn directory(&self) -> PathBuf {

@@ -3,9 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
+use anyhow::{Context, Result};
 use futures_util::future::join_all;
 
 use crate::engine::{Container, Engine, SERVICE_LABEL, block_on};
+use crate::wait::require;
 
 /// The running containers of one service on some hosts.
 #[derive(Clone, Debug)]
@@ -37,6 +39,11 @@ impl RunningContainers {
         self.hosts
             .iter()
             .flat_map(|(host, response)| response.iter().flatten().map(|item| (*host, item)))
+    }
+
+    /// The first running container and the index of its host.
+    pub fn first(&self) -> Result<(usize, &Container)> {
+        self.containers().next().with_context(|| self.to_string())
     }
 
     /// Returns the total number of running containers.
@@ -81,13 +88,9 @@ impl RunningContainers {
     }
 
     /// Checks that exactly `expected` containers run and no slot runs twice. The error describes the actual state.
-    pub fn is_exactly(&self, expected: usize) -> Result<(), String> {
+    pub fn is_exactly(&self, expected: usize) -> Result<()> {
         let twice = self.per_slot().values().any(|&times| times > 1);
-        if self.unresponsive().is_empty() && self.total() == expected && !twice {
-            Ok(())
-        } else {
-            Err(self.to_string())
-        }
+        require(self.unresponsive().is_empty() && self.total() == expected && !twice, self)
     }
 }
 

@@ -8,11 +8,11 @@ use std::fmt;
 use std::process::Command;
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, ensure};
 
 use crate::run;
 use crate::testbed::Testbed;
-use crate::wait::{secs, wait_for};
+use crate::wait::{require, secs, wait_for};
 
 /// Timeout for loading an image of about 100 MB, and for commands that scan a whole database.
 pub(crate) const LONG_TIMEOUT: Duration = secs(180);
@@ -74,8 +74,8 @@ impl<'a> Database<'a> {
     /// Returns the database's host and container id.
     pub(crate) fn container(&self) -> Result<(usize, String)> {
         let count = self.bed.running_on(&self.hosts, self.service);
-        count.is_exactly(1).map_err(anyhow::Error::msg)?;
-        let (host, container) = count.containers().next().context("the database is not running")?;
+        count.is_exactly(1)?;
+        let (host, container) = count.first()?;
         Ok((host, container.id.clone()))
     }
 
@@ -105,12 +105,10 @@ impl<'a> Database<'a> {
 
     /// Waits until a query's output satisfies `accept`.
     pub(crate) fn wait_query(&self, query: &str, accept: impl Fn(&str) -> bool) -> Result<()> {
-        wait_for(query, LONG_TIMEOUT, || match self.query(query) {
-            Ok(text) if accept(&text) => Ok(()),
-            Ok(text) => Err(text),
-            Err(error) => Err(format!("{error:#}")),
-        })?;
-        Ok(())
+        wait_for(query, LONG_TIMEOUT, || {
+            let text = self.query(query)?;
+            require(accept(&text), text)
+        })
     }
 
     /// Creates the tables once the database is up.

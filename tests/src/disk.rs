@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::namespace::Namespaces;
 use crate::run;
-use crate::wait::{secs, wait_for};
+use crate::wait::{require, secs, wait_for};
 
 /// An ext4 image and where it is mounted.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -34,8 +34,8 @@ impl Disk {
         // Two loop devices on one file would corrupt it, so wait until the previous boot's device is released.
         let (image, mount_point) = (self.image.to_string_lossy(), self.mount_point());
         wait_for("the disk's old loop device to be released", secs(10), || {
-            let used = run::tool(["losetup", "-j", &image]).map_err(|error| error.to_string())?;
-            if used.trim().is_empty() { Ok(()) } else { Err(used.trim().to_string()) }
+            let used = run::tool(["losetup", "-j", &image])?;
+            require(used.trim().is_empty(), used.trim())
         })?;
         host.tool(&["mount", "-o", "loop,errors=remount-ro", &image, &mount_point])?;
         Ok(())

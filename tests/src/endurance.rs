@@ -13,7 +13,7 @@ use anyhow::{Context, Result, ensure};
 use crate::database::{Database, Dbms};
 use crate::image::BUSYBOX;
 use crate::testbed::Testbed;
-use crate::wait::{holds_for, secs, wait_for};
+use crate::wait::{holds_for, require, secs, wait_for};
 use crate::watch::now;
 
 /// The database's main volume.
@@ -206,7 +206,7 @@ impl<'a> EnduranceTest<'a> {
 
     fn scale(&self, replicas: usize) -> Result<()> {
         self.docker(&["service", "scale", "--detach", &format!("{}={replicas}", self.service)])?;
-        self.bed.wait_running(&self.service, replicas, TIMEOUT).map(drop)
+        self.bed.wait_running(&self.service, replicas, TIMEOUT)
     }
 
     /// Returns the directory of the client log, which all testbed hosts share.
@@ -224,7 +224,7 @@ impl<'a> EnduranceTest<'a> {
     /// Returns the time of the first acknowledged transaction from `since` on.
     fn wait_acknowledged(&self, since: Duration) -> Result<Duration> {
         let first = || self.acknowledged_since(since)?.first().copied().context("there is none");
-        Ok(wait_for("a new transaction", TIMEOUT, || first().map_err(|error| error.to_string()))?.0)
+        wait_for("a new transaction", TIMEOUT, first)
     }
 
     fn missing_since(&self, since: Duration) -> Result<BTreeSet<Duration>> {
@@ -248,7 +248,7 @@ impl<'a> EnduranceTest<'a> {
         self.drain(writer, others)?;
         self.bed.wait_running_on(&[self.database().host()?], "sidecar", 1, TIMEOUT)?;
         self.docker(&["service", "rm", "sidecar"])?;
-        self.bed.wait_running("sidecar", 0, TIMEOUT).map(drop)
+        self.bed.wait_running("sidecar", 0, TIMEOUT)
     }
 
     fn restore_and_undo(&self, from: usize) -> Result<()> {
@@ -296,7 +296,7 @@ impl<'a> EnduranceTest<'a> {
         self.bed.restart_together(others)?;
         let waited = holds_for("no database", secs(10), || {
             let running = self.bed.running_on(others, &self.service);
-            if running.total() == 0 { Ok(()) } else { Err(running.to_string()) }
+            require(running.total() == 0, running)
         });
         self.bed.restart(writer)?;
         waited

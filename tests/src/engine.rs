@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 use std::time::Duration;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, bail};
 use bollard::Docker;
 use bollard::models::{ContainerSummary, ContainerSummaryStateEnum, NodeState};
 use bollard::query_parameters::{ListContainersOptionsBuilder, ListNodesOptions};
@@ -74,12 +74,11 @@ impl Engine {
     }
 
     /// Pings the API. The error describes the failure.
-    pub fn ping(&self, timeout: Duration) -> Result<(), String> {
+    pub fn ping(&self, timeout: Duration) -> Result<()> {
         let request = async { self.client(timeout)?.ping().await.context("ping") };
         match block_on(async { tokio::time::timeout(timeout, request).await }) {
-            Ok(Ok(_)) => Ok(()),
-            Ok(Err(error)) => Err(format!("{error:#}")),
-            Err(_) => Err(format!("no response within {:.1} s", timeout.as_secs_f64())),
+            Ok(response) => response.map(drop),
+            Err(_) => bail!("no response within {:.1} s", timeout.as_secs_f64()),
         }
     }
 

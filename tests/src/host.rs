@@ -124,9 +124,9 @@ impl Host {
         Engine::at(&self.directory.join("docker.sock"))
     }
 
-    /// Returns the `dockerd` process.
-    pub fn dockerd(&self) -> Option<Process> {
-        self.dockerd
+    /// The pid of the engine, through which a thread can enter the host's network namespace.
+    pub fn engine_pid(&self) -> Result<i32> {
+        Ok(self.dockerd.context("the engine is not running")?.pid)
     }
 
     /// Returns the `nsenter` prefix that runs a command in the host's namespaces.
@@ -179,6 +179,28 @@ impl Host {
     /// Like [`Host::docker_by_shoal`], but takes a slice.
     pub fn docker_by_shoal_with(&self, arguments: &[&str]) -> Result<String> {
         docker(&self.shoal_api(), arguments).with_context(|| self.name())
+    }
+
+    /// Runs a shell script in a container of this host.
+    pub fn exec(&self, container: &str, script: &str) -> Result<String> {
+        self.docker(["exec", container, "sh", "-c", script])
+    }
+
+    /// Reads a file in this host's copy of a volume.
+    pub fn read_volume_file(&self, volume: &str, file: &str) -> Result<String> {
+        let directory =
+            self.docker(["volume", "inspect", "--format", "{{.Mountpoint}}", volume])?;
+        self.tool(&["cat", &format!("{}/{file}", directory.trim())])
+    }
+
+    /// Runs `docker stack deploy` through shoal, without resolving images.
+    pub fn deploy_stack(&self, file: &str, name: &str) -> Result<String> {
+        self.docker_by_shoal(["stack", "deploy", "--resolve-image=never", "-c", file, name])
+    }
+
+    /// Runs `docker service scale` through shoal, without waiting for the replicas.
+    pub fn scale(&self, service: &str, replicas: usize) -> Result<String> {
+        self.docker_by_shoal(["service", "scale", "--detach", &format!("{service}={replicas}")])
     }
 
     /// Returns whether this host can ping `other`.
@@ -319,11 +341,10 @@ impl Host {
         wait_for("dockerd and its containerd to exit", secs(60), || {
             let mut both = std::iter::once(&dockerd).chain(&containerd);
             match both.find(|process| process.is_alive()) {
-                Some(process) => Err(format!("pid {} is alive", process.pid)),
+                Some(process) => bail!("pid {} is alive", process.pid),
                 None => Ok(()),
             }
-        })?;
-        Ok(())
+        })
     }
 
     /// Makes the engine hang: it accepts connections but never responds.

@@ -14,7 +14,8 @@ use std::time::Duration;
 use anyhow::{Context, Result, anyhow, ensure};
 
 use crate::image::BUSYBOX;
-use crate::{Testbed, secs, wait_for, worker};
+use crate::wait::wait_for;
+use crate::{Testbed, secs, worker};
 
 const TIMEOUT: Duration = secs(120);
 const FILES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/kubernetes");
@@ -134,7 +135,7 @@ impl Workstation {
                 })
             };
             if mark == '?' {
-                wait_for(command, TIMEOUT / 2, || attempt().map_err(|error| format!("{error:#}")))?;
+                wait_for(command, TIMEOUT / 2, attempt)?;
             } else {
                 attempt()?;
             }

@@ -7,8 +7,7 @@
 //! use tests::{Testbed, secs};
 //!
 //! fn main() -> anyhow::Result<()> {
-//!     let mut bed = Testbed::up(3)?;
-//!     bed.shoal_up_all()?;
+//!     let mut bed = Testbed::cluster(3)?;
 //!     bed.host(0).shoal(["service", "create", "--detach", "--name", "web", "--replicas", "30",
 //!         "shoal/busybox:1", "sleep", "1d"])?;
 //!     bed.wait_running("web", 30, secs(60))?;
@@ -69,5 +68,5 @@ pub use host::{Host, Power};
 pub use options::Options;
 pub use run::words;
 pub use testbed::Testbed;
-pub use wait::{holds_for, secs, wait_for};
+pub use wait::{holds_for, require, secs, wait_for, wait_for_text};
 pub use watch::{ContainerEvent, EventKind, Watch};

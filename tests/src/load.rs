@@ -48,14 +48,6 @@ impl LoadReport {
         self.responses.values().sum::<usize>() + self.errors.len()
     }
 
-    /// Returns a latency percentile, or zero if no request succeeded.
-    pub fn percentile(&self, percent: usize) -> Duration {
-        let mut times = self.times.clone();
-        times.sort_unstable();
-        let index = (times.len() * percent / 100).min(times.len().saturating_sub(1));
-        times.get(index).copied().unwrap_or_default()
-    }
-
     fn add(&mut self, other: LoadReport) {
         for (body, times) in other.responses {
             *self.responses.entry(body).or_default() += times;
@@ -206,6 +198,14 @@ pub fn datagram(pid: i32, target: SocketAddr) -> Result<String> {
         Ok(String::from_utf8_lossy(&reply[..length]).into_owned())
     })?;
     thread.join().map_err(|_| anyhow!("a datagram failed"))?
+}
+
+/// The time that `percent` percent of the samples do not exceed, or zero if there are none.
+pub fn percentile(times: &[Duration], percent: usize) -> Duration {
+    let mut times = times.to_vec();
+    times.sort_unstable();
+    let index = (times.len() * percent / 100).min(times.len().saturating_sub(1));
+    times.get(index).copied().unwrap_or_default()
 }
 
 /// Runs `work` on a thread in the network namespace of process `pid`.

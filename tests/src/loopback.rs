@@ -60,9 +60,7 @@ impl Node {
         }
         let child = command.spawn().with_context(|| format!("starting {}", shoal.display()))?;
         let node = Node { child, socket, addr };
-        wait_for("the node to respond", secs(30), || {
-            node.cli(shoal, &["status"]).map_err(|error| format!("{error:#}"))
-        })?;
+        wait_for("the node to respond", secs(30), || node.cli(shoal, &["status"]))?;
         Ok(node)
     }
 

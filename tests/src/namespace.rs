@@ -41,7 +41,7 @@ impl Namespaces {
                 return Ok(());
             }
             let output = run::tail(&log, 5);
-            Err(if holder.is_alive() { output } else { format!("their setup failed: {output}") })
+            bail!(if holder.is_alive() { output } else { format!("their setup failed: {output}") })
         })?;
         Ok(Namespaces { holder, group: group.clone(), init: None })
     }

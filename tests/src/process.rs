@@ -12,7 +12,7 @@ use nix::time::ClockId;
 use nix::unistd::Pid;
 use serde::{Deserialize, Serialize};
 
-use crate::wait::{secs, wait_for};
+use crate::wait::{require, secs, wait_for};
 
 /// One process of this machine: its pid and when the kernel started it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -55,9 +55,8 @@ impl Process {
     pub fn stop(&self) -> Result<()> {
         self.signal(Signal::SIGSTOP)?;
         wait_for(&format!("process {} to be stopped", self.pid), secs(10), || {
-            if self.is_stopped() { Ok(()) } else { Err("still running".to_string()) }
-        })?;
-        Ok(())
+            require(self.is_stopped(), "still running")
+        })
     }
 
     /// Sends a signal. Does nothing if the process has exited.

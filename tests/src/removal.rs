@@ -8,11 +8,11 @@ use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, bail};
 
 use crate::process::Process;
 use crate::state::{DIRECTORY_PREFIX, TestbedState};
-use crate::wait::{secs, wait_for};
+use crate::wait::{require, secs, wait_for};
 
 /// Timeout for killing all of a testbed's processes: up to hundreds of containers on two busy cores.
 const KILL_TIMEOUT: Duration = secs(60);
@@ -35,9 +35,8 @@ pub(crate) fn wait_exited(processes: &[Process]) -> Result<()> {
     wait_for("the last processes to exit", secs(10), || {
         let alive = processes.iter().filter(|process| process.is_alive());
         let pids: Vec<i32> = alive.map(|process| process.pid).collect();
-        if pids.is_empty() { Ok(()) } else { Err(format!("outside their cgroup: pids {pids:?}")) }
-    })?;
-    Ok(())
+        require(pids.is_empty(), format!("outside their cgroup: pids {pids:?}"))
+    })
 }
 
 /// Lists the leftovers of a removed testbed. Waits a few seconds first if necessary, because namespaces are freed
@@ -45,7 +44,7 @@ pub(crate) fn wait_exited(processes: &[Process]) -> Result<()> {
 pub(crate) fn leftovers(record: &TestbedState) -> Vec<String> {
     let result = wait_for("nothing to be left", secs(10), || match find_leftovers(record) {
         left if left.is_empty() => Ok(()),
-        left => Err(left.join("; ")),
+        left => bail!(left.join("; ")),
     });
     match result {
         Ok(_) => Vec::new(),
@@ -85,9 +84,8 @@ fn remove_files(directory: &Path) -> Result<()> {
     wait_for(&description, secs(30), || match fs::remove_dir_all(directory) {
         Ok(()) => Ok(()),
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),
-        Err(error) => Err(error.to_string()),
-    })?;
-    Ok(())
+        Err(error) => Err(error.into()),
+    })
 }
 
 fn find_leftovers(record: &TestbedState) -> Vec<String> {

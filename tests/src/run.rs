@@ -164,9 +164,9 @@ pub fn wait_until_ready(
     timeout: Duration,
     process: Process,
     log: &Path,
-    mut probe: impl FnMut() -> Result<(), String>,
+    mut probe: impl FnMut() -> Result<()>,
 ) -> Result<()> {
-    let (outcome, _) = wait_for(description, timeout, || {
+    wait_for(description, timeout, || {
         if !process.is_alive() {
             return Ok(Err(anyhow!(
                 "{description} exited during startup; its log ends with:\n{}",
@@ -174,8 +174,7 @@ pub fn wait_until_ready(
             )));
         }
         probe().map(Ok)
-    })?;
-    outcome
+    })?
 }
 
 /// Returns the environment for processes on a host. It omits anything that could point docker or shoal elsewhere.

@@ -13,7 +13,7 @@ use crate::engine::Engine;
 use crate::host::Host;
 use crate::process::Process;
 use crate::run::{self, Output};
-use crate::wait::{secs, wait_for};
+use crate::wait::{require, secs, wait_for};
 
 /// The QUIC port for traffic between members.
 pub const PORT: u16 = 7946;
@@ -51,6 +51,12 @@ pub struct Shoal {
 }
 
 impl Shoal {
+    /// Makes the next start join the member at `address`.
+    pub fn join(&mut self, address: &str, token: &str) {
+        self.joins = vec![address.to_owned()];
+        self.token = Some(token.to_owned());
+    }
+
     pub(crate) fn forget_process(&mut self) {
         self.process = None;
     }
@@ -219,9 +225,8 @@ impl Host {
         // A stopped process only handles SIGTERM after it is resumed.
         process.signal(Signal::SIGCONT)?;
         wait_for(&format!("shoal on {} to exit", self.name()), secs(30), || {
-            if process.is_alive() { Err(format!("pid {} is alive", process.pid)) } else { Ok(()) }
-        })?;
-        Ok(())
+            require(!process.is_alive(), format!("pid {} is alive", process.pid))
+        })
     }
 
     fn shoal_socket(&self) -> PathBuf {

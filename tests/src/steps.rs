@@ -1,9 +1,10 @@
 //! High-level test helpers: forming a cluster, creating services, and waiting for engine or node state.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, bail, ensure};
+use membership::id::NodeId;
 
 use crate::count::RunningContainers;
 use crate::engine::{Container, Engine, SERVICE_LABEL, block_on};
@@ -11,7 +12,7 @@ use crate::host::{Host, Power};
 use crate::image::BUSYBOX;
 use crate::shoal;
 use crate::testbed::{Testbed, on_all};
-use crate::wait::{holds_for, secs, wait_for};
+use crate::wait::{holds_for, require, secs, wait_for, wait_for_text};
 use crate::watch::Watch;
 
 /// Timeout for members to discover each other after startup.
@@ -33,8 +34,7 @@ impl Testbed {
         let token = self.host(0).shoal(["token"])?.trim().to_string();
         let first = format!("{}:{}", self.host(0).address(), shoal::PORT);
         for host in self.state.hosts.iter_mut().take(hosts).skip(1) {
-            host.shoal.joins = vec![first.clone()];
-            host.shoal.token = Some(token.clone());
+            host.shoal.join(&first, &token);
         }
         // Each new member connects to all others, and they share this machine's CPUs.
         let at_once = if hosts > LARGE_CLUSTER { JOIN_BATCH } else { hosts.max(1) };
@@ -47,12 +47,11 @@ impl Testbed {
             self.wait_seen(&[0, joined - 1], &members, JOIN_TIMEOUT)?;
         }
         self.save()?;
-        self.wait_members(&(0..hosts).collect::<Vec<_>>(), JOIN_TIMEOUT)?;
-        Ok(())
+        self.wait_members(&(0..hosts).collect::<Vec<_>>(), JOIN_TIMEOUT)
     }
 
     /// Kills shoal on all hosts before starting any again, and waits until they are one cluster.
-    pub fn kill_and_restart_all(&mut self) -> Result<Duration> {
+    pub fn kill_and_restart_all(&mut self) -> Result<()> {
         self.state.hosts.iter_mut().try_for_each(Host::kill_shoal)?;
         self.state.hosts.iter_mut().try_for_each(|host| host.launch_shoal().map(drop))?;
         self.wait_members(&(0..self.hosts().len()).collect::<Vec<_>>(), JOIN_TIMEOUT)
@@ -71,34 +70,30 @@ impl Testbed {
             host.docker(["swarm", "join", "--advertise-addr", advertise, "--token", token, &join])?;
         }
         wait_for("all Swarm nodes to be ready", JOIN_TIMEOUT, || {
-            let nodes = first.engine().nodes().map_err(|error| format!("{error:#}"))?;
+            let nodes = first.engine().nodes()?;
             let ready = nodes.iter().filter(|node| node.ready).count();
-            if ready == self.hosts().len() { Ok(()) } else { Err(format!("{ready} nodes ready")) }
-        })?;
-        Ok(())
+            require(ready == self.hosts().len(), format!("{ready} nodes ready"))
+        })
     }
 
     /// Waits until each of `members` reports exactly `members` as ready.
-    pub fn wait_members(&self, members: &[usize], timeout: Duration) -> Result<Duration> {
+    pub fn wait_members(&self, members: &[usize], timeout: Duration) -> Result<()> {
         self.wait_seen(members, members, timeout)
     }
 
     /// Waits until each node in `by` reports exactly `members` as ready.
-    fn wait_seen(&self, by: &[usize], members: &[usize], timeout: Duration) -> Result<Duration> {
+    fn wait_seen(&self, by: &[usize], members: &[usize], timeout: Duration) -> Result<()> {
         let mut expected: Vec<String> =
             members.iter().map(|&item| self.host(item).name()).collect();
         expected.sort();
-        let (_, took) = wait_for(&format!("{expected:?} to be one cluster"), timeout, || {
+        wait_for(&format!("{expected:?} to be one cluster"), timeout, || {
             for &member in by {
                 let host = self.host(member);
-                let ready = host.ready_nodes().map_err(|error| format!("{error:#}"))?;
-                if ready != expected {
-                    return Err(format!("{} reports {ready:?} as ready", host.name()));
-                }
+                let ready = host.ready_nodes()?;
+                ensure!(ready == expected, "{} reports {ready:?} as ready", host.name());
             }
             Ok(())
-        })?;
-        Ok(took)
+        })
     }
 
     /// Creates a service of sleeping replicas through one host, without waiting for them. The stop signal is SIGKILL,
@@ -122,14 +117,8 @@ impl Testbed {
         timeout: Duration,
     ) -> Result<String> {
         let host = self.host(host);
-        let description =
-            format!("`shoal {}` on {} to print {text:?}", args.join(" "), host.name());
-        let check = || match host.shoal_with(args) {
-            Ok(output) if output.contains(text) => Ok(output),
-            Ok(output) => Err(output),
-            Err(error) => Err(format!("{error:#}")),
-        };
-        Ok(wait_for(&description, timeout, check)?.0)
+        wait_for_text(text, timeout, || host.shoal_with(args))
+            .with_context(|| format!("`shoal {}` on {}", args.join(" "), host.name()))
     }
 
     /// Waits until at least `copies` hosts have an in-sync copy of a replicated volume, and returns those hosts.
@@ -141,18 +130,17 @@ impl Testbed {
     ) -> Result<Vec<usize>> {
         let observer = *self.running_hosts().first().context("no host is running")?;
         let check = || {
-            let all =
-                self.host(observer).shoal_json(["volume", "ls"]).map_err(|e| format!("{e:#}"))?;
+            let all = self.host(observer).shoal_json(["volume", "ls"])?;
             let found = all.as_array().into_iter().flatten().find(|item| item["name"] == volume);
-            let found = found.ok_or_else(|| all.to_string())?;
+            let found = found.with_context(|| all.to_string())?;
             let hosts = found["copies"].as_array().map_or(&[][..], Vec::as_slice);
             let in_sync = hosts.iter().filter(|copy| copy["behind_ms"].is_u64());
             let names: Vec<&str> = in_sync.filter_map(|copy| copy["host"].as_str()).collect();
             let in_sync = self.hosts().iter().filter(|host| names.contains(&host.name().as_str()));
             let in_sync: Vec<usize> = in_sync.map(Host::index).collect();
-            if in_sync.len() >= copies { Ok(in_sync) } else { Err(found.to_string()) }
+            if in_sync.len() >= copies { Ok(in_sync) } else { bail!(found.to_string()) }
         };
-        Ok(wait_for(&format!("{copies} in-sync copies of {volume}"), timeout, check)?.0)
+        wait_for(&format!("{copies} in-sync copies of {volume}"), timeout, check)
     }
 
     /// Waits until `host` reports the node `other` in `state`, and returns the reported reason.
@@ -166,20 +154,19 @@ impl Testbed {
         let (observer, named) = (self.host(host), self.host(other).name());
         let description = format!("{} to report {named} as {state}", observer.name());
         let check = || {
-            let members =
-                observer.shoal_json(["node", "ls"]).map_err(|error| format!("{error:#}"))?;
+            let members = observer.shoal_json(["node", "ls"])?;
             let members = members.as_array().cloned().unwrap_or_default();
             let member = members.into_iter().find(|item| item["name"] == named.as_str());
-            let member = member.ok_or_else(|| format!("{named} is not known"))?;
+            let member = member.with_context(|| format!("{named} is not known"))?;
             let text = |key: &str| member[key].as_str().unwrap_or_default().to_string();
             let engine = member["engine"]["reason"].as_str().unwrap_or_default();
             if text("state") == state {
                 Ok(format!("{} {engine}", text("reason")))
             } else {
-                Err(member.to_string())
+                bail!(member.to_string())
             }
         };
-        Ok(wait_for(&description, timeout, check)?.0)
+        wait_for(&description, timeout, check)
     }
 
     /// Returns a service's running containers, as reported by the engines of all running hosts.
@@ -192,13 +179,8 @@ impl Testbed {
         RunningContainers::query(service, &self.engines(hosts))
     }
 
-    /// Waits until exactly `expected` containers run across all hosts and no slot runs twice. Returns the time it took.
-    pub fn wait_running(
-        &self,
-        service: &str,
-        expected: usize,
-        timeout: Duration,
-    ) -> Result<Duration> {
+    /// Waits until exactly `expected` containers run across all hosts and no slot runs twice.
+    pub fn wait_running(&self, service: &str, expected: usize, timeout: Duration) -> Result<()> {
         self.wait_running_on(&self.running_hosts(), service, expected, timeout)
     }
 
@@ -209,12 +191,33 @@ impl Testbed {
         service: &str,
         expected: usize,
         timeout: Duration,
-    ) -> Result<Duration> {
+    ) -> Result<()> {
         let description =
             format!("{expected} containers of {service} on {hosts:?}, each slot once");
         let check = || self.running_on(hosts, service).is_exactly(expected);
-        let (_, took) = wait_for(&description, timeout, check)?;
-        Ok(took)
+        wait_for(&description, timeout, check)
+    }
+
+    /// Waits until the service runs exactly one container, and returns the index of its host.
+    pub fn wait_host_of(&self, service: &str, timeout: Duration) -> Result<usize> {
+        self.wait_running(service, 1, timeout)?;
+        Ok(self.running(service).first()?.0)
+    }
+
+    /// The index of the running host that coordinates the service.
+    pub fn coordinator_of(&self, service: &str) -> Result<usize> {
+        let hosts = self.running_hosts();
+        let observer = self.host(*hosts.first().context("no host is running")?);
+        let id = |kind: &str, name: &str| {
+            observer.docker_by_shoal([kind, "inspect", "--format", "{{.ID}}", name])
+        };
+        let mut nodes: BTreeMap<NodeId, usize> = BTreeMap::new();
+        for host in hosts {
+            nodes.insert(id("node", &self.host(host).name())?.trim().parse()?, host);
+        }
+        let service = id("service", service)?.trim().parse()?;
+        let coordinator = placement::coordinator_for(service, nodes.keys().copied());
+        Ok(nodes[&coordinator.context("no coordinator")?])
     }
 
     /// Checks that exactly these containers of the service keep running for `duration`.
@@ -226,7 +229,7 @@ impl Testbed {
     ) -> Result<()> {
         holds_for(&format!("the containers of {service}"), duration, || {
             let count = self.running(service);
-            if count.ids() == *containers { Ok(()) } else { Err(count.to_string()) }
+            require(count.ids() == *containers, count)
         })
     }
 

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, anyhow, ensure};
 use nix::sys::signal::Signal;
 
 use crate::cgroup::Cgroup;
@@ -46,7 +46,7 @@ impl Host {
         let argv = ["sh".into(), text(&script), root, cgroup, text(shared), text(&pid_file)];
         let launcher = self.spawn("systemd", &argv, &[])?;
         let read = || fs::read_to_string(&pid_file).ok()?.trim().parse::<i32>().ok();
-        let started = || read().map(drop).ok_or_else(|| "no PID yet".to_owned());
+        let started = || read().map(drop).context("no PID yet");
         run::wait_until_ready("systemd", BOOT_TIMEOUT, launcher, &self.log("systemd"), started)?;
         let init = read().and_then(Process::with_pid).context("systemd exited during startup")?;
         for (link, socket) in [("docker.sock", "docker.sock"), ("shoal.sock", "shoal/docker.sock")]
@@ -64,7 +64,7 @@ impl Host {
     pub(crate) fn wait_for_boot(&self) -> Result<()> {
         let wait_for_unit = |unit: &str| {
             wait_for(&format!("{unit} on {}", self.name()), BOOT_TIMEOUT, || {
-                self.tool(&["systemctl", "is-active", unit]).map_err(|error| format!("{error:#}"))
+                self.tool(&["systemctl", "is-active", unit])
             })
         };
         wait_for_unit("networking.service")?;
@@ -99,8 +99,7 @@ impl Testbed {
     pub fn install_on_all(&mut self) -> Result<()> {
         let package = self.build_package()?;
         on_all(&mut self.state.hosts, |host| host.install(&package).map(drop))?;
-        (0..self.hosts().len())
-            .try_for_each(|host| self.wait_members(&[host], BOOT_TIMEOUT).map(drop))
+        (0..self.hosts().len()).try_for_each(|host| self.wait_members(&[host], BOOT_TIMEOUT))
     }
 
     /// Runs `systemctl VERB` (`poweroff` or `reboot`) on these hosts, and waits until they are off. [`Testbed::boot`] starts one again.
@@ -116,11 +115,11 @@ impl Testbed {
             // systemd stops all processes for a moment. An nsenter outside then stops itself too, and would never reap its child.
             for process in indices.iter().flat_map(|index| self.host(*index).processes()) {
                 if process.is_stopped() {
-                    process.signal(Signal::SIGCONT).map_err(|error| error.to_string())?;
+                    process.signal(Signal::SIGCONT)?;
                 }
             }
             let alive = inits.iter().find(|init| init.is_alive());
-            alive.map_or(Ok(()), |init| Err(format!("pid {} is alive", init.pid)))
+            alive.map_or(Ok(()), |init| Err(anyhow!("pid {} is alive", init.pid)))
         })?;
         // Only the empty namespaces are left.
         self.crash_together(indices)

@@ -70,6 +70,18 @@ impl Testbed {
         Ok(bed)
     }
 
+    /// Creates a testbed whose hosts form one shoal cluster.
+    pub fn cluster(hosts: usize) -> Result<Testbed> {
+        Testbed::cluster_with(Options::hosts(hosts))
+    }
+
+    /// Like [`Testbed::cluster`], with options.
+    pub fn cluster_with(options: Options) -> Result<Testbed> {
+        let mut bed = Testbed::with(options)?;
+        bed.shoal_up_all()?;
+        Ok(bed)
+    }
+
     /// Reopens a persistent testbed.
     pub fn open(name: &str) -> Result<Testbed> {
         let directory = directory_named(name);

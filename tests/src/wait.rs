@@ -3,9 +3,10 @@
 //! Tests never rely on fixed sleeps. They name the condition and a timeout; on timeout, the error includes the last
 //! observed state, which almost always explains the failure.
 
+use std::fmt::Display;
 use std::time::{Duration, Instant};
 
-use anyhow::{Result, bail};
+use anyhow::{Result, bail, ensure};
 
 /// Initial polling interval. A poll costs a few engine calls or a docker command, and many tests wait concurrently, so
 /// long waits back off; see [`pause`].
@@ -18,24 +19,43 @@ pub const fn secs(seconds: u64) -> Duration {
     Duration::from_secs(seconds)
 }
 
-/// Polls `check` until it returns `Ok`, and returns the value and the elapsed time. An `Err` describes the current
-/// state and is included in the timeout error.
+/// Polls `check` until it returns `Ok`, and returns the value. An `Err` describes the current state and is included in
+/// the timeout error.
 pub fn wait_for<T>(
     description: &str,
     timeout: Duration,
-    mut check: impl FnMut() -> Result<T, String>,
-) -> Result<(T, Duration)> {
+    mut check: impl FnMut() -> Result<T>,
+) -> Result<T> {
     let start = Instant::now();
     loop {
         let state = match check() {
-            Ok(found) => return Ok((found, start.elapsed())),
+            Ok(found) => return Ok(found),
             Err(state) => state,
         };
         if start.elapsed() >= timeout {
-            bail!("waited {:.1} s for {description}; last seen: {state}", timeout.as_secs_f64());
+            bail!("waited {:.1} s for {description}; last seen: {state:#}", timeout.as_secs_f64());
         }
         std::thread::sleep(pause(start.elapsed()).min(timeout));
     }
+}
+
+/// Polls `read` until its output contains `text`, and returns that output.
+pub fn wait_for_text(
+    text: &str,
+    timeout: Duration,
+    mut read: impl FnMut() -> Result<String>,
+) -> Result<String> {
+    wait_for(&format!("the text {text:?}"), timeout, || {
+        let output = read()?;
+        ensure!(output.contains(text), output);
+        Ok(output)
+    })
+}
+
+/// The result of a poll: an error that describes `state`, unless the condition is met.
+pub fn require(is_met: bool, state: impl Display) -> Result<()> {
+    ensure!(is_met, "{state}");
+    Ok(())
 }
 
 /// Returns 5% of the time waited so far, so that measured waits are accurate to 5% or 100 ms.
@@ -47,13 +67,13 @@ fn pause(waited: Duration) -> Duration {
 pub fn holds_for(
     description: &str,
     duration: Duration,
-    mut check: impl FnMut() -> Result<(), String>,
+    mut check: impl FnMut() -> Result<()>,
 ) -> Result<()> {
     let start = Instant::now();
     while start.elapsed() < duration {
         if let Err(state) = check() {
             bail!(
-                "{description} held for {:.1} s only, not {:.1} s: {state}",
+                "{description} held for {:.1} s only, not {:.1} s: {state:#}",
                 start.elapsed().as_secs_f64(),
                 duration.as_secs_f64()
             );
@@ -72,7 +92,7 @@ mod tests {
         let mut polls = 0;
         let failed = wait_for::<()>("the fourth poll", Duration::from_millis(250), || {
             polls += 1;
-            Err(format!("poll {polls}"))
+            bail!("poll {polls}")
         });
         let message = failed.expect_err("never Ok").to_string();
         assert!(message.contains("the fourth poll"), "{message}");
@@ -89,9 +109,9 @@ mod tests {
     #[test]
     fn retries_until_condition_is_met() -> Result<()> {
         let mut polls = 0;
-        let (found, _) = wait_for("the third poll", secs(10), || {
+        let found = wait_for("the third poll", secs(10), || {
             polls += 1;
-            if polls == 3 { Ok(polls) } else { Err(polls.to_string()) }
+            if polls == 3 { Ok(polls) } else { bail!("{polls}") }
         })?;
         assert_eq!(found, 3);
         Ok(())

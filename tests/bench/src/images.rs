@@ -15,7 +15,9 @@ use serde_json::json;
 use tests::image::BUSYBOX;
 use tests::link::Traffic;
 use tests::run::{self, TOOL_TIMEOUT};
-use tests::{Host, Options, Testbed, secs};
+use tests::{Host, Options, Testbed, require, secs};
+
+use crate::support::{Setup, write_json};
 
 const TIMEOUT: Duration = secs(600);
 const LAYERS: usize = 6;
@@ -37,20 +39,15 @@ pub(crate) struct Arguments {
     /// shoal's timing profile. Use `wan` for longer timeouts when there are more engines than CPUs
     #[arg(long, default_value = "lan")]
     profile: String,
-    /// The shoal binary; build it with --release
-    #[arg(long)]
-    shoal: Option<PathBuf>,
     /// Write all results to this file as JSON
     #[arg(long)]
     json: Option<PathBuf>,
 }
 
-pub(crate) fn run(arguments: Arguments) -> Result<()> {
-    let binary = arguments.shoal.clone().or_else(tests::shoal::find_binary);
+pub(crate) fn run(arguments: Arguments, setup: &Setup) -> Result<()> {
     let profile = Some(arguments.profile.clone());
-    let options = Options { shoal: binary, profile, ..Options::hosts(arguments.hosts) };
-    let mut bed = Testbed::with(options)?;
-    bed.shoal_up_all()?;
+    let options = Options { profile, ..setup.options(arguments.hosts) };
+    let bed = Testbed::cluster_with(options)?;
     for host in bed.hosts() {
         host.slow_down_link(arguments.wire)?;
     }
@@ -58,7 +55,7 @@ pub(crate) fn run(arguments: Arguments) -> Result<()> {
     fill(&dir, arguments.megabytes * 1_000_000)?;
     build(&bed, &dir)?;
     let first = timed(&bed, "create --name one --constraint node.hostname==h1 app:dev", || {
-        bed.wait_running_on(&[1], "one", 1, TIMEOUT).map(drop)
+        bed.wait_running_on(&[1], "one", 1, TIMEOUT)
     })?;
     write_random(&dir.join("last"), CHANGE)?;
     build(&bed, &dir)?;
@@ -67,14 +64,13 @@ pub(crate) fn run(arguments: Arguments) -> Result<()> {
         tests::wait_for("the new build", TIMEOUT, || {
             let now = bed.running("one");
             let new = now.total() == 1 && now.ids() != before;
-            if new { Ok(()) } else { Err(now.to_string()) }
+            require(new, now)
         })
-        .map(drop)
     })?;
     fill(&dir, arguments.megabytes * 1_000_000)?;
     build(&bed, &dir)?;
     let all = timed(&bed, "create --name all --mode global app:dev", || {
-        bed.wait_running("all", arguments.hosts, TIMEOUT).map(drop)
+        bed.wait_running("all", arguments.hosts, TIMEOUT)
     })?;
     let copy = first.received(1);
     println!("{} MB in {LAYERS} layers, {} Mbit/s", arguments.megabytes, arguments.wire);
@@ -90,8 +86,7 @@ pub(crate) fn run(arguments: Arguments) -> Result<()> {
         let steps = [&first, &changed, &all].map(
             |item| json!({ "seconds": item.took, "sent": item.sent, "received": item.received }),
         );
-        std::fs::write(&path, serde_json::to_vec_pretty(&steps)?)
-            .with_context(|| format!("cannot write {}", path.display()))?;
+        write_json(&path, &steps)?;
     }
     bed.done()
 }

@@ -6,14 +6,16 @@
 
 use std::collections::BTreeMap;
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use clap::Parser;
 use tests::image::BUSYBOX;
 use tests::process::Process;
-use tests::{Host, Options, Testbed, secs, wait_for};
+use tests::{Host, Testbed, secs, wait_for};
+
+use crate::support::{Setup, median};
 
 const READY_TIMEOUT: Duration = secs(60);
 const SCHEMES: [&str; 2] = ["http", "https"];
@@ -42,9 +44,6 @@ pub(crate) struct Arguments {
     /// Worker processes of nginx and threads of HAProxy [default: one per core]
     #[arg(long)]
     workers: Option<usize>,
-    /// The shoal binary; build it with --release
-    #[arg(long)]
-    shoal: Option<PathBuf>,
 }
 
 struct Proxy {
@@ -66,15 +65,14 @@ struct Sample {
     cpu_us: f64,
 }
 
-pub(crate) fn run(arguments: Arguments) -> Result<()> {
+pub(crate) fn run(arguments: Arguments, setup: &Setup) -> Result<()> {
     for program in [NGINX, HAPROXY, WRK] {
         ensure!(
             Path::new(program).exists(),
             "{program} is missing: install nginx-light, haproxy and wrk"
         );
     }
-    let binary = arguments.shoal.clone().or_else(tests::shoal::find_binary);
-    let mut bed = Testbed::with(Options { shoal: binary, ..Options::hosts(1) })?;
+    let mut bed = Testbed::with(setup.options(1))?;
     let dir = bed.host(0).directory().join("ingress").display().to_string();
     write_certificate(&dir)?;
     bed.host_mut(0).shoal_settings().flags = vec![
@@ -96,7 +94,7 @@ pub(crate) fn run(arguments: Arguments) -> Result<()> {
     let cases = || SCHEMES.iter().flat_map(|scheme| proxies.iter().map(move |one| (*scheme, one)));
     for (scheme, proxy) in cases() {
         wait_for(&format!("{} to serve {scheme}", proxy.name), READY_TIMEOUT, || {
-            fetch(host, &proxy.url(scheme)).map_err(|error| format!("{error:#}"))
+            fetch(host, &proxy.url(scheme))
         })?;
     }
     let mut samples: BTreeMap<(&str, &str), Vec<Sample>> = BTreeMap::new();
@@ -251,9 +249,7 @@ fn print(proxies: &[Proxy], samples: &BTreeMap<(&str, &str), Vec<Sample>>) {
     for scheme in SCHEMES {
         let median = |name: &str, metric: fn(&Sample) -> f64| {
             let samples = samples.get(&(scheme, name)).into_iter().flatten();
-            let mut values: Vec<f64> = samples.map(metric).collect();
-            values.sort_by(f64::total_cmp);
-            values.get(values.len() / 2).copied().unwrap_or(f64::NAN)
+            median(samples.map(metric))
         };
         let rate = |name| median(name, |sample| sample.requests_per_second);
         let reference = rate("nginx").max(rate("haproxy"));

@@ -8,7 +8,10 @@ use clap::Parser;
 use serde_json::{Value, json};
 use tests::image::BUSYBOX;
 use tests::kubernetes::Workstation;
+use tests::load::percentile;
 use tests::{Testbed, secs, wait_for, watch};
+
+use crate::support::Setup;
 
 const TIMEOUT: Duration = secs(60);
 const DEPLOYMENTS: &str = "/kubernetes/apis/apps/v1/namespaces/default/deployments";
@@ -21,9 +24,9 @@ pub(crate) struct Arguments {
     rounds: usize,
 }
 
-pub(crate) fn run(arguments: Arguments) -> Result<()> {
+pub(crate) fn run(arguments: Arguments, setup: &Setup) -> Result<()> {
     let Arguments { rounds } = arguments;
-    let mut bed = Testbed::up(3)?;
+    let mut bed = Testbed::with(setup.options(3))?;
     let workstation = Workstation::set_up(&mut bed)?;
     post(&bed, DEPLOYMENTS, &deployment("first", 3, &Value::Null))?;
     bed.wait_running("default_first", 3, TIMEOUT)?;
@@ -35,7 +38,7 @@ pub(crate) fn run(arguments: Arguments) -> Result<()> {
         failovers[round % 2].push(failover);
     }
     for (name, times) in [("start", starts), ("failover", failovers)] {
-        let [pod, service] = times.map(median);
+        let [pod, service] = times.map(|times| percentile(&times, 50));
         println!(
             "{name}: pod {pod:.2?}, service {service:.2?}, ratio {:.2}",
             pod.div_duration_f64(service)
@@ -56,7 +59,7 @@ pub(crate) fn run(arguments: Arguments) -> Result<()> {
     });
     println!(
         "a write until a watcher on another node prints it: {:.0?}",
-        median(watched.collect::<Result<_>>()?)
+        percentile(&watched.collect::<Result<Vec<_>>>()?, 50)
     );
     for index in 0..100 {
         post(
@@ -68,14 +71,9 @@ pub(crate) fn run(arguments: Arguments) -> Result<()> {
     let lists = (0..rounds).map(|_| time("$ test $(kubectl get pods | grep -c pending) = 1000"));
     println!(
         "kubectl get pods with 1,000 pending pods: {:.0?}",
-        median(lists.collect::<Result<_>>()?)
+        percentile(&lists.collect::<Result<Vec<_>>>()?, 50)
     );
     bed.done()
-}
-
-fn median(mut times: Vec<Duration>) -> Duration {
-    times.sort_unstable();
-    times.get(times.len() / 2).copied().unwrap_or_default()
 }
 
 fn post(bed: &Testbed, path: &str, body: &Value) -> Result<()> {
@@ -108,10 +106,9 @@ fn start_and_fail_over(bed: &mut Testbed, name: &str, is_pod: bool) -> Result<[D
         )?;
     }
     let when_running = |hosts: &[usize]| {
-        let found = wait_for("three replicas", TIMEOUT, || {
-            events.when_running(&service, hosts, &BTreeSet::new(), 3).ok_or(String::new())
-        });
-        found.map(|(at, _)| at)
+        wait_for("three replicas", TIMEOUT, || {
+            events.when_running(&service, hosts, &BTreeSet::new(), 3).context("fewer are running")
+        })
     };
     let started = when_running(&[0, 1, 2])?.saturating_sub(from);
     bed.wait_running(&service, 3, TIMEOUT)?;

@@ -15,8 +15,10 @@ use anyhow::{Context, Result};
 use clap::Parser;
 use serde::Serialize;
 use tests::image::BUSYBOX;
-use tests::load::{Load, LoadReport, requests};
-use tests::{Host, Options, Testbed, secs, wait_for};
+use tests::load::{Load, LoadReport, percentile, requests};
+use tests::{Host, Testbed, require, secs, wait_for};
+
+use crate::support::{Setup, write_json};
 
 const TIMEOUT: Duration = secs(120);
 /// Time under load before and after each change.
@@ -36,9 +38,6 @@ pub(crate) struct Arguments {
     /// Docker Swarm instead of shoal
     #[arg(long)]
     swarm: bool,
-    /// The shoal binary; build it with --release
-    #[arg(long)]
-    shoal: Option<PathBuf>,
     /// Write all results to this file as JSON
     #[arg(long)]
     json: Option<PathBuf>,
@@ -65,8 +64,8 @@ struct Row {
     first_error: Option<String>,
 }
 
-pub(crate) fn run(arguments: Arguments) -> Result<()> {
-    let mut bench = Bench::up(&arguments)?;
+pub(crate) fn run(arguments: Arguments, setup: &Setup) -> Result<()> {
+    let mut bench = Bench::up(&arguments, setup)?;
     let all = arguments.replicas;
     if let Err(error) = bench.wait_for_targets() {
         println!("no response from {:?}: {error:#}", bench.targets);
@@ -80,7 +79,7 @@ pub(crate) fn run(arguments: Arguments) -> Result<()> {
         bench.phase(label, |bench| {
             let scale = format!("web={replicas}");
             bench.docker(&["service", "scale", "--detach", &scale])?;
-            bench.bed.wait_running("web", replicas, TIMEOUT).map(drop)
+            bench.bed.wait_running("web", replicas, TIMEOUT)
         })?;
     }
     bench.phase("updated", |bench| {
@@ -91,26 +90,23 @@ pub(crate) fn run(arguments: Arguments) -> Result<()> {
         wait_for("all replicas to be replaced", TIMEOUT, || {
             let now = bench.bed.running("web").ids();
             let new = now.len() == all && now.is_disjoint(&before);
-            if new { Ok(()) } else { Err(format!("{now:?}")) }
-        })?;
-        Ok(())
+            require(new, format!("{now:?}"))
+        })
     })?;
     bench.phase("a host crashed", |bench| {
         bench.bed.crash(2)?;
-        bench.bed.wait_running("web", all, TIMEOUT).map(drop)
+        bench.bed.wait_running("web", all, TIMEOUT)
     })?;
     print(&bench.rows);
     if let Some(path) = arguments.json {
-        std::fs::write(&path, serde_json::to_vec_pretty(&bench.rows)?)
-            .with_context(|| format!("cannot write {}", path.display()))?;
+        write_json(&path, &bench.rows)?;
     }
     bench.bed.done()
 }
 
 impl Bench {
-    fn up(arguments: &Arguments) -> Result<Self> {
-        let shoal = arguments.shoal.clone().or_else(tests::shoal::find_binary);
-        let mut bed = Testbed::with(Options { shoal, ..Options::hosts(3) })?;
+    fn up(arguments: &Arguments, setup: &Setup) -> Result<Self> {
+        let mut bed = Testbed::with(setup.options(3))?;
         if arguments.swarm {
             bed.swarm_up_all(3)?;
         } else {
@@ -159,9 +155,8 @@ impl Bench {
     fn wait_for_targets(&self) -> Result<()> {
         for target in &self.targets {
             wait_for(&format!("a response from {target}"), secs(30), || {
-                let report =
-                    requests(self.client, *target, 1).map_err(|error| format!("{error:#}"))?;
-                if report.errors.is_empty() { Ok(()) } else { Err(format!("{report:?}")) }
+                let report = requests(self.client, *target, 1)?;
+                require(report.errors.is_empty(), format!("{report:?}"))
             })?;
         }
         Ok(())
@@ -191,9 +186,9 @@ impl Row {
             what: label,
             requests: report.requests(),
             errors: report.errors.len(),
-            half_ms: ms(report.percentile(50)),
-            p99_ms: ms(report.percentile(99)),
-            slowest_ms: ms(report.percentile(100)),
+            half_ms: ms(percentile(&report.times, 50)),
+            p99_ms: ms(percentile(&report.times, 99)),
+            slowest_ms: ms(percentile(&report.times, 100)),
             first_error: report.errors.first().map(|(at, cause)| format!("{at:.1?}: {cause}")),
         }
     }

@@ -13,13 +13,24 @@ mod nodes;
 mod queue;
 mod releases;
 mod scaling;
+mod support;
 mod volumes;
 
-use clap::Parser;
+use clap::{Parser, Subcommand};
+
+use crate::support::Setup;
 
 /// Measure shoal on this machine
 #[derive(Parser)]
 #[command(version)]
+struct Cli {
+    #[command(subcommand)]
+    benchmark: Benchmark,
+    #[command(flatten)]
+    setup: Setup,
+}
+
+#[derive(Subcommand)]
 enum Benchmark {
     Api(api::Arguments),
     Cluster(cluster::Arguments),
@@ -37,19 +48,20 @@ enum Benchmark {
 }
 
 fn main() -> anyhow::Result<()> {
-    match Benchmark::parse() {
-        Benchmark::Api(arguments) => api::run(arguments),
-        Benchmark::Cluster(arguments) => cluster::run(arguments),
-        Benchmark::Hosts(arguments) => hosts::run(arguments),
-        Benchmark::Images(arguments) => images::run(arguments),
-        Benchmark::Ingress(arguments) => ingress::run(arguments),
-        Benchmark::Kubernetes(arguments) => kubernetes::run(arguments),
-        Benchmark::Load(arguments) => load::run(arguments),
-        Benchmark::Network(arguments) => network::run(arguments),
-        Benchmark::Nodes(arguments) => nodes::run(arguments),
-        Benchmark::Queue(arguments) => queue::run(arguments),
-        Benchmark::Releases(arguments) => releases::run(arguments),
-        Benchmark::Scaling(arguments) => scaling::run(arguments),
-        Benchmark::Volumes(arguments) => volumes::run(arguments),
+    let Cli { benchmark, setup } = Cli::parse();
+    match benchmark {
+        Benchmark::Api(arguments) => api::run(arguments, &setup),
+        Benchmark::Cluster(arguments) => cluster::run(arguments, &setup),
+        Benchmark::Hosts(arguments) => hosts::run(arguments, &setup),
+        Benchmark::Images(arguments) => images::run(arguments, &setup),
+        Benchmark::Ingress(arguments) => ingress::run(arguments, &setup),
+        Benchmark::Kubernetes(arguments) => kubernetes::run(arguments, &setup),
+        Benchmark::Load(arguments) => load::run(arguments, &setup),
+        Benchmark::Network(arguments) => network::run(arguments, &setup),
+        Benchmark::Nodes(arguments) => nodes::run(arguments, &setup),
+        Benchmark::Queue(arguments) => queue::run(arguments, &setup),
+        Benchmark::Releases(arguments) => releases::run(arguments, &setup),
+        Benchmark::Scaling(arguments) => scaling::run(arguments, &setup),
+        Benchmark::Volumes(arguments) => volumes::run(arguments, &setup),
     }
 }

@@ -16,9 +16,11 @@ use anyhow::{Context, Result, anyhow};
 use clap::Parser;
 use serde::Serialize;
 use tests::image::BUSYBOX;
-use tests::load::in_netns;
+use tests::load::{in_netns, percentile};
 use tests::process::Process;
-use tests::{Host, Options, Testbed, secs, wait_for, words};
+use tests::{Host, Testbed, secs, wait_for, words};
+
+use crate::support::{Setup, median, write_json};
 
 /// Timeout for a network to deliver its first packet.
 const READY_TIMEOUT: Duration = secs(60);
@@ -44,9 +46,6 @@ pub(crate) struct Arguments {
     /// Link speed between the hosts, in Mbit/s [default: unlimited]
     #[arg(long, value_name = "MBIT")]
     wire: Option<u32>,
-    /// The shoal binary; build it with --release
-    #[arg(long)]
-    shoal: Option<PathBuf>,
     /// Write all results to this file as JSON
     #[arg(long)]
     json: Option<PathBuf>,
@@ -77,10 +76,8 @@ struct Metrics {
     megabytes_per_cpu_second: Option<f64>,
 }
 
-pub(crate) fn run(arguments: Arguments) -> Result<()> {
-    let binary = arguments.shoal.clone().or_else(tests::shoal::find_binary);
-    let mut bed = Testbed::with(Options { shoal: binary, ..Options::hosts(2) })?;
-    bed.shoal_up_all()?;
+pub(crate) fn run(arguments: Arguments, setup: &Setup) -> Result<()> {
+    let bed = Testbed::cluster_with(setup.options(2))?;
     if let Some(wire) = arguments.wire {
         for host in bed.hosts() {
             host.slow_down_link(wire)?;
@@ -90,7 +87,7 @@ pub(crate) fn run(arguments: Arguments) -> Result<()> {
     let shoals: Vec<Process> = bed.hosts().iter().filter_map(Host::shoal_process).collect();
     for net_path in &net_paths {
         wait_for(&format!("path {} to deliver a packet", net_path.name), READY_TIMEOUT, || {
-            ping_pong(net_path, 1).map(drop).map_err(|error| format!("{error:#}"))
+            ping_pong(net_path, 1).map(drop)
         })?;
     }
     if let Some(seconds) = arguments.profile {
@@ -118,20 +115,17 @@ pub(crate) fn run(arguments: Arguments) -> Result<()> {
     if let Some(path) = arguments.json {
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
         let report = serde_json::json!({ "cores": cores, "ways": all });
-        std::fs::write(&path, serde_json::to_vec_pretty(&report)?)
-            .with_context(|| format!("cannot write {}", path.display()))?;
+        write_json(&path, &report)?;
     }
     bed.done()
 }
 
 /// Returns the host-to-host path and, for each network, a path between containers on the two hosts.
 fn net_paths(bed: &Testbed) -> Result<Vec<NetPath>> {
-    let engine =
-        |host: &Host| host.dockerd().map(|item| item.pid).context("the engine is not running");
     let mut net_paths = vec![NetPath {
         name: "host",
-        from: engine(bed.host(0))?,
-        to: engine(bed.host(1))?,
+        from: bed.host(0).engine_pid()?,
+        to: bed.host(1).engine_pid()?,
         address: bed.host(1).address().parse()?,
     }];
     for (name, encrypted) in [("vxlan", "false"), (ENCRYPTED, "true")] {
@@ -143,7 +137,6 @@ fn net_paths(bed: &Testbed) -> Result<Vec<NetPath>> {
         for host in bed.hosts() {
             wait_for(&format!("{name} to be known on {}", host.name()), READY_TIMEOUT, || {
                 host.docker_by_shoal(["network", "inspect", name])
-                    .map_err(|error| format!("{error:#}"))
             })?;
             host.docker_by_shoal_with(&words(
                 "run -d --name {} --network {} {} sleep 1d",
@@ -179,11 +172,8 @@ fn measure(net_path: &NetPath, arguments: &Arguments, shoals: &[Process]) -> Res
     // Linux always reports CPU time in ticks of 10 ms.
     let used = (ticks() - before) as f64 / 100.0;
     let took = start.elapsed().as_secs_f64();
-    let mut times = ping_pong(net_path, arguments.questions)?;
-    times.sort_unstable();
-    let at = |percent: usize| {
-        times.get(times.len() * percent / 100).map_or(0.0, |time| time.as_secs_f64() * 1e6)
-    };
+    let times = ping_pong(net_path, arguments.questions)?;
+    let at = |percent| percentile(&times, percent).as_secs_f64() * 1e6;
     Ok(Metrics {
         megabits: bytes_per_second * 8e-6,
         half_us: at(50),
@@ -278,9 +268,7 @@ fn connect<A: Send + 'static, B: Send + 'static>(
 /// Accepts one client, with a timeout.
 fn accept(listener: &TcpListener) -> Result<TcpStream> {
     listener.set_nonblocking(true)?;
-    let (stream, _) = wait_for("a client", secs(4), || {
-        listener.accept().map(|(stream, _)| stream).map_err(|error| error.to_string())
-    })?;
+    let stream = wait_for("a client", secs(4), || Ok(listener.accept()?.0))?;
     stream.set_nonblocking(false)?;
     Ok(stream)
 }
@@ -294,9 +282,7 @@ fn ready(stream: TcpStream) -> Result<TcpStream> {
 
 fn print(net_paths: &[NetPath], all: &BTreeMap<&str, Vec<Metrics>>) {
     let median = |name: &str, metric: fn(&Metrics) -> f64| {
-        let mut values: Vec<f64> = all.get(name).into_iter().flatten().map(metric).collect();
-        values.sort_by(f64::total_cmp);
-        values.get(values.len() / 2).copied().unwrap_or(f64::NAN)
+        median(all.get(name).into_iter().flatten().map(metric))
     };
     println!(
         "\n{:<8}{:>12}{:>9}{:>12}{:>12}{:>9}{:>10}{:>12}",

@@ -1,7 +1,6 @@
 //! `cargo run --release -p tests --bin bench queue`: the throughput of the batch queue on three real hosts.
 
 use std::collections::HashMap;
-use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
@@ -15,7 +14,9 @@ use futures_util::future::try_join_all;
 use tests::engine::{SERVICE_LABEL, block_on};
 use tests::image::BUSYBOX;
 use tests::watch::{self, EventKind, Watch};
-use tests::{Engine, Options, Testbed, secs};
+use tests::{Engine, Testbed, secs};
+
+use crate::support::Setup;
 
 const WARM_UP: Duration = secs(10);
 
@@ -34,14 +35,11 @@ pub(crate) struct Arguments {
     /// The duration of each measurement, in seconds
     #[arg(long, default_value_t = 60)]
     seconds: u64,
-    /// The shoal binary; build it with --release
-    #[arg(long)]
-    shoal: Option<PathBuf>,
 }
 
-pub(crate) fn run(arguments: Arguments) -> Result<()> {
+pub(crate) fn run(arguments: Arguments, setup: &Setup) -> Result<()> {
     let bare = measure_bare(&arguments)?;
-    let queued = measure_queue(&arguments)?;
+    let queued = measure_queue(&arguments, setup)?;
     println!("tasks per second: bare {bare:.2}, shoal {queued:.2}, ratio {:.2}", queued / bare);
     Ok(())
 }
@@ -85,11 +83,9 @@ async fn run_one(engine: &Engine, until: Instant) -> Result<()> {
     Ok(())
 }
 
-fn measure_queue(arguments: &Arguments) -> Result<f64> {
-    let Arguments { jobs, tasks, room, seconds, shoal } = arguments;
-    let shoal = shoal.clone().or_else(tests::shoal::find_binary);
-    let mut bed = Testbed::with(Options { shoal, ..Options::hosts(3) })?;
-    bed.shoal_up_all()?;
+fn measure_queue(arguments: &Arguments, setup: &Setup) -> Result<f64> {
+    let Arguments { jobs, tasks, room, seconds } = arguments;
+    let bed = Testbed::cluster_with(setup.options(3))?;
     let members = bed.host(0).shoal_json(["node", "ls"])?;
     let memory = members[0]["capacity"]["memory_bytes"].as_u64().context("no capacity")? / room;
     let events = bed.watch();

@@ -1,17 +1,18 @@
 //! `cargo run --release -p tests --bin bench releases`: probes, releases and scaling to zero on three real hosts.
 
 use std::net::SocketAddr;
-use std::path::PathBuf;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use clap::Parser;
 use tests::image::BUSYBOX;
-use tests::load::{self, Load, get_from_here, in_netns};
+use tests::load::{self, Load, get_from_here, in_netns, percentile};
 use tests::run::words;
 use tests::watch::{self, EventKind};
 use tests::{Options, Testbed, secs, worker};
+
+use crate::support::Setup;
 
 const TIMEOUT: Duration = secs(180);
 const PUBLISHED_PORT: u16 = 8_100;
@@ -28,20 +29,13 @@ const PROBE: &str = "--container-label shoal.probe.ready=http://:80/ready";
 pub(crate) struct Arguments {
     /// The measurements to run: releases, readiness, rollback, wakeup, probes. All by default
     only: Vec<String>,
-    /// The shoal binary; build it with --release
-    #[arg(long)]
-    shoal: Option<PathBuf>,
 }
 
 type Measurement = fn(&Testbed) -> Result<()>;
 
-pub(crate) fn run(arguments: Arguments) -> Result<()> {
-    let shoal = arguments.shoal.or_else(tests::shoal::find_binary);
-    let mut bed = Testbed::with(Options { shoal, ..Options::hosts(3) })?;
-    for index in 0..3 {
-        bed.host_mut(index).shoal_settings().flags = vec![worker::INGRESS_FLAG.into()];
-    }
-    bed.shoal_up_all()?;
+pub(crate) fn run(arguments: Arguments, setup: &Setup) -> Result<()> {
+    let flags = vec![worker::INGRESS_FLAG.into()];
+    let bed = Testbed::cluster_with(Options { flags, ..setup.options(3) })?;
     let all: [(&str, Measurement); 5] = [
         ("releases", releases),
         ("readiness", readiness),
@@ -82,10 +76,7 @@ fn create(bed: &Testbed, flags: &str) -> Result<()> {
 fn targets(bed: &Testbed, port: u16) -> Result<(i32, Vec<SocketAddr>)> {
     let addresses =
         bed.hosts().iter().map(|host| Ok(SocketAddr::new(host.address().parse()?, port)));
-    Ok((
-        bed.host(0).dockerd().context("the engine is not running")?.pid,
-        addresses.collect::<Result<_>>()?,
-    ))
+    Ok((bed.host(0).engine_pid()?, addresses.collect::<Result<_>>()?))
 }
 
 /// Sends 200 requests a second to the ingresses during `action`. Returns the time and the status and body of each response.
@@ -117,9 +108,8 @@ fn record(bed: &Testbed, action: impl FnOnce() -> Result<()>) -> Result<Vec<(Ins
     thread.join().ok().context("the load generator failed")
 }
 
-fn summarize(mut times: Vec<Duration>) -> String {
-    times.sort();
-    format!("median {:.0?}, maximum {:.0?}", times[times.len() / 2], times[times.len() - 1])
+fn summarize(times: &[Duration]) -> String {
+    format!("median {:.0?}, maximum {:.0?}", percentile(times, 50), percentile(times, 100))
 }
 
 /// Failed requests to the ingresses and to a published port, while replicas that take 2 s to listen are replaced.
@@ -197,8 +187,8 @@ fn readiness(bed: &Testbed) -> Result<()> {
             at.context("an ingress never used the replica")?.saturating_duration_since(changed),
         );
     }
-    println!("unready until no ingress uses it: {}", summarize(removals));
-    println!("ready until all ingresses use it: {}", summarize(returns));
+    println!("unready until no ingress uses it: {}", summarize(&removals));
+    println!("ready until all ingresses use it: {}", summarize(&returns));
     Ok(())
 }
 
@@ -213,7 +203,7 @@ fn rollback(bed: &Testbed) -> Result<()> {
         let responses = record(bed, || {
             shoal_command(bed, "service update --detach --env-add V=broken web")?;
             bed.wait_output(0, &["service", "inspect", "web"], "rollback_completed", TIMEOUT)?;
-            bed.wait_running("web.canary", 0, TIMEOUT).map(drop)
+            bed.wait_running("web.canary", 0, TIMEOUT)
         })?;
         let errors = Vec::from_iter(
             responses.iter().filter(|(_, text)| text.contains("500")).map(|(at, _)| *at),
@@ -222,7 +212,7 @@ fn rollback(bed: &Testbed) -> Result<()> {
             errors.first().zip(errors.last()).context("the canary got no request")?;
         times.push(*last - *first);
     }
-    println!("first to last error of a broken canary: {}", summarize(times));
+    println!("first to last error of a broken canary: {}", summarize(&times));
     Ok(())
 }
 
@@ -246,10 +236,10 @@ fn wakeup(bed: &Testbed) -> Result<()> {
         totals.push(total);
         overheads.push(total.saturating_sub(at(EventKind::Started)? - at(EventKind::Created)?));
     }
-    println!("first request to a sleeping service: {}", summarize(totals));
+    println!("first request to a sleeping service: {}", summarize(&totals));
     println!(
         "without the time from the container's creation to its start: {}",
-        summarize(overheads)
+        summarize(&overheads)
     );
     Ok(())
 }

@@ -5,7 +5,6 @@
 //! above the per-replica target.
 
 use std::net::SocketAddr;
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -15,6 +14,8 @@ use clap::Parser;
 use serde_json::Value;
 use tests::load::{get_from_here, in_netns};
 use tests::{Options, Testbed, secs, worker};
+
+use crate::support::Setup;
 
 const TIMEOUT: Duration = secs(120);
 /// CPU allowance per replica, in microseconds per second: 60% of its limit, plus 10%.
@@ -31,18 +32,11 @@ pub(crate) struct Arguments {
     /// Seconds to run at that rate before the load step
     #[arg(long, default_value_t = 120)]
     before: u64,
-    /// The shoal binary; build it with --release
-    #[arg(long)]
-    shoal: Option<PathBuf>,
 }
 
-pub(crate) fn run(arguments: Arguments) -> Result<()> {
-    let shoal = arguments.shoal.clone().or_else(tests::shoal::find_binary);
-    let mut bed = Testbed::with(Options { shoal, ..Options::hosts(3) })?;
-    for index in 0..3 {
-        bed.host_mut(index).shoal_settings().flags = vec![worker::INGRESS_FLAG.into()];
-    }
-    bed.shoal_up_all()?;
+pub(crate) fn run(arguments: Arguments, setup: &Setup) -> Result<()> {
+    let flags = vec![worker::INGRESS_FLAG.into()];
+    let bed = Testbed::cluster_with(Options { flags, ..setup.options(3) })?;
     worker::create(bed.host(0), "1..30")?;
     bed.wait_running("web", 1, TIMEOUT)?;
     let rate = start_load(&bed, arguments.rate)?;
@@ -74,7 +68,7 @@ pub(crate) fn run(arguments: Arguments) -> Result<()> {
 
 /// Starts sending requests to the first host. Returns the adjustable rate, in requests per 1,000 seconds.
 fn start_load(bed: &Testbed, per_second: f64) -> Result<Arc<AtomicU64>> {
-    let pid = bed.host(0).dockerd().context("the engine is not running")?.pid;
+    let pid = bed.host(0).engine_pid()?;
     let target = SocketAddr::new(bed.host(0).address().parse()?, worker::PORT);
     let rate = Arc::new(AtomicU64::new((per_second * 1_000.0) as u64));
     let now = Arc::downgrade(&rate);

@@ -19,7 +19,9 @@ use tests::endurance::{EnduranceTest, Operation, Outcome};
 use tests::image::BUSYBOX;
 use tests::postgres::POSTGRES;
 use tests::sqlite::SQLITE;
-use tests::{EventKind, Host, Options, Testbed, secs};
+use tests::{EventKind, Host, Options, Testbed, require, secs};
+
+use crate::support::Setup;
 
 const TIMEOUT: Duration = secs(600);
 /// Size of each random write, in bytes.
@@ -55,17 +57,13 @@ pub(crate) struct Arguments {
     /// Test SQLite instead of PostgreSQL
     #[arg(long, requires = "strikes")]
     sqlite: bool,
-    /// The shoal binary; build it with --release
-    #[arg(long)]
-    shoal: Option<PathBuf>,
 }
 
-pub(crate) fn run(arguments: Arguments) -> Result<()> {
-    let binary = arguments.shoal.clone().or_else(tests::shoal::find_binary);
+pub(crate) fn run(arguments: Arguments, setup: &Setup) -> Result<()> {
+    let binary = setup.binary();
     let first = arguments.upgrade_from.clone().or_else(|| binary.clone());
     let env = vec![("SHOAL_LOG".to_owned(), "info,shoal_volumes=debug".to_owned())];
-    let mut bed = Testbed::with(Options { shoal: first, env, ..Options::hosts(3) })?;
-    bed.shoal_up_all()?;
+    let mut bed = Testbed::cluster_with(Options { shoal: first, env, ..Options::hosts(3) })?;
     if let Some(strikes) = arguments.strikes {
         run_endurance(&mut bed, strikes, binary.as_deref(), &arguments)?;
         return bed.done();
@@ -135,8 +133,8 @@ fn measure_move(bed: &Testbed, mebibytes: u64) -> Result<()> {
     bed.wait_copied("files", 1, TIMEOUT)?;
     // The current round may still be transferring the initial copy.
     tests::wait_for("the first copy to be sent", TIMEOUT, || {
-        let sent = sent_in(bed, secs(5)).map_err(|error| format!("{error:#}"))?;
-        if sent < 2.0 * quiet { Ok(()) } else { Err(format!("{sent:.0} bytes a second")) }
+        let sent = sent_in(bed, secs(5))?;
+        require(sent < 2.0 * quiet, format!("{sent:.0} bytes a second"))
     })?;
     let idle = sent_in(bed, secs(20))?;
     println!(
@@ -149,7 +147,7 @@ fn measure_move(bed: &Testbed, mebibytes: u64) -> Result<()> {
          dd if=/dev/urandom of=/data/file bs={PAGE} count=1 conv=notrunc seek=$((i * 100 + i * 37 % 100)) 2>/dev/null; \
          i=$((i + 1)); done"
     );
-    let from = host_of(bed, "files")?;
+    let from = bed.running("files").first()?.0;
     let (before, started_at) = (bed.host(from).traffic()?.sent, tests::watch::now());
     exec_in(bed, "files", &change)?;
     // Wait for two replication rounds to complete.
@@ -166,10 +164,10 @@ fn measure_move(bed: &Testbed, mebibytes: u64) -> Result<()> {
     let others: Vec<usize> = (0..bed.hosts().len()).filter(|host| *host != from).collect();
     bed.wait_running_on(&others, "files", 1, TIMEOUT)?;
     let when = |kind: EventKind| -> Result<Duration> {
-        let all = tests::wait_for("the engines' events", secs(10), || {
-            watch.of("files", kind).pop().ok_or_else(|| format!("no {kind:?}"))
+        let event = tests::wait_for("the engines' events", secs(10), || {
+            watch.of("files", kind).pop().with_context(|| format!("no {kind:?}"))
         })?;
-        Ok(all.0.at)
+        Ok(event.at)
     };
     let (died, created, started) =
         (when(EventKind::Died)?, when(EventKind::Created)?, when(EventKind::Started)?);
@@ -216,7 +214,7 @@ fn throughput(bed: &Testbed, arguments: &Arguments) -> Result<()> {
         POSTGRES.image,
     )?;
     others("active")?;
-    let host = bed.host(host_of(bed, "with")?).name();
+    let host = bed.host(bed.running("with").first()?.0).name();
     let constraint = format!("node.hostname=={host}");
     let mount = ["--mount", "type=volume,source=without,target=/data", "--constraint", &constraint];
     let args = ["service", "create", "--detach", "--name", "without"];
@@ -289,18 +287,13 @@ fn create(bed: &Testbed, name: &str, mount: &str, image: &str) -> Result<()> {
         args.extend(["sleep", "1000000"]);
     }
     bed.host(0).docker_by_shoal_with(&args)?;
-    bed.wait_running(name, 1, TIMEOUT)?;
-    Ok(())
-}
-
-fn host_of(bed: &Testbed, service: &str) -> Result<usize> {
-    Ok(bed.running(service).containers().next().context("the service is not running")?.0)
+    bed.wait_running(name, 1, TIMEOUT)
 }
 
 /// Runs a shell command in a service's only container.
 fn exec_in(bed: &Testbed, service: &str, args: &str) -> Result<()> {
     let count = bed.running(service);
-    let (host, container) = count.containers().next().context("the service is not running")?;
+    let (host, container) = count.first()?;
     let engine = bed.host(host).engine().url();
     let mut command = std::process::Command::new("docker");
     command.args(["-H", &engine, "exec", &container.id, "sh", "-c", args]);

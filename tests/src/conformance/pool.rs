@@ -15,7 +15,6 @@ use super::log;
 use super::parts::Part;
 use super::runner::{Runner, System};
 use crate::testbed::Testbed;
-use crate::wait::{secs, wait_for};
 
 /// Number of testbeds per system. Swarm takes about 1.5 times as long as shoal.
 const POOL_SIZES: [(System, usize); 2] = [(System::Swarm, 3), (System::Shoal, 2)];
@@ -114,26 +113,9 @@ fn joined<T>(thread: thread::ScopedJoinHandle<'_, Result<T>>) -> Result<T> {
 fn make(system: System) -> Result<(System, Testbed)> {
     let mut bed = Testbed::up(3)?;
     match system {
-        System::Swarm => start_swarm(&bed)?,
+        // Every host is a manager, since every shoal node acts as one.
+        System::Swarm => bed.swarm_up_all(3)?,
         System::Shoal => bed.shoal_up_all()?,
     }
     Ok((system, bed))
-}
-
-/// Starts a Swarm in which every host is a manager, since every shoal node acts as one.
-fn start_swarm(bed: &Testbed) -> Result<()> {
-    let first = bed.host(0);
-    first.docker(["swarm", "init", "--advertise-addr", first.address()])?;
-    let token = first.docker(["swarm", "join-token", "-q", "manager"])?;
-    let join = format!("{}:2377", first.address());
-    for host in &bed.hosts()[1..] {
-        let here = host.address();
-        host.docker(["swarm", "join", "--advertise-addr", here, "--token", token.trim(), &join])?;
-    }
-    wait_for("all Swarm nodes to be ready", secs(60), || {
-        let nodes = first.engine().nodes().map_err(|error| format!("{error:#}"))?;
-        let ready = nodes.iter().filter(|node| node.ready).count();
-        if ready == bed.hosts().len() { Ok(()) } else { Err(format!("{ready} nodes ready")) }
-    })?;
-    Ok(())
 }

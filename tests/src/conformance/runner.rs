@@ -15,7 +15,7 @@ use super::{http, normalise};
 use crate::engine::Engine;
 use crate::run;
 use crate::testbed::Testbed;
-use crate::wait::{secs, wait_for};
+use crate::wait::{require, secs, wait_for};
 
 /// Longer than any command should take. A hanging command shows up as a difference.
 const COMMAND_TIMEOUT: std::time::Duration = secs(90);
@@ -109,12 +109,11 @@ impl<'a> Runner<'a> {
             Step::Until { word, line } => {
                 let met =
                     wait_for(&format!("`docker {line}` to print {word}"), WAIT_TIMEOUT, || {
-                        let output =
-                            self.docker(0, line, cli).map_err(|error| format!("{error:#}"))?;
+                        let output = self.docker(0, line, cli)?;
                         let text = output.stdout + &output.stderr;
-                        if text.contains(word) { Ok(()) } else { Err(text) }
+                        require(text.contains(word), text)
                     });
-                return Ok(Some((format!("until {word} {line}"), failure_lines(met.map(|_| ())))));
+                return Ok(Some((format!("until {word} {line}"), failure_lines(met))));
             }
             Step::Set { name, line } => {
                 // A failed command sets an empty value, which shows up where the variable is used.
@@ -138,24 +137,16 @@ impl<'a> Runner<'a> {
         let socket = self.api(0).url();
         let socket = Path::new(socket.trim_start_matches("unix://")).to_owned();
         let path = format!("/services?status=true&filters={{\"name\":[\"{service}\"]}}");
-        let check = || -> Result<Result<(), String>> {
+        wait_for("the service's status to match", WAIT_TIMEOUT, || {
             let (_, response) = http::request(&socket, "GET", &path, "")?;
             let found: Value = serde_json::from_str(&response)?;
             let found = found.as_array().context("no list")?;
             let Some(item) = found.iter().find(|item| item["Spec"]["Name"] == service) else {
-                return Ok(Ok(()));
+                return Ok(());
             };
             let reported = &item["ServiceStatus"]["RunningTasks"];
-            Ok(if reported.as_u64() == Some(containers as u64) {
-                Ok(())
-            } else {
-                Err(reported.to_string())
-            })
-        };
-        wait_for("the service's status to match", WAIT_TIMEOUT, || {
-            check().unwrap_or_else(|error| Err(format!("{error:#}")))
-        })?;
-        Ok(())
+            require(reported.as_u64() == Some(containers as u64), reported)
+        })
     }
 
     /// Substitutes each `$NAME` with the value stored by `set`.

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use tests::{Host, Options, Testbed, run, secs, wait_for};
+use tests::{Host, Options, Testbed, require, run, secs, wait_for};
 
 const TIMEOUT: Duration = secs(60);
 
@@ -147,11 +147,10 @@ fn cloned_hosts_join_with_single_use_tokens() -> Result<()> {
 
 fn wait_for_unit(host: &Host, property: &str, is_expected: impl Fn(&str) -> bool) -> Result<()> {
     wait_for(&format!("{property} of shoal's unit"), TIMEOUT, || {
-        let value = host.tool(&["systemctl", "show", "--value", "--property", property, "shoal"]);
-        let value = value.map_err(|error| format!("{error:#}"))?;
-        if is_expected(value.trim()) { Ok(()) } else { Err(value) }
+        let value =
+            host.tool(&["systemctl", "show", "--value", "--property", property, "shoal"])?;
+        require(is_expected(value.trim()), value)
     })
-    .map(drop)
 }
 
 /// Runs the provisioning hook from docs/guides/host-provisioning.md on h0, with a fake cloud CLI that prints the new

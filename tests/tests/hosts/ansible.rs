@@ -16,8 +16,7 @@ const PLAYBOOK: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/conformance/ansible
 fn playbook_is_idempotent() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let python = python_with(&dir.path().join("python"), &ANSIBLE)?;
-    let mut bed = Testbed::up(3)?;
-    bed.shoal_up_all()?;
+    let bed = Testbed::cluster(3)?;
     let first = run_playbook(&python, dir.path(), &bed, 0)?;
     ensure!(first.contains("failed=0") && !first.contains("changed=0"), "{first}");
     bed.wait_running("web", 3, secs(60))?;

@@ -8,7 +8,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
 use tests::image::BUSYBOX;
-use tests::{Host, Testbed, secs, wait_for};
+use tests::{Host, Testbed, require, secs, wait_for};
 
 const TIMEOUT: Duration = secs(120);
 
@@ -29,30 +29,14 @@ fn create_database(host: &Host) -> Result<()> {
     create_service(host, "db", "source=db,volume-label=shoal.copies=1", WRITER)
 }
 
-/// Waits until the service's one task runs, and returns its host.
-fn host_of(bed: &Testbed, service: &str) -> Result<usize> {
-    bed.wait_running(service, 1, TIMEOUT)?;
-    Ok(bed.running(service).containers().next().context("the task has stopped")?.0)
-}
-
-fn eventually<T>(description: &str, mut check: impl FnMut() -> Result<T>) -> Result<T> {
-    Ok(wait_for(description, TIMEOUT, || check().map_err(|error| format!("{error:#}")))?.0)
-}
-
 fn volumes(host: &Host) -> Result<Vec<String>> {
     Ok(host.docker(["volume", "ls", "--quiet"])?.lines().map(str::to_owned).collect())
 }
 
-fn read_file(host: &Host, volume: &str, file: &str) -> Result<String> {
-    let directory = host.docker(["volume", "inspect", "--format", "{{.Mountpoint}}", volume])?;
-    host.tool(&["cat", &format!("{}/{file}", directory.trim())])
-}
-
 /// Waits until a file has a line. A file exists before its first write.
 fn wait_written(host: &Host, volume: &str, file: &str) -> Result<()> {
-    eventually(&format!("a line in {file} on {}", host.name()), || {
-        ensure!(read_file(host, volume, file)?.contains('\n'), "the file is empty");
-        Ok(())
+    wait_for(&format!("a line in {file} on {}", host.name()), TIMEOUT, || {
+        require(host.read_volume_file(volume, file)?.contains('\n'), "the file is empty")
     })
 }
 
@@ -68,10 +52,9 @@ fn anchored(host: &Host) -> Result<Vec<String>> {
 }
 
 fn wait_anchored(host: &Host, volume: &str) -> Result<()> {
-    eventually(&format!("{volume} to be protected on {}", host.name()), || {
+    wait_for(&format!("{volume} to be protected on {}", host.name()), TIMEOUT, || {
         let held = anchored(host)?;
-        ensure!(held.iter().any(|name| name == volume), "{held:?}");
-        Ok(())
+        require(held.iter().any(|name| name == volume), format!("{held:?}"))
     })
 }
 
@@ -100,18 +83,20 @@ fn export(host: &Host, volume: &str, file: &Path, flags: &[&str]) -> Result<u64>
 
 /// Scales the database to 1, and checks that it starts from this number.
 fn starts_from(bed: &Testbed, number: u64) -> Result<()> {
-    bed.host(0).docker_by_shoal(["service", "scale", "--detach", "db=1"])?;
-    let host = bed.host(host_of(bed, "db")?);
-    eventually("the database to start from the restored data", || {
-        let starts = read_file(host, "db", "starts")?;
-        ensure!(starts.lines().last() == Some(&number.to_string()), "{starts:?}, not {number}");
-        Ok(())
+    bed.host(0).scale("db", 1)?;
+    let host = bed.host(bed.wait_host_of("db", TIMEOUT)?);
+    wait_for("the database to start from the restored data", TIMEOUT, || {
+        let starts = host.read_volume_file("db", "starts")?;
+        require(
+            starts.lines().last() == Some(&number.to_string()),
+            format!("{starts:?}, not {number}"),
+        )
     })
 }
 
 /// Waits until `count` conflict copies are listed with their size.
 fn conflict_copies(host: &Host, count: usize) -> Result<Vec<Value>> {
-    eventually(&format!("{count} conflict copies"), || {
+    wait_for(&format!("{count} conflict copies"), TIMEOUT, || {
         let listed = host.shoal_json(["volume", "ls", "--conflicts"])?;
         let copies = listed.as_array().context("no list")?;
         let measured = copies.iter().all(|copy| copy["bytes"].as_u64() > Some(12_000_000));
@@ -134,7 +119,7 @@ fn volumes_survive_prunes_and_are_backed_up_and_restored_from_any_node() -> Resu
     let path = backup.to_string_lossy().into_owned();
     create_database(bed.host(0))?;
     create_service(bed.host(0), "parked", "source=plain", "echo kept >/data/file; sleep 1d")?;
-    let (writer, parked) = (host_of(&bed, "db")?, host_of(&bed, "parked")?);
+    let (writer, parked) = (bed.wait_host_of("db", TIMEOUT)?, bed.wait_host_of("parked", TIMEOUT)?);
     let standby = bed.wait_copied("db", 1, TIMEOUT)?[0];
     let third = 3 - writer - standby;
     prunes_spare_protected_volumes(&bed, standby, parked)?;
@@ -157,7 +142,7 @@ fn volumes_survive_prunes_and_are_backed_up_and_restored_from_any_node() -> Resu
 
     let refused = bed.host(third).shoal_refuses(["volume", "import", "db", &path])?;
     ensure!(refused.contains("docker service scale db=0"), "{refused}");
-    bed.host(0).docker_by_shoal(["service", "scale", "--detach", "db=0"])?;
+    bed.host(0).scale("db", 0)?;
     bed.wait_running("db", 0, TIMEOUT)?;
     let newest = export(bed.host(standby), "db", &bed.directory().join("idle.tar"), &[])?;
     let short = bed.directory().join("short.tar");
@@ -176,7 +161,7 @@ fn volumes_survive_prunes_and_are_backed_up_and_restored_from_any_node() -> Resu
     let status = bed.host(third).shoal(["status"])?;
     ensure!(status.contains("1 conflict copy") && !status.contains(name), "{status}");
     ensure!(export(bed.host(third), name, &bed.directory().join("copy.tar"), &[])? == newest);
-    bed.host(0).docker_by_shoal(["service", "scale", "--detach", "db=0"])?;
+    bed.host(0).scale("db", 0)?;
     bed.wait_running("db", 0, TIMEOUT)?;
     bed.host(third).shoal(["volume", "promote", name])?;
     starts_from(&bed, newest)?;
@@ -188,7 +173,7 @@ fn volumes_survive_prunes_and_are_backed_up_and_restored_from_any_node() -> Resu
 
 fn prunes_spare_protected_volumes(bed: &Testbed, standby: usize, parked: usize) -> Result<()> {
     wait_written(bed.host(parked), "plain", "file")?;
-    bed.host(0).docker_by_shoal(["service", "scale", "--detach", "parked=0"])?;
+    bed.host(0).scale("parked", 0)?;
     bed.wait_running("parked", 0, TIMEOUT)?;
     wait_written(bed.host(standby), "db", "z")?;
     wait_anchored(bed.host(standby), "db")?;
@@ -200,11 +185,11 @@ fn prunes_spare_protected_volumes(bed: &Testbed, standby: usize, parked: usize) 
         let _ = host.docker(["volume", "prune", "--force", "--all"]);
         ensure!(!volumes(host)?.contains(&"unused".to_owned()), "the prune deleted nothing");
     }
-    read_file(bed.host(standby), "db", "z")?;
-    ensure!(read_file(bed.host(parked), "plain", "file")?.trim() == "kept");
+    bed.host(standby).read_volume_file("db", "z")?;
+    ensure!(bed.host(parked).read_volume_file("plain", "file")?.trim() == "kept");
 
     bed.host(0).docker_by_shoal(["service", "rm", "parked"])?;
-    eventually("the task's container to be removed", || {
+    wait_for("the task's container to be removed", TIMEOUT, || {
         let left =
             bed.host(parked).docker(["ps", "--all", "--quiet", "--filter", "name=parked"])?;
         ensure!(left.trim().is_empty());
@@ -219,7 +204,7 @@ fn returning_host_deletes_pruned_copies(bed: &mut Testbed) -> Result<()> {
     let copies = conflict_copies(bed.host(0), 1)?;
     let (name, host) = name_and_host(&copies[0])?;
     let other = (host + 1) % 3;
-    bed.host(0).docker_by_shoal(["service", "scale", "--detach", "db=0"])?;
+    bed.host(0).scale("db", 0)?;
     bed.wait_running("db", 0, TIMEOUT)?;
     bed.crash(host)?;
     bed.wait_state(other, host, "down", TIMEOUT)?;
@@ -256,22 +241,22 @@ fn recovers_on_a_new_cluster(bed: &mut Testbed, backup: &str, saved: u64) -> Res
     host.shoal(["volume", "import", "db", backup])?;
     refused_removal_keeps_the_volume(host)?;
     create_database(host)?;
-    eventually("the database to start from the backup", || {
-        let starts = read_file(host, "db", "starts")?;
-        ensure!(starts.lines().last() == Some(&saved.to_string()), "{starts:?}, not {saved}");
-        Ok(())
+    wait_for("the database to start from the backup", TIMEOUT, || {
+        let starts = host.read_volume_file("db", "starts")?;
+        require(
+            starts.lines().last() == Some(&saved.to_string()),
+            format!("{starts:?}, not {saved}"),
+        )
     })?;
-    eventually("the conflict copy to expire", || {
+    wait_for("the conflict copy to expire", TIMEOUT, || {
         let left = volumes(host)?;
-        ensure!(left == ["db"], "{left:?}");
-        Ok(())
+        require(left == ["db"], format!("{left:?}"))
     })?;
     conflict_copies(host, 0)?;
     wait_anchored(host, "db")?;
     host.docker_by_shoal(["swarm", "leave", "--force"])?;
-    eventually("the anchor to be removed", || {
+    wait_for("the anchor to be removed", TIMEOUT, || {
         let left = host.docker(["ps", "--all", "--quiet", "--filter", "label=shoal.anchor"])?;
-        ensure!(left.trim().is_empty(), "{left}");
-        Ok(())
+        require(left.trim().is_empty(), left)
     })
 }

@@ -46,18 +46,17 @@ fn wait_served(
     name: &str,
     accept: impl Fn(&[u8]) -> bool,
 ) -> Result<Vec<u8>> {
-    let (certificate, _) = wait_for(&format!("HTTPS for {name}"), secs(120), || {
+    wait_for(&format!("HTTPS for {name}"), secs(120), || {
         let mut responses: Vec<HttpsResponse> = Vec::new();
         for host in hosts {
             let response = ca.get(bed.host(*host).address(), name);
-            responses.push(response.map_err(|error| format!("host {host}: {error:#}"))?);
+            responses.push(response.with_context(|| format!("host {host}"))?);
         }
         let first =
             responses.first().map(|response| response.certificate.clone()).unwrap_or_default();
         let same = responses.iter().all(|response| response.certificate == first);
-        if same && accept(&first) { Ok(first) } else { Err("unexpected certificate".to_owned()) }
-    })?;
-    Ok(certificate)
+        if same && accept(&first) { Ok(first) } else { bail!("unexpected certificate") }
+    })
 }
 
 /// Returns the entry of `shoal status` for a name's certificate.
@@ -86,11 +85,8 @@ fn one_order_serves_all_hosts_and_survives_loss_of_the_ordering_host() -> Result
     ca.set_dns("late.example", &[bed.host(HOSTS).address()])?;
     serve(&bed, "late", "late.example")?;
     wait_for("the CA to start validation", secs(60), || {
-        if proxy.has_pending() {
-            Ok(())
-        } else {
-            Err(format!("{:?}", status(&bed, 0, "late.example")))
-        }
+        ensure!(proxy.has_pending(), "{:?}", status(&bed, 0, "late.example"));
+        Ok(())
     })?;
     let orders = status(&bed, 0, "late.example")?["orders"].as_str().map(str::to_owned);
     let lost = (0..HOSTS).find(|index| Some(bed.host(*index).name()) == orders);
@@ -138,7 +134,7 @@ fn expiring_certificate_is_renewed_once() -> Result<()> {
     // By that clock the new certificate is due for renewal too, which must not cause a loop.
     tests::holds_for("one renewal", secs(15), || match ca.orders() {
         Ok(2) => Ok(()),
-        other => Err(format!("{other:?} orders")),
+        other => bail!("{other:?} orders"),
     })?;
     bed.done()
 }

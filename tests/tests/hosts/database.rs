@@ -19,8 +19,7 @@ fn sqlite_on_two_volumes_survives_a_crash_a_rename_and_a_reboot() -> Result<()> 
 }
 
 fn survives(dbms: &'static Dbms, operations: &[Operation]) -> Result<()> {
-    let mut bed = Testbed::up(3)?;
-    bed.shoal_up_all()?;
+    let mut bed = Testbed::cluster(3)?;
     let mut test = EnduranceTest::start(&mut bed, dbms, 30)?;
     for operation in operations {
         test.perform(*operation)?;

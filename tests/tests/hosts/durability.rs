@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
-use tests::{EventKind, Options, Testbed, secs, wait_for};
+use tests::{EventKind, Options, Testbed, require, secs, wait_for};
 
 const TIMEOUT: Duration = secs(60);
 /// A store takes a few MiB; the test fills the rest.
@@ -11,8 +11,7 @@ const DISK_MIB: u32 = 32;
 
 #[test]
 fn state_survives_killing_all_nodes_at_once() -> Result<()> {
-    let mut bed = Testbed::up(3)?;
-    bed.shoal_up_all()?;
+    let mut bed = Testbed::cluster(3)?;
     bed.create(0, "web", 12, &[])?;
     bed.create(1, "side", 3, &["--label", "team=a"])?;
     bed.create(2, "gone", 1, &[])?;
@@ -46,11 +45,7 @@ fn state_survives_killing_all_nodes_at_once() -> Result<()> {
     bed.host(on.context("the container is not running")?).docker(["kill", victim])?;
     wait_for("an adopted container to be replaced", TIMEOUT, || {
         let count = bed.running("web");
-        if count.is_exactly(12).is_ok() && !count.ids().contains(victim) {
-            Ok(())
-        } else {
-            Err(count.to_string())
-        }
+        require(count.is_exactly(12).is_ok() && !count.ids().contains(victim), count)
     })?;
 
     bed.crash_together(&[0, 1, 2])?;
@@ -76,8 +71,7 @@ fn assert_services_listed(bed: &Testbed) -> Result<()> {
 
 #[test]
 fn damaged_store_is_rejected_unchanged_and_node_recovers_from_peers() -> Result<()> {
-    let mut bed = Testbed::up(3)?;
-    bed.shoal_up_all()?;
+    let mut bed = Testbed::cluster(3)?;
     bed.create(0, "web", 6, &[])?;
     bed.wait_running("web", 6, TIMEOUT)?;
     let before = bed.running("web").ids();
@@ -148,8 +142,7 @@ fn set_format(file: &std::path::Path, format: u64) -> Result<()> {
 
 #[test]
 fn full_or_read_only_disk_rejects_writes_without_data_loss() -> Result<()> {
-    let mut bed = Testbed::with(Options { disk_mib: Some(DISK_MIB), ..Options::hosts(3) })?;
-    bed.shoal_up_all()?;
+    let mut bed = Testbed::cluster_with(Options { disk_mib: Some(DISK_MIB), ..Options::hosts(3) })?;
     let mut acknowledged = vec!["before".to_string()];
     bed.create(0, "before", 3, &[])?;
     bed.wait_running("before", 3, TIMEOUT)?;

@@ -7,7 +7,7 @@ use anyhow::{Context, Result, ensure};
 use tests::image::BUSYBOX;
 use tests::load::requests;
 use tests::tap::Tap;
-use tests::{Options, Testbed, secs, wait_for, words};
+use tests::{Options, Testbed, require, secs, wait_for, words};
 
 /// The plaintext that the packet captures search for.
 const MARKER: &str = "THIS-IS-FOR-NOBODY-ELSE";
@@ -16,8 +16,7 @@ const SERVER: &str = "mkdir -p /www; yes THIS-IS-FOR-NOBODY-ELSE | dd of=/www/in
 
 #[test]
 fn encrypted_network_hides_payload_on_the_wire() -> Result<()> {
-    let mut bed = Testbed::with(Options { public: true, ..Options::hosts(2) })?;
-    bed.shoal_up_all()?;
+    let bed = Testbed::cluster_with(Options { public: true, ..Options::hosts(2) })?;
     let here = bed.host(0);
     here.docker_by_shoal(["network", "create", "-d", "overlay", "--attachable", "secret"])?;
     wait_options(&bed, "secret", true)?;
@@ -47,8 +46,8 @@ fn encrypted_network_hides_payload_on_the_wire() -> Result<()> {
     let target: SocketAddr =
         format!("{}:80", address.trim()).parse().context("the replica's address")?;
     wait_for("the replica on the other host to respond", secs(60), || {
-        let report = requests(client, target, 1).map_err(|error| format!("{error:#}"))?;
-        if report.errors.is_empty() { Ok(()) } else { Err(format!("{:?}", report.errors)) }
+        let report = requests(client, target, 1)?;
+        require(report.errors.is_empty(), format!("{:?}", report.errors))
     })?;
 
     // The marker is visible on the TUN device, but not on the wire, which carries the same traffic.
@@ -71,13 +70,12 @@ fn wait_options(bed: &Testbed, network: &str, encrypted: bool) -> Result<()> {
     for host in bed.hosts() {
         wait_for(&format!("{network} to be shown on {}", host.name()), secs(30), || {
             let format = "{{json .Options}}";
-            let output = host.docker_by_shoal(["network", "inspect", "-f", format, network]);
-            let output = output.map_err(|error| format!("{error:#}"))?;
+            let output = host.docker_by_shoal(["network", "inspect", "-f", format, network])?;
             let transport = if encrypted { "vxlan over tun and quic" } else { "vxlan" };
             let transport = format!("\"shoal.network.transport\":\"{transport}\"");
             let matches =
                 output.contains(&transport) && output.contains("\"encrypted\":\"\"") == encrypted;
-            if matches { Ok(()) } else { Err(output) }
+            require(matches, output)
         })?;
     }
     Ok(())

@@ -3,10 +3,10 @@
 use std::path::Path;
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use tests::engine_proxy::{EngineFault, EngineProxy};
 use tests::image::BUSYBOX;
-use tests::{Options, Testbed, holds_for, secs, wait_for, words};
+use tests::{Options, Testbed, holds_for, require, secs, wait_for, words};
 
 const TIMEOUT: Duration = secs(120);
 
@@ -41,7 +41,7 @@ fn all_containers_of_a_task_are_fenced_although_the_engine_is_slow() -> Result<(
         wait_for("all containers to write", TIMEOUT, || {
             let now = sizes();
             let has_grown = now.iter().zip(before).all(|(now, before)| *now > before);
-            if has_grown { Ok(()) } else { Err(format!("{now:?} after {before:?}")) }
+            require(has_grown, format!("{now:?} after {before:?}"))
         })
     };
     wait_for_writes([0; 3])?;
@@ -55,7 +55,7 @@ fn all_containers_of_a_task_are_fenced_although_the_engine_is_slow() -> Result<(
     let tasks = bed.host(0).shoal(["service", "ps", "db"])?;
     let frozen = sizes();
     holds_for("no container to write", secs(2), || {
-        if sizes() == frozen { Ok(()) } else { Err(format!("{:?} after {frozen:?}", sizes())) }
+        require(sizes() == frozen, format!("{:?} after {frozen:?}", sizes()))
     })?;
     ensure!(!services.contains("1/1"), "{services}");
     ensure!(tasks.contains("frozen: no majority"), "{tasks}");
@@ -96,15 +96,15 @@ fn engine_errors_are_reported_and_the_calls_are_repeated() -> Result<()> {
     bed.wait_running("web", 0, TIMEOUT)?;
     wait_for("the warnings to end", TIMEOUT, || match host.shoal(["status"]) {
         Ok(status) if !status.contains("injected fault") => Ok(()),
-        other => Err(format!("{other:?}")),
+        other => bail!("{other:?}"),
     })?;
     bed.done()
 }
 
 #[test]
 fn a_minority_ends_its_fenced_replicas_although_its_engine_hangs() -> Result<()> {
-    let mut bed = Testbed::with(Options { profile: Some("local".into()), ..Options::hosts(2) })?;
-    bed.shoal_up_all()?;
+    let mut bed =
+        Testbed::cluster_with(Options { profile: Some("local".into()), ..Options::hosts(2) })?;
     bed.create(
         0,
         "worker",
@@ -120,7 +120,7 @@ fn a_minority_ends_its_fenced_replicas_although_its_engine_hangs() -> Result<()>
     bed.host(0).hang_engine()?;
     bed.partition(&[&[0], &[1]])?;
     wait_for("its process to end", TIMEOUT, || match std::fs::read_link(&executable) {
-        Ok(program) => Err(format!("{} is running", program.display())),
+        Ok(program) => bail!("{} is running", program.display()),
         Err(_) => Ok(()),
     })?;
     bed.wait_output(0, &["status"], "engine stopped responding", TIMEOUT)?;

@@ -7,7 +7,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use anyhow::{Context, Result, ensure};
 use tests::image::BUSYBOX;
-use tests::{Testbed, load, postgres, secs, wait_for, worker};
+use tests::{Testbed, load, postgres, require, secs, wait_for, worker};
 
 use crate::tutorial::blocks;
 
@@ -79,14 +79,11 @@ fn the_shop_is_released_through_a_crash_at_each_stage() -> Result<()> {
     bed.wait_running("shop_db", 1, TIMEOUT)?;
     wait_for("a report", TIMEOUT, || {
         let db = bed.running("shop_db");
-        let (host, db) = db.containers().next().ok_or("the database has stopped")?;
+        let (host, db) = db.first()?;
         let query =
             "PGPASSWORD=change-me psql -h /tmp -U postgres -Atc 'select count(*) > 0 from reports'";
-        let found = bed
-            .host(host)
-            .docker(["exec", &db.id, "sh", "-c", query])
-            .map_err(|error| error.to_string())?;
-        (found.trim() == "t").then_some(()).ok_or(found)
+        let found = bed.host(host).exec(&db.id, query)?;
+        require(found.trim() == "t", found)
     })?;
     bed.done()
 }
@@ -94,18 +91,11 @@ fn the_shop_is_released_through_a_crash_at_each_stage() -> Result<()> {
 fn deploy(bed: &Testbed, stack: &str) -> Result<()> {
     let file = bed.directory().join("stack.yml").display().to_string();
     fs::write(&file, stack)?;
-    bed.host(0)
-        .docker_by_shoal(["stack", "deploy", "--resolve-image", "never", "-c", &file, "shop"])
-        .map(drop)
-}
-
-fn host_of(bed: &Testbed, service: &str) -> Result<usize> {
-    bed.wait_running(service, 1, TIMEOUT)?;
-    Ok(bed.running(service).containers().next().context("it has stopped")?.0)
+    bed.host(0).deploy_stack(&file, "shop").map(drop)
 }
 
 fn crash_host_of(bed: &mut Testbed, service: &str) -> Result<usize> {
-    let host = host_of(bed, service)?;
+    let host = bed.wait_host_of(service, TIMEOUT)?;
     bed.crash(host)?;
     Ok(host)
 }
@@ -126,17 +116,15 @@ fn wait_replicated(bed: &Testbed) -> Result<()> {
             host.docker(["volume", "inspect", "--format", "{{.Mountpoint}}", "shop_data"])?;
         host.tool(&[command, &format!("{}/{mark}", data.trim())])
     };
-    run_on_mark("touch", host_of(bed, "shop_db")?)?;
+    run_on_mark("touch", bed.wait_host_of("shop_db", TIMEOUT)?)?;
     wait_for("the standby copy to catch up", TIMEOUT, || {
-        bed.wait_copied("shop_data", 1, TIMEOUT)
-            .and_then(|standbys| run_on_mark("ls", standbys[0]))
-            .map_err(|error| format!("{error:#}"))
+        bed.wait_copied("shop_data", 1, TIMEOUT).and_then(|standbys| run_on_mark("ls", standbys[0]))
     })
     .map(drop)
 }
 
 fn get(bed: &Testbed, host: usize, name: &str) -> Result<String> {
-    let pid = bed.host(host).dockerd().context("the engine is not running")?.pid;
+    let pid = bed.host(host).engine_pid()?;
     let (status, body) = load::get(
         pid,
         SocketAddr::new(bed.host(host).address().parse()?, worker::PORT),
@@ -151,9 +139,7 @@ fn get(bed: &Testbed, host: usize, name: &str) -> Result<String> {
 fn wait_pages(bed: &Testbed, name: &str, expected: &[&str]) -> Result<()> {
     wait_for(&format!("the pages {expected:?}"), TIMEOUT, || {
         let requests = bed.running_hosts().repeat(20).into_iter().map(|host| get(bed, host, name));
-        let pages: BTreeSet<String> =
-            requests.collect::<Result<_>>().map_err(|error| format!("{error:#}"))?;
-        pages.iter().eq(expected).then_some(()).ok_or(format!("{pages:?}"))
+        let pages: BTreeSet<String> = requests.collect::<Result<_>>()?;
+        require(pages.iter().eq(expected), format!("{pages:?}"))
     })
-    .map(drop)
 }

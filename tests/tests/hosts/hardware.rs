@@ -3,7 +3,7 @@
 
 use anyhow::{Context, Result, ensure};
 use tests::image::BUSYBOX;
-use tests::{Testbed, secs, wait_for, words};
+use tests::{Testbed, require, secs, wait_for, wait_for_text, words};
 
 #[test]
 fn devices_and_privileges_require_operator_opt_in() -> Result<()> {
@@ -26,15 +26,15 @@ fn devices_and_privileges_require_operator_opt_in() -> Result<()> {
     }
     let exec = |name: &str, line: &str| -> Result<String> {
         let running = bed.running(name);
-        let (host, container) = running.containers().next().context("no container is running")?;
-        bed.host(host).docker(["exec", &container.id, "sh", "-c", line])
+        let (host, container) = running.first()?;
+        bed.host(host).exec(&container.id, line)
     };
     // The devices have the host's device numbers and work, and the engine got their permissions.
     let numbers =
         "stat -c '%t %T' /dev/there /dev/nil; dd if=/dev/nil bs=1 count=3 2>/dev/null | wc -c";
     ensure!(exec("device", numbers)? == "a e5\n1 5\n3\n", "{}", exec("device", numbers)?);
     let running = bed.running("device");
-    let (host, container) = running.containers().next().context("no container is running")?;
+    let (host, container) = running.first()?;
     let inspect = ["inspect", "--format", "{{json .HostConfig.Devices}}", &container.id];
     let devices = bed.host(host).docker(inspect)?;
     ensure!(
@@ -59,9 +59,7 @@ fn devices_and_privileges_require_operator_opt_in() -> Result<()> {
             let error = format!("{error:#}");
             let (_, reason) = error.rsplit_once("container process: ").context(error.clone())?;
             let reason = reason.split(':').next().unwrap_or(reason).trim();
-            wait_for("the task to fail for the same reason", secs(60), || {
-                ps_contains(&bed, "all", reason)
-            })?;
+            wait_for_text(reason, secs(60), || tasks(&bed, "all"))?;
         }
     }
     ensure!(exec("none", "mount -t tmpfs none /tmp").is_err(), "an unprivileged service can mount");
@@ -70,8 +68,8 @@ fn devices_and_privileges_require_operator_opt_in() -> Result<()> {
     for (name, label) in [("d", "shoal.devices=/dev/fuse"), ("p", "shoal.privileged=true")] {
         create(name, label, "node.hostname==h0")?;
         wait_for("the task to be rejected", secs(60), || {
-            ps_contains(&bed, name, "Rejected")?;
-            ps_contains(&bed, name, "--allow-privileged")
+            let tasks = tasks(&bed, name)?;
+            require(tasks.contains("Rejected") && tasks.contains("--allow-privileged"), tasks)
         })?;
         ensure!(bed.containers(0, name)?.is_empty(), "a container was created");
     }
@@ -110,31 +108,23 @@ fn gpu_assignment_stays_exclusive_across_a_restart() -> Result<()> {
     ensure!(node.contains(r#"{"NamedResourceSpec":{"Kind":"gpu","Value":"GPU-b"}}"#), "{node}");
     let file = bed.directory().join("stack.yml");
     std::fs::write(&file, TRAINING.replace("IMAGE", BUSYBOX))?;
-    bed.host(0).docker_by_shoal_with(&words(
-        "stack deploy --resolve-image=never -c {} ml",
-        &[&file.to_string_lossy()],
-    ))?;
+    bed.host(0).deploy_stack(&file.to_string_lossy(), "ml")?;
     bed.wait_running("ml_train", 1, secs(60))?;
     bed.host_mut(1).kill_shoal()?;
     bed.host_mut(1).start_shoal()?;
-    bed.host(0).docker_by_shoal(["service", "scale", "--detach", "ml_train=3"])?;
+    bed.host(0).scale("ml_train", 3)?;
     bed.wait_running("ml_train", 2, secs(60))?;
-    wait_for("the third task to report why it is pending", secs(60), || {
-        ps_contains(&bed, "ml_train", "less than 1 gpu is free on 2 nodes")
-    })?;
+    wait_for_text("less than 1 gpu is free on 2 nodes", secs(60), || tasks(&bed, "ml_train"))?;
     let mut assigned = Vec::new();
     for (host, container) in bed.running("ml_train").containers() {
         let echo = "echo $DOCKER_RESOURCE_GPU $DOCKER_RESOURCE_SEAT";
-        assigned.push(bed.host(host).docker(["exec", &container.id, "sh", "-c", echo])?);
+        assigned.push(bed.host(host).exec(&container.id, echo)?);
     }
     assigned.sort();
     ensure!(assigned == ["GPU-a 2\n", "GPU-b 2\n"], "{assigned:?}");
     bed.done()
 }
 
-/// Checks that the output of `service ps` contains `text`.
-fn ps_contains(bed: &Testbed, service: &str, text: &str) -> Result<(), String> {
-    let ps = bed.host(0).docker_by_shoal(["service", "ps", "--no-trunc", service]);
-    let ps = ps.map_err(|error| format!("{error:#}"))?;
-    if ps.contains(text) { Ok(()) } else { Err(ps) }
+fn tasks(bed: &Testbed, service: &str) -> Result<String> {
+    bed.host(0).docker_by_shoal(["service", "ps", "--no-trunc", service])
 }

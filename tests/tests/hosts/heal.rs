@@ -3,17 +3,16 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use tests::image::{BUSYBOX, HEALTHY};
-use tests::{EventKind, Testbed, Watch, holds_for, secs, wait_for, words};
+use tests::{EventKind, Testbed, Watch, holds_for, require, secs, wait_for, words};
 
 /// Covers a verdict (2 s), the takeover delays and the container starts on two busy cores.
 const TIMEOUT: Duration = secs(60);
 
 #[test]
 fn only_the_failed_container_is_replaced() -> Result<()> {
-    let mut bed = Testbed::up(3)?;
-    bed.shoal_up_all()?;
+    let bed = Testbed::cluster(3)?;
     let foreign = bed.host(0).docker(["run", "-d", "--name", "foreign", BUSYBOX, "sleep", "1d"])?;
     bed.create(0, "web", 6, &[])?;
     bed.host(1).shoal_with(&words(
@@ -31,19 +30,13 @@ fn only_the_failed_container_is_replaced() -> Result<()> {
     bed.host(1).docker(["rm", "-f", &removed])?;
     wait_replaced(&bed, &watch, "web", 6, &removed)?;
     wait_for("the second start event", secs(5), || match watch.starts("web") {
-        seen if seen.len() < 2 => Err(format!("{seen:?}")),
+        seen if seen.len() < 2 => bail!("{seen:?}"),
         _ => Ok(()),
     })?;
     ensure!(watch.starts("web").len() == 2, "two were lost: {:?}", watch.starts("web"));
 
     let unhealthy = container_on(&bed, "sick", 2)?;
-    bed.host(2).docker([
-        "exec",
-        &unhealthy,
-        "sh",
-        "-c",
-        "echo deadlock >/proc/1/fd/1; touch /sick",
-    ])?;
+    bed.host(2).exec(&unhealthy, "echo deadlock >/proc/1/fd/1; touch /sick")?;
     wait_replaced(&bed, &watch, "sick", 3, &unhealthy)?;
     ensure!(watch.starts("sick").len() == 1, "one was unhealthy: {:?}", watch.starts("sick"));
     let output = bed.host(0).shoal(["service", "ps", "--no-trunc", "sick"])?;
@@ -69,7 +62,7 @@ fn crash_loop_backs_off(bed: &Testbed) -> Result<()> {
     };
     wait_for("four pauses between five starts", TIMEOUT, || {
         let pauses = pauses();
-        if pauses.len() >= 4 { Ok(()) } else { Err(format!("{pauses:?}")) }
+        require(pauses.len() >= 4, format!("{pauses:?}"))
     })?;
     let pauses = pauses();
     // Half a second, doubling: 0.5, 1, 2, 4.
@@ -83,8 +76,7 @@ fn crash_loop_backs_off(bed: &Testbed) -> Result<()> {
 
 #[test]
 fn lost_host_triggers_failover_but_slow_host_does_not() -> Result<()> {
-    let mut bed = Testbed::up(3)?;
-    bed.shoal_up_all()?;
+    let mut bed = Testbed::cluster(3)?;
     bed.create(0, "web", 30, &[])?;
     bed.wait_running("web", 30, TIMEOUT)?;
     transient_faults_move_nothing(&mut bed)?;
@@ -152,11 +144,7 @@ fn returning_host_is_rebalanced(bed: &mut Testbed, lost: &BTreeSet<u64>) -> Resu
         .context("the host must start nothing after its initial sync")?;
     wait_for("the replicas to be rebalanced", secs(120), || {
         let count = bed.running("web");
-        if count.is_exactly(30).is_ok() && count.imbalance() <= 1 {
-            Ok(())
-        } else {
-            Err(count.to_string())
-        }
+        require(count.is_exactly(30).is_ok() && count.imbalance() <= 1, count)
     })?;
     let (min, max) = watch.min_max_running("web", &before);
     ensure!(min >= 30, "fewer replicas than desired ran during rebalancing: {min}");
@@ -180,8 +168,7 @@ fn long_freeze_triggers_failover(bed: &mut Testbed) -> Result<()> {
     ensure!(started.values().all(|&times| times == 1), "expected one start per slot: {started:?}");
     bed.thaw(1)?;
     bed.wait_running("web", 30, TIMEOUT).context("each slot runs once after the thaw")?;
-    bed.wait_members(&[0, 1, 2], secs(30))?;
-    Ok(())
+    bed.wait_members(&[0, 1, 2], secs(30))
 }
 
 fn last_host_runs_everything(bed: &mut Testbed) -> Result<()> {
@@ -211,12 +198,11 @@ fn last_host_runs_everything(bed: &mut Testbed) -> Result<()> {
 
 #[test]
 fn engine_hang_or_restart_is_distinguished_from_host_loss() -> Result<()> {
-    let mut bed = Testbed::with(tests::Options {
+    let mut bed = Testbed::cluster_with(tests::Options {
         live_restore: true,
         profile: Some("local".into()),
         ..tests::Options::hosts(2)
     })?;
-    bed.shoal_up_all()?;
     bed.create(0, "web", 8, &[])?;
     bed.wait_running("web", 8, TIMEOUT)?;
 
@@ -236,7 +222,7 @@ fn engine_hang_or_restart_is_distinguished_from_host_loss() -> Result<()> {
     bed.host(1).hang_engine()?;
     holds_for("the replicas of the other host", secs(15), || {
         let count = bed.running_on(&[0], "web");
-        if count.ids() == here { Ok(()) } else { Err(count.to_string()) }
+        require(count.ids() == here, count)
     })?;
     let output = bed.host(1).shoal(["status"])?;
     ensure!(output.contains("engine stopped responding"), "its own status: {output}");
@@ -254,17 +240,13 @@ fn engine_hang_or_restart_is_distinguished_from_host_loss() -> Result<()> {
 fn dead_shoal_fails_over_after_grace_period(bed: &mut Testbed) -> Result<()> {
     wait_for("h1 to have its share again", secs(60), || {
         let count = bed.running("web");
-        if count.on(1) == 4 && count.is_exactly(8).is_ok() {
-            Ok(())
-        } else {
-            Err(count.to_string())
-        }
+        require(count.on(1) == 4 && count.is_exactly(8).is_ok(), count)
     })?;
     let (here, there) = (bed.running_on(&[0], "web").ids(), bed.running_on(&[1], "web").ids());
     bed.host_mut(1).kill_shoal()?;
     holds_for("the replicas of the other host", secs(8), || {
         let count = bed.running_on(&[0], "web");
-        if count.ids() == here { Ok(()) } else { Err(count.to_string()) }
+        require(count.ids() == here, count)
     })?;
     bed.wait_running_on(&[0], "web", 8, TIMEOUT)?;
     ensure!(
@@ -272,16 +254,12 @@ fn dead_shoal_fails_over_after_grace_period(bed: &mut Testbed) -> Result<()> {
         "containers changed while their node was down"
     );
     bed.host_mut(1).start_shoal()?;
-    bed.wait_running("web", 8, TIMEOUT).context("each slot runs once after shoal returns late")?;
-    Ok(())
+    bed.wait_running("web", 8, TIMEOUT).context("each slot runs once after shoal returns late")
 }
 
 /// Returns the id of one of the service's running containers on a host.
 fn container_on(bed: &Testbed, service: &str, host: usize) -> Result<String> {
-    let count = bed.running_on(&[host], service);
-    let found =
-        count.containers().next().with_context(|| format!("no container on that host: {count}"))?;
-    Ok(found.1.id.clone())
+    Ok(bed.running_on(&[host], service).first()?.1.id.clone())
 }
 
 /// Waits until container `gone` has been replaced and the service is back at `expected` replicas.
@@ -297,13 +275,12 @@ fn wait_replaced(
         let count = bed.running(service);
         match count.is_exactly(expected) {
             Ok(()) if !count.ids().contains(gone) => Ok(()),
-            _ => Err(format!("{count}, {starts} starts before")),
+            _ => bail!("{count}, {starts} starts before"),
         }
     })?;
     // The start event may arrive slightly after the container is listed.
     wait_for("the start event", secs(5), || {
         let seen = watch.starts(service);
-        if seen.is_empty() { Err(format!("{seen:?}")) } else { Ok(()) }
-    })?;
-    Ok(())
+        require(!seen.is_empty(), format!("{seen:?}"))
+    })
 }

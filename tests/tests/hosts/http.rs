@@ -5,10 +5,10 @@ use std::collections::BTreeSet;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, bail, ensure};
 use tests::image::BUSYBOX;
 use tests::load::get;
-use tests::{Testbed, secs, wait_for, words};
+use tests::{Options, Testbed, require, secs, wait_for, words};
 
 const REPLICAS: usize = 4;
 const TIMEOUT: Duration = secs(90);
@@ -17,11 +17,8 @@ const SERVER: &str = "mkdir -p /www/api; hostname | tee /www/index.html > /www/a
 
 #[test]
 fn every_node_routes_requests_to_any_service() -> Result<()> {
-    let mut bed = Testbed::up(3)?;
-    for index in 0..3 {
-        bed.host_mut(index).shoal_settings().flags = vec!["--http=0.0.0.0:8000".into()];
-    }
-    bed.shoal_up_all()?;
+    let flags = vec!["--http=0.0.0.0:8000".into()];
+    let mut bed = Testbed::cluster_with(Options { flags, ..Options::hosts(3) })?;
     let replicas = REPLICAS.to_string();
     for (name, rule, replicas) in
         [("shop", "Host(`shop.example`)", replicas.as_str()), ("api", "PathPrefix(`/api`)", "1")]
@@ -59,8 +56,8 @@ fn restart_keeps_routes_and_tunnels(bed: &mut Testbed) -> Result<()> {
     bed.host_mut(0).kill_shoal()?;
     bed.host_mut(1).kill_shoal()?;
     bed.host_mut(0).start_shoal()?;
-    let send = || request(bed, 0, "shop.example", "/").map_err(|error| format!("{error:#}"));
-    let ((status, body), _) = wait_for("a response", TIMEOUT, send)?;
+    let send = || request(bed, 0, "shop.example", "/");
+    let (status, body) = wait_for("a response", TIMEOUT, send)?;
     let after = tunnels(bed)?;
     ensure!(
         status == "200" && after == before,
@@ -73,20 +70,17 @@ fn restart_keeps_routes_and_tunnels(bed: &mut Testbed) -> Result<()> {
 fn wait_routed(bed: &Testbed, replicas: usize) -> Result<()> {
     for index in bed.running_hosts() {
         wait_for("all replicas to respond", TIMEOUT, || {
-            let fetch = |host: &str, path: &str| match request(bed, index, host, path) {
-                Ok((status, body)) if status == "200" => Ok(body),
-                Ok((status, body)) => Err(format!("{status} {body}")),
-                Err(error) => Err(format!("{error:#}")),
+            let fetch = |host: &str, path: &str| -> Result<String> {
+                let (status, body) = request(bed, index, host, path)?;
+                ensure!(status == "200", "{status} {body}");
+                Ok(body)
             };
             let mut seen = BTreeSet::new();
             for _ in 0..2 * replicas {
                 seen.insert(fetch("shop.example", "/")?);
             }
             let api = fetch("other.example", "/api/")?;
-            if seen.len() == replicas && !seen.contains(&api) {
-                return Ok(());
-            }
-            Err(format!("{seen:?} and {api:?}"))
+            require(seen.len() == replicas && !seen.contains(&api), format!("{seen:?} and {api:?}"))
         })?;
     }
     Ok(())
@@ -124,19 +118,17 @@ fn wait_header(
     description: &str,
     accept: impl Fn(&[u8], Ipv4Addr) -> bool,
 ) -> Result<()> {
-    let from = bed.host(0).dockerd().context("the engine is not running")?.pid;
+    let from = bed.host(0).engine_pid()?;
     for host in bed.hosts() {
         let destination: Ipv4Addr = host.address().parse()?;
         let target = SocketAddr::new(destination.into(), 9000);
         wait_for(&format!("{description} at {}", host.name()), TIMEOUT, || {
             for _ in 0..4 {
-                let response = get(from, target, "a.host.with.a.name.that.is.long", "/");
-                let (_, hex) = response.map_err(|error| format!("{error:#}"))?;
+                let (_, hex) = get(from, target, "a.host.with.a.name.that.is.long", "/")?;
                 let bytes = hex.split_whitespace().map(|two| u8::from_str_radix(two, 16));
-                let bytes: Vec<u8> =
-                    bytes.collect::<Result<_, _>>().map_err(|error| error.to_string())?;
+                let bytes: Vec<u8> = bytes.collect::<Result<_, _>>()?;
                 if bytes.len() != 28 || !accept(&bytes, destination) {
-                    return Err(String::from_utf8_lossy(&bytes).into_owned());
+                    bail!(String::from_utf8_lossy(&bytes).into_owned());
                 }
             }
             Ok(())
@@ -147,7 +139,7 @@ fn wait_header(
 
 /// Sends a request from the first host to host `at`, and returns the status and body.
 fn request(bed: &Testbed, at: usize, host: &str, path: &str) -> Result<(String, String)> {
-    let from = bed.host(0).dockerd().context("the engine is not running")?.pid;
+    let from = bed.host(0).engine_pid()?;
     let target = SocketAddr::new(bed.host(at).address().parse()?, 8000);
     get(from, target, host, path)
 }

@@ -3,10 +3,10 @@
 use std::process::Command;
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, bail, ensure};
 use serde_json::json;
 use tests::kubernetes::Workstation;
-use tests::{Options, Testbed, run, secs, wait_for};
+use tests::{Options, Testbed, require, run, secs, wait_for};
 
 use crate::images::{build, docker};
 
@@ -15,8 +15,7 @@ const TIMEOUT: Duration = secs(60);
 #[test]
 fn images_survive_a_prune_on_all_hosts_and_the_loss_of_their_builder() -> Result<()> {
     let flags = ["--backup-images", "false"].map(str::to_owned).to_vec();
-    let mut bed = Testbed::with(Options { flags, ..Options::hosts(3) })?;
-    bed.shoal_up_all()?;
+    let mut bed = Testbed::cluster_with(Options { flags, ..Options::hosts(3) })?;
     build(&bed, 1, "app:dev", "old")?;
     build(&bed, 0, "app:dev", "new")?;
     let create = "service create --detach --stop-signal SIGKILL --name app";
@@ -108,20 +107,18 @@ fn wait_for_backups(bed: &Testbed, images: usize) -> Result<()> {
             }
         }
         let is_reached = counts.len() == images && counts.values().all(|count| *count >= 2);
-        if is_reached { Ok(()) } else { Err(format!("{counts:?}")) }
+        require(is_reached, format!("{counts:?}"))
     })
-    .map(drop)
 }
 
 fn wait_for_word(bed: &Testbed, word: &str) -> Result<()> {
     let read = || {
         let running = bed.running("app");
-        let (host, container) = running.containers().next().context("no task is running")?;
+        let (host, container) = running.first()?;
         bed.host(host).docker(["exec", &container.id, "cat", "/word"])
     };
     wait_for(&format!("the {word} build to run"), TIMEOUT, || match read() {
         Ok(found) if found == word => Ok(()),
-        other => Err(format!("{other:?}")),
+        other => bail!("{other:?}"),
     })
-    .map(drop)
 }

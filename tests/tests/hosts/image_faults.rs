@@ -2,9 +2,9 @@
 
 use std::io::Read;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use tests::image::BUSYBOX;
-use tests::{Options, Testbed, secs, wait_for};
+use tests::{Options, Testbed, require, secs, wait_for, wait_for_text};
 
 use crate::images::{build_in, docker};
 
@@ -17,9 +17,7 @@ const TRANSFER_TIMEOUT: std::time::Duration = secs(90);
 fn bed(hosts: usize) -> Result<Testbed> {
     // Backups would copy images to more hosts than the tests intend.
     let flags = ["--image-rate", RATE, "--backup-images", "false"].map(str::to_owned).to_vec();
-    let mut bed = Testbed::with(Options { flags, disk_mib: Some(400), ..Options::hosts(hosts) })?;
-    bed.shoal_up_all()?;
-    Ok(bed)
+    Testbed::cluster_with(Options { flags, disk_mib: Some(400), ..Options::hosts(hosts) })
 }
 
 /// Builds an image with an incompressible layer.
@@ -45,18 +43,17 @@ fn transfer_source(bed: &Testbed, via: usize, service: &str, state: &str) -> Res
         let line = format!(
             "service ps --no-trunc --format {{{{.CurrentState}}}}|{{{{.Error}}}} {service}"
         );
-        let task_state = docker(bed, via, &line).map_err(|error| format!("{error:#}"))?;
+        let task_state = docker(bed, via, &line)?;
         // Preparing 3 seconds ago|"large:1 from h1: 5 of 26 MB"
         let (before, after) = task_state
             .split_once(": ")
             .filter(|_| task_state.starts_with(state))
-            .ok_or_else(|| task_state.clone())?;
+            .with_context(|| task_state.clone())?;
         let received = after.split(' ').next().and_then(|number| number.parse::<u64>().ok());
         let from = before.rsplit('h').next().and_then(|number| number.parse::<usize>().ok());
         from.filter(|_| received.is_some_and(|received| (3..24).contains(&received)))
-            .ok_or(task_state)
+            .context(task_state)
     })
-    .map(|(from, _)| from)
 }
 
 #[test]
@@ -74,9 +71,9 @@ fn transfer_fails_over_when_source_crashes_freezes_or_is_partitioned() -> Result
     let source = transfer_source(&bed, 3, "third", "Preparing")?;
     let others: Vec<usize> = (0..4).filter(|host| *host != source).collect();
     bed.partition(&[&others, &[source]])?;
-    let (next, _) = wait_for("another source", TRANSFER_TIMEOUT, || {
-        let next = transfer_source(&bed, 3, "third", "Preparing").map_err(|e| format!("{e:#}"))?;
-        if next == source { Err(format!("h{next}")) } else { Ok(next) }
+    let next = wait_for("another source", TRANSFER_TIMEOUT, || {
+        let next = transfer_source(&bed, 3, "third", "Preparing")?;
+        if next == source { bail!("h{next}") } else { Ok(next) }
     })?;
     bed.crash(next)?;
     bed.wait_running_on(&[3], "third", 1, TRANSFER_TIMEOUT)?;
@@ -93,9 +90,8 @@ fn old_task_reports_update_waiting_for_image(bed: &Testbed) -> Result<()> {
     ensure!(bed.running("first").ids() == old, "the old task does not wait for the image");
     wait_for("the new task", TRANSFER_TIMEOUT, || {
         let now = bed.running("first");
-        if now.total() == 1 && now.ids() != old { Ok(()) } else { Err(now.to_string()) }
-    })?;
-    Ok(())
+        require(now.total() == 1 && now.ids() != old, now)
+    })
 }
 
 #[test]
@@ -106,10 +102,8 @@ fn lost_image_is_reported_and_arrives_when_its_host_returns() -> Result<()> {
     let source = transfer_source(&bed, 1, "lost", "Preparing")?;
     ensure!(source == 0, "h{source} does not have the image");
     bed.crash(0)?;
-    wait_for("the reason", TRANSFER_TIMEOUT, || {
-        let output = docker(&bed, 1, "service ps --no-trunc --format {{.Error}} lost");
-        let output = output.map_err(|error| format!("{error:#}"))?;
-        if output.contains("No such image: lost:1") { Ok(()) } else { Err(output) }
+    wait_for_text("No such image: lost:1", TRANSFER_TIMEOUT, || {
+        docker(&bed, 1, "service ps --no-trunc --format {{.Error}} lost")
     })?;
     bed.restart(0)?;
     bed.wait_running_on(&[1], "lost", 1, TRANSFER_TIMEOUT)?;
@@ -123,10 +117,8 @@ fn transfer_survives_full_disks_corruption_and_pruning() -> Result<()> {
     // The builder has no disk space to export the image.
     bed.host(0).fill_disk()?;
     create_on(&bed, 2, 1, "hard", "hard:1")?;
-    wait_for("the reason", TRANSFER_TIMEOUT, || {
-        let output = docker(&bed, 1, "service ps --no-trunc --format {{.Error}} hard");
-        let output = output.map_err(|error| format!("{error:#}"))?;
-        if output.contains("No such image: hard:1 (h0: ") { Ok(()) } else { Err(output) }
+    wait_for_text("No such image: hard:1 (h0: ", TRANSFER_TIMEOUT, || {
+        docker(&bed, 1, "service ps --no-trunc --format {{.Error}} hard")
     })?;
     bed.host(0).free_disk()?;
     bed.wait_running_on(&[1], "hard", 1, TRANSFER_TIMEOUT)?;

@@ -6,14 +6,13 @@ use std::process::Command;
 use anyhow::{Result, ensure};
 use tests::image::BUSYBOX;
 use tests::run::{self, TOOL_TIMEOUT};
-use tests::{Testbed, secs, wait_for};
+use tests::{Testbed, require, secs, wait_for, wait_for_text};
 
 const TRANSFER_TIMEOUT: std::time::Duration = secs(60);
 
 #[test]
 fn locally_built_image_runs_on_all_hosts() -> Result<()> {
-    let mut bed = Testbed::up(3)?;
-    bed.shoal_up_all()?;
+    let mut bed = Testbed::cluster(3)?;
     build(&bed, 0, "app:dev", "first")?;
     docker(
         &bed,
@@ -35,10 +34,9 @@ fn update_deploys_a_newer_build(bed: &Testbed) -> Result<()> {
     build(bed, 0, "app:dev", "second")?;
     docker(bed, 0, "service update --detach --force --image app:dev app")?;
     wait_for("the second build on all hosts", TRANSFER_TIMEOUT, || {
-        assert_build(bed, "app", "second").map_err(|error| format!("{error:#}"))
+        assert_build(bed, "app", "second")
     })?;
-    bed.wait_running("app", 3, TRANSFER_TIMEOUT)?;
-    Ok(())
+    bed.wait_running("app", 3, TRANSFER_TIMEOUT)
 }
 
 fn same_tag_on_another_host_is_not_used(bed: &Testbed) -> Result<()> {
@@ -68,10 +66,8 @@ fn unsupported_platform_stays_pending(bed: &Testbed) -> Result<()> {
     let line = format!("build --quiet --platform linux/{other} --tag other:1 {}", dir.display());
     docker(bed, 0, &line)?;
     docker(bed, 0, "service create --detach --name other other:1 sleep 1d")?;
-    wait_for("the service to report why it is pending", TRANSFER_TIMEOUT, || {
-        let output = docker(bed, 1, "service ps --no-trunc other");
-        let output = output.map_err(|error| format!("{error:#}"))?;
-        if output.contains("unsupported platform") { Ok(()) } else { Err(output) }
+    wait_for_text("unsupported platform", TRANSFER_TIMEOUT, || {
+        docker(bed, 1, "service ps --no-trunc other")
     })?;
     for host in [1, 2] {
         let here = bed.host(host).docker(["images", "--quiet", "cluster.shoal/other"])?;
@@ -96,8 +92,7 @@ fn receiver_serves_image_to_other_hosts(bed: &mut Testbed) -> Result<()> {
         2,
         "service update --detach --constraint-rm node.hostname==h1 --constraint-add node.hostname==h2 moves",
     )?;
-    bed.wait_running_on(&[2], "moves", 1, TRANSFER_TIMEOUT)?;
-    Ok(())
+    bed.wait_running_on(&[2], "moves", 1, TRANSFER_TIMEOUT)
 }
 
 /// Advances one node's clock by several days.
@@ -122,10 +117,10 @@ fn unused_image_is_removed_after_a_day(bed: &mut Testbed) -> Result<()> {
     wait_for("the image to be removed", TRANSFER_TIMEOUT, || {
         // An image's one-day timer starts when it is first seen unused, so keep advancing the clock.
         hours += 25;
-        std::fs::write(&time, format!("+{hours}h")).map_err(|error| error.to_string())?;
+        std::fs::write(&time, format!("+{hours}h"))?;
         std::thread::sleep(secs(2));
-        let left = from_members("same").map_err(|error| format!("{error:#}"))?;
-        if left.is_empty() { Ok(()) } else { Err(left) }
+        let left = from_members("same")?;
+        require(left.is_empty(), left)
     })?;
     ensure!(!from_members("moves")?.is_empty(), "an image in use was removed");
     ensure!(

@@ -17,20 +17,17 @@ struct Task<'b> {
 }
 
 impl Task<'_> {
-    fn run(&self, line: &str) -> Result<String, String> {
-        self.bed
-            .host(self.host)
-            .docker(["exec", &self.id, "sh", "-c", line])
-            .map_err(|e| format!("{e:#}"))
+    fn run(&self, line: &str) -> Result<String> {
+        self.bed.host(self.host).exec(&self.id, line)
     }
 
-    fn fetch(&self, address: &str, port: u16) -> Result<String, String> {
+    fn fetch(&self, address: &str, port: u16) -> Result<String> {
         self.run(&format!("timeout 2 wget -qO- http://{address}:{port}/"))
     }
 
     /// Returns nslookup's output, regardless of its exit code.
     fn look_up(&self, arguments: &str) -> Result<String> {
-        self.run(&format!("nslookup -type=a {arguments} 2>&1; true")).map_err(anyhow::Error::msg)
+        self.run(&format!("nslookup -type=a {arguments} 2>&1; true"))
     }
 
     fn inspect(&self, format: &str) -> Result<String> {
@@ -55,8 +52,7 @@ fn start<'b>(bed: &'b Testbed, name: &str, host: usize, flags: &str) -> Result<T
 
 #[test]
 fn services_on_different_networks_are_isolated() -> Result<()> {
-    let mut bed = Testbed::up(2)?;
-    bed.shoal_up_all()?;
+    let bed = Testbed::cluster(2)?;
     for network in ["shop", "blog"] {
         bed.host(0).shoal(["network", "create", network])?;
     }
@@ -93,8 +89,7 @@ fn services_on_different_networks_are_isolated() -> Result<()> {
 
 #[test]
 fn force_removed_host_stops_its_tasks_and_stays_out() -> Result<()> {
-    let mut bed = Testbed::up(3)?;
-    bed.shoal_up_all()?;
+    let bed = Testbed::cluster(3)?;
     let create =
         "service create --detach --no-resolve-image --stop-signal SIGKILL --name web --replicas 6";
     bed.host(0).docker_by_shoal_with(

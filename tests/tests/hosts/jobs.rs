@@ -6,9 +6,9 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use tests::image::BUSYBOX;
-use tests::{Testbed, secs, wait_for};
+use tests::{Testbed, require, secs, wait_for};
 
 const JOB_TIMEOUT: Duration = secs(120);
 const SLOTS: usize = 12;
@@ -17,8 +17,7 @@ const WORK: &str = "echo begun $SLOT $ON >> /w/log; sleep 4; echo done $SLOT $ON
 
 #[test]
 fn job_slots_complete_once_despite_a_host_crash() -> Result<()> {
-    let mut bed = Testbed::up(3)?;
-    bed.shoal_up_all()?;
+    let mut bed = Testbed::cluster(3)?;
     let log = Log::in_directory(bed.directory())?;
     let job = ["service", "create", "--detach", "--name", "job", "--mode", "replicated-job"];
     let amounts = ["--replicas", "12", "--max-concurrent", "3"];
@@ -28,7 +27,7 @@ fn job_slots_complete_once_despite_a_host_crash() -> Result<()> {
     wait_for("a task to start on h2 after others have completed", JOB_TIMEOUT, || {
         let (started, done) = (log.count("begun", Some("h2")), log.count("done", Some("h2")));
         let all = log.count("done", None);
-        if all >= 3 && started == done + 1 { Ok(()) } else { Err(log.text()) }
+        require(all >= 3 && started == done + 1, log.text())
     })?;
     let before = log.done();
     bed.crash(2)?;
@@ -63,16 +62,15 @@ fn job_slots_complete_once_despite_a_host_crash() -> Result<()> {
 
 #[test]
 fn global_job_runs_once_per_host_and_failing_job_honours_max_attempts() -> Result<()> {
-    let mut bed = Testbed::up(3)?;
-    bed.shoal_up_all()?;
+    let mut bed = Testbed::cluster(3)?;
     let log = Log::in_directory(bed.directory())?;
     // A global job covers the hosts that are members at its creation. Each host records its own admission shortly after
     // it is first seen.
     wait_for("all hosts to have been admitted", secs(30), || {
         let years = ["node", "inspect", "-f", "{{.CreatedAt.Year}}", "h0", "h1", "h2"];
-        let years = bed.host(0).docker_by_shoal(years).map_err(|e| format!("{e:#}"))?;
+        let years = bed.host(0).docker_by_shoal(years)?;
         let admitted = years.lines().filter(|year| year.starts_with("20")).count();
-        if admitted == 3 { Ok(()) } else { Err(years) }
+        require(admitted == 3, years)
     })?;
     let job = ["service", "create", "--name", "all", "--mode", "global-job"];
     let output = create(&bed, &job, &log, WORK)?;
@@ -92,7 +90,7 @@ fn global_job_runs_once_per_host_and_failing_job_honours_max_attempts() -> Resul
     create(&bed, &[job.as_slice(), &policy, &["--restart-delay", "1s"]].concat(), &log, fails)?;
     wait_for("three attempts", JOB_TIMEOUT, || match log.count("begun", None) - before {
         3 => Ok(()),
-        attempts => Err(format!("{attempts} attempts")),
+        attempts => bail!("{attempts} attempts"),
     })?;
     assert_no_starts(&bed, &log)?;
     let ps = bed.host(2).docker_by_shoal(["service", "ps", "--no-trunc", "fails"])?;
@@ -147,14 +145,9 @@ fn create(bed: &Testbed, flags: &[&str], log: &Log, work: &str) -> Result<String
 
 fn wait_completed(bed: &Testbed, name: &str, expected: &str) -> Result<()> {
     wait_for(&format!("{name}: {expected}"), JOB_TIMEOUT, || {
-        let ls = bed.host(0).docker_by_shoal(["service", "ls"]).map_err(|e| format!("{e:#}"))?;
-        if ls.lines().any(|line| line.contains(name) && line.contains(expected)) {
-            Ok(())
-        } else {
-            Err(ls)
-        }
-    })?;
-    Ok(())
+        let ls = bed.host(0).docker_by_shoal(["service", "ls"])?;
+        require(ls.lines().any(|line| line.contains(name) && line.contains(expected)), ls)
+    })
 }
 
 /// Checks that no task starts for longer than any takeover delay for a job's slot.

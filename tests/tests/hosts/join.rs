@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
-use tests::{Testbed, secs, shoal::PORT, wait_for};
+use tests::{Host, Testbed, require, secs, shoal::PORT, wait_for, wait_for_text};
 
 const TIMEOUT: Duration = secs(60);
 
@@ -47,9 +47,8 @@ fn joining_requires_the_token(bed: &mut Testbed, token: &str) -> Result<()> {
     bed.host_mut(3).shoal_settings().token = Some(other);
     bed.host_mut(3).launch_shoal()?;
     let log = bed.host(3).log("shoal");
-    wait_for("the refused node to log the reason", secs(30), || {
-        let printed = std::fs::read_to_string(&log).unwrap_or_default();
-        if printed.contains("does not accept this node's token") { Ok(()) } else { Err(printed) }
+    wait_for_text("does not accept this node's token", secs(30), || {
+        Ok(std::fs::read_to_string(&log)?)
     })?;
     let members = bed.host(0).shoal_json(["node", "ls"])?;
     ensure!(members.as_array().map(Vec::len) == Some(1), "{name} became a member: {members}");
@@ -73,9 +72,7 @@ fn joins_through_any_member(bed: &mut Testbed, token: &str) -> Result<()> {
     for host in 1..4 {
         if host == 2 {
             let first = address(bed, 0);
-            let settings = bed.host_mut(host).shoal_settings();
-            settings.joins = vec![first];
-            settings.token = Some(ticket.clone());
+            bed.host_mut(host).shoal_settings().join(&first, &ticket);
             let exited = bed.host(host).run_shoal_up()?;
             ensure!(
                 !exited.status.success() && exited.error_text().contains("rejected the ticket")
@@ -131,6 +128,13 @@ fn invalid_settings_are_reported(bed: &Testbed) -> Result<()> {
     Ok(())
 }
 
+/// Runs `shoal leave`, and waits for the node's process to exit.
+fn leave(host: &Host, timeout: Duration) -> Result<()> {
+    let process = host.shoal_process().context("shoal is not running")?;
+    host.shoal(["leave"])?;
+    wait_for("its process to exit", timeout, || require(!process.is_alive(), "alive"))
+}
+
 fn id_of(bed: &Testbed, via: usize, name: &str) -> Result<(String, String)> {
     let members = bed.host(via).shoal_json(["node", "ls"])?;
     let all = members.as_array().context("expected a list")?;
@@ -165,21 +169,12 @@ fn leaving_node_hands_over_replicas(bed: &mut Testbed) -> Result<()> {
     // Each host eventually has two or three replicas. The leaving one needs some to hand over.
     wait_for("h1 to have replicas to hand over", secs(120), || {
         let count = bed.running("web");
-        if count.on(1) >= 2 && count.is_exactly(9).is_ok() {
-            Ok(())
-        } else {
-            Err(count.to_string())
-        }
+        require(count.on(1) >= 2 && count.is_exactly(9).is_ok(), count)
     })?;
     let before = bed.running("web").ids();
     let stay = bed.running_on(&[0, 2, 3], "web").ids();
     let watch = bed.watch();
-    let left = bed.host(1).shoal_process().context("shoal is not running")?;
-    let output = bed.host(1).shoal_try(&["leave"], secs(120))?;
-    ensure!(output.status.success(), "{output:?}");
-    wait_for("its process to exit", secs(10), || {
-        if left.is_alive() { Err("alive".to_string()) } else { Ok(()) }
-    })?;
+    leave(bed.host(1), secs(10))?;
     bed.wait_running_on(&[0, 2, 3], "web", 9, secs(10))?;
     ensure!(bed.running("web").on(1) == 0, "{}", bed.running("web"));
     let (min, _) = watch.min_max_running("web", &before);
@@ -199,12 +194,7 @@ fn leaving_node_hands_over_replicas(bed: &mut Testbed) -> Result<()> {
 fn rotation_invalidates_the_old_token(bed: &mut Testbed, old: &str) -> Result<()> {
     // h2 is down during the rotation, and h3 is reset to a host that was never a member.
     bed.host_mut(2).stop_shoal()?;
-    let left = bed.host(3).shoal_process().context("shoal is not running")?;
-    let output = bed.host(3).shoal_try(&["leave"], secs(120))?;
-    ensure!(output.status.success(), "{output:?}");
-    wait_for("its process to exit", secs(30), || {
-        if left.is_alive() { Err("alive".to_string()) } else { Ok(()) }
-    })?;
+    leave(bed.host(3), secs(30))?;
     std::fs::remove_dir_all(bed.host(3).shoal_data())?;
     let rotate = ["swarm", "join-token", "--rotate", "--quiet", "worker"];
     let new = bed.host(1).docker_by_shoal(rotate)?.trim().to_string();
@@ -214,14 +204,10 @@ fn rotation_invalidates_the_old_token(bed: &mut Testbed, old: &str) -> Result<()
     bed.wait_members(&[0, 1, 2], TIMEOUT)?;
 
     let first = address(bed, 0);
-    let settings = bed.host_mut(3).shoal_settings();
-    (settings.joins, settings.token) = (vec![first], Some(old.to_string()));
+    bed.host_mut(3).shoal_settings().join(&first, old);
     bed.host_mut(3).launch_shoal()?;
     let log = bed.host(3).log("shoal");
-    wait_for("the refused node to log the reason", secs(30), || {
-        let printed = std::fs::read_to_string(&log).unwrap_or_default();
-        if printed.contains("rejected this node") { Ok(()) } else { Err(printed) }
-    })?;
+    wait_for_text("rejected this node", secs(30), || Ok(std::fs::read_to_string(&log)?))?;
     ensure!(bed.host(0).ready_nodes()?.len() == 3, "the old token was accepted");
     bed.host_mut(3).stop_shoal()?;
     std::fs::remove_dir_all(bed.host(3).shoal_data())?;
@@ -231,8 +217,7 @@ fn rotation_invalidates_the_old_token(bed: &mut Testbed, old: &str) -> Result<()
     // After a reboot the node rejoins without further steps.
     bed.crash(3)?;
     bed.restart(3)?;
-    bed.wait_members(&[0, 1, 2, 3], TIMEOUT)?;
-    Ok(())
+    bed.wait_members(&[0, 1, 2, 3], TIMEOUT)
 }
 
 fn revoked_host_cannot_use_its_token(bed: &mut Testbed) -> Result<()> {
@@ -254,7 +239,7 @@ fn revoked_host_cannot_use_its_token(bed: &mut Testbed) -> Result<()> {
     let before = refusals();
     bed.host_mut(3).launch_shoal()?;
     wait_for("the revoked host to be refused", secs(30), || {
-        if refusals() > before { Ok(()) } else { Err("no refusal is logged".to_string()) }
+        require(refusals() > before, "no refusal is logged")
     })?;
     ensure!(bed.host(0).ready_nodes()?.len() == 3, "the revoked host has joined again");
     Ok(())

@@ -3,10 +3,10 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, ensure};
 use tests::kubernetes::{Workstation, helms, steps};
 use tests::load::Load;
-use tests::{Testbed, postgres, secs};
+use tests::{Testbed, postgres, require, secs};
 
 const TIMEOUT: Duration = secs(120);
 
@@ -20,7 +20,7 @@ fn kubectl_runs_every_kind_through_any_node() -> Result<()> {
 
     let targets =
         bed.hosts().iter().map(|host| Ok(SocketAddr::new(host.address().parse()?, 30080)));
-    let pid = bed.host(0).dockerd().context("the engine is not running")?.pid;
+    let pid = bed.host(0).engine_pid()?;
     let load = Load::start(pid, &targets.collect::<Result<Vec<_>>>()?, 2)?;
     workstation.play(&bed, include_str!("../../kubernetes/rollouts.txt"))?;
     let report = load.stop()?;
@@ -56,12 +56,7 @@ fn helm_releases_a_shop_that_survives_on_one_of_three_hosts() -> Result<()> {
             break;
         }
         // The database's host crashes, once another host has the order.
-        let database = bed
-            .running("shop_db_statefulset")
-            .containers()
-            .next()
-            .context("the database has stopped")?
-            .0;
+        let database = bed.running("shop_db_statefulset").first()?.0;
         let others =
             Vec::from_iter(bed.running_hosts().into_iter().filter(|host| *host != database));
         tests::wait_for("the order on the other hosts", TIMEOUT, || {
@@ -72,7 +67,7 @@ fn helm_releases_a_shop_that_survives_on_one_of_three_hosts() -> Result<()> {
                 );
                 bed.host(*host).tool(&["sh", "-c", &script]).is_ok()
             };
-            others.iter().all(search).then_some(()).ok_or("a standby copy lacks it".to_owned())
+            require(others.iter().all(search), "a standby copy lacks it")
         })?;
         bed.wait_copied("shop_pvc.data-db-0", others.len(), TIMEOUT)?;
         bed.crash(database)?;

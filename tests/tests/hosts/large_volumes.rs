@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, ensure};
 use tests::image::BUSYBOX;
 use tests::{Testbed, secs, words};
 
@@ -16,16 +16,14 @@ const WRITE: &str = "cd /d; put() { echo $n | dd of=table bs=4k seek=$1 conv=not
 
 #[test]
 fn the_last_copy_stays_usable_and_its_lag_becomes_an_outage() -> Result<()> {
-    let mut bed = Testbed::up(3)?;
-    bed.shoal_up_all()?;
+    let mut bed = Testbed::cluster(3)?;
     let mut create = words(
         "service create --detach --name db --stop-signal KILL --mount {} --label shoal.copies.max-freeze=20s",
         &["type=volume,source=big,target=/d,volume-label=shoal.copies=1"],
     );
     create.extend([BUSYBOX, "sh", "-c", WRITE]);
     bed.host(0).docker_by_shoal_with(&create)?;
-    bed.wait_running("db", 1, TIMEOUT)?;
-    let writer = bed.running("db").containers().next().context("the service is not running")?.0;
+    let writer = bed.wait_host_of("db", TIMEOUT)?;
     let standby = bed.wait_copied("big", 1, TIMEOUT)?[0];
     let in_volume = |bed: &Testbed, host: usize, script: &str| {
         let directory = bed.host(host).directory().join("docker/volumes/big/_data");
@@ -51,14 +49,12 @@ fn the_last_copy_stays_usable_and_its_lag_becomes_an_outage() -> Result<()> {
 
     set_limits(&bed, "20s", "1h")?;
     let on_standby = |bed: &Testbed, script: &str| {
-        tests::wait_for(script, TIMEOUT, || {
-            in_volume(bed, standby, script).map_err(|error| format!("{error:#}"))
-        })
+        tests::wait_for(script, TIMEOUT, || in_volume(bed, standby, script))
     };
     on_standby(&bed, "test -e table")?;
     bed.wait_copied("big", 1, TIMEOUT)?;
     bed.crash(writer)?;
-    let found = on_standby(&bed, "test -s found && cat found")?.0;
+    let found = on_standby(&bed, "test -s found && cat found")?;
     let counters = found.lines().map(str::parse).collect::<Result<Vec<u64>, _>>()?;
     ensure!(matches!(counters[..], [first, last] if (last..=last + 1).contains(&first)), "{found}");
     in_volume(&bed, standby, "test $(du -m table | cut -f 1) -ge 512")?;

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use tests::image::BUSYBOX;
-use tests::{Testbed, holds_for, secs, wait_for};
+use tests::{Testbed, holds_for, require, secs, wait_for};
 
 const TIMEOUT: Duration = secs(60);
 
@@ -54,8 +54,7 @@ const PAGES: [&str; 3] = ["hello shoal 1 shoal", "hello shoal 2 shoal", "other"]
 
 #[test]
 fn tasks_follow_their_probes_and_containers_behind_an_endpoint() -> Result<()> {
-    let mut bed = Testbed::up(2)?;
-    bed.shoal_up_all()?;
+    let mut bed = Testbed::cluster(2)?;
     let shared = bed.directory().join("shared");
     fs::create_dir(&shared)?;
     fs::write(shared.join("log"), "")?;
@@ -64,15 +63,7 @@ fn tasks_follow_their_probes_and_containers_behind_an_endpoint() -> Result<()> {
         (shared.display().to_string(), shared.join("stack.yml").display().to_string());
     tests::run::tool(["chmod", "-R", "a+rwX", &directory])?;
     fs::write(&file, STACK.replace("IMAGE", BUSYBOX).replace("SHARED", &directory))?;
-    bed.host(0).docker_by_shoal([
-        "stack",
-        "deploy",
-        "--resolve-image",
-        "never",
-        "-c",
-        &file,
-        "s",
-    ])?;
+    bed.host(0).deploy_stack(&file, "s")?;
     let log = || fs::read_to_string(shared.join("log")).unwrap_or_default();
     let started = "first 1\nsecond 1\nstarted 1\nfirst 2\nsecond 2\nstarted 2\n";
 
@@ -88,7 +79,7 @@ fn tasks_follow_their_probes_and_containers_behind_an_endpoint() -> Result<()> {
     bed.host_mut(host).kill_shoal()?;
     bed.host_mut(host).start_shoal()?;
     wait_pages(&bed, "api", &PAGES[1..])?;
-    holds_for("no restart", secs(3), || (log() == started).then_some(()).ok_or_else(log))?;
+    holds_for("no restart", secs(3), || require(log() == started, log()))?;
     run_in(&bed, "s_app", "touch /www/ready")?;
     wait_pages(&bed, "api", &PAGES)?;
 
@@ -107,7 +98,7 @@ fn tasks_follow_their_probes_and_containers_behind_an_endpoint() -> Result<()> {
         TIMEOUT,
     )?;
     let replaced = format!("{started}stop 1\nfirst 1\nsecond 1\nstarted 1\n");
-    wait_for("the replacement", TIMEOUT, || (log() == replaced).then_some(()).ok_or_else(log))?;
+    wait_for("the replacement", TIMEOUT, || require(log() == replaced, log()))?;
 
     bed.host_mut(host).stop_engine()?;
     bed.host_mut(host).start_engine()?;
@@ -118,8 +109,8 @@ fn tasks_follow_their_probes_and_containers_behind_an_endpoint() -> Result<()> {
         let lists = bed.hosts().iter().flat_map(|host| {
             [host.docker(["ps", "--all", "--quiet"]), host.docker(["volume", "ls", "--quiet"])]
         });
-        let left: String = lists.collect::<Result<_>>().map_err(|error| error.to_string())?;
-        left.trim().is_empty().then_some(()).ok_or(left)
+        let left: String = lists.collect::<Result<_>>()?;
+        require(left.trim().is_empty(), left)
     })?;
     bed.done()
 }
@@ -131,7 +122,7 @@ fn run_in(bed: &Testbed, service: &str, command: &str) -> Result<(usize, String)
         .containers()
         .find(|(_, container)| container.slot == Some(1))
         .context("the replica does not run")?;
-    Ok((host, bed.host(host).docker(["exec", &container.id, "sh", "-c", command])?))
+    Ok((host, bed.host(host).exec(&container.id, command)?))
 }
 
 /// Waits until thirty requests from the client all succeed, with exactly these pages.
@@ -139,10 +130,8 @@ fn wait_pages(bed: &Testbed, address: &str, expected: &[&str]) -> Result<()> {
     let command =
         format!("for i in $(seq 30); do timeout 3 wget -qO- http://{address}/ || exit 1; done");
     wait_for(&format!("the pages {expected:?} from {address}"), TIMEOUT, || {
-        let (_, output) =
-            run_in(bed, "s_client", &command).map_err(|error| format!("{error:#}"))?;
+        let (_, output) = run_in(bed, "s_client", &command)?;
         let pages: BTreeSet<&str> = output.lines().collect();
-        pages.iter().eq(expected).then_some(()).ok_or(format!("{pages:?}"))
+        require(pages.iter().eq(expected), format!("{pages:?}"))
     })
-    .map(drop)
 }

@@ -4,9 +4,9 @@
 use std::fs;
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use tests::image::BUSYBOX;
-use tests::{Options, Testbed, secs, shoal, wait_for};
+use tests::{Options, Testbed, require, secs, shoal, wait_for, wait_for_text};
 
 /// Swarm drains slowly on two busy cores.
 const STEP_TIMEOUT: Duration = secs(120);
@@ -31,8 +31,7 @@ fn swarm_migrates_host_by_host() -> Result<()> {
     let token = bed.host(2).shoal(["token"])?.trim().to_owned();
     let join = format!("{}:{}", bed.host(2).address(), shoal::PORT);
     for index in [1, 0] {
-        let settings = bed.host_mut(index).shoal_settings();
-        (settings.joins, settings.token) = (vec![join.clone()], Some(token.clone()));
+        bed.host_mut(index).shoal_settings().join(&join, &token);
     }
     leave_the_swarm(&bed, 1)?;
     bed.host_mut(1).start_shoal()?;
@@ -50,7 +49,7 @@ fn swarm_migrates_host_by_host() -> Result<()> {
     // The Swarm's global service runs on every host of the new cluster.
     wait_for("one agent on each host", STEP_TIMEOUT, || match bed.running("agent").per_host() {
         each if each.values().copied().eq([1, 1, 1]) => Ok(()),
-        each => Err(format!("{each:?}")),
+        each => bail!("{each:?}"),
     })?;
     // Swarm stops a drained host's tasks before it starts them elsewhere, here two at a time.
     let (min, _) = watch.min_max_running("web", &before);
@@ -63,13 +62,7 @@ fn swarm_migrates_host_by_host() -> Result<()> {
 /// Sets up a manager and two workers, a service with a secret, a config, a label and a network, and a global service.
 fn start_swarm(bed: &Testbed) -> Result<()> {
     let first = bed.host(0);
-    first.docker(["swarm", "init", "--advertise-addr", first.address()])?;
-    let token = first.docker(["swarm", "join-token", "-q", "worker"])?;
-    let join = format!("{}:2377", first.address());
-    for host in &bed.hosts()[1..] {
-        let args = ["swarm", "join", "--advertise-addr", host.address(), "--token", token.trim()];
-        host.docker([args[0], args[1], args[2], args[3], args[4], args[5], &join])?;
-    }
+    bed.swarm_up_all(1)?;
     let dir = bed.directory().join("secrets");
     fs::create_dir_all(&dir)?;
     let file = |name: &str, content: &str| -> Result<String> {
@@ -92,8 +85,7 @@ fn start_swarm(bed: &Testbed) -> Result<()> {
         ),
     )?;
     bed.wait_running("web", REPLICAS, STEP_TIMEOUT)?;
-    bed.wait_running("agent", 3, STEP_TIMEOUT)?;
-    Ok(())
+    bed.wait_running("agent", 3, STEP_TIMEOUT)
 }
 
 fn docker(bed: &Testbed, line: &str) -> Result<String> {
@@ -111,7 +103,7 @@ fn leave_the_swarm(bed: &Testbed, index: usize) -> Result<()> {
     wait_for("a drained host to be empty", STEP_TIMEOUT, || {
         match elsewhere("web") + elsewhere("agent") {
             0 => Ok(()),
-            left => Err(format!("{left} containers are left")),
+            left => bail!("{left} containers are left"),
         }
     })?;
     bed.host(index).docker(["swarm", "leave"])?;
@@ -123,7 +115,7 @@ fn wait_port_free(bed: &Testbed, index: usize) -> Result<()> {
     let local = format!(":{:04X} ", shoal::PORT);
     wait_for("the Swarm to release its port", STEP_TIMEOUT, || {
         let sockets = ["cat", "/proc/net/udp", "/proc/net/udp6", "/proc/net/tcp", "/proc/net/tcp6"];
-        let open = bed.host(index).tool(&sockets).map_err(|error| format!("{error:#}"))?;
+        let open = bed.host(index).tool(&sockets)?;
         // Sockets in TIME_WAIT (06) do not block a listener.
         let held = |line: &&str| {
             let mut args = line.split_whitespace().skip(1);
@@ -132,10 +124,9 @@ fn wait_port_free(bed: &Testbed, index: usize) -> Result<()> {
         };
         match open.lines().find(held) {
             None => Ok(()),
-            Some(line) => Err(line.to_owned()),
+            Some(line) => bail!(line.to_owned()),
         }
-    })?;
-    Ok(())
+    })
 }
 
 /// Imports three times: without the secret's value, which Swarm does not expose; with it; and again as a no-op.
@@ -160,21 +151,21 @@ fn import(bed: &Testbed) -> Result<()> {
 }
 
 /// Checks the replica counts on Swarm hosts (those without shoal) and on shoal hosts.
-fn spread(bed: &Testbed, expected: &[usize; 2]) -> Result<(), String> {
+fn spread(bed: &Testbed, expected: &[usize; 2]) -> Result<()> {
     let running = bed.running("web");
     let mut found = [0, 0];
     for host in bed.hosts() {
         let outside = usize::from(host.shoal_process().is_some());
         found[outside] += running.on(host.index());
     }
-    if found == *expected { Ok(()) } else { Err(format!("{found:?} in the Swarm and outside")) }
+    require(found == *expected, format!("{found:?} in the Swarm and outside"))
 }
 
 fn secrets_and_configs_are_migrated(bed: &Testbed) -> Result<()> {
     bed.wait_running("web", REPLICAS, STEP_TIMEOUT)?;
     for (host, container) in bed.running("web").containers() {
         let line = "cat /run/secrets/key /etc/site; echo $A";
-        let output = bed.host(host).docker(["exec", &container.id, "sh", "-c", line])?;
+        let output = bed.host(host).exec(&container.id, line)?;
         ensure!(output == "sesameedition one1\n", "{output}");
     }
     let web = bed.host(0).shoal_json(["service", "inspect", "web"])?;
@@ -192,14 +183,11 @@ fn network_is_migrated(bed: &Testbed) -> Result<()> {
     let expected = serde_json::json!([{ "Target": back.trim(), "Aliases": ["www"] }]);
     ensure!(*networks == expected, "{networks}, not {expected}");
     for (host, container) in bed.running("web").containers() {
-        let exec = |line: &str| bed.host(host).docker(["exec", &container.id, "sh", "-c", line]);
+        let exec = |line: &str| bed.host(host).exec(&container.id, line);
         let addresses = exec("hostname -i")?;
         ensure!(addresses.contains("10.7."), "{addresses}");
         for name in ["web", "www", "tasks.web"] {
-            wait_for("a name of the service", STEP_TIMEOUT, || {
-                let found = exec(&format!("nslookup {name}")).map_err(|e| format!("{e:#}"))?;
-                if found.contains("Address: 10.7.") { Ok(()) } else { Err(found) }
-            })?;
+            wait_for_text("Address: 10.7.", STEP_TIMEOUT, || exec(&format!("nslookup {name}")))?;
         }
     }
     Ok(())

@@ -4,10 +4,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use serde_json::Value;
 use tests::image::BUSYBOX;
-use tests::{Testbed, secs, wait_for, words};
+use tests::{Testbed, require, secs, wait_for, words};
 
 const TIMEOUT: Duration = secs(90);
 /// A web server that responds with its container's host name.
@@ -15,8 +15,7 @@ const SERVER: &str = "hostname > /www/index.html; exec httpd -f -p 80 -h /www";
 
 #[test]
 fn overlay_connects_containers_across_hosts() -> Result<()> {
-    let mut bed = Testbed::up(3)?;
-    bed.shoal_up_all()?;
+    let mut bed = Testbed::cluster(3)?;
     networks_are_visible_on_all_nodes(&bed)?;
     // Create one service with each CLI; they accept the same arguments.
     let web = "service create --detach --name web --network back";
@@ -50,9 +49,9 @@ fn networks_are_visible_on_all_nodes(bed: &Testbed) -> Result<()> {
         for host in bed.running_hosts() {
             let args =
                 ["network", "ls", "--filter", "driver=overlay", "--format", "{{.Name}} {{.Scope}}"];
-            let listed = bed.host(host).docker_by_shoal(args).map_err(|e| format!("{e:#}"))?;
+            let listed = bed.host(host).docker_by_shoal(args)?;
             if !listed.contains("back swarm") || !listed.contains("front swarm") {
-                return Err(format!("h{host} shows {listed}"));
+                bail!("h{host} shows {listed}");
             }
         }
         Ok(())
@@ -116,17 +115,13 @@ fn addresses_are_unique(bed: &Testbed) -> Result<()> {
     Ok(())
 }
 
-fn exec(bed: &Testbed, host: usize, container: &str, line: &str) -> Result<String> {
-    bed.host(host).docker(["exec", container, "sh", "-c", line])
-}
-
 fn only_members_of_a_network_are_reachable(bed: &Testbed) -> Result<()> {
     let web = addresses(bed, "web", "back")?;
     let expected: BTreeSet<String> = web.iter().map(|(_, _, address)| address.clone()).collect();
     wait_for("all containers to reach all others, by address and by name", TIMEOUT, || {
         for (host, id, _) in &web {
             let run =
-                |line: &str| exec(bed, *host, id, line).map_err(|e| format!("h{host}: {e:#}"));
+                |line: &str| bed.host(*host).exec(id, line).with_context(|| format!("h{host}"));
             for (_, _, address) in &web {
                 run(&format!("timeout 5 wget -q -O /dev/null http://{address}/"))?;
             }
@@ -137,9 +132,7 @@ fn only_members_of_a_network_are_reachable(bed: &Testbed) -> Result<()> {
                 .filter(|address| names.contains(address.as_str()))
                 .cloned()
                 .collect();
-            if found != expected {
-                return Err(format!("tasks.web on h{host} is {names}, expected {expected:?}"));
-            }
+            ensure!(found == expected, "tasks.web on h{host} is {names}, expected {expected:?}");
         }
         Ok(())
     })?;
@@ -149,22 +142,23 @@ fn only_members_of_a_network_are_reachable(bed: &Testbed) -> Result<()> {
     wait_for("a service without a virtual IP to resolve", TIMEOUT, || {
         for ((host, id, _), name) in other.iter().flat_map(|item| [(item, "other"), (item, "shop")])
         {
-            let output = exec(bed, *host, id, &format!("nslookup {name}"));
-            let output = output.map_err(|error| format!("h{host}: {error:#}"))?;
-            if answers(&output) != expected {
-                return Err(format!("{name} on h{host} is {output}, expected {expected:?}"));
-            }
+            let output = bed.host(*host).exec(id, &format!("nslookup {name}"));
+            let output = output.with_context(|| format!("h{host}"))?;
+            ensure!(
+                answers(&output) == expected,
+                "{name} on h{host} is {output}, expected {expected:?}"
+            );
         }
         Ok(())
     })?;
     for (host, id, _) in other {
         let line = format!("timeout 3 wget -q -O /dev/null http://{}/", web[0].2);
         ensure!(
-            exec(bed, host, &id, &line).is_err(),
+            bed.host(host).exec(&id, &line).is_err(),
             "network front reaches network back from h{host}"
         );
         ensure!(
-            exec(bed, host, &id, "nslookup web").is_err(),
+            bed.host(host).exec(&id, "nslookup web").is_err(),
             "network front resolves web on h{host}"
         );
     }
@@ -188,8 +182,7 @@ fn plain_containers_are_attached(bed: &Testbed) -> Result<()> {
         &[BUSYBOX],
     ))?;
     wait_for("a plain container to reach the service", TIMEOUT, || {
-        exec(bed, 2, "plain", "timeout 5 wget -q -O /dev/null http://other/")
-            .map_err(|e| format!("{e:#}"))
+        bed.host(2).exec("plain", "timeout 5 wget -q -O /dev/null http://other/")
     })?;
     let format = "{{.NetworkSettings.Networks.front.IPAddress}}";
     let plain = bed.host(2).docker(["inspect", "--format", format, "plain"])?;
@@ -197,11 +190,12 @@ fn plain_containers_are_attached(bed: &Testbed) -> Result<()> {
     let (host, container, _) = far.context("no replica on another host")?;
     wait_for("its names to resolve on another host", TIMEOUT, || {
         for name in ["plain", "aside"] {
-            let output = exec(bed, host, &container, &format!("nslookup {name}"));
-            let output = output.map_err(|error| format!("{name}: {error:#}"))?;
-            if answers(&output) != BTreeSet::from([plain.trim()]) {
-                return Err(format!("{name} is {output}, expected {plain}"));
-            }
+            let output = bed.host(host).exec(&container, &format!("nslookup {name}"));
+            let output = output.context(name)?;
+            ensure!(
+                answers(&output) == BTreeSet::from([plain.trim()]),
+                "{name} is {output}, expected {plain}"
+            );
         }
         Ok(())
     })?;
@@ -213,11 +207,10 @@ fn plain_containers_are_attached(bed: &Testbed) -> Result<()> {
             bed.host(2).docker(["restart", "-t", "0", "later"])?;
         }
         wait_for("a container that joined later to reach the service", TIMEOUT, || {
-            exec(bed, 2, "later", "timeout 5 wget -q -O /dev/null http://other/")
-                .map_err(|e| format!("{e:#}"))
+            bed.host(2).exec("later", "timeout 5 wget -q -O /dev/null http://other/")
         })?;
         wait_for("the name of a container that joined later", TIMEOUT, || {
-            exec(bed, host, &container, "nslookup later").map_err(|error| format!("{error:#}"))
+            bed.host(host).exec(&container, "nslookup later")
         })?;
     }
     bed.host(2).docker_by_shoal(["rm", "-f", "plain", "later"])?;
@@ -248,17 +241,17 @@ fn macvlan_uses_per_host_ranges(bed: &Testbed) -> Result<()> {
     let ((from, id, _), (_, _, to)) = (&all[0], &all[1]);
     let fetch = format!("timeout 5 wget -q -O /dev/null http://{to}/");
     wait_for("containers to reach each other over the hosts' network", TIMEOUT, || {
-        exec(bed, *from, id, &fetch).map_err(|e| format!("{e:#}"))
+        bed.host(*from).exec(id, &fetch)
     })?;
     bed.host(2).docker_by_shoal(["service", "rm", "hub"])?;
     bed.host(2).docker_by_shoal(["network", "rm", "lan"])?;
     Ok(())
 }
 
-fn check_unique_addresses(bed: &Testbed) -> Result<(), String> {
-    let all = addresses(bed, "web", "back").map_err(|e| format!("{e:#}"))?;
+fn check_unique_addresses(bed: &Testbed) -> Result<()> {
+    let all = addresses(bed, "web", "back")?;
     let different: BTreeSet<&String> = all.iter().map(|(_, _, address)| address).collect();
-    if different.len() == all.len() && all.len() == 6 { Ok(()) } else { Err(format!("{all:?}")) }
+    require(different.len() == all.len() && all.len() == 6, format!("{all:?}"))
 }
 
 /// Returns the addresses in nslookup's answer, excluding the server's.
@@ -268,37 +261,35 @@ fn answers(output: &str) -> BTreeSet<&str> {
 }
 
 /// Checks that `tasks.web` resolves to exactly the running replicas.
-fn dns_matches_replicas(bed: &Testbed) -> Result<(), String> {
-    let all = addresses(bed, "web", "back").map_err(|e| format!("{e:#}"))?;
+fn dns_matches_replicas(bed: &Testbed) -> Result<()> {
+    let all = addresses(bed, "web", "back")?;
     let expected: BTreeSet<&str> = all.iter().map(|(_, _, address)| address.as_str()).collect();
-    let Some((host, id, _)) = all.first() else { return Err("no container is running".to_owned()) };
-    let output = exec(bed, *host, id, "nslookup tasks.web").map_err(|e| format!("{e:#}"))?;
-    if answers(&output) == expected { Ok(()) } else { Err(format!("{output} is not {expected:?}")) }
+    let Some((host, id, _)) = all.first() else { bail!("no container is running") };
+    let output = bed.host(*host).exec(id, "nslookup tasks.web")?;
+    require(answers(&output) == expected, format!("{output} is not {expected:?}"))
 }
 
 fn dns_drops_addresses_of_a_lost_host(bed: &mut Testbed) -> Result<()> {
     bed.crash(2)?;
     bed.wait_running("web", 6, TIMEOUT)?;
     wait_for("DNS to match the replicas after a crash", TIMEOUT, || dns_matches_replicas(bed))?;
-    check_unique_addresses(bed).map_err(anyhow::Error::msg)?;
+    check_unique_addresses(bed)?;
     bed.restart(2)?;
     bed.wait_running("web", 6, TIMEOUT)?;
     wait_for("DNS to match the replicas after a restart", TIMEOUT, || dns_matches_replicas(bed))
-        .map(drop)
 }
 
 fn addresses_stay_unique_across_a_partition(bed: &mut Testbed) -> Result<()> {
     bed.partition(&[&[0], &[1, 2]])?;
     bed.wait_running_on(&[1, 2], "web", 6, TIMEOUT)?;
     // Both sides of the partition now allocate addresses independently.
-    bed.host(0).docker_by_shoal(["service", "scale", "--detach", "web=6"])?;
+    bed.host(0).scale("web", 6)?;
     bed.heal()?;
     bed.wait_running("web", 6, TIMEOUT)?;
     wait_for("unique addresses after the partition heals", TIMEOUT, || {
         check_unique_addresses(bed)
     })?;
     wait_for("DNS to match the replicas after healing", TIMEOUT, || dns_matches_replicas(bed))
-        .map(drop)
 }
 
 fn removed_networks_leave_the_engines(bed: &Testbed) -> Result<()> {
@@ -308,12 +299,9 @@ fn removed_networks_leave_the_engines(bed: &Testbed) -> Result<()> {
         for host in bed.running_hosts() {
             let args =
                 ["network", "ls", "--filter", "label=shoal.network.id", "--format", "{{.Name}}"];
-            let left = bed.host(host).docker(args).map_err(|e| format!("{e:#}"))?;
-            if !left.trim().is_empty() {
-                return Err(format!("h{host} has {left}"));
-            }
+            let left = bed.host(host).docker(args)?;
+            ensure!(left.trim().is_empty(), "h{host} has {left}");
         }
         Ok(())
     })
-    .map(drop)
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use tests::image::BUSYBOX;
 use tests::load::{Load, LoadReport, UdpResponder, datagram, requests};
-use tests::{Host, Testbed, secs, wait_for, words};
+use tests::{Host, Testbed, require, secs, wait_for, words};
 
 /// Covers container starts on two busy cores and the network driver's next reconciliation.
 const TIMEOUT: Duration = secs(60);
@@ -19,8 +19,7 @@ const SERVER: &str = "mkdir -p /www; hostname > /www/index.html; exec httpd -f -
 /// Starts a cluster with a network, a service with a published port, and a client container on the first host. Returns
 /// the testbed and the client's pid.
 fn up(hosts: usize, replicas: usize) -> Result<(Testbed, i32)> {
-    let mut bed = Testbed::up(hosts)?;
-    bed.shoal_up_all()?;
+    let bed = Testbed::cluster(hosts)?;
     bed.host(0).docker_by_shoal(["network", "create", "-d", "overlay", "--attachable", "app"])?;
     let replicas_text = replicas.to_string();
     bed.host(0).docker_by_shoal_with(&words(
@@ -63,10 +62,6 @@ fn published(host: &Host) -> Result<SocketAddr> {
     Ok(SocketAddr::new(host.address().parse()?, PUBLISHED))
 }
 
-fn pid(host: &Host) -> Result<i32> {
-    Ok(host.dockerd().context("the engine is not running")?.pid)
-}
-
 /// Waits until `replicas` distinct replicas respond at `target` without errors.
 fn wait_all_respond(
     description: &str,
@@ -75,13 +70,12 @@ fn wait_all_respond(
     replicas: usize,
 ) -> Result<()> {
     wait_for(&format!("all replicas to respond {description}"), TIMEOUT, || {
-        let report = requests(pid, target, 2 * replicas).map_err(|error| format!("{error:#}"))?;
-        if report.errors.is_empty() && report.responses.len() == replicas {
-            return Ok(());
-        }
-        Err(format!("{report:?}"))
-    })?;
-    Ok(())
+        let report = requests(pid, target, 2 * replicas)?;
+        require(
+            report.errors.is_empty() && report.responses.len() == replicas,
+            format!("{report:?}"),
+        )
+    })
 }
 
 fn wait_balanced(bed: &Testbed, client: i32, address: SocketAddr, replicas: usize) -> Result<()> {
@@ -90,7 +84,7 @@ fn wait_balanced(bed: &Testbed, client: i32, address: SocketAddr, replicas: usiz
         let host = bed.host(index);
         wait_all_respond(
             &format!("at {}", host.name()),
-            pid(bed.host(0))?,
+            bed.host(0).engine_pid()?,
             published(host)?,
             replicas,
         )?;
@@ -121,7 +115,7 @@ fn load_balancing_is_repaired_and_outlives_shoal() -> Result<()> {
     wait_balanced(&bed, client, address, REPLICAS)?;
     wait_all_respond(
         "at the loopback",
-        pid(bed.host(1))?,
+        bed.host(1).engine_pid()?,
         ([127, 0, 0, 1], PUBLISHED).into(),
         REPLICAS,
     )?;
@@ -185,15 +179,10 @@ fn packet_loss_fails_few_requests(
     // Every host now knows where the replicas are.
     let targets = [published(bed.host(1))?, published(bed.host(2))?, address];
     let load = Load::with_timeout(client, &targets, 8, secs(30))?;
-    bed.host(0).docker_by_shoal(["service", "scale", "--detach", "web=8"])?;
+    bed.host(0).scale("web", 8)?;
     bed.wait_running("web", 8, TIMEOUT)?;
     wait_balanced(bed, client, address, 8)?;
-    bed.host(0).docker_by_shoal([
-        "service",
-        "scale",
-        "--detach",
-        &format!("web={}", before.len()),
-    ])?;
+    bed.host(0).scale("web", before.len())?;
     bed.wait_running("web", before.len(), TIMEOUT)?;
     let report = load.stop()?;
     bed.heal()?;
@@ -216,7 +205,12 @@ fn each_side_of_a_partition_keeps_serving(
     wait_all_respond("at the virtual IP during a partition", client, address, replicas)?;
     for (from, to) in [(0, 0), (1, 2), (2, 1)] {
         let description = format!("at h{to} during a partition");
-        wait_all_respond(&description, pid(bed.host(from))?, published(bed.host(to))?, replicas)?;
+        wait_all_respond(
+            &description,
+            bed.host(from).engine_pid()?,
+            published(bed.host(to))?,
+            replicas,
+        )?;
     }
     bed.heal()?;
     bed.wait_running("web", replicas, TIMEOUT)?;
@@ -230,14 +224,13 @@ fn udp_is_load_balanced(bed: &Testbed, replicas: usize) -> Result<()> {
         let pid = bed.host(host).docker(["inspect", "-f", "{{.State.Pid}}", &container.id])?;
         responders.push(UdpResponder::start(pid.trim().parse()?, 81, container.id.clone())?);
     }
-    let from = pid(bed.host(0))?;
+    let from = bed.host(0).engine_pid()?;
     for host in bed.hosts() {
         let target = SocketAddr::new(host.address().parse()?, 8081);
         wait_for(&format!("all replicas to answer datagrams at {}", host.name()), TIMEOUT, || {
             let replies = (0..2 * replicas).map(|_| datagram(from, target));
-            let seen = replies.collect::<Result<BTreeSet<String>>>();
-            let seen = seen.map_err(|error| format!("{error:#}"))?;
-            if seen.len() == replicas { Ok(()) } else { Err(format!("{seen:?}")) }
+            let seen = replies.collect::<Result<BTreeSet<String>>>()?;
+            require(seen.len() == replicas, format!("{seen:?}"))
         })?;
     }
     Ok(())
@@ -256,14 +249,14 @@ fn prefer_local_uses_local_replicas(bed: &Testbed, client: i32, address: SocketA
     for (host, from, target) in [
         (0, client, address),
         (0, client, published(bed.host(0))?),
-        (1, pid(bed.host(0))?, published(bed.host(1))?),
+        (1, bed.host(0).engine_pid()?, published(bed.host(1))?),
     ] {
         let local = on(host);
         wait_for(&format!("only replicas of h{host} to respond at {target}"), TIMEOUT, || {
-            let report = requests(from, target, 12).map_err(|error| format!("{error:#}"))?;
+            let report = requests(from, target, 12)?;
             let seen: BTreeSet<String> = report.responses.keys().cloned().collect();
             let local_only = report.errors.is_empty() && seen == local;
-            if local_only { Ok(()) } else { Err(format!("{report:?}, expected {local:?}")) }
+            require(local_only, format!("{report:?}, expected {local:?}"))
         })?;
     }
     bed.host(0).docker_by_shoal(["service", "update", "--detach", "--label-rm", label, "web"])?;
@@ -278,8 +271,7 @@ fn internal_network_has_no_egress(bed: &Testbed, client: i32) -> Result<()> {
     for index in 0..2 {
         let host = bed.host(index);
         wait_for("the network to be known", TIMEOUT, || {
-            let known = host.docker_by_shoal(["network", "inspect", "cage"]);
-            known.map_err(|error| format!("{error:#}"))
+            host.docker_by_shoal(["network", "inspect", "cage"])
         })?;
         host.docker_by_shoal_with(&words(
             "run -d --name caged --network cage {} sleep 1d",
@@ -291,7 +283,7 @@ fn internal_network_has_no_egress(bed: &Testbed, client: i32) -> Result<()> {
     let ping =
         |from: &str, to: &str| bed.host(0).docker(["exec", from, "ping", "-c", "1", "-W", "2", to]);
     wait_for("containers of an internal network to reach each other", TIMEOUT, || {
-        ping("caged", &caged[1]).map_err(|error| format!("{error:#}"))
+        ping("caged", &caged[1])
     })?;
     // A container on a normal network can reach the address that the internal one cannot.
     let outside = bed.host(1).address();
@@ -320,18 +312,13 @@ fn rolling_update_fails_no_requests_and_crash_fails_few() -> Result<()> {
     ))?;
     wait_for("all replicas to be replaced", secs(120), || {
         let now = bed.running("web").ids();
-        if now.len() == REPLICAS && now.is_disjoint(&before) {
-            Ok(())
-        } else {
-            Err(format!("{now:?}"))
-        }
+        require(now.len() == REPLICAS && now.is_disjoint(&before), format!("{now:?}"))
     })?;
     no_errors("during a rolling update", &load.stop()?)?;
 
     let load = Load::start(client, &targets, 2)?;
     for replicas in [2 * REPLICAS, REPLICAS] {
-        let scale = format!("web={replicas}");
-        bed.host(0).docker_by_shoal(["service", "scale", "--detach", &scale])?;
+        bed.host(0).scale("web", replicas)?;
         bed.wait_running("web", replicas, TIMEOUT)?;
         wait_balanced(&bed, client, address, replicas)?;
     }
@@ -350,14 +337,14 @@ fn rolling_update_fails_no_requests_and_crash_fails_few() -> Result<()> {
     let leaving = bed.host(1);
     leaving.shoal(["leave"])?;
     wait_for("the network state to be removed", TIMEOUT, || {
-        let mut left = devices(leaving).map_err(|error| format!("{error:#}"))?;
+        let mut left = devices(leaving)?;
         left.retain(|name| name.starts_with("sv") || name.starts_with("sh"));
-        let tables = leaving.tool(&["nft", "list", "tables"]).map_err(|e| format!("{e:#}"))?;
-        let firewall = leaving.tool(&["iptables", "-S"]).map_err(|e| format!("{e:#}"))?;
-        if left.is_empty() && !tables.contains("shoal") && !firewall.contains("SHOAL") {
-            return Ok(());
-        }
-        Err(format!("{left:?}, {tables}, {firewall}"))
+        let tables = leaving.tool(&["nft", "list", "tables"])?;
+        let firewall = leaving.tool(&["iptables", "-S"])?;
+        require(
+            left.is_empty() && !tables.contains("shoal") && !firewall.contains("SHOAL"),
+            format!("{left:?}, {tables}, {firewall}"),
+        )
     })?;
     bed.done()
 }

@@ -6,10 +6,10 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use tests::image::BUSYBOX;
 use tests::tap::Tap;
-use tests::{Options, Testbed, secs, wait_for, words};
+use tests::{Options, Testbed, require, secs, wait_for, words};
 
 const TIMEOUT: Duration = secs(60);
 /// Plaintext that must not be found anywhere.
@@ -89,7 +89,7 @@ fn files_match_the_spec(bed: &Testbed) -> Result<()> {
     for (host, container) in bed.running("web").containers() {
         let id = container.id.as_str();
         let slot = container.slot.context("no slot")?;
-        let exec = |line: &str| bed.host(host).docker(["exec", id, "sh", "-c", line]);
+        let exec = |line: &str| bed.host(host).exec(id, line);
         ensure!(exec("cat /run/secrets/key")? == SECRET, "{}", exec("cat /run/secrets/key")?);
         let stat = exec("stat -c '%u %g %a' /run/secrets/key /etc/site")?;
         ensure!(stat.trim() == "7 8 400\n0 0 444", "{stat}");
@@ -120,7 +120,7 @@ fn templates_are_expanded_or_rejected(bed: &Testbed) -> Result<()> {
     for (host, container) in bed.running("words").containers() {
         let slot = container.slot.context("no slot")?;
         let line = format!("hostname; echo $TIER; echo $NODE; ls -d /data/{slot}");
-        let output = bed.host(host).docker(["exec", &container.id, "sh", "-c", &line])?;
+        let output = bed.host(host).exec(&container.id, &line)?;
         let node = container.labels.get("shoal.node.id").context("no node id")?;
         let expected = format!("words-{slot}\nfront\n{node} h{host} linux\n/data/{slot}\n");
         ensure!(output == expected, "{output} is not {expected}");
@@ -142,13 +142,8 @@ fn templates_are_expanded_or_rejected(bed: &Testbed) -> Result<()> {
         &[BUSYBOX],
     ))?;
     wait_for("the task to be rejected", TIMEOUT, || {
-        let ps = bed.host(2).docker_by_shoal(["service", "ps", "--no-trunc", "lost"]);
-        let ps = ps.map_err(|e| format!("{e:#}"))?;
-        if ps.contains("Rejected") && ps.contains("secret target none not found") {
-            Ok(())
-        } else {
-            Err(ps)
-        }
+        let ps = bed.host(2).docker_by_shoal(["service", "ps", "--no-trunc", "lost"])?;
+        require(ps.contains("Rejected") && ps.contains("secret target none not found"), ps)
     })?;
     bed.host(0).docker_by_shoal(["service", "rm", "lost", "words"])?;
     bed.host(0).docker_by_shoal(["config", "rm", "lost"])?;
@@ -174,11 +169,8 @@ fn a_config_is_replaced_in_place(bed: &Testbed, dir: &Path) -> Result<()> {
     ensure!(output.contains("web"), "{output}");
     wait_for("all replicas to reload the config", TIMEOUT, || {
         for (host, container) in bed.running("web").containers() {
-            let reloaded = bed.host(host).docker(["exec", &container.id, "cat", "/tmp/heard"]);
-            let reloaded = reloaded.map_err(|e| format!("{e:#}"))?;
-            if reloaded != "edition two, which is longer" {
-                return Err(format!("h{host} read {reloaded}"));
-            }
+            let reloaded = bed.host(host).docker(["exec", &container.id, "cat", "/tmp/heard"])?;
+            ensure!(reloaded == "edition two, which is longer", "h{host} read {reloaded}");
         }
         Ok(())
     })?;
@@ -193,7 +185,7 @@ fn a_config_is_replaced_in_place(bed: &Testbed, dir: &Path) -> Result<()> {
 /// Checks that the secrets are in no file of any host (data, engine, logs) and in no output of an engine or shoal.
 fn assert_no_plaintext(bed: &Testbed) -> Result<()> {
     for bytes in [SECRET, SECRET_64, ROTATED, ROTATED_64] {
-        let (files, _) = wait_for("a search that sees every file", TIMEOUT, || search(bed, bytes))?;
+        let files = wait_for("a search that sees every file", TIMEOUT, || search(bed, bytes))?;
         ensure!(files.is_empty(), "{bytes} is in {files}");
     }
     for host in bed.running_hosts() {
@@ -219,13 +211,12 @@ fn assert_no_plaintext(bed: &Testbed) -> Result<()> {
 
 /// Returns the testbed's files that contain `bytes`. Fails if `grep` could not read every file, which happens while a
 /// restarted host removes containers that others have taken over.
-fn search(bed: &Testbed, bytes: &str) -> Result<String, String> {
+fn search(bed: &Testbed, bytes: &str) -> Result<String> {
     let mut grep = Command::new("grep");
-    let found = grep.args(["-rlF", bytes]).arg(bed.directory()).output();
-    let found = found.map_err(|error| error.to_string())?;
+    let found = grep.args(["-rlF", bytes]).arg(bed.directory()).output()?;
     let files = String::from_utf8_lossy(&found.stdout).into_owned();
     if files.is_empty() && found.status.code() != Some(1) {
-        return Err(String::from_utf8_lossy(&found.stderr).into_owned());
+        bail!(String::from_utf8_lossy(&found.stderr).into_owned());
     }
     Ok(files)
 }
@@ -263,10 +254,7 @@ fn a_secret_is_rotated(bed: &Testbed, dir: &Path) -> Result<()> {
         &[],
     ))?;
     bed.wait_running("web", 6, TIMEOUT)?;
-    wait_for("all replicas to have the new secret", TIMEOUT, || {
-        assert_all_read(bed, ROTATED).map_err(|e| format!("{e:#}"))
-    })?;
-    Ok(())
+    wait_for("all replicas to have the new secret", TIMEOUT, || assert_all_read(bed, ROTATED))
 }
 
 fn secret_survives_host_loss(bed: &mut Testbed) -> Result<()> {
@@ -274,7 +262,7 @@ fn secret_survives_host_loss(bed: &mut Testbed) -> Result<()> {
     bed.wait_running("web", 6, TIMEOUT)?;
     assert_all_read(bed, ROTATED)?;
     bed.restart(2)?;
-    bed.wait_members(&[0, 1, 2], secs(60)).map(|_| ())
+    bed.wait_members(&[0, 1, 2], secs(60))
 }
 
 fn removed_tasks_leave_no_files(bed: &Testbed) -> Result<()> {
@@ -282,7 +270,7 @@ fn removed_tasks_leave_no_files(bed: &Testbed) -> Result<()> {
     bed.host(1).docker_by_shoal(["service", "rm", "web"])?;
     wait_for("the task files to be removed", TIMEOUT, || match task_files(bed) {
         left if left.is_empty() => Ok(()),
-        left => Err(format!("{left:?}")),
+        left => bail!("{left:?}"),
     })?;
     bed.host(1).docker_by_shoal(["secret", "rm", "key", "key2"])?;
     bed.host(1).docker_by_shoal(["config", "rm", "site", "greeting"])?;

@@ -7,7 +7,7 @@ use anyhow::{Context, Result, ensure};
 use tests::browser::Browser;
 use tests::dashboard::Dashboard;
 use tests::image::BUSYBOX;
-use tests::{Testbed, secs, shoal, wait_for, words};
+use tests::{Testbed, require, secs, shoal, wait_for, words};
 
 const TIMEOUT: Duration = secs(90);
 const TAB: &str = "\u{e004}";
@@ -18,8 +18,7 @@ const MARKUP: &str = "<script>document.title='taken over'</script><img src=x one
 
 #[test]
 fn dashboard_shows_cluster_state_and_what_if_plans() -> Result<()> {
-    let mut bed = Testbed::up(3)?;
-    bed.shoal_up_all()?;
+    let mut bed = Testbed::cluster(3)?;
     let print = format!(
         "echo '{}'; while sleep 1; do echo tick $((n += 1)).; done",
         MARKUP.replace('\'', "'\\''")
@@ -121,20 +120,14 @@ fn close_panel(browser: &Browser) -> Result<()> {
         let open = browser
             .press(ESCAPE)
             .and_then(|()| browser.run("return document.querySelector('#panel').open"));
-        if open.as_ref().is_ok_and(|open| open == false) {
-            Ok(())
-        } else {
-            Err(format!("{open:?}"))
-        }
-    })?;
-    Ok(())
+        require(open.as_ref().is_ok_and(|open| open == false), format!("{open:?}"))
+    })
 }
 
 /// Waits until an element shows a text.
 fn wait_text(browser: &Browser, selector: &str, text: &str) -> Result<()> {
     wait_for(&format!("{selector} to show '{text}'"), TIMEOUT, || {
-        let shown = browser.text(selector).map_err(|error| format!("{error:#}"))?;
-        if shown.contains(text) { Ok(()) } else { Err(shown) }
-    })?;
-    Ok(())
+        let shown = browser.text(selector)?;
+        require(shown.contains(text), shown)
+    })
 }

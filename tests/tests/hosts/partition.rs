@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use serde_json::Value;
 use tests::{EventKind, Options, Testbed, secs, wait_for};
 
@@ -14,8 +14,8 @@ const SMALLER: [usize; 2] = [3, 4];
 
 #[test]
 fn both_sides_keep_running_and_merge_after_healing() -> Result<()> {
-    let mut bed = Testbed::with(Options { profile: Some("local".into()), ..Options::hosts(5) })?;
-    bed.shoal_up_all()?;
+    let mut bed =
+        Testbed::cluster_with(Options { profile: Some("local".into()), ..Options::hosts(5) })?;
     bed.create(0, "web", 10, &[])?;
     bed.create(1, "ledger", 5, &["--partition", "majority"])?;
     bed.create(2, "lone", 5, &["--label", "shoal.partition=fenced"])?;
@@ -92,8 +92,7 @@ fn changes_on_both_sides(bed: &Testbed) -> Result<()> {
     bed.create(4, "made-in-smaller", 3, &[])?;
     bed.wait_running_on(&LARGER, "made-in-larger", 3, TIMEOUT)?;
     bed.wait_running_on(&SMALLER, "made-in-smaller", 3, TIMEOUT)?;
-    bed.wait_running_on(&LARGER, "web", 12, TIMEOUT)?;
-    Ok(())
+    bed.wait_running_on(&LARGER, "web", 12, TIMEOUT)
 }
 
 fn changes_are_merged(bed: &Testbed) -> Result<()> {
@@ -103,12 +102,11 @@ fn changes_are_merged(bed: &Testbed) -> Result<()> {
     bed.wait_running("made-in-larger", 3, TIMEOUT)?;
     bed.wait_running("made-in-smaller", 3, TIMEOUT)?;
     // The same edit wins on every node. The other is listed on every node as a conflict, with its full content.
-    let (winner, _) = wait_for("one edit to win everywhere", secs(30), || {
-        let sides: Result<BTreeSet<String>> = ALL.iter().map(|&host| side(bed, host)).collect();
-        let sides = sides.map_err(|error| format!("{error:#}"))?;
+    let winner = wait_for("one edit to win everywhere", secs(30), || {
+        let sides = ALL.iter().map(|&host| side(bed, host)).collect::<Result<BTreeSet<_>>>()?;
         match sides.first() {
             Some(item) if sides.len() == 1 => Ok(item.clone()),
-            _ => Err(format!("{sides:?}")),
+            _ => bail!("{sides:?}"),
         }
     })?;
     let lost = if winner == "larger" { "smaller" } else { "larger" };
@@ -125,10 +123,9 @@ fn changes_are_merged(bed: &Testbed) -> Result<()> {
     bed.host(4).shoal(["conflicts", "dismiss", &conflict])?;
     for host in ALL {
         wait_for("the dismissed conflict to be gone", secs(30), || {
-            let list = bed.host(host).shoal_json(["conflicts", "ls"]);
-            match list.map_err(|error| format!("{error:#}"))? {
+            match bed.host(host).shoal_json(["conflicts", "ls"])? {
                 Value::Array(list) if list.is_empty() => Ok(()),
-                other => Err(format!("h{host}: {other}")),
+                other => bail!("h{host}: {other}"),
             }
         })?;
     }

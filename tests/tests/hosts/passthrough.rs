@@ -105,8 +105,7 @@ const LINES: &[(&str, &str)] = &[
 
 #[test]
 fn non_swarm_requests_are_proxied_to_the_engine() -> Result<()> {
-    let mut bed = Testbed::up(1)?;
-    bed.shoal_up_all()?;
+    let bed = Testbed::cluster(1)?;
     let mut with_buildkit = 0;
     for cli in docker_clis()? {
         let mut both = Vec::new();

@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use serde_json::Value;
 use tests::image::BUSYBOX;
-use tests::{Options, Testbed, secs, wait_for};
+use tests::{Options, Testbed, require, secs, wait_for};
 
 /// Covers a verdict (2 s), the takeover delays and the container starts on two busy cores.
 const TIMEOUT: Duration = secs(60);
@@ -18,11 +18,10 @@ type SlotHosts = BTreeMap<(String, u64), usize>;
 #[test]
 fn crash_drain_and_scale_match_the_plan() -> Result<()> {
     // With the `lan` profile, rebalancing waits for 30 s of quiet, so it does not interfere with the immediate moves.
-    let mut bed = Testbed::with(Options {
+    let mut bed = Testbed::cluster_with(Options {
         zones: ["a", "a", "b", "b"].map(String::from).to_vec(),
         ..Options::hosts(HOSTS)
     })?;
-    bed.shoal_up_all()?;
     bed.create(0, "web", 18, &[])?;
     // Use several services: placement must not depend on the order in which nodes learn of each other's claims.
     bed.create(1, "db", 5, &["--reserve-memory", "16m"])?;
@@ -42,8 +41,7 @@ fn crash_drain_and_scale_match_the_plan() -> Result<()> {
 /// For a job, the plan covers the slots that are due. They restart from the beginning on other hosts.
 #[test]
 fn due_job_slots_restart_where_planned() -> Result<()> {
-    let mut bed = Testbed::up(3)?;
-    bed.shoal_up_all()?;
+    let mut bed = Testbed::cluster(3)?;
     let job = ["--mode", "replicated-job", "--replicas", "9", "--max-concurrent", "6"];
     let create = ["service", "create", "--detach", "--name", "work", "--stop-signal", "SIGKILL"];
     let command = [BUSYBOX, "sleep", "1d"];
@@ -72,7 +70,7 @@ fn due_job_slots_restart_where_planned() -> Result<()> {
     wait_for("a new iteration of 4 slots", TIMEOUT, || {
         let now = bed.running("work").ids();
         let replaced = now.len() == 4 && now.is_disjoint(&before);
-        if replaced { Ok(()) } else { Err(format!("{now:?} run")) }
+        require(replaced, format!("{now:?} run"))
     })?;
 
     let plan = bed.host(0).shoal_json(["plan", "--kill", &bed.host(2).name()])?;
@@ -136,11 +134,10 @@ fn wait_placement(bed: &Testbed, expected: &SlotHosts) -> Result<()> {
                 )
             })
             .collect();
-        Err(lines.join("; "))
+        bail!(lines.join("; "))
     };
     wait_for("the predicted placement", TIMEOUT, check)?;
-    tests::holds_for("the predicted placement", secs(5), check)?;
-    Ok(())
+    tests::holds_for("the predicted placement", secs(5), check)
 }
 
 fn check_explain(bed: &Testbed) -> Result<()> {

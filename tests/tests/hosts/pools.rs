@@ -2,7 +2,7 @@
 
 use anyhow::{Result, ensure};
 use tests::image::BUSYBOX;
-use tests::{Testbed, secs, wait_for};
+use tests::{Testbed, require, secs, wait_for, wait_for_text};
 
 const SERVE: &str =
     "echo started; mkdir /www; cp /run/secrets/page /www/index.html; exec httpd -f -h /www";
@@ -14,8 +14,7 @@ fn a_pool_runs_its_own_services_and_fails_over() -> Result<()> {
     for host in 1..3 {
         let token = bed.host(0).shoal(["token", "--pool", "edge"])?.trim().to_owned();
         let member = format!("{}:{}", bed.host(0).address(), tests::shoal::PORT);
-        let settings = bed.host_mut(host).shoal_settings();
-        (settings.joins, settings.token) = (vec![member], Some(token));
+        bed.host_mut(host).shoal_settings().join(&member, &token);
         bed.host_mut(host).start_shoal()?;
     }
     bed.wait_members(&[0, 1, 2], secs(60))?;
@@ -55,7 +54,7 @@ fn a_pool_runs_its_own_services_and_fails_over() -> Result<()> {
     wait_for("a replica to reach both replicas over the overlay network", secs(60), || {
         let pages = bed.host(0).shoal(["exec", "web.1", "sh", "-c", fetch]);
         let pages = pages.unwrap_or_else(|error| format!("{error:#}"));
-        (pages.matches("from the pool").count() == 2).then_some(()).ok_or(pages)
+        require(pages.matches("from the pool").count() == 2, pages)
     })?;
     let logs = bed.host(0).docker_by_shoal(["service", "logs", "web"])?;
     ensure!(logs.matches("started").count() == 2, "{logs}");
@@ -71,12 +70,8 @@ fn a_pool_runs_its_own_services_and_fails_over() -> Result<()> {
     bed.host_mut(1).kill_shoal()?;
     bed.host_mut(1).start_shoal()?;
     let url = format!("http://{}:8080", bed.host(1).address());
-    wait_for("the published port to respond", secs(60), || {
-        let page = bed
-            .host(1)
-            .tool(&["curl", "-sS", "-m", "2", &url])
-            .map_err(|error| format!("{error:#}"))?;
-        page.contains("from the pool").then_some(()).ok_or(page)
+    wait_for_text("from the pool", secs(60), || {
+        bed.host(1).tool(&["curl", "-sS", "-m", "2", &url])
     })?;
     bed.wait_running_on(&[1], "web", 2, secs(10))?;
     bed.done()

@@ -6,7 +6,7 @@ use std::process::Command;
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
 use tests::image::BUSYBOX;
-use tests::{Host, Options, Testbed, prerequisites, run, secs, wait_for};
+use tests::{Host, Options, Testbed, prerequisites, require, run, secs, wait_for};
 
 const PORT: u16 = 9646;
 
@@ -15,8 +15,7 @@ fn prometheus_finds_nodes_services_and_tasks() -> Result<()> {
     prerequisites::find("promtool")
         .context("promtool is not on PATH: apt-get install prometheus (tests/run does it)")?;
     let flags = ["--metrics".to_owned(), format!(":{PORT}")].to_vec();
-    let mut bed = Testbed::with(Options { flags, ..Options::hosts(3) })?;
-    bed.shoal_up_all()?;
+    let bed = Testbed::cluster_with(Options { flags, ..Options::hosts(3) })?;
     // Tasks are scraped at their published ports.
     let publish = ["--publish", "mode=host,target=80,published=8080", "--label", "team=a"];
     bed.create(0, "web", 3, &publish)?;
@@ -41,8 +40,7 @@ fn prometheus_finds_nodes_services_and_tasks() -> Result<()> {
     // Services are discovered by their virtual IPs, which they have only on overlay networks.
     bed.host(0).docker_by_shoal(["network", "create", "-d", "overlay", "back"])?;
     wait_for("the network to be known", secs(30), || {
-        let known = bed.host(1).docker_by_shoal(["network", "inspect", "back"]);
-        known.map(drop).map_err(|error| format!("{error:#}"))
+        bed.host(1).docker_by_shoal(["network", "inspect", "back"])
     })?;
     let create = ["service", "create", "--detach", "--name", "db", "--network", "back", "--label"];
     let rest = ["team=b", "--no-resolve-image", "--stop-signal", "SIGKILL", BUSYBOX];
@@ -68,13 +66,12 @@ fn connections_are_counted(bed: &Testbed) -> Result<()> {
     wait_for("connections to the virtual IP", secs(60), || {
         let mut all = String::new();
         for host in bed.hosts() {
-            all += &metrics(host).map_err(|error| format!("{error:#}"))?;
+            all += &metrics(host)?;
         }
         let mut lines = all.lines().filter(|line| line.contains("_connections_total{service=\"db"));
         let counted = lines.any(|line| !line.ends_with(" 0"));
-        if counted { Ok(()) } else { Err(all) }
-    })?;
-    Ok(())
+        require(counted, all)
+    })
 }
 
 fn metrics(host: &Host) -> Result<String> {
@@ -84,16 +81,11 @@ fn metrics(host: &Host) -> Result<String> {
 /// A node's metrics are valid Prometheus text and include everything that the alerts and the dashboard use.
 fn metrics_are_valid_and_complete(bed: &Testbed) -> Result<()> {
     let page = wait_for("both services in the metrics", secs(30), || {
-        let output = metrics(bed.host(2));
-        let output = output.map_err(|error| format!("{error:#}"))?;
+        let output = metrics(bed.host(2))?;
         let ready = output.contains("shoal_service_replicas_ready{service=\"web\"} 3");
-        if ready && output.contains("shoal_task_memory_bytes{service=\"web\"") {
-            Ok(output)
-        } else {
-            Err(output)
-        }
+        ensure!(ready && output.contains("shoal_task_memory_bytes{service=\"web\""), output);
+        Ok(output)
     })?;
-    let page = page.0;
     let mut check = Command::new("promtool");
     run::succeed(check.args(["check", "metrics"]), page.as_bytes(), secs(30))?;
     let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/prometheus");
@@ -128,12 +120,11 @@ fn discover(bed: &Testbed, role: &str) -> Result<Vec<Value>> {
     let poll = || {
         let mut command = Command::new("promtool");
         command.args(["check", "service-discovery", "--timeout", "4s"]).arg(&config).arg("shoal");
-        let output =
-            run::succeed(&mut command, b"", secs(30)).map_err(|error| format!("{error:#}"))?;
+        let output = run::succeed(&mut command, b"", secs(30))?;
         let list = output.find('[').map_or("[]", |at| &output[at..]);
-        serde_json::from_str::<Vec<Value>>(list).map_err(|error| format!("{error}: {output}"))
+        serde_json::from_str::<Vec<Value>>(list).context(output)
     };
-    Ok(wait_for(&format!("promtool to discover {role}"), secs(30), poll)?.0)
+    wait_for(&format!("promtool to discover {role}"), secs(30), poll)
 }
 
 /// Returns the sorted values of one label across all targets.

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use tests::image::BUSYBOX;
-use tests::{Testbed, secs, shoal::PORT, wait_for, words};
+use tests::{Testbed, require, secs, shoal::PORT, wait_for, wait_for_text, words};
 
 const TIMEOUT: Duration = secs(90);
 /// The hook. It writes a single-use join token for each new host name, and records the hosts to deprovision.
@@ -44,16 +44,11 @@ fn hosts_are_provisioned_and_least_loaded_is_deprovisioned() -> Result<()> {
     );
     bed.host(1).docker_by_shoal_with(&create)?;
     bed.wait_running("web", 4, TIMEOUT)?;
-    bed.host(1).docker_by_shoal(["service", "scale", "--detach", "web=8"])?;
+    bed.host(1).scale("web", 8)?;
 
     let log = bed.host(0).log("shoal");
-    wait_for("the dry run to be logged", TIMEOUT, || {
-        let output = std::fs::read_to_string(&log).map_err(|error| error.to_string())?;
-        if output.contains("2 more hosts would be provisioned: 4 replicas wait") {
-            Ok(())
-        } else {
-            Err(output)
-        }
+    wait_for_text("2 more hosts would be provisioned: 4 replicas wait", TIMEOUT, || {
+        Ok(std::fs::read_to_string(&log)?)
     })?;
     let left = std::fs::read_dir(&cloud)?.count();
     ensure!(left == 1, "the hook was called: its directory holds {left} files");
@@ -89,17 +84,16 @@ fn hosts_are_provisioned_and_least_loaded_is_deprovisioned() -> Result<()> {
     bed.wait_running("rest", 1, TIMEOUT)?;
     let runs = |bed: &Testbed| -> Result<(usize, String)> {
         let running = bed.running("rest");
-        let (host, container) =
-            running.containers().next().context("the service is not running")?;
+        let (host, container) = running.first()?;
         Ok((host, container.id.clone()))
     };
     let rest = runs(&bed)?;
     let busy = rest.0;
     let (idle, left) = if busy == 2 { (3, &requested[1].0) } else { (2, &requested[0].0) };
-    bed.host(1).docker_by_shoal(["service", "scale", "--detach", "web=2"])?;
+    bed.host(1).scale("web", 2)?;
     wait_for("the host to be deprovisioned", secs(400), || {
         let gone = std::fs::read_to_string(cloud.join("gone")).unwrap_or_default();
-        if gone.trim().is_empty() { Err("none yet".to_owned()) } else { Ok(()) }
+        require(!gone.trim().is_empty(), "none yet")
     })?;
     let gone = std::fs::read_to_string(cloud.join("gone"))?;
     ensure!(gone.trim() == *left, "{gone:?} was deprovisioned, but the idle host is {left}");
@@ -111,12 +105,10 @@ fn hosts_are_provisioned_and_least_loaded_is_deprovisioned() -> Result<()> {
     ensure!(runs(&bed)? == rest, "the replica was moved: {}", bed.running("rest"));
     bed.crash(idle)?;
     wait_for("the member to be forgotten", TIMEOUT, || {
-        let members = bed.host(1).docker_by_shoal(["node", "ls", "--format", "{{.Hostname}}"]);
-        let members = members.map_err(|error| format!("{error:#}"))?;
-        let listed =
-            bed.host(1).shoal_json(["host", "ls"]).map_err(|error| format!("{error:#}"))?;
+        let members = bed.host(1).docker_by_shoal(["node", "ls", "--format", "{{.Hostname}}"])?;
+        let listed = bed.host(1).shoal_json(["host", "ls"])?;
         let one_left = listed["hosts"].as_array().is_some_and(|hosts| hosts.len() == 1);
-        if one_left && !members.contains(left) { Ok(()) } else { Err(format!("{members}{listed}")) }
+        require(one_left && !members.contains(left), format!("{members}{listed}"))
     })?;
     bed.wait_running("web", 2, TIMEOUT)?;
     bed.done()
@@ -140,7 +132,7 @@ fn wait_requested(cloud: &Path, count: usize) -> Result<Vec<(String, String)>> {
     };
     wait_for("hosts to be requested", TIMEOUT, || {
         let token_files = found();
-        if token_files.len() == count { Ok(()) } else { Err(format!("{token_files:?}")) }
+        require(token_files.len() == count, format!("{token_files:?}"))
     })?;
     let of = |path: PathBuf| {
         let path_text = path.to_string_lossy().into_owned();

@@ -8,7 +8,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
 use tests::image::BUSYBOX;
-use tests::{Testbed, secs, wait_for, words};
+use tests::{Testbed, secs, wait_for, wait_for_text};
 
 const TIMEOUT: Duration = secs(90);
 const PLUGIN: [&str; 3] = ["/usr/bin/python3", "-c", include_str!("secret_plugin.py")];
@@ -46,16 +46,14 @@ networks:
 
 #[test]
 fn a_stack_with_a_secret_driver_tiny_subnets_and_sctp_runs() -> Result<()> {
-    let mut bed = Testbed::up(3)?;
-    bed.shoal_up_all()?;
+    let bed = Testbed::cluster(3)?;
     install_plugins(&bed)?;
     let file = bed.directory().join("stack.yml");
     fs::write(&file, STACK)?;
     let file = file.to_string_lossy();
     // The second deploy finds that everything already exists.
     for host in [0, 1] {
-        let deploy = ["stack", "deploy", "--resolve-image=never", "-c", &file, "rare"];
-        bed.host(host).docker_by_shoal(deploy)?;
+        bed.host(host).deploy_stack(&file, "rare")?;
         bed.wait_running("rare_web", 3, TIMEOUT)?;
     }
     tasks_get_secrets_from_the_plugin(&bed)?;
@@ -149,9 +147,7 @@ fn all_reach_each_other_within_their_subnets(bed: &Testbed) -> Result<()> {
     );
     for (host, container) in running.containers() {
         wait_for("all targets to respond", TIMEOUT, || {
-            bed.host(host)
-                .docker(["exec", &container.id, "sh", "-c", &script])
-                .map_err(|e| format!("{e:#}"))
+            bed.host(host).exec(&container.id, &script)
         })?;
         let plain =
             ["run", "--rm", "--network", "rare_open", BUSYBOX, "wget", "-qO-", "http://web"];
@@ -168,16 +164,11 @@ fn unavailable_networks_are_substituted(bed: &Testbed) -> Result<()> {
     let file = bed.directory().join("other.yml");
     fs::write(&file, OTHER_STACK)?;
     let file = file.to_string_lossy();
-    bed.host(2)
-        .docker_by_shoal_with(&words("stack deploy --resolve-image=never -c {} other", &[&file]))?;
+    bed.host(2).deploy_stack(&file, "other")?;
     bed.wait_running("other_web", 3, TIMEOUT)?;
     let script = "set -e; for n in 1 2 3; do for at in one two; do timeout 3 wget -qO- http://$at; done; done";
     for (host, container) in bed.running("other_web").containers() {
-        wait_for("all targets to respond", TIMEOUT, || {
-            bed.host(host)
-                .docker(["exec", &container.id, "sh", "-c", script])
-                .map_err(|e| format!("{e:#}"))
-        })?;
+        wait_for("all targets to respond", TIMEOUT, || bed.host(host).exec(&container.id, script))?;
     }
     let output = bed.host(0).shoal_try(&["status"], TIMEOUT)?.stdout;
     for text in ["instead of 10.77.1.0/24", "the plugin 'weave'", "the IPAM driver 'infoblox'"] {
@@ -193,12 +184,7 @@ fn assert_plugin_error(bed: &Testbed, name: &str, plugin: &str, reason: &str) ->
         "service create -d --no-resolve-image --name {name} --secret {name} --constraint node.hostname==h0 {BUSYBOX} sleep 1d"
     );
     host.docker_by_shoal_with(&create.split(' ').collect::<Vec<_>>())?;
-    wait_for("the task to report why it cannot start", TIMEOUT, || {
-        match host.docker_by_shoal(["service", "ps", "--no-trunc", name]) {
-            Ok(output) if output.contains(reason) => Ok(()),
-            other => Err(format!("{other:?}")),
-        }
-    })?;
+    wait_for_text(reason, TIMEOUT, || host.docker_by_shoal(["service", "ps", "--no-trunc", name]))?;
     ensure!(bed.running(name).total() == 0, "{name} runs without its secret");
     Ok(())
 }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use tests::image::BUSYBOX;
-use tests::{Host, Options, Testbed, secs, wait_for};
+use tests::{Host, Options, Testbed, require, secs, wait_for};
 
 const TIMEOUT: Duration = secs(90);
 
@@ -38,7 +38,7 @@ fn form_cluster(bed: &Testbed) -> Result<()> {
     for host in &bed.hosts()[1..] {
         host.shoal(["join", "--token", token.trim(), bed.host(0).address()])?;
     }
-    bed.wait_members(&[0, 1, 2], TIMEOUT).map(drop)
+    bed.wait_members(&[0, 1, 2], TIMEOUT)
 }
 
 /// Each host then has to unlock itself at every boot.
@@ -50,7 +50,7 @@ fn lock_with_systemd(bed: &Testbed) -> Result<()> {
         let printed = host.tool(&["sh", "-ec", script])?;
         ensure!(printed.starts_with("SWMKEY-1-") && printed.contains("discovery"), "{printed}");
     }
-    bed.wait_members(&[0, 1, 2], TIMEOUT).map(drop)
+    bed.wait_members(&[0, 1, 2], TIMEOUT)
 }
 
 /// The container keeps writing while shoal is down for longer than an ordinary lease of 3 s.
@@ -62,9 +62,8 @@ fn restart_shoal(bed: &Testbed) -> Result<()> {
         systemctl daemon-reload; systemctl restart --no-block shoal";
     host.tool(&["sh", "-ec", delay_start])?;
     wait_for("the old process to exit", TIMEOUT, || {
-        let state = host.tool(&["systemctl", "show", "--value", "--property=SubState", "shoal"]);
-        let state = state.map_err(|error| format!("{error:#}"))?;
-        if state.trim() == "start-pre" { Ok(()) } else { Err(state) }
+        let state = host.tool(&["systemctl", "show", "--value", "--property=SubState", "shoal"])?;
+        require(state.trim() == "start-pre", state)
     })?;
     wait_for_writes(host, 20)?;
     host.tool(&["rm", "/run/hold"])?;
@@ -124,7 +123,7 @@ fn check_nothing_lost(bed: &Testbed, stops: usize) -> Result<()> {
 fn writer(bed: &Testbed) -> Result<usize> {
     bed.wait_running("db", 1, TIMEOUT)?;
     bed.wait_copied("data", 1, TIMEOUT)?;
-    let host = bed.running("db").containers().next().context("db is not running")?.0;
+    let host = bed.running("db").first()?.0;
     wait_for_writes(bed.host(host), 2)?;
     Ok(host)
 }
@@ -137,8 +136,7 @@ fn acknowledged(host: &Host) -> Result<Vec<String>> {
 fn wait_for_writes(host: &Host, count: usize) -> Result<()> {
     let before = acknowledged(host)?.len();
     wait_for(&format!("{count} more writes on {}", host.name()), TIMEOUT, || {
-        let new = acknowledged(host).map_err(|error| format!("{error:#}"))?.len() - before;
-        if new >= count { Ok(()) } else { Err(format!("{new} writes")) }
+        let new = acknowledged(host)?.len() - before;
+        require(new >= count, format!("{new} writes"))
     })
-    .map(drop)
 }

@@ -9,7 +9,7 @@ use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
 use tests::registry::Registry;
 use tests::run::{self, TOOL_TIMEOUT};
-use tests::{Testbed, secs, wait_for};
+use tests::{Testbed, require, secs, wait_for};
 
 const USER: &str = "reader";
 /// At any alignment, encodes to a character that differs between the standard and URL-safe base64 alphabets.
@@ -18,8 +18,7 @@ const PULL_TIMEOUT: std::time::Duration = secs(60);
 
 #[test]
 fn images_are_pulled_once_with_service_credentials() -> Result<()> {
-    let mut bed = Testbed::up(3)?;
-    bed.shoal_up_all()?;
+    let bed = Testbed::cluster(3)?;
     let registry =
         Registry::start(&bed, 0, &["team/app", "team/other", "team/multi"], USER, PASSWORD)?;
     log_in(&bed, &registry)?;
@@ -155,8 +154,7 @@ fn missing_credentials_are_reported_until_provided(
         &["service", "update", "--detach", "--no-resolve-image", "--env-add", "A=1", "other"],
     )?;
     bed.host(1).docker_by_shoal(["service", "rm", "other"])?;
-    bed.wait_running("other", 0, PULL_TIMEOUT)?;
-    Ok(())
+    bed.wait_running("other", 0, PULL_TIMEOUT)
 }
 
 fn missing_image_is_reported(bed: &Testbed, registry: &Registry) -> Result<()> {
@@ -168,9 +166,8 @@ fn missing_image_is_reported(bed: &Testbed, registry: &Registry) -> Result<()> {
 }
 
 /// Checks that tasks on all three hosts were rejected with a missing image and the given reason.
-fn rejected_everywhere(bed: &Testbed, service: &str, expected: &str) -> Result<(), String> {
-    let printed =
-        bed.host(1).shoal_json(["service", "ps", service]).map_err(|e| format!("{e:#}"))?;
+fn rejected_everywhere(bed: &Testbed, service: &str, expected: &str) -> Result<()> {
+    let printed = bed.host(1).shoal_json(["service", "ps", service])?;
     let tasks = printed.as_array().cloned().unwrap_or_else(|| vec![printed.clone()]);
     let texts: Vec<String> = tasks.iter().map(Value::to_string).collect();
     let fits = |task: &&Value| {
@@ -179,7 +176,7 @@ fn rejected_everywhere(bed: &Testbed, service: &str, expected: &str) -> Result<(
     };
     let nodes: BTreeSet<&str> =
         tasks.iter().filter(fits).filter_map(|task| task["node"].as_str()).collect();
-    if nodes.len() == 3 { Ok(()) } else { Err(texts.join("\n")) }
+    require(nodes.len() == 3, texts.join("\n"))
 }
 
 fn password_is_never_exposed(bed: &Testbed) -> Result<()> {

@@ -5,7 +5,7 @@ use std::process::Command;
 use anyhow::{Context, Result, ensure};
 use tests::image::BUSYBOX;
 use tests::run::{self, Output};
-use tests::{Testbed, secs, wait_for};
+use tests::{Testbed, secs, wait_for, wait_for_text};
 
 /// Runs a shell script whose `docker` and `shoal` talk to the node on h0.
 fn shell(bed: &Testbed, script: &str) -> Result<Output> {
@@ -25,8 +25,7 @@ fn prints(bed: &Testbed, script: &str, code: i32, expected: &str) -> Result<()> 
 
 #[test]
 fn container_commands_reach_a_task_on_another_host() -> Result<()> {
-    let mut bed = Testbed::up(2)?;
-    bed.shoal_up_all()?;
+    let mut bed = Testbed::cluster(2)?;
     let main = "echo hello; until [ -e /tmp/go ]; do sleep 0.1; done; echo later; exec sleep 1d";
     let create = ["service", "create", "--detach", "--name", "web", "--replicas", "2"];
     let flags = ["--constraint", "node.hostname==h1", "--hostname", "slot{{.Task.Slot}}"];
@@ -38,7 +37,7 @@ fn container_commands_reach_a_task_on_another_host() -> Result<()> {
     let (id, name) = (&second.id[..12], second.name.trim_start_matches('/'));
     for replica in ["web.1", "web.2"] {
         wait_for("h0 to know the container", secs(60), || {
-            bed.host(0).shoal(["exec", replica, "true"]).map_err(|error| format!("{error:#}"))
+            bed.host(0).shoal(["exec", replica, "true"])
         })?;
     }
 
@@ -96,14 +95,13 @@ fn container_commands_reach_a_task_on_another_host() -> Result<()> {
     let session = "$SHOAL exec web.2 sh -c 'sleep 12; echo awake; sleep 1d' >session 2>&1; echo exit $? >>session";
     shell(&bed, &format!("({session}) >/dev/null 2>&1 &"))?;
     let wait_output = |bed: &Testbed, expected: &str| {
-        wait_for(expected, secs(60), || {
-            let text = std::fs::read_to_string(bed.directory().join("session")).unwrap_or_default();
-            if text.contains(expected) { Ok(text) } else { Err(text) }
+        wait_for_text(expected, secs(60), || {
+            Ok(std::fs::read_to_string(bed.directory().join("session"))?)
         })
     };
     wait_output(&bed, "awake")?;
     bed.crash(1)?;
-    let (text, _) = wait_output(&bed, "exit 1")?;
+    let text = wait_output(&bed, "exit 1")?;
     ensure!(text.contains("the session on host h1 ended early"), "{text}");
     prints(&bed, &format!("docker logs {id}"), 1, "the container is on host h1")?;
     bed.done()

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use tests::image::BUSYBOX;
-use tests::{Options, Testbed, secs, wait_for, words};
+use tests::{Options, Testbed, require, secs, wait_for, wait_for_text, words};
 
 const TIMEOUT: Duration = secs(90);
 const PER_SECOND: u64 = 20;
@@ -37,28 +37,20 @@ fn create_many(
     create.extend(labels.iter().flat_map(|label| ["--label", label]));
     create.extend([BUSYBOX, "sh", "-c", COUNT]);
     bed.host(0).docker_by_shoal_with(&create)?;
-    bed.wait_running("db", replicas, TIMEOUT)?;
-    Ok(())
+    bed.wait_running("db", replicas, TIMEOUT)
 }
 
 /// Returns the host that runs the service.
 fn writer(bed: &Testbed) -> Result<usize> {
     let count = bed.running("db");
-    count.is_exactly(1).map_err(anyhow::Error::msg)?;
-    Ok(count.containers().next().context("the service is not running")?.0)
-}
-
-/// Reads a file of a volume directly from a host's disk.
-fn read(bed: &Testbed, host: usize, volume: &str, file: &str) -> Result<String> {
-    let format = "{{.Mountpoint}}";
-    let dir = bed.host(host).docker(["volume", "inspect", "--format", format, volume])?;
-    bed.host(host).tool(&["cat", &format!("{}/{file}", dir.trim())])
+    count.is_exactly(1)?;
+    Ok(count.first()?.0)
 }
 
 /// Returns the last number, after checking that the sequence has no gaps and that `latest` is not ahead of it.
 fn last_number(bed: &Testbed, host: usize, volume: &str) -> Result<u64> {
-    let latest: u64 = read(bed, host, volume, "latest")?.trim().parse()?;
-    let all = read(bed, host, volume, "all")?;
+    let latest: u64 = bed.host(host).read_volume_file(volume, "latest")?.trim().parse()?;
+    let all = bed.host(host).read_volume_file(volume, "all")?;
     let mut last = 0;
     for line in all.lines() {
         let number: u64 = line.parse().with_context(|| format!("{line:?} after {last}"))?;
@@ -71,8 +63,7 @@ fn last_number(bed: &Testbed, host: usize, volume: &str) -> Result<u64> {
 
 #[test]
 fn volume_data_survives_a_drain_and_a_crash() -> Result<()> {
-    let mut bed = Testbed::up(3)?;
-    bed.shoal_up_all()?;
+    let mut bed = Testbed::cluster(3)?;
     create(&bed, 1, &["shoal.partition=available"])?;
     let first = writer(&bed)?;
     let copies = bed.wait_copied("numbers", 1, TIMEOUT)?;
@@ -80,10 +71,8 @@ fn volume_data_survives_a_drain_and_a_crash() -> Result<()> {
     // The what-if plan shows which copy would survive a crash, and its age.
     let (name, standby) = (format!("h{first}"), format!("h{}", copies[0]));
     let plan_reports = |kill: &[&str], expected: String| {
-        wait_for("the plan to report the copies", TIMEOUT, || {
-            let plan = bed.host(0).shoal_try(&[&["plan"], kill].concat(), TIMEOUT);
-            let plan = plan.map_err(|error| format!("{error:#}"))?.stdout;
-            if plan.contains(&expected) { Ok(()) } else { Err(plan) }
+        wait_for_text(&expected, TIMEOUT, || {
+            Ok(bed.host(0).shoal_try(&[&["plan"], kill].concat(), TIMEOUT)?.stdout)
         })
     };
     plan_reports(&["--kill", &name], format!("left with its copy on {standby} (in sync, "))?;
@@ -116,12 +105,10 @@ fn volume_data_survives_a_drain_and_a_crash() -> Result<()> {
 
     // Writes that only the crashed host has become a conflict copy there.
     bed.restart(second)?;
-    let mut conflict_copy = String::new();
-    wait_for("a conflict copy of the last writes", TIMEOUT, || {
-        let output = bed.host(third).shoal(["conflicts", "ls"]).map_err(|e| format!("{e:#}"))?;
+    let conflict_copy = wait_for("a conflict copy of the last writes", TIMEOUT, || {
+        let output = bed.host(third).shoal(["conflicts", "ls"])?;
         let name = output.split_whitespace().find(|word| word.starts_with("numbers.kept-"));
-        conflict_copy = name.map(|name| name.trim_end_matches(':').to_owned()).ok_or(output)?;
-        Ok(())
+        name.map(|name| name.trim_end_matches(':').to_owned()).context(output)
     })?;
     let alone = last_number(&bed, second, &conflict_copy)?;
     ensure!(alone >= before, "{alone} of {before} are in the conflict copy");
@@ -134,33 +121,35 @@ fn volume_data_survives_a_drain_and_a_crash() -> Result<()> {
 fn pruned_volume_is_restored(bed: &Testbed, host: usize) -> Result<()> {
     bed.wait_copied("numbers", 1, TIMEOUT)?;
     let before = last_number(bed, host, "numbers")?;
-    let first = read(bed, host, "numbers", "first")?;
-    bed.host(host).docker_by_shoal(["service", "scale", "--detach", "db=0"])?;
+    let first = bed.host(host).read_volume_file("numbers", "first")?;
+    bed.host(host).scale("db", 0)?;
     wait_for("the volume to be removed", TIMEOUT, || {
         // The anchor container protects the volume, so remove it too.
         let stopped = bed.running("db").is_exactly(0);
         let users = bed.host(host).docker(["ps", "--all", "--quiet", "--filter", "volume=numbers"]);
-        for user in stopped.and(users.map_err(|e| format!("{e:#}")))?.lines() {
+        for user in stopped.and(users)?.lines() {
             let _ = bed.host(host).docker(["rm", "--force", user]);
         }
-        bed.host(host).docker(["volume", "rm", "numbers"]).map_err(|e| format!("{e:#}"))
+        bed.host(host).docker(["volume", "rm", "numbers"])
     })?;
     for other in (0..3).filter(|other| *other != host) {
         let pause = ["node", "update", "--availability", "pause", &format!("h{other}")];
         bed.host(host).docker_by_shoal(pause)?;
     }
-    bed.host(host).docker_by_shoal(["service", "scale", "--detach", "db=1"])?;
+    bed.host(host).scale("db", 1)?;
     bed.wait_running_on(&[host], "db", 1, TIMEOUT)?;
     wait_for("the counter to advance", TIMEOUT, || is_advancing(bed, host, before))?;
-    ensure!(read(bed, host, "numbers", "first")? == first, "the task started from an empty volume");
+    ensure!(
+        bed.host(host).read_volume_file("numbers", "first")? == first,
+        "the task started from an empty volume"
+    );
     Ok(())
 }
 
 /// `fenced` is the default with three or more hosts.
 #[test]
 fn fenced_volume_has_one_writer_and_fails_over_quickly() -> Result<()> {
-    let mut bed = Testbed::up(3)?;
-    bed.shoal_up_all()?;
+    let mut bed = Testbed::cluster(3)?;
     create(&bed, 1, &[])?;
     let first = writer(&bed)?;
     bed.wait_copied("numbers", 1, TIMEOUT)?;
@@ -179,8 +168,7 @@ fn fenced_volume_has_one_writer_and_fails_over_quickly() -> Result<()> {
     bed.partition(&[&others, &[first]])?;
     bed.wait_running_on(&others, "db", 1, TIMEOUT)?;
     let alone = last_number(&bed, first, "numbers")?;
-    let second =
-        bed.running_on(&others, "db").containers().next().context("the service is not running")?.0;
+    let second = bed.running_on(&others, "db").first()?.0;
     let before = last_number(&bed, second, "numbers")?;
     wait_for("the new writer's counter to advance", TIMEOUT, || {
         is_advancing(&bed, second, before)
@@ -199,8 +187,7 @@ fn fenced_volume_has_one_writer_and_fails_over_quickly() -> Result<()> {
 #[test]
 fn rebalancing_moves_a_replica_with_all_its_data() -> Result<()> {
     let quick = Options { profile: Some("local".to_owned()), ..Options::hosts(3) };
-    let mut bed = Testbed::with(quick)?;
-    bed.shoal_up_all()?;
+    let bed = Testbed::cluster_with(quick)?;
     create_many(&bed, (3, "numbers-{{.Task.Slot}}"), 2, &["shoal.rebalance=true"])?;
     for slot in 1..=3 {
         bed.wait_copied(&format!("numbers-{slot}"), 2, TIMEOUT)?;
@@ -248,13 +235,13 @@ fn copy_that_does_not_fit_is_discarded() -> Result<()> {
     let run = [BUSYBOX, "sh", "-c", fill];
     bed.host(0).docker_by_shoal_with(&[&create[..], &placement, &run].concat())?;
     wait_for("the file to be written", TIMEOUT, || {
-        read(&bed, 0, "numbers", "written").map(drop).map_err(|error| format!("{error:#}"))
+        bed.host(0).read_volume_file("numbers", "written").map(drop)
     })?;
     bed.host(0).docker_by_shoal(["node", "update", "--availability", "active", "h1"])?;
     bed.wait_output(2, &["volume", "ls"], "has no space for a copy", TIMEOUT)?;
     wait_for("the disk space to be freed", TIMEOUT, || {
-        let now = free(&bed).map_err(|error| format!("{error:#}"))?;
-        if now * 10 > before * 9 { Ok(()) } else { Err(format!("{now} of {before} blocks")) }
+        let now = free(&bed)?;
+        require(now * 10 > before * 9, format!("{now} of {before} blocks"))
     })?;
     bed.host(0).docker_by_shoal_with(&words(
         "service update --detach --constraint-rm node.hostname!=h2 db",
@@ -303,7 +290,7 @@ fn fencing_works_when_shoal_runs_in_a_container() -> Result<()> {
     run.extend(["-v", &dir, "-v", "/sys/fs/cgroup:/sys/fs/cgroup", "shoal:own"]);
     run.extend(up[1..].iter().map(String::as_str));
     host.docker_with(&run)?;
-    wait_for("shoal to respond", TIMEOUT, || host.shoal(["status"]).map_err(|e| format!("{e:#}")))?;
+    wait_for("shoal to respond", TIMEOUT, || host.shoal(["status"]))?;
     create(&bed, 1, &["shoal.partition=fenced"])?;
     let container = bed.running("db").ids();
     host.docker(["stop", "--time", "1", "shoal"])?;
@@ -324,14 +311,13 @@ fn fencing_works_when_shoal_runs_in_a_container() -> Result<()> {
     bed.done()
 }
 
-fn is_advancing(bed: &Testbed, host: usize, before: u64) -> Result<(), String> {
-    let now = last_number(bed, host, "numbers").map_err(|error| format!("{error:#}"))?;
-    if now > before { Ok(()) } else { Err(format!("{now} after {before}")) }
+fn is_advancing(bed: &Testbed, host: usize, before: u64) -> Result<()> {
+    let now = last_number(bed, host, "numbers")?;
+    require(now > before, format!("{now} after {before}"))
 }
 
-fn is_frozen(bed: &Testbed, host: usize) -> Result<(), String> {
-    let before = last_number(bed, host, "numbers").map_err(|error| format!("{error:#}"))?;
+fn is_frozen(bed: &Testbed, host: usize) -> Result<()> {
+    let before = last_number(bed, host, "numbers")?;
     std::thread::sleep(secs(1));
-    is_advancing(bed, host, before)
-        .map_or(Ok(()), |()| Err("the counter is still advancing".to_owned()))
+    require(is_advancing(bed, host, before).is_err(), "the counter is still advancing")
 }

@@ -1,21 +1,19 @@
 //! Running services: the CLI commands, how a spec reaches the containers, rolling updates and logs.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
-use membership::id::{NodeId, ServiceId};
+use anyhow::{Context, Result, bail, ensure};
 use nix::sys::signal::Signal;
 use serde_json::Value;
 use tests::image::BUSYBOX;
-use tests::{EventKind, Testbed, Watch, secs, wait_for, words};
+use tests::{EventKind, Testbed, Watch, require, secs, wait_for, words};
 
 const TIMEOUT: Duration = secs(60);
 
 #[test]
 fn services_are_created_shown_scaled_and_removed() -> Result<()> {
-    let mut bed = Testbed::up(3)?;
-    bed.shoal_up_all()?;
+    let bed = Testbed::cluster(3)?;
     spec_reaches_the_containers(&bed)?;
     scaling_touches_nothing_else(&bed)?;
     the_docker_command_line_works(&bed)?;
@@ -111,14 +109,11 @@ fn scaling_touches_nothing_else(bed: &Testbed) -> Result<()> {
 fn wait_removed(bed: &Testbed, service: &str) -> Result<()> {
     wait_for(&format!("all containers of {service} to be removed"), TIMEOUT, || {
         for host in 0..3 {
-            let left = bed.containers(host, service).map_err(|error| format!("{error:#}"))?;
-            if !left.is_empty() {
-                return Err(format!("h{host}: {left:?}"));
-            }
+            let left = bed.containers(host, service)?;
+            ensure!(left.is_empty(), "h{host}: {left:?}");
         }
         Ok(())
-    })?;
-    Ok(())
+    })
 }
 
 /// The unmodified docker CLI works against a shoal socket.
@@ -178,7 +173,7 @@ fn logs_come_from_all_hosts(bed: &Testbed) -> Result<()> {
     wait_for("three more lines of each replica", secs(30), || {
         let text = std::fs::read_to_string(&log).unwrap_or_default();
         let enough = |tag: &String| text.lines().filter(|line| line.contains(tag)).count() >= 4;
-        if tags.iter().all(enough) { Ok(()) } else { Err(text) }
+        require(tags.iter().all(enough), text)
     })?;
     ensure!(follower.is_alive(), "`logs -f` exited unexpectedly");
     follower.signal(Signal::SIGKILL)?;
@@ -211,8 +206,7 @@ fn exit_codes_distinguish_errors(bed: &Testbed) -> Result<()> {
 
 #[test]
 fn rolling_updates_proceed_in_order_and_pause_on_failure() -> Result<()> {
-    let mut bed = Testbed::up(3)?;
-    bed.shoal_up_all()?;
+    let mut bed = Testbed::cluster(3)?;
     bed.create(0, "web", 6, &["--update-monitor", "1s"])?;
     bed.wait_running("web", 6, TIMEOUT)?;
 
@@ -296,7 +290,7 @@ fn parallel_update(bed: &Testbed) -> Result<()> {
 /// The update's coordinator crashes halfway, and the next coordinator resumes from there. This is done twice.
 fn update_survives_coordinator_crashes(bed: &mut Testbed) -> Result<()> {
     for round in ["first", "second"] {
-        let coordinator = coordinator_of(bed, "web")?;
+        let coordinator = bed.coordinator_of("web")?;
         let others: Vec<usize> =
             bed.running_hosts().into_iter().filter(|host| *host != coordinator).collect();
         let via = *others.first().context("no surviving host")?;
@@ -308,11 +302,11 @@ fn update_survives_coordinator_crashes(bed: &mut Testbed) -> Result<()> {
         let args: Vec<&str> = args.into_iter().chain([value.as_str(), "web"]).collect();
         bed.host(via).shoal_with(&args)?;
         wait_for("the update to be halfway", TIMEOUT, || match all.starts("web").len() {
-            few @ 0..2 => Err(format!("{few} starts")),
+            few @ 0..2 => bail!("{few} starts"),
             _ => Ok(()),
         })?;
         ensure!(
-            coordinator_of(bed, "web")? == coordinator,
+            bed.coordinator_of("web")? == coordinator,
             "another host became the coordinator meanwhile"
         );
         bed.crash(coordinator)?;
@@ -329,7 +323,7 @@ fn update_survives_coordinator_crashes(bed: &mut Testbed) -> Result<()> {
             count.is_exactly(6)?;
             match updated(bed) {
                 Ok(6) => Ok(()),
-                other => Err(format!("{count}, {other:?} updated")),
+                other => bail!("{count}, {other:?} updated"),
             }
         })?;
         bed.wait_output(via, &["service", "inspect", "web"], "\"State\": \"completed\"", secs(30))?;
@@ -339,19 +333,4 @@ fn update_survives_coordinator_crashes(bed: &mut Testbed) -> Result<()> {
         ensure!(most_down <= 1, "{most_down} were down at once: {:#?}", watch.events());
     }
     Ok(())
-}
-
-/// Returns the host that coordinates a service's rollouts, using the same rule as the nodes.
-fn coordinator_of(bed: &Testbed, service: &str) -> Result<usize> {
-    let via = bed.host(*bed.running_hosts().first().context("no host is running")?);
-    let shown = via.shoal_json(["service", "inspect", service])?;
-    let id: ServiceId = shown[0]["ID"].as_str().context("no id")?.parse()?;
-    let mut nodes: BTreeMap<NodeId, usize> = BTreeMap::new();
-    for index in bed.running_hosts() {
-        let me = bed.host(index).docker_by_shoal(["info", "--format", "{{.Swarm.NodeID}}"])?;
-        nodes.insert(me.trim().parse()?, index);
-    }
-    let coordinator =
-        placement::coordinator_for(id, nodes.keys().copied()).context("no members")?;
-    nodes.get(&coordinator).copied().context("the coordinator is not a testbed host")
 }

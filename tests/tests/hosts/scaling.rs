@@ -6,25 +6,22 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, ensure};
 use tests::image::BUSYBOX;
 use tests::load::{get, in_netns};
 use tests::worker::{self, desired_replicas};
-use tests::{Testbed, holds_for, secs, wait_for};
+use tests::{Options, Testbed, holds_for, require, secs, wait_for};
 
 const TIMEOUT: Duration = secs(120);
 
 #[test]
 fn autoscaling_tracks_request_load() -> Result<()> {
-    let mut bed = Testbed::up(3)?;
-    for index in 0..3 {
-        bed.host_mut(index).shoal_settings().flags = vec![worker::INGRESS_FLAG.into()];
-    }
-    bed.shoal_up_all()?;
+    let flags = vec![worker::INGRESS_FLAG.into()];
+    let mut bed = Testbed::cluster_with(Options { flags, ..Options::hosts(3) })?;
     // The coordinator will be crashed and the test queries h0, so recreate the service until they differ.
     let coordinator = loop {
         worker::create(bed.host(0), "1..6")?;
-        match coordinator(&bed)? {
+        match bed.coordinator_of("web")? {
             0 => _ = bed.host(0).docker_by_shoal(["service", "rm", "web"])?,
             coordinator => break coordinator,
         }
@@ -54,10 +51,9 @@ fn autoscaling_tracks_request_load() -> Result<()> {
     let before = desired_replicas(&bed, 1)?;
     bed.partition(&[&[0, 1], &[2]])?;
     for index in 0..3 {
-        let lowered = || match desired_replicas(&bed, index).map_err(|error| format!("{error:#}")) {
-            Ok(now) if now < before => Err(format!("h{index} lowered {before} to {now}")),
-            Ok(_) => Ok(()),
-            Err(error) => Err(error),
+        let lowered = || {
+            let now = desired_replicas(&bed, index)?;
+            require(now >= before, format!("h{index} lowered {before} to {now}"))
         };
         holds_for("the replica count", secs(5), lowered)?;
     }
@@ -69,8 +65,8 @@ fn autoscaling_tracks_request_load() -> Result<()> {
 
     clients.set_active(0);
     wait_for("fewer replicas", secs(600), || {
-        let now = desired_replicas(&bed, 0).map_err(|error| format!("{error:#}"))?;
-        if now <= 2 { Ok(()) } else { Err(format!("{now} desired")) }
+        let now = desired_replicas(&bed, 0)?;
+        require(now <= 2, format!("{now} desired"))
     })?;
     ensure!(clients.served.load(Ordering::Relaxed) > 20, "too few requests succeeded");
     bed.done()
@@ -78,8 +74,7 @@ fn autoscaling_tracks_request_load() -> Result<()> {
 
 #[test]
 fn autoscaling_tracks_memory_and_queue_and_stops_at_zero() -> Result<()> {
-    let mut bed = Testbed::up(2)?;
-    bed.shoal_up_all()?;
+    let bed = Testbed::cluster(2)?;
     let create = |name: &str, flags: &[&str], script: &str| {
         let create = ["service", "create", "--detach", "--name", name, "--stop-signal=SIGKILL"];
         let labels = ["--label=shoal.scale.warmup=0s"];
@@ -102,7 +97,7 @@ fn autoscaling_tracks_memory_and_queue_and_stops_at_zero() -> Result<()> {
     bed.wait_running("cache", 2, TIMEOUT)?;
     bed.wait_output(1, &["explain", "worker"], "its load was 25.0", TIMEOUT)?;
 
-    bed.host(1).docker_by_shoal(["service", "scale", "--detach", "worker=0"])?;
+    bed.host(1).scale("worker", 0)?;
     bed.wait_running("worker", 0, TIMEOUT)?;
     holds_for("the service to stay stopped", secs(5), || bed.running("worker").is_exactly(0))?;
     bed.host(1).shoal(["service", "scale", "--detach", "worker=2..2"])?;
@@ -115,32 +110,18 @@ fn autoscaling_tracks_memory_and_queue_and_stops_at_zero() -> Result<()> {
     bed.done()
 }
 
-/// Returns the host of the service's coordinator.
-fn coordinator(bed: &Testbed) -> Result<usize> {
-    let docker = |args: [&str; 5]| bed.host(0).docker_by_shoal(args);
-    let service = docker(["service", "inspect", "--format", "{{.ID}}", "web"])?.trim().parse()?;
-    let mut nodes = Vec::new();
-    for index in 0..3 {
-        let id = docker(["node", "inspect", "--format", "{{.ID}}", &format!("h{index}")])?;
-        nodes.push(id.trim().parse()?);
-    }
-    let coordinator = placement::coordinator_for(service, nodes.iter().copied());
-    nodes.iter().position(|node| Some(*node) == coordinator).context("no coordinator")
-}
-
 fn explain(bed: &Testbed) -> Result<String> {
     bed.host(0).shoal(["explain", "web"])
 }
 
 /// Checks that at least `replicas` are desired and running.
-fn at_least(bed: &Testbed, replicas: u64) -> Result<(), String> {
-    let desired = desired_replicas(bed, 0).map_err(|error| format!("{error:#}"))?;
+fn at_least(bed: &Testbed, replicas: u64) -> Result<()> {
+    let desired = desired_replicas(bed, 0)?;
     let running = bed.running("web").total() as u64;
-    if desired >= replicas && running >= replicas {
-        Ok(())
-    } else {
-        Err(format!("{desired} desired, {running} running"))
-    }
+    require(
+        desired >= replicas && running >= replicas,
+        format!("{desired} desired, {running} running"),
+    )
 }
 
 /// An adjustable number of clients that each send sequential requests to the first host.
@@ -153,7 +134,7 @@ const MAX_CLIENTS: u64 = 30;
 
 impl Clients {
     fn start(bed: &Testbed) -> Result<Self> {
-        let pid = bed.host(0).dockerd().context("the engine is not running")?.pid;
+        let pid = bed.host(0).engine_pid()?;
         let target = SocketAddr::new(bed.host(0).address().parse()?, worker::PORT);
         let (now, served) = (Arc::new(AtomicU64::new(0)), Arc::new(AtomicU64::new(0)));
         for client_index in 0..MAX_CLIENTS {

@@ -3,9 +3,9 @@
 
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, ensure};
 use tests::image::BUSYBOX;
-use tests::{Testbed, secs, wait_for};
+use tests::{Testbed, require, secs, wait_for};
 
 const TIMEOUT: Duration = secs(90);
 const SERVICES: [&str; 3] = ["app", "cron", "backup"];
@@ -29,9 +29,7 @@ fn common_host(bed: &Testbed, hosts: &[usize]) -> Result<usize> {
     let mut found = Vec::new();
     for service in SERVICES {
         bed.wait_running_on(hosts, service, 1, TIMEOUT)?;
-        found.push(
-            bed.running_on(hosts, service).containers().next().context("the task has stopped")?.0,
-        );
+        found.push(bed.running_on(hosts, service).first()?.0);
     }
     ensure!(found.iter().all(|host| *host == found[0]), "the services run on {found:?}");
     Ok(found[0])
@@ -43,8 +41,8 @@ fn wait_logged(bed: &Testbed, host: usize, lines: &str) -> Result<()> {
         let inspect = ["volume", "inspect", "--format", "{{.Mountpoint}}", volume];
         let path = format!("{}/{file}", bed.host(host).docker(inspect)?.trim());
         wait_for(&format!("{lines:?} in {volume}/{file}"), TIMEOUT, || {
-            let text = bed.host(host).tool(&["cat", &path]).map_err(|e| format!("{e:#}"))?;
-            if text.split_whitespace().eq(lines.split(' ')) { Ok(()) } else { Err(text) }
+            let text = bed.host(host).tool(&["cat", &path])?;
+            require(text.split_whitespace().eq(lines.split(' ')), text)
         })?;
     }
     Ok(())

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use tests::run::words;
 use tests::{Testbed, secs, wait_for};
 
@@ -11,8 +11,7 @@ const TIMEOUT: Duration = secs(60);
 
 #[test]
 fn a_database_preempts_the_planned_victims_and_keeps_its_neighbors() -> Result<()> {
-    let mut bed = Testbed::up(3)?;
-    bed.shoal_up_all()?;
+    let mut bed = Testbed::cluster(3)?;
     // Two replicas of this size fill a host.
     let members = bed.host(0).shoal_json(["node", "ls"])?;
     let half =
@@ -27,7 +26,7 @@ fn a_database_preempts_the_planned_victims_and_keeps_its_neighbors() -> Result<(
     // A machine that is itself a container may not allow negative OOM scores.
     for (service, expected) in [("db", &["11264 -100", "11264 0"][..]), ("batch", &["170 50"])] {
         let running = bed.running(service);
-        let (host, container) = running.containers().next().context("it has stopped")?;
+        let (host, container) = running.first()?;
         let found = bed.host(host).docker([
             "inspect",
             "--format",
@@ -76,8 +75,7 @@ fn wait_placed(bed: &Testbed) -> Result<usize> {
             .map(|name| Vec::from_iter(bed.running(name).containers().map(|(host, _)| host)));
         match db[..] {
             [host] if exporter == db && web.len() == 2 && !web.contains(&host) => Ok(host),
-            _ => Err(format!("db on {db:?}, exporter on {exporter:?}, web on {web:?}")),
+            _ => bail!("db on {db:?}, exporter on {exporter:?}, web on {web:?}"),
         }
     })
-    .map(|(host, _)| host)
 }

@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
-use tests::{Options, Testbed, secs, wait_for, words};
+use anyhow::{Context, Result, bail, ensure};
+use tests::{Options, Testbed, require, secs, wait_for, words};
 
 const TIMEOUT: Duration = secs(60);
 const HOSTS: usize = 4;
@@ -55,7 +55,7 @@ fn every_replica_count_is_balanced(bed: &Testbed) -> Result<()> {
             let running = bed.running(&format!("even-{count}"));
             running.is_exactly(count)?;
             if running.imbalance() > 1 {
-                return Err(running.to_string());
+                bail!(running.to_string());
             }
         }
         Ok(())
@@ -137,11 +137,10 @@ fn drained_and_paused(bed: &mut Testbed) -> Result<()> {
     let all = [0, 1, 2, 3];
     wait_for("the drained host to be empty", TIMEOUT, || {
         let (steady, agent) = (bed.running_on(&all, "steady"), bed.running_on(&all, "agent"));
-        if steady.is_exactly(12).is_ok() && steady.on(2) == 0 && agent.on(2) == 0 {
-            Ok(())
-        } else {
-            Err(format!("{steady}, {agent}"))
-        }
+        require(
+            steady.is_exactly(12).is_ok() && steady.on(2) == 0 && agent.on(2) == 0,
+            format!("{steady}, {agent}"),
+        )
     })?;
     let (min, _) = watch.min_max_running("steady", &before);
     ensure!(min == 12, "only {min} replicas ran while a host was drained");
@@ -169,11 +168,7 @@ fn drained_and_paused(bed: &mut Testbed) -> Result<()> {
     wait_for("the replicas to be rebalanced", TIMEOUT, || {
         let (steady, fresh) = (bed.running("steady"), bed.running("fresh"));
         let even = steady.imbalance() <= 1 && fresh.imbalance() <= 1;
-        if even && steady.is_exactly(12).is_ok() {
-            Ok(())
-        } else {
-            Err(format!("{steady} {fresh}"))
-        }
+        require(even && steady.is_exactly(12).is_ok(), format!("{steady} {fresh}"))
     })
     .context("drained and paused hosts are active again")?;
     let (min, _) = watch.min_max_running("steady", &before);

@@ -3,9 +3,8 @@
 use std::fs;
 
 use anyhow::{Context, Result, ensure};
-use membership::id::{NodeId, ServiceId};
 use tests::image::BUSYBOX;
-use tests::{Testbed, holds_for, secs, wait_for};
+use tests::{Testbed, holds_for, require, secs, wait_for, wait_for_text};
 
 /// The tasks append to a file that all hosts share. The database is healthy once the test creates `go`.
 const STACK: &str = r#"
@@ -34,8 +33,7 @@ services:
 
 #[test]
 fn stack_starts_in_order_and_its_schedule_outlives_the_coordinator() -> Result<()> {
-    let mut bed = Testbed::up(3)?;
-    bed.shoal_up_all()?;
+    let mut bed = Testbed::cluster(3)?;
     let shared = bed.directory().join("shared");
     fs::create_dir(&shared)?;
     let read = |name: &str| fs::read_to_string(shared.join(name)).unwrap_or_default();
@@ -44,33 +42,19 @@ fn stack_starts_in_order_and_its_schedule_outlives_the_coordinator() -> Result<(
         &file,
         STACK.replace("IMAGE", BUSYBOX).replace("SHARED", &shared.display().to_string()),
     )?;
-    bed.host(0).docker_by_shoal([
-        "stack",
-        "deploy",
-        "--resolve-image",
-        "never",
-        "-c",
-        &file,
-        "shop",
-    ])?;
+    bed.host(0).deploy_stack(&file, "shop")?;
 
     bed.wait_running("shop_db", 1, secs(60))?;
-    wait_for("the reason for the wait", secs(30), || {
-        let status = bed.host(1).shoal(["explain", "shop_web.1"]).map_err(|e| e.to_string())?;
-        status
-            .contains("waiting for service shop_db, which has no ready replica")
-            .then_some(())
-            .ok_or(status)
+    wait_for_text("waiting for service shop_db, which has no ready replica", secs(30), || {
+        bed.host(1).shoal(["explain", "shop_web.1"])
     })?;
-    holds_for("no dependent starts", secs(3), || {
-        read("order").is_empty().then_some(()).ok_or_else(|| read("order"))
-    })?;
+    holds_for("no dependent starts", secs(3), || require(read("order").is_empty(), read("order")))?;
     fs::write(shared.join("go"), "")?;
     wait_for("the job, then the web service", secs(60), || {
-        (read("order") == "migrate\nweb\n").then_some(()).ok_or_else(|| read("order"))
+        require(read("order") == "migrate\nweb\n", read("order"))
     })?;
 
-    let lost = coordinator(&bed, "shop_report")?;
+    let lost = bed.coordinator_of("shop_report")?;
     bed.crash(lost)?;
     let crashed = tests::watch::now().as_secs() / 60;
     let later = || -> Vec<u64> {
@@ -81,24 +65,12 @@ fn stack_starts_in_order_and_its_schedule_outlives_the_coordinator() -> Result<(
             .collect()
     };
     wait_for("the next tick", secs(150), || {
-        later().first().copied().ok_or_else(|| read("minutes"))
+        later().first().copied().with_context(|| read("minutes"))
     })?;
     let explanation = bed.host((lost + 1) % 3).shoal(["explain", "shop_report"])?;
     ensure!(explanation.contains("IST; last run at"), "{explanation}");
     holds_for("one run per tick", secs(5), || {
-        later().is_sorted_by(|a, b| a < b).then_some(()).ok_or_else(|| read("minutes"))
+        require(later().is_sorted_by(|a, b| a < b), read("minutes"))
     })?;
     bed.done()
-}
-
-fn coordinator(bed: &Testbed, service: &str) -> Result<usize> {
-    let id = |kind: &str, name: &str| {
-        let id = bed.host(0).docker_by_shoal([kind, "inspect", "--format", "{{.ID}}", name]);
-        id.map(|id| id.trim().to_owned())
-    };
-    let service: ServiceId = id("service", service)?.parse()?;
-    let nodes = bed.hosts().iter().map(|host| Ok(id("node", &host.name())?.parse()?));
-    let nodes = nodes.collect::<Result<Vec<NodeId>>>()?;
-    let chosen = placement::coordinator_for(service, nodes.iter().copied());
-    nodes.iter().position(|node| Some(*node) == chosen).context("no coordinator")
 }

@@ -5,11 +5,7 @@ use tests::image::BUSYBOX;
 use tests::{Options, Testbed, secs, wait_for};
 
 fn wait_status(bed: &Testbed, host: usize, text: &str) -> Result<String> {
-    wait_for(text, secs(90), || {
-        let status = bed.host(host).shoal(["status"]).map_err(|error| format!("{error:#}"))?;
-        if status.contains(text) { Ok(status) } else { Err(status) }
-    })
-    .map(|(status, _)| status)
+    bed.wait_output(host, &["status"], text, secs(90))
 }
 
 fn create(bed: &Testbed, name: &str, flags: &[&str], command: &[&str]) -> Result<()> {
@@ -19,8 +15,8 @@ fn create(bed: &Testbed, name: &str, flags: &[&str], command: &[&str]) -> Result
 
 #[test]
 fn status_reports_the_problems_of_all_hosts() -> Result<()> {
-    let mut bed = Testbed::with(Options { hosts: 3, disk_mib: Some(64), ..Options::default() })?;
-    bed.shoal_up_all()?;
+    let mut bed =
+        Testbed::cluster_with(Options { hosts: 3, disk_mib: Some(64), ..Options::default() })?;
     let on_h1 = "--constraint=node.hostname==h1";
     create(&bed, "web", &[on_h1, "--publish=8080:80"], &["httpd", "-f", "-h", "/bin"])?;
     let healthy = wait_status(&bed, 0, "Replicas  1 of 1 running")?;
@@ -37,7 +33,7 @@ fn status_reports_the_problems_of_all_hosts() -> Result<()> {
     let url = format!("http://{}:8080/sh", bed.host(0).address());
     wait_for("the published port", secs(60), || {
         let get = ["timeout", "3", "busybox", "wget", "-q", "-O", "/dev/null", &url];
-        bed.host(2).tool(&get).map_err(|error| format!("{error:#}"))
+        bed.host(2).tool(&get)
     })?;
 
     let mistakes = ["--label=shoal.copy=1", "--mount=type=volume,source=cache,target=/c"];

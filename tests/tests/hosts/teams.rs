@@ -2,7 +2,7 @@
 
 use anyhow::{Context, Result, ensure};
 use tests::image::BUSYBOX;
-use tests::{Testbed, secs, wait_for};
+use tests::{Options, Testbed, require, secs, wait_for, wait_for_text};
 
 const STACK: &str = r#"
 services:
@@ -90,11 +90,8 @@ fn prints(bed: &Testbed, user: &str, script: &str, expected: &str) -> Result<Str
 
 #[test]
 fn two_teams_deploy_side_by_side_through_tls() -> Result<()> {
-    let mut bed = Testbed::up(2)?;
-    for host in 0..2 {
-        bed.host_mut(host).shoal_settings().flags = vec!["--api-tls".into(), ":2376".into()];
-    }
-    bed.shoal_up_all()?;
+    let flags = vec!["--api-tls".into(), ":2376".into()];
+    let mut bed = Testbed::cluster_with(Options { flags, ..Options::hosts(2) })?;
     add_teams(&bed)?;
     for (user, team) in [("ann", "shop"), ("ci", "bank")] {
         let deploy = format!(
@@ -147,7 +144,6 @@ fn tasks_are_usable_and_separate(bed: &Testbed) -> Result<()> {
             wait_for("the replica to reach its own service by the shared alias", secs(60), || {
                 let script = format!("{exec} timeout 3 wget -q -O - web");
                 prints(bed, user, &script, &format!("{team}-secret"))
-                    .map_err(|error| format!("{error:#}"))
             })?;
             prints(bed, user, &format!("echo input | {exec} sh -c 'cat; echo end'"), "input\nend")?;
             // The default capabilities without NET_RAW.
@@ -174,9 +170,9 @@ fn each_refusal_is_audited(bed: &Testbed) -> Result<()> {
     }
     for (command, reason) in flags.iter().chain(&commands) {
         wait_for(&format!("an entry about `{command}`"), secs(30), || {
-            let log = bed.host(1).shoal(["audit", "--user", "ann", "--denied", "--format", "json"]);
-            let log = log.map_err(|error| format!("{error:#}"))?;
-            if log.contains(reason) { Ok(()) } else { Err(log) }
+            let log =
+                bed.host(1).shoal(["audit", "--user", "ann", "--denied", "--format", "json"])?;
+            require(log.contains(reason), log)
         })?;
     }
 
@@ -215,10 +211,8 @@ fn revocation_ends_an_exec(bed: &Testbed) -> Result<()> {
         "(docker exec shop_web.1 sh -c 'echo open; sleep 1d' || true; echo closed) >session 2>&1 &";
     run_as(bed, "ann", session)?;
     let wait_output = |expected: &str| {
-        wait_for(expected, secs(60), || {
-            let text =
-                std::fs::read_to_string(bed.directory().join("ann/session")).unwrap_or_default();
-            if text.contains(expected) { Ok(()) } else { Err(text) }
+        wait_for_text(expected, secs(60), || {
+            Ok(std::fs::read_to_string(bed.directory().join("ann/session"))?)
         })
     };
     wait_output("open")?;
@@ -232,9 +226,7 @@ fn autolock_holds_after_a_reboot(bed: &mut Testbed) -> Result<()> {
     let key = bed.host(1).docker_by_shoal(["swarm", "unlock-key", "--quiet"])?;
     ensure!(key.starts_with("SWMKEY-1-") && printed.contains(key.trim()), "{printed}");
     let plain = bed.host(1).shoal_data().join("node.key");
-    wait_for("the lock", secs(30), || {
-        if plain.exists() { Err("node.key exists".into()) } else { Ok(()) }
-    })?;
+    wait_for("the lock", secs(30), || require(!plain.exists(), "node.key exists"))?;
     bed.crash(1)?;
     bed.restart(1)?;
     let docker = format!("DOCKER_CONTEXT= docker --host {}", bed.host(1).shoal_api().url());
@@ -245,5 +237,5 @@ fn autolock_holds_after_a_reboot(bed: &mut Testbed) -> Result<()> {
         &format!("{docker} swarm unlock <<<{}; {docker} service ls", key.trim()),
         "shop_web",
     )?;
-    bed.wait_running("shop_web", 2, secs(90)).map(drop)
+    bed.wait_running("shop_web", 2, secs(90))
 }

@@ -4,13 +4,13 @@ use std::io::{BufRead, BufReader};
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use nix::sys::signal::Signal;
 use nix::unistd::Pid;
 use tests::cgroup::Cgroup;
 use tests::engine::{SERVICE_LABEL, TASK_LABEL};
 use tests::process::Process;
-use tests::{EventKind, Host, Options, Power, Testbed, secs, wait_for};
+use tests::{EventKind, Host, Options, Power, Testbed, require, secs, wait_for, wait_for_text};
 
 /// Runs a container with the labels of a service replica.
 fn run_replica(host: &Host, slot: u64) -> Result<String> {
@@ -27,9 +27,8 @@ fn reach(bed: &Testbed, from: usize, to: usize) -> Result<bool> {
 fn wait_reach(bed: &Testbed, from: usize, to: usize) -> Result<()> {
     wait_for(&format!("h{from} to reach h{to}"), secs(15), || match reach(bed, from, to) {
         Ok(true) => Ok(()),
-        other => Err(format!("{other:?}")),
-    })?;
-    Ok(())
+        other => bail!("{other:?}"),
+    })
 }
 
 /// Returns the fraction of pings that get a reply.
@@ -146,26 +145,26 @@ fn frozen_host_is_unresponsive_and_resumes() -> Result<()> {
     let id = bed.host(0).docker(["run", "-d", tests::image::BUSYBOX, "sh", "-c", counter])?;
     let id = id.trim();
     let read = |bed: &Testbed| bed.host(0).docker(["exec", id, "cat", "/n"]);
-    wait_for("the counter", secs(10), || read(&bed).map_err(|error| error.to_string()))?;
+    wait_for("the counter", secs(10), || read(&bed))?;
 
     bed.freeze(0)?;
     ensure!(bed.host(0).engine().ping(secs(1)).is_err(), "a frozen engine responds");
     let processes = bed.host(0).processes();
     ensure!(processes.iter().all(Process::is_stopped), "a process of the host is still running");
     bed.thaw(0)?;
-    bed.host(0).engine().ping(secs(10)).map_err(anyhow::Error::msg)?;
+    bed.host(0).engine().ping(secs(10))?;
     let first: u64 = read(&bed)?.trim().parse()?;
     wait_for("the counter to advance", secs(10), || {
-        let now = read(&bed).map_err(|error| error.to_string())?;
-        let now: u64 = now.trim().parse().map_err(|_| now.clone())?;
-        if now > first { Ok(()) } else { Err(format!("{now} after {first}")) }
+        let now = read(&bed)?;
+        let now: u64 = now.trim().parse().context(now)?;
+        require(now > first, format!("{now} after {first}"))
     })?;
 
     bed.host(0).hang_engine()?;
     ensure!(bed.host(0).engine().ping(secs(1)).is_err(), "a hung engine responds");
     ensure!(reach(&bed, 1, 0)?, "only the engine hangs, not the host");
     bed.host(0).unhang_engine()?;
-    bed.host(0).engine().ping(secs(10)).map_err(anyhow::Error::msg)?;
+    bed.host(0).engine().ping(secs(10))?;
     bed.done()
 }
 
@@ -183,7 +182,7 @@ fn an_engine_killed_under_live_restore_finds_its_containers_again() -> Result<()
     // Event recording continues across the engine restart, and shows that the first container was not restarted.
     wait_for("the second start", secs(10), || match watch.starts("web").len() {
         2 => Ok(()),
-        other => Err(format!("{other} starts")),
+        other => bail!("{other} starts"),
     })?;
     ensure!(watch.of("web", EventKind::Died).is_empty(), "{:?}", watch.events());
     bed.done()
@@ -209,18 +208,13 @@ fn disk_can_be_filled_made_read_only_and_survives_a_reboot() -> Result<()> {
     // With a file open for writing, as a running store has.
     let hold = format!("exec 3>>'{file}'; echo open; exec sleep 1000");
     let holder = bed.host(0).spawn("holder", &["sh", "-c", &hold].map(String::from), &[])?;
-    wait_for("the file to be open", secs(10), || {
-        let output = std::fs::read_to_string(bed.host(0).log("holder")).unwrap_or_default();
-        if output.contains("open") { Ok(()) } else { Err(output) }
-    })?;
+    wait_for_text("open", secs(10), || Ok(std::fs::read_to_string(bed.host(0).log("holder"))?))?;
     bed.host(0).make_disk_read_only()?;
     let refused = write(&bed, "lost")?;
     ensure!(!refused.status.success(), "a read-only disk was written to");
     ensure!(bed.host(0).make_disk_writable().is_err(), "a disk in use was repaired");
     holder.signal(Signal::SIGKILL)?;
-    wait_for("the file to be closed", secs(5), || {
-        if holder.is_alive() { Err("open") } else { Ok(()) }.map_err(String::from)
-    })?;
+    wait_for("the file to be closed", secs(5), || require(!holder.is_alive(), "open"))?;
     bed.host(0).make_disk_writable()?;
     ensure!(bed.host(0).tool(&["cat", &file])?.trim() == "kept");
 
@@ -255,7 +249,7 @@ fn killed_owner_leaves_nothing_behind() -> Result<()> {
         nix::sys::signal::kill(Pid::from_raw(i32::try_from(owner.id())?), signal)?;
         owner.wait()?;
         wait_for("the guard to remove the testbed", secs(60), || {
-            if directory.exists() { Err(format!("{} exists", directory.display())) } else { Ok(()) }
+            require(!directory.exists(), format!("{} exists", directory.display()))
         })?;
         ensure!(!holder.is_alive(), "the host's namespaces are still held");
         let name = directory.file_name().unwrap_or_default().to_string_lossy().into_owned();

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use tests::image::BUSYBOX;
-use tests::{Testbed, secs, wait_for};
+use tests::{Testbed, require, secs, wait_for};
 
 const PAGE: &str = include_str!("../../../docs/getting-started.md");
 /// The stack's public image. The testbed has no registry, so its own busybox stands in.
@@ -17,8 +17,7 @@ const TIMEOUT: Duration = secs(60);
 
 #[test]
 fn the_tutorial_works_as_written() -> Result<()> {
-    let mut bed = Testbed::up(3)?;
-    bed.shoal_up_all()?;
+    let mut bed = Testbed::cluster(3)?;
     for host in bed.hosts() {
         host.docker(["tag", BUSYBOX, IMAGE])?;
     }
@@ -32,7 +31,7 @@ fn the_tutorial_works_as_written() -> Result<()> {
     follow(&bed, 1, "Use the services", WRITER)?;
 
     let files = bed.running("demo_files");
-    let (writer, _) = files.containers().next().context("demo_files has stopped")?;
+    let (writer, _) = files.first()?;
     let name = bed.host(writer).name();
     let survivors: Vec<usize> = (0..3).filter(|host| *host != writer).collect();
     // Replication is asynchronous, and a reader takes longer than a round to get to the next step.
@@ -63,7 +62,7 @@ fn wait_for_standby_copy(bed: &Testbed, hosts: &[usize]) -> Result<()> {
             .and_then(|path| host.tool(&["test", "-s", &format!("{}/note.txt", path.trim())]))
             .is_ok()
     };
-    let check = || hosts.iter().any(has_file).then_some(()).ok_or("no copy has it".to_owned());
+    let check = || require(hosts.iter().any(has_file), "no copy has it");
     wait_for("the file to be replicated", TIMEOUT, check)?;
     bed.wait_copied("demo_data", 1, TIMEOUT)?;
     Ok(())
@@ -90,9 +89,8 @@ fn follow(bed: &Testbed, host: usize, heading: &str, writer: &str) -> Result<()>
         let (command, documented) = step.split_once('\n').unwrap_or((step, ""));
         let script = format!("{setup}\n{}", command.replace(WRITER, writer));
         wait_for(&format!("`{command}` to work as documented"), TIMEOUT, || {
-            let printed =
-                host.tool(&["sh", "-c", &script]).map_err(|error| format!("{error:#}"))?;
-            if matches_page(command, documented, &printed) { Ok(()) } else { Err(printed) }
+            let printed = host.tool(&["sh", "-c", &script])?;
+            require(matches_page(command, documented, &printed), printed)
         })?;
     }
     Ok(())

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use tests::image::BUSYBOX;
-use tests::{Testbed, secs, wait_for};
+use tests::{Testbed, require, secs, wait_for};
 
 const TIMEOUT: Duration = secs(90);
 
@@ -23,10 +23,9 @@ fn directory(bed: &Testbed, host: usize, volume: &str) -> String {
 fn wait_content(bed: &Testbed, host: usize, volume: &str, content: &str) -> Result<()> {
     let file = format!("{}/_data/file", directory(bed, host, volume));
     wait_for(&format!("{volume} on h{host} to hold {content}"), TIMEOUT, || {
-        let found = bed.host(host).tool(&["cat", &file]).map_err(|error| format!("{error:#}"))?;
-        if found.trim() == content { Ok(()) } else { Err(found) }
+        let found = bed.host(host).tool(&["cat", &file])?;
+        require(found.trim() == content, found)
     })
-    .map(drop)
 }
 
 /// Starts the service on `host` by draining all other hosts.
@@ -36,14 +35,13 @@ fn run_on(bed: &Testbed, host: usize) -> Result<()> {
         let update = ["node", "update", "--availability", availability, &format!("h{other}")];
         bed.host(0).docker_by_shoal(update)?;
     }
-    bed.host(0).docker_by_shoal(["service", "scale", "--detach", "wiki=1"])?;
-    bed.wait_running_on(&[host], "wiki", 1, TIMEOUT).map(drop)
+    bed.host(0).scale("wiki", 1)?;
+    bed.wait_running_on(&[host], "wiki", 1, TIMEOUT)
 }
 
 #[test]
 fn adopted_data_survives_damaged_copies_and_a_restore_by_hand() -> Result<()> {
-    let mut bed = Testbed::up(3)?;
-    bed.shoal_up_all()?;
+    let bed = Testbed::cluster(3)?;
 
     // The only existing data is on a host that the service may not run on.
     edit(&bed, 2, "echo first >/d/file")?;
@@ -51,8 +49,7 @@ fn adopted_data_survives_damaged_copies_and_a_restore_by_hand() -> Result<()> {
     let create = ["service", "create", "--detach", "--name", "wiki", "--mount", mount];
     let flags = ["--constraint", "node.hostname!=h2", "--stop-signal", "SIGKILL"];
     bed.host(0).docker_by_shoal_with(&[&create[..], &flags, &[BUSYBOX, "sleep", "1d"]].concat())?;
-    bed.wait_running("wiki", 1, TIMEOUT)?;
-    let writer = bed.running("wiki").containers().next().context("the service is not running")?.0;
+    let writer = bed.wait_host_of("wiki", TIMEOUT)?;
     let standby = 1 - writer;
     wait_content(&bed, writer, "pages", "first")?;
     wait_content(&bed, standby, "pages", "first")?;
@@ -71,7 +68,7 @@ fn adopted_data_survives_damaged_copies_and_a_restore_by_hand() -> Result<()> {
     wait_content(&bed, standby, "pages", "first")?;
 
     // A restore on the last writer's host becomes the volume's content, wherever the next task starts.
-    bed.host(0).docker_by_shoal(["service", "scale", "--detach", "wiki=0"])?;
+    bed.host(0).scale("wiki", 0)?;
     bed.wait_running("wiki", 0, TIMEOUT)?;
     edit(&bed, writer, "rm /d/file; echo restored >/d/file")?;
     run_on(&bed, standby)?;
@@ -83,13 +80,11 @@ fn adopted_data_survives_damaged_copies_and_a_restore_by_hand() -> Result<()> {
     ensure!(lines.count() == 1, "{conflicts}");
 
     // A forced promotion returns only when its host is the writer.
-    bed.host(0).docker_by_shoal(["service", "scale", "--detach", "wiki=0"])?;
+    bed.host(0).scale("wiki", 0)?;
     bed.wait_running("wiki", 0, TIMEOUT)?;
     wait_content(&bed, writer, "pages", "restored")?;
     wait_for("the task's claim to end", TIMEOUT, || {
-        bed.host(2)
-            .shoal(["volume", "force-promote", "pages"])
-            .map_err(|error| format!("{error:#}"))
+        bed.host(2).shoal(["volume", "force-promote", "pages"])
     })?;
     let listed = bed.host(2).shoal(["volume", "ls"])?;
     let is_writer = |line: &str| line.split_whitespace().take(2).eq(["pages", "h2"]);
@@ -100,8 +95,7 @@ fn adopted_data_survives_damaged_copies_and_a_restore_by_hand() -> Result<()> {
 
 #[test]
 fn a_host_with_an_empty_data_directory_stops_its_old_tasks_and_keeps_their_writes() -> Result<()> {
-    let mut bed = Testbed::up(3)?;
-    bed.shoal_up_all()?;
+    let mut bed = Testbed::cluster(3)?;
     bed.host(0).docker_by_shoal(["network", "create", "--driver", "overlay", "back"])?;
     let mount = "type=volume,source=pages,target=/d,volume-label=shoal.copies=1";
     let create = ["service", "create", "--detach", "--name", "wiki", "--mount", mount];
@@ -112,7 +106,7 @@ fn a_host_with_an_empty_data_directory_stops_its_old_tasks_and_keeps_their_write
         .docker_by_shoal_with(&[&create[..], &flags, &[BUSYBOX, "sh", "-c", script]].concat())?;
     bed.wait_running("wiki", 1, TIMEOUT)?;
     bed.wait_copied("pages", 1, TIMEOUT)?;
-    let writer = bed.running("wiki").containers().next().context("the service is not running")?.0;
+    let writer = bed.running("wiki").first()?.0;
     let host = bed.host_mut(writer);
     let old = host.docker(["ps", "--quiet"])?;
     // A user's container that inherits the task's labels must stay.
@@ -124,8 +118,8 @@ fn a_host_with_an_empty_data_directory_stops_its_old_tasks_and_keeps_their_write
     std::fs::remove_dir_all(host.shoal_data())?;
     host.start_shoal()?;
     wait_for("the old containers to be removed", TIMEOUT, || {
-        let all = host.docker(["ps", "--all", "--quiet"]).map_err(|error| format!("{error:#}"))?;
-        if old.lines().any(|id| all.contains(id)) { Err(all) } else { Ok(()) }
+        let all = host.docker(["ps", "--all", "--quiet"])?;
+        require(!old.lines().any(|id| all.contains(id)), all)
     })?;
     host.docker(["rm", "bystander"])?;
     bed.wait_output(0, &["conflicts", "ls"], "pages.kept-", TIMEOUT)?;

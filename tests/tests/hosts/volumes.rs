@@ -5,14 +5,13 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use tests::image::BUSYBOX;
-use tests::{Testbed, secs, wait_for, words};
+use tests::{Testbed, require, secs, wait_for, wait_for_text, words};
 
 const TIMEOUT: Duration = secs(90);
 
 #[test]
 fn a_volume_defined_once_is_the_same_on_every_host() -> Result<()> {
-    let mut bed = Testbed::up(3)?;
-    bed.shoal_up_all()?;
+    let bed = Testbed::cluster(3)?;
     let share = bed.directory().join("share");
     std::fs::create_dir_all(&share)?;
     let device = format!("device={}", share.display());
@@ -34,10 +33,10 @@ fn a_volume_defined_once_is_the_same_on_every_host() -> Result<()> {
     ensure!(created.status.success() && !output.contains("stays on the host"), "{output}");
     bed.wait_running("web", 3, TIMEOUT)?;
     wait_for("a file from each host", TIMEOUT, || {
-        let found = std::fs::read_dir(&share).map_err(|error| error.to_string())?;
+        let found = std::fs::read_dir(&share)?;
         let mut names: Vec<_> = found.flatten().map(|entry| entry.file_name()).collect();
         names.sort();
-        if names == ["h0", "h1", "h2"] { Ok(()) } else { Err(format!("{names:?}")) }
+        require(names == ["h0", "h1", "h2"], format!("{names:?}"))
     })?;
 
     let remove = ["--host", &bed.host(2).shoal_api().url(), "volume", "rm", "data"];
@@ -48,14 +47,9 @@ fn a_volume_defined_once_is_the_same_on_every_host() -> Result<()> {
     bed.wait_running("web", 0, TIMEOUT)?;
     wait_for("the volume to be removed", TIMEOUT, || {
         // The engine refuses until the volume's last container has been removed.
-        let removed = std::process::Command::new("docker").args(remove).output();
-        let removed = removed.map_err(|error| error.to_string())?;
+        let removed = std::process::Command::new("docker").args(remove).output()?;
         let output = String::from_utf8_lossy(&removed.stderr).into_owned();
-        if removed.status.success() || output.contains("o such volume") {
-            Ok(())
-        } else {
-            Err(output)
-        }
+        require(removed.status.success() || output.contains("o such volume"), output)
     })?;
     ensure!(share.join("h1").exists(), "removing the volume deleted the data on the share");
 
@@ -63,10 +57,7 @@ fn a_volume_defined_once_is_the_same_on_every_host() -> Result<()> {
     let nowhere = "type=volume,source=x,target=/x,volume-driver=nowhere";
     let create = ["service", "create", "--detach", "--name", "never", "--mount", nowhere, BUSYBOX];
     bed.host(1).docker_by_shoal(create)?;
-    wait_for("the task to report why it is pending", TIMEOUT, || {
-        let list = ["service", "ps", "--no-trunc", "never"];
-        let output = bed.host(0).docker_by_shoal(list).map_err(|error| format!("{error:#}"))?;
-        if output.contains("missing plugin on 3 nodes") { Ok(()) } else { Err(output) }
-    })?;
+    let tasks = || bed.host(0).docker_by_shoal(["service", "ps", "--no-trunc", "never"]);
+    wait_for_text("missing plugin on 3 nodes", TIMEOUT, tasks)?;
     bed.done()
 }

@@ -13,11 +13,14 @@ use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, ensure};
 use clap::Parser;
 use serde_json::{Value, json};
+use tests::load::percentile;
 use tests::loopback::{Node, body, grow, request};
 use tests::secs;
+
+use crate::support::Setup;
 
 /// Target for the 99th percentile latency.
 const TARGET_P99: Duration = Duration::from_millis(100);
@@ -52,15 +55,11 @@ pub(crate) struct Arguments {
     /// Number of times each request is sent
     #[arg(long, default_value_t = 500)]
     requests: usize,
-    /// The shoal binary; build it with --release
-    #[arg(long)]
-    shoal: Option<PathBuf>,
 }
 
 #[tokio::main]
-pub(crate) async fn run(arguments: Arguments) -> Result<()> {
-    let shoal = arguments.shoal.clone().or_else(tests::shoal::find_binary);
-    let shoal = shoal.context("no shoal binary found: build it with cargo build --release")?;
+pub(crate) async fn run(arguments: Arguments, setup: &Setup) -> Result<()> {
+    let shoal = setup.require_binary()?;
     let dir = tempfile::tempdir()?;
     if let Some(socket) = &arguments.page_of {
         return page::measure(&arguments, &shoal, socket, dir.path());
@@ -72,15 +71,13 @@ pub(crate) async fn run(arguments: Arguments) -> Result<()> {
     let mut nodes = vec![Node::start(&shoal, dir.path(), &with_tls, 0, None)?];
     let (first, all) = (arguments.nodes.min(INITIAL_NODES), arguments.nodes);
     grow(&mut nodes, first, &shoal, dir.path(), flags).await?;
-    let filled = match fill(&arguments, &nodes[0]).await {
-        Ok(()) => grow(&mut nodes, all, &shoal, dir.path(), flags).await,
-        Err(error) => Err(error),
-    };
-    let measured = match filled {
-        Ok(()) => measure(&arguments, &shoal, &nodes[0], dir.path()).await,
-        Err(error) => Err(error),
-    };
-    let measured = measured.and_then(|()| tls::measure(&arguments, &shoal, &nodes[0], tls));
+    let measured = async {
+        fill(&arguments, &nodes[0]).await?;
+        grow(&mut nodes, all, &shoal, dir.path(), flags).await?;
+        measure(&arguments, &shoal, &nodes[0], dir.path()).await?;
+        tls::measure(&arguments, &shoal, &nodes[0], tls)
+    }
+    .await;
     // Have the nodes stop their tasks before they are killed.
     let emptied = remove_services(&arguments, &nodes[0]).await;
     measured.and(emptied)
@@ -195,7 +192,7 @@ async fn measure(arguments: &Arguments, shoal: &Path, node: &Node, dir: &Path) -
             node.cli(shoal, args)?;
             times.push(started_at.elapsed());
         }
-        row(&format!("`shoal {}`, the whole process", args.join(" ")), &mut times, false);
+        row(&format!("`shoal {}`, the whole process", args.join(" ")), &times, false);
     }
     if arguments.browser {
         page::measure(arguments, shoal, &node.socket, dir)?;
@@ -225,15 +222,14 @@ async fn measure_requests(arguments: &Arguments, node: &Node, note: &str) -> Res
         }
         // These have no target: none of the three commands lists all tasks, and the dashboard queries every node.
         let has_target = !matches!(name, "all tasks" | "dashboard");
-        missed += usize::from(!row(&format!("{name}{note}"), &mut times, has_target));
+        missed += usize::from(!row(&format!("{name}{note}"), &times, has_target));
     }
     Ok(missed)
 }
 
 /// Prints a table row and returns whether it meets the target.
-fn row(name: &str, times: &mut [Duration], has_target: bool) -> bool {
-    times.sort_unstable();
-    let at = |percent: usize| times[(times.len() * percent / 100).min(times.len() - 1)];
+fn row(name: &str, times: &[Duration], has_target: bool) -> bool {
+    let at = |percent| percentile(times, percent);
     let ms = |time: Duration| time.as_secs_f64() * 1000.0;
     let met = at(99) <= TARGET_P99;
     let expected = match (has_target, met) {

@@ -58,8 +58,8 @@ pub(crate) fn measure(
         ensure!(start.elapsed() < TIMEOUT, "the dashboard does not refresh");
         std::thread::sleep(Duration::from_millis(500));
     };
-    row("dashboard in a browser, first complete render", &mut opened, false);
-    row("dashboard refresh", &mut { took }, false);
+    row("dashboard in a browser, first complete render", &opened, false);
+    row("dashboard refresh", &took, false);
     Ok(())
 }
 

@@ -11,6 +11,7 @@ use anyhow::{Context, Result, ensure};
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
+use tests::load::percentile;
 use tests::loopback::Node;
 
 use super::Arguments;
@@ -52,11 +53,6 @@ impl Client {
         self.times.push(started.elapsed());
         Ok(())
     }
-
-    fn median(&mut self) -> f64 {
-        self.times.sort_unstable();
-        self.times[self.times.len() / 2].as_secs_f64()
-    }
 }
 
 fn connect(address: SocketAddr, ca: &str) -> Result<Box<dyn Stream>> {
@@ -93,9 +89,9 @@ pub(crate) fn measure(
         clients.iter_mut().try_for_each(Client::list_services)?;
     }
     println!("\n| `service ls` as | p50, ms | ratio |\n| --- | --- | --- |");
-    let socket = clients[0].median();
-    for client in &mut clients {
-        let median = client.median();
+    let socket = percentile(&clients[0].times, 50).as_secs_f64();
+    for client in &clients {
+        let median = percentile(&client.times, 50).as_secs_f64();
         println!("| {} | {:.2} | {:.3} |", client.name, median * 1000.0, median / socket);
     }
     Ok(())

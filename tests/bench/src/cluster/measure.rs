@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::time::Duration;
 
-use anyhow::Result;
+use anyhow::{Context, Result};
 use serde::Serialize;
 use tests::watch::now;
 use tests::{EventKind, Testbed, Watch, holds_for, secs, wait_for};
@@ -145,11 +145,10 @@ fn wait_all(
     replicas: usize,
     timeout: Duration,
 ) -> Result<Duration> {
-    let (moment, _) = wait_for(&format!("{replicas} running"), timeout, || {
+    wait_for(&format!("{replicas} running"), timeout, || {
         let moment = watch.when_running(SERVICE, hosts, before, replicas);
-        moment.ok_or_else(|| format!("{} starts", watch.starts(SERVICE).len()))
-    })?;
-    Ok(moment)
+        moment.with_context(|| format!("{} starts", watch.starts(SERVICE).len()))
+    })
 }
 
 /// Measures the memory and CPU usage of idle shoal processes.

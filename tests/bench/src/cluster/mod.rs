@@ -17,6 +17,7 @@ use clap::{Parser, ValueEnum};
 use tests::{Options, Testbed};
 
 use self::measure::{Plan, System};
+use crate::support::{Setup, write_json};
 
 /// Compare shoal with Swarm and the bare engine on real hosts of this machine.
 #[derive(Parser)]
@@ -39,9 +40,6 @@ pub(crate) struct Arguments {
     /// Only measure creation; skip the crashes.
     #[arg(long)]
     no_crash: bool,
-    /// The shoal binary; build it with --release.
-    #[arg(long)]
-    shoal: Option<PathBuf>,
     /// `--profile` of shoal.
     #[arg(long, default_value = "lan")]
     profile: String,
@@ -57,8 +55,8 @@ enum SystemName {
     Shoal,
 }
 
-pub(crate) fn run(arguments: Arguments) -> Result<()> {
-    let binary = arguments.shoal.clone().or_else(tests::shoal::find_binary);
+pub(crate) fn run(arguments: Arguments, setup: &Setup) -> Result<()> {
+    let binary = setup.binary();
     let mut names = arguments.systems.clone();
     if names.is_empty() {
         names = vec![SystemName::Bare, SystemName::Swarm];
@@ -101,8 +99,7 @@ pub(crate) fn run(arguments: Arguments) -> Result<()> {
     }
     println!("\n{report}");
     if let Some(path) = arguments.json {
-        std::fs::write(&path, report.json()?)
-            .with_context(|| format!("cannot write {}", path.display()))?;
+        write_json(&path, &report)?;
     }
     Ok(())
 }

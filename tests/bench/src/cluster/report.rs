@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
-use anyhow::Result;
 use serde::Serialize;
 
 use super::measure::{LAST_TIMEOUT, Metrics};
+use crate::support::median;
 
 /// All results of a run.
 #[derive(Debug, Serialize)]
@@ -37,18 +37,12 @@ impl Report {
         self.systems.entry(system).or_default().push(metrics);
     }
 
-    pub(crate) fn json(&self) -> Result<Vec<u8>> {
-        Ok(serde_json::to_vec_pretty(self)?)
-    }
-
     /// Returns the median of a metric over the rounds, or `None` if most rounds have no value.
     fn median(&self, system: &str, metric: fn(&Metrics) -> Option<f64>) -> Option<f64> {
         let rounds = self.systems.get(system)?;
         // A timeout ranks worse than any time.
-        let mut values: Vec<f64> =
-            rounds.iter().map(|one| metric(one).unwrap_or(f64::INFINITY)).collect();
-        values.sort_by(f64::total_cmp);
-        values.get(values.len() / 2).copied().filter(|value| value.is_finite())
+        let value = median(rounds.iter().map(|one| metric(one).unwrap_or(f64::INFINITY)));
+        value.is_finite().then_some(value)
     }
 
     fn ratio(

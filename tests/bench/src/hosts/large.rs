@@ -9,11 +9,11 @@ use std::net::Ipv4Addr;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use anyhow::{Result, ensure};
+use anyhow::{Result, bail, ensure};
 use tests::image::BUSYBOX;
 use tests::process::Process;
 use tests::shoal::PORT;
-use tests::{Engine, Host, Testbed, run, secs, wait_for, words};
+use tests::{Engine, Host, Testbed, require, run, secs, wait_for, words};
 use tokio::runtime::{Builder, Runtime};
 
 use super::count_verdicts;
@@ -61,8 +61,7 @@ pub(crate) fn measure(mut bed: Testbed, members: usize, batch: usize) -> Result<
         println!("{:4} s: {} members", started.elapsed().as_secs(), 1 + nodes.len());
     }
     let seed = seed(&bed);
-    let settings = bed.host_mut(LAST).shoal_settings();
-    (settings.joins, settings.token) = (vec![seed], Some(token));
+    bed.host_mut(LAST).shoal_settings().join(&seed, &token);
     bed.host_mut(LAST).start_shoal()?;
     let hosts = [bed.host(FIRST), bed.host(LAST)];
     let apis = nodes.iter().map(|node| node.api.clone()).chain(hosts.map(Host::shoal_api));
@@ -146,11 +145,11 @@ fn start_shared(bed: &Testbed, runtime: &Runtime, index: usize, token: &str) -> 
 
 fn wait_ready(api: &Engine, members: usize) -> Result<()> {
     let check = || {
-        let nodes = api.nodes().map_err(|error| format!("{error:#}"))?;
+        let nodes = api.nodes()?;
         let ready = nodes.iter().filter(|node| node.ready).count();
-        if ready == members { Ok(()) } else { Err(format!("{ready} are ready")) }
+        require(ready == members, format!("{ready} are ready"))
     };
-    wait_for(&format!("{members} members at {}", api.url()), JOIN_TIMEOUT, check).map(drop)
+    wait_for(&format!("{members} members at {}", api.url()), JOIN_TIMEOUT, check)
 }
 
 /// Waits until every engine has the ingress network, each with a different address.
@@ -162,17 +161,17 @@ fn wait_blocks(hosts: &[&Host], nodes: &[SharedNode]) -> Result<()> {
         let mock = nodes.iter().filter_map(|node| node.engine.gateway("ingress"));
         match real.chain(mock).collect::<BTreeSet<_>>().len() {
             distinct if distinct == hosts.len() + nodes.len() => Ok(()),
-            distinct => Err(format!("{distinct} distinct blocks")),
+            distinct => bail!("{distinct} distinct blocks"),
         }
     };
-    wait_for("an address block for each member", JOIN_TIMEOUT, check).map(drop)
+    wait_for("an address block for each member", JOIN_TIMEOUT, check)
 }
 
 fn request_port(bed: &Testbed) -> Result<()> {
     let url = format!("http://{}:{PUBLISHED_PORT}/", bed.host(LAST).address());
     let curl = words("curl -sSf --noproxy * --max-time 5 {}", &[&url]);
-    let request = || bed.host(SHARED).tool(&curl).map_err(|error| format!("{error:#}"));
-    let (body, _) = wait_for("the published port", secs(60), request)?;
+    let request = || bed.host(SHARED).tool(&curl);
+    let body = wait_for("the published port", secs(60), request)?;
     ensure!(body.trim() == "served", "unexpected response: {body}");
     Ok(())
 }

@@ -7,11 +7,13 @@ mod large;
 mod mock_engine;
 
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use anyhow::{Context, Result};
 use clap::{Parser, Subcommand};
 use tests::{Options, Testbed, secs};
+
+use crate::support::Setup;
 
 /// Measure large clusters and busy hosts
 #[derive(Parser)]
@@ -21,9 +23,6 @@ pub(crate) struct Arguments {
     /// Timing profile [default: wan for large, lan for busy]
     #[arg(long, global = true)]
     profile: Option<String>,
-    /// The shoal binary; build it with --release
-    #[arg(long, global = true)]
-    shoal: Option<PathBuf>,
 }
 
 #[derive(Subcommand)]
@@ -51,10 +50,9 @@ enum Benchmark {
     },
 }
 
-pub(crate) fn run(arguments: Arguments) -> Result<()> {
-    let Arguments { benchmark, profile, shoal } = arguments;
-    let shoal = shoal.or_else(tests::shoal::find_binary);
-    let shoal = shoal.context("no shoal binary found: build it with cargo build --release")?;
+pub(crate) fn run(arguments: Arguments, setup: &Setup) -> Result<()> {
+    let Arguments { benchmark, profile } = arguments;
+    let shoal = setup.require_binary()?;
     let shoal = shoal.canonicalize().with_context(|| format!("{}", shoal.display()))?;
     println!("shoal is {}", shoal.display());
     let testbed = |hosts: usize, default: &str| {

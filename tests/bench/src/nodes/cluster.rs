@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::Duration;
 
-use anyhow::{Result, ensure};
+use anyhow::{Result, bail, ensure};
 use nix::sys::signal::Signal;
 use serde_json::json;
 use tempfile::TempDir;
@@ -58,9 +58,9 @@ impl Cluster {
     pub(crate) fn wait_running(&self, desired: usize) -> Result<()> {
         let check = || match self.replicas().len() {
             running if running == desired => Ok(()),
-            running => Err(format!("{running} run")),
+            running => bail!("{running} run"),
         };
-        wait_for(&format!("{desired} replicas"), secs(120), check).map(drop)
+        wait_for(&format!("{desired} replicas"), secs(120), check)
     }
 
     /// The total CPU time of the nodes, without their tasks.

@@ -7,12 +7,11 @@ mod cluster;
 mod cost;
 mod overload;
 
-use std::path::PathBuf;
-
-use anyhow::{Context, Result, bail};
+use anyhow::{Result, bail};
 use clap::{Parser, Subcommand};
 
 use self::cluster::Cluster;
+use crate::support::Setup;
 
 /// Measure nodes with the process runtime
 #[derive(Parser)]
@@ -22,9 +21,6 @@ pub(crate) struct Arguments {
     /// Number of nodes [default: 24 for overload, 1 for services, otherwise 3]
     #[arg(long, global = true, value_parser = clap::value_parser!(u16).range(1..))]
     nodes: Option<u16>,
-    /// The shoal binary; build it with --release
-    #[arg(long, global = true)]
-    shoal: Option<PathBuf>,
 }
 
 #[derive(Subcommand)]
@@ -51,18 +47,17 @@ enum Benchmark {
 }
 
 #[tokio::main(flavor = "current_thread")]
-pub(crate) async fn run(arguments: Arguments) -> Result<()> {
+pub(crate) async fn run(arguments: Arguments, setup: &Setup) -> Result<()> {
     // Cancelling the benchmark drops its cluster, which kills the nodes and their tasks.
     tokio::select! {
         biased;
         _ = tokio::signal::ctrl_c() => bail!("interrupted"),
-        result = measure(arguments) => result,
+        result = measure(arguments, setup) => result,
     }
 }
 
-async fn measure(arguments: Arguments) -> Result<()> {
-    let shoal = arguments.shoal.or_else(tests::shoal::find_binary);
-    let shoal = shoal.context("no shoal binary found: build it with cargo build --release")?;
+async fn measure(arguments: Arguments, setup: &Setup) -> Result<()> {
+    let shoal = setup.require_binary()?;
     println!("shoal is {}", shoal.display());
     let cluster =
         |default: usize| Cluster::start(&shoal, arguments.nodes.map_or(default, usize::from));
