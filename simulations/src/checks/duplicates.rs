@@ -70,7 +70,7 @@ impl Check for Duplicates {
                     )
             };
             // The bound starts again when a fault begins or ends, unless two of the owners are unaffected.
-            let is_stable = at.since(truth.disturbed.max(truth.partitions_since)) > Span::secs(1);
+            let is_stable = at.since(truth.stable_since()) > Span::secs(1);
             let is_judged = is_stable || hosts.iter().any(|a| hosts.iter().any(|b| is_calm(a, b)));
             if !findings.applies(Invariant::DuplicateReplicas, is_judged) {
                 self.since.remove(&slot_id);

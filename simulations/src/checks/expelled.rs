@@ -31,7 +31,7 @@ impl Check for Expelled {
             }
             Observation::SentToRemoved { host, id } => {
                 let since = self.since.get(id).copied().unwrap_or(at);
-                if at.since(since.max(truth.disturbed).max(truth.partitions_since)) > PROPAGATION {
+                if at.since(since.max(truth.stable_since())) > PROPAGATION {
                     findings.push(
                         at,
                         Invariant::RemovedNodes,

@@ -65,7 +65,7 @@ impl Jobs {
         findings: &mut Findings,
     ) {
         let is_job = self.recorded.keys().any(|(other, _)| other.service == slot_id.service);
-        if !is_job || at.since(truth.disturbed.max(truth.partitions_since)) <= STABLE_AFTER {
+        if !is_job || at.since(truth.stable_since()) <= STABLE_AFTER {
             return;
         }
         let mut others = truth.tasks.values().filter(|task| {
@@ -129,7 +129,7 @@ impl Check for Jobs {
                 }
                 let Some(disks) = self.recorded.get(&(*slot_id, *template)) else { return };
                 let part = truth.partition_of.get(host);
-                let stable = at.since(truth.disturbed.max(truth.partitions_since)) > PROPAGATION;
+                let stable = at.since(truth.stable_since()) > PROPAGATION;
                 let knew = disks.iter().find(|(other, since)| {
                     let alive = truth.processes.contains_key(other);
                     let needed = [Component::Process, Component::Disk, Component::Clock];

@@ -32,23 +32,15 @@ pub(super) struct MakeBeforeBreak {
     released: BTreeMap<TaskId, At>,
     /// Tasks stopped for a valid reason. Stops that the engine did not finish are retried.
     stop_requested: BTreeSet<TaskId>,
-    /// Overloaded hosts, which also see their own engine's events late.
-    overloaded: BTreeSet<HostIx>,
     /// Slots whose latest task was released by a scale-down.
     scaled_away: BTreeSet<SlotId>,
 }
 
 /// Whether the slot has another ready task, or had one until recently.
-fn has_duplicate(
-    at: At,
-    truth: &GroundTruth,
-    slot_id: SlotId,
-    task: TaskId,
-    (host, overloaded): (HostIx, bool),
-) -> bool {
+fn has_duplicate(at: At, truth: &GroundTruth, slot_id: SlotId, task: TaskId, host: HostIx) -> bool {
     // Right after a partition, a node's information about its peers may be as old as the partition.
     let window = |other: HostIx| {
-        let is_stable = at.since(truth.disturbed.max(truth.partitions_since)) > PROPAGATION;
+        let is_stable = at.since(truth.stable_since()) > PROPAGATION;
         let needed = [Component::Process, Component::Engine];
         if is_stable || truth.health.is_pair_calm((host, other), &needed, at - PROPAGATION..) {
             PROPAGATION
@@ -60,7 +52,8 @@ fn has_duplicate(
     let just_gone = truth.last_ready.get(&slot_id);
     ready.is_some_and(|ready| ready.iter().any(|other| *other != task))
         || just_gone.is_some_and(|gone| {
-            let hears_late = |other: HostIx| other != host || overloaded;
+            // An overloaded host also sees its own engine's events late.
+            let hears_late = |other: HostIx| other != host || truth.overloaded.contains(&host);
             gone.iter().any(|(other, when)| hears_late(*other) && at.since(*when) <= window(*other))
         })
 }
@@ -84,7 +77,7 @@ fn may_be_fenced(at: At, truth: &GroundTruth, host: HostIx) -> bool {
 fn violates(
     at: At,
     truth: &GroundTruth,
-    (host, overloaded): (HostIx, bool),
+    host: HostIx,
     task: TaskId,
     view: &OwnView,
     findings: &mut Findings,
@@ -113,7 +106,7 @@ fn violates(
     desired
         && announced
         && findings.applies(Invariant::MakeBeforeBreak, !by_design)
-        && !has_duplicate(at, truth, own.slot_id, task, (host, overloaded))
+        && !has_duplicate(at, truth, own.slot_id, task, host)
 }
 
 impl Check for MakeBeforeBreak {
@@ -138,16 +131,9 @@ impl Check for MakeBeforeBreak {
             Observation::Start { slot_id, .. } => _ = self.scaled_away.remove(slot_id),
             _ => {}
         }
-        let of = |host: &HostIx| (*host, self.overloaded.contains(host));
         match observation {
-            Observation::Overloaded { host, overloaded: true } => {
-                self.overloaded.insert(*host);
-            }
-            Observation::Overloaded { host, overloaded: false } => {
-                self.overloaded.remove(host);
-            }
             Observation::Released { host, task, view: Some(view) }
-                if !violates(at, truth, of(host), *task, view, findings) =>
+                if !violates(at, truth, *host, *task, view, findings) =>
             {
                 self.released.insert(*task, at);
             }
@@ -158,8 +144,8 @@ impl Check for MakeBeforeBreak {
                     self.released.get(task).is_some_and(|when| at.since(*when) <= DECISION_TTL);
                 // An overloaded host may read the claim of a replacement long before the scale-down that ended it.
                 let is_surplus =
-                    self.overloaded.contains(host) && self.scaled_away.contains(slot_id);
-                if decided || is_surplus || !violates(at, truth, of(host), *task, view, findings) {
+                    truth.overloaded.contains(host) && self.scaled_away.contains(slot_id);
+                if decided || is_surplus || !violates(at, truth, *host, *task, view, findings) {
                     self.stop_requested.insert(*task);
                     return;
                 }

@@ -38,8 +38,6 @@ pub(super) struct Minority {
     minority_since: BTreeMap<HostIx, At>,
     /// When no side last had a majority.
     no_majority_at: At,
-    /// Per host, the number of active impairments: an unresponsive engine, or a loop too slow to stop anything.
-    impaired: BTreeMap<HostIx, u32>,
     reported: BTreeSet<TaskId>,
     /// The host of each node that has run and has not been removed.
     members: BTreeMap<NodeId, HostIx>,
@@ -56,11 +54,6 @@ pub(super) struct Minority {
 }
 
 impl Minority {
-    fn note_health(&mut self, host: HostIx, healthy: bool) {
-        let impaired = self.impaired.entry(host).or_default();
-        *impaired = if healthy { impaired.saturating_sub(1) } else { *impaired + 1 };
-    }
-
     /// A side that does not know of new members may keep its fenced replicas. The new members are learners, so their
     /// side must not run the same slots.
     fn check_split(&mut self, at: At, truth: &GroundTruth, findings: &mut Findings) {
@@ -70,9 +63,7 @@ impl Minority {
         for (slot_id, ready) in &truth.ready {
             let kept = ready.iter().filter(|id| !self.released.contains(id));
             let kept = kept.filter_map(|id| truth.tasks.get(id)).filter(|task| {
-                !truth.has_clone(at, task.host)
-                    && task.fenced
-                    && self.impaired.get(&task.host).is_none_or(|count| *count == 0)
+                !truth.has_clone(at, task.host) && task.fenced && !truth.is_impaired(task.host)
             });
             let hosts: Vec<HostIx> = kept.map(|task| task.host).collect();
             let sides: BTreeSet<_> =
@@ -129,8 +120,6 @@ impl Check for Minority {
             Observation::Claim { host, slot_id, .. } => {
                 self.claimed_since.entry((*host, *slot_id)).or_insert(at);
             }
-            Observation::Engine { host, healthy } => self.note_health(*host, *healthy),
-            Observation::Overloaded { host, overloaded } => self.note_health(*host, !overloaded),
             Observation::Start { host, slot_id, view: Some(view), .. }
                 if view.partition != Partition::Available && !view.global =>
             {

@@ -26,8 +26,6 @@ const HEALTHY_FOR: Span = Span::secs(90);
 pub(super) struct Moves {
     /// Since when each host has been healthy: process up, loop and engine responsive, and in the largest partition.
     healthy_since: BTreeMap<HostIx, At>,
-    /// The number of active loop and engine impairments per host.
-    impaired: BTreeMap<HostIx, u32>,
     beliefs: BTreeMap<(HostIx, NodeId), MemberState>,
     /// When each node last marked a member down.
     marked_down: BTreeMap<HostIx, At>,
@@ -43,9 +41,8 @@ pub(super) struct Moves {
 }
 
 impl Moves {
-    fn is_healthy(&self, at: At, host: HostIx) -> bool {
-        let impaired = self.impaired.get(&host).is_some_and(|count| *count > 0);
-        !impaired
+    fn is_healthy(&self, at: At, host: HostIx, truth: &GroundTruth) -> bool {
+        !truth.is_impaired(host)
             && self.healthy_since.get(&host).is_some_and(|since| at.since(*since) > HEALTHY_FOR)
     }
 
@@ -62,12 +59,6 @@ impl Moves {
         let count = |host| running().filter(|task| task.host == host).count();
         self.marked_unrestricted_down.get(&to).is_none_or(|when| at.since(*when) > RECENT)
             && count(from) >= count(to) + 2
-    }
-
-    fn health(&mut self, at: At, host: HostIx, healthy: bool) {
-        let impaired = self.impaired.entry(host).or_default();
-        *impaired = if healthy { impaired.saturating_sub(1) } else { *impaired + 1 };
-        self.healthy_since.insert(host, at);
     }
 }
 
@@ -96,8 +87,9 @@ impl Check for Moves {
                 self.beliefs.retain(|(of, _), _| of != host);
             }
             Observation::Released { task, .. } => drop(self.released.insert(*task)),
-            Observation::Overloaded { host, overloaded } => self.health(at, *host, !overloaded),
-            Observation::Engine { host, healthy } => self.health(at, *host, *healthy),
+            Observation::Engine { host, .. } | Observation::Overloaded { host, .. } => {
+                self.healthy_since.insert(*host, at);
+            }
             Observation::Verdict { host, about, to } => {
                 self.beliefs.insert((*host, *about), *to);
                 if *to == MemberState::Down {
@@ -128,7 +120,7 @@ impl Check for Moves {
                     return;
                 }
                 if !findings
-                    .applies(Invariant::UnrelatedMoves, !again && self.is_healthy(at, *host))
+                    .applies(Invariant::UnrelatedMoves, !again && self.is_healthy(at, *host, truth))
                 {
                     return;
                 }
@@ -141,7 +133,7 @@ impl Check for Moves {
                         && task.template == Some(*template)
                         && believed.is_none_or(|state| *state == MemberState::Alive)
                         && !id.is_some_and(|id| view.barred.contains(id))
-                        && self.is_healthy(at, task.host)
+                        && self.is_healthy(at, task.host, truth)
                         && !truth.has_clone(at, task.host)
                         && at.since(task.since) > RECENT
                         && !self.is_rebalancing(at, (task.host, *host), slot_id.service, truth)

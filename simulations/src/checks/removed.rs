@@ -118,7 +118,7 @@ impl Check for Removed {
             }
             Observation::Start { host, slot_id, epoch, .. }
                 if self.taken_from(*host, *slot_id, *epoch).is_some_and(|(other, decided)| {
-                    decided.since(truth.disturbed.max(truth.partitions_since)) > PROPAGATION
+                    decided.since(truth.stable_since()) > PROPAGATION
                         && truth.partition_of.get(&other) == truth.partition_of.get(host)
                         // When two hosts share a key, peers assume that each has received what the other has.
                         && !truth.has_clone(at, *host)

@@ -1,7 +1,7 @@
 //! Guarantee 1: any node accepts any command. A running node responds to every command, even as the last survivor. While it
 //! and one peer are healthy, it does not reject a command for lack of peers.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use super::{Check, Findings, GroundTruth, Invariant};
 use crate::kernel::time::{At, Span};
@@ -18,11 +18,10 @@ const RECOVERY: Span = Span::secs(30);
 #[derive(Debug, Default)]
 pub(super) struct Responses {
     open: BTreeMap<CommandNo, (HostIx, At)>,
-    overloaded: BTreeSet<HostIx>,
 }
 
 fn is_stable(at: At, truth: &GroundTruth) -> bool {
-    at.since(truth.disturbed.max(truth.partitions_since)) > BOUND
+    at.since(truth.stable_since()) > BOUND
 }
 
 /// Whether the host and at least one peer have been able to store a command that was sent at this time.
@@ -54,18 +53,11 @@ impl Check for Responses {
                 }
             }
             Observation::ProcessExited { host } => self.open.retain(|_, (of, _)| of != host),
-            Observation::Overloaded { host, overloaded: true } => {
-                self.overloaded.insert(*host);
-            }
-            Observation::Overloaded { host, overloaded: false } => {
-                self.overloaded.remove(host);
-            }
             _ => {}
         }
     }
 
     fn tick(&mut self, at: At, truth: &GroundTruth, findings: &mut Findings) {
-        let overloaded = &self.overloaded;
         self.open.retain(|command, (host, sent_at)| {
             let late = at.since(*sent_at) > BOUND
                 && (is_stable(at, truth)
@@ -75,7 +67,7 @@ impl Check for Responses {
                         at - BOUND..,
                     ))
                 && truth.partition_of.contains_key(host)
-                && !overloaded.contains(host);
+                && !truth.overloaded.contains(host);
             if late {
                 let text =
                     format!("{host} has not responded to command {}, sent at {sent_at}", command.0);

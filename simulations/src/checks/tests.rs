@@ -89,6 +89,23 @@ fn runs(host: HostIx, n: u128) -> Vec<Observation> {
     ]
 }
 
+/// Host A claims that the slot is ready.
+fn claim(epoch: u64) -> Observation {
+    let epoch = Epoch(epoch);
+    Observation::Claim { host: A, id: NodeId(1), slot_id: slot_id(), epoch, phase: Phase::Ready }
+}
+
+fn live_record(name: RecordName) -> StoredRecord {
+    StoredRecord {
+        name,
+        tombstone: false,
+        keeps: None,
+        keeps_tombstone: false,
+        ended: Vec::new(),
+        writer_term: None,
+    }
+}
+
 fn impaired(host: HostIx, component: Component) -> Observation {
     Observation::Impaired { components: vec![(host, component)], links: Vec::new() }
 }
@@ -212,12 +229,7 @@ fn the_only_ready_replica_is_not_stopped() {
     assert_eq!(script.violated(), ["make before break"], "a start-first update");
     // A new task on the same host was briefly ready: only an overloaded loop can have missed its exit.
     for overloaded in [false, true] {
-        let beside = |transition| Observation::Container {
-            host: A,
-            slot_id: slot_id(),
-            task: task(2),
-            transition,
-        };
+        let beside = |transition| became(A, 2, transition);
         let mut script = Script::new();
         script.feed([Observation::Overloaded { host: A, overloaded }]).feed(runs(A, 1)).advance(1);
         script.feed([start(A, 2, view()), beside(Transition::Ready), beside(Transition::NotReady)]);
@@ -243,13 +255,6 @@ fn delayed_stop_must_still_be_justified() {
 #[test]
 fn epochs_and_incarnations_never_decrease() {
     let id = NodeId(1);
-    let claim = |epoch| Observation::Claim {
-        host: A,
-        id,
-        slot_id: slot_id(),
-        epoch: Epoch(epoch),
-        phase: Phase::Ready,
-    };
     let published = |incarnation, seq| Observation::Published {
         id,
         incarnation: Incarnation(incarnation),
@@ -268,13 +273,6 @@ fn epochs_and_incarnations_never_decrease() {
 fn an_epoch_outlives_a_restart_with_the_containers_of_its_slot() {
     let (id, host) = (NodeId(1), A);
     let again = Observation::ProcessStarted { host, id, incarnation: Incarnation(2) };
-    let claim = |epoch| Observation::Claim {
-        host,
-        id,
-        slot_id: slot_id(),
-        epoch: Epoch(epoch),
-        phase: Phase::Ready,
-    };
     let mut script = Script::new();
     script.feed(runs(A, 1)).feed([
         claim(7),
@@ -406,14 +404,7 @@ fn completed_job_slot_is_not_restarted() {
     let recorded = |host, template| {
         let ended = vec![(slot_id(), TemplateId(template))];
         let name = (Key { kind: Kind::Completions, id: 1 }, Stamp { ms: 5, counter: 0 }, NodeId(1));
-        let stored = StoredRecord {
-            name,
-            tombstone: false,
-            keeps: None,
-            keeps_tombstone: false,
-            ended,
-            writer_term: None,
-        };
+        let stored = StoredRecord { ended, ..live_record(name) };
         Observation::Written { host, records: vec![stored] }
     };
     let mut script = Script::new();
@@ -443,14 +434,7 @@ fn completed_job_slot_is_not_restarted() {
     let mut script = Script::new();
     let ended = vec![(SlotId { slot: Slot::Index(0), ..slot_id() }, TemplateId(1))];
     let name = (Key { kind: Kind::Completions, id: 1 }, Stamp { ms: 5, counter: 0 }, NodeId(1));
-    let stored = StoredRecord {
-        name,
-        tombstone: false,
-        keeps: None,
-        keeps_tombstone: false,
-        ended,
-        writer_term: None,
-    };
+    let stored = StoredRecord { ended, ..live_record(name) };
     script.feed([Observation::Written { host: B, records: vec![stored] }]).advance(100);
     script.feed(runs(A, 1)).advance(1).feed([start(B, 2, OwnView { once: true, ..view() })]);
     assert_eq!(script.violated(), ["jobs"], "A is running it");

@@ -91,6 +91,10 @@ pub struct GroundTruth {
     /// Writes to replicated volumes, and the disks that hold them.
     pub entries: Entries,
     pub health: Health,
+    /// The hosts whose event loop is overloaded.
+    pub overloaded: BTreeSet<HostIx>,
+    /// The number of overloads and engine faults in progress on each host.
+    impairments: BTreeMap<HostIx, u32>,
     /// The node that last ran on each host.
     last_ids: BTreeMap<HostIx, NodeId>,
 }
@@ -125,6 +129,15 @@ impl GroundTruth {
                     .flat_map(|(n, part)| part.iter().map(move |host| (*host, n)))
                     .collect();
                 self.partitions_since = at;
+            }
+            Observation::Engine { host, healthy } => self.count_impairment(*host, *healthy),
+            Observation::Overloaded { host, overloaded } => {
+                self.count_impairment(*host, !overloaded);
+                if *overloaded {
+                    self.overloaded.insert(*host);
+                } else {
+                    self.overloaded.remove(host);
+                }
             }
             Observation::Disturbed => self.disturbed = at,
             Observation::Healed => {
@@ -281,6 +294,21 @@ impl GroundTruth {
             let blocks = reported.and_then(|reported| reported.get(network));
             blocks.is_some_and(|blocks| !blocks.contains(block))
         })
+    }
+
+    /// The time of the last disturbance or change of the partitions.
+    pub fn stable_since(&self) -> At {
+        self.disturbed.max(self.partitions_since)
+    }
+
+    /// Whether the host is overloaded or its engine is unhealthy.
+    pub fn is_impaired(&self, host: HostIx) -> bool {
+        self.impairments.get(&host).is_some_and(|count| *count > 0)
+    }
+
+    fn count_impairment(&mut self, host: HostIx, has_ended: bool) {
+        let count = self.impairments.entry(host).or_default();
+        *count = if has_ended { count.saturating_sub(1) } else { *count + 1 };
     }
 
     /// Whether two processes use this host's key, or recently did. Each retracts the other's facts.

@@ -31,7 +31,6 @@ const MAX_INDIRECT_LOSS: u32 = 200;
 #[derive(Debug, Default)]
 pub(super) struct Verdicts {
     up_since: BTreeMap<NodeId, (HostIx, At)>,
-    overloaded: BTreeSet<HostIx>,
     /// When the process of each host last stalled.
     stalled: BTreeMap<HostIx, At>,
     /// When a process last started. Its first verdicts may be based on old reports.
@@ -103,12 +102,6 @@ impl Check for Verdicts {
             {
                 self.stalled.insert(*host, at);
             }
-            Observation::Overloaded { host, overloaded: true } => {
-                self.overloaded.insert(*host);
-            }
-            Observation::Overloaded { host, overloaded: false } => {
-                self.overloaded.remove(host);
-            }
             Observation::Lossy(pairs) => {
                 self.losses = pairs.iter().map(|(a, b, loss)| ((*a, *b), *loss)).collect();
             }
@@ -116,19 +109,17 @@ impl Check for Verdicts {
             Observation::ProcessExited { host } => self.up_since.retain(|_, (of, _)| of != host),
             Observation::Verdict { host, about, to: MemberState::Down } => {
                 let Some((target, since)) = self.up_since.get(about) else { return };
-                let is_only_stalled = |since: &At| {
-                    at.since(*since) < STALL_GRACE
-                        && truth.disturbed.max(truth.partitions_since) <= *since
-                };
+                let is_only_stalled =
+                    |since: &At| at.since(*since) < STALL_GRACE && truth.stable_since() <= *since;
                 if self.stalled.get(target).is_some_and(is_only_stalled) {
                     let text = format!("{host} marks {target} down, although its kernel responds");
                     findings.push(at, Invariant::FalseVerdicts, text);
                 }
                 let same_partition = truth.partition_of.contains_key(host)
                     && truth.partition_of.get(host) == truth.partition_of.get(target);
-                let stable_since = truth.disturbed.max(truth.partitions_since).max(*since);
+                let stable_since = truth.stable_since().max(*since);
                 let overloaded =
-                    [host, target].into_iter().any(|host| self.overloaded.contains(host));
+                    [host, target].into_iter().any(|host| truth.overloaded.contains(host));
                 let cloned = [host, target].into_iter().any(|one| truth.has_clone(at, *one));
                 let reliable = !overloaded && !cloned && !self.is_too_lossy(*host, *target, truth);
                 let is_calm = is_calm(at, *host, truth) && is_calm(at, *target, truth);

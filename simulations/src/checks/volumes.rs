@@ -53,7 +53,6 @@ pub(super) struct Volumes {
     separated_at: BTreeMap<(HostIx, HostIx), At>,
     /// Since when each host has been healthy. Meaningless while the host is impaired.
     healthy: BTreeMap<HostIx, At>,
-    impaired: BTreeMap<HostIx, u32>,
 
     /// When a container was last requested on a host for a volume that two services share.
     shared: BTreeMap<(HostIx, String), At>,
@@ -65,16 +64,10 @@ pub(super) struct Volumes {
 }
 
 impl Volumes {
-    fn health(&mut self, at: At, host: HostIx, healthy: bool) {
-        let impaired = self.impaired.entry(host).or_default();
-        *impaired = if healthy { impaired.saturating_sub(1) } else { *impaired + 1 };
-        self.healthy.insert(host, at);
-    }
-
     /// Whether the host has had no impairment for `span`.
-    fn was_healthy(&self, at: At, host: HostIx, span: Span) -> bool {
-        let impaired = self.impaired.get(&host).is_some_and(|count| *count > 0);
-        !impaired && self.healthy.get(&host).is_some_and(|since| at.since(*since) > span)
+    fn was_healthy(&self, at: At, host: HostIx, span: Span, truth: &GroundTruth) -> bool {
+        !truth.is_impaired(host)
+            && self.healthy.get(&host).is_some_and(|since| at.since(*since) > span)
     }
 
     fn parts(&mut self, at: At, parts: &[Vec<HostIx>]) {
@@ -218,7 +211,7 @@ impl Volumes {
             let known =
                 self.connected_since.get(&pair).is_some_and(|since| at.since(*since) > KNOWN);
             // A host that was slow may have been marked down.
-            let is_known = known && self.was_healthy(at, *other, KNOWN);
+            let is_known = known && self.was_healthy(at, *other, KNOWN, truth);
             if !reaches.contains(other) || !findings.applies(Invariant::NewestData, is_known) {
                 continue;
             }
@@ -304,8 +297,9 @@ impl Check for Volumes {
         match observation {
             Observation::Partitions(parts) if parts.len() < 100 => self.parts(at, parts),
 
-            Observation::Engine { host, healthy } => self.health(at, *host, *healthy),
-            Observation::Overloaded { host, overloaded } => self.health(at, *host, !overloaded),
+            Observation::Engine { host, .. } | Observation::Overloaded { host, .. } => {
+                self.healthy.insert(*host, at);
+            }
             Observation::ProcessStarted { host, .. } => drop(self.healthy.insert(*host, at)),
             Observation::Written { host, records } | Observation::Rewritten { host, records } => {
                 self.stored(at, *host, records, findings);

@@ -33,7 +33,7 @@ impl Run {
     pub(super) fn eligible(&self, spec: &str) -> EligibleHosts {
         let parsed =
             serde_json::from_str(spec).ok().and_then(|spec| ServiceSpec::parse(&spec).ok());
-        let active = self.world.hosts.iter().filter(|host| host.is_active());
+        let active = self.world.active_hosts();
         let ids: BTreeSet<NodeId> = active.clone().map(|host| host.id).collect();
         let core = active.clone().next().and_then(|host| host.process.as_ref());
         let (Some(spec), Some(process)) = (parsed, core) else { return EligibleHosts::default() };

@@ -39,8 +39,7 @@ impl Run {
     /// Returns the templates whose tasks receive config updates: the current one, and the previous one, which still
     /// runs while an update is paused. Returns `None` for a job, which runs no older template.
     fn refreshed_templates(&self, service: ServiceId) -> Option<Vec<TemplateId>> {
-        let mut processes = self.world.hosts.iter().filter_map(|host| host.process.as_ref());
-        let views = processes.next()?.core.services();
+        let views = self.world.processes().next()?.core.services();
         let view = views.into_iter().find(|view| view.id == service)?;
         if ServiceSpec::parse(&view.spec).is_ok_and(|spec| spec.mode.is_job()) {
             return None;

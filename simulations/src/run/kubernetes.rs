@@ -157,10 +157,7 @@ impl Run {
     }
 
     fn pod_tasks(&self) -> BTreeSet<TaskId> {
-        let (ids, containers) = (
-            self.workload_ids(),
-            self.world.hosts.iter().flat_map(|host| host.engine.containers()),
-        );
+        let (ids, containers) = (self.workload_ids(), self.world.containers());
         containers
             .filter(|container| ids.contains(&container.service) && container.is_ready())
             .map(|container| container.task)
@@ -197,7 +194,7 @@ impl Run {
                 return Err(format!("the {kind} is not rolled out: {status:?}"));
             }
         }
-        for host in self.world.hosts.iter().filter(|host| host.is_active()) {
+        for host in self.world.active_hosts() {
             let Some(config) = host.process.as_ref().map(|process| process.core.network_config())
             else {
                 continue;

@@ -66,7 +66,7 @@ impl Run {
         subject: &str,
         read: impl Fn(&dyn Core) -> T,
     ) -> Result<T, String> {
-        let active = self.world.hosts.iter().filter(|host| host.is_active());
+        let active = self.world.active_hosts();
         let mut values =
             active.filter_map(|host| Some((host.ix, read(&*host.process.as_ref()?.core))));
         let Some((first, agreed)) = values.next() else { return Ok(T::default()) };
@@ -206,7 +206,7 @@ impl Run {
 
     /// Checks that every node reports all slots of a one-shot service as finished, successfully or not.
     fn check_one_shot_done(&self, service: ServiceId) -> Result<(), String> {
-        for host in self.world.hosts.iter().filter(|host| host.is_active()) {
+        for host in self.world.active_hosts() {
             let tasks = host.process.iter().flat_map(|process| process.core.tasks());
             // The last state reported by a permanently lost host never changes, but that task is not desired.
             let desired = |task: &TaskInfo| task.desired != DesiredState::Shutdown;
@@ -226,7 +226,7 @@ impl Run {
 
     /// Checks that every node reports all slots of a job as finished.
     fn check_job_done(&self, service: ServiceId, nodes: &[NodeId]) -> Result<(), String> {
-        for host in self.world.hosts.iter().filter(|host| host.is_active()) {
+        for host in self.world.active_hosts() {
             let Some(process) = &host.process else { continue };
             let view = process.core.services().into_iter().find(|view| view.id == service);
             let Some((view, job)) = view.and_then(|view| Some((view.clone(), view.job?))) else {
@@ -261,8 +261,7 @@ impl Run {
 
     /// Checks that the replica counts of each replicated service differ by at most one between hosts.
     pub fn check_balanced(&self) -> Result<(), String> {
-        let hosts: Vec<HostIx> =
-            self.world.hosts.iter().filter(|host| host.is_active()).map(|host| host.ix).collect();
+        let hosts: Vec<HostIx> = self.world.active_hosts().map(|host| host.ix).collect();
         let excluded = self.excluded();
         let loads = self.loads(&hosts);
         let full = Self::at_load_bound(&loads);
@@ -333,7 +332,7 @@ impl Run {
 
     /// Returns the services with a slot that some node excludes after repeated failures.
     fn excluded(&self) -> BTreeSet<ServiceId> {
-        let processes = self.world.hosts.iter().filter_map(|host| host.process.as_ref());
+        let processes = self.world.processes();
         processes.flat_map(|p| p.core.excluded_slots()).map(|slot_id| slot_id.service).collect()
     }
 
@@ -385,7 +384,7 @@ impl Run {
     pub fn check_plans_agree(&self) -> Result<(), String> {
         type Plan = BTreeSet<(ServiceId, Slot, Option<NodeId>)>;
         let mut first: Option<(HostIx, Plan)> = None;
-        for host in self.world.hosts.iter().filter(|host| host.is_active()) {
+        for host in self.world.active_hosts() {
             let Some(process) = &host.process else { continue };
             let counts = |task: &TaskInfo| {
                 !task.state().is_terminal()

@@ -190,8 +190,7 @@ impl Run {
 
     /// Returns the total desired replicas, as seen by the first active host.
     fn desired(&self) -> Option<u64> {
-        let active = self.world.hosts.iter().filter(|host| host.is_active());
-        let core = &active.clone().next()?.process.as_ref()?.core;
+        let core = &self.world.active_hosts().next()?.process.as_ref()?.core;
         Some(core.services().iter().map(|service| service.desired).sum())
     }
 
@@ -402,8 +401,7 @@ impl Run {
         let mut clean = 0;
         for _ in 0..20 {
             self.pass(Span::secs(5));
-            let active =
-                self.world.hosts.iter().filter(|host| host.is_active()).map(|host| host.ix);
+            let active = self.world.active_hosts().map(|host| host.ix);
             let active: Vec<HostIx> = active.collect();
             let busy =
                 active.into_iter().any(|host| self.operators.clean_up(&mut self.world, host));
@@ -476,7 +474,7 @@ impl Run {
         self.checks.end(self.world.now);
         self.metrics.acknowledged = self.operators.acknowledged;
         self.metrics.refused = self.operators.refused;
-        let active = self.world.hosts.iter().filter(|host| host.is_active());
+        let active = self.world.active_hosts();
         self.metrics.balance = Balance::of(active.map(crate::world::host::Host::ready));
         Outcome {
             seed: self.seed,

@@ -64,7 +64,7 @@ impl Run {
     /// Returns the addresses used by containers on more than one host of the same partition.
     pub fn shared_addresses(&self) -> Vec<(NetworkId, Ipv4Addr, Vec<HostIx>)> {
         let mut holders: BTreeMap<(usize, NetworkId, Ipv4Addr), Vec<HostIx>> = BTreeMap::new();
-        for host in self.world.hosts.iter().filter(|host| host.is_active()) {
+        for host in self.world.active_hosts() {
             let Some(part) = self.checks.truth.partition_of.get(&host.ix) else { continue };
             for container in host.engine.containers().filter(|c| c.is_running() && !c.stopping) {
                 for (network, address) in &container.addresses {
@@ -131,7 +131,7 @@ impl Run {
             })
             .collect();
         self.check_virtual_ips_unique(&networks)?;
-        for host in self.world.hosts.iter().filter(|host| host.is_active()) {
+        for host in self.world.active_hosts() {
             let Some(process) = &host.process else { continue };
             let config = process.core.network_config();
             self.compare_networks(host, &config, &attached)?;
@@ -263,7 +263,7 @@ impl Run {
         let ready = backends.iter().filter(|backend| backend.ready && !backend.draining);
         let configured: Endpoints = ready.map(|b| (b.task, b.node, b.address)).collect();
         let mut runs = Endpoints::new();
-        for host in self.world.hosts.iter().filter(|host| host.is_active()) {
+        for host in self.world.active_hosts() {
             for container in
                 host.engine.containers().filter(|c| services.contains(&c.service) && c.is_ready())
             {

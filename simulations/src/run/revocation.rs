@@ -16,7 +16,7 @@ const MERGE_TIME: Span = Span::secs(20);
 impl Run {
     /// Revokes a running host, which then joins as a new node with its old token. Afterwards the host is reinstalled.
     pub fn revoke(&mut self, target: HostIx) {
-        let active = self.world.hosts.iter().filter(|host| host.is_active()).map(|host| host.ix);
+        let active = self.world.active_hosts().map(|host| host.ix);
         let (found, others): (Vec<_>, Vec<_>) = active.partition(|ix| *ix == target);
         // The late member must be a seed, or the returning host could not find it.
         let (&[_], &[late, .., by]) = (found.as_slice(), others.as_slice()) else { return };

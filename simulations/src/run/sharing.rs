@@ -60,16 +60,11 @@ impl Run {
     }
 
     pub(super) fn active_hosts(&self) -> impl Iterator<Item = HostIx> + '_ {
-        self.world.hosts.iter().filter(|host| host.is_active()).map(|host| host.ix)
+        self.world.active_hosts().map(|host| host.ix)
     }
 
     fn known_members(&self) -> Vec<MemberInfo> {
-        let process = self
-            .world
-            .hosts
-            .iter()
-            .filter(|host| host.is_active())
-            .find_map(|host| host.process.as_ref());
+        let process = self.world.active_hosts().find_map(|host| host.process.as_ref());
         process.map(|process| process.core.members()).unwrap_or_default()
     }
 
@@ -85,12 +80,7 @@ impl Run {
 
     /// The namespaces that exist, with the shares that operators set. A fault may have undone that.
     fn shares(&self) -> BTreeMap<String, Share> {
-        let process = self
-            .world
-            .hosts
-            .iter()
-            .filter(|host| host.is_active())
-            .find_map(|host| host.process.as_ref());
+        let process = self.world.active_hosts().find_map(|host| host.process.as_ref());
         let known =
             process.map(|process| process.core.node().namespace_usage()).unwrap_or_default();
         let intended = |name: &String| {

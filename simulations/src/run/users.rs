@@ -25,7 +25,7 @@ fn hash(token: &str) -> SecretHash {
 impl Run {
     /// `isolated` misses the revocation at first, and issues a new token to the holder of the revoked one.
     pub fn revoke_user_token(&mut self, isolated: HostIx) {
-        let active = self.world.hosts.iter().filter(|host| host.is_active()).map(|host| host.ix);
+        let active = self.world.active_hosts().map(|host| host.ix);
         let (found, others): (Vec<_>, Vec<_>) = active.partition(|ix| *ix == isolated);
         let (&[_], &[by, ..]) = (found.as_slice(), others.as_slice()) else { return };
         self.change_access(

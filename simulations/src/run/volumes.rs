@@ -39,7 +39,7 @@ impl Run {
 
     /// Checks that a volume without a task has a writer to maintain its copies, unless no standby has its data.
     fn check_idle_volume(&self, term: &WriterTerm) -> Result<(), String> {
-        let hosts = || self.world.hosts.iter().filter(|host| host.is_active());
+        let hosts = || self.world.active_hosts();
         let has_copy = |host: &&Host| {
             term.group.iter().chain([&term.volume]).all(|name| {
                 let is_recorded = |recorded: WriterTerm| {
@@ -73,7 +73,7 @@ impl Run {
         let Some(writer_term) = volumes.iter().find_map(|volume| self.writer_term(volume)) else {
             return false;
         };
-        let hosts = || self.world.hosts.iter().filter(|host| host.is_active());
+        let hosts = || self.world.active_hosts();
         let may_take =
             |host: &Host| writer_term.writer == host.id || writer_term.in_sync.contains(&host.id);
         // An operator may have deleted or changed all of it.
@@ -133,7 +133,7 @@ impl Run {
         copies: u32,
         eligible: &[NodeId],
     ) -> Result<(), String> {
-        let hosts = || self.world.hosts.iter().filter(|host| host.is_active());
+        let hosts = || self.world.active_hosts();
         let writes = |host: &&Host| {
             let mut running = host.engine.containers().filter(|container| container.is_running());
             running.any(|container| container.volumes.iter().any(|mounted| mounted == volume))
@@ -179,7 +179,7 @@ impl Run {
 
     /// Checks that every node lists every conflict copy.
     fn check_conflict_copies_listed(&self) -> Result<(), String> {
-        let hosts = || self.world.hosts.iter().filter(|host| host.is_active());
+        let hosts = || self.world.active_hosts();
         for host in hosts() {
             let listed = host.process.iter().flat_map(|process| process.core.conflicts());
             let listed: Vec<String> = listed.map(|conflict| conflict.text).collect();

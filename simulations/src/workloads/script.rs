@@ -14,8 +14,10 @@ use shoal_model::io::command::{Command, CommandError, Reply};
 use shoal_model::slot::Slot;
 
 use crate::kernel::time::{At, Span};
+use crate::models::disk::DiskBehavior;
 use crate::models::engine::{Engine, EngineOutput};
 use crate::models::links::{HostIx, LinkFaultId, NetPartition};
+use crate::models::node_core::Core;
 use crate::models::node_factory;
 use crate::run::operators::service;
 use crate::run::{Run, RunSpec};
@@ -30,6 +32,38 @@ pub struct Script {
 /// Shorthand for a host.
 pub fn h(number: u32) -> HostIx {
     HostIx(number)
+}
+
+/// Steps for tests. Each fault also tells the checks that the cluster was disturbed.
+impl Run {
+    /// The core of a host. Panics if shoal does not run there.
+    pub fn core(&self, host: HostIx) -> &dyn Core {
+        let process = self.world.hosts[host.i()].process.as_ref();
+        process.expect("shoal runs on the host").core.as_ref()
+    }
+
+    pub fn crash(&mut self, host: HostIx) {
+        self.world.power_off(host);
+        self.note(Observation::Disturbed);
+    }
+
+    pub fn boot(&mut self, host: HostIx) {
+        self.world.power_on(host);
+        self.note(Observation::Disturbed);
+    }
+
+    pub fn isolate(&mut self, hosts: &[HostIx]) -> LinkFaultId {
+        let group = |host: &crate::world::host::Host| u8::from(hosts.contains(&host.ix));
+        let partition = NetPartition::Groups(self.world.hosts.iter().map(group).collect());
+        let id = self.world.partition(partition);
+        self.note(Observation::Disturbed);
+        id
+    }
+
+    pub fn heal_partition(&mut self, partition: LinkFaultId) {
+        self.world.remove_link_fault(partition);
+        self.note(Observation::Disturbed);
+    }
 }
 
 impl Script {
@@ -181,13 +215,11 @@ impl Script {
     // ---- faults
 
     pub fn crash(&mut self, host: HostIx) {
-        self.run.world.power_off(host);
-        self.run.note(Observation::Disturbed);
+        self.run.crash(host);
     }
 
     pub fn boot(&mut self, host: HostIx) {
-        self.run.world.power_on(host);
-        self.run.note(Observation::Disturbed);
+        self.run.boot(host);
     }
 
     /// `kill -9` of shoal alone.
@@ -201,6 +233,18 @@ impl Script {
         self.run.note(Observation::Disturbed);
     }
 
+    /// Kills shoal and starts it again at once.
+    pub fn restart_shoal(&mut self, host: HostIx) {
+        self.kill_shoal(host);
+        self.start_shoal(host);
+    }
+
+    /// Gives the host a disk that is either full or healthy.
+    pub fn set_disk_full(&mut self, host: HostIx, full: bool) {
+        let behavior = DiskBehavior { full, ..DiskBehavior::default() };
+        self.run.world.hosts[host.i()].disk.set_behavior(behavior);
+    }
+
     pub fn freeze(&mut self, host: HostIx, frozen: bool) {
         self.run.world.freeze(host, frozen);
         self.run.note(Observation::Disturbed);
@@ -208,16 +252,11 @@ impl Script {
 
     /// Partitions these hosts from the rest, in both directions.
     pub fn isolate(&mut self, hosts: &[HostIx]) -> LinkFaultId {
-        let group = |host: &crate::world::host::Host| u8::from(hosts.contains(&host.ix));
-        let partition = NetPartition::Groups(self.run.world.hosts.iter().map(group).collect());
-        let id = self.run.world.partition(partition);
-        self.run.note(Observation::Disturbed);
-        id
+        self.run.isolate(hosts)
     }
 
     pub fn heal_partition(&mut self, partition: LinkFaultId) {
-        self.run.world.remove_link_fault(partition);
-        self.run.note(Observation::Disturbed);
+        self.run.heal_partition(partition);
     }
 
     pub fn engine(
@@ -268,6 +307,16 @@ impl Script {
                 .count()
         };
         self.run.world.hosts.iter().map(ready).collect()
+    }
+
+    /// The number of ready replicas of a service on all hosts.
+    pub fn ready(&self, id: ServiceId) -> usize {
+        self.counts(id).iter().sum()
+    }
+
+    /// The first host with a ready replica of the service. Panics if there is none.
+    pub fn host_of(&self, id: ServiceId) -> HostIx {
+        h(self.counts(id).iter().position(|count| *count > 0).expect("a replica runs") as u32)
     }
 
     /// Slots of a service that are ready on any of these hosts.

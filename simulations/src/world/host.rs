@@ -18,10 +18,11 @@ use shoal_model::spec::pool::POOL_LABEL;
 
 use crate::kernel::time::{At, Span};
 use crate::models::disk::Disk;
-use crate::models::engine::{Boot, Engine};
+use crate::models::engine::{Boot, Container, Engine};
 use crate::models::links::{HostIx, addr_of};
 use crate::models::node_core::Core;
 use crate::models::volumes::Volumes;
+use crate::world::World;
 use crate::world::cpu::CpuLimit;
 use crate::world::maintenance::Exit;
 use crate::world::volumes::Driver;
@@ -75,6 +76,21 @@ pub struct Host {
     pub clone_of: Option<HostIx>,
     /// Power fails during the next write: the outage's duration, and whether the file is corrupted.
     pub torn: Option<(Span, bool)>,
+}
+
+impl World {
+    pub fn active_hosts(&self) -> impl DoubleEndedIterator<Item = &Host> + Clone {
+        self.hosts.iter().filter(|host| host.is_active())
+    }
+
+    pub fn processes(&self) -> impl Iterator<Item = &Process> {
+        self.hosts.iter().filter_map(|host| host.process.as_ref())
+    }
+
+    /// The containers on all hosts, in any state.
+    pub fn containers(&self) -> impl Iterator<Item = &Container> {
+        self.hosts.iter().flat_map(|host| host.engine.containers())
+    }
 }
 
 impl Host {

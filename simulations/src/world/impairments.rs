@@ -35,7 +35,7 @@ impl World {
     pub fn sample_impairments(&mut self) {
         let mut components = Vec::new();
         let mut links = Vec::new();
-        let processes = self.hosts.iter().filter_map(|host| host.process.as_ref());
+        let processes = self.processes();
         let removed: BTreeSet<_> = processes.flat_map(|process| &process.refused).collect();
         for host in &self.hosts {
             if removed.contains(&host.id) {

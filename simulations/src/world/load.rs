@@ -51,8 +51,7 @@ impl World {
             return Vec::new();
         }
         let mut latest: BTreeMap<ServiceId, ServiceInfo> = BTreeMap::new();
-        let active = self.hosts.iter().filter(|host| host.is_active());
-        for process in active.filter_map(|host| host.process.as_ref()) {
+        for process in self.active_hosts().filter_map(|host| host.process.as_ref()) {
             for service in process.core.services() {
                 let known = latest.get(&service.id).is_some_and(|k| k.version >= service.version);
                 if !known && self.loads.work.contains_key(&service.name) {
@@ -107,7 +106,7 @@ impl World {
             self.loads.used.insert(*task, (self.now, used));
             measured.used.insert(*task, used);
         }
-        let hosts = self.hosts.iter().filter(|host| host.is_active()).count().max(1) as u64;
+        let hosts = self.active_hosts().count().max(1) as u64;
         for (service, name) in &request.services {
             let known = self.loads.taken.get(&(ix, *service)).copied();
             let (at, taken) = known.unwrap_or((self.now, 0));

@@ -335,8 +335,7 @@ impl World {
             }
             self.later(IDLE, Event::Idle { pair, conn });
         }
-        let active: Vec<HostIx> =
-            self.hosts.iter().filter(|host| host.is_active()).map(|host| host.ix).collect();
+        let active: Vec<HostIx> = self.active_hosts().map(|host| host.ix).collect();
         self.observations.push(Observation::Partitions(self.links.components(&active)));
     }
 

@@ -10,12 +10,11 @@ use simulations::run::operators::service;
 use simulations::run::{Run, RunSpec};
 use simulations::workloads::script::{Script, h};
 
-use crate::harness::{mutated, real};
+use crate::harness::{check_names, formed_cluster, mutated, real};
 
 /// Runs a service of ten replicas under a load that needs ten, for eight minutes.
 fn with_a_steady_load(maker: CoreFactory) -> (Run, u64) {
-    let mut run = Run::new(&RunSpec::plain(91, 3), maker);
-    run.until(At(10_000_000));
+    let mut run = formed_cluster(91, 3, maker);
     let mut web = service("web", "sim/web", 10);
     web["Labels"] = json!({ "shoal.scale": "2..20" });
     run.operators.create(&mut run.world, h(0), web);
@@ -32,8 +31,7 @@ fn checker_detects_scale_down_under_load() {
     assert_eq!(run.finish().violations, []);
     let (run, desired) = with_a_steady_load(mutated(Mutation::ReportsZeroLoad));
     assert!(desired < 10, "{desired}");
-    let checks: Vec<_> =
-        run.finish().violations.iter().map(|violation| violation.check.name()).collect();
+    let checks = check_names(&run.finish().violations);
     assert!(checks.contains(&"load"), "{checks:?}");
 }
 
@@ -94,8 +92,7 @@ fn checker_detects_premature_deprovisioning() {
         "all provisioned hosts were removed"
     );
     let run = with_provisioning(mutated(Mutation::DeprovisionsWithoutDraining));
-    let checks: Vec<_> =
-        run.finish().violations.iter().map(|violation| violation.check.name()).collect();
+    let checks = check_names(&run.finish().violations);
     assert!(checks.contains(&"hosts"), "{checks:?}");
 }
 
@@ -135,14 +132,7 @@ fn a_provisioned_host_that_is_down_is_deleted_only_if_it_has_no_data_of_its_own(
     script.crash(h(4));
     script.pass(1_000);
     let kept = |script: &Script| {
-        let hosts = script.run.world.hosts[0]
-            .process
-            .as_ref()
-            .unwrap()
-            .core
-            .node()
-            .provisioned_hosts()
-            .hosts;
+        let hosts = script.run.core(h(0)).node().provisioned_hosts().hosts;
         hosts
             .iter()
             .filter(|host| host.state == "here" && host.reason.contains("not deleted"))

@@ -42,7 +42,7 @@ fn shop(name: &str) -> Value {
 /// Returns the certificate that all active hosts serve for `name`, or a description of the mismatch.
 fn served(run: &Run, name: &str) -> Result<IssuedCertificate, String> {
     let mut first: Option<&IssuedCertificate> = None;
-    for host in run.world.hosts.iter().filter(|host| host.is_active()) {
+    for host in run.world.active_hosts() {
         let Some(process) = &host.process else { continue };
         let Some(issued) = process.certificates.issued.get(name) else {
             return Err(format!("{} has no certificate for {name}", host.ix));
@@ -165,8 +165,7 @@ fn every_name_gets_a_certificate_under_random_faults() {
         run.heal();
         // Either command may have been rejected by a host that was isolated or had a full disk.
         let domains: Vec<String> = {
-            let active = run.world.hosts.iter().filter(|host| host.is_active());
-            let cores = active.filter_map(|host| host.process.as_ref());
+            let cores = run.world.active_hosts().filter_map(|host| host.process.as_ref());
             let names = cores.flat_map(|process| process.core.services()).map(|one| one.name);
             let requested = names.filter(|name| ["shop", "late"].contains(&name.as_str()));
             requested

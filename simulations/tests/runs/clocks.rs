@@ -1,10 +1,11 @@
 //! Changes made on hosts with wrong wall clocks. All nodes converge at once, without waiting for real time to catch up
 //! with a clock that was ahead.
 
-use serde_json::json;
 use simulations::models::links::HostIx;
 use simulations::run::operators::service;
 use simulations::workloads::script::{Script, h};
+
+use crate::harness::set_env;
 
 const HOUR_MS: i64 = 3_600_000;
 
@@ -55,12 +56,10 @@ fn changes_apply_on_a_host_that_starts_with_a_fast_clock() {
     shift_clock(&mut script, h(1), HOUR_MS);
     script.start_shoal(h(1));
     script.pass(10);
-    script
-        .update(h(1), web, |spec| spec["TaskTemplate"]["ContainerSpec"]["Env"] = json!(["V=2"]))
-        .expect("accepted");
+    script.update(h(1), web, set_env("V=2")).expect("accepted");
     let other = script.create(h(1), service("other", "sim/web", 2));
     script.wait_converged(60);
-    assert_eq!(script.counts(other).iter().sum::<usize>(), 2);
+    assert_eq!(script.ready(other), 2);
     script.done();
 }
 
@@ -88,7 +87,7 @@ fn nodes_that_consider_each_other_drained_do_not_fight_over_slots() {
     script.pass(120);
     let starts = script.actions().0 - before;
     assert!(starts < 40, "{starts} starts in two minutes");
-    assert_eq!(script.counts(web).iter().sum::<usize>(), 2, "both replicas are ready");
+    assert_eq!(script.ready(web), 2, "both replicas are ready");
     shift_clock(&mut script, h(0), -HOUR_MS);
     script.pass(60);
     script.done();

@@ -34,7 +34,7 @@ fn deploy(seed: u64, features: Features, replicas: u64) -> (Script, ServiceId) {
 
 /// The images of a service's ready containers, sorted.
 fn versions(script: &Script, name: &str) -> Vec<String> {
-    let containers = script.run.world.hosts.iter().flat_map(|host| host.engine.containers());
+    let containers = script.run.world.containers();
     let own = containers.filter(|container| container.service_name == name && container.is_ready());
     let mut all = Vec::from_iter(
         own.filter_map(|container| container.version.split('"').nth(1)).map(str::to_owned),
@@ -48,8 +48,7 @@ fn image(name: &str) -> impl FnOnce(&mut Value) {
 }
 
 fn status(script: &Script, id: ServiceId) -> String {
-    let process =
-        script.run.world.hosts.iter().find_map(|host| host.process.as_ref()).expect("a host runs");
+    let process = script.run.world.processes().next().expect("a host runs");
     let service = process
         .core
         .services()
@@ -69,8 +68,7 @@ fn kill_containers(script: &mut Script, host: u32) {
 
 /// Whether each ready backend on the last host belongs to the canary.
 fn routed(script: &Script) -> Vec<bool> {
-    let config =
-        script.run.world.hosts[2].process.as_ref().expect("the host runs").core.network_config();
+    let config = script.run.core(h(2)).network_config();
     config.routes[0]
         .backends
         .iter()
@@ -190,16 +188,8 @@ fn blue_green_switches_all_traffic_at_the_promotion_and_back_at_a_rollback() {
     assert_eq!(routed(&script), [false; 2]);
     script.run.operators.continue_release(&mut script.run.world, h(0), id).unwrap();
     script.wait("the switch", 1, |script| routed(script) == [true; 2]);
-    let version = script.run.world.hosts[0]
-        .process
-        .as_ref()
-        .unwrap()
-        .core
-        .services()
-        .iter()
-        .find(|service| service.id == id)
-        .unwrap()
-        .version;
+    let version =
+        script.run.core(h(0)).services().iter().find(|service| service.id == id).unwrap().version;
     script.command(h(0), Command::RollbackService { id, version }).unwrap();
     script.wait("the switch back", 1, |script| routed(script) == [false; 2]);
     script.wait_converged(30);

@@ -5,7 +5,6 @@ use std::collections::BTreeSet;
 use membership::id::TaskId;
 use shoal_model::io::command::CommandErrorKind;
 use shoal_model::slot::Slot;
-use simulations::models::disk::DiskBehavior;
 use simulations::run::operators::service;
 use simulations::workloads::script::{Script, h};
 
@@ -60,15 +59,14 @@ fn acknowledged_change_survives_crash_of_the_accepting_host() {
 fn full_disk_rejects_a_command_with_a_reason_and_changes_nothing() {
     let mut script = Script::of(44, 3);
     let web = script.create_web(3);
-    let full = DiskBehavior { full: true, ..DiskBehavior::default() };
-    script.run.world.hosts[0].disk.set_behavior(full);
+    script.set_disk_full(h(0), true);
     let refused =
         script.try_create(h(0), service("other", "sim/web", 2)).expect_err("the disk is full");
     assert_eq!(refused.kind, CommandErrorKind::NotStored);
     assert!(refused.message.contains("No space left"), "{refused}");
     script.scale(h(1), web, 5).expect("another host accepts it");
-    script.wait("the scale-up", 20, |script| script.counts(web).iter().sum::<usize>() >= 5);
-    script.run.world.hosts[0].disk.set_behavior(DiskBehavior::default());
+    script.wait("the scale-up", 20, |script| script.ready(web) >= 5);
+    script.set_disk_full(h(0), false);
     script.wait_converged(30);
     script.pass(30);
     script.done();
@@ -93,14 +91,12 @@ fn retried_edit_is_not_acknowledged_without_a_second_disk() {
     let mut script = Script::of(45, 2);
     let web = script.create_web(2);
     // The peer appears alive, but its disk rejects every write.
-    script.run.world.hosts[1]
-        .disk
-        .set_behavior(DiskBehavior { full: true, ..DiskBehavior::default() });
+    script.set_disk_full(h(1), true);
     let refused = script.scale(h(0), web, 4).expect_err("on one disk only");
     assert_eq!(refused.kind, CommandErrorKind::NotStored);
     let refused = script.scale(h(0), web, 4).expect_err("still on one disk only");
     assert_eq!(refused.kind, CommandErrorKind::NotStored);
-    script.run.world.hosts[1].disk.set_behavior(DiskBehavior::default());
+    script.set_disk_full(h(1), false);
     script.scale(h(0), web, 4).expect("now on two");
     script.wait_converged(30);
     script.done();
@@ -127,9 +123,7 @@ fn host_with_a_full_disk_does_not_start_removed_slots() {
         ["removed", "fewer"].map(|name| script.create(h(0), service(name, "sim/web", 6)));
     script.wait_converged(30);
     let before = script.running(h(2));
-    script.run.world.hosts[2]
-        .disk
-        .set_behavior(DiskBehavior { full: true, ..DiskBehavior::default() });
+    script.set_disk_full(h(2), true);
     script.remove(h(0), removed).unwrap();
     script.scale(h(0), fewer, 3).unwrap();
     script.pass(200);
@@ -139,9 +133,9 @@ fn host_with_a_full_disk_does_not_start_removed_slots() {
         let slots = script.slots(fewer, &[h(1), h(2)]);
         (1..=3).all(|index| slots.contains(&Slot::Index(index)))
     });
-    script.run.world.hosts[2].disk.set_behavior(DiskBehavior::default());
+    script.set_disk_full(h(2), false);
     script.wait("surplus replicas to stop", 60, |script| {
-        script.counts(removed) == [0; 3] && script.counts(fewer).iter().sum::<usize>() == 3
+        script.counts(removed) == [0; 3] && script.ready(fewer) == 3
     });
     script.done();
 }

@@ -153,7 +153,7 @@ fn traffic_avoids_a_suspected_host() {
     script.wait_converged(60);
     script.pass(90);
     let is_used = |script: &Script| {
-        let config = script.run.world.hosts[0].process.as_ref().unwrap().core.network_config();
+        let config = script.run.core(h(0)).network_config();
         config.ingress[0]
             .backends
             .iter()
@@ -183,7 +183,7 @@ fn freed_capacity_starts_a_pending_replica_at_once_and_only_once() {
     let starts = script.actions().0;
     script.remove(h(0), filler).unwrap();
     script.wait("the filler is gone", 10, |script| {
-        let containers = script.run.world.hosts.iter().flat_map(|host| host.engine.containers());
+        let containers = script.run.world.containers();
         containers.filter(|container| container.service == filler).count() == 0
     });
     script.wait("the pending replica starts", 1, |script| script.actions().0 > starts);

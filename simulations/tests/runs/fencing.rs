@@ -3,12 +3,11 @@
 use serde_json::json;
 use shoal_model::slot::TaskState;
 use simulations::kernel::time::Span;
-use simulations::models::links::{HostIx, NetPartition};
+use simulations::models::links::HostIx;
 use simulations::models::volumes::mount;
 use simulations::run::operators::service;
 use simulations::run::{Run, RunSpec};
 use simulations::workloads::script::h;
-use simulations::world::observation::Observation;
 use simulations::world::volumes::{CgroupFault, VolumeBug};
 
 use crate::harness::{NONE, heal_and_check, real};
@@ -35,18 +34,13 @@ pub(crate) fn database_with(fault: Option<CgroupFault>) -> (Run, HostIx) {
     runs.next().expect("one of the seeds draws the fault")
 }
 
-fn isolate(run: &mut Run, host: HostIx) {
-    run.world.partition(NetPartition::Groups((0..3).map(|n| u8::from(n == host.0)).collect()));
-    run.note(Observation::Disturbed);
-}
-
 #[test]
 fn writer_with_a_faulty_cgroup_stops_writing_unless_the_keeper_gives_up() {
     for fault in [CgroupFault::SlowLookup, CgroupFault::FreezeFails] {
         let violations = |bug| {
             let (mut run, writer) = database_with(Some(fault));
             run.world.volume_bug = bug;
-            isolate(&mut run, writer);
+            run.isolate(&[writer]);
             run.pass(Span::secs(60));
             heal_and_check(run)
         };
@@ -65,9 +59,9 @@ fn task_is_shown_as_frozen_only_if_that_was_observed() {
     {
         let (mut run, writer) = database_with(Some(CgroupFault::SlowLookup));
         run.world.volume_bug = bug;
-        isolate(&mut run, writer);
+        run.isolate(&[writer]);
         run.pass(Span::secs(8));
-        let core = &run.world.hosts[writer.i()].process.as_ref().expect("it runs").core;
+        let core = run.core(writer);
         assert_eq!(core.services()[0].running, running);
         assert_eq!(core.tasks()[0].state(), state);
     }
@@ -85,7 +79,7 @@ fn joining_the_only_host_does_not_freeze_its_database() {
             let expiry = run.world.hosts[0].leases.values().min().copied();
             assert!(expiry > Some(run.world.now), "seed {seed}: frozen at {:?}", run.world.now);
         }
-        assert_eq!(run.world.hosts[0].process.as_ref().expect("it runs").core.members().len(), 2);
+        assert_eq!(run.core(h(0)).members().len(), 2);
     }
 }
 
@@ -106,7 +100,7 @@ fn fenced_replica_on_a_hung_engine_is_gone_before_the_majority_starts_it() {
     };
     let first = running(&run)[0];
     run.world.with_engine(first, |engine, _, out| engine.hang(out));
-    isolate(&mut run, first);
+    run.isolate(&[first]);
     for _ in 0..90 {
         run.pass(Span::secs(1));
         assert!(running(&run).len() <= 1, "it runs on both sides at {:?}", run.world.now);

@@ -73,8 +73,7 @@ fn checker_detects_gpu_assignments_lost_in_a_restart() {
         let mut script = hosts(maker);
         script.create(h(0), with_gpus("first", 2, 1));
         script.pass(20);
-        script.kill_shoal(h(2));
-        script.start_shoal(h(2));
+        script.restart_shoal(h(2));
         script.pass(20);
         script.create(h(0), with_gpus("second", 2, 1));
         script.pass(20);

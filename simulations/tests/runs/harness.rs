@@ -1,10 +1,13 @@
 //! Core factories and run results that tests of several topics use.
 
+use serde_json::{Value, json};
 use simulations::checks::Violation;
 use simulations::checks::mutants::{Mutation, mutant};
+use simulations::kernel::time::At;
 use simulations::models::node_core::CoreFactory;
 use simulations::models::node_factory;
-use simulations::run::Run;
+use simulations::run::{Run, RunSpec};
+use simulations::workloads::schedule::Schedule;
 
 /// The expected result of a run in which no check fails.
 pub(crate) const NONE: [&str; 0] = [];
@@ -34,4 +37,30 @@ pub(crate) fn heal_and_check(mut run: Run) -> Vec<&'static str> {
     run.heal();
     run.require_liveness();
     check_names(&run.finish().violations)
+}
+
+/// A plain cluster that has had ten seconds to form.
+pub(crate) fn formed_cluster(seed: u64, hosts: usize, factory: CoreFactory) -> Run {
+    let mut run = Run::new(&RunSpec::plain(seed, hosts), factory);
+    run.until(At(10_000_000));
+    run
+}
+
+/// Asserts that the real node passes the schedule, and that each mutant causes a violation with the given text.
+pub(crate) fn assert_mutants_detected(schedule: &Schedule, mutants: &[(Mutation, &str)]) {
+    assert_eq!(schedule.run(false, real()).violations, []);
+    for (mutation, text) in mutants {
+        let violations = schedule.run(false, mutated(*mutation)).violations;
+        let is_detected = violations.iter().any(|violation| violation.text.contains(text));
+        assert!(is_detected, "{mutation:?}: {violations:#?}");
+    }
+}
+
+/// An update that replaces a service's environment with one variable.
+pub(crate) fn set_env(variable: &str) -> impl FnOnce(&mut Value) {
+    move |spec| spec["TaskTemplate"]["ContainerSpec"]["Env"] = json!([variable])
+}
+
+pub(crate) fn force_update(counter: u64) -> impl FnOnce(&mut Value) {
+    move |spec| spec["TaskTemplate"]["ForceUpdate"] = json!(counter)
 }

@@ -239,8 +239,7 @@ fn an_unhealthy_container_is_replaced() {
     let sick = script.create(h(0), spec);
     script.wait_converged(30);
     let tasks: BTreeSet<TaskId> = (0..3).flat_map(|n| script.running(h(n))).collect();
-    script
-        .wait("an unhealthy container", 90, |script| script.counts(sick).iter().sum::<usize>() < 4);
+    script.wait("an unhealthy container", 90, |script| script.ready(sick) < 4);
     script.run.world.hosts.iter_mut().for_each(|host| host.engine.behavior.image_faults = false);
     script.wait_converged(60);
     let now: BTreeSet<TaskId> = (0..3).flat_map(|n| script.running(h(n))).collect();
@@ -265,8 +264,7 @@ fn an_unhealthy_container_is_retained_and_its_exit_is_no_success() {
         script.run.world.hosts[0].engine.behavior.image_faults = false;
         let failed = 6 - script.counts(sick)[0];
         assert!(failed > 0, "no container turned unhealthy");
-        script.kill_shoal(h(0));
-        script.start_shoal(h(0));
+        script.restart_shoal(h(0));
         script.pass(180);
         let running = if condition == "none" { 6 - failed } else { 6 };
         assert_eq!((script.counts(sick)[0], exited(&script)), (running, failed), "{condition}");

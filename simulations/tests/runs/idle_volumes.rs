@@ -50,8 +50,7 @@ impl IdleDatabase {
 
     /// The running hosts with and without the latest data.
     fn hosts(&self, has_data: bool) -> Vec<HostIx> {
-        let active = self.script.run.world.hosts.iter().filter(|host| host.is_active());
-        let found = active.filter(|host| {
+        let found = self.script.run.world.active_hosts().filter(|host| {
             host.volumes.local.get("data").is_some_and(|volume| volume.last == self.last)
                 == has_data
         });
@@ -95,8 +94,7 @@ fn a_drain_of_both_hosts_waits_for_a_third_copy() {
         db.script.availability(operator, host, "drain");
     }
     db.script.wait("the drain", 60, |script| {
-        let process = script.run.world.hosts[operator.i()].process.as_ref().unwrap();
-        process.core.pending(Maintenance::Drain(writer)).is_empty()
+        script.run.core(operator).pending(Maintenance::Drain(writer)).is_empty()
     });
     assert_eq!(db.hosts(true).len(), 3);
     db.script.done();
@@ -109,10 +107,7 @@ fn a_handover_waits_again_after_either_copy_has_changed() {
         let writer = db.writer;
         let standby = db.hosts(true).into_iter().find(|host| *host != writer).unwrap();
         db.script.command(writer, Command::PrepareShutdown).unwrap();
-        let is_safe = |run: &Run| {
-            let process = run.world.hosts[writer.i()].process.as_ref().unwrap();
-            process.core.pending(Maintenance::Shutdown).is_empty()
-        };
+        let is_safe = |run: &Run| run.core(writer).pending(Maintenance::Shutdown).is_empty();
         db.script.wait("the handover", 10, |script| is_safe(&script.run));
         db.script.run.world.tamper(if on_writer { writer } else { standby }, "data", act);
         let waits = (0..2_000).any(|_| {

@@ -1,17 +1,16 @@
 //! Clusters without a registry: an image built on one host reaches all hosts despite failures.
 
-use simulations::checks::mutants::{Mutation, mutant};
+use simulations::checks::mutants::Mutation;
 use simulations::kernel::time::{At, Span};
 use simulations::models::disk::DiskBehavior;
 use simulations::models::links::NetPartition;
 use simulations::models::node_core::CoreFactory;
-use simulations::models::node_factory;
 use simulations::run::operators::service;
 use simulations::run::{Run, RunSpec};
 use simulations::workloads::script::h;
 use simulations::world::observation::Observation;
 
-use crate::harness::{NONE, heal_and_check, real};
+use crate::harness::{NONE, heal_and_check, mutated, real};
 
 /// Creates `hosts` hosts and a service with as many replicas, whose image was built on the fourth host.
 fn with_local_image(seed: u64, hosts: usize, maker: CoreFactory) -> Run {
@@ -75,8 +74,7 @@ fn host_with_a_full_disk_fetches_the_image_once_space_is_free() {
 
 #[test]
 fn checker_detects_missing_image_requests_and_retries() {
-    let no_requests =
-        with_local_image(91, 9, mutant(Mutation::NeverRequestsImages, node_factory::settings()));
+    let no_requests = with_local_image(91, 9, mutated(Mutation::NeverRequestsImages));
     assert!(heal_and_check(no_requests).contains(&"images"));
     let mut no_retries = with_local_image(91, 9, real());
     no_retries.world.images.impatient = true;

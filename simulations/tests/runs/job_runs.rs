@@ -17,8 +17,13 @@ fn job(image: &str, slots: u64, max_concurrent: u64) -> Value {
 }
 
 fn view(script: &Script, host: u32, id: ServiceId) -> ServiceInfo {
-    let process = script.run.world.hosts[host as usize].process.as_ref().expect("running");
-    process.core.services().into_iter().find(|view| view.id == id).expect("the service exists")
+    script
+        .run
+        .core(h(host))
+        .services()
+        .into_iter()
+        .find(|view| view.id == id)
+        .expect("the service exists")
 }
 
 /// Returns the slots that a node reports as complete in the current iteration.
@@ -53,7 +58,7 @@ fn job_respects_max_concurrent_and_runs_each_slot_once() {
     let id = script.create(h(1), job("sim/job", 7, 2));
     let mut max_concurrent = 0;
     script.wait("done", 200, |script| {
-        max_concurrent = max_concurrent.max(script.counts(id).iter().sum::<usize>());
+        max_concurrent = max_concurrent.max(script.ready(id));
         script.check_converged().is_ok()
     });
     assert_eq!(max_concurrent, 2);
@@ -134,7 +139,7 @@ fn update_or_scale_starts_a_new_iteration() {
     assert_eq!(complete(&script, 1, id), [Slot::Index(0), Slot::Index(1)]);
     // Force again during an iteration: running tasks are stopped and do not count.
     script.update(h(0), id, force).expect("accepted");
-    script.wait("a new iteration", 30, |script| script.counts(id).iter().sum::<usize>() == 2);
+    script.wait("a new iteration", 30, |script| script.ready(id) == 2);
     script.update(h(0), id, force).expect("accepted");
     script.wait_converged(90);
     assert_eq!(view(&script, 0, id).job.map(|job| job.iteration), Some(4));

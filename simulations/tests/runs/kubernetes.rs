@@ -13,7 +13,7 @@ use simulations::run::{RunSpec, Step, StepAction};
 use simulations::workloads::schedule::{Profile, Schedule, Workload};
 use simulations::workloads::script::{Script, h};
 
-use crate::harness::{mutated, real};
+use crate::harness::assert_mutants_detected;
 
 fn apply(kind: Kind, tag: u64, replicas: u64) -> Kubectl {
     Kubectl::Apply { kind, tag, replicas }
@@ -39,14 +39,12 @@ fn a_pod_fails_over_as_fast_as_a_replica_of_a_service() {
     let pods = deploy(&mut script, Kind::Deployment, 3);
     let mut plain = service("plain", "sim/web", 3);
     plain["TaskTemplate"]["Networks"] =
-        script.run.world.hosts[0].process.as_ref().unwrap().core.services()[0].spec["TaskTemplate"]
-            ["Networks"]
-            .clone();
+        script.run.core(h(0)).services()[0].spec["TaskTemplate"]["Networks"].clone();
     let ids = [pods, script.create(h(0), plain)];
     script.wait_converged(30);
     script.pass(30);
     script.crash(h(2));
-    let has_recovered = |script: &Script, id| script.counts(id).iter().sum::<usize>() == 3;
+    let has_recovered = |script: &Script, id| script.ready(id) == 3;
     let first = script.wait("either", 60, |script| ids.iter().any(|id| has_recovered(script, *id)));
     let lag = script.wait("both", 60, |script| ids.iter().all(|id| has_recovered(script, *id)));
     assert!(first > Span::secs(1) && lag < Span::ms(500), "{first:?} and {lag:?} more");
@@ -62,30 +60,20 @@ fn the_checks_of_the_random_workload_detect_its_mutants() {
         action: StepAction::Operator { on: 0, act: OperatorAction::Kubectl(apply(kind, 0, 2)) },
     };
     schedule.steps = (20_000..).step_by(2_000).zip(kinds).map(step).collect();
-    assert_eq!(schedule.run(false, real()).violations, []);
-    for (mutation, text) in [
+    let mutants = [
         (Mutation::IgnoresSelectors, "but the ready tasks are"),
         (Mutation::PausesRollouts, "is not rolled out"),
         (Mutation::IgnoresRestarts, "a deleted pod keeps running"),
-    ] {
-        let violations = schedule.run(false, mutated(mutation)).violations;
-        assert!(
-            violations.iter().any(|violation| violation.text.contains(text)),
-            "{mutation:?}: {violations:#?}"
-        );
-    }
+    ];
+    assert_mutants_detected(&schedule, &mutants);
 }
 
 #[test]
 fn the_check_of_claims_detects_data_that_outlives_its_claim() {
     let mut schedule = Schedule::generate(1, &Profile::only(Workload::Claims, 3, 1));
     schedule.steps.clear();
-    assert_eq!(schedule.run(false, real()).violations, []);
-    let violations = schedule.run(false, mutated(Mutation::KeepsVolumesOfClaims)).violations;
-    assert!(
-        violations.iter().any(|violation| violation.text.contains("data of a deleted claim")),
-        "{violations:#?}"
-    );
+    let mutants = [(Mutation::KeepsVolumesOfClaims, "data of a deleted claim")];
+    assert_mutants_detected(&schedule, &mutants);
 }
 
 #[test]
@@ -135,7 +123,7 @@ fn a_deleted_claim_stays_while_its_pod_is_pending() {
         script.run.operators.kubectl(&mut script.run.world, h(0), request);
         script.pass(5);
     }
-    let claims = stored_claims(script.run.world.hosts[0].process.as_ref().unwrap().core.node());
+    let claims = stored_claims(script.run.core(h(0)).node());
     assert_eq!(
         Vec::from_iter(claims.iter().map(|claim| claim.stored.deleted_ms.is_some())),
         [true]
@@ -151,7 +139,7 @@ fn a_pod_is_terminating_under_its_own_uid_until_its_container_has_stopped() {
     deploy(&mut script, Kind::StatefulSet, 1);
     // The uid of each pod, and whether it is terminating.
     let pods = |script: &Script| {
-        let node = script.run.world.hosts[0].process.as_ref().unwrap().core.node();
+        let node = script.run.core(h(0)).node();
         let all = view::list(Resource::known("Pod"), &state(node, Resource::known("Pod")));
         let all = all.iter().map(|pod| &pod["metadata"]);
         Vec::from_iter(

@@ -5,7 +5,6 @@ use membership::id::ServiceId;
 use serde_json::{Value, json};
 use shoal_model::io::volumes::VolumeMark;
 use simulations::kernel::time::Span;
-use simulations::models::disk::DiskBehavior;
 use simulations::models::links::HostIx;
 use simulations::models::volumes::{Entry, ReadCost, Volume};
 use simulations::run::operators::service;
@@ -55,8 +54,7 @@ impl Database {
     }
 
     fn is_unprotected(&self) -> bool {
-        let process = self.script.run.world.hosts[self.standby.i()].process.as_ref().unwrap();
-        process.core.node().replicated_volumes()[0].is_unprotected(|_| false)
+        self.script.run.core(self.standby).node().replicated_volumes()[0].is_unprotected(|_| false)
     }
 
     /// Asserts that the standby could take over at every second. Returns the number of rounds that it has received.
@@ -161,8 +159,7 @@ fn scans_that_take_a_minute_are_not_cut_off() {
     for host in [db.writer, db.standby] {
         db.set_cost(host, ReadCost { scan: Span::secs(60), ..ReadCost::default() });
     }
-    db.script.kill_shoal(db.standby);
-    db.script.start_shoal(db.standby);
+    db.script.restart_shoal(db.standby);
     db.script.pass(5);
     assert_eq!(
         db.stays_protected(320),
@@ -186,13 +183,10 @@ fn a_copy_beyond_its_lag_needs_a_forced_promotion_even_if_the_writer_could_not_r
     for full in [false, true] {
         let mut db = Database::with(json!({ "shoal.copies.max-lag": "1m" }));
         db.require_freeze(3_000);
-        let writer = db.writer.i();
-        db.script.run.world.hosts[writer]
-            .disk
-            .set_behavior(DiskBehavior { full, ..DiskBehavior::default() });
+        db.script.set_disk_full(db.writer, full);
         db.script.pass(90);
         db.crash_and_stay_down(60);
-        db.script.run.world.hosts[writer].disk.set_behavior(DiskBehavior::default());
+        db.script.set_disk_full(db.writer, false);
         db.force_promote();
         db.wait_running_on(db.standby, 60);
         db.done();

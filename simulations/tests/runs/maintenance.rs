@@ -3,19 +3,18 @@
 
 use serde_json::{Value, json};
 use shoal_model::io::command::Maintenance;
-use simulations::checks::mutants::{Mutation, mutant};
-use simulations::kernel::time::{At, Span};
+use simulations::checks::mutants::Mutation;
+use simulations::kernel::time::Span;
 use simulations::models::links::HostIx;
 use simulations::models::node_core::CoreFactory;
-use simulations::models::node_factory;
 use simulations::models::volumes::mount;
+use simulations::run::Run;
 use simulations::run::operators::service;
-use simulations::run::{Run, RunSpec};
 use simulations::workloads::script::h;
 use simulations::world::host::Host;
 use simulations::world::observation::Observation;
 
-use crate::harness::{NONE, heal_and_check, real};
+use crate::harness::{NONE, formed_cluster, heal_and_check, mutated, real};
 
 fn database() -> Value {
     let mut db = service("db", "sim/web", 1);
@@ -25,8 +24,7 @@ fn database() -> Value {
 }
 
 fn cluster(hosts: usize, maker: CoreFactory, spec: Value) -> Run {
-    let mut run = Run::new(&RunSpec::plain(92, hosts), maker);
-    run.until(At(10_000_000));
+    let mut run = formed_cluster(92, hosts, maker);
     run.operators.create(&mut run.world, h(0), spec);
     run.pass(Span::secs(62));
     run
@@ -51,8 +49,7 @@ fn last_entry(run: &Run, host: HostIx) -> Option<u64> {
 }
 
 fn has_conflict_copies(run: &Run) -> bool {
-    let mut processes = run.world.hosts.iter().filter_map(|host| host.process.as_ref());
-    processes.any(|process| !process.core.conflicts().is_empty())
+    run.world.processes().any(|process| !process.core.conflicts().is_empty())
 }
 
 fn rebooted(maker: CoreFactory, all_at_once: bool) -> Run {
@@ -80,7 +77,7 @@ fn a_reboot_of_one_host_or_of_all_loses_no_write() {
 
 #[test]
 fn checker_detects_exit_before_handover() {
-    let run = rebooted(mutant(Mutation::ExitsImmediately, node_factory::settings()), false);
+    let run = rebooted(mutated(Mutation::ExitsImmediately), false);
     assert!(heal_and_check(run).contains(&"shutdown"));
 }
 
@@ -148,7 +145,7 @@ fn task_stopped_by_its_engine_restarts_without_using_an_attempt() {
     assert_eq!(hosts_of(&run, "web").len(), 3);
     // Liveness is not demanded: it expects services with this restart policy to finish.
     assert_eq!(run.finish().violations, []);
-    let run = after_engine_restarts(mutant(Mutation::TrustsExitCodes, node_factory::settings()));
+    let run = after_engine_restarts(mutated(Mutation::TrustsExitCodes));
     assert!(heal_and_check(run).contains(&"interrupted"));
 }
 
@@ -195,10 +192,7 @@ fn a_drain_is_pending_until_the_host_is_safe_to_reboot() {
     let mut run = cluster(3, real(), database());
     let (first, other) = (writer(&run), HostIx((writer(&run).0 + 1) % 3));
     let id = run.world.hosts[first.i()].id;
-    let pending = |run: &Run| {
-        let process = run.world.hosts[other.i()].process.as_ref().expect("running");
-        process.core.pending(Maintenance::Drain(id))
-    };
+    let pending = |run: &Run| run.core(other).pending(Maintenance::Drain(id));
     run.operators.availability(&mut run.world, other, id, "drain");
     let began = run.world.now;
     while !pending(&run).is_empty() {
@@ -212,15 +206,13 @@ fn a_drain_is_pending_until_the_host_is_safe_to_reboot() {
 
     run.world.power_off(third);
     run.pass(Span::secs(20));
-    let process = run.world.hosts[second.i()].process.as_ref().expect("running");
-    let reasons = process.core.pending(Maintenance::Drain(id)).join("\n");
+    let reasons = run.core(second).pending(Maintenance::Drain(id)).join("\n");
     assert!(reasons.contains("db is fenced and would stop"), "{reasons}");
 }
 
 #[test]
 fn reinstalled_host_replaces_its_old_entry_unless_it_was_a_last_writer() {
-    let members =
-        |run: &Run| run.world.hosts[0].process.as_ref().expect("running").core.members().len();
+    let members = |run: &Run| run.core(h(0)).members().len();
     for (replicas, expected) in [(1, 3), (0, 4)] {
         let mut run = cluster(3, real(), database());
         let (first, id) = (writer(&run), run.operators.services()[0]);

@@ -13,7 +13,7 @@ use simulations::workloads::script::h;
 use simulations::world::Fidelity;
 use simulations::world::observation::Observation;
 
-use crate::harness::{NONE, check_names, heal_and_check, mutated, real};
+use crate::harness::{NONE, check_names, formed_cluster, heal_and_check, mutated, real, set_env};
 
 /// Runs a mixed workload (services, a drain, a crash and reboot, a partition, a removal, an idle period) and returns
 /// the failed checks.
@@ -43,11 +43,9 @@ fn run_workload(maker: CoreFactory) -> Vec<&'static str> {
     run.pass(Span::secs(30));
     run.operators.clean_up(&mut run.world, h(0));
     run.pass(Span::secs(30));
-    run.world.power_off(h(1));
-    run.note(Observation::Disturbed);
+    run.crash(h(1));
     run.pass(Span::secs(20));
-    run.world.power_on(h(1));
-    run.note(Observation::Disturbed);
+    run.boot(h(1));
     run.pass(Span::secs(90));
     partition_and_edit(&mut run);
     let id = run.operators.services().first().copied();
@@ -71,34 +69,27 @@ fn run_workload(maker: CoreFactory) -> Vec<&'static str> {
 fn partition_and_edit(run: &mut Run) {
     // A mutant that never replies has reported no service IDs.
     let Some(id) = run.operators.services().get(1).copied() else { return };
-    let partition = run.world.partition(NetPartition::Groups(vec![0, 0, 1]));
-    run.note(Observation::Disturbed);
+    let partition = run.isolate(&[h(2)]);
     run.pass(Span::secs(40));
     for (host, tag) in [(h(0), "a"), (h(2), "b")] {
-        run.operators.update(&mut run.world, host, id, |spec| {
-            spec["TaskTemplate"]["ContainerSpec"]["Env"] = json!([format!("V={tag}")]);
-        });
+        run.operators.update(&mut run.world, host, id, set_env(&format!("V={tag}")));
     }
     run.pass(Span::secs(110));
-    run.world.remove_link_fault(partition);
-    run.note(Observation::Disturbed);
+    run.heal_partition(partition);
     run.pass(Span::secs(60));
 }
 
 /// A host crashes, is removed from the cluster, and comes back.
 fn remove_member(maker: CoreFactory) -> Vec<&'static str> {
-    let mut run = Run::new(&RunSpec::plain(78, 3), maker);
-    run.until(At(10_000_000));
+    let mut run = formed_cluster(78, 3, maker);
     run.operators.create(&mut run.world, h(0), service("web", "sim/web", 3));
     run.pass(Span::secs(20));
-    run.world.power_off(h(2));
-    run.note(Observation::Disturbed);
+    run.crash(h(2));
     run.pass(Span::secs(20));
     let gone = run.world.hosts[2].id;
     run.operators.remove_node(&mut run.world, h(0), gone);
     run.pass(Span::secs(20));
-    run.world.power_on(h(2));
-    run.note(Observation::Disturbed);
+    run.boot(h(2));
     run.pass(Span::secs(60));
     let id = run.operators.services()[0];
     run.operators.scale(&mut run.world, h(1), id, 6);
@@ -125,8 +116,7 @@ fn checker_detects_use_of_unstored_records() {
 
 /// One disk sync fails, further changes follow, and the host loses power.
 fn with_a_failed_sync(maker: CoreFactory) -> Vec<&'static str> {
-    let mut run = Run::new(&RunSpec::plain(83, 3), maker);
-    run.until(At(10_000_000));
+    let mut run = formed_cluster(83, 3, maker);
     run.operators.create(&mut run.world, h(0), service("web", "sim/web", 3));
     run.pass(Span::secs(20));
     let id = run.operators.services()[0];
@@ -137,8 +127,7 @@ fn with_a_failed_sync(maker: CoreFactory) -> Vec<&'static str> {
     }
     assert!(!run.world.hosts[0].disk.sync_fails, "a write has failed");
     run.world.power_off(h(0));
-    run.world.power_on(h(0));
-    run.note(Observation::Disturbed);
+    run.boot(h(0));
     run.pass(Span::secs(30));
     heal_and_check(run)
 }
@@ -296,23 +285,18 @@ fn checker_detects_a_cluster_that_never_becomes_idle() {
 
 /// Both sides of a partition edit one service; the partition then heals and the cluster converges.
 fn edit_on_both_sides(maker: CoreFactory) -> Vec<&'static str> {
-    let mut run = Run::new(&RunSpec::plain(81, 4), maker);
-    run.until(At(10_000_000));
+    let mut run = formed_cluster(81, 4, maker);
     run.operators.create(&mut run.world, h(0), service("web", "sim/web", 4));
     run.pass(Span::secs(20));
     let id = run.operators.services()[0];
-    let partition = run.world.partition(NetPartition::Groups(vec![0, 0, 1, 1]));
-    run.note(Observation::Disturbed);
+    let partition = run.isolate(&[h(2), h(3)]);
     run.pass(Span::secs(20));
     for (host, tag) in [(h(0), "left"), (h(3), "right")] {
-        run.operators.update(&mut run.world, host, id, |spec| {
-            spec["TaskTemplate"]["ContainerSpec"]["Env"] = json!([format!("SIDE={tag}")]);
-        });
+        run.operators.update(&mut run.world, host, id, set_env(&format!("SIDE={tag}")));
         run.pass(Span::secs(2));
     }
     run.pass(Span::secs(20));
-    run.world.remove_link_fault(partition);
-    run.note(Observation::Disturbed);
+    run.heal_partition(partition);
     run.pass(Span::secs(120));
     check_names(&run.finish().violations)
 }
@@ -397,8 +381,7 @@ fn checker_detects_accepted_future_dated_records() {
 
 /// Runs a job, and a service with a secret and a config that is replaced in place.
 fn with_jobs_and_files(maker: CoreFactory) -> Vec<&'static str> {
-    let mut run = Run::new(&RunSpec::plain(82, 3), maker);
-    run.until(At(10_000_000));
+    let mut run = formed_cluster(82, 3, maker);
     let mut job = service("job", "sim/job", 1);
     job["Mode"] = json!({ "ReplicatedJob": { "TotalCompletions": 3, "MaxConcurrent": 3 } });
     run.operators.create(&mut run.world, h(0), job);
@@ -414,7 +397,7 @@ fn with_jobs_and_files(maker: CoreFactory) -> Vec<&'static str> {
     run.pass(Span::secs(100));
     run.heal();
     run.require_liveness();
-    let files = run.world.hosts.iter().flat_map(|host| host.engine.containers());
+    let files = run.world.containers();
     assert_eq!(files.filter(|container| container.is_running()).count(), 3);
     check_names(&run.finish().violations)
 }
@@ -430,8 +413,7 @@ fn checker_detects_missing_files_and_repeated_jobs() {
 
 /// Runs one-shot tasks, and a service whose required node label is removed.
 fn with_once_and_labels(maker: CoreFactory) -> Vec<&'static str> {
-    let mut run = Run::new(&RunSpec::plain(83, 3), maker);
-    run.until(At(10_000_000));
+    let mut run = formed_cluster(83, 3, maker);
     let on = |run: &mut Run, act| assert!(run.operators.act(&mut run.world, 0, &act));
     let once = ServiceParams {
         image: "sim/job".to_owned(),
@@ -466,8 +448,7 @@ fn checker_detects_repeated_one_shot_tasks_and_ignored_label_removal() {
 /// Removes services on the first host, whose records reach the third host later than the second host's claim updates.
 /// The third host is empty, and therefore the first candidate for every slot.
 fn with_removals(maker: CoreFactory) -> Vec<&'static str> {
-    let mut run = Run::new(&RunSpec::plain(84, 3), maker);
-    run.until(At(10_000_000));
+    let mut run = formed_cluster(84, 3, maker);
     run.world.partition(NetPartition::Between([h(0)].into(), [h(2)].into()));
     run.note(Observation::Disturbed);
     run.pass(Span::secs(60));

@@ -3,17 +3,16 @@
 use membership::id::NetworkId;
 use serde_json::{Value, json};
 use shoal_model::io::command::{Command, Reply};
-use simulations::checks::mutants::{Mutation, mutant};
+use simulations::checks::mutants::Mutation;
 use simulations::kernel::time::Span;
 use simulations::models::links::HostIx;
 use simulations::models::node_core::CoreFactory;
-use simulations::models::node_factory;
 use simulations::run::operators::{OperatorAction, ServiceParams, service};
 use simulations::run::{Run, RunSpec};
 use simulations::workloads::schedule::{Profile, Schedule, Workload};
 use simulations::workloads::script::{Script, h};
 
-use crate::harness::{NONE, check_names, heal_and_check, mutated, real};
+use crate::harness::{NONE, check_names, force_update, heal_and_check, mutated, real};
 
 fn network(script: &mut Script, on: HostIx, name: &str, subnet: Option<&str>) -> NetworkId {
     let config: Vec<Value> = subnet.iter().map(|subnet| json!({ "Subnet": subnet })).collect();
@@ -65,9 +64,7 @@ fn network_config_stays_correct_through_crashes_partitions_updates_and_restarts(
         script.pass(40);
         script.heal_partition(partition);
         wait_consistent(&mut script, 200);
-        let changed = script.update(h(3), web, |spec| {
-            spec["TaskTemplate"]["ForceUpdate"] = json!(1);
-        });
+        let changed = script.update(h(3), web, force_update(1));
         assert!(changed.is_ok(), "{changed:?}");
         script.pass(60);
         wait_consistent(&mut script, 300);
@@ -218,7 +215,7 @@ fn slots_waiting_for_an_address_do_not_block_rebalancing() {
         let all_served = |script: &Script| full.iter().all(|id| script.counts(*id) == [2, 2, 2, 0]);
         script.wait("three have all addresses", 60, |script| all_served(script));
         let web = script.create(h(0), service("web", "sim/web", 8));
-        script.wait("web runs", 60, |script| script.counts(web).iter().sum::<usize>() == 8);
+        script.wait("web runs", 60, |script| script.ready(web) == 8);
         script.availability(h(0), h(3), "active");
         script.wait("rebalancing to the fourth host", 300, |script| {
             script.counts(web) == [2, 2, 2, 2]
@@ -308,7 +305,7 @@ fn task_without_an_address_block_is_pending_with_a_reason() {
             let reason = task.status.error.as_deref().unwrap_or_default();
             task.service == id && reason.contains("network tiny has no more addresses")
         });
-        script.counts(id).iter().sum::<usize>() == 3 && waits.count() == 1
+        script.ready(id) == 3 && waits.count() == 1
     });
     script.remove(h(0), id).expect("removed");
     script.wait_converged(60);
@@ -321,7 +318,7 @@ fn tasks_without_an_address_are_pending_with_a_reason() {
     let tiny = network(&mut script, h(0), "tiny", Some("10.77.5.0/26"));
     let id = script.create(h(1), on(service("many", "sim/web", 60), &[tiny]));
     script.wait("each replica running or pending with a reason", 120, |script| {
-        let running = script.counts(id).iter().sum::<usize>();
+        let running = script.ready(id);
         let all = script.tasks(h(2)).into_iter().filter(|task| task.service == id);
         let reason = all.filter_map(|task| task.status.error);
         let full = reason.filter(|reason| {
@@ -378,10 +375,7 @@ fn network_config_is_complete_with_many_replicas_and_networks() {
 fn stale_network_config_is_detected() {
     let run = |mutation: Option<Mutation>| {
         let unmodified = mutation.is_none();
-        let maker = match mutation {
-            Some(mutation) => mutated(mutation),
-            None => real(),
-        };
+        let maker = mutation.map_or_else(real, mutated);
         let mut run = Run::new(&RunSpec::plain(4_501, 3), maker);
         run.pass(Span::secs(15));
         let web = published(service("web", "sim/web", 4), 8080);
@@ -428,11 +422,7 @@ fn random_run_detects_network_mutants() {
         let mut profile = Profile::only(Workload::Networks, 3, 60);
         profile.workloads.insert(Workload::Services);
         let schedule = Schedule::generate(5, &profile);
-        let settings = node_factory::settings();
-        let maker = mutation.map_or_else(
-            || node_factory::real(settings.clone()),
-            |mutation| mutant(mutation, settings.clone()),
-        );
+        let maker = mutation.map_or_else(real, mutated);
         check_names(&schedule.run(false, maker).violations)
     };
     assert_eq!(run(None), NONE);

@@ -10,6 +10,8 @@ use simulations::run::operators::{OperatorAction, service};
 use simulations::workloads::script::{Script, h};
 use simulations::world::observation::Observation;
 
+use crate::harness::force_update;
+
 fn once(condition: &str, replicas: u64) -> Value {
     let mut spec = service("once", "sim/job", replicas);
     spec["TaskTemplate"]["RestartPolicy"] = json!({ "Condition": condition });
@@ -17,8 +19,7 @@ fn once(condition: &str, replicas: u64) -> Value {
 }
 
 fn completed(script: &Script, host: u32, id: ServiceId) -> u64 {
-    let process = script.run.world.hosts[host as usize].process.as_ref().expect("running");
-    let views = process.core.services();
+    let views = script.run.core(h(host)).services();
     views.iter().find(|view| view.id == id).expect("the service exists").completed
 }
 
@@ -74,9 +75,7 @@ fn forced_update_or_scale_up_reruns_tasks() {
     assert_finishes(&mut script, 3);
     // `--force`, then back to the previous template.
     for (force, starts) in [(1, 6), (0, 9)] {
-        script
-            .update(h(1), id, |spec| spec["TaskTemplate"]["ForceUpdate"] = json!(force))
-            .expect("accepted");
+        script.update(h(1), id, force_update(force)).expect("accepted");
         assert_finishes(&mut script, starts);
     }
     // Slots dropped by the scale-down run again; the remaining slot stays complete.
@@ -97,7 +96,7 @@ fn running_task_is_stopped_before_it_starts_elsewhere() {
     let mut spec = once("none", 4);
     spec["TaskTemplate"]["ContainerSpec"]["Image"] = json!("sim/web");
     let id = script.create(h(0), spec);
-    script.wait("all run", 60, |script| script.counts(id).iter().sum::<usize>() == 4);
+    script.wait("all run", 60, |script| script.ready(id) == 4);
     script.availability(h(0), h(2), "active");
     script.pass(90);
     assert_eq!(script.actions().0, 4, "after rebalancing");
@@ -119,13 +118,13 @@ fn scale_down_starts_nothing() {
     script.run.note(Observation::Disturbed);
     script.pass(60);
     let id = script.create(h(1), service("web", "sim/web", 12));
-    script.wait("all run", 60, |script| script.counts(id).iter().sum::<usize>() == 12);
+    script.wait("all run", 60, |script| script.ready(id) == 12);
     script.pass(40);
     let starts = script.actions().0;
     for replicas in [9, 6, 3, 0] {
         script.scale(h(0), id, replicas).expect("accepted");
         script.pass(30);
-        assert_eq!(script.counts(id).iter().sum::<usize>() as u64, replicas);
+        assert_eq!(script.ready(id) as u64, replicas);
     }
     assert_eq!(script.actions().0, starts);
     script.done();

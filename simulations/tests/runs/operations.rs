@@ -7,7 +7,7 @@ use simulations::run::faults::Kind;
 use simulations::run::operators::OperatorAction;
 use simulations::workloads::schedule::{Profile, Schedule, Workload};
 
-use crate::harness::{mutated, real};
+use crate::harness::assert_mutants_detected;
 
 /// A run of three hosts in which the services of this workload are created, but not changed.
 fn operation(workload: Workload) -> Schedule {
@@ -21,18 +21,6 @@ fn operation(workload: Workload) -> Schedule {
     schedule
 }
 
-/// Asserts that the real node passes, and that each mutant causes a violation with the given text.
-fn assert_detected(schedule: &Schedule, mutants: &[(Mutation, &str)]) {
-    assert_eq!(schedule.run(false, real()).violations, []);
-    for (mutation, text) in mutants {
-        let violations = schedule.run(false, mutated(*mutation)).violations;
-        assert!(
-            violations.iter().any(|violation| violation.text.contains(text)),
-            "{mutation:?}: {violations:#?}"
-        );
-    }
-}
-
 #[test]
 fn checker_detects_wrong_scaling_and_missing_image_backups() {
     let mutants = [
@@ -40,12 +28,12 @@ fn checker_detects_wrong_scaling_and_missing_image_backups() {
         (Mutation::ReportsZeroLoad, "lost its busy slot"),
         (Mutation::KeepsOneImageBackup, "1 hosts back up"),
     ];
-    assert_detected(&operation(Workload::Workers), &mutants);
+    assert_mutants_detected(&operation(Workload::Workers), &mutants);
 }
 
 #[test]
 fn checker_detects_a_majority_of_learners() {
-    assert_detected(
+    assert_mutants_detected(
         &operation(Workload::JoinInPartition),
         &[(Mutation::CountsLearners, "on both sides of a partition")],
     );
@@ -53,7 +41,7 @@ fn checker_detects_a_majority_of_learners() {
 
 #[test]
 fn checker_detects_tasks_on_a_removed_host() {
-    assert_detected(
+    assert_mutants_detected(
         &operation(Workload::ForcedRemoval),
         &[(Mutation::IgnoresOwnRemoval, "after its removal")],
     );

@@ -6,7 +6,6 @@ use membership::id::ServiceId;
 use serde_json::{Value, json};
 use shoal_model::slot::REBALANCED;
 use simulations::checks::mutants::Mutation;
-use simulations::models::disk::DiskBehavior;
 use simulations::models::links::HostIx;
 use simulations::models::volumes::mount;
 use simulations::run::operators::service;
@@ -15,7 +14,7 @@ use simulations::workloads::schedule::{Profile, Schedule, Workload};
 use simulations::workloads::script::{Script, h};
 use simulations::world::observation::Observation;
 
-use crate::harness::{NONE, check_names, mutated, real};
+use crate::harness::{NONE, check_names, force_update, mutated, real};
 
 fn host_of(script: &Script, id: ServiceId) -> Option<HostIx> {
     script.counts(id).iter().position(|count| *count > 0).map(|host| h(host as u32))
@@ -132,9 +131,7 @@ fn a_migration_runs_on_the_replicated_volume_of_its_service() {
         wait_for_host(&mut script, id);
         script.boot(host);
         script.pass(60);
-        script
-            .update(h(0), id, |spec| spec["TaskTemplate"]["ForceUpdate"] = json!(release + 1))
-            .unwrap();
+        script.update(h(0), id, force_update(release + 1)).unwrap();
     }
     script.done();
 }
@@ -147,13 +144,11 @@ fn a_node_with_a_full_disk_obeys_a_drain_that_was_ordered_elsewhere() {
     let id = script.create(h(0), spec);
     script.pass(60);
     let writer = wait_for_host(&mut script, id);
-    script.run.world.hosts[writer.i()]
-        .disk
-        .set_behavior(DiskBehavior { full: true, ..DiskBehavior::default() });
+    script.set_disk_full(writer, true);
     script.run.note(Observation::Disturbed);
     script.availability(h((writer.0 + 1) % 3), writer, "drain");
     script.wait("the move", 90, |script| host_of(script, id).is_some_and(|host| host != writer));
-    script.run.world.hosts[writer.i()].disk.set_behavior(DiskBehavior::default());
+    script.set_disk_full(writer, false);
     script.pass(90);
     script.done();
 }

@@ -3,8 +3,11 @@
 use membership::id::ServiceId;
 use serde_json::json;
 use shoal_model::slot::Slot;
+use simulations::models::links::LinkFaultId;
 use simulations::run::operators::service;
 use simulations::workloads::script::{Script, h};
+
+use crate::harness::set_env;
 
 /// Five hosts that run five replicas with the given partition policy.
 fn database(seed: u64, policy: &str) -> (Script, ServiceId) {
@@ -14,6 +17,23 @@ fn database(seed: u64, policy: &str) -> (Script, ServiceId) {
     let db = script.create(h(0), spec);
     script.wait_converged(30);
     (script, db)
+}
+
+fn heal_and_finish(mut script: Script, partition: LinkFaultId) {
+    script.heal_partition(partition);
+    script.wait_converged(60);
+    script.pass(200);
+    script.done();
+}
+
+/// Waits until hosts 2 to 4 run all slots, and asserts that no slot runs on both sides meanwhile.
+fn wait_for_fenced_failover(script: &mut Script, db: ServiceId) {
+    script.wait("all replicas in the majority", 120, |script| {
+        let here = script.slots(db, &[h(0), h(1)]);
+        let there = script.slots(db, &[h(2), h(3), h(4)]);
+        assert!(here.is_disjoint(&there), "duplicate slots: {here:?} {there:?}");
+        there.len() == 5
+    });
 }
 
 #[test]
@@ -26,10 +46,7 @@ fn available_service_runs_on_both_sides_and_deduplicates_after_healing() {
             && script.slots(web, &[h(2), h(3), h(4)]).len() == 10
     });
     script.pass(60);
-    script.heal_partition(partition);
-    script.wait_converged(60);
-    script.pass(200);
-    script.done();
+    heal_and_finish(script, partition);
 }
 
 #[test]
@@ -47,33 +64,23 @@ fn majority_service_fails_over_only_in_the_majority() {
         kept,
         "the minority keeps its replicas and takes nothing over"
     );
-    script.heal_partition(partition);
-    script.wait_converged(60);
-    script.pass(200);
-    script.done();
+    heal_and_finish(script, partition);
 }
 
 #[test]
 fn fenced_service_stops_in_the_minority_before_the_majority_starts_it() {
     let (mut script, db) = database(33, "fenced");
-    let (small, large) = ([h(0), h(1)], [h(2), h(3), h(4)]);
+    let small = [h(0), h(1)];
     let partition = script.isolate(&small);
-    script.wait("all replicas in the majority", 120, |script| {
-        let (here, there) = (script.slots(db, &small), script.slots(db, &large));
-        assert!(here.is_disjoint(&there), "duplicate slots: {here:?} {there:?}");
-        there.len() == 5
-    });
-    script.heal_partition(partition);
-    script.wait_converged(60);
-    script.pass(200);
-    script.done();
+    wait_for_fenced_failover(&mut script, db);
+    heal_and_finish(script, partition);
 }
 
 /// A process that starts in the minority does not know how long the partition has lasted.
 #[test]
 fn fenced_service_stops_in_time_despite_a_daemon_restart() {
     let (mut script, db) = database(37, "fenced");
-    let (small, large) = ([h(0), h(1)], [h(2), h(3), h(4)]);
+    let small = [h(0), h(1)];
     // Without a partition, a restart touches no container.
     let before = script.actions();
     for host in small {
@@ -88,15 +95,8 @@ fn fenced_service_stops_in_time_despite_a_daemon_restart() {
     small.iter().for_each(|host| script.kill_shoal(*host));
     script.pass(22);
     small.iter().for_each(|host| script.start_shoal(*host));
-    script.wait("all replicas in the majority", 120, |script| {
-        let (here, there) = (script.slots(db, &small), script.slots(db, &large));
-        assert!(here.is_disjoint(&there), "duplicate slots: {here:?} {there:?}");
-        there.len() == 5
-    });
-    script.heal_partition(partition);
-    script.wait_converged(60);
-    script.pass(200);
-    script.done();
+    wait_for_fenced_failover(&mut script, db);
+    heal_and_finish(script, partition);
 }
 
 #[test]
@@ -105,14 +105,9 @@ fn concurrent_edits_converge_and_the_loser_is_kept_as_a_conflict() {
     let web = script.create_web(4);
     let partition = script.isolate(&[h(0), h(1)]);
     script.pass(20);
-    let env = |value: &'static str| {
-        move |spec: &mut serde_json::Value| {
-            spec["TaskTemplate"]["ContainerSpec"]["Env"] = json!([value]);
-        }
-    };
-    script.update(h(0), web, env("SIDE=left")).expect("either side accepts commands");
+    script.update(h(0), web, set_env("SIDE=left")).expect("either side accepts commands");
     script.pass(2);
-    script.update(h(3), web, env("SIDE=right")).expect("either side accepts commands");
+    script.update(h(3), web, set_env("SIDE=right")).expect("either side accepts commands");
     script.scale(h(1), web, 6).expect("the count is a separate register");
     script.pass(20);
     script.heal_partition(partition);
@@ -124,8 +119,7 @@ fn concurrent_edits_converge_and_the_loser_is_kept_as_a_conflict() {
     });
     script.wait_converged(60);
     for n in 0..4 {
-        let process = script.run.world.hosts[n].process.as_ref().expect("running");
-        let conflicts = process.core.conflicts();
+        let conflicts = script.run.core(h(n)).conflicts();
         let of_web: Vec<_> =
             conflicts.iter().filter(|conflict| conflict.service == Some(web)).collect();
         assert!(
@@ -149,7 +143,7 @@ fn removal_on_one_side_applies_to_both_after_healing() {
     script.pass(20);
     assert_eq!(script.slots(web, &[h(0)]).len(), 8, "the isolated side has not seen the removal");
     script.heal_partition(partition);
-    script.wait("the removal", 30, |script| script.counts(web).iter().sum::<usize>() == 0);
+    script.wait("the removal", 30, |script| script.ready(web) == 0);
     script.pass(120);
     script.done();
 }
@@ -165,8 +159,7 @@ fn older_service_wins_a_name_created_on_both_sides() {
     script.pass(10);
     script.heal_partition(partition);
     script.wait("only the older service to run", 60, |script| {
-        script.counts(left).iter().sum::<usize>() == 2
-            && script.counts(right).iter().sum::<usize>() == 0
+        script.ready(left) == 2 && script.ready(right) == 0
     });
     script.pass(60);
     script.remove(h(2), left).expect("removed");

@@ -37,8 +37,7 @@ fn plans_count_the_majority_as_the_cluster_does() {
             let mut changes = vec![PlanChange::Scale { service: web, replicas: 1 }];
             changes.extend(lost.iter().map(|host| PlanChange::Kill(script.id(*host))));
             changes.extend(added.iter().map(|_| PlanChange::Add(Box::default())));
-            let planner = script.run.world.hosts[0].process.as_ref().unwrap();
-            let plan = planner.core.snapshot().what_if(&changes).unwrap();
+            let plan = script.run.core(h(0)).snapshot().what_if(&changes).unwrap();
 
             lost.iter().for_each(|host| script.crash(*host));
             added.iter().for_each(|host| script.run.world.join(*host));

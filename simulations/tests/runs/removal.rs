@@ -19,8 +19,7 @@ fn a_running_member_that_is_removed_stops_its_tasks_and_takes_none_over() {
     script.wait("its replicas to move", 60, |script| script.counts(web) == [3, 3, 0]);
     // It considers the others down by now, and has its removal on disk.
     script.pass(120);
-    script.kill_shoal(h(2));
-    script.start_shoal(h(2));
+    script.restart_shoal(h(2));
     script.pass(120);
     assert_eq!(script.counts(web), [3, 3, 0]);
     assert_eq!(script.state_of(h(1), h(2)), None);
@@ -98,8 +97,7 @@ fn a_revocation_by_a_node_whose_clock_is_a_day_ahead_takes_effect_at_once() {
     script.wait_converged(60);
     let partition = script.isolate(&[h(0)]);
     script.run.world.shift_clock(h(0), 86_400_000);
-    script.kill_shoal(h(0));
-    script.start_shoal(h(0));
+    script.restart_shoal(h(0));
     script.pass(90);
     let command = Command::RevokeNode { id: script.id(h(2)), force: true, secret: token(1) };
     script.command(h(0), command).expect("revoked");

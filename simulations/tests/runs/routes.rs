@@ -29,8 +29,7 @@ fn create(script: &mut Script, spec: Value) -> (ServiceId, Vec<String>) {
 
 /// Returns the number of middlewares of the only route on the second host, or the reason why the route is blocked.
 fn middleware_count(script: &Script) -> Result<usize, String> {
-    let process = script.run.world.hosts[1].process.as_ref().expect("running");
-    let config = process.core.network_config();
+    let config = script.run.core(h(1)).network_config();
     let [route] = config.routes.as_slice() else { panic!("{:?}", config.routes) };
     route.middlewares.as_ref().map(Vec::len).map_err(Clone::clone)
 }
@@ -78,8 +77,7 @@ fn route_with_a_missing_middleware_is_blocked_with_a_warning() {
     assert_eq!(middleware_count(&script), Ok(2));
 
     // The replicas are on the ingress network, but clients see that only for services with published ports.
-    let process = script.run.world.hosts[0].process.as_ref().expect("running");
-    let networks = process.core.networks();
+    let networks = script.run.core(h(0)).networks();
     assert!(networks.iter().all(|network| network.tasks.is_empty()), "{networks:?}");
     let publish = |spec: &mut Value| {
         spec["EndpointSpec"] = json!({ "Ports": [{ "TargetPort": 80, "PublishedPort": 8080 }] });
@@ -87,8 +85,7 @@ fn route_with_a_missing_middleware_is_blocked_with_a_warning() {
     script.update(h(0), web, publish).expect("updated");
     script.wait_converged(60);
     script.pass(5);
-    let process = script.run.world.hosts[0].process.as_ref().expect("running");
-    assert!(process.core.networks().iter().any(|network| !network.tasks.is_empty()));
+    assert!(script.run.core(h(0)).networks().iter().any(|network| !network.tasks.is_empty()));
     script.remove(h(0), first).expect("removed");
     script.remove(h(0), web).expect("removed");
     script.pass(30);

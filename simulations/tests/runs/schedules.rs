@@ -7,11 +7,10 @@ use simulations::checks::mutants::Mutation;
 use simulations::kernel::time::{At, Span};
 use simulations::models::links::HostIx;
 use simulations::run::operators::service;
-use simulations::run::{Run, RunSpec};
 use simulations::workloads::script::{Script, h};
 use simulations::world::host::WALL_ORIGIN_MS;
 
-use crate::harness::{NONE, check_names, mutated, real};
+use crate::harness::{NONE, check_names, force_update, formed_cluster, mutated, real, set_env};
 
 fn scheduled(image: &str, schedule: &str) -> Value {
     let mut spec = service("report", image, 1);
@@ -27,8 +26,7 @@ fn starts_at(script: &mut Script, seconds: u64) -> u64 {
 }
 
 fn job(script: &Script, on: HostIx, id: ServiceId) -> JobInfo {
-    let process = script.run.world.hosts[on.i()].process.as_ref().expect("running");
-    process.core.node().service(id).and_then(|view| view.job).expect("a job")
+    script.run.core(on).node().service(id).and_then(|view| view.job).expect("a job")
 }
 
 fn coordinator(script: &Script, id: ServiceId) -> HostIx {
@@ -43,20 +41,14 @@ fn only_ticks_and_forced_updates_run_the_job() {
         let mut spec = scheduled("sim/job", "*/2 * * * *");
         spec["Mode"] = json!({ mode: {} });
         let id = script.create(h(0), spec);
-        let set_env = |value: &'static str| {
-            move |spec: &mut Value| spec["TaskTemplate"]["ContainerSpec"]["Env"] = json!([value])
-        };
         script.update(h(0), id, set_env("V=1")).unwrap();
         assert_eq!(starts_at(&mut script, 119), 0);
         script.wait("the first tick", 5, |script| script.counts(id).contains(&1));
         // A deploy neither stops nor repeats the execution.
         script.update(h(1), id, set_env("V=2")).unwrap();
         assert_eq!(starts_at(&mut script, 170), tasks);
-        assert_eq!(
-            script.run.world.hosts[0].process.as_ref().unwrap().core.services()[0].completed,
-            tasks
-        );
-        script.update(h(2), id, |spec| spec["TaskTemplate"]["ForceUpdate"] = json!(1)).unwrap();
+        assert_eq!(script.run.core(h(0)).services()[0].completed, tasks);
+        script.update(h(2), id, force_update(1)).unwrap();
         assert_eq!(starts_at(&mut script, 239), 2 * tasks);
         assert_eq!(starts_at(&mut script, 400), 4 * tasks);
         script
@@ -124,7 +116,7 @@ fn a_tick_is_skipped_and_reported_while_the_previous_execution_runs() {
     let mut script = Script::of(4203, 3);
     script.create(h(0), scheduled("sim/web", "* * * * *"));
     assert_eq!(starts_at(&mut script, 200), 1);
-    let node = script.run.world.hosts[2].process.as_ref().unwrap().core.node();
+    let node = script.run.core(h(2)).node();
     let outages = node.outages(membership::time::Wall(WALL_ORIGIN_MS + 200_000));
     let text = "service report: the run at 2026-01-01 00:03 UTC was skipped, because that of 2026-01-01 00:01 UTC had not finished";
     assert_eq!(Vec::from_iter(outages.iter().map(|outage| outage.text.as_str())), [text]);
@@ -158,8 +150,7 @@ fn a_date_that_does_not_exist_is_refused() {
 fn the_check_detects_a_node_that_repeats_a_tick() {
     for (factory, expected) in [(real(), &NONE[..]), (mutated(Mutation::ForgetsTicks), &["ticks"])]
     {
-        let mut run = Run::new(&RunSpec::plain(4206, 1), factory);
-        run.until(At(10_000_000));
+        let mut run = formed_cluster(4206, 1, factory);
         run.operators.create(&mut run.world, h(0), scheduled("sim/job", "1 0 * * *"));
         run.pass(Span::secs(100));
         run.world.kill_process(h(0), Some(Span::secs(1)));

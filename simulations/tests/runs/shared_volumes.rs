@@ -90,10 +90,6 @@ impl Stack {
         let desired = self.services.len();
         assert_eq!((services.len(), running.len()), (desired, desired), "{running:?}");
     }
-
-    fn core(&self, host: HostIx) -> &dyn simulations::models::node_core::Core {
-        self.script.run.world.hosts[host.i()].process.as_ref().expect("running").core.as_ref()
-    }
 }
 
 fn other_than(host: HostIx) -> HostIx {
@@ -108,7 +104,8 @@ fn a_stack_moves_together_as_planned_through_a_drain_and_a_crash() {
             let from = stack.host();
             let (id, on) = (stack.script.id(from), other_than(from));
             let change = if drains { PlanChange::Drain(id) } else { PlanChange::Kill(id) };
-            let plan = stack.core(on).snapshot().what_if(&[change]).expect("it is a member");
+            let plan =
+                stack.script.run.core(on).snapshot().what_if(&[change]).expect("it is a member");
             if drains {
                 stack.script.availability(on, from, "drain");
             } else {
@@ -207,8 +204,15 @@ fn the_owner_honours_a_constraint_of_a_companion_unless_no_host_satisfies_it() {
     assert!(stack.script.running(h(2)).is_empty());
     assert_eq!(stack.tasks_of(&stack.services[..2]).len(), 2);
     assert!(stack.tasks_of(&[backup]).is_empty());
-    let reason =
-        stack.core(h(0)).snapshot().explainer().explain_slot(backup, Slot::Index(1)).unwrap().text;
+    let reason = stack
+        .script
+        .run
+        .core(h(0))
+        .snapshot()
+        .explainer()
+        .explain_slot(backup, Slot::Index(1))
+        .unwrap()
+        .text;
     assert!(reason.starts_with("it must run with app on "), "{reason}");
     assert!(reason.ends_with("does not satisfy node.labels.disk==none"), "{reason}");
     stack.script.done();
@@ -289,6 +293,6 @@ fn a_companion_gets_a_standby_while_the_owner_cannot_start() {
     stack.script.crash(stack.host());
     stack.script.pass(400);
     assert_eq!(Vec::from_iter(stack.running().iter().map(|(_, id, _)| *id)), services[1..]);
-    let active = stack.script.run.world.hosts.iter().filter(|host| host.is_active());
+    let active = stack.script.run.world.active_hosts();
     assert_eq!(active.filter(|host| host.volumes.local.contains_key("app-1")).count(), 2);
 }

@@ -29,7 +29,7 @@ use simulations::run::{Run, RunSpec, StepAction};
 use simulations::workloads::schedule::{Profile, Schedule, Workload};
 use simulations::workloads::script::{Script, h};
 
-use crate::harness::{mutated, real};
+use crate::harness::{assert_mutants_detected, check_names, mutated, real};
 
 /// A service whose replicas reserve whole cores. A host has eight.
 fn sized(name: &str, replicas: u64, cores: u64, priority: Option<i32>) -> Value {
@@ -46,28 +46,12 @@ fn constrained(mut spec: Value, constraint: &str) -> Value {
     spec
 }
 
-fn ready(script: &Script, id: ServiceId) -> usize {
-    script.counts(id).iter().sum()
-}
-
 fn hosts_of(script: &Script, id: ServiceId) -> BTreeSet<HostIx> {
     (0..).zip(script.counts(id)).filter(|(_, count)| *count > 0).map(|(host, _)| h(host)).collect()
 }
 
-fn host_of(script: &Script, id: ServiceId) -> HostIx {
-    hosts_of(script, id).pop_first().expect("a replica runs")
-}
-
 fn snapshot(script: &Script) -> Snapshot {
-    script
-        .run
-        .world
-        .hosts
-        .iter()
-        .find_map(|host| host.process.as_ref())
-        .expect("a host runs")
-        .core
-        .snapshot()
+    script.run.world.processes().next().expect("a host runs").core.snapshot()
 }
 
 fn share(script: &mut Script, name: &str, change: ShareChange) {
@@ -94,16 +78,16 @@ fn failover_into_a_full_cluster_costs_only_the_victims_stop_and_follows_the_plan
     for seed in 4200..4205 {
         let took = [0, 21].map(|replicas| {
             let (mut script, db, batch) = with_database(seed, replicas);
-            let lost = host_of(&script, db);
+            let lost = script.host_of(db);
             let survivors = Vec::from_iter((0..3).map(h).filter(|host| *host != lost));
             let before = script.slots(batch, &survivors);
             let plan = snapshot(&script).what_if(&[PlanChange::Kill(script.id(lost))]).unwrap();
             script.crash(lost);
-            let took = script.wait("the database", 30, |script| ready(script, db) == 1);
+            let took = script.wait("the database", 30, |script| script.ready(db) == 1);
             script.pass(30);
             let victims = &before - &script.slots(batch, &survivors);
             assert_eq!(victims, plan.services[0].stops.iter().map(|stop| stop.slot).collect());
-            assert_eq!(script.id(host_of(&script, db)), plan.services[1].moves[0].to);
+            assert_eq!(script.id(script.host_of(db)), plan.services[1].moves[0].to);
             assert_eq!(victims.len(), if replicas == 0 { 0 } else { 3 });
             for victim in victims {
                 let text = snapshot(&script).explainer().explain_slot(batch, victim).unwrap().text;
@@ -125,7 +109,7 @@ fn a_crash_loop_clears_one_host_at_most() {
     let before = BTreeSet::from_iter((0..3).flat_map(|host| script.running(h(host))));
     script.pass(1_800);
     let after = BTreeSet::from_iter((0..3).flat_map(|host| script.running(h(host))));
-    assert_eq!((ready(&script, batch), before.difference(&after).count()), (16, 5));
+    assert_eq!((script.ready(batch), before.difference(&after).count()), (16, 5));
     script.done();
 }
 
@@ -138,7 +122,7 @@ fn equal_priorities_and_tasks_with_volumes_are_never_preempted() {
     script.wait_converged(60);
     script.create(h(0), sized("late", 1, 1, Some(5)));
     script.pass(200);
-    assert_eq!(others.map(|id| ready(&script, id)), [1, 1]);
+    assert_eq!(others.map(|id| script.ready(id)), [1, 1]);
     assert_eq!(snapshot(&script).queue()[0].name, "late");
     script.done();
 }
@@ -178,12 +162,12 @@ fn anti_affinity_is_symmetric_and_a_later_rule_moves_the_younger_service() {
     script.wait_converged(30);
     script.update(h(0), db, |spec| *spec = constrained(spec.clone(), "service.name!=web")).unwrap();
     script.wait("separation", 30, |script| {
-        ready(script, web) == 3 && hosts_of(script, db).is_disjoint(&hosts_of(script, web))
+        script.ready(web) == 3 && hosts_of(script, db).is_disjoint(&hosts_of(script, web))
     });
     script.scale(h(0), web, 9).unwrap();
     script.pass(200);
-    assert_eq!((ready(&script, db), ready(&script, web), hosts_of(&script, web).len()), (1, 9, 2));
-    script.crash(host_of(&script, db));
+    assert_eq!((script.ready(db), script.ready(web), hosts_of(&script, web).len()), (1, 9, 2));
+    script.crash(script.host_of(db));
     script.pass(30);
     assert!(snapshot(&script).queue()[0].reason.contains("service.name!=web fails on 2 nodes"));
     script.done();
@@ -201,13 +185,13 @@ fn followers_move_with_their_anchor_and_a_cycle_does_not_block() {
     let cache =
         script.create(h(0), constrained(service("cache", "sim/web", 1), "service.name==web"));
     let is_together = |script: &mut Script| {
-        ready(script, web) == 2
+        script.ready(web) == 2
             && [web, agent].iter().all(|id| hosts_of(script, *id) == hosts_of(script, cache))
     };
     script.wait("the followers", 10, is_together);
-    let old = host_of(&script, cache);
+    let old = script.host_of(cache);
     script.availability(h(0), old, "drain");
-    script.wait("the move", 20, |script| is_together(script) && host_of(script, cache) != old);
+    script.wait("the move", 20, |script| is_together(script) && script.host_of(cache) != old);
     script.done();
 }
 
@@ -292,7 +276,7 @@ fn a_follower_that_was_updated_still_preempts_to_join_its_anchor() {
     script.pass(30);
     script.scale(h(0), db, 1).unwrap();
     script.wait("the followers", 60, |script| {
-        ready(script, proxy) == 2 && hosts_of(script, proxy) == hosts_of(script, db)
+        script.ready(proxy) == 2 && hosts_of(script, proxy) == hosts_of(script, db)
     });
     script.done();
 }
@@ -315,7 +299,7 @@ impl Core for StaleCore {
         let mut delay = |fact: &SignedFact| {
             let is_late = matches!(fact.key, FactKey::Claims { .. }) && self.delay > Millis::ZERO;
             if is_late {
-                self.late.push((now.at + self.delay, fact.clone()));
+                self.late.push_back((now.at + self.delay, fact.clone()));
             }
             is_late
         };
@@ -367,8 +351,7 @@ fn compete(seed: u64, delay: Millis) -> [u64; 3] {
     let settled = script.actions();
     script.pass(120);
     assert_eq!(script.actions(), settled, "{seed} does not settle");
-    let teams =
-        script.run.world.hosts[0].process.as_ref().expect("it runs").core.node().namespace_usage();
+    let teams = script.run.core(h(0)).node().namespace_usage();
     let poorest = teams.iter().map(|team| team.running.cpu_milli * 100 / team.owed.cpu_milli).min();
     let cpu = teams.iter().map(|team| team.running.cpu_milli).sum::<u64>() * 100 / (11 * 16_000);
     let memory =
@@ -409,19 +392,15 @@ fn the_checks_of_the_random_workload_detect_its_mutants() {
             }
         )
     });
-    assert_eq!(schedule.run(false, real()).violations, []);
-    for (mutation, text) in [
+    let mutants = [
         (Mutation::InvertsPriorities, "has the highest priority"),
         (Mutation::IgnoresWeights, "less than its fair share"),
         (Mutation::IgnoresQuotas, "beyond its quota"),
         (Mutation::IgnoresPlacement, "runs on a host without"),
         (Mutation::IgnoresDedication, "on the dedicated host"),
         (Mutation::DrainsOutOfTurn, "drained at once"),
-    ] {
-        let violations = schedule.run(false, mutated(mutation)).violations;
-        let is_detected = violations.iter().any(|violation| violation.text.contains(text));
-        assert!(is_detected, "{mutation:?}: {violations:#?}");
-    }
+    ];
+    assert_mutants_detected(&schedule, &mutants);
 }
 
 #[test]
@@ -434,12 +413,7 @@ fn the_check_detects_a_node_that_preempts_a_higher_priority() {
     }
     script.pass(20);
     assert!(
-        script
-            .run
-            .finish()
-            .violations
-            .iter()
-            .any(|violation| violation.check == Invariant::PreemptionRank)
+        check_names(&script.run.finish().violations).contains(&Invariant::PreemptionRank.name())
     );
 }
 
@@ -452,12 +426,5 @@ fn the_check_detects_a_node_that_ignores_anti_affinity() {
     script.pass(10);
     script.create(h(0), constrained(service("web", "sim/web", 1), "service.name!=db"));
     script.pass(10);
-    assert!(
-        script
-            .run
-            .finish()
-            .violations
-            .iter()
-            .any(|violation| violation.check == Invariant::Affinity)
-    );
+    assert!(check_names(&script.run.finish().violations).contains(&Invariant::Affinity.name()));
 }

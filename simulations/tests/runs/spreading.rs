@@ -11,6 +11,8 @@ use simulations::run::operators::service;
 use simulations::workloads::script::{Script, h};
 use simulations::world::observation::Observation;
 
+use crate::harness::set_env;
+
 #[test]
 fn replicas_over_equal_hosts_differ_by_at_most_one_for_every_count() {
     let mut script = Script::of(21, 5);
@@ -18,8 +20,7 @@ fn replicas_over_equal_hosts_differ_by_at_most_one_for_every_count() {
     for replicas in [2, 3, 4, 5, 6, 7, 11, 13, 16, 24, 25, 26, 49, 50, 20, 9, 8, 1] {
         script.scale(h(replicas as u32 % 5), web, replicas).expect("scaled");
         script.wait("scaled, once each", 60, |script| {
-            script.counts(web).iter().sum::<usize>() == replicas as usize
-                && script.check_converged().is_ok()
+            script.ready(web) == replicas as usize && script.check_converged().is_ok()
         });
         script.wait("even", 120, |script| {
             script.run.check_balanced().is_ok() && script.check_converged().is_ok()
@@ -93,9 +94,7 @@ fn start_first_update_replaces_every_task_without_downtime() {
     let web = script.create(h(0), spec);
     script.wait_converged(30);
     let before: Vec<_> = (0..3).map(|n| script.running(h(n))).collect();
-    script
-        .update(h(1), web, |spec| spec["TaskTemplate"]["ContainerSpec"]["Env"] = json!(["V=2"]))
-        .expect("updated");
+    script.update(h(1), web, set_env("V=2")).expect("updated");
     let all = [h(0), h(1), h(2)];
     script.wait("all replaced", 120, |script| {
         assert_eq!(script.slots(web, &all).len(), 6, "every slot always has a ready task");

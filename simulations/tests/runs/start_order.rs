@@ -4,28 +4,19 @@ use membership::id::ServiceId;
 use serde_json::{Value, json};
 use shoal_model::io::command::Reply;
 use simulations::checks::mutants::Mutation;
-use simulations::kernel::time::{At, Span};
+use simulations::kernel::time::Span;
 use simulations::models::links::HostIx;
 use simulations::models::volumes::mount;
 use simulations::run::operators::service;
-use simulations::run::{Run, RunSpec};
 use simulations::workloads::script::{Script, h};
 use simulations::world::volumes::VolumeAct;
 
-use crate::harness::{NONE, heal_and_check, mutated, real};
+use crate::harness::{NONE, force_update, formed_cluster, heal_and_check, mutated, real};
 
 fn after(name: &str, replicas: u64, dependencies: &str) -> Value {
     let mut spec = service(name, "sim/web", replicas);
     spec["Labels"] = json!({ "shoal.after": dependencies });
     spec
-}
-
-fn ready(script: &Script, id: ServiceId) -> usize {
-    script.counts(id).iter().sum()
-}
-
-fn host_of(script: &Script, id: ServiceId) -> HostIx {
-    h(script.counts(id).iter().position(|count| *count > 0).expect("a replica runs") as u32)
 }
 
 /// The reasons that a node shows for the service's unfinished tasks.
@@ -47,7 +38,7 @@ fn a_first_start_waits_without_limit_also_through_a_failover() {
     let reason = "waiting for service db, which has no ready replica".to_owned();
     assert!(reasons(&script, h(1), web).contains(&reason));
     script.scale(h(0), db, 1).unwrap();
-    script.wait("all replicas", 10, |script| ready(script, web) == 3);
+    script.wait("all replicas", 10, |script| script.ready(web) == 3);
     script.done();
 }
 
@@ -59,8 +50,8 @@ fn a_missing_dependency_stops_nothing_and_delays_failover_by_a_minute() {
     script.wait_converged(30);
     script.scale(h(0), db, 0).unwrap();
     script.pass(100);
-    script.crash(host_of(&script, web));
-    let took = script.wait("the failover", 80, |script| ready(script, web) == 1);
+    script.crash(script.host_of(web));
+    let took = script.wait("the failover", 80, |script| script.ready(web) == 1);
     assert!(took > Span::secs(60), "{took}");
     script.done();
 }
@@ -74,7 +65,7 @@ fn an_update_keeps_the_old_task_while_a_dependency_is_unavailable() {
     script.scale(h(0), db, 0).unwrap();
     script.pass(20);
     let before = script.actions();
-    script.update(h(1), web, |spec| spec["TaskTemplate"]["ForceUpdate"] = json!(1)).unwrap();
+    script.update(h(1), web, force_update(1)).unwrap();
     script.pass(100);
     assert_eq!(script.actions(), before);
     assert!(reasons(&script, h(2), web)[0].contains("a service that shoal.after names"));
@@ -97,8 +88,8 @@ fn a_job_must_complete_and_a_name_means_the_stacks_own_service() {
         let mut web = after("shop_web", 1, "migrate");
         web["Labels"]["com.docker.stack.namespace"] = json!("shop");
         let web = script.create(h(0), web);
-        script.wait("the dependent", 200, |script| ready(script, web) == 1);
-        assert_eq!((script.actions().0, ready(&script, job)), (1 + 3 + 1, 0));
+        script.wait("the dependent", 200, |script| script.ready(web) == 1);
+        assert_eq!((script.actions().0, script.ready(job)), (1 + 3 + 1, 0));
         script.done();
     }
 }
@@ -112,13 +103,13 @@ fn a_volume_that_is_deleted_during_the_wait_is_fetched_again() {
     let db = script.create(h(0), spec);
     script.wait_converged(60);
     script.pass(30);
-    let writer = host_of(&script, db);
+    let writer = script.host_of(db);
     script.scale(h(0), cache, 0).unwrap();
     script.scale(h(0), db, 0).unwrap();
     script.pass(30);
     script.scale(h(0), db, 1).unwrap();
     script.pass(20);
-    assert_eq!(ready(&script, db), 0);
+    assert_eq!(script.ready(db), 0);
     script.run.world.tamper(writer, "db-1", VolumeAct::Prune);
     script.scale(h(0), cache, 1).unwrap();
     script.wait_converged(60);
@@ -141,8 +132,8 @@ fn cycles_are_refused_and_concurrent_ones_are_broken() {
     let c = script.create(h(0), after("c", 1, "d"));
     let d = script.create(h(2), after("d", 1, "a"));
     script.heal_partition(partition);
-    script.wait("all services", 60, |script| [a, b, c, d].map(|id| ready(script, id)) == [1; 4]);
-    let node = script.run.world.hosts[1].process.as_ref().unwrap().core.node();
+    script.wait("all services", 60, |script| [a, b, c, d].map(|id| script.ready(id)) == [1; 4]);
+    let node = script.run.core(h(1)).node();
     let warning =
         "service d: does not wait for a, because of the dependency cycle d -> a -> b -> c -> d";
     assert_eq!(node.spec_warnings(Default::default()), [warning]);
@@ -159,8 +150,7 @@ fn the_check_detects_a_node_that_ignores_the_order() {
     for (factory, expected) in
         [(real(), &NONE[..]), (mutated(Mutation::IgnoresDeployLabels), &["order"])]
     {
-        let mut run = Run::new(&RunSpec::plain(4107, 3), factory);
-        run.until(At(10_000_000));
+        let mut run = formed_cluster(4107, 3, factory);
         run.operators.create(&mut run.world, h(0), after("web", 3, "db"));
         run.pass(Span::secs(20));
         run.operators.create(&mut run.world, h(1), service("db", "sim/web", 1));

@@ -10,6 +10,8 @@ use simulations::run::RunSpec;
 use simulations::run::operators::service;
 use simulations::workloads::script::{Script, h};
 
+use crate::harness::set_env;
+
 fn containers(script: &Script, host: u32) -> usize {
     script.run.world.hosts[host as usize].engine.containers().count()
 }
@@ -43,9 +45,7 @@ fn resumed_node_stops_nothing_based_on_stale_readiness() {
     let web = script.create(h(0), spec);
     script.wait_converged(20);
     let old = script.running(h(0));
-    script
-        .update(h(0), web, |spec| spec["TaskTemplate"]["ContainerSpec"]["Env"] = json!(["V=2"]))
-        .expect("accepted by a single node");
+    script.update(h(0), web, set_env("V=2")).expect("accepted by a single node");
     let jobs = |script: &Script| {
         let host = &script.run.world.hosts[0];
         host.engine.jobs_of(host.boots).count()
@@ -82,13 +82,10 @@ fn restart_does_not_replace_a_serving_container_with_one_not_yet_healthy() {
     let web = script.create(h(0), spec);
     script.wait_converged(30);
     let old = script.running(h(0));
-    script
-        .update(h(0), web, |spec| spec["TaskTemplate"]["ContainerSpec"]["Env"] = json!(["V=2"]))
-        .expect("accepted by a single node");
+    script.update(h(0), web, set_env("V=2")).expect("accepted by a single node");
     script.wait("both run", 20, |script| script.running(h(0)).len() == 2);
     assert_eq!(script.counts(web), [1], "the new container is not healthy yet");
-    script.kill_shoal(h(0));
-    script.start_shoal(h(0));
+    script.restart_shoal(h(0));
     script.wait("the update is done", 60, |script| {
         script.check_converged().is_ok() && script.running(h(0)).is_disjoint(&old)
     });
@@ -106,12 +103,10 @@ fn a_removal_that_lost_against_a_later_edit_is_shown_as_a_conflict() {
     script.pass(10);
     script.remove(h(0), web).expect("one side removes it");
     script.pass(2);
-    script
-        .update(h(1), web, |spec| spec["TaskTemplate"]["ContainerSpec"]["Env"] = json!(["V=2"]))
-        .expect("the other edits it later");
+    script.update(h(1), web, set_env("V=2")).expect("the other edits it later");
     script.heal_partition(partition);
     script.wait("the service to be restored", 60, |script| {
-        script.check_converged().is_ok() && script.counts(web).iter().sum::<usize>() == 2
+        script.check_converged().is_ok() && script.ready(web) == 2
     });
     script.pass(40);
     for host in &script.run.world.hosts {
@@ -163,8 +158,7 @@ fn stopping_container_is_not_adopted_after_a_restart() {
     });
     script.pass(1);
     assert_eq!(containers(&script, here.0), 1, "the container is still stopping");
-    script.kill_shoal(here);
-    script.start_shoal(here);
+    script.restart_shoal(here);
     let id = script.id(here);
     for _ in 0..100 {
         script.run.pass(Span::ms(100));
@@ -240,8 +234,7 @@ fn late_container_is_inspected_before_its_slot_is_reclaimed() {
     script.engine(there, |engine, chance, out| engine.recover(chance, out));
     script.wait("served there", 20, |script| script.running(there).len() == 1);
     script.pass(2);
-    script.kill_shoal(there);
-    script.start_shoal(there);
+    script.restart_shoal(there);
     script.pass(10);
     script.heal_partition(partition);
     script.wait_converged(60);

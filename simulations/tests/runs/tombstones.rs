@@ -70,7 +70,7 @@ fn tombstones_are_collected_and_a_long_absent_node_resurrects_nothing() {
     (0..3).for_each(|host| script.start_shoal(h(host)));
     script.pass(3 * HOUR);
     assert_eq!(script.counts(other), [0, 0, 0]);
-    assert_eq!(script.counts(web).iter().sum::<usize>(), 3);
+    assert_eq!(script.ready(web), 3);
     assert!((0..3).all(|host| on_disk(&script, host) == (0, live)));
     assert!(script.now() > simulations::kernel::time::At::ZERO + Span::secs(30 * HOUR));
     script.done();

@@ -57,7 +57,7 @@ fn a_slow_pull_does_not_keep_a_slot_empty() {
     script.update(h(0), web, image("sim/slow", "stop-first")).expect("accepted");
     let mut empty = Span::ZERO;
     script.wait("all tasks updated", 200, |script| {
-        if script.counts(web).iter().sum::<usize>() < 3 {
+        if script.ready(web) < 3 {
             empty += Span::ms(100);
         }
         script.check_converged().is_ok() && running(script).is_disjoint(&before)
@@ -79,8 +79,7 @@ fn coordinator(script: &Script, service: ServiceId, hosts: &[HostIx]) -> HostIx 
 }
 
 fn rollout(script: &Script, on: HostIx, service: ServiceId) -> String {
-    let process = script.run.world.hosts[on.i()].process.as_ref().expect("running");
-    let view = process.core.services().into_iter().find(|view| view.id == service);
+    let view = script.run.core(on).services().into_iter().find(|view| view.id == service);
     view.and_then(|view| view.update_status).map(|status| status.state).unwrap_or_default()
 }
 
@@ -164,9 +163,13 @@ fn replaced_config_reaches_tasks_left_by_a_paused_update() {
     script.wait_converged(60);
     script.update(h(0), web, image("sim/missing", "stop-first")).expect("accepted");
     script.wait("it is paused", 60, |script| rollout(script, h(1), web) == "paused");
-    let process = script.run.world.hosts[0].process.as_ref().expect("running");
-    let version =
-        process.core.assets().into_iter().find(|view| view.id == id).map(|view| view.version);
+    let version = script
+        .run
+        .core(h(0))
+        .assets()
+        .into_iter()
+        .find(|view| view.id == id)
+        .map(|view| view.version);
     let version = version.expect("it was created");
     let signal = Some("HUP".to_owned());
     let replace = Command::ReplaceConfig { id, version, content: content("new"), signal };
@@ -180,7 +183,7 @@ fn replaced_config_reaches_tasks_left_by_a_paused_update() {
     };
     assert!(!all_new(&script), "no task had the old content");
     script.wait("all have the new content", 30, |script| all_new(script));
-    assert_eq!(script.counts(web).iter().sum::<usize>(), 4);
+    assert_eq!(script.ready(web), 4);
     script.done();
 }
 

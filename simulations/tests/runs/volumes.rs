@@ -5,11 +5,11 @@ use membership::id::NodeId;
 use membership::record::Kind;
 use serde::Deserialize;
 use serde_json::json;
-use simulations::checks::mutants::{Mutation, mutant};
+use simulations::checks::mutants::Mutation;
 use simulations::kernel::time::{At, Span};
+use simulations::models::engine::Container;
 use simulations::models::links::{HostIx, NetPartition};
 use simulations::models::node_core::CoreFactory;
-use simulations::models::node_factory;
 use simulations::models::volumes::{Volume, VolumeMark, mount, mount_log};
 use simulations::run::operators::service;
 use simulations::run::{Run, RunSpec};
@@ -17,7 +17,7 @@ use simulations::workloads::script::h;
 use simulations::world::observation::Observation;
 use simulations::world::volumes::{VolumeAct, VolumeBug};
 
-use crate::harness::{NONE, heal_and_check, real};
+use crate::harness::{NONE, formed_cluster, heal_and_check, mutated, real};
 
 fn start_database(maker: CoreFactory, driver_bug: Option<VolumeBug>, partition: &str) -> Run {
     with_database(Run::new(&RunSpec::plain(91, 5), maker), driver_bug, partition)
@@ -37,14 +37,18 @@ fn with_database(mut run: Run, driver_bug: Option<VolumeBug>, partition: &str) -
     run
 }
 
-/// Returns the host that currently writes the database.
+/// The hosts that run a container with a volume.
+fn writers(run: &Run) -> impl Iterator<Item = HostIx> {
+    let writes = |container: &Container| container.is_running() && !container.volumes.is_empty();
+    run.world
+        .hosts
+        .iter()
+        .filter(move |host| host.engine.containers().any(writes))
+        .map(|host| host.ix)
+}
+
 fn writer(run: &Run) -> Option<HostIx> {
-    let writes = |host: &&simulations::world::host::Host| {
-        host.engine
-            .containers()
-            .any(|container| container.is_running() && !container.volumes.is_empty())
-    };
-    run.world.hosts.iter().find(writes).map(|host| host.ix)
+    writers(run).next()
 }
 
 /// Drains the writer three times, then crashes and reboots the next writer.
@@ -60,11 +64,9 @@ fn drain_and_crash(maker: CoreFactory, driver_bug: Option<VolumeBug>) -> Vec<&'s
         }
     }
     if let Some(second) = writer(&run) {
-        run.world.power_off(second);
-        run.note(Observation::Disturbed);
+        run.crash(second);
         run.pass(Span::secs(120));
-        run.world.power_on(second);
-        run.note(Observation::Disturbed);
+        run.boot(second);
         run.pass(Span::secs(60));
     }
     heal_and_check(run)
@@ -78,12 +80,9 @@ fn isolate_writer(
 ) -> Vec<&'static str> {
     let mut run = start_database(maker, driver_bug, partition);
     if let Some(first) = writer(&run) {
-        let groups = (0..5).map(|n| u8::from(n == first.0)).collect();
-        let isolation = run.world.partition(NetPartition::Groups(groups));
-        run.note(Observation::Disturbed);
+        let isolation = run.isolate(&[first]);
         run.pass(Span::secs(150));
-        run.world.remove_link_fault(isolation);
-        run.note(Observation::Disturbed);
+        run.heal_partition(isolation);
         run.pass(Span::secs(60));
     }
     heal_and_check(run)
@@ -101,28 +100,16 @@ fn partition_loses_no_data() {
     }
 }
 
-fn broken(mutation: Mutation) -> CoreFactory {
-    mutant(mutation, node_factory::settings())
-}
-
 /// Returns a writer of the database other than `of`.
 fn successor(run: &Run, of: HostIx) -> Option<HostIx> {
-    let writes = |host: &&simulations::world::host::Host| {
-        host.ix != of
-            && host
-                .engine
-                .containers()
-                .any(|container| container.is_running() && !container.volumes.is_empty())
-    };
-    run.world.hosts.iter().find(writes).map(|host| host.ix)
+    writers(run).find(|host| *host != of)
 }
 
 #[test]
 fn fenced_database_fails_over_within_ten_seconds() {
     let mut run = start_database(real(), None, "fenced");
     let first = writer(&run).expect("running");
-    run.world.power_off(first);
-    run.note(Observation::Disturbed);
+    run.crash(first);
     let lost = run.world.now;
     while successor(&run, first).is_none() && run.world.now.since(lost) < Span::secs(60) {
         run.pass(Span::ms(500));
@@ -134,18 +121,15 @@ fn fenced_database_fails_over_within_ten_seconds() {
 
 /// Returns the number of databases per host after a host has crashed and been back for a while.
 fn after_a_return(maker: CoreFactory) -> (Vec<usize>, Run) {
-    let mut run = Run::new(&RunSpec::plain(94, 3), maker);
-    run.until(At(10_000_000));
+    let mut run = formed_cluster(94, 3, maker);
     let mut db = service("db", "sim/web", 3);
     db["Labels"] = json!({ "shoal.rebalance": "true" });
     mount(&mut db, 2);
     run.operators.create(&mut run.world, h(0), db);
     run.pass(Span::secs(60));
-    run.world.power_off(h(1));
-    run.note(Observation::Disturbed);
+    run.crash(h(1));
     run.pass(Span::secs(60));
-    run.world.power_on(h(1));
-    run.note(Observation::Disturbed);
+    run.boot(h(1));
     run.pass(Span::secs(400));
     let on = |host: &simulations::world::host::Host| {
         host.engine.containers().filter(|container| container.is_running()).count()
@@ -158,7 +142,7 @@ fn returning_host_gets_a_database_back_with_all_its_data() {
     let (counts, run) = after_a_return(real());
     assert_eq!(counts, [1, 1, 1]);
     assert_eq!(heal_and_check(run), NONE);
-    let (counts, _) = after_a_return(broken(Mutation::NeverRebalances));
+    let (counts, _) = after_a_return(mutated(Mutation::NeverRebalances));
     assert_eq!(counts[1], 0);
 }
 
@@ -166,8 +150,7 @@ fn returning_host_gets_a_database_back_with_all_its_data() {
 /// not continue to write.
 #[test]
 fn newest_writer_of_a_fenced_database_wins_after_healing() {
-    let mut run = Run::new(&RunSpec::plain(92, 5), real());
-    run.until(At(10_000_000));
+    let mut run = formed_cluster(92, 5, real());
     let mut db = service("db", "sim/web", 1);
     db["Labels"] = json!({ "shoal.partition": "fenced" });
     // The health check delays readiness by seconds.
@@ -176,16 +159,13 @@ fn newest_writer_of_a_fenced_database_wins_after_healing() {
     run.operators.create(&mut run.world, h(0), db);
     run.pass(Span::secs(60));
     let first = writer(&run).expect("running");
-    let groups = (0..5).map(|n| u8::from(n == first.0)).collect();
-    let isolation = run.world.partition(NetPartition::Groups(groups));
-    run.note(Observation::Disturbed);
+    let isolation = run.isolate(&[first]);
     let isolated_at = run.world.now;
     while successor(&run, first).is_none() && run.world.now.since(isolated_at) < Span::secs(60) {
         run.pass(Span::ms(50));
     }
     let second = successor(&run, first).expect("it runs elsewhere");
-    run.world.remove_link_fault(isolation);
-    run.note(Observation::Disturbed);
+    run.heal_partition(isolation);
     run.pass(Span::secs(60));
     assert_eq!(writer(&run), Some(second));
     assert_eq!(heal_and_check(run), NONE);
@@ -203,8 +183,7 @@ fn handover_includes_writes_made_just_after_a_restart() {
         run.pass(Span::secs(2));
         hosts.iter().filter(|host| **host != first).for_each(|host| run.world.power_on(*host));
         run.pass(Span::secs(10));
-        run.world.power_on(first);
-        run.note(Observation::Disturbed);
+        run.boot(first);
         let on = run.world.now;
         while writer(&run).is_none() && run.world.now.since(on) < Span::secs(60) {
             run.pass(Span::ms(100));
@@ -241,8 +220,7 @@ fn copies(run: &Run, at: HostIx) -> Copies {
 fn failover_also_considers_a_recent_standby() {
     let mut tried = 0;
     for wait in 0..8 {
-        let mut run = Run::new(&RunSpec::plain(93, 5), real());
-        run.until(At(10_000_000));
+        let mut run = formed_cluster(93, 5, real());
         let mut db = service("db", "sim/web", 1);
         mount(&mut db, 1);
         run.operators.create(&mut run.world, h(0), db);
@@ -269,8 +247,7 @@ fn failover_also_considers_a_recent_standby() {
         run.pass(Span::ms(200));
         let older = copies(&run, first) == before && has(&run, standby) < newest(&run);
         tried += usize::from(older);
-        run.world.power_off(first);
-        run.note(Observation::Disturbed);
+        run.crash(first);
         run.pass(Span::secs(60));
         assert_eq!(heal_and_check(run), NONE, "{wait}");
     }
@@ -282,13 +259,10 @@ fn brief_partition_freezes_a_fenced_database_without_stopping_it() {
     let (mut run, first) = crate::fencing::database_with(None);
     let tasks = |run: &Run| run.world.writers(first).into_keys().collect::<Vec<_>>();
     let before = tasks(&run);
-    let groups = (0..3).map(|n| u8::from(n == first.0)).collect();
-    let isolation = run.world.partition(NetPartition::Groups(groups));
-    run.note(Observation::Disturbed);
+    let isolation = run.isolate(&[first]);
     run.pass(Span::ms(4_500));
     let expired = run.world.hosts[first.i()].leases.values().all(|until| *until < run.world.now);
-    run.world.remove_link_fault(isolation);
-    run.note(Observation::Disturbed);
+    run.heal_partition(isolation);
     run.pass(Span::secs(30));
     let renewed = run.world.hosts[first.i()].leases.values().all(|until| *until > run.world.now);
     assert!(expired && renewed, "{expired} {renewed}");
@@ -362,18 +336,15 @@ fn conflict_copy_is_listed_after_a_restart() {
     let violated = |driver_bug| {
         let mut run = start_database(real(), driver_bug, "fenced");
         let first = writer(&run).expect("running");
-        run.world.power_off(first);
-        run.note(Observation::Disturbed);
+        run.crash(first);
         run.pass(Span::secs(60));
-        run.world.power_on(first);
-        run.note(Observation::Disturbed);
+        run.boot(first);
         let on = run.world.now;
         while run.world.hosts[first.i()].volumes.conflict_copies.is_empty() {
             assert!(run.world.now.since(on) < Span::secs(60), "no conflict copy was made");
             run.pass(Span::ms(1));
         }
-        run.world.power_off(first);
-        run.note(Observation::Disturbed);
+        run.crash(first);
         heal_and_check(run)
     };
     assert_eq!(violated(None), NONE);
@@ -382,31 +353,31 @@ fn conflict_copy_is_listed_after_a_restart() {
 
 #[test]
 fn checker_detects_start_from_stale_copy() {
-    let checks = drain_and_crash(broken(Mutation::PromotesStaleCopy), None);
+    let checks = drain_and_crash(mutated(Mutation::PromotesStaleCopy), None);
     assert!(checks.contains(&"newest data"), "{checks:?}");
 }
 
 #[test]
 fn checker_detects_missing_standby_copies() {
-    let checks = drain_and_crash(broken(Mutation::KeepsNoStandbyCopies), None);
+    let checks = drain_and_crash(mutated(Mutation::KeepsNoStandbyCopies), None);
     assert!(checks.contains(&"copies"), "{checks:?}");
 }
 
 #[test]
 fn checker_detects_writing_before_the_term_is_durable() {
-    let checks = drain_and_crash(broken(Mutation::AcksUnstoredRecords), None);
+    let checks = drain_and_crash(mutated(Mutation::AcksUnstoredRecords), None);
     assert!(checks.contains(&"writer term"), "{checks:?}");
 }
 
 #[test]
 fn checker_detects_two_writers_of_a_fenced_volume() {
-    let checks = isolate_writer(broken(Mutation::IgnoresPartitionPolicy), None, "fenced");
+    let checks = isolate_writer(mutated(Mutation::IgnoresPartitionPolicy), None, "fenced");
     assert!(checks.contains(&"fenced data"), "{checks:?}");
 }
 
 #[test]
 fn checker_detects_hidden_conflict_copies() {
-    let checks = isolate_writer(broken(Mutation::DropsConflictCopyReports), None, "available");
+    let checks = isolate_writer(mutated(Mutation::DropsConflictCopyReports), None, "available");
     assert!(checks.contains(&"kept data"), "{checks:?}");
 }
 
@@ -506,8 +477,7 @@ fn a_conflict_copy_is_listed_again_after_all_stores_were_restored() {
 fn a_standby_that_crashes_in_its_promotion_still_has_a_valid_copy() {
     let mut run = start_database(real(), None, "available");
     let first = writer(&run).expect("running");
-    run.world.power_off(first);
-    run.note(Observation::Disturbed);
+    run.crash(first);
     let volume =
         |run: &Run, host: HostIx| run.world.hosts[host.i()].volumes.local.get("db-1").copied();
     let is_marked = |volume: Volume| matches!(volume.mark, Some(VolumeMark::Written { .. }));
@@ -521,8 +491,7 @@ fn a_standby_that_crashes_in_its_promotion_still_has_a_valid_copy() {
         }
     };
     (0..5).map(h).for_each(|host| run.world.power_off(host));
-    run.world.power_on(second);
-    run.note(Observation::Disturbed);
+    run.boot(second);
     run.pass(Span::secs(400));
     assert_eq!(writer(&run), Some(second));
     assert_eq!(heal_and_check(run), NONE);
@@ -560,8 +529,7 @@ fn hosts_that_joined_a_healthy_cluster_count_towards_a_lease() {
     // One of the two founders is no majority of the founders.
     let first = writer(&run).expect("it runs");
     let lost = if first == h(0) { h(1) } else { h(0) };
-    run.world.power_off(lost);
-    run.note(Observation::Disturbed);
+    run.crash(lost);
     run.pass(Span::secs(60));
     assert_eq!(writer(&run), Some(first));
     assert_eq!(heal_and_check(run), NONE);

@@ -17,9 +17,7 @@ fn detects_missing_wrong_and_leaked_files() {
         has: has.iter().map(|(id, content)| (*id, Digest(*content))).collect(),
     };
     let violated = |has: &[(AssetId, u128)]| {
-        let mut script = Script::new();
-        script.feed([offered(a, 10), offered(b, 20), offered(b, 21), starts(has)]);
-        script.violated()
+        Script::new().feed([offered(a, 10), offered(b, 20), offered(b, 21), starts(has)]).violated()
     };
     assert!(violated(&[(a, 10), (b, 20)]).is_empty());
     assert!(violated(&[(b, 21), (a, 10)]).is_empty(), "either of two contents");

@@ -76,22 +76,14 @@ fn removed_node_receives_nothing() {
 fn node_without_token_cannot_read_or_change_state() {
     let (host, id) = (A, NodeId(9));
     let violated = |observed: Vec<Observation>| {
-        let mut script = Script::new();
-        script
+        Script::new()
             .feed([Observation::Outsider { host: HostIx(3), id }, Observation::Garbage { id: 77 }])
-            .feed(observed);
-        script.violated()
+            .feed(observed)
+            .violated()
     };
     let put = |key: u128, writer| {
         let name = (Key { kind: Kind::Service, id: key }, Stamp { ms: 5, counter: 0 }, writer);
-        let stored = StoredRecord {
-            name,
-            tombstone: false,
-            keeps: None,
-            keeps_tombstone: false,
-            ended: Vec::new(),
-            writer_term: None,
-        };
+        let stored = live_record(name);
         Observation::Written { host, records: vec![stored] }
     };
     assert!(violated(vec![put(1, NodeId(1))]).is_empty());

@@ -24,11 +24,7 @@ fn uses(blocks: &[u32]) -> Observation {
 
 #[test]
 fn detects_missing_or_invalid_address() {
-    let violated = |observed: Vec<Observation>| {
-        let mut script = Script::new();
-        script.feed(observed);
-        script.violated()
-    };
+    let violated = |observed: Vec<Observation>| Script::new().feed(observed).violated();
     assert!(violated(vec![uses(&[3]), starts(1, &[BACK], &[(9, 3)])]).is_empty());
     assert!(violated(vec![uses(&[3]), starts(1, &[], &[(9, 3)])]).is_empty(), "a published port");
     assert_eq!(violated(vec![uses(&[3]), starts(1, &[BACK], &[])]), ["networks"], "it is missing");

@@ -2,25 +2,20 @@
 
 use super::*;
 
+fn partition() -> [Observation; 2] {
+    [Observation::Disturbed, Observation::Partitions(vec![vec![A], vec![B, C]])]
+}
+
 #[test]
 fn a_minority_takes_no_majority_service_over() {
     let majority = OwnView { partition: Partition::Majority, ..view() };
-    let partition = || [Observation::Disturbed, Observation::Partitions(vec![vec![A], vec![B, C]])];
     let mut script = Script::new();
     script.feed(partition()).advance(20).feed([start(B, 1, majority.clone())]);
     assert!(script.violated().is_empty(), "the majority may take over");
     script.feed([start(A, 2, majority.clone())]);
     assert_eq!(script.violated(), ["minority"]);
     let mut script = Script::new();
-    let id = NodeId(1);
-    let held = Observation::Claim {
-        host: A,
-        id,
-        slot_id: slot_id(),
-        epoch: Epoch(1),
-        phase: Phase::Ready,
-    };
-    script.feed([held]).feed(partition()).advance(20).feed([start(A, 2, majority.clone())]);
+    script.feed([claim(1)]).feed(partition()).advance(20).feed([start(A, 2, majority.clone())]);
     assert!(script.violated().is_empty(), "it restarts its own slot");
     script
         .feed([Observation::ClaimWithdrawn { host: A, slot_id: slot_id() }, start(A, 3, majority)]);
@@ -40,16 +35,12 @@ fn minority_stops_fenced_replicas() {
     };
     script.feed(runs()).advance(200);
     assert!(script.violated().is_empty());
-    script
-        .feed([Observation::Disturbed, Observation::Partitions(vec![vec![A], vec![B, C]])])
-        .advance(35);
+    script.feed(partition()).advance(35);
     assert!(script.violated().is_empty(), "within the fencing delay");
     script.advance(20);
     assert_eq!(script.violated(), ["minority"]);
     let mut script = Script::new();
-    script
-        .feed(runs())
-        .feed([Observation::Disturbed, Observation::Partitions(vec![vec![A], vec![B, C]])]);
+    script.feed(runs()).feed(partition());
     for incarnation in 2..6 {
         let again = Observation::ProcessStarted {
             host: A,
@@ -62,22 +53,11 @@ fn minority_stops_fenced_replicas() {
     // Reinstalled while unreachable: the node first knows only itself, then learns of another member.
     let admitted = |id| {
         let name = (Key { kind: Kind::Admission, id }, Stamp { ms: 5, counter: 0 }, NodeId(1));
-        let records = vec![StoredRecord {
-            name,
-            tombstone: false,
-            keeps: None,
-            keeps_tombstone: false,
-            ended: Vec::new(),
-            writer_term: None,
-        }];
+        let records = vec![live_record(name)];
         Observation::Written { host: A, records }
     };
     let mut script = Script::new();
-    script.feed([
-        Observation::Disturbed,
-        Observation::Partitions(vec![vec![A], vec![B, C]]),
-        admitted(1),
-    ]);
+    script.feed(partition()).feed([admitted(1)]);
     script.feed(runs()).advance(200);
     assert!(script.violated().is_empty(), "a complete cluster in its own view");
     script.feed([admitted(2)]).advance(35);

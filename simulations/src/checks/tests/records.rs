@@ -15,16 +15,7 @@ fn acked(alive: usize) -> Observation {
 }
 
 pub(super) fn written(host: HostIx) -> Observation {
-    let ended = Vec::new();
-    let stored = StoredRecord {
-        name: record(),
-        tombstone: false,
-        keeps: None,
-        keeps_tombstone: false,
-        ended,
-        writer_term: None,
-    };
-    Observation::Written { host, records: vec![stored] }
+    Observation::Written { host, records: vec![live_record(record())] }
 }
 
 #[test]
@@ -90,14 +81,7 @@ fn removal_may_be_undone_only_by_a_kept_conflict_or_loss_of_all_its_disks() {
     let conflict = (Key { kind: Kind::Conflict, id: 9 }, removal.1, removal.2);
     let put = |host, name, tombstone, keeps| Observation::Written {
         host,
-        records: vec![StoredRecord {
-            name,
-            tombstone,
-            keeps,
-            keeps_tombstone: false,
-            ended: Vec::new(),
-            writer_term: None,
-        }],
+        records: vec![StoredRecord { tombstone, keeps, ..live_record(name) }],
     };
     let healed = |script: &mut Script| {
         script.feed([Observation::Removed { service }, Observation::Healed]).advance(40);
@@ -164,14 +148,7 @@ fn losing_edit_is_kept() {
     let on_all = |keeps| {
         [A, B, C].map(|host| Observation::Written {
             host,
-            records: vec![StoredRecord {
-                name: later,
-                tombstone: false,
-                keeps,
-                keeps_tombstone: false,
-                ended: Vec::new(),
-                writer_term: None,
-            }],
+            records: vec![StoredRecord { keeps, ..live_record(later) }],
         })
     };
     let run = |ancestors: Vec<u128>, body, keeps| {

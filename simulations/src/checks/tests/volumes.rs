@@ -91,14 +91,7 @@ fn writer_term_is_on_two_disks_before_any_write() {
     let term_stored = |host| {
         let writer_term = Some(("db".to_owned(), NodeId(1), 7));
         let name = (Key { kind: Kind::Volume, id: 1 }, Stamp { ms: 1, counter: 0 }, NodeId(1));
-        let stored = StoredRecord {
-            name,
-            tombstone: false,
-            keeps: None,
-            keeps_tombstone: false,
-            ended: Vec::new(),
-            writer_term,
-        };
+        let stored = StoredRecord { writer_term, ..live_record(name) };
         Observation::Written { host, records: vec![stored] }
     };
     let violated = |disks: &[HostIx], epoch, alive| {
@@ -126,17 +119,11 @@ fn fenced_volume_is_not_written_in_two_partitions() {
 #[test]
 fn an_epoch_has_one_writer() {
     let stored = |host, writer, epoch| {
+        let name =
+            (Key { kind: Kind::Volume, id: 1 }, Stamp { ms: epoch, counter: 0 }, NodeId(writer));
         let record = StoredRecord {
-            name: (
-                Key { kind: Kind::Volume, id: 1 },
-                Stamp { ms: epoch, counter: 0 },
-                NodeId(writer),
-            ),
-            tombstone: false,
-            keeps: None,
-            keeps_tombstone: false,
-            ended: Vec::new(),
             writer_term: Some(("db".to_owned(), NodeId(writer), epoch)),
+            ..live_record(name)
         };
         Observation::Written { host, records: vec![record] }
     };

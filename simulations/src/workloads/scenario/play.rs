@@ -396,8 +396,7 @@ impl Player<'_> {
 
     /// Picks a random active host.
     fn any_host(&mut self) -> Option<HostIx> {
-        let active =
-            self.run.world.hosts.iter().filter(|host| host.is_active()).map(|host| host.ix);
+        let active = self.run.world.active_hosts().map(|host| host.ix);
         self.rng.pick(&active.collect::<Vec<_>>()).copied()
     }
 

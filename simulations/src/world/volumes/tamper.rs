@@ -102,8 +102,7 @@ impl World {
 
     /// Whether some host is being promoted to the volume's writer.
     fn is_being_taken(&self, name: &str) -> bool {
-        let mut processes = self.hosts.iter().filter_map(|host| host.process.as_ref());
-        processes.any(|process| {
+        self.processes().any(|process| {
             process
                 .volumes
                 .assignments

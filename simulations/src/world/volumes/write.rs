@@ -140,8 +140,7 @@ impl World {
         if let Some(known) = self.writes.fenced.get(&service) {
             return *known;
         }
-        let processes = self.hosts.iter().filter_map(|host| host.process.as_ref());
-        let views = processes.flat_map(|process| process.core.services());
+        let views = self.processes().flat_map(|process| process.core.services());
         let Some(view) = views.into_iter().find(|view| view.id == service) else { return false };
         let key = Key { kind: Kind::Service, id: service.0 };
         let mut disks = self.hosts.iter().map(|host| host.disk.content());
