@@ -4,6 +4,7 @@
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -114,6 +115,18 @@ async fn resolve(client: &TokioResolver, name: &str) -> Vec<String> {
     }
 }
 
+/// Starts a server, which runs until the returned sender is dropped.
+fn start_server(
+    config: Arc<DesiredNetworkConfig>,
+    port: u16,
+    resolv_conf: impl Into<PathBuf>,
+) -> watch::Sender<Arc<DesiredNetworkConfig>> {
+    let (config_tx, configs) = watch::channel(config);
+    let upstream = Upstream::from_file(resolv_conf.into(), port);
+    tokio::spawn(serve(configs, port, upstream, Problems::default()));
+    config_tx
+}
+
 /// Waits until a name resolves to `count` addresses.
 async fn wait_for_addresses(client: &TokioResolver, name: &str, count: usize) {
     for _ in 0..200 {
@@ -173,20 +186,8 @@ async fn external_names_are_forwarded_to_the_hosts_resolvers() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("resolv.conf");
     // The host's resolver is another instance of the server, without upstreams.
-    let (_host, configs) = watch::channel(config(host, vec![replicas("elsewhere", 3)]));
-    tokio::spawn(serve(
-        configs,
-        port,
-        Upstream::from_file("/nonexistent".into(), port),
-        Problems::default(),
-    ));
-    let (_here, configs) = watch::channel(config(here, vec![replicas("web", 2)]));
-    tokio::spawn(serve(
-        configs,
-        port,
-        Upstream::from_file(file.clone(), port),
-        Problems::default(),
-    ));
+    let _host = start_server(config(host, vec![replicas("elsewhere", 3)]), port, "/nonexistent");
+    let _here = start_server(config(here, vec![replicas("web", 2)]), port, &file);
     wait_for_addresses(&client(host, port, vec![ConnectionConfig::udp()]), "elsewhere.", 3).await;
     let udp = client(here, port, vec![ConnectionConfig::udp()]);
     wait_for_addresses(&udp, "web.", 2).await;
@@ -203,24 +204,12 @@ async fn external_names_are_forwarded_to_the_hosts_resolvers() {
 async fn external_names_are_forwarded_to_the_services_resolvers() {
     let (here, other) = (gateway(4), gateway(5));
     let port = free_port(&[here, other]);
-    let (_other, configs) = watch::channel(config(other, vec![replicas("elsewhere", 3)]));
-    tokio::spawn(serve(
-        configs,
-        port,
-        Upstream::from_file("/nonexistent".into(), port),
-        Problems::default(),
-    ));
+    let _other = start_server(config(other, vec![replicas("elsewhere", 3)]), port, "/nonexistent");
     // The client is a replica of a service whose resolver is the other server. The host has no resolvers.
     let mut web = replicas("web", 2);
     web.backends[0].address = here;
     web.resolvers = vec![IpAddr::V4(other)];
-    let (config_tx, configs) = watch::channel(config(here, vec![web.clone()]));
-    tokio::spawn(serve(
-        configs,
-        port,
-        Upstream::from_file("/nonexistent".into(), port),
-        Problems::default(),
-    ));
+    let config_tx = start_server(config(here, vec![web.clone()]), port, "/nonexistent");
     let udp = client_from(here, here, port);
     wait_for_addresses(&udp, "elsewhere.", 3).await;
     wait_for_addresses(&udp, "web.", 2).await;
@@ -263,13 +252,8 @@ async fn resolvers_are_queried_in_configured_order() {
     let port = free_port(&[here, inside, public, silent, there]);
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("resolv.conf");
-    let (_inside, configs) = watch::channel(config(inside, vec![replicas("elsewhere", 3)]));
-    tokio::spawn(serve(
-        configs,
-        port,
-        Upstream::from_file("/nonexistent".into(), port),
-        Problems::default(),
-    ));
+    let _inside =
+        start_server(config(inside, vec![replicas("elsewhere", 3)]), port, "/nonexistent");
     wait_for_addresses(&client(inside, port, vec![ConnectionConfig::udp()]), "elsewhere.", 3).await;
     let (denies, mute) = (fake_resolver(public, port, true), fake_resolver(silent, port, false));
     let write = |servers: &[Ipv4Addr]| {
@@ -278,13 +262,7 @@ async fn resolvers_are_queried_in_configured_order() {
     };
     // The first resolver never responds, the second knows the name, and the third would return NXDOMAIN.
     write(&[silent, inside, public]);
-    let (_here, configs) = watch::channel(config(here, vec![replicas("web", 2)]));
-    tokio::spawn(serve(
-        configs,
-        port,
-        Upstream::from_file(file.clone(), port),
-        Problems::default(),
-    ));
+    let _here = start_server(config(here, vec![replicas("web", 2)]), port, &file);
     let udp = client(here, port, vec![ConnectionConfig::udp()]);
     wait_for_addresses(&udp, "web.", 2).await;
     assert_eq!(resolve(&udp, "elsewhere.").await.len(), 3);
@@ -299,8 +277,7 @@ async fn resolvers_are_queried_in_configured_order() {
     // The first resolver's answer is final, even if it is NXDOMAIN.
     let other = dir.path().join("other.conf");
     std::fs::write(&other, format!("nameserver {public}\nnameserver {inside}\n")).unwrap();
-    let (_there, configs) = watch::channel(config(there, vec![replicas("web", 2)]));
-    tokio::spawn(serve(configs, port, Upstream::from_file(other, port), Problems::default()));
+    let _there = start_server(config(there, vec![replicas("web", 2)]), port, &other);
     let udp = client(there, port, vec![ConnectionConfig::udp()]);
     wait_for_addresses(&udp, "web.", 2).await;
     assert!(resolve(&udp, "elsewhere.").await.is_empty());
@@ -316,8 +293,7 @@ async fn outsiders_are_refused_and_queries_of_internal_networks_stay_on_the_host
     let file = dir.path().join("resolv.conf");
     std::fs::write(&file, format!("nameserver {upstream}\n")).unwrap();
     let external = config(here, vec![replicas("web", 2)]);
-    let (config_tx, configs) = watch::channel(Arc::clone(&external));
-    tokio::spawn(serve(configs, port, Upstream::from_file(file, port), Problems::default()));
+    let config_tx = start_server(Arc::clone(&external), port, &file);
     let member = client(here, port, vec![ConnectionConfig::udp()]);
     wait_for_addresses(&member, "web.", 2).await;
 

@@ -4,10 +4,8 @@ use serde_json::json;
 use shoal_model::io::runtime::{ContainerHealth, ContainerState};
 use shoal_model::slot::{PortStatus, Protocol};
 
-use crate::harness::{Harness, IMAGE, docker, random, task, task_of};
+use crate::harness::{Harness, IMAGE, RUNNING, docker, random, task, task_of};
 use crate::relay::Relay;
-
-const RUNNING: ContainerState = ContainerState::Running { health: ContainerHealth::None };
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_start_is_two_calls_and_a_resync_is_one() {

@@ -8,17 +8,17 @@ use std::process::Command;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use membership::id::{ClusterId, NodeId, ServiceId, TaskId};
-use membership::time::{Millis, Wall};
-use serde_json::{Value, json};
+use membership::id::{ClusterId, NodeId, TaskId};
+use membership::time::Millis;
+use serde_json::json;
 use shoal_engine::DockerClient;
 use shoal_model::io::runtime::{ActionResult, RuntimeAction, StartTask, label};
-use shoal_model::slot::{Epoch, PortStatus, Slot, TemplateId};
-use shoal_model::spec::schema::TaskTemplate;
 use shoal_runtime::docker::DockerRuntime;
 use shoal_runtime::{Layout, MemoryFiles, Owner, Report};
 use shoal_secrets::vault::Vault;
 use tokio::sync::mpsc;
+
+pub(crate) use self::actions::{FOLLOW_ALL, RUNNING, task_of};
 
 pub(crate) const SOCKET: &str = "/var/run/docker.sock";
 /// A generous timeout that is reached only on failure.
@@ -119,29 +119,6 @@ pub(crate) fn image() -> &'static str {
 /// Builds a task that runs `argv` in the busybox image.
 pub(crate) fn task(argv: &[&str]) -> StartTask {
     task_of(json!({ "ContainerSpec": { "Image": IMAGE, "Command": argv } }))
-}
-
-pub(crate) fn task_of(template: Value) -> StartTask {
-    let task = TaskId(random());
-    StartTask {
-        task,
-        service: ServiceId(random()),
-        service_name: "web".into(),
-        slot: Slot::Index(1),
-        epoch: Epoch(7),
-        template: TemplateId(8),
-        created: Wall(1_700_000_000_000),
-        name: format!("web.1.{task}"),
-        labels: [("team".to_owned(), "a".to_owned())].into(),
-        task_template: Arc::new(TaskTemplate::of(&template)),
-        registry_auth: None,
-        ports: Vec::<PortStatus>::new(),
-        files: Arc::default(),
-        networks: Vec::new(),
-        local_networks: Vec::new(),
-        name_servers: Vec::new(),
-        priority: 0,
-    }
 }
 
 pub(crate) fn memory(owner: Owner) -> MemoryFiles {

@@ -13,9 +13,9 @@ use shoal_model::io::runtime::{
 use shoal_model::slot::{PortStatus, Protocol};
 use shoal_runtime::Runtime;
 
-use crate::harness::{Harness, IMAGE, TIMEOUT, docker, inspect, task, task_of};
-
-const RUNNING: ContainerState = ContainerState::Running { health: ContainerHealth::None };
+use crate::harness::{
+    FOLLOW_ALL, Harness, IMAGE, RUNNING, TIMEOUT, docker, inspect, task, task_of,
+};
 
 #[tokio::test]
 async fn a_task_starts_is_listed_stops_and_is_gone() {
@@ -133,15 +133,7 @@ async fn stop_uses_the_specs_signal_and_the_grace_period() {
         "Image": IMAGE, "Command": ["sh", "-c", script], "StopSignal": "SIGINT"
     }}));
     let found = harness.start(&task).await;
-    let options = LogOptions {
-        stdout: true,
-        stderr: true,
-        follow: true,
-        since: None,
-        until: None,
-        tail: None,
-    };
-    let mut lines = harness.runtime.logs(task.task, options);
+    let mut lines = harness.runtime.logs(task.task, FOLLOW_ALL);
     assert_eq!(lines.next().await.unwrap().unwrap().line, b"ready\n");
     assert_eq!(harness.stop(task.task, &found.container, 20_000).await, ActionResult::Stopped);
     let rest = lines.map(|line| String::from_utf8(line.unwrap().line).unwrap()).collect::<Vec<_>>();
@@ -155,14 +147,7 @@ async fn logs_are_filtered_by_stream_tail_and_time() {
     let task = task(&["sh", "-c", script]);
     harness.start(&task).await;
     harness.state(task.task, |s| matches!(s, ContainerState::Exited { .. })).await;
-    let all = LogOptions {
-        stdout: true,
-        stderr: true,
-        follow: false,
-        since: None,
-        until: None,
-        tail: None,
-    };
+    let all = LogOptions { follow: false, ..FOLLOW_ALL };
     let read = async |options: LogOptions| {
         let frames = harness.runtime.logs(task.task, options).collect::<Vec<_>>();
         let frames = tokio::time::timeout(TIMEOUT, frames).await.unwrap();
@@ -207,15 +192,7 @@ fn date_ms(stamp: &str) -> u64 {
 #[tokio::test]
 async fn logs_of_an_unknown_task_return_an_error() {
     let harness = Harness::new();
-    let all = LogOptions {
-        stdout: true,
-        stderr: true,
-        follow: true,
-        since: None,
-        until: None,
-        tail: None,
-    };
-    let frames = harness.runtime.logs(TaskId(5), all).collect::<Vec<_>>().await;
+    let frames = harness.runtime.logs(TaskId(5), FOLLOW_ALL).collect::<Vec<_>>().await;
     assert!(
         matches!(&frames[..], [Err(reason)] if reason.0.contains("no longer exists")),
         "{frames:?}"

@@ -6,13 +6,11 @@ use std::process::{Command, Stdio};
 
 use membership::id::NodeId;
 use serde_json::{Value, json};
-use shoal_model::io::runtime::{ActionResult, ContainerHealth, ContainerState, ObservedContainer};
+use shoal_model::io::runtime::{ActionResult, ContainerState, ObservedContainer};
 use shoal_runtime::process::ProcessRuntime;
 use shoal_runtime::{Owner, Report, Runtime};
 
-use crate::harness::{Harness, OWNER, alive, memory, sh, task, until};
-
-const RUNNING: ContainerState = ContainerState::Running { health: ContainerHealth::None };
+use crate::harness::{Harness, OWNER, RUNNING, alive, memory, sh, task, until};
 
 /// Acts as shoal in a child process, for [`shoal_killed_after_starting`].
 #[tokio::test]

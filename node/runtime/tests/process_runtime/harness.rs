@@ -8,19 +8,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::StreamExt;
-use membership::id::{ClusterId, NodeId, ServiceId, TaskId};
-use membership::time::{Millis, Wall};
+use membership::id::{ClusterId, NodeId, TaskId};
+use membership::time::Millis;
 use serde_json::{Value, json};
-use shoal_engine::logs::LogOptions;
 use shoal_model::io::runtime::{
     ActionResult, ContainerState, ObservedContainer, RuntimeAction, StartTask,
 };
-use shoal_model::slot::{Epoch, Slot, TemplateId};
-use shoal_model::spec::schema::TaskTemplate;
 use shoal_runtime::process::ProcessRuntime;
 use shoal_runtime::{Layout, MemoryFiles, Owner, Report, Runtime};
 use shoal_secrets::vault::Vault;
 use tokio::sync::mpsc;
+
+pub(crate) use self::actions::{FOLLOW_ALL, RUNNING, task_of};
 
 /// A generous timeout that is reached only on failure.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(30);
@@ -70,15 +69,7 @@ impl Harness {
 
     /// Waits for a task to exit and returns all its output.
     pub(crate) async fn output(&self, task: TaskId) -> String {
-        let options = LogOptions {
-            stdout: true,
-            stderr: true,
-            follow: true,
-            since: None,
-            until: None,
-            tail: None,
-        };
-        let frames = self.runtime.logs(task, options).collect::<Vec<_>>();
+        let frames = self.runtime.logs(task, FOLLOW_ALL).collect::<Vec<_>>();
         let frames = tokio::time::timeout(TIMEOUT, frames).await.unwrap();
         let lines = frames.into_iter().map(|f| String::from_utf8(f.unwrap().line).unwrap());
         lines.collect()
@@ -90,26 +81,7 @@ pub(crate) fn sh(script: &str) -> StartTask {
 }
 
 pub(crate) fn task(spec: Value) -> StartTask {
-    let task = TaskId(rand::random());
-    StartTask {
-        task,
-        service: ServiceId(3),
-        service_name: "web".into(),
-        slot: Slot::Index(1),
-        epoch: Epoch(7),
-        template: TemplateId(8),
-        created: Wall(9),
-        name: format!("web.1.{task}"),
-        labels: Default::default(),
-        task_template: Arc::new(TaskTemplate::of(&json!({ "ContainerSpec": spec }))),
-        registry_auth: None,
-        ports: Vec::new(),
-        files: Arc::default(),
-        networks: Vec::new(),
-        local_networks: Vec::new(),
-        name_servers: Vec::new(),
-        priority: 0,
-    }
+    task_of(json!({ "ContainerSpec": spec }))
 }
 
 /// Polls for a condition that no report signals.

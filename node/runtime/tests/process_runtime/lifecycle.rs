@@ -12,9 +12,7 @@ use shoal_model::slot::{PortStatus, Protocol};
 use shoal_model::spec::files::{AssetKind, RedactedBytes, SecretDriver, TaskFile, TaskFiles};
 use shoal_runtime::Runtime;
 
-use crate::harness::{Harness, alive, sh, task, until};
-
-const RUNNING: ContainerState = ContainerState::Running { health: ContainerHealth::None };
+use crate::harness::{FOLLOW_ALL, Harness, RUNNING, alive, sh, task, until};
 
 #[tokio::test]
 async fn a_task_starts_is_listed_stops_and_is_gone() {
@@ -153,15 +151,7 @@ async fn output_is_kept_and_followed() {
     );
     let task = sh(&script);
     harness.start(&task).await;
-    let all = LogOptions {
-        stdout: true,
-        stderr: true,
-        follow: true,
-        since: None,
-        until: None,
-        tail: None,
-    };
-    let mut lines = harness.runtime.logs(task.task, all.clone());
+    let mut lines = harness.runtime.logs(task.task, FOLLOW_ALL);
     let mut next = async || {
         let frame = lines.next().await.unwrap().unwrap();
         assert_eq!(frame.timestamp.len(), 30);
@@ -176,7 +166,7 @@ async fn output_is_kept_and_followed() {
     assert_eq!(next().await, (LogSource::Stdout, "end".into()));
     assert!(lines.next().await.is_none(), "the stream ends with the task");
     harness.exit(task.task).await;
-    let last = LogOptions { stderr: false, follow: false, tail: Some(2), ..all };
+    let last = LogOptions { stderr: false, follow: false, tail: Some(2), ..FOLLOW_ALL };
     let lines =
         harness.runtime.logs(task.task, last).map(|f| f.unwrap().line).collect::<Vec<_>>().await;
     assert_eq!(lines, [b"three\n".to_vec(), b"end".to_vec()]);

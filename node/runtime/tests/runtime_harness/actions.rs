@@ -1,13 +1,48 @@
 //! The harness methods that are the same for both runtimes. Each of the two test binaries includes this file.
 
-use membership::id::TaskId;
+use std::sync::Arc;
+
+use membership::id::{ServiceId, TaskId};
+use membership::time::Wall;
+use serde_json::Value;
+use shoal_engine::logs::LogOptions;
 use shoal_model::io::runtime::{
-    ActionId, ActionResult, ContainerState, ObservedContainer, RuntimeAction, RuntimeEvent,
-    StartFailure, StartTask,
+    ActionId, ActionResult, ContainerHealth, ContainerState, ObservedContainer, RuntimeAction,
+    RuntimeEvent, StartFailure, StartTask,
 };
+use shoal_model::slot::{Epoch, Slot, TemplateId};
+use shoal_model::spec::schema::TaskTemplate;
 use shoal_runtime::{Report, Runtime};
 
 use super::{Harness, TIMEOUT};
+
+pub(crate) const RUNNING: ContainerState =
+    ContainerState::Running { health: ContainerHealth::None };
+pub(crate) const FOLLOW_ALL: LogOptions =
+    LogOptions { stdout: true, stderr: true, follow: true, since: None, until: None, tail: None };
+
+pub(crate) fn task_of(template: Value) -> StartTask {
+    let task = TaskId(rand::random());
+    StartTask {
+        task,
+        service: ServiceId(rand::random()),
+        service_name: "web".into(),
+        slot: Slot::Index(1),
+        epoch: Epoch(7),
+        template: TemplateId(8),
+        created: Wall(1_700_000_000_000),
+        name: format!("web.1.{task}"),
+        labels: [("team".to_owned(), "a".to_owned())].into(),
+        task_template: Arc::new(TaskTemplate::of(&template)),
+        registry_auth: None,
+        ports: Vec::new(),
+        files: Arc::default(),
+        networks: Vec::new(),
+        local_networks: Vec::new(),
+        name_servers: Vec::new(),
+        priority: 0,
+    }
+}
 
 impl Harness {
     pub(crate) fn act(&mut self, action: RuntimeAction) -> ActionId {
