@@ -1,10 +1,9 @@
 //! Before starting a task, a node counts its running, starting and stopping tasks exactly. A service limited to one
 //! replica per node never has two there, even briefly.
 
-use crate::harness::{addr, container, core, fact, id, now, profile, ready, records};
+use crate::harness::{addr, container, core, fact, health, id, now, profile, ready, records};
 use membership::fact::FactKey;
 use membership::id::TaskId;
-use membership::member::{EngineState, Health, Resources};
 use membership::message::Message;
 use membership::record::{Kind, Record};
 use serde_json::Value;
@@ -90,13 +89,7 @@ impl SlowEngineNode {
 fn cancelled_start_uses_capacity_until_it_is_stopped() {
     let mut slow = SlowEngineNode::new(one_each(2, 2), Vec::new());
     slow.feed(Input::Connected { peer: id(1), addr: addr(1) });
-    let health = Health {
-        engine: EngineState::Ok,
-        leaving: false,
-        settling: false,
-        reserved: Resources::default(),
-        root: slow.node.root(),
-    };
+    let health = health(slow.node.root());
     let facts = vec![fact(1, FactKey::Profile, &profile(1)), fact(2, FactKey::Health, &health)];
     slow.feed(Input::Message { from: id(1), message: Message::Facts(facts) });
     slow.feed(Input::Message { from: id(1), message: Message::Welcome { facts: 2 } });

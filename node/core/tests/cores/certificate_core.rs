@@ -3,9 +3,8 @@
 
 use std::collections::BTreeMap;
 
-use crate::harness::{addr, id, now, profile, records};
+use crate::harness::{Unsigned, addr, id, now, profile, records};
 use membership::clock::Stamp;
-use membership::fact::SignedFact;
 use membership::id::{CellId, ClusterId, Incarnation, NodeId};
 use membership::record::{Key, Kind, Record};
 use membership::time::{Millis, Wall};
@@ -21,13 +20,6 @@ use shoal_model::spec::files::RedactedBytes;
 
 const NAME: &str = "shop.example";
 const DIRECTORY: &str = "https://ca.example/directory";
-
-#[derive(Debug)]
-struct Unsigned;
-
-impl shoal_core::Sign for Unsigned {
-    fn sign(&self, _: &mut SignedFact) {}
-}
 
 #[derive(Default)]
 struct TestHost {

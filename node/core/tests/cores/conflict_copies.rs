@@ -1,6 +1,5 @@
 //! The records of conflict copies, from their creation to their deletion.
 
-use membership::message::Message;
 use membership::record::Kind;
 use membership::time::Wall;
 use serde_json::json;
@@ -8,7 +7,6 @@ use shoal_core::Input;
 use shoal_model::io::CommandId;
 use shoal_model::io::command::{Command, ConflictCopyChange as Change};
 
-use crate::harness::id;
 use crate::host::Host;
 
 fn host(index: usize) -> Host {
@@ -68,10 +66,7 @@ fn discarding_a_copy_on_a_non_member_deletes_its_record() {
     let records =
         stranger.disk.into_values().filter(|record| record.key.kind == Kind::Volume).collect();
     let mut host = host(0);
-    host.feed(Input::Message {
-        from: id(1),
-        message: Message::Records { records, confirm: false },
-    });
+    host.receive_records(1, records);
     host.advance(1_000);
     let id = host.node.volume_catalog().conflict_copies[0].id;
     change(&mut host, Change::Discard { id });

@@ -1,11 +1,8 @@
 //! One-shot services whose tasks have finished permanently.
 
-use crate::harness::id;
 use crate::host::Host;
-use membership::message::Message;
 use membership::record::{Kind, Record};
 use serde_json::{Value, json};
-use shoal_core::Input;
 use shoal_model::io::runtime::{ContainerHealth, ContainerState};
 
 fn once() -> Value {
@@ -48,8 +45,7 @@ fn update_already_completed_elsewhere_is_not_run_again() {
         if has_ended {
             host.exit_task(1, 0);
         }
-        let message = Message::Records { records: records.clone(), confirm: false };
-        host.feed(Input::Message { from: id(1), message });
+        host.receive_records(1, records.clone());
         host.advance(60_000);
         assert_eq!((host.starts.len(), host.running().len()), (1, 0), "has ended: {has_ended}");
     }

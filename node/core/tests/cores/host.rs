@@ -3,7 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use crate::harness::{SERVICE, core, now, records, started_container};
+use crate::harness::{SERVICE, core, id, now, records, started_container};
+use membership::message::Message;
 use membership::record::{Key, Kind, Record};
 use serde_json::{Value, json};
 use shoal_core::{Effect, Input, Node, Settings};
@@ -94,6 +95,11 @@ impl Host {
     pub(crate) fn feed(&mut self, input: Input) {
         let effects = self.node.handle(now(self.at), input);
         self.run_effects(effects);
+    }
+
+    pub(crate) fn receive_records(&mut self, from: usize, records: Vec<Record>) {
+        let message = Message::Records { records, confirm: false };
+        self.feed(Input::Message { from: id(from), message });
     }
 
     pub(crate) fn advance(&mut self, ms: u64) {

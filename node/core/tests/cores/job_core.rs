@@ -2,9 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::harness::{SERVICE, id, records};
+use crate::harness::{SERVICE, records};
 use crate::host::Host;
-use membership::message::Message;
 use membership::record::{Key, Kind, Record};
 use serde_json::{Value, json};
 use shoal_core::Input;
@@ -194,8 +193,7 @@ fn slot_is_not_started_while_its_completion_is_being_persisted() {
     let end = other.disk.values().find(is_end).cloned().expect("the completion is stored");
     let mut host = Host::new(&job(2, 2));
     host.slow_disk = Some(Vec::new());
-    let message = Message::Records { records: vec![end], confirm: false };
-    host.feed(Input::Message { from: id(1), message });
+    host.receive_records(1, vec![end]);
     host.exit_task(0, 7);
     assert_eq!(host.starts.len(), 2, "the failed slot was retried too early");
     for write in host.slow_disk.take().expect("writes are queued") {

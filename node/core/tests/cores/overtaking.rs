@@ -5,7 +5,6 @@ use std::collections::VecDeque;
 
 use membership::fact::{FactKey, SignedFact};
 use membership::id::TaskId;
-use membership::member::{EngineState, Health, Resources};
 use membership::message::Message;
 use membership::record::{Digest, Kind, Record};
 use serde_json::{Value, json};
@@ -14,7 +13,7 @@ use shoal_model::io::runtime::{ActionResult, ObservedContainer, RuntimeAction};
 use shoal_model::slot::{Epoch, Slot};
 
 use crate::harness::{
-    SERVICE, addr, container, core, fact, id, now, profile, ready, record, records,
+    SERVICE, addr, container, core, fact, health, id, now, profile, ready, record, records,
 };
 
 /// The first of three members. The others respond, and report records that differ from this node's.
@@ -32,13 +31,7 @@ impl Member {
         let (node, effects) = core(0, 1, records, &Settings::lan(), 0);
         let mut member = Self { node, at: 0, containers, pushed: Vec::new(), first_claim_at: None };
         member.run(effects);
-        let health = Health {
-            engine: EngineState::Ok,
-            leaving: false,
-            settling: false,
-            reserved: Resources::default(),
-            root: Digest(1),
-        };
+        let health = health(Digest(1));
         for peer in [1, 2] {
             member.feed(Input::Connected { peer: id(peer), addr: addr(peer) });
             let health = SignedFact { owner: id(peer), ..fact(1, FactKey::Health, &health) };

@@ -3,11 +3,11 @@
 
 use std::collections::BTreeMap;
 
-use crate::harness::{self, addr, container, core, id, now, profile, ready, records};
+use crate::harness::{self, addr, container, core, health, id, now, profile, ready, records};
 use membership::detector::{Edge, EdgeReport, EdgeState};
 use membership::fact::{FactKey, SignedFact};
 use membership::id::{Incarnation, TaskId};
-use membership::member::{EngineState, Health, MemberState, Resources};
+use membership::member::{Health, MemberState};
 use membership::message::Message;
 use membership::wire::Versioned;
 use shoal_core::{Effect, Input, Node, Notice, Settings};
@@ -79,16 +79,6 @@ fn fact<T: Versioned>(incarnation: u64, seq: u64, key: FactKey, value: &T) -> Si
     SignedFact { incarnation: Incarnation(incarnation), ..harness::fact(seq, key, value) }
 }
 
-fn health(node: &Node) -> Health {
-    Health {
-        engine: EngineState::Ok,
-        leaving: false,
-        settling: false,
-        reserved: Resources::default(),
-        root: node.root(),
-    }
-}
-
 fn claims(epoch: u64) -> ClaimPart {
     ready(Slot::Index(1), Epoch(epoch))
 }
@@ -101,7 +91,7 @@ fn with_peer_running_the_replica() -> SingleNode {
     single.feed(Input::Connected { peer: id(1), addr: addr(1) });
     let facts = vec![
         fact(1, 1, FactKey::Profile, &profile(1)),
-        fact(1, 2, FactKey::Health, &health(&single.node)),
+        fact(1, 2, FactKey::Health, &health(single.node.root())),
         fact(1, 3, CLAIMS, &claims(5)),
     ];
     single.feed(Input::Message { from: id(1), message: Message::Facts(facts) });
@@ -117,7 +107,7 @@ fn with_peer_running_the_replica() -> SingleNode {
 #[test]
 fn claims_of_a_restarted_member_are_kept_for_a_grace_period() {
     let mut single = with_peer_running_the_replica();
-    let settled = fact(2, 1, FactKey::Health, &health(&single.node));
+    let settled = fact(2, 1, FactKey::Health, &health(single.node.root()));
     single.feed(Input::Message { from: id(1), message: Message::Facts(vec![settled]) });
     single.advance(3_000);
     assert_eq!(single.starts, 0, "its claims are in flight");
@@ -130,7 +120,7 @@ fn claims_of_a_restarted_member_are_kept_for_a_grace_period() {
 #[test]
 fn claims_that_are_not_republished_expire() {
     let mut single = with_peer_running_the_replica();
-    let settled = fact(2, 1, FactKey::Health, &health(&single.node));
+    let settled = fact(2, 1, FactKey::Health, &health(single.node.root()));
     single.feed(Input::Message { from: id(1), message: Message::Facts(vec![settled]) });
     single.advance(15_000);
     assert_eq!(single.starts, 1, "the peer no longer claims the replica");
@@ -144,7 +134,7 @@ fn late_claims_from_an_earlier_incarnation_are_ignored() {
     single.feed(Input::Connected { peer: id(1), addr: addr(1) });
     let facts = vec![
         fact(2, 1, FactKey::Profile, &profile(1)),
-        fact(2, 2, FactKey::Health, &health(&single.node)),
+        fact(2, 2, FactKey::Health, &health(single.node.root())),
     ];
     single.feed(Input::Message { from: id(1), message: Message::Facts(facts) });
     single.feed(Input::Message { from: id(1), message: Message::Welcome { facts: 2 } });
@@ -162,7 +152,7 @@ fn stale_claim_of_a_returning_member_stops_no_ready_task() {
     let mut single = SingleNode::with(2, vec![container(1, Epoch(3), TaskId(9))], false);
     for fact in [
         fact(1, 1, FactKey::Profile, &profile(1)),
-        fact(1, 2, FactKey::Health, &health(&single.node)),
+        fact(1, 2, FactKey::Health, &health(single.node.root())),
         fact(1, 3, CLAIMS, &claims(9)),
     ] {
         single.feed(Input::Fact(fact));
@@ -226,7 +216,7 @@ fn exited_task_is_not_restarted_until_all_peers_have_announced_claims() {
     let state = ContainerState::Exited { code: 137, out_of_memory: false };
     let ended = ObservedContainer { state, ..container(1, Epoch(3), TaskId(9)) };
     let mut single = SingleNode::with(3, vec![ended], true);
-    let settling = Health { settling: true, ..health(&single.node) };
+    let settling = Health { settling: true, ..health(single.node.root()) };
     for peer in [1, 2] {
         single.feed(Input::Connected { peer: id(peer), addr: addr(peer) });
         let facts = vec![
@@ -240,7 +230,7 @@ fn exited_task_is_not_restarted_until_all_peers_have_announced_claims() {
     assert!(!single.node.is_syncing());
     assert_eq!(single.starts, 0, "no peer has announced its claims");
 
-    let settled = health(&single.node);
+    let settled = health(single.node.root());
     for peer in [1, 2] {
         let mut facts =
             vec![SignedFact { owner: id(peer), ..fact(1, 4, FactKey::Health, &settled) }];
@@ -310,7 +300,7 @@ fn batched_inputs_give_the_same_result_as_single_inputs() {
         let mut single = SingleNode::new(2);
         let facts = [
             fact(1, 1, FactKey::Profile, &profile(1)),
-            fact(1, 2, FactKey::Health, &health(&single.node)),
+            fact(1, 2, FactKey::Health, &health(single.node.root())),
             fact(1, 3, CLAIMS, &claims(5)),
         ];
         let to_input = |fact| Input::Message { from: id(1), message: Message::Facts(vec![fact]) };

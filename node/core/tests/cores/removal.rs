@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 use membership::clock::Stamp;
 use membership::id::NodeId;
 use membership::member::MemberState;
-use membership::message::Message;
 use membership::record::{Key, Kind, Record};
 use shoal_core::{Admission, AdmissionBody, Input};
 
@@ -48,8 +47,7 @@ fn admission(state: Admission, writer: NodeId, at: u64) -> Record {
 }
 
 fn receive(host: &mut Host, from: usize, record: Record) {
-    let message = Message::Records { records: vec![record], confirm: false };
-    host.feed(Input::Message { from: id(from), message });
+    host.receive_records(from, vec![record]);
 }
 
 fn is_listed(host: &Host, index: usize) -> bool {

@@ -1,6 +1,5 @@
 //! A task's stop grace period outlives its service.
 
-use membership::message::Message;
 use membership::record::Kind;
 use serde_json::json;
 use shoal_core::Input;
@@ -9,7 +8,7 @@ use shoal_model::io::command::Command;
 use shoal_model::io::runtime::RuntimeAction;
 
 use crate::harness::SERVICE;
-use crate::harness::{id, records};
+use crate::harness::records;
 use crate::host::Host;
 
 #[test]
@@ -39,10 +38,7 @@ fn a_minority_shortens_the_grace_period_of_a_fenced_task() {
     // Two more members appear, and never respond.
     let mut records = records(3, 1);
     records.retain(|record| record.key.kind == Kind::Admission);
-    host.feed(Input::Message {
-        from: id(1),
-        message: Message::Records { records, confirm: false },
-    });
+    host.receive_records(1, records);
     host.advance(120_000);
     let queued = host.slow_engine.unwrap_or_default();
     assert!(

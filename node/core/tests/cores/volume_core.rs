@@ -153,9 +153,7 @@ fn superseded_writer_gets_no_lease_until_its_container_is_gone() {
     host.advance(80_000);
     assert!(has_lease(&host) && host.running().len() == 1);
     host.slow_engine = Some(Vec::new());
-    let message =
-        Message::Records { records: vec![later_term_of_another_host().0], confirm: false };
-    host.feed(Input::Message { from: id(1), message });
+    host.receive_records(1, vec![later_term_of_another_host().0]);
     host.advance(20_000);
     assert!(!has_lease(&host));
     let queued = host.slow_engine.take().unwrap_or_default();
@@ -173,8 +171,7 @@ fn concurrent_term_of_another_host_is_recorded_as_a_gap() {
     let mut host = Host::new(&spec(1));
     let (record, theirs) = later_term_of_another_host();
     host.advance(80_000);
-    let message = Message::Records { records: vec![record], confirm: false };
-    host.feed(Input::Message { from: id(1), message });
+    host.receive_records(1, vec![record]);
     host.advance(10_000);
     let (_, ours) = stored_term(&host);
     assert_ne!(ours.epoch, theirs.epoch);

@@ -10,8 +10,8 @@ use std::net::SocketAddr;
 use membership::clock::Stamp;
 use membership::fact::{FactKey, SignedFact};
 use membership::id::{CellId, ClusterId, Incarnation, NodeId, ServiceId, TaskId};
-use membership::member::{Profile, Resources};
-use membership::record::{Key, Kind, Record};
+use membership::member::{EngineState, Health, Profile, Resources};
+use membership::record::{Digest, Key, Kind, Record};
 use membership::time::{Instant, Now, Wall};
 use membership::wire::{self, Versioned};
 use rand::{RngExt, SeedableRng};
@@ -32,7 +32,7 @@ pub(crate) const SERVICE: ServiceId = ServiceId(0x5e);
 const WALL: u64 = 1_800_000_000_000;
 
 #[derive(Debug)]
-struct Unsigned;
+pub(crate) struct Unsigned;
 
 impl shoal_core::Sign for Unsigned {
     fn sign(&self, _: &mut SignedFact) {}
@@ -131,6 +131,12 @@ pub(crate) fn ready(slot: Slot, epoch: Epoch) -> ClaimPart {
         ports: Vec::new(),
     };
     ClaimPart { claims: vec![Claim { slot, epoch, phase: Phase::Ready, failures: 0, task }] }
+}
+
+/// The health of a settled peer whose records have the digest `root`.
+pub(crate) fn health(root: Digest) -> Health {
+    let reserved = Resources::default();
+    Health { engine: EngineState::Ok, leaving: false, settling: false, reserved, root }
 }
 
 /// Creates a core, and returns it with its initial effects.
