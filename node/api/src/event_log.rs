@@ -12,7 +12,7 @@ use serde_json::{Map, Value, json};
 use shoal_model::io::{AssetChange, HostChange, NetworkChange, NodeChange, Notice, ServiceChange};
 use tokio::sync::broadcast;
 
-use crate::backend::Backend;
+use crate::node_view::NodeView;
 use crate::show::node_json;
 
 /// Number of buffered events, the same as in dockerd. The oldest is dropped first.
@@ -62,7 +62,7 @@ impl EventLog {
     }
 
     /// Converts notices to events until the node stops.
-    pub(crate) async fn listen(&self, backend: &dyn Backend) {
+    pub(crate) async fn listen(&self, backend: &NodeView) {
         let mut notices = backend.notices();
         loop {
             match notices.recv().await {

@@ -2,8 +2,8 @@
 //! to the local engine byte for byte.
 //!
 //! Request flow: [`listen`] or `tls` (limits, the caller's identity) -> `dispatch` (version prefix) -> `routes` and `guard`
-//! (role, audit entry) -> a handler in `endpoints`, or in `own` for shoal's own extensions -> `scope` (hides foreign
-//! objects) -> [`backend`], the only module that talks to a node. `read` parses and validates requests, and `show` renders
+//! (role, audit entry) -> a handler in `endpoints`, or in `own` for shoal's own extensions -> `node_view` (hides foreign
+//! objects) -> the core, or the [`backend`] for other IO. `read` parses and validates requests, and `show` renders
 //! responses. [`v1`] has the bodies of the extensions. `dispatch` hands the requests of Kubernetes clients to `kubernetes`.
 
 pub mod audit;
@@ -23,6 +23,7 @@ mod failed_lookups;
 mod guard;
 mod kubernetes;
 pub mod locked;
+mod node_view;
 mod own;
 pub mod prometheus;
 mod read;

@@ -20,7 +20,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::backend::Backend;
+use crate::backend::{Backend, Handles};
 use crate::caller::{Caller, Identity};
 use crate::connection::{ACCEPT_BACKOFF, Connection, SHUTDOWN_GRACE};
 use crate::dispatch::Dispatcher;
@@ -28,6 +28,7 @@ use crate::engine::Engine;
 use crate::engine_networks::NetworkIds;
 use crate::event_log::EventLog;
 use crate::failed_lookups::FailedLookups;
+use crate::node_view::NodeView;
 use crate::own::audit::record_joins;
 use crate::state::{ApiState, ConnectionClosed, ConnectionPermit};
 use crate::timeline::Timeline;
@@ -193,15 +194,16 @@ impl Listeners {
     /// Serves until `stop` is cancelled. Removes the sockets unless `keep_sockets` is set by then.
     pub async fn serve(
         self,
-        node: Arc<dyn Backend>,
+        backend: Arc<dyn Backend>,
         stop: CancellationToken,
         keep_sockets: Arc<AtomicBool>,
     ) -> Self {
-        let engine = Engine::new(node.engine());
+        let Handles { engine, access, .. } = backend.handles();
+        let engine = Engine::new(engine);
         engine.refresh().await;
         let dispatcher = Dispatcher::new(ApiState {
-            access: node.access(),
-            node,
+            access,
+            node: NodeView::unrestricted(Arc::clone(&backend)),
             engine,
             events: EventLog::new(),
             timeline: Timeline::new(),
@@ -213,9 +215,9 @@ impl Listeners {
         let (state, tasks) = (&*dispatcher.state, TaskTracker::new());
         let listen = async {
             tokio::select! {
-                () = state.events.listen(&*state.node) => {}
-                () = state.timeline.record(&*state.node) => {}
-                () = record_joins(&*state.node) => {}
+                () = state.events.listen(&state.node) => {}
+                () = state.timeline.record(&state.node) => {}
+                () = record_joins(&state.node) => {}
             }
         };
         let read_only = self
@@ -226,7 +228,7 @@ impl Listeners {
         tokio::join!(
             stop.run_until_cancelled(state.engine.refresh_periodically(stop.clone())),
             stop.run_until_cancelled(Box::pin(listen)),
-            accept_sessions(&dispatcher, &tasks, &stop),
+            accept_sessions(&*backend, &dispatcher, &tasks, &stop),
             self.socket.accept_all(Identity::Local, &dispatcher, &tasks, &stop),
             OptionFuture::from(read_only),
             OptionFuture::from(tls.map(|tls| stop.run_until_cancelled(tls))),
@@ -246,8 +248,13 @@ impl Listeners {
 }
 
 /// Serves the container requests that other nodes forward. They have a limit of their own, so they cannot lock local clients out.
-async fn accept_sessions(dispatcher: &Dispatcher, tasks: &TaskTracker, stop: &CancellationToken) {
-    let Some(mut sessions) = dispatcher.state.node.sessions() else { return };
+async fn accept_sessions(
+    backend: &dyn Backend,
+    dispatcher: &Dispatcher,
+    tasks: &TaskTracker,
+    stop: &CancellationToken,
+) {
+    let mut sessions = backend.sessions();
     let permits = Arc::new(Semaphore::new(MAX_SESSIONS));
     while let Some(Some((peer, session))) = stop.run_until_cancelled(sessions.recv()).await {
         let Ok(permit) = Arc::clone(&permits).try_acquire_owned() else {

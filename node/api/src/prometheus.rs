@@ -1,6 +1,5 @@
 //! The Prometheus endpoint, and the TCP listener of `--metrics` that serves nothing else.
 
-use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,14 +11,14 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
-use shoal_metrics::Scrape;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
-use crate::backend::{Backend, TaskQuery};
+use crate::backend::Backend;
+use crate::node_view::NodeView;
 
 /// The version of the text format.
 const FORMAT: &str = "text/plain; version=0.0.4; charset=utf-8";
@@ -32,30 +31,8 @@ const CONNECTION_TIMEOUT: Duration = Duration::from_secs(120);
 /// Delay after a failed accept (such as too many open files), to avoid a busy loop.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(200);
 
-pub(crate) async fn respond(backend: &dyn Backend) -> Response {
-    let cluster = backend.cluster().await;
-    let (members, services, status, tasks) = tokio::join!(
-        backend.members(),
-        backend.services(),
-        backend.status(),
-        backend.tasks(TaskQuery::Node(cluster.me)),
-    );
-    let names: BTreeSet<&str> = services.iter().map(|service| service.name.as_str()).collect();
-    let scrape = Scrape {
-        requests: backend.requests(&names),
-        connections: backend.connections(),
-        unprotected_images: backend.unprotected_images(),
-        timings: backend.timings(),
-        traffic: backend.traffic(),
-        engine: backend.engine(),
-        namespaces: backend.namespace_usage().await,
-        volumes: backend.local_volumes().await,
-        members,
-        services,
-        status,
-        tasks,
-    };
-    ([(CONTENT_TYPE, FORMAT)], scrape.render().await).into_response()
+pub(crate) async fn respond(node: &NodeView) -> Response {
+    ([(CONTENT_TYPE, FORMAT)], node.scrape().await.render().await).into_response()
 }
 
 /// Serves metrics until `stop` is cancelled.
@@ -68,8 +45,9 @@ pub async fn serve(
     stop: CancellationToken,
 ) -> std::io::Result<()> {
     let listener = TcpListener::bind(at).await?;
-    let read = |State(backend): State<Arc<dyn Backend>>| async move { respond(&*backend).await };
-    let routes = Router::new().route("/metrics", get(read)).with_state(backend);
+    let read = |State(node): State<NodeView>| async move { respond(&node).await };
+    let routes =
+        Router::new().route("/metrics", get(read)).with_state(NodeView::unrestricted(backend));
     stop.run_until_cancelled(accept(listener, routes)).await;
     Ok(())
 }

@@ -20,17 +20,17 @@ use shoal_model::spec::files::AssetKind;
 use shoal_model::spec::json::name_of;
 use tokio::sync::{OwnedSemaphorePermit, watch};
 
-use crate::backend::Backend;
 use crate::caller::Caller;
 use crate::engine::Engine;
 use crate::engine_networks::NetworkIds;
 use crate::error::ApiError;
 use crate::event_log::EventLog;
 use crate::failed_lookups::FailedLookups;
+use crate::node_view::NodeView;
 use crate::read::lookup;
 use crate::recent_lists::RecentLists;
 use crate::request_log::RequestLog;
-use crate::scope::ScopedBackend;
+use crate::scope::Scope;
 use crate::timeline::Timeline;
 
 /// Maximum request body for shoal's own endpoints, in bytes. A spec is a few KB. Proxied bodies (images, build
@@ -42,7 +42,7 @@ const BODY_TIMEOUT: Duration = Duration::from_secs(30);
 /// Shared by all requests to one node.
 pub(crate) struct ApiState {
     /// The node without restrictions. Handlers use [`Api::backend`].
-    pub(super) node: Arc<dyn Backend>,
+    pub(super) node: NodeView,
     pub(crate) access: watch::Receiver<Arc<Access>>,
     pub(crate) engine: Engine,
     pub(crate) events: EventLog,
@@ -67,7 +67,7 @@ pub(crate) struct Api {
     state: Arc<ApiState>,
     pub(crate) caller: Arc<Caller>,
     /// For reads. It hides what the caller may not see.
-    pub(crate) backend: Arc<dyn Backend>,
+    pub(crate) backend: NodeView,
     pub(crate) log: Option<Arc<RequestLog>>,
 }
 
@@ -90,7 +90,7 @@ impl<S: Sync> FromRequestParts<S> for Api {
 impl Api {
     /// A caller who is not an admin sees no object until [`Self::scope`] is called.
     pub(crate) fn new(state: Arc<ApiState>, caller: Arc<Caller>) -> Self {
-        let mut api = Self { backend: Arc::clone(&state.node), state, caller, log: None };
+        let mut api = Self { backend: state.node.clone(), state, caller, log: None };
         api.scope(Role::Admin);
         api
     }
@@ -98,8 +98,7 @@ impl Api {
     /// Makes the objects visible for which the caller has this role.
     pub(crate) fn scope(&mut self, role: Role) {
         if !self.caller.is_admin() {
-            let (node, caller) = (Arc::clone(&self.node), Arc::clone(&self.caller));
-            self.backend = Arc::new(ScopedBackend { node, caller, role });
+            self.backend = self.node.with_scope(Scope::Restricted(Arc::clone(&self.caller), role));
         }
     }
 

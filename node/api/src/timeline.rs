@@ -18,8 +18,9 @@ use shoal_model::spec::json::LazySpec;
 use shoal_system::lock::locked;
 use tokio::sync::broadcast::error::RecvError;
 
-use crate::backend::{Backend, TaskQuery};
+use crate::backend::TaskQuery;
 use crate::event_log::now_wall;
+use crate::node_view::NodeView;
 
 /// Number of events kept. The oldest is dropped first.
 const MAX_EVENTS: usize = 200;
@@ -143,7 +144,7 @@ impl Timeline {
     }
 
     /// Records events until the node stops.
-    pub(crate) async fn record(&self, backend: &dyn Backend) {
+    pub(crate) async fn record(&self, backend: &NodeView) {
         let mut notices = backend.notices();
         let mut poll = tokio::time::interval(POLL_INTERVAL);
         poll.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -159,7 +160,7 @@ impl Timeline {
         }
     }
 
-    async fn note(&self, backend: &dyn Backend, notice: Notice) {
+    async fn note(&self, backend: &NodeView, notice: Notice) {
         let now = now_wall();
         let event = match notice {
             Notice::Member { id, name, to, reason, .. } if to != MemberState::Unstable => {
@@ -203,7 +204,7 @@ impl Timeline {
 
     async fn member_event(
         &self,
-        backend: &dyn Backend,
+        backend: &NodeView,
         MemberChange { id, name, from, to, reason }: MemberChange,
         now: Wall,
     ) -> Option<Event> {
@@ -254,7 +255,7 @@ impl Timeline {
     }
 
     /// Stops tracking a host's replicas, because its state has changed again.
-    async fn end_failovers(&self, backend: &dyn Backend, host: NodeId) {
+    async fn end_failovers(&self, backend: &NodeView, host: NodeId) {
         self.track_failovers(backend).await;
         let mut history = self.history();
         let failovers = history.events.iter_mut().filter_map(|event| event.failover.as_mut());
@@ -271,7 +272,7 @@ impl Timeline {
             .collect()
     }
 
-    async fn track_failovers(&self, backend: &dyn Backend) {
+    async fn track_failovers(&self, backend: &NodeView) {
         let services = self.awaited_services();
         if services.is_empty() {
             return;

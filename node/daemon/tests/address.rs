@@ -49,7 +49,7 @@ fn start(
 
 /// Checks that the first node sees the second node as alive at `address`.
 fn is_at(first: &LocalNode, address: &str) -> Result<(), String> {
-    let members = on_this_thread(first.members());
+    let members = on_this_thread(first.handles().core.members());
     let found = members.iter().find(|one| one.name == "second").ok_or("not a member yet")?;
     match found.state {
         MemberState::Alive if found.addr == format!("{address}:{NODE_PORT}") => Ok(()),

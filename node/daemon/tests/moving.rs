@@ -66,7 +66,7 @@ async fn node_can_join_a_cluster_right_after_starting() {
     tokio::time::timeout(TIMEOUT, joined).await.unwrap().unwrap().unwrap();
 
     let both = async {
-        while first.members().await.len() < 2 {
+        while first.handles().core.members().await.len() < 2 {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };

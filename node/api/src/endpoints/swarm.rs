@@ -32,7 +32,7 @@ pub(crate) async fn inspect(api: Api, headers: HeaderMap) -> Result<Json<Value>,
     }
     let mut out = cluster(&view);
     add_security(&api, &mut out);
-    let token = api.backend.token();
+    let token = api.backend.as_admin()?.token();
     // There is one node type and one token, but clients that rotate one of the two tokens expect them to differ.
     let for_managers = format!("{token}{MANAGER_SUFFIX}");
     out["JoinTokens"] = json!({ "Worker": token, "Manager": for_managers });
@@ -119,6 +119,7 @@ pub(crate) async fn join(api: Api, body: Bytes) -> Result<StatusCode, ApiError> 
     let members =
         addresses.filter_map(|address| address.as_str()).filter(|address| !address.is_empty());
     api.backend
+        .as_admin()?
         .join(members.map(member_address).collect(), text("JoinToken"), availability)
         .await?;
     Ok(StatusCode::OK)
@@ -147,7 +148,7 @@ pub(crate) async fn leave(api: Api, params: Params) -> Result<StatusCode, ApiErr
     if alone {
         api.command(Command::ResetCluster).await?;
     } else {
-        api.backend.leave().await?;
+        api.backend.as_admin()?.leave().await?;
     }
     Ok(StatusCode::OK)
 }

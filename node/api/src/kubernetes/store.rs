@@ -12,8 +12,8 @@ use shoal_model::io::command::{Command, CommandErrorKind, DocumentChange, Reply}
 use shoal_model::spec::document::Definition;
 use shoal_system::clock::wall_now;
 
-use crate::backend::NameFilter;
 use crate::error::ApiError;
+use crate::node_view::NameFilter;
 use crate::state::Api;
 
 /// The time between the two samples that CPU usage is computed from.

@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 use shoal_kubernetes::Failure;
 use shoal_kubernetes::json::{Json, hash};
 use tokio::sync::mpsc;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, timeout};
 
 use super::{Call, read};
 use crate::recent_lists::Identity;
@@ -121,10 +121,7 @@ async fn follow(
         if Instant::now() >= deadline {
             break;
         }
-        match &mut changes {
-            Some(changes) => drop(timeout(rest.max(TICK), changes.next(rest)).await),
-            None => sleep(TICK).await,
-        }
+        let _ = timeout(rest.max(TICK), changes.next(rest)).await;
         started = Instant::now();
         objects = read::select(call).await?;
     }

@@ -9,8 +9,8 @@ use shoal_model::io::Notice;
 use tokio::sync::broadcast::error::RecvError;
 
 use crate::audit::{AuditEntry, AuditQuery};
-use crate::backend::Backend;
 use crate::error::ApiError;
+use crate::node_view::NodeView;
 use crate::own::peers;
 use crate::state::Api;
 use crate::v1;
@@ -53,7 +53,7 @@ pub(crate) async fn of_cluster(
 }
 
 /// Logs each host that joins while this process runs. All members use the same id, so a query shows one entry.
-pub(crate) async fn record_joins(node: &dyn Backend) {
+pub(crate) async fn record_joins(node: &NodeView) {
     let Some(log) = node.audit() else { return std::future::pending().await };
     let (mut notices, started) = (node.notices(), shoal_system::clock::wall_now());
     let (mut seen, mut new, mut attempts) = (BTreeSet::new(), BTreeSet::new(), 0);

@@ -8,7 +8,7 @@ use crate::error::ApiError;
 use crate::state::Api;
 
 pub(crate) async fn create(api: Api) -> Result<Vec<u8>, ApiError> {
-    let state = api.backend.cluster_state().await;
+    let state = api.backend.as_admin()?.cluster_state().await;
     let state = state.ok_or_else(|| ApiError::unavailable("this node is stopping"))?;
     state.encode().map_err(|error| ApiError::unavailable(format!("cannot make a backup: {error}")))
 }
@@ -18,6 +18,9 @@ pub(crate) async fn restore(api: Api, body: Body) -> Result<StatusCode, ApiError
         ApiError::bad_request(format!("cannot restore the backup: {reason}. Nothing was changed"))
     };
     let bytes = axum::body::to_bytes(body, MAX_BYTES).await.map_err(|error| refuse(&error))?;
-    api.backend.restore(ClusterState::decode(&bytes).map_err(|error| refuse(&error))?).await?;
+    api.backend
+        .as_admin()?
+        .restore(ClusterState::decode(&bytes).map_err(|error| refuse(&error))?)
+        .await?;
     Ok(StatusCode::ACCEPTED)
 }

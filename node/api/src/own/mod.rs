@@ -152,7 +152,7 @@ pub(crate) async fn hour(api: Api, Path(service): Path<String>) -> Json<Value> {
 
 /// Metrics in the Prometheus text format.
 pub(crate) async fn metrics(api: Api) -> Response {
-    prometheus::respond(&*api.backend).await
+    prometheus::respond(&api.backend).await
 }
 
 fn engine(engine: &EngineState) -> v1::Engine {
@@ -235,15 +235,15 @@ pub(crate) async fn inspect_member(
 }
 
 /// Returns the join token. An admin can already run anything on the cluster, so the token grants nothing more.
-pub(crate) async fn token(api: Api) -> Json<v1::JoinToken> {
+pub(crate) async fn token(api: Api) -> Result<Json<v1::JoinToken>, ApiError> {
     let join = api.backend.cluster().await.my_addr;
-    Json(v1::JoinToken { token: api.backend.token(), join, minutes: None })
+    Ok(Json(v1::JoinToken { token: api.backend.as_admin()?.token(), join, minutes: None }))
 }
 
 /// Rotates the join token and returns the new one.
 pub(crate) async fn rotate_token(api: Api) -> Result<Json<v1::JoinToken>, ApiError> {
     crate::endpoints::swarm::rotate_token(&api).await?;
-    Ok(token(api).await)
+    token(api).await
 }
 
 /// Creates a single-use join token for one host.
@@ -261,7 +261,7 @@ pub(crate) async fn pool_token(
 }
 
 async fn issue_ticket(api: &Api, pool: Option<String>) -> Result<Json<v1::JoinToken>, ApiError> {
-    let token = api.backend.ticket(pool).map_err(ApiError::unavailable)?;
+    let token = api.backend.as_admin()?.ticket(pool).map_err(ApiError::unavailable)?;
     let minutes = Some(gossip::trust::ticket::TICKET_TTL.as_secs() / 60);
     Ok(Json(v1::JoinToken { token, join: api.backend.cluster().await.my_addr, minutes }))
 }

@@ -45,6 +45,10 @@ impl TlsListener {
         Ok(Self { listener: TcpListener::bind(address).await?, names })
     }
 
+    pub fn local_addr(&self) -> std::io::Result<SocketAddr> {
+        self.listener.local_addr()
+    }
+
     /// Never returns.
     pub(super) async fn accept_all(
         &self,

@@ -3,6 +3,7 @@
 use serde_json::json;
 use shoal_api::backend::Backend;
 use shoal_model::io::command::Command;
+use shoal_model::spec::files::AssetKind;
 
 use crate::server::{Server, encoded};
 
@@ -17,10 +18,11 @@ async fn config_life_cycle_returns_its_data() {
         .await;
     assert_eq!(created.status, 201);
     let id = created.json()["ID"].as_str().unwrap().to_owned();
+    let first = server.cluster().core().assets(AssetKind::Config)[0].version;
     for reference in [id.as_str(), "site", &id[..9]] {
         let shown = server.get(&format!("/configs/{reference}")).await.json();
         assert_eq!(shown["Spec"]["Data"], "aGVsbG8=");
-        assert_eq!((&shown["Spec"]["New"], &shown["Version"]["Index"]), (&json!(7), &json!(20)));
+        assert_eq!((&shown["Spec"]["New"], &shown["Version"]["Index"]), (&json!(7), &json!(first)));
     }
     let again = server.post("/configs/create", &json!({"Name": "site", "Data": "eA=="})).await;
     assert_eq!((again.status, again.message().as_str()), (409, "config site already exists"));
@@ -36,12 +38,16 @@ async fn config_life_cycle_returns_its_data() {
     assert_eq!(server.get("/secrets").await.json(), json!([]), "configs are not listed as secrets");
 
     // Like `stack deploy`: the same data with different labels.
-    let spec = json!({"Name": "site", "Labels": {"a": "2"}, "Data": "aGVsbG8="});
-    assert_eq!(server.post(&format!("/configs/{id}/update?version=20"), &spec).await.status, 200);
-    let stale = server.post(&format!("/configs/{id}/update?version=20"), &spec).await;
+    let spec = json!({"Name": "site", "Labels": {"a": "2"}, "Data": "aGVsbG8=", "New": 7});
+    assert_eq!(
+        server.post(&format!("/configs/{id}/update?version={first}"), &spec).await.status,
+        200
+    );
+    let stale = server.post(&format!("/configs/{id}/update?version={first}"), &spec).await;
     assert!(stale.message().ends_with("update out of sequence"));
-    let other = json!({"Name": "site", "Data": "aGVsbG8h"});
-    let refused = server.post(&format!("/configs/{id}/update?version=21"), &other).await;
+    let second = server.version("/configs/site").await;
+    let other = json!({"Name": "site", "Data": "aGVsbG8h", "New": 7});
+    let refused = server.post(&format!("/configs/{id}/update?version={second}"), &other).await;
     assert_eq!(
         (refused.status, refused.message().as_str()),
         (400, "only updates to Labels are allowed")
@@ -52,8 +58,8 @@ async fn config_life_cycle_returns_its_data() {
     assert_eq!(server.post(&path, &json!({"Data": "bmV3"})).await.status, 200);
     assert_eq!(server.get("/configs/site").await.json()["Spec"]["Data"], "bmV3");
     assert!(matches!(
-        server.fake.world().commands.last(),
-        Some(Command::ReplaceConfig { signal: Some(signal), version: 21, .. }) if signal == "HUP"
+        server.cluster().commands.last(),
+        Some(Command::ReplaceConfig { signal: Some(signal), version, .. }) if signal == "HUP" && *version == second
     ));
     assert_eq!(server.delete(&format!("/configs/{id}")).await.status, 204);
     assert_eq!(server.get("/configs/site").await.message(), "config site not found");
@@ -72,8 +78,8 @@ async fn secret_is_encrypted_by_the_api_and_never_returned() {
         assert!(!text.contains("Data") && !text.contains("aHVudGVyMg"), "{text}");
     }
     {
-        let world = server.fake.world();
-        let Some(Command::CreateAsset { spec, content, .. }) = world.commands.last() else {
+        let commands = server.cluster().commands.clone();
+        let Some(Command::CreateAsset { spec, content, .. }) = commands.last() else {
             panic!("expected a create command")
         };
         assert_eq!(*spec, json!({"Name": "key"}));
@@ -82,14 +88,14 @@ async fn secret_is_encrypted_by_the_api_and_never_returned() {
             !encrypted.windows(7).any(|bytes| bytes == b"hunter2"),
             "the secret left the API unencrypted"
         );
-        let decrypted = server.fake.vault().decrypt("key", content).unwrap();
+        let decrypted = server.node.handles().vault.decrypt("key", content).unwrap();
         assert_eq!(decrypted.as_slice(), b"hunter2");
-        assert!(!format!("{world:?}", world = world.commands).contains("hunter2"));
+        assert!(!format!("{commands:?}").contains("hunter2"));
     }
     let same = json!({"Name": "key", "Labels": {"x": "y"}, "Data": "aHVudGVyMg=="});
-    assert_eq!(server.post("/secrets/key/update?version=20", &same).await.status, 200);
+    assert_eq!(server.update("/secrets/key", |spec| *spec = same).await.status, 200);
     let other = json!({"Name": "key", "Data": "b3RoZXI="});
-    assert_eq!(server.post("/secrets/key/update?version=21", &other).await.status, 400);
+    assert_eq!(server.update("/secrets/key", |spec| *spec = other).await.status, 400);
     let in_place = server.post("/shoal/v1/configs/key/data", &json!({"Data": "eA=="})).await;
     assert_eq!(in_place.status, 404, "secrets are not replaced in place");
 }

@@ -1,46 +1,39 @@
 //! The dashboard's data: service details, the timeline, and the files of the page.
 
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
-use membership::member::MemberState;
 use membership::time::Wall;
 use serde_json::{Value, json};
-use shoal_model::io::answers::{DesiredState, UpdateStatus};
-use shoal_model::io::{Notice, ServiceChange};
-use shoal_model::slot::TaskState;
+use shoal_model::io::runtime::ContainerHealth;
+use shoal_system::clock::wall_now;
 
-use crate::fake::START;
+use crate::harness::{ALPHA, BETA, Cluster, GAMMA};
 use crate::server::Server;
 
-/// A cluster with one replica of `shop_db` on each of its three hosts.
+/// A cluster with one replica of `shop_db` on each of its three hosts. The timeline dates events by the real clock. The
+/// cores' clock is 5 min 40 s ahead, so that their changes count as recent however slow the machine is.
 async fn cluster() -> Server {
-    let server = Server::start().await;
+    let cluster = Cluster::new(&[ALPHA, BETA, GAMMA], Wall(wall_now().0 + 340_000));
+    let server = Server::new(cluster, None).await;
     let db = json!({
         "Name": "shop_db",
         "Labels": { "com.docker.stack.namespace": "shop", "auth": "hunter2" },
         "TaskTemplate": { "ContainerSpec": { "Image": "db:2", "Env": ["PASSWORD=hunter2"], "Args": ["hunter2"] } },
         "Mode": { "Replicated": { "Replicas": 3 } },
-        "EndpointSpec": { "Ports": [{ "TargetPort": 5432, "PublishedPort": 15432, "PublishMode": "host" }] },
+        "UpdateConfig": { "Parallelism": 2, "Delay": 3_600_000_000_000_u64 },
     });
     assert_eq!(server.post("/services/create", &db).await.status, 201);
-    let mut world = server.fake.world();
-    let hosts: Vec<_> = world.members.iter().map(|member| member.id).collect();
-    world.tasks.iter_mut().zip(hosts).for_each(|(task, host)| task.node = Some(host));
-    drop(world);
     server
 }
 
-fn in_five_minutes() -> Wall {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap();
-    Wall(u64::try_from(now.as_millis()).unwrap() + 300_000)
-}
-
-fn set_state(server: &Server, host: usize, to: MemberState) {
-    let mut world = server.fake.world();
-    let member = &mut world.members[host];
-    let from = Some(std::mem::replace(&mut member.state, to));
-    let (id, name) = (member.id, member.name.clone());
-    server.fake.notice(Notice::Member { id, name, from, to, reason: "drained".to_owned() });
+/// Publishes a port, in a rollout that updates two replicas and then waits for an hour.
+async fn start_rollout(server: &Server) {
+    let edit = |spec: &mut Value| {
+        spec["EndpointSpec"]["Ports"] =
+            json!([{ "TargetPort": 5432, "PublishedPort": 15432, "PublishMode": "host" }]);
+        spec["TaskTemplate"]["ForceUpdate"] = json!(1);
+    };
+    server.update("/services/shop_db", edit).await.expect(200);
 }
 
 /// Waits for an event that starts with `text`, and returns it.
@@ -61,21 +54,16 @@ async fn event(server: &Server, text: &str) -> Value {
 #[tokio::test]
 async fn a_host_failure_and_its_failover_are_one_event() {
     let server = cluster().await;
-    set_state(&server, 1, MemberState::Down);
+    let replica = server.cluster().replica_on(BETA);
+    server.cluster().runtime.initial_health = ContainerHealth::Starting;
+    server.cluster().fail(&[BETA]);
     let failed = event(&server, "beta failed; 1 replica not replaced").await;
     assert_eq!((&failed["level"], &failed["subject"]), (&json!("error"), &json!("beta")));
-    {
-        let mut world = server.fake.world();
-        let mut replacement = world.tasks[1].clone();
-        world.tasks[1].desired = DesiredState::Shutdown;
-        replacement.node = Some(world.members[2].id);
-        replacement.status.since = in_five_minutes();
-        world.tasks.push(replacement);
-    }
-    let text = "beta failed; shop_db.2 restarted on gamma after 5 min";
-    assert_eq!(event(&server, text).await["text"], text);
-    set_state(&server, 1, MemberState::Unstable);
-    set_state(&server, 1, MemberState::Alive);
+    server.cluster().make_healthy(&replica);
+    let host = server.cluster().host_of(&replica);
+    let text = &format!("beta failed; {replica} restarted on {host} after 5 min");
+    assert_eq!(event(&server, text).await["text"], *text);
+    server.cluster().recover(BETA);
     assert_eq!(event(&server, "beta is back in service").await["level"], "ok");
     event(&server, text).await;
 }
@@ -83,34 +71,27 @@ async fn a_host_failure_and_its_failover_are_one_event() {
 #[tokio::test]
 async fn a_node_in_a_minority_does_not_claim_that_others_failed() {
     let server = cluster().await;
-    server.fake.world().members[2].state = MemberState::Unstable;
-    set_state(&server, 1, MemberState::Down);
+    server.cluster().fail(&[BETA, GAMMA]);
     event(&server, "alpha lost contact with beta").await;
 }
 
 #[tokio::test]
 async fn a_drained_host_that_goes_offline_has_not_failed() {
     let server = cluster().await;
-    set_state(&server, 1, MemberState::Draining);
-    set_state(&server, 1, MemberState::Down);
+    server.set_availability("beta", "drain").await;
+    server.cluster().fail(&[BETA]);
     assert_eq!(event(&server, "beta went offline after draining").await["level"], "warning");
 }
 
 #[tokio::test]
 async fn an_update_that_starts_a_rollout_is_one_event() {
     let server = cluster().await;
-    let (id, name) = {
-        let mut world = server.fake.world();
-        let service = world.services.values_mut().next().unwrap();
-        let (state, message) = ("updating".to_owned(), String::new());
-        service.update_status =
-            Some(UpdateStatus { state, started: in_five_minutes(), completed: None, message });
-        (service.id, service.name.clone())
-    };
-    let rollout = ServiceChange::Rollout { from: String::new(), to: "updating".to_owned() };
-    for change in [ServiceChange::Updated, rollout, ServiceChange::Scaled { from: 3, to: 4 }] {
-        server.fake.notice(Notice::Service { id, name: name.clone(), change });
-    }
+    start_rollout(&server).await;
+    event(&server, "shop_db started a rollout").await;
+    server
+        .update("/services/shop_db", |spec| spec["Mode"]["Replicated"]["Replicas"] = json!(4))
+        .await
+        .expect(200);
     event(&server, "shop_db was scaled from 3 to 4").await;
     let timeline = server.get("/shoal/v1/timeline").await.json().to_string();
     assert_eq!(timeline.matches("shop_db started a rollout").count(), 1, "{timeline}");
@@ -120,11 +101,12 @@ async fn an_update_that_starts_a_rollout_is_one_event() {
 #[tokio::test]
 async fn repeated_task_failures_are_one_event() {
     let server = cluster().await;
-    for (task, at) in server.fake.world().tasks.iter_mut().zip([1, 3, 2]) {
-        (task.status.state, task.status.since) = (TaskState::Failed, Wall(START + at));
-        task.status.error = Some(format!("exit {at}"));
+    let host = server.cluster().host_of("shop_db.2");
+    for (replica, code) in [("shop_db.1", 1), ("shop_db.3", 2), ("shop_db.2", 3)] {
+        server.cluster().exit(replica, code, None);
     }
-    event(&server, "shop_db.2 failed on beta: exit 3 (3 failures").await;
+    event(&server, &format!("shop_db.2 failed on {host}: task: non-zero exit (3) (3 failures"))
+        .await;
     let timeline = server.get("/shoal/v1/timeline").await.json().to_string();
     assert_eq!(timeline.matches("failed on").count(), 1, "{timeline}");
 }
@@ -132,15 +114,8 @@ async fn repeated_task_failures_are_one_event() {
 #[tokio::test]
 async fn the_overview_shows_stack_image_ports_and_rollout_but_no_settings_of_containers() {
     let server = cluster().await;
-    let id = {
-        let mut world = server.fake.world();
-        world.tasks[0].up_to_date = false;
-        let service = world.services.values_mut().next().unwrap();
-        let (state, message) = ("updating".to_owned(), "update in progress".to_owned());
-        service.update_status =
-            Some(UpdateStatus { state, started: Wall(START), completed: None, message });
-        service.id
-    };
+    start_rollout(&server).await;
+    let id = server.cluster().core().services()[0].id;
     let view = server.get(&format!("/shoal/v1/overview?details=true&service={id}")).await.json();
     let db = &view["services"][0];
     assert_eq!((&db["stack"], &db["image"]), (&json!("shop"), &json!("db:2")));
@@ -150,8 +125,10 @@ async fn the_overview_shows_stack_image_ports_and_rollout_but_no_settings_of_con
         (&db["rollout"]["state"], &db["rollout"]["updated"]),
         (&json!("updating"), &json!(2))
     );
-    let task = &view["service_tasks"][1];
-    assert_eq!((&task["replica"], &task["host"]), (&json!("shop_db.2"), &json!("beta")));
+    let mut tasks = view["service_tasks"].as_array().unwrap().iter();
+    let task =
+        tasks.find(|task| task["replica"] == "shop_db.2" && task["state"] == "running").unwrap();
+    assert_eq!(task["host"], server.cluster().host_of("shop_db.2"));
     assert_eq!(view["details"]["members"][0]["platform"], "linux/x86_64");
     assert!(!view.to_string().contains("hunter2"), "{view}");
 }

@@ -66,8 +66,10 @@ async fn service_life_cycle() {
     assert!(scaled.contains("converged"), "{scaled}");
     assert!(ok(s, &["service", "ls"]).await.contains("5/5"));
 
-    let updated = ok(s, &["service", "update", "--env-add", "A=1", "web"]).await;
-    assert!(updated.contains("converged"), "{updated}");
+    // The rollout completes before the first poll, so the CLI prints no progress.
+    ok(s, &["service", "update", "--env-add", "A=1", "web"]).await;
+    let state = ok(s, &["service", "inspect", "--format", "{{.UpdateStatus.State}}", "web"]).await;
+    assert_eq!(state.trim(), "completed");
     let ps = ok(s, &["service", "ps", "web"]).await;
     assert!(ps.contains(" \\_ web.1") && ps.contains("Shutdown"), "{ps}");
 
@@ -121,11 +123,12 @@ async fn logs_of_a_service_are_tagged_by_the_cli() {
     let server = Server::start().await;
     let s = server.socket.as_path();
     ok(s, &["service", "create", "-d", "--name", "web", "--replicas", "2", "busybox"]).await;
+    let host = server.cluster().host_of("web.1");
     let logs = docker(s, &["service", "logs", "web"]).await;
     assert_eq!(logs.code, 0, "{}", logs.err);
     assert!(
         logs.out.contains("web.1.")
-            && logs.out.contains("@beta")
+            && logs.out.contains(&format!("@{host}"))
             && logs.out.contains("| hello from"),
         "{}",
         logs.out
@@ -219,6 +222,9 @@ async fn secrets_and_configs() {
     assert!(spec.contains("\"SecretName\":\"key\"") && spec.contains("\"UID\":\"5\""), "{spec}");
     let missing = docker(s, &["service", "create", "-d", "--secret", "none", "busybox"]).await;
     assert!(missing.err.contains("secret not found: none"), "{}", missing.err);
+    let used = docker(s, &["config", "rm", "site"]).await;
+    assert!(used.err.contains("in use"), "{}", used.err);
+    ok(s, &["service", "rm", "web"]).await;
     assert_eq!(ok(s, &["config", "rm", "site"]).await.trim(), "site");
     let gone = docker(s, &["secret", "inspect", "nothing"]).await;
     assert!(gone.err.contains("no such secret") || gone.err.contains("not found"), "{}", gone.err);

@@ -1,33 +1,22 @@
 //! Proxying to the engine: bytes in both directions, hijacked connections, and an engine that is missing or hangs.
 
-use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Instant;
 
-use membership::id::NetworkId;
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{UnixListener, UnixStream};
 
+use crate::harness::TestNode;
 use crate::server::{HttpResponse, Server, TIMEOUT, encoded, raw};
 
-/// The engine's id for the network that backs the first cluster network of a test.
+/// The engine's id for the network that backs the cluster network `back`.
 pub(crate) const BACKING_ID: &str =
     "c0ffee00c0ffee00c0ffee00c0ffee00c0ffee00c0ffee00c0ffee00c0ffee00";
 
 /// A fake engine with a few canned responses. It hijacks connections under `/exec`, and echoes any unknown request with
 /// status 418.
-pub(crate) fn fake_engine(dir: &Path) -> PathBuf {
-    let path = dir.join("engine.sock");
-    let listener = UnixListener::bind(&path).unwrap();
-    tokio::spawn(async move {
-        while let Ok((stream, _)) = listener.accept().await {
-            tokio::spawn(serve(stream));
-        }
-    });
-    path
-}
-
-async fn serve(stream: UnixStream) {
+async fn serve(stream: UnixStream, node: Arc<TestNode>) {
     let mut stream = BufReader::new(stream);
     let mut head = String::new();
     while !head.ends_with("\r\n\r\n") {
@@ -58,11 +47,7 @@ async fn serve(stream: UnixStream) {
     } else if first.contains("/distribution/known:1/json") {
         stream.write_all(json_response(json!({ "by": "its registry" })).as_bytes()).await.unwrap();
     } else if first.starts_with("GET") && first.contains("/networks") {
-        // One local network, and one that backs a cluster network.
-        let response = json!([
-            {"Name": "bridge", "Id": "b".repeat(64), "Driver": "bridge", "Scope": "local", "Labels": {}},
-            {"Name": "back", "Id": BACKING_ID, "Driver": "bridge", "Labels": {"shoal.network.id": NetworkId(1 << 80).to_string()}},
-        ]);
+        let response = list_networks(&node);
         stream.write_all(json_response(response).as_bytes()).await.unwrap();
     } else if first.starts_with("GET") && first.contains("/containers/") {
         let on =
@@ -120,9 +105,28 @@ async fn serve(stream: UnixStream) {
     }
 }
 
+/// One local network, and one that backs `back`. If the cluster has the network `other`, a prefix of its id is the local
+/// network's name.
+fn list_networks(node: &TestNode) -> Value {
+    let id_of = |name| node.cluster().core().find_network(name).map(|id| id.to_string());
+    let local = id_of("other").map_or("bridge".to_owned(), |id| id[..6].to_owned());
+    json!([
+        {"Name": local, "Id": "b".repeat(64), "Driver": "bridge", "Scope": "local", "Labels": {}},
+        {"Name": "back", "Id": BACKING_ID, "Driver": "bridge", "Labels": {"shoal.network.id": id_of("back").unwrap_or_default()}},
+    ])
+}
+
 pub(crate) async fn with_engine() -> (Server, tempfile::TempDir) {
     let dir = tempfile::tempdir().unwrap();
-    let server = Server::with_engine(Some(fake_engine(dir.path()))).await;
+    let path = dir.path().join("engine.sock");
+    let listener = UnixListener::bind(&path).unwrap();
+    let server = Server::with_engine(Some(path)).await;
+    let node = Arc::clone(&server.node);
+    tokio::spawn(async move {
+        while let Ok((stream, _)) = listener.accept().await {
+            tokio::spawn(serve(stream, Arc::clone(&node)));
+        }
+    });
     (server, dir)
 }
 
@@ -239,7 +243,7 @@ async fn engine_events_are_merged_line_by_line() {
 #[tokio::test]
 async fn event_stream_ends_with_the_engine_and_uses_cluster_network_ids() {
     let (server, _dir) = with_engine().await;
-    server.fake.world().create_network(json!({"Name": "back"}));
+    server.cluster().create_network(json!({"Name": "back"}));
     let cluster_id = server.get("/networks/back").await.json()["Id"].clone();
     let events = async |query: &str| {
         let text = String::from_utf8(server.get(&format!("/events?{query}")).await.body).unwrap();

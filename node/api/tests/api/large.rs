@@ -1,21 +1,25 @@
-//! A large cluster: 300 services of ten replicas. A waiting client polls fifteen times a second, so the cost of a query
+//! Many services of ten replicas. A waiting client polls fifteen times a second, so the cost of a query
 //! about one service must not grow with the cluster.
 //!
-//! `SHOAL_MEASURE=1 cargo test --release -p shoal-api --test api large -- --nocapture` prints the response times.
+//! `SHOAL_MEASURE=1 cargo test --release -p shoal-api --test api large -- --nocapture` prints the response times with
+//! 300 services.
 
-use std::sync::atomic::Ordering;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
+use membership::time::Millis;
 use serde_json::json;
 
 use crate::server::{Server, encoded};
 
-const SERVICES: usize = 300;
+const SERVICES: usize = 20;
 const REPLICAS: usize = 10;
 
-async fn large() -> Server {
+async fn large(services: usize) -> Server {
     let server = Server::start().await;
-    for number in 0..SERVICES {
+    server.cluster().quiet_period = Millis(100);
+    for number in 0..services {
         let spec = json!({
             "Name": format!("service-{number}"),
             "Labels": {"com.docker.stack.namespace": format!("stack-{}", number % 10)},
@@ -36,15 +40,32 @@ async fn large() -> Server {
     server
 }
 
+/// Counts the tasks that leave the core. Each holds a reference to its service's template.
+fn count_copied_tasks(server: &Server) -> Arc<AtomicUsize> {
+    let tasks = server.cluster().core().tasks();
+    assert_eq!(tasks.len(), SERVICES * REPLICAS);
+    let mut templates: Vec<_> = tasks.into_iter().map(|task| task.template).collect();
+    templates.sort_by_key(Arc::as_ptr);
+    templates.dedup_by_key(|template| Arc::as_ptr(template));
+    let references = move || templates.iter().map(Arc::strong_count).sum::<usize>();
+    let in_core = references();
+    let peak = Arc::new(AtomicUsize::new(0));
+    let counter = Arc::clone(&peak);
+    *server.node.after_read.lock().unwrap() = Box::new(move || {
+        counter.fetch_max(references() - in_core, Ordering::Relaxed);
+    });
+    peak
+}
+
 fn of_service(name: &str) -> String {
     format!("/tasks?filters={}", encoded(&json!({"service": [name]}).to_string()))
 }
 
 #[tokio::test]
 async fn query_for_one_service_copies_only_its_tasks() {
-    let server = large().await;
-    let copied = || server.fake.tasks_copied.swap(0, Ordering::Relaxed);
-    copied();
+    let server = large(SERVICES).await;
+    let peak = count_copied_tasks(&server);
+    let copied = || peak.swap(0, Ordering::Relaxed);
     let tasks = server.get(&of_service("service-7")).await.json();
     assert_eq!(tasks.as_array().unwrap().len(), REPLICAS);
     assert_eq!(copied(), REPLICAS, "service ps");
@@ -63,8 +84,9 @@ async fn query_for_one_service_copies_only_its_tasks() {
 #[tokio::test]
 async fn list_latency() {
     // Without the variable, only check that each request succeeds.
-    let rounds = if std::env::var_os("SHOAL_MEASURE").is_some() { 200 } else { 1 };
-    let server = large().await;
+    let is_measuring = std::env::var_os("SHOAL_MEASURE").is_some();
+    let rounds = if is_measuring { 200 } else { 1 };
+    let server = large(if is_measuring { 300 } else { SERVICES }).await;
     let by_stack = json!({"label": ["com.docker.stack.namespace=stack-3"]}).to_string();
     for (command, path) in [
         ("service ls", "/services?status=true".to_owned()),
@@ -80,7 +102,7 @@ async fn list_latency() {
             took.push(begun.elapsed());
         }
         took.sort();
-        if rounds > 1 {
+        if is_measuring {
             show(command, &took);
         }
     }

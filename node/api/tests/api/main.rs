@@ -1,9 +1,9 @@
-//! Tests the API from a client's side: exact status codes, bodies and headers over a real socket, backed by an
-//! in-memory node.
+//! Tests the API from a client's side: exact status codes, bodies and headers over a real socket, backed by real
+//! cores.
 
 #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
-mod fake;
+mod harness;
 mod server;
 
 mod assets;
@@ -11,14 +11,18 @@ mod dashboard;
 mod distribution;
 mod engine;
 mod garbage;
+mod kubernetes;
 mod large;
 mod networks;
 mod nodes;
 mod own;
+mod quotas;
+mod releases;
 mod services;
 mod socket;
 mod streams;
 mod tasks;
+mod users;
 mod volumes;
 mod what_if;
 mod wrong_types;

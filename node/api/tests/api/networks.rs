@@ -1,16 +1,9 @@
 //! Networks: create, list together with the engine's, inspect and remove, and how services show theirs.
 
-use membership::id::NetworkId;
 use serde_json::{Value, json};
 
-use crate::engine::{BACKING_ID, fake_engine};
+use crate::engine::{BACKING_ID, with_engine};
 use crate::server::{Server, encoded};
-
-async fn server() -> (Server, tempfile::TempDir) {
-    let dir = tempfile::tempdir().unwrap();
-    let engine = fake_engine(dir.path());
-    (Server::with_engine(Some(engine)).await, dir)
-}
 
 async fn create(server: &Server, spec: &Value) -> String {
     let response = server.post("/v1.41/networks/create", spec).await;
@@ -21,18 +14,20 @@ async fn create(server: &Server, spec: &Value) -> String {
 
 #[tokio::test]
 async fn network_matches_dockers_format() {
-    let (server, _dir) = server().await;
+    let (server, _dir) = with_engine().await;
     let spec = json!({
         "Name": "back", "Driver": "overlay", "Attachable": true, "IPAM": null,
         "Labels": {"com.docker.stack.namespace": "shop"},
     });
     let id = create(&server, &spec).await;
+    let networks = server.cluster().core().networks();
+    let subnet = networks.iter().find(|network| network.name == "back").unwrap().subnet;
     for reference in ["back", &id, &id[..12]] {
         let shown = server.get(&format!("/networks/{reference}?scope=swarm")).await.json();
         assert_eq!((&shown["Id"], &shown["Name"]), (&json!(id), &json!("back")), "{reference}");
         assert_eq!((&shown["Scope"], &shown["Driver"]), (&json!("swarm"), &json!("overlay")));
         assert_eq!((&shown["Attachable"], &shown["Internal"]), (&json!(true), &json!(false)));
-        assert_eq!(shown["IPAM"]["Config"][0]["Subnet"], "10.9.0.0/16");
+        assert_eq!(shown["IPAM"]["Config"][0]["Subnet"], subnet.to_string());
         assert_eq!(shown["Labels"]["com.docker.stack.namespace"], "shop");
     }
     let missing = server.get("/networks/nope?scope=swarm").await;
@@ -42,7 +37,7 @@ async fn network_matches_dockers_format() {
         listed.json().as_array().unwrap().iter().map(|network| network["Name"].clone()).collect();
     assert_eq!(
         names,
-        ["bridge", "back"],
+        ["bridge", "back", "ingress"],
         "local networks come first, and backing networks are hidden"
     );
     for (label, found) in [("shop", 2), ("none", 1)] {
@@ -55,7 +50,7 @@ async fn network_matches_dockers_format() {
 
 #[tokio::test]
 async fn network_has_the_same_id_everywhere() {
-    let (server, _dir) = server().await;
+    let (server, _dir) = with_engine().await;
     let id = create(&server, &json!({"Name": "back", "Driver": "overlay"})).await;
     for path in ["/v1.41/containers/json", "/containers/a/json"] {
         let shown = server.get(path).await.json()[0]["NetworkSettings"]["Networks"].clone();
@@ -78,23 +73,21 @@ async fn network_has_the_same_id_everywhere() {
 
 #[tokio::test]
 async fn exact_local_name_takes_precedence_over_an_id_prefix() {
-    let (server, _dir) = server().await;
-    server.fake.world().create_network(json!({"Name": "other"}));
-    let begins_with_a_name: NetworkId = "bridge1000000000000000000".parse().unwrap();
-    server.fake.world().networks[0].id = begins_with_a_name;
+    let (server, _dir) = with_engine().await;
+    let id = create(&server, &json!({"Name": "other", "Driver": "overlay"})).await;
     assert_eq!(
-        server.delete("/networks/bridge").await.status,
+        server.delete(&format!("/networks/{id:.6}")).await.status,
         418,
         "the request goes to the engine"
     );
-    assert_eq!(server.fake.world().networks.len(), 1);
-    assert_eq!(server.delete("/networks/bridge1").await.status, 204);
-    assert_eq!(server.fake.world().networks.len(), 0);
+    server.get("/networks/other?scope=swarm").await.expect(200);
+    assert_eq!(server.delete(&format!("/networks/{id:.7}")).await.status, 204);
+    server.get("/networks/other?scope=swarm").await.expect(404);
 }
 
 #[tokio::test]
 async fn ineffective_options_are_accepted_with_a_warning() {
-    let (server, _dir) = server().await;
+    let (server, _dir) = with_engine().await;
     let config = json!([{"Subnet": "10.9.0.0/16", "Gateway": "10.9.0.254"}]);
     let spec = json!({"Name": "back", "Driver": "overlay", "IPAM": {"Config": config}});
     let created = server.post("/networks/create", &spec).await;
@@ -117,7 +110,7 @@ async fn ineffective_options_are_accepted_with_a_warning() {
 async fn cluster_networks_are_listed_while_the_engine_is_down() {
     let dir = tempfile::tempdir().unwrap();
     let server = Server::with_engine(Some(dir.path().join("nobody.sock"))).await;
-    server.fake.world().create_network(json!({"Name": "back"}));
+    server.cluster().create_network(json!({"Name": "back"}));
     assert_eq!(server.get("/networks").await.status, 503);
     let filters = encoded(&json!({"scope": ["swarm"]}).to_string());
     let listed = server.get(&format!("/networks?filters={filters}")).await.json();
@@ -126,7 +119,7 @@ async fn cluster_networks_are_listed_while_the_engine_is_down() {
 
 #[tokio::test]
 async fn services_are_attached_by_name_and_stored_by_id() {
-    let (server, _dir) = server().await;
+    let (server, _dir) = with_engine().await;
     let id = create(&server, &json!({"Name": "back", "Driver": "overlay"})).await;
     let service = |network: &str| {
         json!({"Name": "web", "TaskTemplate": {
@@ -143,7 +136,7 @@ async fn services_are_attached_by_name_and_stored_by_id() {
 
 #[tokio::test]
 async fn prune_removes_unused_local_and_cluster_networks() {
-    let (server, _dir) = server().await;
+    let (server, _dir) = with_engine().await;
     let label = json!({"keep": "me"});
     create(&server, &json!({"Name": "back", "Driver": "overlay", "Labels": label})).await;
     create(&server, &json!({"Name": "spare", "Driver": "overlay"})).await;
@@ -169,7 +162,7 @@ async fn prune_removes_unused_local_and_cluster_networks() {
 
 #[tokio::test]
 async fn conflicting_or_unsupported_networks_are_rejected() {
-    let (server, _dir) = server().await;
+    let (server, _dir) = with_engine().await;
     create(&server, &json!({"Name": "back", "Driver": "overlay"})).await;
     for (spec, status, expected) in [
         (json!({"Name": "bridge", "Driver": "overlay"}), 409, "bridge already exists"),
@@ -195,14 +188,10 @@ async fn conflicting_or_unsupported_networks_are_rejected() {
 /// Ansible polls until the network is gone. A service that needs it still gets it.
 #[tokio::test]
 async fn ingress_removal_is_recorded() {
-    let (server, _dir) = server().await;
-    server
-        .fake
-        .world()
-        .create_network(json!({"Name": "ingress", "Driver": "overlay", "Ingress": true}));
-    server.fake.world().networks[0].id = shoal_core::desired::networks::INGRESS;
+    let (server, _dir) = with_engine().await;
     assert_eq!(server.delete("/networks/ingress").await.status, 204);
-    let stored = server.fake.world().cluster.spec.clone().unwrap();
+    server.get("/networks/ingress?scope=swarm").await.expect(404);
+    let stored = server.cluster().core().cluster_spec().1.unwrap();
     assert_eq!(stored["IngressRemoved"], true);
     let shown = server.get("/swarm").await.json();
     assert_eq!(shown["Spec"].get("IngressRemoved"), None);

@@ -1,8 +1,8 @@
 //! Nodes, the swarm, `/info`, `/version` and `/_ping`, on a node without an engine.
 
-use membership::member::MemberState;
 use serde_json::json;
 
+use crate::harness::GAMMA;
 use crate::server::{HttpResponse, Server, encoded, raw};
 
 #[tokio::test]
@@ -13,7 +13,7 @@ async fn node_matches_dockers_format() {
         node,
         json!({
             "ID": node["ID"],
-            "Version": {"Index": 7},
+            "Version": {"Index": 1},
             "CreatedAt": "2026-01-31T12:00:00.000Z",
             "UpdatedAt": "2026-01-31T12:00:00.000Z",
             "Spec": {"Labels": {}, "Role": "manager", "Availability": "active"},
@@ -35,7 +35,7 @@ async fn node_matches_dockers_format() {
 async fn filters_select_nodes() {
     let server = Server::start().await;
     let spec = json!({"Role": "worker", "Availability": "drain", "Labels": {"rack": "r1"}});
-    assert_eq!(server.post("/nodes/beta/update?version=7", &spec).await.status, 200);
+    assert_eq!(server.post("/nodes/beta/update?version=1", &spec).await.status, 200);
     for (filters, names) in [
         (json!({"role": ["worker"]}), vec!["beta"]),
         (json!({"node.label": ["rack=r1"]}), vec!["beta"]),
@@ -52,15 +52,17 @@ async fn filters_select_nodes() {
 async fn a_node_update_echoes_its_spec_and_compares_versions() {
     let server = Server::start().await;
     let spec = json!({"Labels": {"a": "b"}, "Role": "manager", "Availability": "pause"});
-    assert_eq!(server.post("/nodes/gamma/update?version=7", &spec).await.status, 200);
+    assert_eq!(server.post("/nodes/gamma/update?version=1", &spec).await.status, 200);
     let node = server.get("/nodes/gamma").await.json();
-    assert_eq!((&node["Spec"], &node["Version"]["Index"]), (&spec, &json!(8)));
-    let stale = server.post("/nodes/gamma/update?version=7", &spec).await;
+    assert_eq!(node["Spec"], spec);
+    let version = server.version("/nodes/gamma").await;
+    assert!(version > 1);
+    let stale = server.post("/nodes/gamma/update?version=1", &spec).await;
     assert_eq!(stale.status, 500);
     assert!(stale.message().ends_with("update out of sequence"));
     let bad = json!({"Role": "zz", "Availability": "active"});
     assert_eq!(
-        server.post("/nodes/gamma/update?version=8", &bad).await.message(),
+        server.post(&format!("/nodes/gamma/update?version={version}"), &bad).await.message(),
         "invalid Role: \"zz\""
     );
     assert_eq!(server.post("/nodes/gamma/update", &spec).await.status, 400);
@@ -74,7 +76,7 @@ async fn a_running_node_is_removed_only_by_force() {
         assert_eq!(response.status, 400);
         assert!(response.message().contains("is not down and can't be removed"), "{response:?}");
     }
-    server.fake.world().members[2].state = MemberState::Down;
+    server.cluster().fail(&[GAMMA]);
     assert_eq!(server.get("/nodes/gamma").await.json()["Status"]["State"], "down");
     assert_eq!(server.delete("/nodes/gamma").await.status, 200);
     assert_eq!(server.get("/nodes").await.names(), ["alpha", "beta"]);
@@ -137,13 +139,14 @@ async fn swarm_endpoints_return_tokens_and_dockers_errors() {
         );
     }
     // On a single node init succeeds, and the CLI then prints the join command.
-    server.fake.world().members.truncate(1);
+    let server = Server::alone().await;
     let me = server.get("/nodes/self").await.json()["ID"].clone();
     let init = server.post("/swarm/init", &json!({"ListenAddr": "0.0.0.0:2377"})).await;
     assert_eq!((init.status, init.json()), (200, me));
-    for (option, status) in [("ForceNewCluster", 200), ("AutoLockManagers", 501)] {
-        assert_eq!(server.post("/swarm/init", &json!({ option: true })).await.status, status);
+    for option in ["ForceNewCluster", "AutoLockManagers"] {
+        server.post("/swarm/init", &json!({ option: true })).await.expect(200);
     }
+    assert_ne!(server.get("/swarm/unlockkey").await.json()["UnlockKey"], "");
     assert_eq!(server.post("/swarm/init", &json!({"Availability": "pause"})).await.status, 200);
     assert_eq!(server.get("/nodes").await.json()[0]["Spec"]["Availability"], "pause");
     // A single node can join another cluster. Users give Swarm's port or none.
@@ -176,14 +179,16 @@ async fn swarm_endpoints_return_tokens_and_dockers_errors() {
     assert_eq!(server.get("/configs").await.json(), json!([]));
     assert_eq!(server.get("/secrets/x").await.message(), "secret x not found");
     let spec = json!({"Name": "default", "Orchestration": {"TaskHistoryRetentionLimit": 2}});
-    assert_eq!(server.post("/swarm/update?version=3", &spec).await.status, 200);
+    let version = server.cluster().core().cluster_spec().0;
+    assert_eq!(server.post(&format!("/swarm/update?version={version}"), &spec).await.status, 200);
     // Fields that an update omits keep their values.
     let before = server.get("/swarm").await.json()["Spec"].clone();
     assert_eq!(before["Orchestration"], spec["Orchestration"]);
     assert_eq!(before["CAConfig"]["NodeCertExpiry"], 7_776_000_000_000_000_u64);
     let part =
         json!({"Labels": {"a": "b"}, "Orchestration": null, "Raft": {"SnapshotInterval": 5}});
-    assert_eq!(server.post("/swarm/update?version=4", &part).await.status, 200);
+    let version = server.version("/swarm").await;
+    assert_eq!(server.post(&format!("/swarm/update?version={version}"), &part).await.status, 200);
     let spec = server.get("/swarm").await.json()["Spec"].clone();
     assert_eq!(
         (&spec["Labels"], &spec["Orchestration"]),
@@ -197,9 +202,7 @@ async fn swarm_endpoints_return_tokens_and_dockers_errors() {
 
 #[tokio::test]
 async fn pristine_node_reports_no_swarm_but_accepts_commands() {
-    let server = Server::start().await;
-    server.fake.world().members.truncate(1);
-    server.fake.world().cluster.pristine = true;
+    let server = Server::alone().await;
     let swarm = async || server.get("/info").await.json()["Swarm"].clone();
     let new = swarm().await;
     assert_eq!((&new["LocalNodeState"], &new["NodeID"]), (&json!("inactive"), &json!("")));

@@ -1,13 +1,9 @@
 //! shoal's own endpoints: status, token, conflicts and leaving.
 
-use membership::id::NodeId;
-use membership::time::Wall;
 use serde_json::json;
-use shoal_model::io::answers::ConflictInfo;
 use shoal_model::io::command::Command;
 
-use crate::fake::START;
-use crate::server::Server;
+use crate::server::{Server, service_spec};
 
 #[tokio::test]
 async fn status_shows_this_node_its_view_and_the_totals() {
@@ -33,20 +29,15 @@ async fn the_token_comes_with_the_address_to_join() {
 #[tokio::test]
 async fn conflicts_are_listed_shown_and_dismissed() {
     let server = Server::start().await;
-    server.fake.world().conflicts.push(ConflictInfo {
-        id: 0xab << 120,
-        text: "CONFLICT web: the edit of host-a was superseded".to_owned(),
-        service: None,
-        writer: NodeId(1),
-        when: Wall(START),
-        body: Some(json!({"Name": "web"})),
-    });
-    let listed = server.get("/shoal/v1/conflicts").await.json();
-    let id = listed[0]["id"].as_str().unwrap();
-    assert_eq!(id, "ab000000000000000000000000000000");
-    assert_eq!(server.get("/shoal/v1/conflicts/ab0").await.json()["body"], json!({"Name": "web"}));
+    server.post("/services/create", &service_spec("web", "busybox", 1)).await.expect(201);
+    let id = server.cluster().cause_conflict("web");
+    assert_eq!(server.get("/shoal/v1/conflicts").await.json()[0]["id"], id);
+    let by_prefix = format!("/shoal/v1/conflicts/{id:.3}");
+    let loser = server.get(&by_prefix).await.json()["body"]["spec"].take();
+    assert_eq!(loser["Name"], "web");
+    assert_ne!(loser["Labels"], server.get("/services/web").await.json()["Spec"]["Labels"]);
     assert_eq!(server.get("/shoal/v1/conflicts/x").await.message(), "conflict x not found");
-    assert_eq!(server.delete("/shoal/v1/conflicts/ab").await.status, 204);
+    assert_eq!(server.delete(&by_prefix).await.status, 204);
     assert_eq!(server.get("/shoal/v1/conflicts").await.json(), json!([]));
 }
 
@@ -54,7 +45,7 @@ async fn conflicts_are_listed_shown_and_dismissed() {
 async fn leaving_is_a_command() {
     let server = Server::start().await;
     assert_eq!(server.post("/shoal/v1/leave", &json!({})).await.status, 202);
-    assert_eq!(server.fake.world().commands, [Command::Leave]);
+    assert_eq!(server.cluster().commands, [Command::Leave]);
 }
 
 #[tokio::test]

@@ -2,7 +2,9 @@
 
 use serde_json::{Value, json};
 use shoal_model::io::command::Command;
+use shoal_model::rfc3339;
 
+use crate::harness::ALPHA;
 use crate::server::{Server, encoded};
 
 fn spec(name: &str) -> Value {
@@ -25,12 +27,14 @@ async fn create(server: &Server, name: &str) -> String {
 #[tokio::test]
 async fn service_matches_dockers_format() {
     let server = Server::start().await;
+    let created = rfc3339::from_wall(server.cluster().now.wall);
     let id = create(&server, "web").await;
+    let version = server.cluster().core().services()[0].version;
     let golden = json!({
         "ID": id,
-        "Version": {"Index": 10},
-        "CreatedAt": "2026-01-31T12:00:00.001Z",
-        "UpdatedAt": "2026-01-31T12:00:00.001Z",
+        "Version": {"Index": version},
+        "CreatedAt": created,
+        "UpdatedAt": created,
         "Endpoint": {"Spec": {}},
         "Spec": {
             "Name": "web",
@@ -69,15 +73,23 @@ async fn service_matches_dockers_format() {
 async fn lookups_go_by_id_name_and_prefix() {
     let server = Server::start().await;
     let id = create(&server, "web").await;
-    create(&server, "db").await;
     // The CLI shows, and users paste, the first twelve characters.
     assert_eq!(server.get(&format!("/services/{}", &id[..12])).await.json()["ID"], id);
     let none = server.get("/services/nope").await;
     assert_eq!((none.status, none.message().as_str()), (404, "service nope not found"));
-    let several = server.get("/services/0").await;
+    // Create services until two ids begin with the same character.
+    let mut initials = id[..1].to_owned();
+    let shared = loop {
+        let initial = create(&server, &format!("db{}", initials.len())).await.remove(0);
+        if initials.contains(initial) {
+            break initial;
+        }
+        initials.push(initial);
+    };
+    let several = server.get(&format!("/services/{shared}")).await;
     assert_eq!(
-        (several.status, several.message().as_str()),
-        (400, "service 0 is ambiguous (2 matches found)")
+        (several.status, several.message()),
+        (400, format!("service {shared} is ambiguous (2 matches found)"))
     );
     for path in ["/services/nope", "/services/nope/update?version=1"] {
         let response = if path.ends_with('1') {
@@ -109,12 +121,15 @@ async fn services_of_old_clients_keep_their_networks() {
     assert_eq!(server.get("/v1.43/services/newer").await.json()["Spec"].get("Networks"), None);
     assert_eq!(server.delete("/services/newer").await.status, 200);
     // A spec that an earlier release stored with the legacy field is unchanged by an equivalent update.
-    let id = *server.fake.world().services.keys().next().unwrap();
+    server.delete("/services/web").await.expect(200);
     let mut stored = shown.clone();
     stored["Networks"] =
         stored["TaskTemplate"].as_object_mut().unwrap().shift_remove("Networks").unwrap();
-    server.fake.world().services.get_mut(&id).unwrap().spec = stored.clone().into();
-    assert_eq!(server.post("/services/web/update?version=10", &spec).await.status, 200);
+    server
+        .cluster()
+        .execute(ALPHA, Command::CreateService { spec: stored.clone(), auth: None })
+        .unwrap();
+    assert_eq!(server.update("/services/web", |current| *current = spec).await.status, 200);
     assert_eq!(server.get("/services/web").await.json()["Spec"], stored);
 }
 
@@ -126,20 +141,22 @@ async fn filters_select_services() {
     create(&server, "db").await;
     for (filters, names) in [
         (r#"{"name":{"web":true}}"#.to_owned(), vec!["web", "web2"]),
-        (r#"{"name":["db","web2"]}"#.to_owned(), vec!["web2", "db"]),
+        (r#"{"name":["db","web2"]}"#.to_owned(), vec!["db", "web2"]),
         (format!(r#"{{"id":["{}"]}}"#, &id[..25]), vec!["web"]),
         (r#"{"label":["team=a"],"name":["db"]}"#.to_owned(), vec!["db"]),
         (r#"{"label":["team=b"]}"#.to_owned(), vec![]),
         (r#"{"mode":["global"]}"#.to_owned(), vec![]),
         (
             r#"{"mode":["replicated"],"runtime":["container"]}"#.to_owned(),
-            vec!["web", "web2", "db"],
+            vec!["db", "web", "web2"],
         ),
-        (String::new(), vec!["web", "web2", "db"]),
+        (String::new(), vec!["db", "web", "web2"]),
     ] {
         let response = server.get(&format!("/services?filters={}", encoded(&filters))).await;
-        assert_eq!(response.names(), names, "{filters}");
+        assert_eq!(response.sorted_names(), names, "{filters}");
     }
+    let all = server.get("/services").await.json();
+    assert!(all.as_array().unwrap().is_sorted_by_key(|service| service["ID"].as_str()));
     let bad = server.get(&format!("/services?filters={}", encoded(r#"{"bogus":["x"]}"#))).await;
     assert_eq!((bad.status, bad.message().as_str()), (400, "invalid filter 'bogus'"));
     assert_eq!(server.get("/services?filters=%7B").await.status, 400);
@@ -160,21 +177,27 @@ async fn updates_compare_versions_and_roll_back() {
     let stale = server.post("/services/web/update?version=9", &changed).await;
     assert_eq!(stale.status, 500);
     assert!(stale.message().ends_with("update out of sequence"));
-    let early = server.post("/services/web/update?version=10&rollback=previous", &changed).await;
+    let first = server.version("/services/web").await;
+    let early = server
+        .post(&format!("/services/web/update?version={first}&rollback=previous"), &changed)
+        .await;
     assert_eq!(
         (early.status, early.message().as_str()),
         (400, &format!("service {id} does not have a previous spec")[..])
     );
 
-    let done = server.post("/services/web/update?version=10", &changed).await;
+    let done = server.post(&format!("/services/web/update?version={first}"), &changed).await;
     assert_eq!((done.status, done.json()), (200, json!({"Warnings": null})));
     let now = server.get("/services/web").await.json();
-    assert_eq!(now["Version"]["Index"], 11);
+    let second = now["Version"]["Index"].as_u64().unwrap();
+    assert!(second > first);
     assert_eq!(now["PreviousSpec"]["TaskTemplate"]["ContainerSpec"]["Image"], "busybox:latest");
-    assert!(now.get("UpdateStatus").is_none());
+    assert_eq!(now["UpdateStatus"]["State"], "completed");
 
     // The body of a rollback is ignored, even if it is malformed.
-    let back = server.send("POST", "/services/web/update?version=11&rollback=previous", "{").await;
+    let back = server
+        .send("POST", &format!("/services/web/update?version={second}&rollback=previous"), "{")
+        .await;
     assert_eq!(back.status, 200);
     let now = server.get("/services/web").await.json();
     assert_eq!(now["Spec"]["TaskTemplate"]["ContainerSpec"]["Image"], "busybox:latest");
@@ -193,13 +216,14 @@ async fn rejected_requests_give_a_reason_and_change_nothing() {
     assert_eq!(response.status, 409);
     assert!(response.message().contains("service web already exists"));
 
+    let first = server.version("/services/web").await;
     let mut renamed = spec("other");
-    let response = server.post("/services/web/update?version=10", &renamed).await;
+    let response = server.post(&format!("/services/web/update?version={first}"), &renamed).await;
     assert_eq!(response.status, 501);
     assert!(response.message().contains("renaming services is not supported"));
     renamed["Name"] = json!("web");
     renamed["Mode"] = json!({"Global": {}});
-    let response = server.post("/services/web/update?version=10", &renamed).await;
+    let response = server.post(&format!("/services/web/update?version={first}"), &renamed).await;
     assert_eq!(response.status, 501);
     assert!(response.message().contains("service mode change is not allowed"));
 
@@ -209,7 +233,7 @@ async fn rejected_requests_give_a_reason_and_change_nothing() {
     assert_eq!(response.status, 501);
     assert!(response.message().contains("mode=host,target=80,published=8080"), "{response:?}");
 
-    assert_eq!(server.fake.world().commands.len(), 1, "only the first create reached the node");
+    assert_eq!(server.cluster().commands.len(), 1, "only the first create reached the node");
 }
 
 #[tokio::test]
@@ -253,7 +277,7 @@ async fn registry_credentials_reach_the_core_and_are_never_returned() {
     let response = crate::server::HttpResponse::parse(&bytes);
     assert_eq!(response.status, 201);
     assert_eq!(response.json()["Warnings"], json!([]));
-    let sent = match server.fake.world().commands.last() {
+    let sent = match server.cluster().commands.last() {
         Some(Command::CreateService { auth, .. }) => auth.clone().unwrap(),
         other => panic!("{other:?}"),
     };

@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use membership::id::NodeId;
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixStream;
 
-use crate::server::{Server, TIMEOUT};
+use crate::harness::GAMMA;
+use crate::server::{Server, TIMEOUT, service_spec};
 
 async fn with_web(replicas: u64) -> Server {
     let server = Server::start().await;
@@ -16,11 +16,7 @@ async fn with_web(replicas: u64) -> Server {
 }
 
 async fn create(server: &Server, name: &str, replicas: u64) {
-    let spec = json!({
-        "Name": name,
-        "TaskTemplate": {"ContainerSpec": {"Image": "busybox"}},
-        "Mode": {"Replicated": {"Replicas": replicas}},
-    });
+    let spec = service_spec(name, "busybox", replicas);
     assert_eq!(server.post("/services/create", &spec).await.status, 201);
 }
 
@@ -78,7 +74,7 @@ async fn details_name_node_service_and_task() {
 #[tokio::test]
 async fn unreachable_node_affects_only_its_own_logs() {
     let server = with_web(6).await;
-    server.fake.world().unreachable.push(NodeId(3 << 64));
+    server.node.calls().unresponsive.push(GAMMA);
     let lines = frames(&server.get("/services/web/logs?stdout=1").await.body);
     assert_eq!(lines.iter().filter(|(_, line)| line.starts_with("hello")).count(), 4);
     let errors = lines.iter().filter(|(_, line)| line.starts_with("error"));
@@ -89,7 +85,7 @@ async fn unreachable_node_affects_only_its_own_logs() {
 }
 
 /// Reads a streamed response until `enough` accepts the text received so far.
-async fn read_until(
+pub(crate) async fn read_until(
     server: &Server,
     path: &str,
     act: impl AsyncFn(),
@@ -121,9 +117,10 @@ async fn read_until(
 async fn following_picks_up_tasks_that_start_later() {
     let server = with_web(1).await;
     let scale = async || {
-        let mut spec = server.get("/services/web").await.json()["Spec"].clone();
-        spec["Mode"]["Replicated"]["Replicas"] = json!(2);
-        assert_eq!(server.post("/services/web/update?version=10", &spec).await.status, 200);
+        server
+            .update("/services/web", |spec| spec["Mode"]["Replicated"]["Replicas"] = json!(2))
+            .await
+            .expect(200);
     };
     read_until(&server, "/services/web/logs?stdout=1&follow=1", scale, |text| {
         text.matches("hello from").count() == 2
@@ -160,6 +157,8 @@ async fn events_are_streamed_live_and_replayed() {
 #[tokio::test]
 async fn client_disconnect_ends_its_stream() {
     let server = with_web(1).await;
+    let references = || std::sync::Arc::strong_count(&server.node);
+    let without_streams = references();
     for _ in 0..20 {
         let mut stream = UnixStream::connect(&server.socket).await.unwrap();
         stream
@@ -169,9 +168,9 @@ async fn client_disconnect_ends_its_stream() {
         let mut first = [0; 1];
         stream.read_exact(&mut first).await.unwrap();
     }
-    // Once all pumps have exited, only the API state and the test server hold the fake node.
+    // Each pump holds a reference to the node.
     let ended = async {
-        while std::sync::Arc::strong_count(&server.fake) > 2 {
+        while references() > without_streams {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };

@@ -1,9 +1,10 @@
 //! Tasks: their shape, Swarm's filters, and lookups.
 
 use serde_json::{Value, json};
-use shoal_model::slot::TaskState;
+use shoal_model::rfc3339;
 
-use crate::server::{HttpResponse, Server, encoded};
+use crate::harness::GAMMA;
+use crate::server::{HttpResponse, Server, encoded, service_spec};
 
 async fn with_two_services() -> Server {
     let server = Server::start().await;
@@ -33,14 +34,16 @@ async fn count(server: &Server, filters: Value) -> usize {
 async fn task_matches_dockers_format() {
     let server = with_two_services().await;
     let tasks = filtered(&server, &json!({"service": ["web"]})).await.json();
-    let first = &tasks[0];
+    let first = tasks.as_array().unwrap().iter().find(|task| task["Slot"] == 1).unwrap();
+    let status = server.cluster().task("web.1").status;
+    let host = server.cluster().host_of("web.1");
     let id = first["ID"].as_str().unwrap();
     assert_eq!(id.len(), 25);
     let golden = json!({
         "ID": id,
-        "Version": {"Index": 11},
-        "CreatedAt": "2026-01-31T12:00:00.002Z",
-        "UpdatedAt": "2026-01-31T12:00:00.002Z",
+        "Version": {"Index": server.version("/services/web").await},
+        "CreatedAt": rfc3339::from_wall(status.created),
+        "UpdatedAt": rfc3339::from_wall(status.since),
         "Labels": {},
         "Spec": {
             "ContainerSpec": {"Image": "busybox:1", "Isolation": "default"},
@@ -49,12 +52,12 @@ async fn task_matches_dockers_format() {
         },
         "ServiceID": server.get("/services/web").await.json()["ID"],
         "Slot": 1,
-        "NodeID": server.get("/nodes/beta").await.json()["ID"],
+        "NodeID": server.get(&format!("/nodes/{host}")).await.json()["ID"],
         "Status": {
-            "Timestamp": "2026-01-31T12:00:00.002Z",
+            "Timestamp": rfc3339::from_wall(status.since),
             "State": "running",
             "Message": "started",
-            "ContainerStatus": {"ContainerID": format!("{:064x}", 1), "PID": 4242, "ExitCode": 0},
+            "ContainerStatus": {"ContainerID": status.container.unwrap(), "PID": 4242, "ExitCode": 0},
             "PortStatus": {},
         },
         "DesiredState": "running",
@@ -70,33 +73,42 @@ async fn task_matches_dockers_format() {
 
 #[tokio::test]
 async fn pending_task_has_a_reason_and_no_node() {
-    let server = with_two_services().await;
-    {
-        let mut world = server.fake.world();
-        let task = &mut world.tasks[0];
-        task.node = None;
-        task.status.state = TaskState::Pending;
-        task.status.error = Some("no suitable node (insufficient resources on 3 nodes)".to_owned());
-        task.status.container = None;
-        task.template = std::sync::Arc::default();
-    }
+    let server = Server::start().await;
+    let mut spec = service_spec("web", "busybox", 1);
+    spec["TaskTemplate"]["Resources"] = json!({"Reservations": {"NanoCPUs": 5_000_000_000_u64}});
+    server.post("/services/create", &spec).await.expect(201);
     let tasks = filtered(&server, &json!({"service": ["web"]})).await.json();
     let pending = tasks.as_array().unwrap().iter().find(|t| t["Slot"] == 1).unwrap();
     assert!(pending.get("NodeID").is_none());
     assert!(pending["Status"].get("ContainerStatus").is_none());
-    assert_eq!(pending["Status"]["Err"], "no suitable node (insufficient resources on 3 nodes)");
-    assert!(pending["Spec"]["ContainerSpec"].is_object(), "the CLI reads it without a null check");
+    let reason = pending["Status"]["Err"].as_str().unwrap();
+    assert!(reason.starts_with("no suitable node (insufficient resources on 3 nodes)"), "{reason}");
+    assert!(pending["Spec"]["ContainerSpec"].is_object());
+}
+
+#[tokio::test]
+async fn task_without_a_known_template_has_a_container_spec() {
+    let server = with_two_services().await;
+    // The claims of a failed host outlive their service.
+    server.cluster().fail(&[GAMMA]);
+    for path in ["/services/web", "/services/agent"] {
+        server.delete(path).await.expect(200);
+    }
+    let tasks = server.get("/tasks").await.json();
+    assert!(tasks[0]["Spec"]["ContainerSpec"].is_object(), "the CLI reads it without a null check");
 }
 
 #[tokio::test]
 async fn filters_select_tasks() {
     let server = with_two_services().await;
+    let web_hosts = ["web.1", "web.2"].map(|replica| server.cluster().host_of(replica));
+    let local_tasks = 1 + web_hosts.iter().filter(|host| *host == "alpha").count();
     for (filters, expected) in [
         (json!({}), 5),
         (json!({"service": ["web"]}), 2),
         (json!({"service": {"web": true, "agent": true}}), 5),
         (json!({"service": ["agent"], "node": ["beta"]}), 1),
-        (json!({"node": ["self"]}), 1),
+        (json!({"node": ["self"]}), local_tasks),
         (json!({"label": ["tier=web"]}), 2),
         (json!({"label": ["tier"]}), 5),
         (json!({"desired-state": ["running"]}), 5),
@@ -121,9 +133,10 @@ async fn filters_select_tasks() {
 #[tokio::test]
 async fn after_an_update_only_new_tasks_are_up_to_date() {
     let server = with_two_services().await;
-    let mut spec = server.get("/services/web").await.json()["Spec"].clone();
-    spec["TaskTemplate"]["ForceUpdate"] = json!(1);
-    assert_eq!(server.post("/services/web/update?version=10", &spec).await.status, 200);
+    server
+        .update("/services/web", |spec| spec["TaskTemplate"]["ForceUpdate"] = json!(1))
+        .await
+        .expect(200);
     assert_eq!(count(&server, json!({"service": ["web"]})).await, 4, "history included");
     assert_eq!(count(&server, json!({"service": ["web"], "_up-to-date": ["true"]})).await, 2);
     assert_eq!(count(&server, json!({"service": ["web"], "desired-state": ["shutdown"]})).await, 2);

@@ -1,8 +1,8 @@
 //! What-if plans and placement explanations.
 
-use membership::member::MemberState;
 use serde_json::{Value, json};
 
+use crate::harness::GAMMA;
 use crate::server::Server;
 
 /// Creates `web`, whose replicas reserve one core each and are spread over the three hosts.
@@ -49,7 +49,7 @@ async fn plan_moves_only_the_lost_hosts_replicas() {
     let beta = result["hosts"].as_array().unwrap().iter().find(|h| h["name"] == "beta").unwrap();
     assert_eq!(beta["state"], json!({ "before": "alive", "after": "down" }));
     assert_eq!(beta["replicas"], json!({ "before": 2, "after": 0, "end": 0 }));
-    assert!(server.fake.world().commands.len() == 1, "the plan issued no command");
+    assert!(server.cluster().commands.len() == 1, "the plan issued no command");
 }
 
 #[tokio::test]
@@ -88,7 +88,7 @@ async fn plan_and_explain_report_job_progress() {
         (&json!(2), &json!(0))
     );
     let done = server.get("/shoal/v1/explain/work.4").await.json();
-    assert_eq!((&done["fate"], &done["holder"]), (&json!("done"), &Value::Null));
+    assert_eq!((&done["fate"], &done["holder"]["phase"]), (&json!("done"), &json!("complete")));
     let none = server.get("/shoal/v1/explain/work.5").await.json();
     assert_eq!(none["text"], "the job has 5 slots, numbered from 0");
 }
@@ -103,7 +103,7 @@ async fn invalid_plan_requests_are_rejected_with_a_reason() {
         "Mode": { "Global": {} },
     });
     assert_eq!(server.post("/services/create", &agent).await.status, 201);
-    server.fake.world().members[2].state = MemberState::Down;
+    server.cluster().fail(&[GAMMA]);
     for (request, status, expected) in [
         (json!({ "kill": ["delta"] }), 404, "node delta not found"),
         (json!({ "kill_zones": ["r9"] }), 404, "zone r9 not found: no member has a zone"),

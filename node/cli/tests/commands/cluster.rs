@@ -1,25 +1,17 @@
 //! Tests of `node`, `status`, `token`, `conflicts` and `leave`, and of connecting to a node.
 
-use membership::id::NodeId;
-use membership::member::MemberState;
-use membership::time::Wall;
 use serde_json::json;
-use shoal_model::io::answers::ConflictInfo;
 
-use crate::fake::START;
+use crate::harness::GAMMA;
 use crate::run::{Server, output};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn members_are_listed_with_the_reason() {
     let server = Server::start().await;
-    {
-        let mut world = server.fake.world();
-        world.members[2].state = MemberState::Down;
-        world.members[2].reason = "9 of 10 observers cannot reach it".to_owned();
-    }
+    server.cluster().fail(&[GAMMA]);
     let ls = server.ok(&["node", "ls"]).await;
     assert!(
-        ls.contains("gamma") && ls.contains("down ") && ls.contains("9 of 10 observers"),
+        ls.contains("gamma") && ls.contains("down ") && ls.contains("its observers agree"),
         "{ls}"
     );
     let list = server.run(&["node", "ls", "--format", "json"]).await.json();
@@ -52,32 +44,29 @@ async fn members_are_listed_with_the_reason() {
 async fn status_shows_warnings() {
     let server = Server::start().await;
     server.ok(&["service", "create", "-d", "--name", "web", "--replicas", "4", "x"]).await;
-    server.fake.world().conflicts.push(ConflictInfo {
-        id: 0xab << 120,
-        text: "CONFLICT web: the edit of 14:02:11 by alpha was superseded".to_owned(),
-        service: None,
-        writer: NodeId(1),
-        when: Wall(START),
-        body: Some(json!({"Name": "web"})),
-    });
+    let id = server.cluster().cause_conflict("web");
+    let prefix = &id[..2];
     let status = server.ok(&["status"]).await;
     for expected in [
         "alpha at 10.0.0.1:7946",
         "3 of 3 members alive",
         "Services  1\nReplicas  4 of 4 running",
         "CONFLICT web",
-        "shoal conflicts show ab0000000000",
+        &format!("shoal conflicts show {id:.12}"),
     ] {
         assert!(status.contains(expected), "{expected}: {status}");
     }
     assert_eq!(server.run(&["status", "--format", "json"]).await.json()["node"]["name"], "alpha");
     assert!(server.ok(&["conflicts", "ls"]).await.contains("CONFLICT web"));
-    assert_eq!(server.run(&["conflicts", "show", "ab"]).await.json()["body"]["Name"], "web");
-    server.ok(&["conflicts", "dismiss", "ab"]).await;
+    assert_eq!(
+        server.run(&["conflicts", "show", prefix]).await.json()["body"]["spec"]["Name"],
+        "web"
+    );
+    server.ok(&["conflicts", "dismiss", prefix]).await;
     assert_eq!(server.run(&["conflicts", "ls", "--format", "json"]).await.json(), json!([]));
     assert_eq!(
-        server.run(&["conflicts", "show", "ab"]).await.err,
-        "shoal: conflict ab not found\n"
+        server.run(&["conflicts", "show", prefix]).await.err,
+        format!("shoal: conflict {prefix} not found\n")
     );
 }
 
@@ -97,13 +86,16 @@ async fn the_token_alone_is_on_standard_output() {
 async fn leaving_waits_until_the_node_is_gone() {
     let server = Server::start().await;
     assert_eq!(server.ok(&["leave", "-d"]).await, "leaving\n");
-    let waiting = server.run(&["leave", "--timeout", "1s"]).await;
+    // The API outlives the core here, so the node never seems to be gone.
+    let server = Server::start().await;
+    let waiting = server.run(&["leave", "--timeout", "3s"]).await;
     assert_eq!(waiting.code, 3, "{waiting:?}");
     assert!(waiting.err.contains("replicas left on this node"), "{waiting:?}");
+    let server = Server::start().await;
     let leaving = server.run(&["leave"]);
     let (left, ()) = tokio::join!(leaving, async {
         // Stop the node once it has accepted the command.
-        while server.fake.world().commands.len() < 3 {
+        while server.cluster().commands.is_empty() {
             tokio::task::yield_now().await;
         }
         server.shut_down().await;

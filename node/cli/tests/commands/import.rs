@@ -4,6 +4,7 @@
 use std::io::Write;
 
 use serde_json::{Value, json};
+use shoal_model::spec::files::AssetKind;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixListener;
 
@@ -77,7 +78,7 @@ async fn repeated_imports_create_the_remaining_objects() {
     assert_eq!(dry.code, 1, "{dry:?}");
     assert!(dry.out.contains("would be created"), "{dry:?}");
     assert!(dry.err.contains("nothing was changed"), "{dry:?}");
-    assert!(server.fake.world().commands.is_empty());
+    assert!(server.cluster().commands.is_empty());
 
     let first = import(&[]).await;
     assert_eq!(first.code, 1, "{first:?}");
@@ -89,7 +90,8 @@ async fn repeated_imports_create_the_remaining_objects() {
     ] {
         assert!(first.err.contains(expected), "{expected}: {first:?}");
     }
-    assert_eq!(server.fake.world().assets.len(), 1, "the config");
+    let count = |kind| server.cluster().core().assets(kind).len();
+    assert_eq!([AssetKind::Config, AssetKind::Secret].map(count), [1, 0]);
 
     let dir = server.dir().join("secrets");
     std::fs::create_dir(&dir).unwrap();

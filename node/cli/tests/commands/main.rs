@@ -1,9 +1,9 @@
-//! End-to-end tests of the `shoal` binary against the API of an in-memory node, and against nodes on loopback.
+//! End-to-end tests of the `shoal` binary against the API of in-memory cores, and against nodes on loopback.
 
 #![allow(clippy::unwrap_used, reason = "tests panic on failure")]
 
-#[path = "../../../api/tests/api/fake.rs"]
-mod fake;
+#[path = "../../../api/tests/api/harness/mod.rs"]
+mod harness;
 
 mod at_rest;
 mod cluster;

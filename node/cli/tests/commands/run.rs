@@ -1,8 +1,8 @@
-//! Test harness: serves the API of a fake node and runs `shoal` against it.
+//! Test harness: serves the API of a test node and runs `shoal` against it.
 
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
-use std::sync::Arc;
+use std::sync::{Arc, MutexGuard};
 use std::time::Duration;
 
 use serde_json::Value;
@@ -10,13 +10,13 @@ use shoal_api::listen::ApiSocket;
 use tokio::process::Command;
 use tokio_util::sync::CancellationToken;
 
-use crate::fake::FakeBackend;
+use crate::harness::{Cluster, TestNode};
 
 /// Longer than any command takes on a busy machine.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(crate) struct Server {
-    pub(crate) fake: Arc<FakeBackend>,
+    pub(crate) node: Arc<TestNode>,
     pub(crate) socket: PathBuf,
     stop: CancellationToken,
     dir: tempfile::TempDir,
@@ -44,23 +44,27 @@ impl Output {
 
 impl Server {
     pub(crate) async fn start() -> Self {
-        Self::start_with(|_| None).await
+        Self::start_with(Cluster::of_three(), |_| None).await
     }
 
-    /// Starts a node that is configured with an (unresponsive) engine, which enables networks.
+    /// Starts a single node that is configured with an (unresponsive) engine, which enables networks.
     #[cfg(feature = "docker-cli")]
     pub(crate) async fn with_engine() -> Self {
-        Self::start_with(|dir| Some(dir.join("engine.sock"))).await
+        Self::start_with(Cluster::of_one(), |dir| Some(dir.join("engine.sock"))).await
     }
 
-    async fn start_with(engine: impl FnOnce(&Path) -> Option<PathBuf>) -> Self {
+    async fn start_with(cluster: Cluster, engine: impl FnOnce(&Path) -> Option<PathBuf>) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let socket = dir.path().join("docker.sock");
-        let fake = FakeBackend::new(engine(dir.path()));
+        let node = TestNode::start(cluster, engine(dir.path()));
         let stop = CancellationToken::new();
         let api = ApiSocket::bind(&socket).await.unwrap();
-        tokio::spawn(api.serve(fake.clone(), stop.clone()));
-        Self { fake, socket, stop, dir }
+        tokio::spawn(api.serve(node.clone(), stop.clone()));
+        Self { node, socket, stop, dir }
+    }
+
+    pub(crate) fn cluster(&self) -> MutexGuard<'_, Cluster> {
+        self.node.cluster()
     }
 
     /// Stops the API and waits until its socket is gone.

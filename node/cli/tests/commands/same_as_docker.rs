@@ -61,7 +61,7 @@ const UPDATE: &[&str] = &[
 const BASE: &str = "--replicas 3 -e A=1 -e B=2 -l x=y -l z=1 --container-label c=d --constraint node.role==manager --mount type=bind,source=/a,target=/b -p mode=host,target=80,published=8080 --limit-memory 64m --update-parallelism 2 --network one --secret one --config one busybox:1 a";
 
 fn last_spec(server: &Server) -> Value {
-    match server.fake.world().commands.last() {
+    match server.cluster().commands.last() {
         Some(Command::CreateService { spec, .. } | Command::UpdateService { spec, .. }) => {
             spec.clone()
         }
@@ -84,7 +84,7 @@ async fn both(flags: &str, before: Option<&str>) -> (Value, Value) {
         let content = server.dir().join("content");
         std::fs::write(&content, "x").unwrap();
         for name in ["one", "two"] {
-            server.fake.world().create_network(json!({ "Name": name }));
+            server.cluster().create_network(json!({ "Name": name }));
         }
         for kind in ["secret", "config"] {
             for name in ["one", "two"] {

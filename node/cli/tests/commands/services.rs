@@ -1,8 +1,6 @@
 //! `shoal service …`
 
-use membership::id::NodeId;
 use serde_json::json;
-use shoal_model::slot::TaskState;
 
 use crate::run::Server;
 
@@ -43,7 +41,8 @@ async fn networks_can_be_listed_and_removed_without_docker() {
     let server = Server::start().await;
     let created = server.run(&["network", "create", "back"]).await;
     assert!(created.code == 1 && created.err.contains("run nodes with Docker"), "{created:?}");
-    server.fake.world().create_network(json!({ "Name": "back", "Attachable": true }));
+    let ipam = json!({ "Config": [{ "Subnet": "10.9.0.0/16" }] });
+    server.cluster().create_network(json!({ "Name": "back", "Attachable": true, "IPAM": ipam }));
     let ls = server.ok(&["network", "ls"]).await;
     assert!(ls.contains("10.9.0.0/16") && ls.contains("services, containers"), "{ls}");
     let shown = server.run(&["network", "inspect", "back"]).await.json();
@@ -51,7 +50,11 @@ async fn networks_can_be_listed_and_removed_without_docker() {
         assert_eq!(shown[0]["Options"][option], "vxlan");
     }
     assert_eq!(server.ok(&["network", "rm", "back"]).await, "back\n");
-    assert_eq!(server.run(&["network", "ls", "--format", "json"]).await.json(), json!([]));
+    let left = server.run(&["network", "ls", "--format", "json"]).await.json();
+    assert!(
+        left.as_array().unwrap().len() == 1 && left[0].to_string().contains("ingress"),
+        "{left}"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -64,10 +67,13 @@ async fn json_output_is_machine_readable() {
     let ps = server.run(&["service", "ps", "--format", "json", "web"]).await.json();
     assert_eq!(ps.as_array().unwrap().len(), 2);
     assert_eq!(ps[0]["name"], "web.1");
-    assert_eq!(ps[0]["node"], "beta");
+    let host = server.cluster().host_of("web.1");
+    assert_eq!(ps[0]["node"], host);
     assert_eq!(ps[0]["state"], "running");
-    let filtered =
-        server.run(&["service", "ps", "-f", "node=beta", "--format", "json", "web"]).await.json();
+    let filtered = server
+        .run(&["service", "ps", "-f", &format!("node={host}"), "--format", "json", "web"])
+        .await
+        .json();
     assert_eq!(filtered.as_array().unwrap().len(), 1);
     assert_eq!(server.ok(&["service", "ls", "-q"]).await.trim().len(), 12);
 }
@@ -75,7 +81,6 @@ async fn json_output_is_machine_readable() {
 #[tokio::test(flavor = "multi_thread")]
 async fn pending_tasks_show_a_reason() {
     let server = Server::start().await;
-    server.fake.world().full = true;
     let created = server
         .run(&[
             "service",
@@ -85,14 +90,16 @@ async fn pending_tasks_show_a_reason() {
             "--replicas",
             "2",
             "--timeout",
-            "500ms",
+            "3s",
+            "--reserve-cpu",
+            "5",
             "busybox",
         ])
         .await;
     assert_eq!(created.code, 3, "{created:?}");
     assert!(
         created.err.contains(
-            "0 of 2 running (2 pending: no suitable node (insufficient resources on 3 nodes))"
+            "0 of 2 running (2 pending: no suitable node (insufficient resources on 3 nodes): no node has 5 CPUs free"
         ),
         "{created:?}"
     );
@@ -106,7 +113,7 @@ async fn errors_use_the_names_that_were_typed() {
     let server = Server::start().await;
     let nowhere = server.run(&["service", "create", "--network", "nope", "busybox"]).await;
     assert_eq!((nowhere.code, nowhere.err.as_str()), (1, "shoal: network nope not found\n"));
-    assert!(server.fake.world().commands.is_empty());
+    assert!(server.cluster().commands.is_empty());
     let unknown = server.run(&["service", "scale", "nope=3"]).await;
     assert_eq!((unknown.code, unknown.err.as_str()), (1, "shoal: service nope not found\n"));
     let global =
@@ -153,14 +160,15 @@ async fn ports_are_removed_by_target_whatever_their_mode() {
 async fn logs_are_tagged_with_replica_and_host() {
     let server = Server::start().await;
     server.ok(&["service", "create", "-d", "--name", "web", "--replicas", "2", "busybox"]).await;
+    let [first, second] = ["web.1", "web.2"].map(|replica| server.cluster().host_of(replica));
     let logs = server.run(&["service", "logs", "web"]).await;
     assert_eq!(logs.code, 0, "{logs:?}");
     let mut lines: Vec<&str> = logs.out.lines().collect();
     lines.sort_unstable();
     assert_eq!(lines.len(), 2);
-    assert!(lines[0].starts_with("web.1@beta | hello from "), "{lines:?}");
-    assert!(lines[1].starts_with("web.2@gamma | hello from "), "{lines:?}");
-    assert!(logs.err.contains("web.1@beta | a complaint"), "{logs:?}");
+    assert!(lines[0].starts_with(&format!("web.1@{first} | hello from ")), "{lines:?}");
+    assert!(lines[1].starts_with(&format!("web.2@{second} | hello from ")), "{lines:?}");
+    assert!(logs.err.contains(&format!("web.1@{first} | a complaint")), "{logs:?}");
     let raw = server.ok(&["service", "logs", "--raw", "--tail", "2", "web"]).await;
     assert!(raw.lines().all(|line| line.starts_with("hello from ")), "{raw}");
     let timed = server.ok(&["service", "logs", "-t", "web"]).await;
@@ -170,11 +178,14 @@ async fn logs_are_tagged_with_replica_and_host() {
         "shoal: service nope not found\n"
     );
 
-    server.fake.world().unreachable.push(NodeId(3 << 64));
+    let host = server.cluster().task("web.2").node.unwrap();
+    server.node.calls().unresponsive.push(host);
     let partly = server.run(&["service", "logs", "web"]).await;
     assert_eq!(partly.code, 0);
     assert!(
-        partly.err.contains("web.2@gamma | error: the logs of this node's tasks are incomplete"),
+        partly.err.contains(&format!(
+            "web.2@{second} | error: the logs of this node's tasks are incomplete"
+        )),
         "{partly:?}"
     );
 }
@@ -183,12 +194,11 @@ async fn logs_are_tagged_with_replica_and_host() {
 async fn history_and_failures_are_shown() {
     let server = Server::start().await;
     server.ok(&["service", "create", "-d", "--name", "web", "busybox"]).await;
-    {
-        let mut world = server.fake.world();
-        let task = &mut world.tasks[0];
-        task.status.state = TaskState::Failed;
-        task.status.error = Some(format!("task: non-zero exit (137): {}", "x".repeat(80)));
-    }
+    server.cluster().exit(
+        "web.1",
+        137,
+        Some(&format!("task: non-zero exit (137): {}", "x".repeat(80))),
+    );
     let truncated = server.ok(&["service", "ps", "web"]).await;
     assert!(truncated.contains("Failed") && truncated.contains('…'), "{truncated}");
     let full = server.ok(&["service", "ps", "--no-trunc", "web"]).await;

@@ -23,7 +23,7 @@ async fn the_nodes_and_services_of_a_running_cluster_are_simulated() {
     assert!(done.err.contains("'shop' is mapped to 'web'"), "{done:?}");
     let page = std::fs::read_to_string(report).unwrap();
     assert!(page.contains("gamma") && page.contains("shoal simulate scenario"));
-    let commands = server.fake.world().commands.len();
+    let commands = server.cluster().commands.len();
     assert_eq!(commands, 1, "the cluster itself was only read");
 }
 

@@ -47,12 +47,13 @@ async fn plan_lists_moves_and_exits_with_3_if_replicas_stay_pending() {
 async fn a_replica_is_explained() {
     let server = Server::start().await;
     with_web(&server, "3").await;
+    let host = server.cluster().host_of("web.2");
     let one = server.ok(&["explain", "web.2"]).await;
     for expected in [
-        "web.2 is ready on gamma for ",
+        format!("web.2 is ready on {host} for ").as_str(),
         "a fresh placement would put it there as well",
-        "claimed by gamma, task",
-        "1     gamma *",
+        format!("claimed by {host}, task").as_str(),
+        format!("1     {host} *").as_str(),
         "runs 1 of this service, the previous candidate runs 0",
     ] {
         assert!(one.contains(expected), "{expected}: {one}");
@@ -63,6 +64,6 @@ async fn a_replica_is_explained() {
     let global = server.ok(&["explain", "agent.beta"]).await;
     assert!(global.contains("once on every eligible node"), "{global}");
     let json = server.run(&["explain", "web.2", "--format", "json"]).await.json();
-    assert_eq!(json["holder"]["node"]["name"], "gamma");
+    assert_eq!(json["holder"]["node"]["name"], host);
     assert_eq!(server.run(&["explain", "nope"]).await.code, 1);
 }

@@ -1,0 +1,273 @@
+//! A node as one caller may use it. Unless the caller is an admin, foreign objects are missing and private fields are removed.
+//!
+//! Handlers have no other way to the node, so a new handler leaks nothing. This file has the queries of the core. They are
+//! served from local memory, because a waiting docker CLI polls fifteen times a second. While the node is stopping, they
+//! return `None` or nothing.
+
+mod io;
+
+use std::sync::Arc;
+
+use membership::id::{NetworkId, ServiceId};
+use membership::member::EngineState;
+use shoal_core::Node;
+use shoal_core::desired::networks::INGRESS;
+use shoal_core::query::documents::{DocumentInfo, DocumentedService};
+use shoal_core::query::networks::NetworkInfo;
+use shoal_core::query::outages::{Outage, OutageKind};
+use shoal_core::query::trust::TrustInfo;
+use shoal_core::query::volumes::VolumeCatalog;
+use shoal_core::view::ranks::NamespaceUsage;
+use shoal_core::what_if::Snapshot;
+use shoal_handle::Changes;
+use shoal_model::access::allowance::AllowanceKind;
+use shoal_model::io::answers::{
+    AssetInfo, ConflictInfo, MemberInfo, ServiceInfo, TaskInfo, VolumeInfo,
+};
+use shoal_model::io::command::{Command, CommandError, CommandErrorKind, Maintenance, Reply};
+use shoal_model::io::hosts::HostsInfo;
+use shoal_model::spec::files::AssetKind;
+use shoal_system::clock::wall_now;
+
+use crate::backend::{Backend, ClusterInfo, Handles, INGRESS_REMOVED, StatusInfo, TaskQuery};
+use crate::scope::Scope;
+
+pub(crate) type NameFilter = Box<dyn Fn(&str) -> bool + Send>;
+
+/// Cheap to clone.
+#[derive(Clone)]
+pub(crate) struct NodeView {
+    backend: Arc<dyn Backend>,
+    handles: Arc<Handles>,
+    scope: Scope,
+}
+
+impl NodeView {
+    pub(crate) fn unrestricted(backend: Arc<dyn Backend>) -> Self {
+        Self { handles: Arc::new(backend.handles()), backend, scope: Scope::Unrestricted }
+    }
+
+    pub(crate) fn with_scope(&self, scope: Scope) -> Self {
+        Self { scope, ..self.clone() }
+    }
+
+    fn require_admin(&self) -> Result<(), CommandError> {
+        if self.scope.is_restricted() {
+            let text = "permission denied: this needs the role admin";
+            return Err(CommandError::new(CommandErrorKind::Forbidden, text));
+        }
+        Ok(())
+    }
+
+    async fn read<T: Default + Send + 'static>(
+        &self,
+        query: impl FnOnce(&Node) -> T + Send + 'static,
+    ) -> T {
+        self.handles.core.read(query).await.unwrap_or_default()
+    }
+
+    /// Other callers get an empty result.
+    async fn read_as_admin<T: Default + Send + 'static>(
+        &self,
+        query: impl FnOnce(&Node) -> T + Send + 'static,
+    ) -> T {
+        if self.scope.is_restricted() { T::default() } else { self.read(query).await }
+    }
+
+    /// Handlers use `Api::command`, which checks the caller.
+    pub(crate) async fn command(&self, command: Command) -> Result<Reply, CommandError> {
+        self.require_admin()?;
+        self.handles.core.command(command).await
+    }
+
+    pub(crate) fn changes(&self) -> Changes {
+        self.handles.core.changes()
+    }
+
+    /// The steps still pending before a reboot or restart.
+    pub(crate) async fn pending(&self, maintenance: Maintenance) -> Option<Vec<String>> {
+        self.read_as_admin(move |node| Some(node.pending(maintenance))).await
+    }
+
+    pub(crate) async fn services(&self) -> Vec<ServiceInfo> {
+        let services = self.read(Node::services).await.into_iter();
+        services.filter_map(|service| self.scope.restrict_service(service)).collect()
+    }
+
+    pub(crate) async fn service(&self, id: ServiceId) -> Option<ServiceInfo> {
+        self.scope.restrict_service(self.read(move |node| node.service(id)).await?)
+    }
+
+    /// The service with this full id or name. Unlike a search in [`Self::services`], it uses an index.
+    pub(crate) async fn find_service(&self, reference: &str) -> Option<ServiceInfo> {
+        let reference = reference.to_owned();
+        self.scope.restrict_service(self.read(move |node| node.find_service(&reference)).await?)
+    }
+
+    pub(crate) async fn tasks(&self, query: TaskQuery) -> Vec<TaskInfo> {
+        self.scope.restrict_tasks(self.read(move |node| query.select(node)).await)
+    }
+
+    /// All members, including this node.
+    pub(crate) async fn members(&self) -> Vec<MemberInfo> {
+        self.read(Node::members).await
+    }
+
+    /// All secrets, or all configs.
+    pub(crate) async fn assets(&self, kind: AssetKind) -> Vec<AssetInfo> {
+        self.scope.restrict_assets(kind, self.read(move |node| node.assets(kind)).await)
+    }
+
+    /// A shortcut for the network with this full id or name. After `None`, search in [`Self::networks`].
+    pub(crate) async fn find_network(&self, reference: &str) -> Option<NetworkId> {
+        let reference = reference.to_owned();
+        self.read_as_admin(move |node| node.find_network(&reference)).await
+    }
+
+    pub(crate) async fn networks(&self) -> Vec<NetworkInfo> {
+        let (mut networks, spec) = self.read(|node| (node.networks(), node.cluster_spec().1)).await;
+        let is_ingress_removed = spec.is_some_and(|spec| spec[INGRESS_REMOVED] == true);
+        networks.retain(|network| {
+            if network.id == INGRESS {
+                return !is_ingress_removed || !network.services.is_empty();
+            }
+            network.spec.fields().ingress
+                || self.scope.shows_shared(AllowanceKind::Network, &network.name)
+        });
+        for network in &mut networks {
+            network.transport = self.backend.transport(network.id).unwrap_or(network.transport);
+        }
+        networks
+    }
+
+    /// The cluster-wide volume definitions.
+    pub(crate) async fn volumes(&self) -> Vec<VolumeInfo> {
+        self.read_as_admin(Node::volumes).await
+    }
+
+    /// The volumes in the cluster's records. Unlike [`Self::replicated_volumes`], this queries no peer.
+    pub(crate) async fn volume_catalog(&self) -> VolumeCatalog {
+        let mut catalog = self.read(Node::volume_catalog).await;
+        catalog.writers.retain(|name, _| self.scope.shows(name));
+        catalog.mounts.retain(|mount| self.scope.shows(&mount.service));
+        catalog.shared.retain(|volume| self.scope.shows_private(&volume.name));
+        catalog.conflict_copies.retain(|copy| self.scope.shows(&copy.volume));
+        catalog
+    }
+
+    /// The documents whose name has this prefix and passes the filter.
+    pub(crate) async fn documents(
+        &self,
+        prefix: String,
+        filter: NameFilter,
+    ) -> Option<Vec<DocumentInfo>> {
+        self.read_as_admin(move |node| Some(node.documents(&prefix, filter))).await
+    }
+
+    /// The services that are stored with a document.
+    pub(crate) async fn documented_services(
+        &self,
+        filter: NameFilter,
+        with_tasks: bool,
+    ) -> Option<Vec<DocumentedService>> {
+        self.read_as_admin(move |node| Some(node.documented_services(filter, with_tasks))).await
+    }
+
+    pub(crate) async fn conflicts(&self) -> Vec<ConflictInfo> {
+        let mut conflicts = self.read(Node::conflicts).await;
+        if !self.scope.shows_texts() {
+            let visible = self.services().await;
+            conflicts.retain(|conflict| {
+                visible.iter().any(|service| conflict.service == Some(service.id))
+            });
+        }
+        if self.scope.is_restricted() {
+            conflicts.iter_mut().for_each(|conflict| conflict.body = None);
+        }
+        conflicts
+    }
+
+    pub(crate) async fn cluster(&self) -> ClusterInfo {
+        let query = |node: &Node| {
+            let admissions = node.members().into_iter().map(|member| member.created);
+            let created = admissions.filter(|admitted| admitted.0 > 0).min().unwrap_or_default();
+            (node.cluster_id(), node.cluster_spec(), created, node.is_untouched())
+        };
+        let (id, (version, spec), created, pristine) = self.read(query).await;
+        ClusterInfo {
+            id,
+            me: self.handles.me,
+            my_addr: self.backend.address().to_string(),
+            created,
+            updated: created,
+            version,
+            spec: if self.scope.is_restricted() { None } else { spec.map(Arc::unwrap_or_clone) },
+            pristine,
+        }
+    }
+
+    /// `explain` and `queue` render only services that the caller has found, and `plan` needs a role in the whole cluster.
+    pub(crate) async fn snapshot(&self) -> Option<Snapshot> {
+        self.handles.core.read(Node::snapshot).await
+    }
+
+    pub(crate) async fn status(&self) -> StatusInfo {
+        let me = self.members().await.into_iter().find(|member| member.is_me);
+        let (profile, health) = me.map(|me| (me.profile, me.health)).unwrap_or_default();
+        let process = self.backend.process_status();
+        let profile = profile.unwrap_or(process.initial_profile);
+        let wall = wall_now();
+        let mut warnings = process.warnings;
+        warnings.extend(self.read(Node::closed_routes).await);
+        warnings.extend(self.read(Node::network_remarks).await);
+        warnings.extend(self.read(Node::active_warnings).await);
+        warnings.extend(self.read(move |node| node.spec_warnings(wall)).await);
+        warnings.retain(|text| self.scope.shows_warning(text));
+        let mut certificates = Vec::new();
+        if self.scope.allows(|permissions, role| permissions.has_everywhere(role)) {
+            certificates = self.read(move |node| node.certificates(wall)).await;
+        }
+        StatusInfo {
+            name: profile.name,
+            shoal_version: profile.shoal_version,
+            started: profile.started,
+            data_dir: process.data_dir,
+            profile: process.timing_profile.to_owned(),
+            runtime: process.runtime.to_owned(),
+            engine: health.map_or(EngineState::Ok, |health| health.engine),
+            engine_version: profile.engine_version,
+            os: profile.os,
+            arch: profile.arch,
+            cpus: profile.capacity.cpu_milli.div_ceil(1000),
+            memory_bytes: profile.capacity.memory_bytes,
+            failover_suspension: process.failover_suspension,
+            warnings,
+            certificates,
+        }
+    }
+
+    /// Empty unless a namespace has a weight, a quota or a priority limit.
+    pub(crate) async fn namespace_usage(&self) -> Vec<NamespaceUsage> {
+        let mut all = self.read(Node::namespace_usage).await;
+        all.retain(|usage| self.scope.shows(&usage.name));
+        all
+    }
+
+    /// The outages that this node can see without asking a peer.
+    pub(crate) async fn outages(&self) -> Vec<Outage> {
+        let wall = wall_now();
+        let mut outages = self.read(move |node| node.outages(wall)).await;
+        outages
+            .retain(|outage| outage.kind == OutageKind::Host || self.scope.shows(&outage.subject));
+        outages
+    }
+
+    /// Token rotations and revocations.
+    pub(crate) async fn trust(&self) -> TrustInfo {
+        self.read_as_admin(Node::trust).await
+    }
+
+    pub(crate) async fn provisioned_hosts(&self) -> HostsInfo {
+        self.read_as_admin(Node::provisioned_hosts).await
+    }
+}

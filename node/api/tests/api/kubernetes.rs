@@ -1,0 +1,269 @@
+//! The Kubernetes API: objects become services and documents in the core, and their status follows its tasks.
+
+use serde_json::{Value, json};
+
+use crate::server::{Client, HttpResponse, Server};
+use crate::streams::read_until;
+
+const DEPLOYMENTS: &str = "/kubernetes/apis/apps/v1/namespaces/shop/deployments";
+const WEB: &str = "/kubernetes/apis/apps/v1/namespaces/shop/deployments/web";
+const NAMESPACES: &str = "/kubernetes/api/v1/namespaces";
+const PODS: &str = "/kubernetes/api/v1/namespaces/shop/pods";
+const SECRETS: &str = "/kubernetes/api/v1/namespaces/shop/secrets";
+
+fn object(api_version: &str, kind: &str, name: &str) -> Value {
+    json!({"apiVersion": api_version, "kind": kind, "metadata": {"name": name}})
+}
+
+fn deployment(replicas: u64) -> Value {
+    let container = json!({"name": "app", "image": "shop/web:1", "env": [{"name": "PASSWORD", "value": "hunter2"}]});
+    let mut deployment = object("apps/v1", "Deployment", "web");
+    deployment["spec"] = json!({
+        "replicas": replicas,
+        "selector": {"matchLabels": {"app": "web"}},
+        "template": {"metadata": {"labels": {"app": "web"}}, "spec": {"containers": [container]}},
+    });
+    deployment
+}
+
+fn secret() -> Value {
+    let mut secret = object("v1", "Secret", "db");
+    secret["stringData"] = json!({"password": "hunter2"});
+    secret
+}
+
+async fn with_shop(server: Server) -> Server {
+    server.post(NAMESPACES, &object("v1", "Namespace", "shop")).await.expect(201);
+    server
+}
+
+async fn with_web(replicas: u64) -> Server {
+    let server = with_shop(Server::start().await).await;
+    server.post(DEPLOYMENTS, &deployment(replicas)).await.expect(201);
+    server
+}
+
+async fn patch(client: &Client, path: &str, format: &str, body: Value) -> HttpResponse {
+    let header = format!("Content-Type: application/{format}\r\n");
+    client.send_with_headers("PATCH", path, &header, &body.to_string()).await
+}
+
+async fn items(client: &Client, path: &str) -> Vec<Value> {
+    client.get(path).await.expect(200).json()["items"].as_array().unwrap().clone()
+}
+
+#[tokio::test]
+async fn a_deployment_runs_pods_until_it_is_deleted() {
+    let server = with_web(3).await;
+    assert_eq!(server.get(WEB).await.json()["status"]["readyReplicas"], 3);
+    assert_eq!(server.running_images("shop_web").await, ["shop/web:1"; 3]);
+    for (query, count) in [
+        ("labelSelector=app%3Dweb", 3),
+        ("labelSelector=app%3Ddb", 0),
+        ("fieldSelector=status.phase%3DRunning", 3),
+        ("fieldSelector=spec.nodeName%3Dbeta", 1),
+    ] {
+        assert_eq!(items(&server, &format!("{PODS}?{query}")).await.len(), count, "{query}");
+    }
+    assert_eq!(
+        server.post(DEPLOYMENTS, &deployment(1)).await.expect(409).json()["reason"],
+        "AlreadyExists"
+    );
+    server.delete(WEB).await.expect(200);
+    assert_eq!(server.get(WEB).await.expect(404).json()["reason"], "NotFound");
+    assert_eq!(server.get("/tasks").await.json(), json!([]));
+}
+
+#[tokio::test]
+async fn a_patch_rolls_out_and_outdates_earlier_reads() {
+    let server = with_web(2).await;
+    let before = server.get(WEB).await.json();
+    let change = json!({"spec": {"template": {"spec": {"containers": [{"name": "app", "image": "shop/web:2"}]}}}});
+    let patched = patch(&server, WEB, "strategic-merge-patch+json", change).await.expect(200);
+    assert!(patched.text().contains("PASSWORD"), "containers are merged by name");
+    assert_eq!(server.running_images("shop_web").await, ["shop/web:2"; 2]);
+    let after = server.get(WEB).await.json();
+    assert_eq!(after["status"]["updatedReplicas"], 2);
+    assert_eq!(after["status"]["observedGeneration"], after["metadata"]["generation"]);
+    assert_eq!(
+        server.send("PUT", WEB, &before.to_string()).await.expect(409).json()["reason"],
+        "Conflict"
+    );
+}
+
+#[tokio::test]
+async fn applying_the_same_object_again_changes_nothing() {
+    let server = with_shop(Server::alone().await).await;
+    let path = format!("{WEB}?fieldManager=ci");
+    patch(&server, &path, "apply-patch+yaml", deployment(1)).await.expect(201);
+    let records = server.cluster().core().root();
+    patch(&server, &path, "apply-patch+yaml", deployment(1)).await.expect(200);
+    assert_eq!(server.cluster().core().root(), records);
+}
+
+#[tokio::test]
+async fn both_apis_scale_a_deployment_but_docker_cannot_edit_it() {
+    let server = with_web(1).await;
+    let first = server.cluster().task("shop_web.1").id();
+    patch(&server, &format!("{WEB}/scale"), "merge-patch+json", json!({"spec": {"replicas": 3}}))
+        .await
+        .expect(200);
+    assert_eq!(items(&server, PODS).await.len(), 3);
+    let path = "/services/shop_web";
+    server.update(path, |spec| spec["Mode"]["Replicated"]["Replicas"] = json!(4)).await.expect(200);
+    assert_eq!(server.get(WEB).await.json()["spec"]["replicas"], 4);
+    assert_eq!(server.cluster().task("shop_web.1").id(), first, "scaling restarts no pod");
+    let edited = server
+        .update(path, |spec| spec["TaskTemplate"]["ContainerSpec"]["Image"] = json!("other"))
+        .await;
+    edited.expect_error(409, "belongs to the Kubernetes object deployment/web");
+}
+
+#[tokio::test]
+async fn dry_runs_and_invalid_objects_store_nothing() {
+    let server = with_shop(Server::alone().await).await;
+    server.post(DEPLOYMENTS, &deployment(1)).await.expect(201);
+    let records = server.cluster().core().root();
+    let dry_run = format!("{WEB}?dryRun=All");
+    server.send("PUT", &dry_run, &deployment(2).to_string()).await.expect(200);
+    server.delete(&dry_run).await.expect(200);
+    server.post(&format!("{SECRETS}?dryRun=All"), &secret()).await.expect(201);
+    server
+        .post(&DEPLOYMENTS.replace("shop", "none"), &deployment(1))
+        .await
+        .expect_error(404, "none");
+    for (spec, status, reason) in [
+        (json!({"replicas": -1}), 422, "spec.replicas"),
+        (json!({"selector": {"matchLabels": {"app": "db"}}}), 422, "selector"),
+        (json!({"replica": 2}), 400, "unknown field"),
+    ] {
+        let path = format!("{WEB}?fieldValidation=Strict");
+        patch(&server, &path, "merge-patch+json", json!({"spec": spec}))
+            .await
+            .expect_error(status, reason);
+    }
+    assert_eq!(server.cluster().core().root(), records);
+}
+
+#[tokio::test]
+async fn a_deleted_pod_is_replaced() {
+    let server = with_shop(Server::alone().await).await;
+    server.post(DEPLOYMENTS, &deployment(1)).await.expect(201);
+    let old = items(&server, PODS).await.remove(0)["metadata"].take();
+    server.delete(&format!("{PODS}/{}", old["name"].as_str().unwrap())).await.expect(200);
+    let [new] = &items(&server, PODS).await[..] else { panic!("expected one pod") };
+    assert_ne!(new["metadata"]["uid"], old["uid"]);
+    assert_eq!(new["status"]["phase"], "Running");
+}
+
+#[tokio::test]
+async fn a_service_has_an_address_and_the_selected_pods_as_endpoints() {
+    let server = with_web(2).await;
+    let mut service = object("v1", "Service", "front");
+    service["spec"] = json!({"selector": {"app": "web"}, "ports": [{"port": 80}]});
+    let created =
+        server.post(&format!("{NAMESPACES}/shop/services"), &service).await.expect(201).json();
+    created["spec"]["clusterIP"].as_str().unwrap().parse::<std::net::Ipv4Addr>().unwrap();
+    let endpoints =
+        server.get(&format!("{NAMESPACES}/shop/endpoints/front")).await.expect(200).json();
+    let addresses = endpoints["subsets"][0]["addresses"].as_array().unwrap();
+    assert_eq!(addresses.len(), 2);
+    for pod in items(&server, PODS).await {
+        assert!(
+            addresses.iter().any(|address| address["ip"] == pod["status"]["podIP"]),
+            "{endpoints}"
+        );
+    }
+}
+
+#[tokio::test]
+async fn a_pod_waits_for_its_secret() {
+    let server = with_shop(Server::start().await).await;
+    let mut web = deployment(1);
+    web["spec"]["template"]["spec"]["containers"][0]["envFrom"] =
+        json!([{"secretRef": {"name": "db"}}]);
+    server.post(DEPLOYMENTS, &web).await.expect(201);
+    assert_eq!(items(&server, PODS).await[0]["status"]["phase"], "Pending");
+    let created = server.post(SECRETS, &secret()).await.expect(201).json();
+    assert_eq!(created["data"], json!({"password": "aHVudGVyMg=="}));
+    assert_eq!(items(&server, PODS).await[0]["status"]["phase"], "Running");
+}
+
+#[tokio::test]
+async fn a_job_reports_its_completions() {
+    let server = with_shop(Server::start().await).await;
+    let mut job = object("batch/v1", "Job", "report");
+    let pod =
+        json!({"restartPolicy": "Never", "containers": [{"name": "app", "image": "report:1"}]});
+    job["spec"] = json!({"completions": 3, "template": {"spec": pod}});
+    let jobs = "/kubernetes/apis/batch/v1/namespaces/shop/jobs";
+    server.post(jobs, &job).await.expect(201);
+    let status = items(&server, jobs).await.remove(0)["status"].take();
+    assert_eq!(status["succeeded"], 3);
+    assert!(
+        status["conditions"]
+            .as_array()
+            .unwrap()
+            .iter()
+            .any(|condition| condition["type"] == "Complete"),
+        "{status}"
+    );
+}
+
+#[tokio::test]
+async fn a_cordoned_node_gets_no_new_pods() {
+    let server = with_shop(Server::start().await).await;
+    let cordon = json!({"spec": {"unschedulable": true}});
+    patch(&server, "/kubernetes/api/v1/nodes/beta", "merge-patch+json", cordon).await.expect(200);
+    assert_eq!(server.get("/nodes/beta").await.json()["Spec"]["Availability"], "pause");
+    server.post(DEPLOYMENTS, &deployment(3)).await.expect(201);
+    let elsewhere = format!("{PODS}?fieldSelector=spec.nodeName!%3Dbeta,status.phase%3DRunning");
+    assert_eq!(items(&server, &elsewhere).await.len(), 3);
+}
+
+#[tokio::test]
+async fn a_watch_continues_from_a_list() {
+    let server = with_web(1).await;
+    let list = server.get(DEPLOYMENTS).await.json();
+    let version = list["metadata"]["resourceVersion"].as_str().unwrap();
+    let path = format!("{DEPLOYMENTS}?watch=true&resourceVersion={version}");
+    let delete = async || drop(server.delete(WEB).await.expect(200));
+    let events = read_until(&server, &path, delete, |text| text.contains("DELETED")).await;
+    assert!(!events.contains("ADDED"), "{events}");
+}
+
+#[tokio::test]
+async fn deleting_a_namespace_deletes_only_its_objects() {
+    let server = with_web(1).await;
+    server.post(SECRETS, &secret()).await.expect(201);
+    server.post(&DEPLOYMENTS.replace("shop", "default"), &deployment(1)).await.expect(201);
+    let shop = format!("{NAMESPACES}/shop");
+    server.delete(&shop).await.expect(200);
+    server.get(&shop).await.expect(404);
+    assert!(items(&server, SECRETS).await.is_empty());
+    assert_eq!(server.get("/services").await.names(), ["default_web"]);
+}
+
+#[tokio::test]
+async fn roles_and_the_namespace_policy_apply() {
+    let server = Server::alone().await;
+    server.add_namespace("shop").await;
+    let deployer = server.add_user("ann", "deployer:shop").await;
+    let viewer = server.add_user("bob", "viewer:shop").await;
+    let foreign = DEPLOYMENTS.replace("shop", "default");
+    deployer.post(&foreign, &deployment(1)).await.expect(403);
+    server.post(&foreign, &deployment(1)).await.expect(201);
+    viewer.post(DEPLOYMENTS, &deployment(1)).await.expect_error(403, "deployer:shop");
+    deployer.post(DEPLOYMENTS, &deployment(1)).await.expect(201);
+
+    assert_eq!(items(&viewer, "/kubernetes/api/v1/pods").await.len(), 1);
+    viewer.get(SECRETS).await.expect(403);
+    for path in [WEB, PODS] {
+        assert!(deployer.get(path).await.text().contains("hunter2"), "{path}");
+        assert!(!viewer.get(path).await.expect(200).text().contains("hunter2"), "{path}");
+    }
+    let host_network = json!({"spec": {"template": {"spec": {"hostNetwork": true}}}});
+    patch(&deployer, WEB, "merge-patch+json", host_network)
+        .await
+        .expect_error(403, "namespace shop refuses");
+}
