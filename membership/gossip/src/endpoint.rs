@@ -61,7 +61,7 @@ impl Gossip {
         let certificates = match &config.pool {
             Some(pool) => Ok(pool.certificates.clone()),
             None => Certificates::issue(&config.token, key.public_key(), false)
-                .map_err(|it| it.to_string()),
+                .map_err(|error| error.to_string()),
         };
         let tls_configs = certificates.and_then(|own| tls::build_configs(&key, &own));
         let tls_configs = tls_configs.map_err(|reason| StartError::Key { reason })?;
@@ -85,7 +85,10 @@ impl Gossip {
         let signer = Arc::new(KeySigner::new(key.clone()));
         let net = Arc::new(Net {
             me: key.id(),
-            cluster: config.pool.as_ref().map_or_else(|| config.token.cluster(), |it| it.cluster),
+            cluster: config
+                .pool
+                .as_ref()
+                .map_or_else(|| config.token.cluster(), |pool| pool.cluster),
             cell: config.cell,
             instance: rand::random(),
             incarnation: AtomicU64::new(config.incarnation.0),

@@ -62,7 +62,7 @@ impl Caller {
         // A certificate is not a secret, so it must not be accepted as a token.
         let found = token.or(certificate).and_then(|hash| access.authenticate(hash, now));
         let found =
-            found.filter(|it| (it.credential.kind == CredentialKind::Key) == token.is_none());
+            found.filter(|login| (login.credential.kind == CredentialKind::Key) == token.is_none());
         let Some(found) = found else {
             return Self {
                 identity: Identity::Anonymous,
@@ -124,14 +124,16 @@ impl Caller {
                 self.lacks(&format!("deployer:{}", owner.name), &format!("access to {name}"))
             );
         }
-        let own =
-            self.permissions.namespaces_with(Role::Deployer).map(|it| format!("{}_", it.name));
+        let own = self
+            .permissions
+            .namespaces_with(Role::Deployer)
+            .map(|namespace| format!("{}_", namespace.name));
         let text = format!(
             "'{}' is in no namespace, so it needs the role admin. Begin the name with {}, or ask an admin",
             name.escape_debug(),
             own.collect::<Vec<_>>().join(" or ")
         );
-        Err(ApiError::new(StatusCode::FORBIDDEN, text))
+        Err(ApiError::forbidden(text))
     }
 
     /// The refusal of an operation that needs `grant`.
@@ -148,6 +150,6 @@ impl Caller {
                 "permission denied: {operation} needs the role {grant}, but this socket has the role discovery. An admin can add a user for the TLS API with `shoal user add`"
             ),
         };
-        ApiError::new(StatusCode::FORBIDDEN, text)
+        ApiError::forbidden(text)
     }
 }

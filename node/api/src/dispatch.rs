@@ -15,11 +15,9 @@ use crate::endpoints::containers;
 use crate::endpoints::passthrough::OriginalRequestUri;
 use crate::engine::EngineApiInfo;
 use crate::error::ApiError;
-use crate::kubernetes;
-use crate::own;
 use crate::read::version;
-use crate::routes;
 use crate::state::{Api, ApiState};
+use crate::{kubernetes, own, routes};
 
 /// The routes that other nodes may request, besides those of their clients' containers.
 const PEER_PATHS: [&str; 3] =
@@ -122,7 +120,7 @@ mod tests {
     fn a_forwarded_request_gets_the_nearest_version_that_this_engine_supports() {
         let adapted = |uri: &'static str| {
             with_supported_version(&EngineApiInfo::default(), &Uri::from_static(uri))
-                .map(|it| it.to_string())
+                .map(|uri| uri.to_string())
         };
         assert_eq!(adapted("/v1.52/exec/a/resize?h=1").unwrap(), "/v1.47/exec/a/resize?h=1");
         assert_eq!(adapted("/v1.12/exec/a/json").unwrap(), "/v1.24/exec/a/json");

@@ -223,8 +223,11 @@ impl Listeners {
         let read_only = self
             .read_only
             .as_ref()
-            .map(|it| it.accept_all(Identity::Tool, &dispatcher, &tasks, &stop));
-        let tls = self.tls.as_ref().map(|it| Box::pin(it.accept_all(&dispatcher, &tasks, &stop)));
+            .map(|listener| listener.accept_all(Identity::Tool, &dispatcher, &tasks, &stop));
+        let tls = self
+            .tls
+            .as_ref()
+            .map(|listener| Box::pin(listener.accept_all(&dispatcher, &tasks, &stop)));
         tokio::join!(
             stop.run_until_cancelled(state.engine.refresh_periodically(stop.clone())),
             stop.run_until_cancelled(Box::pin(listen)),
@@ -320,7 +323,9 @@ fn systemd_socket(path: &Path) -> Option<std::os::unix::net::UnixListener> {
             )
         });
     let mut inherited = locked(&INHERITED);
-    let paths = inherited.iter().map(|it| Some(it.local_addr().ok()?.as_pathname()?.to_owned()));
+    let paths = inherited
+        .iter()
+        .map(|listener| Some(listener.local_addr().ok()?.as_pathname()?.to_owned()));
     let paths: Vec<PathBuf> = paths.map(Option::unwrap_or_default).collect();
     // `/var/run` is a symlink to `/run`.
     let real = |path: &Path| std::fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());

@@ -44,12 +44,13 @@ pub async fn serve<T: Send + 'static>(
         let (unlock, unlocked) = (Arc::clone(&unlock), unlocked.clone());
         let service = service_fn(move |request: Request<Incoming>| {
             let (unlock, unlocked) = (Arc::clone(&unlock), unlocked.clone());
-            let try_key = move |key: &SecretKey| unlock(key).map(|it| drop(unlocked.try_send(it)));
+            let try_key =
+                move |key: &SecretKey| unlock(key).map(|opened| drop(unlocked.try_send(opened)));
             async move {
                 let mut response = respond(request.map(Body::new), try_key).await.into_response();
                 let version =
                     HeaderValue::from_str(&EngineApiInfo::default().api_version.to_string());
-                response.headers_mut().extend(version.ok().map(|it| (API_VERSION, it)));
+                response.headers_mut().extend(version.ok().map(|value| (API_VERSION, value)));
                 response.headers_mut().insert("Swarm", HeaderValue::from_static("locked"));
                 Ok::<_, Infallible>(response)
             }

@@ -42,7 +42,7 @@ impl RecentLists {
     pub(crate) fn find(&self, query: &str, version: &str) -> Option<Vec<(Identity, u128)>> {
         locked(&self.0)
             .iter()
-            .find(|it| it.version == version && it.query == query)
-            .map(|it| it.hashes.clone())
+            .find(|list| list.version == version && list.query == query)
+            .map(|list| list.hashes.clone())
     }
 }

@@ -76,7 +76,8 @@ impl RequestLog {
     pub(crate) fn set_object(&self, name: &str) {
         let entry = &mut locked(&self.state).entry;
         name.clone_into(&mut entry.object);
-        entry.namespace = self.namespaces.owner(name).map(|it| it.name.clone()).unwrap_or_default();
+        entry.namespace =
+            self.namespaces.owner(name).map(|namespace| namespace.name.clone()).unwrap_or_default();
     }
 
     /// Notes that the object exists outside the caller's namespaces, so that even a lookup is logged.
@@ -128,7 +129,7 @@ impl RequestLog {
         let is_refusal =
             is_hidden || matches!(status, StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN);
         entry.reason =
-            error.filter(|_| is_refusal).map(|it| it.message.clone()).unwrap_or_default();
+            error.filter(|_| is_refusal).map(|error| error.message.clone()).unwrap_or_default();
         match self.audit {
             _ if has_begun => self.log.append(&entry),
             _ if entry.is_denied() => {

@@ -141,14 +141,14 @@ impl Api {
             | Command::RollbackService { id, .. }
             | Command::RemoveService { id } => Some(self.node.service(*id).await?.name),
             Command::UpdateAsset { kind, id, .. } | Command::RemoveAsset { kind, id } => {
-                Some(self.node.assets(*kind).await.into_iter().find(|it| it.id == *id)?.name)
+                Some(self.node.assets(*kind).await.into_iter().find(|asset| asset.id == *id)?.name)
             }
             Command::ReplaceConfig { id, .. } => {
                 let configs = self.node.assets(AssetKind::Config).await;
-                Some(configs.into_iter().find(|it| it.id == *id)?.name)
+                Some(configs.into_iter().find(|config| config.id == *id)?.name)
             }
             Command::RemoveNetwork { id } => {
-                Some(self.node.networks().await.into_iter().find(|it| it.id == *id)?.name)
+                Some(self.node.networks().await.into_iter().find(|network| network.id == *id)?.name)
             }
             Command::RemoveVolume { name, .. } => Some(name.clone()),
             _ => None,

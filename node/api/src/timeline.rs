@@ -92,7 +92,9 @@ impl Event {
                 return true;
             }
             let desired = || {
-                tasks.iter().filter(|it| it.slot() == *slot && it.desired != DesiredState::Shutdown)
+                tasks
+                    .iter()
+                    .filter(|task| task.slot() == *slot && task.desired != DesiredState::Shutdown)
             };
             let replacement = desired().find(|task| {
                 task.node != Some(*host)
@@ -183,7 +185,7 @@ impl Timeline {
             Notice::Service { id, name, change } => {
                 let service = backend.service(id).await;
                 // A node that joins receives all existing services as new ones.
-                let is_old = service.as_ref().is_some_and(|it| it.created < self.started);
+                let is_old = service.as_ref().is_some_and(|service| service.created < self.started);
                 if change == ServiceChange::Created && is_old {
                     return;
                 }
@@ -212,7 +214,7 @@ impl Timeline {
         let (mut event, verb) = match (from, to) {
             (None, MemberState::Alive) => {
                 let members = backend.members().await;
-                let member = members.iter().find(|it| it.id == id && !it.is_me)?;
+                let member = members.iter().find(|member| member.id == id && !member.is_me)?;
                 // A new member's admission record arrives after its profile.
                 let joined = match member.created {
                     Wall(0) => member.profile.as_ref()?.started,
@@ -248,8 +250,9 @@ impl Timeline {
         let tasks = backend.tasks(TaskQuery::Node(id)).await;
         // The replicas of global services are not replaced.
         let movable =
-            |it: &&TaskInfo| !it.state().is_terminal() && matches!(it.slot(), Slot::Index(_));
-        let waiting = tasks.iter().filter(movable).map(|it| (it.service, it.slot())).collect();
+            |task: &&TaskInfo| !task.state().is_terminal() && matches!(task.slot(), Slot::Index(_));
+        let waiting =
+            tasks.iter().filter(movable).map(|task| (task.service, task.slot())).collect();
         event.failover = Some(Failover { host: id, verb, waiting, moves: BTreeSet::new() });
         Some(event)
     }
@@ -259,7 +262,9 @@ impl Timeline {
         self.track_failovers(backend).await;
         let mut history = self.history();
         let failovers = history.events.iter_mut().filter_map(|event| event.failover.as_mut());
-        failovers.filter(|it| it.host == host).for_each(|it| it.waiting.clear());
+        failovers
+            .filter(|failover| failover.host == host)
+            .for_each(|failover| failover.waiting.clear());
     }
 
     /// The services with replicas that await a replacement.
@@ -280,7 +285,9 @@ impl Timeline {
         let members = backend.members().await;
         for service in services {
             let tasks = backend.tasks(TaskQuery::Service(service)).await;
-            self.history().events.iter_mut().for_each(|it| it.track(service, &tasks, &members));
+            for event in &mut self.history().events {
+                event.track(service, &tasks, &members);
+            }
         }
     }
 }
@@ -294,10 +301,11 @@ struct MemberChange {
 }
 
 fn name_if_in_minority(members: &[MemberInfo]) -> Option<&str> {
-    let voters = || members.iter().filter(|it| it.pool.is_none());
-    let all = voters().filter(|it| it.state != MemberState::Left).count();
-    let live = voters().filter(|it| matches!(it.state, MemberState::Alive | MemberState::Draining));
-    let me = members.iter().find(|it| it.is_me)?;
+    let voters = || members.iter().filter(|member| member.pool.is_none());
+    let all = voters().filter(|member| member.state != MemberState::Left).count();
+    let live = voters()
+        .filter(|member| matches!(member.state, MemberState::Alive | MemberState::Draining));
+    let me = members.iter().find(|member| member.is_me)?;
     (live.count() * 2 <= all).then_some(&me.name)
 }
 
@@ -307,10 +315,10 @@ fn describe_change(
     service: Option<&ServiceInfo>,
     now: Wall,
 ) -> Option<(Level, String)> {
-    let image = service.map(|it| image_name(&it.spec)).unwrap_or_default();
-    let previous = service.and_then(|it| it.previous_spec.as_ref()).map(image_name);
-    let status = service.and_then(|it| it.update_status.as_ref());
-    let message = status.map_or("", |it| &it.message);
+    let image = service.map(|service| image_name(&service.spec)).unwrap_or_default();
+    let previous = service.and_then(|service| service.previous_spec.as_ref()).map(image_name);
+    let status = service.and_then(|service| service.update_status.as_ref());
+    let message = status.map_or("", |status| &status.message);
     let rollout = |state: &str| {
         Some(match state {
             "updating" if previous.is_some_and(|previous| previous != image) => {
@@ -334,8 +342,8 @@ fn describe_change(
         }
         // A spec and the start of its rollout arrive together, and produce only this notice.
         ServiceChange::Updated => {
-            let is_new = |it: &&UpdateStatus| now.since(it.started) < SAME_CHANGE;
-            let started = status.filter(is_new).and_then(|it| rollout(&it.state));
+            let is_new = |status: &&UpdateStatus| now.since(status.started) < SAME_CHANGE;
+            let started = status.filter(is_new).and_then(|status| rollout(&status.state));
             started.unwrap_or((Level::Info, "was updated".to_owned()))
         }
         ServiceChange::Rollout { to, .. } => return rollout(to),
@@ -358,7 +366,7 @@ fn rebalancing_move(task: &TaskInfo, members: &[MemberInfo]) -> Option<Event> {
 fn task_failures(tasks: &[TaskInfo], members: &[MemberInfo]) -> Vec<Event> {
     let mut failed: BTreeMap<ServiceId, Vec<&TaskInfo>> = BTreeMap::new();
     for task in
-        tasks.iter().filter(|it| matches!(it.state(), TaskState::Failed | TaskState::Rejected))
+        tasks.iter().filter(|task| matches!(task.state(), TaskState::Failed | TaskState::Rejected))
     {
         failed.entry(task.service).or_default().push(task);
     }
@@ -390,7 +398,8 @@ pub(crate) fn replica_name(task: &TaskInfo, members: &[MemberInfo]) -> String {
 }
 
 fn host_name(node: Option<NodeId>, members: &[MemberInfo]) -> &str {
-    members.iter().find(|it| Some(it.id) == node).map_or("a removed host", |it| &it.name)
+    let member = members.iter().find(|member| Some(member.id) == node);
+    member.map_or("a removed host", |member| &member.name)
 }
 
 fn duration(span: Millis) -> String {

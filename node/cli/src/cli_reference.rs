@@ -120,6 +120,7 @@ fn every_visible_argument_has_a_description() {
         for arg in command.get_arguments().filter(|arg| !arg.is_hide_set()) {
             assert!(arg.get_help().is_some(), "{} {}", command.get_name(), arg.get_id());
         }
-        commands.extend(command.get_subcommands().filter(|it| !it.is_hide_set()).cloned());
+        commands
+            .extend(command.get_subcommands().filter(|command| !command.is_hide_set()).cloned());
     }
 }

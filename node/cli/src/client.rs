@@ -192,7 +192,7 @@ impl Client {
             Self::Remote(remote) => {
                 let bearer = remote.token.iter().map(|token| format!("Bearer {}", **token));
                 let request =
-                    bearer.fold(request, |request, it| request.header("Authorization", it));
+                    bearer.fold(request, |request, value| request.header("Authorization", value));
                 send_over(Box::pin(connect_remote(remote)).await?, request, body).await
             }
         }

@@ -46,6 +46,7 @@ pub(crate) async fn run(client: &Client, command: ConflictsCommand) -> Outcome {
 }
 
 fn table(conflicts: Vec<Conflict>) -> Outcome {
-    let rows = conflicts.into_iter().map(|it| vec![short_id(&it.id), age::ago(&it.when), it.text]);
+    let rows =
+        conflicts.into_iter().map(|copy| vec![short_id(&copy.id), age::ago(&copy.when), copy.text]);
     output::table(&["ID", "EDITED", "DESCRIPTION"], &rows.collect::<Vec<_>>())
 }

@@ -8,7 +8,6 @@
 //! | 3 | the change was accepted but has not converged (yet): timed out, paused or interrupted; for `plan`: replicas would stay pending; for `status --check`: only warnings |
 //! | 4 | no shoal node could be reached |
 
-use std::fmt;
 use std::process::ExitCode;
 
 use crate::client::ClientError;
@@ -40,7 +39,8 @@ impl From<Code> for ExitCode {
 }
 
 /// A command's error message and exit code.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{message}")]
 pub(crate) struct Failure {
     pub(crate) code: Code,
     pub(crate) message: String,
@@ -53,6 +53,10 @@ impl Failure {
 
     pub(crate) fn failed(message: impl Into<String>) -> Self {
         Self::new(Code::Failed, message)
+    }
+
+    pub(crate) fn not_converged(message: impl Into<String>) -> Self {
+        Self::new(Code::NotConverged, message)
     }
 
     /// Converts an error from writing to standard output.
@@ -69,14 +73,6 @@ impl Failure {
         Self::new(Code::Usage, message)
     }
 }
-
-impl fmt::Display for Failure {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.message)
-    }
-}
-
-impl std::error::Error for Failure {}
 
 impl From<ClientError> for Failure {
     fn from(error: ClientError) -> Self {

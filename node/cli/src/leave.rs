@@ -6,7 +6,7 @@ use clap::Args;
 use serde_json::{Value, json};
 
 use crate::client::{Client, ClientError};
-use crate::exit::{Code, Failure, Outcome};
+use crate::exit::{Failure, Outcome};
 use crate::output::{note, print_line};
 use crate::service::duration;
 
@@ -33,9 +33,7 @@ pub(crate) async fn run(client: &Client, flags: &LeaveFlags) -> Outcome {
             biased;
             left = request_leave(client) => left?,
             () = wait_until_leaving(client) => {}
-            () = tokio::time::sleep(limit) => return Err(Failure::new(
-                Code::NotConverged,
-                "timed out before this node began to leave; see `shoal status`",
+            () = tokio::time::sleep(limit) => return Err(Failure::not_converged("timed out before this node began to leave; see `shoal status`",
             )),
         }
         return print_line("leaving");
@@ -45,13 +43,9 @@ pub(crate) async fn run(client: &Client, flags: &LeaveFlags) -> Outcome {
             done?;
             print_line("this node has left the cluster")
         }
-        () = tokio::time::sleep(limit) => Err(Failure::new(
-            Code::NotConverged,
-            "timed out; this node continues to hand over its replicas; see `shoal status`",
+        () = tokio::time::sleep(limit) => Err(Failure::not_converged("timed out; this node continues to hand over its replicas; see `shoal status`",
         )),
-        _ = tokio::signal::ctrl_c() => Err(Failure::new(
-            Code::NotConverged,
-            "stopped waiting; this node continues to leave. See `shoal status`",
+        _ = tokio::signal::ctrl_c() => Err(Failure::not_converged("stopped waiting; this node continues to leave. See `shoal status`",
         )),
     }
 }

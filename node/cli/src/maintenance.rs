@@ -12,7 +12,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tracing::{info, warn};
 
 use crate::client::{Client, ClientError, decode};
-use crate::exit::{Code, Failure, Outcome};
+use crate::exit::{Failure, Outcome};
 use crate::json::{items, text};
 use crate::output::{note, print_line};
 
@@ -55,7 +55,7 @@ fn print_pending(item: &str) {
 
 fn timed_out(summary: &str, limit: Duration, pending: &[String]) -> Failure {
     let text = format!("{summary} after {} s:\n  {}", limit.as_secs(), pending.join("\n  "));
-    Failure::new(Code::NotConverged, text)
+    Failure::not_converged(text)
 }
 
 /// Waits until a queued node has been the only drained one for a while. Two that began together have then heard of each other.
@@ -74,10 +74,10 @@ pub(crate) async fn wait_for_turn(
         if !drained.map(|node| text(&node["ID"])).eq([id]) {
             last_waited = Instant::now();
             if started.elapsed() >= limit {
-                return Err(Failure::new(
-                    Code::NotConverged,
-                    format!("{name} is still queued after {} s", limit.as_secs()),
-                ));
+                return Err(Failure::not_converged(format!(
+                    "{name} is still queued after {} s",
+                    limit.as_secs()
+                )));
             }
         }
         sleep(POLL_INTERVAL).await;
@@ -124,7 +124,7 @@ pub(crate) async fn prepare_shutdown(client: &Client, limit: Duration) -> Outcom
     let pending = hand_over(client, limit, print_pending).await?;
     if !pending.is_empty() {
         let text = format!("the handover is incomplete:\n  {}", pending.join("\n  "));
-        return Err(Failure::new(Code::NotConverged, text));
+        return Err(Failure::not_converged(text));
     }
     print_line("this host is ready to shut down; it accepts tasks again when shoal is next started")
 }

@@ -238,7 +238,10 @@ fn row(member: &Member) -> Vec<String> {
         });
     let reasons = [
         Some(member.reason.clone()).filter(|reason| !reason.is_empty()),
-        member.engine.as_ref().and_then(|it| Some(format!("engine: {}", it.reason.as_ref()?))),
+        member
+            .engine
+            .as_ref()
+            .and_then(|engine| Some(format!("engine: {}", engine.reason.as_ref()?))),
         member.initial_sync.then(|| "initial sync".to_owned()),
         member.leaving.then(|| "leaving".to_owned()),
     ];
@@ -304,7 +307,7 @@ async fn drain(client: &Client, flags: &DrainFlags) -> Outcome {
         let mut labels = spec["Labels"].as_object().cloned().unwrap_or_default();
         labels.remove(WINDOW_LABEL);
         labels.insert(DRAIN_LABEL.to_owned(), json!(DrainTurn::Queued.name()));
-        labels.extend(flags.window.iter().map(|it| (WINDOW_LABEL.to_owned(), json!(it))));
+        labels.extend(flags.window.iter().map(|window| (WINDOW_LABEL.to_owned(), json!(window))));
         spec["Labels"] = Value::Object(labels);
     };
     try_each(&flags.nodes, async |node: &String| {

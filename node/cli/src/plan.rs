@@ -5,10 +5,9 @@ use serde_json::json;
 use shoal_api::v1::{AddedHosts, NodeLabel, Plan, PlanRequest};
 
 use crate::client::{Client, decode};
-use crate::exit::{Code, Failure, Outcome};
-use crate::output;
-use crate::plan_table;
+use crate::exit::{Failure, Outcome};
 use crate::service::{FormatFlag, bytes, cpus, label, parse_scale};
+use crate::{output, plan_table};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -130,7 +129,7 @@ pub(crate) async fn run(client: &Client, flags: &PlanFlags) -> Outcome {
     if pending > 0 {
         let replicas = if pending == 1 { "replica" } else { "replicas" };
         let text = format!("{pending} {replicas} would stay pending");
-        return Err(Failure::new(Code::NotConverged, text));
+        return Err(Failure::not_converged(text));
     }
     Ok(())
 }

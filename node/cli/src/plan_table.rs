@@ -144,15 +144,16 @@ fn host_row(host: &HostPlan) -> Option<Vec<String>> {
             capacity => format!("{used} of {}", show(capacity)),
         }
     };
-    let [before, after] = [&state.before, &state.after].map(|it| it.as_deref().unwrap_or("absent"));
+    let [before, after] =
+        [&state.before, &state.after].map(|state| state.as_deref().unwrap_or("absent"));
     (replicas.before != replicas.end || before != after).then(|| {
         vec![
             host.name.clone(),
             host.zone.clone(),
             change(before, after),
             change(replicas.before, replicas.end),
-            usage(|it| it.cpu_milli, cores),
-            usage(|it| it.memory_bytes, format_size),
+            usage(|amount| amount.cpu_milli, cores),
+            usage(|amount| amount.memory_bytes, format_size),
             if host.nearly_full { "nearly full" } else { "" }.to_owned(),
         ]
     })

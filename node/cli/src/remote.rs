@@ -42,8 +42,10 @@ impl TlsFiles {
     }
 
     fn by_name(&self) -> Vec<(&'static str, &str)> {
-        let client =
-            self.client.iter().flat_map(|(it, key)| [("cert.pem", &**it), ("key.pem", &***key)]);
+        let client = self
+            .client
+            .iter()
+            .flat_map(|(cert, key)| [("cert.pem", &**cert), ("key.pem", &***key)]);
         client.chain([("ca.pem", &*self.ca)]).collect()
     }
 }
@@ -105,10 +107,12 @@ pub(crate) fn parse_address(text: &str) -> Result<(String, ServerName<'static>),
     let plain = text.strip_prefix("tcp://").unwrap_or(text).trim_end_matches('/');
     let has_port = plain.rsplit_once(':').is_some() && !plain.ends_with(']');
     let address = if has_port { plain.to_owned() } else { format!("{plain}:{DEFAULT_PORT}") };
-    let host =
-        address.rsplit_once(':').filter(|(_, port)| port.parse::<u16>().is_ok()).map(|it| it.0);
+    let host = address
+        .rsplit_once(':')
+        .filter(|(_, port)| port.parse::<u16>().is_ok())
+        .map(|parts| parts.0);
     let name =
-        host.and_then(|it| ServerName::try_from(it.trim_matches(['[', ']']).to_owned()).ok());
+        host.and_then(|host| ServerName::try_from(host.trim_matches(['[', ']']).to_owned()).ok());
     let invalid = || {
         Failure::usage(format!(
             "'{text}' is not an address like host-a, 10.0.0.1:2376 or [2001:db8::1]"
@@ -131,9 +135,9 @@ fn client_config(files: &TlsFiles) -> Result<ClientConfig, Box<dyn std::error::E
     let builder = builder.with_root_certificates(roots);
     let Some((certificate, key)) = &files.client else { return Ok(builder.with_no_client_auth()) };
     let certificate = CertificateDer::from_pem_slice(certificate.as_bytes())
-        .map_err(|it| format!("cert.pem: {it}"))?;
-    let key =
-        PrivateKeyDer::from_pem_slice(key.as_bytes()).map_err(|it| format!("key.pem: {it}"))?;
+        .map_err(|error| format!("cert.pem: {error}"))?;
+    let key = PrivateKeyDer::from_pem_slice(key.as_bytes())
+        .map_err(|error| format!("key.pem: {error}"))?;
     Ok(builder.with_client_auth_cert(vec![certificate], key)?)
 }
 
@@ -154,7 +158,8 @@ impl Context {
         if !is_valid || name.len() < 2 || name == "default" {
             return Err(Failure::usage(format!("'{name}' cannot be the name of a context")));
         }
-        let variable = |name| std::env::var_os(name).filter(|it| !it.is_empty()).map(PathBuf::from);
+        let variable =
+            |name| std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from);
         let root = variable("DOCKER_CONFIG").or_else(|| Some(variable("HOME")?.join(".docker")));
         let root = root
             .ok_or_else(|| Failure::usage("neither DOCKER_CONFIG nor HOME is set"))?
@@ -177,7 +182,7 @@ impl Context {
             Failure::usage(format!("cannot read {}: {error}", metadata.display()))
         })?;
         let host =
-            json["Endpoints"]["docker"]["Host"].as_str().and_then(|it| it.strip_prefix("tcp://"));
+            json["Endpoints"]["docker"]["Host"].as_str().and_then(|url| url.strip_prefix("tcp://"));
         let address =
             host.ok_or_else(|| Failure::usage(format!("context {name} has no tcp:// address")))?;
         Ok(Self {

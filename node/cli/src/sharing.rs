@@ -81,15 +81,16 @@ fn print_shares(all: Vec<NamespaceShare>) -> Outcome {
 
 pub(crate) async fn queue(client: &Client, flags: FormatFlag) -> Outcome {
     output::show(flags.format, client.get("/shoal/v1/queue").await?, |all: Vec<QueueEntry>| {
-        let row = |it: QueueEntry| {
-            let priority = format!("{}{}", it.priority, if it.owed { "" } else { ", borrowing" });
+        let row = |entry: QueueEntry| {
+            let priority =
+                format!("{}{}", entry.priority, if entry.owed { "" } else { ", borrowing" });
             vec![
-                it.position.to_string(),
-                it.service,
+                entry.position.to_string(),
+                entry.service,
                 priority,
-                it.running.to_string(),
-                it.waiting.to_string(),
-                it.reason,
+                entry.running.to_string(),
+                entry.waiting.to_string(),
+                entry.reason,
             ]
         };
         output::table(

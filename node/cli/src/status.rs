@@ -2,11 +2,10 @@
 
 use shoal_api::v1::{Outage, Status};
 
-use crate::age;
 use crate::client::{Client, decode};
 use crate::exit::{Code, Failure, Outcome};
-use crate::nodes;
 use crate::output::{self, Colour, Format, Palette, print_line, short_id};
+use crate::{age, nodes};
 
 /// Further outages of one kind are folded into one line.
 const OUTAGES_PER_KIND: usize = 8;
@@ -74,7 +73,8 @@ fn summary(status: &Status) -> [(&'static str, String); 5] {
     let Status { node, members, services, .. } = status;
     let count = |is_restricted: bool| {
         let all = members.iter().filter(|member| member.pool.is_some() == is_restricted);
-        format!("{} of {}", all.clone().filter(|it| it.state == "alive").count(), all.count())
+        let alive = all.clone().filter(|member| member.state == "alive").count();
+        format!("{alive} of {}", all.count())
     };
     let has_pools = members.iter().any(|member| member.pool.is_some());
     let restricted =
@@ -83,7 +83,8 @@ fn summary(status: &Status) -> [(&'static str, String); 5] {
         "ok" => format!("{} {}", node.runtime, node.engine_version),
         _ => format!("{}, not responding", node.runtime),
     };
-    let frozen = status.outages.iter().flatten().filter(|it| it.kind == "frozen").count() as u64;
+    let frozen =
+        status.outages.iter().flatten().filter(|outage| outage.kind == "frozen").count() as u64;
     let running = services.running;
     let frozen = if frozen > 0 { format!(", {frozen} frozen") } else { String::new() };
     let cluster = short_id(&status.cluster.id);

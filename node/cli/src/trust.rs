@@ -6,7 +6,7 @@ use clap::Subcommand;
 use shoal_api::v1::{Host, Trust, WhoAmI};
 
 use crate::client::Client;
-use crate::exit::{Code, Failure, Outcome};
+use crate::exit::{Failure, Outcome};
 use crate::output::{self, print_line};
 use crate::service::FormatFlag;
 
@@ -51,7 +51,7 @@ async fn status(client: &Client, flags: FormatFlag) -> Outcome {
 }
 
 fn names(hosts: &[Host]) -> String {
-    let names = hosts.iter().map(|it| if it.name.is_empty() { &*it.id } else { &*it.name });
+    let names = hosts.iter().map(|host| if host.name.is_empty() { &*host.id } else { &*host.name });
     if hosts.is_empty() { "none".to_owned() } else { Vec::from_iter(names).join(", ") }
 }
 
@@ -71,5 +71,5 @@ pub(crate) async fn confirm_revocation(client: &Client) -> Outcome {
         "the revocation is stored, but not confirmed by {}. It takes effect there as soon as they reach another member; `shoal trust status` shows when",
         names(&unconfirmed)
     );
-    Err(Failure::new(Code::NotConverged, text))
+    Err(Failure::not_converged(text))
 }

@@ -7,7 +7,7 @@ use membership::id::{CellId, ClusterId, NodeId};
 use membership::message::Message;
 use membership::time::{Instant, Now};
 use rand_chacha::ChaCha8Rng;
-use shoal_model::io::Effect;
+use shoal_model::io::{Effect, Notice};
 use shoal_model::settings::Settings;
 
 use crate::agenda::Agenda;
@@ -38,5 +38,9 @@ impl Env {
     pub(crate) fn send(&mut self, to: NodeId, message: Message) {
         let message = self.view.filter_sent(to, message);
         self.out.extend(message.map(|message| Effect::Send { to, message }));
+    }
+
+    pub(crate) fn warn(&mut self, text: String) {
+        self.out.push(Effect::Notice(Notice::Warning { text }));
     }
 }

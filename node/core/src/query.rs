@@ -19,9 +19,8 @@ use membership::member::Health;
 use membership::record::{Digest, Kind};
 use membership::time::Wall;
 use serde_json::Value;
-use shoal_model::io::answers::UpdateStatus;
 use shoal_model::io::answers::{
-    ConflictInfo, DesiredState, JobInfo, MemberInfo, ServiceInfo, TaskInfo,
+    ConflictInfo, DesiredState, JobInfo, MemberInfo, ServiceInfo, TaskInfo, UpdateStatus,
 };
 use shoal_model::slot::{Claim, Phase, Slot, SlotId, TaskState, TaskStatus};
 use shoal_model::spec::Mode;
@@ -239,7 +238,7 @@ impl Node {
 
     /// The tasks of a service in the histories of all nodes.
     fn ended_tasks(&self, id: ServiceId) -> impl Iterator<Item = (NodeId, &TaskStatus)> {
-        let others = self.env.view.histories().range((id, NodeId(0))..=(id, NodeId(u128::MAX)));
+        let others = self.env.view.histories_of(id);
         let others = others.flat_map(|((_, node), ended)| ended.iter().map(|t| (*node, t)));
         let mine = self.tasks.history().get(&id).into_iter().flatten().map(|t| (self.env.me, t));
         mine.chain(others)
@@ -534,18 +533,10 @@ fn placeholder_task(service: &Service, slot_id: SlotId) -> TaskStatus {
     // Clients need an id that is stable while the slot is pending.
     let execution = job.map_or(String::new(), |job| format!(" {}", job.iteration));
     let text = format!("pending {} {}{execution}", slot_id.service, slot_id.slot);
+    let id = TaskId(Digest::of_bytes(text.as_bytes()).0);
+    let template = service.active().map(|s| s.template).unwrap_or_default();
     TaskStatus {
-        id: TaskId(Digest::of_bytes(text.as_bytes()).0),
-        slot: slot_id.slot,
-        template: service.active().map(|s| s.template).unwrap_or_default(),
-        created: service.updated(),
-        state: TaskState::Pending,
-        since: service.updated(),
         message: "waiting for a node".to_owned(),
-        error: None,
-        container: None,
-        pid: None,
-        exit_code: None,
-        ports: Vec::new(),
+        ..TaskStatus::new(id, slot_id.slot, template, TaskState::Pending, service.updated())
     }
 }

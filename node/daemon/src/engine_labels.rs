@@ -3,8 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use shoal_engine::generic;
-use shoal_engine::plugins;
+use shoal_engine::{generic, plugins};
 use shoal_handle::CoreHandle;
 use shoal_model::io::runtime::RuntimeEvent;
 use shoal_runtime::Runtime;

@@ -5,8 +5,7 @@ use std::sync::Arc;
 
 use gossip::BlobCall;
 use membership::id::Incarnation;
-use shoal_api::audit;
-use shoal_api::prometheus;
+use shoal_api::{audit, prometheus};
 use shoal_engine::generic;
 use shoal_images::Images;
 use shoal_volumes::admin::VolumeAdmin;
@@ -19,8 +18,7 @@ use super::supervisor::Supervisor;
 use super::{
     Daemon, LocalNode, address, blob_calls, engine_disk, engine_labels, pools, store_watch,
 };
-use crate::acme;
-use crate::hosts;
+use crate::{acme, hosts};
 
 /// Starts the workers, and adds image sharing and volume administration to `local`. Dropping the result aborts the
 /// tasks.

@@ -24,9 +24,8 @@ mod removal;
 mod upload;
 
 use std::collections::BTreeMap;
-use std::fmt;
-use std::io;
 use std::sync::Arc;
+use std::{fmt, io};
 
 use futures_util::future::join_all;
 use gossip::GossipHandle;

@@ -246,6 +246,30 @@ pub struct TaskStatus {
 pub const FROZEN_PREFIX: &str = "frozen: ";
 
 impl TaskStatus {
+    /// The status of a task that has no container yet.
+    pub fn new(
+        id: TaskId,
+        slot: Slot,
+        template: TemplateId,
+        state: TaskState,
+        created: Wall,
+    ) -> Self {
+        Self {
+            id,
+            slot,
+            template,
+            created,
+            state,
+            since: created,
+            message: String::new(),
+            error: None,
+            container: None,
+            pid: None,
+            exit_code: None,
+            ports: Vec::new(),
+        }
+    }
+
     /// Why the task's container is frozen, if it is.
     pub fn freeze_reason(&self) -> Option<&str> {
         self.error.as_deref()?.strip_prefix(FROZEN_PREFIX)

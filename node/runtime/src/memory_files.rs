@@ -22,8 +22,7 @@ use membership::record::Digest;
 use nix::sys::statfs::{FsType, TMPFS_MAGIC, statfs};
 use nix::unistd::{Gid, Uid, chown, geteuid};
 use shoal_model::io::runtime::StartFailure;
-use shoal_model::spec::files::AssetKind;
-use shoal_model::spec::files::{TaskFile, TaskFiles};
+use shoal_model::spec::files::{AssetKind, TaskFile, TaskFiles};
 use shoal_model::spec::template::{Lookup, expand_content};
 use shoal_secrets::vault::{Vault, VaultError};
 use zeroize::Zeroizing;
@@ -329,8 +328,9 @@ impl MemoryFiles {
         let written = match file.keys.filter(|_| !host.is_file()) {
             Some(_) => {
                 let keys = keys::of(file, content)?;
-                let files =
-                    keys.iter().map(|(key, it)| (key.as_str(), (it.as_bytes(), Access::of(file))));
+                let files = keys
+                    .iter()
+                    .map(|(key, value)| (key.as_str(), (value.as_bytes(), Access::of(file))));
                 keys::write_dir(self.layout, dir, host, &files.collect())
             }
             None => write_if_changed(self.layout, dir, host, Access::of(file), content),

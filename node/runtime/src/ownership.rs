@@ -7,8 +7,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use membership::id::ID_CHARS;
-use membership::id::TaskId;
+use membership::id::{ID_CHARS, TaskId};
 use membership::time::Wall;
 use shoal_model::io::runtime::{ContainerState, ObservedContainer, StartTask, label};
 use shoal_model::slot::{Epoch, PortStatus, Slot, TemplateId};

@@ -26,8 +26,9 @@ pub(super) fn warnings(layers: &Layers) -> Vec<String> {
 
 /// Returns a warning if the file is world-readable, which also requires every parent directory to be world-searchable.
 fn readable(path: &Path) -> Option<String> {
-    let allows =
-        |path: &Path, bit: u32| path.metadata().is_ok_and(|it| it.permissions().mode() & bit != 0);
+    let allows = |path: &Path, bit: u32| {
+        path.metadata().is_ok_and(|metadata| metadata.permissions().mode() & bit != 0)
+    };
     let real = path.canonicalize().ok()?;
     let is_public = allows(&real, 0o004) && real.ancestors().skip(1).all(|dir| allows(dir, 0o001));
     is_public.then(|| {

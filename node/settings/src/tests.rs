@@ -120,7 +120,7 @@ fn image_rate_is_parsed_and_validated() {
 fn conflict_copies_expire_only_after_an_explicit_age() {
     let expiry = |text: Option<&str>| {
         let flags = PartialSettings { conflict_expiry: text.map(str::to_owned), ..flags() };
-        Settings::layered(flags, none, None).map(|it| it.conflict_expiry).ok()
+        Settings::layered(flags, none, None).map(|settings| settings.conflict_expiry).ok()
     };
     assert_eq!([expiry(None), expiry(Some("never"))], [Some(None); 2]);
     assert_eq!(expiry(Some("2h")), Some(Some(Millis(7_200_000))));
@@ -357,7 +357,8 @@ fn a_token_that_other_users_can_read_draws_a_warning() {
 fn scale_down_delay_is_read_under_its_released_name_too() {
     let delay = |key: &str, env: &[(&str, &str)]| {
         let text = format!("hosts_hook = '/x'\nhosts = '3..12'\n{key} = '2m'");
-        let env = |name: &str| env.iter().find(|it| it.0 == name).map(|it| it.1.to_owned());
+        let env =
+            |name: &str| env.iter().find(|entry| entry.0 == name).map(|entry| entry.1.to_owned());
         Settings::layered(flags(), env, file(&text)).unwrap().hosts.unwrap().pool.scale_down_delay
     };
     let (released, standard) = (("SHOAL_HOSTS_CALM", "3m"), ("SHOAL_HOSTS_SCALE_DOWN_DELAY", "4m"));

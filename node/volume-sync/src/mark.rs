@@ -1,9 +1,8 @@
 //! The mark: a directory's replication state (a consistent copy, being filled, or being written), stored in its
 //! metadata directory.
 
-use std::fmt;
-use std::io;
 use std::path::Path;
+use std::{fmt, io};
 
 use membership::wire::{self, Versioned};
 use serde::{Deserialize, Serialize};

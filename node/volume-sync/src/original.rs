@@ -24,19 +24,17 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use rustix::fs::OFlags;
 
-use crate::Error;
 use crate::freezer::Frozen;
-use crate::inventory;
 use crate::known::{Prescanned, RemoteEntry, RemoteState};
 use crate::metadata::FileMeta;
 use crate::packing::{self, StreamKind};
-use crate::reading;
 use crate::rescan::Listing;
 use crate::scan::{Changes, Scan, ScanResult};
 use crate::sources::Sources;
 use crate::spool::{self, SpooledPages};
 use crate::steps::RelPath;
 use crate::tree::{FileKind, Tree, TreeEntry, is_gone};
+use crate::{Error, inventory, reading};
 
 /// A write is assumed to have reached its file this long after it began.
 const LONGEST_WRITE: Duration = Duration::from_secs(60);

@@ -4,13 +4,12 @@
 //! round-robin, and the results are merged back into order.
 
 use std::fs::File;
-use std::io;
 use std::num::NonZero;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::sync::LazyLock;
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
-use std::thread;
 use std::time::{Duration, SystemTime};
+use std::{io, thread};
 
 use rustix::fs::{FsWord, SeekFrom, fstatfs, seek};
 use rustix::io::Errno;

@@ -10,7 +10,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -23,6 +23,7 @@ use tokio::time::Instant;
 use crate::config::NetworkProfile;
 use crate::facts::digest::{self, DigestEntry, Generation, MAX_CHITCHAT_BYTES};
 use crate::facts::throttle::{LOCAL, Throttle};
+use crate::lock::locked;
 
 /// Maximum digest size. The rest of chitchat's largest message is reserved so that every response can carry a delta. An
 /// entry takes 41 bytes, plus 25 for the node id and 12 more with IPv6, which allows 969 members with IPv4 or 820 with
@@ -84,7 +85,7 @@ impl Guard {
 
     fn lock(&self) -> MutexGuard<'_, State> {
         // Nothing panics while holding the lock, and the state would stay consistent if it did.
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        locked(&self.state)
     }
 
     /// Resets the guard for a new run of chitchat, whose state contains only this node.

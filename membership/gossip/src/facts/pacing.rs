@@ -185,7 +185,8 @@ impl<P: Copy + Eq> Pacer<P> {
 
     /// Returns whether the exchange with `peer` is still needed, given this node's current summary. If not, it ends.
     pub fn confirm_exchange(&mut self, peer: P, ours: Summary) -> bool {
-        let needless = |(it, _): &mut (Exchange<P>, _)| it.peer == peer && it.unless == Some(ours);
+        let needless =
+            |(queued, _): &mut (Exchange<P>, _)| queued.peer == peer && queued.unless == Some(ours);
         self.in_flight.take_if(needless).is_none()
     }
 
@@ -261,7 +262,7 @@ mod tests {
         let millis = |members, active| round_interval(BASE, members, active).as_millis();
         let sizes = [1, 32, 64, 960, 100_000];
         assert_eq!(sizes.map(|members| millis(members, true)), [500, 500, 1_000, 15_000, 15_000]);
-        assert_eq!(sizes.map(|it| millis(it, false)), [2_000, 8_000, 15_000, 15_000, 15_000]);
+        assert_eq!(sizes.map(|size| millis(size, false)), [2_000, 8_000, 15_000, 15_000, 15_000]);
     }
 
     #[test]

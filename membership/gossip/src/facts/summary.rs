@@ -42,7 +42,8 @@ fn mix(word: u64) -> u64 {
 
 /// Returns a message that invites its receiver to start an exchange, unless the receiver's summary is `unless`.
 pub(crate) fn invitation(unless: Option<Summary>) -> ChitchatMessage {
-    let cluster_id = unless.map_or_else(|| TAG.to_owned(), |it| format!("{TAG}{:016x}", it.0));
+    let cluster_id =
+        unless.map_or_else(|| TAG.to_owned(), |summary| format!("{TAG}{:016x}", summary.0));
     ChitchatMessage::Syn { cluster_id, digest: Default::default() }
 }
 
@@ -63,7 +64,7 @@ mod tests {
     use super::*;
 
     fn of(versions: &[(u128, u64, u64)]) -> Summary {
-        Summary::of(versions.iter().map(|it| (NodeId(it.0), Incarnation(it.1), it.2)))
+        Summary::of(versions.iter().map(|entry| (NodeId(entry.0), Incarnation(entry.1), entry.2)))
     }
 
     #[test]

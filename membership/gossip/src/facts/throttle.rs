@@ -233,7 +233,8 @@ impl Throttle {
         entries: &[DigestEntry],
         syn: ChitchatMessage,
     ) -> Option<ChitchatMessage> {
-        let versions = entries.iter().filter_map(|it| Some((it.node?, it.generation, it.version)));
+        let versions =
+            entries.iter().filter_map(|entry| Some((entry.node?, entry.generation, entry.version)));
         let ours = Summary::of(versions);
         self.summary = Some(ours);
         if purpose == Purpose::Exchange {

@@ -225,7 +225,9 @@ impl PeerTable {
 
     /// Returns the current rotation secret, then the earlier ones.
     pub(crate) fn known_secrets(&self) -> impl Iterator<Item = &RotationSecret> {
-        self.rotation.iter().flat_map(|it| std::iter::once(&it.secret).chain(&it.earlier))
+        self.rotation
+            .iter()
+            .flat_map(|rotation| std::iter::once(&rotation.secret).chain(&rotation.earlier))
     }
 
     /// Records whether a peer proved knowledge of the rotation secret, and returns whether it is admitted.

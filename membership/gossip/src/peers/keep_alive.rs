@@ -192,7 +192,7 @@ mod tests {
         let actions: Vec<Action> =
             (0..99).map(|_| activity.sweep(received, sent, interval)).collect();
         [Action::KeepAlive, Action::Close]
-            .map(|action| actions.iter().position(|it| *it == action).unwrap() + 1)
+            .map(|action| actions.iter().position(|taken| *taken == action).unwrap() + 1)
     }
 
     #[test]
@@ -206,7 +206,7 @@ mod tests {
     #[test]
     fn keep_alives_do_not_grow_with_the_cluster() {
         let interval = |connections| keep_alive_interval(NetworkProfile::Lan, connections);
-        assert_eq!([2, 64, 128, 968].map(|it| interval(it).as_secs()), [4, 4, 8, 60]);
+        assert_eq!([2, 64, 128, 968].map(|size| interval(size).as_secs()), [4, 4, 8, 60]);
         assert!(interval(968) + silence_timeout(NetworkProfile::Wan) * 2 < BACKSTOP_TIMEOUT);
     }
 

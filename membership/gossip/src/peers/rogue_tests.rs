@@ -38,6 +38,12 @@ async fn start_node(token: &Token, seeds: Vec<String>) -> (GossipHandle, Receive
     Gossip::start(config).await.unwrap()
 }
 
+async fn start_cluster() -> (Token, GossipHandle, Receiver<GossipEvent>) {
+    let token = Token::generate().unwrap();
+    let (handle, events) = start_node(&token, Vec::new()).await;
+    (token, handle, events)
+}
+
 struct Rogue {
     endpoint: quinn::Endpoint,
     id: NodeId,
@@ -132,8 +138,7 @@ async fn wait_for_ping(events: &mut Receiver<GossipEvent>, by: NodeId) {
 
 #[tokio::test]
 async fn malformed_frame_closes_only_its_connection_with_a_reason() {
-    let token = Token::generate().unwrap();
-    let (handle, mut events) = start_node(&token, Vec::new()).await;
+    let (token, handle, mut events) = start_cluster().await;
     let to = handle.local_addr();
     let mut good = Rogue::new(&token);
     let bystander = good.join(to).await;
@@ -169,8 +174,7 @@ async fn malformed_frame_closes_only_its_connection_with_a_reason() {
 
 #[tokio::test]
 async fn oversized_frames_are_rejected_at_the_limit() {
-    let token = Token::generate().unwrap();
-    let (handle, mut events) = start_node(&token, Vec::new()).await;
+    let (token, handle, mut events) = start_cluster().await;
     let mut rogue = Rogue::new(&token);
     for (tag, limit) in [(TAG_CORE, Envelope::LIMIT), (TAG_CHITCHAT, 2 * 65_507)] {
         let quic = rogue.join(handle.local_addr()).await;
@@ -186,8 +190,7 @@ async fn oversized_frames_are_rejected_at_the_limit() {
 
 #[tokio::test]
 async fn stalled_streams_do_not_block_other_traffic() {
-    let token = Token::generate().unwrap();
-    let (handle, mut events) = start_node(&token, Vec::new()).await;
+    let (token, handle, mut events) = start_cluster().await;
     let mut rogue = Rogue::new(&token);
     let quic = rogue.join(handle.local_addr()).await;
     let mut open = Vec::new();
@@ -210,8 +213,7 @@ async fn stalled_streams_do_not_block_other_traffic() {
 
 #[tokio::test]
 async fn a_flood_of_datagrams_is_counted_and_survived() {
-    let token = Token::generate().unwrap();
-    let (handle, mut events) = start_node(&token, Vec::new()).await;
+    let (token, handle, mut events) = start_cluster().await;
     let mut rogue = Rogue::new(&token);
     let quic = rogue.join(handle.local_addr()).await;
     // Nothing consumes events here, so the queue fills up and the excess is dropped.
@@ -228,8 +230,7 @@ async fn a_flood_of_datagrams_is_counted_and_survived() {
 
 #[tokio::test]
 async fn bytes_that_are_not_quic_are_ignored() {
-    let token = Token::generate().unwrap();
-    let (handle, mut events) = start_node(&token, Vec::new()).await;
+    let (token, handle, mut events) = start_cluster().await;
     let socket = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
     for length in 0..1400 {
         let bytes: Vec<u8> = (0..length).map(|at| (at * 7 + length) as u8).collect();
@@ -243,8 +244,7 @@ async fn bytes_that_are_not_quic_are_ignored() {
 
 #[tokio::test]
 async fn mismatched_hello_is_rejected_with_a_reason() {
-    let token = Token::generate().unwrap();
-    let (handle, _events) = start_node(&token, Vec::new()).await;
+    let (token, handle, _events) = start_cluster().await;
     let rogue = Rogue::new(&token);
     let check = async |change: fn(&mut Hello), verdict| {
         let mut hello = rogue.hello.clone();
@@ -301,8 +301,7 @@ async fn unsupported_version_is_reported_to_the_joining_node() {
 
 #[tokio::test]
 async fn dial_overtaken_by_incoming_connection_sends_no_hello() {
-    let token = Token::generate().unwrap();
-    let (handle, _events) = start_node(&token, Vec::new()).await;
+    let (token, handle, _events) = start_cluster().await;
     let mut rogue = Rogue::new(&token);
     let rogue_addr = rogue.endpoint.local_addr().unwrap();
     handle.set_peers([(rogue.id, rogue_addr)].into());
@@ -317,8 +316,7 @@ async fn dial_overtaken_by_incoming_connection_sends_no_hello() {
 
 #[tokio::test]
 async fn replaced_connection_is_reinstated_when_dialler_gives_up() {
-    let token = Token::generate().unwrap();
-    let (handle, mut events) = start_node(&token, Vec::new()).await;
+    let (token, handle, mut events) = start_cluster().await;
     let mut rogue = Rogue::new(&token);
     let first = rogue.join(handle.local_addr()).await;
     rogue.hello.nonce += 1;
@@ -351,8 +349,7 @@ async fn replaced_connection_is_reinstated_when_dialler_gives_up() {
 
 #[tokio::test]
 async fn many_nodes_can_join_concurrently() {
-    let token = Token::generate().unwrap();
-    let (handle, _events) = start_node(&token, Vec::new()).await;
+    let (token, handle, _events) = start_cluster().await;
     let to = handle.local_addr();
     let all: Vec<_> = (0..40)
         .map(|_| {

@@ -4,12 +4,11 @@
 //! a reader that has paused, without using the flow-control window of probes, images or volumes. A member that does not know
 //! the protocol name refuses the handshake.
 
-use std::fmt;
-use std::io;
 use std::pin::Pin;
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
 use std::time::Duration;
+use std::{fmt, io};
 
 use membership::id::NodeId;
 use quinn::{Connection, RecvStream, SendStream, TransportConfig, VarInt};

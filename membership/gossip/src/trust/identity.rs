@@ -4,11 +4,9 @@
 //! bits, big-endian, of the SHA-256 of the raw 32-byte public key. The node's certificate and its facts use the same
 //! key, so the owner of either can be computed without a lookup.
 
-use std::fmt;
-use std::fs;
-use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::{fmt, fs, io};
 
 use membership::id::NodeId;
 use ring::hkdf;

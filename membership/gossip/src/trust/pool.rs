@@ -165,7 +165,7 @@ impl Tickets {
         enrolments.send(enrolment).await.ok()?;
         let response = result.await.ok()?.and_then(|()| {
             let certificates =
-                Certificates::issue(token, node_key, true).map_err(|it| it.to_string())?;
+                Certificates::issue(token, node_key, true).map_err(|error| error.to_string())?;
             let secret = *token.for_pool(&pool).secret();
             Ok((secret, PoolCertificate { pool, cluster: token.cluster(), issuer, certificates }))
         });

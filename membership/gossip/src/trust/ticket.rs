@@ -18,12 +18,11 @@
 //! admitted. If the response is lost, a new ticket is needed.
 
 use std::collections::BTreeMap;
-use std::fmt;
-use std::io;
 use std::net::SocketAddr;
 use std::str::FromStr;
 use std::sync::Mutex;
 use std::time::Duration;
+use std::{fmt, io};
 
 use membership::id::NodeId;
 use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, Nonce, UnboundKey};
@@ -220,7 +219,9 @@ impl FromStr for Ticket {
 }
 
 fn prefix_of(text: &str) -> Option<&'static str> {
-    [PREFIX, ROTATED_PREFIX, POOL_PREFIX].into_iter().find(|it| trim_token(text).starts_with(it))
+    [PREFIX, ROTATED_PREFIX, POOL_PREFIX]
+        .into_iter()
+        .find(|prefix| trim_token(text).starts_with(prefix))
 }
 
 fn derive(secret: &[u8], info: &[&[u8]]) -> [u8; KEY_BYTES] {
@@ -265,9 +266,10 @@ impl Tickets {
         let ticket = Ticket::generate(if pool.is_some() { POOL_PREFIX } else { PREFIX })?;
         let now = since_boot();
         let mut open = locked(&self.open);
-        open.retain(|_, it| now < it.until);
+        open.retain(|_, issued| now < issued.until);
         if open.len() >= MAX_TICKETS
-            && let Some(oldest) = open.iter().min_by_key(|(_, it)| it.until).map(|(id, _)| *id)
+            && let Some(oldest) =
+                open.iter().min_by_key(|(_, issued)| issued.until).map(|(id, _)| *id)
         {
             open.remove(&oldest);
         }
@@ -306,15 +308,16 @@ impl Tickets {
         for_pool: bool,
     ) -> Option<OpenTicket> {
         let mut open = locked(&self.open);
-        open.get(id).filter(|it| {
-            it.pool.is_some() == for_pool && it.ticket.verify_proof(transcript, proof)
+        open.get(id).filter(|issued| {
+            issued.pool.is_some() == for_pool && issued.ticket.verify_proof(transcript, proof)
         })?;
-        open.remove(id).filter(|it| since_boot() < it.until)
+        open.remove(id).filter(|issued| since_boot() < issued.until)
     }
 
     fn is_empty(&self) -> bool {
         let now = since_boot();
-        locked(&self.rotation).is_none() && locked(&self.open).values().all(|it| it.until <= now)
+        locked(&self.rotation).is_none()
+            && locked(&self.open).values().all(|issued| issued.until <= now)
     }
 
     /// Sends the token to a client that presents a valid ticket. Other clients get no response.

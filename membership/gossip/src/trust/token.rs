@@ -5,10 +5,9 @@
 //! with HKDF-SHA-256 and a per-use label: the cluster id, the CA key with which each member signs its own certificate,
 //! and the ALPN protocol name. Any member can therefore admit a node without consulting the others.
 
-use std::fmt;
-use std::io;
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
+use std::{fmt, io};
 
 use membership::id::ClusterId;
 use ring::hkdf;

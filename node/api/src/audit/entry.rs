@@ -114,7 +114,9 @@ impl AuditQuery {
     pub(crate) fn merge(lines: impl IntoIterator<Item = AuditEntry>) -> Vec<AuditEntry> {
         let mut by_id = BTreeMap::<String, AuditEntry>::new();
         for line in lines {
-            let rank = |it: &AuditEntry| (it.status.is_none(), it.time.clone(), it.node.clone());
+            let rank = |entry: &AuditEntry| {
+                (entry.status.is_none(), entry.time.clone(), entry.node.clone())
+            };
             if by_id.get(&line.id).is_none_or(|known| rank(&line) < rank(known)) {
                 by_id.insert(line.id.clone(), line);
             }

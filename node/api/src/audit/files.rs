@@ -63,7 +63,8 @@ impl Segments {
                 fs::remove_file(path(&self.dir, *number))?;
             }
         }
-        let number = segments.first().map_or(1, |(last, it)| last + u64::from(!has_room(it)));
+        let number =
+            segments.first().map_or(1, |(last, segment)| last + u64::from(!has_room(segment)));
         let mut options = File::options();
         let mut file = options
             .read(true)
@@ -169,8 +170,9 @@ mod tests {
             file.set_len(bytes)?;
             file.set_modified(SystemTime::now() - Duration::from_millis(days * DAY_MS))
         };
-        let numbers =
-            || Ok::<_, io::Error>(Vec::from_iter(list(dir.path())?.iter().map(|it| it.0)));
+        let numbers = || {
+            Ok::<_, io::Error>(Vec::from_iter(list(dir.path())?.iter().map(|segment| segment.0)))
+        };
         create(1, 1, MAX_AGE_DAYS + 2)?;
         create(2, 1, MAX_AGE_DAYS - 2)?;
         Segments::new(dir.path().into()).append(&[line("a", None)], false)?;

@@ -197,7 +197,8 @@ async fn write_all(
     let mut writes = Vec::new();
     while queue.recv_many(&mut writes, QUEUE).await > 0 {
         let sync = writes.iter().any(|write| write.synced.is_some());
-        let lines: Vec<String> = writes.iter_mut().flat_map(|it| it.lines.drain(..)).collect();
+        let lines: Vec<String> =
+            writes.iter_mut().flat_map(|write| write.lines.drain(..)).collect();
         let count = lines.len();
         let written =
             tokio::task::spawn_blocking(move || (segments.append(&lines, sync), segments));

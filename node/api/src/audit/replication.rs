@@ -81,15 +81,16 @@ impl Replicator {
         }
         let members = self.core.members().await;
         // Members accept no lines from a restricted host.
-        if members.iter().any(|it| it.is_me && it.pool.is_some()) {
+        if members.iter().any(|member| member.is_me && member.pool.is_some()) {
             self.backlog.clear();
             return None;
         }
         let live = members
             .into_iter()
-            .filter(|it| !it.is_me && it.state.holds_claims() && it.pool.is_none());
-        let able =
-            live.filter(|it| it.profile.as_ref().is_some_and(|it| it.supports(Feature::Users)));
+            .filter(|member| !member.is_me && member.state.holds_claims() && member.pool.is_none());
+        let able = live.filter(|member| {
+            member.profile.as_ref().is_some_and(|profile| profile.supports(Feature::Users))
+        });
         let next = able.map(|member| member.id).min_by_key(|id| (*id <= self.last.0, *id));
         if next.is_none() && self.core.read(|node| node.quorum().1).await == Some(1) {
             self.backlog.clear();

@@ -31,7 +31,7 @@ pub(super) async fn send(api: Api, request: Request) -> Result<Response, ApiErro
         Routed::Local(request) => request,
     };
     let target = Target::parse(request.uri().path());
-    match target.as_ref().map(|it| (it.is_exec, it.operation.as_str(), &it.id)) {
+    match target.as_ref().map(|target| (target.is_exec, target.operation.as_str(), &target.id)) {
         Some((false, "json", _)) if request.method() == Method::GET => {
             network_ids::containers(api, request).await
         }

@@ -183,10 +183,9 @@ async fn with_remote_exec_id(response: Response, host: &MemberInfo) -> Result<Re
 /// Checks a request from another node. Peers reach only the containers of this node's tasks, and get no more privileges than
 /// a service could.
 pub(crate) async fn authorize(api: &Api, request: Request) -> Result<Request, ApiError> {
-    let forbidden = |message: &str| ApiError::new(StatusCode::FORBIDDEN, message);
     let target = Target::parse(request.uri().path())
         .filter(|target| target.is_forwarded(request.method()))
-        .ok_or_else(|| forbidden("this request is not accepted from other nodes"))?;
+        .ok_or_else(|| ApiError::forbidden("this request is not accepted from other nodes"))?;
     let mut container = target.id.clone();
     if target.is_exec {
         let exec = inspect(api, "exec", &target.id).await?;
@@ -197,7 +196,9 @@ pub(crate) async fn authorize(api: &Api, request: Request) -> Result<Request, Ap
     if labels[label::NODE] != cluster.me.to_string()
         || labels[label::CLUSTER] != cluster.id.to_string()
     {
-        return Err(forbidden("only the containers of tasks can be reached from other nodes"));
+        return Err(ApiError::forbidden(
+            "only the containers of tasks can be reached from other nodes",
+        ));
     }
     if target.operation != "exec" {
         return Ok(request);
@@ -205,7 +206,7 @@ pub(crate) async fn authorize(api: &Api, request: Request) -> Result<Request, Ap
     let (mut head, body) = request.into_parts();
     let exec = read_json(&read_body(body).await?)?;
     if asks_for_privileges(&exec) && !api.backend.allows_privileged() {
-        return Err(forbidden(
+        return Err(ApiError::forbidden(
             "a privileged exec from another host needs --allow-privileged on the container's node: run this command on that host",
         ));
     }
@@ -271,8 +272,9 @@ mod tests {
 
     #[test]
     fn only_listed_operations_on_plain_names_are_forwarded() {
-        let forwarded =
-            |method: Method, path| Target::parse(path).is_some_and(|it| it.is_forwarded(&method));
+        let forwarded = |method: Method, path| {
+            Target::parse(path).is_some_and(|target| target.is_forwarded(&method))
+        };
         assert!(forwarded(Method::PUT, "/containers/web.1.abc/archive"));
         assert!(forwarded(Method::POST, "/exec/abc/start"));
         for (method, path) in [

@@ -13,8 +13,7 @@ use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use serde_json::{Value, json};
 use shoal_core::images::resolve::{HostImage, resolve_digest};
-use shoal_images::is_valid_name;
-use shoal_images::{has_unknown_origin, was_pulled};
+use shoal_images::{has_unknown_origin, is_valid_name, was_pulled};
 use shoal_model::access::role::Role;
 
 use crate::endpoints::{passthrough, user_images};
@@ -38,7 +37,7 @@ pub(crate) async fn inspect(
         request = user_images::lookup_request(name, request.headers())?;
         let mut namespaces = api.caller.permissions.namespaces_with(Role::Deployer);
         may_use_hosts = !name.contains('@')
-            && namespaces.any(|it| it.owns_image(user_images::repository(name)));
+            && namespaces.any(|namespace| namespace.owns_image(user_images::repository(name)));
     }
     Ok(match name.filter(|_| may_use_hosts) {
         Some(name) => resolve(&api, name, request).await,
@@ -128,6 +127,6 @@ async fn resolve_from_peers(api: &Api, name: &str) -> Option<Response> {
                 descriptor(&content.to_string(), &image.os, &image.architecture, &image.variant);
             Some(Json(body).into_response())
         }
-        Err(reason) => Some(ApiError::new(StatusCode::CONFLICT, reason).into_response()),
+        Err(reason) => Some(ApiError::conflict(reason).into_response()),
     }
 }

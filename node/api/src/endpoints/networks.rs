@@ -192,7 +192,7 @@ pub(crate) async fn create(api: Api, request: Request) -> Result<Response, ApiEr
     api.claim(name)?;
     let name_conflict = || {
         let text = format!("network with name {name} already exists");
-        ApiError::new(StatusCode::CONFLICT, text)
+        ApiError::conflict(text)
     };
     let swarm_wide = spec.driver == "overlay" || spec.scope == "swarm" || spec.ingress;
     if !swarm_wide && !is_stack_plugin_network(&spec) {
@@ -299,7 +299,7 @@ pub(crate) async fn remove(
             view.name,
             endpoint["Name"].as_str().unwrap_or_default()
         );
-        return Err(ApiError::new(StatusCode::FORBIDDEN, text));
+        return Err(ApiError::forbidden(text));
     }
     api.command(Command::RemoveNetwork { id: view.id }).await?;
     if view.id == INGRESS {

@@ -48,7 +48,7 @@ pub(crate) fn rebuild(
         head.headers.insert(header::CONNECTION, HeaderValue::from_static("Upgrade"));
         head.headers.insert(header::UPGRADE, HeaderValue::from_static("tcp"));
     }
-    Ok(Request::from_parts(head, body.map_or_else(Body::empty, |it| it.to_string().into())))
+    Ok(Request::from_parts(head, body.map_or_else(Body::empty, |json| json.to_string().into())))
 }
 
 /// Sends a request to the local engine.

@@ -4,7 +4,6 @@
 //! on this host. Such requests through shoal are rejected, as a Swarm engine rejects them. Bindings to a single address
 //! (`-p 127.0.0.1:8080:80`) are not checked.
 
-use axum::http::StatusCode;
 use serde_json::Value;
 use shoal_model::io::answers::ServiceInfo;
 
@@ -20,13 +19,10 @@ pub(crate) async fn check(api: &Api, container: &Value) -> Result<(), ApiError> 
     let services = api.backend.services().await;
     match find_conflict(&ports, &services) {
         None => Ok(()),
-        Some((port, protocol, service)) => Err(ApiError::new(
-            StatusCode::CONFLICT,
-            format!(
-                "port is already allocated: service {service} publishes {port}/{protocol} on every node. Nothing \
+        Some((port, protocol, service)) => Err(ApiError::conflict(format!(
+            "port is already allocated: service {service} publishes {port}/{protocol} on every node. Nothing \
                  was created; choose another port, or bind one address of this host (-p ADDRESS:{port}:...)"
-            ),
-        )),
+        ))),
     }
 }
 

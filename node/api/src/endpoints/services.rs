@@ -104,10 +104,9 @@ pub(crate) async fn create(
     legacy_networks::mark(&mut spec, is_legacy);
     let name = submitted.name.as_str();
     if api.backend.find_service(name).await.is_some_and(|view| view.name == name) {
-        return Err(ApiError::new(
-            StatusCode::CONFLICT,
-            format!("name conflicts with an existing object: service {name} already exists"),
-        ));
+        return Err(ApiError::conflict(format!(
+            "name conflicts with an existing object: service {name} already exists"
+        )));
     }
     let image = &submitted.container().image;
     api.failed_lookups.take(image);

@@ -214,8 +214,10 @@ async fn set_autolock(api: &Api, locks: bool, rotates: bool) -> Result<(), ApiEr
         let key = SecretKey::generate(UNLOCK_PREFIX)?;
         api.backend.vault().encrypt(UNLOCK_KEY, key.reveal().as_bytes())
     };
-    let key =
-        locks.then(generate).transpose().map_err(|it| ApiError::unavailable(it.to_string()))?;
+    let key = locks
+        .then(generate)
+        .transpose()
+        .map_err(|error| ApiError::unavailable(error.to_string()))?;
     api.command(Command::Access(AccessChange::SetUnlockKey(key))).await.map(drop)
 }
 
@@ -223,13 +225,13 @@ async fn set_autolock(api: &Api, locks: bool, rotates: bool) -> Result<(), ApiEr
 pub(crate) async fn unlock_key(api: Api) -> Result<Json<Value>, ApiError> {
     let key =
         api.access().unlock_key.as_ref().map(|key| api.backend.vault().decrypt(UNLOCK_KEY, key));
-    let key = key.transpose().map_err(|it| ApiError::unavailable(it.to_string()))?;
+    let key = key.transpose().map_err(|error| ApiError::unavailable(error.to_string()))?;
     Ok(Json(json!({ "UnlockKey": String::from_utf8_lossy(&key.unwrap_or_default()) })))
 }
 
 /// A locked node is served by `api::locked`.
 pub(crate) async fn unlock() -> ApiError {
-    ApiError::new(StatusCode::CONFLICT, "swarm is not locked")
+    ApiError::conflict("swarm is not locked")
 }
 
 #[cfg(test)]

@@ -62,10 +62,11 @@ pub(crate) async fn list(api: Api, params: Params, request: Request) -> Result<R
         return Ok(response);
     }
     let tasks = api.backend.tasks(TaskQuery::Node(api.backend.cluster().await.me)).await;
-    let own =
-        tasks.iter().filter(|it| api.caller.permissions.has_for(Role::Deployer, &it.service_name));
+    let own = tasks
+        .iter()
+        .filter(|task| api.caller.permissions.has_for(Role::Deployer, &task.service_name));
     let own: std::collections::BTreeSet<&str> =
-        own.filter_map(|it| it.status.container.as_deref()).collect();
+        own.filter_map(|task| task.status.container.as_deref()).collect();
     let mut containers: Vec<Value> = parse_response(response).await?;
     containers.retain(|container| container["Id"].as_str().is_some_and(|id| own.contains(id)));
     Ok(Json(containers).into_response())
@@ -150,8 +151,10 @@ async fn parse_request<T: DeserializeOwned>(body: Body) -> Result<T, ApiError> {
 async fn parse_response<T: DeserializeOwned>(response: Response) -> Result<T, ApiError> {
     let (status, bytes) =
         (response.status(), axum::body::to_bytes(response.into_body(), MAX_LIST_BYTES).await);
-    let parsed =
-        bytes.ok().filter(|_| status.is_success()).and_then(|it| serde_json::from_slice(&it).ok());
+    let parsed = bytes
+        .ok()
+        .filter(|_| status.is_success())
+        .and_then(|bytes| serde_json::from_slice(&bytes).ok());
     parsed.ok_or_else(|| {
         ApiError::unavailable(format!("the engine's response ({status}) cannot be read"))
     })

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use axum::extract::Request;
-use axum::http::{HeaderMap, StatusCode};
+use axum::http::HeaderMap;
 use axum::response::Response;
 use serde_json::Value;
 use shoal_images::is_valid_name;
@@ -92,7 +92,7 @@ async fn check_image(
     let text = format!(
         "namespace {namespace} refuses the image {image}: its registry did not confirm that you can pull it. For a private image, pass --with-registry-auth. An image that only the hosts have must be named {namespace}/NAME, or an admin must run `shoal namespace update {namespace} --allow image={repository}`. Nothing was changed"
     );
-    Err(ApiError::new(StatusCode::FORBIDDEN, text))
+    Err(ApiError::forbidden(text))
 }
 
 async fn ask_registry(

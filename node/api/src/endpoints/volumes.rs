@@ -157,10 +157,7 @@ async fn check_unused(api: &Api, name: &str) -> Result<(), ApiError> {
     if ids.is_empty() {
         return Ok(());
     }
-    Err(ApiError::new(
-        StatusCode::CONFLICT,
-        format!("remove {name}: volume is in use - [{}]", ids.join(", ")),
-    ))
+    Err(ApiError::conflict(format!("remove {name}: volume is in use - [{}]", ids.join(", "))))
 }
 
 /// Refuses a plain container that mounts a replicated volume on a host other than its writer's. The container would find an
@@ -173,14 +170,11 @@ pub(crate) async fn check_mounts(api: &Api, container: &Value) -> Result<(), Api
     let writers = api.backend.volume_catalog().await.writers;
     let mut replicated = names.into_iter().filter_map(|name| writers.get_key_value(name));
     let Some((name, writer)) = replicated.find(|(_, writer)| !writer.is_me) else { return Ok(()) };
-    Err(ApiError::new(
-        StatusCode::CONFLICT,
-        format!(
-            "volume {name} is replicated, and its current data is on {}: this host has a standby copy at most. Nothing was created. \
+    Err(ApiError::conflict(format!(
+        "volume {name} is replicated, and its current data is on {}: this host has a standby copy at most. Nothing was created. \
              Run the container on that host, or use `shoal volume export {name}` and `shoal volume import {name}` on any node",
-            writer.name
-        ),
-    ))
+        writer.name
+    )))
 }
 
 /// The sources of a container's `Binds` and volume `Mounts`. A bind of a host path starts with a slash and matches no volume.

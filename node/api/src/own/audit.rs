@@ -71,7 +71,7 @@ pub(crate) async fn record_joins(node: &NodeView) {
             () = tokio::time::sleep_until(check_at), if !new.is_empty() && attempts < ADMISSION_ATTEMPTS => {
                 (check_at, attempts) = (tokio::time::Instant::now() + ADMISSION_DELAY, attempts + 1);
                 let members = node.members().await.into_iter().filter(|member| member.created.0 > 0);
-                let joined = members.filter(|it| new.remove(&it.id) && it.created >= started && !it.is_me);
+                let joined = members.filter(|member| new.remove(&member.id) && member.created >= started && !member.is_me);
                 let lines = joined.map(|member| AuditEntry {
                     id: format!("join-{}", member.id),
                     user: "(node)".to_owned(),

@@ -91,7 +91,10 @@ async fn export_host(api: &Api, volume: &str) -> Result<MemberInfo, ApiError> {
             return member(api, writer.id).await;
         }
         let volumes = api.backend.replicated_volumes().await;
-        let copies = volumes.iter().filter(|it| it.term.volume == volume).flat_map(|it| &it.copies);
+        let copies = volumes
+            .iter()
+            .filter(|status| status.term.volume == volume)
+            .flat_map(|status| &status.copies);
         let hosts: Vec<String> = copies
             .filter(|(_, state)| state.is_some())
             .map(|(host, _)| format!("--from {host}"))
@@ -199,7 +202,7 @@ async fn import_host(api: &Api, volume: &str, node: Option<&str>) -> Result<Memb
 /// Refuses early if the volume is in use on its writer's host. `target` checks its own engine.
 async fn check_writer_idle(api: &Api, volume: &str, target: &MemberInfo) -> Result<(), ApiError> {
     let writer = api.backend.volume_catalog().await.writers.remove(volume);
-    let Some(writer) = writer.filter(|it| it.reachable && it.id != target.id) else {
+    let Some(writer) = writer.filter(|host| host.reachable && host.id != target.id) else {
         return Ok(());
     };
     let operation = Operation::CheckIdle { volume: volume.to_owned() };

@@ -35,12 +35,10 @@ use shoal_model::io::command::Command;
 use shoal_model::rfc3339::from_wall;
 
 use crate::error::ApiError;
-use crate::event_log;
-use crate::prometheus;
 use crate::read::lookup::{self, Named};
 use crate::show::node_json;
 use crate::state::Api;
-use crate::v1;
+use crate::{event_log, prometheus, v1};
 
 /// Middleware that adds the released names of renamed keys to a response.
 pub(crate) async fn add_released_keys(request: Request, next: Next) -> Response {
@@ -68,12 +66,12 @@ pub(crate) async fn status(api: Api) -> Json<v1::Status> {
         api.backend.host_reports(),
     );
     outages.extend(unprotected::outages(&replicated));
-    let certificates = status.certificates.into_iter().map(|it| v1::Certificate {
-        name: it.name,
-        expires: it.until.map(from_wall),
-        ordered_by: name_of(&members, it.orderer),
-        in_progress: it.in_progress,
-        error: it.error,
+    let certificates = status.certificates.into_iter().map(|certificate| v1::Certificate {
+        name: certificate.name,
+        expires: certificate.until.map(from_wall),
+        ordered_by: name_of(&members, certificate.orderer),
+        in_progress: certificate.in_progress,
+        error: certificate.error,
     });
     Json(v1::Status {
         cluster: v1::Cluster { id: cluster.id.to_string(), created: from_wall(cluster.created) },
@@ -90,15 +88,17 @@ pub(crate) async fn status(api: Api) -> Json<v1::Status> {
             engine_version: status.engine_version,
             cpus: status.cpus,
             memory_bytes: status.memory_bytes,
-            failover_suspension: status.failover_suspension.map(|it| v1::FailoverSuspension {
-                reason: it.reason,
-                at_most_ms: it.at_most.0,
-                since: from_wall(it.since),
+            failover_suspension: status.failover_suspension.map(|suspension| {
+                v1::FailoverSuspension {
+                    reason: suspension.reason,
+                    at_most_ms: suspension.at_most.0,
+                    since: from_wall(suspension.since),
+                }
             }),
         },
         members: members.iter().map(member).collect(),
         services: totals(&services),
-        conflicts: conflicts.iter().map(|it| conflict(it, &catalog)).collect(),
+        conflicts: conflicts.iter().map(|copy| conflict(copy, &catalog)).collect(),
         conflict_copies: volumes::conflict_copy_totals(&catalog),
         volume_problems: volumes::problems(&replicated, &catalog),
         certificates: certificates.collect(),
@@ -175,7 +175,7 @@ pub(crate) fn state_name(state: MemberState) -> &'static str {
 
 fn member(member: &MemberInfo) -> v1::Member {
     let (profile, health) = (member.profile.as_ref(), member.health.as_ref());
-    let host_labels = profile.map(|it| it.labels.clone().into_iter());
+    let host_labels = profile.map(|profile| profile.labels.clone().into_iter());
     v1::Member {
         id: member.id.to_string(),
         name: member.name.clone(),
@@ -189,35 +189,39 @@ fn member(member: &MemberInfo) -> v1::Member {
         availability: node_json::availability(member.availability).into(),
         labels: member.labels.clone(),
         replicas: member.replicas,
-        zone: profile.map(|it| it.zone.clone()),
+        zone: profile.map(|profile| profile.zone.clone()),
         host_labels: host_labels.map(|all| all.filter(|(key, _)| key != plugins::LABEL).collect()),
-        runtime: profile.map(|it| it.runtime.clone()),
-        engine_version: profile.map(|it| it.engine_version.clone()),
-        shoal_version: profile.map(|it| it.shoal_version.clone()),
-        protocol_version: profile.map(|it| it.protocol_version),
-        placement_version: profile.map(|it| it.placement_version),
-        platform: profile.map(|it| format!("{}/{}", it.os, it.arch)),
-        started: profile.map(|it| from_wall(it.started)),
-        capacity: profile.map(|it| it.capacity),
-        reserved: health.map(|it| it.reserved),
-        engine: health.map(|it| engine(&it.engine)),
-        leaving: health.is_some_and(|it| it.leaving),
-        initial_sync: health.is_some_and(|it| it.settling),
+        runtime: profile.map(|profile| profile.runtime.clone()),
+        engine_version: profile.map(|profile| profile.engine_version.clone()),
+        shoal_version: profile.map(|profile| profile.shoal_version.clone()),
+        protocol_version: profile.map(|profile| profile.protocol_version),
+        placement_version: profile.map(|profile| profile.placement_version),
+        platform: profile.map(|profile| format!("{}/{}", profile.os, profile.arch)),
+        started: profile.map(|profile| from_wall(profile.started)),
+        capacity: profile.map(|profile| profile.capacity),
+        reserved: health.map(|health| health.reserved),
+        engine: health.map(|health| engine(&health.engine)),
+        leaving: health.is_some_and(|health| health.leaving),
+        initial_sync: health.is_some_and(|health| health.settling),
     }
 }
 
 fn totals(services: &[ServiceInfo]) -> v1::ServiceTotals {
-    let shadowed = services.iter().filter_map(|it| {
-        let shadowed_by = it.shadowed_by?.to_string();
-        Some(v1::ShadowedService { id: it.id.to_string(), name: it.name.clone(), shadowed_by })
+    let shadowed = services.iter().filter_map(|service| {
+        let shadowed_by = service.shadowed_by?.to_string();
+        Some(v1::ShadowedService {
+            id: service.id.to_string(),
+            name: service.name.clone(),
+            shadowed_by,
+        })
     });
     v1::ServiceTotals {
         count: services.len(),
-        running: services.iter().map(|it| it.running).fold(0, u64::saturating_add),
+        running: services.iter().map(|service| service.running).fold(0, u64::saturating_add),
         // A job that is complete or waits for its schedule lacks nothing.
         desired: services
             .iter()
-            .map(|it| if it.job.is_some() { it.running } else { it.desired })
+            .map(|service| if service.job.is_some() { service.running } else { service.desired })
             .fold(0, u64::saturating_add),
         shadowed: shadowed.collect(),
     }
@@ -291,7 +295,7 @@ fn conflict(conflict: &ConflictInfo, catalog: &VolumeCatalog) -> v1::Conflict {
 
 pub(crate) async fn conflicts(api: Api) -> Json<Vec<v1::Conflict>> {
     let (conflicts, catalog) = tokio::join!(api.backend.conflicts(), api.backend.volume_catalog());
-    Json(conflicts.iter().map(|it| conflict(it, &catalog)).collect())
+    Json(conflicts.iter().map(|copy| conflict(copy, &catalog)).collect())
 }
 
 pub(crate) async fn inspect_conflict(

@@ -18,11 +18,13 @@ use crate::v1;
 
 pub(crate) async fn list(api: Api) -> Json<Vec<v1::Namespace>> {
     let permissions = &api.caller.permissions;
-    let visible =
-        permissions.namespaces().iter().filter(|it| permissions.has_for(Role::Viewer, &it.name));
-    let show = |it: &shoal_model::access::namespace::Namespace| v1::Namespace {
-        name: it.name.clone(),
-        allow: it.allow.iter().map(Allowance::to_string).collect(),
+    let visible = permissions
+        .namespaces()
+        .iter()
+        .filter(|entry| permissions.has_for(Role::Viewer, &entry.name));
+    let show = |entry: &shoal_model::access::namespace::Namespace| v1::Namespace {
+        name: entry.name.clone(),
+        allow: entry.allow.iter().map(Allowance::to_string).collect(),
     };
     Json(visible.map(show).collect())
 }
@@ -46,7 +48,7 @@ pub(crate) async fn update(
     body: Bytes,
 ) -> Result<Json<v1::Warnings>, ApiError> {
     let v1::NamespaceUpdate { allow, deny } = read_typed(&body)?;
-    let changes = allow.iter().cloned().chain(deny.iter().map(|it| format!("-{it}")));
+    let changes = allow.iter().cloned().chain(deny.iter().map(|denied| format!("-{denied}")));
     api.log.iter().for_each(|log| log.set_fields(changes.clone().collect()));
     change(&api, AccessChange::UpdateNamespace { name, allow: parse(&allow)?, deny: parse(&deny)? })
         .await

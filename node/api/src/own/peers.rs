@@ -52,8 +52,10 @@ pub(super) async fn get_from_all_within<T: DeserializeOwned + Send>(
     limit: Duration,
 ) -> Vec<(MemberInfo, Option<T>)> {
     let mut members = api.backend.members().await;
-    members.retain(|it| {
-        !it.is_me && it.pool.is_none() && it.state != membership::member::MemberState::Left
+    members.retain(|member| {
+        !member.is_me
+            && member.pool.is_none()
+            && member.state != membership::member::MemberState::Left
     });
     let ask = |member: MemberInfo| async move {
         let is_up = member.state.holds_claims();

@@ -76,7 +76,8 @@ mod tests {
 
     #[test]
     fn hosts_with_the_same_warning_share_a_line() {
-        let texts = |texts: &[&str]| texts.iter().map(|it| (*it).to_owned()).collect::<Vec<_>>();
+        let texts =
+            |texts: &[&str]| texts.iter().map(|text| (*text).to_owned()).collect::<Vec<_>>();
         let report = |host: &str, warnings| {
             (host.to_owned(), HostReport { warnings: texts(warnings), ..HostReport::default() })
         };

@@ -52,8 +52,9 @@ pub(crate) async fn of_this_node(api: Api) -> Json<Value> {
 }
 
 fn source(members: &[MemberInfo]) -> Option<&MemberInfo> {
-    let live =
-        members.iter().filter(|it| matches!(it.state, MemberState::Alive | MemberState::Draining));
+    let live = members
+        .iter()
+        .filter(|member| matches!(member.state, MemberState::Alive | MemberState::Draining));
     let started = live.filter_map(|member| Some((member.profile.as_ref()?.started, member)));
     started.min_by_key(|(started, member)| (*started, member.id)).map(|(_, member)| member)
 }

@@ -46,12 +46,12 @@ pub(crate) async fn list(api: Api) -> Json<Vec<v1::User>> {
         let shown = users.entry(&user.name).or_default();
         shown.name.clone_from(&user.name);
         shown.grants.extend(user.grants.values().map(Grant::to_string));
-        let current = user.credentials.iter().filter(|(_, it)| it.is_current(now));
-        shown.credentials.extend(current.map(|(id, it)| v1::UserCredential {
+        let current = user.credentials.iter().filter(|(_, credential)| credential.is_current(now));
+        shown.credentials.extend(current.map(|(id, credential)| v1::UserCredential {
             id: format!("{:032x}", id.0),
-            kind: it.kind.name().to_owned(),
-            created: from_wall(it.created),
-            expires: it.expires.map(from_wall),
+            kind: credential.kind.name().to_owned(),
+            created: from_wall(credential.created),
+            expires: credential.expires.map(from_wall),
         }));
     }
     Json(users.into_values().collect())
@@ -87,7 +87,7 @@ pub(crate) async fn revoke(
     // An operator may paste the token itself, which must not be logged.
     let access = api.access();
     let found = access.authenticate(&credentials::hash(target.trim().as_bytes()), Wall(0));
-    let target = found.map_or(target, |it| format!("{:032x}", it.id.0));
+    let target = found.map_or(target, |login| format!("{:032x}", login.id.0));
     if target.starts_with("SHOAL-") {
         return Err(ApiError::not_found("the token of user", &user));
     }
@@ -123,7 +123,9 @@ pub(crate) async fn issue(
     };
     let hash = match (&secret, certificate_sha256) {
         (Some(secret), None) => credentials::hash(secret.as_bytes()),
-        (None, Some(hash)) if hash.len() == 64 && hash.bytes().all(|it| it.is_ascii_hexdigit()) => {
+        (None, Some(hash))
+            if hash.len() == 64 && hash.bytes().all(|byte| byte.is_ascii_hexdigit()) =>
+        {
             SecretHash(hash.to_ascii_lowercase())
         }
         _ => {
@@ -138,7 +140,7 @@ pub(crate) async fn issue(
     let credential = Credential { kind, hash: hash.clone(), created, expires };
     change(&api, AccessChange::AddCredential { user, credential, issuer: api.caller.credential() })
         .await?;
-    let id = api.access().authenticate(&hash, created).map(|it| format!("{:032x}", it.id.0));
+    let id = api.access().authenticate(&hash, created).map(|login| format!("{:032x}", login.id.0));
     note(&api, [kind.name().to_owned()].into_iter().chain(id.iter().map(|id| format!("{id:.12}"))));
     Ok(Json(v1::IssuedCredential {
         id: id.unwrap_or_default(),
@@ -179,7 +181,7 @@ pub(crate) async fn login(api: Api) -> Result<Json<v1::WhoAmI>, ApiError> {
         AccessChange::Redeem { invitation: invitation.clone(), certificate: certificate.clone() };
     change(&api, redeem).await?;
     let access = api.access();
-    let permissions = access.authenticate(certificate, wall_now()).map(|it| it.permissions);
+    let permissions = access.authenticate(certificate, wall_now()).map(|login| login.permissions);
     Ok(describe(&api, permissions.unwrap_or_default().grants()))
 }
 
@@ -196,6 +198,6 @@ fn describe<'g>(api: &Api, grants: impl IntoIterator<Item = &'g Grant>) -> Json<
             .users
             .authorities()
             .last()
-            .map(|it| to_pem("CERTIFICATE", &it.certificate)),
+            .map(|authority| to_pem("CERTIFICATE", &authority.certificate)),
     })
 }

@@ -132,7 +132,7 @@ fn writer_problem(volume: &ReplicatedVolume, catalog: &VolumeCatalog) -> Option<
         } else if let Some(copy) = catalog
             .conflict_copies
             .iter()
-            .rfind(|it| it.volume == *name && it.host.reachable && !it.discarded)
+            .rfind(|copy| copy.volume == *name && copy.host.reachable && !copy.discarded)
         {
             format!(
                 "unreachable, and no reachable host has an in-sync copy. Bring the host back, or remove it and use `shoal volume import {name}` or `shoal volume promote {}`; that conflict copy may be newer than a backup",

@@ -176,16 +176,17 @@ enum ExplainTarget {
 pub(crate) async fn queue(api: Api) -> Result<Json<Vec<QueueEntry>>, ApiError> {
     let snapshot = snapshot(&api).await?;
     let all = (1..).zip(run_blocking(move || snapshot.queue()).await?);
-    let visible = all.filter(|(_, it)| api.caller.permissions.has_for(Role::Viewer, &it.name));
-    let show = |(position, it): (usize, shoal_core::what_if::QueueEntry)| QueueEntry {
+    let visible =
+        all.filter(|(_, entry)| api.caller.permissions.has_for(Role::Viewer, &entry.name));
+    let show = |(position, entry): (usize, shoal_core::what_if::QueueEntry)| QueueEntry {
         position,
-        service_id: it.service.to_string(),
-        service: it.name,
-        priority: it.priority,
-        owed: it.is_owed,
-        running: it.running,
-        waiting: it.waiting,
-        reason: it.reason,
+        service_id: entry.service.to_string(),
+        service: entry.name,
+        priority: entry.priority,
+        owed: entry.is_owed,
+        running: entry.running,
+        waiting: entry.waiting,
+        reason: entry.reason,
     };
     Ok(Json(visible.map(show).collect()))
 }

@@ -67,32 +67,32 @@ impl Renderer<'_> {
                 pending_already,
             },
             quorum: v1::Quorum { alive: plan.quorum.0, all: plan.quorum.1 },
-            services: plan.services.iter().map(|it| self.service_plan(it)).collect(),
+            services: plan.services.iter().map(|service| self.service_plan(service)).collect(),
             hosts: plan.hosts.iter().map(host_plan).collect(),
             notes: plan.notes.clone(),
         }
     }
 
     fn service_plan(&self, service: &ServiceForecast) -> v1::ServicePlan {
-        let one_move = |it: &PredictedMove| {
-            let (replica, slot) = self.replica(&service.name, it.slot);
-            let (from, to) = (it.from.map(|node| self.node(node)), self.node(it.to));
-            let next_candidates = it.backups.iter().map(|node| self.node(*node)).collect();
-            v1::Move { replica, slot, kind: it.kind.name().into(), from, to, next_candidates }
+        let one_move = |moved: &PredictedMove| {
+            let (replica, slot) = self.replica(&service.name, moved.slot);
+            let (from, to) = (moved.from.map(|node| self.node(node)), self.node(moved.to));
+            let next_candidates = moved.backups.iter().map(|node| self.node(*node)).collect();
+            v1::Move { replica, slot, kind: moved.kind.name().into(), from, to, next_candidates }
         };
-        let stops = service.stops.iter().map(|it| {
-            let (replica, slot) = self.replica(&service.name, it.slot);
-            v1::Stop { replica, slot, node: self.node(it.node), reason: it.reason.clone() }
+        let stops = service.stops.iter().map(|stop| {
+            let (replica, slot) = self.replica(&service.name, stop.slot);
+            v1::Stop { replica, slot, node: self.node(stop.node), reason: stop.reason.clone() }
         });
-        let pending = service.pending.iter().map(|it| {
-            let (replica, slot) = self.replica(&service.name, it.slot);
-            let stays_on = it.stays_on.map(|node| self.node(node));
+        let pending = service.pending.iter().map(|pending| {
+            let (replica, slot) = self.replica(&service.name, pending.slot);
+            let stays_on = pending.stays_on.map(|node| self.node(node));
             v1::PendingReplica {
                 replica,
                 slot,
                 stays_on,
-                already: it.already,
-                reason: it.reason.clone(),
+                already: pending.already,
+                reason: pending.reason.clone(),
             }
         });
         v1::ServicePlan {
@@ -123,7 +123,8 @@ impl Renderer<'_> {
     pub(super) fn explain_service(&self, id: ServiceId) -> Option<v1::ServiceExplanation> {
         let service = self.snapshot.services.get(&id)?;
         let (slots, explainer) = (self.snapshot.slots(id), self.snapshot.explainer());
-        let shown = slots.iter().take(MAX_SLOTS).filter_map(|it| explainer.explain_slot(id, *it));
+        let shown =
+            slots.iter().take(MAX_SLOTS).filter_map(|slot| explainer.explain_slot(id, *slot));
         let decision = |(text, since): (_, Option<_>)| v1::ScalingDecision {
             text,
             since: since.map(from_wall),
@@ -132,7 +133,10 @@ impl Renderer<'_> {
             service: Named { id: id.to_string(), name: service.name.clone() },
             time: from_wall(self.time),
             count: service.count.clone().map(decision),
-            schedule: service.desired.as_ref().and_then(|it| it.job.as_ref()?.schedule.clone()),
+            schedule: service
+                .desired
+                .as_ref()
+                .and_then(|desired| desired.job.as_ref()?.schedule.clone()),
             update: service.gate.clone(),
             total_slots: slots.len(),
             slots: shown.map(|slot| self.summary(&slot)).collect(),
@@ -173,7 +177,11 @@ impl Renderer<'_> {
             outcome: explained.outcome.name().into(),
             text: explained.text.clone(),
             to: explained.outcome.to().map(|node| self.node(node)),
-            holder: explained.holders.first().filter(|it| it.live).map(|it| self.claim(it)),
+            holder: explained
+                .holders
+                .first()
+                .filter(|holder| holder.live)
+                .map(|holder| self.claim(holder)),
             preferred_node: first.map(|host| self.node(host.node)),
         }
     }
@@ -199,16 +207,17 @@ impl Renderer<'_> {
             zone: self.zone(host.node),
             is_holder: host.is_owner,
             rank: host.rank,
-            refused: details.is_some_and(|it| matches!(it.verdict, placement::Verdict::Refused(_))),
+            refused: details
+                .is_some_and(|details| matches!(details.verdict, placement::Verdict::Refused(_))),
             reason: host.reason.clone(),
-            replicas: details.map(|it| it.replicas),
-            zone_replicas: details.map(|it| it.zone_replicas),
-            weight: details.map(|it| it.weight),
-            tasks: details.map(|it| it.tasks),
-            cpu_percent: details.and_then(|it| it.cpu_percent),
-            memory_percent: details.and_then(|it| it.memory_percent),
-            above_fair_share: details.map(|it| it.above_fair_share),
-            tiebreak: details.map(|it| it.race_place + 1),
+            replicas: details.map(|details| details.replicas),
+            zone_replicas: details.map(|details| details.zone_replicas),
+            weight: details.map(|details| details.weight),
+            tasks: details.map(|details| details.tasks),
+            cpu_percent: details.and_then(|details| details.cpu_percent),
+            memory_percent: details.and_then(|details| details.memory_percent),
+            above_fair_share: details.map(|details| details.above_fair_share),
+            tiebreak: details.map(|details| details.race_place + 1),
         }
     }
 }

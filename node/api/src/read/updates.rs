@@ -1,6 +1,5 @@
 //! Carries parts of a service's stored spec over to the spec of an update.
 
-use axum::http::StatusCode;
 use serde_json::Value;
 use shoal_kubernetes::names::OBJECT_LABEL;
 use shoal_model::io::answers::ServiceInfo;
@@ -60,7 +59,7 @@ pub(crate) fn scale_translated(
             "service {} belongs to the Kubernetes object {object}: it can be scaled here, and changed only with kubectl or helm",
             view.name
         );
-        return Err(ApiError::new(StatusCode::CONFLICT, text));
+        return Err(ApiError::conflict(text));
     }
     Ok(Some(scaled))
 }

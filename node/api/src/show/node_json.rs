@@ -5,8 +5,7 @@
 
 use membership::member::MemberState;
 use serde_json::{Value, json};
-use shoal_engine::generic;
-use shoal_engine::plugins;
+use shoal_engine::{generic, plugins};
 use shoal_model::io::answers::{Availability, MemberInfo};
 use shoal_model::rfc3339;
 

@@ -60,8 +60,9 @@ impl Table {
             return;
         }
         self.open.insert(id, (party, closed.clone()));
-        let class =
-            || self.open.iter().filter(|(_, (it, _))| matches!(it, Party::User(_)) == is_user);
+        let class = || {
+            self.open.iter().filter(|(_, (other, _))| matches!(other, Party::User(_)) == is_user)
+        };
         if class().count() <= if is_user { MAX_AUTHENTICATED } else { MAX_ANONYMOUS } {
             return;
         }

@@ -24,7 +24,7 @@ impl ServerConfigs {
     /// Skips the names that a certificate cannot hold, which a node's name may be.
     pub(super) fn new(names: impl Iterator<Item = String>) -> Self {
         let mut names: Vec<_> =
-            names.filter(|it| ServerName::try_from(it.as_str()).is_ok()).collect();
+            names.filter(|name| ServerName::try_from(name.as_str()).is_ok()).collect();
         names.sort();
         names.dedup();
         Self { names, authorities: None, config: None }
@@ -53,8 +53,9 @@ fn build(
         return Err("the cluster has no users; add one with `shoal user add`".into());
     }
     let latest = authorities.iter().rev().take(MAX_AUTHORITIES);
-    let keys =
-        latest.map(|it| vault.decrypt(AUTHORITY_KEY, &it.key)).collect::<Result<Vec<_>, _>>()?;
+    let keys = latest
+        .map(|authority| vault.decrypt(AUTHORITY_KEY, &authority.key))
+        .collect::<Result<Vec<_>, _>>()?;
     let (chain, key) = credentials::server_chain(&keys, names)?;
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let verifier = Arc::new(AnyCertificate(provider.signature_verification_algorithms));

@@ -59,7 +59,8 @@ impl TlsListener {
         let state = &dispatcher.state;
         catch_up(dispatcher).await;
         let advertised = state.node.cluster().await.my_addr.parse::<SocketAddr>();
-        let names = self.names.iter().cloned().chain(advertised.map(|it| it.ip().to_string()));
+        let names =
+            self.names.iter().cloned().chain(advertised.map(|address| address.ip().to_string()));
         let (mut configs, clients) = (ServerConfigs::new(names), Clients::default());
         loop {
             let (stream, address) = match self.listener.accept().await {
@@ -122,7 +123,7 @@ async fn serve(connection: Connection, stream: TcpStream, acceptor: TlsAcceptor,
         // The header is removed, so that it never reaches the engine.
         let token = headers.remove(header::AUTHORIZATION).map(|value| {
             let (scheme, token) =
-                value.to_str().ok().and_then(|it| it.split_once(' ')).unwrap_or_default();
+                value.to_str().ok().and_then(|text| text.split_once(' ')).unwrap_or_default();
             credentials::hash(if scheme.eq_ignore_ascii_case("Bearer") {
                 token.trim().as_bytes()
             } else {

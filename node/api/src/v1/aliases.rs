@@ -70,12 +70,14 @@ pub fn add_aliases(path: &str, body: &mut Value) {
 
 fn copy_key(value: &mut Value, keys: &[&str], from: &str, to: &str) {
     match (value, keys) {
-        (Value::Array(items), _) => items.iter_mut().for_each(|it| copy_key(it, keys, from, to)),
+        (Value::Array(items), _) => {
+            items.iter_mut().for_each(|child| copy_key(child, keys, from, to))
+        }
         (Value::Object(object), []) if !object.contains_key(to) => {
             object.extend(object.get(from).cloned().map(|copy| (to.to_owned(), copy)));
         }
         (Value::Object(object), [key, rest @ ..]) => {
-            object.get_mut(*key).into_iter().for_each(|it| copy_key(it, rest, from, to));
+            object.get_mut(*key).into_iter().for_each(|child| copy_key(child, rest, from, to));
         }
         _ => (),
     }

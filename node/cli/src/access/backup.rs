@@ -18,7 +18,7 @@ use shoal_store::backup::{self, BackupError, ClusterState};
 use tokio::time::{sleep, timeout};
 
 use crate::client::{Client, ClientError};
-use crate::exit::{Code, Failure, Outcome};
+use crate::exit::{Failure, Outcome};
 use crate::output::{note, print_line, short_id};
 use crate::secret_input;
 
@@ -121,7 +121,9 @@ pub(crate) async fn create(client: &Client, flags: &BackupFlags) -> Outcome {
     let failed = |error: &dyn std::fmt::Display| {
         Failure::failed(format!("no backup was written to {path}: {error}"))
     };
-    if flags.file.metadata().is_ok_and(|it| !it.is_file()) || flags.file == Path::new("-") {
+    if flags.file.metadata().is_ok_and(|metadata| !metadata.is_file())
+        || flags.file == Path::new("-")
+    {
         return Err(Failure::usage(format!("{path} is not a regular file")));
     }
     if holds_key(&flags.file) {
@@ -197,8 +199,7 @@ pub(crate) async fn restore(client: &Client, flags: &RestoreFlags) -> Outcome {
         }
     };
     let status = timeout(RESTART_TIMEOUT, restarted).await.map_err(|_| {
-        Failure::new(
-            Code::NotConverged,
+        Failure::not_converged(
             "the node has accepted the backup, but does not respond yet: check its log",
         )
     })?;

@@ -96,7 +96,7 @@ pub(crate) async fn run(
             &context,
             name,
             &Vec::from_iter(
-                users.into_iter().filter(|it| it.name == *name).flat_map(|it| it.grants),
+                users.into_iter().filter(|user| user.name == *name).flat_map(|user| user.grants),
             ),
         )
     } else {
@@ -113,13 +113,14 @@ pub(crate) async fn run(
             .await?;
         render(&context, &user.user, &user.grants)
     };
-    destination.map_or_else(|| print_line(&*text), |it| it.write(&text))
+    destination.map_or_else(|| print_line(&*text), |file| file.write(&text))
 }
 
 /// JSON, which every client reads as YAML. The namespace is that of the first grant with one.
 pub(super) fn render(context: &Context, user: &str, grants: &[String]) -> Zeroizing<String> {
     let (name, user) = (&context.name, format!("{user}@{}", context.name));
-    let namespace = grants.iter().find_map(|it| it.split_once(':')).map_or("default", |it| it.1);
+    let namespace =
+        grants.iter().find_map(|grant| grant.split_once(':')).map_or("default", |parts| parts.1);
     let cluster = json!({
         "server": format!("https://{}{KUBERNETES_PATH}", context.address),
         "certificate-authority-data": STANDARD.encode(&context.files.ca),

@@ -62,7 +62,7 @@ pub(crate) async fn run(context: Option<&str>, flags: &LoginFlags) -> Outcome {
     print_line(format!("logged in as {}", describe(&user)))?;
     note(format!("\nUse `docker --context {name}` and `shoal --context {name}`."));
     destination
-        .map_or(Ok(()), |it| it.write(&kubeconfig::render(&context, &user.user, &user.grants)))
+        .map_or(Ok(()), |file| file.write(&kubeconfig::render(&context, &user.user, &user.grants)))
 }
 
 async fn redeem(

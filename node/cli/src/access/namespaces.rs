@@ -63,7 +63,7 @@ impl AllowFlags {
         let named = [("domain", self.domain), ("ports", self.ports), ("network", self.network)];
         let named = named
             .into_iter()
-            .flat_map(|(kind, all)| all.into_iter().map(move |it| format!("{kind}={it}")));
+            .flat_map(|(kind, all)| all.into_iter().map(move |value| format!("{kind}={value}")));
         named.chain(self.allow).collect()
     }
 }
@@ -73,8 +73,10 @@ pub(crate) async fn run(client: &Client, command: NamespaceCommand) -> Outcome {
     let (response, name) = match command {
         NamespaceCommand::Ls(flags) => {
             return output::show(flags.format, client.get(PATH).await?, |all: Vec<Namespace>| {
-                let rows: Vec<_> =
-                    all.into_iter().map(|it| vec![it.name, it.allow.join(" ")]).collect();
+                let rows: Vec<_> = all
+                    .into_iter()
+                    .map(|namespace| vec![namespace.name, namespace.allow.join(" ")])
+                    .collect();
                 output::table(&["NAMESPACE", "ALLOWANCES"], &rows)
             });
         }

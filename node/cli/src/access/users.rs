@@ -139,7 +139,7 @@ async fn issue(
     certificate_sha256: Option<String>,
 ) -> Result<IssuedCredential, Failure> {
     let request =
-        NewCredential { kind, certificate_sha256, ttl_seconds: flags.ttl.map(|it| it.0 / 1000) };
+        NewCredential { kind, certificate_sha256, ttl_seconds: flags.ttl.map(|ttl| ttl.0 / 1000) };
     Ok(decode(client.post(&path(&flags.name, "/credentials"), &json!(request)).await?)?)
 }
 

@@ -105,7 +105,8 @@ impl DemoCluster {
             // Check every node's view: a service created too early would be spread over fewer nodes.
             for node in &self.nodes {
                 let members: Vec<v1::Member> = node.client().get_as("/shoal/v1/members").await?;
-                let alive = members.iter().filter(|it| it.state == "alive" && !it.initial_sync);
+                let alive =
+                    members.iter().filter(|member| member.state == "alive" && !member.initial_sync);
                 ready += usize::from(alive.count() == count);
             }
             if ready == count {

@@ -15,7 +15,7 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use self::cluster::DemoCluster;
 use self::runtime::DemoRuntime;
-use crate::exit::{Code, Failure, Outcome};
+use crate::exit::{Failure, Outcome};
 use crate::output::{note, print_line};
 
 mod cluster;
@@ -78,10 +78,8 @@ pub(crate) async fn run(flags: DemoFlags) -> Outcome {
     let cleaned = cluster.clean_up().await;
     match ended {
         Ok(DemoEnd::Completed) => cleaned,
-        Ok(DemoEnd::Interrupted(_)) => cleaned.and(Err(Failure::new(
-            Code::NotConverged,
-            "the demo was interrupted; nothing is left running",
-        ))),
+        Ok(DemoEnd::Interrupted(_)) => cleaned
+            .and(Err(Failure::not_converged("the demo was interrupted; nothing is left running"))),
         Err(failure) => Err(failure),
     }
 }

@@ -8,7 +8,7 @@ use shoal_api::v1;
 use super::cluster::DemoCluster;
 use super::{Member, Replica, desired_tasks_path};
 use crate::client::Client;
-use crate::exit::{Code, Failure};
+use crate::exit::Failure;
 use crate::json::{items, text};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(25);
@@ -51,13 +51,10 @@ fn timeout_failure(
     task_error: Option<String>,
 ) -> Failure {
     let detail = task_error.map(|text| format!(": {text}")).unwrap_or_default();
-    Failure::new(
-        Code::NotConverged,
-        format!(
-            "only {running} of {replicas} replicas are running after {} s{detail}",
-            limit.as_secs()
-        ),
-    )
+    Failure::not_converged(format!(
+        "only {running} of {replicas} replicas are running after {} s{detail}",
+        limit.as_secs()
+    ))
 }
 
 /// Polls until all of the victim's replicas run on other nodes.

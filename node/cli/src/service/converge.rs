@@ -12,7 +12,7 @@ use shoal_model::spec::{Mode, schedule};
 use super::display::ProgressDisplay;
 use super::flags::WaitFlags;
 use crate::client::{Client, filters};
-use crate::exit::{Code, Failure, Outcome};
+use crate::exit::{Failure, Outcome};
 use crate::json::{items, service_spec, text};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -115,13 +115,9 @@ async fn wait_for(
     let display = ProgressDisplay::new(name, flags.quiet);
     let result = tokio::select! {
         done = watch(client, id, &display, operation) => done,
-        () = limit => Err(Failure::new(
-            Code::NotConverged,
-            format!("timed out waiting for {name} to converge; the change is stored and continues in the background. See `shoal service ps {name}`"),
+        () = limit => Err(Failure::not_converged(format!("timed out waiting for {name} to converge; the change is stored and continues in the background. See `shoal service ps {name}`"),
         )),
-        _ = tokio::signal::ctrl_c() => Err(Failure::new(
-            Code::NotConverged,
-            format!("stopped waiting; the change to {name} is stored and continues in the background. See `shoal service ps {name}`"),
+        _ = tokio::signal::ctrl_c() => Err(Failure::not_converged(format!("stopped waiting; the change to {name} is stored and continues in the background. See `shoal service ps {name}`"),
         )),
     };
     display.finish();
@@ -156,12 +152,9 @@ async fn watch(
             match progress {
                 Progress { desired, running, .. } if desired == running => return Ok(()),
                 Progress { desired, running, failed: lost, .. } if desired == running + lost => {
-                    return Err(Failure::new(
-                        Code::NotConverged,
-                        format!(
-                            "{running} of {desired} slots completed; {lost} failed and exhausted the restart policy"
-                        ),
-                    ));
+                    return Err(Failure::not_converged(format!(
+                        "{running} of {desired} slots completed; {lost} failed and exhausted the restart policy"
+                    )));
                 }
                 _ => tokio::time::sleep(POLL_INTERVAL).await,
             }
@@ -173,10 +166,7 @@ async fn watch(
         let message = text(&service["UpdateStatus"]["Message"]);
         match update {
             "paused" | "rollback_paused" => {
-                return Err(Failure::new(
-                    Code::NotConverged,
-                    format!("service update paused: {message}"),
-                ));
+                return Err(Failure::not_converged(format!("service update paused: {message}")));
             }
             _ if failed.is_none() && operation.failed(&service["UpdateStatus"]) => {
                 display.print_line(&format!("rolling back: {message}"));
@@ -195,7 +185,7 @@ async fn watch(
         if let Some(reason) =
             progress.reasons.keys().find(|reason| reason.ends_with(shoal_core::PREDEPLOY_RETRY))
         {
-            return Err(Failure::new(Code::NotConverged, reason.clone()));
+            return Err(Failure::not_converged(reason.clone()));
         }
         let stable = stable_time(&service);
         let remaining = match (converged, since) {
@@ -213,10 +203,9 @@ async fn watch(
         if remaining == Some(Duration::ZERO) {
             return match failed {
                 None => Ok(()),
-                Some(reason) => Err(Failure::new(
-                    Code::NotConverged,
-                    format!("the update failed and was rolled back: {reason}"),
-                )),
+                Some(reason) => Err(Failure::not_converged(format!(
+                    "the update failed and was rolled back: {reason}"
+                ))),
             };
         }
         tokio::time::sleep(

@@ -41,7 +41,8 @@ pub(super) async fn sample(client: Client, mut before: Load, samples: Sender<Sam
         let sample = responses.map(|(now, services, members)| {
             let usage = Usage::from_samples(&before, &now, &services);
             before = now;
-            (usage, members.into_iter().filter(|it| it.state == "down").map(|it| it.name).collect())
+            let down = members.into_iter().filter(|member| member.state == "down");
+            (usage, down.map(|member| member.name).collect())
         });
         if samples.send(sample.map_err(|error| format!("Retrying: {error}"))).await.is_err() {
             return;
@@ -72,7 +73,7 @@ async fn read_logs(client: &Client, service: &str, lines: &Sender<LogLine>) -> R
         let frame = frame.map_err(|error| Failure::failed(error.to_string()))?;
         buffer.extend_from_slice(frame.data_ref().map_or(&[], |data| data));
         while let Some(payload) =
-            if tty { next_line(&mut buffer) } else { next_frame(&mut buffer)?.map(|it| it.1) }
+            if tty { next_line(&mut buffer) } else { next_frame(&mut buffer)?.map(|frame| frame.1) }
         {
             let payload = String::from_utf8_lossy(&payload);
             let payload = payload.trim_end_matches(['\r', '\n']);

@@ -23,7 +23,8 @@ pub(super) type Line = (Style, String);
 
 /// Renders at most `height` lines of at most `width` characters. The last line lists the keys.
 pub(super) fn screen(state: &State, width: usize, height: usize) -> Vec<Line> {
-    let mut footer: Vec<Line> = state.error.iter().map(|it| (Style::Error, it.clone())).collect();
+    let mut footer: Vec<Line> =
+        state.error.iter().map(|error| (Style::Error, error.clone())).collect();
     let keys = match &state.logs {
         Some(_) => "↑↓ PgUp PgDn scroll   End follow   Esc back   q quit",
         None => "↑↓ select   Enter logs   sort: c CPU, m memory, r requests, n name   q quit",

@@ -19,7 +19,7 @@ use tokio::sync::mpsc;
 use super::action_path;
 use super::progress::Progress;
 use crate::client::{Client, ClientError};
-use crate::exit::{Code, Failure, Outcome};
+use crate::exit::{Failure, Outcome};
 use crate::json::text;
 use crate::output::{note, print_line};
 
@@ -87,15 +87,19 @@ pub(super) async fn export(
         let url = format!("{}{separator}error_trailer=true", action_path(volume, "export", from));
         let (head, mut body) = client.transfer(Method::GET, &url, Empty::new()).await?.into_parts();
         let host = head.headers.get("shoal-volume-host").map(header_text).unwrap_or_default();
-        let total =
-            head.headers.get("shoal-volume-bytes").and_then(|it| header_text(it).parse().ok());
+        let total = head
+            .headers
+            .get("shoal-volume-bytes")
+            .and_then(|value| header_text(value).parse().ok());
         progress.phase(format!("exporting {volume} from {host}"), total);
         let incomplete =
             |reason: String| Failure::failed(format!("the archive is incomplete: {reason}"));
         while let Some(frame) = body.frame().await {
             let frame =
                 frame.map_err(|_| incomplete("lost the connection to the node".to_owned()))?;
-            if let Some(error) = frame.trailers_ref().and_then(|it| it.get("shoal-error")) {
+            if let Some(error) =
+                frame.trailers_ref().and_then(|trailers| trailers.get("shoal-error"))
+            {
                 return Err(incomplete(header_text(error)));
             }
             if let Some(data) = frame.data_ref() {
@@ -151,7 +155,8 @@ pub(super) async fn import(
     };
     let stdin = || io::stdin().as_fd().try_clone_to_owned().map(File::from);
     let file = path.map_or_else(stdin, File::open).map_err(unreadable)?;
-    let total = file.metadata().ok().filter(|it| it.is_file()).map(|it| it.len());
+    let total =
+        file.metadata().ok().filter(|metadata| metadata.is_file()).map(|metadata| metadata.len());
     let progress = Progress::default();
     progress.phase(format!("importing {volume}"), total);
 
@@ -202,7 +207,7 @@ fn read_chunks(
 pub(super) fn restore_failure(error: ClientError) -> Failure {
     match error {
         ClientError::Refused { status: StatusCode::GATEWAY_TIMEOUT, message } => {
-            Failure::new(Code::NotConverged, message)
+            Failure::not_converged(message)
         }
         ClientError::Interrupted(reason) => Failure::failed(format!(
             "lost the connection to the node ({reason}). The volume has either its previous or the new data: check `shoal volume ls --conflicts`, or run the command again"

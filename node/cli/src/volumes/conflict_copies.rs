@@ -14,7 +14,7 @@ use super::archive::restore_failure;
 use super::size;
 use crate::age;
 use crate::client::{Client, url_encode};
-use crate::exit::{Code, Failure, Outcome};
+use crate::exit::{Failure, Outcome};
 use crate::output::{self, Format, note, print_line, short_id};
 
 const PATH: &str = "/shoal/v1/conflict-copies";
@@ -60,8 +60,10 @@ fn find<'a>(copies: &'a [ConflictCopy], name_or_id: &str) -> Result<&'a Conflict
             "{name_or_id:?} is not a conflict copy: `shoal volume ls --conflicts` lists them. Nothing was changed"
         ))),
         _ => {
-            let choices: Vec<_> =
-                found.iter().map(|it| format!("{} on {}", short_id(&it.id), it.host)).collect();
+            let choices: Vec<_> = found
+                .iter()
+                .map(|copy| format!("{} on {}", short_id(&copy.id), copy.host))
+                .collect();
             Err(Failure::failed(format!(
                 "{name_or_id} is ambiguous: use one of the ids {}. Nothing was changed",
                 choices.join(", ")
@@ -77,7 +79,10 @@ fn siblings<'a>(
     volumes: &[Volume],
 ) -> Vec<&'a ConflictCopy> {
     let services = |copy: &ConflictCopy| {
-        volumes.iter().find(|it| it.name == copy.volume).map_or(&[][..], |it| &it.services)
+        volumes
+            .iter()
+            .find(|volume| volume.name == copy.volume)
+            .map_or(&[][..], |volume| &volume.services)
     };
     let is_sibling = |other: &&ConflictCopy| {
         let ages = age::seconds_since(&copy.created).zip(age::seconds_since(&other.created));
@@ -132,7 +137,8 @@ pub(super) async fn prune(
     force: bool,
 ) -> Outcome {
     let copies: Vec<ConflictCopy> = client.get_as(PATH).await?;
-    let chosen: Vec<_> = copies.iter().filter(|it| is_selected(it, volumes, older_than)).collect();
+    let chosen: Vec<_> =
+        copies.iter().filter(|copy| is_selected(copy, volumes, older_than)).collect();
     if chosen.is_empty() {
         return print_line("no conflict copies match");
     }
@@ -200,7 +206,7 @@ async fn delete(client: &Client, chosen: Vec<&ConflictCopy>) -> Outcome {
     }
     if !pending.is_empty() {
         let text = "the removal is recorded, and happens as soon as no container mounts the copy";
-        return Err(Failure::new(Code::NotConverged, text));
+        return Err(Failure::not_converged(text));
     }
     Ok(())
 }
@@ -245,7 +251,7 @@ mod tests {
             ConflictCopy { removing: true, ..copy("6", "wal", time) },
         ];
         let found = siblings(&copies[0], &copies, &volumes);
-        assert_eq!(Vec::from_iter(found.iter().map(|it| it.id.as_str())), ["2"]);
+        assert_eq!(Vec::from_iter(found.iter().map(|copy| copy.id.as_str())), ["2"]);
     }
 
     #[test]

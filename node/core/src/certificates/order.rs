@@ -14,12 +14,11 @@ use membership::record::{Key, Record};
 use membership::time::{Instant, Millis, Now, Wall};
 use membership::wire;
 use rand::RngExt;
+use shoal_model::io::Effect;
 use shoal_model::io::certificates::{
     AcmeAction, AcmeEvent, AcmeOrder, CertificateInfo, Certificates, LABEL, is_near_expiry,
 };
-use shoal_model::io::command::CommandErrorKind;
-use shoal_model::io::command::{Outcome, done, refused};
-use shoal_model::io::{Effect, Notice};
+use shoal_model::io::command::{Outcome, done, invalid};
 use shoal_model::spec::document::StoredContent;
 
 use crate::certificates::due::{CaHints, RenewalWindow, backoff, due};
@@ -29,7 +28,7 @@ use crate::certificates::stored::{
 use crate::env::Env;
 use crate::peers::state::Peers;
 use crate::records::Records;
-use crate::records::queue::{Batch, Origin, RecordName, name_of};
+use crate::records::queue::{RecordName, name_of};
 use crate::view::View;
 
 /// Interval for resending a challenge response to members that have not confirmed it. After `CONFIRM_TIMEOUT` the order
@@ -231,7 +230,7 @@ impl CertificateState {
         }
         for key in keys {
             if let Ok(Some(record)) = store.draft(env, peers, key.kind, key.id, None, now) {
-                store.push(Batch { records: vec![record], origin: Origin::Own });
+                store.push_own(vec![record]);
             }
         }
     }
@@ -294,12 +293,11 @@ impl CertificateState {
                 }
             }
         };
-        let bytes =
-            wire::encode(&body).map_err(|e| refused(CommandErrorKind::Invalid, e.to_string()))?;
+        let bytes = wire::encode(&body).map_err(|e| invalid(e.to_string()))?;
         let key = body.key();
         records.extend(store.draft(env, peers, key.kind, key.id, Some(bytes), now)?);
         if let Some(text) = failure_warning(&body, &stored, now.wall) {
-            env.out.push(Effect::Notice(Notice::Warning { text }));
+            env.warn(text);
         }
         Ok((records, done()))
     }

@@ -7,7 +7,7 @@ use membership::feature::Feature;
 use membership::id::ServiceId;
 use membership::time::Wall;
 use serde_json::Value;
-use shoal_model::io::command::{CommandError, CommandErrorKind, refused};
+use shoal_model::io::command::{CommandError, CommandErrorKind, conflict, invalid, refused};
 use shoal_model::spec::networks::EndpointAllocation;
 use shoal_model::spec::schema::SubmittedSpec;
 use shoal_model::spec::{ServiceSpec, labels, rebalance, scale};
@@ -113,8 +113,7 @@ pub(super) fn admit(
 
 fn parse(spec: &Value) -> Result<ServiceSpec, CommandError> {
     let submitted = SubmittedSpec::of(spec);
-    check_templates(&submitted)
-        .map_err(|error| refused(CommandErrorKind::Invalid, error.to_string()))?;
+    check_templates(&submitted).map_err(|error| invalid(error.to_string()))?;
     Ok(ServiceSpec::interpret(submitted.into(), spec)?)
 }
 
@@ -130,13 +129,13 @@ fn check_identity(
                 "name conflicts with an existing object: service {} already exists ({})",
                 spec.name, other.id
             );
-            Err(refused(CommandErrorKind::Conflict, text))
+            Err(conflict(text))
         }
         (Some(old), _) if old.name() != spec.name => {
             Err(refused(CommandErrorKind::NotSupported, "renaming services is not supported"))
         }
         (Some(old), _) if old.spec.as_ref().is_ok_and(|old| old.mode != spec.mode) => {
-            Err(refused(CommandErrorKind::Invalid, "service mode change is not allowed"))
+            Err(invalid("service mode change is not allowed"))
         }
         _ => Ok(()),
     }

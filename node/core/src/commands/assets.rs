@@ -9,10 +9,10 @@ use membership::time::Now;
 use membership::wire;
 use rand::RngExt;
 use serde_json::Value;
-use shoal_model::io::command::{CommandError, CommandErrorKind, Reply};
-use shoal_model::io::command::{Outcome, done, refused};
-use shoal_model::spec::files::{AssetKind, RedactedBytes, SecretDriver};
-use shoal_model::spec::files::{KEYS_LABEL, KeyFormat};
+use shoal_model::io::command::{
+    CommandError, Outcome, Reply, conflict, done, invalid, not_found, require_version,
+};
+use shoal_model::spec::files::{AssetKind, KEYS_LABEL, KeyFormat, RedactedBytes, SecretDriver};
 use shoal_model::spec::objects::AssetSpec;
 
 use crate::commands::drafter::Drafter;
@@ -37,7 +37,7 @@ impl Drafter<'_> {
     ) -> Outcome {
         let fields = AssetSpec::from(spec);
         let name = &fields.name;
-        assets::check_name(name).map_err(|reason| refused(CommandErrorKind::Invalid, reason))?;
+        assets::check_name(name).map_err(invalid)?;
         enforce_policy(&self.env.view, ObjectKind::Asset(kind), spec)?;
         if KeyFormat::of(&fields)?.is_some() {
             require_feature(
@@ -54,7 +54,7 @@ impl Drafter<'_> {
         }
         if self.env.view.assets().named(kind, name).is_some() {
             let text = format!("{} {name} already exists", kind.name());
-            return Err(refused(CommandErrorKind::Conflict, text));
+            return Err(conflict(text));
         }
         let id = AssetId(self.env.rng.random());
         let body = AssetBody {
@@ -79,7 +79,7 @@ impl Drafter<'_> {
     ) -> Outcome {
         let asset = asset_at(&self.env.view, kind, id, version)?;
         if !changed_fields(&asset.spec, spec).is_empty() {
-            return Err(refused(CommandErrorKind::Invalid, "only updates to Labels are allowed"));
+            return Err(invalid("only updates to Labels are allowed"));
         }
         let keys = |spec: &AssetSpec| KeyFormat::of(spec).unwrap_or_default();
         if keys(&spec.into()) != keys(asset.spec.fields()) {
@@ -87,7 +87,7 @@ impl Drafter<'_> {
                 "the label {KEYS_LABEL} cannot be changed, because it decides how tasks see the {}: create one with another name",
                 kind.name()
             );
-            return Err(refused(CommandErrorKind::Invalid, text));
+            return Err(invalid(text));
         }
         enforce_policy(&self.env.view, ObjectKind::Asset(kind), spec)?;
         let body = AssetBody { spec: spec_text(spec)?, ..asset.body() };
@@ -111,7 +111,7 @@ impl Drafter<'_> {
             if signal.is_empty() || signal.len() > MAX_SIGNAL_BYTES || !plain {
                 let text =
                     format!("'{}' is not a signal: use a name such as HUP", signal.escape_debug());
-                return Err(refused(CommandErrorKind::Invalid, text));
+                return Err(invalid(text));
             }
         }
         if asset.content == *content {
@@ -129,10 +129,7 @@ impl Drafter<'_> {
 
     pub(crate) fn remove_asset(&mut self, kind: AssetKind, id: AssetId, now: Now) -> Outcome {
         let Some(asset) = self.env.view.assets().get(kind, id) else {
-            return Err(refused(
-                CommandErrorKind::NotFound,
-                format!("{} {id} not found", kind.name()),
-            ));
+            return Err(not_found(format!("{} {id} not found", kind.name())));
         };
         let names: BTreeSet<&str> =
             users(self.env.view.services(), kind, id).map(|(_, name)| name).collect();
@@ -144,7 +141,7 @@ impl Drafter<'_> {
                 asset.name(),
                 names.into_iter().collect::<Vec<_>>().join(", ")
             );
-            return Err(refused(CommandErrorKind::Invalid, text));
+            return Err(invalid(text));
         }
         let record = self.draft(kind.record(), id.0, None, now)?;
         Ok((record.into_iter().collect(), done()))
@@ -157,12 +154,11 @@ fn asset_at(
     id: AssetId,
     version: u64,
 ) -> Result<Asset, CommandError> {
-    let asset = view.assets().get(kind, id).ok_or_else(|| {
-        refused(CommandErrorKind::NotFound, format!("{} {id} not found", kind.name()))
-    })?;
-    if asset.version() != version {
-        return Err(refused(CommandErrorKind::OutOfSequence, "update out of sequence"));
-    }
+    let asset = view
+        .assets()
+        .get(kind, id)
+        .ok_or_else(|| not_found(format!("{} {id} not found", kind.name())))?;
+    require_version(asset.version(), version)?;
     Ok(asset.clone())
 }
 
@@ -175,7 +171,7 @@ fn check_size(kind: AssetKind, content: &RedactedBytes) -> Result<(), CommandErr
             kind.name(),
             kind.limit()
         );
-        return Err(refused(CommandErrorKind::Invalid, text));
+        return Err(invalid(text));
     }
     Ok(())
 }
@@ -187,12 +183,12 @@ fn spec_text(spec: &Value) -> Result<String, CommandError> {
             "the name, labels and options total {} bytes; the limit is {MAX_SPEC_BYTES}",
             text.len()
         );
-        return Err(refused(CommandErrorKind::Invalid, text));
+        return Err(invalid(text));
     }
     Ok(text)
 }
 
 fn encode_body(body: &AssetBody) -> Result<Option<Vec<u8>>, CommandError> {
     debug_assert!(AssetKind::Config.limit() + MAX_SPEC_BYTES < MAX_BODY_BYTES);
-    wire::encode(body).map(Some).map_err(|e| refused(CommandErrorKind::Invalid, e.to_string()))
+    wire::encode(body).map(Some).map_err(|e| invalid(e.to_string()))
 }

@@ -2,8 +2,7 @@
 
 use membership::feature::Feature;
 use serde_json::Value;
-use shoal_model::io::command::CommandError;
-use shoal_model::io::command::{CommandErrorKind, refused};
+use shoal_model::io::command::{CommandError, invalid};
 use shoal_model::spec::ServiceSpec;
 use shoal_model::spec::scale::{
     DELAY_LABEL, KEEP_LABEL, LABELS, Metric, RELEASED_DELAY_LABEL, SCALE_LABEL,
@@ -40,7 +39,7 @@ pub(super) fn check_autoscaling(view: &View, parsed: &ServiceSpec) -> Result<(),
             let text = format!(
                 "label {SCALE_LABEL}: a service in a pool cannot scale to zero, because its hosts cannot wake it"
             );
-            return Err(refused(CommandErrorKind::Invalid, text));
+            return Err(invalid(text));
         }
     }
     if range.metric != Metric::Cpu {

@@ -7,7 +7,7 @@ use membership::member::MemberState;
 use membership::record::{Key, Kind};
 use membership::time::Now;
 use serde_json::Value;
-use shoal_model::io::command::{CommandErrorKind, Outcome, Reply, done, refused};
+use shoal_model::io::command::{Outcome, Reply, done, invalid, not_found, require_version};
 use shoal_model::spec::objects::NodeSpec;
 
 use crate::commands::drafter::Drafter;
@@ -28,7 +28,7 @@ impl Drafter<'_> {
         let open = self.env.view.open_conflicts();
         let Some(conflict) = open.into_iter().find(|c| c.id.id == id) else {
             let text = "no such conflict: `shoal conflicts ls` lists them";
-            return Err(refused(CommandErrorKind::NotFound, text));
+            return Err(not_found(text));
         };
         let mut records = Vec::new();
         for key in std::iter::once(conflict.id).chain(conflict.covers) {
@@ -45,13 +45,10 @@ impl Drafter<'_> {
         now: Now,
     ) -> Outcome {
         let Some(known) = self.env.view.members().get(id).filter(|k| k.belongs()) else {
-            return Err(refused(CommandErrorKind::NotFound, format!("node {id} not found")));
+            return Err(not_found(format!("node {id} not found")));
         };
-        if version != crate::view::members::node_version(known) {
-            return Err(refused(CommandErrorKind::OutOfSequence, "update out of sequence"));
-        }
-        let settings = NodeSettings::parse(spec, known.settings.stamp)
-            .map_err(|text| refused(CommandErrorKind::Invalid, text))?;
+        require_version(crate::view::members::node_version(known), version)?;
+        let settings = NodeSettings::parse(spec, known.settings.stamp).map_err(invalid)?;
         check_node_labels(&self.env.view, known, &settings)?;
         if let Some(pool) = &known.pool
             && NodeSpec::from(spec).role == "manager"
@@ -60,7 +57,7 @@ impl Drafter<'_> {
                 "{} is a restricted host of pool {pool}, and cannot be promoted: remove it, and join it with a member's token",
                 known.name()
             );
-            return Err(refused(CommandErrorKind::Invalid, text));
+            return Err(invalid(text));
         }
         let body = json_body(spec)?;
         let record = self.draft(Kind::NodeSettings, id.0, body, now)?;
@@ -69,18 +66,18 @@ impl Drafter<'_> {
 
     pub(super) fn remove_node(&mut self, id: NodeId, force: bool, now: Now) -> Outcome {
         let Some(known) = self.env.view.members().get(id) else {
-            return Err(refused(CommandErrorKind::NotFound, format!("node {id} not found")));
+            return Err(not_found(format!("node {id} not found")));
         };
         if id == self.env.me {
             let text = format!("node {id} is this node: use `shoal leave` on it");
-            return Err(refused(CommandErrorKind::Invalid, text));
+            return Err(invalid(text));
         }
         let is_running = !matches!(known.state, MemberState::Down | MemberState::Left);
         if is_running && !force {
             let text = format!(
                 "node {id} is not down and can't be removed: run `shoal leave` on it, or use --force"
             );
-            return Err(refused(CommandErrorKind::Invalid, text));
+            return Err(invalid(text));
         }
         let mut remaining = Quorum::default();
         for (other, member) in self.env.view.members().iter().filter(|(other, _)| *other != id) {
@@ -94,9 +91,7 @@ impl Drafter<'_> {
     pub(super) fn update_cluster(&mut self, version: u64, spec: &Value, now: Now) -> Outcome {
         let key = Key { kind: Kind::Cluster, id: 0 };
         let current = self.env.view.registers().get(&key).map_or(0, |r| r.stamp.index());
-        if version != current {
-            return Err(refused(CommandErrorKind::OutOfSequence, "update out of sequence"));
-        }
+        require_version(current, version)?;
         let record = self.draft(Kind::Cluster, 0, json_body(spec)?, now)?;
         Ok((record.into_iter().collect(), done()))
     }

@@ -4,7 +4,7 @@ use membership::feature::Feature;
 use membership::record::Key;
 use membership::time::Now;
 use shoal_model::io::command::{
-    CommandError, CommandErrorKind, ConflictCopyChange, Outcome, done, refused,
+    CommandError, ConflictCopyChange, Outcome, conflict, done, not_found,
 };
 
 use crate::commands::drafter::Drafter;
@@ -51,7 +51,7 @@ impl Drafter<'_> {
 fn conflict_copy(view: &View, id: u128) -> Result<(ConflictCopyRecord, bool), CommandError> {
     let found = conflict_copies::with_discarded(view.registers()).find(|copy| copy.0 == id);
     let text = "no such conflict copy: `shoal volume ls --conflicts` lists them";
-    found.map(|copy| (copy.1, copy.2)).ok_or_else(|| refused(CommandErrorKind::NotFound, text))
+    found.map(|copy| (copy.1, copy.2)).ok_or_else(|| not_found(text))
 }
 
 fn discard_conflict_copy(view: &View, id: u128) -> Result<Writes, CommandError> {
@@ -67,7 +67,7 @@ fn discard_conflict_copy(view: &View, id: u128) -> Result<Writes, CommandError> 
             host.name(),
             copy.name
         );
-        return Err(refused(CommandErrorKind::Conflict, text));
+        return Err(conflict(text));
     }
     Ok(vec![(Discard::key(&copy), Some(Discard { v: 1, discarded: copy }.stored()))])
 }

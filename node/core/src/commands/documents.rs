@@ -9,7 +9,7 @@ use membership::wire;
 use rand::RngExt;
 use shoal_model::access::allowance::AllowanceKind;
 use shoal_model::io::command::{
-    CommandError, CommandErrorKind, DocumentChange, Outcome, done, refused,
+    CommandError, DocumentChange, Outcome, done, invalid, not_found, require_version,
 };
 use shoal_model::slot::Protocol;
 use shoal_model::spec::document::{Definition, Endpoint, StoredContent};
@@ -23,10 +23,6 @@ use crate::commands::services::service_at;
 use crate::desired::attached::endpoint_id;
 use crate::desired::documents::{self, Document, DocumentBody, parse_routes};
 use crate::view::View;
-
-fn invalid(text: impl Into<String>) -> CommandError {
-    refused(CommandErrorKind::Invalid, text)
-}
 
 impl Drafter<'_> {
     pub(super) fn change_document(&mut self, change: DocumentChange, now: Now) -> Outcome {
@@ -102,16 +98,15 @@ fn document_at<'v>(
     version: Option<u64>,
 ) -> Result<Option<&'v Document>, CommandError> {
     let found = view.documents().get(name);
-    if found.map(Document::version) != version {
-        return Err(refused(CommandErrorKind::OutOfSequence, "update out of sequence"));
-    }
+    require_version(found.map(Document::version), version)?;
     Ok(found)
 }
 
 fn choose_address(view: &View, name: &str, endpoint: &mut Endpoint) -> Result<(), CommandError> {
-    let network = view.networks().get(endpoint.network).ok_or_else(|| {
-        refused(CommandErrorKind::NotFound, format!("network {} not found", endpoint.network))
-    })?;
+    let network = view
+        .networks()
+        .get(endpoint.network)
+        .ok_or_else(|| not_found(format!("network {} not found", endpoint.network)))?;
     let (attached, id) = (view.attached(), endpoint_id(name));
     let address = attached.address(network.id, id).or_else(|| attached.free_address(network, id));
     endpoint.address = if endpoint.has_virtual_ip() { address } else { None };

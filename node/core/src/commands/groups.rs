@@ -6,7 +6,7 @@ use membership::clock::Stamp;
 use membership::feature::Feature;
 use membership::id::ServiceId;
 use serde_json::Value;
-use shoal_model::io::command::{CommandError, CommandErrorKind, refused};
+use shoal_model::io::command::{CommandError, invalid};
 use shoal_model::spec::volume_policy::{self, VolumePolicy};
 use shoal_model::spec::{PARTITION_LABEL, Partition, ServiceSpec};
 
@@ -170,5 +170,5 @@ fn check_global_mounts(before: &Services, after: &Services) -> Result<(), Comman
     let text = format!(
         "global service {service} cannot mount replicated volume {volume}: on all hosts but the writer's it would find an empty directory or a standby copy. Use mode replicated or replicated-job, which runs on the writer's host. Nothing was changed"
     );
-    Err(refused(CommandErrorKind::Invalid, text))
+    Err(invalid(text))
 }

@@ -6,7 +6,7 @@
 use membership::id::{CellId, ServiceId};
 use membership::record::{Kind, Record};
 use membership::time::{Instant, Now, Wall};
-use shoal_model::io::command::{CommandError, CommandErrorKind, Outcome, done, refused};
+use shoal_model::io::command::{CommandError, Outcome, done, not_found};
 use shoal_model::settings::Settings;
 use shoal_model::slot::short_text;
 
@@ -65,7 +65,7 @@ impl Drafter<'_> {
         let id =
             services.get(id).and_then(|service| service.origin).map_or(id, |(origin, _)| origin);
         let Some(service) = services.snapshot(id) else {
-            return Err(refused(CommandErrorKind::NotFound, format!("service {id} not found")));
+            return Err(not_found(format!("service {id} not found")));
         };
         let mut body = service.body.clone();
         if body.hold.take().is_none() {

@@ -8,7 +8,7 @@ use membership::feature::Feature;
 use membership::id::NodeId;
 use membership::record::{Kind, Record};
 use membership::time::Now;
-use shoal_model::io::command::{CommandErrorKind, Outcome, Reply, done, refused};
+use shoal_model::io::command::{Outcome, Reply, conflict, done};
 use shoal_model::io::{Effect, JoinPolicy};
 use shoal_model::spec::files::RedactedBytes;
 
@@ -17,7 +17,6 @@ use crate::commands::{CommandState, require_feature};
 use crate::desired::trust::{LATEST_ROTATION, Trust, TrustRecord};
 use crate::env::Env;
 use crate::records::json_body;
-use crate::records::queue::{Batch, Origin};
 use crate::view::members::{Admission, AdmissionBody};
 
 /// Derives the join policy from the records. Returns `None` if the token has never been rotated.
@@ -114,12 +113,12 @@ impl Drafter<'_> {
             let text = format!(
                 "node {id} was removed, which is final: join its host again with an empty data directory"
             );
-            return Err(refused(CommandErrorKind::Conflict, text));
+            return Err(conflict(text));
         }
         if view.trust().is_approved(id) {
             let text =
                 format!("node {id} is not pending: `shoal trust status` lists those that are");
-            return Err(refused(CommandErrorKind::Conflict, text));
+            return Err(conflict(text));
         }
         Ok((vec![self.draft_immutable(&view.trust().approval(id))?], done()))
     }
@@ -132,7 +131,7 @@ impl Drafter<'_> {
         }
         let Ok(record) = self.draft_immutable(&view.trust().approval(me)) else { return };
         if !self.store.has_pending(Kind::Entry, &(record.key.id..=record.key.id)) {
-            self.store.push(Batch { records: vec![record], origin: Origin::Own });
+            self.store.push_own(vec![record]);
         }
     }
 }

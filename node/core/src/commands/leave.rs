@@ -8,7 +8,9 @@ use membership::message::Message;
 use membership::record::{Key, Kind};
 use membership::time::{Instant, Millis, Now};
 use shoal_model::access::AUTOLOCK;
-use shoal_model::io::command::{CommandError, CommandErrorKind, Outcome, Reply, done, refused};
+use shoal_model::io::command::{
+    CommandError, CommandErrorKind, Outcome, Reply, conflict, done, invalid,
+};
 use shoal_model::io::{CommandId, Effect};
 
 use crate::commands::Executor;
@@ -17,7 +19,6 @@ use crate::desired::networks::INGRESS;
 use crate::env::Env;
 use crate::peers::state::Peers;
 use crate::records::Records;
-use crate::records::queue::{Batch, Origin};
 use crate::tasks::Tasks;
 use crate::view::View;
 use crate::view::members::Admission;
@@ -43,14 +44,13 @@ pub(crate) struct PendingLeave {
 impl Executor<'_> {
     pub(crate) fn begin_leave(&mut self, id: CommandId, now: Now) {
         if self.peers.is_leaving() {
-            let error =
-                CommandError::new(CommandErrorKind::Conflict, "this node is already leaving");
+            let error = conflict("this node is already leaving");
             self.env.out.push(Effect::Reply { id, result: Err(error) });
             return;
         }
         let replicas = self.tasks.occupied(&self.env.view).count();
         if replicas > 0 && self.env.view.members().other_live(self.env.me).next().is_none() {
-            let error = CommandError::new(CommandErrorKind::Invalid, last_node_error(replicas));
+            let error = invalid(last_node_error(replicas));
             self.env.out.push(Effect::Reply { id, result: Err(error) });
             return;
         }
@@ -100,7 +100,7 @@ impl Executor<'_> {
             && let Some(record) =
                 self.store.write_admission(self.env, self.peers, self.env.me, Admission::Left, now)
         {
-            self.store.push(Batch { records: vec![record], origin: Origin::Own });
+            self.store.push_own(vec![record]);
         }
         if let Some(leave) = &mut self.commands.leave {
             leave.exit_by = Some(now.at + POLL_INTERVAL * 10);
@@ -135,10 +135,7 @@ impl Drafter<'_> {
     /// Fails if the cluster has other members.
     pub(crate) fn reset_cluster(&mut self, now: Now) -> Outcome {
         if self.env.view.members().iter().any(|(id, _)| id != self.env.me) {
-            return Err(refused(
-                CommandErrorKind::Conflict,
-                "this node is not the only member: nothing was changed",
-            ));
+            return Err(conflict("this node is not the only member: nothing was changed"));
         }
         let mut records = self.revoke_all_users()?;
         let settings = Key { kind: Kind::NodeSettings, id: self.env.me.0 };

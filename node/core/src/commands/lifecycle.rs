@@ -1,7 +1,7 @@
 //! Validates the probes, hooks, additional containers and variables of a submitted spec.
 
 use membership::feature::Feature;
-use shoal_model::io::command::{CommandError, CommandErrorKind, refused};
+use shoal_model::io::command::{CommandError, invalid};
 use shoal_model::spec::ServiceSpec;
 use shoal_model::spec::files::KeyFormat;
 use shoal_model::spec::lifecycle::{AssetRef, Lifecycle, Source, TaskField, Variable};
@@ -12,15 +12,17 @@ use crate::view::View;
 /// # Errors
 /// A label is invalid, a variable has no source, or an older member would start the task without its lifecycle.
 pub(super) fn check_lifecycle(view: &View, spec: &ServiceSpec) -> Result<(), CommandError> {
-    if let Some(it) = spec.constraints.iter().find(|it| it.is_set() || it.key().contains('/')) {
-        require_feature(view, Feature::ExtendedSpecs, &format!("the constraint {it}"))?;
+    if let Some(rule) =
+        spec.constraints.iter().find(|rule| rule.is_set() || rule.key().contains('/'))
+    {
+        require_feature(view, Feature::ExtendedSpecs, &format!("the constraint {rule}"))?;
     }
     if let Some(composition) = spec.submitted.task_template.composition()? {
         require_feature(view, Feature::Documents, "a composition")?;
         if spec.submitted.pool().is_some() && composition.documents().next().is_some() {
             let text =
                 "the restricted hosts of a pool receive no documents, which this service needs";
-            return Err(refused(CommandErrorKind::Invalid, text));
+            return Err(invalid(text));
         }
     }
     let Some(lifecycle) = Lifecycle::parse(&spec.submitted.container().labels)? else {
@@ -31,11 +33,9 @@ pub(super) fn check_lifecycle(view: &View, spec: &ServiceSpec) -> Result<(), Com
         Feature::TaskLifecycle,
         "a probe, hook, init container, sidecar, group or variable from a label",
     )?;
-    let invalid = |label: &str, reason| {
-        refused(CommandErrorKind::Invalid, format!("label shoal.{label}: {reason}"))
-    };
+    let invalid_label = |label: &str, reason| invalid(format!("label shoal.{label}: {reason}"));
     for asset in &lifecycle.env_from {
-        check_asset(view, spec, asset, true).map_err(|reason| invalid("env-from", reason))?;
+        check_asset(view, spec, asset, true).map_err(|reason| invalid_label("env-from", reason))?;
     }
     for variable in &lifecycle.variables {
         let Variable::One { name, source } = variable else { continue };
@@ -46,7 +46,7 @@ pub(super) fn check_lifecycle(view: &View, spec: &ServiceSpec) -> Result<(), Com
             }
             _ => Ok(()),
         };
-        checked.map_err(|reason| invalid(&format!("env.{name}"), reason))?;
+        checked.map_err(|reason| invalid_label(&format!("env.{name}"), reason))?;
     }
     Ok(())
 }

@@ -39,7 +39,8 @@ use membership::time::{Instant, Now};
 use shoal_model::access::AccessChange;
 use shoal_model::access::namespace::Namespace;
 use shoal_model::io::command::{
-    Command, CommandError, CommandErrorKind, DocumentChange, Outcome, done, refused,
+    Command, CommandError, CommandErrorKind, DocumentChange, Outcome, conflict, done, invalid,
+    not_found, refused,
 };
 use shoal_model::io::{CommandId, Effect, JoinPolicy};
 use shoal_model::slot::SlotId;
@@ -167,9 +168,9 @@ impl Executor<'_> {
     }
 
     fn restart_slot(&mut self, slot: SlotId, now: Now) -> Outcome {
-        let spec = self.env.view.services().get(slot.service).and_then(|service| service.active());
+        let spec = self.env.view.services().active_spec(slot.service);
         let Some(spec) = spec.filter(|_| self.tasks.slots().contains_key(&slot)) else {
-            return Err(refused(CommandErrorKind::NotFound, "this node does not run that replica"));
+            return Err(not_found("this node does not run that replica"));
         };
         self.tasks.stop(slot, now, "restarted by an operator", spec.stop_grace);
         self.tasks.edit(slot, SlotEdit::ForgetFailures(now.at));
@@ -255,10 +256,9 @@ impl Executor<'_> {
                 self.volumes.prepare_restart(self.env, self.peers, now.at);
                 Ok((Vec::new(), done()))
             }
-            Command::Leave | Command::PrepareShutdown => Err(refused(
-                CommandErrorKind::Invalid,
-                "the command cannot be executed as a record change",
-            )),
+            Command::Leave | Command::PrepareShutdown => {
+                Err(invalid("the command cannot be executed as a record change"))
+            }
         }
     }
 }
@@ -273,7 +273,7 @@ fn require_feature(view: &View, feature: Feature, description: &str) -> Result<(
         "{description} is not supported by members that run an older shoal: upgrade {}. Nothing was changed",
         old.join(", ")
     );
-    Err(refused(CommandErrorKind::Conflict, text))
+    Err(conflict(text))
 }
 
 /// Returns the registers that a command may write, as far as they are known before it runs.

@@ -9,7 +9,9 @@ use serde_json::Value;
 use shoal_model::access::allowance::Allowance;
 use shoal_model::access::namespace::{self, Namespace, Namespaces, Share, ShareChange};
 use shoal_model::access::policy::{self, Checker, Names, Violation};
-use shoal_model::io::command::{CommandError, CommandErrorKind, Outcome, Reply, done, refused};
+use shoal_model::io::command::{
+    CommandError, Outcome, Reply, conflict, done, forbidden, invalid, not_found,
+};
 use shoal_model::spec::document::Definition;
 use shoal_model::spec::files::AssetKind;
 use shoal_model::spec::json::name_of;
@@ -69,7 +71,7 @@ pub(super) fn enforce_policy(
     spec: &Value,
 ) -> Result<(), CommandError> {
     check(view, &view.access().namespaces, kind, spec).map_or(Ok(()), |(namespace, object, all)| {
-        Err(refused(CommandErrorKind::Forbidden, policy::refusal(namespace, &object, &all)))
+        Err(forbidden(policy::refusal(namespace, &object, &all)))
     })
 }
 
@@ -91,12 +93,10 @@ pub(super) fn enforce_definition(
     name: &str,
     definition: Option<&Definition>,
 ) -> Result<(), CommandError> {
-    check_definition(view, &view.access().namespaces, name, definition).map_or(
-        Ok(()),
-        |(namespace, object, all)| {
-            Err(refused(CommandErrorKind::Forbidden, policy::refusal(namespace, &object, &all)))
-        },
-    )
+    check_definition(view, &view.access().namespaces, name, definition)
+        .map_or(Ok(()), |(namespace, object, all)| {
+            Err(forbidden(policy::refusal(namespace, &object, &all)))
+        })
 }
 
 /// The objects of a namespace, with their specs.
@@ -124,7 +124,7 @@ impl Drafter<'_> {
         allow: BTreeSet<Allowance>,
         now: Now,
     ) -> Outcome {
-        namespace::check_name(&name).map_err(|text| refused(CommandErrorKind::Invalid, text))?;
+        namespace::check_name(&name).map_err(invalid)?;
         let (existing, added) = (
             &self.env.view.access().namespaces,
             Namespace { name, allow, share: Share::default() },
@@ -137,7 +137,7 @@ impl Drafter<'_> {
             } else {
                 format!("namespace {} would overlap with namespace {}", added.name, other.name)
             };
-            return Err(refused(CommandErrorKind::Conflict, text));
+            return Err(conflict(text));
         }
         self.write_namespace(&added, &added.allow, true, now)
     }
@@ -154,7 +154,7 @@ impl Drafter<'_> {
             let text = format!(
                 "namespace {name} has no allowance {missing}: `shoal namespace ls` lists them"
             );
-            return Err(refused(CommandErrorKind::NotFound, text));
+            return Err(not_found(text));
         }
         namespace.allow.retain(|allowance| !deny.contains(allowance));
         namespace.allow.extend(allow.iter().cloned());
@@ -169,10 +169,9 @@ impl Drafter<'_> {
             || namespace.share.weight > MAX_WEIGHT
         {
             let (min, max) = PRIORITIES.into_inner();
-            return Err(refused(
-                CommandErrorKind::Invalid,
-                format!("a weight is at most {MAX_WEIGHT}, and a priority is from {min} to {max}"),
-            ));
+            return Err(invalid(format!(
+                "a weight is at most {MAX_WEIGHT}, and a priority is from {min} to {max}"
+            )));
         }
         self.write_namespace(&namespace, &BTreeSet::new(), false, now)
     }
@@ -189,7 +188,7 @@ impl Drafter<'_> {
                 "namespace {name} is granted to {}: revoke those grants first with `shoal user revoke`",
                 users.join(", ")
             );
-            return Err(refused(CommandErrorKind::Conflict, text));
+            return Err(conflict(text));
         }
         let key = Namespace::key(name);
         Ok((Vec::from_iter(self.draft(key.kind, key.id, None, now)?), done()))
@@ -197,9 +196,7 @@ impl Drafter<'_> {
 
     fn namespace(&self, name: &str) -> Result<&Namespace, CommandError> {
         let found = self.env.view.access().namespaces.get(name);
-        found.ok_or_else(|| {
-            refused(CommandErrorKind::NotFound, format!("namespace {name} not found"))
-        })
+        found.ok_or_else(|| not_found(format!("namespace {name} not found")))
     }
 
     /// With `is_stricter`, the namespace is refused while one of its objects would be.
@@ -214,7 +211,7 @@ impl Drafter<'_> {
         require_feature(view, Feature::Users, "a namespace")?;
         if namespace.allow.len() > MAX_ALLOWANCES {
             let text = format!("a namespace has at most {MAX_ALLOWANCES} allowances");
-            return Err(refused(CommandErrorKind::Invalid, text));
+            return Err(invalid(text));
         }
         let namespaces = view.access().namespaces.with(namespace.clone());
         let objects = if is_stricter { objects(view, &namespaces, name) } else { Vec::new() };
@@ -233,7 +230,7 @@ impl Drafter<'_> {
             let text = format!(
                 "nothing was changed, because namespace {name} would refuse existing objects:{lines}"
             );
-            return Err(refused(CommandErrorKind::Conflict, text));
+            return Err(conflict(text));
         }
         let risky = added.iter().filter(|allowance| allowance.may_give_root());
         let warnings = risky

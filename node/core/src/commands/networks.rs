@@ -9,8 +9,9 @@ use membership::record::{Digest, Kind, Record};
 use membership::time::Now;
 use rand::RngExt;
 use serde_json::Value;
-use shoal_model::io::command::{CommandError, CommandErrorKind, Reply};
-use shoal_model::io::command::{Outcome, done, refused};
+use shoal_model::io::command::{
+    CommandError, Outcome, Reply, conflict, done, forbidden, invalid, not_found,
+};
 use shoal_model::slot::Protocol;
 use shoal_model::spec::ServiceSpec;
 use shoal_model::spec::document::DOMAIN_LABEL;
@@ -37,7 +38,6 @@ const LEGACY_MAX_NETWORKS: usize = 12;
 
 impl Drafter<'_> {
     pub(crate) fn create_network(&mut self, spec: Value, now: Now) -> Outcome {
-        let invalid = |text: String| refused(CommandErrorKind::Invalid, text);
         let fields = NetworkSpec::from(&spec);
         let name = fields.name.as_str();
         check_name(name).map_err(invalid)?;
@@ -47,10 +47,7 @@ impl Drafter<'_> {
         let named = named.is_some_and(|known| !(ingress && known.id == INGRESS));
         if named || self.env.view.networks().engine_local().values().any(|local| local.name == name)
         {
-            return Err(refused(
-                CommandErrorKind::Conflict,
-                format!("network with name {name} already exists"),
-            ));
+            return Err(conflict(format!("network with name {name} already exists")));
         }
         if ingress {
             check_ingress_is_free(&self.env.view)?;
@@ -116,25 +113,25 @@ impl Drafter<'_> {
             return Ok(None);
         }
         let bytes = serde_json::to_vec(&NetworkBody::builtin_ingress(range, encrypts))
-            .map_err(|e| refused(CommandErrorKind::Invalid, e.to_string()))?;
+            .map_err(|e| invalid(e.to_string()))?;
         self.draft(Kind::Network, INGRESS.0, Some(bytes), now)
     }
 
     pub(crate) fn remove_network(&mut self, id: NetworkId, now: Now) -> Outcome {
         self.env.view.refresh_attached();
         let Some(name) = self.env.view.networks().name_of(id).map(str::to_owned) else {
-            return Err(refused(CommandErrorKind::NotFound, format!("network {id} not found")));
+            return Err(not_found(format!("network {id} not found")));
         };
         let on = self.env.view.attached().by_network.get(&id).into_iter().flatten().next();
         if let Some(service) = on {
             let text = format!("network {name} is in use by service {service}");
-            return Err(refused(CommandErrorKind::Invalid, text));
+            return Err(invalid(text));
         }
         if let Some((document, _)) =
             self.env.view.documents().endpoints().find(|(_, endpoint)| endpoint.network == id)
         {
             let text = format!("network {name} is in use by {}", document.name);
-            return Err(refused(CommandErrorKind::Invalid, text));
+            return Err(invalid(text));
         }
         if id == INGRESS {
             // The built-in network cannot be deleted. Report success, because Swarm users remove it before creating
@@ -156,7 +153,7 @@ pub(super) fn member_ips(view: &View) -> impl Iterator<Item = IpAddr> {
 fn check_ingress_is_free(view: &View) -> Result<(), CommandError> {
     if view.networks().ingress().is_some_and(|network| network.id != INGRESS) {
         let text = "ingress network is already present: remove it first";
-        return Err(refused(CommandErrorKind::Conflict, text));
+        return Err(conflict(text));
     }
     match view.attached().published.values().next() {
         Some(service) => {
@@ -165,7 +162,7 @@ fn check_ingress_is_free(view: &View) -> Result<(), CommandError> {
                 "the ingress network is in use by service {}, which publishes a port: remove its ports first",
                 name.unwrap_or_default()
             );
-            Err(refused(CommandErrorKind::Invalid, text))
+            Err(invalid(text))
         }
         None => Ok(()),
     }
@@ -182,15 +179,15 @@ pub(crate) fn attach_here(
     let local = view.networks().engine_local().get(&id);
     let spec = network.map(|network| &network.spec).or(local.map(|local| &local.spec));
     let (Some(spec), Some(name)) = (spec, view.networks().name_of(id)) else {
-        return Err(refused(CommandErrorKind::NotFound, format!("network {id} not found")));
+        return Err(not_found(format!("network {id} not found")));
     };
     if let Some(reason) = network.and_then(|network| network.unusable.as_ref()) {
-        return Err(refused(CommandErrorKind::Invalid, reason.clone()));
+        return Err(invalid(reason.clone()));
     }
     if !spec.fields().attachable {
         let text =
             format!("Could not attach to network {name}: network {name} not manually attachable");
-        return Err(refused(CommandErrorKind::Forbidden, text));
+        return Err(forbidden(text));
     }
     if local.is_none() {
         networking.announce_network(id, now.at);
@@ -217,11 +214,12 @@ pub(crate) fn allocate_endpoint(
     let mut addresses = BTreeMap::new();
     let local = view.networks().engine_local();
     for attachment in spec.networks.iter().filter(|one| !local.contains_key(&one.network)) {
-        let network = view.networks().get(attachment.network).ok_or_else(|| {
-            refused(CommandErrorKind::NotFound, format!("network {} not found", attachment.network))
-        })?;
+        let network = view
+            .networks()
+            .get(attachment.network)
+            .ok_or_else(|| not_found(format!("network {} not found", attachment.network)))?;
         if let Some(reason) = &network.unusable {
-            return Err(refused(CommandErrorKind::Invalid, reason.clone()));
+            return Err(invalid(reason.clone()));
         }
         let current = view.attached().address(network.id, id);
         let chosen = before.address(network.id).or(current);
@@ -241,7 +239,7 @@ pub(crate) fn allocate_endpoint(
                     "network {} has no free virtual IP for endpoint {}",
                     network.name, endpoint.name
                 );
-                refused(CommandErrorKind::Invalid, text)
+                invalid(text)
             })?;
             addresses.insert(format!("{}/{}", network.id, endpoint.name), chosen);
         }
@@ -256,9 +254,7 @@ pub(crate) fn allocate_endpoint(
     let of_documents = view.attached().document_ports.keys();
     let taken: BTreeSet<(Protocol, u16)> =
         others.map(|(port, _)| port).chain(of_documents).copied().collect();
-    chosen
-        .allocate(&mut spec.ingress_ports, taken)
-        .map_err(|text| refused(CommandErrorKind::Invalid, text))?;
+    chosen.allocate(&mut spec.ingress_ports, taken).map_err(invalid)?;
     Ok(chosen)
 }
 
@@ -270,7 +266,7 @@ fn check_ports(view: &View, id: ServiceId, spec: &ServiceSpec) -> Result<(), Com
         if let Some(document) = view.attached().document_ports.get(&(port.protocol, port.published))
         {
             let text = format!("port '{}' is already in use by {document}", port.published);
-            return Err(refused(CommandErrorKind::Invalid, text));
+            return Err(invalid(text));
         }
     }
     let others =
@@ -297,7 +293,7 @@ fn check_ports(view: &View, id: ServiceId, spec: &ServiceSpec) -> Result<(), Com
                 other.name(),
                 other.id
             );
-            return Err(refused(CommandErrorKind::Invalid, text));
+            return Err(invalid(text));
         }
     }
     Ok(())

@@ -6,7 +6,7 @@ use membership::feature::Feature;
 use membership::id::NodeId;
 use membership::record::Kind;
 use membership::time::Now;
-use shoal_model::io::command::{CommandError, CommandErrorKind, Outcome, done, refused};
+use shoal_model::io::command::{CommandError, Outcome, conflict, done, invalid};
 use shoal_model::spec::ServiceSpec;
 use shoal_model::spec::pool::{POOL_LABEL, check_name};
 
@@ -28,7 +28,7 @@ impl Drafter<'_> {
     ) -> Outcome {
         let view = &self.env.view;
         require_feature(view, Feature::Pools, "a restricted host")?;
-        check_name(&pool).map_err(|text| refused(CommandErrorKind::Invalid, text))?;
+        check_name(&pool).map_err(invalid)?;
         if let Some(known) = view.members().get(id) {
             // The host may repeat a join that failed after its admission.
             if known.belongs() && known.pool.as_ref() == Some(&pool) {
@@ -37,7 +37,7 @@ impl Drafter<'_> {
             let text = format!(
                 "node {id} is already known to the cluster: join its host with an empty data directory"
             );
-            return Err(refused(CommandErrorKind::Conflict, text));
+            return Err(conflict(text));
         }
         let mut records = Vec::new();
         if !view.trust().is_approved(id) {
@@ -74,7 +74,7 @@ pub(super) fn accept_pool(
             "the label {POOL_LABEL} of service {} cannot be changed: remove the service, and create it again",
             new.name
         );
-        return Err(refused(CommandErrorKind::Invalid, text));
+        return Err(invalid(text));
     }
     let mut warnings = Vec::new();
     if let Some(pool) = pool {

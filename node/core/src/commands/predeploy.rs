@@ -7,7 +7,7 @@ use membership::feature::Feature;
 use membership::time::Wall;
 use placement::Constraint;
 use serde_json::Value;
-use shoal_model::io::command::{CommandError, CommandErrorKind, refused};
+use shoal_model::io::command::{CommandError, invalid};
 use shoal_model::spec::ServiceSpec;
 use shoal_model::spec::deployment::{PREDEPLOY_LABEL, PREDEPLOY_VOLUMES_LABEL};
 use shoal_model::spec::volumes::COPIES;
@@ -98,7 +98,7 @@ pub(super) fn check_predeploy_volumes(
         let text = format!(
             "label {PREDEPLOY_LABEL}: the command cannot be given volume {name}, because {problem}. If the command needs no volume, set {PREDEPLOY_VOLUMES_LABEL}=empty"
         );
-        return Err(refused(CommandErrorKind::Invalid, text));
+        return Err(invalid(text));
     }
     if replicated.is_empty() {
         return Ok(());

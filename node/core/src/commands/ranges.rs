@@ -10,7 +10,7 @@ use membership::feature::Feature;
 use membership::id::NetworkId;
 use membership::record::{Kind, Record};
 use membership::time::Now;
-use shoal_model::io::command::{CommandError, CommandErrorKind, refused};
+use shoal_model::io::command::{CommandError, invalid};
 use shoal_model::io::network::config::Subnet;
 use shoal_model::spec::is_from_stack;
 use shoal_model::spec::objects::NetworkSpec;
@@ -60,7 +60,7 @@ pub(super) fn choose_subnet(
     let mut warnings = Vec::new();
     let mut reject_or_warn = |problem: String, remedy: &str, fallback: String| {
         if !is_from_stack(&spec.labels) {
-            return Err(refused(CommandErrorKind::Invalid, format!("{problem}{remedy}")));
+            return Err(invalid(format!("{problem}{remedy}")));
         }
         warnings.push(format!("{fallback} ({problem})"));
         Ok(())
@@ -70,8 +70,7 @@ pub(super) fn choose_subnet(
         let problem = format!("the IPAM driver '{driver}' is not supported");
         reject_or_warn(problem, ": leave it out", "the hosts allocate its addresses".to_owned())?;
     }
-    let requested =
-        requested_subnet(spec).map_err(|text| refused(CommandErrorKind::Invalid, text))?;
+    let requested = requested_subnet(spec).map_err(invalid)?;
     let ingress = spec.ingress;
     let wide = ingress || env.view.members().count() > WIDE_ABOVE_MEMBERS;
     let subnet =
@@ -140,7 +139,7 @@ fn free_range(env: &Env, id: NetworkId, wide: bool) -> Result<Subnet, CommandErr
             "all ranges of the address pools given to docker swarm init"
         });
         let text = format!("{ranges} are taken by networks and hosts: remove networks, or specify a range with --subnet");
-        refused(CommandErrorKind::Invalid, text)
+        invalid(text)
     })
 }
 

@@ -6,7 +6,6 @@ use membership::time::Now;
 use shoal_model::io::{Effect, Notice};
 
 use crate::commands::drafter::Drafter;
-use crate::records::queue::{Batch, Origin};
 use crate::view::members::Admission;
 
 impl Drafter<'_> {
@@ -44,7 +43,7 @@ impl Drafter<'_> {
             else {
                 continue;
             };
-            self.store.push(Batch { records: vec![record], origin: Origin::Own });
+            self.store.push_own(vec![record]);
             let text =
                 format!("this host was a member before, as node {id}: that entry is retired");
             self.env.out.push(Effect::Notice(Notice::Warning { text }));

@@ -4,7 +4,7 @@ use membership::feature::Feature;
 use membership::record::Kind;
 use membership::time::{Now, Wall};
 use serde_json::Value;
-use shoal_model::io::command::{CommandError, CommandErrorKind, Outcome, done, refused};
+use shoal_model::io::command::{CommandError, Outcome, conflict, done, invalid};
 use shoal_model::spec::deployment::{CANARY_LABEL, Deployment, PREDEPLOY_LABEL};
 use shoal_model::spec::{RestartCondition, ServiceSpec};
 
@@ -21,10 +21,6 @@ use crate::view::View;
 
 /// Docker's limit for the name of a service.
 const MAX_NAME_BYTES: usize = 63;
-
-fn invalid(text: String) -> CommandError {
-    refused(CommandErrorKind::Invalid, text)
-}
 
 /// The named volumes of a spec whose data is on one host at a time.
 pub(super) fn local_volumes<'s>(view: &View, spec: &'s ServiceSpec) -> Vec<&'s String> {
@@ -233,26 +229,25 @@ impl Drafter<'_> {
     /// Lets a canary's template replace the replicas. Unless `force` is set, all canary replicas must be ready.
     pub(super) fn promote(&mut self, service: &Service, force: bool, now: Now) -> Outcome {
         let (view, name) = (&self.env.view, service.name());
-        let conflict = |text| Err(refused(CommandErrorKind::Conflict, text));
         if view.closed_gate(service) == Some(Derived::Predeploy) {
-            return conflict(format!(
+            return Err(conflict(format!(
                 "service {name} cannot be promoted before {} has succeeded",
                 Derived::Predeploy.name(name)
-            ));
+            )));
         }
         let Some((rollout, (ready, desired))) =
             service.rollout.as_ref().zip(view.canary_replicas(service))
         else {
-            return conflict(format!("service {name} has no canary to promote"));
+            return Err(conflict(format!("service {name} has no canary to promote")));
         };
         if rollout.is_promoted {
             return Ok((Vec::new(), done()));
         }
         if ready < desired && !force {
-            return conflict(format!(
+            return Err(conflict(format!(
                 "only {ready} of {desired} canary replicas are ready: see `shoal service ps {}`, or promote with --force",
                 Derived::Canary.name(name)
-            ));
+            )));
         }
         let running =
             if rollout.is_running() { rollout.clone() } else { rollout.resumed(now.wall) };

@@ -3,7 +3,7 @@
 use membership::record::{Kind, Record};
 use membership::time::Now;
 use membership::wire;
-use shoal_model::io::command::{CommandError, CommandErrorKind, refused};
+use shoal_model::io::command::{CommandError, invalid};
 use shoal_model::spec::ServiceSpec;
 
 use crate::commands::drafter::Drafter;
@@ -44,8 +44,7 @@ impl Drafter<'_> {
         let mut records = Vec::new();
         for (key, remaining) in changed {
             let bytes = (!remaining.is_empty()).then(|| wire::encode(&remaining)).transpose();
-            let bytes =
-                bytes.map_err(|error| refused(CommandErrorKind::Invalid, error.to_string()))?;
+            let bytes = bytes.map_err(|error| invalid(error.to_string()))?;
             records.extend(self.draft(key.kind, key.id, bytes, now)?);
         }
         Ok(records)

@@ -7,7 +7,7 @@ use membership::id::{CellId, NodeId};
 use membership::record::{Key, Kind, Record};
 use membership::registers::Registers;
 use membership::time::Wall;
-use shoal_model::io::command::{CommandError, CommandErrorKind, refused};
+use shoal_model::io::command::{CommandError, conflict, invalid};
 use shoal_model::spec::files::RedactedBytes;
 
 use crate::commands::holds::hold_services;
@@ -38,7 +38,7 @@ pub fn restored_records(
     let trust = Trust::read(records.iter().filter(|record| record.key.kind == Kind::Entry));
     if trust.revoked().contains(&me) {
         let text = "the backup's cluster has revoked this node: restore on a node with an empty data directory";
-        return Err(refused(CommandErrorKind::Conflict, text));
+        return Err(conflict(text));
     }
     hold_services(&mut records, wall)?;
     let rotation = trust.next_rotation(secret, wall.0, Some([me].into()), BTreeSet::new());
@@ -54,8 +54,7 @@ pub fn restored_records(
     let mut clock = Clock::starting_after(registers.last_stamp());
     for (key, body) in changes {
         let drafted = registers.draft(key, body, me, &mut clock, wall);
-        let drafted =
-            drafted.map_err(|error| refused(CommandErrorKind::Invalid, error.to_string()))?;
+        let drafted = drafted.map_err(|error| invalid(error.to_string()))?;
         drafted.into_iter().for_each(|record| drop(registers.merge(record)));
     }
     let rotation = json_body(&TrustRecord::Rotation(rotation))?.unwrap_or_default();

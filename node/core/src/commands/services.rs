@@ -7,7 +7,9 @@ use membership::record::{Key, Kind, Record};
 use membership::time::{Now, Wall};
 use rand::RngExt;
 use serde_json::Value;
-use shoal_model::io::command::{CommandError, CommandErrorKind, Outcome, Reply, done, refused};
+use shoal_model::io::command::{
+    CommandError, Outcome, Reply, conflict, done, not_found, require_version,
+};
 use shoal_model::spec::json::JsonText;
 use shoal_model::spec::registry_auth::{AuthChange, RegistryAuth};
 use shoal_model::spec::{Mode, ServiceSpec, with_replicas};
@@ -23,7 +25,6 @@ use crate::desired::rollout::{NoopUpdate, Rollout, RolloutState, UPDATING};
 use crate::desired::service_records::BODY_VERSION;
 use crate::desired::services::{ScaleBody, Service, ServiceBody};
 use crate::records::json_body;
-use crate::records::queue::{Batch, Origin};
 use crate::view::View;
 
 impl Drafter<'_> {
@@ -204,7 +205,7 @@ impl Drafter<'_> {
 
     pub(super) fn remove_service(&mut self, id: ServiceId, now: Now) -> Outcome {
         let Some(service) = self.env.view.services().get(id) else {
-            return Err(refused(CommandErrorKind::NotFound, format!("service {id} not found")));
+            return Err(not_found(format!("service {id} not found")));
         };
         require_original(&self.env.view, service)?;
         let mut records = Vec::new();
@@ -221,7 +222,7 @@ impl Drafter<'_> {
     pub(crate) fn roll_back(&mut self, id: ServiceId, cause: &str, now: Now) {
         let Some(service) = self.env.view.services().snapshot(id) else { return };
         match self.rollback_service(&service, &format!("update rolled back{cause}"), now) {
-            Ok((records, _)) => self.store.push(Batch { records, origin: Origin::Own }),
+            Ok((records, _)) => self.store.push_own(records),
             Err(error) => {
                 let Some(rollout) = service.rollout.clone() else { return };
                 let message = format!("update paused{cause}. Its rollback was refused: {error}");
@@ -237,14 +238,10 @@ pub(super) fn service_at(
     id: ServiceId,
     version: u64,
 ) -> Result<Arc<Service>, CommandError> {
-    let service = view
-        .services()
-        .snapshot(id)
-        .ok_or_else(|| refused(CommandErrorKind::NotFound, format!("service {id} not found")))?;
+    let service =
+        view.services().snapshot(id).ok_or_else(|| not_found(format!("service {id} not found")))?;
     require_original(view, &service)?;
-    if service.version() != version {
-        return Err(refused(CommandErrorKind::OutOfSequence, "update out of sequence"));
-    }
+    require_version(service.version(), version)?;
     Ok(service)
 }
 
@@ -255,5 +252,5 @@ pub(super) fn require_own_spec(service: &Service) -> Result<(), CommandError> {
     }
     let text =
         format!("service {} was created through another API: change it there", service.name());
-    Err(refused(CommandErrorKind::Conflict, text))
+    Err(conflict(text))
 }

@@ -3,7 +3,7 @@
 use membership::feature::Feature;
 use membership::member::Resources;
 use placement::host::DEDICATED;
-use shoal_model::io::command::{CommandError, CommandErrorKind, refused};
+use shoal_model::io::command::{CommandError, forbidden, invalid};
 use shoal_model::spec::ServiceSpec;
 use shoal_model::spec::sharing::{PRIORITY_LABEL, parse_priority};
 
@@ -27,7 +27,7 @@ pub(super) fn check_sharing(view: &View, spec: &ServiceSpec) -> Result<(), Comma
         let text = format!(
             "constraint {affinity}: a service with a replicated volume runs where its data is. Let the other service follow it"
         );
-        return Err(refused(CommandErrorKind::Invalid, text));
+        return Err(invalid(text));
     }
     let Some(namespace) = view.access().namespaces.owner(&spec.name) else { return Ok(()) };
     let (name, share) = (&namespace.name, namespace.share);
@@ -43,7 +43,7 @@ pub(super) fn check_sharing(view: &View, spec: &ServiceSpec) -> Result<(), Comma
     } else {
         return Ok(());
     };
-    Err(refused(CommandErrorKind::Forbidden, text))
+    Err(forbidden(text))
 }
 
 /// The replicas that run count towards a quota with their service's new reservation, so those beyond it would stop before any
@@ -96,7 +96,7 @@ pub(super) fn check_raised_reservation(
         "with the larger reservation, the services of namespace {} would exceed its {kind} quota, and running replicas would stop. Scale down in the same update, or ask an admin to raise the quota",
         namespace.name
     );
-    Err(refused(CommandErrorKind::Forbidden, text))
+    Err(forbidden(text))
 }
 
 /// Checks the labels that an update of a node adds or changes.
@@ -111,21 +111,19 @@ pub(super) fn check_node_labels(
     let changed = |name: &str| {
         new.labels.get(name).filter(|value| member.settings.labels.get(name) != Some(value))
     };
-    let invalid = |name: &str, reason: &str| {
-        refused(CommandErrorKind::Invalid, format!("label {name}: {reason}"))
-    };
+    let invalid_label = |name: &str, reason: &str| invalid(format!("label {name}: {reason}"));
     if changed(DEDICATED).or(changed(DRAIN_LABEL)).is_some() {
         require_feature(view, Feature::Sharing, "a dedicated host, or a drain in turn,")?;
     }
     if let Some(text) = changed(WINDOW_LABEL) {
-        Window::parse(text).map_err(|reason| invalid(WINDOW_LABEL, &reason))?;
+        Window::parse(text).map_err(|reason| invalid_label(WINDOW_LABEL, &reason))?;
     }
     match changed(DRAIN_LABEL) {
         Some(_) if member.pool.is_some() => {
-            Err(invalid(DRAIN_LABEL, "a restricted host cannot drain itself"))
+            Err(invalid_label(DRAIN_LABEL, "a restricted host cannot drain itself"))
         }
         Some(_) if DrainTurn::of(new) != Some(DrainTurn::Queued) => {
-            Err(invalid(DRAIN_LABEL, "expected queued"))
+            Err(invalid_label(DRAIN_LABEL, "expected queued"))
         }
         _ => Ok(()),
     }

@@ -2,7 +2,7 @@
 
 use membership::feature::Feature;
 use membership::time::Wall;
-use shoal_model::io::command::{CommandError, CommandErrorKind, refused};
+use shoal_model::io::command::{CommandError, invalid};
 use shoal_model::spec::{ServiceSpec, schedule, start_order};
 
 use crate::commands::require_feature;
@@ -28,12 +28,12 @@ pub(super) fn check_start_conditions(
     {
         let text =
             format!("label {}: dependency cycle: {}", start_order::LABEL, cycle.join(" -> "));
-        return Err(refused(CommandErrorKind::Invalid, text));
+        return Err(invalid(text));
     }
     let Some(schedule) = schedule::parse(&spec.submitted)? else { return Ok(()) };
     if schedule.next_after(wall).is_none() {
         let text = format!("label {}: no date in the next eight years matches", schedule::LABEL);
-        return Err(refused(CommandErrorKind::Invalid, text));
+        return Err(invalid(text));
     }
     require_feature(view, Feature::Schedules, &format!("the label {}", schedule::LABEL))
 }

@@ -11,7 +11,9 @@ use shoal_model::access::users::{
     self, Credential, CredentialKind, Issue, Item, MAX_ISSUED, SecretHash, UserRecord, Users,
 };
 use shoal_model::access::{AUTOLOCK, AccessChange, AutolockBody};
-use shoal_model::io::command::{CommandError, CommandErrorKind, Outcome, done, refused};
+use shoal_model::io::command::{
+    CommandError, Outcome, conflict, done, forbidden, invalid, not_found,
+};
 use shoal_model::spec::files::RedactedBytes;
 
 use crate::commands::drafter::Drafter;
@@ -59,7 +61,7 @@ impl Drafter<'_> {
         let named = self.users().iter().filter(|(_, user)| user.name == name);
         Some(named.map(|(id, _)| id).collect::<BTreeSet<_>>())
             .filter(|ids| !ids.is_empty())
-            .ok_or_else(|| refused(CommandErrorKind::NotFound, format!("user {name} not found")))
+            .ok_or_else(|| not_found(format!("user {name} not found")))
     }
 
     /// Drafts an item. `later` is 1 for an item that names another record of the same command.
@@ -70,23 +72,23 @@ impl Drafter<'_> {
         later: u64,
     ) -> Result<Record, CommandError> {
         if issuer.is_some_and(|issuer| self.users().account_of(issuer).is_none()) {
-            return Err(refused(CommandErrorKind::Forbidden, "this credential has been revoked"));
+            return Err(forbidden("this credential has been revoked"));
         }
         let serial = self.users().next_serial().ok_or_else(|| {
             let text = format!(
                 "the limit of {MAX_ISSUED} users, grants and credentials ever issued is reached"
             );
-            refused(CommandErrorKind::Conflict, text)
+            conflict(text)
         })?;
         let serial = serial.saturating_add(later);
         self.draft_immutable(&UserRecord::Issue(Issue { serial, issuer, item }))
     }
 
     fn add_user(&self, name: String, grants: BTreeSet<Grant>, issuer: Option<Digest>) -> Drafted {
-        users::check_name(&name).map_err(|text| refused(CommandErrorKind::Invalid, text))?;
+        users::check_name(&name).map_err(invalid)?;
         require_feature(&self.env.view, Feature::Users, "adding a user")?;
         if self.users().iter().any(|(_, user)| user.name.eq_ignore_ascii_case(&name)) {
-            return Err(refused(CommandErrorKind::Conflict, format!("user {name} already exists")));
+            return Err(conflict(format!("user {name} already exists")));
         }
         let mut records = vec![self.issue(Item::Account { name }, issuer, 0)?];
         let account = Digest(records[0].key.id);
@@ -102,7 +104,7 @@ impl Drafter<'_> {
         self.env.view.access().namespaces.get(name).map(drop).ok_or_else(|| {
             let text =
                 format!("namespace {name} not found: add it with `shoal namespace add {name}`");
-            refused(CommandErrorKind::NotFound, text)
+            not_found(text)
         })
     }
 
@@ -124,7 +126,7 @@ impl Drafter<'_> {
         issuer: Option<Digest>,
     ) -> Result<Record, CommandError> {
         if self.users().find(&credential.hash).is_some() {
-            return Err(refused(CommandErrorKind::Conflict, "this key is already registered"));
+            return Err(conflict("this key is already registered"));
         }
         self.issue(Item::Credential { account, credential }, issuer, 0)
     }
@@ -148,11 +150,9 @@ impl Drafter<'_> {
                 let text = format!(
                     "user {name} has no grant or credential {target}: `shoal user ls` lists them"
                 );
-                Err(refused(CommandErrorKind::NotFound, text))
+                Err(not_found(text))
             }
-            _ => {
-                Err(refused(CommandErrorKind::Invalid, format!("credential {target} is ambiguous")))
-            }
+            _ => Err(invalid(format!("credential {target} is ambiguous"))),
         }
     }
 
@@ -174,7 +174,7 @@ impl Drafter<'_> {
         let Some((id, account)) = id.and_then(|id| Some((id, self.users().account_of(id)?))) else {
             let text =
                 "this invitation is used, revoked or expired: ask an admin for `shoal user invite`";
-            return Err(refused(CommandErrorKind::Forbidden, text));
+            return Err(forbidden(text));
         };
         let key = Credential {
             kind: CredentialKind::Key,

@@ -4,7 +4,7 @@ use membership::feature::Feature;
 use membership::id::ServiceId;
 use membership::time::Now;
 use serde_json::Value;
-use shoal_model::io::command::{CommandErrorKind, Outcome, done, refused};
+use shoal_model::io::command::{Outcome, conflict, done, invalid, not_found};
 use shoal_model::spec::json::name_of;
 
 use crate::commands::drafter::Drafter;
@@ -18,7 +18,7 @@ impl Drafter<'_> {
         let name = name_of(&spec).unwrap_or_default().to_owned();
         if name.is_empty() {
             let text = "a shared volume needs a name, which identifies it on every host";
-            return Err(refused(CommandErrorKind::Invalid, text));
+            return Err(invalid(text));
         }
         let old = self.env.view.members().lacking(Feature::Volumes);
         if !old.is_empty() {
@@ -26,7 +26,7 @@ impl Drafter<'_> {
                 "no volume can be shared while members run an older shoal, which would start tasks with an empty volume: upgrade {}. Nothing was created",
                 old.join(", ")
             );
-            return Err(refused(CommandErrorKind::Conflict, text));
+            return Err(conflict(text));
         }
         match volumes::read(self.env.view.registers(), &name) {
             Some(existing) if existing == spec => return Ok((Vec::new(), done())),
@@ -34,7 +34,7 @@ impl Drafter<'_> {
                 let text = format!(
                     "volume {name} already exists with a different definition: remove it first. The data on the share is not deleted"
                 );
-                return Err(refused(CommandErrorKind::Conflict, text));
+                return Err(conflict(text));
             }
             None => {}
         }
@@ -53,7 +53,7 @@ impl Drafter<'_> {
         let key = volumes::key(name);
         let term = self.env.view.writer_terms().get(name);
         if volumes::read(self.env.view.registers(), name).is_none() && term.is_none() {
-            return Err(refused(CommandErrorKind::NotFound, format!("get {name}: no such volume")));
+            return Err(not_found(format!("get {name}: no such volume")));
         }
         let is_idle = |service: &Service| {
             idle_users.contains(&service.id)
@@ -68,7 +68,7 @@ impl Drafter<'_> {
         let users = Vec::from_iter(users.map(Service::name));
         if !users.is_empty() {
             let text = format!("remove {name}: volume is in use by services: {}", users.join(", "));
-            return Err(refused(CommandErrorKind::Conflict, text));
+            return Err(conflict(text));
         }
         let (key, body) = match term {
             Some(term) => {

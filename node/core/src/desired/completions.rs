@@ -271,18 +271,9 @@ mod tests {
 
     fn task(slot: Slot, state: TaskState) -> EndedTask {
         let status = TaskStatus {
-            id: TaskId(7),
-            slot,
-            template: TemplateId(3),
-            created: Wall(1),
-            state,
             since: Wall(2),
-            message: String::new(),
-            error: None,
-            container: None,
-            pid: None,
             exit_code: Some(0),
-            ports: Vec::new(),
+            ..TaskStatus::new(TaskId(7), slot, TemplateId(3), state, Wall(1))
         };
         EndedTask { node: NodeId(9), status }
     }

@@ -13,7 +13,7 @@ use shoal_model::spec::networks::EndpointAllocation;
 use shoal_model::spec::registry_auth::RegistryAuth;
 
 /// The body of a `Kind::Service` record. JSON, so that older nodes preserve unknown fields.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct ServiceBody {
     pub v: u16,
     /// Creation time, which decides name conflicts. Preserved across edits.
@@ -110,17 +110,7 @@ impl ServiceBody {
             created_ms: created.ms,
             created_counter: created.counter,
             spec,
-            previous: None,
-            registry_auth: None,
-            previous_registry_auth: None,
-            chosen: EndpointAllocation::default(),
-            job: None,
-            partition: None,
-            stable: None,
-            stable_registry_auth: None,
-            gates: None,
-            document: None,
-            hold: None,
+            ..Self::default()
         }
     }
 
@@ -206,17 +196,8 @@ mod tests {
             created_ms: 1,
             created_counter: 2,
             spec: JsonText::from(&json!({ "Name": "web" })),
-            previous: None,
             registry_auth: auth.and_then(|json| RegistryAuth::new(json.to_owned())),
-            previous_registry_auth: None,
-            chosen: EndpointAllocation::default(),
-            job: None,
-            partition: None,
-            gates: Default::default(),
-            stable: None,
-            stable_registry_auth: None,
-            document: None,
-            hold: None,
+            ..ServiceBody::default()
         }
     }
 

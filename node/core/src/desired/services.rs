@@ -431,7 +431,7 @@ impl Services {
         }
         let mut service = Service::of(id, body, Some(replicas)).with_volumes(registers);
         if let Ok(spec) = &mut service.spec {
-            spec.gaps = ScaleBody::manual(replicas, self.get(id).and_then(Service::active)).gaps;
+            spec.gaps = ScaleBody::manual(replicas, self.active_spec(id)).gaps;
         }
         services.insert(service.with_completions(registers).with_declared());
         services.resolve_groups(registers);
@@ -467,6 +467,11 @@ impl Services {
 
     pub(crate) fn get(&self, id: ServiceId) -> Option<&Service> {
         self.all.get(&id).map(Arc::as_ref)
+    }
+
+    /// See [`Service::active`].
+    pub(crate) fn active_spec(&self, id: ServiceId) -> Option<&ServiceSpec> {
+        self.get(id)?.active()
     }
 
     /// Like [`Self::get`], for a caller that changes the view while it uses the service.

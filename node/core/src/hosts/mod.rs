@@ -36,7 +36,6 @@ use crate::desired::edits;
 use crate::env::Env;
 use crate::peers::state::Peers;
 use crate::records::Records;
-use crate::records::queue::{Batch, Origin};
 use crate::tasks::Tasks;
 use crate::view::View;
 use crate::view::members::{Admission, MemberEntry};
@@ -183,7 +182,7 @@ impl ProvisionerState {
             records.extend(hosts_record(env, peers, store, &body, now));
         }
         if !records.is_empty() {
-            store.push(Batch { records, origin: Origin::Own });
+            store.push_own(records);
         }
     }
 
@@ -359,7 +358,7 @@ impl ProvisionerState {
         };
         if self.last_dry_run.as_ref() != Some(&text) {
             self.last_dry_run = Some(text.clone());
-            env.out.push(Effect::Notice(Notice::Warning { text }));
+            env.warn(text);
         }
     }
 

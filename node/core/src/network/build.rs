@@ -9,9 +9,9 @@ use membership::id::{NetworkId, NodeId, ServiceId};
 use membership::member::MemberState;
 use membership::time::{Millis, Now};
 use shoal_model::io::Effect;
-use shoal_model::io::network::config::{AttachedEndpoint, MappedPort};
 use shoal_model::io::network::config::{
-    AttachedService, Backend, DesiredNetworkConfig, Ingress, Network, Peer,
+    AttachedEndpoint, AttachedService, Backend, DesiredNetworkConfig, Ingress, MappedPort, Network,
+    Peer,
 };
 use shoal_model::slot::{Protocol, Slot, SlotId};
 use shoal_model::spec::document::DOMAIN_LABEL;

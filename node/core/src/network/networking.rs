@@ -327,7 +327,7 @@ impl Networking {
                     .map(|block| block.to_string())
                     .unwrap_or_default()
             );
-            env.out.push(Effect::Notice(Notice::Warning { text }));
+            env.warn(text);
             if was_first {
                 // The first block holds the gateway, so the engine's network and all its containers must be recreated.
                 own.clear();

@@ -11,7 +11,6 @@ use membership::time::Now;
 use membership::wire;
 use shoal_model::io::network::config::{Network, StandaloneEndpoint};
 use shoal_model::io::runtime::StandaloneContainer;
-use shoal_model::io::{Effect, Notice};
 
 use crate::env::Env;
 use crate::network::build::may_serve;
@@ -63,7 +62,7 @@ impl Networking {
                 "this host has {all} standalone containers on one network, but a node can publish only {} of them: the names of the rest resolve on this host only",
                 containers.len()
             );
-            env.out.push(Effect::Notice(Notice::Warning { text }));
+            env.warn(text);
         }
         peers.publish_bytes(env, FactKey::Containers { network }, value);
     }

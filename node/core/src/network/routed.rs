@@ -146,7 +146,7 @@ pub(crate) fn route_warnings(view: &View, service: ServiceId, parsed: &ServiceSp
     }
     let closed =
         parsed.routes.iter().filter_map(|route| route_closed_reason(view, service, parsed, route));
-    let before = view.services().get(service).and_then(Service::active);
+    let before = view.services().active_spec(service);
     let unreached = before.is_some_and(|before| {
         parsed.template == before.template
             && parsed.uses_routing_mesh()

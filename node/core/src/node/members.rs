@@ -9,7 +9,6 @@ use shoal_model::io::{Effect, Notice};
 
 use crate::node::Node;
 use crate::peers::Connection;
-use crate::records::queue::{Batch, Origin};
 use crate::view::members::{Admission, MemberEntry};
 
 impl Node {
@@ -31,7 +30,7 @@ impl Node {
             let text = format!(
                 "this node was frozen for {gap}; it syncs with its peers before taking over any replicas"
             );
-            self.env.out.push(Effect::Notice(Notice::Warning { text }));
+            self.env.warn(text);
             self.tasks.suspend_stops();
             self.restart_initial_sync(now);
         }
@@ -121,14 +120,14 @@ impl Node {
                 self.env.view.node_name(by)
             );
             if is_first {
-                self.env.out.push(Effect::Notice(Notice::Warning { text }));
+                self.env.warn(text);
             }
             return;
         }
         if let Some(record) =
             self.store.write_admission(&self.env, &self.peers, self.env.me, Admission::Removed, now)
         {
-            self.store.push(Batch { records: vec![record], origin: Origin::Own });
+            self.store.push_own(vec![record]);
         }
     }
 

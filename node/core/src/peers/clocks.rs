@@ -154,7 +154,7 @@ impl Peers {
 
 pub(crate) fn send_time(env: &mut Env, to: NodeId, wants_reply: bool, now: Now) {
     // A peer is sent the time only once its profile is known.
-    let profile = env.view.members().get(to).and_then(|member| member.profile.as_ref());
+    let profile = env.view.members().profile(to);
     if profile.is_some() {
         env.send(to, Message::Time { wall: now.wall, asks: wants_reply });
     }

@@ -2,8 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use membership::fact::MAX_FACT_BYTES;
-use membership::fact::{FactKey, SignedFact};
+use membership::fact::{FactKey, MAX_FACT_BYTES, SignedFact};
 use membership::id::ServiceId;
 use membership::wire;
 

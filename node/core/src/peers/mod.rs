@@ -26,7 +26,7 @@ use membership::sync;
 use membership::time::Now;
 use rand::RngExt;
 use rand::seq::{IteratorRandom, SliceRandom};
-use shoal_model::io::{Effect, Notice};
+use shoal_model::io::Effect;
 
 use crate::env::Env;
 use crate::peers::clocks::send_time;
@@ -258,7 +258,7 @@ impl Peers {
                 "a fact of node {} under {:?} cannot be decoded: {error}; its previous value stays in effect",
                 fact.owner, fact.key
             );
-            env.out.push(Effect::Notice(Notice::Warning { text }));
+            env.warn(text);
         }
         if fact.key == FactKey::Edges && !forwards_updates(&env.view) {
             send_newer_incarnations(env, fact.owner);
@@ -289,7 +289,7 @@ impl Peers {
             "another host uses this node's identity (incarnation {} there, {} here): was this machine cloned? Stop shoal on the copy, delete its data directory and start it again",
             observed.0, own.0,
         );
-        env.out.push(Effect::Notice(Notice::Warning { text }));
+        env.warn(text);
         // Both processes may raise at the same moment. A random step makes a tie unlikely.
         let step = env.rng.random_range(0..MAX_RAISE_STEP);
         self.raise_incarnation(env, Incarnation(observed.0.saturating_add(step)));
@@ -394,7 +394,7 @@ pub(crate) fn forwards_updates(view: &View) -> bool {
 }
 
 fn supports(view: &View, peer: NodeId, feature: Feature) -> bool {
-    let profile = view.members().get(peer).and_then(|member| member.profile.as_ref());
+    let profile = view.members().profile(peer);
     profile.is_some_and(|profile| profile.supports(feature))
 }
 
@@ -402,7 +402,7 @@ fn supports(view: &View, peer: NodeId, feature: Feature) -> bool {
 /// The peer receives skipped facts by gossip after it is upgraded.
 fn peer_supports(view: &View, peer: NodeId, fact: &SignedFact) -> bool {
     let needed = fact.key.since_protocol();
-    let profile = view.members().get(peer).and_then(|member| member.profile.as_ref());
+    let profile = view.members().profile(peer);
     needed == 1 || profile.is_some_and(|profile| profile.protocol_version >= needed)
 }
 

@@ -9,7 +9,6 @@ use membership::member::Health;
 use membership::record::Kind;
 use membership::time::{Instant, Millis, Now};
 use membership::wire::{self, Versioned};
-use shoal_model::io::{Effect, Notice};
 use shoal_model::slot::{Claim, ClaimPart, History, Slot, SlotId};
 
 use crate::desired::derived::with_derived;
@@ -46,7 +45,7 @@ impl Peers {
                 let text = format!(
                     "this node's fact {key:?} could not be published: {error}; peers keep its previous value"
                 );
-                env.out.push(Effect::Notice(Notice::Warning { text }));
+                env.warn(text);
                 None
             }
         }

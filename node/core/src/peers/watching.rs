@@ -5,7 +5,7 @@ use membership::feature::Feature;
 use membership::id::NodeId;
 use membership::message::Message;
 use membership::time::Now;
-use shoal_model::io::{Effect, Notice};
+use shoal_model::io::Effect;
 
 use crate::env::Env;
 use crate::peers::state::Peers;
@@ -38,7 +38,7 @@ impl Peers {
             let name = env.view.node_name(suspect);
             let text =
                 format!("{name} went silent, so traffic was moved away from it as a precaution");
-            env.out.push(Effect::Notice(Notice::Warning { text }));
+            env.warn(text);
         }
     }
 }

@@ -103,7 +103,7 @@ impl Node {
         // Replicas with HTTP routes are on the ingress network too, but that is an implementation detail. Hide these
         // addresses, because clients such as Traefik would pick an arbitrary one of a task's addresses.
         let is_shown = |service: &&ServiceId| {
-            let spec = self.env.view.services().get(**service).and_then(|service| service.active());
+            let spec = self.env.view.services().active_spec(**service);
             !network.is_ingress() || spec.is_some_and(|spec| !spec.ingress_ports.is_empty())
         };
         let on = self

@@ -18,7 +18,7 @@ use membership::record::{Key, Kind, Record};
 use membership::registers::Registers;
 use membership::time::{Instant, Now, Wall};
 use serde::Serialize;
-use shoal_model::io::command::{CommandError, CommandErrorKind, refused};
+use shoal_model::io::command::{CommandError, CommandErrorKind, invalid, refused};
 use shoal_model::io::{Effect, Notice, PersistId};
 use shoal_model::slot::{SlotId, TemplateId};
 
@@ -74,6 +74,11 @@ impl Records {
     /// Queues a batch drafted by this node.
     pub(crate) fn push(&mut self, batch: Batch) {
         self.writes.push(batch);
+    }
+
+    /// Queues records that no command waits for.
+    pub(crate) fn push_own(&mut self, records: Vec<Record>) {
+        self.push(Batch { records, origin: Origin::Own });
     }
 
     pub(crate) fn next_write(
@@ -157,7 +162,7 @@ impl Records {
         let mut detached = Clock::default();
         let clock = if future.is_some() { &mut detached } else { &mut self.clock };
         let drafted = registers.draft(key, body, env.me, clock, future.unwrap_or(wall));
-        drafted.map_err(|e| CommandError::new(CommandErrorKind::Invalid, e.to_string()))
+        drafted.map_err(|e| invalid(e.to_string()))
     }
 
     /// Queues a record that this node originates, such as a rollout step or an admission.
@@ -193,7 +198,7 @@ impl Records {
             Ok(None) => {}
             Err(error) => {
                 let text = format!("an internal change by this node could not be written: {error}");
-                env.out.push(Effect::Notice(Notice::Warning { text }));
+                env.warn(text);
             }
         }
     }
@@ -254,9 +259,9 @@ impl Records {
                 let error = CommandError::new(CommandErrorKind::NotStored, text);
                 env.out.push(Effect::Reply { id, result: Err(error) });
             }
-            Origin::Own => env.out.push(Effect::Notice(Notice::Warning { text })),
+            Origin::Own => env.warn(text),
             Origin::Peer { .. } => {
-                env.out.push(Effect::Notice(Notice::Warning { text }));
+                env.warn(text);
                 batch.records.iter().for_each(|record| self.rejected.note(record, at));
                 self.unstored.note(batch.records, at);
             }
@@ -481,7 +486,7 @@ impl Records {
                     // would be rejected again.
                     self.catch_up = self.catch_up.restart(now.at);
                     let text = format!("a record that node {from} sent was refused: {reason}");
-                    env.out.push(Effect::Notice(Notice::Warning { text }));
+                    env.warn(text);
                 }
                 Ok(()) if env.view.registers().would_change(&record) => new.push(record),
                 Ok(()) if can_confirm(&env.view, &record) => known.push(name_of(&record)),
@@ -543,7 +548,5 @@ fn can_confirm(view: &View, record: &Record) -> bool {
 }
 
 pub(crate) fn json_body<T: Serialize>(value: &T) -> Result<Option<Vec<u8>>, CommandError> {
-    serde_json::to_vec(value)
-        .map(Some)
-        .map_err(|e| refused(CommandErrorKind::Invalid, e.to_string()))
+    serde_json::to_vec(value).map(Some).map_err(|e| invalid(e.to_string()))
 }

@@ -11,7 +11,7 @@ use membership::sync::{self, SyncMessage};
 use membership::time::Wall;
 use membership::wire;
 use shoal_model::io::Effect;
-use shoal_model::io::command::{CommandError, CommandErrorKind, refused};
+use shoal_model::io::command::{CommandError, forbidden};
 use shoal_model::spec::json::name_of;
 
 use crate::desired::assets::AssetBody;
@@ -117,5 +117,5 @@ pub(crate) fn require_member(view: &View) -> Result<(), CommandError> {
     let text = format!(
         "this is a restricted host of pool {pool}, which cannot change the cluster: run the command on a member"
     );
-    Err(refused(CommandErrorKind::Forbidden, text))
+    Err(forbidden(text))
 }

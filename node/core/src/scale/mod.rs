@@ -109,7 +109,7 @@ impl Scaling {
         }
         if std::mem::take(&mut self.stale) {
             let services = env.view.services();
-            let is_active = |id: &ServiceId| services.get(*id).and_then(Service::active).is_some();
+            let is_active = |id: &ServiceId| services.active_spec(*id).is_some();
             self.services = services.index().autoscaled.iter().copied().filter(is_active).collect();
             if self.services.is_empty() {
                 *self = Self::default();
@@ -268,7 +268,7 @@ impl Scaling {
     /// On the coordinator, sends a service's activity to the target of the next rebalancing move. On that target, allows
     /// the move.
     fn share_activity(&mut self, env: &mut Env, id: ServiceId, now: Now) {
-        let Some(spec) = env.view.services().get(id).and_then(Service::active) else { return };
+        let Some(spec) = env.view.services().active_spec(id) else { return };
         let mut levels = self.levels(id, spec, now);
         let busy = BusySlots::of(&env.view, spec, &levels);
         let target =
@@ -373,7 +373,7 @@ impl Scaling {
 }
 
 fn send_activity_to(env: &mut Env, to: NodeId, activity: &[Activity]) {
-    let profile = env.view.members().get(to).and_then(|member| member.profile.as_ref());
+    let profile = env.view.members().profile(to);
     if profile.is_some_and(|profile| profile.supports(Feature::ScalingMetrics)) {
         for part in activity.chunks(PER_MESSAGE) {
             env.send(to, Message::Activity(part.to_vec()));

@@ -58,20 +58,11 @@ fn scales_down_by_a_quarter_at_a_time_and_only_when_stable() {
 
 #[test]
 fn replica_range_is_enforced_regardless_of_load() {
-    let sample = LoadSample { count: 1, ..LoadSample::default() };
-    assert_eq!(
-        ScalingPolicy::default()
-            .evaluate(&SCALE, sample, Instant(0))
-            .map(|decision| decision.count),
-        Some(2)
-    );
-    let sample = LoadSample { count: 500, ..LoadSample::default() };
-    assert_eq!(
-        ScalingPolicy::default()
-            .evaluate(&SCALE, sample, Instant(0))
-            .map(|decision| decision.count),
-        Some(400)
-    );
+    for (count, expected) in [(1, 2), (500, 400)] {
+        let sample = LoadSample { count, ..LoadSample::default() };
+        let decision = ScalingPolicy::default().evaluate(&SCALE, sample, Instant(0));
+        assert_eq!(decision.map(|decision| decision.count), Some(expected));
+    }
 }
 
 #[test]

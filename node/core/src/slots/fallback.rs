@@ -3,7 +3,6 @@
 //! An update that is delayed, paused or behind a gate must not spread through crashes, so such a slot keeps the last version
 //! that was fully rolled out. Only a gate holds it unconditionally: otherwise the update may be the fix for the crashes.
 
-use membership::id::NodeId;
 use shoal_model::slot::{SlotId, TaskState, TaskStatus};
 
 use crate::desired::services::Service;
@@ -52,7 +51,7 @@ impl Reconciler<'_> {
         let (view, id) = (&self.env.view, slot_id.service);
         let claimed = view.claims().on(slot_id).iter().map(|(_, claim)| &claim.task);
         let last = self.tasks.slots().get(&slot_id).and_then(|own| own.last.as_ref());
-        let histories = view.histories().range((id, NodeId(0))..=(id, NodeId(u128::MAX)));
+        let histories = view.histories_of(id);
         let ended =
             histories.map(|(_, tasks)| tasks).chain(self.tasks.history().get(&id)).flatten();
         claimed.chain(last).chain(ended.filter(move |task| task.slot == slot_id.slot))

@@ -3,7 +3,6 @@
 //!
 //! While a canary waits, the coordinator writes nothing, because its record could overwrite an operator's promotion.
 
-use membership::id::NodeId;
 use membership::message::CanaryReport;
 use membership::time::{Instant, Millis};
 use shoal_model::slot::{TaskState, TaskStatus};
@@ -109,7 +108,7 @@ impl Reconciler<'_> {
     fn failed_canary_task(&self, service: &Service, rollout: &Rollout) -> Option<&TaskStatus> {
         let canary = self.env.view.canary_of(service)?;
         let (id, template) = (canary.id, canary.active()?.template);
-        let histories = self.env.view.histories().range((id, NodeId(0))..=(id, NodeId(u128::MAX)));
+        let histories = self.env.view.histories_of(id);
         let mut ended =
             histories.map(|(_, tasks)| tasks).chain(self.tasks.history().get(&id)).flatten();
         ended.find(|task| {

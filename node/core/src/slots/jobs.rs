@@ -18,7 +18,6 @@ use membership::record::{Key, Kind};
 use membership::time::{Millis, Now};
 use membership::wire;
 use placement::{Refusal, misplaced};
-use shoal_model::io::{Effect, Notice};
 use shoal_model::slot::{Phase, Slot, SlotId, TaskState, TemplateId};
 use shoal_model::spec::{MAX_JOB_SLOTS, Mode, ServiceSpec};
 
@@ -30,7 +29,6 @@ use crate::desired::services::Service;
 use crate::env::Env;
 use crate::peers::state::Peers;
 use crate::records::Records;
-use crate::records::queue::{Batch, Origin};
 use crate::slots::Reconciler;
 use crate::slots::context::{Condition, RECHECK_DELAY, ServicePass, SlotContext};
 use crate::slots::misplaced::stop_then_release;
@@ -195,7 +193,7 @@ impl Reconciler<'_> {
                     "the completed tasks of service {} on this node cannot be recorded: {error}; they may run again if this node is lost",
                     service.name()
                 );
-                self.env.out.push(Effect::Notice(Notice::Warning { text }));
+                self.env.warn(text);
             }
         }
         // Retry in case the disk write fails.
@@ -313,7 +311,7 @@ fn delete_records(env: &Env, peers: &Peers, store: &mut Records, keys: Vec<Key>,
         .filter_map(|key| store.draft(env, peers, key.kind, key.id, None, now).ok()?);
     let records: Vec<_> = drafts.collect();
     if !records.is_empty() {
-        store.push(Batch { records, origin: Origin::Own });
+        store.push_own(records);
     }
 }
 

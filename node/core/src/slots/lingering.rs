@@ -69,7 +69,7 @@ pub(crate) fn expire_lingering_claims(
     if slot_ids.is_empty() {
         return;
     }
-    let spec = env.view.services().get(id).and_then(|service| service.active());
+    let spec = env.view.services().active_spec(id);
     let desired: Vec<bool> = slot_ids
         .iter()
         .map(|slot_id| spec.is_some_and(|spec| is_desired(spec, slot_id.slot)))

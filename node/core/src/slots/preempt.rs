@@ -142,9 +142,7 @@ impl Reconciler<'_> {
     }
 
     fn evict(&mut self, victim: SlotId, reason: &str, now: Now) {
-        let Some(spec) =
-            self.env.view.services().get(victim.service).and_then(|service| service.active())
-        else {
+        let Some(spec) = self.env.view.services().active_spec(victim.service) else {
             return;
         };
         let grace = spec.stop_grace.min(MAX_GRACE);

@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 use membership::id::{NodeId, ServiceId};
 use membership::record::Kind;
 use membership::time::{Instant, Millis, Now};
-use shoal_model::slot::{Claim, Phase, Slot, SlotId, TaskState, TaskStatus};
+use shoal_model::slot::{Claim, Slot, SlotId, TaskState, TaskStatus};
 use shoal_model::spec::{FailureAction, ServiceSpec, UpdateConfig};
 
 use crate::desired::rollout::{Rollout, RolloutState, UPDATING};
@@ -22,6 +22,7 @@ use crate::slots::Reconciler;
 use crate::slots::context::ServicePass;
 use crate::slots::gates::GateTimer;
 use crate::tasks::Tasks;
+use crate::view::occupancy::serves;
 
 /// The coordinator's in-memory state for a rollout. Losing it only costs time.
 #[derive(Clone, Debug, Default)]
@@ -123,10 +124,6 @@ pub(crate) fn next_action(
     next.permitted.extend(waiting.into_iter().take(available));
     timer.idle_since = None;
     RolloutAction::Write(next)
-}
-
-fn serves(claim: &Claim) -> bool {
-    matches!(claim.phase, Phase::Ready | Phase::Complete)
 }
 
 /// The slots whose new task failed, each with its latest failed task. A claim's failure count is not enough: it may
@@ -297,6 +294,7 @@ fn latest_failed_task<'a>(
 mod tests {
     use membership::time::Wall;
     use shoal_model::slot::Epoch;
+    use shoal_model::slot::Phase;
     use shoal_model::slot::TemplateId;
 
     use super::*;
@@ -304,19 +302,10 @@ mod tests {
     use serde_json::json;
 
     fn task(template: TemplateId, id: u128, error: Option<&str>) -> TaskStatus {
+        let state = if error.is_some() { TaskState::Failed } else { TaskState::Running };
         TaskStatus {
-            id: TaskId(id),
-            slot: Slot::Index(1),
-            template,
-            created: Wall(50),
-            state: if error.is_some() { TaskState::Failed } else { TaskState::Running },
-            since: Wall(50),
-            message: String::new(),
             error: error.map(str::to_owned),
-            container: None,
-            pid: None,
-            exit_code: None,
-            ports: Vec::new(),
+            ..TaskStatus::new(TaskId(id), Slot::Index(1), template, state, Wall(50))
         }
     }
 

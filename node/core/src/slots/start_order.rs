@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use membership::id::{NodeId, ServiceId};
+use membership::id::ServiceId;
 use membership::time::Millis;
 use shoal_model::slot::{Phase, Slot, SlotId, TaskState, TaskStatus, TemplateId};
 
@@ -112,7 +112,7 @@ impl Reconciler<'_> {
     fn has_started(&self, id: ServiceId, template: TemplateId) -> bool {
         let view = &self.env.view;
         let claimed = view.claims().slots(id).flat_map(|(_, holders)| holders);
-        let histories = view.histories().range((id, NodeId(0))..=(id, NodeId(u128::MAX)));
+        let histories = view.histories_of(id);
         let ended = histories.map(|(_, tasks)| tasks).chain(self.tasks.history().get(&id));
         let is_started = |task: &TaskStatus| task.template == template && task.has_started();
         claimed.map(|(_, claim)| &claim.task).chain(ended.flatten()).any(is_started)

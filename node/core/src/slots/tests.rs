@@ -72,16 +72,15 @@ fn replace_steps(order: &str, conditions: &[Condition], own: &OwnSlot) -> Vec<St
     decide(&spec(order), conditions, |cx| replace(cx, own, own.run.as_ref().unwrap(), None))
 }
 
+fn serving_rival() -> Rival {
+    let reason = "its slot is owned by b".into();
+    Rival { node: OTHER, reason, serves: true, ended_outdated: false, stale_until: None }
+}
+
 #[test]
 fn ready_task_yields_only_to_a_claim_that_is_not_stale() {
     let steps = |conditions, stale_until| {
-        let rival = Rival {
-            node: OTHER,
-            reason: "its slot is owned by b".into(),
-            serves: true,
-            ended_outdated: false,
-            stale_until,
-        };
+        let rival = Rival { stale_until, ..serving_rival() };
         decide(&spec("stop-first"), conditions, |cx| {
             resolve_conflict(cx, &own(Some(Stage::Ready)), Some(rival))
         })
@@ -95,13 +94,7 @@ fn ready_task_yields_only_to_a_claim_that_is_not_stale() {
 fn queued_evacuation_is_cancelled_when_the_owner_may_stay() {
     let evacuation = OwnSlot { replaces: Some(OTHER), evacuates: true, ..own(Some(Stage::Queued)) };
     let steps = |conditions| {
-        let rival = Rival {
-            node: OTHER,
-            reason: "its slot is owned by b".into(),
-            serves: true,
-            ended_outdated: false,
-            stale_until: None,
-        };
+        let rival = serving_rival();
         decide(&spec("stop-first"), conditions, |cx| resolve_conflict(cx, &evacuation, Some(rival)))
     };
     assert_eq!(steps(&[MustRelease(OTHER)]), []);
@@ -258,13 +251,7 @@ fn ready_task_does_not_yield_to_a_completion_of_an_older_template() {
     let spec = spec("stop-first");
     let own = OwnSlot { run: Some(run(spec.template, Stage::Ready)), ..own(None) };
     let stays = |ended_outdated| {
-        let rival = Rival {
-            node: OTHER,
-            reason: "its slot is owned by b".into(),
-            serves: true,
-            ended_outdated,
-            stale_until: None,
-        };
+        let rival = Rival { ended_outdated, ..serving_rival() };
         decide(&spec, &[], |cx| resolve_conflict(cx, &own, Some(rival))).is_empty()
     };
     assert_eq!([stays(true), stays(false)], [true, false]);

@@ -7,7 +7,6 @@ use membership::member::{EngineState, Resources};
 use shoal_model::io::{Effect, Notice};
 use shoal_model::slot::{Claim, Slot, SlotId, TaskStatus};
 
-use crate::desired::services::Service;
 use crate::env::Env;
 use crate::tasks::Tasks;
 use crate::tasks::own_slot::{LingeringClaim, OwnSlot, RetainedContainer, StoppingTask};
@@ -138,7 +137,7 @@ impl Tasks {
     pub(crate) fn occupied<'a>(&'a self, view: &'a View) -> impl Iterator<Item = SlotId> + 'a {
         let ended = |slot_id: &SlotId, own: &OwnSlot| {
             own.outcome.as_ref().is_some_and(|end| {
-                let spec = view.services().get(slot_id.service).and_then(Service::active);
+                let spec = view.services().active_spec(slot_id.service);
                 spec.is_some_and(|s| s.mode.is_job() || s.restart.is_final(end.state))
             })
         };

@@ -89,7 +89,7 @@ impl Tasks {
         // other is most likely being stopped on behalf of the previous process. A container that is not healthy yet
         // never replaces a healthy one. Of exited containers, the newest counts.
         found.sort_by_key(|f| {
-            let spec = services.get(f.service).and_then(Service::active);
+            let spec = services.active_spec(f.service);
             let current = spec.is_some_and(|spec| spec.template == f.template);
             let runs = !matches!(f.state, ContainerState::Exited { .. });
             let healthy = matches!(

@@ -14,7 +14,7 @@ use shoal_model::io::runtime::{
 use shoal_model::slot::{SlotId, TaskState, short_text};
 use shoal_model::spec::{RestartCondition, RestartPolicy};
 
-use crate::desired::services::{Service, Services};
+use crate::desired::services::Services;
 use crate::tasks::own_slot::{Stage, StoppingTask, TaskRun};
 use crate::tasks::{ExitCause, PendingAction, TaskExit, Tasks};
 
@@ -34,7 +34,7 @@ pub(crate) const NO_RESTART: RestartPolicy = RestartPolicy {
 };
 
 pub(crate) fn restart_of(services: &Services, slot_id: SlotId) -> RestartPolicy {
-    services.get(slot_id.service).and_then(Service::active).map_or(NO_RESTART, |spec| spec.restart)
+    services.active_spec(slot_id.service).map_or(NO_RESTART, |spec| spec.restart)
 }
 
 impl Tasks {

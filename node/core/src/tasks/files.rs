@@ -2,8 +2,9 @@
 
 use membership::id::AssetId;
 use shoal_model::spec::composition::Composition;
-use shoal_model::spec::files::KeyFormat;
-use shoal_model::spec::files::{AssetKind, FileReference, SecretDriver, TaskFile, TaskFiles};
+use shoal_model::spec::files::{
+    AssetKind, FileReference, KeyFormat, SecretDriver, TaskFile, TaskFiles,
+};
 use shoal_model::spec::schema::TaskTemplate;
 
 use crate::desired::assets::Assets;

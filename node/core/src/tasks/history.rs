@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use membership::id::{NodeId, ServiceId};
+use membership::id::ServiceId;
 use membership::record::{Key, Kind};
 use membership::registers::Registers;
 use membership::time::{Millis, Wall};
@@ -65,7 +65,7 @@ impl Tasks {
         spec: &ServiceSpec,
         now: Wall,
     ) -> Option<usize> {
-        let others = view.histories().range((id, NodeId(0))..=(id, NodeId(u128::MAX)));
+        let others = view.histories_of(id);
         let ended = others.flat_map(|(_, ended)| ended.iter());
         let ended = ended.chain(self.history().get(&id).into_iter().flatten());
         let failed = ended.filter(|task| {

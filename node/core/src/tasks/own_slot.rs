@@ -84,18 +84,8 @@ impl TaskRun {
     /// Creates a queued attempt.
     pub(crate) fn new(id: TaskId, slot: Slot, task_spec: TaskSpec, now: Now) -> Self {
         let status = TaskStatus {
-            id,
-            slot,
-            template: task_spec.template,
-            created: now.wall,
-            state: TaskState::Assigned,
-            since: now.wall,
             message: "queued to start".to_owned(),
-            error: None,
-            container: None,
-            pid: None,
-            exit_code: None,
-            ports: Vec::new(),
+            ..TaskStatus::new(id, slot, task_spec.template, TaskState::Assigned, now.wall)
         };
         Self {
             status,
@@ -160,7 +150,7 @@ impl TaskRun {
 }
 
 /// A slot that this node claims.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct OwnSlot {
     pub epoch: Epoch,
     /// The current attempt; `None` during a restart delay or while its predecessor is stopping.
@@ -203,26 +193,7 @@ pub(crate) struct OwnSlot {
 
 impl OwnSlot {
     pub(crate) fn new(epoch: Epoch, at: Instant) -> Self {
-        Self {
-            epoch,
-            run: None,
-            next: None,
-            waits_for: None,
-            failures: 0,
-            failed_at: Vec::new(),
-            not_before: at,
-            replaces: None,
-            evacuates: false,
-            rebalances: false,
-            is_provisional: false,
-            handing_over: false,
-            outcome: None,
-            last: None,
-            recovered: false,
-            awaits_volume: false,
-            await_claims_until: None,
-            recorded: None,
-        }
+        Self { epoch, not_before: at, ..Self::default() }
     }
 
     pub(crate) fn phase(&self) -> Phase {

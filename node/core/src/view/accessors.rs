@@ -1,5 +1,6 @@
 //! Read accessors of the view, documented at the fields of [`View`]. Other modules change a view only through `intake`.
 
+use std::collections::btree_map::Range;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -103,6 +104,13 @@ impl View {
 
     pub(crate) fn histories(&self) -> &BTreeMap<(ServiceId, NodeId), Vec<TaskStatus>> {
         &self.histories
+    }
+
+    pub(crate) fn histories_of(
+        &self,
+        id: ServiceId,
+    ) -> Range<'_, (ServiceId, NodeId), Vec<TaskStatus>> {
+        self.histories.range((id, NodeId(0))..=(id, NodeId(u128::MAX)))
     }
 
     pub(crate) fn cluster(&self) -> &Cluster {

@@ -21,20 +21,7 @@ const SERVICE: ServiceId = ServiceId(5);
 const SLOT_ID: SlotId = SlotId { service: SERVICE, slot: Slot::Index(1) };
 
 pub(super) fn claim(epoch: u64, phase: Phase) -> Claim {
-    let task = TaskStatus {
-        id: TaskId(1),
-        slot: SLOT_ID.slot,
-        template: TemplateId(1),
-        created: Wall(0),
-        state: TaskState::Running,
-        since: Wall(0),
-        message: String::new(),
-        error: None,
-        container: None,
-        pid: None,
-        exit_code: None,
-        ports: Vec::new(),
-    };
+    let task = TaskStatus::new(TaskId(1), SLOT_ID.slot, TemplateId(1), TaskState::Running, Wall(0));
     Claim { slot: SLOT_ID.slot, epoch: Epoch(epoch), phase, failures: 0, task }
 }
 

@@ -290,6 +290,10 @@ impl Members {
         self.all.get(&id)
     }
 
+    pub(crate) fn profile(&self, id: NodeId) -> Option<&Profile> {
+        self.get(id)?.profile.as_ref()
+    }
+
     pub(crate) fn entry(&mut self, id: NodeId, now: Now) -> &mut MemberEntry {
         let totals = &mut self.totals;
         self.all.entry(id).or_insert_with(|| {

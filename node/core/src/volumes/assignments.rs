@@ -256,7 +256,7 @@ pub(super) fn promotion_params(
         None => ask.extend(members.other_live(env.me)),
     }
     let has_engine = |id: &NodeId| {
-        let profile = members.get(*id).and_then(|member| member.profile.as_ref());
+        let profile = members.profile(*id);
         profile.is_some_and(|profile| profile.runtime == "docker")
     };
     ask.retain(|id| reached(id) && has_engine(id));

@@ -14,7 +14,6 @@ use shoal_model::slot::{Phase, Slot, SlotId};
 
 use crate::desired::writer_terms::WriterTerm;
 use crate::env::Env;
-use crate::records::queue::{Batch, Origin};
 use crate::tasks::Tasks;
 use crate::view::View;
 use crate::volumes::reports::draft_terms;
@@ -75,7 +74,7 @@ impl VolumeReconciler<'_> {
             WriterTerm { in_sync: &first.in_sync & &copies, copies: copies.clone(), ..term.clone() }
         }));
         if let Ok(records) = draft_terms(self.env, self.peers, self.store, &terms, now) {
-            self.store.push(Batch { records, origin: Origin::Own });
+            self.store.push_own(records);
         }
     }
 }

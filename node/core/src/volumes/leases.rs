@@ -196,8 +196,7 @@ impl Volumes {
         let mut lease =
             Lease { until, tasks: BTreeSet::new(), containers: BTreeSet::new(), stopping: true };
         for (task, stopping) in tasks.stopping() {
-            let spec =
-                view.services().get(stopping.slot_id.service).and_then(|service| service.active());
+            let spec = view.services().active_spec(stopping.slot_id.service);
             if spec.is_some_and(|spec| spec.partition == Partition::Fenced)
                 && !self.has_replicated_volume(*task)
             {
@@ -411,7 +410,7 @@ impl VolumeReconciler<'_> {
 /// The connected members whose protocol version is in the range.
 fn peers_with(view: &View, peers: &Peers, protocols: impl RangeBounds<u16>) -> Vec<NodeId> {
     let speaks = |peer: &&NodeId| {
-        let profile = view.members().get(**peer).and_then(|member| member.profile.as_ref());
+        let profile = view.members().profile(**peer);
         profile.is_some_and(|profile| protocols.contains(&profile.protocol_version))
     };
     peers.connected().iter().filter(speaks).copied().collect()

@@ -34,13 +34,12 @@ use crate::desired::writer_terms::{HistoryGap, WriterTerm};
 use crate::env::Env;
 use crate::peers::state::Peers;
 use crate::records::Records;
-use crate::records::queue::{Batch, Origin};
 use crate::tasks::Tasks;
 use crate::tasks::edit::SlotEdit;
 use crate::tasks::own_slot::TaskRun;
 use crate::view::View;
 use crate::volumes::leases::LeaseState;
-use crate::volumes::reports::{draft_terms, warn_of_volume};
+use crate::volumes::reports::draft_terms;
 
 pub(crate) use self::reports::report_keys;
 
@@ -159,7 +158,7 @@ impl Volumes {
             return false;
         };
         let Some(own) = tasks.slots().get(&slot_id) else { return false };
-        let spec = env.view.services().get(slot_id.service).and_then(Service::active);
+        let spec = env.view.services().active_spec(slot_id.service);
         let leased = spec.is_some_and(|spec| self.may_write(&env.view, volume, spec, env.handled));
         let begun = self.confirmed_terms.get(volume).is_some_and(|(epoch, _)| *epoch == term.epoch);
         let usable =
@@ -441,11 +440,10 @@ impl VolumeReconciler<'_> {
             self.volumes.asserted.insert(first.volume, now.at);
         }
         match draft_terms(self.env, self.peers, self.store, &group, now) {
-            Ok(records) => self.store.push(Batch { records, origin: Origin::Own }),
-            Err(error) => warn_of_volume(
-                self.env,
-                format!("the writer of a volume was not recorded: {error}"),
-            ),
+            Ok(records) => self.store.push_own(records),
+            Err(error) => {
+                self.env.warn(format!("the writer of a volume was not recorded: {error}"))
+            }
         }
     }
 }

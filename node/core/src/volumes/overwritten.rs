@@ -10,7 +10,6 @@ use super::reports::draft_terms;
 use super::{VolumeReconciler, Volumes, holds_best_claim};
 use crate::desired::writer_terms::WriterTerm;
 use crate::env::Env;
-use crate::records::queue::{Batch, Origin};
 use crate::tasks::Tasks;
 use crate::view::View;
 
@@ -86,7 +85,7 @@ impl VolumeReconciler<'_> {
         // The standbys may have followed the previous writer in the meantime.
         group.iter_mut().for_each(|term| term.in_sync.clear());
         if let Ok(records) = draft_terms(self.env, self.peers, self.store, &group, now) {
-            self.store.push(Batch { records, origin: Origin::Own });
+            self.store.push_own(records);
         }
     }
 }

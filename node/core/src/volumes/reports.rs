@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use membership::id::TaskId;
 use membership::record::{Key, Record};
 use membership::time::Now;
-use shoal_model::io::command::{CommandError, CommandErrorKind, Outcome, Reply, done, refused};
+use shoal_model::io::command::{CommandError, Outcome, Reply, conflict, done};
 use shoal_model::io::volumes::{Loss, Origin, Takeover, VolumeReport};
 use shoal_model::io::{Effect, Notice};
 use shoal_model::slot::short_text;
@@ -55,7 +55,7 @@ impl Volumes {
     fn check_uninterrupted(&self, tasks: &Tasks, task: Option<TaskId>) -> Result<(), CommandError> {
         let run = task.and_then(|task| tasks.run(tasks.slot_of(task)?));
         if run.is_some_and(|run| run.is_unstarted() && !self.ready.contains(&run.id())) {
-            return Err(refused(CommandErrorKind::Conflict, "the promotion was interrupted"));
+            return Err(conflict("the promotion was interrupted"));
         }
         Ok(())
     }
@@ -79,7 +79,7 @@ impl VolumeReconciler<'_> {
                 if !self.is_term_current(&volume, now) {
                     let text =
                         format!("another host may have become the writer of volume {volume}");
-                    return Err(refused(CommandErrorKind::Conflict, text));
+                    return Err(conflict(text));
                 }
                 let group: Vec<WriterTerm> = recorded_group(&self.env.view, &volume)
                     .into_iter()
@@ -150,7 +150,7 @@ impl VolumeReconciler<'_> {
             VolumeReport::RestoreFailed { volume, reason } => {
                 self.volumes.takeovers.remove(&volume);
                 self.volumes.stale = true;
-                warn_of_volume(self.env, format!("volume {volume} was not restored: {reason}"));
+                self.env.warn(format!("volume {volume} was not restored: {reason}"));
             }
         }
         Ok((records, done()))
@@ -188,7 +188,7 @@ impl VolumeReconciler<'_> {
             && (recorded.is_empty() || names(&recorded) == volumes);
         if !unchanged || slot_id.is_none() && takeover.is_none() {
             let text = format!("this node is no longer to become the writer of volume {first}");
-            return Err(refused(CommandErrorKind::Conflict, text));
+            return Err(conflict(text));
         }
         self.volumes.check_uninterrupted(self.tasks, task)?;
         let service = slot_id.and_then(|slot_id| {
@@ -234,15 +234,11 @@ impl VolumeReconciler<'_> {
                 ),
             };
             self.volumes.lost.insert(first, (epoch, short_text(&text)));
-            warn_of_volume(self.env, text);
+            self.env.warn(text);
         }
         self.volumes.stale = true;
         Ok((records, Reply::WriterTerm { volumes: volumes.to_vec(), epoch, task }))
     }
-}
-
-pub(super) fn warn_of_volume(env: &mut Env, text: String) {
-    env.out.push(Effect::Notice(Notice::Warning { text }));
 }
 
 pub(super) fn draft_terms(

@@ -14,7 +14,6 @@ use shoal_model::spec::ServiceSpec;
 
 use crate::desired::services::Service;
 use crate::desired::writer_terms::WriterTerm;
-use crate::records::queue::{Batch, Origin};
 use crate::view::View;
 use crate::volumes::VolumeReconciler;
 use crate::volumes::reports::draft_terms;
@@ -62,7 +61,7 @@ impl VolumeReconciler<'_> {
             if (!copies.is_subset(&first.copies) || is_missing && !first.missing)
                 && let Ok(records) = draft_terms(self.env, self.peers, self.store, &terms, now)
             {
-                self.store.push(Batch { records, origin: Origin::Own });
+                self.store.push_own(records);
             }
         }
     }

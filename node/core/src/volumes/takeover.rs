@@ -1,7 +1,7 @@
 //! `volume force-promote` and `volume promote`: an operator makes this host the writer of a volume, whether or not a task waits for it.
 
 use membership::time::Now;
-use shoal_model::io::command::{CommandErrorKind, Outcome, done, refused};
+use shoal_model::io::command::{Outcome, conflict, done, not_found};
 use shoal_model::io::volumes::{PromotionRequest, Takeover};
 use shoal_model::slot::Slot;
 use shoal_model::spec::Partition;
@@ -13,7 +13,6 @@ use crate::env::Env;
 use crate::tasks::Tasks;
 use crate::view::View;
 use crate::volumes::assignments::promotion_params;
-use crate::volumes::reports::warn_of_volume;
 use crate::volumes::{VolumeReconciler, Volumes, recorded_group};
 
 /// A takeover whose data is not in place yet. It is lost with the process, and then has changed nothing in the records.
@@ -60,10 +59,9 @@ impl Volumes {
             if epoch == pending.after && self.takeover_obstacle(env, tasks, &volume).is_none() {
                 self.takeovers.insert(volume, pending);
             } else if epoch != pending.epoch && pending.takeover.is_some() {
-                warn_of_volume(
-                    env,
-                    format!("the takeover of volume {volume} is cancelled: it is in use again"),
-                );
+                env.warn(format!(
+                    "the takeover of volume {volume} is cancelled: it is in use again"
+                ));
             }
         }
     }
@@ -84,23 +82,20 @@ impl VolumeReconciler<'_> {
         if group.is_empty() && from.is_none() && slots_using(&self.env.view, name).next().is_none()
         {
             let text = format!("get {name}: no such replicated volume");
-            return Err(refused(CommandErrorKind::NotFound, text));
+            return Err(not_found(text));
         }
         let obstacle = self.volumes.takeover_obstacle(self.env, self.tasks, name);
         if let Some(obstacle) =
             obstacle.or_else(|| group_obstacle(&self.env.view, name, from.is_some()))
         {
-            return Err(refused(
-                CommandErrorKind::Conflict,
-                format!("{obstacle}. Nothing was changed"),
-            ));
+            return Err(conflict(format!("{obstacle}. Nothing was changed")));
         }
         let first = names(&group).into_iter().next().unwrap_or_else(|| name.to_owned());
         let restoring =
             |pending: &PendingTakeover| matches!(pending.takeover, Some(Takeover::Restore { .. }));
         if self.volumes.takeovers.get(&first).is_some_and(restoring) {
             let text = format!("volume {name} is being restored already. Nothing was changed");
-            return Err(refused(CommandErrorKind::Conflict, text));
+            return Err(conflict(text));
         }
         let after = group.first().map_or(0, |term| term.epoch);
         let epoch = self.store.next_term_epoch(self.env, self.peers, after, now);

@@ -8,8 +8,7 @@ use membership::member::{MemberState, Resources};
 use placement::host::DISK_FULL;
 use placement::{Accepts, Closed, Host};
 use shoal_model::io::answers::Availability;
-use shoal_model::spec::MAX_JOB_SLOTS;
-use shoal_model::spec::MAX_REPLICAS;
+use shoal_model::spec::{MAX_JOB_SLOTS, MAX_REPLICAS};
 
 use crate::view::quorum::Suffrage;
 use crate::what_if::{MemberSnapshot, Snapshot};

@@ -92,7 +92,8 @@ impl Allowance {
             AllowanceKind::Domain => {
                 let host = requested.strip_suffix('.').unwrap_or(requested).to_ascii_lowercase();
                 let suffix = self.value.strip_prefix('*');
-                is_host_name(&host) && suffix.map_or(host == self.value, |it| host.ends_with(it))
+                is_host_name(&host)
+                    && suffix.map_or(host == self.value, |suffix| host.ends_with(suffix))
             }
             AllowanceKind::Ports => {
                 let port = requested.parse().ok();
@@ -141,7 +142,8 @@ fn bind_path(text: &str) -> (&str, bool) {
 
 fn port_range(text: &str) -> Option<RangeInclusive<u16>> {
     let (first, last) = text.split_once('-').unwrap_or((text, text));
-    Some(first.parse().ok()?..=last.parse().ok()?).filter(|it| *it.start() > 0 && !it.is_empty())
+    Some(first.parse().ok()?..=last.parse().ok()?)
+        .filter(|range| *range.start() > 0 && !range.is_empty())
 }
 
 fn is_host_name(text: &str) -> bool {
@@ -189,7 +191,7 @@ impl FromStr for Allowance {
 
 impl fmt::Display for Allowance {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let name = KINDS.iter().find(|(kind, ..)| *kind == self.kind).map_or("", |it| it.1);
+        let name = KINDS.iter().find(|(kind, ..)| *kind == self.kind).map_or("", |entry| entry.1);
         f.write_str(name)?;
         if self.value.is_empty() { Ok(()) } else { write!(f, "={}", self.value) }
     }

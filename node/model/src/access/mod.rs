@@ -66,8 +66,10 @@ impl Access {
 
     /// Returns the credential with this hash and its user's permissions, unless it is unknown, revoked or expired.
     pub fn authenticate(&self, hash: &SecretHash, now: Wall) -> Option<Authenticated<'_>> {
-        let (user, credential) =
-            self.users.find(hash).filter(|(_, it)| !self.is_removed && it.1.is_current(now))?;
+        let (user, credential) = self
+            .users
+            .find(hash)
+            .filter(|(_, entry)| !self.is_removed && entry.1.is_current(now))?;
         let grants = user.grants.values().cloned().collect();
         Some(Authenticated {
             user: &user.name,

@@ -109,7 +109,8 @@ impl Namespace {
 /// The reason why the name is invalid.
 pub fn check_name(name: &str) -> Result<(), String> {
     let is_word = |word: &str| {
-        !word.is_empty() && word.bytes().all(|it| it.is_ascii_lowercase() || it.is_ascii_digit())
+        !word.is_empty()
+            && word.bytes().all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit())
     };
     if name.len() > MAX_NAME_BYTES || !name.split('-').all(is_word) {
         return Err(format!(
@@ -169,6 +170,7 @@ impl Namespaces {
 
 impl FromIterator<Namespace> for Namespaces {
     fn from_iter<T: IntoIterator<Item = Namespace>>(all: T) -> Self {
-        Self(Arc::new(all.into_iter().map(|it| (it.name.clone(), Arc::new(it))).collect()))
+        let by_name = all.into_iter().map(|entry| (entry.name.clone(), Arc::new(entry)));
+        Self(Arc::new(by_name.collect()))
     }
 }

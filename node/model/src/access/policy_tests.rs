@@ -15,11 +15,17 @@ struct Objects;
 
 impl Names for Objects {
     fn network(&self, id: NetworkId) -> Option<&str> {
-        [(1, "shop_net"), (2, "bank_net")].into_iter().find(|it| it.0 == id.0).map(|it| it.1)
+        [(1, "shop_net"), (2, "bank_net")]
+            .into_iter()
+            .find(|entry| entry.0 == id.0)
+            .map(|entry| entry.1)
     }
 
     fn asset(&self, _: AssetKind, id: AssetId) -> Option<&str> {
-        [(1, "shop_key"), (2, "bank_key")].into_iter().find(|it| it.0 == id.0).map(|it| it.1)
+        [(1, "shop_key"), (2, "bank_key")]
+            .into_iter()
+            .find(|entry| entry.0 == id.0)
+            .map(|entry| entry.1)
     }
 }
 
@@ -42,7 +48,8 @@ fn missing(mut spec: Value, allow: &[&str]) -> Vec<String> {
         Remedy::Allow(allowance) => Allowance::to_string(&allowance),
         Remedy::Change(_) => "-".to_owned(),
     };
-    checker.service(&spec, &Objects).into_iter().map(|it| describe(it.remedy)).collect()
+    let violations = checker.service(&spec, &Objects);
+    violations.into_iter().map(|violation| describe(violation.remedy)).collect()
 }
 
 fn task(task: Value) -> Value {
@@ -177,7 +184,7 @@ fn an_allowance_covers_nothing_beside_it() {
 #[test]
 fn the_name_decides_the_namespace() {
     let namespaces = namespaces(&[]);
-    let owner = |name| namespaces.owner(name).map(|it| it.name.as_str());
+    let owner = |name| namespaces.owner(name).map(|owner| owner.name.as_str());
     assert_eq!(["shop", "SHOP_web", "shop-pr-17_web"].map(owner), [Some("shop"); 3]);
     assert_eq!(["shopping", "my_shop", "shop.web", ""].map(owner), [None; 4]);
 }

@@ -97,7 +97,9 @@ pub struct Permissions {
 impl Permissions {
     /// A grant in a namespace that does not exist has no effect, because no policy would restrict it.
     pub fn new(mut grants: BTreeSet<Grant>, namespaces: Namespaces) -> Self {
-        grants.retain(|it| it.namespace.as_ref().is_none_or(|name| namespaces.get(name).is_some()));
+        grants.retain(|grant| {
+            grant.namespace.as_ref().is_none_or(|name| namespaces.get(name).is_some())
+        });
         Self { grants, namespaces }
     }
 
@@ -150,7 +152,7 @@ impl Permissions {
         earlier.grants.iter().all(|grant| {
             let namespace = grant.namespace.as_ref().and_then(|name| self.namespaces.get(name));
             self.has_everywhere(grant.role)
-                || namespace.is_some_and(|it| self.has_in(grant.role, it))
+                || namespace.is_some_and(|namespace| self.has_in(grant.role, namespace))
         })
     }
 }

@@ -89,7 +89,9 @@ fn check_hosts(checker: &mut Checker<'_>, rule: &Rule) {
         Rule::Host(hosts) => {
             hosts.iter().for_each(|host| checker.need("a route", AllowanceKind::Domain, host));
         }
-        Rule::All(rules) | Rule::Any(rules) => rules.iter().for_each(|it| check_hosts(checker, it)),
+        Rule::All(rules) | Rule::Any(rules) => {
+            rules.iter().for_each(|rule| check_hosts(checker, rule))
+        }
         _ => {}
     }
 }

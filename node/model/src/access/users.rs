@@ -158,13 +158,13 @@ impl Users {
         for (id, Issue { issuer, item, .. }) in issues {
             let is_sound = |issuer: Digest| {
                 users.origins.get(&issuer).is_some_and(|(_, account)| {
-                    let ended = account.iter().chain([&issuer]).filter_map(|it| revoked_by.get(it));
+                    let ended = account.iter().chain([&issuer]).filter_map(|id| revoked_by.get(id));
                     ended.flatten().all(|revocation| spared_by[*revocation].contains(&id))
                 })
             };
             let account = item.account();
             if issuer.is_none_or(is_sound)
-                && account.is_none_or(|it| users.origins.contains_key(&it))
+                && account.is_none_or(|id| users.origins.contains_key(&id))
             {
                 users.origins.insert(id, (issuer, account));
                 if !revoked_by.contains_key(&id) {

@@ -10,8 +10,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use crate::slot::{PortStatus, Slot, TaskState, TaskStatus};
-use crate::spec::files::AssetKind;
-use crate::spec::files::RedactedBytes;
+use crate::spec::files::{AssetKind, RedactedBytes};
 use crate::spec::json::LazySpec;
 use crate::spec::objects::{AssetSpec, VolumeSpec};
 use crate::spec::schema::TaskTemplate;

@@ -16,8 +16,7 @@ use crate::io::volumes::VolumeReport as VolumeEvent;
 use crate::slot::SlotId;
 use crate::spec::SpecError;
 use crate::spec::document::{Definition, StoredContent};
-use crate::spec::files::AssetKind;
-use crate::spec::files::RedactedBytes;
+use crate::spec::files::{AssetKind, RedactedBytes};
 use crate::spec::json::JsonText;
 use crate::spec::registry_auth::{AuthChange, RegistryAuth};
 
@@ -295,6 +294,33 @@ pub type Outcome = Result<(Vec<membership::record::Record>, Reply), CommandError
 
 pub fn refused(kind: CommandErrorKind, message: impl Into<String>) -> CommandError {
     CommandError::new(kind, message)
+}
+
+pub fn invalid(message: impl Into<String>) -> CommandError {
+    refused(CommandErrorKind::Invalid, message)
+}
+
+pub fn conflict(message: impl Into<String>) -> CommandError {
+    refused(CommandErrorKind::Conflict, message)
+}
+
+pub fn not_found(message: impl Into<String>) -> CommandError {
+    refused(CommandErrorKind::NotFound, message)
+}
+
+pub fn forbidden(message: impl Into<String>) -> CommandError {
+    refused(CommandErrorKind::Forbidden, message)
+}
+
+/// Checks that a command was written against the current version of its object.
+///
+/// # Errors
+/// The object has changed since.
+pub fn require_version<V: PartialEq + Copy>(current: V, given: V) -> Result<(), CommandError> {
+    if current != given {
+        return Err(refused(CommandErrorKind::OutOfSequence, "update out of sequence"));
+    }
+    Ok(())
 }
 
 pub fn done() -> Reply {

@@ -154,7 +154,7 @@ impl Deployment {
                 "a job has no updates: use an init container, or shoal.after",
             ));
         }
-        Ok(Some(parsed).filter(|it| *it != Self::default()))
+        Ok(Some(parsed).filter(|parsed| *parsed != Self::default()))
     }
 }
 
@@ -172,12 +172,12 @@ impl ServiceSpec {
     }
 
     pub fn is_ordered(&self) -> bool {
-        self.deployment.as_ref().is_some_and(|it| it.is_ordered)
+        self.deployment.as_ref().is_some_and(|deployment| deployment.is_ordered)
     }
 
     /// The selector endpoints that the service defines.
     pub fn endpoints(&self) -> &[SelectorEndpoint] {
-        self.deployment.as_ref().map_or(&[], |it| &it.endpoints)
+        self.deployment.as_ref().map_or(&[], |deployment| &deployment.endpoints)
     }
 }
 

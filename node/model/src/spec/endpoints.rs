@@ -37,9 +37,11 @@ impl SelectorEndpoint {
             let (name, field) = rest.split_once('.').unwrap_or((rest, ""));
             let endpoint = all.entry(name.to_ascii_lowercase()).or_default();
             let parsed = check_short_name(name).and_then(|()| match (field, value.trim()) {
-                ("selector", text) => parse_selector(text).map(|it| endpoint.selector = it),
-                ("ports", text) => parse_ports(text).map(|it| endpoint.ports = it),
-                ("mode", text) => parse_mode(text).map(|it| endpoint.dnsrr = it),
+                ("selector", text) => {
+                    parse_selector(text).map(|selector| endpoint.selector = selector)
+                }
+                ("ports", text) => parse_ports(text).map(|ports| endpoint.ports = ports),
+                ("mode", text) => parse_mode(text).map(|dnsrr| endpoint.dnsrr = dnsrr),
                 _ => Err("expected an endpoint's name, then .selector, .ports or .mode".to_owned()),
             });
             parsed.map_err(|reason| label_error(label, &reason))?;
@@ -78,7 +80,7 @@ fn parse_mode(text: &str) -> Result<bool, String> {
 
 fn parse_selector(text: &str) -> Result<Vec<Requirement>, String> {
     let word = |text: &str| {
-        let is_plain = !text.trim().contains(|it: char| it.is_whitespace() || "=!()".contains(it));
+        let is_plain = !text.trim().contains(|c: char| c.is_whitespace() || "=!()".contains(c));
         Some(text.trim().to_owned()).filter(|word| is_plain && !word.is_empty())
     };
     let parse = |term: &str| match (
@@ -104,7 +106,7 @@ fn parse_ports(text: &str) -> Result<Vec<PortStatus>, String> {
         let (ports, protocol) = entry.trim().split_once('/').unwrap_or((entry, "tcp"));
         let protocol = [Protocol::Tcp, Protocol::Udp, Protocol::Sctp]
             .into_iter()
-            .find(|it| it.name() == protocol)?;
+            .find(|known| known.name() == protocol)?;
         let (published, target) = ports.split_once(':').unwrap_or((ports, ports));
         Some(PortStatus { protocol, published: number(published)?, target: number(target)? })
     };
@@ -113,7 +115,10 @@ fn parse_ports(text: &str) -> Result<Vec<PortStatus>, String> {
         let port = parse(entry).ok_or_else(|| {
             format!("expected mappings such as 80:8080,53:5353/udp, got {}", quoted(entry))
         })?;
-        if ports.iter().any(|it| (it.protocol, it.published) == (port.protocol, port.published)) {
+        if ports
+            .iter()
+            .any(|other| (other.protocol, other.published) == (port.protocol, port.published))
+        {
             return Err(format!("port {} is mapped twice", port.published));
         }
         if ports.len() == MAX_PORTS {

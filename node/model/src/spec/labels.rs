@@ -5,8 +5,10 @@
 use super::networks::PREFER_LABEL;
 use super::pool::POOL_LABEL;
 use super::volumes::COPIES;
-use super::{PARTITION_LABEL, SubmittedSpec, proxy_protocol, scale, schedule, start_order};
-use super::{deployment, endpoints, lifecycle, rebalance, sharing, volume_policy};
+use super::{
+    PARTITION_LABEL, SubmittedSpec, deployment, endpoints, lifecycle, proxy_protocol, rebalance,
+    scale, schedule, sharing, start_order, volume_policy,
+};
 
 const PREFIX: &str = "shoal.";
 /// The largest edit distance at which a known label is suggested.
@@ -53,7 +55,8 @@ fn known() -> impl Iterator<Item = (&'static str, Owner)> {
 pub fn warnings(spec: &SubmittedSpec) -> Vec<String> {
     let task = &spec.task_template;
     let volumes: Vec<&str> = task.volume_names().collect();
-    let on_volumes = task.volume_mounts().map(|it| (Owner::Volume, &it.volume_options.labels));
+    let on_volumes =
+        task.volume_mounts().map(|mount| (Owner::Volume, &mount.volume_options.labels));
     let own = [(Owner::Service, &spec.labels), (Owner::Container, &task.container().labels)];
     let mut warnings = Vec::new();
     for (owner, labels) in own.into_iter().chain(on_volumes) {
@@ -165,7 +168,7 @@ mod tests {
     use super::*;
 
     fn check(owner: Owner, name: &str) -> String {
-        let on = |it| if it == owner { json!({ name: "1" }) } else { Value::Null };
+        let on = |place| if place == owner { json!({ name: "1" }) } else { Value::Null };
         let options = json!({ "Labels": on(Owner::Volume) });
         let mount = json!({ "Type": "volume", "Source": "shop_data", "VolumeOptions": options });
         let container = json!({ "Labels": on(Owner::Container), "Mounts": [mount, mount] });

@@ -14,7 +14,8 @@ const MAX_NAME_BYTES: usize = 40;
 /// The reason why the name is invalid.
 pub fn check_name(name: &str) -> Result<(), String> {
     let is_word = |word: &str| {
-        !word.is_empty() && word.bytes().all(|it| it.is_ascii_lowercase() || it.is_ascii_digit())
+        !word.is_empty()
+            && word.bytes().all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit())
     };
     if name.len() <= MAX_NAME_BYTES && name.split('-').all(is_word) {
         return Ok(());

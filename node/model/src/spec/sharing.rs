@@ -17,7 +17,7 @@ const LABEL_PREFIX: &str = "service.labels.";
 /// The label is not a number in range.
 pub fn parse_priority(spec: &SubmittedSpec) -> Result<Option<i32>, SpecError> {
     let parse = |text: &str| {
-        text.parse().ok().filter(|it| PRIORITIES.contains(it)).ok_or_else(|| {
+        text.parse().ok().filter(|priority| PRIORITIES.contains(priority)).ok_or_else(|| {
             let (min, max) = PRIORITIES.into_inner();
             label_error(
                 PRIORITY_LABEL,
@@ -46,7 +46,9 @@ pub fn refers_to(affinity: &Constraint, own: &SubmittedSpec, other: &SubmittedSp
     }
     let stack = own.label(STACK_LABEL).filter(|stack| other.label(STACK_LABEL) == Some(stack));
     is_value(&other.name)
-        || stack.and_then(|it| other.name.strip_prefix(it)?.strip_prefix('_')).is_some_and(is_value)
+        || stack
+            .and_then(|stack| other.name.strip_prefix(stack)?.strip_prefix('_'))
+            .is_some_and(is_value)
 }
 
 /// The CPU weight of a container. The engine's default is 1024.

@@ -14,7 +14,8 @@ const MAX_DEPENDENCIES: usize = 32;
 pub fn parse(spec: &SubmittedSpec) -> Result<Vec<String>, SpecError> {
     let words =
         spec.label(LABEL).unwrap_or_default().split(|c: char| c == ',' || c.is_whitespace());
-    let names: Vec<&str> = words.filter(|it| !it.is_empty()).take(MAX_DEPENDENCIES + 1).collect();
+    let names: Vec<&str> =
+        words.filter(|word| !word.is_empty()).take(MAX_DEPENDENCIES + 1).collect();
     if names.len() > MAX_DEPENDENCIES {
         return Err(invalid(format!(
             "label {LABEL}: at most {MAX_DEPENDENCIES} services can be named"

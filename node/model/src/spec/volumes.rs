@@ -145,7 +145,8 @@ pub(crate) fn local_volumes(task: &TaskTemplate) -> Vec<String> {
 
 /// Returns the engine plugins that a task needs, in placement's format. The built-in driver is omitted.
 pub fn plugins(task: &TaskTemplate) -> BTreeSet<String> {
-    let drivers = task.volume_mounts().map(|it| it.volume_options.driver_config.name.as_str());
+    let drivers =
+        task.volume_mounts().map(|mount| mount.volume_options.driver_config.name.as_str());
     let foreign = drivers.filter(|driver| !matches!(*driver, "" | "local"));
     foreign.map(|driver| format!("Volume/{driver}")).collect()
 }
@@ -222,7 +223,7 @@ impl ServiceSpec {
             mount.volume_options.driver_config.options.keys().any(|key| key != "size")
         };
         let mounts = self.submitted.task_template.volume_mounts().filter(has_options);
-        mounts.map(|it| &it.source).find(|name| self.is_replicated(name)).map_or(Ok(()), |name| {
+        mounts.map(|mount| &mount.source).find(|name| self.is_replicated(name)).map_or(Ok(()), |name| {
             Err(invalid(format!(
                 "label {COPIES} of volume '{name}': a volume with mount options cannot be replicated, because the engine mounts it only while a container uses it. Remove the options (driver_opts) or the label"
             )))

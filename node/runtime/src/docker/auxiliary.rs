@@ -10,11 +10,10 @@ use bollard::models::{
     ContainerCreateBody, ContainerInspectResponse, ContainerStateStatusEnum, HealthConfig,
     MountPoint, MountType,
 };
-use bollard::query_parameters::ListContainersOptionsBuilder;
 use futures_util::future::try_join_all;
 use membership::id::TaskId;
 use shoal_core::lifecycle::containers::{AuxiliaryState, AuxiliaryStates};
-use shoal_engine::{CallError, READ_TIMEOUT};
+use shoal_engine::CallError;
 use shoal_model::io::runtime::{ContainerState, ObservedContainer, label};
 use shoal_model::spec::composition::Composition;
 use shoal_model::spec::lifecycle::{Auxiliary, Lifecycle, stored_label};
@@ -48,7 +47,7 @@ pub(super) fn name_at(
     index: usize,
 ) -> String {
     let main = format!("{}.{}.{}", found.service_name, found.slot, found.task);
-    role.of(lifecycle).get(index).map(|it| role.name(&main, it)).unwrap_or_default()
+    role.of(lifecycle).get(index).map(|container| role.name(&main, container)).unwrap_or_default()
 }
 
 /// The label whose value is the main container's id. Its name contains the task id, so that an image cannot set it.
@@ -81,7 +80,9 @@ pub(super) fn inherit(
     env.extend(auxiliary.env.iter().cloned());
     (body.tty, body.open_stdin) = (None, None);
     let host = body.host_config.get_or_insert_default();
-    for mount in host.mounts.iter_mut().flatten().filter(|it| it.typ == Some(MountType::VOLUME)) {
+    for mount in
+        host.mounts.iter_mut().flatten().filter(|mount| mount.typ == Some(MountType::VOLUME))
+    {
         let same = volume_setup::mounted_at(mounted, mount.target.as_deref().unwrap_or_default());
         mount.source = mount.source.take().or_else(|| same?.name.clone());
         // Only the main container's image populates an empty volume.
@@ -108,8 +109,9 @@ pub(super) fn attach(
     (body.exposed_ports, host.port_bindings) = (None, None);
     if role == Role::Sidecar {
         host.ipc_mode = composition.map(|_| format!("container:{id}"));
-        host.pid_mode =
-            composition.filter(|it| it.shares_processes).map(|_| format!("container:{id}"));
+        host.pid_mode = composition
+            .filter(|composition| composition.shares_processes)
+            .map(|_| format!("container:{id}"));
         // The engine refuses these settings for a container that joins another's network.
         host.network_mode = Some(format!("container:{id}"));
         (host.dns, host.dns_search, host.dns_options, host.extra_hosts, host.sysctls) =
@@ -160,7 +162,8 @@ async fn state(
         Err(error) if error.is_missing() => return Ok(AuxiliaryState::Missing),
         other => other?,
     };
-    if main_of(inspected.config.as_ref().and_then(|it| it.labels.as_ref())) != Some(&main.container)
+    if main_of(inspected.config.as_ref().and_then(|config| config.labels.as_ref()))
+        != Some(&main.container)
     {
         return Ok(AuxiliaryState::Missing);
     }
@@ -173,7 +176,7 @@ async fn state(
             code: inspected
                 .state
                 .as_ref()
-                .and_then(|it| i32::try_from(it.exit_code?).ok())
+                .and_then(|state| i32::try_from(state.exit_code?).ok())
                 .unwrap_or(-1),
             interrupted: role == Role::Init
                 && interruption::was_interrupted(shared, &inspected).await?,
@@ -185,14 +188,9 @@ async fn state(
 pub(super) async fn list(shared: &RuntimeState, task: TaskId) -> Result<Vec<String>, CallError> {
     let mut labels = observe::owner_filter(shared.owner);
     labels.push(marker(task));
-    let options = ListContainersOptionsBuilder::default()
-        .all(true)
-        .filters(&HashMap::from([("label", labels)]))
-        .build();
-    let listed = shared.engine.call("find containers", READ_TIMEOUT, |docker| async move {
-        docker.list_containers(Some(options)).await
-    });
-    Ok(listed.await?.into_iter().filter_map(|it| it.id).collect())
+    let filters = HashMap::from([("label", labels)]);
+    let listed = shared.engine.list_containers("find containers", &filters);
+    Ok(listed.await?.into_iter().filter_map(|summary| summary.id).collect())
 }
 
 /// Removes all of a task's init containers and sidecars. With `grace`, running ones are stopped first.

@@ -18,7 +18,7 @@ pub(super) struct Composer<'a> {
 
 impl Composer<'_> {
     pub(super) fn main(&self, body: &mut ContainerCreateBody) -> Result<(), String> {
-        body.domainname = Some(self.composition.domain.clone()).filter(|it| !it.is_empty());
+        body.domainname = Some(self.composition.domain.clone()).filter(|domain| !domain.is_empty());
         if !self.composition.others.is_empty() {
             body.host_config.get_or_insert_default().ipc_mode = Some("shareable".to_owned());
         }
@@ -53,7 +53,7 @@ impl Composer<'_> {
         for volume in &mut volumes {
             let found =
                 volume_setup::mounted_at(mounted, volume.target.as_deref().unwrap_or_default());
-            volume.source = found.and_then(|it| it.name.clone());
+            volume.source = found.and_then(|mount| mount.name.clone());
         }
         self.apply(container, &mut body, &volumes)?;
         Ok(body)
@@ -77,7 +77,7 @@ impl Composer<'_> {
         body.host_config
             .get_or_insert_default()
             .nano_cpus
-            .take_if(|it| *it > cores.saturating_mul(1_000_000_000));
+            .take_if(|limit| *limit > cores.saturating_mul(1_000_000_000));
         for mount in &container.mounts {
             let subpath = env.expand(&mount.subpath)?;
             if !subpath.is_empty() && !is_relative(&subpath) {
@@ -92,7 +92,7 @@ impl Composer<'_> {
                     subpaths::mounts(body).push(EngineMount {
                         typ: Some(MountType::BIND),
                         source: Some(
-                            host.map_err(|it| it.to_string())?.to_string_lossy().into_owned(),
+                            host.map_err(|error| error.to_string())?.to_string_lossy().into_owned(),
                         ),
                         target: Some(mount.target.clone()),
                         read_only: Some(true),
@@ -100,8 +100,8 @@ impl Composer<'_> {
                     });
                 }
                 MountSource::Volume(whole) => {
-                    let is_it = |it: &&EngineMount| {
-                        it.typ == Some(MountType::VOLUME) && it.target.as_ref() == Some(whole)
+                    let is_it = |other: &&EngineMount| {
+                        other.typ == Some(MountType::VOLUME) && other.target.as_ref() == Some(whole)
                     };
                     let volume = volumes
                         .iter()
@@ -126,18 +126,18 @@ impl Composer<'_> {
             let (target, read_only) = (Some(mount.target.clone()), Some(mount.read_only));
             let mut direct = EngineMount { target, read_only, ..volume.clone() };
             direct.volume_options.get_or_insert_default().subpath =
-                Some(subpath).filter(|it| !it.is_empty());
+                Some(subpath).filter(|path| !path.is_empty());
             return subpaths::mounts(body).push(direct);
         }
         let all = subpaths::mounts(body);
-        let is_same = |it: &&EngineMount| {
-            *it == volume
+        let is_same = |other: &&EngineMount| {
+            *other == volume
                 || volume.source.is_some()
-                    && it.source == volume.source
-                    && it.read_only != Some(true)
+                    && other.source == volume.source
+                    && other.read_only != Some(true)
         };
         let whole =
-            all.iter().find(is_same).and_then(|it| it.target.clone()).unwrap_or_else(|| {
+            all.iter().find(is_same).and_then(|mount| mount.target.clone()).unwrap_or_else(|| {
                 let whole = format!("{HIDDEN}/part-{}", all.len());
                 all.push(EngineMount { target: Some(whole.clone()), ..volume.clone() });
                 whole

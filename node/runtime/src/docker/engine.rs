@@ -3,12 +3,17 @@
 //! Every call is aborted as soon as the heartbeat ([`super::watch`]) marks the engine as lost. Otherwise hung calls
 //! would hold all the permits that new calls need after the engine recovers.
 
+use std::collections::HashMap;
 use std::time::Duration;
 
 use bollard::Docker;
 use bollard::errors::Error as BollardError;
-use shoal_engine::{CallError, DockerClient, with_timeout};
+use bollard::models::{ContainerSummary, Network};
+use bollard::query_parameters::{ListContainersOptionsBuilder, ListNetworksOptionsBuilder};
+use shoal_engine::{CallError, DockerClient, READ_TIMEOUT, with_timeout};
 use tokio::sync::watch;
+
+type Filters = HashMap<&'static str, Vec<String>>;
 
 /// The engine's liveness according to the latest heartbeat.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -66,5 +71,22 @@ impl Engine {
             lost = self.lost() => Err(lost),
             response = with_timeout(operation, deadline, call(typed)) => response,
         }
+    }
+
+    pub(super) async fn list_networks(&self, filters: &Filters) -> Result<Vec<Network>, CallError> {
+        let options = ListNetworksOptionsBuilder::default().filters(filters).build();
+        let list = |docker: Docker| async move { docker.list_networks(Some(options)).await };
+        self.call("list networks", READ_TIMEOUT, list).await
+    }
+
+    /// Lists the matching containers, including stopped ones.
+    pub(super) async fn list_containers(
+        &self,
+        operation: &'static str,
+        filters: &Filters,
+    ) -> Result<Vec<ContainerSummary>, CallError> {
+        let options = ListContainersOptionsBuilder::default().all(true).filters(filters).build();
+        let list = |docker: Docker| async move { docker.list_containers(Some(options)).await };
+        self.call(operation, READ_TIMEOUT, list).await
     }
 }

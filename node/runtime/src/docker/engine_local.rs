@@ -8,9 +8,8 @@
 use std::collections::HashMap;
 
 use bollard::models::{EndpointSettings, NetworkCreateRequest, NetworkInspect, NetworkingConfig};
-use bollard::query_parameters::ListNetworksOptionsBuilder;
 use serde_json::Value;
-use shoal_engine::{CallError, READ_TIMEOUT, WRITE_TIMEOUT};
+use shoal_engine::{CallError, WRITE_TIMEOUT};
 use shoal_model::io::network::engine::EngineLocalNetwork;
 use shoal_model::io::runtime::{StartTask, label};
 
@@ -144,13 +143,7 @@ pub(super) async fn remove_unused(shared: &RuntimeState) {
     let mut labels = owner_filter(shared.owner);
     labels.push(ENGINE_LOCAL_LABEL.to_owned());
     let filters = HashMap::from([("label", labels)]);
-    let options = ListNetworksOptionsBuilder::default().filters(&filters).build();
-    let listed = shared
-        .engine
-        .call("list networks", READ_TIMEOUT, |docker| async move {
-            docker.list_networks(Some(options)).await
-        })
-        .await;
+    let listed = shared.engine.list_networks(&filters).await;
     for name in listed.into_iter().flatten().filter_map(|network| network.name) {
         let existing = inspect(shared, &name).await.ok().flatten();
         let unused =

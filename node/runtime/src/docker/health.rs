@@ -27,12 +27,12 @@ fn is_excused(log: &[HealthcheckResult], streak: usize, retries: usize) -> bool 
     let failed = &log[log.len().saturating_sub(streak)..];
     let aborted_with = |result: &HealthcheckResult, text: &str| {
         result.exit_code == Some(NOT_RUN)
-            && result.output.as_deref().is_some_and(|it| it.contains(text))
+            && result.output.as_deref().is_some_and(|output| output.contains(text))
     };
     let refused = failed.iter().filter(|result| aborted_with(result, "paused")).count();
     // A check in progress when the freeze began is the first of its streak, and looks like any other timeout.
     let caught = streak == failed.len()
-        && failed.first().is_some_and(|it| aborted_with(it, "exceeded timeout"));
+        && failed.first().is_some_and(|result| aborted_with(result, "exceeded timeout"));
     let excused = refused + usize::from(caught);
     excused > 0 && failed.len() - excused < retries
 }

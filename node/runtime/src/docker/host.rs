@@ -3,9 +3,7 @@
 use std::collections::BTreeMap;
 
 use membership::member::Resources;
-use shoal_engine::READ_TIMEOUT;
-use shoal_engine::generic;
-use shoal_engine::plugins;
+use shoal_engine::{READ_TIMEOUT, generic, plugins};
 
 use super::engine::Engine;
 use crate::{HostError, HostInfo};

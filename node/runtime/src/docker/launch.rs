@@ -49,12 +49,15 @@ pub(super) async fn launch(
         main.1.host_config.as_ref().and_then(|host| host.mounts.clone()).unwrap_or_default();
     let (none, mut mounted) = (Lifecycle::default(), Vec::new());
     let lifecycle = lifecycle.unwrap_or(&none);
-    let is_staged =
-        main.1.labels.as_ref().is_some_and(|it| it.contains_key(&subpaths::label(task.task)));
-    let has_subpaths = requested.iter().any(|it| volume_setup::subpath(it).is_some());
+    let is_staged = main
+        .1
+        .labels
+        .as_ref()
+        .is_some_and(|labels| labels.contains_key(&subpaths::label(task.task)));
+    let has_subpaths = requested.iter().any(|mount| volume_setup::subpath(mount).is_some());
     // Nothing is copied into the volumes of a composition, so no image can give them an owner.
     let opens_volumes =
-        composer.is_some() && requested.iter().any(|it| it.volume_options.is_some());
+        composer.is_some() && requested.iter().any(|mount| mount.volume_options.is_some());
     if lifecycle.has_auxiliaries() || lifecycle.group.is_some() || has_subpaths || opens_volumes {
         let inspected = observe::inspect_raw(shared, main.0)
             .await
@@ -70,7 +73,7 @@ pub(super) async fn launch(
             .unwrap_or_else(|error| Err(error.to_string()))
             .map_err(|text| StartError::new(StartFailure::DidNotStart, text))?;
     }
-    if composer.is_some_and(|it| it.composition.main.refuses_root) {
+    if composer.is_some_and(|composer| composer.composition.main.refuses_root) {
         refuse_root(shared, main.0, "the main container").await?;
     }
     connect(shared, task, main.0).await?;
@@ -102,7 +105,8 @@ async fn create_other(
     (role, other): (Role, &Auxiliary),
     composer: Option<&Composer<'_>>,
 ) -> Result<(), StartError> {
-    let composed = composer.and_then(|it| Some((it, it.composition.others.get(&other.name)?)));
+    let composed = composer
+        .and_then(|composer| Some((composer, composer.composition.others.get(&other.name)?)));
     let mut body = match composed {
         Some((composer, container)) => {
             let mut body =
@@ -112,7 +116,8 @@ async fn create_other(
         }
         None => auxiliary::inherit(main, mounted, other),
     };
-    auxiliary::attach(&mut body, task.task, id, role, composer.map(|it| it.composition));
+    let composition = composer.map(|composer| composer.composition);
+    auxiliary::attach(&mut body, task.task, id, role, composition);
     // The policy has checked only the images in the labels. The engine may have one under another name.
     body.image = match &other.image {
         Some(image) => {

@@ -36,7 +36,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 #[derive(Debug, Default)]
 pub(super) struct Lifecycles(Mutex<BTreeMap<TaskId, Supervised>>);
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct Supervised {
     lifecycle: Arc<Lifecycle>,
     /// From the latest inspection of the main container.
@@ -58,16 +58,8 @@ impl Lifecycles {
         let labels = inspected.config.as_ref().and_then(|config| config.labels.as_ref());
         let Some(lifecycle) = ownership::lifecycle(task, |name| labels?.get(name)) else { return };
         let mut all = locked(&self.0);
-        let supervised = all.entry(task).or_insert_with(|| Supervised {
-            lifecycle,
-            address: None,
-            start_error: None,
-            probing: None,
-            sidecar_probes: BTreeMap::new(),
-            refusal: None,
-            steps: BTreeSet::new(),
-            restarts: BTreeMap::new(),
-        });
+        let supervised =
+            all.entry(task).or_insert_with(|| Supervised { lifecycle, ..Supervised::default() });
         supervised.address = address_of(inspected);
         supervised.start_error = auxiliary::start_error(inspected);
     }
@@ -77,7 +69,7 @@ impl Lifecycles {
     }
 
     pub(super) fn get(&self, task: TaskId) -> Option<Arc<Lifecycle>> {
-        self.with(task, |it| Arc::clone(&it.lifecycle))
+        self.with(task, |entry| Arc::clone(&entry.lifecycle))
     }
 
     pub(super) fn tasks(&self) -> Vec<TaskId> {
@@ -115,7 +107,7 @@ pub(super) async fn summarize(
         let states = auxiliary::states(shared, &found, &lifecycle).await?;
         if main == ContainerState::Created {
             found.detail =
-                shared.lifecycles.with(found.task, |it| it.start_error.clone()).flatten();
+                shared.lifecycles.with(found.task, |entry| entry.start_error.clone()).flatten();
         }
         for step in supervise(&lifecycle, &states, &mut found) {
             spawn_step(shared, &found, &lifecycle, step);
@@ -134,7 +126,9 @@ pub(super) async fn summarize(
         probe_sidecars(shared, &found, supervised, &sidecars);
         let all = supervised.probing.iter().chain(supervised.sidecar_probes.values());
         all.for_each(|probing| probing.apply(&mut found));
-        supervised.refusal.iter().for_each(|it| Problem::Failed(it.clone()).apply(&mut found));
+        if let Some(reason) = &supervised.refusal {
+            Problem::Failed(reason.clone()).apply(&mut found);
+        }
     });
     Ok(found)
 }
@@ -163,7 +157,7 @@ fn probe_sidecars(
                 .sidecar_probes
                 .remove(&index)
                 .into_iter()
-                .for_each(|it| it.reset(&shared.files));
+                .for_each(|probes| probes.reset(&shared.files));
         } else if let Entry::Vacant(entry) = supervised.sidecar_probes.entry(index) {
             let target =
                 sidecar_target(shared, found, (&supervised.lifecycle, supervised.address), index);
@@ -210,11 +204,11 @@ fn spawn_step(
         if let Err(error) = execute(&shared, &found, &lifecycle, step).await {
             tracing::debug!(task = %found.task, ?step, %error, "a container of a task did not start or stop");
             if let Some(reason) = subpaths::refusal_in(&error) {
-                shared.lifecycles.with(found.task, |it| it.refusal = Some(reason.to_owned()));
+                shared.lifecycles.with(found.task, |entry| entry.refusal = Some(reason.to_owned()));
             }
             tokio::time::sleep(RETRY_DELAY).await;
         }
-        shared.lifecycles.with(found.task, |it| it.steps.remove(&step));
+        shared.lifecycles.with(found.task, |entry| entry.steps.remove(&step));
         observe::observe(&shared, &found.container, found.task).await;
     });
 }
@@ -254,22 +248,22 @@ pub(super) async fn prepare_stop(
     found: &ObservedContainer,
     grace: Duration,
 ) -> Duration {
-    let supervised = shared.lifecycles.with(found.task, |it| {
-        it.probing = None;
-        it.sidecar_probes.clear();
-        (Arc::clone(&it.lifecycle), it.address)
+    let supervised = shared.lifecycles.with(found.task, |entry| {
+        entry.probing = None;
+        entry.sidecar_probes.clear();
+        (Arc::clone(&entry.lifecycle), entry.address)
     });
     match supervised.filter(|_| !found.stopping) {
         Some((lifecycle, address)) => {
-            let sidecars = lifecycle.sidecars.iter().enumerate().filter_map(|(index, it)| {
+            let sidecars = lifecycle.sidecars.iter().enumerate().filter_map(|(index, sidecar)| {
                 Some((
-                    it.probes.as_deref()?,
+                    sidecar.probes.as_deref()?,
                     sidecar_target(shared, found, (&lifecycle, address), index),
                 ))
             });
             let all = sidecars.chain([(&*lifecycle, target(shared, found, address))]);
-            let hooks =
-                all.map(async |(it, target)| run_pre_stop(found.task, it, &target, grace).await);
+            let hooks = all
+                .map(async |(spec, target)| run_pre_stop(found.task, spec, &target, grace).await);
             join_all(Vec::from_iter(hooks)).await.into_iter().min().unwrap_or(grace)
         }
         None => grace,
@@ -282,7 +276,7 @@ pub(super) async fn stop_auxiliaries(
     task: TaskId,
     grace: Duration,
 ) -> Result<(), CallError> {
-    if shared.lifecycles.get(task).is_some_and(|it| it.has_auxiliaries()) {
+    if shared.lifecycles.get(task).is_some_and(|lifecycle| lifecycle.has_auxiliaries()) {
         let ids = auxiliary::list(shared, task).await?;
         let stops =
             ids.iter().map(|id| stop::signal_and_wait(shared, id, grace.max(SIDECAR_GRACE)));
@@ -297,8 +291,8 @@ pub(super) async fn remove_auxiliaries(
     task: TaskId,
     grace: Option<Duration>,
 ) -> Result<(), CallError> {
-    if shared.lifecycles.get(task).is_some_and(|it| it.has_auxiliaries()) {
-        auxiliary::remove_all(shared, task, grace.map(|it| it.max(SIDECAR_GRACE))).await?;
+    if shared.lifecycles.get(task).is_some_and(|lifecycle| lifecycle.has_auxiliaries()) {
+        auxiliary::remove_all(shared, task, grace.map(|grace| grace.max(SIDECAR_GRACE))).await?;
     }
     Ok(())
 }

@@ -42,7 +42,9 @@ async fn read(
             "the container of task {task} no longer exists: its logs were removed with it"
         )));
     };
-    let Some(lifecycle) = shared.lifecycles.get(task).filter(|it| it.has_auxiliaries()) else {
+    let Some(lifecycle) =
+        shared.lifecycles.get(task).filter(|lifecycle| lifecycle.has_auxiliaries())
+    else {
         return read_container(shared, task, (&container, ""), options, frames).await;
     };
     let Some(found) = observe::inspect(shared, &container).await.map_err(unavailable)? else {
@@ -50,8 +52,8 @@ async fn read(
     };
     let of_role = |role: Role| {
         let all = role.of(&lifecycle).iter().enumerate();
-        Vec::from_iter(all.map(|(index, it)| {
-            (auxiliary::name_at(&found, &lifecycle, role, index), format!("[{}] ", it.name))
+        Vec::from_iter(all.map(|(index, container)| {
+            (auxiliary::name_at(&found, &lifecycle, role, index), format!("[{}] ", container.name))
         }))
     };
     let read_one = |(name, prefix): (String, String)| async move {

@@ -14,7 +14,7 @@ use std::time::Duration;
 use bollard::models::{
     EndpointSettings, NetworkConnectRequest, NetworkCreateRequest, NetworkInspect,
 };
-use bollard::query_parameters::{InspectNetworkOptions, ListNetworksOptionsBuilder};
+use bollard::query_parameters::InspectNetworkOptions;
 use membership::id::NetworkId;
 use shoal_core::desired::encryption;
 use shoal_engine::{CallError, READ_TIMEOUT, WRITE_TIMEOUT};
@@ -404,13 +404,7 @@ async fn list_owned(
     shared: &RuntimeState,
 ) -> Result<Vec<(ObservedNetwork, String, Option<Subnet>)>, CallError> {
     let filters = HashMap::from([("label", owner_filter(shared.owner))]);
-    let options = ListNetworksOptionsBuilder::default().filters(&filters).build();
-    let listed = shared
-        .engine
-        .call("list networks", READ_TIMEOUT, |docker| async move {
-            docker.list_networks(Some(options)).await
-        })
-        .await?;
+    let listed = shared.engine.list_networks(&filters).await?;
     let mut all = Vec::new();
     for name in listed.into_iter().filter_map(|network| network.name) {
         // Only an inspection shows the attached containers.

@@ -12,7 +12,6 @@ use bollard::models::{
     ContainerInspectResponse, ContainerStateStatusEnum, ContainerSummary,
     ContainerSummaryStateEnum, HealthStatusEnum,
 };
-use bollard::query_parameters::ListContainersOptionsBuilder;
 use futures_util::{StreamExt, stream};
 use membership::id::TaskId;
 use membership::time::{Millis, Wall};
@@ -224,7 +223,7 @@ pub(super) async fn list(shared: &RuntimeState, id: ActionId) {
             for task in with_files.into_iter().filter(|task| !live.contains(task)) {
                 shared.files.remove(task).await;
             }
-            let listed: BTreeSet<TaskId> = found.iter().map(|it| it.task).collect();
+            let listed: BTreeSet<TaskId> = found.iter().map(|container| container.task).collect();
             supervised
                 .into_iter()
                 .filter(|task| !listed.contains(task))
@@ -255,16 +254,10 @@ pub(super) async fn of_task(
     let mut labels = owner_filter(shared.owner);
     labels.push(format!("{}={task}", label::SWARM_TASK_ID));
     let filters = HashMap::from([("label", labels)]);
-    let options = ListContainersOptionsBuilder::default().all(true).filters(&filters).build();
-    let found = shared
-        .engine
-        .call("find a container", READ_TIMEOUT, |docker| async move {
-            docker.list_containers(Some(options)).await
-        })
-        .await?;
+    let found = shared.engine.list_containers("find a container", &filters).await?;
     Ok(found
         .into_iter()
-        .filter(|it| auxiliary::main_of(it.labels.as_ref()).is_none())
+        .filter(|summary| auxiliary::main_of(summary.labels.as_ref()).is_none())
         .find_map(|summary| summary.id))
 }
 
@@ -284,26 +277,22 @@ async fn inspect_all(shared: &RuntimeState) -> Result<Vec<ObservedContainer>, Ca
     // Tasks that are registered during the call may be missing from its result.
     let registered = shared.fence.get().map(|fence| (fence, fence.tasks()));
     let filters = HashMap::from([("label", owner_filter(shared.owner))]);
-    let options = ListContainersOptionsBuilder::default().all(true).filters(&filters).build();
-    let summaries = shared
-        .engine
-        .call("list containers", READ_TIMEOUT, |docker| async move {
-            docker.list_containers(Some(options)).await
-        })
-        .await?;
+    let summaries = shared.engine.list_containers("list containers", &filters).await?;
     shared.cache.retain_listed(&summaries);
     if let Some((fence, tasks)) = registered {
         update_fence(fence, tasks, &summaries);
     }
-    let (auxiliaries, summaries): (Vec<_>, Vec<_>) =
-        summaries.into_iter().partition(|it| auxiliary::main_of(it.labels.as_ref()).is_some());
+    let (auxiliaries, summaries): (Vec<_>, Vec<_>) = summaries
+        .into_iter()
+        .partition(|summary| auxiliary::main_of(summary.labels.as_ref()).is_some());
     // Their main container was removed while shoal was not running.
-    let mains: BTreeSet<&String> = summaries.iter().filter_map(|it| it.id.as_ref()).collect();
-    let is_orphan = |it: &&ContainerSummary| {
-        auxiliary::main_of(it.labels.as_ref()).is_some_and(|main| !mains.contains(main))
+    let mains: BTreeSet<&String> =
+        summaries.iter().filter_map(|summary| summary.id.as_ref()).collect();
+    let is_orphan = |summary: &&ContainerSummary| {
+        auxiliary::main_of(summary.labels.as_ref()).is_some_and(|main| !mains.contains(main))
     };
     let orphans: Vec<String> =
-        auxiliaries.iter().filter(is_orphan).filter_map(|it| it.id.clone()).collect();
+        auxiliaries.iter().filter(is_orphan).filter_map(|summary| summary.id.clone()).collect();
     for id in orphans {
         if let Err(error) = super::stop::delete(shared, &id).await {
             tracing::warn!(container = id, %error, "cannot remove a container of a task that no longer exists");
@@ -354,7 +343,7 @@ fn parse_container(owner: Owner, inspected: ContainerInspectResponse) -> Option<
     found.stopping = inspected.name.is_some_and(|name| name.ends_with(STOPPING_SUFFIX));
     found.started = state.started_at.as_deref().and_then(engine_time);
     found.stop_grace = stop_grace(config.stop_timeout);
-    found.volumes = inspected.mounts.into_iter().flatten().filter_map(|it| it.name).collect();
+    found.volumes = inspected.mounts.into_iter().flatten().filter_map(|mount| mount.name).collect();
     found.pid = state.pid.and_then(|pid| u32::try_from(pid).ok()).filter(|pid| *pid != 0);
     found.state = container_state(state);
     let ports = inspected.network_settings.and_then(|network| network.ports).unwrap_or_default();

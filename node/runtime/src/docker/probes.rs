@@ -42,7 +42,7 @@ pub(super) fn address_of(inspected: &ContainerInspectResponse) -> Option<IpAddr>
         .get(mode)
         .into_iter()
         .chain(networks.values())
-        .find_map(|it| it.ip_address.as_ref()?.parse().ok())
+        .find_map(|network| network.ip_address.as_ref()?.parse().ok())
 }
 
 #[async_trait]

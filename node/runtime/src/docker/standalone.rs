@@ -10,7 +10,7 @@ use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use bollard::models::{ContainerInspectResponse, EndpointSettings};
-use bollard::query_parameters::{InspectContainerOptions, ListContainersOptionsBuilder};
+use bollard::query_parameters::InspectContainerOptions;
 use membership::id::NetworkId;
 use shoal_engine::{CallError, READ_TIMEOUT};
 use shoal_model::io::runtime::{RuntimeEvent, StandaloneContainer, label};
@@ -80,13 +80,7 @@ async fn scan(shared: &RuntimeState) -> Result<Vec<StandaloneContainer>, CallErr
     let filters = HashMap::from([("network", networks.keys().cloned().collect::<Vec<_>>())]);
     // Include stopped containers: a container attaches before it counts as running, and no event follows. Exited
     // containers have no address.
-    let options = ListContainersOptionsBuilder::default().all(true).filters(&filters).build();
-    let listed = shared
-        .engine
-        .call("list containers of networks", READ_TIMEOUT, |docker| async move {
-            docker.list_containers(Some(options)).await
-        })
-        .await?;
+    let listed = shared.engine.list_containers("list containers of networks", &filters).await?;
     let mut found = Vec::new();
     for container in listed {
         let of_task =

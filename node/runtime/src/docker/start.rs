@@ -24,8 +24,7 @@ use super::networks::{self, EngineNetworkError};
 use super::started::CreateParams;
 use super::subpaths::Staged;
 use super::{RuntimeState, create, engine_local, launch, lifecycle, observe, secret_driver, stop};
-use crate::FilesError;
-use crate::ownership;
+use crate::{FilesError, ownership};
 
 /// Interval between progress reports for an image fetch.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
@@ -193,7 +192,7 @@ async fn run(
         }
         None => None,
     };
-    composer.iter().try_for_each(|it| it.main(&mut body)).map_err(bad_spec)?;
+    composer.iter().try_for_each(|composer| composer.main(&mut body)).map_err(bad_spec)?;
     launch::adapt_to_host(shared, task, &mut body)?;
     let lifecycle = ownership::lifecycle(task.task, |name| task.labels.get(name));
     let permit = match &lifecycle {

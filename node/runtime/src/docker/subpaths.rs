@@ -52,9 +52,11 @@ pub(super) fn mounts(body: &mut ContainerCreateBody) -> &mut Vec<Mount> {
 
 /// Whether the data is in the engine's own directory. Any other volume is mounted there only while a container uses it.
 pub(super) fn is_plain(volume: &Mount) -> bool {
-    volume.volume_options.as_ref().and_then(|it| it.driver_config.as_ref()).is_none_or(|driver| {
-        matches!(driver.name.as_deref(), None | Some("" | "local")) && driver.options.is_none()
-    })
+    volume.volume_options.as_ref().and_then(|options| options.driver_config.as_ref()).is_none_or(
+        |driver| {
+            matches!(driver.name.as_deref(), None | Some("" | "local")) && driver.options.is_none()
+        },
+    )
 }
 
 /// Mounts a part of the volume that the container has at `whole`.
@@ -101,7 +103,10 @@ pub(super) fn emulate(task: TaskId, body: &mut ContainerCreateBody) -> Result<()
 /// Lets only root enter [`HIDDEN`], if the container has volumes there.
 pub(super) fn hide(body: &mut ContainerCreateBody) {
     let all = body.host_config.iter().flat_map(|host| host.mounts.iter().flatten());
-    if all.filter_map(|it| it.target.as_ref()).any(|target| Path::new(target).starts_with(HIDDEN)) {
+    if all
+        .filter_map(|mount| mount.target.as_ref())
+        .any(|target| Path::new(target).starts_with(HIDDEN))
+    {
         mounts(body).push(Mount {
             typ: Some(MountType::TMPFS),
             target: Some(HIDDEN.to_owned()),
@@ -147,14 +152,15 @@ impl Staged {
         engine_root: &Path,
     ) -> Result<Self, CallError> {
         let mut staged = Self::default();
-        let labels = container.config.as_ref().and_then(|it| it.labels.as_ref());
+        let labels = container.config.as_ref().and_then(|config| config.labels.as_ref());
         for (index, (whole, subpath)) in parts(task, labels).iter().enumerate() {
             let mut bind = || {
                 let root = volume_setup::mounted_at(
                     container.mounts.as_deref().unwrap_or_default(),
                     whole,
                 );
-                let root = root.and_then(|it| it.source.as_ref()).ok_or(io::ErrorKind::NotFound)?;
+                let root =
+                    root.and_then(|mount| mount.source.as_ref()).ok_or(io::ErrorKind::NotFound)?;
                 let part = volume_setup::open_subpath(Path::new(root), subpath)?;
                 let expected = part.metadata()?;
                 let path = staged.create(staging_path(task, index), expected.is_dir())?;
@@ -162,7 +168,9 @@ impl Staged {
                 mount(Some(&source), path, None::<&str>, MsFlags::MS_BIND, None::<&str>)?;
                 // The container would otherwise write its data to the empty staging directory.
                 let seen = fs::metadata(engine_root.join(path.strip_prefix("/").unwrap_or(path)));
-                if !seen.is_ok_and(|it| (it.dev(), it.ino()) == (expected.dev(), expected.ino())) {
+                if !seen
+                    .is_ok_and(|seen| (seen.dev(), seen.ino()) == (expected.dev(), expected.ino()))
+                {
                     return Err(io::Error::other(
                         "shoal must run as root, directly on the engine's host",
                     ));
@@ -208,13 +216,13 @@ pub(super) async fn while_staged(
     start: impl Future<Output = Result<(), CallError>>,
 ) -> Result<(), CallError> {
     let inspected = observe::inspect_raw(shared, container).await?;
-    if parts(task, inspected.config.as_ref().and_then(|it| it.labels.as_ref())).is_empty() {
+    if parts(task, inspected.config.as_ref().and_then(|config| config.labels.as_ref())).is_empty() {
         return start.await;
     }
     let _turn = TURNS[(task.0 % TURNS.len() as u128) as usize].lock().await;
     let engine = tokio::net::UnixStream::connect(shared.engine.client.socket()).await;
     let pid = engine
-        .and_then(|it| it.peer_cred())
+        .and_then(|socket| socket.peer_cred())
         .map_err(|error| CallError::Unavailable(error.to_string()))?
         .pid();
     let root = PathBuf::from(format!("/proc/{}/root", pid.unwrap_or_default()));

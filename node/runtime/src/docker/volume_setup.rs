@@ -31,11 +31,12 @@ pub(super) fn prepare(
     is_open_to_all: bool,
 ) -> Result<(), String> {
     // A plugin's volume is mounted only while a container runs.
-    for volume in
-        mounted.iter().filter(|it| it.driver.as_deref() == Some("local") && it.rw == Some(true))
+    for volume in mounted
+        .iter()
+        .filter(|mount| mount.driver.as_deref() == Some("local") && mount.rw == Some(true))
     {
-        let is_same = |it: &&Mount| {
-            it.target.as_deref().map(Path::new) == volume.destination.as_deref().map(Path::new)
+        let is_same = |other: &&Mount| {
+            other.target.as_deref().map(Path::new) == volume.destination.as_deref().map(Path::new)
         };
         let (subpath, root) = (
             requested.iter().find(is_same).and_then(subpath),
@@ -58,7 +59,9 @@ pub(super) fn prepare(
 
 /// The mount of a created container at this path.
 pub(super) fn mounted_at<'a>(mounted: &'a [MountPoint], target: &str) -> Option<&'a MountPoint> {
-    mounted.iter().find(|it| it.destination.as_deref().map(Path::new) == Some(Path::new(target)))
+    mounted
+        .iter()
+        .find(|point| point.destination.as_deref().map(Path::new) == Some(Path::new(target)))
 }
 
 /// Lets every user write a volume that is still as the engine created it.
@@ -72,7 +75,7 @@ fn open_to_all(root: &Path) -> io::Result<()> {
 /// Opens a part of a volume, and creates it as a directory if it is missing.
 pub(super) fn open_subpath(root: &Path, subpath: &str) -> io::Result<File> {
     let mut dir = open(root)?;
-    for component in Path::new(subpath).components().filter(|it| *it != Component::CurDir) {
+    for component in Path::new(subpath).components().filter(|part| *part != Component::CurDir) {
         let Component::Normal(name) = component else {
             return Err(io::Error::other("a sub-path must stay inside its volume"));
         };

@@ -191,7 +191,8 @@ fn handle_event(shared: &RuntimeState, pending: &mut InspectQueue, event: EventM
     };
     if name == "kill" {
         let signal = actor.attributes.as_ref().and_then(|attributes| attributes.get("signal"));
-        if let (Some(signal), Some(secs)) = (signal.and_then(|it| it.parse().ok()), event.time) {
+        if let (Some(signal), Some(secs)) = (signal.and_then(|text| text.parse().ok()), event.time)
+        {
             shared.stop_signals.record(&container, signal, secs);
         }
         return;

@@ -4,10 +4,9 @@
 //! changes all values at once. This is Kubernetes' layout, which programs that reload their configuration know.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs;
-use std::io;
 use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::Path;
+use std::{fs, io};
 
 use shoal_model::spec::files::TaskFile;
 use shoal_secrets::asset_keys::{self, Keys};
@@ -34,9 +33,9 @@ pub(super) fn write_dir(
 ) -> io::Result<bool> {
     let current = host.join(CURRENT);
     let is_current = count_files(&current).is_ok_and(|count| count == files.len())
-        && files
-            .iter()
-            .all(|(path, (value, _))| fs::read(current.join(path)).is_ok_and(|it| it == *value));
+        && files.iter().all(|(path, (value, _))| {
+            fs::read(current.join(path)).is_ok_and(|stored| stored == *value)
+        });
     let keys: BTreeSet<&str> = files.keys().filter_map(|path| path.split('/').next()).collect();
     let number = |link: &Path| link.to_str()?.strip_prefix("..")?.parse::<u64>().ok();
     let last = fs::read_link(&current).ok().and_then(|link| number(&link)).unwrap_or(0);
@@ -47,8 +46,9 @@ pub(super) fn write_dir(
         let _ = (fs::remove_dir_all(&data), fs::remove_file(&link));
         super::create_parents(layout, dir, host)?;
         let parents = files.keys().flat_map(|path| Path::new(path).ancestors().skip(1));
-        for path in
-            [host.to_owned(), data.clone()].into_iter().chain(parents.map(|it| data.join(it)))
+        for path in [host.to_owned(), data.clone()]
+            .into_iter()
+            .chain(parents.map(|parent| data.join(parent)))
         {
             fs::create_dir_all(&path)?;
             fs::set_permissions(path, fs::Permissions::from_mode(0o755))?;

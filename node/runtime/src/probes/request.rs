@@ -65,9 +65,9 @@ async fn exchange(address: IpAddr, action: &Action) -> io::Result<()> {
             let mut request = format!("GET {path} HTTP/1.1\r\nHost: {authority}\r\n");
             let defaults =
                 [("User-Agent", "shoal-probe"), ("Accept", "*/*"), ("Connection", "close")];
-            let defaults = defaults
-                .into_iter()
-                .filter(|(name, _)| !headers.iter().any(|it| it.0.eq_ignore_ascii_case(name)));
+            let defaults = defaults.into_iter().filter(|(name, _)| {
+                !headers.iter().any(|header| header.0.eq_ignore_ascii_case(name))
+            });
             for (name, value) in
                 headers.iter().map(|(name, value)| (&**name, &**value)).chain(defaults)
             {
@@ -118,7 +118,8 @@ fn final_status(mut response: &[u8]) -> Option<io::Result<u16>> {
         match status {
             None => return Some(Err(io::Error::other("the response is not HTTP"))),
             Some(100..200) => {
-                response = &response[response.windows(4).position(|it| it == b"\r\n\r\n")? + 4..]
+                response =
+                    &response[response.windows(4).position(|bytes| bytes == b"\r\n\r\n")? + 4..]
             }
             Some(status) => return Some(Ok(status)),
         }
@@ -139,7 +140,7 @@ async fn check_grpc(stream: TcpStream, service: &str) -> io::Result<()> {
     let body = Limited::new(body, MAX_RESPONSE_BYTES).collect().await.map_err(io::Error::other)?;
     // An error has no body, and then its status is in the head.
     let status = body.trailers().unwrap_or(&head.headers).get("grpc-status");
-    match status.and_then(|it| it.to_str().ok()?.parse::<u8>().ok()) {
+    match status.and_then(|value| value.to_str().ok()?.parse::<u8>().ok()) {
         Some(0) if body.to_bytes().starts_with(&SERVING) => Ok(()),
         Some(0) => Err(io::Error::other("the gRPC service is not serving")),
         Some(5) => Err(io::Error::other("the server does not know the gRPC service")),

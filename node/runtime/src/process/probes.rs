@@ -45,7 +45,8 @@ impl Target for ProcessTarget {
 pub(super) fn start(shared: &Arc<RuntimeState>, task: &Arc<Task>) {
     let target = ProcessTarget { shared: Arc::downgrade(shared), task: Arc::downgrade(task) };
     task.set_probing(
-        task.lifecycle().and_then(|it| Probing::start(task.id, None, &it, &shared.files, target)),
+        task.lifecycle()
+            .and_then(|lifecycle| Probing::start(task.id, None, &lifecycle, &shared.files, target)),
     );
 }
 

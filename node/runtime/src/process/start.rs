@@ -15,9 +15,8 @@ use super::procfs::{Process, boot_id};
 use super::record::{self, Record};
 use super::task::{Task, exit_code};
 use super::{RuntimeState, health, output, probes};
-use crate::MemoryFiles;
-use crate::ownership;
 use crate::spec::Template;
+use crate::{MemoryFiles, ownership};
 
 /// The name under which a task's complete environment is saved.
 pub(super) const ENVIRONMENT: &str = "environment";

@@ -15,8 +15,7 @@ use tokio::sync::watch;
 
 use super::adopt::UNKNOWN_CODE;
 use super::launch::Launch;
-use super::procfs::Process;
-use super::procfs::boot_id;
+use super::procfs::{Process, boot_id};
 use super::record::{self, Exit, Record};
 use crate::probes::Probing;
 use crate::{Owner, ownership};

@@ -12,9 +12,8 @@ use shoal_model::io::network::config::{DesiredNetworkConfig, Network, Subnet, Wi
 use shoal_model::io::network::devices::{ENCRYPTED, WIREGUARD, bridge_name, mtu, tunnel_name};
 
 use crate::desired::encryption;
-use crate::network::kernel::rules;
-use crate::network::kernel::wireguard;
 use crate::network::kernel::withheld::{Listener, WithheldPorts};
+use crate::network::kernel::{rules, wireguard};
 
 /// Properties of the host that are needed in addition to the network config.
 #[derive(Clone, Debug, PartialEq, Eq)]

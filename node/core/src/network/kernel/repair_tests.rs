@@ -1,6 +1,5 @@
 use proptest::prelude::*;
-use shoal_model::io::network::config::Wireguard;
-use shoal_model::io::network::config::{DesiredNetworkConfig, Network, Peer};
+use shoal_model::io::network::config::{DesiredNetworkConfig, Network, Peer, Wireguard};
 use shoal_model::io::network::devices::{ENCRYPTED, WIREGUARD};
 
 use super::*;

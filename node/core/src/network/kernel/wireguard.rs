@@ -12,8 +12,7 @@ use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 
 use membership::id::NetworkId;
 use membership::time::Millis;
-use shoal_model::io::network::config::Wireguard;
-use shoal_model::io::network::config::{DesiredNetworkConfig, Network};
+use shoal_model::io::network::config::{DesiredNetworkConfig, Network, Wireguard};
 use shoal_model::io::network::devices::WIREGUARD;
 
 use crate::desired::encryption;

@@ -129,7 +129,7 @@ impl Volumes {
         let is_cleared = if writer == env.me {
             self.is_unused(tasks, request.volume)
         } else {
-            let profile = env.view.members().get(writer).and_then(|known| known.profile.as_ref());
+            let profile = env.view.members().profile(writer);
             profile.is_some_and(|profile| !profile.supports(Feature::LeaseExtensions))
         };
         let is_cleared = is_cleared || leases.extension.cleared.contains(&request.volume);

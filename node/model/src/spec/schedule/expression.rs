@@ -98,7 +98,7 @@ impl Expression {
             days: FIELDS[2].parse(day)?,
             months: FIELDS[3].parse(month)?,
             weekdays: weekdays | weekdays >> 7,
-            matches_either_day: [day, weekday].iter().all(|it| !it.starts_with(['*', '?'])),
+            matches_either_day: [day, weekday].iter().all(|field| !field.starts_with(['*', '?'])),
         })
     }
 

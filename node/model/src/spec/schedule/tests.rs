@@ -60,11 +60,13 @@ fn the_search_skips_no_tick() {
     for zone in ["Europe/Berlin", "Asia/Kathmandu", "Australia/Lord_Howe", "Pacific/Chatham"] {
         for expression in ["45 1,2 * * sun", "0 0 1 * *", "59 23 * * sat", "7 * 5 4 *"] {
             let schedule = Schedule::new(expression, zone).unwrap();
-            let minutes = (start.0 / MINUTE_MS + 1..end.0 / MINUTE_MS).map(|it| it * MINUTE_MS);
+            let minutes =
+                (start.0 / MINUTE_MS + 1..end.0 / MINUTE_MS).map(|minute| minute * MINUTE_MS);
             let expected = minutes.filter(|ms| schedule.is_tick((ms / MINUTE_MS) as i64));
             let expected: Vec<Wall> = expected.map(Wall).collect();
-            let found = std::iter::successors(Some(start), |it| schedule.next_after(*it)).skip(1);
-            assert_eq!(Vec::from_iter(found.take_while(|it| *it < end)), expected);
+            let found =
+                std::iter::successors(Some(start), |time| schedule.next_after(*time)).skip(1);
+            assert_eq!(Vec::from_iter(found.take_while(|time| *time < end)), expected);
             let last = schedule.last_until(expected[0], Wall(end.0 - 1));
             assert_eq!(Some(&last), expected.last(), "{expression} in {zone}");
         }

@@ -4,11 +4,12 @@ use membership::id::{ClusterId, NodeId, ServiceId, TaskId};
 use membership::time::Wall;
 use serde_json::{Value, json};
 use shoal_model::io::runtime::label;
-use shoal_model::slot::Protocol;
-use shoal_model::slot::{Epoch, Slot, TemplateId};
+use shoal_model::slot::{Epoch, Protocol, Slot, TemplateId};
 use shoal_model::spec::schema::TaskTemplate;
 
 use super::*;
+
+const OWNER: Owner = Owner { cluster: ClusterId(6), node: NodeId(7) };
 
 fn task(template: Value, ports: Vec<PortStatus>) -> StartTask {
     StartTask {
@@ -33,9 +34,8 @@ fn task(template: Value, ports: Vec<PortStatus>) -> StartTask {
 }
 
 fn body(template: Value, ports: Vec<PortStatus>) -> Value {
-    let owner = Owner { cluster: ClusterId(6), node: NodeId(7) };
     let mut body =
-        serde_json::to_value(request(owner, &task(template, ports), &[]).unwrap()).unwrap();
+        serde_json::to_value(request(OWNER, &task(template, ports), &[]).unwrap()).unwrap();
     let labels = body.as_object_mut().unwrap().remove("Labels").unwrap();
     assert_eq!(labels[label::NODE], NodeId(7).to_string());
     assert_eq!(labels["team"], "a");
@@ -44,10 +44,9 @@ fn body(template: Value, ports: Vec<PortStatus>) -> Value {
 
 #[test]
 fn hardware_requires_the_nodes_permission() {
-    let owner = Owner { cluster: ClusterId(6), node: NodeId(7) };
     let build = |labels: Value| {
         let template = json!({"ContainerSpec": {"Image": "app:1", "Labels": labels}});
-        request(owner, &task(template, Vec::new()), &[]).unwrap()
+        request(OWNER, &task(template, Vec::new()), &[]).unwrap()
     };
     let plain = build(json!({"team": "a"}));
     assert_eq!(check_hardware(&plain, false), Ok(()));
@@ -165,17 +164,15 @@ fn unlimited_swap_stays_unlimited() {
 
 #[test]
 fn a_task_without_image_is_refused() {
-    let owner = Owner { cluster: ClusterId(6), node: NodeId(7) };
-    let error = request(owner, &task(json!({"ContainerSpec": {}}), Vec::new()), &[]).unwrap_err();
+    let error = request(OWNER, &task(json!({"ContainerSpec": {}}), Vec::new()), &[]).unwrap_err();
     assert_eq!(error.field, "ContainerSpec.Image");
 }
 
 #[test]
 fn secrets_and_configs_are_mounted_read_only() {
-    let owner = Owner { cluster: ClusterId(6), node: NodeId(7) };
     let task = task(json!({"ContainerSpec": {"Image": "a"}}), Vec::new());
     let placed = PlacedFile { host: "/run/shoal/x".into(), path: "/run/secrets/key".into() };
-    let body = serde_json::to_value(request(owner, &task, &[placed]).unwrap()).unwrap();
+    let body = serde_json::to_value(request(OWNER, &task, &[placed]).unwrap()).unwrap();
     assert_eq!(
         body["HostConfig"]["Mounts"],
         json!([{"Target": "/run/secrets/key", "Source": "/run/shoal/x", "Type": "bind", "ReadOnly": true}])
@@ -205,12 +202,11 @@ fn reservations_that_the_engine_rejects_are_omitted() {
 
 #[test]
 fn engine_socket_mounts_are_redirected_to_the_api_socket() {
-    let owner = Owner { cluster: ClusterId(6), node: NodeId(7) };
     let mount = |source: &str| json!({"Type": "bind", "Source": source, "Target": source});
     let sources = ["/var/run/docker.sock", "/run/docker.sock", "/srv/engine.sock", "/var/run"];
     let mounts: Vec<Value> = sources.iter().map(|source| mount(source)).collect();
     let template = json!({"ContainerSpec": {"Image": "panel", "Mounts": mounts}});
-    let mut body = request(owner, &task(template, Vec::new()), &[]).unwrap();
+    let mut body = request(OWNER, &task(template, Vec::new()), &[]).unwrap();
     redirect_socket(&mut body, Path::new("/srv/engine.sock"), Path::new("/run/shoal/docker.sock"));
     let got: Vec<String> =
         body.host_config.unwrap().mounts.unwrap().into_iter().filter_map(|m| m.source).collect();
