@@ -79,6 +79,9 @@ async fn plan_and_explain_report_job_progress() {
         "Mode": { "ReplicatedJob": { "MaxConcurrent": 2, "TotalCompletions": 5 } },
     });
     assert_eq!(server.post("/services/create", &job).await.status, 201);
+    server.cluster().run_until("the release of the completed slots", |cluster| {
+        cluster.core().snapshot().services.values().all(|service| service.claims.is_empty())
+    });
     let lost = plan(&server, json!({ "kill": ["beta"] })).await;
     assert_eq!(lost["services"][0]["remarks"], json!(["a job: 5 of 5 slots are done"]));
     assert_eq!(lost["summary"], "nothing would move");
@@ -88,7 +91,7 @@ async fn plan_and_explain_report_job_progress() {
         (&json!(2), &json!(0))
     );
     let done = server.get("/shoal/v1/explain/work.4").await.json();
-    assert_eq!((&done["fate"], &done["holder"]["phase"]), (&json!("done"), &json!("complete")));
+    assert_eq!((&done["fate"], &done["holder"]), (&json!("done"), &Value::Null));
     let none = server.get("/shoal/v1/explain/work.5").await.json();
     assert_eq!(none["text"], "the job has 5 slots, numbered from 0");
 }
