@@ -22,12 +22,14 @@ impl Quantity {
         let text = plain(value);
         let text = text.trim().trim_start_matches('+');
         let (number, suffix) = text.split_at(
-            text.find(|it: char| !it.is_ascii_digit() && it != '.').unwrap_or(text.len()),
+            text.find(|character: char| !character.is_ascii_digit() && character != '.')
+                .unwrap_or(text.len()),
         );
         let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
-        let digits = Some(format!("{whole}{fraction}")).filter(|it| it.len() <= MAX_DIGITS)?;
-        let binary = BINARY.iter().position(|it| *it == suffix).unwrap_or(0);
-        let exponent: i32 = match DECIMAL.iter().position(|it| *it == suffix) {
+        let digits =
+            Some(format!("{whole}{fraction}")).filter(|digits| digits.len() <= MAX_DIGITS)?;
+        let binary = BINARY.iter().position(|known| *known == suffix).unwrap_or(0);
+        let exponent: i32 = match DECIMAL.iter().position(|known| *known == suffix) {
             Some(step) => 3 * step as i32,
             None if binary > 0 => 3,
             None if suffix == "u" => -3,
@@ -80,7 +82,7 @@ mod tests {
 
     #[test]
     fn amounts_get_their_canonical_form() {
-        let canonical = |value: Value| Quantity::parse(&value).map(|it| it.to_string());
+        let canonical = |value: Value| Quantity::parse(&value).map(|quantity| quantity.to_string());
         for (given, expected) in [
             (json!(0.5), "500m"),
             (json!("1000m"), "1"),

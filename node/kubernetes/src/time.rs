@@ -40,7 +40,7 @@ mod tests {
             );
         }
         assert_eq!(
-            [95, 185, 3_600, 200_000].map(|it| age(Wall(0), Wall(it * 1_000))),
+            [95, 185, 3_600, 200_000].map(|seconds| age(Wall(0), Wall(seconds * 1_000))),
             ["95s", "3m5s", "60m", "2d7h"]
         );
     }

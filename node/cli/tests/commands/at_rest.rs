@@ -42,7 +42,7 @@ fn autolock_needs_the_key_after_a_reboot_but_not_after_a_restart() {
     for file in std::fs::read_dir(beta.path("data")).unwrap().flatten() {
         let content = std::fs::read(file.path()).unwrap_or_default();
         let text = String::from_utf8_lossy(&content);
-        assert!([&*token, &key, "hunter2"].iter().all(|it| !text.contains(it)), "{file:?}");
+        assert!([&*token, &key, "hunter2"].iter().all(|secret| !text.contains(secret)), "{file:?}");
     }
     beta.start("");
     beta.ok("service inspect web");

@@ -133,8 +133,8 @@ impl RealNode {
     /// Runs the CLI in the node's directory. It uses the node's socket unless `line` names another way.
     pub(crate) fn run(&self, line: &str) -> Output {
         let output = self.command(line).output().unwrap();
-        let [out, err] =
-            [output.stdout, output.stderr].map(|it| String::from_utf8_lossy(&it).into_owned());
+        let [out, err] = [output.stdout, output.stderr]
+            .map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
         Output { code: output.status.code().unwrap_or(-1), out, err }
     }
 

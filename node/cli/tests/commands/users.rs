@@ -62,7 +62,7 @@ fn revocation_and_expiry_close_open_streams_on_other_members() {
     let used = beta.audit("--user bob --denied").remove(0);
     let fields = json!(used["credential"].as_str().unwrap().split(' ').collect::<Vec<_>>());
     assert!(
-        alpha.audit("--since 1h").iter().any(|it| it["fields"] == fields),
+        alpha.audit("--since 1h").iter().any(|entry| entry["fields"] == fields),
         "no entry issues {fields}"
     );
 }
@@ -77,7 +77,10 @@ fn a_member_that_was_down_learns_a_revocation_before_it_serves_clients() {
     let removed = alpha.run("user rm ann");
     // The second applies once beta counts as down.
     let warnings = ["saved on this node only", "beta"];
-    assert!(removed.code != 0 && warnings.iter().any(|it| removed.err.contains(it)), "{removed:?}");
+    assert!(
+        removed.code != 0 && warnings.iter().any(|warning| removed.err.contains(warning)),
+        "{removed:?}"
+    );
     beta.start("");
     assert_eq!(beta.open(&token, "GET /services", "").0, 401);
 }
@@ -125,7 +128,7 @@ fn a_deployer_changes_nothing_while_no_disk_takes_the_audit_entry() {
     let mut node = RealNode::new("alpha", "");
     node.ok("namespace add shop");
     let [ann, root] =
-        [("ann", "deployer:shop"), ("root", "admin")].map(|it| node.add_user(it.0, it.1));
+        [("ann", "deployer:shop"), ("root", "admin")].map(|user| node.add_user(user.0, user.1));
     node.kill();
     std::fs::remove_dir_all(node.path("data/audit")).unwrap();
     std::fs::write(node.path("data/audit"), "").unwrap();

@@ -52,7 +52,9 @@ async fn a_retained_task_keeps_its_log_and_is_marked_as_stopped() {
     let (task, container) = (found.task, found.container.clone());
     let stop = harness.act(RuntimeAction::Stop { task, container, grace: Millis(0), retain: true });
     assert_eq!(harness.done(stop).await, ActionResult::Stopped);
-    let listed = Vec::from_iter(harness.list().await.iter().map(|it| (it.state, it.stopping)));
+    let listed = Vec::from_iter(
+        harness.list().await.iter().map(|container| (container.state, container.stopping)),
+    );
     assert!(matches!(listed[..], [(ContainerState::Exited { .. }, true)]), "{listed:?}");
     assert!(harness.output(task).await.contains("deadlock"));
     harness.clear().await;

@@ -113,7 +113,7 @@ pub fn access(bytes: &[u8]) -> bool {
         assert!(backup::decrypt(bytes, &key).is_err());
     }
     if let Ok(state) = ClusterState::decode(bytes) {
-        assert_eq!(state.encode().and_then(|it| ClusterState::decode(&it)), Ok(state));
+        assert_eq!(state.encode().and_then(|bytes| ClusterState::decode(&bytes)), Ok(state));
         return true;
     }
     let Ok(text) = std::str::from_utf8(bytes) else { return false };
