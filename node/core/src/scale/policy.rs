@@ -114,7 +114,9 @@ impl ScalingPolicy {
         }
         self.count = load.count;
         self.record_sample(load, at);
-        let up = if load.failing { None } else { self.scale_up(scale, load, at) };
+        // This also records the need, which delays a scale-down even while replicas fail.
+        let up = self.scale_up(scale, load, at);
+        let up = if load.failing { None } else { up };
         let decision = up.or_else(|| self.scale_down(scale, load, at))?;
         let count = scale.clamp_replicas(decision.count);
         (count != load.count).then(|| {
