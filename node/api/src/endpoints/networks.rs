@@ -29,7 +29,7 @@ use crate::read::field_names::canonicalize;
 use crate::read::filters::{Filters, Params, json_label};
 use crate::read::lookup::{self, Named};
 use crate::read::normalise::network_targets;
-use crate::read::{no_effect, typed};
+use crate::read::{no_effect, typed_with_nulls};
 use crate::show::network_json;
 use crate::show::swarm_json::updated_spec;
 use crate::state::{Api, read_json};
@@ -205,7 +205,7 @@ pub(crate) async fn create(api: Api, request: Request) -> Result<Response, ApiEr
         }
         return Ok(passthrough::forward_or_refuse(api, request).await);
     }
-    typed::<NetworkSpec>("network", &json)?;
+    typed_with_nulls::<NetworkSpec>("network", &json)?;
     if !api.engine.exists() {
         return Err(ApiError::unsupported(
             "an overlay network",

@@ -17,7 +17,7 @@ use shoal_secrets::vault::{ENTRY, UNLOCK_KEY};
 
 use crate::error::ApiError;
 use crate::read::filters::Params;
-use crate::read::typed;
+use crate::read::typed_with_nulls;
 use crate::show::node_json;
 use crate::show::node_json::host_part;
 use crate::show::swarm_json::{self, ClientKind, cluster};
@@ -59,7 +59,7 @@ pub(crate) async fn init(api: Api, body: Bytes) -> Result<Json<String>, ApiError
     let availability = availability(&request)?;
     let fields: ClusterSpec = match &request["Spec"] {
         Value::Null => ClusterSpec::default(),
-        spec => typed("swarm", spec)?,
+        spec => typed_with_nulls("swarm", spec)?,
     };
     let pools = SubnetPools::from_request(&request).map_err(ApiError::bad_request)?;
     let cluster = api.backend.cluster().await;
@@ -155,6 +155,8 @@ pub(crate) async fn leave(api: Api, params: Params) -> Result<StatusCode, ApiErr
 
 pub(crate) async fn update(api: Api, params: Params, body: Bytes) -> Result<StatusCode, ApiError> {
     let version = params.version("swarm")?;
+    let spec = read_json(&body)?;
+    let fields: ClusterSpec = typed_with_nulls("swarm", &spec)?;
     if params.flag("rotateWorkerToken") || params.flag("rotateManagerToken") {
         if version != api.backend.cluster().await.version {
             return Err(ApiError::unavailable("update out of sequence"));
@@ -162,8 +164,6 @@ pub(crate) async fn update(api: Api, params: Params, body: Bytes) -> Result<Stat
         // Workers and managers share one token.
         rotate_token(&api).await?;
     }
-    let spec = read_json(&body)?;
-    let fields: ClusterSpec = typed("swarm", &spec)?;
     let is_locked = api.access().unlock_key.is_some();
     let locks = fields.encryption_config.auto_lock_managers.unwrap_or(is_locked);
     if !fields.ca_config.external_cas.is_empty() {

@@ -22,7 +22,7 @@ use crate::endpoints::networks::with_body;
 use crate::endpoints::passthrough;
 use crate::error::ApiError;
 use crate::read::filters::Params;
-use crate::read::typed;
+use crate::read::typed_with_nulls;
 use crate::state::Api;
 
 fn is_shared(spec: &VolumeSpec) -> bool {
@@ -36,7 +36,7 @@ pub(crate) async fn create(api: Api, request: Request) -> Result<Response, ApiEr
     api.claim(&spec.name)?;
     check_labels(&api, &spec).await?;
     if is_shared(&spec) {
-        typed::<VolumeSpec>("volume", &json)?;
+        typed_with_nulls::<VolumeSpec>("volume", &json)?;
         api.command(Command::CreateVolume { spec: json }).await?;
     }
     Ok(passthrough::forward_or_refuse(api, request).await)

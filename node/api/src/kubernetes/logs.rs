@@ -41,7 +41,7 @@ impl Demultiplexer {
                         .map_or(bytes.len(), |remaining| remaining.min(bytes.len())),
                 );
                 pieces.push((self.stream, piece));
-                self.remaining = self.remaining - piece.len() as u64;
+                self.remaining -= piece.len() as u64;
                 bytes = rest;
                 continue;
             }

@@ -1,4 +1,4 @@
-//! The Kubernetes API, below the path `/kubernetes` of every listener. The crate `kubernetes` makes the decisions, and this
+//! The Kubernetes API, below the path `/kubernetes` of every listener. The crate `shoal-kubernetes` makes the decisions, and this
 //! module does the IO.
 //!
 //! A request is authorised once, for its namespace, and then uses the node without restrictions.

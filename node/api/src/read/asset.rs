@@ -10,7 +10,7 @@ use zeroize::{Zeroize, Zeroizing};
 
 use crate::error::ApiError;
 use crate::read::field_names::canonicalize;
-use crate::read::typed;
+use crate::read::typed_with_nulls;
 
 /// A submitted spec, with its data split off.
 pub(crate) struct SubmittedAsset {
@@ -30,7 +30,7 @@ pub(crate) fn parse(kind: AssetKind, mut spec: Value) -> Result<SubmittedAsset, 
         }
         Some(_) => return Err(ApiError::bad_request("Data must be base64 in a string")),
     };
-    let fields: AssetSpec = typed(kind.name(), &spec)?;
+    let fields: AssetSpec = typed_with_nulls(kind.name(), &spec)?;
     let templating = fields.templating.name.as_str();
     if !matches!(templating, "" | "golang") && !is_from_stack(&fields.labels) {
         return Err(ApiError::bad_request(format!(

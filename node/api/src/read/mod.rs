@@ -32,6 +32,26 @@ pub(crate) fn typed<T: DeserializeOwned>(kind: &str, spec: &Value) -> Result<T, 
     read(spec, Mode::Request).map_err(|bad| mistyped(kind, &bad))
 }
 
+/// Like [`typed`], but accepts `null` as the value of a label or an option, as Docker does.
+pub(crate) fn typed_with_nulls<T: DeserializeOwned>(
+    kind: &str,
+    spec: &Value,
+) -> Result<T, ApiError> {
+    fn remove_nulls(value: &mut Value) {
+        match value {
+            Value::Object(entries) => {
+                entries.retain(|_, entry| !entry.is_null());
+                entries.values_mut().for_each(remove_nulls);
+            }
+            Value::Array(items) => items.iter_mut().for_each(remove_nulls),
+            _ => {}
+        }
+    }
+    let mut spec = spec.clone();
+    remove_nulls(&mut spec);
+    typed(kind, &spec)
+}
+
 fn mistyped(kind: &str, bad: &BadSpec) -> ApiError {
     ApiError::bad_request(format!("cannot read the {kind} spec: invalid {bad}"))
 }

@@ -27,4 +27,7 @@ async fn a_value_of_the_wrong_type_gets_400_with_its_path() {
         assert!(refused.message().contains(&format!("invalid {path}: ")), "{}", refused.message());
     }
     assert_eq!(server.post("/services/create", &tmpfs(0o1777)).await.status, 201);
+    // A YAML key without a value becomes `null`, which Docker reads as an empty string.
+    let config = json!({"Name": "bare", "Data": "eA==", "Labels": {"a": null}});
+    assert_eq!(server.post("/configs/create", &config).await.status, 201);
 }

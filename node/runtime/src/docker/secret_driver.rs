@@ -69,7 +69,7 @@ pub(super) fn build_request(
     });
     without_nulls(json!({
         "SecretName": name,
-        "SecretLabels": driver.labels,
+        "SecretLabels": if_set(driver.labels.clone()),
         "ServiceHostname": if_set(container.hostname.as_str()),
         "ServiceID": context["Service"]["ID"],
         "ServiceName": context["Service"]["Name"],
