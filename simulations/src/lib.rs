@@ -1,4 +1,4 @@
-//! Deterministic simulation: runs the real `membership`, `placement` and `node` crates in virtual time against
+//! Deterministic simulation: runs the real `membership`, `placement` and `shoal-core` crates in virtual time against
 //! simulated links, disks, engines and operators, replayable from a seed.
 //!
 //! As in TigerBeetle's simulator, a run has three phases. First, hosts start and operators issue commands. Then faults

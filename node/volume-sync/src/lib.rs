@@ -9,8 +9,8 @@
 //!
 //! ```no_run
 //! # use std::time::{Duration, Instant};
-//! # fn round(original: &mut crate::Original, freezer: &mut crate::Freezer, group: std::path::PathBuf,
-//! #     copy: &mut crate::Copy, position: crate::Position) -> Result<(), Box<dyn std::error::Error>> {
+//! # fn round(original: &mut shoal_volume_sync::Original, freezer: &mut shoal_volume_sync::Freezer, group: std::path::PathBuf,
+//! #     copy: &mut shoal_volume_sync::Copy, position: shoal_volume_sync::Position) -> Result<(), Box<dyn std::error::Error>> {
 //! if original.prescan()? {
 //!     let mut stream = Vec::new();
 //!     let until = Instant::now() + Duration::from_millis(500);

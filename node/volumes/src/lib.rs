@@ -1,7 +1,7 @@
 //! The daemon's driver of the volume replication state machine ([`shoal_replication`]).
 //!
 //! It passes assignments, requests and job results to the [`Replicator`] and runs the resulting jobs: on the [`disk`],
-//! over the peer connections ([`transfer`]), and in the core. It makes no decisions. The `copies` crate compares and
+//! over the peer connections ([`transfer`]), and in the core. It makes no decisions. The `shoal-volume-sync` crate compares and
 //! changes directories. The [`anchor`] protects volumes from `docker system prune`.
 
 pub mod admin;
