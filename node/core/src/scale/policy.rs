@@ -298,3 +298,32 @@ fn cores(milli: u64) -> String {
     }
     format!("{}.{} cores", milli / 1_000, milli % 1_000 / 100)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn load_while_replicas_fail_delays_a_scale_down() {
+        let scale = AutoscaleSpec {
+            min: 1,
+            max: 9,
+            scales_to_zero: false,
+            metric: Metric::Cpu,
+            target_load: 100,
+            limit: None,
+            scale_down_delay: Millis(300_000),
+            warmup: None,
+        };
+        let idle =
+            LoadSample { count: 4, ready: 4, warm: 4, stable: true, ..LoadSample::default() };
+        let mut policy = ScalingPolicy::default();
+        let first_change = (0..1_000).step_by(2).find(|second| {
+            let used = if *second < 300 { 400 } else { 0 };
+            let load = LoadSample { used, failing: *second < 400, ..idle };
+            policy.evaluate(&scale, load, Instant(second * 1_000)).is_some()
+        });
+        // The mean of the last minute needs four replicas for another 14 s. The delay follows.
+        assert!(matches!(first_change, Some(610..=620)), "{first_change:?}");
+    }
+}
