@@ -15,9 +15,11 @@ use crate::endpoints::containers;
 use crate::endpoints::passthrough::OriginalRequestUri;
 use crate::engine::EngineApiInfo;
 use crate::error::ApiError;
+use crate::kubernetes;
+use crate::own;
 use crate::read::version;
+use crate::routes;
 use crate::state::{Api, ApiState};
-use crate::{kubernetes, own, routes};
 
 /// The routes that other nodes may request, besides those of their clients' containers.
 const PEER_PATHS: [&str; 3] =

@@ -35,10 +35,12 @@ use shoal_model::io::command::Command;
 use shoal_model::rfc3339::from_wall;
 
 use crate::error::ApiError;
+use crate::event_log;
+use crate::prometheus;
 use crate::read::lookup::{self, Named};
 use crate::show::node_json;
 use crate::state::Api;
-use crate::{event_log, prometheus, v1};
+use crate::v1;
 
 /// Middleware that adds the released names of renamed keys to a response.
 pub(crate) async fn add_released_keys(request: Request, next: Next) -> Response {
