@@ -134,9 +134,14 @@ fn placement(placement: &Placement) -> Result<(), ApiError> {
 }
 
 fn rollout(kind: &str, config: &RawUpdate) -> Result<(), ApiError> {
-    one_of(&format!("{kind} order"), &config.order, &["stop-first", "start-first"])?;
-    let actions = ["pause", "continue", "rollback"];
-    one_of(&format!("{kind} failure action"), &config.failure_action, &actions)?;
+    // The messages are Docker's.
+    let RawUpdate { order, failure_action: action, .. } = config;
+    if !matches!(order.as_str(), "" | "stop-first" | "start-first") {
+        return Err(ApiError::bad_request(format!("unrecognized {kind} order {order}")));
+    }
+    if !matches!(action.as_str(), "" | "pause" | "continue" | "rollback") {
+        return Err(ApiError::bad_request(format!("unrecognized {kind} failure action {action}")));
+    }
     not_negative(kind, "parallelism", config.parallelism.unwrap_or(0))?;
     not_negative(kind, "delay", config.delay)?;
     not_negative(kind, "monitor", config.monitor)?;
