@@ -445,8 +445,8 @@ mod tests {
     #[test]
     fn update_monitor_sets_the_stable_time() {
         assert_eq!(stable_time(&json!({})), Duration::from_secs(1));
-        assert_eq!(stable_time(&json!({"UpdateConfig": {"Monitor": 0}})), Duration::from_secs(1));
-        let spec = json!({"UpdateConfig": {"Monitor": 3_000_000_000_u64}});
-        assert_eq!(stable_time(&spec), Duration::from_secs(3));
+        let service = |nanos: u64| json!({"Spec": {"UpdateConfig": {"Monitor": nanos}}});
+        assert_eq!(stable_time(&service(0)), Duration::from_secs(1));
+        assert_eq!(stable_time(&service(3_000_000_000)), Duration::from_secs(3));
     }
 }

@@ -109,7 +109,7 @@ async fn acknowledged_writes_survive_kill_9() {
     let dir = tempfile::tempdir().unwrap();
     for enough in [3, 40, 150] {
         let mut child = Command::new(std::env::current_exe().unwrap())
-            .args(["--exact", "store::tests::durability::write_until_killed", "--nocapture"])
+            .args(["--exact", "tests::durability::write_until_killed", "--nocapture"])
             .env("SHOAL_TEST_STORE_DIR", dir.path())
             .stdout(Stdio::piped())
             .stderr(Stdio::null())
