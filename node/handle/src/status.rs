@@ -54,7 +54,7 @@ impl Versioned for HostReport {
 }
 
 impl HostReport {
-    pub const SINCE_PROTOCOL: u16 = 10;
+    pub const SINCE_PROTOCOL: u16 = 16;
 
     /// Stands in for the report of a host that is up but did not send one, so that it does not pass for healthy.
     pub fn missing() -> Self {
