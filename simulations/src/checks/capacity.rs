@@ -45,11 +45,8 @@ impl Check for Capacity {
                 .count()
                 > 1
             {
-                findings.push(
-                    at,
-                    Invariant::Capacity,
-                    format!("{host} runs two tasks with {resource}"),
-                );
+                let text = format!("{host} runs two tasks with {resource}");
+                findings.push(at, Invariant::Capacity, text);
             }
         }
         let Some(capacity) = truth.capacity.get(host) else { return };
@@ -60,18 +57,14 @@ impl Check for Capacity {
         if !findings.applies(Invariant::Capacity, started.is_known_running(at)) {
             return;
         }
-        let running =
-            truth.tasks.values().filter(|task| task.host == *host && task.is_known_running(at));
+        let running = truth.known_running(at, *host);
         let used = running.fold(Resources::default(), |sum, task| Resources {
             cpu_milli: sum.cpu_milli + task.reservation.cpu_milli,
             memory_bytes: sum.memory_bytes + task.reservation.memory_bytes,
         });
         if used.cpu_milli > capacity.cpu_milli || used.memory_bytes > capacity.memory_bytes {
-            findings.push(
-                at,
-                Invariant::Capacity,
-                format!("{host} has capacity {capacity:?} but its tasks reserve {used:?}"),
-            );
+            let text = format!("{host} has capacity {capacity:?} but its tasks reserve {used:?}");
+            findings.push(at, Invariant::Capacity, text);
         }
     }
 }

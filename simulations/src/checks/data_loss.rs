@@ -129,11 +129,8 @@ impl Replication {
                 && concerned
                     .all(|other| truth.health.is_pair_calm((*writer, *other), NEEDED, since..last));
             if is_calm && loss > MAX_LOSS {
-                findings.push(
-                    at,
-                    Invariant::LostData,
-                    format!("{text}, which had no earlier fault"),
-                );
+                let text = format!("{text}, which had no earlier fault");
+                findings.push(at, Invariant::LostData, text);
             }
             // The losses of earlier writers were reported by their own successors.
             // A host that is no standby and reports no loss continues its own side of a partition, which is no failover.
@@ -146,11 +143,8 @@ impl Replication {
             let is_judged = !is_alone && !is_cloned && first > self.hidden_until;
             let reported = reported.map_or(Span::ZERO, Span::from);
             if findings.applies(Invariant::ReportedLoss, is_judged) && loss > reported {
-                findings.push(
-                    at,
-                    Invariant::ReportedLoss,
-                    format!("{text}, but reports {reported}"),
-                );
+                let text = format!("{text}, but reports {reported}");
+                findings.push(at, Invariant::ReportedLoss, text);
             }
         }
     }

@@ -35,34 +35,27 @@ impl Deployments {
                 _ = self.released.insert((*service, *template))
             }
             DeploymentEvent::ReadyWithout(task, lacks) => {
-                return Some((
-                    Invariant::Readiness,
-                    format!("announces {} as ready without {lacks}", ShortTask(*task)),
-                ));
+                let text = format!("announces {} as ready without {lacks}", ShortTask(*task));
+                return Some((Invariant::Readiness, text));
             }
             DeploymentEvent::NeedsMigration(service, version)
                 if !self.migrated.contains(&(*service, version.clone())) =>
             {
-                return Some((
-                    Invariant::Predeploy,
-                    format!("starts {version} of {service} before its predeploy job has succeeded"),
-                ));
+                let text =
+                    format!("starts {version} of {service} before its predeploy job has succeeded");
+                return Some((Invariant::Predeploy, text));
             }
             DeploymentEvent::Ready | DeploymentEvent::NeedsMigration(..) => {}
             DeploymentEvent::NeedsRelease { service, template, version, is_watched } => {
                 if !self.released.contains(&(*service, *template)) {
-                    return Some((
-                        Invariant::Canary,
-                        format!("starts {version} of {service}, which was not promoted"),
-                    ));
+                    let text = format!("starts {version} of {service}, which was not promoted");
+                    return Some((Invariant::Canary, text));
                 }
                 if !version.contains(BROKEN_IMAGE) {
                     self.had_baseline.insert(*service);
                 } else if *is_watched && self.had_baseline.contains(service) {
-                    return Some((
-                        Invariant::Canary,
-                        format!("starts {version} of {service}, which fails every request"),
-                    ));
+                    let text = format!("starts {version} of {service}, which fails every request");
+                    return Some((Invariant::Canary, text));
                 }
             }
             DeploymentEvent::NeedsPredecessors(service, index) => {
@@ -71,12 +64,10 @@ impl Deployments {
                         .was_ready
                         .contains(&SlotId { service: *service, slot: Slot::Index(*lower) })
                 })?;
-                return Some((
-                    Invariant::StartOrder,
-                    format!(
-                        "starts slot {index} of {service}, although slot {unready} was never ready"
-                    ),
-                ));
+                let text = format!(
+                    "starts slot {index} of {service}, although slot {unready} was never ready"
+                );
+                return Some((Invariant::StartOrder, text));
             }
         }
         None

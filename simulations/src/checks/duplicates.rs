@@ -78,15 +78,12 @@ impl Check for Duplicates {
             }
             let since = *self.since.entry(slot_id).or_insert(at);
             if at.since(since) > BOUND && self.reported.insert(slot_id) {
-                findings.push(
-                    at,
-                    Invariant::DuplicateReplicas,
-                    format!(
-                        "{} has been ready on {hosts:?} for {}",
-                        ShortSlot(slot_id),
-                        at.since(since)
-                    ),
+                let text = format!(
+                    "{} has been ready on {hosts:?} for {}",
+                    ShortSlot(slot_id),
+                    at.since(since)
                 );
+                findings.push(at, Invariant::DuplicateReplicas, text);
             }
         }
     }

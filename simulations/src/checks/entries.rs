@@ -42,6 +42,7 @@ impl Entries {
             Observation::Volume { host, volume, change } => {
                 let key = (*host, volume.clone());
                 let epoch = self.started.get(&key).copied();
+                let info = |after, epoch| EntryInfo { at, after, volume: volume.clone(), epoch };
                 match change {
                     VolumeChange::Starts { epoch, .. } => drop(self.started.insert(key, *epoch)),
                     VolumeChange::Removed { epoch } => {
@@ -50,22 +51,12 @@ impl Entries {
                     }
                     VolumeChange::Deleted => self.gone.extend(self.last.remove(&key)),
                     VolumeChange::Unpacked { entry, conflict } => {
-                        self.all.push(EntryInfo {
-                            at,
-                            after: NOTHING,
-                            volume: volume.clone(),
-                            epoch: None,
-                        });
+                        self.all.push(info(NOTHING, None));
                         self.conflict_copies.insert((*host, conflict.clone()), *entry);
                     }
                     VolumeChange::Wrote { entry, after, .. }
                     | VolumeChange::Edited { entry, after } => {
-                        self.all.push(EntryInfo {
-                            at,
-                            after: *after,
-                            volume: volume.clone(),
-                            epoch,
-                        });
+                        self.all.push(info(*after, epoch));
                         self.last.insert(key, *entry);
                     }
                     VolumeChange::Replaced { last } => {

@@ -32,11 +32,8 @@ impl Check for Expelled {
             Observation::SentToRemoved { host, id } => {
                 let since = self.since.get(id).copied().unwrap_or(at);
                 if at.since(since.max(truth.stable_since())) > PROPAGATION {
-                    findings.push(
-                        at,
-                        Invariant::RemovedNodes,
-                        format!("{host} sends data to the removed node {id}"),
-                    );
+                    let text = format!("{host} sends data to the removed node {id}");
+                    findings.push(at, Invariant::RemovedNodes, text);
                 }
             }
             _ => {}

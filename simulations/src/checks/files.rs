@@ -35,11 +35,8 @@ impl Check for Files {
                     let content =
                         has.iter().find(|(id, _)| id == asset).map(|(_, content)| content);
                     let Some(content) = content else {
-                        findings.push(
-                            at,
-                            Invariant::TaskFiles,
-                            format!("{host} starts {slot_id} without {asset}"),
-                        );
+                        let text = format!("{host} starts {slot_id} without {asset}");
+                        findings.push(at, Invariant::TaskFiles, text);
                         continue;
                     };
                     if self.offered.get(asset).is_none_or(|offered| !offered.contains(content)) {

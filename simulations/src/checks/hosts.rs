@@ -15,26 +15,20 @@ impl Check for Hosts {
         _: &GroundTruth,
         findings: &mut Findings,
     ) {
-        if matches!(
-            observation,
-            Observation::HostProvisioned { .. } | Observation::HostDeleted { .. }
-        ) {
-            findings.judge(Invariant::HostProvisioning);
-        }
         match observation {
-            Observation::HostProvisioned { total, max } if total > max => {
-                findings.push(
-                    at,
-                    Invariant::HostProvisioning,
-                    format!("a host is provisioned beyond the maximum of {max}"),
-                );
+            Observation::HostProvisioned { total, max } => {
+                findings.judge(Invariant::HostProvisioning);
+                if total > max {
+                    let text = format!("a host is provisioned beyond the maximum of {max}");
+                    findings.push(at, Invariant::HostProvisioning, text);
+                }
             }
-            Observation::HostDeleted { host, runs } if *runs > 0 => {
-                findings.push(
-                    at,
-                    Invariant::HostProvisioning,
-                    format!("{host} is deleted while {runs} replicas are serving"),
-                );
+            Observation::HostDeleted { host, runs } => {
+                findings.judge(Invariant::HostProvisioning);
+                if *runs > 0 {
+                    let text = format!("{host} is deleted while {runs} replicas are serving");
+                    findings.push(at, Invariant::HostProvisioning, text);
+                }
             }
             _ => {}
         }

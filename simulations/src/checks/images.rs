@@ -15,17 +15,11 @@ impl Check for Images {
         _: &GroundTruth,
         findings: &mut Findings,
     ) {
-        if matches!(observation, Observation::NoImage { .. }) {
-            findings.judge(Invariant::Images);
-        }
-        if let Observation::NoImage { host, image, sources: could } = observation
-            && !could.is_empty()
-        {
-            findings.push(
-                at,
-                Invariant::Images,
-                format!("{host} does not find {image}, which {could:?} has"),
-            );
+        let Observation::NoImage { host, image, sources } = observation else { return };
+        findings.judge(Invariant::Images);
+        if !sources.is_empty() {
+            let text = format!("{host} does not find {image}, which {sources:?} has");
+            findings.push(at, Invariant::Images, text);
         }
     }
 }

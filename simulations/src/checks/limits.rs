@@ -32,13 +32,8 @@ impl Check for Limits {
                 let started = truth.tasks.get(task).filter(|task| task.is_known_running(at));
                 let Some(max) = started.map(|task| task.per_node) else { return };
                 let slots: BTreeSet<_> = truth
-                    .tasks
-                    .values()
-                    .filter(|t| {
-                        t.host == *host
-                            && t.is_known_running(at)
-                            && t.slot_id.service == slot_id.service
-                    })
+                    .known_running(at, *host)
+                    .filter(|task| task.slot_id.service == slot_id.service)
                     .map(|task| task.slot_id.slot)
                     .collect();
                 if max > 0 && slots.len() as u64 > max {

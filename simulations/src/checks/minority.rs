@@ -131,15 +131,12 @@ impl Check for Minority {
                 let can_know = claimed.since(truth.partitions_since) > DETECTION
                     && since.is_some_and(|since| claimed.since(since) > NOTICE);
                 if is_takeover && findings.applies(Invariant::MinorityPartition, can_know) {
-                    findings.push(
-                        at,
-                        Invariant::MinorityPartition,
-                        format!(
-                            "{host} takes {short} over ({:?}) in a minority partition",
-                            view.partition,
-                            short = ShortSlot(*slot_id)
-                        ),
+                    let text = format!(
+                        "{host} takes {short} over ({:?}) in a minority partition",
+                        view.partition,
+                        short = ShortSlot(*slot_id)
                     );
+                    findings.push(at, Invariant::MinorityPartition, text);
                 }
             }
             _ => {}

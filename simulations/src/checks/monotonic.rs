@@ -73,11 +73,9 @@ impl Check for Monotonic {
                 if let Some(before) =
                     self.started.insert(*id, *incarnation).filter(|before| before >= incarnation)
                 {
-                    findings.push(
-                        at,
-                        Invariant::MonotonicCounters,
-                        format!("{id} starts as incarnation {} after {}", incarnation.0, before.0),
-                    );
+                    let text =
+                        format!("{id} starts as incarnation {} after {}", incarnation.0, before.0);
+                    findings.push(at, Invariant::MonotonicCounters, text);
                 }
             }
             Observation::Published { id, incarnation, seq } => {
@@ -85,11 +83,8 @@ impl Check for Monotonic {
                 if let Some(before) =
                     self.published.insert(*id, now).filter(|before| *before >= now)
                 {
-                    findings.push(
-                        at,
-                        Invariant::MonotonicCounters,
-                        format!("{id} publishes {now:?} after {before:?}"),
-                    );
+                    let text = format!("{id} publishes {now:?} after {before:?}");
+                    findings.push(at, Invariant::MonotonicCounters, text);
                 }
             }
             // An old disk lacks the numbers used since it was copied, and two processes with one key alternate. The
@@ -111,14 +106,11 @@ impl Check for Monotonic {
                 let late = truth.tasks.values().filter(here).any(|task| task.cancelled);
                 if let Some(before) = before.filter(|before| before > epoch && !late) {
                     let slot_id = ShortSlot(*slot_id);
-                    findings.push(
-                        at,
-                        Invariant::MonotonicCounters,
-                        format!(
-                            "{id} is ready for {slot_id} with epoch {} after {}",
-                            epoch.0, before.0
-                        ),
+                    let text = format!(
+                        "{id} is ready for {slot_id} with epoch {} after {}",
+                        epoch.0, before.0
                     );
+                    findings.push(at, Invariant::MonotonicCounters, text);
                 }
             }
             _ => {}

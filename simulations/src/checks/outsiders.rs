@@ -34,18 +34,12 @@ impl Check for Outsiders {
                 self.garbage.insert(*id);
             }
             Observation::OutsiderAdmitted { host, id } => {
-                findings.push(
-                    at,
-                    Invariant::Outsiders,
-                    format!("{host} admits {id}, which has no token"),
-                );
+                let text = format!("{host} admits {id}, which has no token");
+                findings.push(at, Invariant::Outsiders, text);
             }
             Observation::SentToOutsider { host, id } => {
-                findings.push(
-                    at,
-                    Invariant::Outsiders,
-                    format!("{host} sends data to {id}, which has no token"),
-                );
+                let text = format!("{host} sends data to {id}, which has no token");
+                findings.push(at, Invariant::Outsiders, text);
             }
             Observation::Verdict { host, about, to } if self.outside.contains(about) => {
                 let text =
@@ -59,11 +53,8 @@ impl Check for Outsiders {
                             format!("{host} stores {key:?} from {writer}, which has no token");
                         findings.push(at, Invariant::Outsiders, text);
                     } else if self.garbage.contains(&key.id) {
-                        findings.push(
-                            at,
-                            Invariant::Outsiders,
-                            format!("{host} stores {key:?}, which is garbage"),
-                        );
+                        let text = format!("{host} stores {key:?}, which is garbage");
+                        findings.push(at, Invariant::Outsiders, text);
                     }
                 }
             }

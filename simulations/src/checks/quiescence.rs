@@ -40,31 +40,22 @@ impl Check for Quiescence {
             Observation::Start { slot_id, .. } | Observation::Stop { slot_id, .. }
                 if truth.excluded.contains(&slot_id.service) => {}
             Observation::Start { host, slot_id, .. } => {
-                findings.push(
-                    at,
-                    Invariant::Quiescence,
-                    format!("{host} starts {} in a converged cluster", ShortSlot(*slot_id)),
-                );
+                let text = format!("{host} starts {} in a converged cluster", ShortSlot(*slot_id));
+                findings.push(at, Invariant::Quiescence, text);
             }
             Observation::Stop { host, slot_id, task, .. }
                 if truth.tasks.get(task).is_some_and(|task| task.running) =>
             {
-                findings.push(
-                    at,
-                    Invariant::Quiescence,
-                    format!("{host} stops {} in a converged cluster", ShortSlot(*slot_id)),
-                );
+                let text = format!("{host} stops {} in a converged cluster", ShortSlot(*slot_id));
+                findings.push(at, Invariant::Quiescence, text);
             }
             Observation::Announced { .. } | Observation::Written { .. }
                 if !truth.excluded.is_empty() => {}
             Observation::Announced { subject: LATE_REPORTS, .. }
                 if at.since(converged) < LATE_REPORT_WINDOW => {}
             Observation::Announced { host, subject } => {
-                findings.push(
-                    at,
-                    Invariant::Quiescence,
-                    format!("{host} announces {subject} in a converged cluster"),
-                );
+                let text = format!("{host} announces {subject} in a converged cluster");
+                findings.push(at, Invariant::Quiescence, text);
             }
             Observation::Volume { host, volume, change: VolumeChange::Replaced { last } }
                 if *last != NOTHING =>

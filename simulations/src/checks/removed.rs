@@ -156,11 +156,8 @@ impl Check for Removed {
             .values()
             .filter(|task| task.running && self.forbids(truth, task.host, task.slot_id.service));
         for task in left {
-            findings.push(
-                at,
-                Invariant::RemovedServices,
-                format!("{} still runs {:?} of a removed service", task.host, task.slot_id),
-            );
+            let text = format!("{} still runs {:?} of a removed service", task.host, task.slot_id);
+            findings.push(at, Invariant::RemovedServices, text);
         }
     }
 }

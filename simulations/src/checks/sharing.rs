@@ -25,31 +25,22 @@ impl Check for Sharing {
             SharingEvent::Preempted { task, priorities: (own, other), is_in_team }
                 if own > other || own == other && !is_in_team =>
             {
-                findings.push(
-                    at,
-                    Invariant::PreemptionRank,
-                    format!(
-                        "{host} preempts {} of priority {own} for priority {other}",
-                        ShortTask(*task)
-                    ),
+                let text = format!(
+                    "{host} preempts {} of priority {own} for priority {other}",
+                    ShortTask(*task)
                 );
+                findings.push(at, Invariant::PreemptionRank, text);
             }
             SharingEvent::Avoids(services) => {
                 findings.judge(Invariant::Affinity);
-                let mut running = truth
-                    .tasks
-                    .values()
-                    .filter(|other| other.host == *host && other.is_known_running(at));
+                let mut running = truth.known_running(at, *host);
                 if let Some(other) = running.find(|other| services.contains(&other.slot_id.service))
                 {
-                    findings.push(
-                        at,
-                        Invariant::Affinity,
-                        format!(
-                            "{host} starts a task beside {}, which it must avoid",
-                            ShortSlot(other.slot_id)
-                        ),
+                    let text = format!(
+                        "{host} starts a task beside {}, which it must avoid",
+                        ShortSlot(other.slot_id)
                     );
+                    findings.push(at, Invariant::Affinity, text);
                 }
             }
             _ => {}

@@ -44,18 +44,11 @@ fn task(n: u128) -> TaskId {
 
 fn view() -> OwnView {
     OwnView {
-        gaps: Default::default(),
-        draining: false,
         desired: 2,
-        global: false,
-        partition: Partition::Available,
         stop_first: true,
-        once: false,
         reservation: Resources { cpu_milli: 600, memory_bytes: 0 },
-        forbidden: None,
-        barred: BTreeSet::new(),
-        per_node: 0,
         template: TemplateId(1),
+        ..OwnView::default()
     }
 }
 
@@ -106,6 +99,11 @@ fn live_record(name: RecordName) -> StoredRecord {
     }
 }
 
+fn boots(host: HostIx, incarnation: u64) -> Observation {
+    let id = NodeId(u128::from(host.0) + 1);
+    Observation::ProcessStarted { host, id, incarnation: Incarnation(incarnation) }
+}
+
 fn impaired(host: HostIx, component: Component) -> Observation {
     Observation::Impaired { components: vec![(host, component)], links: Vec::new() }
 }
@@ -113,16 +111,12 @@ fn impaired(host: HostIx, component: Component) -> Observation {
 /// Three fully connected hosts.
 fn cluster() -> Vec<Observation> {
     let mut observed = Vec::new();
-    for (n, host) in [A, B, C].into_iter().enumerate() {
+    for host in [A, B, C] {
         observed.push(Observation::Host {
             host,
             capacity: Resources { cpu_milli: 1000, memory_bytes: 0 },
         });
-        observed.push(Observation::ProcessStarted {
-            host,
-            id: NodeId(n as u128 + 1),
-            incarnation: Incarnation(1),
-        });
+        observed.push(boots(host, 1));
     }
     observed.push(Observation::Partitions(vec![vec![A, B, C]]));
     observed

@@ -100,6 +100,11 @@ pub struct GroundTruth {
 }
 
 impl GroundTruth {
+    /// The tasks that are running on a host, and that its node can know of.
+    pub fn known_running(&self, at: At, host: HostIx) -> impl Iterator<Item = &Task> {
+        self.tasks.values().filter(move |task| task.host == host && task.is_known_running(at))
+    }
+
     pub fn observe(&mut self, at: At, observation: &Observation) {
         self.entries.observe(at, observation);
         self.health.observe(at, observation);

@@ -124,11 +124,9 @@ impl Check for Verdicts {
                 let reliable = !overloaded && !cloned && !self.is_too_lossy(*host, *target, truth);
                 let is_calm = is_calm(at, *host, truth) && is_calm(at, *target, truth);
                 if same_partition && reliable && (is_calm || at.since(stable_since) > FAULT_GRACE) {
-                    findings.push(
-                        at,
-                        Invariant::FalseVerdicts,
-                        format!("{host} marks {target} down, although it is running and reachable"),
-                    );
+                    let text =
+                        format!("{host} marks {target} down, although it is running and reachable");
+                    findings.push(at, Invariant::FalseVerdicts, text);
                 }
             }
             _ => {}

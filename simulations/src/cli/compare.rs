@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 
-use super::CommandStatus;
+use super::{CommandStatus, fail};
 use crate::metrics::RunSummary;
 use crate::report::compare::{self, MAX_BASELINE_BYTES};
 use crate::workloads::scenario::amount;
@@ -29,10 +29,7 @@ fn read(path: &Path) -> Result<RunSummary, String> {
 pub(super) fn run(flags: &CompareFlags) -> CommandStatus {
     match read(&flags.baseline).and_then(|before| Ok((before, read(&flags.later)?))) {
         Ok((before, later)) => print_comparison(&before, &later, flags.margin),
-        Err(error) => {
-            eprintln!("{error}");
-            CommandStatus::Error
-        }
+        Err(error) => fail(error),
     }
 }
 
@@ -40,10 +37,7 @@ pub(super) fn run(flags: &CompareFlags) -> CommandStatus {
 pub(super) fn compare_with_baseline(path: &Path, now: &RunSummary, margin: u32) -> CommandStatus {
     match read(path) {
         Ok(before) => print_comparison(&before, now, margin),
-        Err(error) => {
-            eprintln!("{error}");
-            CommandStatus::Error
-        }
+        Err(error) => fail(error),
     }
 }
 
@@ -58,23 +52,6 @@ fn print_comparison(before: &RunSummary, now: &RunSummary, margin: u32) -> Comma
                 CommandStatus::Success
             }
         }
-        Err(error) => {
-            eprintln!("{error}");
-            CommandStatus::Error
-        }
+        Err(error) => fail(error),
     }
-}
-
-/// Writes the metrics of a run to `path`.
-///
-/// # Errors
-/// Returns a message if serializing or writing fails.
-pub(super) fn save(path: &Path, summary: &RunSummary) -> Result<(), String> {
-    let text = serde_json::to_string_pretty(summary).map_err(|error| error.to_string())?;
-    std::fs::write(path, text + "\n").map_err(|error| {
-        format!(
-            "the run finished, but its metrics cannot be written to {}: {error}",
-            path.display()
-        )
-    })
 }

@@ -244,9 +244,7 @@ impl RunTotals {
             *self.faults.entry(kind.clone()).or_default() += count;
         }
     }
-}
 
-impl RunTotals {
     /// Formats the simulation speed.
     fn speed(&self, real: Duration) -> String {
         speed(Span(self.run_us), real)
@@ -296,4 +294,10 @@ fn print_violations(outcome: &Outcome, program: Program, command_line: &str) {
 
 fn format_span(span: Option<Span>) -> String {
     span.map_or_else(|| "never".to_owned(), |span| span.to_string())
+}
+
+/// Reports an error that ends the command.
+fn fail(error: impl std::fmt::Display) -> CommandStatus {
+    eprintln!("{error}");
+    CommandStatus::Error
 }

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use clap::Args;
 
-use super::{CommandStatus, compare};
+use super::{CommandStatus, compare, fail};
 use crate::metrics::{RunSummary, table};
 use crate::report::{self, ReportInput};
 use crate::workloads::scenario::amount;
@@ -40,27 +40,23 @@ impl OutputFlags {
         given.into_iter().find(|(_, given)| *given).map(|(flag, _)| flag)
     }
 
-    /// Saves the metrics if `--save` was given.
-    ///
-    /// # Errors
-    /// Returns a message if the file cannot be written.
-    pub(super) fn save_to_file(&self, summary: &RunSummary) -> Result<(), String> {
-        self.save.as_ref().map_or(Ok(()), |path| compare::save(path, summary))
-    }
-
     /// Writes the requested output files.
     ///
     /// # Errors
     /// Returns a message naming the file that cannot be written.
     pub(super) fn write_files(&self, input: &ReportInput<'_>) -> Result<(), String> {
-        self.save_to_file(input.summary)?;
+        let write = |path: &PathBuf, name: &str, text: String| {
+            std::fs::write(path, text).map_err(|error| {
+                let path = path.display();
+                format!("the run finished, but its {name} cannot be written to {path}: {error}")
+            })
+        };
+        if let Some(path) = &self.save {
+            let text = serde_json::to_string_pretty(input.summary);
+            write(path, "metrics", text.map_err(|error| error.to_string())? + "\n")?;
+        }
         let Some(path) = &self.html else { return Ok(()) };
-        std::fs::write(path, report::html(input)).map_err(|error| {
-            format!(
-                "the run finished, but its report cannot be written to {}: {error}",
-                path.display()
-            )
-        })?;
+        write(path, "report", report::html(input))?;
         eprintln!("report written to {}", path.display());
         Ok(())
     }
@@ -77,8 +73,7 @@ impl OutputFlags {
     /// Returns the command's status, given the result of writing the files and the baseline comparison, if any.
     pub(super) fn finish(&self, summary: &RunSummary, saved: Result<(), String>) -> CommandStatus {
         if let Err(error) = saved {
-            eprintln!("{error}");
-            return CommandStatus::Error;
+            return fail(error);
         }
         let status = CommandStatus::from_violations(summary.violations);
         match &self.baseline {

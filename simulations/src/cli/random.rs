@@ -6,7 +6,7 @@ use std::time::Instant;
 use clap::Args;
 
 use super::run_flags::{PlayFlags, RunDescription};
-use super::{CommandStatus, Program, RunTotals, print_violations};
+use super::{CommandStatus, Program, RunTotals, fail, print_violations};
 use crate::workloads::schedule::Schedule;
 
 #[derive(Args, Clone, Debug)]
@@ -61,8 +61,7 @@ fn run_seed(
     if let Some(dir) = &flags.schedules
         && let Err(error) = schedule.save(&dir.join(format!("seed-{seed}.toml")))
     {
-        eprintln!("{error}");
-        return CommandStatus::Error;
+        return fail(error);
     }
     let description = RunDescription {
         command: "random",

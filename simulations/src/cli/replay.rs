@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use clap::Args;
 
 use super::run_flags::{PlayFlags, RunDescription};
-use super::{CommandStatus, Program};
+use super::{CommandStatus, Program, fail};
 use crate::models::node_factory;
 use crate::workloads::schedule::shrink::shrink;
 use crate::workloads::schedule::{FileError, Schedule};
@@ -35,10 +35,7 @@ pub(super) fn run(flags: &ReplayFlags, program: Program) -> CommandStatus {
     };
     let (schedule, file) = match read() {
         Ok(read) => read,
-        Err(error) => {
-            eprintln!("{error}");
-            return CommandStatus::Error;
-        }
+        Err(error) => return fail(error),
     };
     let description = RunDescription {
         command: "replay",

@@ -5,7 +5,7 @@ use std::path::Path;
 use clap::Args;
 
 use super::run_flags::{PlayFlags, compare_traces};
-use super::{CommandStatus, Program, print_violations, run_twice, warn_if_real_gossip};
+use super::{CommandStatus, Program, fail, print_violations, run_twice, warn_if_real_gossip};
 use crate::models::node_factory;
 use crate::report::{GossipMode, ReportInput};
 use crate::workloads::scenario::from_cluster::{ClusterResponses, ImportedCluster};
@@ -70,13 +70,9 @@ pub(super) fn run(
     program: Program,
     responses: Option<&ClusterResponses>,
 ) -> CommandStatus {
-    let read = read(flags, responses);
-    let scenario = match read {
+    let scenario = match read(flags, responses) {
         Ok(scenario) => scenario,
-        Err(error) => {
-            eprintln!("{error}");
-            return CommandStatus::Error;
-        }
+        Err(error) => return fail(error),
     };
     scenario.notes.iter().for_each(|note| eprintln!("{note}"));
     if flags.play.twice && scenario.gossip == Fidelity::Real {

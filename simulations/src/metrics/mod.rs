@@ -120,10 +120,12 @@ impl RunMetrics {
             }
             Observation::HostProvisioned { .. } => {
                 // Only the first host counts; later ones are provisioned in response to later events.
-                let first = self
-                    .shortfall_since
-                    .filter(|_| !std::mem::replace(&mut self.provisioned, true));
-                self.provision_delay = self.provision_delay.max(first.map(|since| at.since(since)));
+                if !self.provisioned
+                    && let Some(since) = self.shortfall_since
+                {
+                    self.provisioned = true;
+                    self.provision_delay = self.provision_delay.max(Some(at.since(since)));
+                }
             }
             Observation::Verdict { about, to, .. } => self.verdicts.push((at, *about, *to)),
             Observation::Container { slot_id, transition: Transition::Ready, .. } => {

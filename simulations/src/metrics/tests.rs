@@ -1,7 +1,5 @@
 use membership::id::{Incarnation, NodeId, ServiceId, TaskId};
-use membership::member::Resources;
 use shoal_model::slot::{Epoch, TemplateId};
-use shoal_model::spec::Partition;
 
 use super::*;
 use crate::models::links::HostIx;
@@ -30,29 +28,19 @@ impl Fixture {
         self.metrics.observe(secs(at), &observation, &self.truth);
     }
 
-    fn start_members(&mut self) {
+    fn with_members() -> Self {
+        let mut fixture = Self::default();
         for host in H {
             let id = NodeId(u128::from(host.0));
-            self.observe(0, Observation::ProcessStarted { host, id, incarnation: Incarnation(1) });
+            fixture
+                .observe(0, Observation::ProcessStarted { host, id, incarnation: Incarnation(1) });
         }
-        self.observe(0, Observation::Partitions(vec![H.to_vec()]));
+        fixture.observe(0, Observation::Partitions(vec![H.to_vec()]));
+        fixture
     }
 
     fn view(desired: u64) -> OwnView {
-        OwnView {
-            gaps: Default::default(),
-            draining: false,
-            desired,
-            global: false,
-            once: false,
-            partition: Partition::Available,
-            stop_first: true,
-            reservation: Resources::default(),
-            forbidden: None,
-            barred: BTreeSet::new(),
-            per_node: 0,
-            template: TemplateId(1),
-        }
+        OwnView { desired, stop_first: true, template: TemplateId(1), ..OwnView::default() }
     }
 
     fn start(&mut self, at: u64, host: HostIx, slot: u32, template: u64) -> TaskId {
@@ -92,8 +80,7 @@ impl Fixture {
 
 #[test]
 fn an_outage_is_timed_from_the_loss_to_the_verdicts_and_to_the_replacements() {
-    let mut fixture = Fixture::default();
-    fixture.start_members();
+    let mut fixture = Fixture::with_members();
     let (one, two) = (fixture.start_ready(5, H[0], 1), fixture.start_ready(5, H[0], 2));
     fixture.transition(100, H[0], 1, one, Transition::NotReady);
     fixture.transition(100, H[0], 2, two, Transition::NotReady);
@@ -115,8 +102,7 @@ fn an_outage_is_timed_from_the_loss_to_the_verdicts_and_to_the_replacements() {
 
 #[test]
 fn down_verdict_on_reachable_member_is_false_unless_it_just_returned() {
-    let mut fixture = Fixture::default();
-    fixture.start_members();
+    let mut fixture = Fixture::with_members();
     fixture.verdict(60, 1, 0, MemberState::Down);
     assert_eq!(fixture.metrics.false_verdicts, 1);
     fixture.observe(100, Observation::Partitions(vec![H[1..].to_vec()]));
@@ -127,8 +113,7 @@ fn down_verdict_on_reachable_member_is_false_unless_it_just_returned() {
 
 #[test]
 fn detection_time_starts_at_the_partition() {
-    let mut fixture = Fixture::default();
-    fixture.start_members();
+    let mut fixture = Fixture::with_members();
     fixture.observe(200, Observation::Partitions(vec![vec![H[0]], H[1..].to_vec()]));
     fixture.verdict(203, 1, 0, MemberState::Down);
     assert_eq!(fixture.metrics.detection.per_observer, [Span::secs(3)]);
@@ -136,8 +121,7 @@ fn detection_time_starts_at_the_partition() {
 
 #[test]
 fn starts_are_classified_by_cause() {
-    let mut fixture = Fixture::default();
-    fixture.start_members();
+    let mut fixture = Fixture::with_members();
     let one = fixture.start_ready(5, H[0], 1);
     fixture.start(10, H[1], 1, 1);
     fixture.start(11, H[1], 1, 2);
@@ -155,8 +139,7 @@ fn starts_are_classified_by_cause() {
 
 #[test]
 fn undesired_slot_is_not_a_gap() {
-    let mut fixture = Fixture::default();
-    fixture.start_members();
+    let mut fixture = Fixture::with_members();
     let one = fixture.start_ready(5, H[0], 3);
     let view = Some(Fixture::view(2));
     fixture.observe(10, Observation::Stop { host: H[0], slot_id: slot_id(3), task: one, view });
@@ -171,8 +154,7 @@ fn undesired_slot_is_not_a_gap() {
 
 #[test]
 fn availability_is_measured_from_the_start_of_the_timeline() {
-    let mut fixture = Fixture::default();
-    fixture.start_members();
+    let mut fixture = Fixture::with_members();
     fixture.metrics.on_second(secs(1), &fixture.truth, Some(4));
     fixture.metrics.measure_from = Some(secs(2));
     fixture.start_ready(2, H[0], 1);

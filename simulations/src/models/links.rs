@@ -355,27 +355,20 @@ mod tests {
         let mut links = Links::new(Quality { loss: 50, ..Quality::default() });
         links.set_host(HostIx(1), Some(Quality { loss: 150, ..Quality::default() }));
         let mut rng = SimRng::new(3, Stream::Links);
-        let mut lost = |a, b| {
-            (0..10_000)
-                .filter(|_| links.datagram(HostIx(a), HostIx(b), &mut rng) == Delivery::Lost)
-                .count()
-        };
-        assert!((400..600).contains(&lost(0, 2)));
-        let mut links = links.clone();
-        let id = links.degrade(
-            Scope::Link(HostIx(2), HostIx(0)),
-            Quality { loss: 450, ..Quality::default() },
-        );
         let mut lost = |links: &Links, a, b| {
             (0..10_000)
                 .filter(|_| links.datagram(HostIx(a), HostIx(b), &mut rng) == Delivery::Lost)
                 .count()
         };
+        assert!((400..600).contains(&lost(&links, 0, 2)));
+        let id = links.degrade(
+            Scope::Link(HostIx(2), HostIx(0)),
+            Quality { loss: 450, ..Quality::default() },
+        );
         assert!((4800..5200).contains(&lost(&links, 0, 2)));
         assert!((400..600).contains(&lost(&links, 0, 3)), "another link");
         assert!(links.remove_fault(id) && !links.remove_fault(id));
         assert!((400..600).contains(&lost(&links, 0, 2)));
-        let mut lost = |a, b| lost(&links, a, b);
-        assert!((1850..2150).contains(&lost(0, 1)));
+        assert!((1850..2150).contains(&lost(&links, 0, 1)));
     }
 }

@@ -50,7 +50,7 @@ impl Run {
 
         let command = self.operators.update(&mut self.world, host, id, |spec| *spec = first)?;
         let update = self.wait_for_reply(command);
-        let version = self.world.hosts[host.i()].process.as_ref()?.core.node().service(id)?.version;
+        let version = self.world.hosts[host.i()].core()?.node().service(id)?.version;
         let rollback = self.execute(host, Command::RollbackService { id, version });
         if update.is_err() && rollback == update {
             return Some(Ok(()));

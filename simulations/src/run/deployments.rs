@@ -21,15 +21,10 @@ impl Run {
     pub fn require_releases(&mut self) {
         let (began, mut last_waited) = (self.world.now, self.world.now);
         while self.world.now.since(last_waited) < SETTLED_AFTER {
-            let Some(host) = self.world.hosts.iter().find(|host| host.is_active()) else { return };
-            let (on, Some(process)) = (host.ix, &host.process) else { return };
+            let Some(on) = self.first_active_host() else { return };
             let services = self.services();
-            let gates = process
-                .core
-                .snapshot()
-                .services
-                .into_iter()
-                .filter_map(|(id, service)| Some((id, service.gate?)));
+            let snapshots = self.core(on).snapshot().services.into_iter();
+            let gates = snapshots.filter_map(|(id, service)| Some((id, service.gate?)));
             let canaries = services.iter().filter(|service| service.name.ends_with(".canary")).map(
                 |service| (Derived::Canary.id(service.id), format!("{} exists", service.name)),
             );
@@ -39,11 +34,8 @@ impl Run {
                 }
                 last_waited = self.world.now;
                 if last_waited.since(began) > RELEASE_TIMEOUT {
-                    return self.checks.findings.push(
-                        last_waited,
-                        Invariant::Canary,
-                        format!("the release of {id} does not end: {gate}"),
-                    );
+                    let text = format!("the release of {id} does not end: {gate}");
+                    return self.checks.findings.push(last_waited, Invariant::Canary, text);
                 }
                 self.operators.continue_release(&mut self.world, on, id);
             }
@@ -67,10 +59,7 @@ impl Run {
 
     fn wake_once(&mut self, id: ServiceId) -> Result<(), &'static str> {
         self.wait_for_sleep(id)?;
-        let Some(on) = self.world.hosts.iter().rfind(|host| host.is_active()).map(|host| host.ix)
-        else {
-            return Ok(());
-        };
+        let Some(on) = self.active_hosts().last() else { return Ok(()) };
         let before = self.world.requests.served;
         self.world.request(on, id);
         self.run_until(WAKE_TIMEOUT, |run| run.world.requests.served > before)

@@ -28,16 +28,18 @@ fn times(available: u64, requested: u64) -> u64 {
     available.checked_div(requested).unwrap_or(u64::MAX)
 }
 
+pub(super) fn parsed(spec: &str) -> Option<ServiceSpec> {
+    ServiceSpec::parse(&serde_json::from_str(spec).ok()?).ok()
+}
+
 impl Run {
     /// Returns the eligible hosts for a service spec, using the labels that the first active host knows.
     pub(super) fn eligible(&self, spec: &str) -> EligibleHosts {
-        let parsed =
-            serde_json::from_str(spec).ok().and_then(|spec| ServiceSpec::parse(&spec).ok());
-        let active = self.world.active_hosts();
-        let ids: BTreeSet<NodeId> = active.clone().map(|host| host.id).collect();
-        let core = active.clone().next().and_then(|host| host.process.as_ref());
-        let (Some(spec), Some(process)) = (parsed, core) else { return EligibleHosts::default() };
-        let members = process.core.members();
+        let ids: BTreeSet<NodeId> = self.world.active_hosts().map(|host| host.id).collect();
+        let (Some(spec), Some(first)) = (parsed(spec), self.first_active_host()) else {
+            return EligibleHosts::default();
+        };
+        let members = self.core(first).members();
         let hosts = members
             .iter()
             .filter(|member| ids.contains(&member.id))

@@ -56,7 +56,7 @@ impl Run {
     ) -> Result<(), String> {
         let refreshed_templates = self.refreshed_templates(service);
         for host in &self.world.hosts {
-            let running = host.engine.containers().filter(|c| c.is_running() && !c.stopping);
+            let running = host.engine.running().filter(|c| !c.stopping);
             for container in running.filter(|container| container.service == service) {
                 if refreshed_templates
                     .as_ref()

@@ -195,8 +195,7 @@ impl Run {
             }
         }
         for host in self.world.active_hosts() {
-            let Some(config) = host.process.as_ref().map(|process| process.core.network_config())
-            else {
+            let Some(config) = host.core().map(|core| core.network_config()) else {
                 continue;
             };
             let network = config.networks.iter().find(|(_, network)| network.domain.is_some());

@@ -12,6 +12,7 @@ use shoal_model::slot::{Slot, SlotId};
 use shoal_model::spec::{Mode, ServiceSpec, start_order};
 
 use super::Run;
+use super::eligible::parsed;
 use crate::checks::Invariant;
 use crate::kernel::time::Span;
 use crate::models::links::HostIx;
@@ -67,8 +68,7 @@ impl Run {
         read: impl Fn(&dyn Core) -> T,
     ) -> Result<T, String> {
         let active = self.world.active_hosts();
-        let mut values =
-            active.filter_map(|host| Some((host.ix, read(&*host.process.as_ref()?.core))));
+        let mut values = active.filter_map(|host| Some((host.ix, read(host.core()?))));
         let Some((first, agreed)) = values.next() else { return Ok(T::default()) };
         match values.find(|(_, value)| *value != agreed) {
             None => Ok(agreed),
@@ -120,12 +120,8 @@ impl Run {
                     self.check_one_shot_done(service)?
                 }
                 Mode::Global => {
-                    slot_ids.extend(
-                        eligible
-                            .nodes
-                            .iter()
-                            .map(|node| SlotId { service, slot: Slot::Node(*node) }),
-                    );
+                    let slots = eligible.nodes.iter().map(|node| Slot::Node(*node));
+                    slot_ids.extend(slots.map(|slot| SlotId { service, slot }));
                 }
 
                 Mode::Replicated => {
@@ -171,10 +167,8 @@ impl Run {
         if !spec.contains(start_order::LABEL) {
             return false;
         }
-        let parsed =
-            serde_json::from_str(spec).ok().and_then(|json| ServiceSpec::parse(&json).ok());
         let services = self.services();
-        let mut names = parsed.map(|spec| spec.after).unwrap_or_default();
+        let mut names = parsed(spec).map(|spec| spec.after).unwrap_or_default();
         let mut visited = BTreeSet::new();
         while let Some(name) = names.pop() {
             let Some(service) = services.iter().find(|service| service.name == name) else {
@@ -227,8 +221,8 @@ impl Run {
     /// Checks that every node reports all slots of a job as finished.
     fn check_job_done(&self, service: ServiceId, nodes: &[NodeId]) -> Result<(), String> {
         for host in self.world.active_hosts() {
-            let Some(process) = &host.process else { continue };
-            let view = process.core.services().into_iter().find(|view| view.id == service);
+            let Some(core) = host.core() else { continue };
+            let view = core.services().into_iter().find(|view| view.id == service);
             let Some((view, job)) = view.and_then(|view| Some((view.clone(), view.job?))) else {
                 return Err(format!("{} knows of no job {service}", host.ix));
             };
@@ -243,8 +237,7 @@ impl Run {
                 continue;
             }
             let slots = view.spec["Mode"]["ReplicatedJob"]["TotalCompletions"].as_u64();
-            let there = process
-                .core
+            let there = core
                 .members()
                 .into_iter()
                 .filter(|member| nodes.contains(&member.id) && member.created <= job.executed);
@@ -305,8 +298,7 @@ impl Run {
     fn loads(&self, hosts: &[HostIx]) -> Vec<usize> {
         let load = |host: &HostIx| {
             let host = &self.world.hosts[host.i()];
-            let running =
-                host.engine.containers().filter(|container| container.is_running()).count();
+            let running = host.engine.running().count();
             let tasks = host.process.iter().flat_map(|process| process.core.tasks());
             // Exclude the tasks of an earlier node on this host whose disk was lost.
             let held =
@@ -340,9 +332,8 @@ impl Run {
     fn claims_on(&self, service: ServiceId) -> String {
         let mut per_host: Vec<(HostIx, String)> = Vec::new();
         for host in &self.world.hosts {
-            let Some(process) = &host.process else { continue };
-            let tasks = process
-                .core
+            let Some(core) = host.core() else { continue };
+            let tasks = core
                 .tasks()
                 .into_iter()
                 .filter(|task| task.service == service && !task.state().is_terminal());
@@ -364,8 +355,7 @@ impl Run {
     fn unhealthy_members(&self) -> String {
         let mut lines = Vec::new();
         for host in &self.world.hosts {
-            let members =
-                host.process.as_ref().map(|process| process.core.members()).unwrap_or_default();
+            let members = host.core().map(|core| core.members()).unwrap_or_default();
             for member in members {
                 if member.state != MemberState::Left
                     && (member.state != MemberState::Alive || !member.reason.is_empty())
@@ -385,12 +375,12 @@ impl Run {
         type Plan = BTreeSet<(ServiceId, Slot, Option<NodeId>)>;
         let mut first: Option<(HostIx, Plan)> = None;
         for host in self.world.active_hosts() {
-            let Some(process) = &host.process else { continue };
+            let Some(core) = host.core() else { continue };
             let counts = |task: &TaskInfo| {
                 !task.state().is_terminal()
                     && !matches!(task.desired, DesiredState::Shutdown | DesiredState::Remove)
             };
-            let tasks = process.core.tasks().into_iter().filter(counts);
+            let tasks = core.tasks().into_iter().filter(counts);
             let plan: Plan = tasks.map(|task| (task.service, task.slot(), task.node)).collect();
             match &first {
                 None => first = Some((host.ix, plan)),
@@ -416,11 +406,8 @@ impl Run {
             None => {
                 let reason = self.check_converged().err().unwrap_or_default();
                 let at = self.world.now;
-                self.checks.findings.push(
-                    at,
-                    Invariant::ExactlyOnce,
-                    format!("not within {CONVERGE_TIMEOUT} after healing: {reason}"),
-                );
+                let text = format!("not within {CONVERGE_TIMEOUT} after healing: {reason}");
+                self.checks.findings.push(at, Invariant::ExactlyOnce, text);
                 self.require_equal_plans();
                 return;
             }
@@ -451,11 +438,8 @@ impl Run {
             }
         }
         if let Err(reason) = self.check_converged() {
-            self.checks.findings.push(
-                at,
-                Invariant::ExactlyOnce,
-                format!("converged, then diverged: {reason}"),
-            );
+            let text = format!("converged, then diverged: {reason}");
+            self.checks.findings.push(at, Invariant::ExactlyOnce, text);
         }
         self.require_equal_plans();
         self.verify(Invariant::Networks, self.check_networks());

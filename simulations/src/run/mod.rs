@@ -383,7 +383,7 @@ impl Run {
 
     /// Ends all faults, restarts everything that is down, and stops operator actions.
     pub fn heal(&mut self) {
-        self.world.trace.record(self.world.now, true, format_args!("heal"));
+        self.world.log(format_args!("heal"));
         self.set_operators_enabled(false);
         self.set_fault_mix(None);
         self.healed = true;
@@ -401,8 +401,7 @@ impl Run {
         let mut clean = 0;
         for _ in 0..20 {
             self.pass(Span::secs(5));
-            let active = self.world.active_hosts().map(|host| host.ix);
-            let active: Vec<HostIx> = active.collect();
+            let active: Vec<HostIx> = self.active_hosts().collect();
             let busy =
                 active.into_iter().any(|host| self.operators.clean_up(&mut self.world, host));
             self.observe();
@@ -459,8 +458,7 @@ impl Run {
     /// Checks that no node's listings leak the content of a secret or config.
     fn check_listings_for_leaks(&mut self) {
         for ix in self.world.hosts.iter().map(|host| host.ix).collect::<Vec<_>>() {
-            let Some(process) = &self.world.hosts[ix.i()].process else { continue };
-            let core = &process.core;
+            let Some(core) = self.world.hosts[ix.i()].core() else { continue };
             let lists = (core.services(), core.tasks(), core.members(), core.assets());
             let conflicts = core.conflicts();
             self.world.check_for_leaks(ix, "a list", &lists);

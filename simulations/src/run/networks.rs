@@ -66,7 +66,7 @@ impl Run {
         let mut holders: BTreeMap<(usize, NetworkId, Ipv4Addr), Vec<HostIx>> = BTreeMap::new();
         for host in self.world.active_hosts() {
             let Some(part) = self.checks.truth.partition_of.get(&host.ix) else { continue };
-            for container in host.engine.containers().filter(|c| c.is_running() && !c.stopping) {
+            for container in host.engine.running().filter(|c| !c.stopping) {
                 for (network, address) in &container.addresses {
                     holders.entry((*part, *network, *address)).or_default().push(host.ix);
                 }
@@ -104,36 +104,24 @@ impl Run {
         }
         self.check_blocks_disjoint()?;
         let networks = self.agreed_networks()?;
-        let attached: BTreeMap<ServiceId, Attachments> = self
-            .agreed_by_active_hosts()?
-            .into_iter()
-            .map(|(service, (_, _, text))| {
-                let spec: Value = serde_json::from_str(&text).unwrap_or_default();
-                let waits = Self::waits_for_networks(&text, &networks);
-                let (networks, ports) =
-                    (networks_in(&TaskTemplate::of(&spec["TaskTemplate"])), published_in(&spec));
-                let routed = spec["Labels"]["traefik.enable"] == "true";
-                let template = template_id(&spec);
-                let defines_endpoint = spec["Labels"]["shoal.endpoint.web.selector"].is_string();
-                let is_selected = spec["Labels"]["tier"] == "web";
-                (
-                    service,
-                    Attachments {
-                        networks,
-                        ports,
-                        routed,
-                        template,
-                        waits,
-                        defines_endpoint,
-                        is_selected,
-                    },
-                )
-            })
-            .collect();
+        let mut attached = BTreeMap::new();
+        for (service, (_, _, text)) in self.agreed_by_active_hosts()? {
+            let spec: Value = serde_json::from_str(&text).unwrap_or_default();
+            let attachments = Attachments {
+                networks: networks_in(&TaskTemplate::of(&spec["TaskTemplate"])),
+                ports: published_in(&spec),
+                routed: spec["Labels"]["traefik.enable"] == "true",
+                template: template_id(&spec),
+                waits: Self::waits_for_networks(&text, &networks),
+                defines_endpoint: spec["Labels"]["shoal.endpoint.web.selector"].is_string(),
+                is_selected: spec["Labels"]["tier"] == "web",
+            };
+            attached.insert(service, attachments);
+        }
         self.check_virtual_ips_unique(&networks)?;
         for host in self.world.active_hosts() {
-            let Some(process) = &host.process else { continue };
-            let config = process.core.network_config();
+            let Some(core) = host.core() else { continue };
+            let config = core.network_config();
             self.compare_networks(host, &config, &attached)?;
             self.compare_ports(host, &config, &attached)?;
             Self::compare_containers(host, &config, &networks, &attached)?;

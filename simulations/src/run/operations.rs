@@ -23,10 +23,8 @@ const WORKERS: u64 = 4;
 impl Run {
     /// Removes a running host by force, which must then run nothing. Afterwards the host is reinstalled.
     pub fn expel(&mut self, target: HostIx) {
-        let mut active =
-            self.world.hosts.iter().filter(|host| host.is_active()).map(|host| host.ix);
-        let is_running = active.clone().any(|ix| ix == target);
-        let Some(by) = active.find(|ix| is_running && *ix != target) else { return };
+        let is_running = self.active_hosts().any(|ix| ix == target);
+        let Some(by) = self.active_hosts().find(|ix| is_running && *ix != target) else { return };
         let id = self.world.hosts[target.i()].id;
         let command = self.operators.expel(&mut self.world, by, id);
         self.note(Observation::Disturbed);
@@ -34,8 +32,7 @@ impl Run {
         if !matches!(self.replies.get(&command), Some(Ok(_))) {
             return;
         }
-        let containers = self.world.hosts[target.i()].engine.containers();
-        let running = containers.filter(|container| container.is_running()).count();
+        let running = self.world.hosts[target.i()].engine.running().count();
         self.checks.findings.judge(Invariant::RemovedNodes);
         if running > 0 {
             let text = format!("{target} runs {running} tasks {EXPULSION} after its removal");
@@ -60,10 +57,7 @@ impl Run {
 
     fn scale_workers(&mut self, id: ServiceId) -> Result<(), String> {
         self.wait_for_one_worker(id)?;
-        let Some(on) = self.world.hosts.iter().find(|host| host.is_active()).map(|host| host.ix)
-        else {
-            return Ok(());
-        };
+        let Some(on) = self.first_active_host() else { return Ok(()) };
         self.operators.scale(&mut self.world, on, id, WORKERS);
         self.pass(Span::secs(10));
         let busy = self.slots_of(id, WORKERS).pop();
@@ -96,12 +90,7 @@ impl Run {
 
     /// The services according to the first active host.
     pub(super) fn services(&self) -> Vec<ServiceInfo> {
-        let active = self.world.hosts.iter().filter(|host| host.is_active());
-        active
-            .flat_map(|host| &host.process)
-            .next()
-            .map(|process| process.core.services())
-            .unwrap_or_default()
+        self.first_active_host().map(|host| self.core(host).services()).unwrap_or_default()
     }
 
     /// Checks that two hosts, each by its own view, back up every image of a current or previous spec.
@@ -112,10 +101,9 @@ impl Run {
         let names =
             specs.filter_map(|spec| spec["TaskTemplate"]["ContainerSpec"]["Image"].as_str());
         for image in names.map(catalog_key).collect::<BTreeSet<_>>() {
-            let active = self.world.hosts.iter().filter(|host| host.is_active());
+            let active = self.world.active_hosts();
             let keeping = active.clone().filter(|host| {
-                let catalog =
-                    host.process.as_ref().and_then(|process| process.core.image_catalog());
+                let catalog = host.core().and_then(|core| core.image_catalog());
                 catalog.is_some_and(|catalog| catalog.backup_hosts(image).contains(&host.id))
             });
             let backups = keeping.count();

@@ -21,7 +21,7 @@ use crate::checks::Invariant;
 use crate::kernel::rng::{SimRng, Stream};
 use crate::kernel::time::Span;
 use crate::metrics::Outcome;
-use crate::models::links::{HostIx, NetPartition};
+use crate::models::links::HostIx;
 use crate::models::node_core::CoreFactory;
 use crate::world::CommandNo;
 use crate::world::observation::Observation;
@@ -165,17 +165,14 @@ impl PoolRun {
 
     /// The services must fail over wherever their pool has another host.
     fn crash(&mut self, host: HostIx) {
-        self.run.world.power_off(host);
-        self.run.note(Observation::Disturbed);
+        self.run.crash(host);
         self.require_settled();
         self.run.world.power_on(host);
     }
 
     /// Scales a pool's service while the host cannot hear of it.
     fn isolate(&mut self, host: HostIx) -> Option<()> {
-        let sides = self.run.world.hosts.iter().map(|other| u8::from(other.ix == host));
-        let partition = self.run.world.partition(NetPartition::Groups(sides.collect()));
-        self.run.note(Observation::Disturbed);
+        let partition = self.run.isolate(&[host]);
         let (on, replicas) = (HostIx(u32::from(host.0 == 0)), self.rng.between(1, 6));
         self.workloads[1].replicas = replicas;
         let number =
@@ -244,10 +241,7 @@ impl PoolRun {
         let (pool, id) = (workload.pool, workload.id);
         let (mut slots, mut has_hosts) = (Vec::new(), false);
         for host in self.run.world.hosts.iter().filter(|host| host.powered) {
-            let running = host
-                .engine
-                .containers()
-                .filter(|container| container.service == id && container.is_running());
+            let running = host.engine.running().filter(|container| container.service == id);
             let before = slots.len();
             slots.extend(running.map(|container| container.slot));
             has_hosts |= host.pool() == pool;
@@ -282,10 +276,8 @@ impl PoolRun {
                     kind => matches!(kind, Kind::Entry | Kind::Certificate),
                 };
                 if host.pool().is_some() && is_foreign {
-                    findings.push((
-                        Invariant::PoolSecrets,
-                        format!("{} stores {:?}", host.ix, record.key),
-                    ));
+                    let text = format!("{} stores {:?}", host.ix, record.key);
+                    findings.push((Invariant::PoolSecrets, text));
                 }
                 if hosts.iter().any(|host| host.id == record.writer && host.pool().is_some()) {
                     let text = format!("{} stores a restricted host's {:?}", host.ix, record.key);

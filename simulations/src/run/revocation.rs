@@ -16,8 +16,7 @@ const MERGE_TIME: Span = Span::secs(20);
 impl Run {
     /// Revokes a running host, which then joins as a new node with its old token. Afterwards the host is reinstalled.
     pub fn revoke(&mut self, target: HostIx) {
-        let active = self.world.active_hosts().map(|host| host.ix);
-        let (found, others): (Vec<_>, Vec<_>) = active.partition(|ix| *ix == target);
+        let (found, others): (Vec<_>, Vec<_>) = self.active_hosts().partition(|ix| *ix == target);
         // The late member must be a seed, or the returning host could not find it.
         let (&[_], &[late, .., by]) = (found.as_slice(), others.as_slice()) else { return };
         self.world.kill_process(late, None);
@@ -35,8 +34,7 @@ impl Run {
         self.reinstall(target);
         self.world.start_process(late);
         self.pass(JOIN_TIME);
-        self.world.remove_link_fault(partition);
-        self.note(Observation::Disturbed);
+        self.heal_partition(partition);
         self.pass(MERGE_TIME);
         self.require_locked_out(target, &others);
 
@@ -53,8 +51,7 @@ impl Run {
     fn reinstall(&mut self, host: HostIx) {
         self.world.power_off(host);
         self.world.replace_disk(host);
-        self.world.power_on(host);
-        self.note(Observation::Disturbed);
+        self.boot(host);
     }
 
     fn require_locked_out(&mut self, intruder: HostIx, members: &[HostIx]) {
@@ -62,10 +59,8 @@ impl Run {
         let host = &self.world.hosts[intruder.i()];
         let has_rotation = host.disk.content().records.keys().any(|key| key.kind == Kind::Entry);
         let admits = |member: &&HostIx| {
-            let known = self.world.hosts[member.i()]
-                .process
-                .iter()
-                .flat_map(|process| process.core.members());
+            let known =
+                self.world.hosts[member.i()].core().into_iter().flat_map(|core| core.members());
             known.filter(|member| member.id == host.id).any(|member| !member.is_pending)
         };
         if has_rotation {

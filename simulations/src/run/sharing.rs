@@ -64,8 +64,7 @@ impl Run {
     }
 
     fn known_members(&self) -> Vec<MemberInfo> {
-        let process = self.world.active_hosts().find_map(|host| host.process.as_ref());
-        process.map(|process| process.core.members()).unwrap_or_default()
+        self.first_active_host().map(|host| self.core(host).members()).unwrap_or_default()
     }
 
     fn hosts_of(&self, service: &ServiceInfo) -> BTreeSet<HostIx> {
@@ -80,11 +79,10 @@ impl Run {
 
     /// The namespaces that exist, with the shares that operators set. A fault may have undone that.
     fn shares(&self) -> BTreeMap<String, Share> {
-        let process = self.world.active_hosts().find_map(|host| host.process.as_ref());
-        let known =
-            process.map(|process| process.core.node().namespace_usage()).unwrap_or_default();
+        let Some(host) = self.first_active_host() else { return BTreeMap::new() };
+        let known = self.core(host).node().namespace_usage();
         let intended = |name: &String| {
-            self.operators.shares.get(name).copied().filter(|_| self.metrics.faults == 0)
+            if self.metrics.faults == 0 { self.operators.shares.get(name).copied() } else { None }
         };
         known
             .into_iter()
@@ -213,11 +211,8 @@ impl Run {
             self.pass(TURN);
             let all = drained(self);
             if all.len() > 1 {
-                self.checks.findings.push(
-                    self.world.now,
-                    Invariant::QueuedDrains,
-                    format!("{} hosts are drained at once", all.len()),
-                );
+                let text = format!("{} hosts are drained at once", all.len());
+                self.checks.findings.push(self.world.now, Invariant::QueuedDrains, text);
             }
             all.iter().for_each(|member| {
                 _ = self.operators.availability(&mut self.world, on, member.id, "active")

@@ -11,8 +11,7 @@ use super::Run;
 use super::operators::service;
 use crate::checks::Invariant;
 use crate::kernel::time::Span;
-use crate::models::links::{HostIx, NetPartition};
-use crate::world::observation::Observation;
+use crate::models::links::HostIx;
 
 /// Long enough for a record to reach every member, also after a partition.
 const MERGE_TIME: Span = Span::secs(20);
@@ -25,8 +24,7 @@ fn hash(token: &str) -> SecretHash {
 impl Run {
     /// `isolated` misses the revocation at first, and issues a new token to the holder of the revoked one.
     pub fn revoke_user_token(&mut self, isolated: HostIx) {
-        let active = self.world.active_hosts().map(|host| host.ix);
-        let (found, others): (Vec<_>, Vec<_>) = active.partition(|ix| *ix == isolated);
+        let (found, others): (Vec<_>, Vec<_>) = self.active_hosts().partition(|ix| *ix == isolated);
         let (&[_], &[by, ..]) = (found.as_slice(), others.as_slice()) else { return };
         self.change_access(
             by,
@@ -41,15 +39,12 @@ impl Run {
         self.pass(MERGE_TIME);
         self.require_policy(isolated);
 
-        let sides = self.world.hosts.iter().map(|host| u8::from(host.ix == isolated));
-        let partition = self.world.partition(NetPartition::Groups(sides.collect()));
-        self.note(Observation::Disturbed);
+        let partition = self.isolate(&[isolated]);
         let target =
             self.token_id(by, "stolen").map(|id| format!("{:032x}", id.0)).unwrap_or_default();
         self.change_access(by, AccessChange::Revoke { user: USER.into(), target });
         self.issue_token(isolated, "descendant", Some("stolen"));
-        self.world.remove_link_fault(partition);
-        self.note(Observation::Disturbed);
+        self.heal_partition(partition);
         self.pass(MERGE_TIME);
 
         for host in others.into_iter().chain([isolated]) {
@@ -59,11 +54,8 @@ impl Run {
             let valid: Vec<&str> = valid.collect();
             self.checks.findings.judge(Invariant::UserAccess);
             if valid != ["kept"] {
-                self.checks.findings.push(
-                    self.world.now,
-                    Invariant::UserAccess,
-                    format!("{host} accepts the tokens {valid:?}"),
-                );
+                let text = format!("{host} accepts the tokens {valid:?}");
+                self.checks.findings.push(self.world.now, Invariant::UserAccess, text);
             }
         }
         self.heal();
@@ -101,7 +93,7 @@ impl Run {
 
     /// The id of a token, if the host accepts it.
     fn token_id(&self, host: HostIx, token: &str) -> Option<membership::record::Digest> {
-        let access = self.world.hosts[host.i()].process.as_ref()?.core.node().access();
+        let access = self.world.hosts[host.i()].core()?.node().access();
         access.authenticate(&hash(token), Wall(0)).map(|found| found.id)
     }
 }

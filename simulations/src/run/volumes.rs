@@ -5,9 +5,10 @@ use membership::id::{NodeId, ServiceId};
 use membership::record::Kind;
 use shoal_core::desired::writer_terms::WriterTerm;
 use shoal_model::slot::{Slot, SlotId};
-use shoal_model::spec::{Mode, ServiceSpec};
+use shoal_model::spec::Mode;
 
 use super::Run;
+use super::eligible::parsed;
 use crate::checks::Invariant;
 use crate::kernel::time::Span;
 use crate::models::volumes::VolumeMark;
@@ -19,10 +20,6 @@ const SYNC_TIMEOUT: Span = Span::secs(120);
 /// Rebalancing waits two minutes before a move, and may first have to build a standby copy.
 const MOVE_PAUSE: Span = Span::secs(150);
 const MAX_MOVES: usize = 6;
-
-fn parsed(spec: &str) -> Option<ServiceSpec> {
-    ServiceSpec::parse(&serde_json::from_str(spec).ok()?).ok()
-}
 
 impl Run {
     /// The writer terms, as stored on the first active host.
@@ -135,7 +132,7 @@ impl Run {
     ) -> Result<(), String> {
         let hosts = || self.world.active_hosts();
         let writes = |host: &&Host| {
-            let mut running = host.engine.containers().filter(|container| container.is_running());
+            let mut running = host.engine.running();
             running.any(|container| container.volumes.iter().any(|mounted| mounted == volume))
         };
         let writers: Vec<&Host> = hosts().filter(writes).collect();
@@ -218,11 +215,7 @@ impl Run {
                 return;
             }
         }
-        self.checks.findings.push(
-            self.world.now,
-            Invariant::Quiescence,
-            "databases keep moving".to_owned(),
-        );
+        self.checks.findings.push(self.world.now, Invariant::Quiescence, "databases keep moving");
     }
 
     pub(super) fn require_copies_in_sync(&mut self) {

@@ -9,7 +9,7 @@ use membership::id::{NodeId, ServiceId, TaskId};
 use membership::member::MemberState;
 use serde_json::Value;
 use shoal_core::Settings;
-use shoal_model::io::answers::{MemberInfo, TaskInfo};
+use shoal_model::io::answers::{MemberInfo, ServiceInfo, TaskInfo};
 use shoal_model::io::command::{Command, CommandError, Reply};
 use shoal_model::slot::Slot;
 
@@ -17,7 +17,7 @@ use crate::kernel::time::{At, Span};
 use crate::models::disk::DiskBehavior;
 use crate::models::engine::{Engine, EngineOutput};
 use crate::models::links::{HostIx, LinkFaultId, NetPartition};
-use crate::models::node_core::Core;
+use crate::models::node_core::{Core, CoreFactory};
 use crate::models::node_factory;
 use crate::run::operators::service;
 use crate::run::{Run, RunSpec};
@@ -34,12 +34,11 @@ pub fn h(number: u32) -> HostIx {
     HostIx(number)
 }
 
-/// Steps for tests. Each fault also tells the checks that the cluster was disturbed.
+/// Steps for tests and workloads. Each fault also tells the checks that the cluster was disturbed.
 impl Run {
     /// The core of a host. Panics if shoal does not run there.
     pub fn core(&self, host: HostIx) -> &dyn Core {
-        let process = self.world.hosts[host.i()].process.as_ref();
-        process.expect("shoal runs on the host").core.as_ref()
+        self.world.hosts[host.i()].core().expect("shoal runs on the host")
     }
 
     pub fn crash(&mut self, host: HostIx) {
@@ -89,6 +88,11 @@ impl Script {
         script
     }
 
+    /// Like [`Self::of`] with custom cores, and without waiting for the cluster to form.
+    pub fn unformed(seed: u64, hosts: usize, factory: CoreFactory) -> Self {
+        Self { run: Run::new(&RunSpec::plain(seed, hosts), factory) }
+    }
+
     pub fn now(&self) -> At {
         self.run.world.now
     }
@@ -131,6 +135,13 @@ impl Script {
 
     pub fn wait_converged(&mut self, secs: u64) -> Span {
         self.wait("every slot exactly once", secs, |script| script.check_converged().is_ok())
+    }
+
+    /// Waits until the cluster has converged and its replicas are balanced.
+    pub fn wait_balanced(&mut self, secs: u64) -> Span {
+        self.wait("balance", secs, |script| {
+            script.check_converged().is_ok() && script.run.check_balanced().is_ok()
+        })
     }
 
     // ---- operators
@@ -274,9 +285,14 @@ impl Script {
         self.run.world.hosts[host.i()].id
     }
 
+    /// A service as a host sees it. Panics if the host does not know it.
+    pub fn service(&self, on: HostIx, id: ServiceId) -> ServiceInfo {
+        let mut services = self.run.core(on).services().into_iter();
+        services.find(|service| service.id == id).expect("the service exists")
+    }
+
     pub fn members(&self, on: HostIx) -> Vec<MemberInfo> {
-        let process = self.run.world.hosts[on.i()].process.as_ref();
-        process.map(|process| process.core.members()).unwrap_or_default()
+        self.run.world.hosts[on.i()].core().map(|core| core.members()).unwrap_or_default()
     }
 
     fn states(&self, on: HostIx) -> Vec<MemberState> {
@@ -291,11 +307,11 @@ impl Script {
 
     /// Tasks of all services that run on a host.
     pub fn running(&self, host: HostIx) -> BTreeSet<TaskId> {
-        let containers = self.run.world.hosts[host.i()].engine.containers();
-        containers
-            .filter(|container| container.is_running())
-            .map(|container| container.task)
-            .collect()
+        self.run.world.hosts[host.i()].engine.running().map(|container| container.task).collect()
+    }
+
+    pub fn running_by_host(&self) -> Vec<BTreeSet<TaskId>> {
+        self.run.world.hosts.iter().map(|host| self.running(host.ix)).collect()
     }
 
     /// Ready replicas of a service on each host.
@@ -327,8 +343,7 @@ impl Script {
     }
 
     pub fn tasks(&self, on: HostIx) -> Vec<TaskInfo> {
-        let process = self.run.world.hosts[on.i()].process.as_ref();
-        process.map(|process| process.core.tasks()).unwrap_or_default()
+        self.run.world.hosts[on.i()].core().map(|core| core.tasks()).unwrap_or_default()
     }
 
     /// Returns the numbers of starts and stops that cores have requested so far.

@@ -51,7 +51,7 @@ impl World {
         let known = validated.map(|process| Arc::clone(&process.certificates)).unwrap_or_default();
         let wall = membership::time::Wall(WALL_ORIGIN_MS + self.now.0 / 1_000);
         let result = self.ca.respond(self.now, wall, ix, &action, &known.answers);
-        self.trace.record(self.now, true, format_args!("{ix} {action:?}: {result:?}"));
+        self.log(format_args!("{ix} {action:?}: {result:?}"));
         self.feed(ix, Input::Command { id: ACME_RESULT, command: Command::Certificate(result) });
     }
 
@@ -65,7 +65,7 @@ impl World {
     }
 
     pub(super) fn retry_acme_action(&mut self, ix: HostIx, boot: Boot) {
-        let process = self.hosts[ix.i()].process.as_mut().filter(|process| process.boot == boot);
+        let process = self.hosts[ix.i()].process_of(boot);
         if let Some(process) = process {
             process.last_acme_action = None;
             self.start_acme_action(ix);

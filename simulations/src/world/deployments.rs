@@ -85,8 +85,7 @@ impl World {
     }
 
     pub(super) fn observe_ready_claim(&mut self, host: HostIx, task: TaskId) {
-        let container =
-            self.hosts[host.i()].engine.containers().find(|container| container.task == task);
+        let container = self.hosts[host.i()].engine.container_of(task);
         let Some(container) =
             container.filter(|container| container.version.contains(APPLICATION_IMAGE))
         else {
@@ -103,8 +102,7 @@ impl World {
     }
 
     pub(super) fn observe_exit(&mut self, host: HostIx, slot_id: SlotId, task: TaskId) {
-        let container =
-            self.hosts[host.i()].engine.containers().find(|container| container.task == task);
+        let container = self.hosts[host.i()].engine.container_of(task);
         let succeeded = container.filter(|container| {
             container.service_name.ends_with(".predeploy")
                 && !container.predates_engine

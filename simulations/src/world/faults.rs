@@ -16,7 +16,7 @@ impl World {
         if !self.hosts[ix.i()].powered {
             return;
         }
-        self.trace.record(self.now, true, format_args!("{ix} loses power"));
+        self.log(format_args!("{ix} loses power"));
         self.end_process(ix);
         let lies = self.hosts[ix.i()].disk.behavior().lies;
         let host = &mut self.hosts[ix.i()];
@@ -54,7 +54,7 @@ impl World {
         }
         host.powered = true;
         let after = host.boots;
-        self.trace.record(self.now, true, format_args!("{ix} boots"));
+        self.log(format_args!("{ix} boots"));
         let engine = self.rngs.hosts.span(Span::ms(500), Span::secs(4));
         let shoal = self.rngs.hosts.span(Span::ms(500), Span::secs(4));
         self.later(engine, Event::EngineUp { host: ix });
@@ -81,7 +81,7 @@ impl World {
         let host = &mut self.hosts[ix.i()];
         self.by_id.insert(id, ix);
         host.id = id;
-        self.trace.record(self.now, true, format_args!("{ix} gets an empty disk and is now {id}"));
+        self.log(format_args!("{ix} gets an empty disk and is now {id}"));
         self.with_engine(ix, |engine, _, out| engine.wipe(out));
         self.observations.push(Observation::DiskLost { host: ix });
         self.observations.push(Observation::VolumesLost { host: ix });
@@ -92,7 +92,7 @@ impl World {
         let records = content.records.values().map(stored).collect();
         let host = &mut self.hosts[ix.i()];
         host.disk.restore(content);
-        self.trace.record(self.now, true, format_args!("{ix} gets an old copy of its disk"));
+        self.log(format_args!("{ix} gets an old copy of its disk"));
         self.observations.push(Observation::DiskLost { host: ix });
         self.observations.push(Observation::Written { host: ix, records });
     }
@@ -101,7 +101,7 @@ impl World {
     pub fn clone_node(&mut self, of: HostIx, copy: HostIx) {
         self.power_off(copy);
         let (id, content) = (self.hosts[of.i()].id, self.hosts[of.i()].disk.content().clone());
-        self.trace.record(self.now, true, format_args!("{copy} becomes a copy of {of}"));
+        self.log(format_args!("{copy} becomes a copy of {of}"));
         self.restore_disk(copy, content);
         self.observations.push(Observation::VolumesLost { host: copy });
         self.hosts[copy.i()].volumes = self.hosts[of.i()].volumes.clone();
@@ -164,7 +164,7 @@ impl World {
     }
 
     pub fn partition(&mut self, partition: NetPartition) -> LinkFaultId {
-        self.trace.record(self.now, true, format_args!("partition {partition:?}"));
+        self.log(format_args!("partition {partition:?}"));
         let id = self.links.partition(partition);
         self.observations.push(Observation::Severed(self.links.severed(self.hosts.len())));
         self.connectivity_changed();
@@ -188,7 +188,7 @@ impl World {
 
     pub fn remove_link_fault(&mut self, partition: LinkFaultId) {
         if self.links.remove_fault(partition) {
-            self.trace.record(self.now, true, format_args!("healed {partition:?}"));
+            self.log(format_args!("healed {partition:?}"));
             self.report_losses();
             self.connectivity_changed();
         }

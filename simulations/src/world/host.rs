@@ -132,6 +132,16 @@ impl Host {
         At(instant.0.saturating_sub(self.uptime_ms).saturating_mul(1_000))
     }
 
+    /// The core of its process, if one runs.
+    pub fn core(&self) -> Option<&dyn Core> {
+        self.process.as_ref().map(|process| &*process.core)
+    }
+
+    /// Its process, unless that was started at another boot.
+    pub fn process_of(&mut self, boot: Boot) -> Option<&mut Process> {
+        self.process.as_mut().filter(|process| process.boot == boot)
+    }
+
     pub fn runs(&self, boot: Boot) -> bool {
         self.process.as_ref().is_some_and(|process| process.boot == boot)
     }

@@ -78,8 +78,7 @@ impl World {
 
     /// A queue worker uses a whole core while it starts. Then only the highest running slot is busy, at half a core.
     fn worker_load(&self, ix: HostIx, task: TaskId, used_us: u64) -> Option<u64> {
-        let own =
-            self.hosts[ix.i()].engine.containers().find(|container| container.task == task)?;
+        let own = self.hosts[ix.i()].engine.container_of(task)?;
         self.loads.workers.get(&own.service_name)?;
         let mut all = self.hosts.iter().flat_map(|host| host.engine.containers());
         let is_busy = !all.any(|other| {
@@ -91,7 +90,7 @@ impl World {
     pub(super) fn measure(&mut self, ix: HostIx, request: &MeasureRequest) {
         let mut measured = Measured { host: request.host, ..Measured::default() };
         for (task, ..) in &request.tasks {
-            let container = self.hosts[ix.i()].engine.containers().find(|c| c.task == *task);
+            let container = self.hosts[ix.i()].engine.container_of(*task);
             let Some((service, name)) = container.map(|c| (c.service, c.service_name.clone()))
             else {
                 continue;

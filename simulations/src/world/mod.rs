@@ -491,16 +491,12 @@ impl World {
             self.later(after, Event::Engine { host, event });
         }
         for change in out.changes {
-            self.trace.record(
-                self.now,
-                true,
-                format_args!(
-                    "{host} container {}/{} {:?}",
-                    ShortSlot(change.slot_id),
-                    ShortTask(change.task),
-                    change.transition
-                ),
-            );
+            self.log(format_args!(
+                "{host} container {}/{} {:?}",
+                ShortSlot(change.slot_id),
+                ShortTask(change.task),
+                change.transition
+            ));
             self.observations.push(Observation::Container {
                 host,
                 slot_id: change.slot_id,

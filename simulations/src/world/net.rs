@@ -61,6 +61,13 @@ pub struct Net {
     next: u64,
 }
 
+impl Net {
+    /// The connection, unless it has been closed or replaced.
+    fn get(&self, pair: Pair, id: ConnId) -> Option<Conn> {
+        self.conns.get(&pair).copied().filter(|conn| conn.id == id)
+    }
+}
+
 impl World {
     /// Sends as the gossip crate does: over the connection, or once the peer was dialled.
     pub(super) fn send(&mut self, from: HostIx, to: NodeId, message: Message) {
@@ -88,7 +95,10 @@ impl World {
     /// Of two hosts with the same ID, returns the one that `from` is connected to.
     pub(super) fn reached(&self, from: HostIx, target: HostIx) -> HostIx {
         let clone = self.clone_of(target).filter(|clone| self.usable(from, *clone).is_some());
-        clone.filter(|_| self.usable(from, target).is_none()).unwrap_or(target)
+        match clone {
+            Some(clone) if self.usable(from, target).is_none() => clone,
+            _ => target,
+        }
     }
 
     /// Whether `peer` rejects `ix` because it is its clone, or is connected to its clone with an equal or higher
@@ -149,7 +159,7 @@ impl World {
         message: Box<Message>,
         tries: u32,
     ) {
-        if self.net.conns.get(&pair(from, to)).is_none_or(|current| current.id != conn) {
+        if self.net.get(pair(from, to), conn).is_none() {
             return;
         }
         match self.links.stream(from, to, &mut self.rngs.links) {
@@ -164,10 +174,7 @@ impl World {
 
     pub(super) fn packet(&mut self, from: HostIx, to: HostIx, conn: ConnId, message: Message) {
         let pair = pair(from, to);
-        let Some(current) = self.net.conns.get(&pair).copied().filter(|current| current.id == conn)
-        else {
-            return;
-        };
+        let Some(current) = self.net.get(pair, conn) else { return };
         let host = &self.hosts[to.i()];
         if host.runs(current.boot_of(pair, to)) {
             self.observe_delivery(from, to);
@@ -246,10 +253,7 @@ impl World {
         let to_id = self.hosts[to.i()].id;
         let to_addr = self.hosts[to.i()].addr;
         let host = &mut self.hosts[from.i()];
-        if !host.runs(boot) {
-            return;
-        }
-        let Some(process) = host.process.as_mut() else { return };
+        let Some(process) = host.process_of(boot) else { return };
         process.unsent.remove(&to_id);
         let desired =
             process.desired_peers.values().any(|addr| *addr == to_addr) || self.seeds.contains(&to);
@@ -340,9 +344,7 @@ impl World {
     }
 
     pub(super) fn idle(&mut self, pair: Pair, id: ConnId) {
-        let Some(conn) = self.net.conns.get(&pair).copied().filter(|conn| conn.id == id) else {
-            return;
-        };
+        let Some(conn) = self.net.get(pair, id) else { return };
         if self.healthy(pair, &conn) {
             if let Some(current) = self.net.conns.get_mut(&pair) {
                 current.idle_due = false;
@@ -385,9 +387,7 @@ impl World {
 
     /// Closes a connection. Each side that still has it is notified and redials.
     pub(super) fn disconnect(&mut self, pair: Pair, id: ConnId) {
-        let Some(conn) = self.net.conns.get(&pair).copied().filter(|conn| conn.id == id) else {
-            return;
-        };
+        let Some(conn) = self.net.get(pair, id) else { return };
         self.net.conns.remove(&pair);
         for (host, other, peer) in [(pair.0, pair.1, conn.ids.1), (pair.1, pair.0, conn.ids.0)] {
             if self.hosts[host.i()].runs(conn.boot_of(pair, host)) {
@@ -404,8 +404,7 @@ impl World {
 
     /// Resets the connections of a restarted host's previous process, as the first packet from each peer would.
     pub(super) fn reset_old_connections(&mut self, host: HostIx) {
-        let old: Vec<(Pair, ConnId)> = self.conns_of(host);
-        for (pair, conn) in old {
+        for (pair, conn) in self.conns_of(host) {
             if self.links.both_ways(pair.0, pair.1) {
                 let after = self.rngs.links.span(Span::ms(1), Span::ms(300));
                 self.later(after, Event::Reset { pair, conn });

@@ -149,7 +149,7 @@ pub struct Lineage {
 }
 
 /// A node's own view of a service at the moment it acts on it.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct OwnView {
     /// The node itself is draining.
     pub draining: bool,

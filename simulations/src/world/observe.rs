@@ -27,10 +27,15 @@ use crate::models::volumes::mounted;
 use crate::world::observation::{LATE_REPORTS, Observation, OwnView, VolumeChange};
 
 impl World {
+    /// Adds a line to the trace, which verbose runs print.
+    pub(crate) fn log(&mut self, line: std::fmt::Arguments<'_>) {
+        self.trace.record(self.now, true, line);
+    }
+
     /// Reports a core's decisions to the checks, with its view at the time.
-    pub(super) fn observe(&mut self, ix: HostIx, effects: &[Effect]) {
-        let affected = effects.iter().filter_map(|effect| self.affected_service(ix, effect));
-        let views = self.own_views(ix, &affected.collect());
+    pub(super) fn observe(&mut self, host: HostIx, effects: &[Effect]) {
+        let affected = effects.iter().filter_map(|effect| self.affected_service(host, effect));
+        let views = self.own_views(host, &affected.collect());
         // The reason for a stop may follow the stop.
         for effect in effects {
             if let Effect::Notice(Notice::Task {
@@ -41,24 +46,25 @@ impl World {
                 ..
             }) = effect
             {
-                self.observe_displacement(ix, *service, *task, text);
+                self.observe_displacement(host, *service, *task, text);
             }
         }
         for effect in effects {
             match effect {
                 Effect::Send { message: Message::Records { records, confirm }, .. } => {
-                    for pending in
-                        self.commands.values_mut().filter(|pending| *confirm && pending.host == ix)
+                    for pending in self
+                        .commands
+                        .values_mut()
+                        .filter(|pending| *confirm && pending.host == host)
                     {
                         pending.offered.extend(records.iter().map(record_name));
                     }
                     self.observations.push(Observation::RecordsSent {
-                        host: ix,
+                        host,
                         records: records.iter().map(record_name).collect(),
                     });
                     if !records.is_empty() {
-                        self.observations
-                            .push(Observation::Announced { host: ix, subject: "records" });
+                        self.observations.push(Observation::Announced { host, subject: "records" });
                     }
                 }
                 Effect::Send { message: Message::Facts(facts), .. } => {
@@ -67,17 +73,17 @@ impl World {
                     };
                     if !facts.is_empty() {
                         let subject = if facts.iter().all(late) { LATE_REPORTS } else { "facts" };
-                        self.observations.push(Observation::Announced { host: ix, subject });
+                        self.observations.push(Observation::Announced { host, subject });
                     }
                 }
                 Effect::Send { message: Message::Stored(records), .. } => {
                     self.observations
-                        .push(Observation::RecordsSent { host: ix, records: records.clone() });
+                        .push(Observation::RecordsSent { host, records: records.clone() });
                 }
                 Effect::Send { .. } => {}
                 Effect::Publish(fact) => {
-                    self.trace.hash(self.now, ("publish", ix, fact.key, fact.seq));
-                    self.observe_fact(ix, fact);
+                    self.trace.hash(self.now, ("publish", host, fact.key, fact.seq));
+                    self.observe_fact(host, fact);
                 }
                 Effect::Runtime { id, action } => {
                     let printable = *action != RuntimeAction::List;
@@ -85,31 +91,26 @@ impl World {
                     self.trace.record(
                         self.now,
                         printable,
-                        format_args!("{ix} -> {} {short}", id.0),
+                        format_args!("{host} -> {} {short}", id.0),
                     );
-                    self.observe_action(ix, action, &views);
+                    self.observe_action(host, action, &views);
                 }
                 Effect::Notice(notice) => {
-                    self.trace.record(
-                        self.now,
-                        true,
-                        format_args!("{ix} notice: {}", ShortNotice(notice)),
-                    );
-                    self.check_for_leaks(ix, "a notice", notice);
+                    self.log(format_args!("{host} notice: {}", ShortNotice(notice)));
+                    self.check_for_leaks(host, "a notice", notice);
                     match notice {
                         Notice::Member { id, to, .. } => {
                             self.observations.push(Observation::Verdict {
-                                host: ix,
+                                host,
                                 about: *id,
                                 to: *to,
                             });
                         }
                         Notice::Task { task, state: TaskState::Shutdown, .. } => {
-                            let container =
-                                self.hosts[ix.i()].engine.containers().find(|c| c.task == *task);
+                            let container = self.hosts[host.i()].engine.container_of(*task);
                             let view = container.and_then(|c| views.get(&c.service).cloned());
                             self.observations.push(Observation::Released {
-                                host: ix,
+                                host,
                                 task: *task,
                                 view,
                             });
@@ -118,23 +119,15 @@ impl World {
                     }
                 }
                 Effect::Persist { id, records } => {
-                    self.observe_releases(ix, records);
-                    self.trace.record(
-                        self.now,
-                        true,
-                        format_args!("{ix} persists {} {}", id.0, ShortRecords(records)),
-                    );
+                    self.observe_releases(host, records);
+                    self.log(format_args!("{host} persists {} {}", id.0, ShortRecords(records)));
                 }
                 Effect::Rewrite { id, records } => {
-                    self.observe_releases(ix, records);
+                    self.observe_releases(host, records);
                     let count = records.len();
-                    self.trace.record(
-                        self.now,
-                        true,
-                        format_args!("{ix} rewrites {} with all {count} records", id.0),
-                    );
+                    self.log(format_args!("{host} rewrites {} with all {count} records", id.0));
                 }
-                other => self.trace.record(self.now, false, format_args!("{ix} -> {other:?}")),
+                other => self.trace.record(self.now, false, format_args!("{host} -> {other:?}")),
             }
         }
     }
@@ -151,7 +144,7 @@ impl World {
         }
     }
 
-    fn observe_fact(&mut self, ix: HostIx, fact: &SignedFact) {
+    fn observe_fact(&mut self, host: HostIx, fact: &SignedFact) {
         let id = fact.owner;
         self.observations.push(Observation::Published {
             id,
@@ -163,32 +156,28 @@ impl World {
                 fact.value.as_ref().and_then(|value| wire::decode::<Blocks>(value).ok());
             let blocks = published.unwrap_or_default().blocks.into_iter();
             let used = blocks.filter(|block| block.since.is_some()).map(|block| block.index);
-            self.observations.push(Observation::Blocks {
-                host: ix,
-                network,
-                blocks: used.collect(),
-            });
+            self.observations.push(Observation::Blocks { host, network, blocks: used.collect() });
         }
         if let FactKey::Claims { service, .. } = fact.key {
             let part = fact.value.as_ref().and_then(|value| wire::decode::<ClaimPart>(value).ok());
             let claims = part.map(|part| part.claims).unwrap_or_default();
             let held: BTreeSet<_> = claims.iter().map(|claim| claim.slot).collect();
             for slot in
-                self.held_slots.remove(&(ix, fact.key)).unwrap_or_default().difference(&held)
+                self.held_slots.remove(&(host, fact.key)).unwrap_or_default().difference(&held)
             {
                 let slot_id = SlotId { service, slot: *slot };
-                self.observations.push(Observation::ClaimWithdrawn { host: ix, slot_id });
+                self.observations.push(Observation::ClaimWithdrawn { host, slot_id });
             }
-            self.held_slots.insert((ix, fact.key), held);
+            self.held_slots.insert((host, fact.key), held);
             for claim in claims {
                 let slot_id = SlotId { service, slot: claim.slot };
-                let changed = self.claims.insert((ix, slot_id), (claim.epoch, claim.phase))
+                let changed = self.claims.insert((host, slot_id), (claim.epoch, claim.phase))
                     != Some((claim.epoch, claim.phase));
                 self.trace.record(
                     self.now,
                     changed,
                     format_args!(
-                        "{ix} claims {} epoch {} {:?} {:?}",
+                        "{host} claims {} epoch {} {:?} {:?}",
                         ShortSlot(slot_id),
                         claim.epoch.0,
                         claim.phase,
@@ -196,14 +185,13 @@ impl World {
                     ),
                 );
                 if changed && claim.phase == Phase::Ready {
-                    self.observe_ready_claim(ix, claim.task.id);
+                    self.observe_ready_claim(host, claim.task.id);
                 }
                 if claim.phase == Phase::Complete {
-                    self.observations
-                        .push(Observation::Completed { host: ix, task: claim.task.id });
+                    self.observations.push(Observation::Completed { host, task: claim.task.id });
                 }
                 self.observations.push(Observation::Claim {
-                    host: ix,
+                    host,
                     id,
                     slot_id,
                     epoch: claim.epoch,
@@ -215,7 +203,7 @@ impl World {
 
     fn observe_action(
         &mut self,
-        ix: HostIx,
+        host: HostIx,
         action: &RuntimeAction,
         views: &BTreeMap<ServiceId, OwnView>,
     ) {
@@ -225,25 +213,25 @@ impl World {
                 let view = views.get(&start.service).cloned();
                 let (task, epoch, template) = (start.task, start.epoch, start.template);
                 self.observations.push(Observation::Start {
-                    host: ix,
+                    host,
                     slot_id,
                     task,
                     epoch,
                     template,
                     view,
                 });
-                self.observe_start_order(ix, slot_id);
-                self.observe_gated_start(ix, start);
-                self.observe_avoided(ix, start.service);
+                self.observe_start_order(host, slot_id);
+                self.observe_gated_start(host, start);
+                self.observe_avoided(host, start.service);
                 for volume in mounted(&start.task_template) {
                     self.writes.any = true;
-                    if self.is_shared(ix, start.service) {
+                    if self.is_shared(host, start.service) {
                         let (volume, change) = (volume.clone(), VolumeChange::Shared);
-                        self.observations.push(Observation::Volume { host: ix, volume, change });
+                        self.observations.push(Observation::Volume { host, volume, change });
                     }
                     let change =
-                        VolumeChange::Starts { epoch: epoch.0, alive: self.alive_as_seen_by(ix) };
-                    self.observations.push(Observation::Volume { host: ix, volume, change });
+                        VolumeChange::Starts { epoch: epoch.0, alive: self.alive_as_seen_by(host) };
+                    self.observations.push(Observation::Volume { host, volume, change });
                 }
                 let resources = start.generic_resources();
                 let named = placement::generic::pairs(&resources)
@@ -251,14 +239,14 @@ impl World {
                 let named: Vec<String> =
                     named.map(|(kind, name)| format!("{kind}={name}")).collect();
                 if !named.is_empty() {
-                    self.observations.push(Observation::NamedResources { host: ix, task, named });
+                    self.observations.push(Observation::NamedResources { host, task, named });
                 }
                 let required = assets_in(&start.task_template);
                 if !required.is_empty() {
                     let files = start.files.files.iter();
                     let has = files.map(|f| (f.id, Digest::of_bytes(f.content.bytes()))).collect();
                     self.observations.push(Observation::Files {
-                        host: ix,
+                        host,
                         task,
                         slot_id,
                         required,
@@ -273,7 +261,7 @@ impl World {
                     });
                     let has = has.collect();
                     self.observations.push(Observation::Addressed {
-                        host: ix,
+                        host,
                         task,
                         slot_id,
                         required,
@@ -282,16 +270,13 @@ impl World {
                 }
             }
             RuntimeAction::Stop { task, .. } | RuntimeAction::Remove { task, .. } => {
-                let container = self.hosts[ix.i()]
-                    .engine
-                    .containers()
-                    .find(|container| container.task == *task);
+                let container = self.hosts[host.i()].engine.container_of(*task);
                 let Some(slot_id) = container.map(|container| container.slot_id()) else {
                     self.observations.push(Observation::StartCancelled { task: *task });
                     return;
                 };
                 let view = views.get(&slot_id.service).cloned();
-                self.observations.push(Observation::Stop { host: ix, slot_id, task: *task, view });
+                self.observations.push(Observation::Stop { host, slot_id, task: *task, view });
             }
             RuntimeAction::Prepare { .. }
             | RuntimeAction::Refresh { .. }
@@ -331,7 +316,7 @@ impl World {
     }
 
     /// The service of the task that an effect starts, stops or releases.
-    fn affected_service(&self, ix: HostIx, effect: &Effect) -> Option<ServiceId> {
+    fn affected_service(&self, host: HostIx, effect: &Effect) -> Option<ServiceId> {
         let task = match effect {
             Effect::Runtime { action: RuntimeAction::Start(start), .. } => {
                 return Some(start.service);
@@ -343,8 +328,7 @@ impl World {
             | Effect::Notice(Notice::Task { task, state: TaskState::Shutdown, .. }) => task,
             _ => return None,
         };
-        let mut containers = self.hosts[ix.i()].engine.containers();
-        containers.find(|container| container.task == *task).map(|container| container.service)
+        self.hosts[host.i()].engine.container_of(*task).map(|container| container.service)
     }
 
     fn own_views(&self, ix: HostIx, ids: &BTreeSet<ServiceId>) -> BTreeMap<ServiceId, OwnView> {

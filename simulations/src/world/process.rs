@@ -30,6 +30,8 @@ use crate::world::{CommandNo, CommandReply};
 
 /// The retry delay after a new incarnation could not be stored, as in the daemon.
 const INCARNATION_RETRY: Span = Span::secs(3);
+const OPERATOR_KINDS: [Kind; 5] =
+    [Kind::Service, Kind::Scale, Kind::NodeSettings, Kind::Secret, Kind::Config];
 
 impl World {
     /// Starts shoal on a host that is powered and does not run it.
@@ -51,11 +53,7 @@ impl World {
             now,
         };
         let id = args.id;
-        self.trace.record(
-            self.now,
-            true,
-            format_args!("{ix} starts as {id} incarnation {}", incarnation.0),
-        );
+        self.log(format_args!("{ix} starts as {id} incarnation {}", incarnation.0));
         let (core, effects) = (self.factory)(args);
         let mut process = Process::new(boot, incarnation, core);
         process.volumes.begin_at(self.now);
@@ -132,11 +130,7 @@ impl World {
 
     pub(super) fn turn(&mut self, ix: HostIx, boot: Boot) {
         let slow = self.hosts[ix.i()].slow;
-        let Some(process) =
-            self.hosts[ix.i()].process.as_mut().filter(|process| process.boot == boot)
-        else {
-            return;
-        };
+        let Some(process) = self.hosts[ix.i()].process_of(boot) else { return };
         process.turn_due = false;
         if process.frozen {
             return;
@@ -388,7 +382,7 @@ impl World {
         if let Some(process) = self.hosts[ix.i()].process.as_mut() {
             process.writing.clear();
         }
-        self.trace.record(self.now, true, format_args!("{ix} loses power during a write"));
+        self.log(format_args!("{ix} loses power during a write"));
         self.power_off(ix);
         self.hosts[ix.i()].disk.damaged = damaged;
         self.later(back, Event::PowerBack { host: ix });
@@ -425,7 +419,7 @@ impl World {
 
     fn reply(&mut self, ix: HostIx, command: CommandNo, result: Result<Reply, CommandError>) {
         let records = self.acknowledged(ix, command, &result);
-        self.trace.record(self.now, true, format_args!("{ix} replies {} {result:?}", command.0));
+        self.log(format_args!("{ix} replies {} {result:?}", command.0));
         self.check_for_leaks(ix, "a reply", &result);
         let refused = result.as_ref().err().map(|error| error.kind);
         let stored = !matches!(refused, Some(CommandErrorKind::NotStored | CommandErrorKind::Busy));
@@ -438,12 +432,8 @@ impl World {
     }
 
     pub(super) fn alive_as_seen_by(&self, ix: HostIx) -> usize {
-        self.hosts[ix.i()].process.as_ref().map_or(0, |process| {
-            let members = process.core.members().into_iter();
-            members
-                .filter(|member| member.state == MemberState::Alive && member.pool.is_none())
-                .count()
-        })
+        let members = self.hosts[ix.i()].core().into_iter().flat_map(|core| core.members());
+        members.filter(|member| member.state == MemberState::Alive && member.pool.is_none()).count()
     }
 
     /// Returns the records that a reply acknowledges: the subject's new records on the node's disk, or all of them if
@@ -476,8 +466,8 @@ impl World {
 
     fn stored_about(&self, ix: HostIx, subject: u128) -> Vec<RecordName> {
         let disk = &self.hosts[ix.i()].disk;
-        let kinds = [Kind::Service, Kind::Scale, Kind::NodeSettings, Kind::Secret, Kind::Config];
-        let current = kinds.map(|kind| Key { kind, id: subject }).into_iter().filter_map(|key| {
+        let keys = OPERATOR_KINDS.map(|kind| Key { kind, id: subject });
+        let current = keys.into_iter().filter_map(|key| {
             let (stamp, writer) = disk.holds(&key)?;
             Some((key, stamp, writer))
         });
@@ -497,7 +487,7 @@ impl World {
         self.hosts[ix.i()].engine.detach(&mut self.rngs.engines);
         self.commands.retain(|_, pending| pending.host != ix);
         self.gossip_layer.stop(ix);
-        self.trace.record(self.now, true, format_args!("{ix} process exits"));
+        self.log(format_args!("{ix} process exits"));
         self.observations.push(Observation::ProcessExited { host: ix });
         self.connectivity_changed();
     }
@@ -505,10 +495,7 @@ impl World {
 
 /// Whether the record is of a kind that operators write.
 fn is_operator_record(record: &Record) -> bool {
-    matches!(
-        record.key.kind,
-        Kind::Service | Kind::Scale | Kind::NodeSettings | Kind::Secret | Kind::Config
-    ) && TickRecord::of(record).is_none()
+    OPERATOR_KINDS.contains(&record.key.kind) && TickRecord::of(record).is_none()
 }
 
 pub(super) fn record_name(record: &Record) -> RecordName {
@@ -516,22 +503,22 @@ pub(super) fn record_name(record: &Record) -> RecordName {
 }
 
 fn writer_term(record: &Record) -> Option<WriterTerm> {
-    serde_json::from_slice(record.body.as_deref().filter(|_| record.key.kind == Kind::Volume)?).ok()
+    if record.key.kind != Kind::Volume {
+        return None;
+    }
+    serde_json::from_slice(record.body.as_deref()?).ok()
 }
 
 pub(super) fn stored(record: &Record) -> StoredRecord {
     let body = if record.key.kind == Kind::Conflict { record.body.as_deref() } else { None };
     let loser = body.and_then(|body| wire::decode::<Record>(body).ok());
-    let keeps = loser.as_ref().map(record_name);
-    let ended = shoal_core::recorded_completions(record);
-    let term = writer_term(record).map(|term| (term.volume, term.writer, term.epoch));
     StoredRecord {
         name: record_name(record),
         tombstone: record.is_tombstone(),
-        keeps,
+        keeps: loser.as_ref().map(record_name),
         keeps_tombstone: loser.is_some_and(|loser| loser.is_tombstone()),
-        ended,
-        writer_term: term,
+        ended: shoal_core::recorded_completions(record),
+        writer_term: writer_term(record).map(|term| (term.volume, term.writer, term.epoch)),
     }
 }
 

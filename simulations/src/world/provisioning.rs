@@ -82,7 +82,7 @@ impl World {
             total: running + coming + 1,
             max: max.unwrap_or(usize::MAX),
         });
-        self.trace.record(self.now, true, format_args!("{machine} is provisioned as {name}"));
+        self.log(format_args!("{machine} is provisioned as {name}"));
         self.hosts[machine.i()].spec.name = name.to_owned();
         self.cloud.names.insert(name.to_owned(), machine);
         let after = self.rngs.hosts.span(BOOT_TIME.0, BOOT_TIME.1);

@@ -10,7 +10,7 @@ use simulations::run::operators::service;
 use simulations::run::{Run, RunSpec};
 use simulations::workloads::script::{Script, h};
 
-use crate::harness::{check_names, formed_cluster, mutated, real};
+use crate::harness::{assert_detected, check_names, formed_cluster, mutated, real, reserve_cpu};
 
 /// Runs a service of ten replicas under a load that needs ten, for eight minutes.
 fn with_a_steady_load(maker: CoreFactory) -> (Run, u64) {
@@ -31,8 +31,7 @@ fn checker_detects_scale_down_under_load() {
     assert_eq!(run.finish().violations, []);
     let (run, desired) = with_a_steady_load(mutated(Mutation::ReportsZeroLoad));
     assert!(desired < 10, "{desired}");
-    let checks = check_names(&run.finish().violations);
-    assert!(checks.contains(&"load"), "{checks:?}");
+    assert_detected(check_names(&run.finish().violations), "load");
 }
 
 /// An operator scales down, and a deploy carries its own replica count.
@@ -67,7 +66,7 @@ fn with_provisioning(maker: CoreFactory) -> Run {
     let mut run = Run::new(&spec, maker);
     run.until(At(10_000_000));
     let mut web = service("web", "sim/web", 20);
-    web["TaskTemplate"]["Resources"] = json!({ "Reservations": { "NanoCPUs": 1_000_000_000 } });
+    reserve_cpu(&mut web, 1_000_000_000);
     run.operators.create(&mut run.world, h(0), web);
     run.pass(Span::secs(400));
     let id = run.operators.services()[0];
@@ -92,8 +91,7 @@ fn checker_detects_premature_deprovisioning() {
         "all provisioned hosts were removed"
     );
     let run = with_provisioning(mutated(Mutation::DeprovisionsWithoutDraining));
-    let checks = check_names(&run.finish().violations);
-    assert!(checks.contains(&"hosts"), "{checks:?}");
+    assert_detected(check_names(&run.finish().violations), "hosts");
 }
 
 #[test]

@@ -16,11 +16,8 @@ fn shift_clock(script: &mut Script, host: HostIx, by_ms: i64) {
 
 /// Returns whether every host has `replicas` as the desired count of the only service.
 fn all_desire(script: &Script, replicas: u64) -> bool {
-    let on = |host: &simulations::world::host::Host| {
-        let process = host.process.as_ref();
-        process.map(|process| process.core.services()[0].desired)
-    };
-    script.run.world.hosts.iter().all(|host| on(host) == Some(replicas))
+    let mut cores = script.run.world.hosts.iter().map(|host| host.core());
+    cores.all(|core| core.is_some_and(|core| core.services()[0].desired == replicas))
 }
 
 /// Scaling on a host whose clock is an hour ahead takes effect everywhere, and the host still accepts changes after its

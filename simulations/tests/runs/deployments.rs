@@ -48,14 +48,8 @@ fn image(name: &str) -> impl FnOnce(&mut Value) {
 }
 
 fn status(script: &Script, id: ServiceId) -> String {
-    let process = script.run.world.processes().next().expect("a host runs");
-    let service = process
-        .core
-        .services()
-        .into_iter()
-        .find(|service| service.id == id)
-        .expect("the service exists");
-    service.update_status.map(|status| status.message).unwrap_or_default()
+    let on = script.run.world.active_hosts().next().expect("a host runs").ix;
+    script.service(on, id).update_status.map(|status| status.message).unwrap_or_default()
 }
 
 fn kill_containers(script: &mut Script, host: u32) {
@@ -188,8 +182,7 @@ fn blue_green_switches_all_traffic_at_the_promotion_and_back_at_a_rollback() {
     assert_eq!(routed(&script), [false; 2]);
     script.run.operators.continue_release(&mut script.run.world, h(0), id).unwrap();
     script.wait("the switch", 1, |script| routed(script) == [true; 2]);
-    let version =
-        script.run.core(h(0)).services().iter().find(|service| service.id == id).unwrap().version;
+    let version = script.service(h(0), id).version;
     script.command(h(0), Command::RollbackService { id, version }).unwrap();
     script.wait("the switch back", 1, |script| routed(script) == [false; 2]);
     script.wait_converged(30);

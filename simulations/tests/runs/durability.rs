@@ -1,8 +1,5 @@
 //! Acknowledged changes survive the loss of processes, hosts and disks.
 
-use std::collections::BTreeSet;
-
-use membership::id::TaskId;
 use shoal_model::io::command::CommandErrorKind;
 use shoal_model::slot::Slot;
 use simulations::run::operators::service;
@@ -14,14 +11,14 @@ fn killing_all_daemons_keeps_every_service_and_container() {
     script.create_web(9);
     script.create(h(1), service("other", "sim/web", 4));
     script.wait_converged(30);
-    let before: Vec<BTreeSet<TaskId>> = (0..3).map(|n| script.running(h(n))).collect();
+    let before = script.running_by_host();
     let actions_before = script.actions();
     (0..3).for_each(|n| script.kill_shoal(h(n)));
     script.pass(30);
     (0..3).for_each(|n| script.start_shoal(h(n)));
     script.pass(30);
     script.wait_converged(1);
-    assert_eq!((0..3).map(|n| script.running(h(n))).collect::<Vec<_>>(), before);
+    assert_eq!(script.running_by_host(), before);
     assert_eq!(script.actions(), actions_before);
     script.done();
 }

@@ -1,8 +1,6 @@
 //! Replacements start while a silent host is only suspected, and a wrong suspicion stops nothing that serves.
 
-use std::collections::BTreeSet;
-
-use membership::id::{ServiceId, TaskId};
+use membership::id::ServiceId;
 use membership::member::MemberState;
 use serde_json::json;
 use shoal_core::Settings;
@@ -11,6 +9,8 @@ use simulations::models::node_factory;
 use simulations::run::RunSpec;
 use simulations::run::operators::service;
 use simulations::workloads::script::{Script, h};
+
+use crate::harness::reserve_cpu;
 
 /// Creates `services` and lets the cluster become idle.
 fn cluster(seed: u64, hosts: usize, settings: Settings, services: u32) -> (Script, Vec<ServiceId>) {
@@ -30,10 +30,6 @@ fn time_to_first_start(script: &mut Script) -> Span {
         script.run.pass(Span::ms(10));
     }
     script.now().since(began)
-}
-
-fn all_running(script: &Script) -> Vec<BTreeSet<TaskId>> {
-    script.run.world.hosts.iter().map(|host| script.running(host.ix)).collect()
 }
 
 #[test]
@@ -67,14 +63,14 @@ fn early_starts_do_not_change_the_placement() {
 #[test]
 fn wrong_suspicion_keeps_the_original_replicas_and_is_not_repeated() {
     let (mut script, _) = cluster(7_106, 3, node_factory::settings(), 2);
-    let before = all_running(&script);
+    let before = script.running_by_host();
     let mut starts_during_blackout = || {
         let starts = script.actions().0;
         let partition = script.isolate(&[h(1)]);
         script.run.pass(Span::ms(1_000));
         script.heal_partition(partition);
         script.pass(60);
-        assert_eq!(all_running(&script), before);
+        assert_eq!(script.running_by_host(), before);
         script.actions().0 - starts
     };
     assert!(starts_during_blackout() > 0);
@@ -85,12 +81,12 @@ fn wrong_suspicion_keeps_the_original_replicas_and_is_not_repeated() {
 #[test]
 fn pause_of_a_whole_host_for_a_second_moves_nothing() {
     let (mut script, _) = cluster(7_111, 5, node_factory::settings(), 1);
-    let before = all_running(&script);
+    let before = script.running_by_host();
     script.freeze(h(1), true);
     script.pass(1);
     script.freeze(h(1), false);
     script.pass(20);
-    assert_eq!(all_running(&script), before);
+    assert_eq!(script.running_by_host(), before);
     script.done();
 }
 
@@ -173,7 +169,7 @@ fn freed_capacity_starts_a_pending_replica_at_once_and_only_once() {
     let whole_host = script.run.world.hosts[0].spec.capacity.cpu_milli * 1_000_000;
     let large = |name: &str, replicas| {
         let mut spec = service(name, "sim/web", replicas);
-        spec["TaskTemplate"]["Resources"] = json!({ "Reservations": { "NanoCPUs": whole_host } });
+        reserve_cpu(&mut spec, whole_host);
         spec
     };
     let filler = script.create(h(0), large("filler", 5));

@@ -10,7 +10,7 @@ use simulations::run::{Run, RunSpec};
 use simulations::workloads::script::h;
 use simulations::world::volumes::{CgroupFault, VolumeBug};
 
-use crate::harness::{NONE, heal_and_check, real};
+use crate::harness::{NONE, heal_and_check, hosts_of, real};
 
 fn create_database(run: &mut Run) {
     run.pass(Span::secs(10));
@@ -91,13 +91,7 @@ fn fenced_replica_on_a_hung_engine_is_gone_before_the_majority_starts_it() {
     spec["Labels"] = json!({ "shoal.partition": "fenced" });
     run.operators.create(&mut run.world, h(0), spec);
     run.pass(Span::secs(60));
-    let running = |run: &Run| -> Vec<HostIx> {
-        let hosts = run.world.hosts.iter();
-        hosts
-            .filter(|host| host.engine.containers().any(|container| container.is_running()))
-            .map(|host| host.ix)
-            .collect()
-    };
+    let running = |run: &Run| hosts_of(run, "worker");
     let first = running(&run)[0];
     run.world.with_engine(first, |engine, _, out| engine.hang(out));
     run.isolate(&[first]);

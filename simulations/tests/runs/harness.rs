@@ -4,10 +4,12 @@ use serde_json::{Value, json};
 use simulations::checks::Violation;
 use simulations::checks::mutants::{Mutation, mutant};
 use simulations::kernel::time::At;
+use simulations::models::links::HostIx;
 use simulations::models::node_core::CoreFactory;
 use simulations::models::node_factory;
 use simulations::run::{Run, RunSpec};
 use simulations::workloads::schedule::Schedule;
+use simulations::world::host::Host;
 
 /// The expected result of a run in which no check fails.
 pub(crate) const NONE: [&str; 0] = [];
@@ -30,6 +32,11 @@ pub(crate) fn check_names(violations: &[Violation]) -> Vec<&'static str> {
     checks.sort();
     checks.dedup();
     checks
+}
+
+#[track_caller]
+pub(crate) fn assert_detected(violated: Vec<&str>, check: &str) {
+    assert!(violated.contains(&check), "`{check}` is not among {violated:?}");
 }
 
 /// Ends all faults, requires the cluster to converge, and returns the names of the violated checks.
@@ -63,4 +70,14 @@ pub(crate) fn set_env(variable: &str) -> impl FnOnce(&mut Value) {
 
 pub(crate) fn force_update(counter: u64) -> impl FnOnce(&mut Value) {
     move |spec| spec["TaskTemplate"]["ForceUpdate"] = json!(counter)
+}
+
+pub(crate) fn reserve_cpu(spec: &mut Value, nano_cpus: u64) {
+    spec["TaskTemplate"]["Resources"] = json!({ "Reservations": { "NanoCPUs": nano_cpus } });
+}
+
+/// The hosts on which a container of the service runs.
+pub(crate) fn hosts_of(run: &Run, name: &str) -> Vec<HostIx> {
+    let runs = |host: &&Host| host.engine.running().any(|container| container.service_name == name);
+    run.world.hosts.iter().filter(runs).map(|host| host.ix).collect()
 }

@@ -18,20 +18,16 @@ fn first_container(script: &Script, host: HostIx) -> String {
     engine.containers().find(|c| c.is_running()).map(|c| c.id.clone()).expect("a running container")
 }
 
-fn tasks_by_host(script: &Script, hosts: u32) -> Vec<BTreeSet<TaskId>> {
-    (0..hosts).map(|n| script.running(h(n))).collect()
-}
-
 #[test]
 fn dead_container_is_replaced_on_the_same_host() {
     let mut script = Script::of(1, 3);
     script.create_web(6);
-    let before = tasks_by_host(&script, 3);
+    let before = script.running_by_host();
     let container = first_container(&script, h(1));
     script.engine(h(1), |engine, chance, out| engine.kill(&container, chance, out));
     assert!(script.check_converged().is_err());
     script.wait_converged(10);
-    let after = tasks_by_host(&script, 3);
+    let after = script.running_by_host();
     assert_eq!((&before[0], &before[2]), (&after[0], &after[2]));
     assert_eq!(before[1].intersection(&after[1]).count(), 1);
     script.pass(60);
@@ -67,7 +63,7 @@ fn crash_loop_backs_off_and_is_reported_as_failed() {
 fn host_crash_moves_only_its_own_replicas() {
     let mut script = Script::of(4, 5);
     let web = script.create_web(20);
-    let before = tasks_by_host(&script, 5);
+    let before = script.running_by_host();
     script.crash(h(3));
     let survivors = [h(0), h(1), h(2), h(4)];
     let took = script.wait("all replaced", 15, |script| script.slots(web, &survivors).len() == 20);
@@ -88,11 +84,11 @@ fn host_crash_moves_only_its_own_replicas() {
 fn minor_faults_move_nothing() {
     let mut script = Script::of(5, 5);
     script.create_web(10);
-    let before = tasks_by_host(&script, 5);
+    let before = script.running_by_host();
     let actions_before = script.actions();
     let nothing_moved = |script: &Script, description: &str| {
         assert_eq!(script.actions(), actions_before, "{description}");
-        assert_eq!(tasks_by_host(script, 5), before, "{description}");
+        assert_eq!(script.running_by_host(), before, "{description}");
     };
     script.run.world.stall(h(1));
     script.pass(10);
@@ -154,9 +150,7 @@ fn last_surviving_host_runs_everything_and_accepts_commands() {
         script.boot(host);
     }
     script.wait("each slot once", 60, |script| script.check_converged().is_ok());
-    script.wait("rebalancing", 300, |script| {
-        script.run.check_balanced().is_ok() && script.check_converged().is_ok()
-    });
+    script.wait_balanced(300);
     script.pass(60);
     script.done();
 }
@@ -165,7 +159,7 @@ fn last_surviving_host_runs_everything_and_accepts_commands() {
 fn quick_daemon_restart_moves_nothing() {
     let mut script = Script::of(8, 3);
     script.create_web(9);
-    let before = tasks_by_host(&script, 3);
+    let before = script.running_by_host();
     let actions_before = script.actions();
     script.kill_shoal(h(1));
     script.pass(10);
@@ -173,7 +167,7 @@ fn quick_daemon_restart_moves_nothing() {
     script.start_shoal(h(1));
     script.pass(30);
     script.wait_converged(1);
-    assert_eq!(tasks_by_host(&script, 3), before);
+    assert_eq!(script.running_by_host(), before);
     assert_eq!(script.actions(), actions_before);
     script.done();
 }
@@ -198,7 +192,7 @@ fn hung_engine_is_distinguished_from_a_lost_host() {
     // A host that is still in its initial sync would get less than its share.
     script.pass(1);
     let web = script.create_web(9);
-    let before = tasks_by_host(&script, 3);
+    let before = script.running_by_host();
     let actions_before = script.actions();
     script.engine(h(0), |engine, _, out| engine.hang(out));
     script.wait("the unstable verdict", 20, |script| {
@@ -211,7 +205,7 @@ fn hung_engine_is_distinguished_from_a_lost_host() {
     });
     script.pass(30);
     assert_eq!(
-        (tasks_by_host(&script, 3), script.actions()),
+        (script.running_by_host(), script.actions()),
         (before, actions_before),
         "the containers kept serving"
     );
@@ -286,9 +280,7 @@ fn returning_host_is_refilled_by_rebalancing() {
     script.wait("replaced", 20, |script| script.slots(web, &[h(0), h(1), h(2)]).len() == 16);
     script.pass(10);
     script.boot(h(3));
-    script.wait("rebalancing", 200, |script| {
-        script.check_converged().is_ok() && script.run.check_balanced().is_ok()
-    });
+    script.wait_balanced(200);
     let (starts, _) = script.actions();
     assert_eq!(starts, 16 + 4 + 4, "four were lost, four came back");
     script.pass(120);

@@ -8,8 +8,8 @@ use simulations::kernel::time::Span;
 use simulations::models::links::HostIx;
 use simulations::models::node_core::CoreFactory;
 use simulations::models::volumes::Entry;
+use simulations::run::Run;
 use simulations::run::operators::service;
-use simulations::run::{Run, RunSpec};
 use simulations::workloads::script::{Script, h};
 use simulations::world::volumes::VolumeAct;
 
@@ -35,7 +35,7 @@ fn spec(constraints: &[&str]) -> Value {
 
 impl IdleDatabase {
     fn new(factory: CoreFactory, constraints: &[&str]) -> Self {
-        let mut script = Script { run: Run::new(&RunSpec::plain(7_301, HOSTS as usize), factory) };
+        let mut script = Script::unformed(7_301, HOSTS as usize, factory);
         script.pass(20);
         let id = script.create(h(0), spec(constraints));
         script.wait_converged(60);
@@ -190,7 +190,7 @@ fn a_volume_that_was_left_behind_rejoins_its_group_with_its_data() {
 /// Loses the writer, restores old data directories, and imports an archive on the host that lacks the latest data.
 /// Returns whether that data has become a conflict copy on the standby.
 fn import_after_restore(factory: CoreFactory, importer_has_old_copy: bool) -> bool {
-    let mut script = Script { run: Run::new(&RunSpec::plain(7_302, 3), factory) };
+    let mut script = Script::unformed(7_302, 3, factory);
     script.pass(20);
     let mut single = spec(&[]);
     single["TaskTemplate"]["ContainerSpec"]["Mounts"].as_array_mut().expect("a list").pop();

@@ -10,7 +10,7 @@ use simulations::run::{Run, RunSpec};
 use simulations::workloads::script::h;
 use simulations::world::observation::Observation;
 
-use crate::harness::{NONE, heal_and_check, mutated, real};
+use crate::harness::{NONE, assert_detected, heal_and_check, mutated, real};
 
 /// Creates `hosts` hosts and a service with as many replicas, whose image was built on the fourth host.
 fn with_local_image(seed: u64, hosts: usize, maker: CoreFactory) -> Run {
@@ -75,8 +75,8 @@ fn host_with_a_full_disk_fetches_the_image_once_space_is_free() {
 #[test]
 fn checker_detects_missing_image_requests_and_retries() {
     let no_requests = with_local_image(91, 9, mutated(Mutation::NeverRequestsImages));
-    assert!(heal_and_check(no_requests).contains(&"images"));
+    assert_detected(heal_and_check(no_requests), "images");
     let mut no_retries = with_local_image(91, 9, real());
     no_retries.world.images.impatient = true;
-    assert!(heal_and_check(no_retries).contains(&"images"));
+    assert_detected(heal_and_check(no_retries), "images");
 }

@@ -4,7 +4,6 @@
 use membership::id::ServiceId;
 use membership::record::Kind;
 use serde_json::{Value, json};
-use shoal_model::io::answers::ServiceInfo;
 use shoal_model::slot::{Slot, TaskState};
 use simulations::workloads::script::{Script, h};
 
@@ -16,19 +15,9 @@ fn job(image: &str, slots: u64, max_concurrent: u64) -> Value {
     })
 }
 
-fn view(script: &Script, host: u32, id: ServiceId) -> ServiceInfo {
-    script
-        .run
-        .core(h(host))
-        .services()
-        .into_iter()
-        .find(|view| view.id == id)
-        .expect("the service exists")
-}
-
 /// Returns the slots that a node reports as complete in the current iteration.
 fn complete(script: &Script, host: u32, id: ServiceId) -> Vec<Slot> {
-    let present = view(script, host, id).job.map(|job| job.iteration);
+    let present = script.service(h(host), id).job.map(|job| job.iteration);
     let tasks = script.tasks(h(host)).into_iter().filter(|task| {
         task.service == id && task.state() == TaskState::Complete && task.iteration == present
     });
@@ -65,7 +54,7 @@ fn job_respects_max_concurrent_and_runs_each_slot_once() {
     assert_stays_complete(&mut script, 7);
     for host in 0..3 {
         assert_eq!(complete(&script, host, id), (0..7).map(Slot::Index).collect::<Vec<_>>());
-        let view = view(&script, host, id);
+        let view = script.service(h(host), id);
         assert_eq!((view.running, view.desired, view.completed), (0, 2, 7));
     }
     script.done();
@@ -76,7 +65,7 @@ fn completed_slots_are_not_rerun_after_crashes() {
     for seed in 910..916 {
         let mut script = Script::of(seed, 3);
         let id = script.create(h(0), job("sim/job", 9, 3));
-        script.wait("half done", 100, |script| view(script, 0, id).completed >= 4);
+        script.wait("half done", 100, |script| script.service(h(0), id).completed >= 4);
         let there = script.id(h(2));
         let lost = script
             .tasks(h(0))
@@ -85,7 +74,7 @@ fn completed_slots_are_not_rerun_after_crashes() {
         let lost = lost.count() as u64;
         script.crash(h(2));
         script.wait("completion on the survivors", 200, |script| {
-            (0..2).all(|host| view(script, host, id).completed == 9)
+            (0..2).all(|host| script.service(h(host), id).completed == 9)
         });
         // Only the slots that were running on the crashed host restart.
         let starts = script.actions().0;
@@ -106,11 +95,12 @@ fn completion_survives_an_immediate_crash_of_its_host() {
     let mut script = Script::of(902, 3);
     let id = script.create(h(0), job("sim/job", 1, 1));
     script.wait("a running task", 30, |script| script.counts(id).contains(&1));
-    let holder = script.counts(id).iter().position(|count| *count == 1).expect("running") as u32;
+    let holder = script.host_of(id).0;
     let other = (holder + 1) % 3;
     // The completion counts as soon as a peer has seen it, whether or not the record was replicated.
-    script
-        .wait("a peer to see the completion", 60, |script| view(script, other, id).completed == 1);
+    script.wait("a peer to see the completion", 60, |script| {
+        script.service(h(other), id).completed == 1
+    });
     script.crash(h(holder));
     script.pass(60);
     assert_eq!(script.actions().0, 1);
@@ -129,12 +119,12 @@ fn update_or_scale_starts_a_new_iteration() {
         spec["TaskTemplate"]["ForceUpdate"] = json!(before + 1);
     };
     script.update(h(1), id, force).expect("accepted");
-    script.wait("a new iteration", 30, |script| view(script, 2, id).completed < 3);
+    script.wait("a new iteration", 30, |script| script.service(h(2), id).completed < 3);
     script.wait_converged(60);
     assert_eq!(script.actions().0, 6);
-    assert_eq!(view(&script, 0, id).job.map(|job| job.iteration), Some(1));
+    assert_eq!(script.service(h(0), id).job.map(|job| job.iteration), Some(1));
     script.scale(h(2), id, 2).expect("accepted");
-    script.wait("a new iteration", 30, |script| view(script, 0, id).completed < 2);
+    script.wait("a new iteration", 30, |script| script.service(h(0), id).completed < 2);
     script.wait_converged(60);
     assert_eq!(complete(&script, 1, id), [Slot::Index(0), Slot::Index(1)]);
     // Force again during an iteration: running tasks are stopped and do not count.
@@ -142,7 +132,7 @@ fn update_or_scale_starts_a_new_iteration() {
     script.wait("a new iteration", 30, |script| script.ready(id) == 2);
     script.update(h(0), id, force).expect("accepted");
     script.wait_converged(90);
-    assert_eq!(view(&script, 0, id).job.map(|job| job.iteration), Some(4));
+    assert_eq!(script.service(h(0), id).job.map(|job| job.iteration), Some(4));
     // An identical update changes nothing.
     let starts = script.actions().0;
     script.update(h(0), id, |_| ()).expect("accepted");
@@ -162,7 +152,7 @@ fn failures_follow_the_restart_policy() {
         let id = script.create(h(0), spec);
         script.pass(60);
         assert_eq!(script.actions().0, 2 * attempts);
-        let seen = view(&script, 1, id);
+        let seen = script.service(h(1), id);
         assert_eq!((seen.running, seen.completed), (0, 0));
         // The permanent failure also survives a reboot.
         (0..3).for_each(|n| script.crash(h(n)));
@@ -182,7 +172,7 @@ fn drained_host_stops_its_slot_before_another_starts_it() {
     spec["TaskTemplate"]["ContainerSpec"]["StopGracePeriod"] = json!(5_000_000_000_u64);
     let id = script.create(h(0), spec);
     script.wait("a running task", 30, |script| script.counts(id).contains(&1));
-    let holder = script.counts(id).iter().position(|count| *count == 1).expect("running") as u32;
+    let holder = script.host_of(id).0;
     script.availability(h(0), h(holder), "drain");
     let mut max_concurrent = 0;
     script.wait("the move", 60, |script| {
@@ -208,12 +198,12 @@ fn global_job_runs_once_on_every_existing_node() {
     let mut spec = job("sim/job", 1, 1);
     spec["Mode"] = json!({ "GlobalJob": {} });
     let id = script.create(h(0), spec);
-    script.wait("done by three", 60, |script| view(script, 0, id).completed == 3);
+    script.wait("done by three", 60, |script| script.service(h(0), id).completed == 3);
     script.pass(60);
     assert_eq!(script.actions().0, 3);
     // The host was a member when the job was created, so it runs its slot late.
     script.boot(h(3));
-    script.wait("done by all", 60, |script| view(script, 0, id).completed == 4);
+    script.wait("done by all", 60, |script| script.service(h(0), id).completed == 4);
     script.crash(h(1));
     script.pass(20);
     script.boot(h(1));
@@ -252,7 +242,7 @@ fn majority_job_does_not_run_in_the_minority() {
     let mut spec = job("sim/job", 5, 2);
     spec["Labels"] = json!({ "shoal.partition": "majority" });
     let id = script.create(h(0), spec);
-    script.wait("done", 120, |script| view(script, 0, id).completed == 5);
+    script.wait("done", 120, |script| script.service(h(0), id).completed == 5);
     script.heal_partition(partition);
     script.pass(30);
     assert_eq!(script.actions().0, 5);

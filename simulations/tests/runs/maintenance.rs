@@ -11,10 +11,11 @@ use simulations::models::volumes::mount;
 use simulations::run::Run;
 use simulations::run::operators::service;
 use simulations::workloads::script::h;
-use simulations::world::host::Host;
 use simulations::world::observation::Observation;
 
-use crate::harness::{NONE, formed_cluster, heal_and_check, mutated, real};
+use crate::harness::{
+    NONE, assert_detected, formed_cluster, heal_and_check, hosts_of, mutated, real,
+};
 
 fn database() -> Value {
     let mut db = service("db", "sim/web", 1);
@@ -28,16 +29,6 @@ fn cluster(hosts: usize, maker: CoreFactory, spec: Value) -> Run {
     run.operators.create(&mut run.world, h(0), spec);
     run.pass(Span::secs(62));
     run
-}
-
-/// The hosts on which a container of the service runs.
-fn hosts_of(run: &Run, name: &str) -> Vec<HostIx> {
-    let runs = |host: &&Host| {
-        host.engine
-            .containers()
-            .any(|container| container.is_running() && container.service_name == name)
-    };
-    run.world.hosts.iter().filter(runs).map(|host| host.ix).collect()
 }
 
 fn writer(run: &Run) -> HostIx {
@@ -78,7 +69,7 @@ fn a_reboot_of_one_host_or_of_all_loses_no_write() {
 #[test]
 fn checker_detects_exit_before_handover() {
     let run = rebooted(mutated(Mutation::ExitsImmediately), false);
-    assert!(heal_and_check(run).contains(&"shutdown"));
+    assert_detected(heal_and_check(run), "shutdown");
 }
 
 /// Restarts the daemon on `host` with 20 s of downtime, and returns whether the database writes in each of the next 45
@@ -146,7 +137,7 @@ fn task_stopped_by_its_engine_restarts_without_using_an_attempt() {
     // Liveness is not demanded: it expects services with this restart policy to finish.
     assert_eq!(run.finish().violations, []);
     let run = after_engine_restarts(mutated(Mutation::TrustsExitCodes));
-    assert!(heal_and_check(run).contains(&"interrupted"));
+    assert_detected(heal_and_check(run), "interrupted");
 }
 
 #[test]

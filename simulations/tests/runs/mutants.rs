@@ -13,7 +13,10 @@ use simulations::workloads::script::h;
 use simulations::world::Fidelity;
 use simulations::world::observation::Observation;
 
-use crate::harness::{NONE, check_names, formed_cluster, heal_and_check, mutated, real, set_env};
+use crate::harness::{
+    NONE, assert_detected, check_names, formed_cluster, heal_and_check, mutated, real, reserve_cpu,
+    set_env,
+};
 
 /// Runs a mixed workload (services, a drain, a crash and reboot, a partition, a removal, an idle period) and returns
 /// the failed checks.
@@ -27,7 +30,7 @@ fn run_workload(maker: CoreFactory) -> Vec<&'static str> {
     let mut run = Run::new(&spec, maker);
     run.until(At(10_000_000));
     let mut web = service("web", "sim/web", 6);
-    web["TaskTemplate"]["Resources"] = json!({ "Reservations": { "NanoCPUs": 400_000_000_i64 } });
+    reserve_cpu(&mut web, 400_000_000);
     run.operators.create(&mut run.world, h(0), web);
     run.operators.create(&mut run.world, h(1), service("other", "sim/web", 3));
     let mut picky = service("picky", "sim/web", 2);
@@ -51,8 +54,7 @@ fn run_workload(maker: CoreFactory) -> Vec<&'static str> {
     let id = run.operators.services().first().copied();
     if let Some(id) = id {
         let mut more = service("more", "sim/web", 9);
-        more["TaskTemplate"]["Resources"] =
-            json!({ "Reservations": { "NanoCPUs": 900_000_000_i64 } });
+        reserve_cpu(&mut more, 900_000_000);
         run.operators.remove(&mut run.world, h(1), id);
         run.operators.create(&mut run.world, h(0), more);
     }
@@ -99,19 +101,42 @@ fn remove_member(maker: CoreFactory) -> Vec<&'static str> {
     checks
 }
 
-fn assert_detected(mutation: Mutation, check: &str) {
-    let checks = run_workload(mutated(mutation));
-    assert!(checks.contains(&check), "{mutation:?} was caught by {checks:?}, not by {check}");
+/// Declares one test per mutant, in which the mixed workload must violate the named check.
+macro_rules! mutant_tests {
+    ($($test:ident: $mutation:ident => $check:literal,)*) => {$(
+        #[test]
+        fn $test() {
+            assert_detected(run_workload(mutated(Mutation::$mutation)), $check);
+        }
+    )*};
+}
+
+mutant_tests! {
+    checker_detects_use_of_unstored_records: AcksUnfinishedWrites => "durable",
+    checker_detects_confirmation_of_unstored_records: AcksUnstoredRecords => "durable",
+    checker_detects_stop_before_the_replacement_is_ready: TreatsClaimsAsReady => "make before break",
+    checker_detects_duplicates_from_ignored_claims: IgnoresClaims => "twins",
+    checker_detects_false_verdicts: DropsProbeAcks => "verdicts",
+    checker_detects_duplicates_that_are_never_stopped: NeverStops => "twins",
+    checker_detects_decreasing_epochs: DecreasesEpochs => "rising",
+    checker_detects_a_forgotten_incarnation: ResetsIncarnation => "rising",
+    checker_detects_overcommitted_capacity: OverstatesCapacity => "capacity",
+    checker_detects_ignored_removals: DropsTombstones => "removed",
+    checker_detects_needless_activity_when_idle: RestartsTasksOccasionally => "silence",
+    checker_detects_diverging_plans: IgnoresClaims => "plans",
+    checker_detects_unanswered_commands: NeverResponds => "answers",
+    checker_detects_containers_that_are_not_adopted: ListsNoContainers => "adopted",
+    checker_detects_ignored_constraints: IgnoresPlacement => "limits",
+    checker_detects_needless_messages_when_idle: ResendsFacts => "silence",
+    checker_detects_needless_moves: MovesHealthySlots => "moves",
+    checker_detects_duplicates_at_the_end_of_a_run: NeverStops => "exactly once",
+    checker_detects_missing_rebalancing: NeverRebalances => "even",
+    checker_detects_a_cluster_that_never_becomes_idle: RestartsTasksConstantly => "rest",
 }
 
 #[test]
 fn unmodified_node_passes() {
     assert_eq!(run_workload(real()), NONE);
-}
-
-#[test]
-fn checker_detects_use_of_unstored_records() {
-    assert_detected(Mutation::AcksUnfinishedWrites, "durable");
 }
 
 /// One disk sync fails, further changes follow, and the host loses power.
@@ -135,94 +160,13 @@ fn with_a_failed_sync(maker: CoreFactory) -> Vec<&'static str> {
 #[test]
 fn checker_detects_reuse_of_a_file_after_a_failed_sync() {
     assert_eq!(with_a_failed_sync(real()), NONE);
-    let trusts = with_a_failed_sync(mutated(Mutation::IgnoresWriteErrors));
-    assert!(trusts.contains(&"durable"), "{trusts:?}");
-}
-
-#[test]
-fn checker_detects_confirmation_of_unstored_records() {
-    assert_detected(Mutation::AcksUnstoredRecords, "durable");
-}
-
-#[test]
-fn checker_detects_stop_before_the_replacement_is_ready() {
-    assert_detected(Mutation::TreatsClaimsAsReady, "make before break");
-}
-
-#[test]
-fn checker_detects_duplicates_from_ignored_claims() {
-    assert_detected(Mutation::IgnoresClaims, "twins");
-}
-
-#[test]
-fn checker_detects_false_verdicts() {
-    assert_detected(Mutation::DropsProbeAcks, "verdicts");
-}
-
-#[test]
-fn checker_detects_duplicates_that_are_never_stopped() {
-    assert_detected(Mutation::NeverStops, "twins");
-}
-
-#[test]
-fn checker_detects_decreasing_epochs() {
-    assert_detected(Mutation::DecreasesEpochs, "rising");
-}
-
-#[test]
-fn checker_detects_a_forgotten_incarnation() {
-    assert_detected(Mutation::ResetsIncarnation, "rising");
-}
-
-#[test]
-fn checker_detects_overcommitted_capacity() {
-    assert_detected(Mutation::OverstatesCapacity, "capacity");
-}
-
-#[test]
-fn checker_detects_ignored_removals() {
-    assert_detected(Mutation::DropsTombstones, "removed");
-}
-
-#[test]
-fn checker_detects_needless_activity_when_idle() {
-    assert_detected(Mutation::RestartsTasksOccasionally, "silence");
-}
-
-#[test]
-fn checker_detects_diverging_plans() {
-    assert_detected(Mutation::IgnoresClaims, "plans");
-}
-
-#[test]
-fn checker_detects_unanswered_commands() {
-    assert_detected(Mutation::NeverResponds, "answers");
-}
-
-#[test]
-fn checker_detects_containers_that_are_not_adopted() {
-    assert_detected(Mutation::ListsNoContainers, "adopted");
-}
-
-#[test]
-fn checker_detects_ignored_constraints() {
-    assert_detected(Mutation::IgnoresPlacement, "limits");
+    assert_detected(with_a_failed_sync(mutated(Mutation::IgnoresWriteErrors)), "durable");
 }
 
 #[test]
 fn checker_detects_an_ignored_partition_mode() {
     let checks = run_workload(mutated(Mutation::IgnoresPartitionPolicy));
     assert!(checks.contains(&"minority") && checks.contains(&"provisional"), "{checks:?}");
-}
-
-#[test]
-fn checker_detects_needless_messages_when_idle() {
-    assert_detected(Mutation::ResendsFacts, "silence");
-}
-
-#[test]
-fn checker_detects_needless_moves() {
-    assert_detected(Mutation::MovesHealthySlots, "moves");
 }
 
 #[test]
@@ -268,21 +212,6 @@ fn checker_detects_messages_to_a_removed_member() {
     assert_eq!(remove_member(keeps), ["expelled"]);
 }
 
-#[test]
-fn checker_detects_duplicates_at_the_end_of_a_run() {
-    assert_detected(Mutation::NeverStops, "exactly once");
-}
-
-#[test]
-fn checker_detects_missing_rebalancing() {
-    assert_detected(Mutation::NeverRebalances, "even");
-}
-
-#[test]
-fn checker_detects_a_cluster_that_never_becomes_idle() {
-    assert_detected(Mutation::RestartsTasksConstantly, "rest");
-}
-
 /// Both sides of a partition edit one service; the partition then heals and the cluster converges.
 fn edit_on_both_sides(maker: CoreFactory) -> Vec<&'static str> {
     let mut run = formed_cluster(81, 4, maker);
@@ -304,8 +233,7 @@ fn edit_on_both_sides(maker: CoreFactory) -> Vec<&'static str> {
 #[test]
 fn checker_detects_hidden_conflicts() {
     assert_eq!(edit_on_both_sides(real()), NONE);
-    let hides = edit_on_both_sides(mutated(Mutation::DiscardsConflicts));
-    assert!(hides.contains(&"conflicts"), "{hides:?}");
+    assert_detected(edit_on_both_sides(mutated(Mutation::DiscardsConflicts)), "conflicts");
 }
 
 /// The mutant neither starts the initial replicas nor replaces lost ones.
@@ -405,10 +333,8 @@ fn with_jobs_and_files(maker: CoreFactory) -> Vec<&'static str> {
 #[test]
 fn checker_detects_missing_files_and_repeated_jobs() {
     assert_eq!(with_jobs_and_files(real()), NONE);
-    let overlooks = with_jobs_and_files(mutated(Mutation::OmitsFiles));
-    assert!(overlooks.contains(&"files"), "{overlooks:?}");
-    let repeats = with_jobs_and_files(mutated(Mutation::RepeatsJobs));
-    assert!(repeats.contains(&"jobs"), "{repeats:?}");
+    assert_detected(with_jobs_and_files(mutated(Mutation::OmitsFiles)), "files");
+    assert_detected(with_jobs_and_files(mutated(Mutation::RepeatsJobs)), "jobs");
 }
 
 /// Runs one-shot tasks, and a service whose required node label is removed.
@@ -439,10 +365,8 @@ fn with_once_and_labels(maker: CoreFactory) -> Vec<&'static str> {
 #[test]
 fn checker_detects_repeated_one_shot_tasks_and_ignored_label_removal() {
     assert_eq!(with_once_and_labels(real()), NONE);
-    let repeats = with_once_and_labels(mutated(Mutation::RepeatsJobs));
-    assert!(repeats.contains(&"jobs"), "{repeats:?}");
-    let overlooks = with_once_and_labels(mutated(Mutation::IgnoresPlacement));
-    assert!(overlooks.contains(&"exactly once"), "{overlooks:?}");
+    assert_detected(with_once_and_labels(mutated(Mutation::RepeatsJobs)), "jobs");
+    assert_detected(with_once_and_labels(mutated(Mutation::IgnoresPlacement)), "exactly once");
 }
 
 /// Removes services on the first host, whose records reach the third host later than the second host's claim updates.
@@ -471,6 +395,5 @@ fn with_removals(maker: CoreFactory) -> Vec<&'static str> {
 #[test]
 fn checker_detects_starts_during_removal_without_lingering_claims() {
     assert_eq!(with_removals(real()), NONE);
-    let removals = with_removals(mutated(Mutation::OmitsLingeringClaim));
-    assert!(removals.contains(&"removed"), "{removals:?}");
+    assert_detected(with_removals(mutated(Mutation::OmitsLingeringClaim)), "removed");
 }

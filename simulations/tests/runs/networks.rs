@@ -64,8 +64,7 @@ fn network_config_stays_correct_through_crashes_partitions_updates_and_restarts(
         script.pass(40);
         script.heal_partition(partition);
         wait_consistent(&mut script, 200);
-        let changed = script.update(h(3), web, force_update(1));
-        assert!(changed.is_ok(), "{changed:?}");
+        script.update(h(3), web, force_update(1)).expect("changed");
         script.pass(60);
         wait_consistent(&mut script, 300);
         script.scale(h(0), web, 2).expect("scaled");
@@ -118,8 +117,7 @@ fn hosts_that_join_during_a_partition_end_up_with_distinct_blocks() {
         script.create(h(1), on(service("right", "sim/web", 4), &[small]));
         script.pass(40);
         let own = |script: &Script, host: usize| {
-            let process = script.run.world.hosts[host].process.as_ref();
-            let config = process.map(|process| process.core.network_config());
+            let config = script.run.world.hosts[host].core().map(|core| core.network_config());
             config.and_then(|all| all.networks.get(&small).map(|one| one.gateway))
         };
         collided += usize::from(own(&script, 2).is_some() && own(&script, 2) == own(&script, 3));
@@ -268,8 +266,7 @@ fn removed_networks_are_deleted_from_the_engines() {
         wait_consistent(&mut script, 60);
         // The network is removed while its containers are still stopping, and no other service uses a network.
         script.remove(h(0), web).expect("removed");
-        let removed = script.command(h(0), Command::RemoveNetwork { id: back });
-        assert!(removed.is_ok(), "{removed:?}");
+        script.command(h(0), Command::RemoveNetwork { id: back }).expect("removed");
         script.wait("the engines' networks to be gone", 100, |script| {
             script.run.world.hosts.iter().all(|host| host.engine.networks().next().is_none())
         });
@@ -281,8 +278,7 @@ fn removed_networks_are_deleted_from_the_engines() {
         script.crash(h(2));
         script.pass(20);
         script.remove(h(0), web).expect("removed");
-        let removed = script.command(h(0), Command::RemoveNetwork { id: front });
-        assert!(removed.is_ok(), "{removed:?}");
+        script.command(h(0), Command::RemoveNetwork { id: front }).expect("removed");
         script.boot(h(2));
         script.wait("the rebooted host to delete the network", 200, |script| {
             script.run.world.hosts.iter().all(|host| host.engine.networks().next().is_none())
@@ -341,8 +337,7 @@ fn tiny_subnet_survives_an_update_and_a_crash() {
         let few = network(&mut script, h(0), "few", Some(subnet));
         let id = script.create(h(0), on(service("web", "sim/web", replicas), &[few]));
         script.wait_converged(120);
-        let renewed = |spec: &mut Value| spec["TaskTemplate"]["ForceUpdate"] = json!(1);
-        script.update(h(0), id, renewed).expect("accepted");
+        script.update(h(0), id, force_update(1)).expect("accepted");
         script.pass(120);
         script.wait_converged(120);
         // A host that is down keeps its block, and a /29 has no second one.

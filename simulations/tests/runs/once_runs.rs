@@ -1,7 +1,6 @@
 //! One-shot tasks: a task that has finished under its restart policy is not rerun, whatever happens to hosts later. The
 //! `jobs` check runs throughout; these tests count the starts. Also covers node label constraints.
 
-use membership::id::ServiceId;
 use membership::record::Kind;
 use serde_json::{Value, json};
 use shoal_model::slot::TaskState;
@@ -16,11 +15,6 @@ fn once(condition: &str, replicas: u64) -> Value {
     let mut spec = service("once", "sim/job", replicas);
     spec["TaskTemplate"]["RestartPolicy"] = json!({ "Condition": condition });
     spec
-}
-
-fn completed(script: &Script, host: u32, id: ServiceId) -> u64 {
-    let views = script.run.core(h(host)).services();
-    views.iter().find(|view| view.id == id).expect("the service exists").completed
 }
 
 /// Waits until all tasks have finished, and asserts the total number of starts.
@@ -46,7 +40,7 @@ fn finished_tasks_are_not_rerun_after_host_changes() {
         script.crash(h(1));
         script.pass(40);
         assert_eq!(
-            (script.actions().0, completed(&script, 0, id)),
+            (script.actions().0, script.service(h(0), id).completed),
             (6, 6),
             "after one host crashed"
         );
@@ -57,7 +51,7 @@ fn finished_tasks_are_not_rerun_after_host_changes() {
         (0..3).for_each(|n| script.boot(h(n)));
         script.pass(60);
         assert_eq!(
-            (script.actions().0, completed(&script, 2, id)),
+            (script.actions().0, script.service(h(2), id).completed),
             (6, 6),
             "after all hosts crashed"
         );

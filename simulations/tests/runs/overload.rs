@@ -131,8 +131,7 @@ fn pushes_reach_every_member() {
 
 #[test]
 fn checker_detects_a_verdict_on_a_stalled_member() {
-    let factory = mutated(Mutation::IgnoresPortChecks);
-    let mut run = Run::new(&RunSpec::plain(7_006, 3), factory);
+    let mut run = Run::new(&RunSpec::plain(7_006, 3), mutated(Mutation::IgnoresPortChecks));
     run.until(At(60_000_000));
     run.world.stall(h(1));
     run.pass(Span::secs(10));

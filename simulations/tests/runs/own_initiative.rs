@@ -9,7 +9,6 @@ use simulations::checks::mutants::Mutation;
 use simulations::models::links::HostIx;
 use simulations::models::volumes::mount;
 use simulations::run::operators::service;
-use simulations::run::{Run, RunSpec};
 use simulations::workloads::schedule::{Profile, Schedule, Workload};
 use simulations::workloads::script::{Script, h};
 use simulations::world::observation::Observation;
@@ -168,9 +167,7 @@ fn checker_detects_unchecked_rollbacks_and_ignored_holds() {
 #[test]
 fn checker_detects_unasked_rebalancing() {
     for (has_volume, services, replicas) in [(true, 1, 2), (false, 8, 1)] {
-        let mut script = Script {
-            run: Run::new(&RunSpec::plain(6707, 2), mutated(Mutation::RebalancesEverything)),
-        };
+        let mut script = Script::unformed(6707, 2, mutated(Mutation::RebalancesEverything));
         script.pass(20);
         script.availability(h(0), h(1), "drain");
         for number in 0..services {

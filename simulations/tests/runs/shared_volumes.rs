@@ -13,8 +13,8 @@ use simulations::checks::mutants::Mutation;
 use simulations::kernel::time::Span;
 use simulations::models::links::HostIx;
 use simulations::models::volumes::mount;
+use simulations::run::RunSpec;
 use simulations::run::operators::service;
-use simulations::run::{Run, RunSpec};
 use simulations::workloads::script::{Script, h};
 
 use crate::harness::mutated;
@@ -56,7 +56,7 @@ impl Stack {
     fn running(&self) -> Vec<(HostIx, ServiceId, TaskId)> {
         let hosts = self.script.run.world.hosts.iter().filter(|host| host.powered);
         let all = hosts.flat_map(|host| {
-            let running = host.engine.containers().filter(|container| container.is_running());
+            let running = host.engine.running();
             running.map(|container| (host.ix, container.service, container.task))
         });
         all.filter(|(_, service, _)| self.services.contains(service)).collect()
@@ -131,7 +131,7 @@ fn a_stack_moves_together_as_planned_through_a_drain_and_a_crash() {
 #[should_panic(expected = "the volume is open on two hosts")]
 fn checker_detects_a_shared_volume_open_on_two_hosts() {
     let maker = mutated(Mutation::IgnoresSharedVolumes);
-    let mut script = Script { run: Run::new(&RunSpec::plain(1, 3), maker) };
+    let mut script = Script::unformed(1, 3, maker);
     script.pass(10);
     Stack::on(script);
 }
@@ -248,8 +248,10 @@ fn a_job_runs_on_the_host_of_the_last_writer_with_and_without_an_owner() {
 fn databases_spread_over_the_hosts_and_spread_again_after_drains() {
     for seed in 8..=10 {
         let mut spec = RunSpec::plain(seed, 3);
-        for (number, host) in spec.hosts.iter_mut().enumerate().filter(|_| seed == 10) {
-            host.zone = format!("zone-{number}");
+        if seed == 10 {
+            for (number, host) in spec.hosts.iter_mut().enumerate() {
+                host.zone = format!("zone-{number}");
+            }
         }
         let mut script = Script::with(&spec);
         let databases = ["a", "b", "c"].map(|name| script.create(h(0), database(name)));

@@ -29,13 +29,14 @@ use simulations::run::{Run, RunSpec, StepAction};
 use simulations::workloads::schedule::{Profile, Schedule, Workload};
 use simulations::workloads::script::{Script, h};
 
-use crate::harness::{assert_mutants_detected, check_names, mutated, real};
+use crate::harness::{
+    assert_detected, assert_mutants_detected, check_names, mutated, real, reserve_cpu,
+};
 
 /// A service whose replicas reserve whole cores. A host has eight.
 fn sized(name: &str, replicas: u64, cores: u64, priority: Option<i32>) -> Value {
     let mut spec = service(name, "sim/web", replicas);
-    spec["TaskTemplate"]["Resources"] =
-        json!({ "Reservations": { "NanoCPUs": cores * 1_000_000_000 } });
+    reserve_cpu(&mut spec, cores * 1_000_000_000);
     spec["Labels"] =
         priority.map_or(json!({}), |priority| json!({ "shoal.priority": priority.to_string() }));
     spec
@@ -405,26 +406,22 @@ fn the_checks_of_the_random_workload_detect_its_mutants() {
 
 #[test]
 fn the_check_detects_a_node_that_preempts_a_higher_priority() {
-    let mut script =
-        Script { run: Run::new(&RunSpec::plain(4214, 1), mutated(Mutation::InvertsPriorities)) };
+    let mut script = Script::unformed(4214, 1, mutated(Mutation::InvertsPriorities));
     for (name, priority) in [("db", 100), ("batch", -50)] {
         script.pass(20);
         script.create(h(0), sized(name, 1, 8, Some(priority)));
     }
     script.pass(20);
-    assert!(
-        check_names(&script.run.finish().violations).contains(&Invariant::PreemptionRank.name())
-    );
+    assert_detected(check_names(&script.run.finish().violations), Invariant::PreemptionRank.name());
 }
 
 #[test]
 fn the_check_detects_a_node_that_ignores_anti_affinity() {
-    let mut script =
-        Script { run: Run::new(&RunSpec::plain(4213, 2), mutated(Mutation::IgnoresPlacement)) };
+    let mut script = Script::unformed(4213, 2, mutated(Mutation::IgnoresPlacement));
     script.pass(10);
     script.create(h(0), service("db", "sim/web", 2));
     script.pass(10);
     script.create(h(0), constrained(service("web", "sim/web", 1), "service.name!=db"));
     script.pass(10);
-    assert!(check_names(&script.run.finish().violations).contains(&Invariant::Affinity.name()));
+    assert_detected(check_names(&script.run.finish().violations), Invariant::Affinity.name());
 }

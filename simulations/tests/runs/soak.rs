@@ -63,13 +63,12 @@ fn mutant_failure_is_found_shrunk_saved_and_replayed() {
 
 #[test]
 fn soak_runs_each_seed_once_and_stops_on_request() {
-    let unmodified = || real();
     let mut seeds = Vec::new();
-    soak(&spec(1, 3), &unmodified, &AtomicBool::new(false), |event| match event {
+    soak(&spec(1, 3), &real, &AtomicBool::new(false), |event| match event {
         SoakEvent::Ran(outcome) => seeds.push(outcome.seed),
         other => panic!("{other:?}"),
     });
     seeds.sort_unstable();
     assert_eq!(seeds, [1, 2, 3]);
-    soak(&spec(1, 3), &unmodified, &AtomicBool::new(true), |event| panic!("{event:?}"));
+    soak(&spec(1, 3), &real, &AtomicBool::new(true), |event| panic!("{event:?}"));
 }

@@ -11,7 +11,7 @@ use simulations::run::operators::service;
 use simulations::workloads::script::{Script, h};
 use simulations::world::observation::Observation;
 
-use crate::harness::set_env;
+use crate::harness::{reserve_cpu, set_env};
 
 #[test]
 fn replicas_over_equal_hosts_differ_by_at_most_one_for_every_count() {
@@ -22,9 +22,7 @@ fn replicas_over_equal_hosts_differ_by_at_most_one_for_every_count() {
         script.wait("scaled, once each", 60, |script| {
             script.ready(web) == replicas as usize && script.check_converged().is_ok()
         });
-        script.wait("even", 120, |script| {
-            script.run.check_balanced().is_ok() && script.check_converged().is_ok()
-        });
+        script.wait_balanced(120);
     }
     script.done();
 }
@@ -34,8 +32,7 @@ fn replica_that_does_not_fit_is_pending_with_a_reason() {
     let mut script = Script::of(22, 3);
     let mut spec = service("big", "sim/web", 7);
     // Each host has 8 cores, enough for two replicas.
-    spec["TaskTemplate"]["Resources"] =
-        json!({ "Reservations": { "NanoCPUs": 3_500_000_000_i64 } });
+    reserve_cpu(&mut spec, 3_500_000_000);
     let big = script.create(h(0), spec);
     script.wait("six run", 30, |script| script.counts(big) == [2, 2, 2]);
     script.pass(20);
@@ -80,9 +77,7 @@ fn drained_host_is_emptied_start_first_and_refilled() {
     script.pass(60);
     assert_eq!(script.counts(web), [4, 4, 0, 4]);
     script.availability(h(0), h(2), "active");
-    script.wait("even again", 200, |script| {
-        script.check_converged().is_ok() && script.run.check_balanced().is_ok()
-    });
+    script.wait_balanced(200);
     script.done();
 }
 
@@ -93,7 +88,7 @@ fn start_first_update_replaces_every_task_without_downtime() {
     spec["UpdateConfig"] = json!({ "Parallelism": 2, "Order": "start-first" });
     let web = script.create(h(0), spec);
     script.wait_converged(30);
-    let before: Vec<_> = (0..3).map(|n| script.running(h(n))).collect();
+    let before = script.running_by_host();
     script.update(h(1), web, set_env("V=2")).expect("updated");
     let all = [h(0), h(1), h(2)];
     script.wait("all replaced", 120, |script| {
@@ -163,8 +158,7 @@ fn slots_waiting_for_a_config_do_not_block_rebalancing() {
     script.update(h(0), site, |spec| spec["Labels"] = json!({ "a": "b" })).expect("accepted");
     script.heal_partition(partition);
     script.wait("the config is gone everywhere", 60, |script| {
-        let hosts = script.run.world.hosts.iter();
-        hosts.filter_map(|host| host.process.as_ref()).all(|p| p.core.assets().is_empty())
+        script.run.world.processes().all(|process| process.core.assets().is_empty())
     });
     for (host, availability) in [(0, "active"), (2, "active"), (1, "drain")] {
         script.availability(h(0), h(host), availability);

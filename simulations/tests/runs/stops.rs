@@ -57,7 +57,7 @@ fn resumed_node_stops_nothing_based_on_stale_readiness() {
     script.wait("the new one is ready", 10, |script| script.running(h(0)).len() == 2);
     let new = script.running(h(0)).difference(&old).copied().next().expect("two run");
     let engine = &script.run.world.hosts[0].engine;
-    let container = engine.containers().find(|c| c.task == new).map(|c| c.id.clone());
+    let container = engine.container_of(new).map(|c| c.id.clone());
     let container = container.expect("running");
     script.engine(h(0), |engine, chance, out| engine.kill(&container, chance, out));
     script.pass(5);
@@ -110,7 +110,7 @@ fn a_removal_that_lost_against_a_later_edit_is_shown_as_a_conflict() {
     });
     script.pass(40);
     for host in &script.run.world.hosts {
-        let conflicts = host.process.as_ref().map(|process| process.core.conflicts());
+        let conflicts = host.core().map(|core| core.conflicts());
         let texts: Vec<String> =
             conflicts.unwrap_or_default().into_iter().map(|conflict| conflict.text).collect();
         assert!(texts.iter().any(|text| text.contains("the removal made on host-0")), "{texts:?}");

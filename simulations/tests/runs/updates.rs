@@ -16,6 +16,8 @@ use simulations::run::operators::service;
 use simulations::workloads::script::{Script, h};
 use simulations::world::observation::Observation;
 
+use crate::harness::reserve_cpu;
+
 fn running(script: &Script) -> BTreeSet<TaskId> {
     let hosts = 0..script.run.world.hosts.len() as u32;
     hosts.flat_map(|host| script.running(h(host))).collect()
@@ -72,10 +74,7 @@ fn a_slow_pull_does_not_keep_a_slot_empty() {
 fn coordinator(script: &Script, service: ServiceId, hosts: &[HostIx]) -> HostIx {
     let ids = hosts.iter().map(|host| script.id(*host));
     let chosen = placement::coordinator_for(service, ids).expect("at least one host");
-    *hosts
-        .iter()
-        .find(|host| script.id(**host) == chosen)
-        .expect("the coordinator is one of the hosts")
+    script.run.world.host_of(chosen).expect("the coordinator is one of the hosts")
 }
 
 fn rollout(script: &Script, on: HostIx, service: ServiceId) -> String {
@@ -163,20 +162,12 @@ fn replaced_config_reaches_tasks_left_by_a_paused_update() {
     script.wait_converged(60);
     script.update(h(0), web, image("sim/missing", "stop-first")).expect("accepted");
     script.wait("it is paused", 60, |script| rollout(script, h(1), web) == "paused");
-    let version = script
-        .run
-        .core(h(0))
-        .assets()
-        .into_iter()
-        .find(|view| view.id == id)
-        .map(|view| view.version);
-    let version = version.expect("it was created");
+    let version = script.run.core(h(0)).assets()[0].version;
     let signal = Some("HUP".to_owned());
     let replace = Command::ReplaceConfig { id, version, content: content("new"), signal };
     script.command(h(0), replace).expect("accepted");
     let all_new = |script: &Script| {
-        let hosts = script.run.world.hosts.iter();
-        let containers = hosts.flat_map(|host| host.engine.containers());
+        let containers = script.run.world.containers();
         containers
             .filter(|container| container.is_running())
             .all(|container| container.configs.get(&id).is_some_and(|c| c.bytes() == b"new"))
@@ -188,10 +179,7 @@ fn replaced_config_reaches_tasks_left_by_a_paused_update() {
 }
 
 fn reserve_cores(cores: f64) -> impl FnOnce(&mut Value) {
-    move |spec| {
-        let nano = (cores * 1e9) as u64;
-        spec["TaskTemplate"]["Resources"] = json!({ "Reservations": { "NanoCPUs": nano } });
-    }
+    move |spec| reserve_cpu(spec, (cores * 1e9) as u64)
 }
 
 #[test]

@@ -17,7 +17,7 @@ use simulations::workloads::script::h;
 use simulations::world::observation::Observation;
 use simulations::world::volumes::{VolumeAct, VolumeBug};
 
-use crate::harness::{NONE, formed_cluster, heal_and_check, mutated, real};
+use crate::harness::{NONE, assert_detected, formed_cluster, heal_and_check, mutated, real};
 
 fn start_database(maker: CoreFactory, driver_bug: Option<VolumeBug>, partition: &str) -> Run {
     with_database(Run::new(&RunSpec::plain(91, 5), maker), driver_bug, partition)
@@ -131,9 +131,7 @@ fn after_a_return(maker: CoreFactory) -> (Vec<usize>, Run) {
     run.pass(Span::secs(60));
     run.boot(h(1));
     run.pass(Span::secs(400));
-    let on = |host: &simulations::world::host::Host| {
-        host.engine.containers().filter(|container| container.is_running()).count()
-    };
+    let on = |host: &simulations::world::host::Host| host.engine.running().count();
     (run.world.hosts.iter().map(on).collect(), run)
 }
 
@@ -325,8 +323,10 @@ fn writer_with_a_missing_incomplete_or_stale_directory_restores_from_a_standby()
     let unsynced = |earlier| Some(Volume { mark: Some(VolumeMark::Filling), ..earlier });
     for damage in [|_| None, unsynced, Some] as [fn(Volume) -> Option<Volume>; 3] {
         assert_eq!(with_damaged_writer(None, damage), NONE);
-        let checks = with_damaged_writer(Some(VolumeBug::AssumesVolumesIntact), damage);
-        assert!(checks.contains(&"kept data"), "{checks:?}");
+        assert_detected(
+            with_damaged_writer(Some(VolumeBug::AssumesVolumesIntact), damage),
+            "kept data",
+        );
     }
 }
 
@@ -353,32 +353,33 @@ fn conflict_copy_is_listed_after_a_restart() {
 
 #[test]
 fn checker_detects_start_from_stale_copy() {
-    let checks = drain_and_crash(mutated(Mutation::PromotesStaleCopy), None);
-    assert!(checks.contains(&"newest data"), "{checks:?}");
+    assert_detected(drain_and_crash(mutated(Mutation::PromotesStaleCopy), None), "newest data");
 }
 
 #[test]
 fn checker_detects_missing_standby_copies() {
-    let checks = drain_and_crash(mutated(Mutation::KeepsNoStandbyCopies), None);
-    assert!(checks.contains(&"copies"), "{checks:?}");
+    assert_detected(drain_and_crash(mutated(Mutation::KeepsNoStandbyCopies), None), "copies");
 }
 
 #[test]
 fn checker_detects_writing_before_the_term_is_durable() {
-    let checks = drain_and_crash(mutated(Mutation::AcksUnstoredRecords), None);
-    assert!(checks.contains(&"writer term"), "{checks:?}");
+    assert_detected(drain_and_crash(mutated(Mutation::AcksUnstoredRecords), None), "writer term");
 }
 
 #[test]
 fn checker_detects_two_writers_of_a_fenced_volume() {
-    let checks = isolate_writer(mutated(Mutation::IgnoresPartitionPolicy), None, "fenced");
-    assert!(checks.contains(&"fenced data"), "{checks:?}");
+    assert_detected(
+        isolate_writer(mutated(Mutation::IgnoresPartitionPolicy), None, "fenced"),
+        "fenced data",
+    );
 }
 
 #[test]
 fn checker_detects_hidden_conflict_copies() {
-    let checks = isolate_writer(mutated(Mutation::DropsConflictCopyReports), None, "available");
-    assert!(checks.contains(&"kept data"), "{checks:?}");
+    assert_detected(
+        isolate_writer(mutated(Mutation::DropsConflictCopyReports), None, "available"),
+        "kept data",
+    );
 }
 
 #[test]
@@ -391,8 +392,10 @@ fn checker_detects_driver_mutants() {
         let checks = drain_and_crash(real(), Some(mutation));
         assert!(checks.contains(&check), "{mutation:?}: {checks:?}");
     }
-    let checks = isolate_writer(real(), Some(VolumeBug::WritesAfterLeaseExpiry), "fenced");
-    assert!(checks.contains(&"fenced data"), "{checks:?}");
+    assert_detected(
+        isolate_writer(real(), Some(VolumeBug::WritesAfterLeaseExpiry), "fenced"),
+        "fenced data",
+    );
     for (mutation, check) in [
         (VolumeBug::DeletesConflictCopies, "kept data"),
         (VolumeBug::RestoresDuringWrites, "history"),
@@ -404,8 +407,7 @@ fn checker_detects_driver_mutants() {
 
 #[test]
 fn a_failover_to_volumes_of_different_moments_is_detected() {
-    let checks = drain_and_crash(real(), Some(VolumeBug::SendsInconsistentGroups));
-    assert!(checks.contains(&"history"), "{checks:?}");
+    assert_detected(drain_and_crash(real(), Some(VolumeBug::SendsInconsistentGroups)), "history");
 }
 
 /// Every standby copy is damaged, and some minutes later the writer is drained.

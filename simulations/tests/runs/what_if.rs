@@ -14,6 +14,8 @@ use simulations::run::RunSpec;
 use simulations::run::operators::service;
 use simulations::workloads::script::{Script, h};
 
+use crate::harness::reserve_cpu;
+
 /// Number of random clusters per test.
 const SEEDS: u64 = 40;
 
@@ -48,7 +50,7 @@ impl RandomCluster {
             let replicas = rng.between(1, 3 * hosts);
             let mut spec = service(&format!("s{n}"), "sim/web", replicas);
             let nano = *rng.pick(&[0_u64, 0, 100, 250, 500, 1000]).unwrap_or(&0) * 1_000_000;
-            spec["TaskTemplate"]["Resources"] = json!({ "Reservations": { "NanoCPUs": nano } });
+            reserve_cpu(&mut spec, nano);
             if rng.per_mille(200) {
                 let constraint = json!({ "Constraints": ["engine.labels.disk==ssd"] });
                 spec["TaskTemplate"]["Placement"] = constraint;
@@ -88,8 +90,10 @@ impl RandomCluster {
     }
 
     fn snapshot(&self, on: HostIx) -> Snapshot {
-        let process = self.script.run.world.hosts[on.i()].process.as_ref();
-        process.map(|process| process.core.snapshot()).expect("the daemon is running")
+        self.script.run.world.hosts[on.i()]
+            .core()
+            .map(|core| core.snapshot())
+            .expect("the daemon is running")
     }
 
     /// Requests a plan from a random node, which need not be affected by the changes.

@@ -10,8 +10,8 @@ use super::Mutation;
 use crate::models::node_core::Core;
 
 /// Clears the learner flag in incoming admissions.
-pub(super) fn promote_learners(mut input: Input) -> Input {
-    if let Input::Message { message: Message::Records { records, .. }, .. } = &mut input {
+pub(super) fn promote_learners(input: &mut Input) {
+    if let Input::Message { message: Message::Records { records, .. }, .. } = input {
         let admissions = records.iter_mut().filter(|record| record.key.kind == Kind::Admission);
         for bytes in admissions.filter_map(|record| record.body.as_mut()) {
             if let Ok(body) = serde_json::from_slice::<AdmissionBody>(bytes) {
@@ -20,7 +20,6 @@ pub(super) fn promote_learners(mut input: Input) -> Input {
             }
         }
     }
-    input
 }
 
 /// Drops the peers' refusals, and their edits of this node's admission.
@@ -47,8 +46,8 @@ pub(super) fn mutate_access(mutation: Mutation, command: &mut Command) {
 }
 
 /// Attributes received records to a member.
-pub(super) fn launder(core: &dyn Core, mut input: Input) -> Input {
-    if let Input::Message { from, message: Message::Records { .. } } = &mut input {
+pub(super) fn launder(core: &dyn Core, input: &mut Input) {
+    if let Input::Message { from, message: Message::Records { .. } } = input {
         let members = core.members();
         if members.iter().any(|member| member.id == *from && member.pool.is_some()) {
             *from = members
@@ -57,14 +56,12 @@ pub(super) fn launder(core: &dyn Core, mut input: Input) -> Input {
                 .map_or(*from, |member| member.id);
         }
     }
-    input
 }
 
 /// Adds every secret to the records that are sent.
-pub(super) fn add_secrets(core: &dyn Core, mut effect: Effect) -> Effect {
-    if let Effect::Send { message: Message::Records { records, .. }, .. } = &mut effect {
+pub(super) fn add_secrets(core: &dyn Core, effect: &mut Effect) {
+    if let Effect::Send { message: Message::Records { records, .. }, .. } = effect {
         let all = core.node().live_records().into_iter();
         records.extend(all.filter(|record| record.key.kind == Kind::Secret));
     }
-    effect
 }

@@ -28,7 +28,6 @@ use shoal_core::images::backup::ImageCatalog;
 use shoal_core::{Node, Settings};
 use shoal_model::io::answers::ServiceInfo;
 use shoal_model::io::command::{Command, Maintenance};
-use shoal_model::io::hosts::HostLists;
 use shoal_model::io::network::config::DesiredNetworkConfig;
 use shoal_model::io::runtime::{ActionResult, RuntimeAction, StartTask};
 use shoal_model::io::{Effect, Input, Notice};
@@ -88,14 +87,13 @@ pub fn mutant(mutation: Mutation, mut settings: Settings) -> CoreFactory {
             _ => {}
         }
         let now = args.now;
-        let args_now = now.at;
         let (core, effects) = real(args);
         let mut mutant = Mutant {
             core,
             mutation,
             epoch: u64::MAX / 2,
             began: None,
-            last_misbehaved: args_now,
+            last_misbehaved: now.at,
             injected: VecDeque::new(),
             stripped: stripped.clone(),
             last_facts: None,
@@ -110,62 +108,48 @@ pub fn mutant(mutation: Mutation, mut settings: Settings) -> CoreFactory {
 
 impl Mutant {
     /// Alters or drops an input.
-    fn mutate_input(&self, input: Input, deaf: bool) -> Option<Input> {
-        match (self.mutation, input) {
-            (Mutation::DropsProbeAcks, input) if !deaf => Some(input),
-            (_, Input::Fact(fact)) => self.mutate_fact(fact).map(Input::Fact),
-            (_, Input::Message { from, message: Message::Facts(facts) }) => {
-                let facts = facts.into_iter().filter_map(|fact| self.mutate_fact(fact)).collect();
-                Some(Input::Message { from, message: Message::Facts(facts) })
+    fn mutate_input(&self, mut input: Input, deaf: bool) -> Option<Input> {
+        match (self.mutation, &mut input) {
+            (Mutation::DropsProbeAcks, _) if !deaf => {}
+            (_, Input::Fact(fact)) => return self.mutate_fact(fact).then_some(input),
+            (_, Input::Message { message: Message::Facts(facts), .. }) => {
+                facts.retain_mut(|fact| self.mutate_fact(fact));
+            }
+            (Mutation::TrustsRestrictedHosts, input) => members::launder(&*self.core, input),
+            (Mutation::CountsLearners, input) => members::promote_learners(input),
+            (Mutation::IgnoresOwnRemoval, _) => {
+                return members::hide_own_removal(&*self.core, input);
             }
             (Mutation::AcksUnfinishedWrites, Input::Persisted { .. })
-            | (Mutation::IgnoresPortChecks, Input::HostProbed { .. }) => None,
-            (
-                Mutation::IgnoresAdoptedGpus,
-                Input::Done { id, result: ActionResult::Listed(mut all) },
-            ) => {
-                all.iter_mut().for_each(|container| container.generic_resources.clear());
-                Some(Input::Done { id, result: ActionResult::Listed(all) })
-            }
-            (
-                Mutation::TrustsExitCodes,
-                Input::Done { id, result: ActionResult::Listed(mut all) },
-            ) => {
-                all.iter_mut().for_each(|container| container.interrupted = false);
-                Some(Input::Done { id, result: ActionResult::Listed(all) })
-            }
-            (Mutation::ReportsZeroLoad, Input::Measured(mut measured)) => {
+            | (Mutation::IgnoresPortChecks, Input::HostProbed { .. }) => return None,
+            (_, Input::Done { result: ActionResult::Listed(all), .. }) => match self.mutation {
+                Mutation::IgnoresAdoptedGpus => {
+                    all.iter_mut().for_each(|container| container.generic_resources.clear());
+                }
+                Mutation::TrustsExitCodes => {
+                    all.iter_mut().for_each(|container| container.interrupted = false);
+                }
+                Mutation::ListsNoContainers => all.clear(),
+                _ => {}
+            },
+            (Mutation::ReportsZeroLoad, Input::Measured(measured)) => {
                 measured.used.values_mut().for_each(|used| *used = 0);
-                Some(Input::Measured(measured))
             }
-            (Mutation::ListsNoContainers, Input::Done { id, result: ActionResult::Listed(_) }) => {
-                Some(Input::Done { id, result: ActionResult::Listed(Vec::new()) })
-            }
-            (
-                Mutation::DiscardsConflicts,
-                Input::Message { from, message: Message::Records { mut records, confirm } },
-            ) => {
-                records.retain(|record| record.key.kind != Kind::Conflict);
-                Some(Input::Message { from, message: Message::Records { records, confirm } })
-            }
-            (
-                Mutation::DropsProbeAcks,
-                Input::Message {
-                    message: Message::Ack { .. } | Message::IndirectAck { .. }, ..
-                },
-            ) => None,
-            (
-                Mutation::DropsTombstones,
-                Input::Message { from, message: Message::Records { mut records, confirm } },
-            ) => {
-                records.retain(|record| !record.is_tombstone());
-                Some(Input::Message { from, message: Message::Records { records, confirm } })
-            }
-            (Mutation::TrustsRestrictedHosts, input) => Some(members::launder(&*self.core, input)),
-            (Mutation::CountsLearners, input) => Some(members::promote_learners(input)),
-            (Mutation::IgnoresOwnRemoval, input) => members::hide_own_removal(&*self.core, input),
-            (_, input) => Some(input),
+            (_, Input::Message { message, .. }) => match (self.mutation, message) {
+                (Mutation::DiscardsConflicts, Message::Records { records, .. }) => {
+                    records.retain(|record| record.key.kind != Kind::Conflict);
+                }
+                (Mutation::DropsTombstones, Message::Records { records, .. }) => {
+                    records.retain(|record| !record.is_tombstone());
+                }
+                (Mutation::DropsProbeAcks, Message::Ack { .. } | Message::IndirectAck { .. }) => {
+                    return None;
+                }
+                _ => {}
+            },
+            _ => {}
         }
+        Some(input)
     }
 
     fn confirms_blindly(&self, records: &[Record]) -> bool {
@@ -176,20 +160,18 @@ impl Mutant {
         }
     }
 
-    fn mutate_fact(&self, mut fact: SignedFact) -> Option<SignedFact> {
-        let claims = matches!(fact.key, FactKey::Claims { .. });
-        match self.mutation {
-            Mutation::IgnoresClaims if claims => None,
-            Mutation::DropsProbeAcks if fact.key == FactKey::Edges => None,
-            Mutation::DropsAddressBlocks if matches!(fact.key, FactKey::Blocks { .. }) => None,
-            Mutation::TreatsClaimsAsReady if claims => {
-                rewrite(&mut fact, |part| {
-                    part.claims.iter_mut().for_each(|claim| claim.phase = Phase::Ready)
-                });
-                Some(fact)
-            }
-            _ => Some(fact),
+    /// Returns whether the fact is delivered.
+    fn mutate_fact(&self, fact: &mut SignedFact) -> bool {
+        match (self.mutation, fact.key) {
+            (Mutation::IgnoresClaims, FactKey::Claims { .. })
+            | (Mutation::DropsProbeAcks, FactKey::Edges)
+            | (Mutation::DropsAddressBlocks, FactKey::Blocks { .. }) => return false,
+            (Mutation::TreatsClaimsAsReady, FactKey::Claims { .. }) => rewrite(fact, |part| {
+                part.claims.iter_mut().for_each(|claim| claim.phase = Phase::Ready)
+            }),
+            _ => {}
         }
+        true
     }
 
     /// Applies the mutation to the effects, including those caused by fabricated inputs.
@@ -205,119 +187,78 @@ impl Mutant {
         }
     }
 
-    fn mutate_effect(&mut self, effect: Effect) -> Option<Effect> {
-        match (self.mutation, effect) {
-            (Mutation::AcksUnfinishedWrites, Effect::Persist { id, records }) => {
-                self.injected.push_back(Input::Persisted { id, result: Ok(()) });
-                Some(Effect::Persist { id, records })
+    fn mutate_effect(&mut self, mut effect: Effect) -> Option<Effect> {
+        match (self.mutation, &mut effect) {
+            (Mutation::AcksUnfinishedWrites, Effect::Persist { id, .. }) => {
+                self.injected.push_back(Input::Persisted { id: *id, result: Ok(()) });
             }
             (Mutation::IgnoresWriteErrors, Effect::Rewrite { id, .. }) => {
-                self.injected.push_back(Input::Persisted { id, result: Ok(()) });
-                None
+                self.injected.push_back(Input::Persisted { id: *id, result: Ok(()) });
+                return None;
             }
             (Mutation::DeprovisionsWithoutDraining, Effect::Hosts(Some(lists))) => {
-                let mut lists = HostLists::clone(&lists);
+                let lists = Arc::make_mut(lists);
                 // With three hosts requested, at least one has joined.
                 if lists.exist.len() > 2 {
                     lists.gone.append(&mut lists.exist);
                 }
-                Some(Effect::Hosts(Some(Arc::new(lists))))
             }
-            (Mutation::SharesAllSecrets, effect) => Some(members::add_secrets(&*self.core, effect)),
-            (Mutation::NeverResponds, Effect::Reply { .. }) => None,
-            (Mutation::SkipsRecheck, Effect::Reply { id: volumes::FAKE_REPORT, .. }) => None,
+            (Mutation::SharesAllSecrets, effect) => members::add_secrets(&*self.core, effect),
+            (Mutation::NeverResponds, Effect::Reply { .. })
+            | (Mutation::SkipsRecheck, Effect::Reply { id: volumes::FAKE_REPORT, .. })
+            | (Mutation::IgnoresTokenRotation, Effect::JoinPolicy(_)) => return None,
             (mutation, Effect::Volumes(assignments)) => {
-                self.injected.extend(volumes::fake_rechecks(mutation, &assignments));
-                Some(Effect::Volumes(volumes::mutate_assignments(mutation, &assignments)))
+                self.injected.extend(volumes::fake_rechecks(mutation, assignments));
+                *assignments = volumes::mutate_assignments(mutation, assignments);
             }
-            (Mutation::IgnoresTokenRotation, Effect::JoinPolicy(_)) => None,
-            (Mutation::AcceptsRemovedNodes, Effect::Refuse(_)) => Some(Effect::Refuse(Vec::new())),
-            (Mutation::DiscardsConflicts, Effect::Persist { id, mut records }) => {
+            (Mutation::AcceptsRemovedNodes, Effect::Refuse(nodes)) => nodes.clear(),
+            (Mutation::DiscardsConflicts, Effect::Persist { records, .. }) => {
                 records.retain(|record| record.key.kind != Kind::Conflict);
-                Some(Effect::Persist { id, records })
             }
-            // Do not send the discarded conflicts either: that would be a different bug.
-            (
-                Mutation::DiscardsConflicts,
-                Effect::Send { to, message: Message::Records { mut records, confirm } },
-            ) => {
-                records.retain(|record| record.key.kind != Kind::Conflict);
-                (!records.is_empty())
-                    .then_some(Effect::Send { to, message: Message::Records { records, confirm } })
-            }
-            (Mutation::ResendsFacts, Effect::Send { to, message: Message::Facts(facts) }) => {
-                let mutated = Effect::Send { to, message: Message::Facts(facts) };
-                self.last_facts = Some(mutated.clone());
-                Some(mutated)
-            }
-            (
-                Mutation::MovesHealthySlots | Mutation::RepeatsJobs,
-                Effect::Runtime { id, action },
-            ) => {
-                if let RuntimeAction::Start(start) = &action {
+            (_, Effect::Send { message, .. }) => match (self.mutation, message) {
+                // Do not send the discarded conflicts either: that would be a different bug.
+                (Mutation::DiscardsConflicts, Message::Records { records, .. }) => {
+                    records.retain(|record| record.key.kind != Kind::Conflict);
+                    return (!records.is_empty()).then_some(effect);
+                }
+                (Mutation::ResendsFacts, Message::Facts(_)) => {
+                    self.last_facts = Some(effect.clone())
+                }
+                (Mutation::OmitsLingeringClaim, Message::Facts(facts)) => {
+                    facts.iter_mut().for_each(drop_lingering_claims);
+                }
+                _ => {}
+            },
+            (_, Effect::Runtime { action: RuntimeAction::Start(start), .. }) => match self.mutation
+            {
+                Mutation::MovesHealthySlots | Mutation::RepeatsJobs => {
                     self.ran.insert(SlotId { service: start.service, slot: start.slot });
                     self.starts.insert(start.service, (**start).clone());
                 }
-                Some(Effect::Runtime { id, action })
-            }
-            (
-                Mutation::OmitsFiles,
-                Effect::Runtime { id, action: RuntimeAction::Start(mut start) },
-            ) => {
-                start.files = Arc::default();
-                Some(Effect::Runtime { id, action: RuntimeAction::Start(start) })
-            }
-            (
-                Mutation::OmitsAddresses,
-                Effect::Runtime { id, action: RuntimeAction::Start(mut start) },
-            ) => {
-                start.networks.clear();
-                Some(Effect::Runtime { id, action: RuntimeAction::Start(start) })
-            }
-            (
-                Mutation::SkipsProbes | Mutation::SkipsInitContainers,
-                Effect::Runtime { id, action: RuntimeAction::Start(mut start) },
-            ) => {
-                deployments::strip_lifecycle(self.mutation, &mut start);
-                Some(Effect::Runtime { id, action: RuntimeAction::Start(start) })
-            }
-            (
-                Mutation::LeaksHeldUpdates,
-                Effect::Runtime { id, action: RuntimeAction::Start(mut start) },
-            ) => {
-                deployments::use_latest_template(&*self.core, &mut start);
-                Some(Effect::Runtime { id, action: RuntimeAction::Start(start) })
-            }
-            (Mutation::NeverStarts, Effect::Runtime { action: RuntimeAction::Start(_), .. }) => {
-                None
-            }
+                Mutation::OmitsFiles => start.files = Arc::default(),
+                Mutation::OmitsAddresses => start.networks.clear(),
+                Mutation::SkipsProbes | Mutation::SkipsInitContainers => {
+                    deployments::strip_lifecycle(self.mutation, start);
+                }
+                Mutation::LeaksHeldUpdates => deployments::use_latest_template(&*self.core, start),
+                Mutation::NeverStarts => return None,
+                _ => {}
+            },
             (Mutation::NeverStops, Effect::Runtime { id, action: RuntimeAction::Stop { .. } }) => {
-                self.injected.push_back(Input::Done { id, result: ActionResult::Stopped });
-                None
+                self.injected.push_back(Input::Done { id: *id, result: ActionResult::Stopped });
+                return None;
             }
-            (Mutation::DecreasesEpochs, Effect::Publish(mut fact))
+            (Mutation::DecreasesEpochs, Effect::Publish(fact))
                 if matches!(fact.key, FactKey::Claims { .. }) =>
             {
                 self.epoch -= 1;
                 let epoch = Epoch(self.epoch);
-                rewrite(&mut fact, |part| {
-                    part.claims.iter_mut().for_each(|claim| claim.epoch = epoch)
-                });
-                Some(Effect::Publish(fact))
+                rewrite(fact, |part| part.claims.iter_mut().for_each(|claim| claim.epoch = epoch));
             }
-            (Mutation::OmitsLingeringClaim, Effect::Publish(mut fact)) => {
-                drop_lingering_claims(&mut fact);
-                Some(Effect::Publish(fact))
-            }
-            (
-                Mutation::OmitsLingeringClaim,
-                Effect::Send { to, message: Message::Facts(mut facts) },
-            ) => {
-                facts.iter_mut().for_each(drop_lingering_claims);
-                Some(Effect::Send { to, message: Message::Facts(facts) })
-            }
-            (_, effect) => Some(effect),
+            (Mutation::OmitsLingeringClaim, Effect::Publish(fact)) => drop_lingering_claims(fact),
+            _ => {}
         }
+        Some(effect)
     }
 
     /// Removes a part from a client's service spec and saves it.

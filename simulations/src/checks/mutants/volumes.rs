@@ -58,16 +58,11 @@ pub(super) fn mutate_assignments(
 
 /// Returns a fake reply if the mutant drops this report of a conflict copy.
 pub(super) fn swallow_report(mutation: Mutation, input: &Input) -> Option<Effect> {
-    match input {
-        Input::Command { id, command: Command::Volume(VolumeReport::ConflictCopy { .. }) }
-            if mutation == Mutation::DropsConflictCopyReports =>
-        {
-            Some(answer(*id))
-        }
+    match (mutation, input) {
+        (
+            Mutation::DropsConflictCopyReports,
+            Input::Command { id, command: Command::Volume(VolumeReport::ConflictCopy { .. }) },
+        ) => Some(Effect::Reply { id: *id, result: Ok(Reply::Done { warnings: Vec::new() }) }),
         _ => None,
     }
-}
-
-fn answer(id: CommandId) -> Effect {
-    Effect::Reply { id, result: Ok(Reply::Done { warnings: Vec::new() }) }
 }

@@ -34,28 +34,18 @@ fn reachable_member_is_not_marked_down() {
 #[test]
 fn commands_get_responses_and_a_stable_cluster_accepts_them() {
     let (host, command) = (A, CommandNo(1));
+    let sent = || Observation::CommandSent { host, command };
     let answered = |stored| Observation::Replied { host, command, stored };
     let mut script = Script::new();
-    script
-        .feed([Observation::CommandSent { host, command }])
-        .advance(60)
-        .feed([answered(true)])
-        .advance(100);
+    script.feed([sent()]).advance(60).feed([answered(true)]).advance(100);
     assert!(script.violated().is_empty());
-    script.feed([
-        impaired(A, Component::Disk),
-        Observation::Disturbed,
-        Observation::CommandSent { host, command },
-        answered(false),
-    ]);
+    script.feed([impaired(A, Component::Disk), Observation::Disturbed, sent(), answered(false)]);
     assert!(script.violated().is_empty(), "a fault has just occurred");
-    script.advance(100).feed([Observation::CommandSent { host, command }, answered(false)]);
+    script.advance(100).feed([sent(), answered(false)]);
     assert_eq!(script.violated(), ["answers"]);
-    script.feed([Observation::CommandSent { host, command }]).advance(100);
+    script.feed([sent()]).advance(100);
     assert_eq!(script.violated(), ["answers"; 2]);
-    script
-        .feed([Observation::CommandSent { host, command }, Observation::ProcessExited { host }])
-        .advance(100);
+    script.feed([sent(), Observation::ProcessExited { host }]).advance(100);
     assert_eq!(script.violated().len(), 2, "the process died before responding");
 }
 

@@ -42,11 +42,7 @@ fn minority_stops_fenced_replicas() {
     let mut script = Script::new();
     script.feed(runs()).feed(partition());
     for incarnation in 2..6 {
-        let again = Observation::ProcessStarted {
-            host: A,
-            id: NodeId(1),
-            incarnation: Incarnation(incarnation),
-        };
+        let again = boots(A, incarnation);
         script.advance(35).feed([again]);
     }
     assert!(script.violated().is_empty(), "no process has been in the minority for long");

@@ -1,5 +1,7 @@
 //! Activity in a converged cluster.
 
+use std::collections::BTreeSet;
+
 use super::*;
 
 fn converged() -> Observation {

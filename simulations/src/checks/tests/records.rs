@@ -10,6 +10,10 @@ fn sent(host: HostIx) -> Observation {
     Observation::RecordsSent { host, records: vec![record()] }
 }
 
+fn disk_lost(host: HostIx) -> Observation {
+    Observation::DiskLost { host }
+}
+
 fn acked(alive: usize) -> Observation {
     Observation::Acked { host: A, command: CommandNo(1), records: vec![record()], alive }
 }
@@ -30,19 +34,11 @@ fn an_acknowledgement_means_two_disks_and_nothing_acknowledged_is_missing_at_the
     script.feed([written(A), written(B), acked(3)]).finish();
     assert_eq!(script.violated(), ["durable"], "C never got it");
     let mut script = Script::new();
-    script
-        .feed([
-            written(A),
-            written(B),
-            acked(3),
-            Observation::DiskLost { host: A },
-            Observation::DiskLost { host: B },
-        ])
-        .finish();
+    script.feed([written(A), written(B), acked(3), disk_lost(A), disk_lost(B)]).finish();
     assert!(script.violated().is_empty(), "both disks are lost, so the record is unrecoverable");
     for (secs, expected) in [(2, 0), (20, 1)] {
         let mut script = Script::new();
-        script.feed([written(A), written(B), Observation::DiskLost { host: B }]).advance(secs);
+        script.feed([written(A), written(B), disk_lost(B)]).advance(secs);
         script.feed([acked(3)]);
         assert_eq!(
             script.violated().len(),
@@ -83,6 +79,8 @@ fn removal_may_be_undone_only_by_a_kept_conflict_or_loss_of_all_its_disks() {
         host,
         records: vec![StoredRecord { tombstone, keeps, ..live_record(name) }],
     };
+    let diverged =
+        || [put(A, removal, true, None), put(B, removal, true, None), put(C, edit, false, None)];
     let healed = |script: &mut Script| {
         script.feed([Observation::Removed { service }, Observation::Healed]).advance(40);
     };
@@ -100,34 +98,14 @@ fn removal_may_be_undone_only_by_a_kept_conflict_or_loss_of_all_its_disks() {
     script.feed(runs(B, 2));
     assert_eq!(script.violated(), ["removed"], "not on B");
     let mut script = Script::new();
-    script.feed([
-        put(A, removal, true, None),
-        put(B, removal, true, None),
-        put(C, edit, false, None),
-    ]);
-    script
-        .feed([
-            Observation::Removed { service },
-            Observation::DiskLost { host: A },
-            Observation::Healed,
-        ])
-        .advance(40);
+    script.feed(diverged());
+    script.feed([Observation::Removed { service }, disk_lost(A), Observation::Healed]).advance(40);
     script.feed(runs(C, 1));
     assert_eq!(script.violated(), ["removed"], "B knows of it");
     let mut script = Script::new();
-    script.feed([
-        put(A, removal, true, None),
-        put(B, removal, true, None),
-        put(C, edit, false, None),
-    ]);
+    script.feed(diverged());
     script.feed([Observation::Removed { service }]);
-    script
-        .feed([
-            Observation::DiskLost { host: A },
-            Observation::DiskLost { host: B },
-            Observation::Healed,
-        ])
-        .advance(40);
+    script.feed([disk_lost(A), disk_lost(B), Observation::Healed]).advance(40);
     script.feed(runs(C, 1)).finish();
     assert!(script.violated().is_empty(), "no disk has the removal");
 }

@@ -190,6 +190,14 @@ impl Engine {
         self.containers.values()
     }
 
+    pub fn container_of(&self, task: TaskId) -> Option<&Container> {
+        self.containers().find(|container| container.task == task)
+    }
+
+    pub fn running(&self) -> impl Iterator<Item = &Container> {
+        self.containers().filter(|container| container.is_running())
+    }
+
     pub fn jobs_of(&self, boot: Boot) -> impl Iterator<Item = &Job> {
         self.jobs.values().filter(move |job| job.boot == boot)
     }

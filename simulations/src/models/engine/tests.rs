@@ -134,7 +134,7 @@ fn interrupted_start_runs_only_a_container_that_was_listed() {
     assert!(listed.len() > 1 && bench.engine.running_of(ServiceId(1)) == 0);
     bench.with(|engine, rng, out| engine.remove_externally(&listed[0], rng, out));
     bench.run_for(Span::secs(5));
-    let running = bench.engine.containers().filter(|container| container.is_running());
+    let running = bench.engine.running();
     assert!(running.map(|container| &container.id).eq(&listed[1..]));
 }
 

@@ -3,7 +3,8 @@
 use super::inject::FollowUps;
 use crate::kernel::time::Span;
 use crate::models::disk::{Content, DiskBehavior};
-use crate::models::links::{HostIx, LinkFaultId, NetPartition};
+use crate::models::engine::EngineBehavior;
+use crate::models::links::{HostIx, LinkFaultId, NetPartition, Quality};
 use crate::world::World;
 
 /// The state in which a host comes back.
@@ -24,13 +25,21 @@ pub enum FollowUp {
         host: HostIx,
         back: Span,
     },
+    StartShoal(HostIx),
     Thaw(HostIx),
     RestoreSpeed(HostIx),
     LiftCpuLimit(Vec<HostIx>),
     /// A partition or link degradation ends.
     HealLinks(LinkFaultId),
+    /// Restores the baseline network quality.
+    Network(Quality),
+    HostLinks(HostIx),
+    Garbage(HostIx),
     Engine(HostIx),
     ResetEngine(HostIx),
+    /// Restores the engine's previous behaviour.
+    RestoreEngine(HostIx, EngineBehavior),
+    CurrentRelease(HostIx),
     Disk(HostIx),
     Clock {
         host: HostIx,
@@ -62,7 +71,7 @@ pub enum FollowUp {
 }
 
 /// How long an operator takes to restore a disk or install a release.
-const OPERATOR_DELAY: Span = Span::secs(2);
+pub const OPERATOR_DELAY: Span = Span::secs(2);
 
 impl FollowUp {
     /// Applies the event and returns its own follow-ups.
@@ -87,6 +96,17 @@ impl FollowUp {
             Self::RestoreSpeed(host) => world.slow_down(host, Span::ZERO),
             Self::LiftCpuLimit(hosts) => hosts.iter().for_each(|host| world.limit_cpu(*host, None)),
             Self::HealLinks(id) => world.remove_link_fault(id),
+            Self::StartShoal(host) => {
+                let machine = &world.hosts[host.i()];
+                if machine.powered && machine.process.is_none() && !machine.left {
+                    world.start_process(host);
+                }
+            }
+            Self::Network(quality) => world.links.set_base(quality),
+            Self::HostLinks(host) => world.links.set_host(host, None),
+            Self::RestoreEngine(host, behavior) => world.hosts[host.i()].engine.behavior = behavior,
+            Self::Garbage(host) => world.set_garbling(host, 0),
+            Self::CurrentRelease(host) => install_release(world, host, false),
             Self::Engine(host) => {
                 if world.hosts[host.i()].powered {
                     world.with_engine(host, |engine, rng, out| engine.recover(rng, out));
@@ -122,10 +142,7 @@ impl FollowUp {
                     return Vec::new();
                 }
                 let (host, older) = steps.remove(0);
-                world.hosts[host.i()].older = older;
-                if world.hosts[host.i()].process.is_some() {
-                    world.kill_process(host, Some(OPERATOR_DELAY));
-                }
+                install_release(world, host, older);
                 return vec![(interval, Self::Upgrade { steps, interval })];
             }
             Self::Churn { hosts, interval, left } => return churn(hosts, interval, left, world),
@@ -147,4 +164,26 @@ fn churn(hosts: Vec<HostIx>, interval: Span, left: u64, world: &mut World) -> Fo
     }
     later.push((next, FollowUp::Churn { hosts, interval, left }));
     later
+}
+
+/// Restarts shoal as an older release or as the current one.
+pub fn install_release(world: &mut World, host: HostIx, older: bool) {
+    world.hosts[host.i()].older = older;
+    if world.hosts[host.i()].process.is_some() {
+        world.kill_process(host, Some(OPERATOR_DELAY));
+    }
+}
+
+/// Gives `copy` the disk of `original` if both are usable, and returns the end of this fault.
+pub fn clone_node(world: &mut World, original: HostIx, copy: HostIx) -> Option<FollowUp> {
+    // Only one clone of a disk at a time.
+    let usable = |ix: HostIx| {
+        let host = &world.hosts[ix.i()];
+        host.powered && !host.disk.damaged && world.clone_of(ix).is_none()
+    };
+    if !usable(original) || !usable(copy) {
+        return None;
+    }
+    world.clone_node(original, copy);
+    Some(FollowUp::Unclone(copy))
 }

@@ -1,6 +1,6 @@
 //! Fault injection. Each kind makes a small change to the world and returns its follow-up events.
 
-use super::follow_up::{BootDisk, FollowUp};
+use super::follow_up::{BootDisk, FollowUp, clone_node};
 use super::{Fault, Kind};
 use crate::kernel::time::Span;
 use crate::models::disk::DiskBehavior;
@@ -26,7 +26,7 @@ impl Fault {
         if hosts.is_empty() && !cluster_wide {
             return None;
         }
-        world.trace.record(world.now, true, format_args!("fault {} {hosts:?}", self.kind));
+        world.log(format_args!("fault {} {hosts:?}", self.kind));
         match self.kind {
             Kind::Crash
             | Kind::CrashWithDisk
@@ -185,9 +185,9 @@ impl Fault {
         if !target.powered {
             return None;
         }
-        let running = target.engine.containers().filter(|c| c.is_running()).count();
+        let running = target.engine.running().count();
         let chosen = (self.number() as usize).checked_rem(running);
-        let running = target.engine.containers().filter(|c| c.is_running());
+        let running = target.engine.running();
         let container = chosen.and_then(|n| running.map(|c| c.id.clone()).nth(n));
         let duration = self.duration();
         let behavior = target.engine.behavior;
@@ -259,16 +259,7 @@ impl Fault {
             }
             Kind::ClonedNode => {
                 let copy = *hosts.get(1)?;
-                // Only one clone of a disk at a time.
-                let usable = |ix: &HostIx| {
-                    let host = &world.hosts[ix.i()];
-                    host.powered && !host.disk.damaged && world.clone_of(*ix).is_none()
-                };
-                if !usable(&host) || !usable(&copy) {
-                    return None;
-                }
-                world.clone_node(host, copy);
-                return Some(vec![(duration, FollowUp::Unclone(copy))]);
+                return clone_node(world, host, copy).map(|end| vec![(duration, end)]);
             }
             _ => return None,
         };

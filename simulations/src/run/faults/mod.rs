@@ -6,7 +6,7 @@
 //! together mask the bugs that each finds alone. Healing ends any fault that is still active.
 
 mod draw;
-mod follow_up;
+pub mod follow_up;
 mod inject;
 
 use std::fmt;

@@ -51,7 +51,7 @@ impl fmt::Display for OperatorAction {
 }
 
 /// The parameters of a service to create.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ServiceParams {
     /// The image, which selects the behaviour: `sim/web`, `sim/crash`, ...
@@ -132,33 +132,7 @@ fn is_default<T: Default + PartialEq>(value: &T) -> bool {
 impl ServiceParams {
     /// A plain web server.
     pub fn web(replicas: u64) -> Self {
-        Self {
-            image: "sim/web".to_owned(),
-            global: false,
-            replicas,
-            health_check: false,
-            partition: None,
-            update: None,
-            cpu_milli: 0,
-            job: None,
-            per_node: 0,
-            on_ssd: false,
-            on_lab: false,
-            once: None,
-            files: Vec::new(),
-            networks: Vec::new(),
-            port: None,
-            copies: 0,
-            with_log: false,
-            waits: false,
-            rebalance: false,
-            renames: None,
-            workers: false,
-            after: None,
-            last_tick: None,
-            features: None,
-            sharing: None,
-        }
+        Self { image: "sim/web".to_owned(), replicas, ..Self::default() }
     }
 
     /// Draws a database typical of small clusters.

@@ -73,12 +73,8 @@ impl Operators {
         asset: u32,
     ) -> Option<CommandNo> {
         let (kind, id) = *self.assets.get(&asset)?;
-        Some(self.send(
-            world,
-            on,
-            PendingCommand::RemoveAsset { asset },
-            Command::RemoveAsset { kind, id },
-        ))
+        let command = Command::RemoveAsset { kind, id };
+        Some(self.send(world, on, PendingCommand::RemoveAsset { asset }, command))
     }
 
     /// Adds these assets to a service spec as files. Returns `None` if one does not exist, since the client's lookup by
@@ -88,16 +84,11 @@ impl Operators {
             let (kind, id) = *self.assets.get(asset)?;
             let name = name_of(*asset);
             let file = json!({ "Name": name, "UID": "0", "GID": "0", "Mode": 0o444 });
-            let (list, reference) = match kind {
-                AssetKind::Secret => (
-                    "Secrets",
-                    json!({ "SecretID": id.to_string(), "SecretName": name, "File": file }),
-                ),
-                AssetKind::Config => (
-                    "Configs",
-                    json!({ "ConfigID": id.to_string(), "ConfigName": name, "File": file }),
-                ),
+            let (list, id_key, name_key) = match kind {
+                AssetKind::Secret => ("Secrets", "SecretID", "SecretName"),
+                AssetKind::Config => ("Configs", "ConfigID", "ConfigName"),
             };
+            let reference = json!({ id_key: id.to_string(), name_key: name, "File": file });
             let container = &mut spec["TaskTemplate"]["ContainerSpec"];
             match container[list].as_array_mut() {
                 Some(all) => all.push(reference),

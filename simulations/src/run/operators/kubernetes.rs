@@ -226,7 +226,7 @@ impl Operators {
         on: HostIx,
         request: Kubectl,
     ) -> Option<CommandNo> {
-        let node = world.hosts[on.i()].process.as_ref()?.core.node();
+        let node = world.hosts[on.i()].core()?.node();
         let commands = match request {
             Kubectl::Apply { kind, tag, replicas } => {
                 apply(node, kind, kind.manifest(tag, replicas))

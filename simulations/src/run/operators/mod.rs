@@ -108,12 +108,8 @@ impl Operators {
     /// Creates a service from an arbitrary spec through the given host.
     pub fn create(&mut self, world: &mut World, host: HostIx, spec: Value) -> CommandNo {
         let name = spec["Name"].as_str().unwrap_or_default().to_owned();
-        self.send(
-            world,
-            host,
-            PendingCommand::Create { name },
-            Command::CreateService { spec, auth: None },
-        )
+        let command = Command::CreateService { spec, auth: None };
+        self.send(world, host, PendingCommand::Create { name }, command)
     }
 
     /// Scales a service as the docker CLI does: reads it, changes the number, writes it back.
@@ -132,12 +128,8 @@ impl Operators {
         } else {
             spec["Mode"] = json!({ "Replicated": { "Replicas": replicas } });
         }
-        Some(self.send(
-            world,
-            host,
-            PendingCommand::Other,
-            Command::UpdateService { id, version, spec, auth: AuthChange::Keep },
-        ))
+        let command = Command::UpdateService { id, version, spec, auth: AuthChange::Keep };
+        Some(self.command(world, host, command))
     }
 
     pub fn update(
@@ -149,12 +141,8 @@ impl Operators {
     ) -> Option<CommandNo> {
         let (version, mut spec) = read(world, host, id)?;
         change(&mut spec);
-        Some(self.send(
-            world,
-            host,
-            PendingCommand::Other,
-            Command::UpdateService { id, version, spec, auth: AuthChange::Keep },
-        ))
+        let command = Command::UpdateService { id, version, spec, auth: AuthChange::Keep };
+        Some(self.command(world, host, command))
     }
 
     pub fn remove(&mut self, world: &mut World, host: HostIx, id: ServiceId) -> CommandNo {
@@ -191,22 +179,14 @@ impl Operators {
 
     /// Removes a node from the cluster.
     pub fn remove_node(&mut self, world: &mut World, host: HostIx, id: NodeId) -> CommandNo {
-        self.send(
-            world,
-            host,
-            PendingCommand::RemoveNode { id },
-            Command::RemoveNode { id, force: false },
-        )
+        let command = Command::RemoveNode { id, force: false };
+        self.send(world, host, PendingCommand::RemoveNode { id }, command)
     }
 
     /// Removes a node even if it is running.
     pub fn expel(&mut self, world: &mut World, host: HostIx, id: NodeId) -> CommandNo {
-        self.send(
-            world,
-            host,
-            PendingCommand::RemoveNode { id },
-            Command::RemoveNode { id, force: true },
-        )
+        let command = Command::RemoveNode { id, force: true };
+        self.send(world, host, PendingCommand::RemoveNode { id }, command)
     }
 
     /// Removes a node even if it is running, and rotates the join token.
@@ -217,11 +197,7 @@ impl Operators {
     }
 
     fn members(world: &World, host: HostIx) -> Vec<MemberInfo> {
-        world.hosts[host.i()]
-            .process
-            .as_ref()
-            .map(|process| process.core.members())
-            .unwrap_or_default()
+        world.hosts[host.i()].core().map(|core| core.members()).unwrap_or_default()
     }
 
     /// Ends maintenance: reactivates every node and removes nodes whose disk is permanently lost. Returns whether there

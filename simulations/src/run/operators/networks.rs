@@ -27,12 +27,8 @@ impl Operators {
         let spec = json!({
             "Name": name_of(network), "Driver": "overlay", "IPAM": { "Config": config },
         });
-        self.send(
-            world,
-            on,
-            PendingCommand::CreateNetwork { network },
-            Command::CreateNetwork { spec },
-        )
+        let command = Command::CreateNetwork { spec };
+        self.send(world, on, PendingCommand::CreateNetwork { network }, command)
     }
 
     pub(super) fn remove_network(

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use shoal_model::access::AccessChange;
-use shoal_model::access::namespace::{Share, ShareChange};
+use shoal_model::access::namespace::ShareChange;
 use shoal_model::io::command::Command;
 use shoal_model::spec::sharing::PRIORITY_LABEL;
 
@@ -41,23 +41,11 @@ impl Operators {
         name: &str,
         change: ShareChange,
     ) -> CommandNo {
-        self.shares
-            .entry(name.to_owned())
-            .and_modify(|share| *share = share.with(change))
-            .or_insert(Share::default().with(change));
-        self.command(
-            world,
-            on,
-            Command::Access(AccessChange::AddNamespace {
-                name: name.to_owned(),
-                allow: BTreeSet::new(),
-            }),
-        );
-        self.command(
-            world,
-            on,
-            Command::Access(AccessChange::SetShare { name: name.to_owned(), change }),
-        )
+        let share = self.shares.entry(name.to_owned()).or_default();
+        *share = share.with(change);
+        let mut send = |change| self.command(world, on, Command::Access(change));
+        send(AccessChange::AddNamespace { name: name.to_owned(), allow: BTreeSet::new() });
+        send(AccessChange::SetShare { name: name.to_owned(), change })
     }
 
     /// Sets or removes one label of a node.

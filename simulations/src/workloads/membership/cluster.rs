@@ -54,7 +54,7 @@ impl Cluster {
     }
 
     pub(super) fn live_nodes(&self) -> Vec<HostIx> {
-        self.world.hosts.iter().filter(|host| host.is_active()).map(|host| host.ix).collect()
+        self.world.active_hosts().map(|host| host.ix).collect()
     }
 
     pub(super) fn pass(&mut self, span: Span) {

@@ -46,29 +46,19 @@ impl Expect {
         let mut span = |key: &str, text: &Option<String>| {
             text.as_ref().map(|text| problems.take("expect", key, amount::span(text)))
         };
-        let (
-            detected_within,
-            recovered_within,
-            gap_at_most,
-            settled_within,
-            enough_within,
-            ordered_within,
-        ) = (
-            span("detected_within", &raw.detected_within),
-            span("recovered_within", &raw.recovered_within),
-            span("gap_at_most", &raw.gap_at_most),
-            span("settled_within", &raw.settled_within),
-            span("enough_within", &raw.enough_within),
-            span("ordered_within", &raw.ordered_within),
-        );
+        let spans = Self {
+            detected_within: span("detected_within", &raw.detected_within),
+            recovered_within: span("recovered_within", &raw.recovered_within),
+            gap_at_most: span("gap_at_most", &raw.gap_at_most),
+            settled_within: span("settled_within", &raw.settled_within),
+            enough_within: span("enough_within", &raw.enough_within),
+            ordered_within: span("ordered_within", &raw.ordered_within),
+            ..Self::default()
+        };
         let mut share = |key: &str, text: &Option<String>| {
             text.as_ref().map(|text| problems.take("expect", key, amount::share(text)))
         };
         Self {
-            detected_within,
-            recovered_within,
-            gap_at_most,
-            settled_within,
             running_at_least: share("running_at_least", &raw.running_at_least),
             running_at_end: share("running_at_end", &raw.running_at_end),
             no_false_verdict: raw.no_false_verdict.unwrap_or(false),
@@ -77,10 +67,9 @@ impl Expect {
             duplicate_seconds_at_most: raw.duplicate_seconds_at_most,
             gap_seconds_at_most: raw.gap_seconds_at_most,
             refused_at_most: raw.refused_at_most,
-            enough_within,
             excess_at_most: share("excess_at_most", &raw.excess_at_most),
             turns_at_most: raw.turns_at_most,
-            ordered_within,
+            ..spans
         }
     }
 

@@ -3,12 +3,12 @@
 use std::collections::BTreeSet;
 
 use super::action::Action;
-use super::undo::{Undo, install_release};
 use crate::kernel::rng::SimRng;
 use crate::kernel::time::Span;
 use crate::models::disk::DiskBehavior;
 use crate::models::engine::EngineBehavior;
 use crate::models::links::{HostIx, NetPartition, Quality, Scope};
+use crate::run::faults::follow_up::{BootDisk, FollowUp, clone_node, install_release};
 use crate::world::World;
 
 /// Applies the action to these hosts. Returns an undo action for each part that can end independently.
@@ -19,7 +19,7 @@ pub(super) fn inject(
     world: &mut World,
     base: Quality,
     rng: &mut SimRng,
-) -> Vec<Undo> {
+) -> Vec<FollowUp> {
     match action {
         Action::Partition => {
             let group = |host: &crate::world::host::Host| u8::from(hosts.contains(&host.ix));
@@ -34,38 +34,30 @@ pub(super) fn inject(
             let pairs = hosts.iter().flat_map(|a| to.iter().map(move |b| (*a, *b)));
             let links = pairs.filter(|(a, b)| a != b);
             links
-                .map(|(a, b)| Undo::HealLinks(world.degrade(Scope::Link(a, b), *quality)))
+                .map(|(a, b)| FollowUp::HealLinks(world.degrade(Scope::Link(a, b), *quality)))
                 .collect()
         }
         Action::Clone => clone(hosts, to, world).into_iter().collect(),
         Action::Network(quality) if hosts.is_empty() => {
             world.links.set_base(*quality);
-            vec![Undo::Network(base)]
+            vec![FollowUp::Network(base)]
         }
         _ => hosts.iter().filter_map(|host| inject_on_host(action, *host, world, rng)).collect(),
     }
 }
 
 /// Makes one host a clone of another. A node has at most one clone at a time.
-fn clone(of: &[HostIx], copy: &[HostIx], world: &mut World) -> Option<Undo> {
+fn clone(of: &[HostIx], copy: &[HostIx], world: &mut World) -> Option<FollowUp> {
     let (of, copy) = (*of.first()?, *copy.iter().find(|copy| !of.contains(copy))?);
-    let usable = |host: HostIx| {
-        let machine = &world.hosts[host.i()];
-        machine.powered && !machine.disk.damaged && world.clone_of(host).is_none()
-    };
-    if !usable(of) || !usable(copy) {
-        return None;
-    }
-    world.clone_node(of, copy);
-    Some(Undo::Unclone(copy))
+    clone_node(world, of, copy)
 }
 
 fn set(hosts: &[HostIx]) -> BTreeSet<HostIx> {
     hosts.iter().copied().collect()
 }
 
-fn add_partition(world: &mut World, partition: NetPartition) -> Undo {
-    Undo::HealLinks(world.partition(partition))
+fn add_partition(world: &mut World, partition: NetPartition) -> FollowUp {
+    FollowUp::HealLinks(world.partition(partition))
 }
 
 fn inject_on_host(
@@ -73,11 +65,12 @@ fn inject_on_host(
     host: HostIx,
     world: &mut World,
     rng: &mut SimRng,
-) -> Option<Undo> {
+) -> Option<FollowUp> {
     let undo = match action {
         Action::Crash { new_disk } => {
             world.power_off(host);
-            Undo::PowerOn { host, new_disk: *new_disk }
+            let how = if *new_disk { BootDisk::EmptyDisk } else { BootDisk::SameDisk };
+            FollowUp::PowerOn { host, how }
         }
         Action::Boot => {
             world.power_on(host);
@@ -98,23 +91,23 @@ fn inject_on_host(
         }
         Action::KillShoal => {
             world.kill_process(host, None);
-            return Some(Undo::StartShoal(host));
+            return Some(FollowUp::StartShoal(host));
         }
         Action::StartShoal => {
-            Undo::StartShoal(host).apply(world);
+            FollowUp::StartShoal(host).apply(world);
             return None;
         }
         Action::Freeze => {
             world.freeze(host, true);
-            Undo::Thaw(host)
+            FollowUp::Thaw(host)
         }
         Action::Stall => {
             world.stall(host);
-            Undo::Thaw(host)
+            FollowUp::Thaw(host)
         }
         Action::CpuLimit(share) => {
             world.limit_cpu(host, Some(*share));
-            Undo::LiftCpuLimit(host)
+            FollowUp::LiftCpuLimit(vec![host])
         }
         Action::Thaw => {
             world.freeze(host, false);
@@ -122,23 +115,23 @@ fn inject_on_host(
         }
         Action::Slow(by) => {
             world.slow_down(host, *by);
-            Undo::RestoreSpeed(host)
+            FollowUp::RestoreSpeed(host)
         }
         Action::Network(quality) => {
             world.links.set_host(host, Some(*quality));
-            Undo::HostLinks(host)
+            FollowUp::HostLinks(host)
         }
         Action::Clock { ms } => {
             world.shift_clock(host, *ms);
-            Undo::Clock { host, ms: *ms }
+            FollowUp::Clock { host, by_ms: *ms }
         }
         Action::Garbage(share) => {
             world.set_garbling(host, *share);
-            Undo::Garbage(host)
+            FollowUp::Garbage(host)
         }
         Action::Downgrade => {
             install_release(world, host, true);
-            Undo::Upgrade(host)
+            FollowUp::CurrentRelease(host)
         }
         Action::Upgrade => {
             install_release(world, host, false);
@@ -163,9 +156,9 @@ fn inject_on_host(
     Some(undo)
 }
 
-fn disk(world: &mut World, host: HostIx, behavior: DiskBehavior) -> Undo {
+fn disk(world: &mut World, host: HostIx, behavior: DiskBehavior) -> FollowUp {
     world.hosts[host.i()].disk.set_behavior(behavior);
-    Undo::Disk(host)
+    FollowUp::Disk(host)
 }
 
 fn inject_engine(
@@ -173,7 +166,7 @@ fn inject_engine(
     host: HostIx,
     world: &mut World,
     rng: &mut SimRng,
-) -> Option<Undo> {
+) -> Option<FollowUp> {
     if !world.hosts[host.i()].powered {
         return None;
     }
@@ -208,7 +201,7 @@ fn inject_engine(
         }
         _ => return None,
     }
-    Some(Undo::Engine(host))
+    Some(FollowUp::Engine(host))
 }
 
 /// Changes the engine's behaviour and returns the action that restores it.
@@ -216,11 +209,11 @@ fn behavior(
     world: &mut World,
     host: HostIx,
     change: impl FnOnce(&mut EngineBehavior),
-) -> Option<Undo> {
+) -> Option<FollowUp> {
     let behavior = &mut world.hosts[host.i()].engine.behavior;
     let before = *behavior;
     change(behavior);
-    Some(Undo::ResetEngine(host, before))
+    Some(FollowUp::RestoreEngine(host, before))
 }
 
 fn one_container(
@@ -229,9 +222,10 @@ fn one_container(
     service: Option<&str>,
     rng: &mut SimRng,
 ) -> Option<String> {
-    let running = world.hosts[host.i()].engine.containers().filter(|container| {
-        container.is_running() && service.is_none_or(|name| container.service_name == name)
-    });
+    let running = world.hosts[host.i()]
+        .engine
+        .running()
+        .filter(|container| service.is_none_or(|name| container.service_name == name));
     let ids: Vec<&str> = running.map(|container| container.id.as_str()).collect();
     rng.pick(&ids).map(|id| (*id).to_owned())
 }

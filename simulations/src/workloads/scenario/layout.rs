@@ -75,11 +75,8 @@ impl Layout {
             if table.ordered == Some(true) {
                 layout.ordered += count;
             } else if layout.ordered > 0 {
-                problems.add(
-                    &path,
-                    "ordered",
-                    "tables with `ordered = true` must come after all others",
-                );
+                let text = "tables with `ordered = true` must come after all others";
+                problems.add(&path, "ordered", text);
             }
             let name = table.name.clone().unwrap_or_else(|| "host".to_owned());
             let before = layout.count_named(&name);

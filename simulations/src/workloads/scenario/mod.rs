@@ -17,7 +17,6 @@ mod problem;
 pub mod service;
 pub mod step;
 pub mod target;
-mod undo;
 
 use serde_json::Value;
 use shoal_model::access::namespace::{ShareChange, check_name};
@@ -365,11 +364,8 @@ fn churn_of(raw: &file::Churn, duration: Span, problems: &mut Problems) -> Churn
     let from = span("from", &raw.from, Span::ZERO);
     let until = span("until", &raw.until, duration);
     if from >= until || until > duration {
-        problems.add(
-            "churn",
-            "until",
-            format!("must be after `from` and within the duration of {duration}"),
-        );
+        let text = format!("must be after `from` and within the duration of {duration}");
+        problems.add("churn", "until", text);
     }
     Churn {
         kinds,

@@ -12,7 +12,6 @@ use super::action::Action;
 use super::expect::EndState;
 use super::inject::inject;
 use super::step::Step;
-use super::undo::{OPERATOR_DELAY, Undo};
 use crate::checks::{Invariant, Violation};
 use crate::kernel::rng::{SimRng, Stream};
 use crate::kernel::time::{At, Span};
@@ -21,8 +20,10 @@ use crate::models::disk::Content;
 use crate::models::links::{HostIx, Quality};
 use crate::models::node_core::CoreFactory;
 use crate::run::faults::Mix;
+use crate::run::faults::follow_up::{BootDisk, FollowUp, OPERATOR_DELAY};
 use crate::run::snapshot::Watcher;
 use crate::run::{Run, RunSpec};
+use crate::world::World;
 use crate::world::observation::Observation;
 
 /// Time limit for the cluster to form. One second is added per ten hosts.
@@ -63,7 +64,7 @@ struct Player<'a> {
     rng: SimRng,
     named: BTreeMap<String, Vec<HostIx>>,
     /// The undo action and timeline mark of each active fault.
-    open: BTreeMap<u64, (Undo, usize)>,
+    open: BTreeMap<u64, (FollowUp, usize)>,
     /// Disk copies taken by `copy-disk`.
     copies: BTreeMap<HostIx, Content>,
     updates: u64,
@@ -149,8 +150,8 @@ impl Player<'_> {
         let present = self.present();
         let limit = FORM_TIMEOUT + Span::secs(present.len() as u64 / 10);
         let sees_all = |run: &Run, host: &HostIx| {
-            let process = run.world.hosts[host.i()].process.as_ref();
-            let members = process.map(|process| process.core.members()).unwrap_or_default();
+            let members =
+                run.world.hosts[host.i()].core().map(|core| core.members()).unwrap_or_default();
             members.iter().filter(|member| member.state == MemberState::Alive).count()
                 == present.len()
         };
@@ -225,8 +226,7 @@ impl Player<'_> {
             TimelineEvent::Join(host) => {
                 let name = self.names(&[host]);
                 self.mark(MarkKind::Command, format!("{name} joins"), vec![host]);
-                self.run.world.power_on(host);
-                self.run.note(Observation::Disturbed);
+                self.run.boot(host);
             }
             TimelineEvent::Churn(on) => self.churn(on),
         }
@@ -277,7 +277,7 @@ impl Player<'_> {
         let step = &self.scenario.steps[n];
         let to = self.choose(step.to.as_ref(), &step.action);
         let text = self.describe(step, hosts, &to);
-        self.run.world.trace.record(self.run.world.now, true, format_args!("step {text}"));
+        self.run.world.log(format_args!("step {text}"));
         let kind = match &step.action {
             Action::Heal => MarkKind::Heal,
             action if action.is_fault() => MarkKind::Fault,
@@ -331,7 +331,7 @@ impl Player<'_> {
                     world.power_off(*host);
                     world.restore_disk(*host, copy);
                     self.next += 1;
-                    let undo = Undo::PowerOn { host: *host, new_disk: false };
+                    let undo = FollowUp::PowerOn { host: *host, how: BootDisk::SameDisk };
                     self.open.insert(self.next, (undo, mark));
                     self.later(self.run.world.now + OPERATOR_DELAY, TimelineEvent::End(self.next));
                 }
@@ -414,24 +414,21 @@ impl Player<'_> {
                 }
             }
             Action::Scale { service, replicas } => {
-                if let Some(id) = find(&self.run, via, service) {
-                    let Run { world, operators, .. } = &mut self.run;
+                if let Some(id) = find(world, via, service) {
                     operators.scale(world, via, id, *replicas);
                 }
             }
             Action::Update { service } => {
                 self.updates += 1;
                 let version = format!("VERSION={}", self.updates);
-                if let Some(id) = find(&self.run, via, service) {
-                    let Run { world, operators, .. } = &mut self.run;
+                if let Some(id) = find(world, via, service) {
                     operators.update(world, via, id, |spec| {
                         spec["TaskTemplate"]["ContainerSpec"]["Env"] = json!([version]);
                     });
                 }
             }
             Action::Remove { service } => {
-                if let Some(id) = find(&self.run, via, service) {
-                    let Run { world, operators, .. } = &mut self.run;
+                if let Some(id) = find(world, via, service) {
                     operators.remove(world, via, id);
                 }
             }
@@ -462,8 +459,8 @@ fn describe_quality(quality: Quality) -> String {
 }
 
 /// Looks up a service by name on the given host.
-fn find(run: &Run, on: HostIx, name: &str) -> Option<ServiceId> {
-    let core = &run.world.hosts[on.i()].process.as_ref()?.core;
+fn find(world: &World, on: HostIx, name: &str) -> Option<ServiceId> {
+    let core = world.hosts[on.i()].core()?;
     core.services().into_iter().find(|service| service.name == name).map(|service| service.id)
 }
 

@@ -31,11 +31,8 @@ pub(super) fn spec(service: &Service, path: &str, problems: &mut Problems) -> Va
     }
     let global = service.global.unwrap_or(false);
     if global && service.replicas.is_some() {
-        problems.add(
-            path,
-            "replicas",
-            "a global service runs one replica on each node: remove `replicas`",
-        );
+        let text = "a global service runs one replica on each node: remove `replicas`";
+        problems.add(path, "replicas", text);
     }
     let mut spec = json!({
         "Name": service.name,

@@ -97,11 +97,9 @@ fn check_keys(raw: &Raw, word: &ActionDef, path: &str, problems: &mut Problems) 
     }
     for key in word.required {
         if !present.contains(key) {
-            problems.add(
-                path,
-                key,
-                format!("is missing, and '{}' requires it ({})", word.name, word.description),
-            );
+            let text =
+                format!("is missing, and '{}' requires it ({})", word.name, word.description);
+            problems.add(path, key, text);
         }
     }
 }
@@ -118,16 +116,15 @@ pub(super) fn quality(
         Some(text) => problems.take(path, key, amount::share(text)),
         None => default,
     };
-    let (loss, duplicated, reordered) = (
-        share("loss", loss, base.loss),
-        share("duplicated", duplicated, base.duplicated),
-        share("reordered", reordered, base.reordered),
-    );
-    let delay = match delay {
-        Some(texts) => problems.take(path, "delay", range(texts)),
-        None => base.delay,
-    };
-    Quality { delay, loss, duplicated, reordered }
+    Quality {
+        loss: share("loss", loss, base.loss),
+        duplicated: share("duplicated", duplicated, base.duplicated),
+        reordered: share("reordered", reordered, base.reordered),
+        delay: match delay {
+            Some(texts) => problems.take(path, "delay", range(texts)),
+            None => base.delay,
+        },
+    }
 }
 
 impl Step {
@@ -166,25 +163,17 @@ impl Step {
                 .map(|text| problems.take(path, key, amount::span(text)))
                 .unwrap_or_default()
         };
-        let (at, every, apart) = (
-            span("at", &Some(raw.at.clone())),
-            span("every", &raw.every),
-            span("apart", &raw.apart),
-        );
+        let at = span("at", &Some(raw.at.clone()));
+        let every = span("every", &raw.every);
+        let apart = span("apart", &raw.apart);
         if raw.times > Some(MAX_TIMES) {
-            problems.add(
-                path,
-                "times",
-                format!("a step can be repeated {MAX_TIMES} times at most"),
-            );
+            let text = format!("a step can be repeated {MAX_TIMES} times at most");
+            problems.add(path, "times", text);
             return None;
         }
         if raw.every.is_some() != raw.times.is_some() {
-            problems.add(
-                path,
-                "every",
-                "must be used with `times`, such as every = \"40s\", times = 5",
-            );
+            let text = "must be used with `times`, such as every = \"40s\", times = 5";
+            problems.add(path, "every", text);
         }
         let lasts = raw.lasts.as_ref().map(|texts| problems.take(path, "for", range(texts)));
         let action = action(word.name, raw, path, base, problems)?;
@@ -222,6 +211,13 @@ fn action(
         let text = raw.by.as_deref().unwrap_or(default);
         problems.take(path, "by", amount::span(text))
     };
+    let share = |problems: &mut Problems, default: &str| {
+        problems.take(path, "share", amount::share(raw.share.as_deref().unwrap_or(default)))
+    };
+    let degraded = |base, problems: &mut Problems| {
+        quality(base, [&raw.loss, &raw.duplicated, &raw.reordered], &raw.delay, path, problems)
+    };
+    let no_delay = Quality { delay: (Span::ZERO, Span::ZERO), ..Quality::default() };
     Some(match word {
         "create" => {
             let spec = raw.spec.as_ref()?;
@@ -246,42 +242,21 @@ fn action(
         "start-shoal" => Action::StartShoal,
         "freeze" => Action::Freeze,
         "stall" => Action::Stall,
-        "cpu-limit" => {
-            let share = raw.share.as_deref().unwrap_or("100%");
-            Action::CpuLimit(problems.take(path, "share", amount::share(share)))
-        }
+        "cpu-limit" => Action::CpuLimit(share(problems, "100%")),
         "thaw" => Action::Thaw,
         "slow" => Action::Slow(by(problems, "1ms")),
         "partition" => Action::Partition,
         "bridge" => Action::Bridge,
         "one-way" => Action::OneWay,
-        "network" => Action::Network(quality(
-            base,
-            [&raw.loss, &raw.duplicated, &raw.reordered],
-            &raw.delay,
-            path,
-            problems,
-        )),
+        "network" => Action::Network(degraded(base, problems)),
         // A link's degradation is applied on top of the baseline.
-        "link" => Action::Link(quality(
-            Quality { delay: (Span::ZERO, Span::ZERO), ..Quality::default() },
-            [&raw.loss, &raw.duplicated, &raw.reordered],
-            &raw.delay,
-            path,
-            problems,
-        )),
-        "garbage" => {
-            let share = raw.share.as_deref().unwrap_or("10%");
-            Action::Garbage(problems.take(path, "share", amount::share(share)))
-        }
+        "link" => Action::Link(degraded(no_delay, problems)),
+        "garbage" => Action::Garbage(share(problems, "10%")),
         "engine-hang" => Action::EngineHang,
         "engine-restart" => Action::EngineRestart { containers: raw.containers.unwrap_or(false) },
         "engine-slow" => Action::EngineSlow {
             start: raw.start.as_ref().map(|texts| problems.take(path, "start", range(texts))),
-            fails: raw
-                .share
-                .as_ref()
-                .map_or(0, |text| problems.take(path, "share", amount::share(text))),
+            fails: share(problems, "0%"),
         },
         "container-dies" => Action::ContainerDies { service: raw.service.clone() },
         "container-removed" => Action::ContainerRemoved { service: raw.service.clone() },

@@ -36,10 +36,6 @@ pub struct Target {
 }
 
 impl Target {
-    pub fn all() -> Self {
-        Self { parts: vec![Part { many: Quantity::All, pool: Pool::All }] }
-    }
-
     /// Parses a selector. `named` holds the names that earlier steps defined with `as`.
     ///
     /// # Errors

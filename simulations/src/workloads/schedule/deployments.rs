@@ -27,8 +27,7 @@ impl Schedule {
             let mut at_ms = rng.between(UP_MS + 2_000, UP_MS + FAULT_FREE_MS / 2);
             let mut act = OperatorAction::Create { service, draft };
             while at_ms < self.heal_ms {
-                let on = rng.below(u64::from(self.hosts)) as u32;
-                self.steps.push(Step { at_ms, action: StepAction::Operator { on, act } });
+                self.add_action(at_ms, act, rng);
                 at_ms += rng.span(Span::secs(2), Span::secs(60)).as_ms();
                 act = match rng.below(8) {
                     0..=2 => OperatorAction::Update { service, tag: at_ms },

@@ -33,6 +33,12 @@ const PORTS: u64 = 5;
 const MAX_BLOCKS_PER_HOST: u32 = 5;
 
 impl Schedule {
+    /// Adds an operator's action on a random host.
+    pub(super) fn add_action(&mut self, at_ms: u64, act: OperatorAction, rng: &mut SimRng) {
+        let on = rng.below(u64::from(self.hosts)) as u32;
+        self.steps.push(Step { at_ms, action: StepAction::Operator { on, act } });
+    }
+
     /// Adds jobs. Each job is executed once or a few times.
     pub(super) fn draw_jobs(&mut self, max_slots: u64, rng: &mut SimRng) {
         for service in FIRST_JOB..FIRST_JOB + rng.between(1, 3) as u32 {
@@ -40,8 +46,7 @@ impl Schedule {
             let mut act =
                 OperatorAction::Create { service, draft: ServiceParams::draw_job(max_slots, rng) };
             while at_ms < self.heal_ms {
-                let on = rng.below(u64::from(self.hosts)) as u32;
-                self.steps.push(Step { at_ms, action: StepAction::Operator { on, act } });
+                self.add_action(at_ms, act, rng);
                 at_ms += rng.long_tailed(Span::secs(5), Span::secs(120)).as_ms();
                 act = match rng.below(8) {
                     0 => OperatorAction::Remove { service },
@@ -59,8 +64,7 @@ impl Schedule {
             let mut act =
                 OperatorAction::Create { service, draft: ServiceParams::draw_once(max_slots, rng) };
             while at_ms < self.heal_ms {
-                let on = rng.below(u64::from(self.hosts)) as u32;
-                self.steps.push(Step { at_ms, action: StepAction::Operator { on, act } });
+                self.add_action(at_ms, act, rng);
                 at_ms += rng.long_tailed(Span::secs(10), Span::secs(200)).as_ms();
                 // Use a new template: a repeated one would rerun completed work.
                 act = match rng.below(5) {
@@ -77,11 +81,7 @@ impl Schedule {
             let at_ms = rng.between(UP_MS + 1_000, UP_MS + FAULT_FREE_MS);
             let draft =
                 ServiceParams { on_lab: true, ..ServiceParams::web(rng.between(1, max_replicas)) };
-            let (on, act) = (
-                rng.below(u64::from(self.hosts)) as u32,
-                OperatorAction::Create { service, draft },
-            );
-            self.steps.push(Step { at_ms, action: StepAction::Operator { on, act } });
+            self.add_action(at_ms, OperatorAction::Create { service, draft }, rng);
         }
         let mut at_ms = UP_MS + 1_000;
         while at_ms < self.heal_ms {
@@ -94,10 +94,6 @@ impl Schedule {
 
     /// Adds databases with replicated volumes, and drains their hosts.
     pub(super) fn draw_databases(&mut self, rng: &mut SimRng) {
-        let mut step = |at_ms, act, rng: &mut SimRng| {
-            let on = rng.below(u64::from(self.hosts)) as u32;
-            self.steps.push(Step { at_ms, action: StepAction::Operator { on, act } });
-        };
         for service in FIRST_DATABASE..FIRST_DATABASE + rng.between(1, 2) as u32 {
             let mut at_ms = rng.between(UP_MS + 1_000, UP_MS + FAULT_FREE_MS);
             let with_log = rng.per_mille(280);
@@ -105,7 +101,7 @@ impl Schedule {
             let draft = ServiceParams { with_log, waits, ..ServiceParams::draw_database(rng) };
             let mut act = OperatorAction::Create { service, draft };
             while at_ms < self.heal_ms {
-                step(at_ms, act, rng);
+                self.add_action(at_ms, act, rng);
                 at_ms += rng.long_tailed(Span::secs(10), Span::secs(400)).as_ms();
                 act = match rng.below(20) {
                     0 => OperatorAction::Remove { service },
@@ -117,9 +113,9 @@ impl Schedule {
         let mut at_ms = UP_MS + FAULT_FREE_MS + rng.below(120_000);
         while at_ms < self.heal_ms {
             let host = rng.below(u64::from(self.hosts)) as u32;
-            step(at_ms, OperatorAction::Drain { host }, rng);
+            self.add_action(at_ms, OperatorAction::Drain { host }, rng);
             at_ms += rng.span(Span::secs(5), Span::secs(60)).as_ms();
-            step(at_ms, OperatorAction::Activate { host }, rng);
+            self.add_action(at_ms, OperatorAction::Activate { host }, rng);
             at_ms += rng.long_tailed(Span::secs(5), Span::secs(120)).as_ms();
         }
     }
@@ -134,8 +130,7 @@ impl Schedule {
         let mut act = OperatorAction::Create { service: MIGRATED, draft };
         let mut at_ms = rng.between(UP_MS + 1_000, UP_MS + FAULT_FREE_MS);
         while at_ms < self.heal_ms {
-            let on = rng.below(u64::from(self.hosts)) as u32;
-            self.steps.push(Step { at_ms, action: StepAction::Operator { on, act } });
+            self.add_action(at_ms, act, rng);
             at_ms += rng.span(Span::secs(10), Span::secs(90)).as_ms();
             act = OperatorAction::Update { service: MIGRATED, tag: at_ms };
         }
@@ -167,14 +162,12 @@ impl Schedule {
             ));
         }
         for (at_ms, act) in acts {
-            let on = rng.below(u64::from(self.hosts)) as u32;
-            self.steps.push(Step { at_ms, action: StepAction::Operator { on, act } });
+            self.add_action(at_ms, act, rng);
         }
     }
 
     /// Adds secrets and configs, and gives each service about half of them as files.
     pub(super) fn draw_assets(&mut self, rng: &mut SimRng) {
-        let mut steps = Vec::new();
         let mut assets: Vec<(u32, u64)> = Vec::new();
         for asset in 1..=rng.between(2, 4) as u32 {
             // Some are created before most services, others later.
@@ -184,8 +177,7 @@ impl Schedule {
             let secret = rng.per_mille(400);
             let mut act = OperatorAction::CreateAsset { asset, secret, content: 0 };
             while at_ms < self.heal_ms {
-                let on = rng.below(u64::from(self.hosts)) as u32;
-                steps.push(Step { at_ms, action: StepAction::Operator { on, act } });
+                self.add_action(at_ms, act, rng);
                 at_ms += rng.long_tailed(Span::secs(3), Span::secs(90)).as_ms();
                 act = match rng.below(12) {
                     0 => OperatorAction::RemoveAsset { asset },
@@ -203,12 +195,10 @@ impl Schedule {
             draft.files =
                 existing.filter(|_| rng.per_mille(500)).map(|(asset, _)| *asset).collect();
         }
-        self.steps.extend(steps);
     }
 
     /// Adds networks. Most services attach to some of them, and some publish a port.
     pub(super) fn draw_networks(&mut self, rng: &mut SimRng) {
-        let mut steps = Vec::new();
         let mut networks: Vec<(u32, u64)> = Vec::new();
         for network in 1..=rng.between(1, 3) as u32 {
             let latest_ms = if network == 1 { UP_MS + FAULT_FREE_MS / 2 } else { self.heal_ms };
@@ -221,8 +211,7 @@ impl Schedule {
             });
             let mut act = OperatorAction::CreateNetwork { network, subnet: subnet.clone() };
             while at_ms < self.heal_ms {
-                let on = rng.below(u64::from(self.hosts)) as u32;
-                steps.push(Step { at_ms, action: StepAction::Operator { on, act } });
+                self.add_action(at_ms, act, rng);
                 at_ms += rng.long_tailed(Span::secs(5), Span::secs(200)).as_ms();
                 // Creating it again is rejected as a duplicate, except across a partition.
                 act = if rng.per_mille(400) {
@@ -232,16 +221,11 @@ impl Schedule {
                 };
             }
         }
-        self.draw_attachments(&networks, rng, &mut steps);
-        self.steps.extend(steps);
+        self.draw_attachments(&networks, rng);
     }
 
-    fn draw_attachments(
-        &mut self,
-        networks: &[(u32, u64)],
-        rng: &mut SimRng,
-        steps: &mut Vec<Step>,
-    ) {
+    fn draw_attachments(&mut self, networks: &[(u32, u64)], rng: &mut SimRng) {
+        let mut steps = Vec::new();
         let (hosts, heal_ms) = (self.hosts, self.heal_ms);
         for step in &mut self.steps {
             let StepAction::Operator { act: OperatorAction::Create { draft, service }, .. } =
@@ -273,6 +257,7 @@ impl Schedule {
                 }
             }
         }
+        self.steps.extend(steps);
     }
 
     /// Adds a database, a job and a service that start in this order but are created in any, and a scheduled job.
@@ -297,8 +282,7 @@ impl Schedule {
             let mut at_ms = rng.between(UP_MS + 1_000, 2 * (UP_MS + FAULT_FREE_MS));
             let mut act = OperatorAction::Create { service, draft };
             while at_ms < self.heal_ms {
-                let on = rng.below(u64::from(self.hosts)) as u32;
-                self.steps.push(Step { at_ms, action: StepAction::Operator { on, act } });
+                self.add_action(at_ms, act, rng);
                 at_ms += rng.span(Span::secs(20), Span::secs(240)).as_ms();
                 act = match rng.below(3) {
                     0 => OperatorAction::Scale { service, replicas: rng.between(1, 3) },
@@ -313,8 +297,7 @@ impl Schedule {
         let draft = ServiceParams { workers: true, ..ServiceParams::web(rng.between(2, 6)) };
         let mut act = OperatorAction::Create { service, draft };
         while at_ms < self.heal_ms {
-            let on = rng.below(u64::from(self.hosts)) as u32;
-            self.steps.push(Step { at_ms, action: StepAction::Operator { on, act } });
+            self.add_action(at_ms, act, rng);
             at_ms += rng.span(Span::secs(30), Span::secs(240)).as_ms();
             act = match rng.below(2) {
                 0 => OperatorAction::Scale { service, replicas: rng.between(1, 6) },

@@ -1,6 +1,6 @@
 //! The Kubernetes workloads of random runs: objects that are applied and deleted in any order.
 
-use super::{FAULT_FREE_MS, Schedule, Step, StepAction, UP_MS};
+use super::{FAULT_FREE_MS, Schedule, UP_MS};
 use crate::kernel::rng::SimRng;
 use crate::kernel::time::Span;
 use crate::run::operators::OperatorAction;
@@ -56,7 +56,9 @@ impl Schedule {
             Kubectl::Apply { kind, tag: 0, replicas: MAX_CLAIMS },
         ];
         let (mut requests, mut at_ms) = (claims.chain(rest).cycle(), UP_MS + FAULT_FREE_MS);
-        while let Some(request) = requests.next().filter(|_| at_ms < self.heal_ms) {
+        while at_ms < self.heal_ms
+            && let Some(request) = requests.next()
+        {
             self.add_request(at_ms, request, rng);
             let pause = if matches!(request, Kubectl::Apply { .. }) {
                 Span::secs(60)
@@ -68,7 +70,6 @@ impl Schedule {
     }
 
     fn add_request(&mut self, at_ms: u64, request: Kubectl, rng: &mut SimRng) {
-        let (on, act) = (rng.below(u64::from(self.hosts)) as u32, OperatorAction::Kubectl(request));
-        self.steps.push(Step { at_ms, action: StepAction::Operator { on, act } });
+        self.add_action(at_ms, OperatorAction::Kubectl(request), rng);
     }
 }

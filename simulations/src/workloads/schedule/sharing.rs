@@ -4,7 +4,7 @@
 use shoal_model::access::namespace::ShareChange;
 
 use super::draw::FIRST_SHARING;
-use super::{FAULT_FREE_MS, Schedule, Step, StepAction, UP_MS};
+use super::{FAULT_FREE_MS, Schedule, StepAction, UP_MS};
 use crate::kernel::rng::SimRng;
 use crate::kernel::time::Span;
 use crate::run::operators::{OperatorAction, ServiceParams, SharingParams};
@@ -32,16 +32,10 @@ impl Schedule {
             }
         }
         let hosts = u64::from(self.hosts);
-        let mut push = |at_ms, act, rng: &mut SimRng| {
-            self.steps.push(Step {
-                at_ms,
-                action: StepAction::Operator { on: rng.below(hosts) as u32, act },
-            })
-        };
         let weight = |weight| ShareChange { weight: Some(weight), ..ShareChange::default() };
         let quota = ShareChange { max_cpu_milli: Some(2 * CORE), ..ShareChange::default() };
         for (service, change) in (FIRST_SHARING..).zip([weight(2), weight(1), quota, quota]) {
-            push(UP_MS + 500, OperatorAction::Share { service, change }, rng);
+            self.add_action(UP_MS + 500, OperatorAction::Share { service, change }, rng);
         }
         let plain = |replicas| ServiceParams { cpu_milli: CORE, ..ServiceParams::web(replicas) };
         let ranked = |priority, operator: Option<&str>| {
@@ -66,7 +60,7 @@ impl Schedule {
             let mut at_ms = rng.between(UP_MS + 2_000, 2 * (UP_MS + FAULT_FREE_MS));
             let mut act = OperatorAction::Create { service, draft };
             while at_ms < self.heal_ms {
-                push(at_ms, act, rng);
+                self.add_action(at_ms, act, rng);
                 at_ms += rng.span(Span::secs(20), Span::secs(240)).as_ms();
                 act = match rng.below(4) {
                     0 => OperatorAction::Update { service, tag: at_ms },
@@ -76,7 +70,7 @@ impl Schedule {
         }
         for _ in 0..2 {
             let (at_ms, host) = (rng.between(UP_MS + 1_000, self.heal_ms), rng.below(hosts) as u32);
-            push(at_ms, OperatorAction::QueueDrain { host }, rng);
+            self.add_action(at_ms, OperatorAction::QueueDrain { host }, rng);
         }
     }
 }

@@ -126,7 +126,7 @@ impl World {
         let conflict = format!("{name}.kept-{}", self.now.0 / 1_000);
         let copy = ConflictCopy { of: name.to_owned(), last, listed: true };
         self.hosts[ix.i()].volumes.conflict_copies.insert(conflict.clone(), copy);
-        self.trace.record(self.now, true, format_args!("{ix} keeps {name} as {conflict}: {last}"));
+        self.log(format_args!("{ix} keeps {name} as {conflict}: {last}"));
         self.driver(ix)
             .into_iter()
             .for_each(|driver| _ = driver.conflicts.insert(conflict.clone()));

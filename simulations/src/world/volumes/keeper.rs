@@ -118,7 +118,7 @@ impl World {
         let Some(keeper) = self.writes.keepers.get_mut(&ix) else { return };
         let host = &mut self.hosts[ix.i()];
         let now = host.now(self.now).at;
-        let running = || host.engine.containers().filter(|container| container.is_running());
+        let running = || host.engine.running();
         let mut leases = write_leases(&keeper.leases);
         for lease in &mut leases {
             // The runtime registers each container before it starts.

@@ -165,7 +165,7 @@ impl World {
     /// Runs the jobs and timers that are due.
     pub(super) fn poll_volumes(&mut self, ix: HostIx, boot: Boot, at: At) {
         let now = self.now;
-        let process = self.hosts[ix.i()].process.as_mut().filter(|process| process.boot == boot);
+        let process = self.hosts[ix.i()].process_of(boot);
         let Some(process) = process.filter(|process| process.volumes.poll_at == Some(at)) else {
             return;
         };
@@ -260,7 +260,7 @@ impl World {
         if let Some(running) = self.driver(ix).and_then(|driver| driver.jobs.get_mut(&id)) {
             running.sent = true;
         }
-        self.trace.record(self.now, true, format_args!("{ix} reports {report:?}"));
+        self.log(format_args!("{ix} reports {report:?}"));
         if let VolumeReport::Ready { volumes, task, origin, .. } = &report {
             self.observe_waiting_term(ix, &volumes[0]);
             let others = self.hosts.iter().map(|host| host.ix).filter(|other| *other != ix);

@@ -49,8 +49,7 @@ impl World {
         if !self.writes.any {
             return BTreeMap::new();
         }
-        let running =
-            self.hosts[ix.i()].engine.containers().filter(|container| container.is_running());
+        let running = self.hosts[ix.i()].engine.running();
         let writing = running.filter(|container| !container.volumes.is_empty());
         writing
             .map(|container| {
@@ -72,8 +71,7 @@ impl World {
 
     /// Whether the host's node knows another service with the same replicated mount.
     pub(in crate::world) fn is_shared(&self, ix: HostIx, service: ServiceId) -> bool {
-        let process = self.hosts[ix.i()].process.as_ref();
-        let services = process.map(|process| process.core.services()).unwrap_or_default();
+        let services = self.hosts[ix.i()].core().map(|core| core.services()).unwrap_or_default();
         let (own, others): (Vec<_>, Vec<_>) = services.iter().partition(|info| info.id == service);
         let sources = own
             .first()
