@@ -76,8 +76,8 @@ impl Clock {
         let next = after(self.last);
         if is_future(&next) {
             // The wall clock may have been set back again.
-            self.fallback =
-                Some(after(self.fallback)).filter(|it| !is_future(it)).unwrap_or(physical);
+            let next = after(self.fallback);
+            self.fallback = if is_future(&next) { physical } else { next };
             return self.fallback;
         }
         self.last = next;

@@ -6,7 +6,7 @@
 //! so each record also lists the digests of its ancestors. A losing record that is not an ancestor of the winner was a
 //! concurrent edit, and is kept as a conflict until it is dismissed.
 //!
-//! The body is opaque bytes, interpreted by the `node` crate (a client's JSON, a replica count). Older nodes therefore
+//! The body is opaque bytes, interpreted by `shoal-core` (a client's JSON, a replica count). Older nodes therefore
 //! preserve fields that they do not know.
 
 use serde::{Deserialize, Serialize};

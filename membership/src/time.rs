@@ -1,7 +1,7 @@
 //! Time types for the sans-IO crates, which receive the time as an argument.
 //!
-//! Nothing in `membership`, `placement` or `node` reads a clock. The daemon passes the operating system's clocks and
-//! the simulator passes virtual ones. [`Instant`] is monotonic and measures durations. [`Wall`] may jump, and is used
+//! Nothing in `membership`, `placement` or `shoal-core` reads a clock. The daemon passes the operating system's clocks
+//! and the simulator passes virtual ones. [`Instant`] is monotonic and measures durations. [`Wall`] may jump, and is used
 //! for stamps and for displaying ages, never for timers.
 
 use std::fmt;

@@ -8,7 +8,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
-use std::sync::OnceLock;
+use std::sync::{LazyLock, OnceLock};
 
 use divan::{Bencher, black_box};
 use membership::id::{NodeId, ServiceId};
@@ -65,17 +65,12 @@ fn hosts(rng: &mut SplitMix, size: &Size) -> Vec<Host> {
             let cores = [2, 4, 8, 16, 32][rng.next(5) as usize];
             let gib = cores * [2, 4, 8][rng.next(3) as usize];
             Host {
-                id: NodeId(rng.id()),
                 name: format!("host-{number}"),
                 zone: ["a", "b", "c"][number as usize % 3].to_owned(),
-                node_labels: BTreeMap::new(),
-                engine_labels: BTreeMap::new(),
                 role: "worker".to_owned(),
-                os: "linux".to_owned(),
-                arch: "x86_64".to_owned(),
                 ip: IpAddr::V4(Ipv4Addr::from(0x0a00_0000 + number)),
                 capacity: Resources { cpu_milli: cores * 1000, memory_bytes: gib << 30 },
-                accepts: Accepts::Yes,
+                ..Host::new(NodeId(rng.id()))
             }
         })
         .collect()
@@ -118,15 +113,9 @@ fn place(cluster: &mut Cluster, services: &mut [Service]) -> usize {
     pending
 }
 
-fn world() -> &'static World {
-    static WORLD: OnceLock<World> = OnceLock::new();
-    WORLD.get_or_init(|| World::new(&LARGE))
-}
+static WORLD: LazyLock<World> = LazyLock::new(|| World::new(&LARGE));
 
-fn small_world() -> &'static World {
-    static WORLD: OnceLock<World> = OnceLock::new();
-    WORLD.get_or_init(|| World::new(&SMALL))
-}
+static SMALL_WORLD: LazyLock<World> = LazyLock::new(|| World::new(&SMALL));
 
 impl World {
     fn new(size: &Size) -> Self {
@@ -232,21 +221,15 @@ fn recover(cluster: &mut Cluster, affected: &[AffectedService]) -> usize {
     pending
 }
 
-fn node() -> &'static Failure {
-    static FAILURE: OnceLock<Failure> = OnceLock::new();
-    FAILURE.get_or_init(|| failure("one node", world(), |at, _| at == 17))
-}
+static NODE_FAILURE: LazyLock<Failure> =
+    LazyLock::new(|| failure("one node", &WORLD, |at, _| at == 17));
 
-fn rack() -> &'static Failure {
-    static FAILURE: OnceLock<Failure> = OnceLock::new();
-    // Take every third host, so that the rack is within one zone.
-    FAILURE.get_or_init(|| failure("one rack", world(), |at, _| at % 3 == 1 && at / 3 < RACK))
-}
+// Take every third host, so that the rack is within one zone.
+static RACK_FAILURE: LazyLock<Failure> =
+    LazyLock::new(|| failure("one rack", &WORLD, |at, _| at % 3 == 1 && at / 3 < RACK));
 
-fn zone() -> &'static Failure {
-    static FAILURE: OnceLock<Failure> = OnceLock::new();
-    FAILURE.get_or_init(|| failure("one zone", world(), |_, host| host.zone == "b"))
-}
+static ZONE_FAILURE: LazyLock<Failure> =
+    LazyLock::new(|| failure("one zone", &WORLD, |_, host| host.zone == "b"));
 
 fn full_plan(bencher: Bencher, failure: &Failure) {
     bencher
@@ -287,7 +270,7 @@ fn bench_share(
 
 #[divan::bench(sample_count = 1, sample_size = 1)]
 fn a_million_replicas_from_nothing(bencher: Bencher) {
-    let world = world();
+    let world = &*WORLD;
     let mut rng = SplitMix(1);
     let hosts = hosts(&mut rng, &LARGE);
     let mut services = services(&mut rng, &hosts, &LARGE);
@@ -298,52 +281,52 @@ fn a_million_replicas_from_nothing(bencher: Bencher) {
 
 #[divan::bench(sample_count = 10, sample_size = 1)]
 fn view_of_5000_hosts(bencher: Bencher) {
-    bencher.with_inputs(|| world().hosts.clone()).bench_local_values(Cluster::new);
+    bencher.with_inputs(|| WORLD.hosts.clone()).bench_local_values(Cluster::new);
 }
 
 #[divan::bench(sample_count = 5, sample_size = 1)]
 fn node_dies_whole_batch(bencher: Bencher) {
-    full_plan(bencher, node());
+    full_plan(bencher, &NODE_FAILURE);
 }
 
 #[divan::bench(sample_count = 100, sample_size = 1)]
 fn node_dies_one_survivor(bencher: Bencher) {
-    survivor(bencher, node());
+    survivor(bencher, &NODE_FAILURE);
 }
 
 #[divan::bench(sample_count = 10, sample_size = 1)]
 fn node_dies_one_survivor_from_scratch(bencher: Bencher) {
-    survivor_from_scratch(bencher, node());
+    survivor_from_scratch(bencher, &NODE_FAILURE);
 }
 
 #[divan::bench(sample_count = 3, sample_size = 1)]
 fn rack_dies_whole_batch(bencher: Bencher) {
-    full_plan(bencher, rack());
+    full_plan(bencher, &RACK_FAILURE);
 }
 
 #[divan::bench(sample_count = 50, sample_size = 1)]
 fn rack_dies_one_survivor(bencher: Bencher) {
-    survivor(bencher, rack());
+    survivor(bencher, &RACK_FAILURE);
 }
 
 #[divan::bench(sample_count = 5, sample_size = 1)]
 fn rack_dies_one_survivor_from_scratch(bencher: Bencher) {
-    survivor_from_scratch(bencher, rack());
+    survivor_from_scratch(bencher, &RACK_FAILURE);
 }
 
 #[divan::bench(sample_count = 1, sample_size = 1)]
 fn zone_dies_whole_batch(bencher: Bencher) {
-    full_plan(bencher, zone());
+    full_plan(bencher, &ZONE_FAILURE);
 }
 
 #[divan::bench(sample_count = 3, sample_size = 1)]
 fn zone_dies_one_survivor(bencher: Bencher) {
-    survivor(bencher, zone());
+    survivor(bencher, &ZONE_FAILURE);
 }
 
 #[divan::bench(sample_count = 3, sample_size = 1)]
 fn zone_dies_one_survivor_from_scratch(bencher: Bencher) {
-    survivor_from_scratch(bencher, zone());
+    survivor_from_scratch(bencher, &ZONE_FAILURE);
 }
 
 /// Measures a survivor's work in a small cluster: the full plan for all affected services.
@@ -351,7 +334,7 @@ fn zone_dies_one_survivor_from_scratch(bencher: Bencher) {
 fn node_of_a_hundred_dies_all_services_together(bencher: Bencher) {
     static FAILURE: OnceLock<Failure> = OnceLock::new();
     let lost = |at: usize, _: &Host| at == 17;
-    let failure = FAILURE.get_or_init(|| failure("one of a hundred", small_world(), lost));
+    let failure = FAILURE.get_or_init(|| failure("one of a hundred", &SMALL_WORLD, lost));
     let mut affected: Vec<&AffectedService> = failure.affected.iter().collect();
     affected.sort_by_key(|affected| affected.request.service);
     let part = |affected: &&'static AffectedService| Part {

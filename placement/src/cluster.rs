@@ -229,7 +229,7 @@ impl Cluster {
     }
 
     fn count_neighbor(&mut self, node: NodeId, request: &Request, change: i32) {
-        if request.constraints.iter().all(|it| it.neighbors().is_none())
+        if request.constraints.iter().all(|constraint| constraint.neighbors().is_none())
             || self.index(node).is_none()
         {
             return;

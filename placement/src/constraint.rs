@@ -83,7 +83,7 @@ impl Constraint {
             Operator::In | Operator::NotIn => {
                 value.starts_with('(')
                     && value.ends_with(')')
-                    && members(value).all(|it| it.is_empty() || is_value(it))
+                    && members(value).all(|member| member.is_empty() || is_value(member))
             }
         };
         if !is_valid {
@@ -183,8 +183,8 @@ impl Constraint {
         match self.operator {
             Operator::Equal => equals(&self.value) == Some(true),
             Operator::NotEqual => equals(&self.value) == Some(false),
-            Operator::In => members(&self.value).any(|it| equals(it) == Some(true)),
-            Operator::NotIn => members(&self.value).all(|it| equals(it) == Some(false)),
+            Operator::In => members(&self.value).any(|member| equals(member) == Some(true)),
+            Operator::NotIn => members(&self.value).all(|member| equals(member) == Some(false)),
         }
     }
 
@@ -211,7 +211,7 @@ impl fmt::Display for Constraint {
 
 /// The values of a set such as `(a,b)`. `()` has only the empty value, which a missing label equals.
 fn members(set: &str) -> impl Iterator<Item = &str> {
-    let inner = set.strip_prefix('(').and_then(|it| it.strip_suffix(')'));
+    let inner = set.strip_prefix('(').and_then(|rest| rest.strip_suffix(')'));
     inner.unwrap_or(set).split(',').map(str::trim)
 }
 

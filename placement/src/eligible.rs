@@ -109,7 +109,7 @@ fn check_avoided(cluster: &Cluster, request: &Request, idx: HostIndex) -> Result
         .constraints
         .iter()
         .find(is_violated)
-        .map_or(Ok(()), |it| Err(Refusal::Constraint { constraint: it.to_string() }))
+        .map_or(Ok(()), |violated| Err(Refusal::Constraint { constraint: violated.to_string() }))
 }
 
 /// Checks constraints and platform.

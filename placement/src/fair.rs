@@ -142,7 +142,10 @@ fn ratio(part: u64, total: u64) -> Option<u64> {
 
 /// Returns whether `used + requested` exceeds both `requested` and the soft bound for `capacity`.
 fn exceeds_bound(fair: Option<u64>, capacity: u64, used: u64, requested: u64) -> bool {
-    let Some(fair) = fair.filter(|_| capacity > 0 && requested > 0) else { return false };
+    let Some(fair) = fair else { return false };
+    if capacity == 0 || requested == 0 {
+        return false;
+    }
     let (numerator, denominator) = SLACK;
     // At most 2^64 * 2^59 * 5: fits.
     let bound =

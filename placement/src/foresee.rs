@@ -259,7 +259,7 @@ fn apply_forecast(cluster: &mut Cluster, layout: &mut ServiceLayout, forecast: &
                 let forbidden = |refusal: &Refusal| !matches!(refusal, Refusal::Closed(_));
                 let leaves = forecast.leaving.get(slot).map(|(_, refusal)| refusal);
                 let breaks = leaves.is_some_and(|reason| layout.breaks_first || forbidden(reason));
-                let best = claims.first().filter(|_| !breaks).map(|best| best.node);
+                let best = if breaks { None } else { claims.first().map(|best| best.node) };
                 let stays = chosen.or(replacement).or(best);
                 for old in claims.iter().filter(|old| Some(old.node) != stays) {
                     cluster.remove_load(old.node, &layout.request);
@@ -298,9 +298,10 @@ pub fn plan_rebalance(
         let before = moves.len();
         for (service, layout) in services.iter_mut() {
             let ReplicaClaims::Slots { wanted, held: claims } = &mut layout.seats else { continue };
-            let Some(mut held) = stable_holders(wanted, claims).filter(|_| layout.may_pull) else {
+            if !layout.may_pull {
                 continue;
-            };
+            }
+            let Some(mut held) = stable_holders(wanted, claims) else { continue };
             while moves.len() < max_moves
                 && let Some((to, pull)) = next_pull(cluster, &layout.request, &held)
             {

@@ -94,6 +94,23 @@ impl fmt::Display for Closed {
 }
 
 impl Host {
+    /// An unnamed Linux manager that accepts replicas, and has no zone, labels or capacity.
+    pub fn new(id: NodeId) -> Self {
+        Self {
+            id,
+            name: String::new(),
+            zone: String::new(),
+            node_labels: BTreeMap::new(),
+            engine_labels: BTreeMap::new(),
+            role: "manager".to_owned(),
+            os: "linux".to_owned(),
+            arch: "x86_64".to_owned(),
+            ip: [0, 0, 0, 0].into(),
+            capacity: Resources::default(),
+            accepts: Accepts::Yes,
+        }
+    }
+
     /// Returns the host's placement weight: `min(cpu_milli, memory_MiB / 2)`, at least 1, rounded to four significant
     /// bits. The two dimensions balance at 2 GiB per core, and an unknown (zero) dimension is ignored. Rounding gives
     /// equal weights to identical hosts whose reported memory differs by a few MiB. The weight depends only on the

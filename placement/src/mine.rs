@@ -91,7 +91,11 @@ impl<'c> SharePlanner<'c> {
         let leaf_of = |(slot, step): (&u32, &BatchStep)| {
             let leaf = match step {
                 BatchStep::Holder(idx) => {
-                    spread.leaf_of(*idx).filter(|_| batch.cluster.is_open(*idx))
+                    if batch.cluster.is_open(*idx) {
+                        spread.leaf_of(*idx)
+                    } else {
+                        None
+                    }
                 }
                 BatchStep::Orphan => spread.first(),
             };

@@ -108,7 +108,9 @@ impl<'c> Spread<'c> {
     pub(crate) fn count_roster(&mut self, cluster: &Cluster, roster: &Roster) {
         if matches!(self.leaf_of, Cow::Owned(_)) {
             for (idx, count) in roster.hosts(cluster) {
-                if let Some(leaf) = self.leaf_of(idx).filter(|_| cluster.is_open(idx)) {
+                if cluster.is_open(idx)
+                    && let Some(leaf) = self.leaf_of(idx)
+                {
                     self.count_in(leaf, u64::from(count));
                 }
             }

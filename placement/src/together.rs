@@ -50,8 +50,10 @@ pub fn plan_together(cluster: &mut Cluster, parts: &[Part<'_>]) -> Vec<Plan> {
         } else {
             plan_orphans(cluster, part.request, part.roster, &part.orphans)
         };
-        for owner in plan.owners().filter(|_| part.may_start) {
-            cluster.add_load(owner, part.request);
+        if part.may_start {
+            for owner in plan.owners() {
+                cluster.add_load(owner, part.request);
+            }
         }
         plans.push(plan);
     }

@@ -1,6 +1,6 @@
 //! The network layer between shoal processes.
 //!
-//! This crate only transports data. The sans-IO core in `node` decides which members to probe, what to relay and how to
+//! This crate only transports data. The sans-IO `shoal-core` decides which members to probe, what to relay and how to
 //! react to timeouts.
 //! - [`trust`]: authentication and admission;
 //! - [`facts`]: anti-entropy through chitchat, with each value signed by its owner because chitchat lets any member

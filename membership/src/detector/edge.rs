@@ -23,7 +23,7 @@ const MAX_PROBATION_DOUBLINGS: u32 = 5;
 const FLAP_RESET_AFTER: u32 = 1_000;
 
 /// The probe history of one observed member.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct EdgeHistory {
     pub(super) incarnation: Incarnation,
     is_stand_in: bool,
@@ -52,22 +52,7 @@ pub(super) struct EdgeHistory {
 
 impl EdgeHistory {
     pub(super) fn new(incarnation: Incarnation, is_stand_in: bool) -> Self {
-        Self {
-            incarnation,
-            is_stand_in,
-            results: 0,
-            samples: 0,
-            down: false,
-            good_streak: 0,
-            recoveries: 0,
-            discards: 0,
-            checks_since_response: None,
-            stalled_since: None,
-            slow_for: 0,
-            acked: 0,
-            silent_from: None,
-            helper: None,
-        }
+        Self { incarnation, is_stand_in, ..Self::default() }
     }
 
     pub(super) fn record(&mut self, failed: bool, timing: &Timing) {

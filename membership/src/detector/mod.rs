@@ -425,14 +425,17 @@ impl Detector {
         seq: u64,
         now: Instant,
     ) -> Option<ProbeAction> {
-        let edge = self.observed.get_mut(&from).filter(|_| self.probes.was_sent(seq));
-        let is_new = edge.is_some_and(|edge| edge.note_ack(seq));
+        let is_new = self.probes.was_sent(seq)
+            && self.observed.get_mut(&from).is_some_and(|edge| edge.note_ack(seq));
         if self.probes.complete(from, seq) {
             self.record_success(aggregator, from, now);
             return None;
         }
         let relayed = self.probes.complete_relay(from, seq);
-        if let Some(edge) = self.observed.get_mut(&from).filter(|_| is_new && relayed.is_none()) {
+        if is_new
+            && relayed.is_none()
+            && let Some(edge) = self.observed.get_mut(&from)
+        {
             let was_failing = edge.is_down() || edge.is_failing();
             edge.forgive(&self.timing);
             self.note_slow_member(aggregator, now);
@@ -509,7 +512,7 @@ impl Detector {
     ) {
         // One timeout proves nothing, since the response may be lost. A host counts as silent only after several checks
         // without a refusal.
-        if let Some(edge) = self.observed.get_mut(&target).filter(|_| refused) {
+        if refused && let Some(edge) = self.observed.get_mut(&target) {
             edge.note_port_refused();
             self.update(aggregator, now);
         }

@@ -127,9 +127,9 @@ impl SilenceWatch {
         &'a self,
         detector: &'a Detector,
     ) -> impl Iterator<Item = (NodeId, Instant)> + 'a {
-        let probes = detector.awaited_responses().filter(|_| self.is_enabled);
-        probes
-            .filter(|(target, sent)| self.may_watch(*target, *sent))
+        detector
+            .awaited_responses()
+            .filter(|(target, sent)| self.is_enabled && self.may_watch(*target, *sent))
             .map(|(target, sent)| (target, sent + self.step * LATE_STEPS))
     }
 

@@ -39,8 +39,10 @@ impl Detector {
             let is_up = aggregator.verdicts.get(id) == Some(&Verdict::Up);
             let is_patient = is_up && edge.is_briefly_stalled(now, &self.timing);
             let withheld = (suspended || is_patient) && !self.published.edges.contains_key(id);
-            let state = edge.state().filter(|_| !withheld)?;
-            Some((*id, Edge { incarnation: edge.incarnation, state }))
+            if withheld {
+                return None;
+            }
+            Some((*id, Edge { incarnation: edge.incarnation, state: edge.state()? }))
         });
         let until = now + self.timing.probe_interval * REMOVAL_LINGER_ROUNDS;
         self.removed.retain(|_, (_, expires)| now < *expires.get_or_insert(until));

@@ -1,6 +1,5 @@
 //! Property tests of the registers over realistic histories: nodes edit their own state, and records arrive late,
 //! duplicated, reordered or only at the end.
-#![allow(clippy::unwrap_used, reason = "a test may fail")]
 
 use std::collections::{BTreeMap, BTreeSet};
 

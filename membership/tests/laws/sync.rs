@@ -1,5 +1,4 @@
 //! Anti-entropy between two nodes over a network that loses, duplicates and reorders messages.
-#![allow(clippy::unwrap_used, reason = "a test may fail")]
 
 use membership::clock::{Clock, Stamp};
 use membership::id::{CellId, NodeId};

@@ -1,7 +1,6 @@
 //! Golden bytes for everything that is stored or sent, and decoding errors for invalid input. If a test here fails
 //! after a type has changed, the change is incompatible with older nodes and stored data: increment the type's version
 //! and read the old layout in `Versioned::upgrade`.
-#![allow(clippy::unwrap_used, reason = "a test may fail")]
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;

@@ -1,5 +1,5 @@
-//! What the API needs from the process that runs a node: [`Handles`] to its components, and a [`Backend`] for the IO that
-//! involves peers, the runtime or a restart. Every wait for a peer, an engine or a disk needs its own deadline.
+//! The API's interface to the process that runs a node: [`Handles`] to its components, and a [`Backend`] for the IO
+//! that involves peers, the runtime or a restart. Every wait for a peer, an engine or a disk needs its own deadline.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;

@@ -65,7 +65,7 @@ pub(crate) async fn run(client: &Client, flags: &ExecFlags) -> Outcome {
     });
     let exec = json!({
         "Cmd": command, "Tty": tty, "User": flags.user, "WorkingDir": flags.workdir,
-        "Env": env.collect::<Vec<_>>(), "ConsoleSize": terminal_size().filter(|_| tty),
+        "Env": env.collect::<Vec<_>>(), "ConsoleSize": if tty { terminal_size() } else { None },
         "AttachStdin": true, "AttachStdout": true, "AttachStderr": true,
     });
     let id = url_encode(text(&container["id"]));
@@ -103,7 +103,9 @@ pub(crate) async fn run(client: &Client, flags: &ExecFlags) -> Outcome {
 async fn exit_code(client: &Client, path: &str) -> Result<u8, String> {
     for _ in 0..EXIT_POLLS.0 {
         let exec = client.get(&format!("{path}/json")).await.map_err(|error| error.to_string())?;
-        if let Some(code) = exec["ExitCode"].as_i64().filter(|_| exec["Running"] != true) {
+        if exec["Running"] != true
+            && let Some(code) = exec["ExitCode"].as_i64()
+        {
             return Ok(u8::try_from(code).unwrap_or(u8::MAX));
         }
         tokio::time::sleep(EXIT_POLLS.1).await;

@@ -208,8 +208,8 @@ impl Images {
             }
             _ => ImageQuery::Backup(image),
         };
-        let hosts = catalog.backup_hosts(image);
-        let queries = hosts.iter().filter(|_| enabled).map(|host| self.query(*host, &query));
+        let hosts = if enabled { catalog.backup_hosts(image) } else { Vec::new() };
+        let queries = hosts.iter().map(|host| self.query(*host, &query));
         if !join_all(queries)
             .await
             .iter()

@@ -148,7 +148,7 @@ async fn put_manifest(
         Err(reason) => return error_response(StatusCode::BAD_REQUEST, "MANIFEST_INVALID", &reason),
     };
     let content = manifest.content.to_string();
-    let image = reference.parse().ok().filter(|_| !reference.contains(':'));
+    let image = if reference.contains(':') { None } else { reference.parse().ok() };
     images.cache.insert_manifest(manifest, image);
     let location = format!("/v2/{REPOSITORY}/manifests/{content}");
     (StatusCode::CREATED, [(header::LOCATION, location), (DIGEST, content)]).into_response()

@@ -11,7 +11,7 @@ pub(super) fn write(page: &mut Page, namespaces: &[NamespaceUsage]) {
         for NamespaceUsage { name, share, desired, owed, running } in namespaces {
             let quota =
                 Resources { cpu_milli: share.max_cpu_milli, memory_bytes: share.max_memory_bytes };
-            let quota = Some(("quota", quota)).filter(|_| amount(quota) > 0.0);
+            let quota = if amount(quota) > 0.0 { Some(("quota", quota)) } else { None };
             for (state, resources) in
                 [("desired", *desired), ("owed", *owed), ("running", *running)]
                     .into_iter()

@@ -114,7 +114,7 @@ impl Group {
             None => Some(self.disk.ticket()),
             ticket => {
                 let job = Job::Remove { fingerprints: inspection.fingerprints() };
-                ticket.filter(|_| !self.start_on_disk(job, context))
+                if ticket.is_some() && self.start_on_disk(job, context) { None } else { ticket }
             }
         };
     }

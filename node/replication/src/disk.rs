@@ -62,7 +62,7 @@ impl Inspection {
     /// The position at which all volumes are valid copies.
     pub(super) fn position(&self) -> Option<Position> {
         let first = self.volumes.first()?.position();
-        first.filter(|_| self.volumes.iter().all(|volume| volume.position() == first))
+        if self.volumes.iter().all(|volume| volume.position() == first) { first } else { None }
     }
 
     /// The position of data that a task on this host wrote, if all volumes are from the same term.

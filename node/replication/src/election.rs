@@ -182,7 +182,8 @@ impl Election<'_> {
             Some(Candidate { host: *host, position, lost })
         });
         let wrote = self.promotion.last == Some(self.me) || self.is_superseded;
-        let local = self.inspection.position().or(self.inspection.written().filter(|_| wrote));
+        let written = if wrote { self.inspection.written() } else { None };
+        let local = self.inspection.position().or(written);
         // The local copy comes last, so that it wins a tie.
         remote
             .chain(local.map(|position| Candidate { host: self.me, position, lost: self.lost }))
@@ -323,7 +324,7 @@ impl Election<'_> {
             .iter()
             .max_by_key(|candidate| candidate.position)
             .map(|candidate| candidate.host);
-        let chosen = self.promotion.takeover.as_ref().filter(|_| self.has_data).map(|_| self.me);
+        let chosen = (self.promotion.takeover.is_some() && self.has_data).then_some(self.me);
         let host = chosen.or(sources.first().copied()).or(versions.into_values().next()).or(newest);
         if let Some(host) = host.filter(|host| *host != self.me) {
             return Choice::Fetch(host);

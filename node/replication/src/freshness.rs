@@ -1,4 +1,4 @@
-//! What a standby knows about the age of its copy.
+//! Tracks the age of a standby's copy.
 //!
 //! Silence says nothing about when the writes ended: the writer's containers may outlive its replication. The only true
 //! bound on what a failover loses is therefore the age of the copy.

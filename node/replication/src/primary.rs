@@ -124,7 +124,9 @@ impl Primary {
     }
 
     pub(super) fn finish_report(&mut self, accepted: bool, at: Instant) {
-        match self.reporting.take().filter(|_| accepted) {
+        let report = self.reporting.take();
+        let accepted_report = if accepted { report } else { None };
+        match accepted_report {
             Some(VolumeReport::Verified { .. }) => {
                 self.verification.iter_mut().for_each(|verification| verification.reported = true)
             }
@@ -449,8 +451,8 @@ impl Group {
         context: &mut Context,
     ) -> Position {
         let fingerprints = inspection.fingerprints();
-        let sealed =
-            inspection.position().filter(|_| !inspection.any(|volume| volume.seal.is_none()));
+        let is_unsealed = inspection.any(|volume| volume.seal.is_none());
+        let sealed = if is_unsealed { None } else { inspection.position() };
         if let Some(position) = sealed.filter(|position| position.epoch == epoch) {
             return position;
         }
@@ -500,9 +502,8 @@ impl Group {
                 _ => Response::Data,
             };
         }
-        let valid = inspection
-            .position()
-            .filter(|_| !inspection.any(|volume| volume.in_use || self.is_removed(volume)));
+        let is_unusable = inspection.any(|volume| volume.in_use || self.is_removed(volume));
+        let valid = if is_unusable { None } else { inspection.position() };
         let Some(position) = valid else {
             return match self.has_adoptable_data(inspection) {
                 true => Response::Data,

@@ -289,8 +289,10 @@ impl Group {
             && params.takeover.is_none()
             && self.standby.final_position().is_some()
             && self.standby.is_from(writer);
-        let others = params.peers.iter().chain(&params.suspects).copied().filter(|_| !handover);
-        let pending: BTreeSet<NodeId> = others.chain(writer).collect();
+        let mut pending: BTreeSet<NodeId> = writer.into_iter().collect();
+        if !handover {
+            pending.extend(params.peers.iter().chain(&params.suspects));
+        }
         let number = context.next_id();
         for &to in &pending {
             let request = Request::Describe { volume: self.name() };

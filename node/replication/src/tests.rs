@@ -70,33 +70,43 @@ fn first_promotion() -> PromotionRequest {
     }
 }
 
+fn disk_with(mark: VolumeMark) -> Inspection {
+    let mark = Some(mark);
+    let volume = VolumeState { exists: true, has_files: true, mark, ..VolumeState::default() };
+    Inspection { volumes: vec![volume], free: 0 }
+}
+
+/// An election that has just begun on node 1, which has data.
+fn election<'a>(promotion: &'a PromotionRequest, inspection: &'a Inspection) -> Election<'a> {
+    Election {
+        me: NodeId(1),
+        volume: "db",
+        epoch: 5,
+        promotion,
+        inspection,
+        is_current: false,
+        is_superseded: false,
+        has_data: true,
+        lost: None,
+        lag: None,
+        policy: VolumePolicy::default(),
+        received: None,
+        responses: None,
+        waited: Millis::ZERO,
+        uptime: Millis::ZERO,
+    }
+}
+
 #[test]
 fn former_writer_prefers_its_own_data_to_a_copy_of_the_same_term_only() {
-    let (me, standby, lost) = (NodeId(1), NodeId(2), NodeId(3));
-    let mark = Some(VolumeMark::Written { epoch: 5 });
-    let volume = VolumeState { exists: true, has_files: true, mark, ..VolumeState::default() };
+    let (standby, last) = (NodeId(2), Some(NodeId(3)));
+    let promotion = PromotionRequest { epoch: 7, last, writer_left: true, ..first_promotion() };
     let choose = |copy: Position| {
         Election {
-            me,
-            volume: "db",
             epoch: 6,
-            promotion: &PromotionRequest {
-                epoch: 7,
-                last: Some(lost),
-                writer_left: true,
-                ..first_promotion()
-            },
-            inspection: &Inspection { volumes: vec![volume], free: 0 },
-            is_current: false,
             is_superseded: true,
-            has_data: true,
-            lost: None,
-            lag: None,
-            policy: VolumePolicy::default(),
-            received: None,
             responses: Some(&[(standby, Some(Response::UndatedCopy { position: copy }))].into()),
-            waited: Millis::ZERO,
-            uptime: Millis::ZERO,
+            ..election(&promotion, &disk_with(VolumeMark::Written { epoch: 5 }))
         }
         .choose()
     };
@@ -144,24 +154,13 @@ fn a_standby_asks_in_the_protocol_of_its_writer_and_again_after_an_upgrade() {
 #[test]
 fn a_failover_waits_for_the_term_of_a_later_copy_for_a_limited_time() {
     let starts = |epoch, waited| {
-        let mark = Some(VolumeMark::Copy(Position { epoch, round: 1 }));
-        let volume = VolumeState { exists: true, has_files: true, mark, ..VolumeState::default() };
+        let promotion = PromotionRequest { epoch: 7, last: Some(NodeId(2)), ..first_promotion() };
+        let disk = disk_with(VolumeMark::Copy(Position { epoch, round: 1 }));
         let election = Election {
-            me: NodeId(1),
-            volume: "db",
-            epoch: 5,
-            promotion: &PromotionRequest { epoch: 7, last: Some(NodeId(2)), ..first_promotion() },
-            inspection: &Inspection { volumes: vec![volume], free: 0 },
-            is_current: false,
-            is_superseded: false,
-            has_data: true,
             lost: Some(Millis::ZERO),
-            lag: None,
-            policy: VolumePolicy::default(),
-            received: None,
             responses: Some(&BTreeMap::new()),
             waited: Millis(waited),
-            uptime: Millis::ZERO,
+            ..election(&promotion, &disk)
         };
         matches!(election.choose(), Choice::Start { .. })
     };
@@ -173,32 +172,22 @@ fn a_failover_does_not_start_from_the_copy_of_a_former_standby() {
     let (me, other, unreachable) = (NodeId(1), NodeId(3), NodeId(4));
     let starts = |in_sync, lost: Option<u64>, writer_left| {
         let position = Position { epoch: 5, round: 1 };
-        let mark = Some(VolumeMark::Copy(position));
-        let volume = VolumeState { exists: true, has_files: true, mark, ..VolumeState::default() };
+        let disk = disk_with(VolumeMark::Copy(position));
         let (last, in_sync) = (Some(NodeId(2)), BTreeSet::from([in_sync]));
+        let promotion = PromotionRequest {
+            epoch: 7,
+            last,
+            in_sync,
+            writer_left,
+            suspects: [unreachable].into(),
+            ..first_promotion()
+        };
         let election = Election {
-            me,
-            volume: "db",
-            epoch: 5,
-            promotion: &PromotionRequest {
-                epoch: 7,
-                last,
-                in_sync,
-                writer_left,
-                suspects: [unreachable].into(),
-                ..first_promotion()
-            },
-            inspection: &Inspection { volumes: vec![volume], free: 0 },
-            is_current: false,
-            is_superseded: false,
-            has_data: true,
             lost: lost.map(Millis),
-            lag: None,
-            policy: VolumePolicy::default(),
-            received: None,
             responses: Some(&[(other, Some(Response::UndatedCopy { position }))].into()),
             waited: Millis(3_600_000),
             uptime: Millis(3_600_000),
+            ..election(&promotion, &disk)
         };
         matches!(election.choose(), Choice::Start { .. })
     };

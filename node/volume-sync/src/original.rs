@@ -179,7 +179,7 @@ impl Original {
         self.prescanned
             .extend(prescanned.into_iter().map(|prescanned| (prescanned.stamp.inode, prescanned)));
         let is_settled = |found: &TreeEntry| has_clock_advanced(found.stamp.changed, started);
-        self.listing.replace(Listing::of(all, is_settled).filter(|_| differs));
+        self.listing.replace(if differs { Listing::of(all, is_settled) } else { None });
         Ok(differs)
     }
 
@@ -250,7 +250,7 @@ impl Original {
         out: &mut dyn Write,
         until: Option<Instant>,
     ) -> Result<Difference, Error> {
-        self.write(out, until, None)
+        Ok(write(std::slice::from_ref(self), out, until, None)?.remove(0))
     }
 
     /// Writes a consistent difference while `frozen` holds the writers. They are thawed as soon as all changes are
@@ -264,16 +264,7 @@ impl Original {
         out: &mut dyn Write,
         until: Option<Instant>,
     ) -> Result<Difference, Error> {
-        self.write(out, until, Some(frozen))
-    }
-
-    fn write(
-        &self,
-        out: &mut dyn Write,
-        until: Option<Instant>,
-        frozen: Option<Frozen<'_>>,
-    ) -> Result<Difference, Error> {
-        Ok(write(std::slice::from_ref(self), out, until, frozen)?.remove(0))
+        Ok(write(std::slice::from_ref(self), out, until, Some(frozen))?.remove(0))
     }
 
     /// Records that the standby has applied the difference.
@@ -369,7 +360,8 @@ pub(crate) fn write(
     let is_frozen = frozen.is_some();
     let volumes: Vec<_> = (originals.iter())
         .map(|Original { root, known, after, prescanned, spooled, listing, .. }| {
-            (root, known, *after, prescanned, spooled, listing.take().filter(|_| is_frozen))
+            let listing = listing.take();
+            (root, known, *after, prescanned, spooled, if is_frozen { listing } else { None })
         })
         .collect();
     let keeps_allocation = originals.iter().all(|original| original.keeps_allocation);

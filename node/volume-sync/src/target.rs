@@ -120,7 +120,7 @@ impl Target {
     /// The position as of the last operation, if all volumes are copies at the same one.
     pub fn position(&self) -> Option<Position> {
         let first = self.copies.first()?.position();
-        first.filter(|_| self.copies.iter().all(|copy| copy.position() == first))
+        if self.copies.iter().all(|copy| copy.position() == first) { first } else { None }
     }
 
     /// Reads every file and writes its hashes, for [`crate::Source::from_inventory`].

@@ -59,7 +59,8 @@ impl Anchor {
     pub(crate) async fn protect(&self, desired: &BTreeSet<String>) -> Result<(), String> {
         let _guard = self.update_lock.lock().await;
         let result = self.replace(desired.clone()).await;
-        let warning = result.as_ref().err().filter(|_| !desired.is_empty()).map(|error| {
+        let error = if desired.is_empty() { None } else { result.as_ref().err() };
+        let warning = error.map(|error| {
             format!("`docker system prune --volumes` can delete volumes on this host: {error}")
         });
         let previous = std::mem::replace(&mut *locked(&self.warning), warning.clone());

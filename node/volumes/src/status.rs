@@ -84,7 +84,8 @@ impl SharedStatus {
                 info!(volume, %reason, "replication is waiting");
             }
             let behind_ms = status.behind.map(|behind| behind.0);
-            let arrived = before.filter(|_| behind_ms.is_none()).map_or(0, |before| before.arrived);
+            let arrived =
+                if behind_ms.is_some() { 0 } else { before.map_or(0, |before| before.arrived) };
             let verified_ms = status.verified.map(|verified| verified.0);
             states.insert(
                 volume,

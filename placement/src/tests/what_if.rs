@@ -11,6 +11,7 @@ use super::worlds::{GIB, equal_hosts, host, request, worlds};
 use crate::*;
 
 type Services = BTreeMap<ServiceId, ServiceLayout>;
+type Forecasts = BTreeMap<ServiceId, PlannedChanges>;
 
 fn layout(
     request: Request,
@@ -82,6 +83,19 @@ fn lose(hosts: &mut [Host], services: &mut Services, lost: usize) {
     }
 }
 
+/// Adds those predicted claims that have been `received`.
+fn receive_claims(services: &mut Services, predicted: &Forecasts, received: Vec<bool>) {
+    let mut received = received.into_iter().cycle();
+    for (id, layout) in services {
+        let ReplicaClaims::Slots { held, .. } = &mut layout.seats else { continue };
+        for (slot, candidates) in &predicted[id].chosen {
+            if received.next().unwrap() {
+                held.insert(*slot, vec![Holder { node: candidates[0], settled: false }]);
+            }
+        }
+    }
+}
+
 proptest! {
     #[test]
     fn what_if_matches_plan_for_one_service(world in worlds()) {
@@ -113,15 +127,7 @@ proptest! {
         lose(&mut hosts, &mut services, lost);
         let mut before = services.clone();
         let first = plan_what_if(&mut cluster(&hosts, &services), &mut before);
-        let mut received = received.into_iter().cycle();
-        for (id, layout) in &mut services {
-            let ReplicaClaims::Slots { held, .. } = &mut layout.seats else { continue };
-            for (slot, candidates) in &first[id].chosen {
-                if received.next().unwrap() {
-                    held.insert(*slot, vec![Holder { node: candidates[0], settled: false }]);
-                }
-            }
-        }
+        receive_claims(&mut services, &first, received);
         let mut after = services.clone();
         plan_what_if(&mut cluster(&hosts, &services), &mut after);
         for (id, layout) in &before {
@@ -138,15 +144,7 @@ proptest! {
         let lost = lost % hosts.len();
         lose(&mut hosts, &mut services, lost);
         let first = plan_what_if(&mut cluster(&hosts, &services), &mut services.clone());
-        let mut received = received.into_iter().cycle();
-        for (id, layout) in &mut services {
-            let ReplicaClaims::Slots { held, .. } = &mut layout.seats else { continue };
-            for (slot, candidates) in &first[id].chosen {
-                if received.next().unwrap() {
-                    held.insert(*slot, vec![Holder { node: candidates[0], settled: false }]);
-                }
-            }
-        }
+        receive_claims(&mut services, &first, received);
         let mut loads = cluster(&hosts, &services);
         let rosters: Vec<Roster> = services
             .values()

@@ -14,23 +14,15 @@ use crate::*;
 pub(crate) const GIB: u64 = 1 << 30;
 
 pub(crate) fn host(number: u32, zone: &str, cores: u64, gib: u64) -> Host {
+    // Spread over the whole range, like real ids.
+    let id = (u128::from(number) + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15_f39c_c060_5ced_c835);
     Host {
-        // Spread over the whole range, like real ids.
-        id: NodeId(
-            u128::from(number)
-                .wrapping_add(1)
-                .wrapping_mul(0x9e37_79b9_7f4a_7c15_f39c_c060_5ced_c835),
-        ),
         name: format!("host-{number}"),
         zone: zone.to_owned(),
-        node_labels: BTreeMap::new(),
-        engine_labels: BTreeMap::new(),
         role: "worker".to_owned(),
-        os: "linux".to_owned(),
-        arch: "x86_64".to_owned(),
         ip: IpAddr::V4(Ipv4Addr::from(0x0a00_0000 + number)),
         capacity: Resources { cpu_milli: cores * 1000, memory_bytes: gib * GIB },
-        accepts: Accepts::Yes,
+        ..Host::new(NodeId(id))
     }
 }
 

@@ -72,22 +72,19 @@ pub(crate) fn run(arguments: Arguments, setup: &Setup) -> Result<()> {
     let all = timed(&bed, "create --name all --mode global app:dev", || {
         bed.wait_running("all", arguments.hosts, TIMEOUT)
     })?;
-    let copy = first.received(1);
+    let copy = first.received[1];
     println!("{} MB in {LAYERS} layers, {} Mbit/s", arguments.megabytes, arguments.wire);
     println!("first copy: {:.1} s, {:.1} MB", first.took, copy / 1e6);
-    let carried = changed.received(1) / 1e6;
+    let carried = changed.received[1] / 1e6;
     println!("{} MB changed: {:.1} s, {carried:.1} MB", CHANGE / 1_000_000, changed.took);
     let busiest = all.sent.iter().copied().fold(0.0, f64::max) / copy;
     println!(
         "{} hosts at once: {:.1} s, the busiest sends {busiest:.1} copies",
         arguments.hosts, all.took
     );
-    if let Some(path) = arguments.json {
-        let steps = [&first, &changed, &all].map(
-            |item| json!({ "seconds": item.took, "sent": item.sent, "received": item.received }),
-        );
-        write_json(&path, &steps)?;
-    }
+    let steps = [&first, &changed, &all]
+        .map(|item| json!({ "seconds": item.took, "sent": item.sent, "received": item.received }));
+    write_json(arguments.json, &steps)?;
     bed.done()
 }
 
@@ -96,12 +93,6 @@ struct Step {
     took: f64,
     sent: Vec<f64>,
     received: Vec<f64>,
-}
-
-impl Step {
-    fn received(&self, host: usize) -> f64 {
-        self.received[host]
-    }
 }
 
 fn timed(bed: &Testbed, line: &str, done: impl Fn() -> Result<()>) -> Result<Step> {

@@ -98,9 +98,7 @@ pub(crate) fn run(arguments: Arguments, setup: &Setup) -> Result<()> {
         bench.bed.wait_running("web", all, TIMEOUT)
     })?;
     print(&bench.rows);
-    if let Some(path) = arguments.json {
-        write_json(&path, &bench.rows)?;
-    }
+    write_json(arguments.json, &bench.rows)?;
     bench.bed.done()
 }
 

@@ -112,11 +112,9 @@ pub(crate) fn run(arguments: Arguments, setup: &Setup) -> Result<()> {
         all.insert(net_path.name, metrics);
     }
     print(&net_paths, &all);
-    if let Some(path) = arguments.json {
-        let cores = std::thread::available_parallelism().map_or(1, usize::from);
-        let report = serde_json::json!({ "cores": cores, "ways": all });
-        write_json(&path, &report)?;
-    }
+    let cores = std::thread::available_parallelism().map_or(1, usize::from);
+    let report = serde_json::json!({ "cores": cores, "ways": all });
+    write_json(arguments.json, &report)?;
     bed.done()
 }
 

@@ -1,6 +1,6 @@
 //! The flags, statistics and output that the benchmarks share.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use anyhow::{Context, Result};
 use tests::Options;
@@ -33,7 +33,9 @@ pub(crate) fn median(values: impl Iterator<Item = f64>) -> f64 {
     values.get(values.len() / 2).copied().unwrap_or(f64::NAN)
 }
 
-pub(crate) fn write_json(path: &Path, report: &impl serde::Serialize) -> Result<()> {
-    std::fs::write(path, serde_json::to_vec_pretty(report)?)
+/// Writes the report if a path was given.
+pub(crate) fn write_json(path: Option<PathBuf>, report: &impl serde::Serialize) -> Result<()> {
+    let Some(path) = path else { return Ok(()) };
+    std::fs::write(&path, serde_json::to_vec_pretty(report)?)
         .with_context(|| format!("cannot write {}", path.display()))
 }

@@ -242,7 +242,8 @@ fn decide_verdict(
         return HelloVerdict::StaleToken;
     }
     let gossips = locked(&net.peers).pools.gossips_with(peer);
-    if let Some(facts) = net.facts.get().filter(|_| gossips)
+    if gossips
+        && let Some(facts) = net.facts.get()
         && !facts.has_capacity_for(peer, theirs.addr)
     {
         let members = facts.stats().members;
@@ -263,8 +264,10 @@ fn admit(
         let mut peers = locked(&net.peers);
         let admission = peers.admit(connection.clone(), last_seen);
         // Under the lock, so that gossip sees connects and disconnects in the table's order.
-        let facts = net.facts.get().filter(|_| peers.pools.gossips_with(info.peer));
-        if let (Admission::Live { .. }, Some(facts)) = (&admission, facts) {
+        if matches!(admission, Admission::Live { .. })
+            && peers.pools.gossips_with(info.peer)
+            && let Some(facts) = net.facts.get()
+        {
             facts.connected(info.peer, info.advertised, info.protocol);
         }
         admission

@@ -309,7 +309,7 @@ pub(crate) async fn connect(
 ) -> Option<Connection> {
     let addr = {
         let peers = locked(&net.peers);
-        peers.addr_of(to).filter(|_| !peers.is_refused(to))
+        if peers.is_refused(to) { None } else { peers.addr_of(to) }
     }?;
     let failed = |error: &dyn fmt::Display| {
         debug!(node = %to, %addr, %error, "failed to connect for {purpose}");

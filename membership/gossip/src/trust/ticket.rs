@@ -201,8 +201,8 @@ impl Ticket {
             let opened = opened.open_in_place(nonce(), Aad::from(&transcript), ciphertext).ok()?;
             let (token, rotation) = opened.split_first_chunk::<SECRET_BYTES>()?;
             // All zeros means that there is no rotation secret.
-            let rotation = RotationSecret::from_bytes(rotation)
-                .filter(|_| rotation.iter().any(|byte| *byte != 0));
+            let is_set = rotation.iter().any(|byte| *byte != 0);
+            let rotation = if is_set { RotationSecret::from_bytes(rotation) } else { None };
             Some((Token::from_secret(*token), rotation))
         });
         received.ok().flatten().ok_or_else(refused)

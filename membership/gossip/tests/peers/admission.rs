@@ -1,5 +1,4 @@
 //! Admission and rejection of peers, and the errors that they see.
-#![allow(clippy::unwrap_used, reason = "tests should panic at the point of failure")]
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -99,12 +98,7 @@ async fn removed_node_is_disconnected_with_the_reason() {
     let (a, mut b) = pair().await;
     let (a_id, b_id) = (a.id(), b.id());
     a.handle.set_refused(BTreeSet::from([b_id]));
-    let reason = b
-        .wait("a disconnect", |event| match event {
-            GossipEvent::Disconnected { peer, reason } if peer == a_id => Some(reason),
-            _ => None,
-        })
-        .await;
+    let reason = b.disconnected(a_id).await;
     assert_eq!(reason, DisconnectReason::Removed);
     let error = seed_failure(&mut b).await;
     assert_eq!(error, DialError::Removed { addr: a.handle.advertised() });

@@ -1,5 +1,4 @@
 //! Image layer transfers arrive intact, are restricted to members, and do not block other messages.
-#![allow(clippy::unwrap_used, reason = "tests should panic at the point of failure")]
 
 use std::collections::BTreeSet;
 use std::time::Duration;

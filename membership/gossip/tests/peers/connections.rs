@@ -1,5 +1,4 @@
 //! Connections: restarts, address changes, simultaneous dials, message sizes, forged facts and port checks.
-#![allow(clippy::unwrap_used, reason = "tests should panic at the point of failure")]
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -100,12 +99,7 @@ async fn restart_after_crash_is_detected_immediately() {
     let b = again.start().await;
     let restarted = Instant::now();
     a.handle.send(b.id(), Message::Ping { seq: 1 }).unwrap();
-    let reason = a
-        .wait("the old connection to close", |event| match event {
-            GossipEvent::Disconnected { peer, reason } if peer == b.id() => Some(reason),
-            _ => None,
-        })
-        .await;
+    let reason = a.disconnected(b.id()).await;
     // Detected through QUIC's stateless reset; the idle timeout would take ten seconds.
     assert_eq!(reason, DisconnectReason::Restarted);
     assert!(restarted.elapsed() < Duration::from_secs(5), "{:?}", restarted.elapsed());
@@ -175,12 +169,7 @@ async fn graceful_shutdown_notifies_peers() {
     a.handle.send(b.id(), Message::Leaving).unwrap();
     a.stop().await;
     assert_eq!(b.message(a_id).await, Message::Leaving);
-    let reason = b
-        .wait("a disconnect", |event| match event {
-            GossipEvent::Disconnected { peer, reason } if peer == a_id => Some(reason),
-            _ => None,
-        })
-        .await;
+    let reason = b.disconnected(a_id).await;
     assert_eq!(reason, DisconnectReason::Stopped);
 }
 

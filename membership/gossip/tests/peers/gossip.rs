@@ -1,5 +1,4 @@
 //! Fact dissemination through chitchat over real QUIC connections.
-#![allow(clippy::unwrap_used, reason = "tests should panic at the point of failure")]
 
 use std::time::Duration;
 

@@ -1,5 +1,4 @@
 //! Real connections over a link that can be cut, in virtual time.
-#![allow(clippy::unwrap_used, reason = "tests should panic at the point of failure")]
 
 use std::net::SocketAddr;
 use std::sync::Arc;

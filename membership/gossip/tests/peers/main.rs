@@ -1,4 +1,5 @@
 //! Integration tests with real connections between local peers.
+#![allow(clippy::unwrap_used, reason = "tests panic on failure")]
 
 mod admission;
 mod blobs;

@@ -1,5 +1,4 @@
 //! Sessions carry bytes both ways, close one direction at a time, and end when the peer is removed.
-#![allow(clippy::unwrap_used, reason = "a test that cannot continue should say where")]
 
 use std::collections::BTreeSet;
 

@@ -1,6 +1,5 @@
 //! Container packets arrive at every size, survive reconnects, are restricted to members, and do not block other
 //! messages.
-#![allow(clippy::unwrap_used, reason = "tests should panic at the point of failure")]
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;

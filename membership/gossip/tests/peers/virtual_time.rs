@@ -1,5 +1,4 @@
 //! `FactGossip` tests in virtual time, over in-memory channels instead of QUIC.
-#![allow(clippy::unwrap_used, reason = "tests should panic at the point of failure")]
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;

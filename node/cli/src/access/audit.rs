@@ -84,16 +84,13 @@ async fn fetch(
     let (mut entries, mut unresponsive, mut until) = (BTreeMap::new(), BTreeSet::new(), u64::MAX);
     loop {
         let page: Audit = client.get_as(&format!("{path}&until={until}")).await?;
-        let oldest = page
-            .entries
-            .first()
-            .filter(|_| page.entries.len() >= MAX_ENTRIES)
-            .map(AuditQuery::millis);
+        let is_full = page.entries.len() >= MAX_ENTRIES;
+        let oldest = page.entries.first().map(AuditQuery::millis);
         unresponsive.extend(page.unresponsive);
         entries.extend(page.entries.into_iter().map(|entry| (entry.id.clone(), entry)));
-        match oldest.filter(|_| until > 0) {
-            Some(oldest) => until = oldest.min(until - 1),
-            None => break,
+        match oldest {
+            Some(oldest) if is_full && until > 0 => until = oldest.min(until - 1),
+            _ => break,
         }
     }
     let mut entries: Vec<AuditEntry> = entries.into_values().collect();

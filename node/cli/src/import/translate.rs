@@ -396,8 +396,11 @@ fn take_list(parent: &mut Value, key: &str) -> Vec<Value> {
 
 /// Converts routing mesh ports to host mode if `--publish-on-hosts` was given.
 fn ports(spec: &mut Value, options: &ImportOptions, notes: &mut Vec<String>) {
+    if !options.publish_on_hosts {
+        return;
+    }
     let ports = spec.pointer_mut("/EndpointSpec/Ports").and_then(Value::as_array_mut);
-    for port in ports.into_iter().flatten().filter(|_| options.publish_on_hosts) {
+    for port in ports.into_iter().flatten() {
         if port["PublishMode"].as_str().unwrap_or("ingress") == "host" {
             continue;
         }

@@ -78,7 +78,7 @@ async fn read_logs(client: &Client, service: &str, lines: &Sender<LogLine>) -> R
             let payload = String::from_utf8_lossy(&payload);
             let payload = payload.trim_end_matches(['\r', '\n']);
             let mut line = LogLine { text: payload.to_owned(), ..LogLine::default() };
-            if let Some((time, task, text)) = split_prefix(payload).filter(|_| !tty) {
+            if !tty && let Some((time, task, text)) = split_prefix(payload) {
                 if !replicas.contains_key(task) {
                     replicas.insert(task.to_owned(), replica_name(client, service, task).await);
                 }

@@ -3,7 +3,7 @@
 use serde_json::json;
 
 use crate::harness::GAMMA;
-use crate::run::{Server, output};
+use crate::run::{Server, output, words};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn members_are_listed_with_the_reason() {
@@ -22,9 +22,7 @@ async fn members_are_listed_with_the_reason() {
         (&json!("alpha"), &json!("ready"))
     );
 
-    server
-        .ok(&["node", "update", "--availability", "drain", "--label-add", "rack=r1", "beta"])
-        .await;
+    server.ok(&words("node update --availability drain --label-add rack=r1 beta")).await;
     let beta = server.run(&["node", "inspect", "beta"]).await.json();
     assert_eq!(
         (&beta[0]["availability"], &beta[0]["labels"]),

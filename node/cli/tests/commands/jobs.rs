@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use tokio::process::{Child, Command};
 
-use crate::run::{Output, output};
+use crate::run::{Output, output, words};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -154,18 +154,8 @@ async fn failing_job_is_retried_according_to_its_restart_policy() {
     assert_eq!(node.attempts().len(), 3);
     let ps = node.ok(&["service", "ps", "--no-trunc", "job"]).await;
     assert!(ps.contains("task: non-zero exit (3)"), "{ps}");
-    let refused = node.docker(&[
-        "service",
-        "create",
-        "-d",
-        "--mode",
-        "global-job",
-        "--update-delay",
-        "1s",
-        "process",
-        "true",
-    ]);
-    let refused = refused.await;
+    let create = words("service create -d --mode global-job --update-delay 1s process true");
+    let refused = node.docker(&create).await;
     assert!(refused.err.contains("not supported for"), "{refused:?}");
 }
 
@@ -173,20 +163,8 @@ async fn failing_job_is_retried_according_to_its_restart_policy() {
 async fn a_global_job_runs_on_this_node_once() {
     let node = Node::start().await;
     let work = node.line("true").replace("{{.Task.Slot}}", "x");
-    let created = node
-        .shoal(&[
-            "service",
-            "create",
-            "--name",
-            "all",
-            "--mode",
-            "global-job",
-            "process",
-            "sh",
-            "-c",
-            &work,
-        ])
-        .await;
+    let create = words("service create --name all --mode global-job process sh -c");
+    let created = node.shoal(&[create, vec![&work]].concat()).await;
     assert_eq!(created.code, 0, "{created:?}");
     assert_eq!(node.attempts(), ["x"]);
     let ls = node.ok(&["service", "ls"]).await;

@@ -117,3 +117,7 @@ pub(crate) async fn output(program: &str, args: &[&str]) -> Output {
         err: String::from_utf8_lossy(&output.stderr).into_owned(),
     }
 }
+
+pub(crate) fn words(line: &str) -> Vec<&str> {
+    line.split(' ').collect()
+}

@@ -2,14 +2,13 @@
 
 use serde_json::json;
 
-use crate::run::Server;
+use crate::run::{Server, words};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn service_lifecycle() {
     let server = Server::start().await;
-    let created = server
-        .run(&["service", "create", "--name", "web", "--replicas", "3", "busybox", "sleep", "9"])
-        .await;
+    let created =
+        server.run(&words("service create --name web --replicas 3 busybox sleep 9")).await;
     assert_eq!(created.code, 0, "{created:?}");
     assert_eq!(created.out.trim().len(), 25, "the id alone is on standard output: {created:?}");
     assert!(created.err.contains("web: 3 of 3 running"), "{created:?}");
@@ -82,19 +81,7 @@ async fn json_output_is_machine_readable() {
 async fn pending_tasks_show_a_reason() {
     let server = Server::start().await;
     let created = server
-        .run(&[
-            "service",
-            "create",
-            "--name",
-            "web",
-            "--replicas",
-            "2",
-            "--timeout",
-            "3s",
-            "--reserve-cpu",
-            "5",
-            "busybox",
-        ])
+        .run(&words("service create --name web --replicas 2 --timeout 3s --reserve-cpu 5 busybox"))
         .await;
     assert_eq!(created.code, 3, "{created:?}");
     assert!(

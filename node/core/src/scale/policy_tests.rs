@@ -16,14 +16,16 @@ const SCALE: AutoscaleSpec = AutoscaleSpec {
     scales_to_zero: false,
 };
 
+fn stable(count: u32, used: u64) -> LoadSample {
+    LoadSample { count, ready: count, warm: count, used, stable: true, ..LoadSample::default() }
+}
+
 fn policy_at(count: u32, load: u64, secs: u64) -> (ScalingPolicy, u64) {
     let mut policy = ScalingPolicy::default();
     let mut now = 0;
     while now < secs {
         now += 2;
-        let (ready, warm) = (count, count);
-        let sample =
-            LoadSample { count, ready, warm, used: load, stable: true, ..LoadSample::default() };
+        let sample = stable(count, load);
         assert_eq!(policy.evaluate(&SCALE, sample, Instant(now * 1_000)), None, "at {now} s");
     }
     (policy, now)
@@ -32,14 +34,7 @@ fn policy_at(count: u32, load: u64, secs: u64) -> (ScalingPolicy, u64) {
 #[test]
 fn scales_down_by_a_quarter_at_a_time_and_only_when_stable() {
     let (policy, now) = policy_at(8, 600, 298);
-    let sample = LoadSample {
-        count: 8,
-        ready: 8,
-        warm: 8,
-        used: 600,
-        stable: true,
-        ..LoadSample::default()
-    };
+    let sample = stable(8, 600);
     let at = Instant((now + 4) * 1_000);
     let decision = policy.clone().evaluate(&SCALE, sample, at).unwrap();
     assert_eq!(decision.count, 6);
@@ -68,14 +63,7 @@ fn replica_range_is_enforced_regardless_of_load() {
 #[test]
 fn manual_scale_up_is_kept_for_the_scale_down_delay() {
     let (mut policy, mut now) = policy_at(2, 600, 400);
-    let sample = LoadSample {
-        count: 6,
-        ready: 6,
-        warm: 2,
-        used: 600,
-        stable: true,
-        ..LoadSample::default()
-    };
+    let sample = LoadSample { warm: 2, ..stable(6, 600) };
     let scaled_at = now;
     let lowered = loop {
         now += 2;

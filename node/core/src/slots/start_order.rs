@@ -135,16 +135,18 @@ impl Reconciler<'_> {
             let Some(run) = &own.run else { continue };
             let (task, template) = (run.id(), run.task_spec.template);
             let is_overdue = now.at >= run.since + RESTART_WAIT;
-            let dependency = dependency.clone().filter(|_| {
-                !is_overdue
-                    || !*has_started
-                        .entry(template)
-                        .or_insert_with(|| self.has_started(id, template))
-            });
-            let predecessor =
-                unready.filter(|index| Slot::Index(*index) < slot_id.slot).filter(|_| {
-                    !is_overdue || !self.known_tasks(slot_id).any(|task| task.has_started())
-                });
+            let mut dependency = dependency.clone();
+            if dependency.is_some()
+                && is_overdue
+                && *has_started.entry(template).or_insert_with(|| self.has_started(id, template))
+            {
+                dependency = None;
+            }
+            let slot_has_started = || self.known_tasks(slot_id).any(|task| task.has_started());
+            let mut predecessor = unready.filter(|index| Slot::Index(*index) < slot_id.slot);
+            if predecessor.is_some() && is_overdue && slot_has_started() {
+                predecessor = None;
+            }
             let predecessor = predecessor.map(|index| {
                 format!("waiting for {}.{index}, which is not ready", pass.service.name())
             });

@@ -68,7 +68,7 @@ pub(crate) struct TaskRun {
     pub unready: Option<String>,
     /// Its `stop_grace_period`, which outlives its service. Unknown for some adopted tasks of an older template.
     pub stop_grace: Option<Millis>,
-    /// What its service reserved for it. This also outlives the service.
+    /// The resources reserved for it. They also outlive the service.
     pub reservation: Resources,
     /// A start got no response from the engine, which may still execute it.
     pub start_unanswered: bool,

@@ -16,19 +16,7 @@ fn divide(size: (u64, u64), rows: &[Row]) -> Vec<(usize, usize)> {
 fn divide_with_kept((cores, gib): (u64, u64), rows: &[Row], kept: u32) -> Vec<(usize, usize)> {
     let resources =
         |(cores, gib): (u64, u64)| Resources { cpu_milli: cores * 1_000, memory_bytes: gib << 30 };
-    let host = Host {
-        id: NodeId(1),
-        name: String::new(),
-        zone: String::new(),
-        node_labels: BTreeMap::new(),
-        engine_labels: BTreeMap::new(),
-        role: String::new(),
-        os: String::new(),
-        arch: String::new(),
-        ip: [0, 0, 0, 0].into(),
-        capacity: resources((cores, gib)),
-        accepts: Accepts::Yes,
-    };
+    let host = Host { capacity: resources((cores, gib)), ..Host::new(NodeId(1)) };
     let requests = Vec::from_iter((0..).zip(rows).map(|(id, row)| Request {
         service: ServiceId(id),
         resources: resources(row.4),

@@ -212,24 +212,15 @@ fn choose<O: Ord>(
 
 #[cfg(test)]
 mod tests {
-    use membership::member::Resources;
-    use placement::{Accepts, Host};
+    use placement::Host;
 
     use super::*;
 
     fn cluster(zones: &[&str]) -> Cluster {
         let host = |(id, zone): (usize, &&str)| Host {
-            id: NodeId(id as u128),
             name: format!("h{id}"),
             zone: (*zone).to_owned(),
-            node_labels: BTreeMap::new(),
-            engine_labels: BTreeMap::new(),
-            role: String::new(),
-            os: "linux".to_owned(),
-            arch: "x86_64".to_owned(),
-            ip: std::net::IpAddr::from([10, 0, 0, 1]),
-            capacity: Resources::default(),
-            accepts: Accepts::Yes,
+            ..Host::new(NodeId(id as u128))
         };
         Cluster::new(zones.iter().enumerate().map(host))
     }

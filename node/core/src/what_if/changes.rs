@@ -257,7 +257,7 @@ impl Snapshot {
             }
             number += MAX_ADDED as u128;
         };
-        let mut host = like.unwrap_or_else(|| default_host(id));
+        let mut host = like.unwrap_or_else(|| Host::new(id));
         host.id = id;
         host.name.clone_from(&new.name);
         if let Some(zone) = &new.zone {
@@ -287,23 +287,6 @@ impl Snapshot {
             host: Some(host),
         };
         self.members.insert(id, member);
-    }
-}
-
-/// Returns a default host, for when there is no template.
-fn default_host(id: NodeId) -> Host {
-    Host {
-        id,
-        name: String::new(),
-        zone: String::new(),
-        node_labels: BTreeMap::new(),
-        engine_labels: BTreeMap::new(),
-        role: "manager".to_owned(),
-        os: "linux".to_owned(),
-        arch: "x86_64".to_owned(),
-        ip: [0, 0, 0, 0].into(),
-        capacity: Resources::default(),
-        accepts: Accepts::Yes,
     }
 }
 

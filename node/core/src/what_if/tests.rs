@@ -33,17 +33,11 @@ fn member(number: u32, zone: &str) -> MemberSnapshot {
         counted: true,
         syncing: false,
         host: Some(Host {
-            id: node(number),
             name,
             zone: zone.to_owned(),
-            node_labels: BTreeMap::new(),
-            engine_labels: BTreeMap::new(),
-            role: "manager".to_owned(),
-            os: "linux".to_owned(),
-            arch: "x86_64".to_owned(),
             ip: [10, 0, 0, number as u8].into(),
             capacity: Resources { cpu_milli: 4000, memory_bytes: 8 * GIB },
-            accepts: Accepts::Yes,
+            ..Host::new(node(number))
         }),
     }
 }

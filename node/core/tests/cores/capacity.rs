@@ -1,27 +1,16 @@
 //! Before starting a task, a node counts its running, starting and stopping tasks exactly. A service limited to one
 //! replica per node never has two there, even briefly.
 
-use crate::harness::{addr, container, core, fact, health, id, now, profile, ready, records};
+use crate::harness::{addr, container, fact, health, id, profile, ready, records};
+use crate::single_node::SingleNode;
 use membership::fact::FactKey;
 use membership::id::TaskId;
 use membership::message::Message;
 use membership::record::{Kind, Record};
 use serde_json::Value;
-use shoal_core::{Effect, Input, Node, Settings};
-use shoal_model::io::runtime::{
-    ActionId, ActionResult, ContainerState, ObservedContainer, RuntimeAction, StartFailure,
-    StartTask,
-};
+use shoal_core::Input;
+use shoal_model::io::runtime::{ActionResult, ContainerState, ObservedContainer, StartFailure};
 use shoal_model::slot::Epoch;
-
-/// A core whose engine answers only list requests automatically.
-struct SlowEngineNode {
-    node: Node,
-    at: u64,
-    engine: Vec<ObservedContainer>,
-    starts: Vec<(ActionId, Box<StartTask>)>,
-    stops: Vec<(ActionId, TaskId)>,
-}
 
 /// Returns the records for a service with at most one replica per node.
 fn one_each(members: usize, replicas: u32) -> Vec<Record> {
@@ -35,59 +24,11 @@ fn one_each(members: usize, replicas: u32) -> Vec<Record> {
     records
 }
 
-impl SlowEngineNode {
-    fn new(records: Vec<Record>, engine: Vec<ObservedContainer>) -> Self {
-        let (node, effects) = core(0, 1, records, &Settings::lan(), 0);
-        let mut slow = Self { node, at: 0, engine, starts: Vec::new(), stops: Vec::new() };
-        slow.run_effects(effects);
-        slow
-    }
-
-    fn feed(&mut self, input: Input) {
-        let effects = self.node.handle(now(self.at), input);
-        self.run_effects(effects);
-    }
-
-    fn run_effects(&mut self, effects: Vec<Effect>) {
-        for effect in effects {
-            match effect {
-                Effect::Send { to, message: Message::Ping { seq } } => {
-                    self.feed(Input::Message { from: to, message: Message::Ack { seq } });
-                }
-                Effect::Persist { id, .. } => self.feed(Input::Persisted { id, result: Ok(()) }),
-                Effect::Runtime { id, action: RuntimeAction::List } => {
-                    let result = ActionResult::Listed(self.engine.clone());
-                    self.feed(Input::Done { id, result });
-                }
-                Effect::Runtime { id, action: RuntimeAction::Start(request) } => {
-                    self.starts.push((id, request));
-                }
-                Effect::Runtime { id, action: RuntimeAction::Stop { task, .. } } => {
-                    self.stops.push((id, task));
-                }
-                Effect::Runtime { action: RuntimeAction::Remove { task, .. }, .. } => {
-                    self.engine.retain(|found| found.task != task);
-                }
-                _ => {}
-            }
-        }
-    }
-
-    fn advance(&mut self, ms: u64) {
-        let end = self.at + ms;
-        while self.node.next_wake().0 <= end {
-            self.at = self.node.next_wake().0.max(self.at + 1);
-            self.feed(Input::Tick);
-        }
-        self.at = end;
-    }
-}
-
 /// Regression test for seed 20094: a cancelled start was no longer counted, so another replica started before the
 /// engine had responded, and both ran for a while.
 #[test]
 fn cancelled_start_uses_capacity_until_it_is_stopped() {
-    let mut slow = SlowEngineNode::new(one_each(2, 2), Vec::new());
+    let mut slow = SingleNode::with(one_each(2, 2), Vec::new(), true);
     slow.feed(Input::Connected { peer: id(1), addr: addr(1) });
     let health = health(slow.node.root());
     let facts = vec![fact(1, FactKey::Profile, &profile(1)), fact(2, FactKey::Health, &health)];
@@ -127,7 +68,7 @@ fn restarts_after_a_crash_respect_the_per_node_limit() {
         state: ContainerState::Exited { code: 137, out_of_memory: false },
         ..container(slot, Epoch(epoch), TaskId(epoch.into()))
     };
-    let mut slow = SlowEngineNode::new(one_each(1, 2), vec![ended(1, 8), ended(2, 9)]);
+    let mut slow = SingleNode::with(one_each(1, 2), vec![ended(1, 8), ended(2, 9)], true);
     slow.advance(60_000);
     assert_eq!(slow.starts.len(), 1, "{:?}", slow.starts);
     let tasks = slow.node.tasks().into_iter();
@@ -138,7 +79,7 @@ fn restarts_after_a_crash_respect_the_per_node_limit() {
 /// Successful responses to other requests do not prove that the engine can start containers.
 #[test]
 fn starts_on_an_unavailable_engine_are_retried_with_a_delay() {
-    let mut slow = SlowEngineNode::new(one_each(1, 1), Vec::new());
+    let mut slow = SingleNode::with(one_each(1, 1), Vec::new(), true);
     let mut attempts = 0;
     for _ in 0..100 {
         slow.advance(100);
@@ -158,7 +99,7 @@ fn starts_on_an_unavailable_engine_are_retried_with_a_delay() {
 /// The engine may still execute a start that timed out. The next task must not run beside it, least of all on a volume.
 #[test]
 fn task_whose_start_timed_out_is_stopped_before_the_next_one_starts() {
-    let mut slow = SlowEngineNode::new(records(1, 1), Vec::new());
+    let mut slow = SingleNode::with(records(1, 1), Vec::new(), true);
     for reason in [StartFailure::EngineUnavailable, StartFailure::DidNotStart] {
         slow.advance(10_000);
         let (id, _) = *slow.starts.last().expect("the task is started, then retried");

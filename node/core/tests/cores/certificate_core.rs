@@ -3,10 +3,10 @@
 
 use std::collections::BTreeMap;
 
-use crate::harness::{Unsigned, addr, id, now, profile, records};
+use crate::harness::{Unsigned, addr, id, now, profile, record, records};
 use membership::clock::Stamp;
-use membership::id::{CellId, ClusterId, Incarnation, NodeId};
-use membership::record::{Key, Kind, Record};
+use membership::id::{CellId, ClusterId, Incarnation};
+use membership::record::{Kind, Record};
 use membership::time::{Millis, Wall};
 use serde_json::json;
 use shoal_core::{Effect, Input, Node, NodeInit, Settings};
@@ -30,6 +30,7 @@ struct TestHost {
 }
 
 /// A few nodes and a fake CA.
+#[derive(Default)]
 struct AcmeCluster {
     at: u64,
     hosts: Vec<TestHost>,
@@ -62,12 +63,8 @@ fn routed(hosts: usize) -> Vec<Record> {
     });
     let body = json!({ "v": 1, "created_ms": 1, "created_counter": 0, "spec": spec });
     records.push(Record {
-        cell: CellId(0),
-        key: Key { kind: Kind::Service, id: 0x5409 },
         stamp: Stamp { ms: 1, counter: 0 },
-        writer: NodeId(1),
-        ancestors: Vec::new(),
-        body: serde_json::to_vec(&body).ok(),
+        ..record(Kind::Service, 0x5409, &body)
     });
     records
 }
@@ -75,16 +72,9 @@ fn routed(hosts: usize) -> Vec<Record> {
 impl AcmeCluster {
     fn new(hosts: usize) -> Self {
         let mut cluster = Self {
-            at: 0,
             hosts: (0..hosts).map(|_| TestHost::default()).collect(),
-            queue: BTreeMap::new(),
-            sequence: 0,
-            accounts: 0,
-            orders: Vec::new(),
-            issued: 0,
             lifetime: 90 * 86_400_000,
-            refuses: false,
-            processing_polls: 0,
+            ..Self::default()
         };
         for host in 0..hosts {
             let mut profile = profile(host);

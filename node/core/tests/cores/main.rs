@@ -19,6 +19,7 @@ mod ranges;
 mod removal;
 mod restore;
 mod retained;
+mod single_node;
 mod start_requests;
 mod stop_grace;
 mod volume_core;

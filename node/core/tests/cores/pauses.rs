@@ -3,77 +3,17 @@
 
 use std::collections::BTreeMap;
 
-use crate::harness::{self, addr, container, core, health, id, now, profile, ready, records};
+use crate::harness::{self, addr, container, health, id, now, profile, ready, records};
+use crate::single_node::SingleNode;
 use membership::detector::{Edge, EdgeReport, EdgeState};
 use membership::fact::{FactKey, SignedFact};
 use membership::id::{Incarnation, TaskId};
 use membership::member::{Health, MemberState};
 use membership::message::Message;
 use membership::wire::Versioned;
-use shoal_core::{Effect, Input, Node, Notice, Settings};
-use shoal_model::io::runtime::{ActionResult, ContainerState, ObservedContainer, RuntimeAction};
+use shoal_core::{Effect, Input, Settings};
+use shoal_model::io::runtime::{ContainerState, ObservedContainer};
 use shoal_model::slot::{ClaimPart, Epoch, Slot};
-
-/// A single core. Container listings, disk writes and pings are answered immediately.
-struct SingleNode {
-    node: Node,
-    at: u64,
-    starts: usize,
-    stops: usize,
-    warnings: Vec<String>,
-    /// The containers on its host.
-    engine: Vec<ObservedContainer>,
-    /// Whether the peer answers.
-    answered: bool,
-}
-
-impl SingleNode {
-    fn new(members: usize) -> Self {
-        Self::with(members, Vec::new(), true)
-    }
-
-    fn with(members: usize, engine: Vec<ObservedContainer>, answered: bool) -> Self {
-        let (node, effects) = core(0, 1, records(members, 1), &Settings::lan(), 0);
-        let warnings = Vec::new();
-        let mut single = Self { node, at: 0, starts: 0, stops: 0, warnings, engine, answered };
-        single.run_effects(effects);
-        single
-    }
-
-    fn feed(&mut self, input: Input) {
-        let effects = self.node.handle(now(self.at), input);
-        self.run_effects(effects);
-    }
-
-    fn run_effects(&mut self, effects: Vec<Effect>) {
-        for effect in effects {
-            match effect {
-                Effect::Send { to, message: Message::Ping { seq } } if self.answered => {
-                    self.feed(Input::Message { from: to, message: Message::Ack { seq } });
-                }
-                Effect::Persist { id, .. } => self.feed(Input::Persisted { id, result: Ok(()) }),
-                Effect::Runtime { id, action: RuntimeAction::List } => {
-                    let result = ActionResult::Listed(self.engine.clone());
-                    self.feed(Input::Done { id, result });
-                }
-                Effect::Runtime { action: RuntimeAction::Start(_), .. } => self.starts += 1,
-                Effect::Runtime { action: RuntimeAction::Stop { .. }, .. } => self.stops += 1,
-                Effect::Notice(Notice::Warning { text }) => self.warnings.push(text),
-                _ => {}
-            }
-        }
-    }
-
-    /// Advances time, ticking the core only at the deadlines that it requests.
-    fn advance(&mut self, ms: u64) {
-        let end = self.at + ms;
-        while self.node.next_wake().0 <= end {
-            self.at = self.node.next_wake().0.max(self.at + 1);
-            self.feed(Input::Tick);
-        }
-        self.at = end;
-    }
-}
 
 fn fact<T: Versioned>(incarnation: u64, seq: u64, key: FactKey, value: &T) -> SignedFact {
     SignedFact { incarnation: Incarnation(incarnation), ..harness::fact(seq, key, value) }
@@ -98,7 +38,7 @@ fn with_peer_running_the_replica() -> SingleNode {
     single.feed(Input::Message { from: id(1), message: Message::Welcome { facts: 3 } });
     single.advance(10_000);
     assert!(!single.node.is_syncing());
-    assert_eq!(single.starts, 0, "the peer runs the replica");
+    assert_eq!(single.starts.len(), 0, "the peer runs the replica");
     single
 }
 
@@ -110,11 +50,11 @@ fn claims_of_a_restarted_member_are_kept_for_a_grace_period() {
     let settled = fact(2, 1, FactKey::Health, &health(single.node.root()));
     single.feed(Input::Message { from: id(1), message: Message::Facts(vec![settled]) });
     single.advance(3_000);
-    assert_eq!(single.starts, 0, "its claims are in flight");
+    assert_eq!(single.starts.len(), 0, "its claims are in flight");
     let late = fact(2, 2, CLAIMS, &claims(5));
     single.feed(Input::Message { from: id(1), message: Message::Facts(vec![late]) });
     single.advance(30_000);
-    assert_eq!(single.starts, 0, "its claims have arrived");
+    assert_eq!(single.starts.len(), 0, "its claims have arrived");
 }
 
 #[test]
@@ -123,7 +63,7 @@ fn claims_that_are_not_republished_expire() {
     let settled = fact(2, 1, FactKey::Health, &health(single.node.root()));
     single.feed(Input::Message { from: id(1), message: Message::Facts(vec![settled]) });
     single.advance(15_000);
-    assert_eq!(single.starts, 1, "the peer no longer claims the replica");
+    assert_eq!(single.starts.len(), 1, "the peer no longer claims the replica");
 }
 
 /// Regression test for seed 4291: a claim from a member's earlier incarnation was relayed after the member had finished
@@ -149,7 +89,8 @@ fn late_claims_from_an_earlier_incarnation_are_ignored() {
 /// This node stopped its ready task in favour of a better one that no longer existed.
 #[test]
 fn stale_claim_of_a_returning_member_stops_no_ready_task() {
-    let mut single = SingleNode::with(2, vec![container(1, Epoch(3), TaskId(9))], false);
+    let mut single =
+        SingleNode::with(records(2, 1), vec![container(1, Epoch(3), TaskId(9))], false);
     for fact in [
         fact(1, 1, FactKey::Profile, &profile(1)),
         fact(1, 2, FactKey::Health, &health(single.node.root())),
@@ -162,19 +103,19 @@ fn stale_claim_of_a_returning_member_stops_no_ready_task() {
         members.into_iter().find(|member| member.id == id(1)).map(|member| member.state)
     };
     single.advance(60_000);
-    assert_eq!((state(&single), single.stops), (Some(MemberState::Down), 0));
+    assert_eq!((state(&single), single.stops.len()), (Some(MemberState::Down), 0));
     single.answered = true;
     let back = single.at + 60_000;
     while state(&single) == Some(MemberState::Down) && single.at < back {
         single.advance(50);
     }
-    assert_eq!((state(&single), single.stops), (Some(MemberState::Alive), 0));
+    assert_eq!((state(&single), single.stops.len()), (Some(MemberState::Alive), 0));
     single.advance(1_000);
     let gone = SignedFact { value: None, ..fact(1, 4, CLAIMS, &claims(9)) };
     single.feed(Input::Message { from: id(1), message: Message::Facts(vec![gone]) });
     single.advance(30_000);
     assert_eq!(
-        (single.stops, single.starts),
+        (single.stops.len(), single.starts.len()),
         (0, 0),
         "this node keeps the slot that the peer released"
     );
@@ -215,7 +156,7 @@ fn long_sleep_of_a_lone_node_is_not_a_freeze() {
 fn exited_task_is_not_restarted_until_all_peers_have_announced_claims() {
     let state = ContainerState::Exited { code: 137, out_of_memory: false };
     let ended = ObservedContainer { state, ..container(1, Epoch(3), TaskId(9)) };
-    let mut single = SingleNode::with(3, vec![ended], true);
+    let mut single = SingleNode::with(records(3, 1), vec![ended], true);
     let settling = Health { settling: true, ..health(single.node.root()) };
     for peer in [1, 2] {
         single.feed(Input::Connected { peer: id(peer), addr: addr(peer) });
@@ -228,7 +169,7 @@ fn exited_task_is_not_restarted_until_all_peers_have_announced_claims() {
     single.feed(Input::Message { from: id(1), message: Message::Welcome { facts: 2 } });
     single.advance(3_000);
     assert!(!single.node.is_syncing());
-    assert_eq!(single.starts, 0, "no peer has announced its claims");
+    assert_eq!(single.starts.len(), 0, "no peer has announced its claims");
 
     let settled = health(single.node.root());
     for peer in [1, 2] {
@@ -240,7 +181,7 @@ fn exited_task_is_not_restarted_until_all_peers_have_announced_claims() {
         single.feed(Input::Message { from: id(peer), message: Message::Facts(facts) });
     }
     single.advance(20_000);
-    assert_eq!(single.starts, 0, "the third node claims the slot");
+    assert_eq!(single.starts.len(), 0, "the third node claims the slot");
 }
 
 /// The same situation without peers: the exited task is restarted.
@@ -248,9 +189,9 @@ fn exited_task_is_not_restarted_until_all_peers_have_announced_claims() {
 fn exited_task_is_restarted_if_no_peer_claims_it() {
     let state = ContainerState::Exited { code: 137, out_of_memory: false };
     let ended = ObservedContainer { state, ..container(1, Epoch(3), TaskId(9)) };
-    let mut single = SingleNode::with(1, vec![ended], true);
+    let mut single = SingleNode::with(records(1, 1), vec![ended], true);
     single.advance(20_000);
-    assert_eq!(single.starts, 1);
+    assert_eq!(single.starts.len(), 1);
 }
 
 /// Regression test for seed 310166: a member died before all nodes knew its new incarnation. Its observers reported
@@ -313,7 +254,7 @@ fn batched_inputs_give_the_same_result_as_single_inputs() {
             inputs.for_each(|input| single.feed(input));
         }
         single.advance(20_000);
-        (single.starts, format!("{:?}{:?}", single.node.members(), single.node.tasks()))
+        (single.starts.len(), format!("{:?}{:?}", single.node.members(), single.node.tasks()))
     };
     let (starts, seen) = after(true);
     assert_eq!((starts, seen), after(false));

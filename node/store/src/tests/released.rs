@@ -10,6 +10,7 @@ use std::collections::BTreeSet;
 
 use gossip::{NodeKey, Token};
 use membership::fact::SignedFact;
+use membership::id::NodeId;
 use membership::member::{Profile, Resources};
 use membership::time::{Instant, Now};
 use shoal_core::{Node, NodeInit, Sign};
@@ -42,21 +43,43 @@ fn profile(name: &str) -> Profile {
     }
 }
 
-#[tokio::test]
-async fn data_directory_of_the_first_release_opens() {
-    let fixture = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/released");
+fn copy_of(fixture_dir: &str) -> tempfile::TempDir {
+    let fixture = Path::new(env!("CARGO_MANIFEST_DIR")).join(fixture_dir);
     let dir = tempfile::tempdir().unwrap();
     for name in ["store.redb", "node.key", "cluster.token"] {
         std::fs::copy(fixture.join(name), dir.path().join(name)).unwrap();
     }
+    dir
+}
+
+async fn start(store: &Store, me: NodeId, token: &Token, wall: Wall) -> Node {
+    let (records, damaged) = store.load_records().await.unwrap();
+    assert_eq!(damaged, []);
+    let start = NodeInit {
+        me,
+        cluster: token.cluster(),
+        cell: CellId(0),
+        incarnation: store.next_incarnation(Wall(0)).await.unwrap(),
+        profile: profile("host-a"),
+        wireguard: None,
+        settings: shoal_core::Settings::local(),
+        records,
+        seed: 1,
+        now: Now { at: Instant(0), wall },
+    };
+    Node::new(start, Box::new(Unsigned)).0
+}
+
+#[tokio::test]
+async fn data_directory_of_the_first_release_opens() {
+    let dir = copy_of("tests/released");
     let me = NodeKey::load_or_create(dir.path()).unwrap().id();
     assert_eq!(me.to_string(), "c7ws4kxj0hh9xj34f7m7r8meb");
     let token = Token::load(dir.path()).unwrap().unwrap();
     assert_eq!(token.cluster().to_string(), "0z8vtsyt1ybfnbgne5h8x8vxs");
 
     let store = Store::open(dir.path()).unwrap();
-    let (records, damaged) = store.load_records().await.unwrap();
-    assert_eq!(damaged, []);
+    let (records, _) = store.load_records().await.unwrap();
     let kinds: BTreeSet<Kind> = records.iter().map(|record| record.key.kind).collect();
     for kind in [
         Kind::Service,
@@ -73,19 +96,7 @@ async fn data_directory_of_the_first_release_opens() {
     let incarnation = store.next_incarnation(Wall(0)).await.unwrap();
     assert!(incarnation.0 > 1_797_000_000_000, "{incarnation:?}");
 
-    let start = NodeInit {
-        me,
-        cluster: token.cluster(),
-        cell: CellId(0),
-        incarnation,
-        profile: profile("host-a"),
-        wireguard: None,
-        settings: shoal_core::Settings::local(),
-        records,
-        seed: 1,
-        now: Now { at: Instant(0), wall: Wall(1_797_800_000_000) },
-    };
-    let (node, _) = Node::new(start, Box::new(Unsigned));
+    let node = start(&store, me, &token, Wall(1_797_800_000_000)).await;
     let mut services = node.services();
     services.sort_by(|a, b| a.name.cmp(&b.name));
     let names: Vec<&str> = services.iter().map(|service| service.name.as_str()).collect();
@@ -108,30 +119,12 @@ async fn data_directory_of_the_first_release_opens() {
 
 /// Starts a node from a copy of a fixture directory. Also returns its token.
 async fn started_from(fixture_dir: &str, wall: Wall) -> (Node, Token) {
-    let fixture = Path::new(env!("CARGO_MANIFEST_DIR")).join(fixture_dir);
-    let dir = tempfile::tempdir().unwrap();
-    for name in ["store.redb", "node.key", "cluster.token"] {
-        std::fs::copy(fixture.join(name), dir.path().join(name)).unwrap();
-    }
+    let dir = copy_of(fixture_dir);
     let token = Token::load(dir.path()).unwrap().unwrap();
     let key = NodeKey::load_or_create(dir.path()).unwrap();
     let store =
         Store::open_in(DataDirectory::lock(dir.path()).unwrap(), &key.derive("store")).unwrap();
-    let (records, damaged) = store.load_records().await.unwrap();
-    assert_eq!(damaged, []);
-    let start = NodeInit {
-        me: key.id(),
-        cluster: token.cluster(),
-        cell: CellId(0),
-        incarnation: store.next_incarnation(Wall(0)).await.unwrap(),
-        profile: profile("host-a"),
-        wireguard: None,
-        settings: shoal_core::Settings::local(),
-        records,
-        seed: 1,
-        now: Now { at: Instant(0), wall },
-    };
-    (Node::new(start, Box::new(Unsigned)).0, token)
+    (start(&store, key.id(), &token, wall).await, token)
 }
 
 #[tokio::test]

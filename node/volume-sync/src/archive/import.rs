@@ -78,7 +78,7 @@ impl<R: BufRead> Read for GzipMembers<R> {
                 (rest.iter().take_while(|byte| **byte == 0).count(), rest.is_empty());
             member.get_mut().consume(zeros);
             if zeros == 0 {
-                let next = self.0.take().filter(|_| !is_end);
+                let next = if is_end { None } else { self.0.take() };
                 self.0 = next.map(|member| GzDecoder::new(member.into_inner()));
             }
         }

@@ -82,8 +82,9 @@ impl Copy {
         let Some(mut journal) = Journal::open(&self.meta_dir, Stage::Committed)? else {
             return Ok(());
         };
-        let plan = journal.plan()?.filter(|plan| plan.from == self.stored);
-        let Some(plan) = plan.filter(|_| !Stage::Applying.path(&self.meta_dir).exists()) else {
+        let is_applying = || Stage::Applying.path(&self.meta_dir).exists();
+        let plan = journal.plan()?.filter(|plan| plan.from == self.stored && !is_applying());
+        let Some(plan) = plan else {
             // An older release has modified the directory since the commit.
             return Stage::Committed.remove(&self.meta_dir);
         };

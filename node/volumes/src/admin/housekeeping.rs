@@ -81,7 +81,7 @@ impl VolumeAdmin {
                 // A conflict copy may have no record yet.
                 || shoal_volume_sync::ConflictCopyDir::at(&volume.mountpoint, &volume.metadata()).is_listed()
         };
-        let desired = volumes.iter().filter(|_| self.protect).filter(protected);
+        let desired = volumes.iter().filter(|volume| self.protect && protected(volume));
         let desired: BTreeSet<String> = desired.map(|volume| volume.name.clone()).collect();
         let protected = self.anchor.protect(&desired).await;
         for volume in volumes.iter().filter(|volume| self.is_abandoned_import(volume)) {

@@ -98,8 +98,6 @@ pub(crate) fn run(arguments: Arguments, setup: &Setup) -> Result<()> {
         }
     }
     println!("\n{report}");
-    if let Some(path) = arguments.json {
-        write_json(&path, &report)?;
-    }
+    write_json(arguments.json, &report)?;
     Ok(())
 }

@@ -1,6 +1,5 @@
 //! Test helpers that run real nodes on loopback and wait for their events.
 #![allow(dead_code, reason = "each test file uses only some helpers")]
-#![allow(clippy::unwrap_used, reason = "tests should panic at the point of failure")]
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -8,7 +7,8 @@ use std::sync::atomic::{AtomicU16, Ordering};
 use std::time::Duration;
 
 use gossip::{
-    Config, Gossip, GossipEvent, GossipHandle, NetworkProfile, NodeKey, Token, TokenRotation,
+    Config, DisconnectReason, Gossip, GossipEvent, GossipHandle, NetworkProfile, NodeKey, Token,
+    TokenRotation,
 };
 use membership::fact::{FactKey, SignedFact};
 use membership::id::{CellId, Incarnation, NodeId};
@@ -135,6 +135,14 @@ impl Node {
             GossipEvent::Connected { peer: found, incarnation, .. } if found == peer => {
                 Some(incarnation)
             }
+            _ => None,
+        })
+        .await
+    }
+
+    pub(crate) async fn disconnected(&mut self, from: NodeId) -> DisconnectReason {
+        self.wait("a disconnect", |event| match event {
+            GossipEvent::Disconnected { peer, reason } if peer == from => Some(reason),
             _ => None,
         })
         .await

@@ -461,6 +461,10 @@ impl TestCluster {
         }
     }
 
+    fn finish(&mut self, after: u64, host: usize, id: ActionId, result: ActionResult) {
+        self.schedule(after, Event::Input(host, Box::new(Input::Done { id, result })));
+    }
+
     fn run_action(&mut self, host: usize, action: ActionId, request: RuntimeAction) {
         match request {
             RuntimeAction::Start(request) => {
@@ -489,20 +493,14 @@ impl TestCluster {
             RuntimeAction::List => {
                 let found = self.hosts[host].engine.values().cloned().collect();
                 let result = ActionResult::Listed(found);
-                self.schedule(10, Event::Input(host, Box::new(Input::Done { id: action, result })));
+                self.finish(10, host, action, result);
             }
             RuntimeAction::Networks { .. } => {
                 let result = ActionResult::Networks { found: Vec::new(), failed: Vec::new() };
-                self.schedule(5, Event::Input(host, Box::new(Input::Done { id: action, result })));
+                self.finish(5, host, action, result);
             }
-            RuntimeAction::Prepare { .. } => {
-                let done = Input::Done { id: action, result: ActionResult::Prepared };
-                self.schedule(5, Event::Input(host, Box::new(done)));
-            }
-            RuntimeAction::Refresh { .. } => {
-                let done = Input::Done { id: action, result: ActionResult::Refreshed };
-                self.schedule(5, Event::Input(host, Box::new(done)));
-            }
+            RuntimeAction::Prepare { .. } => self.finish(5, host, action, ActionResult::Prepared),
+            RuntimeAction::Refresh { .. } => self.finish(5, host, action, ActionResult::Refreshed),
         }
     }
 }
