@@ -110,6 +110,11 @@ impl Caller {
         self.permissions.has_everywhere(Role::Admin)
     }
 
+    /// The name of a user to whom the limits on requests, connections and streams apply.
+    pub(crate) fn limited_user(&self) -> Option<&str> {
+        (self.credential().is_some() && !self.is_admin()).then(|| self.name())
+    }
+
     pub(crate) fn is_peer(&self) -> bool {
         matches!(self.identity, Identity::Peer)
     }

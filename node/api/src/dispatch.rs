@@ -16,14 +16,9 @@ use crate::endpoints::passthrough::OriginalRequestUri;
 use crate::engine::EngineApiInfo;
 use crate::error::ApiError;
 use crate::kubernetes;
-use crate::own;
 use crate::read::version;
 use crate::routes;
 use crate::state::{Api, ApiState};
-
-/// The routes that other nodes may request, besides those of their clients' containers.
-const PEER_PATHS: [&str; 3] =
-    [own::timeline::LOCAL_PATH, own::trust::LOCAL_PATH, own::audit::LOCAL_PATH];
 
 /// Serves the requests of all listeners. Cheap to clone.
 #[derive(Clone)]
@@ -38,6 +33,9 @@ impl Dispatcher {
     }
 
     pub(crate) async fn handle(self, caller: Arc<Caller>, request: Request) -> Response {
+        if let Some(user) = caller.limited_user() {
+            self.state.user_limits.pace(user, request.method()).await;
+        }
         let info = self.state.engine.info();
         let api = Api::new(self.state, caller);
         if kubernetes::is_requested(&request) {
@@ -70,7 +68,7 @@ async fn prepare(
         *request.uri_mut() = uri;
     }
     strip_version(info, &mut request)?;
-    if PEER_PATHS.contains(&request.uri().path()) {
+    if routes::is_open_to_peers(request.uri().path()) {
         return Ok(request);
     }
     containers::authorize(api, request).await

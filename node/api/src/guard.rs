@@ -58,16 +58,9 @@ pub(super) struct Rule {
     pub(super) action: &'static str,
     /// Whether the handler reads the body itself, without the usual limits.
     pub(super) streams: bool,
-}
-
-impl Rule {
     /// Whether the route hands out the cluster's credentials or state, which a restricted host does not have. Its core
     /// refuses all changes.
-    fn needs_member(&self, path: &str) -> bool {
-        path == "/shoal/v1/users"
-            || self.action.starts_with("token ")
-            || ["backup", "unlock key read"].contains(&self.action)
-    }
+    pub(super) needs_member: bool,
 }
 
 pub(super) async fn guard(
@@ -104,7 +97,9 @@ pub(super) async fn guard(
             return Err(ApiError::new(axum::http::StatusCode::UNAUTHORIZED, text));
         }
         allowed?;
-        if let Some(pool) = api.node.pool().filter(|_| rule.needs_member(head.uri.path())) {
+        if let Some(pool) = api.node.pool()
+            && rule.needs_member
+        {
             let text =
                 format!("this is a restricted host of pool {pool}: run the command on a member");
             return Err(ApiError::new(axum::http::StatusCode::FORBIDDEN, text));

@@ -35,6 +35,7 @@ mod show;
 mod state;
 mod timeline;
 pub mod tls;
+mod user_limits;
 
 pub use guard::Need;
 pub use read::service_spec;

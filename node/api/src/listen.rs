@@ -207,6 +207,7 @@ impl Listeners {
             engine,
             events: EventLog::new(),
             timeline: Timeline::new(),
+            user_limits: Default::default(),
             network_ids: NetworkIds::default(),
             failed_lookups: FailedLookups::default(),
             doubtful_lookups: FailedLookups::default(),
@@ -300,7 +301,7 @@ async fn serve_trusted(
 }
 
 /// The user id of a socket's client, and the one with which it logged in before any `sudo`.
-fn describe_peer(stream: &UnixStream) -> String {
+pub(super) fn describe_peer(stream: &UnixStream) -> String {
     let Ok(peer) = stream.peer_cred() else { return "unknown uid".to_owned() };
     let login =
         peer.pid().and_then(|pid| std::fs::read_to_string(format!("/proc/{pid}/loginuid")).ok());

@@ -7,7 +7,7 @@ use std::time::Duration;
 use axum::Json;
 use axum::body::Body;
 use axum::extract::Request;
-use axum::http::HeaderValue;
+use axum::http::{HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
 use hyper::body::Incoming;
 use hyper::service::service_fn;
@@ -16,9 +16,10 @@ use serde_json::json;
 use shoal_secrets::secret_key::SecretKey;
 use tokio::sync::{Semaphore, mpsc};
 
+use crate::audit::{AuditEntry, AuditLog};
 use crate::engine::EngineApiInfo;
 use crate::error::ApiError;
-use crate::listen::ApiSocket;
+use crate::listen::{ApiSocket, describe_peer};
 use crate::read::version;
 use crate::state::{read_body, read_json};
 
@@ -30,6 +31,7 @@ const LOCKED: &str = "Swarm is encrypted and needs to be unlocked before it can 
 /// Serves the socket until `unlock` accepts a key, and returns its result. Later clients wait for the node to start.
 pub async fn serve<T: Send + 'static>(
     socket: &ApiSocket,
+    log: AuditLog,
     unlock: impl Fn(&SecretKey) -> Option<T> + Send + Sync + 'static,
 ) -> T {
     let (unlock, permits) = (Arc::new(unlock), Arc::new(Semaphore::new(MAX_CONNECTIONS)));
@@ -41,13 +43,20 @@ pub async fn serve<T: Send + 'static>(
             stream = socket.accept() => stream,
         };
         let Ok(permit) = Arc::clone(&permits).try_acquire_owned() else { continue };
-        let (unlock, unlocked) = (Arc::clone(&unlock), unlocked.clone());
+        let shared = (Arc::clone(&unlock), unlocked.clone(), log.clone(), describe_peer(&stream));
         let service = service_fn(move |request: Request<Incoming>| {
-            let (unlock, unlocked) = (Arc::clone(&unlock), unlocked.clone());
-            let try_key =
-                move |key: &SecretKey| unlock(key).map(|opened| drop(unlocked.try_send(opened)));
+            let (unlock, unlocked, log, source) = shared.clone();
             async move {
+                let is_attempt = request.uri().path().ends_with("/swarm/unlock");
+                let mut opened = None;
+                let try_key = |key: &SecretKey| unlock(key).map(|result| opened = Some(result));
                 let mut response = respond(request.map(Body::new), try_key).await.into_response();
+                if is_attempt {
+                    record_attempt(&log, source, response.status()).await;
+                }
+                if let Some(opened) = opened {
+                    let _ = unlocked.try_send(opened);
+                }
                 let version =
                     HeaderValue::from_str(&EngineApiInfo::default().api_version.to_string());
                 response.headers_mut().extend(version.ok().map(|value| (API_VERSION, value)));
@@ -63,6 +72,20 @@ pub async fn serve<T: Send + 'static>(
             drop(permit);
         });
     }
+}
+
+/// A locked node has no peers, so the entry stays on this host. The writer warns if it cannot store it.
+async fn record_attempt(log: &AuditLog, source: String, status: StatusCode) {
+    let entry = AuditEntry {
+        user: "(socket)".to_owned(),
+        source,
+        status: Some(status.as_u16()),
+        reason: if status.is_success() { "" } else { "invalid key" }.to_owned(),
+        ..log.new_entry("unlock")
+    };
+    let line = entry.to_line();
+    tracing::info!(target: "audit", "{line}");
+    log.store(vec![line], true).await;
 }
 
 const API_VERSION: axum::http::HeaderName = axum::http::HeaderName::from_static("api-version");

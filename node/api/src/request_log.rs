@@ -3,15 +3,17 @@
 use std::sync::Mutex;
 
 use axum::http::StatusCode;
-use shoal_model::access::namespace::Namespaces;
+use shoal_model::access::role::{Permissions, Role};
 use shoal_system::lock::locked;
 
-use crate::audit::{AuditEntry, AuditLog, Receipt};
+use crate::audit::{AuditEntry, AuditLog, MAX_FIELDS, Receipt};
 use crate::caller::{Caller, Identity};
 use crate::error::ApiError;
 
 /// Per user and minute. All anonymous clients count as one user.
 const MAX_REFUSALS: u32 = 120;
+/// Per minute, for identical requests that change nothing.
+const MAX_REPETITIONS: u32 = 10;
 
 /// When a route is audited. Refusals always are.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -31,7 +33,7 @@ pub(crate) enum Audit {
 pub(crate) struct RequestLog {
     log: AuditLog,
     audit: Audit,
-    namespaces: Namespaces,
+    permissions: Permissions,
     /// Whether the request waits until its entry is stored. A client of the socket is root on this host and could stop
     /// the entry anyway, so only its response waits.
     waits: bool,
@@ -39,11 +41,13 @@ pub(crate) struct RequestLog {
     state: Mutex<State>,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct State {
     entry: AuditEntry,
     has_begun: bool,
     is_foreign: bool,
+    /// Whether entries of their own name what the request has read.
+    is_itemised: bool,
     receipt: Option<Receipt>,
 }
 
@@ -60,10 +64,10 @@ impl RequestLog {
         Self {
             log,
             audit,
-            namespaces: caller.permissions.namespaces().clone(),
+            permissions: caller.permissions.clone(),
             waits: !matches!(caller.identity, Identity::Local),
             is_admin: caller.is_admin(),
-            state: Mutex::new(State { entry, has_begun: false, is_foreign: false, receipt: None }),
+            state: Mutex::new(State { entry, ..State::default() }),
         }
     }
 
@@ -76,8 +80,47 @@ impl RequestLog {
     pub(crate) fn set_object(&self, name: &str) {
         let entry = &mut locked(&self.state).entry;
         name.clone_into(&mut entry.object);
-        entry.namespace =
-            self.namespaces.owner(name).map(|namespace| namespace.name.clone()).unwrap_or_default();
+        entry.namespace = self.namespace_of(name);
+    }
+
+    fn namespace_of(&self, object: &str) -> String {
+        self.permissions
+            .namespaces()
+            .owner(object)
+            .map(|namespace| namespace.name.clone())
+            .unwrap_or_default()
+    }
+
+    pub(crate) fn is_about(&self, object: &str) -> bool {
+        locked(&self.state).entry.object == object
+    }
+
+    /// Whether the request asks for a change, but has made none so far.
+    pub(crate) fn awaits_change(&self) -> bool {
+        self.audit == Audit::NamedChange && !locked(&self.state).has_begun
+    }
+
+    /// Logs that the caller gets these members of a collection. The entries replace the request's own.
+    pub(crate) fn add_reads(&self, collection: &str, names: &[String]) {
+        let mut state = locked(&self.state);
+        state.is_itemised = true;
+        for names in names.chunks(MAX_FIELDS) {
+            let AuditEntry { id, time, .. } = self.log.new_entry("");
+            self.append_repeatable(AuditEntry {
+                id,
+                time,
+                object: collection.to_owned(),
+                namespace: self.namespace_of(collection),
+                fields: names.to_vec(),
+                status: Some(StatusCode::OK.as_u16()),
+                ..state.entry.clone()
+            });
+        }
+    }
+
+    fn append_repeatable(&self, entry: AuditEntry) {
+        let key = AuditEntry { id: String::new(), time: String::new(), ..entry.clone() }.to_line();
+        self.log.append_limited(entry, &key, MAX_REPETITIONS);
     }
 
     /// Notes that the object exists outside the caller's namespaces, so that even a lookup is logged.
@@ -117,14 +160,23 @@ impl RequestLog {
 
     /// Writes the result. `error` is that of a handler, not of the engine.
     pub(crate) async fn finish(&self, status: StatusCode, error: Option<&ApiError>) {
-        let (mut entry, has_begun, is_foreign, receipt) = {
+        let (mut entry, has_begun, is_foreign, is_itemised, receipt) = {
             let mut state = locked(&self.state);
-            (state.entry.clone(), state.has_begun, state.is_foreign, state.receipt.take())
+            (
+                state.entry.clone(),
+                state.has_begun,
+                state.is_foreign,
+                state.is_itemised,
+                state.receipt.take(),
+            )
         };
         entry.status = Some(status.as_u16());
+        let lacks_own_object = self.permissions.has_for(Role::Deployer, &entry.object)
+            && error.is_some_and(|error| error.message.split(' ').any(|word| word == entry.object));
         // A foreign object is reported as missing. Other messages may quote the values in a spec.
         let is_hidden = status == StatusCode::NOT_FOUND
             && !self.is_admin
+            && !lacks_own_object
             && (self.audit != Audit::Never || is_foreign);
         let is_refusal =
             is_hidden || matches!(status, StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN);
@@ -141,7 +193,8 @@ impl RequestLog {
                 let key = format!("{} {}", entry.user, entry.action);
                 self.log.append_limited(entry, &key, 1);
             }
-            Audit::Read | Audit::Change | Audit::NamedChange => self.log.append(&entry),
+            Audit::Read if is_itemised => {}
+            Audit::Read | Audit::Change | Audit::NamedChange => self.append_repeatable(entry),
         }
         if let Some(receipt) = receipt {
             receipt.wait_until_stored().await;

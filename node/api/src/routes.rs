@@ -1,7 +1,10 @@
 //! All routes, each with the permission that it needs and its name in the audit log. A request without a route goes to the
 //! engine, and needs the role admin.
 
+use std::sync::LazyLock;
+
 use axum::Router;
+use axum::extract::DefaultBodyLimit;
 use axum::handler::Handler;
 use axum::http::Method;
 use axum::middleware::{from_fn, from_fn_with_state};
@@ -18,6 +21,7 @@ use crate::guard::{Need, Rule, guard};
 use crate::own;
 use crate::own::{audit, backup, cluster_backup, dashboard, namespaces, users, what_if};
 use crate::request_log::Audit;
+use crate::state::MAX_BODY_BYTES;
 
 const DISCOVERY: Need = Need::Role(Role::Discovery);
 const VIEWER: Need = Need::Role(Role::Viewer);
@@ -29,6 +33,7 @@ struct Route {
     method: Method,
     path: &'static str,
     rule: Rule,
+    is_open_to_peers: bool,
     handler: MethodRouter,
 }
 
@@ -41,7 +46,7 @@ impl Route {
     ) -> Self {
         let filter =
             MethodFilter::try_from(method.clone()).expect("the routes use standard methods");
-        Self { method, path, rule, handler: on(filter, handler) }
+        Self { method, path, rule, is_open_to_peers: false, handler: on(filter, handler) }
     }
 
     fn audit(mut self, audit: Audit, action: &'static str) -> Self {
@@ -56,6 +61,16 @@ impl Route {
 
     fn change(self, action: &'static str) -> Self {
         self.audit(Audit::Change, action)
+    }
+
+    fn on_members(mut self) -> Self {
+        self.rule.needs_member = true;
+        self
+    }
+
+    /// Other nodes may request it.
+    fn for_peers(self) -> Self {
+        Self { is_open_to_peers: true, ..self }
     }
 
     fn streaming(mut self) -> Self {
@@ -77,7 +92,7 @@ fn delete<T: 'static>(path: &'static str, need: Need, handler: impl Handler<T, (
 }
 
 fn rule(need: Need) -> Rule {
-    Rule { need, audit: Audit::Change, action: "", streams: false }
+    Rule { need, audit: Audit::Change, action: "", streams: false, needs_member: false }
 }
 
 #[rustfmt::skip]
@@ -102,12 +117,12 @@ fn swarm_routes() -> Vec<Route> {
         get("/nodes/{id}", DISCOVERY, nodes::inspect),
         delete("/nodes/{id}", ADMIN, nodes::remove).named("node remove"),
         post("/nodes/{id}/update", ADMIN, nodes::update).named("node update"),
-        get("/swarm", ADMIN, swarm::inspect).audit(Audit::Read, "token read"),
+        get("/swarm", ADMIN, swarm::inspect).audit(Audit::Read, "token read").on_members(),
         post("/swarm/init", ADMIN, swarm::init).change("cluster init"),
         post("/swarm/join", ADMIN, swarm::join).change("cluster join"),
         post("/swarm/leave", ADMIN, swarm::leave).change("cluster leave"),
         post("/swarm/update", ADMIN, swarm::update).change("cluster update"),
-        get("/swarm/unlockkey", ADMIN, swarm::unlock_key).audit(Audit::Read, "unlock key read"),
+        get("/swarm/unlockkey", ADMIN, swarm::unlock_key).audit(Audit::Read, "unlock key read").on_members(),
         post("/swarm/unlock", ADMIN, swarm::unlock).change("unlock"),
         get("/secrets", VIEWER, secrets::list),
         post("/secrets/create", DEPLOYER, secrets::create).named("secret create"),
@@ -142,6 +157,10 @@ fn engine_routes() -> Vec<Route> {
         get("/containers/{id}/stats", DEPLOYER, container),
         get("/containers/{id}/logs", DEPLOYER, container).audit(Audit::Read, "container logs"),
         post("/containers/{id}/exec", DEPLOYER, container).named("exec").streaming(),
+        // `docker cp` reports any failure of its first request as a missing directory. It prints the refusal of the second.
+        Route::new(Method::HEAD, "/containers/{id}/archive", rule(DEPLOYER), container),
+        Route::new(Method::GET, "/containers/{id}/archive", rule(ADMIN), container),
+        Route::new(Method::PUT, "/containers/{id}/archive", rule(ADMIN), container).streaming(),
         get("/exec/{id}/json", DEPLOYER, container),
         post("/exec/{id}/start", DEPLOYER, container).named("exec start").streaming(),
         post("/exec/{id}/resize", DEPLOYER, container).audit(Audit::Never, ""),
@@ -165,15 +184,15 @@ fn own_routes() -> Vec<Route> {
         get("/shoal/v1/load/{service}", VIEWER, own::hour),
         get("/shoal/v1/overview", VIEWER, dashboard::overview),
         get("/shoal/v1/timeline", CLUSTER_VIEWER, own::timeline::of_cluster),
-        get(own::timeline::LOCAL_PATH, CLUSTER_VIEWER, own::timeline::of_this_node),
+        get(own::timeline::LOCAL_PATH, CLUSTER_VIEWER, own::timeline::of_this_node).for_peers(),
         get("/shoal/v1/page/{file}", VIEWER, dashboard::file),
         get("/shoal/v1/containers/{name}", DEPLOYER, crate::endpoints::containers::resolve),
-        get("/shoal/v1/token", ADMIN, own::token).audit(Audit::Read, "token read"),
-        post("/shoal/v1/token/rotate", ADMIN, own::rotate_token).change("token rotate"),
-        post("/shoal/v1/token/single-use", ADMIN, own::single_use_token).change("token create"),
-        post("/shoal/v1/token/pool/{pool}", ADMIN, own::pool_token).change("token create"),
+        get("/shoal/v1/token", ADMIN, own::token).audit(Audit::Read, "token read").on_members(),
+        post("/shoal/v1/token/rotate", ADMIN, own::rotate_token).change("token rotate").on_members(),
+        post("/shoal/v1/token/single-use", ADMIN, own::single_use_token).change("token create").on_members(),
+        post("/shoal/v1/token/pool/{pool}", ADMIN, own::pool_token).change("token create").on_members(),
         get("/shoal/v1/trust", ADMIN, own::trust::status),
-        get(own::trust::LOCAL_PATH, ADMIN, own::trust::of_this_node),
+        get(own::trust::LOCAL_PATH, ADMIN, own::trust::of_this_node).for_peers(),
         post("/shoal/v1/members/{id}/approve", ADMIN, own::trust::approve).change("node approve"),
         post("/shoal/v1/leave", ADMIN, own::leave).change("cluster leave"),
         post("/shoal/v1/shutdown", ADMIN, own::maintenance::shutdown).audit(Audit::Polled, "node handover"),
@@ -189,14 +208,14 @@ fn own_routes() -> Vec<Route> {
         post("/shoal/v1/conflict-copies/{id}/promote", ADMIN, backup::promote).change("conflict copy promote"),
         post("/shoal/v1/plan", CLUSTER_VIEWER, what_if::plan).audit(Audit::Never, ""),
         get("/shoal/v1/explain/{what}", VIEWER, what_if::explain),
-get("/shoal/v1/queue", VIEWER, what_if::queue),
+        get("/shoal/v1/queue", VIEWER, what_if::queue),
         get("/shoal/v1/members", DISCOVERY, own::members),
         get("/shoal/v1/members/{id}", DISCOVERY, own::inspect_member),
         get("/shoal/v1/conflicts", VIEWER, own::conflicts),
         get("/shoal/v1/conflicts/{id}", VIEWER, own::inspect_conflict),
         delete("/shoal/v1/conflicts/{id}", ADMIN, own::dismiss_conflict).change("conflict dismiss"),
         // Released names. The CLI uses them, because older daemons have no others.
-        post("/shoal/v1/ticket", ADMIN, own::single_use_token).change("token create"),
+        post("/shoal/v1/ticket", ADMIN, own::single_use_token).change("token create").on_members(),
         post("/shoal/v1/volumes/{name}/take", ADMIN, backup::force_promote).change("volume force-promote"),
     ]
 }
@@ -207,21 +226,21 @@ fn security_routes() -> Vec<Route> {
         post("/shoal/v1/login", Need::Invitation, users::login).change("login"),
         get("/shoal/v1/whoami", Need::Credential, users::whoami),
         post("/shoal/v1/ca/rotate", ADMIN, users::rotate_authority).change("ca rotate"),
-        get("/shoal/v1/users", ADMIN, users::list),
+        get("/shoal/v1/users", ADMIN, users::list).on_members(),
         post("/shoal/v1/users", ADMIN, users::add).named("user add"),
         delete("/shoal/v1/users/{user}", ADMIN, users::remove).change("user remove"),
         post("/shoal/v1/users/{user}/grants", ADMIN, users::grant).named("user grant"),
         post("/shoal/v1/users/{user}/credentials", ADMIN, users::issue).named("credential issue"),
         post("/shoal/v1/users/{user}/revoke", ADMIN, users::revoke).named("user revoke"),
         get("/shoal/v1/namespaces", VIEWER, namespaces::list),
-get("/shoal/v1/shares", VIEWER, namespaces::shares),
-post("/shoal/v1/shares/{name}", ADMIN, namespaces::set_share).named("namespace share"),
+        get("/shoal/v1/shares", VIEWER, namespaces::shares),
+        post("/shoal/v1/shares/{name}", ADMIN, namespaces::set_share).named("namespace share"),
         post("/shoal/v1/namespaces", ADMIN, namespaces::add).named("namespace add"),
         post("/shoal/v1/namespaces/{name}", ADMIN, namespaces::update).named("namespace update"),
         delete("/shoal/v1/namespaces/{name}", ADMIN, namespaces::remove).change("namespace remove"),
         get("/shoal/v1/audit", ADMIN, audit::of_cluster),
-        get(audit::LOCAL_PATH, ADMIN, audit::of_this_node),
-        post("/shoal/v1/backup", ADMIN, cluster_backup::create).change("backup"),
+        get(audit::LOCAL_PATH, ADMIN, audit::of_this_node).for_peers(),
+        post("/shoal/v1/backup", ADMIN, cluster_backup::create).change("backup").on_members(),
         post("/shoal/v1/restore", ADMIN, cluster_backup::restore).change("restore").streaming(),
     ]
 }
@@ -243,6 +262,14 @@ pub fn declared() -> Vec<(Method, &'static str, Need)> {
     all().map(|route| (route.method, route.path, route.rule.need)).collect()
 }
 
+/// Whether other nodes may request a path that is not about one of their clients' containers.
+pub(crate) fn is_open_to_peers(path: &str) -> bool {
+    static PATHS: LazyLock<Vec<&str>> = LazyLock::new(|| {
+        all().filter(|route| route.is_open_to_peers).map(|route| route.path).collect()
+    });
+    PATHS.contains(&path)
+}
+
 /// The router for requests without a version prefix.
 pub(crate) fn router() -> Router {
     let add = |router: Router, Route { path, rule, handler, .. }| {
@@ -255,4 +282,5 @@ pub(crate) fn router() -> Router {
         .fold(Router::new(), add)
         .fallback(container_requests::serve.layer(from_fn_with_state(to_engine, guard)))
         .method_not_allowed_fallback(not_found.layer(from_fn_with_state(unknown, guard)))
+        .layer(DefaultBodyLimit::max(MAX_BODY_BYTES))
 }

@@ -9,15 +9,13 @@ use axum::extract::FromRequestParts;
 use axum::http::request::Parts;
 use bytes::Bytes;
 use http_body_util::{BodyExt, LengthLimitError, Limited};
-use membership::id::ServiceId;
+use membership::id::{NodeId, ServiceId};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use shoal_model::access::role::Role;
 use shoal_model::access::{Access, AccessChange};
 use shoal_model::io::answers::{MemberInfo, ServiceInfo};
-use shoal_model::io::command::{Command, Reply};
-use shoal_model::spec::files::AssetKind;
-use shoal_model::spec::json::name_of;
+use shoal_model::io::command::{Command, Reply, Subject};
 use tokio::sync::{OwnedSemaphorePermit, watch};
 
 use crate::caller::Caller;
@@ -32,6 +30,7 @@ use crate::recent_lists::RecentLists;
 use crate::request_log::RequestLog;
 use crate::scope::Scope;
 use crate::timeline::Timeline;
+use crate::user_limits::{StreamKind, StreamPermit, UserLimits};
 
 /// Maximum request body for shoal's own endpoints, in bytes. A spec is a few KB. Proxied bodies (images, build
 /// contexts) are streamed and have no limit.
@@ -47,6 +46,7 @@ pub(crate) struct ApiState {
     pub(crate) engine: Engine,
     pub(crate) events: EventLog,
     pub(crate) timeline: Timeline,
+    pub(crate) user_limits: UserLimits,
     pub(crate) network_ids: NetworkIds,
     pub(crate) failed_lookups: FailedLookups,
     /// Names that resolved to a possibly outdated image of a host, because the registry failed.
@@ -133,26 +133,26 @@ impl Api {
 
     /// The name of the only object that a command changes. `None` for a command that is reserved to admins.
     async fn object_of(&self, command: &Command) -> Option<String> {
-        match command {
-            Command::CreateService { spec, .. }
-            | Command::CreateAsset { spec, .. }
-            | Command::CreateNetwork { spec } => Some(name_of(spec)?.to_owned()),
-            Command::UpdateService { id, .. }
-            | Command::RollbackService { id, .. }
-            | Command::RemoveService { id } => Some(self.node.service(*id).await?.name),
-            Command::UpdateAsset { kind, id, .. } | Command::RemoveAsset { kind, id } => {
-                Some(self.node.assets(*kind).await.into_iter().find(|asset| asset.id == *id)?.name)
+        Some(match command.subject()? {
+            Subject::Named(name) => name.to_owned(),
+            Subject::Service(id) => self.node.service(id).await?.name,
+            Subject::Asset(kind, id) => {
+                self.node.assets(kind).await.into_iter().find(|asset| asset.id == id)?.name
             }
-            Command::ReplaceConfig { id, .. } => {
-                let configs = self.node.assets(AssetKind::Config).await;
-                Some(configs.into_iter().find(|config| config.id == *id)?.name)
+            Subject::Network(id) => {
+                self.node.networks().await.into_iter().find(|network| network.id == id)?.name
             }
-            Command::RemoveNetwork { id } => {
-                Some(self.node.networks().await.into_iter().find(|network| network.id == *id)?.name)
-            }
-            Command::RemoveVolume { name, .. } => Some(name.clone()),
-            _ => None,
-        }
+        })
+    }
+
+    /// Counts a stream to a host against the caller's limit.
+    pub(crate) fn open_stream(
+        &self,
+        host: NodeId,
+        kind: StreamKind,
+    ) -> Result<StreamPermit, String> {
+        let Some(user) = self.caller.limited_user() else { return Ok(StreamPermit::default()) };
+        self.user_limits.open_stream(user, host, kind)
     }
 
     pub(crate) async fn service(&self, reference: &str) -> Result<ServiceInfo, ApiError> {

@@ -4,27 +4,12 @@
 //! log.
 //! The escapes are those of JSON, so JSON output keeps its meaning.
 
-use std::fmt::{self, Write};
+use std::fmt;
 
+pub(crate) use shoal_model::terminal::escape_line as line;
 use tracing_subscriber::field::RecordFields;
 use tracing_subscriber::fmt::FormatFields;
 use tracing_subscriber::fmt::format::{DefaultFields, Writer};
-
-/// Escapes every control character except tabs, which leaves a single line.
-pub(crate) fn line(text: &str) -> String {
-    let mut escaped = String::with_capacity(text.len());
-    for character in text.chars() {
-        match character {
-            '\n' => escaped.push_str("\\n"),
-            '\r' => escaped.push_str("\\r"),
-            _ if character.is_control() && character != '\t' => {
-                let _ = write!(escaped, "\\u{:04x}", u32::from(character));
-            }
-            _ => escaped.push(character),
-        }
-    }
-    escaped
-}
 
 /// As [`line`], but keeps line breaks.
 pub(crate) fn lines(text: &str) -> String {

@@ -5,6 +5,7 @@ use shoal_api::v1::{Candidate, Claim, ReplicaExplanation, ServiceExplanation, Sl
 
 use crate::age;
 use crate::client::{Client, url_encode};
+use crate::escape;
 use crate::exit::Outcome;
 use crate::output::{self, Colour, Palette, print_line, short_id};
 use crate::service::FormatFlag;
@@ -76,7 +77,7 @@ fn print_service(explanation: ServiceExplanation) -> Outcome {
         print_line(format!("\n{name}: {}{}", count.text, since.unwrap_or_default()))?;
     }
     for text in schedule.into_iter().chain(update) {
-        print_line(format!("\n{name}: {text}"))?;
+        print_line(format!("\n{name}: {}", escape::line(&text)))?;
     }
     if total_slots > shown {
         print_line(format!(
@@ -98,11 +99,12 @@ fn print_replica(explanation: ReplicaExplanation) -> Outcome {
         (None, _) => "is not assigned to any node".to_owned(),
     };
     print_line(format!("{} {state}", palette.paint(Colour::Bold, &summary.replica)))?;
-    print_line(&summary.text)?;
-    holders.into_iter().map(format_claim).try_for_each(print_line)?;
+    print_line(escape::line(&summary.text))?;
+    holders.into_iter().map(format_claim).try_for_each(|claim| print_line(escape::line(&claim)))?;
     if let Some(task) = task {
         let (id, since) = (short_id(&task.id), age::ago(&task.since));
-        let error = task.error.map(|error| format!(": {error}")).unwrap_or_default();
+        let error =
+            task.error.map(|error| format!(": {}", escape::line(&error))).unwrap_or_default();
         print_line(format!("  task {id} is {} since {since}{error}", task.state))?;
     }
     caveats.iter().try_for_each(|caveat| print_line(palette.paint(Colour::Cyan, caveat)))?;

@@ -50,7 +50,7 @@ async fn wait(
 }
 
 fn print_pending(item: &str) {
-    note(format!("waiting: {item}"));
+    note(crate::escape::line(&format!("waiting: {item}")));
 }
 
 fn timed_out(summary: &str, limit: Duration, pending: &[String]) -> Failure {

@@ -35,6 +35,8 @@ impl TlsFiles {
     }
 
     pub(crate) fn read(dir: &Path) -> Result<Self, Failure> {
+        let read =
+            |path: &Path| read(path).map(|text| shoal_files::unindent(&Zeroizing::new(text)));
         let has_client = dir.join("cert.pem").exists() || dir.join("key.pem").exists();
         let client =
             || Ok::<_, Failure>((read(&dir.join("cert.pem"))?, read(&dir.join("key.pem"))?.into()));
@@ -235,6 +237,17 @@ pub(crate) fn create_parent(path: &Path) -> io::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn indented_pem_files_are_accepted() -> Result<(), Box<dyn std::error::Error>> {
+        let (dir, client) = (tempfile::tempdir()?, KeyWithCertificate::for_client()?);
+        for (name, text) in
+            TlsFiles::new(to_pem("CERTIFICATE", &client.certificate), &client).by_name()
+        {
+            std::fs::write(dir.path().join(name), format!("    {}", text.replace('\n', "\r\n\t")))?;
+        }
+        client_config(&TlsFiles::read(dir.path()).map_err(|failure| failure.to_string())?).map(drop)
+    }
 
     #[test]
     fn a_token_from_a_windows_file_is_accepted() {

@@ -180,7 +180,8 @@ async fn load_key(
     }
     let socket = socket.insert(ApiSocket::bind(&settings.api).await?);
     warn!("this node is locked, and waits for `shoal unlock` or `docker swarm unlock`");
-    Ok(Some(locked::serve(socket, move |key| locked.unlock(key)).await))
+    let (audit, _) = shoal_api::audit::AuditLog::start(dir, &settings.name);
+    Ok(Some(locked::serve(socket, audit, move |key| locked.unlock(key)).await))
 }
 
 /// Opens the store with the node's key, and replaces both on a clone.

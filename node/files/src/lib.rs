@@ -9,4 +9,4 @@ mod text;
 
 pub use atomic::{AtomicFile, drop_page_cache, write_atomic};
 pub use clock::since_boot;
-pub use text::{TextError, decode, read_bytes, read_text, with_hidden_char_hint};
+pub use text::{TextError, decode, read_bytes, read_text, unindent, with_hidden_char_hint};

@@ -37,14 +37,19 @@ pub fn read_text(path: &Path, limit: u64) -> Result<String, TextError> {
     decode(&bytes)
 }
 
-/// Reads a file for a byte-oriented parser, such as a certificate parser. Text is decoded as by [`read_text`]; other
+/// Reads a PEM file. Text is decoded as by [`read_text`] and passed through [`unindent`]; other
 /// content is returned unchanged, since arbitrary bytes may appear between the relevant parts.
 ///
 /// # Errors
 /// Returns any IO error.
 pub fn read_bytes(path: &Path) -> io::Result<Vec<u8>> {
     let bytes = std::fs::read(path)?;
-    Ok(decode(&bytes).map(String::into_bytes).unwrap_or(bytes))
+    Ok(decode(&bytes).map(|text| unindent(&text).into_bytes()).unwrap_or(bytes))
+}
+
+/// Removes the white space around each line. A PEM block that was copied from YAML or a web page is often indented.
+pub fn unindent(text: &str) -> String {
+    Vec::from_iter(text.split('\n').map(str::trim)).join("\n")
 }
 
 /// Decodes text, strips the byte-order mark and normalises line endings to `\n`.

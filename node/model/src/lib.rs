@@ -8,4 +8,5 @@ pub mod settings;
 pub mod slot;
 pub mod spec;
 pub mod subnet;
+pub mod terminal;
 pub mod units;

@@ -32,6 +32,10 @@ pub enum BackupError {
     NotABackup,
     #[error("it was made by a newer shoal: upgrade shoal on this host")]
     NewerFormat,
+    #[error(
+        "it was converted as if it were text, which cannot be undone: copy the original again in binary mode"
+    )]
+    Converted,
     #[error("the key is wrong, or the file is truncated or damaged")]
     Decrypt,
     #[error("its content is damaged: {0}")]
@@ -132,11 +136,24 @@ pub fn split_header(file: &[u8]) -> Result<(Option<Origin>, &[u8]), BackupError>
     if let Some(encrypted) = file.strip_prefix(FILE_HEADER_1) {
         return Ok((None, encrypted));
     }
-    let is_newer = file.starts_with(FILE_PREFIX) && file.len() > FILE_HEADER.len();
-    let error = if is_newer { BackupError::NewerFormat } else { BackupError::NotABackup };
-    let rest = file.strip_prefix(FILE_HEADER).ok_or(error)?;
+    let rest = file.strip_prefix(FILE_HEADER).ok_or_else(|| diagnose_header(file))?;
     let end = rest.iter().position(|byte| *byte == b'\n').ok_or(BackupError::Decrypt)?;
     Ok((serde_json::from_slice(&rest[..end]).ok(), &rest[end + 1..]))
+}
+
+/// Tells why a file does not begin with a known header.
+fn diagnose_header(file: &[u8]) -> BackupError {
+    // This drops a byte-order mark, and the padding of UTF-16.
+    let ascii =
+        Vec::from_iter(file.iter().copied().take(128).filter(|byte| (1..128).contains(byte)));
+    let Some(rest) = ascii.trim_ascii_start().strip_prefix(FILE_PREFIX) else {
+        return BackupError::NotABackup;
+    };
+    match rest {
+        [b'1' | b'2', end, ..] if end.is_ascii_whitespace() => BackupError::Converted,
+        [b'1'..=b'9', _, ..] => BackupError::NewerFormat,
+        _ => BackupError::NotABackup,
+    }
 }
 
 /// Returns the state in a backup file.
@@ -146,4 +163,20 @@ pub fn split_header(file: &[u8]) -> Result<(Option<Origin>, &[u8]), BackupError>
 pub fn decrypt(file: &[u8], key: &SecretKey) -> Result<Zeroizing<Vec<u8>>, BackupError> {
     let encrypted = RedactedBytes::new(split_header(file)?.1);
     key.vault().decrypt(NAME, &encrypted).map_err(|_| BackupError::Decrypt)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_converted_backup_is_not_taken_for_a_newer_one() {
+        let utf16 =
+            Vec::from_iter("\u{feff}shoal backup 2\n".encode_utf16().flat_map(u16::to_le_bytes));
+        for file in [&b"shoal backup 1\r\nabc"[..], b"shoal backup 2\rabc", &utf16] {
+            assert_eq!(split_header(file), Err(BackupError::Converted));
+        }
+        assert_eq!(split_header(b"shoal backup 12\nabc"), Err(BackupError::NewerFormat));
+        assert_eq!(split_header(b"shoal backup nightly.bak\n"), Err(BackupError::NotABackup));
+    }
 }

@@ -105,7 +105,7 @@ impl Run {
         }
     }
 
-    /// Every replica of a namespace reserves one core. A namespace must be within its quota, and no other may have more than
+    /// Numbered replicas reserve one core each. A namespace must be within its quota, and no other may have more than
     /// one replica beyond what the weights give it while it waits.
     fn check_shares(&self) -> Result<(), String> {
         self.agreed()?;
@@ -125,6 +125,15 @@ impl Run {
                 ));
             }
             let Some(share) = shares.get(name) else { continue };
+            if let Some(spec) = parse(service).filter(|spec| spec.mode.is_global()) {
+                let quota = share.max_memory_bytes / spec.reservation.memory_bytes.max(1);
+                if quota > 0 && running != quota.min(self.active_hosts().count() as u64) {
+                    return Err(format!(
+                        "the global service {name} runs on {running} hosts, but its quota covers {quota}"
+                    ));
+                }
+                continue;
+            }
             let quota =
                 if share.max_cpu_milli == 0 { u64::MAX } else { share.max_cpu_milli / 1_000 };
             if running > quota {

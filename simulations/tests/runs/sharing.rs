@@ -397,6 +397,7 @@ fn the_checks_of_the_random_workload_detect_its_mutants() {
         (Mutation::InvertsPriorities, "has the highest priority"),
         (Mutation::IgnoresWeights, "less than its fair share"),
         (Mutation::IgnoresQuotas, "beyond its quota"),
+        (Mutation::IgnoresGlobalQuota, "but its quota covers 2"),
         (Mutation::IgnoresPlacement, "runs on a host without"),
         (Mutation::IgnoresDedication, "on the dedicated host"),
         (Mutation::DrainsOutOfTurn, "drained at once"),

@@ -50,7 +50,7 @@ const REFUSED_FLAGS: [(&str, &str); 18] = [
 ];
 
 /// Other commands that a deployer may not run.
-const REFUSED_COMMANDS: [(&str, &str); 10] = [
+const REFUSED_COMMANDS: [(&str, &str); 11] = [
     (
         "docker service create -d --name shop_spy bank/private sleep 1d",
         "refuses the image bank/private",
@@ -60,6 +60,7 @@ const REFUSED_COMMANDS: [(&str, &str); 10] = [
     ("docker secret create --driver vault shop_key", "secret-driver=vault"),
     ("docker run --rm shoal/busybox:1 true", "needs the role admin"),
     ("docker exec --privileged shop_web.1 true", "a privileged exec"),
+    ("docker cp team shop_web.1:/bin/", "archive needs the role admin"),
     ("docker exec bank_web.1 true", "No such container"),
     ("docker service rm bank_web", "not found"),
     ("docker swarm join-token manager", "needs the role admin"),

@@ -11,7 +11,7 @@ pub const MAX_ENTRIES: usize = 1000;
 /// With these limits a line fits into a peer request, and [`MAX_ENTRIES`] lines into a response.
 const MAX_OBJECT_BYTES: usize = 200;
 const MAX_REASON_BYTES: usize = 500;
-const MAX_FIELDS: usize = 16;
+pub(crate) const MAX_FIELDS: usize = 16;
 const MAX_FIELD_BYTES: usize = 64;
 
 /// One audited request. It holds names, but no value of a field and no header.
@@ -55,7 +55,7 @@ impl AuditEntry {
         // JSON would expand each of these characters.
         let shorten = |text: &str, limit| {
             truncate_middle(
-                &text.replace(|c: char| c.is_control() || c == '"' || c == '\\', "?"),
+                &text.replace('"', "'").replace(|c: char| c.is_control() || c == '\\', "?"),
                 limit,
             )
         };

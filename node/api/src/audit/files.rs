@@ -1,5 +1,6 @@
 //! The files of the audit log: numbered segments of JSON lines, of which the oldest are deleted.
 
+use std::collections::BTreeSet;
 use std::fs::{self, DirBuilder, File, Metadata};
 use std::io::{self, Write};
 use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt};
@@ -10,13 +11,14 @@ use shoal_system::clock::wall_now;
 use super::entry::{AuditEntry, AuditQuery, MAX_ENTRIES};
 
 const SEGMENT_BYTES: u64 = 4 * 1024 * 1024;
-const MAX_TOTAL_BYTES: u64 = 256 * 1024 * 1024;
-const MAX_AGE_DAYS: u64 = 90;
+/// Only days with entries count, so a clock that jumps ahead expires a single day.
+const MAX_DAYS: usize = 90;
 const DAY_MS: u64 = 24 * 3600 * 1000;
 
 #[derive(Debug)]
 pub(super) struct Segments {
     dir: PathBuf,
+    max_bytes: u64,
     /// `None` at first, and after an error.
     current: Option<File>,
     /// Whether lines were lost since the last fsync.
@@ -24,8 +26,8 @@ pub(super) struct Segments {
 }
 
 impl Segments {
-    pub(super) fn new(dir: PathBuf) -> Self {
-        Self { dir, current: None, has_lost: false }
+    pub(super) fn new(dir: PathBuf, max_bytes: u64) -> Self {
+        Self { dir, max_bytes, current: None, has_lost: false }
     }
 
     /// With `sync`, success means that all lines since the last such call are on disk.
@@ -56,10 +58,11 @@ impl Segments {
     fn open(&self) -> io::Result<File> {
         DirBuilder::new().recursive(true).mode(0o700).create(&self.dir)?;
         let segments = list(&self.dir)?;
-        let mut total = SEGMENT_BYTES;
+        let (mut total, mut days) = (SEGMENT_BYTES, BTreeSet::new());
         for (number, metadata) in &segments {
             total += metadata.len();
-            if total > MAX_TOTAL_BYTES || day(metadata) + MAX_AGE_DAYS < wall_now().0 / DAY_MS {
+            days.insert(day(metadata));
+            if total > self.max_bytes || days.len() > MAX_DAYS {
                 fs::remove_file(path(&self.dir, *number))?;
             }
         }
@@ -89,6 +92,10 @@ fn path(dir: &Path, number: u64) -> PathBuf {
     dir.join(format!("{number:08}.jsonl"))
 }
 
+pub(super) fn today() -> u64 {
+    wall_now().0 / DAY_MS
+}
+
 /// The day of the last write, counted from the Unix epoch.
 fn day(segment: &Metadata) -> u64 {
     u64::try_from(segment.mtime()).unwrap_or(0).saturating_mul(1000) / DAY_MS
@@ -96,7 +103,7 @@ fn day(segment: &Metadata) -> u64 {
 
 /// Each day has its own segments, so that they can expire.
 fn has_room(segment: &Metadata) -> bool {
-    segment.len() < SEGMENT_BYTES && segment.nlink() > 0 && day(segment) == wall_now().0 / DAY_MS
+    segment.len() < SEGMENT_BYTES && segment.nlink() > 0 && day(segment) == today()
 }
 
 /// The segments, newest first.
@@ -143,6 +150,8 @@ mod tests {
 
     use super::*;
 
+    const MAX_BYTES: u64 = 4 * SEGMENT_BYTES;
+
     fn line(id: &str, status: Option<u16>) -> String {
         let time = shoal_model::rfc3339::with_nanos(wall_now());
         AuditEntry { id: id.into(), time, status, ..AuditEntry::default() }.to_line()
@@ -157,13 +166,14 @@ mod tests {
     fn a_partial_line_does_not_swallow_the_next_one() -> io::Result<()> {
         let dir = tempfile::tempdir()?;
         fs::write(path(dir.path(), 1), format!("{}\n{{\"time\":\"20", line("a", None)))?;
-        Segments::new(dir.path().into()).append(&[line("b", None), line("b", Some(200))], true)?;
+        Segments::new(dir.path().into(), MAX_BYTES)
+            .append(&[line("b", None), line("b", Some(200))], true)?;
         assert_eq!(results(dir.path()), [("a".into(), None), ("b".into(), Some(200))]);
         Ok(())
     }
 
     #[test]
-    fn segments_are_deleted_by_age_and_by_total_size() -> io::Result<()> {
+    fn segments_are_deleted_by_days_with_entries_and_by_total_size() -> io::Result<()> {
         let dir = tempfile::tempdir()?;
         let create = |number, bytes, days: u64| {
             let file = File::create(path(dir.path(), number))?;
@@ -173,13 +183,13 @@ mod tests {
         let numbers = || {
             Ok::<_, io::Error>(Vec::from_iter(list(dir.path())?.iter().map(|segment| segment.0)))
         };
-        create(1, 1, MAX_AGE_DAYS + 2)?;
-        create(2, 1, MAX_AGE_DAYS - 2)?;
-        Segments::new(dir.path().into()).append(&[line("a", None)], false)?;
-        assert_eq!(numbers()?, [3, 2]);
-        create(4, MAX_TOTAL_BYTES - SEGMENT_BYTES, 0)?;
-        Segments::new(dir.path().into()).append(&[line("b", None)], false)?;
-        assert_eq!(numbers()?, [5, 4]);
+        // The clock has jumped ahead by years since these were written.
+        (1..=92).try_for_each(|number| create(number, 1, 1000 - number))?;
+        Segments::new(dir.path().into(), MAX_BYTES).append(&[line("a", None)], false)?;
+        assert_eq!(numbers()?, Vec::from_iter((3..=93).rev()));
+        create(94, MAX_BYTES - SEGMENT_BYTES, 0)?;
+        Segments::new(dir.path().into(), MAX_BYTES).append(&[line("b", None)], false)?;
+        assert_eq!(numbers()?, [95, 94]);
         Ok(())
     }
 
@@ -188,7 +198,7 @@ mod tests {
         let dir = tempfile::tempdir()?;
         let blocked = dir.path().join("audit");
         fs::write(&blocked, "")?;
-        let mut segments = Segments::new(blocked.clone());
+        let mut segments = Segments::new(blocked.clone(), MAX_BYTES);
         assert!(segments.append(&[line("a", None)], false).is_err());
         assert!(segments.append(&[], true).is_err());
         fs::remove_file(&blocked)?;

@@ -4,8 +4,10 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 const WINDOW: Duration = Duration::from_secs(60);
+/// Beyond this many keys the counts start again, which admits more entries and drops none.
+const MAX_KEYS: usize = 4096;
 
-/// Counts entries by key in a fixed window. The keys are users and actions, so their number is bounded.
+/// Counts entries by key in a fixed window.
 #[derive(Debug, Default)]
 pub(super) struct Limiter(BTreeMap<String, Window>);
 
@@ -19,6 +21,9 @@ struct Window {
 impl Limiter {
     /// Returns `None` if the entry must be dropped, or else how many were dropped before it.
     pub(super) fn admit(&mut self, key: &str, limit: u32, now: Instant) -> Option<u64> {
+        if self.0.len() >= MAX_KEYS {
+            self.0.clear();
+        }
         let window =
             self.0.entry(key.to_owned()).or_insert(Window { since: now, admitted: 0, skipped: 0 });
         if now.duration_since(window.since) >= WINDOW {

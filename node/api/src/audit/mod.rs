@@ -3,6 +3,7 @@
 //! A line is appended to this host's files and copied to one other member, so the loss of a host erases no entry. A query
 //! merges the files of all members by the entries' ids.
 
+mod budget;
 mod entry;
 mod files;
 mod limiter;
@@ -18,10 +19,11 @@ use shoal_system::lock::locked;
 use tokio::sync::{mpsc, oneshot};
 use tracing::{info, warn};
 
+pub(crate) use entry::MAX_FIELDS;
 pub use entry::{AuditEntry, AuditQuery, MAX_ENTRIES};
 pub use replication::replicate;
 
-use files::Segments;
+use budget::BudgetedWriter;
 use limiter::Limiter;
 
 /// Capacity of the queues to the disk and to the other member, in lines or batches.
@@ -77,7 +79,7 @@ impl AuditLog {
     pub fn start(data_dir: &Path, node: &str) -> (Self, mpsc::Receiver<Outgoing>) {
         let ((disk, writes), (outbox, outgoing)) = (mpsc::channel(QUEUE), mpsc::channel(QUEUE));
         let (dir, gap) = (data_dir.join("audit"), Arc::default());
-        tokio::spawn(write_all(Segments::new(dir.clone()), writes, Arc::clone(&gap)));
+        tokio::spawn(write_all(BudgetedWriter::new(&dir), writes, Arc::clone(&gap)));
         (
             Self {
                 node: node.into(),
@@ -156,7 +158,7 @@ impl AuditLog {
         // Wait for the queued lines.
         self.store(Vec::new(), true).await;
         let dir = self.dir.clone();
-        tokio::task::spawn_blocking(move || files::read(&dir, &query)).await?
+        tokio::task::spawn_blocking(move || budget::read(&dir, &query)).await?
     }
 
     pub fn warning(&self) -> Option<String> {
@@ -190,7 +192,7 @@ fn note_gap(gap: &Mutex<Option<Gap>>, lines: usize, reason: &str) {
 
 /// Writes the queued lines together, with at most one fsync (group commit).
 async fn write_all(
-    mut segments: Segments,
+    mut writer: BudgetedWriter,
     mut queue: mpsc::Receiver<Write>,
     gap: Arc<Mutex<Option<Gap>>>,
 ) {
@@ -200,10 +202,9 @@ async fn write_all(
         let lines: Vec<String> =
             writes.iter_mut().flat_map(|write| write.lines.drain(..)).collect();
         let count = lines.len();
-        let written =
-            tokio::task::spawn_blocking(move || (segments.append(&lines, sync), segments));
+        let written = tokio::task::spawn_blocking(move || (writer.append(lines, sync), writer));
         let Ok((result, returned)) = written.await else { return };
-        segments = returned;
+        writer = returned;
         if let Some(error) = result.as_ref().err().filter(|_| count > 0) {
             note_gap(&gap, count, &error.to_string());
         }

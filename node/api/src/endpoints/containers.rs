@@ -17,6 +17,7 @@ use serde_json::{Value, json};
 use shoal_engine::http::send_over;
 use shoal_model::io::answers::{MemberInfo, TaskInfo};
 use shoal_model::io::runtime::label;
+use tokio_util::io::InspectReader;
 
 use crate::backend::TaskQuery;
 use crate::endpoints::passthrough::{self, OriginalRequestUri};
@@ -24,6 +25,7 @@ use crate::engine::EngineError;
 use crate::error::ApiError;
 use crate::read::{task_names, version};
 use crate::state::{Api, MAX_BODY_BYTES, read_body, read_json};
+use crate::user_limits::StreamKind;
 
 const NODE_HEX_CHARS: usize = 32;
 const EXEC_HEX_CHARS: usize = 64;
@@ -161,8 +163,15 @@ pub(crate) async fn forward(
             "whose version of shoal accepts no forwarded requests: run this command there",
         ));
     }
+    let permit = api
+        .open_stream(host.id, StreamKind::Session)
+        .map_err(|reason| failed(&format!("but {reason}")))?;
     let send = |request| async move {
         let session = api.backend.open_session(host.id).await.map_err(|error| error.to_string())?;
+        // The session outlives this request if it is upgraded, so it must own the permit.
+        let session = InspectReader::new(session, move |_| {
+            let _held = &permit;
+        });
         send_over(session, request).await
     };
     let response = passthrough::relay(request, send).await;

@@ -46,7 +46,7 @@ pub(crate) async fn inspect(
 }
 
 /// Resolves a name with `request` at its registry, or else from the hosts' images.
-pub(super) async fn resolve(api: &Api, name: &str, request: Request) -> Response {
+async fn resolve(api: &Api, name: &str, request: Request) -> Response {
     let registry_lookup = passthrough::forward_or_refuse(api.clone(), request);
     let local = api.engine.find(&format!("/images/{name}/json")).await.ok().flatten();
     let from_registry = match &local {

@@ -24,12 +24,13 @@ use shoal_system::lock::locked;
 use tokio::sync::{Semaphore, mpsc};
 use tokio::task::JoinSet;
 
-use crate::backend::{LogFrame, LogOptions, LogSource, TaskQuery};
+use crate::backend::{LogFrame, LogOptions, LogSource, LogsUnavailable, TaskQuery};
 use crate::endpoints::tasks;
 use crate::error::ApiError;
 use crate::event_log;
 use crate::read::filters::Params;
 use crate::state::Api;
+use crate::user_limits::StreamKind;
 
 /// Lines buffered for a slow client before the pumps block.
 const QUEUE: usize = 256;
@@ -193,6 +194,7 @@ async fn pump(
 ) {
     let Some(node) = view.node else { return };
     let reading = async {
+        let _permit = api.open_stream(node, StreamKind::Log).map_err(LogsUnavailable)?;
         let mut stream = api.backend.logs(node, view.id(), request.options.clone()).await?;
         loop {
             let next = if request.options.follow {

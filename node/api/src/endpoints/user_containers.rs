@@ -86,6 +86,7 @@ pub(super) async fn restrict(api: &Api, request: Request) -> Result<Request, Api
         "json" | "top" => (&[], None),
         "stats" => (&["stream", "one-shot"], None),
         "logs" => (&["stdout", "stderr", "follow", "since", "until", "timestamps", "tail"], None),
+        "archive" if head.method == Method::HEAD => (&["path"], None),
         "resize" => (&["h", "w"], None),
         "start" => (&[], Some(json!(parse_request::<StartRequest>(body).await?))),
         "exec" => {

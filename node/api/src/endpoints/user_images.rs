@@ -7,19 +7,20 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use axum::extract::Request;
-use axum::http::HeaderMap;
-use axum::response::Response;
-use serde_json::Value;
+use axum::http::{HeaderMap, Method};
+use http_body_util::BodyExt;
+use shoal_core::images::ImageDigest;
 use shoal_images::is_valid_name;
 use shoal_model::access::allowance::AllowanceKind;
 use shoal_model::io::answers::ServiceInfo;
 use shoal_model::spec::schema::SubmittedSpec;
 
-use crate::endpoints::{distribution, passthrough};
+use crate::endpoints::passthrough;
 use crate::error::ApiError;
-use crate::state::{Api, read_body};
+use crate::state::Api;
 
 const REGISTRY_TIMEOUT: Duration = Duration::from_secs(30);
+const PULL_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// An image reference without its tag and digest.
 pub(super) fn repository(image: &str) -> &str {
@@ -27,13 +28,23 @@ pub(super) fn repository(image: &str) -> &str {
     name.rsplit_once(':').filter(|(_, tag)| !tag.contains('/')).map_or(name, |(name, _)| name)
 }
 
+/// Whether the name can be a part of a URL without changing its meaning.
+fn is_reference(image: &str) -> bool {
+    is_valid_name(image) && !image.split('/').any(|part| matches!(part, "" | "." | ".."))
+}
+
 /// A request for the engine to look an image up in its registry, with only the caller's credentials.
 pub(crate) fn lookup_request(image: &str, headers: &HeaderMap) -> Result<Request, ApiError> {
-    if !is_valid_name(image) || image.split('/').any(|part| matches!(part, "" | "." | "..")) {
+    if !is_reference(image) {
         return Err(ApiError::bad_request("invalid reference format"));
     }
-    let head = Request::new(()).into_parts().0;
-    let mut request = passthrough::rebuild(head, &format!("/distribution/{image}/json"), None)?;
+    registry_request(Method::GET, &format!("/distribution/{image}/json"), headers)
+}
+
+fn registry_request(method: Method, path: &str, headers: &HeaderMap) -> Result<Request, ApiError> {
+    let mut head = Request::new(()).into_parts().0;
+    head.method = method;
+    let mut request = passthrough::rebuild(head, path, None)?;
     if let Some(credentials) = headers.get("x-registry-auth") {
         request.headers_mut().insert("x-registry-auth", credentials.clone());
     }
@@ -61,10 +72,7 @@ async fn check_image(
     current: Option<&ServiceInfo>,
     headers: &HeaderMap,
 ) -> Result<(), ApiError> {
-    let is_known = current.is_some_and(|service| {
-        let mut specs = service.previous_spec.iter().chain([&service.spec]);
-        specs.any(|spec| spec.fields().task_template.images().any(|known| known == image))
-    });
+    let is_known = current.is_some_and(|service| images_of(service).any(|known| known == image));
     if api.caller.is_admin() || is_known {
         return Ok(());
     }
@@ -75,15 +83,13 @@ async fn check_image(
     if !api.engine.exists() && namespace.allows(AllowanceKind::Process, "") {
         return Ok(());
     }
-    // A host finds an image by its digest under any name, so the name must resolve to it.
     let is_allowed = match image.split_once('@') {
-        None if is_own => true,
-        Some((tagged, digest)) if is_own && resolves_to(api, tagged, digest, headers).await? => {
-            true
+        None => is_own || is_in_registry(api, image, headers).await?,
+        Some((tagged, digest)) => {
+            is_own && ids_on_hosts(api, tagged).await.iter().any(|id| id == digest)
+                || is_in_registry(api, image, headers).await?
+                    && verify_digest(api, image, headers).await?
         }
-        _ => ask_registry(api, image, headers)
-            .await?
-            .is_some_and(|response| response.status().is_success()),
     };
     if is_allowed {
         return Ok(());
@@ -95,29 +101,58 @@ async fn check_image(
     Err(ApiError::forbidden(text))
 }
 
-async fn ask_registry(
-    api: &Api,
-    image: &str,
-    headers: &HeaderMap,
-) -> Result<Option<Response>, ApiError> {
-    let lookup = passthrough::forward_or_refuse(api.clone(), lookup_request(image, headers)?);
-    Ok(tokio::time::timeout(REGISTRY_TIMEOUT, lookup).await.ok())
+/// The images of a service's current and previous spec.
+fn images_of(service: &ServiceInfo) -> impl Iterator<Item = &str> {
+    let specs = service.previous_spec.iter().chain([&service.spec]);
+    specs.flat_map(|spec| spec.fields().task_template.images())
 }
 
-async fn resolves_to(
-    api: &Api,
-    name: &str,
-    digest: &str,
-    headers: &HeaderMap,
-) -> Result<bool, ApiError> {
-    let request = lookup_request(name, headers)?;
-    let local = api.engine.find(&format!("/images/{name}/json")).await;
-    if local.ok().flatten().is_some_and(|image| image["Id"] == digest) {
+async fn is_in_registry(api: &Api, image: &str, headers: &HeaderMap) -> Result<bool, ApiError> {
+    let lookup = passthrough::forward_or_refuse(api.clone(), lookup_request(image, headers)?);
+    Ok(tokio::time::timeout(REGISTRY_TIMEOUT, lookup)
+        .await
+        .is_ok_and(|response| response.status().is_success()))
+}
+
+/// The ids of the images that the hosts' engines have under exactly this name.
+async fn ids_on_hosts(api: &Api, name: &str) -> Vec<String> {
+    if !is_reference(name) {
+        return Vec::new();
+    }
+    let path = format!("/images/{name}/json");
+    let (local, remote) = tokio::join!(api.engine.find(&path), api.node.peer_images(name));
+    let local = local.ok().flatten().and_then(|image| Some(image["Id"].as_str()?.to_owned()));
+    remote.iter().map(|image| image.meaning.content.to_string()).chain(local).collect()
+}
+
+/// Hosts find a pinned image by its digest under any name, and an engine's lookup believes a registry that claims a digest.
+/// If the cluster knows the digest only from other repositories, the image is therefore pulled, which checks its content.
+async fn verify_digest(api: &Api, image: &str, headers: &HeaderMap) -> Result<bool, ApiError> {
+    let Some(digest) = ImageDigest::pinned(image) else { return Ok(false) };
+    let name = repository(image);
+    let services = api.node.services().await;
+    let mut pinning = Vec::from_iter(services.iter().flat_map(images_of));
+    pinning.retain(|other| ImageDigest::pinned(other) == Some(digest));
+    let pinned = format!("{name}@{digest}");
+    if pinning.iter().any(|other| repository(other) == name)
+        || pinning.is_empty() && api.node.image_holders(digest).await.is_empty()
+        || !ids_on_hosts(api, &pinned).await.is_empty()
+    {
         return Ok(true);
     }
-    let resolved =
-        tokio::time::timeout(REGISTRY_TIMEOUT, distribution::resolve(api, name, request)).await;
-    let Ok(response) = resolved else { return Ok(false) };
-    let body = serde_json::from_slice::<Value>(&read_body(response.into_body()).await?);
-    Ok(body.is_ok_and(|body| body["Descriptor"]["digest"] == digest))
+    let request = registry_request(
+        Method::POST,
+        &format!("/images/create?fromImage={name}&tag={digest}"),
+        headers,
+    )?;
+    let pull = async {
+        let mut progress = passthrough::forward_or_refuse(api.clone(), request).await.into_body();
+        while let Some(Ok(_)) = progress.frame().await {}
+    };
+    tokio::time::timeout(PULL_TIMEOUT, pull).await.map_err(|_| {
+        ApiError::unavailable(format!(
+            "the hosts have {image} under another name, and the pull that verifies it took more than {PULL_TIMEOUT:?}. Try again, or ask an admin to pull it. Nothing was changed"
+        ))
+    })?;
+    Ok(!ids_on_hosts(api, &pinned).await.is_empty())
 }

@@ -3,31 +3,26 @@
 use axum::http::Method;
 use serde_json::{Value, json};
 use shoal_kubernetes::json::Json;
-use shoal_kubernetes::resources::{Storage, Target};
+use shoal_kubernetes::resources::Target;
 use shoal_kubernetes::{Resource, view};
 use shoal_model::access::role::Role;
 
 use super::Call;
+use super::routes::{Route, is_private};
 use crate::caller::Caller;
 use crate::error::ApiError;
 
-/// A stream into a pod counts as a change.
-pub(super) fn is_change(method: &Method, target: &Target) -> bool {
-    let is_stream = matches!(target.subresource.as_str(), "exec" | "attach" | "portforward");
-    is_stream || method != Method::GET && target.resource.storage != Storage::Review
-}
-
 fn role_to_read(resource: &Resource) -> Role {
-    if resource.kind == "Secret" { Role::Deployer } else { Role::Viewer }
+    if is_private(resource) { Role::Deployer } else { Role::Viewer }
 }
 
 /// A list of all namespaces needs a role in any of them, because [`restrict`] removes the others' objects.
-pub(super) fn authorize(caller: &Caller, target: &Target, is_change: bool) -> Result<(), ApiError> {
+pub(super) fn authorize(caller: &Caller, target: &Target, route: Route) -> Result<(), ApiError> {
     let Target { resource, .. } = target;
     let namespace = if resource.kind == "Namespace" { &target.name } else { &target.namespace };
-    let role = if is_change { Role::Deployer } else { role_to_read(resource) };
+    let Some(role) = route.role else { return Ok(()) };
+    let is_change = route.is_change();
     let is_allowed = match namespace.as_str() {
-        _ if resource.storage == Storage::Review => true,
         "" if is_change => caller.is_admin(),
         "" => caller.permissions.has_anywhere(role),
         namespace => caller.permissions.has_for(role, namespace),
@@ -83,7 +78,8 @@ pub(super) fn review(Call { api, target, body, .. }: &Call) -> Value {
                 } else {
                     Method::POST
                 };
-                authorize(caller, &target, is_change(&method, &target)).is_ok()
+                authorize(caller, &target, Route::find(&method, &target).unwrap_or(Route::OTHER))
+                    .is_ok()
             });
         json!({ "allowed": is_allowed })
     };

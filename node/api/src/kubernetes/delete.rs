@@ -10,6 +10,7 @@ use shoal_kubernetes::view::{Document, Workload};
 use shoal_kubernetes::{Failure, commands, names};
 use shoal_model::io::command::Command;
 
+use super::audit::Effect;
 use super::{Call, claims, json, pod_host, read, store};
 use crate::state::Api;
 
@@ -56,7 +57,10 @@ async fn delete(call: &Call, target: &Target, options: &Value) -> Result<String,
             // A namespace that `shoal namespace add` created is only emptied.
             stays = api.access().namespaces.get(name).is_some();
         }
-        Deletion::Restart { node, slot } => stays = !pod_host::restart(api, node, slot).await?,
+        Deletion::Restart { node, slot } => {
+            let restart = Box::pin(pod_host::restart(api, node, slot));
+            stays = !Effect::new("remove", target).apply(api, restart).await?;
+        }
         Deletion::Drain(_) if !api.caller.is_admin() => {
             return Err(api.caller.lacks("admin", "an eviction from a cordoned node").into());
         }
@@ -83,7 +87,11 @@ async fn remove_workload(api: &Api, workload: &Workload) -> Result<(), Failure> 
         return Ok(());
     };
     // Replicas that an autoscaler has added have volumes, but no claims yet.
-    claims::create_from_templates(api, &workload.stored.object, info.desired).await?;
+    match claims::create_from_templates(api, &workload.stored.object, info.desired).await {
+        // A full namespace must be able to delete. The volumes stay, and `docker volume ls` lists them.
+        Err(failure) if failure.code == 403 => {}
+        result => result?,
+    }
     store::execute(api, &target, Command::RemoveService { id: info.id }).await.map(drop)
 }
 

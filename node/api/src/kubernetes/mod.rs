@@ -4,6 +4,7 @@
 //! A request is authorised once, for its namespace, and then uses the node without restrictions.
 
 mod access;
+mod audit;
 mod claims;
 mod delete;
 mod exec;
@@ -11,6 +12,7 @@ mod logs;
 mod pod_host;
 mod port_forward;
 mod read;
+mod routes;
 mod spdy;
 mod store;
 mod watch;
@@ -18,24 +20,22 @@ mod websocket;
 mod workloads;
 mod write;
 
-use std::sync::Arc;
-
 use axum::body::Body;
 use axum::extract::{FromRequestParts, Request};
 use axum::http::request::Parts;
 use axum::http::{HeaderValue, Method, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use serde_json::Value;
-use shoal_kubernetes::resources::{Storage, Target};
+use shoal_kubernetes::resources::Target;
 use shoal_kubernetes::{Failure, admit, body, discovery};
 use shoal_model::access::role::Role;
 
 use crate::caller::Identity;
 use crate::error::ApiError;
 use crate::read::filters::Params;
-use crate::request_log::{Audit, RequestLog};
 use crate::state::{Api, read_body};
 use crate::v1::KUBERNETES_PATH;
+use routes::{Handler, Route};
 
 /// A request about one object or one collection.
 struct Call {
@@ -76,45 +76,22 @@ pub(super) async fn serve(mut api: Api, request: Request) -> Response {
     let path = request.uri().path()[KUBERNETES_PATH.len()..].to_owned();
     let path = Vec::from_iter(path.split('/').filter(|part| !part.is_empty()));
     let target = Target::parse(&path);
-    api.log = open_log(&api, request.method(), target.as_ref());
-    let log = api.log.clone();
-    let (response, error) = match route(api, &path, target, request).await {
-        Ok(response) => (response, None),
-        Err(failure) => {
-            let response = json(failure.code, &failure.status());
-            let error = ApiError::new(response.status(), failure.message);
-            (response, Some(error))
+    let route = target.as_ref().and_then(|target| Route::find(request.method(), target));
+    api.log = audit::open(&api, route.unwrap_or(Route::OTHER), target.as_ref());
+    let result = respond(&mut api, route, &path, target, request).await;
+    if let Some(log) = &api.log {
+        let status = result.as_ref().map(Response::status);
+        if status.is_ok() && log.awaits_change() {
+            log.set_fields(vec!["(unchanged)".to_owned()]);
         }
-    };
-    if let Some(log) = log {
-        log.finish(response.status(), error.as_ref()).await;
+        audit::finish(log, status).await;
     }
-    response
+    result.unwrap_or_else(|failure| json(failure.code, &failure.status()))
 }
 
-fn open_log(api: &Api, method: &Method, target: Option<&Target>) -> Option<Arc<RequestLog>> {
-    let (kind, subresource) =
-        target.map_or(("", ""), |target| (target.resource.kind, &target.subresource));
-    let verb = match *method {
-        _ if !subresource.is_empty() => subresource,
-        Method::GET => "read",
-        Method::POST => "create",
-        Method::DELETE => "remove",
-        _ => "update",
-    };
-    let audit = match target {
-        Some(target) if access::is_change(method, target) => Audit::NamedChange,
-        _ if kind == "Secret" || subresource == "log" => Audit::Read,
-        _ => Audit::Never,
-    };
-    let action = ["kubernetes", &kind.to_lowercase(), verb].join(" ").replace("  ", " ");
-    let log = RequestLog::new(api.node.audit()?, &api.caller, audit, &action);
-    target.iter().for_each(|target| log.set_object(&target.core_name()));
-    Some(Arc::new(log))
-}
-
-async fn route(
-    api: Api,
+async fn respond(
+    api: &mut Api,
+    route: Option<Route>,
     path: &[&str],
     target: Option<Target>,
     request: Request,
@@ -139,39 +116,36 @@ async fn route(
     }
     let content_type = head.headers.get(header::CONTENT_TYPE).and_then(|value| value.to_str().ok());
     let body = body::decode(content_type.unwrap_or_default(), &bytes)?;
-    let is_collection = target.name.is_empty();
-    if head.method == Method::POST && is_collection && target.resource.storage != Storage::Review {
+    let route = route.ok_or_else(|| {
+        Failure::new(405, "the server does not allow this method on the requested resource")
+    })?;
+    if route.handler == Handler::Write && target.name.is_empty() {
         target.name = admit::new_name(target.resource, &body, rand::random())?;
         api.log.iter().for_each(|log| log.set_object(&target.core_name()));
     }
-    let is_change = access::is_change(&head.method, &target);
-    access::authorize(&api.caller, &target, is_change)?;
-    if is_change && api.access().is_removed {
+    access::authorize(&api.caller, &target, route)?;
+    if route.is_change() && api.access().is_removed {
         return Err(Failure::new(
             503,
             "this node was removed from the cluster: use the address of a member",
         ));
     }
     let params = Params::from_request_parts(&mut head, &()).await?;
-    let method = head.method.clone();
-    let subresource = target.subresource.clone();
-    let call = Call { api, target, params, head, body };
-    match (method.as_str(), subresource.as_str(), is_collection) {
-        ("POST", "", true) if call.target.resource.storage == Storage::Review => {
-            Ok(json(201, &access::review(&call)))
-        }
-        ("GET", "", _) if call.params.flag("watch") => watch::serve(call).await,
-        ("GET", "", _) => read::serve(&call).await,
-        ("POST", "", true) | ("PUT" | "PATCH", "", false) => write::serve(&call).await,
-        ("DELETE", "", _) | ("POST", "eviction", _) => delete::serve(&call).await,
-        ("GET" | "PUT" | "PATCH", "scale", _) => write::scale(&call).await,
-        ("GET", "log", _) => logs::serve(&call).await,
-        ("GET" | "POST", "exec" | "attach", _) => exec::serve(call).await,
-        ("GET" | "POST", "portforward", _) => port_forward::serve(call).await,
-        _ => Err(Failure::new(
-            405,
-            "the server does not allow this method on the requested resource",
-        )),
+    let mut call = Call { api: api.clone(), target, params, head, body };
+    if route.has_dry_runs() && call.is_dry_run() {
+        api.log = audit::open_dry_run(&call, route);
+        call.api.log.clone_from(&api.log);
+    }
+    match route.handler {
+        Handler::Review => Ok(json(201, &access::review(&call))),
+        Handler::Read if call.params.flag("watch") => watch::serve(call).await,
+        Handler::Read => read::serve(&call).await,
+        Handler::Write => write::serve(&call).await,
+        Handler::Delete => delete::serve(&call).await,
+        Handler::Scale => write::scale(&call).await,
+        Handler::Logs => logs::serve(&call).await,
+        Handler::Exec => exec::serve(call).await,
+        Handler::PortForward => port_forward::serve(call).await,
     }
 }
 

@@ -134,7 +134,6 @@ async fn is_local(api: &Api, node: NodeId) -> bool {
 
 /// Replaces the task of a slot. Returns false if the node has none.
 pub(super) async fn restart(api: &Api, node: NodeId, slot: SlotId) -> Result<bool, Failure> {
-    api.begin_change().await?;
     if is_local(api, node).await {
         return Ok(restart_here(api, slot).await?);
     }

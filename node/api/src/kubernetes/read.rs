@@ -20,6 +20,7 @@ pub(super) async fn serve(call: &Call) -> Result<Response, Failure> {
             objects.into_iter().next().ok_or_else(|| Failure::not_found(resource, name))?;
         return Ok(json(200, &present(call, object)));
     }
+    super::audit::record_reads(call, &objects);
     let version = watch::remember(call, &objects);
     let list = as_table(call, &objects, &version).unwrap_or_else(|| {
         let kind = format!("{}List", resource.kind);

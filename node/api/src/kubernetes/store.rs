@@ -12,6 +12,7 @@ use shoal_model::io::command::{Command, CommandErrorKind, DocumentChange, Reply}
 use shoal_model::spec::document::Definition;
 use shoal_system::clock::wall_now;
 
+use super::audit::Effect;
 use crate::error::ApiError;
 use crate::node_view::NameFilter;
 use crate::state::Api;
@@ -146,10 +147,11 @@ pub(super) async fn execute(
     target: &Target,
     command: Command,
 ) -> Result<Vec<String>, Failure> {
+    Effect::of_command(&command, target).apply(api, Box::pin(send(api, target, command))).await
+}
+
+async fn send(api: &Api, target: &Target, command: Command) -> Result<Vec<String>, Failure> {
     let Target { resource, name, .. } = target;
-    if !matches!(command, Command::Document { is_dry_run: true, .. }) {
-        api.begin_change().await?;
-    }
     match api.node.command(command).await {
         Ok(Reply::Done { warnings } | Reply::Created { warnings, .. }) => Ok(warnings),
         Ok(_) => Ok(Vec::new()),

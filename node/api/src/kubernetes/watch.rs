@@ -115,6 +115,7 @@ async fn follow(
     loop {
         let events = update(&mut known, objects);
         let rest = MIN_REST.max(started.elapsed() * REST_FACTOR);
+        super::audit::record_reads(call, events.iter().map(|(_, object)| object));
         for (kind, object) in events {
             let _ = sender.send(event(kind, &read::present(call, object))).await;
         }

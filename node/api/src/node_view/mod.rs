@@ -31,6 +31,9 @@ use shoal_system::clock::wall_now;
 
 use crate::backend::{Backend, ClusterInfo, Handles, INGRESS_REMOVED, StatusInfo, TaskQuery};
 use crate::scope::Scope;
+use crate::v1::TLS_API_LABEL;
+
+pub(crate) const NO_TLS_ON_RESTRICTED_HOST: &str = "TLS clients are refused, because a restricted host knows no users: remove api_tls from its settings, and connect to a member";
 
 pub(crate) type NameFilter = Box<dyn Fn(&str) -> bool + Send>;
 
@@ -218,6 +221,9 @@ impl NodeView {
         let profile = profile.unwrap_or(process.initial_profile);
         let wall = wall_now();
         let mut warnings = process.warnings;
+        if self.pool().is_some() && profile.labels.contains_key(TLS_API_LABEL) {
+            warnings.push(NO_TLS_ON_RESTRICTED_HOST.to_owned());
+        }
         warnings.extend(self.read(Node::closed_routes).await);
         warnings.extend(self.read(Node::network_remarks).await);
         warnings.extend(self.read(Node::active_warnings).await);

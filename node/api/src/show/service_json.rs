@@ -5,6 +5,7 @@ use shoal_core::query::networks::NetworkInfo;
 use shoal_model::io::answers::{ServiceInfo, UpdateStatus};
 use shoal_model::rfc3339;
 use shoal_model::slot::PortStatus;
+use shoal_model::terminal::escape_line;
 
 use crate::show::defaults::insert_defaults;
 use crate::show::legacy_networks;
@@ -114,7 +115,7 @@ fn update_status(status: &UpdateStatus) -> Value {
     let mut out = json!({
         "State": status.state,
         "StartedAt": rfc3339::from_wall(status.started),
-        "Message": status.message,
+        "Message": escape_line(&status.message),
     });
     if let Some(completed) = status.completed {
         out["CompletedAt"] = json!(rfc3339::from_wall(completed));

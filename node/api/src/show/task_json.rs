@@ -5,6 +5,7 @@ use shoal_core::query::networks::NetworkInfo;
 use shoal_model::io::answers::TaskInfo;
 use shoal_model::rfc3339;
 use shoal_model::slot::{PortStatus, Slot};
+use shoal_model::terminal::escape_line;
 
 use crate::show::network_json::attachments;
 
@@ -61,10 +62,10 @@ fn task_status(view: &TaskInfo) -> Value {
     let mut out = Map::new();
     out.insert("Timestamp".to_owned(), json!(rfc3339::from_wall(status.since)));
     out.insert("State".to_owned(), json!(status.state.name()));
-    out.insert("Message".to_owned(), json!(status.message));
+    out.insert("Message".to_owned(), json!(escape_line(&status.message)));
     // The docker CLI does not print `Message`, so image transfer progress goes into the error column.
     if let Some(text) = status.error.as_deref().or(status.pull_progress()) {
-        out.insert("Err".to_owned(), json!(text));
+        out.insert("Err".to_owned(), json!(escape_line(text)));
     }
     // Present even if the task never had a container, but absent if it has no node.
     if view.node.is_some() {

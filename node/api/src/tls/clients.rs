@@ -24,6 +24,8 @@ use crate::state::ConnectionClosed;
 
 const MAX_ANONYMOUS: usize = 256;
 const MAX_AUTHENTICATED: usize = 512;
+/// For a user who is not an admin. Each watch, log and exec has its own connection, so this limits those too.
+const MAX_PER_USER: usize = 128;
 /// How long a connection may last without a valid credential. It covers a login, which waits for two disks.
 const ANONYMOUS_TIMEOUT: Duration = Duration::from_secs(15);
 /// How often an expiry is compared with the wall clock, which may jump.
@@ -75,6 +77,13 @@ impl Table {
             closed.cancel();
         }
     }
+
+    /// Closes the oldest connections of a party that has more than `limit`.
+    fn trim(&mut self, party: &Party, limit: usize) {
+        let own = self.open.iter().rev().filter(|(_, (other, _))| other == party);
+        let excess = Vec::from_iter(own.skip(limit).map(|(id, _)| *id));
+        excess.iter().filter_map(|id| self.open.remove(id)).for_each(|(_, closed)| closed.cancel());
+    }
 }
 
 #[derive(Clone, Debug, Default)]
@@ -117,7 +126,11 @@ impl Client {
                 && known.permissions.grants() == caller.permissions.grants()
         };
         if !self.caller.borrow().as_ref().is_some_and(is_same) {
-            locked(&self.clients.0).put(self.id, Party::User(name.clone()), &self.closed);
+            let (mut table, party) = (locked(&self.clients.0), Party::User(name.clone()));
+            table.put(self.id, party.clone(), &self.closed);
+            if caller.limited_user().is_some() {
+                table.trim(&party, MAX_PER_USER);
+            }
             self.caller.send_replace(Some(Arc::clone(caller)));
         }
     }

@@ -19,6 +19,7 @@ use tokio_util::task::TaskTracker;
 use crate::caller::{Caller, Identity};
 use crate::connection::{ACCEPT_BACKOFF, Connection};
 use crate::dispatch::Dispatcher;
+use crate::node_view::NO_TLS_ON_RESTRICTED_HOST;
 use crate::own::trust::{self, CatchUp};
 use crate::state::Api;
 use clients::{Client, Clients};
@@ -57,6 +58,13 @@ impl TlsListener {
         stop: &CancellationToken,
     ) {
         let state = &dispatcher.state;
+        if state.node.pool().is_some() {
+            tracing::warn!("{NO_TLS_ON_RESTRICTED_HOST}");
+            loop {
+                drop(self.listener.accept().await);
+                sleep(ACCEPT_BACKOFF).await;
+            }
+        }
         catch_up(dispatcher).await;
         let advertised = state.node.cluster().await.my_addr.parse::<SocketAddr>();
         let names =

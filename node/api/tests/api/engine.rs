@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{UnixListener, UnixStream};
 
-use crate::harness::TestNode;
+use crate::harness::{Cluster, TestNode};
 use crate::server::{HttpResponse, Server, TIMEOUT, encoded, raw};
 
 /// The engine's id for the network that backs the cluster network `back`.
@@ -44,11 +44,15 @@ async fn serve(stream: UnixStream, node: Arc<TestNode>) {
             "Id": format!("sha256:{}", "1".repeat(64)), "Os": "linux", "Architecture": "arm64", "Variant": "v8",
         });
         stream.write_all(json_response(response).as_bytes()).await.unwrap();
-    } else if first.contains("/distribution/known:1/json") {
+    } else if first.contains("/distribution/known:1/json")
+        || first.contains("/distribution/claimed@")
+    {
         stream.write_all(json_response(json!({ "by": "its registry" })).as_bytes()).await.unwrap();
     } else if first.starts_with("GET") && first.contains("/networks") {
         let response = list_networks(&node);
         stream.write_all(json_response(response).as_bytes()).await.unwrap();
+    } else if first.contains("/containers/json") && first.contains("shop_a") {
+        stream.write_all(json_response(json!([])).as_bytes()).await.unwrap();
     } else if first.starts_with("GET") && first.contains("/containers/") {
         let on =
             json!({"back": {"NetworkID": BACKING_ID}, "bridge": {"NetworkID": "b".repeat(64)}});
@@ -117,10 +121,14 @@ fn list_networks(node: &TestNode) -> Value {
 }
 
 pub(crate) async fn with_engine() -> (Server, tempfile::TempDir) {
+    with_engine_on(Cluster::of_three()).await
+}
+
+pub(crate) async fn with_engine_on(cluster: Cluster) -> (Server, tempfile::TempDir) {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("engine.sock");
     let listener = UnixListener::bind(&path).unwrap();
-    let server = Server::with_engine(Some(path)).await;
+    let server = Server::new(cluster, Some(path)).await;
     let node = Arc::clone(&server.node);
     tokio::spawn(async move {
         while let Ok((stream, _)) = listener.accept().await {

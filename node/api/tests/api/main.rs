@@ -13,6 +13,7 @@ mod engine;
 mod garbage;
 mod kubernetes;
 mod large;
+mod namespaces;
 mod networks;
 mod nodes;
 mod own;

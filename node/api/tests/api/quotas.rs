@@ -136,3 +136,63 @@ async fn only_an_admin_sets_shares_and_a_team_sees_only_its_own() {
         .await
         .expect_error(400, "unknown field");
 }
+
+fn global(name: &str, mode: &str) -> Value {
+    let mut spec = spec(name, 0);
+    spec["Mode"] = json!({mode: {}});
+    spec
+}
+
+#[tokio::test]
+async fn a_global_service_stays_within_its_quota_when_hosts_are_added() {
+    let server = with_lab(json!({"max_cpu_milli": 2_000})).await;
+    let mut agent = global("lab_agent", "Global");
+    server.post("/services/create", &agent).await.expect_error(403, "on each of 3 hosts");
+    server.set_availability("alpha", "drain").await;
+    server.post("/services/create", &agent).await.expect(201);
+    let tasks = server.get("/tasks").await.json();
+    server.set_availability("alpha", "active").await;
+    assert_eq!(server.get("/tasks").await.json(), tasks, "the new host displaces no task");
+    assert!(server.get("/shoal/v1/status").await.text().contains("keeps it off 1 of its hosts"));
+    assert!(
+        server.get("/shoal/v1/explain/lab_agent.alpha").await.text().contains("exceeds the quota")
+    );
+    server
+        .update("/services/lab_agent", |spec| {
+            spec["TaskTemplate"]["ContainerSpec"]["Image"] = json!("app:2")
+        })
+        .await
+        .expect(200);
+    assert_eq!(server.running_images("lab_agent").await, ["app:2"; 2]);
+    for (quota, expected) in [(1_000, 1), (4_000, 3)] {
+        set_share(&server, "lab", json!({"max_cpu_milli": quota})).await;
+        assert_eq!(running(&server, "lab_agent").await, expected);
+    }
+    agent["Name"] = json!("lab_second");
+    agent["TaskTemplate"]["Placement"] = json!({"Constraints": ["node.hostname==beta"]});
+    server.post("/services/create", &agent).await.expect(201);
+    assert_eq!(running(&server, "lab_second").await, 1, "only the selected hosts count");
+}
+
+#[tokio::test]
+async fn a_global_job_runs_on_as_many_hosts_at_once_as_its_quota_covers() {
+    let server = with_lab(json!({"max_cpu_milli": 1_000})).await;
+    server.post("/services/create", &global("lab_short", "GlobalJob")).await.expect(201);
+    server.cluster().advance(Millis::from_secs(10));
+    let status = server.get("/services?status=true").await.json()[0]["ServiceStatus"].take();
+    assert_eq!(status["CompletedTasks"], 3, "{status}");
+    server.cluster().runtime.completes_jobs = false;
+    server.post("/services/create", &global("lab_long", "GlobalJob")).await.expect(201);
+    assert_eq!(server.get("/shoal/v1/shares").await.json()[0]["running"]["cpu_milli"], 1_000);
+}
+
+#[tokio::test]
+async fn a_service_that_predates_a_quota_can_only_be_scaled_down() {
+    let server = with_lab(json!({"weight": 1})).await;
+    server.post("/services/create", &service_spec("lab_old", "app:1", 2)).await.expect(201);
+    set_share(&server, "lab", json!({"max_cpu_milli": 1_000})).await;
+    for (replicas, status) in [(3, 403), (1, 200), (0, 200), (1, 403)] {
+        let scale = |spec: &mut Value| spec["Mode"]["Replicated"]["Replicas"] = json!(replicas);
+        server.update("/services/lab_old", scale).await.expect(status);
+    }
+}

@@ -3,8 +3,12 @@
 use serde_json::{Value, json};
 use shoal_api::{Need, declared_routes};
 use shoal_model::access::role::Role;
+use shoal_model::io::command::Command;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
 
-use crate::server::{Server, service_spec};
+use crate::harness::{ALPHA, Cluster};
+use crate::server::{Client, Server, TIMEOUT, service_spec};
 
 /// The namespaces `shop` and `finance`, each with a service, a secret, a config and a network named `NAMESPACE_app`.
 async fn with_teams() -> Server {
@@ -14,6 +18,13 @@ async fn with_teams() -> Server {
         let name = format!("{team}_app");
         let mut spec = service_spec(&name, &format!("{team}/app:1"), 1);
         spec["TaskTemplate"]["ContainerSpec"]["Env"] = json!(["PASSWORD=hunter2"]);
+        spec["TaskTemplate"]["ContainerSpec"]["Labels"] = json!({
+            "shoal.probe.live": "http://:80/",
+            "shoal.probe.live.header.Authorization": "hunter2",
+            "shoal.hook.stop": "exec:logout hunter2",
+            "shoal.sidecar.log.command": "ship hunter2",
+            "shoal.sidecar.log.env.image": "hunter2",
+        });
         server.post("/services/create", &spec).await.expect(201);
         for path in ["/secrets/create", "/configs/create"] {
             server.post(path, &json!({"Name": name, "Data": "aHVudGVyMg=="})).await.expect(201);
@@ -80,7 +91,9 @@ async fn only_a_deployer_reads_environments_and_config_data() {
     let viewer = server.add_user("bob", "viewer").await;
     // The previous spec has the environment too.
     deployer
-        .update("/services/shop_app", |spec| spec["TaskTemplate"]["ForceUpdate"] = json!(1))
+        .update("/services/shop_app", |spec| {
+            spec["Labels"] = json!({"shoal.predeploy": "migrate hunter2"})
+        })
         .await
         .expect(200);
     for (path, private) in [
@@ -111,6 +124,85 @@ async fn every_route_refuses_a_user_without_its_role() {
     }
     assert_eq!(server.cluster().commands.len(), commands);
     assert!(discovery.get("/metrics").await.expect(200).text().contains("finance_app"));
+}
+
+/// A new route fails this test until it has a request here that reaches the core.
+#[tokio::test]
+async fn every_change_that_is_declared_for_deployers_reaches_the_core() {
+    let (server, _dir) = crate::engine::with_engine_on(Cluster::of_one()).await;
+    server.add_namespace("shop").await;
+    let ann = server.add_user("ann", "deployer:shop").await;
+    let volume = json!({"Name": "shop_a", "Labels": {"shoal.shared": "true"}, "Driver": "nfs"});
+    server.cluster().execute(ALPHA, Command::CreateVolume { spec: volume }).unwrap();
+    let mut routes = declared_routes();
+    // An exec goes to the engine.
+    routes.retain(|(method, path, need)| {
+        *need == Need::Role(Role::Deployer) && !method.is_safe() && !path.contains("/exec")
+    });
+    routes.sort_by_key(|(method, ..)| method == "DELETE");
+    for (method, pattern, _) in routes {
+        let kind = pattern.trim_start_matches("/shoal/v1").split('/').nth(1).unwrap();
+        let body = match kind {
+            "services" => service_spec("shop_a", "shop/a:1", 0),
+            "networks" => json!({"Name": "shop_a", "Driver": "overlay"}),
+            _ if pattern.ends_with("/update") => json!({"Name": "shop_a"}),
+            _ => json!({"Name": "shop_a", "Data": "YQ=="}),
+        };
+        let mut path = pattern.replace("{id}", "shop_a").replace("{name}", "shop_a");
+        if method == "POST" && path != pattern {
+            path += &format!("?version={}", ann.version(&format!("/{kind}/shop_a")).await);
+        }
+        let before = server.cluster().commands.len();
+        let response = ann.send(method.as_str(), &path, &body.to_string()).await;
+        assert!(server.cluster().commands.len() > before, "{method} {path}: {}", response.text());
+    }
+}
+
+#[tokio::test]
+async fn a_registry_that_claims_the_digest_of_a_foreign_image_is_not_believed() {
+    let (server, _dir) = crate::engine::with_engine_on(Cluster::of_one()).await;
+    server.add_namespace("shop").await;
+    let ann = server.add_user("ann", "deployer:shop").await;
+    let spec = |name, repository: &str, digit: &str| {
+        service_spec(name, &format!("{repository}@sha256:{}", digit.repeat(64)), 0)
+    };
+    server.post("/services/create", &spec("finance", "finance/app:1", "1")).await.expect(201);
+    ann.post("/services/create", &spec("shop_a", "claimed", "1"))
+        .await
+        .expect_error(403, "refuses the image");
+    // A new digest can come only from the registry, and then belongs to its repository.
+    for name in ["shop_b", "shop_c"] {
+        ann.post("/services/create", &spec(name, "claimed", "2")).await.expect(201);
+    }
+}
+
+#[tokio::test]
+async fn a_task_error_has_no_control_characters() {
+    let server = Server::alone().await;
+    server.post("/services/create", &service_spec("web", "a", 1)).await.expect(201);
+    server.cluster().exit("web.1", 1, Some("a\u{1b}[2Jb"));
+    let text = server.get("/tasks").await.text();
+    assert!(text.contains(r"a\\u001b[2Jb"), "{text}");
+}
+
+#[tokio::test]
+async fn a_user_with_too_many_streams_loses_the_oldest() {
+    let server = Server::alone().await;
+    let Client::Tls { address, connector, token } = server.add_user("ann", "viewer").await else {
+        panic!("users connect over TLS")
+    };
+    let request =
+        format!("GET /events HTTP/1.1\r\nHost: a\r\nAuthorization: Bearer {token}\r\n\r\n");
+    let mut streams = Vec::new();
+    for _ in 0..=128 {
+        let stream = TcpStream::connect(address).await.unwrap();
+        stream.set_nodelay(true).unwrap();
+        let mut stream = connector.connect(address.ip().into(), stream).await.unwrap();
+        stream.write_all(request.as_bytes()).await.unwrap();
+        stream.read_u8().await.unwrap();
+        streams.push(stream);
+    }
+    assert!(tokio::time::timeout(TIMEOUT, streams[0].read_to_end(&mut Vec::new())).await.is_ok());
 }
 
 #[tokio::test]
@@ -191,6 +283,9 @@ async fn invalid_users_and_namespaces_are_refused() {
         ("users/bob/credentials", json!({"kind": "token"}), 404),
         ("users/ann/credentials", json!({"kind": "token", "ttl_seconds": 0}), 400),
         ("namespaces", json!({"name": "ingress"}), 400),
+        ("namespaces", json!({"name": "kubernetes"}), 400),
+        ("namespaces", json!({"name": "shop", "allow": ["max-bytes=much"]}), 400),
+        ("namespaces", json!({"name": "shop", "allow": ["max-objects=1", "max-objects=2"]}), 400),
         ("namespaces", json!({"name": "shop", "allow": ["everything"]}), 400),
     ] {
         let response = server.post(&format!("/shoal/v1/{path}"), &body).await;

@@ -9,8 +9,9 @@ use bytes::Bytes;
 use clap::Args;
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::Method;
-use membership::record::Kind;
+use membership::record::{Kind, Record};
 use shoal_api::v1::Status;
+use shoal_core::desired::documents::Document;
 use shoal_core::query::outages::OutageKind;
 use shoal_files::AtomicFile;
 use shoal_secrets::secret_key::{BACKUP_PREFIX, SecretKey};
@@ -63,8 +64,18 @@ fn is_same_file(one: &Path, other: &Path) -> bool {
     matches!((one.canonicalize(), other.canonicalize()), (Ok(one), Ok(other)) if one == other)
 }
 
+/// The kind that a user would call a record's object. All Kubernetes objects but workloads are stored as configs.
+fn object_kind(record: &Record) -> Option<Kind> {
+    match Document::read(record) {
+        Some(document) if document.name.contains("_secrets/") => Some(Kind::Secret),
+        Some(document) => document.name.contains("_configmaps/").then_some(Kind::Config),
+        None => record.body.as_ref().map(|_| record.key.kind),
+    }
+}
+
 fn describe(state: &ClusterState) -> String {
-    let count = |kind| state.records.iter().filter(|record| record.key.kind == kind).count();
+    let kinds = Vec::from_iter(state.records.iter().filter_map(object_kind));
+    let count = |wanted| kinds.iter().filter(|kind| **kind == wanted).count();
     let (services, secrets, configs) =
         (count(Kind::Service), count(Kind::Secret), count(Kind::Config));
     format!("services: {services}, secrets: {secrets}, configs: {configs}")

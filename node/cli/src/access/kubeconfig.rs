@@ -69,6 +69,14 @@ impl Destination {
         ))
     }
 
+    /// Notes the file beside a context, so that [`refresh`] finds it.
+    pub(super) fn link_to(&self, context: &Context) -> Outcome {
+        let link = link_path(context)?;
+        std::path::absolute(&self.0)
+            .and_then(|path| shoal_files::write_atomic(&link, path.as_os_str().as_encoded_bytes()))
+            .map_err(|error| Failure::failed(format!("cannot write {}: {error}", link.display())))
+    }
+
     pub(super) fn write(self, text: &str) -> Outcome {
         let Self(path, mut file) = self;
         let written = writeln!(file.file(), "{text}").and_then(|()| file.commit());
@@ -78,6 +86,37 @@ impl Destination {
         note(format!("For kubectl and helm, set KUBECONFIG={}", path.display()));
         Ok(())
     }
+}
+
+/// The file that has the path of the last configuration written for a context.
+fn link_path(context: &Context) -> Result<PathBuf, Failure> {
+    Ok(Context::paths(&context.name)?.0.with_file_name("kubeconfig-path"))
+}
+
+fn server_url(context: &Context) -> String {
+    format!("https://{}{KUBERNETES_PATH}", context.address)
+}
+
+/// Gives the context's configuration its new address and CA. Only those values are replaced, because kubectl may have added
+/// to the file and rewritten it as YAML.
+pub(super) fn refresh(old: &Context, new: &Context) {
+    if (&old.address, &old.files.ca) == (&new.address, &new.files.ca) {
+        return;
+    }
+    let rewrite = || {
+        let path =
+            std::fs::canonicalize(std::fs::read_to_string(link_path(new).ok()?).ok()?).ok()?;
+        let mut text = Zeroizing::new(shoal_files::read_text(&path, 1 << 20).ok()?);
+        let values = |context: &Context| [server_url(context), STANDARD.encode(&context.files.ca)];
+        for (from, to) in values(old).into_iter().zip(values(new)) {
+            text = text.contains(&from).then(|| text.replace(&from, &to))?.into();
+        }
+        shoal_files::write_atomic(&path, text.as_bytes()).ok().map(|()| path)
+    };
+    note(match rewrite() {
+        Some(path) => format!("Updated {} for kubectl and helm.", path.display()),
+        None => "If you use kubectl or helm, write their configuration again with `shoal kubeconfig --out FILE`.".to_owned(),
+    });
 }
 
 pub(crate) async fn run(
@@ -111,6 +150,7 @@ pub(crate) async fn run(
         let user: WhoAmI = Client::Remote(Remote::new(&context.address, &context.files, None)?)
             .get_as(WHOAMI)
             .await?;
+        destination.iter().try_for_each(|file| file.link_to(&context))?;
         render(&context, &user.user, &user.grants)
     };
     destination.map_or_else(|| print_line(&*text), |file| file.write(&text))
@@ -122,7 +162,7 @@ pub(super) fn render(context: &Context, user: &str, grants: &[String]) -> Zeroiz
     let namespace =
         grants.iter().find_map(|grant| grant.split_once(':')).map_or("default", |parts| parts.1);
     let cluster = json!({
-        "server": format!("https://{}{KUBERNETES_PATH}", context.address),
+        "server": server_url(context),
         "certificate-authority-data": STANDARD.encode(&context.files.ca),
     });
     let key = context.files.client.as_ref().map(|(certificate, key)| {

@@ -47,6 +47,7 @@ pub(crate) async fn run(context: Option<&str>, flags: &LoginFlags) -> Outcome {
     let address =
         flags.address.as_deref().map(parse_address).transpose()?.map(|(address, _)| address);
     let destination = flags.kubeconfig.as_deref().map(Destination::open).transpose()?;
+    let previous = flags.refresh.then(|| Context::load(name)).transpose()?;
     let (mut context, user) = match address {
         Some(address) if !flags.refresh => redeem(name, address, flags).await?,
         address => {
@@ -61,8 +62,12 @@ pub(crate) async fn run(context: Option<&str>, flags: &LoginFlags) -> Outcome {
     context.save()?;
     print_line(format!("logged in as {}", describe(&user)))?;
     note(format!("\nUse `docker --context {name}` and `shoal --context {name}`."));
-    destination
-        .map_or(Ok(()), |file| file.write(&kubeconfig::render(&context, &user.user, &user.grants)))
+    if let Some(previous) = previous {
+        kubeconfig::refresh(&previous, &context);
+    }
+    let Some(file) = destination else { return Ok(()) };
+    file.link_to(&context)?;
+    file.write(&kubeconfig::render(&context, &user.user, &user.grants))
 }
 
 async fn redeem(

@@ -45,6 +45,7 @@ fn pretty(service: &Value) -> Outcome {
     let mut lines = Vec::new();
     let mut line = |name: &str, value: String| {
         if !value.is_empty() {
+            let value = crate::escape::line(&value);
             lines.push(format!("{} {value}", palette.paint(Colour::Bold, &format!("{name}:"))));
         }
     };

@@ -55,6 +55,8 @@ fn autolock_needs_the_key_after_a_reboot_but_not_after_a_restart() {
     std::fs::write(beta.path("key"), key).unwrap();
     beta.ok("unlock --key-file key");
     assert!(beta.ok("service inspect web").contains("hunter2"));
+    let attempts = beta.audit("--since 1h").into_iter().filter(|entry| entry["action"] == "unlock");
+    assert_eq!(Vec::from_iter(attempts.map(|entry| entry["status"].clone())), [400, 200]);
 
     assert_eq!(set_autolock(&alpha, &admin, false, ""), "");
     wait_for("the lock to be removed", || !beta.path("data/node.key.locked").exists());

@@ -40,6 +40,7 @@ fn a_restricted_host_gets_only_its_pools_secrets_and_changes_nothing() {
     copy_secret(&member, "outside", "--label shoal.pool=edge");
     assert!(member.ok("service ps inside").contains("alpha"));
     assert!(member.ok("service ps outside").contains("kiosk"));
+    assert!(host.ok("status").contains("a restricted host knows no users"));
     let secrets = host.request_locally("GET /secrets", "");
     assert!(secrets.contains("outside") && !secrets.contains("inside"), "{secrets}");
     assert!(!host.ok("service ls").contains("inside"));

@@ -21,7 +21,7 @@ fn an_invitation_registers_one_key_which_survives_a_ca_rotation() {
     impostor.add_user("ann", "admin");
     node.refuses(&format!("login {} --invitation-file invitation", impostor.tls), "certificate");
 
-    assert_eq!(node.ok(&login), "logged in as ann: viewer");
+    assert_eq!(node.ok(&format!("{login} --kubeconfig kube")), "logged in as ann: viewer");
     node.refuses(&login, "already exists");
     node.refuses(&format!("--context other {login}"), "used, revoked or expired");
     let ca = node.ok("trust ca");
@@ -29,6 +29,9 @@ fn an_invitation_registers_one_key_which_survives_a_ca_rotation() {
     assert_ne!(node.ok("trust ca"), ca);
     assert_eq!(node.ok("--context shoal whoami"), "ann: viewer");
     node.ok("login --refresh");
+    let other = node.add_member("beta");
+    node.ok(&format!("login --refresh {}", other.tls));
+    assert_eq!(std::fs::read_to_string(node.path("kube")).unwrap().trim(), node.ok("kubeconfig"));
     node.ok("--context shoal service ls");
     node.ok("user rm ann");
     node.refuses("--context shoal service ls", "authentication required");
@@ -158,4 +161,59 @@ fn anonymous_connections_displace_only_each_other() {
         text.extend(&buffer[..count]);
         String::from_utf8_lossy(&text).contains("later")
     });
+}
+
+#[test]
+fn the_audit_log_has_the_effects_of_kubernetes_requests() {
+    const API: &str = "/kubernetes/api/v1";
+    let node = RealNode::new("alpha", "");
+    node.ok("namespace add shop");
+    let ann = node.add_user("ann", "deployer:shop");
+    let send = |method: &str, path: &str, body: &str| {
+        node.request(&ann, &format!("{method} {API}/{path}"), body).0
+    };
+    for name in ["a", "b"] {
+        let secret = json!({"apiVersion": "v1", "kind": "Secret", "metadata": {"name": name}});
+        assert_eq!(send("POST", "namespaces/shop/secrets", &secret.to_string()), 201);
+    }
+    assert!(node.run("backup file").err.contains("secrets: 2, configs: 0"));
+    for (method, path) in [
+        ("GET", "secrets"),
+        ("GET", "namespaces/shop/secrets/none"),
+        ("DELETE", "namespaces/shop/secrets/a?dryRun=All"),
+        ("DELETE", "namespaces/shop/secrets?fieldSelector=metadata.name%3Da"),
+        ("GET", "secrets?watch=1&timeoutSeconds=1"),
+        ("DELETE", "namespaces/shop"),
+        ("DELETE", "namespaces/shop/secrets"),
+    ] {
+        send(method, path, "");
+    }
+    node.request(&ann, "DELETE /secrets/shop_none", "");
+    let entries = node.audit("--user ann --namespace shop").into_iter().skip(2).map(|entry| {
+        let values =
+            ["action", "object", "status", "fields"].iter().filter_map(|key| entry.get(key));
+        Vec::from_iter(values.map(ToString::to_string)).join(" ").replace('"', "")
+    });
+    // Entries of the same millisecond have no order.
+    let mut entries = Vec::from_iter(entries);
+    entries.sort();
+    assert_eq!(
+        entries,
+        [
+            "kubernetes namespace remove shop_namespaces/shop 200",
+            "kubernetes secret read shop_secrets/ 200 [a,b]",
+            "kubernetes secret read shop_secrets/ 200 [b]",
+            "kubernetes secret read shop_secrets/none 404",
+            "kubernetes secret remove (dry run) shop_secrets/a 200",
+            "kubernetes secret remove shop_secrets/ 200",
+            "kubernetes secret remove shop_secrets/ 200 [(unchanged)]",
+            "kubernetes secret remove shop_secrets/a 200",
+            "kubernetes secret remove shop_secrets/b 200",
+        ]
+    );
+    assert!(node.audit("--denied").is_empty());
+    for _ in 0..40 {
+        send("GET", "namespaces/shop/secrets/none", "");
+    }
+    assert!(node.audit("--user ann").len() < 50, "repeated reads are limited");
 }

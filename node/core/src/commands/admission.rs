@@ -16,13 +16,14 @@ use crate::commands::autoscaled::{accept_count, check_autoscaling, keep_count};
 use crate::commands::durations::check_durations;
 use crate::commands::groups::accept_volumes;
 use crate::commands::lifecycle::check_lifecycle;
+use crate::commands::limits::{check_replicas, peak_replicas};
 use crate::commands::namespaces::{ObjectKind, enforce_policy};
 use crate::commands::networks::allocate_endpoint;
 use crate::commands::pools::accept_pool;
 use crate::commands::predeploy::{check_predeploy_volumes, job_spec, runs_predeploy};
 use crate::commands::releases::check_deployment;
 use crate::commands::require_feature;
-use crate::commands::sharing::{check_raised_reservation, check_sharing};
+use crate::commands::sharing::{check_raised_reservation, check_share, check_sharing};
 use crate::commands::start_conditions::check_start_conditions;
 use crate::desired::derived::Derived;
 use crate::desired::edits::canary_spec;
@@ -84,6 +85,8 @@ pub(super) fn admit(
         warnings.extend(accept_count(view, &mut parsed, old)?);
     }
     parsed.check_single_writer()?;
+    check_share(view, old.and_then(Service::active), &parsed)?;
+    check_replicas(view, &parsed.name, peak_replicas(view, &parsed))?;
     if let Some(old) = old {
         check_raised_reservation(view, old, &parsed)?;
         warnings.extend(unsatisfiable_constraints_warning(

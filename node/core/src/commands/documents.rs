@@ -17,6 +17,7 @@ use shoal_model::spec::networks::DYNAMIC_PORTS;
 use shoal_model::spec::registry_auth::AuthChange;
 
 use crate::commands::drafter::Drafter;
+use crate::commands::limits::check_replicas;
 use crate::commands::namespaces::enforce_definition;
 use crate::commands::require_feature;
 use crate::commands::services::service_at;
@@ -71,7 +72,14 @@ impl Drafter<'_> {
                     .first()
                     .map_or(Ok(()), |error| Err(invalid(error.to_string())))?;
             }
-            Some(Definition::Autoscaler(_)) | None => {}
+            Some(Definition::Autoscaler(autoscaler)) => {
+                check_replicas(
+                    view,
+                    &autoscaler.service,
+                    autoscaler.max.max(autoscaler.min).into(),
+                )?;
+            }
+            None => {}
         }
         enforce_definition(view, &name, definition.as_ref())?;
         let (id, created) = identity.unwrap_or_else(|| {
@@ -143,14 +151,22 @@ fn choose_ports(view: &View, name: &str, endpoint: &mut Endpoint) -> Result<(), 
         let mut free = all.filter(|number| {
             user(port.protocol, *number).is_none() && !own.contains(&(port.protocol, *number))
         });
-        let chosen = free.find(is_allowed).ok_or_else(|| {
+        port.published = free.find(is_allowed);
+        own.extend(port.published.map(|chosen| (port.protocol, chosen)));
+        // A port that is published under its own number is reachable without a second one.
+        if port.published.is_none() && !port.publishes_port {
             let (min, max) = DYNAMIC_PORTS.into_inner();
-            let allowed =
-                namespace.map(|namespace| format!(" and allowed in namespace {}", namespace.name));
-            invalid(format!("no port from {min} to {max} is free{}", allowed.unwrap_or_default()))
-        })?;
-        own.insert((port.protocol, chosen));
-        port.published = Some(chosen);
+            let remedy = namespace.map(|namespace| {
+                format!(
+                    " and allowed in namespace {0}. An admin allows some with `shoal namespace update {0} --ports FIRST-LAST`",
+                    namespace.name
+                )
+            });
+            return Err(invalid(format!(
+                "no port from {min} to {max} is free{}",
+                remedy.unwrap_or_default()
+            )));
+        }
     }
     Ok(())
 }

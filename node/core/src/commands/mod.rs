@@ -14,6 +14,7 @@ mod holds;
 pub(crate) mod join_policy;
 pub(crate) mod leave;
 mod lifecycle;
+pub(crate) mod limits;
 mod maintenance;
 pub(crate) mod namespaces;
 mod networks;
@@ -148,7 +149,7 @@ impl Executor<'_> {
             _ => {}
         }
         let affected = affected_keys(&command);
-        match self.draft_command(command, now) {
+        match self.draft_within_limits(command, now) {
             Err(error) => self.env.out.push(Effect::Reply { id, result: Err(error) }),
             Ok((mut records, reply)) => {
                 // Records that the command leaves unchanged may not be on a second disk yet. Replicate them too before
@@ -176,6 +177,16 @@ impl Executor<'_> {
         self.tasks.edit(slot, SlotEdit::ForgetFailures(now.at));
         self.env.agenda.mark_dirty([slot.service]);
         Ok((Vec::new(), done()))
+    }
+
+    fn draft_within_limits(&mut self, command: Command, now: Now) -> Outcome {
+        let is_dry_run = matches!(command, Command::Document { is_dry_run: true, .. });
+        let namespace = limits::charged_namespace(&self.env.view, &command);
+        let (records, reply) = self.draft_command(command, now)?;
+        if let Some(namespace) = namespace {
+            limits::check_records(&self.env.view, &namespace, &records)?;
+        }
+        Ok((if is_dry_run { Vec::new() } else { records }, reply))
     }
 
     fn draft_command(&mut self, command: Command, now: Now) -> Outcome {
@@ -246,10 +257,7 @@ impl Executor<'_> {
                 self.provisioning.on_hook_result(self.env, self.peers, self.store, called, now)
             }
             Command::Access(change) => self.drafter().change_access(change, now),
-            Command::Document { change, is_dry_run } => {
-                let (records, reply) = self.drafter().change_document(*change, now)?;
-                Ok((if is_dry_run { Vec::new() } else { records }, reply))
-            }
+            Command::Document { change, .. } => self.drafter().change_document(*change, now),
             Command::RestartSlot { slot } => self.restart_slot(slot, now),
             Command::ResetCluster => self.drafter().reset_cluster(now),
             Command::PrepareRestart => {

@@ -6,7 +6,7 @@ use membership::feature::Feature;
 use membership::id::{AssetId, NetworkId};
 use membership::time::Now;
 use serde_json::Value;
-use shoal_model::access::allowance::Allowance;
+use shoal_model::access::allowance::{Allowance, AllowanceKind};
 use shoal_model::access::namespace::{self, Namespace, Namespaces, Share, ShareChange};
 use shoal_model::access::policy::{self, Checker, Names, Violation};
 use shoal_model::io::command::{
@@ -24,6 +24,9 @@ use crate::view::View;
 
 /// Maximum number of allowances of one namespace.
 const MAX_ALLOWANCES: usize = 256;
+/// The network of the pods that are in no namespace. Earlier versions accepted a namespace of this name, so stored grants
+/// must still parse.
+const SHARED_NETWORK: &str = "kubernetes";
 const MAX_WEIGHT: u32 = 1_000;
 /// How many objects an error message lists.
 const MAX_LISTED: usize = 10;
@@ -125,6 +128,9 @@ impl Drafter<'_> {
         now: Now,
     ) -> Outcome {
         namespace::check_name(&name).map_err(invalid)?;
+        if name == SHARED_NETWORK {
+            return Err(invalid(format!("the name {name} is reserved")));
+        }
         let (existing, added) = (
             &self.env.view.access().namespaces,
             Namespace { name, allow, share: Share::default() },
@@ -156,7 +162,8 @@ impl Drafter<'_> {
             );
             return Err(not_found(text));
         }
-        namespace.allow.retain(|allowance| !deny.contains(allowance));
+        let is_replaced = |old: &Allowance| allow.iter().any(|new| set_same_limit(old, new));
+        namespace.allow.retain(|allowance| !deny.contains(allowance) && !is_replaced(allowance));
         namespace.allow.extend(allow.iter().cloned());
         self.write_namespace(&namespace, &allow, !deny.is_empty(), now)
     }
@@ -213,6 +220,10 @@ impl Drafter<'_> {
             let text = format!("a namespace has at most {MAX_ALLOWANCES} allowances");
             return Err(invalid(text));
         }
+        let mut neighbours = added.iter().zip(added.iter().skip(1));
+        if let Some((one, other)) = neighbours.find(|(one, other)| set_same_limit(one, other)) {
+            return Err(invalid(format!("{one} contradicts {other}: pass only one of them")));
+        }
         let namespaces = view.access().namespaces.with(namespace.clone());
         let objects = if is_stricter { objects(view, &namespaces, name) } else { Vec::new() };
         let found = objects.iter().filter_map(|(kind, spec)| check(view, &namespaces, *kind, spec));
@@ -237,11 +248,36 @@ impl Drafter<'_> {
             .map(|allowance| {
                 format!("with {allowance}, deployers of {name} may become root on the hosts")
             })
+            .chain(overlap_warnings(&namespaces, name, added))
             .collect();
         let key = Namespace::key(name);
         let record = self.draft(key.kind, key.id, json_body(&namespace.body())?, now)?;
         Ok((Vec::from_iter(record), Reply::Done { warnings }))
     }
+}
+
+fn set_same_limit(one: &Allowance, other: &Allowance) -> bool {
+    matches!(one.kind, AllowanceKind::Max(_)) && one.kind == other.kind
+}
+
+fn overlap_warnings(
+    namespaces: &Namespaces,
+    name: &str,
+    added: &BTreeSet<Allowance>,
+) -> Vec<String> {
+    let mut warnings = Vec::new();
+    for other in namespaces.iter().filter(|other| other.name != name) {
+        for own in added {
+            warnings.extend(other.allow.iter().find(|theirs| own.overlaps(theirs)).map(|theirs| {
+                format!(
+                    "{own} overlaps with {theirs} of namespace {}, so each team can take the other's traffic",
+                    other.name
+                )
+            }));
+        }
+    }
+    warnings.truncate(MAX_LISTED);
+    warnings
 }
 
 /// Warns about objects that violate their namespace's policy. They were changed on a node that had not received it.
@@ -258,5 +294,8 @@ pub(crate) fn violation_warnings(view: &View) -> Vec<String> {
         let first = all.first().map(ToString::to_string).unwrap_or_default();
         format!("{object} violates the policy of namespace {}: {first}", namespace.name)
     };
-    found.map(describe).collect()
+    let reserved = namespaces.get(SHARED_NETWORK).map(|_| {
+        format!("namespace {SHARED_NETWORK} owns the network of all pods outside namespaces: move its objects to another namespace, and remove it")
+    });
+    found.map(describe).chain(reserved).collect()
 }

@@ -54,6 +54,20 @@ impl Node {
         let invalid =
             parse_priority(&service.submitted).err().map(|error| format!("ignoring {error}"));
         let unmatched = self.env.view.unmatched_affinities(service).map(|affinity| format!("the constraint {affinity} has no effect: it names no other service in its namespace, or closes a cycle"));
-        invalid.into_iter().chain(unmatched).collect()
+        invalid.into_iter().chain(unmatched).chain(self.global_quota_warning(service)).collect()
+    }
+
+    /// A global service has no pending tasks that could show the reason.
+    fn global_quota_warning(&self, service: &Service) -> Option<String> {
+        let (ranks, namespace) = (self.env.view.ranks(), &service.namespace.as_ref()?.name);
+        if ranks.tolerated.contains(&service.id) {
+            return Some(format!(
+                "it runs beyond the quota of namespace {namespace}, which an earlier version stored. Set the quota again with `shoal namespace share {namespace}` to stop the excess tasks"
+            ));
+        }
+        let count = ranks.excess_hosts(service.id).count();
+        (count > 0).then(|| {
+            format!("the quota of namespace {namespace} keeps it off {count} of its hosts")
+        })
     }
 }

@@ -9,6 +9,7 @@ use shoal_model::spec::{ServiceSpec, labels, rebalance, scale, schedule, start_o
 
 use std::collections::BTreeSet;
 
+use crate::commands::limits::limit_warnings;
 use crate::commands::namespaces::violation_warnings;
 use crate::desired::services::{Service, Services};
 use crate::desired::start_order::Dependencies;
@@ -44,6 +45,7 @@ impl Node {
             warnings.extend(found.map(|text| format!("service {}: {text}", service.name())));
         }
         warnings.extend(violation_warnings(&self.env.view));
+        warnings.extend(limit_warnings(&self.env.view));
         warnings.extend(self.drain_turn_warnings(wall));
         let exposed: Vec<String> =
             services.iter().filter_map(|service| self.local_data(service)).collect();

@@ -162,7 +162,12 @@ impl Records {
         let mut detached = Clock::default();
         let clock = if future.is_some() { &mut detached } else { &mut self.clock };
         let drafted = registers.draft(key, body, env.me, clock, future.unwrap_or(wall));
-        drafted.map_err(|e| invalid(e.to_string()))
+        drafted.map_err(|refusal| match refusal {
+            membership::registers::Refusal::BodyTooLarge { bytes, limit, .. } => invalid(format!(
+                "the object is too large: it takes {bytes} bytes with the earlier versions that it keeps, and the limit is {limit}. Move large values into configs or volumes. Nothing was changed"
+            )),
+            other => invalid(other.to_string()),
+        })
     }
 
     /// Queues a record that this node originates, such as a rollout step or an admission.

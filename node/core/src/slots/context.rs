@@ -8,7 +8,7 @@ use membership::id::NodeId;
 use membership::member::{MemberState, Resources};
 use membership::time::{Instant, Millis, Now};
 use shoal_model::settings::Settings;
-use shoal_model::slot::{Slot, SlotId, TemplateId};
+use shoal_model::slot::{SlotId, TemplateId};
 use shoal_model::spec::{Partition, ServiceSpec};
 
 use crate::desired::services::Service;
@@ -186,9 +186,7 @@ impl Reconciler<'_> {
                 reservation,
             ),
             Condition::OthersCouldRun => others_could_run(self.env, slot_id, spec),
-            Condition::ExceedsQuota => {
-                matches!(slot_id.slot, Slot::Index(index) if index >= self.env.view.ranks().first_excess(service.id))
-            }
+            Condition::ExceedsQuota => self.env.view.ranks().exceeds_quota(slot_id),
             Condition::OthersClaim => other_claims(self.env, slot_id).next().is_some(),
             Condition::MustRelease(node) => must_release(&self.env.view, service.id, node),
             Condition::StopUndecided => self.tasks.has_undecided_stop(slot_id),

@@ -31,13 +31,16 @@ const FAILURE_COOLDOWN: Millis = Millis(600_000);
 
 impl Reconciler<'_> {
     pub(super) fn apply_quota(&mut self, pass: ServicePass) {
-        let first_excess = self.env.view.ranks().first_excess(pass.service.id);
-        if first_excess == u32::MAX {
+        if !pass.service.namespace.as_ref().is_some_and(|namespace| namespace.share.has_quota()) {
             return;
         }
         let reason = quota_reason(pass.service.namespace.as_deref());
         for slot_id in self.tasks.slot_ids(pass.service.id) {
-            if matches!(slot_id.slot, Slot::Index(index) if index >= first_excess) {
+            // The ranks favour a global task that is running, but learn of an adopted one only through its claim.
+            let is_unranked = matches!(slot_id.slot, Slot::Node(_))
+                && self.tasks.run(slot_id).is_some()
+                && self.env.view.claims().on(slot_id).is_empty();
+            if self.env.view.ranks().exceeds_quota(slot_id) && !is_unranked {
                 self.decide_own(pass, slot_id, |_, own| match own.outcome {
                     None => stop_then_release(own, &format!("stops it, because {reason}")),
                     Some(_) => Vec::new(),

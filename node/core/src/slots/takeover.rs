@@ -22,8 +22,8 @@ use crate::slots::Reconciler;
 use crate::slots::budget::is_in_doubt;
 use crate::slots::companions::{companion_pending_reason, may_claim_companion};
 use crate::slots::context::Condition::{
-    AtReplacementLimit, InInitialSync, InMinority, Ineligible, Leaving, MayMissCompletions,
-    MissingDependencies, StopUndecided,
+    AtReplacementLimit, ExceedsQuota, InInitialSync, InMinority, Ineligible, Leaving,
+    MayMissCompletions, MissingDependencies, StopUndecided,
 };
 use crate::slots::context::{RECHECK_DELAY, ServicePass, SlotContext};
 use crate::slots::jobs::claimed_completion;
@@ -65,7 +65,7 @@ pub(super) fn take_global(cx: &SlotContext) -> Vec<Step> {
     let mut steps = Vec::from_iter(is_job.then_some(Step::SyncCompletions));
     if is_job && cx.is(MayMissCompletions) {
         steps.push(cx.recheck_soon());
-    } else if !cx.is(Ineligible) && !cx.lacks_capacity() {
+    } else if !cx.any(&[Ineligible, ExceedsQuota]) && !cx.lacks_capacity() {
         steps.push(Step::Claim { replaces: None });
     }
     steps

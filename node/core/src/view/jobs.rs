@@ -32,20 +32,24 @@ impl View {
             .collect()
     }
 
+    /// Whether a global service has work left on a node. A job has none on nodes that joined after it was executed.
+    pub(super) fn is_due_on(&self, service: &Service, node: NodeId) -> bool {
+        let Some(job) = &service.job else { return !service.finished.contains(Slot::Node(node)) };
+        let admission = self.members.get(node).and_then(|member| member.admission.as_ref());
+        job.is_due(Slot::Node(node))
+            && admission.is_some_and(|admission| admission.since_ms <= job.executed.0)
+    }
+
     /// The nodes that should run a global job, but have not claimed their slot yet.
     pub(crate) fn unclaimed_job_nodes(&self, service: &Service) -> Vec<NodeId> {
         let spec = service.active().filter(|spec| spec.mode == Mode::GlobalJob);
-        let Some((spec, job)) = spec.zip(service.job.as_ref()) else { return Vec::new() };
+        let Some(spec) = spec else { return Vec::new() };
         let request = self.request(service.id, spec);
         let pending = self.members.iter().filter(|(node, member)| {
             let slot_id = SlotId { service: service.id, slot: Slot::Node(*node) };
             member.state == MemberState::Alive
-                && member
-                    .admission
-                    .as_ref()
-                    .is_some_and(|admission| admission.since_ms <= job.executed.0)
                 && member.settings.availability == Availability::Active
-                && job.is_due(slot_id.slot)
+                && self.is_due_on(service, *node)
                 && self.claims.on(slot_id).is_empty()
                 && suits(&self.cluster, &request, *node)
         });

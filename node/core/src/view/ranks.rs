@@ -12,11 +12,13 @@ use membership::member::Resources;
 use placement::generic::{Stock, declared};
 use placement::{Accepts, Closed, Cluster, Host, Request};
 use shoal_model::access::namespace::{Namespace, Share};
+use shoal_model::slot::{Slot, SlotId};
 use shoal_model::spec::ServiceSpec;
 use shoal_model::spec::pool::RESTRICTED_LABEL;
 
 use crate::desired::derived::Derived;
 use crate::desired::services::Service;
+use crate::view::volume_placement::suits;
 
 /// A slot may preempt only slots of a lower rank.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -63,13 +65,48 @@ impl Tenancy {
 pub(crate) struct Demand<'a> {
     pub request: &'a Request,
     pub tenancy: Tenancy,
-    /// The desired slots in ascending order. `None` for a global service, which counts once per host and is never limited.
+    /// The desired slots in ascending order. `None` for a global service.
     pub slots: Option<Vec<u32>>,
+    /// For a global service: its [`global_slots`].
+    pub hosts: Vec<GlobalSlot>,
     /// The hosts that have claimed these slots. Needed only for a service that cannot be preempted.
     pub holders: Vec<(u32, NodeId)>,
 }
 
+/// The slot of a global service on one host.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct GlobalSlot {
+    node: NodeId,
+    is_claimed: bool,
+}
+
+/// The slots of a global service, in the order in which they get their namespace's quota. Claimed slots come first, so a
+/// host that joins stops no task on another.
+pub(crate) fn global_slots(
+    cluster: &Cluster,
+    request: &Request,
+    is_due: impl Fn(NodeId) -> bool,
+    is_claimed: impl Fn(NodeId) -> bool,
+) -> Vec<GlobalSlot> {
+    let mut hosts =
+        Vec::from_iter(cluster.hosts().filter(|host| {
+            keeps_tasks(host) && is_due(host.id) && suits(cluster, request, host.id)
+        }));
+    hosts.sort_by_cached_key(|host| {
+        let is_open = !is_claimed(host.id);
+        (is_open, is_open && host.accepts != Accepts::Yes, host.id)
+    });
+    hosts
+        .into_iter()
+        .map(|host| GlobalSlot { node: host.id, is_claimed: is_claimed(host.id) })
+        .collect()
+}
+
 impl Demand<'_> {
+    fn count(&self) -> u64 {
+        self.slots.as_ref().map_or(self.hosts.len(), Vec::len) as u64
+    }
+
     /// The slots whose capacity cannot be reclaimed.
     fn kept_slots(&self, cluster: &Cluster) -> BTreeSet<u32> {
         if self.tenancy.is_preemptible {
@@ -81,10 +118,13 @@ impl Demand<'_> {
     }
 }
 
+fn keeps_tasks(host: &Host) -> bool {
+    !matches!(host.accepts, Accepts::No(Closed::Down | Closed::Left | Closed::Draining))
+}
+
 /// Whether the host's capacity is divided among the namespaces.
 fn is_shared(host: &Host) -> bool {
-    !matches!(host.accepts, Accepts::No(Closed::Down | Closed::Left | Closed::Draining))
-        && !host.engine_labels.contains_key(RESTRICTED_LABEL)
+    keeps_tasks(host) && !host.engine_labels.contains_key(RESTRICTED_LABEL)
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -127,11 +167,15 @@ pub(crate) fn add_to(sum: &mut Resources, each: Resources, count: u64) {
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Ranks {
     services: BTreeMap<ServiceId, Standing>,
+    /// The hosts on which the task of a global service would exceed the quota.
+    excess_hosts: BTreeSet<(ServiceId, NodeId)>,
+    /// The global services that run beyond a quota which [does not stop them](Share::stops_global_tasks).
+    pub tolerated: BTreeSet<ServiceId>,
     /// Without `running`.
     pub usage: BTreeMap<String, NamespaceUsage>,
 }
 
-/// One replica: the index of its demand, and its slot.
+/// One replica: the index of its demand, and its slot or the index of its host.
 type Replica = (usize, u32);
 
 impl Ranks {
@@ -175,8 +219,8 @@ impl Ranks {
         self.services.entry(demand.request.service).or_insert(DEFAULT)
     }
 
-    /// Applies a namespace's quota. Within a priority, services take turns, so that scaling one up takes no other's last
-    /// replicas. Jobs follow, oldest first.
+    /// Applies a namespace's quota. Global services come first. Within a priority, services take turns, so that scaling
+    /// one up takes no other's last replicas. Jobs follow, oldest first.
     fn admit(
         &mut self,
         demands: &[Demand<'_>],
@@ -189,37 +233,49 @@ impl Ranks {
         let mut team = Team { usage, queue: VecDeque::new(), used: vec![0; pool.total.len()] };
         let mut replicas = Vec::new();
         for index in indexes {
-            let Demand { request, tenancy, slots, .. } = &demands[index];
-            add_to(&mut team.usage.desired, request.resources, pool.count(&demands[index]));
-            if slots.is_none() {
-                team.take(&pool.each[index], request.resources, pool.hosts);
+            let Demand { request, tenancy, slots, hosts, .. } = &demands[index];
+            add_to(&mut team.usage.desired, request.resources, demands[index].count());
+            if pool.each[index].iter().all(|amount| *amount == 0) {
+                continue;
             }
-            let reserving = slots
-                .iter()
-                .flatten()
-                .filter(|_| pool.each[index].iter().any(|amount| *amount > 0));
-            for (turn, slot) in reserving.enumerate() {
-                let turn = if tenancy.is_job { usize::MAX } else { turn };
+            for (turn, slot) in
+                slots.iter().flatten().copied().chain((0..).take(hosts.len())).enumerate()
+            {
+                let (global, turn) =
+                    if tenancy.is_job { (None, usize::MAX) } else { (hosts.get(turn), turn) };
+                let precedence = (global.map(|host| host.is_claimed), tenancy.priority);
                 replicas.push((
-                    (Reverse(tenancy.priority), turn, tenancy.since_ms, request.service),
-                    (index, *slot),
+                    (Reverse(precedence), turn, tenancy.since_ms, request.service),
+                    (index, slot),
                 ));
             }
         }
         replicas.sort_unstable();
-        let mut admitted = team.usage.owed;
+        let mut admitted = Resources::default();
         for (_, (index, slot)) in replicas {
-            let (each, mut sum) = (demands[index].request.resources, admitted);
+            let Demand { request, hosts, .. } = &demands[index];
+            let (each, mut sum) = (request.resources, admitted);
             add_to(&mut sum, each, 1);
             let exceeds = |each: u64, sum: u64, max: u64| each > 0 && max > 0 && sum > max;
-            if exceeds(each.cpu_milli, sum.cpu_milli, share.max_cpu_milli)
-                || exceeds(each.memory_bytes, sum.memory_bytes, share.max_memory_bytes)
-            {
-                let standing = self.standing_mut(&demands[index]);
-                standing.first_excess = standing.first_excess.min(slot);
-            } else {
-                admitted = sum;
-                team.queue.push_back((index, slot));
+            let is_excess = exceeds(each.cpu_milli, sum.cpu_milli, share.max_cpu_milli)
+                || exceeds(each.memory_bytes, sum.memory_bytes, share.max_memory_bytes);
+            match hosts.get(slot as usize) {
+                None if is_excess => {
+                    let standing = self.standing_mut(&demands[index]);
+                    standing.first_excess = standing.first_excess.min(slot);
+                }
+                None => {
+                    admitted = sum;
+                    team.queue.push_back((index, slot));
+                }
+                Some(host) if is_excess && (share.stops_global_tasks || !host.is_claimed) => {
+                    self.excess_hosts.insert((request.service, host.node));
+                }
+                Some(_) => {
+                    admitted = sum;
+                    team.take(&pool.each[index], each, 1);
+                    self.tolerated.extend(is_excess.then_some(request.service));
+                }
             }
         }
         team
@@ -266,7 +322,8 @@ impl Ranks {
         while let Some(((Reverse(level), _), number)) = order.pop_first() {
             while let Some((index, demand)) = fixed.pop_if(|(_, demand)| priority(demand) >= level)
             {
-                let remaining = pool.count(demand) - pool.kept[index].len() as u64;
+                let excess = self.excess_hosts(demand.request.service).count();
+                let remaining = demand.count() - (pool.kept[index].len() + excess) as u64;
                 subtract(&mut free, &pool.each[index], remaining);
             }
             let team = &mut teams[number];
@@ -308,6 +365,18 @@ impl Ranks {
         self.standing(id).first_excess
     }
 
+    /// The hosts on which the task of a global service would exceed its namespace's quota.
+    pub(crate) fn excess_hosts(&self, id: ServiceId) -> impl Iterator<Item = NodeId> + '_ {
+        self.excess_hosts.range((id, NodeId(0))..=(id, NodeId(u128::MAX))).map(|(_, node)| *node)
+    }
+
+    pub(crate) fn exceeds_quota(&self, slot_id: SlotId) -> bool {
+        match slot_id.slot {
+            Slot::Index(index) => index >= self.first_excess(slot_id.service),
+            Slot::Node(node) => self.excess_hosts.contains(&(slot_id.service, node)),
+        }
+    }
+
     /// The services whose standing differs.
     pub(super) fn changes<'a>(&'a self, other: &'a Self) -> impl Iterator<Item = ServiceId> + 'a {
         self.services
@@ -315,6 +384,7 @@ impl Ranks {
             .chain(other.services.keys())
             .copied()
             .filter(|id| self.standing(*id) != other.standing(*id))
+            .chain(self.excess_hosts.symmetric_difference(&other.excess_hosts).map(|(id, _)| *id))
     }
 }
 
@@ -334,7 +404,6 @@ fn subtract(free: &mut [u64], each: &[u64], count: u64) {
 
 /// The capacity to divide. Its dimensions are CPU, memory and each generic resource that a service reserves.
 struct Pool {
-    hosts: u64,
     total: Vec<u64>,
     /// The reservation of one replica of each demand.
     each: Vec<Vec<u64>>,
@@ -366,7 +435,6 @@ impl Pool {
                 .collect()
         };
         Self {
-            hosts: shared().count() as u64,
             total,
             each: demands.iter().map(each).collect(),
             kept: demands.iter().map(|demand| demand.kept_slots(cluster)).collect(),
@@ -378,10 +446,6 @@ impl Pool {
         let share =
             |(used, total): (&u64, &u64)| (u128::from(*used) << 48).checked_div(u128::from(*total));
         used.iter().zip(&self.total).filter_map(share).max().unwrap_or(0)
-    }
-
-    fn count(&self, demand: &Demand<'_>) -> u64 {
-        demand.slots.as_ref().map_or(self.hosts, |slots| slots.len() as u64)
     }
 }
 

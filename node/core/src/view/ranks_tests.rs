@@ -35,6 +35,7 @@ fn divide_with_kept((cores, gib): (u64, u64), rows: &[Row], kept: u32) -> Vec<(u
                 request,
                 tenancy: Tenancy { priority: *priority, namespace, ..Tenancy::default() },
                 slots: Some((1..=*replicas).collect()),
+                hosts: Vec::new(),
                 holders: Vec::new(),
             }
         },
@@ -111,4 +112,26 @@ fn a_negative_priority_that_cannot_be_preempted_keeps_only_the_capacity_that_it_
 fn the_others_share_what_a_namespace_that_cannot_be_preempted_leaves() {
     let rows = ["a", "b", "c"].map(|name| (name, weight(1), 0, 99, (1, 0)));
     assert_eq!(divide_with_kept((12, 1), &rows, 8), [(8, 99), (2, 99), (2, 99)]);
+}
+
+#[test]
+fn a_quota_from_an_earlier_version_stops_no_global_task() {
+    let resources = Resources { cpu_milli: 1_000, memory_bytes: 0 };
+    let request = Request { resources, ..Request::default() };
+    for (stops_global_tasks, excess) in
+        [(false, vec![NodeId(3)]), (true, vec![NodeId(2), NodeId(3)])]
+    {
+        let share = Share { max_cpu_milli: 1_000, stops_global_tasks, ..Share::default() };
+        let namespace = Some(Arc::new(Namespace { share, ..Namespace::default() }));
+        let demand = Demand {
+            request: &request,
+            tenancy: Tenancy { namespace, ..Tenancy::default() },
+            slots: None,
+            hosts: (1..=3).map(|id| GlobalSlot { node: NodeId(id), is_claimed: id < 3 }).collect(),
+            holders: Vec::new(),
+        };
+        let ranks = Ranks::compute(&[demand], &Cluster::default());
+        assert_eq!(Vec::from_iter(ranks.excess_hosts(request.service)), excess);
+        assert_eq!(ranks.tolerated.is_empty(), stops_global_tasks);
+    }
 }

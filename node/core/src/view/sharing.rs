@@ -9,7 +9,7 @@ use shoal_model::slot::{Claim, Slot, SlotId};
 use crate::view::View;
 use crate::view::occupancy::Occupancy;
 use crate::view::preemption::{Contender, Preemption, Residents, preemption_reason};
-use crate::view::ranks::{Demand, NamespaceUsage, Ranks, Tenancy, add_to};
+use crate::view::ranks::{Demand, NamespaceUsage, Ranks, Tenancy, add_to, global_slots};
 use crate::view::to_placement::request;
 
 /// Bounds the cost of one plan. The remaining slots follow as these are claimed.
@@ -23,7 +23,7 @@ impl View {
         &self.ranks
     }
 
-    /// Whether a claim has changed on which the fair shares depend.
+    /// Whether a claim has changed on which the quotas or the fair shares depend.
     pub(super) fn has_changed_kept_slots(&self) -> bool {
         let keeps_capacity = |slot_id: &SlotId| {
             let occupancy = self.occupancies.get(&slot_id.service);
@@ -31,8 +31,16 @@ impl View {
                 && occupancy.is_some_and(|occupancy| occupancy.desired.reserves_anything())
                 && !self.tenancy(slot_id.service).is_preemptible
         };
-        self.ranks.usage.values().any(|usage| usage.share.weight > 0)
-            && self.dirty_slots.iter().any(keeps_capacity)
+        let keeps_quota = |slot_id: &SlotId| {
+            matches!(slot_id.slot, Slot::Node(_))
+                && self
+                    .tenancy(slot_id.service)
+                    .namespace
+                    .is_some_and(|namespace| namespace.share.has_quota())
+        };
+        self.dirty_slots.iter().any(keeps_quota)
+            || self.ranks.usage.values().any(|usage| usage.share.weight > 0)
+                && self.dirty_slots.iter().any(keeps_capacity)
     }
 
     /// Call after hosts, services or such claims have changed.
@@ -66,7 +74,22 @@ impl View {
                     holders.extend(claims.iter().map(|(node, _)| (*index, *node)));
                 }
             }
-            Demand { request, tenancy, slots, holders }
+            let mut hosts = Vec::new();
+            if has_shares && slots.is_none() {
+                let is_claimed = |node| {
+                    !self
+                        .claims
+                        .on(SlotId { service: service.id, slot: Slot::Node(node) })
+                        .is_empty()
+                };
+                hosts = global_slots(
+                    &self.cluster,
+                    request,
+                    |node| self.is_due_on(service, node),
+                    is_claimed,
+                );
+            }
+            Demand { request, tenancy, slots, hosts, holders }
         }));
         let ranks = Ranks::compute(&demands, &self.cluster);
         let changed = Vec::from_iter(ranks.changes(&self.ranks));

@@ -544,11 +544,13 @@ impl ExplainContext<'_> {
                 format!("{name} {refusal}: it stops there, and a global service is not moved"),
             ),
             (false, Some(refusal)) => (SlotOutcome::Pending, format!("{name} {refusal}")),
-            (false, None) => {
-                let text = reported
-                    .unwrap_or_else(|| format!("{name} is eligible and is about to start it"));
-                (SlotOutcome::Due { to: node }, text)
-            }
+            (false, None) => match reported {
+                Some(reason) => (SlotOutcome::Pending, reason),
+                None => (
+                    SlotOutcome::Due { to: node },
+                    format!("{name} is eligible and is about to start it"),
+                ),
+            },
         };
         explanation.hosts = self
             .snapshot

@@ -80,7 +80,11 @@ impl Snapshot {
             let desired = service.desired.as_ref()?;
             let seats = if desired.mode.is_global() {
                 let live = service.claims.values().flatten().filter(|claim| desired.runs(claim));
-                let only = desired.job.as_ref().map(JobSnapshot::nodes);
+                let mut only = desired.job.as_ref().map(JobSnapshot::nodes);
+                for node in ranks.excess_hosts(desired.request.service) {
+                    only.get_or_insert_with(|| cluster.hosts().map(|host| host.id).collect())
+                        .remove(&node);
+                }
                 ReplicaClaims::EachHost { on: live.map(|claim| claim.node).collect(), only }
             } else {
                 let mut wanted = desired.numbered();

@@ -50,7 +50,7 @@ use crate::slots::takeover::pending_reasons;
 use crate::view::View;
 use crate::view::claims::strength;
 use crate::view::quorum::{Quorum, Suffrage};
-use crate::view::ranks::Tenancy;
+use crate::view::ranks::{Tenancy, quota_reason};
 use crate::view::to_placement::{host, weight_of};
 use crate::what_if::groups::snapshot_volume_roles;
 use crate::what_if::jobs::snapshot_job;
@@ -274,6 +274,9 @@ fn snapshot_service(
         count: spec.and_then(|spec| explain_replica_count(service, spec)),
         gate: None,
     };
+    for node in env.view.ranks().excess_hosts(service.id) {
+        snapshot.pending.insert(Slot::Node(node), quota_reason(service.namespace.as_deref()));
+    }
     let job = service.job.as_ref().zip(spec);
     let job = job.map(|(job, spec)| snapshot_job(&env.view, job, spec, &snapshot));
     if let Some(desired) = &mut snapshot.desired {

@@ -9,7 +9,7 @@ use placement::{
 use shoal_model::slot::{Slot, SlotId};
 
 use crate::view::preemption::{Contender, Preemption, Residents, describe_preemption};
-use crate::view::ranks::{Demand, Ranks, quota_reason};
+use crate::view::ranks::{Demand, Ranks, global_slots, quota_reason};
 use crate::what_if::{PendingReplica, PredictedStop, ServiceForecast, ServiceSnapshot, Snapshot};
 
 type Layouts = BTreeMap<ServiceId, ServiceLayout>;
@@ -54,19 +54,27 @@ fn set_holder(layouts: &mut Layouts, slot_id: SlotId, node: Option<NodeId>) {
 
 impl Snapshot {
     pub(super) fn ranks(&self) -> Ranks {
+        let cluster = self.empty_cluster();
         let demands = Vec::from_iter(self.services.values().filter_map(|service| {
             let desired = service.desired.as_ref()?;
             let slots = (!desired.mode.is_global()).then(|| Vec::from_iter(desired.numbered()));
             let holder = |index: &u32| Some((*index, service.holder(Slot::Index(*index))?.node));
             let holders = slots.iter().flatten().filter_map(holder).collect();
+            let mut hosts = Vec::new();
+            if slots.is_none() {
+                let is_due = |node| desired.includes(Slot::Node(node));
+                let is_claimed = |node| service.holder(Slot::Node(node)).is_some();
+                hosts = global_slots(&cluster, &desired.request, is_due, is_claimed);
+            }
             Some(Demand {
                 request: &desired.request,
                 tenancy: desired.tenancy.clone(),
                 slots,
+                hosts,
                 holders,
             })
         }));
-        Ranks::compute(&demands, &self.empty_cluster())
+        Ranks::compute(&demands, &cluster)
     }
 
     /// The services that wait for a host, in the order in which they get free capacity.
@@ -221,11 +229,12 @@ pub(super) fn add_displaced(
     let Some(desired) = service.desired.as_ref() else {
         return;
     };
-    if first_excess == u32::MAX {
-        return;
+    let mut excess = Vec::from_iter(ranks.excess_hosts(forecast.id).map(Slot::Node));
+    if first_excess < u32::MAX {
+        excess.extend(desired.numbered().split_off(&first_excess).into_iter().map(Slot::Index));
     }
     let reason = quota_reason(desired.tenancy.namespace.as_deref());
-    for slot in desired.numbered().split_off(&first_excess).into_iter().map(Slot::Index) {
+    for slot in excess {
         let holder = service.holder(slot);
         forecast.stops.extend(holder.map(|holder| PredictedStop {
             slot,

@@ -4,6 +4,8 @@ use std::fmt;
 use std::ops::RangeInclusive;
 use std::str::FromStr;
 
+use super::limits::Limit;
+
 /// Maximum length of an allowance's value, in bytes.
 const MAX_VALUE_BYTES: usize = 512;
 
@@ -24,13 +26,14 @@ pub enum AllowanceKind {
     VolumeDriver,
     LogDriver,
     SecretDriver,
+    Max(Limit),
     NetworkOptions,
     Privileged,
     Process,
 }
 
 /// Each kind with its name, and an example of its value if it takes one.
-const KINDS: [(AllowanceKind, &str, &str); 18] = [
+const KINDS: [(AllowanceKind, &str, &str); 22] = [
     (AllowanceKind::Domain, "domain", "*.shop.example"),
     (AllowanceKind::Ports, "ports", "8000-8099"),
     (AllowanceKind::Network, "network", "proxy"),
@@ -46,6 +49,10 @@ const KINDS: [(AllowanceKind, &str, &str); 18] = [
     (AllowanceKind::VolumeDriver, "volume-driver", "rexray"),
     (AllowanceKind::LogDriver, "log-driver", "journald"),
     (AllowanceKind::SecretDriver, "secret-driver", "vault"),
+    (AllowanceKind::Max(Limit::Objects), "max-objects", "10000"),
+    (AllowanceKind::Max(Limit::Bytes), "max-bytes", "256MiB"),
+    (AllowanceKind::Max(Limit::Replicas), "max-replicas", "50000"),
+    (AllowanceKind::Max(Limit::Networks), "max-networks", "64"),
     (AllowanceKind::NetworkOptions, "network-options", ""),
     (AllowanceKind::Privileged, "privileged", ""),
     (AllowanceKind::Process, "process", ""),
@@ -92,7 +99,7 @@ impl Allowance {
             AllowanceKind::Domain => {
                 let host = requested.strip_suffix('.').unwrap_or(requested).to_ascii_lowercase();
                 let suffix = self.value.strip_prefix('*');
-                is_host_name(&host)
+                is_host_name(host.strip_prefix("*.").unwrap_or(&host))
                     && suffix.map_or(host == self.value, |suffix| host.ends_with(suffix))
             }
             AllowanceKind::Ports => {
@@ -105,6 +112,21 @@ impl Allowance {
                 path == allowed.0 && (read_only || !allowed.1)
             }
             _ => requested == self.value,
+        }
+    }
+
+    /// Whether both allowances cover one host name or port, which only one service can have.
+    pub fn overlaps(&self, other: &Self) -> bool {
+        match (self.kind, other.kind) {
+            (AllowanceKind::Domain, AllowanceKind::Domain) => {
+                self.covers(&other.value) || other.covers(&self.value)
+            }
+            (AllowanceKind::Ports, AllowanceKind::Ports) => {
+                port_range(&self.value).zip(port_range(&other.value)).is_some_and(|(own, other)| {
+                    own.start() <= other.end() && other.start() <= own.end()
+                })
+            }
+            _ => false,
         }
     }
 
@@ -177,6 +199,7 @@ impl FromStr for Allowance {
             AllowanceKind::Domain => is_host_name(value.strip_prefix("*.").unwrap_or(&value)),
             AllowanceKind::Ports => port_range(&value).is_some(),
             AllowanceKind::Bind => value.starts_with('/'),
+            AllowanceKind::Max(limit) => limit.parse(&value).is_some(),
             _ => !value.is_empty() && !value.contains(char::is_whitespace),
         };
         if !is_valid {

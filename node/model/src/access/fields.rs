@@ -6,6 +6,8 @@ use serde_json::Value;
 
 use crate::spec::declare::Class::{Checked, CheckedPrivate, Object, Open, Private, Privileged};
 pub use crate::spec::declare::{Class, Fields};
+use crate::spec::deployment::PREDEPLOY_LABEL;
+use crate::spec::lifecycle;
 use crate::spec::objects::AssetSpec;
 use crate::spec::reader::is_empty;
 use crate::spec::schema::{SubmittedSpec, TaskTemplate};
@@ -36,7 +38,14 @@ pub(super) fn walk(
     }
 }
 
-/// Removes the private and unknown fields of an object.
+/// Whether a label may hold a command, a header or a variable. Of a task's lifecycle, only the images are public.
+fn is_private_label(name: &str) -> bool {
+    let is_image =
+        matches!(Vec::from_iter(name.split('.'))[..], [_, "init" | "sidecar", _, "image"]);
+    name == PREDEPLOY_LABEL || lifecycle::is_label(name) && !is_image
+}
+
+/// Removes the private and unknown fields of an object, and its private labels.
 pub fn redact(fields: Fields, value: &mut Value) {
     match value {
         Value::Array(items) => items.iter_mut().for_each(|item| redact(fields, item)),
@@ -47,7 +56,12 @@ pub fn redact(fields: Fields, value: &mut Value) {
                     redact(inner, value);
                     true
                 }
-                Some((_, Some(Open | Checked | Privileged))) => true,
+                Some((_, Some(Open | Checked | Privileged))) => {
+                    if let ("Labels", Value::Object(labels)) = (name.as_str(), value) {
+                        labels.retain(|label, _| !is_private_label(label));
+                    }
+                    true
+                }
             });
         }
         _ => {}

@@ -5,6 +5,7 @@
 
 pub mod allowance;
 pub mod fields;
+pub mod limits;
 pub mod namespace;
 pub mod policy;
 pub mod role;

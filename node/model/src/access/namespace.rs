@@ -38,6 +38,10 @@ pub struct Share {
     pub max_cpu_milli: u64,
     pub max_memory_bytes: u64,
     pub max_priority: i32,
+    /// Whether the quota also stops running tasks of global services. A quota that protocol 16 stored does not, so that
+    /// an upgrade stops no container.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub stops_global_tasks: bool,
 }
 
 /// The fields of a [`Share`] to set.
@@ -55,14 +59,22 @@ impl Share {
         *self == Self::default()
     }
 
+    pub fn has_quota(&self) -> bool {
+        self.max_cpu_milli > 0 || self.max_memory_bytes > 0
+    }
+
     #[must_use]
     pub fn with(self, change: ShareChange) -> Self {
-        Self {
+        let sets_quota = change.max_cpu_milli.or(change.max_memory_bytes).is_some();
+        let mut share = Self {
             weight: change.weight.unwrap_or(self.weight),
             max_cpu_milli: change.max_cpu_milli.unwrap_or(self.max_cpu_milli),
             max_memory_bytes: change.max_memory_bytes.unwrap_or(self.max_memory_bytes),
             max_priority: change.max_priority.unwrap_or(self.max_priority),
-        }
+            stops_global_tasks: self.stops_global_tasks || sets_quota,
+        };
+        share.stops_global_tasks &= share.has_quota();
+        share
     }
 }
 

@@ -21,6 +21,7 @@ use crate::spec::schema::{
 };
 use crate::spec::volumes::COPIES;
 use crate::spec::{endpoints, lifecycle, volume_policy};
+use crate::terminal::escape_line;
 
 /// How many violations an error message lists.
 const MAX_LISTED: usize = 5;
@@ -45,7 +46,7 @@ impl fmt::Display for Violation {
             Remedy::Allow(allowance) => format!("{} needs --allow {allowance}", self.setting),
             Remedy::Change(advice) => format!("{}: {advice}", self.setting),
         };
-        f.write_str(&crate::slot::truncate_middle(&text, 300))
+        f.write_str(&crate::slot::truncate_middle(&escape_line(&text), 300))
     }
 }
 
@@ -140,10 +141,18 @@ impl<'a> Checker<'a> {
             }
             Definition::Routes(routes) => {
                 routing::check(&mut self, &routes.labels);
+                // The author of a document has never seen the labels that it was translated to.
+                for violation in &mut self.violations {
+                    if violation.remedy == Remedy::Change(routing::NEEDS_HOST.to_owned()) {
+                        violation.setting =
+                            "a default backend, or a rule without a host".to_owned();
+                        violation.remedy = Remedy::Change("give every rule a host".to_owned());
+                    }
+                }
+                self.violations.dedup();
                 routes.targets.values().for_each(|target| self.document(&target.endpoint));
                 for (host, document) in &routes.certificates {
-                    let name = host.replacen('*', "any", 1);
-                    self.need(format!("a certificate for {host}"), AllowanceKind::Domain, &name);
+                    self.need(format!("a certificate for {host}"), AllowanceKind::Domain, host);
                     self.document(document);
                 }
             }
@@ -209,6 +218,12 @@ impl<'a> Checker<'a> {
             None => self.refuse(format!("the field {path}"), "this version does not know it"),
             Some(Class::Privileged) if value != "default" => {
                 self.need(path, AllowanceKind::Privileged, "");
+            }
+            // Admins list these fields with clients that print them as they are.
+            Some(Class::Open | Class::Checked)
+                if has_control_characters(value, path.ends_with("Labels")) =>
+            {
+                self.refuse(format!("the field {path}"), "remove its control characters");
             }
             Some(_) => {}
         });
@@ -305,6 +320,10 @@ impl<'a> Checker<'a> {
             return;
         }
         self.need(format!("the network {name}"), AllowanceKind::Network, name);
+        // No names are resolved on the host's network.
+        if name == "host" {
+            return;
+        }
         // An engine resolves the hostnames of its containers for all their neighbours.
         if !hostname.is_empty() && (!self.owns_template(hostname) || has_literal_dot(hostname)) {
             self.refuse_name(format!("the hostname {hostname} on the shared network {name}"));
@@ -334,6 +353,8 @@ impl<'a> Checker<'a> {
     fn stack_label(&mut self, stack: Option<&str>) {
         if let Some(stack) = stack.filter(|stack| !self.owns(stack)) {
             self.refuse_name(format!("the stack {stack}"));
+        } else if stack.is_some_and(|stack| stack.contains(['\n', '\t'])) {
+            self.refuse("the stack's name", "remove its control characters");
         }
     }
 
@@ -373,6 +394,22 @@ impl<'a> Checker<'a> {
         if !self.violations.iter().take(MAX_LISTED).any(|known| *known == violation) {
             self.violations.push(violation);
         }
+    }
+}
+
+/// Whether any key or string has a control character. With `is_multiline`, strings may have line breaks and tabs.
+fn has_control_characters(value: &Value, is_multiline: bool) -> bool {
+    match value {
+        Value::String(text) if is_multiline => text
+            .lines()
+            .flat_map(|line| line.split('\t'))
+            .any(|part| part.contains(char::is_control)),
+        Value::String(text) => text.contains(char::is_control),
+        Value::Array(items) => items.iter().any(|item| has_control_characters(item, is_multiline)),
+        Value::Object(entries) => entries.iter().any(|(key, entry)| {
+            key.contains(char::is_control) || has_control_characters(entry, is_multiline)
+        }),
+        _ => false,
     }
 }
 

@@ -105,6 +105,8 @@ fn each_refusal_names_the_allowance_that_lifts_it() {
         (task(json!({ "LogDriver": { "Name": "syslog" } })), "log-driver=syslog"),
         (json!({ "EndpointSpec": { "Ports": [{ "PublishedPort": 22 }] } }), "ports=22"),
         (router("rule", "Host(`bank.example`)"), "domain=bank.example"),
+        (router("rule", r"HostRegexp(`^[^.]+\.bank\.example$`)"), "domain=*.bank.example"),
+        (router("tls.domains[0].main", "*.bank.example"), "domain=*.bank.example"),
         (router("middlewares", "bank-auth"), "middleware=bank-auth"),
     ];
     for (spec, allowance) in rows {
@@ -129,6 +131,12 @@ fn no_allowance_covers_foreign_names_or_unknown_fields() {
         router("rule", "Host(`a.shop.example`) || PathPrefix(`/`)"),
         router("rule", "!Host(`a.shop.example`)"),
         router("service", "api@internal"),
+        router("rule", r"HostRegexp(`^[^.]+\.a|b\.shop\.example$`)"),
+        router("rule", r"HostRegexp(`^[^.]+\.shop.example$`)"),
+        json!({ "Labels": { "com.docker.stack.namespace": "shop_\u{1b}[2J" } }),
+        json!({ "Labels": { "com.docker.stack.namespace": "shop_\nbank" } }),
+        container(json!({ "Labels": { "shoal.sidecar.log.image": "shop/\u{9b}2J" } })),
+        task(json!({ "Placement": { "Constraints": ["node.labels.a==b\nc"] } })),
     ];
     for spec in specs {
         assert_eq!(
@@ -146,6 +154,7 @@ fn an_ordinary_stack_needs_no_allowance() {
     let specs = [
         secret(1),
         network(1),
+        container(json!({ "Env": ["PS1=\u{1b}[1m"], "Labels": { "notes": "a\r\n\tb\n" } })),
         mount(json!({ "Type": "volume", "Source": "shop_db-{{.Task.Slot}}" })),
         mount(
             json!({ "Source": "shop_db", "VolumeOptions": { "Labels": { "shoal.copies": "1" } } }),

@@ -10,6 +10,8 @@ use crate::spec::routes::rule::Rule;
 use crate::spec::routes::strip_provider;
 use crate::spec::schema::StringMap;
 
+pub(super) const NEEDS_HOST: &str = "limit every alternative with Host";
+
 pub(super) fn check(checker: &mut Checker<'_>, labels: &StringMap) {
     for (label, value) in labels {
         let lowercase = label.to_ascii_lowercase();
@@ -33,8 +35,7 @@ fn check_setting(checker: &mut Checker<'_>, label: &str, kind: &str, setting: &s
         ("routers", "rule") => check_rule(checker, label, value),
         ("routers", "tls.domains") => {
             for name in items() {
-                let host = name.replacen('*', "any", 1);
-                checker.need(format!("a certificate for {name}"), AllowanceKind::Domain, &host);
+                checker.need(format!("a certificate for {name}"), AllowanceKind::Domain, name);
             }
         }
         ("routers", "middlewares") | ("middlewares", "chain.middlewares") => {
@@ -66,9 +67,7 @@ fn refuse(checker: &mut Checker<'_>, label: &str) {
 fn check_rule(checker: &mut Checker<'_>, label: &str, text: &str) {
     match Rule::parse(text) {
         Ok(rule) if requires_host(&rule) => check_hosts(checker, &rule),
-        Ok(_) => {
-            checker.refuse(format!("the rule in {label}"), "limit every alternative with Host")
-        }
+        Ok(_) => checker.refuse(format!("the rule in {label}"), NEEDS_HOST),
         Err(error) => checker.refuse(format!("the rule in {label}"), &error.to_string()),
     }
 }
@@ -77,10 +76,19 @@ fn check_rule(checker: &mut Checker<'_>, label: &str, text: &str) {
 fn requires_host(rule: &Rule) -> bool {
     match rule {
         Rule::Host(_) => true,
+        Rule::HostRegexp(pattern) => as_wildcard(&pattern.to_string()).is_some(),
         Rule::All(rules) => rules.iter().any(requires_host),
         Rule::Any(rules) => rules.iter().all(requires_host),
         _ => false,
     }
+}
+
+/// Reads `^[^.]+\.shop\.example$` as `*.shop.example`. No other form of expression is known to stay within a domain.
+fn as_wildcard(pattern: &str) -> Option<String> {
+    let domain = pattern.strip_prefix(r"^[^.]+\.")?.strip_suffix('$')?;
+    let is_literal =
+        |label: &str| label.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-');
+    domain.split(r"\.").all(is_literal).then(|| format!("*.{}", domain.replace('\\', "")))
 }
 
 /// Checks every listed name, because each may get a certificate.
@@ -88,6 +96,11 @@ fn check_hosts(checker: &mut Checker<'_>, rule: &Rule) {
     match rule {
         Rule::Host(hosts) => {
             hosts.iter().for_each(|host| checker.need("a route", AllowanceKind::Domain, host));
+        }
+        Rule::HostRegexp(pattern) => {
+            if let Some(wildcard) = as_wildcard(&pattern.to_string()) {
+                checker.need("a route", AllowanceKind::Domain, &wildcard);
+            }
         }
         Rule::All(rules) | Rule::Any(rules) => {
             rules.iter().for_each(|rule| check_hosts(checker, rule))

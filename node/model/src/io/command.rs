@@ -17,7 +17,7 @@ use crate::slot::SlotId;
 use crate::spec::SpecError;
 use crate::spec::document::{Definition, StoredContent};
 use crate::spec::files::{AssetKind, RedactedBytes};
-use crate::spec::json::JsonText;
+use crate::spec::json::{JsonText, name_of};
 use crate::spec::registry_auth::{AuthChange, RegistryAuth};
 
 #[derive(Clone, Debug, PartialEq)]
@@ -171,6 +171,63 @@ pub enum Command {
     RestartSlot {
         slot: SlotId,
     },
+}
+
+/// An object that a namespace can own.
+#[derive(Clone, Copy, Debug)]
+pub enum Subject<'a> {
+    Named(&'a str),
+    Service(ServiceId),
+    Asset(AssetKind, AssetId),
+    Network(NetworkId),
+}
+
+impl Command {
+    /// The only object that the command changes. `None` if its effect reaches beyond a namespace.
+    pub fn subject(&self) -> Option<Subject<'_>> {
+        Some(match self {
+            Self::CreateService { spec, .. }
+            | Self::CreateAsset { spec, .. }
+            | Self::CreateNetwork { spec } => Subject::Named(name_of(spec)?),
+            Self::UpdateService { id, .. }
+            | Self::RollbackService { id, .. }
+            | Self::PromoteService { id, .. }
+            | Self::ResumeService { id }
+            | Self::RemoveService { id } => Subject::Service(*id),
+            Self::RestartSlot { slot } => Subject::Service(slot.service),
+            Self::UpdateAsset { kind, id, .. } | Self::RemoveAsset { kind, id } => {
+                Subject::Asset(*kind, *id)
+            }
+            Self::ReplaceConfig { id, .. } => Subject::Asset(AssetKind::Config, *id),
+            Self::RemoveNetwork { id } => Subject::Network(*id),
+            Self::RemoveVolume { name, .. } => Subject::Named(name),
+            Self::Document { change, .. } => Subject::Named(match &**change {
+                DocumentChange::Put { name, .. } | DocumentChange::Remove { name, .. } => name,
+                DocumentChange::PutService { spec, .. } => name_of(spec)?,
+            }),
+            Self::UpdateNode { .. }
+            | Self::RemoveNode { .. }
+            | Self::RevokeNode { .. }
+            | Self::AdmitRestricted { .. }
+            | Self::ApproveNode { .. }
+            | Self::Leave
+            | Self::PrepareShutdown
+            | Self::PrepareRestart
+            | Self::ResetCluster
+            | Self::DismissConflict { .. }
+            | Self::AttachStandalone { .. }
+            | Self::Certificate(_)
+            | Self::ProvisionerResult(_)
+            | Self::CreateVolume { .. }
+            | Self::Volume(_)
+            | Self::TakeVolume { .. }
+            | Self::PromoteVolume { .. }
+            | Self::ConflictCopy(_)
+            | Self::ChangeToken { .. }
+            | Self::UpdateCluster { .. }
+            | Self::Access(_) => return None,
+        })
+    }
 }
 
 /// A change to a [document](crate::spec::document).

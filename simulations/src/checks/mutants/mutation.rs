@@ -119,6 +119,8 @@ pub enum Mutation {
     IgnoresWeights,
     /// Ignores the quotas of namespaces.
     IgnoresQuotas,
+    /// Ignores the memory quota, which limits a global service.
+    IgnoresGlobalQuota,
     /// Ignores that a host is dedicated.
     IgnoresDedication,
     /// Drains a queued host at once.

@@ -28,6 +28,9 @@ pub(super) fn mutate_command(mutation: Mutation, command: &mut Command) {
         (Mutation::IgnoresQuotas, Command::Access(AccessChange::SetShare { change, .. })) => {
             change.max_cpu_milli = None
         }
+        (Mutation::IgnoresGlobalQuota, Command::Access(AccessChange::SetShare { change, .. })) => {
+            change.max_memory_bytes = None
+        }
         (Mutation::IgnoresDedication, Command::UpdateNode { spec, .. }) => {
             spec["Labels"][DEDICATED] = Value::Null
         }

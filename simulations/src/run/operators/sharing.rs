@@ -19,12 +19,16 @@ pub struct SharingParams {
     pub priority: Option<i32>,
     /// A constraint on other services.
     pub affinity: Option<String>,
+    pub memory_bytes: Option<u64>,
 }
 
 impl SharingParams {
     pub(super) fn add_to(&self, spec: &mut Value) {
         if let Some(priority) = self.priority {
             spec["Labels"][PRIORITY_LABEL] = priority.to_string().into();
+        }
+        if let Some(bytes) = self.memory_bytes {
+            spec["TaskTemplate"]["Resources"]["Reservations"]["MemoryBytes"] = bytes.into();
         }
         if let Some(affinity) = &self.affinity {
             spec["TaskTemplate"]["Placement"] = json!({ "Constraints": [affinity] });

@@ -1,10 +1,10 @@
 //! The sharing workload of random runs: two weighted namespaces that fill the cluster, jobs under a quota, a database with a
-//! priority, a service that avoids it and one that follows it, and drains in turn.
+//! priority, a service that avoids it and one that follows it, a global service under a quota, and drains in turn.
 
 use shoal_model::access::namespace::ShareChange;
 
 use super::draw::FIRST_SHARING;
-use super::{FAULT_FREE_MS, Schedule, StepAction, UP_MS};
+use super::{FAULT_FREE_MS, Schedule, Step, StepAction, UP_MS};
 use crate::kernel::rng::SimRng;
 use crate::kernel::time::Span;
 use crate::run::operators::{OperatorAction, ServiceParams, SharingParams};
@@ -26,7 +26,8 @@ impl Schedule {
                     max_anchors = 1;
                     // It either waits behind the namespaces below, or preempts them.
                     let priority = Some(if rng.per_mille(500) { -10 } else { 10 });
-                    draft.sharing = Some(Box::new(SharingParams { priority, affinity: None }));
+                    draft.sharing =
+                        Some(Box::new(SharingParams { priority, ..SharingParams::default() }));
                     draft.cpu_milli = CORE;
                 }
             }
@@ -41,7 +42,7 @@ impl Schedule {
         let ranked = |priority, operator: Option<&str>| {
             let affinity =
                 operator.map(|operator| format!("service.name{operator}s{}", FIRST_SHARING + 4));
-            Some(Box::new(SharingParams { priority: Some(priority), affinity }))
+            Some(Box::new(SharingParams { priority: Some(priority), affinity, memory_bytes: None }))
         };
         let full = 8 * hosts;
         let drafts = [
@@ -71,6 +72,27 @@ impl Schedule {
         for _ in 0..2 {
             let (at_ms, host) = (rng.between(UP_MS + 1_000, self.heal_ms), rng.below(hosts) as u32);
             self.add_action(at_ms, OperatorAction::QueueDrain { host }, rng);
+        }
+        self.add_global_service_under_quota();
+    }
+
+    /// The quota covers two hosts, and comes second because the service would otherwise be refused. It limits memory, so
+    /// that all cores remain for the fair shares.
+    fn add_global_service_under_quota(&mut self) {
+        const BYTES: u64 = 8 << 20;
+        let service = FIRST_SHARING + 7;
+        let sharing =
+            Some(Box::new(SharingParams { memory_bytes: Some(BYTES), ..SharingParams::default() }));
+        let draft = ServiceParams { global: true, sharing, ..ServiceParams::web(1) };
+        let change = ShareChange { max_memory_bytes: Some(2 * BYTES), ..ShareChange::default() };
+        for (delay_ms, act) in [
+            (500, OperatorAction::Create { service, draft }),
+            (3_000, OperatorAction::Share { service, change }),
+        ] {
+            self.steps.push(Step {
+                at_ms: UP_MS + delay_ms,
+                action: StepAction::Operator { on: 0, act },
+            });
         }
     }
 }
