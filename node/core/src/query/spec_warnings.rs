@@ -41,6 +41,9 @@ impl Node {
             let found =
                 found.chain(service.active().and_then(ServiceSpec::ended_replication_warning));
             let found = found.chain(stale_files_warning(&self.env.view, service));
+            let schedule = service.active().and_then(|spec| spec.schedule.as_ref());
+            let found =
+                found.chain(schedule.and_then(|schedule| schedule.outdated_zone_warning(wall)));
             let found = found.chain(self.sharing_warnings(service));
             warnings.extend(found.map(|text| format!("service {}: {text}", service.name())));
         }

@@ -16,6 +16,9 @@ use super::{SpecError, invalid};
 pub const LABEL: &str = "shoal.schedule";
 pub const ZONE_LABEL: &str = "shoal.schedule.zone";
 
+/// The release of the IANA time zone database, such as `2026f`.
+pub const ZONE_DATA_VERSION: &str = tzdb_data::VERSION;
+
 const MAX_LABEL_BYTES: usize = 500;
 const MINUTE_MS: u64 = 60_000;
 /// In minutes, like the constants below.
@@ -48,6 +51,14 @@ pub fn parse(spec: &SubmittedSpec) -> Result<Option<Schedule>, SpecError> {
     Schedule::new(expression, label(ZONE_LABEL).unwrap_or("UTC")).map(Some).map_err(invalid)
 }
 
+/// A release is named after its year, and IANA usually publishes a year's first one by April. In July of the next year, a
+/// release is at least six months old and very likely superseded.
+fn is_outdated(version: &str, now: Wall) -> bool {
+    let year = version.trim_end_matches(char::is_alphabetic).parse::<i32>().ok();
+    let expiry = year.and_then(|year| tz::UtcDateTime::new(year + 1, 7, 1, 0, 0, 0, 0).ok());
+    expiry.is_none_or(|expiry| now.0 / 1_000 >= expiry.unix_time().unsigned_abs())
+}
+
 impl Schedule {
     fn new(expression: &str, zone: &str) -> Result<Self, String> {
         if expression.len().max(zone.len()) > MAX_LABEL_BYTES {
@@ -64,6 +75,16 @@ impl Schedule {
             )
         })?;
         Ok(Self { expression, zone })
+    }
+
+    /// Warns that the zone's rules may have changed since this binary was built. A fixed offset such as UTC has no rules.
+    pub fn outdated_zone_warning(&self, now: Wall) -> Option<String> {
+        if self.zone.transitions().is_empty() || !is_outdated(ZONE_DATA_VERSION, now) {
+            return None;
+        }
+        Some(format!(
+            "its schedule uses the time zone data {ZONE_DATA_VERSION}, which is probably outdated. If the zone's rules have changed, it runs at the wrong time: upgrade shoal, or use UTC"
+        ))
     }
 
     /// The zone's offset from UTC, in minutes.

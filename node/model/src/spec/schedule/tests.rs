@@ -91,3 +91,24 @@ fn errors_name_the_cause() {
     let service = SubmittedSpec::of(&json!({ "Labels": { LABEL: "@daily" } }));
     assert!(parse(&service).unwrap_err().to_string().contains("only a job"));
 }
+
+#[test]
+fn the_zone_data_has_the_rule_changes_of_2026() {
+    for (zone, hour) in [("America/Edmonton", 18), ("Africa/Casablanca", 12)] {
+        let noon = Schedule::new("0 12 * * *", zone).unwrap().next_after(utc(2026, 12, 1, 0, 0));
+        assert_eq!(noon, Some(utc(2026, 12, 1, hour, 0)), "{zone}");
+    }
+}
+
+#[test]
+fn old_zone_data_is_reported_unless_the_zone_has_no_rules() {
+    let next_year = ZONE_DATA_VERSION[..4].parse::<i32>().unwrap() + 1;
+    let warns = |zone, month| {
+        let schedule = Schedule::new("@daily", zone).unwrap();
+        schedule.outdated_zone_warning(utc(next_year, month, 1, 0, 0)).is_some()
+    };
+    assert_eq!(
+        [warns("Asia/Tokyo", 6), warns("Asia/Tokyo", 7), warns("UTC", 7)],
+        [false, true, false]
+    );
+}
