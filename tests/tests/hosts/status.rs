@@ -36,10 +36,10 @@ fn status_reports_the_problems_of_all_hosts() -> Result<()> {
         bed.host(2).tool(&get)
     })?;
 
-    let mistakes = ["--label=shoal.copy=1", "--mount=type=volume,source=cache,target=/c"];
+    let mistakes = ["--label=shoal.something=1", "--mount=type=volume,source=cache,target=/c"];
     create(&bed, "broken", &mistakes, &["false"])?;
     let status = wait_status(&bed, 2, "crash loop")?;
-    for text in ["service broken: ", "did you mean shoal.copies", "broken (cache)"] {
+    for text in ["service broken: ", "shoal.something has no effect", "broken (cache)"] {
         ensure!(status.contains(text), "{text}: {status}");
     }
     bed.host(0).shoal([

@@ -99,6 +99,7 @@ pub(super) fn admit(
     warnings.extend(accept_pool(view, old, &parsed)?);
     let volumes = accept_volumes(view, id, &parsed, spec)?;
     if !matches!(operation, Operation::Rollback { .. }) {
+        labels::refuse_ineffective(&parsed.submitted, old.map(|old| &*old.submitted))?;
         if runs_predeploy(old, &parsed) {
             check_predeploy_volumes(view, old, &parsed, &volumes.replicated)?;
             check_derived(view, Derived::Predeploy, &job_spec(view, &parsed, spec), &parsed, wall)?;

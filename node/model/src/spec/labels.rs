@@ -1,19 +1,23 @@
 //! The `shoal.*` labels of a spec that have no effect, because they are misspelt or in the wrong place.
 //!
-//! In a service's spec they are warnings and not errors: a label may belong to a newer version, and stored specs must stay valid.
+//! Admission refuses such a label unless ignoring it is harmless. In a stored spec it is only a warning, so that the service
+//! keeps running and can be updated.
 
 use super::networks::PREFER_LABEL;
 use super::pool::POOL_LABEL;
 use super::volumes::COPIES;
 use super::{
-    PARTITION_LABEL, SubmittedSpec, deployment, endpoints, lifecycle, proxy_protocol, rebalance,
-    scale, schedule, sharing, start_order, volume_policy,
+    PARTITION_LABEL, SpecError, SubmittedSpec, deployment, endpoints, invalid, lifecycle,
+    proxy_protocol, rebalance, scale, schedule, sharing, start_order, volume_policy,
 };
 
 const PREFIX: &str = "shoal.";
 /// The largest edit distance at which a known label is suggested.
 const SIMILAR: usize = 3;
 const UNKNOWN: &str = "this version of shoal does not know it";
+const UNMOUNTED: &str = "the service mounts no volume of that name";
+/// Maximum number of labels that one error names.
+const MAX_REPORTED: usize = 8;
 
 /// The object that a label is attached to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -51,22 +55,79 @@ fn known() -> impl Iterator<Item = (&'static str, Owner)> {
     service.chain(container).chain(volume.map(|name| (name, Owner::Volume)))
 }
 
+/// A label that has no effect.
+#[derive(PartialEq, Eq)]
+struct Ineffective {
+    message: String,
+    is_harmless: bool,
+}
+
 /// Returns one warning for each `shoal.*` label that has no effect.
 pub fn warnings(spec: &SubmittedSpec) -> Vec<String> {
+    ineffective(spec).into_iter().map(|label| label.message).collect()
+}
+
+/// # Errors
+/// Names the labels that the service would misbehave without, except those that already have no effect in its `stored` spec.
+pub fn refuse_ineffective(
+    spec: &SubmittedSpec,
+    stored: Option<&SubmittedSpec>,
+) -> Result<(), SpecError> {
+    // The labels of a translated workload are generated, and may name a claim that no container mounts.
+    if spec.task_template.composition().is_ok_and(|composition| composition.is_some()) {
+        return Ok(());
+    }
+    let stored = stored.map(ineffective).unwrap_or_default();
+    let refused =
+        ineffective(spec).into_iter().filter(|label| !label.is_harmless && !stored.contains(label));
+    let messages = Vec::from_iter(refused.map(|label| label.message).take(MAX_REPORTED));
+    if messages.is_empty() { Ok(()) } else { Err(invalid(messages.join("; "))) }
+}
+
+fn ineffective(spec: &SubmittedSpec) -> Vec<Ineffective> {
     let task = &spec.task_template;
     let volumes: Vec<&str> = task.volume_names().collect();
-    let on_volumes =
-        task.volume_mounts().map(|mount| (Owner::Volume, &mount.volume_options.labels));
-    let own = [(Owner::Service, &spec.labels), (Owner::Container, &task.container().labels)];
-    let mut warnings = Vec::new();
-    for (owner, labels) in own.into_iter().chain(on_volumes) {
-        for name in labels.keys().filter(|name| name.to_ascii_lowercase().starts_with(PREFIX)) {
-            let warning = problem(name, owner, &volumes)
-                .map(|reason| format!("label {} has no effect: {reason}", name.escape_debug()));
-            warnings.extend(warning.filter(|warning| !warnings.contains(warning)));
+    let mut places =
+        vec![(Owner::Service, &spec.labels), (Owner::Container, &task.container().labels)];
+    places.extend(task.volume_mounts().map(|mount| (Owner::Volume, &mount.volume_options.labels)));
+    // If one of its labels was meant as a schedule, such a job would do its work at the wrong time.
+    let runs_at_once = spec.mode.kind().is_job() && spec.label(schedule::LABEL).is_none();
+    let mut found = Vec::new();
+    for (owner, labels) in &places {
+        for (name, value) in
+            labels.iter().filter(|(name, _)| name.to_ascii_lowercase().starts_with(PREFIX))
+        {
+            let reason = match problem(name, *owner, &volumes) {
+                Some(reason) => reason,
+                None if name == schedule::ZONE_LABEL && runs_at_once => {
+                    format!("the job has no {}, so it runs at once", schedule::LABEL)
+                }
+                None => continue,
+            };
+            // Stack files often give the service and its container the same labels.
+            let applies_elsewhere = places.iter().any(|(other, labels)| {
+                other != owner
+                    && labels.get(name) == Some(value)
+                    && problem(name, *other, &volumes).is_none()
+            });
+            let label = Ineffective {
+                message: format!("label {} has no effect: {reason}", name.escape_debug()),
+                is_harmless: applies_elsewhere
+                    || is_metadata(name, value)
+                    || reason == UNKNOWN && !(runs_at_once && schedule::is_expression(value))
+                    || reason == UNMOUNTED && (volumes.is_empty() || value == "0"),
+            };
+            if !found.contains(&label) {
+                found.push(label);
+            }
         }
     }
-    warnings
+    found
+}
+
+/// Labels such as `shoal.env=prod` and `shoal.group=backend` only share their name with a setting.
+fn is_metadata(name: &str, value: &str) -> bool {
+    name == "shoal.env" || name == "shoal.group" && value.parse::<u32>().is_err()
 }
 
 /// Returns why a label has no effect on a volume that is created by itself, outside of a service's spec. Unknown labels that
@@ -120,8 +181,18 @@ fn problem(name: &str, owner: Owner, volumes: &[&str]) -> Option<String> {
         Some((..=SIMILAR, known, right)) => {
             format!("did you mean {known}, on {}?", right.location())
         }
-        _ => UNKNOWN.to_owned(),
+        _ => similar_family(&lowercase).map_or(UNKNOWN.to_owned(), |family| {
+            format!("did you mean one of the {PREFIX}{family} labels?")
+        }),
     })
+}
+
+/// The known family that a label belongs to or nearly does. A family is the component after `shoal.`.
+fn similar_family(name: &str) -> Option<&'static str> {
+    let own = name.split('.').nth(1)?;
+    let names = known().map(|(known, _)| known).chain([endpoints::PREFIX]);
+    let mut families = names.filter_map(|known| known.split('.').nth(1)).chain(lifecycle::FAMILIES);
+    families.find(|family| distance(own, family) <= family.len() / 3)
 }
 
 /// Checks the name in `shoal.copies.NAME`. A stack's volumes are prefixed with the stack name, which is easily
@@ -135,12 +206,11 @@ fn unmounted(requested: &str, volumes: &[&str]) -> Option<String> {
         in_stack.chain([volume]).map(|name| distance(requested, name)).min()
     };
     let similar = volumes.iter().filter_map(|volume| Some((distance_to(volume)?, volume))).min();
-    let reason = "the service mounts no volume of that name";
     Some(match similar {
         Some((..=SIMILAR, volume)) => {
-            format!("{reason}; did you mean {COPIES}.{}?", volume.escape_debug())
+            format!("{UNMOUNTED}; did you mean {COPIES}.{}?", volume.escape_debug())
         }
-        _ => reason.to_owned(),
+        _ => UNMOUNTED.to_owned(),
     })
 }
 
@@ -182,6 +252,34 @@ mod tests {
         let others = [("shoal.copies.shop_data", Owner::Service), ("shoals", Owner::Container)];
         for (name, owner) in known().chain(others) {
             assert_eq!(check(owner, name), "");
+        }
+    }
+
+    #[test]
+    fn only_harmless_and_stored_labels_are_accepted() {
+        for (mode, on_service, on_container, is_refused) in [
+            ("ReplicatedJob", "shoal.shedule", "", true),
+            ("ReplicatedJob", "shoal.timetable", "", true),
+            ("ReplicatedJob", "shoal.schedule.zone", "", true),
+            ("ReplicatedJob", "", "shoal.schedule", true),
+            ("ReplicatedJob", "shoal.schedule", "shoal.schedule", false),
+            ("Replicated", "shoal.canary.percentage", "", true),
+            ("Replicated", "shoal.probe.ready", "", true),
+            ("Replicated", "shoal.probe.ready", "shoal.probe.ready", false),
+            ("Replicated", "shoal.partiton", "shoal.partiton", true),
+            ("Replicated", "", "shoal.sidcar.proxy.image", true),
+            ("Replicated", "shoal.copies.removed", "", false),
+            ("Replicated", "shoal.group", "", false),
+            ("Replicated", "shoal.timetable", "", false),
+        ] {
+            let task = json!({ "ContainerSpec": { "Labels": { on_container: "@daily" } } });
+            let json = json!({ "Mode": { mode: {} }, "Labels": { on_service: "@daily" }, "TaskTemplate": task });
+            let spec = SubmittedSpec::of(&json);
+            assert_eq!(refuse_ineffective(&spec, None).is_err(), is_refused, "{json}");
+            assert!(
+                refuse_ineffective(&spec, Some(&spec)).is_ok() && !warnings(&spec).is_empty(),
+                "{json}"
+            );
         }
     }
 

@@ -30,7 +30,8 @@ const ENV_FROM: &str = "shoal.env-from";
 const INIT: &str = "shoal.init.";
 const SIDECAR: &str = "shoal.sidecar.";
 /// The first component of each family of labels, after `shoal.`.
-const FAMILIES: [&str; 7] = ["probe", "hook", "init", "sidecar", "env", "env-from", "group"];
+pub(super) const FAMILIES: [&str; 7] =
+    ["probe", "hook", "init", "sidecar", "env", "env-from", "group"];
 /// Maximum number of init containers and sidecars of a task, together.
 const MAX_AUXILIARIES: usize = 16;
 
@@ -141,6 +142,23 @@ impl Lifecycle {
         labels.extend(self.sidecars.iter().flat_map(|container| container.to_labels(SIDECAR)));
         labels.extend(self.group.map(|group| (GROUP.to_owned(), group.to_string())));
         labels
+    }
+
+    /// The images of the init containers and sidecars that have their own, each after the name of its label.
+    pub fn image_labels(&self) -> impl Iterator<Item = (String, &str)> {
+        [(INIT, &self.init), (SIDECAR, &self.sidecars)].into_iter().flat_map(
+            |(prefix, containers)| {
+                containers.iter().filter_map(move |container| {
+                    Some((format!("{prefix}{}.image", container.name), container.image.as_deref()?))
+                })
+            },
+        )
+    }
+
+    /// Whether the main container or a sidecar has a pre-stop hook.
+    pub fn has_stop_hook(&self) -> bool {
+        let mut sidecars = self.sidecars.iter().filter_map(|sidecar| sidecar.probes.as_deref());
+        self.pre_stop.is_some() || sidecars.any(Self::has_stop_hook)
     }
 
     pub fn has_auxiliaries(&self) -> bool {

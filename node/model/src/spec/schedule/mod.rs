@@ -51,6 +51,10 @@ pub fn parse(spec: &SubmittedSpec) -> Result<Option<Schedule>, SpecError> {
     Schedule::new(expression, label(ZONE_LABEL).unwrap_or("UTC")).map(Some).map_err(invalid)
 }
 
+pub(super) fn is_expression(text: &str) -> bool {
+    Schedule::new(text.trim(), "UTC").is_ok()
+}
+
 /// A release is named after its year, and IANA usually publishes a year's first one by April. In July of the next year, a
 /// release is at least six months old and very likely superseded.
 fn is_outdated(version: &str, now: Wall) -> bool {
