@@ -1,5 +1,7 @@
 //! Begins and ends this node's [turn to drain](crate::view::drain_turns).
 
+use std::cell::OnceCell;
+
 use membership::id::NodeId;
 use membership::record::{Key, Kind};
 use membership::time::{Now, Wall};
@@ -29,7 +31,7 @@ impl Node {
             (DrainTurn::Begun, other) | (DrainTurn::Queued, other @ Availability::Drain) => {
                 (None, other)
             }
-            (DrainTurn::Queued, _) if self.drain_obstacle(me, now.wall).is_none() => {
+            (DrainTurn::Queued, _) if self.drain_obstacles(now.wall)(me).is_none() => {
                 (Some(DrainTurn::Begun), Availability::Drain)
             }
             (DrainTurn::Queued, _) => return,
@@ -55,20 +57,34 @@ impl Node {
         );
     }
 
-    /// Why a queued member may not begin its turn.
-    pub(crate) fn drain_obstacle(&self, id: NodeId, wall: Wall) -> Option<String> {
-        self.env.view.drain_obstacle(id, wall).or_else(|| {
-            let plan = match snapshot(&self.env, &self.peers, &self.store)
-                .what_if(&[PlanChange::Drain(id)])
-            {
+    /// Returns a function that tells why a queued member may not begin its turn. A member whose replicas cannot move is
+    /// passed over. That takes a plan per member, so the function looks for the head of the queue only once.
+    pub(crate) fn drain_obstacles(&self, wall: Wall) -> impl Fn(NodeId) -> Option<String> {
+        let (view, head) = (&self.env.view, OnceCell::new());
+        move |id| {
+            let behind = |head: &Option<NodeId>| {
+                head.filter(|head| *head < id)
+                    .map(|head| format!("{} comes first", view.node_name(head)))
+            };
+            let find_head =
+                || view.drain_queue(wall).find(|id| self.unmovable_replicas(*id).is_none());
+            view.drain_obstacle(id, wall)
+                .or_else(|| behind(head.get()?))
+                .or_else(|| self.unmovable_replicas(id))
+                .or_else(|| behind(head.get_or_init(find_head)))
+        }
+    }
+
+    fn unmovable_replicas(&self, id: NodeId) -> Option<String> {
+        let plan =
+            match snapshot(&self.env, &self.peers, &self.store).what_if(&[PlanChange::Drain(id)]) {
                 Ok(plan) => plan,
                 Err(error) => return Some(error.to_string()),
             };
-            let stuck = plan
-                .services
-                .iter()
-                .find(|service| service.pending.iter().any(|slot| !slot.already))?;
-            Some(format!("the other hosts cannot take all replicas of {}", stuck.name))
-        })
+        let stuck = plan
+            .services
+            .iter()
+            .find(|service| service.pending.iter().any(|slot| !slot.already))?;
+        Some(format!("the other hosts cannot take all replicas of {}", stuck.name))
     }
 }

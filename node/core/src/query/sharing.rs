@@ -35,13 +35,13 @@ impl Node {
 
     pub(super) fn drain_turn_warnings(&self, wall: Wall) -> Vec<String> {
         let members = self.env.view.members().iter().filter(|(_, member)| member.is_member());
+        let obstacle = self.drain_obstacles(wall);
         let describe = |(id, member): (_, &MemberEntry)| {
             let name = member.name();
             Some(match DrainTurn::of(&member.settings)? {
-                DrainTurn::Queued => format!(
-                    "{name} waits for its turn to drain: {}",
-                    self.drain_obstacle(id, wall)?
-                ),
+                DrainTurn::Queued => {
+                    format!("{name} waits for its turn to drain: {}", obstacle(id)?)
+                }
                 DrainTurn::Begun => format!(
                     "it is the turn of {name}. End it with `shoal node update --availability active {name}`"
                 ),

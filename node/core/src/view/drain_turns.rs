@@ -98,7 +98,7 @@ fn is_window_open(settings: &NodeSettings, wall: Wall) -> bool {
 }
 
 impl View {
-    /// Why a queued member may not begin its turn, apart from a lack of capacity.
+    /// Why a queued member may not begin its turn, apart from its replicas and its place in the queue.
     pub(crate) fn drain_obstacle(&self, id: NodeId, wall: Wall) -> Option<String> {
         let own = &self.members.get(id)?.settings;
         if !is_window_open(own, wall) {
@@ -110,23 +110,21 @@ impl View {
         if wall.since(Wall(own.stamp.ms)) < SETTLE && wall.0 >= own.stamp.ms {
             return Some("it has just been queued".to_owned());
         }
-        let members = || self.members.iter().filter(|(_, member)| member.is_member());
-        let away = members()
-            .find(|(_, member)| member.state != MemberState::Alive || member.in_initial_sync());
-        if let Some((_, member)) = away {
-            let state = if member.settings.availability == Availability::Drain {
-                "is drained"
-            } else {
-                "is not up"
-            };
-            return Some(format!("{} {state}", member.name()));
-        }
-        let is_due = |settings: &NodeSettings| {
-            DrainTurn::of(settings) == Some(DrainTurn::Queued) && is_window_open(settings, wall)
-        };
-        members()
-            .find(|(other, member)| *other < id && is_due(&member.settings))
-            .map(|(_, first)| format!("{} comes first", first.name()))
+        let mut members = self.members.iter().filter(|(_, member)| member.is_member());
+        let (_, away) = members
+            .find(|(_, member)| member.state != MemberState::Alive || member.in_initial_sync())?;
+        let is_drained = away.settings.availability == Availability::Drain;
+        Some(format!("{} {}", away.name(), if is_drained { "is drained" } else { "is not up" }))
+    }
+
+    /// The queued members whose window is open, in the order of their turns.
+    pub(crate) fn drain_queue(&self, wall: Wall) -> impl Iterator<Item = NodeId> {
+        let due = self.members.iter().filter(move |(_, member)| {
+            member.is_member()
+                && DrainTurn::of(&member.settings) == Some(DrainTurn::Queued)
+                && is_window_open(&member.settings, wall)
+        });
+        due.map(|(id, _)| id)
     }
 
     /// Whether a member with a lower id began its turn at the same time as this one.
