@@ -40,8 +40,8 @@ pub(crate) fn service(view: &ServiceInfo, networks: &[NetworkInfo], show: Render
             legacy_networks::for_client(previous, show.legacy_networks),
         );
     }
-    if let Some(status) = &view.update_status {
-        out.insert("UpdateStatus".to_owned(), update_status(status));
+    if let Some(status) = view.update_status.clone().or_else(|| scheduled_status(view)) {
+        out.insert("UpdateStatus".to_owned(), update_status(&status));
     }
     if let Some(job) = &view.job {
         out.insert(
@@ -109,6 +109,21 @@ fn port(requested: &Value, chosen: &[PortStatus]) -> Value {
         }
     }
     Value::Object(port)
+}
+
+/// The docker CLI waits until a job has completed, unless its update has. A change to a scheduled job is complete once it is
+/// stored, except for `--force`, which starts a run.
+fn scheduled_status(view: &ServiceInfo) -> Option<UpdateStatus> {
+    let job = view.job.filter(|job| job.next.is_some())?;
+    let is_forced = view.previous_spec.as_ref().is_some_and(|previous| {
+        previous.fields().task_template.force_update < view.spec.fields().task_template.force_update
+    });
+    (job.is_idle || !is_forced).then(|| UpdateStatus {
+        state: "completed".to_owned(),
+        started: view.updated,
+        completed: Some(view.updated),
+        message: "the job runs on its schedule".to_owned(),
+    })
 }
 
 fn update_status(status: &UpdateStatus) -> Value {
