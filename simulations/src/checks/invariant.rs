@@ -79,13 +79,13 @@ invariants! {
     Readiness: "readiness", floor(5, 50), "no task is ready before its init containers and its probes have passed";
     Predeploy: "predeploy", floor(5, 50), "no version starts before its predeploy job has succeeded";
     Canary: "canary", floor(5, 50), "no replica runs a version that was not promoted, and every release ends";
-    ScaleToZero: "sleep", floor(3, 100), "an unused service scales to zero, and a request wakes it";
+    ScaleToZero: "sleep", floor(3, 100), "an unused service scales to zero, and a request or an update wakes it";
     PreemptionRank: "outranked", floor(5, 50), "a task is preempted only for a higher rank";
     Affinity: "affinity", floor(5, 50),
         "services that avoid each other never share a host; after healing followers and dedicated hosts are respected";
     FairShares: "shares", floor(3, 100),
         "after healing the highest priority runs, quotas hold, and namespaces have their fair shares";
-    QueuedDrains: "turns", floor(2, 100), "queued hosts drain one at a time";
+    QueuedDrains: "turns", floor(2, 100), "queued hosts drain one at a time, and one that cannot is passed over";
     ScheduleTicks: "ticks", floor(2, 50), "a tick of a schedule begins one execution";
     TaskFiles: "files", floor(200, 100),
         "no task runs without its secrets and configs, and their contents are never exposed";

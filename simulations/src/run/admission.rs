@@ -79,7 +79,7 @@ impl Run {
         self.wait_for_reply(command)
     }
 
-    fn wait_for_reply(&mut self, command: CommandNo) -> Result<Reply, String> {
+    pub(super) fn wait_for_reply(&mut self, command: CommandNo) -> Result<Reply, String> {
         self.run_until(REPLY_TIMEOUT, |run| run.replies.contains_key(&command));
         self.replies.remove(&command).ok_or("no reply")?.map_err(|error| error.message)
     }

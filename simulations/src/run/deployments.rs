@@ -43,13 +43,13 @@ impl Run {
         }
     }
 
-    /// Sends a request to each sleeping service, and waits until it sleeps again.
+    /// Sends a request and then an update to each sleeping service, and waits each time until it sleeps again.
     pub fn require_sleep_and_wakeup(&mut self) {
         let scales_to_zero = |service: &ServiceInfo| {
             service.spec.fields().label("shoal.scale").is_some_and(|range| range.starts_with("0.."))
         };
         for service in self.services().into_iter().filter(scales_to_zero) {
-            let result = self.wake_once(service.id);
+            let result = self.wake_once(service.id).and_then(|()| self.update_asleep(service.id));
             self.verify(
                 Invariant::ScaleToZero,
                 result.map_err(|reason| format!("{} {reason}", service.name)),
@@ -64,6 +64,24 @@ impl Run {
         self.world.request(on, id);
         self.run_until(WAKE_TIMEOUT, |run| run.world.requests.served > before)
             .ok_or("lost the request that should wake it")?;
+        self.wait_for_sleep(id)
+    }
+
+    fn update_asleep(&mut self, id: ServiceId) -> Result<(), &'static str> {
+        const VARIABLE: &str = "RELEASED=asleep";
+        let Some(on) = self.first_active_host() else { return Ok(()) };
+        let command = self.operators.update(&mut self.world, on, id, |spec| {
+            spec["TaskTemplate"]["ContainerSpec"]["Env"] = [VARIABLE].into();
+        });
+        if command.is_some_and(|command| self.wait_for_reply(command).is_ok()) {
+            let is_tested = |run: &Self| {
+                run.world.containers().any(|container| {
+                    container.service == id && container.version.contains(VARIABLE)
+                })
+            };
+            self.run_until(SLEEP_TIMEOUT, is_tested)
+                .ok_or("does not start the version of an update")?;
+        }
         self.wait_for_sleep(id)
     }
 

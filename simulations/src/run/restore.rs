@@ -44,7 +44,11 @@ impl Run {
         self.verify(Invariant::RestoreHolds, result);
     }
 
-    fn restore(&mut self, backup: Vec<Record>) -> Result<(), String> {
+    /// Restores a backup on the first host of a new run, a day later.
+    ///
+    /// # Errors
+    /// The backup is refused, or cannot be written.
+    pub fn restore(&mut self, backup: Vec<Record>) -> Result<(), String> {
         let host = &mut self.world.hosts[HOST.i()];
         host.clock_off_ms = DOWNTIME_MS;
         let records = shoal_core::restored_records(

@@ -51,6 +51,7 @@ impl Run {
         if self.active_hosts().count() >= 4 {
             self.require_dedication(on);
             self.require_turns(on);
+            self.require_turn_behind_pinned_host(on);
         }
     }
 
@@ -198,6 +199,40 @@ impl Run {
         self.pass(Span::secs(1));
         self.operators.set_label(&mut self.world, on, busiest, (DEDICATED, None));
         self.pass(Span::secs(1));
+    }
+
+    /// Pins a service to the first of two queued hosts. The second must get its turn.
+    fn require_turn_behind_pinned_host(&mut self, on: HostIx) {
+        let mut hosts =
+            Vec::from_iter(self.world.active_hosts().take(2).map(|host| (host.id, host.ix)));
+        hosts.sort();
+        let [(pinned_id, pinned), (next_id, next)] = hosts[..] else { return };
+        let mut spec = super::operators::service("pinned", "sim/web", 1);
+        spec["TaskTemplate"]["Placement"]["Constraints"] = [format!("node.id=={pinned_id}")].into();
+        let Some(service) = self.create_and_wait(on, spec) else { return };
+        let is_running = self
+            .run_until(TURN, |run| run.world.hosts[pinned.i()].engine.running_of(service) > 0)
+            .is_some();
+        if self.checks.findings.applies(Invariant::QueuedDrains, is_running) {
+            for host in [pinned, next] {
+                self.operators.set_label(&mut self.world, on, host, (DRAIN_LABEL, Some("queued")));
+            }
+            self.require(Invariant::QueuedDrains, |run| {
+                let has_begun = |member: &MemberInfo| {
+                    member.id == next_id && member.availability == Availability::Drain
+                };
+                if run.known_members().iter().any(has_begun) {
+                    return Ok(());
+                }
+                Err(format!("{next} waits for {pinned}, which cannot drain"))
+            });
+            self.operators.set_label(&mut self.world, on, pinned, (DRAIN_LABEL, None));
+            self.pass(TURN);
+            self.operators.availability(&mut self.world, on, next_id, "active");
+        }
+        self.operators.remove(&mut self.world, on, service);
+        self.pass(TURN);
+        self.note(Observation::Disturbed);
     }
 
     fn require_turns(&mut self, on: HostIx) {

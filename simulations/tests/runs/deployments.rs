@@ -33,7 +33,7 @@ fn deploy(seed: u64, features: Features, replicas: u64) -> (Script, ServiceId) {
 }
 
 /// The images of a service's ready containers, sorted.
-fn versions(script: &Script, name: &str) -> Vec<String> {
+pub(crate) fn versions(script: &Script, name: &str) -> Vec<String> {
     let containers = script.run.world.containers();
     let own = containers.filter(|container| container.service_name == name && container.is_ready());
     let mut all = Vec::from_iter(
@@ -43,11 +43,11 @@ fn versions(script: &Script, name: &str) -> Vec<String> {
     all
 }
 
-fn image(name: &str) -> impl FnOnce(&mut Value) {
+pub(crate) fn image(name: &str) -> impl FnOnce(&mut Value) {
     move |spec| spec["TaskTemplate"]["ContainerSpec"]["Image"] = name.into()
 }
 
-fn status(script: &Script, id: ServiceId) -> String {
+pub(crate) fn status(script: &Script, id: ServiceId) -> String {
     let on = script.run.world.active_hosts().next().expect("a host runs").ix;
     script.service(on, id).update_status.map(|status| status.message).unwrap_or_default()
 }
@@ -227,6 +227,7 @@ fn the_checks_of_the_random_workload_detect_its_mutants() {
         (Mutation::IgnoresDeployLabels, &["before its predeploy job", "was never ready"]),
         (Mutation::IgnoresCanaryErrors, &["fails every request"]),
         (Mutation::IgnoresHeldRequests, &["lost the request"]),
+        (Mutation::SleepsThroughUpdates, &["does not start the version"]),
         (Mutation::TruncatesEndpoints, &["but the ready tasks are"]),
         (Mutation::LeaksHeldUpdates, &["was not promoted"]),
     ] {

@@ -12,6 +12,7 @@ mod fencing;
 mod fleet;
 mod generic;
 mod harness;
+mod hazards;
 mod healing;
 mod idle_volumes;
 mod images;

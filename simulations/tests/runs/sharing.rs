@@ -401,6 +401,7 @@ fn the_checks_of_the_random_workload_detect_its_mutants() {
         (Mutation::IgnoresPlacement, "runs on a host without"),
         (Mutation::IgnoresDedication, "on the dedicated host"),
         (Mutation::DrainsOutOfTurn, "drained at once"),
+        (Mutation::WaitsForPinnedHosts, "which cannot drain"),
     ];
     assert_mutants_detected(&schedule, &mutants);
 }

@@ -115,6 +115,93 @@ fn tasks_follow_their_probes_and_containers_behind_an_endpoint() -> Result<()> {
     bed.done()
 }
 
+/// The second init container works until the test creates a file with the service's name.
+const INITIALIZING: &str = r#"
+version: "3.9"
+x-task: &task
+  image: IMAGE
+  init: true
+  volumes: ["/scratch", "SHARED:/w"]
+  networks: [front, back]
+  labels:
+    shoal.env.NAME: task:service
+    shoal.init.1.command: echo main > /scratch/word; echo first >> /w/$$NAME.log
+    shoal.init.2.command: echo second >> /w/$$NAME.log; until test -e /w/$$NAME; do sleep 0.2; done
+    shoal.init.3.command: echo third >> /w/$$NAME.log
+    shoal.sidecar.http.command: exec httpd -f -p 8080 -h /scratch
+    shoal.hook.stop: exec:echo stop >> /w/$$NAME.log
+services:
+  app:
+    <<: *task
+    command: sh -c 'until wget -qO- 127.0.0.1:8080/word >> /w/$$NAME.log; do sleep 0.2; done; exec sleep 1d'
+  job:
+    <<: *task
+    command: sh -c 'cat /scratch/word >> /w/$$NAME.log'
+    deploy: { mode: replicated-job, restart_policy: { condition: none } }
+networks: { front: {}, back: {} }
+"#;
+
+#[test]
+fn init_containers_hooks_and_schedules_survive_a_prune_and_a_reboot() -> Result<()> {
+    let mut bed = Testbed::cluster(1)?;
+    let shared = bed.directory().join("shared");
+    fs::create_dir(&shared)?;
+    let (directory, file) =
+        (shared.display().to_string(), shared.join("stack.yml").display().to_string());
+    fs::write(&file, INITIALIZING.replace("IMAGE", BUSYBOX).replace("SHARED", &directory))?;
+    bed.host(0).deploy_stack(&file, "s")?;
+    let wait_log = |service: &str, expected: &str| {
+        wait_for(&format!("the log '{expected}' of {service}"), TIMEOUT, || {
+            let log = fs::read_to_string(shared.join(format!("{service}.log")))?;
+            require(log.split_whitespace().eq(expected.split(' ')), &log)
+        })
+    };
+    let prune = |bed: &Testbed| bed.host(0).docker(["system", "prune", "--force", "--volumes"]);
+    wait_log("s_app", "first second")?;
+    wait_log("s_job", "first second")?;
+    prune(&bed)?;
+    wait_for("the waiting containers", TIMEOUT, || {
+        let waiting = bed.host(0).docker(["ps", "--all", "--quiet", "--filter=status=created"])?;
+        require(waiting.lines().count() == 6, &waiting)
+    })?;
+
+    // The next process continues with the new containers, but cannot create them once more.
+    bed.host_mut(0).kill_shoal()?;
+    bed.host_mut(0).start_shoal()?;
+    fs::write(shared.join("s_app"), "")?;
+    wait_log("s_app", "first second third main")?;
+    prune(&bed)?;
+    wait_log("s_job", "first second first second")?;
+
+    // Without --detach, the CLI returns although the job has not run.
+    let schedule = "--label=shoal.schedule=0 0 29 2 *";
+    bed.host(0).docker_by_shoal([
+        "service",
+        "create",
+        "--no-resolve-image",
+        "--mode=replicated-job",
+        schedule,
+        BUSYBOX,
+        "true",
+    ])?;
+
+    let scratch = run_in(&bed, "s_app", "grep -o 'volumes/[0-9a-f]*' /proc/self/mountinfo")?.1;
+    bed.host(0).shoal(["node", "handover"])?;
+    wait_log("s_app", "first second third main stop")?;
+    bed.crash(0)?;
+    fs::write(shared.join("s_job"), "")?;
+    bed.restart(0)?;
+    wait_log("s_app", "first second third main stop first second third main")?;
+    wait_log("s_job", "first second first second first second third main")?;
+
+    bed.host(0).docker_by_shoal(["stack", "rm", "s"])?;
+    wait_for("the removal of the inherited scratch volume", TIMEOUT, || {
+        let volumes = bed.host(0).docker(["volume", "ls", "--quiet"])?;
+        require(!volumes.lines().any(|volume| scratch.contains(volume)), &volumes)
+    })?;
+    bed.done()
+}
+
 /// Runs a command in the service's first replica. Returns its host and the output.
 fn run_in(bed: &Testbed, service: &str, command: &str) -> Result<(usize, String)> {
     let running = bed.running(service);

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use axum::Json;
 use axum::extract::{Path, Request};
-use axum::http::StatusCode;
+use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
 use serde_json::{Value, json};
 use shoal_core::images::resolve::{HostImage, resolve_digest};
@@ -18,7 +18,7 @@ use shoal_model::access::role::Role;
 
 use crate::endpoints::{passthrough, user_images};
 use crate::error::ApiError;
-use crate::state::Api;
+use crate::state::{Api, read_body, read_json};
 
 /// Registry timeout when the image also exists locally. An offline engine would otherwise wait for DNS.
 const REGISTRY_TIMEOUT: Duration = Duration::from_secs(5);
@@ -43,6 +43,17 @@ pub(crate) async fn inspect(
         Some(name) => resolve(&api, name, request).await,
         None => passthrough::forward_or_refuse(api, request).await,
     })
+}
+
+/// Resolves a name as the caller's own request would.
+pub(crate) async fn digest(api: &Api, image: &str, headers: &HeaderMap) -> Option<String> {
+    let request = user_images::lookup_request(image, headers).ok()?;
+    let mut api = api.clone();
+    // A lookup is no change, and must not write the request's audit entry.
+    api.log = None;
+    let response = inspect(api, Path(format!("{image}/json")), request).await.ok()?;
+    let found = read_json(&read_body(response.into_body()).await.ok()?).ok()?;
+    found["Descriptor"]["digest"].as_str().map(str::to_owned)
 }
 
 /// Resolves a name with `request` at its registry, or else from the hosts' images.

@@ -2,6 +2,7 @@
 
 pub(super) mod assets;
 pub(super) mod attach;
+pub(super) mod auxiliary_images;
 pub(super) mod container_requests;
 pub(super) mod containers;
 pub(super) mod distribution;

@@ -14,7 +14,7 @@ use shoal_model::spec::registry_auth::AuthChange;
 use shoal_model::spec::schema::SubmittedSpec;
 
 use crate::endpoints::passthrough::OriginalRequestUri;
-use crate::endpoints::{distribution, networks, stale_images, user_images};
+use crate::endpoints::{auxiliary_images, distribution, networks, stale_images, user_images};
 use crate::error::ApiError;
 use crate::read::filters::Params;
 use crate::read::normalise::{fill_name, normalise, random_name};
@@ -98,7 +98,9 @@ pub(crate) async fn create(
         fill_name(&mut spec, &unused_name(&api).await);
     }
     api.claim(name_of(&spec).unwrap_or_default())?;
-    let submitted = check(&api, &mut spec).await?;
+    check(&api, &mut spec).await?;
+    notes.extend(auxiliary_images::pin(&api, &mut spec, None, &headers).await);
+    let submitted = SubmittedSpec::of(&spec);
     notes.extend(no_effect::of_service(&submitted));
     user_images::check(&api, &submitted, None, &headers).await?;
     legacy_networks::mark(&mut spec, is_legacy);
@@ -180,6 +182,7 @@ pub(crate) async fn update(
             check_immutable_fields(&submitted, &view)?;
             notes.extend(stale_images::keep_digest(&api.failed_lookups, &mut spec, &view.spec));
             notes.extend(stale_images::check_age(&api, &mut spec, &view.spec).await);
+            notes.extend(auxiliary_images::pin(&api, &mut spec, Some(&view), &headers).await);
             // The service may have kept its current image.
             let submitted = SubmittedSpec::of(&spec);
             user_images::check(&api, &submitted, Some(&view), &headers).await?;

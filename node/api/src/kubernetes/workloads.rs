@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use axum::extract::Path;
 use axum::http::{HeaderMap, HeaderValue};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE;
@@ -19,7 +18,7 @@ use shoal_model::spec::registry_auth::RegistryAuth;
 use super::{Call, store};
 use crate::endpoints::{distribution, user_images};
 use crate::read::{as_docker_spec, service_spec};
-use crate::state::{Api, read_body, read_json};
+use crate::state::Api;
 
 /// After this time a tag stays unresolved, and each host pulls it.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
@@ -39,7 +38,8 @@ pub(super) async fn put(
         header.map(|value| (axum::http::HeaderName::from_static("x-registry-auth"), value)),
     );
     for image in translate::images_to_resolve(admitted) {
-        let digest = tokio::time::timeout(LOOKUP_TIMEOUT, digest(api, &image, &headers)).await;
+        let digest =
+            tokio::time::timeout(LOOKUP_TIMEOUT, distribution::digest(api, &image, &headers)).await;
         context.digests.extend(digest.ok().flatten().map(|digest| (image, digest)));
     }
     for class in store::documents(api, "priorityclasses", "", "").await? {
@@ -86,14 +86,4 @@ async fn credentials(
         }
     }
     Ok(fallback)
-}
-
-async fn digest(api: &Api, image: &str, headers: &HeaderMap) -> Option<String> {
-    let request = user_images::lookup_request(image, headers).ok()?;
-    let mut api = api.clone();
-    // A lookup is no change, and must not write the request's audit entry.
-    api.log = None;
-    let response = distribution::inspect(api, Path(format!("{image}/json")), request).await.ok()?;
-    let found = read_json(&read_body(response.into_body()).await.ok()?).ok()?;
-    found["Descriptor"]["digest"].as_str().map(str::to_owned)
 }

@@ -12,6 +12,10 @@ pub(crate) fn image_of(spec: &Value) -> &str {
     spec["TaskTemplate"]["ContainerSpec"]["Image"].as_str().unwrap_or_default()
 }
 
+pub(crate) fn set_container_label(spec: &mut Value, name: &str, value: String) {
+    spec["TaskTemplate"]["ContainerSpec"]["Labels"][name] = value.into();
+}
+
 /// Gives `spec` the image and the platforms of `current`.
 pub(crate) fn restore_image(spec: &mut Value, current: &Value) {
     let template = &mut spec["TaskTemplate"];

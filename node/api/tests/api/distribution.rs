@@ -59,3 +59,33 @@ async fn differing_images_between_hosts_cause_a_warning() {
     let pinned = format!("built:here@sha256:{}", "1".repeat(64));
     assert!(!create("b", pinned).await.contains("built"));
 }
+
+#[tokio::test]
+async fn sidecar_images_are_pinned_if_the_main_image_is() {
+    let (server, _dir) = with_engine().await;
+    let pinned = |name: &str, digit: &str| format!("{name}@sha256:{}", digit.repeat(64));
+    let spec = |name: &str, main: &str, init: &str| {
+        let labels = json!({ "shoal.sidecar.a.image": "built:here", "shoal.init.b.image": init });
+        json!({ "Name": name, "TaskTemplate": { "ContainerSpec": { "Image": main, "Labels": labels } } }).to_string()
+    };
+    let inspect = async |name: &str| {
+        let response = server.send("GET", &format!("/services/{name}"), "").await;
+        let service: Value = serde_json::from_slice(&response.body).unwrap();
+        let labels = &service["Spec"]["TaskTemplate"]["ContainerSpec"]["Labels"];
+        (
+            json!([labels["shoal.sidecar.a.image"], labels["shoal.init.b.image"]]),
+            service["Version"]["Index"].clone(),
+        )
+    };
+    server.send("POST", "/services/create", &spec("a", "app", "nobody:1")).await;
+    assert_eq!(inspect("a").await.0, json!(["built:here", "nobody:1"]));
+
+    let (main, init) = (pinned("app", "3"), pinned("nobody:1", "4"));
+    server.send("POST", "/services/create", &spec("b", &main, &init)).await;
+    let (images, version) = inspect("b").await;
+    assert_eq!(images, json!([pinned("built:here", "1"), init]));
+    let path = format!("/services/b/update?version={version}");
+    let response = server.send("POST", &path, &spec("b", &main, "nobody:1")).await;
+    assert!(String::from_utf8_lossy(&response.body).contains("the service keeps its digest"));
+    assert_eq!(inspect("b").await.0, images);
+}

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
-use shoal_model::spec::{Mode, schedule};
+use shoal_model::spec::{Mode, scale, schedule};
 
 use super::display::ProgressDisplay;
 use super::flags::WaitFlags;
@@ -161,8 +161,11 @@ async fn watch(
             continue;
         }
         let mut progress = progress(&service, &tasks, &nodes);
-        let converged = progress.has_converged(global);
         let update = text(&service["UpdateStatus"]["State"]);
+        // An update is about to wake a sleeping service.
+        let is_autoscaled = service_spec(&service).label(scale::SCALE_LABEL).is_some();
+        let is_waking = is_autoscaled && update == "updating" && progress.desired == 0;
+        let converged = progress.has_converged(global) && !is_waking;
         let message = text(&service["UpdateStatus"]["Message"]);
         match update {
             "paused" | "rollback_paused" => {

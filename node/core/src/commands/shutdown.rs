@@ -5,6 +5,8 @@
 //! volumes are stopped at once, whether or not another host can take them. The caller repeats the command, reads
 //! [`crate::Node::pending`] after each reply, and bounds the whole wait. When nothing else is pending, the reply waits for
 //! a new inspection of all copies.
+//!
+//! The engine stops the remaining tasks, but runs no hooks. The node therefore stops those with a stop hook itself.
 
 use std::collections::BTreeSet;
 
@@ -19,6 +21,7 @@ use shoal_model::spec::Partition;
 
 use crate::commands::maintenance::{task_name, volumes_at};
 use crate::commands::{CommandState, Executor};
+use crate::desired::services::Service;
 use crate::env::Env;
 use crate::slots::reconcile::others_could_run;
 use crate::tasks::Tasks;
@@ -77,6 +80,7 @@ impl Shutdown {
     fn pending(&self, env: &Env, tasks: &Tasks, volumes: &Volumes) -> Vec<String> {
         let mut pending = unsafe_volumes(env, tasks, volumes);
         pending.extend(takeovers_under_way(env, tasks, self));
+        pending.extend(unfinished_stop_hooks(env, tasks));
         pending.extend(dependent_members(env, self));
         pending
     }
@@ -119,6 +123,7 @@ impl Executor<'_> {
         if stopping_writers(self.tasks, self.volumes).next().is_some() {
             shutdown.last_writer = now.at;
         }
+        self.run_stop_hooks(&shutdown, now);
         if now.at >= shutdown.notify_at {
             shutdown.notify_at = now.at + NOTIFY_INTERVAL;
             if unsafe_volumes(self.env, self.tasks, self.volumes).is_empty() {
@@ -135,6 +140,22 @@ impl Executor<'_> {
         self.commands.shutdown = Some(shutdown);
     }
 
+    /// Stops the tasks with a stop hook that no other host is about to take over. They keep their claims and containers,
+    /// so that they start here again after the boot, where their local volumes are.
+    fn run_stop_hooks(&mut self, shutdown: &Shutdown, now: Now) {
+        let expects_takeovers = now.at < shutdown.last_writer + TAKEOVER_TIMEOUT;
+        let staying = self.tasks.slots().iter().filter(|(slot_id, own)| {
+            own.runs().next().is_some()
+                && has_stop_hook(&self.env.view, **slot_id)
+                && !(expects_takeovers && own.is_ready() && can_move(self.env, **slot_id))
+        });
+        for slot_id in Vec::from_iter(staying.map(|(slot_id, _)| *slot_id)) {
+            let grace = grace_of(self.env.view.services(), slot_id);
+            self.tasks.stop_next(slot_id, now, REASON, grace);
+            self.tasks.stop_and_retain(slot_id, now, REASON, grace);
+        }
+    }
+
     /// Starts a recheck once nothing else is pending. Returns whether it is still in progress.
     fn awaits_recheck(&mut self, shutdown: &mut Shutdown, at: Instant) -> bool {
         if !self.tasks.engine_ok()
@@ -148,6 +169,23 @@ impl Executor<'_> {
         });
         self.volumes.is_rechecking() && at < deadline
     }
+}
+
+fn has_stop_hook(view: &View, slot_id: SlotId) -> bool {
+    view.services().get(slot_id.service).is_some_and(Service::has_stop_hook)
+}
+
+fn unfinished_stop_hooks(env: &Env, tasks: &Tasks) -> Vec<String> {
+    if !tasks.engine_ok() {
+        return Vec::new();
+    }
+    let stopping = tasks.stopping().values().map(|stopping| stopping.slot_id);
+    stopping
+        .filter(|slot_id| has_stop_hook(&env.view, *slot_id))
+        .map(|slot_id| {
+            format!("{} is stopping, after its stop hook", task_name(&env.view, slot_id))
+        })
+        .collect()
 }
 
 /// The unfinished slots of this node that have replicated volumes.

@@ -48,7 +48,7 @@ pub(crate) struct Service {
     pub submitted: Arc<SubmittedSpec>,
     /// With the definitions of shared volumes applied.
     pub task_template: Arc<TaskTemplate>,
-    pub previous_image: Option<String>,
+    pub previous_images: Vec<String>,
     /// With the settings of its replication groups applied.
     pub spec: Result<ServiceSpec, String>,
     /// The spec without those settings; only for a service with named local volumes.
@@ -99,7 +99,11 @@ impl Service {
             api_spec: scaled.as_ref().map_or_else(|| body.spec.clone(), JsonText::from),
             task_template: Arc::clone(&submitted.task_template),
             submitted,
-            previous_image: previous.map(|spec| spec.container().image.clone()),
+            previous_images: previous
+                .iter()
+                .flat_map(|spec| spec.task_template.images())
+                .map(str::to_owned)
+                .collect(),
             spec,
             declared: None,
             groups: Arc::default(),
@@ -176,6 +180,12 @@ impl Service {
     pub(crate) fn has_start_conditions(&self) -> bool {
         self.predeploy.is_some()
             || self.active().is_some_and(|spec| !spec.after.is_empty() || spec.is_ordered())
+    }
+
+    /// Whether tasks of the current version, or of the one that is being replaced, have a pre-stop hook.
+    pub(crate) fn has_stop_hook(&self) -> bool {
+        self.task_template.lifecycle.as_ref().is_some_and(|lifecycle| lifecycle.has_stop_hook())
+            || self.fallback.as_deref().is_some_and(Self::has_stop_hook)
     }
 
     pub(crate) fn schedule(&self) -> Option<&ScheduleState> {

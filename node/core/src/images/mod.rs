@@ -72,6 +72,16 @@ impl FromStr for ImageDigest {
     }
 }
 
+/// The host in an image's name, as Docker reads it.
+pub fn registry_of(image: &str) -> &str {
+    let first = image.split_once('/').map(|(first, _)| first);
+    first
+        .filter(|host| {
+            host.contains(['.', ':']) || *host == "localhost" || host.contains(char::is_uppercase)
+        })
+        .unwrap_or("docker.io")
+}
+
 /// A member that may be able to serve images.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ImagePeer {

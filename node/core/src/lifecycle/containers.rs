@@ -3,17 +3,22 @@
 //! A runtime creates all of them before it starts the first. The next step therefore follows from their states alone, and a
 //! restarted shoal continues where the previous process stopped. Sidecars join the network namespace of the main container,
 //! so they end with it, whereas a sidecar that exits is restarted alone.
+//!
+//! A prune removes every container that is not running. Those that the task still needs are created again.
 
 use membership::time::Millis;
 use shoal_model::io::runtime::{ContainerHealth, ContainerState, ObservedContainer};
 use shoal_model::spec::lifecycle::Lifecycle;
 
 use super::Problem;
+use crate::tasks::own_slot::SIDECAR_CRASH_LOOP;
 
 /// The exit code that the engine gives a container that it cannot start.
 const NOT_STARTED: i32 = 128;
 const MIN_RESTART_DELAY: Millis = Millis(500);
 const MAX_RESTART_DELAY: Millis = Millis(60_000);
+/// A sidecar that exits after this many recent restarts fails the update that introduced it.
+const CRASH_LOOP_RESTARTS: u32 = 5;
 
 /// The state of an init container or a sidecar.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -35,6 +40,19 @@ pub enum AuxiliaryState {
 pub struct AuxiliaryStates {
     pub init: Vec<AuxiliaryState>,
     pub sidecars: Vec<AuxiliaryState>,
+    /// The highest number of recent restarts of a sidecar.
+    pub restarts: u32,
+    /// Whether the runtime can execute [`Step::Recreate`].
+    pub can_recreate: bool,
+}
+
+impl AuxiliaryStates {
+    /// The index of the last init container that was started. All earlier ones have succeeded, even if they were removed since.
+    pub fn current_init(&self) -> Option<usize> {
+        self.init
+            .iter()
+            .rposition(|state| !matches!(state, AuxiliaryState::Created | AuxiliaryState::Missing))
+    }
 }
 
 /// An action for the runtime. Numbers are indexes into the spec's lists.
@@ -46,6 +64,8 @@ pub enum Step {
     /// After [`restart_delay`].
     RestartSidecar(usize),
     StopSidecar(usize),
+    /// Creates the missing containers, except for init containers that have run.
+    Recreate,
 }
 
 /// The delay before a sidecar is started again after this many recent restarts.
@@ -61,8 +81,8 @@ pub fn supervise(
     found: &mut ObservedContainer,
 ) -> Vec<Step> {
     let steps = match found.state {
-        ContainerState::Created => Vec::from_iter(initialize(lifecycle, &states.init, found)),
-        ContainerState::Running { .. } => keep_sidecars(lifecycle, &states.sidecars, found),
+        ContainerState::Created => Vec::from_iter(initialize(lifecycle, states, found)),
+        ContainerState::Running { .. } => keep_sidecars(lifecycle, states, found),
         ContainerState::Paused => Vec::new(),
         ContainerState::Exited { .. } => {
             // The task has not ended while a sidecar can write to its volumes.
@@ -86,14 +106,17 @@ pub fn supervise(
 
 fn initialize(
     lifecycle: &Lifecycle,
-    states: &[AuxiliaryState],
+    states: &AuxiliaryStates,
     found: &mut ObservedContainer,
 ) -> Option<Step> {
     // Only a start request starts the first container: the task may have been abandoned since it was created.
-    if states.first().is_none_or(|first| *first == AuxiliaryState::Created) {
+    if states.init.first().is_none_or(|first| *first == AuxiliaryState::Created) {
         return None;
     }
-    for (index, (init, state)) in lifecycle.init.iter().zip(states).enumerate() {
+    let current = states.current_init();
+    for (index, (init, state)) in
+        lifecycle.init.iter().zip(&states.init).enumerate().skip(current.unwrap_or(0))
+    {
         let name = &init.name;
         match state {
             AuxiliaryState::Exited { code: 0, interrupted: false } => continue,
@@ -104,9 +127,11 @@ fn initialize(
             AuxiliaryState::Refused(reason) => {
                 end(found, NOT_STARTED, format!("init container {name} cannot start: {reason}"))
             }
-            AuxiliaryState::Missing => {
-                end(found, NOT_STARTED, format!("init container {name} was removed"))
+            AuxiliaryState::Missing if states.can_recreate && current.is_some() => {
+                wait(found, format!("creating init container {name} again"));
+                return Some(Step::Recreate);
             }
+            AuxiliaryState::Missing => interrupt(found),
             AuxiliaryState::Created | AuxiliaryState::Running => {
                 wait(found, format!("waiting for init container {name}"))
             }
@@ -123,11 +148,11 @@ fn initialize(
 
 fn keep_sidecars(
     lifecycle: &Lifecycle,
-    states: &[AuxiliaryState],
+    states: &AuxiliaryStates,
     found: &mut ObservedContainer,
 ) -> Vec<Step> {
     let mut steps = Vec::new();
-    for (index, (sidecar, state)) in lifecycle.sidecars.iter().zip(states).enumerate() {
+    for (index, (sidecar, state)) in lifecycle.sidecars.iter().zip(&states.sidecars).enumerate() {
         let name = &sidecar.name;
         let problem = match state {
             AuxiliaryState::Running => continue,
@@ -137,18 +162,31 @@ fn keep_sidecars(
             }
             AuxiliaryState::Exited { code, .. } => {
                 steps.push(Step::RestartSidecar(index));
-                Problem::Unready(format!(
-                    "sidecar {name} exited with code {code}, and is being restarted"
-                ))
+                Problem::Unready(if states.restarts < CRASH_LOOP_RESTARTS {
+                    format!("sidecar {name} exited with code {code}, and is being restarted")
+                } else {
+                    format!("{SIDECAR_CRASH_LOOP}: {name} exited with code {code}")
+                })
             }
             AuxiliaryState::Refused(reason) => {
                 Problem::Failed(format!("sidecar {name} cannot start: {reason}"))
+            }
+            AuxiliaryState::Missing if states.can_recreate => {
+                Problem::Unready(format!("creating sidecar {name} again")).apply(found);
+                return vec![Step::Recreate];
             }
             AuxiliaryState::Missing => Problem::Failed(format!("sidecar {name} was removed")),
         };
         problem.apply(found);
     }
     steps
+}
+
+/// Ends a task that has lost a container before its main container started. That is not the task's fault, so it starts again
+/// whatever its restart policy.
+pub fn interrupt(found: &mut ObservedContainer) {
+    found.interrupted = true;
+    end(found, NOT_STARTED, "a container was removed during its initialisation".to_owned());
 }
 
 fn wait(found: &mut ObservedContainer, reason: String) {

@@ -91,5 +91,9 @@ impl Node {
 /// The images of all of a service's containers, and of the versions that it may return to.
 fn all_images(service: &Service) -> impl Iterator<Item = &str> {
     let fallback = service.fallback.iter().flat_map(|fallback| fallback.task_template.images());
-    service.task_template.images().chain(fallback).chain(service.previous_image.as_deref())
+    service
+        .task_template
+        .images()
+        .chain(fallback)
+        .chain(service.previous_images.iter().map(String::as_str))
 }

@@ -16,6 +16,8 @@ use crate::view::occupancy::is_desired;
 /// Grace period before reporting replicas that are starting without an error while others run.
 const STARTUP_GRACE: Millis = Millis::from_secs(60);
 
+const CLEAN_EXIT: &str = "its program exited with code 0, and will be started again. A server must stay in the foreground";
+
 /// The kind of an outage, most urgent first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum OutageKind {
@@ -211,7 +213,11 @@ impl Node {
     }
 
     fn cause(&self, task: &TaskInfo) -> String {
-        let reason = task.status.error.as_ref().unwrap_or(&task.status.message);
+        let reason = match &task.status.error {
+            Some(error) => error,
+            None if task.state() == TaskState::Complete => CLEAN_EXIT,
+            None => &task.status.message,
+        };
         match task.node {
             Some(node) => format!("; on {}: {reason}", self.env.view.node_name(node)),
             None => format!("; {reason}"),

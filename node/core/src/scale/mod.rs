@@ -353,10 +353,7 @@ impl Scaling {
             failing,
             busy_floor: busy.floor(),
             requests: requests.reduce(u64::saturating_add),
-            stable: env.view.members().has_majority()
-                && now.at.since(env.view.member_state_changed_at())
-                    >= MEMBER_CHANGE_DELAY.min(scale.scale_down_delay)
-                && !service.rollout.as_ref().is_some_and(Rollout::is_running),
+            stable: scale_down_obstacle(&env.view, service, &scale, now.at).is_none(),
         };
         let policy = self.policies.entry(id).or_default();
         let before = policy.clone();
@@ -381,9 +378,33 @@ fn send_activity_to(env: &mut Env, to: NodeId, activity: &[Activity]) {
     }
 }
 
+/// Why no replica may be removed now, whatever the load.
+fn scale_down_obstacle(
+    view: &View,
+    service: &Service,
+    scale: &AutoscaleSpec,
+    at: Instant,
+) -> Option<&'static str> {
+    let is_updating = service.rollout.as_ref().is_some_and(Rollout::is_running);
+    if is_updating && service.awaits_promotion() {
+        Some("until its canary is promoted or rolled back")
+    } else if is_updating {
+        Some("until its update has ended")
+    } else if !view.members().has_majority() {
+        Some("without a majority of the members")
+    } else if at.since(view.member_state_changed_at())
+        < MEMBER_CHANGE_DELAY.min(scale.scale_down_delay)
+    {
+        Some("so soon after a host has joined or changed its state")
+    } else {
+        None
+    }
+}
+
 /// Explains a service's replica count to operators, with the time it was set. `None` if the service is not
 /// autoscaled.
 pub(crate) fn explain_replica_count(
+    env: &Env,
     service: &Service,
     spec: &ServiceSpec,
 ) -> Option<(String, Option<Wall>)> {
@@ -402,13 +423,16 @@ pub(crate) fn explain_replica_count(
         Some((reason, since)) => (format!("because {reason}"), Some(*since)),
         None => ("as set by the last command".to_owned(), None),
     };
-    let text = format!(
+    let mut text = format!(
         "it autoscales between {} and {} replicas: {} now, {chosen}; it scales down after {} of lower load",
         range.range().0,
         range.max,
         spec.replicas,
         minutes(range.scale_down_delay)
     );
+    if let Some(obstacle) = scale_down_obstacle(&env.view, service, &range, env.handled) {
+        text += &format!(", but not {obstacle}");
+    }
     Some((text, since))
 }
 

@@ -1,9 +1,9 @@
 //! Decides whether an owned slot without a task starts one now, waits, or is released to other nodes.
 
 use crate::slots::context::Condition::{
-    Draining, ExceedsQuota, FallbackFinished, Forbidden, Held, InInitialSync, InMinority,
-    MayMissCompletions, MayRunElsewhere, NoCapacityAfterStops, OthersCouldRun, Permitted,
-    RejectedCompletion,
+    Draining, ExceedsQuota, FallbackFinished, Forbidden, HasStopHook, Held, InInitialSync,
+    InMinority, Leaving, MayMissCompletions, MayRunElsewhere, NoCapacityAfterStops, OthersCouldRun,
+    Permitted, RejectedCompletion,
 };
 use crate::slots::context::{RECHECK_DELAY, SlotContext};
 use crate::slots::step::Step;
@@ -60,6 +60,9 @@ pub(super) fn attempt(cx: &SlotContext, own: &OwnSlot) -> Vec<Step> {
             Step::Release(reason.into()),
             Step::Requeue,
         ]);
+    } else if cx.is(Leaving) && cx.is(HasStopHook) {
+        // The host's shutdown would stop a new task without its hook.
+        steps.push(wait);
     } else if !cx.lacks_capacity() {
         if own.recovered {
             steps.extend([Step::Edit(SlotEdit::Reclaimed), Step::Claim { replaces: None }]);

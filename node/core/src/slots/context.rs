@@ -33,6 +33,8 @@ pub(super) enum Condition {
     InInitialSync,
     Leaving,
     Draining,
+    /// The service's tasks have a pre-stop hook.
+    HasStopHook,
     EngineUnavailable,
     /// The service requires a majority of the members, and this node cannot reach one.
     InMinority,
@@ -152,6 +154,7 @@ impl Reconciler<'_> {
             Condition::InInitialSync => self.peers.in_initial_sync(),
             Condition::Leaving => self.peers.is_leaving(),
             Condition::Draining => members.state(self.env.me) == Some(MemberState::Draining),
+            Condition::HasStopHook => service.has_stop_hook(),
             Condition::EngineUnavailable => !self.tasks.engine_ok(),
             Condition::InMinority => {
                 spec.partition != Partition::Available && !members.has_majority()

@@ -14,7 +14,7 @@ use crate::desired::rollout::{Rollout, RolloutState};
 use crate::desired::services::Service;
 use crate::slots::Reconciler;
 use crate::slots::context::ServicePass;
-use crate::slots::rollout::RolloutAction;
+use crate::slots::rollout::{RolloutAction, is_broken};
 use crate::traffic::Traffic;
 use crate::traffic::canary::{MIN_REQUESTS, describe_errors, is_tested, is_worse};
 use crate::view::View;
@@ -109,13 +109,18 @@ impl Reconciler<'_> {
         let canary = self.env.view.canary_of(service)?;
         let (id, template) = (canary.id, canary.active()?.template);
         let histories = self.env.view.histories_of(id);
-        let mut ended =
+        let ended =
             histories.map(|(_, tasks)| tasks).chain(self.tasks.history().get(&id)).flatten();
-        ended.find(|task| {
-            matches!(task.state, TaskState::Failed | TaskState::Rejected)
-                && task.template == template
-                && task.created.0 >= rollout.started_ms
-        })
+        let claims = self.env.view.claims().slots(id).flat_map(|(_, holders)| holders);
+        let spec = service.active()?;
+        let is_broken = |task: &&TaskStatus| is_broken(task, spec, spec.update.monitor);
+        let broken = claims.map(|(_, claim)| &claim.task).filter(is_broken);
+        let failed = ended.filter(|task| {
+            matches!(task.state, TaskState::Failed | TaskState::Rejected) || is_broken(task)
+        });
+        failed
+            .chain(broken)
+            .find(|task| task.template == template && task.created.0 >= rollout.started_ms)
     }
 }
 
@@ -157,7 +162,7 @@ pub(crate) fn describe_gate(view: &View, traffic: &Traffic, service: &Service) -
     parts.extend(totals.filter(|totals| totals.canary.requests > 0).map(describe_errors));
     let watched = totals.and_then(|totals| totals.watched).unwrap_or_default();
     parts.extend(match canary.watch {
-        _ if ready < desired => None,
+        _ if ready < desired || service.is_asleep() => None,
         None => Some(format!("{AWAITS_PROMOTION} {}`", service.name())),
         Some(watch) if watched < watch => {
             Some(format!("promotion in {} s", (watch.0 - watched.0).div_ceil(1_000)))

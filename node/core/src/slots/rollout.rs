@@ -13,7 +13,7 @@ use membership::id::{NodeId, ServiceId};
 use membership::record::Kind;
 use membership::time::{Instant, Millis, Now};
 use shoal_model::slot::{Claim, Slot, SlotId, TaskState, TaskStatus};
-use shoal_model::spec::{FailureAction, ServiceSpec, UpdateConfig};
+use shoal_model::spec::{FailureAction, RestartCondition, ServiceSpec, UpdateConfig};
 
 use crate::desired::rollout::{Rollout, RolloutState, UPDATING};
 use crate::desired::services::Service;
@@ -22,6 +22,7 @@ use crate::slots::Reconciler;
 use crate::slots::context::ServicePass;
 use crate::slots::gates::GateTimer;
 use crate::tasks::Tasks;
+use crate::tasks::own_slot::SIDECAR_CRASH_LOOP;
 use crate::view::occupancy::serves;
 
 /// The coordinator's in-memory state for a rollout. Losing it only costs time.
@@ -78,9 +79,26 @@ pub(crate) fn next_action(
     let config = if rollout.state.is_rollback() { spec.rollback } else { spec.update };
     let is_new = |claim: &Claim| claim.task.template == spec.template;
     let waits = config.action == FailureAction::Wait;
-    let failed = if waits { BTreeMap::new() } else { failed_slots(rollout, best, ended) };
+    let mut failed = BTreeMap::new();
+    if !waits {
+        let tasks = best.iter().map(|(slot, (_, claim))| (*slot, &claim.task));
+        let broken = tasks.filter(|(slot, task)| {
+            rollout.has_created(task)
+                && is_broken(task, spec, config.monitor)
+                && rollout.permitted.contains(slot)
+        });
+        failed.extend(broken.map(|(slot, task)| (slot, task.clone())));
+        failed.extend(failed_slots(rollout, best, ended));
+    }
     if let Some(step) = on_failures(rollout, config, best.len(), &failed) {
         return step;
+    }
+    let sleeps = spec.scale.is_some_and(|scale| scale.scales_to_zero);
+    let is_untested =
+        outdated.is_empty() && !rollout.permitted.iter().any(|slot| best.contains_key(slot));
+    if sleeps && is_untested && !rollout.state.is_rollback() {
+        timer.idle_since = None;
+        return await_first_replica(rollout, best.keys().next().copied());
     }
     // Do not wait for a slot whose failure is tolerated: it may never become ready.
     let updating: Vec<Slot> = rollout
@@ -126,6 +144,27 @@ pub(crate) fn next_action(
     RolloutAction::Write(next)
 }
 
+/// An update wakes a sleeping service. Its first replica replaces no task, but is monitored as if it did.
+fn await_first_replica(rollout: &Rollout, claimed: Option<Slot>) -> RolloutAction {
+    let slot = claimed.unwrap_or(Slot::Index(1));
+    if rollout.permitted.contains(&slot) {
+        return RolloutAction::Wait(None);
+    }
+    let mut next = rollout.clone();
+    next.permitted.push(slot);
+    RolloutAction::Write(next)
+}
+
+/// Whether a task shows that its version is broken, although its exit code or its state is not that of a failure.
+pub(super) fn is_broken(task: &TaskStatus, spec: &ServiceSpec, monitor: Millis) -> bool {
+    let is_periodic = spec.restart.delay.is_some_and(|delay| delay > monitor);
+    let must_keep_running = spec.restart.condition == RestartCondition::Any && !is_periodic;
+    match task.state {
+        TaskState::Complete => must_keep_running && task.since.since(task.created) <= monitor,
+        _ => task.error.as_ref().is_some_and(|error| error.starts_with(SIDECAR_CRASH_LOOP)),
+    }
+}
+
 /// The slots whose new task failed, each with its latest failed task. A claim's failure count is not enough: it may
 /// refer to the old template, and while an old task is ready the claim describes that task.
 fn failed_slots(
@@ -159,7 +198,7 @@ fn on_failures(
         return None;
     }
     let is_rollback = rollout.state.is_rollback();
-    let reason = first.error.clone().unwrap_or_else(|| "it did not become ready".to_owned());
+    let reason = first.error.as_deref().unwrap_or("it exited");
     let text = format!(
         "{} paused due to failure or early termination of task {}: {reason}",
         if is_rollback { "rollback" } else { "update" },

@@ -3,7 +3,7 @@
 
 use membership::id::{ServiceId, TaskId};
 use membership::time::{Instant, Millis, Now};
-use shoal_model::slot::{SlotId, TaskState, short_text};
+use shoal_model::slot::{SlotId, TaskState, TaskStatus, short_text};
 
 use crate::tasks::Tasks;
 use crate::tasks::own_slot::{LingeringClaim, Stage, StoppingTask, TaskRun};
@@ -57,7 +57,7 @@ impl Tasks {
             }
             SlotEdit::QueueNext => own.next = own.next.take().map(queued),
             SlotEdit::ForgetFailures(at) => {
-                own.failures = 0;
+                (own.failures, own.early_exits) = (0, 0);
                 own.failed_at.clear();
                 own.not_before = at;
             }
@@ -108,6 +108,31 @@ impl Tasks {
             own.last = Some(run.status.clone());
         }
         self.stop_run(slot_id, run, now, reason, grace);
+    }
+
+    /// Like [`Self::stop`], but keeps the container, from which the next process recovers the claim.
+    pub(crate) fn stop_and_retain(
+        &mut self,
+        slot_id: SlotId,
+        now: Now,
+        reason: &str,
+        grace: Millis,
+    ) {
+        let Some(own) = self.slots.get_mut(&slot_id) else { return };
+        let Some(run) = own.run.take_if(|run| run.status.has_started()) else {
+            return self.stop(slot_id, now, reason, grace);
+        };
+        let epoch = own.epoch;
+        own.waits_for = Some(run.id());
+        own.last = Some(TaskStatus {
+            state: TaskState::Shutdown,
+            message: short_text(reason),
+            ..run.status.clone()
+        });
+        self.retain_exited(slot_id, &run.status, epoch);
+        if let Some(stopping) = self.shut_down_run(slot_id, run, now, reason, grace) {
+            self.enqueue_stop(StoppingTask { retain: true, ..stopping }, now.at);
+        }
     }
 
     pub(crate) fn stop_next(&mut self, slot_id: SlotId, now: Now, reason: &str, grace: Millis) {

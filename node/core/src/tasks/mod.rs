@@ -344,10 +344,7 @@ impl Tasks {
         run.set_state(end.state, "ended", now.wall);
         run.status.error = Some(short_text(&end.text)).filter(|t| !t.is_empty());
         let uptime = run.running_since.map_or(Millis::ZERO, |since| now.at.since(since));
-        if uptime >= settings.stable_after {
-            own.failures = 0;
-        }
-        let restarts = decide_restart(own, end, restart, &settings, now);
+        let restarts = decide_restart(own, end, uptime, restart, &settings, now);
         self.gone.insert(task, now.at);
         own.last = Some(run.status.clone());
         if !restarts && !was_next {

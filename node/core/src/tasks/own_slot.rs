@@ -24,6 +24,8 @@ pub(crate) const NO_DEPENDENCY: &str =
     "its update is pending: a service that shoal.after names is not available";
 /// Precedes the reason why the new task of a start-first update is not ready.
 pub(crate) const UNREADY_REPLACEMENT: &str = "its replacement is not ready";
+/// Begins the reason why a task is not ready while one of its sidecars is in a crash loop.
+pub(crate) const SIDECAR_CRASH_LOOP: &str = "a sidecar keeps exiting";
 /// The status message with which a ready replacement tells the previous owner why it has taken the slot.
 pub(crate) const REBALANCING: &str = "started to rebalance the load";
 /// The remarks that mean that an update is blocked.
@@ -161,6 +163,8 @@ pub(crate) struct OwnSlot {
     pub waits_for: Option<TaskId>,
     /// Consecutive failed attempts.
     pub failures: u32,
+    /// Consecutive attempts that exited with 0 soon after their start. They add to the backoff, but are no failures.
+    pub early_exits: u32,
     /// The times of failed attempts, for the spec's limit within a window.
     pub failed_at: Vec<Instant>,
     /// No attempt starts before this.

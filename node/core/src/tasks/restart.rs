@@ -8,15 +8,28 @@ use shoal_model::spec::{RestartCondition, RestartPolicy};
 use crate::tasks::own_slot::OwnSlot;
 use crate::tasks::{ExitCause, TaskExit};
 
+/// A clean exit after a shorter run adds to the backoff. A worker that exits after each batch of work usually runs longer.
+const MIN_UPTIME: Millis = Millis(10_000);
+
 /// Returns whether another attempt follows, sets its earliest start and counts the failure. An interruption does not
 /// count as an attempt.
 pub(crate) fn decide_restart(
     own: &mut OwnSlot,
     end: &TaskExit,
+    uptime: Millis,
     restart: RestartPolicy,
     settings: &Settings,
     now: Now,
 ) -> bool {
+    if uptime >= settings.stable_after {
+        own.failures = 0;
+    }
+    // With a delay of its own, a program that exits with 0 is a periodic task, and keeps its interval.
+    if uptime >= MIN_UPTIME || restart.delay.is_some() {
+        own.early_exits = 0;
+    } else if end.cause == ExitCause::Completed {
+        own.early_exits = own.early_exits.saturating_add(1);
+    }
     if end.cause == ExitCause::Interrupted {
         own.not_before = now.at + settings.restart_delay;
         return true;
@@ -39,7 +52,8 @@ pub(crate) fn decide_restart(
     if own.failed_at.len() > MAX_COUNTED {
         own.failed_at.remove(0);
     }
-    own.not_before = now.at + delay(own.failures, restart.delay, settings);
+    own.not_before =
+        now.at + delay(own.failures.saturating_add(own.early_exits), restart.delay, settings);
     should_restart && (restart.max_attempts == 0 || restarts <= restart.max_attempts)
 }
 
@@ -47,8 +61,7 @@ pub(crate) fn decide_restart(
 const MAX_COUNTED: usize = 1_000;
 
 /// The restart delay: the spec's (or this node's default) for the first failure, doubled for each further consecutive
-/// failure. It is capped at the node's limit, or at the spec's delay if that is longer. A clean exit waits the base
-/// delay.
+/// failure. It is capped at the node's limit, or at the spec's delay if that is longer.
 fn delay(failures: u32, configured: Option<Millis>, settings: &Settings) -> Millis {
     let base = configured.unwrap_or(settings.restart_delay);
     let max = base.max(settings.restart_delay_max);

@@ -7,11 +7,11 @@ use std::collections::BTreeSet;
 
 use membership::id::ServiceId;
 use membership::record::{Key, Kind};
-use membership::time::{Instant, Now};
-use shoal_model::slot::SlotGaps;
+use membership::time::{Instant, Millis, Now};
+use shoal_model::slot::{Phase, SlotGaps};
 
 use super::Traffic;
-use crate::desired::rollout::Rollout;
+use crate::desired::rollout::{Rollout, RolloutState};
 use crate::desired::services::{ScaleBody, Service};
 use crate::desired::start_order::Dependencies;
 use crate::env::Env;
@@ -19,6 +19,9 @@ use crate::peers::state::Peers;
 use crate::records::Records;
 use crate::scale::minutes;
 use crate::view::View;
+
+/// How long after its wakeup a service stays awake for a replica that neither becomes ready nor fails.
+const MAX_START_TIME: Millis = Millis::from_secs(3_600);
 
 impl Traffic {
     /// Notes that a node has served requests for these services.
@@ -50,7 +53,8 @@ impl Traffic {
         }
     }
 
-    /// On their coordinator: puts unused services to sleep, and wakes those that a running service starts after.
+    /// On their coordinator: puts unused services to sleep, and wakes those that are being updated or that a running
+    /// service starts after.
     pub(super) fn review_sleep(
         &mut self,
         env: &mut Env,
@@ -87,27 +91,41 @@ impl Traffic {
             else {
                 continue;
             };
-            let is_busy =
-                needed.contains(&id) || service.rollout.as_ref().is_some_and(Rollout::is_running);
+            let is_busy = needed.contains(&id)
+                || service.rollout.as_ref().is_some_and(Rollout::is_running)
+                || is_starting(&env.view, &service, now);
             let last_used = self.last_used.entry(id).or_insert(now.at);
             if is_busy || spec.replicas == 0 || !is_complete {
                 *last_used = now.at;
             }
+            let is_updating = service
+                .rollout
+                .as_ref()
+                .is_some_and(|rollout| rollout.state == RolloutState::Updating);
             if service.is_asleep() && needed.contains(&id) {
-                write_count(
-                    env,
-                    peers,
-                    store,
-                    id,
-                    (1, "a service that starts after it is running".to_owned()),
-                    now,
-                );
+                let reason = "a service that starts after it is running".to_owned();
+                write_count(env, peers, store, id, (1, reason), now);
+            } else if service.is_asleep() && is_updating && service.predeploy.is_none() {
+                let reason = "an update woke it to test the new version".to_owned();
+                write_count(env, peers, store, id, (1, reason), now);
             } else if now.at.since(*last_used) >= scale.scale_down_delay {
                 let reason = format!("it had no request for {}", minutes(scale.scale_down_delay));
                 write_count(env, peers, store, id, (0, reason), now);
             }
         }
     }
+}
+
+/// Whether a replica is on its way to becoming ready. If the idle time ran meanwhile, a slow service would never serve.
+fn is_starting(view: &View, service: &Service, now: Now) -> bool {
+    let mut claims = view.claims().slots(service.id).flat_map(|(_, holders)| holders);
+    now.wall.since(service.updated()) < MAX_START_TIME
+        && claims.any(|(node, claim)| {
+            claim.phase == Phase::Starting
+                && claim.failures == 0
+                && !claim.task.state.is_terminal()
+                && view.members().holds_claims(*node)
+        })
 }
 
 /// The services that a service starts after.

@@ -271,7 +271,7 @@ fn snapshot_service(
             .map(|(index, text)| (Slot::Index(index), text))
             .collect(),
         preempted: BTreeMap::new(),
-        count: spec.and_then(|spec| explain_replica_count(service, spec)),
+        count: spec.and_then(|spec| explain_replica_count(env, service, spec)),
         gate: None,
     };
     for node in env.view.ranks().excess_hosts(service.id) {

@@ -11,6 +11,7 @@ mod finished_work;
 mod harness;
 mod host;
 mod job_core;
+mod lifecycle;
 mod older_members;
 mod outages;
 mod overtaking;

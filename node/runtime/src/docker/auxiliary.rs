@@ -162,8 +162,12 @@ async fn state(
         Err(error) if error.is_missing() => return Ok(AuxiliaryState::Missing),
         other => other?,
     };
-    if main_of(inspected.config.as_ref().and_then(|config| config.labels.as_ref()))
-        != Some(&main.container)
+    let labels = inspected.config.as_ref().and_then(|config| config.labels.as_ref());
+    // An init container that has outlived a prune names the first main container.
+    let is_recreated = shared.lifecycles.inherited_volumes(main.task).is_some();
+    let created_for = labels.and_then(|labels| labels.get(&marker(main.task)));
+    if !created_for.is_some_and(|id| *id == main.container || is_recreated)
+        || inspected.state.as_ref().is_some_and(observe::is_removed_unstarted)
     {
         return Ok(AuxiliaryState::Missing);
     }

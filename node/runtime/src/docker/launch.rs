@@ -8,6 +8,7 @@ use shoal_model::spec::lifecycle::{Auxiliary, Lifecycle};
 
 use super::auxiliary::{self, Role};
 use super::composition::{Composer, is_root};
+use super::recreate::CreateRequests;
 use super::start::{self, StartError, bad_spec};
 use super::{
     RuntimeState, create, engine_local, networks, observe, priority, subpaths, volume_setup,
@@ -16,7 +17,7 @@ use super::{
 /// The first minor API version with sub-paths. An older engine would mount the whole volume.
 const SUBPATHS: u32 = 45;
 
-fn failed(step: &str) -> impl Fn(CallError) -> StartError + Copy {
+pub(super) fn failed(step: &str) -> impl Fn(CallError) -> StartError + Copy {
     move |error| StartError::from_call(step, StartFailure::DidNotStart, error)
 }
 
@@ -73,14 +74,17 @@ pub(super) async fn launch(
             .unwrap_or_else(|error| Err(error.to_string()))
             .map_err(|text| StartError::new(StartFailure::DidNotStart, text))?;
     }
-    if composer.is_some_and(|composer| composer.composition.main.refuses_root) {
-        refuse_root(shared, main.0, "the main container").await?;
-    }
-    connect(shared, task, main.0).await?;
-    for role in [Role::Init, Role::Sidecar] {
-        for other in role.of(lifecycle) {
-            create_other(shared, task, main, &mounted, (role, other), composer).await?;
+    complete(shared, task, main.0, None).await?;
+    if lifecycle.has_auxiliaries() {
+        let mut requests = CreateRequests::new(task, main.1, &mounted);
+        for role in [Role::Init, Role::Sidecar] {
+            for other in role.of(lifecycle) {
+                let body =
+                    create_other(shared, task, main, &mounted, (role, other), composer).await?;
+                requests.others.push((role, other.clone(), body));
+            }
         }
+        shared.lifecycles.set_requests(task.task, requests);
     }
     let Some(first) = lifecycle.init.first() else {
         let started = match is_staged {
@@ -97,6 +101,7 @@ pub(super) async fn launch(
     Ok(())
 }
 
+/// Returns the request that the container was created from.
 async fn create_other(
     shared: &RuntimeState,
     task: &StartTask,
@@ -104,7 +109,7 @@ async fn create_other(
     mounted: &[MountPoint],
     (role, other): (Role, &Auxiliary),
     composer: Option<&Composer<'_>>,
-) -> Result<(), StartError> {
+) -> Result<ContainerCreateBody, StartError> {
     let composed = composer
         .and_then(|composer| Some((composer, composer.composition.others.get(&other.name)?)));
     let mut body = match composed {
@@ -126,13 +131,30 @@ async fn create_other(
         None => main.image.clone(),
     };
     let name = role.name(&task.name, other);
-    match start::create(shared, task.task, &name, body).await {
-        Err(error) if !start::is_name_taken(&error) => return Err(start::not_created(error)),
-        _ if role == Role::Init => connect(shared, task, &name).await?,
-        _ => {}
+    match start::create(shared, task.task, &name, body.clone()).await {
+        Err(error) if !start::is_name_taken(&error) => Err(start::not_created(error)),
+        _ => complete(shared, task, &name, Some((role, other))).await.map(|()| body),
     }
-    if composed.is_some_and(|(_, container)| container.refuses_root) {
-        refuse_root(shared, &name, &format!("container {}", other.name)).await?;
+}
+
+/// Checks the user of a created container, and attaches it to the task's other networks. `other` is `None` for the main one.
+pub(super) async fn complete(
+    shared: &RuntimeState,
+    task: &StartTask,
+    container: &str,
+    other: Option<(Role, &Auxiliary)>,
+) -> Result<(), StartError> {
+    let composed = task.files.composition.as_ref().and_then(|composition| match other {
+        Some((_, other)) => composition.others.get(&other.name),
+        None => Some(&composition.main),
+    });
+    if composed.is_some_and(|composed| composed.refuses_root) {
+        let description = other.map(|(_, other)| format!("container {}", other.name));
+        refuse_root(shared, container, description.as_deref().unwrap_or("the main container"))
+            .await?;
+    }
+    if other.is_none_or(|(role, _)| role == Role::Init) {
+        connect(shared, task, container).await?;
     }
     Ok(())
 }

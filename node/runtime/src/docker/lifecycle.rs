@@ -22,6 +22,7 @@ use tokio::time::Instant;
 
 use super::auxiliary::{self, Role};
 use super::probes::{ContainerTarget, address_of};
+use super::recreate::{self, CreateRequests};
 use super::{RuntimeState, launch, observe, stop, subpaths};
 use crate::ownership;
 use crate::probes::{Probing, run_pre_stop};
@@ -42,6 +43,12 @@ struct Supervised {
     /// From the latest inspection of the main container.
     address: Option<IpAddr>,
     start_error: Option<String>,
+    main: String,
+    inherited_volumes: Option<Vec<String>>,
+    /// Kept until the task ends or is stopped.
+    requests: Option<Arc<CreateRequests>>,
+    /// The latest report, while the main container waits for the init containers.
+    initializing: Option<ObservedContainer>,
     probing: Option<Probing>,
     /// The probes of the sidecars that run.
     sidecar_probes: BTreeMap<usize, Probing>,
@@ -50,6 +57,13 @@ struct Supervised {
     steps: BTreeSet<Step>,
     /// The number of recent restarts of each sidecar, and the time of the last.
     restarts: BTreeMap<usize, (u32, Instant)>,
+}
+
+impl Supervised {
+    fn recent_restarts(&self, sidecar: usize) -> u32 {
+        let recent = self.restarts.get(&sidecar).filter(|(_, at)| at.elapsed() < STABLE_AFTER);
+        recent.map_or(0, |(count, _)| *count)
+    }
 }
 
 impl Lifecycles {
@@ -62,6 +76,36 @@ impl Lifecycles {
             all.entry(task).or_insert_with(|| Supervised { lifecycle, ..Supervised::default() });
         supervised.address = address_of(inspected);
         supervised.start_error = auxiliary::start_error(inspected);
+        supervised.main = inspected.id.clone().unwrap_or_default();
+        supervised.inherited_volumes = recreate::inherited_volumes(task, labels);
+    }
+
+    /// The task's main container: `known`, unless that has been created again.
+    pub(super) fn main_container(&self, task: TaskId, known: &str) -> String {
+        let recreated =
+            self.with(task, |entry| entry.inherited_volumes.is_some().then(|| entry.main.clone()));
+        recreated.flatten().unwrap_or_else(|| known.to_owned())
+    }
+
+    pub(super) fn inherited_volumes(&self, task: TaskId) -> Option<Vec<String>> {
+        self.with(task, |entry| entry.inherited_volumes.clone())?
+    }
+
+    pub(super) fn requests(&self, task: TaskId) -> Option<Arc<CreateRequests>> {
+        self.with(task, |entry| entry.requests.clone())?
+    }
+
+    pub(super) fn set_requests(&self, task: TaskId, requests: CreateRequests) {
+        self.with(task, |entry| entry.requests = Some(Arc::new(requests)));
+    }
+
+    pub(super) fn initializing(&self, task: TaskId) -> Option<ObservedContainer> {
+        self.with(task, |entry| entry.initializing.clone())?
+    }
+
+    /// Keeps the task's containers from being created again, because shoal itself is about to remove them.
+    pub(super) fn abandon(&self, task: TaskId) {
+        self.with(task, |entry| (entry.requests, entry.initializing) = (None, None));
     }
 
     fn with<T>(&self, task: TaskId, read: impl FnOnce(&mut Supervised) -> T) -> Option<T> {
@@ -104,11 +148,15 @@ pub(super) async fn summarize(
     let Some(lifecycle) = shared.lifecycles.get(found.task) else { return Ok(found) };
     let (main, mut sidecars) = (found.state, Vec::new());
     if lifecycle.has_auxiliaries() {
-        let states = auxiliary::states(shared, &found, &lifecycle).await?;
-        if main == ContainerState::Created {
-            found.detail =
-                shared.lifecycles.with(found.task, |entry| entry.start_error.clone()).flatten();
-        }
+        let mut states = auxiliary::states(shared, &found, &lifecycle).await?;
+        shared.lifecycles.with(found.task, |entry| {
+            let restarts = entry.restarts.keys().map(|sidecar| entry.recent_restarts(*sidecar));
+            states.restarts = restarts.max().unwrap_or(0);
+            states.can_recreate = entry.requests.is_some();
+            if main == ContainerState::Created {
+                found.detail.clone_from(&entry.start_error);
+            }
+        });
         for step in supervise(&lifecycle, &states, &mut found) {
             spawn_step(shared, &found, &lifecycle, step);
         }
@@ -129,8 +177,26 @@ pub(super) async fn summarize(
         if let Some(reason) = &supervised.refusal {
             Problem::Failed(reason.clone()).apply(&mut found);
         }
+        let has_ended = found.stopping || matches!(found.state, ContainerState::Exited { .. });
+        if has_ended {
+            supervised.requests = None;
+        }
+        let is_initializing = main == ContainerState::Created && found.state != main && !has_ended;
+        supervised.initializing = is_initializing.then(|| found.clone());
     });
     Ok(found)
+}
+
+/// Begins to create a removed main container again, if it was waiting for the init containers. Returns whether it does.
+pub(super) fn recreate_main(shared: &RuntimeState, task: TaskId) -> bool {
+    let all = &shared.lifecycles;
+    let (Some(found), Some(lifecycle), Some(_)) =
+        (all.initializing(task), all.get(task), all.requests(task))
+    else {
+        return false;
+    };
+    spawn_step(shared, &found, &lifecycle, Step::Recreate);
+    true
 }
 
 fn sidecar_target(
@@ -188,11 +254,13 @@ fn spawn_step(
     step: Step,
 ) {
     let delay = shared.lifecycles.with(found.task, |supervised| {
+        // No container may start while it is incomplete. The report after the step in progress repeats this one.
+        if supervised.steps.iter().any(|other| [*other, step].contains(&Step::Recreate)) {
+            return None;
+        }
         supervised.steps.insert(step).then(|| {
             let Step::RestartSidecar(index) = step else { return Duration::ZERO };
-            let recent =
-                supervised.restarts.get(&index).filter(|(_, at)| at.elapsed() < STABLE_AFTER);
-            let count = recent.map_or(0, |(count, _)| *count);
+            let count = supervised.recent_restarts(index);
             supervised.restarts.insert(index, (count + 1, Instant::now()));
             Duration::from_millis(restart_delay(count).0)
         })
@@ -223,6 +291,13 @@ async fn execute(
     let container = match step {
         Step::StopSidecar(index) => {
             return stop::signal_and_wait(shared, &name(Role::Sidecar, index), SIDECAR_GRACE).await;
+        }
+        Step::Recreate => {
+            if let Err(error) = recreate::recreate(shared, found, lifecycle).await {
+                tracing::warn!(task = %found.task, reason = error.message, "cannot create a removed container again");
+                shared.lifecycles.with(found.task, |entry| entry.requests = None);
+            }
+            return Ok(());
         }
         Step::StartInit(index) => name(Role::Init, index),
         Step::StartMain => found.container.clone(),

@@ -46,6 +46,7 @@ mod networks;
 mod observe;
 mod priority;
 mod probes;
+mod recreate;
 mod refresh;
 mod secret_driver;
 mod standalone;

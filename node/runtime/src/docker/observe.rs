@@ -15,6 +15,7 @@ use bollard::models::{
 use futures_util::{StreamExt, stream};
 use membership::id::TaskId;
 use membership::time::{Millis, Wall};
+use shoal_core::lifecycle::containers::interrupt;
 use shoal_engine::{CallError, READ_TIMEOUT};
 use shoal_model::io::runtime::{
     ActionId, ActionResult, ContainerHealth, ContainerState, ObservedContainer, RuntimeEvent,
@@ -30,7 +31,7 @@ use crate::{Owner, ownership};
 /// Maximum number of concurrent inspections during a listing.
 const MAX_CONCURRENT_INSPECTS: usize = 8;
 
-/// Number of ordering locks. Containers share them by hash, and a collision only causes a short wait.
+/// Number of ordering locks. Tasks share them by hash, and a collision only causes a short wait.
 const LOCKS: usize = 64;
 
 #[derive(Debug)]
@@ -55,7 +56,7 @@ impl ReportOrder {
         task: TaskId,
     ) -> tokio::sync::MutexGuard<'_, ()> {
         let mut hasher = DefaultHasher::new();
-        container.hash(&mut hasher);
+        task.hash(&mut hasher);
         // The remainder is below LOCKS.
         let guard = self.locks[(hasher.finish() % LOCKS as u64) as usize].lock().await;
         if let Some(touched) = self.touched().as_mut() {
@@ -139,7 +140,13 @@ fn listed_health(status: &str) -> ContainerHealth {
 /// Inspects one container and reports its state or its removal.
 pub(super) async fn observe(shared: &RuntimeState, container: &str, task: TaskId) {
     let _order = shared.order.lock(container, task).await;
-    let inspected = match inspect(shared, container).await {
+    let mut inspected = inspect(shared, container).await;
+    // The event may be about a pruned main container, whose replacement a concurrent listing has only just found.
+    let (reported, container) = (container, &shared.lifecycles.main_container(task, container));
+    if container != reported {
+        inspected = inspect(shared, container).await;
+    }
+    let inspected = match inspected {
         Ok(Some(found)) => lifecycle::summarize_unless_starting(shared, found).await.map(Some),
         other => other,
     };
@@ -159,9 +166,16 @@ pub(super) async fn observe(shared: &RuntimeState, container: &str, task: TaskId
 }
 
 pub(super) async fn removed(shared: &RuntimeState, container: &str, task: TaskId) {
+    if lifecycle::recreate_main(shared, task) {
+        return;
+    }
     // The task has not ended while a sidecar runs. The next listing retries.
     if lifecycle::remove_auxiliaries(shared, task, None).await.is_err() {
         return;
+    }
+    if let Some(mut found) = shared.lifecycles.initializing(task) {
+        interrupt(&mut found);
+        shared.reports.event(RuntimeEvent::Container(Box::new(found))).await;
     }
     shared.lifecycles.forget(task);
     let container = container.to_owned();
@@ -216,7 +230,8 @@ pub(super) async fn list(shared: &RuntimeState, id: ActionId) {
     supervised.retain(|task| !shared.starting().contains_key(task));
     *shared.order.touched() = Some(BTreeMap::new());
     let result = match inspect_all(shared).await {
-        Ok(found) => {
+        Ok(mut found) => {
+            add_pruned(shared, &supervised, &mut found);
             let ended = |f: &ObservedContainer| matches!(f.state, ContainerState::Exited { .. });
             let live: BTreeSet<TaskId> =
                 found.iter().filter(|f| !ended(f)).map(|f| f.task).collect();
@@ -239,6 +254,25 @@ pub(super) async fn list(shared: &RuntimeState, id: ActionId) {
     for (container, task) in touched {
         observe(shared, &container, task).await;
     }
+}
+
+/// Adds the tasks whose main container was removed while it waited. They are inspected after the listing, which decides
+/// whether they continue.
+fn add_pruned(shared: &RuntimeState, supervised: &[TaskId], found: &mut Vec<ObservedContainer>) {
+    for waiting in supervised.iter().filter_map(|task| shared.lifecycles.initializing(*task)) {
+        if found.iter().all(|listed| listed.task != waiting.task) {
+            shared
+                .order
+                .touched()
+                .get_or_insert_default()
+                .insert(waiting.container.clone(), waiting.task);
+            found.push(waiting);
+        }
+    }
+}
+
+fn task_of(container: &ContainerSummary) -> Option<TaskId> {
+    container.labels.as_ref()?.get(label::SWARM_TASK_ID)?.parse().ok()
 }
 
 /// Returns the label filter for this node's and this cluster's ID.
@@ -264,8 +298,7 @@ pub(super) async fn of_task(
 /// Registers the listed containers for lease enforcement, and forgets those of the `known` tasks that have none.
 fn update_fence(fence: &Fence, mut known: BTreeSet<TaskId>, listed: &[ContainerSummary]) {
     for container in listed {
-        let task = container.labels.as_ref().and_then(|labels| labels.get(label::SWARM_TASK_ID));
-        if let (Some(Ok(task)), Some(id)) = (task.map(|task| task.parse()), &container.id) {
+        if let (Some(task), Some(id)) = (task_of(container), &container.id) {
             fence.register(task, id);
             known.remove(&task);
         }
@@ -286,10 +319,11 @@ async fn inspect_all(shared: &RuntimeState) -> Result<Vec<ObservedContainer>, Ca
         .into_iter()
         .partition(|summary| auxiliary::main_of(summary.labels.as_ref()).is_some());
     // Their main container was removed while shoal was not running.
-    let mains: BTreeSet<&String> =
-        summaries.iter().filter_map(|summary| summary.id.as_ref()).collect();
+    let tasks: BTreeSet<TaskId> = summaries.iter().filter_map(task_of).collect();
     let is_orphan = |summary: &&ContainerSummary| {
-        auxiliary::main_of(summary.labels.as_ref()).is_some_and(|main| !mains.contains(main))
+        task_of(summary).is_some_and(|task| {
+            !tasks.contains(&task) && shared.lifecycles.initializing(task).is_none()
+        })
     };
     let orphans: Vec<String> =
         auxiliaries.iter().filter(is_orphan).filter_map(|summary| summary.id.clone()).collect();
@@ -371,8 +405,20 @@ pub(super) fn engine_time(text: &str) -> Option<Wall> {
     shoal_model::rfc3339::to_wall(text).filter(|wall| wall.0 > 0)
 }
 
+/// Whether the engine has begun to remove a container that never ran. It shows the exit code 0, as if it had succeeded.
+pub(super) fn is_removed_unstarted(state: &bollard::models::ContainerState) -> bool {
+    use ContainerStateStatusEnum::{DEAD, REMOVING};
+    matches!(state.status, Some(REMOVING | DEAD))
+        && state.started_at.as_deref().and_then(engine_time).is_none()
+}
+
 fn container_state(state: bollard::models::ContainerState) -> ContainerState {
     use ContainerStateStatusEnum as Status;
+    if is_removed_unstarted(&state) {
+        // An event follows a removal, unless that has failed and left the container dead.
+        let failed = ContainerState::Exited { code: -1, out_of_memory: false };
+        return if state.status == Some(Status::DEAD) { failed } else { ContainerState::Created };
+    }
     let health = match state.health.and_then(|health| health.status) {
         Some(HealthStatusEnum::STARTING) => ContainerHealth::Starting,
         Some(HealthStatusEnum::HEALTHY) => ContainerHealth::Healthy,
@@ -405,6 +451,24 @@ fn port_status(port: &str, published: u16) -> Option<PortStatus> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_container_that_is_removed_before_its_start_has_not_succeeded() {
+        use ContainerStateStatusEnum::{DEAD, REMOVING};
+        let of = |status, year| {
+            container_state(bollard::models::ContainerState {
+                status: Some(status),
+                exit_code: Some(0),
+                started_at: Some(format!("{year:04}-01-01T00:00:00Z")),
+                ..Default::default()
+            })
+        };
+        let exited = |code| ContainerState::Exited { code, out_of_memory: false };
+        assert_eq!(
+            [of(REMOVING, 1), of(DEAD, 1), of(REMOVING, 2026)],
+            [ContainerState::Created, exited(-1), exited(0)]
+        );
+    }
 
     #[test]
     fn health_is_parsed_from_the_listing_status() {

@@ -8,6 +8,7 @@ use std::time::Duration;
 use bollard::models::ContainerCreateBody;
 use bollard::query_parameters::CreateContainerOptionsBuilder;
 use membership::id::TaskId;
+use shoal_core::images::registry_of;
 use shoal_engine::{CallError, WRITE_TIMEOUT};
 use shoal_model::io::runtime::{
     ActionId, ActionResult, ContainerState, ObservedContainer, RuntimeEvent, StartFailure,
@@ -34,7 +35,7 @@ const WAIT_NOTICE_DELAY: Duration = Duration::from_secs(5);
 /// A failed start.
 pub(super) struct StartError {
     reason: StartFailure,
-    message: String,
+    pub message: String,
 }
 
 impl StartError {
@@ -229,11 +230,18 @@ async fn run(
     };
     let launched =
         launch::launch(shared, task, (&container, &body), lifecycle.as_deref(), composer.as_ref());
-    if let Err(error) = launched.await {
+    if let Err(mut error) = launched.await {
         // After an error response the task will never start, so remove it. Without a response it may still be starting, and the
         // next listing finds it.
         if error.reason != StartFailure::EngineUnavailable {
             discard(shared, task.task, &container).await;
+        }
+        // A prune between the creation and the start is not the task's fault, so the core repeats the request.
+        if ["No such container", "marked for removal"]
+            .iter()
+            .any(|text| error.message.contains(text))
+        {
+            error.reason = StartFailure::EngineUnavailable;
         }
         return Err(error);
     }
@@ -306,7 +314,10 @@ pub(super) fn not_created(error: CallError) -> StartError {
 }
 
 /// Ensures that the task's cluster networks exist on the engine.
-async fn ensure_networks(shared: &RuntimeState, task: &StartTask) -> Result<(), StartError> {
+pub(super) async fn ensure_networks(
+    shared: &RuntimeState,
+    task: &StartTask,
+) -> Result<(), StartError> {
     let failed = |error| match error {
         EngineNetworkError::Engine(error) => {
             StartError::from_call("creating its network failed", StartFailure::DidNotStart, error)
@@ -348,7 +359,7 @@ pub(super) async fn prepare(
 }
 
 /// Fetches the images of all of a task's containers. The credentials are sent only to the main image's registry.
-async fn fetch_all(
+pub(super) async fn fetch_all(
     shared: &RuntimeState,
     task: TaskId,
     task_template: &TaskTemplate,
@@ -361,16 +372,6 @@ async fn fetch_all(
         fetch(shared, task, image, if is_same_registry { auth } else { None }).await?;
     }
     Ok(())
-}
-
-/// The host in an image's name, as Docker reads it.
-fn registry_of(image: &str) -> &str {
-    let first = image.split_once('/').map(|(first, _)| first);
-    first
-        .filter(|host| {
-            host.contains(['.', ':']) || *host == "localhost" || host.contains(char::is_uppercase)
-        })
-        .unwrap_or("docker.io")
 }
 
 pub(super) fn not_fetched(error: ImageError) -> StartError {

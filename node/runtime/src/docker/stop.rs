@@ -10,7 +10,7 @@ use membership::time::Millis;
 use shoal_engine::{CallError, READ_TIMEOUT, WRITE_TIMEOUT};
 use shoal_model::io::runtime::{ActionResult, ContainerState, ObservedContainer, STOPPING_SUFFIX};
 
-use super::{RuntimeState, lifecycle, observe, stop_failed};
+use super::{RuntimeState, lifecycle, observe, recreate, stop_failed};
 
 /// How long to wait for a concurrent removal of the same container.
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(60);
@@ -25,6 +25,8 @@ pub(super) async fn stop(
     grace: Millis,
     retain: bool,
 ) -> ActionResult {
+    shared.lifecycles.abandon(task);
+    let container = &shared.lifecycles.main_container(task, container);
     let result = stop_container(shared, task, container, grace, retain).await;
     if result == ActionResult::Stopped {
         shared.files.remove(task).await;
@@ -113,9 +115,13 @@ pub(super) async fn delete_task(
     container: &str,
     grace: Option<Duration>,
 ) -> ActionResult {
+    shared.lifecycles.abandon(task);
+    let inherited = shared.lifecycles.inherited_volumes(task).unwrap_or_default();
     let deleted = async {
         lifecycle::remove_auxiliaries(shared, task, grace).await?;
-        delete(shared, container).await
+        delete(shared, container).await?;
+        recreate::remove_volumes(shared, &inherited).await;
+        Ok(())
     };
     deleted.await.map_or_else(|error| stop_failed(container, &error), |()| ActionResult::Stopped)
 }

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use serde_json::{Map, Value};
 use shoal_model::io::Input;
+use shoal_model::io::command::Command;
 use shoal_model::io::network::config::DesiredNetworkConfig;
 use shoal_model::io::runtime::StartTask;
 use shoal_model::spec::lifecycle::stored_label;
@@ -44,5 +45,13 @@ pub(super) fn truncate_endpoints(
 pub(super) fn use_latest_template(core: &dyn Core, start: &mut StartTask) {
     if let Some(service) = core.services().iter().find(|service| service.id == start.service) {
         start.template = template_id(&service.spec);
+    }
+}
+
+pub(super) fn skip_sleeping_update(core: &dyn Core, command: &mut Command) {
+    if let Command::UpdateService { id, spec, .. } = command
+        && let Some(service) = core.node().service(*id).filter(|service| service.desired == 0)
+    {
+        *spec = Value::clone(&service.spec);
     }
 }

@@ -314,7 +314,10 @@ impl Core for Mutant {
                 admission::skip_rollback_checks(self.core.node(), command);
             }
             members::mutate_access(self.mutation, command);
-            sharing::mutate_command(self.mutation, command);
+            if self.mutation == Mutation::SleepsThroughUpdates {
+                deployments::skip_sleeping_update(&*self.core, command);
+            }
+            sharing::mutate_command(self.mutation, self.core.node(), command);
             kubernetes::mutate_command(self.mutation, self.core.node(), command);
         }
         deployments::mutate_counters(self.mutation, &mut input);

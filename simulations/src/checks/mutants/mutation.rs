@@ -125,6 +125,8 @@ pub enum Mutation {
     IgnoresDedication,
     /// Drains a queued host at once.
     DrainsOutOfTurn,
+    /// Lets no host take its turn while a service is pinned to one.
+    WaitsForPinnedHosts,
     /// An endpoint of a document leads to no task.
     IgnoresSelectors,
     /// The update of a Kubernetes workload stops after its first pod.
@@ -143,6 +145,8 @@ pub enum Mutation {
     IgnoresCanaryErrors,
     /// Does not notice the requests that its ingress holds.
     IgnoresHeldRequests,
+    /// Confirms the update of a sleeping service without running the new version.
+    SleepsThroughUpdates,
     /// Puts only one task behind a selector endpoint.
     TruncatesEndpoints,
     /// Does not check the labels of the spec that it rolls back to.

@@ -2,6 +2,7 @@
 
 use placement::host::DEDICATED;
 use serde_json::Value;
+use shoal_core::Node;
 use shoal_core::view::drain_turns::DRAIN_LABEL;
 use shoal_model::access::AccessChange;
 use shoal_model::io::command::Command;
@@ -20,7 +21,7 @@ pub(super) fn invert_priority(spec: &mut Value) -> Value {
     labels
 }
 
-pub(super) fn mutate_command(mutation: Mutation, command: &mut Command) {
+pub(super) fn mutate_command(mutation: Mutation, node: &Node, command: &mut Command) {
     match (mutation, command) {
         (Mutation::IgnoresWeights, Command::Access(AccessChange::SetShare { change, .. })) => {
             change.weight = change.weight.map(|_| 1)
@@ -38,6 +39,11 @@ pub(super) fn mutate_command(mutation: Mutation, command: &mut Command) {
             if spec["Labels"][DRAIN_LABEL] == "queued" =>
         {
             spec["Availability"] = "drain".into()
+        }
+        (Mutation::WaitsForPinnedHosts, Command::UpdateNode { spec, .. })
+            if node.find_service("pinned").is_some() =>
+        {
+            spec["Labels"][DRAIN_LABEL] = Value::Null
         }
         _ => {}
     }

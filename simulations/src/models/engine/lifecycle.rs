@@ -14,6 +14,8 @@ use crate::kernel::time::Span;
 
 /// The time step of this model.
 pub(super) const STEP: Span = Span::ms(500);
+/// While there are faults, a prune hits the tasks that are still initialising at this age.
+const PRUNE_AT: Instant = Instant(2_000);
 const RUNNING: ContainerState = ContainerState::Running { health: ContainerHealth::None };
 const EXITED: AuxiliaryState = AuxiliaryState::Exited { code: 0, interrupted: false };
 
@@ -42,6 +44,8 @@ impl Application {
         let mut others = AuxiliaryStates {
             init: created(lifecycle.init.len()),
             sidecars: created(lifecycle.sidecars.len()),
+            restarts: 0,
+            can_recreate: true,
         };
         if let Some(first) = others.init.first_mut() {
             *first = AuxiliaryState::Running;
@@ -70,6 +74,16 @@ impl Application {
                 self.others.sidecars[index] = AuxiliaryState::Running
             }
             Step::StopSidecar(index) => self.others.sidecars[index] = EXITED,
+            Step::Recreate => {
+                let finished = self.others.current_init().unwrap_or(self.others.init.len());
+                for state in
+                    self.others.init.iter_mut().skip(finished).chain(&mut self.others.sidecars)
+                {
+                    if *state == AuxiliaryState::Missing {
+                        *state = AuxiliaryState::Created;
+                    }
+                }
+            }
             Step::StartMain => {
                 self.main = RUNNING;
                 self.was_initialized = self.others.init.last() == Some(&EXITED);
@@ -78,9 +92,21 @@ impl Application {
         }
     }
 
+    /// Removes the containers before and after a running init container.
+    fn prune(&mut self) {
+        if self.others.init.contains(&AuxiliaryState::Running) {
+            let all = self.others.init.iter_mut().chain(&mut self.others.sidecars);
+            all.filter(|state| **state != AuxiliaryState::Running)
+                .for_each(|state| *state = AuxiliaryState::Missing);
+        }
+    }
+
     /// Lets one step pass for the processes in the containers.
     fn advance(&mut self, has_faults: bool, rng: &mut SimRng) {
         self.age = Instant(self.age.0 + STEP.as_ms());
+        if has_faults && self.age == PRUNE_AT {
+            self.prune();
+        }
         let mut exit = |states: &mut [AuxiliaryState], chance, failure| {
             for state in states.iter_mut().filter(|state| **state == AuxiliaryState::Running) {
                 if rng.per_mille(chance) {
@@ -136,6 +162,18 @@ impl super::Container {
 }
 
 impl Engine {
+    /// `docker container prune`.
+    pub fn prune(&mut self, rng: &mut SimRng, out: &mut EngineOutput) {
+        self.containers
+            .values_mut()
+            .flat_map(|container| &mut container.application)
+            .for_each(Application::prune);
+        let stopped = self.containers().filter(|container| !container.is_running());
+        for id in Vec::from_iter(stopped.map(|container| container.id.clone())) {
+            self.remove_externally(&id, rng, out);
+        }
+    }
+
     pub(super) fn advance_application(
         &mut self,
         container: String,
