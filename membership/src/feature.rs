@@ -86,6 +86,9 @@ pub enum Feature {
     /// Standby copies that stay usable while they catch up, and limits on a volume's failover. Older members overwrite
     /// the copy, and fail over to a copy of any age.
     VolumeProtection,
+    /// Reports of open requests, sticky sessions, HTTPS replicas, body limits, IP strategies and more entry point names.
+    /// Older members ignore these labels, or do not serve the route.
+    ExtendedIngress,
     /// Durations such as `1m30s`, `1.5s` and `7d` in every label. Older members cannot parse them.
     DurationSyntax,
 }
@@ -130,7 +133,7 @@ impl Feature {
             | Self::Sharing
             | Self::Documents
             | Self::ExtendedSpecs => 16,
-            Self::VolumeProtection | Self::DurationSyntax => 17,
+            Self::VolumeProtection | Self::ExtendedIngress | Self::DurationSyntax => 17,
         }
     }
 }

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::clock::Stamp;
 use crate::fact::SignedFact;
-use crate::id::{CellId, NodeId, ServiceId};
+use crate::id::{CellId, NodeId, ServiceId, TaskId};
 use crate::record::{Key, Record};
 use crate::sync::SyncMessage;
 use crate::time::{Millis, Wall};
@@ -110,6 +110,8 @@ pub enum Message {
     InUse(Vec<ServiceId>),
     /// The HTTP requests of a canary release. Since protocol 16.
     Canary(CanaryReport),
+    /// All draining tasks of the receiver to which the sender's ingress has open requests. Since protocol 17.
+    OpenRequests(Vec<TaskId>),
 }
 
 impl Message {

@@ -227,6 +227,7 @@ fn messages() {
         (Message::Resync(vec![(NodeId(1), 2)]), "01010013010102"),
         (Message::Watch { target: NodeId(1) }, "0101001401"),
         (Message::Silent { target: NodeId(1), is_silent: true }, "010100150101"),
+        (Message::OpenRequests(vec![membership::id::TaskId(2)]), "010100180102"),
     ];
     for (message, expected) in messages {
         golden(&Envelope { cell: CellId(0), message }, expected);

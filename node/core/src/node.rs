@@ -47,6 +47,7 @@ use crate::slots::{Reconciler, Slots};
 use crate::tasks::Tasks;
 use crate::tasks::start::NodeContext;
 use crate::traffic::Traffic;
+use crate::traffic::draining::DrainReporter;
 use crate::view::View;
 use crate::view::facts::Sign;
 use crate::volumes::{VolumeReconciler, Volumes};
@@ -83,6 +84,7 @@ pub struct Node {
     pub(crate) issuing: CertificateState,
     pub(crate) scaling: Scaling,
     pub(crate) traffic: Traffic,
+    drain_reporter: DrainReporter,
     pub(crate) provisioning: ProvisionerState,
     pub(crate) volumes: Volumes,
     /// The members that have refused this node as removed since they were last connected.
@@ -164,6 +166,7 @@ impl Node {
             issuing: CertificateState::default(),
             scaling: Scaling::at_start(),
             traffic: Traffic::default(),
+            drain_reporter: DrainReporter::default(),
             provisioning: ProvisionerState::default(),
             volumes: Volumes::at_start(),
             refused_by: BTreeSet::new(),
@@ -280,6 +283,9 @@ impl Node {
             Input::RequestCounters(counters) => {
                 self.traffic.on_counters(&mut self.env, &counters, now.at)
             }
+            Input::BusyReplicas(busy) => {
+                self.drain_reporter.report(&mut self.env, &mut self.tasks, &busy, now.at)
+            }
             Input::Capacity(report) => self.provisioning.on_capacity_report(report),
             Input::Republish => self.peers.republish(&mut self.env),
         }
@@ -315,6 +321,7 @@ impl Node {
             .chain(self.issuing.next_wake())
             .chain(self.scaling.next_wake())
             .chain(self.traffic.next_wake())
+            .chain(self.drain_reporter.next_wake())
             .chain(self.provisioning.next_wake())
             .chain(self.volumes.next_wake())
             .min()
@@ -365,6 +372,7 @@ impl Node {
             self.networking.advance(&mut self.env, &mut self.tasks, &mut self.peers, now);
         }
         self.networking.emit_config(&mut self.env, now);
+        self.drain_reporter.advance(&mut self.env, &self.peers, self.networking.config(), now.at);
         self.issuing.advance(&mut self.env, &self.peers, &mut self.store, now);
         self.volume_reconciler().advance_leases(now);
         self.volumes.set_clone(self.peers.is_clone(&self.env, now.at));

@@ -56,6 +56,7 @@ enum Completion {
     Incarnation(Incarnation),
     Measured(Measured),
     CountRequests,
+    ListBusyReplicas,
     Capacity(CapacityReport),
 }
 
@@ -308,6 +309,9 @@ impl CoreLoop {
             }
             Completion::Measured(measured) => self.feed(Input::Measured(measured), state),
             Completion::CountRequests => self.feed(self.request_counters(), state),
+            Completion::ListBusyReplicas => {
+                self.feed(Input::BusyReplicas(self.gauges.requests.replicas.busy()), state)
+            }
             Completion::Capacity(capacity) => self.feed(Input::Capacity(capacity), state),
         }
     }
@@ -450,6 +454,9 @@ impl CoreLoop {
                 }
                 // If the queue is full, the next reading has the same information.
                 Effect::CountRequests => drop(state.to_loop.try_send(Completion::CountRequests)),
+                Effect::ListBusyReplicas => {
+                    drop(state.to_loop.try_send(Completion::ListBusyReplicas))
+                }
                 Effect::Hosts(lists) => drop(self.desired.hosts.send_replace(lists)),
                 Effect::Volumes(assignments) => {
                     drop(self.desired.volumes.send_replace(assignments))

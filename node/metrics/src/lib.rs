@@ -7,6 +7,7 @@ mod gauges;
 mod histogram;
 mod history;
 mod load;
+pub mod replicas;
 mod reported;
 mod requests;
 pub mod routes;

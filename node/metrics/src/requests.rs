@@ -8,6 +8,7 @@ use shoal_system::lock::locked;
 
 use super::RequestLoad;
 use super::histogram::Histogram;
+use super::replicas::ReplicaTraffic;
 use super::routes::RouteTraffic;
 
 /// Request statistics of one service.
@@ -26,6 +27,7 @@ pub struct RequestStats {
 pub struct Requests {
     stats: Mutex<BTreeMap<String, RequestStats>>,
     pub routes: Arc<RouteTraffic>,
+    pub replicas: Arc<ReplicaTraffic>,
 }
 
 impl Requests {

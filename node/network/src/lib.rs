@@ -26,6 +26,7 @@ mod proxied;
 mod reconcile;
 pub mod resolvers;
 mod tables;
+pub mod task_tls;
 mod tool;
 pub mod tun;
 mod wireguard;

@@ -29,7 +29,8 @@ pub(super) struct ConnectionLimiter {
 #[derive(Debug)]
 pub(super) struct ConnectionPermit {
     limiter: Arc<ConnectionLimiter>,
-    client: IpAddr,
+    /// `None` for a proxy.
+    client: Option<IpAddr>,
     _permit: OwnedSemaphorePermit,
 }
 
@@ -76,7 +77,15 @@ impl ConnectionLimiter {
         }
         *present += 1;
         drop(taken);
-        Some(ConnectionPermit { limiter: self.clone(), client, _permit: permit })
+        Some(ConnectionPermit { limiter: self.clone(), client: Some(client), _permit: permit })
+    }
+
+    /// Assigns a permit to a trusted proxy, which has no limit of its own because it speaks for many clients.
+    pub(super) fn assign_to_proxy(
+        self: &Arc<Self>,
+        permit: OwnedSemaphorePermit,
+    ) -> ConnectionPermit {
+        ConnectionPermit { limiter: self.clone(), client: None, _permit: permit }
     }
 
     /// Returns whether so few permits are free that idle connections should be closed early.
@@ -87,11 +96,12 @@ impl ConnectionLimiter {
 
 impl Drop for ConnectionPermit {
     fn drop(&mut self) {
+        let Some(client) = self.client else { return };
         let mut taken = self.limiter.taken();
-        if let Some(count) = taken.get_mut(&self.client) {
+        if let Some(count) = taken.get_mut(&client) {
             *count -= 1;
             if *count == 0 {
-                taken.remove(&self.client);
+                taken.remove(&client);
             }
         }
     }

@@ -139,6 +139,13 @@ settings! {
     /// Timeout for idle client connections [default: 180]
     #[arg(value_name = "SECONDS")]
     http_idle,
+    /// Addresses and ranges of the HTTP proxies whose X-Forwarded-For and X-Forwarded-Proto are believed, comma-separated
+    /// [default: none]
+    #[arg(value_name = "RANGES")]
+    trusted_proxies,
+    /// Addresses and ranges of the load balancers that may send a PROXY protocol header, comma-separated [default: none]
+    #[arg(value_name = "RANGES")]
+    proxy_protocol_from,
     /// Directory with NAME.crt and NAME.key files for HTTPS
     #[arg(value_name = "DIR")]
     certificates,

@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use membership::member::Resources;
 use membership::time::Millis;
+use shoal_model::spec::routes::range::IpRange;
 use shoal_secrets::secret_key::SecretKey;
 
 mod access;
@@ -182,6 +183,10 @@ pub struct HttpSettings {
     pub acme: bool,
     /// Timeout for idle client connections. `None` selects the ingress's default.
     pub idle: Option<Duration>,
+    /// The proxies whose forwarding headers are believed.
+    pub trusted_proxies: Vec<IpRange>,
+    /// The load balancers that may send a PROXY protocol header.
+    pub proxy_protocol_from: Vec<IpRange>,
 }
 
 /// An invalid or missing setting.
@@ -299,6 +304,10 @@ impl Settings {
         let plain = problems.collect(parse::optional_listen("http", layers.http()));
         let secure = problems.collect(parse::optional_listen("https", layers.https()));
         let idle = problems.collect(parse::http_idle(layers.http_idle()));
+        let trusted_proxies =
+            problems.collect(parse::ranges("trusted_proxies", layers.trusted_proxies()));
+        let proxy_protocol_from =
+            problems.collect(parse::ranges("proxy_protocol_from", layers.proxy_protocol_from()));
         let acme = problems.collect(acme::parse_acme(layers, plain.flatten()));
         let has_acme = layers.acme().is_some();
         let https_without_acme = secure.flatten().filter(|_| !has_acme);
@@ -341,6 +350,8 @@ impl Settings {
                 certificates: certificates?,
                 acme: has_acme,
                 idle: idle?,
+                trusted_proxies: trusted_proxies?,
+                proxy_protocol_from: proxy_protocol_from?,
             },
             acme: acme?,
             hosts: hosts?,

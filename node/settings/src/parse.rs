@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use membership::time::Millis;
+use shoal_model::spec::routes::range::{IpRange, parse_ranges};
 use shoal_model::units::{parse_duration, parse_size, scale_decimal};
 
 use super::layers::{Source, Sourced};
@@ -118,6 +119,12 @@ pub(super) fn conflict_expiry(value: Sourced<String>) -> Parsed<Option<Millis>> 
         Err(_) => "it is not a duration",
     };
     Err(invalid("conflict_expiry", text, from, reason, VALID))
+}
+
+pub(super) fn ranges(setting: &'static str, value: Sourced<String>) -> Parsed<Vec<IpRange>> {
+    const VALID: &str = "comma-separated addresses and ranges, such as '10.0.0.0/24,2001:db8::1'";
+    let (text, from) = or_default(value, "");
+    parse_ranges(&text).map_err(|reason| invalid(setting, text, from, reason, VALID))
 }
 
 /// Parses the idle timeout for client connections; `None` selects the default.

@@ -102,6 +102,10 @@ fn http_settings_are_parsed_and_validated() {
     assert!(error_of("http = ':0'").contains("port 0"));
     assert!(error_of("http = 'everywhere'").contains("http = 'everywhere'"));
     assert!(error_of("certificates = 'here'").contains("relative"));
+    let behind =
+        set("trusted_proxies = '10.0.0.0/8, ::1'\nproxy_protocol_from = '10.0.0.1'").unwrap().http;
+    assert_eq!((behind.trusted_proxies.len(), behind.proxy_protocol_from.len()), (2, 1));
+    assert!(error_of("trusted_proxies = 'cdn'").contains("neither an address nor a range"));
     assert!(error_of("http_idle = 0").contains("out of range"));
     assert!(error_of("http_idle = 'long'").contains("whole number"));
 }

@@ -80,6 +80,7 @@ invariants! {
     Predeploy: "predeploy", floor(5, 50), "no version starts before its predeploy job has succeeded";
     Canary: "canary", floor(5, 50), "no replica runs a version that was not promoted, and every release ends";
     ScaleToZero: "sleep", floor(3, 100), "an unused service scales to zero, and a request or an update wakes it";
+    OpenRequests: "open requests", floor(3, 50), "a replica finishes its open requests, within its grace period";
     PreemptionRank: "outranked", floor(5, 50), "a task is preempted only for a higher rank";
     Affinity: "affinity", floor(5, 50),
         "services that avoid each other never share a host; after healing followers and dedicated hosts are respected";

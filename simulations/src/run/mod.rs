@@ -3,6 +3,7 @@
 
 mod admission;
 mod deployments;
+mod draining;
 mod eligible;
 pub mod faults;
 mod files;

@@ -293,6 +293,7 @@ impl World {
                 Effect::AssessCapacity(question) => self.plan_capacity(ix, &question),
                 Effect::JoinPolicy(policy) => self.set_join_policy(ix, policy),
                 Effect::Pools(policy) => process.pools.set(policy.restricted, policy.members),
+                Effect::ListBusyReplicas => self.list_busy_replicas(ix, boot),
                 Effect::CountRequests => self.count_requests(ix, boot),
                 Effect::Network(_) | Effect::Notice(_) => {}
                 Effect::Exit => {

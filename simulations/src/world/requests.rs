@@ -1,6 +1,7 @@
-//! HTTP requests to the nodes' ingresses, for services that have a canary or scale to zero.
+//! HTTP requests to the nodes' ingresses: long ones, and those for services that have a canary or scale to zero.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::Ipv4Addr;
 
 use membership::id::ServiceId;
 use shoal_model::io::{Input, RouteCounters};
@@ -25,6 +26,8 @@ pub struct Requests {
     sequence: u64,
     /// The number of single requests that a replica has served.
     pub served: u64,
+    /// The replicas to which each host's ingress has a long request open.
+    pub open: BTreeMap<HostIx, BTreeSet<Ipv4Addr>>,
 }
 
 impl World {
@@ -42,6 +45,14 @@ impl World {
             .admitted += 1;
         self.requests.held.push((ix, boot, service, self.now));
         self.report_requests(ix, boot);
+    }
+
+    pub(super) fn list_busy_replicas(&mut self, host: HostIx, boot: Boot) {
+        let busy = self.requests.open.get(&host).cloned().unwrap_or_default();
+        self.later(
+            Span::ms(1),
+            Event::Input { host, boot, input: Box::new(Input::BusyReplicas(busy)) },
+        );
     }
 
     /// Answers the node's question for the counters, after a second of canary traffic.

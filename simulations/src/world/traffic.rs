@@ -30,6 +30,7 @@ fn kind(message: &Message) -> usize {
         | Message::Load(_)
         | Message::Activity(_)
         | Message::InUse(_)
+        | Message::OpenRequests(_)
         | Message::Canary(_)
         | Message::HostLoad(_)
         | Message::Borrow { .. }

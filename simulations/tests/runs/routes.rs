@@ -91,3 +91,30 @@ fn route_with_a_missing_middleware_is_blocked_with_a_warning() {
     script.pass(30);
     script.done();
 }
+
+#[test]
+fn routes_that_would_misdirect_requests_or_stall_the_node_are_reported() {
+    let mut spec = RunSpec::plain(4_502, 2);
+    spec.hosts[1].labels.insert(PORTS_LABEL.to_owned(), "80".to_owned());
+    let mut script = Script::with(&spec);
+    let route =
+        [("routers.web.rule", "Host(`a`)"), ("services.web.loadbalancer.server.port", "80")];
+    let weighted = labelled("web", &[("services.web.loadbalancer.server.weight", "0")]);
+    let error = script.try_create(h(0), weighted).expect_err("refused");
+    assert!(error.message.contains("server.weight: shoal does not support it"), "{error}");
+
+    let (inner, leaves) = ("inner,".repeat(50), "leaf,".repeat(50));
+    let chains = [
+        ("routers.web.middlewares", inner.as_str()),
+        ("middlewares.inner.chain.middlewares", leaves.as_str()),
+        ("middlewares.leaf.compress", "true"),
+    ];
+    create(&mut script, labelled("web", &route));
+    create(&mut script, labelled("twin", &[&route[..], &chains].concat()));
+    script.pass(5);
+    let warnings = script.run.core(h(1)).node().closed_routes().join("\n");
+    assert!(
+        warnings.contains("exceeds the limit") && warnings.contains("both route Host(`a`)"),
+        "{warnings}"
+    );
+}

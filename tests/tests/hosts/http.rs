@@ -1,14 +1,15 @@
 //! Ingress on real hosts: HTTP routing by host and path to replicas anywhere, including after a host crash and a
-//! restart, and the PROXY protocol.
+//! restart, open requests during an update, and the PROXY protocol.
 
 use std::collections::BTreeSet;
-use std::net::{Ipv4Addr, SocketAddr};
+use std::io::Write;
+use std::net::{Ipv4Addr, SocketAddr, TcpStream};
 use std::time::Duration;
 
 use anyhow::{Result, bail, ensure};
 use tests::image::BUSYBOX;
-use tests::load::get;
-use tests::{Options, Testbed, require, secs, wait_for, words};
+use tests::load::{get, in_netns};
+use tests::{Options, Testbed, holds_for, require, secs, wait_for, words};
 
 const REPLICAS: usize = 4;
 const TIMEOUT: Duration = secs(90);
@@ -37,6 +38,7 @@ fn every_node_routes_requests_to_any_service() -> Result<()> {
     let (status, body) = request(&bed, 1, "nobody.example", "/")?;
     ensure!(status == "404" && body.contains("nobody.example"), "{status} {body}");
     proxy_protocol_passes_client_address(&bed)?;
+    an_update_waits_for_open_requests(&bed)?;
 
     // The lost host's replicas are replaced, and the replacements receive requests.
     bed.crash(2)?;
@@ -45,6 +47,46 @@ fn every_node_routes_requests_to_any_service() -> Result<()> {
     wait_routed(&bed, REPLICAS)?;
     restart_keeps_routes_and_tunnels(&mut bed)?;
     bed.done()
+}
+
+/// A server that holds its responses to POST until the file `/finish` exists.
+const SLOW: &str = r#"read method rest; while read line && [ ${#line} -gt 1 ]; do :; done
+if [ $method = POST ]; then touch /open; until [ -e /finish ]; do sleep 0.2; done; fi
+printf "HTTP/1.0 200 OK\r\n\r\nversion$V""#;
+
+/// The request passes through another host than the replica's, and the stop signal would end it at once.
+fn an_update_waits_for_open_requests(bed: &Testbed) -> Result<()> {
+    let host = bed.host(1);
+    host.docker_by_shoal_with(&words(
+        "service create --detach --name slow --constraint {} --env V=1 --update-order start-first \
+         --stop-signal SIGKILL --stop-grace-period 10m --label traefik.enable=true \
+         --label traefik.http.routers.slow.rule=Host(`slow`) \
+         --label traefik.http.services.slow.loadbalancer.server.port=80 {} nc -ll -p 80 -e sh -c {}",
+        &[&format!("node.hostname=={}", host.name()), BUSYBOX, SLOW],
+    ))?;
+    let wait_version = |version: &str| {
+        wait_for(version, TIMEOUT, || {
+            let (_, body) = request(bed, 0, "slow", "/")?;
+            require(body.contains(version), body)
+        })
+    };
+    wait_version("version1")?;
+    let old = host.docker(["ps", "--quiet", "--filter", "name=slow"])?;
+    let connecting =
+        in_netns(bed.host(0).engine_pid()?, || TcpStream::connect((Ipv4Addr::LOCALHOST, 8000)))?;
+    let Ok(Ok(mut client)) = connecting.join() else { bail!("cannot connect to the ingress") };
+    client.set_read_timeout(Some(TIMEOUT))?;
+    client.write_all(b"POST / HTTP/1.0\r\nHost: slow\r\n\r\n")?;
+    let is_open = || host.exec(old.trim(), "test -e /open").map(drop);
+    wait_for("the request to arrive", TIMEOUT, is_open)?;
+    host.docker_by_shoal(["service", "update", "--detach", "--env-add", "V=2", "slow"])?;
+    wait_version("version2")?;
+    holds_for("the old replica runs", secs(4), is_open)?;
+    host.docker(["exec", "--detach", old.trim(), "touch", "/finish"])?;
+    let response = std::io::read_to_string(client)?;
+    ensure!(response.ends_with("version1"), "{response}");
+    bed.wait_running("slow", 1, TIMEOUT)?;
+    host.docker_by_shoal(["service", "rm", "slow"]).map(drop)
 }
 
 /// The other node does not respond, so the initial sync after the restart lasts for seconds.

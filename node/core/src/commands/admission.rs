@@ -23,6 +23,7 @@ use crate::commands::pools::accept_pool;
 use crate::commands::predeploy::{check_predeploy_volumes, job_spec, runs_predeploy};
 use crate::commands::releases::check_deployment;
 use crate::commands::require_feature;
+use crate::commands::routes::check_routes;
 use crate::commands::sharing::{check_raised_reservation, check_share, check_sharing};
 use crate::commands::start_conditions::check_start_conditions;
 use crate::desired::derived::Derived;
@@ -72,6 +73,7 @@ pub(super) fn admit(
     enforce_policy(view, ObjectKind::Service, spec)?;
     check_identity(view, old, &parsed)?;
     check_references(view, &parsed, wall)?;
+    check_routes(view, old.map(|old| &old.submitted.labels), &parsed.submitted.labels)?;
     let allocated = old.map(|old| old.body.chosen.clone()).unwrap_or_default();
     let chosen = allocate_endpoint(view, id, &mut parsed, &allocated)?;
 

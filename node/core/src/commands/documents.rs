@@ -20,6 +20,7 @@ use crate::commands::drafter::Drafter;
 use crate::commands::limits::check_replicas;
 use crate::commands::namespaces::enforce_definition;
 use crate::commands::require_feature;
+use crate::commands::routes::check_routes;
 use crate::commands::services::service_at;
 use crate::desired::attached::endpoint_id;
 use crate::desired::documents::{self, Document, DocumentBody, parse_routes};
@@ -67,6 +68,7 @@ impl Drafter<'_> {
                 choose_ports(view, &name, endpoint)?;
             }
             Some(Definition::Routes(routes)) => {
+                check_routes(view, None, &routes.labels)?;
                 parse_routes(routes)
                     .1
                     .first()

@@ -25,6 +25,7 @@ mod reinstalled;
 mod releases;
 mod rerun;
 pub(crate) mod restore;
+mod routes;
 mod services;
 mod sharing;
 mod shutdown;

@@ -144,6 +144,11 @@ fn route(
     ServiceRoute {
         service: id,
         name: found.map_or(document.name.as_str(), |(_, service)| service.name()).to_owned(),
+        namespace: view
+            .access()
+            .namespaces
+            .owner(&document.name)
+            .map(|namespace| namespace.name.clone()),
         route: route.with_port(found.map_or(0, |(port, _)| port.target)),
         middlewares: route_middlewares(view, id, &middlewares_of(&routes.labels), route),
         backends: found.map(|(port, _)| port.backends.clone()).unwrap_or_default(),

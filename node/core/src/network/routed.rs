@@ -3,6 +3,8 @@
 //! As in Traefik, a middleware may be defined in the labels of another service. Whether a route can be served therefore
 //! depends on otherwise unrelated services, and is recomputed with each network config.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use membership::id::{NetworkId, ServiceId};
 use shoal_model::io::network::config::ServiceRoute;
 use shoal_model::spec::ServiceSpec;
@@ -16,8 +18,8 @@ use crate::network::build::backends;
 use crate::network::canaries;
 use crate::view::View;
 
-/// Limits on the number of middlewares per route and on the nesting depth of chains.
-const MAX_MIDDLEWARES: usize = 64;
+/// Limits on the number of middlewares per route, including chains, and on the nesting depth of chains.
+const MAX_MIDDLEWARES: usize = 128;
 const MAX_DEPTH: usize = 8;
 
 /// Until this host is on the ingress network, its routes have no backends, so that clients retry instead of getting 404.
@@ -30,6 +32,7 @@ pub(super) fn config_for_routes(env: &Env, ingress: Option<NetworkId>) -> Vec<Se
             spec.routes.iter().map(move |route| ServiceRoute {
                 service: service.id,
                 name: service.name().to_owned(),
+                namespace: service.namespace.as_ref().map(|namespace| namespace.name.clone()),
                 route: route.clone(),
                 middlewares: route_middlewares(&env.view, service.id, &spec.middlewares, route),
                 backends: backends.clone(),
@@ -55,6 +58,7 @@ pub(super) fn route_middlewares(
 ) -> Result<Vec<Middleware>, String> {
     let mut found = Vec::new();
     expand_middlewares(view, service, own, &route.middlewares, 0, &mut found)?;
+    found.retain(|middleware| *middleware != Middleware::Ignored);
     Ok(found)
 }
 
@@ -74,9 +78,10 @@ fn expand_middlewares(
         }
         match middleware(view, service, own, name)? {
             Middleware::Chain(names) => {
+                // Every step counts towards the limit, or nested chains could take exponential time.
+                found.push(Middleware::Ignored);
                 expand_middlewares(view, service, own, &names, depth + 1, found)?;
             }
-            Middleware::Ignored => {}
             other => found.push(other),
         }
     }
@@ -123,7 +128,8 @@ fn route_closed_reason(
 ) -> Option<String> {
     let middlewares = route_middlewares(view, service, &spec.middlewares, route);
     // A redirecting route does not need to forward requests.
-    let redirects = middlewares.as_ref().is_ok_and(|through| through.iter().any(is_redirect));
+    let redirects =
+        middlewares.as_ref().is_ok_and(|through| through.iter().any(Middleware::is_redirect));
     let reason = middlewares.err().or_else(|| route.blocked.clone().filter(|_| !redirects))?;
     Some(format!(
         "route '{}' of service '{}' responds with 503 and forwards no requests: {reason}",
@@ -131,7 +137,7 @@ fn route_closed_reason(
     ))
 }
 
-fn has_http_ingress(view: &View) -> bool {
+pub(crate) fn has_http_ingress(view: &View) -> bool {
     view.members().iter().any(|(_, member)| {
         let profile = member.profile.as_ref();
         member.is_member() && profile.is_some_and(|one| one.labels.contains_key(PORTS_LABEL))
@@ -175,6 +181,7 @@ pub(crate) fn route_errors(view: &View, spec: &SubmittedSpec) -> Vec<String> {
     let has_routers =
         |labels: &StringMap| labels.keys().any(|name| name.starts_with("traefik.http.routers."));
     let mut errors: Vec<String> = routes::of_spec(spec).1.iter().map(ToString::to_string).collect();
+    errors.extend(routes::admission::objections(&spec.labels));
     if has_routers(&spec.container().labels) && !has_routers(&spec.labels) {
         errors.push("the container's traefik.* labels define no route: they belong on the service (deploy.labels, or --label)".to_owned());
     }
@@ -185,7 +192,7 @@ pub(crate) fn route_errors(view: &View, spec: &SubmittedSpec) -> Vec<String> {
     }
 }
 
-/// Messages for operators about routes that reject all requests.
+/// Messages for operators about routes that reject all requests, get none, or lack their certificate.
 pub(crate) fn closed_routes(view: &View) -> Vec<String> {
     if !has_http_ingress(view) {
         return Vec::new();
@@ -194,9 +201,37 @@ pub(crate) fn closed_routes(view: &View) -> Vec<String> {
     all.flat_map(|(service, spec)| {
         spec.routes.iter().filter_map(|route| route_closed_reason(view, service.id, spec, route))
     })
+    .chain(ambiguous_routes(view))
+    .chain(missing_certificates(view))
     .collect()
 }
 
-fn is_redirect(middleware: &Middleware) -> bool {
-    matches!(middleware, Middleware::RedirectScheme { .. } | Middleware::RedirectRegex { .. })
+/// Other proxies divide the requests between two owners of one rule, as for a canary Ingress.
+fn ambiguous_routes(view: &View) -> BTreeSet<String> {
+    let services = routed_services(view).map(|(_, spec)| (&spec.name, &spec.routes));
+    let documents =
+        view.documents().routing().map(|(document, _)| (&document.name, &document.routes));
+    let (mut owners, mut found) = (BTreeMap::new(), BTreeSet::new());
+    for (owner, routes) in services.chain(documents) {
+        for route in routes {
+            let key = (route.rule.to_string(), route.priority, route.http, route.https);
+            let first = *owners.entry(key).or_insert(owner);
+            if first != owner {
+                found.insert(format!(
+                    "{first} and {owner} both route {} with the same priority, so one gets all requests: remove the other route",
+                    route.rule
+                ));
+            }
+        }
+    }
+    found
+}
+
+fn missing_certificates(view: &View) -> impl Iterator<Item = String> {
+    let named = view.documents().routing().flat_map(|(_, routes)| &routes.certificates);
+    named.filter(|(_, secret)| view.documents().get(secret).is_none()).map(|(host, secret)| {
+        format!(
+            "the certificate for {host} is missing: create {secret}, or remove it from the Ingress"
+        )
+    })
 }

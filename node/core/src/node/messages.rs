@@ -28,6 +28,9 @@ impl Node {
             Message::Activity(activity) => self.scaling.on_activity(&activity, now),
             Message::InUse(services) => self.traffic.on_use(&services, now.at),
             Message::Canary(report) => self.traffic.on_report(&mut self.env, from, report, now.at),
+            Message::OpenRequests(busy) => {
+                self.tasks.on_open_requests(self.env.view.services(), from, &busy, now.at)
+            }
             Message::HostLoad(milli) => self.provisioning.on_host_load(from, milli, now),
             Message::Borrow { seq, wishes, back } => {
                 let volumes =

@@ -370,6 +370,7 @@ impl Peers {
             | Message::Load(_)
             | Message::Activity(_)
             | Message::InUse(_)
+            | Message::OpenRequests(_)
             | Message::Canary(_)
             | Message::HostLoad(_)
             | Message::Leaving

@@ -268,6 +268,7 @@ impl Tasks {
             remark: None,
             unready: None,
             stop_grace: found.stop_grace.or(current.map(|spec| spec.stop_grace)),
+            is_preempted: false,
             reservation: service.active().map(|spec| spec.reservation).unwrap_or_default(),
             start_unanswered: false,
             awaits_dependencies: false,

@@ -67,9 +67,12 @@ impl Tasks {
             SlotEdit::EndDependencyWait => {
                 own.run.iter_mut().for_each(|run| run.awaits_dependencies = false)
             }
-            SlotEdit::LimitGrace(max) => own
-                .runs_mut()
-                .for_each(|run| run.stop_grace = run.stop_grace.map(|grace| grace.min(max))),
+            SlotEdit::LimitGrace(max) => {
+                for run in own.runs_mut() {
+                    run.stop_grace = run.stop_grace.map(|grace| grace.min(max));
+                    run.is_preempted = true;
+                }
+            }
             SlotEdit::ExplainStop(reason) => {
                 own.last.iter_mut().for_each(|last| last.error = Some(short_text(&reason)));
                 self.changed.insert(slot_id.service);

@@ -19,6 +19,7 @@ mod frozen;
 mod generic;
 pub(crate) mod history;
 mod lifecycle;
+pub(crate) mod open_requests;
 pub(crate) mod own_slot;
 pub(crate) mod placeholders;
 pub(crate) mod prepare;
@@ -38,6 +39,7 @@ use shoal_model::spec::RestartPolicy;
 
 use crate::tasks::dirty::DirtyTracked;
 use crate::tasks::files::ConfigDigests;
+use crate::tasks::open_requests::RequestWait;
 use crate::tasks::own_slot::{
     LingeringClaim, OwnSlot, RetainedContainer, Stage, StoppingTask, TaskRun,
 };
@@ -256,6 +258,8 @@ impl Tasks {
         // Give load balancers time to learn that the task is draining before it stops.
         let drains = run.task_spec.drains && run.is_ready() && !run.addresses.is_empty();
         let at = if drains { now.at + self.settings.drain_period() } else { now.at };
+        let request_wait =
+            (drains && !run.is_preempted).then(|| RequestWait::new(at, now.at + grace));
         let (addresses, reservation) = (run.addresses, run.reservation);
         let mut status = run.status;
         status.state = TaskState::Shutdown;
@@ -268,7 +272,13 @@ impl Tasks {
         // A remark about the running task is not the reason for its stop.
         self.log(slot_id, &TaskStatus { error: None, ..status.clone() });
         let stopping = StoppingTask::new(slot_id, status, grace, at);
-        (!not_started).then_some(StoppingTask { starting, addresses, reservation, ..stopping })
+        (!not_started).then_some(StoppingTask {
+            starting,
+            addresses,
+            reservation,
+            request_wait,
+            ..stopping
+        })
     }
 
     /// Stops a container, now or as soon as the engine is available.

@@ -12,6 +12,7 @@ use shoal_model::slot::{
 };
 
 use crate::tasks::files::ConfigDigests;
+use crate::tasks::open_requests::RequestWait;
 use crate::tasks::start::TaskSpec;
 
 /// The remark on a task whose update is blocked by capacity.
@@ -70,6 +71,8 @@ pub(crate) struct TaskRun {
     pub unready: Option<String>,
     /// Its `stop_grace_period`, which outlives its service. Unknown for some adopted tasks of an older template.
     pub stop_grace: Option<Millis>,
+    /// Another task needs its capacity, so its stop does not wait for open requests.
+    pub is_preempted: bool,
     /// The resources reserved for it. They also outlive the service.
     pub reservation: Resources,
     /// A start got no response from the engine, which may still execute it.
@@ -101,6 +104,7 @@ impl TaskRun {
             remark: None,
             unready: None,
             stop_grace: None,
+            is_preempted: false,
             reservation: Resources::default(),
             start_unanswered: false,
             awaits_dependencies: false,
@@ -272,6 +276,8 @@ pub(crate) struct StoppingTask {
     pub action: Option<ActionId>,
     pub retry_at: Instant,
     pub tries: u32,
+    /// Set if open HTTP requests may postpone `retry_at`.
+    pub request_wait: Option<RequestWait>,
     /// Whether it was cancelled while starting. It is stopped as soon as the start returns.
     pub starting: bool,
     /// Whether the stop was decided on container states that may be stale. Its reason may no longer hold, so the container
@@ -297,6 +303,7 @@ impl StoppingTask {
             action: None,
             retry_at: at,
             tries: 0,
+            request_wait: None,
             starting: false,
             reevaluate: false,
             retain: false,

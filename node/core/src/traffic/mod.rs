@@ -4,6 +4,7 @@
 //! coordinators. Nothing here is stored: the counters are cumulative, so a lost message or a new coordinator only costs time.
 
 pub mod canary;
+pub(crate) mod draining;
 mod sleep;
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -72,6 +72,7 @@ impl View {
         let Some(pool) = self.pool_of(from) else { return Some(message) };
         match &mut message {
             Message::Load(all) => all.retain(|report| self.runs_in(report.service, pool)),
+            Message::OpenRequests(_) if self.is_foreign(from) => return None,
             Message::Activity(all) => all.retain(|report| self.runs_in(report.service, pool)),
             _ => {}
         }
@@ -223,6 +224,7 @@ fn is_open_to_restricted(message: &Message) -> bool {
         | Message::Sync(_)
         | Message::Time { .. }
         | Message::Load(_)
+        | Message::OpenRequests(_)
         | Message::Activity(_) => true,
         Message::PingFor { .. }
         | Message::IndirectAck { .. }

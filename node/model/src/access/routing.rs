@@ -6,7 +6,7 @@
 
 use super::allowance::AllowanceKind;
 use super::policy::Checker;
-use crate::spec::routes::rule::Rule;
+use crate::spec::routes::rule::{Rule, as_wildcard};
 use crate::spec::routes::strip_provider;
 use crate::spec::schema::StringMap;
 
@@ -66,29 +66,10 @@ fn refuse(checker: &mut Checker<'_>, label: &str) {
 
 fn check_rule(checker: &mut Checker<'_>, label: &str, text: &str) {
     match Rule::parse(text) {
-        Ok(rule) if requires_host(&rule) => check_hosts(checker, &rule),
+        Ok(rule) if rule.requires_host() => check_hosts(checker, &rule),
         Ok(_) => checker.refuse(format!("the rule in {label}"), NEEDS_HOST),
         Err(error) => checker.refuse(format!("the rule in {label}"), &error.to_string()),
     }
-}
-
-/// Whether the rule matches only requests for the host names that it lists.
-fn requires_host(rule: &Rule) -> bool {
-    match rule {
-        Rule::Host(_) => true,
-        Rule::HostRegexp(pattern) => as_wildcard(&pattern.to_string()).is_some(),
-        Rule::All(rules) => rules.iter().any(requires_host),
-        Rule::Any(rules) => rules.iter().all(requires_host),
-        _ => false,
-    }
-}
-
-/// Reads `^[^.]+\.shop\.example$` as `*.shop.example`. No other form of expression is known to stay within a domain.
-fn as_wildcard(pattern: &str) -> Option<String> {
-    let domain = pattern.strip_prefix(r"^[^.]+\.")?.strip_suffix('$')?;
-    let is_literal =
-        |label: &str| label.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-');
-    domain.split(r"\.").all(is_literal).then(|| format!("*.{}", domain.replace('\\', "")))
 }
 
 /// Checks every listed name, because each may get a certificate.

@@ -12,7 +12,7 @@ pub mod runtime;
 pub mod volumes;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 
 use membership::detector::PortStatus;
@@ -92,6 +92,8 @@ pub enum Input {
     Measured(Measured),
     /// The counters of the HTTP ingress: the result of [`Effect::CountRequests`], and sent at once when it holds a request.
     RequestCounters(BTreeMap<ServiceId, RouteCounters>),
+    /// The result of [`Effect::ListBusyReplicas`].
+    BusyReplicas(BTreeSet<Ipv4Addr>),
     /// The result of [`Effect::AssessCapacity`].
     Capacity(CapacityReport),
     /// chitchat's node state was lost or restarted, so all facts must be published again.
@@ -158,6 +160,9 @@ pub enum Effect {
     Measure(MeasureRequest),
     /// Read the counters of the HTTP ingress. Answered by [`Input::RequestCounters`].
     CountRequests,
+    /// List the replicas to which the HTTP ingress has open requests, apart from endless ones such as WebSockets.
+    /// Answered by [`Input::BusyReplicas`].
+    ListBusyReplicas,
     /// The lists with which to call the provisioning hook repeatedly. `None` if this node is not the provisioner.
     Hosts(Option<Arc<HostLists>>),
     /// This host's assignments for replicated volumes. Replaces the previous ones. Results come back as commands.

@@ -22,12 +22,12 @@ pub enum ProxyProtocol {
 }
 
 /// The signature that starts a version 2 header.
-const SIGNATURE: [u8; 12] = *b"\r\n\r\n\0\r\nQUIT\n";
+pub const SIGNATURE: [u8; 12] = *b"\r\n\r\n\0\r\nQUIT\n";
 /// Version 2 with the PROXY command, as opposed to LOCAL.
-const VERSION_AND_COMMAND: u8 = 0x21;
+pub const VERSION_AND_COMMAND: u8 = 0x21;
 /// A stream over IPv4 or IPv6.
-const TCP_V4: u8 = 0x11;
-const TCP_V6: u8 = 0x21;
+pub const TCP_V4: u8 = 0x11;
+pub const TCP_V6: u8 = 0x21;
 
 /// Reads [`LABEL`].
 ///

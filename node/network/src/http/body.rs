@@ -42,18 +42,18 @@ pub(super) struct GuardedBody<B, H> {
 impl<B, H> Body for GuardedBody<B, H>
 where
     B: Body<Data = Bytes> + Unpin,
-    B::Error: Into<BodyError>,
+    B::Error: From<&'static str>,
     H: Unpin,
 {
     type Data = Bytes;
-    type Error = BodyError;
+    type Error = B::Error;
 
     fn poll_frame(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
+    ) -> Poll<Option<Result<Frame<Bytes>, B::Error>>> {
         if let Poll::Ready(frame) = Pin::new(&mut self.body).poll_frame(context) {
-            return Poll::Ready(frame.map(|frame| frame.map_err(Into::into)));
+            return Poll::Ready(frame);
         }
         let Some(abort) = &mut self.abort else { return Poll::Pending };
         if abort.as_mut().poll(context).is_pending() {

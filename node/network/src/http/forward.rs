@@ -5,30 +5,32 @@
 //! other. Other requests are not retried, because they may already have taken effect.
 
 use std::net::Ipv4Addr;
-use std::pin::Pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use http_body_util::{BodyExt, Either, Empty};
+use http_body_util::{Either, Empty, Limited};
 use hyper::body::{Body, Incoming};
-use hyper::header::{self, HeaderValue};
+use hyper::header;
 use hyper::http::request::Parts;
 use hyper::{Request, Response, StatusCode, Version};
-use hyper_util::rt::TokioIo;
 use shoal_metrics::Requests;
 use shoal_metrics::routes::Counted;
 use shoal_model::io::network::config::{DesiredNetworkConfig, ServiceRoute};
 use shoal_model::spec::routes::path::Path;
+use shoal_model::spec::routes::range::IpRange;
+use shoal_settings::HttpSettings;
 use tokio::sync::watch;
 use tokio::time::timeout_at;
 
-use super::body::{GuardedBody, ResponseBody, empty_body, error_response, text};
-use super::head::{Origin, authority, prepare, upgrade_of, without_hop_by_hop};
+use super::body::{ResponseBody, error_response, text};
+use super::head::{join_cookies, prepare, validate};
 use super::issued::AcmeCertificates;
 use super::middleware::{ClientInfo, MiddlewareState, ResponseEdits, set_path};
-use super::rates::InFlightGuard;
-use super::replicas::{ReplicaClient, UpstreamError, build_request};
+use super::origin::Origin;
+use super::relay::relay_response;
+use super::replicas::{Failure, ReplicaClient, UpstreamError, build_request};
 use super::routing::{self, LoadBalancer, ReplicaGuard, RequestView};
+use super::sticky::Session;
 use crate::limits::ConnectionPermit;
 
 /// Maximum number of attempts per request.
@@ -41,7 +43,10 @@ const STARTUP_HOLD: Duration = Duration::from_secs(10);
 pub(super) struct Forwarder {
     configs: watch::Receiver<Arc<DesiredNetworkConfig>>,
     acme: AcmeCertificates,
-    balancer: Arc<LoadBalancer>,
+    balancer: LoadBalancer,
+    trusted_proxies: Vec<IpRange>,
+    /// Maximum number of open requests per namespace, so that replicas that hang cannot tie up all connections.
+    namespace_limit: u64,
     middlewares: Arc<MiddlewareState>,
     replicas: ReplicaClient,
     requests: Arc<Requests>,
@@ -53,10 +58,20 @@ impl Forwarder {
         configs: watch::Receiver<Arc<DesiredNetworkConfig>>,
         acme: AcmeCertificates,
         requests: Arc<Requests>,
+        settings: &HttpSettings,
+        max_connections: usize,
     ) -> Self {
-        let (balancer, middlewares) = (Arc::default(), Arc::default());
-        let replicas = ReplicaClient::new(configs.clone());
-        Self { configs, acme, balancer, middlewares, replicas, requests, started: Instant::now() }
+        Self {
+            replicas: ReplicaClient::new(configs.clone()),
+            configs,
+            acme,
+            balancer: LoadBalancer(requests.replicas.clone()),
+            trusted_proxies: settings.trusted_proxies.clone(),
+            namespace_limit: max_connections as u64 / 2,
+            middlewares: Arc::default(),
+            requests,
+            started: Instant::now(),
+        }
     }
 
     /// Returns a forwarder that shares all state except the connections to replicas.
@@ -64,8 +79,12 @@ impl Forwarder {
         Self {
             balancer: self.balancer.clone(),
             middlewares: self.middlewares.clone(),
-            started: self.started,
-            ..Self::new(self.configs.clone(), self.acme.clone(), self.requests.clone())
+            replicas: ReplicaClient::new(self.configs.clone()),
+            configs: self.configs.clone(),
+            acme: self.acme.clone(),
+            trusted_proxies: self.trusted_proxies.clone(),
+            requests: self.requests.clone(),
+            ..*self
         }
     }
 
@@ -73,7 +92,7 @@ impl Forwarder {
     pub(super) async fn handle(
         &self,
         request: Request<Incoming>,
-        origin: &Origin,
+        peer: &Origin,
         permit: &Arc<ConnectionPermit>,
     ) -> Response<ResponseBody> {
         let started = Instant::now();
@@ -81,6 +100,10 @@ impl Forwarder {
         if let Some(key_authorization) = self.acme.challenge_response(head.uri.path()) {
             return text(StatusCode::OK, key_authorization);
         }
+        let authority = match validate(&head) {
+            Ok(authority) => authority,
+            Err((status, text)) => return error_response(status, text.to_owned()),
+        };
         let Some(path) = Path::of(head.uri.path()) else {
             let text =
                 "the request path is ambiguous: remove '..' and follow each % with two hex digits";
@@ -95,25 +118,39 @@ impl Forwarder {
             };
             config = first;
         }
-        let authority = authority(&head);
+        if head.version == Version::HTTP_2 {
+            join_cookies(&mut head.headers);
+        }
+        let forwarded = peer.forwarded(&head.headers, &self.trusted_proxies);
+        let origin = forwarded.as_deref().unwrap_or(peer);
         let host = authority.as_ref().map_or("", |authority| authority.host());
         let Origin { address, secure, .. } = *origin;
         let view = RequestView { host, path: &path, client: address, parts: &head };
-        let Some(routed) = routing::route(&config, &view, secure) else {
+        let routed = if secure && !peer.secure {
+            routing::route_offloaded(&config, &view)
+        } else {
+            routing::route(&config, &view, peer.secure)
+        };
+        let Some(routed) = routed else {
             let text = format!("no service of this cluster has a route for '{host}' and this path");
             return error_response(StatusCode::NOT_FOUND, text);
         };
-        prepare(&mut head.headers, authority.as_ref(), origin);
+        prepare(&mut head, authority.as_ref(), origin);
         if path.as_str() != head.uri.path()
             && let Err(refused) = set_path(&mut head, path.as_str())
         {
             return refused;
         }
         let authority = authority.as_ref().map_or("", |authority| authority.as_str());
-        let client = ClientInfo { address, secure, authority };
+        let client = ClientInfo { address, secure, hops: &origin.hops, authority };
         self.requests.record_request(&routed.name);
         let mut response_edits = ResponseEdits::default();
         let passed = match &routed.middlewares {
+            _ if !self.charge_namespace(routed, &mut response_edits) => {
+                let text =
+                    "this site's namespace has too many open requests on this node".to_owned();
+                Err(error_response(StatusCode::SERVICE_UNAVAILABLE, text))
+            }
             Ok(chain) if chain.is_empty() => Ok(()),
             // Boxed, so that other requests do not move its large future.
             Ok(chain) => {
@@ -125,6 +162,9 @@ impl Forwarder {
         let mut response = match (passed, &routed.route.blocked) {
             (Err(response), _) => response,
             (Ok(()), Some(reason)) => route_disabled(routed, reason),
+            (Ok(()), None) if body.size_hint().lower() > response_edits.limits.request as u64 => {
+                failure_response(routed, Failure::BodyTooLarge)
+            }
             (Ok(()), None) => {
                 self.forward(&config, routed, &mut head, body, permit, &mut response_edits).await
             }
@@ -132,6 +172,16 @@ impl Forwarder {
         response_edits.apply(response.headers_mut());
         self.requests.record_response(&routed.name, response.status().as_u16(), started.elapsed());
         response
+    }
+
+    /// Counts a request against its namespace. Returns whether it is within the limit.
+    fn charge_namespace(&self, routed: &ServiceRoute, edits: &mut ResponseEdits) -> bool {
+        let Some(namespace) = &routed.namespace else { return true };
+        let Some(guard) = self.middlewares.charge(namespace, self.namespace_limit) else {
+            return false;
+        };
+        edits.in_flight.push(guard);
+        true
     }
 
     /// Waits for the first config. A 404 in the meantime would be wrong, and clients and caches do not retry it.
@@ -200,7 +250,9 @@ impl Forwarder {
         let upgrade = head.headers.contains_key(header::UPGRADE);
         let client_side = upgrade.then(|| head.extensions.remove::<hyper::upgrade::OnUpgrade>());
         let client_side = client_side.flatten().map(|upgrade| (upgrade, permit.clone()));
-        let mut body = Some(body);
+        let mut body = Some(Limited::new(body, response_edits.limits.request));
+        let session = Session::of(routed, &head.headers);
+        let mut last_failure = None;
         // Boxed, so that other requests do not move its large future.
         let counted =
             if routed.holds_requests { Some(Box::pin(self.admit(routed)).await) } else { None };
@@ -217,7 +269,8 @@ impl Forwarder {
             let changed = !Arc::ptr_eq(&config, routed_by);
             let latest = changed.then(|| config.routes.iter().find(same)).flatten();
             let (config, latest) = latest.map_or((routed_by, routed), |latest| (&config, latest));
-            let Some(guard) = self.balancer.pick(latest, &tried) else {
+            let affinity = session.as_ref().and_then(|session| session.affinity);
+            let Some(guard) = self.balancer.pick(latest, &tried, affinity) else {
                 if fresh_connection || closed.is_empty() {
                     break;
                 }
@@ -233,7 +286,7 @@ impl Forwarder {
             let headers =
                 if tries > 0 { head.headers.clone() } else { std::mem::take(&mut head.headers) };
             let Some(request) =
-                build_request(head, headers, guard.replica, outgoing, routed.route.h2c)
+                build_request(head, headers, guard.replica, outgoing, latest.route.scheme)
             else {
                 let text = "the request URI cannot be forwarded".to_owned();
                 return error_response(StatusCode::BAD_REQUEST, text);
@@ -243,14 +296,29 @@ impl Forwarder {
                 Box::pin(self.replicas.wait_until_removed(routed.service, replica, config.clone()));
             let sent = tokio::select! {
                 biased;
-                sent = self.replicas.send(guard.replica, request, fresh_connection) => sent,
+                sent = self.replicas.send(guard.replica, request, latest.route.scheme, fresh_connection) => sent,
                 () = &mut gone => Err(UpstreamError::unreachable("the replica exited or its host is down")),
             };
+            // The client's fault must not count against a canary.
+            if let Err(error) = &sent
+                && matches!(error.kind, Failure::BodyTooLarge | Failure::InvalidBody)
+            {
+                return failure_response(routed, error.kind);
+            }
             self.count_attempt(latest, &guard, sent.as_ref().ok().map(Response::status));
             match sent {
-                Ok(response) => {
+                Ok(mut response) => {
+                    if let Some(session) = &session {
+                        session.set_cookie(guard.affinity, response.headers_mut());
+                    }
                     let guards = (guard, std::mem::take(&mut response_edits.in_flight), counted);
-                    return relay_response(response, guards, gone, client_side);
+                    return relay_response(
+                        response,
+                        guards,
+                        gone,
+                        client_side,
+                        response_edits.limits.response,
+                    );
                 }
                 Err(failure) => {
                     tracing::debug!(
@@ -260,60 +328,43 @@ impl Forwarder {
                         "a replica did not respond to a request"
                     );
                     tried.push(replica);
-                    if failure.unreachable {
+                    last_failure = Some(failure.kind);
+                    if failure.kind == Failure::Unreachable {
                         self.balancer.mark_unreachable(guard.replica);
+                    } else if session.is_some() && !fresh_connection {
+                        // A stale pooled connection is no reason to move a session.
+                        fresh_connection = true;
+                        tried.pop();
                     } else {
                         closed.push(replica);
                     }
                 }
             }
         }
-        if tried.is_empty() {
+        let Some(failure) = last_failure else {
             let text = format!("service '{}' has no ready replica", routed.name);
             return error_response(StatusCode::SERVICE_UNAVAILABLE, text);
-        }
-        tried.sort_unstable();
-        tried.dedup();
-        let text =
-            format!("{} of service '{}' did not respond", replicas(tried.len()), routed.name);
-        error_response(StatusCode::BAD_GATEWAY, text)
+        };
+        failure_response(routed, failure)
     }
 }
 
-/// Relays a replica's response to the client. The request counts as in flight until the last byte is sent, and is
-/// aborted when `gone` completes. An upgraded connection keeps its permit.
-fn relay_response(
-    mut response: Response<Incoming>,
-    guards: (ReplicaGuard, Vec<InFlightGuard>, Option<Counted>),
-    gone: Pin<Box<dyn Future<Output = ()> + Send + Sync>>,
-    client: Option<(hyper::upgrade::OnUpgrade, Arc<ConnectionPermit>)>,
-) -> Response<ResponseBody> {
-    let upgrade = upgrade_of(response.headers());
-    without_hop_by_hop(response.headers_mut());
-    if response.status() != StatusCode::SWITCHING_PROTOCOLS {
-        *response.version_mut() = Version::default();
-        return response
-            .map(|body| GuardedBody { body, abort: Some(gone), _guard: guards }.boxed());
-    }
-    let (Some((client, permit)), Some(upgrade)) = (client, upgrade) else {
-        let text = "the replica switched protocols without an upgrade request".to_owned();
-        return error_response(StatusCode::BAD_GATEWAY, text);
+fn failure_response(routed: &ServiceRoute, failure: Failure) -> Response<ResponseBody> {
+    let replica = |fault: &str| {
+        (StatusCode::BAD_GATEWAY, format!("a replica of service '{}' {fault}", routed.name))
     };
-    response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("upgrade"));
-    response.headers_mut().insert(header::UPGRADE, upgrade);
-    let replica = hyper::upgrade::on(&mut response);
-    tokio::spawn(async move {
-        if let (Ok(client), Ok(replica)) = (client.await, replica.await) {
-            let (mut client, mut replica) = (TokioIo::new(client), TokioIo::new(replica));
-            // The tunnel closes when either side does.
-            tokio::select! {
-                _ = tokio::io::copy_bidirectional(&mut client, &mut replica) => {}
-                () = gone => {}
-            }
+    let (status, text) = match failure {
+        Failure::Unreachable | Failure::Closed => replica("did not respond"),
+        Failure::Handshake => replica("did not complete the TLS handshake"),
+        Failure::InvalidResponse => replica("sent a response that is not valid HTTP"),
+        Failure::BodyTooLarge => {
+            (StatusCode::PAYLOAD_TOO_LARGE, "the request body is too large".to_owned())
         }
-        drop((guards, permit));
-    });
-    response.map(|_| empty_body())
+        Failure::InvalidBody => {
+            (StatusCode::BAD_REQUEST, "the request body is malformed".to_owned())
+        }
+    };
+    error_response(status, text)
 }
 
 /// Builds the 503 response for a disabled route. The reason is only logged.
@@ -324,8 +375,4 @@ fn route_disabled(routed: &ServiceRoute, reason: &str) -> Response<ResponseBody>
         "route '{route}' of service '{service}' is disabled: run shoal status on any node for the reason"
     );
     error_response(StatusCode::SERVICE_UNAVAILABLE, text)
-}
-
-fn replicas(count: usize) -> String {
-    if count == 1 { "a replica".to_owned() } else { format!("{count} replicas") }
 }

@@ -1,48 +1,104 @@
-//! Rewrites request headers for forwarding to a replica.
+//! Validates request heads, and rewrites headers for the next hop.
 //!
 //! Hop-by-hop headers (RFC 9110, section 7.6.1) are removed. The client's address and scheme are added in the usual
 //! forwarding headers. Values that the client sent in those headers are discarded to prevent spoofing.
 
-use std::net::IpAddr;
-
 use hyper::header::{self, HeaderMap, HeaderName, HeaderValue};
 use hyper::http::request::Parts;
 use hyper::http::uri::Authority;
+use hyper::{Method, StatusCode, Version};
 
-const FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
+use super::origin::Origin;
+
+pub(super) const FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
 const FORWARDED_HOST: HeaderName = HeaderName::from_static("x-forwarded-host");
 const FORWARDED_PORT: HeaderName = HeaderName::from_static("x-forwarded-port");
-const FORWARDED_PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto");
+pub(super) const FORWARDED_PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto");
 const REAL_IP: HeaderName = HeaderName::from_static("x-real-ip");
 
-/// The client's address and scheme, which all requests of a connection share.
-pub(super) struct Origin {
-    pub(super) address: IpAddr,
-    pub(super) secure: bool,
-    address_header: Option<HeaderValue>,
+/// Returns the items of a comma-separated header, across all its lines.
+pub(super) fn list_items(
+    headers: &HeaderMap,
+    name: HeaderName,
+) -> impl DoubleEndedIterator<Item = &[u8]> {
+    let lines = headers.get_all(name).into_iter();
+    lines.flat_map(|line| line.as_bytes().split(|byte| *byte == b',')).map(<[u8]>::trim_ascii)
 }
 
-impl Origin {
-    pub(super) fn new(address: IpAddr, secure: bool) -> Self {
-        let address = address.to_canonical();
-        Self { address, secure, address_header: address.to_string().try_into().ok() }
+/// Whether a body has a transfer coding that hyper does not decode, and that the next hop would take for content.
+pub(super) fn has_unknown_coding(headers: &HeaderMap) -> bool {
+    let mut codings = list_items(headers, header::TRANSFER_ENCODING);
+    codings
+        .next()
+        .is_some_and(|first| !first.eq_ignore_ascii_case(b"chunked") || codings.next().is_some())
+}
+
+/// Checks the rules of RFC 9112 that hyper leaves to its user (sections 3.2 and 6.1), and returns the requested authority.
+///
+/// # Errors
+/// The status and the text of the response.
+pub(super) fn validate(head: &Parts) -> Result<Option<Authority>, (StatusCode, &'static str)> {
+    const INVALID_HOST: (StatusCode, &str) =
+        (StatusCode::BAD_REQUEST, "a request needs exactly one valid Host header");
+    if head.method == Method::CONNECT {
+        return Err((StatusCode::NOT_IMPLEMENTED, "this is not a forward proxy"));
+    }
+    if has_unknown_coding(&head.headers) {
+        return Err((StatusCode::NOT_IMPLEMENTED, "the only supported transfer coding is chunked"));
+    }
+    let path = head.uri.path();
+    if !(path.starts_with('/') || path == "*" && head.method == Method::OPTIONS) {
+        return Err((StatusCode::BAD_REQUEST, "the request path must begin with a slash"));
+    }
+    let mut hosts = head.headers.get_all(header::HOST).iter();
+    let authority = match (head.uri.authority(), hosts.next(), hosts.next()) {
+        (Some(authority), _, None) => authority.clone(),
+        (None, Some(host), None) => {
+            Authority::try_from(host.as_bytes()).map_err(|_| INVALID_HOST)?
+        }
+        (None, None, _) if head.version == Version::HTTP_10 => return Ok(None),
+        _ => return Err(INVALID_HOST),
+    };
+    // The route and the application could disagree on which side is the host.
+    if authority.as_str().contains('@') {
+        return Err(INVALID_HOST);
+    }
+    Ok(Some(authority))
+}
+
+/// Joins the fields into which an HTTP/2 client splits its cookies (RFC 9113, section 8.2.3).
+pub(super) fn join_cookies(headers: &mut HeaderMap) {
+    let cookies = headers.get_all(header::COOKIE);
+    if cookies.iter().nth(1).is_some() {
+        let parts: Vec<&[u8]> = cookies.iter().map(HeaderValue::as_bytes).collect();
+        // Valid values stay valid when they are joined.
+        if let Ok(joined) = HeaderValue::try_from(parts.join(&b"; "[..])) {
+            headers.insert(header::COOKIE, joined);
+        }
     }
 }
 
-/// Returns the requested authority: from the URI in HTTP/2, otherwise from the `Host` header.
-pub(super) fn authority(head: &Parts) -> Option<Authority> {
-    let requested = head.uri.authority().cloned();
-    requested.or_else(|| head.headers.get(header::HOST)?.to_str().ok()?.parse().ok())
-}
-
 /// Rewrites a client's request head for a replica.
-pub(super) fn prepare(headers: &mut HeaderMap, authority: Option<&Authority>, origin: &Origin) {
-    let upgrade = upgrade_of(headers);
-    let trailers = headers.get(header::TE).is_some_and(|te| te.as_bytes() == b"trailers");
-    without_hop_by_hop(headers);
-    remove_matching(headers, is_forwarding_header);
-    if let Some(address) = &origin.address_header {
-        headers.insert(FORWARDED_FOR, address.clone());
+pub(super) fn prepare(head: &mut Parts, authority: Option<&Authority>, origin: &Origin) {
+    let headers = &mut head.headers;
+    let (mut upgrade, mut trailers) = (None, false);
+    // Without `Trailer`, hyper drops the trailers of a request, which no middleware has seen.
+    let is_private = |name: &str| is_forwarding_header(name) || name == "trailer";
+    if headers.keys().any(|name| is_hop_by_hop(name.as_str()) || is_private(name.as_str())) {
+        upgrade = upgrade_of(headers);
+        trailers =
+            list_items(headers, header::TE).any(|item| item.eq_ignore_ascii_case(b"trailers"));
+        if upgrade.is_some()
+            && (head.version != Version::HTTP_11
+                || list_items(headers, header::UPGRADE).any(carries_http))
+        {
+            upgrade = None;
+        }
+        without_hop_by_hop(headers);
+        remove_matching(headers, is_private);
+    }
+    if let (Some(chain), Some(address)) = (&origin.forwarded_for, &origin.real_ip) {
+        headers.insert(FORWARDED_FOR, chain.clone());
         headers.insert(REAL_IP, address.clone());
     }
     let (scheme, default_port) = if origin.secure {
@@ -69,6 +125,12 @@ pub(super) fn prepare(headers: &mut HeaderMap, authority: Option<&Authority>, or
     }
 }
 
+/// Whether an upgrade to this protocol would carry further requests, which would pass no route and no middleware.
+fn carries_http(protocol: &[u8]) -> bool {
+    let name = protocol.split(|byte| *byte == b'/').next().unwrap_or_default();
+    ["h2c", "h2", "http", "tls"].iter().any(|known| name.eq_ignore_ascii_case(known.as_bytes()))
+}
+
 /// Compares header names. Many applications cannot distinguish `_` from `-` in them.
 fn is_equivalent(one: &str, other: &str) -> bool {
     let normalize = |byte: u8| if byte == b'_' { b'-' } else { byte.to_ascii_lowercase() };
@@ -92,7 +154,6 @@ fn is_hop_by_hop(name: &str) -> bool {
             | "proxy-authorization"
             | "proxy-connection"
             | "te"
-            | "trailer"
             | "transfer-encoding"
             | "upgrade"
     )
@@ -120,22 +181,16 @@ pub(super) fn set(headers: &mut HeaderMap, name: &str, value: &str) {
 /// Returns the protocol to which the sender wants to upgrade, usually WebSocket.
 pub(super) fn upgrade_of(headers: &HeaderMap) -> Option<HeaderValue> {
     let protocol = headers.get(header::UPGRADE)?;
-    let has_upgrade = headers.get_all(header::CONNECTION).iter().any(|value| {
-        let value = value.to_str().unwrap_or_default();
-        value.split(',').any(|one| one.trim().eq_ignore_ascii_case("upgrade"))
-    });
+    let has_upgrade =
+        list_items(headers, header::CONNECTION).any(|item| item.eq_ignore_ascii_case(b"upgrade"));
     has_upgrade.then(|| protocol.clone())
 }
 
 pub(super) fn without_hop_by_hop(headers: &mut HeaderMap) {
     // Headers listed in `Connection` are hop-by-hop too.
-    let named: Vec<HeaderName> = headers
-        .get_all(header::CONNECTION)
-        .iter()
-        .filter_map(|value| value.to_str().ok())
-        .flat_map(|value| value.split(','))
-        .filter(|name| *name != "keep-alive")
-        .filter_map(|name| name.trim().parse().ok())
+    let named: Vec<HeaderName> = list_items(headers, header::CONNECTION)
+        .filter(|name| *name != b"keep-alive")
+        .filter_map(|name| HeaderName::from_bytes(name).ok())
         .collect();
     for name in named {
         headers.remove(name);
@@ -156,7 +211,7 @@ mod tests {
             .header("x_user", "root")
             .header("kept", "1");
         let (mut head, ()) = request.body(()).unwrap().into_parts();
-        prepare(&mut head.headers, None, &Origin::new([10, 0, 0, 7].into(), false));
+        prepare(&mut head, None, &Origin::new([10, 0, 0, 7].into(), false));
         set(&mut head.headers, "X-User", "me");
         let mut names: Vec<&str> = head.headers.keys().map(HeaderName::as_str).collect();
         names.sort_unstable();

@@ -15,6 +15,7 @@ use shoal_model::spec::routes::middleware::{BasicAuth, Middleware, RateLimit, So
 
 use super::body::{ResponseBody, error_response, text};
 use super::head::set;
+use super::origin::is_in;
 use super::passwords::PasswordVerifier;
 use super::rates::{InFlightGuard, LimitKey, RateLimiter};
 
@@ -29,17 +30,33 @@ pub(super) struct MiddlewareState {
 pub(super) struct ClientInfo<'a> {
     pub(super) address: IpAddr,
     pub(super) secure: bool,
+    /// The entries of a trusted proxy's `X-Forwarded-For`, from right to left.
+    pub(super) hops: &'a [IpAddr],
     /// The requested host, including the port if one was given.
     pub(super) authority: &'a str,
 }
 
-/// Header changes for the response, and guards to hold until it completes.
+/// Header changes for the response, limits on both bodies, and guards to hold until the response completes.
 #[derive(Default)]
 pub(super) struct ResponseEdits {
     headers: Vec<(HeaderName, Option<HeaderValue>)>,
     /// The response depends on the `Origin` header.
     varies: bool,
+    pub(super) limits: BodyLimits,
     pub(super) in_flight: Vec<InFlightGuard>,
+}
+
+/// The maximum sizes of bodies, in bytes.
+#[derive(Clone, Copy)]
+pub(super) struct BodyLimits {
+    pub(super) request: usize,
+    pub(super) response: usize,
+}
+
+impl Default for BodyLimits {
+    fn default() -> Self {
+        Self { request: usize::MAX, response: usize::MAX }
+    }
 }
 
 impl ResponseEdits {
@@ -67,6 +84,11 @@ impl ResponseEdits {
 }
 
 impl MiddlewareState {
+    /// Counts an open request of a namespace. Returns `None` if it has reached the limit.
+    pub(super) fn charge(&self, namespace: &str, limit: u64) -> Option<InFlightGuard> {
+        self.rates.begin(self.rates.key(namespace, ()), limit)
+    }
+
     /// Runs the middlewares, rewriting the request head for the replica.
     ///
     /// # Errors
@@ -79,15 +101,22 @@ impl MiddlewareState {
         head: &mut Parts,
         edits: &mut ResponseEdits,
     ) -> Result<(), Response<ResponseBody>> {
+        // Shared resources are divided among the namespaces, and among the services outside of them.
+        let tenant = routed.namespace.as_ref().unwrap_or(&routed.name);
         for (at, middleware) in chain.iter().enumerate() {
             let limit_key = |source: &SourceCriterion| -> LimitKey {
                 let source = source_key(source, client, head);
-                (routed.service, routed.route.name.clone(), at, source)
+                self.rates.key(tenant, (routed.service.0, &routed.route.name, at, source))
             };
             match middleware {
-                Middleware::BasicAuth(auth) => self.authenticate(auth, head).await?,
-                Middleware::IpAllowList { ranges, status } => {
-                    if !ranges.iter().any(|range| range.contains(client.address)) {
+                Middleware::BasicAuth(auth) => self.authenticate(tenant, auth, head).await?,
+                Middleware::BodyLimit { request, response } => {
+                    edits.limits.request = edits.limits.request.min(*request);
+                    edits.limits.response = edits.limits.response.min(*response);
+                }
+                Middleware::IpAllowList { ranges, status, strategy } => {
+                    let address = strategy.select(client.address, client.hops);
+                    if !address.is_some_and(|address| is_in(ranges, address)) {
                         let status = StatusCode::from_u16(*status).unwrap_or(StatusCode::FORBIDDEN);
                         return Err(error_response(
                             status,
@@ -129,6 +158,7 @@ impl MiddlewareState {
 
     async fn authenticate(
         &self,
+        tenant: &str,
         auth: &BasicAuth,
         head: &mut Parts,
     ) -> Result<(), Response<ResponseBody>> {
@@ -141,7 +171,7 @@ impl MiddlewareState {
         let name = std::str::from_utf8(parts.next().unwrap_or_default()).unwrap_or_default();
         let password = parts.next();
         let is_valid = match password {
-            Some(password) => self.passwords.verify(&auth.users, name, password).await,
+            Some(password) => self.passwords.verify(tenant, &auth.users, name, password).await,
             None => false,
         };
         if !is_valid {
@@ -185,7 +215,9 @@ fn too_many() -> Response<ResponseBody> {
 /// Returns the value that identifies a request's source for rate limiting.
 fn source_key(source: &SourceCriterion, client: &ClientInfo<'_>, head: &Parts) -> String {
     match source {
-        SourceCriterion::Address => client.address.to_canonical().to_string(),
+        SourceCriterion::Address(strategy) => {
+            strategy.select(client.address, client.hops).unwrap_or(client.address).to_string()
+        }
         SourceCriterion::Host => without_port(client.authority).to_ascii_lowercase(),
         SourceCriterion::Header(name) => {
             let value = head.headers.get(name.as_str()).map(HeaderValue::as_bytes);

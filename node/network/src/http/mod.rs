@@ -7,6 +7,7 @@
 //! ```text
 //! accept (this file), limited by limits.rs and timeouts.rs -> workers.rs -> certificates.rs and issued.rs, for HTTPS
 //!     -> forward.rs -> routing.rs: route and replica -> head.rs and middleware.rs: rewriting -> replicas.rs, pool.rs
+//!     -> relay.rs: the response
 //! ```
 
 mod body;
@@ -15,24 +16,29 @@ mod forward;
 mod head;
 mod issued;
 mod middleware;
+mod origin;
 mod passwords;
 mod pool;
+mod proxy_header;
 mod rates;
+mod relay;
 mod replicas;
 mod routing;
 mod socket;
+mod sticky;
 mod timeouts;
 mod workers;
 
 use std::convert::Infallible;
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use http_body_util::BodyExt;
+use hyper::body::Incoming;
 use hyper::service::service_fn;
+use hyper::{Method, Request, Version};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
 use shoal_metrics::Requests;
@@ -41,18 +47,18 @@ use shoal_settings::HttpSettings;
 use socket2::{SockRef, TcpKeepalive};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::watch;
+use tokio::sync::{OwnedSemaphorePermit, watch};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tokio_rustls::TlsAcceptor;
 
 use super::limits::{ConnectionLimiter, ConnectionPermit};
-use body::GuardedBody;
+use body::{GuardedBody, empty_body};
 pub use certificates::CertificateError;
 use certificates::CertificateStore;
 use forward::Forwarder;
-use head::Origin;
 pub use issued::AcmeCertificates;
+use origin::{Origin, is_in};
 use socket::Socket;
 use timeouts::{ConnectionTimer, HEAD_TIMEOUT, TimedStream};
 use workers::Worker;
@@ -115,22 +121,28 @@ impl HttpIngress {
         let limiter = Arc::new(ConnectionLimiter::new());
         let mut workers = Arc::<[Worker]>::default();
         if plain.is_some() || secure.is_some() {
-            let forwarder = Forwarder::new(configs, acme.clone(), Arc::clone(&requests));
+            let forwarder = Forwarder::new(
+                configs,
+                acme.clone(),
+                Arc::clone(&requests),
+                settings,
+                limiter.limit(),
+            );
             workers = workers::start(&forwarder).await.map_err(StartError::Threads)?.into();
             tracing::info!(connections = limiter.limit(), "accepting HTTP requests");
         }
-        let idle = settings.idle.unwrap_or(IDLE_TIMEOUT);
+        let admission = Arc::new(Admission { limiter, settings: settings.clone() });
         let bound = |listener: &Option<TcpListener>| listener.as_ref()?.local_addr().ok();
         let (plain_at, secure_at) = (bound(&plain), bound(&secure));
         let mut http = Self { tasks: JoinSet::new(), plain: plain_at, secure: secure_at, requests };
         if let Some(listener) = plain {
-            http.tasks.spawn(accept(listener, None, workers.clone(), limiter.clone(), idle));
+            http.tasks.spawn(accept(listener, None, workers.clone(), admission.clone()));
         }
         if let (Some(listener), Some(certificates)) = (secure, certificates) {
             let acceptor = TlsAcceptor::from(certificates.config());
             let provider = certificates.config().crypto_provider().clone();
             http.tasks.spawn(acme.watch_updates(provider));
-            http.tasks.spawn(accept(listener, Some(acceptor), workers, limiter, idle));
+            http.tasks.spawn(accept(listener, Some(acceptor), workers, admission));
             http.tasks.spawn(certificates::watch_directory(certificates));
         }
         Ok(http)
@@ -173,11 +185,10 @@ async fn accept(
     listener: TcpListener,
     tls: Option<TlsAcceptor>,
     workers: Arc<[Worker]>,
-    limiter: Arc<ConnectionLimiter>,
-    idle: Duration,
+    admission: Arc<Admission>,
 ) {
     loop {
-        let Some(reserved) = limiter.acquire().await else { return };
+        let Some(reserved) = admission.limiter.acquire().await else { return };
         let (stream, client) = match listener.accept().await {
             Ok(accepted) => accepted,
             Err(error) => {
@@ -186,33 +197,63 @@ async fn accept(
                 continue;
             }
         };
-        let Some(permit) = limiter.assign(reserved, client.ip()) else {
-            tracing::debug!(%client, "client has reached the per-address connection limit");
-            continue;
-        };
-        let timer = Arc::new(ConnectionTimer::new(idle, limiter.clone()));
-        let conn = ClientConnection { client, permit: Arc::new(permit), timer };
         let (Ok(stream), Some(worker)) = (stream.into_std(), workers::least_busy(&workers)) else {
             continue;
         };
-        worker.runtime.spawn(connection(stream, conn, tls.clone(), worker.forwarder.clone()));
+        let (admission, tls, forwarder) =
+            (admission.clone(), tls.clone(), worker.forwarder.clone());
+        worker.runtime.spawn(async move {
+            let Ok(mut stream) = TcpStream::from_std(stream) else { return };
+            match admission.admit(&mut stream, client.ip(), reserved).await {
+                Ok(conn) => connection(stream, conn, tls, forwarder).await,
+                Err(error) => tracing::debug!(%client, %error, "rejected an HTTP connection"),
+            }
+        });
+    }
+}
+
+/// Identifies the client of each new connection, and applies its limit.
+struct Admission {
+    limiter: Arc<ConnectionLimiter>,
+    settings: HttpSettings,
+}
+
+impl Admission {
+    async fn admit(
+        &self,
+        stream: &mut TcpStream,
+        mut client: IpAddr,
+        reserved: OwnedSemaphorePermit,
+    ) -> io::Result<ClientConnection> {
+        let Self { limiter, settings } = self;
+        if is_in(&settings.proxy_protocol_from, client) {
+            client = timeout(HEAD_TIMEOUT, proxy_header::read(stream)).await??.unwrap_or(client);
+        }
+        let permit = if is_in(&settings.trusted_proxies, client) {
+            limiter.assign_to_proxy(reserved)
+        } else {
+            limiter
+                .assign(reserved, client)
+                .ok_or_else(|| io::Error::other("the address has reached its connection limit"))?
+        };
+        let timer = ConnectionTimer::new(settings.idle.unwrap_or(IDLE_TIMEOUT), limiter.clone());
+        Ok(ClientConnection { client, permit: Arc::new(permit), timer: Arc::new(timer) })
     }
 }
 
 /// State of one client connection.
 struct ClientConnection {
-    client: SocketAddr,
+    client: IpAddr,
     permit: Arc<ConnectionPermit>,
     timer: Arc<ConnectionTimer>,
 }
 
 async fn connection(
-    stream: std::net::TcpStream,
+    stream: TcpStream,
     conn: ClientConnection,
     tls: Option<TlsAcceptor>,
     forwarder: Arc<Forwarder>,
 ) {
-    let Ok(stream) = TcpStream::from_std(stream) else { return };
     // On failure the system defaults apply.
     let _ = stream.set_nodelay(true);
     let _ =
@@ -236,14 +277,20 @@ async fn serve(
 ) {
     let ClientConnection { client, permit, timer } = conn;
     let request_timer = timer.clone();
-    let shared = Arc::new((forwarder, Origin::new(client.ip(), secure), permit));
-    let service = service_fn(move |request| {
+    let shared = Arc::new((forwarder, Origin::new(client, secure), permit));
+    let service = service_fn(move |request: Request<Incoming>| {
         let (shared, in_flight) = (shared.clone(), request_timer.begin());
         async move {
             let (forwarder, origin, permit) = &*shared;
-            let response = forwarder.handle(request, origin, permit).await;
+            // hyper omits the body of a response to HEAD only in HTTP/1.
+            let omits_body =
+                request.version() == Version::HTTP_2 && request.method() == Method::HEAD;
+            let mut response = forwarder.handle(request, origin, permit).await;
+            if omits_body {
+                *response.body_mut() = empty_body();
+            }
             let guarded = |body| GuardedBody { body, abort: None, _guard: in_flight };
-            Ok::<_, Infallible>(response.map(|body| guarded(body).boxed()))
+            Ok::<_, Infallible>(response.map(guarded))
         }
     });
     let mut server = auto::Builder::new(TokioExecutor::new());

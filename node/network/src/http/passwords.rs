@@ -1,10 +1,10 @@
 //! Verifies passwords against the hash formats that `htpasswd` writes.
 //!
 //! Some formats are deliberately slow, so hashing runs on blocking threads with limited concurrency. A verified
-//! password is cached as an HMAC under a per-process key.
+//! password is cached as an HMAC under a per-process key. A tenant computes one hash at a time, so its queue delays no other.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, Weak};
 
 use base64::engine::general_purpose::STANDARD;
 use base64::engine::{GeneralPurpose, GeneralPurposeConfig};
@@ -25,6 +25,8 @@ const BCRYPT_BYTES: usize = 72;
 pub(super) struct PasswordVerifier {
     key: hmac::Key,
     permits: Arc<Semaphore>,
+    /// The queue of each tenant that has a hash in progress.
+    queues: Mutex<BTreeMap<String, Weak<Semaphore>>>,
     verified: Mutex<BTreeSet<Vec<u8>>>,
 }
 
@@ -34,15 +36,27 @@ impl Default for PasswordVerifier {
         Self {
             key: hmac::Key::new(hmac::HMAC_SHA256, &key),
             permits: Arc::new(Semaphore::new(MAX_CONCURRENT)),
+            queues: Mutex::default(),
             verified: Mutex::default(),
         }
     }
 }
 
 impl PasswordVerifier {
+    fn queue_of(&self, tenant: &str) -> Arc<Semaphore> {
+        let mut queues = locked(&self.queues);
+        queues.retain(|_, queue| queue.strong_count() > 0);
+        queues.get(tenant).and_then(Weak::upgrade).unwrap_or_else(|| {
+            let queue = Arc::new(Semaphore::new(1));
+            queues.insert(tenant.to_owned(), Arc::downgrade(&queue));
+            queue
+        })
+    }
+
     /// Verifies a user's password. An unknown user takes as long as a known user.
     pub(super) async fn verify(
         &self,
+        tenant: &str,
         users: &BTreeMap<String, String>,
         name: &str,
         password: &[u8],
@@ -56,13 +70,19 @@ impl PasswordVerifier {
         if verified().contains(&tag) {
             return known.is_some();
         }
+        let Ok(turn) = self.queue_of(tenant).acquire_owned().await else { return false };
+        // A browser sends many requests with the same password at once.
+        if verified().contains(&tag) {
+            return known.is_some();
+        }
         let Ok(permit) = self.permits.clone().acquire_owned().await else { return false };
         let password = password.to_vec();
         let hashing = tokio::task::spawn_blocking(move || {
             let _permit = permit;
-            matches_hash(&hash, &password)
+            (matches_hash(&hash, &password), turn)
         });
-        let is_valid = hashing.await.unwrap_or(false) && known.is_some();
+        let Ok((matches, _turn)) = hashing.await else { return false };
+        let is_valid = matches && known.is_some();
         if is_valid {
             let mut verified = verified();
             if verified.len() >= MAX_CACHED {
@@ -185,10 +205,24 @@ mod tests {
             (hash("b"), hash("$apr1$d9hr9HBB$4HxwgUir3HP4EsggP/QNo0")),
         ]);
         for _ in 0..2 {
-            assert!(passwords.verify(&users, "a", b"test").await);
-            assert!(!passwords.verify(&users, "b", b"test").await);
-            assert!(!passwords.verify(&users, "nobody", b"test").await);
+            assert!(passwords.verify("shop", &users, "a", b"test").await);
+            assert!(!passwords.verify("shop", &users, "b", b"test").await);
+            assert!(!passwords.verify("shop", &users, "nobody", b"test").await);
         }
         assert_eq!(passwords.verified.lock().unwrap().len(), 1);
+    }
+
+    #[tokio::test]
+    async fn the_logins_of_one_tenant_do_not_delay_those_of_another() {
+        let passwords = PasswordVerifier::default();
+        let users =
+            BTreeMap::from([("a".to_owned(), "{SHA}qUqP5cyxm6YcTAhz05Hph5gvu9M=".to_owned())]);
+        let _slow_hash = passwords.queue_of("shop").acquire_owned().await;
+        let queued = (0..20).map(|_| Box::pin(passwords.verify("shop", &users, "a", b"wrong")));
+        tokio::select! {
+            biased;
+            _ = futures_util::future::select_all(queued) => panic!("a tenant computed two hashes at once"),
+            is_valid = passwords.verify("blog", &users, "a", b"test") => assert!(is_valid),
+        }
     }
 }

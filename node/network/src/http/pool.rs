@@ -13,17 +13,17 @@ use std::task::{Context, Poll, Wake, Waker};
 use std::time::Duration;
 
 use bytes::Bytes;
-use http_body_util::{Either, Empty};
+use http_body_util::{Either, Empty, Limited};
 use hyper::body::Incoming;
 use hyper::client::conn::{TrySendError, http1};
 use hyper::{Request, Response};
 use hyper_util::rt::TokioIo;
 use shoal_system::lock::locked;
-use tokio::net::TcpStream;
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::{Instant, sleep};
 
-use super::socket::Socket;
-
+/// Maximum number of header lines in a response.
+const MAX_HEADERS: usize = 256;
 /// Idle timeout for pooled connections. It is below the shortest common server timeout (5 s in Node.js and Uvicorn),
 /// because a request that races with the close cannot always be retried.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(4);
@@ -31,7 +31,7 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(4);
 const SWEEP_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The outgoing body: either the client's body, or an empty body that can be resent.
-pub(super) type Outgoing = Either<Incoming, Empty<Bytes>>;
+pub(super) type Outgoing = Either<Limited<Incoming>, Empty<Bytes>>;
 
 type Driver = Pin<Box<dyn Future<Output = hyper::Result<()>> + Send>>;
 
@@ -82,8 +82,16 @@ impl WakeRelay {
 }
 
 impl Connection {
-    pub(super) async fn new(stream: TcpStream) -> hyper::Result<Self> {
-        let (sender, driver) = http1::handshake(TokioIo::new(Socket(stream))).await?;
+    pub(super) async fn new(
+        stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
+    ) -> hyper::Result<Self> {
+        // A proxy repairs these two faults of a response (RFC 9112, sections 5.1 and 5.2).
+        let (sender, driver) = http1::Builder::new()
+            .allow_spaces_after_header_name_in_responses(true)
+            .allow_obsolete_multiline_headers_in_responses(true)
+            .max_headers(MAX_HEADERS)
+            .handshake(TokioIo::new(stream))
+            .await?;
         let relay = Arc::new(WakeRelay::default());
         let waker = Waker::from(relay.clone());
         waker.wake_by_ref();

@@ -2,23 +2,28 @@
 //! receives.
 
 use std::collections::BTreeMap;
+use std::hash::{BuildHasher, Hash, RandomState};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-use membership::id::ServiceId;
 use shoal_model::spec::routes::middleware::RateLimit;
 use shoal_system::lock::locked;
 use tokio::time::Instant;
 
-/// Maximum number of token buckets. At the limit, full buckets are dropped; if there are none, all buckets are.
+/// Maximum number of token buckets.
 const MAX_BUCKETS: usize = 65_536;
 
-/// The service, the route name, the middleware's index in the route, and the source.
-pub(super) type LimitKey = (ServiceId, String, usize, String);
+/// Identifies a counter. It consists of hashes, because a source can be as long as a header.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct LimitKey {
+    tenant: u64,
+    counter: u64,
+}
 
 #[derive(Default)]
 pub(super) struct RateLimiter {
     counts: Mutex<Counts>,
+    hasher: RandomState,
 }
 
 #[derive(Default)]
@@ -44,6 +49,10 @@ impl RateLimiter {
         locked(&self.counts)
     }
 
+    pub(super) fn key(&self, tenant: &str, counter: impl Hash) -> LimitKey {
+        LimitKey { tenant: self.hasher.hash_one(tenant), counter: self.hasher.hash_one(counter) }
+    }
+
     /// Takes a token for a request, or returns the time until the next token.
     pub(super) fn take(&self, key: LimitKey, rate: &RateLimit) -> Result<(), Duration> {
         if rate.average == 0 {
@@ -54,10 +63,7 @@ impl RateLimiter {
         let interval = interval.max(Duration::from_nanos(1));
         let buckets = &mut self.counts().buckets;
         if buckets.len() >= MAX_BUCKETS && !buckets.contains_key(&key) {
-            buckets.retain(|_, bucket| bucket.full > now);
-            if buckets.len() >= MAX_BUCKETS {
-                buckets.clear();
-            }
+            evict(buckets, now);
         }
         let bucket = buckets.entry(key).or_insert(Bucket { left: burst, at: now, full: now });
         let refilled = now.duration_since(bucket.at).as_secs_f64() / interval.as_secs_f64();
@@ -80,8 +86,21 @@ impl RateLimiter {
         if present >= amount {
             return None;
         }
-        counts.in_flight.insert(key.clone(), present + 1);
+        counts.in_flight.insert(key, present + 1);
         Some(InFlightGuard(self.clone(), key))
+    }
+}
+
+/// Drops the full buckets. If that frees little, it also drops those of the tenant that has the most, so that the others' limits hold.
+fn evict(buckets: &mut BTreeMap<LimitKey, Bucket>, now: Instant) {
+    buckets.retain(|_, bucket| bucket.full > now);
+    if buckets.len() > MAX_BUCKETS - MAX_BUCKETS / 8 {
+        let mut counts: BTreeMap<u64, usize> = BTreeMap::new();
+        for key in buckets.keys() {
+            *counts.entry(key.tenant).or_default() += 1;
+        }
+        let largest = counts.into_iter().max_by_key(|(_, count)| *count).map(|(tenant, _)| tenant);
+        buckets.retain(|key, _| Some(key.tenant) != largest);
     }
 }
 
@@ -104,14 +123,14 @@ mod tests {
     use super::*;
 
     fn key(source: &str) -> LimitKey {
-        (ServiceId(1), "r".to_owned(), 0, source.to_owned())
+        LimitKey { tenant: 0, counter: source.as_bytes()[0].into() }
     }
 
     #[tokio::test(start_paused = true)]
     async fn each_source_has_its_own_rate() {
         let rates = RateLimiter::default();
         let rate =
-            RateLimit { average: 2, period_ms: 1_000, burst: 3, source: SourceCriterion::Address };
+            RateLimit { average: 2, period_ms: 1_000, burst: 3, source: SourceCriterion::Host };
         let sent = |source| (0..9).filter(|_| rates.take(key(source), &rate).is_ok()).count();
         assert_eq!((sent("a"), sent("b")), (3, 3));
         assert_eq!(rates.take(key("a"), &rate), Err(Duration::from_millis(500)));
@@ -130,5 +149,18 @@ mod tests {
         drop(first);
         assert!(rates.begin(key("a"), 1).is_some());
         assert!(rates.counts().in_flight.is_empty());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_tenant_with_many_sources_does_not_reset_the_limits_of_another() {
+        let rates = RateLimiter::default();
+        let rate =
+            RateLimit { average: 1, period_ms: 1_000, burst: 1, source: SourceCriterion::Host };
+        rates.take(rates.key("blog", 0), &rate).unwrap();
+        for source in 0..=MAX_BUCKETS {
+            rates.take(rates.key("shop", source), &rate).unwrap();
+        }
+        assert!(rates.take(rates.key("blog", 0), &rate).is_err());
+        assert!(rates.counts().buckets.len() <= MAX_BUCKETS);
     }
 }

@@ -4,19 +4,21 @@
 //! request was read, and the retry uses a new connection.
 
 use std::collections::BTreeMap;
-use std::net::{Ipv4Addr, SocketAddrV4};
+use std::error::Error;
+use std::net::{IpAddr, Ipv4Addr, SocketAddrV4};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-use hyper::body::Incoming;
+use http_body_util::LengthLimitError;
+use hyper::body::{Body, Incoming};
 use hyper::client::conn::http2;
 use hyper::header::{self, HeaderMap, HeaderValue};
 use hyper::http::request::Parts;
-use hyper::http::uri::Scheme;
-use hyper::{Method, Request, Response, Uri, Version};
+use hyper::{Request, Response, Uri, Version};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use membership::id::ServiceId;
 use shoal_model::io::network::config::DesiredNetworkConfig;
+use shoal_model::spec::routes::Scheme;
 use shoal_system::error_chain::with_causes;
 use shoal_system::lock::locked;
 use socket2::{SockRef, TcpKeepalive};
@@ -25,6 +27,9 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 
 use super::pool::{Connection, Outgoing, Pool};
+use super::socket::Socket;
+use super::timeouts::HEAD_TIMEOUT;
+use crate::task_tls;
 
 /// Timeout for connecting to a replica.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -36,21 +41,34 @@ const KEEPALIVE_RETRIES: u32 = 3;
 /// Why a replica did not respond.
 #[derive(Debug)]
 pub(super) struct UpstreamError {
-    /// The connection could not be established, or the replica no longer exists.
-    pub(super) unreachable: bool,
+    pub(super) kind: Failure,
     pub(super) reason: String,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Failure {
+    /// The connection could not be established, or the replica no longer exists.
+    Unreachable,
+    Closed,
+    Handshake,
+    InvalidResponse,
+    /// The client's body exceeds the route's limit.
+    BodyTooLarge,
+    /// The client's body is malformed or incomplete.
+    InvalidBody,
 }
 
 pub(super) struct ReplicaClient {
     configs: watch::Receiver<Arc<DesiredNetworkConfig>>,
     http1: Arc<Pool>,
+    https: Arc<Pool>,
     /// One multiplexed connection per HTTP/2 replica.
     http2: Mutex<BTreeMap<SocketAddrV4, http2::SendRequest<Outgoing>>>,
 }
 
 impl ReplicaClient {
     pub(super) fn new(configs: watch::Receiver<Arc<DesiredNetworkConfig>>) -> Self {
-        Self { configs, http1: Arc::default(), http2: Mutex::default() }
+        Self { configs, http1: Arc::default(), https: Arc::default(), http2: Mutex::default() }
     }
 
     /// Sends a request, over a new connection if `fresh` is set.
@@ -58,22 +76,25 @@ impl ReplicaClient {
         &self,
         replica: SocketAddrV4,
         mut request: Request<Outgoing>,
+        scheme: Scheme,
         fresh: bool,
     ) -> Result<Response<Incoming>, UpstreamError> {
         // Rare steps are boxed, because every request moves this future.
-        if request.version() == Version::HTTP_2 {
-            return Box::pin(self.send_http2(replica, request, fresh)).await;
-        }
+        let pool = match scheme {
+            Scheme::Http => &self.http1,
+            Scheme::Https => &self.https,
+            Scheme::H2c => return Box::pin(self.send_http2(replica, request, fresh)).await,
+        };
         loop {
-            let pooled = if fresh { None } else { self.http1.take(replica) };
+            let pooled = if fresh { None } else { pool.take(replica) };
             let reused = pooled.is_some();
             let mut connection = match pooled {
                 Some(connection) => connection,
-                None => Box::pin(connect_http1(replica)).await?,
+                None => Box::pin(connect_http1(replica, scheme)).await?,
             };
             match connection.send(request).await {
                 Ok(response) => {
-                    self.http1.release(replica, connection, !fresh);
+                    pool.release(replica, connection, !fresh);
                     return Ok(response);
                 }
                 Err(mut error) => match error.take_message() {
@@ -156,7 +177,7 @@ impl ReplicaClient {
 
 impl UpstreamError {
     pub(super) fn unreachable(reason: impl ToString) -> Self {
-        Self { unreachable: true, reason: reason.to_string() }
+        Self { kind: Failure::Unreachable, reason: reason.to_string() }
     }
 }
 
@@ -172,12 +193,32 @@ async fn connect(replica: SocketAddrV4) -> Result<TcpStream, UpstreamError> {
     Ok(stream)
 }
 
-async fn connect_http1(replica: SocketAddrV4) -> Result<Connection, UpstreamError> {
-    Connection::new(connect(replica).await?).await.map_err(|error| upstream_error(&error))
+async fn connect_http1(replica: SocketAddrV4, scheme: Scheme) -> Result<Connection, UpstreamError> {
+    let stream = Socket(connect(replica).await?);
+    let connection = if scheme == Scheme::Https {
+        // There is no server name, because a pooled connection serves all hosts of the replica.
+        let name = IpAddr::from(*replica.ip()).into();
+        let handshake =
+            async { timeout(HEAD_TIMEOUT, task_tls::connector()?.connect(name, stream)).await? };
+        let failed = |error: std::io::Error| UpstreamError {
+            kind: Failure::Handshake,
+            reason: error.to_string(),
+        };
+        Connection::new(handshake.await.map_err(failed)?).await
+    } else {
+        Connection::new(stream).await
+    };
+    connection.map_err(|error| upstream_error(&error))
 }
 
-fn upstream_error(error: &(dyn std::error::Error + 'static)) -> UpstreamError {
-    UpstreamError { unreachable: false, reason: with_causes(error) }
+fn upstream_error(error: &hyper::Error) -> UpstreamError {
+    let kind = match error.source() {
+        Some(cause) if cause.is::<LengthLimitError>() => Failure::BodyTooLarge,
+        Some(cause) if error.is_user() && cause.is::<hyper::Error>() => Failure::InvalidBody,
+        _ if error.is_parse() => Failure::InvalidResponse,
+        _ => Failure::Closed,
+    };
+    UpstreamError { kind, reason: with_causes(error) }
 }
 
 /// Builds the request for a replica. With HTTP/2, the requested host moves into the URI.
@@ -186,14 +227,15 @@ pub(super) fn build_request(
     mut headers: HeaderMap,
     replica: SocketAddrV4,
     body: Outgoing,
-    h2c: bool,
+    scheme: Scheme,
 ) -> Option<Request<Outgoing>> {
+    let h2c = scheme == Scheme::H2c;
     let path = head.uri.path_and_query().filter(|path| *path != "/");
     let uri = if h2c {
         let host = headers.remove(header::HOST);
         let host = host.and_then(|host| host.to_str().map(str::to_owned).ok());
         Uri::builder()
-            .scheme(Scheme::HTTP)
+            .scheme(hyper::http::uri::Scheme::HTTP)
             .authority(host.unwrap_or_else(|| replica.to_string()))
             .path_and_query(path.map_or("/", |path| path.as_str()))
             .build()
@@ -204,11 +246,11 @@ pub(super) fn build_request(
             let host = HeaderValue::from_str(host.strip_suffix(":80").unwrap_or(&host)).ok()?;
             headers.insert(header::HOST, host);
         }
-        if head.method == Method::CONNECT {
-            replica.to_string().parse().ok()?
-        } else {
-            path.cloned().map(Uri::from).unwrap_or_default()
+        // Otherwise hyper assumes that a GET has no body.
+        if !body.is_end_stream() && !headers.contains_key(header::CONTENT_LENGTH) {
+            headers.insert(header::TRANSFER_ENCODING, HeaderValue::from_static("chunked"));
         }
+        path.cloned().map(Uri::from).unwrap_or_default()
     };
     let mut request = Request::new(body);
     *request.method_mut() = head.method.clone();

@@ -1,18 +1,19 @@
 //! Route matching and load balancing for HTTP requests.
 //!
 //! The matching route with the highest priority wins. The request goes to the ready replica with the fewest in-flight
-//! requests from this node. An unreachable replica is briefly avoided while there are others. That is rare, because a
-//! replica that is stopping or unhealthy is removed from the desired network config first.
+//! requests from this node, unless its session is sticky. An unreachable replica is briefly avoided while there are others.
+//! That is rare, because a replica that is stopping or unhealthy is removed from the desired network config first.
 
-use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddrV4};
-use std::sync::{Arc, Mutex, MutexGuard};
-use std::time::Duration;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
 
+use shoal_metrics::replicas::ReplicaTraffic;
 use shoal_model::io::network::config::{DesiredNetworkConfig, ServiceRoute};
+use shoal_model::spec::routes::middleware::Middleware;
 use shoal_model::spec::routes::{path::Path, rule};
-use shoal_system::lock::locked;
-use tokio::time::Instant;
+
+use super::sticky::Affinity;
 
 /// How long an unreachable replica is avoided.
 const UNREACHABLE_PENALTY: Duration = Duration::from_secs(2);
@@ -64,73 +65,110 @@ pub(super) fn route<'a>(
         })
 }
 
-/// A least-requests load balancer that tracks this node's in-flight requests per replica.
-#[derive(Default)]
-pub(super) struct LoadBalancer {
-    counts: Mutex<Counts>,
+/// Selects the route for a request whose TLS a trusted proxy has terminated. The routes of both entry points apply, but one
+/// that only redirects must not take the request past the middlewares of its HTTPS counterpart.
+pub(super) fn route_offloaded<'a>(
+    config: &'a DesiredNetworkConfig,
+    view: &RequestView<'_>,
+) -> Option<&'a ServiceRoute> {
+    let only_redirects =
+        |chain: &Vec<Middleware>| !chain.is_empty() && chain.iter().all(Middleware::is_redirect);
+    config.routes.iter().filter(|routed| routed.route.rule.matches(view)).min_by_key(|routed| {
+        let is_plain = !routed.route.https;
+        let is_redirect = is_plain && routed.middlewares.as_ref().is_ok_and(only_redirects);
+        (
+            is_redirect,
+            std::cmp::Reverse(routed.route.priority),
+            is_plain,
+            &routed.name,
+            &routed.route.name,
+        )
+    })
 }
 
-#[derive(Default)]
-struct Counts {
-    requests: BTreeMap<SocketAddrV4, usize>,
-    unreachable: BTreeMap<SocketAddrV4, Instant>,
-    turn: usize,
-}
+/// A least-requests load balancer that tracks this node's in-flight requests per replica.
+#[derive(Clone)]
+pub(super) struct LoadBalancer(pub(super) Arc<ReplicaTraffic>);
 
 /// Counts a request as in flight until dropped.
 pub(super) struct ReplicaGuard {
-    balancer: Arc<LoadBalancer>,
+    traffic: Arc<ReplicaTraffic>,
     pub(super) replica: SocketAddrV4,
     pub(super) is_canary: bool,
+    pub(super) affinity: Affinity,
+    is_endless: bool,
 }
 
 impl LoadBalancer {
-    fn counts(&self) -> MutexGuard<'_, Counts> {
-        // The counts are consistent after every statement, so poisoning is harmless.
-        locked(&self.counts)
-    }
-
     /// Picks a ready replica that is not in `tried`, or returns `None` if there is none.
     pub(super) fn pick(
-        self: &Arc<Self>,
+        &self,
         routed: &ServiceRoute,
         tried: &[Ipv4Addr],
+        affinity: Option<Affinity>,
     ) -> Option<ReplicaGuard> {
-        let mut counts = self.counts();
+        let mut counts = self.0.counts();
         counts.unreachable.retain(|_, until| *until > Instant::now());
         let ready = routed
             .backends
             .iter()
             .filter(|backend| backend.ready && !backend.draining)
             .filter(|backend| !tried.contains(&backend.address))
-            .map(|backend| {
-                (SocketAddrV4::new(backend.address, routed.route.port), backend.is_canary)
-            });
-        counts.turn = counts.turn.wrapping_add(1);
+            .map(|backend| (SocketAddrV4::new(backend.address, routed.route.port), backend));
+        counts.turn = counts.turn.wrapping_add(usize::from(affinity.is_none()));
         let first = counts.turn % ready.clone().count().max(1);
         let rotated = ready.clone().skip(first).chain(ready.take(first));
-        let to_canary = routed.canary.map(|split| split.selects_canary(counts.turn as u64));
-        let (replica, is_canary) = rotated.min_by_key(|(replica, is_canary)| {
-            let in_flight = counts.requests.get(replica).copied().unwrap_or_default();
-            (counts.unreachable.contains_key(replica), to_canary == Some(!is_canary), in_flight)
+        let to_canary = routed.canary.map(|split| match affinity {
+            Some(affinity) => affinity.is_on_canary(split),
+            None => split.selects_canary(counts.turn as u64),
+        });
+        let (replica, backend) = rotated.min_by_key(|(replica, backend)| {
+            let in_flight = counts.requests.get(replica).map_or(0, |open| open.all);
+            let breaks_session = affinity.is_some_and(|affinity| !affinity.names(backend));
+            (
+                counts.unreachable.contains_key(replica),
+                breaks_session,
+                to_canary == Some(!backend.is_canary),
+                in_flight,
+            )
         })?;
-        *counts.requests.entry(replica).or_default() += 1;
+        // The sessions of a lost replica are spread like new ones.
+        if affinity.is_some_and(|affinity| !affinity.names(backend)) {
+            counts.turn = counts.turn.wrapping_add(1);
+        }
+        counts.requests.entry(replica).or_default().all += 1;
         drop(counts);
-        Some(ReplicaGuard { balancer: self.clone(), replica, is_canary })
+        Some(ReplicaGuard {
+            traffic: self.0.clone(),
+            replica,
+            is_canary: backend.is_canary,
+            affinity: Affinity::to(backend, routed.canary),
+            is_endless: false,
+        })
     }
 
     /// Marks a replica as unreachable for a short time.
     pub(super) fn mark_unreachable(&self, replica: SocketAddrV4) {
-        self.counts().unreachable.insert(replica, Instant::now() + UNREACHABLE_PENALTY);
+        self.0.counts().unreachable.insert(replica, Instant::now() + UNREACHABLE_PENALTY);
+    }
+}
+
+impl ReplicaGuard {
+    /// Notes that the request will not end by itself, so that the replica's stop does not wait for it.
+    pub(super) fn mark_endless(&mut self) {
+        if !std::mem::replace(&mut self.is_endless, true) {
+            self.traffic.counts().requests.entry(self.replica).or_default().endless += 1;
+        }
     }
 }
 
 impl Drop for ReplicaGuard {
     fn drop(&mut self) {
-        let mut counts = self.balancer.counts();
-        if let Some(count) = counts.requests.get_mut(&self.replica) {
-            *count -= 1;
-            if *count == 0 {
+        let mut counts = self.traffic.counts();
+        if let Some(open) = counts.requests.get_mut(&self.replica) {
+            open.all -= 1;
+            open.endless -= usize::from(self.is_endless);
+            if open.all == 0 {
                 counts.requests.remove(&self.replica);
             }
         }
@@ -165,6 +203,7 @@ mod tests {
         ServiceRoute {
             service: ServiceId(1),
             name,
+            namespace: None,
             route,
             middlewares: through,
             backends,
@@ -197,10 +236,10 @@ mod tests {
 
     #[test]
     fn least_loaded_replica_is_picked() {
-        let balancer = Arc::new(LoadBalancer::default());
+        let balancer = LoadBalancer(Arc::default());
         let mut routed = routed("web", "Host(`a`)", 1, 3);
         let three: Vec<ReplicaGuard> =
-            (0..3).map(|_| balancer.pick(&routed, &[]).unwrap()).collect();
+            (0..3).map(|_| balancer.pick(&routed, &[], None).unwrap()).collect();
         let mut taken: Vec<_> = three.iter().map(|guard| guard.replica).collect();
         taken.sort();
         taken.dedup();
@@ -209,17 +248,17 @@ mod tests {
         let free = three[1].replica;
         let held: Vec<ReplicaGuard> =
             three.into_iter().filter(|guard| guard.replica != free).collect();
-        assert_eq!(balancer.pick(&routed, &[]).unwrap().replica, free);
+        assert_eq!(balancer.pick(&routed, &[], None).unwrap().replica, free);
         // ...unless it is unreachable, draining or already tried.
         balancer.mark_unreachable(free);
-        assert_ne!(balancer.pick(&routed, &[]).unwrap().replica, free);
+        assert_ne!(balancer.pick(&routed, &[], None).unwrap().replica, free);
         drop(held);
         for backend in &mut routed.backends {
             backend.draining = backend.address != *free.ip();
         }
         // An unreachable replica is still picked if it is the only one.
-        assert_eq!(balancer.pick(&routed, &[]).unwrap().replica, free);
-        assert!(balancer.pick(&routed, &[*free.ip()]).is_none());
-        assert!(balancer.counts().requests.is_empty());
+        assert_eq!(balancer.pick(&routed, &[], None).unwrap().replica, free);
+        assert!(balancer.pick(&routed, &[*free.ip()], None).is_none());
+        assert!(balancer.0.counts().requests.is_empty());
     }
 }

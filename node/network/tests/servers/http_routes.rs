@@ -17,7 +17,7 @@ use hyper::{Request, Response, StatusCode};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use membership::id::{NodeId, ServiceId, TaskId};
 use shoal_model::io::network::config::{Backend, DesiredNetworkConfig, ServiceRoute};
-use shoal_model::spec::routes::{middlewares_of, routes};
+use shoal_model::spec::routes::{Scheme, middlewares_of, routes};
 use shoal_network::http::{AcmeCertificates, HttpIngress};
 use shoal_secrets::vault::Vault;
 use shoal_settings::HttpSettings;
@@ -111,7 +111,7 @@ fn backend(address: Ipv4Addr) -> Backend {
         address,
         node: NodeId(1),
         local: false,
-        task: TaskId(1),
+        task: TaskId(address.to_bits().into()),
         slot_name: "web.1".to_owned(),
         hostname: None,
         ready: true,
@@ -121,7 +121,7 @@ fn backend(address: Ipv4Addr) -> Backend {
 }
 
 /// Adds the middlewares that `labels` define to a route.
-fn with_middlewares(mut routed: ServiceRoute, labels: &[(&str, &str)]) -> ServiceRoute {
+pub(crate) fn with_middlewares(mut routed: ServiceRoute, labels: &[(&str, &str)]) -> ServiceRoute {
     let labels = labels.iter().map(|(label, value)| {
         let label = format!("traefik.http.middlewares.{label}");
         (label, (*value).into())
@@ -140,6 +140,7 @@ pub(crate) fn routed(name: &str, rule: &str, port: u16, replicas: &[Ipv4Addr]) -
     ServiceRoute {
         service: ServiceId(1),
         name: name.to_owned(),
+        namespace: None,
         route: found.pop().unwrap(),
         middlewares: Ok(Vec::new()),
         backends: replicas.iter().map(|address| backend(*address)).collect(),
@@ -307,7 +308,7 @@ async fn h2c_replicas_receive_http2() {
         let _ = server.serve_connection(TokioIo::new(stream), service).await;
     });
     let mut web = routed("web", "Host(`a`)", port, &[at(6, 1)]);
-    web.route.h2c = true;
+    web.route.scheme = Scheme::H2c;
     let (_http, _config_tx, addr) = start(config(vec![web])).await;
     let (status, body) = send(addr, request("GET", "a", "/x", "")).await;
     assert_eq!((status, body.as_str()), (StatusCode::OK, "HTTP/2.0 http://a/x"));

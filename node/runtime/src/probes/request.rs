@@ -3,22 +3,18 @@
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
-use std::sync::{Arc, LazyLock};
 
 use bytes::Bytes;
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::client::conn::http2;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use nix::errno::Errno;
-use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::crypto::ring::default_provider;
-use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
-use rustls::{ClientConfig, DigitallySignedStruct, SignatureScheme};
+use rustls::pki_types::ServerName;
 use shoal_core::lifecycle::probing::Outcome;
 use shoal_model::spec::lifecycle::Action;
+use shoal_network::task_tls;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
-use tokio_rustls::TlsConnector;
 use tokio_util::task::AbortOnDropHandle;
 
 /// The length of `HTTP/1.1 200`.
@@ -78,7 +74,8 @@ async fn exchange(address: IpAddr, action: &Action) -> io::Result<()> {
                 return get(stream, &request).await;
             }
             let name = host.clone().and_then(|host| ServerName::try_from(host).ok());
-            let secure = tls()?.connect(name.unwrap_or_else(|| address.into()), stream);
+            let secure =
+                task_tls::connector()?.connect(name.unwrap_or_else(|| address.into()), stream);
             Box::pin(async { get(secure.await?, &request).await }).await
         }
     }
@@ -162,64 +159,14 @@ fn health_request(service: &str) -> Bytes {
     [&[0][..], &(message.len() as u32).to_be_bytes(), &message].concat().into()
 }
 
-fn tls() -> io::Result<TlsConnector> {
-    static CONFIG: LazyLock<Result<Arc<ClientConfig>, rustls::Error>> = LazyLock::new(|| {
-        let builder = ClientConfig::builder_with_provider(default_provider().into())
-            .with_safe_default_protocol_versions()?;
-        Ok(builder
-            .dangerous()
-            .with_custom_certificate_verifier(Arc::new(AnyCertificate))
-            .with_no_client_auth()
-            .into())
-    });
-    CONFIG.clone().map(TlsConnector::from).map_err(io::Error::other)
-}
-
-/// A probe stays on its host and sends no secret, and a task's certificate does not name its address.
-#[derive(Debug)]
-struct AnyCertificate;
-
-impl ServerCertVerifier for AnyCertificate {
-    fn verify_server_cert(
-        &self,
-        _: &CertificateDer<'_>,
-        _: &[CertificateDer<'_>],
-        _: &ServerName<'_>,
-        _: &[u8],
-        _: UnixTime,
-    ) -> Result<ServerCertVerified, rustls::Error> {
-        Ok(ServerCertVerified::assertion())
-    }
-
-    fn verify_tls12_signature(
-        &self,
-        _: &[u8],
-        _: &CertificateDer<'_>,
-        _: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        Ok(HandshakeSignatureValid::assertion())
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        _: &[u8],
-        _: &CertificateDer<'_>,
-        _: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        Ok(HandshakeSignatureValid::assertion())
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        default_provider().signature_verification_algorithms.supported_schemes()
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use std::convert::Infallible;
     use std::net::Ipv4Addr;
+    use std::sync::Arc;
 
     use hyper::body::{Frame, Incoming};
+    use rustls::crypto::ring::default_provider;
     use tokio::net::TcpListener;
 
     use super::*;

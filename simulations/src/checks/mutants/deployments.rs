@@ -23,6 +23,9 @@ pub(super) fn strip_lifecycle(mutation: Mutation, start: &mut StartTask) {
 }
 
 pub(super) fn mutate_counters(mutation: Mutation, input: &mut Input) {
+    if let (Mutation::IgnoresOpenRequests, Input::BusyReplicas(busy)) = (mutation, &mut *input) {
+        busy.clear();
+    }
     let Input::RequestCounters(counters) = input else { return };
     for route in counters.values_mut() {
         match mutation {

@@ -141,6 +141,8 @@ pub enum Mutation {
     SkipsInitContainers,
     /// Starts a replica with the template of an update that is still held.
     LeaksHeldUpdates,
+    /// Does not report the requests that its ingress has open to draining replicas.
+    IgnoresOpenRequests,
     /// Counts no errors of a canary.
     IgnoresCanaryErrors,
     /// Does not notice the requests that its ingress holds.

@@ -261,6 +261,7 @@ impl Schedule {
         }
         if self.deployments {
             run.require_releases();
+            run.require_open_requests_to_finish();
             run.require_sleep_and_wakeup();
         }
         if self.kubernetes {

@@ -431,7 +431,7 @@ impl TestCluster {
                     let drawn = Incarnation(self.hosts[host].incarnation);
                     self.schedule(5, Event::Input(host, Box::new(Input::Incarnation(drawn))));
                 }
-                Effect::CountRequests => {}
+                Effect::CountRequests | Effect::ListBusyReplicas => {}
                 Effect::Runtime { id, action } => self.run_action(host, id, action),
                 Effect::Measure(_) => {
                     let used = self.hosts[host].engine.values().map(|found| {

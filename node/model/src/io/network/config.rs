@@ -190,6 +190,8 @@ pub struct ServiceRoute {
     pub service: ServiceId,
     /// The service's name.
     pub name: String,
+    /// The namespace that owns the route, and is charged for its use of the ingress.
+    pub namespace: Option<String>,
     pub route: Route,
     /// The middleware chain, in order. If it cannot be resolved, this is the reason and all requests are rejected.
     pub middlewares: Result<Vec<Middleware>, String>,

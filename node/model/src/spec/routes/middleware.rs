@@ -12,6 +12,7 @@
 //! | `redirectscheme`, `redirectregex` | redirects the client |
 //! | `headers` | sets and removes headers |
 //! | `stripprefix`, `stripprefixregex`, `addprefix`, `replacepath`, `replacepathregex` | rewrites the path |
+//! | `buffering` | limits the size of bodies, which are still streamed |
 //! | `chain` | applies several middlewares in order |
 //! | `compress`, `retry`, `contenttype` | ignored, which is safe because they do not control access |
 //!
@@ -19,11 +20,15 @@
 //! restrict access, so they fail closed.
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 
 use super::headers::{self, Headers};
 use super::pattern::Pattern;
-use super::range::IpRange;
+use super::range::{IpRange, parse_ranges};
 use crate::units::parse_duration;
+
+/// The highest bcrypt cost that is computed, which is also the limit of `htpasswd`. A hash cannot be cancelled.
+const MAX_BCRYPT_COST: u32 = 17;
 
 /// A parsed middleware.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -33,6 +38,12 @@ pub enum Middleware {
     IpAllowList {
         ranges: Vec<IpRange>,
         status: u16,
+        strategy: IpStrategy,
+    },
+    /// The maximum sizes of bodies, in bytes.
+    BodyLimit {
+        request: usize,
+        response: usize,
     },
     RateLimit(RateLimit),
     /// Limits the concurrent requests per source.
@@ -66,6 +77,12 @@ pub enum Middleware {
     Ignored,
 }
 
+impl Middleware {
+    pub fn is_redirect(&self) -> bool {
+        matches!(self, Self::RedirectScheme { .. } | Self::RedirectRegex { .. })
+    }
+}
+
 /// Settings for HTTP basic authentication.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BasicAuth {
@@ -76,6 +93,37 @@ pub struct BasicAuth {
     pub user_header: Option<String>,
     /// Whether to remove the credentials before forwarding the request.
     pub remove_header: bool,
+}
+
+/// Returns the highest bcrypt cost in a list of `NAME:HASH`, or 0 if it has no such hash.
+pub(super) fn bcrypt_cost(users: &str) -> u32 {
+    let cost = |user: &str| user.split_once(":$2")?.1.split('$').nth(1)?.trim().parse().ok();
+    users.split(',').filter_map(cost).max().unwrap_or(0)
+}
+
+/// How a middleware finds the client's address.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum IpStrategy {
+    /// The nearest address that is not a trusted proxy.
+    Client,
+    /// The entry of `X-Forwarded-For` at this position, counted from the right and from 1.
+    Depth(usize),
+    /// The rightmost entry of `X-Forwarded-For` outside these ranges.
+    Excluding(Vec<IpRange>),
+}
+
+impl IpStrategy {
+    /// `forwarded` has the entries of a trusted proxy's `X-Forwarded-For`, from right to left.
+    pub fn select(&self, client: IpAddr, forwarded: &[IpAddr]) -> Option<IpAddr> {
+        match self {
+            Self::Client => Some(client),
+            Self::Depth(depth) => forwarded.get(depth.checked_sub(1)?).copied(),
+            Self::Excluding(ranges) => forwarded
+                .iter()
+                .copied()
+                .find(|hop| !ranges.iter().any(|range| range.contains(*hop))),
+        }
+    }
 }
 
 /// A per-source rate limit.
@@ -90,10 +138,9 @@ pub struct RateLimit {
 }
 
 /// The criterion by which requests are grouped into sources.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SourceCriterion {
-    #[default]
-    Address,
+    Address(IpStrategy),
     Header(String),
     Host,
 }
@@ -158,13 +205,30 @@ impl<'a> Options<'a> {
         all.iter().map(|one| Pattern::new(one)).collect::<Result<_, _>>()
     }
 
+    /// Reads a size in bytes, for which 0 means unlimited.
+    fn size_limit(&mut self, option: &str) -> Result<usize, String> {
+        let bytes = usize::try_from(self.number(option, 0)?).ok();
+        Ok(bytes.filter(|bytes| *bytes > 0).unwrap_or(usize::MAX))
+    }
+
+    fn ip_strategy(&mut self, prefix: &str) -> Result<IpStrategy, String> {
+        let excluded = self.take(&format!("{prefix}.excludedips"));
+        Ok(match (self.number(&format!("{prefix}.depth"), 0)?, excluded) {
+            (0, None) => IpStrategy::Client,
+            (0, Some(excluded)) => IpStrategy::Excluding(parse_ranges(excluded)?),
+            (depth, _) => IpStrategy::Depth(usize::try_from(depth).unwrap_or(usize::MAX)),
+        })
+    }
+
     fn source(&mut self) -> Result<SourceCriterion, String> {
         let header = self.take("sourcecriterion.requestheadername");
         match (header, self.is_on("sourcecriterion.requesthost")) {
             (Some(_), true) => Err("it has two source criteria".to_owned()),
             (Some(header), false) => Ok(SourceCriterion::Header(header.to_owned())),
             (None, true) => Ok(SourceCriterion::Host),
-            (None, false) => Ok(SourceCriterion::Address),
+            (None, false) => {
+                self.ip_strategy("sourcecriterion.ipstrategy").map(SourceCriterion::Address)
+            }
         }
     }
 }
@@ -229,6 +293,15 @@ fn of_kind(kind: &str, options: &mut Options<'_>) -> Result<Middleware, String> 
             pattern: options.pattern("regex")?,
             to: options.required("replacement")?.to_owned(),
         },
+        "buffering" => {
+            for unused in ["memrequestbodybytes", "memresponsebodybytes", "retryexpression"] {
+                options.take(unused);
+            }
+            Middleware::BodyLimit {
+                request: options.size_limit("maxrequestbodybytes")?,
+                response: options.size_limit("maxresponsebodybytes")?,
+            }
+        }
         "chain" => Middleware::Chain(list(options.required("middlewares")?)),
         "compress" | "retry" | "contenttype" => {
             options.0.clear();
@@ -254,6 +327,11 @@ fn basic_auth(options: &mut Options<'_>) -> Result<BasicAuth, String> {
                  twice"
             ));
         }
+        if bcrypt_cost(&user) > MAX_BCRYPT_COST {
+            return Err(format!(
+                "the bcrypt cost of user '{name}' is too high: create the hash with htpasswd -nB -C 10"
+            ));
+        }
         users.insert(name.to_owned(), hash.to_owned());
     }
     Ok(BasicAuth {
@@ -265,14 +343,11 @@ fn basic_auth(options: &mut Options<'_>) -> Result<BasicAuth, String> {
 }
 
 fn allow(options: &mut Options<'_>) -> Result<Middleware, String> {
-    let ranges = list(options.required("sourcerange")?);
-    let invalid = |text: &str| format!("sourcerange: '{text}' is neither an address nor a range");
-    let ranges = ranges.iter().map(|text| text.parse().map_err(|()| invalid(text)));
-    let ranges = ranges.collect::<Result<Vec<IpRange>, _>>()?;
+    let ranges = parse_ranges(options.required("sourcerange")?)?;
     let status = options.number("rejectstatuscode", 403)?;
     let status = u16::try_from(status).ok().filter(|status| (400..600).contains(status));
     let status = status.ok_or("rejectstatuscode must be between 400 and 599")?;
-    Ok(Middleware::IpAllowList { ranges, status })
+    Ok(Middleware::IpAllowList { ranges, status, strategy: options.ip_strategy("ipstrategy")? })
 }
 
 /// Parses a duration such as `1m30s`, or a number of seconds, into milliseconds.
@@ -311,7 +386,8 @@ mod tests {
             ([("basicauth.realm", "x"), ("basicauth.users", "")], "users is missing"),
             ([("forwardauth.address", "x"), ("forwardauth.tls", "x")], "kind 'forwardauth'"),
             ([("ipallowlist.sourcerange", "10.0.0.0/99"), ("ipallowlist.x", "")], "neither"),
-            ([("ipallowlist.sourcerange", "::1"), ("ipallowlist.ipstrategy.depth", "1")], "depth"),
+            ([("ipallowlist.sourcerange", "::1"), ("ipallowlist.ipstrategy.depth", "x")], "depth"),
+            ([("basicauth.users", "a:$2y$31$x"), ("basicauth.realm", "x")], "cost of user 'a'"),
             ([("ratelimit.average", "x"), ("ratelimit.burst", "1")], "not a whole number"),
             ([("redirectscheme.scheme", "ftp"), ("redirectscheme.port", "1")], "neither http"),
             ([("redirectregex.regex", "("), ("redirectregex.replacement", "x")], "regex: "),
@@ -323,8 +399,12 @@ mod tests {
 
     #[test]
     fn defaults_match_traefik() {
-        let rate =
-            RateLimit { average: 6, period_ms: 90_000, burst: 1, source: SourceCriterion::Address };
+        let rate = RateLimit {
+            average: 6,
+            period_ms: 90_000,
+            burst: 1,
+            source: SourceCriterion::Address(IpStrategy::Client),
+        };
         let settings = [("ratelimit.average", "6"), ("ratelimit.period", "1m30s")];
         assert_eq!(of(&settings), Ok(Middleware::RateLimit(rate)));
         let https = ("redirectscheme.scheme", "https");

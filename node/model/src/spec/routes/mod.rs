@@ -6,26 +6,30 @@
 //! traefik.http.routers.NAME.rule                      the requests to match (see rule.rs); required
 //! traefik.http.routers.NAME.priority                  higher wins; if unset or 0, the length of the rule
 //! traefik.http.routers.NAME.middlewares               the middleware chain, in order (see middleware.rs)
-//! traefik.http.routers.NAME.entrypoints               web (HTTP), websecure (HTTPS), or both (default)
+//! traefik.http.routers.NAME.entrypoints               web or http, websecure or https, or both (default)
 //! traefik.http.routers.NAME.tls=true                  HTTPS only
 //! traefik.http.routers.NAME.tls.certresolver=ANY      HTTPS only, with ACME certificates for its hosts
 //! traefik.http.routers.NAME.service                   one of the services below; default NAME, or the only one
 //! traefik.http.services.NAME.loadbalancer.server.port the container port; default the first published one
-//! traefik.http.services.NAME.loadbalancer.server.scheme  http (default) or h2c
+//! traefik.http.services.NAME.loadbalancer.server.scheme  http (default), https or h2c
+//! traefik.http.services.NAME.loadbalancer.sticky.cookie  sticky sessions (see sticky.rs)
 //! traefik.enable=true                                 required for any of these labels to apply
 //! ```
 //!
 //! Routes are opt-in because a service with routes gets an address on the ingress network, like one with a published
 //! port. An invalid label disables only its own route and produces a warning. It is no reason to reject the service,
 //! whose labels may be meant for a Traefik that runs alongside shoal. If a route's rule is valid but its middlewares or
-//! options are not, matching requests are rejected, since the next route might otherwise admit them.
+//! options are not, matching requests are rejected, since the next route might otherwise admit them. Labels
+//! that would silently misdirect requests are refused (see admission.rs).
 
+pub mod admission;
 pub mod headers;
 pub mod middleware;
 pub mod path;
 pub mod pattern;
 pub mod range;
 pub mod rule;
+pub mod sticky;
 pub mod syntax;
 
 use std::collections::BTreeMap;
@@ -33,6 +37,7 @@ use std::collections::BTreeMap;
 use middleware::{MiddlewareMap, is_true, list};
 use rule::Rule;
 use serde_json::Value;
+use sticky::StickyCookie;
 use syntax::RuleError;
 
 use super::schema::{StringMap, SubmittedSpec};
@@ -51,8 +56,9 @@ pub struct Route {
     pub https: bool,
     /// The port in the containers.
     pub port: u16,
-    /// The containers speak HTTP/2 without TLS.
-    pub h2c: bool,
+    pub scheme: Scheme,
+    /// The cookie that keeps a client on one replica.
+    pub sticky: Option<StickyCookie>,
     /// Whether to obtain ACME certificates for the route's host names.
     pub certificate: bool,
     /// The names of the middlewares to apply, in order.
@@ -61,6 +67,16 @@ pub struct Route {
     pub blocked: Option<String>,
     /// Whether the route uses syntax that shoal's first release did not support.
     uses_new_syntax: bool,
+}
+
+/// The protocol that the containers speak.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Scheme {
+    Http,
+    /// HTTP/1.1 over TLS.
+    Https,
+    /// HTTP/2 without TLS.
+    H2c,
 }
 
 impl Route {
@@ -86,6 +102,10 @@ pub enum RouteError {
 
 /// The label by which a member advertises the ports on which it accepts HTTP requests.
 pub const PORTS_LABEL: &str = "shoal.http";
+
+/// The usual names of Traefik's entry points for HTTP and for HTTPS.
+pub const HTTP_ENTRY_POINTS: [&str; 2] = ["web", "http"];
+pub const HTTPS_ENTRY_POINTS: [&str; 4] = ["websecure", "https", "web-secure", "web-secured"];
 
 /// The label that enables all other Traefik labels.
 const ENABLE: &str = "traefik.enable";
@@ -163,11 +183,7 @@ pub fn routes<'a>(
         }
         let of = service_of(name, settings, &grouped.services);
         let ignored = of.into_iter().flatten().map(|(label, _)| label);
-        let ignored = ignored.filter(|label| {
-            !["port", "scheme"]
-                .iter()
-                .any(|known| label.strip_prefix("loadbalancer.server.") == Some(*known))
-        });
+        let ignored = ignored.filter(|label| admission::is_harmless(label));
         let name = (*name).to_owned();
         errors.extend(
             ignored.map(|label| RouteError::NoEffect { name: name.clone(), label: label.clone() }),
@@ -224,10 +240,12 @@ fn read(
     // Any TLS option implies TLS.
     let about_tls = certificate || settings.keys().any(|label| label.starts_with("tls."));
     let secure_only = settings.get("tls").map_or(about_tls, |value| is_true(value));
-    let (http, https) = (enters("web") && !secure_only, enters("websecure") || secure_only);
+    let http = HTTP_ENTRY_POINTS.into_iter().any(enters) && !secure_only;
+    let https = HTTPS_ENTRY_POINTS.into_iter().any(enters) || secure_only;
     if !http && !https {
-        return Err(invalid("entrypoints", entries, "'web', 'websecure' or both"));
+        return Err(invalid("entrypoints", entries, "'web', 'http', 'websecure' or 'https'"));
     }
+    let has_new_entry_points = !(enters("web") || enters("websecure") || secure_only);
     let of = service_of(name, settings, services);
     let service_setting = |setting: &str| of.and_then(|of| of.get(setting)).copied();
     let port = match service_setting("loadbalancer.server.port") {
@@ -240,23 +258,31 @@ fn read(
         None if is_internal(settings) => published.unwrap_or(0),
         None => published.ok_or_else(|| RouteError::NoPort { name: name.to_owned() })?,
     };
-    let h2c = match service_setting("loadbalancer.server.scheme") {
-        None | Some("http") => false,
-        Some("h2c") => true,
-        Some(value) => return Err(invalid("loadbalancer.server.scheme", value, "'http' or 'h2c'")),
+    let scheme = match service_setting("loadbalancer.server.scheme") {
+        None | Some("http") => Scheme::Http,
+        Some("https") => Scheme::Https,
+        Some("h2c") => Scheme::H2c,
+        Some(value) => {
+            return Err(invalid("loadbalancer.server.scheme", value, "'http', 'https' or 'h2c'"));
+        }
     };
     Ok(Route {
         name: name.to_owned(),
-        rule,
+        rule: rule.with_hosts_first(),
         priority,
         http,
         https,
         port,
-        h2c,
+        scheme,
+        // `admission` reports invalid options.
+        sticky: of.and_then(|of| sticky::read(of).ok()?),
         certificate,
         middlewares: settings.get("middlewares").map(|names| list(names)).unwrap_or_default(),
         blocked: blocked_reason(settings),
-        uses_new_syntax: uses_new_syntax || priority < 0,
+        uses_new_syntax: uses_new_syntax
+            || priority < 0
+            || has_new_entry_points
+            || scheme == Scheme::Https,
     })
 }
 
@@ -319,7 +345,7 @@ mod tests {
         let (found, errors) = of(&labels, Some(80));
         assert_eq!(errors, [""; 0]);
         let [route] = found.as_slice() else { panic!("{found:?}") };
-        assert_eq!((route.port, route.priority, route.h2c), (8080, 20, false));
+        assert_eq!((route.port, route.priority, route.scheme), (8080, 20, Scheme::Http));
         assert!(route.http && route.https);
     }
 
@@ -336,8 +362,12 @@ mod tests {
         assert_eq!(of(&[rule, other, third, named], Some(80)).0[0].port, 82);
         let tls = of(&[rule, ("traefik.http.routers.a.tls", "true")], Some(80)).0;
         assert_eq!((tls[0].http, tls[0].https), (false, true));
-        let web = of(&[rule, ("traefik.http.routers.a.entrypoints", "web")], Some(80)).0;
-        assert_eq!((web[0].http, web[0].https), (true, false));
+        for (name, is_secure) in
+            [("web", false), ("http", false), ("websecure", true), ("https", true)]
+        {
+            let found = of(&[rule, ("traefik.http.routers.a.entrypoints", name)], Some(80)).0;
+            assert_eq!((found[0].http, found[0].https), (!is_secure, is_secure), "{name}");
+        }
         assert_eq!(routes([rule], Some(80)), (Vec::new(), Vec::new()));
         assert_eq!(routes([rule, ("traefik.enable", "false")], Some(80)), (Vec::new(), Vec::new()));
     }
@@ -366,6 +396,10 @@ mod tests {
         assert!(has_routes("unrelated", ""));
         assert!(has_routes("traefik.http.routers.a.middlewares", "auth"));
         assert!(has_routes("traefik.http.routers.a.tls.options", "strict@file"));
+        assert!(has_routes("traefik.http.routers.a.entrypoints", "web,https"));
+        assert!(has_routes("traefik.http.services.a.loadbalancer.sticky.cookie.name", "a;b"));
+        assert!(!has_routes("traefik.http.routers.a.entrypoints", "http,https"));
+        assert!(!has_routes("traefik.http.services.a.loadbalancer.server.scheme", "https"));
         assert!(!has_routes("traefik.http.routers.a.priority", "-1"));
         assert!(!has_routes("traefik.http.routers.a.rule", "HostRegexp(`.*`)"));
     }
@@ -392,11 +426,11 @@ mod tests {
     fn ignored_labels_are_reported() {
         let labels = [
             ("traefik.http.routers.a.rule", "Path(`/`)"),
-            ("traefik.http.services.a.loadbalancer.sticky.cookie", "true"),
+            ("traefik.http.services.a.loadbalancer.serverstransport", "insecure@file"),
         ];
         let (found, errors) = of(&labels, Some(80));
         assert_eq!(found.len(), 1);
-        assert!(errors[0].contains("sticky.cookie' has no effect here"), "{errors:?}");
+        assert!(errors[0].contains("serverstransport' has no effect here"), "{errors:?}");
     }
 
     #[test]
@@ -406,9 +440,9 @@ mod tests {
             ("traefik.http.routers.bad.rule", "Hast(`x`)", "route 'bad': 'Hast' is not known"),
             ("traefik.http.routers.good2.priority", "x", ""),
             ("traefik.http.routers.good.priority", "1.5", "'priority' has the value '1.5'"),
-            ("traefik.http.routers.good.entrypoints", "mail", "not 'web', 'websecure' or both"),
+            ("traefik.http.routers.good.entrypoints", "mail", "not 'web', 'http', "),
             ("traefik.http.services.x.loadbalancer.server.port", "0", "not a port"),
-            ("traefik.http.services.x.loadbalancer.server.scheme", "https", "not 'http' or 'h2c'"),
+            ("traefik.http.services.x.loadbalancer.server.scheme", "ftp", "'https' or 'h2c'"),
         ] {
             let (found, errors) = of(&[good, (label, value)], Some(80));
             assert_eq!(

@@ -3,7 +3,7 @@
 //! `/%61dmin`, `/x/../admin` and `//admin` all become `/admin`, both for rules and for replicas. Sequences that only
 //! some servers treat as a slash (`%2F`, a backslash) or as a path parameter (`;x`) are preserved, because other
 //! servers depend on them. Path rules are then matched against both interpretations. A request is rejected if the two
-//! would resolve to different directories.
+//! would resolve to different directories. Repeated slashes within a path, as in an embedded URL, are treated alike.
 
 /// Whether a byte means the same with and without percent-encoding (RFC 3986, section 2.3).
 fn is_unreserved(byte: u8) -> bool {
@@ -38,7 +38,8 @@ impl Path {
         let clean = without_dots(&unreserved_decoded(raw)?);
         let lenient = lenient(&clean)?;
         let mut readings = vec![clean.clone()];
-        for reading in [decoded(&clean), lenient] {
+        let merged = merge_slashes(&clean);
+        for reading in [decoded(&merged), merged, lenient] {
             if !readings.contains(&reading) {
                 readings.push(reading);
             }
@@ -111,19 +112,27 @@ pub(super) fn unescaped(text: &str, keep_encoded: impl Fn(u8) -> bool) -> Vec<u8
     out
 }
 
-/// Removes `.`, `..` and empty segments (RFC 3986, section 5.2.4).
+/// Removes `.` and `..` (RFC 3986, section 5.2.4), and leading empty segments, after which servers may read a host name.
 fn without_dots(path: &str) -> String {
     let mut kept: Vec<&str> = Vec::new();
     for part in path.split('/') {
         match part {
-            "" | "." => {}
+            "" if kept.is_empty() => {}
+            "." => {}
             ".." => drop(kept.pop()),
             part => kept.push(part),
         }
     }
-    let trailing_slash =
-        ["/", "/.", "/.."].iter().any(|end| path.ends_with(end)) && !kept.is_empty();
-    format!("/{}{}", kept.join("/"), if trailing_slash { "/" } else { "" })
+    if path.ends_with("/.") || path.ends_with("/..") {
+        kept.push("");
+    }
+    format!("/{}", kept.join("/"))
+}
+
+fn merge_slashes(path: &str) -> String {
+    let mut chars: Vec<char> = path.chars().collect();
+    chars.dedup_by(|next, previous| *next == '/' && *previous == '/');
+    chars.into_iter().collect()
 }
 
 /// Interprets the path like a server that also accepts encoded slashes and backslashes as separators, and strips path
@@ -136,7 +145,7 @@ fn lenient(clean: &str) -> Option<String> {
     if parts.iter().any(|part| matches!(*part, "." | "..")) {
         return None;
     }
-    Some(decoded(&without_dots(&parts.join("/"))))
+    Some(decoded(&merge_slashes(&parts.join("/"))))
 }
 
 #[cfg(test)]
@@ -154,6 +163,8 @@ mod tests {
             ("/x/%2e%2E/admin/", "/admin/"),
             ("/../..", "/"),
             ("/a/./b/..", "/a/"),
+            ("/fit/https://a.example//b//", "/fit/https://a.example//b//"),
+            ("/x/..//admin", "/admin"),
             ("/", "/"),
             ("/a%20b/%c3%a4", "/a%20b/%C3%A4"),
             ("/api/queues/%2f/jobs", "/api/queues/%2F/jobs"),
@@ -172,6 +183,7 @@ mod tests {
         let readings = |raw: &str| Path::of(raw).unwrap().readings().to_vec();
         assert_eq!(readings("/admin"), ["/admin"]);
         assert_eq!(readings("/a%20b"), ["/a%20b", "/a b"]);
+        assert_eq!(readings("/a//b"), ["/a//b", "/a/b"]);
         for raw in ["/%2Fadmin", "/;x/admin", "/admin;x", "/%5cadmin"] {
             assert!(readings(raw).iter().any(|reading| reading == "/admin"), "{raw}");
         }

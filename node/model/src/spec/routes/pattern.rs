@@ -2,10 +2,12 @@
 
 use std::fmt;
 
-use regex_lite::Regex;
+use regex_lite::{Regex, RegexBuilder};
 
 /// Maximum length of a pattern, in bytes.
-const MAX_BYTES: usize = 1024;
+pub(super) const MAX_BYTES: usize = 1024;
+/// The compiled size above which a pattern is expensive. The time to match each byte is proportional to it.
+const MAX_COMPILED_BYTES: usize = 64 * 1024;
 
 /// A regular expression, compared by its text.
 #[derive(Clone)]
@@ -19,6 +21,10 @@ impl Pattern {
             return Err(format!("it has {} bytes, more than {MAX_BYTES}", text.len()));
         }
         Regex::new(text).map(Self).map_err(|error| error.to_string())
+    }
+
+    pub(super) fn is_expensive(&self) -> bool {
+        RegexBuilder::new(self.0.as_str()).size_limit(MAX_COMPILED_BYTES).build().is_err()
     }
 
     pub fn is_match(&self, text: &str) -> bool {

@@ -16,6 +16,19 @@ impl IpRange {
     }
 }
 
+/// Parses a comma-separated list.
+///
+/// # Errors
+/// Names the first invalid entry.
+pub fn parse_ranges(text: &str) -> Result<Vec<IpRange>, String> {
+    let entries = text.split(',').map(str::trim).filter(|entry| !entry.is_empty());
+    entries
+        .map(|entry| {
+            entry.parse().map_err(|()| format!("'{entry}' is neither an address nor a range"))
+        })
+        .collect()
+}
+
 impl FromStr for IpRange {
     type Err = ();
 

@@ -63,6 +63,41 @@ impl Rule {
         }
     }
 
+    /// Whether the rule matches only requests for the host names that it lists.
+    pub(crate) fn requires_host(&self) -> bool {
+        match self {
+            Self::Host(_) => true,
+            Self::HostRegexp(pattern) => as_wildcard(&pattern.to_string()).is_some(),
+            Self::All(rules) => rules.iter().any(Self::requires_host),
+            Self::Any(rules) => rules.iter().all(Self::requires_host),
+            _ => false,
+        }
+    }
+
+    /// Returns an equivalent rule that tests the host name first, so that requests for other sites never run its patterns.
+    pub(super) fn with_hosts_first(self) -> Self {
+        match self {
+            Self::All(mut rules) => {
+                rules.sort_by_key(|rule| !rule.requires_host());
+                Self::All(rules.into_iter().map(Self::with_hosts_first).collect())
+            }
+            Self::Any(rules) => Self::Any(rules.into_iter().map(Self::with_hosts_first).collect()),
+            other => other,
+        }
+    }
+
+    pub(super) fn patterns(&self) -> Vec<&Pattern> {
+        match self {
+            Self::HostRegexp(pattern)
+            | Self::PathRegexp(pattern)
+            | Self::HeaderRegexp(_, pattern)
+            | Self::QueryRegexp(_, pattern) => vec![pattern],
+            Self::Not(rule) => rule.patterns(),
+            Self::All(rules) | Self::Any(rules) => rules.iter().flat_map(Self::patterns).collect(),
+            _ => Vec::new(),
+        }
+    }
+
     /// Parses a rule.
     ///
     /// # Errors
@@ -111,6 +146,14 @@ impl Rule {
             Self::Any(rules) => rules.iter().any(|rule| rule.matches(request)),
         }
     }
+}
+
+/// Reads `^[^.]+\.shop\.example$` as `*.shop.example`. No other form of expression is known to stay within a domain.
+pub(crate) fn as_wildcard(pattern: &str) -> Option<String> {
+    let domain = pattern.strip_prefix(r"^[^.]+\.")?.strip_suffix('$')?;
+    let is_literal =
+        |label: &str| label.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-');
+    domain.split(r"\.").all(is_literal).then(|| format!("*.{}", domain.replace('\\', "")))
 }
 
 /// Strips the trailing dot of a fully qualified name.
@@ -306,5 +349,14 @@ mod tests {
             let rule = Rule::parse(&format!("{not}(Host(`{host}`) || Path(`{path}`)) && Method(`GET`)")).unwrap();
             prop_assert_eq!(Rule::parse(&rule.to_string()).unwrap(), rule);
         }
+    }
+
+    #[test]
+    fn hosts_are_tested_before_patterns() {
+        let rule = Rule::parse("Host(`a`) || PathRegexp(`x`) && Host(`b`)").unwrap();
+        assert_eq!(
+            rule.with_hosts_first().to_string(),
+            "(Host(`a`) || (Host(`b`) && PathRegexp(`x`)))"
+        );
     }
 }

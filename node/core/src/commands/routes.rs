@@ -1,0 +1,36 @@
+//! Admits the labels of HTTP routes. Only what a change adds is judged, so that a stored service can still be updated.
+
+use membership::feature::Feature;
+use shoal_model::io::command::{CommandError, invalid};
+use shoal_model::spec::routes::admission::{extended_labels, objections};
+use shoal_model::spec::schema::StringMap;
+
+use crate::commands::require_feature;
+use crate::network::routed::has_http_ingress;
+use crate::view::View;
+
+/// Accepts everything if no node has an ingress, because the labels are then meant for Traefik.
+///
+/// # Errors
+/// Names the label, and its remedy or the members to upgrade.
+pub(super) fn check_routes(
+    view: &View,
+    old: Option<&StringMap>,
+    labels: &StringMap,
+) -> Result<(), CommandError> {
+    let (found, extended) = (objections(labels), extended_labels(labels));
+    if found.is_empty() && extended.is_empty() || !has_http_ingress(view) {
+        return Ok(());
+    }
+    if let Some(objection) = found.difference(&old.map(objections).unwrap_or_default()).next() {
+        return Err(invalid(objection.clone()));
+    }
+    match extended.difference(&old.map(extended_labels).unwrap_or_default()).next() {
+        Some(label) => require_feature(
+            view,
+            Feature::ExtendedIngress,
+            &format!("label {}", label.escape_debug()),
+        ),
+        None => Ok(()),
+    }
+}

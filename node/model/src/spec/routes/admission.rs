@@ -1,0 +1,187 @@
+//! Finds the Traefik labels that a new spec may not have: those whose absence would send requests to the wrong place, and
+//! those that make a request expensive for the ingress, which all services share. A stored spec keeps its routes, with a warning.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::middleware::{bcrypt_cost, is_true, list};
+use super::pattern::{self, Pattern};
+use super::rule::Rule;
+use super::{
+    HTTP_ENTRY_POINTS, HTTPS_ENTRY_POINTS, TraefikLabels, is_internal, pairs, service_of, sticky,
+};
+use crate::spec::schema::StringMap;
+
+/// One hash of this cost takes about a second.
+const MAX_NEW_BCRYPT_COST: u32 = 14;
+const EXPENSIVE_PATTERN: &str =
+    "its regular expression is too large: use + or * instead of high repetition counts";
+
+/// Returns a message for each label that must be refused.
+pub fn objections(labels: &StringMap) -> BTreeSet<String> {
+    let grouped = TraefikLabels::of(pairs(labels));
+    let mut found = BTreeSet::new();
+    if !grouped.enabled {
+        return found;
+    }
+    for (kind, objects) in [
+        ("routers", &grouped.routers),
+        ("services", &grouped.services),
+        ("middlewares", &grouped.middlewares),
+    ] {
+        for (name, settings) in objects {
+            for (setting, value) in settings {
+                let reason = match kind {
+                    "routers" => check_router(&grouped, name, settings, setting, value),
+                    "services" => check_service(setting, value),
+                    _ => check_middleware(setting, value),
+                };
+                found.extend(
+                    reason.map(|reason| {
+                        format!("label traefik.http.{kind}.{name}.{setting}: {reason}")
+                    }),
+                );
+            }
+        }
+    }
+    found.extend(grouped.services.values().filter_map(|settings| sticky::read(settings).err()));
+    found
+}
+
+/// Returns the labels that need [`membership::feature::Feature::ExtendedIngress`].
+pub fn extended_labels(labels: &StringMap) -> BTreeSet<&str> {
+    if !TraefikLabels::of(pairs(labels)).enabled {
+        return BTreeSet::new();
+    }
+    let is_new_name = |name: &String| is_entry_point(name) && name != "web" && name != "websecure";
+    let is_extended = |(label, value): &(&str, &str)| match label
+        .to_ascii_lowercase()
+        .splitn(5, '.')
+        .collect::<Vec<_>>()[..]
+    {
+        ["traefik", "http", "routers", _, "entrypoints"] => list(value).iter().any(is_new_name),
+        ["traefik", "http", "services", _, "loadbalancer.server.scheme"] => *value == "https",
+        ["traefik", "http", "services", _, setting] => setting.starts_with(sticky::PREFIX),
+        ["traefik", "http", "middlewares", _, setting] => {
+            setting.starts_with("buffering") || setting.contains(".ipstrategy.")
+        }
+        _ => false,
+    };
+    pairs(labels).filter(is_extended).map(|(label, _)| label).collect()
+}
+
+/// Whether shoal ignores a setting of a Traefik service, and the same replicas get the requests nevertheless.
+pub(super) fn is_harmless(setting: &str) -> bool {
+    let option = setting.strip_prefix("loadbalancer.").unwrap_or_default();
+    matches!(option, "serverstransport" | "strategy" | "responseforwarding.flushinterval")
+}
+
+fn is_entry_point(name: &str) -> bool {
+    HTTP_ENTRY_POINTS.contains(&name) || HTTPS_ENTRY_POINTS.contains(&name)
+}
+
+fn check_router(
+    labels: &TraefikLabels<'_>,
+    name: &str,
+    settings: &BTreeMap<String, &str>,
+    setting: &str,
+    value: &str,
+) -> Option<&'static str> {
+    match setting {
+        "rule" if Rule::parse(value).ok()?.patterns().into_iter().any(Pattern::is_expensive) => {
+            Some(EXPENSIVE_PATTERN)
+        }
+        "entrypoints" if !list(value).iter().any(|name| is_entry_point(name)) => Some(
+            "shoal has only the public entry points web and websecure: name those, and restrict access with ipallowlist",
+        ),
+        "service"
+            if !is_internal(settings) && service_of(name, settings, &labels.services).is_none() =>
+        {
+            Some(
+                "a router leads only to the service that has its labels: define the named port here, or move the router",
+            )
+        }
+        _ => None,
+    }
+}
+
+fn check_service(setting: &str, value: &str) -> Option<&'static str> {
+    match setting {
+        "loadbalancer.server.port" | "loadbalancer.server.scheme" => None,
+        "loadbalancer.passhostheader" if is_true(value) => None,
+        "loadbalancer.passhostheader" => {
+            Some("replicas get the client's Host header: replace it with a headers middleware")
+        }
+        _ if setting.starts_with(sticky::PREFIX) || is_harmless(setting) => None,
+        _ if setting.starts_with("loadbalancer.healthcheck") => Some(
+            "the ingress does not check replicas itself: use the container label shoal.probe.ready",
+        ),
+        _ => Some(
+            "shoal does not support it, and divides requests evenly among this service's replicas: remove it, or use shoal.canary",
+        ),
+    }
+}
+
+fn check_middleware(setting: &str, value: &str) -> Option<&'static str> {
+    let is_expensive = |text: &str| Pattern::new(text).is_ok_and(|pattern| pattern.is_expensive());
+    if setting == "basicauth.users" && bcrypt_cost(value) > MAX_NEW_BCRYPT_COST {
+        Some("a bcrypt cost above 14 delays other logins: create the hash with htpasswd -nB -C 10")
+    } else if setting.ends_with(".replacement") && value.len() > pattern::MAX_BYTES {
+        Some("it is longer than 1024 bytes")
+    } else if setting.ends_with("regex") && value.split(',').chain([value]).any(is_expensive) {
+        Some(EXPENSIVE_PATTERN)
+    } else {
+        None
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn labels(label: &str, value: &str) -> StringMap {
+        let enable = ("traefik.enable".to_owned(), "true".to_owned());
+        [enable, (format!("traefik.http.{label}"), value.to_owned())].into_iter().collect()
+    }
+
+    #[test]
+    fn labels_that_misdirect_or_slow_requests_are_refused() {
+        for (label, accepted, refused) in [
+            ("routers.a.entrypoints", "https,vpn", "vpn"),
+            ("routers.a.service", "noop@internal", "elsewhere@file"),
+            ("routers.a.rule", "HostRegexp(`[a-z0-9-]{1,63}`)", "!PathRegexp(`(a{200}){200}`)"),
+            ("services.a.loadBalancer.passHostHeader", "true", "false"),
+            ("services.a.loadbalancer.sticky.cookie.name", "lb", "a; Domain=example"),
+            ("services.a.loadbalancer.sticky.cookie.sameSite", "Lax", "often"),
+            ("middlewares.a.basicauth.users", "a:$2y$14$x", "a:$2y$05$x,b:$2y$15$x"),
+            ("middlewares.a.redirectregex.regex", "^(.*)$", "(a{1,200}){200}"),
+        ] {
+            assert_eq!(objections(&labels(label, accepted)), BTreeSet::new());
+            assert_eq!(objections(&labels(label, refused)).len(), 1, "{label}");
+        }
+        for setting in [
+            "weighted.services[0].name",
+            "loadbalancer.server.url",
+            "loadbalancer.healthcheck.path",
+        ] {
+            assert_eq!(
+                objections(&labels(&format!("services.a.{setting}"), "x")).len(),
+                1,
+                "{setting}"
+            );
+        }
+    }
+
+    #[test]
+    fn labels_that_older_members_misread_are_found() {
+        for (label, value, count) in [
+            ("routers.a.entrypoints", "web,websecure", 0),
+            ("routers.a.entrypoints", "https", 1),
+            ("services.a.loadbalancer.server.scheme", "h2c", 0),
+            ("services.a.loadbalancer.server.scheme", "https", 1),
+            ("services.a.loadBalancer.sticky.cookie", "true", 1),
+            ("middlewares.a.ipallowlist.ipStrategy.depth", "1", 1),
+        ] {
+            assert_eq!(extended_labels(&labels(label, value)).len(), count, "{label}={value}");
+        }
+    }
+}

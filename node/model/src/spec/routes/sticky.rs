@@ -1,0 +1,46 @@
+//! The labels `loadbalancer.sticky.cookie.*`, which define the cookie of sticky sessions.
+
+use std::collections::BTreeMap;
+
+use super::middleware::is_true;
+
+pub(super) const PREFIX: &str = "loadbalancer.sticky";
+const MAX_VALUE_BYTES: usize = 1_024;
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct StickyCookie {
+    /// `None` selects a name that is unique to the service.
+    pub name: Option<String>,
+    /// The text that follows the value in `Set-Cookie`, such as `; Path=/`.
+    pub attributes: String,
+}
+
+/// Reads the cookie from the settings of a Traefik service. Any of its options enables it.
+pub(super) fn read(settings: &BTreeMap<String, &str>) -> Result<Option<StickyCookie>, String> {
+    let (mut is_enabled, mut name, mut path, mut attributes) = (false, None, "/", String::new());
+    for (label, &value) in settings {
+        let Some(option) = label.strip_prefix(PREFIX) else { continue };
+        let consists_of = |signs: &str| {
+            (1..=MAX_VALUE_BYTES).contains(&value.len())
+                && value.chars().all(|ch| ch.is_ascii_alphanumeric() || signs.contains(ch))
+        };
+        let is_same_site = ["none", "lax", "strict"].contains(&value.to_ascii_lowercase().as_str());
+        match option {
+            "" | ".cookie" if value.eq_ignore_ascii_case("false") => return Ok(None),
+            ".cookie.secure" if is_true(value) => attributes += "; Secure",
+            ".cookie.httponly" if is_true(value) => attributes += "; HttpOnly",
+            "" | ".cookie" | ".cookie.secure" | ".cookie.httponly" => {}
+            ".cookie.name" if consists_of("!#$%&'*+-.^_`|~") => name = Some(value.to_owned()),
+            ".cookie.path" if value.starts_with('/') && consists_of("/-._~%:@+") => path = value,
+            ".cookie.domain" if consists_of("-.") => attributes += &format!("; Domain={value}"),
+            ".cookie.samesite" if is_same_site => attributes += &format!("; SameSite={value}"),
+            ".cookie.maxage" if value == "0" => {}
+            ".cookie.maxage" if value.parse::<i64>().is_ok() => {
+                attributes += &format!("; Max-Age={value}")
+            }
+            _ => return Err(format!("{label}={value:?} is not a valid option of a sticky cookie")),
+        }
+        is_enabled = true;
+    }
+    Ok(is_enabled.then(|| StickyCookie { name, attributes: format!("; Path={path}{attributes}") }))
+}
