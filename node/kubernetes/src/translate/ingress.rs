@@ -4,27 +4,11 @@ use serde_json::Value;
 use shoal_model::spec::document::{RouteTarget, Routes};
 
 use super::each;
+use super::ingress_annotations::Annotations;
 use crate::failure::Findings;
 use crate::json::{Json, plain};
 use crate::names;
 
-/// An annotation with one of these words restricts access, so ignoring it would open the route.
-const RESTRICTIONS: [&str; 12] = [
-    "auth",
-    "whitelist",
-    "allowlist",
-    "denylist",
-    "blocklist",
-    "source-range",
-    "cidrs",
-    "snippet",
-    "middlewares",
-    "modsecurity",
-    "waf",
-    "plugins",
-];
-const CONTROLLERS: [&str; 7] =
-    ["ingress", "nginx", "traefik", "haproxy", "konghq", "projectcontour", "citrix"];
 const ISSUERS: [&str; 3] =
     ["cert-manager.io/cluster-issuer", "cert-manager.io/issuer", "kubernetes.io/tls-acme"];
 /// A rule with a host precedes one with a wildcard, and that precedes one without. Paths are shorter than this.
@@ -36,13 +20,34 @@ struct Builder<'a> {
     routes: Routes,
     /// The hosts that get a certificate from the ACME CA.
     ordered: Vec<&'a str>,
+    /// All hosts under `spec.tls`.
+    secured: Vec<&'a str>,
+    annotations: Annotations<'a>,
+}
+
+struct PathMatcher<'a> {
+    path: &'a str,
+    rule: String,
+    priority: usize,
+}
+
+impl PathMatcher<'_> {
+    fn any() -> Self {
+        Self { path: "/", rule: "PathPrefix(`/`)".to_owned(), priority: 1 }
+    }
 }
 
 pub(super) fn routes(object: &Value, findings: &mut Findings) -> Routes {
-    check_annotations(object, findings);
+    let annotations = Annotations::read(object, findings);
     let spec = &object["spec"];
     let default_backend = ("spec.defaultBackend", &spec["defaultBackend"]);
-    let mut builder = Builder { object, routes: Routes::default(), ordered: Vec::new() };
+    let mut builder = Builder {
+        object,
+        routes: Routes::default(),
+        ordered: Vec::new(),
+        secured: Vec::new(),
+        annotations,
+    };
     builder.routes.labels.insert("traefik.enable".to_owned(), "true".to_owned());
     for (path, tls) in each("spec", "tls", spec["tls"].items()) {
         builder.tls(&path, tls, findings);
@@ -57,21 +62,15 @@ pub(super) fn routes(object: &Value, findings: &mut Findings) -> Routes {
             );
         }
         for (path, entry) in each(&path, "http.paths", rule["http"]["paths"].items()) {
-            let (matcher, priority) = path_matcher(&path, entry, findings);
-            builder.add(
-                host,
-                &matcher,
-                priority,
-                (&format!("{path}.backend"), &entry["backend"]),
-                findings,
-            );
+            let matcher = path_matcher(&path, entry, findings);
+            builder.add(host, &matcher, (&format!("{path}.backend"), &entry["backend"]), findings);
         }
         if rule["http"].is_null() && spec["defaultBackend"].is_set() {
-            builder.add(host, "PathPrefix(`/`)", 1, default_backend, findings);
+            builder.add(host, &PathMatcher::any(), default_backend, findings);
         }
     }
     if spec["defaultBackend"].is_set() {
-        builder.add("", "PathPrefix(`/`)", 1, default_backend, findings);
+        builder.add("", &PathMatcher::any(), default_backend, findings);
     } else if spec["rules"].is_null() {
         findings.require("spec.rules");
     }
@@ -82,25 +81,8 @@ fn is_host(host: &str) -> bool {
     names::is_dns_name(host.strip_prefix("*.").unwrap_or(host))
 }
 
-fn check_annotations(object: &Value, findings: &mut Findings) {
-    for (key, _) in object["metadata"]["annotations"].entries() {
-        let lowercase = key.to_lowercase();
-        let path = format!("metadata.annotations[{key}]");
-        let (domain, name) = lowercase.split_once('/').unwrap_or_default();
-        if !CONTROLLERS.iter().any(|controller| domain.contains(controller)) {
-            continue;
-        }
-        if RESTRICTIONS.iter().any(|word| name.contains(word)) {
-            findings.refuse(&path, "shoal does not read the annotations of other ingress controllers, so the route would be open to all");
-        } else {
-            findings
-                .ignore(&path, "shoal does not read the annotations of other ingress controllers");
-        }
-    }
-}
-
 /// The longest path wins, and then an exact one.
-fn path_matcher(field: &str, entry: &Value, findings: &mut Findings) -> (String, usize) {
+fn path_matcher<'a>(field: &str, entry: &'a Value, findings: &mut Findings) -> PathMatcher<'a> {
     let kind = entry["pathType"].text();
     let path = entry["path"].as_str().unwrap_or("/");
     let is_loose = kind == "ImplementationSpecific";
@@ -116,15 +98,15 @@ fn path_matcher(field: &str, entry: &Value, findings: &mut Findings) -> (String,
             path,
             "must be an absolute path. Regular expressions are not supported",
         );
-        return ("PathPrefix(`/`)".to_owned(), 1);
+        return PathMatcher::any();
     }
     let stem = path.trim_end_matches('/');
-    let matcher = match kind {
+    let rule = match kind {
         "Exact" => format!("Path(`{path}`)"),
         "Prefix" if !stem.is_empty() => format!("(Path(`{stem}`) || PathPrefix(`{stem}/`))"),
         _ => format!("PathPrefix(`{path}`)"),
     };
-    (matcher, 2 + 2 * stem.len() + usize::from(kind == "Exact"))
+    PathMatcher { path, rule, priority: 2 + 2 * stem.len() + usize::from(kind == "Exact") }
 }
 
 impl<'a> Builder<'a> {
@@ -137,6 +119,7 @@ impl<'a> Builder<'a> {
             [] => rules.iter().filter_map(|rule| rule["host"].as_str()).collect(),
             listed => listed.iter().map(Json::text).collect(),
         };
+        self.secured.extend(&hosts);
         for host in hosts {
             if !is_host(host) {
                 findings.invalid(
@@ -158,8 +141,7 @@ impl<'a> Builder<'a> {
     fn add(
         &mut self,
         host: &str,
-        matcher: &str,
-        priority: usize,
+        PathMatcher { path: url_path, rule: matcher, priority }: &PathMatcher<'_>,
         (path, backend): (&str, &Value),
         findings: &mut Findings,
     ) {
@@ -181,26 +163,33 @@ impl<'a> Builder<'a> {
             None => (format!("Host(`{host}`) && {matcher}"), 2),
         };
         // A router with a certificate resolver serves only HTTPS.
-        let routers: &[_] = if self.ordered.contains(&host) {
-            &[("entrypoints", "web"), ("tls.certresolver", "acme")]
-        } else {
-            &[("entrypoints", "web,websecure")]
-        };
+        let (plain, ordered) = (("entrypoints", "web"), ("tls.certresolver", "acme"));
+        let routers =
+            match (self.annotations.http, self.annotations.https, self.ordered.contains(&host)) {
+                (true, true, true) => vec![plain, ordered],
+                (true, true, false) => vec![("entrypoints", "web,websecure")],
+                (true, false, _) => vec![plain],
+                (false, _, true) => vec![ordered],
+                (false, _, false) => vec![("entrypoints", "websecure")],
+            };
+        let wildcard = host.split_once('.').map(|(_, domain)| format!("*.{domain}"));
+        let has_tls =
+            self.secured.iter().any(|name| *name == host || Some(*name) == wildcard.as_deref());
+        let ingress = format!("{namespace}_{}", self.object.name().replace('.', "-"));
         for (option, value) in routers {
-            let router = format!(
-                "{namespace}_{}-{}",
-                self.object.name().replace('.', "-"),
-                self.routes.targets.len()
-            );
+            let router = format!("{ingress}-{}", self.routes.targets.len());
             let settings = [
                 ("rule", rule.clone()),
                 ("priority", (rank * HOST_PRIORITY + priority).to_string()),
-                (option, (*value).to_owned()),
+                (option, value.to_owned()),
             ];
             self.routes.labels.extend(
                 settings
                     .map(|(name, value)| (format!("traefik.http.routers.{router}.{name}"), value)),
             );
+            self.routes
+                .labels
+                .extend(self.annotations.labels(&ingress, &router, url_path, has_tls));
             self.routes.targets.insert(router, target.clone());
         }
     }

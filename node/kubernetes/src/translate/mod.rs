@@ -5,6 +5,7 @@ mod autoscaler;
 mod container;
 mod failover;
 mod ingress;
+mod ingress_annotations;
 mod placement;
 mod pod;
 mod probes;
@@ -75,6 +76,7 @@ pub fn translate(
     let definition = |definition| Translation::Document(Some(definition));
     let translation = match resource.kind {
         "Service" => {
+            ingress_annotations::check_service(object, &mut findings);
             definition(Definition::Endpoint(service::endpoint(object, context, &mut findings)))
         }
         "Ingress" => definition(Definition::Routes(ingress::routes(object, &mut findings))),
