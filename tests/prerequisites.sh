@@ -38,6 +38,9 @@ install_missing() {
     need openssl openssl
     need promtool prometheus
     need pebble pebble
+    # The HTTP ingress is compared with nginx, and a browser logs in to Django through it.
+    need nginx nginx-light
+    [ -x /usr/bin/django-admin ] || packages="$packages python3-django"
     # Also installs the browser.
     need chromedriver chromium-driver
     # Skews the clock of a process. The package has only a library.

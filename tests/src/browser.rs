@@ -53,7 +53,8 @@ impl Browser {
         // The tests run as root, which Chromium's sandbox does not support.
         let flags = ["--headless=new", "--no-sandbox", "--disable-gpu", "--disable-dev-shm-usage"];
         let flags: Vec<&str> = flags.into_iter().chain([profile.as_str()]).collect();
-        let options = json!({ "goog:chromeOptions": { "args": flags } });
+        let options =
+            json!({ "goog:chromeOptions": { "args": flags }, "acceptInsecureCerts": true });
         let made = exchange(
             at,
             "POST",

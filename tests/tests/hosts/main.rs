@@ -17,6 +17,8 @@ mod example;
 mod hardware;
 mod heal;
 mod http;
+mod http_login;
+mod http_nginx;
 mod image_backups;
 mod image_faults;
 mod images;
