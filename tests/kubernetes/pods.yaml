@@ -28,6 +28,7 @@ kind: Pod
 metadata: { name: probed }
 spec:
   terminationGracePeriodSeconds: 1
+  volumes: [{ name: memory, emptyDir: { medium: Memory, sizeLimit: 8Mi } }]
   affinity:
     nodeAffinity:
       requiredDuringSchedulingIgnoredDuringExecution:
@@ -40,4 +41,5 @@ spec:
     - name: slow
       image: shoal/busybox:1
       command: [sleep, 1d]
+      volumeMounts: [{ name: memory, mountPath: /memory }]
       readinessProbe: { exec: { command: [test, -e, /ready] }, periodSeconds: 1 }

@@ -120,9 +120,14 @@ pub async fn request(socket: &Path, method: &str, path: &str, body: &str) -> Res
     Ok(String::from_utf8_lossy(&response).into_owned())
 }
 
-/// Parses the JSON body of an unchunked response.
+/// Parses the JSON body of a response. The JSON must have no line breaks if it is chunked.
 pub fn body(response: &str) -> Result<Value> {
-    let (_, body) = response.split_once("\r\n\r\n").context("response has no header")?;
-    serde_json::from_str(body)
+    let (head, body) = response.split_once("\r\n\r\n").context("response has no header")?;
+    let body: String = if head.contains("transfer-encoding: chunked") {
+        body.lines().skip(1).step_by(2).collect()
+    } else {
+        body.to_owned()
+    };
+    serde_json::from_str(&body)
         .with_context(|| format!("not JSON: {}", body.chars().take(200).collect::<String>()))
 }

@@ -12,7 +12,6 @@ use membership::id::{ClusterId, NetworkId, NodeId, ServiceId, TaskId};
 use membership::member::Profile;
 use membership::time::Wall;
 use serde_json::Value;
-use shoal_core::Node;
 use shoal_core::network::kernel::wireguard::OverlayTransport;
 use shoal_engine::DockerClient;
 use shoal_handle::CoreHandle;
@@ -20,7 +19,7 @@ use shoal_images::{Images, RemoteImage};
 use shoal_metrics::{Gauges, HostLoad, ServiceHour};
 use shoal_model::access::Access;
 use shoal_model::io::Notice;
-use shoal_model::io::answers::{Availability, TaskInfo, WriterTermInfo};
+use shoal_model::io::answers::{Availability, WriterTermInfo};
 use shoal_model::io::command::CommandError;
 use shoal_secrets::vault::Vault;
 use shoal_store::backup::ClusterState;
@@ -186,24 +185,6 @@ pub enum TaskQuery {
     Service(ServiceId),
     Node(NodeId),
     Task(TaskId),
-}
-
-impl TaskQuery {
-    /// The selected tasks with their history, in no particular order.
-    pub fn select(self, node: &Node) -> Vec<TaskInfo> {
-        match self {
-            Self::All => node.tasks(),
-            Self::Service(id) => {
-                let mut tasks = Vec::new();
-                node.tasks_of(id, &mut tasks);
-                tasks
-            }
-            Self::Node(id) => {
-                node.tasks().into_iter().filter(|task| task.node == Some(id)).collect()
-            }
-            Self::Task(id) => node.tasks().into_iter().filter(|task| task.id() == id).collect(),
-        }
-    }
 }
 
 #[derive(Clone, Debug, PartialEq)]

@@ -21,6 +21,7 @@ mod error;
 mod event_log;
 mod failed_lookups;
 mod guard;
+mod json_stream;
 mod kubernetes;
 pub mod locked;
 mod node_view;

@@ -11,6 +11,7 @@ use membership::id::{NodeId, ServiceId};
 use membership::member::MemberState;
 use membership::time::{Millis, Wall};
 use serde::Serialize;
+use shoal_core::query::tasks::TaskList;
 use shoal_model::io::answers::{DesiredState, MemberInfo, ServiceInfo, TaskInfo, UpdateStatus};
 use shoal_model::io::{HostChange, NodeChange, Notice, ServiceChange};
 use shoal_model::slot::{REBALANCED, Slot, TaskState};
@@ -85,16 +86,16 @@ impl Event {
     }
 
     /// Records the replacements that run among `tasks`, which are all tasks of `service`.
-    fn track(&mut self, service: ServiceId, tasks: &[TaskInfo], members: &[MemberInfo]) {
+    fn track(&mut self, service: ServiceId, tasks: &TaskList, members: &[MemberInfo]) {
         let Some(Failover { host, verb, waiting, moves }) = &mut self.failover else { return };
         waiting.retain(|(id, slot)| {
             if *id != service {
                 return true;
             }
             let desired = || {
-                tasks
-                    .iter()
-                    .filter(|task| task.slot() == *slot && task.desired != DesiredState::Shutdown)
+                tasks.distinct.iter().filter(|task| {
+                    tasks.covers(task, *slot) && task.desired != DesiredState::Shutdown
+                })
             };
             let replacement = desired().find(|task| {
                 task.node != Some(*host)
@@ -284,7 +285,7 @@ impl Timeline {
         }
         let members = backend.members().await;
         for service in services {
-            let tasks = backend.tasks(TaskQuery::Service(service)).await;
+            let tasks = backend.task_list(TaskQuery::Service(service)).await;
             for event in &mut self.history().events {
                 event.track(service, &tasks, &members);
             }

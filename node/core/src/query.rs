@@ -7,22 +7,19 @@ pub mod networks;
 pub mod outages;
 mod sharing;
 mod spec_warnings;
+pub mod tasks;
 pub mod trust;
 pub mod volumes;
 
-use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
+use std::collections::BTreeSet;
 
-use membership::id::{CellId, ClusterId, NodeId, ServiceId, TaskId};
+use membership::id::{CellId, ClusterId, NodeId, ServiceId};
 use membership::member::Health;
 use membership::record::{Digest, Kind};
 use membership::time::Wall;
 use serde_json::Value;
-use shoal_model::io::answers::{
-    ConflictInfo, DesiredState, JobInfo, MemberInfo, ServiceInfo, TaskInfo, UpdateStatus,
-};
-use shoal_model::slot::{Claim, Phase, Slot, SlotId, TaskState, TaskStatus};
+use shoal_model::io::answers::{ConflictInfo, JobInfo, MemberInfo, ServiceInfo, UpdateStatus};
+use shoal_model::slot::{Phase, SlotId, TaskState};
 use shoal_model::spec::Mode;
 use shoal_model::spec::json::{LazySpec, name_of};
 
@@ -33,7 +30,6 @@ use crate::desired::job::Job;
 use crate::desired::services::{Service, without_secrets};
 use crate::node::Node;
 use crate::slots::gates::describe_gate;
-use crate::slots::takeover::pending_reasons;
 use crate::view::members::{MemberEntry, node_version};
 use crate::view::occupancy::is_desired;
 
@@ -130,24 +126,20 @@ impl Node {
 
     /// Returns the numbers of running replicas, completed slots and desired slots.
     fn count(&self, service: &Service) -> (u64, u64, u64) {
-        let (mut running, mut completed, mut claimed) = (0, 0, 0);
+        let (mut running, mut claimed) = (0, 0);
+        let mut completed = service.finished.done.len() as u64;
         for (slot, holders) in self.env.view.claims().slots(service.id) {
             let is_desired = service.active().is_some_and(|spec| is_desired(spec, slot));
             let live =
                 || holders.iter().filter(|(node, _)| self.env.view.members().holds_claims(*node));
+            // A live claim takes precedence over the records.
+            completed -= u64::from(service.finished.done.contains(slot) && live().next().is_some());
             if is_desired && live().next().is_some() {
                 claimed += 1;
                 running += live().filter(|(_, claim)| claim.is_running()).count() as u64;
                 completed += u64::from(live().any(|(_, c)| c.phase == Phase::Complete));
             }
         }
-        // Add the completed slots that no live node claims any more, from the records.
-        let is_claimed = |slot: &Slot| {
-            let mut holders =
-                self.env.view.claims().on(SlotId { service: service.id, slot: *slot }).iter();
-            holders.any(|(node, _)| self.env.view.members().holds_claims(*node))
-        };
-        completed += service.finished.done.slots().filter(|slot| !is_claimed(slot)).count() as u64;
         let desired = match service.spec.as_ref() {
             Ok(spec) if spec.mode == Mode::Replicated => u64::from(spec.replicas),
             _ => claimed,
@@ -159,7 +151,7 @@ impl Node {
     /// job and the number of unfinished slots for a global job.
     fn count_job(&self, service: &Service, job: &Job) -> (u64, u64, u64) {
         let Some(spec) = service.active() else { return (0, 0, 0) };
-        let mut done: BTreeSet<Slot> = job.ended.done.slots().collect();
+        let mut unrecorded = BTreeSet::new();
         let (mut running, mut open) = (0, 0);
         for (slot, holders) in self.env.view.claims().slots(service.id) {
             let live =
@@ -168,8 +160,11 @@ impl Node {
                 let ended = claim.phase == Phase::Complete;
                 running += u64::from(claim.is_running());
                 open += u64::from(!ended && !job.ended.contains(slot));
-                if ended && claim.task.state == TaskState::Complete {
-                    done.insert(slot);
+                if ended
+                    && claim.task.state == TaskState::Complete
+                    && !job.ended.done.contains(slot)
+                {
+                    unrecorded.insert(slot);
                 }
             }
         }
@@ -177,198 +172,7 @@ impl Node {
             Mode::ReplicatedJob => u64::from(spec.max_concurrent),
             _ => open,
         };
-        (running, done.len() as u64, desired)
-    }
-
-    /// Lists all tasks known to this node: claimed, pending and finished.
-    pub fn tasks(&self) -> Vec<TaskInfo> {
-        let mut tasks = Vec::new();
-        let removed = self
-            .env
-            .view
-            .claims()
-            .services()
-            .filter(|id| self.env.view.services().get(*id).is_none());
-        for id in self.env.view.services().ids().chain(removed) {
-            self.tasks_of(id, &mut tasks);
-        }
-        tasks
-    }
-
-    pub fn tasks_of(&self, id: ServiceId, tasks: &mut Vec<TaskInfo>) {
-        let service = self.env.view.services().get(id);
-        let first = tasks.len();
-        for (_, holders) in self.env.view.claims().slots(id) {
-            for (node, claim) in holders.iter().filter(|(_, claim)| !claim.is_lingering()) {
-                let live = self.env.view.members().holds_claims(*node);
-                let desired = match service {
-                    Some(service) if live => desired_of(service, claim),
-                    _ => DesiredState::Shutdown,
-                };
-                tasks.push(self.task_view(id, service, Some(*node), claim.task.clone(), desired));
-            }
-        }
-        self.add_pending_tasks(id, service, tasks);
-        self.add_pending_global_job_tasks(service, tasks);
-        self.add_recorded_tasks(id, service, first, tasks);
-        self.add_placeholder_tasks(id, service, first, tasks);
-        // A slot's last attempt is in both its claim and the history while its owner waits to retry.
-        let listed: BTreeSet<TaskId> = tasks[first..].iter().map(|t| t.status.id).collect();
-        let mut ended: Vec<(NodeId, &TaskStatus)> = self
-            .ended_tasks(id)
-            .filter(|(_, task)| service.is_some() && !listed.contains(&task.id))
-            .filter(|(_, task)| !is_scaled_away(service, task.slot))
-            .collect();
-        // Each node applies the retention limit per slot. Apply it again across nodes, keeping the newest tasks. As in
-        // Swarm, the slot's current task counts towards the limit.
-        ended.sort_by_key(|(_, task)| (task.slot, Reverse(task.created), task.id));
-        let mut shown: BTreeMap<Slot, usize> = BTreeMap::new();
-        for task in &tasks[first..] {
-            *shown.entry(task.slot()).or_default() += 1;
-        }
-        for (node, task) in ended {
-            let shown = shown.entry(task.slot).or_default();
-            *shown += 1;
-            if *shown <= self.tasks.retention() {
-                let desired = DesiredState::Shutdown;
-                tasks.push(self.task_view(id, service, Some(node), task.clone(), desired));
-            }
-        }
-    }
-
-    /// The tasks of a service in the histories of all nodes.
-    fn ended_tasks(&self, id: ServiceId) -> impl Iterator<Item = (NodeId, &TaskStatus)> {
-        let others = self.env.view.histories_of(id);
-        let others = others.flat_map(|((_, node), ended)| ended.iter().map(|t| (*node, t)));
-        let mine = self.tasks.history().get(&id).into_iter().flatten().map(|t| (self.env.me, t));
-        mine.chain(others)
-    }
-
-    /// Adds finished tasks that exist only in the records, because their nodes have released them or are gone.
-    fn add_recorded_tasks(
-        &self,
-        id: ServiceId,
-        service: Option<&Service>,
-        first: usize,
-        tasks: &mut Vec<TaskInfo>,
-    ) {
-        let Some(service) = service else { return };
-        let mut listed: BTreeSet<TaskId> = tasks[first..].iter().map(|t| t.status.id).collect();
-        for task in &service.ended().tasks {
-            if listed.insert(task.status.id) {
-                let desired = desired_of_ended(service, task.status.state);
-                let status = task.status.clone();
-                tasks.push(self.task_view(id, Some(service), Some(task.node), status, desired));
-            }
-        }
-    }
-
-    /// Adds placeholder tasks for finished slots whose status is no longer recorded, as in services with thousands of
-    /// slots.
-    fn add_placeholder_tasks(
-        &self,
-        id: ServiceId,
-        service: Option<&Service>,
-        first: usize,
-        tasks: &mut Vec<TaskInfo>,
-    ) {
-        let Some(service) = service else { return };
-        let (ended, Some(spec)) = (service.ended(), service.active()) else { return };
-        let current = tasks[first..].iter().filter(|t| t.status.template == spec.template);
-        let over = current.filter(|t| t.state().is_terminal());
-        let listed: BTreeSet<Slot> = over.map(TaskInfo::slot).collect();
-        let done = ended.done.slots().map(|slot| (slot, TaskState::Complete));
-        let failed = ended.failed.slots().map(|slot| (slot, TaskState::Failed));
-        for (slot, state) in done.chain(failed).filter(|(slot, _)| !listed.contains(slot)) {
-            let desired = desired_of_ended(service, state);
-            let status = TaskStatus {
-                state,
-                message: "ended".to_owned(),
-                ..placeholder_task(service, SlotId { service: id, slot })
-            };
-            let node = if let Slot::Node(node) = slot { Some(node) } else { None };
-            tasks.push(self.task_view(id, Some(service), node, status, desired));
-        }
-    }
-
-    fn add_pending_tasks(
-        &self,
-        id: ServiceId,
-        service: Option<&Service>,
-        tasks: &mut Vec<TaskInfo>,
-    ) {
-        let Some(service) = service else { return };
-        let slots: Vec<u32> = match (service.active(), &service.job) {
-            (Some(spec), None) if spec.mode == Mode::Replicated => {
-                spec.gaps.slots(spec.replicas).collect()
-            }
-            (Some(_), Some(job)) => job.due.iter().copied().collect(),
-            // A shadowed service shows one task that explains why it does not run.
-            (None, _) => vec![1],
-            (Some(_), None) => return,
-        };
-        let desired =
-            if service.job.is_some() { DesiredState::Complete } else { DesiredState::Running };
-        let mut reasons = None;
-        for index in slots {
-            let slot_id = SlotId { service: id, slot: Slot::Index(index) };
-            if service.ended().contains(slot_id.slot) {
-                continue;
-            }
-            let held = self.env.view.claims().on(slot_id);
-            if held.iter().any(|(node, _)| self.env.view.members().holds_claims(*node)) {
-                continue;
-            }
-            let reasons = reasons.get_or_insert_with(|| {
-                pending_reasons(&self.env, &self.peers, &self.store, service)
-            });
-            let status = TaskStatus {
-                error: reasons.get(&index).cloned(),
-                ..placeholder_task(service, slot_id)
-            };
-            tasks.push(self.task_view(id, Some(service), None, status, desired));
-        }
-    }
-
-    /// Adds a task for each node that has yet to claim its slot of a global job. Docker's CLI takes the first task list
-    /// that it sees for the whole job, and would report completion early.
-    fn add_pending_global_job_tasks(&self, service: Option<&Service>, tasks: &mut Vec<TaskInfo>) {
-        let Some(service) = service else { return };
-        for node in self.env.view.unclaimed_job_nodes(service) {
-            let slot_id = SlotId { service: service.id, slot: Slot::Node(node) };
-            let (status, desired) = (placeholder_task(service, slot_id), DesiredState::Complete);
-            tasks.push(self.task_view(service.id, Some(service), Some(node), status, desired));
-        }
-    }
-
-    fn task_view(
-        &self,
-        id: ServiceId,
-        service: Option<&Service>,
-        node: Option<NodeId>,
-        mut status: TaskStatus,
-        desired: DesiredState,
-    ) -> TaskInfo {
-        // Swarm has no state for a frozen task, so it is shown like one that is not ready.
-        if status.freeze_reason().is_some() {
-            status.state = status.state.min(TaskState::Starting);
-            status.message = "frozen".to_owned();
-        }
-        let template = service.and_then(Service::active).map(|s| s.template);
-        let job = service.and_then(|service| service.job.as_ref());
-        TaskInfo {
-            iteration: job.map(|job| job.iteration_of(status.template)),
-            service: id,
-            service_name: service.map(|s| s.name().to_owned()).unwrap_or_default(),
-            node,
-            up_to_date: template == Some(status.template),
-            template: service
-                .map(|s| Arc::clone(&s.version_of(status.template).task_template))
-                .unwrap_or_default(),
-            version: service.map_or(0, Service::version),
-            status,
-            desired,
-        }
+        (running, (job.ended.done.len() + unrecorded.len()) as u64, desired)
     }
 
     /// Returns the slots that failed on this node and are temporarily left to other nodes.
@@ -493,50 +297,5 @@ impl Node {
             when: Wall(loser.stamp.ms),
             body,
         }
-    }
-}
-
-/// Returns the desired state of a claimed task.
-fn desired_of(service: &Service, claim: &Claim) -> DesiredState {
-    let Some(spec) = service.active() else { return DesiredState::Shutdown };
-    let complete = claim.phase == Phase::Complete;
-    if let Some(job) = &service.job {
-        let current = claim.task.template == spec.template;
-        let ended_well = complete && claim.task.state == TaskState::Complete;
-        let is_desired = current && (ended_well || !complete && job.is_due(claim.slot));
-        return if is_desired { DesiredState::Complete } else { DesiredState::Shutdown };
-    }
-    let is_desired = is_desired(spec, claim.slot) && !complete;
-    if is_desired { DesiredState::Running } else { DesiredState::Shutdown }
-}
-
-/// Returns the desired state of a finished task. As in Swarm, it is `Complete` only for a job.
-fn desired_of_ended(service: &Service, state: TaskState) -> DesiredState {
-    let complete = service.job.is_some() && state == TaskState::Complete;
-    if complete { DesiredState::Complete } else { DesiredState::Shutdown }
-}
-
-/// Whether a slot was removed by scaling down. As in Swarm, its tasks are not listed.
-fn is_scaled_away(service: Option<&Service>, slot: Slot) -> bool {
-    match (service.and_then(Service::active), slot) {
-        (Some(spec), Slot::Index(index)) if spec.mode == Mode::Replicated => {
-            !is_desired(spec, Slot::Index(index))
-        }
-        (Some(spec), Slot::Index(index)) => index >= spec.replicas,
-        _ => false,
-    }
-}
-
-/// Returns a placeholder `pending` status for a slot without a known task.
-fn placeholder_task(service: &Service, slot_id: SlotId) -> TaskStatus {
-    let job = service.job.as_ref();
-    // Clients need an id that is stable while the slot is pending.
-    let execution = job.map_or(String::new(), |job| format!(" {}", job.iteration));
-    let text = format!("pending {} {}{execution}", slot_id.service, slot_id.slot);
-    let id = TaskId(Digest::of_bytes(text.as_bytes()).0);
-    let template = service.active().map(|s| s.template).unwrap_or_default();
-    TaskStatus {
-        message: "waiting for a node".to_owned(),
-        ..TaskStatus::new(id, slot_id.slot, template, TaskState::Pending, service.updated())
     }
 }

@@ -11,7 +11,7 @@ use gossip::{CallError, GossipHandle, Session, Stats, Token};
 use membership::id::{NetworkId, NodeId, TaskId};
 use shoal_api::audit::AuditLog;
 use shoal_api::backend::{
-    Backend, Handles, HostReport, LogOptions, LogStream, LogsUnavailable, ProcessStatus, TaskQuery,
+    Backend, Handles, HostReport, LogOptions, LogStream, LogsUnavailable, ProcessStatus,
 };
 use shoal_core::Node;
 use shoal_core::network::kernel::wireguard::OverlayTransport;
@@ -89,8 +89,7 @@ impl LocalNode {
 
     /// This host's resource usage.
     pub(super) async fn own_load(&self, hour: bool) -> HostLoad {
-        let query = TaskQuery::Node(self.gossip.node());
-        let tasks = self.core.read(move |node| query.select(node)).await.unwrap_or_default();
+        let tasks = self.core.read(|node| node.tasks_on(node.me())).await.unwrap_or_default();
         HostLoad::read(self.gauges.clone(), tasks, wall_now(), hour).await
     }
 

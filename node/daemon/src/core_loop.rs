@@ -219,8 +219,7 @@ impl CoreLoop {
                 let images = self.images.as_ref();
                 let load = |hour| {
                     let (me, now) = (self.node.me(), self.clocks.now().wall);
-                    let mut tasks = self.node.tasks();
-                    tasks.retain(|task| task.node == Some(me));
+                    let tasks = self.node.tasks_on(me);
                     HostLoad::read(self.gauges.clone(), tasks, now, hour)
                 };
                 let report = || self.reporter.clone().report(self.node.frozen_tasks());

@@ -36,10 +36,7 @@ pub fn plan<'a>(
 ) -> Result<(Deletion<'a>, String), Failure> {
     let Target { resource, name, .. } = target;
     let not_found = || Failure::not_found(resource, name);
-    let object = view::list(resource, state)
-        .into_iter()
-        .find(|object| object.name() == name)
-        .ok_or_else(not_found)?;
+    let object = view::find(resource, state, name).ok_or_else(not_found)?;
     let metadata = &object["metadata"];
     let mut preconditions = options["preconditions"].entries();
     if let Some((field, _)) =

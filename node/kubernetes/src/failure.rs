@@ -1,5 +1,7 @@
 //! Errors as `Status` objects, with the reasons and the wording that clients act on.
 
+use std::collections::BTreeSet;
+
 use serde_json::{Value, json};
 use shoal_model::slot::truncate_middle;
 
@@ -42,7 +44,19 @@ impl Failure {
     }
 
     pub fn no_such_path() -> Self {
-        Self::new(404, "the server could not find the requested resource")
+        // kubectl reads the details of a 404 without checking that there are any.
+        let details = Some(json!({}).into());
+        Self { details, ..Self::new(404, "the server could not find the requested resource") }
+    }
+
+    /// The response to a path that names no resource.
+    pub fn unserved(path: &[&str]) -> Self {
+        match path {
+            [.., "pods", _, "ephemeralcontainers"] => {
+                Self::new(405, "a running pod cannot get further containers: use `kubectl exec`")
+            }
+            _ => Self::no_such_path(),
+        }
     }
 
     fn about(mut self, resource: &Resource, name: &str) -> Self {
@@ -90,9 +104,28 @@ pub struct Findings {
     /// The paths for each explanation.
     ignored: Vec<(String, Vec<String>)>,
     notes: Vec<String>,
+    /// The path and the reason of each refusal, and of those that the stored object would get too.
+    refusals: BTreeSet<[String; 2]>,
+    stored_refusals: BTreeSet<[String; 2]>,
 }
 
 impl Findings {
+    /// Findings in which the refusals of the `stored` object are no problems.
+    pub(crate) fn tolerating(stored: Self) -> Self {
+        Self { stored_refusals: stored.refusals, ..Self::default() }
+    }
+
+    /// A warning for each refusal that was waived.
+    pub(crate) fn tolerated(&self, resource: &Resource, name: &str) -> Vec<String> {
+        let kind = resource.kind.to_lowercase();
+        let waived = self.refusals.intersection(&self.stored_refusals).take(MAX_LISTED);
+        waived
+            .map(|[path, reason]| {
+                format!("{kind}/{name}: {path}: refused in new objects: {reason}")
+            })
+            .collect()
+    }
+
     fn add(&mut self, path: &str, reason: &'static str, message: String) {
         if self.problems.len() < MAX_LISTED {
             let [path, message] =
@@ -102,7 +135,11 @@ impl Findings {
     }
 
     pub(crate) fn refuse(&mut self, path: &str, reason: &str) {
-        self.add(path, "FieldValueForbidden", format!("Forbidden: {reason}"));
+        let refusal = [path, reason].map(str::to_owned);
+        if !self.stored_refusals.contains(&refusal) {
+            self.add(path, "FieldValueForbidden", format!("Forbidden: {reason}"));
+        }
+        self.refusals.insert(refusal);
     }
 
     pub(crate) fn require(&mut self, path: &str) {

@@ -114,3 +114,12 @@ pub(crate) fn without_nulls(mut value: Value) -> Value {
     strip(&mut value);
     value
 }
+
+/// A rough figure for the memory that a value takes.
+pub(crate) fn estimate_bytes(value: &Value) -> usize {
+    let fields = value
+        .entries()
+        .map(|(name, value)| size_of::<Value>() + name.len() + estimate_bytes(value));
+    let inner: usize = fields.chain(value.items().iter().map(estimate_bytes)).sum();
+    size_of::<Value>() + value.text().len() + inner
+}

@@ -12,6 +12,12 @@ pub(crate) const MAX_NAMESPACE_BYTES: usize = 40;
 const MAX_SERVICE_BYTES: usize = 63;
 /// The service label that names the object, such as `deployment/web`.
 pub const OBJECT_LABEL: &str = "kubernetes.object";
+pub(crate) const POD_NAME: &str = "statefulset.kubernetes.io/pod-name";
+pub(crate) const POD_INDEX: &str = "apps.kubernetes.io/pod-index";
+/// The pod labels that name a template.
+pub(crate) const HASH_LABELS: [&str; 2] = ["pod-template-hash", "controller-revision-hash"];
+/// Stands for the empty value of a node's label, which constraints take for a missing label. Kubernetes allows no such value.
+pub(crate) const EMPTY_VALUE: &str = "-";
 
 /// Such as `shop_configmaps/app`. An object without a namespace belongs to no namespace of shoal's, except a Namespace.
 pub fn document(resource: &Resource, namespace: &str, name: &str) -> String {

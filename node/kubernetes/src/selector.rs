@@ -7,24 +7,58 @@ use crate::failure::Failure;
 use crate::json::{Json, plain};
 use crate::manifest::LabelSelector;
 
-const FIELDS: [&str; 16] = [
-    "metadata.name",
-    "metadata.namespace",
-    "spec.nodeName",
-    "spec.restartPolicy",
-    "spec.unschedulable",
-    "spec.type",
-    "status.phase",
-    "status.podIP",
-    "status.successful",
-    "type",
-    "reason",
-    "involvedObject.kind",
-    "involvedObject.name",
-    "involvedObject.namespace",
-    "involvedObject.uid",
-    "involvedObject.apiVersion",
-];
+/// The fields that select objects of a kind, besides the name and the namespace.
+fn selectable_fields(kind: &str) -> &'static [&'static str] {
+    match kind {
+        "Pod" => &[
+            "spec.nodeName",
+            "spec.restartPolicy",
+            "spec.schedulerName",
+            "spec.serviceAccountName",
+            "spec.hostNetwork",
+            "status.phase",
+            "status.podIP",
+            "status.nominatedNodeName",
+        ],
+        "Event" => &[
+            "involvedObject.kind",
+            "involvedObject.name",
+            "involvedObject.namespace",
+            "involvedObject.uid",
+            "involvedObject.apiVersion",
+            "involvedObject.resourceVersion",
+            "involvedObject.fieldPath",
+            "reason",
+            "reportingComponent",
+            "source",
+            "type",
+        ],
+        "Service" => &["spec.clusterIP", "spec.type"],
+        "Secret" => &["type"],
+        "Namespace" => &["status.phase"],
+        "Node" => &["spec.unschedulable"],
+        "Job" => &["status.successful"],
+        "ReplicaSet" => &["status.replicas"],
+        _ => &[],
+    }
+}
+
+/// A field's name is not always its path, and an absent field has its default.
+fn field_value(object: &Value, field: &str) -> String {
+    let (path, default) = match field {
+        "status.successful" => ("status.succeeded", "0"),
+        "source" => ("source.component", ""),
+        "spec.unschedulable" | "spec.hostNetwork" => (field, "false"),
+        "spec.serviceAccountName" => {
+            (field, object["spec"]["serviceAccount"].as_str().unwrap_or("default"))
+        }
+        _ => (field, ""),
+    };
+    match path.split('.').fold(object, |value, name| &value[name]) {
+        Value::Null => default.to_owned(),
+        value => plain(value),
+    }
+}
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Selector(Vec<Requirement>);
@@ -63,9 +97,16 @@ impl Selector {
 
     /// # Errors
     /// The selector is invalid, or names a field that cannot be selected.
-    pub fn parse_fields(text: &str) -> Result<Self, Failure> {
+    pub fn parse_fields(kind: &str, text: &str) -> Result<Self, Failure> {
         let selector = Self::parse(text)?;
-        match selector.0.iter().find(|term| !FIELDS.contains(&term.key.as_str())) {
+        if selector.0.iter().any(|term| term.values.is_none()) {
+            return Err(Failure::bad_request(format!(
+                "invalid selector: {text:?}: compare each field with = or !="
+            )));
+        }
+        let known =
+            [&["metadata.name", "metadata.namespace"][..], selectable_fields(kind)].concat();
+        match selector.0.iter().find(|term| !known.contains(&term.key.as_str())) {
             Some(term) => {
                 Err(Failure::bad_request(format!("field label not supported: {}", term.key)))
             }
@@ -92,6 +133,11 @@ impl Selector {
         Self(labels.chain(expressions).collect())
     }
 
+    /// Drops the requirements on these keys.
+    pub(crate) fn without(&self, keys: &[&str]) -> Self {
+        Self(self.0.iter().filter(|term| !keys.contains(&term.key.as_str())).cloned().collect())
+    }
+
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
@@ -115,9 +161,7 @@ impl Selector {
     }
 
     pub fn matches_fields(&self, object: &Value) -> bool {
-        self.0.iter().all(|term| {
-            term.accepts(Some(&plain(term.key.split('.').fold(object, |value, name| &value[name]))))
-        })
+        self.0.iter().all(|term| term.accepts(Some(&field_value(object, &term.key))))
     }
 }
 
@@ -172,6 +216,26 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn a_field_belongs_to_its_kind_and_has_its_default_when_absent() {
+        let done = json!({ "status": { "succeeded": 1 } });
+        for (kind, text, object, expected) in [
+            ("Job", "status.successful=1", &done, true),
+            ("Job", "status.successful!=0", &Value::Null, false),
+            ("Node", "spec.unschedulable=false", &Value::Null, true),
+            ("Pod", "spec.hostNetwork=false,spec.serviceAccountName=default", &Value::Null, true),
+        ] {
+            assert_eq!(
+                Selector::parse_fields(kind, text).unwrap().matches_fields(object),
+                expected,
+                "{text}"
+            );
+        }
+        for text in ["status.phase!=Running", "status.successful"] {
+            assert!(Selector::parse_fields("Job", text).is_err(), "{text}");
+        }
+    }
 
     #[test]
     fn a_missing_label_matches_only_negations() {

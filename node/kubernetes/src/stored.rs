@@ -8,7 +8,7 @@ use shoal_model::spec::document::Content;
 use shoal_model::spec::json::JsonText;
 
 use crate::json::Json;
-use crate::patch::Managers;
+use crate::patch::Owners;
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
@@ -17,8 +17,8 @@ pub struct Stored {
     /// which has a record of its own.
     pub object: Value,
     pub generation: u64,
-    #[serde(skip_serializing_if = "Managers::is_empty")]
-    pub(crate) managers: Managers,
+    #[serde(flatten)]
+    pub(crate) owners: Owners,
     /// The recent pod templates of a workload. The last one is being run.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) revisions: Vec<Revision>,

@@ -218,22 +218,27 @@ fn pod_status(pod: &Value) -> String {
     }
 }
 
-/// `include` is the parameter `includeObject`.
-pub fn table(kind: &str, objects: &[Value], version: &str, include: &str, now: Wall) -> Value {
+/// A table without its rows and its metadata.
+pub fn head(kind: &str) -> Value {
     let definitions = columns(kind).iter().map(|(name, _)| {
         let format = if *name == "Name" { "name" } else { "" };
         json!({ "name": name.trim_end_matches('+'), "type": "string", "format": format, "description": "", "priority": u8::from(name.ends_with('+')) })
     });
-    let rows = objects.iter().map(|object| {
-        let cells = Vec::from_iter(columns(kind).iter().map(|(_, cell)| cell(object, now)));
-        match include {
-            "None" => json!({ "cells": cells }),
-            "Object" => json!({ "cells": cells, "object": object }),
-            _ => json!({ "cells": cells, "object": { "kind": "PartialObjectMetadata", "apiVersion": "meta.k8s.io/v1", "metadata": object["metadata"] } }),
+    json!({ "kind": "Table", "apiVersion": "meta.k8s.io/v1", "columnDefinitions": Vec::from_iter(definitions) })
+}
+
+/// `include` is the parameter `includeObject`.
+pub fn row(kind: &str, mut object: Value, include: &str, now: Wall) -> Value {
+    let mut row = json!({});
+    row["cells"] = columns(kind).iter().map(|(_, cell)| cell(&object, now)).collect();
+    match include {
+        "None" => {}
+        "Object" => row["object"] = object,
+        _ => {
+            row["object"] =
+                json!({ "kind": "PartialObjectMetadata", "apiVersion": "meta.k8s.io/v1" });
+            row["object"]["metadata"] = object["metadata"].take();
         }
-    });
-    let mut table = json!({ "kind": "Table", "apiVersion": "meta.k8s.io/v1", "metadata": { "resourceVersion": version } });
-    table["columnDefinitions"] = definitions.collect();
-    table["rows"] = rows.collect();
-    table
+    }
+    row
 }

@@ -15,14 +15,14 @@ use crate::stored::Stored;
 use crate::translate::{Context, Translation, translate};
 use crate::{body, view};
 
-fn deployment(pod: &Value) -> Value {
+pub(crate) fn deployment(pod: &Value) -> Value {
     let mut spec = json!({ "containers": [{ "name": "a", "image": "a:1" }] });
     json_patch::merge(&mut spec, pod);
     let template = json!({ "metadata": { "labels": { "a": "b" } }, "spec": spec });
     json!({ "apiVersion": "apps/v1", "kind": "Deployment", "spec": { "selector": { "matchLabels": { "a": "b" } }, "template": template } })
 }
 
-fn write(
+pub(crate) fn write(
     kind: &str,
     change: &Change,
     current: Option<&Admitted>,
@@ -37,7 +37,7 @@ fn write(
     Ok((admitted, translation))
 }
 
-fn create(object: Value) -> Result<(Admitted, Translation), Failure> {
+pub(crate) fn create(object: Value) -> Result<(Admitted, Translation), Failure> {
     write(object.clone()["kind"].text(), &Change::Create(object), None)
 }
 
@@ -201,6 +201,23 @@ fn only_a_change_of_the_pod_template_replaces_tasks() {
     assert!(!after(
         json!({ "spec": { "template": { "metadata": { "annotations": { "restartedAt": "now" } } } } })
     ));
+}
+
+#[test]
+fn variables_are_replaced_in_probes_but_not_in_hooks() {
+    let handler = json!({ "exec": { "command": ["check", "$(USER)", "$(date)"] } });
+    let container = json!({
+        "name": "a", "image": "a:1", "env": [{ "name": "USER", "value": "ann" }],
+        "livenessProbe": handler, "lifecycle": { "preStop": handler },
+    });
+    let (_, Translation::Service(spec)) =
+        create(deployment(&json!({ "containers": [container] }))).unwrap()
+    else {
+        panic!()
+    };
+    let labels = &spec["TaskTemplate"]["ContainerSpec"]["Labels"];
+    assert_eq!(labels["shoal.probe.live"], r#"exec:["check","ann","$(date)"]"#);
+    assert_eq!(labels["shoal.hook.stop"], r#"exec:["check","$(USER)","$(date)"]"#);
 }
 
 #[test]

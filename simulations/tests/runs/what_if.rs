@@ -207,7 +207,7 @@ fn crash(seed: u64, services: u64, at_once: usize, tally: &mut Tally) {
     let snapshot = cluster.snapshot(witness);
     for service in &plan.services {
         for waiting in &service.pending {
-            let reason = snapshot.services[&service.id].pending.get(&waiting.slot);
+            let reason = snapshot.services[&service.id].pending.get(waiting.slot);
             if waiting.stays_on.is_none() {
                 assert_eq!(reason, Some(&waiting.reason), "seed {seed}");
             }

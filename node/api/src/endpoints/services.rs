@@ -3,6 +3,7 @@
 use axum::body::Bytes;
 use axum::extract::Path;
 use axum::http::{HeaderMap, StatusCode};
+use axum::response::Response;
 use axum::{Extension, Json};
 use serde_json::{Value, json};
 use shoal_core::query::networks::NetworkInfo;
@@ -16,6 +17,7 @@ use shoal_model::spec::schema::SubmittedSpec;
 use crate::endpoints::passthrough::OriginalRequestUri;
 use crate::endpoints::{auxiliary_images, distribution, networks, stale_images, user_images};
 use crate::error::ApiError;
+use crate::json_stream;
 use crate::read::filters::Params;
 use crate::read::normalise::{fill_name, normalise, random_name};
 use crate::read::unsupported::refuse_networks;
@@ -33,7 +35,7 @@ pub(crate) async fn list(
     api: Api,
     Extension(uri): Extension<OriginalRequestUri>,
     params: Params,
-) -> Result<Json<Vec<Value>>, ApiError> {
+) -> Result<Response, ApiError> {
     let filters = params.filters(FILTERS)?;
     let show = RenderOptions {
         status: params.strict_flag("status")?,
@@ -50,7 +52,13 @@ pub(crate) async fn list(
     });
     services.sort_by_key(|view| view.id);
     let networks = networks_of(&api, &services).await;
-    Ok(Json(services.iter().map(|view| service(view, &networks, show)).collect()))
+    let response = json_stream::respond("[", |mut writer| async move {
+        for view in services {
+            writer.push(Some(service(&view, &networks, show))).await?;
+        }
+        writer.finish("]").await
+    });
+    Ok(response.await)
 }
 
 pub(crate) async fn inspect(

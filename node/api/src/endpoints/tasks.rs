@@ -4,13 +4,16 @@ use std::collections::BTreeSet;
 
 use axum::Json;
 use axum::extract::Path;
+use axum::response::Response;
 use membership::id::{NodeId, ServiceId};
 use serde_json::Value;
 use shoal_core::query::networks::NetworkInfo;
+use shoal_core::query::tasks::TaskList;
 use shoal_model::io::answers::TaskInfo;
 
 use crate::backend::TaskQuery;
 use crate::error::ApiError;
+use crate::json_stream;
 use crate::read::filters::{Filters, Params};
 use crate::read::lookup;
 use crate::show::task_json::task;
@@ -19,7 +22,7 @@ use crate::state::Api;
 const FILTERS: &[&str] =
     &["_up-to-date", "desired-state", "id", "label", "name", "node", "runtime", "service"];
 
-pub(crate) async fn list(api: Api, params: Params) -> Result<Json<Vec<Value>>, ApiError> {
+pub(crate) async fn list(api: Api, params: Params) -> Result<Response, ApiError> {
     let filters = params.filters(FILTERS)?;
     for state in filters.values("desired-state") {
         if !matches!(state, "accepted" | "ready" | "running" | "complete" | "shutdown" | "remove") {
@@ -27,9 +30,17 @@ pub(crate) async fn list(api: Api, params: Params) -> Result<Json<Vec<Value>>, A
         }
     }
     let mut tasks = select(&api, &filters).await?;
-    tasks.sort_by_key(TaskInfo::id);
-    let networks = networks_of(&api, &tasks).await;
-    Ok(Json(tasks.iter().map(|view| task(view, &networks)).collect()))
+    tasks.distinct.sort_by_key(TaskInfo::id);
+    let networks = networks_of(&api, &tasks.distinct).await;
+    let response = json_stream::respond("[", |mut writer| async move {
+        for view in tasks.expand() {
+            let is_selected = filters.any("id", |id| view.id().to_string().starts_with(id))
+                && filters.any("name", |name| full_name(&view).starts_with(name));
+            writer.push(is_selected.then(|| task(&view, &networks))).await?;
+        }
+        writer.finish("]").await
+    });
+    Ok(response.await)
 }
 
 /// The networks needed to render the tasks' addresses. The lookup is skipped if there are no tasks, because a waiting
@@ -38,31 +49,29 @@ async fn networks_of(api: &Api, tasks: &[TaskInfo]) -> Vec<NetworkInfo> {
     if tasks.is_empty() { Vec::new() } else { api.backend.networks().await }
 }
 
-async fn select(api: &Api, filters: &Filters) -> Result<Vec<TaskInfo>, ApiError> {
+/// Applies the filters that treat a placeholder and its repeats alike.
+async fn select(api: &Api, filters: &Filters) -> Result<TaskList, ApiError> {
     // Unknown services and nodes are a 404, as in Swarm: an empty list would look like "no tasks".
-    let services = api.services_named(filters.values("service")).await?;
+    let services = BTreeSet::from_iter(api.services_named(filters.values("service")).await?);
     let mut nodes: Vec<NodeId> = Vec::new();
     for name in filters.values("node") {
         nodes.push(api.member(name).await?.id);
     }
-    let query = match (services.as_slice(), nodes.as_slice()) {
-        ([service], _) => TaskQuery::Service(*service),
-        ([], [node]) => TaskQuery::Node(*node),
-        _ => TaskQuery::All,
-    };
     let labelled = labelled_services(api, filters).await;
-    let mut tasks = api.backend.tasks(query).await;
-    tasks.retain(|view| {
-        (services.is_empty() || services.contains(&view.service))
-            && (nodes.is_empty() || view.node.is_some_and(|node| nodes.contains(&node)))
+    let mut tasks = match (nodes.as_slice(), &labelled) {
+        _ if !services.is_empty() => api.backend.tasks_of(services.iter().copied().collect()).await,
+        ([node], _) => api.backend.task_list(TaskQuery::Node(*node)).await,
+        (_, Some(labelled)) => api.backend.tasks_of(labelled.iter().copied().collect()).await,
+        _ => api.backend.task_list(TaskQuery::All).await,
+    };
+    tasks.distinct.retain(|view| {
+        (nodes.is_empty() || view.node.is_some_and(|node| nodes.contains(&node)))
             && labelled.as_ref().is_none_or(|ids| ids.contains(&view.service))
             && filters.any("desired-state", |state| {
                 // The filter value `accepted` also matches `ready`.
                 state == view.desired.name()
                     || (state == "accepted" && view.desired.name() == "ready")
             })
-            && filters.any("id", |id| view.id().to_string().starts_with(id))
-            && filters.any("name", |name| full_name(view).starts_with(name))
             && filters.any("runtime", |runtime| runtime == "container")
             && (!filters.has("_up-to-date") || view.up_to_date)
     });
@@ -87,11 +96,25 @@ fn full_name(view: &TaskInfo) -> String {
 }
 
 pub(crate) async fn find(api: &Api, reference: &str) -> Result<TaskInfo, ApiError> {
-    let tasks = match reference.parse() {
-        Ok(id) => api.backend.tasks(TaskQuery::Task(id)).await,
-        Err(_) => api.backend.tasks(TaskQuery::All).await,
-    };
-    lookup::find(&tasks, reference).cloned()
+    if let Ok(id) = reference.parse()
+        && let Ok(task) = lookup::find(&api.backend.tasks(TaskQuery::Task(id)).await, reference)
+    {
+        return Ok(task.clone());
+    }
+    let tasks = api.backend.task_list(TaskQuery::All).await;
+    let mut first = None;
+    let mut matches = 0;
+    for task in tasks.expand() {
+        if task.id().to_string().starts_with(reference) {
+            first.get_or_insert(task);
+            matches += 1;
+        }
+        tokio::task::coop::consume_budget().await;
+    }
+    if matches > 1 {
+        return Err(lookup::ambiguous("task", reference, matches));
+    }
+    lookup::find(first.as_slice(), reference).cloned()
 }
 
 pub(crate) async fn inspect(

@@ -46,18 +46,22 @@ pub(super) fn authorize(caller: &Caller, target: &Target, route: Route) -> Resul
     ))
 }
 
-/// Removes the objects and the fields that the caller may not read.
-pub(super) fn restrict(caller: &Caller, resource: &Resource, objects: &mut Vec<Value>) {
-    objects.retain_mut(|object| {
-        let namespace =
-            if resource.kind == "Namespace" { object.name() } else { object.namespace() };
-        let is_visible =
-            namespace.is_empty() || caller.permissions.has_for(role_to_read(resource), namespace);
-        if is_visible && !caller.permissions.has_for(Role::Deployer, namespace) {
-            view::redact(object);
-        }
-        is_visible
-    });
+pub(super) fn may_read(call: &Call, namespace: &str) -> bool {
+    namespace.is_empty()
+        || call.api.caller.permissions.has_for(role_to_read(call.target.resource), namespace)
+}
+
+/// The part of an object that the caller may read.
+pub(super) fn restrict(call: &Call, mut object: Value) -> Option<Value> {
+    let namespace =
+        if call.target.resource.kind == "Namespace" { object.name() } else { object.namespace() };
+    if !may_read(call, namespace) {
+        return None;
+    }
+    if !call.api.caller.permissions.has_for(Role::Deployer, namespace) {
+        view::redact(&mut object);
+    }
+    Some(object)
 }
 
 /// Answers `kubectl auth can-i` and `kubectl auth whoami`.

@@ -97,15 +97,18 @@ pub(super) async fn finish(log: &RequestLog, result: Result<StatusCode, &Failure
     log.finish(status, error.as_ref()).await;
 }
 
-/// Call this with the objects of a list or a watch before they are sent.
-pub(super) fn record_reads<'a>(call: &Call, objects: impl IntoIterator<Item = &'a Value>) {
+/// Call this with the objects of a list or a watch before they are sent. It builds them only if they are private.
+pub(super) fn record_reads<I: Iterator<Item = Value>>(call: &Call, objects: impl FnOnce() -> I) {
     let resource = call.target.resource;
     let (Some(log), true) = (&call.api.log, is_private(resource)) else { return };
-    let mut by_namespace = BTreeMap::<&str, Vec<String>>::new();
-    for object in objects {
-        by_namespace.entry(object.namespace()).or_default().push(object.name().to_owned());
+    let mut by_namespace = BTreeMap::<String, Vec<String>>::new();
+    for object in objects() {
+        by_namespace
+            .entry(object.namespace().to_owned())
+            .or_default()
+            .push(object.name().to_owned());
     }
     for (namespace, members) in by_namespace {
-        log.add_reads(&names::document(resource, namespace, ""), &members);
+        log.add_reads(&names::document(resource, &namespace, ""), &members);
     }
 }

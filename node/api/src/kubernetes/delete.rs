@@ -29,7 +29,11 @@ pub(super) async fn serve(call: &Call) -> Result<Response, Failure> {
         details["uid"] =
             store::retry(&call.target, || delete(call, &call.target, options)).await?.into();
     } else if resource.is_namespaced && !namespace.is_empty() {
-        for object in read::select(call).await? {
+        let selection = read::selection(call)?;
+        let state = read::load(call, &selection).await?;
+        for (_, object) in selection.objects(&state, None) {
+            tokio::task::coop::consume_budget().await;
+            let Some(object) = object else { continue };
             let target = Target::new(resource, namespace, object.name());
             store::retry(&target, || delete(call, &target, options)).await?;
         }

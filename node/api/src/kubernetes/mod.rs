@@ -106,7 +106,7 @@ async fn respond(
         if matches!(path, ["openapi", "v2"]) {
             return Ok(().into_response());
         }
-        return Ok(json(200, &discovery::document(path).ok_or_else(Failure::no_such_path)?));
+        return Ok(json(200, &discovery::document(path).ok_or_else(|| Failure::unserved(path))?));
     };
     if let Some(pool) = api.node.pool() {
         return Err(Failure::new(
@@ -139,7 +139,7 @@ async fn respond(
     match route.handler {
         Handler::Review => Ok(json(201, &access::review(&call))),
         Handler::Read if call.params.flag("watch") => watch::serve(call).await,
-        Handler::Read => read::serve(&call).await,
+        Handler::Read => read::serve(call).await,
         Handler::Write => write::serve(&call).await,
         Handler::Delete => delete::serve(&call).await,
         Handler::Scale => write::scale(&call).await,

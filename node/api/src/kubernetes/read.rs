@@ -1,68 +1,157 @@
-//! Gets and lists objects, as JSON or as a table.
+//! Gets and lists objects, as JSON or as a table. A list is streamed, and has pages if the client sets `limit`.
+
+use std::sync::Arc;
 
 use axum::http::header;
 use axum::response::Response;
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use shoal_kubernetes::json::Json;
 use shoal_kubernetes::resources::Target;
-use shoal_kubernetes::selector::Selector;
-use shoal_kubernetes::{Failure, table, view};
+use shoal_kubernetes::view::{Position, Selection, State};
+use shoal_kubernetes::{Failure, table};
 use shoal_system::clock::wall_now;
 
-use super::{Call, access, json, store, watch};
-use crate::state::Api;
+use super::{Call, access, audit, json, store};
+use crate::json_stream::{self, ListWriter};
 
-pub(super) async fn serve(call: &Call) -> Result<Response, Failure> {
+/// The content of a `continue` token.
+#[derive(Serialize, Deserialize)]
+struct Cursor {
+    version: String,
+    next: Option<Position>,
+}
+
+impl Cursor {
+    fn decode(token: &str) -> Option<Self> {
+        serde_json::from_slice(&URL_SAFE_NO_PAD.decode(token).ok()?).ok()
+    }
+}
+
+pub(super) async fn serve(call: Call) -> Result<Response, Failure> {
     let Target { resource, name, .. } = &call.target;
-    let objects = select(call).await?;
-    if !name.is_empty() {
-        let object =
-            objects.into_iter().next().ok_or_else(|| Failure::not_found(resource, name))?;
-        return Ok(json(200, &present(call, object)));
+    let selection = selection(&call)?;
+    if name.is_empty() {
+        return list(call, selection).await;
     }
-    super::audit::record_reads(call, &objects);
-    let version = watch::remember(call, &objects);
-    let list = as_table(call, &objects, &version).unwrap_or_else(|| {
-        let kind = format!("{}List", resource.kind);
-        let mut list = json!({ "apiVersion": resource.api_version(), "kind": kind, "metadata": { "resourceVersion": version } });
-        list["items"] = objects.into();
-        list
-    });
-    Ok(json(200, &list))
+    let state = load(&call, &selection).await?;
+    let object =
+        selection.objects(&state, None).find_map(|(_, object)| access::restrict(&call, object?));
+    Ok(json(200, &present(&call, object.ok_or_else(|| Failure::not_found(resource, name))?)))
 }
 
-/// The objects that a request names or selects, as far as the caller may read them.
-pub(super) async fn select(call: &Call) -> Result<Vec<Value>, Failure> {
-    let labels = Selector::parse(call.param("labelSelector"))?;
-    let fields = Selector::parse_fields(call.param("fieldSelector"))?;
-    let mut target = call.target.clone();
-    if let Some(name) = fields.required_value("metadata.name")
-        && target.name.is_empty()
-    {
-        name.clone_into(&mut target.name);
-    }
-    let mut objects = objects(&call.api, &target).await?;
-    access::restrict(&call.api.caller, target.resource, &mut objects);
-    objects.retain(|object| {
-        labels.matches_labels(&object["metadata"]["labels"]) && fields.matches_fields(object)
+async fn list(call: Call, selection: Selection) -> Result<Response, Failure> {
+    let limit = match call.param("limit") {
+        "" | "0" => usize::MAX,
+        text => text
+            .parse::<std::num::NonZeroUsize>()
+            .map_err(|_| Failure::bad_request("limit must be a number of 0 or more"))?
+            .get(),
+    };
+    let (cursor, state) = open(&call, &selection).await?;
+    audit::record_reads(&call, || {
+        let objects = selection.objects(&state, cursor.next.clone());
+        objects.filter_map(|(_, object)| access::restrict(&call, object?)).take(limit)
     });
-    Ok(objects)
+    let resource = call.target.resource;
+    let (head, field) = if wants_table(&call) {
+        (table::head(resource.kind), "rows")
+    } else {
+        (
+            json!({ "apiVersion": resource.api_version(), "kind": format!("{}List", resource.kind) }),
+            "items",
+        )
+    };
+    let fields = Vec::from_iter(head.entries().map(|(name, value)| format!("\"{name}\":{value}")));
+    let opening = format!("{{{},\"{field}\":[", fields.join(","));
+    let write =
+        |writer| async move { write_page(&call, &selection, &state, cursor, limit, writer).await };
+    Ok(json_stream::respond(&opening, write).await)
 }
 
-pub(super) async fn objects(api: &Api, target: &Target) -> Result<Vec<Value>, Failure> {
-    let mut objects = view::list(target.resource, &store::load(api, target).await?);
-    objects.retain(|object| target.name.is_empty() || object.name() == target.name);
-    Ok(objects)
+/// All pages show the state of the first. If this process does not have that, the list goes on in the current state, and a
+/// watch from its version gets a 410.
+async fn open(call: &Call, selection: &Selection) -> Result<(Cursor, Arc<State>), Failure> {
+    if call.param("continue").is_empty() {
+        let state = load(call, selection).await?;
+        return Ok((Cursor { version: remember(call, &state), next: None }, state));
+    }
+    let cursor = Cursor::decode(call.param("continue"))
+        .ok_or_else(|| Failure::bad_request("continue key is not valid: list again without it"))?;
+    match recall(call, &cursor.version) {
+        Some(state) => Ok((cursor, state)),
+        None => Ok((cursor, load(call, selection).await?)),
+    }
+}
+
+async fn write_page(
+    call: &Call,
+    selection: &Selection,
+    state: &State,
+    Cursor { version, next }: Cursor,
+    limit: usize,
+    mut writer: ListWriter,
+) -> Option<()> {
+    let mut metadata = json!({ "resourceVersion": version });
+    let is_table = wants_table(call);
+    let mut count = 0;
+    for (position, object) in selection.objects(state, next) {
+        let object = object.and_then(|object| access::restrict(call, object));
+        count += usize::from(object.is_some());
+        if count > limit {
+            let cursor = json!(Cursor { version, next: Some(position) });
+            metadata["continue"] = URL_SAFE_NO_PAD.encode(cursor.to_string()).into();
+            break;
+        }
+        writer.push(if is_table { object.map(|object| row(call, object)) } else { object }).await?;
+    }
+    writer.finish(&format!("],\"metadata\":{metadata}}}")).await
+}
+
+pub(super) fn selection(call: &Call) -> Result<Selection, Failure> {
+    Selection::parse(&call.target, call.param("labelSelector"), call.param("fieldSelector"))
+}
+
+/// The state for the selected objects, without the workloads that the caller may not read.
+pub(super) async fn load(call: &Call, selection: &Selection) -> Result<Arc<State>, Failure> {
+    let target = Target { name: selection.name().to_owned(), ..call.target.clone() };
+    let mut state = store::load(&call.api, &target).await?;
+    state.workloads.retain(|workload| access::may_read(call, workload.stored.object.namespace()));
+    Ok(Arc::new(state))
+}
+
+/// A remembered state serves only the same user and the same question.
+fn query(call: &Call) -> String {
+    let selectors = [call.param("labelSelector"), call.param("fieldSelector")];
+    format!("{:?}", (call.api.caller.name(), call.head.uri.path(), selectors))
+}
+
+/// Returns a version for [`recall`].
+pub(super) fn remember(call: &Call, state: &Arc<State>) -> String {
+    call.api.recent_lists.add(query(call), Arc::clone(state))
+}
+
+pub(super) fn recall(call: &Call, version: &str) -> Option<Arc<State>> {
+    call.api.recent_lists.find(&query(call), version)
 }
 
 /// One object, in the form that the client asks for.
 pub(super) fn present(call: &Call, object: Value) -> Value {
-    as_table(call, std::slice::from_ref(&object), object["metadata"]["resourceVersion"].text())
-        .unwrap_or(object)
+    if !wants_table(call) {
+        return object;
+    }
+    let mut table = table::head(call.target.resource.kind);
+    table["metadata"] = json!({ "resourceVersion": object["metadata"]["resourceVersion"] });
+    table["rows"] = vec![row(call, object)].into();
+    table
 }
 
-fn as_table(call: &Call, objects: &[Value], version: &str) -> Option<Value> {
-    let kind = call.target.resource.kind;
-    let is_wanted = call.header(header::ACCEPT).contains("as=Table");
-    is_wanted.then(|| table::table(kind, objects, version, call.param("includeObject"), wall_now()))
+fn wants_table(call: &Call) -> bool {
+    call.header(header::ACCEPT).contains("as=Table")
+}
+
+fn row(call: &Call, object: Value) -> Value {
+    table::row(call.target.resource.kind, object, call.param("includeObject"), wall_now())
 }

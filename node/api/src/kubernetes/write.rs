@@ -14,7 +14,7 @@ use shoal_kubernetes::{Failure, Resource, commands, names};
 use shoal_model::io::command::{Command, DocumentChange};
 use shoal_model::spec::with_replicas;
 
-use super::{Call, claims, json, read, store, with_warnings, workloads};
+use super::{Call, claims, json, store, with_warnings, workloads};
 use crate::state::Api;
 
 pub(super) async fn serve(call: &Call) -> Result<Response, Failure> {
@@ -25,6 +25,13 @@ pub(super) async fn serve(call: &Call) -> Result<Response, Failure> {
         _ => Validation::Warn,
     };
     store::retry(&call.target, || attempt(call, &change, validation)).await
+}
+
+/// The name under which a client owns the fields that it writes.
+fn client_name(call: &Call) -> String {
+    let program = call.header(header::USER_AGENT).split('/').next().unwrap_or_default();
+    let name = [call.param("fieldManager"), program].into_iter().find(|name| !name.is_empty());
+    format!("{:.128}", name.unwrap_or("unknown"))
 }
 
 fn change_of(call: &Call) -> Result<Change, Failure> {
@@ -70,7 +77,8 @@ async fn attempt(
     if current.is_none() {
         check_new(api, target, change, &state).await?;
     }
-    let mut admitted = admit::admit(target, change, current.as_ref(), validation)?;
+    let mut admitted =
+        admit::admit_from(&client_name(call), target, change, current.as_ref(), validation)?;
     let mut is_stored = false;
     if admitted.is_changed {
         if let Some(command) = command(call, &state, &mut admitted).await? {
@@ -87,7 +95,7 @@ async fn attempt(
         claims::sweep(api, &target.namespace).await?;
     }
     let read = if is_stored || !admitted.is_changed {
-        read::objects(api, target).await?.pop()
+        view::find(resource, &store::load(api, target).await?, name)
     } else {
         None
     };
@@ -105,8 +113,7 @@ async fn check_new(
     if resource.storage == Storage::Members {
         return Err(Failure::not_found(resource, name));
     }
-    if let Some(computed) = view::list(resource, state).iter().find(|object| object.name() == name)
-    {
+    if let Some(computed) = view::find(resource, state, name) {
         let owner = &computed["metadata"]["ownerReferences"][0];
         let text = format!(
             "Forbidden: it is computed from {} {}: change that workload",
@@ -209,7 +216,9 @@ async fn attempt_to_scale(call: &Call) -> Result<Value, Failure> {
     let replicas = admit::scale(target, &change_of(call)?, scale.clone())?;
     let spec = with_replicas(&service.info.spec, replicas);
     let current = Some((service.info.id, service.info.version));
-    let document = service.document.clone();
+    let document =
+        admit::scaled(&client_name(call), &workload.stored, service.info.desired, replicas)
+            .to_json();
     let auth = service.auth.clone();
     store::execute(
         api,

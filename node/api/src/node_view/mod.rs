@@ -15,6 +15,7 @@ use shoal_core::desired::networks::INGRESS;
 use shoal_core::query::documents::{DocumentInfo, DocumentedService};
 use shoal_core::query::networks::NetworkInfo;
 use shoal_core::query::outages::{Outage, OutageKind};
+use shoal_core::query::tasks::TaskList;
 use shoal_core::query::trust::TrustInfo;
 use shoal_core::query::volumes::VolumeCatalog;
 use shoal_core::view::ranks::NamespaceUsage;
@@ -34,6 +35,10 @@ use crate::scope::Scope;
 use crate::v1::TLS_API_LABEL;
 
 pub(crate) const NO_TLS_ON_RESTRICTED_HOST: &str = "TLS clients are refused, because a restricted host knows no users: remove api_tls from its settings, and connect to a member";
+
+/// A batch of reads ends with the service that reaches either limit.
+const BATCH_SERVICES: usize = 64;
+const BATCH_TASKS: usize = 2_000;
 
 pub(crate) type NameFilter = Box<dyn Fn(&str) -> bool + Send>;
 
@@ -77,6 +82,34 @@ impl NodeView {
         if self.scope.is_restricted() { T::default() } else { self.read(query).await }
     }
 
+    /// Runs a query for each service, and lets the core answer probes in between.
+    async fn read_in_batches<T: Send + 'static>(
+        &self,
+        services: Vec<ServiceId>,
+        query: impl Fn(&Node, ServiceId) -> Option<T> + Copy + Send + 'static,
+        count_tasks: fn(&T) -> usize,
+    ) -> Option<Vec<T>> {
+        let mut remaining = services.into_iter();
+        let mut results = Vec::new();
+        while !remaining.as_slice().is_empty() {
+            let batch = move |node: &Node| {
+                let mut tasks = 0;
+                for result in
+                    remaining.by_ref().take(BATCH_SERVICES).filter_map(|id| query(node, id))
+                {
+                    tasks += count_tasks(&result);
+                    results.push(result);
+                    if tasks >= BATCH_TASKS {
+                        break;
+                    }
+                }
+                (remaining, results)
+            };
+            (remaining, results) = self.handles.core.read(batch).await?;
+        }
+        Some(results)
+    }
+
     /// Handlers use `Api::command`, which checks the caller.
     pub(crate) async fn command(&self, command: Command) -> Result<Reply, CommandError> {
         self.require_admin()?;
@@ -107,8 +140,32 @@ impl NodeView {
         self.scope.restrict_service(self.read(move |node| node.find_service(&reference)).await?)
     }
 
+    /// The selected tasks with their history, in no particular order. Repeated placeholders are left out.
     pub(crate) async fn tasks(&self, query: TaskQuery) -> Vec<TaskInfo> {
-        self.scope.restrict_tasks(self.read(move |node| query.select(node)).await)
+        self.task_list(query).await.distinct
+    }
+
+    pub(crate) async fn task_list(&self, query: TaskQuery) -> TaskList {
+        let tasks = match query {
+            TaskQuery::All => {
+                return self.tasks_of(self.read(Node::services_with_tasks).await).await;
+            }
+            TaskQuery::Service(id) => return self.tasks_of(vec![id]).await,
+            TaskQuery::Node(id) => self.read(move |node| node.tasks_on(id)).await,
+            TaskQuery::Task(id) => Vec::from_iter(self.read(move |node| node.find_task(id)).await),
+        };
+        TaskList { distinct: self.scope.restrict_tasks(tasks), ..TaskList::default() }
+    }
+
+    pub(crate) async fn tasks_of(&self, services: Vec<ServiceId>) -> TaskList {
+        let query = |node: &Node, id| Some(node.tasks_of(id));
+        let lists = self.read_in_batches(services, query, |list| list.distinct.len()).await;
+        let mut all = TaskList::default();
+        for list in lists.unwrap_or_default() {
+            all.distinct.extend(self.scope.restrict_tasks(list.distinct));
+            all.repeats.extend(list.repeats);
+        }
+        all
     }
 
     /// All members, including this node.
@@ -173,7 +230,10 @@ impl NodeView {
         filter: NameFilter,
         with_tasks: bool,
     ) -> Option<Vec<DocumentedService>> {
-        self.read_as_admin(move |node| Some(node.documented_services(filter, with_tasks))).await
+        let services =
+            self.read_as_admin(move |node| Some(node.documented_services(filter))).await?;
+        let query = move |node: &Node, id| node.documented_service(id, with_tasks);
+        self.read_in_batches(services, query, |service| service.tasks.distinct.len()).await
     }
 
     pub(crate) async fn conflicts(&self) -> Vec<ConflictInfo> {

@@ -26,6 +26,9 @@ use crate::timeline::{image_name, replica_name};
 /// Forbids external resources and framing.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; img-src 'self'; frame-ancestors 'none'; base-uri 'none'; form-action 'none'";
 
+/// The most tasks in `service_tasks` that only repeat another for a further slot, as pending ones do.
+const MAX_REPEATS: usize = 1_000;
+
 /// Pairs each file name with the content of that file in `page`.
 macro_rules! embed {
     ($($name:literal),*) => { &[$(($name, include_str!(concat!("../../dashboard/", $name)))),*] };
@@ -86,14 +89,15 @@ pub(crate) struct OverviewQuery {
 /// Anyone with the dashboard's URL can read this, so it omits the commands, environments and labels of services.
 pub(crate) async fn overview(api: Api, Query(query): Query<OverviewQuery>) -> Json<Value> {
     let details = if query.details { Some(details(&api).await) } else { None };
-    let (status, members, services, tasks, conflicts, catalog) = tokio::join!(
+    let (status, members, services, list, conflicts, catalog) = tokio::join!(
         api.backend.status(),
         api.backend.members(),
         api.backend.services(),
-        api.backend.tasks(TaskQuery::All),
+        api.backend.task_list(TaskQuery::All),
         api.backend.conflicts(),
         api.backend.volume_catalog(),
     );
+    let tasks = &list.distinct;
     let edits = conflicts.iter().filter(|conflict| !catalog.is_conflict_copy(conflict.id));
     let copies = volumes::conflict_copy_totals(&catalog).map(|total| total.text);
     let conflicts: Vec<String> =
@@ -125,7 +129,7 @@ pub(crate) async fn overview(api: Api, Query(query): Query<OverviewQuery>) -> Js
             Some(json!([host, service, slot, task.state().name()]))
         })
         .collect();
-    let errors = latest_errors(&tasks);
+    let errors = latest_errors(tasks);
     let mut updated: BTreeMap<ServiceId, u64> = BTreeMap::new();
     for task in tasks.iter().filter(present) {
         let is_updated = task.up_to_date && task.state() == TaskState::Running;
@@ -151,7 +155,9 @@ pub(crate) async fn overview(api: Api, Query(query): Query<OverviewQuery>) -> Js
     if let Some(id) = query.service {
         let id = services.iter().map(|service| service.id).find(|known| known.to_string() == id);
         let tasks = tasks.iter().filter(|task| Some(task.service) == id);
-        overview["service_tasks"] = tasks.map(|info| task(info, &members)).collect();
+        let repeats = tasks.clone().flat_map(|task| list.repeats_of(task)).take(MAX_REPEATS);
+        overview["service_tasks"] =
+            tasks.cloned().chain(repeats).map(|info| task(&info, &members)).collect();
     }
     Json(overview)
 }

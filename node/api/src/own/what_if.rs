@@ -13,7 +13,7 @@ use shoal_model::access::role::Role;
 use shoal_model::io::answers::TaskInfo;
 use shoal_model::slot::Slot;
 
-use crate::backend::TaskQuery;
+use crate::endpoints::tasks;
 use crate::error::ApiError;
 use crate::event_log::now_wall;
 use crate::own::what_if_json::Renderer;
@@ -221,11 +221,8 @@ async fn resolve_target(api: &Api, reference: &str) -> Result<ExplainTarget, Api
         };
         return Ok(ExplainTarget::Slot(service.id, slot, None));
     }
-    let tasks = api.backend.tasks(TaskQuery::All).await;
-    match lookup::find(&tasks, reference) {
-        Ok(task) => {
-            Ok(ExplainTarget::Slot(task.service, task.slot(), Some(Box::new(task.clone()))))
-        }
+    match tasks::find(api, reference).await {
+        Ok(task) => Ok(ExplainTarget::Slot(task.service, task.slot(), Some(Box::new(task)))),
         Err(error) if error.status != StatusCode::NOT_FOUND => Err(error),
         Err(_) => Err(ApiError::new(
             unknown.status,

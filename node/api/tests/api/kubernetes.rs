@@ -1,7 +1,12 @@
 //! The Kubernetes API: objects become services and documents in the core, and their status follows its tasks.
 
+use std::collections::BTreeSet;
+use std::sync::atomic::Ordering;
+
+use membership::time::Millis;
 use serde_json::{Value, json};
 
+use crate::large::count_copied_tasks;
 use crate::server::{Client, HttpResponse, Server};
 use crate::streams::read_until;
 
@@ -266,4 +271,154 @@ async fn roles_and_the_namespace_policy_apply() {
     patch(&deployer, WEB, "merge-patch+json", host_network)
         .await
         .expect_error(403, "namespace shop refuses");
+}
+
+async fn scale(client: &Client, replicas: u64) {
+    let body = json!({"spec": {"replicas": replicas}});
+    patch(client, &format!("{WEB}/scale"), "merge-patch+json", body).await.expect(200);
+}
+
+/// One pod runs, and its host port keeps the others pending.
+async fn with_pending_web(replicas: u64) -> Server {
+    let server = with_shop(Server::alone().await).await;
+    let mut web = deployment(replicas);
+    web["spec"]["template"]["spec"]["containers"][0]["ports"] =
+        json!([{"containerPort": 80, "hostPort": 80}]);
+    server.post(DEPLOYMENTS, &web).await.expect(201);
+    server
+}
+
+#[tokio::test]
+async fn the_pages_of_a_list_show_one_state() {
+    let server = with_pending_web(120).await;
+    let all = items(&server, PODS).await;
+    assert_eq!(all.len(), 120);
+    assert_eq!(server.get(WEB).await.json()["status"]["unavailableReplicas"], 119);
+    let name = all[77]["metadata"]["name"].as_str().unwrap();
+    assert_eq!(server.get(&format!("{PODS}/{name}")).await.json(), all[77]);
+    server.get(&format!("{PODS}/{name}0")).await.expect(404);
+    let events = format!("{NAMESPACES}/shop/events?fieldSelector=involvedObject.name%3D{name}");
+    assert_eq!(
+        items(&server, &events).await[0]["involvedObject"]["uid"],
+        all[77]["metadata"]["uid"]
+    );
+    let others = format!(
+        "{PODS}?fieldSelector=metadata.name!%3D{}",
+        all[1]["metadata"]["name"].as_str().unwrap()
+    );
+    assert_eq!(items(&server, &others).await.len(), 119);
+
+    let mut token = Some(String::new());
+    for expected in all.chunks(40) {
+        let page = server.get(&format!("{PODS}?limit=40&continue={}", token.unwrap())).await.json();
+        assert!(page["items"].as_array().unwrap() == expected);
+        token = page["metadata"]["continue"].as_str().map(str::to_owned);
+        scale(&server, 2).await;
+    }
+    assert_eq!(token, None);
+    server.get(&format!("{PODS}?continue=x")).await.expect(400);
+}
+
+#[tokio::test]
+async fn a_watch_reports_each_pending_pod_that_is_added_or_removed() {
+    let server = with_pending_web(8).await;
+    for (replicas, kind, other) in [(12, "ADDED", "DELETED"), (8, "DELETED", "ADDED")] {
+        let page = server.get(&format!("{PODS}?limit=2")).await.json();
+        let version = page["metadata"]["resourceVersion"].as_str().unwrap();
+        scale(&server, replicas).await;
+        let path = format!("{PODS}?watch=true&resourceVersion={version}");
+        let events = read_until(&server, &path, async || (), |text| text.contains("-12\"")).await;
+        assert_eq!([kind, other].map(|kind| events.matches(kind).count()), [4, 0], "{events}");
+    }
+}
+
+#[tokio::test]
+async fn a_watch_deletes_a_replaced_pod_before_it_adds_the_successor() {
+    let server = with_pending_web(1).await;
+    let list = server.get(PODS).await.json();
+    let name = list["items"][0]["metadata"]["name"].as_str().unwrap();
+    server.delete(&format!("{PODS}/{name}")).await.expect(200);
+    let version = list["metadata"]["resourceVersion"].as_str().unwrap();
+    let path = format!("{PODS}?watch=true&resourceVersion={version}");
+    let events = read_until(&server, &path, async || (), |text| text.contains("ADDED")).await;
+    assert!(events.split("ADDED").next().unwrap().contains("DELETED"), "{events}");
+}
+
+#[tokio::test]
+async fn no_read_copies_each_pending_replica_out_of_the_core() {
+    let server = with_pending_web(600).await;
+    let peak = count_copied_tasks(&server);
+    let tasks = server.get("/tasks").await.json();
+    let explained =
+        tasks.as_array().unwrap().iter().filter(|task| task["Status"]["Err"].is_string());
+    let ids = BTreeSet::from_iter(explained.map(|task| task["ID"].as_str().unwrap()));
+    assert_eq!(ids.len(), 599);
+    let one = format!("/tasks/{}", tasks[500]["ID"].as_str().unwrap());
+    assert_eq!(server.get(&one).await.json(), tasks[500]);
+    for path in ["/shoal/v1/overview", "/shoal/v1/timeline", WEB, PODS] {
+        server.get(path).await.expect(200);
+    }
+    let peak = peak.load(Ordering::Relaxed);
+    assert!((1..20).contains(&peak), "{peak}");
+}
+
+#[tokio::test]
+async fn scaling_takes_over_the_count_and_raises_the_generation() {
+    let server = with_shop(Server::alone().await).await;
+    let path = format!("{WEB}?fieldManager=ci");
+    let mut web = deployment(2);
+    patch(&server, &path, "apply-patch+yaml", web.clone()).await.expect(201);
+    scale(&server, 4).await;
+    patch(&server, &path, "apply-patch+yaml", web.clone()).await.expect_error(409, "replicas");
+    web["spec"]["replicas"].take();
+    let applied = patch(&server, &path, "apply-patch+yaml", web).await.expect(200).json();
+    assert_eq!(applied["spec"]["replicas"], 4);
+    assert_eq!(applied["metadata"]["generation"], 2);
+}
+
+#[tokio::test]
+async fn a_node_label_with_an_empty_value_selects_its_node() {
+    let server = with_shop(Server::start().await).await;
+    let label = json!({"metadata": {"labels": {"edge": ""}}});
+    let node = patch(&server, "/kubernetes/api/v1/nodes/beta", "merge-patch+json", label).await;
+    assert_eq!(node.json()["metadata"]["labels"]["edge"], "");
+    let mut web = deployment(3);
+    web["spec"]["template"]["spec"]["nodeSelector"] = json!({"edge": ""});
+    server.post(DEPLOYMENTS, &web).await.expect(201);
+    assert_eq!(
+        items(&server, &format!("{PODS}?fieldSelector=spec.nodeName%3Dbeta")).await.len(),
+        3
+    );
+}
+
+#[tokio::test]
+async fn a_ready_pod_is_not_available_before_min_ready_seconds() {
+    let server = with_web(1).await;
+    let change = json!({"spec": {"minReadySeconds": i32::MAX}});
+    let status = patch(&server, WEB, "merge-patch+json", change).await.json()["status"].take();
+    assert_eq!([&status["readyReplicas"], &status["availableReplicas"]], [1, 0]);
+}
+
+#[tokio::test]
+async fn a_suspended_cronjob_finishes_its_run_and_begins_no_other() {
+    let server = with_shop(Server::alone().await).await;
+    server.cluster().runtime.completes_jobs = false;
+    let path = "/kubernetes/apis/batch/v1/namespaces/shop/cronjobs/backup?fieldManager=ci";
+    let pod =
+        json!({"restartPolicy": "Never", "containers": [{"name": "app", "image": "backup:1"}]});
+    let mut cronjob = object("batch/v1", "CronJob", "backup");
+    cronjob["spec"] =
+        json!({"schedule": "* * * * *", "jobTemplate": {"spec": {"template": {"spec": pod}}}});
+    let mut apply_and_wait = async |is_suspended: bool| {
+        cronjob["spec"]["suspend"] = is_suspended.into();
+        assert!(patch(&server, path, "apply-patch+yaml", cronjob.clone()).await.status < 300);
+        server.cluster().advance(Millis::from_secs(70));
+        let pod = items(&server, PODS).await.remove(0);
+        (pod["metadata"]["uid"].clone(), pod["status"]["phase"].clone())
+    };
+    let (first, _) = apply_and_wait(false).await;
+    assert_eq!(apply_and_wait(true).await, (first.clone(), json!("Running")));
+    server.cluster().exit("shop_backup_cronjob.0", 0, None);
+    assert_eq!(apply_and_wait(true).await, (first.clone(), json!("Succeeded")));
+    assert_ne!(apply_and_wait(false).await.0, first);
 }

@@ -41,9 +41,8 @@ async fn large(services: usize) -> Server {
 }
 
 /// Counts the tasks that leave the core. Each holds a reference to its service's template.
-fn count_copied_tasks(server: &Server) -> Arc<AtomicUsize> {
+pub(crate) fn count_copied_tasks(server: &Server) -> Arc<AtomicUsize> {
     let tasks = server.cluster().core().tasks();
-    assert_eq!(tasks.len(), SERVICES * REPLICAS);
     let mut templates: Vec<_> = tasks.into_iter().map(|task| task.template).collect();
     templates.sort_by_key(Arc::as_ptr);
     templates.dedup_by_key(|template| Arc::as_ptr(template));
@@ -64,6 +63,7 @@ fn of_service(name: &str) -> String {
 #[tokio::test]
 async fn query_for_one_service_copies_only_its_tasks() {
     let server = large(SERVICES).await;
+    assert_eq!(server.cluster().core().tasks().len(), SERVICES * REPLICAS);
     let peak = count_copied_tasks(&server);
     let copied = || peak.swap(0, Ordering::Relaxed);
     let tasks = server.get(&of_service("service-7")).await.json();

@@ -31,7 +31,9 @@ pub(super) fn check_start_conditions(
         return Err(invalid(text));
     }
     let Some(schedule) = schedule::parse(&spec.submitted)? else { return Ok(()) };
-    if schedule.next_after(wall).is_none() {
+    // A job from a manifest is suspended, or kept as a template for manual runs, with a date that never comes.
+    if schedule.next_after(wall).is_none() && spec.submitted.task_template.composition()?.is_none()
+    {
         let text = format!("label {}: no date in the next eight years matches", schedule::LABEL);
         return Err(invalid(text));
     }

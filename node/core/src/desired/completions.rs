@@ -82,6 +82,18 @@ impl SlotSet {
         }
     }
 
+    pub(crate) fn len(&self) -> usize {
+        self.numbers.len() + self.nodes.len()
+    }
+
+    pub(crate) fn numbers(&self) -> impl Iterator<Item = u32> + '_ {
+        self.numbers.iter().copied()
+    }
+
+    pub(crate) fn nodes(&self) -> impl Iterator<Item = NodeId> + '_ {
+        self.nodes.iter().copied()
+    }
+
     fn is_empty(&self) -> bool {
         self.numbers.is_empty() && self.nodes.is_empty()
     }

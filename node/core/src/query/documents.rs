@@ -4,16 +4,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 
-use membership::id::{NodeId, TaskId};
-use shoal_model::io::answers::{DesiredState, ServiceInfo, TaskInfo};
+use membership::id::{NodeId, ServiceId, TaskId};
+use shoal_model::io::answers::{DesiredState, ServiceInfo};
 use shoal_model::slot::{Protocol, Slot, TemplateId};
 use shoal_model::spec::json::JsonText;
 use shoal_model::spec::registry_auth::RegistryAuth;
 
-use super::is_scaled_away;
+use super::tasks::{TaskList, is_scaled_away};
 use crate::desired::attached::endpoint_id;
 use crate::desired::documents::Document;
-use crate::desired::services::Service;
 use crate::network::build::{endpoints_of, may_serve};
 use crate::node::Node;
 use crate::view::networks::Endpoint;
@@ -44,7 +43,7 @@ pub struct DocumentedService {
     /// Why a task of the current template cannot get its files.
     pub missing: Option<String>,
     /// Empty unless requested, like the next two fields.
-    pub tasks: Vec<TaskInfo>,
+    pub tasks: TaskList,
     /// The tasks that have an address. A replacement that starts beside a ready task is listed only here.
     pub endpoints: Vec<(NodeId, Endpoint)>,
     /// The number of consecutive failures before each claimed task.
@@ -80,22 +79,16 @@ impl Node {
     }
 
     /// The services with a document whose name passes `filter`, including shadowed ones.
-    pub fn documented_services(
-        &self,
-        filter: impl Fn(&str) -> bool,
-        with_tasks: bool,
-    ) -> Vec<DocumentedService> {
-        let all = self
-            .env
-            .view
-            .services()
-            .iter()
-            .filter(|service| service.body.document.is_some() && filter(service.name()));
-        all.filter_map(|service| self.documented(service, with_tasks)).collect()
+    pub fn documented_services(&self, filter: impl Fn(&str) -> bool) -> Vec<ServiceId> {
+        let all = self.env.view.services().iter();
+        all.filter(|service| service.body.document.is_some() && filter(service.name()))
+            .map(|service| service.id)
+            .collect()
     }
 
-    fn documented(&self, service: &Service, with_tasks: bool) -> Option<DocumentedService> {
-        let (view, id) = (&self.env.view, service.id);
+    pub fn documented_service(&self, id: ServiceId, with_tasks: bool) -> Option<DocumentedService> {
+        let view = &self.env.view;
+        let service = view.services().get(id)?;
         let rollout = service.rollout.iter().filter(|rollout| rollout.is_running());
         let mut found = DocumentedService {
             document: service.body.document.clone()?,
@@ -104,14 +97,14 @@ impl Node {
             template: service.spec.as_ref().map(|spec| spec.template).unwrap_or_default(),
             updating: rollout.flat_map(|rollout| rollout.permitted.iter().copied()).collect(),
             unclaimed: view.unclaimed_nodes(service),
-            failed: service.ended().failed.slots().count() as u64,
+            failed: service.ended().failed.len() as u64,
             missing: view.assets().task_files(&service.task_template).err(),
-            tasks: Vec::new(),
+            tasks: TaskList::default(),
             endpoints: Vec::new(),
             failures: BTreeMap::new(),
         };
         if with_tasks {
-            self.tasks_of(id, &mut found.tasks);
+            found.tasks = self.tasks_of(id);
             let live = endpoints_of(view, id).filter(|(node, _)| may_serve(&self.env, *node));
             found.endpoints = live.map(|(node, endpoint)| (node, endpoint.clone())).collect();
             // A slot that was scaled away has no listed tasks, but keeps its history here while its last task stops.
@@ -120,7 +113,7 @@ impl Node {
             let ended = self.ended_tasks(id).filter(|(_, task)| {
                 is_scaled_away(Some(service), task.slot) && stopping.contains(&task.slot)
             });
-            found.tasks.extend(ended.map(|(node, task)| {
+            found.tasks.distinct.extend(ended.map(|(node, task)| {
                 self.task_view(id, Some(service), Some(node), task.clone(), DesiredState::Shutdown)
             }));
             let claims = view.claims().slots(id).flat_map(|(_, holders)| holders);

@@ -131,8 +131,7 @@ impl Node {
         if running >= expected && failures.is_none() || expected == 0 {
             return None;
         }
-        let mut tasks = Vec::new();
-        self.tasks_of(service.id, &mut tasks);
+        let tasks = self.tasks_of(service.id).distinct;
         let is_waiting = |task: &&TaskInfo| {
             task.desired == DesiredState::Running && task.state() != TaskState::Running
         };
@@ -192,9 +191,8 @@ impl Node {
     }
 
     fn job_outage(&self, service: &Service) -> Option<(OutageKind, String)> {
-        let count = Some(service.ended().failed.slots().count()).filter(|count| *count > 0)?;
-        let mut tasks = Vec::new();
-        self.tasks_of(service.id, &mut tasks);
+        let count = Some(service.ended().failed.len()).filter(|count| *count > 0)?;
+        let tasks = self.tasks_of(service.id).distinct;
         let failed = tasks.iter().filter(|task| has_failed(task.state()));
         let latest = failed.max_by_key(|task| (task.status.error.is_some(), task.status.since));
         let cause = latest.map(|task| self.cause(task)).unwrap_or_default();

@@ -17,6 +17,7 @@ pub(crate) mod jobs;
 mod lingering;
 pub(crate) mod misplaced;
 mod once;
+pub(crate) mod pending;
 mod preempt;
 mod provisional;
 mod rebalance;

@@ -1,16 +1,13 @@
 //! Takes over slots that have no owner, or whose owner must release them.
 //!
 //! Every node computes its own share of the plan from its view. The first candidate of a slot claims it immediately.
-//! Each further candidate waits one more takeover delay for a better claim. The reason why a slot is pending is
-//! computed on demand.
-
-use std::collections::BTreeMap;
+//! Each further candidate waits one more takeover delay for a better claim.
 
 use membership::id::{NodeId, ServiceId};
 use membership::record::Kind;
 use membership::time::{Instant, Millis};
-use placement::{misplaced, plan_orphans};
-use shoal_model::slot::{Epoch, Slot, SlotId};
+use placement::misplaced;
+use shoal_model::slot::{Slot, SlotId};
 use shoal_model::spec::{Partition, ServiceSpec};
 
 use crate::desired::services::Service;
@@ -20,7 +17,7 @@ use crate::peers::state::Peers;
 use crate::records::Records;
 use crate::slots::Reconciler;
 use crate::slots::budget::is_in_doubt;
-use crate::slots::companions::{companion_pending_reason, may_claim_companion};
+use crate::slots::companions::may_claim_companion;
 use crate::slots::context::Condition::{
     AtReplacementLimit, ExceedsQuota, InInitialSync, InMinority, Ineligible, Leaving,
     MayMissCompletions, MissingDependencies, StopUndecided,
@@ -31,10 +28,8 @@ use crate::slots::step::Step;
 use crate::tasks::Tasks;
 use crate::tasks::own_slot::OwnSlot;
 use crate::view::View;
-use crate::view::losses::throttle_reason;
 use crate::view::occupancy::OpenSlot;
 use crate::view::plans::SlotCandidates;
-use crate::view::ranks::quota_reason;
 
 /// Decides whether to claim an open slot that this node may take from `due` on. The node makes the final capacity
 /// check, because it knows its exact load.
@@ -319,79 +314,4 @@ pub(super) fn has_confirmed_majority(env: &Env, peers: &Peers, at: Instant) -> b
     let members = env.view.members();
     let counts = |id: &NodeId| members.holds_claims(*id) && peers.stale_until(*id, at).is_none();
     env.view.is_shared() || members.is_majority(peers.confirmed(at).filter(counts).chain([env.me]))
-}
-
-/// The reasons why slots of a service are pending, for operators. Covers only the slots for which this node knows a
-/// reason.
-pub(crate) fn pending_reasons(
-    env: &Env,
-    peers: &Peers,
-    store: &Records,
-    service: &Service,
-) -> BTreeMap<u32, String> {
-    let single = |text: String| BTreeMap::from([(1, text)]);
-    if let Some(other) = service.shadowed_by {
-        return single(format!(
-            "its name is taken by service {other}, which was created first on the other side of a network partition: remove one of the two, or create this one again under another name"
-        ));
-    }
-    let spec = match &service.spec {
-        Ok(spec) => spec,
-        Err(reason) => return single(format!("this node cannot read its spec: {reason}")),
-    };
-    let Some(occupancy) = env.view.occupancy(service.id) else { return BTreeMap::new() };
-    let open: Vec<u32> =
-        occupancy.open().filter(|o| o.replaces.is_none()).map(|o| o.index).collect();
-    let excess = occupancy.excess().map(|index| {
-        (
-            index,
-            service.describe_hold().unwrap_or_else(|| quota_reason(service.namespace.as_deref())),
-        )
-    });
-    if open.is_empty() {
-        return excess.collect();
-    }
-    let syncing = "checking with the other nodes which tasks of this service have completed";
-    let caught_up = !spec.runs_once() || !store.may_miss_completions(env, env.handled);
-    let allowed = may_take_over(env, peers, service, spec, env.handled);
-    if let Err(reason) =
-        allowed.and_then(|()| caught_up.then_some(()).ok_or_else(|| syncing.to_owned()))
-    {
-        return open.into_iter().map(|index| (index, reason.clone())).collect();
-    }
-    let all: Vec<u32> = occupancy.open().map(|o| o.index).collect();
-    let request = &occupancy.desired.request;
-    let plan = plan_orphans(env.view.cluster(), request, occupancy.roster(), &all);
-    let mut reasons: BTreeMap<u32, String> = plan
-        .pending
-        .iter()
-        .map(|(index, reason)| (*index, reason.to_string()))
-        .chain(excess)
-        .collect();
-    for (index, host) in env.view.hosts_of_job_data(service) {
-        if let Some(reason) = reasons.get_mut(&index)
-            && open.contains(&index)
-        {
-            *reason = format!(
-                "its volumes are on {}, which cannot take it now. Drain that host to run it elsewhere with empty volumes",
-                env.view.node_name(host)
-            );
-        }
-    }
-    reasons.extend(env.view.writer_wait_reasons(service));
-    let companions = open.iter().filter(|index| service.is_companion_slot(Slot::Index(**index)));
-    reasons.extend(
-        companions.filter_map(|at| Some((*at, companion_pending_reason(&env.view, service, *at)?))),
-    );
-    let members = env.view.members().count();
-    if let Some(spread) = env.view.losses().throttle(members, env.handled) {
-        let was_claimed = |index: &u32| {
-            let slot_id = SlotId { service: service.id, slot: Slot::Index(*index) };
-            env.view.claims().highest(slot_id) > Epoch(0)
-        };
-        for index in open.into_iter().filter(was_claimed) {
-            reasons.entry(index).or_insert_with(|| throttle_reason(members, spread));
-        }
-    }
-    reasons
 }

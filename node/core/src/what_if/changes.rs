@@ -215,7 +215,7 @@ impl Snapshot {
                 desired.replicas = u32::try_from(replicas).unwrap_or(u32::MAX);
                 job.rerun(desired.replicas);
                 service.claims.clear();
-                service.pending.clear();
+                service.pending = Default::default();
             }
             return Ok(());
         }

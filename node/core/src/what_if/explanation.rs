@@ -491,7 +491,7 @@ impl ExplainContext<'_> {
     }
 
     fn explain_orphan(&self, index: u32, first: Option<NodeId>) -> (SlotOutcome, String) {
-        let reported = self.service.pending.get(&Slot::Index(index)).cloned();
+        let reported = self.service.pending.get(Slot::Index(index)).cloned();
         let no_majority =
             self.desired.partition != Partition::Available && !self.snapshot.has_majority();
         let exceeds_quota =
@@ -533,7 +533,7 @@ impl ExplainContext<'_> {
             }
         };
         let name = self.name(node);
-        let reported = self.service.pending.get(&Slot::Node(node)).cloned();
+        let reported = self.service.pending.get(Slot::Node(node)).cloned();
         (explanation.outcome, explanation.text) = match (holds(node), refusal(node)) {
             (true, None) => (
                 SlotOutcome::StaysFirst,

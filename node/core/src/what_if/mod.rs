@@ -46,7 +46,8 @@ use crate::env::Env;
 use crate::peers::state::Peers;
 use crate::records::Records;
 use crate::scale::explain_replica_count;
-use crate::slots::takeover::pending_reasons;
+pub use crate::slots::pending::PendingReasons;
+use crate::slots::pending::pending_reasons;
 use crate::view::View;
 use crate::view::claims::strength;
 use crate::view::quorum::{Quorum, Suffrage};
@@ -107,7 +108,7 @@ pub struct ServiceSnapshot {
     /// All claims on each slot: the best live claim, then the other live claims by node id, then those of down members.
     pub claims: BTreeMap<Slot, Vec<ClaimSnapshot>>,
     /// The reason for each unplaced slot, from this node's last plan.
-    pub pending: BTreeMap<Slot, String>,
+    pub pending: PendingReasons,
     /// The host and the reason of each slot whose last task was preempted.
     pub preempted: BTreeMap<Slot, (NodeId, String)>,
     /// For an autoscaled service: the reason for its replica count, and the time of the decision.
@@ -266,16 +267,13 @@ fn snapshot_service(
         desired,
         idle,
         claims: claims.collect(),
-        pending: pending_reasons(env, peers, store, service)
-            .into_iter()
-            .map(|(index, text)| (Slot::Index(index), text))
-            .collect(),
+        pending: pending_reasons(env, peers, store, service),
         preempted: BTreeMap::new(),
         count: spec.and_then(|spec| explain_replica_count(env, service, spec)),
         gate: None,
     };
     for node in env.view.ranks().excess_hosts(service.id) {
-        snapshot.pending.insert(Slot::Node(node), quota_reason(service.namespace.as_deref()));
+        snapshot.pending.set_on_node(node, quota_reason(service.namespace.as_deref()));
     }
     let job = service.job.as_ref().zip(spec);
     let job = job.map(|(job, spec)| snapshot_job(&env.view, job, spec, &snapshot));

@@ -89,7 +89,7 @@ impl Snapshot {
             let rank = ranks.of(*id, next);
             let reason = service
                 .pending
-                .get(&Slot::Index(next))
+                .get(Slot::Index(next))
                 .cloned()
                 .unwrap_or_else(|| "a host is about to claim it".to_owned());
             let (waiting, running) = (open.len(), desired.numbered().len() - open.len());
@@ -244,7 +244,7 @@ pub(super) fn add_displaced(
         forecast.pending.push(PendingReplica {
             slot,
             stays_on: None,
-            already: service.pending.get(&slot) == Some(&reason),
+            already: holder.is_none() && service.pending.get(slot) == Some(&reason),
             reason: reason.clone(),
         });
     }

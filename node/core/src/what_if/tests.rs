@@ -109,7 +109,7 @@ pub(super) fn service(name: &str, wants: DesiredService, on: &[u32]) -> ServiceS
             .collect(),
         desired: Some(wants),
         idle: None,
-        pending: BTreeMap::new(),
+        pending: Default::default(),
         count: None,
         gate: None,
         preempted: Default::default(),

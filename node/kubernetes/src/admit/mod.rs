@@ -1,7 +1,10 @@
 //! Turns a request into the object to store: applies the patch, fills in defaults, and checks the result.
 
 mod defaults;
+mod hazards;
 mod rules;
+#[cfg(test)]
+mod tests;
 
 use serde_json::{Value, json};
 
@@ -11,7 +14,7 @@ use crate::failure::{Failure, Findings};
 use crate::json::{Json, plain};
 use crate::manifest::Manifest;
 use crate::names;
-use crate::patch::{self, Applied, Managers, PatchKind};
+use crate::patch::{self, Applied, KUBECTL, Owners, PatchKind};
 use crate::resources::{Resource, Target};
 use crate::schema::{self, Type};
 use crate::stored::Stored;
@@ -77,9 +80,22 @@ pub fn new_name(resource: &Resource, object: &Value, random: u128) -> Result<Str
     }
 }
 
+/// Like [`admit_from`], for a client without a name.
+pub fn admit(
+    target: &Target,
+    change: &Change,
+    current: Option<&Current>,
+    validation: Validation,
+) -> Result<Admitted, Failure> {
+    admit_from("unknown", target, change, current, validation)
+}
+
+/// `client` becomes the owner of the fields that a write other than an apply changes.
+///
 /// # Errors
 /// The change is malformed, does not fit the current object, or gives an object that is invalid or that shoal refuses.
-pub fn admit(
+pub fn admit_from(
+    client: &str,
     target: &Target,
     change: &Change,
     current: Option<&Current>,
@@ -88,8 +104,12 @@ pub fn admit(
     let Target { resource, name, .. } = target;
     resource.require_writable(name)?;
     let of = schema::find(resource.type_name()).ok_or_else(Failure::no_such_path)?;
-    let mut managers = current.map(|current| current.stored.managers.clone()).unwrap_or_default();
-    let requested = requested_object(target, of, change, current, &mut managers)?;
+    let mut owners = current.map(|current| current.stored.owners.clone()).unwrap_or_default();
+    let before = current
+        .map(|old| complete(target, of, old.shown.clone(), current, &mut Vec::new()))
+        .transpose()?;
+    let live = before.as_ref().unwrap_or(&Value::Null);
+    let requested = requested_object(target, of, change, current, live, &mut owners)?;
     check_identity(target, &requested, current)?;
     let mut unknown = Vec::new();
     let object = complete(target, of, requested, current, &mut unknown)?;
@@ -103,17 +123,20 @@ pub fn admit(
             &format!("strict decoding error: {}", warnings.join(", ")),
         ));
     }
-    let before = current
-        .map(|old| complete(target, of, old.shown.clone(), current, &mut Vec::new()))
-        .transpose()?;
-    let mut findings = Findings::default();
-    schema::judge(of, "", &object, &mut findings);
+    match change {
+        Change::Apply { manager, is_forced, .. } => {
+            owners.settle_conflicts(of, manager, *is_forced, [live, &object])?
+        }
+        _ => owners.update(of, client, [live, &object]),
+    }
+    let mut findings = judge(of, &object, before.as_ref());
+    warnings.extend(findings.tolerated(resource, name));
     rules::check(resource, &object, before.as_ref(), &mut findings);
     let is_changed = before.as_ref() != Some(&object)
         || current.is_some_and(|current| {
-            current.stored.managers != managers || current.stored.deleted_ms.is_some()
+            current.stored.owners != owners || current.stored.deleted_ms.is_some()
         });
-    let [(object, replicas), (before, _)] =
+    let [(object, replicas), (before, old_replicas)] =
         [object, before.unwrap_or_default()].map(|object| split_replicas(resource, object));
     let content = |object: &Value| {
         Vec::from_iter(
@@ -131,11 +154,19 @@ pub fn admit(
         warnings.extend(about_spec);
     }
     let old = current.map(|current| current.stored.clone()).unwrap_or_default();
-    let generation = old.generation + u64::from(has_new_spec);
-    let stored =
-        Stored { object, generation, managers, revisions: old.revisions, deleted_ms: None };
+    let generation = old.generation + u64::from(has_new_spec || replicas != old_replicas);
+    let stored = Stored { object, generation, owners, revisions: old.revisions, deleted_ms: None };
     let manifest = Manifest::parse(&stored.object, stored.running_template()).map(Box::new);
     Ok(Admitted { stored, manifest, replicas, is_changed, has_new_spec, warnings })
+}
+
+/// Finds what shoal does not support. What an earlier version has stored may stay.
+fn judge(of: &'static Type, object: &Value, before: Option<&Value>) -> Findings {
+    let mut findings =
+        before.map(|before| Findings::tolerating(judge(of, before, None))).unwrap_or_default();
+    schema::judge(of, "", object, &mut findings);
+    hazards::check(object, &mut findings);
+    findings
 }
 
 fn undecodable(resource: &Resource, reason: &str) -> Failure {
@@ -150,7 +181,8 @@ fn requested_object(
     of: &'static Type,
     change: &Change,
     current: Option<&Current>,
-    managers: &mut Managers,
+    live: &Value,
+    owners: &mut Owners,
 ) -> Result<Value, Failure> {
     let Target { resource, name, .. } = target;
     match (change, current) {
@@ -160,24 +192,32 @@ fn requested_object(
         (Change::Patch(kind, changes), Some(current)) => {
             patch::patch(*kind, of, current.shown.clone(), changes)
         }
-        (Change::Apply { object, manager, is_forced }, _) => {
+        (Change::Apply { object, manager, .. }, _) => {
             if !object["apiVersion"].is_string() || !object["kind"].is_string() {
                 return Err(Failure::bad_request("an applied object needs apiVersion and kind"));
             }
             let mut object = object.clone();
             object.take_field("status");
             defaults::merge_string_data(&mut object);
-            let live = current.map_or(&Value::Null, |current| &current.shown);
-            let inherited =
-                serde_json::from_str(live["metadata"]["annotations"][LAST_APPLIED].text())
-                    .unwrap_or_default();
-            patch::apply(
-                of,
-                live,
-                &Applied { object: &object, manager, is_forced: *is_forced },
-                managers,
-                &inherited,
-            )
+            let last_applied = if manager == KUBECTL {
+                live["metadata"]["annotations"][LAST_APPLIED].text()
+            } else {
+                ""
+            };
+            let inherited: Value = serde_json::from_str(last_applied).unwrap_or_default();
+            let completed = [&object, &inherited].map(|part| {
+                complete(target, of, part.clone(), current, &mut Vec::new()).unwrap_or_default()
+            });
+            let applied = Applied { manager, object: &object, inherited: &inherited, completed };
+            let mut merged = owners.apply(of, live, &applied)?;
+            // The count may be an autoscaler's, whose writes own no field.
+            if merged["spec"].is_object()
+                && merged["spec"]["replicas"].is_null()
+                && live["spec"]["replicas"].is_set()
+            {
+                merged["spec"]["replicas"] = live["spec"]["replicas"].clone();
+            }
+            Ok(merged)
         }
     }
 }
@@ -286,4 +326,15 @@ pub fn scale(target: &Target, change: &Change, current: Value) -> Result<u64, Fa
             )
         }),
     }
+}
+
+/// The stored form of a workload after `client` has changed its replica count through the subresource `scale`.
+pub fn scaled(client: &str, workload: &Stored, from: u64, to: u64) -> Stored {
+    let mut stored = workload.clone();
+    stored.generation += u64::from(from != to);
+    if let Some(of) = schema::find(workload.kind()) {
+        let versions = [from, to].map(|count| json!({ "spec": { "replicas": count } }));
+        stored.owners.update(of, &format!("{client} scale"), versions.each_ref());
+    }
+    stored
 }

@@ -44,6 +44,7 @@ pub(super) fn check(
     }
     if let Some(before) = before {
         check_update(resource.kind, object, before, findings);
+        super::hazards::check_rollout(object, before, findings);
     }
 }
 

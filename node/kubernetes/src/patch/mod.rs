@@ -1,6 +1,7 @@
 //! The four kinds of patch.
 
-mod apply;
+mod field_set;
+mod ownership;
 mod strategic;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -8,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use json_patch::{Patch, PatchOperation};
 use serde_json::Value;
 
-pub(crate) use apply::{Applied, Managers, apply};
+pub(crate) use ownership::{Applied, KUBECTL, Owners};
 
 use crate::body::MAX_BYTES;
 use crate::failure::Failure;

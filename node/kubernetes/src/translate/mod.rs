@@ -125,7 +125,7 @@ fn port_number(path: &str, value: i64, findings: &mut Findings) -> u16 {
 }
 
 /// The items of a list, each with its path.
-fn each<'a, T>(path: &str, field: &str, items: &'a [T]) -> Vec<(String, &'a T)> {
+pub(crate) fn each<'a, T>(path: &str, field: &str, items: &'a [T]) -> Vec<(String, &'a T)> {
     let with_path = |(index, item)| (format!("{path}.{field}[{index}]"), item);
     items.iter().enumerate().map(with_path).collect()
 }

@@ -28,7 +28,7 @@ pub(super) fn placement(pod: &Pod, findings: &mut Findings) -> Value {
             findings.refuse(&path, "alternative terms are not supported. List the alternatives as the values of one label");
         }
         for expression in term.match_expressions.iter().chain(&term.match_fields) {
-            // A missing label equals the empty value.
+            // A missing label is the only member of the empty set.
             let is_wanted = matches!(expression.operator.as_str(), "In" | "DoesNotExist");
             constraints.push(on_nodes(&expression.key, is_wanted, &expression.values));
         }
@@ -75,10 +75,11 @@ fn on_nodes(label: &str, is_wanted: bool, values: &[impl AsRef<str>]) -> String 
     let values = values.iter().map(|value| match (key.as_str(), value.as_ref()) {
         ("node.platform.arch", "amd64") => "x86_64",
         ("node.platform.arch", "arm64") => "aarch64",
+        (_, "") => names::EMPTY_VALUE,
         (_, value) => value,
     });
     match &Vec::from_iter(values)[..] {
-        [value] if !value.is_empty() => {
+        [value] => {
             format!("{key}{}{value}", if is_wanted { "==" } else { "!=" })
         }
         values => {

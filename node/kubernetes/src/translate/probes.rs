@@ -3,7 +3,8 @@
 use std::fmt::Write;
 
 use membership::time::Millis;
-use shoal_model::spec::lifecycle::{Action, Lifecycle, Probe};
+use shoal_model::spec::composition::{self, Documents, Environment};
+use shoal_model::spec::lifecycle::{Action, Lifecycle, Probe, Source, Variable};
 
 use super::container::{Container, Role};
 use super::port_number;
@@ -13,11 +14,21 @@ use crate::manifest::{Handler, IntOrString, Request, unsigned};
 /// The core's limit on each duration.
 const MAX_SECONDS: u32 = 3_600;
 const MAX_THRESHOLD: u32 = 100_000;
+/// How much variables may add to a command.
+const MAX_EXPANSION_BYTES: usize = 16 * 1024;
 
 impl Container<'_> {
     pub(super) fn probes_and_hooks(&self, findings: &mut Findings) -> Lifecycle {
         let mut translate = |field: &str, handler: &Option<Handler>| {
-            self.probe(&format!("{}.{field}", self.path), handler.as_ref()?, findings)
+            let path = format!("{}.{field}", self.path);
+            let mut probe = self.probe(&path, handler.as_ref()?, findings)?;
+            if field.ends_with("Probe")
+                && let Action::Exec(command) = &mut probe.action
+                && let Err(reason) = self.expand(command)
+            {
+                findings.refuse(&format!("{path}.exec.command"), &reason);
+            }
+            Some(probe)
         };
         let hooks = &self.spec.lifecycle;
         Lifecycle {
@@ -28,6 +39,27 @@ impl Container<'_> {
             pre_stop: translate("lifecycle.preStop", &hooks.pre_stop).map(|hook| hook.action),
             ..Lifecycle::default()
         }
+    }
+
+    /// Replaces `$(NAME)` as the kubelet does for probes, but not for hooks: with the `value` in the manifest.
+    fn expand(&self, command: &mut [String]) -> Result<(), String> {
+        let variables = self.spec.env.iter().map(|variable| Variable::One {
+            name: variable.name.clone(),
+            source: Source::Literal(variable.value.clone()),
+        });
+        let container =
+            composition::Container { variables: variables.collect(), ..Default::default() };
+        let environment = Environment::of(&container, &Documents::new())?;
+        let mut added = 0;
+        for word in command {
+            let expanded = environment.expand(word)?;
+            added += expanded.len().saturating_sub(word.len());
+            if added > MAX_EXPANSION_BYTES {
+                return Err(format!("variables may add at most {MAX_EXPANSION_BYTES} bytes"));
+            }
+            *word = expanded;
+        }
+        Ok(())
     }
 
     fn probe(&self, path: &str, handler: &Handler, findings: &mut Findings) -> Option<Probe> {

@@ -10,9 +10,7 @@ use shoal_model::spec::networks::DYNAMIC_PORTS;
 use super::{Context, each, port_number};
 use crate::failure::Findings;
 use crate::json::Json;
-use crate::names::{self, DOMAIN};
-
-const POD_NAME: &str = "statefulset.kubernetes.io/pod-name";
+use crate::names::{self, DOMAIN, POD_NAME};
 
 pub(super) fn endpoint(object: &Value, context: &Context, findings: &mut Findings) -> Endpoint {
     let spec = &object["spec"];

@@ -87,6 +87,7 @@ pub fn template_claims(workload: &Value, replicas: u64) -> impl Iterator<Item = 
             claim["metadata"]["name"] =
                 format!("{}-{}-{index}", template.name(), workload.name()).into();
             claim["metadata"].take_field("namespace");
+            claim["metadata"].take_field("finalizers");
             if let Some(annotations) = claim["metadata"].get_mut("annotations") {
                 annotations.take_field(FAILOVER);
             }

@@ -19,6 +19,10 @@ use crate::names;
 use crate::stored::{Revision, Stored};
 
 const NANOS_PER_SECOND: u64 = 1_000_000_000;
+/// The delay before a Job's first retry. It doubles with each further one.
+const JOB_BACKOFF: u64 = 10 * NANOS_PER_SECOND;
+/// The schedule of a suspended CronJob: 31 February. A change of the schedule leaves a run in progress alone.
+const NEVER: &str = "0 0 31 2 *";
 const MAX_REVISIONS: u64 = 10;
 /// Older revisions are dropped when their templates would fill the record.
 const MAX_HISTORY_BYTES: usize = 256 * 1024;
@@ -144,7 +148,9 @@ fn restart_policy(workload: &Manifest) -> Value {
     let retries =
         unsigned(job.backoff_limit_per_index).or(unsigned(job.backoff_limit)).unwrap_or(6);
     match (workload.kind.is_job(), workload.template.spec.restart_policy.as_str()) {
-        (true, _) if retries > 0 => json!({ "Condition": "on-failure", "MaxAttempts": retries }),
+        (true, _) if retries > 0 => {
+            json!({ "Condition": "on-failure", "MaxAttempts": retries, "Delay": JOB_BACKOFF })
+        }
         (true, _) | (_, "Never") => json!({ "Condition": "none" }),
         (_, "OnFailure") => json!({ "Condition": "on-failure" }),
         _ => json!({ "Condition": "any" }),
@@ -152,10 +158,12 @@ fn restart_policy(workload: &Manifest) -> Value {
 }
 
 fn job_mode(workload: &Manifest) -> Value {
-    let is_suspended = workload.spec.suspend || workload.job.suspend;
     let parallelism = unsigned(workload.job.parallelism).unwrap_or(1);
-    let completions =
-        if is_suspended { 0 } else { unsigned(workload.job.completions).unwrap_or(parallelism) };
+    let completions = if workload.job.suspend {
+        0
+    } else {
+        unsigned(workload.job.completions).unwrap_or(parallelism)
+    };
     json!({ "ReplicatedJob": { "MaxConcurrent": parallelism.min(completions.max(1)), "TotalCompletions": completions } })
 }
 
@@ -189,6 +197,10 @@ fn update_config(workload: &Manifest, replicas: u64, findings: &mut Findings) ->
         );
     }
     let delay = unsigned(workload.spec.min_ready_seconds).unwrap_or(0) * NANOS_PER_SECOND;
+    if delay > 0 && order == "start-first" {
+        let text = "it delays the next batch of an update, but an old pod stops as soon as its replacement is ready";
+        findings.note("spec.minReadySeconds", text);
+    }
     json!({ "Parallelism": parallelism, "Order": order, "Delay": delay, "FailureAction": "wait" })
 }
 
@@ -214,7 +226,12 @@ fn labels(pod: &Pod, kind: &str, replicas: u64, findings: &mut Findings) -> Stri
         set(deployment::START_LABEL, "ordered");
     }
     if workload.kind == Kind::CronJob {
-        set(schedule::LABEL, &spec.schedule);
+        set(schedule::LABEL, if spec.suspend { NEVER } else { &spec.schedule });
+        let resumed =
+            json!({ "Labels": { (schedule::LABEL): spec.schedule }, "Mode": job_mode(workload) });
+        if let Err(error) = schedule::parse(&SubmittedSpec::of(&resumed)) {
+            findings.invalid("spec.schedule", spec.schedule.as_str(), &error.to_string());
+        }
     }
     if let Some(zone) = &spec.time_zone {
         set(schedule::ZONE_LABEL, zone);

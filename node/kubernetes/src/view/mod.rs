@@ -5,6 +5,8 @@ mod endpoints;
 mod nodes;
 mod pods;
 mod replicas;
+mod selection;
+mod series;
 mod workloads;
 
 use std::collections::BTreeMap;
@@ -18,10 +20,11 @@ use shoal_model::io::answers::MemberInfo;
 pub use documents::requests_address;
 pub use nodes::{Usage, node_spec};
 pub use pods::{Location, locate};
+pub use selection::{Position, Selection, find, list};
 pub use workloads::scale;
 
-use crate::admit::{Current, LAST_APPLIED, convert};
-use crate::json::{Json, without_nulls};
+use crate::admit::{Current, LAST_APPLIED};
+use crate::json::{Json, estimate_bytes, without_nulls};
 use crate::manifest::Manifest;
 use crate::resources::{Resource, Storage};
 use crate::stored::{Stored, template_of};
@@ -118,6 +121,20 @@ impl State {
         self.workloads.iter().filter(|workload| workload.service.info.shadowed_by.is_none())
     }
 
+    /// A rough figure for the memory that it takes.
+    pub fn estimate_bytes(&self) -> usize {
+        const ENTRY_BYTES: usize = 1024;
+        let documents =
+            self.documents.iter().map(|document| estimate_bytes(&document.stored.object));
+        let workloads = self.workloads.iter().map(|Workload { stored, service, .. }| {
+            // The manifest and each revision repeat the template.
+            estimate_bytes(&stored.object) * (2 + stored.revisions.len())
+                + service.tasks.distinct.len() * ENTRY_BYTES
+        });
+        let entries = 1 + self.members.len() + self.namespaces.len() + self.task_usage.len();
+        documents.chain(workloads).sum::<usize>() + entries * ENTRY_BYTES
+    }
+
     fn member(&self, id: Option<NodeId>) -> Option<&MemberInfo> {
         self.members.iter().find(|member| Some(member.id) == id)
     }
@@ -131,14 +148,13 @@ impl State {
     }
 
     /// The object of this name as the basis of a change. The state must be that of one namespace.
-    pub fn current(&self, resource: &Resource, name: &str) -> Option<Current> {
+    pub fn current(&self, resource: &'static Resource, name: &str) -> Option<Current> {
         let (stored, shown) = match resource.storage {
             Storage::Workload => self
                 .workload(resource.kind, name)
                 .map(|workload| (workload.stored.clone(), workloads::specification(workload)))?,
             _ => {
-                let shown =
-                    list(resource, self).into_iter().find(|object| object.name() == name)?;
+                let shown = find(resource, self, name)?;
                 (
                     self.document(name).map(|document| document.stored.clone()).unwrap_or_default(),
                     shown,
@@ -147,35 +163,6 @@ impl State {
         };
         Some(Current { stored, shown })
     }
-}
-
-/// The objects of a resource, ordered by namespace and name.
-pub fn list(resource: &Resource, state: &State) -> Vec<Value> {
-    let workloads = || state.active();
-    let mut objects: Vec<Value> = match resource.kind {
-        "Pod" => workloads().flat_map(|workload| pods::all(workload, state)).collect(),
-        "Event" => workloads().flat_map(|workload| pods::events(workload, state)).collect(),
-        "PodMetrics" => workloads().flat_map(|workload| pods::metrics(workload, state)).collect(),
-        "ReplicaSet" => workloads().flat_map(workloads::replica_sets).collect(),
-        "ControllerRevision" => workloads().flat_map(workloads::controller_revisions).collect(),
-        "Job" => workloads().filter_map(|workload| workloads::job(workload, state.now)).collect(),
-        "Node" => nodes::members(state).map(nodes::node).collect(),
-        "NodeMetrics" => {
-            nodes::members(state).filter_map(|member| nodes::metrics(member, state)).collect()
-        }
-        "Endpoints" | "EndpointSlice" => endpoints::all(resource.kind, state),
-        "Namespace" => documents::namespaces(state),
-        _ if resource.storage == Storage::Workload => {
-            workloads().map(|workload| workloads::with_status(workload, state.now)).collect()
-        }
-        _ => state
-            .documents
-            .iter()
-            .map(|document| convert(documents::object(document, state), &resource.api_version()))
-            .collect(),
-    };
-    objects.sort_by(|a, b| (a.namespace(), a.name()).cmp(&(b.namespace(), b.name())));
-    objects.into_iter().map(without_nulls).collect()
 }
 
 /// The result of a dry run.

@@ -57,7 +57,13 @@ pub(super) fn node(member: &MemberInfo) -> Value {
     );
     let fixed = fixed_labels(member);
     let profile = member.profile.as_ref();
-    node["metadata"]["labels"] = json!(member.labels);
+    let shown = member.labels.iter().filter_map(|(key, value)| match value.as_str() {
+        // Constraints take it for a missing label.
+        "" => None,
+        names::EMPTY_VALUE => Some((key, "")),
+        value => Some((key, value)),
+    });
+    node["metadata"]["labels"] = shown.collect();
     node["metadata"]["labels"].append(json!(fixed));
     let has_engine = member.health.as_ref().is_none_or(|health| health.engine == EngineState::Ok);
     let mut ready =
@@ -127,6 +133,14 @@ pub fn node_spec(member: &MemberInfo, changed: &Value) -> Result<Value, Failure>
     }
     if changed["metadata"]["annotations"].is_set() {
         return refuse("metadata.annotations", "a node has only labels and unschedulable");
+    }
+    let labels = labels.object_at(&[]);
+    labels
+        .values_mut()
+        .filter(|value| **value == "")
+        .for_each(|value| *value = names::EMPTY_VALUE.into());
+    for (hidden, _) in member.labels.iter().filter(|(_, value)| value.is_empty()) {
+        labels.entry(hidden).or_insert("".into());
     }
     let availability = match (changed["spec"]["unschedulable"] == true, member.availability) {
         (false, _) => Availability::Active,

@@ -21,11 +21,7 @@ fn template<'a>(workload: &'a Workload, replica: &Replica<'a>) -> &'a Value {
         .unwrap_or(template_of(&workload.stored.object))
 }
 
-pub(super) fn all(workload: &Workload, state: &State) -> Vec<Value> {
-    workload.pods().iter().map(|replica| pod(workload, replica, state)).collect()
-}
-
-fn pod(workload: &Workload, replica: &Replica, state: &State) -> Value {
+pub(super) fn pod(workload: &Workload, replica: &Replica, state: &State) -> Value {
     let kind = workload.stored.kind();
     let host = state.member(replica.node);
     let template = template(workload, replica);
@@ -256,64 +252,59 @@ fn container_status(
 }
 
 /// One event for each pod: its problem, or else its start.
-pub(super) fn events(workload: &Workload, state: &State) -> Vec<Value> {
-    let event = |replica: &Replica| {
-        let host = state.member(replica.node).map(|host| host.name.as_str()).unwrap_or_default();
-        let (kind, reason, message) = match (replica.problem.map(reword), replica.stage) {
-            (Some(text), Stage::Unscheduled) => ("Warning", "FailedScheduling", text),
-            (Some(text), Stage::Running { .. }) if text.contains("probe") => {
-                ("Warning", "Unhealthy", text)
-            }
-            (Some(text), Stage::Running { is_ready: false }) => ("Normal", "Waiting", text),
-            (Some(text), Stage::BackingOff) => ("Warning", "BackOff", text),
-            (Some(text), _)
-                if replica.problem.is_some_and(|problem| {
-                    problem.starts_with("waiting for") && problem == text
-                }) =>
-            {
-                ("Normal", "Waiting", text)
-            }
-            (Some(text), _) => ("Warning", "Failed", text),
-            (None, Stage::Unscheduled) => return None,
-            (None, Stage::Terminating) => ("Normal", "Killing", format!("Stopping on {host}")),
-            (None, Stage::Creating) => ("Normal", "Scheduled", format!("Assigned to {host}")),
-            (None, _) => ("Normal", "Started", format!("Started on {host}")),
-        };
-        let name = format!("{}.{}", replica.name, reason.to_lowercase());
-        let time = time::format(replica.since);
-        let mut event = computed(
-            "Event",
-            (workload.namespace(), &name),
-            &names::derived_uid(&format!("{} {reason}", replica.uid)),
-            replica.since.0,
-            replica.since,
-        );
-        let pod = json!({ "apiVersion": "v1", "kind": "Pod", "namespace": workload.namespace(), "name": replica.name, "uid": replica.uid });
-        event.append(json!({
-            "involvedObject": pod, "type": kind, "reason": reason, "message": message, "count": 1,
-            "source": { "component": "shoal" }, "firstTimestamp": time, "lastTimestamp": time,
-        }));
-        Some(event)
+pub(super) fn event(workload: &Workload, replica: &Replica, state: &State) -> Option<Value> {
+    let host = state.member(replica.node).map(|host| host.name.as_str()).unwrap_or_default();
+    let (kind, reason, message) = match (replica.problem.map(reword), replica.stage) {
+        (Some(text), Stage::Unscheduled) => ("Warning", "FailedScheduling", text),
+        (Some(text), Stage::Running { .. }) if text.contains("probe") => {
+            ("Warning", "Unhealthy", text)
+        }
+        (Some(text), Stage::Running { is_ready: false }) => ("Normal", "Waiting", text),
+        (Some(text), Stage::BackingOff) => ("Warning", "BackOff", text),
+        (Some(text), _)
+            if replica
+                .problem
+                .is_some_and(|problem| problem.starts_with("waiting for") && problem == text) =>
+        {
+            ("Normal", "Waiting", text)
+        }
+        (Some(text), _) => ("Warning", "Failed", text),
+        (None, Stage::Unscheduled) => return None,
+        (None, Stage::Terminating) => ("Normal", "Killing", format!("Stopping on {host}")),
+        (None, Stage::Creating) => ("Normal", "Scheduled", format!("Assigned to {host}")),
+        (None, _) => ("Normal", "Started", format!("Started on {host}")),
     };
-    workload.replicas().iter().filter_map(event).collect()
+    let name = format!("{}.{}", replica.name, reason.to_lowercase());
+    let time = time::format(replica.since);
+    let mut event = computed(
+        "Event",
+        (workload.namespace(), &name),
+        &names::derived_uid(&format!("{} {reason}", replica.uid)),
+        replica.since.0,
+        replica.since,
+    );
+    let pod = json!({ "apiVersion": "v1", "kind": "Pod", "namespace": workload.namespace(), "name": replica.name, "uid": replica.uid });
+    event.append(json!({
+        "involvedObject": pod, "type": kind, "reason": reason, "message": message, "count": 1,
+        "source": { "component": "shoal" }, "firstTimestamp": time, "lastTimestamp": time,
+    }));
+    Some(event)
 }
 
 /// Only the first container of a pod is measured.
-pub(super) fn metrics(workload: &Workload, state: &State) -> Vec<Value> {
-    let measure = |replica: &Replica| {
-        let usage = state
-            .task_usage
-            .get(&(workload.service.info.name.clone(), replica.slot.to_string()))?;
-        let template = template(workload, replica);
-        let names = (workload.namespace(), replica.name.as_str());
-        let mut metrics = computed("PodMetrics", names, &replica.uid, state.now.0, state.now);
-        metrics["metadata"]["labels"] = template["metadata"]["labels"].clone();
-        let containers = json!([{ "name": template["spec"]["containers"][0]["name"], "usage": usage.to_json() }]);
-        metrics.append(json!({ "timestamp": time::format(state.now), "window": "1s", "containers": containers }),
-        );
-        matches!(replica.stage, Stage::Running { .. }).then_some(metrics)
-    };
-    workload.replicas().iter().filter_map(measure).collect()
+pub(super) fn metrics(workload: &Workload, replica: &Replica, state: &State) -> Option<Value> {
+    let usage =
+        state.task_usage.get(&(workload.service.info.name.clone(), replica.slot.to_string()))?;
+    let template = template(workload, replica);
+    let names = (workload.namespace(), replica.name.as_str());
+    let mut metrics = computed("PodMetrics", names, &replica.uid, state.now.0, state.now);
+    metrics["metadata"]["labels"] = template["metadata"]["labels"].clone();
+    let containers =
+        json!([{ "name": template["spec"]["containers"][0]["name"], "usage": usage.to_json() }]);
+    metrics.append(
+        json!({ "timestamp": time::format(state.now), "window": "1s", "containers": containers }),
+    );
+    matches!(replica.stage, Stage::Running { .. }).then_some(metrics)
 }
 
 /// Where a pod runs.
@@ -330,7 +321,10 @@ pub struct Location {
 
 pub fn locate(state: &State, name: &str) -> Option<Location> {
     state.active().find_map(|workload| {
-        let replica = workload.pods().into_iter().find(|pod| pod.name == name)?;
+        let replica = workload
+            .pods()
+            .iter()
+            .find_map(|first| Some(workload.repeat(first, first.offset_of(name)?)))?;
         let service = &workload.service.info;
         let container = |slot: Slot, task| format!("{}.{slot}.{task}", service.name);
         let previous =

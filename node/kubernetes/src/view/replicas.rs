@@ -5,6 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
+use std::ops::Range;
 
 use membership::id::{NodeId, TaskId};
 use membership::time::Wall;
@@ -40,6 +41,8 @@ pub(super) struct Replica<'a> {
     pub name: String,
     pub uid: String,
     pub slot: Slot,
+    /// It stands for this many pods in consecutive slots. Only pods without a node are combined.
+    pub count: u32,
     pub revision: &'a Revision,
     pub is_updated: bool,
     pub node: Option<NodeId>,
@@ -65,6 +68,32 @@ impl Replica<'_> {
     pub(super) fn is_ready(&self) -> bool {
         self.stage == Stage::Running { is_ready: true }
     }
+
+    /// The part of the name that the pods of other slots share, and the slots that it stands for.
+    pub(super) fn numbering(&self) -> (&str, Range<u32>) {
+        match (self.slot, self.name.rsplit_once('-')) {
+            (Slot::Index(index), Some((stem, _))) => {
+                (stem, index..index.saturating_add(self.count))
+            }
+            _ => (&self.name, 0..1),
+        }
+    }
+
+    /// The position of a pod among those that it stands for.
+    pub(super) fn offset_of(&self, name: &str) -> Option<u32> {
+        if name == self.name {
+            return Some(0);
+        }
+        let (stem, first) = self.name.rsplit_once('-')?;
+        let number: u32 = name.rsplit_once('-')?.1.parse().ok()?;
+        let offset = number.checked_sub(first.parse().ok()?)?;
+        ((1..self.count).contains(&offset) && name == format!("{stem}-{number}")).then_some(offset)
+    }
+}
+
+/// The number of pods that pass a test.
+pub(super) fn count(replicas: &[Replica], test: impl Fn(&Replica) -> bool) -> u64 {
+    replicas.iter().filter(|replica| test(replica)).map(|replica| u64::from(replica.count)).sum()
 }
 
 fn has_ended(task: &TaskInfo) -> bool {
@@ -78,8 +107,9 @@ impl Workload {
 
     /// The name of the Job that a CronJob shows for its latest run.
     pub(super) fn run_name(&self) -> Option<String> {
-        // The ticks of a suspended one run nothing.
-        let is_scheduled = self.manifest.kind == Kind::CronJob && !self.manifest.spec.suspend;
+        // An earlier version suspended a CronJob by letting its ticks run nothing.
+        let has_work = self.service.info.spec.fields().mode.count() != Some(0);
+        let is_scheduled = self.manifest.kind == Kind::CronJob && has_work;
         let run = self.service.info.job.filter(|job| is_scheduled && !job.is_idle)?;
         Some(format!("{}-{}", self.name(), run.executed.0 / 60_000))
     }
@@ -100,7 +130,8 @@ impl Workload {
     pub(super) fn replicas(&self) -> Vec<Replica<'_>> {
         let Some(current) = self.stored.revisions.last() else { return Vec::new() };
         let mut by_slot: BTreeMap<Slot, Vec<&TaskInfo>> = BTreeMap::new();
-        let tasks = self.service.tasks.iter().filter(|task| !self.is_job() || task.up_to_date);
+        let tasks =
+            self.service.tasks.distinct.iter().filter(|task| !self.is_job() || task.up_to_date);
         tasks.for_each(|task| by_slot.entry(task.slot()).or_default().push(task));
         let endpoints = BTreeMap::from_iter(
             self.service.endpoints.iter().map(|(_, endpoint)| (endpoint.task, endpoint)),
@@ -155,10 +186,14 @@ impl Workload {
         let Some(current) = self.stored.revisions.last() else { return pods };
         let mut slots = BTreeSet::from_iter(pods.iter().map(|pod| pod.slot));
         let mut earlier: BTreeMap<Slot, Vec<&TaskInfo>> = BTreeMap::new();
-        let ended = self.service.tasks.iter().filter(|task| task.state().is_terminal());
+        let ended = self.service.tasks.distinct.iter().filter(|task| task.state().is_terminal());
         ended.for_each(|task| earlier.entry(task.slot()).or_default().push(task));
         for (node, endpoint) in &self.service.endpoints {
-            if endpoint.phase == EndpointPhase::Starting || !slots.insert(endpoint.slot) {
+            let is_repeat = |run: &Range<u32>| matches!(endpoint.slot, Slot::Index(index) if run.contains(&index));
+            if endpoint.phase == EndpointPhase::Starting
+                || !slots.insert(endpoint.slot)
+                || self.service.tasks.repeats.values().any(is_repeat)
+            {
                 continue;
             }
             let mut tasks = earlier.remove(&endpoint.slot).unwrap_or_default();
@@ -173,6 +208,17 @@ impl Workload {
             });
         }
         pods
+    }
+
+    /// One of the pods that `first` stands for.
+    pub(super) fn repeat<'a>(&'a self, first: &Replica<'a>, offset: u32) -> Replica<'a> {
+        let mut pod = Replica { count: 1, ..first.clone() };
+        if let (Slot::Index(index), 1..) = (first.slot, offset) {
+            let Replica { name, uid, slot, .. } =
+                self.pending(Slot::Index(index + offset), first.revision, &[]);
+            pod = Replica { name, uid, slot, ..pod };
+        }
+        pod
     }
 
     /// A pod without a task. `tasks` are those of its slot, oldest first.
@@ -205,8 +251,14 @@ impl Workload {
             name,
             uid,
             slot,
+            count: 1,
             revision,
-            is_updated: self.stored.revisions.last() == Some(revision) && !self.is_paused_behind(),
+            is_updated: self
+                .stored
+                .revisions
+                .last()
+                .is_some_and(|last| last.number == revision.number)
+                && !self.is_paused_behind(),
             node: None,
             address: None,
             stage: Stage::Creating,
@@ -253,6 +305,12 @@ impl Workload {
         };
         Replica {
             is_updated: base.is_updated && task.up_to_date,
+            count: 1 + self
+                .service
+                .tasks
+                .repeats
+                .get(&task.id())
+                .map_or(0, |slots| slots.end - slots.start),
             node: task.node,
             stage,
             since: task.status.since,

@@ -4,7 +4,7 @@ use membership::time::{Millis, Wall};
 use serde_json::{Value, json};
 use shoal_model::slot::TaskState;
 
-use super::replicas::Replica;
+use super::replicas::{Replica, count};
 use super::{Workload, computed, condition, set_metadata};
 use crate::admit::{JOB_NAME, REVISION};
 use crate::json::Json;
@@ -42,38 +42,37 @@ pub fn scale(workload: &Workload) -> Value {
     let metadata = json!({ "name": workload.name(), "namespace": workload.namespace() });
     let mut scale = json!({ "apiVersion": "autoscaling/v1", "kind": "Scale", "metadata": metadata, "spec": { "replicas": info.desired } });
     set_metadata(&mut scale, &workload.uid(), info.version, info.created);
-    scale["status"] =
-        json!({ "replicas": workload.replicas().len(), "selector": selector.to_string() });
+    scale["status"] = json!({ "replicas": count(&workload.replicas(), |_| true), "selector": selector.to_string() });
     scale
 }
 
 pub(super) fn with_status(workload: &Workload, now: Wall) -> Value {
     let mut object = specification(workload);
     let pods = workload.replicas();
-    let count = |test: fn(&Replica) -> bool| pods.iter().filter(|pod| test(pod)).count() as u64;
-    let all = pods.len() as u64;
-    let ready = count(|pod| pod.is_ready());
-    let updated = count(|pod| pod.is_updated);
+    let all = count(&pods, |_| true);
+    let ready = count(&pods, |pod| pod.is_ready());
+    let available = count(&pods, |pod| is_available(workload, pod, now));
+    let updated = count(&pods, |pod| pod.is_updated);
     let revision = |revision: Option<&Revision>| {
         revision.map(|revision| format!("{}-{}", workload.name(), revision.hash))
     };
     object["status"] = match workload.manifest.kind {
         Kind::Deployment => json!({
-            "replicas": all, "updatedReplicas": updated, "readyReplicas": ready, "availableReplicas": ready,
-            "unavailableReplicas": Some(all - ready).filter(|count| *count > 0), "conditions": deployment_conditions(workload, &pods, now),
+            "replicas": all, "updatedReplicas": updated, "readyReplicas": ready, "availableReplicas": available,
+            "unavailableReplicas": Some(all - available).filter(|count| *count > 0), "conditions": deployment_conditions(workload, &pods, now),
         }),
         Kind::StatefulSet => {
             let last = workload.stored.revisions.last();
             let outdated = pods.iter().find(|pod| !pod.is_updated);
             json!({
-                "replicas": all, "readyReplicas": ready, "availableReplicas": ready, "updatedReplicas": updated,
+                "replicas": all, "readyReplicas": ready, "availableReplicas": available, "updatedReplicas": updated,
                 "currentReplicas": if outdated.is_some() { all - updated } else { all },
                 "currentRevision": revision(outdated.map(|pod| pod.revision).or(last)), "updateRevision": revision(last),
             })
         }
         Kind::DaemonSet => json!({
             "desiredNumberScheduled": all, "currentNumberScheduled": all, "numberMisscheduled": 0, "updatedNumberScheduled": updated,
-            "numberReady": ready, "numberAvailable": ready, "numberUnavailable": Some(all - ready).filter(|count| *count > 0),
+            "numberReady": ready, "numberAvailable": available, "numberUnavailable": Some(all - available).filter(|count| *count > 0),
         }),
         _ => cron_status(workload, now),
     };
@@ -83,20 +82,27 @@ pub(super) fn with_status(workload: &Workload, now: Wall) -> Value {
     object
 }
 
+/// Whether a pod has been ready for `minReadySeconds`.
+fn is_available(workload: &Workload, pod: &Replica, now: Wall) -> bool {
+    let seconds = unsigned(workload.manifest.spec.min_ready_seconds).unwrap_or(0);
+    pod.is_ready() && now.since(pod.since) >= Millis::from_secs(seconds)
+}
+
 fn deployment_conditions(workload: &Workload, pods: &[Replica], now: Wall) -> [Value; 2] {
     let info = &workload.service.info;
     let spec = &workload.manifest.spec;
-    let ready = pods.iter().filter(|pod| pod.is_ready());
+    let is_available = |pod: &Replica| is_available(workload, pod, now);
+    let ready = pods.iter().filter(|pod| is_available(pod));
     let tolerated = spec.strategy.rolling_update.max_unavailable.as_ref();
     let tolerated = tolerated.and_then(|limit| limit.scale(info.desired, false)).unwrap_or(0);
-    let is_available = ready.clone().count() as u64
+    let has_minimum = ready.clone().count() as u64
         >= info.desired.saturating_sub(tolerated).max(info.desired.min(1));
     let began = workload.stored.revisions.last().map_or(info.created, |last| Wall(last.created_ms));
     let progress = ready.filter(|pod| pod.is_updated).map(|pod| pod.since).fold(began, Wall::max);
     let deadline = Millis::from_secs(unsigned(spec.progress_deadline_seconds).unwrap_or(600));
     let is_updating = info.update_status.as_ref().is_some_and(|update| update.completed.is_none());
-    let has_run = pods.iter().any(|pod| pod.is_updated && pod.is_ready());
-    let reason = match pods.iter().all(|pod| pod.is_updated && pod.is_ready()) {
+    let has_run = pods.iter().any(|pod| pod.is_updated && is_available(pod));
+    let reason = match pods.iter().all(|pod| pod.is_updated && is_available(pod)) {
         _ if spec.paused => "DeploymentPaused",
         true => "NewReplicaSetAvailable",
         false if (is_updating || !has_run) && now.since(progress.max(info.updated)) > deadline => {
@@ -105,9 +111,9 @@ fn deployment_conditions(workload: &Workload, pods: &[Replica], now: Wall) -> [V
         false => "ReplicaSetUpdated",
     };
     let available =
-        if is_available { "MinimumReplicasAvailable" } else { "MinimumReplicasUnavailable" };
+        if has_minimum { "MinimumReplicasAvailable" } else { "MinimumReplicasUnavailable" };
     [
-        condition("Available", is_available, Some(available), progress),
+        condition("Available", has_minimum, Some(available), progress),
         condition("Progressing", reason != "ProgressDeadlineExceeded", Some(reason), progress),
     ]
 }
@@ -124,14 +130,16 @@ fn child(kind: &str, workload: &Workload, revision: &Revision) -> Value {
     object
 }
 
-pub(super) fn replica_sets(workload: &Workload) -> Vec<Value> {
+pub(super) fn replica_sets(workload: &Workload, now: Wall) -> Vec<Value> {
     let pods = workload.replicas();
     let replica_set = |revision: &Revision| {
-        let own = Vec::from_iter(pods.iter().filter(|pod| pod.revision.number == revision.number));
+        let is_own = |pod: &Replica| pod.revision.number == revision.number;
+        let own = count(&pods, is_own);
         let mut object = child("ReplicaSet", workload, revision);
-        let ready = own.iter().filter(|pod| pod.is_ready()).count();
+        let ready = count(&pods, |pod| is_own(pod) && pod.is_ready());
+        let available = count(&pods, |pod| is_own(pod) && is_available(workload, pod, now));
         // Clients compare the newest one's count with the Deployment's to see whether a rollout has finished.
-        object["spec"] = json!({ "replicas": own.len(), "selector": workload.stored.object["spec"]["selector"], "template": revision.template });
+        object["spec"] = json!({ "replicas": own, "selector": workload.stored.object["spec"]["selector"], "template": revision.template });
         for labels in [
             &["metadata", "labels"][..],
             &["spec", "selector", "matchLabels"],
@@ -143,7 +151,7 @@ pub(super) fn replica_sets(workload: &Workload) -> Vec<Value> {
         }
         object["metadata"]["annotations"][REVISION] = revision.number.to_string().into();
         object["metadata"]["generation"] = 1.into();
-        object["status"] = json!({ "replicas": own.len(), "fullyLabeledReplicas": own.len(), "readyReplicas": ready, "availableReplicas": ready, "observedGeneration": 1 });
+        object["status"] = json!({ "replicas": own, "fullyLabeledReplicas": own, "readyReplicas": ready, "availableReplicas": available, "observedGeneration": 1 });
         object
     };
     workload.stored.revisions.iter().map(replica_set).collect()
@@ -199,8 +207,11 @@ fn job_status(workload: &Workload, now: Wall) -> Value {
     let service = &workload.service;
     let pods = workload.replicas();
     let started = service.info.job.map_or(now, |job| job.executed);
-    let ended =
-        service.tasks.iter().filter(|task| task.up_to_date && task.state() >= TaskState::Complete);
+    let ended = service
+        .tasks
+        .distinct
+        .iter()
+        .filter(|task| task.up_to_date && task.state() >= TaskState::Complete);
     let finished = ended.map(|task| task.status.since).fold(started, Wall::max);
     let is_suspended = workload.manifest.kind == Kind::Job && workload.manifest.spec.suspend;
     let is_complete = !is_suspended && service.info.completed >= completions(workload);
@@ -214,10 +225,10 @@ fn job_status(workload: &Workload, now: Wall) -> Value {
         .find(|(applies, _, _)| *applies)
         .map(|(_, kind, reason)| [condition(kind, true, Some(reason), finished)]);
     let positive = |count: u64| Some(count).filter(|count| *count > 0);
-    let active = pods.iter().filter(|pod| !pod.has_ended()).count();
+    let active = count(&pods, |pod| !pod.has_ended());
     json!({
         "startTime": (!is_suspended).then(|| time::format(started)), "completionTime": is_complete.then(|| time::format(finished)),
-        "active": positive(active as u64), "ready": pods.iter().filter(|pod| pod.is_ready()).count(),
+        "active": positive(active), "ready": pods.iter().filter(|pod| pod.is_ready()).count(),
         "succeeded": positive(service.info.completed), "failed": positive(service.failed), "conditions": outcome,
     })
 }

@@ -1,6 +1,8 @@
 //! Applies a task's [composition](shoal_model::spec::composition) to the create requests of its containers.
 
-use bollard::models::{ContainerCreateBody, Mount as EngineMount, MountPoint, MountType};
+use bollard::models::{
+    ContainerCreateBody, HostConfig, Mount as EngineMount, MountPoint, MountType,
+};
 use nix::unistd::{SysconfVar, sysconf};
 use shoal_model::io::runtime::StartTask;
 use shoal_model::spec::composition::{
@@ -72,6 +74,7 @@ impl Composer<'_> {
         }
         body.env.get_or_insert_default().extend(env.assignments());
         body.stdin_once = Some(container.closes_stdin);
+        allow_exec_in_tmpfs(body.host_config.get_or_insert_default());
         // The engine refuses a limit above the host's cores, which limits nothing.
         let cores = sysconf(SysconfVar::_NPROCESSORS_ONLN).ok().flatten().unwrap_or(i64::MAX);
         body.host_config
@@ -143,6 +146,18 @@ impl Composer<'_> {
                 whole
             });
         subpaths::add(self.task.task, body, (whole, subpath), &mount.target, mount.read_only);
+    }
+}
+
+/// The kubelet's tmpfs allows programs. One in `Mounts` is `noexec`, and only `Tmpfs` takes options on every engine.
+fn allow_exec_in_tmpfs(config: &mut HostConfig) {
+    let Some(mounts) = &mut config.mounts else { return };
+    for mount in mounts.extract_if(.., |mount| mount.typ == Some(MountType::TMPFS)) {
+        let mut text = if mount.read_only == Some(true) { "ro,exec" } else { "exec" }.to_owned();
+        let options = mount.tmpfs_options.unwrap_or_default();
+        text.extend(options.mode.map(|mode| format!(",mode={mode:o}")));
+        text.extend(options.size_bytes.map(|size| format!(",size={size}")));
+        config.tmpfs.get_or_insert_default().insert(mount.target.unwrap_or_default(), text);
     }
 }
 

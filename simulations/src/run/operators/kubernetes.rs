@@ -111,7 +111,8 @@ pub fn state(node: &Node, resource: &'static Resource) -> State {
             Stored::from_content(&Content::decode(info.document.content.bytes.bytes()).ok()?)?;
         Some(Document { info, stored })
     });
-    let workloads = node.documented_services(|_| true, true).into_iter().filter_map(Workload::new);
+    let services = node.documented_services(|_| true).into_iter();
+    let workloads = services.filter_map(|id| Workload::new(node.documented_service(id, true)?));
     let workloads =
         workloads.filter(|workload| needs.workloads.contains(&workload.stored.kind())).collect();
     State { documents: documents.collect(), workloads, members: node.members(), ..State::default() }

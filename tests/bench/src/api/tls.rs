@@ -49,7 +49,14 @@ impl Client {
         }
         ensure!(head.starts_with("HTTP/1.1 200"), "{head}");
         let length = head.lines().find_map(|line| line.strip_prefix("content-length: "));
-        self.stream.read_exact(&mut vec![0; length.context("no length")?.parse()?])?;
+        if let Some(length) = length {
+            self.stream.read_exact(&mut vec![0; length.parse().context("invalid length")?])?;
+        } else {
+            let mut chunks = String::new();
+            while !chunks.ends_with("\r\n0\r\n\r\n") {
+                ensure!(self.stream.read_line(&mut chunks)? > 0, "the connection was closed");
+            }
+        }
         self.times.push(started.elapsed());
         Ok(())
     }

@@ -3,15 +3,19 @@
 use serde_json::Value;
 
 use super::{Context, Translation, translate};
-use crate::admit::{Change, Validation, admit};
+use crate::admit::{Change, Current, Validation, admit};
 use crate::json::Json;
 use crate::resources::{Resource, Target};
 
-/// The revision, the stored spec and the warnings of a manifest, or its error.
+/// The revision, the stored spec and the translation's warnings of a manifest, or its error.
 fn describe(manifest: &Value) -> Vec<String> {
     let target = Target::new(Resource::known(manifest["kind"].text()), "shop", "web");
-    let change = Change::Create(manifest.clone());
-    let mut admitted = admit(&target, &change, None, Validation::Strict).unwrap();
+    // Some of these are accepted only if they are stored already.
+    let current = Current { stored: Default::default(), shown: manifest.clone() };
+    let change = Change::Replace(manifest.clone());
+    let mut admitted = admit(&target, &change, Some(&current), Validation::Strict).unwrap();
+    admitted.warnings.clear();
+    admitted.has_new_spec = true;
     let mut context = Context {
         priorities: [("high".to_owned(), 1_000)].into(),
         digests: [("app".to_owned(), "sha256:0a".to_owned())].into(),

@@ -1,5 +1,4 @@
-//! Server-side apply. Each manager owns the fields that it last applied: those that it no longer names are removed, and a
-//! change to another manager's field is a conflict. Other writes own nothing.
+//! Sets of an object's fields, and the merge of a server-side apply.
 
 use std::collections::BTreeMap;
 
@@ -7,28 +6,16 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::{arrange, has_duplicates, key_of};
-use crate::failure::Failure;
 use crate::json::Json;
 use crate::schema::{Field, Form, Type};
-
-/// Bounds the size of the record.
-const MAX_MANAGERS: usize = 16;
 
 /// A tree of field names, map keys and the keys of list items.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct FieldSet(BTreeMap<String, FieldSet>);
 
-pub(crate) type Managers = BTreeMap<String, FieldSet>;
-
-pub(crate) struct Applied<'a> {
-    pub object: &'a Value,
-    pub manager: &'a str,
-    pub is_forced: bool,
-}
-
 /// The place of a value in the schema.
 #[derive(Clone, Copy)]
-enum Place {
+pub(super) enum Place {
     Object(&'static Type),
     KeyedList(&'static Field),
     Map,
@@ -40,6 +27,7 @@ impl Place {
     fn child(self, name: &str) -> Self {
         match self {
             Self::Object(of) => match of.field(name) {
+                Some(field) if field.is_atomic => Self::Atomic,
                 Some(field) if field.form == Form::Map => Self::Map,
                 Some(field) if !field.keys.is_empty() => Self::KeyedList(field),
                 Some(field) if field.form == Form::Single => {
@@ -66,7 +54,7 @@ impl Place {
         }
     }
 
-    fn fields(self, value: &Value) -> FieldSet {
+    pub(super) fn fields(self, value: &Value) -> FieldSet {
         let parts =
             self.parts(value).unwrap_or_default().into_iter().filter(|(_, value)| value.is_set());
         let sets = parts.map(|(name, value)| (name.clone(), self.child(&name).fields(value)));
@@ -74,7 +62,7 @@ impl Place {
     }
 
     /// Returns `live` with the applied fields, and without those in `old` that no manager names any more.
-    fn merge(
+    pub(super) fn merge(
         self,
         live: &Value,
         applied: &Value,
@@ -95,9 +83,10 @@ impl Place {
             let others = Vec::from_iter(others.iter().filter_map(|set| set.0.get(&name)));
             let applied = named.remove(&name).unwrap_or(&Value::Null);
             // Maps and keyed lists also have the entries of other writes.
-            let is_whole = old.is_some_and(|set| set.0.is_empty())
-                || !matches!(place, Self::Map | Self::KeyedList(_));
-            let is_dropped = applied.is_null() && old.is_some() && others.is_empty();
+            let is_whole =
+                !matches!(place, Self::Map | Self::KeyedList(_)) || place.parts(value).is_none();
+            let is_dropped =
+                applied.is_null() && old.is_some() && !others.iter().any(|set| self.owns_part(set));
             if !(is_dropped && is_whole && name != "metadata") {
                 merged.push((name, place.merge(value, applied, old, &others)));
             }
@@ -112,66 +101,86 @@ impl Place {
         }
     }
 
-    /// Removes the fields from `owned` that the applied object changes, and lists their paths.
-    fn take_changed(
+    /// The parts of both values. `None` if they are compared as a whole.
+    fn parts_of_both(self, values: [&Value; 2]) -> Option<[BTreeMap<String, &Value>; 2]> {
+        let [before, after] =
+            values.map(|value| if value.is_null() { Some(Vec::new()) } else { self.parts(value) });
+        Some([before?, after?].map(BTreeMap::from_iter))
+    }
+
+    /// The fields that a write adds or changes.
+    pub(super) fn written(self, before: &Value, after: &Value) -> Option<FieldSet> {
+        if before == after {
+            return None;
+        }
+        let Some([old, new]) = self.parts_of_both([before, after]) else {
+            return Some(FieldSet::default());
+        };
+        let written = BTreeMap::from_iter(new.into_iter().filter_map(|(name, value)| {
+            let inner =
+                self.child(&name).written(old.get(&name).unwrap_or(&&Value::Null), value)?;
+            Some((name, inner))
+        }));
+        (before.is_null() || !written.is_empty()).then_some(FieldSet(written))
+    }
+
+    /// Removes the fields from `owned` that a write changes or removes, and lists their paths. Returns whether any remain.
+    pub(super) fn release(
         self,
         path: &str,
-        (live, applied): (&Value, &Value),
+        values: [&Value; 2],
         owned: &mut FieldSet,
-        changed: &mut Vec<String>,
-    ) {
-        let live = BTreeMap::from_iter(self.parts(live).unwrap_or_default());
-        for (name, value) in self.parts(applied).unwrap_or_default() {
-            let (Some(inner), Some(current)) = (owned.0.get_mut(&name), live.get(&name)) else {
-                continue;
-            };
-            let place = self.child(&name);
-            let path = format!("{path}.{name}");
-            if place.parts(value).is_some() {
-                place.take_changed(&path, (current, value), inner, changed);
-            } else if value.is_set() && *current != value {
-                owned.0.remove(&name);
-                changed.push(path);
+        lost: &mut Vec<String>,
+    ) -> bool {
+        if values[0] == values[1] {
+            return true;
+        }
+        let Some(parts) = self.parts_of_both(values) else {
+            lost.push(path.to_owned());
+            return false;
+        };
+        owned.0.retain(|name, inner| {
+            let values = parts.each_ref().map(|parts| *parts.get(name).unwrap_or(&&Value::Null));
+            // An item takes the fields of others with it, which is no conflict.
+            let is_removed_item = matches!(self, Self::KeyedList(_)) && values[1].is_null();
+            !is_removed_item
+                && self.child(name).release(&format!("{path}.{name}"), values, inner, lost)
+        });
+        !owned.0.is_empty()
+    }
+
+    /// Removes `named` from `owned`. An item keeps its keys while it has other fields.
+    pub(super) fn subtract(self, owned: &mut FieldSet, named: &FieldSet) {
+        owned.0.retain(|name, inner| {
+            let Some(named) = named.0.get(name) else { return true };
+            let had_key = self.owns_part(inner);
+            self.child(name).subtract(inner, named);
+            if let (Self::KeyedList(field), true) = (self, had_key && !inner.0.is_empty()) {
+                inner
+                    .0
+                    .extend(field.keys.iter().map(|key| ((*key).to_owned(), FieldSet::default())));
             }
+            !inner.0.is_empty()
+        });
+    }
+
+    /// Whether the owner of these fields keeps their parent in place. For an item of a list, it must own the key.
+    fn owns_part(self, fields: &FieldSet) -> bool {
+        match self {
+            Self::KeyedList(field) => fields.0.contains_key(field.keys[0]),
+            _ => true,
         }
     }
 }
 
-/// Returns the merged object, and updates the managers. `inherited` is the configuration of a client-side apply that preceded
-/// the first manager.
-///
-/// # Errors
-/// Another manager owns a field with a different value.
-pub(crate) fn apply(
-    of: &'static Type,
-    live: &Value,
-    applied: &Applied,
-    managers: &mut Managers,
-    inherited: &Value,
-) -> Result<Value, Failure> {
-    let root = Place::Object(of);
-    let old = managers
-        .remove(applied.manager)
-        .or_else(|| managers.is_empty().then(|| root.fields(inherited)));
-    if managers.len() >= MAX_MANAGERS {
-        return Err(Failure::bad_request(format!(
-            "an object has at most {MAX_MANAGERS} field managers"
-        )));
+impl FieldSet {
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.is_empty()
     }
-    for (manager, owned) in managers.iter_mut() {
-        let mut changed = Vec::new();
-        root.take_changed("", (live, applied.object), owned, &mut changed);
-        if !changed.is_empty() && !applied.is_forced {
-            let count = changed.len();
-            let plural = if count == 1 { "" } else { "s" };
-            let text = format!(
-                "Apply failed with {count} conflict{plural}: conflict{plural} with {manager:?}: {:.2000}",
-                changed.join(", ")
-            );
-            return Err(Failure::new(409, text));
+
+    pub(super) fn add(&mut self, other: Self) {
+        for (name, inner) in other.0 {
+            self.0.entry(name).or_default().add(inner);
         }
     }
-    let merged = root.merge(live, applied.object, old.as_ref(), &Vec::from_iter(managers.values()));
-    managers.insert(applied.manager.to_owned(), root.fields(applied.object));
-    Ok(merged)
 }

@@ -1,0 +1,137 @@
+//! The reasons why slots are pending, for operators. They are computed on demand.
+
+use std::collections::BTreeMap;
+
+use membership::id::NodeId;
+use placement::plan_orphans;
+use shoal_model::slot::{Epoch, Slot, SlotId};
+
+use crate::desired::services::Service;
+use crate::env::Env;
+use crate::peers::state::Peers;
+use crate::records::Records;
+use crate::slots::companions::companion_pending_reason;
+use crate::slots::takeover::may_take_over;
+use crate::view::losses::throttle_reason;
+use crate::view::occupancy::Occupancy;
+use crate::view::ranks::quota_reason;
+
+/// A query plans this many open slots of a service. Those that queue behind them get the reason of the last one.
+const MAX_PLANNED: usize = 256;
+
+#[derive(Clone, Debug, Default)]
+pub struct PendingReasons {
+    /// Each entry holds from its slot up to the next entry.
+    numbered: BTreeMap<u32, Option<String>>,
+    global: BTreeMap<NodeId, String>,
+}
+
+impl PendingReasons {
+    /// The reason of a slot that is pending, if this node knows one.
+    pub fn get(&self, slot: Slot) -> Option<&String> {
+        match slot {
+            Slot::Index(index) => self.numbered.range(..=index).next_back()?.1.as_ref(),
+            Slot::Node(node) => self.global.get(&node),
+        }
+    }
+
+    /// The slots at which the reason changes.
+    pub(crate) fn changes(&self) -> impl Iterator<Item = u32> + '_ {
+        self.numbered.keys().copied()
+    }
+
+    fn for_all(reason: String) -> Self {
+        Self { numbered: [(0, Some(reason))].into(), ..Self::default() }
+    }
+
+    pub(crate) fn set_on_node(&mut self, node: NodeId, reason: String) {
+        self.global.insert(node, reason);
+    }
+
+    fn set(&mut self, index: u32, reason: String) {
+        let next = index.saturating_add(1);
+        self.numbered.insert(next, self.get(Slot::Index(next)).cloned());
+        self.numbered.insert(index, Some(reason));
+    }
+}
+
+pub(crate) fn pending_reasons(
+    env: &Env,
+    peers: &Peers,
+    store: &Records,
+    service: &Service,
+) -> PendingReasons {
+    if let Some(other) = service.shadowed_by {
+        return PendingReasons::for_all(format!(
+            "its name is taken by service {other}, which was created first on the other side of a network partition: remove one of the two, or create this one again under another name"
+        ));
+    }
+    let spec = match &service.spec {
+        Ok(spec) => spec,
+        Err(reason) => {
+            return PendingReasons::for_all(format!("this node cannot read its spec: {reason}"));
+        }
+    };
+    let Some(occupancy) = env.view.occupancy(service.id) else { return PendingReasons::default() };
+    let mut reasons = if occupancy.open().all(|open| open.replaces.is_some()) {
+        PendingReasons::default()
+    } else if let Err(reason) = may_take_over(env, peers, service, spec, env.handled) {
+        PendingReasons::for_all(reason)
+    } else if spec.runs_once() && store.may_miss_completions(env, env.handled) {
+        let reason = "checking with the other nodes which tasks of this service have completed";
+        PendingReasons::for_all(reason.to_owned())
+    } else {
+        placement_reasons(env, service, occupancy)
+    };
+    if let Some(first) = occupancy.excess().next() {
+        let reason =
+            service.describe_hold().unwrap_or_else(|| quota_reason(service.namespace.as_deref()));
+        reasons.numbered.retain(|index, _| *index < first);
+        reasons.numbered.insert(first, Some(reason));
+    }
+    reasons
+}
+
+fn placement_reasons(env: &Env, service: &Service, occupancy: &Occupancy) -> PendingReasons {
+    let view = &env.view;
+    let planned = Vec::from_iter(occupancy.open().take(MAX_PLANNED).map(|open| open.index));
+    let plan =
+        plan_orphans(view.cluster(), &occupancy.desired.request, occupancy.roster(), &planned);
+    let is_unowned = |index: u32| occupancy.best(Slot::Index(index)).is_none();
+    let members = view.members().count();
+    let throttle = view.losses().throttle(members, env.handled);
+    let mut reasons = PendingReasons::default();
+    let mut previous = (None, None);
+    for index in planned.iter().copied() {
+        let slot_id = SlotId { service: service.id, slot: Slot::Index(index) };
+        let is_lost = is_unowned(index) && view.claims().highest(slot_id) > Epoch(0);
+        let refusal = plan.pending.get(&index);
+        let spread = if is_lost { throttle } else { None };
+        if (refusal, spread) != previous {
+            let throttled = spread.map(|spread| throttle_reason(members, spread));
+            reasons.numbered.insert(index, refusal.map(ToString::to_string).or(throttled));
+            previous = (refusal, spread);
+        }
+    }
+    for (index, host) in view.hosts_of_job_data(service) {
+        if plan.pending.contains_key(&index) && is_unowned(index) {
+            let reason = format!(
+                "its volumes are on {}, which cannot take it now. Drain that host to run it elsewhere with empty volumes",
+                view.node_name(host)
+            );
+            reasons.set(index, reason);
+        }
+    }
+    for (index, reason) in view.writer_wait_reasons(service) {
+        reasons.set(index, reason);
+    }
+    for index in planned {
+        if is_unowned(index)
+            && service.is_companion_slot(Slot::Index(index))
+            && let Some(reason) = companion_pending_reason(view, service, index)
+        {
+            reasons.set(index, reason);
+        }
+    }
+    reasons
+}

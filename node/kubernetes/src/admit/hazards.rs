@@ -1,0 +1,204 @@
+//! Combinations of fields with which shoal would send traffic elsewhere, store other data or leave work unfinished. The table
+//! of fields refuses those that go wrong by themselves.
+
+use serde_json::Value;
+use shoal_model::spec::networks::PREFER_LABEL;
+
+use crate::failure::Findings;
+use crate::json::{Json, hash};
+use crate::manifest::{Manifest, PodSpec};
+use crate::names::{HASH_LABELS, POD_INDEX};
+use crate::stored::template_of;
+use crate::translate::{claims_in_use, each, template_field};
+
+pub(super) fn check(object: &Value, findings: &mut Findings) {
+    let spec = &object["spec"];
+    match object["kind"].text() {
+        "Service" => check_service(object, findings),
+        "PersistentVolumeClaim" | "Secret" | "ConfigMap" | "Namespace" => {
+            check_finalizers("metadata", &object["metadata"], findings)
+        }
+        "StatefulSet" => {
+            for (path, claim) in
+                each("spec", "volumeClaimTemplates", spec["volumeClaimTemplates"].items())
+            {
+                check_finalizers(&format!("{path}.metadata"), &claim["metadata"], findings);
+            }
+        }
+        "CronJob" if spec["concurrencyPolicy"] == "Replace" => {
+            let reason = "a run that hangs would block all later ones. Use Forbid, and run the command with `timeout`";
+            findings.refuse("spec.concurrencyPolicy", reason);
+        }
+        "NetworkPolicy"
+            if spec["egress"].is_set()
+                && spec["egress"].items().iter().all(|rule| rule["ports"].is_set()) =>
+        {
+            let reason = "shoal does not enforce network policies, so these pods could still connect to any port. Use a firewall";
+            findings.refuse("spec.egress", reason);
+        }
+        "HorizontalPodAutoscaler" => {
+            for (direction, rules) in spec["behavior"].entries() {
+                if rules["selectPolicy"] == "Disabled" {
+                    let reason = "the autoscaler scales in both directions. Limit it with minReplicas and maxReplicas";
+                    findings.refuse(&format!("spec.behavior.{direction}.selectPolicy"), reason);
+                }
+            }
+        }
+        _ => {}
+    }
+    let template = template_of(object);
+    if let Some(workload) = Manifest::parse(object, template) {
+        let path = format!("{}spec", template_field(object["kind"].text()));
+        check_containers(&path, &workload.template.spec, findings);
+        check_volumes(&path, &workload.template.spec, findings);
+        check_network(&path, &template["spec"], findings);
+        let mut maps = [&workload.metadata, &workload.template.metadata]
+            .into_iter()
+            .flat_map(|metadata| [&metadata.labels, &metadata.annotations]);
+        if maps.any(|map| map[PREFER_LABEL] == "local") {
+            let reason = "a Service balances over the pods on all nodes. Use a hostPort";
+            findings.refuse(&format!("metadata.annotations[{PREFER_LABEL}]"), reason);
+        }
+    }
+}
+
+/// Checks the strategies that are harmless until the pod template changes.
+pub(super) fn check_rollout(object: &Value, before: &Value, findings: &mut Findings) {
+    let Some(workload) = Manifest::parse(object, template_of(object)) else { return };
+    if hash(template_of(object)) == hash(template_of(before)) {
+        return;
+    }
+    let counts = [before, object].map(|version| version["spec"]["replicas"].as_u64().unwrap_or(1));
+    if workload.spec.update_strategy.r#type == "OnDelete" && !counts.contains(&0) {
+        let reason = "with this change of the template, shoal would replace the pods without waiting for their deletion. Set RollingUpdate to accept that";
+        findings.refuse("spec.updateStrategy.type", reason);
+    }
+    let may_overlap = !counts.contains(&0) && counts != [1, 1];
+    if workload.spec.strategy.r#type == "Recreate"
+        && may_overlap
+        && !claims_in_use(&workload, 1).is_empty()
+    {
+        let reason = "old and new pods could write to their claim at the same time. Scale to 0 before you change the template";
+        findings.refuse("spec.strategy.type", reason);
+    }
+}
+
+fn check_service(service: &Value, findings: &mut Findings) {
+    let spec = &service["spec"];
+    if spec["sessionAffinity"] != "None"
+        && spec["clusterIP"] != "None"
+        && spec["type"] != "ExternalName"
+    {
+        let reason = "the connections of one client would reach different pods. Set None, and use a headless Service or keep sessions outside the pods";
+        findings.refuse("spec.sessionAffinity", reason);
+    }
+    if spec["ipFamilies"][0] == "IPv6" {
+        findings.refuse("spec.ipFamilies", "pods have only IPv4. List that first");
+    }
+    for label in HASH_LABELS.into_iter().chain([POD_INDEX]) {
+        if spec["selector"][label].is_set() {
+            let reason = "it would select no pod. Use the labels of a pod template, or statefulset.kubernetes.io/pod-name";
+            findings.refuse(&format!("spec.selector[{label}]"), reason);
+        }
+    }
+    for (key, value) in service["metadata"]["annotations"].entries() {
+        if spec["type"] == "LoadBalancer" && restricts_clients(key, value.text()) {
+            let reason = "the port would be open to every client that reaches a node. Use the type ClusterIP, or remove this and use a firewall";
+            findings.refuse(&format!("metadata.annotations[{key}]"), reason);
+        }
+    }
+}
+
+/// Whether an annotation asks a cloud for a private load balancer. Each cloud has its own spelling.
+fn restricts_clients(key: &str, value: &str) -> bool {
+    match value.to_lowercase().as_str() {
+        _ if !key.contains("load-balancer") => false,
+        "" | "false" => false,
+        "internal" => true,
+        ranges if key.ends_with("source-ranges") => ranges != "0.0.0.0/0",
+        _ => key.contains("internal") || key.ends_with("disable-public-network"),
+    }
+}
+
+/// A claim that is in use is protected without its finalizer.
+fn check_finalizers(path: &str, metadata: &Value, findings: &mut Findings) {
+    if metadata["finalizers"].items().iter().any(|name| name != "kubernetes.io/pvc-protection") {
+        let reason =
+            "they would not protect the data from a deletion. Remove them, and keep a backup";
+        findings.refuse(&format!("{path}.finalizers"), reason);
+    }
+}
+
+fn check_containers(path: &str, pod: &PodSpec, findings: &mut Findings) {
+    if pod.restart_policy != "Always" && pod.containers.len() > 1 {
+        let reason = "the pod would succeed with its first container, and the others would be killed. Move earlier steps to initContainers, and helpers too, with restartPolicy: Always";
+        findings.refuse(&format!("{path}.containers"), reason);
+    }
+    let mut has_later_step = false;
+    for (path, container) in each(path, "initContainers", &pod.init_containers).into_iter().rev() {
+        if container.restart_policy != "Always" {
+            has_later_step = true;
+        } else if has_later_step {
+            let reason = "this sidecar would start only after the init containers that follow it. List it last if they do not need it, or else move their work into the first container";
+            findings.refuse(&format!("{path}.restartPolicy"), reason);
+        } else if container.startup_probe.is_some() || container.lifecycle.post_start.is_some() {
+            let reason = "the first container would not wait for this sidecar's startupProbe or postStart hook. Remove that, and wait in the first container's command";
+            findings.refuse(&format!("{path}.restartPolicy"), reason);
+        }
+    }
+}
+
+fn check_volumes(path: &str, pod: &PodSpec, findings: &mut Findings) {
+    for (path, volume) in each(path, "volumes", &pod.volumes) {
+        let mounts = pod.mounts_of(&volume.name);
+        let is_split = mounts.len() > 1
+            || mounts
+                .iter()
+                .any(|mount| !mount.sub_path.is_empty() || mount.sub_path_expr.is_some());
+        if is_split && volume.empty_dir.as_ref().is_some_and(|scratch| scratch.medium == "Memory") {
+            let reason = "with several mounts or a subPath, its files would be written to disk. Remove medium to accept that";
+            findings.refuse(&format!("{path}.emptyDir.medium"), reason);
+        }
+        let propagates =
+            mounts.iter().any(|mount| mount.mount_propagation.as_deref() == Some("Bidirectional"));
+        if propagates && volume.host_path.is_none() {
+            let reason = "other containers would not see what is mounted in it. Use a hostPath for Bidirectional propagation";
+            findings.refuse(&path, reason);
+        }
+        if volume.host_path.as_ref().is_some_and(|host| host.r#type == "FileOrCreate") {
+            let reason = "the file would not be created. Create it on the nodes, and use File";
+            findings.refuse(&format!("{path}.hostPath.type"), reason);
+        }
+    }
+}
+
+fn check_network(path: &str, pod: &Value, findings: &mut Findings) {
+    let is_on_host = pod["hostNetwork"] == true;
+    if is_on_host && pod["dnsPolicy"] == "ClusterFirstWithHostNet" {
+        let reason = "a pod on the host's network cannot resolve or reach Services. Use hostPort, or the policy Default if it needs none";
+        findings.refuse(&format!("{path}.dnsPolicy"), reason);
+    }
+    let containers =
+        ["containers", "initContainers"].map(|field| each(path, field, pod[field].items()));
+    for (path, container) in containers.into_iter().flatten() {
+        for field in [
+            "startupProbe",
+            "readinessProbe",
+            "livenessProbe",
+            "lifecycle.postStart",
+            "lifecycle.preStop",
+        ] {
+            for (action, request) in
+                field.split('.').fold(container, |value, name| &value[name]).entries()
+            {
+                let is_own =
+                    is_on_host && matches!(request["host"].text(), "localhost" | "127.0.0.1");
+                if request["host"].is_set() && !is_own {
+                    let reason =
+                        "the request would go to the pod itself. Omit the host, or use exec";
+                    findings.refuse(&format!("{path}.{field}.{action}.host"), reason);
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,196 @@
+use serde_json::{Value, json};
+
+use super::*;
+use crate::tests::{create, deployment, write};
+
+fn with(mut object: Value, patch: &Value) -> Value {
+    json_patch::merge(&mut object, patch);
+    object
+}
+
+fn apply(manager: &str, object: &Value, current: Option<&Admitted>) -> Result<Admitted, Failure> {
+    let change =
+        Change::Apply { object: object.clone(), manager: manager.to_owned(), is_forced: false };
+    Ok(write(object["kind"].text(), &change, current)?.0)
+}
+
+fn edit(current: &Admitted, patch: Value) -> Result<Admitted, Failure> {
+    Ok(write(current.stored.kind(), &Change::Patch(PatchKind::Strategic, patch), Some(current))?.0)
+}
+
+fn containers(list: &Value) -> Value {
+    json!({ "spec": { "template": { "spec": { "containers": list } } } })
+}
+
+#[test]
+fn only_kubectl_inherits_a_client_side_apply() {
+    let secret = |data| json!({ "apiVersion": "v1", "kind": "Secret", "data": data });
+    let original = secret(json!({ "a": "eA==", "b": "eA==" }));
+    let annotation =
+        json!({ "metadata": { "annotations": { LAST_APPLIED: original.to_string() } } });
+    let (mut current, _) = create(with(original.clone(), &annotation)).unwrap();
+    for data in [Value::Null, json!({}), Value::Null] {
+        current = apply("tool", &secret(data), Some(&current)).unwrap();
+        assert_eq!(current.stored.object["data"], original["data"]);
+    }
+    let migrated = apply("kubectl", &secret(json!({ "a": "eQ==" })), Some(&current)).unwrap();
+    assert_eq!(migrated.stored.object["data"], json!({ "a": "eQ==" }));
+}
+
+#[test]
+fn a_manager_that_withdraws_leaves_what_was_there_before_it() {
+    let (created, _) = create(deployment(&json!({}))).unwrap();
+    let nothing = json!({ "apiVersion": "apps/v1", "kind": "Deployment" });
+    let variable = containers(&json!([{ "name": "a", "env": [{ "name": "A" }] }]));
+    let added = apply("tool", &with(nothing.clone(), &variable), Some(&created)).unwrap();
+    assert_eq!(apply("tool", &nothing, Some(&added)).unwrap().stored.object, created.stored.object);
+}
+
+#[test]
+fn other_writes_own_what_they_change() {
+    let main = json!({ "name": "a", "image": "a:1", "resources": { "requests": { "cpu": "1" } } });
+    let both = deployment(&json!({ "containers": [main, { "name": "b", "image": "b:1" }] }));
+    let applied = apply("ci", &both, None).unwrap();
+    let limits = json!({ "limits": { "cpu": "2" } });
+    let hotfix = json!([{ "name": "a", "resources": limits }, { "name": "b", "image": "b:2" }]);
+    let edited = edit(&applied, containers(&hotfix)).unwrap();
+    assert_eq!(Stored::from_json(&edited.stored.to_json()).unwrap(), edited.stored);
+    assert_eq!(apply("ci", &both, Some(&edited)).unwrap_err().code, 409);
+    let reduced = apply("ci", &deployment(&json!({})), Some(&edited)).unwrap().stored.object;
+    let [only] = reduced["spec"]["template"]["spec"]["containers"].items() else { panic!() };
+    assert_eq!(only["resources"], limits);
+}
+
+#[test]
+fn the_stored_form_of_owners_is_fixed() {
+    let text =
+        r#"{"object":{},"generation":1,"managers":{"a":{"data":{}}},"updaters":{"b":{"type":{}}}}"#;
+    let stored: Stored = serde_json::from_str(text).unwrap();
+    assert_eq!(serde_json::to_string(&stored).unwrap(), text);
+}
+
+#[test]
+fn an_apply_replaces_a_selector_as_a_whole() {
+    let service = |selector| json!({ "apiVersion": "v1", "kind": "Service", "spec": { "selector": selector, "ports": [{ "port": 80 }] } });
+    let (created, _) = create(service(json!({ "a": "b" }))).unwrap();
+    let applied = apply("ci", &service(json!({ "c": "d" })), Some(&created)).unwrap();
+    assert_eq!(applied.stored.object["spec"]["selector"], json!({ "c": "d" }));
+}
+
+/// Objects that would go wrong, each with the path of its refusal.
+fn hazardous_objects() -> Vec<(Value, &'static str)> {
+    let container =
+        |name: &str, fields: Value| with(json!({ "name": name, "image": "a:1" }), &fields);
+    let step = container("step", json!({}));
+    let proxy = container("proxy", json!({ "restartPolicy": "Always" }));
+    let probe = |host| json!({ "startupProbe": { "tcpSocket": { "port": 1, "host": host } } });
+    let pod = |spec: Value| json!({ "kind": "Pod", "spec": with(json!({ "containers": [container("a", json!({}))] }), &spec) });
+    let mounting = |mount, volume| {
+        let mounts =
+            json!({ "volumeMounts": [with(mount, &json!({ "name": "v", "mountPath": "/v" }))] });
+        pod(
+            json!({ "containers": [container("a", mounts)], "volumes": [with(volume, &json!({ "name": "v" }))] }),
+        )
+    };
+    let service = |patch: Value| {
+        with(
+            json!({ "kind": "Service", "spec": { "type": "LoadBalancer", "ports": [{ "port": 80 }] } }),
+            &patch,
+        )
+    };
+    let job = json!({ "spec": { "template": { "spec": { "restartPolicy": "Never", "containers": [step] } } } });
+    let scaler = json!({ "scaleTargetRef": { "kind": "Deployment", "name": "a" }, "maxReplicas": 2, "behavior": { "scaleDown": { "selectPolicy": "Disabled" } } });
+    vec![
+        (
+            with(
+                pod(json!({})),
+                &json!({ "metadata": { "labels": { "shoal.network.prefer": "local" } } }),
+            ),
+            "prefer]",
+        ),
+        (
+            pod(
+                json!({ "restartPolicy": "Never", "containers": [step, container("b", json!({}))] }),
+            ),
+            "spec.containers",
+        ),
+        (pod(json!({ "initContainers": [proxy, step] })), "[0].restartPolicy"),
+        (pod(json!({ "initContainers": [step, with(proxy, &probe(""))] })), "[1].restartPolicy"),
+        (pod(json!({ "containers": [container("a", probe("db"))] })), "tcpSocket.host"),
+        (pod(json!({ "activeDeadlineSeconds": 5 })), "activeDeadlineSeconds"),
+        (pod(json!({ "hostNetwork": true, "dnsPolicy": "ClusterFirstWithHostNet" })), "dnsPolicy"),
+        (
+            mounting(json!({ "subPath": "a" }), json!({ "emptyDir": { "medium": "Memory" } })),
+            "medium",
+        ),
+        (mounting(json!({ "mountPropagation": "Bidirectional" }), json!({})), "volumes[0]"),
+        (
+            mounting(json!({}), json!({ "hostPath": { "path": "/a", "type": "FileOrCreate" } })),
+            "type",
+        ),
+        (service(json!({ "spec": { "sessionAffinity": "ClientIP" } })), "sessionAffinity"),
+        (service(json!({ "spec": { "ipFamilies": ["IPv6"] } })), "ipFamilies"),
+        (service(json!({ "spec": { "selector": { "pod-template-hash": "a" } } })), "hash]"),
+        (
+            service(
+                json!({ "metadata": { "annotations": { "networking.gke.io/load-balancer-type": "Internal" } } }),
+            ),
+            "type]",
+        ),
+        (json!({ "kind": "Secret", "metadata": { "finalizers": ["a/keep"] } }), "finalizers"),
+        (
+            json!({ "kind": "NetworkPolicy", "spec": { "ingress": [{}], "egress": [{ "ports": [{ "port": 53 }] }] } }),
+            "egress",
+        ),
+        (
+            json!({ "kind": "CronJob", "spec": { "schedule": "@daily", "concurrencyPolicy": "Replace", "jobTemplate": job } }),
+            "concurrencyPolicy",
+        ),
+        (json!({ "kind": "HorizontalPodAutoscaler", "spec": scaler }), "selectPolicy"),
+    ]
+}
+
+#[test]
+fn what_would_go_wrong_is_refused_unless_it_is_stored_already() {
+    for (object, path) in hazardous_objects() {
+        let message = create(object.clone()).unwrap_err().message;
+        assert!(message.contains(&format!("{path}: Forbidden")), "{message}");
+        let target = Target::new(Resource::known(object["kind"].text()), "shop", "web");
+        let current = Current { stored: Stored::default(), shown: object.clone() };
+        let again = admit(&target, &Change::Replace(object), Some(&current), Validation::Strict);
+        let warnings = again.unwrap().warnings.join("\n");
+        assert!(warnings.contains(&format!("{path}: refused in new objects")), "{warnings}");
+    }
+    let (harmless, _) = create(deployment(&json!({}))).unwrap();
+    let patch = json!({ "spec": { "template": { "spec": { "hostnameOverride": "a" } } } });
+    assert_eq!(edit(&harmless, patch).unwrap_err().code, 422);
+}
+
+#[test]
+fn harmless_differences_are_only_warnings() {
+    let init = json!([{ "name": "b", "image": "b" }, { "name": "c", "image": "c", "restartPolicy": "Always" }]);
+    for object in [
+        deployment(&json!({ "initContainers": init })),
+        json!({ "kind": "NetworkPolicy", "spec": { "ingress": [{ "ports": [{ "port": 80 }] }], "egress": [{}] } }),
+        json!({ "kind": "Service", "spec": { "clusterIP": "None", "sessionAffinity": "ClientIP" } }),
+    ] {
+        assert!(!create(object).unwrap().0.warnings.is_empty());
+    }
+}
+
+#[test]
+fn a_strategy_that_shoal_lacks_blocks_only_changes_of_the_template() {
+    let pod =
+        json!({ "volumes": [{ "name": "v", "persistentVolumeClaim": { "claimName": "c" } }] });
+    for strategy in [
+        json!({ "kind": "StatefulSet", "spec": { "updateStrategy": { "type": "OnDelete" } } }),
+        json!({ "spec": { "strategy": { "type": "Recreate" } } }),
+    ] {
+        let (created, _) = create(with(deployment(&pod), &strategy)).unwrap();
+        for (replicas, is_accepted) in [(2, false), (0, true)] {
+            let scaled = edit(&created, json!({ "spec": { "replicas": replicas } })).unwrap();
+            let update = edit(&scaled, containers(&json!([{ "name": "a", "image": "a:2" }])));
+            assert_eq!(update.is_ok(), is_accepted, "{strategy}");
+        }
+    }
+}
